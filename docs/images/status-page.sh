@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Makes status-page.png from a real cluster in private namespaces. Needs root, loop devices, Chromium and 6 GiB of space.
+# Makes status-page.png from a real cluster in private namespaces. Needs root, loop devices, Chromium and 8 GiB of space.
 # Usage: docs/images/status-page.sh SDM_BINARY
 set -euo pipefail
 
@@ -15,6 +15,7 @@ binary=$1
 picture=$(realpath "$(dirname "$0")")/status-page.png
 cd "$2"
 hostname admin
+export USER=ops
 ip link set lo up
 export SDM_ENDPOINTS=127.0.0.1:7400,127.0.0.2:7400,127.0.0.3:7400
 sdm() { "$binary" "$@" >/dev/null; }
@@ -44,7 +45,7 @@ domain nfs-east 1T web 17 40GiB
 domain nfs-west 1T build 9 50GiB
 domain ssd 500G db 5 80GiB
 
-head --bytes 1200M <(yes) >image.raw
+head --bytes 1500M <(yes) >image.raw
 sdm disk import image.raw --name debian-13 --domain nfs-east --no-blake3
 sdm snapshot create debian-13 installed
 sdm disk import image.raw --name mail-01 --domain nfs-east
@@ -55,10 +56,10 @@ sdm worker drain host-4 --reason "kernel update"
 
 # The graph shows five minutes.
 sdm disk move mail-01 --to ssd --limit 3MiB/s --reason "needs faster storage" --no-wait
-sleep 70
-sdm disk copy debian-13 debian-13-west --to nfs-west --collapse --limit 6MiB/s --no-wait
 sleep 80
-sdm job limit debian-13 2MiB/s
+sdm disk copy debian-13 debian-13-west --to nfs-west --collapse --limit 9MiB/s --no-wait
+sleep 80
+sdm job limit debian-13 3MiB/s
 sleep 50
 sdm disk import image.raw --name ubuntu-24.04 --domain archive --limit 4MiB/s &
 sleep 60

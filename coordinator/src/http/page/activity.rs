@@ -5,16 +5,17 @@ use super::parts::badge;
 use super::parts::bar;
 use super::parts::card;
 use super::parts::count;
-use super::parts::joined;
 use super::parts::link;
 use super::parts::named;
 use super::parts::note;
 use super::parts::object;
+use super::parts::short;
 use super::parts::table;
 use super::parts::tone;
 use super::report::Context;
 use crate::present;
 use crate::services::event;
+use crate::services::explain::exists;
 use maud::Markup;
 use maud::html;
 use sdm_proto::human::age_text;
@@ -24,6 +25,9 @@ use sdm_proto::human::humanize_sizes;
 use sdm_proto::human::percent_text;
 use sdm_proto::human::time_left_text;
 use sdm_proto::wire::v1;
+use sdm_state::State;
+use sdm_state::tables::locks::LockSet;
+use sdm_state::tables::locks::Owner;
 use sdm_state::tables::throttle::Rate;
 
 /// The most blockers that a row names. The lock's own page has the others.
@@ -64,13 +68,17 @@ pub(super) fn progress(job: &v1::Job) -> Markup {
                     @if !job.worker.is_empty() { " on " (named("worker", &job.worker)) }
                     @if !job.source_worker.is_empty() { " from " (named("worker", &job.source_worker)) }
                     @if job.attempt > 1 { " · attempt " (job.attempt) }
-                    @if let Some(limit) = job.throttle.as_ref().filter(|limit| !limit.paused) { " · " (limit.description) }
+                    @if let Some(limit) = job.throttle.as_ref().filter(|limit| !limit.paused) {
+                        " · " (limit.description)
+                    }
                 }
                 small.amount {
                     @if let Some(live) = &job.progress {
                         (live.phase)
                         @if rate > 0 { " · " (Rate(rate)) }
-                        @if let Some(left) = time_left_text(done, total, rate).filter(|_| total > 0) { " · " (left) " left" }
+                        @if let Some(left) = time_left_text(done, total, rate).filter(|_| total > 0) {
+                            " · " (left) " left"
+                        }
                     } @else if job.state == "running" {
                         "no progress report from the worker"
                     }
@@ -90,15 +98,15 @@ pub(super) fn locks(context: &Context, window: Window) -> Markup {
     let those = |is_held: bool| state.locks.values().filter(move |lock| lock.granted.is_some() == is_held);
     let rows = window.of(those(false).take(waiting).chain(those(true)).take(total)).map(|row| {
         let lock = present::lock(state, row, context.now_ms);
-        let hidden = lock.blockers.len().saturating_sub(BLOCKERS_SHOWN);
+        let blockers = if row.granted.is_some() { Vec::new() } else { state.lock_blockers(row) };
         let cells = [
             html! {
                 (link(&format!("lock/{}", lock.id), &state.describe_lock_resources(row)))
-                small { (humanize_sizes(&lock.why)) @if !lock.why.is_empty() { " · " } (lock.holder) }
-                @for blocker in lock.blockers.iter().take(BLOCKERS_SHOWN) {
-                    small { "waits for " (object(&format!("lock/{}", blocker.id))) ", " (blocker.description) }
+                small { (owner(state, row)) }
+                @for other in blockers.iter().take(BLOCKERS_SHOWN).filter_map(|id| state.locks.get(id)) {
+                    small { "waits for " (object(&format!("lock/{}", other.id))) ": " (owner(state, other)) }
                 }
-                @if hidden > 0 { small { "and for other locks" } }
+                @if blockers.len() > BLOCKERS_SHOWN { small { "and for other locks" } }
             },
             html! { (age_text(lock.age_ms)) },
             badge(&lock.state),
@@ -111,6 +119,21 @@ pub(super) fn locks(context: &Context, window: Window) -> Markup {
     card("locks", title, html! { (count(waiting)) " waiting · " (count(held)) " held" }, body)
 }
 
+/// The purpose of a lock set, and who asked for it. A transaction's id would only add length.
+fn owner(state: &State, lock: &LockSet) -> Markup {
+    let who = match lock.owner {
+        Owner::Txn(id) => state.txns.get(&id).map(|txn| txn.initiator.clone()).unwrap_or_default(),
+        Owner::Session(_) => present::holder(state, lock),
+    };
+    dotted([&humanize_sizes(&lock.why.to_string()), &who])
+}
+
+/// The texts that are not empty. Right-to-left text in one cannot reorder the others.
+fn dotted(texts: [&str; 2]) -> Markup {
+    let texts = texts.into_iter().filter(|text| !text.is_empty());
+    html! { @for (at, text) in texts.enumerate() { @if at > 0 { " · " } bdi { (text) } } }
+}
+
 /// Open transactions, oldest first, and then finished ones, newest first.
 pub(super) fn transactions(context: &Context, window: Window) -> Markup {
     let state = context.state;
@@ -120,11 +143,7 @@ pub(super) fn transactions(context: &Context, window: Window) -> Markup {
         let cells = [
             html! {
                 (link(&format!("txn/{}", txn.id), &humanize_sizes(&txn.summary)))
-                small {
-                    (joined([&txn.initiator, &txn.reason].into_iter().filter(|text| !text.is_empty()).map(|text| {
-                        html! { bdi { (text) } }
-                    })))
-                }
+                small { (dotted([&txn.reason, &txn.initiator])) }
                 @if txn.refusal.is_some() || txn.phase == "fencing" || !window.is_overview() {
                     (note(&humanize_sizes(&txn.phase_reason)))
                 }
@@ -155,7 +174,11 @@ pub(super) fn event_table(context: &Context, events: impl Iterator<Item = v1::Cl
         let cells = [
             html! { (clock_text(event.at_ms, context.now_ms)) },
             html! { span.reason { (event.kind) } },
-            html! { @if event.object.contains('/') { (object(&event.object)) } @else { (event.object) } },
+            if exists(context.state, &event.object) {
+                object(&event.object)
+            } else {
+                html! { span.id { (short(&event.object)) } }
+            },
             html! { (humanize_sizes(&event.text)) },
         ];
         (format!("{}-{}", event.index, event.ordinal), cells)

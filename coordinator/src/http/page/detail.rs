@@ -9,7 +9,6 @@ use super::parts::card;
 use super::parts::command;
 use super::parts::count;
 use super::parts::encode;
-use super::parts::joined;
 use super::parts::link;
 use super::parts::named;
 use super::parts::note;
@@ -75,7 +74,9 @@ fn one(context: &Context, asked: &str, explained: &v1::Explanation) -> Page {
         section.subject id="subject" aria-labelledby="subject-title" tabindex="-1" {
             p.kind { (kind) }
             div.line {
-                h2 id="subject-title" { (explained.name.split_once('/').map_or(explained.name.as_str(), |(_, name)| name)) }
+                h2 id="subject-title" {
+                    (explained.name.split_once('/').map_or(explained.name.as_str(), |(_, name)| name))
+                }
                 (badge(&explained.state))
             }
             p { (humanize_sizes(&explained.title)) }
@@ -86,7 +87,9 @@ fn one(context: &Context, asked: &str, explained: &v1::Explanation) -> Page {
                     (card("progress", "Progress", html! {}, html! { ul.meters { (activity::progress(job)) } }))
                 }
                 @if let Some(domain) = domain {
-                    (card("capacity", "Capacity", html! {}, html! { ul.meters { (storage::capacity(context, domain)) } }))
+                    (card("capacity", "Capacity", html! {}, html! {
+                        ul.meters { (storage::capacity(context, domain)) }
+                    }))
                 }
                 @if let Some(disk) = &disk { (chain(disk, &explained.id)) }
                 (links(context, "waits-for", "Waits for", &explained.waits_for))
@@ -133,7 +136,10 @@ fn chain(disk: &v1::Disk, current: &str) -> Markup {
                 li.(volume.role) data-key=(volume.id) aria-current=[(volume.id == current).then_some("true")] {
                     div.line {
                         span.name {
-                            @let label = if volume.snapshot.is_empty() { volume.role.clone() } else { format!("snapshot {}", volume.snapshot) };
+                            @let label = match volume.snapshot.as_str() {
+                                "" => volume.role.clone(),
+                                name => format!("snapshot {name}"),
+                            };
                             (link(&format!("volume/{}", volume.id), &label))
                             @if let Some(maker) = maker { " of " (named("disk", &maker.name)) }
                         }
@@ -141,14 +147,20 @@ fn chain(disk: &v1::Disk, current: &str) -> Markup {
                         @if volume.preallocated { (badge("preallocated")) }
                         @if !volume.legal { (badge("illegal")) }
                         span.amount {
-                            strong { (bytes_text(volume.allocated_bytes)) } " allocated of " (bytes_text(volume.virtual_size))
+                            strong {
+                                (bytes_text(volume.allocated_bytes))
+                            } " allocated of " (bytes_text(volume.virtual_size))
                         }
                     }
                     (bar(&[("used", volume.allocated_bytes)], volume.virtual_size, None))
                     small.id { (volume.id) }
                     @if others.clone().next().is_some() {
                         small {
-                            "shared with " (joined(others.take(SHARERS_SHOWN).map(|user| link(&format!("disk/{}", user.id), &user.name))))
+                            "shared with "
+                            @for (at, user) in others.take(SHARERS_SHOWN).enumerate() {
+                                @if at > 0 { ", " }
+                                (link(&format!("disk/{}", user.id), &user.name))
+                            }
                             @if hidden > 0 { " and " (count(hidden)) " more" }
                         }
                     }
@@ -191,13 +203,21 @@ fn facts(explained: &v1::Explanation, disk: Option<&v1::Disk>) -> Markup {
             dt { "id" } dd.id { (explained.id) }
             @if let Some(disk) = disk {
                 @if !disk.description.is_empty() { dt { "description" } dd { (disk.description) } }
-                @for (key, value) in disk.labels.iter().collect::<BTreeMap<_, _>>() { dt { "label" } dd { (key) "=" (value) } }
+                @for (key, value) in disk.labels.iter().collect::<BTreeMap<_, _>>() {
+                    dt { "label" } dd { (key) "=" (value) }
+                }
                 dt { "domain" } dd { (named("domain", &disk.domain)) }
                 dt { "size" } dd { (bytes_text(disk.virtual_size)) }
                 dt { "format" } dd { (disk.format) @if disk.template { ", template" } }
                 dt { "path" } dd.id { (disk.path) }
             }
-            @for fact in facts { dt { (fact.name) } dd { (fact.value) } }
+            @for fact in facts {
+                @let bytes = fact.value.parse::<u64>().ok().filter(|_| fact.name.ends_with("bytes"));
+                dt { (fact.name) }
+                dd {
+                    @if let Some(bytes) = bytes { (count(bytes)) " (" (bytes_text(bytes)) ")" } @else { (fact.value) }
+                }
+            }
         }
     };
     card("facts", "Details", html! {}, body)

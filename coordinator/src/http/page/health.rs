@@ -8,6 +8,7 @@ use super::parts::named;
 use super::report::Context;
 use maud::Markup;
 use maud::html;
+use sdm_proto::human::age_text;
 use sdm_proto::human::bytes_text;
 use sdm_proto::human::plural;
 
@@ -25,6 +26,7 @@ pub(super) fn checks(context: &Context, window: Window) -> Markup {
     let status = &context.report.status;
     let mut checks: Vec<_> = status.checks.iter().chain(&status.notices).collect();
     checks.sort_by_key(|check| check.severity != "error");
+    let backup_age_ms = status.backups.iter().flat_map(|member| &member.files).map(|file| file.age_ms).min();
     let symbol = match status.health() {
         "ok" => "M7 12.5l3.5 3.5L17 9",
         "warn" => "M12 6.5v6.5M12 17.2v.1",
@@ -36,12 +38,15 @@ pub(super) fn checks(context: &Context, window: Window) -> Markup {
                 svg.symbol viewBox="0 0 24 24" aria-hidden="true" { path d=(symbol) {} }
                 div {
                     h2 id="health-title" { (headline(context)) }
-                    p { (status.checks_text()) " · " (status.tolerance_text()) }
+                    p { (status.checks_text()) @if status.has_quorum { " · " (status.tolerance_text()) } }
                 }
                 dl {
                     div {
                         dt { "Leader" }
                         dd { @if status.leader.is_empty() { "none" } @else { (named("member", &status.leader)) } }
+                    }
+                    @if let Some(age_ms) = backup_age_ms {
+                        div { dt { "Last backup" } dd { (age_text(age_ms)) " ago" } }
                     }
                     div { dt { "Term" } dd { (count(status.term)) } }
                     div { dt { "Revision" } dd { (count(status.revision)) } }

@@ -64,7 +64,9 @@ impl Page {
         let body = html! {
             ul.actions {
                 li { p { (refusal.message.as_str()) } }
-                li { p.hint { (hint("Search for a name, an id, or the start of a disk's name. For removed objects, see `sdm events`.")) } }
+                li {
+                    p.hint { (hint("Search for a name, an id, or the start of a disk's name. For removed objects, see `sdm events`.")) }
+                }
             }
         };
         Self { code: StatusCode::NOT_FOUND, ..Self::new("Not found", card("not-found", "Not found", html! {}, body)) }

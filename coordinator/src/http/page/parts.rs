@@ -47,7 +47,9 @@ impl Window {
             @if later > 0 || number > 1 {
                 footer {
                     @if number > 1 { a rel="prev" href={ (path) "?page=" (previous) } { "Previous page" } }
-                    @if later > 0 { a rel="next" href={ (path) "?page=" (number + 1) } { "and " (count(later)) " more" } }
+                    @if later > 0 {
+                        a rel="next" href={ (path) "?page=" (number + 1) } { "and " (count(later)) " more" }
+                    }
                 }
             }
         }
@@ -90,17 +92,17 @@ pub(super) fn named(kind: &str, name: &str) -> Markup {
     link(&format!("{kind}/{name}"), name)
 }
 
-/// A link with the label `kind/name`. A UUID is shortened.
+/// A link with the label `kind/name`.
 pub(super) fn object(object: &str) -> Markup {
-    let short = match object.split_once('/') {
-        Some((kind, id)) if uuid::Uuid::try_parse(id).is_ok() => format!("{kind}/{}…", id.get(..8).unwrap_or(id)),
-        _ => object.to_owned(),
-    };
-    html! { a.id href=(object_url(object)) title=(object) { (short) } }
+    html! { a.id href=(object_url(object)) title=(object) { (short(object)) } }
 }
 
-pub(super) fn joined(items: impl IntoIterator<Item = Markup>) -> Markup {
-    html! { @for (at, item) in items.into_iter().enumerate() { @if at > 0 { ", " } (item) } }
+/// Shortens the name in `kind/name` if it is a UUID.
+pub(super) fn short(object: &str) -> String {
+    match object.split_once('/') {
+        Some((kind, id)) if uuid::Uuid::try_parse(id).is_ok() => format!("{kind}/{}…", id.get(..8).unwrap_or(id)),
+        _ => object.to_owned(),
+    }
 }
 
 /// The style class of a state.

@@ -14,6 +14,7 @@ use sdm_state::State;
 use sdm_state::job_control::job_work;
 use sdm_state::space::DomainTotals;
 use sdm_state::tables::txn::Txn;
+use sdm_state::tables::work::Work;
 use std::sync::Arc;
 use tokio::sync::watch;
 use tonic::Request;
@@ -66,23 +67,24 @@ impl Reporter {
 
     async fn sample(self) {
         loop {
-            let rate = total_rate(&self.jobs().await);
+            let rate = total_rate(&self.jobs(|work| work.sent_attempt().is_some()).await);
             self.samples.send_modify(|samples| samples.push(self.core.clock().now_ms(), rate));
             tokio::time::sleep(Samples::INTERVAL).await;
         }
     }
 
-    async fn jobs(&self) -> Vec<v1::Job> {
+    async fn jobs(&self, is_wanted: fn(&Work) -> bool) -> Vec<v1::Job> {
         let view = self.core.view();
         let state = &view.state;
-        let txns: Vec<&Txn> = state.open_txns_from(0).filter(|txn| job_work(state, txn).is_some()).collect();
+        let txns: Vec<&Txn> =
+            state.open_txns_from(0).filter(|txn| job_work(state, txn).is_some_and(is_wanted)).collect();
         self.jobs.with_progress(state, &txns).await
     }
 
     pub(super) async fn report(&self, previous: Option<Report>) -> Result<Report, Status> {
         let cluster = ClusterApi::new(self.core.clone());
         let status = cluster.get_status(Request::new(v1::GetStatusRequest::default())).await?.into_inner();
-        let mut jobs = self.jobs().await;
+        let mut jobs = self.jobs(|_| true).await;
         jobs.sort_by_key(|job| job.state != "running");
         let (view, now_ms) = (self.core.view(), self.core.clock().now_ms());
         let mut throughput = self.samples.borrow().clone();

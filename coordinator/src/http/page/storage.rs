@@ -112,11 +112,12 @@ pub(super) fn disk_table(state: &State, disks: &[&Disk]) -> Markup {
     let rows = disks.iter().map(|disk| {
         let leaf = disk.volumes.last().and_then(|id| state.volumes.get(id));
         let cells = [
-            html! { (named("disk", disk.name.as_str())) (note(&disk.description)) },
             html! {
+                (named("disk", disk.name.as_str()))
                 @if disk.template { (badge("template")) }
                 @if !state.is_legal(disk) { (badge("illegal")) }
                 @if let Some(attachment) = state.attachments_of(disk.id).next() { (badge(attachment.state.word())) }
+                (note(&disk.description))
             },
             html! { @if let Some(domain) = state.domain_of(disk) { (named("domain", domain.name.as_str())) } },
             html! { (leaf.map_or("-", |leaf| leaf.format.word())) },
@@ -125,7 +126,7 @@ pub(super) fn disk_table(state: &State, disks: &[&Disk]) -> Markup {
         ];
         (disk.id.to_string(), cells)
     });
-    table(["*Disk", "State", "Domain", "Format", ">Volumes", ">Size"], rows, "No disks.")
+    table(["*Disk", "Domain", "Format", ">Volumes", ">Size"], rows, "No disks.")
 }
 
 pub(super) fn garbage(context: &Context, window: Window) -> Markup {

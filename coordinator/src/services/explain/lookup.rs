@@ -92,6 +92,11 @@ pub(super) fn find(state: &State, text: &str) -> Result<Vec<Object>, Refusal> {
     if found.is_empty() { Err(unknown(state, text)) } else { Ok(found) }
 }
 
+/// Whether the object `kind/name` exists. Unlike `find`, this does not search the garbage.
+pub(crate) fn exists(state: &State, object: &str) -> bool {
+    object.split_once('/').is_some_and(|(noun, name)| !of_noun(state, noun, name).is_empty())
+}
+
 /// Drops forgotten domains and events if anything else matches. A forgotten domain's name may have been reused, and an
 /// object that a log entry created has the same number as that entry's events.
 fn drop_fallback_matches(state: &State, mut found: Vec<Object>) -> Vec<Object> {

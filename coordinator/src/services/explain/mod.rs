@@ -20,3 +20,4 @@ mod transaction;
 
 pub(crate) use api::ExplainApi;
 pub(crate) use api::explain;
+pub(crate) use lookup::exists;

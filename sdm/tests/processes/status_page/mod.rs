@@ -38,10 +38,10 @@ fn the_page_follows_the_cluster_without_a_reload() {
     browser.await_text("#health", "Healthy");
     browser.await_text("#live", "Live");
     browser.run(
-        "window.marker = 1; document.querySelector('#members a').focus(); scrollTo(0, 40);
+        "window.marker = 1; document.querySelector('#domains a').focus(); scrollTo(0, 40);
          getSelection().selectAllChildren(document.querySelector('#members small'))",
     );
-    let reader = "return [window.marker, document.activeElement.text, String(getSelection()), scrollY > 0]";
+    let reader = "return [window.marker, document.activeElement.text, String(getSelection()), scrollY]";
     let before = browser.run(reader);
     assert!(before[2].as_str().is_some_and(|selected| selected.contains(cluster.address_of("node-a"))), "{before}");
 
@@ -99,6 +99,11 @@ fn a_search_shows_a_disk_with_its_chain() {
     let layers = browser.run("return [...document.querySelectorAll('.chain .name')].map(e => e.innerText)");
     assert_eq!(layers, json!(["leaf", "snapshot tuesday", "snapshot monday"]));
     assert_clean(&browser);
+
+    // The events also name placements that no longer exist.
+    for link in attributes(&cluster.get("node-a", "/events"), "href=\"object") {
+        cluster.get("node-a", &format!("/object{link}"));
+    }
 
     for (scheme, is_dark) in [("dark", true), ("light", false)] {
         browser.emulate("setEmulatedMedia", json!({"features": [{"name": "prefers-color-scheme", "value": scheme}]}));
