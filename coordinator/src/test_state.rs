@@ -117,7 +117,7 @@ impl Sample {
     pub(crate) fn apply(&mut self, command: Command) -> Reply {
         self.index += 1;
         self.clock_ms += 1;
-        let entry = Entry { stamp_ms: self.clock_ms, entropy: [9; 16], command };
+        let entry = Entry { stamp_ms: self.clock_ms, unix_ms: 0, entropy: [9; 16], command };
         let reply = self.state.apply(self.index, &entry);
         assert!(!matches!(reply, Reply::Refused(_)), "{reply}");
         reply

@@ -125,7 +125,7 @@ impl Pauses {
         // Close the previous session, so that the state keeps its size.
         let last = sdm_state::command::SessionRef { id: self.index - 1, epoch: self.index - 1 };
         let command = if self.index.is_multiple_of(2) { command } else { Command::CloseSession(last) };
-        let entry = Entry { stamp_ms: self.index, entropy: [1; 16], command };
+        let entry = Entry { stamp_ms: self.index, unix_ms: 0, entropy: [1; 16], command };
         let log_id = LogId { leader_id: LeaderId { term: 2, node_id: 1 }, index: self.index };
         let entry = LogEntry { log_id, payload: Payload::Normal(entry.into()) };
         if !self.between.is_zero() {

@@ -60,7 +60,7 @@ fn entry(index: u64) -> LogEntry {
     let command = sdm_state::Command::Abort { txn, reason };
     LogEntry {
         log_id: id(index),
-        payload: Payload::Normal(sdm_state::Entry { stamp_ms: index, entropy: [7; 16], command }.into()),
+        payload: Payload::Normal(sdm_state::Entry { stamp_ms: index, unix_ms: 0, entropy: [7; 16], command }.into()),
     }
 }
 

@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn entry_from_another_member_is_forwarded_unchanged() {
-        let entry = Entry { stamp_ms: 5, entropy: [1; 16], command: Command::Tick };
+        let entry = Entry { stamp_ms: 5, unix_ms: 0, entropy: [1; 16], command: Command::Tick };
         let own = EncodedEntry::new(entry.clone());
         assert_eq!(own.bytes(), envelope::encode_entry(&entry));
         // A field that this build does not know: it is dropped from what is applied, not from what is stored.

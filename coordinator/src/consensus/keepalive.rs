@@ -345,7 +345,7 @@ mod tests {
     fn ended(state: &State) -> State {
         let sessions = state.sessions.values().map(sdm_state::tables::sessions::Session::reference).collect();
         let mut later = state.clone();
-        let entry = Entry { stamp_ms: 0, entropy: [0; 16], command: Command::ExpireSessions { sessions } };
+        let entry = Entry { stamp_ms: 0, unix_ms: 0, entropy: [0; 16], command: Command::ExpireSessions { sessions } };
         later.apply(state.applied_index() + 1, &entry);
         later
     }

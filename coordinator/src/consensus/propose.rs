@@ -22,6 +22,7 @@ use sdm_proto::limits;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::runtime::unix_ms;
 use sdm_proto::wire::internal::v1::ForwardRequest;
 use sdm_proto::wire::internal::v1::ForwardResponse;
 use sdm_raft_store::EncodedEntry;
@@ -155,7 +156,7 @@ pub(crate) async fn write_here(
         return Err(WriteError::NotAppended(not_leader(core)));
     };
     let (responder, outcome) = ProgressResponder::complete_only();
-    let entry = EncodedEntry::new(Entry { stamp_ms, entropy, command: *command });
+    let entry = EncodedEntry::new(Entry { stamp_ms, unix_ms: unix_ms(), entropy, command: *command });
     // The limit applies to the command, which is shorter than its entry.
     if entry.bytes().len() > limits::COMMAND_BYTES_MAX {
         refuse_large(envelope::encode_command(&entry.command).len()).map_err(WriteError::Refused)?;

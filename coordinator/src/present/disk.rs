@@ -34,6 +34,7 @@ pub(crate) fn disk(state: &State, disk: &Disk) -> v1::Disk {
         labels: disk.labels.clone().into_iter().collect(),
         template: disk.template,
         created_ms: disk.created_ms,
+        created_unix_ms: super::created_unix_ms(state, disk.created_unix_ms, disk.created_by),
         snapshots: snapshots(state, disk),
         shares_with: sharers.iter().take(USERS_SHOWN).map(|id| reference(state, *id)).collect(),
         shares_with_count: sharers.len() as u64,

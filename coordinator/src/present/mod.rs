@@ -48,11 +48,17 @@ pub(crate) use worker::state_word as worker_state;
 pub(crate) use worker::worker;
 
 use sdm_proto::ids::DomainId;
+use sdm_proto::ids::TxnId;
 use sdm_state::State;
 
 /// A hash in hex; empty when there is none.
 pub(crate) fn hex(hash: Option<[u8; 32]>) -> String {
     hash.map(|bytes| blake3::Hash::from_bytes(bytes).to_hex().to_string()).unwrap_or_default()
+}
+
+/// The wall-clock time at which `txn` created a row. A row from below feature level 8 has not `recorded` it.
+fn created_unix_ms(state: &State, recorded: u64, txn: TxnId) -> u64 {
+    if recorded > 0 { recorded } else { state.txns.get(&txn).map_or(0, |txn| txn.began_unix_ms) }
 }
 
 /// The domain's name, or its id if the catalog has no such domain.

@@ -79,7 +79,7 @@ pub(crate) fn snapshot(state: &State, disk: &Disk, volume: &Volume) -> Option<v1
         disk: disk.name.to_string(),
         created_ms: snapshot.created_ms,
         created_by: snapshot.txn.to_string(),
-        created_unix_ms: state.txns.get(&snapshot.txn).map_or(0, |txn| txn.began_unix_ms),
+        created_unix_ms: super::created_unix_ms(state, snapshot.created_unix_ms, snapshot.txn),
         format: volume.format.word().to_owned(),
         virtual_size: volume.virtual_size,
         allocated_bytes: volume.allocated_bytes,

@@ -271,7 +271,7 @@ mod tests {
     fn request() -> AppendEntriesRequest<TypeConfig> {
         let nodes = BTreeMap::from([(2, MemberNode { name: "b".to_owned(), address: "b:1".to_owned() })]);
         let membership = Membership::new(vec![BTreeSet::from([2])], nodes).unwrap();
-        let command = Entry { stamp_ms: 7, entropy: [3; 16], command: Command::Tick };
+        let command = Entry { stamp_ms: 7, unix_ms: 0, entropy: [3; 16], command: Command::Tick };
         AppendEntriesRequest {
             vote: Vote { leader_id: LeaderId { term: 4, node_id: 2 }, committed: true },
             prev_log_id: Some(id(3, 8)),

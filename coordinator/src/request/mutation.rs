@@ -11,6 +11,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::request_id;
+use sdm_proto::runtime::unix_ms;
 use sdm_proto::tls::attributed;
 use sdm_proto::wire::v1;
 use sdm_state::Command;
@@ -292,12 +293,6 @@ fn as_recorded(refusal: &Refusal) -> Refusal {
 fn not_after_ms(state: &State) -> u64 {
     let window = state.meta.settings.request_window_ms;
     state.meta.clock_ms.saturating_add(LATE_COPY_MAX_MS.min(window / 2))
-}
-
-/// Wall-clock time, for display only. A time before 1970 is shown as absent.
-fn unix_ms() -> u64 {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(0)
 }
 
 fn request_id_of(text: &str) -> Result<TxnId, Refusal> {

@@ -45,6 +45,13 @@ impl Clock for BootClock {
     }
 }
 
+/// The wall clock in milliseconds since 1970, for display only. An earlier time is 0, which is shown as absent.
+#[must_use]
+pub fn unix_ms() -> u64 {
+    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_millis()).unwrap_or(0)
+}
+
 /// A clock that a test moves.
 #[derive(Debug, Clone)]
 pub struct SimulatedClock {

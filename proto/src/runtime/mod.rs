@@ -16,3 +16,4 @@ pub use buffer::Buffer;
 pub use clock::BootClock;
 pub use clock::Clock;
 pub use clock::SimulatedClock;
+pub use clock::unix_ms;

@@ -31,6 +31,9 @@ use std::fmt;
 pub struct Entry {
     /// The cluster's clock when the leader proposed the entry.
     pub stamp_ms: u64,
+    /// The leader's wall clock in milliseconds since 1970, or 0. It dates the entry's events, and no decision reads it.
+    #[serde(default, skip_serializing_if = "crate::state::is_zero")]
+    pub unix_ms: u64,
     /// Random bytes of the proposer: the only source of secrets.
     pub entropy: [u8; 16],
     pub command: Command,

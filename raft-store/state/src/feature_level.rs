@@ -46,6 +46,9 @@ pub const SETTINGS_LEVEL: u32 = 8;
 /// The level from which an export can choose its format, and records it.
 pub const EXPORT_FORMAT_LEVEL: u32 = 8;
 
+/// The level from which events, disks and snapshots record their wall-clock time.
+pub(crate) const WALL_CLOCK_LEVEL: u32 = 8;
+
 impl Command {
     /// The lowest feature level that accepts this command.
     #[must_use]

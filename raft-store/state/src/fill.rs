@@ -71,7 +71,7 @@ impl Fill {
     pub fn state(self, found: Found) -> Result<State, FillError> {
         self.check(&found)?;
         let mut state = State::default();
-        let entry = Entry { stamp_ms: 0, entropy: [0; 16], command: crate::command::Command::Found(found) };
+        let entry = Entry { stamp_ms: 0, unix_ms: 0, entropy: [0; 16], command: crate::command::Command::Found(found) };
         if let Reply::Refused(refusal) = state.apply(1, &entry) {
             return Err(FillError::Refused(refusal.to_string()));
         }
@@ -172,6 +172,7 @@ fn put_disk(state: &mut State, number: u64, domain: DomainId, volumes: u64) -> R
         volumes: chain,
         created_by,
         created_ms: state.meta.clock_ms,
+        created_unix_ms: 0,
         description: String::new(),
         template: false,
         unmeasured_since: None,

@@ -84,7 +84,7 @@ pub struct Meta {
 }
 
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde asks for a reference")]
-fn is_zero(value: &u64) -> bool {
+pub(crate) fn is_zero(value: &u64) -> bool {
     *value == 0
 }
 
@@ -224,6 +224,12 @@ impl State {
     /// Transactions that began at or after `began_index`, oldest first.
     pub fn txns_from(&self, began_index: u64) -> impl DoubleEndedIterator<Item = &Txn> + '_ {
         self.index.txns_by_age.range(began_index..).filter_map(|(_, id)| self.txns.get(id))
+    }
+
+    /// Finished transactions other than no-ops that got their outcome after entry `index`, in that order.
+    pub fn txns_finished_after(&self, index: u64) -> impl Iterator<Item = &Txn> + '_ {
+        let finished = self.index.finished_txns.range(index.saturating_add(1)..);
+        finished.flat_map(|(_, ids)| ids).filter_map(|id| self.txns.get(id))
     }
 
     /// Open transactions that began in this entry or later, oldest first.

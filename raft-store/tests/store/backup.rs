@@ -57,7 +57,7 @@ fn cluster(n: u128) -> ClusterId {
 fn view() -> StateView {
     let mut state = State::default();
     let mut apply = |index, command| {
-        state.apply(index, &Entry { stamp_ms: index * 10, entropy: [1; 16], command });
+        state.apply(index, &Entry { stamp_ms: index * 10, unix_ms: 0, entropy: [1; 16], command });
     };
     apply(
         1,

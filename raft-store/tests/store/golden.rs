@@ -83,7 +83,7 @@ fn found() -> LogEntry {
     let Identity { cluster_id, pool_id, .. } = identity(1);
     let settings = Settings::default();
     let command = sdm_state::Command::Found(Found { cluster_id, pool_id, epoch: 1, member, settings });
-    let entry = sdm_state::Entry { stamp_ms: 5, entropy: [3; 16], command };
+    let entry = sdm_state::Entry { stamp_ms: 5, unix_ms: 0, entropy: [3; 16], command };
     LogEntry { log_id: id(1, 1), payload: Payload::Normal(entry.into()) }
 }
 

@@ -89,7 +89,10 @@ fn found(feature_level_max: u32) -> LogEntry {
         member,
         settings: Settings::default(),
     });
-    LogEntry { log_id: id(1, 1), payload: Payload::Normal(Entry { stamp_ms: 0, entropy: [0; 16], command }.into()) }
+    LogEntry {
+        log_id: id(1, 1),
+        payload: Payload::Normal(Entry { stamp_ms: 0, unix_ms: 0, entropy: [0; 16], command }.into()),
+    }
 }
 
 /// Recomputes all checksums of a snapshot file.

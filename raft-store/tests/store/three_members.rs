@@ -211,7 +211,7 @@ impl Cluster {
         let mut index = 0;
         for stamp in 0..count {
             let command = sdm_state::Command::Tick;
-            let entry = sdm_state::Entry { stamp_ms: stamp, entropy: [0; 16], command };
+            let entry = sdm_state::Entry { stamp_ms: stamp, unix_ms: 0, entropy: [0; 16], command };
             let leader = self.leader().await;
             let written = leader.raft.client_write(entry.into()).await.expect("written");
             index = written.log_id.index;
@@ -382,7 +382,7 @@ async fn disk_failure_stops_member_and_others_continue() {
     let failed = cluster.leader().await;
     cluster.machines[&failed.node].fail_syncs(std::io::ErrorKind::Other);
     let command = sdm_state::Command::Tick;
-    let entry = sdm_state::Entry { stamp_ms: 1, entropy: [0; 16], command };
+    let entry = sdm_state::Entry { stamp_ms: 1, unix_ms: 0, entropy: [0; 16], command };
     // The other two members may still commit the entry, but this member must stop.
     let _ = failed.raft.client_write(entry.into()).await;
     failed.fatal.wait().await;

@@ -10,6 +10,7 @@ use crate::output::Report;
 use crate::output::Table;
 use crate::output::bytes_text;
 use crate::output::or_dash;
+use crate::output::utc_text;
 use sdm_proto::wire::v1;
 use sdm_state::tables::labels::Labels;
 use sdm_state::tables::labels::labels_text;
@@ -38,6 +39,10 @@ pub struct DiskView {
     pub template: bool,
     /// Cluster clock, milliseconds.
     pub created_ms: u64,
+    /// Wall clock, milliseconds since 1970; 0 when not known.
+    pub created_unix_ms: u64,
+    /// The same in UTC, RFC 3339 to seconds; null when not known.
+    pub created_at: Option<String>,
     /// Its own snapshots, oldest first.
     pub snapshots: Vec<SnapshotView>,
     /// Other disks that use volumes of its chain; at most 100.
@@ -67,6 +72,8 @@ impl From<v1::Disk> for DiskView {
             labels: disk.labels.into_iter().collect(),
             template: disk.template,
             created_ms: disk.created_ms,
+            created_unix_ms: disk.created_unix_ms,
+            created_at: Some(disk.created_unix_ms).filter(|ms| *ms > 0).map(utc_text),
             snapshots: disk.snapshots.into_iter().map(SnapshotView::from).collect(),
             shares_with: disk.shares_with.into_iter().map(ReferenceView::from).collect(),
             shares_with_count: disk.shares_with_count,
@@ -92,7 +99,7 @@ impl DiskView {
 
 impl Row for DiskView {
     const HEADINGS: &'static [&'static str] =
-        &["NAME", "KIND", "DOMAIN", "FORMAT", ">SIZE", ">ALLOCATED", ">VOLUMES", "STATE", "ID"];
+        &["NAME", "KIND", "DOMAIN", "FORMAT", ">SIZE", ">ALLOCATED", ">VOLUMES", "STATE", "CREATED", "ID"];
     const EMPTY_TEXT: &'static str = "No disks or templates found.\nCreate a disk with: sdm disk create NAME \
         --domain DOMAIN --size 40GiB\nCreate a template with: sdm template make DISK NAME";
 
@@ -106,6 +113,7 @@ impl Row for DiskView {
             bytes_text(self.allocated_bytes()),
             self.volumes.len().to_string(),
             legality(self.legal),
+            or_dash(self.created_at.as_deref().unwrap_or_default()),
             self.id.clone(),
         ]
     }
@@ -136,6 +144,7 @@ impl Report for DiskView {
             ("shares with", or_dash(&sharers.join(", "))),
             ("attached to", or_dash(&hosts.join(", "))),
             ("oVirt metadata", if self.projection_pending { "being written" } else { "up to date" }.to_owned()),
+            ("created", or_dash(self.created_at.as_deref().unwrap_or_default())),
             ("created by", format!("txn {}", self.created_by)),
         ];
         let mut table = Table::new(&[

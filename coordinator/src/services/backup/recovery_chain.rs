@@ -75,7 +75,7 @@ pub(crate) fn disk_rows(
             // The storage does not record snapshot names.
             let name = with_suffix("recovered", row.id.to_string())?;
             let (description, created_ms) = ("made after the backup".to_owned(), state.meta.clock_ms);
-            row.snapshot = Some(Snapshot { name, description, created_ms, txn: placement.txn });
+            row.snapshot = Some(Snapshot { name, description, created_ms, created_unix_ms: 0, txn: placement.txn });
         }
         volumes.push(row);
     }
@@ -94,6 +94,7 @@ pub(crate) fn disk_rows(
             volumes: ids,
             created_by: placement.txn,
             created_ms: state.meta.clock_ms,
+            created_unix_ms: 0,
             description: top.disk_description.clone(),
             template: top.role == "SHARED",
             unmeasured_since: None,

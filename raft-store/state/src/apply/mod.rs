@@ -75,7 +75,7 @@ impl State {
         let step = self.meta.settings.clock_step_max_ms;
         self.meta.clock_ms = entry.stamp_ms.clamp(self.meta.clock_ms, self.meta.clock_ms.saturating_add(step));
         let level = self.meta.feature_level;
-        self.begin_events();
+        self.begin_events(entry.unix_ms);
         self.run_timers(&mut turn);
         let reply = self.dispatch(&mut turn, &entry.command);
         self.settle_locks(&mut turn);

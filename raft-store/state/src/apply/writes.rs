@@ -1,6 +1,7 @@
 //! The only functions that change rows. Each updates the indexes and emits events. Callers validate the change.
 
 use crate::feature_level::DIGEST_LEVEL;
+use crate::feature_level::WALL_CLOCK_LEVEL;
 use crate::index::changed_rows::Touched;
 use crate::index::deadlines;
 use crate::index::volume_users::VolumeUser;
@@ -152,7 +153,11 @@ impl State {
     }
 
     /// Stores a disk without updating the index of volume users.
-    pub(crate) fn put_disk_alone(&mut self, disk: Disk) {
+    pub(crate) fn put_disk_alone(&mut self, mut disk: Disk) {
+        if self.meta.feature_level < WALL_CLOCK_LEVEL {
+            // An older member would drop the field, and its rows would differ.
+            disk.created_unix_ms = 0;
+        }
         self.emit_disk_event(&disk);
         if let Some(old) = self.disks.get(&disk.id).filter(|old| old.name != disk.name) {
             self.index.disk_names.remove(&old.name);
@@ -178,8 +183,11 @@ impl State {
     }
 
     pub(crate) fn put_volume(&mut self, mut volume: Volume) {
-        // An older member would drop the field, and its rows would differ.
+        // An older member would drop these fields, and its rows would differ.
         volume.digest = volume.digest.filter(|_| self.meta.feature_level >= DIGEST_LEVEL);
+        if let Some(snapshot) = volume.snapshot.as_mut().filter(|_| self.meta.feature_level < WALL_CLOCK_LEVEL) {
+            snapshot.created_unix_ms = 0;
+        }
         let hash = hash_of(&volume.id, &volume);
         self.put_hashed_volume(volume, hash);
     }

@@ -101,6 +101,8 @@ pub(crate) struct Index {
     pub describing: imbl::OrdSet<DomainId>,
     /// The number of events of the current entry. Set only while events are being emitted.
     pub telling: Option<u32>,
+    /// The wall-clock time of the current entry, for its events.
+    pub entry_unix_ms: u64,
 }
 
 impl State {

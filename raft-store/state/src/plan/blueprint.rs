@@ -322,6 +322,7 @@ impl State {
                     name: name.clone(),
                     description: description.clone(),
                     created_ms: self.meta.clock_ms,
+                    created_unix_ms: txn.began_unix_ms,
                     txn: txn.id,
                 };
                 self.with_new_leaf(txn, disk, Some(snapshot), new_volume)

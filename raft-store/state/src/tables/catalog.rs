@@ -126,6 +126,9 @@ pub struct Disk {
     pub created_by: TxnId,
     /// When, on the cluster's clock.
     pub created_ms: u64,
+    /// The wall-clock start of that transaction in milliseconds since 1970, or 0. Set from level 8 on.
+    #[serde(default, skip_serializing_if = "crate::state::is_zero")]
+    pub created_unix_ms: u64,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub description: String,
     /// Permanently read-only, including the leaf: a base for linked clones.
@@ -296,6 +299,9 @@ pub struct Snapshot {
     pub created_ms: u64,
     /// The transaction that made it.
     pub txn: TxnId,
+    /// The wall-clock start of that transaction in milliseconds since 1970, or 0. Set from level 8 on.
+    #[serde(default, skip_serializing_if = "crate::state::is_zero")]
+    pub created_unix_ms: u64,
 }
 
 /// A disk's directory in one domain, created by one attempt.

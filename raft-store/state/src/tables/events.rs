@@ -3,6 +3,7 @@
 //!
 //! `user/` locks, noops, checkpoints and lease renewals are too frequent and emit no events.
 
+use crate::feature_level::WALL_CLOCK_LEVEL;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Domain;
@@ -171,6 +172,9 @@ pub struct Event {
     pub ordinal: u32,
     /// On the cluster's clock.
     pub at_ms: u64,
+    /// The leader's wall clock in milliseconds since 1970. 0 below level 8.
+    #[serde(default, skip_serializing_if = "crate::state::is_zero")]
+    pub unix_ms: u64,
     pub kind: Kind,
     /// The affected object, in the syntax of `sdm explain` ("disk/web-01", "garbage/1-812-0").
     pub object: String,
@@ -205,7 +209,8 @@ impl State {
         let Some(ordinal) = self.index.telling else { return };
         self.index.telling = Some(ordinal.saturating_add(1));
         let (index, at_ms) = (self.meta.applied_index, self.meta.clock_ms);
-        self.put_event(Event { index, ordinal, at_ms, kind, object, txn, text: cut(text.into()).into() });
+        let unix_ms = if self.meta.feature_level >= WALL_CLOCK_LEVEL { self.index.entry_unix_ms } else { 0 };
+        self.put_event(Event { index, ordinal, at_ms, unix_ms, kind, object, txn, text: cut(text.into()).into() });
     }
 
     /// Emits an event if the entry changed the feature level.
@@ -222,7 +227,8 @@ impl State {
     }
 
     /// Enables events until `end_events`.
-    pub(crate) fn begin_events(&mut self) {
+    pub(crate) fn begin_events(&mut self, unix_ms: u64) {
+        self.index.entry_unix_ms = unix_ms;
         // The founding entry emits only its feature level.
         self.index.telling = self.meta.cluster_id.map(|_| 0);
     }

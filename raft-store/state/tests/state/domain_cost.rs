@@ -73,7 +73,7 @@ impl Filled {
         let (owner, nonce) = (SessionOwner::Worker(identity("w1", "p1")), "w1".to_owned());
         let open = Command::OpenSession(OpenSession { owner, ttl_ms: 10_000, nonce });
         let Reply::Session { session, .. } =
-            state.apply(index, &Entry { stamp_ms: 0, entropy: [0; 16], command: open })
+            state.apply(index, &Entry { stamp_ms: 0, unix_ms: 0, entropy: [0; 16], command: open })
         else {
             panic!("no session")
         };
@@ -97,7 +97,7 @@ impl Filled {
 
     fn apply(&mut self, command: Command) -> Reply {
         let index = self.state.applied_index() + 1;
-        let entry = Entry { stamp_ms: 0, entropy: [7; 16], command };
+        let entry = Entry { stamp_ms: 0, unix_ms: 0, entropy: [7; 16], command };
         let begun = Instant::now();
         let reply = self.state.apply(index, &entry);
         self.dearest = self.dearest.max(begun.elapsed());

@@ -11,7 +11,7 @@ use sdm_state::encoding::envelope::encode_entry;
 
 #[test]
 fn newer_version_wrong_kind_and_damage_are_distinguished() {
-    let entry = Entry { stamp_ms: 5, entropy: [1; 16], command: Command::Tick };
+    let entry = Entry { stamp_ms: 5, unix_ms: 0, entropy: [1; 16], command: Command::Tick };
     let good = encode_entry(&entry);
     assert_eq!(decode_entry(&good), Ok(entry));
     let mut newer = good.clone();
@@ -34,7 +34,7 @@ fn patched(entry: &Entry, from: &str, to: &str) -> Vec<u8> {
 
 #[test]
 fn unknown_command_or_field_is_named() {
-    let entry = |command| Entry { stamp_ms: 5, entropy: [1; 16], command };
+    let entry = |command| Entry { stamp_ms: 5, unix_ms: 0, entropy: [1; 16], command };
     let newer = patched(&entry(Command::Tick), "Tick", "Tock");
     let unknown = |what: &str| Err(EnvelopeError::Unknown { what: what.to_owned(), version: 1 });
     assert_eq!(decode_entry(&newer), unknown("Tock"));
@@ -59,7 +59,7 @@ fn unknown_command_or_field_is_named() {
 
 #[test]
 fn envelope_version_follows_required_feature_level() {
-    let version = |command| encode_entry(&Entry { stamp_ms: 0, entropy: [0; 16], command })[2];
+    let version = |command| encode_entry(&Entry { stamp_ms: 0, unix_ms: 0, entropy: [0; 16], command })[2];
     assert_eq!(version(Command::Tick), 1);
     assert_eq!(version(Command::RaiseFeatureLevel { level: 8 }), 8);
     assert_eq!(

@@ -613,7 +613,7 @@ fn recorded(level: u32) -> State {
 }
 
 fn apply_next(state: &mut State, command: Command) {
-    let entry = sdm_state::Entry { stamp_ms: state.meta.clock_ms, entropy: [0; 16], command };
+    let entry = sdm_state::Entry { stamp_ms: state.meta.clock_ms, unix_ms: 0, entropy: [0; 16], command };
     state.apply(state.applied_index() + 1, &entry);
 }
 

@@ -60,7 +60,7 @@ impl Bare {
 
     fn apply(&mut self, command: Command) -> Reply {
         self.index += 1;
-        self.state.apply(self.index, &Entry { stamp_ms: 0, entropy: [0; 16], command })
+        self.state.apply(self.index, &Entry { stamp_ms: 0, unix_ms: 0, entropy: [0; 16], command })
     }
 
     fn open(&mut self) -> SessionRef {

@@ -212,7 +212,7 @@ impl Run {
 
     fn apply(&mut self, command: Command) -> Reply {
         self.index += 1;
-        let entry = Entry { stamp_ms: self.now_ms, entropy: [0; 16], command };
+        let entry = Entry { stamp_ms: self.now_ms, unix_ms: 0, entropy: [0; 16], command };
         self.state.apply(self.index, &entry)
     }
 

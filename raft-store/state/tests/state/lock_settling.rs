@@ -55,7 +55,8 @@ impl World {
     #[track_caller]
     fn apply(&mut self, command: Command) -> Reply {
         self.index += 1;
-        let reply = self.state.apply(self.index, &Entry { stamp_ms: self.now_ms, entropy: [0; 16], command });
+        let reply =
+            self.state.apply(self.index, &Entry { stamp_ms: self.now_ms, unix_ms: 0, entropy: [0; 16], command });
         assert_eq!(invariants::check(&self.state), Ok(()), "after entry {}", self.index);
         reply
     }

@@ -144,7 +144,7 @@ impl History {
     fn apply(&mut self, command: Command) -> Result<Reply, String> {
         self.story.push(format!("{:>7} ms  {command:?}", self.world.now_ms));
         self.world.index += 1;
-        let entry = Entry { stamp_ms: self.world.now_ms, entropy: [7; 16], command };
+        let entry = Entry { stamp_ms: self.world.now_ms, unix_ms: 0, entropy: [7; 16], command };
         let reply = self.world.state.apply(self.world.index, &entry);
         let state = &self.world.state;
         world::check_after(self.world.index, state)?;

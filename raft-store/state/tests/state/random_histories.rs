@@ -590,7 +590,7 @@ proptest! {
 
     #[test]
     fn arbitrary_command_never_panics_and_round_trips(stamp_ms in any::<u64>(), index in any::<u64>(), step in any::<u32>()) {
-        let entry = Entry { stamp_ms, entropy: [1; 16], command: Command::RaiseFeatureLevel { level: step } };
+        let entry = Entry { stamp_ms, unix_ms: 0, entropy: [1; 16], command: Command::RaiseFeatureLevel { level: step } };
         let bytes = sdm_state::encoding::envelope::encode_entry(&entry);
         prop_assert_eq!(sdm_state::encoding::envelope::decode_entry(&bytes), Ok(entry.clone()));
         let mut world = World::founded();

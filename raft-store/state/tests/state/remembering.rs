@@ -43,7 +43,7 @@ fn again(world: &World, id: TxnId, spec: &Spec, looked_up_ms: u64) -> Entry {
         limit: None,
         labels: Default::default(),
     };
-    Entry { stamp_ms: world.now_ms, entropy: [1; 16], command: Command::Begin(begin) }
+    Entry { stamp_ms: world.now_ms, unix_ms: 0, entropy: [1; 16], command: Command::Begin(begin) }
 }
 
 /// Returns the state of a member that restarted from a snapshot.

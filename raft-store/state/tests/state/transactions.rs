@@ -426,7 +426,8 @@ fn request_with_evicted_result_never_runs_twice() {
             limit: None,
             labels: Default::default(),
         };
-        let entry = sdm_state::Entry { stamp_ms: world.now_ms, entropy: [0; 16], command: Command::Begin(begin) };
+        let entry =
+            sdm_state::Entry { stamp_ms: world.now_ms, unix_ms: 0, entropy: [0; 16], command: Command::Begin(begin) };
         world.state.apply(world.index, &entry);
     }
     assert!(!world.state.txns.contains(&id), "forgotten");

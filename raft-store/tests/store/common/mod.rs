@@ -117,7 +117,7 @@ pub async fn snapshot(state_machine: &mut StateMachine, entries: Vec<LogEntry>) 
 /// An entry with a command that always can be applied.
 pub fn tick(term: u64, index: u64) -> LogEntry {
     let command = sdm_state::Command::Tick;
-    let entry = sdm_state::Entry { stamp_ms: index * 1000, entropy: [0; 16], command };
+    let entry = sdm_state::Entry { stamp_ms: index * 1000, unix_ms: 0, entropy: [0; 16], command };
     LogEntry { log_id: id(term, index), payload: Payload::Normal(entry.into()) }
 }
 

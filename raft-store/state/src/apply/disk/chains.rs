@@ -210,6 +210,7 @@ impl State {
                 volumes: volumes.clone(),
                 created_by: txn.id,
                 created_ms: self.meta.clock_ms,
+                created_unix_ms: txn.began_unix_ms,
                 description: blueprint.description.clone(),
                 template: blueprint.template,
                 unmeasured_since: None,

@@ -367,6 +367,7 @@ impl State {
             volumes: chain.clone(),
             created_by: txn.id,
             created_ms: self.meta.clock_ms,
+            created_unix_ms: txn.began_unix_ms,
             description: String::new(),
             template: false,
             unmeasured_since: None,

@@ -191,7 +191,7 @@ impl History {
         self.story.push(format!("{:>7} ms  {command:?}", self.now_ms));
         self.index += 1;
         let entropy = [u8::try_from(self.index % 251).unwrap_or_default(); 16];
-        let entry = Entry { stamp_ms: self.now_ms, entropy, command };
+        let entry = Entry { stamp_ms: self.now_ms, unix_ms: 0, entropy, command };
         let before = self.state.clone();
         let reply = self.state.apply(self.index, &entry);
         crate::world::check_after(self.index, &self.state)?;

@@ -123,7 +123,7 @@ impl World {
     pub fn apply(&mut self, command: Command) -> Reply {
         self.index += 1;
         let entropy = [u8::try_from(self.index % 251).unwrap_or(0); 16];
-        let entry = Entry { stamp_ms: self.now_ms, entropy, command };
+        let entry = Entry { stamp_ms: self.now_ms, unix_ms: 0, entropy, command };
         let reply = self.state.apply(self.index, &entry);
         self.entries.push(entry.clone());
         if self.checks_each_entry
