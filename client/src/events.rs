@@ -33,6 +33,8 @@ impl<'a> EventWatch<'a> {
             match self.subscription.next(open).await {
                 Ok(Received::Message(response)) => {
                     self.request.since_index = Some(response.index);
+                    // The limit only selects where the watch starts.
+                    self.request.limit = 0;
                     return Ok(Some(response));
                 }
                 Ok(Received::Lost { closed: true, .. }) if self.request.once => return Ok(None),

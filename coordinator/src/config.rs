@@ -7,6 +7,7 @@ use sdm_proto::net::Transport;
 use sdm_proto::runtime::BootClock;
 use sdm_proto::runtime::Clock;
 use sdm_raft_store::MemberDisk;
+use sdm_raft_store::archive::ArchiveSettings;
 use sdm_raft_store::raft::LogCut;
 use sdm_raft_store::raft::RaftTiming;
 use sdm_state::tables::members::FEATURE_LEVEL_MAX;
@@ -59,6 +60,8 @@ pub struct MemberConfig {
     /// The clock for leases and deadlines.
     pub clock: Arc<dyn Clock>,
     pub timing: RaftTiming,
+    /// Without an archive, the member knows only the history that the state keeps.
+    pub archive: Option<ArchiveSettings>,
     /// Scheduled backups use real files and the wall clock, so they are off unless this is set.
     pub backups: Option<BackupSchedule>,
     /// When to snapshot and purge the log. Only tests change the default.
@@ -86,6 +89,7 @@ impl MemberConfig {
             clock: Arc::new(BootClock),
             timing: RaftTiming::default(),
             backups: None,
+            archive: None,
             log_cut: LogCut::default(),
             feature_level_max: FEATURE_LEVEL_MAX,
             disk: None,

@@ -17,8 +17,9 @@
 //! - `config`, `error`: settings and exit errors.
 //! - `consensus`: [`Core`], the handle for proposals, reads and session leases.
 //! - `raft`, `membership`: Raft RPCs and membership changes.
-//! - `background`: periodic tasks. As an exception, `leaf_sizes` imports `request`.
+//! - `background`: periodic tasks. As an exception, `leaf_sizes` imports `request`, and `archiver` imports `history`.
 //! - `present`: converts state rows to API messages.
+//! - `history`: searches transactions and events in the state and in the archives. `Core` holds its handle.
 //! - `request`: helpers that the request handlers share.
 //! - `gateway`: the streams to workers.
 //! - `services`: the gRPC services.
@@ -34,6 +35,7 @@ mod config;
 pub mod consensus;
 mod error;
 mod gateway;
+mod history;
 mod http;
 mod lifecycle;
 mod membership;

@@ -24,6 +24,9 @@ pub const PAGE_SIZE_DEFAULT: usize = 100;
 /// Largest page size. Keeps a page below one megabyte.
 pub const PAGE_SIZE_MAX: usize = 1000;
 
+/// Largest `limit` of a query of the history. A member reads that many records within the first call.
+pub const HISTORY_LIMIT_MAX: u32 = 100_000;
+
 /// Assignments that one worker is sent at once; the rest wait in the state.
 pub const ASSIGNMENTS_MAX: usize = 256;
 

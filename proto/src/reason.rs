@@ -59,6 +59,12 @@ pub enum Reason {
     AnnouncedOtherwise,
     /// The data directory belongs to a member with a different name.
     AnotherName,
+    /// A member's history archive lacks records that it has yet to write or to fetch from another member.
+    ArchiveBehind,
+    /// A database of a member's history archive is damaged, and its records are not repaired.
+    ArchiveDamaged,
+    /// A member cannot write its history archive, usually because the file system is nearly full.
+    ArchiveWriteFailed,
     /// The worker cannot decode an assignment, usually because it needs an upgrade.
     AssignmentUnreadable,
     /// The operation is not allowed while the disk is attached to a host.
@@ -133,6 +139,8 @@ pub enum Reason {
     BadKind,
     /// The label of the lock session contains a control character.
     BadLabel,
+    /// The limit of a list is too large.
+    BadLimit,
     /// The value is not a lock id.
     BadLockId,
     /// The lock set is empty, too large or otherwise invalid.
@@ -377,6 +385,8 @@ pub enum Reason {
     HashWrong,
     /// The operation is not possible for a disk that has snapshots.
     HasSnapshots,
+    /// No reachable member has the transactions or events of some log entries.
+    HistoryGap,
     /// Several hosts with this name have the disk attached.
     HostAmbiguous,
     /// The disk is attached to several hosts, so the request must name one.

@@ -8,10 +8,12 @@
 //! - `view`: the applied state that readers see.
 //! - `open`, `seed`: opening a data directory, and creating one from a given state.
 //! - `backup`, `offline`: backup files, and inspection of a stopped member.
+//! - `archive`: the history of finished transactions and events, in sled.
 //! - `fatal`: the first disk failure. The member stops when [`Fatal`] fires.
 
 #![forbid(unsafe_code)]
 
+pub mod archive;
 pub mod backup;
 pub mod disk;
 pub mod entry;

@@ -65,7 +65,7 @@ const EXAMPLES: &[&str] = &[
     "lock release|812 --session 41/41",
     "lock break|812 --reason \"hung script\"",
     "lock acquire|backup --wait 5m -- ./backup.sh",
-    "txn list|--open",
+    "txn list|--object web-01 --kind disk-delete --since 2026-11-01",
     "txn log|--object disk/web-01 --since 2h -o jsonl",
     "txn watch|6f1c2a0e-8f0b-5c53-9d0e-0d6a2d0f7a11",
     "txn retry|6f1c2a0e-8f0b-5c53-9d0e-0d6a2d0f7a11",

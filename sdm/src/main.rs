@@ -30,6 +30,7 @@ mod values;
 mod views;
 
 use output::ExitCode;
+use sdm_raft_store::archive;
 
 /// A loaded member spends an eighth of its CPU time on allocation; mimalloc halves that.
 #[global_allocator]
@@ -41,6 +42,10 @@ fn main() -> std::process::ExitCode {
         logging::begin(logging::LogFormat::of_environment());
         let code = sdm_storage_worker::io_process_main();
         return std::process::ExitCode::from(u8::try_from(code).unwrap_or(ExitCode::Internal.number()));
+    }
+    if std::env::args_os().nth(1).is_some_and(|argument| argument == archive::PROCESS_ARGUMENT) {
+        let served = archive::process_main(std::env::args_os().nth(2).unwrap_or_default().as_ref());
+        return std::process::ExitCode::from(u8::from(served.is_err()));
     }
     _ = sdm_proto::metrics::COMMIT.set(commands::version::COMMIT);
     std::process::ExitCode::from(cli::run().number())

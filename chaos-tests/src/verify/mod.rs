@@ -24,6 +24,7 @@ pub use serving::Agreement;
 pub use serving::await_agreement;
 pub use serving::await_service;
 pub use serving::status;
+pub use txns::compare_archives;
 
 use crate::checkers;
 use crate::history::Guarantee;

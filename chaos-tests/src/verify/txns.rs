@@ -9,10 +9,36 @@ use sdm_client::services::transactions;
 use sdm_proto::wire::v1;
 use std::collections::BTreeMap;
 
+/// More than the state keeps, so that a list reaches into the history archive. A long run cannot list everything.
+const LISTED_MAX: u32 = 25_000;
+
+fn request(page: Option<v1::PageRequest>) -> v1::ListTransactionsRequest {
+    v1::ListTransactionsRequest { page, limit: LISTED_MAX, ..Default::default() }
+}
+
+/// Checks that all members list the same transactions, and that the history has no gap.
+pub async fn compare_archives(members: Vec<Endpoints>, history: &History) {
+    let mut first = None;
+    for member in members {
+        let call = |channel, page| async move { transactions(channel).list_transactions(request(page)).await };
+        let lines = |list: v1::ListTransactionsResponse| {
+            let gaps = list.coverage.into_iter().flat_map(|coverage| coverage.gaps).map(Err);
+            (gaps.chain(list.items.into_iter().map(|txn| Ok(txn.id))).collect(), list.page)
+        };
+        let problem = match member.list::<Result<String, v1::HistoryGap>, _, _>(LIST_TIMEOUT, call, lines).await {
+            Err(why) => format!("cannot list its history: {why}"),
+            Ok(listed) => match listed.into_iter().collect::<Result<Vec<_>, _>>() {
+                Err(gap) => format!("has a gap in its history: {gap:?}"),
+                Ok(ids) if *first.get_or_insert_with(|| ids.clone()) == ids => continue,
+                Ok(_) => "and the first member list different histories".to_owned(),
+            },
+        };
+        history.violated(Guarantee::Kept, format!("{} {problem}", member.address()));
+    }
+}
+
 pub async fn compare(member: &mut Endpoints, history: &History) {
-    let call = |channel, page| async move {
-        transactions(channel).list_transactions(v1::ListTransactionsRequest { page, ..Default::default() }).await
-    };
+    let call = |channel, page| async move { transactions(channel).list_transactions(request(page)).await };
     match member.list(LIST_TIMEOUT, call, |list| (list.items, list.page)).await {
         Ok(listed) => compare_all(history, &listed.into_iter().map(|txn| (txn.id.clone(), txn)).collect()),
         Err(why) => {

@@ -1,5 +1,6 @@
 //! Background tasks of a member.
 //!
+//! - `archiver`: fills and repairs the history archive.
 //! - `backups`: writes and rotates this member's scheduled backups.
 //! - `certificates`: follows revocations, records certificates and renews this member's own.
 //! - `collector`: proposes the deletion of garbage that is due.
@@ -8,6 +9,7 @@
 //! - `timekeeper`: advances the cluster clock and expires sessions, on the leader.
 //! - `version_report`: reports this member's version and raises the feature level.
 
+pub(crate) mod archiver;
 pub(crate) mod backups;
 pub(crate) mod certificates;
 pub(crate) mod collector;

@@ -15,6 +15,7 @@ use crate::consensus::reachability::Reachability;
 use crate::consensus::staleness::LastRead;
 use crate::consensus::stop_reason::StopReason;
 use crate::consensus::stopwatch::Stopwatch;
+use crate::history::History;
 use futures_util::future::BoxFuture;
 use sdm_proto::auth::CallCredentials;
 use sdm_proto::auth::ClusterSecret;
@@ -120,6 +121,8 @@ pub(crate) struct Inner {
     pub domain_totals: watch::Sender<Arc<DomainTotals>>,
     /// The sessions of workers that connected to this member and accept plain text. Empty without TLS.
     pub plain_text_workers: Mutex<BTreeMap<WorkerId, u64>>,
+    /// `None` if this member has no history archive.
+    pub history: Option<History>,
     pub local: LocalIdentity,
     pub membership: tokio::sync::Mutex<()>,
     pub stop_reason: StopReason,

@@ -1,5 +1,6 @@
 //! Starts and stops Raft together with the background tasks.
 
+use crate::background::archiver;
 use crate::background::backups;
 use crate::background::certificates;
 use crate::background::collector::Collector;
@@ -33,6 +34,7 @@ use crate::consensus::staleness::LastRead;
 use crate::consensus::stop_reason::StopReason;
 use crate::consensus::stopwatch::Stopwatch;
 use crate::error::MemberError;
+use crate::history::History;
 use crate::membership;
 use crate::raft::PeerNetwork;
 use crate::server;
@@ -43,6 +45,7 @@ use sdm_raft_store::Fatal;
 use sdm_raft_store::Opened;
 use sdm_raft_store::Payload;
 use sdm_raft_store::Raft;
+use sdm_raft_store::archive::Archive;
 use sdm_raft_store::raft_config;
 use sdm_raft_store::snapshot::drive_snapshots;
 use sdm_state::Command;
@@ -97,6 +100,8 @@ impl Tasks {
         loops.spawn(drive_snapshots(raft.clone(), opened.snapshot_trigger));
         let (reads, readers) = Coalescer::new();
         let (renewals, renewers) = Coalescer::new();
+        let archive = |settings| Archive::new(&config.data_dir, opened.identity.cluster_id, settings);
+        let history = config.archive.clone().map(archive).map(History::new);
         let core = Core {
             inner: Handle::new(Inner {
                 name: config.name.clone(),
@@ -123,6 +128,7 @@ impl Tasks {
                 log_syncs,
                 domain_totals: watch::Sender::default(),
                 plain_text_workers: Mutex::default(),
+                history,
                 local,
                 membership: tokio::sync::Mutex::default(),
                 stop_reason: StopReason::default(),
@@ -138,6 +144,7 @@ impl Tasks {
         loops.spawn(timekeeper::run(core.clone()));
         loops.spawn(display_clock::run(core.clone()));
         loops.spawn(divergence::run(core.clone()));
+        loops.spawn(archiver::run(core.clone()));
         if let Some(schedule) = &config.backups {
             loops.spawn(backups::run(core.clone(), schedule.clone(), config.data_dir.clone()));
         }

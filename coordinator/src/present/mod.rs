@@ -1,7 +1,7 @@
 //! Pure functions that convert rows of the state to API messages. They omit secrets, except for the transfer ticket
 //! that an import or export needs.
 //!
-//! - `attachment`, `disk`, `domain`, `garbage`, `job`, `lock`, `transaction`, `volume`, `worker`: one kind of row each.
+//! - `attachment`, `disk`, `domain`, `event`, `garbage`, `job`, `lock`, `transaction`, `volume`, `worker`: one kind of row each.
 //! - `dry_run`: the plan of an operation that was not started.
 //! - `phase_text`: one sentence on what a transaction is doing.
 //! - `next_action`: who must act next on an open transaction, and the commands that help.
@@ -10,6 +10,7 @@ mod attachment;
 mod disk;
 mod domain;
 mod dry_run;
+mod event;
 mod garbage;
 mod job;
 mod lock;
@@ -25,6 +26,7 @@ pub(crate) use domain::domain;
 pub(crate) use domain::state_word as domain_state;
 pub(crate) use domain::why_unreachable as domain_unreachable_reason;
 pub(crate) use dry_run::dry_run;
+pub(crate) use event::event;
 pub(crate) use garbage::blocked_by as garbage_blocker;
 pub(crate) use garbage::collection_plan;
 pub(crate) use garbage::garbage;

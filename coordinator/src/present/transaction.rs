@@ -48,6 +48,7 @@ pub(crate) fn without_history(state: &State, txn: &Txn) -> v1::Transaction {
         phase_reason,
         began_ms: txn.began_ms,
         began_unix_ms: txn.began_unix_ms,
+        began_index: txn.began_index,
         finished_ms: txn.finished_ms,
         deadline_ms: deadline_ms(state, txn, work),
         retry_at_ms: work.filter(|work| work.attempt.is_none()).map_or(0, |work| work.retry_at_ms),

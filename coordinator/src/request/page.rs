@@ -36,6 +36,15 @@ impl<K: Display + FromStr + Ord + Clone + Default> Page<K> {
         self.after.clone().unwrap_or_default()
     }
 
+    pub(crate) fn size(&self) -> usize {
+        self.size
+    }
+
+    /// The token of the page that follows the row with this key.
+    pub(crate) fn token_after(&self, key: K) -> String {
+        format!("{}:{key}", self.list)
+    }
+
     /// Takes one page from rows in rising order.
     pub(crate) fn take<T>(&self, rows: impl Iterator<Item = (K, T)>, revision: u64) -> (Vec<T>, v1::PageResponse) {
         let mut items = Vec::new();
@@ -43,7 +52,7 @@ impl<K: Display + FromStr + Ord + Clone + Default> Page<K> {
         let mut next_page_token = String::new();
         for (key, row) in rows.filter(|(key, _)| self.after.as_ref().is_none_or(|after| key > after)) {
             if items.len() == self.size {
-                next_page_token = last.map(|last: K| format!("{}:{last}", self.list)).unwrap_or_default();
+                next_page_token = last.map(|last| self.token_after(last)).unwrap_or_default();
                 break;
             }
             items.push(row);

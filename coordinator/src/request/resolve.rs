@@ -36,10 +36,12 @@ pub(crate) fn txn_id(text: &str) -> Result<TxnId, Refusal> {
     })
 }
 
-/// Checks that `text` is a prefix of a known kind, because any other filter would silently match nothing.
-pub(crate) fn check_kind_prefix(of: &str, text: &str, known: &[&str]) -> Result<(), Refusal> {
-    if known.iter().any(|kind| kind.starts_with(text)) {
-        return Ok(());
+/// Returns `text` in lower case. It must be a prefix of a known kind, because any other filter would silently match
+/// nothing.
+pub(crate) fn kind_prefix(of: &str, text: &str, known: &[&str]) -> Result<String, Refusal> {
+    let prefix = text.to_lowercase();
+    if known.iter().any(|kind| kind.starts_with(&prefix)) {
+        return Ok(prefix);
     }
     let message = format!("no {of} kind starts with {:?}", short(text));
     Err(Refusal::new(Class::Invalid, Reason::BadKind, message).hint(format!("known kinds: {}", known.join(", "))))
@@ -253,9 +255,9 @@ mod tests {
     #[test]
     fn list_filter_accepts_only_known_kinds() {
         for text in ["", "disk", "disk-move"] {
-            assert!(check_kind_prefix("transaction", text, &Spec::KINDS).is_ok(), "{text}");
+            assert!(kind_prefix("transaction", text, &Spec::KINDS).is_ok(), "{text}");
         }
-        let refusal = check_kind_prefix("transaction", "snapshots", &Spec::KINDS).unwrap_err();
+        let refusal = kind_prefix("transaction", "snapshots", &Spec::KINDS).unwrap_err();
         assert_eq!(refusal.reason, "BAD_KIND");
         assert!(refusal.hint.as_str().contains("snapshot-create"), "{}", refusal.hint);
     }

@@ -1,7 +1,9 @@
-//! `EventService`: streams the events after a log index, then new events as they occur. Events come from the applied
-//! state, which is the same on every member, so a watch can resume on another member.
+//! `EventService`: streams the events after a log index, then new events as they occur. All members have the same
+//! history, so a watch can resume on another member.
 
 use crate::consensus::core::Core;
+use crate::history::search;
+use crate::history::search::Gaps;
 use crate::request::call::Call;
 use crate::request::resolve;
 use crate::request::stale;
@@ -12,8 +14,8 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::event_service_server::EventService;
-use sdm_state::State;
-use sdm_state::tables::events::Event;
+use sdm_raft_store::archive::Query;
+use sdm_raft_store::archive::Spans;
 use sdm_state::tables::events::Kind;
 use std::pin::Pin;
 use std::time::Duration;
@@ -28,7 +30,7 @@ use tonic::Status;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Events per response, unless a single entry has more. This stays far below the message size limit.
-const EVENTS_PER_ANSWER: usize = 500;
+const EVENTS_PER_ANSWER: u32 = 500;
 
 #[derive(Clone)]
 pub struct EventApi {
@@ -42,7 +44,7 @@ impl EventApi {
     }
 
     async fn watch(&self, asked: v1::WatchEventsRequest) -> Result<EventWatch, Refusal> {
-        resolve::check_kind_prefix("event", &asked.kind, &Kind::ALL.map(Kind::word))?;
+        let kind_prefix = resolve::kind_prefix("event", &asked.kind, &Kind::ALL.map(Kind::word))?;
         if stale::is_requested() && !asked.once {
             return Err(stale::not_allowed("following events"));
         }
@@ -51,9 +53,23 @@ impl EventApi {
         changes.mark_unchanged();
         let view = Call::begin(&self.core).read().await?;
         let state = &view.state;
+        let query = Query {
+            count: EVENTS_PER_ANSWER,
+            kind_prefix,
+            object: asked.object,
+            actor: asked.actor,
+            since_unix_ms: asked.since_unix_ms,
+            until_unix_ms: asked.until_unix_ms,
+            ..Query::default()
+        };
         let since = match asked.since_index {
-            None => state.events_floor(),
-            Some(since) => complete_after(state, since)?,
+            Some(since) => since,
+            None if !asked.once && asked.since_unix_ms == 0 && asked.limit == 0 => state.events_floor(),
+            None if asked.allow_gaps => 0,
+            None => {
+                let any = Query { count: 1, ..Query::default() };
+                search::page::<v1::ClusterEvent>(&self.core, state, &any).await.gaps.entries().last()
+            }
         };
         if since > state.applied_index() {
             let message =
@@ -61,32 +77,50 @@ impl EventApi {
             return Err(Refusal::new(Class::Invalid, Reason::IndexInFuture, message)
                 .hint("the index may be from another cluster; retry without --since"));
         }
-        let until = asked.once.then(|| state.applied_index());
-        let (core, kind) = (self.core.clone(), asked.kind);
-        let heartbeat_at = Instant::now() + HEARTBEAT_INTERVAL;
-        Ok(EventWatch { core, changes, since, kind, until, has_responded: false, heartbeat_at, ended: false })
+        let mut watch = EventWatch {
+            core: self.core.clone(),
+            changes,
+            query: Query { after: since, ..query },
+            limit: asked.limit,
+            reported_gaps: asked.allow_gaps.then(Spans::default),
+            until: asked.once.then(|| state.applied_index()),
+            first: None,
+            has_responded: false,
+            heartbeat_at: Instant::now() + HEARTBEAT_INTERVAL,
+            ended: false,
+        };
+        // The call itself fails if the requested events are gone.
+        watch.first = watch.answer().await?;
+        Ok(watch)
     }
 }
 
-/// Returns `since` if all events after it are still retained.
-fn complete_after(state: &State, since: u64) -> Result<u64, Refusal> {
-    let floor = state.events_floor();
-    if since >= floor {
-        return Ok(since);
-    }
+/// The refusal for a watch that would miss events after `since`.
+fn compacted(since: u64, gaps: &Gaps) -> Refusal {
+    let floor = gaps.entries().last();
     let message = format!(
         "some events after index {since} are no longer retained: the history is complete only after index {floor}"
     );
-    Err(Refusal::new(Class::Precondition, Reason::Compacted, message)
-        .hint(format!("the missed events cannot be recovered; to continue: sdm events --since {floor}"))
-        .blocker("index", floor.to_string(), "the oldest index after which all events are retained"))
+    let outlook = match gaps.may_exist() {
+        true => "a member that did not answer may have the missed events (see sdm status)",
+        false => "the missed events cannot be recovered",
+    };
+    Refusal::new(Class::Precondition, Reason::Compacted, message)
+        .hint(format!("{outlook}; to continue: sdm events --since {floor}"))
+        .blocker("index", floor.to_string(), "the oldest index after which all events are retained")
 }
 
 struct EventWatch {
     core: Core,
     changes: watch::Receiver<Option<u64>>,
-    since: u64,
-    kind: String,
+    /// `after` is the index up to which all events were sent.
+    query: Query,
+    /// Applies to the first response.
+    limit: u32,
+    /// `None` if a gap ends the watch.
+    reported_gaps: Option<Spans>,
+    /// The first response, until it is sent.
+    first: Option<v1::WatchEventsResponse>,
     /// The index at which the watch ends. `None` follows new events.
     until: Option<u64>,
     /// Whether a response was sent. Reset to force a heartbeat.
@@ -106,11 +140,14 @@ impl EventWatch {
     }
 
     async fn next(&mut self) -> Option<Result<v1::WatchEventsResponse, Refusal>> {
-        if self.ended || (self.has_responded && self.until.is_some_and(|until| self.since >= until)) {
+        if let Some(first) = self.first.take() {
+            return Some(Ok(first));
+        }
+        if self.ended || (self.has_responded && self.until.is_some_and(|until| self.query.after >= until)) {
             return None;
         }
         loop {
-            let answer = match self.answer() {
+            let answer = match self.answer().await {
                 Ok(answer) => answer,
                 Err(refusal) => return Some(Err(refusal)),
             };
@@ -132,51 +169,33 @@ impl EventWatch {
     }
 
     /// The next response, or `None` if there is nothing new.
-    fn answer(&mut self) -> Result<Option<v1::WatchEventsResponse>, Refusal> {
+    async fn answer(&mut self) -> Result<Option<v1::WatchEventsResponse>, Refusal> {
         let view = self.core.view();
-        let state = &view.state;
-        loop {
-            let since = complete_after(state, self.since)?;
-            let (events, index) = whole_entries(state, since);
-            let events: Vec<v1::ClusterEvent> =
-                events.into_iter().filter(|event| event.kind.word().starts_with(&self.kind)).map(shown).collect();
-            self.since = index;
-            let at_end = index >= state.applied_index();
-            // Entries without a matching event get no response of their own. The next heartbeat covers them.
-            if events.is_empty() && self.has_responded && !(at_end && self.until.is_some()) {
-                if at_end {
-                    return Ok(None);
-                }
-                continue;
-            }
-            self.has_responded = true;
-            return Ok(Some(v1::WatchEventsResponse { events, index, clock_ms: self.core.display_clock_ms(state) }));
+        let (core, state) = (&self.core, &view.state);
+        let limit = std::mem::take(&mut self.limit);
+        let found = search::first_page::<v1::ClusterEvent>(core, state, &self.query, limit).await?;
+        let mut gaps = Vec::new();
+        if let Some(reported) = &mut self.reported_gaps {
+            gaps = search::describe::<v1::ClusterEvent>(core, state, &self.query, &found.gaps.without(reported)).await;
+            *reported = reported.union(&found.gaps.entries());
+        } else if !found.gaps.entries().is_empty() {
+            return Err(compacted(self.query.after, &found.gaps));
         }
-    }
-}
-
-/// A batch of events after `since` that never splits a log entry, and the index up to which it is complete.
-fn whole_entries(state: &State, since: u64) -> (Vec<&Event>, u64) {
-    let mut events: Vec<&Event> = Vec::new();
-    for event in state.events_after(since) {
-        let last = events.last().map(|last| last.index);
-        if events.len() >= EVENTS_PER_ANSWER && last != Some(event.index) {
-            return (events, last.unwrap_or(since));
+        let last = found.records.last().filter(|_| found.has_more);
+        let index = last.map_or(state.applied_index().max(self.query.after), |event| event.index);
+        self.query.after = index;
+        // Entries without a matching event get no response of their own. The next heartbeat covers them.
+        if found.records.is_empty() && gaps.is_empty() && self.has_responded && self.until.is_none() {
+            return Ok(None);
         }
-        events.push(event);
-    }
-    (events, state.applied_index().max(since))
-}
-
-pub(crate) fn shown(event: &Event) -> v1::ClusterEvent {
-    v1::ClusterEvent {
-        index: event.index,
-        ordinal: event.ordinal,
-        at_ms: event.at_ms,
-        kind: event.kind.word().to_owned(),
-        object: event.object.clone(),
-        transaction_id: event.txn.map(|txn| txn.to_string()).unwrap_or_default(),
-        text: event.text.to_string(),
+        self.has_responded = true;
+        let coverage = Some(v1::HistoryCoverage { gaps, truncated: found.truncated });
+        Ok(Some(v1::WatchEventsResponse {
+            events: found.records,
+            index,
+            clock_ms: core.display_clock_ms(state),
+            coverage,
+        }))
     }
 }
 
@@ -195,34 +214,5 @@ impl EventService for EventApi {
     ) -> Result<Response<Self::WatchEventsStream>, Status> {
         let watch = self.watch(request.into_inner()).await.map_err(|refusal| to_status(&refusal))?;
         Ok(Response::new(Box::pin(watch.into_stream())))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::test_state::Sample;
-
-    #[test]
-    fn expired_index_is_refused_with_oldest_available() {
-        let mut sample = Sample::new();
-        assert_eq!(complete_after(&sample.state, 0), Ok(0));
-        sample.state.meta.events_floor = 7;
-        let refusal = complete_after(&sample.state, 6).unwrap_err();
-        assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Precondition, "COMPACTED"));
-        assert_eq!(refusal.blockers[0].id, "7");
-        assert!(refusal.hint.as_str().contains("--since 7"), "{refusal}");
-        assert_eq!(complete_after(&sample.state, 7), Ok(7));
-    }
-
-    #[test]
-    fn responses_hold_whole_entries_and_last_index() {
-        let sample = Sample::with_disk();
-        let (events, index) = whole_entries(&sample.state, 0);
-        assert_eq!(index, sample.state.applied_index());
-        assert_eq!(events.len(), sample.state.events.len());
-        let middle = events.get(events.len() / 2).map_or(0, |event| event.index);
-        let (later, _) = whole_entries(&sample.state, middle);
-        assert!(later.iter().all(|event| event.index > middle));
     }
 }

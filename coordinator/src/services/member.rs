@@ -8,6 +8,7 @@ use crate::consensus::keepalive;
 use crate::consensus::peers::node_id_of;
 use crate::consensus::propose;
 use crate::consensus::read;
+use crate::history;
 use crate::membership;
 use crate::membership::admission;
 use crate::server::peer_auth::check_name;
@@ -114,6 +115,7 @@ pub(crate) fn ping(core: &Core) -> wire::PingResponse {
         state: Some(state_hash(view.state.applied_index(), view.state.hash())),
         hashes: view.state.hashes.values().map(|point| state_hash(point.index, point.own)).collect(),
         leader_lost: false,
+        archive: history::status::of(core),
         backups: crate::background::backups::report(core),
         tls: tls_status(core, &view.state),
     }
@@ -165,6 +167,22 @@ impl MemberService for MemberApi {
         let leader_lost = leader != 0 && forward::leader_probe::has_lost(&self.core, leader).await;
         let role = role(&self.core).to_owned();
         Ok(Response::new(wire::PingResponse { role, leader_lost, ..ping(&self.core) }))
+    }
+
+    async fn search_archive(
+        &self,
+        request: Request<wire::SearchArchiveRequest>,
+    ) -> Result<Response<wire::SearchArchiveResponse>, Status> {
+        self.member(&request)?;
+        history::peers::serve_search(&self.core, request.into_inner()).await.map(Response::new).map_err(refused)
+    }
+
+    async fn fetch_archive(
+        &self,
+        request: Request<wire::FetchArchiveRequest>,
+    ) -> Result<Response<wire::FetchArchiveResponse>, Status> {
+        self.member(&request)?;
+        history::peers::serve_fetch(&self.core, request.into_inner()).await.map(Response::new).map_err(refused)
     }
 
     async fn join(&self, request: Request<wire::JoinRequest>) -> Result<Response<wire::JoinResponse>, Status> {

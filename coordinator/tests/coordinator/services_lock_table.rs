@@ -181,7 +181,7 @@ async fn broken_lock_is_reported_with_next_keepalive() {
 async fn events_resume_after_index_and_explanations_have_hints() {
     let (stage, _gate) = furnished().await;
     let mut events = EventServiceClient::new(stage.link.clone());
-    let ask = |since_index, once| v1::WatchEventsRequest { since_index, kind: String::new(), once };
+    let ask = |since_index, once| v1::WatchEventsRequest { since_index, once, ..Default::default() };
     let mut all = Vec::new();
     let mut last = 0;
     let mut stream = answer(events.watch_events(ask(None, true)).await).unwrap();

@@ -23,6 +23,7 @@ const TABLE: &[(&str, &[Role], &[&str])] = &[
     ("grpc.reflection.v1alpha.ServerReflection", EVERYONE, &["ServerReflectionInfo"]),
     ("sdm.internal.v1.MemberService", MEMBERS, &["Forward", "ForwardStream", "ReadIndex", "KeepAlive", "Ping"]),
     ("sdm.internal.v1.MemberService", MEMBERS, &["Join", "Admit", "ChangeMembership", "CheckIn"]),
+    ("sdm.internal.v1.MemberService", MEMBERS, &["SearchArchive", "FetchArchive"]),
     ("sdm.internal.v1.RaftService", MEMBERS, &["Append", "StreamAppend", "Vote", "PreVote"]),
     ("sdm.internal.v1.RaftService", MEMBERS, &["InstallSnapshot", "TransferLeader"]),
     ("sdm.internal.v1.WorkerDataService", MEMBERS, &["GetProgress", "InspectDomain", "AdoptDomain"]),

@@ -7,6 +7,7 @@
 //! DATA_DIR/log/            the log's segments
 //! DATA_DIR/snapshots/      snap-TERM-NODE-INDEX
 //! DATA_DIR/backups/        scheduled backups, unless they are configured elsewhere
+//! DATA_DIR/archive/        the history; see `archive`
 //! ```
 
 use super::IDENTITY_FILE;
@@ -18,6 +19,7 @@ use super::real_files::RealFiles;
 use super::real_files::drop_cached;
 use super::real_files::sync_directory;
 use super::segments::SegmentDatabase;
+use crate::archive;
 use crate::fatal::REPLACE_MEMBER;
 use rustix::fs::FlockOperation;
 use rustix::fs::flock;
@@ -129,7 +131,8 @@ pub(super) fn lock_for_test(dir: &Path, closed: watch::Sender<()>) -> DataDirLoc
 
 /// Refuses a non-empty directory unless it belongs to a member or to an interrupted first start.
 fn refuse_foreign(dir: &Path) -> Result<(), OpenDataDirError> {
-    let ours = [LOCK_FILE, LOG_DIRECTORY, SNAPSHOT_DIRECTORY, IDENTITY_FILE, WITNESS_FILE, LOST_AND_FOUND];
+    let ours =
+        [LOCK_FILE, LOG_DIRECTORY, SNAPSHOT_DIRECTORY, IDENTITY_FILE, WITNESS_FILE, LOST_AND_FOUND, archive::DIRECTORY];
     let failed = |source| OpenDataDirError::Files { operation: "list", path: dir.to_owned(), source };
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir).map_err(failed)? {

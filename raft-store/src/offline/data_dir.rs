@@ -175,7 +175,7 @@ fn copy(dir: &Path, below: &Path) -> Result<Scratch, StoppedError> {
         let entry = entry.map_err(failed("list", dir))?;
         let name = entry.file_name();
         let to = scratch.0.join(&name);
-        if name == LOCK || name == LOST_AND_FOUND || name == DEFAULT_DIRECTORY {
+        if [LOCK, LOST_AND_FOUND, DEFAULT_DIRECTORY, crate::archive::DIRECTORY].iter().any(|skipped| name == *skipped) {
             continue;
         }
         if name == SNAPSHOTS { link_files(&entry.path(), &to)? } else { copy_tree(&entry.path(), &to, DEPTH_MAX)? }

@@ -226,6 +226,12 @@ impl State {
         self.index.txns_by_age.range(began_index..).filter_map(|(_, id)| self.txns.get(id))
     }
 
+    /// Transactions that began after entry `after` and before entry `before`, oldest first.
+    pub fn txns_between(&self, after: u64, before: u64) -> impl DoubleEndedIterator<Item = &Txn> + '_ {
+        let first = after.saturating_add(1);
+        self.index.txns_by_age.range(first..before.max(first)).filter_map(|(_, id)| self.txns.get(id))
+    }
+
     /// Finished transactions other than no-ops that got their outcome after entry `index`, in that order.
     pub fn txns_finished_after(&self, index: u64) -> impl Iterator<Item = &Txn> + '_ {
         let finished = self.index.finished_txns.range(index.saturating_add(1)..);

@@ -1,6 +1,7 @@
 //! `sdm coordinator`: runs a cluster member in the foreground until SIGINT or SIGTERM.
 
 use super::backup::BackupOptions;
+use super::common::archive_options::ArchiveOptions;
 use super::common::data_dir::data_dir_error_class;
 use super::common::listening::Listening;
 use super::common::timers::TimerOptions;
@@ -55,6 +56,8 @@ pub struct CoordinatorCommand {
     timers: TimerOptions,
     #[command(flatten)]
     backups: BackupOptions,
+    #[command(flatten)]
+    archive: ArchiveOptions,
     /// Exit when the parent thread exits, or at once if the parent process is not PID
     #[arg(long, hide = true, value_name = "PID", num_args = 0..=1, require_equals = true)]
     die_with_parent: Option<Option<u32>>,
@@ -78,6 +81,7 @@ impl CoordinatorCommand {
         let backups = self.backups.schedule(&self.data_dir)?;
         let mut config = MemberConfig::new(name, listen, self.data_dir.clone(), start);
         config.timing = self.timers.resolve()?;
+        config.archive = self.archive.resolve()?;
         Ok(MemberConfig { http_listen, advertise, stay_learner: self.learner, backups, secret, transport, ..config })
     }
 

@@ -33,6 +33,7 @@ mod snapshot;
 mod status;
 mod template;
 mod txn;
+mod txn_list;
 pub(crate) mod version;
 mod volume;
 mod worker;
@@ -125,9 +126,10 @@ pub enum Command {
     Gc(gc::GcCommand),
     /// List or follow cluster events
     ///
-    /// Each event carries the index of its log entry. --since resumes after that index at any member, without
+    /// Each event carries the index of its log entry. --since INDEX resumes after that index at any member, without
     /// duplicates or gaps. If some of those events are no longer retained, the command fails with COMPACTED and names
-    /// the oldest usable index. With -o jsonl, or with --follow -o json, each event is one line of JSON.
+    /// the oldest usable index. Other searches warn about each period that no member has. A time without an offset is
+    /// local time. With -o jsonl, or with --follow -o json, each event is one line of JSON.
     Events(events::EventsCommand),
     /// Explain any object: its state, holders, blockers, recent events and next commands
     Explain(explain::ExplainCommand),

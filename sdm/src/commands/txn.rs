@@ -1,18 +1,15 @@
 //! `sdm txn`: lists, shows, watches, retries and aborts transactions.
 
-use crate::commands::common::list_all;
 use crate::commands::common::wait_for_outcome;
+use crate::commands::txn_list::TxnFilter;
+use crate::commands::txn_list::list;
 use crate::context::Begun;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
-use crate::output::Format;
 use crate::output::Report;
 use crate::output::one_line;
-use crate::values::milliseconds;
-use crate::values::parse_duration;
 use crate::values::parse_request_id;
-use crate::views::List;
 use crate::views::TransactionDetail;
 use crate::views::TransactionView;
 use clap::Subcommand;
@@ -26,26 +23,25 @@ use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::AbortTransactionRequest;
 use sdm_proto::wire::v1::GetTransactionRequest;
 use sdm_proto::wire::v1::GetTransactionResponse;
-use sdm_proto::wire::v1::ListTransactionsRequest;
 use sdm_proto::wire::v1::RetryTransactionRequest;
 use serde::Serialize;
 
 #[derive(Subcommand, Debug)]
 pub enum TxnCommand {
     /// List transactions, newest last
+    ///
+    /// The list includes the history archive, which keeps a year by default. A warning names each period that no member
+    /// has. A time without an offset is local time.
     List {
         /// Show only unfinished transactions
         #[arg(long)]
         open: bool,
-        /// Filter by kind or kind prefix, such as disk or disk-move
-        #[arg(long, value_name = "KIND")]
-        kind: Option<String>,
         #[command(flatten)]
         filter: TxnFilter,
     },
     /// Print the audit log: transactions with their history, oldest first
     ///
-    /// With -o jsonl, each transaction is one line of JSON. Finished transactions are retained for a limited time.
+    /// With -o jsonl, each transaction is one line of JSON. The history archive keeps a year by default.
     Log {
         #[command(flatten)]
         filter: TxnFilter,
@@ -89,31 +85,6 @@ pub enum TxnCommand {
         #[arg(long)]
         dry_run: bool,
     },
-}
-
-#[derive(clap::Args, Debug, Default)]
-pub struct TxnFilter {
-    /// Filter by object, such as disk/web-01 or web-01
-    #[arg(long, value_name = "OBJECT")]
-    object: Option<String>,
-    /// Show only transactions started within this time on the cluster's clock, such as 30m or 2h
-    #[arg(long, value_name = "DURATION")]
-    since: Option<String>,
-    /// Filter by a substring of the initiator (user@host:pid)
-    #[arg(long, value_name = "TEXT")]
-    actor: Option<String>,
-}
-
-impl TxnFilter {
-    fn request(self) -> Result<ListTransactionsRequest, Refusal> {
-        let since = self.since.as_deref().map(|text| parse_duration("--since", text)).transpose()?;
-        Ok(ListTransactionsRequest {
-            object: self.object.unwrap_or_default(),
-            within_ms: since.map(milliseconds).unwrap_or_default(),
-            actor: self.actor.unwrap_or_default(),
-            ..Default::default()
-        })
-    }
 }
 
 /// The result of `--dry-run`.
@@ -160,12 +131,8 @@ impl Report for Aborted {
 impl TxnCommand {
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         match self {
-            Self::List { open, kind, filter } => {
-                let asked = filter.request()?;
-                list(context, ListTransactionsRequest { open_only: open, kind: kind.unwrap_or_default(), ..asked })
-                    .await
-            }
-            Self::Log { filter } => log(context, filter.request()?).await,
+            Self::List { open, filter } => list(context, &filter, open, false).await,
+            Self::Log { filter } => list(context, &filter, false, true).await,
             Self::Show { id } => show(context, &parse_id(&id)?).await,
             Self::Watch { id } => watch(context, &parse_id(&id)?).await,
             Self::Retry { id, dry_run } => retry(context, parse_id(&id)?, dry_run).await,
@@ -203,34 +170,6 @@ fn abort_recorded(txn: v1::Transaction) -> Failure {
     hints.extend(standing.next_commands.into_iter().filter(|command| !command.starts_with("sdm txn watch")));
     let refusal = Refusal::new(Class::Precondition, Reason::AbortRecorded, message).hint(hints.join("; "));
     Failure::from(refusal).of_request(&id)
-}
-
-async fn pages(context: &Context, asked: ListTransactionsRequest) -> Result<List<TransactionView>, Failure> {
-    let list = list_all::<_, TransactionView, _>(async |page| {
-        let request = ListTransactionsRequest { page: Some(page), ..asked.clone() };
-        let answer =
-            context.cluster.call(async |link| services::transactions(link).list_transactions(request.clone()).await);
-        answer.await.map(|answer| (answer.items, answer.page))
-    });
-    list.await
-}
-
-async fn list(context: &Context, asked: ListTransactionsRequest) -> Result<ExitCode, Failure> {
-    context.printer.print(&pages(context, asked).await?)
-}
-
-async fn log(context: &Context, asked: ListTransactionsRequest) -> Result<ExitCode, Failure> {
-    let list = pages(context, ListTransactionsRequest { with_history: true, ..asked }).await?;
-    if context.printer.format != Format::Table {
-        return context.printer.print(&list);
-    }
-    let clock_ms = list.items.iter().flat_map(|txn| [txn.began_ms, txn.finished_ms]).max().unwrap_or(0);
-    for transaction in list.items {
-        if !context.printer.print_next(&TransactionDetail { transaction, clock_ms })? {
-            break;
-        }
-    }
-    Ok(ExitCode::Done)
 }
 
 pub(super) async fn watch(context: &Context, id: &str) -> Result<ExitCode, Failure> {
@@ -298,8 +237,13 @@ async fn show(context: &Context, id: &str) -> Result<ExitCode, Failure> {
 }
 
 /// Gets a transaction with its history.
-pub async fn transaction_of(context: &Context, id: &str) -> Result<GetTransactionResponse, Failure> {
+async fn transaction_of(context: &Context, id: &str) -> Result<GetTransactionResponse, Failure> {
     let request = GetTransactionRequest { id: id.to_owned() };
     let answer = context.cluster.call(async |link| services::transactions(link).get_transaction(request.clone()).await);
     Ok(answer.await?)
+}
+
+/// The transaction of a request id that the cluster still remembers. A request with any other id runs again.
+pub async fn remembered_transaction(context: &Context, id: &str) -> Option<v1::Transaction> {
+    transaction_of(context, id).await.ok().filter(|answer| !answer.archived)?.transaction
 }

@@ -11,6 +11,7 @@ mod request_id;
 mod resource;
 mod size;
 mod suggestion;
+mod time;
 
 pub use cluster_id::parse_cluster_id;
 pub use duration::milliseconds;
@@ -27,3 +28,5 @@ pub use resource::split as split_resource;
 pub use size::parse_disk_size;
 pub use size::parse_size;
 pub use suggestion::nearest;
+pub use time::parse_long_duration;
+pub use time::parse_time;

@@ -4,6 +4,7 @@ use super::list::Row;
 use crate::output::Report;
 use crate::output::clock_text;
 use crate::output::one_line;
+use crate::output::utc_text;
 use sdm_proto::wire::v1;
 use serde::Serialize;
 
@@ -15,11 +16,17 @@ pub struct ClusterEventView {
     pub ordinal: u32,
     /// Cluster clock, milliseconds.
     pub at_ms: u64,
+    /// Wall clock, milliseconds since 1970; 0 when not known.
+    pub unix_ms: u64,
+    /// The same in UTC, RFC 3339 to seconds; null when not known.
+    pub at: Option<String>,
     /// For example txn-finished, disk-made or worker-lost.
     pub kind: String,
     pub object: String,
     /// Null if no transaction caused the event.
     pub transaction_id: Option<String>,
+    /// Who requested the transaction during which it happened; null if there was none.
+    pub initiator: Option<String>,
     pub text: String,
     #[serde(skip)]
     clock_ms: u64,
@@ -33,6 +40,9 @@ impl ClusterEventView {
             index: event.index,
             ordinal: event.ordinal,
             at_ms: event.at_ms,
+            unix_ms: event.unix_ms,
+            at: Some(event.unix_ms).filter(|ms| *ms > 0).map(utc_text),
+            initiator: Some(event.initiator).filter(|name| !name.is_empty()),
             kind: event.kind,
             object: event.object,
             transaction_id: Some(event.transaction_id).filter(|id| !id.is_empty()),
@@ -40,13 +50,19 @@ impl ClusterEventView {
             clock_ms,
         }
     }
+
+    fn time(&self) -> String {
+        self.at.clone().unwrap_or_else(|| clock_text(self.at_ms, self.clock_ms))
+    }
 }
 
 impl Report for ClusterEventView {
     fn text(&self) -> String {
-        let ago = clock_text(self.at_ms, self.clock_ms);
+        // The text of txn-begun names the initiator already.
+        let by = self.initiator.as_ref().filter(|name| !self.text.contains(*name));
+        let text = one_line(&by.map_or(self.text.clone(), |name| format!("{}, by {name}", self.text)));
         let (kind, object) = (one_line(&self.kind), one_line(&self.object));
-        format!("{:>7}  {ago:>10}  {kind:<17}  {object}  {}\n", self.index, one_line(&self.text))
+        format!("{:>7}  {:>20}  {kind:<17}  {object}  {text}\n", self.index, self.time())
     }
 }
 
@@ -55,12 +71,6 @@ impl Row for ClusterEventView {
     const EMPTY_TEXT: &'static str = "No events found.";
 
     fn cells(&self) -> Vec<String> {
-        vec![
-            self.index.to_string(),
-            clock_text(self.at_ms, self.clock_ms),
-            self.kind.clone(),
-            self.object.clone(),
-            self.text.clone(),
-        ]
+        vec![self.index.to_string(), self.time(), self.kind.clone(), self.object.clone(), self.text.clone()]
     }
 }

@@ -30,6 +30,8 @@ pub struct TransactionView {
     pub began_unix_ms: u64,
     /// The same in UTC, RFC 3339 to seconds; null when not known.
     pub began_at: Option<String>,
+    /// Log index of the entry that began it; 0 from a member of the first release.
+    pub began_index: u64,
     pub finished_ms: u64,
     pub deadline_ms: u64,
     pub retry_at_ms: u64,
@@ -191,6 +193,7 @@ impl From<v1::Transaction> for TransactionView {
             began_ms: txn.began_ms,
             began_unix_ms: txn.began_unix_ms,
             began_at: Some(txn.began_unix_ms).filter(|ms| *ms > 0).map(utc_text),
+            began_index: txn.began_index,
             finished_ms: txn.finished_ms,
             deadline_ms: txn.deadline_ms,
             retry_at_ms: txn.retry_at_ms,

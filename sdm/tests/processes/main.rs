@@ -31,6 +31,7 @@ mod generated_files;
 mod grpc_api;
 mod guest_data;
 mod hints;
+mod history;
 mod host;
 mod images;
 mod imports;

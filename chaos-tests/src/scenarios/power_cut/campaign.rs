@@ -177,6 +177,7 @@ impl<'a> Campaign<'a> {
         if let Some(agreement) = &agreement {
             self.leader.clone_from(&agreement.leader);
             self.runtime.block_on(verify::compare(load));
+            self.runtime.block_on(verify::compare_archives(load.members(), &self.history));
         }
         for node in &mut self.cluster.nodes {
             if let Some(words) = node.panicked() {

@@ -14,7 +14,6 @@ use super::parts::table;
 use super::parts::tone;
 use super::report::Context;
 use crate::present;
-use crate::services::event;
 use crate::services::explain::exists;
 use maud::Markup;
 use maud::html;
@@ -163,7 +162,7 @@ pub(super) fn transactions(context: &Context, window: Window) -> Markup {
 pub(super) fn events(context: &Context, window: Window) -> Markup {
     let events = &context.state.events;
     let body = html! {
-        (event_table(context, window.of(events.values().rev()).map(event::shown)))
+        (event_table(context, window.of(events.values().rev()).map(present::event)))
         (window.footer("events", events.len()))
     };
     card("events", "Events", html! { "newest first" }, body)

@@ -10,6 +10,7 @@ use crate::consensus::leadership::Leadership;
 use crate::consensus::reachability;
 use crate::consensus::reachability::PING_TIME;
 use crate::consensus::reachability::Ping;
+use crate::history;
 use crate::membership;
 use crate::request::page::Page;
 use crate::request::stale;
@@ -70,7 +71,8 @@ impl ClusterService for ClusterApi {
         let backups: Vec<_> = backups::report(core).into_iter().chain(others).collect();
         backup_checks(&backups, &mut checks);
         tls_checks(core, &view.state, &pings, &mut checks);
-        let notices = space_checks(&view.state, &domain_totals::recent(core, &view.state), &mut checks);
+        let mut notices = space_checks(&view.state, &domain_totals::recent(core, &view.state), &mut checks);
+        notices.extend(history::status::checks(core, &pings, &mut checks));
         let meta = &view.state.meta;
         Ok(Response::new(v1::GetStatusResponse {
             cluster_id: meta.cluster_id.map(|id| id.to_string()).unwrap_or_default(),

@@ -1,7 +1,6 @@
 //! Building blocks of explanations: links, facts, suggestions and recent events.
 
 use crate::present;
-use crate::services::event;
 use sdm_proto::ids::TxnId;
 use sdm_proto::wire::v1;
 use sdm_state::State;
@@ -101,7 +100,7 @@ pub(super) fn events(state: &State, objects: &[String], txn: Option<TxnId>) -> V
         objects.contains(&event.object) || (txn.is_some() && event.txn == txn)
     };
     let mut last: Vec<v1::ClusterEvent> =
-        state.events.values().rev().filter(concerns).take(EVENTS_SHOWN).map(event::shown).collect();
+        state.events.values().rev().filter(concerns).take(EVENTS_SHOWN).map(present::event).collect();
     last.reverse();
     last
 }

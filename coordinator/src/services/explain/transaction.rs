@@ -10,7 +10,6 @@ use super::parts::suggestion;
 use super::parts::txn_link;
 use super::parts::worker_links;
 use crate::present;
-use crate::services::event;
 use sdm_proto::ids::TxnId;
 use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
@@ -115,7 +114,7 @@ pub(super) fn of_attempt(state: &State, token: Token) -> v1::Explanation {
 
 pub(super) fn of_events(state: &State, index: u64) -> v1::Explanation {
     let of_entry = state.events.from_key(&(index, 0)).map(|(_, event)| event).take_while(|event| event.index == index);
-    let events: Vec<v1::ClusterEvent> = of_entry.map(event::shown).collect();
+    let events: Vec<v1::ClusterEvent> = of_entry.map(present::event).collect();
     v1::Explanation {
         kind: "event".to_owned(),
         id: index.to_string(),

@@ -1,6 +1,7 @@
 //! The `TransactionService` handlers. All results derive from the state, so a watch can resume on any member.
 
 use crate::consensus::core::Core;
+use crate::history::search;
 use crate::present;
 use crate::request::call::Call;
 use crate::request::call::answer;
@@ -11,6 +12,7 @@ use crate::request::resolve;
 use crate::services::transaction::noop;
 use crate::services::transaction::watch::TransactionWatch;
 use futures_util::Stream;
+use sdm_proto::ids::TxnId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -18,6 +20,7 @@ use sdm_proto::status::to_status;
 use sdm_proto::tls::attributed;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::transaction_service_server::TransactionService;
+use sdm_raft_store::archive::Query;
 use sdm_state::Command;
 use sdm_state::State;
 use sdm_state::tables::txn::Phase;
@@ -44,11 +47,36 @@ impl TransactionApi {
         let id = resolve::txn_id(&request.id)?;
         let view = Call::begin(&self.core).read().await?;
         let state = &view.state;
-        let txn = state.txns.get(&id).ok_or_else(|| resolve::unknown_txn(state, id))?;
+        let (transaction, archived) = match state.txns.get(&id) {
+            Some(txn) => (present::transaction(&self.core.display_state(state), txn), false),
+            None => (self.archived(state, id).await?, true),
+        };
         Ok(v1::GetTransactionResponse {
-            transaction: Some(present::transaction(&self.core.display_state(state), txn)),
+            transaction: Some(transaction),
             revision: state.applied_index(),
             clock_ms: self.core.display_clock_ms(state),
+            archived,
+        })
+    }
+
+    /// The newest transaction with this id in the history. An id can be used again once the state has pruned it.
+    async fn archived(&self, state: &State, id: TxnId) -> Result<v1::Transaction, Refusal> {
+        let query = Query { id: id.to_string(), newest_first: true, count: 1, with_history: true, ..Query::default() };
+        let mut found = search::page::<v1::Transaction>(&self.core, state, &query).await;
+        found.records.pop().ok_or_else(|| {
+            let mut refusal = resolve::unknown_txn(state, id);
+            if self.core.inner.history.is_some() {
+                refusal = refusal.hint(
+                    "a request that was refused before it began (unknown name, invalid value) is not recorded and \
+                     changed nothing, and no-ops are not archived; see sdm txn list",
+                );
+            }
+            let cause = if found.gaps.may_exist() { "unavailable" } else { "no longer retained" };
+            if let Some(first) = found.gaps.entries().iter().next() {
+                let entries = format!("{}-{}", first.first, found.gaps.entries().last());
+                refusal = refusal.blocker("index", entries, format!("some history of these log entries is {cause}"));
+            }
+            refusal
         })
     }
 
@@ -58,18 +86,37 @@ impl TransactionApi {
             asked.page_size = asked.page_size.clamp(1, HISTORY_PAGE_SIZE_MAX);
         }
         let page = Page::<u64>::parse("transactions", Some(&asked))?;
-        resolve::check_kind_prefix("transaction", &request.kind, &Spec::KINDS)?;
+        let kind_prefix = resolve::kind_prefix("transaction", &request.kind, &Spec::KINDS)?;
         let view = Call::begin(&self.core).read().await?;
-        let state = &view.state;
-        let rows = state
-            .txns_from(page.first_key())
-            .filter(|txn| wanted(&request, txn, state.meta.clock_ms))
-            .map(|txn| (txn.began_index, txn));
-        let (rows, next) = page.take(rows, state.applied_index());
-        let show = if request.with_history { present::transaction } else { present::without_history };
-        let shown = self.core.display_state(state);
-        let items = rows.into_iter().map(|txn| show(&shown, txn)).collect();
-        Ok(v1::ListTransactionsResponse { items, page: Some(next), clock_ms: self.core.display_clock_ms(state) })
+        let (core, state) = (&self.core, &view.state);
+        let query = Query {
+            after: page.first_key(),
+            count: page.size() as u32,
+            kind_prefix,
+            object: request.object,
+            actor: request.actor,
+            since_unix_ms: request.since_unix_ms,
+            until_unix_ms: request.until_unix_ms,
+            since_clock_ms: if request.within_ms == 0 {
+                0
+            } else {
+                state.meta.clock_ms.saturating_sub(request.within_ms)
+            },
+            with_history: request.with_history,
+            open_only: request.open_only,
+            ..Query::default()
+        };
+        let limit = if asked.page_token.is_empty() { request.limit } else { 0 };
+        let found = search::first_page::<v1::Transaction>(core, &core.display_state(state), &query, limit).await?;
+        let gaps = search::describe::<v1::Transaction>(core, state, &query, &found.gaps).await;
+        let last = found.records.last().filter(|_| found.has_more);
+        let next_page_token = last.map(|txn| page.token_after(txn.began_index)).unwrap_or_default();
+        Ok(v1::ListTransactionsResponse {
+            items: found.records,
+            page: Some(v1::PageResponse { next_page_token, revision: state.applied_index() }),
+            clock_ms: core.display_clock_ms(state),
+            coverage: Some(v1::HistoryCoverage { gaps, truncated: found.truncated }),
+        })
     }
 
     async fn watch(&self, request: v1::WatchTransactionRequest) -> Result<TransactionWatch, Refusal> {
@@ -137,18 +184,6 @@ impl TransactionApi {
         let transaction = Some(present::transaction(state, row));
         Ok(v1::RetryTransactionResponse { transaction, would: Vec::new() })
     }
-}
-
-/// Whether the transaction matches the request's filters.
-fn wanted(request: &v1::ListTransactionsRequest, txn: &Txn, now_ms: u64) -> bool {
-    let of_object = |object: &String| {
-        object == &request.object || object.split_once('/').is_some_and(|(_, name)| name == request.object)
-    };
-    !(request.open_only && txn.phase.is_final())
-        && txn.spec.kind().starts_with(&request.kind)
-        && (request.object.is_empty() || txn.objects.iter().any(of_object))
-        && (request.within_ms == 0 || now_ms.saturating_sub(txn.began_ms) <= request.within_ms)
-        && txn.initiator.contains(&request.actor)
 }
 
 /// Describes what an abort would do.

@@ -9,7 +9,7 @@ use crate::commands::common::JobMutation;
 use crate::commands::common::confirm::Confirmation;
 use crate::commands::common::submit::begin;
 use crate::commands::common::submit::require_level;
-use crate::commands::txn::transaction_of;
+use crate::commands::txn::remembered_transaction;
 use crate::context::Begun;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -260,7 +260,7 @@ impl ExportDisk {
         if !self.mutation.is_repetition() {
             return None;
         }
-        let txn = transaction_of(context, id).await.ok()?.transaction?;
+        let txn = remembered_transaction(context, id).await?;
         (txn.kind == "disk-export" && txn.phase == "committed").then_some(txn)
     }
 

@@ -8,7 +8,7 @@ use crate::commands::common::JobMutation;
 use crate::commands::common::labels::NewLabels;
 use crate::commands::common::submit::begin;
 use crate::commands::common::submit::require_level;
-use crate::commands::txn::transaction_of;
+use crate::commands::txn::remembered_transaction;
 use crate::context::Begun;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -316,7 +316,7 @@ impl ImportDisk {
         if !self.mutation.is_repetition() {
             return None;
         }
-        let txn = transaction_of(context, id).await.ok()?.transaction?;
+        let txn = remembered_transaction(context, id).await?;
         let same =
             txn.kind == "disk-import" && txn.objects.iter().any(|object| *object == format!("disk/{}", self.name));
         same.then_some(txn)

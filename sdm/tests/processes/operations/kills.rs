@@ -230,13 +230,13 @@ impl Entries {
         let stream = runtime.block_on(async {
             let channel = tonic::transport::Endpoint::new(endpoint).expect("an address").connect_lazy();
             let mut client = EventServiceClient::new(channel);
-            let once = v1::WatchEventsRequest { since_index: None, kind: String::new(), once: true };
+            let once = v1::WatchEventsRequest { since_index: None, once: true, ..Default::default() };
             let mut past = client.watch_events(once).await.expect("events are streamed").into_inner();
             let mut now = 0;
             while let Some(response) = past.message().await.expect("events are streamed") {
                 now = response.index;
             }
-            let request = v1::WatchEventsRequest { since_index: Some(now), kind: String::new(), once: false };
+            let request = v1::WatchEventsRequest { since_index: Some(now), once: false, ..Default::default() };
             client.watch_events(request).await.expect("events are streamed").into_inner()
         });
         Self { runtime, stream, seen: Vec::new() }
