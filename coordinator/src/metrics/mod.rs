@@ -2,12 +2,14 @@
 //!
 //! - `raft`: the log, the leader and the other members.
 //! - `backups`: this member's scheduled backups.
+//! - `history`: this member's history archive.
 //! - `cluster`: gauges of the replicated state.
 //! - `activity`: counters of events and finished transactions.
 
 mod activity;
 mod backups;
 mod cluster;
+mod history;
 mod raft;
 
 use crate::background::domain_totals;
@@ -62,6 +64,7 @@ impl MemberMetrics {
         scrape.data_dir(&self.data_dir);
         raft::collect(&mut scrape, &self.core, status);
         backups::collect(&mut scrape, &self.core);
+        history::collect(&mut scrape, &self.core);
         let checks = status.checks.iter().chain(&status.notices);
         let checks: BTreeSet<_> = checks.map(|check| [&*check.code, &*check.severity]).collect();
         let active = checks.into_iter().map(|labels| (labels, 1_u64));
