@@ -1,5 +1,7 @@
 //! Parses wall-clock times: dates, RFC 3339 times, and durations before now. A time without an offset is local.
 
+use super::milliseconds;
+use super::parse_duration;
 use jiff::Span;
 use jiff::Timestamp;
 use jiff::ToSpan;
@@ -33,8 +35,11 @@ pub fn parse_long_duration(option: &str, text: &str) -> Result<u64, Refusal> {
 }
 
 fn span_of(text: &str) -> Option<Span> {
-    // In lower case, "1M" would be a minute, but it often means a month.
-    let is_ambiguous = text.trim().strip_suffix('M').is_some_and(|rest| rest.trim().parse::<u64>().is_ok());
+    if let Ok(duration) = parse_duration("", text) {
+        return Span::new().try_milliseconds(i64::try_from(milliseconds(duration)).ok()?).ok();
+    }
+    // jiff adds months and "ago". It would read "1M" as a minute, and "1,000s" as a second.
+    let is_ambiguous = text.contains(',') || text.trim_end().ends_with('M');
     text.trim().to_lowercase().parse().ok().filter(|_| !is_ambiguous)
 }
 
