@@ -16,7 +16,6 @@ use sdm_state::Reply;
 use sdm_state::command::AddMember;
 use sdm_state::command::Found;
 use sdm_state::tables::certificates::CertificateChange;
-use sdm_state::tables::certificates::Grant;
 use sdm_state::tables::settings::Settings;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,9 +27,6 @@ const FIRST_MEMBER: u64 = 1;
 
 /// The first epoch; a restore raises it.
 const FIRST_EPOCH: u64 = 1;
-
-/// Leaves a working day to install the other hosts.
-const FIRST_TOKENS_TTL_MS: u64 = 24 * 3_600_000;
 
 const RETRY: Duration = Duration::from_millis(500);
 
@@ -80,12 +76,10 @@ pub(crate) async fn found(core: &Core, identity: &Identity, address: &str) -> Re
     Ok(())
 }
 
-/// Makes the tokens valid that were printed before the cluster existed.
-pub(crate) async fn accept_tokens(core: &Core, grants: &[Grant]) -> Result<(), MemberError> {
-    for grant in grants {
-        let by = "sdm init".to_owned();
-        let change = CertificateChange::CreateToken { grant: grant.clone(), ttl_ms: FIRST_TOKENS_TTL_MS, by };
-        propose_until_applied(core, Command::Certificates(change)).await?;
+/// Records certificates and join tokens that were created before the cluster.
+pub(crate) async fn record_certificates(core: &Core, changes: &[CertificateChange]) -> Result<(), MemberError> {
+    for change in changes {
+        propose_until_applied(core, Command::Certificates(change.clone())).await?;
     }
     Ok(())
 }

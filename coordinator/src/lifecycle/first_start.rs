@@ -6,16 +6,23 @@ use crate::lifecycle::bootstrap::random_uuid;
 use crate::lifecycle::run::wait_released;
 use crate::lifecycle::setup_marker::SetupMarker;
 use crate::lifecycle::setup_marker::SetupStep;
+use crate::services::certificate::facts_of;
+use sdm_proto::tls::CertificateInfo;
 use sdm_raft_store::IdentityFile;
 use sdm_raft_store::MemberDisk;
+use sdm_state::tables::certificates::CertificateChange;
 use sdm_state::tables::certificates::Grant;
 use std::path::Path;
+
+/// Leaves a working day to install the other hosts.
+const FIRST_TOKENS_TTL_MS: u64 = 24 * 3_600_000;
 
 /// What the first start of a data directory does.
 #[derive(Debug)]
 pub enum FirstStart {
-    /// Creates a cluster that accepts these join tokens.
-    Bootstrap { join_tokens: Vec<Grant> },
+    /// Creates a cluster that accepts these join tokens. It records the certificates first, so that no token can
+    /// obtain a second one for their names.
+    Bootstrap { certificates: Vec<CertificateInfo>, join_tokens: Vec<Grant> },
     /// Joins the cluster of the member at `via`.
     Join { via: String, stay_learner: bool },
 }
@@ -27,7 +34,15 @@ impl FirstStart {
         if IdentityFile::of(&disk).read().await?.is_none() {
             IdentityFile::of(&disk).refuse_leftover_data().await?;
             let step = match self {
-                Self::Bootstrap { join_tokens } => SetupStep::FoundingWith { join_tokens },
+                Self::Bootstrap { certificates, join_tokens } => {
+                    let by = || "sdm init".to_owned();
+                    let issue =
+                        |info: &CertificateInfo| CertificateChange::Issue { certificate: facts_of(info), by: by() };
+                    let create =
+                        |grant: Grant| CertificateChange::CreateToken { grant, ttl_ms: FIRST_TOKENS_TTL_MS, by: by() };
+                    let changes = certificates.iter().map(issue).chain(join_tokens.into_iter().map(create)).collect();
+                    SetupStep::FoundingWith { changes }
+                }
                 Self::Join { via, stay_learner } => {
                     SetupStep::Joining { via, stay_learner, incarnation: random_uuid() }
                 }

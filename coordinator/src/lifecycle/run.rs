@@ -391,8 +391,8 @@ async fn become_member(
     if is_founding && core.view().state.meta.cluster_id != Some(identity.cluster_id) {
         bootstrap::found(&core, identity, address).await?;
     }
-    if let Some(SetupStep::FoundingWith { join_tokens }) = &pending {
-        bootstrap::accept_tokens(&core, join_tokens).await?;
+    if let Some(SetupStep::FoundingWith { changes }) = &pending {
+        bootstrap::record_certificates(&core, changes).await?;
     }
     if pending.is_some() {
         file.clear().await?;

@@ -5,7 +5,7 @@ use crate::error::MemberError;
 use sdm_raft_store::MemberDisk;
 use sdm_raft_store::disk::Files;
 use sdm_raft_store::disk::read_exact_at;
-use sdm_state::tables::certificates::Grant;
+use sdm_state::tables::certificates::CertificateChange;
 use serde::Deserialize;
 use serde::Serialize;
 use std::io;
@@ -24,8 +24,8 @@ const FILE_BYTES_MAX: u64 = 64 << 10;
 pub(crate) enum SetupStep {
     /// This member founds its cluster.
     Founding,
-    /// Like `Founding`, and the cluster accepts the join tokens that `sdm init` printed.
-    FoundingWith { join_tokens: Vec<Grant> },
+    /// Like `Founding`, and then records the certificates and join tokens that `sdm init` created.
+    FoundingWith { changes: Vec<CertificateChange> },
     Joining {
         /// The address of a member of the cluster to join.
         via: String,

@@ -74,6 +74,12 @@ fn init_and_two_joins_make_a_tls_cluster_that_survives_a_restart() {
     assert_eq!(tokens.len(), 2);
     let early = site.set_up("b", &["join", &tokens[0]]).refusal();
     assert!(early.says(20, "UNREACHABLE", &[]).hint().contains("start the first host"));
+    // The first host's name is taken even before its worker has connected.
+    let member = serve::ready(serve::start(&site.scratch, "a", &["--config", &site.file("a"), "--only", "member"]));
+    let (twin, address) = (site.scratch.join("twin"), serve::free_host());
+    let same_name = ["join", &tokens[0], "--name", "a", "--advertise", &address, "--dir", text(&twin)];
+    Sdm::default().refused(&same_name).says(4, "CERTIFICATE_EXISTS", &["member/a"]);
+    serve::stop(member);
     let mut hosts = vec![serve::ready(site.start("a"))];
     site.set_up("b", &["join", &tokens[0]]).result();
     site.set_up("c", &["join", &tokens[0]]).refusal().says(6, "JOIN_TOKEN_USED", &["used by b"]);

@@ -78,7 +78,11 @@ impl Standalone {
                 .hint("set XDG_DATA_HOME to a directory that you can write")
         };
         std::fs::DirBuilder::new().recursive(true).mode(0o755).create(&self.directory).map_err(unusable)?;
-        prepare_first_start(&self.directory.join("member"), FirstStart::Bootstrap { join_tokens: Vec::new() }).await?;
+        prepare_first_start(
+            &self.directory.join("member"),
+            FirstStart::Bootstrap { certificates: Vec::new(), join_tokens: Vec::new() },
+        )
+        .await?;
         Ok(std::fs::create_dir_all(self.directory.join("storage")).map_err(unusable)?)
     }
 

@@ -78,15 +78,16 @@ async fn create(host: &NewHost, tokens: u8) -> Result<Initialized, Failure> {
     let layout = &host.layout;
     layout.create_directories(&host.roles)?;
     let authority = Authority::create(&layout.identity(Role::Member))?;
+    let (hosts, mut certificates) = (std::slice::from_ref(&host.host), Vec::new());
     for role in IDENTITIES {
         let principal = Principal::new(role, if role == Role::Admin { "admin" } else { host.name.as_str() })?;
-        authority.issue(&layout.identity(role), &principal, std::slice::from_ref(&host.host), LIFETIME_DEFAULT)?;
+        certificates.push(authority.issue(&layout.identity(role), &principal, hosts, LIFETIME_DEFAULT)?);
     }
     let token = |_| JoinToken::new(authority.fingerprint(), vec![host.address(Role::Member)], host.roles.clone(), None);
     let tokens = (0..tokens).map(token).collect::<Result<Vec<_>, _>>()?;
     let grant = |token: &JoinToken| Grant { hash: token.hash(), roles: token.roles.clone(), name: None };
     let join_tokens = tokens.iter().map(grant).collect();
-    prepare_first_start(&layout.data_dir(Role::Member), FirstStart::Bootstrap { join_tokens }).await?;
+    prepare_first_start(&layout.data_dir(Role::Member), FirstStart::Bootstrap { certificates, join_tokens }).await?;
     Ok(Initialized {
         host: host.complete(Some(Role::Admin), &[], false)?,
         admin_identity: layout.identity(Role::Admin),
