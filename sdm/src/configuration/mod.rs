@@ -18,6 +18,7 @@ pub use value::Origin;
 pub use value::Value;
 
 use crate::output::Failure;
+use crate::values::parse_addresses;
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 use sdm_proto::reason::Reason;
@@ -167,10 +168,12 @@ impl Configuration {
     }
 }
 
-/// Whether the file's `endpoints` include this address.
-fn lists(values: &[Value], address: &str) -> bool {
-    let mut endpoints = values.iter().filter(|value| value.key.name == "endpoints");
-    endpoints.any(|value| value.text().split(',').any(|listed| listed.trim() == address.trim()))
+/// Whether the file's `endpoints` include the addresses in this text.
+fn lists(values: &[Value], text: &str) -> bool {
+    let parse = |text: String| parse_addresses("--endpoints", &[text]).unwrap_or_default();
+    let listed = values.iter().find(|value| value.key.name == "endpoints").map(Value::text).map(parse);
+    let given = parse(text.to_owned());
+    listed.is_some_and(|listed| !given.is_empty() && given.iter().all(|address| listed.contains(address)))
 }
 
 /// The value of a global option that a flag or a variable gave.

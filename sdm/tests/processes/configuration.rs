@@ -59,6 +59,7 @@ fn a_mistake_names_the_file_the_line_and_the_key() {
         ("learner = true", "bootstrap = true", "9: member.bootstrap", "sdm serve --bootstrap"),
         ("learner = true", "data-dir = 'x'", "9: member.data_dir is already set", ""),
         ("learner = true", "name = 'b'", "9: duplicate key: name", ""),
+        ("learner = true", "http_listen = '0.0.0.0:1'", "9: member.http_listen", "TLS"),
         ("learner = true", "election_timeout = 'soon'", "9: member.election_timeout", ""),
         ("name = \"a\"", "name = a", "6: ", "quotes"),
         ("name = \"a\"", "name = “a”", "6: ", "straight quotes"),
@@ -73,7 +74,7 @@ fn a_mistake_names_the_file_the_line_and_the_key() {
         ("\"127.0.0.1:3\"", "'0.0.0.0:3'", "13: worker.listen", ""),
         ("\"/mnt\"", "'mnt'", "15: worker.reach", ""),
         ("\"30s\"", "30", "3: timeout", ""),
-        ("\"127.0.0.1:2\"", "'a b:1'", "2: endpoints", ""),
+        ("\"127.0.0.1:2\"", "'a/b:1'", "2: endpoints", ""),
         ("timeout = \"30s\"", "log_format = 'xml'", "3: log_format", ""),
         ("timeout = \"30s\"", "secret_file = 'missing'", "3: secret_file", ""),
     ] {

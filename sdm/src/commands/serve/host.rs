@@ -14,8 +14,10 @@ use clap::Parser;
 use sdm_proto::net::Transport;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
 use sdm_proto::tls::Role;
 use std::convert::Infallible;
+use std::net::SocketAddr;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
@@ -55,11 +57,13 @@ impl Host {
                 Command::Coordinator(command) => {
                     let config = command.resolve(&global).await.map_err(located)?;
                     check_identity(&*config.transport, Role::Member, config.name.as_str()).map_err(located)?;
+                    check_http(&*config.transport, config.http_listen.as_deref()).map_err(located)?;
                     member = Some((command, global));
                 }
                 Command::Worker(command) => {
                     let config = command.resolve(&global).await.map_err(located)?;
                     check_identity(&*config.transport, Role::Worker, &config.name).map_err(located)?;
+                    check_http(&*config.transport, config.http_listen.as_deref()).map_err(located)?;
                     worker = Some((command, global));
                 }
                 _ => {}
@@ -135,6 +139,18 @@ impl Host {
 
 fn check_identity(transport: &dyn Transport, role: Role, name: &str) -> Result<(), Failure> {
     Ok(transport.tls().map_or(Ok(()), |tls| tls.check_server(role, name))?)
+}
+
+/// The listener itself checks this only when it starts, and then also for a host name.
+fn check_http(transport: &dyn Transport, address: Option<&str>) -> Result<(), Failure> {
+    match address.and_then(|address| address.parse::<SocketAddr>().ok()) {
+        Some(address) if !address.ip().to_canonical().is_loopback() && transport.tls().is_none() => {
+            let message = format!("--http-listen {address} is reachable from other hosts and requires TLS");
+            let hint = "listen on 127.0.0.1, or move the cluster to TLS as docs/security.md describes";
+            Err(Refusal::new(Class::Invalid, Reason::HttpNeedsTls, message).hint(hint).into())
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Runs the worker on threads of its own, so that its transfers never delay the member's Raft messages.
