@@ -9,11 +9,9 @@ pub(super) fn collect(scrape: &mut Scrape, core: &Core, status: &v1::GetStatusRe
     let inner = &core.inner;
     let is_leader = status.has_quorum && inner.leadership.borrow().own.is_some();
     let applied = core.view().applied_index().unwrap_or_default();
-    let [last, committed, purged] = {
-        let watched = inner.raft.data_metrics();
-        let log = watched.borrow_watched();
-        [log.last_log, log.cluster_committed, log.purged].map(|id| id.map_or(0, |id| id.index))
-    };
+    let log = inner.raft.data_metrics().borrow_watched().clone();
+    let [last, committed, purged] =
+        [log.last_log, log.cluster_committed, log.purged].map(|id| id.map_or(0, |id| id.index));
     let snapshot = inner.snapshots.current();
     let snapshot_index = snapshot.as_ref().and_then(|file| file.meta().last_log_id).map_or(0, |id| id.index);
     for (name, help, value) in [
@@ -43,7 +41,9 @@ pub(super) fn collect(scrape: &mut Scrape, core: &Core, status: &v1::GetStatusRe
     let peers = || status.members.iter().filter(|member| member.id != 0 && member.id != core.node_id());
     let reachable = peers().map(|peer| ([&*peer.name], u64::from(peer.reachable)));
     scrape.gauges("sdm_raft_peer_reachable", "Whether another member answers this one", ["peer"], reachable);
-    // Only the leader knows the lag of an unreachable member.
-    let lags = peers().filter(|peer| peer.reachable || is_leader).map(|peer| ([&*peer.name], peer.lag));
+    // The lag of an unreachable member is known only to a leader that has replicated to it.
+    let matched = log.replication.unwrap_or_default();
+    let is_known = |peer: &&v1::Member| peer.reachable || matched.get(&peer.id).is_some_and(Option::is_some);
+    let lags = peers().filter(is_known).map(|peer| ([&*peer.name], peer.lag));
     scrape.gauges("sdm_raft_peer_lag_entries", "Committed entries that another member lacks", ["peer"], lags);
 }

@@ -43,7 +43,7 @@ fn job_lock_wait_and_trash_are_measured() {
     assert_eq!(value(&scrape, "sdm_locks_waiting"), Some(1.0));
     sdm.done(&["job", "limit", &id, "none"]);
     moving.finish().result();
-    assert_eq!(waiting.finish().code, 0);
+    assert_eq!(waiting.finish().refusal().reason(), "CHANGED_WHILE_WAITING");
 
     let moves = r#"sdm_transactions_total{kind="disk-move",result="committed"}"#;
     let scrape = await_value(&cluster, "node-a", moves, |moves| moves == 1.0);
@@ -102,11 +102,17 @@ fn leader_change_is_counted_and_a_lost_quorum_is_not_ready() {
     let after = await_value(&cluster, &follower, changes, |now| Some(now) > value(&before, changes));
     assert!(value(&after, "sdm_raft_term") > value(&before, "sdm_raft_term"));
     assert_eq!(value(&after, &format!(r#"sdm_raft_peer_reachable{{peer="{first}"}}"#)), Some(0.0));
-    await_value(&cluster, &second, &format!(r#"sdm_raft_peer_lag_entries{{peer="{first}"}}"#), |lag| lag > 0.0);
+    let lag = |peer: &str| format!(r#"sdm_raft_peer_lag_entries{{peer="{peer}"}}"#);
+    assert_eq!(value(&cluster.get(&second, "/metrics"), &lag(&first)), None, "the new leader has never reached it");
 
-    // The leader remains, alone.
+    // The leader loses one follower, and then the other.
     let last_follower = cluster.member_names().into_iter().find(|name| ![&first, &second].contains(&name)).unwrap();
+    cluster.start_node(&first);
+    cluster.await_members(3);
     cluster.kill(&last_follower);
+    assert_eq!(cluster.sdm().run(&["lock", "acquire", "user/entry", "--", "true"]).code, 0);
+    await_value(&cluster, &second, &lag(&last_follower), |entries| entries > 0.0);
+    cluster.kill(&first);
     await_readyz(&cluster, &second, 503, "no quorum");
     assert_eq!(cluster.get(&second, "/healthz"), "ok\n");
     let scrape = await_value(&cluster, &second, "sdm_raft_has_leader", |has| has == 0.0);
