@@ -131,7 +131,10 @@ groups:
         labels: {severity: critical}
         annotations: *space
       - alert: SdmDomainFillingUp
-        expr: max without (instance) (predict_linear(sdm_domain_free_bytes[6h], 24 * 3600)) < 0
+        # The second condition keeps one large import into an empty domain from firing it.
+        expr: >-
+          max without (instance) (predict_linear(sdm_domain_free_bytes[6h], 24 * 3600)) < 0
+          and min without (instance) (sdm_domain_free_bytes / sdm_domain_size_bytes) < 0.4
         for: 1h
         labels: {severity: warning}
         annotations:
