@@ -98,7 +98,7 @@ fn web_page(member: &Member, path: &str, calls: u64, pause: Duration) -> Times {
         let begun = Instant::now();
         let page = agent.get(&url).call().expect("a page").body_mut().read_to_string().expect("its text");
         times.add(begun.elapsed());
-        assert!(page.ends_with("</html>"));
+        assert!(page.ends_with("</html>") || page.contains("\nsdm_disks "));
     }
     times
 }
@@ -110,6 +110,7 @@ fn web_page_figures(member: &Member, disks: u64) {
         println!("  status page, {what:<9}  {}", web_page(member, path, 10, PAGE_CACHE));
     }
     println!("  status page, cached     {}", web_page(member, "/", CALLS, Duration::ZERO));
+    println!("  metrics                 {}", web_page(member, "/metrics", CALLS, Duration::ZERO));
 }
 
 /// Times acquiring and releasing an uncontended lock.

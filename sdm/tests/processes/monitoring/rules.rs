@@ -2,7 +2,6 @@
 //! same metrics.
 
 use super::await_value;
-use super::tls::add_identities;
 use crate::cluster::Cluster;
 use crate::cluster::Shape;
 use crate::host::Need;
@@ -48,9 +47,8 @@ fn every_alert_has_a_hint_and_a_passing_unit_test() {
 
 #[test]
 fn live_metrics_pass_promtool_and_match_the_manual_and_the_rules() {
-    let mut cluster = Cluster::prepare(&Shape { members: 2, ..Shape::usual() }.http().secret());
-    // The commands use the secret, as during a move to TLS. The loopback listeners stay plain.
-    add_identities(&mut cluster);
+    // The loopback listeners stay plain with TLS.
+    let mut cluster = Cluster::prepare(&Shape { members: 2, ..Shape::usual() }.http().tls());
     cluster.add_options("node-a", &["--backup-interval", "1s"]);
     for node in ["node-a", "node-b", "host-1"] {
         cluster.start_node(node);

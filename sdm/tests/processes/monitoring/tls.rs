@@ -25,23 +25,6 @@ use std::process::Command;
 
 const NODES: [&str; 2] = ["node-a", "host-1"];
 
-/// Signs an identity with the CA in the cluster's directory `ca`, and stores it in `tls/NAME`.
-fn issue(cluster: &Cluster, ca: &str, role: Role, name: &str) -> String {
-    let (authority, dir) = (Authority::open(&cluster.path(ca)).unwrap(), cluster.path("tls").join(name));
-    authority.issue(&dir, &Principal::new(role, name).unwrap(), &[], LIFETIME_DEFAULT).unwrap();
-    text(&dir).to_owned()
-}
-
-/// Creates a CA, and gives the members and `host-1` an identity.
-pub(super) fn add_identities(cluster: &mut Cluster) {
-    Authority::create(&cluster.path("ca")).unwrap();
-    let members = cluster.member_names().into_iter().map(|name| (Role::Member, name));
-    for (role, name) in members.chain([(Role::Worker, "host-1".to_owned())]) {
-        let dir = issue(cluster, "ca", role, &name);
-        cluster.add_options(&name, &["--tls-dir", &dir]);
-    }
-}
-
 /// Starts a node, and returns the loopback address of its HTTP listener.
 fn start_node(cluster: &mut Cluster, node: &str) -> String {
     let earlier = cluster.read_log(node).len();
@@ -55,8 +38,7 @@ fn start_node(cluster: &mut Cluster, node: &str) -> String {
 
 /// A member and a worker that listen for HTTP on all addresses. They also have a secret, which HTTP must ignore.
 fn public_cluster() -> (Cluster, [String; 2]) {
-    let mut cluster = Cluster::prepare(&Shape::smallest().secret());
-    add_identities(&mut cluster);
+    let mut cluster = Cluster::prepare(&Shape::smallest().secret().tls());
     let addresses = NODES.map(|node| {
         cluster.add_options(node, &["--http-listen", "0.0.0.0:0"]);
         start_node(&mut cluster, node)
@@ -69,7 +51,7 @@ fn public_cluster() -> (Cluster, [String; 2]) {
 /// Waits until curl's answer, which is the body followed by the status, contains `part` and has this status.
 #[track_caller]
 fn await_answer(cluster: &Cluster, options: &[&str], url: &str, status: u16, part: &str) {
-    let ca = cluster.path("ca").join("ca.pem");
+    let ca = cluster.ca_dir().join("ca.pem");
     let fixed = ["-sS", "--noproxy", "*", "--max-time", "30", "-w", "%{http_code}", "--cacert", text(&ca), url];
     until(&format!("{url} with {options:?} answers {status} {part}"), || {
         let output = try_run("curl", &[&fixed, options].concat());
@@ -91,16 +73,17 @@ fn only_an_unrevoked_viewer_reads_more_than_the_probes() {
         return;
     }
     let (mut cluster, addresses) = public_cluster();
-    Authority::create(&cluster.path("other-ca")).unwrap();
-    let viewer = issue(&cluster, "ca", Role::Viewer, "viewer");
-    let (foreign, worker) =
-        (issue(&cluster, "other-ca", Role::Admin, "foreign"), issue(&cluster, "ca", Role::Worker, "w"));
+    let [viewer, foreign] = ["viewer", "foreign"].map(|name| text(&cluster.path(name)).to_owned());
+    cluster.sdm().done(&["cert", "issue", "ann", "--role", "viewer", "--dir", &viewer]);
+    let other_ca = Authority::create(&cluster.path("other-ca")).unwrap();
+    other_ca.issue(foreign.as_ref(), &Principal::new(Role::Admin, "root").unwrap(), &[], LIFETIME_DEFAULT).unwrap();
+    let worker = text(&cluster.identity(Role::Worker, "host-1")).to_owned();
     let check = |cluster: &Cluster, dir: &str, address: &str, status: u16, part: &str| {
         let options = ["--cert", &format!("{dir}/cert.pem"), "--key", &format!("{dir}/key.pem")];
         await_answer(cluster, &options, &format!("https://{address}/metrics"), status, part);
     };
     let export = block_of_manual("pkcs12");
-    run("sh", &["-c", &format!("cd \"$0\" && {export} -passout pass:word"), text(&cluster.path("tls"))]);
+    run("sh", &["-c", &format!("cd \"$0\" && {export} -passout pass:word"), text(cluster.scratch().path())]);
     let packed = ["--cert-type", "P12", "--cert", &format!("{viewer}.p12:word")];
     await_answer(&cluster, &packed, &format!("https://{}/", addresses[0]), 200, "node-a");
 
@@ -117,8 +100,7 @@ fn only_an_unrevoked_viewer_reads_more_than_the_probes() {
         await_answer(&cluster, &[], &format!("http://{address}/metrics"), 400, "https://");
     }
 
-    let admin = issue(&cluster, "ca", Role::Admin, "admin");
-    cluster.sdm().done(&["cert", "revoke", "--file", &format!("{viewer}/cert.pem"), "--tls-dir", &admin]);
+    cluster.sdm().done(&["cert", "revoke", "ann"]);
     for address in &addresses {
         check(&cluster, &viewer, address, 403, "CERTIFICATE_REVOKED");
     }
@@ -151,7 +133,7 @@ fn prometheus_scrapes_with_the_configuration_of_the_manual() {
     let (cluster, addresses) = public_cluster();
     cluster.make_domain("one");
     let configuration = block_of_manual("scrape_configs")
-        .replace("/etc/prometheus/sdm", &issue(&cluster, "ca", Role::Viewer, "prometheus"))
+        .replace("/etc/prometheus/sdm", text(&cluster.identity(Role::Viewer, "prometheus")))
         .replace("/usr/share/sdm/monitoring/alerts.yml", text(&in_repository(RULES)));
     let (configuration, _) = configuration.split_once("targets: ").unwrap();
     let global = "global: {scrape_interval: 2s, evaluation_interval: 1s}";
