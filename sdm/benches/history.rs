@@ -30,9 +30,10 @@ fn median(mut values: Vec<f64>) -> f64 {
     values[values.len() / 2]
 }
 
-fn resident_mib(pid: u32) -> f64 {
+/// A field of the process's status, such as "VmRSS:".
+fn mib(pid: u32, field: &str) -> f64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next()?.parse().ok());
+    let kib = status.lines().find_map(|line| line.strip_prefix(field)?.split_whitespace().next()?.parse().ok());
     kib.unwrap_or(0.0) / 1024.0
 }
 
@@ -43,11 +44,12 @@ fn print_idle_memory(cluster: &Cluster, when: &str) {
     // The verification after a start pauses for five seconds between databases.
     while used_at.elapsed() < Duration::from_secs(7) {
         for child in host::children_of(pid) {
-            (sled_mib, used_at) = (sled_mib.max(resident_mib(child)), Instant::now());
+            (sled_mib, used_at) = (sled_mib.max(mib(child, "VmRSS:")), Instant::now());
         }
         std::thread::sleep(Duration::from_millis(50));
     }
-    println!("idle member {when}: {:.1} MiB resident; its sled process had up to {sled_mib:.1} MiB", resident_mib(pid));
+    let [resident, heap] = ["VmRSS:", "RssAnon:"].map(|field| mib(pid, field));
+    println!("idle member {when}: {resident:.1} MiB resident, {heap:.1} MiB of it heap; sled had {sled_mib:.1} MiB");
 }
 
 fn queries(history: Synthetic) {

@@ -47,6 +47,7 @@ pub(crate) async fn run(core: Core) {
     let storing = async {
         history.blocking(Archive::load).await;
         history.written.send_replace(Some(0));
+        history.blocking(Archive::resume).await;
         tokio::join!(write(history, queued), maintain(&core, history));
     };
     core.closing().run_until_cancelled(async { tokio::join!(capture(&core, queue), storing) }).await;
@@ -149,7 +150,7 @@ async fn repair<R: Recent>(core: &Core, history: &History, last: u64) {
     let (series, archive) = (R::SERIES, &history.archive);
     let (mut offered, mut expired_at_peers, mut all_peers_answered) = (Spans::default(), 0, true);
     let before = archive.holes(series, last);
-    let has_space = !before.is_empty() && history.blocking(|archive| archive.check_space().is_ok()).await == Some(true);
+    let has_space = !before.is_empty() && history.blocking(Archive::has_space).await == Some(true);
     for (id, node) in others(core) {
         for _ in 0..FETCHES_MAX {
             let wanted = archive.holes(series, last);

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 /// Reads that run at once. If sled hangs, the others must not use up the threads that snapshots need.
 const READS_MAX: usize = 4;
 
-/// How long a read waits for the archive to load, or to write what has just left the state.
+/// How long a read waits for the archive to write what has just left the state.
 const WRITE_WAIT: Duration = Duration::from_secs(1);
 
 /// The timeout of a read, including that wait. A local and a remote read together fit into a client's call.
@@ -73,20 +73,23 @@ impl History {
     /// Runs a read that needs the entries up to `last`. Returns `None` if the archive is loading or too slow.
     pub async fn read<T: Send + 'static>(
         &self,
+        series: Series,
         last: u64,
         work: impl FnOnce(&Archive) -> T + Send + 'static,
     ) -> Option<T> {
         let reading = async {
             let mut written = self.written.subscribe();
-            let is_written = async { written.wait_for(|written| *written >= Some(last)).await.is_ok() };
-            _ = tokio::time::timeout(WRITE_WAIT, is_written).await;
+            written.wait_for(Option::is_some).await.ok()?;
+            if !self.archive.holes(series, last).is_empty() {
+                let is_written = async { written.wait_for(|written| *written >= Some(last)).await.is_ok() };
+                _ = tokio::time::timeout(WRITE_WAIT, is_written).await;
+            }
             let permit = Arc::clone(&self.reads).acquire_owned().await.ok()?;
-            let is_loaded = self.written.borrow().is_some();
             let work = move |archive: &Archive| {
                 let _permit = permit;
-                is_loaded.then(|| work(archive))
+                work(archive)
             };
-            self.blocking(work).await?
+            self.blocking(work).await
         };
         tokio::time::timeout(READ_TIME, reading).await.ok()?
     }

@@ -82,7 +82,7 @@ async fn search_here<R: Recent>(
 ) -> Result<wire::SearchArchiveResponse, Refusal> {
     let wanted = Spans::from_iter(request.wanted);
     let last = wanted.last().min(R::floor(&core.view().state));
-    let searched = history.read(last, move |archive| {
+    let searched = history.read(R::SERIES, last, move |archive| {
         let mut selection = Selection::<R>::new(request.query.unwrap_or_default());
         let covered = archive.search(&wanted, &mut selection).iter().collect();
         let records = selection.into_records().iter().map(|record| record.encode_to_vec().into()).collect();
@@ -96,7 +96,7 @@ pub(crate) async fn serve_fetch(
     request: wire::FetchArchiveRequest,
 ) -> Result<wire::FetchArchiveResponse, Refusal> {
     let Some(history) = &core.inner.history else { return Ok(wire::FetchArchiveResponse::default()) };
-    let fetched = history.read(0, move |archive| {
+    let fetched = history.read(request.series(), 0, move |archive| {
         let (series, wanted) = (request.series(), Spans::from_iter(request.wanted));
         let blocks = if request.without_blocks { Vec::new() } else { archive.export(series, &wanted) };
         let (covered, expired) = (archive.coverage(series).iter().collect(), archive.expired(series));
@@ -105,7 +105,8 @@ pub(crate) async fn serve_fetch(
     fetched.await.ok_or_else(|| busy(core))
 }
 
-fn busy(core: &Core) -> Refusal {
+pub(super) fn busy(core: &Core) -> Refusal {
     let message = format!("the history archive of member {} is loading or busy", core.member_name());
     Refusal::new(Class::Unavailable, Reason::ArchiveBehind, message)
+        .hint("retry in a few seconds, or ask another member")
 }

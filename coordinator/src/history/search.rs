@@ -52,8 +52,8 @@ pub(crate) struct Found<R> {
     pub gaps: Gaps,
 }
 
-/// Returns the first or the last `query.count` matches.
-pub(crate) async fn page<R: Recent>(core: &Core, state: &State, query: &Query) -> Found<R> {
+/// Returns the first or the last `query.count` matches. Fails if this archive does not answer and no peer can replace it.
+pub(crate) async fn page<R: Recent>(core: &Core, state: &State, query: &Query) -> Result<Found<R>, Refusal> {
     let (mut selection, mut gaps) =
         search_here::<R>(core, state, Query { count: query.count + 1, ..query.clone() }).await;
     if let Some(history) = core.inner.history.as_ref().filter(|_| !gaps.missing.is_empty()) {
@@ -64,10 +64,13 @@ pub(crate) async fn page<R: Recent>(core: &Core, state: &State, query: &Query) -
             history.needs_repair.notify_one();
             (gaps.missing, all_answered) = peers::search(core, gaps.missing, &mut selection).await;
         }
-        gaps.may_exist |= !all_answered;
+        if gaps.may_exist && !gaps.missing.minus(&known.entries).is_empty() {
+            return Err(peers::busy(core));
+        }
+        gaps.may_exist = !all_answered;
     }
     let (records, has_more) = selection.into_page();
-    Found { records, has_more, truncated: false, gaps }
+    Ok(Found { records, has_more, truncated: false, gaps })
 }
 
 /// Returns the first page of the newest `limit` matches. A limit of 0 means all.
@@ -82,16 +85,16 @@ pub(crate) async fn first_page<R: Recent>(
         return Err(Refusal::new(Class::Invalid, Reason::BadLimit, message).hint("a limit of 0 returns all records"));
     }
     if limit == 0 {
-        return Ok(page(core, state, query).await);
+        return page(core, state, query).await;
     }
     // Reads backwards, page by page. The last page that is read is the first one of the result.
     let mut query = Query { newest_first: true, count: query.count.min(limit), ..query.clone() };
-    let (mut found, mut left, mut has_newer) = (page::<R>(core, state, &query).await, limit as usize, false);
+    let (mut found, mut left, mut has_newer) = (page::<R>(core, state, &query).await?, limit as usize, false);
     while found.has_more && found.records.len() < left {
         let rest = left - found.records.len();
         query.before = found.records.first().map_or(1, |record| record.facts().key);
         query.count = query.count.min(rest as u32);
-        let older = page::<R>(core, state, &query).await;
+        let older = page::<R>(core, state, &query).await?;
         if older.records.is_empty() {
             found.has_more = false;
         } else {
@@ -117,7 +120,7 @@ async fn search_here<R: Recent>(core: &Core, state: &State, query: Query) -> (Se
         return (selection, Gaps { expired: needed, ..Gaps::default() });
     };
     let mut archived = selection.continued();
-    let searched = history.read(needed.last(), move |archive| {
+    let searched = history.read(R::SERIES, needed.last(), move |archive| {
         let expired = Spans::between(0, archive.expired(R::SERIES));
         let covered = archive.search(&preferred.minus(&expired), &mut archived);
         (archived.into_records(), covered, expired)

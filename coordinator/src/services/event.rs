@@ -68,7 +68,7 @@ impl EventApi {
             None if asked.allow_gaps => 0,
             None => {
                 let any = Query { count: 1, ..Query::default() };
-                search::page::<v1::ClusterEvent>(&self.core, state, &any).await.gaps.entries().last()
+                search::page::<v1::ClusterEvent>(&self.core, state, &any).await?.gaps.entries().last()
             }
         };
         if since > state.applied_index() {

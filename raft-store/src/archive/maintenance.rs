@@ -36,8 +36,7 @@ pub struct Condition {
 }
 
 impl Archive {
-    /// Reads the index files. It verifies only the databases that a crash may have interrupted, and `maintain` does the
-    /// rest.
+    /// Reads the index files, and rebuilds damaged ones. The archive can then be searched.
     pub fn load(&self) {
         let files = std::fs::read_dir(&self.dir).into_iter().flatten().flatten();
         let mut names: Vec<String> = files.filter_map(|file| file.file_name().into_string().ok()).collect();
@@ -60,15 +59,20 @@ impl Archive {
                 catalog.last_number = catalog.last_number.max(number.into());
                 catalog.databases.insert(name.clone(), database);
             }
-            let databases = self.databases(series);
-            let newest = databases.iter().max_by_key(|database| database.claimed.last()).map(|newest| &newest.name);
-            for database in databases.iter().filter(|it| it.verify_at.is_none() || Some(&it.name) == newest) {
-                if self.verify(database)
-                    && Some(&database.name) == newest
-                    && let Some(known) = locked(&self.catalog).databases.get_mut(&database.name)
-                {
-                    known.takes = Some(Origin::State);
-                }
+            for database in self.databases(series).iter().filter(|database| database.verify_at.is_none()) {
+                self.verify(database);
+            }
+        }
+    }
+
+    /// Verifies the newest databases, whose last write a crash may have interrupted, so that writes can continue in them.
+    pub fn resume(&self) {
+        for series in SERIES {
+            if let Some(newest) = self.databases(series).iter().max_by_key(|database| database.claimed.last())
+                && self.verify(newest)
+                && let Some(known) = locked(&self.catalog).databases.get_mut(&newest.name)
+            {
+                known.takes = Some(Origin::State);
             }
         }
     }

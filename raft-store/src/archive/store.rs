@@ -197,8 +197,24 @@ impl Archive {
         self.write(series, Origin::Peer, &blocks.collect::<io::Result<Vec<_>>>()?)
     }
 
+    /// Whether a write could succeed. If not, the archive reports that as a failed write.
+    #[must_use]
+    pub fn has_space(&self) -> bool {
+        self.check_space().inspect_err(|error| self.record_write(Some(error))).is_ok()
+    }
+
+    fn record_write(&self, error: Option<&io::Error>) {
+        let mut catalog = locked(&self.catalog);
+        catalog.errors += u64::from(error.is_some());
+        let had_failed = std::mem::replace(&mut catalog.write_error, error.map(ToString::to_string)).is_some();
+        drop(catalog);
+        if let Some(error) = error.filter(|_| !had_failed) {
+            tracing::warn!(event = "archive_write_failed", %error, "cannot write the history archive");
+        }
+    }
+
     /// Fails if the file system has no more free space than the rest of the member needs.
-    pub fn check_space(&self) -> io::Result<()> {
+    fn check_space(&self) -> io::Result<()> {
         let space = rustix::fs::statvfs(self.dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new(".")))?;
         let (free, total) = (space.f_bavail * space.f_frsize, space.f_blocks * space.f_frsize);
         let reserved = RESERVED_BYTES.min(total / 4);
@@ -214,14 +230,7 @@ impl Archive {
         let _writing = locked(&self.writing);
         while !blocks.is_empty() {
             let written = self.check_space().and_then(|()| self.write_some(series, origin, blocks));
-            let error = written.as_ref().err().map(ToString::to_string);
-            let mut catalog = locked(&self.catalog);
-            catalog.errors += u64::from(error.is_some());
-            let had_failed = std::mem::replace(&mut catalog.write_error, error.clone()).is_some();
-            drop(catalog);
-            if let Some(error) = error.filter(|_| !had_failed) {
-                tracing::warn!(event = "archive_write_failed", error, "cannot write the history archive");
-            }
+            self.record_write(written.as_ref().err());
             blocks = &blocks[written?..];
             self.enforce_size();
         }

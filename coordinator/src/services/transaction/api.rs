@@ -62,7 +62,7 @@ impl TransactionApi {
     /// The newest transaction with this id in the history. An id can be used again once the state has pruned it.
     async fn archived(&self, state: &State, id: TxnId) -> Result<v1::Transaction, Refusal> {
         let query = Query { id: id.to_string(), newest_first: true, count: 1, with_history: true, ..Query::default() };
-        let mut found = search::page::<v1::Transaction>(&self.core, state, &query).await;
+        let mut found = search::page::<v1::Transaction>(&self.core, state, &query).await?;
         found.records.pop().ok_or_else(|| {
             let mut refusal = resolve::unknown_txn(state, id);
             if self.core.inner.history.is_some() {
