@@ -48,9 +48,9 @@ fn member_add_leads_to_a_replacement() {
     let mut cluster = Cluster::start(&Shape::usual().hosts(&[]).secret());
     cluster.add_learner("node-l");
     let sdm = cluster.sdm();
-    let add = ["member", "add", "node-l", "--address", cluster.address_of("node-l")];
-    assert!(text_of(&sdm.done(&add), "hint").contains("to replace a member, add --learner"));
-    let hint = text_of(&sdm.done(&[&add[..], &["--learner"]].concat()), "hint")
+    assert!(text_of(&sdm.done(&["member", "add", "node-v"]), "hint").contains("to replace a member, add --learner"));
+    let add = ["member", "add", "node-l", "--address", cluster.address_of("node-l"), "--learner"];
+    let hint = text_of(&sdm.done(&add), "hint")
         .replace("DIR", text(&cluster.path("node-l")))
         .replace("FILE", text(&cluster.path("secret")))
         .replace("OLD", "node-c");
@@ -140,6 +140,7 @@ fn a_domain_with_trash_and_an_odd_path_is_detached_and_attached_again() {
         sdm.done(&["domain", "maintenance", "odd"]);
         sdm.refused(&detach).blockers().join("\n")
     };
+    sdm.done(&["domain", "set", "odd", "--retention", "1d"]);
     create(&sdm, "odd-disk", "odd");
     let blockers = blocked_by_trash();
     follow(&sdm, &blockers, "sdm domain activate");

@@ -148,6 +148,7 @@ fn user_text_is_escaped_wherever_it_is_shown() {
     change("disk create web --domain shelf-1 --size 1M --description left\u{202e}right");
     change("snapshot create web first --description left\u{202e}right");
     change("disk attach web --host host-1 --durable");
+    change("domain set shelf-1 --retention 1d");
     change("disk create old --domain shelf-1 --size 1M");
     change("disk delete old");
     let garbage = text_of(&sdm.done(&words("gc trash list"))["items"][0], "id").to_owned();

@@ -121,9 +121,7 @@ fn parse_host(text: &str) -> Result<String, Refusal> {
 
 /// Quotes a path for a shell, if it needs that.
 pub fn shell_word(path: &Path) -> String {
-    let text = path.to_string_lossy();
-    let is_plain = text.chars().all(|c| c.is_alphanumeric() || "/._-+".contains(c));
-    if is_plain { text.into_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+    sdm_proto::text::shell_word(&path.to_string_lossy())
 }
 
 impl NewHost {
