@@ -96,7 +96,8 @@ pub(super) async fn ask_members<T, F: Future<Output = Result<Response<T>, Status
             return Err(refusal);
         }
         blockers.push((address, refusal.message.to_string()));
-        if refusal.reason != Reason::Unreachable {
+        // A revoked member must not conclude from a later answer that it may sign its own certificate.
+        if refusal.reason != Reason::Unreachable && failure.reason != Reason::CertificateRevoked {
             failure = refusal;
         }
     }

@@ -17,6 +17,7 @@ use crate::refusal::Refusal;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use rustls::ClientConfig;
+use rustls::pki_types::CertificateDer;
 use rustls::pki_types::ServerName;
 use std::error::Error;
 use std::io;
@@ -103,7 +104,8 @@ impl TlsTransport {
         let mut config = loaded.server.clone();
         config.alpn_protocols = vec![protocol.to_vec()];
         let stream = TlsAcceptor::from(Arc::new(config)).accept(stream).await?;
-        let verified = stream.get_ref().1.peer_certificates().map(|chain| self.tls.verify_client(&loaded, chain));
+        let chain = stream.get_ref().1.peer_certificates();
+        let verified = chain.map(|chain| self.tls.verify_client(&loaded, chain).map_err(|why| classified(why, chain)));
         let (stream, credential) = match verified {
             None => (Expiring::after(stream, ANONYMOUS_TIME), Credential::Anonymous),
             Some(Ok(certificate)) => {
@@ -148,6 +150,16 @@ impl Transport for TlsTransport {
 
     fn tls(&self) -> Option<&Tls> {
         Some(&self.tls)
+    }
+}
+
+/// A member passes refusals on to its own clients and workers. If the member itself is refused, they must try another
+/// one instead of giving up.
+fn classified(refusal: Refusal, chain: &[CertificateDer<'_>]) -> Refusal {
+    let claimed = chain.first().and_then(|der| CertificateInfo::from_der(der).ok());
+    match claimed.map(|certificate| certificate.principal.role) {
+        Some(Role::Member) => Refusal { class: Class::Unavailable, ..refusal },
+        _ => refusal,
     }
 }
 

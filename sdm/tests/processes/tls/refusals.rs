@@ -124,6 +124,8 @@ fn revocation_ends_open_streams_at_members_and_workers() {
         let members = items(&cluster.sdm_at(&["node-a"]).done(&["member", "list"]));
         if members[2]["error"].to_string().contains("was revoked") { Ok(()) } else { Err(format!("{members:?}")) }
     });
+    // Clients do not know of the revocation, and must not take the member's refusal for their own.
+    cluster.sdm_at(&["node-c", "node-a"]).done(&["disk", "list"]);
 }
 
 #[test]

@@ -36,21 +36,19 @@ fn await_expiry(certificate: &CertificateInfo) {
 
 #[test]
 fn members_and_workers_outlive_their_certificates() {
-    let mut cluster = Cluster::start(&Shape::usual().tls());
+    let mut cluster = Cluster::prepare(&Shape::usual().tls());
     let sdm = cluster.sdm();
-    cluster.make_domain("shelf-1");
     let nodes = [(Role::Member, "node-b"), (Role::Member, "node-c"), (Role::Worker, "host-1")];
     let identities = nodes.map(|(role, name)| cluster.identity(role, name));
     // Another member signs for this one.
     fs::remove_file(identities[1].join("ca-key.pem")).expect("the CA's key");
-    let mut first = Vec::new();
-    for ((_, name), identity) in nodes.iter().zip(&identities) {
-        cluster.kill(name);
-        first.push(shorten(&cluster, identity, 9));
+    let first = identities.each_ref().map(|identity| shorten(&cluster, identity, 15));
+    for name in ["node-a", "node-b", "node-c", "host-1"] {
         cluster.start_node(name);
-        cluster.await_members(3);
     }
+    cluster.await_members(3);
     cluster.await_worker("host-1");
+    cluster.make_domain("shelf-1");
     let session = list(&sdm, "worker")[0]["session_id"].clone();
     for (old, identity) in first.iter().zip(&identities) {
         await_expiry(old);
@@ -120,4 +118,29 @@ fn an_operators_ca_works_and_replaced_files_are_reloaded() {
     listed(&sdm, &member);
     issue("/OU=admin/CN=root", &admin);
     sdm.refused(&["status"]).says(2, "BAD_CERTIFICATE", &["cert.pem", "one role"]);
+}
+
+/// Follows the steps in docs/security.md.
+#[test]
+fn the_ca_is_replaced_without_a_restart() {
+    let cluster = Cluster::start(&Shape::smallest().tls());
+    let (sdm, new_ca, left_out) = (cluster.sdm(), cluster.path("new-ca"), cluster.identity(Role::Viewer, "vic"));
+    let principals = [(Role::Member, "node-a"), (Role::Worker, "host-1"), (Role::Admin, "root")];
+    let identities = principals.map(|(role, name)| cluster.identity(role, name));
+    sdm.done(&["cert", "ca", text(&new_ca)]);
+    let [old, new] = [cluster.ca_dir(), new_ca.clone()].map(|dir| fs::read(dir.join("ca.pem")).expect("ca.pem"));
+    for dir in identities.iter().chain([&left_out]) {
+        fs::write(dir.join("ca.pem"), [&old[..], &new[..]].concat()).expect("ca.pem");
+    }
+    fs::copy(new_ca.join("ca-key.pem"), identities[0].join("ca-key.pem")).expect("the new key");
+    for dir in &identities {
+        cluster.sdm_with(dir.clone()).done(&["cert", "renew"]);
+    }
+    for dir in &identities {
+        fs::write(dir.join("ca.pem"), &new).expect("ca.pem");
+    }
+    cluster.make_domain("shelf-1");
+    sdm.done(&["disk", "create", "web-01", "--domain", "shelf-1", "--size", "1M"]);
+    sdm.done(&["disk", "export", "web-01", text(&cluster.path("exported"))]);
+    cluster.sdm_with(left_out).refused(&["status"]).says(6, "UNKNOWN_CA", &["viewer/vic"]);
 }
