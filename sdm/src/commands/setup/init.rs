@@ -52,7 +52,8 @@ impl Report for Initialized {
                      Keep the tokens secret: each grants full control of the cluster.\n\n";
             text.extend(self.tokens.iter().map(|token| format!("  sdm join {token}\n\n")));
         }
-        text + &format!("Check the cluster:  sdm status{options}\nCreate more tokens: sdm cert token create{options}\n")
+        let (status, create) = ("sdm status", "sdm cert token create");
+        text + &format!("Check the cluster:  {status}{options}\nCreate more tokens: {create}{options}\n")
     }
 }
 
