@@ -55,6 +55,7 @@ fn job_lock_wait_and_trash_are_measured() {
     assert!(value(&scrape, r#"sdm_worker_attempts_total{result="done"}"#) >= Some(4.0), "{scrape}");
     assert_eq!(value(&scrape, "sdm_worker_io_process_failures_total"), Some(0.0));
 
+    sdm.done(&["domain", "set", "two", "--retention", "1h"]);
     sdm.done(&["disk", "delete", "web"]);
     await_value(&cluster, "node-a", r#"sdm_garbage_bytes{state="trash"}"#, |bytes| bytes >= 4.0 * MIB);
 }
