@@ -20,8 +20,6 @@ use sdm_proto::text::quoted;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::feature_level::DIGEST_LEVEL;
-use sdm_state::feature_level::LABEL_LEVEL;
 use sdm_state::tables::domain_catalog::DOMAIN_CATALOG_VERSION;
 use sdm_state::tables::domain_catalog::DomainCatalog;
 use sdm_state::tables::domain_catalog::IMPORT_CHAIN_HINT;
@@ -143,14 +141,7 @@ pub(crate) async fn attach(core: &Core, request: v1::AttachDomainRequest) -> Res
                 "the recorded result of this request expired during the retry",
             )
         })?;
-        let mut attach = AttachDomain { catalog: blake3, ..attached(&request, name, catalog)? };
-        if view.state.meta.feature_level < DIGEST_LEVEL {
-            // An older member would drop the field from the stored request.
-            attach.contents.volumes.iter_mut().for_each(|volume| volume.digest = None);
-        }
-        if view.state.meta.feature_level < LABEL_LEVEL {
-            attach.contents.disks.iter_mut().for_each(|disk| disk.labels.clear());
-        }
+        let attach = AttachDomain { catalog: blake3, ..attached(&request, name, catalog)? };
         Ok(Spec::Domain(DomainChange::Attach(Box::new(attach))))
     });
     let mut begun = begun.await?;

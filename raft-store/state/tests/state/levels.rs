@@ -5,10 +5,14 @@ use crate::world;
 use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::State;
+use sdm_state::assignments::Order;
 use sdm_state::command::AddMember;
 use sdm_state::tables::settings::Settings;
 use sdm_state::tables::state_hashes::HASHES_KEPT;
 use sdm_state::tables::txn::Spec;
+use sdm_state::tables::txn::domain_spec::AttachDomain;
+use sdm_state::tables::txn::domain_spec::DomainChange;
+use world::Scene;
 use world::World;
 use world::member;
 use world::name;
@@ -165,4 +169,35 @@ fn equal_entries_give_equal_hashes_across_snapshot() {
         b.apply(Command::Tick);
     }
     assert_eq!(a.state.last_hash_point(), b.state.last_hash_point());
+}
+
+/// A domain that a level-8 cluster detached has fields that a released member drops when it stores the request.
+#[test]
+fn level_7_stores_an_attach_without_the_fields_of_level_8() {
+    for level in [7, 8] {
+        let mut scene = Scene::at_level(level);
+        let (domain, disk) = (scene.domain, scene.disk);
+        scene.world.begin(Spec::CreateSnapshot { disk, name: name("one"), description: String::new() });
+        while !scene.world.assignments("w1").is_empty() {
+            scene.world.work("w1", scene.worker);
+        }
+        scene.commit(Spec::Domain(DomainChange::Maintenance { domain }));
+        let detach = scene.world.begin(Spec::Domain(DomainChange::Detach { domain }));
+        let Order::DetachDomain { catalog, .. } = scene.step(detach).order else { panic!("not a detach") };
+        scene.succeed(detach);
+        let attach = |contents| {
+            let (name, path, catalog) = (catalog.name.clone(), "/srv/d1".into(), String::new());
+            let attach =
+                AttachDomain { domain, name, path, local: true, contents, renamed: false, catalog, more: None };
+            Spec::Domain(DomainChange::Attach(Box::new(attach)))
+        };
+        let mut newer = catalog.contents.clone();
+        newer.disks[0].created_unix_ms = 1;
+        newer.disks[0].labels.insert("env".to_owned(), "prod".to_owned());
+        newer.volumes[0].digest = Some([1; 32]);
+        newer.volumes.iter_mut().find_map(|volume| volume.snapshot.as_mut()).unwrap().created_unix_ms = 1;
+        let txn = scene.world.begin(attach(newer.clone()));
+        let expected = if level == 7 { catalog.contents.clone() } else { newer };
+        assert_eq!(scene.world.state.txns.get(&txn).unwrap().spec, attach(expected));
+    }
 }

@@ -92,12 +92,19 @@ impl State {
 
     /// A new transaction, without locks or work.
     pub(crate) fn new_txn(&self, begin: &Begin) -> Txn {
+        let mut spec = begin.spec.clone();
+        if let Spec::Domain(DomainChange::Attach(attach)) = &mut spec
+            && self.is_level_7()
+        {
+            // An older member stores the request without these fields, and its state hash would differ after the upgrade.
+            attach.contents.clear_level_8_fields();
+        }
         Txn {
             id: begin.id,
             request_hash: begin.request_hash,
             initiator: begin.initiator.clone(),
             reason: begin.reason.clone(),
-            spec: begin.spec.clone(),
+            spec,
             summary: begin.spec.kind().into(),
             objects: Vec::new(),
             began_ms: self.meta.clock_ms,

@@ -92,6 +92,18 @@ impl DomainContents {
     pub fn clear_illegal_marks(&mut self) {
         self.volumes.iter_mut().for_each(|volume| volume.barred = None);
     }
+
+    /// Drops the fields that a member at level 7 does not store.
+    pub(crate) fn clear_level_8_fields(&mut self) {
+        for disk in &mut self.disks {
+            disk.created_unix_ms = 0;
+            disk.labels.clear();
+        }
+        for volume in &mut self.volumes {
+            volume.digest = None;
+            volume.snapshot.iter_mut().for_each(|snapshot| snapshot.created_unix_ms = 0);
+        }
+    }
 }
 
 impl DomainChange {
