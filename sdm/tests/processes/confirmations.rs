@@ -29,6 +29,11 @@ struct Session {
 
 /// Runs a shell line of `sdm` arguments at a terminal, and types `answer` if a question appears.
 fn at_terminal(sdm: &Sdm, line: &str, answer: &str) -> Session {
+    at_terminal_after(sdm, line, answer, || {})
+}
+
+/// Like `at_terminal`, but runs `meanwhile` between the question and the answer.
+fn at_terminal_after(sdm: &Sdm, line: &str, answer: &str, meanwhile: impl Fn()) -> Session {
     let scratch = Scratch::new("terminal");
     let (log, base) = (scratch.join("screen"), sdm.command(&[]));
     let quoted =
@@ -42,6 +47,7 @@ fn at_terminal(sdm: &Sdm, line: &str, answer: &str) -> Session {
     let status = until(&line, || {
         if !asked && ["[y/N] ", "to confirm: "].iter().any(|prompt| screen().ends_with(prompt)) {
             asked = true;
+            meanwhile();
             child.stdin.as_mut().unwrap().write_all(answer.as_bytes()).unwrap();
         }
         child.try_wait().unwrap().ok_or_else(screen)
@@ -138,4 +144,15 @@ fn only_an_explicit_yes_confirms_and_scripts_are_not_asked() {
     does_not_ask(&sdm, "disk delete b </dev/null", 0);
     does_not_ask(&sdm, "disk delete c 2>/dev/null", 0);
     assert_eq!(names(&list(&sdm, "disk")), ["kept"]);
+}
+
+#[test]
+fn a_disk_that_reaches_the_trash_during_the_question_is_not_purged_unasked() {
+    let Some(cluster) = start(&["shown", "late"]) else { return };
+    let sdm = cluster.sdm();
+    done(&sdm, "domain set d --retention 1h");
+    done(&sdm, "disk delete shown");
+    let session = at_terminal_after(&sdm, "gc trash purge --all", "y\nn\n", || _ = done(&sdm, "disk delete late"));
+    assert!(session.code == 2 && session.screen.contains("disk late (trash"), "{session:?}");
+    assert_eq!(items(&done(&sdm, "gc trash list")).len(), 2);
 }

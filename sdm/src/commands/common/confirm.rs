@@ -72,14 +72,26 @@ impl Confirmation {
     pub async fn review<A: MutationResponse>(
         &self,
         header: &MutationHeader,
-        send: impl AsyncFnOnce(MutationHeader) -> Result<A, sdm_client::Error>,
+        send: impl AsyncFn(MutationHeader) -> Result<A, sdm_client::Error>,
     ) -> Result<(), Failure> {
         if !self.prompts() || header.dry_run {
             return Ok(());
         }
-        let plan = plan_of(send(MutationHeader { dry_run: true, ..header.clone() }).await?)?;
-        // The plan of a repeated request has no log entries, because the request changes nothing.
-        if plan.log_entries == 0 { Ok(()) } else { self.ask(&plan.summary, &plan.warnings).await }
+        // More can be at stake by the time that the user answers, such as another disk in the trash, so plan again.
+        let mut confirmed = None;
+        loop {
+            let plan = plan_of(send(MutationHeader { dry_run: true, ..header.clone() }).await?)?;
+            let question = (plan.summary, plan.warnings);
+            // The plan of a repeated request has no log entries, because the request changes nothing.
+            if plan.log_entries == 0 || confirmed.as_ref() == Some(&question) {
+                return Ok(());
+            }
+            if confirmed.is_some() {
+                _ = writeln!(std::io::stderr(), "The effect of the command changed while you were asked.");
+            }
+            self.ask(&question.0, &question.1).await?;
+            confirmed = Some(question);
+        }
     }
 
     /// Like `review`, for the deletion of a disk. It does not ask if the disk goes to the trash.
@@ -88,7 +100,7 @@ impl Confirmation {
         context: &Context,
         disk: &str,
         header: &MutationHeader,
-        send: impl AsyncFnOnce(MutationHeader) -> Result<A, sdm_client::Error>,
+        send: impl AsyncFn(MutationHeader) -> Result<A, sdm_client::Error>,
     ) -> Result<(), Failure> {
         let retention_ms = async {
             let domain = disk_of(context, disk).await?.domain_id;
