@@ -43,6 +43,9 @@ pub const LABEL_LEVEL: u32 = 8;
 /// The level from which cluster settings can be changed.
 pub const SETTINGS_LEVEL: u32 = 8;
 
+/// The level from which followers replace a silent leader before its lease ends.
+pub const SILENCE_LEVEL: u32 = 8;
+
 /// The level from which an export can choose its format, and records it.
 pub const EXPORT_FORMAT_LEVEL: u32 = 8;
 

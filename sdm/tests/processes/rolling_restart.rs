@@ -6,6 +6,7 @@ use crate::cluster::Shape;
 use crate::cluster::Started;
 use crate::cluster::list;
 use crate::host;
+use crate::host::Stopped;
 use crate::host::send;
 use sdm_proto::tls::Role;
 use std::path::PathBuf;
@@ -115,12 +116,37 @@ fn start(cluster: &mut Cluster, name: &str, binary: Option<&PathBuf>) {
     cluster.await_members(3);
 }
 
+fn older_binary() -> Option<PathBuf> {
+    let older = std::env::var_os(OLDER_BINARY).map(PathBuf::from);
+    if older.is_none() {
+        eprintln!("SKIPPED: {OLDER_BINARY} names no binary of an earlier build");
+    }
+    older
+}
+
+#[test]
+fn upgraded_members_wait_for_the_lease_of_a_released_leader() {
+    let Some(older) = older_binary() else { return };
+    let mut cluster = Cluster::start_with(&Shape::usual().hosts(&[]), Some(older));
+    let upgraded = ["node-b", "node-c"];
+    for name in upgraded {
+        stop(&mut cluster, name);
+        start(&mut cluster, name, None);
+    }
+    if cluster.leader() != "node-a" {
+        cluster.sdm().done(&["member", "transfer-leader", "--to", "node-a"]);
+    }
+    let stopped = Stopped::new(vec![cluster.pid("node-a")]);
+    assert_eq!(cluster.sdm_at(&upgraded).run(&["lock", "acquire", "after", "--", "true"]).code, 0);
+    let logs: String = upgraded.iter().map(|name| cluster.read_log(name)).collect();
+    assert!(!logs.contains("the leader is silent"), "{logs}");
+    stopped.go_on();
+    cluster.await_members(3);
+}
+
 #[test]
 fn a_released_cluster_is_upgraded_member_by_member_and_no_command_fails() {
-    let Some(older) = std::env::var_os(OLDER_BINARY).map(PathBuf::from) else {
-        eprintln!("SKIPPED: {OLDER_BINARY} names no binary of an earlier build");
-        return;
-    };
+    let Some(older) = older_binary() else { return };
     let mut cluster = Cluster::start_with(&Shape::usual(), Some(older.clone()));
     cluster.make_domain("shelf-1");
     let (load, sdm) = (Load::default(), cluster.sdm());

@@ -3,6 +3,7 @@
 use crate::consensus::core::Core;
 use crate::consensus::reachability;
 use sdm_raft_store::NodeId;
+use sdm_state::feature_level::SILENCE_LEVEL;
 use std::sync::Mutex;
 use std::sync::PoisonError;
 use std::time::Duration;
@@ -54,7 +55,7 @@ pub(super) async fn wait(core: &Core, leader: NodeId, address: &str) {
             continue;
         }
         let end = Instant::now() + half;
-        if reachability::leads(core, leader, address, half).await {
+        if may_rely_on_lease(core) || reachability::leads(core, leader, address, half).await {
             silence.reset();
             continue;
         }
@@ -63,4 +64,10 @@ pub(super) async fn wait(core: &Core, leader: NodeId, address: &str) {
             return;
         }
     }
+}
+
+/// Whether the leader may run the first release. Its reads are linearizable only if the followers wait for its lease,
+/// so Raft's own timer has to replace it.
+fn may_rely_on_lease(core: &Core) -> bool {
+    core.view().state.meta.feature_level < SILENCE_LEVEL
 }
