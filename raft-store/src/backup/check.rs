@@ -71,6 +71,15 @@ pub struct Backup {
     pub members: Vec<String>,
 }
 
+/// A backup whose bytes match its hash.
+#[derive(Debug)]
+pub(super) struct CheckedFile {
+    header: BackupHeader,
+    bytes: u64,
+    blake3: [u8; 32],
+    snapshot: Section,
+}
+
 /// A part of a file, read as a file.
 #[derive(Debug)]
 struct Section {
@@ -99,6 +108,13 @@ impl FileReader for Section {
 
 /// Reads a backup and checks all of it. Blocks; holds its whole state in memory afterwards.
 pub fn check_backup(path: &Path) -> Result<Backup, BackupError> {
+    let CheckedFile { header, bytes, blake3, snapshot } = check_file(path)?;
+    let (state, members) = read_state(&snapshot, &header)?;
+    Ok(Backup { header, bytes, blake3, state, members })
+}
+
+/// Checks the header, the trailer and the hash of all bytes, without loading the state. Blocks.
+pub(super) fn check_file(path: &Path) -> Result<CheckedFile, BackupError> {
     let file = File::open(path)?;
     let bytes = file.metadata()?.len();
     let whole = Section { file: file.try_clone()?, from: 0, length: bytes };
@@ -113,9 +129,7 @@ pub fn check_backup(path: &Path) -> Result<Backup, BackupError> {
     if hash_of(&whole, bytes.saturating_sub(32))? != blake3 {
         return Err(BackupError::Damaged("the file's hash is wrong".to_owned()));
     }
-    let section = Section { file, from, length: snapshot_bytes };
-    let (state, members) = read_state(&section, &header)?;
-    Ok(Backup { header, bytes, blake3, state, members })
+    Ok(CheckedFile { header, bytes, blake3, snapshot: Section { file, from, length: snapshot_bytes } })
 }
 
 fn read(file: &Section, buffer: &mut [u8], offset: u64) -> Result<(), BackupError> {
@@ -169,6 +183,12 @@ fn hash_of(file: &Section, bytes: u64) -> Result<[u8; 32], BackupError> {
     Ok(*hasher.finalize().as_bytes())
 }
 
+/// The error for a state that violates these invariants.
+pub(super) fn inconsistent(mut broken: Vec<String>) -> BackupError {
+    broken.truncate(NAMED_MAX);
+    BackupError::Damaged(format!("its state is inconsistent: {}", broken.join("; ")))
+}
+
 fn read_state(file: &Section, header: &BackupHeader) -> Result<(State, Vec<String>), BackupError> {
     let Contents { header: snapshot, state, .. } = read_contents(file)?;
     let hash = snapshot.state_hash;
@@ -181,10 +201,7 @@ fn read_state(file: &Section, header: &BackupHeader) -> Result<(State, Vec<Strin
     if !fits {
         return Err(BackupError::Damaged("its rows do not match the recorded state".to_owned()));
     }
-    if let Err(mut broken) = sdm_state::invariants::check(&state) {
-        broken.truncate(NAMED_MAX);
-        return Err(BackupError::Damaged(format!("its state is inconsistent: {}", broken.join("; "))));
-    }
+    sdm_state::invariants::check(&state).map_err(inconsistent)?;
     let members = snapshot.meta.last_membership.membership().nodes().map(|(_, node)| node.name.clone()).collect();
     Ok((state, members))
 }

@@ -1,7 +1,8 @@
 //! The directory of a member's scheduled backups. Members can share one, and it can hold other files, because a member
 //! lists and removes only regular files with its own name pattern: `sdm-CLUSTER-MEMBER-TIME-INDEX.backup`.
 
-use super::check::check_backup;
+use super::check::check_file;
+use super::check::inconsistent;
 use super::write::BackupFacts;
 use super::write::write_backup;
 use crate::StateView;
@@ -106,12 +107,15 @@ impl BackupDirectory {
     }
 
     fn write(&self, part: &Path, view: &StateView, facts: BackupFacts) -> io::Result<()> {
+        // A backup that cannot be restored must not replace an older one. Loading the file to find that out would
+        // triple the member's memory, so this checks the state before writing and the bytes afterwards.
+        sdm_state::invariants::check_rules(&view.state).map_err(inconsistent).map_err(io::Error::other)?;
         let room = self.room()?;
         let file = File::options().write(true).create_new(true).mode(0o600).open(part)?;
         write_backup(view, facts, Box::new(LimitedFile { file: file.try_clone()?, room }))?;
         // Verify what the storage holds, not the page cache.
         rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
-        check_backup(part).map(drop).map_err(io::Error::other)
+        check_file(part).map(drop).map_err(io::Error::other)
     }
 
     /// The largest backup that leaves the Raft log its reserve.

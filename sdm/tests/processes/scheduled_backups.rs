@@ -103,6 +103,31 @@ fn default_schedule_does_not_warn_and_continues_after_a_restart() {
 }
 
 #[test]
+fn backup_does_not_load_a_second_copy_of_the_state() {
+    let mut cluster = Cluster::prepare(&Shape::smallest().hosts(&[]));
+    let (dir, address) = (cluster.path("node-a"), cluster.address_of("node-a").to_owned());
+    let fill = ["bench", "fill", "--data-dir", text(&dir), "--listen", &address, "--name", "node-a"];
+    cluster.sdm().done(&[&fill[..], &["--volumes", "50000", "--disks", "5000"]].concat());
+    // A file in the place of the directory delays the first backup.
+    let backups = cluster.path("backups");
+    std::fs::write(&backups, "").expect("written");
+    let sdm = start_member(&mut cluster, &["--backup-interval", "1s", "--backup-dir", text(&backups)]);
+    await_check(&sdm, "BACKUP_FAILED", true);
+    let peak_mib = || {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", cluster.pid("node-a"))).expect("it runs");
+        let kib = status.split("VmHWM:").nth(1).and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok());
+        kib.expect("a number") >> 10
+    };
+    let before = peak_mib();
+    std::fs::remove_file(&backups).expect("removed");
+    let files = await_files(&sdm, |files| !files.is_empty());
+    // Loading and checking the file would add more than 30 MiB.
+    let after = peak_mib();
+    assert!(after < before + 20, "the peak rose from {before} to {after} MiB");
+    Sdm::default().done(&["backup", "verify", text(&files[0])]);
+}
+
+#[test]
 fn backups_leave_space_for_the_log() {
     if !ready(
         "backups_leave_space_for_the_log",
