@@ -96,6 +96,12 @@ fn audit_distinguishes_orphaned_foreign_and_missing_entries() {
     std::fs::rename(aside.path().join("missing"), &missing).expect("it is brought back");
     let audit = sdm.done(&["gc", "audit", "shelf", "--grace", "200ms"]);
     assert!(found(&audit).iter().all(|(kind, _)| kind == "unknown"), "{audit:#}");
+
+    // A member compares a large listing on another thread.
+    (0..2_100).for_each(|at| std::fs::write(images.join(format!("file-{at}")), "").expect("a file is written"));
+    let large = sdm.done(&["gc", "audit", "shelf", "--grace", "200ms"]);
+    assert_eq!(large["unknown"], found(&audit).len() + 2_100);
+    assert_eq!(large["known"], 2);
 }
 
 #[test]

@@ -43,6 +43,10 @@ pub(super) const GRACE_DEFAULT_MS: u64 = 65_000;
 
 const GRACE_MAX_MS: u64 = 3_600_000;
 
+/// With more names or volumes, the comparison runs on a blocking thread, so that it cannot delay the leader's
+/// heartbeats. The simulation, which has no such threads, stays below this number.
+const INLINE_ITEMS_MAX: usize = 2_000;
+
 type Outgoing = mpsc::Sender<Result<v1::AuditDomainResponse, Status>>;
 type Listing = BTreeMap<String, ListedEntry>;
 
@@ -116,7 +120,7 @@ pub(super) async fn count_findings(core: &Core, domain: DomainId, grace: Duratio
     let header = v1::MutationHeader::default();
     let scan = Scan { core: core.clone(), before, domain, asked, grace, apply: false, header };
     let (first, _) = scan.list().await?;
-    Ok(counts_of(&scan.compare(&first).await?.0.summary))
+    Ok(counts_of(&scan.compare(first).await?.0.summary))
 }
 
 fn counts_of(summary: &v1::AuditSummary) -> AuditCounts {
@@ -132,12 +136,20 @@ pub(super) async fn record(core: &Core, domain: DomainId, outcome: AuditOutcome)
 
 impl Scan {
     /// Lists the domain again after the grace period, and compares both listings with the view that it returns.
-    async fn compare(&self, first: &Listing) -> Result<(AuditFindings, Arc<StateView>), Refusal> {
+    async fn compare(&self, first: Listing) -> Result<(AuditFindings, Arc<StateView>), Refusal> {
         tokio::time::sleep(self.grace).await;
         let (second, worker) = self.list().await?;
         // This view is newer than the second listing, so it knows every transaction that started before the listing.
         let view = Call::begin(&self.core).read().await?;
-        let mut found = AuditFindings::compare(&self.before.state, &view.state, self.domain.id, first, &second);
+        let (before, after, domain) = (Arc::clone(&self.before), Arc::clone(&view), self.domain.id);
+        let is_small = second.len().max(view.state.volumes.len()) <= INLINE_ITEMS_MAX;
+        let compare = move || AuditFindings::compare(&before.state, &after.state, domain, &first, &second);
+        let mut found = match is_small {
+            true => compare(),
+            false => tokio::task::spawn_blocking(compare).await.map_err(|error| {
+                Refusal::new(Class::Internal, Reason::Internal, format!("the audit failed: {error}"))
+            })?,
+        };
         found.summary.domain = self.domain.name.to_string();
         found.summary.worker = self.before.state.worker_label(worker);
         found.summary.grace_ms = u64::try_from(self.grace.as_millis()).unwrap_or(u64::MAX);
@@ -149,7 +161,7 @@ impl Scan {
         let seconds = self.grace.as_secs_f32();
         send(to, Message::Progress(format!("{} listed; listing again in {seconds} s", plural(first.len(), "name"))))
             .await?;
-        let (found, view) = self.compare(&first).await?;
+        let (found, view) = self.compare(first).await?;
         let mut summary = found.summary;
         for finding in found.findings {
             send(to, Message::Finding(finding)).await?;
