@@ -67,4 +67,4 @@ sdm snapshot create mail-01 weekly --reason "weekly backup" --wait-lock 1h --no-
 sleep 40
 
 chromium --headless --no-sandbox --disable-gpu --no-first-run --disable-background-networking --user-data-dir=browser \
-  --hide-scrollbars --window-size=1360,1060 --screenshot="$picture" http://127.0.0.1:7480/
+  --hide-scrollbars --window-size=1360,1031 --screenshot="$picture" http://127.0.0.1:7480/
