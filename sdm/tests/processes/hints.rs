@@ -89,6 +89,7 @@ fn a_disk_of_a_lost_host_is_attached_elsewhere_and_the_worker_is_removed() {
         lost.map(|check| text_of(check, "hint").to_owned())
     };
     follow(&sdm, &status_hint().unwrap(), "sdm disk detach db");
+    assert_eq!(sdm.done(&["explain", "host-1"])["ways_out"][0]["command"], "sdm worker remove host-1");
     follow(&sdm, &(status_hint().unwrap() + " --yes"), "sdm worker remove");
     assert_eq!(status_hint(), None);
 }

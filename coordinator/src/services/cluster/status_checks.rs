@@ -69,7 +69,7 @@ fn drained(state: &State, checks: &mut Vec<v1::HealthCheck>) {
 }
 
 /// The warning for a lost worker whose host an operator has confirmed down.
-pub(super) fn confirmed_down(state: &State, worker: &Worker) -> v1::HealthCheck {
+pub(crate) fn confirmed_down(state: &State, worker: &Worker) -> v1::HealthCheck {
     let name = &worker.identity.name;
     let attached = state.attachments_at(worker.identity.id).next();
     let hint = match attached.and_then(|row| Some((row, state.disks.get(&row.disk)?))) {

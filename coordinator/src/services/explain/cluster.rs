@@ -9,6 +9,7 @@ use super::parts::seconds;
 use super::parts::suggestion;
 use super::parts::txn_link;
 use crate::present::plural;
+use crate::services::cluster::status_checks::confirmed_down;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::wire::v1;
 use sdm_state::State;
@@ -101,6 +102,9 @@ pub(super) fn of_worker(state: &State, id: WorkerId) -> v1::Explanation {
     }
     if worker.is_live() {
         explanation.ways_out.push(suggestion("list the running jobs", "sdm job list"));
+    } else if state.fenced(worker.identity.id, worker.last_session().unwrap_or_default()) {
+        let hint = confirmed_down(state, worker).hint;
+        explanation.ways_out.extend(hint.split_once(": ").map(|(when, command)| suggestion(when, command)));
     } else {
         explanation
             .ways_out
