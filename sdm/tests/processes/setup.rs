@@ -113,6 +113,45 @@ fn init_and_two_joins_make_a_tls_cluster_that_survives_a_restart() {
     assert_eq!(names(&items(&site.on("c", "disk list").result())), ["second", "web"]);
 }
 
+/// Follows the steps of docs/backup.md for hosts with a configuration file.
+#[test]
+fn configured_hosts_recover_from_a_survivor() {
+    let site = Site::new();
+    let tokens = site.init();
+    let first = serve::ready(site.start("a"));
+    site.set_up("b", &["join", &tokens[0]]).result();
+    let second = serve::ready(site.start("b"));
+    site.await_hosts(2, 2);
+    site.on("a", &format!("domain create d --local --path {}", text(&site.scratch.dir("storage")))).result();
+    site.on("a", "disk create web --size 1G").result();
+    serve::stop(second);
+    serve::stop(first);
+
+    let (backup, dir) = (site.scratch.join("backup"), site.scratch.join("a/member"));
+    let paths = format!("{} --data-dir {}", text(&backup), text(&dir));
+    site.on("a", &format!("backup create {paths}")).result();
+    for name in ["a", "b"] {
+        std::fs::rename(site.scratch.join(name).join("member"), site.scratch.join(name).join("old")).unwrap();
+    }
+    let restored = site.on("a", &format!("backup restore {paths}")).result();
+    let set = |name: &str, section: &str, key: &str, field: &str| {
+        let line = format!("{section}\n{key} = {}", restored[field]);
+        let content = std::fs::read_to_string(site.file(name)).unwrap();
+        std::fs::write(site.file(name), content.replace(section, &line)).unwrap();
+    };
+    set("a", "[worker]", "readmit", "cluster_id");
+    set("b", "[worker]", "readmit", "cluster_id");
+    let _first = serve::ready(site.start("a"));
+    site.await_hosts(1, 1);
+    site.on("a", "backup reconcile").result();
+    site.on("a", "backup reconcile --release").result();
+    set("b", "[member]", "join", "address");
+    let _second = site.start("b");
+    site.await_hosts(2, 2);
+    site.on("a", "disk create second --size 1G").result();
+    assert_eq!(names(&items(&site.on("b", "disk list").result())), ["second", "web"]);
+}
+
 #[test]
 fn a_setup_is_never_overwritten_and_bootstraps_only_once() {
     let site = Site::new();

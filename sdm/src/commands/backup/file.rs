@@ -128,7 +128,10 @@ impl Report for RestoredCluster {
                  --name {name} --listen {address}\n  on each host, start the worker as usual, with \
                  --coordinators {address} --readmit {cluster_id}\n  sdm --endpoints {address} backup reconcile \
                  --dry-run\n  sdm --endpoints {address} backup reconcile\n  sdm --endpoints {address} backup \
-                 reconcile --release\n"
+                 reconcile --release\non a host with a configuration file, replace the first two steps \
+                 (docs/backup.md):\n  with the Debian package, run: chown -R sdm: {data_dir}\n  on each host, set \
+                 readmit = \"{cluster_id}\" in the section [worker]\n  start the service here, and only the workers \
+                 on the other hosts\n"
         )
     }
 }
