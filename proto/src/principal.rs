@@ -63,6 +63,13 @@ impl Principal {
                 "use up to {NAME_BYTES_MAX} letters, digits, '.', '_', '-' and '@', and start with a letter or digit"
             )))
     }
+
+    /// The principal at the start of a recorded actor, such as `admin/ann (root@kvm1:4711)`. `None` without TLS.
+    #[must_use]
+    pub fn of_actor(actor: &str) -> Option<Self> {
+        let (role, name) = actor.split(' ').next()?.split_once('/')?;
+        Self::new(role.parse().ok()?, name).ok()
+    }
 }
 
 impl fmt::Display for Principal {

@@ -1,5 +1,6 @@
 //! Records, the filters of a query, and the merge of results from several sources.
 
+use sdm_proto::principal::Principal;
 use sdm_proto::wire::v1;
 use std::collections::BTreeMap;
 
@@ -86,7 +87,13 @@ pub fn matches(query: &Query, facts: &Facts) -> bool {
         && facts.kind.starts_with(&query.kind_prefix)
         && (query.id.is_empty() || facts.id == query.id)
         && (query.object.is_empty() || facts.objects.iter().any(is_object))
-        && facts.actor.contains(&query.actor)
+        && is_actor(&query.actor, facts.actor)
+}
+
+/// A search for a principal ignores longer names, and what a client says about itself.
+fn is_actor(wanted: &str, actor: &str) -> bool {
+    actor.contains(wanted)
+        && Principal::of_actor(wanted).is_none_or(|wanted| Principal::of_actor(actor).is_none_or(|is| is == wanted))
 }
 
 /// Collects the result of a query. Sources may overlap and come in any order.

@@ -51,6 +51,8 @@ fn a_client_cannot_hide_its_principal() {
     let events = items(&admin.done(&["events", "--kind", "txn"]));
     assert!(events.iter().any(|event| text_of(event, "text").contains("by admin/root (")), "{events:?}");
     assert!(list(&admin, "worker")[0].to_string().contains(recorded));
+    let finds_drain = |actor| admin.done(&["txn", "list", "--actor", actor]).to_string().contains(recorded);
+    assert_eq!(["operator/app", "app", "admin/root", "operator/ap"].map(finds_drain), [true, true, false, false]);
 
     let mut holder = admin.command(&["-o", "json"]);
     holder.args(["lock", "acquire", "user/a", "--"]).arg(program().get_program()).args(["lock", "list"]);
