@@ -3,12 +3,14 @@
 
 use super::catalog;
 use super::request;
+use super::session::check_owner;
 use super::session::unexpected;
 use crate::consensus::core::Core;
 use crate::request::call::Call;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::tls::CertificateInfo;
 use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
 use sdm_state::Command;
@@ -40,8 +42,13 @@ enum WaitStatus {
     Over(Refusal),
 }
 
-pub(super) async fn acquire(core: &Core, asked: v1::AcquireRequest) -> Result<v1::AcquireResponse, Refusal> {
+pub(super) async fn acquire(
+    core: &Core,
+    caller: Option<&CertificateInfo>,
+    asked: v1::AcquireRequest,
+) -> Result<v1::AcquireResponse, Refusal> {
     let session = request::session(asked.session)?;
+    check_owner(core, caller, session).await?;
     let sequence = request::sequence(asked.sequence)?;
     let asked = AcquireLocks {
         session,
@@ -186,8 +193,13 @@ fn closing(core: &Core) -> Refusal {
         .hint("retry on another member with the same sequence number")
 }
 
-pub(super) async fn release(core: &Core, asked: v1::ReleaseRequest) -> Result<v1::ReleaseResponse, Refusal> {
+pub(super) async fn release(
+    core: &Core,
+    caller: Option<&CertificateInfo>,
+    asked: v1::ReleaseRequest,
+) -> Result<v1::ReleaseResponse, Refusal> {
     let session = request::session(asked.session)?;
+    check_owner(core, caller, session).await?;
     let sequence = request::sequence(asked.sequence)?;
     // Lock id 0 means the lock of the session's previous request.
     let lock = if asked.lock_id.is_empty() { 0 } else { request::lock_id(&asked.lock_id)? };

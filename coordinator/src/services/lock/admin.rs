@@ -2,12 +2,14 @@
 //! view, and proposes nothing.
 
 use super::request;
+use super::session::check_owner;
 use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::tls;
 use sdm_proto::tls::attributed;
 use sdm_proto::wire::v1;
 use sdm_state::Command;
@@ -67,6 +69,9 @@ pub(super) async fn release_of(
 ) -> Result<v1::ReleaseLockOfResponse, Refusal> {
     let id = request::lock_id(&asked.id)?;
     let session = asked.session.map(|key| request::session(Some(key))).transpose()?;
+    if let Some(session) = session {
+        check_owner(core, tls::caller().as_deref(), session).await?;
+    }
     let call = Call::begin(core);
     let view = call.read().await?;
     let state = &view.state;

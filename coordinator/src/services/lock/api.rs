@@ -11,6 +11,7 @@ use crate::request::call::Call;
 use crate::request::call::answer;
 use crate::request::page::Page;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::tls;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::lock_service_server::LockService;
 use tonic::Request;
@@ -65,11 +66,11 @@ impl LockService for LockApi {
     }
 
     async fn acquire(&self, request: Request<v1::AcquireRequest>) -> Result<Response<v1::AcquireResponse>, Status> {
-        answer(acquire::acquire(&self.core, request.into_inner()).await)
+        answer(acquire::acquire(&self.core, tls::caller().as_deref(), request.into_inner()).await)
     }
 
     async fn release(&self, request: Request<v1::ReleaseRequest>) -> Result<Response<v1::ReleaseResponse>, Status> {
-        answer(acquire::release(&self.core, request.into_inner()).await)
+        answer(acquire::release(&self.core, tls::caller().as_deref(), request.into_inner()).await)
     }
 
     type LockStream = stream::Answers;

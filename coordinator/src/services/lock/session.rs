@@ -7,6 +7,10 @@ use sdm_proto::limits::SESSION_TTL;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::tls;
+use sdm_proto::tls::CertificateInfo;
+use sdm_proto::tls::Principal;
+use sdm_proto::tls::Role;
 use sdm_proto::tls::attributed;
 use sdm_proto::wire::v1;
 use sdm_state::Command;
@@ -18,6 +22,30 @@ use sdm_state::tables::sessions::Holder;
 
 fn key(session: SessionRef) -> v1::SessionKey {
     v1::SessionKey { id: session.id, epoch: session.epoch }
+}
+
+/// Refuses the use of another principal's session, except by an admin. Session keys are not secret, so an operator could
+/// otherwise break any client's locks.
+pub(super) async fn check_owner(
+    core: &Core,
+    caller: Option<&CertificateInfo>,
+    session: SessionRef,
+) -> Result<(), Refusal> {
+    let Some(CertificateInfo { principal, .. }) = caller else { return Ok(()) };
+    if principal.role == Role::Admin {
+        return Ok(());
+    }
+    let mut view = core.view();
+    if !view.state.sessions.contains(&session.id) {
+        // This member may be behind. Boxed, so that the common case has a small future.
+        view = Box::pin(async { Call::begin(core).read().await }).await?;
+    }
+    let Some(Holder::Client(label)) = view.state.sessions.get(&session.id).map(|row| &row.holder) else {
+        return Ok(());
+    };
+    let Some(owner) = Principal::of_actor(label).filter(|owner| owner != principal) else { return Ok(()) };
+    let message = format!("session {} belongs to {owner}, not to {principal}", session.id);
+    Err(Refusal::new(Class::Denied, Reason::WrongPrincipal, message).hint("use that identity, or an admin's"))
 }
 
 pub(super) async fn open(core: &Core, asked: v1::OpenSessionRequest) -> Result<v1::OpenSessionResponse, Refusal> {
@@ -54,6 +82,7 @@ pub(super) async fn keep_alive(core: &Core, asked: v1::KeepAliveRequest) -> Resu
 
 pub(super) async fn close(core: &Core, asked: v1::CloseSessionRequest) -> Result<v1::CloseSessionResponse, Refusal> {
     let session = request::session(asked.session)?;
+    check_owner(core, tls::caller().as_deref(), session).await?;
     // A worker closes its own session. The local view is enough: a session id comes from an entry that is applied here
     // already, or will be soon.
     let view = core.view();

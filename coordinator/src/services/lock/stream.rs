@@ -18,9 +18,12 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
+use sdm_proto::tls;
+use sdm_proto::tls::CertificateInfo;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::lock_answer::Outcome;
 use sdm_proto::wire::v1::lock_call::Call;
+use std::sync::Arc;
 use tonic::Status;
 use tonic::Streaming;
 
@@ -34,6 +37,8 @@ pub(super) type Answers = BoxStream<'static, Result<v1::LockAnswers, Status>>;
 
 struct CallStream {
     core: Core,
+    /// Kept here, because a response stream runs outside its call.
+    caller: Option<Arc<CertificateInfo>>,
     calls: Streaming<v1::LockCalls>,
     /// Whether the client may send more calls.
     more: bool,
@@ -43,7 +48,8 @@ struct CallStream {
 
 /// Answers the calls of a stream.
 pub(super) fn answers(core: Core, calls: Streaming<v1::LockCalls>) -> Answers {
-    let call_stream = CallStream { core, calls, more: true, working: FuturesUnordered::new(), over: false };
+    let call_stream =
+        CallStream { core, caller: tls::caller(), calls, more: true, working: FuturesUnordered::new(), over: false };
     let answers = stream::unfold(call_stream, |mut call_stream| async move {
         let message = call_stream.next().await?;
         Some((message, call_stream))
@@ -79,7 +85,8 @@ impl CallStream {
     }
 
     fn begin(&mut self, calls: v1::LockCalls) {
-        self.working.extend(calls.items.into_iter().map(|call| answer(self.core.clone(), call).boxed()));
+        self.working
+            .extend(calls.items.into_iter().map(|call| answer(self.core.clone(), self.caller.clone(), call).boxed()));
     }
 
     /// Batches `first` with all other answers that are ready.
@@ -99,10 +106,18 @@ fn too_many(calls: usize) -> Refusal {
     Refusal::new(Class::Invalid, Reason::TooManyCalls, message).hint("send them in several messages")
 }
 
-async fn answer(core: Core, v1::LockCall { number, call }: v1::LockCall) -> v1::LockAnswer {
+async fn answer(
+    core: Core,
+    caller: Option<Arc<CertificateInfo>>,
+    v1::LockCall { number, call }: v1::LockCall,
+) -> v1::LockAnswer {
     let outcome = match call {
-        Some(Call::Acquire(request)) => acquire::acquire(&core, request).await.map(Outcome::Acquired),
-        Some(Call::Release(request)) => acquire::release(&core, request).await.map(Outcome::Released),
+        Some(Call::Acquire(request)) => {
+            acquire::acquire(&core, caller.as_deref(), request).await.map(Outcome::Acquired)
+        }
+        Some(Call::Release(request)) => {
+            acquire::release(&core, caller.as_deref(), request).await.map(Outcome::Released)
+        }
         None => Err(Refusal::new(
             Class::Unsupported,
             Reason::UnknownCall,

@@ -15,6 +15,7 @@ use crate::images::noise;
 use sdm_client::Tls;
 use sdm_client::services;
 use sdm_client::v1;
+use sdm_client::v1::lock_call::Call;
 use sdm_proto::tls::Role;
 
 #[test]
@@ -59,4 +60,41 @@ fn a_client_cannot_hide_its_principal() {
     let output = holder.env("SDM_TLS_DIR", identity.dir()).env("SDM_ENDPOINTS", &admin.endpoints[0]).output();
     let output = output.expect("the command runs");
     assert!(String::from_utf8_lossy(&output.stdout).contains("admin/root ("), "{output:?}");
+}
+
+#[test]
+fn only_its_principal_or_an_admin_can_use_a_session() {
+    let cluster = Cluster::start(&Shape::smallest().hosts(&[]).tls());
+    runtime().block_on(async {
+        let connect = |role, name| {
+            let identity = Tls::open(&cluster.identity(role, name)).expect("an identity");
+            sdm_client::Cluster::connect_tls(&cluster.sdm().endpoints, &identity).expect("a client")
+        };
+        let (ann, bob) = (connect(Role::Operator, "ann"), connect(Role::Operator, "bob"));
+        for closer in [&ann, &connect(Role::Admin, "root")] {
+            let open = v1::OpenSessionRequest {
+                nonce: sdm_client::new_request_id(),
+                label: "operator/bob".into(),
+                ttl_ms: 60_000,
+            };
+            let opened = ann.call(async |link| services::locks(link).open_session(open.clone()).await).await;
+            let session = opened.expect("a session").session;
+            let acquire = Call::Acquire(v1::AcquireRequest { session, sequence: 1, ..Default::default() });
+            let release = v1::ReleaseRequest { session, sequence: 1, ..Default::default() };
+            let release_of = v1::ReleaseLockOfRequest { id: "1".into(), session, dry_run: false };
+            let close = move |link| async move {
+                services::locks(link).close_session(v1::CloseSessionRequest { session }).await
+            };
+            let errors = [
+                bob.call_lock(&acquire).await.err(),
+                bob.call(async |link| services::locks(link).release(release.clone()).await).await.err(),
+                bob.call(async |link| services::locks(link).release_lock_of(release_of.clone()).await).await.err(),
+                bob.call(close).await.err(),
+            ];
+            for error in errors {
+                assert_eq!(error.expect("a refusal").refusal.reason, "WRONG_PRINCIPAL");
+            }
+            closer.call(close).await.expect("the session is closed");
+        }
+    });
 }
