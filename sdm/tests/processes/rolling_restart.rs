@@ -283,6 +283,10 @@ fn a_cluster_moves_from_a_secret_to_tls_and_no_command_fails() {
         assert_eq!(unfinished(), nodes.len());
         // Having a TLS port does not make the secret optional.
         Sdm { secret: None, ..plain.clone() }.refused(&["status"]).says(6, "BAD_SECRET", &[]);
+        let dir = cluster.path("eve");
+        let issue = ["cert", "issue", "eve", "--role", "admin", "--dir", host::text(&dir)];
+        plain.refused(&issue).says(6, "TLS_REQUIRED", &["certificate"]);
+        plain.refused(&["cert", "token", "create"]).says(6, "TLS_REQUIRED", &["join token"]);
         cluster.switch_commands_to_tls();
         for name in nodes {
             let arguments = cluster.arguments_mut(name);

@@ -18,7 +18,6 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::tls;
 use sdm_proto::tls::Credential;
 use sdm_proto::tls::Principal;
-use sdm_proto::tls::Role;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::certificate_service_server::CertificateService;
 use sdm_state::tables::certificates::CertificateChange;
@@ -40,9 +39,8 @@ impl CertificateApi {
     async fn issue(&self, asked: v1::IssueCertificateRequest) -> Result<v1::IssueCertificateResponse, Refusal> {
         let principal = Principal::new(asked.role.parse()?, &asked.name)?;
         let authority = authority(&self.core)?;
-        if principal.role == Role::Member && tls::caller().is_none() {
-            return Err(needs_tls("a member's identity includes the CA's key, so issuing it"));
-        }
+        // Anyone who can read plain text has the secret, and must not turn it into access that outlasts the move to TLS.
+        tls::caller().ok_or_else(|| needs_tls("issuing a certificate"))?;
         let lifetime = match asked.lifetime_seconds {
             0 => tls::LIFETIME_DEFAULT,
             seconds => Duration::from_secs(seconds),
@@ -70,7 +68,7 @@ impl CertificateApi {
     }
 }
 
-fn needs_tls(what: &str) -> Refusal {
+pub(super) fn needs_tls(what: &str) -> Refusal {
     Refusal::new(Class::Denied, Reason::TlsRequired, format!("{what} needs a TLS connection"))
         .hint("pass an identity with --tls-dir (or SDM_TLS_DIR), and use a member that has TLS")
 }

@@ -1,6 +1,7 @@
 //! Creates, lists and revokes join tokens, and exchanges them for certificates.
 
 use super::actor;
+use super::api::needs_tls;
 use super::authority;
 use super::facts_of;
 use super::propose;
@@ -49,6 +50,8 @@ pub(super) async fn create(
         return Err(Refusal::new(Class::Invalid, Reason::BadDuration, "a join token can be valid for at most 30 days"));
     }
     let fingerprint = authority(core)?.fingerprint();
+    // The response contains the token, which can grant the CA's key.
+    tls::caller().ok_or_else(|| needs_tls("creating a join token"))?;
     let view = Call::begin(core).read().await?;
     let mut members: Vec<_> = view.state.members.values().collect();
     // This member is known to be up.
