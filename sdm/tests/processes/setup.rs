@@ -86,6 +86,7 @@ fn init_and_two_joins_make_a_tls_cluster_that_survives_a_restart() {
     site.set_up("c", &["join", &tokens[1]]).result();
     hosts.extend(["b", "c"].map(|name| site.start(name)));
     site.await_hosts(3, 3);
+    site.on("a", "cert revoke worker/b").refusal().says(5, "CERTIFICATE_IN_USE", &["stop member b"]);
 
     site.on("a", &format!("domain create d --local --path {}", text(&site.scratch.dir("storage")))).result();
     site.on("a", "disk create web --size 1G").result();

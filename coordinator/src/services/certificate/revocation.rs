@@ -45,7 +45,7 @@ pub(super) async fn revoke(
             principal.name
         )));
     }
-    if !asked.force && principal.role == Role::Member {
+    if !asked.force && principal.role.is_server() {
         protect_member(&view.state, &principal, is_selected)?;
     }
     let revocation = Revocation { by: actor(), reason: asked.reason };
@@ -86,7 +86,8 @@ fn find(state: &State, target: &str) -> Result<(Principal, Option<CertificateFac
     }
 }
 
-/// A member uses its newest certificate, and keeps older connections open with its earlier one.
+/// A member uses its newest certificate, and keeps older connections open with its earlier one. `sdm serve` also
+/// stops the member when the worker of the same name is refused.
 fn protect_member(state: &State, principal: &Principal, is_selected: impl Fn(&String) -> bool) -> Result<(), Refusal> {
     let name = &principal.name;
     let newest = certificates_of(state, principal).filter(|row| is_valid(row)).max_by_key(|row| row.recorded_ms);
@@ -94,7 +95,13 @@ fn protect_member(state: &State, principal: &Principal, is_selected: impl Fn(&St
     if !is_member || !newest.is_some_and(|row| is_selected(&row.facts.serial)) {
         return Ok(());
     }
-    let message = format!("revoking this certificate would disconnect member {name}, and could cost the quorum");
-    Err(Refusal::new(Class::Precondition, Reason::CertificateInUse, message)
-        .hint(format!("first run `sdm member remove {name}` or give the member a new identity; or pass --force")))
+    let effect = match principal.role {
+        Role::Member => format!("disconnect member {name}"),
+        _ => format!("stop member {name} too if `sdm serve` runs both"),
+    };
+    let message = format!("revoking this certificate would {effect}, and could cost the quorum");
+    Err(Refusal::new(Class::Precondition, Reason::CertificateInUse, message).hint(format!(
+        "first run `sdm member remove {name}` or give the {} a new identity; or pass --force",
+        principal.role
+    )))
 }
