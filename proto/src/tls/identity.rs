@@ -182,6 +182,11 @@ impl Tls {
     /// Checks at startup that this is a valid identity for a member or worker. A member that was down when its
     /// certificate expired signs a new one.
     pub fn check_server(&self, role: Role, name: &str) -> Result<(), Refusal> {
+        self.check_server_with(role, name, self)
+    }
+
+    /// Like `check_server`, but `signer` renews an expired certificate if it has the CA's key.
+    pub fn check_server_with(&self, role: Role, name: &str, signer: &Self) -> Result<(), Refusal> {
         let (own, needed) = (self.certificate(), Principal::new(role, name)?);
         if own.principal != needed {
             let reason = if own.principal.role == role { Reason::WrongPrincipal } else { Reason::WrongRole };
@@ -190,7 +195,7 @@ impl Tls {
                 "check --name and --tls-dir, or create the identity: sdm cert issue {name} --role {role} --dir DIR"
             )));
         }
-        if let Some(authority) = self.authority().ok().filter(|_| own.remaining().is_zero()) {
+        if let Some(authority) = signer.authority().ok().filter(|_| own.remaining().is_zero()) {
             self.replace_certificate(&authority.renew(&own)?.1)?;
         }
         let loaded = self.current();

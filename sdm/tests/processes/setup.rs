@@ -13,8 +13,12 @@ use crate::host::Scratch;
 use crate::host::text;
 use crate::host::until;
 use crate::serve;
+use sdm_proto::tls::Authority;
+use sdm_proto::tls::CertificateInfo;
+use sdm_proto::tls::unix_now;
 use serde_json::Value;
 use std::os::unix::fs::PermissionsExt;
+use std::time::Duration;
 
 struct Site {
     scratch: Scratch,
@@ -173,6 +177,20 @@ fn a_setup_is_never_overwritten_and_bootstraps_only_once() {
     std::fs::rename(&away, &file).unwrap();
     std::fs::rename(&data, &away).unwrap();
     serve::fails(site.start("a"), 2, &["NO_MEMBER_HERE", "mounted"]);
+}
+
+#[test]
+fn a_host_that_was_down_at_expiry_renews_its_workers_certificate() {
+    let site = Site::new();
+    site.init();
+    let (member, file) = (site.scratch.join("a/tls/member"), site.scratch.join("a/tls/worker/cert.pem"));
+    let read = || CertificateInfo::from_pem(&std::fs::read_to_string(&file).unwrap()).unwrap();
+    let (old, authority) = (read(), Authority::open(&member).unwrap());
+    let (brief, signed) = authority.sign(&old.public_key, &old.principal, &old.hosts, Duration::from_secs(8)).unwrap();
+    std::fs::write(&file, signed.certificate_pem).unwrap();
+    until("the certificate expires", || (unix_now() > brief.not_after).then_some(()).ok_or_else(String::new));
+    let _host = serve::ready(site.start("a"));
+    assert!(read().not_after > brief.not_after);
 }
 
 /// Runs in a mount namespace with its own /etc and /var/lib. `$1` is the binary and `$2` the address.

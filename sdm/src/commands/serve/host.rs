@@ -16,6 +16,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::tls::Role;
+use sdm_proto::tls::Tls;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use tokio::sync::oneshot;
@@ -47,7 +48,7 @@ impl Host {
     /// Validates the values of these sections, without opening a port or a data directory.
     pub async fn check(mut configuration: Configuration, sections: &[Section]) -> Result<Self, Failure> {
         add_defaults(&mut configuration);
-        let (mut member, mut worker) = (None, None);
+        let (mut member, mut worker, mut signer) = (None, None, None);
         for &section in sections {
             configuration.require_keys(section)?;
             let Cli { global, command } = Cli::try_parse_from(configuration.command_line(section))
@@ -56,13 +57,14 @@ impl Host {
             match command {
                 Command::Coordinator(command) => {
                     let config = command.resolve(&global).await.map_err(located)?;
-                    check_identity(&*config.transport, Role::Member, config.name.as_str()).map_err(located)?;
+                    check_identity(&*config.transport, Role::Member, config.name.as_str(), None).map_err(located)?;
+                    signer = config.transport.tls().cloned();
                     check_http(&*config.transport, config.http_listen.as_deref()).map_err(located)?;
                     member = Some((command, global));
                 }
                 Command::Worker(command) => {
                     let config = command.resolve(&global).await.map_err(located)?;
-                    check_identity(&*config.transport, Role::Worker, &config.name).map_err(located)?;
+                    check_identity(&*config.transport, Role::Worker, &config.name, signer.as_ref()).map_err(located)?;
                     check_http(&*config.transport, config.http_listen.as_deref()).map_err(located)?;
                     worker = Some((command, global));
                 }
@@ -137,8 +139,9 @@ impl Host {
     }
 }
 
-fn check_identity(transport: &dyn Transport, role: Role, name: &str) -> Result<(), Failure> {
-    Ok(transport.tls().map_or(Ok(()), |tls| tls.check_server(role, name))?)
+/// The host's member renews the worker's expired certificate, which would otherwise stop both after a long outage.
+fn check_identity(transport: &dyn Transport, role: Role, name: &str, member: Option<&Tls>) -> Result<(), Failure> {
+    Ok(transport.tls().map_or(Ok(()), |tls| tls.check_server_with(role, name, member.unwrap_or(tls)))?)
 }
 
 /// The listener itself checks this only when it starts, and then also for a host name.
