@@ -17,6 +17,7 @@ use std::io::Read;
 use std::io::Write;
 use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::path::PathBuf;
 
@@ -71,6 +72,8 @@ pub(super) fn write(dir: &Path, file: &str, text: &str) -> Result<(), Refusal> {
         // A process with the same id may have left it.
         _ = fs::remove_file(&partial);
         let mut open = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&partial)?;
+        // Whatever the umask is, a service must be able to read a certificate that root has renewed.
+        open.set_permissions(fs::Permissions::from_mode(mode))?;
         open.write_all(text.as_bytes())?;
         open.sync_all()?;
         fs::rename(&partial, dir.join(file))?;

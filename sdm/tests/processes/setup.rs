@@ -209,6 +209,8 @@ sdm serve || true
 setpriv --reuid 736 --regid 736 --clear-groups sdm serve --die-with-parent &
 sdm status --wait=60s
 sdm worker list --wait 1
+(umask 077; sdm cert renew --tls-dir /etc/sdm/tls/worker)
+stat -c '%a %n' /etc/sdm/tls/worker/cert.pem
 kill $!; wait $!
 "#;
 
@@ -227,6 +229,7 @@ fn root_sets_up_the_system_places_for_the_service_user() {
         "the single-node cluster in /var/lib/sdm/standalone is kept",
         "0 /etc/sdm/tls/admin/key.pem\n736 /etc/sdm/tls/member/key.pem\n736 /etc/sdm/tls/worker/key.pem",
         "belongs to user 736",
+        "644 /etc/sdm/tls/worker/cert.pem",
     ] {
         assert!(printed.contains(expected), "{expected}: {printed}");
     }
