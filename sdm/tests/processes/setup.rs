@@ -212,6 +212,8 @@ sdm worker list --wait 1
 (umask 077; sdm cert renew --tls-dir /etc/sdm/tls/worker)
 stat -c '%a %n' /etc/sdm/tls/worker/cert.pem
 kill $!; wait $!
+rm /etc/sdm/sdm.toml
+XDG_DATA_HOME=/var/lib timeout 60 sdm serve --set "member.listen=$2:7400" --set "worker.listen=$2:7500" || true
 "#;
 
 #[test]
@@ -229,6 +231,7 @@ fn root_sets_up_the_system_places_for_the_service_user() {
         "the single-node cluster in /var/lib/sdm/standalone is kept",
         "0 /etc/sdm/tls/admin/key.pem\n736 /etc/sdm/tls/member/key.pem\n736 /etc/sdm/tls/worker/key.pem",
         "belongs to user 736",
+        "/etc/sdm/sdm.toml is missing, but this host belongs to a cluster",
         "644 /etc/sdm/tls/worker/cert.pem",
     ] {
         assert!(printed.contains(expected), "{expected}: {printed}");

@@ -48,6 +48,9 @@ impl ServeCommand {
         }
         let mut configuration = global.configuration.clone().with(&self.overrides)?;
         let is_standalone = self.only.is_none() && is_unconfigured(&configuration);
+        if is_standalone && global.config.is_none() {
+            refuse_unconfigured_data()?;
+        }
         let standalone = is_standalone.then(|| Standalone::configure(&mut configuration)).transpose()?;
         if self.bootstrap {
             configuration.assign("member.bootstrap=true")?;
@@ -88,6 +91,20 @@ impl ServeCommand {
             "`sdm init` and `sdm join` write a configuration; `sdm serve --config none` runs a single-node cluster";
         Err(Refusal::new(Class::Invalid, Reason::BadConfiguration, message).hint(hint).into())
     }
+}
+
+/// A host that has lost its configuration, or that runs from flags, must not come up as a new, empty cluster.
+fn refuse_unconfigured_data() -> Result<(), Refusal> {
+    let Some(data) = places::default_data_dir() else { return Ok(()) };
+    let mut files = ["member/identity.json", "worker/worker.json"].into_iter().map(|file| data.join(file));
+    let Some(found) = files.find(|file| file.exists()) else { return Ok(()) };
+    let file = places::default_file().unwrap_or_else(|| places::FILE_NAME.into());
+    let message =
+        format!("{} is missing, but this host belongs to a cluster: {} exists", file.display(), found.display());
+    Err(Refusal::new(Class::Invalid, Reason::BadConfiguration, message).hint(
+        "restore or write the file, as docs/configuration.md describes; `sdm serve --config none` runs a separate \
+         single-node cluster",
+    ))
 }
 
 /// Files that root created in the service's data directory would stop the service from starting later.
