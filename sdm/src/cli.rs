@@ -106,7 +106,9 @@ fn execute(cli: Cli, stale_use: &StaleUse) -> ExitCode {
     runtime.shutdown_background();
     match result {
         Ok(code) => code,
-        Err(failure) => printer.fail(&stale_use.with_hint(failure, global.stale)),
+        Err(failure) => {
+            printer.fail(&stale_use.with_hint(global.configuration.with_endpoints_hint(failure), global.stale))
+        }
     }
 }
 

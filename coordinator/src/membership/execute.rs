@@ -166,15 +166,24 @@ impl ChangeContext<'_> {
         let secret = if self.core.secret().is_set() { " --secret-file FILE" } else { "" };
         let identity = if self.core.transport().tls().is_some() { " --tls-dir IDENTITY" } else { "" };
         let (listen, via) = (shell_word(listen), shell_word(via));
-        let start = format!("sdm coordinator --name {name} --listen {listen} --data-dir DIR --join {via}{identity}");
+        let issues_tokens = secret.is_empty() && self.core.transport().tls().is_some_and(|tls| tls.authority().is_ok());
+        let start = if issues_tokens {
+            let at = |(host, port): (&str, &str)| format!(" --advertise {} --port {port}", shell_word(host));
+            let at = address.rsplit_once(':').map(at).unwrap_or_default();
+            format!("create a token: sdm cert token create --name {name}; on its host: sdm join TOKEN{at}")
+        } else {
+            format!(
+                "on its host: sdm coordinator --name {name} --listen {listen} --data-dir DIR --join {via}{identity}"
+            )
+        };
         let hint = if learner {
             format!(
-                "on its host: {start} --learner{secret}; then: sdm member promote {name}, \
+                "{start} --learner{secret}; then: sdm member promote {name}, \
                  or: sdm member replace OLD --with {name}"
             )
         } else {
             format!(
-                "on its host: {start}{secret}; to replace a member, add --learner to that command, \
+                "{start}{secret}; to replace a member, add --learner to that command, \
                  then: sdm member replace OLD --with {name}"
             )
         };

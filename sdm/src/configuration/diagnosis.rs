@@ -5,10 +5,12 @@ use super::KEYS;
 use super::Origin;
 use super::Section;
 use super::Value;
+use super::lists;
 use crate::output::Failure;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::text::shell_word;
 
 impl Configuration {
     /// Refuses a section that lacks a required key.
@@ -33,6 +35,25 @@ impl Configuration {
         let lines: Vec<&str> = text.lines().map(str::trim).take_while(|line| !line.is_empty()).collect();
         let message = lines.join(" ").replacen("error: ", "", 1);
         self.locate(section, Failure::new(Class::Invalid, Reason::BadConfiguration, message))
+    }
+
+    /// If the file's endpoints do not respond, says how to use other members. `--endpoints` alone would not work,
+    /// because the default file's identity applies only to the members that it lists.
+    pub fn with_endpoints_hint(&self, mut failure: Failure) -> Failure {
+        let refusal = &mut failure.refusal;
+        let is_listed = refusal.blockers.iter().any(|one| one.kind == "endpoint" && lists(&self.values, &one.id));
+        let origin = self.values.iter().find(|value| value.key.name == "endpoints").map(|value| &value.origin);
+        let Some(origin @ Origin::File { path, .. }) = origin.filter(|_| is_listed) else { return failure };
+        let advice = format!(
+            "start a listed member, add the other members to `endpoints` at {origin}, or pass --config {} --endpoints ADDR",
+            shell_word(&path.to_string_lossy())
+        );
+        match refusal.reason.parse() {
+            Ok(Reason::Unreachable) => refusal.hint = advice.into(),
+            Ok(Reason::TimedOut) => refusal.hint = format!("{advice}; then {}", refusal.hint).into(),
+            _ => {}
+        }
+        failure
     }
 
     /// Adds the origin of the value that an error is about, and names keys instead of options.

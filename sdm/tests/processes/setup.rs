@@ -193,6 +193,28 @@ fn a_host_that_was_down_at_expiry_renews_its_workers_certificate() {
     assert!(read().not_after > brief.not_after);
 }
 
+#[test]
+fn the_hints_for_a_new_member_and_for_a_stopped_one_work() {
+    let site = Site::new();
+    site.init();
+    let first = serve::ready(site.start("a"));
+    let address = format!("{}:7411", serve::free_host());
+    let added = site.on("a", &format!("member add b --address {address}")).result();
+    let commands: Vec<_> = text_of(&added, "hint").split(';').filter_map(|step| step.split_once(": sdm ")).collect();
+    let token = site.on("a", commands[0].1).result();
+    let (join, dir) = (commands[1].1.replace("TOKEN", text_of(&token, "token")), site.scratch.join("b"));
+    Sdm::default().done(&join.split(' ').chain(["--dir", text(&dir)]).collect::<Vec<_>>());
+    let _second = serve::ready(site.start("b"));
+
+    drop(first);
+    for line in ["status", "status --wait=60s --timeout 2s"] {
+        let refused = site.on("a", line).refusal();
+        assert!(refused.hint().contains(&format!("to `endpoints` at {}:4", site.file("a"))), "{}", refused.hint());
+    }
+    let other = site.on("a", &format!("member list --endpoints {address}")).result();
+    assert_eq!(names(&items(&other)), ["a", "b"]);
+}
+
 /// Runs in a mount namespace with its own /etc and /var/lib. `$1` is the binary and `$2` the address.
 const AS_PACKAGED: &str = r#"
 set -eu
