@@ -7,6 +7,7 @@ use sdm_state::Reply;
 use sdm_state::State;
 use sdm_state::assignments::Order;
 use sdm_state::command::AddMember;
+use sdm_state::tables::catalog::Snapshot;
 use sdm_state::tables::settings::Settings;
 use sdm_state::tables::state_hashes::HASHES_KEPT;
 use sdm_state::tables::txn::Spec;
@@ -176,15 +177,15 @@ fn equal_entries_give_equal_hashes_across_snapshot() {
 fn level_7_stores_an_attach_without_the_fields_of_level_8() {
     for level in [7, 8] {
         let mut scene = Scene::at_level(level);
-        let (domain, disk) = (scene.domain, scene.disk);
-        scene.world.begin(Spec::CreateSnapshot { disk, name: name("one"), description: String::new() });
-        while !scene.world.assignments("w1").is_empty() {
-            scene.world.work("w1", scene.worker);
-        }
+        let domain = scene.domain;
         scene.commit(Spec::Domain(DomainChange::Maintenance { domain }));
         let detach = scene.world.begin(Spec::Domain(DomainChange::Detach { domain }));
-        let Order::DetachDomain { catalog, .. } = scene.step(detach).order else { panic!("not a detach") };
+        let Order::DetachDomain { mut catalog, .. } = scene.step(detach).order else { panic!("not a detach") };
         scene.succeed(detach);
+        // A snapshot on the leaf makes the plan refuse the attach. A refused request is stored too.
+        let (name, description) = (name("one"), String::new());
+        let snapshot = Snapshot { name, description, created_ms: 0, txn: detach, created_unix_ms: 0 };
+        catalog.contents.volumes[0].snapshot = Some(snapshot);
         let attach = |contents| {
             let (name, path, catalog) = (catalog.name.clone(), "/srv/d1".into(), String::new());
             let attach =
@@ -195,7 +196,7 @@ fn level_7_stores_an_attach_without_the_fields_of_level_8() {
         newer.disks[0].created_unix_ms = 1;
         newer.disks[0].labels.insert("env".to_owned(), "prod".to_owned());
         newer.volumes[0].digest = Some([1; 32]);
-        newer.volumes.iter_mut().find_map(|volume| volume.snapshot.as_mut()).unwrap().created_unix_ms = 1;
+        newer.volumes[0].snapshot.as_mut().unwrap().created_unix_ms = 1;
         let txn = scene.world.begin(attach(newer.clone()));
         let expected = if level == 7 { catalog.contents.clone() } else { newer };
         assert_eq!(scene.world.state.txns.get(&txn).unwrap().spec, attach(expected));
