@@ -77,7 +77,7 @@ impl Peer {
 
 pub(super) fn no_certificate() -> Refusal {
     Refusal::new(Class::Denied, Reason::CertificateRequired, "the client presented no certificate")
-        .hint("configure the client with cert.pem and key.pem of an identity; `sdm cert issue --help` shows how to create one")
+        .hint("give the client cert.pem and key.pem of an identity; see `sdm cert issue --help`")
 }
 
 tokio::task_local! {

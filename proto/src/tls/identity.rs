@@ -134,7 +134,7 @@ impl Tls {
         Arc::new(TlsTransport { tls: self.clone(), inner: Arc::new(TcpTransport), allows_plain_text: secret.is_set() })
     }
 
-    /// Reloads changed files. If they are unusable, as they are halfway through a replacement, the old ones stay in use.
+    /// Reloads changed files. If they are unusable, as during a replacement, the old ones stay in use.
     pub(super) fn current(&self) -> Arc<Loaded> {
         let mut loaded = self.0.loaded.lock().unwrap_or_else(PoisonError::into_inner);
         let now = versions(&self.0.dir);
@@ -260,8 +260,8 @@ impl Tls {
         self.0.has_seen.notify_one();
     }
 
-    /// Waits for certificates that this process has loaded or accepted since the last call. Members record them, so that
-    /// certificates that were signed elsewhere can be listed and revoked too.
+    /// Waits for certificates that this process has loaded or accepted since the last call. Members record them, so
+    /// that certificates that were signed elsewhere can be listed and revoked too.
     pub async fn take_seen(&self) -> Vec<Arc<CertificateInfo>> {
         self.0.has_seen.notified().await;
         std::mem::take(&mut *self.0.seen.lock().unwrap_or_else(PoisonError::into_inner)).into_values().collect()

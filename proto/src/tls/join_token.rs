@@ -1,7 +1,7 @@
 //! A join token: one string with all that a new host or user needs to obtain a certificate.
 //!
-//! After the prefix comes URL-safe base64 of a checksum (4 bytes), the CA's fingerprint (32), the secret (16), and three
-//! lines of text: the roles, the name and the endpoints.
+//! After the prefix comes URL-safe base64 of a checksum (4 bytes), the CA's fingerprint (32), the secret (16), and
+//! three lines of text: the roles, the name and the endpoints.
 
 use super::Role;
 use super::verifier::random;

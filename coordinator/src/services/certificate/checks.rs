@@ -16,7 +16,7 @@ use std::sync::PoisonError;
 
 const DAY_S: u64 = 86_400;
 
-/// A certificate is reported for this long, but for at most a quarter of its lifetime. Automatic renewal starts earlier.
+/// A certificate is reported for this long, but for at most a quarter of its lifetime. Renewal starts earlier.
 const CERTIFICATE_WARNING_S: u64 = 30 * DAY_S;
 
 /// Replacing the CA involves every host and user.

@@ -43,8 +43,12 @@ pub(crate) fn facts_of(certificate: &CertificateInfo) -> CertificateFacts {
 /// Proposes a change that the current state allows, and returns a view that contains it.
 pub(crate) async fn propose(core: &Core, change: CertificateChange) -> Result<Arc<StateView>, Refusal> {
     let call = Call::begin(core);
-    check(&call.read().await?.state, &change)?;
-    Ok(call.propose(Command::Certificates(change)).await?.view)
+    let view = call.read().await?;
+    check(&view.state, &change)?;
+    let command = Command::Certificates(change);
+    // A leader of an older release could not decode the command, and would not name the members to upgrade.
+    view.state.check_feature_level(&command)?;
+    Ok(call.propose(command).await?.view)
 }
 
 fn authority(core: &Core) -> Result<Arc<Authority>, Refusal> {
