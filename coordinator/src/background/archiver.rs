@@ -57,6 +57,7 @@ pub(crate) async fn run(core: Core) {
 async fn capture(core: &Core, queue: mpsc::Sender<Arc<StateView>>) -> Option<()> {
     let mut changes = core.watch();
     let (mut captured, mut captured_ms, mut previous) = (0, None, core.view());
+    let (mut counted, mut pending) = (0, Pending::default());
     loop {
         changes.mark_unchanged();
         let view = core.view();
@@ -66,7 +67,11 @@ async fn capture(core: &Core, queue: mpsc::Sender<Arc<StateView>>) -> Option<()>
             // It still has the records that were pruned since.
             queue.send(previous).await.ok()?;
         }
-        if is_overtaken || is_due(state, captured, captured_ms) {
+        pending.events += state.events_after(counted).count() as u64;
+        pending.txns += state.txns_finished_after(counted).count() as u64;
+        counted = state.applied_index();
+        if is_overtaken || is_due(state, &pending, captured_ms) {
+            pending = Pending::default();
             (captured, captured_ms) = (state.applied_index(), Some(state.meta.clock_ms));
             queue.send(Arc::clone(&view)).await.ok()?;
         }
@@ -78,13 +83,19 @@ async fn capture(core: &Core, queue: mpsc::Sender<Arc<StateView>>) -> Option<()>
     }
 }
 
-fn is_due(state: &State, captured: u64, captured_ms: Option<u64>) -> bool {
+/// The records that no queued view has.
+#[derive(Default)]
+struct Pending {
+    events: u64,
+    txns: u64,
+}
+
+fn is_due(state: &State, pending: &Pending, captured_ms: Option<u64>) -> bool {
     let settings = &state.meta.settings;
     let age_max = WRITE_AFTER_MS.min(settings.request_window_ms / LIMIT_PARTS);
     let is_old = captured_ms.is_none_or(|at| state.meta.clock_ms.saturating_sub(at) >= age_max);
-    let allowed = |limit: u64| if is_old { 0 } else { (limit / LIMIT_PARTS) as usize };
-    state.events_after(captured).nth(allowed(settings.events_max)).is_some()
-        || state.txns_finished_after(captured).nth(allowed(settings.finished_txns_max)).is_some()
+    let allowed = |limit: u64| if is_old { 0 } else { limit / LIMIT_PARTS };
+    pending.events > allowed(settings.events_max) || pending.txns > allowed(settings.finished_txns_max)
 }
 
 async fn write(history: &History, mut queued: mpsc::Receiver<Arc<StateView>>) {

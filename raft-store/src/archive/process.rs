@@ -227,7 +227,7 @@ fn open_database(dir: &Path) -> io::Result<sled::Db> {
     // Without the periodic flush, sled does no background work, and a database changes only during a request.
     let open = || sled::Config::new().path(dir).cache_capacity(1 << 20).flush_every_ms(None).open();
     match open() {
-        // sled does not sync its snapshot file, so a power cut can damage it. sled rebuilds it from its log.
+        // If only its snapshot file is damaged, sled can rebuild that from its log.
         Err(sled::Error::Corruption { .. }) => {
             for file in std::fs::read_dir(dir)?.flatten() {
                 if file.file_name().to_string_lossy().starts_with("snap.") {
