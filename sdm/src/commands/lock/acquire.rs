@@ -257,6 +257,6 @@ mod tests {
         };
         assert_eq!(wanted("domain/nfs2:IX"), ("domain/nfs2".to_owned(), "IX".to_owned()));
         assert_eq!(wanted("backup"), ("user/backup".to_owned(), "X".to_owned()));
-        assert!(wanted_of("user/z:s", LockMode::Shared).is_err());
+        assert!(wanted_of("user/z:q", LockMode::Shared).is_err());
     }
 }
