@@ -190,7 +190,7 @@ impl Plan {
         };
         let timing = *pick(
             &mut random,
-            &[RaftTiming { heartbeat_ms: 100, election_ms: 500 }, RaftTiming { heartbeat_ms: 150, election_ms: 1_000 }],
+            &[RaftTiming { heartbeat_ms: 100, election_ms: 500 }, RaftTiming { heartbeat_ms: 200, election_ms: 1_000 }],
         );
         let shortest = random.random_range(1..=3);
         let log_cut = *pick(

@@ -11,7 +11,7 @@ use std::time::Duration;
 /// Timers of Raft, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftTiming {
-    /// Interval between the leader's heartbeats.
+    /// Interval between the leader's heartbeats. A follower must answer within three quarters of it.
     pub heartbeat_ms: u64,
     /// How long a candidate waits for votes. All other timeouts derive from it.
     pub election_ms: u64,
@@ -21,7 +21,7 @@ impl Default for RaftTiming {
     /// A vote can take four syncs: a batch in progress and the vote, each with its witness. One second allows 250 ms per
     /// sync. With less, a cluster on slow disks might never elect a leader.
     fn default() -> Self {
-        RaftTiming { heartbeat_ms: 150, election_ms: 1_000 }
+        RaftTiming { heartbeat_ms: 200, election_ms: 1_000 }
     }
 }
 

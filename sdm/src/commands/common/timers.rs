@@ -19,7 +19,7 @@ const HEARTBEATS_MIN: u64 = 5;
 
 #[derive(clap::Args, Debug)]
 pub struct TimerOptions {
-    /// Interval between the leader's heartbeats; at least twice the round trip between members [default: 150ms]
+    /// Interval between the leader's heartbeats; at least twice the round trip between members [default: 200ms]
     #[arg(long, value_name = "DURATION")]
     heartbeat_interval: Option<String>,
     /// Time for an election; a leader that is silent for three quarters of it is replaced [default: 1s]
@@ -48,7 +48,7 @@ impl TimerOptions {
             return Ok(RaftTiming { heartbeat_ms, election_ms });
         };
         Err(Refusal::new(Class::Invalid, Reason::BadDuration, message)
-            .hint("change both timers by the same factor, such as --heartbeat-interval 300ms --election-timeout 2s"))
+            .hint("change both timers by the same factor, such as --heartbeat-interval 400ms --election-timeout 2s"))
     }
 }
 
@@ -63,7 +63,7 @@ mod tests {
 
     #[test]
     fn accepted_timers_are_valid_for_raft() {
-        assert_eq!(resolve("", ""), resolve("150ms", "1s"));
+        assert_eq!(resolve("", ""), resolve("200ms", "1s"));
         for (heartbeat, election) in [("", ""), ("10ms", "50ms"), ("300ms", "2s"), ("1s", "5s"), ("10ms", "5s")] {
             sdm_raft_store::raft_config("c", resolve(heartbeat, election).unwrap()).unwrap();
         }
