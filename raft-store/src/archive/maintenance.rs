@@ -14,7 +14,7 @@ use std::time::Instant;
 
 const SERIES: [Series; 2] = [Series::Transactions, Series::Events];
 
-/// Damage to blocks that nobody reads is found within this time, while a peer probably still has them.
+/// Damage to blocks that no query reads is found within this time, while a peer probably still has them.
 pub(super) const VERIFY_EVERY: Duration = Duration::from_secs(24 * 3600);
 
 /// The first delay before a damaged database is verified again. It doubles up to `VERIFY_EVERY`.

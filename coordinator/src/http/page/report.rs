@@ -54,7 +54,7 @@ pub(super) struct Reporter {
 }
 
 impl Reporter {
-    /// Starts sampling the throughput, which is the only work while nobody reads the page.
+    /// Starts sampling the throughput, which is the only work while the page has no readers.
     pub(super) fn start(core: &Core) -> Self {
         let reporter = Self {
             core: core.clone(),

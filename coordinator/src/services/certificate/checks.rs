@@ -96,7 +96,7 @@ fn warning(facts: &CertificateFacts, now: u64) -> (String, String) {
     }
     let hint = match role.is_server() {
         true => format!("automatic renewal has not succeeded; check that {role} {name} is running, and read its log"),
-        false => format!("run `sdm cert renew` with that identity; if nobody needs it: sdm cert revoke {principal}"),
+        false => format!("run `sdm cert renew` with that identity; if it is unused: sdm cert revoke {principal}"),
     };
     (format!("the certificate of {principal} expires at {date}"), hint)
 }

@@ -91,7 +91,7 @@ settings! {
     "attempts_max": attempts_max, Count, Some(2..=100), "Attempts of a step or job before its transaction aborts";
     "audit_interval": audit_interval_ms, Milliseconds, Some(0..=366 * DAY),
         "Time between scheduled audits of a domain; 0s disables them";
-    "chain_max": chain_max, Count, Some(2..=32), "Volumes in a chain; longer chains are kept, but cannot grow";
+    "chain_max": chain_max, Count, Some(2..=32), "Volumes in a chain; longer chains are kept, but cannot grow or arrive with a domain";
     // A lower limit would abort moves and copies of existing disks, and a higher one exceeds what ext4 holds.
     "disk_size_max": disk_bytes_max, Bytes, None, "Virtual size of a disk";
     "disks_max": disks_max, Count, Some(1..=10_000_000), "Disks and templates";

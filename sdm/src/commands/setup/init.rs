@@ -65,7 +65,7 @@ impl InitCommand {
         let files = identities.iter().flat_map(|dir| ["ca.pem", "ca-key.pem", "cert.pem"].map(|file| dir.join(file)));
         let files: Vec<PathBuf> = files.collect();
         host.layout.refuse_existing(&files)?;
-        // Nobody else knows the CA yet, and it would block the next try.
+        // No other host knows the CA yet, and it would block the next try.
         let initialized = create(&host, self.tokens)
             .await
             .inspect_err(|_| files.iter().for_each(|file| _ = std::fs::remove_file(file)))?;
