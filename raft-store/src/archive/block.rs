@@ -95,8 +95,11 @@ impl Block {
     fn new<R: Record>(framing: Framing, entries: Span, records: &[R], plain: &[u8], clock_ms: u64) -> io::Result<Self> {
         let mut bounds = wire::ArchiveBounds::default();
         let mut groups: BTreeMap<&str, Terms> = BTreeMap::new();
-        for facts in records.iter().map(R::facts) {
-            let [keys, unix_ms, clock_ms] = [facts.key, facts.unix_ms, facts.clock_ms].map(point);
+        for record in records {
+            let facts = record.facts();
+            let [keys, unix_ms] = [facts.key, facts.unix_ms].map(point);
+            // The expiry of a block also expires all earlier entries, so a long transaction must not make it look old.
+            let clock_ms = Some(Span { first: facts.clock_ms, last: record.completed_ms() });
             bounds = widened(bounds, wire::ArchiveBounds { keys, unix_ms, clock_ms });
             // A group per kind makes "deletions by this user" exact. Events would repeat their names in each group.
             let group = if R::SERIES == Series::Transactions { facts.kind } else { "" };

@@ -28,6 +28,11 @@ pub trait Record: prost::Message + Default + Send + 'static {
 
     fn facts(&self) -> Facts<'_>;
 
+    /// When the record was completed, on the cluster clock. The retention counts from then.
+    fn completed_ms(&self) -> u64 {
+        self.facts().clock_ms
+    }
+
     /// Removes what only [`Query::with_history`] asks for.
     fn drop_history(&mut self) {}
 }
@@ -46,6 +51,10 @@ impl Record for v1::Transaction {
             id: &self.id,
             objects: &self.objects,
         }
+    }
+
+    fn completed_ms(&self) -> u64 {
+        self.finished_ms.max(self.began_ms)
     }
 
     fn drop_history(&mut self) {

@@ -3,6 +3,7 @@
 use super::*;
 use crate::host::Mount;
 use crate::host::Need;
+use crate::host::Scratch;
 use crate::host::Stopped;
 use crate::host::children_of;
 use crate::host::ready;
@@ -10,7 +11,10 @@ use crate::host::send;
 use rustix::process::Signal;
 use sdm_proto::wire::v1::Transaction;
 use sdm_raft_store::archive::Query;
+use sdm_raft_store::archive::Run;
 use sdm_raft_store::archive::Selection;
+use sdm_raft_store::archive::Series;
+use sdm_raft_store::archive::Span;
 use sdm_raft_store::archive::Spans;
 use sdm_state::tables::settings::Settings;
 use serde_json::json;
@@ -194,6 +198,21 @@ fn retention_deletes_old_history_and_a_new_member_does_not_miss_it() {
     cluster.await_members(2);
     assert_eq!(await_expiry(&cluster.sdm_at(&["node-b"]), HISTORY), oldest);
     await_checks(&sdm, &[]);
+}
+
+#[test]
+fn transaction_that_ran_for_longer_than_the_retention_expires_nothing() {
+    let (scratch, history) = (Scratch::new("history-long"), Synthetic { transactions: 100, days: 400 });
+    let (archive, now_ms, last) = (seed::open_archive(&scratch.dir("member")), 400 * seed::DAY_MS, 202);
+    history.write(&archive, 99..100);
+    let long = Transaction { revision: last, finished_ms: now_ms, ..history.transaction(0) };
+    let run = Run { entries: Span { first: last, last }, records: vec![long] };
+    archive.append(&[run], now_ms).expect("the transaction is archived");
+    archive.maintain(now_ms, last);
+    let series = Series::Transactions;
+    assert_eq!((archive.expired(series), archive.coverage(series)), (0, Spans::between(199, last)));
+    archive.maintain(now_ms + 366 * seed::DAY_MS, last);
+    assert_eq!((archive.expired(series), archive.coverage(series)), (last, Spans::default()));
 }
 
 #[test]
