@@ -4,6 +4,7 @@ use super::peers;
 use super::recent::Recent;
 use crate::consensus::core::Core;
 use sdm_proto::limits::HISTORY_LIMIT_MAX;
+use sdm_proto::limits::PAGE_SIZE_MAX;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -87,7 +88,19 @@ pub(crate) async fn first_page<R: Recent>(
     if limit == 0 {
         return page(core, state, query).await;
     }
-    // Reads backwards, page by page. The last page that is read is the first one of the result.
+    if !query.with_history || limit <= query.count {
+        return read_backwards(core, state, query, limit).await;
+    }
+    // Pages with histories are small, and each one reads an index file. Large pages find the start much sooner.
+    let scan = Query { with_history: false, count: PAGE_SIZE_MAX as u32, ..query.clone() };
+    let start = read_backwards::<R>(core, state, &scan, limit).await?;
+    let truncated = start.truncated;
+    let after = start.records.first().filter(|_| truncated).map_or(query.after, |oldest| oldest.facts().key - 1);
+    Ok(Found { truncated, ..page(core, state, &Query { after, ..query.clone() }).await? })
+}
+
+/// Reads the newest `limit` matches page by page, and returns the oldest page.
+async fn read_backwards<R: Recent>(core: &Core, state: &State, query: &Query, limit: u32) -> Result<Found<R>, Refusal> {
     let mut query = Query { newest_first: true, count: query.count.min(limit), ..query.clone() };
     let (mut found, mut left, mut has_newer) = (page::<R>(core, state, &query).await?, limit as usize, false);
     while found.has_more && found.records.len() < left {

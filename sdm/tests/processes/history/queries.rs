@@ -100,7 +100,13 @@ fn filters_limits_and_pages_select_the_right_records() {
     let local_day = ["txn", "list", "--since", "2020-01-02", "--until", "2020-01-02"];
     let day = sdm.start_with(&["-o", "json"], &local_day, |command| _ = command.env("TZ", "EET-2")).finish().result();
     assert_eq!(items(&day).iter().map(|txn| text_of(txn, "id")).collect::<Vec<_>>(), ids(19..39));
-    assert_eq!(column(&sdm, "txn log --limit 250", "id"), ids(950..1_200));
+    for limit in [100, 250, 1_199, 1_200, 5_000] {
+        let (log, first) = (ask(&sdm, &format!("txn log --limit {limit}")), 1_200_u64.saturating_sub(limit));
+        let found = items(&log);
+        assert_eq!(found.iter().map(|txn| text_of(txn, "id")).collect::<Vec<_>>(), ids(first..1_200), "{limit}");
+        assert!(found.iter().all(|txn| txn["history"].as_array().is_some_and(|lines| lines.len() == 3)), "{limit}");
+        assert_eq!(log["truncated"], first > 0, "{limit}");
+    }
     assert_eq!([1_199, 1_200].map(|n| ask(&sdm, &format!("txn list --limit {n}"))["truncated"] == true), [true, false]);
 
     assert_eq!(column(&sdm, "events --since 0 --kind txn-finished", "transaction_id"), ids(0..1_200));
