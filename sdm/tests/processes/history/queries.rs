@@ -92,7 +92,7 @@ fn filters_limits_and_pages_select_the_right_records() {
         ("--actor rare@", ids([21])),
         ("--since 2020-01-02T00:00:00Z --until 2020-01-02T23:59:59Z", ids(20..40)),
         ("--until 2020-01-10T23:59Z --object nfs1 --limit 2", ids([194, 195])),
-        ("--since 36h", ids(1_171..1_200)),
+        ("--since 35h", ids(1_171..1_200)),
         ("--open", ids([])),
     ] {
         assert_eq!(column(&sdm, &format!("txn list {filter}"), "id"), expected, "{filter}");
