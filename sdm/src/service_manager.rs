@@ -4,6 +4,7 @@
 //! alive, because waiting for other hosts would block the boot and a restart would not bring those hosts back.
 
 use crate::shutdown::Shutdown;
+use futures_util::FutureExt;
 use sd_notify::NotifyState;
 use sdm_coordinator::Core;
 use std::convert::Infallible;
@@ -38,16 +39,21 @@ impl ServiceManager {
         let notifications = async {
             tokio::select! {
                 never = self.report() => match never {},
-                () = shutdown.requested() => notify(NotifyState::Stopping),
+                () = shutdown.clone().requested() => notify(NotifyState::Stopping),
             }
             // systemd now applies its stop timeout instead of the watchdog.
             pending::<Infallible>().await
         };
-        tokio::select! {
+        let result = tokio::select! {
             biased;
             never = notifications => match never {},
             result = process => result,
+        };
+        // The process can learn of the signal first, and end before the notification above. A second one is harmless.
+        if shutdown.requested().now_or_never().is_some() {
+            notify(NotifyState::Stopping);
         }
+        result
     }
 
     async fn report(&mut self) -> Infallible {
@@ -122,7 +128,6 @@ fn notify(state: NotifyState<'_>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use futures_util::FutureExt;
 
     #[test]
     fn the_watchdog_needs_a_beat_of_every_running_part() {
