@@ -11,6 +11,7 @@ use crate::tables::certificates::JoinToken;
 use crate::tables::certificates::TokenUse;
 use crate::tables::certificates::token_id;
 use sdm_proto::principal::Principal;
+use sdm_proto::principal::Role;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -104,8 +105,8 @@ fn check_enrollment(
         }
         // Otherwise the holder of any token could pose as an existing host. An admin who names the host intends it.
         let chooses_name = token.used.is_none() && token.grant.name.is_none();
-        if chooses_name && certificates_of(state, principal).any(|row| row.is_live(state.meta.clock_ms)) {
-            let message = format!("{principal} already has a certificate");
+        if chooses_name && is_taken(state, principal) {
+            let message = format!("the name {principal} is in use");
             return Err(Refusal::new(Class::Conflict, Reason::CertificateExists, message).hint(format!(
                 "choose another --name; to reinstall that host, create a token for it: sdm cert token create --name {}",
                 principal.name
@@ -114,6 +115,16 @@ fn check_enrollment(
         check_share(state, certificate)?;
     }
     Ok(())
+}
+
+/// A running host may have no recorded certificate yet, or may still use the shared secret.
+fn is_taken(state: &State, principal: &Principal) -> bool {
+    let is_host = match principal.role {
+        Role::Member => state.members.values().any(|member| member.name.as_str() == principal.name),
+        Role::Worker => state.workers.values().any(|worker| worker.identity.name.as_str() == principal.name),
+        _ => false,
+    };
+    is_host || certificates_of(state, principal).any(|row| row.is_live(state.meta.clock_ms))
 }
 
 fn check_share(state: &State, new: &CertificateFacts) -> Result<(), Refusal> {
