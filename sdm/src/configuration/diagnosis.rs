@@ -66,7 +66,7 @@ impl Configuration {
         let by_text = values.iter().copied().filter(is_distinct).filter(|value| message.contains(&value.text()));
         let culprit = match by_flag.min_by_key(|(at, _)| *at) {
             Some((_, value)) => Some(value),
-            None => by_text.max_by_key(|value| value.text().len()),
+            None => by_text.max_by_key(|value| (value.text().len(), value.key.section == section)),
         };
         let is_news = |value: &&Value| match value.origin {
             Origin::File { .. } => true,

@@ -72,6 +72,7 @@ fn a_mistake_names_the_file_the_line_and_the_key() {
         ("\"data/member\"", "''", "8: member.data_dir: the value is empty", ""),
         ("\"127.0.0.1:3\"", "7500", "13: worker.listen: \"7500\" is not HOST:PORT", ""),
         ("\"127.0.0.1:3\"", "'0.0.0.0:3'", "13: worker.listen", ""),
+        ("\"127.0.0.1:3\"", "'127.0.0.1:1'", "13: worker.listen: another key", "another port"),
         ("\"/mnt\"", "'mnt'", "15: worker.reach", ""),
         ("\"30s\"", "30", "3: timeout", ""),
         ("\"127.0.0.1:2\"", "'a/b:1'", "2: endpoints", ""),

@@ -49,6 +49,7 @@ impl Host {
     pub async fn check(mut configuration: Configuration, sections: &[Section]) -> Result<Self, Failure> {
         add_defaults(&mut configuration);
         let (mut member, mut worker, mut signer) = (None, None, None);
+        let mut addresses = Vec::new();
         for &section in sections {
             configuration.require_keys(section)?;
             let Cli { global, command } = Cli::try_parse_from(configuration.command_line(section))
@@ -60,12 +61,14 @@ impl Host {
                     check_identity(&*config.transport, Role::Member, config.name.as_str(), None).map_err(located)?;
                     signer = config.transport.tls().cloned();
                     check_http(&*config.transport, config.http_listen.as_deref()).map_err(located)?;
+                    claim_addresses(&mut addresses, config.listen, config.http_listen).map_err(located)?;
                     member = Some((command, global));
                 }
                 Command::Worker(command) => {
                     let config = command.resolve(&global).await.map_err(located)?;
                     check_identity(&*config.transport, Role::Worker, &config.name, signer.as_ref()).map_err(located)?;
                     check_http(&*config.transport, config.http_listen.as_deref()).map_err(located)?;
+                    claim_addresses(&mut addresses, config.listen, config.http_listen).map_err(located)?;
                     worker = Some((command, global));
                 }
                 _ => {}
@@ -142,6 +145,19 @@ impl Host {
 /// The host's member renews the worker's expired certificate, which would otherwise stop both after a long outage.
 fn check_identity(transport: &dyn Transport, role: Role, name: &str, member: Option<&Tls>) -> Result<(), Failure> {
     Ok(transport.tls().map_or(Ok(()), |tls| tls.check_server_with(role, name, member.unwrap_or(tls)))?)
+}
+
+/// Refuses an address that an earlier key listens on.
+fn claim_addresses(taken: &mut Vec<String>, listen: String, http_listen: Option<String>) -> Result<(), Failure> {
+    for (option, address) in [("--listen", Some(listen)), ("--http-listen", http_listen)] {
+        let Some(address) = address.filter(|address| !address.ends_with(":0")) else { continue };
+        if taken.contains(&address) {
+            let message = format!("{option}: another key already listens on {address}");
+            return Err(Refusal::new(Class::Invalid, Reason::BadAddress, message).hint("choose another port").into());
+        }
+        taken.push(address);
+    }
+    Ok(())
 }
 
 /// The listener itself checks this only when it starts, and then also for a host name.
