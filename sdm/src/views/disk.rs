@@ -128,6 +128,7 @@ impl Report for DiskView {
         }
         let host = |at: &AttachmentView| format!("{} ({}, {})", at.worker, at.access, at.state);
         let hosts: Vec<_> = self.attachments.iter().map(host).collect();
+        let leaf = self.volumes.iter().find(|volume| volume.role == "leaf");
         let fields = [
             ("name", self.name.clone()),
             ("id", self.id.clone()),
@@ -137,6 +138,7 @@ impl Report for DiskView {
             ("state", legality(self.legal)),
             ("placement", self.placement_id.clone()),
             ("path", self.path.clone()),
+            ("image file", or_dash(leaf.map_or("", |leaf| &leaf.path))),
             ("kind", self.kind().to_owned()),
             ("description", or_dash(&self.description)),
             ("labels", or_dash(&labels_text(&self.labels))),
