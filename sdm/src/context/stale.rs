@@ -9,7 +9,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
-/// The last words of the commands that only read the cluster's state.
+/// The names of the subcommands that only read the cluster's state.
 const READS: [&str; 11] =
     ["attachments", "events", "explain", "get", "list", "log", "settings", "show", "show-plan", "status", "tree"];
 

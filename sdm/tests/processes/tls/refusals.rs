@@ -29,7 +29,7 @@ use tonic_health::pb::health_client::HealthClient;
 fn plain_text_another_ca_and_an_expired_certificate_are_named() {
     let cluster = Cluster::start(&Shape::smallest().tls());
     let brief = cluster.identity_with(Role::Admin, "brief", &[], Duration::from_secs(1));
-    // A client that never finishes its handshake delays nobody.
+    // A client that never finishes its handshake does not delay other clients.
     let mut stuck = std::net::TcpStream::connect(cluster.address_of("node-a")).expect("a connection");
     std::io::Write::write_all(&mut stuck, &[0x16]).expect("one byte");
 

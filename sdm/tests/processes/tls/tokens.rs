@@ -21,9 +21,9 @@ fn create(sdm: &Sdm, options: &[&str]) -> String {
 #[test]
 fn a_host_enrolls_once_and_its_member_can_sign() {
     let mut cluster = Cluster::start(&Shape::smallest().tls());
-    let (admin, nobody, dir) = (cluster.sdm(), Sdm::default(), cluster.path("new"));
+    let (admin, anonymous, dir) = (cluster.sdm(), Sdm::default(), cluster.path("new"));
     let (token, elsewhere) = (create(&admin, &[]), cluster.path("elsewhere"));
-    let enroll = |name, dir| nobody.run(&["cert", "enroll", &token, "--name", name, "--dir", dir]);
+    let enroll = |name, dir| anonymous.run(&["cert", "enroll", &token, "--name", name, "--dir", dir]);
     enroll("host-1", text(&dir)).refusal().says(4, "CERTIFICATE_EXISTS", &["worker/host-1"]);
     enroll("kvm", text(&dir)).result();
     assert!(dir.join("member/ca-key.pem").exists() && !dir.join("worker/ca-key.pem").exists());
