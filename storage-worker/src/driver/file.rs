@@ -28,6 +28,7 @@ use super::EntryKind;
 use super::EntryPath;
 use super::EntryStat;
 use super::FileHandle;
+use super::Mount;
 use super::OpenHow;
 use super::Space;
 use super::Storage;
@@ -373,6 +374,10 @@ impl DomainDriver for FileDriver {
         }
         super::mount_check::is_on_mounted_storage(Path::new(&self.display))
             .map_err(|error| StorageError::new("stat", &self.display, error))
+    }
+
+    async fn mount(&self) -> Result<Mount, StorageError> {
+        Mount::of(self.root.as_fd()).map_err(|error| StorageError::new("stat", &self.display, error))
     }
 
     fn io_threads(&self) -> usize {

@@ -26,7 +26,7 @@ use super::file::call;
 use super::file::entry_stat;
 use super::image_lock;
 use super::lock_holders::holders_text;
-use super::nfs_mount::server_of;
+use super::mount::server_of;
 
 #[derive(Debug)]
 pub struct FileHandle {

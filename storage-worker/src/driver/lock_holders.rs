@@ -4,7 +4,6 @@
 //! process's descriptors: one of them may lead to a mount that hangs.
 
 use std::fs;
-use std::os::fd::AsRawFd;
 use std::os::fd::BorrowedFd;
 use std::path::Path;
 
@@ -42,10 +41,7 @@ fn lock_key(file: BorrowedFd<'_>) -> Option<String> {
 
 /// The device of the file's mount. Locks use this one; on btrfs `fstat` reports another.
 fn mount_device(file: BorrowedFd<'_>) -> Option<(u32, u32)> {
-    let info = read_text(format!("/proc/self/fdinfo/{}", file.as_raw_fd()))?;
-    let mount = info.lines().find_map(|line| line.strip_prefix("mnt_id:"))?.trim();
-    let mounts = read_text("/proc/self/mountinfo")?;
-    let line = mounts.lines().find(|line| line.split(' ').next() == Some(mount))?;
+    let line = super::mount::mount_line(file).ok()?;
     let (major, minor) = line.split(' ').nth(2)?.split_once(':')?;
     Some((major.parse().ok()?, minor.parse().ok()?))
 }

@@ -4,7 +4,7 @@
 //! link out, and knows nothing of domains, placements or formats.
 //!
 //! - `file`, `file_handle`: the real driver, for local and NFS directories, with `clone_range`, `mount_check`,
-//!   `nfs_mount` and `shared_sync`.
+//!   `mount` and `shared_sync`.
 //! - `image_lock`, `lock_holders`: QEMU's image locks.
 //! - `simulated`, `simulated_tree`: [`SimulatedStorage`], which loses unsynced data in a crash.
 //! - `throttled`: pauses and limits the I/O of another driver.
@@ -29,8 +29,8 @@ mod file;
 mod file_handle;
 mod image_lock;
 mod lock_holders;
+mod mount;
 mod mount_check;
-mod nfs_mount;
 mod shared_sync;
 mod simulated;
 mod simulated_tree;
@@ -54,6 +54,7 @@ pub use image_lock::is_open_as_image;
 pub use image_lock::lock_against_writers;
 pub use lock_holders::holders;
 pub use lock_holders::holders_text;
+pub use mount::Mount;
 pub use simulated::SimulatedDriver;
 pub use simulated::SimulatedFile;
 pub use simulated::SimulatedStorage;
@@ -117,6 +118,9 @@ pub trait DomainDriver: Send + Sync + 'static {
 
     /// Whether the root is a mount point, or is beneath a mount point for storage.
     fn is_mounted(&self) -> impl Future<Output = Result<bool, StorageError>> + Send;
+
+    /// How this host has mounted the root's file system.
+    fn mount(&self) -> impl Future<Output = Result<Mount, StorageError>> + Send;
 
     /// How many threads the copy engine may use on its files: 1 keeps everything on the calling thread.
     fn io_threads(&self) -> usize;

@@ -25,6 +25,7 @@ use super::EntryKind;
 use super::EntryPath;
 use super::EntryStat;
 use super::ImageUsers;
+use super::Mount;
 use super::OpenHow;
 use super::Space;
 use super::Storage;
@@ -403,6 +404,10 @@ impl DomainDriver for SimulatedDriver {
 
     async fn is_mounted(&self) -> Result<bool, StorageError> {
         self.call("stat", &EntryPath::root(), |state| Ok(state.mounts.contains(&self.root)))
+    }
+
+    async fn mount(&self) -> Result<Mount, StorageError> {
+        Ok(Mount { file_system: "simulated".to_owned(), ..Mount::default() })
     }
 
     fn io_threads(&self) -> usize {

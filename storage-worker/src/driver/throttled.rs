@@ -7,6 +7,7 @@ use super::Entry;
 use super::EntryPath;
 use super::EntryStat;
 use super::ImageUsers;
+use super::Mount;
 use super::OpenHow;
 use super::Space;
 use super::Storage;
@@ -135,6 +136,10 @@ impl<D: DomainDriver> DomainDriver for Throttled<D> {
 
     async fn is_mounted(&self) -> Result<bool, StorageError> {
         self.inner.is_mounted().await
+    }
+
+    async fn mount(&self) -> Result<Mount, StorageError> {
+        self.inner.mount().await
     }
 
     fn io_threads(&self) -> usize {

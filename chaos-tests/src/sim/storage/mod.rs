@@ -33,6 +33,7 @@ use sdm_storage_worker::driver::DomainDriver;
 use sdm_storage_worker::driver::Entry;
 use sdm_storage_worker::driver::EntryPath;
 use sdm_storage_worker::driver::EntryStat;
+use sdm_storage_worker::driver::Mount;
 use sdm_storage_worker::driver::OpenHow;
 use sdm_storage_worker::driver::SimulatedDriver;
 use sdm_storage_worker::driver::SimulatedFile;
@@ -479,6 +480,10 @@ impl DomainDriver for WatchedDriver {
 
     async fn is_mounted(&self) -> Result<bool, StorageError> {
         self.inner.is_mounted().await
+    }
+
+    async fn mount(&self) -> Result<Mount, StorageError> {
+        self.inner.mount().await
     }
 
     fn io_threads(&self) -> usize {
