@@ -389,6 +389,8 @@ pub enum Reason {
     HistoryGap,
     /// Several hosts with this name have the disk attached.
     HostAmbiguous,
+    /// Another host or worker uses this worker's host id or sanlock daemon in the domain's lockspace.
+    HostIdInUse,
     /// The disk is attached to several hosts, so the request must name one.
     HostNeeded,
     /// `--http-listen` is not a loopback address, so TLS is required.
@@ -445,10 +447,14 @@ pub enum Reason {
     LeaderLost,
     /// The leader did not answer in time.
     LeaderSilent,
+    /// Another host or process holds the sanlock lease.
+    LeaseHeld,
     /// A conflicting lock is held, and the request does not wait.
     Locked,
     /// The transaction no longer held its locks when it tried to commit.
     LocksLost,
+    /// sanlock cannot use a domain's lockspace or lease file, or the host is no longer in the lockspace.
+    LockspaceUnusable,
     /// An operator broke the lock or ended the wait for it.
     LockBroken,
     /// A later request of the same session cancelled the wait for the lock.
@@ -699,6 +705,8 @@ pub enum Reason {
     RpcFailed,
     /// A member cannot be replaced with itself.
     SameMember,
+    /// The host's sanlock daemon is not running, does not respond, or refuses the worker.
+    SanlockUnavailable,
     /// The member bootstrapped a new cluster at an address that an existing cluster uses.
     SecondCluster,
     /// A member without a secret can listen only on a loopback address.

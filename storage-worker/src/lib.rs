@@ -21,6 +21,7 @@ pub mod execute;
 pub mod flatten;
 mod gateway;
 mod http;
+pub mod lease;
 pub mod merge;
 mod metrics;
 pub mod order;

@@ -296,7 +296,7 @@ impl Connection {
                 self.goodbye = Some(Goodbye { until: Instant::now() + GOODBYE_WITHIN, closing: false });
             }
             // A newer worker may send messages that this member does not know.
-            None => {}
+            Some(In::Lockspaces(_)) | None => {}
         }
         Ok(())
     }
@@ -467,6 +467,7 @@ impl Connection {
             applied_index: state.applied_index(),
             items: set.assignments.iter().map(|item| orders::assignment(item, state.meta.feature_level)).collect(),
             domains: state.domains_to_probe(self.worker).iter().map(orders::domain).collect(),
+            lockspaces: Vec::new(),
         };
         tracing::debug!(worker = %self.worker, index = message.applied_index, items = message.items.len(), "sending assignments");
         self.sent = Some(set);

@@ -28,6 +28,7 @@ pub(super) fn assignment(assignment: &Assignment, feature_level: u32) -> v1::Ass
         digest_only: feature_level >= DIGEST_LEVEL,
         keeps_checkpoints: feature_level >= RESUME_LEVEL,
         resume_point: assignment.resume_point.clone().into(),
+        lease: None,
         order: Some(order(&assignment.order)),
     }
 }

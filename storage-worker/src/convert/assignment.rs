@@ -162,6 +162,7 @@ impl AssignmentReader<'_> {
                 mounting: mounting(order.domain.as_ref()),
                 emptied: order.emptied,
             }),
+            WireOrder::InitLeases(_) => return Err(missing("an order type that this version supports")),
             // The supervisor answers a noop itself.
             WireOrder::Noop(_) => return Err(InvalidAssignment("a noop has nothing to run".to_owned())),
         })

@@ -8,6 +8,7 @@ use super::OrderRunner;
 use super::Threads;
 use super::child_loop;
 use crate::data_dir::ChildrenLock;
+use crate::lease::LeaseDaemon;
 use crate::order::Order;
 use crate::order::Outcome;
 use crate::order::Ports;
@@ -36,6 +37,7 @@ struct Faults {
 #[derive(Clone)]
 pub struct InProcess {
     runner: Arc<dyn OrderRunner>,
+    lease_daemon: Option<Arc<dyn LeaseDaemon>>,
     faults: watch::Sender<Faults>,
     living: watch::Sender<usize>,
     dying: watch::Sender<usize>,
@@ -44,7 +46,10 @@ pub struct InProcess {
 
 impl std::fmt::Debug for InProcess {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("InProcess").field("living", &*self.living.borrow()).finish_non_exhaustive()
+        f.debug_struct("InProcess")
+            .field("living", &*self.living.borrow())
+            .field("lease_daemon", &self.lease_daemon)
+            .finish_non_exhaustive()
     }
 }
 
@@ -59,11 +64,19 @@ impl InProcess {
     pub fn new(runner: Arc<dyn OrderRunner>) -> Self {
         Self {
             runner,
+            lease_daemon: None,
             faults: watch::Sender::new(Faults::default()),
             living: watch::Sender::new(0),
             dying: watch::Sender::new(0),
             kills: Arc::default(),
         }
+    }
+
+    /// Gives the host a lease daemon, which the supervisor and the processes share.
+    #[must_use]
+    pub fn with_lease_daemon(mut self, daemon: Arc<dyn LeaseDaemon>) -> Self {
+        self.lease_daemon = Some(daemon);
+        self
     }
 
     /// From now on orders on this domain hang before their first call.

@@ -252,6 +252,7 @@ impl Reconciliation {
                 cluster_id: cluster.to_string(),
                 epoch,
                 from_cluster_ids: self.from.iter().map(ToString::to_string).collect(),
+                lease: None,
             };
             worker_call::ask(&self.core, worker, &address, async |mut client| client.adopt_domain(request).await)
                 .await

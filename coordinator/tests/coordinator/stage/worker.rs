@@ -227,6 +227,7 @@ pub fn success(assignment: &Assignment) -> Outcome {
         | Order::Noop(_)
         | Order::Project(_)
         | Order::RenameDomain(_)
+        | Order::InitLeases(_)
         | Order::DetachDomain(_)
         | Order::WriteCatalog(_)
         | Order::ReadCatalog(_)

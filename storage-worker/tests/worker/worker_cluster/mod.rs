@@ -143,7 +143,7 @@ impl Cluster {
         items: Vec<wire::Assignment>,
         domains: Vec<wire::DomainTarget>,
     ) {
-        let set = wire::Assignments { epoch: 1, applied_index, items, domains };
+        let set = wire::Assignments { epoch: 1, applied_index, items, domains, lockspaces: Vec::new() };
         self.sets.send_modify(|sets| {
             sets.insert(worker.to_owned(), set);
         });
@@ -301,7 +301,7 @@ impl Cluster {
             worker_message::Message::Goodbye(_) => {
                 self.goodbyes.send_modify(|goodbyes| goodbyes.push(worker.to_owned()))
             }
-            worker_message::Message::Hello(_) => {}
+            worker_message::Message::Hello(_) | worker_message::Message::Lockspaces(_) => {}
         }
         None
     }
@@ -435,6 +435,7 @@ pub fn assignment(token: Token, order: wire::assignment::Order) -> wire::Assignm
         stop: false,
         paused: false,
         bytes_per_second: 0,
+        lease: None,
         order: Some(order),
     }
 }

@@ -1,0 +1,7 @@
+//! sanlock leases, which prove through the storage that a lost host no longer writes.
+//!
+//! - `daemon`: the interface to a host's sanlock daemon, which the simulation replaces.
+
+mod daemon;
+
+pub use daemon::*;
