@@ -24,6 +24,12 @@ pub(super) fn is_staging_name(name: &str, of: &str) -> bool {
     rest.is_some_and(|rest| rest.is_empty() || rest.strip_prefix('-').is_some_and(|token| dot_name(token).is_ok()))
 }
 
+/// The name under which an attempt stages the file `of`.
+pub(super) fn staging_name(of: &str, attempt: &str) -> Result<String, DomainError> {
+    dot_name(attempt)?;
+    Ok(format!("{of}{SUFFIX}-{attempt}"))
+}
+
 /// Validates an attempt's token by the rules for dot names.
 fn dot_name(token: &str) -> Result<DotName, DomainError> {
     Ok(format!(".sdm-{token}").parse()?)
@@ -38,8 +44,7 @@ pub(super) struct StagedFile {
 
 impl StagedFile {
     pub fn of(directory: &EntryPath, name: &str, attempt: &str) -> Result<Self, DomainError> {
-        dot_name(attempt)?;
-        Ok(Self { path: directory.join(&format!("{name}{SUFFIX}-{attempt}"))?, target: directory.join(name)? })
+        Ok(Self { path: directory.join(&staging_name(name, attempt)?)?, target: directory.join(name)? })
     }
 
     /// Writes the staging file, replacing what an interrupted run of the same attempt left.

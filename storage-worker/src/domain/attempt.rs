@@ -1,7 +1,7 @@
 //! Builds a placement in a dot directory and publishes it with one rename.
 //!
 //! ```text
-//!  begin ──► files, .meta ──► mark (.sdm) ──► fsync all ──► rename ──► fsync images/
+//!  begin ──► files, .meta, .lease ──► mark (.sdm) ──► fsync all ──► rename ──► fsync images/
 //! ```
 //! A crash at any point leaves either the dot directory, which only this token uses, or the complete placement.
 
@@ -16,6 +16,7 @@ use crate::driver::EntryKind;
 use crate::driver::EntryPath;
 use crate::driver::OpenHow;
 use crate::driver::StorageErrorKind;
+use crate::lease::format::volume_lease;
 use crate::order::NewPlacement;
 use crate::order::ResumePoint;
 use crate::order::VolumeReport;
@@ -30,6 +31,9 @@ use super::Legality;
 use super::PlacementMark;
 use super::VolumeMetadata;
 use super::delete::remove_contents;
+use super::ensure_volume_lease;
+use super::lease_files::lease_name;
+use super::lease_files::write_lease;
 use super::names::MARK;
 use super::open::images;
 use super::small_file::read_text;
@@ -224,13 +228,29 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
         }
         // Another process may have replaced the source between the check and the link.
         match self.domain.driver().stat(&target).await? {
-            Some(found) if found.kind == EntryKind::File => Ok(true),
+            Some(found) if found.kind == EntryKind::File => self.link_lease(from, volume).await.map(|()| true),
             Some(found) => Err(DomainError::UnexpectedEntry { entry: target.to_string(), kind: found.kind }),
             None => Err(DomainError::PlacementMissing(target.to_string())),
         }
     }
 
-    /// Writes the `.meta` of each volume and the mark, and makes everything durable. `unsynced`: files of the placement
+    /// All links of a volume share one lease file, so that one lease covers them all.
+    async fn link_lease(&self, from: Uuid, volume: Uuid) -> Result<(), DomainError> {
+        if !self.domain.has_leases().await? {
+            return Ok(());
+        }
+        let (driver, name) = (self.domain.driver(), lease_name(volume));
+        let source = self.domain.image(&from.to_string())?.join(&name)?;
+        if driver.stat(&source).await?.is_none_or(|found| found.bytes == 0) {
+            ensure_volume_lease(self.domain, from, volume, &self.order.token).await?;
+        }
+        match driver.link(&source, &self.directory.join(&name)?).await {
+            Err(error) if error.is(StorageErrorKind::AlreadyExists) => Ok(()),
+            linked => Ok(linked?),
+        }
+    }
+
+    /// Writes the `.meta` and `.lease` of each volume and the mark, and makes everything durable. `unsynced`: files of the placement
     /// that are not durable yet.
     pub async fn complete(&self, volumes: &[VolumeReport], mut unsynced: Vec<D::File>) -> Result<(), DomainError> {
         let driver = self.domain.driver();
@@ -240,6 +260,16 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
             unsynced.push(write_unsynced(driver, &path, text.as_bytes()).await?);
         }
         let root = self.domain.root();
+        if self.domain.has_leases().await? {
+            for spec in &self.order.volumes {
+                let content = volume_lease(self.domain.geometry()?, root.domain, spec.volume);
+                match write_lease(driver, &self.directory.join(&lease_name(spec.volume))?, &content).await {
+                    // A linked volume has its lease already.
+                    Err(error) if error.is(StorageErrorKind::AlreadyExists) => {}
+                    written => unsynced.push(written?),
+                }
+            }
+        }
         let mark = PlacementMark {
             pool: root.pool,
             cluster: root.cluster,

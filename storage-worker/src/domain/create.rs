@@ -19,6 +19,7 @@ use super::DomainMetadata;
 use super::DotName;
 use super::FILE_MODE;
 use super::delete_domain::remove_domain_directory;
+use super::metadata::DEFAULT_ALIGNMENT_BYTES;
 use super::metadata::DEFAULT_BLOCK_BYTES;
 use super::names::MARK;
 use super::open::Owner;
@@ -156,6 +157,7 @@ async fn build<D: DomainDriver>(driver: &D, staged: &EntryPath, order: &CreateDo
         description: order.description.clone(),
         remote_path: root.path.display().to_string(),
         block_bytes,
+        alignment_bytes: DEFAULT_ALIGNMENT_BYTES,
     };
     write_new(driver, &dom_md.join("metadata")?, metadata.encode().as_bytes()).await?;
     let identity = DomainIdentity {

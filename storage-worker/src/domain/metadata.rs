@@ -9,8 +9,9 @@ use uuid::Uuid;
 /// vdsm's limit for a domain's description.
 const DESCRIPTION_BYTES_MAX: usize = 50;
 
-/// Block size of domains before version 5, which do not state it.
+/// The block size and alignment of domains before version 5, which do not state them.
 pub(super) const DEFAULT_BLOCK_BYTES: u32 = 512;
+pub(super) const DEFAULT_ALIGNMENT_BYTES: u64 = 1 << 20;
 
 const CHECKSUM: &str = "_SHA_CKSUM";
 
@@ -24,6 +25,8 @@ pub struct DomainMetadata {
     pub remote_path: String,
     /// BLOCK_SIZE: vdsm refuses a domain on which it finds another one.
     pub block_bytes: u32,
+    /// ALIGNMENT: the size of a lease area.
+    pub alignment_bytes: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -36,7 +39,7 @@ impl DomainMetadata {
         let description = one_line(&self.description, DESCRIPTION_BYTES_MAX);
         // Lease times are oVirt's defaults; LOCALFS has no leases, but vdsm wants the keys.
         let keys = BTreeMap::from([
-            ("ALIGNMENT", "1048576".to_owned()),
+            ("ALIGNMENT", self.alignment_bytes.to_string()),
             ("BLOCK_SIZE", self.block_bytes.to_string()),
             ("CLASS", "Data".to_owned()),
             ("DESCRIPTION", description),
@@ -75,6 +78,7 @@ impl DomainMetadata {
             description: value("DESCRIPTION").to_owned(),
             remote_path: value("REMOTE_PATH").to_owned(),
             block_bytes: value("BLOCK_SIZE").parse().unwrap_or(DEFAULT_BLOCK_BYTES),
+            alignment_bytes: value("ALIGNMENT").parse().unwrap_or(DEFAULT_ALIGNMENT_BYTES),
         })
     }
 }
@@ -136,6 +140,7 @@ mod tests {
             description: description.to_owned(),
             remote_path: "/mnt/a".to_owned(),
             block_bytes: 4096,
+            alignment_bytes: DEFAULT_ALIGNMENT_BYTES,
         }
     }
 

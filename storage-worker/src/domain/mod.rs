@@ -11,6 +11,7 @@
 //!
 //! - `create`, `rename`, `attach`, `detach`, `adopt`, `format`, `delete_domain`: a domain's life cycle.
 //! - `attempt`, `write_meta`, `delete`: create, describe and delete a placement.
+//! - `lease_files`: initializes sanlock's files.
 //! - `open`, `inspect`, `check`, `measure`, `catalog_comparison`: read a domain and compare it with a catalog.
 //! - `metadata`, `volume_metadata`, `identity`, `placement_mark`, `names`: file formats and names.
 //! - `small_file`, `atomic_replace`, `error`: shared helpers.
@@ -29,6 +30,7 @@ mod error;
 mod format;
 mod identity;
 mod inspect;
+mod lease_files;
 mod measure;
 mod metadata;
 mod names;
@@ -53,6 +55,8 @@ pub use error::DomainError;
 pub use format::format_domain;
 pub use identity::DomainIdentity;
 pub use inspect::inspect_domain;
+pub use lease_files::ensure_domain_leases;
+pub use lease_files::ensure_volume_lease;
 pub use measure::measure_leaves;
 pub use metadata::DomainMetadata;
 pub use metadata::InvalidMetadata;

@@ -9,6 +9,7 @@ use crate::driver::EntryPath;
 use crate::driver::Storage;
 use crate::driver::StorageError;
 use crate::driver::StorageErrorKind;
+use crate::lease::format::Geometry;
 use crate::order::DomainReport;
 use crate::order::DomainRoot;
 use crate::order::Mounting;
@@ -26,6 +27,7 @@ pub struct Domain<D> {
     driver: D,
     root: DomainRoot,
     former_pools: Vec<Uuid>,
+    geometry: Option<Geometry>,
 }
 
 impl<D: DomainDriver> Domain<D> {
@@ -53,7 +55,8 @@ impl<D: DomainDriver> Domain<D> {
         };
         let owner = read_owner(&driver, &EntryPath::root()).await?.ok_or_else(missing)?;
         let former_pools = owner.identity.as_ref().map(|identity| identity.former_pools.clone()).unwrap_or_default();
-        Ok((Self { driver, root: root.clone(), former_pools }, owner))
+        let geometry = Geometry::new(owner.metadata.block_bytes, owner.metadata.alignment_bytes);
+        Ok((Self { driver, root: root.clone(), former_pools, geometry }, owner))
     }
 
     /// The driver, rooted at the domain's own directory.
@@ -63,6 +66,14 @@ impl<D: DomainDriver> Domain<D> {
 
     pub fn root(&self) -> &DomainRoot {
         &self.root
+    }
+
+    /// The sector size and alignment of the domain's lease files.
+    pub fn geometry(&self) -> Result<Geometry, DomainError> {
+        self.geometry.ok_or_else(|| DomainError::Corrupt {
+            entry: "dom_md/metadata".to_owned(),
+            reason: "sanlock does not support this combination of BLOCK_SIZE and ALIGNMENT".to_owned(),
+        })
     }
 
     /// Reads the owner again, and verifies that it is still this cluster.
