@@ -10,6 +10,7 @@ use crate::history::Target;
 use crate::history::write_event;
 use crate::scenarios::disk_full::DiskFull;
 use crate::scenarios::flipped_byte::FlippedByte;
+use crate::scenarios::lab;
 use crate::scenarios::power_cut::PowerCut;
 use crate::scenarios::power_cut::Victims;
 use crate::scenarios::real::Fault;
@@ -88,6 +89,26 @@ enum Scenario {
         minutes: u64,
         #[command(flatten)]
         common: Common,
+    },
+    /// Test on real NFS and sanlock, with two hosts and a server under QEMU's software emulation
+    ///
+    /// QEMU and the guests' packages are unpacked into $LAB_DIR, or else into lab/ in --dir. Nothing is installed.
+    Lab {
+        /// The `sdm` binary to test; use a release build, because the guests are slow
+        #[arg(long, value_name = "PATH")]
+        sdm: PathBuf,
+        /// Run only the scenarios of .ci/run
+        #[arg(long, conflicts_with = "scenario")]
+        short: bool,
+        /// Scenario to run; can be repeated [default: all]
+        #[arg(long, value_name = "NAME", value_parser = lab::scenario_names())]
+        scenario: Vec<String>,
+        /// Open a shell in the lab after each scenario
+        #[arg(long)]
+        shell: bool,
+        /// Directory for the guests' disks and logs [default: ../chaos, relative to this program]
+        #[arg(long, value_name = "DIR")]
+        dir: Option<PathBuf>,
     },
     /// Shut down file systems under writers and verify that synced records survive
     SyncRace {
@@ -300,6 +321,7 @@ pub fn run() -> ExitCode {
             | Scenario::Convert { .. }
             | Scenario::SampleHistory { .. }
             | Scenario::StaleWrites { .. }
+            | Scenario::Lab { .. }
     );
     if mounts
         && rustix::process::geteuid().is_root()
@@ -339,6 +361,9 @@ impl Scenario {
                 let (program, seed, base) = (common.program(None)?, common.seed(), common.base()?);
                 let faults = if scenario.is_empty() { Fault::all_of(&program) } else { scenario };
                 Real { faults, time: Duration::from_secs(60 * minutes), seed, program, base }.run()
+            }
+            Scenario::Lab { sdm, short, scenario, shell, dir } => {
+                lab::LabRun { names: scenario, short, shell, sdm, base: base_of(dir.as_ref())? }.run()
             }
             Scenario::SyncRace { rounds, fs, bare, seed, dir } => {
                 let seed = seed.unwrap_or_else(drawn_seed);

@@ -2,7 +2,7 @@
 //! simulation, breaks their environment under load, and verifies their guarantees.
 //!
 //! - `history`, `checkers`: recorded operations, and checks of a history (linearizability, tokens)
-//! - `harness`: real processes, loop file systems and network namespaces
+//! - `harness`: real processes, loop file systems, network namespaces and emulated hosts
 //! - `workload`: clients that generate load
 //! - `verify`: checks of a running cluster against the clients' records
 //! - `sim`: the deterministic simulation

@@ -2,6 +2,7 @@
 //!
 //! - `cluster`: a cluster of members on separate file systems and hosts
 //! - `process`, `member_process`: starting a process, and what runs inside it
+//! - `lab`: emulated hosts with real NFS and sanlock
 //! - `loop_fs`: file systems whose power can be cut
 //! - `run_dir`, `janitor`: a run's directory and its cleanup
 //! - `requirements`: whether this host can run a scenario
@@ -9,6 +10,7 @@
 
 pub(crate) mod cluster;
 pub(crate) mod janitor;
+pub(crate) mod lab;
 pub(crate) mod libc_overrides;
 pub(crate) mod loop_fs;
 pub(crate) mod member_process;

@@ -21,11 +21,16 @@ pub fn command_line(planted: bool) -> String {
     format!("cargo run --release -p chaos-tests{features} --")
 }
 
-/// Stops all processes and moves the evidence into a sibling of the run directory.
-pub fn keep(run: &RunDir, cluster: &mut Cluster, history: &History, report: &str) -> Result<PathBuf> {
-    let name = format!("{PREFIX}{}", std::process::id());
-    let target = run.path().with_file_name(name);
+/// Creates the directory for this run's evidence, a sibling of the run directory.
+pub fn directory(run: &RunDir) -> Result<PathBuf> {
+    let target = run.path().with_file_name(format!("{PREFIX}{}", std::process::id()));
     std::fs::create_dir_all(&target).with_context(|| format!("creating {}", target.display()))?;
+    Ok(target)
+}
+
+/// Stops all processes and moves the evidence out of the run directory.
+pub fn keep(run: &RunDir, cluster: &mut Cluster, history: &History, report: &str) -> Result<PathBuf> {
+    let target = directory(run)?;
     for node in &mut cluster.nodes {
         node.power_off()?;
         take(node.fs().image(), &target)?;

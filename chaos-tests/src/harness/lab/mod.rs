@@ -1,0 +1,203 @@
+//! A lab with real shared storage: two hosts and an NFS server, which are Linux guests under QEMU's software emulation.
+//! The member and the `sdm` commands run on this machine, and the workers run in the hosts. `lab/lab.sh` builds and
+//! boots the guests.
+//!
+//! - `guests`: power, links and shell commands
+//! - `exports`: the NFS server and the hosts' mounts
+//! - `cluster`: the member, the workers and `sdm` commands
+//! - `child`: processes on this machine
+//!
+//! Every process of the lab dies with the thread that started it, and the networks go with the last process. A killed
+//! run therefore leaves only its directory, which the janitor removes.
+
+mod child;
+mod cluster;
+mod exports;
+mod guests;
+
+pub use cluster::User;
+pub use cluster::text;
+pub use exports::Export;
+pub use exports::Version;
+pub use guests::Guest;
+pub use guests::Link;
+
+use crate::harness::janitor;
+use crate::harness::loop_fs;
+use crate::harness::process::Process;
+use anyhow::Context;
+use anyhow::Result;
+use anyhow::bail;
+use anyhow::ensure;
+use child::Child;
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Write;
+use std::path::Path;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+use std::time::Instant;
+
+const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/lab/lab.sh");
+
+/// The deadline of every command and wait. It only ends a run that hangs, so it is far above what a loaded machine
+/// needs for the slowest step, a fencing by sanlock.
+const PATIENCE: Duration = Duration::from_secs(300);
+
+const POLL: Duration = Duration::from_millis(250);
+
+/// Why this machine cannot run the lab, or `None` if it can.
+pub fn missing() -> Option<String> {
+    if !rustix::process::geteuid().is_root() {
+        return Some("the lab's networks require root".to_owned());
+    }
+    let is_debian_12 = std::fs::read_to_string("/etc/debian_version").is_ok_and(|version| version.starts_with("12."));
+    if !is_debian_12 || !cfg!(target_arch = "x86_64") {
+        return Some("the guests are built from the packages of Debian 12 on amd64".to_owned());
+    }
+    let tools = [("ip", "iproute2"), ("mkfs.ext4", "e2fsprogs"), ("qemu-img", "qemu-utils"), ("xz", "xz-utils")];
+    if let Some((tool, package)) = tools.iter().find(|(tool, _)| loop_fs::find(tool).is_none()) {
+        return Some(format!("{tool} is not installed (package {package})"));
+    }
+    let probe = "PATH=$PATH:/usr/sbin; ip link add net0 type bridge && ip tuntap add tap0 mode tap";
+    let probed = loop_fs::tool("unshare", &["--net".as_ref(), "sh".as_ref(), "-c".as_ref(), probe.as_ref()]);
+    probed.err().map(|error| format!("cannot create a network namespace with a bridge and a tap device: {error:#}"))
+}
+
+/// What the labs of one run share.
+#[derive(Clone, Debug)]
+pub struct Equipment {
+    /// The directory with QEMU and the guests' packages.
+    packages: PathBuf,
+    sdm: PathBuf,
+}
+
+impl Equipment {
+    /// Downloads the packages unless they are cached. This needs the machine's network, so it precedes the first lab.
+    pub fn prepare(packages: &Path, sdm: &Path) -> Result<Self> {
+        let sdm = sdm.canonicalize().with_context(|| format!("opening the sdm binary {}", sdm.display()))?;
+        let equipment = Self { packages: std::path::absolute(packages)?, sdm };
+        let status = equipment.script().arg("prepare").status().with_context(|| format!("starting {SCRIPT}"))?;
+        ensure!(status.success(), "{SCRIPT} prepare failed ({status})");
+        Ok(equipment)
+    }
+
+    fn script(&self) -> Command {
+        let mut command = Command::new(SCRIPT);
+        command.env("LAB_DIR", &self.packages);
+        command
+    }
+}
+
+/// The exit code of a command, and what it printed.
+#[derive(Clone, Debug)]
+pub struct Output {
+    pub code: i32,
+    pub text: String,
+}
+
+impl Output {
+    fn success(self, command: &str) -> Result<String> {
+        ensure!(self.code == 0, "`{command}` exited with {}: {}", self.code, self.text.trim());
+        Ok(self.text.trim().to_owned())
+    }
+}
+
+/// A running lab. Dropping it ends its processes and keeps its directory.
+#[derive(Debug)]
+pub struct Lab {
+    equipment: Equipment,
+    dir: PathBuf,
+    guests: BTreeMap<Guest, Child>,
+    exports: Vec<Export>,
+    member: Option<Process>,
+    transcript: File,
+    begun: Instant,
+}
+
+impl Lab {
+    /// Boots the guests and starts the member, with no exports and no workers. This thread moves to a new network
+    /// namespace.
+    pub fn start(equipment: &Equipment, dir: &Path) -> Result<Self> {
+        janitor::own_network().context("creating a network namespace")?;
+        let mut lab = Self {
+            equipment: equipment.clone(),
+            dir: dir.to_owned(),
+            guests: BTreeMap::new(),
+            exports: Vec::new(),
+            member: None,
+            transcript: File::create(dir.join("transcript.txt"))?,
+            begun: Instant::now(),
+        };
+        lab.execute(equipment.script().arg("setup").arg(dir))?.success("lab.sh setup")?;
+        let program = dir.join("programs/sdm");
+        std::fs::hard_link(&equipment.sdm, &program).or_else(|_| std::fs::copy(&equipment.sdm, &program).map(drop))?;
+        lab.boot(&[Guest::A, Guest::B, Guest::Server])?;
+        lab.start_member()?;
+        Ok(lab)
+    }
+
+    /// The directory that the guests see as `/share`. Commands on this machine run in it.
+    pub fn share(&self) -> PathBuf {
+        self.dir.join("share")
+    }
+
+    /// Prints a step of the scenario, and adds it to the transcript.
+    pub fn step(&self, what: &str) {
+        println!("  {:5.1} s  {what}", self.begun.elapsed().as_secs_f64());
+        self.record(&format!("== {what}"));
+    }
+
+    fn record(&self, text: &str) {
+        // A full disk will fail the scenario in a clearer way.
+        _ = writeln!(&self.transcript, "[{:7.2}] {}", self.begun.elapsed().as_secs_f64(), text.trim_end());
+    }
+
+    /// Polls until `reached` returns a value. An error ends the wait.
+    pub fn wait_for<T>(&self, what: &str, mut reached: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+        let begun = Instant::now();
+        while begun.elapsed() < PATIENCE {
+            if let Some(value) = reached().with_context(|| format!("waiting until {what}"))? {
+                return Ok(value);
+            }
+            // Long waits poll less often, which leaves the processor to the guests.
+            std::thread::sleep((begun.elapsed() / 20).clamp(POLL, 4 * POLL));
+        }
+        bail!("waited {PATIENCE:?} until {what}")
+    }
+
+    pub fn wait_until(&self, what: &str, mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
+        self.wait_for(what, || Ok(holds()?.then_some(())))
+    }
+
+    /// Runs a shell command on this machine, which must succeed, and returns its standard output.
+    pub fn run_here(&self, command: &str) -> Result<String> {
+        let script = format!("PATH=$PATH:/usr/sbin; {command}");
+        self.execute(Command::new("bash").args(["-eo", "pipefail", "-c", &script]).current_dir(self.share()))?
+            .success(command)
+    }
+
+    /// Runs a program on this machine. The text is its standard output, or its standard error if it failed without any.
+    fn execute(&self, command: &mut Command) -> Result<Output> {
+        let (stdout, stderr) = (self.dir.join("stdout"), self.dir.join("stderr"));
+        let words: Vec<_> = command.get_args().map(|word| word.to_string_lossy().into_owned()).collect();
+        let program = Path::new(command.get_program()).file_name().unwrap_or_default();
+        let line = format!("{} {}", program.display(), words.join(" "));
+        self.record(&format!("$ {line}"));
+        let child = Child::start(command.stdout(File::create(&stdout)?).stderr(File::create(&stderr)?))?;
+        let code = child.wait(PATIENCE).with_context(|| format!("`{line}` did not end within {PATIENCE:?}"))?;
+        let read = |path| std::fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        let (stdout, stderr) = (read(&stdout)?, read(&stderr)?);
+        self.record(&format!("exit {code}: {stderr}{stdout}"));
+        Ok(Output { code, text: if code != 0 && stdout.is_empty() { stderr } else { stdout } })
+    }
+
+    /// Lets a person look around. `sdm` reaches the member, and `lab.sh run GUEST COMMAND` reaches a guest.
+    pub fn open_shell(&self) -> Result<()> {
+        let path = std::env::var("PATH").unwrap_or_default();
+        let path = format!("{}/programs:{}:{path}", self.dir.display(), SCRIPT.trim_end_matches("/lab.sh"));
+        self.client("bash").env("PATH", path).status()?;
+        Ok(())
+    }
+}

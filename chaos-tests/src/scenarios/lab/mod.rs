@@ -1,0 +1,136 @@
+//! Scenarios on real shared storage. Each one gets a freshly booted lab.
+//!
+//! - `disk`: a disk and the model of its content
+//! - `job`: a copy or an in-place merge that is held half-way
+//! - `turns`: two hosts take turns at every operation
+//! - `faults`: the server, a host or a link fails during copies and in-place merges
+//! - `ownership`: workers of different users, with and without root squashing
+
+mod disk;
+mod faults;
+mod job;
+mod ownership;
+mod turns;
+
+use crate::harness::lab;
+use crate::harness::lab::Equipment;
+use crate::harness::lab::Export;
+use crate::harness::lab::Lab;
+use crate::harness::lab::User;
+use crate::harness::lab::Version;
+use crate::harness::requirements;
+use crate::harness::run_dir::RunDir;
+use crate::verify::evidence;
+use anyhow::Result;
+use clap::builder::PossibleValue;
+use clap::builder::PossibleValuesParser;
+use std::path::Path;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Instant;
+
+struct Scenario {
+    name: &'static str,
+    /// Whether `--short` runs it. Together these must leave `.ci/run` within 8 minutes.
+    is_short: bool,
+    run: fn(&mut Lab) -> Result<()>,
+}
+
+const SCENARIOS: &[Scenario] = &[
+    Scenario { name: "turns", is_short: true, run: turns::run },
+    Scenario { name: "server-stops", is_short: false, run: faults::server_stops },
+    Scenario { name: "server-loses-power", is_short: false, run: faults::server_loses_power },
+    Scenario { name: "host-loses-power", is_short: true, run: faults::host_loses_power },
+    Scenario { name: "host-reboots", is_short: false, run: faults::host_reboots },
+    Scenario { name: "storage-link-lost", is_short: false, run: faults::storage_link_lost },
+    Scenario { name: "member-link-lost", is_short: false, run: faults::member_link_lost },
+    Scenario { name: "export-lost", is_short: false, run: faults::export_lost },
+    Scenario { name: "ownership", is_short: false, run: ownership::run },
+];
+
+/// The domains that `start_on_both_versions` creates.
+const DOMAINS: [&str; 2] = ["nfs4", "nfs3"];
+
+pub fn scenario_names() -> PossibleValuesParser {
+    PossibleValuesParser::new(SCENARIOS.iter().map(|scenario| PossibleValue::new(scenario.name)))
+}
+
+#[derive(Clone, Debug)]
+pub struct LabRun {
+    /// The scenarios to run. Empty means all, or all short ones.
+    pub names: Vec<String>,
+    pub short: bool,
+    /// Whether a shell opens in the lab after each scenario.
+    pub shell: bool,
+    pub sdm: PathBuf,
+    pub base: PathBuf,
+}
+
+impl LabRun {
+    pub fn run(&self) -> Result<ExitCode> {
+        if let Some(why) = lab::missing() {
+            return Ok(requirements::skipped("lab", &why));
+        }
+        let begun = Instant::now();
+        let run = RunDir::make(&self.base)?;
+        let packages = std::env::var_os("LAB_DIR").map_or_else(|| self.base.join("lab"), PathBuf::from);
+        let equipment = Equipment::prepare(&packages, &self.sdm)?;
+        let (mut passed, mut failed) = (0, Vec::new());
+        for Scenario { name, run: scenario, .. } in SCENARIOS.iter().filter(|scenario| self.selects(scenario)) {
+            println!("{name}");
+            let (at, dir) = (Instant::now(), run.dir(name)?);
+            match self.run_in_lab(&equipment, &dir, *scenario) {
+                Ok(()) => {
+                    println!("{name}: passed in {} s", at.elapsed().as_secs());
+                    std::fs::remove_dir_all(&dir)?;
+                    passed += 1;
+                }
+                Err(error) => {
+                    println!("{name}: FAILED after {} s: {error:#}", at.elapsed().as_secs());
+                    let (program, sdm) = (evidence::command_line(false), self.sdm.display());
+                    let story = format!("Reproduce: {program} lab --sdm {sdm} --scenario {name}\n\n{error:#}\n");
+                    std::fs::write(dir.join("story.txt"), story)?;
+                    let kept = evidence::directory(&run)?;
+                    evidence::take(&dir, &kept)?;
+                    println!("evidence in {}", kept.join(name).display());
+                    failed.push(*name);
+                }
+            }
+        }
+        let verdict = if failed.is_empty() { "PASSED".to_owned() } else { format!("FAILED ({})", failed.join(", ")) };
+        let (all, seconds) = (passed + failed.len(), begun.elapsed().as_secs());
+        println!("lab: {verdict}: {passed} of {all} scenarios passed in {seconds} s");
+        Ok(if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    }
+
+    fn selects(&self, scenario: &Scenario) -> bool {
+        let is_named = self.names.is_empty() || self.names.iter().any(|name| name == scenario.name);
+        is_named && (scenario.is_short || !self.short)
+    }
+
+    fn run_in_lab(&self, equipment: &Equipment, dir: &Path, scenario: fn(&mut Lab) -> Result<()>) -> Result<()> {
+        let mut lab = Lab::start(equipment, dir)?;
+        lab.step("the guests and the member run");
+        let result = scenario(&mut lab);
+        if result.is_err() {
+            // The transcript keeps their output. They may fail for the same reason as the scenario.
+            for command in ["status", "worker list", "domain list", "txn log", "gc list"] {
+                _ = lab.try_sdm(&format!("{command} --timeout 10s"));
+            }
+        }
+        if self.shell {
+            println!("{result:?}\nThis shell has `sdm` and `lab.sh run GUEST COMMAND`. The lab ends when it exits.");
+            lab.open_shell()?;
+        }
+        result
+    }
+}
+
+/// Starts the workers as user 36, and creates a domain on NFS 4.2 and one on NFS 3.
+fn start_on_both_versions(lab: &mut Lab) -> Result<()> {
+    for (name, version) in DOMAINS.into_iter().zip([Version::V4_2, Version::V3]) {
+        lab.add_export(Export::new(name, version))?;
+    }
+    lab.start_workers(User::Vdsm)?;
+    DOMAINS.into_iter().try_for_each(|name| lab.create_domain(name, "").map(drop))
+}
