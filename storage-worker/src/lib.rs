@@ -3,7 +3,7 @@
 //! A module imports only modules on earlier lines:
 //!
 //! - [`order`], [`driver`]: orders and outcomes as plain types; file system calls, real and simulated.
-//! - [`volume`], [`copy`]: the raw and qcow2 formats; the copy engine.
+//! - [`lease`], [`volume`], [`copy`]: sanlock's files and daemon; the raw and qcow2 formats; the copy engine.
 //! - [`domain`], [`flatten`], [`merge`]: oVirt file domains; chain rewriting.
 //! - [`execute`]: runs one order inside an I/O process.
 //! - [`data_dir`], [`process`], `gateway`: the worker's data directory; I/O processes; the connection to a member.

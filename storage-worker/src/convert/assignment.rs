@@ -85,6 +85,7 @@ impl AssignmentReader<'_> {
             attempt: assignment.attempt,
             total_bytes: total_bytes(order),
             order: converted,
+            lease: assignment.lease.as_ref().map(super::lease::lease).transpose()?,
             stream: stream(order),
             resume: ResumePoint::decode(&assignment.resume_point),
             keeps_checkpoints: assignment.keeps_checkpoints,
@@ -162,7 +163,13 @@ impl AssignmentReader<'_> {
                 mounting: mounting(order.domain.as_ref()),
                 emptied: order.emptied,
             }),
-            WireOrder::InitLeases(_) => return Err(missing("an order type that this version supports")),
+            WireOrder::InitLeases(order) => Order::InitLeases(order::InitLeases {
+                domain: self.required_root(order.domain.as_ref())?,
+                files: order::LeaseFiles::Domain {
+                    io_timeout_s: u16::try_from(order.io_timeout_s).map_err(|_| missing("a valid I/O timeout"))?,
+                },
+                attempt: assignment.token.clone(),
+            }),
             // The supervisor answers a noop itself.
             WireOrder::Noop(_) => return Err(InvalidAssignment("a noop has nothing to run".to_owned())),
         })

@@ -1,12 +1,14 @@
 //! Converts between the wire protocol and the worker's own types, and validates wire input.
 //!
 //! - `assignment`, `build_order`, `volume_spec`: a wire assignment to a `task`, which holds the order and its stream.
+//! - `lease`: wire lockspaces and leases.
 //! - `report`: an order's outcome to a wire report.
 //! - `allowed_paths`: the `--reach` check.
 
 pub(crate) mod allowed_paths;
 pub(crate) mod assignment;
 pub(crate) mod build_order;
+pub(crate) mod lease;
 pub(crate) mod report;
 pub(crate) mod task;
 pub(crate) mod volume_spec;

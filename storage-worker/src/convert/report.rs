@@ -146,8 +146,12 @@ pub(crate) fn refusal_by_storage(refusal: order::Refusal) -> Refusal {
 const HOST_SPECIFIC: [Reason; 5] =
     [Reason::PathMissing, Reason::NotADirectory, Reason::NotWritable, Reason::NotAMountPoint, Reason::DomainMissing];
 
+/// Refusals to run an order without its lease. They also depend on the host and the moment.
+const LEASE_FAILURES: [Reason; 4] =
+    [Reason::LeaseHeld, Reason::SanlockUnavailable, Reason::LockspaceUnusable, Reason::HostIdInUse];
+
 fn is_of_host(refusal: &sdm_proto::wire::v1::Refusal) -> bool {
-    HOST_SPECIFIC.iter().any(|code| refusal.reason == *code)
+    HOST_SPECIFIC.iter().chain(&LEASE_FAILURES).any(|code| refusal.reason == *code)
 }
 
 /// Whether an answer describes this host's view of a domain. The mount may exist on another host, or come back.
@@ -167,7 +171,10 @@ pub(crate) fn is_host_specific(order: &Order, answer: &Answer) -> bool {
 pub(crate) fn at_worker(answer: Answer, worker: &str) -> Answer {
     match answer {
         Answer::Refused(mut refusal) if is_of_host(&refusal) => {
-            refusal.message = format!("{} at worker {worker}", refusal.message);
+            refusal.message = match LEASE_FAILURES.iter().any(|code| refusal.reason == *code) {
+                true => format!("worker {worker} {}", refusal.message),
+                false => format!("{} at worker {worker}", refusal.message),
+            };
             Answer::Refused(refusal)
         }
         answer => answer,
@@ -190,6 +197,7 @@ fn class(code: Reason) -> Class {
         Reason::DomainPathInUse => Class::Conflict,
         Reason::NotWritable => Class::Denied,
         Reason::NoSpace => Class::Exhausted,
+        _ if LEASE_FAILURES.contains(&code) => Class::Unavailable,
         Reason::Qcow2Unsupported | Reason::StorageUnsupported => Class::Unsupported,
         Reason::NotADirectory
         | Reason::NotAMountPoint

@@ -1,5 +1,6 @@
 //! A validated assignment: the order for an I/O process, and the stream that the supervisor connects to it.
 
+use crate::lease::Lease;
 use crate::order::BuildChain;
 use crate::order::BuildPlacement;
 use crate::order::Order;
@@ -14,6 +15,8 @@ pub(crate) struct Task {
     /// Bytes of all volumes, as far as the cluster knows.
     pub(crate) total_bytes: u64,
     pub(crate) order: Order,
+    /// Held while the order runs.
+    pub(crate) lease: Option<Lease>,
     pub(crate) stream: Option<Stream>,
     /// The checkpoint of an earlier attempt on this host.
     pub(crate) resume: Option<ResumePoint>,
@@ -49,7 +52,16 @@ impl Task {
             Order::BuildChain(BuildChain { source: Some(source), .. }) => Some(&source.at.domain),
             _ => None,
         };
-        std::iter::once(self.order.domain()).chain(source).map(|domain| domain.path.clone()).collect()
+        let mut paths: Vec<_> =
+            std::iter::once(self.order.domain()).chain(source).map(|domain| domain.path.clone()).collect();
+        let leased = self.lease.as_ref().map(|lease| lease.lockspace.path.clone());
+        paths.extend(leased.filter(|path| !paths.contains(path)));
+        paths
+    }
+
+    /// Whether the order runs in its domain's process. A lease holder cannot, because sanlock may kill it.
+    pub(crate) fn shares_process(&self) -> bool {
+        self.order.is_short() && self.lease.is_none()
     }
 
     /// Whether the same attempt may restart after its process was reaped: it only reads, or its sender starts over.

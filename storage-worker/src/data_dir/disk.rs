@@ -1,7 +1,7 @@
 //! The data directory on disk.
 //!
 //! ```text
-//! <data-dir>/worker.json          identity and membership; replaced atomically, fsynced
+//! <data-dir>/worker.json          identity, membership and lockspaces; replaced atomically, fsynced
 //! <data-dir>/worker.lock          exclusive: one process per data directory
 //! <data-dir>/processes/<nonce>    shared lock of one process and of children that may touch anything
 //! <data-dir>/processes/<nonce>.N  shared lock of its children that serve the paths listed in the file (JSON)
@@ -16,6 +16,7 @@ use super::Identity;
 use super::LeftoverProcesses;
 use super::Membership;
 use super::host;
+use crate::lease::Lockspace;
 use rustix::fs::FlockOperation;
 use sdm_proto::failpoint;
 use sdm_proto::ids::WorkerId;
@@ -42,8 +43,8 @@ const LOST_AND_FOUND: &str = "lost+found";
 /// The limit for path sets with their own lock. It exceeds a worker's domains plus the copies between them.
 const LOCKS_MAX: usize = 256;
 const VERSION: u32 = 1;
-/// The size limit for the identity file.
-const IDENTITY_BYTES_MAX: u64 = 64 << 10;
+/// The size limit for the identity file. Each lockspace takes at most about 1 KiB.
+const IDENTITY_BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct IdentityFile {
@@ -52,6 +53,8 @@ struct IdentityFile {
     /// Used where the host has no id of its own.
     drawn_machine_id: String,
     cluster: Option<Membership>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    lockspaces: Vec<Lockspace>,
 }
 
 #[derive(Debug)]
@@ -152,6 +155,7 @@ impl DiskDataDir {
                     worker_id: WorkerId::from_uuid(host::random_uuid()),
                     drawn_machine_id: host::random_uuid().simple().to_string(),
                     cluster: None,
+                    lockspaces: Vec::new(),
                 };
                 write_identity(path, &file)?;
                 file
@@ -270,6 +274,18 @@ impl DataDir for DiskDataDir {
         let joined = IdentityFile { cluster: Some(membership.clone()), ..file.clone() };
         write_identity(&self.path, &joined)?;
         *file = joined;
+        Ok(())
+    }
+
+    fn lockspaces(&self) -> Vec<Lockspace> {
+        self.file.lock().unwrap_or_else(PoisonError::into_inner).lockspaces.clone()
+    }
+
+    fn record_lockspaces(&self, lockspaces: &[Lockspace]) -> Result<(), DataDirError> {
+        let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        let recorded = IdentityFile { lockspaces: lockspaces.to_vec(), ..file.clone() };
+        write_identity(&self.path, &recorded)?;
+        *file = recorded;
         Ok(())
     }
 

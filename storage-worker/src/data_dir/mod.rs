@@ -14,6 +14,7 @@ pub use disk::DiskDataDir;
 pub use error::DataDirError;
 pub use simulated::SimulatedDataDir;
 
+use crate::lease::Lockspace;
 use sdm_proto::ids::WorkerId;
 use serde::Deserialize;
 use serde::Serialize;
@@ -101,6 +102,10 @@ pub trait DataDir: Send + Sync + std::fmt::Debug + 'static {
     fn membership(&self) -> Option<Membership>;
     /// Remembers the cluster, durably. Blocks.
     fn join(&self, membership: &Membership) -> Result<(), DataDirError>;
+    /// The sanlock lockspaces that this worker may have joined.
+    fn lockspaces(&self) -> Vec<Lockspace>;
+    /// Replaces that list, durably. Blocks.
+    fn record_lockspaces(&self, lockspaces: &[Lockspace]) -> Result<(), DataDirError>;
     fn children_lock(&self) -> ChildrenLock;
     /// Finds the surviving children of earlier worker processes. Blocks briefly.
     fn earlier_processes(&self) -> LeftoverProcesses;

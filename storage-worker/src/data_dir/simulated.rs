@@ -7,6 +7,7 @@ use super::Identity;
 use super::LeftoverProcesses;
 use super::Membership;
 use super::host;
+use crate::lease::Lockspace;
 use sdm_proto::ids::WorkerId;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use std::sync::atomic::Ordering;
 #[derive(Debug, Default)]
 struct Disk {
     membership: Mutex<Option<Membership>>,
+    lockspaces: Mutex<Vec<Lockspace>>,
     open: AtomicBool,
     boots: AtomicU32,
 }
@@ -80,6 +82,15 @@ impl DataDir for OpenDataDir {
 
     fn join(&self, membership: &Membership) -> Result<(), DataDirError> {
         *self.disk.membership.lock().unwrap_or_else(PoisonError::into_inner) = Some(membership.clone());
+        Ok(())
+    }
+
+    fn lockspaces(&self) -> Vec<Lockspace> {
+        self.disk.lockspaces.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn record_lockspaces(&self, lockspaces: &[Lockspace]) -> Result<(), DataDirError> {
+        *self.disk.lockspaces.lock().unwrap_or_else(PoisonError::into_inner) = lockspaces.to_vec();
         Ok(())
     }
 

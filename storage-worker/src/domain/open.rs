@@ -41,6 +41,20 @@ impl<D: DomainDriver> Domain<D> {
         Ok(domain)
     }
 
+    /// Like `open`, but also accepts a domain that is in no pool. An attach needs the domain lease before it claims one.
+    pub(crate) async fn open_ours_or_free<S>(storage: &S, root: &DomainRoot) -> Result<Self, DomainError>
+    where
+        S: Storage<Driver = D>,
+    {
+        let (domain, owner) = Self::find(storage, root).await?;
+        if owner.metadata.domain == root.domain && owner.identity.as_ref().is_none_or(|mark| mark.released) {
+            owner.refuse_other_pool(root)?;
+        } else {
+            owner.require(root)?;
+        }
+        Ok(domain)
+    }
+
     /// Opens the domain's directory and reads its owner without verifying it.
     pub(super) async fn find<S>(storage: &S, root: &DomainRoot) -> Result<(Self, Owner), DomainError>
     where

@@ -48,7 +48,7 @@ pub(crate) fn not_resumed(why: &str) -> OrderError {
     )
 }
 
-fn failed(error: &dyn Error, hint: &str) -> OrderError {
+pub(super) fn failed(error: &dyn Error, hint: &str) -> OrderError {
     OrderError::Failed(Failure { message: chain(error), hint: hint.to_owned() })
 }
 

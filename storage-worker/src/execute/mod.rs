@@ -15,6 +15,7 @@ mod chain;
 mod chain_sources;
 mod classify_error;
 mod free_space;
+mod init_leases;
 mod journal;
 mod local_copy;
 mod merge;

@@ -10,6 +10,7 @@ use super::chain::fresh_volume;
 use super::classify_error::OrderError;
 use super::classify_error::refused;
 use super::classify_error::require_size;
+use super::init_leases::init_leases;
 use super::journal::stamp_of;
 use super::merge::merge_in_place;
 use super::resize::resize_volume;
@@ -94,6 +95,7 @@ pub async fn run_on<S: Storage>(storage: &S, order: Order, mut ports: Ports) -> 
         Order::InspectDomain(order) => inspect_domain(storage, order).await.map(Done::Inspected).map_err(Into::into),
         Order::AdoptDomain(order) => adopt_domain(storage, order).await.map(|()| Done::Adopted).map_err(Into::into),
         Order::RenameDomain(order) => changed(rename_domain(storage, order).await),
+        Order::InitLeases(order) => init_leases(storage, order).await.map(|()| Done::DomainChanged),
         Order::DetachDomain(order) => changed(detach_domain(storage, order).await),
         Order::WriteCatalog(order) => changed(write_catalog_piece(storage, order).await),
         Order::ReadCatalog(order) => {

@@ -1,8 +1,10 @@
-//! The reports and domain states to send to the cluster. Only the newest of each kind is kept. A final report is
+//! The reports, domain states and lockspace states to send to the cluster. Only the newest of each kind is kept. A final report is
 //! repeated until an assignment set no longer names its token.
 
 use sdm_proto::wire::internal::v1::DomainReport;
 use sdm_proto::wire::internal::v1::DomainReports;
+use sdm_proto::wire::internal::v1::LockspaceReport;
+use sdm_proto::wire::internal::v1::LockspaceReports;
 use sdm_proto::wire::internal::v1::Report;
 use sdm_proto::wire::internal::v1::WorkerMessage;
 use sdm_proto::wire::internal::v1::report::Outcome;
@@ -54,6 +56,9 @@ struct Content {
     reports: BTreeMap<(String, Slot), Pending>,
     domains: BTreeMap<String, DomainReport>,
     domains_to_send: BTreeMap<String, ()>,
+    /// The assigned lockspaces by domain, each with its state once that is known.
+    lockspaces: BTreeMap<String, Option<LockspaceReport>>,
+    lockspaces_are_due: bool,
 }
 
 impl Content {
@@ -113,11 +118,39 @@ impl Outbox {
         content.domains_to_send.remove(domain_id);
     }
 
+    /// Sets the domains whose lockspaces are reported.
+    pub(crate) fn assign_lockspaces(&self, domain_ids: Vec<String>) {
+        let mut content = self.content();
+        let mut old = std::mem::take(&mut content.lockspaces);
+        content.lockspaces = domain_ids.into_iter().map(|id| (id.clone(), old.remove(&id).flatten())).collect();
+        if !old.is_empty() {
+            content.lockspaces_are_due = true;
+            self.filled.notify_one();
+        }
+    }
+
+    /// Updates an assigned lockspace's state. It is sent, and the result is true, if more than a countdown has changed.
+    pub(crate) fn lockspace(&self, report: LockspaceReport) -> bool {
+        let without_countdowns = |mut report: LockspaceReport| {
+            report.hosts.iter_mut().for_each(|host| host.dead_in_ms = 0);
+            report
+        };
+        let mut content = self.content();
+        let Some(known) = content.lockspaces.get_mut(&report.domain_id) else { return false };
+        let has_changed = known.replace(report.clone()).map(without_countdowns) != Some(without_countdowns(report));
+        if has_changed {
+            content.lockspaces_are_due = true;
+            self.filled.notify_one();
+        }
+        has_changed
+    }
+
     /// Marks everything as unsent, after a switch to another member.
     pub(super) fn rewind(&self) {
         let mut content = self.content();
         content.reports.values_mut().for_each(|pending| pending.sent_ms = None);
         content.domains_to_send = content.domains.keys().map(|id| (id.clone(), ())).collect();
+        content.lockspaces_are_due |= !content.lockspaces.is_empty();
     }
 
     /// Returns up to `limit` messages that are due.
@@ -128,6 +161,12 @@ impl Outbox {
             let ids = std::mem::take(&mut content.domains_to_send);
             let items = ids.into_keys().filter_map(|id| content.domains.get(&id).cloned()).collect();
             messages.push(WorkerMessage { message: Some(Message::Domains(DomainReports { items })) });
+        }
+        if messages.len() < limit && std::mem::take(&mut content.lockspaces_are_due) {
+            content.sequence += 1;
+            let items = content.lockspaces.values().flatten().cloned().collect();
+            let reports = LockspaceReports { sequence: content.sequence, items };
+            messages.push(WorkerMessage { message: Some(Message::Lockspaces(reports)) });
         }
         for ((_, slot), pending) in &mut content.reports {
             if messages.len() >= limit {

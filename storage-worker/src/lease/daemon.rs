@@ -116,7 +116,7 @@ pub trait LeaseDaemon: Send + Sync + std::fmt::Debug + 'static {
     fn acquire(&self, lease: Lease) -> BoxFuture<'_, Result<Box<dyn HeldLease>, LeaseError>>;
 }
 
-/// An acquired lease. Dropping it releases the lease in the background, as the death of its process does.
+/// An acquired lease. If it is dropped instead of released, the lease may stay held until the process exits.
 pub trait HeldLease: Send {
     /// Completes when the daemon has died or, in a simulation, kills the holder. The process then exits at once.
     fn lost(&mut self) -> BoxFuture<'_, ()>;

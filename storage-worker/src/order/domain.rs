@@ -96,6 +96,27 @@ pub struct RenameDomain {
     pub attempt: String,
 }
 
+/// Initializes lease files that are missing or empty.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InitLeases {
+    pub domain: DomainRoot,
+    pub files: LeaseFiles,
+    /// The attempt's token, used in the names of staging files.
+    pub attempt: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LeaseFiles {
+    /// The lockspace and the domain's own leases.
+    Domain {
+        io_timeout_s: u16,
+    },
+    Volume {
+        placement: Uuid,
+        volume: Uuid,
+    },
+}
+
 /// Releases a domain from its pool. The disks stay in the domain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DetachDomain {

@@ -3,10 +3,13 @@
 
 use super::frame;
 use super::frame::FromChild;
+use super::frame::LeaseClaim;
 use super::frame::OrderId;
 use super::frame::OrderState;
 use super::frame::ToChild;
+use super::lease_holder::LeaseHolder;
 use crate::execute;
+use crate::lease::LeaseDaemon;
 use crate::order::CancelFlag;
 use crate::order::Failure;
 use crate::order::Order;
@@ -33,6 +36,7 @@ use tokio::sync::oneshot;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 
 /// Orders that one child runs at once: a domain's steps are small, and each takes a thread.
 pub(crate) const ORDERS_MAX: usize = 64;
@@ -123,11 +127,12 @@ struct Running {
 
 type Frames = mpsc::Sender<(FromChild, Bytes)>;
 
-/// Serves one stream until its end.
-pub async fn serve<S>(stream: S, runner: Arc<dyn OrderRunner>) -> io::Result<()>
+/// Serves one stream until it ends, or until a lease is lost.
+pub async fn serve<S>(stream: S, runner: Arc<dyn OrderRunner>, daemon: Arc<dyn LeaseDaemon>) -> io::Result<()>
 where
     S: AsyncRead + AsyncWrite + Send + 'static,
 {
+    let holder = LeaseHolder { runner, daemon, lost: CancellationToken::new() };
     let (mut reader, mut writer) = tokio::io::split(stream);
     let (frames, mut outgoing) = mpsc::channel::<(FromChild, Bytes)>(PIECES_IN_FLIGHT);
     let mut tasks = JoinSet::new();
@@ -147,9 +152,11 @@ where
         }
     });
     let mut orders = BTreeMap::<OrderId, Running>::new();
-    while let Some((header, payload)) = frame::read_aligning::<_, ToChild>(&mut reader, true).await? {
+    while let Some(read) = holder.lost.run_until_cancelled(frame::read_aligning::<_, ToChild>(&mut reader, true)).await
+    {
+        let Some((header, payload)) = read? else { break };
         match header {
-            ToChild::Order { id, order, pace } => {
+            ToChild::Order { id, order, claim, pace } => {
                 orders.retain(|_, order| !order.task.is_finished());
                 if orders.len() >= ORDERS_MAX {
                     let outcome = Box::new(failure(format!("the I/O process already runs {ORDERS_MAX} orders")));
@@ -162,7 +169,7 @@ where
                 let (cancel, throttle) = (ports.ports.cancel.clone(), ports.ports.throttle.clone());
                 throttle.set(pace);
                 tokio::spawn(deliver(id, arrived, to_order, frames.clone()));
-                let task = tasks.spawn(run(id, *order, ports, Arc::clone(&runner), frames.clone()));
+                let task = tasks.spawn(run(id, *order, claim, ports, holder.clone(), frames.clone()));
                 orders.insert(id, Running { cancel, throttle, pieces: Some(pieces), task });
             }
             ToChild::Pace { id, pace } => {
@@ -200,27 +207,29 @@ where
 /// An order's ports and the other ends of their channels.
 struct OrderPorts {
     ports: Ports,
-    state: watch::Receiver<OrderState>,
+    state: watch::Sender<OrderState>,
     outgoing: mpsc::Receiver<Piece>,
 }
 
 fn prepare(incoming: mpsc::Receiver<Piece>) -> OrderPorts {
     let (outgoing, outgoing_seen) = mpsc::channel(PIECES_IN_FLIGHT);
-    let (state, state_seen) = watch::channel(OrderState::default());
-    let state = Arc::new(state);
+    let state = watch::Sender::new(OrderState::default());
     let ports = Ports {
         progress: {
-            let state = Arc::clone(&state);
+            let state = state.clone();
             Arc::new(move |progress| state.send_modify(|state| state.advance(progress)))
         },
-        checkpoint: Arc::new(move |checkpoint| state.send_modify(|state| state.record(checkpoint))),
+        checkpoint: {
+            let state = state.clone();
+            Arc::new(move |checkpoint| state.send_modify(|state| state.record(checkpoint)))
+        },
         now_ms: Arc::new(|| BootClock.now_ms()),
         cancel: CancelFlag::new(),
         throttle: Throttle::default(),
         incoming: Some(incoming),
         outgoing: Some(outgoing),
     };
-    OrderPorts { ports, state: state_seen, outgoing: outgoing_seen }
+    OrderPorts { ports, state, outgoing: outgoing_seen }
 }
 
 /// Passes pieces to an order as it takes them, and acknowledges each.
@@ -233,11 +242,17 @@ async fn deliver(id: OrderId, mut arrived: mpsc::UnboundedReceiver<Piece>, order
 }
 
 /// Runs one order and sends its frames. No state or piece follows the outcome.
-async fn run(id: OrderId, order: Order, ports: OrderPorts, runner: Arc<dyn OrderRunner>, frames: Frames) {
+async fn run(
+    id: OrderId,
+    order: Order,
+    claim: Option<Box<LeaseClaim>>,
+    ports: OrderPorts,
+    holder: LeaseHolder,
+    frames: Frames,
+) {
     let OrderPorts { ports, state, mut outgoing } = ports;
-    let last_state = state.clone();
     let throttle = ports.throttle.clone();
-    let telling = tokio::spawn(send_state(id, state, throttle.clone(), frames.clone()));
+    let telling = tokio::spawn(send_state(id, state.subscribe(), throttle.clone(), frames.clone()));
     let pieces = async {
         while let Some(piece) = outgoing.recv().await {
             let (piece, payload) = frame::part(piece);
@@ -246,10 +261,15 @@ async fn run(id: OrderId, order: Order, ports: OrderPorts, runner: Arc<dyn Order
             }
         }
     };
-    let (outcome, ()) = tokio::join!(runner.run(order, ports), pieces);
+    let waiting = |awaits_lease: bool| state.send_modify(|state| state.awaits_lease = awaits_lease);
+    let running: BoxFuture<'_, Outcome> = match claim {
+        Some(claim) => Box::pin(holder.run(*claim, order, ports, waiting)),
+        None => holder.runner.run(order, ports),
+    };
+    let (outcome, ()) = tokio::join!(running, pieces);
     telling.abort();
-    let state = OrderState { io_bytes: throttle.io_bytes(), ..last_state.borrow().clone() };
-    let _ = frames.send((FromChild::State { id, state: Box::new(state) }, Bytes::new())).await;
+    let last = OrderState { io_bytes: throttle.io_bytes(), ..state.borrow().clone() };
+    let _ = frames.send((FromChild::State { id, state: Box::new(last) }, Bytes::new())).await;
     let _ = frames.send((FromChild::Ended { id, outcome: Box::new(outcome) }, Bytes::new())).await;
 }
 

@@ -4,6 +4,7 @@
 
 use super::child_loop;
 use super::child_loop::Threads;
+use crate::lease::Sanlock;
 use std::ffi::CStr;
 use std::io;
 use std::os::fd::AsFd;
@@ -39,7 +40,8 @@ fn run() -> io::Result<()> {
     socket.peer_addr()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let served = runtime.block_on(async {
-        child_loop::serve(tokio::net::UnixStream::from_std(socket)?, Arc::new(Threads::default())).await
+        let socket = tokio::net::UnixStream::from_std(socket)?;
+        child_loop::serve(socket, Arc::new(Threads::default()), Arc::new(Sanlock::default())).await
     });
     // Do not wait for order threads, which may be stuck in the kernel.
     runtime.shutdown_background();

@@ -1,6 +1,7 @@
 //! The frames between a supervisor and its I/O process: two lengths, a MessagePack header, and a piece's raw bytes.
 //! Both ends are the same binary, so the format has no version.
 
+use crate::lease::Lease;
 use crate::order::Checkpoint;
 use crate::order::Checksums;
 use crate::order::Mark;
@@ -48,6 +49,8 @@ pub struct OrderState {
     pub resume: Option<ResumePoint>,
     /// The bytes that the order has read, and those that it has written.
     pub io_bytes: [u64; 2],
+    /// The order has not started, because the owner of its lease is silent but not dead yet.
+    pub awaits_lease: bool,
 }
 
 impl OrderState {
@@ -84,12 +87,21 @@ pub enum PieceHeader {
     End { bytes: u64, hash: Checksums },
 }
 
+/// The lease that the process must hold while it runs an order.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaseClaim {
+    pub lease: Lease,
+    /// The attempt's token, used in the name of a staging file.
+    pub attempt: String,
+}
+
 /// A frame from the supervisor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ToChild {
     Order {
         id: OrderId,
         order: Box<Order>,
+        claim: Option<Box<LeaseClaim>>,
         pace: Pace,
     },
     Pace {

@@ -9,6 +9,7 @@ use super::Threads;
 use super::child_loop;
 use crate::data_dir::ChildrenLock;
 use crate::lease::LeaseDaemon;
+use crate::lease::Sanlock;
 use crate::order::Order;
 use crate::order::Outcome;
 use crate::order::Ports;
@@ -37,7 +38,7 @@ struct Faults {
 #[derive(Clone)]
 pub struct InProcess {
     runner: Arc<dyn OrderRunner>,
-    lease_daemon: Option<Arc<dyn LeaseDaemon>>,
+    lease_daemon: Arc<dyn LeaseDaemon>,
     faults: watch::Sender<Faults>,
     living: watch::Sender<usize>,
     dying: watch::Sender<usize>,
@@ -46,10 +47,7 @@ pub struct InProcess {
 
 impl std::fmt::Debug for InProcess {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("InProcess")
-            .field("living", &*self.living.borrow())
-            .field("lease_daemon", &self.lease_daemon)
-            .finish_non_exhaustive()
+        f.debug_struct("InProcess").field("living", &*self.living.borrow()).finish_non_exhaustive()
     }
 }
 
@@ -64,7 +62,7 @@ impl InProcess {
     pub fn new(runner: Arc<dyn OrderRunner>) -> Self {
         Self {
             runner,
-            lease_daemon: None,
+            lease_daemon: Arc::new(Sanlock::default()),
             faults: watch::Sender::new(Faults::default()),
             living: watch::Sender::new(0),
             dying: watch::Sender::new(0),
@@ -72,10 +70,10 @@ impl InProcess {
         }
     }
 
-    /// Gives the host a lease daemon, which the supervisor and the processes share.
+    /// Replaces the lease daemon, which the supervisor and the processes share.
     #[must_use]
     pub fn with_lease_daemon(mut self, daemon: Arc<dyn LeaseDaemon>) -> Self {
-        self.lease_daemon = Some(daemon);
+        self.lease_daemon = daemon;
         self
     }
 
@@ -173,9 +171,10 @@ impl IoProcesses for InProcess {
         };
         let (living, dying) = (self.living.clone(), self.dying.clone());
         let (mut faults, kill) = (self.faults.subscribe(), killed.clone());
+        let daemon = self.lease_daemon();
         Box::pin(async move {
             tokio::spawn(async move {
-                let mut serving = tokio::spawn(child_loop::serve(theirs, Arc::new(runner)));
+                let mut serving = tokio::spawn(child_loop::serve(theirs, Arc::new(runner), daemon));
                 let how = tokio::select! {
                     _ = &mut serving => "exit status: 0",
                     () = killed.cancelled() => "signal: 9 (SIGKILL)",
@@ -192,5 +191,9 @@ impl IoProcesses for InProcess {
             });
             Ok(Child { pid: 0, stream: Box::new(ours), kill: Arc::new(move || kill.cancel()), exit: exit_seen })
         })
+    }
+
+    fn lease_daemon(&self) -> Arc<dyn LeaseDaemon> {
+        Arc::clone(&self.lease_daemon)
     }
 }

@@ -5,6 +5,7 @@ use super::Child;
 use super::Exit;
 use super::frame;
 use super::frame::FromChild;
+use super::frame::LeaseClaim;
 use super::frame::OrderId;
 use super::frame::OrderState;
 use super::frame::ToChild;
@@ -172,12 +173,17 @@ impl IoProcess {
 
     /// Submits an order. It does not block on a hung child, so that the caller can still detect the hang.
     pub async fn submit(&self, order: Order) -> RunningOrder {
-        self.submit_at(order, Pace::default())
+        self.submit_at(order, None, Pace::default())
     }
 
-    /// Like `submit`, for an order that follows `pace` from its first I/O on.
-    pub fn submit_paced(&self, order: Order, mut pace: watch::Receiver<Pace>) -> RunningOrder {
-        let running = self.submit_at(order, *pace.borrow_and_update());
+    /// Like `submit`, for an order that follows `pace` from its first I/O on. With a claim, it must be the process's only order.
+    pub fn submit_paced(
+        &self,
+        order: Order,
+        claim: Option<LeaseClaim>,
+        mut pace: watch::Receiver<Pace>,
+    ) -> RunningOrder {
+        let running = self.submit_at(order, claim, *pace.borrow_and_update());
         // A strong sender would keep the child's stream open.
         let (id, frames, exit) = (running.id, self.frames.downgrade(), self.exit());
         let following = async move {
@@ -196,7 +202,7 @@ impl IoProcess {
         running
     }
 
-    fn submit_at(&self, order: Order, pace: Pace) -> RunningOrder {
+    fn submit_at(&self, order: Order, claim: Option<LeaseClaim>, pace: Pace) -> RunningOrder {
         let id = self.shared.next_id.fetch_add(1, Ordering::Relaxed);
         let (state, state_seen) = watch::channel(OrderState::default());
         let (pieces, pieces_seen) = mpsc::channel(PIECES_IN_FLIGHT);
@@ -212,7 +218,7 @@ impl IoProcess {
             }
         }
         // If the send fails, the process is dying, and the reader task resolves the route.
-        let frame = (ToChild::Order { id, order: Box::new(order), pace }, Bytes::new());
+        let frame = (ToChild::Order { id, order: Box::new(order), claim: claim.map(Box::new), pace }, Bytes::new());
         if let Err(mpsc::error::TrySendError::Full(frame)) = self.frames.try_send(frame) {
             let frames = self.frames.clone();
             tokio::spawn(async move { frames.send(frame).await });

@@ -10,7 +10,7 @@
 //!
 //! - `spawned`, `in_process`: start real child processes, or tokio tasks for tests.
 //! - `io_process`: the supervisor's side of a child.
-//! - `entry`, `child_loop`: the child's side.
+//! - `entry`, `child_loop`, `lease_holder`: the child's side.
 //! - `frame`: the protocol between the two. It is public for its fuzz target.
 
 mod child_loop;
@@ -18,6 +18,7 @@ mod entry;
 pub mod frame;
 mod in_process;
 mod io_process;
+mod lease_holder;
 mod spawned;
 
 pub(crate) use child_loop::ORDERS_MAX;
@@ -25,6 +26,7 @@ pub use child_loop::OrderRunner;
 pub use child_loop::Threads;
 pub use child_loop::serve;
 pub use entry::io_process_main;
+pub use frame::LeaseClaim;
 pub use frame::OrderState;
 pub use in_process::InProcess;
 pub use io_process::ExitWatch;
@@ -37,6 +39,7 @@ pub use io_process::RunningOrder;
 pub use spawned::SpawnedProcesses;
 
 use crate::data_dir::ChildrenLock;
+use crate::lease::LeaseDaemon;
 use futures_util::future::BoxFuture;
 use std::io;
 use std::sync::Arc;
@@ -71,4 +74,7 @@ pub trait IoProcesses: Send + Sync + std::fmt::Debug + 'static {
     /// # Errors
     /// The system cannot start one (no memory, too many processes).
     fn start(&self, lock: ChildrenLock) -> BoxFuture<'static, io::Result<Child>>;
+
+    /// The host's lease daemon, which the children use too.
+    fn lease_daemon(&self) -> Arc<dyn LeaseDaemon>;
 }

@@ -7,6 +7,8 @@ use super::Child;
 use super::Exit;
 use super::IoProcesses;
 use crate::data_dir::ChildrenLock;
+use crate::lease::LeaseDaemon;
+use crate::lease::Sanlock;
 use futures_util::future::BoxFuture;
 use rustix::process::PidfdFlags;
 use rustix::process::Signal;
@@ -177,5 +179,9 @@ impl IoProcesses for SpawnedProcesses {
             spawner?.send(Request { lock, answer }).map_err(|_| gone())?;
             watch(answered.await.map_err(|_| gone())??)
         })
+    }
+
+    fn lease_daemon(&self) -> Arc<dyn LeaseDaemon> {
+        Arc::new(Sanlock::default())
     }
 }

@@ -14,10 +14,12 @@ use crate::convert::task::Task;
 use crate::data_dir::ChildrenLock;
 use crate::metrics::WorkerMetrics;
 use crate::order::Order;
+use crate::order::Outcome;
 use crate::order::Pace;
 use crate::order::ResumePoint;
 use crate::process::IoProcess;
 use crate::process::IoProcesses;
+use crate::process::LeaseClaim;
 use crate::process::OrderEnd;
 use crate::process::OrderState;
 use crate::process::RunningOrder;
@@ -106,7 +108,7 @@ impl Attempt {
         let (own_files, resume) = (self.own_files().await, self.resume_point().await);
         let order = order.clone();
         match stream {
-            None if order.is_short() => self.step(&domain, order, &row).await,
+            None if self.task.shares_process() => self.step(&domain, order, &row).await,
             None => self.build(order.resumed(resume), &row).await,
             Some(Stream::Pull(source)) => streams::pull(&self, order, resume, source, &row).await,
             Some(Stream::Upload { ticket }) => streams::receive(&self, order, resume, ticket, &row).await,
@@ -188,7 +190,8 @@ impl Attempt {
         })?;
         let process = IoProcess::counted(child, self.context.metrics.io.clone());
         tracing::debug!(token = self.task.token, pid = process.pid(), "started an I/O process for the attempt");
-        let order = process.submit_paced(order, self.pace.clone());
+        let claim = self.task.lease.clone().map(|lease| LeaseClaim { lease, attempt: self.task.token.clone() });
+        let order = process.submit_paced(order, claim, self.pace.clone());
         Ok(DedicatedProcess { process, order })
     }
 
@@ -256,9 +259,20 @@ impl Attempt {
 
     /// Returns the order's answer after its process has been reaped.
     pub(super) async fn conclude(&self, process: &IoProcess, order: &Order, end: OrderEnd) -> Answer {
+        let end = self.with_lease_failure(end).await;
         let answer = self.answer_of(order, end);
         self.end(process).await;
         answer
+    }
+
+    /// Replaces an unexpected exit with its cause, if the process lost its lease.
+    async fn with_lease_failure(&self, end: OrderEnd) -> OrderEnd {
+        if let (OrderEnd::ProcessGone(_), Some(lease), false) = (&end, &self.task.lease, self.stop.is_cancelled())
+            && let Err(error) = lease.check_generation(&*self.context.processes.lease_daemon()).await
+        {
+            return OrderEnd::Outcome(Outcome::Refused(lease.refusal(error)));
+        }
+        end
     }
 
     /// Kills a process and waits until it was reaped.

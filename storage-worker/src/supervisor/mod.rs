@@ -2,7 +2,7 @@
 //! It never touches a domain's path itself: all storage I/O runs in processes that can be killed.
 //!
 //! ```text
-//!  desired ──► Supervisor ──► one task per attempt ──► I/O process of its own  (copy, pull, receive, send)
+//!  desired ──► Supervisor ──► one task per attempt ──► I/O process of its own  (copy, pull, receive, send, any lease)
 //!                  │                     └───────────► the domain's process    (short steps)
 //!                  └────────► one task per domain ───► the domain's process    (probes)
 //!                                        └──► Outbox ──► gateway
@@ -12,11 +12,14 @@
 //! - `reconciler`: the main loop.
 //! - `attempt`, `streams`, `stall`: run one attempt, its byte stream, and its hang detection.
 //! - `domain_process`, `reachability`: each domain's process and probes.
+//! - `lockspaces`, `lockspace`: the host's membership in sanlock lockspaces.
 //! - `write_queue`, `unreaped`, `handover`: delay attempts that must not start yet.
 
 mod attempt;
 mod domain_process;
 mod handover;
+mod lockspace;
+mod lockspaces;
 mod reachability;
 mod reconciler;
 mod stall;

@@ -35,6 +35,7 @@ impl Task {
     fn may_be_abandoned(&self) -> bool {
         matches!(self.stream, None | Some(Stream::Pull(_)))
             && !self.order.is_short()
+            && self.lease.is_none()
             && WriteTarget::of(&self.order).is_none()
     }
 }

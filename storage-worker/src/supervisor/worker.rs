@@ -2,6 +2,7 @@
 //! server until shutdown or a refusal by the cluster.
 
 use super::attempt::AttemptContext;
+use super::lockspaces::Lockspaces;
 use super::reconciler::Supervisor;
 use super::unreaped::Unreaped;
 use super::write_queue::WriteQueue;
@@ -57,6 +58,9 @@ const STUCK_PROCESSES_LOOK_MS: u64 = 1_000;
 
 /// How long a stopping worker waits for its processes and streams to end.
 const ENDING_WAIT: Duration = Duration::from_secs(3);
+
+/// How long it then waits to leave its lockspaces, which takes sanlock up to three seconds.
+const LEAVING_WAIT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone)]
 pub struct WorkerConfig {
@@ -257,6 +261,7 @@ async fn watch_stuck_processes(
 struct Parts {
     gateway: Gateway,
     supervisor: Supervisor,
+    lockspaces: Lockspaces,
     server: TransferServer,
     stop: CancellationToken,
 }
@@ -285,14 +290,14 @@ impl Parts {
             coordinators: config.coordinators,
             secret: config.secret.clone(),
             identity: identity.clone(),
-            data_dir,
+            data_dir: Arc::clone(&data_dir),
             transport: Arc::clone(&config.transport),
             clock: Arc::clone(&config.clock),
             pool: config.pool,
         };
         let metrics = Arc::new(WorkerMetrics::default());
         let reach = AllowedPaths::new(config.reach.clone());
-        let inspector = Inspector::new(Arc::clone(&config.processes), metrics.io.clone(), lock.clone(), reach);
+        let inspector = Inspector::new(Arc::clone(&config.processes), metrics.io.clone(), lock.clone(), reach.clone());
         let (gateway, desired) = Gateway::new(settings, outbox.clone());
         if let Some(listener) = http {
             listener.set_routes(http::router(
@@ -308,6 +313,15 @@ impl Parts {
             identity: identity.clone(),
             clock: Arc::clone(&config.clock),
         };
+        let lockspaces = Lockspaces {
+            daemon: config.processes.lease_daemon(),
+            data_dir,
+            pool: config.pool,
+            clock: Arc::clone(&config.clock),
+            reach,
+            outbox: outbox.clone(),
+            desired: desired.clone(),
+        };
         let context = AttemptContext {
             processes: config.processes,
             lock,
@@ -322,6 +336,7 @@ impl Parts {
         };
         Self {
             gateway,
+            lockspaces,
             supervisor: Supervisor::new(context, config.reach, outbox, desired),
             server: TransferServer {
                 secret: config.secret,
@@ -341,7 +356,9 @@ impl Parts {
         shutdown: impl Future<Output = ()>,
         heartbeat: BoxFuture<'static, Infallible>,
     ) -> Result<(), WorkerError> {
-        let Self { mut gateway, supervisor, server, stop } = self;
+        let Self { mut gateway, supervisor, lockspaces, server, stop } = self;
+        let leave = CancellationToken::new();
+        let lockspaces = AbortOnDropHandle::new(tokio::spawn(lockspaces.run(leave.clone())));
         let stopped = stop.clone().cancelled_owned();
         let mut server = AbortOnDropHandle::new(tokio::spawn(server.serve(incoming, stopped)));
         let supervising = futures_util::future::select(Box::pin(supervisor.run(stop.clone())), heartbeat);
@@ -375,6 +392,13 @@ impl Parts {
         } else if ended.is_ok() {
             // Close the session only now, when none of its attempts runs any more.
             gateway.close_session().await;
+        }
+        // sanlock keeps a lockspace's file open, which blocks an unmount, and it refuses to stop while it has one.
+        if reaped {
+            leave.cancel();
+            if tokio::time::timeout(LEAVING_WAIT, lockspaces).await.is_err() {
+                tracing::warn!("timed out leaving the sanlock lockspaces");
+            }
         }
         if !server_over && tokio::time::timeout(ENDING_WAIT, &mut server).await.is_err() {
             tracing::debug!("open connections were closed");

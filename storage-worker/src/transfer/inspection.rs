@@ -6,6 +6,7 @@ use crate::convert::AllowedPaths;
 use crate::convert::InvalidAssignment;
 use crate::convert::expected_placement;
 use crate::convert::finding;
+use crate::convert::lease::lease;
 use crate::convert::refusal_by_storage;
 use crate::data_dir::ChildrenLock;
 use crate::order::AdoptDomain;
@@ -27,6 +28,7 @@ use crate::order::VolumeRole;
 use crate::process::IoCounters;
 use crate::process::IoProcess;
 use crate::process::IoProcesses;
+use crate::process::LeaseClaim;
 use crate::process::OrderEnd;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -150,7 +152,13 @@ impl Inspector {
             // An adoption has no attempt token, so use a random one.
             attempt: rand::random::<u64>().to_string(),
         };
-        match self.run(Order::AdoptDomain(order)).await? {
+        let lease = request.lease.as_ref().map(lease).transpose();
+        let lease = lease.map_err(|error| Refusal::new(Class::Invalid, Reason::BadRequest, error.to_string()))?;
+        if lease.as_ref().is_some_and(|lease| lease.lockspace.path != order.domain.path) {
+            return Err(Refusal::new(Class::Invalid, Reason::BadRequest, "the lease belongs to another path"));
+        }
+        let claim = lease.map(|lease| LeaseClaim { lease, attempt: order.attempt.clone() });
+        match self.run_holding(Order::AdoptDomain(order), claim).await? {
             Done::Adopted => Ok(wire::AdoptDomainResponse {}),
             other => Err(unexpected(&other)),
         }
@@ -174,6 +182,10 @@ impl Inspector {
     }
 
     async fn run(&self, order: Order) -> Result<Done, Refusal> {
+        self.run_holding(order, None).await
+    }
+
+    async fn run_holding(&self, order: Order, claim: Option<LeaseClaim>) -> Result<Done, Refusal> {
         let busy = || {
             Refusal::new(Class::Unavailable, Reason::WorkerBusy, "too many domains are being read").hint("try again")
         };
@@ -187,7 +199,7 @@ impl Inspector {
             Refusal::new(Class::Unavailable, Reason::NoProcess, format!("cannot start an I/O process: {error}"))
         })?;
         let process = IoProcess::counted(child, self.counters.clone());
-        let mut running = process.submit(order).await;
+        let mut running = process.submit_paced(order, claim, tokio::sync::watch::channel(Default::default()).1);
         let mut progress = running.state();
         let end = loop {
             tokio::select! {

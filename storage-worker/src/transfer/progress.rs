@@ -18,10 +18,17 @@ const RATE_NEW_PERCENT: u64 = 20;
 struct Row {
     shown: JobProgress,
     measured: Option<(u64, u64)>,
+    awaits_lease: bool,
 }
 
 impl Row {
+    fn progress(&self) -> JobProgress {
+        let phase = if self.awaits_lease { "waiting for lease" } else { &self.shown.phase };
+        JobProgress { phase: phase.to_owned(), ..self.shown.clone() }
+    }
+
     fn advance(&mut self, state: &OrderState, now_ms: u64) {
+        self.awaits_lease = state.awaits_lease;
         self.shown.done_bytes = state.done_bytes;
         self.shown.total_bytes = self.shown.total_bytes.max(state.total_bytes);
         self.shown.checkpoint_bytes = state.durable_bytes();
@@ -66,13 +73,13 @@ impl ProgressBoard {
 
     pub(crate) fn row(&self, token: &str, attempt: u32, total_bytes: u64, phase: &str) -> ProgressRow {
         let shown = JobProgress { attempt, total_bytes, phase: phase.to_owned(), ..JobProgress::default() };
-        self.rows().insert(token.to_owned(), Row { shown, measured: None });
+        self.rows().insert(token.to_owned(), Row { shown, measured: None, awaits_lease: false });
         ProgressRow { board: self.clone(), token: token.to_owned() }
     }
 
     pub(super) fn of(&self, tokens: impl IntoIterator<Item = String>) -> Vec<(String, JobProgress)> {
         let rows = self.rows();
-        tokens.into_iter().filter_map(|token| rows.get(&token).map(|row| (token, row.shown.clone()))).collect()
+        tokens.into_iter().filter_map(|token| rows.get(&token).map(|row| (token, row.progress()))).collect()
     }
 }
 

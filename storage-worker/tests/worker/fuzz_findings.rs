@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use sdm_storage_worker::execute::run;
+use sdm_storage_worker::lease::Sanlock;
 use sdm_storage_worker::order::InspectDomain;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::Outcome;
@@ -69,11 +70,15 @@ async fn a_catalog_too_large_for_a_frame_fails_only_its_own_order() {
     fixture::done(run(Order::CreateDomain(fixture::create_domain(domain.clone())), Ports::silent()).await);
     std::fs::write(fixture::images(&domain).with_file_name("dom_md/.sdm-catalog"), [b' '; 300_000]).expect("written");
     let (mut ours, theirs) = tokio::io::duplex(1 << 16);
-    tokio::spawn(serve(theirs, Arc::new(Threads::default())));
+    tokio::spawn(serve(theirs, Arc::new(Threads::default()), Arc::new(Sanlock::default())));
     let mut outcome_of = async |id, order| {
-        frame::write(&mut ours, &ToChild::Order { id, pace: Default::default(), order: Box::new(order) }, Bytes::new())
-            .await
-            .expect("sent");
+        frame::write(
+            &mut ours,
+            &ToChild::Order { id, claim: None, pace: Default::default(), order: Box::new(order) },
+            Bytes::new(),
+        )
+        .await
+        .expect("sent");
         loop {
             let next = tokio::time::timeout(std::time::Duration::from_secs(60), frame::read(&mut ours));
             if let (FromChild::Ended { outcome, .. }, _) =

@@ -42,6 +42,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         id,
         pace: Default::default(),
         order: Box::new(order),
+        claim: None,
     }));
     let from_child = [
         FromChild::State {

@@ -1,0 +1,95 @@
+//! Runs an order in an I/O process while the process holds a lease.
+
+use super::OrderRunner;
+use super::frame::LeaseClaim;
+use crate::lease::HeldLease;
+use crate::lease::Lease;
+use crate::lease::LeaseDaemon;
+use crate::lease::LeaseError;
+use crate::lease::Resource;
+use crate::order::DomainRoot;
+use crate::order::InitLeases;
+use crate::order::LeaseFiles;
+use crate::order::Order;
+use crate::order::Outcome;
+use crate::order::Ports;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+
+/// How often a waiting process checks that the daemon responds and is still in the lockspace.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Clone)]
+pub(super) struct LeaseHolder {
+    pub runner: Arc<dyn OrderRunner>,
+    pub daemon: Arc<dyn LeaseDaemon>,
+    /// Cancelled when the lease is lost. The process must then exit, because nothing else stops a thread at once.
+    pub lost: CancellationToken,
+}
+
+impl LeaseHolder {
+    /// Calls `waiting` with true every second until the lease is held, and then with false.
+    pub(super) async fn run(self, claim: LeaseClaim, order: Order, ports: Ports, waiting: impl Fn(bool)) -> Outcome {
+        let LeaseClaim { lease, attempt } = claim;
+        if let Resource::Volume { placement, volume } = lease.resource {
+            // The volume may be older than the domain's lockspace.
+            let (path, domain) = (lease.lockspace.path.clone(), lease.lockspace.domain);
+            let domain = DomainRoot { path, domain, ..order.domain().clone() };
+            let init = InitLeases { domain, files: LeaseFiles::Volume { placement, volume }, attempt };
+            match self.runner.run(Order::InitLeases(init), Ports::silent()).await {
+                Outcome::Done(_) => {}
+                other => return other,
+            }
+        }
+        let mut held = match self.acquire(&lease, &waiting).await {
+            Ok(held) => held,
+            Err(error) => return Outcome::Refused(lease.refusal(error)),
+        };
+        waiting(false);
+        let mut running = self.runner.run(order, ports);
+        // A task of its own keeps the lease until the order has ended, even if this future is dropped.
+        let holding = tokio::spawn(async move {
+            let outcome = tokio::select! {
+                biased;
+                () = held.lost() => {
+                    tracing::error!(?lease, "the lease is lost; the I/O process exits");
+                    self.lost.cancel();
+                    running.await;
+                    return None;
+                }
+                outcome = &mut running => outcome,
+            };
+            // The order has synced its writes, or reports that it could not. The process's exit also releases the lease.
+            if let Err(error) = held.release().await {
+                tracing::warn!(?lease, %error, "cannot release a lease");
+            }
+            Some(outcome)
+        });
+        match holding.await {
+            Ok(Some(outcome)) => outcome,
+            // The supervisor reports the exit instead, once it has reaped the process.
+            _ => std::future::pending().await,
+        }
+    }
+
+    async fn acquire(&self, lease: &Lease, waiting: &impl Fn(bool)) -> Result<Box<dyn HeldLease>, LeaseError> {
+        lease.check_generation(&*self.daemon).await?;
+        let failure = async {
+            loop {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+                waiting(true);
+                if let Err(error) = lease.check_generation(&*self.daemon).await {
+                    return error;
+                }
+            }
+        };
+        let held = tokio::select! {
+            biased;
+            held = self.daemon.acquire(lease.clone()) => held?,
+            error = failure => return Err(error),
+        };
+        lease.check_generation(&*self.daemon).await?;
+        Ok(held)
+    }
+}

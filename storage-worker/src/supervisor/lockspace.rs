@@ -1,0 +1,137 @@
+//! Joins one lockspace, rejoins it when sanlock drops it, reports on it, and finally leaves it.
+
+use crate::gateway::Outbox;
+use crate::lease::LeaseDaemon;
+use crate::lease::LeaseError;
+use crate::lease::Lockspace;
+use crate::lease::Membership;
+use crate::order::Refusal;
+use futures_util::future::BoxFuture;
+use futures_util::future::OptionFuture;
+use sdm_proto::reason::Reason;
+use sdm_proto::runtime::Clock;
+use sdm_proto::wire::internal::v1::LockspaceReport;
+use std::sync::Arc;
+use tokio::sync::watch;
+use uuid::Uuid;
+
+/// The time between two looks at the daemon, which itself checks once a second.
+const POLL_MS: u64 = 1_000;
+
+/// The pause after a failed join. The retries continue while the lockspace is assigned, and sanlock logs each one.
+const JOIN_AGAIN_MS: u64 = 5_000;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Wanted {
+    pub io_timeout_s: u32,
+    /// The host ids to report on.
+    pub watched: Vec<u32>,
+}
+
+pub(super) struct LockspaceTask {
+    pub daemon: Arc<dyn LeaseDaemon>,
+    pub clock: Arc<dyn Clock>,
+    pub outbox: Outbox,
+    pub lockspace: Lockspace,
+}
+
+impl LockspaceTask {
+    /// Returns the domain once the lockspace is no longer wanted and the host has left it.
+    pub(super) async fn run(self, mut wanted: watch::Receiver<Option<Wanted>>) -> Uuid {
+        loop {
+            self.stay(&mut wanted).await;
+            if self.leave().await {
+                return self.lockspace.domain;
+            }
+            self.pause(&mut wanted).await;
+        }
+    }
+
+    async fn pause(&self, wanted: &mut watch::Receiver<Option<Wanted>>) {
+        tokio::select! {
+            biased;
+            Ok(()) = wanted.changed() => {}
+            () = self.clock.sleep_until(self.clock.now_ms() + POLL_MS) => {}
+        }
+    }
+
+    /// Returns when the lockspace is no longer wanted.
+    async fn stay(&self, wanted: &mut watch::Receiver<Option<Wanted>>) {
+        let mut joining: Option<BoxFuture<'_, Result<(), LeaseError>>> = None;
+        // The last join's error stays in the report during the next join.
+        let (mut failure, mut join_at_ms) = (None, 0);
+        loop {
+            let Some(now) = wanted.borrow_and_update().clone() else { return };
+            let membership = self.daemon.membership(self.lockspace.domain).await;
+            match &membership {
+                Ok(Membership::Absent) if joining.is_none() && self.clock.now_ms() >= join_at_ms => {
+                    joining = Some(self.daemon.join(self.lockspace.clone(), now.io_timeout_s));
+                }
+                Ok(Membership::Joined(_)) | Err(_) => failure = None,
+                Ok(_) => {}
+            }
+            self.report(membership, failure.clone(), &now.watched);
+            tokio::select! {
+                biased;
+                Some(joined) = OptionFuture::from(joining.as_mut()) => {
+                    joining = None;
+                    join_at_ms = self.clock.now_ms() + if joined.is_ok() { POLL_MS } else { JOIN_AGAIN_MS };
+                    failure = joined.err();
+                }
+                () = self.pause(wanted) => {}
+            }
+        }
+    }
+
+    fn report(&self, membership: Result<Membership, LeaseError>, failure: Option<LeaseError>, watched: &[u32]) {
+        let Lockspace { domain, host_id, .. } = self.lockspace;
+        let joining = LockspaceReport { domain_id: domain.to_string(), host_id, ..LockspaceReport::default() };
+        let failed = |Refusal { code, message, hint, .. }| LockspaceReport {
+            reason: code.to_string(),
+            message,
+            hint,
+            ..joining.clone()
+        };
+        let report = match (membership, failure) {
+            (Ok(Membership::Joined(view)), _) if view.host_id == host_id => LockspaceReport {
+                joined: true,
+                generation: view.generation,
+                watchdog: view.watchdog,
+                hosts: watched.iter().map(|id| view.report_on(*id)).collect(),
+                ..joining.clone()
+            },
+            (Ok(Membership::Joined(view)), _) => failed(Refusal {
+                code: Reason::HostIdInUse,
+                message: format!(
+                    "this host's sanlock daemon is in the lockspace as host id {}, but the worker has host id {host_id}",
+                    view.host_id
+                ),
+                hint: "run only one worker for each sanlock daemon; if no other one runs there, remove the lockspace \
+                       that `sanlock client status` shows with `sanlock client rem_lockspace -s LOCKSPACE`"
+                    .to_owned(),
+                missing_bytes: None,
+            }),
+            (Err(error), _) | (_, Some(error)) => failed(self.lockspace.refusal(error)),
+            (Ok(_), None) => joining.clone(),
+        };
+        if self.outbox.lockspace(report.clone()) {
+            let LockspaceReport { joined, generation, watchdog, message, hint, hosts, .. } = report;
+            if message.is_empty() {
+                tracing::info!(%domain, host_id, joined, generation, watchdog, ?hosts, "the lockspace's state changed");
+            } else {
+                tracing::warn!(%domain, host_id, error = message, hint, "cannot join the lockspace");
+            }
+        }
+    }
+
+    /// Asks the daemon to leave. Returns true once this worker is not in the lockspace.
+    async fn leave(&self) -> bool {
+        let membership = self.daemon.membership(self.lockspace.domain).await;
+        if matches!(&membership, Ok(Membership::Joined(view)) if view.host_id != self.lockspace.host_id) {
+            return true;
+        }
+        // This is sent even if the host is absent, because a join may just have started.
+        let left = self.daemon.leave(self.lockspace.clone()).await;
+        left == Err(LeaseError::NotJoined) || (left.is_ok() && membership == Ok(Membership::Absent))
+    }
+}
