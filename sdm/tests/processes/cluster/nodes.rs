@@ -254,12 +254,12 @@ impl Cluster {
 
     /// Starts or restarts a node with its original arguments. Panics if it is running.
     pub fn start_node(&mut self, name: &str) {
-        let log = self.log_of(name);
+        let (log, sanlock) = (self.log_of(name), self.sanlock_dir(name));
         let node = self.nodes.get_mut(name).unwrap_or_else(|| panic!("there is no {name}"));
         assert!(node.process.is_none(), "{name} runs already");
         node.log_offset = std::fs::read_to_string(&log).map_or(0, |log_text| log_text.len());
         let mut command = self.binary.as_deref().map_or_else(program, Command::new);
-        command.args(&node.arguments).env("RUST_LOG", "info,openraft=warn");
+        command.args(&node.arguments).env("RUST_LOG", "info,openraft=warn").env("SANLOCK_RUN_DIR", sanlock);
         node.process = Some(Process::start(name, command, &log));
     }
 
@@ -298,6 +298,11 @@ impl Cluster {
 
     fn log_of(&self, name: &str) -> PathBuf {
         self.scratch.join("logs").join(format!("{name}.log"))
+    }
+
+    /// Where a worker looks for its sanlock daemon.
+    pub fn sanlock_dir(&self, name: &str) -> PathBuf {
+        self.scratch.join(&format!("sl-{name}"))
     }
 
     /// The cluster's temporary directory.

@@ -1,6 +1,6 @@
 //! Test utilities for the local host.
 //!
-//! - `process`, `qemu`: child processes.
+//! - `process`, `qemu`, `sanlock`: child processes.
 //! - `scratch`, `mount`: temporary directories and mounts.
 //! - `tools`: external tools and test prerequisites.
 //! - `wait`: polling for a condition.
@@ -11,6 +11,7 @@
 mod mount;
 mod process;
 mod qemu;
+mod sanlock;
 mod scratch;
 mod tools;
 mod wait;
@@ -23,6 +24,8 @@ pub use process::send;
 pub use process::spawn;
 pub use qemu::open_in_qemu;
 pub use qemu::qemu_name;
+pub use sanlock::NEEDS_SANLOCK;
+pub use sanlock::Sanlock;
 pub use scratch::Scratch;
 pub use tools::Need;
 pub use tools::python;

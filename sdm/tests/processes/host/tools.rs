@@ -54,7 +54,7 @@ pub fn python() -> Command {
 }
 
 /// Also searches sbin, where Debian installs mkfs and similar tools.
-fn find(name: &str) -> Option<std::path::PathBuf> {
+pub(super) fn find(name: &str) -> Option<std::path::PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let admin = ["/usr/sbin", "/sbin", "/usr/local/sbin"].map(std::path::PathBuf::from);
     std::env::split_paths(&path).chain(admin).map(|dir| dir.join(name)).find(|file| file.is_file())
