@@ -55,5 +55,6 @@ mutation_responses! {
     RemoveWorkerResponse RenameDiskResponse RenameDomainResponse RepairProjectionResponse ResizeDiskResponse
     RestoreTrashResponse RevertSnapshotResponse SetDomainResponse SetVolumeLegalityResponse UndrainWorkerResponse
     UnholdGarbageResponse
+    DisableSanlockResponse EnableSanlockResponse
     LabelDiskResponse LimitDomainResponse LimitJobResponse LimitWorkerResponse PauseJobResponse ResumeJobResponse
 }

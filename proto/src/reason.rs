@@ -131,6 +131,8 @@ pub enum Reason {
     BadGarbageId,
     /// A worker's hello message is invalid.
     BadHello,
+    /// sanlock's I/O timeout is not a whole number of seconds from 1 to 60.
+    BadIoTimeout,
     /// A join request is invalid.
     BadJoin,
     /// The join token is incomplete or mistyped.

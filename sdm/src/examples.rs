@@ -43,6 +43,8 @@ const EXAMPLES: &[&str] = &[
     "domain create|nfs1 --path /mnt/nfs1",
     "domain set|nfs1 --retention 7d",
     "domain limit|nfs1 100M",
+    "domain sanlock enable|nfs1",
+    "domain sanlock disable|nfs1",
     "domain activate|nfs1",
     "domain detach|nfs1",
     "domain delete|nfs1",

@@ -4,6 +4,9 @@
 use super::admission::Admitted;
 use super::admission::owns;
 use super::delivery::deliver;
+use super::lockspaces;
+use super::lockspaces::LockspaceInputs;
+use super::lockspaces::LockspaceQueue;
 use super::orders;
 use super::report_queue::PushResult;
 use super::report_queue::ReportQueue;
@@ -80,6 +83,7 @@ struct FullSet {
     assignments: Vec<Assignment>,
     /// The checksum of the domain table. Domains are scanned only when it changes, not after every entry.
     domains: [u64; 4],
+    lockspaces: LockspaceInputs,
 }
 
 /// The result of a background operation.
@@ -87,6 +91,7 @@ enum Finished {
     Ping { sequence: u64, acknowledged: bool },
     Report { token: Token, answer: Result<Proposed, Refusal> },
     Domains(Result<Proposed, Refusal>),
+    Lockspaces(Result<Proposed, Refusal>),
     Closed(Result<Proposed, Refusal>),
 }
 
@@ -112,6 +117,7 @@ pub(super) struct Connection {
     /// The latest domain probes that are not proposed yet, and whether a proposal is in flight.
     domains: BTreeMap<DomainId, DomainProbe>,
     reporting_domains: bool,
+    lockspaces: LockspaceQueue,
     /// Set until the cluster has been told that this worker cannot pause or limit jobs.
     is_unreported_old: bool,
     /// Replies to send. They precede a changed set.
@@ -165,6 +171,7 @@ impl Connection {
             pings: 0,
             domains: BTreeMap::new(),
             reporting_domains: false,
+            lockspaces: LockspaceQueue::default(),
             is_unreported_old: !obeys_limits,
             answers: VecDeque::from([Out::Welcome(admitted.welcome)]),
             look_at_set: true,
@@ -261,6 +268,9 @@ impl Connection {
         self.begin_reports();
         self.begin_old_worker();
         self.begin_domains();
+        if let Some(delivery) = self.lockspaces.next_delivery(&self.core, self.worker, self.session) {
+            self.underway.push(Box::pin(async move { Finished::Lockspaces(delivery.await) }));
+        }
         self.begin_closing();
         Ok(())
     }
@@ -286,6 +296,10 @@ impl Connection {
                     self.domains.insert(domain, sight);
                 }
             }
+            Some(In::Lockspaces(message)) => {
+                let reports = lockspaces::reports(message).map_err(|error| self.invalid_report(&error))?;
+                self.lockspaces.push(reports);
+            }
             Some(In::Hello(_)) => {
                 let refusal =
                     Refusal::new(Class::Invalid, Reason::BadHello, "the worker sent a second hello in one session");
@@ -296,7 +310,7 @@ impl Connection {
                 self.goodbye = Some(Goodbye { until: Instant::now() + GOODBYE_WITHIN, closing: false });
             }
             // A newer worker may send messages that this member does not know.
-            Some(In::Lockspaces(_)) | None => {}
+            None => {}
         }
         Ok(())
     }
@@ -401,6 +415,10 @@ impl Connection {
                 self.reporting_domains = false;
                 self.on_answer(answer, None)
             }
+            Finished::Lockspaces(answer) => {
+                self.lockspaces.finished();
+                self.on_answer(answer, None)
+            }
             Finished::Closed(Ok(_)) => Err(self.session_over("the worker shut down")),
             Finished::Closed(Err(refusal)) => {
                 tracing::warn!(worker = %self.worker, %refusal, "failed to close a session; its lease will expire");
@@ -454,6 +472,7 @@ impl Connection {
         let set = FullSet {
             assignments: state.assignments(self.worker, limits::ASSIGNMENTS_MAX),
             domains: state.domains.sum(false),
+            lockspaces: LockspaceInputs::of(state, self.worker),
         };
         let repeat = self.repeat_from.is_some_and(|index| state.applied_index() >= index);
         if !repeat && self.sent.as_ref() == Some(&set) {
@@ -467,7 +486,7 @@ impl Connection {
             applied_index: state.applied_index(),
             items: set.assignments.iter().map(|item| orders::assignment(item, state.meta.feature_level)).collect(),
             domains: state.domains_to_probe(self.worker).iter().map(orders::domain).collect(),
-            lockspaces: Vec::new(),
+            lockspaces: set.lockspaces.lockspaces(state, self.worker),
         };
         tracing::debug!(worker = %self.worker, index = message.applied_index, items = message.items.len(), "sending assignments");
         self.sent = Some(set);

@@ -14,6 +14,7 @@
 //! - `connection`: the event loop of one stream.
 //! - `orders`: converts assignments to wire messages.
 //! - `reports`, `catalog_findings`: convert wire reports to state values.
+//! - `lockspaces`: converts sanlock's lockspaces, leases and reports.
 //! - `report_queue`, `delivery`: queue and propose reports.
 
 mod admission;
@@ -21,11 +22,13 @@ mod catalog_findings;
 mod connection;
 mod delivery;
 mod hello;
+mod lockspaces;
 mod orders;
 mod report_queue;
 mod reports;
 
 pub(crate) use catalog_findings::mark_changed_disks_illegal;
+pub(crate) use lockspaces::lease as wire_lease;
 pub(crate) use orders::placed_chain;
 
 use crate::consensus::core::Core;

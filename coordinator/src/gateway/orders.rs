@@ -1,5 +1,6 @@
 //! Converts assignments from the state to wire messages, field by field.
 
+use super::lockspaces;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::wire::internal::v1;
 use sdm_proto::wire::internal::v1::assignment::Order as WireOrder;
@@ -28,7 +29,7 @@ pub(super) fn assignment(assignment: &Assignment, feature_level: u32) -> v1::Ass
         digest_only: feature_level >= DIGEST_LEVEL,
         keeps_checkpoints: feature_level >= RESUME_LEVEL,
         resume_point: assignment.resume_point.clone().into(),
-        lease: None,
+        lease: assignment.lease.as_ref().map(lockspaces::lease),
         order: Some(order(&assignment.order)),
     }
 }
@@ -165,6 +166,9 @@ fn order(order: &Order) -> WireOrder {
             template: *template,
             layers: placed_chain(*template, volumes, shared),
         }),
+        Order::InitLeases { target, io_timeout_s } => {
+            WireOrder::InitLeases(v1::InitLeasesOrder { domain: Some(domain(target)), io_timeout_s: *io_timeout_s })
+        }
         Order::RenameDomain { target, name } => {
             WireOrder::RenameDomain(v1::RenameDomainOrder { domain: Some(domain(target)), name: name.clone() })
         }

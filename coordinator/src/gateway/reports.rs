@@ -170,7 +170,7 @@ fn cut(text: String) -> String {
     cut_to(TEXT_BYTES_MAX, text)
 }
 
-fn cut_to(most: usize, mut text: String) -> String {
+pub(super) fn cut_to(most: usize, mut text: String) -> String {
     if text.len() > most {
         let end = (0..=most).rev().find(|at| text.is_char_boundary(*at)).unwrap_or(0);
         text.truncate(end);

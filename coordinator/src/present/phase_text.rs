@@ -6,6 +6,7 @@ use super::seconds_until;
 use super::transaction::current_job;
 use super::transaction::current_work;
 use sdm_state::State;
+use sdm_state::leases;
 use sdm_state::tables::jobs::Job;
 use sdm_state::tables::locks::LockSet;
 use sdm_state::tables::txn::Phase;
@@ -13,6 +14,7 @@ use sdm_state::tables::txn::Preparation;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::Txn;
 use sdm_state::tables::work::Attempt;
+use sdm_state::tables::work::Owner;
 use sdm_state::tables::work::Work;
 use sdm_state::tables::workers::Worker;
 
@@ -88,6 +90,7 @@ fn attempted(state: &State, txn: &Txn, attempt: &Attempt) -> String {
             format!("rebuilding refcounts on worker {worker}")
         }
         _ if txn.preparation == Some(Preparation::VerifyHash) => format!("verifying a hash on worker {worker}"),
+        _ if txn.preparation == Some(Preparation::InitLeases) => format!("initializing lease files on worker {worker}"),
         Spec::AcceptVolume { .. } => format!("hashing the volume on worker {worker}"),
         Spec::CreateDomain { .. } => format!("creating the domain on worker {worker}"),
         Spec::CreateDisk { .. } => format!("creating the disk on worker {worker}"),
@@ -142,12 +145,23 @@ fn unassigned(state: &State, txn: &Txn, work: &Work) -> String {
     } else if let Some((worker, checkpoint)) = state.awaited_worker(work).zip(work.checkpoint.as_ref()) {
         let seconds = seconds_until(state, checkpoint.awaited_until_ms);
         format!("waiting up to {seconds} s for worker {}, which can resume the copy", state.worker_label(worker))
+    } else if work.must_take_lease {
+        "no timeout, because an earlier attempt may still hold the sanlock lease".to_owned()
     } else if txn.paused {
         "no timeout while paused".to_owned()
     } else {
         let until = work.unassigned_since_ms.saturating_add(state.meta.settings.unassigned_max_ms);
         format!("times out in {} s", seconds_until(state, until))
     };
+    let lockspace = leases::needed_lockspace(state, Owner::Step(txn.id));
+    if let Some(lockspace) = lockspace.filter(|needed| !leases::has_joined_worker(state, needed.domain)) {
+        return match leases::check_joinable(state, lockspace) {
+            Ok(()) => {
+                format!("waiting for a worker to join the sanlock lockspace of domain {}; {next}", lockspace.name)
+            }
+            Err(refusal) => format!("{}; {next}", refusal.message),
+        };
+    }
     match missing(state, txn) {
         Some(missing) => format!("no live worker reaches {missing}; {next}"),
         None if work.attempts > 0 => format!("attempt {} failed; {next}", work.attempts),

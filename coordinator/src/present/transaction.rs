@@ -128,8 +128,8 @@ fn deadline_ms(state: &State, txn: &Txn, work: Option<&Work>) -> u64 {
     match (&txn.phase, work) {
         (Phase::Waiting { deadline_ms }, _) => *deadline_ms,
         (Phase::Running, Some(Work { attempt: Some(attempt), .. })) => attempt.peer_deadline_ms,
-        // Work that is pinned to a host or paused has no timeout.
-        (Phase::Running, Some(work)) if work.pinned.is_some() || txn.paused => 0,
+        // Work that is unsettled or paused has no timeout.
+        (Phase::Running, Some(work)) if work.is_unsettled() || txn.paused => 0,
         (Phase::Running, Some(work)) => work.unassigned_since_ms.saturating_add(state.meta.settings.unassigned_max_ms),
         _ => 0,
     }

@@ -48,7 +48,7 @@ const TABLE: &[(&str, &[Role], &[&str])] = &[
     ("sdm.v1.DomainService", OPERATORS, &["CheckDomain"]),
     ("sdm.v1.DomainService", ADMINS, &["CreateDomain", "SetDomain", "LimitDomain", "MaintainDomain"]),
     ("sdm.v1.DomainService", ADMINS, &["ActivateDomain", "RenameDomain", "DetachDomain", "DeleteDomain"]),
-    ("sdm.v1.DomainService", ADMINS, &["ForgetDomain", "AttachDomain"]),
+    ("sdm.v1.DomainService", ADMINS, &["ForgetDomain", "AttachDomain", "EnableSanlock", "DisableSanlock"]),
     ("sdm.v1.EventService", VIEWERS, &["WatchEvents"]),
     ("sdm.v1.ExplainService", VIEWERS, &["Explain"]),
     ("sdm.v1.GcService", VIEWERS, &["ListGarbage", "GetGarbage", "GetGarbageStatus", "GetCollectionPlan"]),

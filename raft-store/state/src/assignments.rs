@@ -6,11 +6,14 @@ use crate::apply::repaired_volume;
 use crate::job_control::Pace;
 use crate::job_control::Paces;
 use crate::job_control::job_of;
+use crate::leases;
+use crate::leases::NamedLease;
 use crate::state::State;
 use crate::tables::catalog::Format;
 use crate::tables::catalog::Volume;
 use crate::tables::domain_catalog::DomainCatalog;
 use crate::tables::garbage::Place;
+use crate::tables::txn::Preparation;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::domain_spec::DomainChange;
@@ -37,6 +40,8 @@ pub struct Assignment {
     pub resume_point: Vec<u8>,
     /// It can change while the attempt runs.
     pub pace: Pace,
+    /// The storage lease to hold while writing.
+    pub lease: Option<NamedLease>,
     pub order: Order,
 }
 
@@ -189,6 +194,8 @@ pub enum Order {
         /// The volumes that other disks in this domain also use.
         shared: Vec<VolumeId>,
     },
+    /// Initialize a domain's lockspace and lease files.
+    InitLeases { target: Target, io_timeout_s: u32 },
     /// Write a domain's name into its metadata.
     RenameDomain { target: Target, name: String },
     /// Detach a domain and store its catalog for a later attach.
@@ -314,13 +321,24 @@ impl State {
         let resume_point = earlier.filter(|_| worker == attempt.worker).map(|from| from.resume_point.clone());
         let resume_point = resume_point.unwrap_or_default();
         let pace = job_of(self, owner).map(|txn| paces.of(txn)).unwrap_or_default();
-        Some(Assignment { token: attempt.token, txn, attempt: attempt.number, stop, pace, resume_point, order })
+        let lease = match attempt.lease {
+            Some(lease) => Some(leases::named(self, owner, lease)?),
+            None => None,
+        };
+        Some(Assignment { token: attempt.token, txn, attempt: attempt.number, stop, pace, resume_point, lease, order })
     }
 
     fn step_order(&self, txn: TxnId, attempt: &Attempt) -> Option<Order> {
         let cluster = self.cluster_id();
         let txn = self.txns.get(&txn)?;
         match &txn.spec {
+            Spec::Domain(change) if txn.preparation == Some(Preparation::InitLeases) => {
+                let target = match change {
+                    DomainChange::Attach(at) => Target { domain: at.domain, path: at.path.clone(), local: at.local },
+                    _ => self.target(change.domain())?,
+                };
+                Some(Order::InitLeases { target, io_timeout_s: txn.enables_sanlock()?.io_timeout_s })
+            }
             Spec::CreateDomain { name, path, local } => Some(Order::CreateDomain {
                 target: Target { domain: attempt.token.domain(cluster), path: path.clone(), local: *local },
                 name: name.to_string(),
@@ -375,7 +393,7 @@ impl State {
                 name: attach.name.to_string(),
                 catalog: attach.catalog.clone(),
             }),
-            Spec::Noop { .. } => Some(Order::Noop),
+            Spec::Noop { .. } | Spec::Domain(DomainChange::EnableSanlock { .. }) => Some(Order::Noop),
             _ => self.build_order(attempt.worker, txn, attempt),
         }
     }

@@ -4,6 +4,7 @@ use crate::measurement::Measurement;
 use crate::tables::audits::AuditOutcome;
 use crate::tables::certificates::CertificateChange;
 use crate::tables::labels::Labels;
+use crate::tables::leases::LockspaceReports;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
 use crate::tables::members::AnnouncedMember;
@@ -93,6 +94,8 @@ pub enum Command {
     },
     /// A worker's domains changed.
     ReportDomains { session: SessionRef, items: Vec<DomainReport> },
+    /// A worker reports on all of its sanlock lockspaces.
+    ReportLockspaces { session: SessionRef, reports: LockspaceReports },
     /// A worker reports on an attempt.
     ReportAttempt { session: SessionRef, token: Token, report: Report },
     /// An operator releases a session's lock set, without using a sequence number.
@@ -265,6 +268,7 @@ impl Command {
             Self::AcquireLocks(_) => "acquire-locks",
             Self::ReleaseLocks { .. } => "release-locks",
             Self::ReportDomains { .. } => "report-domains",
+            Self::ReportLockspaces { .. } => "report-lockspaces",
             Self::ReportAttempt { .. } => "report-attempt",
             Self::ReleaseLockOf { .. } => "release-lock-of",
             Self::BreakLock(_) => "break-lock",

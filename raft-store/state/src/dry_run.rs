@@ -259,6 +259,15 @@ fn domain_steps(change: &DomainChange) -> Vec<String> {
         DomainChange::Detach { .. } => "write the disk catalog into the domain, then release the domain",
         DomainChange::Delete { .. } => "delete the domain's directory as garbage, after the transaction",
         DomainChange::Forget { .. } => return Vec::new(),
+        DomainChange::EnableSanlock { .. } => {
+            "initialize the lease files, then wait until a worker joins the lockspace"
+        }
+        DomainChange::DisableSanlock { .. } => {
+            "workers leave the lockspace, after the transaction; the lease files stay"
+        }
+        DomainChange::Attach(attach) if attach.contents.sanlock.is_some() => {
+            "initialize the lease files, join the lockspace, and take over the domain under the domain lease"
+        }
         DomainChange::Attach(_) => "take over the domain: set its pool and ownership mark to this cluster",
     };
     vec![step.to_owned()]

@@ -8,6 +8,7 @@ use crate::state::State;
 use crate::tables::members::FEATURE_LEVEL_MAX;
 use crate::tables::restore::Reconcile;
 use crate::tables::txn::Spec;
+use crate::tables::txn::domain_spec::DomainChange;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -37,6 +38,9 @@ pub const RESUME_LEVEL: u32 = 8;
 /// The level from which jobs can be paused and limited, and attempts queue at a full worker.
 pub const JOB_CONTROL_LEVEL: u32 = 8;
 
+/// The level from which domains can use SANLock.
+pub const SANLOCK_LEVEL: u32 = 8;
+
 /// The level from which disks have labels.
 pub const LABEL_LEVEL: u32 = 8;
 
@@ -52,6 +56,14 @@ pub const EXPORT_FORMAT_LEVEL: u32 = 8;
 /// The level from which events, disks and snapshots record their wall-clock time.
 pub(crate) const WALL_CLOCK_LEVEL: u32 = 8;
 
+fn concerns_sanlock(spec: &Spec) -> bool {
+    match spec {
+        Spec::Domain(DomainChange::EnableSanlock { .. } | DomainChange::DisableSanlock { .. }) => true,
+        Spec::Domain(DomainChange::Attach(attach)) => attach.contents.sanlock.is_some(),
+        _ => false,
+    }
+}
+
 impl Command {
     /// The lowest feature level that accepts this command.
     #[must_use]
@@ -64,6 +76,8 @@ impl Command {
             Self::Begin(begin) if !begin.labels.is_empty() || matches!(begin.spec, Spec::LabelDisk { .. }) => {
                 LABEL_LEVEL
             }
+            Self::ReportLockspaces { .. } => SANLOCK_LEVEL,
+            Self::Begin(begin) if concerns_sanlock(&begin.spec) => SANLOCK_LEVEL,
             Self::RecordAudit { .. } => AUDIT_LEVEL,
             Self::Begin(begin) if matches!(begin.spec, Spec::ChangeSetting { .. }) => SETTINGS_LEVEL,
             Self::Certificates(_) => CERTIFICATE_LEVEL,

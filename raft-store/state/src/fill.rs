@@ -131,6 +131,7 @@ fn put_domain(state: &mut State, number: u64) -> Result<DomainId, FillError> {
         state: DomainState::Active,
         describing: None,
         retention_ms: None,
+        sanlock: None,
         limit: None,
     });
     Ok(id)

@@ -5,6 +5,7 @@
 //! - `command`, `reply`, `apply`: the input, the output and the state machine.
 //! - `plan`, `assignments`: planned work, and the orders for workers.
 //! - `job_control`: which jobs are paused, and how limits are divided among the others.
+//! - `leases`: lockspaces, the storage lease that work needs, and the outlook for fencing through sanlock.
 //! - `measurement`, `space`: the leaves whose sizes guests may have changed, and the sums of sizes per domain.
 //! - `dry_run`, `remedies`: previews of commands, and suggested fixes.
 //! - `encoding`, `feature_level`: the stored format and version compatibility.
@@ -22,6 +23,7 @@ pub mod fill;
 pub mod index;
 pub mod invariants;
 pub mod job_control;
+pub mod leases;
 pub mod measurement;
 mod plan;
 pub mod remedies;

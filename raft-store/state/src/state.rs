@@ -81,11 +81,13 @@ pub struct Meta {
     /// Index of the newest pruned event.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub events_floor: u64,
+    /// The sanlock host id that was given out last.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub last_host_id: u32,
 }
 
-#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde asks for a reference")]
-pub(crate) fn is_zero(value: &u64) -> bool {
-    *value == 0
+pub(crate) fn is_zero<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 /// The replicated state. A clone is O(1).

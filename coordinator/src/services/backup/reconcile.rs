@@ -9,6 +9,7 @@ use crate::request::worker_call::WorkerAddress;
 use crate::request::worker_call::target;
 use crate::services::backup::inventory::DomainInventory;
 use crate::services::backup::recovery::Recovery;
+use crate::services::domain::sanlock;
 use futures_util::stream::StreamExt;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::PlacementId;
@@ -244,7 +245,10 @@ impl Reconciliation {
         let (cluster, epoch) = (view.state.cluster_id(), view.state.meta.epoch);
         // Try the worker that read the domain first. It is alive even if raising the epoch has ended its session.
         let others = worker_call::owners(&view.state, domain).into_iter().filter(|other| *other != worker);
-        let workers = std::iter::once(worker.clone()).chain(others).collect();
+        let workers = match domain.sanlock {
+            Some(setting) => sanlock::joined_workers(&self.core, domain, setting).await?,
+            None => std::iter::once(worker.clone()).chain(others).collect(),
+        };
         self.try_workers(domain, workers, |worker, address| async move {
             let request = wire::AdoptDomainRequest {
                 domain: Some(target(domain)),
@@ -252,7 +256,7 @@ impl Reconciliation {
                 cluster_id: cluster.to_string(),
                 epoch,
                 from_cluster_ids: self.from.iter().map(ToString::to_string).collect(),
-                lease: None,
+                lease: sanlock::domain_lease(&self.core.view().state, domain.id, worker)?,
             };
             worker_call::ask(&self.core, worker, &address, async |mut client| client.adopt_domain(request).await)
                 .await

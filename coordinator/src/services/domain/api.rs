@@ -13,6 +13,7 @@ use crate::request::resolve;
 use crate::services::domain::check::CheckStream;
 use crate::services::domain::check::DomainCheck;
 use crate::services::domain::lifecycle;
+use crate::services::domain::sanlock;
 use sdm_proto::ids::DomainId;
 use sdm_proto::names::DOMAIN_PATH_BYTES_MAX;
 use sdm_proto::names::is_domain_path;
@@ -144,6 +145,24 @@ impl DomainService for DomainApi {
         request: Request<v1::LimitDomainRequest>,
     ) -> Result<Response<v1::LimitDomainResponse>, Status> {
         answer(self.limit(request.into_inner()).await)
+    }
+
+    async fn enable_sanlock(
+        &self,
+        request: Request<v1::EnableSanlockRequest>,
+    ) -> Result<Response<v1::EnableSanlockResponse>, Status> {
+        let begun = sanlock::enable(&self.core, request.into_inner()).await;
+        answer(begun.map(|MutationResult { transaction, plan }| v1::EnableSanlockResponse { transaction, plan }))
+    }
+
+    async fn disable_sanlock(
+        &self,
+        request: Request<v1::DisableSanlockRequest>,
+    ) -> Result<Response<v1::DisableSanlockResponse>, Status> {
+        let v1::DisableSanlockRequest { header, domain } = request.into_inner();
+        let disable = |domain| DomainChange::DisableSanlock { domain };
+        let begun = lifecycle::change(&self.core, header, "domain-sanlock-disable", &domain, disable).await;
+        answer(begun.map(|MutationResult { transaction, plan }| v1::DisableSanlockResponse { transaction, plan }))
     }
 
     async fn get_domain(

@@ -11,6 +11,7 @@ use crate::request::mutation::RequestHash;
 use crate::request::resolve;
 use crate::request::worker_call;
 use crate::services::domain::api::check_path;
+use crate::services::domain::sanlock;
 use sdm_proto::ids::DomainId;
 use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;
@@ -126,7 +127,7 @@ pub(crate) async fn attach(core: &Core, request: v1::AttachDomainRequest) -> Res
         .number("local", u64::from(request.local))
         .text("name", &request.name)
         .text("prefix", &request.rename_prefix);
-    let mutation = Mutation::parse(request.header.clone(), hash)?;
+    let mutation = Mutation::parse(request.header.clone(), sanlock::hash_attach(hash, &request))?;
     let call = Call::begin(core);
     let view = call.read().await?;
     // A retried request gets its recorded result, although the domain is no longer detached.
@@ -168,6 +169,7 @@ fn attached(
     catalog: DomainCatalog,
 ) -> Result<AttachDomain, Refusal> {
     let DomainCatalog { domain, name: old_name, mut contents, pieces, detached_at, .. } = catalog;
+    contents.sanlock = sanlock::for_attach(request, contents.sanlock);
     if !request.rename_prefix.is_empty() {
         for disk in &mut contents.disks {
             disk.name = resolve::new_name(&format!("{}{}", request.rename_prefix, disk.name))?;

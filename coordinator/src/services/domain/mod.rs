@@ -2,9 +2,11 @@
 //!
 //! - `api`: the gRPC handlers; create, set, get and list.
 //! - `lifecycle`: maintenance, rename, detach, attach, delete and forget.
+//! - `sanlock`: turning SANLock on and off.
 //! - `check`: compares the catalog with the files in a domain; `checksums` interprets the result for each volume.
 
 pub(crate) mod api;
 pub(crate) mod check;
 mod checksums;
 pub(crate) mod lifecycle;
+pub(crate) mod sanlock;

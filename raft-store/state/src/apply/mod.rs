@@ -27,6 +27,8 @@ use crate::apply::cluster::certificates::change_certificates;
 use crate::apply::disk::digests::record_digests;
 use crate::apply::disk::measurements::record_measurements;
 use crate::apply::gc::audits::record_audit;
+use crate::apply::work::lease_fencing::fence_gone_hosts;
+use crate::apply::work::lease_fencing::report_lockspaces;
 use crate::command::Command;
 use crate::command::Entry;
 use crate::reply::Reply;
@@ -78,6 +80,9 @@ impl State {
         self.begin_events(entry.unix_ms);
         self.run_timers(&mut turn);
         let reply = self.dispatch(&mut turn, &entry.command);
+        if turn.workers_changed {
+            fence_gone_hosts(self, &mut turn);
+        }
         self.settle_locks(&mut turn);
         if turn.workers_changed {
             self.assign_pending(&mut turn);
@@ -113,6 +118,7 @@ impl State {
             Command::AcquireLocks(acquire) => self.acquire_locks(turn, acquire),
             Command::ReleaseLocks { session, sequence, lock } => self.release_locks(turn, *session, *sequence, *lock),
             Command::ReportDomains { session, items } => self.report_domains(turn, *session, items),
+            Command::ReportLockspaces { session, reports } => report_lockspaces(self, turn, *session, reports),
             Command::ReportOldWorker { session } => self.report_old_worker(*session),
             Command::ReportAttempt { session, token, report } => self.report_attempt(turn, *session, *token, report),
             Command::ReleaseLockOf { session, lock } => self.release_lock_of(turn, *session, *lock),

@@ -4,6 +4,7 @@ use crate::apply::ApplyContext;
 use crate::index::deadlines::Due;
 use crate::index::deadlines::hang_deadline_ms;
 use crate::job_control::job_of;
+use crate::leases;
 use crate::state::State;
 use crate::tables::locks::Owner as LockOwner;
 use crate::tables::txn::Spec;
@@ -74,11 +75,21 @@ impl State {
             // A paused job needs no worker until it is resumed.
             work.unassigned_since_ms = now;
             self.put_work(owner, work.clone());
-        } else if given_up && work.pinned.is_none() {
+        } else if given_up && !work.is_unsettled() {
             let last = work.last_error.map(|error| format!("; the last attempt failed: {error}")).unwrap_or_default();
             let message = format!("no worker was available for {} s{last}", (now - work.unassigned_since_ms) / 1000);
             let refusal =
                 Refusal::new(Class::Aborted, Reason::NoWorker, message).hint("sdm worker list, sdm domain list");
+            let unjoinable =
+                leases::needed_lockspace(self, owner).and_then(|at| leases::check_joinable(self, at).err());
+            let refusal = match unjoinable {
+                Some(cause) => Refusal {
+                    message: format!("{}; {}", refusal.message, cause.message).into(),
+                    hint: cause.hint,
+                    ..refusal
+                },
+                None => refusal,
+            };
             return self.abort(turn, txn, refusal, true);
         }
         if work.checkpoint.as_ref().is_some_and(|checkpoint| (1..=now).contains(&checkpoint.awaited_until_ms)) {

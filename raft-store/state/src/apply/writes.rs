@@ -237,6 +237,11 @@ impl State {
         } else {
             self.index.fencing_txns.remove(&txn.id);
         }
+        if txn.has_lockspace() {
+            self.index.lockspace_txns.insert(txn.id);
+        } else if txn.enables_sanlock().is_some() {
+            self.index.lockspace_txns.remove(&txn.id);
+        }
         if txn.phase.is_final() {
             self.index.open_txns.remove(&txn.id);
             self.index.open_by_age.remove(&(txn.began_index, txn.id));

@@ -65,7 +65,7 @@ pub(crate) fn of_work(owner: Owner, work: &Work, settings: &Settings) -> Vec<(u6
             }
             times.extend(work.checkpoint.iter().map(|checkpoint| checkpoint.awaited_until_ms).filter(|at| *at > 0));
             // A timeout does not prove that the host has finished its writes.
-            if work.pinned.is_none() {
+            if !work.is_unsettled() {
                 times.push(work.unassigned_since_ms.saturating_add(settings.unassigned_max_ms));
             }
         }

@@ -97,6 +97,10 @@ pub(crate) struct Index {
     pub unfenced_by_nonce: imbl::OrdSet<(String, Token)>,
     /// Transactions for which a lost worker may still write in place.
     pub fencing_txns: imbl::OrdSet<TxnId>,
+    /// Transactions that are turning SANLock on and have initialized the lockspace.
+    pub lockspace_txns: imbl::OrdSet<TxnId>,
+    /// Work that refers to a storage lease.
+    pub leased: imbl::OrdSet<Owner>,
     /// Domains whose name on storage must be rewritten.
     pub describing: imbl::OrdSet<DomainId>,
     /// The number of events of the current entry. Set only while events are being emitted.
@@ -121,6 +125,7 @@ impl State {
                 self.index.due.remove(&entry);
             }
             self.index.pending.remove(&owner);
+            self.index.leased.remove(&owner);
             for late in &work.late {
                 self.index.late_writers.remove(&(late.worker, owner));
             }
@@ -140,6 +145,9 @@ impl State {
             }
         }
         let Some(work) = new else { return };
+        if work.has_lease() {
+            self.index.leased.insert(owner);
+        }
         for entry in deadlines::of_work(owner, work, &self.meta.settings) {
             self.index.due.insert(entry);
         }

@@ -3,9 +3,11 @@
 //!
 //! - `chains`: volume chains and shared volumes.
 //! - `jobs`: pauses, rate limits and queued attempts.
+//! - `leases`: host ids and storage leases.
 
 pub(crate) mod chains;
 mod jobs;
+mod leases;
 
 use crate::state::State;
 use crate::tables::attachments::Access;
@@ -39,6 +41,7 @@ pub fn check_rules(state: &State) -> Result<(), Vec<String>> {
     crate::invariants::chains::check(state, &mut violations);
     attachments_agree(state, &mut violations);
     jobs::check(state, &mut violations);
+    leases::check(state, &mut violations);
     if violations.is_empty() { Ok(()) } else { Err(violations) }
 }
 
@@ -293,6 +296,8 @@ fn indexes_match(state: &State, violations: &mut Vec<String>) {
         && fresh.index.unfenced_attachments == state.index.unfenced_attachments
         && fresh.index.unfenced_by_nonce == state.index.unfenced_by_nonce
         && fresh.index.fencing_txns == state.index.fencing_txns
+        && fresh.index.lockspace_txns == state.index.lockspace_txns
+        && fresh.index.leased == state.index.leased
         && fresh.index.describing == state.index.describing
         && fresh.index.finished_noops == state.index.finished_noops;
     if !same {

@@ -3,6 +3,7 @@
 use super::Plan;
 use super::domain_word;
 use super::plan;
+use super::sanlock;
 use crate::index::volume_users::VolumeUser;
 use crate::state::State;
 use crate::tables::attachments::Attachment;
@@ -111,10 +112,12 @@ impl State {
             }
             DomainChange::Delete { domain } => self.plan_domain_end(*domain, "delete"),
             DomainChange::Forget { domain } => self.plan_domain_forget(*domain),
+            DomainChange::EnableSanlock { domain, sanlock } => sanlock::plan_enable(self, *domain, *sanlock),
+            DomainChange::DisableSanlock { domain } => sanlock::plan_disable(self, *domain),
         }
     }
 
-    fn plan_domain_state(&self, id: DomainId, verb: &str, end: &str) -> Result<Plan, Refusal> {
+    pub(super) fn plan_domain_state(&self, id: DomainId, verb: &str, end: &str) -> Result<Plan, Refusal> {
         let domain = self.known_domain(id)?;
         let summary = format!("{verb} {} {end}", domain.name);
         Ok(plan(vec![name_of(&domain.name)], summary.trim_end().to_owned(), &[domain_word(domain)]))
@@ -226,6 +229,7 @@ impl State {
             let message = format!("domain {domain} is already attached as {}", known.name);
             return Err(Refusal::new(Class::Conflict, Reason::DomainExists, message).hint("sdm domain list"));
         }
+        contents.sanlock.map_or(Ok(()), sanlock::check_setting)?;
         self.refuse_forgotten(*domain)?;
         self.refuse_domain_name(name, None)?;
         self.refuse_domain_path(path)?;

@@ -1,8 +1,8 @@
 //! Decides which locks a transaction needs and whether the current catalog allows it. Planning runs when a request
 //! arrives and again just before its locks are granted.
 //!
-//! - `disks`, `snapshots`, `clones`, `attachments`, `domains`, `garbage`, `settings`, `throttle`, `workers`: plans by
-//!   kind of request.
+//! - `disks`, `snapshots`, `clones`, `attachments`, `domains`, `garbage`, `sanlock`, `settings`, `throttle`, `workers`:
+//!   plans by kind of request.
 //! - `sharing`, `attached_catalog`: checks for shared volumes and for the rows of an attached domain.
 //! - `blueprint`, `flatten`: the layers that a stage builds.
 //! - `certificates`: checks of changes to certificates and join tokens.
@@ -17,6 +17,7 @@ mod disks;
 mod domains;
 pub(crate) mod flatten;
 mod garbage;
+mod sanlock;
 pub(crate) mod scheduler;
 mod settings;
 mod sharing;

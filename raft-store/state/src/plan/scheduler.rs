@@ -2,11 +2,13 @@
 
 use crate::job_control::ignores_limits;
 use crate::job_control::job_of;
+use crate::leases::needed_lockspace;
 use crate::plan::work_kind::JobShape;
 use crate::plan::work_kind::Shape;
 use crate::state::State;
 use crate::tables::jobs::Job;
 use crate::tables::locks::BLOCKERS_SHOWN;
+use crate::tables::txn::Preparation;
 use crate::tables::work::Owner;
 use crate::tables::work::Work;
 use crate::tables::workers::Worker;
@@ -47,7 +49,16 @@ impl State {
         let work = self.work_of(owner)?;
         let contents = &self.index.contents;
         let is_throttled = || job_of(self, owner).is_some_and(|txn| txn.paused || txn.limit.is_some());
-        let suits = |id: &WorkerId| self.may_write(work, *id) && !(ignores_limits(self, *id) && is_throttled());
+        let initializes = || {
+            let txn = self.txn_of(owner).and_then(|id| self.txns.get(&id));
+            txn.is_some_and(|txn| txn.preparation == Some(Preparation::InitLeases))
+        };
+        let lockspace = needed_lockspace(self, owner);
+        let is_joined = |id: &WorkerId| {
+            lockspace.is_none_or(|needed| self.workers.get(id).is_some_and(|row| row.joined(needed.domain).is_some()))
+        };
+        let is_too_old = |id: &WorkerId| ignores_limits(self, *id) && (is_throttled() || initializes());
+        let suits = |id: &WorkerId| self.may_write(work, *id) && !is_too_old(id) && is_joined(id);
         let fresh = |id: &WorkerId| !work.excluded.contains(id) && suits(id);
         let owns = |id: &WorkerId, path: &str| self.workers.get(id).is_some_and(|worker| worker.owns_path(path));
         let reaches = |id: &WorkerId, domain| self.workers.get(id).is_some_and(|worker| worker.reaches(domain));
@@ -66,7 +77,7 @@ impl State {
                     Shape::Step { domain, .. } | Shape::InPlace { domain, .. } => reaches(&pinned, domain),
                     Shape::Anywhere | Shape::Instant | Shape::Job(_) => false,
                 };
-                fits.then(|| alone(pinned))
+                (fits && is_joined(&pinned)).then(|| alone(pinned))
             }
             Owner::Step(txn) => match self.shape(self.txns.get(&txn)?) {
                 Shape::AtPath { path, .. } => at_path(&path),
@@ -78,7 +89,9 @@ impl State {
                 let place = &self.garbage.get(&id)?.place;
                 if place.whole_domain { at_path(&place.path) } else { at_domain(place.domain) }
             }
-            Owner::Describe(domain) => self.late_writer_reaching(work, domain).map(alone).or_else(|| at_domain(domain)),
+            Owner::Describe(domain) => {
+                self.late_writer_reaching(work, domain).filter(is_joined).map(alone).or_else(|| at_domain(domain))
+            }
             Owner::Projection(id) => {
                 let domain = self.domain_of_placement(id)?;
                 self.late_writer_reaching(work, domain).map(alone).or_else(|| at_domain(domain))

@@ -154,6 +154,7 @@ impl State {
                     makes: false,
                 })
             }
+            Spec::Domain(DomainChange::EnableSanlock { domain, .. }) => Shape::Step { domain: *domain, builds: false },
             Spec::Domain(_)
             | Spec::Attachment(_)
             | Spec::ChangeSetting { .. }

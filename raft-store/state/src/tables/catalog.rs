@@ -2,6 +2,7 @@
 
 use crate::tables::audits::LastAudit;
 use crate::tables::labels::Labels;
+use crate::tables::leases::Sanlock;
 use crate::tables::throttle::Rate;
 use crate::tables::work::VolumeResult;
 use crate::tables::work::Work;
@@ -54,6 +55,9 @@ pub struct Domain {
     /// The limit for the sum of the jobs that read or write it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<Rate>,
+    /// Set while changes in place hold sanlock leases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sanlock: Option<Sanlock>,
     /// Set from level 8 on, by the first scheduled audit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_audit: Option<Box<LastAudit>>,

@@ -167,6 +167,7 @@ impl State {
         };
         let mut contents = self.contents_from(id, first).0;
         contents.retention_ms = domain.retention_ms.filter(|_| piece == 0);
+        contents.sanlock = domain.sanlock.filter(|_| piece == 0);
         Some(DomainCatalog {
             version: DOMAIN_CATALOG_VERSION,
             pool: self.meta.pool_id,

@@ -66,6 +66,8 @@ pub enum Kind {
     WorkerLost,
     /// A worker was drained, confirmed down or removed.
     WorkerChanged,
+    /// sanlock proved that a lost worker can no longer write under a lease.
+    WorkerFenced,
     /// A client's session ended before its client closed it.
     SessionLost,
     /// An operator broke a lock.
@@ -91,7 +93,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    pub const ALL: [Self; 31] = [
+    pub const ALL: [Self; 32] = [
         Self::TxnBegun,
         Self::TxnFinished,
         Self::AttemptAssigned,
@@ -112,6 +114,7 @@ impl Kind {
         Self::WorkerLive,
         Self::WorkerLost,
         Self::WorkerChanged,
+        Self::WorkerFenced,
         Self::SessionLost,
         Self::LockBroken,
         Self::SettingChanged,
@@ -150,6 +153,7 @@ impl Kind {
             Self::WorkerLive => "worker-live",
             Self::WorkerLost => "worker-lost",
             Self::WorkerChanged => "worker-changed",
+            Self::WorkerFenced => "worker-fenced",
             Self::SessionLost => "session-lost",
             Self::LockBroken => "lock-broken",
             Self::SettingChanged => "setting-changed",
@@ -320,6 +324,9 @@ impl State {
             // An audit has its own event.
             Some(old) if old == domain || old.last_audit != domain.last_audit => return,
             Some(old) if old.name != domain.name => (Kind::DomainChanged, format!("renamed from {}", old.name)),
+            Some(old) if old.sanlock != domain.sanlock => {
+                (Kind::DomainChanged, format!("SANLock is {}", if domain.sanlock.is_some() { "on" } else { "off" }))
+            }
             Some(_) => (Kind::DomainChanged, "changed".to_owned()),
         };
         self.emit_event(kind, named("domain", &domain.name), None, text);

@@ -1,7 +1,7 @@
 //! The row types of the replicated state, and the hashed `table` that stores them.
 //!
 //! - Storage: `catalog`, `labels`, `attachments`, `projections`, `domain_catalog`, `forgotten_domains`, `restore`.
-//! - Operations: `txn`, `jobs`, `throttle`, `work`, `locks`, `sessions`, `events`.
+//! - Operations: `txn`, `jobs`, `throttle`, `work`, `locks`, `leases`, `sessions`, `events`.
 //! - Garbage collection: `garbage`, `gc_plans`, `audits`.
 //! - Cluster: `members`, `workers`, `certificates`, `settings`, `setting_keys`, `state_hashes`.
 
@@ -16,6 +16,7 @@ pub mod garbage;
 pub mod gc_plans;
 pub mod jobs;
 pub mod labels;
+pub mod leases;
 pub mod locks;
 pub mod members;
 pub mod projections;

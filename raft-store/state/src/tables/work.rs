@@ -1,6 +1,7 @@
 //! Attempts of steps, jobs and deletions, and the workers' reports on them. Each piece of work has at most one open
 //! attempt.
 
+use crate::tables::leases::Lease;
 use crate::tables::txn::domain_spec::DomainContents;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -53,6 +54,9 @@ pub struct Work {
     /// An interrupted write in place may exist only in one host's page cache, so the next attempt must run there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pinned: Option<Pin>,
+    /// An earlier attempt may still hold the storage lease, so the work ends only after a later attempt has held it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub must_take_lease: bool,
     /// Hosts on which an abandoned attempt may still write metadata.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub late: Vec<Pin>,
@@ -66,12 +70,19 @@ pub struct Work {
     /// The most bytes that a failed attempt left to resume from.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub furthest_bytes: u64,
-    /// The failed attempts that got further than all earlier ones. They do not count towards the limit.
+    /// The failed attempts that got further than all earlier ones, or found the storage lease held. They do not count
+    /// towards the limit.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub advances: u64,
 }
 
 impl Work {
+    /// Whether a closed attempt may still write in place. Neither an abort nor a timeout ends such work.
+    #[must_use]
+    pub fn is_unsettled(&self) -> bool {
+        self.pinned.is_some() || self.must_take_lease
+    }
+
     /// The attempts that count towards the limit and the backoff.
     #[must_use]
     pub fn counted_attempts(&self) -> u32 {
@@ -116,6 +127,9 @@ pub struct Pin {
     pub session: u64,
     /// The host's boot id. A reboot discards unsynced writes.
     pub boot_id: String,
+    /// Set if all of the host's attempts held a storage lease.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<Lease>,
 }
 
 /// One try by one worker.
@@ -145,6 +159,9 @@ pub struct Attempt {
     /// Set while a worker has no room for it. It is not sent, and `assigned_ms` restarts when it is.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub queued: bool,
+    /// Set if it holds a storage lease while it writes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<Lease>,
 }
 
 impl Attempt {

@@ -1,5 +1,6 @@
 //! Worker rows: identity, reachable domains and reported free space.
 
+use crate::tables::leases::LockspaceReports;
 use crate::tables::throttle::Rate;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
@@ -53,6 +54,12 @@ pub struct Worker {
     /// Set if its process is of a release that cannot pause or limit jobs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ignores_limits: bool,
+    /// Its host id in every sanlock lockspace; 0 until the cluster has one.
+    #[serde(default, skip_serializing_if = "crate::state::is_zero")]
+    pub host_id: u32,
+    /// Empty while it is lost.
+    #[serde(default, skip_serializing_if = "LockspaceReports::is_unset")]
+    pub lockspaces: LockspaceReports,
 }
 
 /// Records that a worker gets no new work.

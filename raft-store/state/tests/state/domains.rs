@@ -428,6 +428,7 @@ fn largest_detachable_domain_fits_one_command() {
         volumes: vec![volume; most],
         placements: vec![placement; most],
         retention_ms: None,
+        sanlock: None,
     };
     let spec = Spec::Domain(DomainChange::Attach(Box::new(AttachDomain {
         domain,

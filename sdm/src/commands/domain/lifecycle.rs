@@ -2,6 +2,8 @@
 
 use super::DomainResult;
 use super::domain_of;
+use super::sanlock::SanlockOptions;
+use super::sanlock::require_sanlock_level;
 use crate::commands::common::confirm::Confirmation;
 use crate::commands::common::submit::Change;
 use crate::commands::disk::disks_in;
@@ -90,6 +92,11 @@ pub struct AttachDomain {
     /// Add this prefix to the names of all its disks
     #[arg(long, value_name = "TEXT")]
     rename_prefix: Option<String>,
+    #[command(flatten)]
+    sanlock: SanlockOptions,
+    /// Turn SANLock off, even if it was on when the domain was detached
+    #[arg(long, conflicts_with = "sanlock")]
+    no_sanlock: bool,
     #[command(flatten)]
     change: Change,
 }
@@ -280,6 +287,7 @@ impl AttachDomain {
             Some((path, Ok(id))) => (path, id.to_string()),
             _ => (folder.as_str(), String::new()),
         };
+        let io_timeout_s = self.sanlock.resolve()?;
         Ok(v1::AttachDomainRequest {
             header: Some(header.clone()),
             path: if path.is_empty() { "/".to_owned() } else { path.to_owned() },
@@ -292,12 +300,17 @@ impl AttachDomain {
                 .transpose()?
                 .map_or_else(String::new, Into::into),
             rename_prefix: self.rename_prefix.clone().unwrap_or_default(),
+            sanlock: if self.no_sanlock { Some(false) } else { io_timeout_s.map(|_| true) },
+            io_timeout_s: io_timeout_s.unwrap_or_default(),
         })
     }
 
     pub(crate) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
         let request = self.resolve(&header)?;
+        if request.sanlock == Some(true) {
+            require_sanlock_level(context).await?;
+        }
         let attach = async |link| DomainServiceClient::new(link).attach_domain(request.clone()).await;
         let (label, ask) = (format!("attach {}", self.folder), context.cluster.call(attach));
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };

@@ -2,9 +2,11 @@
 //!
 //! - `lifecycle`: maintenance, renaming, attaching and removal.
 //! - `check`: compares a domain's storage with the catalog.
+//! - `sanlock`: turns SANLock on and off.
 
 pub(crate) mod check;
 pub(crate) mod lifecycle;
+pub(crate) mod sanlock;
 
 use super::common::submit::Change;
 use super::domain::check::CheckDomain;
@@ -14,6 +16,8 @@ use super::domain::lifecycle::ForgetDomain;
 use super::domain::lifecycle::MaintainDomain;
 use super::domain::lifecycle::RemoveDomain;
 use super::domain::lifecycle::RenameDomain;
+use super::domain::sanlock::SanlockCommand;
+use super::domain::sanlock::SanlockOptions;
 use crate::commands::common::list_all;
 use crate::commands::job::RateArg;
 use crate::commands::job::require_job_control;
@@ -48,6 +52,9 @@ pub enum DomainCommand {
     Set(SetDomain),
     /// Set or remove the rate limit for the sum of the jobs that read or write a domain
     Limit(LimitDomain),
+    /// Turn SANLock leases and automatic fencing on or off for a domain
+    #[command(subcommand)]
+    Sanlock(SanlockCommand),
     /// Put a domain into maintenance: refuse new operations and let running ones finish
     Maintenance(MaintainDomain),
     /// Take a domain out of maintenance
@@ -77,6 +84,7 @@ pub enum DomainCommand {
 }
 
 #[derive(Args, Debug)]
+#[command(mut_arg("sanlock", |arg| arg.conflicts_with("no_wait")))]
 pub struct CreateDomain {
     /// Name of the new domain
     name: String,
@@ -86,6 +94,8 @@ pub struct CreateDomain {
     /// Allow a path that is not at or beneath a mount point
     #[arg(long)]
     local: bool,
+    #[command(flatten)]
+    sanlock: SanlockOptions,
     #[command(flatten)]
     change: Change,
 }
@@ -143,6 +153,7 @@ impl DomainCommand {
             Self::Create(create) => create.run(context).await,
             Self::Set(set) => set.run(context).await,
             Self::Limit(limit) => limit.run(context).await,
+            Self::Sanlock(command) => command.run(context).await,
             Self::Maintenance(maintain) => maintain.run(context).await,
             Self::Activate(activate) => activate.run(context).await,
             Self::Rename(rename) => rename.run(context).await,
@@ -172,11 +183,18 @@ impl CreateDomain {
 
     async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let request = self.resolve()?;
+        let io_timeout_s = self.sanlock.resolve()?;
+        if io_timeout_s.is_some() {
+            sanlock::require_sanlock_level(context).await?;
+        }
         let header = request.header.clone().unwrap_or_default();
         let create = async |link| DomainServiceClient::new(link).create_domain(request.clone()).await;
         let label = format!("create domain {}", self.name);
         let ask = context.cluster.call(create);
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
+        if let Some(io_timeout_s) = io_timeout_s {
+            sanlock::enable_for_new_domain(context, &self.change, &request.name, io_timeout_s).await?;
+        }
         let made = txn.outcome.as_ref().map(|outcome| outcome.domain_id.clone()).filter(|id| !id.is_empty());
         let domain = match made {
             Some(id) => domain_of(context, &id).await.ok(),

@@ -100,6 +100,7 @@ fn checked_volumes(state: &State, adoption: &DiskAdoption) -> Result<Vec<Volume>
         volumes: volumes.collect::<Result<_, _>>()?,
         placements: vec![adoption.placement.clone()],
         retention_ms: None,
+        sanlock: None,
     };
     // Conflicts with other rows are ruled out above, so the chain is checked alone, by the rules of `domain attach`.
     let empty = State { meta: state.meta.clone(), ..State::default() };

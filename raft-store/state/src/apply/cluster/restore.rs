@@ -3,6 +3,7 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::cluster::members::member;
+use crate::apply::domain::sanlock::skip_host_ids;
 use crate::command::AddMember;
 use crate::reply::Reply;
 use crate::state::State;
@@ -12,6 +13,7 @@ use crate::tables::catalog::IllegalReason;
 use crate::tables::catalog::Leaving;
 use crate::tables::catalog::Volume;
 use crate::tables::garbage::Hold;
+use crate::tables::leases::LockspaceReports;
 use crate::tables::restore::GrownVolume;
 use crate::tables::restore::MARKED_DISKS_MAX;
 use crate::tables::restore::ReadVolume;
@@ -63,6 +65,7 @@ impl State {
         // The only member is this build, so no other member limits the level.
         self.raise_level_to(restore.member.feature_level_max);
         self.forget_holders();
+        skip_host_ids(&mut self);
         // A token may have been used or revoked after the backup. Certificates and their revocations stay.
         self.join_tokens = Table::default();
         for id in self.members.values().map(|member| member.id).collect::<Vec<_>>() {
@@ -115,7 +118,12 @@ impl State {
         for domain in self.domains.values().filter(|row| row.state.is_hidden()).cloned().collect::<Vec<_>>() {
             if let DomainState::Arriving { txn } = domain.state {
                 let leaving = Leaving { since_ms: self.meta.clock_ms, txn, disks: 0, garbage: 0 };
-                self.put_domain(Domain { state: DomainState::Leaving(leaving), describing: None, ..domain });
+                self.put_domain(Domain {
+                    state: DomainState::Leaving(leaving),
+                    describing: None,
+                    sanlock: None,
+                    ..domain
+                });
             }
         }
     }
@@ -157,6 +165,7 @@ impl State {
             worker.session = None;
             worker.since_ms = self.meta.clock_ms;
             worker.domains.clear();
+            worker.lockspaces = LockspaceReports::default();
             self.put_worker(worker);
         }
         // The old members' hashes describe another state.

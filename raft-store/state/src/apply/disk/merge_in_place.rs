@@ -139,7 +139,7 @@ impl State {
     pub(in crate::apply) fn abort_without_fencing(&mut self, turn: &mut ApplyContext, id: TxnId, refusal: Refusal) {
         let owner = Owner::Step(id);
         self.settle_in_place(owner);
-        self.unpin(owner);
+        self.settle_earlier_attempts(owner);
         self.close_attempt(turn, owner, &format!("transaction {id} was aborted: {}", refusal.message), true);
         let Some(mut txn) = self.txns.get(&id).filter(|txn| !txn.phase.is_final()).cloned() else { return };
         self.note(&mut txn, format!("aborted: {refusal}"));

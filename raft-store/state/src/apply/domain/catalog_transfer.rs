@@ -2,6 +2,7 @@
 //! claiming the domain. A large catalog moves in pieces, one per step and entry. Users see all disks or none.
 
 use crate::apply::ApplyContext;
+use crate::apply::domain::sanlock::commit_enable;
 use crate::state::State;
 use crate::tables::catalog::Domain;
 use crate::tables::catalog::DomainState;
@@ -84,6 +85,7 @@ impl State {
                 }
                 self.next_piece(turn, txn, false);
             }
+            DomainChange::EnableSanlock { domain, sanlock } => commit_enable(self, turn, txn, *domain, *sanlock),
             _ => {}
         }
     }
@@ -144,7 +146,7 @@ impl State {
     /// Adds recovery advice if an aborted attach may already have written the ownership marker.
     pub(in crate::apply) fn with_ownership_hint(&self, txn: &Txn, mut refusal: Refusal) -> Refusal {
         let Spec::Domain(DomainChange::Attach(attach)) = &txn.spec else { return refusal };
-        let tried = txn.step.as_ref().filter(|step| step.attempts > 0);
+        let tried = txn.step.as_ref().filter(|step| step.attempts > 0 && txn.preparation.is_none());
         let may_be_taken = tried.is_some_and(|step| !step.failed_at.is_empty() || may_follow_claim(&refusal));
         let is_anothers = refusal.is_any(&OWNED_BY_OTHER_CLUSTER);
         if !may_be_taken || is_anothers {

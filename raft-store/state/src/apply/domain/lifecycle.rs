@@ -1,6 +1,7 @@
 //! Applies domain changes. Most commit in a single entry; detach and attach first need a worker to update storage.
 
 use crate::apply::ApplyContext;
+use crate::apply::domain::sanlock;
 use crate::state::State;
 use crate::tables::catalog::Domain;
 use crate::tables::catalog::DomainState;
@@ -10,6 +11,7 @@ use crate::tables::garbage::Kind;
 use crate::tables::garbage::Place;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
+use crate::tables::txn::Preparation;
 use crate::tables::txn::Txn;
 use crate::tables::txn::domain_spec::AttachDomain;
 use crate::tables::txn::domain_spec::DomainChange;
@@ -29,10 +31,13 @@ impl State {
         mut txn: Txn,
         change: &DomainChange,
     ) {
-        if change.has_step() {
+        let is_enabled = matches!(change, DomainChange::EnableSanlock { domain, .. }
+            if self.domains.get(domain).is_some_and(|row| row.sanlock.is_some()));
+        if change.has_step() && !is_enabled {
+            txn.preparation = txn.enables_sanlock().map(|_| Preparation::InitLeases);
             let owner = Owner::Step(txn.id);
             let unassigned_since_ms = self.meta.clock_ms;
-            txn.step = Some(Work { unassigned_since_ms, in_place: true, ..Work::default() });
+            txn.step = Some(Work { unassigned_since_ms, in_place: txn.preparation.is_none(), ..Work::default() });
             txn.handover = self.first_handover(change);
             self.put_txn(txn);
             self.assign(turn, owner);
@@ -48,7 +53,11 @@ impl State {
                 DomainChange::Activate { .. } => self.put_domain(Domain { state: DomainState::Active, ..domain }),
                 DomainChange::Rename { name, .. } => self.rename_domain(turn, domain, name),
                 DomainChange::Delete { .. } => self.delete_domain(turn, &txn, &domain),
-                DomainChange::Detach { .. } | DomainChange::Attach(_) | DomainChange::Forget { .. } => {}
+                DomainChange::DisableSanlock { .. } => sanlock::disable(self, turn, domain),
+                DomainChange::Detach { .. }
+                | DomainChange::Attach(_)
+                | DomainChange::Forget { .. }
+                | DomainChange::EnableSanlock { .. } => {}
             }
         }
         let outcome = Outcome { domain: Some(id), ..Outcome::default() };
@@ -149,6 +158,7 @@ impl State {
             state: DomainState::Arriving { txn: txn.id },
             describing: None,
             retention_ms: contents.retention_ms,
+            sanlock: contents.sanlock,
             limit: None,
         });
         self.see_new_domain(attempt.worker, domain);

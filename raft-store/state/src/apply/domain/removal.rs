@@ -61,7 +61,7 @@ impl State {
     pub(in crate::apply) fn begin_leaving(&mut self, turn: &mut ApplyContext, mut txn: Txn, domain: Domain) {
         let (id, since_ms) = (domain.id, self.meta.clock_ms);
         let state = DomainState::Leaving(Leaving { since_ms, txn: txn.id, disks: 0, garbage: 0 });
-        self.put_domain(Domain { state, describing: None, ..domain });
+        self.put_domain(Domain { state, describing: None, sanlock: None, ..domain });
         txn.step = None;
         self.note(&mut txn, "removing the domain from the catalog");
         self.put_txn(txn);

@@ -4,6 +4,7 @@
 use crate::apply::ApplyContext;
 use crate::command::BreakLock;
 use crate::command::SessionRef;
+use crate::leases::fencing_prefix;
 use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::events::Kind;
@@ -131,6 +132,14 @@ impl State {
             return Err(precondition(Reason::LockNotHeld, message).hint(format!("to cancel the wait: {abort}")));
         }
         self.check_abortable(txn)?;
+        if txn.step.as_ref().is_some_and(|step| step.must_take_lease) {
+            let message = format!(
+                "refusing to break lock {id}: an earlier attempt may still hold the sanlock lease ({})",
+                txn.summary
+            );
+            return Err(precondition(Reason::FenceRequired, message)
+                .hint(format!("the transaction continues when the lease is free; see: sdm txn show {}", txn.id)));
+        }
         // An interrupted in-place write may not have reached the storage yet, so its locks must outlast it.
         let pinned = || {
             let worker = self.abort_awaits(txn)?;
@@ -150,8 +159,9 @@ impl State {
             format!("abort the transaction instead, which is always safe: {abort}")
         } else {
             format!(
-                "restart worker {name}, or, if you know that its host is down: sdm worker confirm-down \
-                     {name} --session {session} --reason WHY"
+                "{}restart worker {name}, or, if you know that its host is down: sdm worker confirm-down \
+                     {name} --session {session} --reason WHY",
+                fencing_prefix(self, txn)
             )
         };
         Err(precondition(Reason::FenceRequired, message).hint(hint).blocker("worker", name, state))

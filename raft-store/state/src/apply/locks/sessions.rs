@@ -9,6 +9,7 @@ use crate::command::SessionRef;
 use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::events::Kind;
+use crate::tables::leases::LockspaceReports;
 use crate::tables::locks::BLOCKERS_SHOWN;
 use crate::tables::locks::Granted;
 use crate::tables::locks::LockSet;
@@ -193,6 +194,7 @@ impl State {
         worker.session = None;
         worker.since_ms = self.meta.clock_ms;
         worker.domains.clear();
+        worker.lockspaces = LockspaceReports::default();
         self.put_worker(worker);
         turn.workers_changed = true;
         let attempts: Vec<_> = self.attempts_of(id).collect();

@@ -4,6 +4,7 @@
 use crate::apply::ApplyContext;
 use crate::apply::work::preparation::first_preparation;
 use crate::command::Begin;
+use crate::leases;
 use crate::plan::Plan;
 use crate::plan::blueprint::inheritance;
 use crate::plan::throttle::check_limit;
@@ -305,6 +306,7 @@ impl State {
     pub(crate) fn check_start(&self, txn: &Txn) -> Result<(), Refusal> {
         check_limit(self, txn)?;
         check_labels(&txn.labels)?;
+        leases::check_start(self, txn)?;
         match (self.shape(txn), &txn.spec) {
             (_, Spec::Domain(DomainChange::Activate { domain })) => self.check_reachable(*domain),
             (Shape::Instant, _) => Ok(()),

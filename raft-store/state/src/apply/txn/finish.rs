@@ -4,6 +4,7 @@
 use crate::apply::ApplyContext;
 use crate::apply::disk::acceptance::check_not_shrunk;
 use crate::apply::disk::digests::record_digest;
+use crate::apply::domain::sanlock::leases_initialized;
 use crate::command::VerifiedVolume;
 use crate::feature_level::DIGEST_LEVEL;
 use crate::feature_level::EXPORT_FORMAT_LEVEL;
@@ -96,6 +97,10 @@ impl State {
         if self.is_to_be_measured(txn) && !refusal.is_any(&IMMEDIATE_ABORTS) {
             return self.measure_first(turn, id, refusal);
         }
+        if self.work_of(owner).is_some_and(|work| work.must_take_lease) {
+            self.close_attempt(turn, owner, &refusal.message.to_string(), leaves_names);
+            return self.defer_abort(id, refusal);
+        }
         // If reading the size failed, keep the original reason for the abort.
         let refusal = txn.ending.clone().filter(|_| txn.measures).unwrap_or(refusal);
         self.close_attempt(turn, owner, &format!("transaction {id} was aborted: {}", refusal.message), leaves_names);
@@ -175,6 +180,9 @@ impl State {
         }
         if txn.preparation == Some(Preparation::VerifyHash) {
             return self.finish_verification(turn, txn);
+        }
+        if txn.preparation == Some(Preparation::InitLeases) {
+            return leases_initialized(self, turn, txn);
         }
         if txn.is_merge_in_place() && txn.stage == 0 {
             return self.merged_in_place(turn, txn, attempt, volumes);
@@ -322,6 +330,7 @@ impl State {
             state: DomainState::Active,
             describing: None,
             retention_ms: None,
+            sanlock: None,
             limit: None,
         });
         self.see_new_domain(attempt.worker, id);

@@ -112,7 +112,7 @@ impl State {
         message: &str,
     ) -> Option<Refusal> {
         // An earlier attempt may have marked the domain released. In that case, wait for the storage.
-        let is_first = self.work_of(owner).is_some_and(|work| work.pinned.is_none() && work.attempts <= 1);
+        let is_first = self.work_of(owner).is_some_and(|work| !work.is_unsettled() && work.attempts <= 1);
         if reason != Reason::DomainMissing.as_ref() || !is_first {
             return None;
         }

@@ -1,6 +1,7 @@
 //! Retries a transaction immediately on an operator's request, skipping the backoff.
 
 use crate::apply::ApplyContext;
+use crate::leases::fencing_prefix;
 use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::txn::Phase;
@@ -64,8 +65,9 @@ impl State {
                          stopped writing"
                 );
                 let hint = format!(
-                    "restart the worker, or, if you know that its host is down: sdm worker confirm-down \
-                         {name} --session {session} --reason WHY"
+                    "{}restart the worker, or, if you know that its host is down: sdm worker confirm-down \
+                         {name} --session {session} --reason WHY",
+                    fencing_prefix(self, txn)
                 );
                 return Err(precondition(Reason::FenceRequired, message, hint));
             }

@@ -2,6 +2,7 @@
 //! created as garbage.
 
 use crate::apply::ApplyContext;
+use crate::leases::lease_for;
 use crate::plan::work_kind::JobShape;
 use crate::plan::work_kind::Shape;
 use crate::state::State;
@@ -143,6 +144,7 @@ impl State {
             settles,
             peer_deadline_ms: 0,
             queued: false,
+            lease: lease_for(self, owner, choice.worker),
         };
         self.send_or_queue(owner, &mut attempt);
         work.attempt = Some(attempt);

@@ -4,12 +4,13 @@
 //! ```text
 //!              session lost                 back on the same boot
 //! assigned ─────────────────▶ fencing ──────────────────────────────▶ assigned
-//!    │ reported                  │ host rebooted, or confirmed down
+//!    │ reported                  │ host rebooted, confirmed down, or gone from the lockspace
 //!    ▼                           ▼
 //!  done, or the next attempt   the next attempt elsewhere, or the abort that was asked for
 //! ```
 
 use crate::apply::ApplyContext;
+use crate::leases::fencing_prefix;
 use crate::state::State;
 use crate::tables::txn::Fencing;
 use crate::tables::txn::Preparation;
@@ -100,8 +101,9 @@ impl State {
         let worker = self.txns.get(&id).and_then(|txn| self.abort_awaits(txn)).and_then(|id| self.workers.get(&id));
         match worker.filter(|worker| !worker.is_live()) {
             Some(lost) => format!(
-                "if you are certain that the worker's host is down: sdm worker confirm-down {} --session {} \
+                "{}if you are certain that the worker's host is down: sdm worker confirm-down {} --session {} \
                      --reason TEXT",
+                self.txns.get(&id).map(|txn| fencing_prefix(self, txn)).unwrap_or_default(),
                 lost.identity.name,
                 lost.last_session().unwrap_or_default()
             ),
@@ -121,7 +123,8 @@ impl State {
     pub(crate) fn pin_in_place(&mut self, owner: Owner, worker: WorkerId, session: u64) {
         let Some(mut work) = self.work_of(owner).filter(|work| work.in_place).cloned() else { return };
         let Some(row) = self.workers.get(&worker) else { return };
-        work.pinned = Some(Pin { worker, session, boot_id: row.identity.boot_id.clone() });
+        let lease = work.in_place_writer().and_then(|(_, lease)| lease);
+        work.pinned = Some(Pin { worker, session, boot_id: row.identity.boot_id.clone(), lease });
         self.put_work(owner, work);
     }
 
@@ -130,6 +133,12 @@ impl State {
         let Some(mut work) = self.work_of(owner).filter(|work| work.pinned.is_some()).cloned() else { return };
         work.pinned = None;
         self.put_work(owner, work);
+    }
+
+    /// Records that no earlier attempt of this work can still write.
+    pub(in crate::apply) fn settle_earlier_attempts(&mut self, owner: Owner) {
+        let Some(work) = self.work_of(owner).filter(|work| work.is_unsettled()).cloned() else { return };
+        self.put_work(owner, Work { pinned: None, must_take_lease: false, ..work });
     }
 
     /// The worker that the next attempt is pinned to, unless it has been fenced.
@@ -198,13 +207,18 @@ impl State {
     /// Fences a worker: reassigns or ends its in-place work and releases its unfenced attachments.
     pub(crate) fn fence(&mut self, turn: &mut ApplyContext, worker: WorkerId, evidence: &str) {
         for owner in self.in_place_at(worker) {
-            self.settle_in_place(owner);
-            self.unpin(owner);
-            self.attempt_failed(turn, owner, evidence, true);
+            self.fence_attempt(turn, owner, evidence);
         }
         self.release_pinned(turn, worker, evidence);
         self.settle_late_writer(turn, worker);
         self.free_unfenced_attachments(worker);
+    }
+
+    /// Closes an attempt that can no longer write.
+    pub(super) fn fence_attempt(&mut self, turn: &mut ApplyContext, owner: Owner, evidence: &str) {
+        self.settle_in_place(owner);
+        self.unpin(owner);
+        self.attempt_failed(turn, owner, evidence, true);
     }
 
     /// Reassigns the work pinned to this host, or completes its deferred abort.
@@ -215,16 +229,20 @@ impl State {
         };
         let pinned: Vec<Owner> = self.index.pending.iter().filter(is_pinned).copied().collect();
         for owner in pinned {
-            self.unpin(owner);
-            let Some(mut work) = self.work_of(owner).cloned() else { continue };
-            // The assignment timeout starts now.
-            work.unassigned_since_ms = self.meta.clock_ms;
-            self.put_work(owner, work);
-            let Some(id) = self.txn_of(owner) else { continue };
-            self.note_txn(id, format!("the work is no longer pinned to its worker: {evidence}"));
-            if let Some(ending) = self.txns.get(&id).and_then(|txn| txn.ending.clone()) {
-                self.abort(turn, id, ending, true);
-            }
+            self.release_pin(turn, owner, evidence);
+        }
+    }
+
+    pub(super) fn release_pin(&mut self, turn: &mut ApplyContext, owner: Owner, evidence: &str) {
+        self.unpin(owner);
+        let Some(mut work) = self.work_of(owner).cloned() else { return };
+        // The assignment timeout starts now.
+        work.unassigned_since_ms = self.meta.clock_ms;
+        self.put_work(owner, work);
+        let Some(id) = self.txn_of(owner) else { return };
+        self.note_txn(id, format!("the work is no longer pinned to its worker: {evidence}"));
+        if let Some(ending) = self.txns.get(&id).and_then(|txn| txn.ending.clone()) {
+            self.abort(turn, id, ending, true);
         }
     }
 

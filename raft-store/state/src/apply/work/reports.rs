@@ -1,6 +1,7 @@
 //! Applies worker reports about domains and attempts. Only the current attempt of a work item may report.
 
 use crate::apply::ApplyContext;
+use crate::apply::work::lease_fencing::wait_for_lease;
 use crate::command::SessionRef;
 use crate::plan::work_kind::Shape;
 use crate::reply::Reply;
@@ -53,6 +54,9 @@ const REFUSALS_AFTER_SYNC: [Reason; 16] = [
     Reason::Qcow2Corrupt,
     Reason::HashMismatch,
 ];
+
+/// Reasons for which an attempt ends without having held its storage lease.
+const LEASE_NOT_TAKEN: [Reason; 3] = [Reason::LeaseHeld, Reason::LockspaceUnusable, Reason::SanlockUnavailable];
 
 /// Whether an attempt ended after it may have written something that is not synced.
 fn may_have_unsynced_writes(report: &Report) -> bool {
@@ -167,7 +171,7 @@ impl State {
             if may_have_unsynced_writes(report) {
                 self.pin_in_place(owner, worker, session.id);
             } else if self.settles(owner, report) {
-                self.unpin(owner);
+                self.settle_earlier_attempts(owner);
             }
             self.settle_in_place(owner);
         }
@@ -181,7 +185,8 @@ impl State {
                 let text = format!("{message} [{reason}]{}{hint}", if hint.is_empty() { "" } else { "; " });
                 let who = self.worker_label(worker);
                 let error = format!("attempt {token} failed at worker {who}: {text}");
-                self.attempt_failed_with(turn, owner, reason.parse().ok(), &error, true);
+                let wrote_nothing = attempt.lease.is_some() && *reason == Reason::LeaseHeld;
+                self.attempt_failed_with(turn, owner, reason.parse().ok(), &error, !wrote_nothing);
             }
             Report::Stopped => {
                 let who = self.worker_label(worker);
@@ -216,6 +221,7 @@ impl State {
         let txn = self.txn_of(owner).and_then(|id| self.txns.get(&id));
         match report {
             Report::Done { .. } => true,
+            Report::Refused(refusal) if refusal.is_any(&LEASE_NOT_TAKEN) => false,
             // Domain metadata consists of small files, each synced before it is renamed into place.
             Report::Refused(_) if txn.is_some_and(|txn| matches!(txn.spec, Spec::Domain(_))) => true,
             Report::Refused(refusal) => refusal.is_any(&REFUSALS_AFTER_SYNC),
@@ -288,11 +294,11 @@ impl State {
             let error = format!("refused at worker {who}: {refusal}");
             return self.attempt_failed_with(turn, owner, refusal.reason.parse().ok(), &error, false);
         };
-        // Unsynced writes of an earlier attempt on the pinned host may still reach storage.
-        let is_pinned = self.work_of(owner).is_some_and(|work| work.pinned.is_some());
+        // Writes of an earlier attempt may still reach storage.
+        let is_unsettled = self.work_of(owner).is_some_and(|work| work.is_unsettled());
         let is_in_use = refusal.reason == Reason::VolumeInUse;
         let measures = self.txns.get(&txn).is_some_and(|txn| txn.measures);
-        if is_pinned || refusal.reason == Reason::VolumeShared || (is_in_use && measures) {
+        if is_unsettled || refusal.reason == Reason::VolumeShared || (is_in_use && measures) {
             let who = self.worker_label(worker);
             let error = format!("refused at worker {who}: {refusal}");
             return self.attempt_failed_with(turn, owner, refusal.reason.parse().ok(), &error, false);
@@ -353,18 +359,23 @@ impl State {
             self.keep_checkpoint(owner, failed, reason);
         }
         let Some(mut work) = self.work_of(owner).cloned() else { return };
+        let was_leased = tried.as_ref().is_some_and(|attempt| attempt.lease.is_some());
+        let lease_pause =
+            if was_leased && reason == Some(Reason::LeaseHeld) { wait_for_lease(owner, &mut work) } else { None };
         for worker in tried.into_iter().flat_map(|attempt| [Some(attempt.worker), attempt.source_worker]).flatten() {
             work.failed_at.push(worker);
         }
         work.failed_at.drain(..work.failed_at.len().saturating_sub(FAILED_AT_KEPT));
         let settings = &self.meta.settings;
         let doublings = work.counted_attempts().saturating_sub(1).min(32);
-        let pause = settings.retry_first_ms.saturating_mul(1 << doublings).min(settings.retry_max_ms);
+        let backoff = settings.retry_first_ms.saturating_mul(1 << doublings).min(settings.retry_max_ms);
+        let pause = lease_pause.unwrap_or(backoff);
         work.retry_at_ms = self.meta.clock_ms.saturating_add(pause);
         work.last_error = Some(error.into());
         work.volumes_missing = volumes_missing;
-        let used_up = work.counted_attempts() >= settings.attempts_max;
-        let measure_attempts_exhausted = work.attempts >= settings.attempts_max.saturating_add(EXTRA_MEASURE_ATTEMPTS);
+        let used_up = work.counted_attempts() >= settings.attempts_max && lease_pause.is_none();
+        let measure_attempts_exhausted =
+            work.counted_attempts() >= settings.attempts_max.saturating_add(EXTRA_MEASURE_ATTEMPTS);
         let attempts = work.attempts;
         let awaited = self.awaited_worker(&work).zip(work.checkpoint.as_ref()).map(|(worker, checkpoint)| {
             let seconds = checkpoint.awaited_until_ms.saturating_sub(self.meta.clock_ms) / 1000;

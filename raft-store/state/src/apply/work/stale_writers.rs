@@ -15,6 +15,7 @@
 
 use crate::apply::ApplyContext;
 use crate::state::State;
+use crate::tables::leases::Lease;
 use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
 use crate::tables::work::Pin;
@@ -33,7 +34,10 @@ impl State {
     /// Records the current attempt's worker as a stale writer, before the attempt is closed without a report.
     pub(crate) fn leave_late_writer(&mut self, owner: Owner) {
         let Some(mut work) = self.work_of(owner).filter(|_| owner.may_be_late()).cloned() else { return };
-        if let Some(late) = work.attempt.as_ref().and_then(|attempt| self.late_writer(attempt)) {
+        if let Some(mut late) = work.attempt.as_ref().and_then(|attempt| self.late_writer(attempt)) {
+            if let Some(known) = work.late.iter().find(|known| known.worker == late.worker) {
+                late.lease = Lease::covering(known.lease, late.lease);
+            }
             work.late.retain(|known| known.worker != late.worker);
             work.late.push(late);
             self.put_work(owner, work);
@@ -43,7 +47,7 @@ impl State {
     fn late_writer(&self, attempt: &Attempt) -> Option<Pin> {
         let row = self.workers.get(&attempt.worker)?;
         let session = row.last_session().unwrap_or_default();
-        Some(Pin { worker: attempt.worker, session, boot_id: row.identity.boot_id.clone() })
+        Some(Pin { worker: attempt.worker, session, boot_id: row.identity.boot_id.clone(), lease: attempt.lease })
     }
 
     /// A stale writer of this work that reaches the domain and did not fail the last attempt.
@@ -111,15 +115,19 @@ impl State {
     /// Schedules one more rewrite after the host stopped writing: its last write may have replaced a newer one.
     pub(crate) fn settle_late_writer(&mut self, turn: &mut ApplyContext, worker: WorkerId) {
         for owner in self.late_at(worker) {
-            let Some(mut work) = self.work_of(owner).cloned() else { continue };
-            work.late.retain(|late| late.worker != worker);
-            work.again_from = self.meta.applied_index;
-            if work.attempt.is_none() {
-                work.retry_at_ms = self.meta.clock_ms;
-                turn.workers_changed = true;
-            }
-            self.put_work(owner, work);
+            self.settle_late_work(turn, owner, worker);
         }
+    }
+
+    pub(super) fn settle_late_work(&mut self, turn: &mut ApplyContext, owner: Owner, worker: WorkerId) {
+        let Some(mut work) = self.work_of(owner).cloned() else { return };
+        work.late.retain(|late| late.worker != worker);
+        work.again_from = self.meta.applied_index;
+        if work.attempt.is_none() {
+            work.retry_at_ms = self.meta.clock_ms;
+            turn.workers_changed = true;
+        }
+        self.put_work(owner, work);
     }
 
     /// The work that abandoned attempts of this worker may still write.

@@ -1,8 +1,11 @@
 //! Applies worker registration and operator changes: drain, undrain, remove and confirm-down.
 
 use crate::apply::ApplyContext;
+use crate::apply::domain::sanlock::give_host_ids;
+use crate::apply::work::lease_fencing::require_leases_of;
 use crate::state::State;
 use crate::tables::events::Kind;
+use crate::tables::leases::LockspaceReports;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Txn;
@@ -69,6 +72,7 @@ impl State {
         let evidence = format!("worker {name} (session {session}) was confirmed down by {by}: {reason}");
         worker.confirmed_down = Some(ConfirmedDown { session, at_ms: self.meta.clock_ms, by, reason });
         self.put_worker(worker);
+        require_leases_of(self, id);
         self.fence(turn, id, &evidence);
         turn.workers_changed = true;
     }
@@ -94,7 +98,11 @@ impl State {
             confirmed_down: known.and_then(|worker| worker.confirmed_down.clone()),
             limit: known.and_then(|worker| worker.limit),
             ignores_limits: false,
+            // The sanlock daemon of its previous machine may still use the old id.
+            host_id: known.filter(|_| same_machine.is_some()).map_or(0, |worker| worker.host_id),
+            lockspaces: LockspaceReports::default(),
         });
+        give_host_ids(self);
         turn.workers_changed = true;
         match same_machine {
             Some(old) if old.boot_id != identity.boot_id => {

@@ -3,6 +3,7 @@
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
+use crate::tables::leases::Sanlock;
 use sdm_proto::ids::DomainId;
 use sdm_proto::names::Name;
 use serde::Deserialize;
@@ -32,6 +33,10 @@ pub enum DomainChange {
     },
     /// Attaches a detached domain with its disks.
     Attach(Box<AttachDomain>),
+    /// Initializes the domain's lease files, and commits when a worker has joined the lockspace.
+    EnableSanlock { domain: DomainId, sanlock: Sanlock },
+    /// Stops using leases. The lease files stay.
+    DisableSanlock { domain: DomainId },
 }
 
 /// The parameters for attaching a detached domain.
@@ -80,6 +85,9 @@ pub struct DomainContents {
     /// The domain's own trash retention, if set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retention_ms: Option<u64>,
+    /// Set if the domain is to use SANLock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sanlock: Option<Sanlock>,
 }
 
 impl DomainContents {
@@ -118,6 +126,8 @@ impl DomainChange {
             Self::Delete { .. } => "domain-delete",
             Self::Forget { .. } => "domain-forget",
             Self::Attach(_) => "domain-attach",
+            Self::EnableSanlock { .. } => "domain-sanlock-enable",
+            Self::DisableSanlock { .. } => "domain-sanlock-disable",
         }
     }
 
@@ -129,6 +139,8 @@ impl DomainChange {
             | Self::Rename { domain, .. }
             | Self::Detach { domain }
             | Self::Delete { domain }
+            | Self::EnableSanlock { domain, .. }
+            | Self::DisableSanlock { domain }
             | Self::Forget { domain } => *domain,
             Self::Attach(attach) => attach.domain,
         }
@@ -137,6 +149,6 @@ impl DomainChange {
     /// Whether the change needs a worker.
     #[must_use]
     pub fn has_step(&self) -> bool {
-        matches!(self, Self::Detach { .. } | Self::Attach(_))
+        matches!(self, Self::Detach { .. } | Self::Attach(_) | Self::EnableSanlock { .. })
     }
 }

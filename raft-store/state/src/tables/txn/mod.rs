@@ -230,7 +230,7 @@ pub enum Spec {
 
 impl Spec {
     /// All user-visible transaction kinds.
-    pub const KINDS: [&str; 49] = [
+    pub const KINDS: [&str; 51] = [
         "domain-create",
         "domain-maintenance",
         "domain-activate",
@@ -240,6 +240,8 @@ impl Spec {
         "domain-forget",
         "domain-attach",
         "domain-set",
+        "domain-sanlock-enable",
+        "domain-sanlock-disable",
         "disk-create",
         "disk-import",
         "disk-export",
@@ -421,13 +423,15 @@ pub struct Fencing {
     pub why: Text,
 }
 
-/// Extra work on one volume that the first stage of a transaction needs.
+/// Extra work that the first stage of a transaction needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Preparation {
     /// A job verifies the volume that a merge in place will write, because the first write invalidates its hash.
     VerifyHash,
     /// The step rebuilds the refcounts of the dirty leaf before it freezes that leaf. The step is then work in place.
     RepairRefcounts,
+    /// A step initializes the domain's lease files, so that workers can join its lockspace.
+    InitLeases,
 }
 
 /// How a transaction derives new volumes from old ones. It is fixed at the beginning, because the order and the commit
@@ -478,6 +482,7 @@ pub struct Event {
 /// | situation | effect of the abort |
 /// |---|---|
 /// | an attempt writes in place, or the work is pinned | It is saved in `ending` and applied after the worker reports or is fenced. Work that has finished by then commits. |
+/// | an earlier attempt may still hold the storage lease | It is saved in `ending` and applied after a later attempt has held the lease. |
 /// | a resize attempt ended without a result | It is saved in `ending`, and `measures` is set: one more attempt reads the size. The resize commits if the disk grew. |
 /// | the second stage of a merge in place has started | The stage is retried. It ends early only if the header is unchanged, a volume is missing, or the domain is forgotten. |
 /// | a domain attach has taken the domain | It is saved in `ending`, and the transaction first returns the domain. |
@@ -550,7 +555,7 @@ pub struct Txn {
     /// How far the catalog of a domain that is detached or attached has been written or read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub handover: Option<Handover>,
-    /// Set while the current step or job prepares a volume.
+    /// Set while the current step or job is a preparation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preparation: Option<Preparation>,
     /// The placement that the stage before the last one built. Recorded from level 8 on.

@@ -216,6 +216,7 @@ impl Book {
                 self.away.insert(id, away);
             }
             DomainChange::Attach(attach) => self.attached_domain(attach)?,
+            DomainChange::EnableSanlock { .. } | DomainChange::DisableSanlock { .. } => {}
             DomainChange::Forget { .. } => {
                 self.domains.remove(&id);
                 self.disks.retain(|_, disk| disk.domain != id);

@@ -317,6 +317,7 @@ pub fn done(order: &Order) -> Option<Report> {
         | Order::Delete { .. }
         | Order::Project { .. }
         | Order::RenameDomain { .. }
+        | Order::InitLeases { .. }
         | Order::DetachDomain { .. }
         | Order::WriteCatalog { .. }
         | Order::AttachDomain { .. }

@@ -1,0 +1,166 @@
+//! Converts a worker's lockspaces and leases to wire messages, and proposes its lockspace reports.
+
+use super::delivery::deliver;
+use super::reports::BadReport;
+use super::reports::cut_to;
+use crate::consensus::core::Core;
+use crate::consensus::core::Proposed;
+use futures_util::future::BoxFuture;
+use sdm_proto::ids::DomainId;
+use sdm_proto::ids::WorkerId;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::wire::internal::v1;
+use sdm_proto::wire::internal::v1::host_report::State as WireState;
+use sdm_state::Command;
+use sdm_state::State;
+use sdm_state::command::SessionRef;
+use sdm_state::leases;
+use sdm_state::leases::NamedLease;
+use sdm_state::tables::leases::Host;
+use sdm_state::tables::leases::HostState;
+use sdm_state::tables::leases::HostView;
+use sdm_state::tables::leases::LockspaceReports;
+use sdm_state::tables::leases::Membership;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// The bytes of text that are kept of one report, so that it fits into a command even if 1,000 lockspaces fail.
+const TEXTS_BYTES_MAX: usize = 48 << 10;
+
+/// The limit for one message or hint.
+const TEXT_BYTES_MAX: usize = 512;
+
+/// Longer than any reason code.
+const REASON_BYTES_MAX: usize = 64;
+
+/// The pause after a proposal, which limits the log entries that a flapping daemon causes.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// What a worker's lockspaces depend on, besides the domain table. It is cheap to compute after every entry.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct LockspaceInputs {
+    host_id: u32,
+    being_enabled: Vec<(DomainId, u32)>,
+    watched: BTreeSet<(DomainId, u32)>,
+}
+
+impl LockspaceInputs {
+    pub(super) fn of(state: &State, worker: WorkerId) -> Self {
+        Self {
+            host_id: state.workers.get(&worker).map_or(0, |row| row.host_id),
+            being_enabled: leases::new_lockspaces(state).map(|new| (new.domain, new.sanlock.io_timeout_s)).collect(),
+            watched: leases::watched_hosts(state),
+        }
+    }
+
+    /// The lockspaces that the worker is to be in.
+    pub(super) fn lockspaces(&self, state: &State, worker: WorkerId) -> Vec<v1::Lockspace> {
+        let Some(worker) = state.workers.get(&worker).filter(|_| self.host_id > 0) else { return Vec::new() };
+        let owned = leases::lockspaces(state).into_iter().filter(|lockspace| worker.owns_path(lockspace.path));
+        let wire = owned.map(|lockspace| {
+            let watched = self.watched.range((lockspace.domain, 0)..=(lockspace.domain, u32::MAX));
+            v1::Lockspace {
+                domain_id: lockspace.domain.to_string(),
+                path: lockspace.path.to_owned(),
+                host_id: self.host_id,
+                io_timeout_s: lockspace.sanlock.io_timeout_s,
+                watched_host_ids: watched.map(|(_, host_id)| *host_id).collect(),
+            }
+        });
+        wire.collect()
+    }
+}
+
+/// Holds a worker's latest report until it is proposed. Each report is complete, so it replaces the earlier ones.
+#[derive(Debug, Default)]
+pub(super) struct LockspaceQueue {
+    latest: Option<LockspaceReports>,
+    is_proposing: bool,
+}
+
+impl LockspaceQueue {
+    pub(super) fn push(&mut self, reports: LockspaceReports) {
+        self.latest = Some(reports);
+    }
+
+    /// The proposal of the latest report, unless one is in flight or the state already shows the report.
+    pub(super) fn next_delivery(
+        &mut self,
+        core: &Core,
+        worker: WorkerId,
+        session: SessionRef,
+    ) -> Option<BoxFuture<'static, Result<Proposed, Refusal>>> {
+        let reports = if self.is_proposing { None } else { self.latest.take() }?;
+        let view = core.view();
+        let known = &view.state.workers.get(&worker)?.lockspaces;
+        let has_no_lockspace = reports.items.is_empty() && known.items.is_empty();
+        if has_no_lockspace || reports.sequence <= known.sequence {
+            return None;
+        }
+        self.is_proposing = true;
+        let delivery = deliver(core.clone(), Command::ReportLockspaces { session, reports });
+        Some(Box::pin(async move {
+            let answer = delivery.await;
+            tokio::time::sleep(PAUSE).await;
+            answer
+        }))
+    }
+
+    pub(super) fn finished(&mut self) {
+        self.is_proposing = false;
+    }
+}
+
+pub(crate) fn lease(lease: &NamedLease) -> v1::Lease {
+    let (placement, volume) = lease.volume.unzip();
+    v1::Lease {
+        domain_id: lease.domain.to_string(),
+        path: lease.path.clone(),
+        host_id: lease.host.id,
+        generation: lease.host.generation,
+        placement_id: placement.map(|id| id.to_string()).unwrap_or_default(),
+        volume_id: volume.map(|id| id.to_string()).unwrap_or_default(),
+    }
+}
+
+pub(super) fn reports(message: v1::LockspaceReports) -> Result<LockspaceReports, BadReport> {
+    let text_bytes = TEXT_BYTES_MAX.min(TEXTS_BYTES_MAX / (2 * message.items.len().max(1)));
+    let items = message.items.into_iter().map(|item| {
+        let what = "invalid domain id in a lockspace report";
+        let domain: DomainId = item.domain_id.parse().map_err(|source| BadReport::Id { what, source })?;
+        Ok((domain, membership(item, text_bytes)))
+    });
+    Ok(LockspaceReports { sequence: message.sequence, items: items.collect::<Result<_, BadReport>>()? })
+}
+
+fn membership(item: v1::LockspaceReport, text_bytes: usize) -> Membership {
+    if item.joined {
+        let host = Host { id: item.host_id, generation: item.generation, watchdog: item.watchdog };
+        return Membership::Joined {
+            host,
+            watched: item.hosts.iter().map(|host| (host.host_id, view(host))).collect(),
+        };
+    }
+    if item.reason.is_empty() {
+        return Membership::Joining;
+    }
+    Membership::Failed(Box::new(Refusal {
+        class: Class::Precondition,
+        reason: cut_to(REASON_BYTES_MAX, item.reason),
+        message: cut_to(text_bytes, item.message).into(),
+        hint: cut_to(text_bytes, item.hint).into(),
+        blockers: Vec::new(),
+    }))
+}
+
+fn view(host: &v1::HostReport) -> HostView {
+    let state = match host.state() {
+        WireState::Unknown => HostState::Unknown,
+        WireState::Live => HostState::Live,
+        WireState::Silent => HostState::Silent,
+        WireState::Dead => HostState::Dead,
+        WireState::Free => HostState::Free,
+    };
+    HostView { generation: host.generation, state, dead_at_ms: host.dead_in_ms }
+}

@@ -1,0 +1,102 @@
+//! Turns SANLock on and off for a domain, and gives workers their host ids.
+//!
+//! ```text
+//!  enable   initialize the lease files ──▶ a worker joins ──▶ committed
+//!  attach   initialize the lease files ──▶ a worker joins ──▶ it claims the domain under the domain lease
+//! ```
+//! Both are aborted as soon as every worker has failed to join.
+
+use crate::apply::ApplyContext;
+use crate::leases;
+use crate::state::State;
+use crate::tables::catalog::Domain;
+use crate::tables::leases::HOST_ID_MAX;
+use crate::tables::leases::Sanlock;
+use crate::tables::txn::Outcome;
+use crate::tables::txn::Phase;
+use crate::tables::txn::Txn;
+use crate::tables::work::Owner;
+use crate::tables::workers::Worker;
+use sdm_proto::ids::DomainId;
+use std::collections::BTreeSet;
+
+/// A restore skips this many host ids, because the old cluster may have given them out after the backup.
+const HOST_IDS_SKIPPED_AT_RESTORE: u32 = 32;
+
+/// Gives a host id to each live worker without one, if the cluster has a lockspace. Ids are given out in a cycle, so the
+/// id of a removed worker is reused as late as possible.
+pub(in crate::apply) fn give_host_ids(state: &mut State) {
+    if leases::lockspaces(state).is_empty() {
+        return;
+    }
+    let mut taken: BTreeSet<u32> = state.workers.values().map(|worker| worker.host_id).collect();
+    let without: Vec<Worker> =
+        state.workers.values().filter(|row| row.is_live() && row.host_id == 0).cloned().collect();
+    for worker in without {
+        let last = state.meta.last_host_id;
+        let mut cycle = (0..HOST_ID_MAX).map(|step| (last + step) % HOST_ID_MAX + 1);
+        let Some(host_id) = cycle.find(|id| !taken.contains(id)) else { return };
+        taken.insert(host_id);
+        state.meta.last_host_id = host_id;
+        state.put_worker(Worker { host_id, ..worker });
+    }
+}
+
+pub(in crate::apply) fn skip_host_ids(state: &mut State) {
+    if state.meta.last_host_id > 0 {
+        state.meta.last_host_id = (state.meta.last_host_id + HOST_IDS_SKIPPED_AT_RESTORE - 1) % HOST_ID_MAX + 1;
+    }
+}
+
+/// Starts the step that follows the initialization. It waits for a joined worker.
+pub(in crate::apply) fn leases_initialized(state: &mut State, turn: &mut ApplyContext, mut txn: Txn) {
+    if let Some(ending) = txn.ending.clone() {
+        return state.abort(turn, txn.id, ending, false);
+    }
+    txn.preparation = None;
+    state.note(&mut txn, "the lease files are initialized; waiting for a worker to join the lockspace");
+    state.start_step(turn, txn);
+    give_host_ids(state);
+}
+
+/// Aborts the transactions that wait for a lockspace which no worker can join.
+pub(in crate::apply) fn abort_unjoinable(state: &mut State, turn: &mut ApplyContext) {
+    for id in state.index.lockspace_txns.clone() {
+        let owner = Owner::Step(id);
+        let is_waiting = state.work_of(owner).is_some_and(|work| work.attempts == 0);
+        let needed = leases::needed_lockspace(state, owner).filter(|_| is_waiting);
+        if let Some(Err(refusal)) = needed.map(|lockspace| leases::check_joinable(state, lockspace)) {
+            state.abort(turn, id, refusal, false);
+        }
+    }
+}
+
+/// Work that is already assigned has no lease in its row, so it is never fenced through one.
+pub(in crate::apply) fn commit_enable(
+    state: &mut State,
+    turn: &mut ApplyContext,
+    mut txn: Txn,
+    id: DomainId,
+    sanlock: Sanlock,
+) {
+    if let Some(domain) = state.domains.get(&id).cloned() {
+        state.put_domain(Domain { sanlock: Some(sanlock), ..domain });
+    }
+    txn.step = None;
+    state.note(&mut txn, "committed: a worker has joined the lockspace");
+    state.end(turn, txn, Phase::Committed(Outcome { domain: Some(id), ..Outcome::default() }));
+}
+
+/// Hosts will leave the lockspace, which then proves nothing about their earlier writes. So pins lose their leases.
+pub(in crate::apply) fn disable(state: &mut State, turn: &mut ApplyContext, domain: Domain) {
+    for owner in state.index.leased.clone() {
+        let is_here = leases::needed_lockspace(state, owner).is_some_and(|lockspace| lockspace.domain == domain.id);
+        let Some(mut work) = state.work_of(owner).filter(|_| is_here).cloned() else { continue };
+        work.pins_mut().for_each(|pin| pin.lease = None);
+        work.must_take_lease = false;
+        work.unassigned_since_ms = state.meta.clock_ms;
+        state.put_work(owner, work);
+    }
+    state.put_domain(Domain { sanlock: None, ..domain });
+    turn.workers_changed = true;
+}

@@ -1,0 +1,329 @@
+//! Derives from the state which lockspaces a worker joins, which storage lease a piece of work needs, and whether
+//! sanlock can fence a lost worker.
+
+use crate::apply::repaired_volume;
+use crate::state::State;
+use crate::tables::leases::Host;
+use crate::tables::leases::HostState;
+use crate::tables::leases::HostView;
+use crate::tables::leases::Lease;
+use crate::tables::leases::Membership;
+use crate::tables::leases::Sanlock;
+use crate::tables::locks::BLOCKERS_SHOWN;
+use crate::tables::txn::Phase;
+use crate::tables::txn::Preparation;
+use crate::tables::txn::Spec;
+use crate::tables::txn::Txn;
+use crate::tables::txn::domain_spec::DomainChange;
+use crate::tables::work::Owner;
+use crate::tables::workers::Worker;
+use sdm_proto::ids::DomainId;
+use sdm_proto::ids::PlacementId;
+use sdm_proto::ids::VolumeId;
+use sdm_proto::ids::WorkerId;
+use sdm_proto::names::Name;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+
+/// The lockspace of a domain that has SANLock on, or for which a transaction is turning it on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Lockspace<'s> {
+    pub domain: DomainId,
+    pub name: &'s Name,
+    /// The parent of the domain's directory.
+    pub path: &'s str,
+    pub sanlock: Sanlock,
+}
+
+/// A storage lease, with the host that is to hold it.
+#[derive(Clone, Debug, PartialEq)]
+pub struct NamedLease {
+    pub domain: DomainId,
+    /// The parent of the domain's directory.
+    pub path: String,
+    pub host: Host,
+    /// `None` for the domain lease.
+    pub volume: Option<(PlacementId, VolumeId)>,
+}
+
+/// Whether sanlock will fence the lost holder of a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outlook {
+    /// Nothing would stop the host's writes when its lease expires.
+    NoWatchdog,
+    /// No live worker is in the lockspace.
+    NoObserver,
+    /// No worker has observed the host for long enough.
+    Unknown,
+    /// The host is alive.
+    Renews,
+    /// It is fenced at this time on the cluster's clock, unless it renews.
+    Due(u64),
+}
+
+impl Outlook {
+    /// The value in the API.
+    #[must_use]
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::NoWatchdog => "no_watchdog",
+            Self::NoObserver => "no_observer",
+            Self::Unknown => "observing",
+            Self::Renews => "host_renews",
+            Self::Due(_) => "pending",
+        }
+    }
+
+    /// A clause for messages, at the time `now_ms` on the cluster's clock.
+    #[must_use]
+    pub fn describe(self, now_ms: u64) -> String {
+        match self {
+            Self::NoWatchdog => "no automatic fencing, because the host has no watchdog".to_owned(),
+            Self::NoObserver => "no automatic fencing until another worker joins the lockspace".to_owned(),
+            Self::Unknown => "sanlock fences the host automatically if it has stopped renewing its lease".to_owned(),
+            Self::Renews => "no automatic fencing while the host still renews its lease".to_owned(),
+            Self::Due(at_ms) => {
+                let seconds = at_ms.saturating_sub(now_ms).div_ceil(1000).max(1);
+                format!("sanlock fences the host automatically in {seconds} s, unless it renews its lease")
+            }
+        }
+    }
+}
+
+impl Txn {
+    /// The setting with which this transaction turns SANLock on.
+    #[must_use]
+    pub fn enables_sanlock(&self) -> Option<Sanlock> {
+        match &self.spec {
+            Spec::Domain(DomainChange::EnableSanlock { sanlock, .. }) => Some(*sanlock),
+            Spec::Domain(DomainChange::Attach(attach)) => attach.contents.sanlock,
+            _ => None,
+        }
+    }
+
+    /// Whether the transaction has initialized a lockspace that the workers are to join.
+    pub(crate) fn has_lockspace(&self) -> bool {
+        self.enables_sanlock().is_some() && self.phase == Phase::Running && self.preparation.is_none()
+    }
+}
+
+impl Worker {
+    /// Its host, if the worker is live and has joined the domain's lockspace with its own host id.
+    #[must_use]
+    pub fn joined(&self, domain: DomainId) -> Option<Host> {
+        match self.lockspaces.items.get(&domain)? {
+            Membership::Joined { host, .. } => Some(*host).filter(|host| self.is_live() && host.id == self.host_id),
+            Membership::Joining | Membership::Failed(_) => None,
+        }
+    }
+
+    /// Why this live worker cannot join the domain's lockspace. `None` if it has joined or may still join.
+    #[must_use]
+    pub fn join_error(&self, domain: DomainId) -> Option<Refusal> {
+        if self.ignores_limits {
+            let refusal = Refusal::new(Class::Precondition, Reason::WorkerTooOld, "its release has no SANLock support");
+            return Some(refusal.hint("upgrade the worker"));
+        }
+        match self.lockspaces.items.get(&domain)? {
+            Membership::Failed(refusal) => Some((**refusal).clone()),
+            Membership::Joining | Membership::Joined { .. } => None,
+        }
+    }
+}
+
+/// The lockspace that the transaction turns on, whether or not it is initialized yet.
+#[must_use]
+pub fn new_lockspace<'s>(state: &'s State, txn: &'s Txn) -> Option<Lockspace<'s>> {
+    let sanlock = txn.enables_sanlock()?;
+    let Spec::Domain(change) = &txn.spec else { return None };
+    let (name, path) = match change {
+        DomainChange::Attach(attach) => (&attach.name, &attach.path),
+        _ => state.domains.get(&change.domain()).map(|row| (&row.name, &row.path))?,
+    };
+    Some(Lockspace { domain: change.domain(), name, path, sanlock })
+}
+
+/// The lockspaces of running transactions that turn SANLock on.
+pub fn new_lockspaces(state: &State) -> impl Iterator<Item = Lockspace<'_>> {
+    let txns = state.index.lockspace_txns.iter().filter_map(|id| state.txns.get(id));
+    txns.filter_map(|txn| new_lockspace(state, txn))
+}
+
+/// The lockspace of a domain that has SANLock on.
+#[must_use]
+pub fn enabled(state: &State, domain: DomainId) -> Option<Lockspace<'_>> {
+    let row = state.domains.get(&domain)?;
+    Some(Lockspace { domain, name: &row.name, path: &row.path, sanlock: row.sanlock? })
+}
+
+/// Like [`enabled`], or a lockspace that a transaction is turning on.
+#[must_use]
+pub fn lockspace(state: &State, domain: DomainId) -> Option<Lockspace<'_>> {
+    enabled(state, domain).or_else(|| new_lockspaces(state).find(|found| found.domain == domain))
+}
+
+/// All lockspaces, by domain id. A worker joins those whose path it owns.
+#[must_use]
+pub fn lockspaces(state: &State) -> Vec<Lockspace<'_>> {
+    let on = state.domains.values().filter_map(|row| enabled(state, row.id));
+    let all: BTreeMap<_, _> = on.chain(new_lockspaces(state)).map(|found| (found.domain, found)).collect();
+    all.into_values().collect()
+}
+
+/// The live workers that are to join the lockspace.
+pub fn joiners<'s>(state: &'s State, lockspace: Lockspace<'s>) -> impl Iterator<Item = &'s Worker> {
+    state.workers.values().filter(move |worker| worker.is_live() && worker.owns_path(lockspace.path))
+}
+
+/// The lockspace that the worker of the next attempt must have joined.
+#[must_use]
+pub fn needed_lockspace(state: &State, owner: Owner) -> Option<Lockspace<'_>> {
+    match owner {
+        Owner::Describe(domain) => enabled(state, domain),
+        Owner::Step(id) => {
+            let txn = state.txns.get(&id)?;
+            match &txn.spec {
+                _ if txn.preparation == Some(Preparation::InitLeases) || txn.reads_catalog() => None,
+                // Reading a size needs the lease only as proof that an earlier writer has stopped.
+                _ if txn.measures && !txn.step.as_ref()?.must_take_lease => None,
+                Spec::Domain(change) => new_lockspace(state, txn).or_else(|| enabled(state, change.domain())),
+                _ => enabled(state, state.placements.get(&written_volume(state, txn)?.0)?.domain),
+            }
+        }
+        Owner::Job(_) | Owner::Deletion(_) | Owner::Projection(_) => None,
+    }
+}
+
+/// The volume that the transaction changes in place.
+fn written_volume(state: &State, txn: &Txn) -> Option<(PlacementId, VolumeId)> {
+    let (disk, volume) = match txn.spec {
+        Spec::ResizeDisk { disk, .. } => (disk, state.chain(disk).last()?),
+        Spec::DeleteSnapshot { disk, volume, in_place: true } => (disk, state.child_in_chain(disk, volume)?),
+        Spec::CreateSnapshot { disk, .. } | Spec::CloneLinked { disk, .. } => (disk, repaired_volume(state, txn)?),
+        _ => return None,
+    };
+    Some((state.disks.get(&disk)?.placement, volume.id))
+}
+
+/// The lease of an attempt that is assigned to this worker now.
+pub(crate) fn lease_for(state: &State, owner: Owner, worker: WorkerId) -> Option<Lease> {
+    let domain = needed_lockspace(state, owner)?.domain;
+    let txn = state.txn_of(owner).and_then(|id| state.txns.get(&id));
+    // The last step of enabling only waits for a joined worker, and writes nothing.
+    if txn.is_some_and(|txn| matches!(txn.spec, Spec::Domain(DomainChange::EnableSanlock { .. }))) {
+        return None;
+    }
+    Some(Lease { domain, host: state.workers.get(&worker)?.joined(domain)? })
+}
+
+/// Adds the resource to a lease of this work.
+#[must_use]
+pub fn named(state: &State, owner: Owner, lease: Lease) -> Option<NamedLease> {
+    let path = lockspace(state, lease.domain)?.path.to_owned();
+    let txn = state.txn_of(owner).and_then(|id| state.txns.get(&id));
+    Some(NamedLease {
+        domain: lease.domain,
+        path,
+        host: lease.host,
+        volume: txn.and_then(|txn| written_volume(state, txn)),
+    })
+}
+
+/// Each worker that may be writing under a lease, with the work and the lease.
+pub fn holders(state: &State) -> impl Iterator<Item = (Owner, WorkerId, Lease)> + '_ {
+    let works = state.index.leased.iter().filter_map(|owner| Some((*owner, state.work_of(*owner)?)));
+    works.flat_map(|(owner, work)| {
+        let current = work.in_place_writer().or_else(|| work.attempt.as_ref().map(|at| (at.worker, at.lease)));
+        let late = work.late.iter().map(|pin| (pin.worker, pin.lease));
+        current.into_iter().chain(late).filter_map(move |(worker, lease)| Some((owner, worker, lease?)))
+    })
+}
+
+/// The [`holders`] whose worker is lost.
+pub fn lost_holders(state: &State) -> impl Iterator<Item = (Owner, WorkerId, Lease)> + '_ {
+    holders(state).filter(|(_, worker, _)| state.workers.get(worker).is_some_and(|row| !row.is_live()))
+}
+
+/// The hosts that workers report on, as lockspace and host id. Only lost holders are watched, so a lost worker without
+/// such work causes no log entries.
+#[must_use]
+pub fn watched_hosts(state: &State) -> BTreeSet<(DomainId, u32)> {
+    lost_holders(state).map(|(_, _, lease)| (lease.domain, lease.host.id)).collect()
+}
+
+/// What each live, joined worker sees of the lease's host.
+pub(crate) fn views(state: &State, lease: Lease) -> impl Iterator<Item = (&Worker, HostView)> {
+    let joined = state.workers.values().filter(move |worker| worker.joined(lease.domain).is_some());
+    joined.filter_map(move |worker| match worker.lockspaces.items.get(&lease.domain)? {
+        Membership::Joined { watched, .. } => Some((worker, *watched.get(&lease.host.id)?)),
+        Membership::Joining | Membership::Failed(_) => None,
+    })
+}
+
+/// Whether a worker that takes work has joined the domain's lockspace.
+#[must_use]
+pub fn has_joined_worker(state: &State, domain: DomainId) -> bool {
+    state.workers.values().any(|worker| worker.takes_work() && worker.joined(domain).is_some())
+}
+
+#[must_use]
+pub fn outlook(state: &State, lease: Lease) -> Outlook {
+    let current = || views(state, lease).map(|(_, view)| view).filter(|view| view.generation == lease.host.generation);
+    if !lease.host.watchdog {
+        Outlook::NoWatchdog
+    } else if !state.workers.values().any(|worker| worker.joined(lease.domain).is_some()) {
+        Outlook::NoObserver
+    } else if current().any(|view| view.state == HostState::Live) {
+        Outlook::Renews
+    } else {
+        current().map(|view| view.dead_at_ms).filter(|at_ms| *at_ms > 0).min().map_or(Outlook::Unknown, Outlook::Due)
+    }
+}
+
+/// The outlook for a transaction that waits for a lost worker which holds a lease.
+#[must_use]
+pub fn outlook_of(state: &State, txn: &Txn) -> Option<Outlook> {
+    let (worker, lease) = txn.step.as_ref().filter(|_| !txn.phase.is_final())?.in_place_writer()?;
+    lease.filter(|_| state.workers.get(&worker).is_some_and(|row| !row.is_live())).map(|lease| outlook(state, lease))
+}
+
+/// The start of a hint that offers confirm-down for this transaction. It is empty if no lease applies.
+#[must_use]
+pub fn fencing_prefix(state: &State, txn: &Txn) -> String {
+    outlook_of(state, txn).map(|outlook| format!("{}; ", outlook.describe(state.meta.clock_ms))).unwrap_or_default()
+}
+
+/// Refuses if each worker that could work in the lockspace has failed to join it. The first failure gives the reason
+/// code and the hint.
+pub fn check_joinable(state: &State, lockspace: Lockspace<'_>) -> Result<(), Refusal> {
+    let candidates = joiners(state, lockspace).filter(|worker| worker.takes_work());
+    let errors = candidates.map(|worker| Some((&worker.identity.name, worker.join_error(lockspace.domain)?)));
+    let errors = errors.collect::<Option<Vec<_>>>().unwrap_or_default();
+    let Some((worker, first)) = errors.first() else { return Ok(()) };
+    let name = lockspace.name;
+    let message =
+        format!("no worker can join the sanlock lockspace of domain {name}: worker {worker}: {}", first.message);
+    let fix = if first.hint.is_empty() { "check sanlock on that host".to_owned() } else { first.hint.to_string() };
+    let otherwise = match state.domains.get(&lockspace.domain) {
+        Some(row) if row.sanlock.is_some() => format!("; to work without leases: sdm domain sanlock disable {name}"),
+        Some(_) => format!("; then: sdm domain sanlock enable {name}"),
+        None => "; or attach the domain with --no-sanlock".to_owned(),
+    };
+    let refusal = Refusal { message: message.into(), ..first.clone() }.hint(fix + &otherwise);
+    Err(errors.iter().skip(1).take(BLOCKERS_SHOWN).fold(refusal, |refusal, (worker, error)| {
+        refusal.blocker("worker", worker.as_str(), format!("{} [{}]", error.message, error.reason))
+    }))
+}
+
+/// Refuses a transaction that needs a lease which no worker can take.
+pub(crate) fn check_start(state: &State, txn: &Txn) -> Result<(), Refusal> {
+    let domain = match &txn.spec {
+        Spec::Domain(DomainChange::Rename { domain, .. } | DomainChange::Detach { domain }) => Some(*domain),
+        _ => written_volume(state, txn).and_then(|(placement, _)| state.domain_of_placement(placement)),
+    };
+    let needed = new_lockspace(state, txn).or_else(|| enabled(state, domain?));
+    needed.map_or(Ok(()), |lockspace| check_joinable(state, lockspace))
+}
