@@ -176,6 +176,7 @@ impl Sample {
             file_system: format!("fs-{domain}"),
             sequence: self.index,
             seen_ms: 0,
+            ownership: None,
         };
         let items = vec![DomainReport { domain: self.domain(domain).id, sight }];
         self.apply(Command::ReportDomains { session: self.session(label), items });
@@ -220,7 +221,12 @@ impl Sample {
 
     /// Begins creating a domain.
     pub(crate) fn begin_domain(&mut self, domain: &str) -> TxnId {
-        self.begin(Spec::CreateDomain { name: name(domain), path: format!("/srv/{domain}"), local: false })
+        self.begin(Spec::CreateDomain {
+            name: name(domain),
+            path: format!("/srv/{domain}"),
+            local: false,
+            ownership: Default::default(),
+        })
     }
 
     /// Begins creating a 1 MiB raw disk in nfs1.

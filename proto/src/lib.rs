@@ -3,6 +3,7 @@
 //! Plain values, which are all that the state crate may use:
 //! - `ids`, `names`, `token`, `request_id`: identifiers and fencing tokens.
 //! - `principal`: the roles and names in certificates.
+//! - `ownership`: the owner, group and mode of a domain's files.
 //! - `refusal`, `reason`, `text`: errors, their stable codes, and display text.
 //! - `human`: sizes, durations and times as people read them.
 //! - `limits`: sizes and timeouts that several crates must agree on.
@@ -35,6 +36,7 @@ pub mod metrics;
 pub mod names;
 #[cfg(feature = "grpc")]
 pub mod net;
+pub mod ownership;
 pub mod principal;
 pub mod reason;
 #[cfg(feature = "grpc")]

@@ -163,6 +163,8 @@ pub enum Reason {
     BadObject,
     /// An internal error caused the source file to be read out of order or incompletely.
     BadOrder,
+    /// The owner or mode for a domain is not valid, or the worker's host does not know the user or group.
+    BadOwnership,
     /// The page token does not belong to this list.
     BadPageToken,
     /// The path is not absolute, not normalized or too long.
@@ -633,6 +635,8 @@ pub enum Reason {
     PipeClosed,
     /// An assignment names a path outside the prefixes that the worker may access.
     OutOfReach,
+    /// The owner, group or mode of a file or directory can keep QEMU or workers out.
+    OwnershipWrong,
     /// The domain's path does not exist on the worker's host.
     PathMissing,
     /// A disk's directory is missing from storage.
@@ -769,6 +773,8 @@ pub enum Reason {
     StateDiverged,
     /// The worker stopped the operation before it finished.
     Stopped,
+    /// The worker's user may not access a file or directory, or cannot give new files the domain's ownership.
+    StorageAccessDenied,
     /// I/O on the domain did not complete in time.
     StorageHangs,
     /// The file system lacks a feature that the operation needs.
@@ -883,7 +889,7 @@ pub enum Reason {
     UnknownName,
     /// The connection failed or broke, or no member answered.
     Unreachable,
-    /// A check could not read the storage.
+    /// The worker could not read a file, for lack of permission or because the storage failed. The data may be intact.
     Unreadable,
     /// The command line is invalid.
     Usage,

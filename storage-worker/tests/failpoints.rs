@@ -15,9 +15,19 @@ use fixture::placement_path;
 use fixture::root;
 use sdm_proto::failpoint;
 use sdm_storage_worker::domain::VolumeMetadata;
+use sdm_storage_worker::driver::DomainDriver;
+use sdm_storage_worker::driver::DomainFile;
+use sdm_storage_worker::driver::EntryPath;
+use sdm_storage_worker::driver::FileStorage;
+use sdm_storage_worker::driver::OpenHow;
+use sdm_storage_worker::driver::Storage;
 use sdm_storage_worker::execute::run;
+use sdm_storage_worker::order::CheckPlacements;
 use sdm_storage_worker::order::DetachDomain;
 use sdm_storage_worker::order::DomainRoot;
+use sdm_storage_worker::order::Done;
+use sdm_storage_worker::order::ExpectedPlacement;
+use sdm_storage_worker::order::FindingReason;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::order::Ports;
@@ -85,6 +95,63 @@ async fn a_full_file_system_is_refused_and_leaves_nothing() {
     failpoint::disarm("storage.write");
     assert_eq!(fixture::refusal(outcome).code.as_ref(), "NO_SPACE");
     assert!(names(&domain).is_empty());
+}
+
+/// On NFS, the first lookup of an open can find a file that another host has replaced.
+#[tokio::test]
+async fn an_open_finds_the_file_that_replaced_the_one_it_looked_up() {
+    let _turn = TURN.lock().await;
+    // The second and third calls are the opens with and without the page cache.
+    for call in [2, 3] {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let (old, new) = (directory.path().join("old"), directory.path().join("new"));
+        std::fs::write(&old, "old").and_then(|()| std::fs::write(&new, "newer")).expect("two files");
+        let driver = FileStorage.open_root(directory.path()).await.expect("it opens");
+        assert!(failpoint::arm(&format!("storage.open=pause@{call}")));
+        let other_host = std::thread::spawn(move || {
+            while !failpoint::is_paused("storage.open") {
+                std::thread::yield_now();
+            }
+            let replaced = std::fs::rename(new, old);
+            failpoint::disarm("storage.open");
+            replaced
+        });
+        let file = driver.open(&EntryPath::parse("old").expect("a name"), OpenHow::READ_VOLUME).await;
+        other_host.join().expect("no panic").expect("the file is replaced");
+        assert_eq!(file.expect("it opens").stat().expect("its size").bytes, 5);
+    }
+}
+
+#[tokio::test]
+async fn a_check_calls_a_file_unreadable_whichever_read_fails() {
+    let _turn = TURN.lock().await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = new_domain(directory.path()).await;
+    let Order::CreateDisk(made) = create(&domain) else { unreachable!() };
+    placed(run(create(&domain), Ports::silent()).await);
+    let made = made.placement;
+    let expected = ExpectedPlacement {
+        placement: made.placement,
+        token: made.token,
+        volumes: made.volumes,
+        disk_name: made.disk_name,
+    };
+    let order = CheckPlacements { domain, placements: vec![expected], hashes: true, writers: false, ownership: true };
+    let mut unreadable = 0;
+    for call in 1.. {
+        assert!(failpoint::arm(&format!("storage.read=eio@{call}")));
+        let outcome = run(Order::CheckPlacements(order.clone()), Ports::silent()).await;
+        failpoint::disarm("storage.read");
+        match outcome {
+            Outcome::Done(Done::Checked(report)) if report.findings.is_empty() => break,
+            Outcome::Done(Done::Checked(report)) => {
+                assert!(report.findings.iter().all(|found| found.reason == FindingReason::Unreadable), "{report:?}");
+                unreadable += 1;
+            }
+            outcome => assert!(matches!(outcome, Outcome::Failed(_)) && unreadable == 0 && call < 100, "{outcome:?}"),
+        }
+    }
+    assert!(unreadable >= 3, "the mark, the volume and its .meta file are read");
 }
 
 /// Runs in the child until its failpoint kills it.

@@ -124,6 +124,7 @@ impl TxnClient {
             name: name.to_owned(),
             path: format!("/nobody/reaches/{name}"),
             local: true,
+            ..Default::default()
         };
         let call = |channel| {
             let request = request.clone();

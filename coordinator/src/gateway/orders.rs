@@ -41,7 +41,10 @@ pub(super) fn domain(target: &Target) -> v1::DomainTarget {
 
 fn order(order: &Order) -> WireOrder {
     match order {
-        Order::CreateDomain { target, name, dot_name } => WireOrder::CreateDomain(v1::CreateDomainOrder {
+        Order::CreateDomain { target, ownership, name, dot_name } => WireOrder::CreateDomain(v1::CreateDomainOrder {
+            owner: ownership.user.clone(),
+            group: ownership.group.clone(),
+            mode: ownership.mode,
             domain: Some(domain(target)),
             name: name.clone(),
             dot_name: dot_name.clone(),

@@ -4,6 +4,7 @@
 use super::catalog_findings::mark_changed_disks_illegal;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::limits;
+use sdm_proto::ownership::Ownership;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -127,6 +128,7 @@ pub(super) fn domain(message: v1::DomainReport) -> Result<DomainReport, BadRepor
     });
     let sight = DomainProbe {
         error,
+        ownership: message.ownership.map(|found| Ownership { uid: found.uid, gid: found.gid, mode: found.mode }),
         total_bytes: message.total_bytes,
         free_bytes: message.free_bytes,
         file_system: cut_to(ITEM_BYTES_MAX, message.file_system_id),
@@ -314,6 +316,7 @@ mod tests {
                 free_bytes: 5,
                 file_system_id: "fs".into(),
                 sequence: 3,
+                ..Default::default()
             };
             domain(report).unwrap().sight.error
         };

@@ -20,6 +20,7 @@ pub(crate) fn domain(state: &State, domain: &Domain, totals: &DomainTotals, now_
         r#type: "file".to_owned(),
         path: domain.path.clone(),
         local: domain.local,
+        ownership: reaching().find_map(|worker| worker.domains.get(&domain.id)?.ownership).map(Into::into),
         state: state_word(state, domain).to_owned(),
         state_reason: if reachable { String::new() } else { why_unreachable(state, domain) },
         total_bytes: space.map_or(0, |sight| sight.total_bytes),

@@ -38,8 +38,13 @@ fn link(cluster: &Cluster, member: &str) -> Link {
 }
 
 async fn ask_for_domain(cluster: &Cluster, member: &str, name: &str) -> String {
-    let request =
-        v1::CreateDomainRequest { header: None, name: name.into(), path: format!("/srv/{name}"), local: true };
+    let request = v1::CreateDomainRequest {
+        header: None,
+        name: name.into(),
+        path: format!("/srv/{name}"),
+        local: true,
+        ..Default::default()
+    };
     let asked = DomainServiceClient::new(link(cluster, member)).create_domain(request).await;
     asked.unwrap().into_inner().transaction.unwrap().id
 }

@@ -13,8 +13,13 @@ use stage::worker::hello;
 use stage::worker::success;
 
 async fn ask_for_domain(stage: &Stage, name: &str) -> String {
-    let request =
-        v1::CreateDomainRequest { header: None, name: name.into(), path: format!("/srv/{name}"), local: true };
+    let request = v1::CreateDomainRequest {
+        header: None,
+        name: name.into(),
+        path: format!("/srv/{name}"),
+        local: true,
+        ..Default::default()
+    };
     stage.domains().create_domain(request).await.unwrap().into_inner().transaction.unwrap().id
 }
 

@@ -120,6 +120,7 @@ impl Operations {
             file_system: domain.to_string(),
             sequence: 1,
             seen_ms: 0,
+            ownership: None,
         };
         let items = self.domains.iter().map(|domain| DomainReport { domain: *domain, sight: sight(domain) }).collect();
         self.timed("domains", Command::ReportDomains { session: self.worker, items });

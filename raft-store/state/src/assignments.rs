@@ -25,6 +25,7 @@ use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::ownership::OwnershipRequest;
 use sdm_proto::token::Token;
 
 /// One attempt that a worker must run.
@@ -78,6 +79,7 @@ pub enum Order {
     /// Make a domain.
     CreateDomain {
         target: Target,
+        ownership: OwnershipRequest,
         name: String,
         /// The temporary directory name during the build.
         dot_name: String,
@@ -339,7 +341,8 @@ impl State {
                 };
                 Some(Order::InitLeases { target, io_timeout_s: txn.enables_sanlock()?.io_timeout_s })
             }
-            Spec::CreateDomain { name, path, local } => Some(Order::CreateDomain {
+            Spec::CreateDomain { name, path, local, ownership } => Some(Order::CreateDomain {
+                ownership: ownership.clone(),
                 target: Target { domain: attempt.token.domain(cluster), path: path.clone(), local: *local },
                 name: name.to_string(),
                 dot_name: attempt.token.dot_name(cluster),

@@ -41,6 +41,9 @@ pub const JOB_CONTROL_LEVEL: u32 = 8;
 /// The level from which domains can use SANLock.
 pub const SANLOCK_LEVEL: u32 = 8;
 
+/// The level from which a new domain can be given an owner and a mode, and probes record them.
+pub const OWNERSHIP_LEVEL: u32 = 8;
+
 /// The level from which disks have labels.
 pub const LABEL_LEVEL: u32 = 8;
 
@@ -78,6 +81,9 @@ impl Command {
             }
             Self::ReportLockspaces { .. } => SANLOCK_LEVEL,
             Self::Begin(begin) if concerns_sanlock(&begin.spec) => SANLOCK_LEVEL,
+            Self::Begin(begin) if matches!(&begin.spec, Spec::CreateDomain { ownership, .. } if !ownership.is_default()) => {
+                OWNERSHIP_LEVEL
+            }
             Self::RecordAudit { .. } => AUDIT_LEVEL,
             Self::Begin(begin) if matches!(begin.spec, Spec::ChangeSetting { .. }) => SETTINGS_LEVEL,
             Self::Certificates(_) => CERTIFICATE_LEVEL,

@@ -19,6 +19,10 @@ pub struct DomainView {
     pub path: String,
     /// Whether the path need not be a mount point.
     pub local: bool,
+    /// The user id, the group id and the octal mode that new files get; null until a worker reports them.
+    pub owner: Option<u32>,
+    pub group: Option<u32>,
+    pub mode: Option<String>,
     /// reachable or unreachable.
     pub state: String,
     /// Why the domain is unreachable; empty otherwise.
@@ -68,6 +72,9 @@ impl From<v1::Domain> for DomainView {
             r#type: domain.r#type,
             path: domain.path,
             local: domain.local,
+            owner: domain.ownership.as_ref().map(|ownership| ownership.uid),
+            group: domain.ownership.as_ref().map(|ownership| ownership.gid),
+            mode: domain.ownership.as_ref().map(|ownership| format!("{:04o}", ownership.mode)),
             state: domain.state,
             state_reason: domain.state_reason,
             total_bytes: domain.total_bytes,
@@ -165,6 +172,9 @@ impl Fields for DomainView {
             ("type", self.r#type.clone()),
             ("path", format!("{}{}", self.path, if self.local { "   (local: no mount point needed)" } else { "" })),
             ("state", format!("{}   {}", self.state, self.why())),
+            ("owner", or_dash(&self.owner.map(|uid| uid.to_string()).unwrap_or_default())),
+            ("group", or_dash(&self.group.map(|gid| gid.to_string()).unwrap_or_default())),
+            ("mode", or_dash(self.mode.as_deref().unwrap_or_default())),
             ("provisioned", bytes_text(self.provisioned_bytes)),
             ("allocated", bytes_text(self.allocated_bytes)),
             ("free", format!("{} of {}{}", self.free_text(), self.total_text(), self.age_text())),

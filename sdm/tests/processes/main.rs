@@ -52,6 +52,7 @@ mod operations_each;
 mod operations_killed;
 mod operations_refused;
 mod ovirt;
+mod ownership;
 mod python_example;
 mod release;
 mod restart;

@@ -36,6 +36,7 @@ use crate::order::SentVolume;
 use crate::order::Source;
 use crate::order::SourceVolume;
 use crate::order::WriteCatalog;
+use sdm_proto::ownership::OwnershipRequest;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::assignment::Order as WireOrder;
 use std::path::PathBuf;
@@ -99,6 +100,7 @@ impl AssignmentReader<'_> {
                 token: assignment.token.clone(),
                 dot_name: order.dot_name.clone(),
                 mounting: mounting(order.domain.as_ref()),
+                ownership: OwnershipRequest { user: order.owner.clone(), group: order.group.clone(), mode: order.mode },
                 description: order.name.clone(),
             }),
             WireOrder::CreateDisk(order) => Order::CreateDisk(CreateDisk {

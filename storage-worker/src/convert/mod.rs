@@ -16,5 +16,6 @@ pub(crate) mod volume_spec;
 pub(crate) use allowed_paths::AllowedPaths;
 pub(crate) use assignment::InvalidAssignment;
 pub(crate) use report::finding;
+pub(crate) use report::ownership_finding;
 pub(crate) use report::refusal_by_storage;
 pub(crate) use volume_spec::expected_placement;

@@ -127,6 +127,17 @@ pub(crate) fn finding(finding: order::Finding) -> wire::PlacementFinding {
         words: finding.words,
         projection_mends: finding.reason == order::FindingReason::MetadataWrong,
         foreign_volume: finding.reason == order::FindingReason::UnknownVolume,
+        ..Default::default()
+    }
+}
+
+pub(crate) fn ownership_finding(finding: order::OwnershipFinding) -> wire::PlacementFinding {
+    wire::PlacementFinding {
+        placement_id: finding.placement.map(|placement| placement.to_string()).unwrap_or_default(),
+        reason: Reason::OwnershipWrong.into(),
+        words: finding.words,
+        hint: finding.hint,
+        ..Default::default()
     }
 }
 
@@ -143,8 +154,14 @@ pub(crate) fn refusal_by_storage(refusal: order::Refusal) -> Refusal {
 }
 
 /// Refusals that say something about one host's view of a domain.
-const HOST_SPECIFIC: [Reason; 5] =
-    [Reason::PathMissing, Reason::NotADirectory, Reason::NotWritable, Reason::NotAMountPoint, Reason::DomainMissing];
+const HOST_SPECIFIC: [Reason; 6] = [
+    Reason::PathMissing,
+    Reason::StorageAccessDenied,
+    Reason::NotADirectory,
+    Reason::NotWritable,
+    Reason::NotAMountPoint,
+    Reason::DomainMissing,
+];
 
 /// Refusals to run an order without its lease. They also depend on the host and the moment.
 const LEASE_FAILURES: [Reason; 4] =
@@ -195,7 +212,7 @@ fn class(code: Reason) -> Class {
     match code {
         Reason::PathMissing | Reason::PlacementMissing => Class::NotFound,
         Reason::DomainPathInUse => Class::Conflict,
-        Reason::NotWritable => Class::Denied,
+        Reason::NotWritable | Reason::StorageAccessDenied => Class::Denied,
         Reason::NoSpace => Class::Exhausted,
         _ if LEASE_FAILURES.contains(&code) => Class::Unavailable,
         Reason::Qcow2Unsupported | Reason::StorageUnsupported => Class::Unsupported,
@@ -217,6 +234,7 @@ fn class(code: Reason) -> Class {
         | Reason::CatalogChanged
         | Reason::HashMismatch => Class::Precondition,
         Reason::BadPath
+        | Reason::BadOwnership
         | Reason::StreamInvalid
         | Reason::SizeInvalid
         | Reason::SizeMismatch

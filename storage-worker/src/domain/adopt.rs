@@ -174,6 +174,7 @@ mod tests {
             dot_name: ".sdm-1-5-0".to_owned(),
             mounting: Mounting::Local,
             description: "fast".to_owned(),
+            ownership: Default::default(),
         };
         create_domain(&FileStorage, &order).await.expect("made");
         directory

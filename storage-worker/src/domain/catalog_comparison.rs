@@ -6,7 +6,6 @@ use serde::de::IgnoredAny;
 use uuid::Uuid;
 
 use crate::driver::DomainDriver;
-use crate::driver::StorageErrorKind;
 use crate::order::Finding;
 use crate::order::FindingReason;
 use crate::order::FoundVolume;
@@ -72,9 +71,8 @@ pub(super) async fn compare_catalog<D: DomainDriver>(
     for disk in &contents.disks {
         let difference = match compare_disk(domain, disk, &contents.volumes).await {
             Ok(difference) => difference,
-            Err(error) if error.is_storage(StorageErrorKind::Io) || error.is_storage(StorageErrorKind::Stale) => {
-                return Err(error);
-            }
+            // A finding would make the disk illegal.
+            Err(error) if error.is_unreadable() => return Err(error),
             Err(error) => Some((FindingReason::Unreadable, error.to_string())),
         };
         findings.extend(difference.map(|(reason, words)| Finding {

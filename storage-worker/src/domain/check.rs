@@ -30,6 +30,7 @@ use super::DomainError;
 use super::Legality;
 use super::names::PlacementFile;
 use super::names::volume_of;
+use super::ownership_check::check_ownership;
 use super::write_meta::has_other_chain;
 use super::write_meta::read_metadata;
 
@@ -59,6 +60,9 @@ pub async fn check_placements<D: DomainDriver>(
             Err(DomainError::Storage(error)) if error.is(StorageErrorKind::Stale) => return Err(error.into()),
             Err(error) => check.find(None, FindingReason::Unreadable, error.to_string()),
         }
+    }
+    if order.ownership {
+        report.ownership = check_ownership(domain, &order.placements).await?;
     }
     Ok((!cancel.is_set()).then_some(report))
 }
@@ -159,6 +163,7 @@ impl<D: DomainDriver> Check<'_, D> {
                     }
                     header.virtual_bytes
                 }
+                Err(qcow2::Qcow2Error::Storage(error)) => return Err(error.into()),
                 Err(error) => {
                     self.find(Some(spec.volume), FindingReason::FormatWrong, error.to_string());
                     return Ok(());

@@ -7,6 +7,8 @@ use crate::driver::EntryPath;
 use crate::driver::OpenHow;
 use crate::driver::Storage;
 use crate::driver::StorageErrorKind;
+use crate::driver::group_id;
+use crate::driver::user_id;
 use crate::order::CreateDomain;
 use crate::order::DomainReport;
 use crate::order::DomainRoot;
@@ -22,6 +24,7 @@ use super::delete_domain::remove_domain_directory;
 use super::metadata::DEFAULT_ALIGNMENT_BYTES;
 use super::metadata::DEFAULT_BLOCK_BYTES;
 use super::names::MARK;
+use super::names::is_plain_uuid;
 use super::open::Owner;
 use super::open::open_path;
 use super::open::read_owner;
@@ -48,9 +51,23 @@ pub async fn create_domain<S: Storage>(storage: &S, order: &CreateDomain) -> Res
     if root.path.to_str().is_none_or(|path| path.chars().any(char::is_control)) {
         return Err(DomainError::PathUnprintable(root.path.clone()));
     }
-    let driver = open_path(storage, &root.path).await?;
+    create(storage, order, &dot).await.map_err(|error| match error {
+        DomainError::Storage(source)
+            if source.is(StorageErrorKind::AccessDenied) || source.is(StorageErrorKind::ReadOnly) =>
+        {
+            DomainError::NotWritable { path: root.path.clone(), source }
+        }
+        error => error,
+    })
+}
+
+async fn create<S: Storage>(storage: &S, order: &CreateDomain, dot: &DotName) -> Result<DomainReport, DomainError> {
+    let (root, wanted) = (&order.domain, &order.ownership);
+    let (uid, gid) = (resolve("user", &wanted.user, user_id)?, resolve("group", &wanted.group, group_id)?);
+    let mut driver = open_path(storage, &root.path).await?;
     require_mounting(&driver, &root.path, order.mounting).await?;
     let is_made = refuse_other_domains(&driver, order).await?;
+    driver.request_ownership(uid, gid, if wanted.mode == 0 { FILE_MODE } else { wanted.mode });
     if !is_made {
         let staged = EntryPath::root().join(dot.as_str())?;
         build(&driver, &staged, order).await?;
@@ -58,6 +75,12 @@ pub async fn create_domain<S: Storage>(storage: &S, order: &CreateDomain) -> Res
     }
     driver.sync_directory(&EntryPath::root()).await?;
     report(&driver).await
+}
+
+/// The id of a user or group; `None` for an empty name.
+fn resolve(kind: &'static str, name: &str, id_of: fn(&str) -> Option<u32>) -> Result<Option<u32>, DomainError> {
+    let unknown = || DomainError::UnknownAccount { kind, name: name.to_owned() };
+    (!name.is_empty()).then(|| id_of(name).ok_or_else(unknown)).transpose()
 }
 
 /// Publishes the domain and then checks the path again, because a concurrent creation may reach the same directory by
@@ -91,7 +114,7 @@ async fn refuse_other_domains<D: DomainDriver>(driver: &D, order: &CreateDomain)
             Ok(Some(owner)) => owner,
             Ok(None) => continue,
             // Another user's directory (`lost+found`) or another mount is not a domain on this file system.
-            Err(error) if error.is_storage(StorageErrorKind::AccessDenied) => continue,
+            Err(error) if error.is_storage(StorageErrorKind::AccessDenied) && !is_plain_uuid(&entry.name) => continue,
             Err(DomainError::Storage(error)) if matches!(error.kind, StorageErrorKind::UnexpectedEntry(_)) => continue,
             Err(DomainError::Corrupt { .. }) => {
                 return Err(DomainError::Foreign { path: order.domain.path.clone(), domain: entry.name });
@@ -133,12 +156,7 @@ async fn build<D: DomainDriver>(driver: &D, staged: &EntryPath, order: &CreateDo
     // Remove what an interrupted attempt of this step left.
     remove_domain_directory(driver, staged).await?;
     let root = &order.domain;
-    driver.create_directory(staged, DIRECTORY_MODE).await.map_err(|source| match source.kind {
-        StorageErrorKind::AccessDenied | StorageErrorKind::ReadOnly => {
-            DomainError::NotWritable { path: root.path.clone(), source }
-        }
-        _ => DomainError::Storage(source),
-    })?;
+    driver.create_directory(staged, DIRECTORY_MODE).await?;
     let dom_md = staged.join("dom_md")?;
     driver.create_directory(&dom_md, DIRECTORY_MODE).await?;
     driver.create_directory(&staged.join("images")?, DIRECTORY_MODE).await?;
@@ -195,6 +213,7 @@ mod tests {
             dot_name: format!(".sdm-1-{number}-0"),
             mounting: Mounting::Local,
             description: "fast".to_owned(),
+            ownership: Default::default(),
         }
     }
 

@@ -31,6 +31,8 @@ pub enum DomainError {
         #[source]
         source: StorageError,
     },
+    #[error("the worker's host has no {kind} named `{name}`")]
+    UnknownAccount { kind: &'static str, name: String },
     /// The path cannot be stored on one line of `metadata`.
     #[error("the path `{}` contains characters that cannot be stored in a domain's metadata", .0.display())]
     PathUnprintable(PathBuf),
@@ -134,6 +136,11 @@ pub enum DomainError {
 }
 
 impl DomainError {
+    /// Whether the storage could not be read, so that nothing may be concluded about its contents.
+    pub fn is_unreadable(&self) -> bool {
+        matches!(self, Self::Storage(error) if error.is_unreadable())
+    }
+
     pub fn is_storage(&self, kind: StorageErrorKind) -> bool {
         matches!(self, Self::Storage(error) if error.is(kind))
     }

@@ -184,10 +184,8 @@ async fn kind_of<D: DomainDriver>(
         found => found,
     };
     match found {
-        // The storage itself is failing, so the listing cannot be completed.
-        Err(DomainError::Storage(error)) if error.is(StorageErrorKind::Io) || error.is(StorageErrorKind::Stale) => {
-            Err(error.into())
-        }
+        // Audits and restores take a disk for lost if the listing does not describe it, so the listing must fail.
+        Err(error) if error.is_unreadable() => Err(error),
         Err(error) => Ok(FoundKind::Other(error.to_string().chars().take(WORDS_MAX).collect())),
         found => found,
     }

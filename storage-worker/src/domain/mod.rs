@@ -12,7 +12,7 @@
 //! - `create`, `rename`, `attach`, `detach`, `adopt`, `format`, `delete_domain`: a domain's life cycle.
 //! - `attempt`, `write_meta`, `delete`: create, describe and delete a placement.
 //! - `lease_files`: initializes sanlock's files.
-//! - `open`, `inspect`, `check`, `measure`, `catalog_comparison`: read a domain and compare it with a catalog.
+//! - `open`, `inspect`, `check`, `ownership_check`, `measure`, `catalog_comparison`: read a domain and compare it with a catalog.
 //! - `metadata`, `volume_metadata`, `identity`, `placement_mark`, `names`: file formats and names.
 //! - `small_file`, `atomic_replace`, `error`: shared helpers.
 
@@ -35,6 +35,7 @@ mod measure;
 mod metadata;
 mod names;
 mod open;
+mod ownership_check;
 mod placement_mark;
 mod rename;
 mod small_file;
@@ -71,7 +72,7 @@ pub use volume_metadata::VolumeMetadata;
 pub use write_meta::MetaTarget;
 pub use write_meta::project_placement;
 
-/// Mode of files, as vdsm makes them.
+/// The default mode of files, as vdsm makes them. The driver applies the domain's own mode instead.
 pub const FILE_MODE: u32 = 0o660;
-/// Mode of directories.
+/// The default mode of directories.
 pub const DIRECTORY_MODE: u32 = 0o755;

@@ -17,9 +17,14 @@ use crate::order::Mounting;
 use super::DomainError;
 use super::DomainIdentity;
 use super::DomainMetadata;
+use super::FILE_MODE;
 use super::metadata::value;
 use super::names::MARK;
 use super::small_file::read_text;
+
+/// The file whose group and mode new files get. It is never replaced, and vdsm gives it the mode of volumes, which
+/// `metadata` does not have.
+const OWNERSHIP_MODEL: &str = "dom_md/inbox";
 
 /// A domain whose identity has been verified. All access is relative to its directory.
 #[derive(Debug)]
@@ -63,10 +68,11 @@ impl<D: DomainDriver> Domain<D> {
         let path = open_path(storage, &root.path).await?;
         let missing = || DomainError::DomainMissing { path: root.path.clone(), domain: root.domain };
         let directory = EntryPath::root().join(&root.domain.to_string())?;
-        let driver = match path.beneath(&directory).await {
+        let mut driver = match path.beneath(&directory).await {
             Err(error) if error.is(StorageErrorKind::NotFound) => return Err(missing()),
             answer => answer?,
         };
+        driver.read_ownership(&EntryPath::parse(OWNERSHIP_MODEL)?, FILE_MODE)?;
         let owner = read_owner(&driver, &EntryPath::root()).await?.ok_or_else(missing)?;
         let former_pools = owner.identity.as_ref().map(|identity| identity.former_pools.clone()).unwrap_or_default();
         let geometry = Geometry::new(owner.metadata.block_bytes, owner.metadata.alignment_bytes);
@@ -123,6 +129,7 @@ pub(super) async fn report<D: DomainDriver>(driver: &D) -> Result<DomainReport, 
         free_bytes: space.free_bytes,
         file_system: space.file_system,
         block_bytes: space.block_bytes,
+        ownership: driver.ownership().map(|ownership| ownership.files),
     })
 }
 
@@ -131,7 +138,6 @@ pub(super) async fn open_path<S: Storage>(storage: &S, path: &Path) -> Result<S:
     storage.open_root(path).await.map_err(|source: StorageError| match source.kind {
         StorageErrorKind::NotFound => DomainError::PathMissing(path.to_owned()),
         StorageErrorKind::NotADirectory => DomainError::NotADirectory(path.to_owned()),
-        StorageErrorKind::AccessDenied => DomainError::NotWritable { path: path.to_owned(), source },
         _ => DomainError::Storage(source),
     })
 }

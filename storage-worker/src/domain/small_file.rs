@@ -13,6 +13,9 @@ use super::FILE_MODE;
 /// Longest small file that is read: `metadata` and marks are a few hundred bytes, a mark's volumes a few KiB.
 const SMALL_FILE_BYTES_MAX: u64 = 256 * 1024;
 
+/// Reads of a file that another host replaces meanwhile. A file is replaced at most a few times in a row.
+const READ_TRIES: usize = 4;
+
 /// Writes a new file and syncs it. Its name is durable only once its directory is synced.
 pub(super) async fn write_new<D: DomainDriver>(driver: &D, path: &EntryPath, bytes: &[u8]) -> Result<(), StorageError> {
     let file = driver.open(path, OpenHow::create(FILE_MODE)).await?;
@@ -68,7 +71,17 @@ pub(super) async fn read_text_up_to<D: DomainDriver>(
     path: &EntryPath,
     bytes_max: u64,
 ) -> Result<String, DomainError> {
-    let file = driver.open(path, OpenHow::READ).await?;
+    for _ in 1..READ_TRIES {
+        // On NFS an open file becomes stale when another host replaces it.
+        match read_whole(&driver.open(path, OpenHow::READ).await?, bytes_max) {
+            Err(error) if error.is_storage(StorageErrorKind::Stale) => {}
+            text => return text,
+        }
+    }
+    read_whole(&driver.open(path, OpenHow::READ).await?, bytes_max)
+}
+
+fn read_whole<F: DomainFile>(file: &F, bytes_max: u64) -> Result<String, DomainError> {
     let corrupt = |reason: &str| DomainError::Corrupt { entry: file.entry().to_owned(), reason: reason.to_owned() };
     let bytes = file.stat()?.bytes;
     if bytes > bytes_max {

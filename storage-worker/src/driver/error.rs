@@ -8,6 +8,7 @@ use std::io;
 use rustix::io::Errno;
 
 use super::EntryKind;
+use super::ownership::Denial;
 
 #[derive(Debug, thiserror::Error)]
 #[error("{operation} of `{entry}` failed: {}", self.reason())]
@@ -91,9 +92,25 @@ impl StorageError {
         Self { operation: "lock", entry: entry.into(), kind: StorageErrorKind::InUse, source }
     }
 
-    /// The source of an `InUse` error names the holder, which must be shown even where causes are not.
+    pub(super) fn denied(operation: &'static str, entry: impl Into<String>, denial: Denial) -> Self {
+        let source = io::Error::new(io::ErrorKind::PermissionDenied, denial);
+        Self { operation, entry: entry.into(), kind: StorageErrorKind::AccessDenied, source }
+    }
+
+    /// How to give the worker access, if the driver has found out why it was denied.
+    pub fn access_hint(&self) -> Option<&str> {
+        self.source.get_ref()?.downcast_ref::<Denial>().map(|denial| denial.hint.as_str())
+    }
+
+    /// A source that names a lock's holder or the denied user must be shown even where causes are not.
     fn reason(&self) -> &dyn Display {
-        if self.is(StorageErrorKind::InUse) { &self.source } else { &self.kind }
+        if self.is(StorageErrorKind::InUse) || self.access_hint().is_some() { &self.source } else { &self.kind }
+    }
+
+    /// Whether the error says nothing about the entry, which may be present and intact.
+    pub fn is_unreadable(&self) -> bool {
+        use StorageErrorKind as Kind;
+        matches!(self.kind, Kind::AccessDenied | Kind::Io | Kind::Stale | Kind::Other)
     }
 
     pub fn is(&self, kind: StorageErrorKind) -> bool {

@@ -1,5 +1,5 @@
 //! The real driver: holds a directory open and resolves every path below it with `openat2`. Its futures block.
-//! `file_handle` implements the calls on open files.
+//! `file_handle` implements the calls on open files, and `access` chooses the user for each call.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -18,11 +18,13 @@ use rustix::fs::StatxAttributes;
 use rustix::fs::StatxFlags;
 use rustix::io::Errno;
 use sdm_proto::failpoint;
+use sdm_proto::ownership::Ownership;
 use sdm_proto::runtime::sync_check::check_directory_file_system;
 
 use super::Access;
 use super::Caching;
 use super::DomainDriver;
+use super::DomainOwnership;
 use super::Entry;
 use super::EntryKind;
 use super::EntryPath;
@@ -34,6 +36,9 @@ use super::Space;
 use super::Storage;
 use super::StorageError;
 use super::StorageErrorKind;
+use super::access::locate;
+use super::ownership;
+use super::ownership::ownership_of;
 use super::shared_sync;
 
 /// Confines a lookup to the root: no symbolic links and no other mounts.
@@ -60,17 +65,22 @@ impl Storage for FileStorage {
 
     async fn open_root(&self, path: &Path) -> Result<FileDriver, StorageError> {
         let display = path.display().to_string();
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let root = call("storage.open", &display, || rustix::fs::open(path, flags, Mode::empty()))?;
-        Ok(FileDriver { root: Arc::new(root), display })
+        let (root, stat) = locate(path)?;
+        Ok(FileDriver::new(root, &stat, display))
     }
 }
 
 /// A directory held open.
 #[derive(Debug, Clone)]
 pub struct FileDriver {
-    root: Arc<OwnedFd>,
-    display: String,
+    pub(super) root: Arc<OwnedFd>,
+    pub(super) display: String,
+    /// The owner, group and mode of the root directory.
+    pub(super) root_ownership: Ownership,
+    /// What new entries get.
+    pub(super) ownership: Option<DomainOwnership>,
+    /// False while `ownership` is for a domain that does not exist yet.
+    pub(super) is_in_domain: bool,
 }
 
 /// Runs one system call after its failpoint, and classifies its error. `point` is `storage.<call>`; messages show
@@ -109,11 +119,42 @@ pub(super) fn entry_stat(stat: &Stat) -> EntryStat {
         allocated_bytes: u64::try_from(stat.st_blocks).unwrap_or(0).saturating_mul(512),
         links: stat.st_nlink,
         modified: (i128::from(stat.st_mtime) * 1_000_000_000 + i128::from(stat.st_mtime_nsec)) as u64,
+        ownership: ownership_of(stat),
     }
 }
 
 impl FileDriver {
-    fn name(&self, path: &EntryPath) -> String {
+    fn new(root: OwnedFd, stat: &Stat, display: String) -> Self {
+        Self { root: Arc::new(root), display, root_ownership: ownership_of(stat), ownership: None, is_in_domain: false }
+    }
+
+    /// Returns what is known of an entry, without opening it for I/O.
+    pub(super) fn look(&self, path: &EntryPath) -> Result<Stat, StorageError> {
+        let probe = self.open_beneath(path, OFlags::PATH | OFlags::NOFOLLOW, Mode::empty())?;
+        call("storage.stat", &self.name(path), || rustix::fs::fstat(&probe))
+    }
+
+    /// Gives a new entry its ownership, or removes it if the domain's users could not use it.
+    fn finish_entry(
+        &self,
+        path: &EntryPath,
+        entry: BorrowedFd<'_>,
+        wanted: Option<Ownership>,
+        mode: Mode,
+        removal: AtFlags,
+    ) -> Result<(), StorageError> {
+        let name = self.name(path);
+        // The umask may have taken bits away.
+        let Some(wanted) = wanted else { return call("storage.chmod", &name, || rustix::fs::fchmod(entry, mode)) };
+        let applied = ownership::apply(entry, &name, wanted);
+        if applied.as_ref().is_err_and(|error| error.is(StorageErrorKind::AccessDenied)) {
+            let (parent, last) = self.parent(path)?;
+            call("storage.unlink", &name, || rustix::fs::unlinkat(&parent, last, removal))?;
+        }
+        applied
+    }
+
+    pub(super) fn name(&self, path: &EntryPath) -> String {
         if path.as_str().is_empty() { self.display.clone() } else { format!("{}/{path}", self.display) }
     }
 
@@ -130,7 +171,7 @@ impl FileDriver {
 
     /// An NFS client caches a missing name, typically for a minute, unless it sees that the directory has changed
     /// (`nfs_getattr` and `nfs_neg_need_reval` in Linux). This forces it to check.
-    fn revalidate_parent(&self, path: &EntryPath) -> Result<(), StorageError> {
+    pub(super) fn revalidate_parent(&self, path: &EntryPath) -> Result<(), StorageError> {
         let Some((directory, _)) = path.split_last() else { return Ok(()) };
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW;
         match self.open_cached(&directory, flags, Mode::empty()) {
@@ -205,10 +246,10 @@ impl FileDriver {
                 Ok(file)
             }
             Access::Create { mode } => {
-                let mode = Mode::from_raw_mode(mode);
+                let wanted = self.ownership.map(|ownership| ownership.files);
+                let mode = Mode::from_raw_mode(wanted.map_or(mode, |wanted| wanted.mode));
                 let file = self.open_beneath(path, common | OFlags::RDWR | OFlags::CREATE | OFlags::EXCL, mode)?;
-                // The umask may have taken bits away.
-                call("storage.chmod", &self.name(path), || rustix::fs::fchmod(&file, mode))?;
+                self.finish_entry(path, file.as_fd(), wanted, mode, AtFlags::empty())?;
                 Ok(file)
             }
         }
@@ -240,7 +281,7 @@ impl FileDriver {
             return Ok(());
         }
         let source = io::Error::other("the file was replaced while it was being opened");
-        Err(StorageError::new("open", self.name(path), source))
+        Err(StorageError { operation: "open", entry: self.name(path), kind: StorageErrorKind::Stale, source })
     }
 }
 
@@ -248,60 +289,77 @@ impl DomainDriver for FileDriver {
     type File = FileHandle;
 
     async fn open(&self, path: &EntryPath, how: OpenHow) -> Result<FileHandle, StorageError> {
-        let buffered = self.open_file(path, how.access)?;
-        let direct = match how.caching {
-            Caching::Buffered => None,
-            Caching::DirectIfPossible | Caching::ReadPastCache => {
-                self.open_direct(path, how.access, buffered.as_fd())?
-            }
+        let open = |user| -> Result<FileHandle, StorageError> {
+            let buffered = self.open_file(path, how.access)?;
+            let direct = match how.caching {
+                Caching::Buffered => None,
+                Caching::DirectIfPossible | Caching::ReadPastCache => {
+                    self.open_direct(path, how.access, buffered.as_fd())?
+                }
+            };
+            Ok(FileHandle::new(self.name(path), buffered, direct, how.caching, user))
         };
-        Ok(FileHandle::new(self.name(path), buffered, direct, how.caching))
+        if matches!(how.access, Access::Create { .. }) { self.access(path, open) } else { self.look_up(path, open) }
     }
 
     async fn beneath(&self, path: &EntryPath) -> Result<Self, StorageError> {
-        Ok(Self { root: Arc::new(self.open_directory(path)?), display: self.name(path) })
+        self.look_up(path, |_| {
+            let root = self.open_directory(path)?;
+            let stat = call("storage.stat", &self.name(path), || rustix::fs::fstat(&root))?;
+            let driver = Self::new(root, &stat, self.name(path));
+            Ok(Self { ownership: self.ownership, is_in_domain: self.is_in_domain, ..driver })
+        })
     }
 
     async fn create_directory(&self, path: &EntryPath, mode: u32) -> Result<(), StorageError> {
-        let (parent, name) = self.parent(path)?;
-        let display = self.name(path);
-        let mode = Mode::from_raw_mode(mode);
-        call("storage.mkdir", &display, || rustix::fs::mkdirat(&parent, name, mode))?;
-        let directory = self.open_directory(path)?;
-        // The umask may have taken bits away.
-        call("storage.chmod", &display, || rustix::fs::fchmod(&directory, mode))
+        let wanted = self.ownership.map(DomainOwnership::directories);
+        let mode = Mode::from_raw_mode(wanted.map_or(mode, |wanted| wanted.mode));
+        self.access(path, |_| {
+            let (parent, name) = self.parent(path)?;
+            call("storage.mkdir", &self.name(path), || rustix::fs::mkdirat(&parent, name, mode))?;
+            self.finish_entry(path, self.open_directory(path)?.as_fd(), wanted, mode, AtFlags::REMOVEDIR)
+        })
     }
 
     async fn rename(&self, from: &EntryPath, to: &EntryPath) -> Result<(), StorageError> {
-        let (from_parent, from_name) = self.parent(from)?;
-        let (to_parent, to_name) = self.parent(to)?;
         let display = format!("{}` to `{}", self.name(from), self.name(to));
-        call("storage.rename", &display, || rustix::fs::renameat(&from_parent, from_name, &to_parent, to_name))
+        self.access(from, |_| {
+            let (from_parent, from_name) = self.parent(from)?;
+            let (to_parent, to_name) = self.parent(to)?;
+            call("storage.rename", &display, || rustix::fs::renameat(&from_parent, from_name, &to_parent, to_name))
+        })
     }
 
     async fn link(&self, from: &EntryPath, to: &EntryPath) -> Result<(), StorageError> {
-        self.require_regular_file(from)?;
-        let (from_parent, from_name) = self.parent(from)?;
-        let (to_parent, to_name) = self.parent(to)?;
+        self.look_up(from, |_| self.require_regular_file(from))?;
         let display = format!("{}` as `{}", self.name(from), self.name(to));
-        call("storage.link", &display, || {
-            rustix::fs::linkat(&from_parent, from_name, &to_parent, to_name, AtFlags::empty())
+        self.access(from, |_| {
+            let (from_parent, from_name) = self.parent(from)?;
+            let (to_parent, to_name) = self.parent(to)?;
+            call("storage.link", &display, || {
+                rustix::fs::linkat(&from_parent, from_name, &to_parent, to_name, AtFlags::empty())
+            })
         })
     }
 
     async fn unlink(&self, path: &EntryPath) -> Result<(), StorageError> {
-        let (parent, name) = self.parent(path)?;
-        call("storage.unlink", &self.name(path), || rustix::fs::unlinkat(&parent, name, AtFlags::empty()))
+        self.access(path, |_| {
+            let (parent, name) = self.parent(path)?;
+            call("storage.unlink", &self.name(path), || rustix::fs::unlinkat(&parent, name, AtFlags::empty()))
+        })
     }
 
     async fn remove_directory(&self, path: &EntryPath) -> Result<(), StorageError> {
-        let (parent, name) = self.parent(path)?;
-        call("storage.rmdir", &self.name(path), || rustix::fs::unlinkat(&parent, name, AtFlags::REMOVEDIR))
+        self.access(path, |_| {
+            let (parent, name) = self.parent(path)?;
+            call("storage.rmdir", &self.name(path), || rustix::fs::unlinkat(&parent, name, AtFlags::REMOVEDIR))
+        })
     }
 
     async fn list(&self, path: &EntryPath) -> Result<Vec<Entry>, StorageError> {
-        let directory = self.open_directory(path)?;
         let name = self.name(path);
+        let (directory, user) = self.look_up(path, |user| Ok((self.open_directory(path)?, user)))?;
+        let _user = user.assume();
         let mut reader = call("storage.list", &name, || rustix::fs::Dir::read_from(&directory))?;
         let mut entries = Vec::new();
         loop {
@@ -334,17 +392,15 @@ impl DomainDriver for FileDriver {
     }
 
     async fn stat(&self, path: &EntryPath) -> Result<Option<EntryStat>, StorageError> {
-        let probe = match self.open_beneath(path, OFlags::PATH | OFlags::NOFOLLOW, Mode::empty()) {
-            Ok(probe) => probe,
-            Err(error) if error.is(StorageErrorKind::NotFound) => return Ok(None),
-            Err(error) => return Err(error),
-        };
-        let stat = call("storage.stat", &self.name(path), || rustix::fs::fstat(&probe))?;
-        Ok(Some(entry_stat(&stat)))
+        match self.look_up(path, |_| self.look(path)) {
+            Err(error) if error.is(StorageErrorKind::NotFound) => Ok(None),
+            found => Ok(Some(entry_stat(&found?))),
+        }
     }
 
     async fn sync_directory(&self, path: &EntryPath) -> Result<(), StorageError> {
-        let directory = self.open_directory(path)?;
+        let (directory, user) = self.look_up(path, |user| Ok((self.open_directory(path)?, user)))?;
+        let _user = user.assume();
         let name = self.name(path);
         let stat = call("storage.stat", &name, || rustix::fs::fstat(&directory))?;
         let sync = || call("storage.fsync", &name, || rustix::fs::fsync(&directory));
@@ -353,6 +409,7 @@ impl DomainDriver for FileDriver {
     }
 
     async fn space(&self) -> Result<Space, StorageError> {
+        let _user = self.user().assume();
         let found = call("storage.statvfs", &self.display, || rustix::fs::fstatvfs(&self.root))?;
         let stat = call("storage.stat", &self.display, || rustix::fs::fstat(&self.root))?;
         let unit = if found.f_frsize == 0 { found.f_bsize } else { found.f_frsize };
@@ -372,12 +429,38 @@ impl DomainDriver for FileDriver {
         if statx.stx_attributes.contains(StatxAttributes::MOUNT_ROOT) {
             return Ok(true);
         }
-        super::mount_check::is_on_mounted_storage(Path::new(&self.display))
-            .map_err(|error| StorageError::new("stat", &self.display, error))
+        self.access(&EntryPath::root(), |_| {
+            super::mount_check::is_on_mounted_storage(Path::new(&self.display))
+                .map_err(|error| StorageError::new("stat", &self.display, error))
+        })
     }
 
     async fn mount(&self) -> Result<Mount, StorageError> {
         Mount::of(self.root.as_fd()).map_err(|error| StorageError::new("stat", &self.display, error))
+    }
+
+    fn ownership(&self) -> Option<DomainOwnership> {
+        self.ownership
+    }
+
+    fn request_ownership(&mut self, uid: Option<u32>, gid: Option<u32>, mode: u32) {
+        let root = self.root_ownership;
+        let files = Ownership { uid: uid.unwrap_or(root.uid), gid: gid.unwrap_or(root.gid), mode };
+        self.ownership = Some(DomainOwnership::of_files(files));
+    }
+
+    fn read_ownership(&mut self, model: &EntryPath, mode: u32) -> Result<(), StorageError> {
+        let root = self.root_ownership;
+        let files = match self.look_up(model, |_| self.look(model)) {
+            Ok(stat) if kind_of(&stat) == EntryKind::File => {
+                Ownership { uid: root.uid, gid: stat.st_gid, mode: 0o600 | stat.st_mode & 0o066 }
+            }
+            Err(error) if error.is_unreadable() => return Err(error),
+            _ => Ownership { mode, ..root },
+        };
+        self.ownership = Some(DomainOwnership { files, directory_mode: 0o700 | root.mode });
+        self.is_in_domain = true;
+        Ok(())
     }
 
     fn io_threads(&self) -> usize {

@@ -27,6 +27,7 @@ use super::file::entry_stat;
 use super::image_lock;
 use super::lock_holders::holders_text;
 use super::mount::server_of;
+use super::user::User;
 
 #[derive(Debug)]
 pub struct FileHandle {
@@ -34,14 +35,25 @@ pub struct FileHandle {
     buffered: OwnedFd,
     direct: Option<OwnedFd>,
     caching: Caching,
+    /// The user that opened the file. NFS checks some calls on an open file against the ids of the calling thread.
+    user: User,
 }
 
 /// The size limit for one direct read into a temporary buffer.
 const PAST_CACHE_BYTES: usize = 256 << 10;
 
 impl FileHandle {
-    pub(super) fn new(name: String, buffered: OwnedFd, direct: Option<OwnedFd>, caching: Caching) -> Self {
-        Self { name, buffered, direct, caching }
+    pub(super) fn new(name: String, buffered: OwnedFd, direct: Option<OwnedFd>, caching: Caching, user: User) -> Self {
+        Self { name, buffered, direct, caching, user }
+    }
+
+    fn call<T>(
+        &self,
+        point: &'static str,
+        system_call: impl FnMut() -> rustix::io::Result<T>,
+    ) -> Result<T, StorageError> {
+        let _user = self.user.assume();
+        call(point, &self.name, system_call)
     }
 
     /// How many leading bytes of a request can go through the O_DIRECT descriptor.
@@ -57,7 +69,7 @@ impl FileHandle {
         let mut done = 0;
         while let Some(rest) = buffer.get_mut(done..).filter(|rest| !rest.is_empty()) {
             let at = offset.saturating_add(done as u64);
-            let read = call("storage.read", &self.name, || rustix::io::pread(file, &mut *rest, at))?;
+            let read = self.call("storage.read", || rustix::io::pread(file, &mut *rest, at))?;
             if read == 0 {
                 break;
             }
@@ -100,7 +112,7 @@ impl FileHandle {
         let mut done = 0;
         while let Some(rest) = bytes.get(done..).filter(|rest| !rest.is_empty()) {
             let at = offset.saturating_add(done as u64);
-            let written = call("storage.write", &self.name, || rustix::io::pwrite(file, rest, at))?;
+            let written = self.call("storage.write", || rustix::io::pwrite(file, rest, at))?;
             if written == 0 {
                 return Err(StorageError::new("write", &self.name, io::ErrorKind::WriteZero.into()));
             }
@@ -121,7 +133,7 @@ impl DomainFile for FileHandle {
     }
 
     fn stat(&self) -> Result<EntryStat, StorageError> {
-        call("storage.stat", &self.name, || rustix::fs::fstat(&self.buffered)).map(|stat| entry_stat(&stat))
+        self.call("storage.stat", || rustix::fs::fstat(&self.buffered)).map(|stat| entry_stat(&stat))
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError> {
@@ -166,7 +178,7 @@ impl DomainFile for FileHandle {
         if self.stat()?.bytes >= bytes {
             return Ok(());
         }
-        call("storage.truncate", &self.name, || rustix::fs::ftruncate(&self.buffered, bytes))
+        self.call("storage.truncate", || rustix::fs::ftruncate(&self.buffered, bytes))
     }
 
     fn allocate(&self, range: Range<u64>) -> Result<(), StorageError> {
@@ -174,7 +186,7 @@ impl DomainFile for FileHandle {
             return Ok(());
         }
         let length = range.end - range.start;
-        let allocated = call("storage.fallocate", &self.name, || {
+        let allocated = self.call("storage.fallocate", || {
             rustix::fs::fallocate(&self.buffered, FallocateFlags::KEEP_SIZE, range.start, length)
         });
         match allocated {
@@ -193,7 +205,7 @@ impl DomainFile for FileHandle {
         // Mode 0 makes the file as long as the range's end where it is shorter, and does nothing to its size where it
         // is longer. `ftruncate` would cut it if another process made it longer since it was looked at.
         let length = range.end - range.start;
-        let grown = call("storage.fallocate", &self.name, || {
+        let grown = self.call("storage.fallocate", || {
             rustix::fs::fallocate(&self.buffered, FallocateFlags::empty(), range.start, length)
         });
         match grown {
@@ -203,24 +215,30 @@ impl DomainFile for FileHandle {
     }
 
     fn clone_from(&self, source: &Self, from: u64, length: u64, to: u64) -> Result<bool, StorageError> {
-        let cloned = call("storage.clone", &self.name, || {
+        let cloned = self.call("storage.clone", || {
             clone_range::clone_range(self.buffered.as_fd(), source.buffered.as_fd(), from, length, to)
         });
         match cloned {
             Err(error) if cannot_clone(&error) => Ok(false),
+            Err(error) if error.is(StorageErrorKind::AccessDenied) && self.user != source.user => Ok(false),
             answer => answer.map(|()| true),
         }
     }
 
     fn copy_on_server(&self, source: &Self, range: Range<u64>) -> Result<bool, StorageError> {
+        // One call has one user, who may not be able to access both files.
+        if self.user != source.user {
+            return Ok(false);
+        }
         if range.is_empty() {
+            let _user = self.user.assume();
             let server = server_of(self.buffered.as_fd());
             return Ok(server.is_some() && server == server_of(source.buffered.as_fd()));
         }
         let mut at = range.start;
         while at < range.end {
             let length = usize::try_from(range.end - at).unwrap_or(usize::MAX);
-            let copied = call("storage.write", &self.name, || {
+            let copied = self.call("storage.write", || {
                 rustix::fs::copy_file_range(
                     &source.buffered,
                     Some(&mut { at }),
@@ -244,10 +262,11 @@ impl DomainFile for FileHandle {
     }
 
     fn sync(&self) -> Result<(), StorageError> {
+        let _user = self.user.assume();
         if let Some(direct) = &self.direct {
-            call("storage.fsync", &self.name, || rustix::fs::fdatasync(direct))?;
+            self.call("storage.fsync", || rustix::fs::fdatasync(direct))?;
         }
-        call("storage.fsync", &self.name, || rustix::fs::fdatasync(&self.buffered))?;
+        self.call("storage.fsync", || rustix::fs::fdatasync(&self.buffered))?;
         match check_file_system(&self.buffered) {
             // The descriptor is read-only, so nothing was written through it.
             Err(error) if error.raw_os_error() == Some(Errno::BADF.raw_os_error()) => {}
@@ -266,7 +285,7 @@ impl DomainFile for FileHandle {
         if offset >= bytes {
             return Ok(None);
         }
-        let seek = |to| call("storage.seek", &self.name, || rustix::fs::seek(&self.buffered, to));
+        let seek = |to| self.call("storage.seek", || rustix::fs::seek(&self.buffered, to));
         let start = match seek(SeekFrom::Data(offset)) {
             Ok(start) => start,
             Err(error) => match error.source.raw_os_error().map(Errno::from_raw_os_error) {
@@ -287,7 +306,7 @@ impl DomainFile for FileHandle {
         let skew = memory.as_ptr().align_offset(DIRECT_ALIGNMENT);
         for length in [512_u32, 4096] {
             let block = memory.get(skew..).and_then(|rest| rest.get(..length as usize)).unwrap_or_default();
-            match call("storage.write", &self.name, || rustix::io::pwrite(direct, block, 0)) {
+            match self.call("storage.write", || rustix::io::pwrite(direct, block, 0)) {
                 Err(error) if wants_page_cache(&error) => {}
                 answer => return answer.map(|_| Some(length)),
             }
@@ -296,14 +315,17 @@ impl DomainFile for FileHandle {
     }
 
     fn lock_against_writers(&self) -> Result<(), StorageError> {
+        let _user = self.user.assume();
         image_lock::lock_against_writers(self.buffered.as_fd()).map_err(|error| self.not_locked(error))
     }
 
     fn lock_as_writer(&self) -> Result<(), StorageError> {
+        let _user = self.user.assume();
         image_lock::lock_as_writer(self.buffered.as_fd()).map_err(|error| self.not_locked(error))
     }
 
     fn require_unused(&self, users: ImageUsers) -> Result<(), StorageError> {
+        let _user = self.user.assume();
         let is_used = match users {
             ImageUsers::Writers => image_lock::has_writer(self.buffered.as_fd()),
             ImageUsers::All => image_lock::is_open_as_image(self.buffered.as_fd()),
@@ -321,6 +343,8 @@ impl DomainFile for FileHandle {
 impl FileHandle {
     fn not_locked(&self, error: io::Error) -> StorageError {
         if image_lock::is_lock_conflict(&error) {
+            // Only root sees the processes of other users.
+            let _user = User::process().assume();
             return StorageError::in_use(&self.name, &holders_text(self.buffered.as_fd()));
         }
         StorageError { operation: "lock", entry: self.name.clone(), kind: StorageErrorKind::Other, source: error }
@@ -330,7 +354,7 @@ impl FileHandle {
         let mut done = 0;
         while let Some(rest) = buffer.get_mut(done..).filter(|rest| !rest.is_empty()) {
             let at = offset.saturating_add(done as u64);
-            match call("storage.read", &self.name, || rustix::io::pread(&self.buffered, &mut *rest, at))? {
+            match self.call("storage.read", || rustix::io::pread(&self.buffered, &mut *rest, at))? {
                 0 => break,
                 read => done += read,
             }

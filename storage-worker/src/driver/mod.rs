@@ -5,6 +5,7 @@
 //!
 //! - `file`, `file_handle`: the real driver, for local and NFS directories, with `clone_range`, `mount_check`,
 //!   `mount` and `shared_sync`.
+//! - `ownership`, `access`, `user`: the owner, group and mode of new entries; the user that accesses the storage.
 //! - `image_lock`, `lock_holders`: QEMU's image locks.
 //! - `simulated`, `simulated_tree`: [`SimulatedStorage`], which loses unsynced data in a crash.
 //! - `throttled`: pauses and limits the I/O of another driver.
@@ -20,8 +21,11 @@
 //! - If `open`, `beneath`, `list` or `stat` reports a name as missing, it is missing on the storage now. An NFS client
 //!   caches missing names, which a deletion would mistake for success. Calls that change names still use that cache, so
 //!   look the name up first.
+//! - A driver that has an [ownership](DomainDriver::ownership) gives it to each entry that it creates, in place of the
+//!   mode in the call. If it cannot, it creates nothing.
 //! - Calls may block indefinitely, so they must run in a process that is allowed to hang.
 
+mod access;
 mod clone_range;
 mod entry_path;
 mod error;
@@ -31,14 +35,18 @@ mod image_lock;
 mod lock_holders;
 mod mount;
 mod mount_check;
+mod ownership;
 mod shared_sync;
 mod simulated;
 mod simulated_tree;
 mod throttled;
+mod user;
 
 use std::future::Future;
 use std::ops::Range;
 use std::path::Path;
+
+use sdm_proto::ownership::Ownership;
 
 pub use entry_path::EntryPath;
 pub use entry_path::InvalidEntryPath;
@@ -55,11 +63,14 @@ pub use image_lock::lock_against_writers;
 pub use lock_holders::holders;
 pub use lock_holders::holders_text;
 pub use mount::Mount;
+pub use ownership::DomainOwnership;
 pub use simulated::SimulatedDriver;
 pub use simulated::SimulatedFile;
 pub use simulated::SimulatedStorage;
 pub use throttled::Throttled;
 pub use throttled::Waiting;
+pub use user::group_id;
+pub use user::user_id;
 
 /// Alignment of offset, length and memory with which O_DIRECT works on every file system in use.
 pub const DIRECT_ALIGNMENT: usize = 4096;
@@ -89,7 +100,7 @@ pub trait DomainDriver: Send + Sync + 'static {
     where
         Self: Sized;
 
-    /// Creates a directory with exactly this mode.
+    /// Creates a directory. The umask does not affect its mode.
     fn create_directory(&self, path: &EntryPath, mode: u32) -> impl Future<Output = Result<(), StorageError>> + Send;
 
     /// Renames. A directory never replaces one that has content.
@@ -121,6 +132,20 @@ pub trait DomainDriver: Send + Sync + 'static {
 
     /// How this host has mounted the root's file system.
     fn mount(&self) -> impl Future<Output = Result<Mount, StorageError>> + Send;
+
+    /// What new entries get. `None` until it is set, and on storage that has no owners.
+    fn ownership(&self) -> Option<DomainOwnership> {
+        None
+    }
+
+    /// Sets the ownership for a domain that is created in the root. An id that is `None` is the root's.
+    fn request_ownership(&mut self, _uid: Option<u32>, _gid: Option<u32>, _mode: u32) {}
+
+    /// Sets the ownership of an existing domain: the root's owner and mode for directories, and the group and mode of
+    /// the file `model`. If that is missing, the root's group and `mode` apply.
+    fn read_ownership(&mut self, _model: &EntryPath, _mode: u32) -> Result<(), StorageError> {
+        Ok(())
+    }
 
     /// How many threads the copy engine may use on its files: 1 keeps everything on the calling thread.
     fn io_threads(&self) -> usize;
@@ -241,7 +266,7 @@ pub enum Access {
     Read,
     /// Reading and writing an existing file.
     Change,
-    /// Reading and writing a new file with exactly this mode; an existing one is `AlreadyExists`.
+    /// Reading and writing a new file; an existing one is `AlreadyExists`.
     Create {
         /// Permission bits, unaffected by the umask.
         mode: u32,
@@ -308,6 +333,7 @@ pub struct EntryStat {
     pub links: u64,
     /// The modification time in nanoseconds, modulo 2^64. Compare it only for equality.
     pub modified: u64,
+    pub ownership: Ownership,
 }
 
 /// The capacity and identity of a file system.

@@ -345,7 +345,14 @@ impl Tree {
             _ => 0,
         });
         let modified = self.content(id).map_or(0, |content| content.writes);
-        Ok(EntryStat { kind, bytes, allocated_bytes: (pages * PAGE_BYTES) as u64, links: names.sum(), modified })
+        Ok(EntryStat {
+            kind,
+            bytes,
+            allocated_bytes: (pages * PAGE_BYTES) as u64,
+            links: names.sum(),
+            modified,
+            ownership: Default::default(),
+        })
     }
 
     /// Bytes that files take.

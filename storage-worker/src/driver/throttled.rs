@@ -3,6 +3,7 @@
 
 use super::DomainDriver;
 use super::DomainFile;
+use super::DomainOwnership;
 use super::Entry;
 use super::EntryPath;
 use super::EntryStat;
@@ -140,6 +141,18 @@ impl<D: DomainDriver> DomainDriver for Throttled<D> {
 
     async fn mount(&self) -> Result<Mount, StorageError> {
         self.inner.mount().await
+    }
+
+    fn ownership(&self) -> Option<DomainOwnership> {
+        self.inner.ownership()
+    }
+
+    fn request_ownership(&mut self, uid: Option<u32>, gid: Option<u32>, mode: u32) {
+        self.inner.request_ownership(uid, gid, mode);
+    }
+
+    fn read_ownership(&mut self, model: &EntryPath, mode: u32) -> Result<(), StorageError> {
+        self.inner.read_ownership(model, mode)
     }
 
     fn io_threads(&self) -> usize {

@@ -62,7 +62,10 @@ impl From<StorageError> for OrderError {
 }
 
 /// Storage errors that a retry would meet again.
-fn storage_refusal(error: &StorageError) -> Option<(Reason, &'static str)> {
+fn storage_refusal(error: &StorageError) -> Option<(Reason, &str)> {
+    if let Some(hint) = error.access_hint() {
+        return Some((Reason::StorageAccessDenied, hint));
+    }
     Some(match error.kind {
         StorageErrorKind::NoSpace => (Reason::NoSpace, "free some space on the file system, or choose another domain"),
         StorageErrorKind::Quota => (Reason::NoSpace, "raise the quota, or choose another domain"),
@@ -99,8 +102,12 @@ impl From<DomainError> for OrderError {
                 (Reason::PathMissing, "create or mount the path on every host that needs the domain")
             }
             DomainError::NotADirectory(_) => (Reason::NotADirectory, "specify a directory on a mounted file system"),
-            DomainError::NotWritable { .. } => {
-                (Reason::NotWritable, "give the storage worker's user write access to the path")
+            DomainError::NotWritable { ref source, .. } => {
+                let hint = storage_refusal(source).map_or(storage_hint(source.kind), |(_, hint)| hint);
+                return refused(Reason::NotWritable, chain(&error), hint);
+            }
+            DomainError::UnknownAccount { .. } => {
+                (Reason::BadOwnership, "check the name, or specify numbers, such as --owner 36:36")
             }
             DomainError::PathUnprintable(_) => (Reason::InvalidOrder, "choose a path of printable characters"),
             DomainError::NotAMountPoint(_) => {

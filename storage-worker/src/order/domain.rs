@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use sdm_proto::ownership::OwnershipRequest;
 use serde::Deserialize;
 use serde::Serialize;
 use uuid::Uuid;
@@ -39,6 +40,7 @@ pub struct CreateDomain {
     /// Directory under `path` in which the domain is built, `.sdm-<token>`.
     pub dot_name: String,
     pub mounting: Mounting,
+    pub ownership: OwnershipRequest,
     /// The domain's name, written as DESCRIPTION (cut to 50 bytes).
     pub description: String,
 }

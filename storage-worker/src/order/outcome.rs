@@ -3,6 +3,7 @@
 
 use std::fmt;
 
+use sdm_proto::ownership::Ownership;
 use sdm_proto::reason::Reason;
 use serde::Deserialize;
 use serde::Serialize;
@@ -63,6 +64,16 @@ pub struct CheckReport {
     pub findings: Vec<Finding>,
     /// The volumes that match their recorded checksums, and their digests.
     pub digests: Vec<(Uuid, FileHash)>,
+    pub ownership: Vec<OwnershipFinding>,
+}
+
+/// An entry whose owner, group or mode can keep QEMU or workers out.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OwnershipFinding {
+    /// `None` for the domain's own files.
+    pub placement: Option<Uuid>,
+    pub words: String,
+    pub hint: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -152,6 +163,8 @@ pub struct DomainReport {
     pub file_system: String,
     /// Allocation unit of the file system.
     pub block_bytes: u32,
+    /// What new files get.
+    pub ownership: Option<Ownership>,
 }
 
 /// A domain's owner, and one page of the entries under its `images/`.

@@ -298,6 +298,8 @@ pub struct CheckPlacements {
     pub hashes: bool,
     /// Report volumes that a process has open for writing.
     pub writers: bool,
+    /// Also check owners and modes: of the placements, or of the domain's own files if there are no placements.
+    pub ownership: bool,
 }
 
 /// A placement as the catalog has it.

@@ -35,6 +35,8 @@ fn run() -> io::Result<()> {
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
     // The process was started as /proc/self/exe, so `ps` would otherwise show "exe".
     rustix::thread::set_name(PROCESS_NAME)?;
+    // New entries have their final mode from the start, so a crash leaves none that other workers cannot delete.
+    rustix::process::umask(rustix::fs::Mode::empty());
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     socket.set_nonblocking(true)?;
     socket.peer_addr()?;

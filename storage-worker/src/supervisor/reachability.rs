@@ -48,6 +48,7 @@ impl Reachability {
                     total_bytes: found.total_bytes,
                     free_bytes: found.free_bytes,
                     file_system_id: found.file_system,
+                    ownership: found.ownership.map(Into::into),
                     ..DomainReport::default()
                 }
             }
@@ -92,7 +93,7 @@ impl Reachability {
         let changed = shown.free_bytes.abs_diff(report.free_bytes).max(shown.total_bytes.abs_diff(report.total_bytes));
         let enough = CHANGE_BYTES.min(report.total_bytes / 100 * CHANGE_PERCENT).max(1);
         let figures = changed > enough && now_ms >= self.shown_ms + FIGURES_INTERVAL_MS;
-        figures || shown.file_system_id != report.file_system_id
+        figures || shown.file_system_id != report.file_system_id || shown.ownership != report.ownership
     }
 }
 
@@ -108,7 +109,13 @@ mod tests {
 
     fn good(free_bytes: u64) -> Probe {
         let file_system = "fs".to_owned();
-        Probe::Good(order::DomainReport { total_bytes: 100 * GIB, free_bytes, file_system, block_bytes: 4096 })
+        Probe::Good(order::DomainReport {
+            total_bytes: 100 * GIB,
+            free_bytes,
+            file_system,
+            block_bytes: 4096,
+            ownership: None,
+        })
     }
 
     fn bad() -> Probe {

@@ -7,6 +7,7 @@ use crate::convert::InvalidAssignment;
 use crate::convert::expected_placement;
 use crate::convert::finding;
 use crate::convert::lease::lease;
+use crate::convert::ownership_finding;
 use crate::convert::refusal_by_storage;
 use crate::data_dir::ChildrenLock;
 use crate::order::AdoptDomain;
@@ -118,10 +119,21 @@ impl Inspector {
         let placements = placements
             .collect::<Result<_, _>>()
             .map_err(|error: InvalidAssignment| Refusal::new(Class::Invalid, Reason::BadRequest, error.to_string()))?;
-        let order = CheckPlacements { domain, placements, hashes: request.hashes, writers: request.writers };
+        let order = CheckPlacements {
+            domain,
+            placements,
+            hashes: request.hashes,
+            writers: request.writers,
+            ownership: request.ownership,
+        };
         match self.run(Order::CheckPlacements(order)).await? {
             Done::Checked(report) => Ok(wire::CheckPlacementsResponse {
-                findings: report.findings.into_iter().map(finding).collect(),
+                findings: report
+                    .findings
+                    .into_iter()
+                    .map(finding)
+                    .chain(report.ownership.into_iter().map(ownership_finding))
+                    .collect(),
                 digests: report.digests.iter().map(|(id, digest)| (id.to_string(), digest.0.to_vec().into())).collect(),
             }),
             other => Err(unexpected(&other)),

@@ -42,7 +42,7 @@ async fn a_new_domain_has_ovirts_layout_and_answers_a_probe() {
         assert_eq!((found.len(), found.mode() & 0o777), (bytes, 0o660), "{file}");
         assert!(found.blocks() < 16, "{file} is not sparse");
     }
-    assert_eq!(std::fs::metadata(top.join("images")).expect("a directory").mode() & 0o777, 0o755);
+    assert_eq!(std::fs::metadata(top.join("images")).expect("a directory").mode() & 0o777, 0o775);
     let metadata = std::fs::read_to_string(top.join("dom_md/metadata")).expect("the metadata");
     let metadata = DomainMetadata::decode(&metadata).expect("its checksum is right");
     assert_eq!((metadata.domain, metadata.pool), (domain.domain, Some(fixture::POOL)));

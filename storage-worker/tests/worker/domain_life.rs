@@ -333,8 +333,13 @@ async fn check_finds_differences_from_the_catalog() {
         volumes: disk.volumes.clone(),
     };
     let check = async |expected: &ExpectedPlacement, hashes| -> Vec<FindingReason> {
-        let order =
-            CheckPlacements { domain: domain.clone(), placements: vec![expected.clone()], hashes, writers: false };
+        let order = CheckPlacements {
+            domain: domain.clone(),
+            placements: vec![expected.clone()],
+            hashes,
+            writers: false,
+            ownership: false,
+        };
         match done(execute(Order::CheckPlacements(order)).await) {
             Done::Checked(report) => report.findings.iter().map(|Finding { reason, .. }| *reason).collect(),
             other => panic!("{other:?}"),

@@ -46,6 +46,7 @@ impl OrderRunner for Stuck {
                     free_bytes: 1 << 29,
                     file_system: "fs".into(),
                     block_bytes: 4096,
+                    ownership: None,
                 };
                 return order::Outcome::Done(order::Done::DomainProbed(report));
             }

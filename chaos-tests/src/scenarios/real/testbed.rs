@@ -264,7 +264,7 @@ async fn make_domain(members: &mut Endpoints, history: &History, share: &LoopFs)
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let call = |channel, header| {
         let (name, path) = (name.clone(), path.display().to_string());
-        let request = v1::CreateDomainRequest { header, name, path, local: false };
+        let request = v1::CreateDomainRequest { header, name, path, local: false, ..Default::default() };
         async move { domains(channel).create_domain(request).await }
     };
     let id = submit(members, history, call).await?;

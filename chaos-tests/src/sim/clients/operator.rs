@@ -149,7 +149,13 @@ async fn form(shared: &Shared, members: &mut Endpoints) -> Result<(), String> {
 
 async fn create_domain(shared: &Shared, members: &mut Endpoints, name: &str, path: &str) -> Result<(), String> {
     let call = |channel, header| {
-        let request = v1::CreateDomainRequest { header, name: name.to_owned(), path: path.to_owned(), local: false };
+        let request = v1::CreateDomainRequest {
+            header,
+            name: name.to_owned(),
+            path: path.to_owned(),
+            local: false,
+            ..Default::default()
+        };
         async move { domains(channel).create_domain(request).await }
     };
     let id = submit(members, &shared.history, call).await?;

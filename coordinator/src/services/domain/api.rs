@@ -17,6 +17,7 @@ use crate::services::domain::sanlock;
 use sdm_proto::ids::DomainId;
 use sdm_proto::names::DOMAIN_PATH_BYTES_MAX;
 use sdm_proto::names::is_domain_path;
+use sdm_proto::ownership::OwnershipRequest;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -47,12 +48,20 @@ impl DomainApi {
         let name = resolve::new_name(&request.name)?;
         check_path(&request.path)?;
         let (path, local) = (request.path, request.local);
-        let hash = RequestHash::of("domain-create")
+        let ownership = OwnershipRequest { user: request.owner, group: request.group, mode: request.mode }.checked()?;
+        let mut hash = RequestHash::of("domain-create")
             .text("name", name.as_str())
             .text("path", &path)
             .number("local", u64::from(local));
+        // A request without them keeps the hash that the first release gave it.
+        if !ownership.is_default() {
+            hash = hash
+                .text("owner", &ownership.user)
+                .text("group", &ownership.group)
+                .number("mode", u64::from(ownership.mode));
+        }
         let mutation = Mutation::parse(request.header, hash)?;
-        let begun = mutation.begin(&self.core, |_| Ok(Spec::CreateDomain { name, path, local })).await?;
+        let begun = mutation.begin(&self.core, |_| Ok(Spec::CreateDomain { name, ownership, path, local })).await?;
         let MutationResult { transaction, plan } = begun;
         Ok(v1::CreateDomainResponse { transaction, plan })
     }

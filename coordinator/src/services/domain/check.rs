@@ -99,7 +99,9 @@ impl DomainCheck {
             domain: self.domain.name.to_string(),
             ..Default::default()
         };
-        for batch in self.disks.chunks(if self.hash { BATCH_HASHED } else { BATCH }) {
+        // The empty batch checks the domain's own files.
+        let own_files = (!self.lists_verified).then_some(&self.disks[..0]);
+        for batch in own_files.into_iter().chain(self.disks.chunks(if self.hash { BATCH_HASHED } else { BATCH })) {
             // Use the current catalog for each batch, so that a long check does not compare stale rows with the
             // storage.
             let before = self.core.view();
@@ -161,8 +163,11 @@ impl DomainCheck {
         state: &State,
         expected: Vec<wire::ExpectedPlacement>,
     ) -> Result<(wire::CheckPlacementsResponse, sdm_proto::ids::WorkerId), Refusal> {
-        let request =
-            wire::CheckPlacementsRequest { hashes: self.hash, ..check_request(state, &self.domain, expected) };
+        let request = wire::CheckPlacementsRequest {
+            hashes: self.hash,
+            ownership: !self.lists_verified,
+            ..check_request(state, &self.domain, expected)
+        };
         let mut last = None;
         for (worker, address) in worker_call::addresses(state.workers_reaching(self.domain.id)) {
             match self.ask(&(worker, address), request.clone()).await {
@@ -227,6 +232,10 @@ pub(crate) fn present_finding(
     after: &State,
     finding: wire::PlacementFinding,
 ) -> Option<v1::DomainFinding> {
+    if finding.placement_id.is_empty() {
+        let wire::PlacementFinding { reason, words: message, hint, .. } = finding;
+        return Some(v1::DomainFinding { reason, message, hint, ..Default::default() });
+    }
     let placement: PlacementId = finding.placement_id.parse().ok()?;
     let disk_at = |state: &State| -> Option<Disk> {
         let disk = state.disks.get(&state.placements.get(&placement)?.disk)?;
@@ -241,6 +250,10 @@ pub(crate) fn present_finding(
     let reason = finding.reason.parse::<Reason>().ok();
     let written = |state: &State| state.attachments_of(disk.id).any(|at| at.access == Access::Write);
     if matches!(reason, Some(Reason::SizeWrong | Reason::NotClosed)) && (written(before) || written(after)) {
+        return None;
+    }
+    // libvirt changes the owner of the files of a running guest.
+    if reason == Some(Reason::OwnershipWrong) && after.attachments_of(disk.id).next().is_some() {
         return None;
     }
     // A guest invalidates only the leaf's checksums, so those of the layers beneath it still count.
@@ -258,6 +271,10 @@ pub(crate) fn present_finding(
         Some(Reason::PlacementMissing | Reason::VolumeMissing) => {
             format!("restore the files from a backup of the storage, or delete the disk: sdm disk delete {name}")
         }
+        Some(Reason::OwnershipWrong) => finding.hint,
+        Some(Reason::Unreadable) => "the data may be intact; give the worker's user access to the file, or check the \
+             storage and the kernel log on the worker's host"
+            .to_owned(),
         Some(Reason::HashWrong) => format!(
             "check the storage and restore the file from a backup; or, if the file was changed on purpose: sdm volume \
              accept {} --reason TEXT",

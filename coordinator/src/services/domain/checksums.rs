@@ -60,7 +60,8 @@ pub(super) fn volume_checks(
         let damage = findings.iter().find(|finding| damages(&finding.volume_id, &finding.reason));
         let is_void = answer.findings.iter().any(|finding| damages(&finding.volume_id, &finding.reason));
         let (status, message) = if let Some(damage) = damage {
-            (Status::Damaged, damage.message.as_str())
+            let status = if damage.reason == Reason::Unreadable { Status::Skipped } else { Status::Damaged };
+            (status, damage.message.as_str())
         } else if is_written && disk.volumes.last() == Some(&row.id) {
             (Status::NoChecksum, "a guest has it attached for writing")
         } else if !row.has_checksum() {

@@ -51,7 +51,7 @@ pub(crate) async fn require_volume(core: &Core, before: &State, disk: DiskId, vo
 /// Has the host check that the files of the disk that `attach` gives it are intact and have no writer.
 ///
 /// # Errors
-/// VOLUME_MISSING, VOLUME_IN_USE, or the host's worker cannot tell.
+/// VOLUME_MISSING, UNREADABLE, VOLUME_IN_USE, or the host's worker cannot tell.
 pub(crate) async fn require_attachable(
     core: &Core,
     before: &State,
@@ -160,10 +160,14 @@ async fn refuse_damaged(
     let name = &first.disk;
     let disk = name.parse().ok().and_then(|name| after.state.disk_named(&name));
     let domain = disk.and_then(|disk| after.state.domain_of(disk)).map_or("DOMAIN", |domain| domain.name.as_str());
-    let message =
-        format!("disk {name} is not intact on the storage: {} [{}]; {consequence}", first.message, first.reason);
+    let (reason, state) = if first.reason == Reason::Unreadable {
+        (Reason::Unreadable, "cannot be read")
+    } else {
+        (Reason::VolumeMissing, "is not intact on the storage")
+    };
+    let message = format!("disk {name} {state}: {} [{}]; {consequence}", first.message, first.reason);
     let hint = format!("{}; to list all differences: sdm domain check {domain}", first.hint);
-    let refusal = Refusal::new(Class::Precondition, Reason::VolumeMissing, message).hint(hint);
+    let refusal = Refusal::new(Class::Precondition, reason, message).hint(hint);
     Err(grave.iter().take(NAMED_MAX).fold(refusal, |refusal, finding| {
         let which = if finding.volume_id.is_empty() { &finding.placement_id } else { &finding.volume_id };
         refusal.blocker("volume", which.as_str(), format!("{} [{}]", finding.message, finding.reason))

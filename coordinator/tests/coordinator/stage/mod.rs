@@ -126,8 +126,13 @@ impl Stage {
 
     /// Creates a domain through any worker, and waits until it is reachable.
     pub async fn make_domain(&self, name: &str) {
-        let request =
-            v1::CreateDomainRequest { header: None, name: name.into(), path: format!("/srv/{name}"), local: true };
+        let request = v1::CreateDomainRequest {
+            header: None,
+            name: name.into(),
+            path: format!("/srv/{name}"),
+            local: true,
+            ..Default::default()
+        };
         let begun = self.domains().create_domain(request).await.unwrap().into_inner().transaction.unwrap();
         assert_eq!(self.outcome(&begun.id).await.phase, "committed");
         until("the domain is reachable", async || {

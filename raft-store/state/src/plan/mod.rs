@@ -96,7 +96,10 @@ impl State {
 
     pub(crate) fn plan(&self, spec: &Spec) -> Result<Plan, Refusal> {
         match spec {
-            Spec::CreateDomain { name, path, local } => self.plan_create_domain(name, path, *local),
+            Spec::CreateDomain { name, path, local, ownership } => {
+                self.check_ownership_request(path, ownership)?;
+                self.plan_create_domain(name, path, *local)
+            }
             Spec::CreateDisk { name, domain, size, format, preallocated, description } => {
                 self.check_size(*size)?;
                 clones::check_preallocated(self, *format, *preallocated)?;

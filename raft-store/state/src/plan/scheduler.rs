@@ -9,12 +9,14 @@ use crate::state::State;
 use crate::tables::jobs::Job;
 use crate::tables::locks::BLOCKERS_SHOWN;
 use crate::tables::txn::Preparation;
+use crate::tables::txn::Spec;
 use crate::tables::work::Owner;
 use crate::tables::work::Work;
 use crate::tables::workers::Worker;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::ownership::OwnershipRequest;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -66,6 +68,7 @@ impl State {
         let at_domain = |id: DomainId| self.least_busy(work, contents.reaching(id).filter(fresh)).map(alone);
         let at_path = |path: &str| {
             let owners = contents.live().filter(|id| owns(id, path) && fresh(id));
+            let owners = owners.filter(|id| !(ignores_limits(self, *id) && self.sets_ownership(owner)));
             self.least_busy(work, owners).map(alone)
         };
         match owner {
@@ -107,6 +110,27 @@ impl State {
                     (None, None) => None,
                 }
             }
+        }
+    }
+
+    /// Whether the work creates a domain with an owner or mode, which a worker of the first release would ignore.
+    fn sets_ownership(&self, owner: Owner) -> bool {
+        let Owner::Step(txn) = owner else { return false };
+        let spec = self.txns.get(&txn).map(|txn| &txn.spec);
+        matches!(spec, Some(Spec::CreateDomain { ownership, .. }) if !ownership.is_default())
+    }
+
+    /// Refuses an owner or mode for a new domain if only workers of the first release could create it.
+    pub(crate) fn check_ownership_request(&self, path: &str, ownership: &OwnershipRequest) -> Result<(), Refusal> {
+        let workers = self.workers.values().filter(|row| row.takes_work() && row.owns_path(path));
+        match workers.min_by_key(|row| row.ignores_limits) {
+            Some(row) if row.ignores_limits && !ownership.is_default() => {
+                let message =
+                    format!("worker {} runs a release that cannot set a domain's owner or mode", row.identity.name);
+                Err(Refusal::new(Class::Precondition, Reason::WorkerTooOld, message)
+                    .hint("upgrade that worker, then try again"))
+            }
+            _ => Ok(()),
         }
     }
 

@@ -5,6 +5,7 @@ use crate::tables::throttle::Rate;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::names::Name;
+use sdm_proto::ownership::Ownership;
 use serde::Deserialize;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -129,6 +130,9 @@ impl WorkerChange {
 pub struct DomainProbe {
     /// Why the domain is unreachable; `None` if it is reachable.
     pub error: Option<String>,
+    /// What new files of the domain get.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ownership: Option<Ownership>,
     /// The size of the file system.
     pub total_bytes: u64,
     pub free_bytes: u64,

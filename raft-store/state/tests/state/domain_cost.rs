@@ -90,6 +90,7 @@ impl Filled {
             file_system: "fs".into(),
             sequence: self.state.applied_index(),
             seen_ms: 0,
+            ownership: None,
         };
         let (session, domain) = (self.session, self.domain);
         self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, sight }] });

@@ -243,7 +243,12 @@ fn path_of_forgotten_domain_is_refused_with_hint() {
     let (session, domain) = world.with_domain("w1", "d1");
     world.unreach(session, domain);
     committed(&mut world, Spec::Domain(DomainChange::Forget { domain }));
-    let create = |name: sdm_proto::names::Name| Spec::CreateDomain { name, path: "/srv/d1".into(), local: true };
+    let create = |name: sdm_proto::names::Name| Spec::CreateDomain {
+        name,
+        path: "/srv/d1".into(),
+        local: true,
+        ownership: Default::default(),
+    };
     let refused_with = |text: String| {
         let class = sdm_proto::refusal::Class::Conflict;
         Report::Refused(Refusal::new(class, Reason::DomainPathInUse, text).hint("give each domain a path of its own"))

@@ -172,7 +172,7 @@ fn domain_names_and_paths_are_unique() {
     let taken = DomainChange::Rename { domain, name: name("d2") };
     assert_eq!(refused(&mut world, taken).reason, "DOMAIN_EXISTS");
     for path in ["/srv/d1".to_owned(), format!("/srv/d1/{domain}/images")] {
-        let id = world.begin(Spec::CreateDomain { name: name("d3"), path, local: true });
+        let id = world.begin(Spec::CreateDomain { name: name("d3"), path, local: true, ownership: Default::default() });
         assert_eq!(world.refusal_of(id).reason, "DOMAIN_PATH_TAKEN");
     }
 }

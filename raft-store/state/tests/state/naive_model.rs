@@ -371,6 +371,7 @@ impl History {
             file_system: format!("fs of {domain}"),
             sequence: self.world.index,
             seen_ms: 0,
+            ownership: None,
         };
         self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, sight }] }).map(drop)
     }

@@ -201,7 +201,12 @@ fn definite_refusal_aborts_and_leaves_garbage() {
 fn missing_path_is_tried_on_other_hosts_then_refused_without_garbage() {
     let mut world = World::founded();
     let sessions = [("w1", world.open_worker("w1", "p")), ("w2", world.open_worker("w2", "p"))];
-    let id = world.begin(Spec::CreateDomain { name: name("d"), path: "/srv/d".into(), local: true });
+    let id = world.begin(Spec::CreateDomain {
+        name: name("d"),
+        path: "/srv/d".into(),
+        local: true,
+        ownership: Default::default(),
+    });
     let missing = || Report::Refused(Refusal::new(Class::NotFound, Reason::PathMissing, "/srv/d does not exist"));
     for _ in 0..2 {
         let (worker, session) =
@@ -506,7 +511,12 @@ fn endless_step_times_out() {
     let mut world = World::founded();
     let s1 = world.open_worker("w1", "p1");
     let s2 = world.open_worker("w2", "p1");
-    world.begin(Spec::CreateDomain { name: name("d"), path: "/srv/hung".into(), local: true });
+    world.begin(Spec::CreateDomain {
+        name: name("d"),
+        path: "/srv/hung".into(),
+        local: true,
+        ownership: Default::default(),
+    });
     assert_eq!(world.assignments("w1").len() + world.assignments("w2").len(), 1);
     let hung = if world.assignments("w1").is_empty() { ("w2", s2) } else { ("w1", s1) };
     world.pass(302_000);

@@ -125,7 +125,13 @@ async fn make_domains(demo: &mut DemoCluster) -> Result<(), Failure> {
     for (_, shelf) in WORKERS {
         let path = demo.path(shelf).display().to_string();
         demo.command(&format!("domain create {shelf} --path {path} --local"));
-        let request = v1::CreateDomainRequest { header: Some(header()), name: shelf.to_owned(), path, local: true };
+        let request = v1::CreateDomainRequest {
+            header: Some(header()),
+            name: shelf.to_owned(),
+            path,
+            local: true,
+            ..Default::default()
+        };
         let create = async |link| DomainServiceClient::new(link).create_domain(request.clone()).await;
         let answer = demo.context.cluster.call(create).await?;
         let txn = answer.transaction.unwrap_or_default();

@@ -13,6 +13,7 @@ use crate::output::plural;
 use crate::values::parse_reference;
 use clap::Args;
 use sdm_client::services;
+use sdm_proto::reason::Reason;
 use sdm_proto::wire::v1;
 use serde::Serialize;
 
@@ -47,6 +48,11 @@ struct VerifyResult {
     revision: u64,
 }
 
+/// A file that could not be read is not known to differ.
+fn differences(findings: &[FindingView]) -> usize {
+    findings.iter().filter(|finding| finding.reason != Reason::Unreadable).count()
+}
+
 impl Report for VerifyResult {
     fn text(&self) -> String {
         let mut table = Table::new(&["VOLUME", "SNAPSHOT", "STATUS", "DETAIL"]);
@@ -58,7 +64,7 @@ impl Report for VerifyResult {
         }
         let findings: String = self.findings.iter().map(FindingView::text).collect();
         let verified = self.volumes.iter().filter(|volume| volume.status == "verified").count();
-        let differences = match self.findings.len() {
+        let differences = match differences(&self.findings) {
             0 if verified == 0 => "no data was verified".to_owned(),
             0 if verified < self.volumes.len() => "no differences in the verified volumes".to_owned(),
             0 => "no differences".to_owned(),
@@ -88,9 +94,9 @@ impl VerifyDisk {
         let check = CheckResult::receive(stream).await?;
         drop(progress);
         // A disk that is deleted or moved as the check starts has no results.
-        let (status, exit_code) = if !check.findings.is_empty() {
+        let (status, exit_code) = if differences(&check.findings) > 0 {
             (Status::Differs, ExitCode::Aborted)
-        } else if check.unverified > 0 || check.volumes.is_empty() {
+        } else if check.unverified > 0 || !check.findings.is_empty() || check.volumes.is_empty() {
             (Status::Unverified, ExitCode::HealthWarning)
         } else {
             (Status::Verified, ExitCode::Done)

@@ -50,7 +50,7 @@ pub struct CheckResult {
 
 #[derive(Serialize)]
 pub struct FindingView {
-    reason: String,
+    pub reason: String,
     disk: String,
     placement_id: String,
     volume_id: String,
@@ -86,6 +86,9 @@ impl From<v1::VolumeCheck> for VolumeCheckView {
 impl FindingView {
     pub fn text(&self) -> String {
         let Self { reason, disk, placement_id, volume_id, message, hint } = self;
+        if placement_id.is_empty() {
+            return format!("{} [{reason}]\n  -> {}\n", one_line(message), one_line(hint));
+        }
         let volume = if volume_id.is_empty() { String::new() } else { format!(" volume {volume_id}") };
         format!("disk {disk}{volume}: {} [{reason}]\n  placement {placement_id}\n  -> {hint}\n", one_line(message))
     }

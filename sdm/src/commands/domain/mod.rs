@@ -9,6 +9,7 @@ pub(crate) mod lifecycle;
 pub(crate) mod sanlock;
 
 use super::common::submit::Change;
+use super::common::submit::require_level;
 use super::domain::check::CheckDomain;
 use super::domain::lifecycle::ActivateDomain;
 use super::domain::lifecycle::AttachDomain;
@@ -37,11 +38,13 @@ use crate::views::TransactionView;
 use clap::Args;
 use clap::Subcommand;
 use sdm_client::services;
+use sdm_proto::ownership::OwnershipRequest;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::domain_service_client::DomainServiceClient;
 use sdm_proto::wire::v1::set_domain_request::Retention;
+use sdm_state::feature_level::OWNERSHIP_LEVEL;
 use serde::Serialize;
 
 #[derive(Subcommand, Debug)]
@@ -91,6 +94,13 @@ pub struct CreateDomain {
     /// Directory on the worker hosts to create the domain in; must be at or beneath a mount point unless --local is given
     #[arg(long, value_name = "PATH")]
     path: String,
+    /// Owner and group of the domain's files, as numbers or as names on the worker's host, such as 36:36 or vdsm:kvm
+    /// [default: those of PATH]
+    #[arg(long, value_name = "USER[:GROUP]")]
+    owner: Option<String>,
+    /// Mode of the domain's files, in octal [default: 0660]
+    #[arg(long, value_name = "MODE")]
+    mode: Option<String>,
     /// Allow a path that is not at or beneath a mount point
     #[arg(long)]
     local: bool,
@@ -173,7 +183,12 @@ impl DomainCommand {
 
 impl CreateDomain {
     fn resolve(&self) -> Result<v1::CreateDomainRequest, Failure> {
+        let OwnershipRequest { user, group, mode } =
+            OwnershipRequest::parse(self.owner.as_deref(), self.mode.as_deref())?;
         Ok(v1::CreateDomainRequest {
+            owner: user,
+            group,
+            mode,
             header: Some(self.change.mutation.header()?),
             name: parse_name("NAME", &self.name)?.into(),
             path: parse_absolute_path("--path", &self.path)?,
@@ -186,6 +201,9 @@ impl CreateDomain {
         let io_timeout_s = self.sanlock.resolve()?;
         if io_timeout_s.is_some() {
             sanlock::require_sanlock_level(context).await?;
+        }
+        if self.owner.is_some() || self.mode.is_some() {
+            require_level(context, "the options --owner and --mode", OWNERSHIP_LEVEL).await?;
         }
         let header = request.header.clone().unwrap_or_default();
         let create = async |link| DomainServiceClient::new(link).create_domain(request.clone()).await;

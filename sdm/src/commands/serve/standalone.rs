@@ -111,6 +111,7 @@ impl Standalone {
                     name: DOMAIN.to_owned(),
                     path: self.directory.join("storage").to_string_lossy().into_owned(),
                     local: true,
+                    ..Default::default()
                 };
                 let create = async |link| services::domains(link).create_domain(request.clone()).await;
                 let txn = sdm_client::transaction_in(cluster.call(create).await?)?;

@@ -388,7 +388,8 @@ impl Domain {
 
     pub fn create(&self) -> wire::Assignment {
         let dot_name = self.token.dot_name(self.cluster.id);
-        let order = wire::CreateDomainOrder { domain: Some(self.target()), name: "d".into(), dot_name };
+        let order =
+            wire::CreateDomainOrder { domain: Some(self.target()), name: "d".into(), dot_name, ..Default::default() };
         assignment(self.token, wire::assignment::Order::CreateDomain(order))
     }
 

@@ -175,6 +175,7 @@ impl State {
                 file_system: String::new(),
                 sequence: 0,
                 seen_ms: 0,
+                ownership: None,
             };
             worker.domains.insert(domain, sight);
             self.put_worker(worker);

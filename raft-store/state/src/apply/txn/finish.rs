@@ -195,7 +195,7 @@ impl State {
         }
         let mut txn = txn;
         let outcome = match txn.spec.clone() {
-            Spec::CreateDomain { name, path, local } => self.commit_domain(id, attempt, name, path, local),
+            Spec::CreateDomain { name, path, local, .. } => self.commit_domain(id, attempt, name, path, local),
             Spec::ResizeDisk { disk, size } => {
                 let wanted = Some(size).filter(|_| txn.measures);
                 self.commit_resize(turn, disk, wanted, volumes)

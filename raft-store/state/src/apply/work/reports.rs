@@ -3,6 +3,7 @@
 use crate::apply::ApplyContext;
 use crate::apply::work::lease_fencing::wait_for_lease;
 use crate::command::SessionRef;
+use crate::feature_level::OWNERSHIP_LEVEL;
 use crate::plan::work_kind::Shape;
 use crate::reply::Reply;
 use crate::state::State;
@@ -90,7 +91,8 @@ impl State {
         for item in items {
             let newest = worker.domains.get(&item.domain).map_or(0, |sight| sight.sequence);
             if self.domains.contains(&item.domain) && item.sight.sequence >= newest {
-                worker.domains.insert(item.domain, DomainProbe { seen_ms, ..item.sight.clone() });
+                let ownership = item.sight.ownership.filter(|_| self.meta.feature_level >= OWNERSHIP_LEVEL);
+                worker.domains.insert(item.domain, DomainProbe { seen_ms, ownership, ..item.sight.clone() });
             }
         }
         self.put_worker(worker);
@@ -176,6 +178,11 @@ impl State {
             self.settle_in_place(owner);
         }
         match report {
+            Report::Failed { reason, message, hint } if self.is_denied_to_all(owner, worker, reason) => {
+                let refusal =
+                    Refusal::new(Class::Denied, Reason::StorageAccessDenied, message.as_str()).hint(hint.as_str());
+                self.attempt_refused(turn, owner, worker, &refusal);
+            }
             Report::Failed { reason, message, hint } => {
                 let lost = self.lost_before_detach(owner, worker, reason, message);
                 if let (Some(refusal), Some(txn)) = (lost, self.txn_of(owner)) {
@@ -207,6 +214,19 @@ impl State {
             }
         }
         Ok(Reply::Done)
+    }
+
+    /// Whether a transaction's worker was denied access, and no other worker is left to try. Retries would only delay the
+    /// error, because permissions do not change by themselves.
+    fn is_denied_to_all(&self, owner: Owner, worker: WorkerId, reason: &str) -> bool {
+        if reason != Reason::StorageAccessDenied.as_ref() || self.meta.feature_level < OWNERSHIP_LEVEL {
+            return false;
+        }
+        let (Some(work), Some(_)) = (self.work_of(owner), self.txn_of(owner)) else { return false };
+        let (source, target) = self.domains_of(owner);
+        let mut others = source.into_iter().chain(target).flat_map(|domain| self.workers_reaching(domain));
+        let is_left = |id: WorkerId| id != worker && !work.failed_at.contains(&id);
+        source.or(target).is_some() && !others.any(|row| row.takes_work() && is_left(row.identity.id))
     }
 
     /// Planted bug for tests: finds the owner of a closed attempt.
@@ -313,14 +333,16 @@ impl State {
         // A domain's path is checked before anything is created there, so such a refusal leaves no files unless space
         // ran out later.
         let leaves_names = !domain_path || refusal.class == Class::Exhausted;
-        if domain_path && refusal.reason == Reason::PathMissing && self.try_another_worker(turn, owner, worker, refusal)
-        {
+        let depends_on_host = refusal.reason == Reason::PathMissing
+            || (self.meta.feature_level >= OWNERSHIP_LEVEL
+                && refusal.is_any(&[Reason::NotWritable, Reason::BadOwnership]));
+        if domain_path && depends_on_host && self.try_another_worker(turn, owner, worker, refusal) {
             return;
         }
         self.abort(turn, txn, self.with_catalog_hint(txn, refusal.clone()), leaves_names);
     }
 
-    /// A local path may exist on another host, so each worker that owns the path is tried once.
+    /// Another host may have the path, or a user that may write it, so each worker that owns the path is tried once.
     fn try_another_worker(
         &mut self,
         turn: &mut ApplyContext,

@@ -31,6 +31,7 @@ use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::names::Name;
+use sdm_proto::ownership::OwnershipRequest;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::Text;
 use sdm_proto::token::Token;
@@ -43,6 +44,8 @@ pub enum Spec {
     /// Creates an empty domain.
     CreateDomain {
         name: Name,
+        #[serde(default, skip_serializing_if = "OwnershipRequest::is_default")]
+        ownership: OwnershipRequest,
         path: String,
         /// Whether the path need not be a mount point.
         local: bool,

@@ -138,6 +138,7 @@ impl History {
             file_system: format!("fs of {domain}"),
             sequence: self.index,
             seen_ms: 0,
+            ownership: None,
         };
         let items: Vec<DomainReport> = (0..)
             .zip(&domains)
@@ -283,7 +284,7 @@ impl History {
         let (name, path) = (name(&format!("d{number}")), format!("/srv/d{number}"));
         let idle: Vec<DomainId> = self.book.domains.iter().filter(|(_, row)| !row.active).map(|(id, _)| *id).collect();
         let change = match self.dice.below(16) {
-            0..=1 => return Spec::CreateDomain { name, path, local: true },
+            0..=1 => return Spec::CreateDomain { name, path, local: true, ownership: Default::default() },
             2..=3 => DomainChange::Maintenance { domain },
             4..=6 => DomainChange::Activate { domain: self.dice.pick(&idle).unwrap_or(domain) },
             7 => DomainChange::Rename { domain, name },

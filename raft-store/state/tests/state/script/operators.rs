@@ -135,9 +135,12 @@ impl Script {
                 worker: after("from").map(worker),
                 stopped: has("stopped"),
             }),
-            "domain" => {
-                Spec::CreateDomain { name: name(second), path: after("at").unwrap_or_default().into(), local: true }
-            }
+            "domain" => Spec::CreateDomain {
+                name: name(second),
+                path: after("at").unwrap_or_default().into(),
+                local: true,
+                ownership: Default::default(),
+            },
             "maintenance" => Spec::Domain(DomainChange::Maintenance { domain }),
             "activate" => Spec::Domain(DomainChange::Activate { domain }),
             "rename-domain" => Spec::Domain(DomainChange::Rename { domain, name: name(words[2]) }),

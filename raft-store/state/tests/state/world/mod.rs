@@ -170,6 +170,7 @@ impl World {
             file_system: format!("fs of {domain}"),
             sequence: self.index,
             seen_ms: 0,
+            ownership: None,
         };
         self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, sight }] });
     }
@@ -182,6 +183,7 @@ impl World {
             file_system: String::new(),
             sequence: self.index,
             seen_ms: 0,
+            ownership: None,
         };
         self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, sight }] });
     }
@@ -265,7 +267,12 @@ impl World {
     }
 
     pub fn add_domain(&mut self, worker: &str, session: SessionRef, domain: &str) -> DomainId {
-        let spec = Spec::CreateDomain { name: name(domain), path: format!("/srv/{domain}"), local: true };
+        let spec = Spec::CreateDomain {
+            name: name(domain),
+            path: format!("/srv/{domain}"),
+            local: true,
+            ownership: Default::default(),
+        };
         let id = self.begin(spec);
         self.work(worker, session);
         assert!(matches!(self.phase(id), Phase::Committed(_)), "{:?}", self.phase(id));

@@ -1,0 +1,170 @@
+//! Gives new files and directories the ownership of their domain, and explains why the storage denied an access.
+
+use std::os::fd::BorrowedFd;
+
+use rustix::fs::Gid;
+use rustix::fs::Mode;
+use rustix::fs::Stat;
+use rustix::fs::Uid;
+use sdm_proto::ownership::ALL;
+use sdm_proto::ownership::Ownership;
+use sdm_proto::text::shell_word;
+
+use super::StorageError;
+use super::StorageErrorKind;
+use super::file::call;
+use super::user::User;
+use super::user::is_in_group;
+use super::user::user_name;
+
+const SET_GROUP_ID: u32 = 0o2000;
+
+/// Where a command that changes owners must run.
+const AS_ROOT: &str = "run as root, on the NFS server if the export has root_squash";
+
+/// What new entries of a domain get.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DomainOwnership {
+    pub files: Ownership,
+    pub directory_mode: u32,
+}
+
+impl DomainOwnership {
+    /// For a new domain. Whoever may write its files may write its directories. Everyone may enter them, because libvirt
+    /// can give a volume to a QEMU user outside the group.
+    pub fn of_files(files: Ownership) -> Self {
+        Self { files, directory_mode: 0o755 | files.mode & 0o022 }
+    }
+
+    pub fn directories(self) -> Ownership {
+        Ownership { mode: self.directory_mode, ..self.files }
+    }
+
+    /// A hint with the command that gives this ownership to an entry and everything in it.
+    pub fn repair_hint(self, path: &str) -> String {
+        let (Ownership { uid, gid, mode }, path) = (self.files, shell_word(path));
+        format!(
+            "{AS_ROOT}: chown -R {uid}:{gid} {path} && find {path} -type d -exec chmod {:04o} {{}} + -o -type f -exec \
+             chmod {mode:04o} {{}} +",
+            self.directory_mode
+        )
+    }
+}
+
+/// Why the worker may not do something, and what the operator can do about it.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub(super) struct Denial {
+    message: String,
+    pub hint: String,
+}
+
+pub(super) fn ownership_of(stat: &Stat) -> Ownership {
+    Ownership { uid: stat.st_uid, gid: stat.st_gid, mode: stat.st_mode & 0o777 }
+}
+
+/// Gives a new entry the wanted ownership, as far as the worker may. It judges the result, because an NFS server may map
+/// the worker to any user.
+///
+/// # Errors
+/// `AccessDenied` if the wanted owner or group could not use the entry.
+pub(super) fn apply(entry: BorrowedFd<'_>, name: &str, wanted: Ownership) -> Result<(), StorageError> {
+    let stat = call("storage.stat", name, || rustix::fs::fstat(entry))?;
+    let mut given = Ownership { mode: wanted.mode, ..ownership_of(&stat) };
+    let chown = |uid: Option<u32>, gid: Option<u32>| {
+        let change = || rustix::fs::fchown(entry, uid.map(Uid::from_raw), gid.map(Gid::from_raw));
+        match call("storage.chown", name, change) {
+            // `Other` covers ids that the file system cannot store.
+            Err(error) if error.is(StorageErrorKind::AccessDenied) || error.is(StorageErrorKind::Other) => Ok(false),
+            changed => changed.map(|()| true),
+        }
+    };
+    if given.gid != wanted.gid && chown(None, Some(wanted.gid))? {
+        given.gid = wanted.gid;
+    }
+    if given.uid != wanted.uid && User::process().uid == 0 && chown(Some(wanted.uid), None)? {
+        given.uid = wanted.uid;
+    }
+    // The owner now has only the group's rights. A mode that excludes the group is not widened.
+    if given.uid != wanted.uid && wanted.uid != 0 && given.mode & 0o040 != 0 {
+        given.mode |= (wanted.mode >> 3) & 0o070;
+    }
+    if !wanted.is_met_by(given, ALL) {
+        return Err(StorageError::denied("create", name, unusable(given, wanted)));
+    }
+    let mode = given.mode | stat.st_mode & SET_GROUP_ID;
+    // A needless chmod costs an NFS request, and clears the set-group-ID bit if the worker is not in the group.
+    let is_right = stat.st_mode & 0o777 == given.mode;
+    call("storage.chmod", name, || if is_right { Ok(()) } else { rustix::fs::fchmod(entry, Mode::from_raw_mode(mode)) })
+}
+
+fn unusable(given: Ownership, wanted: Ownership) -> Denial {
+    let (worker, Ownership { uid, gid, .. }) = (User::process(), wanted);
+    let result = format!("its files would have {given}, but the domain needs {wanted}");
+    if given.uid != worker.uid && given.uid != uid {
+        return Denial {
+            message: format!("the storage squashes {} to uid {}, so {result}", worker_text(), given.uid),
+            hint: format!("on the NFS server, remove all_squash from the export, or add anonuid={uid},anongid={gid}"),
+        };
+    }
+    let hint = if given.gid == gid || is_in_group(gid) { run_as_hint(uid) } else { join_hint(wanted, "") };
+    Denial { message: format!("{} cannot give files away: {result}", worker_text()), hint }
+}
+
+/// Explains a denied access. `entry` is the denied entry or the nearest visible directory above it, and `root` is the
+/// driver's directory. `domain` is set if that directory is a domain.
+pub(super) fn explain(entry: &str, found: &Stat, root: &str, domain: Option<DomainOwnership>) -> Denial {
+    let is_directory = rustix::fs::FileType::from_raw_mode(found.st_mode).is_dir();
+    let (worker, found, path) = (User::process(), ownership_of(found), shell_word(entry));
+    let squash = if worker.uid == 0 { ", which has no rights on an NFS export with root_squash" } else { "" };
+    let message = format!("permission was denied to {}{squash}; `{entry}` has {found}", worker_text());
+    let deviates = |domain: &DomainOwnership| {
+        let wanted = if is_directory { domain.directories() } else { domain.files };
+        (found.uid, found.gid) != (wanted.uid, wanted.gid) && !wanted.is_met_by(found, ALL)
+            || wanted.mode & !found.mode != 0
+    };
+    let group_write =
+        if domain.is_some() { format!("chmod -R g+w {}", shell_word(root)) } else { format!("chmod g+rwx {path}") };
+    let hint = if let Some(domain) = domain.filter(deviates) {
+        domain.repair_hint(entry)
+    } else if worker.uid == 0 {
+        format!(
+            "on the NFS server, give the directory to the user that should own the domain (for oVirt: chown 36:36 \
+             {path}), or export it with no_root_squash"
+        )
+    } else if found.uid == worker.uid {
+        format!("run: chmod u+rwX {path}")
+    } else if found.gid == 0 && domain.is_none() {
+        format!("{AS_ROOT}: chown {}:{} {path}", worker.uid, worker.gid)
+    } else if found.gid == 0 {
+        run_as_hint(found.uid)
+    } else if is_in_group(found.gid) {
+        format!("{AS_ROOT}: {group_write}")
+    } else if found.mode & 0o020 == 0 {
+        join_hint(found, &format!(" && {group_write}"))
+    } else {
+        join_hint(found, "")
+    };
+    Denial { message, hint }
+}
+
+fn worker_text() -> String {
+    let uid = User::process().uid;
+    let user = user_name(uid).map_or_else(|| format!("uid {uid}"), |name| format!("{name}, uid {uid}"));
+    format!("the worker's user ({user})")
+}
+
+fn run_as_hint(uid: u32) -> String {
+    format!("run the worker as root or as uid {uid}")
+}
+
+fn join_hint(owner: Ownership, then: &str) -> String {
+    let gid = owner.gid;
+    match user_name(User::process().uid) {
+        Some(name) => {
+            let name = shell_word(&name);
+            format!("add the worker's user to group {gid}, then restart the worker: usermod -aG {gid} {name}{then}")
+        }
+        None => format!("{}, with group {gid}", run_as_hint(owner.uid)),
+    }
+}
