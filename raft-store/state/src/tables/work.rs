@@ -70,8 +70,8 @@ pub struct Work {
     /// The most bytes that a failed attempt left to resume from.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub furthest_bytes: u64,
-    /// The failed attempts that got further than all earlier ones, or found the storage lease held. They do not count
-    /// towards the limit.
+    /// The failed attempts that got further than all earlier ones, or waited for another host's lease or locks.
+    /// They do not count towards the limit.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub advances: u64,
 }

@@ -48,6 +48,7 @@ mod script;
 mod scripts;
 mod settings;
 mod sharing;
+mod stale_locks;
 mod transactions;
 mod unconfirmed;
 mod world;

@@ -16,6 +16,7 @@ use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
 use crate::tables::work::Report;
 use crate::tables::work::VolumeResult;
+use crate::tables::work::Work;
 use crate::tables::workers::DomainProbe;
 use crate::tables::workers::DomainReport;
 use sdm_proto::failpoint;
@@ -34,6 +35,11 @@ pub(in crate::apply) const VOLUMES_MISSING: [Reason; 2] = [Reason::VolumeMissing
 
 /// Extra attempts to read a disk's size before its resize is aborted.
 const EXTRA_MEASURE_ATTEMPTS: u32 = 3;
+
+/// The retries of in-place work whose volume is still locked after a change of host. They take three minutes, twice the
+/// usual lease time of an NFS server, and do not count as attempts.
+const STALE_LOCK_RETRIES_MAX: u64 = 60;
+const STALE_LOCK_RETRY_MS: u64 = 3_000;
 
 /// Refusals of in-place work that a worker returns only after it has synced the writes of earlier attempts on its host.
 /// Any other refusal may precede that sync.
@@ -318,9 +324,11 @@ impl State {
         let is_unsettled = self.work_of(owner).is_some_and(|work| work.is_unsettled());
         let is_in_use = refusal.reason == Reason::VolumeInUse;
         let measures = self.txns.get(&txn).is_some_and(|txn| txn.measures);
-        if is_unsettled || refusal.reason == Reason::VolumeShared || (is_in_use && measures) {
+        let is_stale = is_in_use && self.work_of(owner).is_some_and(|work| self.may_meet_stale_locks(work, worker));
+        if is_unsettled || is_stale || refusal.reason == Reason::VolumeShared || (is_in_use && measures) {
             let who = self.worker_label(worker);
-            let error = format!("refused at worker {who}: {refusal}");
+            let cause = if is_stale { "; an NFS server may still hold the locks of an earlier attempt" } else { "" };
+            let error = format!("refused at worker {who}: {refusal}{cause}");
             return self.attempt_failed_with(turn, owner, refusal.reason.parse().ok(), &error, false);
         }
         if refusal.reason == Reason::NotRebased {
@@ -340,6 +348,14 @@ impl State {
             return;
         }
         self.abort(turn, txn, self.with_catalog_hint(txn, refusal.clone()), leaves_names);
+    }
+
+    /// Whether the image locks that this worker found may be those of an earlier attempt on another host. An NFS server
+    /// keeps a dead host's locks until that host's NFS lease expires, which can be after it was fenced.
+    fn may_meet_stale_locks(&self, work: &Work, worker: WorkerId) -> bool {
+        // `failed_at` is short, so the retries push the other host out of it.
+        let has_predecessor = work.advances > 0 || work.failed_at.iter().any(|earlier| *earlier != worker);
+        !self.is_level_7() && work.in_place && has_predecessor && work.advances < STALE_LOCK_RETRIES_MAX
     }
 
     /// Another host may have the path, or a user that may write it, so each worker that owns the path is tried once.
@@ -382,8 +398,16 @@ impl State {
         }
         let Some(mut work) = self.work_of(owner).cloned() else { return };
         let was_leased = tried.as_ref().is_some_and(|attempt| attempt.lease.is_some());
-        let lease_pause =
-            if was_leased && reason == Some(Reason::LeaseHeld) { wait_for_lease(owner, &mut work) } else { None };
+        let lease_pause = match reason {
+            Some(Reason::LeaseHeld) if was_leased => wait_for_lease(owner, &mut work),
+            Some(Reason::VolumeInUse)
+                if tried.as_ref().is_some_and(|at| self.may_meet_stale_locks(&work, at.worker)) =>
+            {
+                work.advances += 1;
+                Some(STALE_LOCK_RETRY_MS)
+            }
+            _ => None,
+        };
         for worker in tried.into_iter().flat_map(|attempt| [Some(attempt.worker), attempt.source_worker]).flatten() {
             work.failed_at.push(worker);
         }
