@@ -55,6 +55,12 @@ pub fn host_loses_power(lab: &mut Lab) -> Result<()> {
     work.finish(lab)
 }
 
+/// With a server's usual lease time, a's image locks are still held when b takes over.
+pub fn locks_outlive_host(lab: &mut Lab) -> Result<()> {
+    lab.run(Guest::Server, "echo 90 >/run/nfs-lease-seconds")?;
+    host_loses_power(lab)
+}
+
 /// The new boot id fences the old attempts, so no operator is needed.
 pub fn host_reboots(lab: &mut Lab) -> Result<()> {
     let work = Work::start(lab)?;
@@ -83,6 +89,8 @@ pub fn storage_link_lost(lab: &mut Lab) -> Result<()> {
 /// Host a still writes to the storage while b repeats its moves.
 pub fn member_link_lost(lab: &mut Lab) -> Result<()> {
     let work = Work::start(lab)?;
+    // Worker a will not hear of the release.
+    work.all().try_for_each(|job| job.continue_slowly(lab))?;
     lab.cut(A, Link::Members)?;
     work.release(lab)?;
     work.moves_commit_on(lab, B)?;

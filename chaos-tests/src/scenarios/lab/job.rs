@@ -12,8 +12,11 @@ use serde_json::Value;
 /// Jobs work in pieces of up to 4 MiB, so this leaves work after the first piece.
 const DATA_MIB: u64 = 8;
 
-/// A job's first piece starts at once. At this rate the rest takes longer than any deadline of the lab.
-const CRAWL: &str = "4K";
+/// A job's first piece starts at once, and the last one 16 s later, which is enough time to lower the rate.
+const START_RATE: &str = "256K";
+
+/// At this rate, a piece takes longer than any deadline of the lab.
+const HOLD_RATE: &str = "1K";
 
 #[derive(Clone, Debug)]
 pub struct Job {
@@ -29,6 +32,7 @@ impl Job {
         lab.wait_until(&format!("the move of {name} has copied data"), || {
             Ok(lab.sdm(&format!("job show {}", job.txn))?["progress"]["done_bytes"].as_u64() > Some(0))
         })?;
+        job.limit(lab, HOLD_RATE)?;
         Ok(job)
     }
 
@@ -36,23 +40,35 @@ impl Job {
     /// once the merge has written to the server.
     pub fn start_merge(lab: &Lab, name: &str, domain: &str, host: Guest) -> Result<Self> {
         let disk = Disk::import(lab, name, domain, DATA_MIB)?;
-        lab.sdm(&format!("snapshot create {name} base"))?;
+        // This write removes the checksum. The merge would otherwise begin by verifying the whole snapshot.
         disk.write(lab, host, 1)?;
+        lab.sdm(&format!("snapshot create {name} base"))?;
+        disk.write(lab, host, 2)?;
         let size = format!("stat -c %s {}", on_server(text(&disk.leaf(lab)?, "/path")?));
         let before = lab.run(Guest::Server, &size)?;
         let job = Self::start(lab, disk, &format!("snapshot delete {name} base --in-place --yes"))?;
         lab.wait_until(&format!("the merge of {name} has written"), || Ok(lab.run(Guest::Server, &size)? != before))?;
+        job.limit(lab, HOLD_RATE)?;
         Ok(job)
     }
 
     fn start(lab: &Lab, disk: Disk, command: &str) -> Result<Self> {
-        let started = lab.sdm(&format!("{command} --limit {CRAWL} --no-wait"))?;
+        let started = lab.sdm(&format!("{command} --limit {START_RATE} --no-wait"))?;
         Ok(Self { disk, txn: text(&started, "/transaction/id")?.to_owned() })
+    }
+
+    /// Lets the job go on at a rate at which it needs some more seconds.
+    pub fn continue_slowly(&self, lab: &Lab) -> Result<()> {
+        self.limit(lab, START_RATE)
     }
 
     /// Removes the rate limit. This fails if the job has already ended.
     pub fn release(&self, lab: &Lab) -> Result<()> {
-        lab.sdm(&format!("job limit {} none", self.txn)).map(drop)
+        self.limit(lab, "none")
+    }
+
+    fn limit(&self, lab: &Lab, rate: &str) -> Result<()> {
+        lab.sdm(&format!("job limit {} {rate}", self.txn)).map(drop)
     }
 
     /// Waits for the commit, and requires that the last attempt ran on this host.

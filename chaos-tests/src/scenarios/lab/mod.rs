@@ -4,12 +4,14 @@
 //! - `job`: a copy or an in-place merge that is held half-way
 //! - `turns`: two hosts take turns at every operation
 //! - `faults`: the server, a host or a link fails during copies and in-place merges
+//! - `storage`: the probe, locks, space and missing features
 //! - `ownership`: workers of different users, with and without root squashing
 
 mod disk;
 mod faults;
 mod job;
 mod ownership;
+mod storage;
 mod turns;
 
 use crate::harness::lab;
@@ -41,10 +43,12 @@ const SCENARIOS: &[Scenario] = &[
     Scenario { name: "server-stops", is_short: false, run: faults::server_stops },
     Scenario { name: "server-loses-power", is_short: false, run: faults::server_loses_power },
     Scenario { name: "host-loses-power", is_short: true, run: faults::host_loses_power },
+    Scenario { name: "locks-outlive-host", is_short: false, run: faults::locks_outlive_host },
     Scenario { name: "host-reboots", is_short: false, run: faults::host_reboots },
     Scenario { name: "storage-link-lost", is_short: false, run: faults::storage_link_lost },
     Scenario { name: "member-link-lost", is_short: false, run: faults::member_link_lost },
     Scenario { name: "export-lost", is_short: false, run: faults::export_lost },
+    Scenario { name: "storage", is_short: false, run: storage::run },
     Scenario { name: "ownership", is_short: false, run: ownership::run },
 ];
 
