@@ -481,10 +481,13 @@ impl Connection {
         if repeat {
             self.repeat_from = None;
         }
+        let level = state.meta.feature_level;
+        // Below that level, the state does not know which workers are old.
+        let ovirt_checksum = level >= JOB_CONTROL_LEVEL && state.workers.values().all(|row| !row.ignores_limits);
         let message = Assignments {
             epoch: state.meta.epoch,
             applied_index: state.applied_index(),
-            items: set.assignments.iter().map(|item| orders::assignment(item, state.meta.feature_level)).collect(),
+            items: set.assignments.iter().map(|item| orders::assignment(item, level, ovirt_checksum)).collect(),
             domains: state.domains_to_probe(self.worker).iter().map(orders::domain).collect(),
             lockspaces: set.lockspaces.lockspaces(state, self.worker),
         };

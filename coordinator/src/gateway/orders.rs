@@ -18,7 +18,7 @@ use sdm_state::feature_level::RESUME_LEVEL;
 use sdm_state::job_control::Pace;
 use sdm_state::tables::catalog::Volume;
 
-pub(super) fn assignment(assignment: &Assignment, feature_level: u32) -> v1::Assignment {
+pub(super) fn assignment(assignment: &Assignment, feature_level: u32, ovirt_checksum: bool) -> v1::Assignment {
     v1::Assignment {
         token: assignment.token.to_string(),
         transaction_id: assignment.txn.to_string(),
@@ -30,6 +30,7 @@ pub(super) fn assignment(assignment: &Assignment, feature_level: u32) -> v1::Ass
         keeps_checkpoints: feature_level >= RESUME_LEVEL,
         resume_point: assignment.resume_point.clone().into(),
         lease: assignment.lease.as_ref().map(lockspaces::lease),
+        ovirt_checksum,
         order: Some(order(&assignment.order)),
     }
 }
@@ -280,7 +281,7 @@ mod tests {
     use sdm_state::tables::txn::Spec;
 
     fn orders(sample: &Sample, worker: WorkerId) -> Vec<v1::Assignment> {
-        sample.state.assignments(worker, 10).iter().map(|item| assignment(item, DIGEST_LEVEL)).collect()
+        sample.state.assignments(worker, 10).iter().map(|item| assignment(item, DIGEST_LEVEL, true)).collect()
     }
 
     fn only(sample: &Sample, label: &str) -> (v1::Assignment, WireOrder) {

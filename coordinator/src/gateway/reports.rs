@@ -89,7 +89,7 @@ fn catalog_report(done: &v1::Done, clock_ms: u64) -> Report {
         )
     };
     match serde_json::from_str::<DomainCatalog>(&done.catalog) {
-        Ok(mut catalog) if catalog.version == DOMAIN_CATALOG_VERSION => {
+        Ok(mut catalog) if (1..=DOMAIN_CATALOG_VERSION).contains(&catalog.version) => {
             mark_changed_disks_illegal(&mut catalog.contents, &done.catalog_findings, clock_ms);
             Report::Catalog {
                 detached_at: catalog.detached_at,

@@ -6,6 +6,7 @@ use super::seconds_until;
 use super::transaction::current_job;
 use super::transaction::current_work;
 use sdm_state::State;
+use sdm_state::handback::check_worker_release;
 use sdm_state::leases;
 use sdm_state::tables::jobs::Job;
 use sdm_state::tables::locks::LockSet;
@@ -161,6 +162,9 @@ fn unassigned(state: &State, txn: &Txn, work: &Work) -> String {
             }
             Err(refusal) => format!("{}; {next}", refusal.message),
         };
+    }
+    if let Err(refusal) = check_worker_release(state, txn) {
+        return format!("{}; {next}", refusal.message);
     }
     match missing(state, txn) {
         Some(missing) => format!("no live worker reaches {missing}; {next}"),

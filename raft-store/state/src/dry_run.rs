@@ -5,6 +5,7 @@ use crate::assignments::Layer;
 use crate::command::Begin;
 use crate::command::Under;
 use crate::plan::blueprint::Blueprint;
+use crate::plan::handback::ovirt_warnings;
 use crate::state::State;
 use crate::tables::locks::LockSet;
 use crate::tables::locks::Mode;
@@ -207,6 +208,7 @@ impl State {
                 "this cannot be undone: if the storage returns, this cluster will not use its contents again"
                     .to_owned(),
             ],
+            Spec::Domain(DomainChange::Detach { domain }) => ovirt_warnings(self, *domain),
             Spec::ResizeDisk { .. } => vec!["the disk cannot be shrunk afterwards".to_owned()],
             Spec::RevertSnapshot { disk, volume, .. } => self.revert_warnings(*disk, *volume),
             Spec::Garbage(GarbageOrder::PurgeTrash { garbage }) => self.purge_warnings(garbage),

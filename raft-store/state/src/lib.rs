@@ -41,6 +41,7 @@ pub use index::deadlines::GarbagePlace;
 pub use index::deadlines::WaitingGarbage;
 pub use index::volume_users::VolumeUser;
 pub use plan::certificates;
+pub use plan::handback;
 pub use reply::Reply;
 pub use state::Meta;
 pub use state::State;

@@ -102,6 +102,7 @@ impl AssignmentReader<'_> {
                 mounting: mounting(order.domain.as_ref()),
                 ownership: OwnershipRequest { user: order.owner.clone(), group: order.group.clone(), mode: order.mode },
                 description: order.name.clone(),
+                ovirt_checksum: assignment.ovirt_checksum,
             }),
             WireOrder::CreateDisk(order) => Order::CreateDisk(CreateDisk {
                 placement: self.placement(assignment, order.target.as_ref(), &order.volumes)?,
@@ -135,6 +136,7 @@ impl AssignmentReader<'_> {
                 domain: self.required_root(order.domain.as_ref())?,
                 description: order.name.clone(),
                 attempt: assignment.token.clone(),
+                ovirt_checksum: assignment.ovirt_checksum,
             }),
             WireOrder::DetachDomain(order) => Order::DetachDomain(DetachDomain {
                 domain: self.required_root(order.domain.as_ref())?,
@@ -145,10 +147,12 @@ impl AssignmentReader<'_> {
                 domain: self.required_root(order.domain.as_ref())?,
                 piece: order.piece,
                 catalog: order.catalog.clone(),
+                attempt: assignment.token.clone(),
             }),
             WireOrder::ReadCatalog(order) => Order::ReadCatalog(ReadCatalog {
                 domain: self.required_root(order.domain.as_ref())?,
                 piece: order.piece,
+                attempt: assignment.token.clone(),
             }),
             WireOrder::AttachDomain(order) => Order::AttachDomain(AttachDomain {
                 domain: self.required_root(order.domain.as_ref())?,
@@ -157,6 +161,7 @@ impl AssignmentReader<'_> {
                 mounting: mounting(order.domain.as_ref()),
                 foreign: order.foreign,
                 catalog_blake3: order.catalog_blake3.clone(),
+                ovirt_checksum: assignment.ovirt_checksum,
             }),
             WireOrder::FormatDomain(order) => Order::FormatDomain(FormatDomain {
                 domain: self.required_root(order.domain.as_ref())?,

@@ -175,6 +175,7 @@ mod tests {
             mounting: Mounting::Local,
             description: "fast".to_owned(),
             ownership: Default::default(),
+            ovirt_checksum: true,
         };
         create_domain(&FileStorage, &order).await.expect("made");
         directory

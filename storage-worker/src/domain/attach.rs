@@ -3,14 +3,21 @@
 //! As in `adopt`, the new mark is created under an exclusive name, so only one of two concurrent attaches wins.
 
 use crate::driver::Storage;
+use crate::lease::format::DEFAULT_IO_TIMEOUT_S;
 use crate::order::AttachDomain;
 use crate::order::DomainRoot;
 
+use super::Checksum;
 use super::Domain;
 use super::DomainError;
 use super::DomainIdentity;
 use super::adopt::withdraw;
+use super::detach::hash_of;
 use super::detach::write_mark;
+use super::ensure_domain_leases;
+use super::handback::give_catalog_marks;
+use super::handback::restore_dot_directories;
+use super::inspect::read_catalog;
 use super::metadata::value;
 use super::open::Owner;
 use super::open::open_path;
@@ -30,7 +37,7 @@ pub async fn attach_domain<S: Storage>(storage: &S, order: &AttachDomain) -> Res
         return Err(corrupt(root, "the domain id in the metadata does not match the directory name".to_owned()));
     }
     // The catalog that the cluster has read must be the one that the last detach wrote.
-    let named = owner.identity.as_ref().map(|identity| identity.catalog_blake3.as_str()).unwrap_or_default();
+    let named = owner.identity.as_ref().map(DomainIdentity::catalog_hash).unwrap_or_default();
     let ours = is_ours(&owner, root);
     let released = owner.identity.as_ref().is_some_and(|identity| identity.released);
     let has_changed = (ours || released) && named != order.catalog_blake3;
@@ -61,12 +68,19 @@ pub async fn attach_domain<S: Storage>(storage: &S, order: &AttachDomain) -> Res
         };
         write_mark(domain.driver(), owner.identity.as_ref(), &identity, &order.token).await?;
     }
-    let changes = [
-        ("POOL_UUID", root.pool.to_string()),
-        ("DESCRIPTION", order.description.clone()),
-        ("REMOTE_PATH", root.path.display().to_string()),
-    ];
-    change_metadata(domain.driver(), &changes, &order.token).await?;
+    let location = owner.metadata.location.corrected(&domain).await?;
+    let mut changes = vec![("POOL_UUID", root.pool.to_string()), ("DESCRIPTION", order.description.clone())];
+    changes.extend(location.keys());
+    change_metadata(domain.driver(), &changes, Checksum::of(order.ovirt_checksum), &order.token).await?;
+    if location.is_shared() {
+        ensure_domain_leases(&domain, DEFAULT_IO_TIMEOUT_S, &order.token).await?;
+    }
+    restore_dot_directories(domain.driver()).await?;
+    // The further pieces of the catalog give their marks when they are read.
+    let catalog = read_catalog(&domain).await?;
+    if hash_of(&catalog) == order.catalog_blake3 {
+        give_catalog_marks(&domain, &catalog, &order.token).await?;
+    }
     // Another writer may have replaced the mark meanwhile.
     Domain::open(storage, root).await.map(|_| ())
 }

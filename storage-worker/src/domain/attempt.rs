@@ -5,6 +5,8 @@
 //! ```
 //! A crash at any point leaves either the dot directory, which only this token uses, or the complete placement.
 
+use std::sync::OnceLock;
+
 use sdm_proto::failpoint;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::token::Token;
@@ -16,7 +18,6 @@ use crate::driver::EntryKind;
 use crate::driver::EntryPath;
 use crate::driver::OpenHow;
 use crate::driver::StorageErrorKind;
-use crate::lease::format::volume_lease;
 use crate::order::NewPlacement;
 use crate::order::ResumePoint;
 use crate::order::VolumeReport;
@@ -33,11 +34,13 @@ use super::VolumeMetadata;
 use super::delete::remove_contents;
 use super::ensure_volume_lease;
 use super::lease_files::lease_name;
-use super::lease_files::write_lease;
 use super::names::MARK;
 use super::open::images;
 use super::small_file::read_text;
 use super::small_file::write_unsynced;
+use super::template::template_of;
+use super::volume_metadata::DATA_DISK;
+use super::write_meta::known_metadata;
 
 #[derive(Debug)]
 pub struct Attempt<'d, D> {
@@ -45,6 +48,8 @@ pub struct Attempt<'d, D> {
     order: &'d NewPlacement,
     directory: EntryPath,
     published: EntryPath,
+    /// The directory from which volumes were linked.
+    source: OnceLock<EntryPath>,
 }
 
 impl<D: DomainDriver> Domain<D> {
@@ -180,7 +185,7 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
         let dot: DotName = order.dot_name.parse()?;
         let directory = domain.image(dot.as_str())?;
         let published = domain.image(&order.placement.to_string())?;
-        Ok(Self { domain, order, directory, published })
+        Ok(Self { domain, order, directory, published, source: OnceLock::new() })
     }
 
     /// Opens the volume that an earlier attempt was writing, after all writes of its process have completed.
@@ -214,7 +219,8 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
 
     /// Hard-links a volume of a published placement into this one. Returns `false` if the file system cannot link it.
     pub async fn link_volume(&self, from: Uuid, volume: Uuid) -> Result<bool, DomainError> {
-        let source = self.domain.image(&from.to_string())?.join(&volume.to_string())?;
+        let directory = self.domain.image(&from.to_string())?;
+        let source = self.source.get_or_init(|| directory).join(&volume.to_string())?;
         let target = self.directory.join(&volume.to_string())?;
         match self.domain.driver().link(&source, &target).await {
             Ok(()) => {}
@@ -254,18 +260,13 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
     /// that are not durable yet.
     pub async fn complete(&self, volumes: &[VolumeReport], mut unsynced: Vec<D::File>) -> Result<(), DomainError> {
         let driver = self.domain.driver();
-        for (spec, report) in self.order.volumes.iter().zip(volumes) {
-            let text = self.metadata(spec, report).encode();
-            let path = self.directory.join(&format!("{}.meta", spec.volume))?;
-            unsynced.push(write_unsynced(driver, &path, text.as_bytes()).await?);
-        }
+        self.write_metadata(volumes, &mut unsynced).await?;
         let root = self.domain.root();
         if self.domain.has_leases().await? {
             for spec in &self.order.volumes {
-                let content = volume_lease(self.domain.geometry()?, root.domain, spec.volume);
-                match write_lease(driver, &self.directory.join(&lease_name(spec.volume))?, &content).await {
+                match self.domain.volume_lease(&self.directory, spec.volume)?.write_unsynced(driver).await {
                     // A linked volume has its lease already.
-                    Err(error) if error.is(StorageErrorKind::AlreadyExists) => {}
+                    Err(error) if error.is_storage(StorageErrorKind::AlreadyExists) => {}
                     written => unsynced.push(written?),
                 }
             }
@@ -315,21 +316,61 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
         }
     }
 
-    fn metadata(&self, spec: &VolumeSpec, report: &VolumeReport) -> VolumeMetadata {
+    async fn write_metadata(&self, reports: &[VolumeReport], unsynced: &mut Vec<D::File>) -> Result<(), DomainError> {
+        let driver = self.domain.driver();
+        let mut disk_type = DATA_DISK.to_owned();
+        for (spec, report) in self.order.volumes.iter().zip(reports) {
+            let name = format!("{}.meta", spec.volume);
+            let path = self.directory.join(&name)?;
+            let known = match self.source.get() {
+                Some(source) => known_metadata(driver, source, spec.volume).await?,
+                None => None,
+            };
+            // A new volume has the type of the volume below it.
+            disk_type = known.as_ref().map_or(disk_type, |known| known.disk_type.clone());
+            let mut metadata = self.metadata(spec, report, &disk_type, known.as_ref());
+            if let Some(template) = template_of(self.domain, &self.order.volumes, spec, known.as_ref()).await? {
+                let source = self.domain.image(&template.image.to_string())?.join(&name)?;
+                // A rewrite of the template's file may be pending. A copy serves until a detach links it.
+                if template.legality == metadata.legality {
+                    match driver.link(&source, &path).await {
+                        Err(error) if error.is(StorageErrorKind::NotFound) => {}
+                        Err(error) if !error.is(StorageErrorKind::AlreadyExists) => return Err(error.into()),
+                        _ => continue,
+                    }
+                }
+                metadata = VolumeMetadata { legality: metadata.legality, ..template };
+            }
+            unsynced.push(write_unsynced(driver, &path, metadata.encode().as_bytes()).await?);
+        }
+        Ok(())
+    }
+
+    /// `known` is the volume's `.meta` in the source. It has the values that the catalog does not record.
+    fn metadata(
+        &self,
+        spec: &VolumeSpec,
+        report: &VolumeReport,
+        disk_type: &str,
+        known: Option<&VolumeMetadata>,
+    ) -> VolumeMetadata {
         VolumeMetadata {
             virtual_bytes: report.virtual_bytes,
-            created_at_s: self.order.created_at_s,
+            created_at_s: known.map_or(self.order.created_at_s, |known| known.created_at_s),
             disk_name: self.order.disk_name.clone(),
             disk_description: self.order.disk_description.clone(),
             domain: self.domain.root().domain,
             format: spec.format,
-            generation: 0,
+            generation: known.map_or(0, |known| known.generation),
             image: self.order.placement,
             legality: if spec.illegal { Legality::Illegal } else { Legality::Legal },
             parent: spec.parent,
             preallocated: spec.preallocated,
             sequence: spec.sequence,
             role: spec.role,
+            disk_type: disk_type.to_owned(),
+            states_sectors: self.domain.states_sectors(),
+            other_keys: known.map(|known| known.other_keys.clone()).unwrap_or_default(),
         }
     }
 

@@ -90,7 +90,12 @@ async fn compare_disk<D: DomainDriver>(
     disk: &CatalogDisk,
     rows: &[CatalogVolume],
 ) -> Result<Option<Difference>, DomainError> {
-    if domain.placement_mark(disk.placement).await?.is_none_or(|mark| mark.placement != disk.placement) {
+    let is_there = match domain.placement_mark(disk.placement).await {
+        // The detach removed the mark.
+        Err(error) if error.is_storage(StorageErrorKind::NotFound) => true,
+        mark => mark?.is_some_and(|mark| mark.placement == disk.placement),
+    };
+    if !is_there {
         return Ok(Some((FindingReason::PlacementMissing, "its directory is missing or was replaced".to_owned())));
     }
     let (names, files) = volumes_of(domain, &domain.image(&disk.placement.to_string())?, Details::Yes).await?;

@@ -31,6 +31,7 @@ use super::Legality;
 use super::names::PlacementFile;
 use super::names::volume_of;
 use super::ownership_check::check_ownership;
+use super::template::template_of;
 use super::write_meta::has_other_chain;
 use super::write_meta::read_metadata;
 
@@ -227,17 +228,19 @@ impl<D: DomainDriver> Check<'_, D> {
         let illegal = found.legality == Legality::Illegal;
         // The name may have been truncated to fit.
         let is_named = self.expected.disk_name.starts_with(&found.disk_name) && !found.disk_name.is_empty();
+        // A clone has the template's own file, which describes the template's disk.
+        let is_own = template_of(self.domain, &self.expected.volumes, spec, Some(&found)).await?.is_none();
         let differing = [
             ("CAP", spec.virtual_bytes.is_some_and(|bytes| found.virtual_bytes < bytes)),
             ("FORMAT", found.format != spec.format),
-            ("IMAGE", found.image != self.expected.placement),
+            ("IMAGE", is_own && found.image != self.expected.placement),
             ("DOMAIN", found.domain != self.domain.root().domain),
             ("PUUID", found.parent != spec.parent),
-            ("SEQ", found.sequence != spec.sequence),
+            ("SEQ", is_own && found.sequence != spec.sequence),
             ("VOLTYPE", found.role != spec.role),
             ("LEGALITY", illegal != spec.illegal),
             ("TYPE", found.preallocated != spec.preallocated),
-            ("DESCRIPTION", !is_named && !self.expected.disk_name.is_empty()),
+            ("DESCRIPTION", is_own && !is_named && !self.expected.disk_name.is_empty()),
         ];
         let keys: Vec<&str> = differing.iter().filter(|(_, differs)| *differs).map(|(key, _)| *key).collect();
         if !keys.is_empty() {

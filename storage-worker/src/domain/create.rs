@@ -9,20 +9,26 @@ use crate::driver::Storage;
 use crate::driver::StorageErrorKind;
 use crate::driver::group_id;
 use crate::driver::user_id;
+use crate::lease::format::DEFAULT_IO_TIMEOUT_S;
+use crate::lease::format::Geometry;
 use crate::order::CreateDomain;
 use crate::order::DomainReport;
 use crate::order::DomainRoot;
 use crate::order::Mounting;
 
+use super::Checksum;
 use super::DIRECTORY_MODE;
 use super::DomainError;
 use super::DomainIdentity;
 use super::DomainMetadata;
 use super::DotName;
 use super::FILE_MODE;
+use super::Location;
 use super::delete_domain::remove_domain_directory;
+use super::lease_files::domain_leases;
 use super::metadata::DEFAULT_ALIGNMENT_BYTES;
 use super::metadata::DEFAULT_BLOCK_BYTES;
+use super::metadata::VERSION;
 use super::names::MARK;
 use super::names::is_plain_uuid;
 use super::open::Owner;
@@ -35,10 +41,7 @@ use super::small_file::write_new;
 /// vdsm's mailbox files: 4 KiB for each of 4096 hosts.
 const MAILBOX_BYTES: u64 = 16 * 1024 * 1024;
 
-/// Files of `dom_md` besides `metadata` and the mark, with their sizes. A LOCALFS domain's `ids` and `leases` stay
-/// empty.
-pub(super) const EMPTY_FILES: [(&str, u64); 4] =
-    [("ids", 0), ("leases", 0), ("inbox", MAILBOX_BYTES), ("outbox", MAILBOX_BYTES)];
+pub(super) const MAILBOXES: [&str; 2] = ["inbox", "outbox"];
 
 /// Creates a domain. Idempotent for the same token.
 ///
@@ -161,23 +164,34 @@ async fn build<D: DomainDriver>(driver: &D, staged: &EntryPath, order: &CreateDo
     driver.create_directory(&dom_md, DIRECTORY_MODE).await?;
     driver.create_directory(&staged.join("images")?, DIRECTORY_MODE).await?;
     let mut block_bytes = DEFAULT_BLOCK_BYTES;
-    for (name, bytes) in EMPTY_FILES {
+    for name in MAILBOXES {
         let file = driver.open(&dom_md.join(name)?, OpenHow::create_volume(FILE_MODE)).await?;
-        if bytes > 0 {
-            file.extend_to(bytes)?;
-            block_bytes = file.probe_block_bytes()?.unwrap_or(block_bytes);
-        }
+        file.extend_to(MAILBOX_BYTES)?;
+        block_bytes = file.probe_block_bytes()?.unwrap_or(block_bytes);
         file.sync()?;
+    }
+    let location = Location::of(&driver.mount().await?, &root.path);
+    if let Some(geometry) = Geometry::new(block_bytes, DEFAULT_ALIGNMENT_BYTES).filter(|_| location.is_shared()) {
+        for file in domain_leases(&dom_md, geometry, root.domain, DEFAULT_IO_TIMEOUT_S) {
+            file.write_unsynced(driver).await?.sync()?;
+        }
+    } else {
+        // oVirt's local domains have these two files empty, and no `xleases`.
+        for name in ["ids", "leases"] {
+            driver.open(&dom_md.join(name)?, OpenHow::create(FILE_MODE)).await?.sync()?;
+        }
     }
     let metadata = DomainMetadata {
         domain: root.domain,
         pool: Some(root.pool),
         description: order.description.clone(),
-        remote_path: root.path.display().to_string(),
+        location,
+        version: VERSION,
         block_bytes,
         alignment_bytes: DEFAULT_ALIGNMENT_BYTES,
     };
-    write_new(driver, &dom_md.join("metadata")?, metadata.encode().as_bytes()).await?;
+    write_new(driver, &dom_md.join("metadata")?, metadata.encode(Checksum::of(order.ovirt_checksum)).as_bytes())
+        .await?;
     let identity = DomainIdentity {
         pool: root.pool,
         cluster: root.cluster,
@@ -214,6 +228,7 @@ mod tests {
             mounting: Mounting::Local,
             description: "fast".to_owned(),
             ownership: Default::default(),
+            ovirt_checksum: true,
         }
     }
 

@@ -12,7 +12,8 @@ use super::DomainError;
 use super::DomainIdentity;
 use super::DotName;
 use super::atomic_replace::is_staging_name;
-use super::create::EMPTY_FILES;
+use super::create::MAILBOXES;
+use super::lease_files::LEASE_FILES;
 use super::names::CATALOG;
 use super::names::DOMAIN_METADATA;
 use super::names::MARK;
@@ -102,7 +103,8 @@ async fn refuse_unknown<D: DomainDriver>(driver: &D, directory: &EntryPath) -> R
                     || is_staging_name(name, NEXT_MARK)
                     || is_catalog_piece(name)
                     || OWN_FILES.contains(&name)
-                    || EMPTY_FILES.iter().any(|(file, _)| *file == name)
+                    || MAILBOXES.contains(&name)
+                    || LEASE_FILES.contains(&name)
             }
             _ => false,
         };

@@ -1,8 +1,10 @@
-//! Detaches a domain: marks it as released, clears the pool in its metadata, and optionally stores a catalog of its
-//! disks.
+//! Detaches a domain: stores a catalog of its disks, prepares it for oVirt, and releases it.
 //!
-//! The mark is written before the metadata. From then on no worker of this cluster opens the domain, and a retry
-//! recognizes the interrupted detach.
+//! ```text
+//!  leases, links, catalog ──► mark: unfinished ──► remove sdm's files ──► mark: catalog hash ──► clear POOL_UUID
+//! ```
+//! Before the first mark, an abort leaves a usable domain. After it, no worker opens the domain and no cluster attaches
+//! it, so the removal cannot hit the files of a new owner. oVirt accepts the domain only after the last step.
 
 use crate::driver::DomainDriver;
 use crate::driver::EntryPath;
@@ -14,11 +16,18 @@ use crate::order::Finding;
 use crate::order::ReadCatalog;
 use crate::order::WriteCatalog;
 
+use super::Checksum;
 use super::Domain;
 use super::DomainError;
 use super::DomainIdentity;
 use super::adopt::create_next;
 use super::catalog_comparison::compare_catalog;
+use super::handback::complete_leases;
+use super::handback::give_catalog_marks;
+use super::handback::link_templates;
+use super::handback::list_images;
+use super::handback::remove_own_files;
+use super::identity::MARKS_REMOVED;
 use super::names::CATALOG;
 use super::names::MARK;
 use super::names::NEXT_MARK;
@@ -29,32 +38,57 @@ use super::rename::change_metadata;
 use super::small_file::read_text_up_to;
 use super::small_file::remove;
 use super::small_file::replace;
+use super::stored_catalog::StoredCatalog;
 
 /// The size limit for a piece, which must fit in one frame.
 const PIECE_BYTES_MAX: u64 = 200 << 10;
 
+/// Stands in the mark instead of the catalog's hash while sdm's files are being removed.
+const UNFINISHED: &str = "unfinished";
+
 /// Detaches the domain. Idempotent; it also completes an interrupted detach of this cluster, with this order's catalog.
 pub async fn detach_domain<S: Storage>(storage: &S, order: &DetachDomain) -> Result<(), DomainError> {
     let (domain, owner) = Domain::find(storage, &order.domain).await?;
-    let (driver, root) = (domain.driver(), &order.domain);
-    let catalog_blake3 = hash_of(&order.catalog);
-    let identity = ours(&owner, root)?;
-    if !identity.released || identity.catalog_blake3 != catalog_blake3 {
+    let (driver, attempt) = (domain.driver(), order.attempt.as_str());
+    let identity = ours(&owner, &order.domain)?;
+    let released = |catalog_blake3| DomainIdentity { released: true, catalog_blake3, ..identity.clone() };
+    let hash = hash_of(&order.catalog);
+    let is_released = identity.released && identity.catalog_hash() == hash;
+    let mut changes = vec![("POOL_UUID", String::new())];
+    let Some(catalog) = StoredCatalog::parse(&order.catalog).filter(StoredCatalog::hands_back) else {
+        if !is_released {
+            write_catalog(driver, CATALOG, &order.catalog).await?;
+            write_mark(driver, Some(identity), &released(hash), attempt).await?;
+        }
+        return change_metadata(driver, &changes, Checksum::FirstRelease, attempt).await;
+    };
+    let location = owner.metadata.location.corrected(&domain).await?;
+    if !is_released {
+        complete_leases(&domain, &location, &catalog, attempt).await?;
+        let images = list_images(&domain).await?;
+        link_templates(&domain, &images, attempt).await?;
         write_catalog(driver, CATALOG, &order.catalog).await?;
-        let released = DomainIdentity { released: true, catalog_blake3, ..identity.clone() };
-        write_mark(driver, Some(identity), &released, &order.attempt).await?;
+        let unfinished = released(UNFINISHED.to_owned());
+        write_mark(driver, Some(identity), &unfinished, attempt).await?;
+        remove_own_files(driver, &images).await?;
+        write_mark(driver, Some(&unfinished), &released(format!("{MARKS_REMOVED}{hash}")), attempt).await?;
     }
-    change_metadata(driver, &[("POOL_UUID", String::new())], &order.attempt).await
+    changes.extend(location.keys());
+    change_metadata(driver, &changes, Checksum::Ovirt, attempt).await
 }
 
-/// Writes one piece of a catalog. It has no effect until the detach writes the head.
+/// Writes one piece of a catalog, and the lease files that its volumes lack. The piece has no effect until the detach
+/// writes the head.
 pub async fn write_catalog_piece<S: Storage>(storage: &S, order: &WriteCatalog) -> Result<(), DomainError> {
     let (domain, owner) = Domain::find(storage, &order.domain).await?;
     ours(&owner, &order.domain)?;
+    if let Some(catalog) = StoredCatalog::parse(&order.catalog).filter(StoredCatalog::hands_back) {
+        complete_leases(&domain, &owner.metadata.location.corrected(&domain).await?, &catalog, &order.attempt).await?;
+    }
     write_catalog(domain.driver(), &catalog_piece(order.piece), &order.catalog).await
 }
 
-/// Reads a piece of an attached domain's catalog, and compares the piece with the storage.
+/// Reads a piece of an attached domain's catalog, gives its directories their marks, and compares it with the storage.
 pub async fn read_catalog_piece<S: Storage>(
     storage: &S,
     order: &ReadCatalog,
@@ -68,6 +102,7 @@ pub async fn read_catalog_piece<S: Storage>(
         }),
         text => {
             let text = text?;
+            give_catalog_marks(&domain, &text, &order.attempt).await?;
             let findings = compare_catalog(&domain, &text).await?;
             Ok((text, findings))
         }
@@ -91,7 +126,7 @@ fn ours<'a>(owner: &'a Owner, root: &DomainRoot) -> Result<&'a DomainIdentity, D
     owner.require_pool(root)
 }
 
-fn hash_of(catalog: &str) -> String {
+pub(super) fn hash_of(catalog: &str) -> String {
     if catalog.is_empty() { String::new() } else { blake3::hash(catalog.as_bytes()).to_hex().to_string() }
 }
 
@@ -161,6 +196,7 @@ mod tests {
             mounting: Mounting::Local,
             description: "fast".to_owned(),
             ownership: Default::default(),
+            ovirt_checksum: true,
         };
         create_domain(&FileStorage, &order).await.expect("made");
         let (opened, owner) = Domain::find(&FileStorage, &domain).await.expect("found");

@@ -23,3 +23,14 @@ pub struct DomainIdentity {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub catalog_blake3: String,
 }
+
+/// Precedes the hash after a detach that removed the placements' marks. A worker of the first release, which would not
+/// restore them, then refuses the attach.
+pub(super) const MARKS_REMOVED: &str = "unmarked-";
+
+impl DomainIdentity {
+    /// The hash that an attach must present.
+    pub(super) fn catalog_hash(&self) -> &str {
+        self.catalog_blake3.strip_prefix(MARKS_REMOVED).unwrap_or(&self.catalog_blake3)
+    }
+}

@@ -143,7 +143,7 @@ fn state_of(owner: &Owner, order: &InspectDomain) -> Result<DomainState, DomainE
 }
 
 /// Reads the catalog of the last detach. It is stale but harmless if the domain is in use again.
-async fn read_catalog<D: DomainDriver>(domain: &Domain<D>) -> Result<String, DomainError> {
+pub(super) async fn read_catalog<D: DomainDriver>(domain: &Domain<D>) -> Result<String, DomainError> {
     let path = EntryPath::root().join("dom_md")?.join(CATALOG)?;
     match read_text_up_to(domain.driver(), &path, CATALOG_BYTES_MAX).await {
         Err(error) if error.is_storage(StorageErrorKind::NotFound) => Ok(String::new()),

@@ -6,14 +6,35 @@ use sha1::Digest;
 use sha1::Sha1;
 use uuid::Uuid;
 
+use super::Location;
+use super::location::LOCAL;
+
 /// vdsm's limit for a domain's description.
 const DESCRIPTION_BYTES_MAX: usize = 50;
+
+/// The version of the domains that sdm creates.
+pub(super) const VERSION: u32 = 5;
 
 /// The block size and alignment of domains before version 5, which do not state them.
 pub(super) const DEFAULT_BLOCK_BYTES: u32 = 512;
 pub(super) const DEFAULT_ALIGNMENT_BYTES: u64 = 1 << 20;
 
 const CHECKSUM: &str = "_SHA_CKSUM";
+
+/// How text beyond ASCII enters the checksum. sdm reads both forms, and they are equal for ASCII.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Checksum {
+    /// As decimal XML references, such as `&#252;`.
+    Ovirt,
+    /// As UTF-8. Workers of the first release read only this form.
+    FirstRelease,
+}
+
+impl Checksum {
+    pub(super) fn of(ovirt_checksum: bool) -> Self {
+        if ovirt_checksum { Self::Ovirt } else { Self::FirstRelease }
+    }
+}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DomainMetadata {
@@ -22,7 +43,9 @@ pub struct DomainMetadata {
     /// POOL_UUID; oVirt leaves it empty for a domain without a pool.
     pub pool: Option<Uuid>,
     pub description: String,
-    pub remote_path: String,
+    pub location: Location,
+    /// VERSION.
+    pub version: u32,
     /// BLOCK_SIZE: vdsm refuses a domain on which it finds another one.
     pub block_bytes: u32,
     /// ALIGNMENT: the size of a lease area.
@@ -34,10 +57,10 @@ pub struct DomainMetadata {
 pub struct InvalidMetadata(String);
 
 impl DomainMetadata {
-    pub fn encode(&self) -> String {
+    pub fn encode(&self, form: Checksum) -> String {
         let pool = self.pool.map(|pool| pool.to_string()).unwrap_or_default();
         let description = one_line(&self.description, DESCRIPTION_BYTES_MAX);
-        // Lease times are oVirt's defaults; LOCALFS has no leases, but vdsm wants the keys.
+        // Lease times are oVirt's defaults. vdsm requires the keys even for a domain without leases.
         let keys = BTreeMap::from([
             ("ALIGNMENT", self.alignment_bytes.to_string()),
             ("BLOCK_SIZE", self.block_bytes.to_string()),
@@ -49,13 +72,13 @@ impl DomainMetadata {
             ("LOCKPOLICY", String::new()),
             ("LOCKRENEWALINTERVALSEC", "5".to_owned()),
             ("POOL_UUID", pool),
-            ("REMOTE_PATH", one_line(&self.remote_path, usize::MAX)),
+            ("REMOTE_PATH", one_line(&self.location.remote_path, usize::MAX)),
             ("ROLE", "Regular".to_owned()),
             ("SDUUID", self.domain.to_string()),
-            ("TYPE", "LOCALFS".to_owned()),
-            ("VERSION", "5".to_owned()),
+            ("TYPE", self.location.storage_type.clone()),
+            ("VERSION", self.version.to_string()),
         ]);
-        with_checksum(&keys)
+        with_checksum(&keys, form)
     }
 
     /// Reads the file's text, ours or vdsm's.
@@ -65,8 +88,8 @@ impl DomainMetadata {
     pub fn decode(text: &str) -> Result<Self, InvalidMetadata> {
         let mut keys = keys_of(text);
         if let Some(stated) = keys.remove(CHECKSUM) {
-            let found = checksum(&keys);
-            if stated != found {
+            let found = checksum(&keys, Checksum::Ovirt);
+            if stated != found && stated != checksum(&keys, Checksum::FirstRelease) {
                 return Err(InvalidMetadata(format!("the checksum is {found}, but the file records {stated}")));
             }
         }
@@ -76,7 +99,11 @@ impl DomainMetadata {
             domain: id("SDUUID").ok_or_else(|| InvalidMetadata("SDUUID is missing or not a UUID".to_owned()))?,
             pool: id("POOL_UUID"),
             description: value("DESCRIPTION").to_owned(),
-            remote_path: value("REMOTE_PATH").to_owned(),
+            location: Location {
+                storage_type: keys.get("TYPE").map_or(LOCAL, String::as_str).to_owned(),
+                remote_path: value("REMOTE_PATH").to_owned(),
+            },
+            version: value("VERSION").parse().unwrap_or(VERSION),
             block_bytes: value("BLOCK_SIZE").parse().unwrap_or(DEFAULT_BLOCK_BYTES),
             alignment_bytes: value("ALIGNMENT").parse().unwrap_or(DEFAULT_ALIGNMENT_BYTES),
         })
@@ -84,14 +111,14 @@ impl DomainMetadata {
 }
 
 /// Returns the text with some keys changed. All other keys are kept, including those of other programs.
-pub(super) fn edited(text: &str, changes: &[(&str, String)]) -> Result<String, InvalidMetadata> {
+pub(super) fn edited(text: &str, changes: &[(&str, String)], form: Checksum) -> Result<String, InvalidMetadata> {
     DomainMetadata::decode(text)?;
     let mut keys = keys_of(text);
     keys.remove(CHECKSUM);
     for (key, value) in changes {
         keys.insert(key, one_line(value, if *key == "DESCRIPTION" { DESCRIPTION_BYTES_MAX } else { usize::MAX }));
     }
-    Ok(with_checksum(&keys))
+    Ok(with_checksum(&keys, form))
 }
 
 pub(super) fn value(text: &str, key: &str) -> String {
@@ -104,16 +131,19 @@ fn keys_of(text: &str) -> BTreeMap<&str, String> {
     pairs.map(|(key, value)| (key, value.to_owned())).collect()
 }
 
-fn with_checksum(keys: &BTreeMap<&str, String>) -> String {
+fn with_checksum(keys: &BTreeMap<&str, String>, form: Checksum) -> String {
     let lines: String = keys.iter().map(|(key, value)| format!("{key}={value}\n")).collect();
-    format!("{lines}{CHECKSUM}={}\n", checksum(keys))
+    format!("{lines}{CHECKSUM}={}\n", checksum(keys, form))
 }
 
 /// The order is that of the keys, not of the lines: `PV1=` comes before `PV10=`.
-fn checksum(keys: &BTreeMap<&str, String>) -> String {
-    let mut hasher = Sha1::new();
-    keys.iter().for_each(|(key, value)| hasher.update(format!("{key}={value}")));
-    hasher.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
+fn checksum(keys: &BTreeMap<&str, String>, form: Checksum) -> String {
+    let mut text: String = keys.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    if form == Checksum::Ovirt && !text.is_ascii() {
+        text =
+            text.chars().map(|c| if c.is_ascii() { c.to_string() } else { format!("&#{};", u32::from(c)) }).collect();
+    }
+    Sha1::digest(text).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Replaces control characters with spaces, and truncates at a character boundary.
@@ -138,7 +168,8 @@ mod tests {
             domain: Uuid::from_u128(1),
             pool: Some(Uuid::from_u128(2)),
             description: description.to_owned(),
-            remote_path: "/mnt/a".to_owned(),
+            location: Location { storage_type: LOCAL.to_owned(), remote_path: "/mnt/a".to_owned() },
+            version: VERSION,
             block_bytes: 4096,
             alignment_bytes: DEFAULT_ALIGNMENT_BYTES,
         }
@@ -146,7 +177,7 @@ mod tests {
 
     #[test]
     fn metadata_round_trips_with_vdsm_checksum() {
-        let text = metadata("fast").encode();
+        let text = metadata("fast").encode(Checksum::Ovirt);
         assert_eq!(DomainMetadata::decode(&text), Ok(metadata("fast")));
         assert_eq!(text.lines().last().map(|line| line.len()), Some("_SHA_CKSUM=".len() + 40));
     }
@@ -154,30 +185,46 @@ mod tests {
     #[test]
     fn the_checksum_is_over_the_sorted_lines_without_newlines() {
         // sha1("A=1B=2")
-        assert_eq!(checksum(&keys_of("B=2\nA=1")), "427b9406ba3a6c76b80bb671a9e40b8326143378".to_owned());
+        assert_eq!(
+            checksum(&keys_of("B=2\nA=1"), Checksum::Ovirt),
+            "427b9406ba3a6c76b80bb671a9e40b8326143378".to_owned()
+        );
+    }
+
+    #[test]
+    fn both_checksums_of_text_beyond_ascii_are_read() {
+        let ovirt = checksum(&keys_of("A=\u{fc}\u{1F600}"), Checksum::Ovirt);
+        assert_eq!(ovirt, checksum(&keys_of("A=&#252;&#128512;"), Checksum::FirstRelease));
+        let texts = [Checksum::Ovirt, Checksum::FirstRelease].map(|form| metadata("Müller").encode(form));
+        assert_ne!(texts[0], texts[1]);
+        for text in &texts {
+            assert_eq!(DomainMetadata::decode(text), Ok(metadata("Müller")));
+            assert_eq!(edited(text, &[], Checksum::Ovirt).as_ref(), Ok(&texts[0]));
+        }
     }
 
     #[test]
     fn edit_preserves_other_keys() {
-        let text = metadata("fast").encode().replace("ROLE=Regular", "ROLE=Master\nX_OF_VDSM=1");
+        let text = metadata("fast").encode(Checksum::Ovirt).replace("ROLE=Regular", "ROLE=Master\nX_OF_VDSM=1");
         let text = text.lines().filter(|line| !line.starts_with(CHECKSUM)).collect::<Vec<_>>().join("\n");
-        let changed = edited(&text, &[("DESCRIPTION", "slow\nROLE=x".repeat(9)), ("POOL_UUID", String::new())]);
+        let changed =
+            edited(&text, &[("DESCRIPTION", "slow\nROLE=x".repeat(9)), ("POOL_UUID", String::new())], Checksum::Ovirt);
         let changed = changed.expect("it reads");
         let read = DomainMetadata::decode(&changed).expect("its checksum is right");
         assert_eq!((read.pool, read.description.len()), (None, 50));
         assert!(changed.contains("X_OF_VDSM=1\n") && changed.contains("\nROLE=Master\n"), "{changed}");
-        assert!(edited("nothing", &[]).is_err());
+        assert!(edited("nothing", &[], Checksum::Ovirt).is_err());
     }
 
     #[test]
     fn changed_byte_is_detected() {
-        let text = metadata("fast").encode().replace("TYPE=LOCALFS", "TYPE=NFS");
+        let text = metadata("fast").encode(Checksum::Ovirt).replace("TYPE=LOCALFS", "TYPE=NFS");
         assert!(DomainMetadata::decode(&text).is_err());
     }
 
     #[test]
     fn a_description_cannot_inject_a_key() {
-        let text = metadata("x\nSDUUID=00000000-0000-0000-0000-00000000dead").encode();
+        let text = metadata("x\nSDUUID=00000000-0000-0000-0000-00000000dead").encode(Checksum::Ovirt);
         assert_eq!(text.lines().filter(|line| line.starts_with("SDUUID=")).count(), 1);
         assert_eq!(DomainMetadata::decode(&text).map(|found| found.domain), Ok(Uuid::from_u128(1)));
     }

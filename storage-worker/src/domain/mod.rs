@@ -1,9 +1,9 @@
-//! Storage domains in oVirt's version 5 file layout (TYPE=LOCALFS), and the placements in them.
+//! Storage domains in oVirt's version 5 file layout, and the placements in them.
 //!
 //! ```text
-//! <path>/<domain>/dom_md/{metadata,ids,leases,inbox,outbox,.sdm}
+//! <path>/<domain>/dom_md/{metadata,ids,leases,xleases,inbox,outbox,.sdm}
 //!                /images/.sdm-<token>/                      being built, or being deleted
-//!                /images/<placement>/{<volume>,<volume>.meta,.sdm}
+//!                /images/<placement>/{<volume>,<volume>.meta,<volume>.lease,.sdm}
 //! ```
 //!
 //! This module owns the names, the small files, and the call sequences that keep them consistent after a power failure.
@@ -11,10 +11,10 @@
 //!
 //! - `create`, `rename`, `attach`, `detach`, `adopt`, `format`, `delete_domain`: a domain's life cycle.
 //! - `attempt`, `write_meta`, `delete`: create, describe and delete a placement.
-//! - `lease_files`: initializes sanlock's files.
-//! - `open`, `inspect`, `check`, `ownership_check`, `measure`, `catalog_comparison`: read a domain and compare it with a catalog.
-//! - `metadata`, `volume_metadata`, `identity`, `placement_mark`, `names`: file formats and names.
-//! - `small_file`, `atomic_replace`, `error`: shared helpers.
+//! - `lease_files`, `template`, `handback`: sanlock's files; a template's files in its clones; `images/` for oVirt.
+//! - `open`, `inspect`, `check`, `ownership_check`, `measure`, `catalog_comparison`: read and check a domain.
+//! - `metadata`, `location`, `volume_metadata`, `identity`, `placement_mark`, `stored_catalog`, `names`: file formats.
+//! - `small_file`, `atomic_replace`, `new_files`, `error`: shared helpers.
 
 mod adopt;
 mod atomic_replace;
@@ -28,17 +28,22 @@ mod delete_domain;
 mod detach;
 mod error;
 mod format;
+mod handback;
 mod identity;
 mod inspect;
 mod lease_files;
+mod location;
 mod measure;
 mod metadata;
 mod names;
+mod new_files;
 mod open;
 mod ownership_check;
 mod placement_mark;
 mod rename;
 mod small_file;
+mod stored_catalog;
+mod template;
 mod volume_metadata;
 mod write_meta;
 
@@ -58,7 +63,9 @@ pub use identity::DomainIdentity;
 pub use inspect::inspect_domain;
 pub use lease_files::ensure_domain_leases;
 pub use lease_files::ensure_volume_lease;
+pub use location::Location;
 pub use measure::measure_leaves;
+pub use metadata::Checksum;
 pub use metadata::DomainMetadata;
 pub use metadata::InvalidMetadata;
 pub use names::DotName;

@@ -33,6 +33,7 @@ pub struct Domain<D> {
     root: DomainRoot,
     former_pools: Vec<Uuid>,
     geometry: Option<Geometry>,
+    version: u32,
 }
 
 impl<D: DomainDriver> Domain<D> {
@@ -76,7 +77,7 @@ impl<D: DomainDriver> Domain<D> {
         let owner = read_owner(&driver, &EntryPath::root()).await?.ok_or_else(missing)?;
         let former_pools = owner.identity.as_ref().map(|identity| identity.former_pools.clone()).unwrap_or_default();
         let geometry = Geometry::new(owner.metadata.block_bytes, owner.metadata.alignment_bytes);
-        Ok((Self { driver, root: root.clone(), former_pools, geometry }, owner))
+        Ok((Self { driver, root: root.clone(), former_pools, geometry, version: owner.metadata.version }, owner))
     }
 
     /// The driver, rooted at the domain's own directory.
@@ -94,6 +95,11 @@ impl<D: DomainDriver> Domain<D> {
             entry: "dom_md/metadata".to_owned(),
             reason: "sanlock does not support this combination of BLOCK_SIZE and ALIGNMENT".to_owned(),
         })
+    }
+
+    /// Whether `.meta` files state sizes in sectors, as they do before version 5.
+    pub(super) fn states_sectors(&self) -> bool {
+        self.version < 5
     }
 
     /// Reads the owner again, and verifies that it is still this cluster.

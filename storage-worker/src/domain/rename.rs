@@ -5,6 +5,7 @@ use crate::driver::EntryPath;
 use crate::driver::Storage;
 use crate::order::RenameDomain;
 
+use super::Checksum;
 use super::Domain;
 use super::DomainError;
 use super::atomic_replace::StagedFile;
@@ -18,7 +19,9 @@ use super::small_file::read_text;
 pub async fn rename_domain<S: Storage>(storage: &S, order: &RenameDomain) -> Result<(), DomainError> {
     let domain = Domain::open(storage, &order.domain).await?;
     let changes = [("DESCRIPTION", order.description.clone())];
-    let Some(staged) = stage_metadata(domain.driver(), &changes, &order.attempt).await? else {
+    let Some(staged) =
+        stage_metadata(domain.driver(), &changes, Checksum::of(order.ovirt_checksum), &order.attempt).await?
+    else {
         return synced(domain.driver()).await;
     };
     // The domain may have been detached or adopted since it was read.
@@ -30,9 +33,10 @@ pub async fn rename_domain<S: Storage>(storage: &S, order: &RenameDomain) -> Res
 pub(super) async fn change_metadata<D: DomainDriver>(
     driver: &D,
     changes: &[(&str, String)],
+    form: Checksum,
     attempt: &str,
 ) -> Result<(), DomainError> {
-    if let Some(staged) = stage_metadata(driver, changes, attempt).await? {
+    if let Some(staged) = stage_metadata(driver, changes, form, attempt).await? {
         staged.publish(driver, Ok(())).await?;
     }
     synced(driver).await
@@ -42,13 +46,14 @@ pub(super) async fn change_metadata<D: DomainDriver>(
 async fn stage_metadata<D: DomainDriver>(
     driver: &D,
     changes: &[(&str, String)],
+    form: Checksum,
     attempt: &str,
 ) -> Result<Option<StagedFile>, DomainError> {
     let dom_md = EntryPath::root().join("dom_md")?;
     let path = dom_md.join(DOMAIN_METADATA)?;
     clear(driver, &dom_md, |name| is_staging_name(name, DOMAIN_METADATA)).await?;
     let text = read_text(driver, &path).await?;
-    let changed = edited(&text, changes)
+    let changed = edited(&text, changes, form)
         .map_err(|error| DomainError::Corrupt { entry: path.to_string(), reason: error.to_string() })?;
     if changed == text {
         return Ok(None);

@@ -1,6 +1,6 @@
 //! Encodes and decodes `<volume>.meta`, vdsm's volume file. sdm derives it from the catalog.
 //!
-//! It has thirteen sorted keys and `EOF`, in at most 512 bytes so that vdsm can write it atomically.
+//! It has sorted keys and `EOF`, in at most 512 bytes so that vdsm can write it atomically.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -14,6 +14,30 @@ use crate::order::VolumeRole;
 const RECORD_BYTES_MAX: usize = 512;
 /// vdsm's limit for DESCRIPTION.
 const DESCRIPTION_BYTES_MAX: usize = 210;
+
+/// The room for unknown keys. The other keys then still fit with their longest values.
+const OTHER_KEYS_BYTES_MAX: usize = 128;
+
+const KNOWN_KEYS: [&str; 15] = [
+    "CAP",
+    "CTIME",
+    "DESCRIPTION",
+    "DISKTYPE",
+    "DOMAIN",
+    "FORMAT",
+    "GEN",
+    "IMAGE",
+    "LEGALITY",
+    "MTIME",
+    "PUUID",
+    "SEQ",
+    "SIZE",
+    "TYPE",
+    "VOLTYPE",
+];
+
+/// The DISKTYPE of a guest's disk.
+pub(super) const DATA_DISK: &str = "DATA";
 
 /// LEGALITY: whether the volume may be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,6 +73,12 @@ pub struct VolumeMetadata {
     pub sequence: u32,
     /// VOLTYPE.
     pub role: VolumeRole,
+    /// DISKTYPE: what oVirt uses the disk for, such as DATA or ISOF.
+    pub disk_type: String,
+    /// SIZE and MTIME are written beside CAP, because older versions of vdsm require them in a domain of version 4.
+    pub states_sectors: bool,
+    /// The keys that sdm does not know. A rewrite keeps them.
+    pub other_keys: BTreeMap<String, String>,
 }
 
 /// GEN wraps after this.
@@ -93,20 +123,29 @@ impl VolumeMetadata {
             VolumeRole::Internal => "INTERNAL",
             VolumeRole::Shared => "SHARED",
         };
-        format!(
-            "CAP={}\nCTIME={}\nDESCRIPTION={description}\nDISKTYPE=DATA\nDOMAIN={}\nFORMAT={format}\nGEN={}\n\
-             IMAGE={}\nLEGALITY={legality}\nPUUID={}\nSEQ={}\nTYPE={allocation}\nVOLTYPE={role}\nEOF\n",
-            self.virtual_bytes,
-            self.created_at_s,
-            self.domain,
-            self.generation,
-            self.image,
-            self.parent.unwrap_or(Uuid::nil()),
-            self.sequence,
-        )
+        let mut keys = BTreeMap::from([
+            ("CAP", self.virtual_bytes.to_string()),
+            ("CTIME", self.created_at_s.to_string()),
+            ("DESCRIPTION", description.to_owned()),
+            ("DISKTYPE", self.disk_type.clone()),
+            ("DOMAIN", self.domain.to_string()),
+            ("FORMAT", format.to_owned()),
+            ("GEN", self.generation.to_string()),
+            ("IMAGE", self.image.to_string()),
+            ("LEGALITY", legality.to_owned()),
+            ("PUUID", self.parent.unwrap_or(Uuid::nil()).to_string()),
+            ("SEQ", self.sequence.to_string()),
+            ("TYPE", allocation.to_owned()),
+            ("VOLTYPE", role.to_owned()),
+        ]);
+        if self.states_sectors {
+            keys.extend([("SIZE", (self.virtual_bytes / 512).to_string()), ("MTIME", "0".to_owned())]);
+        }
+        keys.extend(self.other_keys.iter().map(|(key, value)| (key.as_str(), value.clone())));
+        keys.iter().map(|(key, value)| format!("{key}={value}\n")).collect::<String>() + "EOF\n"
     }
 
-    /// Parses a file written by sdm or vdsm. Unknown keys are ignored.
+    /// Parses a file written by sdm or vdsm.
     pub fn decode(text: &str) -> Result<Self, InvalidVolumeMetadata> {
         if text.len() > RECORD_BYTES_MAX {
             return Err(InvalidVolumeMetadata::TooLong(text.len()));
@@ -145,8 +184,32 @@ impl VolumeMetadata {
                 "SHARED" => VolumeRole::Shared,
                 _ => return Err(InvalidVolumeMetadata::Key("VOLTYPE")),
             },
+            disk_type: keys
+                .get("DISKTYPE")
+                .filter(|word| (1..=4).contains(&word.len()) && is_printable(word))
+                .map_or(DATA_DISK, |word| word)
+                .to_owned(),
+            states_sectors: keys.contains_key("SIZE"),
+            other_keys: other_keys(&keys),
         })
     }
+}
+
+fn is_printable(text: &str) -> bool {
+    text.bytes().all(|byte| matches!(byte, b' '..=b'~'))
+}
+
+/// The unknown keys that can be written again.
+fn other_keys(keys: &BTreeMap<&str, &str>) -> BTreeMap<String, String> {
+    let (mut others, mut room) = (BTreeMap::new(), OTHER_KEYS_BYTES_MAX);
+    for (key, value) in keys {
+        let is_other = !KNOWN_KEYS.contains(key) && !key.starts_with("EOF") && is_printable(key) && is_printable(value);
+        if let Some(left) = room.checked_sub(key.len() + value.len() + 2).filter(|_| is_other) {
+            others.insert((*key).to_owned(), (*value).to_owned());
+            room = left;
+        }
+    }
+    others
 }
 
 fn number<T: std::str::FromStr>(text: &str, key: &'static str) -> Result<T, InvalidVolumeMetadata> {
@@ -220,6 +283,9 @@ mod tests {
             preallocated: true,
             sequence: u32::MAX,
             role: VolumeRole::Internal,
+            disk_type: DATA_DISK.to_owned(),
+            states_sectors: false,
+            other_keys: BTreeMap::new(),
         }
     }
 
@@ -230,6 +296,19 @@ mod tests {
         let expected = "CAP CTIME DESCRIPTION DISKTYPE DOMAIN FORMAT GEN IMAGE LEGALITY PUUID SEQ TYPE VOLTYPE EOF";
         assert_eq!(keys.join(" "), expected);
         assert_eq!(VolumeMetadata::decode(&text), Ok(metadata("web-01")));
+    }
+
+    #[test]
+    fn rewrite_keeps_the_disk_type_and_unknown_keys_and_updates_the_sectors() {
+        let text = metadata("a").encode().replace("DISKTYPE=DATA", "DISKTYPE=ISOF\nSIZE=1\nVENDOR=x=1");
+        let read = VolumeMetadata::decode(&text).expect("it is valid");
+        let text = VolumeMetadata { virtual_bytes: 4096, ..read }.encode();
+        for line in ["DISKTYPE=ISOF", "VENDOR=x=1", "CAP=4096", "SIZE=8", "MTIME=0"] {
+            assert!(text.lines().any(|found| found == line), "{line} is missing from {text}");
+        }
+        let other_keys = BTreeMap::from([("X".to_owned(), "y".repeat(OTHER_KEYS_BYTES_MAX - 3))]);
+        let longest = VolumeMetadata { states_sectors: true, other_keys, ..metadata("a") };
+        assert_eq!(VolumeMetadata::decode(&longest.encode()), Ok(longest));
     }
 
     #[test]

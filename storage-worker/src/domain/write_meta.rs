@@ -17,6 +17,8 @@ use super::atomic_replace::clear;
 use super::names::PlacementFile;
 use super::names::volume_of;
 use super::small_file::read_text;
+use super::template::template_of;
+use super::volume_metadata::DATA_DISK;
 
 /// Atomically replaces each `.meta` file that differs from the order. Idempotent.
 pub async fn project_placement<D: DomainDriver>(
@@ -32,14 +34,12 @@ pub async fn project_placement<D: DomainDriver>(
     clear(domain.driver(), &directory, |name| PlacementFile::of(name) == Some(PlacementFile::NextMetadata)).await?;
     let placed = MetaTarget { placement: order.placement, made_by: &order.token, attempt: &order.attempt };
     for spec in &order.volumes {
-        // Only the existing file records the creation time and vdsm's operation counter.
-        let known = match read_metadata(domain.driver(), &directory, spec.volume).await {
-            Ok(known) => Some(known),
-            Err(DomainError::Corrupt { .. }) => None,
-            Err(error) if error.is_storage(StorageErrorKind::NotFound) => None,
-            Err(error) => return Err(error),
-        };
-        let metadata = metadata(domain, order, spec, known.as_ref());
+        // Only the existing file records the creation time, vdsm's operation counter and unknown keys.
+        let known = known_metadata(domain.driver(), &directory, spec.volume).await?;
+        let mut metadata = metadata(domain, order, spec, known.as_ref());
+        if let Some(template) = template_of(domain, &order.volumes, spec, known.as_ref()).await? {
+            metadata = VolumeMetadata { legality: metadata.legality, ..template };
+        }
         if known.as_ref() != Some(&metadata) {
             domain.write_metadata(&placed, spec.volume, &metadata).await?;
         }
@@ -81,6 +81,9 @@ fn metadata<D: DomainDriver>(
         preallocated: spec.preallocated,
         sequence: spec.sequence,
         role: spec.role,
+        disk_type: known.map_or(DATA_DISK, |known| &known.disk_type).to_owned(),
+        states_sectors: domain.states_sectors(),
+        other_keys: known.map(|known| known.other_keys.clone()).unwrap_or_default(),
     }
 }
 
@@ -97,6 +100,19 @@ pub(super) async fn read_metadata<D: DomainDriver>(
     let text = read_text(driver, &path).await?;
     VolumeMetadata::decode(&text)
         .map_err(|error| DomainError::Corrupt { entry: path.to_string(), reason: error.to_string() })
+}
+
+/// `None` if the `.meta` file is missing or corrupt.
+pub(super) async fn known_metadata<D: DomainDriver>(
+    driver: &D,
+    directory: &EntryPath,
+    volume: Uuid,
+) -> Result<Option<VolumeMetadata>, DomainError> {
+    match read_metadata(driver, directory, volume).await {
+        Err(DomainError::Corrupt { .. }) => Ok(None),
+        Err(error) if error.is_storage(StorageErrorKind::NotFound) => Ok(None),
+        known => known.map(Some),
+    }
 }
 
 /// A published placement, and the attempt that writes to it.

@@ -43,6 +43,8 @@ pub struct CreateDomain {
     pub ownership: OwnershipRequest,
     /// The domain's name, written as DESCRIPTION (cut to 50 bytes).
     pub description: String,
+    /// Write oVirt's checksum of the metadata, because no worker of the first release has to read it.
+    pub ovirt_checksum: bool,
 }
 
 /// Deletes what a failed domain creation left: first the dot name, then the domain's directory. Refused if the domain
@@ -96,6 +98,8 @@ pub struct RenameDomain {
     pub description: String,
     /// The attempt's token, used in the names of staging files.
     pub attempt: String,
+    /// As [`CreateDomain::ovirt_checksum`].
+    pub ovirt_checksum: bool,
 }
 
 /// Initializes lease files that are missing or empty.
@@ -136,6 +140,8 @@ pub struct WriteCatalog {
     /// The piece number, from 1.
     pub piece: u32,
     pub catalog: String,
+    /// The attempt's token, used in the names of staging files.
+    pub attempt: String,
 }
 
 /// Reads one additional piece of the catalog of an attached domain.
@@ -144,6 +150,8 @@ pub struct ReadCatalog {
     pub domain: DomainRoot,
     /// The piece number, from 1.
     pub piece: u32,
+    /// The attempt's token, used in the names of staging files.
+    pub attempt: String,
 }
 
 /// Attaches a domain that belongs to no pool.
@@ -160,6 +168,8 @@ pub struct AttachDomain {
     pub foreign: bool,
     /// The hex BLAKE3 of the catalog that the domain's mark must name. If empty, the mark must name none.
     pub catalog_blake3: String,
+    /// As [`CreateDomain::ovirt_checksum`].
+    pub ovirt_checksum: bool,
 }
 
 /// Deletes a domain's whole directory.

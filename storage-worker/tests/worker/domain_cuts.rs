@@ -60,6 +60,7 @@ fn attach(attempt: u64) -> Order {
         mounting: Mounting::Local,
         foreign: false,
         catalog_blake3: blake3::hash(CATALOG.as_bytes()).to_hex().to_string(),
+        ovirt_checksum: true,
     })
 }
 

@@ -80,6 +80,7 @@ fn rename(domain: &DomainRoot) -> Order {
         domain: domain.clone(),
         description: "slow".to_owned(),
         attempt: "1-9-0".to_owned(),
+        ovirt_checksum: true,
     })
 }
 
@@ -99,6 +100,7 @@ fn attach(domain: &DomainRoot, token: &str) -> Order {
         mounting: Mounting::Local,
         foreign: false,
         catalog_blake3: blake3::hash(CATALOG.as_bytes()).to_hex().to_string(),
+        ovirt_checksum: true,
     })
 }
 

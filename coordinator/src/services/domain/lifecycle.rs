@@ -21,7 +21,6 @@ use sdm_proto::text::quoted;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::tables::domain_catalog::DOMAIN_CATALOG_VERSION;
 use sdm_state::tables::domain_catalog::DomainCatalog;
 use sdm_state::tables::domain_catalog::IMPORT_CHAIN_HINT;
 use sdm_state::tables::txn::Spec;
@@ -196,8 +195,10 @@ async fn read_catalog(
 ) -> Result<FoundCatalog, Refusal> {
     state.refuse_suspended()?;
     refuse_known(state, id)?;
-    let owners = state.workers.values().filter(|worker| worker.takes_work() && worker.owns_path(&request.path));
-    let owners = worker_call::addresses(owners);
+    let owners = || state.workers.values().filter(|worker| worker.takes_work() && worker.owns_path(&request.path));
+    // An old worker takes a directory without a mark for a damaged one. The state refuses the attach if all are old.
+    let has_new = owners().any(|worker| !worker.ignores_limits);
+    let owners = worker_call::addresses(owners().filter(|worker| !has_new || !worker.ignores_limits));
     let no_owner = || {
         Refusal::new(
             Class::Precondition,
@@ -274,7 +275,11 @@ fn parse_catalog(state: &State, id: DomainId, page: &wire::InspectDomainResponse
         Refusal::new(Class::Precondition, Reason::BadDomainCatalog, message).hint("the domain was not changed")
     };
     let catalog: DomainCatalog = serde_json::from_str(&page.catalog).map_err(|error| bad(error.to_string()))?;
-    if catalog.version != DOMAIN_CATALOG_VERSION || catalog.domain != id || catalog.piece != 0 {
+    if catalog.version > state.domain_catalog_version() {
+        let why = format!("a newer release wrote it, in version {}", catalog.version);
+        return Err(bad(why).hint("upgrade all members of this cluster (sdm status), then retry"));
+    }
+    if catalog.version == 0 || catalog.domain != id || catalog.piece != 0 {
         let DomainCatalog { version, domain, piece, .. } = catalog;
         return Err(bad(format!("unexpected header: version {version}, domain {domain}, piece {piece}")));
     }
@@ -313,7 +318,7 @@ mod tests {
         assert_eq!(reason(&sample, id, &page(&sample, Found::Free, "")), "NO_DOMAIN_CATALOG");
         assert_eq!(reason(&sample, id, &page(&sample, Found::Released, "{")), "BAD_DOMAIN_CATALOG");
         let catalog = DomainCatalog {
-            version: DOMAIN_CATALOG_VERSION,
+            version: sample.state.domain_catalog_version(),
             pool: sample.state.meta.pool_id,
             cluster: sample.state.cluster_id(),
             epoch: 1,

@@ -4,6 +4,7 @@
 //! - `disks`, `snapshots`, `clones`, `attachments`, `domains`, `garbage`, `sanlock`, `settings`, `throttle`, `workers`:
 //!   plans by kind of request.
 //! - `sharing`, `attached_catalog`: checks for shared volumes and for the rows of an attached domain.
+//! - `handback`: what a detach and an attach need so that oVirt can use the domain in between.
 //! - `blueprint`, `flatten`: the layers that a stage builds.
 //! - `certificates`: checks of changes to certificates and join tokens.
 //! - `work_kind`, `scheduler`: the kind of work in a stage, and the worker that runs it.
@@ -17,6 +18,7 @@ mod disks;
 mod domains;
 pub(crate) mod flatten;
 mod garbage;
+pub mod handback;
 mod sanlock;
 pub(crate) mod scheduler;
 mod settings;

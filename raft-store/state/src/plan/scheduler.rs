@@ -3,6 +3,7 @@
 use crate::job_control::ignores_limits;
 use crate::job_control::job_of;
 use crate::leases::needed_lockspace;
+use crate::plan::handback::moves_marks;
 use crate::plan::work_kind::JobShape;
 use crate::plan::work_kind::Shape;
 use crate::state::State;
@@ -67,8 +68,10 @@ impl State {
         let alone = |worker| Choice { worker, source_worker: None };
         let at_domain = |id: DomainId| self.least_busy(work, contents.reaching(id).filter(fresh)).map(alone);
         let at_path = |path: &str| {
-            let owners = contents.live().filter(|id| owns(id, path) && fresh(id));
-            let owners = owners.filter(|id| !(ignores_limits(self, *id) && self.sets_ownership(owner)));
+            let needs_new = self.sets_ownership(owner)
+                || self.txn_of(owner).and_then(|id| self.txns.get(&id)).is_some_and(|txn| moves_marks(self, txn));
+            let owners =
+                contents.live().filter(|id| owns(id, path) && fresh(id) && !(needs_new && ignores_limits(self, *id)));
             self.least_busy(work, owners).map(alone)
         };
         match owner {

@@ -18,8 +18,9 @@ use sdm_proto::names::Name;
 use serde::Deserialize;
 use serde::Serialize;
 
-/// Format version. Readers refuse any other.
-pub const DOMAIN_CATALOG_VERSION: u32 = 1;
+/// The newest format version. Readers refuse a higher one. From version 2 on, a detach removes the marks from the image
+/// directories, and an attach writes them again.
+pub const DOMAIN_CATALOG_VERSION: u32 = 2;
 
 /// How to import a disk from a domain that cannot be attached. A lower layer imports without an error but lacks all
 /// later writes, so the chain has to be collapsed from its top.
@@ -122,6 +123,13 @@ fn weight_of_volume(volume: &Volume) -> usize {
 }
 
 impl State {
+    /// The version that this cluster writes, and the highest that it attaches. At level 7, the state does not know
+    /// which workers can restore marks.
+    #[must_use]
+    pub fn domain_catalog_version(&self) -> u32 {
+        if self.is_level_7() { 1 } else { DOMAIN_CATALOG_VERSION }
+    }
+
     /// The rows of the domain's disks from `first` on, as many as fit in one entry, and the start of the next piece. A
     /// shared volume is included with the first disk that uses it.
     pub(crate) fn contents_from(&self, domain: DomainId, first: DiskId) -> (DomainContents, Option<DiskId>) {
@@ -169,7 +177,7 @@ impl State {
         contents.retention_ms = domain.retention_ms.filter(|_| piece == 0);
         contents.sanlock = domain.sanlock.filter(|_| piece == 0);
         Some(DomainCatalog {
-            version: DOMAIN_CATALOG_VERSION,
+            version: self.domain_catalog_version(),
             pool: self.meta.pool_id,
             cluster: self.cluster_id(),
             epoch: self.meta.epoch,
@@ -192,7 +200,7 @@ impl State {
             }
         }
         Some(DomainCatalog {
-            version: DOMAIN_CATALOG_VERSION,
+            version: self.domain_catalog_version(),
             pool: self.meta.pool_id,
             cluster: self.cluster_id(),
             epoch: self.meta.epoch,

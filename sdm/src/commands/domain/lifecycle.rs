@@ -204,7 +204,14 @@ impl RenameDomain {
 
 impl RemoveDomain {
     pub(crate) async fn detach(self, context: &Context) -> Result<ExitCode, Failure> {
+        // At a terminal, the warnings come before the question. A script without --yes is refused without a call.
+        if self.confirmed.prompts() {
+            self.warn_about_ovirt(context).await?;
+        }
         let (header, domain, folder, local) = self.begin(context, "detach").await?;
+        if !self.confirmed.prompts() {
+            self.warn_about_ovirt(context).await?;
+        }
         let request = v1::DetachDomainRequest { header: Some(header.clone()), domain };
         let detach = async |link| DomainServiceClient::new(link).detach_domain(request.clone()).await;
         let (label, ask) = (format!("detach {}", self.domain), context.cluster.call(detach));
@@ -212,6 +219,25 @@ impl RemoveDomain {
         let hint =
             format!("to attach it to this or another cluster, run: sdm domain attach {}{local}", shell_word(&folder));
         context.printer.print(&RemovalResult { transaction: txn.into(), domain: self.domain, folder, hint })
+    }
+
+    /// Shows the warnings of a dry run, which name the disks that oVirt could not use.
+    async fn warn_about_ovirt(&self, context: &Context) -> Result<(), Failure> {
+        let header = self.change.mutation.header()?;
+        if header.dry_run {
+            return Ok(());
+        }
+        let header = Some(v1::MutationHeader { dry_run: true, ..header });
+        let request = v1::DetachDomainRequest { header, domain: parse_reference("DOMAIN", &self.domain)? };
+        let plan = async |link| DomainServiceClient::new(link).detach_domain(request.clone()).await;
+        // The detach itself reports a refusal. The plan of a repeated request has no log entries.
+        let plan = context.cluster.call(plan).await.ok().and_then(|answer| answer.plan);
+        let warnings = plan.filter(|plan| plan.log_entries > 0).map(|plan| plan.warnings).unwrap_or_default();
+        let hint = "this matters only if the domain goes to oVirt; run these commands while it is attached and active";
+        for (number, warning) in (1..).zip(&warnings) {
+            context.printer.warn(warning, if number == warnings.len() { hint } else { "" });
+        }
+        Ok(())
     }
 
     pub(crate) async fn delete(self, context: &Context) -> Result<ExitCode, Failure> {

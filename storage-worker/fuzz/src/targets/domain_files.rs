@@ -5,6 +5,7 @@ use std::path::Path;
 
 use sdm_proto::ids::ClusterId;
 use sdm_proto::token::Token;
+use sdm_storage_worker::domain::Checksum;
 use sdm_storage_worker::domain::DomainMetadata;
 use sdm_storage_worker::domain::create_domain;
 use sdm_storage_worker::domain::inspect_domain;
@@ -72,7 +73,7 @@ fn sample() -> Sample {
 
 pub fn seeds() -> Vec<Vec<u8>> {
     let mut files: Vec<_> = (0..).zip(sample().files).map(|(number, (_, text))| (number, text)).collect();
-    files.push((0, DomainMetadata::decode(&files[0].1).expect("valid metadata").encode()));
+    files.push((0, DomainMetadata::decode(&files[0].1).expect("valid metadata").encode(Checksum::Ovirt)));
     files.into_iter().map(|(number, text)| [&[number], text.as_bytes()].concat()).collect()
 }
 
@@ -107,7 +108,12 @@ async fn use_domain(sample: &Sample, which: usize, bytes: &[u8]) -> bool {
     assert_eq!(page.images.len(), 1);
     assert!(page.catalog_findings.iter().all(|finding| finding.words.chars().count() <= 200));
 
-    let rename = RenameDomain { domain: root.clone(), description: NAME.to_owned(), attempt: TOKEN.to_owned() };
+    let rename = RenameDomain {
+        domain: root.clone(),
+        description: NAME.to_owned(),
+        attempt: TOKEN.to_owned(),
+        ovirt_checksum: true,
+    };
     if rename_domain(&storage, &rename).await.is_err() {
         return false;
     }

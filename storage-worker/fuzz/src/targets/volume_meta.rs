@@ -22,7 +22,8 @@ pub fn run(input: &[u8]) -> bool {
     let Ok(mut read) = VolumeMetadata::decode(&String::from_utf8_lossy(input)) else { return false };
     read.count_operation();
     let text = read.encode();
-    assert!(text.len() <= 512 && text.is_ascii() && text.lines().count() == 14, "{text}");
+    let lines = 14 + 2 * usize::from(read.states_sectors) + read.other_keys.len();
+    assert!(text.len() <= 512 && text.is_ascii() && text.lines().count() == lines, "{text}");
     let again = VolumeMetadata::decode(&text).expect("what was written is read");
     // Only the name and the description may be cut.
     assert!(read.disk_name.starts_with(&again.disk_name) && read.disk_description.starts_with(&again.disk_description));

@@ -437,6 +437,7 @@ pub fn assignment(token: Token, order: wire::assignment::Order) -> wire::Assignm
         paused: false,
         bytes_per_second: 0,
         lease: None,
+        ovirt_checksum: true,
         order: Some(order),
     }
 }

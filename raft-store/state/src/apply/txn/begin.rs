@@ -7,6 +7,7 @@ use crate::command::Begin;
 use crate::leases;
 use crate::plan::Plan;
 use crate::plan::blueprint::inheritance;
+use crate::plan::handback::check_worker_release;
 use crate::plan::throttle::check_limit;
 use crate::plan::work_kind::JobShape;
 use crate::plan::work_kind::Shape;
@@ -311,7 +312,9 @@ impl State {
             (_, Spec::Domain(DomainChange::Activate { domain })) => self.check_reachable(*domain),
             (Shape::Instant, _) => Ok(()),
             (Shape::Anywhere, _) => self.check_any_worker(),
-            (Shape::AtPath { path, .. }, _) => self.check_path_owner(&path),
+            (Shape::AtPath { path, .. }, _) => {
+                self.check_path_owner(&path).and_then(|()| check_worker_release(self, txn))
+            }
             (Shape::Step { domain, .. }, _) => self.check_reachable(domain),
             (Shape::InPlace { domain, more_bytes, .. }, _) => {
                 self.check_reachable(domain)?;

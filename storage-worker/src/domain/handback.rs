@@ -1,0 +1,187 @@
+//! Brings `images/` into the form that oVirt expects when a domain is detached, and back when it is attached.
+//!
+//! oVirt cannot delete an image directory that holds a file of sdm. So a detach removes the marks, and an attach writes
+//! them again from the catalog. Every function here is idempotent.
+
+use std::collections::BTreeMap;
+
+use uuid::Uuid;
+
+use crate::driver::DomainDriver;
+use crate::driver::EntryKind;
+use crate::driver::EntryPath;
+use crate::lease::format::DEFAULT_IO_TIMEOUT_S;
+
+use super::Domain;
+use super::DomainError;
+use super::DotName;
+use super::Location;
+use super::PlacementMark;
+use super::atomic_replace::clear;
+use super::atomic_replace::staging_name;
+use super::ensure_domain_leases;
+use super::lease_files::lease_name;
+use super::names::MARK;
+use super::names::PlacementFile;
+use super::names::is_plain_uuid;
+use super::names::volume_of;
+use super::new_files::NewFile;
+use super::new_files::create_missing;
+use super::open::images;
+use super::small_file::remove;
+use super::stored_catalog::StoredCatalog;
+use super::template::read_template;
+
+/// Writes each mark into its directory, unless the directory has a mark or is missing. Every attach gives directories
+/// their marks through this function.
+pub(super) async fn give_marks<D: DomainDriver>(
+    domain: &Domain<D>,
+    marks: &[PlacementMark],
+    attempt: &str,
+) -> Result<(), DomainError> {
+    let mut files = Vec::new();
+    for mark in marks {
+        let directory = domain.image(&mark.placement.to_string())?;
+        if domain.driver().stat(&directory).await?.is_some_and(|found| found.kind == EntryKind::Directory) {
+            let data = serde_json::to_vec(mark)
+                .map_err(|error| DomainError::Corrupt { entry: MARK.to_owned(), reason: error.to_string() })?;
+            files.push(NewFile { directory, name: MARK.to_owned(), offset: 0, file_bytes: data.len() as u64, data });
+        }
+    }
+    create_missing(domain.driver(), &files, attempt).await
+}
+
+/// Gives marks to the placements of one piece of a catalog.
+pub(super) async fn give_catalog_marks<D: DomainDriver>(
+    domain: &Domain<D>,
+    catalog: &str,
+    attempt: &str,
+) -> Result<(), DomainError> {
+    let marks = StoredCatalog::parse(catalog).map(|catalog| catalog.marks(domain.root()));
+    give_marks(domain, &marks.unwrap_or_default(), attempt).await
+}
+
+/// Moves the dot directories that a detach set aside back into `images/`, where an audit finds them.
+pub(super) async fn restore_dot_directories<D: DomainDriver>(driver: &D) -> Result<(), DomainError> {
+    move_dot_directories(driver, &EntryPath::parse("dom_md")?, &images()).await
+}
+
+async fn move_dot_directories<D: DomainDriver>(
+    driver: &D,
+    from: &EntryPath,
+    to: &EntryPath,
+) -> Result<(), DomainError> {
+    for entry in driver.list(from).await? {
+        if entry.kind == EntryKind::Directory && entry.name.parse::<DotName>().is_ok() {
+            driver.rename(&from.join(&entry.name)?, &to.join(&entry.name)?).await?;
+        }
+    }
+    driver.sync_directory(to).await?;
+    Ok(driver.sync_directory(from).await?)
+}
+
+/// Creates the lease files that the domain and the volumes of one catalog piece lack.
+pub(super) async fn complete_leases<D: DomainDriver>(
+    domain: &Domain<D>,
+    location: &Location,
+    catalog: &StoredCatalog,
+    attempt: &str,
+) -> Result<(), DomainError> {
+    if !location.is_shared() && !domain.has_leases().await? {
+        return Ok(());
+    }
+    ensure_domain_leases(domain, DEFAULT_IO_TIMEOUT_S, attempt).await?;
+    let mut files = Vec::new();
+    for (placement, volume) in catalog.volumes() {
+        let directory = domain.image(&placement.to_string())?;
+        if domain.driver().stat(&directory.join(&volume.to_string())?).await?.is_some() {
+            files.push(domain.volume_lease(&directory, volume)?);
+        }
+    }
+    create_missing(domain.driver(), &files, attempt).await
+}
+
+/// An image directory, as a detach found it.
+#[derive(Debug)]
+pub(super) struct Image {
+    id: Uuid,
+    directory: EntryPath,
+    volumes: Vec<Uuid>,
+    /// Its mark and staging files.
+    own_files: Vec<String>,
+}
+
+/// Lists all image directories, including those that the catalog does not know.
+pub(super) async fn list_images<D: DomainDriver>(domain: &Domain<D>) -> Result<Vec<Image>, DomainError> {
+    let mut found = Vec::new();
+    for entry in domain.driver().list(&images()).await? {
+        let is_image = entry.kind == EntryKind::Directory && is_plain_uuid(&entry.name);
+        let Some(id) = entry.name.parse().ok().filter(|_| is_image) else { continue };
+        let mut image = Image { id, directory: domain.image(&entry.name)?, volumes: Vec::new(), own_files: Vec::new() };
+        for file in domain.driver().list(&image.directory).await? {
+            match PlacementFile::of(&file.name).filter(|_| file.kind == EntryKind::File) {
+                Some(PlacementFile::Volume) => image.volumes.extend(volume_of(&file.name)),
+                Some(PlacementFile::Mark | PlacementFile::NextMetadata) => image.own_files.push(file.name),
+                _ => {}
+            }
+        }
+        found.push(image);
+    }
+    Ok(found)
+}
+
+/// Makes the `.meta` and `.lease` of a template in each clone's directory hard links of the template's own. Clones of
+/// the first release have separate files, and each rewrite of a `.meta` file ends its sharing.
+pub(super) async fn link_templates<D: DomainDriver>(
+    domain: &Domain<D>,
+    found: &[Image],
+    attempt: &str,
+) -> Result<(), DomainError> {
+    let driver = domain.driver();
+    let alone: BTreeMap<Uuid, &Image> =
+        found.iter().filter(|image| image.volumes.len() == 1).map(|image| (image.volumes[0], image)).collect();
+    let mut clones: BTreeMap<Uuid, Vec<&Image>> = BTreeMap::new();
+    for image in found.iter().filter(|image| image.volumes.len() > 1) {
+        for volume in image.volumes.iter().filter(|volume| alone.contains_key(*volume)) {
+            clones.entry(*volume).or_default().push(image);
+        }
+    }
+    let staged = EntryPath::parse("dom_md")?.join(&staging_name("link", attempt)?)?;
+    remove(driver, &staged).await?;
+    for (volume, clones) in clones {
+        let template = alone[&volume];
+        if read_template(domain, template.id, volume).await?.is_none() {
+            continue;
+        }
+        for name in [format!("{volume}.meta"), lease_name(volume)] {
+            let source = template.directory.join(&name)?;
+            if driver.stat(&source).await?.is_none() {
+                continue;
+            }
+            for clone in &clones {
+                driver.link(&source, &staged).await?;
+                driver.rename(&staged, &clone.directory.join(&name)?).await?;
+                // A rename between two links of one file keeps both.
+                remove(driver, &staged).await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Durably removes sdm's files from the image directories. Dot directories are moved to `dom_md`, not deleted, because
+/// no garbage row names them.
+pub(super) async fn remove_own_files<D: DomainDriver>(driver: &D, found: &[Image]) -> Result<(), DomainError> {
+    for image in found {
+        for name in &image.own_files {
+            remove(driver, &image.directory.join(name)?).await?;
+        }
+    }
+    // After all removals, so that one journal commit covers them.
+    for image in found {
+        driver.sync_directory(&image.directory).await?;
+    }
+    let dom_md = EntryPath::parse("dom_md")?;
+    clear(driver, &dom_md, |name| name.contains(".new-")).await?;
+    move_dot_directories(driver, &images(), &dom_md).await
+}
