@@ -37,6 +37,7 @@ mod images;
 mod imports;
 mod job_control;
 mod labels;
+mod lease_files;
 mod lock_acquire;
 mod lock_table;
 mod long_operations;

@@ -11,6 +11,7 @@ mod copy_resumed;
 mod copy_stream;
 mod domain_create;
 mod domain_cuts;
+mod domain_handback;
 mod domain_life;
 mod domain_placements;
 mod fixture;

@@ -444,3 +444,16 @@ fn largest_detachable_domain_fits_one_command() {
     let bytes = encode_entry(world.entries.last().unwrap()).len();
     assert!(bytes < COMMAND_BYTES_MAX, "{bytes} bytes");
 }
+
+#[test]
+fn a_worker_of_the_first_release_gets_no_detach() {
+    let mut world = World::founded();
+    let (session, domain) = world.with_domain("w1", "d1");
+    maintain(&mut world, domain);
+    world.apply(Command::ReportOldWorker { session });
+    assert_eq!(refused(&mut world, DomainChange::Detach { domain }).reason, "WORKER_TOO_OLD");
+    world.open_worker("w2", "p2");
+    change(&mut world, DomainChange::Detach { domain });
+    assert!(world.assignments("w1").is_empty());
+    assert!(matches!(&world.assignments("w2")[0].order, Order::DetachDomain { catalog, .. } if catalog.version == 2));
+}

@@ -12,18 +12,18 @@ use std::path::PathBuf;
 
 const OVIRT_POOL: &str = "11111111-2222-4333-8444-555555555555";
 
-fn detach(site: &Site) {
+pub(super) fn detach(site: &Site) {
     site.done("gc run");
     site.done("domain maintenance fast");
     site.done("domain detach fast --yes");
 }
 
-fn attach_line(site: &Site) -> String {
+pub(super) fn attach_line(site: &Site) -> String {
     format!("domain attach {} --local", text(&site.fast))
 }
 
 /// Sets a key in a `.meta` file or in `dom_md/metadata`. A missing checksum is valid.
-fn set_key(file: &Path, key: &str, value: &str) {
+pub(super) fn set_key(file: &Path, key: &str, value: &str) {
     let old = std::fs::read_to_string(file).expect("the file is there");
     let kept = old.lines().filter(|line| !line.starts_with("_SHA_CKSUM"));
     let lines =

@@ -10,10 +10,13 @@ use super::volume::keys_of;
 use crate::host::text;
 use std::collections::BTreeMap;
 use std::io::Write;
+use std::os::unix::fs::FileExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Command;
 use std::process::Stdio;
+
+const MIB: u64 = 1 << 20;
 
 /// Keys that a domain of version 5 has.
 const DOMAIN_KEYS: [&str; 16] = [
@@ -44,32 +47,104 @@ pub fn read_domain(dir: &Path) -> Vec<FoundVolume> {
 /// Like `read_domain`, but returns the images.
 #[track_caller]
 pub fn read_images(dir: &Path) -> Vec<FoundImage> {
+    let pool = &domain_keys(dir)["POOL_UUID"];
+    assert!(is_uuid(pool), "POOL_UUID is {pool:?}");
+    read(dir)
+}
+
+/// Reads a domain that oVirt is to attach.
+#[track_caller]
+pub fn read_detached(dir: &Path) -> Vec<FoundImage> {
+    assert_eq!(domain_keys(dir)["POOL_UUID"], "");
+    has_no_file_of_sdm(dir);
+    let images = read(dir);
+    for volume in images.iter().flat_map(|image| &image.chain) {
+        let own = dir.join("images").join(&volume.keys["IMAGE"]).join(&volume.name).with_extension("meta");
+        assert_eq!(inode(&volume.file.with_extension("meta")), inode(&own), "{} is not linked", own.display());
+    }
+    images
+}
+
+/// vdsm deletes the three files of each volume and then expects the image's directory to be empty.
+#[track_caller]
+pub fn has_no_file_of_sdm(dir: &Path) {
+    for image in all_names(&dir.join("images")) {
+        assert!(is_uuid(&image), "{image} is left in images/");
+        for name in all_names(&dir.join("images").join(&image)) {
+            let volume = name.strip_suffix(".meta").or(name.strip_suffix(".lease")).unwrap_or(&name);
+            assert!(is_uuid(volume), "{name} is left in image {image}");
+        }
+    }
+}
+
+#[track_caller]
+fn read(dir: &Path) -> Vec<FoundImage> {
     let id = dir.file_name().and_then(|name| name.to_str()).expect("the directory has a name");
     assert!(is_uuid(id), "{id} is no name of a domain");
     let keys = domain_keys(dir);
     let expect = |key: &str, value: &str| assert_eq!(keys[key], value, "{key} of {id}");
     expect("SDUUID", id);
     expect("VERSION", "5");
-    expect("TYPE", "LOCALFS");
     expect("CLASS", "Data");
     expect("ROLE", "Regular");
-    expect("REMOTE_PATH", text(dir.parent().expect("it has a parent directory")));
-    assert!(is_uuid(&keys["POOL_UUID"]), "POOL_UUID is {:?}", keys["POOL_UUID"]);
-    for (file, bytes) in [("inbox", 16 << 20), ("outbox", 16 << 20), ("ids", 0), ("leases", 0)] {
+    let is_nfs = keys["TYPE"] == "NFS";
+    if is_nfs {
+        assert!(keys["REMOTE_PATH"].contains(":/"), "REMOTE_PATH is {:?}", keys["REMOTE_PATH"]);
+    } else {
+        expect("TYPE", "LOCALFS");
+        expect("REMOTE_PATH", text(dir.parent().expect("it has a parent directory")));
+    }
+    // A local domain has leases only after SANLock was turned on.
+    let area = if is_nfs || dir.join("dom_md/xleases").exists() { MIB } else { 0 };
+    for (file, bytes) in [("inbox", 16 * MIB), ("outbox", 16 * MIB), ("ids", area), ("leases", 2 * area)] {
         let length = std::fs::metadata(dir.join("dom_md").join(file)).expect("vdsm wants it").len();
         assert_eq!(length, bytes, "length of {file}");
     }
     let visible = visible_names(&dir.join("images"));
     let images: Vec<_> = visible.iter().map(|image| read_image(&dir.join("images").join(image), id)).collect();
     check_sharing(&images);
+    if is_nfs {
+        check_leases(dir, id, &images);
+    }
     images
 }
 
-/// A volume in several images belongs to a template. It must be SHARED and the same file in all of them.
+/// On shared storage, each volume has a lease that names the domain and the volume, and its links share that file.
+fn check_leases(dir: &Path, domain: &str, images: &[FoundImage]) {
+    let names = |file: &Path, offset: u64, names: [&str; 2]| {
+        let mut record = [0; 152];
+        std::fs::File::open(file).and_then(|file| file.read_exact_at(&mut record, offset)).expect("it is initialized");
+        let record = String::from_utf8_lossy(&record);
+        assert!(names.iter().all(|name| record.contains(name)), "{} does not name {names:?}", file.display());
+    };
+    names(&dir.join("dom_md/leases"), MIB, [domain, "SDM"]);
+    names(&dir.join("dom_md/xleases"), MIB, [domain, "0001"]);
+    let mut inodes = BTreeMap::new();
+    for volume in images.iter().flat_map(|image| &image.chain) {
+        let lease = volume.file.with_extension("lease");
+        names(&lease, 0, [domain, &volume.name]);
+        let found = lease.metadata().expect("it was just read");
+        assert!(found.len() == MIB && found.blocks() * 512 < MIB / 8, "{} is not a sparse MiB", lease.display());
+        assert_eq!(*inodes.entry(&volume.name).or_insert(found.ino()), found.ino(), "{}", lease.display());
+    }
+}
+
+fn inode(file: &Path) -> u64 {
+    std::fs::metadata(file).unwrap_or_else(|error| panic!("{}: {error}", file.display())).ino()
+}
+
+/// A volume in several images belongs to a template. It must be SHARED and the same file in all of them. vdsm takes the
+/// image with only that volume for the template, and finds it through IMAGE. Any other volume names its own image.
 fn check_sharing(images: &[FoundImage]) {
     let mut places: BTreeMap<&str, Vec<&FoundVolume>> = BTreeMap::new();
     for volume in images.iter().flat_map(|image| &image.chain) {
         places.entry(&volume.name).or_default().push(volume);
+    }
+    let templates = images.iter().filter(|image| image.chain.len() == 1 && image.chain[0].keys["VOLTYPE"] == "SHARED");
+    let templates: BTreeMap<_, _> = templates.map(|image| (&image.chain[0].name, &image.name)).collect();
+    for volume in places.values().flatten() {
+        let owner = templates.get(&volume.name).copied().unwrap_or(&volume.image);
+        assert_eq!(&volume.keys["IMAGE"], owner, "IMAGE of {} in {}", volume.name, volume.image);
     }
     for (name, places) in places.iter().filter(|(_, places)| places.len() > 1) {
         for volume in places {
@@ -78,9 +153,8 @@ fn check_sharing(images: &[FoundImage]) {
                 assert_eq!(volume.keys[key], places[0].keys[key], "{key} of {name} in {}", volume.image);
             }
         }
-        let inode = |volume: &FoundVolume| std::fs::metadata(&volume.file).expect("it was just read").ino();
-        let first = inode(places[0]);
-        assert!(places.iter().all(|volume| inode(volume) == first), "{name} is not one file in all images");
+        let first = inode(&places[0].file);
+        assert!(places.iter().all(|volume| inode(&volume.file) == first), "{name} is not one file in all images");
     }
 }
 
@@ -98,7 +172,10 @@ fn domain_keys(dir: &Path) -> BTreeMap<String, String> {
     let content = std::fs::read_to_string(dir.join("dom_md/metadata")).expect("metadata is text");
     let lines: Vec<&str> = content.lines().collect();
     let (sum, others): (Vec<&str>, Vec<&str>) = lines.iter().partition(|line| line.starts_with("_SHA_CKSUM="));
-    assert_eq!(sum, [format!("_SHA_CKSUM={}", sha1(&others.concat()))], "checksum of {content}");
+    // vdsm hashes each character beyond ASCII as a decimal XML reference.
+    let spelled = |c: char| if c.is_ascii() { c.to_string() } else { format!("&#{};", u32::from(c)) };
+    let hashed: String = others.concat().chars().map(spelled).collect();
+    assert_eq!(sum, [format!("_SHA_CKSUM={}", sha1(&hashed))], "checksum of {content}");
     assert!(others.is_sorted(), "vdsm sorts the lines: {content}");
     let keys = keys_of(&lines);
     assert_eq!(keys.keys().map(String::as_str).collect::<Vec<_>>(), DOMAIN_KEYS, "keys of {content}");
@@ -106,7 +183,7 @@ fn domain_keys(dir: &Path) -> BTreeMap<String, String> {
     keys
 }
 
-fn sha1(text: &str) -> String {
+pub fn sha1(text: &str) -> String {
     let mut command = Command::new("sha1sum");
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = command.spawn().expect("sha1sum is part of every system");

@@ -29,13 +29,14 @@ pub fn read_image(dir: &Path, domain: &str) -> FoundImage {
             continue;
         }
         let Some(volume) = name.strip_suffix(".meta") else {
-            assert!(is_uuid(&name), "{image}/{name} is no name of a volume");
+            let name = name.strip_suffix(".lease").unwrap_or(&name);
+            assert!(is_uuid(name), "{image}/{name} is no name of a volume");
             assert!(dir.join(format!("{name}.meta")).is_file(), "{image}/{name} has no .meta: vdsm thinks it new");
             continue;
         };
         assert!(is_uuid(volume), "{image}/{name} is of no volume");
         let keys = volume_keys(&dir.join(&name));
-        assert_eq!((keys["DOMAIN"].as_str(), keys["IMAGE"].as_str()), (domain, image.as_str()), "of {name}");
+        assert_eq!(keys["DOMAIN"], domain, "of {name}");
         let found = FoundVolume { image: image.clone(), name: volume.to_owned(), file: dir.join(volume), keys };
         found.check_file();
         volumes.push(found);

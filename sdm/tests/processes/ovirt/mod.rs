@@ -9,7 +9,10 @@ mod image;
 mod names;
 mod volume;
 
+pub use domain::has_no_file_of_sdm;
 pub use domain::nothing_is_left_over;
+pub use domain::read_detached;
 pub use domain::read_domain;
 pub use domain::read_images;
+pub use domain::sha1;
 pub use image::FoundImage;
