@@ -159,7 +159,7 @@ fn a_root_worker_gives_every_entry_the_ownership_of_its_domain() {
         let image = site.cluster.path("image");
         std::fs::write(&image, vec![7; 9 << 20]).expect("an image");
         site.done(&format!("disk import {} --name a --domain first", text(&image)));
-        for line in ["snapshot create a s", "disk copy a b --to second", "disk rename b c", "domain rename first one"] {
+        for line in ["disk copy a b --to second", "snapshot create a s", "disk rename b c", "domain rename first one"] {
             site.done(line);
         }
         site.await_entries(&first, &["d 36:36 775", "f 36:36 660"]);
