@@ -8,6 +8,7 @@
 //! - `human`: sizes, durations and times as people read them.
 //! - `limits`: sizes and timeouts that several crates must agree on.
 //! - `digest`: the checksum of volumes.
+//! - `ovirt`: disk types, and the images that an attach adopts.
 //! - `failpoint`: fault injection for tests.
 //!
 //! With the feature `grpc`:
@@ -36,6 +37,7 @@ pub mod metrics;
 pub mod names;
 #[cfg(feature = "grpc")]
 pub mod net;
+pub mod ovirt;
 pub mod ownership;
 pub mod principal;
 pub mod reason;

@@ -293,6 +293,8 @@ pub enum Reason {
     DomainExists,
     /// The domain was removed from the catalog as permanently lost.
     DomainForgotten,
+    /// A host still renews its lease in the domain's lockspace, or holds the domain's local lock.
+    DomainHasLiveHosts,
     /// The domain is in maintenance and accepts no new operations.
     DomainInMaintenance,
     /// Disks, attachments, locks or running work still use the domain.
@@ -321,6 +323,8 @@ pub enum Reason {
     DomainReleased,
     /// The domain belongs to a pool and cannot be attached.
     DomainTaken,
+    /// The domain is a hosted-engine, ISO or export domain of oVirt, or its version is not 4 or 5.
+    DomainNotSupported,
     /// The domain has too many disks to be detached.
     DomainTooLarge,
     /// No live worker can access the domain.
@@ -625,6 +629,8 @@ pub enum Reason {
     OtherLocks,
     /// The path contains a domain of another sdm pool.
     OtherPoolsDomain,
+    /// The disk holds oVirt's VM definitions. It cannot be used by a guest or changed.
+    OvfStoreDisk,
     /// The request may or may not have been committed; repeat it with the same request id.
     OutcomeUnknown,
     /// The command could not write its output.

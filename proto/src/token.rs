@@ -43,6 +43,20 @@ impl Token {
         PlacementId::derive("placement", &[cluster.uuid().as_bytes(), &self.bytes()])
     }
 
+    /// The token of a directory that oVirt created and an attach adopted. Its name cannot derive from a token, so the
+    /// token derives from the name. No cluster issues tokens in epoch 0.
+    #[must_use]
+    pub fn adopted(placement: PlacementId) -> Self {
+        let (index, ordinal) = PlacementId::derive("adopted", &[placement.bytes()]).uuid().as_u64_pair();
+        Self { epoch: 0, index, ordinal: ordinal as u32 }
+    }
+
+    /// Whether this token belongs to the placement: an attempt of `cluster` created it, or an attach adopted it.
+    #[must_use]
+    pub fn matches(self, cluster: ClusterId, placement: PlacementId) -> bool {
+        self.placement(cluster) == placement || self == Self::adopted(placement)
+    }
+
     /// The domain that an attempt with this token makes.
     #[must_use]
     pub fn domain(self, cluster: ClusterId) -> DomainId {

@@ -30,6 +30,7 @@ mod reports;
 pub(crate) use catalog_findings::mark_changed_disks_illegal;
 pub(crate) use lockspaces::lease as wire_lease;
 pub(crate) use orders::placed_chain;
+pub(crate) use reports::unreadable_images;
 
 use crate::consensus::core::Core;
 use connection::Connection;

@@ -17,6 +17,7 @@ use sdm_state::feature_level::DIGEST_LEVEL;
 use sdm_state::feature_level::RESUME_LEVEL;
 use sdm_state::job_control::Pace;
 use sdm_state::tables::catalog::Volume;
+use sdm_state::tables::txn::domain_spec::Adoption;
 
 pub(super) fn assignment(assignment: &Assignment, feature_level: u32, ovirt_checksum: bool) -> v1::Assignment {
     v1::Assignment {
@@ -170,9 +171,11 @@ fn order(order: &Order) -> WireOrder {
             template: *template,
             layers: placed_chain(*template, volumes, shared),
         }),
-        Order::InitLeases { target, io_timeout_s } => {
-            WireOrder::InitLeases(v1::InitLeasesOrder { domain: Some(domain(target)), io_timeout_s: *io_timeout_s })
-        }
+        Order::InitLeases { target, io_timeout_s, adoption } => WireOrder::InitLeases(v1::InitLeasesOrder {
+            domain: Some(domain(target)),
+            io_timeout_s: *io_timeout_s,
+            from_pool_id: from_pool_id(*adoption),
+        }),
         Order::RenameDomain { target, name } => {
             WireOrder::RenameDomain(v1::RenameDomainOrder { domain: Some(domain(target)), name: name.clone() })
         }
@@ -189,11 +192,17 @@ fn order(order: &Order) -> WireOrder {
         Order::ReadCatalog { target, piece } => {
             WireOrder::ReadCatalog(v1::ReadCatalogOrder { domain: Some(domain(target)), piece: *piece })
         }
-        Order::AttachDomain { target, name, catalog } => WireOrder::AttachDomain(v1::AttachDomainOrder {
+        Order::AttachDomain { target, name, catalog, adoption } => WireOrder::AttachDomain(v1::AttachDomainOrder {
             domain: Some(domain(target)),
             name: name.clone(),
-            foreign: false,
+            foreign: adoption.is_some(),
+            from_pool_id: from_pool_id(*adoption),
             catalog_blake3: catalog.clone(),
+        }),
+        Order::AdoptImages { target, after, replaced_ids } => WireOrder::AdoptImages(v1::AdoptImagesOrder {
+            domain: Some(domain(target)),
+            after: after.clone(),
+            replaced_ids: replaced_ids.iter().map(ToString::to_string).collect(),
         }),
         Order::FormatDomain { target, dot_name, emptied } => WireOrder::FormatDomain(v1::FormatDomainOrder {
             domain: Some(domain(target)),
@@ -203,6 +212,10 @@ fn order(order: &Order) -> WireOrder {
         }),
         Order::Noop => WireOrder::Noop(v1::NoopOrder {}),
     }
+}
+
+fn from_pool_id(adoption: Option<Adoption>) -> String {
+    adoption.and_then(|adoption| adoption.from_pool).map(|pool| pool.to_string()).unwrap_or_default()
 }
 
 fn build_source(source: &BuildSource) -> v1::BuildSource {
@@ -254,6 +267,7 @@ fn placement(new: &NewPlacement) -> v1::PlacementTarget {
         disk_id: new.disk.to_string(),
         description: new.description.clone(),
         disk_description: new.disk_description.clone(),
+        disk_type: new.disk_type.code().to_owned(),
         template: new.template,
     }
 }

@@ -65,6 +65,10 @@ pub(super) fn report(message: v1::Report, clock_ms: u64) -> Result<ParsedReport,
         }
         Outcome::Sender(v1::SenderState { connected }) => Report::Peer { connected },
         Outcome::Done(done) if !done.catalog.is_empty() => catalog_report(&done, clock_ms),
+        Outcome::Done(done) if !done.images.is_empty() => match serde_json::from_str(&done.images) {
+            Ok(page) => Report::Images(page),
+            Err(error) => Report::Refused(bounded(unreadable_images(&error))),
+        },
         Outcome::Done(v1::Done { volumes, bytes, .. }) => {
             if volumes.len() > VOLUMES_MAX {
                 return Err(BadReport::TooManyVolumes(volumes.len()));
@@ -78,6 +82,11 @@ pub(super) fn report(message: v1::Report, clock_ms: u64) -> Result<ParsedReport,
         Outcome::Stopped(v1::Stopped {}) => Report::Stopped,
     };
     Ok(ParsedReport { token, sequence: message.sequence, report })
+}
+
+pub(crate) fn unreadable_images(error: &serde_json::Error) -> Refusal {
+    let message = format!("cannot parse a worker's list of images: {error}");
+    Refusal::new(Class::Internal, Reason::BadMessage, message).hint("use the same version of sdm on all hosts")
 }
 
 /// Parses one part of a domain's catalog. A parse error becomes a refusal of the attempt.
@@ -110,9 +119,12 @@ pub(super) fn is_recorded(state: &State, worker: WorkerId, token: Token, report:
     match report {
         Report::Checkpoint { durable_bytes, .. } => attempt.checkpoint_bytes == *durable_bytes,
         Report::Peer { connected } => *connected == (attempt.peer_deadline_ms == 0),
-        Report::Done { .. } | Report::Catalog { .. } | Report::Refused(_) | Report::Failed { .. } | Report::Stopped => {
-            false
-        }
+        Report::Done { .. }
+        | Report::Catalog { .. }
+        | Report::Images(_)
+        | Report::Refused(_)
+        | Report::Failed { .. }
+        | Report::Stopped => false,
     }
 }
 
@@ -210,7 +222,7 @@ mod tests {
                 });
                 Outcome::Done(v1::Done { volumes: volumes.collect(), bytes, ..v1::Done::default() })
             }
-            Report::Catalog { .. } => unreachable!("no test says it"),
+            Report::Catalog { .. } | Report::Images(_) => unreachable!("no test says it"),
             Report::Refused(refusal) => Outcome::Refused((&refusal).into()),
             Report::Failed { reason, message, hint } => Outcome::Failed(v1::Failed { reason, message, hint }),
             Report::Stopped => Outcome::Stopped(v1::Stopped {}),

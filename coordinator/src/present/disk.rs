@@ -32,6 +32,8 @@ pub(crate) fn disk(state: &State, disk: &Disk) -> v1::Disk {
         path,
         description: disk.description.clone(),
         labels: disk.labels.clone().into_iter().collect(),
+        ovirt_type: disk.ovirt.as_ref().map(|ovirt| ovirt.disk_type.code().to_owned()).unwrap_or_default(),
+        ovirt_alias: disk.ovirt.as_ref().and_then(|ovirt| ovirt.alias.clone()).unwrap_or_default(),
         template: disk.template,
         created_ms: disk.created_ms,
         created_unix_ms: super::created_unix_ms(state, disk.created_unix_ms, disk.created_by),

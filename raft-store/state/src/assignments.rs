@@ -9,6 +9,7 @@ use crate::job_control::job_of;
 use crate::leases;
 use crate::leases::NamedLease;
 use crate::state::State;
+use crate::tables::catalog::Disk;
 use crate::tables::catalog::Format;
 use crate::tables::catalog::Volume;
 use crate::tables::domain_catalog::DomainCatalog;
@@ -16,6 +17,7 @@ use crate::tables::garbage::Place;
 use crate::tables::txn::Preparation;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
+use crate::tables::txn::domain_spec::Adoption;
 use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
@@ -25,6 +27,8 @@ use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::ovirt::DiskType;
+use sdm_proto::ovirt::Uuid;
 use sdm_proto::ownership::OwnershipRequest;
 use sdm_proto::token::Token;
 
@@ -70,6 +74,7 @@ pub struct NewPlacement {
     pub description: String,
     /// The user's description of the disk.
     pub disk_description: String,
+    pub disk_type: DiskType,
     pub template: bool,
 }
 
@@ -197,7 +202,7 @@ pub enum Order {
         shared: Vec<VolumeId>,
     },
     /// Initialize a domain's lockspace and lease files.
-    InitLeases { target: Target, io_timeout_s: u32 },
+    InitLeases { target: Target, io_timeout_s: u32, adoption: Option<Adoption> },
     /// Write a domain's name into its metadata.
     RenameDomain { target: Target, name: String },
     /// Detach a domain and store its catalog for a later attach.
@@ -213,6 +218,14 @@ pub enum Order {
         name: String,
         /// The hex BLAKE3 of the catalog that the domain's mark must name.
         catalog: String,
+        adoption: Option<Adoption>,
+    },
+    /// Read and mark the next page of the image directories that oVirt created.
+    AdoptImages {
+        target: Target,
+        after: String,
+        /// Ids to replace on the storage.
+        replaced_ids: Vec<Uuid>,
     },
     /// Delete the directory of an empty domain.
     FormatDomain {
@@ -297,14 +310,15 @@ impl State {
     }
 
     fn new_placement(&self, domain: DomainId, attempt: &Attempt, disk: DiskId, name: &str) -> Option<NewPlacement> {
-        let cluster = self.cluster_id();
+        let (cluster, known) = (self.cluster_id(), self.disks.get(&disk));
         Some(NewPlacement {
             target: self.target(domain)?,
             dot_name: attempt.token.dot_name(cluster),
             placement: attempt.token.placement(cluster),
             disk,
-            description: name.to_owned(),
+            description: known.map_or(name, Disk::stored_name).to_owned(),
             disk_description: String::new(),
+            disk_type: known.map(Disk::disk_type).unwrap_or_default(),
             template: false,
         })
     }
@@ -339,7 +353,11 @@ impl State {
                     DomainChange::Attach(at) => Target { domain: at.domain, path: at.path.clone(), local: at.local },
                     _ => self.target(change.domain())?,
                 };
-                Some(Order::InitLeases { target, io_timeout_s: txn.enables_sanlock()?.io_timeout_s })
+                Some(Order::InitLeases {
+                    target,
+                    io_timeout_s: txn.enables_sanlock()?.io_timeout_s,
+                    adoption: txn.spec.adoption(),
+                })
             }
             Spec::CreateDomain { name, path, local, ownership } => Some(Order::CreateDomain {
                 ownership: ownership.clone(),
@@ -387,6 +405,11 @@ impl State {
                 target: self.target(attach.domain)?,
                 catalog: Box::new(self.catalog_given_back(attach)?),
             }),
+            Spec::Domain(DomainChange::Attach(attach)) if txn.adoption_progress().is_some() => {
+                let progress = txn.adoption_progress()?.clone();
+                let target = self.target(attach.domain)?;
+                Some(Order::AdoptImages { target, after: progress.after, replaced_ids: progress.replaced_ids })
+            }
             Spec::Domain(DomainChange::Attach(attach)) if txn.reads_catalog() => Some(Order::ReadCatalog {
                 target: Target { domain: attach.domain, path: attach.path.clone(), local: attach.local },
                 piece: txn.handover.as_ref()?.piece,
@@ -395,6 +418,7 @@ impl State {
                 target: Target { domain: attach.domain, path: attach.path.clone(), local: attach.local },
                 name: attach.name.to_string(),
                 catalog: attach.catalog.clone(),
+                adoption: attach.adoption,
             }),
             Spec::Noop { .. } | Spec::Domain(DomainChange::EnableSanlock { .. }) => Some(Order::Noop),
             _ => self.build_order(attempt.worker, txn, attempt),
@@ -542,7 +566,7 @@ impl State {
             placement: id,
             made_by: placement.token,
             disk: disk.id,
-            description: disk.name.to_string(),
+            description: disk.stored_name().to_owned(),
             disk_description: disk.description.clone(),
             template: disk.template,
             shared: self.shared_in(placement.domain, disk.id, volumes.iter().map(|row| row.id)),

@@ -272,5 +272,7 @@ fn domain_steps(change: &DomainChange) -> Vec<String> {
         }
         DomainChange::Attach(_) => "take over the domain: set its pool and ownership mark to this cluster",
     };
-    vec![step.to_owned()]
+    let adopts = matches!(change, DomainChange::Attach(attach) if attach.adoption.is_some());
+    let adoption = adopts.then_some("adopt oVirt's disks in place, with one more log entry for about 200 volumes");
+    [step].into_iter().chain(adoption).map(str::to_owned).collect()
 }

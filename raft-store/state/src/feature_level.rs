@@ -9,6 +9,7 @@ use crate::tables::members::FEATURE_LEVEL_MAX;
 use crate::tables::restore::Reconcile;
 use crate::tables::txn::Spec;
 use crate::tables::txn::domain_spec::DomainChange;
+use crate::tables::work::Report;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -56,6 +57,9 @@ pub const SILENCE_LEVEL: u32 = 8;
 /// The level from which an export can choose its format, and records it.
 pub const EXPORT_FORMAT_LEVEL: u32 = 8;
 
+/// The level from which an attach adopts the disks that oVirt created.
+pub const OVIRT_LEVEL: u32 = 8;
+
 /// The level from which events, disks and snapshots record their wall-clock time.
 pub(crate) const WALL_CLOCK_LEVEL: u32 = 8;
 
@@ -84,6 +88,8 @@ impl Command {
             Self::Begin(begin) if matches!(&begin.spec, Spec::CreateDomain { ownership, .. } if !ownership.is_default()) => {
                 OWNERSHIP_LEVEL
             }
+            Self::Begin(begin) if begin.spec.adoption().is_some() => OVIRT_LEVEL,
+            Self::ReportAttempt { report: Report::Images(_), .. } => OVIRT_LEVEL,
             Self::RecordAudit { .. } => AUDIT_LEVEL,
             Self::Begin(begin) if matches!(begin.spec, Spec::ChangeSetting { .. }) => SETTINGS_LEVEL,
             Self::Certificates(_) => CERTIFICATE_LEVEL,

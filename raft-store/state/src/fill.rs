@@ -128,6 +128,7 @@ fn put_domain(state: &mut State, number: u64) -> Result<DomainId, FillError> {
         created_ms,
         adopted_epoch: None,
         last_audit: None,
+        from_ovirt: false,
         state: DomainState::Active,
         describing: None,
         retention_ms: None,
@@ -177,6 +178,7 @@ fn put_disk(state: &mut State, number: u64, domain: DomainId, volumes: u64) -> R
         description: String::new(),
         template: false,
         unmeasured_since: None,
+        ovirt: None,
         labels: Default::default(),
     });
     Ok(())

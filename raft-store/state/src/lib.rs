@@ -32,6 +32,8 @@ pub mod space;
 mod state;
 pub mod tables;
 
+pub use apply::AdoptionPreview;
+pub use apply::ImageFate;
 pub use apply::RestoreAs;
 pub use command::Command;
 pub use command::Entry;

@@ -11,6 +11,7 @@ use crate::output::Table;
 use crate::output::bytes_text;
 use crate::output::or_dash;
 use crate::output::utc_text;
+use sdm_proto::ovirt::DiskType;
 use sdm_proto::wire::v1;
 use sdm_state::tables::labels::Labels;
 use sdm_state::tables::labels::labels_text;
@@ -37,6 +38,10 @@ pub struct DiskView {
     pub description: String,
     pub labels: Labels,
     pub template: bool,
+    /// DISKTYPE of a disk that oVirt created; null for any other.
+    pub ovirt_type: Option<String>,
+    /// That disk's name in oVirt; null if it had none or was renamed.
+    pub ovirt_alias: Option<String>,
     /// Cluster clock, milliseconds.
     pub created_ms: u64,
     /// Wall clock, milliseconds since 1970; 0 when not known.
@@ -71,6 +76,8 @@ impl From<v1::Disk> for DiskView {
             description: disk.description,
             labels: disk.labels.into_iter().collect(),
             template: disk.template,
+            ovirt_type: Some(disk.ovirt_type).filter(|code| !code.is_empty()),
+            ovirt_alias: Some(disk.ovirt_alias).filter(|alias| !alias.is_empty()),
             created_ms: disk.created_ms,
             created_unix_ms: disk.created_unix_ms,
             created_at: Some(disk.created_unix_ms).filter(|ms| *ms > 0).map(utc_text),
@@ -87,9 +94,21 @@ fn legality(legal: bool) -> String {
     if legal { "legal" } else { "illegal" }.to_owned()
 }
 
+/// The KIND column of a disk with this DISKTYPE.
+pub(super) fn disk_kind(template: bool, disk_type: &str) -> &'static str {
+    match DiskType::from_code(disk_type) {
+        _ if template => "template",
+        DiskType::Iso => "iso",
+        DiskType::MemoryDump | DiskType::MemoryMetadata => "memory",
+        DiskType::OvfStore => "ovf-store",
+        DiskType::Scratch => "scratch",
+        _ => "disk",
+    }
+}
+
 impl DiskView {
     fn kind(&self) -> &'static str {
-        if self.template { "template" } else { "disk" }
+        disk_kind(self.template, self.ovirt_type.as_deref().unwrap_or_default())
     }
 
     fn allocated_bytes(&self) -> u64 {
@@ -129,7 +148,7 @@ impl Report for DiskView {
         let host = |at: &AttachmentView| format!("{} ({}, {})", at.worker, at.access, at.state);
         let hosts: Vec<_> = self.attachments.iter().map(host).collect();
         let leaf = self.volumes.iter().find(|volume| volume.role == "leaf");
-        let fields = [
+        let mut fields = vec![
             ("name", self.name.clone()),
             ("id", self.id.clone()),
             ("domain", format!("{} ({})", self.domain, self.domain_id)),
@@ -149,6 +168,7 @@ impl Report for DiskView {
             ("created", or_dash(self.created_at.as_deref().unwrap_or_default())),
             ("created by", format!("txn {}", self.created_by)),
         ];
+        fields.extend(self.ovirt_alias.clone().map(|alias| ("name in oVirt", alias)));
         let mut table = Table::new(&[
             "VOLUME",
             "FORMAT",

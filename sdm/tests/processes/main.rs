@@ -7,6 +7,7 @@
 //! - `ovirt`: an independent reader of storage domains.
 //! - Each other module tests one feature.
 
+mod adoption;
 mod attachments;
 mod audit;
 mod backup;

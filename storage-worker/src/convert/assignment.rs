@@ -12,6 +12,7 @@ use super::volume_spec::source_volume;
 use super::volume_spec::true_bytes;
 use crate::gateway::SessionFacts;
 use crate::order;
+use crate::order::AdoptImages;
 use crate::order::AttachDomain;
 use crate::order::BuildPlacement;
 use crate::order::CreateDisk;
@@ -36,6 +37,7 @@ use crate::order::SentVolume;
 use crate::order::Source;
 use crate::order::SourceVolume;
 use crate::order::WriteCatalog;
+use sdm_proto::ovirt::DiskType;
 use sdm_proto::ownership::OwnershipRequest;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::assignment::Order as WireOrder;
@@ -160,8 +162,22 @@ impl AssignmentReader<'_> {
                 description: order.name.clone(),
                 mounting: mounting(order.domain.as_ref()),
                 foreign: order.foreign,
+                holds_lease: assignment.lease.is_some(),
+                from_pool: order.from_pool_id.parse().ok(),
                 catalog_blake3: order.catalog_blake3.clone(),
                 ovirt_checksum: assignment.ovirt_checksum,
+            }),
+            WireOrder::AdoptImages(order) => Order::AdoptImages(AdoptImages {
+                domain: self.required_root(order.domain.as_ref())?,
+                after: order.after.clone(),
+                replaced_ids: order
+                    .replaced_ids
+                    .iter()
+                    .map(|text| id(text, "replaced id"))
+                    .collect::<Result<_, _>>()?,
+                transaction: assignment.transaction_id.clone(),
+                attempt: assignment.token.clone(),
+                is_retry: assignment.attempt > 1,
             }),
             WireOrder::FormatDomain(order) => Order::FormatDomain(FormatDomain {
                 domain: self.required_root(order.domain.as_ref())?,
@@ -173,6 +189,7 @@ impl AssignmentReader<'_> {
             WireOrder::InitLeases(order) => Order::InitLeases(order::InitLeases {
                 domain: self.required_root(order.domain.as_ref())?,
                 files: order::LeaseFiles::Domain {
+                    from_pool: order.from_pool_id.parse().ok(),
                     io_timeout_s: u16::try_from(order.io_timeout_s).map_err(|_| missing("a valid I/O timeout"))?,
                 },
                 attempt: assignment.token.clone(),
@@ -276,6 +293,7 @@ impl AssignmentReader<'_> {
             disk: (!target.disk_id.is_empty()).then(|| id(&target.disk_id, "disk")).transpose()?,
             disk_name: target.description.clone(),
             disk_description: target.disk_description.clone(),
+            disk_type: DiskType::from_code(&target.disk_type),
             created_at_s: self.now_s,
             volumes,
         })

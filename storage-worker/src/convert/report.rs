@@ -82,6 +82,10 @@ fn done_of(order: &Order, done: order::Done) -> wire::Done {
             let catalog_findings = findings.into_iter().map(finding).collect();
             wire::Done { catalog, catalog_findings, ..wire::Done::default() }
         }
+        order::Done::ImagesAdopted(page) => {
+            // The page holds plain values, so encoding cannot fail.
+            wire::Done { images: serde_json::to_string(&page).unwrap_or_default(), ..wire::Done::default() }
+        }
         order::Done::DomainCreated(_)
         | order::Done::DomainProbed(_)
         | order::Done::Inspected(_)
@@ -231,6 +235,8 @@ fn class(code: Reason) -> Class {
         | Reason::NotRebased
         | Reason::DomainReleased
         | Reason::DomainTaken
+        | Reason::DomainNotSupported
+        | Reason::DomainHasLiveHosts
         | Reason::CatalogChanged
         | Reason::HashMismatch => Class::Precondition,
         Reason::BadPath

@@ -195,6 +195,8 @@ mod tests {
             volumes: false,
             compare_catalog: false,
             requires_mount: false,
+            survey: false,
+            from_pool: None,
         };
         let page = inspect_domain(&FileStorage, &order).await.expect("readable");
         (page.cluster.as_u128(), page.epoch)
@@ -264,6 +266,8 @@ mod tests {
             volumes: false,
             compare_catalog: false,
             requires_mount: false,
+            survey: false,
+            from_pool: None,
         };
         assert!(inspect_domain(&FileStorage, &order).await.is_err());
     }

@@ -18,21 +18,20 @@ use super::ensure_domain_leases;
 use super::handback::give_catalog_marks;
 use super::handback::restore_dot_directories;
 use super::inspect::read_catalog;
-use super::metadata::value;
 use super::open::Owner;
 use super::open::open_path;
 use super::open::require_mounting;
+use super::ovirt_checks::require_attachable;
 use super::rename::change_metadata;
-use super::small_file::read_text;
-use crate::driver::EntryPath;
 
 /// Attaches the domain. Idempotent.
 ///
 /// # Errors
-/// The domain belongs to a pool or has an unsupported type, a required mount is missing, or the storage fails.
+/// The domain belongs to a pool, is in use or has an unsupported type, a required mount is missing, or the storage fails.
 pub async fn attach_domain<S: Storage>(storage: &S, order: &AttachDomain) -> Result<(), DomainError> {
     let root = &order.domain;
-    let (domain, owner) = Domain::find(storage, root).await?;
+    let (domain, mut owner) = Domain::find(storage, root).await?;
+    owner.disregard_pool(order.from_pool);
     if owner.metadata.domain != root.domain {
         return Err(corrupt(root, "the domain id in the metadata does not match the directory name".to_owned()));
     }
@@ -52,9 +51,9 @@ pub async fn attach_domain<S: Storage>(storage: &S, order: &AttachDomain) -> Res
     if !ours {
         let former_pools = takeable(&owner, order)?;
         require_mounting(&open_path(storage, &root.path).await?, &root.path, order.mounting).await?;
-        if owner.identity.is_none() {
-            let metadata = EntryPath::parse("dom_md/metadata")?;
-            require_kind(root, &read_text(domain.driver(), &metadata).await?)?;
+        // With a lease, the step that initialized the lease files made these checks.
+        if !order.holds_lease {
+            require_attachable(&domain, order.from_pool).await?;
         }
         let identity = DomainIdentity {
             pool: root.pool,
@@ -86,7 +85,7 @@ pub async fn attach_domain<S: Storage>(storage: &S, order: &AttachDomain) -> Res
 }
 
 /// Whether an earlier attempt of this cluster has already attached the domain.
-fn is_ours(owner: &Owner, root: &DomainRoot) -> bool {
+pub(super) fn is_ours(owner: &Owner, root: &DomainRoot) -> bool {
     owner.identity.as_ref().is_some_and(|identity| {
         !identity.released
             && identity.pool == root.pool
@@ -107,24 +106,12 @@ fn takeable(owner: &Owner, order: &AttachDomain) -> Result<Vec<uuid::Uuid>, Doma
             pools.dedup();
             Ok(pools)
         }
-        Some(identity) => Err(DomainError::Taken { domain: root.domain, pool: identity.pool.to_string() }),
+        Some(identity) => {
+            Err(DomainError::Taken { domain: root.domain, pool: identity.pool.to_string(), is_marked: true })
+        }
         None if order.foreign => Ok(Vec::new()),
         None => Err(DomainError::Foreign { path: root.path.clone(), domain: root.domain.to_string() }),
     }
-}
-
-/// A foreign domain can be attached only if it needs no oVirt leases.
-fn require_kind(root: &DomainRoot, metadata: &str) -> Result<(), DomainError> {
-    for (key, wanted) in [("VERSION", "5"), ("CLASS", "Data"), ("TYPE", "LOCALFS")] {
-        let found = value(metadata, key);
-        if found != wanted {
-            return Err(corrupt(
-                root,
-                format!("{key} is `{}`, but only `{wanted}` is supported", found.escape_debug()),
-            ));
-        }
-    }
-    Ok(())
 }
 
 fn corrupt(root: &DomainRoot, reason: String) -> DomainError {

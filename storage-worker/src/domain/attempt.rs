@@ -8,8 +8,6 @@
 use std::sync::OnceLock;
 
 use sdm_proto::failpoint;
-use sdm_proto::ids::ClusterId;
-use sdm_proto::token::Token;
 use uuid::Uuid;
 
 use crate::driver::DomainDriver;
@@ -39,7 +37,6 @@ use super::open::images;
 use super::small_file::read_text;
 use super::small_file::write_unsynced;
 use super::template::template_of;
-use super::volume_metadata::DATA_DISK;
 use super::write_meta::known_metadata;
 
 #[derive(Debug)]
@@ -77,8 +74,7 @@ impl<D: DomainDriver> Domain<D> {
 
     /// Verifies that the mark's token and cluster derive the placement's name, which is unique to them.
     fn require_derived(&self, directory: &EntryPath, mark: &PlacementMark, placement: Uuid) -> Result<(), DomainError> {
-        let derived = mark.token.parse::<Token>().ok().map(|token| token.placement(ClusterId::from_uuid(mark.cluster)));
-        if self.knows_pool(mark.pool) && derived.is_some_and(|derived| derived.uuid() == placement) {
+        if self.knows_pool(mark.pool) && mark.matches(placement) {
             return Ok(());
         }
         Err(DomainError::EvidenceMismatch {
@@ -318,7 +314,7 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
 
     async fn write_metadata(&self, reports: &[VolumeReport], unsynced: &mut Vec<D::File>) -> Result<(), DomainError> {
         let driver = self.domain.driver();
-        let mut disk_type = DATA_DISK.to_owned();
+        let mut disk_type = self.order.disk_type.code().to_owned();
         for (spec, report) in self.order.volumes.iter().zip(reports) {
             let name = format!("{}.meta", spec.volume);
             let path = self.directory.join(&name)?;

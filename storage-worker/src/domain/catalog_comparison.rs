@@ -1,11 +1,15 @@
 //! Compares the catalog that a detach left in a domain with the storage. Another program, such as oVirt, may have used
 //! the domain since, and it does not update that catalog.
 
+use std::collections::BTreeSet;
+
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use uuid::Uuid;
 
 use crate::driver::DomainDriver;
+use crate::driver::EntryPath;
+use crate::driver::StorageErrorKind;
 use crate::order::Finding;
 use crate::order::FindingReason;
 use crate::order::FoundVolume;
@@ -14,8 +18,12 @@ use crate::volume::RAW_ALIGNMENT;
 
 use super::Domain;
 use super::DomainError;
+use super::inspect::CATALOG_BYTES_MAX;
 use super::inspect::Details;
 use super::inspect::volumes_of;
+use super::names::CATALOG;
+use super::names::catalog_piece;
+use super::small_file::read_text_up_to;
 
 /// Limits the text of a finding, because the findings travel in one frame with the catalog.
 const WORDS_MAX: usize = 200;
@@ -24,6 +32,9 @@ const WORDS_MAX: usize = 200;
 #[derive(Deserialize)]
 struct Catalog {
     contents: Contents,
+    /// In the head, the number of further pieces.
+    #[serde(default)]
+    pieces: u32,
 }
 
 #[derive(Deserialize)]
@@ -60,13 +71,38 @@ enum CatalogFormat {
 
 type Difference = (FindingReason, String);
 
+/// The number of pieces after a catalog's head; `None` if it does not parse.
+pub(super) fn further_pieces(head: &str) -> Option<u32> {
+    serde_json::from_str::<Catalog>(head).ok().map(|catalog| catalog.pieces)
+}
+
+/// The directory names in all pieces of the catalog.
+pub(super) async fn catalog_placements<D: DomainDriver>(domain: &Domain<D>) -> Result<BTreeSet<String>, DomainError> {
+    let (mut names, mut piece, mut last) = (BTreeSet::new(), 0, 0);
+    while piece <= last {
+        let name = if piece == 0 { CATALOG.to_owned() } else { catalog_piece(piece) };
+        let path = EntryPath::parse("dom_md")?.join(&name)?;
+        let corrupt = |reason: String| DomainError::Corrupt { entry: path.to_string(), reason };
+        let text = match read_text_up_to(domain.driver(), &path, CATALOG_BYTES_MAX).await {
+            Err(error) if error.is_storage(StorageErrorKind::NotFound) => {
+                Err(corrupt("the file is missing".to_owned()))
+            }
+            text => text,
+        };
+        let catalog: Catalog = serde_json::from_str(&text?).map_err(|error| corrupt(error.to_string()))?;
+        names.extend(catalog.contents.disks.iter().map(|disk| disk.placement.to_string()));
+        (piece, last) = (piece + 1, if piece == 0 { catalog.pieces } else { last });
+    }
+    Ok(names)
+}
+
 /// Returns the first difference of each placement that has one.
 pub(super) async fn compare_catalog<D: DomainDriver>(
     domain: &Domain<D>,
     catalog: &str,
 ) -> Result<Vec<Finding>, DomainError> {
     // The member parses the catalog too, and refuses one that does not parse.
-    let Ok(Catalog { contents }) = serde_json::from_str(catalog) else { return Ok(Vec::new()) };
+    let Ok(Catalog { contents, .. }) = serde_json::from_str(catalog) else { return Ok(Vec::new()) };
     let mut findings = Vec::new();
     for disk in &contents.disks {
         let difference = match compare_disk(domain, disk, &contents.volumes).await {
@@ -114,6 +150,10 @@ async fn compare_disk<D: DomainDriver>(
 
 fn compare_volume(row: &CatalogVolume, file: &FoundVolume, is_leaf: bool) -> Option<Difference> {
     let (format, size, recorded) = match row.format {
+        // oVirt does not pad raw files.
+        CatalogFormat::Raw if file.file_bytes == row.virtual_size => {
+            (VolumeFormat::Raw, file.file_bytes, row.virtual_size)
+        }
         CatalogFormat::Raw => {
             (VolumeFormat::Raw, file.file_bytes, row.virtual_size.checked_next_multiple_of(RAW_ALIGNMENT)?)
         }

@@ -1,6 +1,7 @@
 //! Compares placements on storage with the catalog. Read-only.
 
 use std::sync::Arc;
+
 use uuid::Uuid;
 
 use crate::copy::CopyError;
@@ -31,6 +32,7 @@ use super::Legality;
 use super::names::PlacementFile;
 use super::names::volume_of;
 use super::ownership_check::check_ownership;
+use super::placement_mark::adopted_token;
 use super::template::template_of;
 use super::write_meta::has_other_chain;
 use super::write_meta::read_metadata;
@@ -172,7 +174,8 @@ impl<D: DomainDriver> Check<'_, D> {
             },
         };
         let granularity = if spec.format == VolumeFormat::Raw { RAW_ALIGNMENT } else { 512 };
-        if seen < wanted.next_multiple_of(granularity) {
+        // oVirt does not pad raw files.
+        if seen < wanted.next_multiple_of(granularity) && Some(seen) != spec.true_bytes {
             let words = format!("its virtual size is {seen} bytes instead of {wanted} bytes");
             self.find(Some(spec.volume), FindingReason::SizeWrong, words);
         }
@@ -230,13 +233,16 @@ impl<D: DomainDriver> Check<'_, D> {
         let is_named = self.expected.disk_name.starts_with(&found.disk_name) && !found.disk_name.is_empty();
         // A clone has the template's own file, which describes the template's disk.
         let is_own = template_of(self.domain, &self.expected.volumes, spec, Some(&found)).await?.is_none();
+        // oVirt's SEQ has gaps or is missing, and version 4 has none.
+        let has_own_sequence =
+            !self.domain.states_sectors() && self.expected.token != adopted_token(self.expected.placement);
         let differing = [
-            ("CAP", spec.virtual_bytes.is_some_and(|bytes| found.virtual_bytes < bytes)),
+            ("CAP", spec.true_bytes.or(spec.virtual_bytes).is_some_and(|bytes| found.virtual_bytes < bytes)),
             ("FORMAT", found.format != spec.format),
             ("IMAGE", is_own && found.image != self.expected.placement),
             ("DOMAIN", found.domain != self.domain.root().domain),
             ("PUUID", found.parent != spec.parent),
-            ("SEQ", is_own && found.sequence != spec.sequence),
+            ("SEQ", is_own && has_own_sequence && found.sequence != spec.sequence),
             ("VOLTYPE", found.role != spec.role),
             ("LEGALITY", illegal != spec.illegal),
             ("TYPE", found.preallocated != spec.preallocated),

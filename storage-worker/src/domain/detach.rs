@@ -27,6 +27,7 @@ use super::handback::give_catalog_marks;
 use super::handback::link_templates;
 use super::handback::list_images;
 use super::handback::remove_own_files;
+use super::handback::save_marks;
 use super::identity::MARKS_REMOVED;
 use super::names::CATALOG;
 use super::names::MARK;
@@ -68,6 +69,7 @@ pub async fn detach_domain<S: Storage>(storage: &S, order: &DetachDomain) -> Res
         let images = list_images(&domain).await?;
         link_templates(&domain, &images, attempt).await?;
         write_catalog(driver, CATALOG, &order.catalog).await?;
+        save_marks(&domain, &images).await?;
         let unfinished = released(UNFINISHED.to_owned());
         write_mark(driver, Some(identity), &unfinished, attempt).await?;
         remove_own_files(driver, &images).await?;
@@ -169,7 +171,9 @@ fn require_written(found: Option<DomainIdentity>, wanted: &DomainIdentity) -> Re
     let domain = wanted.domain;
     match found {
         Some(found) if found == (DomainIdentity { token: found.token.clone(), ..wanted.clone() }) => Ok(()),
-        Some(taken) if !taken.released => Err(DomainError::Taken { domain, pool: taken.pool.to_string() }),
+        Some(taken) if !taken.released => {
+            Err(DomainError::Taken { domain, pool: taken.pool.to_string(), is_marked: true })
+        }
         _ => Err(DomainError::CatalogChanged { domain }),
     }
 }

@@ -117,7 +117,13 @@ pub enum DomainError {
         domain: Uuid,
         /// The pool that the domain names.
         pool: String,
+        /// Whether sdm's mark names the pool. If not, the pool is oVirt's.
+        is_marked: bool,
     },
+    #[error("the domain {domain} cannot be attached: {why}")]
+    NotSupported { domain: Uuid, why: String },
+    #[error("the domain {domain} is still in use: {who}")]
+    LiveHosts { domain: Uuid, who: String },
     /// The domain's mark names another catalog than the one that was read before.
     #[error("the domain {domain} has been attached or detached since its catalog was read")]
     CatalogChanged { domain: Uuid },

@@ -10,6 +10,7 @@ use uuid::Uuid;
 use crate::driver::DomainDriver;
 use crate::driver::EntryKind;
 use crate::driver::EntryPath;
+use crate::driver::StorageErrorKind;
 use crate::lease::format::DEFAULT_IO_TIMEOUT_S;
 
 use super::Domain;
@@ -19,6 +20,7 @@ use super::Location;
 use super::PlacementMark;
 use super::atomic_replace::clear;
 use super::atomic_replace::staging_name;
+use super::catalog_comparison::catalog_placements;
 use super::ensure_domain_leases;
 use super::lease_files::lease_name;
 use super::names::MARK;
@@ -61,9 +63,45 @@ pub(super) async fn give_catalog_marks<D: DomainDriver>(
     give_marks(domain, &marks.unwrap_or_default(), attempt).await
 }
 
-/// Moves the dot directories that a detach set aside back into `images/`, where an audit finds them.
+/// The prefix of a mark in `dom_md`, before the name of its directory.
+const SAVED_MARK: &str = ".sdm-mark.";
+
+/// Where a detached domain keeps the mark of a directory that sdm created and that is not in the catalog.
+pub(super) fn saved_mark(image: &str) -> Result<EntryPath, DomainError> {
+    Ok(EntryPath::parse("dom_md")?.join(&format!("{SAVED_MARK}{image}"))?)
+}
+
+/// Keeps the marks that the catalog cannot restore. Otherwise the next attach would adopt an orphan as a disk of oVirt.
+pub(super) async fn save_marks<D: DomainDriver>(domain: &Domain<D>, found: &[Image]) -> Result<(), DomainError> {
+    let listed = match catalog_placements(domain).await {
+        // An attach that failed on a damaged catalog must still release the domain.
+        Err(DomainError::Corrupt { .. }) => return Ok(()),
+        listed => listed?,
+    };
+    for image in found.iter().filter(|image| !listed.contains(&image.id.to_string())) {
+        if domain.placement_mark(image.id).await.is_ok_and(|mark| mark.is_some_and(|mark| !mark.is_adopted())) {
+            match domain.driver().link(&image.directory.join(MARK)?, &saved_mark(&image.id.to_string())?).await {
+                Err(error) if error.is(StorageErrorKind::AlreadyExists) => {}
+                linked => linked?,
+            }
+        }
+    }
+    Ok(domain.driver().sync_directory(&EntryPath::parse("dom_md")?).await?)
+}
+
+/// Moves the marks and dot directories that a detach set aside back into `images/`, where an audit finds them.
 pub(super) async fn restore_dot_directories<D: DomainDriver>(driver: &D) -> Result<(), DomainError> {
-    move_dot_directories(driver, &EntryPath::parse("dom_md")?, &images()).await
+    let dom_md = EntryPath::parse("dom_md")?;
+    for entry in driver.list(&dom_md).await? {
+        let Some(image) = entry.name.strip_prefix(SAVED_MARK).filter(|name| is_plain_uuid(name)) else { continue };
+        let (saved, directory) = (saved_mark(image)?, images().join(image)?);
+        if driver.stat(&directory).await?.is_some() {
+            driver.rename(&saved, &directory.join(MARK)?).await?;
+            driver.sync_directory(&directory).await?;
+        }
+        remove(driver, &saved).await?;
+    }
+    move_dot_directories(driver, &dom_md, &images()).await
 }
 
 async fn move_dot_directories<D: DomainDriver>(

@@ -1,8 +1,7 @@
 //! Reads a domain's owner and lists its contents, page by page: after a restore, before an attach, and for an audit.
 
-use sdm_proto::ids::ClusterId;
-use sdm_proto::token::Token;
 use std::path::Path;
+
 use uuid::Uuid;
 
 use crate::driver::DomainDriver;
@@ -29,6 +28,7 @@ use super::DotName;
 use super::Legality;
 use super::attempt::read_mark;
 use super::catalog_comparison::compare_catalog;
+use super::catalog_comparison::further_pieces;
 use super::names::CATALOG;
 use super::names::PlacementFile;
 use super::names::is_plain_uuid;
@@ -36,6 +36,11 @@ use super::open::Owner;
 use super::open::images;
 use super::open::open_path;
 use super::open::require_mounting;
+use super::ovirt_checks::require_no_hosts;
+use super::ovirt_checks::require_supported;
+use super::ovirt_survey::has_images;
+use super::ovirt_survey::not_an_image;
+use super::ovirt_survey::survey;
 use super::small_file::read_text_up_to;
 use super::write_meta::read_metadata;
 
@@ -52,7 +57,7 @@ const VOLUME_BYTES: usize = 40;
 const DETAIL_BYTES: usize = 224;
 
 /// The size limit for a catalog, which is the most that a detach writes.
-const CATALOG_BYTES_MAX: u64 = 1 << 20;
+pub(super) const CATALOG_BYTES_MAX: u64 = 1 << 20;
 
 /// The length limit for the description of an unknown entry.
 const WORDS_MAX: usize = 256;
@@ -64,12 +69,15 @@ pub async fn inspect_domain<S: Storage>(storage: &S, order: &InspectDomain) -> R
         order.domain.domain = only_domain(storage, &order.domain.path).await?;
     }
     let (order, path) = (&order, &order.domain.path);
-    let (domain, owner) = Domain::find(storage, &order.domain).await?;
+    let (domain, mut owner) = Domain::find(storage, &order.domain).await?;
+    let in_pool = owner.disregard_pool(order.from_pool);
+    if order.compare_catalog && owner.identity.as_ref().is_none_or(|identity| identity.released) {
+        require_supported(&domain).await?;
+    }
     let state = state_of(&owner, order)?;
-    if order.requires_mount && state == DomainState::Released {
+    if order.requires_mount && state != DomainState::Ours {
         require_mounting(&open_path(storage, path).await?, path, Mounting::Required).await?;
     }
-    let entries = domain.driver().list(&images()).await?;
     let mut page = InspectionPage {
         domain: order.domain.domain,
         cluster: owner.identity.as_ref().map_or(Uuid::nil(), |identity| identity.cluster),
@@ -78,12 +86,32 @@ pub async fn inspect_domain<S: Storage>(storage: &S, order: &InspectDomain) -> R
         next_after: None,
         state,
         description: owner.metadata.description.clone(),
-        catalog: if order.after.is_empty() { read_catalog(&domain).await? } else { String::new() },
+        catalog: if order.after.is_empty() && owner.has_catalog() {
+            read_catalog(&domain).await?
+        } else {
+            String::new()
+        },
         catalog_findings: Vec::new(),
+        needs_adoption: false,
+        survey: None,
     };
+    if order.survey {
+        if order.after.is_empty() && state != DomainState::Ours {
+            require_no_hosts(&domain, in_pool).await?;
+        }
+        let survey = Some(Box::new(survey(&domain, &owner, &order.after).await?));
+        return Ok(InspectionPage { survey, catalog: String::new(), ..page });
+    }
     if order.compare_catalog {
         page.catalog_findings = compare_catalog(&domain, &page.catalog).await?;
+        page.needs_adoption = match further_pieces(&page.catalog) {
+            None => !owner.has_catalog(),
+            Some(0) => in_pool || has_images(&domain, &owner).await?,
+            // The caller waits only seconds, which is too short to read a large catalog.
+            Some(_) => true,
+        };
     }
+    let entries = domain.driver().list(&images()).await?;
     let finding_bytes = page.catalog_findings.iter().map(|finding| IMAGE_BYTES + finding.words.len());
     let mut bytes = page.catalog.len() + finding_bytes.sum::<usize>();
     for entry in entries.into_iter().filter(|entry| entry.name > order.after) {
@@ -132,12 +160,12 @@ fn detail_cost(volume: &FoundVolume) -> usize {
 
 /// Returns the domain's ownership, or an error if the order does not accept it.
 fn state_of(owner: &Owner, order: &InspectDomain) -> Result<DomainState, DomainError> {
-    let has_pool = owner.metadata.pool.is_some_and(|pool| !pool.is_nil());
+    let is_free = |state| owner.refuse_other_pool(&order.domain).map(|()| state);
     match &owner.identity {
-        Some(identity) if identity.released && order.free_too => {
-            owner.refuse_other_pool(&order.domain).map(|()| DomainState::Released)
-        }
-        None if order.free_too && !has_pool => Ok(DomainState::Free),
+        Some(identity) if identity.released && order.free_too => is_free(DomainState::Released),
+        // An interrupted attach may have written the mark, but not POOL_UUID.
+        Some(identity) if identity.pool == order.domain.pool && order.free_too => is_free(DomainState::Ours),
+        None if order.free_too => is_free(DomainState::Free),
         _ => owner.require_pool(&order.domain).map(|_| DomainState::Ours),
     }
 }
@@ -166,20 +194,20 @@ async fn kind_of<D: DomainDriver>(
     order: &InspectDomain,
     state: DomainState,
 ) -> Result<FoundKind, DomainError> {
-    if entry.kind != EntryKind::Directory {
-        return Ok(FoundKind::Other(entry.kind.to_string()));
-    }
-    if entry.name.parse::<DotName>().is_ok() {
+    if entry.kind == EntryKind::Directory && entry.name.parse::<DotName>().is_ok() {
         return Ok(FoundKind::DotName);
     }
-    if !is_plain_uuid(&entry.name) {
-        return Ok(FoundKind::Other("a directory with a name that sdm does not use".to_owned()));
+    if let Some(what) = not_an_image(entry) {
+        return Ok(FoundKind::Other(what));
     }
     let details = if order.volumes { Details::Yes } else { Details::No };
     let found = match placement(domain, &entry.name, details).await {
         Err(error) if error.is_storage(StorageErrorKind::NotFound) && state == DomainState::Free => {
             let directory = domain.image(&entry.name)?;
             volumes_of(domain, &directory, details).await.map(|(_, details)| FoundKind::Image { details })
+        }
+        Err(error) if error.is_storage(StorageErrorKind::NotFound) => {
+            Ok(FoundKind::Other("an image directory without sdm's mark (.sdm)".to_owned()))
         }
         found => found,
     };
@@ -200,8 +228,7 @@ async fn placement<D: DomainDriver>(
     let Some(mark) = read_mark(domain, &directory).await? else {
         return Ok(FoundKind::Other("the directory disappeared while it was being read".to_owned()));
     };
-    let derived = mark.token.parse::<Token>().ok().map(|token| token.placement(ClusterId::from_uuid(mark.cluster)));
-    if !domain.knows_pool(mark.pool) || derived.is_none_or(|derived| derived.to_string() != name) {
+    if !domain.knows_pool(mark.pool) || !name.parse().is_ok_and(|name| mark.matches(name)) {
         return Ok(FoundKind::Other(format!("a directory with a mark of pool {} and token {}", mark.pool, mark.token)));
     }
     let (volumes, details) = volumes_of(domain, &directory, details).await?;

@@ -10,6 +10,7 @@
 //! It derives no names or tokens. A mark that does not match an order is an error.
 //!
 //! - `create`, `rename`, `attach`, `detach`, `adopt`, `format`, `delete_domain`: a domain's life cycle.
+//! - `ovirt_checks`, `ovirt_survey`, `ovirt_image`, `id_replacement`: adopt a domain and the disks that oVirt created.
 //! - `attempt`, `write_meta`, `delete`: create, describe and delete a placement.
 //! - `lease_files`, `template`, `handback`: sanlock's files; a template's files in its clones; `images/` for oVirt.
 //! - `open`, `inspect`, `check`, `ownership_check`, `measure`, `catalog_comparison`: read and check a domain.
@@ -29,6 +30,7 @@ mod detach;
 mod error;
 mod format;
 mod handback;
+mod id_replacement;
 mod identity;
 mod inspect;
 mod lease_files;
@@ -38,6 +40,9 @@ mod metadata;
 mod names;
 mod new_files;
 mod open;
+mod ovirt_checks;
+mod ovirt_image;
+mod ovirt_survey;
 mod ownership_check;
 mod placement_mark;
 mod rename;
@@ -71,6 +76,7 @@ pub use metadata::InvalidMetadata;
 pub use names::DotName;
 pub use names::InvalidDotName;
 pub use open::Domain;
+pub use ovirt_survey::adopt_images;
 pub use placement_mark::PlacementMark;
 pub use rename::rename_domain;
 pub use volume_metadata::InvalidVolumeMetadata;

@@ -18,8 +18,10 @@ use super::DomainError;
 use super::DomainIdentity;
 use super::DomainMetadata;
 use super::FILE_MODE;
+use super::attach::is_ours;
 use super::metadata::value;
 use super::names::MARK;
+use super::ovirt_checks::require_attachable;
 use super::small_file::read_text;
 
 /// The file whose group and mode new files get. It is never replaced, and vdsm gives it the mode of volumes, which
@@ -47,15 +49,20 @@ impl<D: DomainDriver> Domain<D> {
         Ok(domain)
     }
 
-    /// Like `open`, but also accepts a domain that is in no pool. An attach needs the domain lease before it claims one.
-    pub(crate) async fn open_ours_or_free<S>(storage: &S, root: &DomainRoot) -> Result<Self, DomainError>
+    /// Like `open`, but also accepts a domain that may be attached. An attach needs the domain lease before it claims
+    /// one. Its checks come first, because this cluster's hosts then join the lockspace.
+    pub(crate) async fn open_ours_or_free<S>(
+        storage: &S,
+        root: &DomainRoot,
+        from_pool: Option<Uuid>,
+    ) -> Result<Self, DomainError>
     where
         S: Storage<Driver = D>,
     {
         let (domain, owner) = Self::find(storage, root).await?;
         if owner.metadata.domain == root.domain && owner.identity.as_ref().is_none_or(|mark| mark.released) {
-            owner.refuse_other_pool(root)?;
-        } else {
+            require_attachable(&domain, from_pool).await?;
+        } else if !is_ours(&owner, root) {
             owner.require(root)?;
         }
         Ok(domain)
@@ -102,10 +109,15 @@ impl<D: DomainDriver> Domain<D> {
         self.version < 5
     }
 
-    /// Reads the owner again, and verifies that it is still this cluster.
-    pub(super) async fn require_ours(&self) -> Result<(), DomainError> {
+    /// Reads the owner again.
+    pub(super) async fn owner(&self) -> Result<Owner, DomainError> {
         let missing = || DomainError::DomainMissing { path: self.root.path.clone(), domain: self.root.domain };
-        read_owner(&self.driver, &EntryPath::root()).await?.ok_or_else(missing)?.require(&self.root)
+        read_owner(&self.driver, &EntryPath::root()).await?.ok_or_else(missing)
+    }
+
+    /// Verifies that the owner is still this cluster.
+    pub(super) async fn require_ours(&self) -> Result<(), DomainError> {
+        self.owner().await?.require(&self.root)
     }
 
     /// Whether the pool is the domain's current pool or a former one.
@@ -196,6 +208,20 @@ fn is_absent(error: &DomainError) -> bool {
 }
 
 impl Owner {
+    /// Whether the last detach wrote a catalog. Without a mark that names it, a catalog file is out of date.
+    pub fn has_catalog(&self) -> bool {
+        self.identity.as_ref().is_some_and(|identity| !identity.catalog_blake3.is_empty())
+    }
+
+    /// Treats the domain as if it did not name this pool. Returns whether it did.
+    pub fn disregard_pool(&mut self, pool: Option<Uuid>) -> bool {
+        let is_named = |text: &&str| pool.is_some() && Uuid::parse_str(text.trim()).ok() == pool;
+        let (named, others): (Vec<&str>, Vec<&str>) = self.pools.split(',').partition(is_named);
+        let was_named = !named.is_empty();
+        self.pools = others.join(",");
+        was_named
+    }
+
     /// Refuses a domain that another pool has attached. oVirt sets POOL_UUID and ignores sdm's mark, so the mark alone
     /// does not tell. A pool that the mark names is left over from an interrupted detach or attach.
     pub fn refuse_other_pool(&self, root: &DomainRoot) -> Result<(), DomainError> {
@@ -204,7 +230,9 @@ impl Owner {
         };
         let is_other = |text: &&str| !Uuid::parse_str(text).is_ok_and(|pool| pool.is_nil() || is_marked(pool));
         match self.pools.split(',').map(str::trim).filter(|text| !text.is_empty()).find(is_other) {
-            Some(pool) => Err(DomainError::Taken { domain: root.domain, pool: pool.escape_debug().to_string() }),
+            Some(pool) => {
+                Err(DomainError::Taken { domain: root.domain, pool: pool.escape_debug().to_string(), is_marked: false })
+            }
             None => Ok(()),
         }
     }

@@ -3,6 +3,9 @@
 //! It is written just before the placement is published, so a published placement always has one. A repeated order
 //! answers from it without reading the volumes.
 
+use sdm_proto::ids::ClusterId;
+use sdm_proto::ids::PlacementId;
+use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
 use uuid::Uuid;
@@ -27,4 +30,22 @@ pub struct PlacementMark {
     pub disk: Option<Uuid>,
     /// The volumes, base first, as they were when it was published.
     pub volumes: Vec<VolumeReport>,
+}
+
+impl PlacementMark {
+    /// Whether the token belongs to a directory with this name.
+    pub(super) fn matches(&self, name: Uuid) -> bool {
+        let (cluster, name) = (ClusterId::from_uuid(self.cluster), PlacementId::from_uuid(name));
+        self.token.parse::<Token>().is_ok_and(|token| token.matches(cluster, name))
+    }
+
+    /// Whether oVirt created the directory.
+    pub(super) fn is_adopted(&self) -> bool {
+        self.token == adopted_token(self.placement)
+    }
+}
+
+/// The token in the mark of a directory that oVirt created.
+pub(super) fn adopted_token(placement: Uuid) -> String {
+    Token::adopted(PlacementId::from_uuid(placement)).to_string()
 }

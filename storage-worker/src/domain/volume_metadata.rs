@@ -39,6 +39,9 @@ const KNOWN_KEYS: [&str; 15] = [
 /// The DISKTYPE of a guest's disk.
 pub(super) const DATA_DISK: &str = "DATA";
 
+/// The unit of SIZE.
+const SECTOR_BYTES: u64 = 512;
+
 /// LEGALITY: whether the volume may be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Legality {
@@ -69,7 +72,7 @@ pub struct VolumeMetadata {
     pub parent: Option<Uuid>,
     /// TYPE is PREALLOCATED.
     pub preallocated: bool,
-    /// SEQ.
+    /// SEQ, or 0 if the file has none.
     pub sequence: u32,
     /// VOLTYPE.
     pub role: VolumeRole,
@@ -94,6 +97,9 @@ pub enum InvalidVolumeMetadata {
     /// A key is missing or has an invalid value.
     #[error("{0} is missing or has an invalid value")]
     Key(&'static str),
+    /// Old versions of vdsm did this when they deleted a volume.
+    #[error("oVirt cleared the file")]
+    Cleared,
 }
 
 impl VolumeMetadata {
@@ -139,7 +145,7 @@ impl VolumeMetadata {
             ("VOLTYPE", role.to_owned()),
         ]);
         if self.states_sectors {
-            keys.extend([("SIZE", (self.virtual_bytes / 512).to_string()), ("MTIME", "0".to_owned())]);
+            keys.extend([("SIZE", (self.virtual_bytes / SECTOR_BYTES).to_string()), ("MTIME", "0".to_owned())]);
         }
         keys.extend(self.other_keys.iter().map(|(key, value)| (key.as_str(), value.clone())));
         keys.iter().map(|(key, value)| format!("{key}={value}\n")).collect::<String>() + "EOF\n"
@@ -151,24 +157,34 @@ impl VolumeMetadata {
             return Err(InvalidVolumeMetadata::TooLong(text.len()));
         }
         let (body, _) = text.split_once("\nEOF").ok_or(InvalidVolumeMetadata::NoEnd)?;
-        let keys: BTreeMap<&str, &str> = body.split('\n').filter_map(|line| line.split_once('=')).collect();
+        let pairs = body.split('\n').filter_map(|line| line.split_once('='));
+        let keys: BTreeMap<&str, &str> = pairs.map(|(key, value)| (key.trim(), value.trim())).collect();
+        if keys.contains_key("NONE") {
+            return Err(InvalidVolumeMetadata::Cleared);
+        }
         let value = |key: &'static str| keys.get(key).copied().ok_or(InvalidVolumeMetadata::Key(key));
+        let (disk_name, disk_description) = parse_description(value("DESCRIPTION")?);
         Ok(Self {
-            virtual_bytes: number(value("CAP")?, "CAP")?,
+            // Both keys are present while vdsm upgrades a domain.
+            virtual_bytes: match (value("CAP"), value("SIZE")) {
+                (Err(_), Ok(sectors)) => number::<u64>(sectors, "SIZE")?.saturating_mul(SECTOR_BYTES),
+                (bytes, _) => number(bytes?, "CAP")?,
+            },
             created_at_s: number(value("CTIME")?, "CTIME")?,
-            disk_name: text_of(value("DESCRIPTION")?, "DiskAlias"),
-            disk_description: text_of(value("DESCRIPTION")?, "DiskDescription"),
+            disk_name,
+            disk_description,
             domain: id(value("DOMAIN")?, "DOMAIN")?,
             format: match value("FORMAT")? {
                 "RAW" => VolumeFormat::Raw,
                 "COW" => VolumeFormat::Qcow2,
                 _ => return Err(InvalidVolumeMetadata::Key("FORMAT")),
             },
-            generation: number(value("GEN")?, "GEN")?,
+            generation: number(value("GEN").unwrap_or("0"), "GEN")?,
             image: id(value("IMAGE")?, "IMAGE")?,
             legality: match value("LEGALITY")? {
                 "LEGAL" => Legality::Legal,
-                "ILLEGAL" => Legality::Illegal,
+                // FAKE stands in for a template whose data is in another domain.
+                "ILLEGAL" | "FAKE" => Legality::Illegal,
                 _ => return Err(InvalidVolumeMetadata::Key("LEGALITY")),
             },
             parent: Some(id(value("PUUID")?, "PUUID")?).filter(|parent| !parent.is_nil()),
@@ -177,7 +193,7 @@ impl VolumeMetadata {
                 "SPARSE" => false,
                 _ => return Err(InvalidVolumeMetadata::Key("TYPE")),
             },
-            sequence: number(value("SEQ")?, "SEQ")?,
+            sequence: number(value("SEQ").unwrap_or("0"), "SEQ")?,
             role: match value("VOLTYPE")? {
                 "LEAF" => VolumeRole::Leaf,
                 "INTERNAL" => VolumeRole::Internal,
@@ -255,11 +271,25 @@ fn escaped(text: &str, bytes_max: usize) -> String {
     escaped
 }
 
-fn text_of(description: &str, key: &str) -> String {
-    serde_json::from_str::<serde_json::Value>(description)
-        .ok()
-        .and_then(|json| json.get(key)?.as_str().map(str::to_owned))
-        .unwrap_or_default()
+/// Returns the disk's name and description. oVirt writes JSON, which vdsm may have cut, or free text.
+fn parse_description(text: &str) -> (String, String) {
+    if text.starts_with('{') {
+        (json_string(text, "DiskAlias"), json_string(text, "DiskDescription"))
+    } else {
+        (String::new(), text.to_owned())
+    }
+}
+
+/// As much of a key's string as the JSON text has.
+fn json_string(text: &str, key: &str) -> String {
+    let quoted = format!("\"{key}\"");
+    let value =
+        text.match_indices(&quoted).find_map(|(at, _)| text[at + quoted.len()..].trim_start().strip_prefix(':'));
+    let value = value.unwrap_or_default();
+    let parse = |text: &str| serde_json::Deserializer::from_str(text).into_iter::<String>().next()?.ok();
+    // The cut may be inside a pair of `\u` escapes, which has 12 characters.
+    let mut ends = (0..=value.len()).rev().filter(|end| value.is_char_boundary(*end)).take(12);
+    ends.find_map(|end| parse(&format!("{}\"", &value[..end]))).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -309,6 +339,30 @@ mod tests {
         let other_keys = BTreeMap::from([("X".to_owned(), "y".repeat(OTHER_KEYS_BYTES_MAX - 3))]);
         let longest = VolumeMetadata { states_sectors: true, other_keys, ..metadata("a") };
         assert_eq!(VolumeMetadata::decode(&longest.encode()), Ok(longest));
+    }
+
+    #[test]
+    fn version_4_states_sectors_and_may_lack_the_counters() {
+        let text = metadata("a").encode();
+        let kept = text.lines().filter(|line| !["CAP", "GEN", "SEQ"].iter().any(|key| line.starts_with(key)));
+        let old = format!("SIZE=8\n{}", kept.collect::<Vec<_>>().join("\n"));
+        let read = |text: &str| VolumeMetadata::decode(text).map(|it| (it.virtual_bytes, it.generation, it.sequence));
+        assert_eq!(read(&old), Ok((4096, 0, 0)));
+        assert_eq!(read(&format!("CAP=512\n{old}")), Ok((512, 0, 0)));
+    }
+
+    #[test]
+    fn cut_and_free_descriptions_are_read() {
+        for (text, name, description) in [
+            (r#"{"DiskAlias": "a", "DiskDescription": "b"}"#, "a", "b"),
+            (r#"{"DiskAlias":"a","DiskDescription":"cut he"#, "a", "cut he"),
+            (r#"{"DiskAlias":"DiskDescription","DiskDescription":"b\ud83d\ude0"#, "DiskDescription", "b"),
+            (r#"{"DiskAlias":"a\"#, "a", ""),
+            (r#"{"Updated":true,"Disk Description":"OVF_STORE"}"#, "", ""),
+            ("free text", "", "free text"),
+        ] {
+            assert_eq!(parse_description(text), (name.to_owned(), description.to_owned()), "{text}");
+        }
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Rewrites the `.meta` files of a published placement after a change of name, size or legality.
 
+use sdm_proto::ovirt::DiskType;
 use uuid::Uuid;
 
 use crate::driver::DomainDriver;
@@ -40,7 +41,8 @@ pub async fn project_placement<D: DomainDriver>(
         if let Some(template) = template_of(domain, &order.volumes, spec, known.as_ref()).await? {
             metadata = VolumeMetadata { legality: metadata.legality, ..template };
         }
-        if known.as_ref() != Some(&metadata) {
+        // The DESCRIPTION of an OVF_STORE disk has keys that oVirt needs and sdm does not know.
+        if known.as_ref() != Some(&metadata) && metadata.disk_type != DiskType::OvfStore.code() {
             domain.write_metadata(&placed, spec.volume, &metadata).await?;
         }
     }

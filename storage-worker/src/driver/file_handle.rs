@@ -10,6 +10,7 @@ use std::os::fd::OwnedFd;
 
 use rustix::fs::Advice;
 use rustix::fs::FallocateFlags;
+use rustix::fs::FlockOperation;
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 use sdm_proto::runtime::sync_check::check_file_system;
@@ -322,6 +323,12 @@ impl DomainFile for FileHandle {
     fn lock_as_writer(&self) -> Result<(), StorageError> {
         let _user = self.user.assume();
         image_lock::lock_as_writer(self.buffered.as_fd()).map_err(|error| self.not_locked(error))
+    }
+
+    fn is_flocked(&self) -> bool {
+        let lock = |operation| rustix::fs::flock(&self.buffered, operation);
+        lock(FlockOperation::NonBlockingLockShared).and_then(|()| lock(FlockOperation::Unlock))
+            == Err(Errno::WOULDBLOCK)
     }
 
     fn require_unused(&self, users: ImageUsers) -> Result<(), StorageError> {

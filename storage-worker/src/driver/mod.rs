@@ -216,6 +216,11 @@ pub trait DomainFile: Send + Sync + 'static {
     /// # Errors
     /// `InUse` when one of `users` has the image open.
     fn require_unused(&self, users: ImageUsers) -> Result<(), StorageError>;
+
+    /// Whether another process holds an exclusive `flock` on the file. False where the file system has no locks.
+    fn is_flocked(&self) -> bool {
+        false
+    }
 }
 
 /// The holders of QEMU's image locks that a test looks for.

@@ -234,6 +234,10 @@ impl<F: DomainFile> DomainFile for Throttled<F> {
         self.inner.lock_as_writer()
     }
 
+    fn is_flocked(&self) -> bool {
+        self.inner.is_flocked()
+    }
+
     fn require_unused(&self, users: ImageUsers) -> Result<(), StorageError> {
         self.inner.require_unused(users)
     }

@@ -128,7 +128,7 @@ impl From<DomainError> for OrderError {
                 (Reason::OtherPoolsDomain, "a path can belong to only one pool; choose another path")
             }
             DomainError::Foreign { .. } => {
-                (Reason::ForeignDomain, "choose another path; an oVirt domain cannot be taken over yet")
+                (Reason::ForeignDomain, "choose another path, or adopt that domain with `sdm domain attach`")
             }
             DomainError::OtherCluster { .. } => (
                 Reason::OtherClustersDomain,
@@ -159,9 +159,25 @@ impl From<DomainError> for OrderError {
                 (Reason::EvidenceMismatch, "another program or cluster wrote to the domain; nothing was changed")
             }
             DomainError::Released { .. } => (Reason::DomainReleased, "attach it again: `sdm domain attach`"),
-            DomainError::Taken { .. } => {
-                (Reason::DomainTaken, "detach the domain from that pool first, in oVirt or in sdm; nothing was changed")
+            DomainError::Taken { is_marked: true, .. } => {
+                (Reason::DomainTaken, "detach the domain from that pool first; nothing was changed")
             }
+            DomainError::Taken { ref pool, .. } => {
+                let hint = format!(
+                    "detach the domain from its data center in oVirt; if the engine is lost, stop all hosts and VMs that \
+                     use the domain, then attach it with --from-pool {pool}"
+                );
+                return refused(Reason::DomainTaken, chain(&error), hint);
+            }
+            DomainError::NotSupported { .. } => (
+                Reason::DomainNotSupported,
+                "sdm attaches data domains of version 4 or 5 without a hosted engine; move the disks to such a domain in \
+                 oVirt, or copy their files with `sdm disk import`",
+            ),
+            DomainError::LiveHosts { .. } => (
+                Reason::DomainHasLiveHosts,
+                "detach the domain in oVirt, or shut down the hosts that still use it; nothing was changed",
+            ),
             DomainError::CatalogChanged { .. } => (
                 Reason::CatalogChanged,
                 "nothing was changed; repeat the attach with a new request id to read the catalog again",

@@ -13,8 +13,8 @@ use crate::order::LeaseFiles;
 
 pub(crate) async fn init_leases<S: Storage>(storage: &S, order: &InitLeases) -> Result<(), OrderError> {
     match order.files {
-        LeaseFiles::Domain { io_timeout_s } => {
-            let domain = Domain::open_ours_or_free(storage, &order.domain).await?;
+        LeaseFiles::Domain { io_timeout_s, from_pool } => {
+            let domain = Domain::open_ours_or_free(storage, &order.domain, from_pool).await?;
             Ok(ensure_domain_leases(&domain, io_timeout_s, &order.attempt).await?)
         }
         LeaseFiles::Volume { placement, volume } => {

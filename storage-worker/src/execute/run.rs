@@ -23,6 +23,7 @@ use crate::domain::Attempt;
 use crate::domain::Domain;
 use crate::domain::DomainError;
 use crate::domain::adopt_domain;
+use crate::domain::adopt_images;
 use crate::domain::attach_domain;
 use crate::domain::check_placements;
 use crate::domain::create_domain;
@@ -103,6 +104,7 @@ pub async fn run_on<S: Storage>(storage: &S, order: Order, mut ports: Ports) -> 
             read.map(|(catalog, findings)| Done::CatalogRead(catalog, findings)).map_err(Into::into)
         }
         Order::AttachDomain(order) => changed(attach_domain(storage, order).await),
+        Order::AdoptImages(order) => adopt_images(storage, order).await.map(Done::ImagesAdopted).map_err(Into::into),
         Order::FormatDomain(order) => format_domain(storage, order).await.map(Done::Deleted).map_err(Into::into),
         Order::CheckPlacements(order) => check_expected(storage, order, &ports).await,
         Order::MeasureLeaves(order) => measure_leaves(storage, order).await.map(Done::Measured).map_err(Into::into),

@@ -77,6 +77,10 @@ pub struct InspectDomain {
     pub compare_catalog: bool,
     /// Refuses a detached domain that is not on mounted storage.
     pub requires_mount: bool,
+    /// Reads what an attach would adopt, instead of listing all entries.
+    pub survey: bool,
+    /// An oVirt pool that the domain may still name.
+    pub from_pool: Option<Uuid>,
 }
 
 /// Takes a domain over from an earlier cluster of the pool by writing this cluster's id and epoch.
@@ -116,6 +120,8 @@ pub enum LeaseFiles {
     /// The lockspace and the domain's own leases.
     Domain {
         io_timeout_s: u16,
+        /// An oVirt pool that the domain may still name.
+        from_pool: Option<Uuid>,
     },
     Volume {
         placement: Uuid,
@@ -164,12 +170,32 @@ pub struct AttachDomain {
     /// The domain's new name.
     pub description: String,
     pub mounting: Mounting,
-    /// Also accepts a domain that sdm did not create.
+    /// Also accepts a domain or disks that sdm did not create.
     pub foreign: bool,
+    /// Whether the order runs under the domain lease.
+    pub holds_lease: bool,
+    /// An oVirt pool that the domain may still name.
+    pub from_pool: Option<Uuid>,
     /// The hex BLAKE3 of the catalog that the domain's mark must name. If empty, the mark must name none.
     pub catalog_blake3: String,
     /// As [`CreateDomain::ovirt_checksum`].
     pub ovirt_checksum: bool,
+}
+
+/// Makes placements of the next page of the image directories that oVirt created.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AdoptImages {
+    pub domain: DomainRoot,
+    /// Only names after this one. Empty for the first page.
+    pub after: String,
+    /// Image and volume ids to replace on the storage.
+    pub replaced_ids: Vec<Uuid>,
+    /// The transaction, recorded in each `.sdm`.
+    pub transaction: String,
+    /// The attempt's token, used in the names of staging files.
+    pub attempt: String,
+    /// Whether an earlier attempt may have written without a sync.
+    pub is_retry: bool,
 }
 
 /// Deletes a domain's whole directory.

@@ -3,6 +3,7 @@
 
 use std::fmt;
 
+use sdm_proto::ovirt::ImagePage;
 use sdm_proto::ownership::Ownership;
 use sdm_proto::reason::Reason;
 use serde::Deserialize;
@@ -52,6 +53,8 @@ pub enum Done {
     DomainChanged,
     /// A piece of a domain's catalog, and its placements that differ from the storage.
     CatalogRead(String, Vec<Finding>),
+    /// The disks of this page have their marks, durably.
+    ImagesAdopted(ImagePage),
     /// The placements were compared with the catalog.
     Checked(CheckReport),
     /// The sizes of the leaves that could be read.
@@ -186,6 +189,10 @@ pub struct InspectionPage {
     pub catalog: String,
     /// If requested: the placements of that catalog that differ from the storage.
     pub catalog_findings: Vec<Finding>,
+    /// With that comparison: the domain may have disks that its catalog does not list.
+    pub needs_adoption: bool,
+    /// If requested: the entries that an attach would try to adopt.
+    pub survey: Option<Box<ImagePage>>,
 }
 
 /// A name under `images/`.

@@ -1,5 +1,6 @@
 //! The parameters of orders that create, change, read or delete placements.
 
+use sdm_proto::ovirt::DiskType;
 use serde::Deserialize;
 use serde::Serialize;
 use uuid::Uuid;
@@ -26,6 +27,7 @@ pub struct NewPlacement {
     /// The disk's name and description go into DESCRIPTION of each `.meta` file.
     pub disk_name: String,
     pub disk_description: String,
+    pub disk_type: DiskType,
     /// CTIME of the `.meta` files, in seconds since 1970. Display only.
     pub created_at_s: u64,
     /// The chain's volumes, base first. At least one.

@@ -40,7 +40,11 @@ impl WriteTarget {
             Order::BuildChain(order) if order.rebase.is_some() || order.repair.is_some() => {
                 order.source.as_ref().map(|source| source.at.placement)
             }
-            Order::RenameDomain(_) | Order::DetachDomain(_) | Order::WriteCatalog(_) | Order::AttachDomain(_) => None,
+            Order::RenameDomain(_)
+            | Order::DetachDomain(_)
+            | Order::WriteCatalog(_)
+            | Order::AttachDomain(_)
+            | Order::AdoptImages(_) => None,
             _ => return None,
         };
         Some(Self { domain: order.domain().domain, placement })

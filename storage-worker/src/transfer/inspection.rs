@@ -86,8 +86,10 @@ impl Inspector {
     ) -> Result<wire::InspectDomainResponse, Refusal> {
         let domain = self.root(request.domain.as_ref(), &request.pool_id, Uuid::nil(), 0)?;
         let requires_mount = request.compare_catalog && request.domain.as_ref().is_some_and(|target| !target.local);
-        let wire::InspectDomainRequest { after, free_too, volumes, compare_catalog, .. } = request;
-        let order = InspectDomain { domain, after, free_too, volumes, compare_catalog, requires_mount };
+        let from_pool = request.from_pool_id.parse().ok();
+        let wire::InspectDomainRequest { after, free_too, volumes, compare_catalog, survey, .. } = request;
+        let order =
+            InspectDomain { domain, after, free_too, volumes, compare_catalog, requires_mount, survey, from_pool };
         match self.run(Order::InspectDomain(order)).await? {
             Done::Inspected(page) => Ok(wire::InspectDomainResponse {
                 domain_id: page.domain.to_string(),
@@ -103,6 +105,8 @@ impl Inspector {
                 description: page.description,
                 catalog: page.catalog,
                 catalog_findings: page.catalog_findings.into_iter().map(finding).collect(),
+                needs_adoption: page.needs_adoption,
+                survey: page.survey.and_then(|survey| serde_json::to_string(&survey).ok()).unwrap_or_default(),
             }),
             other => Err(unexpected(&other)),
         }

@@ -59,6 +59,8 @@ fn attach(attempt: u64) -> Order {
         description: "again".to_owned(),
         mounting: Mounting::Local,
         foreign: false,
+        holds_lease: false,
+        from_pool: None,
         catalog_blake3: blake3::hash(CATALOG.as_bytes()).to_hex().to_string(),
         ovirt_checksum: true,
     })
@@ -107,6 +109,8 @@ async fn require_changed(storage: &SimulatedStorage, change: &Change, at: &str) 
         volumes: false,
         compare_catalog: false,
         requires_mount: false,
+        survey: false,
+        from_pool: None,
     };
     let Done::Inspected(page) = done(execute(storage, Order::InspectDomain(order)).await) else {
         panic!("{at}: no inspection")

@@ -58,6 +58,8 @@ fn attach(attempt: u64) -> Order {
         description: "again".to_owned(),
         mounting: Mounting::Local,
         foreign: false,
+        holds_lease: false,
+        from_pool: None,
         catalog_blake3: blake3::hash(catalog().as_bytes()).to_hex().to_string(),
         ovirt_checksum: true,
     })

@@ -99,6 +99,8 @@ fn attach(domain: &DomainRoot, token: &str) -> Order {
         description: "again".to_owned(),
         mounting: Mounting::Local,
         foreign: false,
+        holds_lease: false,
+        from_pool: None,
         catalog_blake3: blake3::hash(CATALOG.as_bytes()).to_hex().to_string(),
         ovirt_checksum: true,
     })
@@ -112,6 +114,8 @@ async fn inspect(domain: &DomainRoot) -> InspectionPage {
         volumes: true,
         compare_catalog: false,
         requires_mount: false,
+        survey: false,
+        from_pool: None,
     };
     match done(execute(Order::InspectDomain(order)).await) {
         Done::Inspected(page) => page,

@@ -95,6 +95,8 @@ async fn a_catalog_too_large_for_a_frame_fails_only_its_own_order() {
         volumes: true,
         compare_catalog: true,
         requires_mount: false,
+        survey: false,
+        from_pool: None,
     };
     let outcome = outcome_of(1, Order::InspectDomain(inspect)).await;
     assert!(

@@ -91,9 +91,11 @@ impl OrderLabel {
             | Order::HashVolume(_)
             | Order::ReadCatalog(_) => Self { kind: "read", ..base },
             // These write the domain's own files and no placements.
-            Order::RenameDomain(_) | Order::DetachDomain(_) | Order::WriteCatalog(_) | Order::AttachDomain(_) => {
-                Self { kind: "domain", ..base }
-            }
+            Order::RenameDomain(_)
+            | Order::DetachDomain(_)
+            | Order::WriteCatalog(_)
+            | Order::AttachDomain(_)
+            | Order::AdoptImages(_) => Self { kind: "domain", ..base },
             _ => Self { kind: "other", judged: false, ..base },
         }
     }

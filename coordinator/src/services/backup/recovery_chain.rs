@@ -98,6 +98,7 @@ pub(crate) fn disk_rows(
             description: top.disk_description.clone(),
             template: top.role == "SHARED",
             unmeasured_since: None,
+            ovirt: None,
             labels: Default::default(),
         },
     };

@@ -14,6 +14,7 @@ use crate::services::domain::check::CheckStream;
 use crate::services::domain::check::DomainCheck;
 use crate::services::domain::lifecycle;
 use crate::services::domain::sanlock;
+use crate::services::domain::survey;
 use sdm_proto::ids::DomainId;
 use sdm_proto::names::DOMAIN_PATH_BYTES_MAX;
 use sdm_proto::names::is_domain_path;
@@ -240,6 +241,15 @@ impl DomainService for DomainApi {
     ) -> Result<Response<v1::AttachDomainResponse>, Status> {
         let begun = lifecycle::attach(&self.core, request.into_inner()).await;
         answer(begun.map(|MutationResult { transaction, plan }| v1::AttachDomainResponse { transaction, plan }))
+    }
+
+    type SurveyDomainStream = survey::SurveyStream;
+
+    async fn survey_domain(
+        &self,
+        request: Request<v1::SurveyDomainRequest>,
+    ) -> Result<Response<Self::SurveyDomainStream>, Status> {
+        answer(survey::start(&self.core, request.into_inner().attach.unwrap_or_default()).await)
     }
 
     type CheckDomainStream = CheckStream;

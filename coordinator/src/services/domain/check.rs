@@ -221,7 +221,7 @@ pub(crate) fn expected(state: &State, domain: &Domain, disk: DiskId) -> Option<w
         placement_id: placement.id.to_string(),
         made_by_token: placement.token.to_string(),
         layers: placed_chain(disk.template, &volumes, &shared),
-        description: disk.name.to_string(),
+        description: disk.stored_name().to_owned(),
     })
 }
 

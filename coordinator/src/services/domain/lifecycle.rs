@@ -10,9 +10,11 @@ use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
 use crate::request::resolve;
 use crate::request::worker_call;
+use crate::request::worker_call::WorkerAddress;
 use crate::services::domain::api::check_path;
 use crate::services::domain::sanlock;
 use sdm_proto::ids::DomainId;
+use sdm_proto::ids::PoolId;
 use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -21,9 +23,11 @@ use sdm_proto::text::quoted;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::feature_level::OVIRT_LEVEL;
 use sdm_state::tables::domain_catalog::DomainCatalog;
 use sdm_state::tables::domain_catalog::IMPORT_CHAIN_HINT;
 use sdm_state::tables::txn::Spec;
+use sdm_state::tables::txn::domain_spec::Adoption;
 use sdm_state::tables::txn::domain_spec::AttachDomain;
 use sdm_state::tables::txn::domain_spec::DomainChange;
 use sdm_state::tables::txn::domain_spec::MorePieces;
@@ -109,8 +113,10 @@ pub(crate) async fn forget(core: &Core, request: v1::ForgetDomainRequest) -> Res
     begun.await
 }
 
-/// Attaches a detached domain.
-pub(crate) async fn attach(core: &Core, request: v1::AttachDomainRequest) -> Result<MutationResult, Refusal> {
+/// Validates an attach request, and returns its domain id, name and former pool.
+pub(super) fn parse_attach(
+    request: &v1::AttachDomainRequest,
+) -> Result<(DomainId, Option<Name>, Option<PoolId>), Refusal> {
     check_path(&request.path)?;
     // The nil id asks the worker for the only domain under the path.
     let id = if request.domain_id.is_empty() { Ok(DomainId::default()) } else { request.domain_id.parse() };
@@ -120,12 +126,26 @@ pub(crate) async fn attach(core: &Core, request: v1::AttachDomainRequest) -> Res
             .hint("the id is the name of the domain's directory under the path")
     })?;
     let name = if request.name.is_empty() { None } else { Some(resolve::new_name(&request.name)?) };
+    let from_pool =
+        (!request.from_pool_id.is_empty()).then(|| request.from_pool_id.parse()).transpose().map_err(|_| {
+            let message = format!("{} is not a valid pool id", quoted(&request.from_pool_id));
+            Refusal::new(Class::Invalid, Reason::BadRequest, message)
+                .hint("use POOL_UUID from the domain's dom_md/metadata")
+        })?;
+    Ok((id, name, from_pool))
+}
+
+/// Attaches a detached domain.
+pub(crate) async fn attach(core: &Core, request: v1::AttachDomainRequest) -> Result<MutationResult, Refusal> {
+    let (id, name, from_pool) = parse_attach(&request)?;
     let hash = RequestHash::of("domain-attach")
         .text("path", &request.path)
         .text("id", &id.to_string())
         .number("local", u64::from(request.local))
         .text("name", &request.name)
         .text("prefix", &request.rename_prefix);
+    // Request hashes are stored, so a request without this field must keep its hash.
+    let hash = if from_pool.is_some() { hash.text("from-pool", &request.from_pool_id) } else { hash };
     let mutation = Mutation::parse(request.header.clone(), sanlock::hash_attach(hash, &request))?;
     let call = Call::begin(core);
     let view = call.read().await?;
@@ -134,14 +154,14 @@ pub(crate) async fn attach(core: &Core, request: v1::AttachDomainRequest) -> Res
     let found = if known { None } else { Some(read_catalog(core, &view.state, &request, id).await?) };
     let warnings = found.as_ref().map(|found| found.warnings.clone()).unwrap_or_default();
     let begun = mutation.begin(core, |_| {
-        let FoundCatalog { catalog, blake3, .. } = found.ok_or_else(|| {
+        let found = found.ok_or_else(|| {
             Refusal::new(
                 Class::Unavailable,
                 Reason::TryAgain,
                 "the recorded result of this request expired during the retry",
             )
         })?;
-        let attach = AttachDomain { catalog: blake3, ..attached(&request, name, catalog)? };
+        let attach = attached(&request, name, from_pool, found)?;
         Ok(Spec::Domain(DomainChange::Attach(Box::new(attach))))
     });
     let mut begun = begun.await?;
@@ -152,7 +172,7 @@ pub(crate) async fn attach(core: &Core, request: v1::AttachDomainRequest) -> Res
 }
 
 /// The head of a detached domain's catalog.
-struct FoundCatalog {
+pub(super) struct FoundCatalog {
     /// Disks that differ from the storage are illegal in it.
     catalog: DomainCatalog,
     /// The hash of the text as it was read. The worker that takes the domain verifies that the mark still has this
@@ -160,16 +180,24 @@ struct FoundCatalog {
     blake3: String,
     /// One for each disk that differs.
     warnings: Vec<String>,
+    /// Whether the attach also adopts disks that oVirt created.
+    adopts: bool,
+    /// The worker that read it.
+    pub worker: WorkerAddress,
 }
 
-fn attached(
+pub(super) fn attached(
     request: &v1::AttachDomainRequest,
     name: Option<Name>,
-    catalog: DomainCatalog,
+    from_pool: Option<PoolId>,
+    FoundCatalog { catalog, blake3, adopts, .. }: FoundCatalog,
 ) -> Result<AttachDomain, Refusal> {
     let DomainCatalog { domain, name: old_name, mut contents, pieces, detached_at, .. } = catalog;
     contents.sanlock = sanlock::for_attach(request, contents.sanlock);
     if !request.rename_prefix.is_empty() {
+        if adopts {
+            resolve::new_name(&format!("{}disk", request.rename_prefix))?;
+        }
         for disk in &mut contents.disks {
             disk.name = resolve::new_name(&format!("{}{}", request.rename_prefix, disk.name))?;
         }
@@ -181,13 +209,26 @@ fn attached(
         local: request.local,
         contents,
         renamed: !request.rename_prefix.is_empty(),
-        catalog: String::new(),
-        more: (pieces > 0).then(|| MorePieces { pieces, detached_at, prefix: request.rename_prefix.clone() }),
+        catalog: blake3,
+        adoption: adopts.then_some(Adoption { from_pool }),
+        more: (pieces > 0 || adopts).then(|| MorePieces { pieces, detached_at, prefix: request.rename_prefix.clone() }),
     })
 }
 
+pub(super) fn inspection(state: &State, request: &v1::AttachDomainRequest, id: DomainId) -> wire::InspectDomainRequest {
+    let (domain_id, path, local) = (id.to_string(), request.path.clone(), request.local);
+    wire::InspectDomainRequest {
+        domain: Some(wire::DomainTarget { domain_id, path, local }),
+        pool_id: state.meta.pool_id.to_string(),
+        free_too: true,
+        compare_catalog: true,
+        from_pool_id: request.from_pool_id.clone(),
+        ..Default::default()
+    }
+}
+
 /// Has a worker that owns the path read the catalog and compare it with the storage.
-async fn read_catalog(
+pub(super) async fn read_catalog(
     core: &Core,
     state: &State,
     request: &v1::AttachDomainRequest,
@@ -209,27 +250,24 @@ async fn read_catalog(
     };
     let mut last = no_owner();
     for (worker, address) in owners {
-        let (domain_id, path, local) = (id.to_string(), request.path.clone(), request.local);
-        let inspect = wire::InspectDomainRequest {
-            domain: Some(wire::DomainTarget { domain_id, path, local }),
-            pool_id: state.meta.pool_id.to_string(),
-            free_too: true,
-            compare_catalog: true,
-            ..Default::default()
-        };
+        let inspect = inspection(state, request, id);
         let asked = worker_call::ask(core, worker, &address, async |mut client| client.inspect_domain(inspect).await);
         match asked.await {
             Ok(page) => {
                 let id = page.domain_id.parse().unwrap_or(id);
                 refuse_known(state, id)?;
-                let blake3 = blake3::hash(page.catalog.as_bytes()).to_hex().to_string();
+                let blake3 =
+                    (!page.catalog.is_empty()).then(|| blake3::hash(page.catalog.as_bytes()).to_hex().to_string());
                 let mut catalog = parse_catalog(state, id, &page)?;
                 let warnings =
                     mark_changed_disks_illegal(&mut catalog.contents, &page.catalog_findings, state.meta.clock_ms);
-                return Ok(FoundCatalog { catalog, blake3, warnings });
+                // Below that level, a domain with a catalog is attached as before. Any other is refused by the state.
+                let may_adopt = state.meta.feature_level >= OVIRT_LEVEL || blake3.is_none();
+                let (blake3, adopts) = (blake3.unwrap_or_default(), page.needs_adoption && may_adopt);
+                return Ok(FoundCatalog { catalog, blake3, warnings, adopts, worker: (worker, address) });
             }
             // Every worker that sees the domain would say the same, and one that does not see it would hide this.
-            Err(refusal) if refusal.reason == Reason::DomainTaken => return Err(refusal),
+            Err(refusal) if refusal.is_any(&[Reason::DomainTaken, Reason::DomainNotSupported]) => return Err(refusal),
             // A worker of the first release does not search the path.
             Err(refusal) if refusal.reason == Reason::DomainMissing && request.domain_id.is_empty() => {
                 last = refusal.hint("pass the domain's own directory, PATH/ID");
@@ -245,6 +283,24 @@ fn refuse_known(state: &State, id: DomainId) -> Result<(), Refusal> {
     let Some(known) = state.domains.get(&id) else { return Ok(()) };
     let message = format!("domain {id} is already attached as {}", known.name);
     Err(Refusal::new(Class::Conflict, Reason::DomainExists, message).hint(format!("sdm domain show {}", known.name)))
+}
+
+/// The catalog of a domain that only oVirt has used. The domain keeps oVirt's name if that is valid here.
+fn empty_catalog(state: &State, id: DomainId, description: &str) -> Result<DomainCatalog, Refusal> {
+    let name =
+        resolve::new_name(description).or_else(|_| resolve::new_name(&format!("ovirt-{:.8}", id.to_string())))?;
+    Ok(DomainCatalog {
+        version: state.domain_catalog_version(),
+        pool: state.meta.pool_id,
+        cluster: state.cluster_id(),
+        epoch: state.meta.epoch,
+        domain: id,
+        detached_at: 0,
+        name,
+        contents: Default::default(),
+        piece: 0,
+        pieces: 0,
+    })
 }
 
 fn parse_catalog(state: &State, id: DomainId, page: &wire::InspectDomainResponse) -> Result<DomainCatalog, Refusal> {
@@ -265,10 +321,18 @@ fn parse_catalog(state: &State, id: DomainId, page: &wire::InspectDomainResponse
         };
         return Err(Refusal::new(Class::Precondition, Reason::DomainNotDetached, message).hint(hint));
     }
+    if page.catalog.is_empty() && page.needs_adoption {
+        return empty_catalog(state, id, &page.description);
+    }
     if page.catalog.is_empty() {
-        let message = format!("domain {id} contains no catalog of its disks: it was not detached by sdm");
-        return Err(Refusal::new(Class::Unsupported, Reason::NoDomainCatalog, message)
-            .hint(format!("import each of its disks instead: {IMPORT_CHAIN_HINT}")));
+        let message = format!("domain {id} contains no catalog of its disks");
+        let hint = match page.state() {
+            Found::Free => {
+                "upgrade the workers that reach it (sdm worker list), which can then adopt its disks".to_owned()
+            }
+            _ => format!("import each of its disks instead: {IMPORT_CHAIN_HINT}"),
+        };
+        return Err(Refusal::new(Class::Unsupported, Reason::NoDomainCatalog, message).hint(hint));
     }
     let bad = |why: String| {
         let message = format!("cannot read the catalog stored in domain {id}: {why}");

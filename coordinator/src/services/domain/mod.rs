@@ -3,6 +3,7 @@
 //! - `api`: the gRPC handlers; create, set, get and list.
 //! - `lifecycle`: maintenance, rename, detach, attach, delete and forget.
 //! - `sanlock`: turning SANLock on and off.
+//! - `survey`: what an attach would do with the disks that oVirt created.
 //! - `check`: compares the catalog with the files in a domain; `checksums` interprets the result for each volume.
 
 pub(crate) mod api;
@@ -10,3 +11,4 @@ pub(crate) mod check;
 mod checksums;
 pub(crate) mod lifecycle;
 pub(crate) mod sanlock;
+mod survey;

@@ -20,6 +20,8 @@ pub(crate) mod work;
 pub(crate) mod writes;
 
 pub use cluster::restore::RestoreAs;
+pub use domain::ovirt_adoption::AdoptionPreview;
+pub use domain::ovirt_adoption::ImageFate;
 pub(crate) use work::preparation::hashed_volume;
 pub(crate) use work::preparation::repaired_volume;
 

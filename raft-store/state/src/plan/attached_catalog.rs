@@ -20,6 +20,7 @@ use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::token::Token;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
@@ -140,6 +141,9 @@ impl State {
         }
         let maker = placement.cluster.unwrap_or_else(|| self.cluster_id());
         let token = placement.token;
+        if token == Token::adopted(placement.id) && !self.is_level_7() {
+            return if self.has_garbage_of(token) { Err("is garbage in this cluster".to_owned()) } else { Ok(()) };
+        }
         if token.placement(maker) != placement.id {
             return Err(format!("does not match the name derived from token {token} of cluster {maker}"));
         }

@@ -258,7 +258,10 @@ impl State {
             (Resource::Domain(*domain), Mode::Exclusive),
         ];
         locks.extend(contents.disks.iter().map(|disk| super::disk_name(&disk.name)));
-        let summary = format!("attach domain {name} at {path} with {} disks", contents.disks.len());
+        let summary = match attach.adoption {
+            Some(_) => format!("attach domain {name} at {path} and adopt the disks that oVirt created"),
+            None => format!("attach domain {name} at {path} with {} disks", contents.disks.len()),
+        };
         Ok(plan(locks, summary, &[format!("domain/{name}")]))
     }
 

@@ -5,6 +5,7 @@
 //!   plans by kind of request.
 //! - `sharing`, `attached_catalog`: checks for shared volumes and for the rows of an attached domain.
 //! - `handback`: what a detach and an attach need so that oVirt can use the domain in between.
+//! - `ovf_store`: protects the disks in which oVirt keeps its VM definitions.
 //! - `blueprint`, `flatten`: the layers that a stage builds.
 //! - `certificates`: checks of changes to certificates and join tokens.
 //! - `work_kind`, `scheduler`: the kind of work in a stage, and the worker that runs it.
@@ -19,6 +20,7 @@ mod domains;
 pub(crate) mod flatten;
 mod garbage;
 pub mod handback;
+mod ovf_store;
 mod sanlock;
 pub(crate) mod scheduler;
 mod settings;
@@ -97,6 +99,7 @@ impl State {
     }
 
     pub(crate) fn plan(&self, spec: &Spec) -> Result<Plan, Refusal> {
+        ovf_store::refuse_use(self, spec)?;
         match spec {
             Spec::CreateDomain { name, path, local, ownership } => {
                 self.check_ownership_request(path, ownership)?;

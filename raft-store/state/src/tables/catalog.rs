@@ -13,6 +13,7 @@ use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
+use sdm_proto::ovirt::DiskType;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -61,6 +62,9 @@ pub struct Domain {
     /// Set from level 8 on, by the first scheduled audit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_audit: Option<Box<LastAudit>>,
+    /// Whether it has held disks that oVirt created. Workers of the first release cannot work with those.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub from_ovirt: bool,
 }
 
 /// Whether new work may begin in a domain.
@@ -144,6 +148,37 @@ pub struct Disk {
     /// Set from level 8 on.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
+    /// Set if oVirt created the disk, from level 8 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ovirt: Option<Box<OvirtDisk>>,
+}
+
+/// What the `.meta` files of an adopted disk must keep.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct OvirtDisk {
+    pub disk_type: DiskType,
+    /// The disk's name in oVirt, which need not be valid or unique. `None` after a rename.
+    pub alias: Option<String>,
+}
+
+impl Disk {
+    #[must_use]
+    pub fn disk_type(&self) -> DiskType {
+        self.ovirt.as_ref().map(|ovirt| ovirt.disk_type).unwrap_or_default()
+    }
+
+    /// The name in its `.meta` files.
+    #[must_use]
+    pub fn stored_name(&self) -> &str {
+        self.ovirt.as_ref().and_then(|ovirt| ovirt.alias.as_deref()).unwrap_or(self.name.as_str())
+    }
+
+    pub(crate) fn rename(&mut self, name: Name) {
+        self.name = name;
+        if let Some(ovirt) = &mut self.ovirt {
+            ovirt.alias = None;
+        }
+    }
 }
 
 /// Format of a volume's file.
@@ -311,11 +346,11 @@ pub struct Snapshot {
 /// A disk's directory in one domain, created by one attempt.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Placement {
-    /// The directory's name; derived from the token.
+    /// The directory's name: derived from the token, or oVirt's image id.
     pub id: PlacementId,
     pub domain: DomainId,
     pub disk: DiskId,
-    /// The token of the attempt that created it.
+    /// The token of the attempt that created it, or [`Token::adopted`].
     pub token: Token,
     /// That attempt's transaction.
     pub txn: TxnId,

@@ -15,6 +15,7 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PoolId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
+use sdm_proto::ovirt::Uuid;
 use serde::Deserialize;
 use serde::Serialize;
 
@@ -59,7 +60,7 @@ fn is_zero(value: &u32) -> bool {
 }
 
 /// Progress of writing or reading a domain's catalog.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Handover {
     /// The piece that the current step writes or reads. For the head, the number of pieces written before it.
     pub piece: u32,
@@ -69,13 +70,34 @@ pub struct Handover {
     /// The attach is being rolled back.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub gives_back: bool,
+    /// Set while an attach adopts oVirt's disks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub adopting: Option<AdoptionProgress>,
+}
+
+/// Progress of adopting the image directories of a domain, in the order of their names.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct AdoptionProgress {
+    /// The current page starts after this name.
+    pub after: String,
+    /// Ids on the current page that the cluster has in another domain. The worker replaces them on the storage.
+    pub replaced_ids: Vec<Uuid>,
+    /// Entries of `images/` that did not become disks.
+    pub skipped: u64,
+    /// Whether any id was replaced on an earlier page.
+    pub has_replaced_ids: bool,
 }
 
 impl Txn {
     /// Whether the remaining steps only read catalog pieces.
     #[must_use]
     pub fn reads_catalog(&self) -> bool {
-        self.hands_over_to_us(false)
+        self.hands_over_to_us(false) && self.adoption_progress().is_none()
+    }
+
+    #[must_use]
+    pub fn adoption_progress(&self) -> Option<&AdoptionProgress> {
+        self.handover.as_ref()?.adopting.as_ref()
     }
 
     /// Whether the transaction is rolling back a partial attach by releasing the domain's mark.
@@ -112,6 +134,8 @@ fn weight_of_disk(disk: &Disk) -> usize {
         .fold(DISK_WEIGHT, usize::saturating_add)
         .saturating_add(weight_of_words(disk.name.as_str()))
         .saturating_add(weight_of_words(&disk.description))
+        // A control character in an alias needs six bytes.
+        .saturating_add(disk.ovirt.as_ref().map_or(0, |_| 60 + 3 * weight_of_words(disk.stored_name())))
         .saturating_add(disk.volumes.len().saturating_mul(40))
 }
 

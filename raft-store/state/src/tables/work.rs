@@ -8,6 +8,7 @@ use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::ovirt::ImagePage;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::Text;
 use sdm_proto::token::Token;
@@ -202,6 +203,8 @@ pub enum Report {
         /// The piece's rows.
         contents: Box<DomainContents>,
     },
+    /// A page of oVirt's image directories was read and marked.
+    Images(Box<ImagePage>),
     /// It cannot be done, and repeating it would not help.
     Refused(Refusal),
     /// It failed; another attempt may succeed.

@@ -48,6 +48,7 @@ fn create(disk: &str, domain: DomainId) -> Spec {
 
 fn attach_again(domain: DomainId) -> DomainChange {
     DomainChange::Attach(Box::new(AttachDomain {
+        adoption: None,
         domain,
         name: name("back"),
         path: "/srv/d1".to_owned(),

@@ -353,6 +353,7 @@ fn care(world: &mut World, worker: SessionRef, domain: DomainId) {
         .next();
     world.work("w1", worker);
     let attach = AttachDomain {
+        adoption: None,
         domain: moving,
         name: name("carrier"),
         path: "/srv/moving".into(),
@@ -442,6 +443,7 @@ fn garbage_orders(world: &mut World, worker: SessionRef, domain: DomainId) {
 fn arriving(world: &mut World, worker: SessionRef) {
     let domain = DomainId::derive("large domain", &[]);
     let id = world.begin(Spec::Domain(DomainChange::Attach(Box::new(AttachDomain {
+        adoption: None,
         domain,
         name: name("large"),
         path: "/srv/large".into(),

@@ -94,6 +94,7 @@ fn attached_labels(level: u32, stored: Labels) -> Option<Labels> {
     scene.succeed(detach);
     catalog.contents.disks[0].labels = stored;
     scene.world.begin(Spec::Domain(DomainChange::Attach(Box::new(AttachDomain {
+        adoption: None,
         domain,
         name: catalog.name,
         path: "/srv/d1".into(),

@@ -188,8 +188,17 @@ fn level_7_stores_an_attach_without_the_fields_of_level_8() {
         catalog.contents.volumes[0].snapshot = Some(snapshot);
         let attach = |contents| {
             let (name, path, catalog) = (catalog.name.clone(), "/srv/d1".into(), String::new());
-            let attach =
-                AttachDomain { domain, name, path, local: true, contents, renamed: false, catalog, more: None };
+            let attach = AttachDomain {
+                adoption: None,
+                domain,
+                name,
+                path,
+                local: true,
+                contents,
+                renamed: false,
+                catalog,
+                more: None,
+            };
             Spec::Domain(DomainChange::Attach(Box::new(attach)))
         };
         let mut newer = catalog.contents.clone();

@@ -6,7 +6,9 @@ use super::sanlock::SanlockOptions;
 use super::sanlock::require_sanlock_level;
 use crate::commands::common::confirm::Confirmation;
 use crate::commands::common::submit::Change;
+use crate::commands::common::submit::plan_of;
 use crate::commands::disk::disks_in;
+use crate::commands::status::status_of;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -15,6 +17,7 @@ use crate::output::plural;
 use crate::values::parse_absolute_path;
 use crate::values::parse_name;
 use crate::values::parse_reference;
+use crate::views::AttachPlanView;
 use crate::views::BlockerView;
 use crate::views::TransactionView;
 use clap::Args;
@@ -22,9 +25,11 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::status::from_status;
 use sdm_proto::text::shell_word;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::domain_service_client::DomainServiceClient;
+use sdm_state::feature_level::OVIRT_LEVEL;
 use serde::Serialize;
 use std::cell::RefCell;
 
@@ -92,6 +97,9 @@ pub struct AttachDomain {
     /// Add this prefix to the names of all its disks
     #[arg(long, value_name = "TEXT")]
     rename_prefix: Option<String>,
+    /// Take a domain that still names this oVirt pool, because its engine is lost; stop the pool's hosts and VMs first
+    #[arg(long, value_name = "POOL_UUID")]
+    from_pool: Option<String>,
     #[command(flatten)]
     sanlock: SanlockOptions,
     /// Turn SANLock off, even if it was on when the domain was detached
@@ -328,6 +336,7 @@ impl AttachDomain {
             rename_prefix: self.rename_prefix.clone().unwrap_or_default(),
             sanlock: if self.no_sanlock { Some(false) } else { io_timeout_s.map(|_| true) },
             io_timeout_s: io_timeout_s.unwrap_or_default(),
+            from_pool_id: self.from_pool.as_deref().unwrap_or_default().trim().to_owned(),
         })
     }
 
@@ -339,6 +348,12 @@ impl AttachDomain {
         }
         let attach = async |link| DomainServiceClient::new(link).attach_domain(request.clone()).await;
         let (label, ask) = (format!("attach {}", self.folder), context.cluster.call(attach));
+        if header.dry_run && status_of(context).await?.feature_level >= OVIRT_LEVEL {
+            let plan = plan_of(ask.await?)?;
+            // The plan for a request id that was already used has no steps.
+            let images = if plan.steps.is_empty() { Vec::new() } else { survey(context, &request).await? };
+            return context.printer.print(&AttachPlanView::new(plan, images));
+        }
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
         let id = txn.outcome.as_ref().map_or(&request.domain_id, |outcome| &outcome.domain_id);
         let domain = domain_of(context, id).await.ok();
@@ -349,7 +364,17 @@ impl AttachDomain {
     }
 }
 
-/// Attaching a domain marks each disk illegal that differs from the domain's catalog.
+async fn survey(context: &Context, attach: &v1::AttachDomainRequest) -> Result<Vec<v1::SurveyedImage>, Failure> {
+    let request = v1::SurveyDomainRequest { attach: Some(attach.clone()) };
+    let ask = async |link| DomainServiceClient::new(link).survey_domain(request.clone()).await;
+    let (mut stream, mut images) = (context.cluster.call(ask).await?, Vec::new());
+    while let Some(page) = stream.message().await.map_err(|status| Failure::from(from_status(&status)))? {
+        images.extend(page.images);
+    }
+    Ok(images)
+}
+
+/// An attach marks each disk illegal that differs from the domain's catalog, or that oVirt left incomplete.
 async fn warn_of_illegal_disks(context: &Context, domain: &str) {
     let Ok(disks) = disks_in(context, domain, &[]).await else { return };
     let illegal: Vec<_> = disks.items.iter().filter(|disk| !disk.legal).collect();

@@ -100,6 +100,8 @@ async fn use_domain(sample: &Sample, which: usize, bytes: &[u8]) -> bool {
         volumes: true,
         compare_catalog: true,
         requires_mount: false,
+        survey: false,
+        from_pool: None,
     };
     let Ok(page) = inspect_domain(&storage, &inspect).await else {
         assert!(matches!(which, 0 | 2), "a damaged catalog or placement must not hide the rest of the domain");

@@ -21,7 +21,7 @@ const HEADER_V3_BYTES: usize = 104;
 pub(super) const L1_BYTES_MAX: u64 = 32 << 20;
 pub(super) const REFCOUNT_TABLE_BYTES_MAX: u64 = 8 << 20;
 const SNAPSHOTS_MAX: u32 = 65536;
-const BACKING_NAME_BYTES_MAX: u32 = 1023;
+pub(super) const BACKING_NAME_BYTES_MAX: u32 = 1023;
 
 pub(super) const INCOMPATIBLE_DIRTY: u64 = 1;
 const INCOMPATIBLE_CORRUPT: u64 = 1 << 1;

@@ -17,6 +17,7 @@
 //! checked before it is read, and no table is walked twice for the same question.
 
 mod allocate;
+mod backing_name;
 mod be;
 mod bitmap_set;
 mod bitmap_writer;
@@ -41,6 +42,8 @@ mod snapshots;
 mod tables;
 
 pub use allocate::ClusterAllocator;
+pub use backing_name::read_foreign_header;
+pub use backing_name::rename_backing;
 pub use bitmap_set::BitmapSet;
 pub use bitmap_set::LayerBitmaps;
 pub use check::check;

@@ -214,6 +214,7 @@ impl State {
                 description: blueprint.description.clone(),
                 template: blueprint.template,
                 unmeasured_since: None,
+                ovirt: None,
                 labels: txn.labels.clone(),
             },
         };

@@ -32,7 +32,7 @@ impl State {
         let (disk, summary) = match txn.spec.clone() {
             Spec::RenameDisk { disk, name } => {
                 let summary = format!("the disk was renamed to {name}");
-                self.change_disk(turn, disk, |row| row.name = name);
+                self.change_disk(turn, disk, |row| row.rename(name));
                 (disk, summary)
             }
             Spec::DescribeDisk { disk, description } => {

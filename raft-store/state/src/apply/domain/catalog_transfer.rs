@@ -6,6 +6,7 @@ use crate::apply::domain::sanlock::commit_enable;
 use crate::state::State;
 use crate::tables::catalog::Domain;
 use crate::tables::catalog::DomainState;
+use crate::tables::domain_catalog::AdoptionProgress;
 use crate::tables::domain_catalog::Handover;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
@@ -36,7 +37,7 @@ impl State {
         self.contents_from(*domain, DiskId::default()).1.map(|from| Handover {
             piece: 1,
             from: Some(from),
-            gives_back: false,
+            ..Handover::default()
         })
     }
 
@@ -60,7 +61,7 @@ impl State {
                         return self.abort(turn, txn.id, refusal, false);
                     }
                     let piece = if next.is_some() { piece.saturating_add(1) } else { piece };
-                    txn.handover = Some(Handover { piece, from: next, gives_back: false });
+                    txn.handover = Some(Handover { piece, from: next, ..Handover::default() });
                     self.next_piece(turn, txn, true);
                 }
                 _ => {
@@ -77,11 +78,14 @@ impl State {
                 if attach.more.is_none() {
                     return self.arrived(turn, txn, attach.domain);
                 }
-                txn.handover = Some(Handover { piece: 1, from: None, gives_back: false });
+                txn.handover = Some(Handover { piece: 1, ..Handover::default() });
                 if let Some(ending) = txn.ending.clone() {
                     let id = txn.id;
                     self.put_txn(txn);
                     return self.abort(turn, id, ending, false);
+                }
+                if attach.adoption.is_some() && attach.more.as_ref().is_some_and(|more| more.pieces == 0) {
+                    return self.adopt_next_page(turn, txn, AdoptionProgress::default());
                 }
                 self.next_piece(turn, txn, false);
             }
@@ -90,7 +94,7 @@ impl State {
         }
     }
 
-    fn next_piece(&mut self, turn: &mut ApplyContext, mut txn: Txn, in_place: bool) {
+    pub(super) fn next_piece(&mut self, turn: &mut ApplyContext, mut txn: Txn, in_place: bool) {
         let owner = Owner::Step(txn.id);
         txn.step = Some(Work { unassigned_since_ms: self.meta.clock_ms, in_place, ..Work::default() });
         self.put_txn(txn);
@@ -106,7 +110,7 @@ impl State {
     }
 
     /// Makes the domain visible after its last disk was imported.
-    fn arrived(&mut self, turn: &mut ApplyContext, mut txn: Txn, id: DomainId) {
+    pub(super) fn arrived(&mut self, turn: &mut ApplyContext, mut txn: Txn, id: DomainId) {
         if let Some(domain) = self.domains.get(&id).cloned() {
             self.put_domain(Domain { state: DomainState::Active, ..domain });
         }
@@ -139,7 +143,7 @@ impl State {
         }
         self.note(&mut txn, format!("abort deferred until the domain is released: {refusal}"));
         txn.ending = Some(refusal);
-        txn.handover = Some(Handover { piece: 0, from: None, gives_back: true });
+        txn.handover = Some(Handover { gives_back: true, ..Handover::default() });
         self.next_piece(turn, txn, true);
     }
 
@@ -201,11 +205,13 @@ impl State {
             Err(refusal) => self.abort(turn, txn.id, refusal, false),
             Ok(contents) => {
                 self.put_contents(&attach, contents);
+                if handover.piece >= more.pieces && attach.adoption.is_some() {
+                    return self.adopt_next_page(turn, txn, AdoptionProgress::default());
+                }
                 if handover.piece >= more.pieces {
                     return self.arrived(turn, txn, attach.domain);
                 }
-                txn.handover =
-                    Some(Handover { piece: handover.piece.saturating_add(1), from: None, gives_back: false });
+                txn.handover = Some(Handover { piece: handover.piece.saturating_add(1), ..Handover::default() });
                 self.next_piece(turn, txn, false);
             }
         }
@@ -222,10 +228,16 @@ impl State {
         for mut disk in contents.disks {
             if self.is_level_7() {
                 disk.labels.clear();
+                disk.ovirt = None;
             }
+            if disk.ovirt.is_some() {
+                self.exclude_old_workers(attach.domain);
+            }
+            // A prefix does not replace the alias that an adopted disk keeps on the storage.
+            let has_alias = disk.ovirt.as_ref().is_some_and(|ovirt| ovirt.alias.is_some());
             let placement = disk.placement;
             self.put_disk(disk);
-            if attach.renamed {
+            if attach.renamed && !has_alias {
                 self.want_projection(placement);
             }
         }

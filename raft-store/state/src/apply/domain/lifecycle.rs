@@ -20,6 +20,7 @@ use crate::tables::work::Owner;
 use crate::tables::work::Work;
 use crate::tables::workers::DomainProbe;
 use sdm_proto::ids::DomainId;
+use sdm_proto::ids::TxnId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::names::Name;
 
@@ -145,24 +146,29 @@ impl State {
 
     /// Adds the claimed domain and the first piece of its catalog.
     pub(in crate::apply) fn commit_domain_attach(&mut self, txn: &Txn, attempt: &Attempt, attach: &AttachDomain) {
+        self.put_arriving_domain(txn.id, attach);
+        self.see_new_domain(attempt.worker, attach.domain);
+        self.put_contents(attach, attach.contents.clone());
+    }
+
+    pub(super) fn put_arriving_domain(&mut self, txn: TxnId, attach: &AttachDomain) {
         let AttachDomain { domain, name, path, local, contents, .. } = attach.clone();
         self.put_domain(Domain {
             id: domain,
             name,
             path,
             local,
-            created_by: txn.id,
+            created_by: txn,
             created_ms: self.meta.clock_ms,
             adopted_epoch: None,
             last_audit: None,
-            state: DomainState::Arriving { txn: txn.id },
+            from_ovirt: false,
+            state: DomainState::Arriving { txn },
             describing: None,
             retention_ms: contents.retention_ms,
             sanlock: contents.sanlock,
             limit: None,
         });
-        self.see_new_domain(attempt.worker, domain);
-        self.put_contents(attach, contents);
     }
 
     /// Records that the worker reaches a domain that it created or claimed. The first probe supplies the space.

@@ -36,7 +36,7 @@ impl State {
         let Some(trashed) = row.trash else { return Outcome::default() };
         let Trashed { mut disk, placement, .. } = *trashed;
         if let Some(name) = name {
-            disk.name = name;
+            disk.rename(name);
         }
         let outcome = Outcome {
             domain: Some(placement.domain),

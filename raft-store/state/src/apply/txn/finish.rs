@@ -327,6 +327,7 @@ impl State {
             created_ms: self.meta.clock_ms,
             adopted_epoch: None,
             last_audit: None,
+            from_ovirt: false,
             state: DomainState::Active,
             describing: None,
             retention_ms: None,
@@ -380,6 +381,7 @@ impl State {
             description: String::new(),
             template: false,
             unmeasured_since: None,
+            ovirt: None,
             labels: txn.labels.clone(),
         });
         Outcome {

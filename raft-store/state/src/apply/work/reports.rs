@@ -98,7 +98,8 @@ impl State {
             let newest = worker.domains.get(&item.domain).map_or(0, |sight| sight.sequence);
             if self.domains.contains(&item.domain) && item.sight.sequence >= newest {
                 let ownership = item.sight.ownership.filter(|_| self.meta.feature_level >= OWNERSHIP_LEVEL);
-                worker.domains.insert(item.domain, DomainProbe { seen_ms, ownership, ..item.sight.clone() });
+                let error = self.too_old_for(&worker, item.domain).or_else(|| item.sight.error.clone());
+                worker.domains.insert(item.domain, DomainProbe { seen_ms, error, ownership, ..item.sight.clone() });
             }
         }
         self.put_worker(worker);
@@ -218,6 +219,7 @@ impl State {
             Report::Catalog { detached_at, piece, contents } => {
                 self.import_catalog_piece(turn, owner, (*detached_at, *piece), contents);
             }
+            Report::Images(page) => self.adopt_page(turn, owner, page),
         }
         Ok(Reply::Done)
     }
@@ -246,7 +248,7 @@ impl State {
     fn settles(&self, owner: Owner, report: &Report) -> bool {
         let txn = self.txn_of(owner).and_then(|id| self.txns.get(&id));
         match report {
-            Report::Done { .. } => true,
+            Report::Done { .. } | Report::Images(_) => true,
             Report::Refused(refusal) if refusal.is_any(&LEASE_NOT_TAKEN) => false,
             // Domain metadata consists of small files, each synced before it is renamed into place.
             Report::Refused(_) if txn.is_some_and(|txn| matches!(txn.spec, Spec::Domain(_))) => true,

@@ -5,6 +5,7 @@ use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
 use crate::tables::leases::Sanlock;
 use sdm_proto::ids::DomainId;
+use sdm_proto::ids::PoolId;
 use sdm_proto::names::Name;
 use serde::Deserialize;
 use serde::Serialize;
@@ -60,6 +61,17 @@ pub struct AttachDomain {
     /// Set if `contents` is only the first piece of the catalog.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub more: Option<MorePieces>,
+    /// Set if image directories that the catalog does not list are adopted after its last piece. `more` is then set too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub adoption: Option<Adoption>,
+}
+
+/// The options for adopting oVirt's disks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Adoption {
+    /// An oVirt pool that the domain may still name, because its engine is lost.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from_pool: Option<PoolId>,
 }
 
 /// The remaining pieces of a large catalog, which are read one by one after the domain is claimed.
@@ -106,6 +118,7 @@ impl DomainContents {
         for disk in &mut self.disks {
             disk.created_unix_ms = 0;
             disk.labels.clear();
+            disk.ovirt = None;
         }
         for volume in &mut self.volumes {
             volume.digest = None;

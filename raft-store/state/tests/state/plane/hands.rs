@@ -114,7 +114,7 @@ pub fn do_order(storage: &mut Storage, assignment: &Assignment, reach: Reach, se
             storage.open(target.domain).map(|place| place.name.clone_from(name)).map(|()| Vec::new())
         }
         Order::DetachDomain { target, catalog } => detach(storage, target.domain, catalog),
-        Order::AttachDomain { target, name, catalog } => {
+        Order::AttachDomain { target, name, catalog, .. } => {
             let Some(place) = storage.domains.get_mut(&target.domain) else { return Some(failed("no such domain")) };
             if place.given_up.as_ref().is_some_and(|left| hash_of(left) != *catalog) {
                 let refusal = Refusal::new(Class::Precondition, Reason::CatalogChanged, "it was detached once more");

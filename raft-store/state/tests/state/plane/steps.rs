@@ -314,7 +314,7 @@ impl History {
             }
         }
         let (path, catalog) = (away.path.clone(), hash_of(&away.catalog));
-        Some(AttachDomain { domain, name, path, local: true, contents, renamed, catalog, more: None })
+        Some(AttachDomain { adoption: None, domain, name, path, local: true, contents, renamed, catalog, more: None })
     }
 
     fn worker_spec(&mut self) -> Spec {

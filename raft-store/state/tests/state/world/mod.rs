@@ -331,7 +331,7 @@ pub fn done(order: &Order) -> Option<Report> {
         | Order::FormatDomain { .. }
         | Order::Noop => Vec::new(),
         // Tests that read a catalog piece build the report themselves.
-        Order::ServeSource { .. } | Order::ReadCatalog { .. } => return None,
+        Order::ServeSource { .. } | Order::ReadCatalog { .. } | Order::AdoptImages { .. } => return None,
     };
     Some(Report::Done { volumes, bytes: 1 << 20 })
 }

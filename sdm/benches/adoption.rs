@@ -1,0 +1,49 @@
+//! Measures how long three durable members and one worker take to survey and to adopt an oVirt domain on a local disk.
+//!
+//! ```sh
+//! cargo bench -p sdm --bench adoption     # SDM_BENCH_VOLUMES=10000, SDM_BENCH_LAYERS=1,4
+//! ```
+
+#[path = "../tests/processes/cluster/mod.rs"]
+mod cluster;
+#[path = "../tests/processes/host/mod.rs"]
+mod host;
+#[path = "../tests/processes/adoption/ovirt_domain.rs"]
+mod ovirt_domain;
+
+use cluster::Cluster;
+use cluster::Shape;
+use ovirt_domain::OvirtDomain;
+use std::time::Instant;
+
+fn numbers(name: &str, default: &str) -> Vec<u32> {
+    let text = std::env::var(name).unwrap_or_else(|_| default.to_owned());
+    text.split(',').map(|number| number.parse().unwrap_or_else(|_| panic!("{name}: {number:?}"))).collect()
+}
+
+fn main() {
+    let volumes = numbers("SDM_BENCH_VOLUMES", "10000")[0];
+    for layers in numbers("SDM_BENCH_LAYERS", "1,4") {
+        let (cluster, disks) = (Cluster::start(&Shape::usual()), volumes / layers);
+        let domain = OvirtDomain::new(&cluster.scratch().dir("data"), 1, "data", 5);
+        domain.fill(disks, layers);
+        // The adoption's syncs must not pay for building the domain.
+        host::run("sync", &["-f", host::text(&domain.root)]);
+        let timed = |options: &[&str]| {
+            let began = Instant::now();
+            let result =
+                cluster.sdm().done(&[&["domain", "attach", host::text(&domain.root), "--local"], options].concat());
+            (result, began.elapsed().as_secs_f64())
+        };
+        let (plan, survey_s) = timed(&["--dry-run"]);
+        assert_eq!(plan["images"].as_array().map(Vec::len), Some(disks as usize));
+        let (attached, attach_s) = timed(&[]);
+        let txn = &attached["transaction"];
+        assert!(cluster::text_of(txn, "summary").ends_with(&format!("with {disks} disks")), "{txn}");
+        let entries =
+            txn["revision"].as_u64().zip(txn["began_index"].as_u64()).map_or(0, |(end, begin)| end + 1 - begin);
+        println!(
+            "{disks:>6} disks of {layers} volumes: dry run {survey_s:.1} s, attach {attach_s:.1} s, {entries} log entries"
+        );
+    }
+}

@@ -1,0 +1,341 @@
+//! What an adoption makes of each kind of image, and that all operations work on the disks afterwards.
+
+use super::Site;
+use super::attach_line;
+use super::ovirt_domain::OvirtDomain;
+use super::ovirt_domain::SIZE;
+use super::ovirt_domain::alias;
+use super::ovirt_domain::assert_blocks;
+use super::ovirt_domain::id;
+use super::ovirt_domain::keys_of;
+use super::ovirt_domain::name_of;
+use super::ovirt_domain::set_meta;
+use super::ovirt_domain::write_block;
+use super::words;
+use crate::backup::await_reach;
+use crate::backup::await_worker;
+use crate::backup::restore;
+use crate::cluster::Shape;
+use crate::cluster::items;
+use crate::cluster::list;
+use crate::cluster::names;
+use crate::cluster::text_of;
+use crate::host::run;
+use crate::host::text;
+use serde_json::Value;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+const OVF_DESCRIPTION: &str = r#"{"Updated":true,"Size":10240,"Last Updated":"Mon","Disk Description":"OVF_STORE"}"#;
+
+fn meta(volume: &Path, key: &str) -> String {
+    keys_of(&volume.with_extension("meta")).remove(key).unwrap_or_default()
+}
+
+/// The disk `web`, with blocks 1 to 3 in three volumes. Its upper layers have old backing file names.
+fn add_chain(domain: &OvirtDomain) {
+    let base = domain.raw(10, &alias("web"));
+    write_block(&base, 1);
+    // The ids of the layers are not in the order of the chain.
+    let middle = domain.snapshot(&base, 13, "compat=0.10", true);
+    write_block(&middle, 2);
+    write_block(&domain.snapshot(&middle, 12, "compat=1.1", true), 3);
+}
+
+/// The template `base` with block 1, and its clones `first` and `second`, which also have block 2.
+fn add_template(domain: &OvirtDomain, clones: [(u32, &str); 2]) {
+    let template = domain.qcow2(20, &alias("base"), "compat=1.1");
+    write_block(&template, 1);
+    for (number, name) in clones {
+        write_block(&domain.clone_of(&template, number, name), 2);
+    }
+}
+
+/// Each entry of a dry run as `NAME STATE PROBLEM`.
+fn fates(plan: &Value) -> Vec<String> {
+    let fate = |image: &Value| {
+        let name = image["name"].as_str().unwrap_or(text_of(image, "entry"));
+        format!("{name} {} {}", text_of(image, "state"), image["problem"].as_str().unwrap_or_default())
+    };
+    plan["images"].as_array().expect("images").iter().map(fate).collect()
+}
+
+#[test]
+fn chains_and_clones_are_adopted_in_place_and_support_all_operations() {
+    for version in [4, 5] {
+        let Some(site) = Site::start(&Shape::smallest()) else { return };
+        site.cluster.make_domain("other");
+        let domain = site.ovirt_domain(1, "data", version);
+        add_chain(&domain);
+        add_template(&domain, [(30, "first"), (34, "second")]);
+        let tracked = domain.qcow2(40, &alias("tracked"), "preallocation=falloc");
+        set_meta(&tracked, &[("TYPE", "PREALLOCATED"), if version == 4 { ("SIZE", "0") } else { ("CAP", "0") }]);
+        run("qemu-img", &["bitmap", "--add", text(&tracked), "checkpoint-1"]);
+        let inode = tracked.metadata().expect("a file").ino();
+
+        let before = domain.hashes();
+        let plan = site.done(&attach_line(&domain, "--dry-run"));
+        assert_eq!(fates(&plan), ["base", "first", "second", "tracked", "web"].map(|name| format!("{name} legal ")));
+        assert_eq!(domain.hashes(), before);
+        site.done(&attach_line(&domain, ""));
+        site.assert_consistent("data");
+        let web = site.done("disk show web");
+        assert_eq!([text_of(&web, "id"), text_of(&web, "placement_id")], [id(10), id(10)]);
+        assert_eq!(site.leaf("web"), domain.image(10).join(id(12)));
+        assert_eq!(names(&items(&site.done("snapshot list web"))), ["ovirt-1", "ovirt-2"]);
+        assert_eq!(names(&list(&site.sdm, "template")), ["base"]);
+        assert_eq!(site.done("disk show tracked")["virtual_size"], SIZE);
+        assert_eq!(site.leaf("tracked").metadata().expect("a file").ino(), inode);
+        assert_eq!(site.done("gc audit data --grace 100ms --apply")["findings"], serde_json::json!([]));
+        site.refused("disk delete base").says(5, "TEMPLATE_IN_USE", &[]);
+
+        let export = site.cluster.path("web.raw");
+        for line in [
+            "disk attach web --host host-1",
+            "disk detach web",
+            "disk resize web --size 8MiB",
+            &format!("disk export web {} --collapse", text(&export)),
+            "disk clone web branch --snapshot ovirt-1",
+            "snapshot create web new",
+            "snapshot create tracked new",
+            "disk clone base third",
+            "disk flatten second",
+            "disk delete branch",
+            "disk delete second",
+            "gc run",
+            "snapshot delete web ovirt-2 --in-place",
+            "snapshot delete web ovirt-1",
+            "gc run",
+        ] {
+            site.done(line);
+        }
+        assert!(!domain.image(10).exists() && !domain.image(34).exists());
+        assert_blocks(&site.leaf("web"), &[1, 2, 3]);
+        assert_blocks(&site.leaf("third"), &[1]);
+        assert_eq!(std::fs::read(export).expect("the export")[3 << 16], 3);
+        assert!(run("qemu-img", &["info", text(&site.leaf("tracked"))]).contains("checkpoint-1"));
+        assert_eq!(meta(&site.leaf("web"), "SIZE"), if version == 4 { "16384" } else { "" });
+        assert_eq!(keys_of(&domain.metadata())["VERSION"], version.to_string());
+
+        site.detach("data");
+        site.done(&attach_line(&domain, ""));
+        site.assert_consistent("data");
+        assert_eq!(site.done("disk show first")["id"], id(30));
+        site.done("snapshot create first again");
+        assert_blocks(&site.leaf("first"), &[1, 2]);
+        site.done("disk move web --to other");
+        assert_blocks(&site.leaf("web"), &[1, 2, 3]);
+    }
+}
+
+#[test]
+fn names_are_valid_and_unique_and_special_disks_keep_their_type() {
+    let Some(site) = Site::start(&Shape::smallest()) else { return };
+    site.cluster.make_domain("other");
+    site.done("disk create taken --size 1MiB");
+    let domain = site.ovirt_domain(1, "data", 5);
+    let cut = format!(r#"{{"DiskAlias":"cut","DiskDescription":"{}"#, "x".repeat(171));
+    let descriptions =
+        [&alias("twin"), &alias("twin"), &alias("taken"), &alias("Müller's disk"), "", &cut, "free text"];
+    for (number, description) in (100..).step_by(2).zip(descriptions) {
+        domain.raw(number, description);
+    }
+    let special = [(50, "ISOF", "installer.iso"), (52, "MEMD", "dump"), (54, "MEMM", "conf"), (56, "SCRD", "scratch")];
+    for (number, code, name) in special {
+        set_meta(&domain.raw(number, &alias(name)), &[("DISKTYPE", code)]);
+    }
+    // The length of an ISO image is a multiple of 2,048 bytes.
+    let (iso, iso_bytes) = (domain.image(50).join(id(51)), vec![7; 3 * 2048]);
+    std::fs::write(&iso, &iso_bytes).expect("written");
+    set_meta(&iso, &[("CAP", "6144")]);
+    let store = domain.raw(60, OVF_DESCRIPTION);
+    set_meta(&store, &[("DISKTYPE", "OVFS")]);
+    write_block(&store, 1);
+    let before = domain.hashes();
+
+    let table = site.sdm.run_for_people(&words(&attach_line(&domain, "--dry-run"))).stdout;
+    assert!(table.contains("Müller's disk") && table.contains("legal disks: 12,"), "{table}");
+    site.done(&attach_line(&domain, ""));
+    site.assert_consistent("data");
+    let name = |number: u32| text_of(&site.done(&format!("disk show {}", id(number))), "name").to_owned();
+    let suffixed = |stem: &str, number: u32| format!("{stem}-{:.8}", id(number));
+    let (first, second) = if id(100) < id(102) { (100, 102) } else { (102, 100) };
+    assert_eq!([name(first), name(second)], ["twin".to_owned(), suffixed("twin", second)]);
+    assert_eq!([name(104), name(108)], [suffixed("taken", 104), suffixed("disk", 108)]);
+    assert_eq!([106, 110, 112, 60].map(name), ["M-ller-s-disk", "cut", "free-text", "OVF_STORE"]);
+    site.done("snapshot create M-ller-s-disk one");
+    assert_eq!(site.done("disk show M-ller-s-disk")["ovirt_alias"], "Müller's disk");
+    assert!(meta(&site.leaf("M-ller-s-disk"), "DESCRIPTION").contains(r"M\u00fcller's disk"));
+
+    for (_, code, name) in special {
+        site.done(&format!("disk move {name} --to other"));
+        assert_eq!(meta(&site.leaf(name), "DISKTYPE"), code);
+    }
+    assert_eq!(std::fs::read(site.leaf("installer.iso")).expect("the image"), iso_bytes);
+    site.assert_consistent("other");
+
+    for line in ["attach OVF_STORE --host host-1", "move OVF_STORE --to other", "delete OVF_STORE"] {
+        site.refused(&format!("disk {line}")).says(5, "OVF_STORE_DISK", &["VM definitions"]);
+    }
+    site.done(&format!("disk export OVF_STORE {}", text(&site.cluster.path("ovf.tar"))));
+    site.done("volume repair OVF_STORE");
+    site.detach("data");
+    let after = domain.hashes();
+    for file in [store.with_extension("meta"), store] {
+        assert_eq!(after[&file], before[&file]);
+    }
+    site.done(&attach_line(&domain, ""));
+    site.refused("disk delete OVF_STORE").says(5, "OVF_STORE_DISK", &[]);
+    site.done(&format!("volume set-illegal {} --reason migrated", id(61)));
+    site.done("disk delete OVF_STORE");
+}
+
+#[test]
+fn incomplete_images_are_marked_and_nothing_is_deleted() {
+    let Some(site) = Site::start(&Shape::smallest()) else { return };
+    let domain = site.ovirt_domain(1, "data", 5);
+    let layered = |number: u32, name: &str| {
+        let base = domain.raw(number, &alias(name));
+        (domain.snapshot(&base, number + 2, "compat=1.1", false), base)
+    };
+    let remove = |file: &Path| std::fs::remove_file(file).expect("removed");
+    set_meta(&domain.raw(10, &alias("filling")), &[("LEGALITY", "ILLEGAL")]);
+    set_meta(&domain.raw(14, &alias("fake")), &[("LEGALITY", "FAKE")]);
+    let (middle, base) = layered(20, "merging");
+    let leaf = domain.snapshot(&middle, 23, "compat=1.1", false);
+    run("qemu-img", &["rebase", "-u", "-F", "raw", "-b", name_of(&base), text(&leaf)]);
+    remove(&layered(30, "half").0.with_extension("meta"));
+    domain.snapshot(&layered(40, "preview").1, 43, "compat=1.1", false);
+    std::fs::write(layered(50, "damaged").0, "no header").expect("written");
+    run("qemu-img", &["rebase", "-u", "-F", "raw", "-b", "../../elsewhere", text(&layered(54, "escaping").0)]);
+    remove(&layered(60, "baseless").1);
+    std::fs::write(domain.raw(70, "").with_extension("meta"), "NONE=####\nEOF\n").expect("written");
+    domain.link(&domain.raw(80, &alias("base")), 84);
+    std::fs::write(domain.raw(90, &alias("fine")).with_extension("meta.new"), "CAP=").expect("written");
+    domain.raw(94, &alias("deleted"));
+    let removed = format!("_remove_me_{}", id(94));
+    std::fs::rename(domain.image(94), domain.root.join("images").join(&removed)).expect("renamed");
+    std::fs::create_dir_all(domain.root.join("master/tasks")).expect("created");
+    std::fs::write(domain.root.join("master/tasks/one"), "task").expect("written");
+    let mut before = domain.hashes();
+    before.retain(|path, _| !path.starts_with(domain.root.join("dom_md")));
+
+    let found = fates(&site.done(&attach_line(&domain, "--dry-run")));
+    let expected = [
+        ("filling illegal", "oVirt marked"),
+        ("fake illegal", "oVirt marked"),
+        ("merging illegal", "during a merge"),
+        ("half illegal", "has no .meta file"),
+        ("preview illegal", "not in its chain"),
+        ("damaged illegal", "is damaged"),
+        ("escaping illegal", "../../elsewhere"),
+        (&format!("{} skipped", id(60)), "its file is missing"),
+        (&format!("{} skipped", id(70)), "oVirt cleared"),
+        (&format!("{} skipped", id(84)), "half-made clone"),
+        (&format!("{removed} skipped"), "oVirt deleted"),
+        ("base legal", ""),
+        ("fine legal", ""),
+    ];
+    assert_eq!(found.len(), expected.len(), "{found:#?}");
+    for (start, problem) in expected {
+        assert!(found.iter().any(|fate| fate.starts_with(start) && fate.contains(problem)), "{start}: {found:#?}");
+    }
+
+    let attached = site.sdm.run(&words(&attach_line(&domain, "")));
+    assert!(attached.stderr.contains("7 illegal disks") && attached.stdout.contains("images/: 4"), "{attached:?}");
+    site.refused("disk attach merging --host host-1").says(5, "DISK_ILLEGAL", &["during a merge"]);
+    let audit = site.done("gc audit data --grace 100ms --apply");
+    let kinds: Vec<_> = audit["findings"].as_array().expect("findings").iter().map(|at| text_of(at, "kind")).collect();
+    assert_eq!(kinds, ["unknown"; 4], "{audit:#}");
+    site.done("gc run");
+    let after = domain.hashes();
+    before.iter().for_each(|(path, hash)| assert_eq!(after.get(path), Some(hash), "{}", path.display()));
+    site.done(&format!("volume set-legal {} --reason complete", id(11)));
+    site.done("disk attach filling --host host-1");
+}
+
+#[test]
+fn template_in_two_domains_gets_new_ids_in_the_second() {
+    let Some(site) = Site::start(&Shape::smallest()) else { return };
+    let [first, second] = [(1, "one"), (2, "two")].map(|(number, name)| site.ovirt_domain(number, name, 5));
+    add_template(&first, [(30, "a"), (34, "b")]);
+    add_template(&second, [(40, "c"), (44, "d")]);
+    site.done(&attach_line(&first, ""));
+    let plan = site.done(&attach_line(&second, "--dry-run"));
+    let planned = plan["images"].as_array().and_then(|images| images.iter().find(|image| image["template"] == true));
+    let planned = planned.expect("a template");
+    assert!(planned["notes"].to_string().contains(&id(20)), "{planned}");
+    site.done(&attach_line(&second, ""));
+
+    let copy = site.done(&format!("disk show {}", text_of(planned, "name")));
+    assert!(copy["id"] == planned["disk_id"] && copy["id"] != id(20) && copy["shares_with_count"] == 2, "{copy}");
+    assert_eq!([site.done("disk show base")["id"].clone(), site.done("disk show c")["id"].clone()], [id(20), id(40)]);
+    for clone in ["a", "c", "d"] {
+        assert_blocks(&site.leaf(clone), &[1, 2]);
+    }
+    ["one", "two"].iter().for_each(|domain| site.assert_consistent(domain));
+    for line in ["disk delete a", "disk delete b", "disk delete base", "gc run", "snapshot create c later"] {
+        site.done(line);
+    }
+    assert_blocks(&site.leaf("c"), &[1, 2]);
+}
+
+#[test]
+fn disks_that_ovirt_added_to_a_detached_domain_are_adopted() {
+    let Some(site) = Site::start(&Shape::smallest()) else { return };
+    let domain = OvirtDomain::at(&site.cluster.make_domain("fast"));
+    for line in ["disk create own --size 4MiB", "template make own golden", "snapshot create own kept"] {
+        site.done(line);
+    }
+    let golden = site.done("disk show golden");
+    let golden = Path::new(text_of(&golden["volumes"][0], "path"));
+    // A directory that an attempt of sdm published and never committed.
+    let (own, orphan) = (site.leaf("own"), domain.image(90));
+    run("cp", &["-r", text(own.parent().expect("a directory")), text(&orphan)]);
+    site.detach("fast");
+    assert!(!orphan.join(".sdm").exists());
+    add_chain(&domain);
+    write_block(&domain.clone_of(golden, 30, "own"), 2);
+
+    let clone = format!("own-{:.8}", id(30));
+    let skipped = format!("{} skipped a directory of sdm that is not in the domain's catalog", id(90));
+    let expected = [skipped, format!("{clone} legal "), "web legal ".to_owned()];
+    assert_eq!(fates(&site.done(&attach_line(&domain, "--dry-run"))), expected);
+    site.done(&attach_line(&domain, ""));
+    site.assert_consistent("fast");
+    assert!(orphan.join(".sdm").exists());
+    assert_eq!(names(&items(&site.done("snapshot list own"))), ["kept"]);
+    assert_eq!(site.done("disk show golden")["shares_with"][0]["name"], clone);
+    assert_blocks(&site.leaf("web"), &[1, 2, 3]);
+}
+
+#[test]
+fn restored_cluster_finds_adopted_disks_and_their_later_changes() {
+    let Some(mut site) = Site::start(&Shape::smallest()) else { return };
+    let domain = site.ovirt_domain(1, "data", 4);
+    add_chain(&domain);
+    add_template(&domain, [(30, "first"), (34, "second")]);
+    site.done(&attach_line(&domain, ""));
+    let backup = site.cluster.path("state.backup");
+    site.done(&format!("backup create {}", text(&backup)));
+    for line in ["snapshot create web later", "snapshot create first later", "gc run"] {
+        site.done(line);
+    }
+    site.cluster.kill_members();
+    site.cluster.kill("host-1");
+    let cluster_id = restore(&mut site.cluster, text(&backup), "node-r");
+    site.cluster.readmit("host-1", "node-r", &cluster_id);
+    site.cluster.start_node("host-1");
+    site.sdm = site.cluster.sdm_at(&["node-r"]);
+    await_worker(&site.sdm, "host-1");
+
+    let reconciled = site.done("backup reconcile --release");
+    assert!(reconciled["illegal_disks"] == 0 && reconciled["disks"][1]["state"] == "adopted", "{reconciled:#}");
+    await_reach(&site.sdm, "data", true);
+    assert_blocks(&site.leaf("web"), &[1, 2, 3]);
+    for line in ["snapshot create second after", "disk delete first", "gc run"] {
+        site.done(line);
+    }
+    assert!(!domain.image(34).exists());
+    site.assert_consistent("data");
+}

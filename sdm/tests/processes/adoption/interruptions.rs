@@ -1,0 +1,146 @@
+//! An adoption that is killed or aborted continues or can be repeated, and changes no guest data.
+
+use super::Site;
+use super::attach_line;
+use super::ovirt_domain::OvirtDomain;
+use super::ovirt_domain::alias;
+use super::ovirt_domain::assert_blocks;
+use super::ovirt_domain::id;
+use super::ovirt_domain::write_block;
+use super::words;
+use crate::cluster::Shape;
+use crate::cluster::items;
+use crate::cluster::nothing_is_open;
+use crate::cluster::program;
+use crate::cluster::request_id;
+use crate::cluster::text_of;
+use crate::host::text;
+use crate::host::until;
+use std::os::unix::fs::PermissionsExt;
+
+/// Waits until the transaction has ended, and returns whether it committed.
+fn is_committed(site: &Site, txn: &str) -> bool {
+    until("the attach ends", || {
+        let shown = site.sdm.run(&["txn", "show", txn]);
+        let phase = serde_json::from_str::<serde_json::Value>(&shown.stdout).map(|txn| txn["phase"].clone());
+        match phase.as_ref().ok().and_then(|phase| phase.as_str()) {
+            Some(phase @ ("committed" | "aborted")) => Ok(phase == "committed"),
+            _ => Err(format!("{shown:?}")),
+        }
+    })
+}
+
+fn marks(domain: &OvirtDomain) -> usize {
+    let images = std::fs::read_dir(domain.root.join("images")).expect("a domain");
+    images.flatten().filter(|image| image.path().join(".sdm").exists()).count()
+}
+
+#[test]
+fn adoption_of_several_pages_survives_kills_and_an_abort() {
+    const DISKS: usize = 400;
+    let Some(mut site) = Site::start(&Shape::usual()) else { return };
+    let domain = site.ovirt_domain(1, "data", 5);
+    domain.fill(DISKS as u32, 2);
+    let stamps = || {
+        let mut lines: Vec<String> = {
+            let images = domain.root.join("images");
+            let found =
+                crate::host::run("find", &[text(&images), "-type", "f", "!", "-name", ".sdm", "-printf", "%p %T@\n"]);
+            found.lines().map(str::to_owned).collect()
+        };
+        lines.sort();
+        lines
+    };
+    let before = stamps();
+    let await_marks = |least: usize| {
+        until("the adoption proceeds", || if marks(&domain) >= least { Ok(()) } else { Err("few marks".to_owned()) });
+    };
+
+    let txn = request_id(&site.sdm);
+    site.done(&attach_line(&domain, &format!("--no-wait --request-id {txn}")));
+    await_marks(1);
+    site.cluster.kill("host-1");
+    site.sdm.run(&["txn", "abort", &txn, "--no-wait"]);
+    site.cluster.start_node("host-1");
+    if is_committed(&site, &txn) {
+        // The adoption was faster than the kill.
+        site.detach("data");
+    }
+    assert_eq!((marks(&domain), items(&site.done("domain list")).len()), (0, 0));
+
+    let txn = request_id(&site.sdm);
+    let leader = site.cluster.leader();
+    let client = site.sdm.start(&words(&attach_line(&domain, &format!("--request-id {txn}"))));
+    await_marks(1);
+    client.kill();
+    site.cluster.kill(&leader);
+    await_marks(DISKS / 2);
+    site.cluster.kill("host-1");
+    site.cluster.start_node("host-1");
+    assert!(is_committed(&site, &txn));
+    assert_eq!(items(&site.done("disk list")).len(), DISKS);
+    assert_eq!(stamps(), before);
+    site.cluster.start_node(&leader);
+    site.assert_consistent("data");
+    nothing_is_open(&site.sdm);
+}
+
+/// The I/O process dies at its Nth fsync, while it claims the domain, replaces ids or changes backing file names. Every
+/// other attach is then aborted and repeated. `SDM_KILLS=all` tries each N.
+#[test]
+fn crash_at_any_sync_loses_no_guest_data() {
+    let Some(mut site) = Site::start(&Shape::smallest()) else { return };
+    let (plan, wrapper) = (site.cluster.path("failpoints"), site.cluster.path("sdm-with-failpoints"));
+    let binary = program().get_program().to_string_lossy().into_owned();
+    let script = format!("#!/bin/sh\nexport SDM_FAILPOINTS=$(cat '{}')\nexec '{binary}' \"$@\"\n", text(&plan));
+    std::fs::write(&wrapper, script).expect("written");
+    std::fs::set_permissions(&wrapper, PermissionsExt::from_mode(0o755)).expect("executable");
+    site.cluster.use_binary(Some(wrapper));
+    let restart = |site: &mut Site, failpoints: &str| {
+        site.cluster.kill("host-1");
+        std::fs::write(&plan, failpoints).expect("written");
+        site.cluster.start_node("host-1");
+    };
+    let with_clone = |site: &Site, number: u32| {
+        let domain = site.ovirt_domain(number, &format!("d{number}"), 5);
+        let template = domain.qcow2(20, &alias("base"), "compat=1.1");
+        write_block(&template, 1);
+        let middle = domain.clone_of(&template, number + 1, "vm");
+        write_block(&middle, 2);
+        write_block(&domain.snapshot(&middle, number + 3, "compat=1.1", true), 3);
+        (domain.image(number + 1).join(id(number + 3)), domain)
+    };
+    site.done(&attach_line(&with_clone(&site, 100).1, ""));
+
+    let step = if std::env::var_os("SDM_KILLS").is_some() { 1 } else { 9 };
+    for (round, call) in (2..60).step_by(step).enumerate() {
+        let (number, txn) = (1000 + 10 * call, request_id(&site.sdm));
+        let (leaf, domain) = with_clone(&site, number);
+        restart(&mut site, &format!("storage.fsync=abort@{call}"));
+        until("the attach begins", || {
+            let begun = site.sdm.run(&words(&attach_line(&domain, &format!("--no-wait --request-id {txn}"))));
+            if begun.code == 0 { Ok(()) } else { Err(format!("{begun:?}")) }
+        });
+        let has_crashed = until("the I/O process dies", || match site.done(&format!("txn show {txn}")) {
+            shown if shown.to_string().contains("PROCESS_DIED") => Ok(true),
+            shown if text_of(&shown, "phase") == "committed" => Ok(false),
+            shown => Err(shown.to_string()),
+        });
+        eprintln!("---- fsync {call}: crashed: {has_crashed}");
+        assert_blocks(&leaf, &[1, 2, 3]);
+        if round % 2 == 1 {
+            site.sdm.run(&["txn", "abort", &txn, "--no-wait"]);
+        }
+        restart(&mut site, "");
+        if !is_committed(&site, &txn) {
+            site.done(&attach_line(&domain, ""));
+        }
+        let disks = items(&site.done(&format!("disk list --domain d{number}")));
+        assert!(disks.len() == 2 && disks.iter().all(|disk| disk["shares_with_count"] == 1), "{disks:#?}");
+        assert_blocks(&site.leaf(&id(number + 1)), &[1, 2, 3]);
+        site.assert_consistent(&format!("d{number}"));
+        if !has_crashed {
+            break;
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Domains that an attach must refuse, in a dry run too, without changing them.
+
+use super::Site;
+use super::attach_line;
+use super::ovirt_domain::OvirtDomain;
+use super::ovirt_domain::alias;
+use super::ovirt_domain::id;
+use super::ovirt_domain::keys_of;
+use super::ovirt_domain::set_meta;
+use super::words;
+use crate::cluster::Refused;
+use crate::cluster::Shape;
+use crate::host::Need;
+use crate::host::open_in_qemu;
+use crate::host::ready;
+use crate::host::run;
+use crate::host::text;
+use rustix::fs::FlockOperation;
+
+#[track_caller]
+fn assert_refused(site: &Site, domain: &OvirtDomain, reason: &str, mention: &str) -> Refused {
+    let before = domain.hashes();
+    site.refused(&attach_line(domain, "--dry-run")).says(5, reason, &[mention]);
+    let refused = site.refused(&attach_line(domain, ""));
+    refused.says(5, reason, &[mention]);
+    assert_eq!(domain.hashes(), before);
+    refused
+}
+
+#[test]
+fn unsupported_and_busy_domains_are_refused() {
+    let Some(site) = Site::start(&Shape::smallest()) else { return };
+    let domain = site.ovirt_domain(1, "data", 5);
+    let volume = domain.qcow2(10, &alias("web"), "compat=1.1");
+    for (key, wrong, right, mention) in [
+        ("CLASS", "Iso", "Data", "ISO domain"),
+        ("CLASS", "Backup", "Data", "export domain"),
+        ("VERSION", "3", "5", "version 3"),
+        ("VERSION", "6", "5", "version 6"),
+        ("TYPE", "ISCSI", "LOCALFS", "TYPE=ISCSI"),
+    ] {
+        domain.set(&[(key, wrong)]);
+        assert_refused(&site, &domain, "DOMAIN_NOT_SUPPORTED", mention);
+        domain.set(&[(key, right)]);
+    }
+    set_meta(&volume, &[("DISKTYPE", "HEVD")]);
+    assert_refused(&site, &domain, "DOMAIN_NOT_SUPPORTED", "hosted engine");
+    set_meta(&volume, &[("DISKTYPE", "DATA")]);
+
+    let sealed = std::fs::read_to_string(domain.metadata()).expect("the metadata");
+    std::fs::write(domain.metadata(), sealed.replace("Regular", "Master")).expect("written");
+    assert_refused(&site, &domain, "DOMAIN_CORRUPT", "checksum");
+    std::fs::write(domain.metadata(), sealed).expect("written");
+
+    let ids = std::fs::File::open(domain.root.join("dom_md/ids")).expect("the lock file");
+    rustix::fs::flock(&ids, FlockOperation::LockExclusive).expect("locked");
+    assert_refused(&site, &domain, "DOMAIN_HAS_LIVE_HOSTS", "dom_md/ids");
+    rustix::fs::flock(&ids, FlockOperation::Unlock).expect("unlocked");
+
+    let guest = open_in_qemu(&volume, &["-f", "qcow2"], &site.cluster.path("guest.log"));
+    assert_refused(&site, &domain, "VOLUME_IN_USE", &id(11));
+    drop(guest);
+
+    let pool = id(9);
+    domain.set(&[("POOL_UUID", &pool)]);
+    let option = format!("--from-pool {pool}");
+    assert!(assert_refused(&site, &domain, "DOMAIN_TAKEN", &pool).hint().ends_with(&option));
+    site.refused(&attach_line(&domain, &format!("--from-pool {}", id(8)))).says(5, "DOMAIN_TAKEN", &[&pool]);
+    site.done(&attach_line(&domain, &option));
+    assert_ne!(keys_of(&domain.metadata())["POOL_UUID"], pool);
+
+    // The operator's word does not cover a later attach by that pool.
+    site.detach("data");
+    domain.set(&[("POOL_UUID", &pool)]);
+    assert_refused(&site, &domain, "DOMAIN_TAKEN", &pool);
+}
+
+#[test]
+fn renewing_host_is_refused_and_crashed_host_is_not() {
+    if !ready("renewing_host_is_refused_and_crashed_host_is_not", &[Need::Tool("sanlock"), Need::Root]) {
+        return;
+    }
+    let Some(site) = Site::start(&Shape::smallest()) else { return };
+    let domain = site.ovirt_domain(1, "data", 5);
+    let ids = domain.root.join("dom_md/ids");
+    std::fs::write(&ids, vec![0; 1 << 20]).expect("written");
+    // These commands only read and write the file, without a daemon.
+    let sanlock = |verb: &str, host_id: u32| {
+        let lockspace = format!("{}:{host_id}:{}:0", id(1), text(&ids));
+        run("sanlock", &["direct", verb, "-s", &lockspace, "-o", "1", "-e", "node7"]);
+    };
+    sanlock("init", 0);
+    sanlock("acquire_id", 7);
+    for options in ["--dry-run", ""] {
+        let mut attach = site.sdm.start(&words(&attach_line(&domain, options)));
+        crate::host::until("the attach ends", || {
+            sanlock("renew_id", 7);
+            if attach.is_running() { Err("it runs".to_owned()) } else { Ok(()) }
+        });
+        attach.finish().refusal().says(5, "DOMAIN_HAS_LIVE_HOSTS", &["7 (node7)"]);
+    }
+    site.done(&attach_line(&domain, ""));
+}
