@@ -461,6 +461,8 @@ pub enum Reason {
     Locked,
     /// The transaction no longer held its locks when it tried to commit.
     LocksLost,
+    /// The status check found a worker that cannot join the sanlock lockspace of a domain that it reaches.
+    LockspaceNotJoined,
     /// sanlock cannot use a domain's lockspace or lease file, or the host is no longer in the lockspace.
     LockspaceUnusable,
     /// An operator broke the lock or ended the wait for it.
@@ -613,6 +615,8 @@ pub enum Reason {
     NoSuchProcess,
     /// There is no trash to purge.
     NoTrash,
+    /// The status check found a host whose sanlock daemon runs without a watchdog, so it cannot be fenced automatically.
+    NoWatchdog,
     /// The status check found no live worker.
     NoWorker,
     /// No live worker may access the path.

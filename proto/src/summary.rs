@@ -4,6 +4,14 @@ use crate::human::plural;
 use crate::wire::v1;
 use std::fmt;
 
+impl v1::StorageLease {
+    /// The lease as the `sanlock` command prints and accepts it.
+    #[must_use]
+    pub fn sanlock_name(&self) -> String {
+        format!("{}:{}:{}:{}", self.lockspace, self.resource, self.path, self.offset)
+    }
+}
+
 impl v1::GetStatusResponse {
     /// "ok", "warn" or "error".
     #[must_use]

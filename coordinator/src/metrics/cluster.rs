@@ -6,6 +6,7 @@ use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::job_control::Paces;
 use sdm_state::job_control::has_open_job;
+use sdm_state::leases;
 use sdm_state::space::DomainTotals;
 use sdm_state::tables::txn::Phase;
 use std::collections::BTreeMap;
@@ -36,6 +37,7 @@ pub(super) fn collect(scrape: &mut Scrape, state: &State, totals: &DomainTotals,
         scrape.gauge(name, help, value);
     }
     workers(scrape, state);
+    sanlock(scrape, state);
     locks(scrape, state, now_ms);
     transactions(scrape, state, now_ms);
     domains(scrape, state, totals, now_ms);
@@ -46,6 +48,22 @@ fn workers(scrape: &mut Scrape, state: &State) {
     scrape.gauges("sdm_workers", "Workers", ["state"], zeros(["live", "draining", "lost"]).chain(counted));
     let each = state.workers.values().map(|row| ([row.identity.name.as_str(), present::worker_state(row)], 1_u64));
     scrape.gauges("sdm_worker_state", "The current state of each worker", ["worker", "state"], each);
+}
+
+fn sanlock(scrape: &mut Scrape, state: &State) {
+    let hosts = leases::lockspaces(state).into_iter().flat_map(|lockspace| {
+        leases::joiners(state, lockspace).map(move |worker| match worker.joined(lockspace.domain) {
+            Some(host) if host.watchdog => (["joined"], 1_u64),
+            Some(_) => (["no_watchdog"], 1),
+            None if worker.join_error(lockspace.domain).is_some() => (["failed"], 1),
+            None => (["joining"], 1),
+        })
+    });
+    let hosts = zeros(["joined", "no_watchdog", "joining", "failed"]).chain(hosts);
+    scrape.gauges("sdm_sanlock_hosts", "Live workers in lockspaces, once for each lockspace", ["state"], hosts);
+    let (all, lost) = (leases::holders(state).count() as u64, leases::lost_holders(state).count() as u64);
+    let held = [(["live"], all - lost), (["lost"], lost)];
+    scrape.gauges("sdm_sanlock_leases", "Storage leases, by the state of their worker", ["state"], held);
 }
 
 fn locks(scrape: &mut Scrape, state: &State, now_ms: u64) {

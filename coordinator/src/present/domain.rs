@@ -2,6 +2,7 @@
 
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::leases;
 use sdm_state::space::DomainTotals;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::catalog::DomainState;
@@ -39,6 +40,7 @@ pub(crate) fn domain(state: &State, domain: &Domain, totals: &DomainTotals, now_
         limit_bytes_per_second: Rate::to_wire(domain.limit),
         maintenance: maintenance(domain),
         projection_pending: domain.describing.is_some(),
+        sanlock: leases::enabled(state, domain.id).map(|lockspace| super::leases::lockspace(state, lockspace)),
     }
 }
 

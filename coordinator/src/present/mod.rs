@@ -2,6 +2,7 @@
 //! that an import or export needs.
 //!
 //! - `attachment`, `disk`, `domain`, `event`, `garbage`, `job`, `lock`, `transaction`, `volume`, `worker`: one kind of row each.
+//! - `leases`: sanlock's lockspaces and leases.
 //! - `dry_run`: the plan of an operation that was not started.
 //! - `phase_text`: one sentence on what a transaction is doing.
 //! - `next_action`: who must act next on an open transaction, and the commands that help.
@@ -13,6 +14,7 @@ mod dry_run;
 mod event;
 mod garbage;
 mod job;
+pub(crate) mod leases;
 mod lock;
 mod next_action;
 mod phase_text;

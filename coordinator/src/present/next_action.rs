@@ -1,11 +1,14 @@
 //! Describes what must happen next for an open transaction: who must act, by when, what happens at that deadline, and
 //! which commands an operator can run instead of waiting.
 
+use super::leases::outlook_suffix;
 use super::transaction::current_work;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::job_control::Pace;
 use sdm_state::job_control::Paces;
+use sdm_state::leases;
+use sdm_state::leases::Outlook;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Txn;
 use sdm_state::tables::work::Attempt;
@@ -77,6 +80,17 @@ fn describe(state: &State, txn: &Txn) -> Option<NextAction> {
             };
         }
     }
+    if let Some(outlook) = leases::outlook_of(state, txn) {
+        standing.awaits += &outlook_suffix(state, txn);
+        if let Outlook::Due(at_ms) = outlook {
+            standing.deadline_ms = at_ms;
+            "the host is fenced, and the work continues on another worker".clone_into(&mut standing.at_deadline);
+        }
+        if matches!(outlook, Outlook::Due(_) | Outlook::Unknown) {
+            (standing.owner_kind, standing.owner) = ("nobody".to_owned(), String::new());
+            commands.insert(0, suggest("wait for sanlock to fence the host", format!("sdm txn watch {}", txn.id)));
+        }
+    }
     if let Some(work) = current_work(state, txn) {
         standing.attempt = work.attempts;
         standing.attempts_max = settings.attempts_max;
@@ -114,6 +128,13 @@ pub(crate) fn abort_deferral(state: &State, txn: &Txn) -> Option<String> {
                 .to_owned(),
         );
     }
+    if state.abort_awaits(txn).is_none() && current_work(state, txn).is_some_and(|work| work.must_take_lease) {
+        return Some(
+            "an earlier attempt may still hold the sanlock lease; the abort would be recorded, and take effect when a \
+             worker has held the lease"
+                .to_owned(),
+        );
+    }
     let worker = state.abort_awaits(txn)?;
     let name = state.worker_label(worker);
     let session = state.workers.get(&worker).and_then(Worker::last_session).unwrap_or_default();
@@ -121,7 +142,8 @@ pub(crate) fn abort_deferral(state: &State, txn: &Txn) -> Option<String> {
     Some(format!(
         "worker {name} is changing the disk or domain in place; the abort would be recorded, and take effect \
              when the attempt ends or the worker is fenced (sdm worker confirm-down {name} --session {session} \
-             --reason WHY);{done} the transaction keeps its locks until then"
+             --reason WHY);{done} the transaction keeps its locks until then{}",
+        outlook_suffix(state, txn)
     ))
 }
 
@@ -216,8 +238,8 @@ fn running(state: &State, txn: &Txn, attempt: &Attempt) -> NextAction {
 fn unassigned(state: &State, txn: &Txn, work: &Work) -> NextAction {
     let retries = work.retry_at_ms > state.meta.clock_ms;
     let deadline_ms = work.unassigned_since_ms.saturating_add(state.meta.settings.unassigned_max_ms);
-    let commands = vec![retry(txn), suggest("list the workers", "sdm worker list".to_owned())];
-    let standing = v1::Standing {
+    let mut commands = vec![retry(txn), suggest("list the workers", "sdm worker list".to_owned())];
+    let mut standing = v1::Standing {
         state: if retries { "retrying" } else { "unassigned" }.to_owned(),
         owner_kind: "nobody".to_owned(),
         deadline_ms,
@@ -235,6 +257,15 @@ fn unassigned(state: &State, txn: &Txn, work: &Work) -> NextAction {
         },
         ..Default::default()
     };
+    let lockspace = leases::needed_lockspace(state, Owner::Step(txn.id));
+    if let Some(lockspace) = lockspace.filter(|needed| !leases::has_joined_worker(state, needed.domain)) {
+        standing.awaits = format!("a worker that has joined the sanlock lockspace of domain {}", lockspace.name);
+        commands = vec![suggest("see the workers' state in the lockspace", "sdm status".to_owned())];
+    }
+    if work.must_take_lease {
+        (standing.deadline_ms, standing.at_deadline) = (0, String::new());
+        standing.awaits += "; an earlier attempt may still hold the sanlock lease, so a later one must take it first";
+    }
     (standing, commands)
 }
 

@@ -44,10 +44,11 @@ fn fencing(state: &State, txn: &Txn) -> String {
     let worker = state.worker_label(fencing.worker);
     let seconds = state.meta.clock_ms.saturating_sub(fencing.since_ms) / 1000;
     let ending = if txn.ending.is_some() { "; the transaction is then aborted as requested" } else { "" };
+    let outlook = super::leases::outlook_suffix(state, txn);
     format!(
         "worker {worker} was lost {seconds} s ago and may still be writing in place: waiting until it \
              returns, its host reboots, or it is confirmed down (sdm worker confirm-down {worker} --session {} \
-             --reason TEXT){ending}",
+             --reason TEXT){outlook}{ending}",
         fencing.session
     )
 }
@@ -134,7 +135,7 @@ fn unassigned(state: &State, txn: &Txn, work: &Work) -> String {
         let next = if work.retry_at_ms > state.meta.clock_ms {
             format!("next attempt there in {} s", seconds_until(state, work.retry_at_ms))
         } else {
-            "waiting for that worker".to_owned()
+            format!("waiting for that worker{}", super::leases::outlook_suffix(state, txn))
         };
         return format!(
             "attempt {} was interrupted during an in-place write: pinned to worker {worker}; {next}",

@@ -50,6 +50,9 @@ pub(crate) fn worker(state: &State, worker: &Worker) -> v1::Worker {
         }),
         limit_bytes_per_second: Rate::to_wire(worker.limit),
         ignores_limits: worker.ignores_limits,
+        host_id: worker.host_id,
+        lockspaces: Vec::new(),
+        leases: super::leases::leases(state, Some(identity.id)),
         fencing_transactions: fencing.collect(),
         attachments: state.attachments_at(identity.id).take(SHOWN_MAX).map(|row| attachment(state, row)).collect(),
     }

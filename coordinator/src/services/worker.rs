@@ -39,7 +39,7 @@ impl WorkerApi {
     async fn list(&self, request: v1::ListWorkersRequest) -> Result<v1::ListWorkersResponse, Refusal> {
         let page = Page::<WorkerId>::parse("workers", request.page.as_ref())?;
         let view = Call::begin(&self.core).read().await?;
-        let state = &view.state;
+        let state = &self.core.display_state(&view.state);
         let rows = state.workers.from_key(&page.first_key()).map(|(id, row)| (*id, row));
         let (rows, next) = page.take(rows, state.applied_index());
         let items = rows.into_iter().map(|row| present::worker(state, row)).collect();
@@ -48,8 +48,10 @@ impl WorkerApi {
 
     async fn get(&self, request: v1::GetWorkerRequest) -> Result<v1::GetWorkerResponse, Refusal> {
         let view = Call::begin(&self.core).read().await?;
-        let state = &view.state;
-        let worker = Some(present::worker(state, resolve::worker(state, &request.worker)?));
+        let state = &self.core.display_state(&view.state);
+        let row = resolve::worker(state, &request.worker)?;
+        let worker =
+            Some(v1::Worker { lockspaces: present::leases::hosts_of(state, row), ..present::worker(state, row) });
         Ok(v1::GetWorkerResponse { worker, revision: state.applied_index() })
     }
 

@@ -4,6 +4,7 @@ use super::job::limit_of;
 use super::job::limit_text;
 use super::list::Fields;
 use super::list::Row;
+use super::sanlock::LockspaceView;
 use crate::output::age_text;
 use crate::output::bytes_text;
 use crate::output::or_dash;
@@ -53,6 +54,8 @@ pub struct DomainView {
     pub retention_is_own: bool,
     /// The limit for the sum of the jobs that read or write it.
     pub limit_bytes_per_second: Option<u64>,
+    /// Null unless the domain uses SANLock.
+    pub sanlock: Option<LockspaceView>,
 }
 
 #[derive(Serialize)]
@@ -96,6 +99,7 @@ impl From<v1::Domain> for DomainView {
             retention_ms: domain.retention_ms,
             retention_is_own: domain.retention_is_own,
             limit_bytes_per_second: limit_of(domain.limit_bytes_per_second),
+            sanlock: domain.sanlock.map(LockspaceView::from),
         }
     }
 }
@@ -166,7 +170,7 @@ impl Row for DomainView {
 
 impl Fields for DomainView {
     fn fields(&self) -> Vec<(&'static str, String)> {
-        vec![
+        let mut fields = vec![
             ("name", self.name.clone()),
             ("id", self.id.clone()),
             ("type", self.r#type.clone()),
@@ -184,6 +188,8 @@ impl Fields for DomainView {
             ("retention", self.retention_text()),
             ("rate limit", limit_text(self.limit_bytes_per_second)),
             ("created by", format!("txn {}", self.created_by)),
-        ]
+        ];
+        fields.extend(self.sanlock.as_ref().map_or_else(|| vec![("sanlock", "off".to_owned())], LockspaceView::fields));
+        fields
     }
 }

@@ -17,6 +17,7 @@ mod job;
 mod list;
 mod lock;
 mod member;
+mod sanlock;
 mod setting;
 mod snapshot;
 mod status;

@@ -4,6 +4,8 @@ use super::BackupView;
 use super::MemberView;
 use super::backup::BackupScheduleView;
 use super::list::Row;
+use super::sanlock::LockspaceView;
+use super::sanlock::StorageLeaseView;
 use crate::output::ExitCode;
 use crate::output::Report;
 use crate::output::Table;
@@ -45,6 +47,9 @@ pub struct StatusView {
     pub newest_backup: Option<BackupView>,
     /// The reachable members that take scheduled backups; null if the answering member is too old to know.
     pub backups: Option<Vec<BackupScheduleView>>,
+    /// The domains that use SANLock, and the leases in them; at most 100 each.
+    pub lockspaces: Vec<LockspaceView>,
+    pub leases: Vec<StorageLeaseView>,
     /// Hash of the answering member's state at this revision, in hex.
     pub state_hash: String,
     #[serde(skip)]
@@ -101,6 +106,8 @@ impl From<v1::GetStatusResponse> for StatusView {
             counts: status.counts.map(CountsView::from).unwrap_or_default(),
             newest_backup: BackupView::all(&status.backups).into_iter().next(),
             backups,
+            lockspaces: status.lockspaces.into_iter().map(LockspaceView::from).collect(),
+            leases: status.leases.into_iter().map(StorageLeaseView::from).collect(),
             state_hash: status.state_hash,
         }
     }
@@ -192,6 +199,12 @@ impl StatusView {
         )
     }
 
+    fn sanlock_text(&self) -> String {
+        let lockspaces = self.lockspaces.iter().map(|at| ("sanlock", format!("{}: {}", at.domain, at.description)));
+        let lines = lockspaces.chain(self.leases.iter().flat_map(StorageLeaseView::fields));
+        lines.map(|(label, text)| format!("{label:<10}{}\n", one_line(&text))).collect::<Vec<_>>().concat()
+    }
+
     fn counts_text(&self) -> String {
         let counts = &self.counts;
         let drained = match counts.workers_draining {
@@ -223,6 +236,10 @@ impl Report for StatusView {
             (None, Some(_)) => "none yet".to_owned(),
             (None, None) => format!("unknown, because member {} is not upgraded", self.answered_by),
         };
-        self.header() + &self.members_text() + &self.counts_text() + &format!("backup    {backup}\n")
+        self.header()
+            + &self.members_text()
+            + &self.counts_text()
+            + &self.sanlock_text()
+            + &format!("backup    {backup}\n")
     }
 }

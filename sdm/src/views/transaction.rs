@@ -5,6 +5,7 @@ use super::BlockerView;
 use super::hex;
 use super::job::ThrottleView;
 use super::list::Row;
+use super::sanlock::StorageLeaseView;
 use crate::output::or_dash;
 use crate::output::utc_text;
 use sdm_proto::wire::v1;
@@ -59,6 +60,8 @@ pub struct TransactionView {
     pub under_token: Option<String>,
     /// Null unless its job is paused or a rate limit applies.
     pub throttle: Option<ThrottleView>,
+    /// Null unless a worker may write in place under a sanlock lease.
+    pub lease: Option<StorageLeaseView>,
 }
 
 /// The current state and next action of an open transaction.
@@ -209,6 +212,7 @@ impl From<v1::Transaction> for TransactionView {
             standing: txn.standing.map(StandingView::from),
             under_token: some(txn.under_token),
             throttle: txn.throttle.map(ThrottleView::from),
+            lease: txn.lease.map(StorageLeaseView::from),
             revision: txn.revision,
             job_id: some(txn.job_id),
         }

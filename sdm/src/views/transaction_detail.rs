@@ -54,6 +54,9 @@ impl TransactionDetail {
         }
         put("objects", txn.objects.join("  "));
         put("locks", txn.locks.join("  "));
+        for (name, value) in txn.lease.iter().flat_map(|lease| lease.fields()) {
+            put(name, value);
+        }
         put("job", txn.job_id.clone().unwrap_or_default());
         put("attempt", self.attempt());
         put("last error", txn.last_error.clone());

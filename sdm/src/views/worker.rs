@@ -5,6 +5,8 @@ use super::job::limit_of;
 use super::job::limit_text;
 use super::list::Fields;
 use super::list::Row;
+use super::sanlock::LockspaceHostView;
+use super::sanlock::StorageLeaseView;
 use crate::output::or_dash;
 use sdm_proto::wire::v1;
 use serde::Serialize;
@@ -39,6 +41,11 @@ pub struct WorkerView {
     pub limit_bytes_per_second: Option<u64>,
     /// Whether the worker is too old to pause or limit jobs.
     pub ignores_limits: bool,
+    /// Its sanlock host id; null until a domain uses SANLock.
+    pub host_id: Option<u32>,
+    /// Empty while the worker is lost, and in lists.
+    pub lockspaces: Vec<LockspaceHostView>,
+    pub leases: Vec<StorageLeaseView>,
 }
 
 /// Who changed a worker's state, when and why.
@@ -88,6 +95,9 @@ impl From<v1::Worker> for WorkerView {
             }),
             limit_bytes_per_second: limit_of(worker.limit_bytes_per_second),
             ignores_limits: worker.ignores_limits,
+            host_id: Some(worker.host_id).filter(|id| *id > 0),
+            lockspaces: worker.lockspaces.into_iter().map(LockspaceHostView::from).collect(),
+            leases: worker.leases.into_iter().map(StorageLeaseView::from).collect(),
             fencing_transactions: worker.fencing_transactions,
             attachments: worker.attachments.into_iter().map(AttachmentView::from).collect(),
         }
@@ -139,10 +149,13 @@ impl Fields for WorkerView {
             ("assignments", self.assignments.to_string()),
             ("version", or_dash(&self.version)),
         ];
+        fields.extend(self.host_id.map(|id| ("host id", id.to_string())));
         for domain in &self.domains {
             let state = if domain.reachable { "reachable" } else { domain.error.as_str() };
             fields.push(("domain", format!("{}   {state}", domain.domain)));
         }
+        fields.extend(self.lockspaces.iter().flat_map(LockspaceHostView::fields));
+        fields.extend(self.leases.iter().flat_map(StorageLeaseView::fields));
         for txn in &self.fencing_transactions {
             fields.push(("unfenced", format!("transaction {txn}: the worker may still write in place")));
         }

@@ -1,4 +1,4 @@
-//! Renders what the cluster is doing: jobs, locks, transactions and events.
+//! Renders what the cluster is doing: jobs, locks, storage leases, transactions and events.
 
 use super::parts::Window;
 use super::parts::badge;
@@ -116,6 +116,37 @@ pub(super) fn locks(context: &Context, window: Window) -> Markup {
         if window.is_overview() { ("Lock waits", "No request waits for a lock.") } else { ("Locks", "No locks.") };
     let body = html! { (table(["*Resources", ">Age", "State"], rows, empty)) (window.footer("locks", total)) };
     card("locks", title, html! { (count(waiting)) " waiting · " (count(held)) " held" }, body)
+}
+
+/// The storage leases, each with the Raft lock of the same work. A cluster without SANLock has no such card.
+pub(super) fn leases(context: &Context, window: Window) -> Markup {
+    let status = &context.report.status;
+    if status.lockspaces.is_empty() {
+        return html! {};
+    }
+    let rows = window.of(&status.leases).map(|lease| {
+        let txn = lease.transaction_id.parse().ok().and_then(|id| context.state.txns.get(&id));
+        let cells = [
+            html! {
+                @if let Some(txn) = txn {
+                    (link(&format!("txn/{}", txn.id), &humanize_sizes(&txn.summary.to_string())))
+                } @else {
+                    "write the name of " (named("domain", &lease.domain))
+                }
+                (note(&lease.description))
+                @if !window.is_overview() { small.id { (lease.sanlock_name()) } }
+            },
+            html! { @if !lease.lock_id.is_empty() { (link(&format!("lock/{}", lease.lock_id), &lease.lock_id)) } },
+            html! { @if lease.fence_in_ms > 0 { (age_text(lease.fence_in_ms)) } @else { "-" } },
+            badge(if lease.fencing == "not_needed" { "running" } else { "fencing" }),
+        ];
+        (format!("{} {}", lease.resource, lease.worker), cells)
+    });
+    let body = html! {
+        (table(["*Work", "Raft lock", ">Fenced in", "State"], rows, "No work holds a storage lease."))
+        (window.footer("locks", status.leases.len()))
+    };
+    card("leases", "Storage leases", html! { (count(status.leases.len())) " held" }, body)
 }
 
 /// The purpose of a lock set, and who asked for it. A transaction's id would only add length.

@@ -50,6 +50,7 @@ pub(super) fn workers(context: &Context, window: Window) -> Markup {
                 (named("worker", &worker.name))
                 small {
                     (worker.address) " · v" (worker.version)
+                    @if worker.host_id > 0 { " · host id " (worker.host_id) }
                     @if let Some(limit) = row.limit { " · limited to " (limit) }
                 }
                 @if !row.is_live() { small { "lost " (clock_text(worker.since_ms, context.now_ms)) } }

@@ -78,7 +78,10 @@ const PAGES: [(&str, Renderer); 12] = [
     ("/garbage", |context, params| Page::new("Garbage", storage::garbage(context, Window::page(params.page)))),
     ("/health", |context, params| Page::new("Health", health::checks(context, Window::page(params.page)))),
     ("/jobs", |context, params| Page::new("Jobs", activity::jobs(context, Window::page(params.page)))),
-    ("/locks", |context, params| Page::new("Locks", activity::locks(context, Window::page(params.page)))),
+    ("/locks", |context, params| {
+        let leases = activity::leases(context, Window::page(1));
+        Page::new("Locks", maud::html! { (activity::locks(context, Window::page(params.page))) (leases) })
+    }),
     ("/members", |context, params| Page::new("Members", cluster::members(context, Window::page(params.page)))),
     ("/transactions", |context, params| {
         Page::new("Transactions", activity::transactions(context, Window::page(params.page)))
@@ -150,8 +153,8 @@ impl Site {
         // A search reads all volumes, which must not delay Raft's tasks.
         let rendering = tokio::task::spawn_blocking(move || {
             let view = self.core.view();
-            let now_ms = self.core.display_clock_ms(&view.state);
-            let context = Context { state: &view.state, report: &cache.report, now_ms };
+            let state = &self.core.display_state(&view.state);
+            let context = Context { state, report: &cache.report, now_ms: state.meta.clock_ms };
             let page = render(&context, &params);
             let page = (page.code, Bytes::from(layout::document(&context, &page)));
             if cache.pages.len() < CACHED_PAGES_MAX {

@@ -70,6 +70,9 @@ pub(super) fn capacity(context: &Context, row: &Domain) -> Markup {
                 " · " (bytes_text(domain.provisioned_bytes)) " provisioned"
                 @if domain.reserved_bytes > 0 { " · " (bytes_text(domain.reserved_bytes)) " reserved" }
                 @if let Some(limit) = row.limit { " · limited to " (limit) }
+                @if let Some(sanlock) = &domain.sanlock {
+                    " · SANLock, " (sanlock.joined) " of " (sanlock.workers) " joined"
+                }
             }
             (note(&domain.state_reason))
         }

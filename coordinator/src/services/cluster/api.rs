@@ -12,6 +12,7 @@ use crate::consensus::reachability::PING_TIME;
 use crate::consensus::reachability::Ping;
 use crate::history;
 use crate::membership;
+use crate::present;
 use crate::request::page::Page;
 use crate::request::stale;
 use crate::services::certificate::checks::tls_checks;
@@ -66,7 +67,8 @@ impl ClusterService for ClusterApi {
         let leadership = core.inner.leadership.borrow().clone();
         let members = members(core, &leadership, &view, &pings);
         let mut checks = checks(&leadership, has_quorum, &members, &view.state, core.member_name().as_str());
-        state_checks(&view, &mut checks);
+        let shown = core.display_state(&view.state);
+        state_checks(&view, &shown, &mut checks);
         let others = pings.iter().filter_map(|ping| ping.answer.as_ref().ok()?.backups.clone());
         let backups: Vec<_> = backups::report(core).into_iter().chain(others).collect();
         backup_checks(&backups, &mut checks);
@@ -91,6 +93,8 @@ impl ClusterService for ClusterApi {
             checks,
             notices,
             backups,
+            lockspaces: present::leases::all_lockspaces(&shown),
+            leases: present::leases::leases(&shown, None),
         }))
     }
 
@@ -366,14 +370,14 @@ fn checks(
     checks
 }
 
-fn state_checks(view: &StateView, checks: &mut Vec<v1::HealthCheck>) {
+fn state_checks(view: &StateView, shown: &State, checks: &mut Vec<v1::HealthCheck>) {
     if let Err(refusal) = view.state.refuse_suspended() {
         checks.push(check(refusal.reason, "error", refusal.message.into(), refusal.hint));
     }
     if let Some(refusal) = divergence::disagreement(view) {
         checks.push(check(refusal.reason, "error", refusal.message.into(), refusal.hint));
     }
-    checks.extend(operator_checks(&view.state));
+    checks.extend(operator_checks(shown));
     if let Some((level, members)) = version_report::held_back(&view.state) {
         let message = format!(
             "the feature level is {}, and cannot be raised to {level} until these members support it: {}",

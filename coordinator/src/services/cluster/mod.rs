@@ -2,10 +2,12 @@
 //!
 //! - `api`: the gRPC handlers, and the health checks of members, workers and domains.
 //! - `backup_checks`: health checks for scheduled backups.
+//! - `sanlock_checks`: health checks for lockspaces, watchdogs and leases.
 //! - `space_checks`: health checks for low space and overcommit.
 //! - `status_checks`: health checks for maintenance, draining, fencing and audits.
 
 pub(crate) mod api;
 mod backup_checks;
+mod sanlock_checks;
 pub(crate) mod space_checks;
 pub(crate) mod status_checks;

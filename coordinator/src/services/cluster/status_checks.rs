@@ -1,10 +1,12 @@
 //! Status warnings that need an operator: domains in maintenance, drained workers, attachments and transactions
 //! that are not fenced yet, and the findings of audits.
 
+use super::sanlock_checks::sanlock_checks;
 use crate::present::plural;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::leases::fencing_prefix;
 use sdm_state::tables::catalog::DomainState;
 use sdm_state::tables::workers::Worker;
 
@@ -27,6 +29,7 @@ pub(crate) fn operator_checks(state: &State) -> Vec<v1::HealthCheck> {
     drained(state, &mut checks);
     unfenced(state, &mut checks);
     fencing(state, &mut checks);
+    sanlock_checks(state, &mut checks);
     audits(state, &mut checks);
     checks
 }
@@ -100,8 +103,9 @@ fn fencing(state: &State, checks: &mut Vec<v1::HealthCheck>) {
             txn.id, txn.summary
         );
         let hint = format!(
-            "restart worker {worker} or, if you are certain that its host is down: sdm worker confirm-down \
+            "{}restart worker {worker} or, if you are certain that its host is down: sdm worker confirm-down \
                  {worker} --session {} --reason TEXT",
+            fencing_prefix(state, txn),
             fencing.session
         );
         Some((message, hint))

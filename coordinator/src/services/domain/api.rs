@@ -25,6 +25,7 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::domain_service_server::DomainService;
 use sdm_proto::wire::v1::set_domain_request::Retention;
+use sdm_state::leases;
 use sdm_state::tables::throttle::Rate;
 use sdm_state::tables::throttle::ThrottleChange;
 use sdm_state::tables::txn::Spec;
@@ -103,8 +104,11 @@ impl DomainApi {
         let view = Call::begin(&self.core).read().await?;
         let domain = resolve::domain(&view.state, &request.domain)?;
         let totals = domain_totals::recent(&self.core, &view.state);
-        let domain = Some(present::domain(&view.state, domain, &totals, self.core.display_clock_ms(&view.state)));
-        Ok(v1::GetDomainResponse { domain, revision: view.state.applied_index() })
+        let mut shown = present::domain(&view.state, domain, &totals, self.core.display_clock_ms(&view.state));
+        if let Some((sanlock, lockspace)) = shown.sanlock.as_mut().zip(leases::enabled(&view.state, domain.id)) {
+            sanlock.hosts = present::leases::hosts_in(&view.state, lockspace);
+        }
+        Ok(v1::GetDomainResponse { domain: Some(shown), revision: view.state.applied_index() })
     }
 
     async fn list(&self, request: v1::ListDomainsRequest) -> Result<v1::ListDomainsResponse, Refusal> {

@@ -4,10 +4,12 @@ use super::domain::domain_link;
 use super::parts::NAMED_MAX;
 use super::parts::events;
 use super::parts::fact;
+use super::parts::lease_facts;
 use super::parts::link;
 use super::parts::seconds;
 use super::parts::suggestion;
 use super::parts::txn_link;
+use crate::present::leases;
 use crate::present::plural;
 use crate::services::cluster::status_checks::confirmed_down;
 use sdm_proto::ids::WorkerId;
@@ -100,6 +102,10 @@ pub(super) fn of_worker(state: &State, id: WorkerId) -> v1::Explanation {
             },
         ));
     }
+    for host in leases::hosts_of(state, worker).into_iter().take(NAMED_MAX) {
+        explanation.facts.push(fact("lockspace", format!("{}, {}", host.domain, host.description)));
+    }
+    explanation.facts.extend(leases::leases(state, Some(id)).iter().take(NAMED_MAX).flat_map(lease_facts));
     if worker.is_live() {
         explanation.ways_out.push(suggestion("list the running jobs", "sdm job list"));
     } else if state.fenced(worker.identity.id, worker.last_session().unwrap_or_default()) {

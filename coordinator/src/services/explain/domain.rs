@@ -13,6 +13,7 @@ use crate::services::cluster::status_checks::attribution;
 use sdm_proto::ids::DomainId;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::leases;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::catalog::DomainState;
 use sdm_state::tables::catalog::Leaving;
@@ -56,6 +57,12 @@ pub(super) fn of_domain(state: &State, id: DomainId) -> v1::Explanation {
             .push(suggestion("list the workers, and see why they do not reach the domain", "sdm worker list"));
     } else {
         explanation.facts.push(fact("reached by", reached.join(", ")));
+    }
+    if let Some(lockspace) = leases::enabled(state, id) {
+        explanation.facts.push(fact("sanlock", present::leases::lockspace(state, lockspace).description));
+        for host in present::leases::hosts_in(state, lockspace).into_iter().take(NAMED_MAX) {
+            explanation.facts.push(fact("sanlock host", format!("worker {}, {}", host.worker, host.description)));
+        }
     }
     explanation
         .ways_out

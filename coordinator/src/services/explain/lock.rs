@@ -4,6 +4,7 @@
 use super::parts::NAMED_MAX;
 use super::parts::events;
 use super::parts::fact;
+use super::parts::lease_facts;
 use super::parts::link;
 use super::parts::lock_link;
 use super::parts::seconds;
@@ -16,6 +17,8 @@ use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::job_control::Pace;
 use sdm_state::job_control::Paces;
+use sdm_state::leases;
+use sdm_state::leases::Outlook;
 use sdm_state::tables::locks::LockSet;
 use sdm_state::tables::locks::Owner;
 use sdm_state::tables::locks::Resource;
@@ -62,6 +65,19 @@ pub(super) fn of_lock(state: &State, id: u64, now_ms: u64) -> v1::Explanation {
     match lock.owner {
         Owner::Txn(txn) => add_txn_owner(state, lock, state.txns.get(&txn), &mut explanation),
         Owner::Session(session) => add_session_owner(state, lock, session, &mut explanation),
+    }
+    if let Some(txn) = owner_txn(lock).and_then(|id| state.txns.get(&id)) {
+        explanation.facts.extend(present::leases::lease_of(state, txn).iter().flat_map(lease_facts));
+        match leases::outlook_of(state, txn) {
+            Some(outlook @ (Outlook::Due(_) | Outlook::Unknown)) => {
+                let wait = format!("wait: {}", outlook.describe(now_ms));
+                explanation.ways_out.insert(0, suggestion(wait, format!("sdm txn watch {}", txn.id)));
+            }
+            Some(Outlook::Renews) => {
+                explanation.not_safe.push("confirm-down now: the host still renews its lease, so it is up".to_owned());
+            }
+            Some(Outlook::NoWatchdog | Outlook::NoObserver) | None => {}
+        }
     }
     explanation
 }

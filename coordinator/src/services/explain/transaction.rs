@@ -4,6 +4,7 @@ use super::lock::chain_of_txn;
 use super::parts::NAMED_MAX;
 use super::parts::events;
 use super::parts::fact;
+use super::parts::lease_facts;
 use super::parts::link;
 use super::parts::lock_link;
 use super::parts::suggestion;
@@ -48,6 +49,7 @@ pub(super) fn of_txn(state: &State, id: TxnId) -> v1::Explanation {
         put("refusal", format!("{} [{}]", refusal.message, refusal.reason));
         put("hint", refusal.hint.clone());
     }
+    explanation.facts.extend(shown.lease.iter().flat_map(lease_facts));
     if let Some(lock) = txn.lock.and_then(|id| state.locks.get(&id)) {
         explanation.chain.push(lock_link(state, "holds", lock));
         let in_front = state.lock_blockers(lock);

@@ -1,0 +1,144 @@
+//! Converts sanlock lockspaces and storage leases to API messages. Their names are those that `sanlock client status`
+//! prints.
+
+use sdm_proto::ids::WorkerId;
+use sdm_proto::wire::v1;
+use sdm_state::State;
+use sdm_state::leases;
+use sdm_state::leases::Lockspace;
+use sdm_state::leases::Outlook;
+use sdm_state::tables::leases::Lease;
+use sdm_state::tables::txn::Txn;
+use sdm_state::tables::work::Owner;
+use sdm_state::tables::workers::Worker;
+
+/// The longest list of leases or hosts, so that a message stays small in a large cluster.
+const SHOWN_MAX: usize = 100;
+
+/// oVirt keeps the domain lease in the second slot of `dom_md/leases`.
+const DOMAIN_LEASE_OFFSET: u64 = 1 << 20;
+
+fn file(path: &str, domain: impl std::fmt::Display, name: &str) -> String {
+    format!("{}/{domain}/{name}", path.trim_end_matches('/'))
+}
+
+/// The lockspace without its hosts, for lists.
+pub(crate) fn lockspace(state: &State, lockspace: Lockspace<'_>) -> v1::Lockspace {
+    let workers = leases::joiners(state, lockspace).count() as u64;
+    let joined = leases::joiners(state, lockspace).filter(|row| row.joined(lockspace.domain).is_some()).count() as u64;
+    let (io_timeout_s, host_dead_s) = (lockspace.sanlock.io_timeout_s, lockspace.sanlock.host_dead_s());
+    v1::Lockspace {
+        domain: lockspace.name.to_string(),
+        name: lockspace.domain.to_string(),
+        path: file(lockspace.path, lockspace.domain, "dom_md/ids"),
+        io_timeout_s,
+        host_dead_s,
+        workers,
+        joined,
+        description: format!(
+            "{joined} of {workers} workers joined; I/O timeout {io_timeout_s} s, so a silent host is dead after \
+             {host_dead_s} s"
+        ),
+        hosts: Vec::new(),
+    }
+}
+
+pub(crate) fn all_lockspaces(state: &State) -> Vec<v1::Lockspace> {
+    leases::lockspaces(state).into_iter().take(SHOWN_MAX).map(|found| lockspace(state, found)).collect()
+}
+
+/// The live workers' hosts in one lockspace, those with a problem first.
+pub(crate) fn hosts_in(state: &State, lockspace: Lockspace<'_>) -> Vec<v1::LockspaceHost> {
+    first_hosts(leases::joiners(state, lockspace).map(|worker| host(worker, lockspace)).collect())
+}
+
+/// The worker's host in each of its lockspaces. A lost worker reports nothing, so it has none.
+pub(crate) fn hosts_of(state: &State, worker: &Worker) -> Vec<v1::LockspaceHost> {
+    let own = leases::lockspaces(state).into_iter().filter(|found| worker.is_live() && worker.owns_path(found.path));
+    first_hosts(own.map(|lockspace| host(worker, lockspace)).collect())
+}
+
+fn first_hosts(mut hosts: Vec<v1::LockspaceHost>) -> Vec<v1::LockspaceHost> {
+    hosts.sort_by_cached_key(|host| (host.watchdog, host.domain.clone(), host.worker.clone()));
+    hosts.truncate(SHOWN_MAX);
+    hosts
+}
+
+fn host(worker: &Worker, lockspace: Lockspace<'_>) -> v1::LockspaceHost {
+    let (joined, error) = (worker.joined(lockspace.domain), worker.join_error(lockspace.domain));
+    let (state, detail) = match (joined, &error) {
+        (Some(host), _) => {
+            let watchdog = if host.watchdog { "watchdog armed" } else { "no watchdog, so no automatic fencing" };
+            ("joined", format!("joined with generation {}, {watchdog}", host.generation))
+        }
+        (None, Some(error)) => ("failed", format!("cannot join: {} [{}]", error.message, error.reason)),
+        (None, None) => ("joining", "joining".to_owned()),
+    };
+    v1::LockspaceHost {
+        worker: worker.identity.name.to_string(),
+        domain: lockspace.name.to_string(),
+        lockspace: lockspace.domain.to_string(),
+        path: file(lockspace.path, lockspace.domain, "dom_md/ids"),
+        host_id: worker.host_id,
+        generation: joined.map_or(0, |host| host.generation),
+        state: state.to_owned(),
+        watchdog: joined.is_some_and(|host| host.watchdog),
+        error: error.as_ref().map(v1::Refusal::from),
+        description: format!("host id {}: {detail}", worker.host_id),
+    }
+}
+
+fn lease(state: &State, (owner, worker, lease): (Owner, WorkerId, Lease)) -> Option<v1::StorageLease> {
+    let named = leases::named(state, owner, lease)?;
+    let (resource, name, offset) = match named.volume {
+        Some((placement, volume)) => (volume.to_string(), format!("images/{placement}/{volume}.lease"), 0),
+        None => ("SDM".to_owned(), "dom_md/leases".to_owned(), DOMAIN_LEASE_OFFSET),
+    };
+    let txn = if let Owner::Step(id) = owner { state.txns.get(&id) } else { None };
+    let is_lost = state.workers.get(&worker).is_some_and(|row| !row.is_live());
+    let outlook = is_lost.then(|| leases::outlook(state, lease));
+    let now_ms = state.meta.clock_ms;
+    let fence_at_ms = if let Some(Outlook::Due(at_ms)) = outlook { at_ms.max(now_ms + 1) } else { 0 };
+    let (worker, host) = (state.worker_label(worker), lease.host);
+    let fencing = outlook.map(|outlook| format!("; the worker is lost: {}", outlook.describe(now_ms)));
+    Some(v1::StorageLease {
+        domain: leases::lockspace(state, lease.domain)?.name.to_string(),
+        lockspace: lease.domain.to_string(),
+        resource,
+        path: file(&named.path, lease.domain, &name),
+        offset,
+        host_id: host.id,
+        generation: host.generation,
+        watchdog: host.watchdog,
+        transaction_id: txn.map(|txn| txn.id.to_string()).unwrap_or_default(),
+        lock_id: txn.and_then(|txn| txn.lock).map(|id| id.to_string()).unwrap_or_default(),
+        fencing: outlook.map_or("not_needed", Outlook::word).to_owned(),
+        fence_at_ms,
+        fence_in_ms: fence_at_ms.saturating_sub(now_ms),
+        description: format!(
+            "worker {worker}, host id {}, generation {}{}",
+            host.id,
+            host.generation,
+            fencing.unwrap_or_default()
+        ),
+        worker,
+    })
+}
+
+/// The leases of one worker or of all, those of lost workers first.
+pub(crate) fn leases(state: &State, of: Option<WorkerId>) -> Vec<v1::StorageLease> {
+    let mut held: Vec<_> = leases::holders(state).filter(|(_, worker, _)| of.is_none_or(|of| of == *worker)).collect();
+    held.sort_by_key(|(_, worker, _)| state.workers.get(worker).is_some_and(Worker::is_live));
+    held.into_iter().filter_map(|held| lease(state, held)).take(SHOWN_MAX).collect()
+}
+
+pub(crate) fn lease_of(state: &State, txn: &Txn) -> Option<v1::StorageLease> {
+    let (worker, held) = txn.step.as_ref().filter(|_| !txn.phase.is_final())?.in_place_writer()?;
+    lease(state, (Owner::Step(txn.id), worker, held?))
+}
+
+/// A last clause on whether sanlock fences the transaction's lost worker. It is empty if no lease applies.
+pub(super) fn outlook_suffix(state: &State, txn: &Txn) -> String {
+    let outlook = leases::outlook_of(state, txn);
+    outlook.map(|outlook| format!("; {}", outlook.describe(state.meta.clock_ms))).unwrap_or_default()
+}
