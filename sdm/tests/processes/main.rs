@@ -60,6 +60,7 @@ mod release;
 mod restart;
 mod resumed_jobs;
 mod rolling_restart;
+mod sanlock_commands;
 mod scheduled_backups;
 mod serve;
 mod service_manager;

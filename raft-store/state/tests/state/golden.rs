@@ -38,6 +38,8 @@ use sdm_state::tables::catalog::Format;
 use sdm_state::tables::garbage::Garbage;
 use sdm_state::tables::garbage::Kind;
 use sdm_state::tables::labels::LabelChange;
+use sdm_state::tables::leases::HostState;
+use sdm_state::tables::leases::HostView;
 use sdm_state::tables::locks::Mode;
 use sdm_state::tables::locks::Resource;
 use sdm_state::tables::members::AnnouncedMember;
@@ -174,6 +176,7 @@ fn story() -> World {
     garbage_orders(&mut world, s1, d1);
     world.begin(Spec::ChangeSetting { key: "disks_max".into(), value: 500_000 });
     rivals(&mut world, d1);
+    sanlock(&mut world, s1, d1);
     throttles(&mut world, s1, d1);
     certificates(&mut world);
     // This comes last because it leaves every kind of unfinished work and a lost worker.
@@ -195,6 +198,27 @@ fn certificates(world: &mut World) {
         let change = certificate_change(&line.split(' ').collect::<Vec<_>>()).expect("a command");
         assert_eq!(world.apply(Command::Certificates(change)), sdm_state::Reply::Done, "{line}");
     }
+}
+
+/// Covers a failed join, a leased attempt whose host is fenced, a held lease, and disabling.
+fn sanlock(world: &mut World, session: SessionRef, domain: DomainId) {
+    let disk = world.add_disk("w1", session, "leased", domain);
+    world.with_sanlock(domain, &["w1"]);
+    world.fail_to_join("w1", domain);
+    let doomed = world.open_worker("doomed", "p1");
+    world.reach(doomed, domain, 1 << 40);
+    world.join("doomed", domain, 3, true);
+    let resize = world.begin(Spec::ResizeDisk { disk, size: 2 << 20 });
+    world.join("w1", domain, 2, true);
+    world.lose("doomed");
+    for (state, dead_at_ms) in [(HostState::Silent, 90_000), (HostState::Dead, 0)] {
+        world.see("w1", domain, "doomed", HostView { generation: 3, state, dead_at_ms });
+    }
+    world.end_attempt(resize, Some(world::lease_held()));
+    world.pass(3_000);
+    world.step_of(resize);
+    world.work("w1", session);
+    world.begin(Spec::Domain(DomainChange::DisableSanlock { domain }));
 }
 
 /// Covers pauses, rate limits and an old worker.

@@ -25,6 +25,8 @@ mod hashes;
 mod job_control;
 mod labels;
 mod late_writers;
+mod lease_histories;
+mod leases;
 mod levels;
 mod lock_cost;
 mod lock_model;

@@ -35,6 +35,11 @@ fn certificates_script() {
 }
 
 #[test]
+fn sanlock_script() {
+    check("sanlock");
+}
+
+#[test]
 fn clones_script() {
     check("clones");
 }

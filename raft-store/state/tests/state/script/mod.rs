@@ -7,6 +7,7 @@ mod certificates;
 mod jobs;
 mod operators;
 mod requests;
+mod sanlock;
 
 pub use certificates::certificate_change;
 
@@ -191,6 +192,7 @@ impl Script {
             .or_else(|| self.request(&words))
             .or_else(|| self.control_job(&words))
             .or_else(|| self.audit(&words))
+            .or_else(|| self.sanlock(&words))
         {
             return out;
         }

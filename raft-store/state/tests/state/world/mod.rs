@@ -1,7 +1,10 @@
 //! A test cluster that applies entries in order and checks every invariant after each one.
 
+mod sanlock;
 mod scene;
 
+pub use sanlock::enable_sanlock;
+pub use sanlock::lease_held;
 pub use scene::Scene;
 
 use sdm_proto::ids::ClusterId;
