@@ -25,6 +25,7 @@ use crate::order::VolumeFormat;
 use crate::order::VolumeReport;
 use crate::volume::RAW_ALIGNMENT;
 use crate::volume::extend_reserved;
+use crate::volume::extend_sparse;
 use crate::volume::qcow2;
 use crate::volume::qcow2::Backing;
 use crate::volume::qcow2::Qcow2Error;
@@ -191,15 +192,6 @@ fn reserve<F: DomainFile>(file: &F, bytes: u64, ports: &Ports) -> Result<bool, S
     extend_reserved(file, bytes, &ports.cancel, |done| progress(done, bytes))
 }
 
-/// Extends a sparse file, and allocates only its last block.
-fn extend_sparse<F: DomainFile>(file: &F, present: u64, bytes: u64) -> Result<(), StorageError> {
-    if file.grow(bytes.saturating_sub(RAW_ALIGNMENT).max(present)..bytes)? || file.stat()?.bytes >= bytes {
-        return Ok(());
-    }
-    // Without `fallocate` only a write extends a file and cannot cut it. Fencing keeps it from landing on guest data.
-    file.write_at(&[0], bytes - 1)
-}
-
 /// Extends a raw file with calls that cannot truncate, because a hung call may take effect after a later resize.
 fn grow_raw<F: DomainFile>(file: &F, order: &ResizeVolume, ports: &Ports) -> Result<u64, OrderError> {
     let wanted = wanted_bytes(order);
@@ -207,7 +199,7 @@ fn grow_raw<F: DomainFile>(file: &F, order: &ResizeVolume, ports: &Ports) -> Res
     if present < wanted {
         let failed = |error| classify_grow_error(file, present, error);
         if !order.preallocated {
-            extend_sparse(file, present, wanted).map_err(failed)?;
+            extend_sparse(file, wanted).map_err(failed)?;
         } else if !reserve(file, wanted, ports).map_err(failed)? {
             return Err(OrderError::Stopped);
         }

@@ -6,6 +6,7 @@ pub mod qcow2;
 mod raw;
 
 pub use preallocation::extend_reserved;
+pub use preallocation::extend_sparse;
 pub use preallocation::preallocated_qcow2_bytes;
 pub use preallocation::reserve_all;
 pub use raw::create_raw;

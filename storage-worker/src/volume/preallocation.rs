@@ -1,4 +1,4 @@
-//! Reserves the blocks of a file that already has content, also on storage without `fallocate`.
+//! Extends a file that already has content and reserves its blocks, also on storage without `fallocate`.
 //!
 //! A preallocated qcow2 volume is, as in oVirt, an ordinary image in a file that is long enough for all of its clusters.
 //! QEMU always takes the first free cluster, so it fills the reserved blocks before it extends the file.
@@ -20,6 +20,17 @@ pub fn preallocated_qcow2_bytes(virtual_bytes: u64) -> u64 {
 
 fn piece(from: u64, end: u64) -> Vec<u8> {
     vec![0; usize::try_from((end - from).min(PIECE_BYTES)).unwrap_or(0)]
+}
+
+/// Extends a file to at least `bytes`, and allocates only its last block. Never truncates, however late it takes effect.
+pub fn extend_sparse<F: DomainFile>(file: &F, bytes: u64) -> Result<(), StorageError> {
+    let present = file.stat()?.bytes;
+    let last = bytes.saturating_sub(DIRECT_ALIGNMENT as u64).max(present);
+    if present >= bytes || file.grow(last..bytes)? || file.stat()?.bytes >= bytes {
+        return Ok(());
+    }
+    // Without `fallocate` only a write extends a file and cannot cut it. Fencing keeps it from landing on guest data.
+    file.write_at(&[0], bytes - 1)
 }
 
 /// Extends a file to at least `bytes` and reserves the new blocks. Never truncates. Returns `false` if cancelled.

@@ -29,6 +29,7 @@ use crate::driver::DomainFile;
 use crate::driver::chain;
 use crate::order::CancelFlag;
 use crate::volume::VOLUME_BYTES_MAX;
+use crate::volume::extend_sparse;
 
 /// The header's first sector, which a disk writes atomically.
 pub(super) const SECTOR_BYTES: usize = 512;
@@ -194,7 +195,7 @@ impl Plan {
     /// Writes the new tables and their refcounts. Nothing refers to them yet.
     fn write_new<F: DomainFile>(&self, file: &F, header: &Header) -> Result<(), Qcow2Error> {
         let cluster_bytes = header.cluster_bytes();
-        file.extend_to(self.end * cluster_bytes)?;
+        extend_sparse(file, self.end * cluster_bytes)?;
         let image = FileImage::new(file)?;
         let old_bytes = u64::from(header.l1_entries) * 8;
         let mut at = 0;

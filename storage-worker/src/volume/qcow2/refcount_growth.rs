@@ -20,8 +20,8 @@ use super::grow::write_header;
 use super::header::REFCOUNT_TABLE_BYTES_MAX;
 use super::image::read_bytes;
 use super::refcounts::set_refcount;
-use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::DomainFile;
+use crate::volume::extend_sparse;
 
 /// The refcounts of an image in place.
 #[derive(Debug)]
@@ -116,7 +116,7 @@ impl RefcountGrowth {
     }
 
     fn apply<F: DomainFile>(&mut self, file: &F, plan: &Plan, first: u64) -> Result<u64, Qcow2Error> {
-        lengthen(file, plan.end * self.header.cluster_bytes())?;
+        extend_sparse(file, plan.end * self.header.cluster_bytes())?;
         let added = first..first + plan.table_clusters + plan.missing.len() as u64;
         if !added.is_empty() {
             self.add(file, plan, &added)?;
@@ -176,17 +176,4 @@ impl RefcountGrowth {
         }
         Ok(())
     }
-}
-
-/// Extends the file to at least `bytes`, if possible with a call that cannot truncate, however late it takes effect.
-fn lengthen<F: DomainFile>(file: &F, bytes: u64) -> Result<(), Qcow2Error> {
-    let present = file.stat()?.bytes;
-    if present >= bytes {
-        return Ok(());
-    }
-    let last = bytes.saturating_sub(DIRECT_ALIGNMENT as u64).max(present);
-    if !file.grow(last..bytes)? {
-        file.extend_to(bytes)?;
-    }
-    Ok(())
 }
