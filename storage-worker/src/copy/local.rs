@@ -61,8 +61,11 @@ pub async fn copy_file<F: DomainFile>(
     let CopyOptions { verification, may_share_blocks, threads } = options;
     // The hole map is only accurate for synced data.
     source.sync().map_err(CopyError::Source)?;
-    let bytes = source.stat().map_err(CopyError::Source)?.bytes;
+    let stat = source.stat().map_err(CopyError::Source)?;
+    let bytes = stat.bytes;
     let data_total = data_bytes(source.as_ref(), || (ports.progress)(0, bytes)).map_err(CopyError::Source)?;
+    // Without a hole map the whole file counts as data, and reserving that would fill the target's holes.
+    let reserves_runs = data_total <= stat.allocated_bytes.saturating_add(UNIT_BYTES as u64);
     // Writes that extend a file are serialized, so set the size first.
     target.extend_to(bytes).map_err(|error| CopyError::target(error, data_total))?;
     if may_share_blocks && ports.done.is_none() && share_blocks(source.as_ref(), target.as_ref(), bytes, ports)? {
@@ -97,8 +100,10 @@ pub async fn copy_file<F: DomainFile>(
             if ports.cancel.is_set() {
                 return Err(CopyError::Cancelled);
             }
-            let unit =
-                units.next(|run| target.allocate(run.clone()).map_err(|error| CopyError::target(error, missing)));
+            let unit = units.next(|run| match reserves_runs {
+                true => target.allocate(run.clone()).map_err(|error| CopyError::target(error, missing)),
+                false => Ok(()),
+            });
             let Some(unit) = unit? else { break };
             let (source, target) = (source.clone(), (!on_server).then(|| target.clone()));
             pipeline.push(move || copy_unit(source.as_ref(), target.as_deref(), unit, hashing));

@@ -129,8 +129,8 @@ async fn receive_volumes<D: DomainDriver>(
         let (written, watched) = watch::channel(0);
         let watched_progress = |done, bytes| {
             progress(done, bytes);
-            // A stream that announces no size has no reservation.
-            if bytes == 0 {
+            // A stream that announces no size has no reservation, and that of a pull comes from the catalog.
+            if bytes == 0 || !(is_import || spec.preallocated) {
                 written.send_replace(done);
             }
         };

@@ -10,6 +10,7 @@ use super::chain_sources::Sources;
 use super::classify_error::OrderError;
 use super::classify_error::refused;
 use super::classify_error::require_size;
+use super::free_space::require_room;
 use super::journal::Journal;
 use super::journal::stamp_of;
 use super::merge::format_name;
@@ -178,6 +179,9 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         let mut made = BuiltVolumes::durable(Vec::new());
         let resumed = self.order.resume.as_ref();
         let stamp = stamp_of(self.sources.into_iter().flat_map(Sources::stats), resumed)?;
+        if let Some(sources) = self.sources.filter(|_| resumed.is_none_or(|point| point.volumes().next().is_none())) {
+            require_room(self.domain.driver(), sources.copied_bytes(self.order)).await?;
+        }
         let mut journal = Journal::begin(self.attempt, &self.order.placement, resumed, Some(stamp), self.ports).await?;
         for (index, (spec, layer)) in self.order.placement.volumes.iter().zip(&self.order.layers).enumerate() {
             if let Some(report) = journal.finished(spec) {

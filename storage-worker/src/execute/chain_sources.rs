@@ -118,6 +118,19 @@ impl<'o, F: DomainFile> Sources<'o, F> {
         self.files.iter().flatten().map(|open| &open.stat)
     }
 
+    /// The space that the order's copies need, estimated as the cluster does but from the files.
+    pub fn copied_bytes(&self, order: &BuildChain) -> u64 {
+        let allocated = |volume: &Uuid| self.get(*volume).map_or(0, |(_, open)| open.stat.allocated_bytes);
+        let bytes = |(spec, layer): (&VolumeSpec, &LayerSource)| match layer {
+            LayerSource::Link | LayerSource::Fresh => 0,
+            LayerSource::Bytes { volume } => allocated(volume),
+            LayerSource::Flatten { volumes } => {
+                volumes.iter().map(allocated).fold(0, u64::saturating_add).min(spec.virtual_bytes.unwrap_or(u64::MAX))
+            }
+        };
+        order.placement.volumes.iter().zip(&order.layers).map(bytes).fold(0, u64::saturating_add)
+    }
+
     pub fn position(&self, volume: Uuid) -> Result<usize, OrderError> {
         position(self.chain, volume)
     }

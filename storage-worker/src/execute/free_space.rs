@@ -1,8 +1,10 @@
-//! Stops an import that has no reservation before it fills its domain, because a full domain pauses the guests on it.
+//! Stops a copy before it fills its domain, because a full domain pauses the guests on it. The cluster's reservation is
+//! not enough: an import may have none, and the catalog can miss what a guest wrote.
 
 use super::classify_error::OrderError;
 use super::classify_error::refused;
 use crate::driver::DomainDriver;
+use crate::order::Refusal;
 use sdm_proto::reason::Reason;
 use tokio::sync::watch;
 
@@ -11,6 +13,24 @@ const FLOOR_PERCENT: u64 = 1;
 
 /// Progress between two checks. On NFS, each check is a round trip.
 const CHECK_BYTES: u64 = 8 << 20;
+
+const HINT: &str = "free some space on the target, or choose another domain";
+
+/// Refuses a copy whose sources take more space than is free now.
+pub(super) async fn require_room(driver: &impl DomainDriver, needed: u64) -> Result<(), OrderError> {
+    if needed == 0 {
+        return Ok(());
+    }
+    // If the storage fails, the writes report it.
+    let Ok(space) = driver.space().await else { return Ok(()) };
+    if space.total_bytes == 0 || needed <= space.free_bytes {
+        return Ok(());
+    }
+    let (free, missing) = (space.free_bytes, needed - space.free_bytes);
+    let message = format!("the target lacks {missing} bytes: {needed} bytes are needed and {free} bytes are free");
+    let (hint, missing_bytes) = (HINT.to_owned(), Some(missing));
+    Err(OrderError::Refused(Refusal { code: Reason::NoSpace, message, hint, missing_bytes }))
+}
 
 /// Checks the free space as `written` advances, and completes when too little is left.
 pub(super) async fn keep_free(driver: &impl DomainDriver, mut written: watch::Receiver<u64>) -> OrderError {
@@ -26,7 +46,7 @@ pub(super) async fn keep_free(driver: &impl DomainDriver, mut written: watch::Re
                  must stay free",
                 space.free_bytes
             );
-            return refused(Reason::NoSpace, message, "free some space on the target, or choose another domain");
+            return refused(Reason::NoSpace, message, HINT);
         }
     }
     std::future::pending().await

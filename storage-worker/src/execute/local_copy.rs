@@ -4,6 +4,7 @@ use super::build::ProgressTracker;
 use super::build::report;
 use super::chain::BuiltVolumes;
 use super::classify_error::OrderError;
+use super::free_space::require_room;
 use super::journal::Journal;
 use super::journal::stamp_of;
 use super::properties::reserve_qcow2;
@@ -38,6 +39,10 @@ pub(crate) async fn copy_placement<S: Storage>(
     }
     let stats = sources.iter().map(|file| file.stat()).collect::<Result<Vec<_>, _>>()?;
     let stamp = stamp_of(&stats, resumed)?;
+    if resumed.is_none_or(|point| point.volumes().next().is_none()) {
+        require_room(domain.driver(), stats.iter().map(|stat| stat.allocated_bytes).fold(0, u64::saturating_add))
+            .await?;
+    }
     let attempt = Attempt::begin(domain, placement).await?;
     let copied = async {
         let mut journal = Journal::begin(&attempt, placement, resumed, Some(stamp), ports).await?;
