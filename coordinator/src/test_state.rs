@@ -177,6 +177,7 @@ impl Sample {
             sequence: self.index,
             seen_ms: 0,
             ownership: None,
+            mount: None,
         };
         let items = vec![DomainReport { domain: self.domain(domain).id, sight }];
         self.apply(Command::ReportDomains { session: self.session(label), items });

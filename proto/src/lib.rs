@@ -9,6 +9,7 @@
 //! - `limits`: sizes and timeouts that several crates must agree on.
 //! - `digest`: the checksum of volumes.
 //! - `ovirt`: disk types, and the images that an attach adopts.
+//! - `storage`: mounts, and the features of storage.
 //! - `failpoint`: fault injection for tests.
 //!
 //! With the feature `grpc`:
@@ -49,6 +50,7 @@ pub mod request_id;
 pub mod runtime;
 #[cfg(feature = "grpc")]
 mod secret;
+pub mod storage;
 pub mod text;
 #[cfg(feature = "grpc")]
 pub mod tls;

@@ -481,6 +481,8 @@ pub enum Reason {
     LockWaitOver,
     /// The session's lock request timed out and was not granted.
     LockWaitTimeout,
+    /// A disk was detached, but its host could not test whether a process still writes it.
+    LocksNotTested,
     /// The member has lost its Raft log and must be replaced.
     LogGone,
     /// The member's Raft log or snapshots are unreadable, corrupt or of an unsupported version.
@@ -509,6 +511,14 @@ pub enum Reason {
     MemberUnreachable,
     /// A volume's oVirt metadata (.meta) file is missing or differs from the catalog.
     MetadataWrong,
+    /// A host has a `hard` NFS mount of a domain with SANLock, so losing the server can reset the host.
+    MountHard,
+    /// A host mounts the domain with `nolock` or `local_lock`, so other hosts do not see QEMU's image locks.
+    MountLocalLocks,
+    /// The host has mounted the domain read-only.
+    MountReadOnly,
+    /// A host mounts the domain with an option that can lose or corrupt data.
+    MountUnsafe,
     /// A snapshot needs an explicit name when `--request-id` is given.
     NameMissing,
     /// The revert would delete newer snapshots, and the request does not allow that.
@@ -589,10 +599,18 @@ pub enum Reason {
     NoCommonWorker,
     /// The domain has no catalog of its disks because sdm did not detach it.
     NoDomainCatalog,
+    /// The probe found that the storage cannot reserve blocks, so preallocation writes zeros.
+    NoFallocate,
+    /// The probe found that the storage has no hard links, which snapshots and linked clones need.
+    NoHardLinks,
     /// A worker connected, but sent no hello message in time.
     NoHello,
+    /// The probe found that the storage does not report holes, so copies read them.
+    NoHoleMap,
     /// The request needs a live worker, and there is none.
     NoLiveWorker,
+    /// The probe found that file locks do not work on the storage.
+    NoLocks,
     /// The directory is not a member's data directory.
     NoMember,
     /// The data directory is empty, and neither `--bootstrap` nor `--join` was given.
@@ -789,6 +807,8 @@ pub enum Reason {
     StorageHangs,
     /// The file system lacks a feature that the operation needs.
     StorageUnsupported,
+    /// The probe found that the storage is in memory.
+    StorageVolatile,
     /// The messages of a data stream are out of order, overlapping or too large.
     StreamInvalid,
     /// The transfer has to restart, but its source cannot be read again.

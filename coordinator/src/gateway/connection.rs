@@ -40,6 +40,7 @@ use sdm_state::Reply;
 use sdm_state::assignments::Assignment;
 use sdm_state::command::SessionRef;
 use sdm_state::feature_level::JOB_CONTROL_LEVEL;
+use sdm_state::feature_level::PROBE_LEVEL;
 use sdm_state::tables::workers::DomainProbe;
 use sdm_state::tables::workers::DomainReport;
 use std::collections::BTreeMap;
@@ -116,6 +117,8 @@ pub(super) struct Connection {
     pings: usize,
     /// The latest domain probes that are not proposed yet, and whether a proposal is in flight.
     domains: BTreeMap<DomainId, DomainProbe>,
+    /// The latest probes whose mounts the feature level does not allow yet.
+    deferred_domains: BTreeMap<DomainId, DomainProbe>,
     reporting_domains: bool,
     lockspaces: LockspaceQueue,
     /// Set until the cluster has been told that this worker cannot pause or limit jobs.
@@ -170,6 +173,7 @@ impl Connection {
             reports: ReportQueue::default(),
             pings: 0,
             domains: BTreeMap::new(),
+            deferred_domains: BTreeMap::new(),
             reporting_domains: false,
             lockspaces: LockspaceQueue::default(),
             is_unreported_old: !obeys_limits,
@@ -365,10 +369,15 @@ impl Connection {
     /// Proposes the latest probe of each domain, one proposal at a time. Probes that the state already shows are
     /// skipped, because a worker repeats all of them when it changes members.
     fn begin_domains(&mut self) {
-        if self.reporting_domains || self.domains.is_empty() {
+        if self.reporting_domains || (self.domains.is_empty() && self.deferred_domains.is_empty()) {
             return;
         }
         let view = self.core.view();
+        let stores_mounts = view.state.meta.feature_level >= PROBE_LEVEL;
+        if self.deferred_domains.len() > DOMAINS_MAX {
+            self.deferred_domains.retain(|domain, _| view.state.domains.contains(domain));
+        }
+        reports::defer_mounts(stores_mounts, &mut self.domains, &mut self.deferred_domains);
         let known = view.state.workers.get(&self.worker).map(|worker| &worker.domains);
         // The state sets `seen_ms` itself.
         let is_known = |known: &DomainProbe, sight: &DomainProbe| {

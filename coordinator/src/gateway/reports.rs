@@ -2,6 +2,7 @@
 //! would repeat a refused report forever.
 
 use super::catalog_findings::mark_changed_disks_illegal;
+use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::limits;
 use sdm_proto::ownership::Ownership;
@@ -19,6 +20,7 @@ use sdm_state::tables::work::Report;
 use sdm_state::tables::work::VolumeResult;
 use sdm_state::tables::workers::DomainProbe;
 use sdm_state::tables::workers::DomainReport;
+use std::collections::BTreeMap;
 
 /// Longest text that is kept of a report, in bytes: it is written to every member's log.
 const TEXT_BYTES_MAX: usize = 2048;
@@ -146,8 +148,31 @@ pub(super) fn domain(message: v1::DomainReport) -> Result<DomainReport, BadRepor
         file_system: cut_to(ITEM_BYTES_MAX, message.file_system_id),
         sequence: message.sequence,
         seen_ms: 0,
+        mount: message.mount.filter(|_| message.reachable).map(|mount| Box::new(mount.into())),
     };
     Ok(DomainReport { domain, sight })
+}
+
+/// While the state stores no mounts, takes them out of the `pending` probes and keeps the whole probes in `deferred`.
+/// Afterwards it makes those pending again, because a worker reports only changes.
+pub(super) fn defer_mounts(
+    stores_mounts: bool,
+    pending: &mut BTreeMap<DomainId, DomainProbe>,
+    deferred: &mut BTreeMap<DomainId, DomainProbe>,
+) {
+    if stores_mounts {
+        for (domain, sight) in std::mem::take(deferred) {
+            if pending.get(&domain).is_none_or(|later| later.sequence <= sight.sequence) {
+                pending.insert(domain, sight);
+            }
+        }
+        return;
+    }
+    // The state ignores a deferred probe that a later one has replaced.
+    for (domain, sight) in pending.iter_mut().filter(|(_, sight)| sight.mount.is_some()) {
+        deferred.insert(*domain, sight.clone());
+        sight.mount = None;
+    }
 }
 
 fn volume(result: v1::VolumeResult) -> Result<VolumeResult, BadReport> {
@@ -320,6 +345,7 @@ mod tests {
         let id = DomainId::derive("test", &[]);
         let seen = |reachable, reason: &str, message: &str| {
             let report = v1::DomainReport {
+                mount: None,
                 domain_id: id.to_string(),
                 reachable,
                 reason: reason.into(),

@@ -41,6 +41,7 @@ pub(crate) fn domain(state: &State, domain: &Domain, totals: &DomainTotals, now_
         maintenance: maintenance(domain),
         projection_pending: domain.describing.is_some(),
         sanlock: leases::enabled(state, domain.id).map(|lockspace| super::leases::lockspace(state, lockspace)),
+        storage: None,
     }
 }
 

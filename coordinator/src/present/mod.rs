@@ -3,6 +3,7 @@
 //!
 //! - `attachment`, `disk`, `domain`, `event`, `garbage`, `job`, `lock`, `transaction`, `volume`, `worker`: one kind of row each.
 //! - `leases`: sanlock's lockspaces and leases.
+//! - `storage`: a domain's probe and mounts, and the warnings about them.
 //! - `dry_run`: the plan of an operation that was not started.
 //! - `phase_text`: one sentence on what a transaction is doing.
 //! - `next_action`: who must act next on an open transaction, and the commands that help.
@@ -18,6 +19,7 @@ pub(crate) mod leases;
 mod lock;
 mod next_action;
 mod phase_text;
+mod storage;
 mod transaction;
 mod volume;
 mod worker;
@@ -41,6 +43,9 @@ pub(crate) use lock::state_word as lock_state;
 pub(crate) use next_action::abort_deferral;
 pub(crate) use next_action::next_action;
 pub(crate) use next_action::next_commands;
+pub(crate) use storage::detach_warning;
+pub(crate) use storage::storage;
+pub(crate) use storage::unsafe_mounts;
 pub(crate) use transaction::current_work;
 pub(crate) use transaction::transaction;
 pub(crate) use transaction::without_history;

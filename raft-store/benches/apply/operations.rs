@@ -121,6 +121,7 @@ impl Operations {
             sequence: 1,
             seen_ms: 0,
             ownership: None,
+            mount: None,
         };
         let items = self.domains.iter().map(|domain| DomainReport { domain: *domain, sight: sight(domain) }).collect();
         self.timed("domains", Command::ReportDomains { session: self.worker, items });

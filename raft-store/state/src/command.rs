@@ -21,7 +21,9 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PoolId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::ids::WorkerId;
 use sdm_proto::names::Name;
+use sdm_proto::storage::StorageProbe;
 use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
@@ -116,6 +118,8 @@ pub enum Command {
     Collect { garbage: Vec<Token> },
     /// Records what an audit of a domain found.
     RecordAudit { domain: DomainId, outcome: AuditOutcome },
+    /// Records what a worker's probe found out about a domain's storage.
+    RecordProbe { domain: DomainId, worker: WorkerId, probe: Box<StorageProbe> },
     /// A step in reconciling a restored cluster with its storage.
     Reconcile(Reconcile),
     /// Records the sizes that a worker found for leaves that guests write or have written.
@@ -277,6 +281,7 @@ impl Command {
             Self::RetryTxn { .. } => "retry-txn",
             Self::Collect { .. } => "collect",
             Self::RecordAudit { .. } => "record-audit",
+            Self::RecordProbe { .. } => "record-probe",
             Self::Reconcile(_) => "reconcile",
             Self::RecordMeasurements { .. } => "record-measurements",
             Self::ReportOldWorker { .. } => "report-old-worker",

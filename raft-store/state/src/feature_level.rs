@@ -27,6 +27,9 @@ pub const AUDIT_LEVEL: u32 = 8;
 /// The level from which the state records certificates and join tokens.
 pub const CERTIFICATE_LEVEL: u32 = 8;
 
+/// The level from which the state records mounts and storage probes.
+pub const PROBE_LEVEL: u32 = 8;
+
 /// The level from which volumes record a block digest.
 pub const DIGEST_LEVEL: u32 = 8;
 
@@ -91,6 +94,7 @@ impl Command {
             Self::Begin(begin) if begin.spec.adoption().is_some() => OVIRT_LEVEL,
             Self::ReportAttempt { report: Report::Images(_), .. } => OVIRT_LEVEL,
             Self::RecordAudit { .. } => AUDIT_LEVEL,
+            Self::RecordProbe { .. } => PROBE_LEVEL,
             Self::Begin(begin) if matches!(begin.spec, Spec::ChangeSetting { .. }) => SETTINGS_LEVEL,
             Self::Certificates(_) => CERTIFICATE_LEVEL,
             Self::ReportOldWorker { .. } => JOB_CONTROL_LEVEL,

@@ -129,6 +129,7 @@ fn put_domain(state: &mut State, number: u64) -> Result<DomainId, FillError> {
         adopted_epoch: None,
         last_audit: None,
         from_ovirt: false,
+        last_probe: None,
         state: DomainState::Active,
         describing: None,
         retention_ms: None,

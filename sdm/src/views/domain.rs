@@ -5,6 +5,7 @@ use super::job::limit_text;
 use super::list::Fields;
 use super::list::Row;
 use super::sanlock::LockspaceView;
+use super::storage::StorageView;
 use crate::output::age_text;
 use crate::output::bytes_text;
 use crate::output::or_dash;
@@ -56,6 +57,8 @@ pub struct DomainView {
     pub limit_bytes_per_second: Option<u64>,
     /// Null unless the domain uses SANLock.
     pub sanlock: Option<LockspaceView>,
+    /// Null in lists, and if the member is too old.
+    pub storage: Option<StorageView>,
 }
 
 #[derive(Serialize)]
@@ -100,6 +103,7 @@ impl From<v1::Domain> for DomainView {
             retention_is_own: domain.retention_is_own,
             limit_bytes_per_second: limit_of(domain.limit_bytes_per_second),
             sanlock: domain.sanlock.map(LockspaceView::from),
+            storage: domain.storage.map(Into::into),
         }
     }
 }
@@ -190,6 +194,7 @@ impl Fields for DomainView {
             ("created by", format!("txn {}", self.created_by)),
         ];
         fields.extend(self.sanlock.as_ref().map_or_else(|| vec![("sanlock", "off".to_owned())], LockspaceView::fields));
+        fields.extend(self.storage.iter().flat_map(|storage| storage.fields(&self.name)));
         fields
     }
 }

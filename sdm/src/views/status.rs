@@ -61,10 +61,10 @@ pub struct StatusView {
 /// A failed health check, or a notice.
 #[derive(Serialize)]
 pub struct CheckView {
-    code: String,
+    pub(super) code: String,
     severity: String,
-    message: String,
-    hint: String,
+    pub(super) message: String,
+    pub(super) hint: String,
 }
 
 #[derive(Serialize, Default)]

@@ -88,6 +88,7 @@ fn done_of(order: &Order, done: order::Done) -> wire::Done {
         }
         order::Done::DomainCreated(_)
         | order::Done::DomainProbed(_)
+        | order::Done::StorageProbed(_)
         | order::Done::Inspected(_)
         | order::Done::Adopted
         | order::Done::Projected

@@ -14,6 +14,7 @@
 //! - `attempt`, `write_meta`, `delete`: create, describe and delete a placement.
 //! - `lease_files`, `template`, `handback`: sanlock's files; a template's files in its clones; `images/` for oVirt.
 //! - `open`, `inspect`, `check`, `ownership_check`, `measure`, `catalog_comparison`: read and check a domain.
+//! - `probe`: tests the features of its storage.
 //! - `metadata`, `location`, `volume_metadata`, `identity`, `placement_mark`, `stored_catalog`, `names`: file formats.
 //! - `small_file`, `atomic_replace`, `new_files`, `error`: shared helpers.
 
@@ -45,6 +46,7 @@ mod ovirt_image;
 mod ovirt_survey;
 mod ownership_check;
 mod placement_mark;
+mod probe;
 mod rename;
 mod small_file;
 mod stored_catalog;
@@ -78,6 +80,7 @@ pub use names::InvalidDotName;
 pub use open::Domain;
 pub use ovirt_survey::adopt_images;
 pub use placement_mark::PlacementMark;
+pub use probe::probe_storage;
 pub use rename::rename_domain;
 pub use volume_metadata::InvalidVolumeMetadata;
 pub use volume_metadata::Legality;

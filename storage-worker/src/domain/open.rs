@@ -6,6 +6,7 @@ use uuid::Uuid;
 
 use crate::driver::DomainDriver;
 use crate::driver::EntryPath;
+use crate::driver::Mount;
 use crate::driver::Storage;
 use crate::driver::StorageError;
 use crate::driver::StorageErrorKind;
@@ -126,7 +127,18 @@ impl<D: DomainDriver> Domain<D> {
     }
 
     pub async fn report(&self) -> Result<DomainReport, DomainError> {
-        report(&self.driver).await
+        Ok(DomainReport { mount: self.mount().await.ok(), ..report(&self.driver).await? })
+    }
+
+    /// The mount of the domain's path.
+    pub(super) async fn mount(&self) -> Result<Mount, StorageError> {
+        let mut mount = self.driver.mount().await?;
+        let own = self.root.domain.to_string();
+        mount.remote_path = mount.remote_path.map(|path| {
+            let parent = path.strip_suffix(&own).unwrap_or(&path);
+            parent.strip_suffix('/').filter(|parent| !parent.ends_with(':')).unwrap_or(parent).to_owned()
+        });
+        Ok(mount)
     }
 
     pub(crate) fn image(&self, name: &str) -> Result<EntryPath, DomainError> {
@@ -148,6 +160,7 @@ pub(super) async fn report<D: DomainDriver>(driver: &D) -> Result<DomainReport, 
         file_system: space.file_system,
         block_bytes: space.block_bytes,
         ownership: driver.ownership().map(|ownership| ownership.files),
+        mount: None,
     })
 }
 

@@ -436,7 +436,7 @@ impl DomainDriver for FileDriver {
     }
 
     async fn mount(&self) -> Result<Mount, StorageError> {
-        Mount::of(self.root.as_fd()).map_err(|error| StorageError::new("stat", &self.display, error))
+        super::mount::mount_of(self.root.as_fd()).map_err(|error| StorageError::new("stat", &self.display, error))
     }
 
     fn ownership(&self) -> Option<DomainOwnership> {

@@ -7,11 +7,15 @@ use std::io;
 use std::ops::Range;
 use std::os::fd::AsFd;
 use std::os::fd::OwnedFd;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering;
 
 use rustix::fs::Advice;
+use rustix::fs::AtFlags;
 use rustix::fs::FallocateFlags;
 use rustix::fs::FlockOperation;
 use rustix::fs::SeekFrom;
+use rustix::fs::StatxFlags;
 use rustix::io::Errno;
 use sdm_proto::runtime::sync_check::check_file_system;
 
@@ -38,6 +42,8 @@ pub struct FileHandle {
     caching: Caching,
     /// The user that opened the file. NFS checks some calls on an open file against the ids of the calling thread.
     user: User,
+    /// The file is known to hold no data.
+    is_empty: AtomicBool,
 }
 
 /// The size limit for one direct read into a temporary buffer.
@@ -45,7 +51,7 @@ const PAST_CACHE_BYTES: usize = 256 << 10;
 
 impl FileHandle {
     pub(super) fn new(name: String, buffered: OwnedFd, direct: Option<OwnedFd>, caching: Caching, user: User) -> Self {
-        Self { name, buffered, direct, caching, user }
+        Self { name, buffered, direct, caching, user, is_empty: AtomicBool::new(false) }
     }
 
     fn call<T>(
@@ -283,7 +289,7 @@ impl DomainFile for FileHandle {
 
     fn next_data(&self, offset: u64) -> Result<Option<Range<u64>>, StorageError> {
         let bytes = self.stat()?.bytes;
-        if offset >= bytes {
+        if offset >= bytes || self.is_empty.load(Ordering::Relaxed) {
             return Ok(None);
         }
         let seek = |to| self.call("storage.seek", || rustix::fs::seek(&self.buffered, to));
@@ -298,6 +304,16 @@ impl DomainFile for FileHandle {
         };
         let end = seek(SeekFrom::Hole(start))?;
         Ok(Some(start..end.min(bytes).max(start)).filter(|range| !range.is_empty()))
+    }
+
+    fn trust_block_count(&self) -> Result<(), StorageError> {
+        // An NFS client must ask the server, and not answer from its attribute cache.
+        let how = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
+        let found =
+            self.call("storage.stat", || rustix::fs::statx(&self.buffered, "", how, StatxFlags::BASIC_STATS))?;
+        let is_counted = found.stx_mask & StatxFlags::BLOCKS.bits() != 0;
+        self.is_empty.store(is_counted && found.stx_blocks == 0, Ordering::Relaxed);
+        Ok(())
     }
 
     fn probe_block_bytes(&self) -> Result<Option<u32>, StorageError> {

@@ -62,8 +62,8 @@ pub use image_lock::is_open_as_image;
 pub use image_lock::lock_against_writers;
 pub use lock_holders::holders;
 pub use lock_holders::holders_text;
-pub use mount::Mount;
 pub use ownership::DomainOwnership;
+pub use sdm_proto::storage::Mount;
 pub use simulated::SimulatedDriver;
 pub use simulated::SimulatedFile;
 pub use simulated::SimulatedStorage;
@@ -194,6 +194,11 @@ pub trait DomainFile: Send + Sync + 'static {
 
     /// The first run of data at or after `offset`; `None` when only a hole follows. Sync the file before asking.
     fn next_data(&self, offset: u64) -> Result<Option<Range<u64>>, StorageError>;
+
+    /// Makes `next_data` find no data if the storage now counts no blocks for the file. Only for a file that nobody writes.
+    fn trust_block_count(&self) -> Result<(), StorageError> {
+        Ok(())
+    }
 
     /// Finds the smallest block that direct writes may have, 512 or 4096, by writing zeros over the file's beginning:
     /// only for a new file. `None` where the file system has no direct I/O.
@@ -336,7 +341,7 @@ pub struct EntryStat {
     pub allocated_bytes: u64,
     /// The number of hard links.
     pub links: u64,
-    /// The modification time in nanoseconds, modulo 2^64. Compare it only for equality.
+    /// The modification time in nanoseconds, modulo 2^64. Compare it only with times of the same storage.
     pub modified: u64,
     pub ownership: Ownership,
 }

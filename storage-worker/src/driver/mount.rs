@@ -6,60 +6,34 @@ use std::os::fd::AsRawFd;
 use std::os::fd::BorrowedFd;
 use std::path::Path;
 
-/// How this host has mounted a file system.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Mount {
-    /// The kernel's name for the type, such as `ext4` or `fuse.glusterfs`. Every NFS version is `nfs`.
-    pub file_system: String,
-    /// The options of the mount point, followed by those of the file system.
-    pub options: Vec<String>,
-    pub read_only: bool,
-    /// On NFS, where the server keeps the driver's root: `server:/export/dir`.
-    pub remote_path: Option<String>,
+use sdm_proto::storage::Mount;
+
+/// Reads only `/proc`, so it returns even if the storage hangs.
+pub(super) fn mount_of(file: BorrowedFd<'_>) -> io::Result<Mount> {
+    let path = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
+    parse(&mount_line(file)?, &path).ok_or_else(|| io::Error::other("the mount table has an unknown format"))
 }
 
-impl Mount {
-    pub fn is_nfs(&self) -> bool {
-        self.file_system == "nfs"
-    }
-
-    /// Such as `3` or `4.2`.
-    pub fn nfs_version(&self) -> Option<&str> {
-        self.option("vers").filter(|_| self.is_nfs())
-    }
-
-    /// The value of the option `name=value`.
-    pub fn option(&self, name: &str) -> Option<&str> {
-        self.options.iter().find_map(|option| option.strip_prefix(name)?.strip_prefix('='))
-    }
-
-    /// Reads only `/proc`, so it returns even if the storage hangs.
-    pub(super) fn of(file: BorrowedFd<'_>) -> io::Result<Self> {
-        let path = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
-        Self::parse(&mount_line(file)?, &path).ok_or_else(|| io::Error::other("the mount table has an unknown format"))
-    }
-
-    fn parse(line: &str, path: &Path) -> Option<Self> {
-        let (mount, file_system) = line.split_once(" - ")?;
-        let (mut mount, mut file_system) = (mount.split(' ').skip(4), file_system.split(' '));
-        let (mount_point, mount_options) = (unescape(mount.next()?), mount.next()?);
-        let (kind, source, own_options) = (file_system.next()?, unescape(file_system.next()?), file_system.next()?);
-        let kind = if kind == "nfs4" { "nfs" } else { kind };
-        let mut options: Vec<String> = mount_options.split(',').chain(own_options.split(',')).map(unescape).collect();
-        // Each list starts with `rw` or `ro`, and either one can make the mount read-only.
-        let read_only = options.iter().any(|option| option == "ro");
-        options.retain(|option| option != "ro" && option != "rw");
-        options.insert(0, if read_only { "ro" } else { "rw" }.to_owned());
-        // The source of a bind mount on NFS already includes the bound directory.
-        let remote_path = path.strip_prefix(&mount_point).ok().filter(|_| kind == "nfs").map(|rest| {
-            if rest.as_os_str().is_empty() {
-                source
-            } else {
-                format!("{}/{}", source.trim_end_matches('/'), rest.display())
-            }
-        });
-        Some(Self { file_system: kind.to_owned(), options, read_only, remote_path })
-    }
+fn parse(line: &str, path: &Path) -> Option<Mount> {
+    let (mount, file_system) = line.split_once(" - ")?;
+    let (mut mount, mut file_system) = (mount.split(' ').skip(4), file_system.split(' '));
+    let (mount_point, mount_options) = (unescape(mount.next()?), mount.next()?);
+    let (kind, source, own_options) = (file_system.next()?, unescape(file_system.next()?), file_system.next()?);
+    let kind = if kind == "nfs4" { "nfs" } else { kind };
+    let mut options: Vec<String> = mount_options.split(',').chain(own_options.split(',')).map(unescape).collect();
+    // Each list starts with `rw` or `ro`, and either one can make the mount read-only.
+    let read_only = options.iter().any(|option| option == "ro");
+    options.retain(|option| option != "ro" && option != "rw");
+    options.insert(0, if read_only { "ro" } else { "rw" }.to_owned());
+    // The source of a bind mount on NFS already includes the bound directory.
+    let remote_path = path.strip_prefix(&mount_point).ok().filter(|_| kind == "nfs").map(|rest| {
+        if rest.as_os_str().is_empty() {
+            source
+        } else {
+            format!("{}/{}", source.trim_end_matches('/'), rest.display())
+        }
+    });
+    Some(Mount { file_system: kind.to_owned(), options, read_only, remote_path })
 }
 
 /// The line of `/proc/self/mountinfo` for the file's mount.
@@ -76,7 +50,7 @@ pub(super) fn mount_line(file: BorrowedFd<'_>) -> io::Result<String> {
 /// through the client.
 pub(super) fn server_of(file: BorrowedFd<'_>) -> Option<String> {
     rustix::fs::fstatfs(file).ok().filter(|found| found.f_type == rustix::fs::NFS_SUPER_MAGIC)?;
-    let mount = Mount::of(file).ok().filter(|mount| mount.nfs_version() == Some("4.2"))?;
+    let mount = mount_of(file).ok().filter(|mount| mount.nfs_version() == Some("4.2"))?;
     mount.option("addr").map(str::to_owned)
 }
 
@@ -94,17 +68,17 @@ mod tests {
     #[test]
     fn nfs_mount_has_a_version_and_a_remote_path() {
         let line = r"31 1 0:41 / /mnt/my\040nfs rw,relatime shared:5 - nfs4 nas:/a/ rw,vers=4.2,clientaddr=192.0.2.2,addr=192.0.2.1";
-        let mount = Mount::parse(line, Path::new("/mnt/my nfs/d1")).expect("a mount");
+        let mount = parse(line, Path::new("/mnt/my nfs/d1")).expect("a mount");
         assert_eq!((mount.nfs_version(), mount.option("addr")), (Some("4.2"), Some("192.0.2.1")));
         assert_eq!((mount.remote_path.as_deref(), mount.read_only), (Some("nas:/a/d1"), false));
-        let mount = Mount::parse("32 1 0:42 / /b rw - nfs nas:/ rw,vers=3", Path::new("/b")).expect("a mount");
+        let mount = parse("32 1 0:42 / /b rw - nfs nas:/ rw,vers=3", Path::new("/b")).expect("a mount");
         assert_eq!((mount.nfs_version(), mount.remote_path.as_deref()), (Some("3"), Some("nas:/")));
     }
 
     #[test]
     fn either_list_of_options_makes_a_mount_read_only() {
         for line in ["9 1 8:1 /x /b ro,noatime - ext4 /dev/a rw", "9 1 8:1 / /b rw,noatime - ext4 /dev/a ro"] {
-            let mount = Mount::parse(line, Path::new("/b")).expect("a mount");
+            let mount = parse(line, Path::new("/b")).expect("a mount");
             assert_eq!(
                 (mount.read_only, mount.options.join(","), mount.remote_path),
                 (true, "ro,noatime".into(), None)

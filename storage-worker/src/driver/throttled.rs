@@ -222,6 +222,10 @@ impl<F: DomainFile> DomainFile for Throttled<F> {
         self.inner.next_data(offset)
     }
 
+    fn trust_block_count(&self) -> Result<(), StorageError> {
+        self.inner.trust_block_count()
+    }
+
     fn probe_block_bytes(&self) -> Result<Option<u32>, StorageError> {
         self.inner.probe_block_bytes()
     }

@@ -7,13 +7,15 @@
 //! - `resize`, `merge`, `repair`: change published volumes in place.
 //! - `properties`: dirty bitmaps and preallocation of new volumes.
 //! - `verify`: checks volumes against their recorded hashes.
-//! - `free_space`: stops an import without a reservation before its domain is full.
+//! - `free_space`: stops a copy before its domain is full.
+//! - `empty_volume`: recognizes an unwritten volume without a hole map.
 //! - `classify_error`: maps errors to refusals and failures.
 
 mod build;
 mod chain;
 mod chain_sources;
 mod classify_error;
+mod empty_volume;
 mod free_space;
 mod init_leases;
 mod journal;

@@ -10,6 +10,7 @@ use super::chain::fresh_volume;
 use super::classify_error::OrderError;
 use super::classify_error::refused;
 use super::classify_error::require_size;
+use super::empty_volume::skip_if_empty;
 use super::init_leases::init_leases;
 use super::journal::stamp_of;
 use super::merge::merge_in_place;
@@ -33,6 +34,7 @@ use crate::domain::detach_domain;
 use crate::domain::format_domain;
 use crate::domain::inspect_domain;
 use crate::domain::measure_leaves;
+use crate::domain::probe_storage;
 use crate::domain::project_placement;
 use crate::domain::read_catalog_piece;
 use crate::domain::rename_domain;
@@ -76,6 +78,7 @@ pub async fn run(order: Order, ports: Ports) -> Outcome {
 pub async fn run_on<S: Storage>(storage: &S, order: Order, mut ports: Ports) -> Outcome {
     let done = match &order {
         Order::ProbeDomain(root) => probe_domain(storage, root).await,
+        Order::ProbeStorage(root) => probe_storage(storage, root).await.map(Done::StorageProbed).map_err(Into::into),
         Order::CreateDomain(order) => create_domain(storage, order).await.map(Done::DomainCreated).map_err(Into::into),
         Order::CreateDisk(order) => create_disk(storage, order, &ports).await.map(placed),
         Order::BuildPlacement(order) => build_placement(storage, order, &mut ports).await.map(placed),
@@ -222,6 +225,7 @@ pub(crate) async fn open_volume<D: DomainDriver>(
         answer => answer?,
     };
     file.lock_against_writers()?;
+    skip_if_empty(domain, placement, volume, &file).await?;
     Ok(Arc::new(file))
 }
 

@@ -42,6 +42,8 @@ use serde::Serialize;
 pub enum Order {
     /// Verifies that the domain is present and owned by this cluster, and reads its free space. Read-only.
     ProbeDomain(DomainRoot),
+    /// Tests the features of the domain's storage with a temporary file.
+    ProbeStorage(DomainRoot),
     CreateDomain(CreateDomain),
     /// Creates a placement with empty volumes.
     CreateDisk(CreateDisk),
@@ -74,7 +76,7 @@ impl Order {
     /// The domain that the order changes or reads; for a copy, its target. For logs and for choosing a process.
     pub fn domain(&self) -> &DomainRoot {
         match self {
-            Self::ProbeDomain(domain) => domain,
+            Self::ProbeDomain(domain) | Self::ProbeStorage(domain) => domain,
             Self::CreateDomain(order) => &order.domain,
             Self::CreateDisk(order) => &order.placement.domain,
             Self::BuildPlacement(order) => &order.placement.domain,

@@ -6,6 +6,8 @@ use std::fmt;
 use sdm_proto::ovirt::ImagePage;
 use sdm_proto::ownership::Ownership;
 use sdm_proto::reason::Reason;
+use sdm_proto::storage::Mount;
+use sdm_proto::storage::StorageProbe;
 use serde::Deserialize;
 use serde::Serialize;
 use uuid::Uuid;
@@ -29,6 +31,7 @@ pub enum Outcome {
 pub enum Done {
     /// The domain is present and owned by this cluster.
     DomainProbed(DomainReport),
+    StorageProbed(StorageProbe),
     /// The domain exists under its final name.
     DomainCreated(DomainReport),
     /// The placement is durable under its final name.
@@ -168,6 +171,8 @@ pub struct DomainReport {
     pub block_bytes: u32,
     /// What new files get.
     pub ownership: Option<Ownership>,
+    /// How this host has mounted it, if known.
+    pub mount: Option<Mount>,
 }
 
 /// A domain's owner, and one page of the entries under its `images/`.

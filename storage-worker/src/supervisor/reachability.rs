@@ -49,6 +49,7 @@ impl Reachability {
                     free_bytes: found.free_bytes,
                     file_system_id: found.file_system,
                     ownership: found.ownership.map(Into::into),
+                    mount: found.mount.map(Into::into),
                     ..DomainReport::default()
                 }
             }
@@ -93,7 +94,10 @@ impl Reachability {
         let changed = shown.free_bytes.abs_diff(report.free_bytes).max(shown.total_bytes.abs_diff(report.total_bytes));
         let enough = CHANGE_BYTES.min(report.total_bytes / 100 * CHANGE_PERCENT).max(1);
         let figures = changed > enough && now_ms >= self.shown_ms + FIGURES_INTERVAL_MS;
-        figures || shown.file_system_id != report.file_system_id || shown.ownership != report.ownership
+        figures
+            || shown.file_system_id != report.file_system_id
+            || shown.ownership != report.ownership
+            || shown.mount != report.mount
     }
 }
 
@@ -115,6 +119,7 @@ mod tests {
             file_system,
             block_bytes: 4096,
             ownership: None,
+            mount: None,
         })
     }
 

@@ -118,6 +118,14 @@ impl Inspector {
     ) -> Result<wire::CheckPlacementsResponse, Refusal> {
         let cluster = id(&request.cluster_id, "cluster")?;
         let domain = self.root(request.domain.as_ref(), &request.pool_id, cluster, request.epoch)?;
+        if request.probe {
+            return match self.run(Order::ProbeStorage(domain)).await? {
+                Done::StorageProbed(probe) => {
+                    Ok(wire::CheckPlacementsResponse { probe: Some(probe.into()), ..Default::default() })
+                }
+                other => Err(unexpected(&other)),
+            };
+        }
         check_count(request.placements.len())?;
         let placements = request.placements.iter().map(expected_placement);
         let placements = placements
@@ -139,6 +147,7 @@ impl Inspector {
                     .chain(report.ownership.into_iter().map(ownership_finding))
                     .collect(),
                 digests: report.digests.iter().map(|(id, digest)| (id.to_string(), digest.0.to_vec().into())).collect(),
+                probe: None,
             }),
             other => Err(unexpected(&other)),
         }

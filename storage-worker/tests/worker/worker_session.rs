@@ -47,6 +47,7 @@ impl OrderRunner for Stuck {
                     file_system: "fs".into(),
                     block_bytes: 4096,
                     ownership: None,
+                    mount: None,
                 };
                 return order::Outcome::Done(order::Done::DomainProbed(report));
             }

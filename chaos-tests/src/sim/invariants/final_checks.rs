@@ -237,7 +237,7 @@ async fn check_domain(shared: &Shared, members: &mut Endpoints, domain: &str) {
 
 async fn findings(members: &mut Endpoints, domain: &str) -> Result<Vec<v1::DomainFinding>, String> {
     let call = |channel| {
-        let request = v1::CheckDomainRequest { domain: domain.to_owned(), hash: true };
+        let request = v1::CheckDomainRequest { domain: domain.to_owned(), hash: true, ..Default::default() };
         async move {
             let mut stream = domains(channel).check_domain(request).await?.into_inner();
             let mut findings = Vec::new();

@@ -18,6 +18,7 @@ use crate::request::stale;
 use crate::services::certificate::checks::tls_checks;
 use crate::services::cluster::backup_checks::backup_checks;
 use crate::services::cluster::space_checks::space_checks;
+use crate::services::cluster::status_checks::mount_notices;
 use crate::services::cluster::status_checks::operator_checks;
 use crate::services::member;
 use openraft::async_runtime::WatchReceiver;
@@ -74,6 +75,7 @@ impl ClusterService for ClusterApi {
         backup_checks(&backups, &mut checks);
         tls_checks(core, &view.state, &pings, &mut checks);
         let mut notices = space_checks(&view.state, &domain_totals::recent(core, &view.state), &mut checks);
+        notices.extend(mount_notices(&view.state));
         notices.extend(history::status::checks(core, &pings, &mut checks));
         let meta = &view.state.meta;
         Ok(Response::new(v1::GetStatusResponse {

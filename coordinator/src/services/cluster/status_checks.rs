@@ -3,6 +3,7 @@
 
 use super::sanlock_checks::sanlock_checks;
 use crate::present::plural;
+use crate::present::unsafe_mounts;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::v1;
 use sdm_state::State;
@@ -47,6 +48,18 @@ pub(crate) fn push_warnings(checks: &mut Vec<v1::HealthCheck>, code: Reason, all
     if more > 0 {
         checks.push(check(format!("and {more} more of these"), next));
     }
+}
+
+/// Setups with such mounts work, so these are notices and do not fail `status --check`.
+pub(super) fn mount_notices(state: &State) -> Vec<v1::HealthCheck> {
+    let mut notices: Vec<_> = state.domains.values().flat_map(|domain| unsafe_mounts(state, domain)).collect();
+    let more = notices.len().saturating_sub(LISTED_MAX);
+    notices.truncate(LISTED_MAX + 1);
+    if let Some(last) = notices.get_mut(LISTED_MAX) {
+        last.message = format!("and {more} more unsafe mounts");
+        "sdm domain show DOMAIN".clone_into(&mut last.hint);
+    }
+    notices
 }
 
 fn maintenance(state: &State, checks: &mut Vec<v1::HealthCheck>) {

@@ -104,7 +104,9 @@ impl DomainApi {
         let view = Call::begin(&self.core).read().await?;
         let domain = resolve::domain(&view.state, &request.domain)?;
         let totals = domain_totals::recent(&self.core, &view.state);
-        let mut shown = present::domain(&view.state, domain, &totals, self.core.display_clock_ms(&view.state));
+        let now_ms = self.core.display_clock_ms(&view.state);
+        let mut shown = present::domain(&view.state, domain, &totals, now_ms);
+        shown.storage = Some(present::storage(&view.state, domain, domain.last_probe.as_deref(), now_ms));
         if let Some((sanlock, lockspace)) = shown.sanlock.as_mut().zip(leases::enabled(&view.state, domain.id)) {
             sanlock.hosts = present::leases::hosts_in(&view.state, lockspace);
         }

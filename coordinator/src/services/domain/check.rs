@@ -4,6 +4,7 @@
 use super::checksums::keeps_checksums;
 use super::checksums::new_digests;
 use super::checksums::volume_checks;
+use super::probe::probe;
 use crate::consensus::core::Core;
 use crate::gateway::placed_chain;
 use crate::request::call::Call;
@@ -52,6 +53,7 @@ pub(crate) struct DomainCheck {
     domain: Domain,
     disks: Vec<DiskId>,
     hash: bool,
+    probe: bool,
     /// Whether the summary also lists the volumes that are verified.
     lists_verified: bool,
 }
@@ -61,8 +63,9 @@ impl DomainCheck {
         let view = Call::begin(&core).read().await?;
         let domain = resolve::domain(&view.state, &request.domain)?.clone();
         view.state.refuse_suspended()?;
-        let disks = view.state.disks_in_from(domain.id, DiskId::default()).map(|disk| disk.id).collect();
-        Ok(Self { core, domain, disks, hash: request.hash, lists_verified: false })
+        let disks = view.state.disks_in_from(domain.id, DiskId::default()).take_while(|_| !request.skip_disks);
+        let disks = disks.map(|disk| disk.id).collect();
+        Ok(Self { core, domain, disks, hash: request.hash, probe: request.probe, lists_verified: false })
     }
 
     /// Verifies the checksums of one disk.
@@ -72,7 +75,7 @@ impl DomainCheck {
         view.state.refuse_suspended()?;
         let missing = || Refusal::new(Class::Internal, Reason::DomainNotFound, "the disk is in no domain");
         let domain = view.state.domain_of(disk).ok_or_else(missing)?.clone();
-        Ok(Self { core, domain, disks: vec![disk.id], hash: true, lists_verified: true })
+        Ok(Self { core, domain, disks: vec![disk.id], hash: true, probe: false, lists_verified: true })
     }
 
     /// Runs the check in the background until it ends or the client disconnects.
@@ -133,6 +136,9 @@ impl DomainCheck {
                 }
             }
             summary.revision = after.state.applied_index();
+        }
+        if self.probe {
+            probe(&self.core, &self.domain, &mut summary).await;
         }
         Ok(summary)
     }

@@ -5,10 +5,12 @@
 //! - `sanlock`: turning SANLock on and off.
 //! - `survey`: what an attach would do with the disks that oVirt created.
 //! - `check`: compares the catalog with the files in a domain; `checksums` interprets the result for each volume.
+//! - `probe`: tests the features of a domain's storage.
 
 pub(crate) mod api;
 pub(crate) mod check;
 mod checksums;
 pub(crate) mod lifecycle;
+mod probe;
 pub(crate) mod sanlock;
 mod survey;

@@ -28,6 +28,7 @@ pub(crate) use work::preparation::repaired_volume;
 use crate::apply::cluster::certificates::change_certificates;
 use crate::apply::disk::digests::record_digests;
 use crate::apply::disk::measurements::record_measurements;
+use crate::apply::domain::probes::record_probe;
 use crate::apply::gc::audits::record_audit;
 use crate::apply::work::lease_fencing::fence_gone_hosts;
 use crate::apply::work::lease_fencing::report_lockspaces;
@@ -130,6 +131,7 @@ impl State {
             Command::RetryTxn { txn, by } => self.request_retry(turn, *txn, by),
             Command::Collect { garbage } => self.collect(turn, garbage),
             Command::RecordAudit { domain, outcome } => record_audit(self, *domain, outcome),
+            Command::RecordProbe { domain, worker, probe } => record_probe(self, *domain, *worker, probe),
             Command::Reconcile(step) => self.reconcile(turn, step),
             Command::RecordMeasurements { measurements } => record_measurements(self, turn, measurements),
             Command::RecordDigests { disk, volumes } => record_digests(self, *disk, volumes),

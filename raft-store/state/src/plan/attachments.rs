@@ -22,6 +22,19 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
+fn refuse_read_only(host: &Worker, disk: &Disk, domain: &Domain, access: Access) -> Result<(), Refusal> {
+    if access == Access::Read || !host.is_read_only(domain.id) {
+        return Ok(());
+    }
+    let name = &host.identity.name;
+    let message =
+        format!("host {name} has mounted domain {} read-only, so it cannot write disk {}", domain.name, disk.name);
+    Err(Refusal::new(Class::Precondition, Reason::MountReadOnly, message).hint(format!(
+        "mount it read-write there, choose another host, or attach the disk for reading: sdm disk attach {} --host {name} --read-only",
+        disk.name
+    )))
+}
+
 impl State {
     pub(super) fn plan_attachment(&self, change: &AttachmentChange) -> Result<Plan, Refusal> {
         let lock = |disk: DiskId| vec![(Resource::Disk(disk), Mode::Exclusive)];
@@ -31,6 +44,7 @@ impl State {
                 let host = self.known_worker(*worker)?;
                 self.check_attachable(disk, domain, *access)?;
                 self.check_host(host, domain)?;
+                refuse_read_only(host, disk, domain, *access)?;
                 if let Some(session) = session {
                     self.client_session(*session)?;
                 }

@@ -11,6 +11,7 @@ use crate::tables::jobs::Job;
 use crate::tables::locks::BLOCKERS_SHOWN;
 use crate::tables::txn::Preparation;
 use crate::tables::txn::Spec;
+use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::work::Owner;
 use crate::tables::work::Work;
 use crate::tables::workers::Worker;
@@ -36,10 +37,30 @@ impl State {
         self.index.by_worker.get(&worker).map_or(0, imbl::OrdSet::len)
     }
 
-    /// Picks the candidate with the fewest failures of this work, then the lowest load, then the lowest id.
-    fn least_busy(&self, work: &Work, fitting: impl Iterator<Item = WorkerId>) -> Option<WorkerId> {
+    /// Prefers a candidate that can write the domain `written`, then the fewest failures of this work, then the lowest
+    /// load, then the lowest id.
+    fn least_busy(
+        &self,
+        work: &Work,
+        written: Option<DomainId>,
+        fitting: impl Iterator<Item = WorkerId>,
+    ) -> Option<WorkerId> {
         let failures = |id: &WorkerId| work.failed_at.iter().filter(|failed| *failed == id).count();
-        fitting.min_by_key(|id| (failures(id), self.load_of(*id), *id))
+        fitting.min_by_key(|id| (self.is_read_only(*id, written), failures(id), self.load_of(*id), *id))
+    }
+
+    fn is_read_only(&self, worker: WorkerId, domain: Option<DomainId>) -> bool {
+        self.workers.get(&worker).zip(domain).is_some_and(|(worker, domain)| worker.is_read_only(domain))
+    }
+
+    /// The known domain that the work writes.
+    fn written_domain(&self, owner: Owner) -> Option<DomainId> {
+        if let Owner::Step(txn) = owner
+            && let Spec::Domain(DomainChange::Detach { domain }) = &self.txns.get(&txn)?.spec
+        {
+            return Some(*domain);
+        }
+        self.domains_of(owner).1
     }
 
     /// The live workers that reach a domain, by rising id.
@@ -51,6 +72,7 @@ impl State {
     pub(crate) fn choose_worker(&self, owner: Owner) -> Option<Choice> {
         let work = self.work_of(owner)?;
         let contents = &self.index.contents;
+        let written = self.written_domain(owner);
         let is_throttled = || job_of(self, owner).is_some_and(|txn| txn.paused || txn.limit.is_some());
         let initializes = || {
             let txn = self.txn_of(owner).and_then(|id| self.txns.get(&id));
@@ -66,13 +88,13 @@ impl State {
         let owns = |id: &WorkerId, path: &str| self.workers.get(id).is_some_and(|worker| worker.owns_path(path));
         let reaches = |id: &WorkerId, domain| self.workers.get(id).is_some_and(|worker| worker.reaches(domain));
         let alone = |worker| Choice { worker, source_worker: None };
-        let at_domain = |id: DomainId| self.least_busy(work, contents.reaching(id).filter(fresh)).map(alone);
+        let at_domain = |id: DomainId| self.least_busy(work, written, contents.reaching(id).filter(fresh)).map(alone);
         let at_path = |path: &str| {
             let needs_new = self.sets_ownership(owner)
                 || self.txn_of(owner).and_then(|id| self.txns.get(&id)).is_some_and(|txn| moves_marks(self, txn));
             let owners =
                 contents.live().filter(|id| owns(id, path) && fresh(id) && !(needs_new && ignores_limits(self, *id)));
-            self.least_busy(work, owners).map(alone)
+            self.least_busy(work, written, owners).map(alone)
         };
         match owner {
             Owner::Step(txn) if self.pin_of(work).is_some() => {
@@ -88,7 +110,7 @@ impl State {
             Owner::Step(txn) => match self.shape(self.txns.get(&txn)?) {
                 Shape::AtPath { path, .. } => at_path(&path),
                 Shape::Step { domain, .. } | Shape::InPlace { domain, .. } => at_domain(domain),
-                Shape::Anywhere => self.least_busy(work, contents.live().filter(fresh)).map(alone),
+                Shape::Anywhere => self.least_busy(work, written, contents.live().filter(fresh)).map(alone),
                 Shape::Instant | Shape::Job(_) => None,
             },
             Owner::Deletion(id) => {
@@ -105,10 +127,16 @@ impl State {
             Owner::Job(id) => {
                 let job = self.jobs.get(&id)?;
                 match (job.source, job.target) {
-                    (Some(source), Some(target)) => self
-                        .least_busy(work, contents.reaching(source).filter(|id| reaches(id, target) && fresh(id)))
-                        .map(alone)
-                        .or_else(|| self.choose_pull(work, source, target, suits).filter(|_| self.may_pull(job.txn))),
+                    (Some(source), Some(target)) => {
+                        let both = contents.reaching(source).filter(|id| reaches(id, target) && fresh(id));
+                        let direct = self.least_busy(work, written, both).map(alone);
+                        let pull = || self.choose_pull(work, source, target, suits).filter(|_| self.may_pull(job.txn));
+                        let can_write = |choice: &Choice| !self.is_read_only(choice.worker, written);
+                        match direct {
+                            Some(choice) if !can_write(&choice) => pull().filter(can_write).or(direct),
+                            _ => direct.or_else(pull),
+                        }
+                    }
                     (Some(only), None) | (None, Some(only)) => at_domain(only),
                     (None, None) => None,
                 }
@@ -169,8 +197,8 @@ impl State {
         suits: impl Fn(&WorkerId) -> bool,
     ) -> Option<Choice> {
         let takes = |id: &WorkerId| self.takes_work(*id);
-        let worker = self.least_busy(work, self.index.contents.reaching(target).filter(suits))?;
-        let source_worker = self.least_busy(work, self.index.contents.reaching(source).filter(takes))?;
+        let worker = self.least_busy(work, Some(target), self.index.contents.reaching(target).filter(suits))?;
+        let source_worker = self.least_busy(work, None, self.index.contents.reaching(source).filter(takes))?;
         Some(Choice { worker, source_worker: Some(source_worker) })
     }
 

@@ -17,6 +17,7 @@ use sdm_proto::ovirt::DiskType;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::storage::StorageProbe;
 use sdm_proto::text::Text;
 use sdm_proto::token::Token;
 use serde::Deserialize;
@@ -65,6 +66,18 @@ pub struct Domain {
     /// Whether it has held disks that oVirt created. Workers of the first release cannot work with those.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub from_ovirt: bool,
+    /// Set from level 8 on, when the domain is created or checked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_probe: Option<Box<LastProbe>>,
+}
+
+/// The latest test of a domain's storage.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct LastProbe {
+    /// When, on the cluster's clock.
+    pub at_ms: u64,
+    pub worker: Name,
+    pub probe: StorageProbe,
 }
 
 /// Whether new work may begin in a domain.

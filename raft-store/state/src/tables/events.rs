@@ -323,6 +323,7 @@ impl State {
             None => (Kind::DomainMade, format!("created at {}", domain.path)),
             // An audit has its own event.
             Some(old) if old == domain || old.last_audit != domain.last_audit => return,
+            Some(old) if old.last_probe != domain.last_probe => return,
             Some(old) if old.name != domain.name => (Kind::DomainChanged, format!("renamed from {}", old.name)),
             Some(old) if old.sanlock != domain.sanlock => {
                 (Kind::DomainChanged, format!("SANLock is {}", if domain.sanlock.is_some() { "on" } else { "off" }))

@@ -6,6 +6,7 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::names::Name;
 use sdm_proto::ownership::Ownership;
+use sdm_proto::storage::Mount;
 use serde::Deserialize;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -144,6 +145,9 @@ pub struct DomainProbe {
     /// When the report arrived, on the cluster's clock; 0 if not recorded.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub seen_ms: u64,
+    /// How the host has mounted the domain. Set from level 8 on, if the worker reports it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mount: Option<Box<Mount>>,
 }
 
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde asks by reference")]
@@ -181,6 +185,18 @@ impl Worker {
     #[must_use]
     pub fn reaches(&self, domain: DomainId) -> bool {
         self.is_live() && self.domains.get(&domain).is_some_and(|sight| sight.error.is_none())
+    }
+
+    /// How its host has mounted the domain, if known.
+    #[must_use]
+    pub fn mount(&self, domain: DomainId) -> Option<&Mount> {
+        self.domains.get(&domain)?.mount.as_deref()
+    }
+
+    /// Whether its host is known to have mounted the domain read-only.
+    #[must_use]
+    pub fn is_read_only(&self, domain: DomainId) -> bool {
+        self.mount(domain).is_some_and(|mount| mount.read_only)
     }
 
     /// Whether the path is under one of the worker's prefixes, compared by path component.

@@ -91,6 +91,7 @@ impl Filled {
             sequence: self.state.applied_index(),
             seen_ms: 0,
             ownership: None,
+            mount: None,
         };
         let (session, domain) = (self.session, self.domain);
         self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, sight }] });

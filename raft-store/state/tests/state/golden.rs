@@ -10,6 +10,8 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::storage::Mount;
+use sdm_proto::storage::StorageProbe;
 use sdm_proto::text::without_text;
 use sdm_proto::token::Token;
 use sdm_state::Command;
@@ -457,6 +459,9 @@ fn garbage_orders(world: &mut World, worker: SessionRef, domain: DomainId) {
     for outcome in [AuditOutcome::Completed(counts), AuditOutcome::Failed("no answer".into())] {
         assert_eq!(world.apply(Command::RecordAudit { domain, outcome }), Reply::Done);
     }
+    let mount = Mount { file_system: "nfs".into(), options: vec!["vers=3".into()], ..Mount::default() };
+    let probe = Box::new(StorageProbe { mount, hole_map: Some(false), ..StorageProbe::default() });
+    assert_eq!(world.apply(Command::RecordProbe { domain, worker: world::worker_id("w1"), probe }), Reply::Done);
     let orphan = Orphan { token: Token { epoch, index: 2, ordinal: 7 }, txn: None, bytes: 9, evidence: words() };
     order(world, GarbageOrder::AdoptOrphans { domain, orphans: vec![orphan] });
     assert!(world.state.garbage.values().any(|row| row.kind == Kind::Orphan), "it has no owner");

@@ -38,6 +38,7 @@ mod locks;
 mod measuring;
 mod members;
 mod merging;
+mod mounts;
 mod naive;
 mod naive_model;
 mod noop;

@@ -372,6 +372,7 @@ impl History {
             sequence: self.world.index,
             seen_ms: 0,
             ownership: None,
+            mount: None,
         };
         self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, sight }] }).map(drop)
     }

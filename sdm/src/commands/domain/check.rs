@@ -1,4 +1,4 @@
-//! `sdm domain check`: verifies that a domain's storage matches the catalog.
+//! `sdm domain check`: probes a domain's storage, and verifies that it matches the catalog.
 
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -7,6 +7,8 @@ use crate::output::Report;
 use crate::output::one_line;
 use crate::output::plural;
 use crate::values::parse_reference;
+use crate::views::StorageView;
+use crate::views::fields_text;
 use clap::Args;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -46,6 +48,10 @@ pub struct CheckResult {
     pub volumes: Vec<VolumeCheckView>,
     verified: u64,
     pub unverified: u64,
+    /// Null for a disk, and if the member is too old.
+    pub storage: Option<StorageView>,
+    /// Why the storage could not be probed. `storage` then has the previous probe.
+    pub probe_error: Option<String>,
 }
 
 #[derive(Serialize)]
@@ -96,7 +102,10 @@ impl FindingView {
 
 impl Report for CheckResult {
     fn text(&self) -> String {
-        let mut text: String = self.findings.iter().map(FindingView::text).collect();
+        let mut fields = self.storage.as_ref().map(|storage| storage.fields(&self.domain)).unwrap_or_default();
+        fields.extend(self.probe_error.clone().map(|error| ("not probed", error)));
+        let mut text = fields_text(&fields);
+        text.extend(self.findings.iter().map(FindingView::text));
         if self.left_out > 0 {
             text.push_str(&format!("and {} more\n", self.left_out));
         }
@@ -127,15 +136,20 @@ impl Report for CheckResult {
 
 impl CheckDomain {
     pub(crate) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let request = v1::CheckDomainRequest { domain: parse_reference("DOMAIN", &self.domain)?, hash: self.hash };
-        let check = async |link| DomainServiceClient::new(link).check_domain(request.clone()).await;
-        let result = CheckResult::receive(context.cluster.call(check).await?).await?;
+        let domain = parse_reference("DOMAIN", &self.domain)?;
+        let request = v1::CheckDomainRequest { domain, hash: self.hash, probe: true, skip_disks: false };
+        let result = CheckResult::request(context, request).await?;
         context.printer.print(&result)?;
         Ok(if result.findings.is_empty() { ExitCode::Done } else { ExitCode::Aborted })
     }
 }
 
 impl CheckResult {
+    pub(super) async fn request(context: &Context, request: v1::CheckDomainRequest) -> Result<Self, Failure> {
+        let check = async |link| DomainServiceClient::new(link).check_domain(request.clone()).await;
+        Self::receive(context.cluster.call(check).await?).await
+    }
+
     pub async fn receive(mut stream: Streaming<v1::CheckDomainResponse>) -> Result<Self, Failure> {
         let mut findings = Vec::new();
         loop {
@@ -172,6 +186,8 @@ impl CheckResult {
             volumes: summary.volumes.into_iter().map(Into::into).collect(),
             verified: summary.verified,
             unverified: summary.unverified,
+            storage: summary.storage.map(Into::into),
+            probe_error: Some(summary.probe_error).filter(|error| !error.is_empty()),
         }
     }
 }

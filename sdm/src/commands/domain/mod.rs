@@ -11,6 +11,7 @@ pub(crate) mod sanlock;
 use super::common::submit::Change;
 use super::common::submit::require_level;
 use super::domain::check::CheckDomain;
+use super::domain::check::CheckResult;
 use super::domain::lifecycle::ActivateDomain;
 use super::domain::lifecycle::AttachDomain;
 use super::domain::lifecycle::ForgetDomain;
@@ -35,6 +36,7 @@ use crate::values::parse_reference;
 use crate::views::DomainView;
 use crate::views::Shown;
 use crate::views::TransactionView;
+use crate::views::fields_text;
 use clap::Args;
 use clap::Subcommand;
 use sdm_client::services;
@@ -75,7 +77,7 @@ pub enum DomainCommand {
     /// Only the catalog changes; the storage is not touched. This cannot be undone. Use --dry-run to list the disks,
     /// garbage and attachments that would be removed.
     Forget(ForgetDomain),
-    /// Verify that a domain's storage matches the catalog (read-only)
+    /// Probe a domain's storage, and verify that it matches the catalog
     Check(CheckDomain),
     /// List storage domains
     List,
@@ -157,6 +159,21 @@ impl Report for DomainResult {
     }
 }
 
+/// A new domain, whose text also describes its storage.
+#[derive(Serialize)]
+struct Created(DomainResult);
+
+impl Report for Created {
+    fn text(&self) -> String {
+        let text = self.0.text();
+        let storage = self.0.domain.as_ref().and_then(|domain| Some(domain.storage.as_ref()?.fields(&domain.name)));
+        match (storage, text.rsplit_once("next: ")) {
+            (Some(fields), Some((done, next))) => format!("{done}{}next: {next}", fields_text(&fields)),
+            _ => text,
+        }
+    }
+}
+
 impl DomainCommand {
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         match self {
@@ -215,11 +232,28 @@ impl CreateDomain {
         }
         let made = txn.outcome.as_ref().map(|outcome| outcome.domain_id.clone()).filter(|id| !id.is_empty());
         let domain = match made {
-            Some(id) => domain_of(context, &id).await.ok(),
+            Some(id) => probed_domain(context, id).await,
             None => None,
         };
-        context.printer.print(&DomainResult { transaction: txn.into(), domain })
+        context.printer.print(&Created(DomainResult { transaction: txn.into(), domain }))
     }
+}
+
+/// Probes the storage of a new domain. The domain exists even if that fails.
+async fn probed_domain(context: &Context, id: String) -> Option<DomainView> {
+    let request = v1::CheckDomainRequest { domain: id.clone(), hash: false, probe: true, skip_disks: true };
+    let (storage, error) = match CheckResult::request(context, request).await {
+        Ok(result) => (result.storage, result.probe_error),
+        Err(failure) => (None, Some(failure.refusal.message.into())),
+    };
+    let mut domain = domain_of(context, &id).await.ok()?;
+    if let Some(error) = error {
+        let hint = format!("sdm domain check {}", domain.name);
+        context.printer.warn(&format!("the storage was not probed: {error}"), &hint);
+    }
+    // Below feature level 8, the cluster does not store the result.
+    domain.storage = storage.or(domain.storage.take());
+    Some(domain)
 }
 
 impl SetDomain {

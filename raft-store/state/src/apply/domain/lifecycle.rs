@@ -163,6 +163,7 @@ impl State {
             adopted_epoch: None,
             last_audit: None,
             from_ovirt: false,
+            last_probe: None,
             state: DomainState::Arriving { txn },
             describing: None,
             retention_ms: contents.retention_ms,
@@ -182,6 +183,7 @@ impl State {
                 sequence: 0,
                 seen_ms: 0,
                 ownership: None,
+                mount: None,
             };
             worker.domains.insert(domain, sight);
             self.put_worker(worker);

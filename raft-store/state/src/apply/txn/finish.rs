@@ -328,6 +328,7 @@ impl State {
             adopted_epoch: None,
             last_audit: None,
             from_ovirt: false,
+            last_probe: None,
             state: DomainState::Active,
             describing: None,
             retention_ms: None,

@@ -99,7 +99,10 @@ impl State {
             if self.domains.contains(&item.domain) && item.sight.sequence >= newest {
                 let ownership = item.sight.ownership.filter(|_| self.meta.feature_level >= OWNERSHIP_LEVEL);
                 let error = self.too_old_for(&worker, item.domain).or_else(|| item.sight.error.clone());
-                worker.domains.insert(item.domain, DomainProbe { seen_ms, error, ownership, ..item.sight.clone() });
+                let mount = item.sight.mount.clone().filter(|_| !self.is_level_7());
+                worker
+                    .domains
+                    .insert(item.domain, DomainProbe { seen_ms, error, ownership, mount, ..item.sight.clone() });
             }
         }
         self.put_worker(worker);

@@ -139,6 +139,7 @@ impl History {
             sequence: self.index,
             seen_ms: 0,
             ownership: None,
+            mount: None,
         };
         let items: Vec<DomainReport> = (0..)
             .zip(&domains)

@@ -174,6 +174,7 @@ impl World {
             sequence: self.index,
             seen_ms: 0,
             ownership: None,
+            mount: None,
         };
         self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, sight }] });
     }
@@ -187,6 +188,7 @@ impl World {
             sequence: self.index,
             seen_ms: 0,
             ownership: None,
+            mount: None,
         };
         self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, sight }] });
     }

@@ -1,0 +1,44 @@
+//! Recognizes a volume that was never written, so that storage without a hole map does not have to read it.
+//!
+//! A block count of zero is not enough: some servers count no blocks, and tiered storage counts none for a file that it
+//! has migrated.
+
+use uuid::Uuid;
+
+use crate::copy::is_zero;
+use crate::domain::Domain;
+use crate::domain::DomainError;
+use crate::driver::DomainDriver;
+use crate::driver::DomainFile;
+
+/// How much is read at each end. It covers partition tables, superblocks and data that is stored in the inode.
+const EDGE_BYTES: u64 = 128 << 10;
+
+/// A smaller file is quicker to read than to examine.
+const EXAMINED_BYTES_MIN: u64 = 4 << 20;
+
+/// Makes the hole map of `file` empty if the file holds no data. The caller must have locked out writers.
+pub(super) async fn skip_if_empty<D: DomainDriver>(
+    domain: &Domain<D>,
+    placement: Uuid,
+    volume: Uuid,
+    file: &D::File,
+) -> Result<(), DomainError> {
+    let stat = file.stat()?;
+    if stat.allocated_bytes > 0 || stat.bytes < EXAMINED_BYTES_MIN || file.next_data(0)?.is_none() {
+        return Ok(());
+    }
+    let metadata = domain.image(&placement.to_string())?.join(&format!("{volume}.meta"))?;
+    let counts_blocks = domain.driver().stat(&metadata).await?.is_some_and(|found| found.allocated_bytes > 0);
+    if !counts_blocks {
+        return Ok(());
+    }
+    // A read also recalls a migrated file, which then has blocks again.
+    let mut edge = vec![0; EDGE_BYTES as usize];
+    for offset in [0, stat.bytes - EDGE_BYTES] {
+        if file.read_at(&mut edge, offset)? < edge.len() || !is_zero(&edge) {
+            return Ok(());
+        }
+    }
+    Ok(file.trust_block_count()?)
+}
