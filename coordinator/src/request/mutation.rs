@@ -6,6 +6,7 @@ use crate::present;
 use crate::request::call::Call;
 use crate::request::measure;
 use crate::request::resolve;
+use crate::services::volume::check::require_no_hidden_writer;
 use sdm_proto::ids::TxnId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -162,6 +163,7 @@ impl Mutation {
             state.check_feature_level(&Command::Begin(self.command(state, id, spec)))?;
             return Ok(MutationResult { transaction: None, plan: Some(present::dry_run(state, plan)) });
         }
+        require_no_hidden_writer(core, state, &spec).await?;
         measure::before_transaction(core, state, &spec, self.under).await;
         tracing::info!(txn = %id, kind = spec.kind(), initiator = self.initiator, "proposing a transaction");
         let begin = self.command(state, id, spec);

@@ -94,11 +94,13 @@ impl AttachmentApi {
             Ok(Spec::Attachment(AttachmentChange::Detach { disk, worker, stopped }))
         };
         let view = Call::begin(&self.core).read().await?;
+        let mut warning = None;
         if let Ok(spec @ Spec::Attachment(AttachmentChange::Detach { disk, .. })) = meant(&view.state)
             && !mutation.is_known(&view.state)
             && let Some(writer) = view.state.attachments_of(disk).find(|at| at.access == Access::Write)
         {
-            check::require_no_writer(&self.core, &view.state, &spec, disk, Some(writer.worker)).await?;
+            let is_tested = check::require_no_writer(&self.core, &view.state, &spec, disk, Some(writer.worker)).await?;
+            warning = detach_warning(&view.state, writer, is_tested);
         }
         let begun = mutation.begin(&self.core, meant);
         let MutationResult { transaction, plan } = begun.await?;
@@ -107,7 +109,7 @@ impl AttachmentApi {
         {
             measure::after_guest(&self.core, disk.id).await;
         }
-        Ok(v1::DetachDiskResponse { transaction, plan })
+        Ok(v1::DetachDiskResponse { transaction, plan, warning })
     }
 
     async fn list(&self, request: v1::ListAttachmentsRequest) -> Result<v1::ListAttachmentsResponse, Refusal> {
@@ -137,6 +139,11 @@ impl AttachmentApi {
         let items = rows.into_iter().map(|row| present::attachment(state, row)).collect();
         Ok(v1::ListAttachmentsResponse { items, page: Some(next) })
     }
+}
+
+fn detach_warning(state: &State, attachment: &Attachment, is_tested: bool) -> Option<v1::HealthCheck> {
+    let (domain, host) = (state.domain_of(state.disks.get(&attachment.disk)?)?, state.workers.get(&attachment.worker)?);
+    present::detach_warning(domain, host.identity.name.as_str(), host.mount(domain.id), is_tested)
 }
 
 /// All workers that `text` names. A reinstalled host has the same name as its predecessor.

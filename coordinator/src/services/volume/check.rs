@@ -7,18 +7,22 @@ use crate::request::worker_call;
 use crate::services::domain::check::check_request;
 use crate::services::domain::check::expected;
 use crate::services::domain::check::present_finding;
+use futures_util::future::join_all;
 use sdm_proto::ids::DiskId;
+use sdm_proto::ids::DomainId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::storage::Mount;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_state::State;
 use sdm_state::tables::attachments::AttachmentChange;
 use sdm_state::tables::locks::LockSet;
 use sdm_state::tables::locks::Owner;
 use sdm_state::tables::txn::Spec;
+use sdm_state::tables::workers::Worker;
 use std::time::Duration;
 
 /// Findings that do not keep a guest from using the disk. QEMU repairs an image that was not closed.
@@ -27,7 +31,10 @@ const HARMLESS: [Reason; 4] = [Reason::MetadataWrong, Reason::UnknownName, Reaso
 /// How many findings a refusal names.
 const NAMED_MAX: usize = 8;
 
-/// How long a detach or a deletion waits for the lock test. Both must work while the storage hangs.
+/// The most hosts whose locks are tested at once. It is the default limit for the hosts of an oVirt pool.
+const HOSTS_ASKED_MAX: usize = 250;
+
+/// How long a request waits for the lock test. A detach and a deletion must work while the storage hangs.
 const LOCK_TEST_WITHIN: Duration = Duration::from_secs(4);
 
 /// Has a live worker check a volume before it is made legal, and refuses with `VOLUME_MISSING` if it is not intact. If
@@ -64,10 +71,11 @@ pub(crate) async fn require_attachable(
     refuse_damaged(core, before, found, "the disk was not attached").await
 }
 
-/// Refuses `spec` while a process writes the disk, as seen from `host` or else from any worker that reaches the disk.
+/// Refuses `spec` while a process writes the disk, as seen from `host`, or else from enough hosts to see every lock.
+/// Returns whether all of them answered.
 ///
-/// If that worker cannot answer, the request goes ahead. That is safe, because the collector and every later operation
-/// on the files test the locks again.
+/// If a worker cannot answer, the request goes ahead. The collector and every later operation on the files test the
+/// locks again.
 ///
 /// # Errors
 /// VOLUME_IN_USE.
@@ -77,20 +85,65 @@ pub(crate) async fn require_no_writer(
     spec: &Spec,
     disk: DiskId,
     host: Option<WorkerId>,
-) -> Result<(), Refusal> {
-    let Some(domain) = before.disks.get(&disk).and_then(|row| before.domain_of(row)) else { return Ok(()) };
-    let mut reaching = before.workers_reaching(domain.id).map(|worker| worker.identity.id);
-    let Some(worker) = reaching.find(|id| host.is_none_or(|host| host == *id)) else { return Ok(()) };
-    if !is_testable(before, spec) {
-        return Ok(());
+) -> Result<bool, Refusal> {
+    let Some(domain) = before.disks.get(&disk).and_then(|row| before.domain_of(row)) else { return Ok(false) };
+    let reaching = before.workers_reaching(domain.id).filter(|worker| host.is_none_or(|id| id == worker.identity.id));
+    let (hiding, sharing): (Vec<&Worker>, Vec<&Worker>) =
+        reaching.partition(|worker| may_hide_locks(worker, domain.id));
+    let asked: Vec<WorkerId> =
+        sharing.iter().take(1).chain(hiding.iter().take(HOSTS_ASKED_MAX)).map(|worker| worker.identity.id).collect();
+    if asked.is_empty() || !is_testable(before, spec) {
+        return Ok(false);
     }
-    match findings(core, before, disk, worker, LOCK_TEST_WITHIN).await {
-        Ok(found) => refuse_writer(core, before, spec, disk, worker, &found).await,
-        Err(refusal) => {
-            tracing::warn!(%disk, %worker, %refusal, "could not test the image locks; continuing with the request");
-            Ok(())
+    let tests: Vec<_> = asked.iter().map(|worker| findings(core, before, disk, *worker, LOCK_TEST_WITHIN)).collect();
+    let answers = join_all(tests).await;
+    let mut is_tested = true;
+    for (worker, answer) in asked.into_iter().zip(answers) {
+        match answer {
+            Ok(found) => refuse_writer(core, before, spec, disk, worker, &found).await?,
+            Err(refusal) => {
+                tracing::warn!(%disk, %worker, %refusal, "could not test the image locks; continuing with the request");
+                is_tested = false;
+            }
         }
     }
+    Ok(is_tested)
+}
+
+fn may_hide_locks(worker: &Worker, domain: DomainId) -> bool {
+    worker.mount(domain).is_some_and(Mount::may_hide_locks)
+}
+
+/// Tests the image locks on each host before an operation uses a disk's leaf, if the worker that does the work may not
+/// see the locks of other hosts.
+///
+/// # Errors
+/// VOLUME_IN_USE.
+pub(crate) async fn require_no_hidden_writer(core: &Core, state: &State, spec: &Spec) -> Result<(), Refusal> {
+    let disk = match spec {
+        Spec::Attachment(AttachmentChange::Attach { disk, .. })
+        | Spec::CloneLinked { disk, snapshot: None, .. }
+        | Spec::ConvertDisk { disk, .. }
+        | Spec::CopyDisk { disk, snapshot: None, .. }
+        | Spec::CreateSnapshot { disk, .. }
+        | Spec::DeleteSnapshot { disk, .. }
+        | Spec::ExportChain { disk, snapshot: None, .. }
+        | Spec::ExportDisk { disk }
+        | Spec::FlattenDisk { disk }
+        | Spec::MoveDisk { disk, .. }
+        | Spec::ResizeDisk { disk, .. }
+        | Spec::RevertSnapshot { disk, .. } => *disk,
+        _ => return Ok(()),
+    };
+    // No guest writes a template.
+    let row = state.disks.get(&disk).filter(|row| !row.template);
+    let Some(domain) = row.and_then(|row| state.domain_of(row)).map(|domain| domain.id) else { return Ok(()) };
+    let is_shared = state.workers_reaching(domain).nth(1).is_some();
+    let is_hidden = is_shared && state.workers_reaching(domain).any(|worker| may_hide_locks(worker, domain));
+    if is_hidden {
+        Box::pin(require_no_writer(core, state, spec, disk, None)).await?;
+    }
+    Ok(())
 }
 
 /// False if the request is refused anyway, or if one of sdm's transactions may be the writer.

@@ -148,7 +148,14 @@ impl DetachDisk {
             stopped: self.stopped,
         };
         let detach = async |link| AttachmentServiceClient::new(link).detach_disk(request.clone()).await;
-        let (label, ask) = (format!("detach {}", self.disk), context.cluster.call(detach));
+        let ask = async {
+            let answer = context.cluster.call(detach).await?;
+            if let Some(warning) = &answer.warning {
+                context.printer.warn(&warning.message, &warning.hint);
+            }
+            Ok(answer)
+        };
+        let label = format!("detach {}", self.disk);
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
         context.printer.print(&AttachmentResult { transaction: txn.into(), attachment: None })
     }
