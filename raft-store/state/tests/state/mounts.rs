@@ -18,6 +18,7 @@ fn report_read_only(scene: &mut Scene, session: SessionRef, domain: DomainId) {
         file_system: domain.to_string(),
         sequence: scene.world.index,
         seen_ms: 0,
+        ownership: None,
         mount: Some(Box::new(Mount { read_only: true, ..Mount::default() })),
     };
     scene.world.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, sight }] });

@@ -10,6 +10,7 @@
 //! - `guest_sizes`: a guest changes a leaf's allocation, and QEMU grows it.
 //! - `restored_clusters`: disks change after the backup from which the cluster is restored.
 //! - `running_guests`: QEMU has a volume open.
+//! - `storage_features`: the storage is small, read-only, or lacks a feature.
 
 mod changed_volumes;
 mod crashed_guests;
@@ -21,6 +22,7 @@ mod ovirt_return;
 mod properties;
 mod restored_clusters;
 mod running_guests;
+mod storage_features;
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;

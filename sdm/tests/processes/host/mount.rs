@@ -20,10 +20,15 @@ pub struct Mount {
 impl Mount {
     /// Mounts a new ext4 without reserved blocks, backed by a file beside `path`. Needs root and loop devices.
     pub fn small_ext4(path: &Path, bytes: u64) -> Self {
-        let image = path.with_extension("ext4");
+        Self::small(path, "ext4", bytes)
+    }
+
+    /// Like `small_ext4`, for `ext3` too.
+    pub fn small(path: &Path, kind: &str, bytes: u64) -> Self {
+        let image = path.with_extension(kind);
         let file = std::fs::File::create_new(&image).expect("the image is new");
         file.set_len(bytes).expect("the image gets its size");
-        run("mkfs.ext4", &["-q", "-m", "0", text(&image)]);
+        run(&format!("mkfs.{kind}"), &["-q", "-m", "0", text(&image)]);
         std::fs::create_dir_all(path).expect("the mount point is made");
         run("mount", &["-o", "loop", text(&image), text(path)]);
         Self { path: path.to_owned(), daemon: None }

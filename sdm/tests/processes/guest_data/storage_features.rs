@@ -1,0 +1,225 @@
+//! The storage probe, and operations on storage that is small, read-only, or lacks a feature.
+
+use super::Site;
+use crate::cluster::Shape;
+use crate::cluster::dot_names;
+use crate::cluster::program;
+use crate::cluster::text_of;
+use crate::host::Mount;
+use crate::host::Need;
+use crate::host::Process;
+use crate::host::ready;
+use crate::host::run;
+use crate::host::text;
+use crate::host::until;
+use serde_json::Value;
+use serde_json::json;
+use std::fs::File;
+use std::io::Write;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+use std::time::SystemTime;
+
+const MIB: u64 = 1 << 20;
+const LOOP: &[Need] = &[Need::Root, Need::Tool("mkfs.ext4"), Need::Device("/dev/loop-control")];
+const FUSE: &[Need] = &[Need::Root, Need::Tool("bindfs"), Need::Tool("nsenter"), Need::Device("/dev/fuse")];
+
+fn site(shape: &Shape, needs: &[Need]) -> Option<Site> {
+    ready(std::thread::current().name().unwrap_or_default(), needs).then(|| Site::of_shape(shape)).flatten()
+}
+
+/// Hard links, locks, hole map, fallocate and reflink.
+fn features(storage: &Value) -> Value {
+    ["hard_links", "locks", "hole_map", "fallocate", "reflink"].map(|key| storage["probe"][key].clone()).to_vec().into()
+}
+
+fn codes(checks: &Value) -> Vec<&str> {
+    checks.as_array().expect("a list").iter().map(|check| text_of(check, "code")).collect()
+}
+
+fn probe_files(domain: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(domain.join("dom_md")).expect("it is listed");
+    entries.map(|entry| entry.expect("an entry").path()).filter(|path| text(path).contains(".sdm-probe")).collect()
+}
+
+/// Starts `host-2` in a mount namespace of its own. Returns the arguments with which nsenter enters it.
+fn add_host(site: &mut Site) -> Vec<String> {
+    let binary = program().get_program().to_string_lossy().into_owned();
+    site.cluster.add_worker("host-2", &[]);
+    site.cluster.arguments_mut("host-2").splice(0..0, ["--mount".to_owned(), binary]);
+    site.cluster.use_binary(Some("unshare".into()));
+    site.cluster.start_node("host-2");
+    site.cluster.use_binary(None);
+    site.cluster.await_reach("bulk", &["host-1", "host-2"]);
+    vec!["--mount".to_owned(), format!("--target={}", site.cluster.pid("host-2"))]
+}
+
+fn start_on(site: &Site, host: &[String], name: &str, line: &[&str]) -> Process {
+    let mut command = Command::new("nsenter");
+    command.args(host).args(["setpriv", "--pdeathsig", "KILL"]).args(line);
+    Process::start(name, command, &site.cluster.path(&format!("{name}.log")))
+}
+
+fn await_mount(site: &Site, is_expected: impl Fn(&Value) -> bool) -> Value {
+    until("host-2 reports its mount", || {
+        let storage = site.done("domain show fast")["storage"].clone();
+        if is_expected(&storage["hosts"][1]["mount"]) { Ok(storage) } else { Err(storage.to_string()) }
+    })
+}
+
+#[test]
+fn the_probe_finds_the_features_also_when_full_and_removes_its_leftovers() {
+    let Some(site) = site(&Shape::smallest(), LOOP) else { return };
+    let path = site.cluster.path("small");
+    let _mount = Mount::small_ext4(&path, 48 * MIB);
+    let made = site.done(&format!("domain create small --path {}", text(&path)))["domain"].clone();
+    let directory = path.join(text_of(&made, "id"));
+    for storage in [&made["storage"], &site.done("domain show small")["storage"]] {
+        assert_eq!(features(storage), json!([true, true, true, true, false]), "{storage}");
+        assert_eq!((text_of(&storage["probe"]["mount"], "file_system"), codes(&storage["warnings"])), ("ext4", vec![]));
+    }
+    let shown = site.sdm.run_for_people(&["domain", "check", "small"]).stdout;
+    assert!(shown.contains("hard links: yes, locks: this host only, hole map: yes"), "{shown}");
+
+    // One file is from a killed probe, and the other from a probe that is running.
+    let [killed, running] = ["killed", "running"].map(|name| directory.join(format!("dom_md/.sdm-probe-{name}")));
+    let long_ago = SystemTime::now() - Duration::from_secs(600);
+    File::create(&killed).and_then(|file| file.set_modified(long_ago)).expect("a file");
+    File::create(&running).expect("a file");
+    let mut filler = File::create(path.join("filler")).expect("a file");
+    for piece in [vec![1; 1 << 20], vec![1; 1024]] {
+        while filler.write_all(&piece).and_then(|()| filler.sync_data()).is_ok() {}
+    }
+    let storage = &site.done("domain check small")["storage"];
+    assert_eq!(features(storage), json!([true, true, true, true, null]), "{storage}");
+    assert!(text_of(&storage["probe"], "incomplete").contains("no space"), "{storage}");
+    assert_eq!(probe_files(&directory), [running]);
+}
+
+#[test]
+fn disks_grow_without_fallocate() {
+    let Some(site) = site(&Shape::smallest(), LOOP) else { return };
+    let path = site.cluster.path("old");
+    let _mount = Mount::small(&path, "ext3", 64 * MIB);
+    let made = site.done(&format!("domain create old --path {}", text(&path)));
+    assert_eq!(codes(&made["domain"]["storage"]["warnings"]), ["NO_FALLOCATE"]);
+    for (disk, options, size) in [
+        ("sparse", "--format raw", 1 << 30),
+        ("reserved", "--format raw --preallocated", 16 * MIB),
+        ("tables", "--format qcow2", 5 << 40),
+    ] {
+        site.done(&format!("disk create {disk} --domain old --size 8MiB {options}"));
+        site.guest(disk, &["write -P 7 7M 1M"]);
+        site.done(&format!("disk resize {disk} {size}"));
+        site.assert_holds(disk, "7 7M 1M");
+        site.assert_holds(disk, &format!("0 {} 1M", size - MIB));
+    }
+    site.done("domain check old");
+}
+
+#[test]
+fn a_copy_that_cannot_fit_writes_nothing() {
+    let Some(site) = site(&Shape::smallest(), LOOP) else { return };
+    let path = site.cluster.path("small");
+    let _mount = Mount::small_ext4(&path, 24 * MIB);
+    let directory = site.cluster.make_domain_at("small", &path);
+    for disk in ["measured", "unmeasured"] {
+        site.done(&format!("disk create {disk} --domain fast --size 64MiB --format raw"));
+    }
+    site.guest("measured", &["write 0 32M"]);
+    // The catalog does not learn of a write without an attachment.
+    run("qemu-io", &["-f", "raw", "-c", "write 0 32M", text(&site.leaf("unmeasured"))]);
+    for disk in ["measured", "unmeasured"] {
+        for line in ["move DISK --to small", "copy DISK new --to small", "copy DISK new --to small --format qcow2"] {
+            site.refused(&format!("disk {}", line.replace("DISK", disk))).says(7, "NO_SPACE", &["lacks"]);
+        }
+    }
+    assert_eq!(dot_names(&directory).len(), 0);
+}
+
+#[test]
+fn without_a_hole_map_an_empty_disk_is_not_read_and_a_copy_stays_sparse() {
+    let Some(site) = site(&Shape::smallest().http(), FUSE) else { return };
+    let path = site.cluster.path("plain");
+    let _mount = Mount::served(&site.cluster.path("behind"), &path, &site.cluster.path("bindfs.log"));
+    let made = site.done(&format!("domain create plain --path {}", text(&path)));
+    if made["domain"]["storage"]["probe"]["hole_map"] == true {
+        _ = writeln!(std::io::stderr(), "\nSKIPPED: this version of bindfs has a hole map");
+        return;
+    }
+    assert!(codes(&made["domain"]["storage"]["warnings"]).contains(&"NO_HOLE_MAP"), "{made}");
+    for disk in ["empty", "written"] {
+        site.done(&format!("disk create {disk} --domain plain --size 64MiB --format raw"));
+    }
+    site.done("disk move empty --to fast");
+    let read: f64 = until("the reads are counted", || {
+        let metrics = site.cluster.get("host-1", "/metrics");
+        let line = metrics.lines().find_map(|line| line.strip_prefix("sdm_worker_read_bytes_total "));
+        line.and_then(|bytes| bytes.parse().ok()).filter(|bytes| *bytes >= 262_144.0).ok_or(metrics.clone())
+    });
+    assert!(read < (8 * MIB) as f64, "{read} bytes were read");
+    site.assert_holds("empty", "0 0 64M");
+
+    site.guest("written", &["write -P 3 30M 4k"]);
+    site.done("disk move written --to fast");
+    site.assert_holds("written", "3 30M 4k");
+    assert!(site.leaf("written").metadata().expect("a file").blocks() * 512 <= 2 * MIB);
+}
+
+#[test]
+fn a_host_with_a_read_only_mount_only_reads() {
+    let Some(mut site) = site(&Shape::smallest(), &[Need::Root, Need::Tool("nsenter")]) else { return };
+    site.import("vm", "compat=1.1");
+    let (host, path) = (add_host(&mut site), site.cluster.path("fast"));
+    run("nsenter", &[&host[0], &host[1], "mount", "--bind", "-o", "ro", text(&path), text(&path)]);
+    let storage = await_mount(&site, |mount| mount["read_only"] == true);
+    assert!(codes(&storage["warnings"]).contains(&"MOUNT_READ_ONLY"), "{storage}");
+
+    let refused = site.refused("disk attach vm --host host-2");
+    refused.says(5, "MOUNT_READ_ONLY", &["host-2", "fast", "read-only"]);
+    site.done(refused.hint().split_once(": sdm ").expect("a command").1);
+    site.done("disk detach vm");
+    // A slow job makes host-1 the busier worker.
+    site.done("worker drain host-2");
+    let busy = site.done("disk copy vm busy --to bulk --limit 64KiB/s --no-wait");
+    site.done("worker undrain host-2");
+    let made = site.done("disk create new --domain fast --size 1MiB");
+    let history = site.done(&format!("txn show {}", text_of(&made["transaction"], "id"))).to_string();
+    assert!(history.contains("host-1") && !history.contains("host-2"), "{history} {busy}");
+
+    site.cluster.kill("host-1");
+    let probe = until("host-2 probes the storage", || {
+        let checked = site.done("domain check fast");
+        Some(checked["storage"].clone()).filter(|found| found["probe"]["worker"] == "host-2").ok_or(checked.to_string())
+    });
+    assert_eq!(features(&probe), json!([null, true, true, null, null]), "{probe}");
+}
+
+/// bindfs keeps locks in the client, as NFS does with `nolock`.
+#[test]
+fn a_qemu_is_found_on_a_host_whose_locks_no_other_host_sees() {
+    let Some(mut site) = site(&Shape::smallest(), FUSE) else { return };
+    site.import("vm", "compat=1.1");
+    let (host, path, leaf) = (add_host(&mut site), site.cluster.path("fast"), site.leaf("vm"));
+    let _bindfs = start_on(&site, &host, "bindfs", &["bindfs", "-f", "-o", "nonempty", text(&path), text(&path)]);
+    await_mount(&site, |mount| mount["file_system"].as_str().is_some_and(|name| name.starts_with("fuse")));
+    let line = ["stdbuf", "-oL", "qemu-io", "-f", "qcow2", "-c", "read 0 512", "-c", "sleep 300000", text(&leaf)];
+    let qemu = start_on(&site, &host, "qemu-io", &line);
+    until("QEMU runs", || if qemu.read_log().contains("read 512") { Ok(()) } else { Err(qemu.read_log()) });
+    site.assert_holds("vm", "1 0 1M");
+
+    site.done("worker drain host-2");
+    for line in ["disk delete vm", "disk move vm --to bulk", "snapshot create vm a", "disk attach vm --host host-1"] {
+        site.refused(line).says(5, "VOLUME_IN_USE", &["host-2"]);
+    }
+    drop(qemu);
+    site.done("worker undrain host-2");
+    site.done("disk attach vm --host host-2");
+    site.cluster.kill("host-2");
+    site.cluster.await_worker_state("host-2", "lost");
+    let detached = site.sdm.run(&["disk", "detach", "vm", "--stopped", "--reason", "checked"]);
+    assert!(detached.code == 0 && detached.stderr.contains("could not test"), "{}", detached.stderr);
+}
