@@ -327,10 +327,12 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
             let mut metadata = self.metadata(spec, report, &disk_type, known.as_ref());
             if let Some(template) = template_of(self.domain, &self.order.volumes, spec, known.as_ref()).await? {
                 let source = self.domain.image(&template.image.to_string())?.join(&name)?;
-                // A rewrite of the template's file may be pending. A copy serves until a detach links it.
+                // The template's file may be due for a rewrite, or belong to another user. A copy then serves until
+                // a detach links it.
                 if template.legality == metadata.legality {
                     match driver.link(&source, &path).await {
-                        Err(error) if error.is(StorageErrorKind::NotFound) => {}
+                        Err(error)
+                            if matches!(error.kind, StorageErrorKind::NotFound | StorageErrorKind::AccessDenied) => {}
                         Err(error) if !error.is(StorageErrorKind::AlreadyExists) => return Err(error.into()),
                         _ => continue,
                     }
