@@ -119,7 +119,7 @@ fn a_detach_completes_a_domain_of_the_first_release_and_an_attach_restores_the_m
     let frozen = site.leaf("clone").with_extension("lease");
     site.done("snapshot create clone first");
     assert_eq!(inode(&site.leaf("clone").with_file_name(frozen.file_name().expect("a name"))), lease);
-    for line in ["disk move vm --to bulk", "disk move vm --to fast", "disk copy clone copy", "gc run"] {
+    for line in ["disk move vm --to bulk", "disk move vm --to fast", "disk copy clone copy --collapse", "gc run"] {
         site.done(line);
     }
     ovirt::read_domain(&site.fast);
