@@ -239,7 +239,10 @@ fn throttles(world: &mut World, session: SessionRef, domain: DomainId) {
         assert!(matches!(world.phase(id), Phase::Committed(_)), "{:?}", world.phase(id));
     }
     world.work("w1", session);
+    // Not w1, which still has to attach and detach domains.
+    let session = world.open_worker("old", "p1");
     world.apply(Command::ReportOldWorker { session });
+    world.lose("old");
 }
 
 /// Covers a session's disk lock, a transaction under its token, released and broken locks, and a manual retry.
