@@ -16,7 +16,6 @@ use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
 use crate::tables::work::Report;
 use crate::tables::work::VolumeResult;
-use crate::tables::work::Work;
 use crate::tables::workers::DomainProbe;
 use crate::tables::workers::DomainReport;
 use sdm_proto::failpoint;
@@ -329,7 +328,7 @@ impl State {
         let is_unsettled = self.work_of(owner).is_some_and(|work| work.is_unsettled());
         let is_in_use = refusal.reason == Reason::VolumeInUse;
         let measures = self.txns.get(&txn).is_some_and(|txn| txn.measures);
-        let is_stale = is_in_use && self.work_of(owner).is_some_and(|work| self.may_meet_stale_locks(work, worker));
+        let is_stale = is_in_use && self.may_meet_stale_locks(owner, worker);
         if is_unsettled || is_stale || refusal.reason == Reason::VolumeShared || (is_in_use && measures) {
             let who = self.worker_label(worker);
             let cause = if is_stale { "; an NFS server may still hold the locks of an earlier attempt" } else { "" };
@@ -357,10 +356,11 @@ impl State {
 
     /// Whether the image locks that this worker found may be those of an earlier attempt on another host. An NFS server
     /// keeps a dead host's locks until that host's NFS lease expires, which can be after it was fenced.
-    fn may_meet_stale_locks(&self, work: &Work, worker: WorkerId) -> bool {
+    fn may_meet_stale_locks(&self, owner: Owner, worker: WorkerId) -> bool {
+        let Some(work) = self.work_of(owner).filter(|_| self.will_write_in_place(owner)) else { return false };
         // `failed_at` is short, so the retries push the other host out of it.
         let has_predecessor = work.advances > 0 || work.failed_at.iter().any(|earlier| *earlier != worker);
-        !self.is_level_7() && work.in_place && has_predecessor && work.advances < STALE_LOCK_RETRIES_MAX
+        !self.is_level_7() && has_predecessor && work.advances < STALE_LOCK_RETRIES_MAX
     }
 
     /// Another host may have the path, or a user that may write it, so each worker that owns the path is tried once.
@@ -406,7 +406,7 @@ impl State {
         let lease_pause = match reason {
             Some(Reason::LeaseHeld) if was_leased => wait_for_lease(owner, &mut work),
             Some(Reason::VolumeInUse)
-                if tried.as_ref().is_some_and(|at| self.may_meet_stale_locks(&work, at.worker)) =>
+                if tried.as_ref().is_some_and(|at| self.may_meet_stale_locks(owner, at.worker)) =>
             {
                 work.advances += 1;
                 Some(STALE_LOCK_RETRY_MS)
