@@ -41,9 +41,9 @@ use std::time::Instant;
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/lab/lab.sh");
 
-/// The deadline of every command and wait. It only ends a run that hangs, so it is far above what a loaded machine
-/// needs for the slowest step, a fencing by sanlock.
-const PATIENCE: Duration = Duration::from_secs(300);
+/// The deadline of every command and wait. It only ends a run that hangs, so it is far above the slowest step: a soft
+/// mount of version 4.2 needs about three minutes to fail a write.
+const PATIENCE: Duration = Duration::from_secs(480);
 
 const POLL: Duration = Duration::from_millis(250);
 

@@ -71,7 +71,7 @@ impl Job {
         lab.sdm(&format!("job limit {} {rate}", self.txn)).map(drop)
     }
 
-    /// Waits for the commit, and requires that the last attempt ran on this host.
+    /// Waits for the commit, and requires that this host finished the copying.
     pub fn commits_on(&self, lab: &Lab, host: Guest) -> Result<()> {
         let txn = lab.wait_for_commit(&self.txn)?;
         let last = workers_of(&txn).pop();
@@ -80,9 +80,11 @@ impl Job {
     }
 }
 
-/// The worker of each attempt of a transaction, in order.
+/// The worker of each attempt of a transaction, in order. The second stage of an in-place merge is left out, because
+/// it builds a new placement and may run anywhere.
 pub fn workers_of(txn: &Value) -> Vec<String> {
     let lines = txn["history"].as_array().into_iter().flatten().filter_map(|line| line["text"].as_str());
+    let lines = lines.take_while(|line| !line.ends_with("merged the data in place"));
     let names = lines.filter_map(|line| line.split_once("assigned to worker ")?.1.split([' ', ',', ';']).next());
     names.map(str::to_owned).collect()
 }
