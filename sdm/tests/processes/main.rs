@@ -39,6 +39,7 @@ mod imports;
 mod job_control;
 mod labels;
 mod lease_files;
+mod lease_holders;
 mod lock_acquire;
 mod lock_table;
 mod long_operations;
