@@ -5,11 +5,14 @@
 //! - `turns`: two hosts take turns at every operation
 //! - `faults`: the server, a host or a link fails during copies and in-place merges
 //! - `storage`: the probe, locks, space and missing features
+//! - `leases`, `leases_host`: faults on domains with sanlock; the hosts' daemons and their tools
 //! - `ownership`: workers of different users, with and without root squashing
 
 mod disk;
 mod faults;
 mod job;
+mod leases;
+mod leases_host;
 mod ownership;
 mod storage;
 mod turns;
@@ -49,6 +52,11 @@ const SCENARIOS: &[Scenario] = &[
     Scenario { name: "member-link-lost", is_short: false, run: faults::member_link_lost },
     Scenario { name: "export-lost", is_short: false, run: faults::export_lost },
     Scenario { name: "storage", is_short: false, run: storage::run },
+    Scenario { name: "leases-host-loses-power", is_short: true, run: leases::host_loses_power },
+    Scenario { name: "leases-member-link-lost", is_short: false, run: leases::member_link_lost },
+    Scenario { name: "leases-mistaken-confirmation", is_short: false, run: leases::mistaken_confirmation },
+    Scenario { name: "leases-export-lost", is_short: false, run: leases::export_lost },
+    Scenario { name: "leases-daemon-dies", is_short: false, run: leases::daemon_dies },
     Scenario { name: "ownership", is_short: false, run: ownership::run },
 ];
 
