@@ -34,6 +34,12 @@ pub enum Fault {
     RollingRestart(Option<String>, Vec<String>),
     /// A worker that is partitioned and whose storage calls hang, like a stopped process.
     Paused(String, BTreeSet<(String, String)>),
+    /// A worker whose in-place work is stuck in one of its writes.
+    Stalled(String),
+    /// A worker whose sanlock daemon has died.
+    DeadDaemon(String),
+    /// A live worker that the operator confirms down as soon as the cluster has lost it.
+    MistakenForDown(String),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +63,12 @@ pub const KILL_OF_MAJORITY: &str = "kill-of-majority";
 pub const STORAGE_POWER_CUT: &str = "storage-power-cut";
 
 pub const POWER_CUT_OF_EVERYTHING: &str = "power-cut-of-everything";
+
+pub const HOST_POWER_CUT: &str = "host-power-cut";
+
+pub const WATCHDOG_RESET: &str = "watchdog-reset";
+
+pub const WORKER_KILL: &str = "worker-kill";
 
 impl Fault {
     /// Whether the shared storage keeps only what was synced.
@@ -83,6 +95,9 @@ impl Fault {
             Fault::Flapping(_) => "flapping",
             Fault::RollingRestart(..) => "rolling-restart",
             Fault::Paused(..) => "paused-worker",
+            Fault::Stalled(_) => "stalled-in-place",
+            Fault::DeadDaemon(_) => "dead-sanlock-daemon",
+            Fault::MistakenForDown(_) => "mistaken-for-down",
         }
     }
 }

@@ -3,6 +3,7 @@
 
 use super::clients::operator::DOMAINS;
 use super::clients::operator::SHARE;
+use super::storage::nfs::NfsVersion;
 use anyhow::Result;
 use anyhow::bail;
 use clap::ValueEnum;
@@ -12,6 +13,7 @@ use rand::rngs::StdRng;
 use sdm_raft_store::raft::LogCut;
 use sdm_raft_store::raft::RaftTiming;
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -52,6 +54,14 @@ pub enum Planted {
     ForgetGarbage,
     /// The trash is collected before its retention period ends
     TrashEarly,
+    /// In-place work of a lost worker is reassigned without fencing
+    ReassignUnfenced,
+    /// A host that sanlock declares dead is fenced although it has no watchdog
+    FenceWithoutWatchdog,
+    /// A lost host is fenced although it still renews its lease
+    FenceLiveHost,
+    /// In-place work releases its lease before it writes
+    LeaseReleasedEarly,
     /// A disk becomes visible before its placement is published
     VisibleEarly,
     /// A copy resumes from a checkpoint that was never synced
@@ -95,6 +105,10 @@ impl Planted {
             Planted::CollectRunning => &["plant.collect-running=skip"],
             Planted::ForgetGarbage => &["plant.forget-garbage=skip"],
             Planted::TrashEarly => &["plant.trash-early=skip"],
+            Planted::ReassignUnfenced => &["plant.reassign-unfenced=skip"],
+            Planted::FenceWithoutWatchdog => &["plant.fence-without-watchdog=skip"],
+            Planted::FenceLiveHost => &["plant.fence-live-host=skip"],
+            Planted::LeaseReleasedEarly => &["plant.lease-released-early=skip"],
             Planted::VisibleEarly => &["plant.visible-early=skip"],
             Planted::CheckpointNotSynced => &["plant.checkpoint-sync=skip"],
             Planted::NamesAgain => &["plant.names-again=skip"],
@@ -168,8 +182,19 @@ pub struct Plan {
     pub call_time: Duration,
     /// Whether the first two workers reach one domain each, so that copies between domains go through both.
     pub apart: bool,
-    /// Whether the shared storage has NFS semantics.
-    pub nfs: bool,
+    /// The NFS version of the shared storage, if it has NFS semantics.
+    pub nfs: Option<NfsVersion>,
+    /// Whether the domains are created with SANLock.
+    pub sanlock: bool,
+    /// Whether SANLock is enabled and disabled while the clients work.
+    pub switches_sanlock: bool,
+    /// sanlock's I/O timeout, in the daemons' shortened seconds.
+    pub io_timeout_s: u32,
+    pub without_watchdog: BTreeSet<String>,
+    /// Whether clients prefer in-place work, and the nemesis strikes in the middle of it.
+    pub stalls: bool,
+    /// Whether one more domain is detached and attached while the clients work.
+    pub reattaches: bool,
     /// Whether the run ends by losing all members and restoring a backup.
     pub restores: bool,
     /// How long clients work under faults.
@@ -207,7 +232,8 @@ impl Plan {
         let client_hosts = random.random_range(1..=3);
         let hosts = member_names(members + spares).chain(worker_names(workers)).chain(client_names(client_hosts));
         let clocks_fast_ppm = hosts.map(|host| (host, random.random_range(CLOCK_FAST_PPM))).collect();
-        Self {
+        let has_disks = workload == Workload::Disks;
+        let mut plan = Self {
             seed,
             workload,
             planted: None,
@@ -223,12 +249,32 @@ impl Plan {
             clocks_fast_ppm,
             sync_time: ms(random.random_range(0..=12)),
             call_time: ms(*pick(&mut random, &[0, 2, 8, 40])),
-            nfs: workload == Workload::Disks && random.random_range(0..3) == 0,
+            nfs: (has_disks && random.random_range(0..3) == 0).then_some(NfsVersion::V4_2),
             restores: random.random_range(0..3) == 0,
             work_time: ms(random.random_range(20_000..=36_000)),
             fault_pause: ms(random.random_range(1_200..=4_000)),
-            apart: workload == Workload::Disks && random.random_range(0..3) == 0,
-        }
+            apart: has_disks && random.random_range(0..3) == 0,
+            sanlock: has_disks && random.random_ratio(5, 6),
+            switches_sanlock: has_disks && random.random_ratio(1, 3),
+            io_timeout_s: *pick(&mut random, &[4, 8]),
+            without_watchdog: worker_names(workers).filter(|_| random.random_ratio(1, 3)).collect(),
+            stalls: has_disks && random.random_ratio(1, 3),
+            reattaches: has_disks && random.random_ratio(1, 2),
+        };
+        plan.nfs = plan.nfs.map(|version| *pick(&mut random, &[version, NfsVersion::V3]));
+        plan.sanlock &= plan.levels_behind == 0;
+        plan.stalls |= plan.uses_sanlock();
+        // Every worker must reach the extra domain, and a backup must not catch it while it is detached.
+        plan.reattaches &= !plan.apart && !plan.restores;
+        plan
+    }
+
+    pub fn uses_sanlock(&self) -> bool {
+        self.sanlock || self.switches_sanlock
+    }
+
+    pub fn has_watchdog(&self, worker: &str) -> bool {
+        !self.without_watchdog.contains(worker)
     }
 
     /// The directories under which a worker may access storage.
@@ -259,6 +305,15 @@ impl Plan {
 
     /// A one-line description for the history.
     pub fn words(&self) -> String {
+        let options = [
+            (self.nfs == Some(NfsVersion::V3), " over NFS 3"),
+            (self.nfs == Some(NfsVersion::V4_2), " over NFS 4.2"),
+            (self.apart, ", a domain for each worker"),
+            (self.sanlock, ", SANLock from creation"),
+            (self.switches_sanlock, ", SANLock switched on and off"),
+            (self.stalls, ", in-place work stalls"),
+            (self.reattaches, ", a domain is detached and attached"),
+        ];
         format!(
             "{} members, {} levels behind, {} spare, {} workers, {} client hosts, election {} ms, \
                  latency {}..{} ms, sync {} ms, storage {} ms{}, {} s of work, a fault every {} ms, log \
@@ -273,12 +328,7 @@ impl Plan {
             self.latency.1.as_millis(),
             self.sync_time.as_millis(),
             self.call_time.as_millis(),
-            match (self.nfs, self.apart) {
-                (true, true) => " over NFS, a domain for each worker",
-                (true, false) => " over NFS",
-                (false, true) => ", a domain for each worker",
-                (false, false) => "",
-            },
+            options.iter().filter(|(is_on, _)| *is_on).map(|(_, words)| *words).collect::<String>(),
             self.work_time.as_secs(),
             self.fault_pause.as_millis(),
             self.log_cut.growth_bytes >> 10,

@@ -150,7 +150,7 @@ impl SeedRun {
         coverage.add("refcounts-repaired", shared.storage.journal.repairs());
         coverage.add("late-publications", shared.storage.journal.late());
         let habits = shared.storage.nfs.as_ref().map(Nfs::counts).unwrap_or_default();
-        for (what, times) in log_probe::counts().into_iter().chain(habits) {
+        for (what, times) in log_probe::counts().into_iter().chain(habits).chain(shared.sanlock.counts()) {
             coverage.add(what, times);
         }
         let counts = shared.history.record().counts;
@@ -225,6 +225,8 @@ fn judge(shared: &Shared) {
 
 fn drive(sim: &mut Sim<'static>, shared: &Arc<Shared>) {
     let mut nemesis = Nemesis::new(shared.clone());
+    // The membership client and the operator count too.
+    let client_hosts = shared.plan.client_hosts + 2;
     let mut began = (Phase::Forming, Duration::ZERO);
     loop {
         let phase = *shared.phase.borrow();
@@ -240,8 +242,9 @@ fn drive(sim: &mut Sim<'static>, shared: &Arc<Shared>) {
                 nemesis.heal(sim);
                 shared.enter(Phase::Healing);
             }
-            Phase::Working => nemesis.step(sim),
-            Phase::Healing if *shared.finished.borrow() > shared.plan.client_hosts => shared.enter(Phase::Checking),
+            Phase::Healing if *shared.finished.borrow() == client_hosts && nemesis.is_idle() => {
+                shared.enter(Phase::Checking);
+            }
             Phase::Healing if since >= FINISH_TIME => {
                 shared.violated(Guarantee::Serves, "the clients did not finish after the faults ended");
                 return;
@@ -249,6 +252,7 @@ fn drive(sim: &mut Sim<'static>, shared: &Arc<Shared>) {
             Phase::Over => return,
             _ => {}
         }
+        nemesis.step(sim);
         if let Err(error) = sim.step() {
             shared.violated(Guarantee::Serves, format!("a host exited: {error}"));
             return;

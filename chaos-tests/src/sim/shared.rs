@@ -13,6 +13,7 @@ use crate::workload::Endpoints;
 use sdm_raft_store::LeaderId;
 use sdm_raft_store::SimulatedDisk;
 use sdm_storage_worker::data_dir::SimulatedDataDir;
+use sdm_storage_worker::lease::SimulatedSanlock;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -77,6 +78,9 @@ pub struct Shared {
     /// The workers' data directories, by name.
     pub dirs: BTreeMap<String, SimulatedDataDir>,
     pub storage: Storage,
+    pub sanlock: SimulatedSanlock,
+    /// A live worker that the operator is to confirm down.
+    pub mistaken_for_down: watch::Sender<Option<String>>,
     pub restoration: Restoration,
     pub applied: AppliedStates,
     roster: Mutex<Roster>,
@@ -92,6 +96,10 @@ impl Shared {
         let disks = plan.member_names().into_iter().map(|name| (name, SimulatedDisk::new())).collect();
         let dirs = plan.worker_names().into_iter().map(|name| (name.clone(), SimulatedDataDir::new(&name))).collect();
         let storage = Storage::new(&plan, now_ns.clone());
+        let sanlock = SimulatedSanlock::new(storage.files.clone());
+        for worker in plan.worker_names() {
+            sanlock.add_host(&worker, plan.has_watchdog(&worker));
+        }
         let roster = Mutex::new(Roster::new(&plan));
         Arc::new(Self {
             plan,
@@ -103,6 +111,8 @@ impl Shared {
             disks,
             dirs,
             storage,
+            sanlock,
+            mistaken_for_down: watch::Sender::new(None),
             restoration: Restoration::default(),
             applied: AppliedStates::default(),
             roster,

@@ -145,6 +145,7 @@ pub async fn storage_differs<S: Storage>(files: &S, path: &Path, domain: &str, d
                 for volume in &disk.volumes {
                     wanted.insert(volume.id.clone());
                     wanted.insert(format!("{}.meta", volume.id));
+                    wanted.extend(files.get(&format!("{}.lease", volume.id)).cloned());
                 }
                 if files != wanted {
                     differs.push(format!("disk {}: found {files:?}, expected {wanted:?}", disk.name));

@@ -13,6 +13,7 @@ use crate::order::LeaseFiles;
 use crate::order::Order;
 use crate::order::Outcome;
 use crate::order::Ports;
+use sdm_proto::failpoint;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -47,6 +48,10 @@ impl LeaseHolder {
             Err(error) => return Outcome::Refused(lease.refusal(error)),
         };
         waiting(false);
+        if failpoint::skips("plant.lease-released-early") {
+            drop(held);
+            return self.runner.run(order, ports).await;
+        }
         let mut running = self.runner.run(order, ports);
         // A task of its own keeps the lease until the order has ended, even if this future is dropped.
         let holding = tokio::spawn(async move {

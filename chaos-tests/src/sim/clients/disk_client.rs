@@ -59,6 +59,9 @@ const ACCEPT_ONE_OF: u32 = 3;
 const COMMON_DISKS: usize = 3;
 const COMMON_ONE_OF: u32 = 5;
 
+/// In a run that stalls in-place work, one operation in this many is in-place work or prepares a merge.
+const IN_PLACE_ONE_OF: u32 = 3;
+
 /// One unfinished transaction in this many is aborted.
 const ABORT_ONE_OF: u32 = 10;
 
@@ -280,6 +283,13 @@ impl DiskClient {
             return Op::Create { name: self.new_name(), domain, qcow2: dice % 2 == 0 };
         };
         let snapshots = &known.snapshots;
+        if self.shared.plan.stalls && self.random.random_ratio(1, IN_PLACE_ONE_OF) {
+            return match snapshots.last() {
+                Some((name, _)) => Op::DeleteSnapshot { disk, name: name.clone(), in_place: true },
+                None if dice % 2 == 0 => Op::Grow { disk },
+                None => Op::Snapshot { disk, name: format!("s{}", self.random.random::<u16>()) },
+            };
+        }
         match dice {
             35..44 => Op::Delete { disk },
             44..49 => match self.deleted.pop() {

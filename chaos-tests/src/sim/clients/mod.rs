@@ -1,6 +1,7 @@
 //! The simulated clients. `host` runs a mix of them until the faults end.
 //!
 //! - `disk_client`, `disk_op`, `expected_disks`: disk operations and the expected catalog
+//! - `domain_client`: enables and disables SANLock, detaches and attaches a domain
 //! - `job_control`: pauses and rate limits
 //! - `machine`, `guest`, `image`, `overlay`: virtual machines that attach disks and write to them
 //! - `lease_client`: locks under short leases
@@ -10,6 +11,7 @@
 
 pub(crate) mod disk_client;
 pub(crate) mod disk_op;
+pub(crate) mod domain_client;
 pub(crate) mod expected_disks;
 pub(crate) mod guest;
 pub(crate) mod image;

@@ -1,7 +1,10 @@
-//! The simulated operator. It waits for the cluster to form and creates the domains. After all faults have ended, it
-//! waits for the members to converge and runs the final checks.
+//! The simulated operator. It waits for the cluster to form and creates the domains. During faults it changes
+//! them, and confirms a live host down if the nemesis says so. After all faults have ended, it waits for the members to
+//! converge and runs the final checks.
 
+use super::domain_client::DomainClient;
 use super::expected_disks::ExpectedDisks;
+use super::guest::Content;
 use super::restore;
 use crate::history::Guarantee;
 use crate::sim::hosts::Ended;
@@ -13,11 +16,13 @@ use crate::sim::plan::Workload;
 use crate::sim::shared::Phase;
 use crate::sim::shared::Shared;
 use crate::verify::status;
+use crate::workload::Answer;
 use crate::workload::Endpoints;
 use crate::workload::follow;
 use crate::workload::submit;
 use sdm_client::services::domains;
 use sdm_client::services::settings;
+use sdm_client::services::workers;
 use sdm_proto::wire::v1;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -51,12 +56,21 @@ pub const TIMEOUT: Duration = Duration::from_secs(60);
 pub async fn host(shared: Arc<Shared>, expected_disks: Arc<ExpectedDisks>) -> Ended {
     let transport = SimTransport::of(NAME, &shared.cuts);
     let mut members = Endpoints::over(&transport, &shared.plan.addresses(), 0)?;
-    match tokio::time::timeout(FORM_TIME, form(&shared, &mut members)).await {
-        Ok(Ok(())) => shared.enter(Phase::Working),
+    let spare = match tokio::time::timeout(FORM_TIME, form(&shared, &mut members)).await {
+        Ok(Ok(spare)) => spare,
         Ok(Err(why)) => return over(&shared, &format!("the cluster did not form: {why}")),
         Err(_) => return over(&shared, "the cluster did not form in time"),
+    };
+    shared.enter(Phase::Working);
+    let change_domains = async {
+        let client = || DomainClient::new(&shared, &members);
+        tokio::join!(client().switch_sanlock(), client().reattach(spare));
+        shared.finished.send_modify(|finished| *finished += 1);
+    };
+    tokio::select! {
+        _ = async { tokio::join!(ask_meanwhile(&shared, &members), change_domains) } => {}
+        () = confirm_down_by_mistake(&shared, members.clone()) => {}
     }
-    ask_meanwhile(&shared, &members).await;
     match tokio::time::timeout(CONVERGE_TIME, agreement(&shared, &members)).await {
         Ok(()) => {
             final_checks::judge(&shared, &mut members, &expected_disks).await;
@@ -82,6 +96,34 @@ async fn ask_meanwhile(shared: &Shared, members: &Endpoints) {
         if let Ok(status) = status(member).await {
             observer::note_hash(shared, &status.answered_by, status.revision, &status.state_hash);
         }
+    }
+}
+
+/// Confirms a worker down while the nemesis names it. The worker's other storage calls must have returned, because no
+/// lease protects them from this mistake.
+async fn confirm_down_by_mistake(shared: &Shared, mut members: Endpoints) {
+    let mut named = shared.mistaken_for_down.subscribe();
+    loop {
+        let Some(worker) = named.wait_for(Option::is_some).await.ok().and_then(|worker| worker.clone()) else { return };
+        let call = |channel| {
+            let request = v1::GetWorkerRequest { worker: worker.clone() };
+            async move { workers(channel).get_worker(request).await }
+        };
+        if let Answer::Done(v1::GetWorkerResponse { worker: Some(lost), .. }) = members.call(TIMEOUT, call).await.0
+            && !lost.fencing_transactions.is_empty()
+            && shared.storage.serves(&worker)
+        {
+            let call = |channel, header: Option<v1::MutationHeader>| {
+                let header = header.map(|header| v1::MutationHeader { reason: "a mistake".to_owned(), ..header });
+                let (worker, session_id) = (worker.clone(), lost.session_id.clone());
+                let request = v1::ConfirmWorkerDownRequest { header, worker, session_id };
+                async move { workers(channel).confirm_worker_down(request).await }
+            };
+            if submit(&mut members, &shared.history, call).await.is_ok() {
+                shared.coverage().count("confirmed-down-by-mistake");
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL * 5).await;
     }
 }
 
@@ -116,22 +158,23 @@ fn complete(shared: &Shared, status: &v1::GetStatusResponse) -> bool {
     status.has_quorum && !status.leader.is_empty() && known && status.members.len() == all
 }
 
-async fn form(shared: &Shared, members: &mut Endpoints) -> Result<(), String> {
+/// Returns the content of the spare disk, in a run that has one.
+async fn form(shared: &Shared, members: &mut Endpoints) -> Result<Option<Content>, String> {
     for member in shared.current_members(members) {
         while !status(&member).await.is_ok_and(|status| complete(shared, &status)) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
     if shared.plan.workload == Workload::Locks {
-        return Ok(());
+        return Ok(None);
     }
     for (name, path) in DOMAINS {
-        shared.storage.files.mount(path.as_ref()).map_err(|error| error.to_string())?;
-        while let Err(why) = create_domain(shared, members, name, path).await {
-            tracing::info!(name, why, "the domain is not created yet");
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        create_domain(shared, members, name, path).await?;
     }
+    let spare = match shared.plan.reattaches {
+        true => Some(DomainClient::new(shared, members).create_spare().await?),
+        false => None,
+    };
     if shared.plan.planted == Some(Planted::StorageNotSynced) {
         // The domains must be durable, or no operation would ever succeed.
         shared.storage.files.forget_syncs();
@@ -144,10 +187,20 @@ async fn form(shared: &Shared, members: &mut Endpoints) -> Result<(), String> {
         tracing::info!(why, "the audit interval is not set yet");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    Ok(())
+    Ok(spare)
 }
 
-async fn create_domain(shared: &Shared, members: &mut Endpoints, name: &str, path: &str) -> Result<(), String> {
+/// Retries until a worker has registered and created the domain.
+pub async fn create_domain(shared: &Shared, members: &mut Endpoints, name: &str, path: &str) -> Result<(), String> {
+    shared.storage.files.mount(path.as_ref()).map_err(|error| error.to_string())?;
+    while let Err(why) = try_create_domain(shared, members, name, path).await {
+        tracing::info!(name, why, "the domain is not created yet");
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    if shared.plan.sanlock { DomainClient::new(shared, members).enable_sanlock(name).await } else { Ok(()) }
+}
+
+async fn try_create_domain(shared: &Shared, members: &mut Endpoints, name: &str, path: &str) -> Result<(), String> {
     let call = |channel, header| {
         let request = v1::CreateDomainRequest {
             header,
@@ -187,7 +240,7 @@ async fn schedule_audits(shared: &Shared, members: &mut Endpoints) -> Result<(),
     committed(members, &id).await
 }
 
-async fn committed(members: &mut Endpoints, id: &str) -> Result<(), String> {
+pub async fn committed(members: &mut Endpoints, id: &str) -> Result<(), String> {
     let ended = follow(members, id, FORM_TIME).await?;
     if ended.phase == "committed" { Ok(()) } else { Err(format!("{:?}", ended.refusal)) }
 }

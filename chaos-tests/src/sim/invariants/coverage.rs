@@ -47,7 +47,7 @@ const MUST_COVER: [&str; 38] = [
 ];
 
 /// Coverage points that need workers and disks.
-const DISKS_MUST_COVER: [&str; 48] = [
+const DISKS_MUST_COVER: [&str; 67] = [
     "worker-kill",
     "storage-power-cut",
     "power-cut-of-everything",
@@ -96,6 +96,25 @@ const DISKS_MUST_COVER: [&str; 48] = [
     "aborts-asked-for",
     "jobs-paused",
     "limits-set",
+    "host-power-cut",
+    "stalled-without-a-lease",
+    "stalled-with-a-lease",
+    "cut-off-in-place",
+    "dead-sanlock-daemon",
+    "lockspace-lost",
+    "lease-acquired",
+    "lease-holder-killed",
+    "watchdog-reset",
+    "worker-fenced",
+    "lease-taken-from-dead-host",
+    "taken-over-from-dead-host",
+    "confirmed-down-by-mistake",
+    "lease-refused",
+    "lease-files-shared",
+    "sanlock-enabled-midway",
+    "sanlock-disabled",
+    "domain-detached",
+    "domain-attached",
 ];
 
 /// Rare coverage points are enforced only for batches of at least this size.

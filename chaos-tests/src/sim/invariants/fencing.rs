@@ -3,8 +3,9 @@
 //! - An attempt writes only under its own dot name, and publishes once, under its own placement id.
 //! - It takes files only from the attempt that it resumes.
 //! - Only orders meant for it write or unlink anything in a published placement.
+//! - A missing `.lease` may be added to a published placement, but none is changed, replaced or removed there.
 //! - Nothing is written through a hard link to another placement.
-//! - No attempt writes a volume in place after a later attempt has done so.
+//! - No attempt writes a volume in place after a later attempt has opened it for that.
 
 use sdm_proto::token::Token;
 use sdm_storage_worker::order::BuildChain;
@@ -21,6 +22,13 @@ use std::sync::atomic::Ordering;
 const DOT: &str = ".sdm-";
 
 const DELETE: &str = "delete";
+
+/// The kind of orders that change a whole domain. They may change any file but volumes and their leases.
+const DOMAIN: &str = "domain";
+
+const READ: &str = "read";
+
+const LEASE: &str = ".lease";
 
 const CHANGES_MAX: usize = 4_000;
 
@@ -42,7 +50,7 @@ pub struct OrderLabel {
     /// The placement and volume that it may write in place.
     in_place: Option<(String, String)>,
     /// The attempt's token. Later attempts have greater tokens.
-    attempt: Option<Token>,
+    pub attempt: Option<Token>,
     /// Whether this module knows the rules for this kind of order.
     judged: bool,
 }
@@ -88,16 +96,24 @@ impl OrderLabel {
             | Order::InspectDomain(_)
             | Order::CheckPlacements(_)
             | Order::MeasureLeaves(_)
-            | Order::HashVolume(_)
-            | Order::ReadCatalog(_) => Self { kind: "read", ..base },
-            // These write the domain's own files and no placements.
+            | Order::HashVolume(_) => Self { kind: READ, ..base },
+            Order::InitLeases(_) => Self { kind: "leases", ..base },
             Order::RenameDomain(_)
+            | Order::ReadCatalog(_)
             | Order::DetachDomain(_)
             | Order::WriteCatalog(_)
             | Order::AttachDomain(_)
-            | Order::AdoptImages(_) => Self { kind: "domain", ..base },
+            | Order::AdoptImages(_) => Self { kind: DOMAIN, ..base },
             _ => Self { kind: "other", judged: false, ..base },
         }
+    }
+
+    /// Whether the path is the published volume that the order may write, directly or through a link.
+    pub fn writes_in_place(&self, path: &str) -> bool {
+        let is_own = |(dir, name): (&str, &str)| {
+            self.in_place.as_ref().is_some_and(|(placement, volume)| placement == dir && volume == name)
+        };
+        place(path).is_some_and(is_own) || self.rebases(path)
     }
 
     /// Whether this path is a link, in the attempt's own directory, to the volume that it may write in place.
@@ -142,7 +158,7 @@ struct Entries {
     made_late: BTreeSet<String>,
     /// Directories that were deleted since the last `take_deleted`.
     deleted: Vec<String>,
-    /// The last attempt that wrote into each volume in place.
+    /// The latest attempt that opened each volume to write in place.
     writers: BTreeMap<(String, String), Token>,
     changes: u64,
     repairs: u64,
@@ -168,6 +184,15 @@ impl Journal {
         if order.kind == DELETE {
             let names = order.dots.iter().chain(&order.deletes).cloned();
             self.entries.lock().unwrap_or_else(PoisonError::into_inner).doomed.extend(names);
+        }
+    }
+
+    /// Records that an attempt has opened its volume to write in place. No earlier attempt may write after that.
+    pub fn opens_in_place(&self, by: &OrderLabel) {
+        if let (Some(volume), Some(attempt)) = (&by.in_place, by.attempt) {
+            let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+            let latest = entries.writers.entry(volume.clone()).or_insert(attempt);
+            *latest = attempt.max(*latest);
         }
     }
 
@@ -262,16 +287,21 @@ fn note_dir(entries: &mut Entries, by: &OrderLabel, change: &Change) {
 
 fn judge(entries: &mut Entries, by: &OrderLabel, change: &Change) -> Option<&'static str> {
     if let Change::Write(path) = change
-        && writes_in_place(by, path)
+        && by.writes_in_place(path)
         && let (Some(volume), Some(attempt)) = (&by.in_place, by.attempt)
+        && entries.writers.get(volume).is_some_and(|latest| attempt < *latest)
     {
-        let last = entries.writers.entry(volume.clone()).or_insert(attempt);
-        if attempt < *last {
-            return Some("a volume was written in place by an attempt after a later one had written it");
-        }
-        *last = attempt;
+        return Some("an attempt wrote a volume in place after its successor began");
     }
+    let is_published_lease =
+        |path| place(path).is_some_and(|(dir, name)| !dir.starts_with(DOT) && name.ends_with(LEASE));
     match change {
+        Change::Link(path) if is_published_lease(path) && by.kind != READ => None,
+        Change::Create(path) | Change::Write(path) | Change::Remove(path) | Change::Rename(_, path)
+            if is_published_lease(path) =>
+        {
+            Some("a published lease file was changed, although a host may hold its lease")
+        }
         Change::Rename(from, to) => {
             let ((from_dir, from_name), (to_dir, to_name)) = (place(from)?, place(to)?);
             if from_name.is_empty() && to_name.is_empty() {
@@ -297,14 +327,6 @@ fn judge(entries: &mut Entries, by: &OrderLabel, change: &Change) -> Option<&'st
     }
 }
 
-/// Whether the path is the published volume that the order may write, directly or through a link.
-fn writes_in_place(by: &OrderLabel, path: &str) -> bool {
-    let is_own = |(dir, name): (&str, &str)| {
-        by.in_place.as_ref().is_some_and(|(placement, volume)| placement == dir && volume == name)
-    };
-    place(path).is_some_and(is_own) || by.rebases(path)
-}
-
 fn judge_inside(by: &OrderLabel, dir: &str, name: &str) -> Option<&'static str> {
     if !by.judged || by.dots.iter().any(|dot| dot == dir) {
         return None;
@@ -316,7 +338,7 @@ fn judge_inside(by: &OrderLabel, dir: &str, name: &str) -> Option<&'static str> 
     let volume = !name.is_empty() && !name.contains('.');
     match volume {
         true if by.in_place.as_ref().is_some_and(|(placement, volume)| placement == dir && volume == name) => None,
-        false if is(&by.projects) => None,
+        false if is(&by.projects) || by.kind == DOMAIN => None,
         true => Some("a published volume was changed by an order that may not write it"),
         false => Some("a published placement was changed by an order that may not change it"),
     }
@@ -416,6 +438,14 @@ mod tests {
     }
 
     #[test]
+    fn published_lease_file_may_only_be_added() {
+        let (by, lease) = (OrderLabel { projects: Some("p1".into()), ..builder(".sdm-1", "p2") }, path("p1/v.lease"));
+        assert_eq!(broken(&by, &[Change::Link(lease.clone()), Change::Link(path(".sdm-1/v.lease"))]), 0);
+        let replace = Change::Rename("/srv/d/dom_md/staged".into(), lease.clone());
+        assert_eq!(broken(&by, &[Change::Write(lease.clone()), Change::Remove(lease), replace]), 3);
+    }
+
+    #[test]
     fn stale_in_place_write_is_detected() {
         let attempt = |index| OrderLabel {
             in_place: Some(("p1".into(), "v".into())),
@@ -425,11 +455,15 @@ mod tests {
         };
         let journal = Journal::new(Arc::default());
         for index in [4, 4, 7] {
+            journal.opens_in_place(&attempt(index));
             journal.note(&attempt(index), Change::Write(path("p1/v")));
         }
         assert_eq!(journal.take_broken().len(), 0);
-        journal.note(&attempt(4), Change::Write(path("p1/v")));
-        assert_eq!(journal.take_broken().len(), 1);
+        for index in [9, 7] {
+            journal.opens_in_place(&attempt(index));
+        }
+        journal.note(&attempt(7), Change::Write(path("p1/v")));
+        assert_eq!(journal.take_broken().len(), 1, "attempt 9 has begun, although it has not written");
     }
 
     #[test]

@@ -21,6 +21,8 @@ use sdm_client::services::locks;
 use sdm_proto::reason::Reason;
 use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
+use sdm_storage_worker::driver::DomainFile;
+use sdm_storage_worker::driver::OpenHow;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
@@ -111,8 +113,8 @@ async fn count_events(shared: &Shared, members: &mut Endpoints) {
 }
 
 /// Kinds of events that show what a run was worth.
-const EVENTS_COUNTED: [&str; 5] =
-    ["attempt-failed", "domain-audited", "garbage-collected", "session-lost", "worker-lost"];
+const EVENTS_COUNTED: [&str; 6] =
+    ["attempt-failed", "domain-audited", "garbage-collected", "session-lost", "worker-fenced", "worker-lost"];
 
 /// Waits until the lease clients' sessions have expired and released their locks.
 async fn leases_end(members: &mut Endpoints) -> Result<(), String> {
@@ -215,6 +217,22 @@ async fn hashes(shared: &Shared, listed: &[v1::Disk]) {
     }
 }
 
+/// In a domain that was created with SANLock, each volume has an initialized lease file, which all its links share.
+async fn lease_files(shared: &Shared, listed: &[v1::Disk]) {
+    let stat = async |volume: &v1::Volume| {
+        image::open(&shared.storage.files, volume, OpenHow::READ).await?.stat().map_err(|error| error.to_string())
+    };
+    for volume in listed.iter().flat_map(|disk| &disk.volumes) {
+        let lease = v1::Volume { path: format!("{}.lease", volume.path), ..Default::default() };
+        match (stat(volume).await, stat(&lease).await) {
+            (Ok(file), Ok(lease)) if lease.bytes > 0 && lease.links == file.links => {
+                shared.coverage().add("lease-files-shared", u64::from(lease.links > 1));
+            }
+            found => shared.violated(Guarantee::Kept, format!("{} does not match its volume: {found:?}", lease.path)),
+        }
+    }
+}
+
 /// Runs the product's own domain check, with hashes.
 async fn check_domain(shared: &Shared, members: &mut Endpoints, domain: &str) {
     let begun = tokio::time::Instant::now();
@@ -296,6 +314,9 @@ async fn catalog(shared: &Shared, members: &mut Endpoints, expected_disks: &Expe
         shared.history.record().counts.compared += 1;
     }
     hashes(shared, &listed).await;
+    if shared.plan.sanlock {
+        lease_files(shared, &listed).await;
+    }
     for disk in listed.iter().filter(|disk| !known.contains_key(&disk.name)) {
         shared.violated(Guarantee::NoPhantom, format!("no client requested disk {}", disk.name));
     }

@@ -1,13 +1,13 @@
-//! Disk faults: power cuts of a member or the shared storage, and member disks that fail and are repaired.
+//! Disk faults: power cuts of a host or the shared storage, and member disks that fail and are repaired.
 
 use super::Nemesis;
 use crate::sim::fault::DiskFault;
 use crate::sim::fault::KILL_OF_ALL;
 use crate::sim::fault::KILL_OF_MAJORITY;
+use crate::sim::fault::WORKER_KILL;
 use crate::sim::plan::Planted;
 use rand::RngExt;
 use sdm_raft_store::disk::Crash;
-use sdm_storage_worker::data_dir::SimulatedDataDir;
 use std::io::ErrorKind;
 use std::time::Duration;
 use turmoil::Sim;
@@ -25,10 +25,19 @@ impl Nemesis {
             self.shared.coverage().count("storage-torn");
             self.shared.storage.files.crash_torn(self.random.random());
         }
-        if let Some(nfs) = &self.shared.storage.nfs {
-            nfs.forget_missing();
+    }
+
+    /// Kills a worker's processes. Any other `how` also cuts the power of its host.
+    fn kill_worker(&self, sim: &mut Sim<'_>, how: &str, worker: &str) {
+        sim.crash(worker);
+        if how != WORKER_KILL
+            && let Some(dir) = self.shared.dirs.get(worker)
+        {
+            self.shared.cuts.set_powered_off(worker, true);
+            self.shared.storage.forget_host(worker);
+            self.shared.sanlock.reset(worker);
+            dir.reboot();
         }
-        self.shared.dirs.values().for_each(SimulatedDataDir::reboot);
     }
 
     pub(super) fn fail_disk(&self, how: DiskFault, host: &str) {
@@ -72,10 +81,7 @@ impl Nemesis {
     }
 
     pub(super) fn kill(&mut self, sim: &mut Sim<'_>, how: &str, host: &str) {
-        let Some(disk) = self.shared.disks.get(host) else {
-            sim.crash(host);
-            return;
-        };
+        let Some(disk) = self.shared.disks.get(host) else { return self.kill_worker(sim, how, host) };
         // Crash the disk first, so that writes from destructors do not reach it.
         let crash = match how {
             "kill" | KILL_OF_ALL | KILL_OF_MAJORITY => Crash::KeepUnsynced,

@@ -6,10 +6,12 @@ use super::millis;
 use crate::sim::clients::operator::DOMAINS;
 use crate::sim::fault::DiskFault;
 use crate::sim::fault::Fault;
+use crate::sim::fault::HOST_POWER_CUT;
 use crate::sim::fault::KILL_OF_ALL;
 use crate::sim::fault::KILL_OF_MAJORITY;
 use crate::sim::fault::POWER_CUT_OF_EVERYTHING;
 use crate::sim::fault::STORAGE_POWER_CUT;
+use crate::sim::fault::WORKER_KILL;
 use crate::sim::plan::pick;
 use rand::RngExt;
 use rand::seq::SliceRandom;
@@ -32,8 +34,12 @@ fn across_ring(ring: &[String]) -> BTreeSet<(String, String)> {
 impl Nemesis {
     /// Draws a fault and its duration. Returns `None` if it conflicts with an active fault.
     pub(super) fn draw(&mut self) -> Option<(Fault, Duration)> {
-        let has_workers = self.plan().workers > 0;
-        let dice = self.random.random_range(0..if has_workers { 148 } else { 96 });
+        let kinds = match self.plan().workers {
+            0 => 96,
+            _ if self.plan().uses_sanlock() => 162,
+            _ => 152,
+        };
+        let dice = self.random.random_range(0..kinds);
         let time = match self.random.random_range(0..4) {
             0 => millis(&mut self.random, 100, 1_500),
             1 | 2 => millis(&mut self.random, 1_500, 8_000),
@@ -54,7 +60,7 @@ impl Nemesis {
             80..85 => self.flapping(),
             85..91 => self.rolling_restart()?,
             91..96 => self.wall_clock()?,
-            96..106 => self.crash_worker()?,
+            96..106 => self.crash_worker(WORKER_KILL)?,
             106..112 => self.cut_off_worker(),
             112..118 => Fault::HungStorage(pick(&mut self.random, &self.shared.plan.worker_names()).clone()),
             118..122 => self.hung_domain()?,
@@ -62,7 +68,9 @@ impl Nemesis {
             126..129 => self.full_storage()?,
             129..136 => self.crash_storage()?,
             136..140 => self.crash_everything()?,
-            _ => self.pause_worker(),
+            140..148 => self.pause_worker(),
+            148..152 => self.crash_worker(HOST_POWER_CUT)?,
+            _ => Fault::DeadDaemon(pick(&mut self.random, &self.shared.plan.worker_names()).clone()),
         };
         Some((fault, time))
     }
@@ -221,13 +229,13 @@ impl Nemesis {
         })
     }
 
-    fn crash_worker(&mut self) -> Option<Fault> {
+    fn crash_worker(&mut self, how: &'static str) -> Option<Fault> {
         let down = self.away();
         let up: Vec<String> = self.plan().worker_names().into_iter().filter(|name| !down.contains(name)).collect();
         if up.is_empty() {
             return None;
         }
-        Some(Fault::Down("worker-kill", vec![pick(&mut self.random, &up).clone()]))
+        Some(Fault::Down(how, vec![pick(&mut self.random, &up).clone()]))
     }
 
     fn crash_storage(&self) -> Option<Fault> {

@@ -3,12 +3,15 @@
 //!
 //! - `draw`: random faults
 //! - `targeted`: faults that are triggered by an event
+//! - `in_place`: faults in the middle of in-place work, and watchdogs
 //! - `disks`: disk failures and power cuts
 
 mod disks;
 mod draw;
+mod in_place;
 mod targeted;
 
+use self::in_place::DeadHost;
 use self::targeted::TargetedFault;
 use crate::harness::libc_overrides;
 use crate::sim::fault::Fault;
@@ -20,6 +23,7 @@ use rand::RngExt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
+use sdm_proto::ids::TxnId;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -44,6 +48,8 @@ struct Active {
     turn: Duration,
     /// Whether a flapping link is currently cut.
     on: bool,
+    /// Whether it continues after the other faults have healed. It does not count towards `ACTIVE_MAX`.
+    is_lasting: bool,
 }
 
 pub struct Nemesis {
@@ -51,6 +57,9 @@ pub struct Nemesis {
     random: StdRng,
     active: Vec<Active>,
     targeted: Option<TargetedFault>,
+    dead_host: Option<DeadHost>,
+    /// The transaction and worker of a stalled write, unless an operator will wrongly fence that worker.
+    writer: Option<(TxnId, String)>,
     next: Duration,
 }
 
@@ -67,7 +76,7 @@ fn between(one: &[String], other: &[String]) -> BTreeSet<(String, String)> {
 impl Nemesis {
     pub fn new(shared: Arc<Shared>) -> Self {
         let random = StdRng::seed_from_u64(shared.plan.seed ^ 0x006e_656d_6573_6973);
-        Self { shared, random, active: Vec::new(), targeted: None, next: Duration::ZERO }
+        Self { shared, random, active: Vec::new(), targeted: None, dead_host: None, writer: None, next: Duration::ZERO }
     }
 
     fn plan(&self) -> &Plan {
@@ -83,25 +92,35 @@ impl Nemesis {
         [self.plan().member_names(), self.plan().worker_names(), self.plan().client_names()].concat()
     }
 
-    /// Ends expired faults, and starts a new one when it is due.
+    /// Ends expired faults, and starts a new one when it is due while the clients work.
     pub fn step(&mut self, sim: &mut Sim<'_>) {
         let now = sim.elapsed();
         while let Some(at) = self.active.iter().position(|active| active.until <= now) {
             let over = self.active.remove(at);
             self.undo(sim, &over.fault);
         }
+        self.run_watchdogs(sim, now);
+        self.strike_in_place(sim, now);
+        self.shared.storage.deliver();
+        if !self.shared.works() {
+            return;
+        }
         self.take_turns(sim, now);
         self.strike_at_snapshots(sim, now);
         self.advance_targeted(sim, now);
         if self.next.is_zero() {
             self.next = now + millis(&mut self.random, 500, 3_000);
+            // SANLock needs the current feature level, so these runs upgrade first.
+            if self.plan().switches_sanlock && self.plan().levels_behind > 0 {
+                self.start(sim, Fault::RollingRestart(None, self.plan().member_names()), now, Duration::MAX);
+            }
         }
         if now < self.next {
             return;
         }
         let pause = u64::try_from(self.plan().fault_pause.as_millis()).unwrap_or(1_000);
         self.next = now + millis(&mut self.random, pause / 4, pause * 2);
-        if self.active.len() >= ACTIVE_MAX {
+        if self.active.iter().filter(|active| !active.is_lasting).count() >= ACTIVE_MAX {
             return;
         }
         if self.random.random_range(0..TARGETED_ONE_OF) == 0 {
@@ -113,7 +132,17 @@ impl Nemesis {
 
     fn start(&mut self, sim: &mut Sim<'_>, fault: Fault, now: Duration, time: Duration) {
         self.begin(sim, &fault);
-        self.active.push(Active { fault, until: now + time, turn: now, on: true });
+        self.active.push(Active { fault, until: now.saturating_add(time), turn: now, on: true, is_lasting: false });
+    }
+
+    fn start_lasting(&mut self, sim: &mut Sim<'_>, fault: Fault, now: Duration, time: Duration) {
+        self.begin(sim, &fault);
+        self.active.push(Active { fault, until: now.saturating_add(time), turn: now, on: true, is_lasting: true });
+    }
+
+    /// Whether all faults have ended, and no watchdog is about to fire.
+    pub fn is_idle(&self) -> bool {
+        self.active.is_empty() && !self.shared.sanlock.awaits_reset()
     }
 
     /// Advances flapping links and rolling restarts.
@@ -170,14 +199,14 @@ impl Nemesis {
         self.start(sim, fault, now, time);
     }
 
-    /// Ends all faults and completes the upgrade.
+    /// Ends all faults but the lasting ones, and completes the upgrade.
     pub fn heal(&mut self, sim: &mut Sim<'_>) {
         self.targeted = None;
         self.leave_unanswered(None);
         if let Some(nfs) = &self.shared.storage.nfs {
             nfs.end_outages();
         }
-        for over in std::mem::take(&mut self.active) {
+        for over in self.active.extract_if(.., |active| !active.is_lasting).collect::<Vec<_>>() {
             self.undo(sim, &over.fault);
         }
         self.upgrade(sim);
@@ -233,8 +262,10 @@ impl Nemesis {
             Fault::FullStorage => self.shared.storage.files.set_capacity(0),
             Fault::WallClock(by_ms) => libc_overrides::jump_wall_clock(*by_ms),
             Fault::FailingDisk(how, host) => self.fail_disk(*how, host),
-            // `take_turns` drives it.
-            Fault::RollingRestart(..) => {}
+            // `take_turns` drives the first, the storage has begun the second.
+            Fault::RollingRestart(..) | Fault::Stalled(_) => {}
+            Fault::DeadDaemon(worker) => self.shared.sanlock.kill_daemon(worker),
+            Fault::MistakenForDown(worker) => _ = self.shared.mistaken_for_down.send_replace(Some(worker.clone())),
             Fault::Down(how, hosts) => {
                 for host in hosts {
                     self.kill(sim, how, host);
@@ -270,6 +301,9 @@ impl Nemesis {
                 self.release_hold(worker);
             }
             Fault::HungStorage(worker) => self.release_hold(worker),
+            Fault::Stalled(_) => self.shared.storage.stalls.release(),
+            Fault::DeadDaemon(worker) => self.shared.sanlock.restart_daemon(worker),
+            Fault::MistakenForDown(_) => _ = self.shared.mistaken_for_down.send_replace(None),
             Fault::HungDomain(path) => {
                 self.shared.storage.hang(path, false);
                 self.shared.storage.hold_domain(path, false);
@@ -286,6 +320,8 @@ impl Nemesis {
             Fault::Down(_, hosts) => {
                 let mut hosts = hosts.clone();
                 hosts.shuffle(&mut self.random);
+                // A watchdog can reset a host whose worker is already down.
+                hosts.retain(|host| !self.shared.dirs.contains_key(host) || !self.away().contains(host));
                 for host in hosts {
                     self.shared.cuts.set_powered_off(&host, false);
                     sim.bounce(host.as_str());

@@ -5,6 +5,7 @@ use super::Nemesis;
 use super::between;
 use super::millis;
 use crate::sim::fault::Fault;
+use crate::sim::fault::WORKER_KILL;
 use crate::sim::invariants::log_probe;
 use crate::sim::storage::nfs::Nfs;
 use rand::RngExt;
@@ -114,7 +115,7 @@ impl Nemesis {
             }
             Some(TargetedFault::Builds { until }) => Some(match self.shared.storage.journal.take_builder() {
                 None => TargetedFault::Builds { until },
-                Some(worker) if self.plan().nfs && self.random.random_range(0..4) > 0 => {
+                Some(worker) if self.plan().nfs.is_some() && self.random.random_range(0..4) > 0 => {
                     self.leave_unanswered(Some(&worker));
                     TargetedFault::Dies { worker, until: now + TIMEOUT }
                 }
@@ -140,7 +141,7 @@ impl Nemesis {
                 if !self.away().contains(&worker) {
                     let hangs = millis(&mut self.random, 500, 20_000);
                     self.start(sim, Fault::HungStorage(worker.clone()), now, hangs);
-                    self.start(sim, Fault::Down("worker-kill", vec![worker]), now, SHORTLY);
+                    self.start(sim, Fault::Down(WORKER_KILL, vec![worker]), now, SHORTLY);
                 }
                 self.leave_unanswered(None);
                 None

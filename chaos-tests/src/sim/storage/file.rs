@@ -2,6 +2,9 @@
 //! not respond, writes are cached by the kernel and all other calls fail.
 
 use super::WatchedStorage;
+use super::nfs::Nfs;
+use super::nfs::NfsVersion;
+use super::stall::FileCall;
 use crate::sim::invariants::fencing::Change;
 use rustix::io::Errno;
 use sdm_storage_worker::driver::DomainFile;
@@ -12,40 +15,88 @@ use sdm_storage_worker::driver::StorageError;
 use std::ops::Range;
 use std::sync::Mutex;
 use std::sync::PoisonError;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
+
+/// One in-place write in this many stalls, while the nemesis allows it.
+const WRITES_PER_STALL: u32 = 3;
 
 /// An open file. Its calls are synchronous and take no simulated time.
 #[derive(Debug)]
 pub(crate) struct WatchedFile {
-    pub inner: SimulatedFile,
-    pub storage: WatchedStorage,
-    pub name: String,
+    inner: SimulatedFile,
+    storage: WatchedStorage,
+    name: String,
     /// Unsynced writes of a process that is about to be killed, by offset. They are lost with the process: their
     /// write-back fails, and the error goes to the descriptor that is being closed.
-    pub unsent: Mutex<Vec<(u64, Vec<u8>)>>,
+    unsent: Mutex<Vec<(u64, Vec<u8>)>>,
+    /// The number of removals on the storage when the file last had a name. Counting links at every call is too slow.
+    removals: AtomicU64,
 }
 
 impl WatchedFile {
-    /// Fails a call that needs a response if the server is silent or a failure is injected.
+    pub(super) fn new(inner: SimulatedFile, storage: WatchedStorage, name: String) -> Self {
+        let removals = storage.storage.nfs.as_ref().map_or(0, Nfs::removals).into();
+        Self { inner, storage, name, unsent: Mutex::default(), removals }
+    }
+
+    fn is_nfs_3(&self) -> bool {
+        self.storage.storage.nfs.as_ref().is_some_and(|nfs| nfs.version == NfsVersion::V3)
+    }
+
+    /// Fails a call that needs a response if the server is silent, the file is gone or a failure is injected.
     fn asks(&self, operation: &'static str) -> Result<(), StorageError> {
         if self.storage.is_silent(&self.name) {
             return Err(StorageError::new(operation, &self.name, Errno::IO.into()));
         }
+        self.require_handle(operation)?;
         self.storage.may_fail(operation, &self.name)
     }
 
+    /// Fails if another host has removed the file and the server does not keep it.
+    fn require_handle(&self, operation: &'static str) -> Result<(), StorageError> {
+        if let Some(nfs) = &self.storage.storage.nfs
+            && nfs.removals() != self.removals.load(Ordering::Relaxed)
+        {
+            if !nfs.keeps_removed(&self.storage.label.worker, &self.name) && self.inner.stat()?.links == 0 {
+                return Err(StorageError::new(operation, &self.name, Errno::STALE.into()));
+            }
+            self.removals.store(nfs.removals(), Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// The private copy that stands for the file while its order is stalled.
+    fn copy(&self) -> Option<SimulatedFile> {
+        self.storage.storage.stalls.copy_for(&self.storage.label, self.inner.entry())
+    }
+
+    /// Executes a call, or records it if the order is stalled. Returns whether it changed the file.
+    fn change(&self, call: FileCall) -> Result<bool, StorageError> {
+        let WatchedStorage { storage, label, failed, .. } = &self.storage;
+        let may_stall = !matches!(call, FileCall::Sync) && label.writes_in_place(&self.name);
+        if may_stall && rand::random_ratio(1, WRITES_PER_STALL) {
+            storage.stalls.begin(&self.inner, label, failed);
+        }
+        if let Some(copy) = self.copy() {
+            let changed = call.execute(&copy);
+            storage.stalls.record(call);
+            return changed;
+        }
+        let changed = call.execute(&self.inner)?;
+        if changed {
+            self.storage.note(Change::Write(self.name.clone()));
+        }
+        Ok(changed)
+    }
+
     fn send(&self, bytes: &[u8], offset: u64) -> Result<(), StorageError> {
-        if self.storage.is_silent_from_now(&self.name) {
+        if self.copy().is_none() && self.storage.is_silent_from_now(&self.name) {
             self.storage.write_later(&self.inner, &self.name, bytes, offset);
             return Ok(());
         }
         self.storage.may_fail("write", &self.name)?;
-        self.inner.write_at(bytes, offset)?;
-        self.wrote();
-        Ok(())
-    }
-
-    fn wrote(&self) {
-        self.storage.note(Change::Write(self.name.clone()));
+        self.change(FileCall::Write(offset, bytes.to_vec())).map(drop)
     }
 }
 
@@ -55,12 +106,15 @@ impl DomainFile for WatchedFile {
     }
 
     fn stat(&self) -> Result<EntryStat, StorageError> {
-        self.inner.stat()
+        self.require_handle("stat")?;
+        let stat = self.inner.stat()?;
+        let Some(copy) = self.copy().map(|copy| copy.stat()).transpose()? else { return Ok(stat) };
+        Ok(EntryStat { bytes: copy.bytes, allocated_bytes: copy.allocated_bytes, ..stat })
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError> {
         self.asks("read")?;
-        self.inner.read_at(buffer, offset)
+        self.copy().as_ref().unwrap_or(&self.inner).read_at(buffer, offset)
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> Result<(), StorageError> {
@@ -73,27 +127,23 @@ impl DomainFile for WatchedFile {
 
     fn extend_to(&self, bytes: u64) -> Result<(), StorageError> {
         self.asks("truncate")?;
-        self.inner.extend_to(bytes)?;
-        self.wrote();
-        Ok(())
+        self.change(FileCall::Extend(bytes)).map(drop)
     }
 
     fn allocate(&self, range: Range<u64>) -> Result<(), StorageError> {
         self.asks("fallocate")?;
-        self.inner.allocate(range)
+        if self.is_nfs_3() { Ok(()) } else { self.inner.allocate(range) }
     }
 
     fn grow(&self, range: Range<u64>) -> Result<bool, StorageError> {
         self.asks("fallocate")?;
-        let grown = self.inner.grow(range)?;
-        self.wrote();
-        Ok(grown)
+        if self.is_nfs_3() { Ok(false) } else { self.change(FileCall::Grow(range)) }
     }
 
     fn clone_from(&self, source: &Self, from: u64, length: u64, to: u64) -> Result<bool, StorageError> {
         self.asks("clone")?;
         let cloned = self.inner.clone_from(&source.inner, from, length, to)?;
-        self.wrote();
+        self.storage.note(Change::Write(self.name.clone()));
         Ok(cloned)
     }
 
@@ -105,15 +155,21 @@ impl DomainFile for WatchedFile {
         for (offset, bytes) in self.unsent.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
             self.send(&bytes, offset)?;
         }
+        if let Some(nfs) = self.storage.storage.nfs.as_ref().filter(|_| self.storage.is_silent(&self.name)) {
+            nfs.sync_failed(&self.storage.label.worker, &self.name);
+        }
         self.asks("fsync")?;
         if self.storage.takes_loss(&self.name) {
             return Err(StorageError::new("fsync", &self.name, Errno::IO.into()));
         }
-        self.inner.sync()
+        self.change(FileCall::Sync).map(drop)
     }
 
     fn next_data(&self, offset: u64) -> Result<Option<Range<u64>>, StorageError> {
-        self.inner.next_data(offset)
+        if self.is_nfs_3() {
+            return Ok(Some(offset..self.stat()?.bytes).filter(|rest| !rest.is_empty()));
+        }
+        self.copy().as_ref().unwrap_or(&self.inner).next_data(offset)
     }
 
     fn probe_block_bytes(&self) -> Result<Option<u32>, StorageError> {

@@ -33,6 +33,7 @@ pub fn processes(worker: &str, shared: &Arc<Shared>) -> Arc<InProcess> {
     Arc::new_cyclic(|processes| {
         let (runner, processes) = (shared.storage.runner(worker), processes.clone());
         InProcess::new(Arc::new(KillingRunner { runner, worker: worker.to_owned(), shared: shared.clone(), processes }))
+            .with_lease_daemon(shared.sanlock.daemon(worker))
     })
 }
 

@@ -1,5 +1,5 @@
-//! Storage calls that take effect after their caller has died. If a process is killed while it waits for a call that
-//! was already sent, the server still executes that call when it recovers.
+//! Storage calls that take effect after their caller has stopped waiting, because it was killed or timed out. The
+//! call was already sent, so the server still executes it when it recovers.
 
 use crate::sim::invariants::fencing::Change;
 use crate::sim::invariants::fencing::Journal;
@@ -43,6 +43,17 @@ impl NameCall {
         }
     }
 
+    /// The same call on the paths that `resolve` returns.
+    pub fn map(&self, resolve: impl Fn(&EntryPath) -> EntryPath) -> Self {
+        match self {
+            NameCall::MakeDir(path, mode) => NameCall::MakeDir(resolve(path), *mode),
+            NameCall::Rename(from, to) => NameCall::Rename(resolve(from), resolve(to)),
+            NameCall::Link(from, to) => NameCall::Link(resolve(from), resolve(to)),
+            NameCall::Unlink(path) => NameCall::Unlink(resolve(path)),
+            NameCall::RemoveDir(path) => NameCall::RemoveDir(resolve(path)),
+        }
+    }
+
     /// What it changes when it takes effect, by full paths.
     pub fn change(&self, name: impl Fn(&EntryPath) -> String) -> Change {
         match self {
@@ -64,7 +75,7 @@ impl NameCall {
     }
 }
 
-/// A call that was sent before its caller died.
+/// A call that was sent before its caller stopped waiting.
 #[derive(Clone, Debug)]
 pub struct LateCall {
     pub driver: SimulatedDriver,

@@ -1,15 +1,19 @@
 //! The storage that the workers share. It wraps the driver's simulated file system with call latency, injected errors,
 //! gates that hang a worker's or a domain's calls, and the journal that `fencing` checks.
 //!
-//! - `file`: open files
-//! - `nfs`, `late_call`, `late_write`: NFS semantics
+//! - `directory`, `file`: the driver and its open files
+//! - `nfs`, `late_call`, `late_write`, `lookup_cache`: NFS semantics
+//! - `stall`: in-place work that stalls between two writes
 //! - `killed_copy`: copies that are killed after a checkpoint
 
+pub(crate) mod directory;
 pub(crate) mod file;
 pub(crate) mod killed_copy;
 pub(crate) mod late_call;
 pub(crate) mod late_write;
+pub(crate) mod lookup_cache;
 pub(crate) mod nfs;
+pub(crate) mod stall;
 
 use super::clients::operator::DOMAINS;
 use super::invariants::fencing::Change;
@@ -17,39 +21,30 @@ use super::invariants::fencing::Journal;
 use super::invariants::fencing::OrderLabel;
 use super::plan::Plan;
 use super::plan::Planted;
-use super::storage::file::WatchedFile;
-use super::storage::late_call::LateCall;
-use super::storage::late_call::NameCall;
 use super::storage::late_write::LateWrite;
 use super::storage::nfs::Nfs;
+use super::storage::stall::Stalls;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use rand::RngExt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rustix::io::Errno;
-use sdm_storage_worker::driver;
-use sdm_storage_worker::driver::DomainDriver;
-use sdm_storage_worker::driver::Entry;
-use sdm_storage_worker::driver::EntryPath;
-use sdm_storage_worker::driver::EntryStat;
-use sdm_storage_worker::driver::Mount;
-use sdm_storage_worker::driver::OpenHow;
-use sdm_storage_worker::driver::SimulatedDriver;
 use sdm_storage_worker::driver::SimulatedFile;
 use sdm_storage_worker::driver::SimulatedStorage;
-use sdm_storage_worker::driver::Space;
 use sdm_storage_worker::driver::StorageError;
-use sdm_storage_worker::driver::StorageErrorKind;
 use sdm_storage_worker::driver::Throttled;
 use sdm_storage_worker::driver::Waiting;
 use sdm_storage_worker::execute;
+use sdm_storage_worker::lease::HostConditions;
 use sdm_storage_worker::order::CancelFlag;
+use sdm_storage_worker::order::Failure;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::order::Ports;
 use sdm_storage_worker::process::OrderRunner;
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -57,6 +52,7 @@ use std::sync::PoisonError;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use tokio::sync::watch;
+use uuid::Uuid;
 
 /// The poll interval of a call that gets no response.
 const UNANSWERED: Duration = Duration::from_millis(50);
@@ -80,7 +76,10 @@ pub struct Storage {
     domains: Arc<BTreeMap<&'static str, watch::Sender<bool>>>,
     /// For each failing worker, one call in this many fails with this error.
     failing: Arc<Mutex<BTreeMap<String, (u32, Errno)>>>,
+    /// The workers and domain paths for which the storage does not respond.
+    hung: Arc<Mutex<BTreeSet<String>>>,
     pub nfs: Option<Nfs>,
+    pub stalls: Stalls,
 }
 
 impl Storage {
@@ -89,7 +88,7 @@ impl Storage {
         let random = StdRng::seed_from_u64(plan.seed ^ 0x5707_a6e5);
         Self {
             files: SimulatedStorage::new(),
-            nfs: plan.nfs.then(|| Nfs::new(plan.seed, now_ns.clone())),
+            nfs: plan.nfs.map(|version| Nfs::new(version, plan.seed, now_ns.clone())),
             journal: Journal::new(now_ns),
             call_time: plan.call_time,
             loses_renames: plan.planted == Some(Planted::LostRename),
@@ -97,6 +96,8 @@ impl Storage {
             gates: Arc::new(gates),
             domains: Arc::new(DOMAINS.into_iter().map(|(_, path)| (path, watch::Sender::new(false))).collect()),
             failing: Arc::default(),
+            hung: Arc::default(),
+            stalls: Stalls::default(),
         }
     }
 
@@ -116,11 +117,34 @@ impl Storage {
         self.deliver();
     }
 
-    /// Makes the NFS server stop or resume responding to a worker, or for a domain path. Writes made in between are
-    /// sent later.
+    /// Makes the storage stop or resume responding to a worker's host, or for a domain path. Lease renewals fail in
+    /// between, and NFS writes are sent later.
     pub fn hang(&self, of: &str, hangs: bool) {
+        let mut hung = self.hung.lock().unwrap_or_else(PoisonError::into_inner);
+        if hangs {
+            hung.insert(of.to_owned());
+        } else {
+            hung.remove(of);
+        }
+    }
+
+    /// Whether the storage responds to this worker's host under this path.
+    fn responds(&self, worker: &str, path: &str) -> bool {
+        let hung = self.hung.lock().unwrap_or_else(PoisonError::into_inner);
+        !hung.iter().any(|of| of == worker || path.starts_with(of.as_str()))
+            && !self.nfs.as_ref().is_some_and(|nfs| nfs.has_outage(worker))
+    }
+
+    /// Whether none of this worker's calls is held or unanswered.
+    pub fn serves(&self, worker: &str) -> bool {
+        DOMAINS.iter().all(|(_, path)| self.responds(worker, path) && !self.holds(worker, path))
+    }
+
+    /// Drops the calls and writes of a host that lost power.
+    pub fn forget_host(&self, worker: &str) {
+        self.stalls.forget_host(worker);
         if let Some(nfs) = &self.nfs {
-            nfs.silence(of, hangs);
+            nfs.forget_host(worker);
         }
     }
 
@@ -131,24 +155,27 @@ impl Storage {
     }
 
     /// Executes the late writes and calls that the storage now accepts.
-    fn deliver(&self) {
+    pub fn deliver(&self) {
+        let accepts = |worker: &str, path: &str| self.responds(worker, path) && !self.holds(worker, path);
+        self.stalls.deliver(&self.journal, accepts);
         let Some(nfs) = &self.nfs else { return };
-        for write in nfs.writes_arriving() {
+        for write in nfs.writes_arriving(|worker, path| self.responds(worker, path)) {
             let at = write.at.clone();
             match write.arrive(&self.journal) {
-                Ok(true) => nfs.wrote_late(),
+                Ok(true) => nfs.count("nfs-late-writes"),
                 Ok(false) => {}
                 Err(_) => nfs.lost_write(at),
             }
         }
-        for call in nfs.arriving(|worker, call| !self.holds(worker, &call.at)) {
+        for call in nfs.arriving(|worker, call| accepts(worker, &call.at)) {
             let (change, label) = (call.change.clone(), call.label.clone());
             if call.arrive(&self.journal) {
-                nfs.arrived();
+                nfs.count("nfs-late-calls");
                 // Linux revalidates a directory after a rename whose caller stopped waiting
                 // (`nfs_async_rename_release`).
-                if let Change::Rename(_, name) = &change {
+                if let Change::Rename(from, name) = &change {
                     nfs.invalidate_missing(&label.worker, name);
+                    nfs.lookups.forget(&label.worker, from);
                 }
             }
         }
@@ -192,6 +219,17 @@ impl Storage {
     }
 }
 
+impl HostConditions for Storage {
+    fn reaches(&self, host: &str, path: &Path) -> bool {
+        self.responds(host, &path.to_string_lossy())
+    }
+
+    fn is_writing(&self, host: &str, volume: Uuid) -> bool {
+        let volume = volume.to_string();
+        self.stalls.is_writing(host, &volume) || self.nfs.as_ref().is_some_and(|nfs| nfs.is_writing(host, &volume))
+    }
+}
+
 /// Runs the orders of one worker on the shared storage.
 #[derive(Clone, Debug)]
 pub struct Runner {
@@ -217,9 +255,16 @@ impl Runner {
         if matches!(order, Order::SendPlacement(_)) {
             self.storage.journal.sends();
         }
-        let storage = WatchedStorage { storage: self.storage.clone(), label, dead };
-        let storage = Throttled::new(storage, &ports, Waiting::BeforeNames);
-        async move { execute::run_on(&storage, order, ports).await }.boxed()
+        let watched = WatchedStorage { storage: self.storage.clone(), label, dead, failed: CancelFlag::new() };
+        let storage = Throttled::new(watched.clone(), &ports, Waiting::BeforeNames);
+        async move {
+            let outcome = execute::run_on(&storage, order, ports).await;
+            match watched.catch_up("write", "a volume").await {
+                Ok(()) => outcome,
+                Err(error) => Outcome::Failed(Failure { message: error.to_string(), hint: String::new() }),
+            }
+        }
+        .boxed()
     }
 }
 
@@ -229,11 +274,29 @@ pub(super) struct WatchedStorage {
     storage: Storage,
     label: Arc<OrderLabel>,
     pub dead: Option<CancelFlag>,
+    /// Set if a call failed that the order had made ahead of a stall.
+    failed: CancelFlag,
 }
 
 impl WatchedStorage {
+    /// Waits until the calls that the order made ahead of a stall have taken effect.
+    async fn catch_up(&self, operation: &'static str, path: &str) -> Result<(), StorageError> {
+        while self.storage.stalls.holds(&self.label) {
+            tokio::time::sleep(UNANSWERED).await;
+        }
+        if self.failed.is_set() { Err(StorageError::new(operation, path, Errno::IO.into())) } else { Ok(()) }
+    }
+
+    /// Waits for a stalled write of this host to the volume, as the order's first sync would.
+    async fn await_own_writes(&self, path: &str) {
+        while self.storage.stalls.is_writing(&self.label.worker, path.rsplit('/').next().unwrap_or(path)) {
+            tokio::time::sleep(UNANSWERED).await;
+        }
+    }
+
     /// Applies latency, gates and injected errors to a call on this path.
     async fn pass(&self, operation: &'static str, path: &str) -> Result<(), StorageError> {
+        self.catch_up(operation, path).await?;
         let time = self.storage.draw();
         if !time.is_zero() {
             tokio::time::sleep(time).await;
@@ -255,7 +318,7 @@ impl WatchedStorage {
 
     /// Whether the NFS server currently ignores calls on this path.
     pub(super) fn is_silent(&self, path: &str) -> bool {
-        self.storage.nfs.as_ref().is_some_and(|nfs| nfs.is_silent(&self.label.worker, path))
+        self.storage.nfs.is_some() && !self.storage.responds(&self.label.worker, path)
     }
 
     /// Like `is_silent`, for a write, which may itself trigger an outage.
@@ -289,204 +352,9 @@ impl WatchedStorage {
     }
 
     pub(super) fn note(&self, change: Change) {
+        if let (Some(nfs), Change::Write(path)) = (&self.storage.nfs, &change) {
+            nfs.lookups.forget(&self.label.worker, path);
+        }
         self.storage.journal.note(&self.label, change);
-    }
-}
-
-/// A call in flight. If its caller dies before the response, the storage still executes it.
-struct Sent<'s> {
-    storage: &'s Storage,
-    worker: &'s str,
-    call: Option<LateCall>,
-}
-
-impl Sent<'_> {
-    fn answered(mut self) {
-        self.call = None;
-    }
-}
-
-impl Drop for Sent<'_> {
-    fn drop(&mut self) {
-        if let (Some(nfs), Some(call)) = (&self.storage.nfs, self.call.take()) {
-            nfs.keep(self.worker, call);
-            self.storage.deliver();
-        }
-    }
-}
-
-impl driver::Storage for WatchedStorage {
-    type Driver = WatchedDriver;
-
-    async fn open_root(&self, path: &Path) -> Result<WatchedDriver, StorageError> {
-        self.pass("open", &path.to_string_lossy()).await?;
-        let inner = driver::Storage::open_root(&self.storage.files, path).await?;
-        let root = path.to_string_lossy().trim_end_matches('/').to_owned();
-        Ok(WatchedDriver { inner, storage: self.clone(), root })
-    }
-}
-
-#[derive(Debug)]
-pub(super) struct WatchedDriver {
-    inner: SimulatedDriver,
-    storage: WatchedStorage,
-    root: String,
-}
-
-impl WatchedDriver {
-    fn name(&self, path: &EntryPath) -> String {
-        if path.as_str().is_empty() { self.root.clone() } else { format!("{}/{path}", self.root) }
-    }
-
-    /// Invalidates this host's negative cache entries for the name.
-    fn invalidate_missing(&self, name: &str) {
-        if let Some(nfs) = &self.storage.storage.nfs {
-            nfs.invalidate_missing(&self.storage.label.worker, name);
-        }
-    }
-
-    async fn change(&self, call: NameCall) -> Result<(), StorageError> {
-        let (at, change) = (self.name(call.path()), call.change(|path| self.name(path)));
-        let (storage, worker) = (&self.storage.storage, self.storage.label.worker.as_str());
-        let late = LateCall {
-            driver: self.inner.clone(),
-            call: call.clone(),
-            at: at.clone(),
-            change: change.clone(),
-            label: self.storage.label.clone(),
-        };
-        let sent = Sent { storage, worker, call: Some(late) };
-        while storage.nfs.as_ref().is_some_and(|nfs| nfs.keeps_waiting(worker)) {
-            tokio::time::sleep(UNANSWERED).await;
-        }
-        let passed = self.storage.pass(call.word(), &at).await;
-        sent.answered();
-        passed?;
-        if matches!(call, NameCall::Rename(..)) && storage.loses_this_rename() {
-            return Ok(());
-        }
-        let believes = |nfs: &Nfs| !matches!(call, NameCall::MakeDir(..)) && nfs.is_cached_missing(worker, &at);
-        if storage.nfs.as_ref().is_some_and(believes) {
-            return Err(StorageError::new(call.word(), at, Errno::NOENT.into()));
-        }
-        let done = call.execute(&self.inner).await;
-        let is_there = done.as_ref().map_or_else(|error| error.is(StorageErrorKind::AlreadyExists), |()| true);
-        if let Change::Create(name) | Change::Link(name) | Change::Rename(_, name) = &change
-            && is_there
-        {
-            self.invalidate_missing(name);
-        }
-        done?;
-        self.storage.note(change);
-        match storage.nfs.as_ref().and_then(|nfs| nfs.retransmission_error(&call)) {
-            Some(errno) => Err(StorageError::new(call.word(), at, errno.into())),
-            None => Ok(()),
-        }
-    }
-
-    /// Looks up a name. If the host has cached it as missing, the real driver forces a revalidation, so this does too.
-    async fn look<T>(
-        &self,
-        path: &EntryPath,
-        found: impl Future<Output = Result<T, StorageError>>,
-    ) -> Result<T, StorageError> {
-        let found = found.await;
-        let (name, worker) = (self.name(path), self.storage.label.worker.as_str());
-        let Some(nfs) = &self.storage.storage.nfs else { return found };
-        if nfs.is_cached_missing(worker, &name) {
-            if found.is_ok() {
-                nfs.count_stale_entry();
-            }
-            nfs.revalidate(worker, &name);
-        }
-        if found.as_ref().is_err_and(|error| error.is(StorageErrorKind::NotFound)) {
-            nfs.cache_missing(worker, &name);
-        }
-        found
-    }
-}
-
-impl DomainDriver for WatchedDriver {
-    type File = WatchedFile;
-
-    async fn open(&self, path: &EntryPath, how: OpenHow) -> Result<WatchedFile, StorageError> {
-        self.storage.pass("open", &self.name(path)).await?;
-        let name = self.name(path);
-        let inner = match how.access {
-            driver::Access::Create { .. } => {
-                self.storage.may_fail("create", &name)?;
-                let made = self.inner.open(path, how).await?;
-                self.storage.note(Change::Create(name.clone()));
-                self.invalidate_missing(&name);
-                made
-            }
-            _ => self.look(path, self.inner.open(path, how)).await?,
-        };
-        Ok(WatchedFile { inner, storage: self.storage.clone(), name, unsent: Mutex::default() })
-    }
-
-    async fn beneath(&self, path: &EntryPath) -> Result<Self, StorageError> {
-        self.storage.pass("open", &self.name(path)).await?;
-        let inner = self.look(path, self.inner.beneath(path)).await?;
-        Ok(Self { inner, storage: self.storage.clone(), root: self.name(path) })
-    }
-
-    async fn create_directory(&self, path: &EntryPath, mode: u32) -> Result<(), StorageError> {
-        self.change(NameCall::MakeDir(path.clone(), mode)).await
-    }
-
-    async fn rename(&self, from: &EntryPath, to: &EntryPath) -> Result<(), StorageError> {
-        self.change(NameCall::Rename(from.clone(), to.clone())).await
-    }
-
-    async fn link(&self, from: &EntryPath, to: &EntryPath) -> Result<(), StorageError> {
-        self.change(NameCall::Link(from.clone(), to.clone())).await
-    }
-
-    async fn unlink(&self, path: &EntryPath) -> Result<(), StorageError> {
-        self.change(NameCall::Unlink(path.clone())).await
-    }
-
-    async fn remove_directory(&self, path: &EntryPath) -> Result<(), StorageError> {
-        self.change(NameCall::RemoveDir(path.clone())).await
-    }
-
-    async fn list(&self, path: &EntryPath) -> Result<Vec<Entry>, StorageError> {
-        self.storage.pass("list", &self.name(path)).await?;
-        self.invalidate_missing(&self.name(path));
-        self.inner.list(path).await
-    }
-
-    async fn stat(&self, path: &EntryPath) -> Result<Option<EntryStat>, StorageError> {
-        self.storage.pass("stat", &self.name(path)).await?;
-        let missing = || StorageError::new("stat", self.name(path), Errno::NOENT.into());
-        let stat = async { self.inner.stat(path).await?.ok_or_else(missing) };
-        match self.look(path, stat).await {
-            Ok(found) => Ok(Some(found)),
-            Err(error) if error.is(StorageErrorKind::NotFound) => Ok(None),
-            Err(error) => Err(error),
-        }
-    }
-
-    async fn sync_directory(&self, path: &EntryPath) -> Result<(), StorageError> {
-        self.storage.pass("fsync", &self.name(path)).await?;
-        self.inner.sync_directory(path).await
-    }
-
-    async fn space(&self) -> Result<Space, StorageError> {
-        self.storage.pass("statvfs", &self.root).await?;
-        self.inner.space().await
-    }
-
-    async fn is_mounted(&self) -> Result<bool, StorageError> {
-        self.inner.is_mounted().await
-    }
-
-    async fn mount(&self) -> Result<Mount, StorageError> {
-        self.inner.mount().await
-    }
-
-    fn io_threads(&self) -> usize {
-        1
     }
 }

@@ -1,12 +1,17 @@
 //! NFS semantics, enabled in some runs:
 //!
 //! - A reply is lost, and the retransmitted call fails because the first one succeeded.
-//! - A client caches a name as missing after another host has created it.
+//! - A client caches a name as missing after another host has created it. It also caches names that
+//!   existed (`lookup_cache`).
 //! - Calls (`late_call`) and cached writes (`late_write`) take effect after their process has died.
+//! - Version 3 has no `fallocate` and no hole map, and a file that another host removed gives `ESTALE`.
+//! - When the server is silent, a call of version 3 fails with `EIO` and takes effect later. With version 4.2 a call
+//!   waits, and the writes before a failed sync may be lost, although the next sync succeeds.
 
 use super::late_call::LateCall;
 use super::late_call::NameCall;
 use super::late_write::LateWrite;
+use super::lookup_cache::LookupCache;
 use rand::RngExt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -31,14 +36,21 @@ const SILENT_MS: std::ops::RangeInclusive<u64> = 500..=20_000;
 /// The lifetime of a negative cache entry in seconds, up to the default `acdirmin` of 30.
 const MISSING_S: std::ops::RangeInclusive<u64> = 1..=30;
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NfsVersion {
+    V3,
+    V4_2,
+}
+
 #[derive(Debug)]
 struct NfsState {
     random: StdRng,
     /// The expiry of each negative cache entry in nanoseconds, by worker and full path.
     missing: BTreeMap<(String, String), u64>,
     late: Vec<(String, LateCall)>,
-    /// The workers and domain paths for which the server does not respond.
-    silent: BTreeSet<String>,
+    /// The worker that last removed or replaced each path.
+    removers: BTreeMap<String, String>,
+    removals: u64,
     /// The end of each worker's write-triggered outage, in nanoseconds.
     silent_until: BTreeMap<String, u64>,
     /// Writes trigger no more outages.
@@ -57,18 +69,21 @@ fn is_at_or_above(dir: &str, path: &str) -> bool {
 
 #[derive(Clone, Debug)]
 pub struct Nfs {
+    pub version: NfsVersion,
+    pub lookups: LookupCache,
     state: Arc<Mutex<NfsState>>,
     now_ns: Arc<AtomicU64>,
 }
 
 impl Nfs {
-    pub fn new(seed: u64, now_ns: Arc<AtomicU64>) -> Self {
+    pub fn new(version: NfsVersion, seed: u64, now_ns: Arc<AtomicU64>) -> Self {
         let random = StdRng::seed_from_u64(seed ^ 0x006e_6673);
         let state = NfsState {
             random,
             missing: BTreeMap::new(),
             late: Vec::new(),
-            silent: BTreeSet::new(),
+            removers: BTreeMap::new(),
+            removals: 0,
             silent_until: BTreeMap::new(),
             is_calm: false,
             writes: Vec::new(),
@@ -76,7 +91,7 @@ impl Nfs {
             unanswered: None,
             counts: BTreeMap::new(),
         };
-        Self { state: Arc::new(Mutex::new(state)), now_ns }
+        Self { version, lookups: LookupCache::new(now_ns.clone()), state: Arc::new(Mutex::new(state)), now_ns }
     }
 
     fn state(&self) -> MutexGuard<'_, NfsState> {
@@ -101,13 +116,35 @@ impl Nfs {
         self.state().missing.retain(|(by, name), _| by != worker || !is_at_or_above(name, path));
     }
 
-    /// Counts a stale negative cache entry.
-    pub fn count_stale_entry(&self) {
-        *self.state().counts.entry("nfs-believed-missing").or_default() += 1;
+    /// Counts a coverage point.
+    pub fn count(&self, what: &'static str) {
+        *self.state().counts.entry(what).or_default() += 1;
     }
 
-    pub fn forget_missing(&self) {
-        self.state().missing.clear();
+    /// Drops all that a host had cached or queued when it lost power.
+    pub fn forget_host(&self, worker: &str) {
+        self.lookups.forget_beneath(worker, "");
+        let mut state = self.state();
+        state.missing.retain(|(by, _), _| by != worker);
+        state.late.retain(|(by, _)| by != worker);
+        state.writes.retain(|(by, _)| by != worker);
+    }
+
+    /// Records that a worker unlinked a file or renamed another over it.
+    pub fn removed(&self, worker: &str, path: &str) {
+        let mut state = self.state();
+        state.removals += 1;
+        state.removers.insert(path.to_owned(), worker.to_owned());
+    }
+
+    pub fn removals(&self) -> u64 {
+        self.state().removals
+    }
+
+    /// Whether an open file stays usable after its last name is gone. Version 4 keeps it for every host. With version
+    /// 3 only the host that removed it does so, by a silly rename.
+    pub fn keeps_removed(&self, worker: &str, path: &str) -> bool {
+        self.version != NfsVersion::V3 || self.state().removers.get(path).is_some_and(|by| by == worker)
     }
 
     /// Adds a negative cache entry.
@@ -169,16 +206,6 @@ impl Nfs {
         now.into_iter().map(|(_, call)| call).collect()
     }
 
-    /// Stops or resumes responding to a worker, or to all workers for a path.
-    pub fn silence(&self, of: &str, silent: bool) {
-        let mut state = self.state();
-        if silent {
-            state.silent.insert(of.to_owned());
-        } else {
-            state.silent.remove(of);
-        }
-    }
-
     /// Sometimes starts an outage at this very write. Random faults never begin between a file's open and its sync.
     pub fn maybe_start_outage(&self, worker: &str) {
         let mut state = self.state();
@@ -195,23 +222,34 @@ impl Nfs {
         state.is_calm = true;
     }
 
-    pub fn is_silent(&self, worker: &str, path: &str) -> bool {
-        let (state, now) = (self.state(), self.now_ns.load(Ordering::Relaxed));
-        state.silent_until.get(worker).is_some_and(|until| now < *until)
-            || state.silent.iter().any(|of| of == worker || path.starts_with(of.as_str()))
+    /// Whether this worker is in a write-triggered outage.
+    pub fn has_outage(&self, worker: &str) -> bool {
+        self.state().silent_until.get(worker).is_some_and(|until| self.now_ns.load(Ordering::Relaxed) < *until)
+    }
+
+    /// Whether this worker has cached a write to the volume with this file name.
+    pub fn is_writing(&self, worker: &str, volume: &str) -> bool {
+        self.state().writes.iter().any(|(by, write)| by == worker && write.at.ends_with(volume))
     }
 
     pub fn keep_write(&self, worker: &str, write: LateWrite) {
         self.state().writes.push((worker.to_owned(), write));
     }
 
-    /// Takes the cached writes that can be sent now, in their original order.
-    pub fn writes_arriving(&self) -> Vec<LateWrite> {
+    /// Takes the cached writes for whose worker and path `reaches` is true, in their original order.
+    pub fn writes_arriving(&self, reaches: impl Fn(&str, &str) -> bool) -> Vec<LateWrite> {
         let writes = std::mem::take(&mut self.state().writes);
-        let (later, now): (Vec<_>, Vec<_>) =
-            writes.into_iter().partition(|(worker, write)| self.is_silent(worker, &write.at));
+        let (now, later): (Vec<_>, Vec<_>) = writes.into_iter().partition(|(worker, write)| reaches(worker, &write.at));
         self.state().writes = later;
         now.into_iter().map(|(_, write)| write).collect()
+    }
+
+    /// Sometimes drops the cached writes of a file whose sync failed, as version 4.2 does once its lease has expired.
+    pub fn sync_failed(&self, worker: &str, path: &str) {
+        let mut state = self.state();
+        if self.version == NfsVersion::V4_2 && state.random.random() {
+            state.writes.retain(|(by, write)| by != worker || write.at != path);
+        }
     }
 
     pub fn lost_write(&self, path: String) {
@@ -221,15 +259,5 @@ impl Nfs {
     /// Whether a late write to this file failed and has not been reported yet.
     pub fn take_lost_write(&self, path: &str) -> bool {
         self.state().lost.remove(path)
-    }
-
-    /// Counts a write that arrived after its order had ended.
-    pub fn wrote_late(&self) {
-        *self.state().counts.entry("nfs-late-writes").or_default() += 1;
-    }
-
-    /// Counts a late call that took effect.
-    pub fn arrived(&self) {
-        *self.state().counts.entry("nfs-late-calls").or_default() += 1;
     }
 }

@@ -19,6 +19,7 @@ use crate::tables::locks::joined;
 use crate::tables::sessions::Holder;
 use crate::tables::sessions::Session;
 use crate::tables::workers::WorkerIdentity;
+use sdm_proto::failpoint;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -199,7 +200,7 @@ impl State {
         turn.workers_changed = true;
         let attempts: Vec<_> = self.attempts_of(id).collect();
         for (token, owner) in attempts {
-            if self.writes_in_place(owner) {
+            if self.writes_in_place(owner) && !failpoint::skips("plant.reassign-unfenced") {
                 self.leave_in_place(owner, id, session, why);
                 continue;
             }

@@ -17,6 +17,7 @@ use crate::tables::leases::Membership;
 use crate::tables::work::Owner;
 use crate::tables::work::Work;
 use crate::tables::workers::Worker;
+use sdm_proto::failpoint;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::refusal::Refusal;
 
@@ -70,8 +71,10 @@ fn follow_generation(state: &mut State, worker: &Worker) {
 /// Describes the report that proves that the lease's host can no longer write, if there is one.
 fn evidence(state: &State, worker: WorkerId, lease: Lease) -> Option<String> {
     let host = lease.host;
-    let mut views = leases::views(state, lease).filter(|_| host.watchdog);
-    let (observer, view) = views.find(|(_, view)| view.shows_end_of(host))?;
+    let mut views =
+        leases::views(state, lease).filter(|_| host.watchdog || failpoint::skips("plant.fence-without-watchdog"));
+    let (observer, view) =
+        views.find(|(_, view)| view.shows_end_of(host) || failpoint::skips("plant.fence-live-host"))?;
     let seen = match view.state {
         _ if view.generation > host.generation => format!("replaced by generation {}", view.generation),
         HostState::Free => "free".to_owned(),

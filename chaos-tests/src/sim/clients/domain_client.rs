@@ -1,0 +1,175 @@
+//! A client that changes domains during faults. It enables and disables SANLock, and it detaches and attaches a spare
+//! domain that no other client uses.
+
+use super::disk_op::DISK_BYTES;
+use super::disk_op::Op;
+use super::guest::Content;
+use super::machine::Machine;
+use super::operator::DOMAINS;
+use super::operator::POLL_INTERVAL;
+use super::operator::committed;
+use super::operator::create_domain;
+use crate::history::Guarantee;
+use crate::sim::plan::pick;
+use crate::sim::shared::Phase;
+use crate::sim::shared::Shared;
+use crate::verify;
+use crate::workload::Endpoints;
+use crate::workload::submit;
+use rand::RngExt;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use sdm_client::Link;
+use sdm_client::services::domains;
+use sdm_proto::wire::v1;
+use serde_json::json;
+use std::time::Duration;
+use tonic::Response;
+use tonic::Status;
+
+/// The name of the spare domain, and of its only disk.
+const SPARE: &str = "spare";
+
+const SPARE_PATH: &str = "/srv/spare";
+
+const LOCK_WAIT_MS: u64 = 10_000;
+
+/// How long the spare domain may refuse an attach after the faults have ended.
+const ATTACH_TIME: Duration = Duration::from_secs(120);
+
+pub struct DomainClient<'s> {
+    shared: &'s Shared,
+    members: Endpoints,
+    random: StdRng,
+}
+
+impl<'s> DomainClient<'s> {
+    pub fn new(shared: &'s Shared, members: &Endpoints) -> Self {
+        let random = StdRng::seed_from_u64(shared.plan.seed ^ 0x0064_6f6d_6169_6e73);
+        Self { shared, members: members.clone(), random }
+    }
+
+    /// Runs a transaction to its end, and counts `what` as a coverage point if it commits.
+    async fn perform<T: Send, F: Future<Output = Result<Response<T>, Status>> + Send>(
+        &mut self,
+        what: &str,
+        domain: &str,
+        call: impl Fn(Link, Option<v1::MutationHeader>) -> F + Sync,
+    ) -> Result<(), String> {
+        let call = |link, header: Option<v1::MutationHeader>| {
+            call(link, header.map(|header| v1::MutationHeader { lock_wait_ms: LOCK_WAIT_MS, ..header }))
+        };
+        let outcome = match submit(&mut self.members, &self.shared.history, call).await {
+            Ok(id) => committed(&mut self.members, &id).await,
+            Err(why) => Err(why),
+        };
+        self.shared.history.event("info", "operator", what, domain, json!(outcome.as_ref().err()));
+        self.shared.coverage().add(what, u64::from(outcome.is_ok()));
+        outcome
+    }
+
+    /// Waits for a random time, and returns whether the clients still work.
+    async fn pause(&mut self) -> bool {
+        let pause = Duration::from_millis(self.random.random_range(500..5_000));
+        tokio::time::timeout(pause, self.shared.wait_for(Phase::Healing)).await.is_err()
+    }
+
+    pub async fn enable_sanlock(&mut self, domain: &str) -> Result<(), String> {
+        let io_timeout_s = self.shared.plan.io_timeout_s;
+        let enable = |link, header| {
+            let request = v1::EnableSanlockRequest { header, domain: domain.to_owned(), io_timeout_s };
+            async move { domains(link).enable_sanlock(request).await }
+        };
+        self.perform("sanlock-enabled", domain, enable).await
+    }
+
+    /// Enables SANLock on a domain without it, and sometimes disables it again. Both may be refused.
+    pub async fn switch_sanlock(mut self) {
+        let plan = &self.shared.plan;
+        let mut is_on = DOMAINS.map(|_| plan.sanlock);
+        while plan.switches_sanlock && self.pause().await {
+            let number = *pick(&mut self.random, &[0, 1]);
+            let (domain, _) = DOMAINS[number];
+            if !is_on[number] {
+                is_on[number] = self.enable_sanlock(domain).await.is_ok();
+                self.shared.coverage().add("sanlock-enabled-midway", u64::from(is_on[number]));
+            } else if self.random.random() {
+                let disable = |link, header| {
+                    let request = v1::DisableSanlockRequest { header, domain: domain.to_owned() };
+                    async move { domains(link).disable_sanlock(request).await }
+                };
+                is_on[number] = self.perform("sanlock-disabled", domain, disable).await.is_err();
+            }
+        }
+    }
+
+    /// Creates the spare domain with a disk that has a snapshot, and returns what guests wrote to the disk.
+    pub async fn create_spare(&mut self) -> Result<Content, String> {
+        create_domain(self.shared, &mut self.members, SPARE, SPARE_PATH).await?;
+        let (disk, mut content) = (SPARE.to_owned(), Content::of_zeros(DISK_BYTES));
+        let create = Op::Create { name: disk.clone(), domain: disk.clone(), qcow2: self.random.random() };
+        for op in [create, Op::Snapshot { disk, name: "s1".to_owned() }] {
+            self.perform(op.done(), SPARE, |link, header| op.clone().ask(link, header)).await?;
+            let disk = self.spare_disk().await?;
+            let machine = Machine { disk: disk.id, worker: self.shared.plan.worker_names().swap_remove(0) };
+            if machine.start(&mut self.members, &self.shared.history).await {
+                let written = content.write(&self.shared.storage.files, &disk.volumes, self.random.random(), false);
+                content = written.await.map_err(|error| format!("{error:?}"))?;
+            }
+            while !machine.stop(&mut self.members, &self.shared.history).await {}
+        }
+        Ok(content)
+    }
+
+    async fn spare_disk(&mut self) -> Result<v1::Disk, String> {
+        let disks = verify::all_disks(&mut self.members).await?;
+        disks.into_iter().find(|disk| disk.name == SPARE).ok_or_else(|| "the spare disk is not listed".to_owned())
+    }
+
+    /// Detaches and attaches the spare domain until the faults end. Its disk must then come back unchanged.
+    pub async fn reattach(mut self, content: Option<Content>) {
+        let Some(content) = content else { return };
+        while self.pause().await {
+            let detach = |link, header| {
+                let request = v1::DetachDomainRequest { header, domain: SPARE.to_owned() };
+                async move { domains(link).detach_domain(request).await }
+            };
+            // Either may fail during faults.
+            _ = self.perform("domain-detached", SPARE, detach).await;
+            _ = self.attach().await;
+        }
+        if let Err(why) = self.check_spare(&content).await {
+            self.shared.violated(Guarantee::Kept, format!("the spare domain did not survive a detach: {why}"));
+        }
+    }
+
+    async fn attach(&mut self) -> Result<(), String> {
+        let attach = |link, header| {
+            let request = v1::AttachDomainRequest { header, path: SPARE_PATH.to_owned(), ..Default::default() };
+            async move { domains(link).attach_domain(request).await }
+        };
+        self.perform("domain-attached", SPARE, attach).await
+    }
+
+    /// Compares the spare disk and deletes it, because the final checks expect only the other clients' disks.
+    async fn check_spare(&mut self, content: &Content) -> Result<(), String> {
+        let begun = tokio::time::Instant::now();
+        let delete = Op::Delete { disk: SPARE.to_owned() };
+        loop {
+            let outcome = match self.spare_disk().await {
+                Ok(disk) => {
+                    if disk.snapshots.len() != 1 || disk.volumes.iter().any(|volume| !volume.legal) {
+                        return Err(format!("its disk changed: {disk:?}"));
+                    }
+                    content.compare(&self.shared.storage.files, &disk.volumes).await?;
+                    self.perform(delete.done(), SPARE, |link, header| delete.clone().ask(link, header)).await
+                }
+                Err(why) => self.attach().await.and(Err(why)),
+            };
+            if outcome.is_ok() || begun.elapsed() >= ATTACH_TIME {
+                return outcome;
+            }
+            tokio::time::sleep(POLL_INTERVAL * 10).await;
+        }
+    }
+}

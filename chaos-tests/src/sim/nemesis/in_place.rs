@@ -1,0 +1,161 @@
+//! Faults that strike in-place work between two of its writes, and the hosts' watchdogs.
+//!
+//! These faults must last until another host could take over, so they continue after the others have healed.
+
+use super::Nemesis;
+use super::between;
+use super::millis;
+use crate::history::Guarantee;
+use crate::sim::fault::Fault;
+use crate::sim::fault::HOST_POWER_CUT;
+use crate::sim::fault::WATCHDOG_RESET;
+use crate::sim::invariants::fencing::OrderLabel;
+use crate::sim::plan::pick;
+use crate::sim::shared::Phase;
+use sdm_proto::ids::TxnId;
+use std::path::Path;
+use std::time::Duration;
+use turmoil::Sim;
+
+/// The length of a second for the sanlock daemons, so that a takeover fits into a run.
+const SANLOCK_SECOND: Duration = Duration::from_millis(125);
+
+/// Longer than a session lasts (12 s) and than sanlock takes to declare a host dead (up to 16 s), with time for a
+/// successor to begin.
+const OUTAGE_MS: (u64, u64) = (19_000, 25_000);
+
+/// How long after the other faults have ended the work of a dead host may remain unfinished.
+const TAKEOVER_TIME: Duration = Duration::from_secs(90);
+
+/// What happens to a stalled order's host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Incident {
+    /// Nothing. Random faults may hit it.
+    Slow,
+    /// It loses the members, but not the storage.
+    CutOff,
+    /// It is cut off, and an operator wrongly confirms that it is down.
+    MistakenForDown,
+    /// It loses both the members and the storage.
+    Isolated,
+    /// It is cut off, and its sanlock daemon dies.
+    DaemonDies,
+    PowerCut,
+}
+
+/// A host that stays without power until other hosts have finished its transaction.
+#[derive(Debug)]
+pub(super) struct DeadHost {
+    worker: String,
+    txn: TxnId,
+    deadline: Duration,
+}
+
+impl Nemesis {
+    /// Advances the sanlock daemons, and resets the hosts whose watchdog fires.
+    pub(super) fn run_watchdogs(&mut self, sim: &mut Sim<'_>, now: Duration) {
+        let sanlock = self.shared.sanlock.clone();
+        if u128::from(sanlock.now_s()) >= now.as_millis() / SANLOCK_SECOND.as_millis() {
+            return;
+        }
+        for worker in sanlock.advance(&self.shared.storage) {
+            let boot = millis(&mut self.random, 500, 5_000);
+            self.start_lasting(sim, Fault::Down(WATCHDOG_RESET, vec![worker]), now, boot);
+        }
+    }
+
+    /// Lets in-place work stall, one order at a time, and decides what happens to its host.
+    pub(super) fn strike_in_place(&mut self, sim: &mut Sim<'_>, now: Duration) {
+        self.await_takeover(now);
+        self.forbid_takeover();
+        if let Some((order, path)) = self.shared.storage.stalls.take_new() {
+            self.start_incident(sim, now, &order, Path::new(&path));
+        }
+        let is_free = self.shared.works() && !self.active.iter().any(|active| active.is_lasting);
+        self.shared.storage.stalls.arm(is_free && self.plan().stalls);
+    }
+
+    fn start_incident(&mut self, sim: &mut Sim<'_>, now: Duration, order: &OrderLabel, path: &Path) {
+        use Incident::*;
+        let worker = order.worker.clone();
+        let volume = path.file_name().and_then(|name| name.to_str()?.parse().ok());
+        let is_leased = volume.is_some_and(|volume| self.shared.sanlock.holds(&worker, volume));
+        let is_protected = is_leased && self.plan().has_watchdog(&worker);
+        let incidents: &[Incident] = match (is_leased, is_protected) {
+            (false, _) => &[Slow, CutOff, CutOff, Isolated, PowerCut],
+            (true, false) => &[CutOff, Isolated, Isolated, Isolated, DaemonDies, DaemonDies, PowerCut],
+            (true, true) => &[Slow, CutOff, MistakenForDown, MistakenForDown, Isolated, DaemonDies, PowerCut, PowerCut],
+        };
+        let incident = *pick(&mut self.random, incidents);
+        let txn = self.transaction_of(order);
+        self.writer = txn.filter(|_| incident != MistakenForDown).map(|txn| (txn, worker.clone()));
+        let time = match incident {
+            Slow | PowerCut => millis(&mut self.random, 100, 4_000),
+            _ => millis(&mut self.random, OUTAGE_MS.0, OUTAGE_MS.1),
+        };
+        self.shared.coverage().count(if is_leased { "stalled-with-a-lease" } else { "stalled-without-a-lease" });
+        self.start_lasting(sim, Fault::Stalled(worker.clone()), now, time);
+        let cut = Fault::Cut("cut-off-in-place", between(std::slice::from_ref(&worker), &self.plan().member_names()));
+        let faults = match incident {
+            Slow => Vec::new(),
+            CutOff => vec![cut],
+            MistakenForDown => vec![cut, Fault::MistakenForDown(worker)],
+            Isolated => vec![cut, Fault::HungStorage(worker)],
+            DaemonDies => vec![cut, Fault::DeadDaemon(worker)],
+            PowerCut => {
+                let reaches = |other: &String| self.plan().reach(other).iter().any(|prefix| path.starts_with(prefix));
+                let has_successor = self.plan().worker_names().iter().any(|other| *other != worker && reaches(other));
+                let txn = txn.filter(|_| is_protected && has_successor);
+                self.dead_host = txn.map(|txn| DeadHost { worker: worker.clone(), txn, deadline: now + TAKEOVER_TIME });
+                let time = if txn.is_some() { Duration::MAX } else { millis(&mut self.random, 500, OUTAGE_MS.1) };
+                return self.start_lasting(sim, Fault::Down(HOST_POWER_CUT, vec![worker]), now, time);
+            }
+        };
+        for fault in faults {
+            self.start_lasting(sim, fault, now, time);
+        }
+    }
+
+    fn transaction_of(&self, order: &OrderLabel) -> Option<TxnId> {
+        let view = self.shared.applied.newest()?;
+        let mut attempts =
+            view.state.txns.values().filter_map(|txn| Some((txn.id, txn.step.as_ref()?.attempt.as_ref()?)));
+        attempts.find(|(_, attempt)| Some(attempt.token) == order.attempt).map(|(txn, _)| txn)
+    }
+
+    /// While a write is in flight, its work must stay with its host, whatever the members and sanlock see.
+    fn forbid_takeover(&mut self) {
+        let Some((id, worker)) = self.writer.take().filter(|_| self.shared.storage.stalls.is_stalled()) else { return };
+        let Some(view) = self.shared.applied.newest() else { return };
+        let txn = view.state.txns.get(&id);
+        let awaited = txn.and_then(|txn| view.state.workers.get(&view.state.abort_awaits(txn)?));
+        if awaited.is_some_and(|awaited| awaited.identity.name.as_str() == worker) {
+            self.writer = Some((id, worker));
+        } else {
+            let what = format!("in-place work was taken from {worker} while its write was in flight: {txn:?}");
+            self.shared.violated(Guarantee::Fenced, what);
+        }
+    }
+
+    /// Leased work of a dead host must end without an operator, and without that host.
+    fn await_takeover(&mut self, now: Duration) {
+        let Some(dead) = &mut self.dead_host else { return };
+        if *self.shared.phase.borrow() == Phase::Working {
+            dead.deadline = now + TAKEOVER_TIME;
+        }
+        let Some(view) = self.shared.applied.newest() else { return };
+        match view.state.txns.get(&dead.txn) {
+            Some(txn) if !txn.phase.is_final() && now < dead.deadline => return,
+            Some(txn) if !txn.phase.is_final() => {
+                let what = format!("no host took over leased work from the dead host {}: {txn:?}", dead.worker);
+                self.shared.violated(Guarantee::Serves, what);
+            }
+            Some(txn) if txn.phase.word() == "committed" => self.shared.coverage().count("taken-over-from-dead-host"),
+            _ => {}
+        }
+        self.dead_host = None;
+        for active in self.active.iter_mut().filter(|active| active.is_lasting && active.until == Duration::MAX) {
+            active.until = now;
+        }
+    }
+}
