@@ -112,6 +112,7 @@ async fn confirm_down_by_mistake(shared: &Shared, mut members: Endpoints) {
         if let Answer::Done(v1::GetWorkerResponse { worker: Some(lost), .. }) = members.call(TIMEOUT, call).await.0
             && !lost.fencing_transactions.is_empty()
             && shared.storage.serves(&worker)
+            && has_successors(shared)
         {
             let call = |channel, header: Option<v1::MutationHeader>| {
                 let header = header.map(|header| v1::MutationHeader { reason: "a mistake".to_owned(), ..header });
@@ -125,6 +126,14 @@ async fn confirm_down_by_mistake(shared: &Shared, mut members: Endpoints) {
         }
         tokio::time::sleep(POLL_INTERVAL * 5).await;
     }
+}
+
+/// Whether every lockspace has a live worker. Without one, the cluster has to believe the operator.
+fn has_successors(shared: &Shared) -> bool {
+    shared.applied.newest().is_some_and(|view| {
+        let mut leased = view.state.domains.values().filter(|domain| domain.sanlock.is_some());
+        leased.all(|domain| view.state.workers.values().any(|worker| worker.joined(domain.id).is_some()))
+    })
 }
 
 fn over(shared: &Shared, why: &str) -> Ended {

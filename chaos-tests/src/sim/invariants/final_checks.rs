@@ -12,6 +12,7 @@ use crate::sim::clients::operator::TIMEOUT;
 use crate::sim::clients::operator::agreement;
 use crate::sim::plan::Workload;
 use crate::sim::shared::Shared;
+use crate::sim::storage::nfs::NfsVersion;
 use crate::verify;
 use crate::workload::Answer;
 use crate::workload::Endpoints;
@@ -233,11 +234,11 @@ async fn lease_files(shared: &Shared, listed: &[v1::Disk]) {
     }
 }
 
-/// Runs the product's own domain check, with hashes.
+/// Runs the product's own domain check, with hashes and a probe of the storage.
 async fn check_domain(shared: &Shared, members: &mut Endpoints, domain: &str) {
     let begun = tokio::time::Instant::now();
     loop {
-        match findings(members, domain).await {
+        match findings(shared, members, domain).await {
             Err(why) => return shared.violated(Guarantee::Serves, format!("domain {domain} cannot be checked: {why}")),
             Ok(found) if found.is_empty() => return shared.coverage().count("domains-checked"),
             Ok(found) if begun.elapsed() >= verify::SETTLE_TIME => {
@@ -253,9 +254,10 @@ async fn check_domain(shared: &Shared, members: &mut Endpoints, domain: &str) {
     }
 }
 
-async fn findings(members: &mut Endpoints, domain: &str) -> Result<Vec<v1::DomainFinding>, String> {
+async fn findings(shared: &Shared, members: &mut Endpoints, domain: &str) -> Result<Vec<v1::DomainFinding>, String> {
     let call = |channel| {
-        let request = v1::CheckDomainRequest { domain: domain.to_owned(), hash: true, ..Default::default() };
+        let request =
+            v1::CheckDomainRequest { domain: domain.to_owned(), hash: true, probe: true, ..Default::default() };
         async move {
             let mut stream = domains(channel).check_domain(request).await?.into_inner();
             let mut findings = Vec::new();
@@ -265,7 +267,9 @@ async fn findings(members: &mut Endpoints, domain: &str) -> Result<Vec<v1::Domai
                     Some(v1::check_domain_response::Message::Finding(finding))
                         if finding.reason == Reason::NotClosed => {}
                     Some(v1::check_domain_response::Message::Finding(finding)) => findings.push(finding),
-                    Some(v1::check_domain_response::Message::Summary(_)) => return Ok(Response::new(findings)),
+                    Some(v1::check_domain_response::Message::Summary(summary)) => {
+                        return Ok(Response::new((findings, summary)));
+                    }
                     None => {}
                 }
             }
@@ -273,7 +277,13 @@ async fn findings(members: &mut Endpoints, domain: &str) -> Result<Vec<v1::Domai
         }
     };
     match members.call_in_turn(TIMEOUT, call).await.0 {
-        Answer::Done(findings) => Ok(findings),
+        Answer::Done((findings, summary)) => {
+            let probe = summary.storage.and_then(|storage| storage.probe).ok_or(summary.probe_error)?;
+            let has_features = Some(shared.plan.nfs != Some(NfsVersion::V3));
+            let is_right =
+                (probe.hard_links, probe.hole_map, probe.fallocate) == (Some(true), has_features, has_features);
+            if is_right { Ok(findings) } else { Err(format!("its probe is wrong: {probe:?}")) }
+        }
         other => Err(format!("{other:?}")),
     }
 }

@@ -15,6 +15,7 @@ use sdm_storage_worker::driver::StorageError;
 use std::ops::Range;
 use std::sync::Mutex;
 use std::sync::PoisonError;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 
@@ -32,12 +33,14 @@ pub(crate) struct WatchedFile {
     unsent: Mutex<Vec<(u64, Vec<u8>)>>,
     /// The number of removals on the storage when the file last had a name. Counting links at every call is too slow.
     removals: AtomicU64,
+    /// The file has no blocks, which stands in for the hole map of NFS 3.
+    is_known_empty: AtomicBool,
 }
 
 impl WatchedFile {
     pub(super) fn new(inner: SimulatedFile, storage: WatchedStorage, name: String) -> Self {
         let removals = storage.storage.nfs.as_ref().map_or(0, Nfs::removals).into();
-        Self { inner, storage, name, unsent: Mutex::default(), removals }
+        Self { inner, storage, name, unsent: Mutex::default(), removals, is_known_empty: false.into() }
     }
 
     fn is_nfs_3(&self) -> bool {
@@ -166,10 +169,15 @@ impl DomainFile for WatchedFile {
     }
 
     fn next_data(&self, offset: u64) -> Result<Option<Range<u64>>, StorageError> {
-        if self.is_nfs_3() {
+        if self.is_nfs_3() && !self.is_known_empty.load(Ordering::Relaxed) {
             return Ok(Some(offset..self.stat()?.bytes).filter(|rest| !rest.is_empty()));
         }
         self.copy().as_ref().unwrap_or(&self.inner).next_data(offset)
+    }
+
+    fn trust_block_count(&self) -> Result<(), StorageError> {
+        self.is_known_empty.store(self.stat()?.allocated_bytes == 0, Ordering::Relaxed);
+        Ok(())
     }
 
     fn probe_block_bytes(&self) -> Result<Option<u32>, StorageError> {
