@@ -233,9 +233,9 @@ impl<D: DomainDriver> Check<'_, D> {
         let is_named = self.expected.disk_name.starts_with(&found.disk_name) && !found.disk_name.is_empty();
         // A clone has the template's own file, which describes the template's disk.
         let is_own = template_of(self.domain, &self.expected.volumes, spec, Some(&found)).await?.is_none();
-        // oVirt's SEQ has gaps or is missing, and version 4 has none.
-        let has_own_sequence =
-            !self.domain.states_sectors() && self.expected.token != adopted_token(self.expected.placement);
+        // oVirt's volumes can have different descriptions. Their SEQ has gaps or is missing, and version 4 has none.
+        let is_adopted = self.expected.token == adopted_token(self.expected.placement);
+        let has_own_sequence = !is_adopted && !self.domain.states_sectors();
         let differing = [
             ("CAP", spec.true_bytes.or(spec.virtual_bytes).is_some_and(|bytes| found.virtual_bytes < bytes)),
             ("FORMAT", found.format != spec.format),
@@ -246,7 +246,7 @@ impl<D: DomainDriver> Check<'_, D> {
             ("VOLTYPE", found.role != spec.role),
             ("LEGALITY", illegal != spec.illegal),
             ("TYPE", found.preallocated != spec.preallocated),
-            ("DESCRIPTION", is_own && !is_named && !self.expected.disk_name.is_empty()),
+            ("DESCRIPTION", is_own && !is_adopted && !is_named && !self.expected.disk_name.is_empty()),
         ];
         let keys: Vec<&str> = differing.iter().filter(|(_, differs)| *differs).map(|(key, _)| *key).collect();
         if !keys.is_empty() {

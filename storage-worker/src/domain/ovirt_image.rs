@@ -124,7 +124,9 @@ impl<'d, D: DomainDriver> ImageReader<'d, D> {
             Ok(chain) => chain,
             Err(why) => return Ok(skipped(&name, problems.first().unwrap_or(&why))),
         };
-        let Some(top) = chain.last() else { return Ok(skipped(&name, "it has no volumes")) };
+        let Some(top) = chain.last() else {
+            return Ok(skipped(&name, problems.first().map_or("it has no volumes", String::as_str)));
+        };
         let is_shared =
             top.metadata.role == VolumeRole::Shared || (top.stat.links > 1 && self.is_linked(top.id).await?);
         let template = is_shared && chain.len() == 1;

@@ -329,8 +329,9 @@ fn restored_cluster_finds_adopted_disks_and_their_later_changes() {
     site.sdm = site.cluster.sdm_at(&["node-r"]);
     await_worker(&site.sdm, "host-1");
 
-    let reconciled = site.done("backup reconcile --release");
+    let reconciled = site.done("backup reconcile");
     assert!(reconciled["illegal_disks"] == 0 && reconciled["disks"][1]["state"] == "adopted", "{reconciled:#}");
+    site.done("backup reconcile --release");
     await_reach(&site.sdm, "data", true);
     assert_blocks(&site.leaf("web"), &[1, 2, 3]);
     for line in ["snapshot create second after", "disk delete first", "gc run"] {

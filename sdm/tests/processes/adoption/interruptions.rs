@@ -14,8 +14,10 @@ use crate::cluster::nothing_is_open;
 use crate::cluster::program;
 use crate::cluster::request_id;
 use crate::cluster::text_of;
+use crate::host::run;
 use crate::host::text;
 use crate::host::until;
+use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt;
 
 /// Waits until the transaction has ended, and returns whether it committed.
@@ -41,15 +43,12 @@ fn adoption_of_several_pages_survives_kills_and_an_abort() {
     let Some(mut site) = Site::start(&Shape::usual()) else { return };
     let domain = site.ovirt_domain(1, "data", 5);
     domain.fill(DISKS as u32, 2);
+    // A detach may add lease files.
     let stamps = || {
-        let mut lines: Vec<String> = {
-            let images = domain.root.join("images");
-            let found =
-                crate::host::run("find", &[text(&images), "-type", "f", "!", "-name", ".sdm", "-printf", "%p %T@\n"]);
-            found.lines().map(str::to_owned).collect()
-        };
-        lines.sort();
-        lines
+        let images = domain.root.join("images");
+        let found = run("find", &[text(&images), "-type", "f", "-printf", "%T@ %p\n"]);
+        let kept = found.lines().filter(|line| !line.ends_with(".sdm") && !line.ends_with(".lease"));
+        kept.map(str::to_owned).collect::<BTreeSet<_>>()
     };
     let before = stamps();
     let await_marks = |least: usize| {
@@ -79,7 +78,7 @@ fn adoption_of_several_pages_survives_kills_and_an_abort() {
     site.cluster.start_node("host-1");
     assert!(is_committed(&site, &txn));
     assert_eq!(items(&site.done("disk list")).len(), DISKS);
-    assert_eq!(stamps(), before);
+    assert_eq!(stamps().symmetric_difference(&before).next(), None);
     site.cluster.start_node(&leader);
     site.assert_consistent("data");
     nothing_is_open(&site.sdm);
