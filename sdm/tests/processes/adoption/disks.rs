@@ -93,7 +93,7 @@ fn chains_and_clones_are_adopted_in_place_and_support_all_operations() {
         for line in [
             "disk attach web --host host-1",
             "disk detach web",
-            "disk resize web --size 8MiB",
+            "disk resize web 8MiB",
             &format!("disk export web {} --collapse", text(&export)),
             "disk clone web branch --snapshot ovirt-1",
             "snapshot create web new",
