@@ -127,9 +127,10 @@ pub(in crate::apply) fn require_leases_of(state: &mut State, worker: WorkerId) {
 
 /// Records that an attempt failed with LEASE_HELD. Returns the pause, unless the failure counts as an attempt.
 pub(super) fn wait_for_lease(owner: Owner, work: &mut Work) -> Option<u64> {
-    // The holder may be an earlier attempt of this work, which was fenced by mistake.
-    work.must_take_lease |= matches!(owner, Owner::Step(_)) && work.counted_attempts() > 1;
     let waits = work.advances < LEASE_RETRIES_MAX;
+    // The holder may be an earlier attempt of this work, which was fenced by mistake. Once these failures count, the
+    // count no longer shows that there was such an attempt.
+    work.must_take_lease |= waits && matches!(owner, Owner::Step(_)) && work.counted_attempts() > 1;
     work.advances += u64::from(waits);
     waits.then_some(LEASE_RETRY_MS)
 }
