@@ -1,4 +1,4 @@
-//! Measures how long three durable members and one worker take to survey and to adopt an oVirt domain on a local disk.
+//! Measures how long three durable members and one worker take to survey, adopt and detach an oVirt domain on a local disk.
 //!
 //! ```sh
 //! cargo bench -p sdm --bench adoption     # SDM_BENCH_VOLUMES=10000, SDM_BENCH_LAYERS=1,4
@@ -42,8 +42,13 @@ fn main() {
         assert!(cluster::text_of(txn, "summary").ends_with(&format!("with {disks} disks")), "{txn}");
         let entries =
             txn["revision"].as_u64().zip(txn["began_index"].as_u64()).map_or(0, |(end, begin)| end + 1 - begin);
+        cluster.sdm().done(&["domain", "maintenance", "data"]);
+        let began = Instant::now();
+        cluster.sdm().done(&["domain", "detach", "data", "--yes"]);
+        let detach_s = began.elapsed().as_secs_f64();
         println!(
-            "{disks:>6} disks of {layers} volumes: dry run {survey_s:.1} s, attach {attach_s:.1} s, {entries} log entries"
+            "{disks:>6} disks of {layers} volumes: dry run {survey_s:.1} s, attach {attach_s:.1} s, {entries} log entries, \
+             detach {detach_s:.1} s"
         );
     }
 }
