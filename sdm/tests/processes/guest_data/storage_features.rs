@@ -108,7 +108,7 @@ fn disks_grow_without_fallocate() {
     assert_eq!(codes(&made["domain"]["storage"]["warnings"]), ["NO_FALLOCATE"]);
     for (disk, options, size) in [
         ("sparse", "--format raw", 1 << 30),
-        ("reserved", "--format raw --preallocated", 16 * MIB),
+        ("reserved", "--format raw --preallocate", 16 * MIB),
         ("tables", "--format qcow2", 5 << 40),
     ] {
         site.done(&format!("disk create {disk} --domain old --size 8MiB {options}"));
