@@ -93,7 +93,7 @@ fn describe(state: &State, txn: &Txn) -> Option<NextAction> {
     }
     if let Some(work) = current_work(state, txn) {
         standing.attempt = work.attempts;
-        standing.attempts_max = settings.attempts_max;
+        standing.attempts_max = work.attempts_allowed(settings.attempts_max);
         standing.last_error = work.last_error.clone().unwrap_or_default().into();
     }
     if let Some(ending) = &txn.ending {
@@ -264,7 +264,7 @@ fn unassigned(state: &State, txn: &Txn, work: &Work) -> NextAction {
     }
     if work.must_take_lease {
         (standing.deadline_ms, standing.at_deadline) = (0, String::new());
-        standing.awaits += "; an earlier attempt may still hold the sanlock lease, so a later one must take it first";
+        "an attempt that gets the sanlock lease, which an earlier one may still hold".clone_into(&mut standing.awaits);
     }
     (standing, commands)
 }

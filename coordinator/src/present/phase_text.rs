@@ -5,6 +5,8 @@ use super::domain_word;
 use super::seconds_until;
 use super::transaction::current_job;
 use super::transaction::current_work;
+use sdm_proto::ids::WorkerId;
+use sdm_proto::refusal::Refusal;
 use sdm_state::State;
 use sdm_state::handback::check_worker_release;
 use sdm_state::leases;
@@ -14,6 +16,7 @@ use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Preparation;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::Txn;
+use sdm_state::tables::txn::domain_spec::DomainChange;
 use sdm_state::tables::work::Attempt;
 use sdm_state::tables::work::Owner;
 use sdm_state::tables::work::Work;
@@ -93,6 +96,7 @@ fn attempted(state: &State, txn: &Txn, attempt: &Attempt) -> String {
         }
         _ if txn.preparation == Some(Preparation::VerifyHash) => format!("verifying a hash on worker {worker}"),
         _ if txn.preparation == Some(Preparation::InitLeases) => format!("initializing lease files on worker {worker}"),
+        Spec::Domain(DomainChange::EnableSanlock { .. }) => format!("worker {worker} has joined the lockspace"),
         Spec::AcceptVolume { .. } => format!("hashing the volume on worker {worker}"),
         Spec::CreateDomain { .. } => format!("creating the domain on worker {worker}"),
         Spec::CreateDisk { .. } => format!("creating the disk on worker {worker}"),
@@ -134,6 +138,8 @@ fn unassigned(state: &State, txn: &Txn, work: &Work) -> String {
         let worker = state.worker_label(pin.worker);
         let next = if work.retry_at_ms > state.meta.clock_ms {
             format!("next attempt there in {} s", seconds_until(state, work.retry_at_ms))
+        } else if let Some(error) = join_error(state, txn, pin.worker) {
+            format!("that worker cannot join the sanlock lockspace: {}", error.message)
         } else {
             format!("waiting for that worker{}", super::leases::outlook_suffix(state, txn))
         };
@@ -172,6 +178,10 @@ fn unassigned(state: &State, txn: &Txn, work: &Work) -> String {
         None if work.attempts > 0 => format!("attempt {} failed; {next}", work.attempts),
         None => format!("waiting for a worker; {next}"),
     }
+}
+
+fn join_error(state: &State, txn: &Txn, worker: WorkerId) -> Option<Refusal> {
+    state.workers.get(&worker)?.join_error(leases::needed_lockspace(state, Owner::Step(txn.id))?.domain)
 }
 
 /// The domain or path that the transaction needs and that no live worker reaches.

@@ -164,7 +164,7 @@ pub(super) fn chain_of_txn(state: &State, txn: &Txn, role: &str) -> Vec<v1::Expl
     let error = work.last_error.as_ref().map(|error| format!("; last error: {error}"));
     through.text = format!(
         "attempt {number} of {}{}{}",
-        state.meta.settings.attempts_max,
+        work.attempts_allowed(state.meta.settings.attempts_max),
         durable.unwrap_or_default(),
         error.unwrap_or_default()
     );

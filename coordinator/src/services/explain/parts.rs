@@ -96,7 +96,7 @@ pub(super) fn worker_links(state: &State, attempt: &Attempt) -> Vec<v1::Explaine
 
 /// The storage layer of a piece of work: the lease as sanlock names it, its holder, and the outlook for fencing.
 pub(super) fn lease_facts(lease: &v1::StorageLease) -> [v1::ExplainedFact; 2] {
-    [fact("sanlock lease", lease.sanlock_name()), fact("lease holder", lease.description.clone())]
+    [fact("sanlock", lease.sanlock_name()), fact("lease holder", lease.description.clone())]
 }
 
 /// The latest events of these objects or of this transaction.

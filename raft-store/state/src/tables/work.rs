@@ -84,6 +84,12 @@ impl Work {
         self.pinned.is_some() || self.must_take_lease
     }
 
+    /// The limit on attempts, including those that have not counted so far. For display.
+    #[must_use]
+    pub fn attempts_allowed(&self, attempts_max: u32) -> u32 {
+        attempts_max.saturating_add(self.attempts - self.counted_attempts())
+    }
+
     /// The attempts that count towards the limit and the backoff.
     #[must_use]
     pub fn counted_attempts(&self) -> u32 {
