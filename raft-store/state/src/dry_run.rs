@@ -173,6 +173,7 @@ impl State {
             Spec::Garbage(_) | Spec::Attachment(_) | Spec::Worker(_) | Spec::Throttle(_) => (Vec::new(), Vec::new(), 1),
             Spec::ChangeSetting { .. } => (step("commit immediately; all members use the new value"), Vec::new(), 1),
             Spec::Domain(DomainChange::Forget { domain }) => (self.describe_forget(*domain), Vec::new(), 1),
+            Spec::Domain(change) if spec.adoption().is_some() => (domain_steps(change), Vec::new(), 3),
             Spec::Domain(change) => (domain_steps(change), Vec::new(), if change.has_step() { 2 } else { 1 }),
             _ => {
                 let built: Vec<Blueprint> = drafts.iter().filter_map(|draft| self.blueprint(draft)).collect();
@@ -273,6 +274,7 @@ fn domain_steps(change: &DomainChange) -> Vec<String> {
         DomainChange::Attach(_) => "take over the domain: set its pool and ownership mark to this cluster",
     };
     let adopts = matches!(change, DomainChange::Attach(attach) if attach.adoption.is_some());
-    let adoption = adopts.then_some("adopt oVirt's disks in place, with one more log entry for about 200 volumes");
+    let adoption =
+        adopts.then_some("adopt oVirt's disks in place, with a further log entry for every 200 volumes or so");
     [step].into_iter().chain(adoption).map(str::to_owned).collect()
 }

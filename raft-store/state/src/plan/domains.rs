@@ -259,7 +259,7 @@ impl State {
         ];
         locks.extend(contents.disks.iter().map(|disk| super::disk_name(&disk.name)));
         let summary = match attach.adoption {
-            Some(_) => format!("attach domain {name} at {path} and adopt the disks that oVirt created"),
+            Some(_) => format!("attach domain {name} at {path} and adopt any disks from oVirt"),
             None => format!("attach domain {name} at {path} with {} disks", contents.disks.len()),
         };
         Ok(plan(locks, summary, &[format!("domain/{name}")]))

@@ -51,7 +51,7 @@ const DESCRIPTION_BYTES_MAX: usize = 200;
 /// Skipped entries that the transaction's history names. The history is short, and an audit lists them all.
 const SKIP_NOTES_MAX: u64 = 4;
 
-const TOO_OLD: &str = "is too old for a domain with disks from oVirt; upgrade it";
+const TOO_OLD: &str = "the worker is too old for a domain with disks from oVirt; upgrade it";
 
 impl Spec {
     pub(crate) fn adoption(&self) -> Option<Adoption> {
