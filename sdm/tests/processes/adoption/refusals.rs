@@ -10,11 +10,13 @@ use super::ovirt_domain::set_meta;
 use super::words;
 use crate::cluster::Refused;
 use crate::cluster::Shape;
-use crate::host::Need;
+use crate::host::NEEDS_SANLOCK;
+use crate::host::Sanlock;
 use crate::host::open_in_qemu;
 use crate::host::ready;
 use crate::host::run;
 use crate::host::text;
+use crate::host::until;
 use rustix::fs::FlockOperation;
 
 #[track_caller]
@@ -77,7 +79,7 @@ fn unsupported_and_busy_domains_are_refused() {
 
 #[test]
 fn renewing_host_is_refused_and_crashed_host_is_not() {
-    if !ready("renewing_host_is_refused_and_crashed_host_is_not", &[Need::Tool("sanlock"), Need::Root]) {
+    if !ready("renewing_host_is_refused_and_crashed_host_is_not", NEEDS_SANLOCK) {
         return;
     }
     let Some(site) = Site::start(&Shape::smallest()) else { return };
@@ -91,13 +93,17 @@ fn renewing_host_is_refused_and_crashed_host_is_not() {
     };
     sanlock("init", 0);
     sanlock("acquire_id", 7);
-    for options in ["--dry-run", ""] {
+    domain.raw(10, &alias("web"));
+    let _daemon = Sanlock::start(&site.cluster.sanlock_dir("host-1"));
+    for options in ["--dry-run", "", "--sanlock --io-timeout 1s"] {
         let mut attach = site.sdm.start(&words(&attach_line(&domain, options)));
-        crate::host::until("the attach ends", || {
+        until("the attach ends", || {
             sanlock("renew_id", 7);
             if attach.is_running() { Err("it runs".to_owned()) } else { Ok(()) }
         });
         attach.finish().refusal().says(5, "DOMAIN_HAS_LIVE_HOSTS", &["7 (node7)"]);
     }
-    site.done(&attach_line(&domain, ""));
+    // The worker's own lease must not count as a live host.
+    site.done(&attach_line(&domain, "--sanlock --io-timeout 1s"));
+    site.done("disk resize web 8MiB");
 }
