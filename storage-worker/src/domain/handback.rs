@@ -79,7 +79,11 @@ pub(super) async fn save_marks<D: DomainDriver>(domain: &Domain<D>, found: &[Ima
         listed => listed?,
     };
     for image in found.iter().filter(|image| !listed.contains(&image.id.to_string())) {
-        if domain.placement_mark(image.id).await.is_ok_and(|mark| mark.is_some_and(|mark| !mark.is_adopted())) {
+        let mark = match domain.placement_mark(image.id).await {
+            Err(error) if error.is_unreadable() => return Err(error),
+            mark => mark.ok().flatten(),
+        };
+        if mark.is_some_and(|mark| !mark.is_adopted()) {
             match domain.driver().link(&image.directory.join(MARK)?, &saved_mark(&image.id.to_string())?).await {
                 Err(error) if error.is(StorageErrorKind::AlreadyExists) => {}
                 linked => linked?,
