@@ -42,6 +42,7 @@ mod mounts;
 mod naive;
 mod naive_model;
 mod noop;
+mod ownership;
 mod phases;
 mod plane;
 mod random_histories;
