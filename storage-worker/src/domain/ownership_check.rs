@@ -7,6 +7,7 @@ use sdm_proto::ownership::READ_WRITE;
 use crate::driver::DomainDriver;
 use crate::driver::EntryKind;
 use crate::driver::EntryPath;
+use crate::driver::RepairSite;
 use crate::driver::StorageErrorKind;
 use crate::order::ExpectedPlacement;
 use crate::order::OwnershipFinding;
@@ -65,11 +66,6 @@ async fn first_wrong<D: DomainDriver>(
     directory: &EntryPath,
 ) -> Result<Option<OwnershipFinding>, DomainError> {
     let Some(ownership) = domain.driver().ownership() else { return Ok(None) };
-    let root = domain.root();
-    let name = |path: &EntryPath| {
-        let name = format!("{}/{}", root.path.join(root.domain.to_string()).display(), path.as_str());
-        name.trim_end_matches('/').to_owned()
-    };
     for (path, access) in entries {
         let stat = match domain.driver().stat(path).await {
             Ok(Some(stat)) => stat,
@@ -79,15 +75,14 @@ async fn first_wrong<D: DomainDriver>(
         };
         let wanted = if stat.kind == EntryKind::Directory { ownership.directories() } else { ownership.files };
         if !wanted.is_met_by(stat.ownership, *access) {
-            let words = format!(
-                "`{}` has {}, which can keep QEMU or workers out; the domain has {wanted}",
-                name(path),
-                stat.ownership
-            );
+            let root = domain.root().path.join(domain.root().domain.to_string());
+            let site = RepairSite::new(&root.display().to_string(), domain.driver().mount().await.ok());
+            let (name, found) = (site.name(path), stat.ownership);
+            let words = format!("`{name}` has {found}, which can keep QEMU or workers out; the domain has {wanted}");
             return Ok(Some(OwnershipFinding {
                 placement: None,
                 words,
-                hint: ownership.repair_hint(&name(directory)),
+                hint: ownership.repair_hint(&site, directory),
             }));
         }
     }

@@ -11,9 +11,11 @@ use rustix::fs::Stat;
 
 use super::EntryPath;
 use super::FileDriver;
+use super::RepairSite;
 use super::StorageError;
 use super::StorageErrorKind;
 use super::file::call;
+use super::mount::mount_of;
 use super::ownership;
 use super::ownership::ownership_of;
 use super::user::User;
@@ -35,13 +37,15 @@ pub(super) fn locate(path: &Path) -> Result<(OwnedFd, Stat), StorageError> {
     match (open(rustix::fs::CWD, path), path.parent(), path.file_name()) {
         (Err(error), Some(parent), Some(last)) if error.is(StorageErrorKind::AccessDenied) => {
             let (directory, stat) = locate(parent)?;
-            let _user = User::for_files_of(ownership_of(&stat)).assume();
-            open(directory.as_fd(), Path::new(last)).map_err(|error| {
+            let user = User::for_files_of(ownership_of(&stat)).assume();
+            let opened = open(directory.as_fd(), Path::new(last));
+            drop(user);
+            opened.map_err(|error| {
                 if !error.is(StorageErrorKind::AccessDenied) {
                     return error;
                 }
-                let parent = parent.display().to_string();
-                StorageError::denied("open", &name, ownership::explain(&parent, &stat, &parent, None))
+                let site = RepairSite::new(&parent.display().to_string(), mount_of(directory.as_fd()).ok());
+                ownership::explain(error, &site, &EntryPath::root(), &stat, None)
             })
         }
         (opened, ..) => opened,
@@ -88,8 +92,8 @@ impl FileDriver {
         let parent = path.split_last().filter(|_| ["unlink", "rmdir", "rename"].contains(&error.operation));
         let (entry, stat) = parent.and_then(|(parent, _)| self.nearest(&parent)).unwrap_or((entry, stat));
         let domain = self.ownership.filter(|_| self.is_in_domain);
-        let denial = ownership::explain(&self.name(&entry), &stat, &self.display, domain);
-        Err(StorageError::denied(error.operation, error.entry, denial))
+        let site = RepairSite::new(&self.display, mount_of(self.root.as_fd()).ok());
+        Err(ownership::explain(error, &site, &entry, &stat, domain))
     }
 
     /// The entry, or else the nearest directory above it that can be seen.

@@ -154,7 +154,7 @@ impl FileDriver {
         applied
     }
 
-    pub(super) fn name(&self, path: &EntryPath) -> String {
+    fn name(&self, path: &EntryPath) -> String {
         if path.as_str().is_empty() { self.display.clone() } else { format!("{}/{path}", self.display) }
     }
 

@@ -342,6 +342,7 @@ impl DomainFile for FileHandle {
     }
 
     fn is_flocked(&self) -> bool {
+        let _user = self.user.assume();
         let lock = |operation| rustix::fs::flock(&self.buffered, operation);
         lock(FlockOperation::NonBlockingLockShared).and_then(|()| lock(FlockOperation::Unlock))
             == Err(Errno::WOULDBLOCK)

@@ -63,6 +63,7 @@ pub use image_lock::lock_against_writers;
 pub use lock_holders::holders;
 pub use lock_holders::holders_text;
 pub use ownership::DomainOwnership;
+pub use ownership::RepairSite;
 pub use sdm_proto::storage::Mount;
 pub use simulated::SimulatedDriver;
 pub use simulated::SimulatedFile;

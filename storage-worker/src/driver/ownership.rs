@@ -10,6 +10,8 @@ use sdm_proto::ownership::ALL;
 use sdm_proto::ownership::Ownership;
 use sdm_proto::text::shell_word;
 
+use super::EntryPath;
+use super::Mount;
 use super::StorageError;
 use super::StorageErrorKind;
 use super::file::call;
@@ -19,8 +21,46 @@ use super::user::user_name;
 
 const SET_GROUP_ID: u32 = 0o2000;
 
-/// Where a command that changes owners must run.
-const AS_ROOT: &str = "run as root, on the NFS server if the export has root_squash";
+/// Where an operator can change the owners and modes in a directory. On NFS that is the server, because the export may
+/// squash root.
+#[derive(Debug)]
+pub struct RepairSite {
+    /// The directory on this host.
+    root: String,
+    /// The NFS server, and its path for the directory.
+    remote: Option<(String, String)>,
+}
+
+impl RepairSite {
+    pub fn new(root: &str, mount: Option<Mount>) -> Self {
+        let remote = mount.and_then(|mount| {
+            let (server, path) = mount.remote_path.as_deref()?.split_once(":/")?;
+            Some((server.to_owned(), format!("/{path}")))
+        });
+        Self { root: root.to_owned(), remote }
+    }
+
+    /// The start of a hint that ends with a command.
+    fn instruction(&self) -> String {
+        self.remote
+            .as_ref()
+            .map_or("run as root".to_owned(), |(server, _)| format!("run as root on the NFS server {server}"))
+    }
+
+    /// The entry's path in that command.
+    fn word(&self, entry: &EntryPath) -> String {
+        shell_word(&beneath(self.remote.as_ref().map_or(&self.root, |(_, path)| path), entry))
+    }
+
+    /// The entry's path on this host.
+    pub fn name(&self, entry: &EntryPath) -> String {
+        beneath(&self.root, entry)
+    }
+}
+
+fn beneath(root: &str, entry: &EntryPath) -> String {
+    if entry.as_str().is_empty() { root.to_owned() } else { format!("{}/{entry}", root.trim_end_matches('/')) }
+}
 
 /// What new entries of a domain get.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,11 +81,12 @@ impl DomainOwnership {
     }
 
     /// A hint with the command that gives this ownership to an entry and everything in it.
-    pub fn repair_hint(self, path: &str) -> String {
-        let (Ownership { uid, gid, mode }, path) = (self.files, shell_word(path));
+    pub fn repair_hint(self, site: &RepairSite, entry: &EntryPath) -> String {
+        let (Ownership { uid, gid, mode }, path) = (self.files, site.word(entry));
         format!(
-            "{AS_ROOT}: chown -R {uid}:{gid} {path} && find {path} -type d -exec chmod {:04o} {{}} + -o -type f -exec \
+            "{}: chown -R {uid}:{gid} {path} && find {path} -type d -exec chmod {:04o} {{}} + -o -type f -exec \
              chmod {mode:04o} {{}} +",
+            site.instruction(),
             self.directory_mode
         )
     }
@@ -107,45 +148,59 @@ fn unusable(given: Ownership, wanted: Ownership) -> Denial {
             hint: format!("on the NFS server, remove all_squash from the export, or add anonuid={uid},anongid={gid}"),
         };
     }
-    let hint = if given.gid == gid || is_in_group(gid) { run_as_hint(uid) } else { join_hint(wanted, "") };
+    let hint = if given.gid == gid || is_in_group(gid) { run_as_hint(uid) } else { join_hint(wanted) };
     Denial { message: format!("{} cannot give files away: {result}", worker_text()), hint }
 }
 
-/// Explains a denied access. `entry` is the denied entry or the nearest visible directory above it, and `root` is the
-/// driver's directory. `domain` is set if that directory is a domain.
-pub(super) fn explain(entry: &str, found: &Stat, root: &str, domain: Option<DomainOwnership>) -> Denial {
+/// Explains a denied access. `entry` is the denied entry or the nearest visible directory above it. `domain` is set if
+/// the site is a domain's directory.
+pub(super) fn explain(
+    error: StorageError,
+    site: &RepairSite,
+    entry: &EntryPath,
+    found: &Stat,
+    domain: Option<DomainOwnership>,
+) -> StorageError {
     let is_directory = rustix::fs::FileType::from_raw_mode(found.st_mode).is_dir();
-    let (worker, found, path) = (User::process(), ownership_of(found), shell_word(entry));
+    let (worker, found, path, as_root) = (User::process(), ownership_of(found), site.word(entry), site.instruction());
     let squash = if worker.uid == 0 { ", which has no rights on an NFS export with root_squash" } else { "" };
-    let message = format!("permission was denied to {}{squash}; `{entry}` has {found}", worker_text());
+    let subject = if site.name(entry) == error.entry { "it".to_owned() } else { format!("`{}`", site.name(entry)) };
+    let message = format!("permission was denied to {}{squash}; {subject} has {found}", worker_text());
     let deviates = |domain: &DomainOwnership| {
         let wanted = if is_directory { domain.directories() } else { domain.files };
         (found.uid, found.gid) != (wanted.uid, wanted.gid) && !wanted.is_met_by(found, ALL)
             || wanted.mode & !found.mode != 0
     };
-    let group_write =
-        if domain.is_some() { format!("chmod -R g+w {}", shell_word(root)) } else { format!("chmod g+rwx {path}") };
+    let group_write = match domain {
+        Some(_) => format!("{as_root}: chmod -R g+w {}", site.word(&EntryPath::root())),
+        None => format!("{as_root}: chmod g+rwx {path}"),
+    };
     let hint = if let Some(domain) = domain.filter(deviates) {
-        domain.repair_hint(entry)
+        domain.repair_hint(site, entry)
     } else if worker.uid == 0 {
         format!(
-            "on the NFS server, give the directory to the user that should own the domain (for oVirt: chown 36:36 \
-             {path}), or export it with no_root_squash"
+            "export the storage with no_root_squash, or give the directory to the user that should own the domain; for \
+             oVirt's user, {as_root}: chown 36:36 {path}"
         )
     } else if found.uid == worker.uid {
-        format!("run: chmod u+rwX {path}")
+        format!("{as_root}: chmod u+rwX {path}")
     } else if found.gid == 0 && domain.is_none() {
-        format!("{AS_ROOT}: chown {}:{} {path}", worker.uid, worker.gid)
+        format!("{as_root}: chown {}:{} {path}", worker.uid, worker.gid)
     } else if found.gid == 0 {
         run_as_hint(found.uid)
+    } else if found.mode & 0o020 != 0 && !is_in_group(found.gid) {
+        join_hint(found)
+    } else if found.mode & 0o020 != 0 && site.remote.is_some() {
+        format!(
+            "the NFS server may ignore this host's groups (rpc.mountd --manage-gids), so add uid {} to group {} there too",
+            worker.uid, found.gid
+        )
     } else if is_in_group(found.gid) {
-        format!("{AS_ROOT}: {group_write}")
-    } else if found.mode & 0o020 == 0 {
-        join_hint(found, &format!(" && {group_write}"))
+        group_write
     } else {
-        join_hint(found, "")
+        format!("{}; and {group_write}", join_hint(found))
     };
-    Denial { message, hint }
+    StorageError::denied(error.operation, error.entry, Denial { message, hint })
 }
 
 fn worker_text() -> String {
@@ -158,13 +213,30 @@ fn run_as_hint(uid: u32) -> String {
     format!("run the worker as root or as uid {uid}")
 }
 
-fn join_hint(owner: Ownership, then: &str) -> String {
+fn join_hint(owner: Ownership) -> String {
     let gid = owner.gid;
     match user_name(User::process().uid) {
         Some(name) => {
             let name = shell_word(&name);
-            format!("add the worker's user to group {gid}, then restart the worker: usermod -aG {gid} {name}{then}")
+            format!("add the worker's user to group {gid}, then restart the worker: usermod -aG {gid} {name}")
         }
         None => format!("{}, with group {gid}", run_as_hint(owner.uid)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repair_on_nfs_uses_the_path_of_the_server() {
+        let mount = Mount { remote_path: Some("nas:/my export/d".to_owned()), ..Mount::default() };
+        let ownership = DomainOwnership::of_files(Ownership { uid: 36, gid: 36, mode: 0o660 });
+        let entry = EntryPath::parse("images").expect("a name");
+        let hint = ownership.repair_hint(&RepairSite::new("/mnt/d", Some(mount)), &entry);
+        assert!(
+            hint.starts_with("run as root on the NFS server nas: chown -R 36:36 '/my export/d/images' &&"),
+            "{hint}"
+        );
     }
 }
