@@ -57,7 +57,8 @@ pub fn host_loses_power(lab: &mut Lab) -> Result<()> {
 
 /// With a server's usual lease time, a's image locks are still held when b takes over.
 pub fn locks_outlive_host(lab: &mut Lab) -> Result<()> {
-    lab.run(Guest::Server, "echo 90 >/run/nfs-lease-seconds")?;
+    // A delegation would make b's open wait until the locks are gone. Many servers grant none.
+    lab.run(Guest::Server, "echo 90 >/run/nfs-lease-seconds; echo 0 >/proc/sys/fs/leases-enable")?;
     host_loses_power(lab)
 }
 

@@ -103,26 +103,13 @@ fn read_only_mount_refuses_writer(lab: &Lab, domain: &str) -> Result<()> {
     disk.compare(lab, A)
 }
 
-/// The disk was detached too early. With `nolock`, b cannot see the locks of a's QEMU.
+/// With `nolock`, b cannot see the locks of a's QEMU.
 fn running_qemu_keeps_disk(lab: &Lab, domain: &str) -> Result<()> {
     let disk = Disk::create(lab, &format!("in-use-{domain}"), domain, 2, "--format qcow2")?;
     let name = &disk.name;
     let attached = lab.sdm(&format!("disk attach {name} --host a"))?;
-    let qemu = User::Qemu.runs(&format!("qemu-io -f qcow2 {}", text(&attached, "/attachment/path")?));
-    lab.run(
-        A,
-        &format!("mkfifo /run/{name}; setsid {qemu} <>/run/{name} >/run/{name}.log 2>&1 & echo $! >/run/qemu.pid"),
-    )?;
-    let write = |offset: u64| {
-        lab.run(A, &format!("echo 'write -P 7 {offset} 64k' >/run/{name}"))?;
-        lab.run_here(&format!("qemu-io -f raw -c 'write -P 7 {offset} 64k' {name}.model"))?;
-        lab.wait_until("QEMU has written", || {
-            let log = lab.run(A, &format!("cat /run/{name}.log"))?;
-            ensure!(!log.contains("failed"), "QEMU's write failed: {log}");
-            Ok(log.contains(&format!("bytes at offset {offset}\n")))
-        })
-    };
-    write(0)?;
+    let path = text(&attached, "/attachment/path")?;
+    refused_while_qemu_runs(lab, &disk, path, 1, &[format!("disk detach {name}")])?;
     lab.sdm(&format!("disk detach {name}"))?;
     lab.steer(Some(B))?;
     let commands = [
@@ -131,12 +118,33 @@ fn running_qemu_keeps_disk(lab: &Lab, domain: &str) -> Result<()> {
         format!("disk attach {name} --host b"),
         format!("disk delete {name} --yes"),
     ];
-    let refused = commands.iter().try_for_each(|command| lab.sdm_refused(command, "VOLUME_IN_USE").map(drop));
-    let written = write(MIB);
-    lab.run(A, &format!("echo quit >/run/{name}; while [ -e /proc/$(</run/qemu.pid)/exe ]; do sleep 0.2; done"))?;
-    refused.and(written)?;
+    refused_while_qemu_runs(lab, &disk, path, 2, &commands)?;
     disk.compare(lab, B)?;
     lab.sdm(&format!("disk delete {name} --yes")).map(drop)
+}
+
+/// A QEMU on host a keeps the image open, and writes this byte before and after the commands.
+fn refused_while_qemu_runs(lab: &Lab, disk: &Disk, path: &str, byte: u8, commands: &[String]) -> Result<()> {
+    let qemu = User::Qemu.runs(&format!("qemu-io -f qcow2 {path}"));
+    let input = format!("/run/{}-{byte}", disk.name);
+    lab.run(
+        A,
+        &format!("mkfifo {input}; : >{input}.log; setsid {qemu} <>{input} >>{input}.log 2>&1 & echo $! >{input}.pid"),
+    )?;
+    let write = |offset: u64| {
+        lab.run(A, &format!("echo 'write -P {byte} {offset} 64k' >{input}"))?;
+        lab.run_here(&format!("qemu-io -f raw -c 'write -P {byte} {offset} 64k' {}.model", disk.name))?;
+        lab.wait_until("QEMU has written", || {
+            let log = lab.run(A, &format!("cat {input}.log"))?;
+            ensure!(!log.contains("failed"), "QEMU's write failed: {log}");
+            Ok(log.contains(&format!("bytes at offset {offset}\n")))
+        })
+    };
+    write(0)?;
+    let refused = commands.iter().try_for_each(|command| lab.sdm_refused(command, "VOLUME_IN_USE").map(drop));
+    let written = write(MIB);
+    lab.run(A, &format!("echo quit >{input}; while [ -e /proc/$(<{input}.pid)/exe ]; do sleep 0.2; done"))?;
+    refused.and(written)
 }
 
 fn raw_disk_grows(lab: &Lab, domain: &str) -> Result<()> {
