@@ -100,6 +100,10 @@ fn both_layers_are_shown_and_the_setting_survives_a_detach() {
             let detach = sdm.run(&["domain", "detach", "d1", "--yes"]);
             if detach.code == 0 { Ok(()) } else { Err(detach.stdout + &detach.stderr) }
         });
+        until("the host has left the lockspace", || match daemon.run(&["client", "status"]) {
+            status if status.contains("\ns ") => Err(status),
+            _ => Ok(()),
+        });
         sdm.done(&[&["domain", "attach", text(&path), "--local"], options].concat());
         sanlock_of(&sdm)["io_timeout_s"].clone()
     };
