@@ -255,10 +255,10 @@ impl Plan {
             fault_pause: ms(random.random_range(1_200..=4_000)),
             apart: has_disks && random.random_range(0..3) == 0,
             sanlock: has_disks && random.random_ratio(5, 6),
-            switches_sanlock: has_disks && random.random_ratio(1, 3),
+            switches_sanlock: has_disks && random.random_ratio(1, 2),
             io_timeout_s: *pick(&mut random, &[4, 8]),
             without_watchdog: worker_names(workers).filter(|_| random.random_ratio(1, 3)).collect(),
-            stalls: has_disks && random.random_ratio(1, 3),
+            stalls: has_disks && random.random_ratio(1, 2),
             reattaches: has_disks && random.random_ratio(1, 2),
         };
         plan.nfs = plan.nfs.map(|version| *pick(&mut random, &[version, NfsVersion::V3]));

@@ -285,7 +285,7 @@ impl DiskClient {
         let snapshots = &known.snapshots;
         if self.shared.plan.stalls && self.random.random_ratio(1, IN_PLACE_ONE_OF) {
             return match snapshots.last() {
-                Some((name, _)) => Op::DeleteSnapshot { disk, name: name.clone(), in_place: true },
+                Some((name, _)) => Op::DeleteSnapshot { disk, name: name.clone(), in_place: dice % 4 > 0 },
                 None if dice % 2 == 0 => Op::Grow { disk },
                 None => Op::Snapshot { disk, name: format!("s{}", self.random.random::<u16>()) },
             };

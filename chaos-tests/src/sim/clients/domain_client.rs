@@ -57,7 +57,8 @@ impl<'s> DomainClient<'s> {
         call: impl Fn(Link, Option<v1::MutationHeader>) -> F + Sync,
     ) -> Result<(), String> {
         let call = |link, header: Option<v1::MutationHeader>| {
-            call(link, header.map(|header| v1::MutationHeader { lock_wait_ms: LOCK_WAIT_MS, ..header }))
+            let reason = "simulated".to_owned();
+            call(link, header.map(|header| v1::MutationHeader { lock_wait_ms: LOCK_WAIT_MS, reason, ..header }))
         };
         let outcome = match submit(&mut self.members, &self.shared.history, call).await {
             Ok(id) => committed(&mut self.members, &id).await,
@@ -70,7 +71,7 @@ impl<'s> DomainClient<'s> {
 
     /// Waits for a random time, and returns whether the clients still work.
     async fn pause(&mut self) -> bool {
-        let pause = Duration::from_millis(self.random.random_range(500..5_000));
+        let pause = Duration::from_millis(self.random.random_range(300..3_000));
         tokio::time::timeout(pause, self.shared.wait_for(Phase::Healing)).await.is_err()
     }
 
@@ -88,12 +89,12 @@ impl<'s> DomainClient<'s> {
         let plan = &self.shared.plan;
         let mut is_on = DOMAINS.map(|_| plan.sanlock);
         while plan.switches_sanlock && self.pause().await {
-            let number = *pick(&mut self.random, &[0, 1]);
+            let number = is_on.iter().position(|is_on| !is_on).unwrap_or(*pick(&mut self.random, &[0, 1]));
             let (domain, _) = DOMAINS[number];
             if !is_on[number] {
                 is_on[number] = self.enable_sanlock(domain).await.is_ok();
                 self.shared.coverage().add("sanlock-enabled-midway", u64::from(is_on[number]));
-            } else if self.random.random() {
+            } else if self.random.random_ratio(1, 4) {
                 let disable = |link, header| {
                     let request = v1::DisableSanlockRequest { header, domain: domain.to_owned() };
                     async move { domains(link).disable_sanlock(request).await }
@@ -134,7 +135,12 @@ impl<'s> DomainClient<'s> {
                 let request = v1::DetachDomainRequest { header, domain: SPARE.to_owned() };
                 async move { domains(link).detach_domain(request).await }
             };
-            // Either may fail during faults.
+            let maintain = |link, header| {
+                let request = v1::MaintainDomainRequest { header, domain: SPARE.to_owned() };
+                async move { domains(link).maintain_domain(request).await }
+            };
+            // Each may fail during faults.
+            _ = self.perform("domain-in-maintenance", SPARE, maintain).await;
             _ = self.perform("domain-detached", SPARE, detach).await;
             _ = self.attach().await;
         }
@@ -155,6 +161,10 @@ impl<'s> DomainClient<'s> {
     async fn check_spare(&mut self, content: &Content) -> Result<(), String> {
         let begun = tokio::time::Instant::now();
         let delete = Op::Delete { disk: SPARE.to_owned() };
+        let activate = |link, header| {
+            let request = v1::ActivateDomainRequest { header, domain: SPARE.to_owned() };
+            async move { domains(link).activate_domain(request).await }
+        };
         loop {
             let outcome = match self.spare_disk().await {
                 Ok(disk) => {
@@ -162,6 +172,8 @@ impl<'s> DomainClient<'s> {
                         return Err(format!("its disk changed: {disk:?}"));
                     }
                     content.compare(&self.shared.storage.files, &disk.volumes).await?;
+                    // It is refused if the domain is active.
+                    _ = self.perform("domain-activated", SPARE, activate).await;
                     self.perform(delete.done(), SPARE, |link, header| delete.clone().ask(link, header)).await
                 }
                 Err(why) => self.attach().await.and(Err(why)),

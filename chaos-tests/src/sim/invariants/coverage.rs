@@ -47,7 +47,7 @@ const MUST_COVER: [&str; 38] = [
 ];
 
 /// Coverage points that need workers and disks.
-const DISKS_MUST_COVER: [&str; 67] = [
+const DISKS_MUST_COVER: [&str; 68] = [
     "worker-kill",
     "storage-power-cut",
     "power-cut-of-everything",
@@ -71,6 +71,7 @@ const DISKS_MUST_COVER: [&str; 67] = [
     "qcow2-compared",
     "nfs-lost-replies",
     "nfs-late-calls",
+    "nfs-outdated-paths",
     "garbage-collected",
     "deletions-judged",
     "pulled-between-workers",
@@ -119,7 +120,9 @@ const DISKS_MUST_COVER: [&str; 67] = [
 
 /// Rare coverage points are enforced only for batches of at least this size.
 const SELDOM_SEEDS: u64 = 400;
-const SELDOM: [&str; 14] = [
+const SELDOM: [&str; 16] = [
+    "lease-files-shared",
+    "nfs-outdated-paths",
     "client-without-leader",
     "kill-of-all",
     "kill-of-majority",

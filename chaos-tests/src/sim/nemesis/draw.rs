@@ -241,7 +241,8 @@ impl Nemesis {
     fn crash_storage(&self) -> Option<Fault> {
         let (workers, away) = (self.plan().worker_names(), self.away());
         let all_up = workers.iter().all(|name| !away.contains(name));
-        all_up.then_some(Fault::Down(STORAGE_POWER_CUT, workers))
+        // A reboot of every host would end a stalled write before any takeover.
+        (all_up && !self.has_lasting_fault()).then_some(Fault::Down(STORAGE_POWER_CUT, workers))
     }
 
     fn crash_everything(&self) -> Option<Fault> {

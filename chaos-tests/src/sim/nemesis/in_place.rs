@@ -12,6 +12,7 @@ use crate::sim::fault::WATCHDOG_RESET;
 use crate::sim::invariants::fencing::OrderLabel;
 use crate::sim::plan::pick;
 use crate::sim::shared::Phase;
+use rand::RngExt;
 use sdm_proto::ids::TxnId;
 use std::path::Path;
 use std::time::Duration;
@@ -71,8 +72,18 @@ impl Nemesis {
         if let Some((order, path)) = self.shared.storage.stalls.take_new() {
             self.start_incident(sim, now, &order, Path::new(&path));
         }
-        let is_free = self.shared.works() && !self.active.iter().any(|active| active.is_lasting);
-        self.shared.storage.stalls.arm(is_free && self.plan().stalls);
+        let is_free = self.shared.works() && !self.has_lasting_fault();
+        self.shared.storage.stalls.arm(is_free && self.plan().stalls && !self.awaits_sanlock());
+    }
+
+    /// A run has time for only one or two long stalls. If it enables SANLock, they wait for that.
+    fn awaits_sanlock(&self) -> bool {
+        let newest = self.shared.applied.newest().filter(|_| self.plan().uses_sanlock());
+        newest.is_some_and(|view| view.state.domains.values().all(|row| row.sanlock.is_none()))
+    }
+
+    pub(super) fn has_lasting_fault(&self) -> bool {
+        self.active.iter().any(|active| active.is_lasting)
     }
 
     fn start_incident(&mut self, sim: &mut Sim<'_>, now: Duration, order: &OrderLabel, path: &Path) {
@@ -81,7 +92,11 @@ impl Nemesis {
         let volume = path.file_name().and_then(|name| name.to_str()?.parse().ok());
         let is_leased = volume.is_some_and(|volume| self.shared.sanlock.holds(&worker, volume));
         let is_protected = is_leased && self.plan().has_watchdog(&worker);
+        let reaches = |other: &String| self.plan().reach(other).iter().any(|prefix| path.starts_with(prefix));
+        let has_successor = self.plan().worker_names().iter().any(|other| *other != worker && reaches(other));
         let incidents: &[Incident] = match (is_leased, is_protected) {
+            _ if !has_successor => &[Slow, Slow, Slow, Isolated, PowerCut],
+            (true, true) if self.random.random() => &[MistakenForDown, PowerCut],
             (false, _) => &[Slow, CutOff, CutOff, Isolated, PowerCut],
             (true, false) => &[CutOff, Isolated, Isolated, Isolated, DaemonDies, DaemonDies, PowerCut],
             (true, true) => &[Slow, CutOff, MistakenForDown, MistakenForDown, Isolated, DaemonDies, PowerCut, PowerCut],
@@ -103,8 +118,6 @@ impl Nemesis {
             Isolated => vec![cut, Fault::HungStorage(worker)],
             DaemonDies => vec![cut, Fault::DeadDaemon(worker)],
             PowerCut => {
-                let reaches = |other: &String| self.plan().reach(other).iter().any(|prefix| path.starts_with(prefix));
-                let has_successor = self.plan().worker_names().iter().any(|other| *other != worker && reaches(other));
                 let txn = txn.filter(|_| is_protected && has_successor);
                 self.dead_host = txn.map(|txn| DeadHost { worker: worker.clone(), txn, deadline: now + TAKEOVER_TIME });
                 let time = if txn.is_some() { Duration::MAX } else { millis(&mut self.random, 500, OUTAGE_MS.1) };
