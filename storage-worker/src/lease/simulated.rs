@@ -179,12 +179,6 @@ impl SimulatedSanlock {
         self.state().counts.clone()
     }
 
-    /// Whether a process of the host holds this volume's lease.
-    pub fn holds(&self, host: &str, volume: Uuid) -> bool {
-        let has_it = |host: &Host| host.spaces.values().any(|space| space.holders.contains_key(&Some(volume)));
-        self.state().hosts.get(host).is_some_and(has_it)
-    }
-
     /// Whether a watchdog is about to reset a host whose daemon died.
     pub fn awaits_reset(&self) -> bool {
         self.state().hosts.values().any(|host| host.reset_s.is_some())

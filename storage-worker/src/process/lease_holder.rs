@@ -49,7 +49,7 @@ impl LeaseHolder {
         };
         waiting(false);
         if failpoint::skips("plant.lease-released-early") {
-            drop(held);
+            _ = held.release().await;
             return self.runner.run(order, ports).await;
         }
         let mut running = self.runner.run(order, ports);

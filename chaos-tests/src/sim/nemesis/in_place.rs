@@ -89,8 +89,7 @@ impl Nemesis {
     fn start_incident(&mut self, sim: &mut Sim<'_>, now: Duration, order: &OrderLabel, path: &Path) {
         use Incident::*;
         let worker = order.worker.clone();
-        let volume = path.file_name().and_then(|name| name.to_str()?.parse().ok());
-        let is_leased = volume.is_some_and(|volume| self.shared.sanlock.holds(&worker, volume));
+        let (txn, is_leased) = self.assignment_of(order).map_or((None, false), |(txn, leased)| (Some(txn), leased));
         let is_protected = is_leased && self.plan().has_watchdog(&worker);
         let reaches = |other: &String| self.plan().reach(other).iter().any(|prefix| path.starts_with(prefix));
         let has_successor = self.plan().worker_names().iter().any(|other| *other != worker && reaches(other));
@@ -102,8 +101,7 @@ impl Nemesis {
             (true, true) => &[Slow, CutOff, MistakenForDown, MistakenForDown, Isolated, DaemonDies, PowerCut, PowerCut],
         };
         let incident = *pick(&mut self.random, incidents);
-        let txn = self.transaction_of(order);
-        self.writer = txn.filter(|_| incident != MistakenForDown).map(|txn| (txn, worker.clone()));
+        self.writer = txn.map(|txn| (txn, worker.clone()));
         let time = match incident {
             Slow | PowerCut => millis(&mut self.random, 100, 4_000),
             _ => millis(&mut self.random, OUTAGE_MS.0, OUTAGE_MS.1),
@@ -129,17 +127,24 @@ impl Nemesis {
         }
     }
 
-    fn transaction_of(&self, order: &OrderLabel) -> Option<TxnId> {
+    /// The order's transaction, and whether the cluster assigned it with a lease.
+    fn assignment_of(&self, order: &OrderLabel) -> Option<(TxnId, bool)> {
         let view = self.shared.applied.newest()?;
         let mut attempts =
             view.state.txns.values().filter_map(|txn| Some((txn.id, txn.step.as_ref()?.attempt.as_ref()?)));
-        attempts.find(|(_, attempt)| Some(attempt.token) == order.attempt).map(|(txn, _)| txn)
+        attempts
+            .find(|(_, attempt)| Some(attempt.token) == order.attempt)
+            .map(|(txn, attempt)| (txn, attempt.lease.is_some()))
     }
 
-    /// While a write is in flight, its work must stay with its host, whatever the members and sanlock see.
+    /// While a write is in flight, its work must stay with its host, unless an operator confirms that host down.
     fn forbid_takeover(&mut self) {
         let Some((id, worker)) = self.writer.take().filter(|_| self.shared.storage.stalls.is_stalled()) else { return };
         let Some(view) = self.shared.applied.newest() else { return };
+        let row = view.state.workers.values().find(|row| row.identity.name.as_str() == worker);
+        if row.is_some_and(|row| view.state.fenced(row.identity.id, row.last_session().unwrap_or_default())) {
+            return;
+        }
         let txn = view.state.txns.get(&id);
         let awaited = txn.and_then(|txn| view.state.workers.get(&view.state.abort_awaits(txn)?));
         if awaited.is_some_and(|awaited| awaited.identity.name.as_str() == worker) {

@@ -58,7 +58,7 @@ pub struct Nemesis {
     active: Vec<Active>,
     targeted: Option<TargetedFault>,
     dead_host: Option<DeadHost>,
-    /// The transaction and worker of a stalled write, unless an operator will wrongly fence that worker.
+    /// The transaction and worker of a stalled write.
     writer: Option<(TxnId, String)>,
     next: Duration,
 }
