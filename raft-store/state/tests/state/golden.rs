@@ -7,6 +7,11 @@
 use crate::script::certificate_change;
 use crate::world;
 use sdm_proto::ids::DomainId;
+use sdm_proto::ovirt::DiskType;
+use sdm_proto::ovirt::ImagePage;
+use sdm_proto::ovirt::OvirtImage;
+use sdm_proto::ovirt::OvirtVolume;
+use sdm_proto::ovirt::Uuid;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -471,6 +476,48 @@ fn garbage_orders(world: &mut World, worker: SessionRef, domain: DomainId) {
     order(world, GarbageOrder::PlanCollection { domain: None, kind: None, trash: false });
 }
 
+/// Adopts an ISO disk whose alias is not a valid name, and skips an entry.
+fn adoption(world: &mut World, worker: SessionRef) {
+    let domain = DomainId::derive("oVirt domain", &[]);
+    let id = world.begin(Spec::Domain(DomainChange::Attach(Box::new(AttachDomain {
+        adoption: Some(Default::default()),
+        domain,
+        name: name("from-ovirt"),
+        path: "/srv/from-ovirt".into(),
+        local: true,
+        contents: DomainContents::default(),
+        renamed: false,
+        catalog: String::new(),
+        more: Some(MorePieces { pieces: 0, detached_at: 0, prefix: String::new() }),
+    }))));
+    let (image, bytes) = (Uuid::from_u128(1), 6144);
+    let volume = OvirtVolume {
+        id: Uuid::from_u128(2),
+        owner: image,
+        qcow2: false,
+        virtual_size: bytes,
+        file_size: bytes,
+        allocated_bytes: bytes,
+        preallocated: true,
+        illegal: false,
+        created_unix_s: 1_600_000_000,
+    };
+    let disk = OvirtImage {
+        name: image.to_string(),
+        chain: vec![volume],
+        disk_type: DiskType::Iso,
+        alias: "an installer".into(),
+        ..OvirtImage::default()
+    };
+    let skipped = OvirtImage { name: "notes".into(), problem: Some("a regular file".into()), ..OvirtImage::default() };
+    let page = ImagePage { images: vec![disk, skipped], next_after: None };
+    for report in [Report::Done { volumes: Vec::new(), bytes: 0 }, Report::Images(Box::new(page))] {
+        let token = world.assignments("w1").into_iter().find(|at| at.txn == id).expect("a step").token;
+        world.report(worker, token, report);
+    }
+    assert!(world.state.disk_named(&name("an-installer")).is_some());
+}
+
 /// Aborts an attach after its first piece was read, so the domain must be released.
 fn arriving(world: &mut World, worker: SessionRef) {
     let domain = DomainId::derive("large domain", &[]);
@@ -538,6 +585,7 @@ fn unfinished(world: &mut World, worker: SessionRef, domain: DomainId) {
     let snapshot = None;
     world.begin(Spec::CloneLinked { disk: first, snapshot, name: name("half"), description: words() });
     world.work("w1", worker);
+    adoption(world, worker);
     arriving(world, worker);
     let change = LabelChange { set: [("env".into(), "prod".into())].into(), remove: ["old".into()].into() };
     let labelled = Spec::CloneLinked { disk: crashed, snapshot: None, name: name("labelled"), description: words() };

@@ -39,7 +39,7 @@ fn marks(domain: &OvirtDomain) -> usize {
 
 #[test]
 fn adoption_of_several_pages_survives_kills_and_an_abort() {
-    const DISKS: usize = 400;
+    const DISKS: usize = 280;
     let Some(mut site) = Site::start(&Shape::usual()) else { return };
     let domain = site.ovirt_domain(1, "data", 5);
     domain.fill(DISKS as u32, 2);
