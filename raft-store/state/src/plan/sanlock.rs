@@ -39,7 +39,7 @@ pub(super) fn plan_disable(state: &State, id: DomainId) -> Result<Plan, Refusal>
     let message = format!("cannot disable SANLock for domain {name}: work in it holds or awaits a lease");
     let mut refusal = Refusal::new(Class::Precondition, Reason::DomainInUse, message)
         .hint("wait until the listed work has ended, then retry with a new request id");
-    // Without a joined worker, disabling is the only way to end work that must take a lease.
+    // Without a joined worker, disabling lets work continue that must take a lease.
     let can_be_taken = has_joined_worker(state, id);
     let is_busy = |owner: &&_| {
         let Some(work) = state.work_of(**owner) else { return false };

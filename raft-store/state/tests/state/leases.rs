@@ -416,6 +416,31 @@ fn disabling_ends_the_wait_for_a_lease_that_no_worker_can_take() {
 }
 
 #[test]
+fn breaking_the_lock_ends_a_detach_whose_lease_no_worker_can_take() {
+    for is_drained in [false, true] {
+        let mut site = Site::new();
+        let domain = site.domain;
+        site.commit(Spec::Domain(DomainChange::Maintenance { domain }));
+        let detach = site.world.begin(Spec::Domain(DomainChange::Detach { domain }));
+        site.add("w2");
+        site.world.lose("w1");
+        site.confirm_down();
+        let lock = site.world.state.txns.get(&detach).unwrap().lock.expect("the locks are still held");
+        let order = || Command::BreakLock(BreakLock { lock, reason: "stuck".into(), by: String::new() });
+        assert_eq!(site.world.refused(order()).reason, "FENCE_REQUIRED");
+        if is_drained {
+            site.commit(Spec::Worker(WorkerChange::Drain { worker: worker_id("w2") }));
+        } else {
+            site.world.fail_to_join("w2", domain);
+        }
+        site.world.pass(700_000);
+        assert_eq!(site.phase(detach), "running");
+        site.world.apply(order());
+        assert_eq!(site.world.refusal_of(detach).reason, "LOCK_BROKEN");
+    }
+}
+
+#[test]
 fn a_lost_writer_of_the_domains_name_is_fenced() {
     let mut site = Site::new();
     site.commit(Spec::Domain(DomainChange::Rename { domain: site.domain, name: name("d9") }));

@@ -5,6 +5,8 @@ use crate::apply::ApplyContext;
 use crate::command::BreakLock;
 use crate::command::SessionRef;
 use crate::leases::fencing_prefix;
+use crate::leases::has_joined_worker;
+use crate::leases::needed_lockspace;
 use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::events::Kind;
@@ -15,6 +17,7 @@ use crate::tables::sessions::BROKEN_KEPT;
 use crate::tables::sessions::BrokenLock;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Txn;
+use crate::tables::work::Owner;
 use crate::tables::work::Work;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -132,13 +135,19 @@ impl State {
             return Err(precondition(Reason::LockNotHeld, message).hint(format!("to cancel the wait: {abort}")));
         }
         self.check_abortable(txn)?;
-        if txn.step.as_ref().is_some_and(|step| step.must_take_lease) {
+        // Without a joined worker, a break is the only way to end an attach or a detach: SANLock cannot be disabled then.
+        if txn.step.as_ref().is_some_and(|step| step.must_take_lease)
+            && needed_lockspace(self, Owner::Step(txn.id)).is_some_and(|at| has_joined_worker(self, at.domain))
+        {
             let message = format!(
                 "refusing to break lock {id}: an earlier attempt may still hold the sanlock lease ({})",
                 txn.summary
             );
-            return Err(precondition(Reason::FenceRequired, message)
-                .hint(format!("the transaction continues when the lease is free; see: sdm txn show {}", txn.id)));
+            return Err(precondition(Reason::FenceRequired, message).hint(format!(
+                "the transaction continues when the lease is free; see: sdm txn show {}; if it keeps failing for \
+                 another reason and the old host is down, drain the workers in the lockspace, then break the lock",
+                txn.id
+            )));
         }
         // An interrupted in-place write may not have reached the storage yet, so its locks must outlast it.
         let pinned = || {
@@ -221,6 +230,9 @@ impl State {
                 let message = format!("its lock {} was broken by {by}: {}", lock.id, order.reason);
                 let refusal = Refusal::new(Class::Aborted, Reason::LockBroken, message)
                     .hint("repeat it under a new request id (sdm request-id)");
+                if let Some(work) = self.work_of(Owner::Step(id)).filter(|work| work.must_take_lease).cloned() {
+                    self.put_work(Owner::Step(id), Work { must_take_lease: false, ..work });
+                }
                 if self.txns.get(&id).is_some_and(Txn::is_irreversible) {
                     self.abort_without_fencing(turn, id, refusal);
                 } else {
