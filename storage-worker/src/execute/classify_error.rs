@@ -176,7 +176,8 @@ impl From<DomainError> for OrderError {
             ),
             DomainError::LiveHosts { .. } => (
                 Reason::DomainHasLiveHosts,
-                "detach the domain in oVirt, or shut down the hosts that still use it; nothing was changed",
+                "if sdm has just detached the domain, its hosts are still leaving, so retry in a few seconds; otherwise \
+                 detach it in oVirt, or shut down the hosts that still use it; nothing was changed",
             ),
             DomainError::CatalogChanged { .. } => (
                 Reason::CatalogChanged,

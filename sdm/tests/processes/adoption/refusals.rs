@@ -56,7 +56,8 @@ fn unsupported_and_busy_domains_are_refused() {
 
     let ids = std::fs::File::open(domain.root.join("dom_md/ids")).expect("the lock file");
     rustix::fs::flock(&ids, FlockOperation::LockExclusive).expect("locked");
-    assert_refused(&site, &domain, "DOMAIN_HAS_LIVE_HOSTS", "dom_md/ids");
+    let refused = assert_refused(&site, &domain, "DOMAIN_HAS_LIVE_HOSTS", "dom_md/ids");
+    assert!(refused.hint().contains("retry in a few seconds") && refused.hint().contains("oVirt"));
     rustix::fs::flock(&ids, FlockOperation::Unlock).expect("unlocked");
 
     let guest = open_in_qemu(&volume, &["-f", "qcow2"], &site.cluster.path("guest.log"));
