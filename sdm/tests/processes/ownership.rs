@@ -237,9 +237,9 @@ fn workers_of_the_group_share_a_domain_with_its_owner() {
 #[test]
 fn a_worker_outside_the_group_is_refused_and_leaves_nothing() {
     let Some(site) = Site::start("a_worker_outside_the_group_is_refused_and_leaves_nothing", NOBODY) else { return };
-    for mode in ["775", "777"] {
+    for (mode, options) in [("775", "--local"), ("777", "--local --owner 36:36")] {
         let path = site.path(mode, "36:36", mode);
-        let refused = site.refused(&format!("domain create d --path {path} --local"));
+        let refused = site.refused(&format!("domain create d --path {path} {options}"));
         refused.says(6, "NOT_WRITABLE", &["nobody", "36:36"]);
         assert!(refused.hint().ends_with("usermod -aG 36 nobody"), "{refused:?}");
         assert_eq!(Path::new(&path).read_dir().expect("a directory").count(), 0);
@@ -250,6 +250,19 @@ fn a_worker_outside_the_group_is_refused_and_leaves_nothing() {
     let line = format!("domain create d --path {} --local", site.path("roots", "0:0", "755"));
     follow(site.refused(&line).says(6, "NOT_WRITABLE", &["nobody", "0:0"]).hint());
     site.done(&line);
+}
+
+#[test]
+fn a_writable_path_of_another_user_or_group_gives_the_domain_to_the_worker() {
+    let test = "a_writable_path_of_another_user_or_group_gives_the_domain_to_the_worker";
+    let Some(site) = Site::start(test, NOBODY) else { return };
+    for (name, owner, mode) in [("open", "36:36", "777"), ("sticky", "36:0", "1777"), ("own", "65534:36", "755")] {
+        let domain = site.create(name, &site.path(name, owner, mode), "");
+        site.await_shown(name, 65534, 65534, "0660");
+        site.done(&format!("disk create {name} --domain {name} --size 1MiB"));
+        site.await_entries(&domain, &["d 65534:65534 775", "f 65534:65534 660"]);
+        site.done(&format!("domain check {name}"));
+    }
 }
 
 #[test]

@@ -73,11 +73,43 @@ async fn create<S: Storage>(storage: &S, order: &CreateDomain, dot: &DotName) ->
     driver.request_ownership(uid, gid, if wanted.mode == 0 { FILE_MODE } else { wanted.mode });
     if !is_made {
         let staged = EntryPath::root().join(dot.as_str())?;
-        build(&driver, &staged, order).await?;
+        match build(&driver, &staged, order).await {
+            Err(denial) if is_denied(&denial) && wanted.is_default() => {
+                build_as_worker(&mut driver, &staged, order, denial).await?;
+            }
+            built => built?,
+        }
         publish(&driver, &staged, order).await?;
     }
     driver.sync_directory(&EntryPath::root()).await?;
     report(&driver).await
+}
+
+fn is_denied(error: &DomainError) -> bool {
+    error.is_storage(StorageErrorKind::AccessDenied)
+}
+
+/// Builds the domain with the worker's own user and group, as the first release did. A worker can often write a path
+/// whose owner or group it cannot give files to. Returns `denial` if it cannot write the path either.
+async fn build_as_worker<D: DomainDriver>(
+    driver: &mut D,
+    staged: &EntryPath,
+    order: &CreateDomain,
+    denial: DomainError,
+) -> Result<(), DomainError> {
+    // Root needs no permission, so entries that are meant for root may keep any owner and group.
+    driver.request_ownership(Some(0), Some(0), FILE_MODE);
+    match build(&*driver, staged, order).await {
+        Ok(()) => {
+            tracing::warn!(
+                path = %order.domain.path.display(),
+                cause = %denial,
+                "the new domain belongs to the worker's user, not to the owner of its path; make sure that QEMU can open it"
+            );
+            Ok(())
+        }
+        Err(error) => Err(if is_denied(&error) { denial } else { error }),
+    }
 }
 
 /// The id of a user or group; `None` for an empty name.
