@@ -25,7 +25,8 @@ pub(super) async fn skip_if_empty<D: DomainDriver>(
     file: &D::File,
 ) -> Result<(), DomainError> {
     let stat = file.stat()?;
-    if stat.allocated_bytes > 0 || stat.bytes < EXAMINED_BYTES_MIN || file.next_data(0)?.is_none() {
+    // Storage without a hole map reports the whole file as data. A real hole map is better evidence than a block count.
+    if stat.allocated_bytes > 0 || stat.bytes < EXAMINED_BYTES_MIN || file.next_data(0)? != Some(0..stat.bytes) {
         return Ok(());
     }
     let metadata = domain.image(&placement.to_string())?.join(&format!("{volume}.meta"))?;
@@ -40,5 +41,7 @@ pub(super) async fn skip_if_empty<D: DomainDriver>(
             return Ok(());
         }
     }
+    // Some file systems count the blocks of a write only after it has left the cache.
+    file.sync()?;
     Ok(file.trust_block_count()?)
 }
