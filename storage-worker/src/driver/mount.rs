@@ -11,7 +11,17 @@ use sdm_proto::storage::Mount;
 /// Reads only `/proc`, so it returns even if the storage hangs.
 pub(super) fn mount_of(file: BorrowedFd<'_>) -> io::Result<Mount> {
     let path = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
-    parse(&mount_line(file)?, &path).ok_or_else(|| io::Error::other("the mount table has an unknown format"))
+    describe(mount_line(file), &path)
+}
+
+/// In a chroot, the mount table omits the file system that holds the root. A domain can be there all the same.
+fn describe(line: io::Result<String>, path: &Path) -> io::Result<Mount> {
+    match line {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            Ok(Mount { file_system: "unknown".to_owned(), ..Mount::default() })
+        }
+        line => parse(&line?, path).ok_or_else(|| io::Error::other("the mount table has an unknown format")),
+    }
 }
 
 fn parse(line: &str, path: &Path) -> Option<Mount> {
@@ -43,7 +53,8 @@ pub(super) fn mount_line(file: BorrowedFd<'_>) -> io::Result<String> {
     let mounts = fs::read("/proc/self/mountinfo")?;
     let mounts = String::from_utf8_lossy(&mounts);
     let line = mounts.lines().find(|line| line.split(' ').next() == id);
-    line.map(str::to_owned).ok_or_else(|| io::Error::other("the mount table does not list its file system"))
+    line.map(str::to_owned)
+        .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the mount table does not list its file system"))
 }
 
 /// The server's address, if the file is on an NFS 4.2 mount. With older versions, `copy_file_range` silently copies
@@ -73,6 +84,12 @@ mod tests {
         assert_eq!((mount.remote_path.as_deref(), mount.read_only), (Some("nas:/a/d1"), false));
         let mount = parse("32 1 0:42 / /b rw - nfs nas:/ rw,vers=3", Path::new("/b")).expect("a mount");
         assert_eq!((mount.nfs_version(), mount.remote_path.as_deref()), (Some("3"), Some("nas:/")));
+    }
+
+    #[test]
+    fn a_file_system_that_is_not_listed_is_unknown() {
+        let mount = describe(Err(io::ErrorKind::NotFound.into()), Path::new("/d")).expect("a mount");
+        assert_eq!((mount.file_system.as_str(), mount.read_only), ("unknown", false));
     }
 
     #[test]
