@@ -199,10 +199,10 @@ impl Nfs {
 
     /// Takes the queued calls for which `arrives` is true.
     pub fn arriving(&self, arrives: impl Fn(&str, &LateCall) -> bool) -> Vec<LateCall> {
-        let mut state = self.state();
-        let (now, later): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut state.late).into_iter().partition(|(worker, call)| arrives(worker, call));
-        state.late = later;
+        // `arrives` may lock the state.
+        let calls = std::mem::take(&mut self.state().late);
+        let (now, later): (Vec<_>, Vec<_>) = calls.into_iter().partition(|(worker, call)| arrives(worker, call));
+        self.state().late = later;
         now.into_iter().map(|(_, call)| call).collect()
     }
 
