@@ -325,5 +325,10 @@ pub(crate) fn check_start(state: &State, txn: &Txn) -> Result<(), Refusal> {
         _ => written_volume(state, txn).and_then(|(placement, _)| state.domain_of_placement(placement)),
     };
     let needed = new_lockspace(state, txn).or_else(|| enabled(state, domain?));
+    // A failure to join a lockspace that is off is left over from an earlier try.
+    let may_try = |off| joiners(state, off).any(|worker| worker.takes_work() && !worker.ignores_limits);
+    if needed.filter(|lockspace| enabled(state, lockspace.domain).is_none()).is_some_and(may_try) {
+        return Ok(());
+    }
     needed.map_or(Ok(()), |lockspace| check_joinable(state, lockspace))
 }

@@ -105,7 +105,10 @@ impl Sanlock {
         });
         let status = status.await;
         // A timeout is shared too, so that the domains do not wait for it one after the other.
-        *kept = Some((if status.is_ok() { asked } else { Instant::now() }, status.clone()));
+        *kept = match &status {
+            Ok(_) => Some((asked, status.clone())),
+            Err(_) => (asked.elapsed() >= ANSWER_WITHIN).then(|| (Instant::now(), status.clone())),
+        };
         status
     }
 

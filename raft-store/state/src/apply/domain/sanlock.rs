@@ -11,6 +11,7 @@ use crate::leases;
 use crate::state::State;
 use crate::tables::catalog::Domain;
 use crate::tables::leases::HOST_ID_MAX;
+use crate::tables::leases::Membership;
 use crate::tables::leases::Sanlock;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
@@ -54,9 +55,25 @@ pub(in crate::apply) fn leases_initialized(state: &mut State, turn: &mut ApplyCo
         return state.abort(turn, txn.id, ending, false);
     }
     txn.preparation = None;
+    if let Some(domain) = leases::new_lockspace(state, &txn).map(|lockspace| lockspace.domain) {
+        forget_join_failures(state, domain);
+    }
     state.note(&mut txn, "the lease files are initialized; waiting for a worker to join the lockspace");
     state.start_step(turn, txn);
     give_host_ids(state);
+}
+
+/// Workers withdraw their reports a moment after a lockspace is turned off. An old failure must not abort the next try.
+fn forget_join_failures(state: &mut State, domain: DomainId) {
+    if leases::enabled(state, domain).is_some() {
+        return;
+    }
+    let has_failed = |worker: &&Worker| matches!(worker.lockspaces.items.get(&domain), Some(Membership::Failed(_)));
+    let failed: Vec<Worker> = state.workers.values().filter(has_failed).cloned().collect();
+    for mut worker in failed {
+        worker.lockspaces.items.remove(&domain);
+        state.put_worker(worker);
+    }
 }
 
 /// Aborts the transactions that wait for a lockspace which no worker can join.
