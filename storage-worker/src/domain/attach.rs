@@ -12,6 +12,7 @@ use super::Domain;
 use super::DomainError;
 use super::DomainIdentity;
 use super::adopt::withdraw;
+use super::detach::UNFINISHED;
 use super::detach::hash_of;
 use super::detach::write_mark;
 use super::ensure_domain_leases;
@@ -36,7 +37,13 @@ pub async fn attach_domain<S: Storage>(storage: &S, order: &AttachDomain) -> Res
         return Err(corrupt(root, "the domain id in the metadata does not match the directory name".to_owned()));
     }
     // The catalog that the cluster has read must be the one that the last detach wrote.
-    let named = owner.identity.as_ref().map(DomainIdentity::catalog_hash).unwrap_or_default();
+    let named = match &owner.identity {
+        // An aborted attach that failed to release the domain leaves this mark, and no domain that could be detached.
+        Some(mark) if mark.catalog_blake3 == UNFINISHED && mark.cluster == root.cluster => {
+            hash_of(&read_catalog(&domain).await?)
+        }
+        mark => mark.as_ref().map(DomainIdentity::catalog_hash).unwrap_or_default().to_owned(),
+    };
     let ours = is_ours(&owner, root);
     let released = owner.identity.as_ref().is_some_and(|identity| identity.released);
     let has_changed = (ours || released) && named != order.catalog_blake3;

@@ -3,8 +3,8 @@
 //! ```text
 //!  leases, links, catalog ──► mark: unfinished ──► remove sdm's files ──► mark: catalog hash ──► clear POOL_UUID
 //! ```
-//! Before the first mark, an abort leaves a usable domain. After it, no worker opens the domain and no cluster attaches
-//! it, so the removal cannot hit the files of a new owner. oVirt accepts the domain only after the last step.
+//! Before the first mark, an abort leaves a usable domain. After it, no worker opens the domain and no other cluster
+//! attaches it, so the removal cannot hit the files of a new owner. oVirt accepts the domain only after the last step.
 
 use crate::driver::DomainDriver;
 use crate::driver::EntryPath;
@@ -45,7 +45,7 @@ use super::stored_catalog::StoredCatalog;
 const PIECE_BYTES_MAX: u64 = 200 << 10;
 
 /// Stands in the mark instead of the catalog's hash while sdm's files are being removed.
-const UNFINISHED: &str = "unfinished";
+pub(super) const UNFINISHED: &str = "unfinished";
 
 /// Detaches the domain. Idempotent; it also completes an interrupted detach of this cluster, with this order's catalog.
 pub async fn detach_domain<S: Storage>(storage: &S, order: &DetachDomain) -> Result<(), DomainError> {

@@ -118,6 +118,25 @@ async fn detach_and_attach_can_finish_after_a_power_cut_at_any_call() {
     }
 }
 
+/// The cluster forgets the domain if the release of an aborted attach fails, so it cannot repeat that detach.
+#[tokio::test]
+async fn same_cluster_can_attach_after_a_detach_that_never_finished() {
+    for call in 1.. {
+        let storage = stage(false).await;
+        storage.cut_power_at(call, None);
+        if matches!(execute(&storage, detach(8)).await, Outcome::Done(_)) {
+            assert!(call > 20, "{call}");
+            break;
+        }
+        assert!(storage.boots() > 0, "the detach failed before call {call}");
+        storage.crash();
+        if Domain::open(&storage, &domain()).await.is_err() {
+            done(execute(&storage, attach(9)).await);
+        }
+        assert!(has_mark(&storage).await, "cut at call {call}");
+    }
+}
+
 #[tokio::test]
 async fn initialized_lease_files_are_never_written_again() {
     let storage = stage(false).await;
