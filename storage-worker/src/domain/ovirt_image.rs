@@ -74,6 +74,8 @@ struct Layer {
     parent: Option<Uuid>,
     /// The image in a backing file name of the old form.
     parent_image: Option<Uuid>,
+    /// The parent's format according to this volume's header.
+    parent_format: Option<String>,
     problem: Option<String>,
     dirty: bool,
 }
@@ -168,14 +170,18 @@ impl<'d, D: DomainDriver> ImageReader<'d, D> {
             virtual_bytes: stat.bytes,
             parent,
             parent_image: None,
+            parent_format: None,
             problem: None,
             dirty: false,
         };
         if layer.metadata.format == VolumeFormat::Raw {
             layer.parent = None;
         } else {
-            match qcow2::read_foreign_header(&file) {
-                Ok(header) => {
+            let read = qcow2::read_foreign_header(&file)
+                .and_then(|header| qcow2::read_backing_format(&file, &header).map(|format| (header, format)));
+            match read {
+                Ok((header, format)) => {
+                    layer.parent_format = format;
                     (layer.virtual_bytes, layer.dirty) = (header.virtual_bytes, header.dirty);
                     match header.backing.as_deref().map(|name| parse_backing(name).ok_or(name)) {
                         None => layer.parent = None,
@@ -233,6 +239,18 @@ fn chain_of(layers: &[Layer]) -> Result<Vec<&Layer>, String> {
     Ok(chain)
 }
 
+/// Why QEMU may read a volume's parent in another format than sdm does. A guest can write a qcow2 header into a raw
+/// volume, and that header can name any file of the host.
+fn format_problem(layer: &Layer, parent: &Layer) -> Option<String> {
+    match (layer.parent_format.as_deref(), parent.metadata.format) {
+        (Some("raw"), VolumeFormat::Raw) | (Some("qcow2") | None, VolumeFormat::Qcow2) => None,
+        (None, VolumeFormat::Raw) => Some("does not state that its backing file is raw".to_owned()),
+        (Some(format), _) => {
+            Some(format!("has the backing format {format:?}, which contradicts its parent's .meta file"))
+        }
+    }
+}
+
 fn describe(
     id: Uuid,
     chain: &[&Layer],
@@ -246,7 +264,8 @@ fn describe(
         let (volume, metadata) = (layer.id, &layer.metadata);
         let is_linked = metadata.role == VolumeRole::Shared || layer.stat.links > 1;
         let is_shared = is_linked && at + 1 < chain.len() && metadata.image != id;
-        problems.extend(layer.problem.iter().map(|problem| format!("volume {volume} {problem}")));
+        let problem = layer.problem.clone().or_else(|| format_problem(layer, beneath?));
+        problems.extend(problem.map(|problem| format!("volume {volume} {problem}")));
         if let Some((named, parent)) = layer.parent_image.zip(beneath) {
             if named == id || named == parent.metadata.image {
                 old_backing_names.push((volume, parent.id));

@@ -255,6 +255,26 @@ fn incomplete_images_are_marked_and_nothing_is_deleted() {
 }
 
 #[test]
+fn disk_with_a_missing_or_wrong_backing_format_is_illegal() {
+    let Some(site) = Site::start(&Shape::smallest()) else { return };
+    let domain = site.ovirt_domain(1, "data", 5);
+    let base = domain.qcow2(10, &alias("wrong"), "compat=1.1");
+    domain.snapshot(&base, 12, "compat=1.1", false);
+    set_meta(&base, &[("FORMAT", "RAW")]);
+    let leaf = domain.snapshot(&domain.raw(20, &alias("missing")), 22, "compat=1.1", false);
+    let mut bytes = std::fs::read(&leaf).expect("read");
+    // QEMU ignores an extension of an unknown type.
+    let at = bytes.windows(4).position(|kind| kind == [0xE2, 0x79, 0x2A, 0xCA]).expect("a backing format");
+    bytes[at] = 1;
+    std::fs::write(&leaf, bytes).expect("written");
+
+    let found = fates(&site.done(&attach_line(&domain, "--dry-run")));
+    for (start, problem) in [("wrong illegal", "backing format"), ("missing illegal", "backing file is raw")] {
+        assert!(found.iter().any(|fate| fate.starts_with(start) && fate.contains(problem)), "{start}: {found:#?}");
+    }
+}
+
+#[test]
 fn template_in_two_domains_gets_new_ids_in_the_second() {
     let Some(site) = Site::start(&Shape::smallest()) else { return };
     let [first, second] = [(1, "one"), (2, "two")].map(|(number, name)| site.ovirt_domain(number, name, 5));

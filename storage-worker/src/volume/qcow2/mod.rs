@@ -42,6 +42,7 @@ mod snapshots;
 mod tables;
 
 pub use allocate::ClusterAllocator;
+pub use backing_name::read_backing_format;
 pub use backing_name::read_foreign_header;
 pub use backing_name::rename_backing;
 pub use bitmap_set::BitmapSet;
