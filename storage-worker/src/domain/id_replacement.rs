@@ -33,6 +33,7 @@ use super::open::images;
 use super::ovirt_image::parse_backing;
 use super::small_file::read_text;
 use super::small_file::remove;
+use super::write_meta::known_metadata;
 
 pub(super) struct IdReplacement<'d, D> {
     domain: &'d Domain<D>,
@@ -62,13 +63,19 @@ impl<'d, D: DomainDriver> IdReplacement<'d, D> {
     /// Replaces the ids in one image directory, and returns its name afterwards. The caller syncs `images/`.
     pub async fn apply(&self, image: Uuid) -> Result<Uuid, DomainError> {
         let (driver, directory) = (self.domain.driver(), self.domain.image(&image.to_string())?);
+        // oVirt can copy a template into the domain again after its ids were replaced. The state skips that copy.
+        if let Some(new) = self.ids.get(&image)
+            && driver.stat(&self.domain.image(&new.to_string())?).await?.is_some()
+        {
+            return Ok(image);
+        }
         let entries = driver.list(&directory).await?;
         let files = entries.iter().filter(|entry| entry.kind == EntryKind::File);
         let volumes: BTreeSet<Uuid> = files.filter_map(|entry| Some(parse_backing(&entry.name)?.1)).collect();
         let pairs = volumes.iter().map(|old| (*old, new_id(self.domain, *old)));
         let renamed: BTreeMap<_, _> =
             pairs.filter(|(old, new)| self.ids.contains_key(old) || volumes.contains(new)).collect();
-        if renamed.is_empty() && !self.ids.contains_key(&image) {
+        if renamed.is_empty() && !self.ids.contains_key(&image) && !self.has_old_owner(&directory, &volumes).await? {
             return Ok(image);
         }
         let ids: BTreeMap<_, _> = self.ids.iter().chain(&renamed).map(|(old, new)| (*old, *new)).collect();
@@ -101,6 +108,20 @@ impl<'d, D: DomainDriver> IdReplacement<'d, D> {
         let Some(new) = ids.get(&image) else { return Ok(image) };
         driver.rename(&directory, &images().join(&new.to_string())?).await?;
         Ok(*new)
+    }
+
+    /// Whether IMAGE in a `.meta` file is an old id. In a clone, that can be the only one.
+    async fn has_old_owner(&self, directory: &EntryPath, volumes: &BTreeSet<Uuid>) -> Result<bool, DomainError> {
+        if self.ids.is_empty() {
+            return Ok(false);
+        }
+        for volume in volumes {
+            let known = known_metadata(self.domain.driver(), directory, *volume).await?;
+            if known.is_some_and(|known| self.ids.contains_key(&known.image)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Writes a volume's `.meta` file under its new id, with only IMAGE and PUUID changed. Returns its format.

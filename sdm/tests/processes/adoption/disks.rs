@@ -301,6 +301,30 @@ fn template_in_two_domains_gets_new_ids_in_the_second() {
 }
 
 #[test]
+fn clones_follow_a_replaced_image_id_and_a_second_copy_of_the_template_is_skipped() {
+    let Some(site) = Site::start(&Shape::smallest()) else { return };
+    let [first, second] = [(1, "one"), (2, "two")].map(|(number, name)| site.ovirt_domain(number, name, 5));
+    // Only the image id is the same in both domains.
+    let other = first.raw(20, &alias("other"));
+    for extension in ["", "meta"] {
+        let renamed = other.with_file_name(id(29)).with_extension(extension);
+        std::fs::rename(other.with_extension(extension), renamed).expect("renamed");
+    }
+    add_template(&second, [(40, "c"), (44, "d")]);
+    site.done(&attach_line(&first, ""));
+    site.done(&attach_line(&second, ""));
+    let template = site.done("disk show base");
+    assert_eq!(meta(&second.image(40).join(id(21)), "IMAGE"), text_of(&template, "id"));
+
+    site.detach("two");
+    let copy = second.raw(20, &alias("again"));
+    site.done(&attach_line(&second, ""));
+    assert!(copy.exists());
+    assert_eq!(items(&site.done("disk list --domain two")).len(), 3);
+    assert_blocks(&site.leaf("c"), &[1, 2]);
+}
+
+#[test]
 fn disks_that_ovirt_added_to_a_detached_domain_are_adopted() {
     let Some(site) = Site::start(&Shape::smallest()) else { return };
     let domain = OvirtDomain::at(&site.cluster.make_domain("fast"));
