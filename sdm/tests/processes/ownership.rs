@@ -321,3 +321,24 @@ fn an_unreadable_disk_is_never_called_missing_damaged_or_illegal() {
     site.run("domain activate d");
     site.done(&attach);
 }
+
+/// oVirt writes `.meta` files that its group may only read.
+#[test]
+fn group_member_detaches_a_domain_with_a_read_only_template_meta() {
+    let Some(mut site) = Site::start("group_member_detaches_a_domain_with_a_read_only_template_meta", OWNER) else {
+        return;
+    };
+    site.create("data", &site.path("data", "36:36", "0770"), "");
+    for line in ["disk create own --size 4MiB", "template make own golden", "disk clone golden web", "gc run"] {
+        site.done(line);
+    }
+    let golden = site.done("disk show golden");
+    let meta = Path::new(golden["volumes"][0]["path"].as_str().expect("a path")).with_extension("meta");
+    run("chmod", &["0644", text(&meta)]);
+    site.switch_worker(MEMBER);
+    site.done("domain maintenance data");
+    until("the domain is detached", || {
+        let detached = site.run("domain detach data --yes");
+        if detached.code == 0 { Ok(()) } else { Err(format!("{detached:?}")) }
+    });
+}

@@ -30,7 +30,9 @@ use super::names::volume_of;
 use super::new_files::NewFile;
 use super::new_files::create_missing;
 use super::open::images;
+use super::small_file::read_text;
 use super::small_file::remove;
+use super::small_file::write_new;
 use super::stored_catalog::StoredCatalog;
 use super::template::read_template;
 
@@ -201,8 +203,19 @@ pub(super) async fn link_templates<D: DomainDriver>(
                 continue;
             }
             for clone in &clones {
-                driver.link(&source, &staged).await?;
-                driver.rename(&staged, &clone.directory.join(&name)?).await?;
+                let target = clone.directory.join(&name)?;
+                match driver.link(&source, &staged).await {
+                    // Linux does not link a file that the user may only read. oVirt needs only the same content.
+                    Err(error) if error.is(StorageErrorKind::AccessDenied) && name != lease_name(volume) => {
+                        let text = read_text(driver, &source).await?;
+                        if read_text(driver, &target).await.is_ok_and(|found| found == text) {
+                            continue;
+                        }
+                        write_new(driver, &staged, text.as_bytes()).await?;
+                    }
+                    linked => linked?,
+                }
+                driver.rename(&staged, &target).await?;
                 // A rename between two links of one file keeps both.
                 remove(driver, &staged).await?;
             }
