@@ -17,7 +17,7 @@ use super::detach::hash_of;
 use super::detach::write_mark;
 use super::ensure_domain_leases;
 use super::handback::give_catalog_marks;
-use super::handback::restore_dot_directories;
+use super::handback::restore_directories;
 use super::inspect::read_catalog;
 use super::open::Owner;
 use super::open::open_path;
@@ -81,7 +81,7 @@ pub async fn attach_domain<S: Storage>(storage: &S, order: &AttachDomain) -> Res
     if location.is_shared() {
         ensure_domain_leases(&domain, DEFAULT_IO_TIMEOUT_S, &order.token).await?;
     }
-    restore_dot_directories(domain.driver()).await?;
+    restore_directories(domain.driver()).await?;
     // The further pieces of the catalog give their marks when they are read.
     let catalog = read_catalog(&domain).await?;
     if hash_of(&catalog) == order.catalog_blake3 {

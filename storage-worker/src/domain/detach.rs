@@ -27,7 +27,7 @@ use super::handback::give_catalog_marks;
 use super::handback::link_templates;
 use super::handback::list_images;
 use super::handback::remove_own_files;
-use super::handback::save_marks;
+use super::handback::set_orphans_aside;
 use super::identity::MARKS_REMOVED;
 use super::names::CATALOG;
 use super::names::MARK;
@@ -66,10 +66,9 @@ pub async fn detach_domain<S: Storage>(storage: &S, order: &DetachDomain) -> Res
     let location = owner.metadata.location.corrected(&domain).await?;
     if !is_released {
         complete_leases(&domain, &location, &catalog, attempt).await?;
-        let images = list_images(&domain).await?;
-        link_templates(&domain, &images, attempt).await?;
         write_catalog(driver, CATALOG, &order.catalog).await?;
-        save_marks(&domain, &images).await?;
+        let images = set_orphans_aside(&domain, list_images(&domain).await?).await?;
+        link_templates(&domain, &images, attempt).await?;
         let unfinished = released(UNFINISHED.to_owned());
         write_mark(driver, Some(identity), &unfinished, attempt).await?;
         remove_own_files(driver, &images).await?;

@@ -65,47 +65,46 @@ pub(super) async fn give_catalog_marks<D: DomainDriver>(
     give_marks(domain, &marks.unwrap_or_default(), attempt).await
 }
 
-/// The prefix of a mark in `dom_md`, before the name of its directory.
-const SAVED_MARK: &str = ".sdm-mark.";
+/// The prefix of an orphan's directory while it is in `dom_md`.
+const ORPHAN: &str = ".sdm-orphan.";
 
-/// Where a detached domain keeps the mark of a directory that sdm created and that is not in the catalog.
-pub(super) fn saved_mark(image: &str) -> Result<EntryPath, DomainError> {
-    Ok(EntryPath::parse("dom_md")?.join(&format!("{SAVED_MARK}{image}"))?)
-}
-
-/// Keeps the marks that the catalog cannot restore. Otherwise the next attach would adopt an orphan as a disk of oVirt.
-pub(super) async fn save_marks<D: DomainDriver>(domain: &Domain<D>, found: &[Image]) -> Result<(), DomainError> {
+/// Moves the directories that sdm created and that are not in the catalog to `dom_md`, and returns the others. oVirt
+/// would offer an orphan as a disk, and an audit after the next attach would then collect what a guest wrote to it.
+pub(super) async fn set_orphans_aside<D: DomainDriver>(
+    domain: &Domain<D>,
+    found: Vec<Image>,
+) -> Result<Vec<Image>, DomainError> {
     let listed = match catalog_placements(domain).await {
         // An attach that failed on a damaged catalog must still release the domain.
-        Err(DomainError::Corrupt { .. }) => return Ok(()),
+        Err(DomainError::Corrupt { .. }) => return Ok(found),
         listed => listed?,
     };
-    for image in found.iter().filter(|image| !listed.contains(&image.id.to_string())) {
-        let mark = match domain.placement_mark(image.id).await {
-            Err(error) if error.is_unreadable() => return Err(error),
-            mark => mark.ok().flatten(),
-        };
-        if mark.is_some_and(|mark| !mark.is_adopted()) {
-            match domain.driver().link(&image.directory.join(MARK)?, &saved_mark(&image.id.to_string())?).await {
-                Err(error) if error.is(StorageErrorKind::AlreadyExists) => {}
-                linked => linked?,
-            }
+    let (driver, dom_md) = (domain.driver(), EntryPath::parse("dom_md")?);
+    let mut kept = Vec::new();
+    for image in found {
+        let is_orphan = !listed.contains(&image.id.to_string())
+            && match domain.placement_mark(image.id).await {
+                Err(error) if error.is_unreadable() => return Err(error),
+                mark => mark.ok().flatten().is_some_and(|mark| !mark.is_adopted()),
+            };
+        if is_orphan {
+            driver.rename(&image.directory, &dom_md.join(&format!("{ORPHAN}{}", image.id))?).await?;
+        } else {
+            kept.push(image);
         }
     }
-    Ok(domain.driver().sync_directory(&EntryPath::parse("dom_md")?).await?)
+    driver.sync_directory(&dom_md).await?;
+    driver.sync_directory(&images()).await?;
+    Ok(kept)
 }
 
-/// Moves the marks and dot directories that a detach set aside back into `images/`, where an audit finds them.
-pub(super) async fn restore_dot_directories<D: DomainDriver>(driver: &D) -> Result<(), DomainError> {
+/// Moves the orphans and dot directories that a detach set aside back into `images/`, where an audit finds them.
+pub(super) async fn restore_directories<D: DomainDriver>(driver: &D) -> Result<(), DomainError> {
     let dom_md = EntryPath::parse("dom_md")?;
     for entry in driver.list(&dom_md).await? {
-        let Some(image) = entry.name.strip_prefix(SAVED_MARK).filter(|name| is_plain_uuid(name)) else { continue };
-        let (saved, directory) = (saved_mark(image)?, images().join(image)?);
-        if driver.stat(&directory).await?.is_some() {
-            driver.rename(&saved, &directory.join(MARK)?).await?;
-            driver.sync_directory(&directory).await?;
+        if let Some(image) = entry.name.strip_prefix(ORPHAN).filter(|name| is_plain_uuid(name)) {
+            driver.rename(&dom_md.join(&entry.name)?, &images().join(image)?).await?;
         }
-        remove(driver, &saved).await?;
     }
     move_dot_directories(driver, &dom_md, &images()).await
 }

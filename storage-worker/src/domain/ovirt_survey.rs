@@ -25,7 +25,6 @@ use super::PlacementMark;
 use super::attempt::read_mark;
 use super::catalog_comparison::catalog_placements;
 use super::handback::give_marks;
-use super::handback::saved_mark;
 use super::id_replacement::IdReplacement;
 use super::id_replacement::rename_backing;
 use super::names::is_plain_uuid;
@@ -70,9 +69,7 @@ async fn image_id<D: DomainDriver>(domain: &Domain<D>, entry: &Entry) -> Result<
     let is_sdms = match read_mark(domain, &domain.image(&entry.name)?).await {
         Ok(mark) => mark.is_some_and(|mark| !mark.is_adopted()),
         Err(DomainError::Corrupt { .. }) => true,
-        Err(error) if error.is_storage(StorageErrorKind::NotFound) => {
-            domain.driver().stat(&saved_mark(&entry.name)?).await?.is_some()
-        }
+        Err(error) if error.is_storage(StorageErrorKind::NotFound) => false,
         Err(error) => return Err(error),
     };
     let id = entry.name.parse().ok().filter(|_| !is_sdms);

@@ -337,13 +337,12 @@ fn disks_that_ovirt_added_to_a_detached_domain_are_adopted() {
     let (own, orphan) = (site.leaf("own"), domain.image(90));
     run("cp", &["-r", text(own.parent().expect("a directory")), text(&orphan)]);
     site.detach("fast");
-    assert!(!orphan.join(".sdm").exists());
+    assert!(!orphan.exists(), "oVirt would offer it as a disk");
     add_chain(&domain);
     write_block(&domain.clone_of(golden, 30, "own"), 2);
 
     let clone = format!("own-{:.8}", id(30));
-    let skipped = format!("{} skipped a directory of sdm that is not in the domain's catalog", id(90));
-    let expected = [skipped, format!("{clone} legal "), "web legal ".to_owned()];
+    let expected = [format!("{clone} legal "), "web legal ".to_owned()];
     assert_eq!(fates(&site.done(&attach_line(&domain, "--dry-run"))), expected);
     site.done(&attach_line(&domain, ""));
     site.assert_consistent("fast");
