@@ -261,6 +261,12 @@ fn a_missing_or_killed_daemon_stops_the_work_until_it_returns() {
     assert!(!children_of(world.cluster.pid("host-1")).contains(&holder), "the process outlived its lease");
     world.fails_to_join("host-1", "SANLOCK_UNAVAILABLE", "is not running");
 
+    // The process may have left unsynced writes, so the merge stays with its host.
+    let _other = world.daemon("host-2");
+    world.host("host-2");
+    let (_, lines) = story(&world.sdm, &txn);
+    assert!(!lines.iter().any(|line| line.contains("assigned to worker host-2")), "{lines:#?}");
+
     let _daemon = world.daemon("host-1");
     assert_eq!(world.host("host-1"), (host_id, generation + 1));
     world.finish_merge(&txn);

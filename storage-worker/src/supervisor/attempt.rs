@@ -14,7 +14,6 @@ use crate::convert::task::Task;
 use crate::data_dir::ChildrenLock;
 use crate::metrics::WorkerMetrics;
 use crate::order::Order;
-use crate::order::Outcome;
 use crate::order::Pace;
 use crate::order::ResumePoint;
 use crate::process::IoProcess;
@@ -259,20 +258,23 @@ impl Attempt {
 
     /// Returns the order's answer after its process has been reaped.
     pub(super) async fn conclude(&self, process: &IoProcess, order: &Order, end: OrderEnd) -> Answer {
-        let end = self.with_lease_failure(end).await;
-        let answer = self.answer_of(order, end);
+        let answer = self.with_lease_failure(self.answer_of(order, end)).await;
         self.end(process).await;
         answer
     }
 
-    /// Replaces an unexpected exit with its cause, if the process lost its lease.
-    async fn with_lease_failure(&self, end: OrderEnd) -> OrderEnd {
-        if let (OrderEnd::ProcessGone(_), Some(lease), false) = (&end, &self.task.lease, self.stop.is_cancelled())
+    /// Adds the cause to an unexpected exit, if the process lost its lease. The reason stays PROCESS_DIED, which tells
+    /// the cluster that unsynced writes may remain on this host.
+    async fn with_lease_failure(&self, mut answer: Answer) -> Answer {
+        if let (Answer::Failed(failed), Some(lease)) = (&mut answer, &self.task.lease)
+            && failed.reason == Reason::ProcessDied
             && let Err(error) = lease.check_generation(&*self.context.processes.lease_daemon()).await
         {
-            return OrderEnd::Outcome(Outcome::Refused(lease.refusal(error)));
+            let cause = lease.refusal(error);
+            failed.message = format!("the I/O process ended because it {}", cause.message);
+            failed.hint = cause.hint;
         }
-        end
+        answer
     }
 
     /// Kills a process and waits until it was reaped.
