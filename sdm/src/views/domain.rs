@@ -12,6 +12,14 @@ use crate::output::or_dash;
 use sdm_proto::wire::v1;
 use serde::Serialize;
 
+/// The user id, the group id and the octal mode that new files get.
+#[derive(Clone, Debug, Serialize)]
+pub struct OwnershipView {
+    pub uid: u32,
+    pub gid: u32,
+    pub mode: String,
+}
+
 #[derive(Serialize)]
 pub struct DomainView {
     pub id: String,
@@ -21,10 +29,8 @@ pub struct DomainView {
     pub path: String,
     /// Whether the path need not be a mount point.
     pub local: bool,
-    /// The user id, the group id and the octal mode that new files get; null until a worker reports them.
-    pub owner: Option<u32>,
-    pub group: Option<u32>,
-    pub mode: Option<String>,
+    /// Null until a worker reports it.
+    pub ownership: Option<OwnershipView>,
     /// reachable or unreachable.
     pub state: String,
     /// Why the domain is unreachable; empty otherwise.
@@ -78,9 +84,11 @@ impl From<v1::Domain> for DomainView {
             r#type: domain.r#type,
             path: domain.path,
             local: domain.local,
-            owner: domain.ownership.as_ref().map(|ownership| ownership.uid),
-            group: domain.ownership.as_ref().map(|ownership| ownership.gid),
-            mode: domain.ownership.as_ref().map(|ownership| format!("{:04o}", ownership.mode)),
+            ownership: domain.ownership.map(|v1::Ownership { uid, gid, mode }| OwnershipView {
+                uid,
+                gid,
+                mode: format!("{mode:04o}"),
+            }),
             state: domain.state,
             state_reason: domain.state_reason,
             total_bytes: domain.total_bytes,
@@ -180,9 +188,9 @@ impl Fields for DomainView {
             ("type", self.r#type.clone()),
             ("path", format!("{}{}", self.path, if self.local { "   (local: no mount point needed)" } else { "" })),
             ("state", format!("{}   {}", self.state, self.why())),
-            ("owner", or_dash(&self.owner.map(|uid| uid.to_string()).unwrap_or_default())),
-            ("group", or_dash(&self.group.map(|gid| gid.to_string()).unwrap_or_default())),
-            ("mode", or_dash(self.mode.as_deref().unwrap_or_default())),
+            ("owner", or_dash(&self.ownership.as_ref().map(|files| files.uid.to_string()).unwrap_or_default())),
+            ("group", or_dash(&self.ownership.as_ref().map(|files| files.gid.to_string()).unwrap_or_default())),
+            ("mode", or_dash(self.ownership.as_ref().map_or("", |files| &files.mode))),
             ("provisioned", bytes_text(self.provisioned_bytes)),
             ("allocated", bytes_text(self.allocated_bytes)),
             ("free", format!("{} of {}{}", self.free_text(), self.total_text(), self.age_text())),

@@ -107,8 +107,11 @@ impl Site {
     fn await_shown(&self, domain: &str, owner: u32, group: u32, mode: &str) {
         until("the domain's ownership is shown", || {
             let shown = self.done(&format!("domain show {domain}"));
-            let found = json!([shown["owner"], shown["group"], shown["mode"]]);
-            if found == json!([owner, group, mode]) { Ok(()) } else { Err(shown.to_string()) }
+            if shown["ownership"] == json!({"uid": owner, "gid": group, "mode": mode}) {
+                Ok(())
+            } else {
+                Err(shown.to_string())
+            }
         });
     }
 
