@@ -69,6 +69,11 @@ async fn a_catalog_too_large_for_a_frame_fails_only_its_own_order() {
     let domain = fixture::root(directory.path(), 1);
     fixture::done(run(Order::CreateDomain(fixture::create_domain(domain.clone())), Ports::silent()).await);
     std::fs::write(fixture::images(&domain).with_file_name("dom_md/.sdm-catalog"), [b' '; 300_000]).expect("written");
+    // An inspection reads only a catalog that the domain's mark names.
+    let path = fixture::images(&domain).with_file_name("dom_md/.sdm");
+    let mut mark: serde_json::Value = serde_json::from_slice(&std::fs::read(&path).expect("read")).expect("JSON");
+    mark["catalog_blake3"] = blake3::hash(&[b' '; 300_000]).to_hex().as_str().into();
+    std::fs::write(&path, mark.to_string()).expect("written");
     let (mut ours, theirs) = tokio::io::duplex(1 << 16);
     tokio::spawn(serve(theirs, Arc::new(Threads::default()), Arc::new(Sanlock::default())));
     let mut outcome_of = async |id, order| {
