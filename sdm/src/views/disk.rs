@@ -111,7 +111,7 @@ impl DiskView {
         disk_kind(self.template, self.ovirt_type.as_deref().unwrap_or_default())
     }
 
-    fn allocated_bytes(&self) -> u64 {
+    pub fn allocated_bytes(&self) -> u64 {
         self.volumes.iter().map(|volume| volume.allocated_bytes).fold(0, u64::saturating_add)
     }
 }

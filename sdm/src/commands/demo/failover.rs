@@ -49,14 +49,14 @@ async fn leader_other_than(context: &Context, dead: &str) -> Readiness<(String, 
 }
 
 /// Moves the disk and kills the leader during the copy. Only followers are contacted, so progress is reported without a
-/// gap during the election.
-pub async fn move_and_kill(demo: &mut DemoCluster, to: &str) -> Result<MoveResult, Failure> {
+/// gap during the election. `limit` is in bytes per second, and 0 means none.
+pub async fn move_and_kill(demo: &mut DemoCluster, to: &str, limit: u64) -> Result<MoveResult, Failure> {
     let (leader, term) = leader_of(demo).await?;
     let others: Vec<&str> = MEMBERS.into_iter().filter(|name| *name != leader).collect();
     let asked = others.first().copied().unwrap_or_default();
     demo.command(&format!("disk move {DISK} --to {to}      (sent to follower {asked})"));
     let context = demo.only(&others)?;
-    let begun = begin(&context, to).await?;
+    let begun = begin(&context, to, limit).await?;
     let id = begun.id.clone();
     let mut progress = Progress::begin("        move", context.printer.format);
     let mut watch = TransactionWatch::new(&context.cluster, &id);
@@ -97,11 +97,12 @@ fn is_in_the_middle(live: &v1::JobProgress) -> bool {
     live.total_bytes > 0 && live.done_bytes >= tenth && live.done_bytes <= live.total_bytes - tenth
 }
 
-async fn begin(context: &Context, to: &str) -> Result<v1::Transaction, Failure> {
+async fn begin(context: &Context, to: &str, limit: u64) -> Result<v1::Transaction, Failure> {
     let header = v1::MutationHeader {
         request_id: new_request_id(),
         initiator: "sdm demo".to_owned(),
         reason: "demonstrate a leader failure during a move".to_owned(),
+        limit_bytes_per_second: limit,
         ..Default::default()
     };
     let request = v1::MoveDiskRequest { header: Some(header), disk: DISK.to_owned(), to_domain: to.to_owned() };

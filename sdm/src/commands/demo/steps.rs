@@ -168,18 +168,20 @@ async fn import(demo: &mut DemoCluster, image: &Image) -> Result<(), Failure> {
 
 async fn move_and_kill(demo: &mut DemoCluster) -> Result<(DiskView, v1::Transaction, Failover), Failure> {
     demo.step("Move the disk from one worker to the other, and kill the leader during the copy.");
-    for _ in 0..MOVES_MAX {
+    for tries in 0..MOVES_MAX {
         let source = disk_of(&demo.context, DISK).await?;
         if !Path::new(&source.path).is_dir() {
             let message = format!("the directory {} of disk {DISK} does not exist", source.path);
             return Err(Failure::new(Class::Internal, Reason::DemoFailed, message));
         }
         let to = if source.domain == "shelf-1" { "shelf-2" } else { "shelf-1" };
-        let moved = failover::move_and_kill(demo, to).await?;
+        // Fast storage can finish between two progress reports, so a repeated move is limited to take about 3 s.
+        let limit = if tries == 0 { 0 } else { source.allocated_bytes() / 3 };
+        let moved = failover::move_and_kill(demo, to, limit).await?;
         if let Some(killed) = moved.killed {
             return Ok((source, moved.transaction, killed));
         }
-        demo.result("the move finished before the leader could be killed; moving the disk back");
+        demo.result("the move finished before the leader could be killed; moving the disk back with a rate limit");
     }
     let message = format!("all {MOVES_MAX} moves finished before the leader could be killed");
     let hint = "this storage is fast; pass a larger --size";
