@@ -25,6 +25,7 @@ const FILES: &[&str] = &[
     "sdm/v1/event.proto",
     "sdm/v1/explain.proto",
     "sdm/internal/v1/archive.proto",
+    "sdm/internal/v1/live.proto",
     "sdm/internal/v1/raft.proto",
     "sdm/internal/v1/member.proto",
     "sdm/internal/v1/worker.proto",

@@ -207,8 +207,14 @@ pub enum Reason {
     BadTransactionId,
     /// The URL is not valid, or its scheme is neither `http` nor `https`.
     BadUrl,
+    /// The VM's XML is malformed or too large, or describes a disk in a way that is not supported.
+    BadVmDefinition,
     /// The value is not a volume id.
     BadVolumeId,
+    /// The disk has a block job that sdm did not start.
+    BlockJobActive,
+    /// QEMU ended a block job before it was complete, for example because the target is full.
+    BlockJobFailed,
     /// The demo cannot kill one of its processes.
     CannotKill,
     /// The process cannot listen on its address.
@@ -241,6 +247,8 @@ pub enum Reason {
     ChainNotCollapsed,
     /// The disk's volume chain is too long for this operation.
     ChainTooLong,
+    /// QEMU uses a chain that is neither the catalog's nor the one that the transaction built.
+    ChainUnknown,
     /// The catalog changed while the request waited for its locks, and the request no longer applies.
     ChangedWhileWaiting,
     /// The member has just started and is still verifying its identity with the other members.
@@ -387,6 +395,8 @@ pub enum Reason {
     GarbageNotFound,
     /// The audit's grace period exceeds one hour.
     GraceTooLong,
+    /// The operation needs a running guest, and the guest is paused.
+    GuestPaused,
     /// The data that was read or received does not have the expected hash.
     HashMismatch,
     /// A check found that a volume's contents differ from its recorded hash.
@@ -395,6 +405,8 @@ pub enum Reason {
     HasSnapshots,
     /// No reachable member has the transactions or events of some log entries.
     HistoryGap,
+    /// libvirt did not run sdm's hook.
+    HookMissing,
     /// Several hosts with this name have the disk attached.
     HostAmbiguous,
     /// Another host or worker uses this worker's host id or sanlock daemon in the domain's lockspace.
@@ -457,6 +469,12 @@ pub enum Reason {
     LeaderSilent,
     /// Another host or process holds the sanlock lease.
     LeaseHeld,
+    /// libvirt or QEMU refused a call.
+    LibvirtRefused,
+    /// The host's libvirt is older than the oldest supported version.
+    LibvirtTooOld,
+    /// libvirt is not installed, is not running, or does not answer.
+    LibvirtUnavailable,
     /// A conflicting lock is held, and the request does not wait.
     Locked,
     /// The transaction no longer held its locks when it tried to commit.
@@ -741,6 +759,8 @@ pub enum Reason {
     SameMember,
     /// The host's sanlock daemon is not running, does not respond, or refuses the worker.
     SanlockUnavailable,
+    /// A disk of the VM has changed since its memory was saved.
+    SavedStateStale,
     /// The member bootstrapped a new cluster at an address that an existing cluster uses.
     SecondCluster,
     /// A member without a secret can listen only on a loopback address.
@@ -793,6 +813,8 @@ pub enum Reason {
     SourceStopped,
     /// The worker cannot read from the source worker of a copy.
     SourceUnreachable,
+    /// The VM's definition names a volume, format or domain that is not the disk's current one.
+    StaleDefinition,
     /// The request changes the cluster or waits for a change, so it cannot use a stale read.
     StaleNotAllowed,
     /// An attempt made no progress for too long, so the worker stopped it.
@@ -923,6 +945,14 @@ pub enum Reason {
     Unreadable,
     /// The command line is invalid.
     Usage,
+    /// The VM is migrating between two hosts.
+    VmMigrating,
+    /// No running VM has this name or UUID.
+    VmNotRunning,
+    /// The VM already runs, or a running VM uses the disk.
+    VmRunning,
+    /// The host has no running worker with the option `vms`.
+    VmsDisabled,
     /// The deleted disk cannot be restored because a volume that it shares has changed.
     VolumeChanged,
     /// Another process, such as QEMU, has the volume or file open.

@@ -21,6 +21,7 @@ pub mod execute;
 pub mod flatten;
 mod gateway;
 mod http;
+pub mod hypervisor;
 pub mod lease;
 pub mod merge;
 mod metrics;

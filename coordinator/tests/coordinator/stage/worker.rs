@@ -233,6 +233,7 @@ pub fn success(assignment: &Assignment) -> Outcome {
         | Order::ReadCatalog(_)
         | Order::AttachDomain(_)
         | Order::AdoptImages(_)
+        | Order::Live(_)
         | Order::FormatDomain(_) => Vec::new(),
     };
     Outcome::Done(Done { volumes: volumes.iter().map(built).collect(), bytes: 1 << 20, ..Done::default() })

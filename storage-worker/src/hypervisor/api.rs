@@ -1,0 +1,175 @@
+//! The interface to a host's libvirt. It reports what libvirt says; the callers draw the conclusions.
+
+use futures_util::future::BoxFuture;
+use serde::Deserialize;
+use serde::Serialize;
+use uuid::Uuid;
+
+/// A volume under its stable path, `/run/sdm/<domain>/<disk>/<volume>`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StableVolume {
+    pub domain: Uuid,
+    pub disk: Uuid,
+    pub volume: Uuid,
+    pub qcow2: bool,
+}
+
+/// A VM, as its XML describes it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Vm {
+    pub id: Uuid,
+    pub name: String,
+    /// The disks whose source is a stable path.
+    pub disks: Vec<VmDisk>,
+    /// The device names of all other disks.
+    pub other_devices: Vec<String>,
+    /// The volumes for which QEMU holds a sanlock lease while the guest runs. `qcow2` is not set.
+    pub leases: Vec<StableVolume>,
+    /// Whether it has a channel for the guest agent.
+    pub has_agent: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VmDisk {
+    /// The device's name, such as `vda`.
+    pub device: String,
+    pub bus: String,
+    pub read_only: bool,
+    /// Root first, and never empty. It ends early, at the root's side, if the XML does not name the whole chain.
+    pub chain: Vec<StableVolume>,
+    /// Whether a layer below `chain` is a file outside the stable paths.
+    pub has_foreign_layer: bool,
+    pub mirror: Option<Mirror>,
+}
+
+/// The target of a copy or an active commit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mirror {
+    /// `None` if it is not a stable path.
+    pub target: Option<StableVolume>,
+    /// A ready mirror is not durable: a guest's flush reaches only the source.
+    pub ready: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum VmState {
+    Running,
+    /// Paused by a `suspend`, ours or somebody else's.
+    Suspended,
+    /// Paused for any other reason, such as an I/O error, a start or a migration.
+    Paused,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum JobKind {
+    Pull,
+    Copy,
+    Commit,
+    ActiveCommit,
+    Other,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BlockJob {
+    pub kind: JobKind,
+    pub done_bytes: u64,
+    pub total_bytes: u64,
+    /// 0 means no limit.
+    pub bytes_per_second: u64,
+}
+
+/// A call that changes a running VM. It may take effect after its caller has died or timed out. Chains are root first.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Call {
+    /// Pauses the guest and flushes its disks. It does neither for a guest that is paused already.
+    Suspend,
+    Resume,
+    Freeze,
+    Thaw,
+    Shutdown,
+    Destroy,
+    /// Makes each existing file the new leaf of its device, atomically.
+    Snapshot {
+        leaves: Vec<(String, StableVolume)>,
+    },
+    /// Also shrinks, without a warning.
+    Resize {
+        device: String,
+        bytes: u64,
+    },
+    /// Mirrors the leaf into the last of the existing files in `target`.
+    Copy {
+        device: String,
+        target: Vec<StableVolume>,
+        bytes_per_second: u64,
+    },
+    /// Pulls everything above `base` into the leaf.
+    Pull {
+        device: String,
+        base: Option<StableVolume>,
+        bytes_per_second: u64,
+    },
+    /// Commits `top` into `base`. If `top` is the leaf, the job becomes ready and waits for `Pivot`.
+    Commit {
+        device: String,
+        top: StableVolume,
+        base: StableVolume,
+        active: bool,
+        bytes_per_second: u64,
+    },
+    SetJobSpeed {
+        device: String,
+        bytes_per_second: u64,
+    },
+    /// Returns when the job has ended.
+    CancelJob {
+        device: String,
+    },
+    /// Returns when the job has ended.
+    Pivot {
+        device: String,
+    },
+    AttachDisk(VmDisk),
+    /// Only asks the guest, which may release the device later or never.
+    DetachDisk {
+        device: String,
+    },
+    AttachLease(StableVolume),
+    DetachLease(StableVolume),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum HypervisorError {
+    /// libvirt is missing, dead, hung or busy, or refuses this process. A call may still take effect.
+    #[error("{message}")]
+    Unavailable { message: String, hint: String },
+    #[error("libvirt {found} is too old; sdm needs {needed} or later")]
+    TooOld { found: String, needed: String },
+    /// libvirt answered that the VM does not exist or does not run.
+    #[error("the VM does not run")]
+    NotRunning,
+    /// libvirt answered with another error.
+    #[error("{message}")]
+    Refused { message: String },
+}
+
+pub type Answer<'a, T> = BoxFuture<'a, Result<T, HypervisorError>>;
+
+/// One host's libvirt. It and its VMs outlive the worker. No call blocks its thread, and each has a time limit.
+pub trait Hypervisor: Send + Sync + std::fmt::Debug + 'static {
+    /// The VMs that have a QEMU process or are starting one.
+    fn active_vms(&self) -> Answer<'_, Vec<Uuid>>;
+
+    /// May be out of date while a call is in progress; `block_job` waits for such a call.
+    fn describe(&self, vm: Uuid) -> Answer<'_, Vm>;
+
+    fn state(&self, vm: Uuid) -> Answer<'_, VmState>;
+
+    /// Waits for earlier calls on the VM, so it serves as a barrier. `None` follows success and failure alike.
+    fn block_job(&self, vm: Uuid, device: String) -> Answer<'_, Option<BlockJob>>;
+
+    /// The size that the guest sees.
+    fn capacity(&self, vm: Uuid, device: String) -> Answer<'_, u64>;
+
+    fn call(&self, vm: Uuid, call: Call) -> Answer<'_, ()>;
+}
