@@ -17,6 +17,7 @@ const FILES: &[&str] = &[
     "sdm/v1/transaction.proto",
     "sdm/v1/job.proto",
     "sdm/v1/attachment.proto",
+    "sdm/v1/vm.proto",
     "sdm/v1/worker.proto",
     "sdm/v1/gc.proto",
     "sdm/v1/backup.proto",

@@ -56,5 +56,6 @@ mutation_responses! {
     RestoreTrashResponse RevertSnapshotResponse SetDomainResponse SetVolumeLegalityResponse UndrainWorkerResponse
     UnholdGarbageResponse
     DisableSanlockResponse EnableSanlockResponse
+    AttachVmDiskResponse DetachVmDiskResponse SnapshotVmResponse StopVmResponse
     LabelDiskResponse LimitDomainResponse LimitJobResponse LimitWorkerResponse PauseJobResponse ResumeJobResponse
 }

@@ -31,6 +31,7 @@ services! {
     templates: template_service_client::TemplateServiceClient,
     transactions: transaction_service_client::TransactionServiceClient,
     transfers: transfer_service_client::TransferServiceClient,
+    vms: vm_service_client::VmServiceClient,
     volumes: volume_service_client::VolumeServiceClient,
     workers: worker_service_client::WorkerServiceClient,
 }

@@ -70,6 +70,8 @@ const TABLE: &[(&str, &[Role], &[&str])] = &[
     ("sdm.v1.TransactionService", VIEWERS, &["GetTransaction", "ListTransactions", "WatchTransaction"]),
     ("sdm.v1.TransactionService", OPERATORS, &["AbortTransaction", "RetryTransaction", "BeginNoop"]),
     ("sdm.v1.TransferService", OPERATORS, &["Upload", "GetUploadOffset", "Download", "GetTransferFeatures"]),
+    ("sdm.v1.VmService", VIEWERS, &["ListVms", "GetVm", "GetVmDisks"]),
+    ("sdm.v1.VmService", OPERATORS, &["StopVm", "AttachVmDisk", "DetachVmDisk", "SnapshotVm"]),
     ("sdm.v1.VolumeService", VIEWERS, &["GetVolume"]),
     ("sdm.v1.VolumeService", ADMINS, &["SetVolumeLegality", "AcceptVolume", "RepairProjection"]),
     ("sdm.v1.WorkerService", VIEWERS, &["ListWorkers", "GetWorker"]),
