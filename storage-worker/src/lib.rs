@@ -27,6 +27,7 @@ pub mod merge;
 mod metrics;
 pub mod order;
 pub mod process;
+pub mod runs;
 mod supervisor;
 mod transfer;
 pub mod volume;

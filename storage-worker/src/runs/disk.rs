@@ -1,0 +1,220 @@
+//! The real `/run/sdm`.
+//!
+//! ```text
+//! <domain>/<disk>       a link to the disk's placement; QEMU's user must be able to follow it
+//! worker.lock           held by the worker that owns the directory
+//! worker.sock           the socket for libvirt's hook
+//! notes/<vm>.<kind>     notes, and each VM's lock
+//! ```
+
+use super::Claim;
+use super::LinkName;
+use super::LinkTarget;
+use super::Links;
+use super::NoteKind;
+use super::RunDir;
+use super::VmLock;
+use super::hook::QUEUED_CALLS_MAX;
+use super::socket;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use std::collections::BTreeMap;
+use std::fs;
+use std::fs::File;
+use std::fs::Permissions;
+use std::fs::TryLockError;
+use std::io;
+use std::io::Write;
+use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::path::PathBuf;
+use tokio::sync::mpsc;
+use uuid::Uuid;
+
+#[derive(Debug, Clone)]
+pub struct DiskRunDir {
+    root: PathBuf,
+}
+
+impl Default for DiskRunDir {
+    fn default() -> Self {
+        Self { root: Self::PATH.into() }
+    }
+}
+
+impl DiskRunDir {
+    pub const PATH: &str = "/run/sdm";
+
+    fn link_path(&self, name: LinkName) -> PathBuf {
+        self.root.join(format!("{}/{}", name.domain, name.disk))
+    }
+
+    fn notes(&self) -> PathBuf {
+        self.root.join("notes")
+    }
+
+    fn note_path(&self, kind: NoteKind, vm: Uuid) -> PathBuf {
+        self.notes().join(format!("{vm}{}", suffix(kind)))
+    }
+
+    /// Returns `None` if another worker owns the directory.
+    fn try_claim(&self) -> io::Result<Option<Claim>> {
+        create_directory(&self.root, 0o755)?;
+        let Some(lock) = try_lock_file(&self.root.join("worker.lock"))? else { return Ok(None) };
+        create_directory(&self.notes(), 0o700)?;
+        let path = self.root.join(socket::SOCKET_NAME);
+        if_present(fs::remove_file(&path))?;
+        let listener = tokio::net::UnixListener::bind(&path)?;
+        fs::set_permissions(&path, Permissions::from_mode(0o600))?;
+        let (requests, hook_requests) = mpsc::channel(QUEUED_CALLS_MAX);
+        tokio::spawn(socket::serve(listener, requests));
+        Ok(Some(Claim { links: Box::new(DiskLinks { directory: self.clone(), _lock: lock }), hook_requests }))
+    }
+}
+
+impl RunDir for DiskRunDir {
+    fn link(&self, name: LinkName) -> io::Result<Option<LinkTarget>> {
+        Ok(if_present(fs::read_link(self.link_path(name)))?.and_then(|directory| {
+            let placement = directory.file_name()?.to_str()?.parse().ok()?;
+            let target = LinkTarget { path: directory.ancestors().nth(3)?.to_owned(), placement };
+            (directory_of(name, &target) == directory).then_some(target)
+        }))
+    }
+
+    fn noted_vms(&self, kind: NoteKind) -> io::Result<Vec<Uuid>> {
+        ids_in(&self.notes(), suffix(kind))
+    }
+
+    fn note(&self, kind: NoteKind, vm: Uuid) -> io::Result<Option<Vec<u8>>> {
+        if_present(fs::read(self.note_path(kind, vm)))
+    }
+
+    fn write_note(&self, kind: NoteKind, vm: Uuid, content: &[u8]) -> io::Result<()> {
+        let path = self.note_path(kind, vm);
+        let temporary = path.with_added_extension("new");
+        File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?.write_all(content)?;
+        fs::rename(temporary, path)
+    }
+
+    fn remove_note(&self, kind: NoteKind, vm: Uuid) -> io::Result<()> {
+        if_present(fs::remove_file(self.note_path(kind, vm))).map(drop)
+    }
+
+    fn try_lock(&self, vm: Uuid) -> io::Result<Option<VmLock>> {
+        let path = self.notes().join(format!("{vm}.lock"));
+        match try_lock_file(&path)? {
+            // Without a name, it is the file that the previous holder has just removed.
+            Some(file) if file.metadata()?.nlink() > 0 => Ok(Some(Box::new(LockFile { path, _file: file }))),
+            _ => Ok(None),
+        }
+    }
+
+    fn claim(&self) -> Result<Claim, Refusal> {
+        let root = self.root.display();
+        let refused = |message: String| Refusal::new(Class::Precondition, Reason::FolderUnusable, message);
+        match self.try_claim() {
+            Ok(Some(claim)) => Ok(claim),
+            Ok(None) => Err(refused(format!("another worker on this host already uses {root} for VMs"))
+                .hint("set the option `vms` for only one worker of a host")),
+            Err(error) => Err(refused(format!("cannot use {root} for the disks of VMs: {error}")).hint(format!(
+                "give the directory to the worker's user, as root: mkdir -p {root} && chown -hR {} {root}",
+                rustix::process::geteuid().as_raw()
+            ))),
+        }
+    }
+}
+
+/// Removes its file before it unlocks it, so that the files of past VMs do not accumulate.
+struct LockFile {
+    path: PathBuf,
+    _file: File,
+}
+
+impl Drop for LockFile {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.path);
+    }
+}
+
+struct DiskLinks {
+    directory: DiskRunDir,
+    _lock: File,
+}
+
+impl Links for DiskLinks {
+    fn list(&self) -> io::Result<BTreeMap<LinkName, Option<LinkTarget>>> {
+        let mut links = BTreeMap::new();
+        for domain in ids_in(&self.directory.root, "")? {
+            for disk in ids_in(&self.directory.root.join(domain.to_string()), "").unwrap_or_default() {
+                let name = LinkName { domain, disk };
+                links.insert(name, self.directory.link(name).unwrap_or_default());
+            }
+        }
+        Ok(links)
+    }
+
+    fn set(&self, name: LinkName, target: &LinkTarget) -> io::Result<()> {
+        create_directory(&self.directory.root.join(name.domain.to_string()), 0o755)?;
+        let temporary = self.directory.notes().join("link.new");
+        if_present(fs::remove_file(&temporary))?;
+        std::os::unix::fs::symlink(directory_of(name, target), &temporary)?;
+        fs::rename(temporary, self.directory.link_path(name))
+    }
+
+    fn remove(&self, name: LinkName) -> io::Result<()> {
+        if_present(fs::remove_file(self.directory.link_path(name)))?;
+        // This fails while the domain has other links.
+        let _ = fs::remove_dir(self.directory.root.join(name.domain.to_string()));
+        Ok(())
+    }
+}
+
+fn suffix(kind: NoteKind) -> &'static str {
+    match kind {
+        NoteKind::Pause => ".pause",
+        NoteKind::Hook => ".hook",
+    }
+}
+
+fn directory_of(name: LinkName, target: &LinkTarget) -> PathBuf {
+    target.path.join(format!("{}/images/{}", name.domain, target.placement))
+}
+
+/// The sorted ids of the entries that are named `<id><suffix>`.
+fn ids_in(directory: &Path, suffix: &str) -> io::Result<Vec<Uuid>> {
+    let mut ids = Vec::new();
+    for entry in if_present(fs::read_dir(directory))?.into_iter().flatten() {
+        ids.extend(entry?.file_name().to_str().and_then(|name| Uuid::try_parse(name.strip_suffix(suffix)?).ok()));
+    }
+    ids.sort();
+    Ok(ids)
+}
+
+fn create_directory(path: &Path, mode: u32) -> io::Result<()> {
+    match fs::DirBuilder::new().mode(mode).create(path) {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+        // The service's umask would keep QEMU out.
+        _ if fs::metadata(path)?.mode() & mode != mode => fs::set_permissions(path, Permissions::from_mode(mode)),
+        _ => Ok(()),
+    }
+}
+
+fn try_lock_file(path: &Path) -> io::Result<Option<File>> {
+    let file = File::options().write(true).create(true).truncate(false).mode(0o600).open(path)?;
+    match file.try_lock() {
+        Ok(()) => Ok(Some(file)),
+        Err(TryLockError::WouldBlock) => Ok(None),
+        Err(TryLockError::Error(error)) => Err(error),
+    }
+}
+
+fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        other => other.map(Some),
+    }
+}

@@ -1,0 +1,19 @@
+//! The VMs of this host: their stable paths, libvirt's hook, and the beginning and end of their runs.
+//!
+//! - `run_dir`: the interface to `/run/sdm`; `disk` and `simulated` implement it.
+//! - `hook`: the calls of libvirt's hook; `socket` carries them from `sdm hook` to the worker.
+
+mod disk;
+mod hook;
+mod run_dir;
+mod simulated;
+mod socket;
+
+pub use disk::DiskRunDir;
+pub use hook::HookCall;
+pub use hook::HookHandle;
+pub use hook::HookOperation;
+pub use hook::HookRequest;
+pub use run_dir::*;
+pub use simulated::SimulatedRunDir;
+pub use socket::ask_worker;

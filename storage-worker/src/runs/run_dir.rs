@@ -1,0 +1,73 @@
+//! The interface to `/run/sdm`. Its contents outlive the worker, but not a reboot. It is in memory, so no call blocks.
+
+use super::HookRequest;
+use sdm_proto::refusal::Refusal;
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use tokio::sync::mpsc;
+use uuid::Uuid;
+
+/// The link `/run/sdm/<domain>/<disk>`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LinkName {
+    pub domain: Uuid,
+    pub disk: Uuid,
+}
+
+/// The directory `<path>/<domain>/images/<placement>`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LinkTarget {
+    pub path: PathBuf,
+    pub placement: Uuid,
+}
+
+/// A VM has at most one note of each kind.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum NoteKind {
+    /// The worker has suspended the guest or frozen its file systems.
+    Pause,
+    /// What the hook has learned about the VM's next start or last end.
+    Hook,
+}
+
+/// Holds a VM's lock until it is dropped or its process dies.
+pub type VmLock = Box<dyn Send + Sync>;
+
+/// The part that the supervisor and its I/O processes share.
+pub trait RunDir: Send + Sync + std::fmt::Debug + 'static {
+    fn link(&self, name: LinkName) -> io::Result<Option<LinkTarget>>;
+
+    /// The VMs that have a note of this kind, in the order of their ids.
+    fn noted_vms(&self, kind: NoteKind) -> io::Result<Vec<Uuid>>;
+
+    fn note(&self, kind: NoteKind, vm: Uuid) -> io::Result<Option<Vec<u8>>>;
+
+    /// Creates or replaces a note atomically.
+    fn write_note(&self, kind: NoteKind, vm: Uuid, content: &[u8]) -> io::Result<()>;
+
+    /// Succeeds if there is no such note.
+    fn remove_note(&self, kind: NoteKind, vm: Uuid) -> io::Result<()>;
+
+    /// Returns `None` while another order or process holds the VM's lock.
+    fn try_lock(&self, vm: Uuid) -> io::Result<Option<VmLock>>;
+
+    /// Makes the caller the host's only worker for VMs, until it drops the result. Needs a runtime.
+    fn claim(&self) -> Result<Claim, Refusal>;
+}
+
+/// What only the supervisor gets. An I/O process therefore cannot move a link, however late it is.
+pub struct Claim {
+    pub links: Box<dyn Links>,
+    pub hook_requests: mpsc::Receiver<HookRequest>,
+}
+
+pub trait Links: Send + Sync {
+    /// The target is `None` if the link does not lead to a placement.
+    fn list(&self) -> io::Result<BTreeMap<LinkName, Option<LinkTarget>>>;
+
+    /// Creates or replaces a link atomically.
+    fn set(&self, name: LinkName, target: &LinkTarget) -> io::Result<()>;
+
+    fn remove(&self, name: LinkName) -> io::Result<()>;
+}
