@@ -71,29 +71,61 @@ pub(crate) async fn merge_in_place<S: Storage>(
     }
     let file = open_to_change(&domain, order.placement, child.volume).await?;
     require_single_link(&file, child.volume, "delete the snapshot without --in-place")?;
-    let is_merged = has_backing(&file, beneath.last())?;
-    let parent = if is_merged { beneath.last() } else { Some(gone) };
-    repair_if_dirty(&file, parent.map(|known| known.volume), ports)?;
-    if !is_merged {
-        // The rebase cannot be undone, so check that it will succeed before writing anything.
-        let below = beneath.last().map(|known| backing_file(known.volume, known.format));
-        qcow2::check_rebase(&file, Backing::Named(&gone.volume.to_string()), below.as_ref())?;
-        // The order's chain ends with the child. Every volume that has a parent is qcow2.
-        let above = mark.volumes.iter().map(|report| report.volume).skip_while(|id| *id != child.volume).skip(1);
-        let above: Vec<_> = above
-            .map(|volume| SourceVolume { volume, format: VolumeFormat::Qcow2, recorded: Default::default() })
-            .collect();
-        let merged = merge_into(&domain, order.placement, (beneath, gone), (child, &file), &above, ports).await;
-        if merged.is_err() {
-            // No write may reach the storage after the error has been reported.
-            settle(&file)?;
+    // A header that names the new parent does not prove a merge: QEMU writes it before it flushes the data.
+    if has_backing(&file, beneath.last())? {
+        match open_volume(&domain, order.placement, gone.volume).await {
+            Err(OrderError::Refused(refusal)) if refusal.code == Reason::VolumeMissing => {
+                repair_if_dirty(&file, beneath.last().map(|known| known.volume), ports)?;
+                return report(&file, child.volume);
+            }
+            opened => drop(opened?),
         }
-        merged?;
+        restore_backing(
+            &file,
+            beneath.last().map(|known| known.volume),
+            &backing_file(gone.volume, gone.format),
+            ports,
+        )?;
     }
+    repair_if_dirty(&file, Some(gone.volume), ports)?;
+    // The rebase cannot be undone, so check that it will succeed before writing anything.
+    let below = beneath.last().map(|known| backing_file(known.volume, known.format));
+    qcow2::check_rebase(&file, Backing::Named(&gone.volume.to_string()), below.as_ref())?;
+    // The order's chain ends with the child. Every volume that has a parent is qcow2.
+    let above = mark.volumes.iter().map(|report| report.volume).skip_while(|id| *id != child.volume).skip(1);
+    let above: Vec<_> = above
+        .map(|volume| SourceVolume { volume, format: VolumeFormat::Qcow2, recorded: Default::default() })
+        .collect();
+    let merged = merge_into(&domain, order.placement, (beneath, gone), (child, &file), &above, ports).await;
+    if merged.is_err() {
+        // No write may reach the storage after the error has been reported.
+        settle(&file)?;
+    }
+    merged?;
     report(&file, child.volume)
 }
 
-/// Whether the image's backing file is `beneath`, which means that it was already merged.
+/// Durably gives a layer its old parent again, if its header names `new`. That is always right while the old parent
+/// exists, because a merge only adds data that the old chain shows too. The file must be locked for writing.
+pub(super) fn restore_backing<F: DomainFile>(
+    file: &F,
+    new: Option<Uuid>,
+    old: &BackingFile,
+    ports: &Ports,
+) -> Result<(), OrderError> {
+    if qcow2::names_backing(file, Some(&old.name))? {
+        return Ok(());
+    }
+    repair_if_dirty(file, new, ports)?;
+    let new = new.as_ref().map(Uuid::to_string);
+    match qcow2::rebase(file, new.as_deref().map_or(Backing::None, Backing::Named), Some(old)) {
+        // The state on the storage is unknown.
+        Err(qcow2::Qcow2Error::Storage(error)) => Err(sync_failed(&error)),
+        answer => Ok(answer.map(drop)?),
+    }
+}
+
+/// Whether the image's backing file is `beneath`.
 fn has_backing<F: DomainFile>(file: &F, beneath: Option<&SourceVolume>) -> Result<bool, OrderError> {
     let name = beneath.map(|beneath| beneath.volume.to_string());
     let backing = name.as_deref().map_or(Backing::None, Backing::Named);
@@ -237,6 +269,6 @@ async fn is_rebased<S: Storage>(storage: &S, order: &BuildChain, volume: Uuid) -
     Ok(qcow2::names_backing(&file, name.as_deref())?)
 }
 
-fn backing_file(volume: Uuid, format: VolumeFormat) -> BackingFile {
+pub(super) fn backing_file(volume: Uuid, format: VolumeFormat) -> BackingFile {
     BackingFile { name: volume.to_string(), format: format_name(format) }
 }

@@ -272,6 +272,33 @@ async fn merge_preserves_guest_content_for_any_layers() {
 }
 
 #[tokio::test]
+async fn header_that_names_the_new_parent_does_not_prove_a_merge() {
+    let _alone = ALONE.lock().await;
+    if !has_qemu_img("header_that_names_the_new_parent_does_not_prove_a_merge") {
+        return;
+    }
+    for layers in CHAINS {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let domain = new_domain(&FileStorage, directory.path()).await;
+        placed(execute(fresh(&domain, layers, SIZE)).await);
+        let first = placement_path(&domain, 1);
+        let [beneath @ .., (_, gone), _] = layers else { panic!("a chain of one volume") };
+        let word = |format: &VolumeFormat| if *format == VolumeFormat::Raw { "raw" } else { "qcow2" };
+        tool("qemu-io", &["-f", word(gone), "-c", "write -P 7 64k 300k", text(&image(&first, 2))]);
+        let before = seen(&first, 3);
+        // QEMU leaves this behind if it dies between the end of a pull and its next flush.
+        let (name, format) = beneath
+            .last()
+            .map_or((String::new(), "raw"), |(number, format)| (volume(*number).to_string(), word(format)));
+        qemu_img(&["rebase", "-u", "-f", "qcow2", "-b", &name, "-F", format, text(&image(&first, 3))]);
+        assert!(seen(&first, 3) != before);
+        done(execute(Order::MergeInPlace(merge(&domain, layers))).await);
+        placed(execute(left_out(&domain, layers, SIZE)).await);
+        assert!(seen(&placement_path(&domain, 2), 3) == before, "{layers:?}");
+    }
+}
+
+#[tokio::test]
 async fn foreign_or_shared_volume_is_not_modified() {
     let _alone = ALONE.lock().await;
     if !has_qemu_img("what_is_not_of_our_own_making_is_left_as_it_is") {
