@@ -72,7 +72,8 @@ pub(crate) fn snapshot(state: &State, disk: &Disk, volume: &Volume) -> Option<v1
     let place = disk.volumes.iter().position(|id| *id == volume.id)?;
     let sharers = || state.users_of(volume.id).filter(|id| *id != disk.id);
     Some(v1::Snapshot {
-        id: volume.id.to_string(),
+        id: volume.snapshot_id()?.to_string(),
+        volume_id: volume.id.to_string(),
         name: snapshot.name.to_string(),
         description: snapshot.description.clone(),
         disk_id: disk.id.to_string(),

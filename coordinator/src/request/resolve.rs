@@ -123,7 +123,7 @@ pub(crate) fn snapshot<'a>(state: &'a State, disk: &Disk, text: &str) -> Result<
     let chain = || disk.volumes.iter().filter_map(|id| state.volumes.get(id));
     let own = || chain().filter(|volume| volume.disk == disk.id && volume.snapshot.is_some());
     let named = |volume: &Volume| match &reference {
-        Reference::Id(uuid) => volume.id == sdm_proto::ids::Id::from_uuid(*uuid),
+        Reference::Id(uuid) => volume.snapshot_id().unwrap_or(volume.id).uuid() == *uuid,
         Reference::Name(name) => volume.snapshot.as_ref().is_some_and(|snapshot| snapshot.name == *name),
     };
     if let Some(found) = own().find(|volume| named(volume)) {
@@ -141,6 +141,9 @@ pub(crate) fn snapshot<'a>(state: &'a State, disk: &Disk, text: &str) -> Result<
         own().filter_map(|volume| Some(volume.snapshot.as_ref()?.name.as_str())).take(SUGGESTIONS_MAX).collect();
     let is_layer = |volume: &Volume| named(volume) && disk.volumes.last() != Some(&volume.id);
     let hint = match names.as_slice() {
+        _ if chain().any(|volume| is_layer(volume) && is_remnant(disk, volume)) => {
+            format!("its deletion was aborted; to finish that: sdm snapshot delete {} {text}", disk.name)
+        }
         _ if chain().any(is_layer) => format!("to merge it into the layer above: sdm disk flatten {}", disk.name),
         [] => format!("the disk has no snapshots; see sdm disk tree {}", disk.name),
         names => format!("existing snapshots: {}; see sdm snapshot list {}", names.join(", "), disk.name),
@@ -148,9 +151,25 @@ pub(crate) fn snapshot<'a>(state: &'a State, disk: &Disk, text: &str) -> Result<
     Err(Refusal::new(Class::NotFound, Reason::SnapshotNotFound, message).hint(hint))
 }
 
-/// Like `snapshot`, but an empty name gives `None`.
+/// The id of the snapshot that this text names. The state finds its volume when it grants the locks.
+pub(crate) fn snapshot_id(state: &State, disk: &Disk, text: &str) -> Result<VolumeId, Refusal> {
+    snapshot(state, disk, text).map(|volume| volume.snapshot_id().unwrap_or(volume.id))
+}
+
+/// Like `snapshot_id`, but also accepts the id of a layer that an aborted deletion has left.
+pub(crate) fn deletable_snapshot_id(state: &State, disk: &Disk, text: &str) -> Result<VolumeId, Refusal> {
+    let layer = text.parse::<VolumeId>().ok().and_then(|id| state.volumes.get(&id));
+    layer.filter(|row| is_remnant(disk, row)).map_or_else(|| snapshot_id(state, disk, text), |row| Ok(row.id))
+}
+
+fn is_remnant(disk: &Disk, volume: &Volume) -> bool {
+    let is_frozen = disk.volumes.iter().rev().skip(1).any(|id| *id == volume.id);
+    is_frozen && volume.overwritten && volume.snapshot.is_none() && volume.disk == disk.id
+}
+
+/// Like `snapshot_id`, but an empty name gives `None`.
 pub(crate) fn snapshot_if_any(state: &State, disk: &Disk, text: &str) -> Result<Option<VolumeId>, Refusal> {
-    if text.is_empty() { Ok(None) } else { snapshot(state, disk, text).map(|volume| Some(volume.id)) }
+    if text.is_empty() { Ok(None) } else { snapshot_id(state, disk, text).map(Some) }
 }
 
 pub(crate) fn volume<'a>(state: &'a State, text: &str) -> Result<&'a Volume, Refusal> {
@@ -159,7 +178,10 @@ pub(crate) fn volume<'a>(state: &'a State, text: &str) -> Result<&'a Volume, Ref
         return Err(Refusal::new(Class::Invalid, Reason::BadVolumeId, message)
             .hint("a volume id is a UUID; see sdm disk tree DISK"));
     };
-    state.volumes.get(&sdm_proto::ids::Id::from_uuid(uuid)).ok_or_else(|| {
+    // Programs of the first release pass a snapshot's id as that of its volume.
+    let id = VolumeId::from_uuid(uuid);
+    let of_snapshot = || state.volumes.values().find(|volume| volume.snapshot_id() == Some(id));
+    state.volumes.get(&id).or_else(of_snapshot).ok_or_else(|| {
         Refusal::new(Class::NotFound, Reason::VolumeNotFound, format!("there is no volume {text}"))
             .hint("to list the volumes of a disk: sdm disk tree DISK")
     })

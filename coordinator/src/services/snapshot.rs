@@ -54,7 +54,7 @@ impl SnapshotApi {
         let mutation = Mutation::parse(request.header, hash)?;
         let resolve = |state: &_| {
             let disk = resolve::disk(state, &request.disk)?;
-            let volume = resolve::snapshot(state, disk, &request.snapshot)?.id;
+            let volume = resolve::deletable_snapshot_id(state, disk, &request.snapshot)?;
             Ok(Spec::DeleteSnapshot { disk: disk.id, volume, in_place })
         };
         let MutationResult { transaction, plan } = mutation.begin(&self.core, resolve).await?;
@@ -70,7 +70,7 @@ impl SnapshotApi {
         let mutation = Mutation::parse(request.header, hash)?;
         let resolve = |state: &_| {
             let disk = resolve::disk(state, &request.disk)?;
-            let volume = resolve::snapshot(state, disk, &request.snapshot)?.id;
+            let volume = resolve::snapshot_id(state, disk, &request.snapshot)?;
             Ok(Spec::RevertSnapshot { disk: disk.id, volume, discard_newer })
         };
         let MutationResult { transaction, plan } = mutation.begin(&self.core, resolve).await?;

@@ -455,6 +455,7 @@ impl State {
                     preallocated: false,
                     snapshot: None,
                     barred: None,
+                    overwritten: false,
                 };
                 let new = self.new_placement(*domain, attempt, disk, name.as_str())?;
                 Some(Order::Receive { new, volume, ticket: attempt.ticket.clone() })

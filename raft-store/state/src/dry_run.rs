@@ -6,6 +6,7 @@ use crate::command::Begin;
 use crate::command::Under;
 use crate::plan::blueprint::Blueprint;
 use crate::plan::handback::ovirt_warnings;
+use crate::plan::snapshot_ids::with_snapshot_volume;
 use crate::state::State;
 use crate::tables::locks::LockSet;
 use crate::tables::locks::Mode;
@@ -70,6 +71,8 @@ impl State {
         // The lock that the operation would run under does not block it.
         let own_lock = under.and_then(|under| self.lock_of_token(&under).ok()).map(|lock| lock.id);
         let plan = self.plan_admitted(spec, own_lock)?;
+        let resolved = with_snapshot_volume(self, spec)?;
+        let spec = resolved.as_ref().unwrap_or(spec);
         let drafts: Vec<Txn> = (0..self.stages(spec)).map(|stage| Txn { limit, ..self.draft(spec, stage) }).collect();
         for draft in &drafts {
             self.check_start(draft)?;

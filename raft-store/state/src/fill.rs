@@ -163,6 +163,7 @@ fn put_disk(state: &mut State, number: u64, domain: DomainId, volumes: u64) -> R
             preallocated: false,
             snapshot: None,
             barred: None,
+            overwritten: false,
         });
         chain.push(volume);
     }

@@ -11,8 +11,10 @@ use serde::Serialize;
 
 #[derive(Serialize)]
 pub struct SnapshotView {
-    /// The id of the snapshot's volume.
+    /// Permanent.
     pub id: String,
+    /// The volume that holds the snapshot now.
+    volume_id: String,
     /// Unique within the disk.
     pub name: String,
     description: String,
@@ -38,6 +40,8 @@ pub struct SnapshotView {
 impl From<v1::Snapshot> for SnapshotView {
     fn from(snapshot: v1::Snapshot) -> Self {
         Self {
+            // A member of the first release has only one id.
+            volume_id: if snapshot.volume_id.is_empty() { snapshot.id.clone() } else { snapshot.volume_id },
             id: snapshot.id,
             name: snapshot.name,
             description: snapshot.description,
@@ -96,6 +100,7 @@ impl Fields for SnapshotView {
             ("layers", self.layers.to_string()),
             ("state", if self.legal { "legal" } else { "illegal" }.to_owned()),
             ("shared by", or_dash(&sharers.join(", "))),
+            ("volume", self.volume_id.clone()),
             ("path", self.path.clone()),
         ]
     }

@@ -17,6 +17,9 @@ use sdm_state::tables::catalog::Volume;
 /// How much of a name is kept when a suffix makes it unique.
 const STEM_CHARS_MAX: usize = 40;
 
+/// A merge writes whole clusters. A smaller change of a file's allocation is the file system's own metadata.
+const CLUSTER_BYTES: u64 = 64 << 10;
+
 /// The row of a placement, from its mark. None if the mark does not name a disk.
 pub(crate) fn placement_row(domain: DomainId, image: &wire::FoundImage) -> Option<Placement> {
     Some(Placement {
@@ -69,13 +72,21 @@ pub(crate) fn disk_rows(
     let mut volumes = Vec::new();
     for found in &chain {
         let mut row = volume_row(state, placement.disk, found)?;
+        let is_overwritten = was_overwritten(state, &row, &chain);
+        if is_overwritten {
+            (row.snapshot, row.overwritten) = (None, true);
+        }
         if found.volume_id == top.volume_id {
-            row.snapshot = None;
-        } else if row.disk == placement.disk && row.snapshot.is_none() && was_writable(state, row.id) {
+            row.overwritten |= row.snapshot.take().is_some();
+        } else if row.disk == placement.disk
+            && row.snapshot.is_none()
+            && (is_overwritten || was_writable(state, row.id))
+        {
             // The storage does not record snapshot names.
             let name = with_suffix("recovered", row.id.to_string())?;
             let (description, created_ms) = ("made after the backup".to_owned(), state.meta.clock_ms);
-            row.snapshot = Some(Snapshot { name, description, created_ms, created_unix_ms: 0, txn: placement.txn });
+            row.snapshot =
+                Some(Snapshot { id: None, name, description, created_ms, created_unix_ms: 0, txn: placement.txn });
         }
         volumes.push(row);
     }
@@ -103,6 +114,17 @@ pub(crate) fn disk_rows(
         },
     };
     Ok((disk, volumes))
+}
+
+/// Whether a live deletion after the backup has evidently written into a snapshot's volume: the volume has grown, and
+/// the layer that was above it is gone.
+fn was_overwritten(state: &State, found: &Volume, chain: &[&wire::FoundVolume]) -> bool {
+    let Some(known) = state.volumes.get(&found.id).filter(|row| row.snapshot.is_some()) else { return false };
+    let child =
+        state.disks.get(&known.disk).and_then(|disk| disk.volumes.iter().skip_while(|id| **id != known.id).nth(1));
+    let has_grown = found.file_size > known.file_size
+        || found.allocated_bytes >= known.allocated_bytes.saturating_add(CLUSTER_BYTES);
+    has_grown && child.is_some_and(|id| chain.iter().all(|volume| volume.volume_id != id.to_string()))
 }
 
 /// Whether the catalog has a volume as a leaf, or does not have it, so that it was frozen after the backup.
@@ -134,6 +156,7 @@ fn volume_row(state: &State, disk: DiskId, found: &wire::FoundVolume) -> Result<
         preallocated: found.preallocated,
         snapshot: known.and_then(|row| row.snapshot.clone()),
         barred: None,
+        overwritten: known.is_some_and(|row| row.overwritten),
     })
 }
 

@@ -193,7 +193,8 @@ fn recorded_kind(txn: Option<&v1::Transaction>) -> (v1::CloneKind, String) {
 
 /// Notes that a linked clone of a raw volume is qcow2, and that a writable source also gets a qcow2 layer.
 fn new_format(state: &State, kind: v1::CloneKind, disk: &Disk, snapshot: Option<VolumeId>) -> &'static str {
-    let seen = snapshot.or_else(|| disk.volumes.last().copied()).and_then(|id| state.volumes.get(&id));
+    let mut chain = disk.volumes.iter().rev().filter_map(|id| state.volumes.get(id));
+    let seen = chain.find(|row| snapshot.is_none() || row.snapshot_id() == snapshot);
     match seen.filter(|row| kind == v1::CloneKind::Linked && row.format == Format::Raw) {
         Some(_) if snapshot.is_none() && !disk.template => {
             "; the clone is a qcow2 layer on the source's raw volume, and the source also gets a new qcow2 layer"

@@ -159,6 +159,7 @@ pub(super) fn of_volume(state: &State, id: VolumeId) -> v1::Explanation {
     };
     explanation.facts.extend(volume.parent.map(|parent| fact("parent", parent.to_string())));
     if let Some(snapshot) = snapshot {
+        explanation.facts.extend(snapshot.id.map(|id| fact("snapshot id", id.to_string())));
         explanation.facts.push(fact("description", snapshot.description.clone()));
         explanation.chain.push(txn_link(state, "made by", snapshot.txn));
     }

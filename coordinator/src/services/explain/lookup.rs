@@ -86,6 +86,8 @@ pub(super) fn find(state: &State, text: &str) -> Result<Vec<Object>, Refusal> {
         .collect(),
     };
     let mut found = drop_fallback_matches(state, found);
+    // A snapshot and its volume usually have the same id.
+    found.dedup_by(|one, other| matches!((one, other), (Object::Volume(one), Object::Volume(other)) if one == other));
     if found.is_empty() {
         found = in_garbage(state, text);
     }
@@ -190,19 +192,20 @@ fn of_noun(state: &State, noun: &str, text: &str) -> Vec<Object> {
     }
 }
 
-/// Snapshots of this name, on any disk or (DISK/NAME) on one.
+/// Snapshots with this name or id, on any disk or (DISK/NAME) on one.
 fn snapshots(state: &State, text: &str) -> Vec<Object> {
     let (disk, name) = text.split_once('/').map_or((None, text), |(disk, name)| (Some(disk), name));
-    if name.parse::<Name>().is_err() {
+    let id = Uuid::try_parse(name).ok().map(Id::from_uuid);
+    if id.is_none() && name.parse::<Name>().is_err() {
         return Vec::new();
     }
     let of_disk = |volume: &&sdm_state::tables::catalog::Volume| {
         disk.is_none_or(|disk| state.disks.get(&volume.disk).is_some_and(|row| row.name.as_str() == disk))
     };
-    let named = state
-        .volumes
-        .values()
-        .filter(|volume| volume.snapshot.as_ref().is_some_and(|snapshot| snapshot.name.as_str() == name));
+    let named = state.volumes.values().filter(|volume| match id {
+        Some(_) => volume.snapshot_id() == id,
+        None => volume.snapshot.as_ref().is_some_and(|snapshot| snapshot.name.as_str() == name),
+    });
     named.filter(of_disk).map(|volume| Object::Volume(volume.id)).take(super::parts::NAMED_MAX).collect()
 }
 

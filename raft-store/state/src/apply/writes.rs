@@ -188,6 +188,10 @@ impl State {
         if let Some(snapshot) = volume.snapshot.as_mut().filter(|_| self.meta.feature_level < WALL_CLOCK_LEVEL) {
             snapshot.created_unix_ms = 0;
         }
+        if let Some(snapshot) = volume.snapshot.as_mut().filter(|_| volume.overwritten) {
+            // The volume's own id belonged to a snapshot that was deleted.
+            snapshot.id.get_or_insert(VolumeId::derive("snapshot", &[snapshot.txn.bytes(), volume.id.bytes()]));
+        }
         let hash = hash_of(&volume.id, &volume);
         self.put_hashed_volume(volume, hash);
     }

@@ -43,6 +43,9 @@ fn chains_are_valid(state: &State, violations: &mut Vec<String>) {
         if different.len() < names.len() {
             violations.push(format!("disk {} has two snapshots with the same name", disk.name));
         }
+        if state.snapshots_of(disk).map(Volume::snapshot_id).collect::<BTreeSet<_>>().len() < names.len() {
+            violations.push(format!("disk {} has two snapshots with the same id", disk.name));
+        }
     }
 }
 

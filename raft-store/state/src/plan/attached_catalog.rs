@@ -176,7 +176,7 @@ impl State {
             return Err(format!("has a chain of {} volumes; the allowed range is 1 to {most}", disk.volumes.len()));
         }
         let mut parent: Option<&Volume> = None;
-        let mut snapshots = BTreeSet::new();
+        let (mut snapshots, mut snapshot_ids) = (BTreeSet::new(), BTreeSet::new());
         for id in &disk.volumes {
             let known = || self.volumes.get(id).filter(|_| self.is_shared_in(*id, domain));
             let volume = arriving.volumes.get(id).copied().or_else(known);
@@ -186,6 +186,9 @@ impl State {
                 && !snapshots.insert(&snapshot.name)
             {
                 return Err(format!("has two snapshots named {}", snapshot.name));
+            }
+            if let Some(id) = volume.snapshot_id().filter(|id| !snapshot_ids.insert(*id)) {
+                return Err(format!("has two snapshots with the id {id}"));
             }
             parent = Some(volume);
         }

@@ -103,7 +103,8 @@ pub(crate) fn size_for(format: Format, bytes: u64) -> u64 {
 
 /// A volume that is to show the guest what `from` shows. Only a raw file is padded, so a qcow2 size needs no rounding.
 pub(crate) fn derived_volume(txn: &Txn, id: VolumeId, disk: DiskId, format: Format, from: &Volume) -> Volume {
-    let row = planned_volume(id, disk, format, from.virtual_size);
+    let overwritten = from.overwritten && id == from.id;
+    let row = Volume { overwritten, ..planned_volume(id, disk, format, from.virtual_size) };
     let is_exact = txn.inheritance.is_some() && from.format == Format::Qcow2;
     if is_exact { Volume { virtual_size: from.virtual_size, ..row } } else { row }
 }
@@ -144,6 +145,7 @@ fn planned_volume(id: VolumeId, disk: DiskId, format: Format, virtual_size: u64)
         preallocated: false,
         snapshot: None,
         barred: None,
+        overwritten: false,
     }
 }
 
@@ -319,6 +321,7 @@ impl State {
             Spec::CreateSnapshot { disk, name, description } => {
                 let disk = self.disks.get(disk)?;
                 let snapshot = Snapshot {
+                    id: None,
                     name: name.clone(),
                     description: description.clone(),
                     created_ms: self.meta.clock_ms,

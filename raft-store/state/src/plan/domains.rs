@@ -5,6 +5,7 @@ use super::domain_word;
 use super::plan;
 use super::sanlock;
 use crate::index::volume_users::VolumeUser;
+use crate::plan::snapshot_ids::with_snapshot_volume;
 use crate::state::State;
 use crate::tables::attachments::Attachment;
 use crate::tables::catalog::Domain;
@@ -52,7 +53,7 @@ impl State {
     /// The plan, if the operation may begin now. Called when a request arrives and when its locks are granted. A
     /// running transaction uses `plan` alone, so that it can finish.
     pub(crate) fn plan_admitted(&self, spec: &Spec, own_lock: Option<u64>) -> Result<Plan, Refusal> {
-        let plan = self.plan(spec)?;
+        let plan = self.plan(with_snapshot_volume(self, spec)?.as_ref().unwrap_or(spec))?;
         match spec {
             Spec::Domain(DomainChange::Detach { domain } | DomainChange::Delete { domain }) => {
                 self.refuse_domain_in_use(*domain, spec, own_lock)?;

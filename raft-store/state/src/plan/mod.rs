@@ -4,6 +4,7 @@
 //! - `disks`, `snapshots`, `clones`, `attachments`, `domains`, `garbage`, `sanlock`, `settings`, `throttle`, `workers`:
 //!   plans by kind of request.
 //! - `sharing`, `attached_catalog`: checks for shared volumes and for the rows of an attached domain.
+//! - `snapshot_ids`: the volume of the snapshot that a request names.
 //! - `handback`: what a detach and an attach need so that oVirt can use the domain in between.
 //! - `ovf_store`: protects the disks in which oVirt keeps its VM definitions.
 //! - `blueprint`, `flatten`: the layers that a stage builds.
@@ -25,6 +26,7 @@ mod sanlock;
 pub(crate) mod scheduler;
 mod settings;
 mod sharing;
+pub(crate) mod snapshot_ids;
 mod snapshots;
 pub(crate) mod throttle;
 pub(crate) mod work_kind;

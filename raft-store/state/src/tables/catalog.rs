@@ -245,9 +245,19 @@ pub struct Volume {
     /// Who marked the volume illegal, and why. `None` if it is legal or was marked below feature level 6.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub barred: Option<Box<IllegalMark>>,
+    /// Whether a live deletion has begun to write into it while it was a snapshot. Its id then no longer stands for
+    /// that snapshot, nor for a later one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub overwritten: bool,
 }
 
 impl Volume {
+    /// The id of the snapshot that the volume holds.
+    #[must_use]
+    pub fn snapshot_id(&self) -> Option<VolumeId> {
+        self.snapshot.as_ref().map(|snapshot| snapshot.id.unwrap_or(self.id))
+    }
+
     /// Whether a checksum of the file is recorded.
     #[must_use]
     pub fn has_checksum(&self) -> bool {
@@ -343,6 +353,9 @@ impl fmt::Display for IllegalReason {
 /// A named, frozen volume of a chain.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Snapshot {
+    /// Permanent. `None` stands for the id of its volume; see [`Volume::snapshot_id`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub id: Option<VolumeId>,
     /// Unique among the snapshots of its disk.
     pub name: Name,
     #[serde(default, skip_serializing_if = "String::is_empty")]

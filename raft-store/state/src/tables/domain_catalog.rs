@@ -122,6 +122,9 @@ const VOLUME_WEIGHT: usize = 520;
 
 const SNAPSHOT_WEIGHT: usize = 150;
 
+/// The flag of an overwritten volume, and the id of its snapshot.
+const OVERWRITTEN_WEIGHT: usize = 100;
+
 /// Doubles the length to allow for escaping.
 fn weight_of_words(words: &str) -> usize {
     words.len().saturating_mul(2)
@@ -143,7 +146,7 @@ fn weight_of_volume(volume: &Volume) -> usize {
     let snapshot = volume.snapshot.as_ref().map_or(0, |snapshot| {
         SNAPSHOT_WEIGHT + weight_of_words(snapshot.name.as_str()) + weight_of_words(&snapshot.description)
     });
-    VOLUME_WEIGHT.saturating_add(snapshot)
+    VOLUME_WEIGHT.saturating_add(snapshot).saturating_add(if volume.overwritten { OVERWRITTEN_WEIGHT } else { 0 })
 }
 
 impl State {

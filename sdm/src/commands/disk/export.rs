@@ -181,12 +181,11 @@ impl ExportDisk {
     async fn default_format(&self, context: &Context) -> Result<String, Failure> {
         let request = v1::GetDiskRequest { disk: parse_reference("DISK", &self.disk)? };
         let get = async |link| DiskServiceClient::new(link).get_disk(request.clone()).await;
-        let volumes = context.cluster.call(get).await?.disk.unwrap_or_default().volumes;
+        let v1::Disk { volumes, snapshots, .. } = context.cluster.call(get).await?.disk.unwrap_or_default();
         let snapshot = reference_or_none("--snapshot", self.snapshot.as_deref())?;
-        let is_top = |base: &&v1::Volume| {
-            volumes.len() == 1 || (!snapshot.is_empty() && [&base.id, &base.snapshot].contains(&&snapshot))
-        };
-        Ok(volumes.first().filter(is_top).map_or(DiskFormat::Raw.word(), |base| &base.format).to_owned())
+        let is_base = |named: &v1::Snapshot| named.layers == 1 && [&named.id, &named.name].contains(&&snapshot);
+        let is_single = volumes.len() == 1 || snapshots.iter().any(is_base);
+        Ok(volumes.first().filter(|_| is_single).map_or(DiskFormat::Raw.word(), |base| &base.format).to_owned())
     }
 
     /// The format for the request. An older member would ignore it, so until all are upgraded the default must do.

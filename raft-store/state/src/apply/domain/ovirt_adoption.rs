@@ -159,6 +159,7 @@ fn volume_rows(state: &State, txn: TxnId, disk: DiskId, image: &OvirtImage) -> V
         let snapshot = child.filter(|_| found.owner == disk.uuid()).and_then(|child| {
             snapshots += 1;
             Some(Snapshot {
+                id: None,
                 name: format!("ovirt-{snapshots}").parse().ok()?,
                 description: String::new(),
                 created_ms: state.meta.clock_ms,
@@ -179,6 +180,7 @@ fn volume_rows(state: &State, txn: TxnId, disk: DiskId, image: &OvirtImage) -> V
             digest: None,
             preallocated: found.preallocated,
             snapshot,
+            overwritten: false,
             barred: reason.map(|reason| {
                 let (since_ms, by) = (state.meta.clock_ms, BARRED_BY_ATTACH.to_owned());
                 Box::new(IllegalMark { since_ms, by, reason: reason.into() })

@@ -8,6 +8,7 @@ use crate::leases;
 use crate::plan::Plan;
 use crate::plan::blueprint::inheritance;
 use crate::plan::handback::check_worker_release;
+use crate::plan::snapshot_ids::with_snapshot_volume;
 use crate::plan::throttle::check_limit;
 use crate::plan::work_kind::JobShape;
 use crate::plan::work_kind::Shape;
@@ -259,6 +260,9 @@ impl State {
     /// state may have changed during the wait.
     fn start(&mut self, turn: &mut ApplyContext, mut txn: Txn) {
         txn.phase = Phase::Running;
+        if let Ok(Some(spec)) = with_snapshot_volume(self, &txn.spec) {
+            txn.spec = spec;
+        }
         txn.marker = self.marker(txn.id, &txn.spec, txn.stage);
         if let Err(refusal) = self.check_start(&txn) {
             txn.marker = None;

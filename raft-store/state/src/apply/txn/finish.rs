@@ -366,6 +366,7 @@ impl State {
                 preallocated: false,
                 snapshot: None,
                 barred: None,
+                overwritten: false,
             });
             parent = Some(result.volume);
         }

@@ -121,8 +121,8 @@ impl DomainContents {
             disk.ovirt = None;
         }
         for volume in &mut self.volumes {
-            volume.digest = None;
-            volume.snapshot.iter_mut().for_each(|snapshot| snapshot.created_unix_ms = 0);
+            (volume.digest, volume.overwritten) = (None, false);
+            volume.snapshot.iter_mut().for_each(|snapshot| (snapshot.id, snapshot.created_unix_ms) = (None, 0));
         }
     }
 }

@@ -38,7 +38,8 @@ use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
 
-/// What a transaction is to do.
+/// What a transaction is to do. A field that names a snapshot holds the snapshot's id until the locks are granted, and
+/// then that of its volume.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Spec {
     /// Creates an empty domain.
