@@ -314,7 +314,7 @@ impl Connection {
                 self.goodbye = Some(Goodbye { until: Instant::now() + GOODBYE_WITHIN, closing: false });
             }
             // A newer worker may send messages that this member does not know.
-            None => {}
+            Some(In::Run(_)) | None => {}
         }
         Ok(())
     }
@@ -499,6 +499,8 @@ impl Connection {
             items: set.assignments.iter().map(|item| orders::assignment(item, level, ovirt_checksum)).collect(),
             domains: state.domains_to_probe(self.worker).iter().map(orders::domain).collect(),
             lockspaces: set.lockspaces.lockspaces(state, self.worker),
+            links: Vec::new(),
+            runs: Vec::new(),
         };
         tracing::debug!(worker = %self.worker, index = message.applied_index, items = message.items.len(), "sending assignments");
         self.sent = Some(set);

@@ -154,6 +154,7 @@ mod tests {
         v1::Hello {
             obeys_limits: true,
             requires_tls: false,
+            runs_vms: false,
             worker_id: identity.id.to_string(),
             name: identity.name.to_string(),
             address: identity.address,

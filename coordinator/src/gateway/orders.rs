@@ -125,6 +125,7 @@ fn order(order: &Order) -> WireOrder {
                 source: source.as_ref().map(build_source),
                 layers: (0..).zip(layers).map(|(at, row)| layer(new.template, layers.len(), at, row, shared)).collect(),
                 repair_volume_id: repair.map(|volume| volume.to_string()).unwrap_or_default(),
+                under_guest: false,
             };
             match rebase {
                 None => WireOrder::Build(build),

@@ -9,6 +9,7 @@ use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
 use crate::tables::members::AnnouncedMember;
 use crate::tables::restore::Reconcile;
+use crate::tables::runs::RunRequest;
 use crate::tables::settings::Settings;
 use crate::tables::throttle::Rate;
 use crate::tables::txn::Spec;
@@ -129,6 +130,10 @@ pub enum Command {
     ReportOldWorker { session: SessionRef },
     /// Records the digests that a check computed for volumes that had only a BLAKE3.
     RecordDigests { disk: DiskId, volumes: Vec<VerifiedVolume> },
+    /// A member reports that this session's worker keeps stable paths and drives libvirt.
+    ReportVmHost { session: SessionRef },
+    /// A worker begins or ends a VM's run on its host. `sequence` rises with each new request of the session.
+    Run { session: SessionRef, sequence: u64, request: RunRequest },
 }
 
 /// Both checksums of a volume's file, from one read.
@@ -286,6 +291,8 @@ impl Command {
             Self::RecordMeasurements { .. } => "record-measurements",
             Self::ReportOldWorker { .. } => "report-old-worker",
             Self::RecordDigests { .. } => "record-digests",
+            Self::ReportVmHost { .. } => "report-vm-host",
+            Self::Run { .. } => "vm-run",
         }
     }
 }

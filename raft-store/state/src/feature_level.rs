@@ -63,6 +63,9 @@ pub const EXPORT_FORMAT_LEVEL: u32 = 8;
 /// The level from which an attach adopts the disks that oVirt created.
 pub const OVIRT_LEVEL: u32 = 8;
 
+/// The level from which the state knows running VMs.
+pub const VM_LEVEL: u32 = 8;
+
 /// The level from which events, disks and snapshots record their wall-clock time.
 pub(crate) const WALL_CLOCK_LEVEL: u32 = 8;
 
@@ -102,6 +105,8 @@ impl Command {
                 EXPORT_FORMAT_LEVEL
             }
             Self::RecordDigests { .. } => DIGEST_LEVEL,
+            Self::ReportVmHost { .. } | Self::Run { .. } => VM_LEVEL,
+            Self::Begin(begin) if matches!(begin.spec, Spec::Vm(_)) => VM_LEVEL,
             _ => FEATURE_LEVEL_MIN,
         }
     }

@@ -2,6 +2,8 @@
 //! sanlock can fence a lost worker.
 
 use crate::apply::repaired_volume;
+use crate::runs;
+use crate::runs::fencing::covering_leases;
 use crate::state::State;
 use crate::tables::leases::Host;
 use crate::tables::leases::HostState;
@@ -248,10 +250,11 @@ pub fn lost_holders(state: &State) -> impl Iterator<Item = (Owner, WorkerId, Lea
 }
 
 /// The hosts that workers report on, as lockspace and host id. Only lost holders are watched, so a lost worker without
-/// such work causes no log entries.
+/// leased work or VMs causes no log entries.
 #[must_use]
 pub fn watched_hosts(state: &State) -> BTreeSet<(DomainId, u32)> {
-    lost_holders(state).map(|(_, _, lease)| (lease.domain, lease.host.id)).collect()
+    let of_vms = runs::lost_sides(state).filter_map(|(run, side)| covering_leases(state, run, side)).flatten();
+    lost_holders(state).map(|(_, _, lease)| lease).chain(of_vms).map(|lease| (lease.domain, lease.host.id)).collect()
 }
 
 /// What each live, joined worker sees of the lease's host.

@@ -6,6 +6,7 @@
 //! - `plan`, `assignments`: planned work, and the orders for workers.
 //! - `job_control`: which jobs are paused, and how limits are divided among the others.
 //! - `leases`: lockspaces, the storage lease that work needs, and the outlook for fencing through sanlock.
+//! - `runs`: running VMs, whether one may start, and the stable paths of a host.
 //! - `measurement`, `space`: the leaves whose sizes guests may have changed, and the sums of sizes per domain.
 //! - `dry_run`, `remedies`: previews of commands, and suggested fixes.
 //! - `encoding`, `feature_level`: the stored format and version compatibility.
@@ -28,6 +29,7 @@ pub mod measurement;
 mod plan;
 pub mod remedies;
 pub mod reply;
+pub mod runs;
 pub mod space;
 mod state;
 pub mod tables;

@@ -28,6 +28,8 @@ pub enum Reply {
     },
     /// Garbage whose deletion is assigned now.
     Collected(Vec<Token>),
+    /// The token of the host's side of a run.
+    Run(Token),
     /// Refused; nothing changed but what the refusal says.
     Refused(Refusal),
 }
@@ -42,6 +44,7 @@ impl fmt::Display for Reply {
             Self::Lock { id, token: Some(token) } => write!(f, "lock {id} granted as {token}"),
             Self::Lock { id, token: None } => write!(f, "lock {id} waits"),
             Self::Collected(tokens) => write!(f, "{} deletions assigned", tokens.len()),
+            Self::Run(token) => write!(f, "run {token}"),
             Self::Refused(refusal) => write!(f, "refused: {refusal}"),
         }
     }

@@ -22,6 +22,9 @@ use crate::tables::members::Member;
 use crate::tables::members::RemovedMember;
 use crate::tables::projections::Projection;
 use crate::tables::restore::Restored;
+use crate::tables::runs::Run;
+use crate::tables::runs::SavedDisk;
+use crate::tables::runs::Uuid;
 use crate::tables::sessions::Session;
 use crate::tables::settings::Settings;
 use crate::tables::state_hashes::HashPoint;
@@ -112,6 +115,10 @@ pub struct State {
     pub projections: Table<PlacementId, Projection>,
     /// Attachments of disks to hosts, by the token of their grant.
     pub attachments: Table<Token, Attachment>,
+    /// Running VMs, by libvirt's UUID.
+    pub runs: Table<Uuid, Run>,
+    /// The disks that still fit a VM's saved memory.
+    pub saved_disks: Table<(DiskId, Uuid), SavedDisk>,
     /// Domains that were removed without changing their storage.
     pub forgotten: Table<DomainId, Forgotten>,
     /// Certificates, by serial number.
@@ -182,6 +189,8 @@ impl State {
             ("forgotten", self.forgotten.len(), self.forgotten.sum(with_text)),
             ("certificates", self.certificates.len(), self.certificates.sum(with_text)),
             ("join tokens", self.join_tokens.len(), self.join_tokens.sum(with_text)),
+            ("runs", self.runs.len(), self.runs.sum(with_text)),
+            ("saved disks", self.saved_disks.len(), self.saved_disks.sum(with_text)),
         ];
         for (name, _, sum) in later.iter().filter(|(_, rows, _)| *rows > 0) {
             hasher.update(name.as_bytes());

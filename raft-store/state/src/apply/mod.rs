@@ -5,6 +5,7 @@
 //! - `gc`: garbage, orphans and the trash.
 //! - `locks`: sessions and their locks.
 //! - `txn`: the transaction lifecycle.
+//! - `vm`: running VMs.
 //! - `work`: workers and their attempts.
 //! - `timers`: deadlines and retention.
 //! - `writes`: row updates that maintain the indexes.
@@ -16,6 +17,7 @@ pub(crate) mod gc;
 pub(crate) mod locks;
 mod timers;
 pub(crate) mod txn;
+pub(crate) mod vm;
 pub(crate) mod work;
 pub(crate) mod writes;
 
@@ -85,6 +87,7 @@ impl State {
         let reply = self.dispatch(&mut turn, &entry.command);
         if turn.workers_changed {
             fence_gone_hosts(self, &mut turn);
+            vm::fencing::fence_gone_sides(self, &mut turn);
         }
         self.settle_locks(&mut turn);
         if turn.workers_changed {
@@ -135,6 +138,10 @@ impl State {
             Command::Reconcile(step) => self.reconcile(turn, step),
             Command::RecordMeasurements { measurements } => record_measurements(self, turn, measurements),
             Command::RecordDigests { disk, volumes } => record_digests(self, *disk, volumes),
+            Command::ReportVmHost { session } => vm::runs::report_vm_host(self, *session),
+            Command::Run { session, sequence, request } => {
+                vm::runs::request(self, turn, (*session, *sequence), request)
+            }
         };
         outcome.unwrap_or_else(Reply::Refused)
     }

@@ -1,5 +1,6 @@
 //! The only functions that change rows. Each updates the indexes and emits events. Callers validate the change.
 
+use crate::apply::vm::fencing::follow_placement;
 use crate::feature_level::DIGEST_LEVEL;
 use crate::feature_level::WALL_CLOCK_LEVEL;
 use crate::index::changed_rows::Touched;
@@ -19,6 +20,7 @@ use crate::tables::locks::LockSet;
 use crate::tables::locks::Owner as LockOwner;
 use crate::tables::members::Member;
 use crate::tables::projections::Projection;
+use crate::tables::runs::forget_saves;
 use crate::tables::sessions::Session;
 use crate::tables::state_hashes::HashPoint;
 use crate::tables::table::Sum;
@@ -178,6 +180,7 @@ impl State {
             self.index.unmeasured_disks.remove(&id);
             self.index.volume_users.change(VolumeUser::Disk(id), &disk.volumes, &[]);
             self.emit_disk_gone_event(&name, id);
+            forget_saves(self, id);
         }
         self.disks.remove(&id);
     }
@@ -216,6 +219,8 @@ impl State {
             self.index.contents.unplace(old);
         }
         self.index.contents.place(&placement);
+        self.reindex_attachments(&placement);
+        follow_placement(self, &placement);
         self.placements.put(placement.id, placement);
     }
 

@@ -23,6 +23,9 @@ use crate::tables::jobs::Job;
 use crate::tables::locks::LockSet;
 use crate::tables::members::Member;
 use crate::tables::projections::Projection;
+use crate::tables::runs::Run;
+use crate::tables::runs::SavedDisk;
+use crate::tables::runs::put_run;
 use crate::tables::sessions::Session;
 use crate::tables::state_hashes::HashPoint;
 use crate::tables::table::Sum;
@@ -55,6 +58,8 @@ enum Row {
     Forgotten(Forgotten),
     Certificate(Certificate),
     JoinToken(JoinToken),
+    Run(Run),
+    SavedDisk(SavedDisk),
 }
 
 /// A decoded row. Decoding needs no state, so it can run on a separate thread.
@@ -99,6 +104,8 @@ enum RowRef<'a> {
     Forgotten(&'a Forgotten),
     Certificate(&'a Certificate),
     JoinToken(&'a JoinToken),
+    Run(&'a Run),
+    SavedDisk(&'a SavedDisk),
 }
 
 impl RowRef<'_> {
@@ -139,6 +146,8 @@ impl State {
             .chain(self.forgotten.values().map(RowRef::Forgotten))
             .chain(self.certificates.values().map(RowRef::Certificate))
             .chain(self.join_tokens.values().map(RowRef::JoinToken))
+            .chain(self.runs.values().map(RowRef::Run))
+            .chain(self.saved_disks.values().map(RowRef::SavedDisk))
             .map(|row| encode_row(row.reader_level(), &row))
     }
 
@@ -188,6 +197,8 @@ impl State {
             Row::Forgotten(forgotten) => self.put_forgotten(forgotten),
             Row::Certificate(row) => self.certificates.put(row.facts.serial.clone(), row),
             Row::JoinToken(row) => self.join_tokens.put(token_id(&row.grant.hash), row),
+            Row::Run(run) => put_run(self, run),
+            Row::SavedDisk(row) => self.saved_disks.put((row.disk, row.vm), row),
         }
     }
 

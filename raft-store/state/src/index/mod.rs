@@ -22,6 +22,7 @@ use crate::index::lock_queues::Ids;
 use crate::index::lock_queues::LockQueues;
 use crate::index::volume_users::VolumeUsers;
 use crate::state::State;
+use crate::tables::runs::Uuid;
 use crate::tables::work::Owner;
 use crate::tables::work::Work;
 use sdm_proto::ids::DiskId;
@@ -87,14 +88,17 @@ pub(crate) struct Index {
     /// Finished no-op transactions, which are pruned separately.
     pub finished_noops: imbl::OrdSet<(u64, TxnId)>,
     pub attachments_by_disk: imbl::OrdSet<(DiskId, Token)>,
-    /// Attachments by domain. An attached disk cannot change its domain.
     pub attachments_in: imbl::OrdSet<(DomainId, Token)>,
+    /// The domain under which `attachments_in` has each attachment. A live move changes it.
+    pub attachment_domains: imbl::OrdMap<Token, DomainId>,
     pub attachments_by_worker: imbl::OrdSet<(WorkerId, Token)>,
     /// Attachments that end or change with a client's session.
     pub attachments_by_session: imbl::OrdSet<(u64, Token)>,
     pub unfenced_attachments: imbl::OrdSet<Token>,
     /// Unfenced attachments by session nonce, looked up whenever a session opens.
     pub unfenced_by_nonce: imbl::OrdSet<(String, Token)>,
+    pub runs_by_name: imbl::OrdSet<(String, Uuid)>,
+    pub runs_by_worker: imbl::OrdSet<(WorkerId, Uuid)>,
     /// Transactions for which a lost worker may still write in place.
     pub fencing_txns: imbl::OrdSet<TxnId>,
     /// Transactions that are turning SANLock on and have initialized the lockspace.

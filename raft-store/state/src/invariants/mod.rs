@@ -4,10 +4,12 @@
 //! - `chains`: volume chains and shared volumes.
 //! - `jobs`: pauses, rate limits and queued attempts.
 //! - `leases`: host ids and storage leases.
+//! - `runs`: running VMs and their attachments.
 
 pub(crate) mod chains;
 mod jobs;
 mod leases;
+mod runs;
 
 use crate::state::State;
 use crate::tables::attachments::Access;
@@ -42,6 +44,7 @@ pub fn check_rules(state: &State) -> Result<(), Vec<String>> {
     attachments_agree(state, &mut violations);
     jobs::check(state, &mut violations);
     leases::check(state, &mut violations);
+    runs::check(state, &mut violations);
     if violations.is_empty() { Ok(()) } else { Err(violations) }
 }
 
@@ -250,7 +253,8 @@ fn attachments_agree(state: &State, violations: &mut Vec<String>) {
     }
     for (disk, attachments) in by_disk {
         let writers = attachments.iter().filter(|attachment| attachment.access == Access::Write).count();
-        if writers > 0 && attachments.len() > 1 {
+        let is_migration = attachments.iter().all(|at| at.vm().is_some() && at.vm() == attachments[0].vm());
+        if writers > 0 && attachments.len() > 1 && !is_migration {
             violations.push(format!("disk {disk} has {writers} writers among {} attachments", attachments.len()));
         }
     }
@@ -285,6 +289,8 @@ fn indexes_match(state: &State, violations: &mut Vec<String>) {
         && fresh.index.projecting == state.index.projecting
         && fresh.index.open_by_age == state.index.open_by_age
         && fresh.index.attachments_in == state.index.attachments_in
+        && fresh.index.runs_by_name == state.index.runs_by_name
+        && fresh.index.runs_by_worker == state.index.runs_by_worker
         && fresh.index.attempt_garbage == state.index.attempt_garbage
         && fresh.index.locks_held == state.index.locks_held
         && fresh.index.illegal_volumes == state.index.illegal_volumes

@@ -4,6 +4,7 @@ use super::Plan;
 use super::disk_label;
 use super::plan;
 use crate::command::SessionRef;
+use crate::runs;
 use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::attachments::Attachment;
@@ -35,6 +36,16 @@ fn refuse_read_only(host: &Worker, disk: &Disk, domain: &Domain, access: Access)
     )))
 }
 
+fn refuse_detach_from_vm(state: &State, attachment: &Attachment, disk: &str) -> Refusal {
+    let message = format!("disk {disk} is {}", state.describe_attachment(attachment));
+    Refusal::new(Class::Precondition, Reason::VmRunning, message).hint(format!(
+        "{}; if the host's libvirt is gone for good and you have verified that the VM does not run: sdm disk detach \
+         {disk} --host {} --stopped --reason TEXT",
+        state.detach_hint(attachment, disk),
+        state.host_to_name(attachment.worker)
+    ))
+}
+
 impl State {
     pub(super) fn plan_attachment(&self, change: &AttachmentChange) -> Result<Plan, Refusal> {
         let lock = |disk: DiskId| vec![(Resource::Disk(disk), Mode::Exclusive)];
@@ -42,19 +53,18 @@ impl State {
             AttachmentChange::Attach { disk, worker, access, session } => {
                 let (disk, domain) = self.known_disk(*disk)?;
                 let host = self.known_worker(*worker)?;
-                self.check_attachable(disk, domain, *access)?;
-                self.check_host(host, domain)?;
-                refuse_read_only(host, disk, domain, *access)?;
+                self.check_attach_to(host, disk, domain, *access)?;
                 if let Some(session) = session {
                     self.client_session(*session)?;
                 }
-                if let Some(own) = self.attachments_of(disk.id).find(|own| own.worker == *worker) {
+                if let Some(own) = self.attachments_of(disk.id).find(|own| own.worker == *worker && own.vm().is_none())
+                {
                     let message = format!("disk {} is already {}", disk.name, self.describe_attachment(own));
                     return Err(Refusal::new(Class::Conflict, Reason::AlreadyAttached, message)
                         .hint(self.detach_hint(own, disk.name.as_str())));
                 }
                 self.refuse_attached(disk, *access)?;
-                self.refuse_full()?;
+                self.refuse_full(1)?;
                 let summary = format!(
                     "attach disk {} to host {} for {}",
                     disk.name,
@@ -67,8 +77,14 @@ impl State {
                 let (row, _) = self.known_disk(*disk)?;
                 let attachment = self.attachment_meant(*disk, *worker, *stopped)?;
                 let host = self.worker_label(attachment.worker);
-                let summary = format!("detach disk {} from host {host}", row.name);
-                Ok(plan(lock(*disk), summary, &[disk_label(row), format!("worker/{host}")]))
+                let objects = [disk_label(row), format!("worker/{host}")];
+                // The disk's lock may belong to a transaction that waits for the end of this run.
+                if let Some(run) = runs::run_of_attachment(self, attachment) {
+                    let vm = runs::vm_label(&run.name);
+                    let locks = vec![(Resource::Name(format!("worker/{}", attachment.worker)), Mode::Exclusive)];
+                    return Ok(plan(locks, format!("detach all disks of VM {vm} from host {host}"), &objects));
+                }
+                Ok(plan(lock(*disk), format!("detach disk {} from host {host}", row.name), &objects))
             }
         }
     }
@@ -90,6 +106,19 @@ impl State {
                 Err(Refusal::new(Class::Denied, Reason::NotAClient, message).hint("open a client session"))
             }
         }
+    }
+
+    /// Checks that the host may use the disk, whatever other attachments it has.
+    pub(crate) fn check_attach_to(
+        &self,
+        host: &Worker,
+        disk: &Disk,
+        domain: &Domain,
+        access: Access,
+    ) -> Result<(), Refusal> {
+        self.check_attachable(disk, domain, access)?;
+        self.check_host(host, domain)?;
+        refuse_read_only(host, disk, domain, access)
     }
 
     fn check_attachable(&self, disk: &Disk, domain: &Domain, access: Access) -> Result<(), Refusal> {
@@ -131,9 +160,10 @@ impl State {
         Ok(())
     }
 
-    fn refuse_full(&self) -> Result<(), Refusal> {
+    /// Refuses if the cluster has no room for `more` attachments.
+    pub(crate) fn refuse_full(&self, more: usize) -> Result<(), Refusal> {
         let most = self.meta.settings.attachments_max;
-        if (self.attachments.len() as u64) < most {
+        if (self.attachments.len() + more) as u64 <= most {
             return Ok(());
         }
         let message = format!("the limit of {most} attachments is reached");
@@ -148,8 +178,16 @@ impl State {
         stopped: bool,
     ) -> Result<&Attachment, Refusal> {
         let name = self.disks.get(&disk).map_or_else(|| disk.to_string(), |row| row.name.to_string());
-        let fitting: Vec<&Attachment> =
+        let mut fitting: Vec<&Attachment> =
             self.attachments_of(disk).filter(|at| worker.is_none_or(|worker| at.worker == worker)).collect();
+        if fitting.iter().any(|at| at.vm().is_none()) {
+            fitting.retain(|at| at.vm().is_none());
+        } else if let Some(first) = fitting.first().filter(|_| !stopped) {
+            return Err(refuse_detach_from_vm(self, first, &name));
+        } else if worker.is_some() {
+            // Several VMs on one host can read a disk. Each request ends one of them.
+            fitting.truncate(1);
+        }
         let attachment = match fitting[..] {
             [one] => one,
             [] => {

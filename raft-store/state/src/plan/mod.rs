@@ -1,8 +1,8 @@
 //! Decides which locks a transaction needs and whether the current catalog allows it. Planning runs when a request
 //! arrives and again just before its locks are granted.
 //!
-//! - `disks`, `snapshots`, `clones`, `attachments`, `domains`, `garbage`, `sanlock`, `settings`, `throttle`, `workers`:
-//!   plans by kind of request.
+//! - `disks`, `snapshots`, `clones`, `attachments`, `domains`, `garbage`, `sanlock`, `settings`, `throttle`, `vms`,
+//!   `workers`: plans by kind of request.
 //! - `sharing`, `attached_catalog`: checks for shared volumes and for the rows of an attached domain.
 //! - `snapshot_ids`: the volume of the snapshot that a request names.
 //! - `handback`: what a detach and an attach need so that oVirt can use the domain in between.
@@ -21,7 +21,7 @@ mod domains;
 pub(crate) mod flatten;
 mod garbage;
 pub mod handback;
-mod ovf_store;
+pub(crate) mod ovf_store;
 mod sanlock;
 pub(crate) mod scheduler;
 mod settings;
@@ -29,6 +29,7 @@ mod sharing;
 pub(crate) mod snapshot_ids;
 mod snapshots;
 pub(crate) mod throttle;
+mod vms;
 pub(crate) mod work_kind;
 mod workers;
 
@@ -136,6 +137,7 @@ impl State {
             Spec::Garbage(order) => self.plan_garbage(order),
             Spec::Domain(change) => self.plan_domain_change(change),
             Spec::Attachment(change) => self.plan_attachment(change),
+            Spec::Vm(change) => vms::plan_vm_change(self, change),
             Spec::ChangeSetting { key, value } => settings::plan_setting(self, key, *value),
             Spec::Worker(change) => self.plan_worker_change(change),
             Spec::Throttle(change) => throttle::plan_throttle(self, change),

@@ -2,6 +2,7 @@
 
 use crate::state::State;
 use crate::tables::attachments::AttachmentChange;
+use crate::tables::runs::VmChange;
 use crate::tables::txn::Spec;
 use sdm_proto::ovirt::DiskType;
 use sdm_proto::reason::Reason;
@@ -9,8 +10,9 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
 /// Refuses to give such a disk to a guest or to change it. An operator can delete it after marking it illegal.
-pub(super) fn refuse_use(state: &State, spec: &Spec) -> Result<(), Refusal> {
+pub(crate) fn refuse_use(state: &State, spec: &Spec) -> Result<(), Refusal> {
     let (Spec::Attachment(AttachmentChange::Attach { disk, .. })
+    | Spec::Vm(VmChange::Plug { disk, .. })
     | Spec::DeleteDisk { disk }
     | Spec::MoveDisk { disk, .. }
     | Spec::RenameDisk { disk, .. }

@@ -157,6 +157,7 @@ impl State {
             Spec::Domain(DomainChange::EnableSanlock { domain, .. }) => Shape::Step { domain: *domain, builds: false },
             Spec::Domain(_)
             | Spec::Attachment(_)
+            | Spec::Vm(_)
             | Spec::ChangeSetting { .. }
             | Spec::Worker(_)
             | Spec::Throttle(_)

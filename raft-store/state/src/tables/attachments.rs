@@ -9,10 +9,13 @@
 //! ```
 
 use crate::command::SessionRef;
+use crate::runs;
 use crate::state::State;
 use crate::tables::catalog::Disk;
+use crate::tables::catalog::Placement;
 use crate::tables::events::Kind;
 use crate::tables::locks::BLOCKERS_SHOWN;
+use crate::tables::runs::Uuid;
 use crate::tables::workers::Worker;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
@@ -55,6 +58,8 @@ pub enum AttachmentOwner {
     },
     /// No lease: the attachment lasts until it is detached.
     Durable,
+    /// A running VM: the attachment lasts until the VM leaves the host or the disk is unplugged.
+    Run { vm: Uuid },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,7 +100,7 @@ pub struct Attachment {
     pub why: String,
     /// Who asked, for display.
     pub by: String,
-    /// The transaction that granted it.
+    /// The transaction that granted it. Nil if the start of a VM did.
     pub txn: TxnId,
 }
 
@@ -105,7 +110,16 @@ impl Attachment {
     pub fn session(&self) -> Option<u64> {
         match self.owner {
             AttachmentOwner::Session { id, .. } => Some(id),
-            AttachmentOwner::Durable => None,
+            AttachmentOwner::Durable | AttachmentOwner::Run { .. } => None,
+        }
+    }
+
+    /// The VM whose run owns the attachment, if any.
+    #[must_use]
+    pub fn vm(&self) -> Option<Uuid> {
+        match self.owner {
+            AttachmentOwner::Run { vm } => Some(vm),
+            AttachmentOwner::Session { .. } | AttachmentOwner::Durable => None,
         }
     }
 
@@ -173,7 +187,7 @@ impl State {
         self.emit_attachment_event(&attachment);
         self.unindex_attachment(attachment.token);
         if let Some(domain) = self.domain_of_attached(attachment.disk) {
-            self.index.attachments_in.insert((domain, attachment.token));
+            self.index_attachment_in(domain, attachment.token);
         }
         let (token, index) = (attachment.token, &mut self.index);
         index.attachments_by_disk.insert((attachment.disk, token));
@@ -205,9 +219,8 @@ impl State {
 
     pub(crate) fn unindex_attachment(&mut self, token: Token) {
         let Some(old) = self.attachments.get(&token) else { return };
-        let domain = self.domain_of_attached(old.disk);
         let index = &mut self.index;
-        if let Some(domain) = domain {
+        if let Some(domain) = index.attachment_domains.remove(&token) {
             index.attachments_in.remove(&(domain, token));
         }
         index.attachments_by_disk.remove(&(old.disk, token));
@@ -216,6 +229,20 @@ impl State {
         if let AttachmentOwner::Session { id, nonce } = &old.owner {
             index.attachments_by_session.remove(&(*id, token));
             index.unfenced_by_nonce.remove(&(nonce.clone(), token));
+        }
+    }
+
+    fn index_attachment_in(&mut self, domain: DomainId, token: Token) {
+        if let Some(old) = self.index.attachment_domains.insert(token, domain) {
+            self.index.attachments_in.remove(&(old, token));
+        }
+        self.index.attachments_in.insert((domain, token));
+    }
+
+    /// Indexes a disk's attachments under the domain of its new placement.
+    pub(crate) fn reindex_attachments(&mut self, placement: &Placement) {
+        for token in self.attachments_of(placement.disk).map(|row| row.token).collect::<Vec<_>>() {
+            self.index_attachment_in(placement.domain, token);
         }
     }
 
@@ -236,7 +263,8 @@ impl State {
             return;
         }
         let text = self.describe_attachment(attachment);
-        self.emit_event(Kind::Attached, self.disk_object(attachment.disk), Some(attachment.txn), text);
+        let txn = Some(attachment.txn).filter(|txn| *txn != TxnId::default());
+        self.emit_event(Kind::Attached, self.disk_object(attachment.disk), txn, text);
     }
 
     pub(crate) fn disk_object(&self, disk: DiskId) -> String {
@@ -248,6 +276,9 @@ impl State {
         let in_the_way = |at: &&Attachment| wanted == Access::Write || at.access == Access::Write;
         let mut found = self.attachments_of(disk.id).filter(in_the_way).peekable();
         let Some(first) = found.peek() else { return Ok(()) };
+        if let Some(run) = runs::run_of_attachment(self, first) {
+            runs::refuse_migrating(self, run)?;
+        }
         let message = format!("disk {} is {}", disk.name, self.describe_attachment(first));
         let hint = self.detach_hint(first, disk.name.as_str());
         let mut refusal = Refusal::new(Class::Precondition, Reason::Attached, message).hint(hint);
@@ -265,6 +296,9 @@ impl State {
         let whose = match &attachment.owner {
             AttachmentOwner::Session { id, .. } => format!("for session {id}"),
             AttachmentOwner::Durable => "persistent".to_owned(),
+            AttachmentOwner::Run { vm } => {
+                format!("for VM {}", self.runs.get(vm).map_or_else(|| vm.to_string(), |run| runs::vm_label(&run.name)))
+            }
         };
         let why = if attachment.why.is_empty() { String::new() } else { format!(", reason: {}", attachment.why) };
         let by = if attachment.by.is_empty() { String::new() } else { format!(", by {}", attachment.by) };
@@ -279,6 +313,9 @@ impl State {
     /// Returns the hint for ending an attachment. Callers split it: "condition: command; condition: command".
     #[must_use]
     pub fn detach_hint(&self, attachment: &Attachment, disk: &str) -> String {
+        if let Some(run) = runs::run_of_attachment(self, attachment) {
+            return runs::detach_hint(self, run, disk);
+        }
         let host = self.host_to_name(attachment.worker);
         let detach = format!("sdm disk detach {disk} --host {host}");
         let looked = format!("{detach} --stopped --reason TEXT");
@@ -304,7 +341,7 @@ impl State {
     }
 
     /// Returns the worker's name, or its id if the name is ambiguous, as after a host was reinstalled.
-    fn host_to_name(&self, id: WorkerId) -> String {
+    pub(crate) fn host_to_name(&self, id: WorkerId) -> String {
         let name = self.worker_label(id);
         let is_namesake = |other: &Worker| other.identity.id != id && other.identity.name.as_str() == name;
         let is_ambiguous = self.workers.values().any(is_namesake);

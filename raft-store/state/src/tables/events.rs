@@ -90,10 +90,16 @@ pub enum Kind {
     TokenMade,
     /// A join token was revoked.
     TokenRevoked,
+    /// A VM's run began.
+    VmStarted,
+    /// A migration began or ended.
+    VmChanged,
+    /// A VM's run ended.
+    VmEnded,
 }
 
 impl Kind {
-    pub const ALL: [Self; 32] = [
+    pub const ALL: [Self; 35] = [
         Self::TxnBegun,
         Self::TxnFinished,
         Self::AttemptAssigned,
@@ -126,6 +132,9 @@ impl Kind {
         Self::CertificateRevoked,
         Self::TokenMade,
         Self::TokenRevoked,
+        Self::VmStarted,
+        Self::VmChanged,
+        Self::VmEnded,
     ];
 
     /// The user-visible name, in the form `noun-verb`.
@@ -164,6 +173,9 @@ impl Kind {
             Self::CertificateRevoked => "cert-revoked",
             Self::TokenMade => "token-made",
             Self::TokenRevoked => "token-revoked",
+            Self::VmStarted => "vm-started",
+            Self::VmChanged => "vm-changed",
+            Self::VmEnded => "vm-ended",
         }
     }
 }

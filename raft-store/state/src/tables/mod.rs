@@ -1,6 +1,6 @@
 //! The row types of the replicated state, and the hashed `table` that stores them.
 //!
-//! - Storage: `catalog`, `labels`, `attachments`, `projections`, `domain_catalog`, `forgotten_domains`, `restore`.
+//! - Storage: `catalog`, `labels`, `attachments`, `runs`, `projections`, `domain_catalog`, `forgotten_domains`, `restore`.
 //! - Operations: `txn`, `jobs`, `throttle`, `work`, `locks`, `leases`, `sessions`, `events`.
 //! - Garbage collection: `garbage`, `gc_plans`, `audits`.
 //! - Cluster: `members`, `workers`, `certificates`, `settings`, `setting_keys`, `state_hashes`.
@@ -21,6 +21,7 @@ pub mod locks;
 pub mod members;
 pub mod projections;
 pub mod restore;
+pub mod runs;
 pub mod sessions;
 pub mod setting_keys;
 pub mod settings;

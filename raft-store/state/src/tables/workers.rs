@@ -56,6 +56,9 @@ pub struct Worker {
     /// Set if its process is of a release that cannot pause or limit jobs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ignores_limits: bool,
+    /// Set if its process keeps stable paths and drives libvirt.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub runs_vms: bool,
     /// Its host id in every sanlock lockspace; 0 until the cluster has one.
     #[serde(default, skip_serializing_if = "crate::state::is_zero")]
     pub host_id: u32,

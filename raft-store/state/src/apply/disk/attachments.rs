@@ -1,6 +1,7 @@
 //! Attaches and detaches disks, and handles attachments whose session ends or resumes.
 
 use crate::apply::ApplyContext;
+use crate::apply::vm::runs::end_side;
 use crate::command::SessionRef;
 use crate::state::State;
 use crate::tables::attachments::Access;
@@ -8,6 +9,7 @@ use crate::tables::attachments::Attachment;
 use crate::tables::attachments::AttachmentChange;
 use crate::tables::attachments::AttachmentOwner;
 use crate::tables::attachments::AttachmentState;
+use crate::tables::runs::forget_saves;
 use crate::tables::sessions::Session;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
@@ -29,7 +31,7 @@ impl State {
             AttachmentChange::Attach { disk, worker, access, session } => {
                 self.attach(turn, &txn, *disk, (*worker, *access, *session))
             }
-            AttachmentChange::Detach { disk, worker, stopped } => self.detach(*disk, *worker, *stopped),
+            AttachmentChange::Detach { disk, worker, stopped } => self.detach(turn, *disk, *worker, *stopped),
         };
         let phase = match outcome {
             Ok(outcome) => Phase::Committed(outcome),
@@ -55,10 +57,9 @@ impl State {
             }
             None => AttachmentOwner::Durable,
         };
-        let (row, domain) = self.known_disk(disk)?;
-        let (leaf, domain) = (row.volumes.last().copied(), domain.id);
+        let domain = Some(self.known_disk(disk)?.1.id);
         let token = turn.next_token(self);
-        self.put_attachment(Attachment {
+        self.grant_attachment(Attachment {
             token,
             disk,
             worker,
@@ -70,19 +71,35 @@ impl State {
             by: txn.initiator.clone(),
             txn: txn.id,
         });
-        // Guest writes invalidate the recorded hash.
-        let leaf = leaf.filter(|_| access == Access::Write).and_then(|id| self.volumes.get(&id)).cloned();
-        if let Some(volume) = leaf.filter(|volume| volume.has_checksum()) {
-            self.put_volume(volume.without_checksums());
-        }
-        let domain = Some(domain);
         Ok(Outcome { disk: Some(disk), domain, attachment: Some(token), worker: Some(worker), ..Outcome::default() })
     }
 
-    fn detach(&mut self, disk: DiskId, worker: Option<WorkerId>, stopped: bool) -> Result<Outcome, Refusal> {
+    /// Stores a new attachment. Guest writes invalidate the leaf's recorded hash, and the saved memory of other VMs.
+    pub(in crate::apply) fn grant_attachment(&mut self, attachment: Attachment) {
+        let (disk, access) = (attachment.disk, attachment.access);
+        self.put_attachment(attachment);
+        if access == Access::Read {
+            return;
+        }
+        forget_saves(self, disk);
+        if let Some(leaf) = self.chain(disk).last().filter(|leaf| leaf.has_checksum()).cloned() {
+            self.put_volume(leaf.without_checksums());
+        }
+    }
+
+    fn detach(
+        &mut self,
+        turn: &mut ApplyContext,
+        disk: DiskId,
+        worker: Option<WorkerId>,
+        stopped: bool,
+    ) -> Result<Outcome, Refusal> {
         let attachment = self.attachment_meant(disk, worker, stopped)?;
         let (token, worker) = (attachment.token, attachment.worker);
-        self.remove_attachment(token);
+        match attachment.vm() {
+            Some(vm) => end_side(self, turn, vm, worker, "an operator verified that it has stopped"),
+            None => self.remove_attachment(token),
+        }
         Ok(Outcome { disk: Some(disk), attachment: Some(token), worker: Some(worker), ..Outcome::default() })
     }
 

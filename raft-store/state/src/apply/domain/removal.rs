@@ -2,6 +2,7 @@
 //! tokens and ids are never reused, and its attempts end.
 
 use crate::apply::ApplyContext;
+use crate::apply::vm;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Domain;
@@ -125,9 +126,12 @@ impl State {
             let Some(disk) = self.disks_in_from(domain, DiskId::default()).next().cloned() else { break };
             taken = taken.saturating_add(disk.volumes.len()).saturating_add(2);
             disks += 1;
-            let attached: Vec<Token> = self.attachments_of(disk.id).map(|row| row.token).collect();
-            for token in attached {
-                self.remove_attachment(token);
+            let attached: Vec<_> = self.attachments_of(disk.id).map(|row| (row.token, row.vm())).collect();
+            for (token, vm) in attached {
+                match vm {
+                    Some(vm) => vm::runs::remove_disk(self, vm, disk.id),
+                    None => self.remove_attachment(token),
+                }
             }
             self.remove_projection(disk.placement);
             self.remove_disk(disk.id);

@@ -2,6 +2,7 @@
 //! closes its attempts, so that the work is reassigned.
 
 use crate::apply::ApplyContext;
+use crate::apply::vm::fencing::record_leases;
 use crate::command::AcquireLocks;
 use crate::command::OpenSession;
 use crate::command::SessionOwner;
@@ -196,6 +197,7 @@ impl State {
         worker.since_ms = self.meta.clock_ms;
         worker.domains.clear();
         worker.lockspaces = LockspaceReports::default();
+        record_leases(self, id);
         self.put_worker(worker);
         turn.workers_changed = true;
         let attempts: Vec<_> = self.attempts_of(id).collect();
@@ -330,7 +332,7 @@ impl State {
 
     /// The stored reply to a repeated request. A session numbers its requests and sends each only after the previous
     /// reply.
-    fn repeated(&self, session: SessionRef, sequence: u64) -> Result<Option<Reply>, Refusal> {
+    pub(in crate::apply) fn repeated(&self, session: SessionRef, sequence: u64) -> Result<Option<Reply>, Refusal> {
         let live = self.live_session(session)?;
         if sequence == live.last_sequence {
             return Ok(live.last_reply.clone());
@@ -345,7 +347,7 @@ impl State {
         Ok(None)
     }
 
-    fn remember(&mut self, session: SessionRef, sequence: u64, reply: &Reply) {
+    pub(in crate::apply) fn remember(&mut self, session: SessionRef, sequence: u64, reply: &Reply) {
         if let Some(mut live) = self.sessions.get(&session.id).cloned() {
             live.last_sequence = sequence;
             live.last_reply = Some(reply.clone());

@@ -10,7 +10,9 @@
 //! ```
 
 use crate::apply::ApplyContext;
+use crate::apply::vm::fencing::fence_host;
 use crate::leases::fencing_prefix;
+use crate::runs::runs_at;
 use crate::state::State;
 use crate::tables::txn::Fencing;
 use crate::tables::txn::Preparation;
@@ -166,6 +168,7 @@ impl State {
         let why = match (writes, attached) {
             (Some(txn), _) => format!("transaction {txn} wrote in place on the old machine"),
             (None, Some(attachment)) => format!("the old machine still has attachment {}", attachment.token),
+            (None, None) if runs_at(self, id).next().is_some() => "the old machine still runs a VM".to_owned(),
             (None, None) => return Ok(()),
         };
         let name = &old.identity.name;
@@ -204,7 +207,7 @@ impl State {
         }
     }
 
-    /// Fences a worker: reassigns or ends its in-place work and releases its unfenced attachments.
+    /// Fences a worker: reassigns or ends its in-place work, and ends its unfenced attachments and its runs.
     pub(crate) fn fence(&mut self, turn: &mut ApplyContext, worker: WorkerId, evidence: &str) {
         for owner in self.in_place_at(worker) {
             self.fence_attempt(turn, owner, evidence);
@@ -212,6 +215,7 @@ impl State {
         self.release_pinned(turn, worker, evidence);
         self.settle_late_writer(turn, worker);
         self.free_unfenced_attachments(worker);
+        fence_host(self, turn, worker, evidence);
     }
 
     /// Closes an attempt that can no longer write.

@@ -69,7 +69,7 @@ fn follow_generation(state: &mut State, worker: &Worker) {
 }
 
 /// Describes the report that proves that the lease's host can no longer write, if there is one.
-fn evidence(state: &State, worker: WorkerId, lease: Lease) -> Option<String> {
+pub(in crate::apply) fn evidence(state: &State, worker: WorkerId, lease: Lease) -> Option<String> {
     let host = lease.host;
     let mut views =
         leases::views(state, lease).filter(|_| host.watchdog || failpoint::skips("plant.fence-without-watchdog"));

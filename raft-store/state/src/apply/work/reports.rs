@@ -74,7 +74,7 @@ fn may_have_unsynced_writes(report: &Report) -> bool {
 }
 
 impl State {
-    pub(super) fn worker_of(&self, session: SessionRef) -> Result<WorkerId, Refusal> {
+    pub(in crate::apply) fn worker_of(&self, session: SessionRef) -> Result<WorkerId, Refusal> {
         match self.live_session(session)?.holder {
             Holder::Worker(worker) => Ok(worker),
             Holder::Client(_) => {

@@ -3,6 +3,7 @@
 use crate::apply::ApplyContext;
 use crate::apply::domain::sanlock::give_host_ids;
 use crate::apply::work::lease_fencing::require_leases_of;
+use crate::runs::runs_at;
 use crate::state::State;
 use crate::tables::events::Kind;
 use crate::tables::leases::LockspaceReports;
@@ -98,6 +99,7 @@ impl State {
             confirmed_down: known.and_then(|worker| worker.confirmed_down.clone()),
             limit: known.and_then(|worker| worker.limit),
             ignores_limits: false,
+            runs_vms: false,
             // The sanlock daemon of its previous machine may still use the old id.
             host_id: known.filter(|_| same_machine.is_some()).map_or(0, |worker| worker.host_id),
             lockspaces: LockspaceReports::default(),
@@ -120,6 +122,7 @@ impl State {
         let id = worker.identity.id;
         self.attempts_of(id).next().is_some()
             || self.attachments_at(id).next().is_some()
+            || runs_at(self, id).next().is_some()
             || self.txns_pinned_to(id).next().is_some()
             || !self.late_at(id).is_empty()
     }

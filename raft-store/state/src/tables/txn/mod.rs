@@ -17,6 +17,7 @@ use crate::tables::catalog::Format;
 use crate::tables::domain_catalog::Handover;
 use crate::tables::labels::LabelChange;
 use crate::tables::labels::Labels;
+use crate::tables::runs::VmChange;
 use crate::tables::throttle::Rate;
 use crate::tables::throttle::ThrottleChange;
 use crate::tables::txn::domain_spec::DomainChange;
@@ -213,6 +214,8 @@ pub enum Spec {
     Domain(DomainChange),
     /// A change of a disk's attachments.
     Attachment(AttachmentChange),
+    /// Stops a VM, or plugs or unplugs a disk.
+    Vm(VmChange),
     /// A change of a worker's status.
     Worker(WorkerChange),
     /// Changes a cluster setting.
@@ -234,7 +237,7 @@ pub enum Spec {
 
 impl Spec {
     /// All user-visible transaction kinds.
-    pub const KINDS: [&str; 51] = [
+    pub const KINDS: [&str; 54] = [
         "domain-create",
         "domain-maintenance",
         "domain-activate",
@@ -261,6 +264,9 @@ impl Spec {
         "disk-flatten",
         "disk-attach",
         "disk-detach",
+        "vm-stop",
+        "vm-attach",
+        "vm-detach",
         "template-make",
         "snapshot-create",
         "snapshot-delete",
@@ -315,6 +321,7 @@ impl Spec {
             Self::RepairProjection { .. } => "projection-repair",
             Self::Domain(change) => change.kind(),
             Self::Attachment(change) => change.kind(),
+            Self::Vm(change) => change.kind(),
             Self::Worker(change) => change.kind(),
             Self::ChangeSetting { .. } => "setting-change",
             Self::Garbage(order) => order.kind(),

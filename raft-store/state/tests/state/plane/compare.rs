@@ -111,7 +111,7 @@ impl Book {
                     sdm_state::tables::attachments::AttachmentOwner::Session { id, nonce } => {
                         Some((*id, nonce.clone()))
                     }
-                    sdm_state::tables::attachments::AttachmentOwner::Durable => None,
+                    _ => None,
                 },
                 unfenced: at.is_unfenced(),
             })

@@ -1,0 +1,63 @@
+//! Ends the sides of a fenced host, so that their VMs can start elsewhere. A lost session alone ends nothing.
+
+use super::runs::end_side;
+use crate::apply::ApplyContext;
+use crate::apply::work::lease_fencing;
+use crate::leases;
+use crate::runs;
+use crate::runs::fencing::covering_leases;
+use crate::runs::fencing::leased_domains;
+use crate::state::State;
+use crate::tables::catalog::Placement;
+use crate::tables::events::Kind;
+use crate::tables::runs::Run;
+use crate::tables::runs::RunSide;
+use crate::tables::runs::Uuid;
+use crate::tables::runs::put_run;
+use sdm_proto::ids::WorkerId;
+
+/// Ends all sides of a host that was rebooted or confirmed down.
+pub(crate) fn fence_host(state: &mut State, turn: &mut ApplyContext, worker: WorkerId, evidence: &str) {
+    for vm in runs::runs_at(state, worker).map(|(run, _)| run.id).collect::<Vec<_>>() {
+        end_side(state, turn, vm, worker, evidence);
+    }
+}
+
+/// Records a host's place in the lockspaces of its VMs' leases, before its worker is lost and its reports are dropped.
+pub(crate) fn record_leases(state: &mut State, id: WorkerId) {
+    let Some(worker) = state.workers.get(&id).cloned() else { return };
+    let leased = runs::runs_at(state, id).filter(|(_, side)| !side.leased.is_empty());
+    for mut run in leased.map(|(run, _)| run.clone()).collect::<Vec<_>>() {
+        for side in run.sides.iter_mut().filter(|side| side.worker == id) {
+            // A worker that has just restarted has not reported yet, so the earlier record still applies.
+            let earlier = |domain| side.leases.get(&domain).copied().filter(|_| worker.lockspaces.is_unset());
+            let host = |domain| Some((domain, worker.joined(domain).or_else(|| earlier(domain))?));
+            side.leases = leased_domains(state, side).into_iter().filter_map(host).collect();
+        }
+        put_run(state, run);
+    }
+}
+
+/// Records that QEMU holds no lease for a disk that has moved to a domain without SANLock.
+pub(crate) fn follow_placement(state: &mut State, placement: &Placement) {
+    let leased = runs::run_of_disk(state, placement.disk).filter(|run| run.is_leased(placement.disk));
+    let Some(mut run) = leased.filter(|_| leases::enabled(state, placement.domain).is_none()).cloned() else { return };
+    for side in &mut run.sides {
+        side.leased.remove(&placement.disk);
+    }
+    put_run(state, run);
+}
+
+/// Ends the sides whose host sanlock shows to be gone from the lockspaces of all their leases.
+pub(in crate::apply) fn fence_gone_sides(state: &mut State, turn: &mut ApplyContext) {
+    let proven = |(run, side): (&Run, &RunSide)| {
+        let leases = covering_leases(state, run, side)?;
+        let evidence = leases.into_iter().map(|lease| lease_fencing::evidence(state, side.worker, lease));
+        Some((run.id, side.worker, evidence.collect::<Option<Vec<String>>>()?.pop()?))
+    };
+    let gone: Vec<(Uuid, WorkerId, String)> = runs::lost_sides(state).filter_map(proven).collect();
+    for (vm, worker, evidence) in gone {
+        state.emit_event(Kind::WorkerFenced, format!("worker/{}", state.worker_label(worker)), None, evidence.clone());
+        end_side(state, turn, vm, worker, &evidence);
+    }
+}

@@ -1,0 +1,185 @@
+//! Begins and ends runs, and keeps their attachments in step with them.
+
+use crate::apply::ApplyContext;
+use crate::command::SessionRef;
+use crate::leases;
+use crate::reply::Reply;
+use crate::runs;
+use crate::state::State;
+use crate::tables::attachments::Access;
+use crate::tables::attachments::Attachment;
+use crate::tables::attachments::AttachmentOwner;
+use crate::tables::attachments::AttachmentState;
+use crate::tables::events::Kind;
+use crate::tables::runs::BeginKind;
+use crate::tables::runs::BeginRun;
+use crate::tables::runs::EndRun;
+use crate::tables::runs::Run;
+use crate::tables::runs::RunDisk;
+use crate::tables::runs::RunRequest;
+use crate::tables::runs::RunSide;
+use crate::tables::runs::SavedDisk;
+use crate::tables::runs::Uuid;
+use crate::tables::runs::put_run;
+use crate::tables::runs::remove_run;
+use crate::tables::txn::Txn;
+use crate::tables::workers::Worker;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::WorkerId;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::token::Token;
+use std::collections::BTreeMap;
+
+pub(in crate::apply) fn report_vm_host(state: &mut State, session: SessionRef) -> Result<Reply, Refusal> {
+    let id = state.worker_of(session)?;
+    if let Some(worker) = state.workers.get(&id).cloned() {
+        state.put_worker(Worker { runs_vms: true, ..worker });
+    }
+    Ok(Reply::Done)
+}
+
+pub(in crate::apply) fn request(
+    state: &mut State,
+    turn: &mut ApplyContext,
+    (session, sequence): (SessionRef, u64),
+    request: &RunRequest,
+) -> Result<Reply, Refusal> {
+    let worker = state.worker_of(session)?;
+    match request {
+        // A token is used once, so an end needs no sequence number.
+        RunRequest::End(request) => end(state, turn, worker, request),
+        // A late copy of a begin must not replace the side of a later one.
+        RunRequest::Begin(request) => {
+            if let Some(reply) = state.repeated(session, sequence)? {
+                return Ok(reply);
+            }
+            let reply = begin(state, turn, worker, request).map_or_else(Reply::Refused, Reply::Run);
+            state.remember(session, sequence, &reply);
+            Ok(reply)
+        }
+    }
+}
+
+fn begin(state: &mut State, turn: &mut ApplyContext, worker: WorkerId, begin: &BeginRun) -> Result<Token, Refusal> {
+    let disks: BTreeMap<DiskId, Access> = begin.disks.iter().map(|used| (used.disk, used.access)).collect();
+    let known = state.runs.get(&begin.vm).filter(|run| begin.kind == BeginKind::Found && run.disks == disks);
+    if let Some(side) = known.and_then(|run| run.side_at(worker)) {
+        return Ok(side.token);
+    }
+    runs::check_begin(state, worker, begin)?;
+    let boot_id = state.known_worker(worker)?.identity.boot_id.clone();
+    end_side(state, turn, begin.vm, worker, "libvirt has a new instance of it");
+    let is_leased =
+        |used: &&RunDisk| used.leased && used.access == Access::Write && leases::enabled(state, used.domain).is_some();
+    let leased = begin.disks.iter().filter(is_leased).map(|used| used.disk).collect();
+    let token = turn.next_token(state);
+    let new =
+        || Run { id: begin.vm, name: begin.name.clone(), since_ms: state.meta.clock_ms, disks, sides: Vec::new() };
+    let mut run = state.runs.get(&begin.vm).cloned().unwrap_or_else(new);
+    run.sides.push(RunSide { token, worker, boot_id, leased, leases: BTreeMap::new() });
+    put_run(state, run.clone());
+    let host = state.worker_label(worker);
+    let (kind, text) = match begin.kind {
+        BeginKind::Start => (Kind::VmStarted, format!("starts on host {host}")),
+        BeginKind::Restore => (Kind::VmStarted, format!("resumes from saved memory on host {host}")),
+        BeginKind::Found => (Kind::VmStarted, format!("was found running on host {host}")),
+        BeginKind::Incoming => {
+            (Kind::VmChanged, format!("migrates from host {} to host {host}", state.worker_label(run.worker())))
+        }
+    };
+    state.emit_event(kind, runs::vm_object(state, &run), None, text);
+    for used in &begin.disks {
+        state.saved_disks.remove(&(used.disk, run.id));
+        attach(state, turn, (run.id, worker), used.disk, used.access, None);
+    }
+    Ok(token)
+}
+
+/// Gives one side its attachment of a disk. `txn` is the transaction that plugs the disk, if any.
+pub(super) fn attach(
+    state: &mut State,
+    turn: &mut ApplyContext,
+    (vm, worker): (Uuid, WorkerId),
+    disk: DiskId,
+    access: Access,
+    txn: Option<&Txn>,
+) {
+    state.grant_attachment(Attachment {
+        token: turn.next_token(state),
+        disk,
+        worker,
+        access,
+        owner: AttachmentOwner::Run { vm },
+        state: AttachmentState::Attached,
+        since_ms: state.meta.clock_ms,
+        why: txn.map(|txn| txn.reason.clone()).unwrap_or_default(),
+        by: txn.map(|txn| txn.initiator.clone()).unwrap_or_default(),
+        txn: txn.map(|txn| txn.id).unwrap_or_default(),
+    });
+}
+
+fn end(state: &mut State, turn: &mut ApplyContext, worker: WorkerId, end: &EndRun) -> Result<Reply, Refusal> {
+    let own = runs::runs_at(state, worker).find(|(_, side)| side.token == end.token);
+    let Some(run) = own.map(|(run, _)| run.clone()) else { return Ok(Reply::Done) };
+    // During a migration, the other host's QEMU may hold the locks.
+    if !end.locks_free && !run.is_migrating() {
+        let (vm, host) = (runs::vm_label(&run.name), state.worker_label(worker));
+        let message = format!("libvirt on host {host} no longer runs VM {vm}, but a process still locks its disks");
+        return Err(Refusal::new(Class::Precondition, Reason::VolumeInUse, message)
+            .hint("find the process with lslocks, and end it"));
+    }
+    if end.saved && !run.is_migrating() {
+        record_save(state, &run);
+    }
+    end_side(state, turn, run.id, worker, if end.saved { "its memory was saved" } else { "it no longer runs there" });
+    Ok(Reply::Done)
+}
+
+fn record_save(state: &mut State, run: &Run) {
+    for id in run.disks.keys() {
+        let Some(disk) = state.disks.get(id).filter(|disk| !disk.template) else { continue };
+        let saved = SavedDisk { disk: *id, vm: run.id, placement: disk.placement, index: state.meta.applied_index };
+        // A VM that is never restored leaves its rows behind, so the oldest one makes room.
+        if state.saved_disks.len() as u64 >= state.meta.settings.attachments_max
+            && let Some(oldest) = state.saved_disks.values().min_by_key(|row| row.index).copied()
+        {
+            state.saved_disks.remove(&(oldest.disk, oldest.vm));
+        }
+        state.saved_disks.put((saved.disk, saved.vm), saved);
+    }
+}
+
+/// Removes a host's side with its attachments. The run ends with its last side.
+pub(crate) fn end_side(state: &mut State, _turn: &mut ApplyContext, vm: Uuid, worker: WorkerId, why: &str) {
+    let Some(mut run) = state.runs.get(&vm).filter(|run| run.side_at(worker).is_some()).cloned() else { return };
+    let (object, host) = (runs::vm_object(state, &run), state.worker_label(worker));
+    let own = state.attachments_at(worker).filter(|attachment| attachment.vm() == Some(vm));
+    for token in own.map(|attachment| attachment.token).collect::<Vec<_>>() {
+        state.remove_attachment(token);
+    }
+    run.sides.retain(|side| side.worker != worker);
+    if run.sides.is_empty() {
+        remove_run(state, vm);
+        state.emit_event(Kind::VmEnded, object, None, format!("ended on host {host}: {why}"));
+    } else {
+        let text = format!("left host {host}: {why}; host {} has its disks", state.worker_label(run.worker()));
+        put_run(state, run);
+        state.emit_event(Kind::VmChanged, object, None, text);
+    }
+}
+
+/// Takes a disk from a run, with its attachments.
+pub(crate) fn remove_disk(state: &mut State, vm: Uuid, disk: DiskId) {
+    let Some(mut run) = state.runs.get(&vm).cloned() else { return };
+    let own = state.attachments_of(disk).filter(|attachment| attachment.vm() == Some(vm));
+    for token in own.map(|attachment| attachment.token).collect::<Vec<_>>() {
+        state.remove_attachment(token);
+    }
+    run.disks.remove(&disk);
+    for side in &mut run.sides {
+        side.leased.remove(&disk);
+    }
+    put_run(state, run);
+}

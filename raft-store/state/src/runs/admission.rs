@@ -1,0 +1,251 @@
+//! Decides whether a run may begin: with all of its disks, or not at all.
+
+use super::disks_lock;
+use super::lost_hint;
+use super::refuse_migrating;
+use super::run_of_attachment;
+use super::runs_at;
+use super::stop_lock;
+use super::vm_label;
+use super::vm_word;
+use crate::plan::ovf_store;
+use crate::state::State;
+use crate::tables::attachments::Access;
+use crate::tables::attachments::Attachment;
+use crate::tables::attachments::AttachmentChange;
+use crate::tables::catalog::Disk;
+use crate::tables::catalog::Domain;
+use crate::tables::locks::BLOCKERS_SHOWN;
+use crate::tables::locks::LockSet;
+use crate::tables::locks::Mode;
+use crate::tables::locks::Owner;
+use crate::tables::locks::Resource;
+use crate::tables::runs::BeginKind;
+use crate::tables::runs::BeginRun;
+use crate::tables::runs::HOST_RUN_DISKS_MAX;
+use crate::tables::runs::RUN_DISKS_MAX;
+use crate::tables::runs::Run;
+use crate::tables::runs::RunDisk;
+use crate::tables::runs::Uuid;
+use crate::tables::runs::VM_NAME_BYTES_MAX;
+use crate::tables::txn::Spec;
+use crate::tables::workers::Worker;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::WorkerId;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::text::quoted;
+use std::collections::BTreeSet;
+
+/// Checks that the VM may begin to run on this host now.
+///
+/// # Errors
+/// LOCKED if the same request may succeed once a transaction has ended. Any other refusal needs an operator.
+pub fn check_begin(state: &State, worker: WorkerId, begin: &BeginRun) -> Result<(), Refusal> {
+    check_definition(begin)?;
+    // A VM that runs already needs its disks protected, whatever would have kept it from starting.
+    if begin.kind != BeginKind::Found {
+        state.refuse_suspended()?;
+    }
+    let host = state.known_worker(worker)?;
+    check_sides(state, worker, begin)?;
+    for used in &begin.disks {
+        let (disk, _) = state.known_disk(used.disk)?;
+        refuse_other_users(state, begin.vm, disk, used.access)?;
+    }
+    // An open transaction may change the chain, so it comes before the comparison.
+    refuse_locked(state, begin)?;
+    for used in &begin.disks {
+        let (disk, domain) = state.known_disk(used.disk)?;
+        check_chain(state, disk, domain, used)?;
+        if begin.kind != BeginKind::Found {
+            check_usable(state, host, disk, domain, used.access)?;
+        }
+        if begin.kind == BeginKind::Restore {
+            check_saved(state, begin, disk)?;
+        }
+    }
+    let replaced = state.runs.get(&begin.vm).filter(|run| run.side_at(worker).is_some());
+    check_room(state, host, begin.disks.len().saturating_sub(replaced.map_or(0, |run| run.disks.len())))
+}
+
+fn check_definition(begin: &BeginRun) -> Result<(), Refusal> {
+    let bad =
+        |message: String, hint: &str| Err(Refusal::new(Class::Invalid, Reason::BadVmDefinition, message).hint(hint));
+    if begin.name.is_empty() || begin.name.len() > VM_NAME_BYTES_MAX {
+        let message = format!("the VM's name must have 1 to {VM_NAME_BYTES_MAX} bytes: {}", quoted(&begin.name));
+        return bad(message, "rename the VM");
+    }
+    let (vm, count) = (vm_label(&begin.name), begin.disks.len());
+    if count == 0 || count > RUN_DISKS_MAX {
+        let message = format!("VM {vm} has {count} disks of this cluster, but it must have 1 to {RUN_DISKS_MAX}");
+        return bad(message, "change the VM's definition");
+    }
+    let mut seen = BTreeSet::new();
+    match begin.disks.iter().find(|used| !seen.insert(used.disk)) {
+        Some(used) => bad(format!("VM {vm} has disk {} twice", used.disk), "remove one of the two disk elements"),
+        None => Ok(()),
+    }
+}
+
+/// Compares the request with the VM's sides on other hosts. A side on this host is replaced, because libvirt never runs
+/// a UUID twice.
+fn check_sides(state: &State, worker: WorkerId, begin: &BeginRun) -> Result<(), Refusal> {
+    let vm = vm_label(&begin.name);
+    let run = state.runs.get(&begin.vm).filter(|run| run.sides.iter().any(|side| side.worker != worker));
+    match (run, begin.kind) {
+        (None, BeginKind::Incoming) => {
+            let message =
+                format!("VM {vm} cannot migrate here: the cluster does not know that it runs on another host");
+            Err(Refusal::new(Class::Precondition, Reason::VmNotRunning, message)
+                .hint("start the source host's worker with --vms, and retry when `sdm vm list` shows the VM"))
+        }
+        (None, _) => Ok(()),
+        (Some(run), BeginKind::Incoming) => {
+            if run.side_at(worker).is_none() {
+                refuse_migrating(state, run)?;
+            }
+            let is_same = |used: &RunDisk| run.disks.get(&used.disk) == Some(&used.access);
+            if run.disks.len() == begin.disks.len() && begin.disks.iter().all(is_same) {
+                return Ok(());
+            }
+            let message = format!("VM {vm} cannot migrate here: it has other disks on the source host");
+            Err(Refusal::new(Class::Precondition, Reason::StaleDefinition, message).hint(format!(
+                "migrate it without changing its disks; to list them: sdm vm show {}",
+                vm_word(state, run)
+            )))
+        }
+        (Some(run), _) => {
+            let other = run.sides.iter().find(|side| side.worker != worker).map_or(worker, |side| side.worker);
+            let message = format!("VM {vm} {}", runs_on(state, other, "already runs"));
+            let stop = || format!("migrate it with virsh, or stop it first: sdm vm stop {}", vm_word(state, run));
+            Err(vm_running(state, run, other, message, lost_hint(state, run).unwrap_or_else(stop)))
+        }
+    }
+}
+
+fn runs_on(state: &State, worker: WorkerId, verb: &str) -> String {
+    let host = state.worker_label(worker);
+    match state.workers.get(&worker).filter(|row| !row.is_live()) {
+        Some(lost) => {
+            format!("may still run on host {host}, which is lost{} and not fenced", state.since(lost.since_ms))
+        }
+        None => format!("{verb} on host {host}"),
+    }
+}
+
+fn vm_running(state: &State, run: &Run, worker: WorkerId, message: String, hint: String) -> Refusal {
+    let words = format!("{} on host {}", vm_label(&run.name), state.worker_label(worker));
+    Refusal::new(Class::Precondition, Reason::VmRunning, message).hint(hint).blocker("vm", run.id.to_string(), words)
+}
+
+/// Refuses a disk that another VM or a plain attachment has, unless all of them only read it.
+pub(crate) fn refuse_other_users(state: &State, vm: Uuid, disk: &Disk, access: Access) -> Result<(), Refusal> {
+    let conflicts = |at: &&Attachment| at.vm() != Some(vm) && (access == Access::Write || at.access == Access::Write);
+    let Some(other) = state.attachments_of(disk.id).find(conflicts) else { return Ok(()) };
+    let hint = state.detach_hint(other, disk.name.as_str());
+    let Some(run) = run_of_attachment(state, other) else {
+        let message = format!("disk {} is {}", disk.name, state.describe_attachment(other));
+        let hint = format!("a VM attaches its own disks, so end this attachment first; {hint}");
+        return Err(Refusal::new(Class::Precondition, Reason::Attached, message).hint(hint));
+    };
+    let place = runs_on(state, other.worker, "runs");
+    let message = format!("disk {} is in use by VM {}, which {place}", disk.name, vm_label(&run.name));
+    Err(vm_running(state, run, other.worker, message, hint))
+}
+
+/// Refuses while a lock is held on the VM or on one of its old or new disks. Waiting requests do not count, because
+/// they are planned again when they get their locks.
+fn refuse_locked(state: &State, begin: &BeginRun) -> Result<(), Refusal> {
+    let held = |resource: &Resource| state.locks_at(resource).into_iter().filter(|lock| lock.granted.is_some());
+    let mut blockers = BTreeSet::new();
+    for resource in [disks_lock(begin.vm), stop_lock(begin.vm, false), stop_lock(begin.vm, true)] {
+        blockers.extend(held(&resource).map(|lock| lock.id));
+    }
+    let old = state.runs.get(&begin.vm).into_iter().flat_map(Run::writable_disks).map(|disk| (disk, Access::Write));
+    for (disk, access) in begin.disks.iter().map(|used| (used.disk, used.access)).chain(old) {
+        let resource = Resource::Disk(disk);
+        blockers.extend(held(&resource).filter(|lock| !tolerates(state, lock, disk, access)).map(|lock| lock.id));
+    }
+    let blockers: Vec<u64> = blockers.into_iter().take(BLOCKERS_SHOWN).collect();
+    let Some(first) = blockers.first().and_then(|id| state.locks.get(id)) else { return Ok(()) };
+    let hint = match first.owner {
+        Owner::Txn(txn) => format!("retry when the transaction has ended: sdm txn watch {txn}"),
+        Owner::Session(_) => format!("retry when the lock is released: sdm lock explain {}", first.id),
+    };
+    let verb = if begin.kind == BeginKind::Incoming { "migrate" } else { "start" };
+    Err(state.locked_refusal(&format!("{verb} VM {}", vm_label(&begin.name)), &blockers).hint(hint))
+}
+
+/// Whether the lock belongs to a transaction that only reads volumes which this access cannot change.
+fn tolerates(state: &State, lock: &LockSet, id: DiskId, access: Access) -> bool {
+    let Owner::Txn(txn) = lock.owner else { return false };
+    let reads_leaf = state.txns.get(&txn).is_none_or(|txn| {
+        matches!(
+            txn.spec,
+            Spec::ExportDisk { disk }
+            | Spec::ExportChain { disk, snapshot: None, .. }
+            | Spec::CopyDisk { disk, snapshot: None, .. }
+            | Spec::CloneLinked { disk, snapshot: None, .. } if disk == id
+        )
+    });
+    lock.resources.get(&Resource::Disk(id)) == Some(&Mode::Shared) && (access == Access::Read || !reads_leaf)
+}
+
+/// The definition must name the top of the catalog's chain. Any other volume is frozen by now, or gone.
+fn check_chain(state: &State, disk: &Disk, domain: &Domain, used: &RunDisk) -> Result<(), Refusal> {
+    let chain: Vec<_> = state.chain(disk.id).map(|volume| (volume.id, volume.format)).collect();
+    let difference = match used.chain.last().zip(chain.last()) {
+        _ if used.domain != domain.id => format!("the disk is now in domain {}", domain.name),
+        None => "it names no volume".to_owned(),
+        Some((named, leaf)) if named.0 != leaf.0 => {
+            format!("it names volume {}, but the disk's leaf is {}", named.0, leaf.0)
+        }
+        Some((named, leaf)) if named.1 != leaf.1 => {
+            format!("it names the format {}, but the disk's leaf is {}", named.1.word(), leaf.1.word())
+        }
+        Some(_) if !chain.ends_with(&used.chain) => "its backing chain is not the disk's current one".to_owned(),
+        Some(_) => return Ok(()),
+    };
+    let message = format!("the VM's definition of disk {} is out of date: {difference}", disk.name);
+    Err(Refusal::new(Class::Precondition, Reason::StaleDefinition, message).hint(format!(
+        "replace the disk element with the output of `sdm disk xml {}`, or start the VM with `sdm vm start FILE`",
+        disk.name
+    )))
+}
+
+/// The checks that an attachment of the disk to this host must pass.
+fn check_usable(state: &State, host: &Worker, disk: &Disk, domain: &Domain, access: Access) -> Result<(), Refusal> {
+    let attach = AttachmentChange::Attach { disk: disk.id, worker: host.identity.id, access, session: None };
+    ovf_store::refuse_use(state, &Spec::Attachment(attach))?;
+    state.check_attach_to(host, disk, domain, access).map_err(|refusal| match refusal.reason.parse() {
+        Ok(Reason::TemplateReadOnly) => refusal
+            .hint(format!("add <readonly/> to the disk element, or use a clone: sdm disk clone {} NAME", disk.name)),
+        Ok(Reason::MountReadOnly) => refusal.hint("mount the domain read-write there, or choose another host"),
+        _ => refusal,
+    })
+}
+
+/// Saved memory contains the guest's caches, which are valid only for the disk as it was.
+fn check_saved(state: &State, begin: &BeginRun, disk: &Disk) -> Result<(), Refusal> {
+    let saved = state.saved_disks.get(&(disk.id, begin.vm));
+    if disk.template || saved.is_some_and(|saved| saved.placement == disk.placement) {
+        return Ok(());
+    }
+    let (vm, id) = (vm_label(&begin.name), begin.vm);
+    let message = format!("VM {vm} cannot be restored: disk {} may have changed since the VM was saved", disk.name);
+    Err(Refusal::new(Class::Precondition, Reason::SavedStateStale, message)
+        .hint(format!("boot the VM instead, with `sdm vm start FILE` or `virsh start {id} --force-boot`")))
+}
+
+/// Refuses `more` disks if the host or the cluster would exceed its limit.
+pub(crate) fn check_room(state: &State, host: &Worker, more: usize) -> Result<(), Refusal> {
+    let used: usize = runs_at(state, host.identity.id).map(|(run, _)| run.disks.len().max(1)).sum();
+    if used + more > HOST_RUN_DISKS_MAX {
+        let name = &host.identity.name;
+        let message = format!("the VMs on host {name} have {used} disks, and the limit is {HOST_RUN_DISKS_MAX}");
+        return Err(Refusal::new(Class::Exhausted, Reason::TooManyAttachments, message).hint("use another host"));
+    }
+    state.refuse_full(more)
+}

@@ -1,0 +1,78 @@
+//! Decides whether sanlock can prove that a VM on a lost host has stopped. It can if QEMU holds a lease for each disk
+//! that it writes, because a host that cannot renew its leases kills their holders, or its watchdog resets it.
+
+use super::runs_at;
+use crate::leases;
+use crate::leases::Outlook;
+use crate::state::State;
+use crate::tables::leases::Lease;
+use crate::tables::locks::Owner;
+use crate::tables::locks::Resource;
+use crate::tables::runs::Run;
+use crate::tables::runs::RunSide;
+use crate::tables::txn::Spec;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::DomainId;
+use std::collections::BTreeSet;
+
+/// The domains in which a VM may be writing the disk: its own, and the target of a running move.
+pub(crate) fn written_domains(state: &State, disk: DiskId) -> impl Iterator<Item = DomainId> {
+    let own = state.disks.get(&disk).and_then(|row| state.domain_of(row)).map(|domain| domain.id);
+    let held = state.locks_at(&Resource::Disk(disk)).into_iter().filter(|lock| lock.granted.is_some());
+    let txns = held.filter_map(|lock| match lock.owner {
+        Owner::Txn(id) => state.txns.get(&id),
+        Owner::Session(_) => state.txns.get(&lock.txn?),
+    });
+    own.into_iter().chain(txns.filter_map(move |txn| match txn.spec {
+        Spec::MoveDisk { disk: moved, to } if moved == disk => Some(to),
+        _ => None,
+    }))
+}
+
+/// The domains in whose lockspace the side's QEMU may hold a lease.
+pub(crate) fn leased_domains(state: &State, side: &RunSide) -> BTreeSet<DomainId> {
+    side.leased.iter().flat_map(|disk| written_domains(state, *disk)).collect()
+}
+
+/// The leases that cover all writes of a lost side. `None` if it can write without one.
+pub(crate) fn covering_leases(state: &State, run: &Run, side: &RunSide) -> Option<Vec<Lease>> {
+    if side.leased.is_empty() || run.writable_disks().any(|disk| !side.leased.contains(&disk)) {
+        return None;
+    }
+    let lease =
+        |domain| leases::enabled(state, domain).and(side.leases.get(&domain)).map(|host| Lease { domain, host: *host });
+    leased_domains(state, side).into_iter().map(lease).collect()
+}
+
+/// The sides whose worker is lost.
+pub fn lost_sides(state: &State) -> impl Iterator<Item = (&Run, &RunSide)> {
+    // Most clusters have no lost worker or no VM, and this runs after every entry.
+    let is_possible = !state.runs.is_empty() && state.live_workers() < state.workers.len();
+    let workers = is_possible.then(|| state.workers.values()).into_iter().flatten();
+    workers.filter(|worker| !worker.is_live()).flat_map(|worker| runs_at(state, worker.identity.id))
+}
+
+/// Says why the run cannot end yet and how to end it, if one of its hosts is lost.
+#[must_use]
+pub fn lost_hint(state: &State, run: &Run) -> Option<String> {
+    let lost = |side: &RunSide| state.workers.get(&side.worker).filter(|worker| !worker.is_live());
+    let (side, worker) = run.sides.iter().find_map(|side| Some((side, lost(side)?)))?;
+    let outlooks = covering_leases(state, run, side).into_iter().flatten().map(|lease| leases::outlook(state, lease));
+    // Every lease must end, so the least hopeful one decides.
+    let slowest = outlooks.max_by_key(|outlook| match outlook {
+        Outlook::Due(at_ms) => (0, *at_ms),
+        Outlook::Unknown => (1, 0),
+        Outlook::Renews => (2, 0),
+        Outlook::NoObserver => (3, 0),
+        Outlook::NoWatchdog => (4, 0),
+    });
+    let outlook = slowest.map_or_else(
+        || "no automatic fencing, because sanlock leases do not cover the VM's disks".to_owned(),
+        |outlook| outlook.describe(state.meta.clock_ms),
+    );
+    let (host, session) = (state.host_to_name(side.worker), worker.last_session().unwrap_or_default());
+    Some(format!(
+        "{outlook}; if host {host} is up, start its worker; when you have verified that the host is down: sdm worker \
+         confirm-down {host} --session {session} --reason TEXT"
+    ))
+}

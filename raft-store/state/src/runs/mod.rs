@@ -1,0 +1,140 @@
+//! Read-only questions about running VMs.
+//!
+//! - `admission`: whether a run may begin.
+//! - `fencing`: whether sanlock can prove that a VM on a lost host has stopped, and what an operator can do.
+
+mod admission;
+pub(crate) mod fencing;
+
+pub use admission::check_begin;
+pub(crate) use admission::check_room;
+pub(crate) use admission::refuse_other_users;
+pub use fencing::lost_hint;
+pub use fencing::lost_sides;
+
+use crate::state::State;
+use crate::tables::attachments::Access;
+use crate::tables::attachments::Attachment;
+use crate::tables::locks::BLOCKERS_SHOWN;
+use crate::tables::locks::Resource;
+use crate::tables::runs::Run;
+use crate::tables::runs::RunSide;
+use crate::tables::runs::Uuid;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::WorkerId;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::text::quoted;
+use sdm_proto::text::shell_word;
+
+/// The run that writes the disk.
+#[must_use]
+pub fn run_of_disk(state: &State, disk: DiskId) -> Option<&Run> {
+    // A disk that has a writer has no readers.
+    let writer = state.attachments_of(disk).next().filter(|attachment| attachment.access == Access::Write)?;
+    run_of_attachment(state, writer)
+}
+
+#[must_use]
+pub fn run_of_attachment<'s>(state: &'s State, attachment: &Attachment) -> Option<&'s Run> {
+    state.runs.get(&attachment.vm()?)
+}
+
+/// The runs that have a side on this host, by rising UUID.
+pub fn runs_at(state: &State, worker: WorkerId) -> impl Iterator<Item = (&Run, &RunSide)> {
+    let own = state.index.runs_by_worker.range((worker, Uuid::nil())..).take_while(move |(at, _)| *at == worker);
+    own.filter_map(move |(_, id)| state.runs.get(id).and_then(|run| Some((run, run.side_at(worker)?))))
+}
+
+fn runs_named<'s>(state: &'s State, name: &str) -> impl Iterator<Item = &'s Run> + use<'s> {
+    let first = (name.to_owned(), Uuid::nil());
+    let own = state.index.runs_by_name.range(first.clone()..).take_while(move |(found, _)| *found == first.0);
+    own.filter_map(|(_, id)| state.runs.get(id))
+}
+
+/// Looks up a run by the VM's UUID or name.
+///
+/// # Errors
+/// VM_NOT_RUNNING, or AMBIGUOUS if several VMs have the name.
+pub fn find_run<'s>(state: &'s State, name_or_uuid: &str) -> Result<&'s Run, Refusal> {
+    if let Some(run) = Uuid::try_parse(name_or_uuid).ok().and_then(|id| state.runs.get(&id)) {
+        return Ok(run);
+    }
+    let named: Vec<&Run> = runs_named(state, name_or_uuid).take(BLOCKERS_SHOWN).collect();
+    match named[..] {
+        [] => Err(not_running(&quoted(name_or_uuid))),
+        [run] => Ok(run),
+        _ => {
+            let message = format!("several running VMs are named {}", quoted(name_or_uuid));
+            let refusal = Refusal::new(Class::Invalid, Reason::Ambiguous, message).hint("specify the VM's UUID");
+            Err(named.iter().fold(refusal, |refusal, run| {
+                refusal.blocker("vm", run.id.to_string(), format!("runs on host {}", state.worker_label(run.worker())))
+            }))
+        }
+    }
+}
+
+/// # Errors
+/// VM_NOT_RUNNING.
+pub fn known_run(state: &State, vm: Uuid) -> Result<&Run, Refusal> {
+    state.runs.get(&vm).ok_or_else(|| not_running(&vm.to_string()))
+}
+
+fn not_running(vm: &str) -> Refusal {
+    Refusal::new(Class::NotFound, Reason::VmNotRunning, format!("VM {vm} does not run, or has no disk of this cluster"))
+        .hint("sdm vm list")
+}
+
+/// # Errors
+/// VM_MIGRATING, if the run has two sides.
+pub fn refuse_migrating(state: &State, run: &Run) -> Result<(), Refusal> {
+    let [source, target] = &run.sides[..] else { return Ok(()) };
+    let (from, to) = (state.worker_label(source.worker), state.worker_label(target.worker));
+    let message = format!("VM {} is migrating from host {from} to host {to}", vm_label(&run.name));
+    let wait = || format!("wait until the migration has ended: sdm vm show {}", vm_word(state, run));
+    Err(Refusal::new(Class::Precondition, Reason::VmMigrating, message)
+        .hint(lost_hint(state, run).unwrap_or_else(wait)))
+}
+
+/// Whether the name is safe in a shell and cannot be mistaken for an option.
+fn is_plain(name: &str) -> bool {
+    shell_word(name) == name && !name.starts_with('-')
+}
+
+/// A VM's name within a sentence. It is quoted unless it is a plain word.
+#[must_use]
+pub fn vm_label(name: &str) -> String {
+    if is_plain(name) { name.to_owned() } else { quoted(name) }
+}
+
+/// The argument that selects this VM in a suggested command: its name if that is plain and unique, otherwise its UUID.
+#[must_use]
+pub fn vm_word(state: &State, run: &Run) -> String {
+    let is_found = find_run(state, &run.name).is_ok_and(|found| found.id == run.id);
+    if is_found && is_plain(&run.name) { run.name.clone() } else { run.id.to_string() }
+}
+
+/// The VM as the object of an event or a transaction.
+#[must_use]
+pub fn vm_object(state: &State, run: &Run) -> String {
+    format!("vm/{}", vm_word(state, run))
+}
+
+/// The lock of a transaction that stops the VM. A forced stop has its own, so that it can overtake a shutdown.
+pub(crate) fn stop_lock(vm: Uuid, force: bool) -> Resource {
+    Resource::Name(format!("vm/{vm}/{}", if force { "destroy" } else { "shutdown" }))
+}
+
+/// The lock of a transaction that changes the VM's set of disks, or depends on it.
+pub(crate) fn disks_lock(vm: Uuid) -> Resource {
+    Resource::Name(format!("vm/{vm}/disks"))
+}
+
+/// The hint for ending a run's attachment of `disk`, in the form "condition: command; condition: command".
+pub(crate) fn detach_hint(state: &State, run: &Run, disk: &str) -> String {
+    let vm = vm_word(state, run);
+    lost_hint(state, run).unwrap_or_else(|| {
+        format!("to unplug the disk: sdm vm detach {vm} {disk}; to shut the VM down: sdm vm stop {vm}")
+    })
+}

@@ -1,0 +1,218 @@
+//! Runs: the VMs that use disks of the catalog. A run owns its attachments and has no lease, so a guest never stops
+//! because members are unreachable.
+//!
+//! ```text
+//!        begin               incoming migration
+//! none ─────────▶ one side ─────────────────────▶ two sides
+//!   ▲                │  ▲                             │
+//!   └────────────────┘  └─────────────────────────────┘
+//!       a side ends when its worker reports that, or when its host is fenced
+//! ```
+
+use crate::state::State;
+use crate::tables::attachments::Access;
+use crate::tables::catalog::Format;
+use crate::tables::leases::Host;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::DomainId;
+use sdm_proto::ids::PlacementId;
+use sdm_proto::ids::VolumeId;
+use sdm_proto::ids::WorkerId;
+pub use sdm_proto::ovirt::Uuid;
+use sdm_proto::token::Token;
+use serde::Deserialize;
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+
+/// With the longest chains, a request for this many disks still fits into one log entry.
+pub const RUN_DISKS_MAX: usize = 64;
+
+/// The limit for a host's runs, and for their disks in total. All of them must fit into one message to the worker.
+pub const HOST_RUN_DISKS_MAX: usize = 2000;
+
+/// libvirt uses a VM's name as a file name, so a longer one cannot occur.
+pub const VM_NAME_BYTES_MAX: usize = 255;
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Run {
+    /// libvirt's UUID of the VM.
+    pub id: Uuid,
+    /// Any text. Two hosts can run different VMs of the same name.
+    pub name: String,
+    /// When it began, on the cluster's clock.
+    pub since_ms: u64,
+    /// Each side has an attachment of each of these disks.
+    pub disks: BTreeMap<DiskId, Access>,
+    /// The VM's host, and after it the target of a migration. Never empty.
+    pub sides: Vec<RunSide>,
+}
+
+/// One host's part in a run.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct RunSide {
+    pub token: Token,
+    pub worker: WorkerId,
+    pub boot_id: String,
+    /// The disks for whose leaf QEMU holds a sanlock lease.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub leased: BTreeSet<DiskId>,
+    /// The host in the lockspaces of those leases, as it was when its worker was last lost.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub leases: BTreeMap<DomainId, Host>,
+}
+
+impl Run {
+    /// The VM's host. During a migration it is the source.
+    #[must_use]
+    pub fn worker(&self) -> WorkerId {
+        self.sides.first().map(|side| side.worker).unwrap_or_default()
+    }
+
+    #[must_use]
+    pub fn is_migrating(&self) -> bool {
+        self.sides.len() > 1
+    }
+
+    #[must_use]
+    pub fn side_at(&self, worker: WorkerId) -> Option<&RunSide> {
+        self.sides.iter().find(|side| side.worker == worker)
+    }
+
+    /// The disks that the VM can write, by rising id.
+    pub fn writable_disks(&self) -> impl Iterator<Item = DiskId> + '_ {
+        self.disks.iter().filter(|(_, access)| **access == Access::Write).map(|(disk, _)| *disk)
+    }
+
+    /// Whether QEMU holds the lease of the disk's leaf.
+    #[must_use]
+    pub fn is_leased(&self, disk: DiskId) -> bool {
+        self.sides.iter().any(|side| side.leased.contains(&disk))
+    }
+}
+
+/// A disk that is unchanged since libvirt saved the memory of a VM that used it.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct SavedDisk {
+    pub disk: DiskId,
+    pub vm: Uuid,
+    /// Every change of the chain replaces the placement.
+    pub placement: PlacementId,
+    /// The entry in which the run ended.
+    pub index: u64,
+}
+
+/// What a worker asks for.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum RunRequest {
+    Begin(BeginRun),
+    End(EndRun),
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct BeginRun {
+    pub vm: Uuid,
+    pub name: String,
+    pub kind: BeginKind,
+    pub disks: Vec<RunDisk>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BeginKind {
+    Start,
+    /// The VM migrates to this host.
+    Incoming,
+    /// The VM resumes from saved memory.
+    Restore,
+    /// The VM already runs on this host.
+    Found,
+}
+
+/// A disk as a VM's definition names it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct RunDisk {
+    pub domain: DomainId,
+    pub disk: DiskId,
+    /// Root first. A definition may omit layers at the root's side.
+    pub chain: Vec<(VolumeId, Format)>,
+    pub access: Access,
+    /// The definition has a lease device for the leaf.
+    pub leased: bool,
+}
+
+/// libvirt has answered that the VM does not run on the worker's host.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct EndRun {
+    /// The side's token.
+    pub token: Token,
+    /// No process holds QEMU's lock on a writable leaf. The last side ends only then.
+    pub locks_free: bool,
+    /// libvirt saved the VM's memory.
+    pub saved: bool,
+}
+
+/// A change of a running VM.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum VmChange {
+    /// Asks the guest to shut down, or with `force` ends QEMU.
+    Stop { vm: Uuid, force: bool },
+    /// Hot-plugs a disk. The worker chooses an empty `device` or `bus`.
+    Plug { vm: Uuid, disk: DiskId, read_only: bool, device: String, bus: String },
+    /// Hot-unplugs a disk.
+    Unplug { vm: Uuid, disk: DiskId },
+}
+
+impl VmChange {
+    /// The user-visible transaction kind.
+    #[must_use]
+    pub fn kind(&self) -> &'static str {
+        match self {
+            Self::Stop { .. } => "vm-stop",
+            Self::Plug { .. } => "vm-attach",
+            Self::Unplug { .. } => "vm-detach",
+        }
+    }
+
+    #[must_use]
+    pub fn vm(&self) -> Uuid {
+        match self {
+            Self::Stop { vm, .. } | Self::Plug { vm, .. } | Self::Unplug { vm, .. } => *vm,
+        }
+    }
+
+    /// The disk that is plugged or unplugged.
+    #[must_use]
+    pub fn disk(&self) -> Option<DiskId> {
+        match self {
+            Self::Stop { .. } => None,
+            Self::Plug { disk, .. } | Self::Unplug { disk, .. } => Some(*disk),
+        }
+    }
+}
+
+/// Stores a run, but not its attachments.
+pub(crate) fn put_run(state: &mut State, run: Run) {
+    remove_run(state, run.id);
+    state.index.runs_by_name.insert((run.name.clone(), run.id));
+    for side in &run.sides {
+        state.index.runs_by_worker.insert((side.worker, run.id));
+    }
+    state.runs.put(run.id, run);
+}
+
+pub(crate) fn remove_run(state: &mut State, id: Uuid) {
+    let Some(run) = state.runs.get(&id) else { return };
+    state.index.runs_by_name.remove(&(run.name.clone(), id));
+    for side in &run.sides {
+        state.index.runs_by_worker.remove(&(side.worker, id));
+    }
+    state.runs.remove(&id);
+}
+
+/// Records that the disk changes, so that no saved memory fits it any more.
+pub(crate) fn forget_saves(state: &mut State, disk: DiskId) {
+    let own = state.saved_disks.from_key(&(disk, Uuid::nil())).map(|(key, _)| *key).take_while(|(of, _)| *of == disk);
+    for key in own.collect::<Vec<_>>() {
+        state.saved_disks.remove(&key);
+    }
+}
