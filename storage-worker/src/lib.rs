@@ -2,6 +2,7 @@
 //!
 //! A module imports only modules on earlier lines:
 //!
+//! - [`hypervisor`]: stable paths, libvirt's XML, and the client of its daemon.
 //! - [`order`], [`driver`]: orders and outcomes as plain types; file system calls, real and simulated.
 //! - [`lease`], [`volume`], [`copy`]: sanlock's files and daemon; the raw and qcow2 formats; the copy engine.
 //! - [`domain`], [`flatten`], [`merge`]: oVirt file domains; chain rewriting.

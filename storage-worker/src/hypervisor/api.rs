@@ -1,6 +1,9 @@
 //! The interface to a host's libvirt. It reports what libvirt says; the callers draw the conclusions.
 
 use futures_util::future::BoxFuture;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
 use serde::Deserialize;
 use serde::Serialize;
 use uuid::Uuid;
@@ -37,7 +40,7 @@ pub struct VmDisk {
     pub read_only: bool,
     /// Root first, and never empty. It ends early, at the root's side, if the XML does not name the whole chain.
     pub chain: Vec<StableVolume>,
-    /// Whether a layer below `chain` is a file outside the stable paths.
+    /// Whether a layer is no volume under a stable path. It can also be an overlay above `chain`.
     pub has_foreign_layer: bool,
     pub mirror: Option<Mirror>,
 }
@@ -151,6 +154,37 @@ pub enum HypervisorError {
     /// libvirt answered with another error.
     #[error("{message}")]
     Refused { message: String },
+}
+
+impl HypervisorError {
+    pub fn reason(&self) -> Reason {
+        match self {
+            Self::Unavailable { .. } => Reason::LibvirtUnavailable,
+            Self::TooOld { .. } => Reason::LibvirtTooOld,
+            Self::NotRunning => Reason::VmNotRunning,
+            Self::Refused { .. } => Reason::LibvirtRefused,
+        }
+    }
+
+    /// May be empty.
+    pub fn hint(&self) -> &str {
+        match self {
+            Self::Unavailable { hint, .. } => hint,
+            Self::TooOld { .. } => "upgrade libvirt on this host, and restart its daemon",
+            Self::NotRunning | Self::Refused { .. } => "",
+        }
+    }
+}
+
+impl From<HypervisorError> for Refusal {
+    fn from(error: HypervisorError) -> Self {
+        let class = match error {
+            HypervisorError::Unavailable { .. } => Class::Unavailable,
+            HypervisorError::NotRunning => Class::NotFound,
+            HypervisorError::TooOld { .. } | HypervisorError::Refused { .. } => Class::Precondition,
+        };
+        Self::new(class, error.reason(), error.to_string()).hint(error.hint())
+    }
 }
 
 pub type Answer<'a, T> = BoxFuture<'a, Result<T, HypervisorError>>;

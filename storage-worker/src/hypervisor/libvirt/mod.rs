@@ -1,0 +1,208 @@
+//! The client of libvirt's socket protocol.
+//!
+//! - `xdr`: the encoding of values.
+//! - `requests`: procedures and their arguments.
+//! - `connection`: messages, authentication and libvirt's errors.
+
+mod connection;
+mod requests;
+mod xdr;
+
+use super::Answer;
+use super::BlockJob;
+use super::Call;
+use super::Hypervisor;
+use super::HypervisorError;
+use super::JobKind;
+use super::Vm;
+use super::VmState;
+use super::xml;
+use connection::Connection;
+use connection::IdleConnection;
+use requests::Procedure;
+use requests::flag;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::time::Duration;
+use uuid::Uuid;
+use xdr::Arguments;
+use xdr::Values;
+
+/// The sockets of libvirtd, and of the modular daemon that replaces it on some distributions.
+const DEFAULT_SOCKETS: [&str; 2] = ["/run/libvirt/libvirt-sock", "/run/libvirt/virtqemud-sock"];
+
+/// Enough for systemd to start the daemon on demand.
+const CONNECT_LIMIT: Duration = Duration::from_secs(15);
+
+/// libvirt itself waits 30 s for an earlier call on the same VM.
+const CALL_LIMIT: Duration = Duration::from_secs(45);
+
+/// A start runs the hook several times, and each run may wait 30 s. QEMU may also have to allocate its memory.
+const CREATE_LIMIT: Duration = Duration::from_secs(300);
+
+/// A process rarely has more calls in progress at once. Further connections are closed after their call.
+const IDLE_CONNECTIONS_MAX: usize = 4;
+
+/// This host's libvirt. It connects at the first call, and keeps connections open so that a switch pauses a guest briefly.
+#[derive(Debug)]
+pub struct Libvirt {
+    sockets: Vec<PathBuf>,
+    idle: Mutex<Vec<IdleConnection>>,
+}
+
+impl Libvirt {
+    /// Without a socket, it uses that of libvirtd, or else that of virtqemud.
+    pub fn new(socket: Option<PathBuf>) -> Self {
+        let sockets = socket.map_or_else(|| DEFAULT_SOCKETS.map(PathBuf::from).into(), |socket| vec![socket]);
+        Self { sockets, idle: Mutex::default() }
+    }
+
+    /// The daemon's version, such as `11.3.0`. It fails for a version that is too old.
+    pub async fn version(&self) -> Result<String, HypervisorError> {
+        let version = self.ask(Procedure::GetVersion, Arguments::default(), |reply| reply.u64()).await?;
+        Ok(connection::version_text(version))
+    }
+
+    /// Starts a transient VM, and returns its UUID.
+    pub async fn create(&self, xml: &str, paused: bool) -> Result<Uuid, HypervisorError> {
+        if xml.len() > xml::BYTES_MAX {
+            let message = format!("the VM's XML is larger than {} MiB, the limit of libvirt", xml::BYTES_MAX >> 20);
+            return Err(HypervisorError::Refused { message });
+        }
+        let arguments = Arguments::default().string(xml).u32(if paused { flag::START_PAUSED } else { 0 });
+        self.ask(Procedure::Create, arguments, |reply| reply.domain()).await
+    }
+
+    fn idle(&self) -> MutexGuard<'_, Vec<IdleConnection>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn reuse(&self) -> Option<Connection> {
+        let mut idle = self.idle();
+        std::iter::from_fn(|| idle.pop()).find_map(IdleConnection::resume)
+    }
+
+    fn keep(&self, connection: Connection) {
+        let mut idle = self.idle();
+        if idle.len() < IDLE_CONNECTIONS_MAX {
+            idle.extend(connection.into_idle());
+        }
+    }
+
+    /// Makes one call. It never repeats one, because a call without a reply may have taken effect.
+    async fn ask<T>(
+        &self,
+        procedure: Procedure,
+        arguments: Arguments,
+        decode: Decode<T>,
+    ) -> Result<T, HypervisorError> {
+        let mut connection = match self.reuse() {
+            Some(connection) => connection,
+            None => within(CONNECT_LIMIT, Connection::open(&self.sockets)).await??,
+        };
+        let limit = if procedure == Procedure::Create { CREATE_LIMIT } else { CALL_LIMIT };
+        let reply = within(limit, connection.call(procedure, arguments)).await?.map_err(connection::broken)?;
+        self.keep(connection);
+        decode(&mut Values(&reply?)).map_err(connection::broken)
+    }
+
+    /// Makes a call that needs a running VM. For a stopped one, libvirt's error has only a translated text to tell so.
+    async fn ask_running<T>(
+        &self,
+        vm: Uuid,
+        (procedure, arguments): (Procedure, Arguments),
+        decode: Decode<T>,
+    ) -> Result<T, HypervisorError> {
+        let refusal = match self.ask(procedure, arguments, decode).await {
+            Err(refusal @ HypervisorError::Refused { .. }) => refusal,
+            answer => return answer,
+        };
+        Err(self.state(vm).await.err().filter(|error| *error == HypervisorError::NotRunning).unwrap_or(refusal))
+    }
+}
+
+type Decode<T> = fn(&mut Values<'_>) -> io::Result<T>;
+
+async fn within<T>(limit: Duration, work: impl Future<Output = T>) -> Result<T, HypervisorError> {
+    tokio::time::timeout(limit, work).await.map_err(|_| HypervisorError::Unavailable {
+        message: format!("libvirt did not answer within {} s", limit.as_secs()),
+        hint: connection::STATUS_HINT.to_owned(),
+    })
+}
+
+/// `None` for a VM that is shut off.
+fn decode_state(reply: &mut Values<'_>) -> io::Result<Option<VmState>> {
+    const RUNNING: u32 = 1;
+    const PAUSED: u32 = 3;
+    const SHUTTING_DOWN: u32 = 4;
+    const SHUT_OFF: u32 = 5;
+    const BY_USER: u32 = 1;
+    Ok(match (reply.u32()?, reply.u32()?) {
+        (SHUT_OFF, _) => None,
+        (RUNNING | SHUTTING_DOWN, _) => Some(VmState::Running),
+        (PAUSED, BY_USER) => Some(VmState::Suspended),
+        _ => Some(VmState::Paused),
+    })
+}
+
+fn decode_job(reply: &mut Values<'_>) -> io::Result<Option<BlockJob>> {
+    let is_found = reply.u32()? != 0;
+    let kind = match reply.u32()? {
+        1 => JobKind::Pull,
+        2 => JobKind::Copy,
+        3 => JobKind::Commit,
+        4 => JobKind::ActiveCommit,
+        _ => JobKind::Other,
+    };
+    let (bytes_per_second, done_bytes, total_bytes) = (reply.u64()?, reply.u64()?, reply.u64()?);
+    Ok(is_found.then_some(BlockJob { kind, done_bytes, total_bytes, bytes_per_second }))
+}
+
+impl Hypervisor for Libvirt {
+    fn active_vms(&self) -> Answer<'_, Vec<Uuid>> {
+        // The first argument asks for the list, and not only its length.
+        let arguments = Arguments::default().u32(1).u32(flag::LIST_ACTIVE);
+        Box::pin(self.ask(Procedure::ListDomains, arguments, |reply| reply.list(Values::domain)))
+    }
+
+    fn describe(&self, vm: Uuid) -> Answer<'_, Vm> {
+        Box::pin(async move {
+            let text = self.ask(Procedure::GetXml, Arguments::of(vm).u32(0), |reply| reply.string()).await?;
+            let vm =
+                xml::parse_active_vm(&text).map_err(|error| HypervisorError::Refused { message: error.message })?;
+            vm.ok_or(HypervisorError::NotRunning)
+        })
+    }
+
+    fn state(&self, vm: Uuid) -> Answer<'_, VmState> {
+        Box::pin(async move {
+            let state = self.ask(Procedure::GetState, Arguments::of(vm).u32(0), decode_state).await?;
+            state.ok_or(HypervisorError::NotRunning)
+        })
+    }
+
+    fn block_job(&self, vm: Uuid, device: String) -> Answer<'_, Option<BlockJob>> {
+        let arguments = Arguments::of(vm).string(&device).u32(flag::JOB_BYTES);
+        Box::pin(self.ask_running(vm, (Procedure::GetBlockJob, arguments), decode_job))
+    }
+
+    fn capacity(&self, vm: Uuid, device: String) -> Answer<'_, u64> {
+        let arguments = Arguments::of(vm).string(&device).u32(0);
+        // The allocation comes first.
+        Box::pin(self.ask_running(vm, (Procedure::GetBlockInfo, arguments), |reply| reply.u64().and(reply.u64())))
+    }
+
+    fn call(&self, vm: Uuid, call: Call) -> Answer<'_, ()> {
+        Box::pin(async move {
+            let mut devices = Vec::new();
+            if matches!(call, Call::Snapshot { .. }) {
+                let Vm { disks, other_devices, .. } = self.describe(vm).await?;
+                devices.extend(disks.into_iter().map(|disk| disk.device).chain(other_devices));
+            }
+            self.ask_running(vm, requests::encode(vm, &call, &devices), |_| Ok(())).await
+        })
+    }
+}

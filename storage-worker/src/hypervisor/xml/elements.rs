@@ -1,0 +1,105 @@
+//! Writes disks, leases and the XML arguments of libvirt's calls.
+
+use crate::hypervisor::StableVolume;
+use crate::hypervisor::Vm;
+use crate::hypervisor::VmDisk;
+use crate::hypervisor::paths;
+use quick_xml::escape::escape;
+
+/// Without it, libvirt changes the owner of the whole chain, and restores only that of the leaf.
+pub(super) const NO_RELABEL: &str = "<seclabel model='dac' relabel='no'/>";
+
+/// A `<disk>` element that names the whole chain, so that libvirt probes no file.
+pub fn disk_element(disk: &VmDisk) -> String {
+    let mut lines = layers(&disk.chain, " cache='none' error_policy='stop'");
+    lines.push(target(&disk.device, &disk.bus));
+    lines.extend(disk.read_only.then(|| "<readonly/>".to_owned()));
+    element("<disk type='file' device='disk'>", lines, "</disk>").join("\n")
+}
+
+/// A `<lease>` device for a volume's sanlock lease.
+pub fn lease_element(volume: &StableVolume) -> String {
+    let lines = vec![
+        format!("<lockspace>{}</lockspace>", volume.domain),
+        format!("<key>{}</key>", volume.volume),
+        format!("<target path='{}'/>", paths::lease(volume)),
+    ];
+    element("<lease>", lines, "</lease>").join("\n")
+}
+
+/// The first device name on this bus that the VM does not use.
+pub fn free_device(vm: &Vm, bus: &str) -> String {
+    free_name(bus, |name| vm.disks.iter().map(|disk| &disk.device).chain(&vm.other_devices).any(|used| used == name))
+}
+
+pub(super) fn free_name(bus: &str, is_used: impl Fn(&str) -> bool) -> String {
+    let prefix = match bus {
+        "" | "virtio" => "vd",
+        "ide" => "hd",
+        "fdc" => "fd",
+        _ => "sd",
+    };
+    (0..).map(|index| format!("{prefix}{}", letters(index))).find(|name| !is_used(name)).unwrap_or_default()
+}
+
+/// a to z, then aa, ab and so on.
+fn letters(index: usize) -> String {
+    let mut name = (index / 26).checked_sub(1).map(letters).unwrap_or_default();
+    name.push(char::from(b'a' + (index % 26) as u8));
+    name
+}
+
+/// The destination of a block copy.
+pub(in crate::hypervisor) fn copy_target(chain: &[StableVolume]) -> String {
+    element("<disk type='file'>", layers(chain, ""), "</disk>").concat()
+}
+
+/// Enough of a disk to detach it.
+pub(in crate::hypervisor) fn device_reference(device: &str) -> String {
+    format!("<disk type='file' device='disk'>{}</disk>", target(device, ""))
+}
+
+/// An external snapshot. It excludes all other devices by name, because libvirt would create files for them.
+pub(in crate::hypervisor) fn snapshot(devices: &[String], leaves: &[(String, StableVolume)]) -> String {
+    let included = leaves.iter().map(|(device, leaf)| {
+        let (name, format, source) = (escape(device), format_name(leaf), source(leaf).concat());
+        format!("<disk name='{name}' snapshot='external' type='file'><driver type='{format}'/>{source}</disk>")
+    });
+    let others = devices.iter().filter(|device| leaves.iter().all(|(included, _)| included != *device));
+    let excluded = others.map(|device| format!("<disk name='{}' snapshot='no'/>", escape(device)));
+    format!("<domainsnapshot><disks>{}</disks></domainsnapshot>", included.chain(excluded).collect::<String>())
+}
+
+pub(super) fn format_name(volume: &StableVolume) -> &'static str {
+    if volume.qcow2 { "qcow2" } else { "raw" }
+}
+
+/// libvirt derives an omitted bus from the device's name.
+pub(super) fn target(device: &str, bus: &str) -> String {
+    let bus = if bus.is_empty() { String::new() } else { format!(" bus='{}'", escape(bus)) };
+    format!("<target dev='{}'{bus}/>", escape(device))
+}
+
+/// The lines of a disk's driver, source and backing stores.
+fn layers(chain: &[StableVolume], driver_options: &str) -> Vec<String> {
+    let Some((leaf, below)) = chain.split_last() else { return Vec::new() };
+    let driver = format!("<driver name='qemu' type='{}'{driver_options}/>", format_name(leaf));
+    [vec![driver], source(leaf), backing_store(below)].concat()
+}
+
+/// The lines that name the layers below a leaf. The innermost, empty element ends the chain.
+pub(super) fn backing_store(below: &[StableVolume]) -> Vec<String> {
+    below.iter().fold(vec!["<backingStore/>".to_owned()], |inner, layer| {
+        let format = format!("<format type='{}'/>", format_name(layer));
+        element("<backingStore type='file'>", [vec![format], source(layer), inner].concat(), "</backingStore>")
+    })
+}
+
+fn source(volume: &StableVolume) -> Vec<String> {
+    element(&format!("<source file='{}'>", paths::volume(volume)), vec![NO_RELABEL.to_owned()], "</source>")
+}
+
+fn element(start: &str, content: Vec<String>, end: &str) -> Vec<String> {
+    let content = content.into_iter().map(|line| format!("  {line}"));
+    [start.to_owned()].into_iter().chain(content).chain([end.to_owned()]).collect()
+}

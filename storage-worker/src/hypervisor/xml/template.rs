@@ -1,0 +1,220 @@
+//! A user's VM definition, whose disks are filled in from the catalog. All other text stays as the user wrote it.
+
+use super::definition;
+use super::document;
+use super::document::XmlError;
+use super::document::child;
+use super::document::child_attribute;
+use super::document::devices;
+use super::document::is;
+use super::document::quoted;
+use super::elements;
+use crate::hypervisor::StableVolume;
+use crate::hypervisor::paths;
+use quick_xml::escape::escape;
+use roxmltree::Node;
+use std::collections::BTreeSet;
+use std::ops::Range;
+use uuid::Uuid;
+
+/// More disks than a VM's buses usually have room for. It bounds the search for free device names.
+const DISKS_MAX: usize = 256;
+
+/// A disk that a template names.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DiskRef {
+    /// Its name or id.
+    pub disk: String,
+    pub read_only: bool,
+}
+
+/// What the catalog says about a [`DiskRef`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FilledDisk {
+    /// Root first.
+    pub chain: Vec<StableVolume>,
+    /// Whether QEMU is to hold the leaf's lease. It is ignored for a read-only disk.
+    pub leased: bool,
+}
+
+/// A definition whose disks have `<source sdm='DISK'/>`, or a stable path that may be out of date.
+#[derive(Debug, Clone)]
+pub struct Template {
+    text: String,
+    name: String,
+    id: Option<Uuid>,
+    disks: Vec<DiskRef>,
+}
+
+/// Text that replaces a range of the document.
+type Edit = (Range<usize>, String);
+
+impl Template {
+    pub fn parse(text: &str) -> Result<Self, XmlError> {
+        let document = document::parse(text)?;
+        let root = document.root_element();
+        let mut disks = Vec::<DiskRef>::new();
+        for element in devices(root, "disk") {
+            let Some(disk) = named_disk(element)? else { continue };
+            if disks.iter().any(|earlier| earlier.disk == disk) {
+                let message = format!("the disk {} is named twice", quoted(&disk));
+                return Err(XmlError::at(element, &message, "remove one of the two <disk> elements"));
+            }
+            if disks.len() == DISKS_MAX {
+                let message = format!("the VM has more than {DISKS_MAX} disks");
+                return Err(XmlError::at(element, &message, "use fewer, larger disks"));
+            }
+            disks.push(DiskRef { disk, read_only: definition::is_read_only(element) });
+        }
+        Ok(Self { text: text.to_owned(), name: definition::name(root)?, id: definition::id(root)?, disks })
+    }
+
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    pub fn id(&self) -> Option<Uuid> {
+        self.id
+    }
+
+    /// In the order of the file.
+    pub fn disks(&self) -> Vec<DiskRef> {
+        self.disks.clone()
+    }
+
+    /// The XML for libvirt. `disks` has one entry for each of [`Self::disks`]. A VM without a UUID gets `default_id`.
+    pub fn fill(&self, disks: &[FilledDisk], default_id: Uuid) -> String {
+        let document = document::parse(&self.text).expect("the text was parsed before");
+        let root = document.root_element();
+        let mut edits = Vec::new();
+        if let Some(name) = child(root, "name").filter(|_| self.id.is_none()) {
+            edits.push(after(name, &[format!("<uuid>{default_id}</uuid>")]));
+        }
+        let is_ours =
+            |lease: &Node<'_, '_>| child_attribute(*lease, "target", "path").is_some_and(paths::is_under_root);
+        edits.extend(devices(root, "lease").filter(is_ours).map(removal));
+        let named = devices(root, "disk").filter_map(|disk| child_attribute(disk, "target", "dev"));
+        let mut used: BTreeSet<_> = named.map(str::to_owned).collect();
+        let ours = devices(root, "disk").filter(|element| matches!(named_disk(*element), Ok(Some(_))));
+        for (element, disk) in ours.zip(disks) {
+            fill_disk(&mut edits, element, disk, &mut used);
+        }
+        apply(document.input_text(), edits)
+    }
+}
+
+/// The name or id of the disk that the element refers to, or `None` for a disk that sdm does not manage.
+fn named_disk(element: Node<'_, '_>) -> Result<Option<String>, XmlError> {
+    if let Some(name) = child_attribute(element, "source", "sdm").map(str::trim) {
+        if name.is_empty() {
+            let hint = "write <source sdm='DISK'/> with a name or id from `sdm disk list`";
+            return Err(XmlError::at(element, "the attribute sdm names no disk", hint));
+        }
+        return Ok(Some(name.to_owned()));
+    }
+    let Some(path) = definition::source_path(element).filter(|path| paths::is_under_root(path)) else {
+        return Ok(None);
+    };
+    let volume = paths::parse_volume(path, false).ok_or_else(|| definition::not_a_volume(element, path))?;
+    Ok(Some(volume.disk.to_string()))
+}
+
+fn fill_disk(edits: &mut Vec<Edit>, element: Node<'_, '_>, disk: &FilledDisk, used: &mut BTreeSet<String>) {
+    let (Some((leaf, below)), Some(source)) = (disk.chain.split_last(), child(element, "source")) else { return };
+    edits.push(set(element, "type", "file"));
+    edits.extend(element.children().filter(|node| is(*node, "backingStore") || is(*node, "mirror")).map(removal));
+
+    edits.extend(["sdm", "dev", "index"].into_iter().filter_map(|name| unset(source, name)));
+    edits.push(set(source, "file", &paths::volume(leaf)));
+    let is_dac_label = |node: &Node<'_, '_>| is(*node, "seclabel") && node.attribute("model") == Some("dac");
+    edits.extend(source.children().filter(is_dac_label).map(removal));
+    edits.push(append(source, elements::NO_RELABEL));
+
+    let mut added = elements::backing_store(below);
+    let format = elements::format_name(leaf);
+    if let Some(driver) = child(element, "driver") {
+        edits.extend([set(driver, "name", "qemu"), set(driver, "type", format)]);
+        // The other modes use the host's page cache, which another host does not see after a migration.
+        edits.extend((driver.attribute("cache") != Some("directsync")).then(|| set(driver, "cache", "none")));
+        edits.extend((!driver.has_attribute("error_policy")).then(|| set(driver, "error_policy", "stop")));
+    } else {
+        added.push(format!("<driver name='qemu' type='{format}' cache='none' error_policy='stop'/>"));
+    }
+
+    let target = child(element, "target");
+    if !target.is_some_and(|target| target.has_attribute("dev")) {
+        let default_bus = if element.attribute("device") == Some("cdrom") { "sata" } else { "virtio" };
+        let bus = target.and_then(|target| target.attribute("bus")).unwrap_or(default_bus);
+        let device = elements::free_name(bus, |name| used.contains(name));
+        match target {
+            Some(target) => edits.extend([set(target, "dev", &device), set(target, "bus", bus)]),
+            None => added.push(elements::target(&device, bus)),
+        }
+        used.insert(device);
+    }
+    edits.push(after(source, &added));
+    if disk.leased && !definition::is_read_only(element) {
+        edits.push(after(element, &elements::lease_element(leaf).lines().map(str::to_owned).collect::<Vec<_>>()));
+    }
+}
+
+/// Replaces an attribute, or adds it after the element's name.
+fn set(element: Node<'_, '_>, name: &str, value: &str) -> Edit {
+    let attribute = format!("{name}='{}'", escape(value));
+    match attribute_range(element, name) {
+        Some(old) => (old, attribute),
+        None => {
+            let end = element.range().start + "<".len() + element.tag_name().name().len();
+            (end..end, format!(" {attribute}"))
+        }
+    }
+}
+
+fn unset(element: Node<'_, '_>, name: &str) -> Option<Edit> {
+    attribute_range(element, name).map(|old| (with_leading_space(element, old), String::new()))
+}
+
+fn attribute_range(element: Node<'_, '_>, name: &str) -> Option<Range<usize>> {
+    element.attributes().find(|old| old.name() == name && old.namespace().is_none()).map(|old| old.range())
+}
+
+fn removal(element: Node<'_, '_>) -> Edit {
+    (with_leading_space(element, element.range()), String::new())
+}
+
+fn with_leading_space(node: Node<'_, '_>, range: Range<usize>) -> Range<usize> {
+    node.document().input_text()[..range.start].trim_ascii_end().len()..range.end
+}
+
+/// Adds a last child to an element.
+fn append(element: Node<'_, '_>, content: &str) -> Edit {
+    let Range { start, end } = element.range();
+    let text = &element.document().input_text()[start..end];
+    if text.ends_with("/>") {
+        return (end - "/>".len()..end, format!(">{content}</{}>", element.tag_name().name()));
+    }
+    let end_tag = start + text.rfind("</").unwrap_or_default();
+    (end_tag..end_tag, content.to_owned())
+}
+
+/// Adds lines after an element, with its indentation.
+fn after(element: Node<'_, '_>, lines: &[String]) -> Edit {
+    let Range { start, end } = element.range();
+    let before = &element.document().input_text()[..start];
+    let indentation = &before[before.trim_end_matches([' ', '\t']).len()..];
+    // The limit keeps a long run of spaces from being repeated for every line.
+    let indentation = &indentation[..indentation.len().min(32)];
+    (end..end, lines.iter().flat_map(|line| ["\n", indentation, line]).collect())
+}
+
+/// The edits must not overlap. Insertions at one position keep their order.
+fn apply(text: &str, mut edits: Vec<Edit>) -> String {
+    edits.sort_by_key(|(range, _)| (range.start, range.end));
+    let (mut result, mut copied) = (String::new(), 0);
+    for (range, replacement) in edits {
+        result.push_str(&text[copied..range.start]);
+        result.push_str(&replacement);
+        copied = range.end;
+    }
+    result + &text[copied..]
+}
