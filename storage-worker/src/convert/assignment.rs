@@ -194,6 +194,7 @@ impl AssignmentReader<'_> {
                 },
                 attempt: assignment.token.clone(),
             }),
+            WireOrder::Live(_) => return Err(missing("an order type that this version supports")),
             // The supervisor answers a noop itself.
             WireOrder::Noop(_) => return Err(InvalidAssignment("a noop has nothing to run".to_owned())),
         })

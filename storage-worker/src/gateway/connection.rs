@@ -58,6 +58,7 @@ pub(crate) struct GatewaySettings {
     pub(crate) name: String,
     pub(crate) address: String,
     pub(crate) reach: Vec<String>,
+    pub(crate) runs_vms: bool,
     pub(crate) coordinators: Vec<String>,
     pub(crate) secret: ClusterSecret,
     pub(crate) identity: OwnIdentity,
@@ -233,7 +234,7 @@ impl Gateway {
                     self.connect_at_ms = now_ms + self.endpoints.failed();
                 }
                 // Ignore messages of a newer member that this worker does not know.
-                None => {}
+                Some(gateway_message::Message::Run(_)) | None => {}
             },
             Event::Link(LinkEvent::Broken(status)) => self.on_broken(&status, now_ms)?,
             Event::Timer | Event::OutboxFilled => {}
@@ -294,6 +295,7 @@ impl Gateway {
             session_id,
             session_epoch,
             obeys_limits: true,
+            runs_vms: self.settings.runs_vms,
             requires_tls: self.settings.transport.tls().is_some() && !self.settings.secret.is_set(),
         };
         let credentials =

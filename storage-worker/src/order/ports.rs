@@ -12,6 +12,7 @@ use uuid::Uuid;
 use super::Piece;
 use super::ResumePoint;
 use super::Throttle;
+use crate::hypervisor::Hypervisor;
 
 /// The capacity of a piece channel: a few MiB, enough to keep both sides busy.
 pub const PIECES_IN_FLIGHT: usize = 4;
@@ -69,6 +70,8 @@ pub struct Ports {
     pub incoming: Option<mpsc::Receiver<Piece>>,
     /// Pieces of `Order::SendPlacement`. The receiver closes the channel to end the transfer.
     pub outgoing: Option<mpsc::Sender<Piece>>,
+    /// The host's libvirt, if the worker runs VMs.
+    pub hypervisor: Option<Arc<dyn Hypervisor>>,
 }
 
 impl Ports {
@@ -82,6 +85,7 @@ impl Ports {
             throttle: Throttle::default(),
             incoming: None,
             outgoing: None,
+            hypervisor: None,
         }
     }
 }

@@ -9,6 +9,7 @@ use super::frame::OrderState;
 use super::frame::ToChild;
 use super::lease_holder::LeaseHolder;
 use crate::execute;
+use crate::hypervisor::Hypervisor;
 use crate::lease::LeaseDaemon;
 use crate::order::CancelFlag;
 use crate::order::Failure;
@@ -85,7 +86,7 @@ impl Threads {
         let (thread, jobs) = std::sync::mpsc::channel::<Job>();
         let idle = Arc::downgrade(&self.0);
         std::thread::Builder::new().name("order".into()).stack_size(STACK_BYTES).spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             for Job { order, ports, end, thread } in jobs {
                 let outcome = match &runtime {
                     Ok(runtime) => runtime.block_on(execute::run(order, ports)),
@@ -128,7 +129,12 @@ struct Running {
 type Frames = mpsc::Sender<(FromChild, Bytes)>;
 
 /// Serves one stream until it ends, or until a lease is lost.
-pub async fn serve<S>(stream: S, runner: Arc<dyn OrderRunner>, daemon: Arc<dyn LeaseDaemon>) -> io::Result<()>
+pub async fn serve<S>(
+    stream: S,
+    runner: Arc<dyn OrderRunner>,
+    daemon: Arc<dyn LeaseDaemon>,
+    hypervisor: Option<Arc<dyn Hypervisor>>,
+) -> io::Result<()>
 where
     S: AsyncRead + AsyncWrite + Send + 'static,
 {
@@ -165,7 +171,7 @@ where
                 }
                 let (pieces, arrived) = mpsc::unbounded_channel();
                 let (to_order, incoming) = mpsc::channel(PIECES_IN_FLIGHT);
-                let ports = prepare(incoming);
+                let ports = prepare(incoming, hypervisor.clone());
                 let (cancel, throttle) = (ports.ports.cancel.clone(), ports.ports.throttle.clone());
                 throttle.set(pace);
                 tokio::spawn(deliver(id, arrived, to_order, frames.clone()));
@@ -211,7 +217,7 @@ struct OrderPorts {
     outgoing: mpsc::Receiver<Piece>,
 }
 
-fn prepare(incoming: mpsc::Receiver<Piece>) -> OrderPorts {
+fn prepare(incoming: mpsc::Receiver<Piece>, hypervisor: Option<Arc<dyn Hypervisor>>) -> OrderPorts {
     let (outgoing, outgoing_seen) = mpsc::channel(PIECES_IN_FLIGHT);
     let state = watch::Sender::new(OrderState::default());
     let ports = Ports {
@@ -228,6 +234,7 @@ fn prepare(incoming: mpsc::Receiver<Piece>) -> OrderPorts {
         throttle: Throttle::default(),
         incoming: Some(incoming),
         outgoing: Some(outgoing),
+        hypervisor,
     };
     OrderPorts { ports, state, outgoing: outgoing_seen }
 }

@@ -8,6 +8,7 @@ use super::OrderRunner;
 use super::Threads;
 use super::child_loop;
 use crate::data_dir::ChildrenLock;
+use crate::hypervisor::Hypervisor;
 use crate::lease::LeaseDaemon;
 use crate::lease::Sanlock;
 use crate::order::Order;
@@ -39,6 +40,7 @@ struct Faults {
 pub struct InProcess {
     runner: Arc<dyn OrderRunner>,
     lease_daemon: Arc<dyn LeaseDaemon>,
+    hypervisor: Option<Arc<dyn Hypervisor>>,
     faults: watch::Sender<Faults>,
     living: watch::Sender<usize>,
     dying: watch::Sender<usize>,
@@ -63,6 +65,7 @@ impl InProcess {
         Self {
             runner,
             lease_daemon: Arc::new(Sanlock::default()),
+            hypervisor: None,
             faults: watch::Sender::new(Faults::default()),
             living: watch::Sender::new(0),
             dying: watch::Sender::new(0),
@@ -74,6 +77,13 @@ impl InProcess {
     #[must_use]
     pub fn with_lease_daemon(mut self, daemon: Arc<dyn LeaseDaemon>) -> Self {
         self.lease_daemon = daemon;
+        self
+    }
+
+    /// Makes the worker run VMs.
+    #[must_use]
+    pub fn with_hypervisor(mut self, hypervisor: Arc<dyn Hypervisor>) -> Self {
+        self.hypervisor = Some(hypervisor);
         self
     }
 
@@ -171,10 +181,10 @@ impl IoProcesses for InProcess {
         };
         let (living, dying) = (self.living.clone(), self.dying.clone());
         let (mut faults, kill) = (self.faults.subscribe(), killed.clone());
-        let daemon = self.lease_daemon();
+        let (daemon, hypervisor) = (self.lease_daemon(), self.hypervisor());
         Box::pin(async move {
             tokio::spawn(async move {
-                let mut serving = tokio::spawn(child_loop::serve(theirs, Arc::new(runner), daemon));
+                let mut serving = tokio::spawn(child_loop::serve(theirs, Arc::new(runner), daemon, hypervisor));
                 let how = tokio::select! {
                     _ = &mut serving => "exit status: 0",
                     () = killed.cancelled() => "signal: 9 (SIGKILL)",
@@ -195,5 +205,9 @@ impl IoProcesses for InProcess {
 
     fn lease_daemon(&self) -> Arc<dyn LeaseDaemon> {
         Arc::clone(&self.lease_daemon)
+    }
+
+    fn hypervisor(&self) -> Option<Arc<dyn Hypervisor>> {
+        self.hypervisor.clone()
     }
 }

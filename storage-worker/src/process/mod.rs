@@ -39,6 +39,7 @@ pub use io_process::RunningOrder;
 pub use spawned::SpawnedProcesses;
 
 use crate::data_dir::ChildrenLock;
+use crate::hypervisor::Hypervisor;
 use crate::lease::LeaseDaemon;
 use futures_util::future::BoxFuture;
 use std::io;
@@ -77,4 +78,7 @@ pub trait IoProcesses: Send + Sync + std::fmt::Debug + 'static {
 
     /// The host's lease daemon, which the children use too.
     fn lease_daemon(&self) -> Arc<dyn LeaseDaemon>;
+
+    /// The host's libvirt, which the children's orders use too. `None` if the worker runs no VMs.
+    fn hypervisor(&self) -> Option<Arc<dyn Hypervisor>>;
 }

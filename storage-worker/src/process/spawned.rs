@@ -7,6 +7,8 @@ use super::Child;
 use super::Exit;
 use super::IoProcesses;
 use crate::data_dir::ChildrenLock;
+use crate::hypervisor::Hypervisor;
+use crate::hypervisor::Libvirt;
 use crate::lease::LeaseDaemon;
 use crate::lease::Sanlock;
 use futures_util::future::BoxFuture;
@@ -34,6 +36,9 @@ const THIS_PROGRAM: &str = "/proc/self/exe";
 
 const SUBCOMMAND: &str = "io-process";
 
+/// Set for the children of a worker that runs VMs. Its value is libvirt's socket, or empty for the default.
+const LIBVIRT_VARIABLE: &str = "SDM_IO_PROCESS_LIBVIRT";
+
 /// A socket that holds a whole piece saves its reader and its writer many wakeups.
 const SOCKET_BYTES: usize = crate::order::PIECE_BYTES_MAX;
 
@@ -52,6 +57,8 @@ struct Request {
 pub struct SpawnedProcesses {
     program: PathBuf,
     arguments: Vec<OsString>,
+    /// The value of [`LIBVIRT_VARIABLE`].
+    libvirt: Option<OsString>,
     spawner: Mutex<Option<mpsc::Sender<Request>>>,
 }
 
@@ -65,7 +72,13 @@ impl SpawnedProcesses {
     /// Children are this program with these arguments; it must call `io_process_main`.
     pub fn new<A: Into<OsString>>(program: impl Into<PathBuf>, arguments: impl IntoIterator<Item = A>) -> Self {
         let arguments = arguments.into_iter().map(Into::into).collect();
-        Self { program: program.into(), arguments, spawner: Mutex::new(None) }
+        Self { program: program.into(), arguments, libvirt: None, spawner: Mutex::new(None) }
+    }
+
+    /// Makes the worker run VMs, through this socket of libvirt or the default one.
+    #[must_use]
+    pub fn with_libvirt(self, socket: Option<PathBuf>) -> Self {
+        Self { libvirt: Some(socket.unwrap_or_default().into()), ..self }
     }
 
     /// Returns the thread that spawns children, and starts it on first use.
@@ -75,10 +88,10 @@ impl SpawnedProcesses {
             return Ok(requests.clone());
         }
         let (requests, incoming) = mpsc::channel::<Request>();
-        let (program, arguments) = (self.program.clone(), self.arguments.clone());
+        let (program, arguments, libvirt) = (self.program.clone(), self.arguments.clone(), self.libvirt.clone());
         std::thread::Builder::new().name("spawner".into()).spawn(move || {
             for Request { lock, answer } in incoming {
-                let started = spawn(&program, &arguments, &lock);
+                let started = spawn(&program, &arguments, libvirt.as_ref(), &lock);
                 if let Err(Ok(unwanted)) = answer.send(started) {
                     discard(unwanted);
                 }
@@ -98,7 +111,12 @@ fn discard(started: Started) {
     let _ = process.wait();
 }
 
-fn spawn(program: &PathBuf, arguments: &[OsString], lock: &ChildrenLock) -> io::Result<Started> {
+fn spawn(
+    program: &PathBuf,
+    arguments: &[OsString],
+    libvirt: Option<&OsString>,
+    lock: &ChildrenLock,
+) -> io::Result<Started> {
     let (ours, theirs) = UnixStream::pair()?;
     for socket in [&ours, &theirs] {
         // The kernel may grant less, which costs only speed.
@@ -111,6 +129,8 @@ fn spawn(program: &PathBuf, arguments: &[OsString], lock: &ChildrenLock) -> io::
         .current_dir("/")
         // Only the supervisor reports to systemd.
         .env_remove("NOTIFY_SOCKET")
+        .env_remove(LIBVIRT_VARIABLE)
+        .envs(libvirt.map(|socket| (LIBVIRT_VARIABLE, socket)))
         .stdin(OwnedFd::from(theirs))
         .stdout(lock.share()?.map_or_else(Stdio::null, Stdio::from))
         .stderr(Stdio::inherit());
@@ -184,4 +204,17 @@ impl IoProcesses for SpawnedProcesses {
     fn lease_daemon(&self) -> Arc<dyn LeaseDaemon> {
         Arc::new(Sanlock::default())
     }
+
+    fn hypervisor(&self) -> Option<Arc<dyn Hypervisor>> {
+        self.libvirt.clone().map(libvirt_at)
+    }
+}
+
+/// In a child, the hypervisor that its supervisor uses.
+pub(super) fn inherited_hypervisor() -> Option<Arc<dyn Hypervisor>> {
+    std::env::var_os(LIBVIRT_VARIABLE).map(libvirt_at)
+}
+
+fn libvirt_at(socket: OsString) -> Arc<dyn Hypervisor> {
+    Arc::new(Libvirt::new((!socket.is_empty()).then(|| socket.into())))
 }

@@ -287,6 +287,7 @@ impl Parts {
             name: config.name,
             address: config.advertise.unwrap_or(address),
             reach: config.reach.iter().map(|path| path.to_string_lossy().into_owned()).collect(),
+            runs_vms: config.processes.hypervisor().is_some(),
             coordinators: config.coordinators,
             secret: config.secret.clone(),
             identity: identity.clone(),

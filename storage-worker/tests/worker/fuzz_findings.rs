@@ -75,7 +75,7 @@ async fn a_catalog_too_large_for_a_frame_fails_only_its_own_order() {
     mark["catalog_blake3"] = blake3::hash(&[b' '; 300_000]).to_hex().as_str().into();
     std::fs::write(&path, mark.to_string()).expect("written");
     let (mut ours, theirs) = tokio::io::duplex(1 << 16);
-    tokio::spawn(serve(theirs, Arc::new(Threads::default()), Arc::new(Sanlock::default())));
+    tokio::spawn(serve(theirs, Arc::new(Threads::default()), Arc::new(Sanlock::default()), None));
     let mut outcome_of = async |id, order| {
         frame::write(
             &mut ours,

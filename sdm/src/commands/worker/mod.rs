@@ -72,6 +72,12 @@ pub struct WorkerCommand {
     /// Comma-separated path prefixes under which the worker may access storage [default: all paths]
     #[arg(long, value_name = "PREFIX,...", value_delimiter = ',')]
     reach: Vec<String>,
+    /// Serve the VMs of this host's libvirt: keep stable paths in /run/sdm, answer the hook, and change disks under guests
+    #[arg(long)]
+    vms: bool,
+    /// libvirt's socket, for --vms [default: libvirt-sock or virtqemud-sock in /run/libvirt]
+    #[arg(long, value_name = "FILE")]
+    libvirt_socket: Option<PathBuf>,
     /// Switch the worker to this cluster, after a restore from a backup
     #[arg(long, value_name = "CLUSTER_ID")]
     readmit: Option<String>,
@@ -153,9 +159,20 @@ impl WorkerCommand {
             secret,
             transport,
             clock: Arc::new(BootClock),
-            processes: Arc::new(SpawnedProcesses::default()),
+            processes: Arc::new(self.processes()?),
             pool: BlockingPool::default(),
         })
+    }
+
+    fn processes(&self) -> Result<SpawnedProcesses, Failure> {
+        let usage = |message: String| Failure::new(Class::Invalid, Reason::Usage, message);
+        // I/O processes run in another directory.
+        let socket = self.libvirt_socket.as_ref().map(std::path::absolute).transpose();
+        match socket.map_err(|error| usage(format!("--libvirt-socket is not a valid path: {error}")))? {
+            socket if self.vms => Ok(SpawnedProcesses::default().with_libvirt(socket)),
+            Some(_) => Err(usage("--libvirt-socket has no effect without --vms".to_owned())),
+            None => Ok(SpawnedProcesses::default()),
+        }
     }
 
     pub async fn run(self, global: &GlobalOptions, shutdown: Shutdown) -> Result<ExitCode, Failure> {

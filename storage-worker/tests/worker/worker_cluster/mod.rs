@@ -143,7 +143,7 @@ impl Cluster {
         items: Vec<wire::Assignment>,
         domains: Vec<wire::DomainTarget>,
     ) {
-        let set = wire::Assignments { epoch: 1, applied_index, items, domains, lockspaces: Vec::new() };
+        let set = wire::Assignments { epoch: 1, applied_index, items, domains, ..wire::Assignments::default() };
         self.sets.send_modify(|sets| {
             sets.insert(worker.to_owned(), set);
         });
@@ -301,7 +301,9 @@ impl Cluster {
             worker_message::Message::Goodbye(_) => {
                 self.goodbyes.send_modify(|goodbyes| goodbyes.push(worker.to_owned()))
             }
-            worker_message::Message::Hello(_) | worker_message::Message::Lockspaces(_) => {}
+            worker_message::Message::Hello(_)
+            | worker_message::Message::Lockspaces(_)
+            | worker_message::Message::Run(_) => {}
         }
         None
     }
