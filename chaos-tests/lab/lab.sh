@@ -21,6 +21,8 @@ END
 }
 
 SOURCES=$(dirname "$(realpath "$0")")
+# shellcheck source-path=SCRIPTDIR
+source "$SOURCES/unpack.sh"
 GUESTS=(a b server)
 NETWORKS=(0 1 2)
 AGENT_PORT=24000
@@ -41,30 +43,12 @@ number_of() {
   die "there is no guest '$1'; the guests are: ${GUESTS[*]}"
 }
 
-# Unpacks packages, and the dependencies that this machine lacks, into a directory with a merged /usr.
-unpack() {
-  local into=$1 debs=$1.debs names deb top
-  shift
-  # The guests have their own initramfs and init.
-  names=$(apt-get --simulate install --reinstall --no-install-recommends "$@" |
-    awk '$1 == "Inst" && $2 !~ /initramfs|klibc|systemd|udev/ { print $2 }')
-  rm -rf "$into" "$debs"
-  mkdir -p "$into/usr" "$debs"
-  (cd "$debs" && xargs apt-get -qq -o APT::Sandbox::User=root download <<<"$names")
-  for top in bin sbin lib; do mkdir "$into/usr/$top" && ln -s "usr/$top" "$into/$top"; done
-  for deb in "$debs"/*.deb; do
-    dpkg-deb --fsys-tarfile "$deb" | tar -x --keep-directory-symlink -C "$into" \
-      --exclude='*/kernel/sound' --exclude='*/kernel/drivers/'{gpu,media,net/ethernet,net/wireless,scsi,usb}
-  done
-  rm -r "$debs"
-}
-
 prepare() {
   local guest=$LAB_DIR/guest stamp kernel version offset
   mkdir -p "$LAB_DIR"
   exec 9>"$LAB_DIR/lock" && flock 9
   # What must be unpacked depends on what this machine has installed.
-  stamp=$(cat "$0" /var/lib/dpkg/status | cksum)
+  stamp=$(cat "$0" "$SOURCES/unpack.sh" /var/lib/dpkg/status | cksum)
   if [ "$(cat "$LAB_DIR/prepared" 2>/dev/null)" = "$stamp" ]; then return; fi
   echo "lab.sh: unpacking QEMU and the guests' packages into $LAB_DIR" >&2
   rm -f "$LAB_DIR/prepared"

@@ -1,0 +1,228 @@
+#!/usr/bin/env bash
+# Runs libvirt hosts for tests, without systemd or KVM. Each host has its own mount and UTS namespaces, and shares the
+# network, the process ids and all other directories with this machine. It installs nothing on the machine, and needs
+# Debian 12 on amd64 and root.
+set -euo pipefail
+
+usage() {
+  cat >&2 <<'END'
+usage: libvirt.sh prepare               download and unpack libvirt, QEMU and sanlock into $LIBVIRT_DIR, if needed
+       libvirt.sh host DIR [OPTION...]  run a host in the foreground; DIR's last component is its name
+           --sdm FILE                   install FILE as /usr/bin/sdm, and the package's libvirt hook
+           --sanlock                    run sanlock without a watchdog, and make it libvirt's lock manager
+       libvirt.sh wait DIR              wait until the host's libvirtd accepts connections
+       libvirt.sh run DIR COMMAND...    run a command in the host
+       libvirt.sh libvirtd DIR ACTION   kill or restart the host's libvirtd
+       libvirt.sh stop DIR              kill all processes of the host; so does the end of `host`
+
+LIBVIRT_DIR defaults to target/libvirt. DIR keeps the host's /etc, /var/lib and /var/log, and libvirtd.log. Each start
+is a boot: it has an empty /run and a new boot id.
+END
+  exit 2
+}
+
+SOURCES=$(dirname "$(realpath "$0")")
+# shellcheck source-path=SCRIPTDIR
+source "$SOURCES/unpack.sh"
+export LIBVIRT_DIR=${LIBVIRT_DIR:-${CARGO_TARGET_DIR:-$SOURCES/../../target}/libvirt}
+PACKAGES=(libvirt-daemon libvirt-daemon-driver-qemu libvirt-daemon-plugin-sanlock libvirt-clients qemu-system-x86
+  qemu-utils sanlock)
+SOCKET=/run/libvirt/libvirt-sock
+# Enough for a loaded machine, and for an emulated one.
+PATIENCE_SECONDS=120
+
+die() { echo "libvirt.sh: $*" >&2; exit 1; }
+
+await() {
+  local what=$1 deadline=$((SECONDS + PATIENCE_SECONDS))
+  shift
+  until "$@"; do
+    [ "$SECONDS" -lt "$deadline" ] || die "timed out waiting until $what"
+    sleep 0.05
+  done
+}
+
+prepare() {
+  local apt=$LIBVIRT_DIR/apt stamp suite
+  mkdir -p "$LIBVIRT_DIR"
+  exec 9>"$LIBVIRT_DIR/lock" && flock 9
+  # What must be unpacked depends on what this machine has installed.
+  stamp=$(cat - /var/lib/dpkg/status <<<"${PACKAGES[*]}" | cksum)
+  if [ "$(cat "$LIBVIRT_DIR/prepared" 2>/dev/null)" = "$stamp" ]; then return; fi
+  grep -qx VERSION_CODENAME=bookworm /etc/os-release || die "this machine does not run Debian 12"
+  echo "libvirt.sh: unpacking libvirt and QEMU into $LIBVIRT_DIR" >&2
+  rm -rf "$LIBVIRT_DIR"/{prepared,capabilities}
+  mkdir -p "$apt/lists/partial" "$LIBVIRT_DIR/capabilities"
+  for suite in bookworm bookworm-backports; do
+    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] http://deb.debian.org/debian $suite main"
+  done >"$apt/sources.list"
+  apt=$(realpath "$apt")
+  printf '%s "%s";\n' Dir::Etc::SourceList "$apt/sources.list" Dir::Etc::SourceParts - Dir::State::Lists "$apt/lists" \
+    Dir::Cache "$apt" APT::Default-Release bookworm-backports APT::Sandbox::User root >"$apt/apt.conf"
+  export APT_CONFIG=$apt/apt.conf
+  apt-get update -qq
+  unpack "$LIBVIRT_DIR/root" "${PACKAGES[@]}"
+  # libvirtd starts each emulator that it finds, to ask for its capabilities.
+  rm -r "$apt" "$LIBVIRT_DIR"/root/usr/bin/{qemu-system-i386,kvm}
+  echo "$stamp" >"$LIBVIRT_DIR/prepared"
+}
+
+overlay() {
+  local target=$1 lower=$2
+  mkdir -p "$dir$target" "$dir/work$target"
+  mount -t overlay overlay -o "lowerdir=$lower,upperdir=$dir$target,workdir=$dir/work$target" "$target"
+}
+
+mount_private_directories() {
+  local path
+  overlay /usr "$LIBVIRT_DIR/root/usr:/usr"
+  overlay /etc /etc
+  for path in /var/{lib,log,cache}; do mkdir -p "$dir$path" && mount --bind "$dir$path" "$path"; done
+  # The hosts share libvirt's cache of QEMU's capabilities, which saves each of them seconds.
+  mount --bind --mkdir "$LIBVIRT_DIR/capabilities" /var/cache/libvirt/qemu/capabilities
+  mount -t tmpfs -o mode=755 tmpfs /run
+  # This /dev has no /dev/kvm and no watchdog.
+  mount -t tmpfs -o mode=755 --mkdir tmpfs /run/dev
+  cp -a /dev/{null,zero,full,random,urandom,tty,ptmx,fd,stdin,stdout,stderr} /run/dev/
+  for path in pts shm; do mount --rbind --mkdir "/dev/$path" "/run/dev/$path"; done
+  mount --move /run/dev /dev
+  cat /proc/sys/kernel/random/uuid >/run/boot_id
+  mount --bind /run/boot_id /proc/sys/kernel/random/boot_id
+}
+
+configure() {
+  hostname "${dir##*/}"
+  [ ! -e "$dir/etc/libvirt/qemu.conf" ] || return 0
+  rm -rf /etc/libvirt /etc/sdm /etc/machine-id
+  mkdir -p /etc/libvirt/drivers
+  tr -d - </proc/sys/kernel/random/uuid >/etc/machine-id
+  echo "127.0.0.1 localhost ${dir##*/}" >/etc/hosts
+  grep -q ^libvirt-qemu: /etc/passwd || echo libvirt-qemu:x:64055:64055::/:/bin/false >>/etc/passwd
+  grep -q ^libvirt-qemu: /etc/group || echo libvirt-qemu:x:64055: >>/etc/group
+  # With only this driver, libvirtd leaves the machine's network alone.
+  ln -s /usr/lib/x86_64-linux-gnu/libvirt/connection-driver/libvirt_driver_qemu.so /etc/libvirt/drivers/
+  printf '%s\n' 'host_uuid_source="machine-id"' 'auth_unix_rw="none"' 'unix_sock_rw_perms="0700"' \
+    >/etc/libvirt/libvirtd.conf
+  printf '%s\n' 'user="root"' 'group="root"' dynamic_ownership=0 remember_owner=0 'security_driver="none"' \
+    'cgroup_controllers=[]' 'namespaces=[]' 'stdio_handler="file"' \
+    "shared_filesystems=[\"$(realpath "$dir/../..")\"]" >/etc/libvirt/qemu.conf
+}
+
+install_sdm() {
+  ln -sfn "$1" /usr/bin/sdm
+  install -D "$SOURCES/../../packaging/libvirt/sdm" /etc/libvirt/hooks/qemu.d/sdm
+}
+
+start_sanlock() {
+  grep -q ^lock_manager /etc/libvirt/qemu.conf || echo 'lock_manager="sanlock"' >>/etc/libvirt/qemu.conf
+  printf '%s\n' auto_disk_leases=0 require_lease_for_disks=0 'user="root"' 'group="root"' \
+    >/etc/libvirt/qemu-sanlock.conf
+  SANLOCK_PRIVILEGED=0 setsid -f sanlock daemon -D -w 0 -l 0 -h 0 -U root -G root -e "${dir##*/}" \
+    >>"$dir/sanlock.log" 2>&1
+  await "sanlock responds" sanlock client status >/dev/null 2>&1
+}
+
+start_libvirtd() {
+  rm -f "$SOCKET"
+  env -i PATH="$PATH" LIBVIRT_DRIVER_DIR=/etc/libvirt/drivers setsid -f libvirtd </dev/null >>"$dir/libvirtd.log" 2>&1
+}
+
+# A process that has exited has no namespace, even if its parent has not collected it.
+has_exited() { [ ! -e "/proc/$1/ns/uts" ]; }
+
+kill_libvirtd() {
+  local pid
+  pid=$(cat /run/libvirtd.pid 2>/dev/null) || return 0
+  if [ "/proc/$pid/ns/uts" -ef /proc/self/ns/uts ]; then kill -KILL "$pid"; fi
+  await "libvirtd has exited" has_exited "$pid"
+  rm /run/libvirtd.pid
+}
+
+# Waits for the end of its input, and then kills the other processes of the host. QEMU and libvirtd are not children of
+# `host`, so the kernel would leave them running.
+janitor() {
+  local process found=yes
+  cat >/dev/null
+  while [ -n "$found" ]; do
+    found=
+    for process in /proc/[0-9]*; do
+      if [ "$process" != /proc/$$ ] && [ "$process/ns/uts" -ef /proc/$$/ns/uts ]; then
+        kill -KILL "${process#/proc/}" 2>/dev/null || true
+        found=yes
+      fi
+    done
+    [ -z "$found" ] || sleep 0.02
+  done
+}
+
+# Runs in the new namespaces.
+boot() {
+  # The janitor holds the lock until the host's last process has exited.
+  exec 9>"$dir/lock"
+  flock --timeout 5 9 || die "the host in $dir is running"
+  exec 8> >(exec setsid bash -c "$(declare -f janitor); janitor" >/dev/null 2>&1) 9>&-
+  {
+    mount_private_directories
+    configure
+    while [ $# -gt 0 ]; do
+      case $1 in
+      --sdm) install_sdm "$(realpath "${2:?--sdm needs a file}")"; shift ;;
+      --sanlock) start_sanlock ;;
+      *) usage ;;
+      esac
+      shift
+    done
+    start_libvirtd
+  } 8>&-
+  echo $$ >"$dir/pid"
+  exec sleep infinity
+}
+
+# The process id alone could belong to another process by now.
+is_running() { [ -s "$dir/pid" ] && [ "/proc/$(<"$dir/pid")/root/var/log" -ef "$dir/var/log" ]; }
+
+enter() {
+  is_running || die "no host is running in $dir"
+  exec nsenter --target "$(<"$dir/pid")" --mount --uts --wdns="$PWD" \
+    env SANLOCK_RUN_DIR=/run/sanlock LIBVIRT_DEFAULT_URI=qemu:///system "$@"
+}
+
+await_libvirtd() {
+  await "libvirtd listens; see $dir/libvirtd.log" test -S "$SOCKET"
+  await "libvirtd responds; see $dir/libvirtd.log" virsh -q -c qemu:///system uri >/dev/null
+}
+
+control_libvirtd() {
+  case $1 in
+  kill) kill_libvirtd ;;
+  restart) kill_libvirtd; start_libvirtd; await_libvirtd ;;
+  *) usage ;;
+  esac
+}
+
+# Prints a script that calls a function of this file. The functions that need a host's namespaces run this way, so that
+# no command line can run them on the machine itself.
+script_for() {
+  echo 'set -euo pipefail'
+  declare -p dir SOURCES LIBVIRT_DIR SOCKET PATIENCE_SECONDS
+  declare -f
+  echo "$1 \"\$@\""
+}
+
+if [ $# -ge 2 ]; then dir=$(realpath -m "$2"); fi
+PATH=$PATH:/usr/sbin:/sbin
+case ${1:-}:$# in
+prepare:1) prepare ;;
+*:[01] | run:2) usage ;;
+host:*)
+  [ -e "$LIBVIRT_DIR/prepared" ] || die "libvirt is not unpacked in $LIBVIRT_DIR; run: $0 prepare"
+  mkdir -p "$dir"
+  unset SANLOCK_RUN_DIR
+  exec unshare --mount --uts --propagation slave bash -c "$(script_for boot)" libvirt.sh "${@:3}"
+  ;;
+wait:2) await "the host in $dir runs" is_running; enter bash -c "$(script_for await_libvirtd)" ;;
+run:*) enter "${@:3}" ;;
+libvirtd:3) enter bash -c "$(script_for control_libvirtd)" libvirt.sh "$3" ;;
+stop:2) if is_running; then kill -KILL "$(<"$dir/pid")"; fi; flock "$dir/lock" true ;;
+*) usage ;;
+esac

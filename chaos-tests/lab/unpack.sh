@@ -1,0 +1,20 @@
+# shellcheck shell=bash
+# Shared by lab.sh and libvirt.sh.
+
+# Unpacks packages, and the dependencies that this machine lacks, into a directory with a merged /usr.
+unpack() {
+  local into=$1 debs=$1.debs names deb top
+  shift
+  # Nothing in the lab uses an initramfs of Debian's or an init system.
+  names=$(apt-get --simulate install --reinstall --no-install-recommends "$@" |
+    awk '$1 == "Inst" && $2 !~ /initramfs|klibc|systemd|udev/ { print $2 }')
+  rm -rf "$into" "$debs"
+  mkdir -p "$into/usr" "$debs"
+  (cd "$debs" && xargs apt-get -qq -o APT::Sandbox::User=root download <<<"$names")
+  for top in bin sbin lib; do mkdir "$into/usr/$top" && ln -s "usr/$top" "$into/$top"; done
+  for deb in "$debs"/*.deb; do
+    dpkg-deb --fsys-tarfile "$deb" | tar -x --keep-directory-symlink -C "$into" \
+      --exclude='*/kernel/sound' --exclude='*/kernel/drivers/'{gpu,media,net/ethernet,net/wireless,scsi,usb}
+  done
+  rm -r "$debs"
+}
