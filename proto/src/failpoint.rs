@@ -10,6 +10,10 @@
 //! - `skip`: make `skips` return true, to plant a bug that a test must find.
 //!
 //! Tests in the same process use `arm`, `disarm` and `is_paused`.
+//!
+//! A test can also hold a running process, or one of its children, at a point. It sets `SDM_FAILPOINT_GATES` to a
+//! directory, and later creates a file with the point's name there. The first call renames that file to `NAME.reached`,
+//! and blocks until the test removes it.
 
 use std::io;
 
@@ -34,6 +38,7 @@ pub use planned::{arm, disarm, hit, is_paused, skips};
 mod planned {
     use super::io;
     use std::collections::BTreeMap;
+    use std::path::PathBuf;
     use std::sync::atomic::{AtomicBool, Ordering};
     use std::sync::{Condvar, LazyLock, Mutex, PoisonError};
 
@@ -65,6 +70,19 @@ mod planned {
     static ANY: AtomicBool = AtomicBool::new(false);
 
     static DISARMED: Condvar = Condvar::new();
+
+    static GATES: LazyLock<Option<PathBuf>> =
+        LazyLock::new(|| std::env::var_os("SDM_FAILPOINT_GATES").map(PathBuf::from));
+
+    fn wait_at_gate(name: &str) {
+        let Some(gates) = GATES.as_ref() else { return };
+        let reached = gates.join(format!("{name}.reached"));
+        if std::fs::rename(gates.join(name), &reached).is_ok() {
+            while reached.exists() {
+                std::thread::sleep(std::time::Duration::from_millis(10));
+            }
+        }
+    }
 
     fn parse(item: &str) -> Option<(String, Plan)> {
         let (name, rest) = item.trim().split_once('=')?;
@@ -110,6 +128,7 @@ mod planned {
 
     /// Performs the action planned for `name`, if any.
     pub fn hit(name: &str) -> io::Result<()> {
+        wait_at_gate(name);
         match next_action(name) {
             None | Some(Action::Skip) => Ok(()),
             Some(Action::Errno(number)) => Err(io::Error::from_raw_os_error(number)),
