@@ -67,7 +67,7 @@ fn wrong_secret_is_refused() {
     std::fs::write(&wrong, "a secret that is another cluster's").unwrap();
     let endpoints = cluster.sdm().endpoints;
     for secret in [None, Some(wrong.clone())] {
-        let stranger = Sdm { endpoints: endpoints.clone(), secret: secret.clone(), tls: None };
+        let stranger = Sdm { endpoints: endpoints.clone(), secret: secret.clone(), ..Sdm::default() };
         let lines: [&[&str]; 5] = [
             &["status"],
             &["disk", "list"],
@@ -88,7 +88,7 @@ fn wrong_secret_is_refused() {
     let short = scratch.join("short");
     std::fs::write(&short, "short").unwrap();
     for secret in [short, scratch.join("missing")] {
-        let operator = Sdm { endpoints: endpoints.clone(), secret: Some(secret.clone()), tls: None };
+        let operator = Sdm { endpoints: endpoints.clone(), secret: Some(secret.clone()), ..Sdm::default() };
         operator.refused(&["status"]).says(2, "BAD_SECRET_FILE", &[text(&secret)]);
     }
 

@@ -71,4 +71,5 @@ mod status_page;
 mod survivor;
 mod tls;
 mod typed_input;
+mod vms;
 mod worker_care;

@@ -121,6 +121,6 @@ pub fn missing_writes(image: &Path, writes: &[Stamp]) -> io::Result<Vec<Stamp>> 
     Ok(missing)
 }
 
-fn escape(text: &str) -> String {
+pub fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('\'', "&apos;")
 }

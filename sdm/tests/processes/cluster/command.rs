@@ -2,8 +2,10 @@
 
 use crate::host::spawn;
 use serde_json::Value;
+use std::ffi::OsString;
 use std::io::Read;
 use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
 use std::path::PathBuf;
 use std::process::Child;
 use std::process::Command;
@@ -27,6 +29,8 @@ pub struct Sdm {
     pub secret: Option<PathBuf>,
     /// The directory of a TLS identity.
     pub tls: Option<PathBuf>,
+    /// A command that runs the binary, such as one that enters a namespace. May be empty.
+    pub launcher: Vec<String>,
 }
 
 /// A running command.
@@ -65,8 +69,15 @@ const BINARY: &str = "SDM_TEST_BINARY";
 
 /// The binary under test, without the user's own configuration file and sdm environment variables.
 pub fn program() -> Command {
-    let binary = std::env::var_os(BINARY).unwrap_or_else(|| env!("CARGO_BIN_EXE_sdm").into());
-    let mut command = Command::new(binary);
+    launched(&[], None)
+}
+
+/// Like `program`, as the argument of a launcher, and optionally with another binary.
+pub(super) fn launched(launcher: &[String], binary: Option<&Path>) -> Command {
+    let under_test = std::env::var_os(BINARY).unwrap_or_else(|| env!("CARGO_BIN_EXE_sdm").into());
+    let mut words = launcher.iter().map(OsString::from).chain([binary.map_or(under_test, OsString::from)]);
+    let mut command = Command::new(words.next().expect("there is the binary"));
+    command.args(words);
     for name in ["SDM_ENDPOINTS", "SDM_SECRET_FILE", "SDM_TLS_DIR", "SDM_FAILPOINTS", "RUST_LOG"] {
         command.env_remove(name);
     }
@@ -91,7 +102,7 @@ impl Sdm {
 
     /// A command with these first arguments, the endpoints and the secret.
     pub fn command(&self, first: &[&str]) -> Command {
-        let mut command = program();
+        let mut command = launched(&self.launcher, None);
         command.args(first);
         if !self.endpoints.is_empty() {
             command.args(["--endpoints", &self.endpoints.join(",")]);
@@ -114,9 +125,7 @@ impl Sdm {
         let mut command = self.command(form);
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         prepare(&mut command);
-        let mut child = spawn(command);
-        let (stdout, stderr) = (child.stdout.take().map(drain), child.stderr.take().map(drain));
-        Started { line: format!("sdm {}", arguments.join(" ")), child, begun: Instant::now(), stdout, stderr }
+        Started::new(format!("sdm {}", arguments.join(" ")), command)
     }
 
     /// Runs a command to its end, with `-o json`.
@@ -154,6 +163,13 @@ fn drain(mut pipe: impl Read + Send + 'static) -> JoinHandle<String> {
 }
 
 impl Started {
+    /// Starts any program, and collects those of its outputs that are pipes. Messages call it `line`.
+    pub fn new(line: String, command: Command) -> Self {
+        let mut child = spawn(command);
+        let (stdout, stderr) = (child.stdout.take().map(drain), child.stderr.take().map(drain));
+        Self { line, child, begun: Instant::now(), stdout, stderr }
+    }
+
     pub fn pid(&self) -> u32 {
         self.child.id()
     }

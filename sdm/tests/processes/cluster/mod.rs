@@ -1,7 +1,7 @@
 //! A test cluster of real member and worker processes on the loopback network, each with its own data directory and
 //! log.
 //!
-//! - `shape`, `nodes`: describe a cluster, and start and kill its processes.
+//! - `shape`, `network`, `nodes`: describe a cluster, and start and kill its processes.
 //! - `identities`: the CA and the TLS identities.
 //! - `shared`: shares one cluster between the tests of a module.
 //! - `command`, `views`: run `sdm` commands and read their output.
@@ -15,6 +15,7 @@ mod command;
 mod copies;
 mod http;
 mod identities;
+mod network;
 mod nodes;
 mod shape;
 mod shared;
@@ -35,8 +36,8 @@ pub use copies::hold_move;
 pub use copies::import_line;
 pub use copies::writes_to;
 pub use http::http_get;
+pub use network::free_network;
 pub use nodes::Cluster;
-pub use nodes::free_network;
 pub use shape::Host;
 pub use shape::Shape;
 pub use shared::Shared;

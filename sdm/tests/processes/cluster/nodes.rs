@@ -2,8 +2,11 @@
 
 use super::Sdm;
 use super::Shape;
+use super::command::launched;
 use super::command::program;
 use super::http::http_address;
+use super::network::PORT;
+use super::network::free_network;
 use super::views::list;
 use super::views::text_of;
 use crate::host::Process;
@@ -17,16 +20,9 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::path::PathBuf;
-use std::process::Command;
-use std::sync::atomic::AtomicU32;
-use std::sync::atomic::Ordering;
 
 /// What a worker of ad40abb logs when it has connected to a member.
 const RELEASED_WELCOME: &str = ": welcomed ";
-
-/// The port of every process. Each has its own address, so an outgoing connection cannot take the port during a
-/// restart.
-const PORT: u16 = 7400;
 
 /// Lines of each log that are shown when a test fails.
 const LINES_SHOWN: usize = 60;
@@ -46,6 +42,7 @@ pub struct Cluster {
 
 struct Node {
     address: String,
+    launcher: Vec<String>,
     arguments: Vec<String>,
     process: Option<Process>,
     /// Length of the log before the current process started.
@@ -137,7 +134,7 @@ impl Cluster {
     }
 
     fn add(&mut self, name: &str, arguments: Vec<String>) {
-        let node = Node { address: self.address(), arguments, process: None, log_offset: 0 };
+        let node = Node { address: self.address(), launcher: Vec::new(), arguments, process: None, log_offset: 0 };
         self.nodes.insert(name.to_owned(), node);
     }
 
@@ -190,6 +187,11 @@ impl Cluster {
     /// The arguments of a node's next start.
     pub fn arguments_mut(&mut self, name: &str) -> &mut Vec<String> {
         &mut self.nodes.get_mut(name).unwrap_or_else(|| panic!("there is no {name}")).arguments
+    }
+
+    /// Starts a node through this command from now on. The command must replace itself with the binary.
+    pub fn set_launcher(&mut self, name: &str, launcher: Vec<String>) {
+        self.nodes.get_mut(name).unwrap_or_else(|| panic!("there is no {name}")).launcher = launcher;
     }
 
     /// Makes commands use TLS instead of the secret.
@@ -258,7 +260,7 @@ impl Cluster {
         let node = self.nodes.get_mut(name).unwrap_or_else(|| panic!("there is no {name}"));
         assert!(node.process.is_none(), "{name} runs already");
         node.log_offset = std::fs::read_to_string(&log).map_or(0, |log_text| log_text.len());
-        let mut command = self.binary.as_deref().map_or_else(program, Command::new);
+        let mut command = launched(&node.launcher, self.binary.as_deref());
         command.args(&node.arguments).env("RUST_LOG", "info,openraft=warn").env("SANLOCK_RUN_DIR", sanlock);
         node.process = Some(Process::start(name, command, &log));
     }
@@ -324,7 +326,8 @@ impl Cluster {
     /// A command runner that uses these members as endpoints, in order.
     pub fn sdm_at(&self, members: &[&str]) -> Sdm {
         let endpoints = members.iter().map(|name| self.nodes[*name].address.clone()).collect();
-        Sdm { endpoints, secret: self.secret.clone(), tls: self.shape.tls.then(|| self.identity(Role::Admin, "root")) }
+        let tls = self.shape.tls.then(|| self.identity(Role::Admin, "root"));
+        Sdm { endpoints, secret: self.secret.clone(), tls, launcher: Vec::new() }
     }
 
     /// The leader that a majority knows, other than the one given.
@@ -444,7 +447,7 @@ impl Cluster {
     }
 
     /// Checks that no process was ended by a signal that no test sent.
-    fn assert_no_crashes(&mut self) {
+    pub fn assert_no_crashes(&mut self) {
         for (name, node) in &mut self.nodes {
             let ended = node.process.as_mut().and_then(Process::has_ended);
             assert!(ended.is_none_or(|status| status.code().is_some()), "{name} crashed: {ended:?}");
@@ -474,19 +477,4 @@ impl Drop for Cluster {
             node.process = None;
         }
     }
-}
-
-/// Picks two address bytes of a subnet in 127/8 that no other test cluster is using.
-pub fn free_network() -> [u8; 2] {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    let begin = std::process::id().wrapping_mul(7);
-    for _ in 0..60_000 {
-        let number = begin.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed)) % (250 * 250);
-        let network = [u8::try_from(number / 250 + 2).unwrap_or(2), u8::try_from(number % 250 + 2).unwrap_or(2)];
-        let first = Ipv4Addr::new(127, network[0], network[1], 1);
-        if std::net::TcpListener::bind((first, PORT)).is_ok() {
-            return network;
-        }
-    }
-    panic!("no loopback network is free");
 }

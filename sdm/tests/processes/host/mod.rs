@@ -28,6 +28,7 @@ pub use sanlock::NEEDS_SANLOCK;
 pub use sanlock::Sanlock;
 pub use scratch::Scratch;
 pub use tools::Need;
+pub use tools::libvirt_dir;
 pub use tools::python;
 pub use tools::ready;
 pub use tools::run;

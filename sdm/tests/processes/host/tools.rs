@@ -19,6 +19,8 @@ pub enum Need {
     Root,
     /// A device of the kernel.
     Device(&'static str),
+    /// The packages that `chaos-tests/lab/libvirt.sh prepare` unpacks.
+    Libvirt,
 }
 
 /// Whether all prerequisites are met. Prints a notice if not, or panics if a tool is missing and `SDM_REQUIRE` is set.
@@ -27,8 +29,9 @@ pub fn ready(test: &str, needs: &[Need]) -> bool {
     if missing.is_empty() {
         return true;
     }
-    let tools =
-        needs.iter().any(|need| matches!(need, Need::Tool(_) | Need::PythonModule(_)) && self::missing(need).is_some());
+    let tools = needs.iter().any(|need| {
+        matches!(need, Need::Tool(_) | Need::PythonModule(_) | Need::Libvirt) && self::missing(need).is_some()
+    });
     assert!(!(tools && std::env::var_os(REQUIRE).is_some()), "{test}: {} (and {REQUIRE} is set)", missing.join(", "));
     // `eprintln!` output would be shown only if the test fails.
     _ = writeln!(std::io::stderr(), "\nSKIPPED: {test}: {}", missing.join(", "));
@@ -45,7 +48,16 @@ fn missing(need: &Need) -> Option<String> {
         }
         Need::Root => (!rustix::process::geteuid().is_root()).then(|| "needs root".to_owned()),
         Need::Device(path) => (!Path::new(path).exists()).then(|| format!("{path} is not there")),
+        Need::Libvirt => (!libvirt_dir().join("prepared").exists()).then(|| {
+            format!("libvirt is not unpacked in {}; run: chaos-tests/lab/libvirt.sh prepare", libvirt_dir().display())
+        }),
     }
+}
+
+/// The directory in `LIBVIRT_DIR`, or else `target/libvirt`.
+pub fn libvirt_dir() -> std::path::PathBuf {
+    let default = || Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("libvirt");
+    std::env::var_os("LIBVIRT_DIR").map_or_else(default, Into::into)
 }
 
 /// The interpreter in `SDM_TEST_PYTHON`, or else `python3`.

@@ -7,7 +7,6 @@ use crate::cluster::text_of;
 use crate::host::text;
 use crate::host::until;
 use crate::ovirt;
-use crate::ovirt::FoundImage;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -66,7 +65,7 @@ impl World {
             assert_eq!(found, placements, "directories in {}, and placements in the catalog", dir.display());
             for (name, disk) in here {
                 let image = images.iter().find(|image| image.name == text_of(disk, "placement_id"));
-                check_image(name, disk, image.expect("it was just compared"));
+                ovirt::check_image(name, disk, image.expect("it was just compared"));
                 self.check_expected(name, disk);
             }
         }
@@ -122,30 +121,4 @@ pub type Unchanged = (u64, i64, i64);
 fn unchanged_since(path: &Path) -> Unchanged {
     let file = path.metadata().unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     (file.ino(), file.ctime(), file.ctime_nsec())
-}
-
-/// Checks that the oVirt metadata matches the catalog.
-#[track_caller]
-fn check_image(name: &str, disk: &Value, image: &FoundImage) {
-    let volumes = disk["volumes"].as_array().expect("a disk has volumes");
-    let chain: Vec<&str> = volumes.iter().map(|volume| text_of(volume, "id")).collect();
-    let found: Vec<&str> = image.chain.iter().map(|volume| volume.name.as_str()).collect();
-    assert_eq!(found, chain, "chain of {name} on the storage, and in the catalog");
-    for (volume, found) in volumes.iter().zip(&image.chain) {
-        let word = |condition: bool, yes: &'static str, no: &'static str| if condition { yes } else { no };
-        let expected = [
-            ("CAP", volume["virtual_size"].to_string()),
-            ("FORMAT", word(volume["format"] == "qcow2", "COW", "RAW").to_owned()),
-            ("LEGALITY", word(volume["legal"] == true, "LEGAL", "ILLEGAL").to_owned()),
-            ("TYPE", word(volume["preallocated"] == true, "PREALLOCATED", "SPARSE").to_owned()),
-            ("VOLTYPE", text_of(volume, "role").to_ascii_uppercase()),
-        ];
-        for (key, value) in expected {
-            assert_eq!(found.keys[key], value, "{key} of {} of {name}: {:?}", found.name, found.keys);
-        }
-    }
-    let leaf = image.chain.last().expect("a chain is never empty");
-    let alias: Value = serde_json::from_str(&leaf.keys["DESCRIPTION"])
-        .unwrap_or_else(|error| panic!("DESCRIPTION of {name}: {error}: {:?}", leaf.keys));
-    assert_eq!(alias["DiskAlias"], name, "oVirt's name of {name}");
 }

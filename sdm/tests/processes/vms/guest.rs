@@ -1,0 +1,59 @@
+//! Tests the writing guest itself, on which every other test of VMs relies.
+
+use super::rig::HOST_1;
+use super::rig::Layout;
+use super::rig::Rig;
+use super::rig::guest::BOOT_SECTOR;
+use super::rig::guest::data_disk;
+use super::rig::guest::missing_writes;
+use crate::host::Need;
+use crate::host::Scratch;
+use crate::host::ready;
+use crate::host::run;
+use crate::host::text;
+use crate::host::until;
+use std::os::unix::fs::FileExt;
+
+#[test]
+#[cfg(target_arch = "x86_64")]
+fn the_boot_sector_is_the_assembled_source() {
+    if !ready("the_boot_sector_is_the_assembled_source", &[Need::Tool("as"), Need::Tool("ld")]) {
+        return;
+    }
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/src/commands/demo/guest");
+    let scratch = Scratch::new("guest");
+    let (object, sector) = (scratch.join("guest.o"), scratch.join("guest.bin"));
+    run("as", &["--32", "--fatal-warnings", &format!("{source}.S"), "-o", text(&object)]);
+    run("ld", &["-m", "elf_i386", "-Ttext=0x7c00", "--oformat", "binary", text(&object), "-o", text(&sector)]);
+    let assembled = std::fs::read(sector).expect("ld wrote it");
+    if std::env::var_os("SDM_BLESS").is_some() {
+        std::fs::write(format!("{source}.bin"), assembled).expect("it is written");
+    } else {
+        assert!(assembled == BOOT_SECTOR, "guest.bin is out of date; run this test with SDM_BLESS=1");
+    }
+}
+
+#[test]
+fn a_restart_does_not_hide_a_lost_write_and_the_guest_stops_at_the_end_of_the_disk() {
+    const SLOTS: u64 = 64;
+    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let (host, vm) = (rig.host(HOST_1), rig.vm("plain", &[]));
+    let path = rig.cluster.path("plain.raw");
+    let image = std::fs::File::create(&path).expect("it is created");
+    image.set_len(SLOTS * 4096).expect("it grows");
+    let disk = format!("<disk><source file='{}'/><target dev='vda' bus='virtio'/></disk>", path.display());
+    let xml = vm.write_file("plain.xml", &vm.guest.xml_with(&data_disk(0, &disk)));
+
+    host.virsh(&["create", &xml]);
+    until("the guest writes", || if vm.acknowledged().len() >= 3 { Ok(()) } else { Err(vm.output()) });
+    host.kill_qemu(&vm);
+    let lost = vm.acknowledged()[1];
+    image.write_all_at(&[0; 512], lost.offset()).expect("it is written");
+
+    until("libvirt has noticed", || host.state(&vm).map_or(Ok(()), Err));
+    host.virsh(&["create", &xml]);
+    until("the disk is full", || if vm.output().ends_with("F\n") { Ok(()) } else { Err(vm.output()) });
+    let writes = vm.acknowledged();
+    assert_eq!(writes.last().map(|write| write.offset()), Some((SLOTS - 1) * 4096));
+    assert_eq!(missing_writes(&path, &writes).expect("it is readable"), [lost]);
+}

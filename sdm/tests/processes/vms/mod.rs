@@ -1,0 +1,8 @@
+//! Tests of running VMs, with real libvirt and QEMU. They need root and `chaos-tests/lab/libvirt.sh prepare`, and those
+//! that use failpoints need a debug build.
+//!
+//! - `rig`: a cluster with libvirt hosts, and the writing guest.
+//! - Each other module tests one feature.
+
+mod guest;
+mod rig;

@@ -1,0 +1,256 @@
+//! A cluster whose workers run on libvirt hosts, with two domains and guests that write to sdm disks.
+//!
+//! ```ignore
+//! let Some(rig) = Rig::start(Layout::default()) else { return };
+//! let vm = rig.running_vm("web", &["root"]);
+//! rig.sdm.done(&["disk", "move", "root", "--to", DOMAIN_2]);
+//! vm.await_writes(5);
+//! rig.verify(&[&vm]);
+//! ```
+//!
+//! - `host`: one libvirt host, and the failpoints of its worker.
+//! - `vm`: one guest, and its acknowledged writes.
+//! - `verify`: checks the writes and the storage.
+//!
+//! A benchmark that includes this module also needs `cluster`, `host` and `ovirt`.
+
+// Each benchmark uses a part of it.
+#![allow(dead_code, unused_imports)]
+
+#[path = "../../../../src/commands/demo/guest.rs"]
+pub mod guest;
+mod host;
+mod verify;
+mod vm;
+
+pub use guest::Stamp;
+pub use host::Gate;
+pub use host::LibvirtHost;
+pub use vm::Vm;
+
+use crate::cluster::Cluster;
+use crate::cluster::Sdm;
+use crate::cluster::Shape;
+use crate::cluster::list;
+use crate::host::Mount;
+use crate::host::Need;
+use crate::host::ready;
+use crate::host::until;
+use serde_json::Value;
+use std::path::PathBuf;
+
+pub const HOST_1: &str = "host-1";
+pub const HOST_2: &str = "host-2";
+pub const DOMAIN_1: &str = "d1";
+pub const DOMAIN_2: &str = "d2";
+
+/// The size of the disks that [`Rig::create_vm`] creates.
+pub const DISK_BYTES: u64 = 64 << 20;
+
+/// What a rig consists of. The default is one member and one host.
+#[derive(Debug, Clone, Copy)]
+pub struct Layout {
+    pub members: usize,
+    /// One or two.
+    pub hosts: usize,
+    /// Whether the hosts run sanlock as libvirt's lock manager, and have joined the lockspaces of both domains.
+    pub sanlock: bool,
+    /// Puts the second domain on a file system of this size.
+    pub small_second_domain: Option<u64>,
+}
+
+impl Default for Layout {
+    fn default() -> Self {
+        Self { members: 1, hosts: 1, sanlock: false, small_second_domain: None }
+    }
+}
+
+impl Layout {
+    pub fn two_hosts() -> Self {
+        Self { hosts: 2, ..Self::default() }
+    }
+}
+
+/// Dropping it kills all of its processes.
+pub struct Rig {
+    // Declared before the cluster, so that they end before its directory is removed.
+    hosts: Vec<LibvirtHost>,
+    mount: Option<Mount>,
+    /// Its workers are the hosts' workers: `cluster.kill(HOST_1)` kills only the worker.
+    pub cluster: Cluster,
+    /// Runs commands on the first host.
+    pub sdm: Sdm,
+}
+
+impl Rig {
+    /// Returns `None`, after printing a notice, if this machine cannot run the test.
+    pub fn start(layout: Layout) -> Option<Self> {
+        let thread = std::thread::current();
+        let test = thread.name().unwrap_or("a test of VMs");
+        let mut needs = vec![Need::Libvirt, Need::Tool("qemu-img"), Need::Tool("setpriv")];
+        needs.extend(layout.small_second_domain.map(|_| Need::Device("/dev/loop-control")));
+        (ready(test, &[Need::Root]) && ready(test, &needs)).then(|| Self::start_here(layout))
+    }
+
+    fn start_here(layout: Layout) -> Self {
+        let names = &[HOST_1, HOST_2][..layout.hosts];
+        let workers: Vec<(&str, &[&str])> = names.iter().map(|name| (*name, &[][..])).collect();
+        let mut cluster = Cluster::prepare(&Shape { members: layout.members, ..Shape::usual() }.hosts(&workers));
+        // A host sees only the mounts that are older than itself.
+        let mount = layout.small_second_domain.map(|bytes| Mount::small_ext4(&cluster.path(DOMAIN_2), bytes));
+        for name in cluster.member_names() {
+            cluster.start_node(&name);
+        }
+        let hosts: Vec<_> = names.iter().map(|name| LibvirtHost::start(&cluster, name, layout.sanlock)).collect();
+        cluster.await_members(layout.members);
+        let mut rig = Self { sdm: hosts[0].sdm.clone(), hosts, mount, cluster };
+        for name in names {
+            rig.cluster.add_options(name, &["--vms"]);
+            rig.start_worker(name);
+        }
+        for domain in [DOMAIN_1, DOMAIN_2] {
+            rig.cluster.make_domain(domain);
+            rig.cluster.await_reach(domain, names);
+            if layout.sanlock {
+                rig.sdm.done(&["domain", "sanlock", "enable", domain, "--io-timeout", "1s"]);
+            }
+        }
+        names.iter().filter(|_| layout.sanlock).for_each(|name| rig.await_lockspaces(name));
+        rig
+    }
+
+    #[track_caller]
+    pub fn host(&self, name: &str) -> &LibvirtHost {
+        self.hosts.iter().find(|host| host.name == name).unwrap_or_else(|| panic!("there is no {name}"))
+    }
+
+    fn host_mut(&mut self, name: &str) -> &mut LibvirtHost {
+        self.hosts.iter_mut().find(|host| host.name == name).unwrap_or_else(|| panic!("there is no {name}"))
+    }
+
+    /// Describes a guest that writes to these existing disks, without starting it.
+    pub fn vm(&self, name: &str, disks: &[&str]) -> Vm {
+        Vm::create(self.cluster.scratch(), name, disks)
+    }
+
+    /// Like `vm`, and creates the disks in the first domain, raw and sparse.
+    #[track_caller]
+    pub fn create_vm(&self, name: &str, disks: &[&str]) -> Vm {
+        let size = DISK_BYTES.to_string();
+        for disk in disks {
+            self.sdm.done(&["disk", "create", disk, "--domain", DOMAIN_1, "--size", &size, "--format", "raw"]);
+        }
+        self.vm(name, disks)
+    }
+
+    /// Like `create_vm`, and starts the guest on the first host.
+    #[track_caller]
+    pub fn running_vm(&self, name: &str, disks: &[&str]) -> Vm {
+        let vm = self.create_vm(name, disks);
+        self.host(HOST_1).start_vm(&vm);
+        vm
+    }
+
+    /// The VM's row in `sdm vm list`, if it has a run.
+    #[track_caller]
+    pub fn run_of(&self, vm: &Vm) -> Option<Value> {
+        list(&self.cluster.sdm(), "vm").into_iter().find(|run| run["id"] == vm.guest.id.to_string())
+    }
+
+    /// Waits until the VM's run is on this host only.
+    #[track_caller]
+    pub fn await_run_on(&self, vm: &Vm, host: &str) {
+        until(&format!("{} runs only on {host}", vm.name()), || match self.run_of(vm) {
+            Some(run) if run["worker"] == host && run["incoming_worker"].as_str().is_none_or(str::is_empty) => Ok(()),
+            run => Err(format!("{run:?}")),
+        });
+    }
+
+    #[track_caller]
+    pub fn await_run_ended(&self, vm: &Vm) {
+        until(&format!("the run of {} has ended", vm.name()), || {
+            self.run_of(vm).map_or(Ok(()), |run| Err(run.to_string()))
+        });
+    }
+
+    /// The directory that contains a domain's `images`.
+    #[track_caller]
+    pub fn domain_dir(&self, domain: &str) -> PathBuf {
+        let shown = self.cluster.sdm().done(&["domain", "show", domain]);
+        self.cluster.path(domain).join(crate::cluster::text_of(&shown, "id"))
+    }
+
+    /// Starts a host's worker, and waits until it is live and reaches the domains.
+    #[track_caller]
+    pub fn start_worker(&mut self, host: &str) {
+        self.start_worker_with(host, "");
+    }
+
+    /// Like `start_worker`, with a plan in the syntax of `SDM_FAILPOINTS`.
+    #[track_caller]
+    pub fn start_worker_with(&mut self, host: &str, failpoints: &str) {
+        let launcher = self.host(host).worker_launcher(failpoints);
+        self.cluster.set_launcher(host, launcher);
+        self.cluster.start_node(host);
+        self.cluster.await_worker(host);
+        for domain in crate::cluster::names(&list(&self.cluster.sdm(), "domain")) {
+            self.cluster.await_reach(&domain, &[host]);
+        }
+    }
+
+    /// Kills a host's worker with SIGKILL, and starts it again.
+    #[track_caller]
+    pub fn restart_worker(&mut self, host: &str) {
+        self.cluster.kill(host);
+        self.start_worker(host);
+    }
+
+    /// Kills the leader with SIGKILL and starts it again. With three members, another one leads in between.
+    #[track_caller]
+    pub fn restart_leader(&mut self) {
+        let (leader, members) = (self.cluster.leader(), self.cluster.member_names().len());
+        self.cluster.kill(&leader);
+        if members >= 3 {
+            self.cluster.leader_other_than(&leader);
+        }
+        self.cluster.start_node(&leader);
+        self.cluster.await_members(members);
+    }
+
+    /// Kills every process of a host. `sdm` then fails if this is the first host; use `cluster.sdm()`.
+    pub fn crash_host(&mut self, host: &str) {
+        self.cluster.kill(host);
+        self.host_mut(host).crash();
+    }
+
+    /// Starts a crashed host and its worker. It has a new boot id and an empty /run.
+    #[track_caller]
+    pub fn boot_host(&mut self, host: &str) {
+        self.host_mut(host).boot();
+        self.start_worker(host);
+    }
+
+    /// Waits until a host has joined the lockspaces of both domains.
+    #[track_caller]
+    pub fn await_lockspaces(&self, host: &str) {
+        until(&format!("{host} has joined both lockspaces"), || {
+            let shown = self.cluster.sdm().done(&["worker", "show", host])["lockspaces"].clone();
+            let joined = shown.as_array().into_iter().flatten().filter(|lockspace| lockspace["state"] == "joined");
+            if joined.count() == 2 { Ok(()) } else { Err(shown.to_string()) }
+        });
+    }
+}
+
+impl Drop for Rig {
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            self.cluster.assert_no_crashes();
+        }
+        // A host's end would kill its worker, which the cluster would report as a crash.
+        for host in &self.hosts {
+            if self.cluster.process(host.name).is_some() {
+                self.cluster.kill(host.name);
+            }
+        }
+    }
+}

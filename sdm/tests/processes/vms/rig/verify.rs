@@ -1,0 +1,122 @@
+//! Checks that every acknowledged write is in the chain that the catalog names, and that the domains are in order.
+
+use super::DOMAIN_1;
+use super::DOMAIN_2;
+use super::Rig;
+use super::Stamp;
+use super::Vm;
+use super::guest::missing_writes;
+use crate::cluster::items;
+use crate::cluster::list;
+use crate::cluster::nothing_is_open;
+use crate::cluster::text_of;
+use crate::host::run;
+use crate::host::text;
+use crate::host::until;
+use crate::ovirt;
+use serde_json::Value;
+use std::collections::BTreeSet;
+
+impl Rig {
+    /// The last step of a test; pass every VM that runs. Waits for the open transactions, kills the guests with SIGKILL
+    /// so that QEMU cannot flush anything, and checks their writes and both domains.
+    #[track_caller]
+    pub fn verify(&self, vms: &[&Vm]) {
+        self.await_transactions();
+        for vm in vms {
+            self.hosts.iter().filter(|host| host.qemu_pid(vm).is_some()).for_each(|host| host.kill_qemu(vm));
+        }
+        vms.iter().for_each(|vm| self.await_run_ended(vm));
+        vms.iter().for_each(|vm| self.verify_writes(vm));
+        self.verify_domains();
+    }
+
+    /// Checks the writes only. The guest may be running, but no operation may be changing its disks.
+    #[track_caller]
+    pub fn verify_writes(&self, vm: &Vm) {
+        let writes = vm.acknowledged();
+        assert!(!writes.is_empty(), "{} has not written anything", vm.name());
+        assert!(!vm.output().lines().any(|line| line == "E"), "{} saw an I/O error", vm.name());
+        for disk in &vm.disks {
+            let shown = self.cluster.sdm().done(&["disk", "show", disk]);
+            let leaf = shown["volumes"].as_array().and_then(|volumes| volumes.last()).expect("a disk has a leaf");
+            let missing = self.missing_in(leaf, &writes);
+            assert!(
+                missing.is_empty(),
+                "{disk} lacks {} of {} writes: {missing:x?}\n{shown}",
+                missing.len(),
+                writes.len()
+            );
+        }
+    }
+
+    /// The writes that a snapshot lacks.
+    #[track_caller]
+    pub fn missing_in_snapshot(&self, disk: &str, snapshot: &str, writes: &[Stamp]) -> Vec<Stamp> {
+        let shown = self.cluster.sdm().done(&["disk", "show", disk]);
+        let found = shown["snapshots"].as_array().into_iter().flatten().find(|layer| layer["name"] == snapshot);
+        self.missing_in(found.unwrap_or_else(|| panic!("there is no snapshot {snapshot}: {shown}")), writes)
+    }
+
+    /// Reads a layer and its backing chain with qemu-img.
+    #[track_caller]
+    fn missing_in(&self, layer: &Value, writes: &[Stamp]) -> Vec<Stamp> {
+        let copy = tempfile::NamedTempFile::new_in(self.cluster.scratch().path()).expect("a temporary file");
+        let (format, path) = (text_of(layer, "format"), text_of(layer, "path"));
+        run("qemu-img", &["convert", "--force-share", "-f", format, "-O", "raw", path, text(copy.path())]);
+        missing_writes(copy.path(), writes).expect("the copy is readable")
+    }
+
+    /// Waits until no transaction is open.
+    #[track_caller]
+    pub fn await_transactions(&self) {
+        until("all transactions have ended", || {
+            let open = items(&self.cluster.sdm().done(&["txn", "list", "--open"]));
+            if open.is_empty() { Ok(()) } else { Err(Value::from(open).to_string()) }
+        });
+    }
+
+    /// Collects all garbage except the trash and what is held, and returns those rows.
+    #[track_caller]
+    pub fn collect_garbage(&self) -> Vec<Value> {
+        let sdm = self.cluster.sdm();
+        until("no garbage is left", || {
+            let collected = sdm.run(&["gc", "run", "--timeout", "20s"]);
+            let rows = list(&sdm, "gc");
+            let is_done = rows.iter().all(|row| row["state"] == "trash" || row["state"] == "held");
+            if is_done { Ok(rows) } else { Err(format!("{} {}", Value::from(rows), collected.stderr)) }
+        })
+    }
+
+    /// Checks that the domains contain exactly the catalog's disks and the trash. No guest may run.
+    #[track_caller]
+    pub fn verify_domains(&self) {
+        let sdm = self.cluster.sdm();
+        // A held chain may be incomplete, so it would not pass as an image.
+        for row in self.collect_garbage().iter().filter(|row| row["state"] == "held") {
+            sdm.done(&["gc", "unhold", text_of(row, "id"), "--yes"]);
+        }
+        let trash = self.collect_garbage();
+        let names = trash.iter().flat_map(|row| row["names"].as_array().into_iter().flatten());
+        let trash: BTreeSet<&str> = names.filter_map(Value::as_str).collect();
+        for domain in [DOMAIN_1, DOMAIN_2] {
+            let disks = until("every projection is confirmed", || {
+                let disks = items(&sdm.done(&["disk", "list", "--domain", domain]));
+                let pending = disks.iter().find(|disk| disk["projection_pending"] == true).map(Value::to_string);
+                pending.map_or(Ok(disks), Err)
+            });
+            let directory = self.domain_dir(domain);
+            let mut images = ovirt::read_images(&directory);
+            images.retain(|image| !trash.contains(image.name.as_str()));
+            ovirt::nothing_is_left_over(&directory);
+            let placements: BTreeSet<&str> = disks.iter().map(|disk| text_of(disk, "placement_id")).collect();
+            let found: BTreeSet<&str> = images.iter().map(|image| image.name.as_str()).collect();
+            assert_eq!(found, placements, "directories in {domain}, and placements in the catalog");
+            for disk in &disks {
+                let image = images.iter().find(|image| image.name == text_of(disk, "placement_id"));
+                ovirt::check_image(text_of(disk, "name"), disk, image.expect("it was just compared"));
+            }
+        }
+        nothing_is_open(&sdm);
+    }
+}
