@@ -14,6 +14,7 @@
 //! - `connection`: the event loop of one stream.
 //! - `orders`: converts assignments to wire messages.
 //! - `reports`, `catalog_findings`: convert wire reports to state values.
+//! - `live`: converts orders and results of stages on running VMs.
 //! - `lockspaces`: converts sanlock's lockspaces, leases and reports.
 //! - `report_queue`, `delivery`: queue and propose reports.
 
@@ -22,6 +23,7 @@ mod catalog_findings;
 mod connection;
 mod delivery;
 mod hello;
+mod live;
 mod lockspaces;
 mod orders;
 mod report_queue;

@@ -1,5 +1,6 @@
 //! Converts assignments from the state to wire messages, field by field.
 
+use super::live;
 use super::lockspaces;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::wire::internal::v1;
@@ -119,13 +120,13 @@ fn order(order: &Order) -> WireOrder {
             made_by_token: made_by.to_string(),
             volume: Some(volume(row)),
         }),
-        Order::Build { new, source, layers, shared, rebase, repair } => {
+        Order::Build { new, source, layers, shared, rebase, repair, under_guest } => {
             let build = v1::BuildOrder {
                 target: Some(placement(new)),
                 source: source.as_ref().map(build_source),
                 layers: (0..).zip(layers).map(|(at, row)| layer(new.template, layers.len(), at, row, shared)).collect(),
                 repair_volume_id: repair.map(|volume| volume.to_string()).unwrap_or_default(),
-                under_guest: false,
+                under_guest: *under_guest,
             };
             match rebase {
                 None => WireOrder::Build(build),
@@ -211,6 +212,7 @@ fn order(order: &Order) -> WireOrder {
             unknown_names_too: false,
             emptied: *emptied,
         }),
+        Order::Live(order) => WireOrder::Live(live::order(order)),
         Order::Noop => WireOrder::Noop(v1::NoopOrder {}),
     }
 }

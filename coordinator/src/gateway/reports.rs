@@ -31,6 +31,9 @@ const ITEM_BYTES_MAX: usize = 512;
 /// Volumes in one report: more than a chain may ever have.
 const VOLUMES_MAX: usize = 256;
 
+/// Volumes in the result of a live stage, which covers the chains of all disks of a VM.
+const LIVE_VOLUMES_MAX: usize = 64 * VOLUMES_MAX;
+
 /// The most blockers that are kept for one refusal.
 const BLOCKERS_MAX: usize = 32;
 
@@ -45,7 +48,7 @@ pub(super) enum BadReport {
     Id { what: &'static str, source: sdm_proto::ids::NotAnId },
     #[error("a checksum must be 32 bytes long, not {0}")]
     Hash(usize),
-    #[error("the report lists {0} volumes, but the limit is {VOLUMES_MAX}")]
+    #[error("the report lists {0} volumes, which exceeds the limit")]
     TooManyVolumes(usize),
 }
 
@@ -71,6 +74,13 @@ pub(super) fn report(message: v1::Report, clock_ms: u64) -> Result<ParsedReport,
             Ok(page) => Report::Images(page),
             Err(error) => Report::Refused(bounded(unreadable_images(&error))),
         },
+        Outcome::Done(v1::Done { volumes, bytes, live: Some(result), .. }) => {
+            if volumes.len() > LIVE_VOLUMES_MAX {
+                return Err(BadReport::TooManyVolumes(volumes.len()));
+            }
+            let volumes = volumes.into_iter().map(volume).collect::<Result<_, _>>()?;
+            Report::Live(Box::new(super::live::result(result, volumes, bytes)))
+        }
         Outcome::Done(v1::Done { volumes, bytes, .. }) => {
             if volumes.len() > VOLUMES_MAX {
                 return Err(BadReport::TooManyVolumes(volumes.len()));
@@ -124,6 +134,7 @@ pub(super) fn is_recorded(state: &State, worker: WorkerId, token: Token, report:
         Report::Done { .. }
         | Report::Catalog { .. }
         | Report::Images(_)
+        | Report::Live(_)
         | Report::Refused(_)
         | Report::Failed { .. }
         | Report::Stopped => false,
@@ -187,7 +198,7 @@ fn volume(result: v1::VolumeResult) -> Result<VolumeResult, BadReport> {
     Ok(VolumeResult { volume, virtual_size, file_size, allocated_bytes, blake3, digest })
 }
 
-fn bounded(refusal: Refusal) -> Refusal {
+pub(super) fn bounded(refusal: Refusal) -> Refusal {
     let mut blockers = refusal.blockers;
     blockers.truncate(BLOCKERS_MAX);
     for blocker in &mut blockers {
@@ -205,7 +216,7 @@ fn bounded(refusal: Refusal) -> Refusal {
     }
 }
 
-fn cut(text: String) -> String {
+pub(super) fn cut(text: String) -> String {
     cut_to(TEXT_BYTES_MAX, text)
 }
 
@@ -247,7 +258,7 @@ mod tests {
                 });
                 Outcome::Done(v1::Done { volumes: volumes.collect(), bytes, ..v1::Done::default() })
             }
-            Report::Catalog { .. } | Report::Images(_) => unreachable!("no test says it"),
+            Report::Catalog { .. } | Report::Images(_) | Report::Live(_) => unreachable!("no test says it"),
             Report::Refused(refusal) => Outcome::Refused((&refusal).into()),
             Report::Failed { reason, message, hint } => Outcome::Failed(v1::Failed { reason, message, hint }),
             Report::Stopped => Outcome::Stopped(v1::Stopped {}),

@@ -96,6 +96,8 @@ impl Command {
             }
             Self::Begin(begin) if begin.spec.adoption().is_some() => OVIRT_LEVEL,
             Self::ReportAttempt { report: Report::Images(_), .. } => OVIRT_LEVEL,
+            Self::Begin(begin) if matches!(begin.spec, Spec::SnapshotVm { .. }) => VM_LEVEL,
+            Self::ReportAttempt { report: Report::Live(_), .. } => VM_LEVEL,
             Self::RecordAudit { .. } => AUDIT_LEVEL,
             Self::RecordProbe { .. } => PROBE_LEVEL,
             Self::Begin(begin) if matches!(begin.spec, Spec::ChangeSetting { .. }) => SETTINGS_LEVEL,

@@ -6,6 +6,7 @@ use crate::tables::throttle::Rate;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
+use crate::tables::txn::live::Stage;
 use crate::tables::work::Owner;
 use crate::tables::work::Work;
 use sdm_proto::ids::DomainId;
@@ -72,10 +73,11 @@ pub fn job_work<'s>(state: &'s State, txn: &'s Txn) -> Option<&'s Work> {
     }
 }
 
-/// Whether the transaction moves data now, or will when it has its locks.
+/// Whether the transaction moves data now, or will when it has its locks and its new placement.
 #[must_use]
 pub fn has_open_job(state: &State, txn: &Txn) -> bool {
-    job_work(state, txn).is_some() || (matches!(txn.phase, Phase::Waiting { .. }) && txn.job_id().is_some())
+    let is_before_job = matches!(txn.phase, Phase::Waiting { .. }) || txn.live_stage() == Some(Stage::Build);
+    job_work(state, txn).is_some() || (is_before_job && txn.job_id().is_some())
 }
 
 /// The transaction of the job with this id. It may have finished.
@@ -123,7 +125,9 @@ impl<'s> Paces<'s> {
 
     #[must_use]
     pub fn of(&self, txn: &Txn) -> Pace {
-        if !has_open_job(self.state, txn) {
+        // A pause must not delay a cancellation, or the recovery that a VM's next start waits for.
+        let is_settling = txn.is_cancelling() || txn.live.as_ref().is_some_and(|live| live.run_ended.is_some());
+        if !has_open_job(self.state, txn) || is_settling {
             return Pace::Full;
         }
         let (limits, own) = (limits_on(self.state, txn), Scope::Job(txn.id));

@@ -202,6 +202,8 @@ pub fn needed_lockspace(state: &State, owner: Owner) -> Option<Lockspace<'_>> {
 /// The volume that the transaction changes in place.
 fn written_volume(state: &State, txn: &Txn) -> Option<(PlacementId, VolumeId)> {
     let (disk, volume) = match txn.spec {
+        // QEMU holds the lease.
+        _ if txn.live.is_some() => return None,
         Spec::ResizeDisk { disk, .. } => (disk, state.chain(disk).last()?),
         Spec::DeleteSnapshot { disk, volume, in_place: true } => (disk, state.child_in_chain(disk, volume)?),
         Spec::CreateSnapshot { disk, .. } | Spec::CloneLinked { disk, .. } => (disk, repaired_volume(state, txn)?),

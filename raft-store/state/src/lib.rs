@@ -7,6 +7,7 @@
 //! - `job_control`: which jobs are paused, and how limits are divided among the others.
 //! - `leases`: lockspaces, the storage lease that work needs, and the outlook for fencing through sanlock.
 //! - `runs`: running VMs, whether one may start, and the stable paths of a host.
+//! - `live`: the links and the exits of transactions on running VMs.
 //! - `measurement`, `space`: the leaves whose sizes guests may have changed, and the sums of sizes per domain.
 //! - `dry_run`, `remedies`: previews of commands, and suggested fixes.
 //! - `encoding`, `feature_level`: the stored format and version compatibility.
@@ -25,6 +26,7 @@ pub mod index;
 pub mod invariants;
 pub mod job_control;
 pub mod leases;
+pub mod live;
 pub mod measurement;
 mod plan;
 pub mod remedies;

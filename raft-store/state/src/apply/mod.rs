@@ -3,6 +3,7 @@
 //! - `cluster`: bootstrap, members, feature levels, restore and state hashes.
 //! - `disk`, `domain`: changes to disks and storage domains.
 //! - `gc`: garbage, orphans and the trash.
+//! - `live`: the stages of transactions on running VMs.
 //! - `locks`: sessions and their locks.
 //! - `txn`: the transaction lifecycle.
 //! - `vm`: running VMs.
@@ -14,6 +15,7 @@ pub(crate) mod cluster;
 pub(crate) mod disk;
 pub(crate) mod domain;
 pub(crate) mod gc;
+pub(crate) mod live;
 pub(crate) mod locks;
 mod timers;
 pub(crate) mod txn;

@@ -97,7 +97,11 @@ fn stages_commit_together(state: &State, violations: &mut Vec<String>) {
         let open = matches!(txn.phase, Phase::Running);
         // The first stage of a merge in place builds nothing.
         let builds = if txn.is_merge_in_place() { 0 } else { txn.stage };
-        let fine = if open { u32::try_from(txn.built.len()) == Ok(builds) } else { txn.built.is_empty() };
+        let fine = if open {
+            txn.live.is_some() || u32::try_from(txn.built.len()) == Ok(builds)
+        } else {
+            txn.built.is_empty()
+        };
         if !fine {
             let (id, word, stage) = (txn.id, txn.phase.word(), txn.stage);
             violations.push(format!("transaction {id} is {word} at stage {stage} with {} built", txn.built.len()));
@@ -114,7 +118,8 @@ fn stages_commit_together(state: &State, violations: &mut Vec<String>) {
 fn fencing_holds_its_locks(state: &State, violations: &mut Vec<String>) {
     for txn in state.txns.values().filter(|txn| txn.fencing.is_some()) {
         let held = txn.lock.and_then(|id| state.locks.get(&id)).is_some_and(|lock| lock.granted.is_some());
-        let attempt = txn.step.as_ref().filter(|step| step.in_place).and_then(|step| step.attempt.as_ref());
+        let attempt =
+            state.work_of(State::work_owner(txn)).filter(|work| work.in_place).and_then(|work| work.attempt.as_ref());
         let same = attempt.map(|attempt| attempt.worker) == txn.fencing.as_ref().map(|fencing| fencing.worker);
         if !(held && same && matches!(txn.phase, Phase::Running)) {
             violations.push(format!("transaction {} waits for a fence without locks or without an attempt", txn.id));

@@ -303,6 +303,7 @@ fn indexes_match(state: &State, violations: &mut Vec<String>) {
         && fresh.index.unfenced_by_nonce == state.index.unfenced_by_nonce
         && fresh.index.fencing_txns == state.index.fencing_txns
         && fresh.index.lockspace_txns == state.index.lockspace_txns
+        && fresh.index.live_txns == state.index.live_txns
         && fresh.index.leased == state.index.leased
         && fresh.index.describing == state.index.describing
         && fresh.index.finished_noops == state.index.finished_noops;

@@ -118,6 +118,7 @@ pub(crate) fn inheritance(state: &State, spec: &Spec) -> Option<Inheritance> {
             | Spec::ConvertDisk { .. }
             | Spec::FlattenDisk { .. }
             | Spec::CreateSnapshot { .. }
+            | Spec::SnapshotVm { .. }
             | Spec::DeleteSnapshot { .. }
             | Spec::RevertSnapshot { .. }
     );
@@ -207,7 +208,7 @@ impl State {
         disk.volumes.iter().map(|id| self.volumes.get(id).cloned()).collect()
     }
 
-    fn source_of(&self, disk: &Disk) -> Option<Source> {
+    pub(super) fn source_of(&self, disk: &Disk) -> Option<Source> {
         let domain = self.domain_of(disk)?.id;
         Some(Source { domain, placement: disk.placement, volumes: self.whole_chain(disk)? })
     }
@@ -269,6 +270,9 @@ impl State {
     /// The placement that the current stage builds layer by layer, if any.
     pub(crate) fn blueprint(&self, txn: &Txn) -> Option<Blueprint> {
         let marker = txn.marker.as_ref()?;
+        if txn.live.is_some() {
+            return super::live::blueprint(self, txn, marker);
+        }
         let new_volume = *marker.volumes.last()?;
         match &txn.spec {
             Spec::CreateDisk { name, domain, size, format, preallocated, description } => {
@@ -319,16 +323,7 @@ impl State {
                 Some(of_disk(disk, source, layers))
             }
             Spec::CreateSnapshot { disk, name, description } => {
-                let disk = self.disks.get(disk)?;
-                let snapshot = Snapshot {
-                    id: None,
-                    name: name.clone(),
-                    description: description.clone(),
-                    created_ms: self.meta.clock_ms,
-                    created_unix_ms: txn.began_unix_ms,
-                    txn: txn.id,
-                };
-                self.with_new_leaf(txn, disk, Some(snapshot), new_volume)
+                self.blueprint_of_snapshot(txn, self.disks.get(disk)?, name, description, new_volume)
             }
             Spec::DeleteSnapshot { disk, volume, in_place: false } => {
                 let disk = self.disks.get(disk)?;
@@ -348,6 +343,25 @@ impl State {
             }
             _ => None,
         }
+    }
+
+    pub(super) fn blueprint_of_snapshot(
+        &self,
+        txn: &Txn,
+        disk: &Disk,
+        name: &Name,
+        description: &str,
+        leaf: VolumeId,
+    ) -> Option<Blueprint> {
+        let snapshot = Snapshot {
+            id: None,
+            name: name.clone(),
+            description: description.to_owned(),
+            created_ms: self.meta.clock_ms,
+            created_unix_ms: txn.began_unix_ms,
+            txn: txn.id,
+        };
+        self.with_new_leaf(txn, disk, Some(snapshot), leaf)
     }
 
     /// Freezes the disk's chain and adds a new leaf.
@@ -401,7 +415,7 @@ impl State {
     }
 }
 
-fn of_disk(disk: &Disk, source: Source, layers: Vec<Layer>) -> Blueprint {
+pub(super) fn of_disk(disk: &Disk, source: Source, layers: Vec<Layer>) -> Blueprint {
     Blueprint {
         disk: disk.id,
         name: disk.name.clone(),

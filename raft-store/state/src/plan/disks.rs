@@ -64,7 +64,7 @@ impl State {
 
     pub(super) fn plan_resize(&self, disk: DiskId, size: u64) -> Result<Plan, Refusal> {
         self.check_size(size)?;
-        let (disk, domain) = self.changeable_disk(disk, "resize")?;
+        let (disk, domain) = self.live_changeable_disk(disk, "resize")?;
         self.refuse_illegal(disk)?;
         let now = self.chain(disk.id).last().map_or(0, |leaf| leaf.virtual_size);
         if !size.is_multiple_of(SECTOR_BYTES) {

@@ -6,6 +6,7 @@
 //! - `sharing`, `attached_catalog`: checks for shared volumes and for the rows of an attached domain.
 //! - `snapshot_ids`: the volume of the snapshot that a request names.
 //! - `handback`: what a detach and an attach need so that oVirt can use the domain in between.
+//! - `live`: transactions on running VMs.
 //! - `ovf_store`: protects the disks in which oVirt keeps its VM definitions.
 //! - `blueprint`, `flatten`: the layers that a stage builds.
 //! - `certificates`: checks of changes to certificates and join tokens.
@@ -21,6 +22,7 @@ mod domains;
 pub(crate) mod flatten;
 mod garbage;
 pub mod handback;
+pub(crate) mod live;
 pub(crate) mod ovf_store;
 mod sanlock;
 pub(crate) mod scheduler;
@@ -151,6 +153,7 @@ impl State {
             Spec::ConvertDisk { disk, format, preallocated } => self.plan_convert(*disk, *format, *preallocated),
             Spec::FlattenDisk { disk } => self.plan_flatten(*disk),
             Spec::CreateSnapshot { disk, name, description } => self.plan_create_snapshot(*disk, name, description),
+            Spec::SnapshotVm { vm, name, description, .. } => live::plan_snapshot_vm(self, *vm, name, description),
             Spec::DeleteSnapshot { disk, volume, in_place } => self.plan_delete_snapshot(*disk, *volume, *in_place),
             Spec::RevertSnapshot { disk, volume, discard_newer } => self.plan_revert(*disk, *volume, *discard_newer),
             Spec::SetVolumeLegality { disk, volume, legal } => self.plan_legality(*disk, *volume, *legal),
@@ -252,7 +255,7 @@ impl State {
     fn plan_move(&self, disk: DiskId, to: DomainId) -> Result<Plan, Refusal> {
         let (disk, from) = self.known_disk(disk)?;
         self.refuse_illegal(disk)?;
-        self.refuse_attached(disk, Access::Write)?;
+        live::check_changeable(self, disk)?;
         let to = self.known_domain(to)?;
         if to.id == from.id {
             let message = format!("disk {} is already in {}", disk.name, to.name);

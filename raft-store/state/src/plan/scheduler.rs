@@ -96,6 +96,15 @@ impl State {
                 contents.live().filter(|id| owns(id, path) && fresh(id) && !(needs_new && ignores_limits(self, *id)));
             self.least_busy(work, written, owners).map(alone)
         };
+        if let Some(txn) = self.txn_of(owner).and_then(|id| self.txns.get(&id))
+            && let Some(live) = &txn.live
+        {
+            let only = self.pin_of(work).or(live.run_ended.is_none().then_some(live.worker));
+            let is_allowed = |row: &&Worker| only.map_or(row.takes_work(), |only| only == row.identity.id);
+            let fitting =
+                self.workers.values().filter(is_allowed).filter(|row| super::live::suits(self, txn, live, row));
+            return self.least_busy(work, written, fitting.map(|row| row.identity.id)).map(alone);
+        }
         match owner {
             Owner::Step(txn) if self.pin_of(work).is_some() => {
                 // The pinned worker is used even when drained, because no other worker may continue.

@@ -44,15 +44,22 @@ pub(super) fn check_description(text: &str) -> Result<(), Refusal> {
 }
 
 impl State {
-    /// A disk whose data may be changed: it exists, is legal if required, is not a template and is not attached.
+    /// A disk whose data may be changed: it exists, is not a template and is not attached.
     pub(super) fn changeable_disk(&self, id: DiskId, verb: &str) -> Result<(&Disk, &Domain), Refusal> {
+        let (disk, domain) = self.live_changeable_disk(id, verb)?;
+        self.refuse_attached(disk, Access::Write)?;
+        Ok((disk, domain))
+    }
+
+    /// Like [`Self::changeable_disk`], but a running VM may write the disk.
+    pub(super) fn live_changeable_disk(&self, id: DiskId, verb: &str) -> Result<(&Disk, &Domain), Refusal> {
         let (disk, domain) = self.known_disk(id)?;
         if disk.template {
             let message = format!("cannot {verb} disk {}: it is a template and is permanently read-only", disk.name);
             return Err(Refusal::new(Class::Precondition, Reason::TemplateReadOnly, message)
                 .hint(format!("clone it: sdm disk clone {} NAME --linked", disk.name)));
         }
-        self.refuse_attached(disk, Access::Write)?;
+        super::live::check_changeable(self, disk)?;
         Ok((disk, domain))
     }
 
@@ -117,7 +124,7 @@ impl State {
 
     pub(super) fn plan_create_snapshot(&self, disk: DiskId, name: &Name, text: &str) -> Result<Plan, Refusal> {
         check_description(text)?;
-        let (disk, domain) = self.changeable_disk(disk, "make a snapshot of")?;
+        let (disk, domain) = self.live_changeable_disk(disk, "make a snapshot of")?;
         self.refuse_illegal(disk)?;
         if let Some(other) = self.snapshot_named(disk, name) {
             let message = format!("disk {} already has a snapshot {name} (volume {})", disk.name, other.id);

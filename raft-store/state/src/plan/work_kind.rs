@@ -95,6 +95,9 @@ impl Blueprint {
 impl State {
     /// The kind of work that the transaction's current stage is.
     pub(crate) fn shape(&self, txn: &Txn) -> Shape {
+        if let Some(live) = &txn.live {
+            return super::live::shape(self, txn, live);
+        }
         if let Some((disk, volume)) = hashed_volume(self, txn) {
             let source = self.disks.get(&disk).and_then(|disk| self.domain_of(disk)).map(|domain| domain.id);
             return Shape::Job(JobShape { source, total_bytes: volume.file_size, ..JobShape::default() });
@@ -169,6 +172,8 @@ impl State {
             | Spec::SetVolumeLegality { .. }
             // Reached only if the volume no longer exists; otherwise the job above applies.
             | Spec::AcceptVolume { .. }
+            // Always live once it has started.
+            | Spec::SnapshotVm { .. }
             | Spec::RepairProjection { .. } => Shape::Instant,
             Spec::CreateDisk { .. }
             | Spec::CopyDisk { .. }

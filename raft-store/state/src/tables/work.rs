@@ -3,6 +3,7 @@
 
 use crate::tables::leases::Lease;
 use crate::tables::txn::domain_spec::DomainContents;
+use crate::tables::txn::live::LiveResult;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
@@ -14,6 +15,9 @@ use sdm_proto::text::Text;
 use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
+
+/// Length limit of `failed_at`: enough for both ends of a pull in every attempt of one transaction.
+const FAILED_AT_KEPT: usize = 12;
 
 /// The work that an attempt belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -82,6 +86,18 @@ impl Work {
     #[must_use]
     pub fn is_unsettled(&self) -> bool {
         self.pinned.is_some() || self.must_take_lease
+    }
+
+    /// Whether an earlier attempt, or an earlier process of the open one, may have begun the work.
+    #[must_use]
+    pub fn is_repeated(&self) -> bool {
+        self.attempts > 1 || self.pinned.is_some()
+    }
+
+    /// Remembers the workers of a failed attempt.
+    pub(crate) fn note_failure(&mut self, attempt: &Attempt) {
+        self.failed_at.extend(attempt.workers());
+        self.failed_at.drain(..self.failed_at.len().saturating_sub(FAILED_AT_KEPT));
     }
 
     /// The limit on attempts, including those that have not counted so far. For display.
@@ -160,7 +176,7 @@ pub struct Attempt {
     /// Since when a worker has reported the required storage unreachable; 0 while it is reachable.
     #[serde(default)]
     pub unreachable_since_ms: u64,
-    /// Set for an in-place merge that is being aborted: the attempt only syncs earlier writes.
+    /// Set if an abort is pending: the attempt only syncs the writes of a merge in place, or cancels a live stage.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub settles: bool,
     /// Set while a worker has no room for it. It is not sent, and `assigned_ms` restarts when it is.
@@ -211,6 +227,8 @@ pub enum Report {
     },
     /// A page of oVirt's image directories was read and marked.
     Images(Box<ImagePage>),
+    /// A stage on a running VM has ended.
+    Live(Box<LiveResult>),
     /// It cannot be done, and repeating it would not help.
     Refused(Refusal),
     /// It failed; another attempt may succeed.

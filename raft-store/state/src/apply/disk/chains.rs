@@ -171,7 +171,7 @@ impl State {
         outcome
     }
 
-    fn put_built(
+    pub(in crate::apply) fn put_built(
         &mut self,
         turn: &mut ApplyContext,
         txn: &Txn,
@@ -289,7 +289,7 @@ impl State {
 /// The evidence text for a superseded placement.
 fn superseded_by(spec: &Spec) -> &'static str {
     match spec {
-        Spec::CreateSnapshot { .. } => "a snapshot was created",
+        Spec::CreateSnapshot { .. } | Spec::SnapshotVm { .. } => "a snapshot was created",
         Spec::DeleteSnapshot { .. } => "a snapshot was deleted",
         Spec::RevertSnapshot { .. } => "the disk was reverted to a snapshot",
         Spec::ConvertDisk { .. } => "the disk was converted",

@@ -10,6 +10,7 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::cluster::level7;
+use crate::apply::live::interruptions;
 use crate::assignments::Order;
 use crate::plan::blueprint::QCOW2_FIXED_BYTES;
 use crate::plan::blueprint::QCOW2_SHARE;
@@ -43,7 +44,7 @@ const LARGEST_CLUSTERS_BYTES: u64 = 16 << 20;
 impl Txn {
     #[must_use]
     pub fn is_merge_in_place(&self) -> bool {
-        matches!(self.spec, Spec::DeleteSnapshot { in_place: true, .. })
+        matches!(self.spec, Spec::DeleteSnapshot { in_place: true, .. }) && self.live.is_none()
     }
 
     /// Whether the rebase has been assigned, after which the merge cannot be rolled back.
@@ -106,6 +107,10 @@ impl State {
 
     /// Whether forgetting the domain ends the transaction. This applies only if an abort cannot end it.
     fn ends_with_domain(&self, txn: &Txn, id: DomainId) -> bool {
+        if let Some(live) = txn.live.as_ref().filter(|_| txn.needs_result()) {
+            let is_idle = self.work_of(Self::work_owner(txn)).is_some_and(|work| work.attempt.is_none());
+            return live.run_ended.is_some() && is_idle && self.index.contents.reaching(id).next().is_none();
+        }
         let has_no_other_end = txn.is_irreversible() || txn.ending.is_some();
         if !matches!(txn.phase, Phase::Running) || !has_no_other_end || self.merges_in(txn) != Some(id) {
             return false;
@@ -137,6 +142,9 @@ impl State {
 
     /// Aborts without waiting for fencing. Safe only if nothing was changed or the domain is forgotten.
     pub(in crate::apply) fn abort_without_fencing(&mut self, turn: &mut ApplyContext, id: TxnId, refusal: Refusal) {
+        if let Some(txn) = self.txns.get(&id).filter(|txn| txn.needs_result()).cloned() {
+            return interruptions::give_up(self, turn, txn, refusal);
+        }
         let owner = Owner::Step(id);
         self.settle_in_place(owner);
         self.settle_earlier_attempts(owner);
@@ -173,21 +181,29 @@ impl State {
     /// The volume whose backing file this stage changes.
     pub(crate) fn rebased(&self, txn: &Txn) -> Option<VolumeId> {
         match txn.spec {
-            Spec::DeleteSnapshot { disk, volume, in_place: true } => Some(self.child_in_chain(disk, volume)?.id),
+            Spec::DeleteSnapshot { disk, volume, .. } if txn.is_merge_in_place() => {
+                Some(self.child_in_chain(disk, volume)?.id)
+            }
             _ => None,
         }
     }
 
-    /// Whether the next attempt only syncs the writes of earlier attempts.
+    /// Whether the next attempt only syncs the writes of earlier attempts, or cancels a live stage.
     pub(crate) fn is_to_settle(&self, owner: Owner) -> bool {
         let txn = self.txn_of(owner).and_then(|id| self.txns.get(&id));
-        txn.is_some_and(|txn| txn.is_merge_in_place() && txn.stage == 0 && txn.ending.is_some())
+        txn.is_some_and(|txn| {
+            txn.is_cancelling() || (txn.is_merge_in_place() && txn.stage == 0 && txn.ending.is_some())
+        })
     }
 
     /// Whether the running attempt should be asked to stop. A sync-only attempt is short and must finish.
     pub(crate) fn is_to_stop(&self, owner: Owner) -> bool {
         let attempt = self.work_of(owner).and_then(|work| work.attempt.as_ref());
-        attempt.is_some_and(|attempt| !attempt.settles) && self.is_to_settle(owner)
+        // A live step is short too, and a stop could leave the guest frozen.
+        let stage = self.txn_of(owner).and_then(|id| self.txns.get(&id)?.live_stage());
+        attempt.is_some_and(|attempt| !attempt.settles)
+            && self.is_to_settle(owner)
+            && stage.is_none_or(|stage| stage.is_block_job())
     }
 
     /// Describes the storage operations for a dry run.

@@ -74,8 +74,11 @@ impl State {
             ));
         }
         // The outcome names only the last stage's placement.
-        if matches!(txn.spec, Spec::CloneLinked { snapshot: None, .. }) && by_stage.is_none() {
-            return Err(format!("transaction {id} was committed, and its first stage may have created this placement"));
+        let has_others = matches!(txn.spec, Spec::CloneLinked { snapshot: None, .. }) && by_stage.is_none();
+        if has_others || matches!(txn.spec, Spec::SnapshotVm { .. }) {
+            return Err(format!(
+                "transaction {id} was committed, and an earlier stage may have created this placement"
+            ));
         }
         Ok(())
     }

@@ -135,6 +135,15 @@ impl State {
             return Err(precondition(Reason::LockNotHeld, message).hint(format!("to cancel the wait: {abort}")));
         }
         self.check_abortable(txn)?;
+        if let Some(live) = txn.live.as_ref().filter(|live| txn.needs_result() && live.run_ended.is_none()) {
+            let message = format!(
+                "refusing to break lock {id}: VM {} may be using the transaction's files ({})",
+                live.label(),
+                txn.summary
+            );
+            let hint = crate::live::exit_hint(self, txn);
+            return Err(precondition(Reason::FenceRequired, message).hint(hint.unwrap_or_default()));
+        }
         // Without a joined worker, a break is the only way to end an attach or a detach: SANLock cannot be disabled then.
         if txn.step.as_ref().is_some_and(|step| step.must_take_lease)
             && needed_lockspace(self, Owner::Step(txn.id)).is_some_and(|at| has_joined_worker(self, at.domain))
@@ -233,7 +242,7 @@ impl State {
                 if let Some(work) = self.work_of(Owner::Step(id)).filter(|work| work.must_take_lease).cloned() {
                     self.put_work(Owner::Step(id), Work { must_take_lease: false, ..work });
                 }
-                if self.txns.get(&id).is_some_and(Txn::is_irreversible) {
+                if self.txns.get(&id).is_some_and(|txn| txn.is_irreversible() || txn.needs_result()) {
                     self.abort_without_fencing(turn, id, refusal);
                 } else {
                     self.abort(turn, id, refusal, true);

@@ -2,12 +2,14 @@
 //! whose locks were granted after a wait.
 
 use crate::apply::ApplyContext;
+use crate::apply::live::stages;
 use crate::apply::work::preparation::first_preparation;
 use crate::command::Begin;
 use crate::leases;
 use crate::plan::Plan;
 use crate::plan::blueprint::inheritance;
 use crate::plan::handback::check_worker_release;
+use crate::plan::live;
 use crate::plan::snapshot_ids::with_snapshot_volume;
 use crate::plan::throttle::check_limit;
 use crate::plan::work_kind::JobShape;
@@ -138,6 +140,7 @@ impl State {
             paused: false,
             limit: begin.limit,
             labels: begin.labels.clone(),
+            live: None,
         }
     }
 
@@ -264,13 +267,15 @@ impl State {
             txn.spec = spec;
         }
         txn.marker = self.marker(txn.id, &txn.spec, txn.stage);
+        txn.live = live::live_of(self, &txn.spec).map(Box::new);
         if let Err(refusal) = self.check_start(&txn) {
-            txn.marker = None;
+            (txn.marker, txn.live) = (None, None);
             self.note(&mut txn, format!("refused: {refusal}"));
             return self.end(turn, txn, Phase::Refused(refusal));
         }
         self.note(&mut txn, "locks granted");
         match txn.spec.clone() {
+            _ if txn.live.is_some() => stages::begin(self, turn, txn),
             Spec::DeleteDisk { disk } => self.commit_delete(turn, txn, disk),
             Spec::Garbage(order) => self.commit_garbage_order(turn, txn, order),
             Spec::Domain(change) => self.start_domain_change(turn, txn, &change),
@@ -295,6 +300,7 @@ impl State {
     pub(in crate::apply) fn start_stage(&mut self, turn: &mut ApplyContext, txn: Txn) {
         match self.shape(&txn) {
             Shape::Job(shape) => self.start_job(turn, txn, shape),
+            Shape::InPlace { .. } if txn.live.is_some() => self.start_step(turn, txn),
             Shape::InPlace { .. } => {
                 self.forget_hash_of_written(&txn);
                 self.start_step(turn, txn);
@@ -311,6 +317,9 @@ impl State {
     pub(crate) fn check_start(&self, txn: &Txn) -> Result<(), Refusal> {
         check_limit(self, txn)?;
         check_labels(&txn.labels)?;
+        if let Some(live) = &txn.live {
+            return live::check_start(self, txn, live);
+        }
         leases::check_start(self, txn)?;
         match (self.shape(txn), &txn.spec) {
             (_, Spec::Domain(DomainChange::Activate { domain })) => self.check_reachable(*domain),

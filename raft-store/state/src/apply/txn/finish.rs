@@ -5,6 +5,8 @@ use crate::apply::ApplyContext;
 use crate::apply::disk::acceptance::check_not_shrunk;
 use crate::apply::disk::digests::record_digest;
 use crate::apply::domain::sanlock::leases_initialized;
+use crate::apply::live::interruptions;
+use crate::apply::live::stages;
 use crate::command::VerifiedVolume;
 use crate::feature_level::DIGEST_LEVEL;
 use crate::feature_level::EXPORT_FORMAT_LEVEL;
@@ -72,7 +74,8 @@ impl State {
         self.finish(txn, phase);
     }
 
-    fn work_owner(txn: &Txn) -> Owner {
+    /// The owner of the transaction's current step or job.
+    pub(crate) fn work_owner(txn: &Txn) -> Owner {
         txn.job.map_or(Owner::Step(txn.id), Owner::Job)
     }
 
@@ -82,6 +85,9 @@ impl State {
         let Some(txn) = self.txns.get(&id).filter(|txn| !txn.phase.is_final()) else { return };
         if self.is_leaving_for(txn) {
             return;
+        }
+        if txn.needs_result() {
+            return interruptions::abort(self, turn, txn.clone(), refusal);
         }
         let owner = Self::work_owner(txn);
         if txn.is_irreversible() {
@@ -178,6 +184,9 @@ impl State {
         if let Err(refusal) = self.check_commit(&txn, volumes) {
             return self.abort(turn, id, refusal, true);
         }
+        if txn.live.is_some() {
+            return stages::built(self, turn, txn, attempt, volumes);
+        }
         if txn.preparation == Some(Preparation::VerifyHash) {
             return self.finish_verification(turn, txn);
         }
@@ -205,7 +214,7 @@ impl State {
             Spec::ImportDisk { name, domain, format, .. } => {
                 self.commit_new_disk(&txn, attempt, name, domain, format, volumes)
             }
-            Spec::MoveDisk { disk, to } => self.commit_move(turn, id, attempt, disk, to, volumes),
+            Spec::MoveDisk { disk, to } => self.commit_move(turn, id, attempt.token, disk, to, volumes),
             Spec::ExportDisk { disk } => self.commit_export(disk, None, None, volumes),
             Spec::ExportChain { disk, snapshot, format, .. } => self.commit_export(disk, snapshot, format, volumes),
             Spec::Noop { .. } => Outcome::default(),
@@ -395,18 +404,18 @@ impl State {
         }
     }
 
-    fn commit_move(
+    pub(in crate::apply) fn commit_move(
         &mut self,
         turn: &mut ApplyContext,
         txn: TxnId,
-        attempt: &Attempt,
+        token: Token,
         id: DiskId,
         to: DomainId,
         volumes: &[VolumeResult],
     ) -> Outcome {
         let Some(mut disk) = self.disks.get(&id).cloned() else { return Outcome::default() };
         let old = self.placements.get(&disk.placement).cloned();
-        let placement = attempt.token.placement(self.cluster_id());
+        let placement = token.placement(self.cluster_id());
         for result in volumes {
             let Some(mut volume) = self.volumes.get(&result.volume).cloned() else { continue };
             volume.file_size = result.file_size;
@@ -416,7 +425,7 @@ impl State {
         }
         disk.placement = placement;
         let chain = disk.volumes.clone();
-        self.put_placement(Placement { id: placement, domain: to, disk: id, token: attempt.token, txn, cluster: None });
+        self.put_placement(Placement { id: placement, domain: to, disk: id, token, txn, cluster: None });
         self.put_disk(disk);
         if let Some(old) = old {
             self.discard(turn, &old, txn, Kind::Superseded, "the disk was moved", 0);

@@ -64,6 +64,11 @@ impl State {
         }
     }
 
+    /// Whether the work is a live stage that only a worker's result ends.
+    pub(crate) fn needs_result(&self, owner: Owner) -> bool {
+        self.txn_of(owner).and_then(|id| self.txns.get(&id)).is_some_and(Txn::needs_result)
+    }
+
     /// An open attempt and its owner.
     #[must_use]
     pub fn attempt(&self, token: sdm_proto::token::Token) -> Option<(Owner, &Attempt)> {
@@ -101,7 +106,7 @@ impl State {
         }
         self.drop_unusable_checkpoint(owner);
         let Some(mut work) = self.work_of(owner).cloned().filter(|work| work.attempt.is_none()) else { return false };
-        if work.attempts > 0 && self.frees_own_space(turn, owner) {
+        if work.attempts > 0 && !self.needs_result(owner) && self.frees_own_space(turn, owner) {
             // Check again when that garbage is deleted, or after a delay.
             work.retry_at_ms = self.meta.clock_ms.saturating_add(self.meta.settings.retry_first_ms);
             self.put_work(owner, work);
@@ -180,6 +185,12 @@ impl State {
         }
     }
 
+    /// The pause after the work's latest failure.
+    pub(in crate::apply) fn backoff_ms(&self, work: &Work) -> u64 {
+        let (settings, doublings) = (&self.meta.settings, work.counted_attempts().saturating_sub(1).min(32));
+        settings.retry_first_ms.saturating_mul(1 << doublings).min(settings.retry_max_ms)
+    }
+
     /// Whether a client sends or receives the data.
     pub(super) fn needs_peer(&self, owner: Owner) -> bool {
         let Owner::Job(id) = owner else { return false };
@@ -205,7 +216,8 @@ impl State {
                 _ => None,
             },
             Owner::Job(id) => {
-                let job = self.jobs.get(&id)?;
+                // A block job writes into a placement that the transaction already has.
+                let job = self.jobs.get(&id).filter(|_| !self.needs_result(owner))?;
                 Some((in_domain(job.target?)?, job.txn))
             }
             // All deletions of a garbage item use the same temporary name, so a closed one leaves nothing new.

@@ -35,7 +35,8 @@ pub(crate) fn hashed_volume<'s>(state: &'s State, txn: &Txn) -> Option<(DiskId, 
 /// The leaf that the transaction's current stage freezes.
 fn frozen_leaf<'s>(state: &'s State, txn: &Txn) -> Option<&'s Volume> {
     match txn.spec {
-        Spec::CreateSnapshot { disk, .. } => state.chain(disk).last(),
+        // QEMU keeps the refcounts of a leaf that it has open.
+        Spec::CreateSnapshot { disk, .. } if txn.live.is_none() => state.chain(disk).last(),
         Spec::CloneLinked { disk, .. } if txn.stage + 1 < state.stages(&txn.spec) => state.chain(disk).last(),
         _ => None,
     }

@@ -1,6 +1,8 @@
 //! Applies worker reports about domains and attempts. Only the current attempt of a work item may report.
 
 use crate::apply::ApplyContext;
+use crate::apply::live::interruptions;
+use crate::apply::live::stages;
 use crate::apply::work::lease_fencing::wait_for_lease;
 use crate::command::SessionRef;
 use crate::feature_level::OWNERSHIP_LEVEL;
@@ -12,6 +14,7 @@ use crate::tables::garbage::Kind as GarbageKind;
 use crate::tables::sessions::Holder;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
+use crate::tables::txn::live::Stage;
 use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
 use crate::tables::work::Report;
@@ -25,9 +28,6 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
-
-/// Length limit of `failed_at`: enough for both ends of a pull in every attempt of one transaction.
-const FAILED_AT_KEPT: usize = 12;
 
 /// Reasons for which a merge in place cannot continue, so that an operator may abort it.
 pub(in crate::apply) const VOLUMES_MISSING: [Reason; 2] = [Reason::VolumeMissing, Reason::PlacementMissing];
@@ -186,6 +186,35 @@ impl State {
             }
             self.settle_in_place(owner);
         }
+        let acting = self.txn_of(owner).and_then(|id| self.txns.get(&id));
+        let acting = acting.filter(|txn| txn.live_stage().is_some_and(|stage| stage != Stage::Build)).cloned();
+        match (report, acting) {
+            (Report::Live(result), Some(txn)) => stages::reported(self, turn, txn, &attempt, result),
+            (Report::Refused(refusal), Some(txn)) if txn.needs_result() => {
+                interruptions::refused(self, turn, txn, refusal)
+            }
+            (Report::Live(_), None) | (Report::Done { .. }, Some(_)) => {
+                self.attempt_failed(
+                    turn,
+                    owner,
+                    &format!("the result of attempt {token} does not fit its order"),
+                    true,
+                );
+            }
+            _ => self.apply_report(turn, owner, worker, attempt, report),
+        }
+        Ok(Reply::Done)
+    }
+
+    fn apply_report(
+        &mut self,
+        turn: &mut ApplyContext,
+        owner: Owner,
+        worker: WorkerId,
+        attempt: Attempt,
+        report: &Report,
+    ) {
+        let (token, serves_source) = (attempt.token, attempt.source_worker == Some(worker) && attempt.worker != worker);
         match report {
             Report::Failed { reason, message, hint } if self.is_denied_to_all(owner, worker, reason) => {
                 let refusal =
@@ -195,8 +224,7 @@ impl State {
             Report::Failed { reason, message, hint } => {
                 let lost = self.lost_before_detach(owner, worker, reason, message);
                 if let (Some(refusal), Some(txn)) = (lost, self.txn_of(owner)) {
-                    self.abort(turn, txn, refusal, true);
-                    return Ok(Reply::Done);
+                    return self.abort(turn, txn, refusal, true);
                 }
                 let text = format!("{message} [{reason}]{}{hint}", if hint.is_empty() { "" } else { "; " });
                 let who = self.worker_label(worker);
@@ -222,14 +250,17 @@ impl State {
                 self.import_catalog_piece(turn, owner, (*detached_at, *piece), contents);
             }
             Report::Images(page) => self.adopt_page(turn, owner, page),
+            Report::Live(_) => {}
         }
-        Ok(Reply::Done)
     }
 
     /// Whether a transaction's worker was denied access, and no other worker is left to try. Retries would only delay the
     /// error, because permissions do not change by themselves.
     fn is_denied_to_all(&self, owner: Owner, worker: WorkerId, reason: &str) -> bool {
-        if reason != Reason::StorageAccessDenied.as_ref() || self.meta.feature_level < OWNERSHIP_LEVEL {
+        if reason != Reason::StorageAccessDenied.as_ref()
+            || self.meta.feature_level < OWNERSHIP_LEVEL
+            || self.needs_result(owner)
+        {
             return false;
         }
         let (Some(work), Some(_)) = (self.work_of(owner), self.txn_of(owner)) else { return false };
@@ -250,6 +281,8 @@ impl State {
     fn settles(&self, owner: Owner, report: &Report) -> bool {
         let txn = self.txn_of(owner).and_then(|id| self.txns.get(&id));
         match report {
+            Report::Live(_) => true,
+            _ if txn.is_some_and(Txn::needs_result) => false,
             Report::Done { .. } | Report::Images(_) => true,
             Report::Refused(refusal) if refusal.is_any(&LEASE_NOT_TAKEN) => false,
             // Domain metadata consists of small files, each synced before it is renamed into place.
@@ -393,6 +426,11 @@ impl State {
         error: &str,
         leaves_names: bool,
     ) {
+        if let Some(txn) =
+            self.txn_of(owner).and_then(|id| self.txns.get(&id)).filter(|txn| txn.needs_result()).cloned()
+        {
+            return interruptions::repeat(self, turn, txn, reason, error);
+        }
         let is_merge = self.txn_of(owner).and_then(|id| self.txns.get(&id)).is_some_and(|txn| txn.is_merge_in_place());
         let volumes_missing =
             is_merge && !self.is_level_7() && reason.is_some_and(|reason| VOLUMES_MISSING.contains(&reason));
@@ -413,14 +451,11 @@ impl State {
             }
             _ => None,
         };
-        for worker in tried.into_iter().flat_map(|attempt| [Some(attempt.worker), attempt.source_worker]).flatten() {
-            work.failed_at.push(worker);
+        if let Some(failed) = &tried {
+            work.note_failure(failed);
         }
-        work.failed_at.drain(..work.failed_at.len().saturating_sub(FAILED_AT_KEPT));
         let settings = &self.meta.settings;
-        let doublings = work.counted_attempts().saturating_sub(1).min(32);
-        let backoff = settings.retry_first_ms.saturating_mul(1 << doublings).min(settings.retry_max_ms);
-        let pause = lease_pause.unwrap_or(backoff);
+        let pause = lease_pause.unwrap_or(self.backoff_ms(&work));
         work.retry_at_ms = self.meta.clock_ms.saturating_add(pause);
         work.last_error = Some(error.into());
         work.volumes_missing = volumes_missing;

@@ -1,5 +1,6 @@
 //! Transactions: the specification, phase and history of each metadata operation. Finished ones are kept so that a
-//! retried request id gets the same result. `domain_spec` and `gc_spec` hold the domain and garbage operations.
+//! retried request id gets the same result. `domain_spec` and `gc_spec` hold the domain and garbage operations, and
+//! `live` the stages on a running VM.
 //!
 //! ```text
 //!            locks free                 report of the winning attempt
@@ -11,6 +12,7 @@
 
 pub mod domain_spec;
 pub mod gc_spec;
+pub mod live;
 
 use crate::tables::attachments::AttachmentChange;
 use crate::tables::catalog::Format;
@@ -22,6 +24,7 @@ use crate::tables::throttle::Rate;
 use crate::tables::throttle::ThrottleChange;
 use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::txn::gc_spec::GarbageOrder;
+use crate::tables::txn::live::Live;
 use crate::tables::work::VolumeResult;
 use crate::tables::work::Work;
 use crate::tables::workers::WorkerChange;
@@ -32,6 +35,7 @@ use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::names::Name;
+use sdm_proto::ovirt::Uuid;
 use sdm_proto::ownership::OwnershipRequest;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::Text;
@@ -176,6 +180,17 @@ pub enum Spec {
         #[serde(default, skip_serializing_if = "String::is_empty")]
         description: String,
     },
+    /// Freezes all writable disks of a running VM at one instant.
+    SnapshotVm {
+        vm: Uuid,
+        /// The snapshot's name on each disk.
+        name: Name,
+        /// The user's description.
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        description: String,
+        /// Whether to freeze the guest's file systems if its agent answers.
+        freeze: bool,
+    },
     /// Deletes a snapshot by merging its volume with the one above.
     DeleteSnapshot {
         disk: DiskId,
@@ -237,7 +252,7 @@ pub enum Spec {
 
 impl Spec {
     /// All user-visible transaction kinds.
-    pub const KINDS: [&str; 54] = [
+    pub const KINDS: [&str; 55] = [
         "domain-create",
         "domain-maintenance",
         "domain-activate",
@@ -271,6 +286,7 @@ impl Spec {
         "snapshot-create",
         "snapshot-delete",
         "snapshot-revert",
+        "vm-snapshot",
         "volume-legality",
         "volume-accept",
         "projection-repair",
@@ -314,6 +330,7 @@ impl Spec {
             Self::ConvertDisk { .. } => "disk-convert",
             Self::FlattenDisk { .. } => "disk-flatten",
             Self::CreateSnapshot { .. } => "snapshot-create",
+            Self::SnapshotVm { .. } => "vm-snapshot",
             Self::DeleteSnapshot { .. } => "snapshot-delete",
             Self::RevertSnapshot { .. } => "snapshot-revert",
             Self::SetVolumeLegality { .. } => "volume-legality",
@@ -496,6 +513,7 @@ pub struct Event {
 /// | an earlier attempt may still hold the storage lease | It is saved in `ending` and applied after a later attempt has held the lease. |
 /// | a resize attempt ended without a result | It is saved in `ending`, and `measures` is set: one more attempt reads the size. The resize commits if the disk grew. |
 /// | the second stage of a merge in place has started | The stage is retried. It ends early only if the header is unchanged, a volume is missing, or the domain is forgotten. |
+/// | a [live](live) stage needs a result | It is saved in `ending`, and the worker cancels the stage if it still can. Its result decides. |
 /// | a domain attach has taken the domain | It is saved in `ending`, and the transaction first returns the domain. |
 /// | a domain is already leaving the catalog | It is refused. |
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -587,6 +605,9 @@ pub struct Txn {
     /// The labels of the disk that it creates.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
+    /// Set if it acts on a running VM. `stage` then stays 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub live: Option<Box<Live>>,
 }
 
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde asks for a reference")]

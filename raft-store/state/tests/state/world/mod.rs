@@ -334,6 +334,7 @@ pub fn done(order: &Order) -> Option<Report> {
         | Order::WriteCatalog { .. }
         | Order::AttachDomain { .. }
         | Order::FormatDomain { .. }
+        | Order::Live(_)
         | Order::Noop => Vec::new(),
         // Tests that read a catalog piece build the report themselves.
         Order::ServeSource { .. } | Order::ReadCatalog { .. } | Order::AdoptImages { .. } => return None,

@@ -1,0 +1,122 @@
+//! What each live operation changes in the catalog: before QEMU acts, at the commit, and at an abort.
+
+use crate::apply::ApplyContext;
+use crate::measurement::grown_size;
+use crate::plan;
+use crate::state::State;
+use crate::tables::catalog::IllegalReason;
+use crate::tables::catalog::Volume;
+use crate::tables::garbage::Garbage;
+use crate::tables::garbage::Hold;
+use crate::tables::txn::Outcome;
+use crate::tables::txn::Spec;
+use crate::tables::txn::Txn;
+use crate::tables::txn::live::Stage;
+use crate::tables::work::VolumeResult;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::token::Token;
+
+// Stored values, not messages: the state hash covers them.
+const HOLD_REASON: &str =
+    "the VM stopped while its chain was changed, so this chain may have writes that the disk lacks";
+const HELD_BY: &str = "sdm";
+
+/// Runs in the entry that starts the operation's action, before any worker is asked to call libvirt.
+pub(super) fn before_action(_state: &mut State, _turn: &mut ApplyContext, _txn: &mut Txn) {}
+
+/// Makes the catalog follow a finished operation. `results` are those of the last stage.
+pub(super) fn commit(state: &mut State, turn: &mut ApplyContext, txn: &mut Txn, results: &[VolumeResult]) -> Outcome {
+    let mut outcome = Outcome::default();
+    let built = std::mem::take(&mut txn.built);
+    match txn.spec {
+        Spec::ResizeDisk { disk, size } => {
+            let leaf = state.chain(disk).last().map(|leaf| leaf.id);
+            let grown: Vec<_> = results.iter().filter(|result| Some(result.volume) == leaf).cloned().collect();
+            outcome = state.commit_resize(turn, disk, Some(size), &grown);
+        }
+        Spec::MoveDisk { disk, to } => {
+            let from = state.disks.get(&disk).and_then(|row| state.domain_of(row)).map(|domain| domain.id);
+            for token in state.attachments_of(disk).map(|attachment| attachment.token).collect::<Vec<_>>() {
+                state.index.attachments_in.remove(&(from.unwrap_or(to), token));
+                state.index.attachments_in.insert((to, token));
+            }
+            for built in built {
+                outcome = state.commit_move(turn, txn.id, built.token, disk, to, &built.volumes);
+            }
+        }
+        _ => {
+            for built in built {
+                let Some(blueprint) = plan::live::blueprint(state, txn, &built.marker) else { continue };
+                outcome = state.put_built(turn, txn, &blueprint, built.token, &built.volumes);
+            }
+        }
+    }
+    outcome
+}
+
+/// Runs when a transaction is aborted in a stage after its builds.
+pub(super) fn undo(state: &mut State, turn: &mut ApplyContext, txn: &Txn, refusal: &Refusal) {
+    state.project_after_abort(turn, txn, refusal);
+}
+
+/// Records the sizes of the old chains, which an unfinished growth or block job may have changed.
+pub(super) fn follow_sizes(state: &mut State, turn: &mut ApplyContext, txn: &Txn, results: &[VolumeResult]) {
+    for disk in txn.live.iter().flat_map(|live| &live.disks) {
+        let Some(disk) = state.disks.get(disk).cloned() else { continue };
+        for result in results.iter().filter(|result| disk.volumes.contains(&result.volume)) {
+            let Some(row) = state.volumes.get(&result.volume).cloned() else { continue };
+            // A volume must not be larger than its child.
+            let most = state.child_in_chain(disk.id, row.id).map_or(u64::MAX, |child| child.virtual_size);
+            let grown = grown_size(&row, result.virtual_size.min(most));
+            let VolumeResult { file_size, allocated_bytes, .. } = *result;
+            state.put_volume(Volume {
+                virtual_size: grown.unwrap_or(row.virtual_size),
+                file_size,
+                allocated_bytes,
+                ..row
+            });
+            if grown.is_some() {
+                state.project(turn, disk.placement);
+            }
+        }
+    }
+}
+
+/// Holds the garbage that these attempts built, if it lost without a living QEMU.
+pub(super) fn hold_losers(state: &mut State, txn: &mut Txn, makers: &[Token]) {
+    if !txn.live.as_ref().is_some_and(|live| live.holds_loser) {
+        return;
+    }
+    for maker in makers {
+        let own = state.index.garbage_by_maker.range((*maker, Token::default())..).next().filter(|(of, _)| of == maker);
+        let Some(row) = own.and_then(|(_, id)| state.garbage.get(id)).cloned() else { continue };
+        let text = format!("garbage {0} is held; when you have checked the guest's data: sdm gc unhold {0}", row.id);
+        state.note(txn, text);
+        let hold =
+            Hold { reason: HOLD_REASON.to_owned(), by: HELD_BY.to_owned(), txn: txn.id, since_ms: state.meta.clock_ms };
+        state.put_garbage(Garbage { held: Some(hold), ..row });
+    }
+}
+
+/// Marks the leaves illegal if the transaction ends without a result although QEMU may have changed their chains.
+pub(super) fn bar_doubtful_disks(state: &mut State, turn: &mut ApplyContext, txn: &mut Txn) {
+    for leaf in doubtful_leaves(state, txn) {
+        let reason =
+            format!("transaction {} ended without a result, so the chain may lack the guest's last writes", txn.id);
+        let text =
+            format!("volume {0} is illegal until you have checked it: sdm volume set-legal {0} --reason TEXT", leaf.id);
+        state.note(txn, text);
+        let placement =
+            state.users_of(leaf.id).next().and_then(|disk| state.disks.get(&disk)).map(|disk| disk.placement);
+        state.put_legality(leaf, false, HELD_BY, IllegalReason::Other(reason.into()));
+        placement.into_iter().for_each(|placement| state.project(turn, placement));
+    }
+}
+
+/// The legal leaves of the disks for which the catalog's chain may no longer be the guest's.
+fn doubtful_leaves(state: &State, txn: &Txn) -> Vec<Volume> {
+    let changes_chain = |stage| matches!(stage, Stage::Snapshot | Stage::Pull | Stage::Commit | Stage::Switch);
+    let live = txn.live.iter().filter(|live| changes_chain(live.stage) || live.unknown.is_some());
+    let leaves = live.flat_map(|live| &live.disks).filter_map(|disk| state.chain(*disk).last());
+    leaves.filter(|leaf| leaf.legal).cloned().collect()
+}

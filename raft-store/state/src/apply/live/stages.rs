@@ -1,0 +1,220 @@
+//! Advances a live transaction from stage to stage. Each stage starts in the entry that ends the previous one.
+
+use super::effects;
+use super::interruptions;
+use crate::apply::ApplyContext;
+use crate::assignments::From;
+use crate::plan;
+use crate::state::State;
+use crate::tables::txn::Built;
+use crate::tables::txn::Phase;
+use crate::tables::txn::Txn;
+use crate::tables::txn::live::LiveOutcome;
+use crate::tables::txn::live::LiveResult;
+use crate::tables::txn::live::Operation;
+use crate::tables::txn::live::Stage;
+use crate::tables::work::Attempt;
+use crate::tables::work::VolumeResult;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+
+/// Starts the first stage.
+pub(in crate::apply) fn begin(state: &mut State, turn: &mut ApplyContext, mut txn: Txn) {
+    let Some(live) = txn.live.clone() else { return };
+    state.note(&mut txn, format!("VM {} runs on host {}", live.label(), state.worker_label(live.worker)));
+    enter(state, turn, txn, live.stage);
+}
+
+fn enter(state: &mut State, turn: &mut ApplyContext, mut txn: Txn, stage: Stage) {
+    if let Some(job) = txn.job.take() {
+        state.remove_job(job);
+    }
+    txn.step = None;
+    let Some(live) = &mut txn.live else { return };
+    live.stage = stage;
+    let live = live.clone();
+    txn.marker = plan::live::marker(state, &txn, &live);
+    if stage == live.operation.action() {
+        effects::before_action(state, turn, &mut txn);
+    }
+    state.start_stage(turn, txn);
+}
+
+/// Records a finished build, and starts the next one or the action.
+pub(in crate::apply) fn built(
+    state: &mut State,
+    turn: &mut ApplyContext,
+    mut txn: Txn,
+    attempt: &Attempt,
+    results: &[VolumeResult],
+) {
+    let (Some(blueprint), Some(marker), Some(live)) = (state.blueprint(&txn), txn.marker.take(), &mut txn.live) else {
+        return;
+    };
+    // QEMU writes the other volumes, so their checksums would be wrong.
+    let kept = blueprint.layers.iter().zip(results).map(|(layer, result)| match layer.from {
+        From::Bytes(_) => result.clone(),
+        _ => VolumeResult { blake3: None, digest: None, ..result.clone() },
+    });
+    let placement = attempt.token.placement(state.cluster_id());
+    txn.built.push(Built {
+        domain: blueprint.target,
+        placement,
+        token: attempt.token,
+        marker,
+        volumes: kept.collect(),
+    });
+    live.done_bytes = blueprint
+        .layers
+        .iter()
+        .filter(|layer| layer.from != From::Fresh && layer.from != From::Link)
+        .map(|layer| layer.volume.file_size)
+        .fold(0, u64::saturating_add);
+    let next = if txn.built.len() < live.disks.len() { Stage::Build } else { live.operation.action() };
+    state.note(&mut txn, format!("attempt {} ({}) built {placement}", attempt.number, attempt.token));
+    enter(state, turn, txn, next);
+}
+
+/// Applies a worker's result.
+pub(in crate::apply) fn reported(
+    state: &mut State,
+    turn: &mut ApplyContext,
+    mut txn: Txn,
+    attempt: &Attempt,
+    result: &LiveResult,
+) {
+    let Some(live) = &mut txn.live else { return };
+    let (stage, operation, is_after_run) = (live.stage, live.operation, live.is_after_run(attempt));
+    let outcome = match &result.outcome {
+        LiveOutcome::Ready if is_after_run || !matches!(stage, Stage::Mirror | Stage::Commit) => unexpected(stage),
+        LiveOutcome::Applied if matches!(stage, Stage::Build | Stage::Mirror) => unexpected(stage),
+        LiveOutcome::Unchanged(_) if stage == Stage::Relink => unexpected(stage),
+        outcome => outcome.clone(),
+    };
+    // After the run, the storage cannot show whether a chain that QEMU used earlier has writes.
+    live.holds_loser |= is_after_run && (live.unknown.is_some() || matches!(stage, Stage::Mirror | Stage::Switch));
+    live.unknown = if let LiveOutcome::Unknown(cause) = &outcome { Some(cause.clone()) } else { None };
+    live.frozen |= result.frozen;
+    if stage.is_block_job() && matches!(outcome, LiveOutcome::Applied | LiveOutcome::Ready) {
+        live.done_bytes = live.done_bytes.saturating_add(result.bytes);
+    }
+    if !result.note.is_empty() {
+        state.note(&mut txn, result.note.to_string());
+    }
+    match outcome {
+        LiveOutcome::Unknown(cause) => {
+            interruptions::repeat(state, turn, txn, cause.reason.parse().ok(), &cause.to_string())
+        }
+        LiveOutcome::Unchanged(cause) => {
+            effects::follow_sizes(state, turn, &txn, &result.volumes);
+            unchanged(state, turn, txn, cause);
+        }
+        // An attempt that was told to cancel reports this only if QEMU has switched already.
+        LiveOutcome::Ready if txn.ending.is_some() && !attempt.settles => {
+            interruptions::repeat(state, turn, txn, None, "the block job is ready, but an abort is pending");
+        }
+        LiveOutcome::Ready => {
+            state.note(&mut txn, "the block job is ready; an abort can no longer prevent the switch");
+            enter(state, turn, txn, Stage::Switch);
+        }
+        // The command returns only when the VM's disks are free again.
+        LiveOutcome::Applied if stage == Stage::Stop => {
+            interruptions::repeat(
+                state,
+                turn,
+                txn,
+                None,
+                "the VM has stopped, but its host has not yet reported the end of the run",
+            );
+        }
+        LiveOutcome::Applied if stage == Stage::Rollback => abort_now(state, turn, txn, vm_stopped("")),
+        LiveOutcome::Applied => {
+            keep_sizes(&mut txn, &result.volumes);
+            if stage == Stage::Snapshot {
+                let text = snapshot_text(is_after_run, result.frozen);
+                state.note(&mut txn, text);
+            }
+            let has_run = txn.live.as_ref().is_some_and(|live| live.run_ended.is_none());
+            if operation.is_merge() && stage != Stage::Relink && has_run {
+                state.note(&mut txn, "QEMU has merged the volumes");
+                return enter(state, turn, txn, Stage::Relink);
+            }
+            commit(state, turn, txn, &result.volumes);
+        }
+    }
+}
+
+fn unexpected(stage: Stage) -> LiveOutcome {
+    let message = format!("the worker's result does not fit the stage {stage:?}");
+    LiveOutcome::Unknown(Refusal::new(Class::Internal, Reason::BadMessage, message))
+}
+
+fn snapshot_text(is_after_run: bool, frozen: bool) -> &'static str {
+    match (is_after_run, frozen) {
+        (true, _) => {
+            "the VM stopped during the snapshot; the snapshot may hold the state at which it stopped or crashed"
+        }
+        (false, true) => "the snapshot was taken with the guest's file systems frozen",
+        (false, false) => "the snapshot was taken without freezing the guest's file systems; it is crash-consistent",
+    }
+}
+
+pub(super) fn vm_stopped(name: &str) -> Refusal {
+    Refusal::new(Class::Aborted, Reason::VmNotRunning, format!("VM {name} stopped before the operation was complete"))
+        .hint("the disk's contents are unchanged; repeat the command under a new request id")
+}
+
+/// Updates the sizes of the built volumes, which QEMU has written since the build.
+fn keep_sizes(txn: &mut Txn, results: &[VolumeResult]) {
+    for row in txn.built.iter_mut().flat_map(|built| &mut built.volumes) {
+        if let Some(found) = results.iter().find(|found| found.volume == row.volume) {
+            *row = VolumeResult { blake3: row.blake3, digest: row.digest, ..found.clone() };
+        }
+    }
+}
+
+/// The old chains apply. The transaction is aborted, once no link leads to a built placement instead of an old one.
+pub(super) fn unchanged(state: &mut State, turn: &mut ApplyContext, mut txn: Txn, cause: Refusal) {
+    let Some(live) = txn.live.as_ref().filter(|live| live.stage == Stage::Snapshot && live.run_ended.is_none()) else {
+        return abort_now(state, turn, txn, cause);
+    };
+    let text = format!("VM {} still uses its old chains; moving the links back", live.label());
+    state.note(&mut txn, text);
+    txn.ending.get_or_insert(cause);
+    enter(state, turn, txn, Stage::Rollback);
+}
+
+/// Ends the transaction with its pending abort, or else with `cause`. QEMU must not use a built placement, unless
+/// `holds_loser` is set.
+pub(super) fn abort_now(state: &mut State, turn: &mut ApplyContext, mut txn: Txn, cause: Refusal) {
+    let refusal = txn.ending.take().unwrap_or(cause);
+    state.note(&mut txn, format!("aborted: {refusal}"));
+    let built: Vec<_> = txn.built.iter().map(|built| built.token).collect();
+    let evidence = format!("transaction {} was aborted: {}", txn.id, refusal.message);
+    state.discard_built(turn, &mut txn, &evidence);
+    effects::hold_losers(state, &mut txn, &built);
+    effects::undo(state, turn, &txn, &refusal);
+    end(state, turn, txn, Phase::Aborted(refusal));
+}
+
+/// The catalog follows QEMU, so nothing is checked that could refuse the commit.
+pub(super) fn commit(state: &mut State, turn: &mut ApplyContext, mut txn: Txn, results: &[VolumeResult]) {
+    let Some(live) = txn.live.clone() else { return };
+    let placements = live.disks.iter().filter_map(|disk| state.placements.get(&state.disks.get(disk)?.placement));
+    let old: Vec<_> = placements.map(|placement| placement.token).collect();
+    let mut outcome = effects::commit(state, turn, &mut txn, results);
+    outcome.bytes = live.done_bytes;
+    effects::hold_losers(state, &mut txn, &old);
+    let late = txn.ending.as_ref().filter(|_| live.operation != Operation::Stop);
+    let late = late.map(|refusal| format!("; the abort came too late ({})", refusal.message)).unwrap_or_default();
+    state.note(&mut txn, format!("committed{late}"));
+    end(state, turn, txn, Phase::Committed(outcome));
+}
+
+fn end(state: &mut State, turn: &mut ApplyContext, mut txn: Txn, phase: Phase) {
+    if let Some(step) = &mut txn.step {
+        step.attempt = None;
+    }
+    state.end(turn, txn, phase);
+}

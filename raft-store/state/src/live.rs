@@ -1,0 +1,55 @@
+//! Queries about transactions on running VMs: where a host's links must lead, and what an operator can do about a stage
+//! that waits.
+
+pub(crate) use crate::apply::live::run_ended;
+use crate::runs;
+use crate::state::State;
+use crate::tables::catalog::Disk;
+use crate::tables::txn::Txn;
+use crate::tables::txn::live::Stage;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::DomainId;
+use sdm_proto::ids::PlacementId;
+use sdm_proto::ids::TxnId;
+
+/// The running live transaction that changes the disk.
+#[must_use]
+pub fn txn_of_disk(state: &State, disk: DiskId) -> Option<&Txn> {
+    let (_, id) = state.index.live_txns.range((disk, TxnId::default())..).next().filter(|(of, _)| *of == disk)?;
+    state.txns.get(id)
+}
+
+/// The placements to which the disk's stable paths must lead: one, or one in each domain during a move. A link moves
+/// before QEMU needs a new file, and after it has closed an old one.
+#[must_use]
+pub fn linked_placements(state: &State, disk: &Disk) -> Vec<(DomainId, PlacementId)> {
+    let old = state.domain_of(disk).map(|domain| (domain.id, disk.placement));
+    let txn = txn_of_disk(state, disk.id);
+    let built = txn.and_then(|txn| txn.built.iter().find(|built| built.marker.disk == Some(disk.id)));
+    let new = built.map(|built| (built.domain, built.placement));
+    match txn.and_then(Txn::live_stage) {
+        Some(Stage::Snapshot | Stage::Relink) => new.into_iter().collect(),
+        Some(Stage::Mirror | Stage::Switch) if old.map(|old| old.0) != new.map(|new| new.0) => {
+            old.into_iter().chain(new).collect()
+        }
+        _ => old.into_iter().collect(),
+    }
+}
+
+/// How an operator ends a stage that gets no usable result. `None` unless the transaction needs a result.
+#[must_use]
+pub fn exit_hint(state: &State, txn: &Txn) -> Option<String> {
+    let live = txn.live.as_ref().filter(|_| txn.needs_result())?;
+    let retry = format!("fix the cause, then run `sdm txn retry {}`", txn.id);
+    Some(match state.runs.get(&live.vm).filter(|_| live.run_ended.is_none()) {
+        Some(run) => runs::lost_hint(state, run).unwrap_or_else(|| {
+            let vm = runs::vm_word(state, run);
+            format!("{retry}; or stop the VM, after which a worker decides from the storage: sdm vm stop {vm}")
+        }),
+        None => format!(
+            "{retry}; or give up, which keeps all files and marks the disk illegal if its chain is in doubt: sdm lock \
+             break {} --reason TEXT",
+            txn.lock.unwrap_or_default()
+        ),
+    })
+}

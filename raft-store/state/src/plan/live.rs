@@ -1,0 +1,194 @@
+//! Plans transactions on running VMs: which requests are live, what each stage builds, and where it runs.
+
+use super::Plan;
+use super::disk_label;
+use super::plan;
+use crate::assignments::From;
+use crate::assignments::Layer;
+use crate::plan::blueprint::Blueprint;
+use crate::plan::blueprint::of_disk;
+use crate::plan::work_kind::JobShape;
+use crate::plan::work_kind::Shape;
+use crate::runs;
+use crate::state::State;
+use crate::tables::attachments::Access;
+use crate::tables::catalog::Disk;
+use crate::tables::catalog::Volume;
+use crate::tables::locks::Mode;
+use crate::tables::txn::Marker;
+use crate::tables::txn::Spec;
+use crate::tables::txn::Txn;
+use crate::tables::txn::live::Live;
+use crate::tables::txn::live::Operation;
+use crate::tables::txn::live::Stage;
+use crate::tables::workers::Worker;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::DomainId;
+use sdm_proto::names::Name;
+use sdm_proto::ovirt::Uuid;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+
+/// The value of `Txn::live` for a transaction that gets its locks now.
+pub(crate) fn live_of(state: &State, spec: &Spec) -> Option<Live> {
+    let of_disk = |disk: &DiskId, operation| Some((runs::run_of_disk(state, *disk)?, operation, vec![*disk]));
+    let (run, operation, disks) = match spec {
+        Spec::CreateSnapshot { disk, .. } => of_disk(disk, Operation::Snapshot)?,
+        Spec::ResizeDisk { disk, .. } => of_disk(disk, Operation::Growth)?,
+        Spec::MoveDisk { disk, .. } => of_disk(disk, Operation::Move)?,
+        Spec::SnapshotVm { vm, .. } => {
+            let run = state.runs.get(vm)?;
+            (run, Operation::Snapshot, run.writable_disks().collect())
+        }
+        _ => return None,
+    };
+    Some(Live::new(run.id, run.name.clone(), run.worker(), operation, disks))
+}
+
+/// For an operation that has a live form: refuses an attached disk, unless a VM writes it on one host.
+pub(super) fn check_changeable(state: &State, disk: &Disk) -> Result<(), Refusal> {
+    match runs::run_of_disk(state, disk.id) {
+        Some(run) => runs::refuse_migrating(state, run),
+        None => state.refuse_attached(disk, Access::Write),
+    }
+}
+
+pub(super) fn plan_snapshot_vm(state: &State, vm: Uuid, name: &Name, description: &str) -> Result<Plan, Refusal> {
+    let run = runs::known_run(state, vm)?;
+    let (mut locks, mut objects) = (vec![(runs::disks_lock(vm), Mode::Shared)], vec![runs::vm_object(state, run)]);
+    for disk in run.writable_disks() {
+        locks.extend(state.plan_create_snapshot(disk, name, description)?.locks);
+        objects.extend(state.disks.get(&disk).map(disk_label));
+    }
+    let vm = runs::vm_label(&run.name);
+    let disks = match run.writable_disks().count() {
+        0 => {
+            let message = format!("VM {vm} writes no disk of this cluster");
+            let hint = format!("sdm vm show {}", runs::vm_word(state, run));
+            return Err(Refusal::new(Class::Precondition, Reason::NotAttached, message).hint(hint));
+        }
+        1 => "the writable disk".to_owned(),
+        count => format!("the {count} writable disks"),
+    };
+    Ok(plan(locks, format!("make snapshot {name} of {disks} of VM {vm}"), &objects))
+}
+
+/// The marker of the current stage, with new ids.
+pub(crate) fn marker(state: &State, txn: &Txn, live: &Live) -> Option<Marker> {
+    let disk = *live.disks.get(txn.built.len()).filter(|_| matches!(live.stage, Stage::Build | Stage::Grow))?;
+    match &txn.spec {
+        Spec::SnapshotVm { name, .. } => {
+            state.marker(txn.id, &Spec::CreateSnapshot { disk, name: name.clone(), description: String::new() }, 0)
+        }
+        spec => state.marker(txn.id, spec, 0),
+    }
+}
+
+/// The placement that the transaction builds for the marker's disk.
+pub(crate) fn blueprint(state: &State, txn: &Txn, marker: &Marker) -> Option<Blueprint> {
+    let disk = state.disks.get(&marker.disk?)?;
+    match &txn.spec {
+        Spec::CreateSnapshot { name, description, .. } | Spec::SnapshotVm { name, description, .. } => {
+            state.blueprint_of_snapshot(txn, disk, name, description, *marker.volumes.last()?)
+        }
+        Spec::MoveDisk { to, .. } => {
+            let source = state.source_of(disk)?;
+            let (leaf, frozen) = source.volumes.split_last()?;
+            let copied = frozen.iter().map(|row| Layer { volume: row.clone(), from: From::Bytes(row.id) });
+            let empty = Volume { file_size: 0, allocated_bytes: 0, ..leaf.clone().without_checksums() };
+            let layers = copied.chain([Layer { volume: empty, from: From::Fresh }]).collect();
+            Some(Blueprint { target: *to, ..of_disk(disk, source, layers) })
+        }
+        _ => None,
+    }
+}
+
+/// The kind of work that the current stage is.
+pub(crate) fn shape(state: &State, txn: &Txn, live: &Live) -> Shape {
+    let disk = live.disks.get(txn.built.len()).or(live.disks.first()).and_then(|disk| state.disks.get(disk));
+    let Some((disk, domain)) = disk.and_then(|disk| Some((disk.id, state.domain_of(disk)?.id))) else {
+        return Shape::Anywhere;
+    };
+    match (live.stage, &txn.spec) {
+        (Stage::Build | Stage::Mirror, Spec::MoveDisk { to, .. }) => {
+            // Both jobs have the same total, so that the progress covers the whole move.
+            let total_bytes = state.chain(disk).map(|row| row.file_size).fold(0, u64::saturating_add);
+            let is_missing = |row: &&Volume| live.stage == Stage::Build || !row.preallocated;
+            let done = if live.stage == Stage::Build { 0 } else { state.chain(disk).count().saturating_sub(1) };
+            let missing = state.chain(disk).skip(done).filter(is_missing);
+            let reserved_bytes = missing.map(|row| row.allocated_bytes).fold(0, u64::saturating_add);
+            let (source, target) = (Some(domain), Some(*to));
+            Shape::Job(JobShape { source, target, total_bytes, reserved_bytes, ..JobShape::default() })
+        }
+        (Stage::Build, _) => Shape::Step { domain, builds: true },
+        (Stage::Grow, Spec::ResizeDisk { size, .. }) => state.shape_of_resize(disk, *size),
+        (Stage::Stop | Stage::Unplug, _) => Shape::Anywhere,
+        _ => Shape::InPlace { domain, more_bytes: 0, builds: false },
+    }
+}
+
+/// The domains of the old and the new placements.
+pub(crate) fn domains<'s>(state: &'s State, txn: &Txn, live: &'s Live) -> impl Iterator<Item = DomainId> + use<'s> {
+    let old = live.disks.iter().filter_map(|disk| Some(state.domain_of(state.disks.get(disk)?)?.id));
+    old.chain(if let Spec::MoveDisk { to, .. } = txn.spec { Some(to) } else { None })
+}
+
+/// Whether the worker can run the current stage. While the run lasts, only its host is asked, even if it is drained.
+pub(crate) fn suits(state: &State, txn: &Txn, live: &Live, worker: &Worker) -> bool {
+    let reaches_all = || domains(state, txn, live).all(|domain| worker.reaches(domain));
+    match live.run_ended {
+        // The host must be able to cancel a job whose target is unreachable.
+        None => worker.is_live() && (live.stage != Stage::Build || reaches_all()),
+        Some(_) => worker.is_live() && !worker.ignores_limits && reaches_all(),
+    }
+}
+
+/// Refuses to start unless the run's host can do all stages.
+pub(crate) fn check_start(state: &State, txn: &Txn, live: &Live) -> Result<(), Refusal> {
+    let host = check_host(state, live)?;
+    if matches!(live.operation, Operation::Stop | Operation::Unplug) {
+        return Ok(());
+    }
+    let (name, vm) = (&host.identity.name, live.label());
+    if !host.takes_work() {
+        let message = format!("VM {vm} runs on host {name}, whose worker is drained");
+        return Err(Refusal::new(Class::Precondition, Reason::NoLiveWorker, message)
+            .hint(format!("sdm worker undrain {name}, then retry with a new request id")));
+    }
+    if let Some(domain) = domains(state, txn, live).find(|domain| !host.reaches(*domain)) {
+        let why = host.domains.get(&domain).and_then(|probe| probe.error.as_ref());
+        let why = why.map(|error| format!(": {error}")).unwrap_or_default();
+        let domain = state.known_domain(domain)?;
+        let message = format!("VM {vm} runs on host {name}, which does not reach domain {}{why}", domain.name);
+        return Err(Refusal::new(Class::Precondition, Reason::DomainUnreachable, message).hint(format!(
+            "make {} available on that host and add it to the worker's --reach, or stop the VM first; see `sdm domain \
+             show {}`",
+            domain.path, domain.name
+        )));
+    }
+    let first_action = Live { stage: live.operation.action(), ..live.clone() };
+    for live in [live, &first_action] {
+        match shape(state, txn, live) {
+            Shape::Job(JobShape { target: Some(domain), reserved_bytes: bytes, .. })
+            | Shape::InPlace { domain, more_bytes: bytes, .. } => state.check_space(domain, bytes)?,
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+fn check_host<'s>(state: &'s State, live: &Live) -> Result<&'s Worker, Refusal> {
+    let worker = state.known_worker(live.worker)?;
+    let (name, vm) = (&worker.identity.name, live.label());
+    if let Some(hint) = runs::lost_hint(state, runs::known_run(state, live.vm)?) {
+        let message = format!("VM {vm} is on host {name}, whose worker is lost{}", state.since(worker.since_ms));
+        return Err(Refusal::new(Class::Precondition, Reason::WorkerLost, message).hint(hint));
+    }
+    if !worker.runs_vms {
+        let message = format!("VM {vm} runs on host {name}, whose worker was started without the option `vms`");
+        return Err(Refusal::new(Class::Precondition, Reason::VmsDisabled, message)
+            .hint("restart that worker with --vms, then retry with a new request id"));
+    }
+    Ok(worker)
+}

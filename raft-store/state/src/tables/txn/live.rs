@@ -1,0 +1,208 @@
+//! The stages of a transaction on a running VM (docs/adr/0028), and what a worker reports about them.
+//!
+//! ```text
+//! snapshot   Build for each disk ─▶ Snapshot ─▶ commit          unchanged: Snapshot ─▶ Rollback ─▶ abort
+//! growth     Grow ─▶ commit
+//! move       Build ─▶ Mirror ─ready─▶ Switch ─▶ commit
+//! merge      Build ─▶ Pull or Commit ─▶ Relink ─▶ commit        into the leaf's parent: Commit ─ready─▶ Switch ─▶ Relink
+//! VM         Stop, Plug or Unplug ─▶ commit
+//! ```
+
+use crate::tables::txn::Phase;
+use crate::tables::txn::Txn;
+use crate::tables::work::Attempt;
+use crate::tables::work::VolumeResult;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::WorkerId;
+use sdm_proto::ovirt::Uuid;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::text::Text;
+use serde::Deserialize;
+use serde::Serialize;
+
+/// What a transaction does to a running VM. It is fixed when the locks are granted.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Live {
+    pub vm: Uuid,
+    pub vm_name: String,
+    /// The run's host.
+    pub worker: WorkerId,
+    pub operation: Operation,
+    /// The disks that it changes, in the order of `Txn::built`.
+    pub disks: Vec<DiskId>,
+    pub stage: Stage,
+    /// The entry in which the run ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub run_ended: Option<u64>,
+    /// Set while the latest result says that QEMU uses neither the old nor the new chain.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unknown: Option<Refusal>,
+    /// Set if the switch was decided after the run had ended. The chain that lost is then held.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub holds_loser: bool,
+    /// Whether the guest's file systems were frozen for the snapshot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub frozen: bool,
+    /// The bytes that the jobs of earlier stages have copied.
+    #[serde(default, skip_serializing_if = "crate::state::is_zero")]
+    pub done_bytes: u64,
+}
+
+/// Selects the sequence of stages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Operation {
+    Snapshot,
+    Growth,
+    Move,
+    /// Deletes a snapshot by pulling its data into the leaf.
+    MergeByPull,
+    /// Deletes a snapshot by committing its child into it.
+    MergeByCommit,
+    Stop,
+    Plug,
+    Unplug,
+}
+
+/// Except for `Build`, each stage is the action of the same name in live.proto.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Stage {
+    /// Builds the new placement of the next disk. QEMU does not know it yet.
+    Build,
+    Snapshot,
+    Grow,
+    Mirror,
+    Pull,
+    Commit,
+    Switch,
+    /// Waits until the host's link leads to the new placement.
+    Relink,
+    /// Waits until the host's links lead to the old placements again.
+    Rollback,
+    Plug,
+    Unplug,
+    Stop,
+}
+
+impl Operation {
+    /// The first stage in which QEMU takes part.
+    #[must_use]
+    pub fn action(self) -> Stage {
+        match self {
+            Self::Snapshot => Stage::Snapshot,
+            Self::Growth => Stage::Grow,
+            Self::Move => Stage::Mirror,
+            Self::MergeByPull => Stage::Pull,
+            Self::MergeByCommit => Stage::Commit,
+            Self::Stop => Stage::Stop,
+            Self::Plug => Stage::Plug,
+            Self::Unplug => Stage::Unplug,
+        }
+    }
+
+    /// Whether it gives its disks new placements.
+    #[must_use]
+    pub fn builds(self) -> bool {
+        matches!(self, Self::Snapshot | Self::Move) || self.is_merge()
+    }
+
+    #[must_use]
+    pub fn is_merge(self) -> bool {
+        matches!(self, Self::MergeByPull | Self::MergeByCommit)
+    }
+}
+
+impl Stage {
+    /// Whether an attempt can change what the catalog must record, so that only a worker's result ends the stage. The
+    /// other stages end like any step.
+    #[must_use]
+    pub fn needs_result(self) -> bool {
+        !matches!(self, Self::Build | Self::Unplug | Self::Stop)
+    }
+
+    #[must_use]
+    pub fn is_block_job(self) -> bool {
+        matches!(self, Self::Mirror | Self::Pull | Self::Commit)
+    }
+
+    /// Whether a worker is told of an abort. In the other stages an abort is only recorded.
+    #[must_use]
+    pub fn can_cancel(self) -> bool {
+        !matches!(self, Self::Switch | Self::Relink | Self::Rollback)
+    }
+}
+
+impl Live {
+    pub(crate) fn new(vm: Uuid, vm_name: String, worker: WorkerId, operation: Operation, disks: Vec<DiskId>) -> Self {
+        Self {
+            vm,
+            vm_name,
+            worker,
+            operation,
+            disks,
+            stage: if operation.builds() { Stage::Build } else { operation.action() },
+            run_ended: None,
+            unknown: None,
+            holds_loser: false,
+            frozen: false,
+            done_bytes: 0,
+        }
+    }
+
+    /// The VM's name within a sentence.
+    #[must_use]
+    pub fn label(&self) -> String {
+        crate::runs::vm_label(&self.vm_name)
+    }
+
+    /// Whether the attempt was assigned after the run had ended, so that it decides from the storage alone.
+    #[must_use]
+    pub fn is_after_run(&self, attempt: &Attempt) -> bool {
+        self.run_ended.is_some_and(|index| index <= attempt.token.index)
+    }
+}
+
+impl Txn {
+    /// The current stage, if the transaction is live and running.
+    #[must_use]
+    pub fn live_stage(&self) -> Option<Stage> {
+        self.live.as_ref().filter(|_| matches!(self.phase, Phase::Running)).map(|live| live.stage)
+    }
+
+    /// Whether the transaction is in a live stage that only a worker's result ends.
+    #[must_use]
+    pub fn needs_result(&self) -> bool {
+        self.live_stage().is_some_and(Stage::needs_result)
+    }
+
+    /// Whether an abort is pending that the next attempt of a live stage is told of.
+    #[must_use]
+    pub fn is_cancelling(&self) -> bool {
+        self.ending.is_some() && self.live_stage().is_some_and(Stage::can_cancel)
+    }
+}
+
+/// What a worker found at the end of a live stage.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct LiveResult {
+    pub outcome: LiveOutcome,
+    /// The measured volumes of the chains that now apply.
+    pub volumes: Vec<VolumeResult>,
+    /// Bytes that a block job copied.
+    pub bytes: u64,
+    /// Whether the guest's file systems were frozen.
+    pub frozen: bool,
+    /// For the transaction's history.
+    pub note: Text,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum LiveOutcome {
+    /// The action took place and is durable.
+    Applied,
+    /// The block job is ready for the switch.
+    Ready,
+    /// The old chain applies, and nothing is left that could change that.
+    Unchanged(Refusal),
+    /// QEMU uses neither the old nor the new chain.
+    Unknown(Refusal),
+}
