@@ -13,6 +13,7 @@ use super::Piece;
 use super::ResumePoint;
 use super::Throttle;
 use crate::hypervisor::Hypervisor;
+use crate::runs::RunDir;
 
 /// The capacity of a piece channel: a few MiB, enough to keep both sides busy.
 pub const PIECES_IN_FLIGHT: usize = 4;
@@ -72,6 +73,8 @@ pub struct Ports {
     pub outgoing: Option<mpsc::Sender<Piece>>,
     /// The host's libvirt, if the worker runs VMs.
     pub hypervisor: Option<Arc<dyn Hypervisor>>,
+    /// The host's `/run/sdm`, if the worker runs VMs.
+    pub run_dir: Option<Arc<dyn RunDir>>,
 }
 
 impl Ports {
@@ -86,6 +89,7 @@ impl Ports {
             incoming: None,
             outgoing: None,
             hypervisor: None,
+            run_dir: None,
         }
     }
 }

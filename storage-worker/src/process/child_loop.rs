@@ -19,6 +19,7 @@ use crate::order::PIECES_IN_FLIGHT;
 use crate::order::Piece;
 use crate::order::Ports;
 use crate::order::Throttle;
+use crate::runs::RunDir;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use sdm_proto::runtime::BootClock;
@@ -126,6 +127,9 @@ struct Running {
     task: AbortHandle,
 }
 
+/// What orders on running VMs need of their host.
+pub type VmAccess = (Arc<dyn Hypervisor>, Arc<dyn RunDir>);
+
 type Frames = mpsc::Sender<(FromChild, Bytes)>;
 
 /// Serves one stream until it ends, or until a lease is lost.
@@ -133,7 +137,7 @@ pub async fn serve<S>(
     stream: S,
     runner: Arc<dyn OrderRunner>,
     daemon: Arc<dyn LeaseDaemon>,
-    hypervisor: Option<Arc<dyn Hypervisor>>,
+    vms: Option<VmAccess>,
 ) -> io::Result<()>
 where
     S: AsyncRead + AsyncWrite + Send + 'static,
@@ -171,7 +175,7 @@ where
                 }
                 let (pieces, arrived) = mpsc::unbounded_channel();
                 let (to_order, incoming) = mpsc::channel(PIECES_IN_FLIGHT);
-                let ports = prepare(incoming, hypervisor.clone());
+                let ports = prepare(incoming, vms.clone());
                 let (cancel, throttle) = (ports.ports.cancel.clone(), ports.ports.throttle.clone());
                 throttle.set(pace);
                 tokio::spawn(deliver(id, arrived, to_order, frames.clone()));
@@ -217,7 +221,8 @@ struct OrderPorts {
     outgoing: mpsc::Receiver<Piece>,
 }
 
-fn prepare(incoming: mpsc::Receiver<Piece>, hypervisor: Option<Arc<dyn Hypervisor>>) -> OrderPorts {
+fn prepare(incoming: mpsc::Receiver<Piece>, vms: Option<VmAccess>) -> OrderPorts {
+    let (hypervisor, run_dir) = vms.unzip();
     let (outgoing, outgoing_seen) = mpsc::channel(PIECES_IN_FLIGHT);
     let state = watch::Sender::new(OrderState::default());
     let ports = Ports {
@@ -235,6 +240,7 @@ fn prepare(incoming: mpsc::Receiver<Piece>, hypervisor: Option<Arc<dyn Hyperviso
         incoming: Some(incoming),
         outgoing: Some(outgoing),
         hypervisor,
+        run_dir,
     };
     OrderPorts { ports, state, outgoing: outgoing_seen }
 }

@@ -6,6 +6,7 @@ use super::child_loop;
 use super::child_loop::Threads;
 use super::spawned::inherited_hypervisor;
 use crate::lease::Sanlock;
+use crate::runs::DiskRunDir;
 use std::ffi::CStr;
 use std::io;
 use std::os::fd::AsFd;
@@ -44,8 +45,8 @@ fn run() -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let served = runtime.block_on(async {
         let socket = tokio::net::UnixStream::from_std(socket)?;
-        child_loop::serve(socket, Arc::new(Threads::default()), Arc::new(Sanlock::default()), inherited_hypervisor())
-            .await
+        let vms = inherited_hypervisor().map(|hypervisor| (hypervisor, Arc::new(DiskRunDir::default()) as _));
+        child_loop::serve(socket, Arc::new(Threads::default()), Arc::new(Sanlock::default()), vms).await
     });
     // Do not wait for order threads, which may be stuck in the kernel.
     runtime.shutdown_background();

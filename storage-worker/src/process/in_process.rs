@@ -14,6 +14,8 @@ use crate::lease::Sanlock;
 use crate::order::Order;
 use crate::order::Outcome;
 use crate::order::Ports;
+use crate::runs::RunDir;
+use crate::runs::SimulatedRunDir;
 use futures_util::future::BoxFuture;
 use std::collections::BTreeSet;
 use std::io;
@@ -41,6 +43,7 @@ pub struct InProcess {
     runner: Arc<dyn OrderRunner>,
     lease_daemon: Arc<dyn LeaseDaemon>,
     hypervisor: Option<Arc<dyn Hypervisor>>,
+    run_dir: SimulatedRunDir,
     faults: watch::Sender<Faults>,
     living: watch::Sender<usize>,
     dying: watch::Sender<usize>,
@@ -66,6 +69,7 @@ impl InProcess {
             runner,
             lease_daemon: Arc::new(Sanlock::default()),
             hypervisor: None,
+            run_dir: SimulatedRunDir::default(),
             faults: watch::Sender::new(Faults::default()),
             living: watch::Sender::new(0),
             dying: watch::Sender::new(0),
@@ -84,6 +88,13 @@ impl InProcess {
     #[must_use]
     pub fn with_hypervisor(mut self, hypervisor: Arc<dyn Hypervisor>) -> Self {
         self.hypervisor = Some(hypervisor);
+        self
+    }
+
+    /// Replaces the host's `/run/sdm`.
+    #[must_use]
+    pub fn with_run_dir(mut self, run_dir: SimulatedRunDir) -> Self {
+        self.run_dir = run_dir;
         self
     }
 
@@ -181,10 +192,10 @@ impl IoProcesses for InProcess {
         };
         let (living, dying) = (self.living.clone(), self.dying.clone());
         let (mut faults, kill) = (self.faults.subscribe(), killed.clone());
-        let (daemon, hypervisor) = (self.lease_daemon(), self.hypervisor());
+        let (daemon, vms) = (self.lease_daemon(), self.hypervisor().map(|hypervisor| (hypervisor, self.run_dir())));
         Box::pin(async move {
             tokio::spawn(async move {
-                let mut serving = tokio::spawn(child_loop::serve(theirs, Arc::new(runner), daemon, hypervisor));
+                let mut serving = tokio::spawn(child_loop::serve(theirs, Arc::new(runner), daemon, vms));
                 let how = tokio::select! {
                     _ = &mut serving => "exit status: 0",
                     () = killed.cancelled() => "signal: 9 (SIGKILL)",
@@ -209,5 +220,9 @@ impl IoProcesses for InProcess {
 
     fn hypervisor(&self) -> Option<Arc<dyn Hypervisor>> {
         self.hypervisor.clone()
+    }
+
+    fn run_dir(&self) -> Arc<dyn RunDir> {
+        Arc::new(self.run_dir.clone())
     }
 }

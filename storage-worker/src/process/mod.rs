@@ -24,6 +24,7 @@ mod spawned;
 pub(crate) use child_loop::ORDERS_MAX;
 pub use child_loop::OrderRunner;
 pub use child_loop::Threads;
+pub use child_loop::VmAccess;
 pub use child_loop::serve;
 pub use entry::io_process_main;
 pub use frame::LeaseClaim;
@@ -41,6 +42,8 @@ pub use spawned::SpawnedProcesses;
 use crate::data_dir::ChildrenLock;
 use crate::hypervisor::Hypervisor;
 use crate::lease::LeaseDaemon;
+use crate::runs::DiskRunDir;
+use crate::runs::RunDir;
 use futures_util::future::BoxFuture;
 use std::io;
 use std::sync::Arc;
@@ -81,4 +84,9 @@ pub trait IoProcesses: Send + Sync + std::fmt::Debug + 'static {
 
     /// The host's libvirt, which the children's orders use too. `None` if the worker runs no VMs.
     fn hypervisor(&self) -> Option<Arc<dyn Hypervisor>>;
+
+    /// The host's `/run/sdm`. Only a worker that runs VMs uses it.
+    fn run_dir(&self) -> Arc<dyn RunDir> {
+        Arc::new(DiskRunDir::default())
+    }
 }
