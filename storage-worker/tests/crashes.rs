@@ -87,6 +87,7 @@ fn life(domain: &DomainRoot) -> [Order; 6] {
             layers: vec![layer],
             rebase: None,
             repair: None,
+            under_guest: false,
             resume: None,
         })
     };

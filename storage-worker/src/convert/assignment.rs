@@ -194,7 +194,7 @@ impl AssignmentReader<'_> {
                 },
                 attempt: assignment.token.clone(),
             }),
-            WireOrder::Live(_) => return Err(missing("an order type that this version supports")),
+            WireOrder::Live(order) => Order::Live(self.live(assignment, order)?),
             // The supervisor answers a noop itself.
             WireOrder::Noop(_) => return Err(InvalidAssignment("a noop has nothing to run".to_owned())),
         })

@@ -66,7 +66,8 @@ impl AssignmentReader<'_> {
         }
         let source = order.source.as_ref().map(|source| self.source_chain(source)).transpose()?;
         let repair = (!order.repair_volume_id.is_empty()).then(|| id(&order.repair_volume_id, "volume")).transpose()?;
-        Ok(Order::BuildChain(BuildChain { placement, source, layers, rebase, repair, resume: None }))
+        let under_guest = order.under_guest;
+        Ok(Order::BuildChain(BuildChain { placement, source, layers, rebase, repair, under_guest, resume: None }))
     }
 
     pub(crate) fn merge_in_place(

@@ -2,6 +2,7 @@
 //!
 //! - `assignment`, `build_order`, `volume_spec`: a wire assignment to a `task`, which holds the order and its stream.
 //! - `lease`: wire lockspaces and leases.
+//! - `live_order`: orders on running VMs, and their results.
 //! - `report`: an order's outcome to a wire report.
 //! - `allowed_paths`: the `--reach` check.
 
@@ -9,6 +10,7 @@ pub(crate) mod allowed_paths;
 pub(crate) mod assignment;
 pub(crate) mod build_order;
 pub(crate) mod lease;
+pub(crate) mod live_order;
 pub(crate) mod report;
 pub(crate) mod task;
 pub(crate) mod volume_spec;

@@ -1,6 +1,7 @@
 //! Converts the end of an attempt to a wire report. An error is a failure if the order could succeed later or on
 //! another host, and a refusal if it would be the same everywhere.
 
+use super::live_order::live_result;
 use crate::order;
 use crate::order::Order;
 use crate::order::Outcome;
@@ -77,6 +78,10 @@ fn done_of(order: &Order, done: order::Done) -> wire::Done {
             let volumes = report.volumes.into_iter().map(|report| volume(order, report)).collect();
             wire::Done { volumes, bytes, ..wire::Done::default() }
         }
+        order::Done::Live(mut report) => {
+            let volumes = report.volumes.drain(..).map(|report| volume(order, report)).collect();
+            wire::Done { volumes, bytes: report.bytes, live: Some(live_result(report)), ..wire::Done::default() }
+        }
         order::Done::Deleted(report) => wire::Done { bytes: report.freed_bytes, ..wire::Done::default() },
         order::Done::CatalogRead(catalog, findings) => {
             let catalog_findings = findings.into_iter().map(finding).collect();
@@ -105,6 +110,10 @@ fn is_raw(order: &Order, volume: uuid::Uuid) -> bool {
         Order::BuildPlacement(order) => &order.placement,
         Order::BuildChain(order) => &order.placement,
         Order::ResizeVolume(order) => return order.format == VolumeFormat::Raw && order.volume == volume,
+        Order::Live(order) => {
+            let mut layers = order.disks.iter().flat_map(|disk| &disk.old.layers);
+            return layers.any(|layer| layer.volume == volume && !layer.qcow2);
+        }
         _ => return false,
     };
     placement.volumes.iter().any(|spec| spec.volume == volume && spec.format == VolumeFormat::Raw)
@@ -181,6 +190,8 @@ pub(crate) fn is_host_specific(order: &Order, answer: &Answer) -> bool {
     let Answer::Refused(refusal) = answer else { return false };
     match order {
         Order::CreateDomain(_) => false,
+        // A refusal would not say which chain QEMU has, so only a result ends such a stage.
+        Order::Live(_) => true,
         // The domain was found, so no mount is missing: the operator omitted `--local`.
         Order::AttachDomain(_) if refusal.reason == Reason::NotAMountPoint => false,
         // The next attempt starts over.
@@ -216,7 +227,10 @@ pub(crate) fn as_failure(answer: Answer) -> Answer {
 fn class(code: Reason) -> Class {
     match code {
         Reason::PathMissing | Reason::PlacementMissing => Class::NotFound,
-        Reason::DomainPathInUse => Class::Conflict,
+        Reason::VmNotRunning => Class::NotFound,
+        Reason::DomainPathInUse | Reason::BlockJobActive => Class::Conflict,
+        Reason::Aborted | Reason::BlockJobFailed => Class::Aborted,
+        Reason::LibvirtUnavailable => Class::Unavailable,
         Reason::NotWritable | Reason::StorageAccessDenied => Class::Denied,
         Reason::NoSpace => Class::Exhausted,
         _ if LEASE_FAILURES.contains(&code) => Class::Unavailable,
@@ -239,6 +253,10 @@ fn class(code: Reason) -> Class {
         | Reason::DomainNotSupported
         | Reason::DomainHasLiveHosts
         | Reason::CatalogChanged
+        | Reason::ChainUnknown
+        | Reason::GuestPaused
+        | Reason::LibvirtRefused
+        | Reason::LibvirtTooOld
         | Reason::HashMismatch => Class::Precondition,
         Reason::BadPath
         | Reason::BadOwnership

@@ -6,6 +6,7 @@ use crate::order::BuildPlacement;
 use crate::order::Order;
 use crate::order::ResumePoint;
 use crate::order::Source;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 #[derive(Debug, Clone, PartialEq)]
@@ -47,6 +48,9 @@ pub(crate) struct PullSource {
 impl Task {
     /// Every path that the order touches.
     pub(crate) fn paths(&self) -> Vec<PathBuf> {
+        if let Order::Live(order) = &self.order {
+            return order.domains().map(|domain| domain.path.clone()).collect::<BTreeSet<_>>().into_iter().collect();
+        }
         let source = match &self.order {
             Order::BuildPlacement(BuildPlacement { source: Source::Local(source), .. }) => Some(&source.domain),
             Order::BuildChain(BuildChain { source: Some(source), .. }) => Some(&source.at.domain),

@@ -150,7 +150,7 @@ pub(super) struct Image {
     id: Uuid,
     directory: EntryPath,
     volumes: Vec<Uuid>,
-    /// Its mark and staging files.
+    /// Its marks and staging files.
     own_files: Vec<String>,
 }
 
@@ -164,7 +164,9 @@ pub(super) async fn list_images<D: DomainDriver>(domain: &Domain<D>) -> Result<V
         for file in domain.driver().list(&image.directory).await? {
             match PlacementFile::of(&file.name).filter(|_| file.kind == EntryKind::File) {
                 Some(PlacementFile::Volume) => image.volumes.extend(volume_of(&file.name)),
-                Some(PlacementFile::Mark | PlacementFile::NextMetadata) => image.own_files.push(file.name),
+                Some(PlacementFile::Mark | PlacementFile::SwitchMark | PlacementFile::NextMetadata) => {
+                    image.own_files.push(file.name)
+                }
                 _ => {}
             }
         }

@@ -3,7 +3,7 @@
 //! ```text
 //! <path>/<domain>/dom_md/{metadata,ids,leases,xleases,inbox,outbox,.sdm}
 //!                /images/.sdm-<token>/                      being built, or being deleted
-//!                /images/<placement>/{<volume>,<volume>.meta,<volume>.lease,.sdm}
+//!                /images/<placement>/{<volume>,<volume>.meta,<volume>.lease,.sdm,.sdm.switch}
 //! ```
 //!
 //! This module owns the names, the small files, and the call sequences that keep them consistent after a power failure.
@@ -14,6 +14,7 @@
 //! - `attempt`, `write_meta`, `delete`: create, describe and delete a placement.
 //! - `lease_files`, `template`, `handback`: sanlock's files; a template's files in its clones; `images/` for oVirt.
 //! - `open`, `inspect`, `check`, `ownership_check`, `measure`, `catalog_comparison`: read and check a domain.
+//! - `switch_mark`: records whether a running guest has switched to a placement.
 //! - `probe`: tests the features of its storage.
 //! - `metadata`, `location`, `volume_metadata`, `identity`, `placement_mark`, `stored_catalog`, `names`: file formats.
 //! - `small_file`, `atomic_replace`, `new_files`, `error`: shared helpers.
@@ -50,6 +51,7 @@ mod probe;
 mod rename;
 mod small_file;
 mod stored_catalog;
+mod switch_mark;
 mod template;
 mod volume_metadata;
 mod write_meta;
@@ -82,6 +84,8 @@ pub use ovirt_survey::adopt_images;
 pub use placement_mark::PlacementMark;
 pub use probe::probe_storage;
 pub use rename::rename_domain;
+pub use switch_mark::SwitchMark;
+pub use switch_mark::Winner;
 pub use volume_metadata::InvalidVolumeMetadata;
 pub use volume_metadata::Legality;
 pub use volume_metadata::VolumeMetadata;

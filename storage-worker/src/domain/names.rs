@@ -20,6 +20,9 @@ pub(crate) const MARK: &str = ".sdm";
 /// clusters cannot adopt at once.
 pub(crate) const NEXT_MARK: &str = ".sdm.next";
 
+/// The switch mark, in a placement that a running guest was to switch to.
+pub(crate) const SWITCH_MARK: &str = ".sdm.switch";
+
 /// The file by which vdsm knows a domain, in `dom_md`.
 pub(crate) const DOMAIN_METADATA: &str = "metadata";
 
@@ -84,6 +87,8 @@ pub(crate) enum PlacementFile {
     Lease,
     /// `.sdm`.
     Mark,
+    /// `.sdm.switch`, or its staging file.
+    SwitchMark,
     /// `.nfsXXXX`: the NFS client keeps a deleted file that another process has open.
     StillOpen,
 }
@@ -93,6 +98,9 @@ impl PlacementFile {
     pub fn of(name: &str) -> Option<Self> {
         if name == MARK {
             return Some(Self::Mark);
+        }
+        if name == SWITCH_MARK || is_staging_name(name, SWITCH_MARK) {
+            return Some(Self::SwitchMark);
         }
         if name.starts_with(".nfs") {
             return Some(Self::StillOpen);
@@ -147,6 +155,9 @@ mod tests {
             assert_eq!(PlacementFile::of(&format!("{id}.meta.{next}")), Some(PlacementFile::NextMetadata));
         }
         assert_eq!(PlacementFile::of(".sdm"), Some(PlacementFile::Mark));
+        for switch in [".sdm.switch", ".sdm.switch.new-1-7-0"] {
+            assert_eq!(PlacementFile::of(switch), Some(PlacementFile::SwitchMark));
+        }
         assert_eq!(PlacementFile::of(".nfs0001"), Some(PlacementFile::StillOpen));
         let strange = [format!("{id}.meta.new-"), format!("{id}.meta.new-1 7"), format!("{id}.meta.old")];
         for bad in strange.iter().map(String::as_str) {

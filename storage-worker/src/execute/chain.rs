@@ -11,6 +11,8 @@ use super::classify_error::OrderError;
 use super::classify_error::refused;
 use super::classify_error::require_size;
 use super::free_space::require_room;
+use super::fresh_volume::fresh_volume;
+use super::fresh_volume::mirror_target;
 use super::journal::Journal;
 use super::journal::stamp_of;
 use super::merge::format_name;
@@ -43,13 +45,10 @@ use crate::order::VolumeFormat;
 use crate::order::VolumeReport;
 use crate::order::VolumeSpec;
 use crate::volume::RAW_ALIGNMENT;
-use crate::volume::create_raw;
-use crate::volume::create_raw_preallocated;
 use crate::volume::qcow2::Backing;
 use crate::volume::qcow2::BackingFile;
 use crate::volume::qcow2::FileImage;
 use crate::volume::qcow2::Header;
-use crate::volume::qcow2::create_empty;
 use sdm_proto::reason::Reason;
 
 /// The reports of the built volumes, and the files that still need a sync.
@@ -241,12 +240,20 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         advance: &ProgressTracker,
     ) -> Result<VolumeReport, OrderError> {
         let file = self.attempt.create_empty_volume(spec.volume).await?;
-        let seen = self.backing_virtual_bytes(index)?;
-        let is_cut = spec.virtual_bytes.is_some_and(|asked| seen > asked);
-        let spec = VolumeSpec { virtual_bytes: if is_cut { Some(seen) } else { spec.virtual_bytes }, ..spec.clone() };
-        let report = fresh_volume(&file, &spec, self.backing(index).as_ref(), self.ports, advance)?;
-        if let Some(sources) = self.sources {
-            sources.pass_on_bitmaps(&spec, &file, self.ports)?;
+        let backing = self.backing(index);
+        let mirrored = if self.order.under_guest { self.sources()?.mirrored_bytes(spec.volume)? } else { None };
+        let report = match mirrored {
+            Some(bytes) => mirror_target(&file, spec, bytes, backing.as_ref(), self.ports, advance)?,
+            None => {
+                let seen = self.backing_virtual_bytes(index)?;
+                let spec =
+                    VolumeSpec { virtual_bytes: spec.virtual_bytes.map(|asked| asked.max(seen)), ..spec.clone() };
+                fresh_volume(&file, &spec, backing.as_ref(), self.ports, advance)?
+            }
+        };
+        // Under a guest libvirt passes the bitmaps on, because only QEMU has their content.
+        if let Some(sources) = self.sources.filter(|_| !self.order.under_guest) {
+            sources.pass_on_bitmaps(spec, &file, self.ports)?;
         }
         let stat = file.stat()?;
         made.unsynced.push(file);
@@ -259,8 +266,8 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         let layer = |down: usize| index.checked_sub(down).and_then(|index| self.order.placement.volumes.get(index));
         let linked = layer(1).and_then(|spec| self.sources?.get(spec.volume).ok());
         let Some((known, open)) = linked else { return Ok(0) };
-        if known.format == VolumeFormat::Raw {
-            return Ok(open.stat.bytes);
+        if known.format == VolumeFormat::Raw || !open.is_locked {
+            return self.sources()?.virtual_bytes_in_use(known.volume);
         }
         let below = layer(2).map(|spec| spec.volume.to_string());
         let backing = below.as_deref().map_or(Backing::None, Backing::Named);
@@ -281,6 +288,11 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         let same_domain = sources.chain.at.domain.domain == self.domain.root().domain;
         let may_link = same_domain && journal.done(spec).is_none();
         if !may_link || !self.attempt.link_volume(sources.chain.at.placement, spec.volume).await? {
+            if !open.is_locked {
+                let message = format!("cannot link volume {}, and a copy cannot replace a file in use", spec.volume);
+                let hint = "stop the VM for this operation, or move the disk to storage that has hard links";
+                return Err(refused(Reason::StorageUnsupported, message, hint));
+            }
             let report = self.bytes(spec, spec.volume, journal, advance).await?;
             return Ok(journal.finish(report));
         }
@@ -439,44 +451,4 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         }
         Ok(start)
     }
-}
-
-/// Makes a new file an empty volume; the caller syncs it.
-pub(crate) fn fresh_volume<F: DomainFile>(
-    file: &F,
-    spec: &VolumeSpec,
-    backing: Option<&BackingFile>,
-    ports: &Ports,
-    advance: &ProgressTracker,
-) -> Result<VolumeReport, OrderError> {
-    let asked = spec.virtual_bytes.unwrap_or(0);
-    require_size(asked)?;
-    let virtual_bytes = match (spec.format, spec.preallocated) {
-        (VolumeFormat::Raw, false) => create_raw(file, asked)?,
-        (VolumeFormat::Raw, true) => {
-            let progress = advance.progress();
-            let total = asked.next_multiple_of(RAW_ALIGNMENT);
-            let made = create_raw_preallocated(file, asked, &ports.cancel, |done| progress(done, total))?;
-            made.ok_or(OrderError::Stopped)?
-        }
-        (VolumeFormat::Qcow2, preallocated) => {
-            // Sectors are the least that a guest can address.
-            let bytes = asked.next_multiple_of(512);
-            let (reserved, progress) = (if preallocated { reserved_file_bytes(bytes)? } else { 0 }, advance.progress());
-            create_empty(file, bytes, backing)?;
-            reserve_qcow2(file, spec, reserved, ports, |done| progress(done, reserved))?;
-            bytes
-        }
-    };
-    let stat = file.stat()?;
-    Ok(VolumeReport {
-        volume: spec.volume,
-        file_bytes: stat.bytes,
-        allocated_bytes: stat.allocated_bytes,
-        virtual_bytes,
-        true_bytes: Some(asked).filter(|asked| *asked != virtual_bytes),
-        hash: None,
-        digest: None,
-        qcow2: None,
-    })
 }

@@ -8,6 +8,7 @@ use uuid::Uuid;
 use super::chain::invalid;
 use super::classify_error::OrderError;
 use super::properties::merged_bitmaps;
+use super::run::open_unlocked;
 use super::run::open_volume;
 use crate::domain::Domain;
 use crate::driver::DomainDriver;
@@ -25,13 +26,18 @@ use crate::volume::qcow2::Backing;
 use crate::volume::qcow2::BitmapSet;
 use crate::volume::qcow2::FileImage;
 use crate::volume::qcow2::LayerBitmaps;
+use crate::volume::qcow2::Qcow2Error;
 use crate::volume::qcow2::check_layer;
+use crate::volume::qcow2::has_snapshots_in;
+use crate::volume::qcow2::virtual_bytes_in;
 use sdm_proto::reason::Reason;
 
-/// A source volume, open and locked.
+/// An open source volume.
 pub(super) struct OpenVolume<F> {
     pub file: Arc<F>,
     pub stat: EntryStat,
+    /// Whether writers are locked out. False only for a volume that a guest uses and that is not copied.
+    pub is_locked: bool,
 }
 
 /// The chain that is built from.
@@ -59,23 +65,29 @@ impl<'o, F: DomainFile> Sources<'o, F> {
         let is_superseded = mark.disk.is_some() && mark.disk == order.placement.disk;
         let mut files = Vec::new();
         for (volume, is_needed) in chain.volumes.iter().zip(needed(chain, order)?) {
-            if !is_needed && !is_superseded {
+            if !is_needed && !is_superseded && !order.under_guest {
                 files.push(None);
                 continue;
             }
-            match open_volume(&domain, chain.at.placement, volume.volume).await {
+            let is_locked = !order.under_guest || is_copied(chain, order, volume.volume);
+            let opened = match is_locked {
+                true => open_volume(&domain, chain.at.placement, volume.volume).await,
+                false => open_unlocked(&domain, chain.at.placement, volume.volume).await.map(Arc::new),
+            };
+            match opened {
                 // A revert is how an operator recovers from a lost leaf.
                 Err(OrderError::Refused(refusal)) if !is_needed && refusal.code == Reason::VolumeMissing => {
                     files.push(None);
                 }
                 opened => {
                     let file = opened?;
-                    files.push(Some(OpenVolume { stat: file.stat()?, file }));
+                    files.push(Some(OpenVolume { stat: file.stat()?, file, is_locked }));
                 }
             }
         }
         let sources = Self { chain, files, is_superseded };
-        if is_superseded {
+        // QEMU leaves a layer clean when it freezes it.
+        if is_superseded && !order.under_guest {
             sources.check_frozen_leaf(order, ports)?;
         }
         Ok(sources)
@@ -113,15 +125,36 @@ impl<'o, F: DomainFile> Sources<'o, F> {
         merged_bitmaps(&layers, replaced)
     }
 
-    /// The sizes and times of the open volumes.
+    /// The size that a guest sees in a volume that QEMU has open. Reads no table, because QEMU may be changing them.
+    pub fn virtual_bytes_in_use(&self, volume: Uuid) -> Result<u64, OrderError> {
+        let (known, open) = self.get(volume)?;
+        if known.format == VolumeFormat::Raw {
+            return Ok(open.stat.bytes);
+        }
+        Ok(virtual_bytes_in(&head_of(open)?).ok_or(Qcow2Error::NotQcow2)?)
+    }
+
+    /// The size of the volume, if it is a leaf that QEMU is to mirror. Refuses what a mirror would leave behind.
+    pub fn mirrored_bytes(&self, volume: Uuid) -> Result<Option<u64>, OrderError> {
+        let Some(leaf) = self.chain.volumes.last().filter(|leaf| leaf.volume == volume) else { return Ok(None) };
+        if leaf.format == VolumeFormat::Qcow2 && has_snapshots_in(&head_of(self.get(volume)?.1)?) {
+            let hint = "stop the VM for the move, or create a snapshot first, so that the image is copied as a file";
+            return Err(Qcow2Error::WouldBeLost { what: "internal snapshots".to_owned(), hint }.into());
+        }
+        self.virtual_bytes_in_use(volume).map(Some)
+    }
+
+    /// The sizes and times of the volumes that cannot change.
     pub fn stats(&self) -> impl Iterator<Item = &EntryStat> {
-        self.files.iter().flatten().map(|open| &open.stat)
+        self.files.iter().flatten().filter(|open| open.is_locked).map(|open| &open.stat)
     }
 
     /// The space that the order's copies need, estimated as the cluster does but from the files.
     pub fn copied_bytes(&self, order: &BuildChain) -> u64 {
         let allocated = |volume: &Uuid| self.get(*volume).map_or(0, |(_, open)| open.stat.allocated_bytes);
         let bytes = |(spec, layer): (&VolumeSpec, &LayerSource)| match layer {
+            // The target of a mirror will get the data of the volume with its id.
+            LayerSource::Fresh if order.under_guest => allocated(&spec.volume),
             LayerSource::Link | LayerSource::Fresh => 0,
             LayerSource::Bytes { volume } => allocated(volume),
             LayerSource::Flatten { volumes } => {
@@ -142,6 +175,24 @@ impl<'o, F: DomainFile> Sources<'o, F> {
             _ => Err(invalid(format!("the source volume {volume} was not opened"))),
         }
     }
+}
+
+/// The fields that both versions of a qcow2 header have.
+fn head_of<F: DomainFile>(open: &OpenVolume<F>) -> Result<[u8; 72], OrderError> {
+    let mut head = [0; 72];
+    open.file.read_at(&mut head, 0)?;
+    Ok(head)
+}
+
+/// Whether the order may read the volume's bytes.
+fn is_copied(chain: &SourceChain, order: &BuildChain, volume: Uuid) -> bool {
+    let can_link = chain.at.domain.domain == order.placement.domain.domain;
+    order.placement.volumes.iter().zip(&order.layers).any(|(spec, layer)| match layer {
+        LayerSource::Fresh => false,
+        LayerSource::Link => !can_link && spec.volume == volume,
+        LayerSource::Bytes { volume: copied } => *copied == volume,
+        LayerSource::Flatten { volumes } => volumes.contains(&volume),
+    })
 }
 
 fn position(chain: &SourceChain, volume: Uuid) -> Result<usize, OrderError> {

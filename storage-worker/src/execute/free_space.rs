@@ -4,6 +4,7 @@
 use super::classify_error::OrderError;
 use super::classify_error::refused;
 use crate::driver::DomainDriver;
+use crate::driver::Space;
 use crate::order::Refusal;
 use sdm_proto::reason::Reason;
 use tokio::sync::watch;
@@ -15,6 +16,11 @@ const FLOOR_PERCENT: u64 = 1;
 const CHECK_BYTES: u64 = 8 << 20;
 
 const HINT: &str = "free some space on the target, or choose another domain";
+
+/// The space that must stay free.
+pub(super) fn floor_bytes(space: &Space) -> u64 {
+    space.total_bytes / 100 * FLOOR_PERCENT
+}
 
 /// Refuses a copy whose sources take more space than is free now.
 pub(super) async fn require_room(driver: &impl DomainDriver, needed: u64) -> Result<(), OrderError> {
@@ -39,7 +45,7 @@ pub(super) async fn keep_free(driver: &impl DomainDriver, mut written: watch::Re
         next = done + CHECK_BYTES;
         // If the storage fails, the writes report it.
         let Ok(space) = driver.space().await else { continue };
-        let floor = space.total_bytes / 100 * FLOOR_PERCENT;
+        let floor = floor_bytes(&space);
         if space.free_bytes < floor {
             let message = format!(
                 "the domain has no space left after {done} bytes of the image: {} bytes are free, and {floor} bytes \

@@ -2,9 +2,10 @@
 //!
 //! - `run`: dispatches on the order type; creates empty disks and sends placements.
 //! - `build`, `local_copy`, `chain`: build a placement from a stream, from a local placement, or layer by layer.
-//! - `chain_sources`: the volumes that a chain is built from.
+//! - `chain_sources`, `fresh_volume`: the volumes that a chain is built from, and its empty ones.
 //! - `journal`: reports checkpoints, and resumes from those of an earlier attempt.
 //! - `resize`, `merge`, `repair`: change published volumes in place.
+//! - `live`: changes the disks of a running VM.
 //! - `properties`: dirty bitmaps and preallocation of new volumes.
 //! - `verify`: checks volumes against their recorded hashes.
 //! - `free_space`: stops a copy before its domain is full.
@@ -17,8 +18,10 @@ mod chain_sources;
 mod classify_error;
 mod empty_volume;
 mod free_space;
+mod fresh_volume;
 mod init_leases;
 mod journal;
+mod live;
 mod local_copy;
 mod merge;
 mod properties;
@@ -27,5 +30,6 @@ mod resize;
 mod run;
 mod verify;
 
+pub use live::LIVE_STEPS;
 pub use run::run;
 pub use run::run_on;

@@ -6,13 +6,14 @@ use super::build::ProgressTracker;
 use super::build::build_placement;
 use super::chain::BuiltVolumes;
 use super::chain::build_chain;
-use super::chain::fresh_volume;
 use super::classify_error::OrderError;
 use super::classify_error::refused;
 use super::classify_error::require_size;
 use super::empty_volume::skip_if_empty;
+use super::fresh_volume::fresh_volume;
 use super::init_leases::init_leases;
 use super::journal::stamp_of;
+use super::live::run_live;
 use super::merge::merge_in_place;
 use super::resize::resize_volume;
 use super::verify::hash_volume;
@@ -111,6 +112,8 @@ pub async fn run_on<S: Storage>(storage: &S, order: Order, mut ports: Ports) -> 
         Order::FormatDomain(order) => format_domain(storage, order).await.map(Done::Deleted).map_err(Into::into),
         Order::CheckPlacements(order) => check_expected(storage, order, &ports).await,
         Order::MeasureLeaves(order) => measure_leaves(storage, order).await.map(Done::Measured).map_err(Into::into),
+        // Boxed, so that the future of every other order stays small.
+        Order::Live(order) => Box::pin(run_live(storage, order, &ports)).await.map(Done::Live),
     };
     match done {
         Ok(done) => Outcome::Done(done),
@@ -211,19 +214,28 @@ pub(crate) async fn finish<D: DomainDriver>(
     }
 }
 
-/// Opens a volume for reading and locks out writers. A missing volume is a refusal, because a retry cannot help.
+/// Opens a volume for reading. A missing volume is a refusal, because a retry cannot help.
+pub(crate) async fn open_unlocked<D: DomainDriver>(
+    domain: &Domain<D>,
+    placement: uuid::Uuid,
+    volume: uuid::Uuid,
+) -> Result<D::File, OrderError> {
+    match domain.open_volume(placement, volume).await {
+        Err(error @ DomainError::Storage(_)) if error.is_storage(StorageErrorKind::NotFound) => {
+            let message = format!("volume {volume} is missing from placement {placement}");
+            Err(refused(Reason::VolumeMissing, message, super::classify_error::FILE_GONE))
+        }
+        answer => Ok(answer?),
+    }
+}
+
+/// Opens a volume for reading and locks out writers.
 pub(crate) async fn open_volume<D: DomainDriver>(
     domain: &Domain<D>,
     placement: uuid::Uuid,
     volume: uuid::Uuid,
 ) -> Result<Arc<D::File>, OrderError> {
-    let file = match domain.open_volume(placement, volume).await {
-        Err(error @ DomainError::Storage(_)) if error.is_storage(StorageErrorKind::NotFound) => {
-            let message = format!("volume {volume} is missing from placement {placement}");
-            return Err(refused(Reason::VolumeMissing, message, super::classify_error::FILE_GONE));
-        }
-        answer => answer?,
-    };
+    let file = open_unlocked(domain, placement, volume).await?;
     file.lock_against_writers()?;
     skip_if_empty(domain, placement, volume, &file).await?;
     Ok(Arc::new(file))

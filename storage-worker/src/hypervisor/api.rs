@@ -87,6 +87,8 @@ pub enum Call {
     /// Pauses the guest and flushes its disks. It does neither for a guest that is paused already.
     Suspend,
     Resume,
+    /// Changes nothing. It is refused if the guest agent does not answer, or has frozen the file systems.
+    ProbeAgent,
     Freeze,
     Thaw,
     Shutdown,

@@ -2,6 +2,7 @@
 //! that assigned the work; the worker derives none.
 //!
 //! - `domain`, `placement`: the parameters of orders on a whole domain and on one placement.
+//! - `live`: orders that change a running VM.
 //! - `outcome`: results, refusals and failures.
 //! - `ports`: progress, checkpoints and cancellation of a running order.
 //! - `resume_point`: what a later attempt needs to resume a copy.
@@ -10,6 +11,7 @@
 
 mod domain;
 mod hash;
+mod live;
 mod outcome;
 mod piece;
 mod placement;
@@ -22,6 +24,7 @@ pub use hash::Checksums;
 pub use hash::FileHash;
 pub use hash::Mismatch;
 pub use hash::Verification;
+pub use live::*;
 pub use outcome::*;
 pub use piece::Mark;
 pub use piece::PIECE_BYTES_MAX;
@@ -70,6 +73,8 @@ pub enum Order {
     FormatDomain(FormatDomain),
     CheckPlacements(CheckPlacements),
     MeasureLeaves(MeasureLeaves),
+    /// Changes a running VM through libvirt.
+    Live(LiveOrder),
 }
 
 impl Order {
@@ -100,6 +105,7 @@ impl Order {
             Self::FormatDomain(order) => &order.domain,
             Self::CheckPlacements(order) => &order.domain,
             Self::MeasureLeaves(order) => &order.domain,
+            Self::Live(order) => order.domain(),
         }
     }
 
@@ -162,6 +168,8 @@ impl Order {
                 order.repair.is_none() && order.layers.iter().zip(&order.placement.volumes).all(is_short)
             }
             Self::BuildPlacement(_) | Self::MergeInPlace(_) | Self::HashVolume(_) | Self::SendPlacement(_) => false,
+            // It waits for libvirt, and a suspended guest must not depend on a domain's other work.
+            Self::Live(_) => false,
             _ => true,
         }
     }

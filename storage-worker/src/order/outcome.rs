@@ -62,6 +62,7 @@ pub enum Done {
     Checked(CheckReport),
     /// The sizes of the leaves that could be read.
     Measured(Vec<LeafSizes>),
+    Live(super::LiveReport),
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -107,6 +107,9 @@ pub struct BuildChain {
     pub rebase: Option<Uuid>,
     /// A volume of the source whose refcounts are rebuilt first, in place, if it is dirty.
     pub repair: Option<Uuid>,
+    /// QEMU has the source open and writes its leaf. Only the volumes that are copied are locked and read. A new volume
+    /// with the id of the source's leaf is the target of a mirror.
+    pub under_guest: bool,
     /// As [`BuildPlacement::resume`].
     pub resume: Option<ResumePoint>,
 }

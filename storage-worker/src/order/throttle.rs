@@ -67,6 +67,8 @@ struct Buckets {
     refilled: Option<Instant>,
     /// The bytes of completed I/O, by direction.
     io_bytes: [u64; 2],
+    /// The order applies the pace itself, so its own I/O never waits.
+    is_exempt: bool,
 }
 
 impl Buckets {
@@ -77,7 +79,8 @@ impl Buckets {
     fn wait(&self, debt: i128) -> Option<Duration> {
         let nanos = debt.checked_div(self.pace.bytes_per_second.into()).filter(|nanos| *nanos > 0);
         let wait = nanos.map(|nanos| Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX)).min(RECHECK));
-        if self.pace.paused { Some(RECHECK) } else { wait }
+        let wait = if self.pace.paused { Some(RECHECK) } else { wait };
+        wait.filter(|_| !self.is_exempt)
     }
 
     fn charge(&mut self, direction: Direction, bytes: i128) {
@@ -105,6 +108,15 @@ impl Throttle {
             buckets.debts = [0; 2];
         }
         buckets.pace = pace;
+    }
+
+    pub fn pace(&self) -> Pace {
+        self.buckets().pace
+    }
+
+    /// Lets the order's own I/O pass from now on. For an order that passes the pace on to another program.
+    pub fn exempt_storage(&self) {
+        self.buckets().is_exempt = true;
     }
 
     /// Pays for this I/O if it may start now. Otherwise returns how long to wait before asking again.

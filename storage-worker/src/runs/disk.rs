@@ -176,6 +176,7 @@ impl Links for DiskLinks {
 fn suffix(kind: NoteKind) -> &'static str {
     match kind {
         NoteKind::Pause => ".pause",
+        NoteKind::Freeze => ".freeze",
         NoteKind::Hook => ".hook",
     }
 }

@@ -25,8 +25,10 @@ pub struct LinkTarget {
 /// A VM has at most one note of each kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NoteKind {
-    /// The worker has suspended the guest or frozen its file systems.
+    /// The worker has suspended the guest.
     Pause,
+    /// The worker has frozen the guest's file systems.
+    Freeze,
     /// What the hook has learned about the VM's next start or last end.
     Hook,
 }

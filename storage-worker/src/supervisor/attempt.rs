@@ -31,9 +31,13 @@ use sdm_proto::runtime::Clock;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::report::Outcome as Answer;
 use std::sync::Arc;
+use tokio::sync::Notify;
 use tokio::sync::mpsc;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+
+/// How long a live order may take to resume its guest when it is stopped. A stopping worker waits longer than this.
+const LIVE_STOP_PATIENCE_MS: u64 = 2_000;
 
 /// What all attempts share.
 #[derive(Clone)]
@@ -49,6 +53,8 @@ pub(crate) struct AttemptContext {
     pub(crate) unreaped: Unreaped,
     pub(crate) write_queue: WriteQueue,
     pub(crate) metrics: Arc<WorkerMetrics>,
+    /// The order may have left its guest suspended or frozen.
+    pub(crate) live_order_ended: Arc<Notify>,
 }
 
 /// A message from an attempt to the supervisor.
@@ -63,7 +69,7 @@ pub(super) struct AttemptMessage {
 #[derive(Debug)]
 pub(super) enum AttemptEvent {
     /// A report for the cluster. It is final unless it is a checkpoint or a sender's state.
-    Answer(Answer),
+    Answer(Box<Answer>),
     /// The attempt has ended, and its process, if any, has been reaped.
     Over,
 }
@@ -97,6 +103,7 @@ impl Attempt {
         let Task { token, attempt, total_bytes, order, stream, .. } = &self.task;
         let phase = match stream {
             None if order.is_short() => "step",
+            None if matches!(order, Order::Live(live) if !live.action.is_block_job()) => "step",
             None => "copy",
             Some(Stream::Pull(_)) => "pull",
             Some(Stream::Upload { .. }) => "waiting for sender",
@@ -115,6 +122,9 @@ impl Attempt {
             Some(Stream::Serve { ticket, volumes }) => {
                 streams::serve(&self, order, ticket, volumes.clone(), &row).await
             }
+        }
+        if matches!(self.task.order, Order::Live(_)) {
+            self.context.live_order_ended.notify_one();
         }
         // The same token may restart immediately and register its own row.
         drop((row, own_files));
@@ -216,6 +226,9 @@ impl Attempt {
                     asked = true;
                     match own {
                         Some(process) => {
+                            if let Some(end) = self.wind_down(running).await {
+                                return DriveEnd::Ended(end);
+                            }
                             process.kill();
                             return DriveEnd::Killed;
                         }
@@ -223,6 +236,19 @@ impl Attempt {
                     }
                 }
             }
+        }
+    }
+
+    /// Gives a live order a moment to end by itself, because a kill could leave its guest suspended.
+    async fn wind_down(&self, running: &mut RunningOrder) -> Option<OrderEnd> {
+        if !matches!(self.task.order, Order::Live(_)) {
+            return None;
+        }
+        let clock = &self.context.clock;
+        tokio::select! {
+            biased;
+            end = async { running.cancel().await; running.ended().await } => Some(end),
+            () = clock.sleep_until(clock.now_ms().saturating_add(LIVE_STOP_PATIENCE_MS)) => None,
         }
     }
 
@@ -286,7 +312,7 @@ impl Attempt {
     }
 
     pub(super) async fn report(&self, answer: Answer) {
-        self.notify(AttemptEvent::Answer(answer)).await;
+        self.notify(AttemptEvent::Answer(Box::new(answer))).await;
     }
 
     pub(super) async fn sender(&self, connected: bool) {

@@ -13,10 +13,12 @@
 //! - `attempt`, `streams`, `stall`: run one attempt, its byte stream, and its hang detection.
 //! - `domain_process`, `reachability`: each domain's process and probes.
 //! - `lockspaces`, `lockspace`: the host's membership in sanlock lockspaces.
+//! - `guest_recovery`: resumes and thaws guests after an interrupted order.
 //! - `write_queue`, `unreaped`, `handover`: delay attempts that must not start yet.
 
 mod attempt;
 mod domain_process;
+mod guest_recovery;
 mod handover;
 mod lockspace;
 mod lockspaces;

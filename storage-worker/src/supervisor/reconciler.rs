@@ -18,6 +18,7 @@ use super::attempt::AttemptEvent;
 use super::attempt::AttemptMessage;
 use super::domain_process::DomainProcess;
 use super::domain_process::DomainProcesses;
+use super::guest_recovery::recover_guests;
 use crate::convert::allowed_paths::AllowedPaths;
 use crate::convert::assignment::AssignmentReader;
 use crate::convert::report;
@@ -42,6 +43,7 @@ use std::time::SystemTime;
 use tokio::sync::mpsc;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
 /// The capacity of the channel from attempts.
@@ -128,6 +130,7 @@ impl Supervisor {
 
     /// Runs until `stop` is cancelled, then stops all attempts and returns when their last process has been reaped.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
+        let _recovery = AbortOnDropHandle::new(tokio::spawn(recover_guests(self.context.clone())));
         let events = async {
             loop {
                 let event = self.next_event().await;
@@ -349,8 +352,9 @@ impl Supervisor {
     fn on_message(&mut self, message: AttemptMessage) {
         let AttemptMessage { token, incarnation, event } = message;
         let Some(entry) = self.entries.get_mut(&token).filter(|entry| entry.incarnation == incarnation) else { return };
-        match event {
-            AttemptEvent::Answer(answer @ (Answer::Checkpoint(_) | Answer::Sender(_))) => {
+        let AttemptEvent::Answer(answer) = event else { return self.on_over(&token) };
+        match *answer {
+            answer @ (Answer::Checkpoint(_) | Answer::Sender(_)) => {
                 if entry.phase == Phase::Running {
                     if matches!(&answer, Answer::Checkpoint(checkpoint) if !checkpoint.resume_point.is_empty()) {
                         self.checkpointed.retain(|known| *known != token);
@@ -360,7 +364,7 @@ impl Supervisor {
                     self.outbox.report(&token, answer);
                 }
             }
-            AttemptEvent::Answer(answer) => {
+            answer => {
                 // A stopped attempt is answered only when it is over, so that the cluster never gets two different
                 // answers. `Done` is always reported.
                 if entry.phase == Phase::Running || matches!(answer, Answer::Done(_)) {
@@ -372,7 +376,6 @@ impl Supervisor {
                     self.outbox.report(&token, answer);
                 }
             }
-            AttemptEvent::Over => self.on_over(&token),
         }
     }
 

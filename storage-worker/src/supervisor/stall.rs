@@ -5,6 +5,7 @@ use super::attempt::Attempt;
 use super::write_queue::WriteTarget;
 use crate::convert::task::Stream;
 use crate::convert::task::Task;
+use crate::order::Order;
 use crate::order::silence;
 use crate::process::IoProcess;
 use crate::process::OrderState;
@@ -35,6 +36,7 @@ impl Task {
     fn may_be_abandoned(&self) -> bool {
         matches!(self.stream, None | Some(Stream::Pull(_)))
             && !self.order.is_short()
+            && !matches!(self.order, Order::Live(_))
             && self.lease.is_none()
             && WriteTarget::of(&self.order).is_none()
     }

@@ -334,6 +334,7 @@ impl Parts {
             unreaped: Unreaped::default(),
             write_queue,
             metrics: Arc::clone(&metrics),
+            live_order_ended: Arc::default(),
         };
         Self {
             gateway,

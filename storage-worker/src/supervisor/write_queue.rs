@@ -5,6 +5,7 @@
 //! the same paths.
 
 use crate::data_dir::LeftoverProcesses;
+use crate::order::LiveAction;
 use crate::order::Order;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -40,6 +41,12 @@ impl WriteTarget {
             Order::BuildChain(order) if order.rebase.is_some() || order.repair.is_some() => {
                 order.source.as_ref().map(|source| source.at.placement)
             }
+            // A block job must not hold up the placement's `.meta` files, so it is queued under the disk's id.
+            Order::Live(order) => match (order.action, order.disks.first()?) {
+                (LiveAction::Stop, _) => return None,
+                (LiveAction::Grow, disk) => Some(disk.old.placement),
+                (_, disk) => Some(disk.disk),
+            },
             Order::RenameDomain(_)
             | Order::DetachDomain(_)
             | Order::WriteCatalog(_)

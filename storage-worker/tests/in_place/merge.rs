@@ -95,6 +95,7 @@ fn fresh(domain: &DomainRoot, layers: &[Layer], bytes: u64) -> Order {
         layers: layers.iter().map(|_| LayerSource::Fresh).collect(),
         rebase: None,
         repair: None,
+        under_guest: false,
         resume: None,
     })
 }
@@ -122,6 +123,7 @@ fn left_out(domain: &DomainRoot, layers: &[Layer], bytes: u64) -> Order {
         layers: left.iter().map(|_| LayerSource::Link).collect(),
         rebase: layers.last().map(|(number, _)| volume(*number)),
         repair: None,
+        under_guest: false,
         resume: None,
     })
 }
@@ -405,6 +407,7 @@ async fn flattened(storage: &SimulatedStorage, domain: &DomainRoot, from: u128, 
         layers: vec![LayerSource::Flatten { volumes: layers.iter().map(|(number, _)| volume(*number)).collect() }],
         rebase: None,
         repair: None,
+        under_guest: false,
         resume: None,
     });
     placed(run_on(storage, order, Ports::silent()).await);

@@ -91,6 +91,7 @@ fn order(domain: &DomainRoot, to: u128, layers: &[Layer], source: Option<(u128, 
         layers: layers.iter().map(|(.., from)| from.clone()).collect(),
         rebase: None,
         repair: None,
+        under_guest: false,
         resume: None,
     }
 }

@@ -134,6 +134,7 @@ impl Stage {
                     layers: vec![LayerSource::Flatten { volumes: vec![volume] }],
                     rebase: None,
                     repair: None,
+                    under_guest: false,
                     resume: None,
                 })
             }

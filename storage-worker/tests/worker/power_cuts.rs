@@ -89,6 +89,7 @@ fn build(domain: &DomainRoot, to: u128, from: [LayerSource; 2], source: Option<u
         layers: from.to_vec(),
         rebase: None,
         repair: None,
+        under_guest: false,
         resume: None,
     })
 }
@@ -115,6 +116,7 @@ fn merge(domain: &DomainRoot, to: u128) -> Order {
         layers: vec![LayerSource::Flatten { volumes: vec![VOLUME, LEAF] }],
         rebase: None,
         repair: None,
+        under_guest: false,
         resume: None,
     })
 }

@@ -33,6 +33,7 @@ pub(super) enum Procedure {
     BlockCommit = 290,
     Freeze = 335,
     Thaw = 336,
+    GetGuestTime = 337,
     BlockCopy = 345,
 }
 
@@ -69,6 +70,8 @@ pub(super) fn encode(vm: Uuid, call: &Call, devices: &[String]) -> (Procedure, A
     match call {
         Call::Suspend => (Procedure::Suspend, of),
         Call::Resume => (Procedure::Resume, of),
+        // An agent that has frozen the file systems refuses this command.
+        Call::ProbeAgent => (Procedure::GetGuestTime, of.u32(0)),
         // An empty list of mount points means all.
         Call::Freeze => (Procedure::Freeze, of.u32(0).u32(0)),
         Call::Thaw => (Procedure::Thaw, of.u32(0).u32(0)),

@@ -96,6 +96,12 @@ pub fn virtual_bytes_in(head: &[u8]) -> Option<u64> {
     u64_at(head, 24).filter(|_| u32_at(head, 0) == Some(MAGIC))
 }
 
+/// Whether the header in an image's first bytes counts internal snapshots. Nothing is validated.
+#[must_use]
+pub fn has_snapshots_in(head: &[u8]) -> bool {
+    u32_at(head, 60).is_some_and(|snapshots| snapshots > 0)
+}
+
 impl Header {
     pub fn cluster_bytes(&self) -> u64 {
         1 << self.cluster_bits

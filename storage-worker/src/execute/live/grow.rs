@@ -1,0 +1,105 @@
+//! Grows the leaf of a running VM's disk. libvirt would also shrink it, so the size is read first.
+
+use super::Live;
+use super::step;
+use super::view::Side;
+use super::view::View;
+use crate::domain::Domain;
+use crate::domain::MetaTarget;
+use crate::driver::DomainFile;
+use crate::driver::Storage;
+use crate::execute::build::ProgressTracker;
+use crate::execute::chain::invalid;
+use crate::execute::classify_error::OrderError;
+use crate::execute::classify_error::require_size;
+use crate::execute::free_space::require_room;
+use crate::execute::properties::reserved_file_bytes;
+use crate::hypervisor::Call;
+use crate::order::LiveDisk;
+use crate::order::LiveOutcome;
+use crate::order::LiveReport;
+use crate::order::Refusal;
+use crate::volume::RAW_ALIGNMENT;
+use crate::volume::extend_reserved;
+
+impl<S: Storage> Live<'_, S> {
+    pub(super) async fn grow(&self) -> Result<LiveReport, OrderError> {
+        let (disk, asked) = (self.disk()?, self.order.size);
+        if self.order.run_ended {
+            return Err(invalid("a disk without a guest is grown by a resize order"));
+        }
+        require_size(asked)?;
+        let (chain, leaf) = (&disk.old, disk.old.leaf());
+        let wanted = asked.next_multiple_of(if leaf.qcow2 { 512 } else { RAW_ALIGNMENT });
+        let view = self.view(disk).await?;
+        if view.side == Side::Unknown {
+            // A growth builds nothing, so nothing needs to be kept.
+            return Ok(LiveOutcome::Unchanged(self.unknown_chain(disk)).into());
+        }
+        let mut capacity = self.hypervisor()?.capacity(self.order.vm, view.device.clone()).await?;
+        if capacity < wanted {
+            let refusal = self.resize(disk, &view, wanted).await?;
+            capacity = self.hypervisor()?.capacity(self.order.vm, view.device.clone()).await?;
+            if capacity < wanted {
+                let refusal = refusal.ok_or_else(|| invalid("libvirt accepted the size, but shows the old one"))?;
+                return Ok(LiveOutcome::Unchanged(refusal).into());
+            }
+        }
+        // QEMU does not sync the new size of a raw file.
+        self.sync_leaf(chain).await?;
+        let domain = Domain::open(self.storage, &chain.domain).await?;
+        let placed = MetaTarget { placement: chain.placement, made_by: "", attempt: &self.order.attempt };
+        if let Err(error) = domain.record_growth(placed, leaf.volume, capacity).await {
+            // The projection that follows every resize writes the file again.
+            tracing::warn!(volume = %leaf.volume, %error, "cannot update the .meta file of a resized volume");
+        }
+        let mut volumes = self.measure(chain).await;
+        let grown = volumes.iter_mut().find(|report| report.volume == leaf.volume);
+        let grown = grown.ok_or_else(|| invalid("cannot read the size of the grown volume"))?;
+        // An NFS client may have cached the old size.
+        grown.virtual_bytes = grown.virtual_bytes.max(capacity);
+        grown.true_bytes = Some(asked).filter(|_| !leaf.qcow2 && grown.virtual_bytes == wanted && asked != wanted);
+        Ok(LiveReport { volumes, ..LiveOutcome::Applied.into() })
+    }
+
+    /// Returns why the disk was not resized.
+    async fn resize(&self, disk: &LiveDisk, view: &View, bytes: u64) -> Result<Option<Refusal>, OrderError> {
+        if self.order.cancel {
+            return Ok(Some(self.cancelled()));
+        }
+        if view.job.is_some() {
+            return Ok(Some(self.foreign_job(view)));
+        }
+        if disk.preallocated {
+            match self.reserve(disk, bytes).await {
+                Err(OrderError::Refused(refusal)) => return Ok(Some(refusal)),
+                reserved => reserved?,
+            }
+        }
+        step("live.grow.reserved")?;
+        let refusal = self.try_call(Call::Resize { device: view.device.clone(), bytes }).await?;
+        step("live.grow.resized")?;
+        Ok(refusal)
+    }
+
+    /// Reserves the new blocks before the guest can see them, so that a full domain leaves the size unchanged.
+    async fn reserve(&self, disk: &LiveDisk, virtual_bytes: u64) -> Result<(), OrderError> {
+        let (chain, leaf) = (&disk.old, disk.old.leaf());
+        let domain = Domain::open(self.storage, &chain.domain).await?;
+        domain.require_placement(chain.placement, "").await?;
+        let file = domain.change_volume(chain.placement, leaf.volume).await?;
+        let present = file.stat()?.bytes;
+        let bytes = if leaf.qcow2 { reserved_file_bytes(virtual_bytes)? } else { virtual_bytes };
+        require_room(domain.driver(), bytes.saturating_sub(present)).await?;
+        let progress = ProgressTracker::new(self.ports, bytes).progress();
+        if leaf.qcow2 {
+            // Writing zeros is no alternative here, because QEMU may append a cluster at any time.
+            if !file.grow(present..bytes)? {
+                tracing::warn!(volume = %leaf.volume, "the storage cannot reserve blocks for a qcow2 volume in use");
+            }
+        } else if !extend_reserved(&file, bytes, &self.ports.cancel, |done| progress(done, bytes))? {
+            return Err(OrderError::Stopped);
+        }
+        Ok(file.sync()?)
+    }
+}

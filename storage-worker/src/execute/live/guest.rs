@@ -1,0 +1,210 @@
+//! Suspends a guest and freezes its file systems, each under a note, and undoes what an interrupted order left behind.
+//!
+//! A note is written before the call, and only if the guest was running or thawed. So the worker never resumes or thaws
+//! what somebody else has paused or frozen. Only the holder of the VM's lock touches a note, so a note that the next
+//! holder finds is that of an interrupted order.
+
+use std::io;
+use std::time::Duration;
+
+use sdm_proto::reason::Reason;
+use sdm_proto::text::shell_word;
+use serde::Deserialize;
+use serde::Serialize;
+use tokio::time::Instant;
+
+use super::Live;
+use super::block_job::POLL_MIN;
+use super::cause;
+use super::step;
+use crate::driver::Storage;
+use crate::execute::classify_error::OrderError;
+use crate::execute::classify_error::failed;
+use crate::hypervisor::Call;
+use crate::hypervisor::HypervisorError;
+use crate::hypervisor::VmState;
+use crate::order::LiveDisk;
+use crate::runs::NoteKind;
+use crate::runs::VmLock;
+
+/// How long an attempt waits for a paused guest. It then fails, so that the transaction shows why it waits.
+const PAUSED_GUEST_PATIENCE: Duration = Duration::from_secs(3);
+
+const PAUSED_GUEST_POLL: Duration = Duration::from_millis(100);
+
+/// The content of a [`NoteKind::Pause`]: all that is needed to resume the guest without the cluster. A worker may be
+/// upgraded while a note exists.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Suspension {
+    Flush,
+    Switch { disk: Box<LiveDisk>, attempt: String },
+}
+
+fn note_failed(error: io::Error) -> OrderError {
+    failed(&error, "check that /run/sdm on the VM's host is writable and not full")
+}
+
+impl<S: Storage> Live<'_, S> {
+    /// Waits for the right to suspend or freeze the guest, and finishes what an earlier holder has left.
+    pub(super) async fn lock_guest(&self) -> Result<VmLock, OrderError> {
+        let lock = self.take_lock().await?;
+        self.recover_suspension().await?;
+        // A guest whose agent has died must not hold up its disks.
+        if let Err(error) = self.recover_freeze().await {
+            tracing::warn!(vm = self.order.vm_name, ?error, "cannot thaw the guest");
+        }
+        Ok(lock)
+    }
+
+    /// Succeeds when the VM has no note left.
+    pub(super) async fn recover(&self) -> Result<(), OrderError> {
+        let _lock = self.take_lock().await?;
+        self.recover_suspension().await?;
+        self.recover_freeze().await
+    }
+
+    async fn take_lock(&self) -> Result<VmLock, OrderError> {
+        loop {
+            match self.run_dir()?.try_lock(self.order.vm).map_err(note_failed)? {
+                Some(lock) => return Ok(lock),
+                None => self.wait(POLL_MIN).await?,
+            }
+        }
+    }
+
+    async fn recover_suspension(&self) -> Result<(), OrderError> {
+        let Some(note) = self.run_dir()?.note(NoteKind::Pause, self.order.vm).map_err(note_failed)? else {
+            return Ok(());
+        };
+        if self.hypervisor()?.state(self.order.vm).await == Err(HypervisorError::NotRunning) {
+            return self.forget_suspension();
+        }
+        tracing::info!(vm = %self.order.vm, "finishing an interrupted order that suspended the guest");
+        match serde_json::from_slice(&note).map_err(|error| failed(&error, "the worker's note is damaged"))? {
+            Suspension::Switch { disk, attempt } => self.resume_switch(&disk, &attempt).await,
+            Suspension::Flush => {
+                self.await_calls().await?;
+                self.resume().await?;
+                self.forget_suspension()
+            }
+        }
+    }
+
+    async fn recover_freeze(&self) -> Result<(), OrderError> {
+        if self.run_dir()?.note(NoteKind::Freeze, self.order.vm).map_err(note_failed)?.is_none() {
+            return Ok(());
+        }
+        tracing::info!(vm = %self.order.vm, "thawing a guest that an interrupted order froze");
+        self.thaw().await
+    }
+
+    /// Waits for a call that an earlier attempt sent before it died.
+    async fn await_calls(&self) -> Result<(), OrderError> {
+        let vm = self.hypervisor()?.describe(self.order.vm).await?;
+        if let Some(disk) = vm.disks.into_iter().next() {
+            self.hypervisor()?.block_job(self.order.vm, disk.device).await?;
+        }
+        Ok(())
+    }
+
+    async fn state(&self) -> Result<VmState, OrderError> {
+        Ok(self.hypervisor()?.state(self.order.vm).await?)
+    }
+
+    pub(super) async fn is_running(&self) -> Result<bool, OrderError> {
+        Ok(self.state().await? == VmState::Running)
+    }
+
+    /// Sleeps briefly for a paused guest, which a suspend would not flush. The caller must not hold the VM's lock.
+    pub(super) async fn wait_for_guest(&self, since: Instant) -> Result<(), OrderError> {
+        if since.elapsed() < PAUSED_GUEST_PATIENCE {
+            return self.wait(PAUSED_GUEST_POLL).await;
+        }
+        let name = &self.order.vm_name;
+        Err(OrderError::Refused(cause(
+            Reason::GuestPaused,
+            format!("VM {name} is paused, and its disks can be flushed only while it runs"),
+            format!("the transaction continues when the VM runs or has stopped: virsh resume {}", shell_word(name)),
+        )))
+    }
+
+    /// Makes QEMU's writes and cached tables durable, by suspending and resuming the guest.
+    pub(super) async fn flush_guest(&self) -> Result<(), OrderError> {
+        let begun = Instant::now();
+        loop {
+            let lock = self.lock_guest().await?;
+            if self.is_running().await? {
+                self.note_suspension(&Suspension::Flush)?;
+                step("live.flush.noted")?;
+                if self.suspend().await? {
+                    step("live.flush.suspended")?;
+                    self.resume().await?;
+                    step("live.flush.resumed")?;
+                    return self.forget_suspension();
+                }
+            }
+            drop(lock);
+            self.wait_for_guest(begun).await?;
+        }
+    }
+
+    /// The caller holds the VM's lock, and has seen the guest run.
+    pub(super) fn note_suspension(&self, note: &Suspension) -> Result<(), OrderError> {
+        let content = serde_json::to_vec(note).map_err(|error| failed(&error, ""))?;
+        self.run_dir()?.write_note(NoteKind::Pause, self.order.vm, &content).map_err(note_failed)
+    }
+
+    pub(super) fn forget_suspension(&self) -> Result<(), OrderError> {
+        self.run_dir()?.remove_note(NoteKind::Pause, self.order.vm).map_err(note_failed)
+    }
+
+    /// Suspends the guest under a note. If something else has paused it first, removes the note and returns false.
+    pub(super) async fn suspend(&self) -> Result<bool, OrderError> {
+        let refusal = self.try_call(Call::Suspend).await?;
+        if self.state().await? == VmState::Suspended {
+            return Ok(true);
+        }
+        self.forget_suspension()?;
+        refusal.map_or(Ok(false), |refusal| Err(OrderError::Refused(refusal)))
+    }
+
+    /// Resumes a guest that was suspended under a note, unless somebody has done that by hand.
+    pub(super) async fn resume(&self) -> Result<(), OrderError> {
+        if self.state().await? == VmState::Suspended {
+            self.call(Call::Resume).await?;
+        }
+        Ok(())
+    }
+
+    /// Why the guest cannot be frozen now.
+    pub(super) async fn freeze_obstacle(&self, has_agent: bool) -> Result<Option<String>, OrderError> {
+        if !has_agent {
+            return Ok(Some("the VM has no channel for the guest agent".to_owned()));
+        }
+        if !self.is_running().await? {
+            return Ok(Some("the guest is paused".to_owned()));
+        }
+        let answer = self.hypervisor()?.call(self.order.vm, Call::ProbeAgent).await;
+        Ok(answer.err().map(|error| format!("the guest agent is absent, or another program has frozen them ({error})")))
+    }
+
+    /// Returns why the freeze failed. A failed freeze may still take effect, so the caller must thaw in any case.
+    pub(super) async fn freeze(&self) -> Result<Option<String>, OrderError> {
+        self.run_dir()?.write_note(NoteKind::Freeze, self.order.vm, &[]).map_err(note_failed)?;
+        step("live.snapshot.noted")?;
+        let frozen = self.call(Call::Freeze).await;
+        step("live.snapshot.frozen")?;
+        Ok(frozen.err().map(|error| error.to_string()))
+    }
+
+    /// The note stays until the guest is thawed or gone.
+    pub(super) async fn thaw(&self) -> Result<(), OrderError> {
+        if let Err(error) = self.call(Call::Thaw).await
+            // libvirt also refuses to thaw a paused guest with "not running".
+            && self.hypervisor()?.state(self.order.vm).await != Err(HypervisorError::NotRunning)
+        {
+            return Err(error.into());
+        }
+        self.run_dir()?.remove_note(NoteKind::Freeze, self.order.vm).map_err(note_failed)
+    }
+}

@@ -1,0 +1,79 @@
+//! Has QEMU copy a disk's leaf into the new placement, until the mirror is ready for the switch.
+
+use std::time::Duration;
+
+use super::Live;
+use super::new_chain;
+use super::step;
+use super::view::Side;
+use crate::driver::Storage;
+use crate::execute::classify_error::OrderError;
+use crate::hypervisor::Call;
+use crate::order::LiveDisk;
+use crate::order::LiveOutcome;
+use crate::order::Refusal;
+
+/// How often the target's free space is checked. On NFS, each check takes several round trips.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+impl<S: Storage> Live<'_, S> {
+    pub(super) async fn mirror(&self) -> Result<LiveOutcome, OrderError> {
+        let disk = self.disk()?;
+        let target = new_chain(disk)?;
+        if self.order.run_ended {
+            // Only a switch lets the guest leave the old chain.
+            return Ok(LiveOutcome::Unchanged(self.vm_ended()));
+        }
+        let mut view = self.view(disk).await?;
+        let mut refusal = None;
+        if view.side == Side::Old && view.job.is_none() && !self.order.cancel {
+            // If an earlier job has written to the target, this one overwrites all of that.
+            let bytes_per_second = self.starting_speed().await?;
+            let copy = Call::Copy { device: view.device.clone(), target: target.layers.clone(), bytes_per_second };
+            refusal = self.try_call(copy).await?;
+            step("live.mirror.started")?;
+            view = self.view_again(disk, &view.device).await?;
+        }
+        if view.side == Side::Old && view.mirrors_to_new(disk) {
+            let device = view.device.clone();
+            view = tokio::select! {
+                biased;
+                followed = self.follow_job(disk, &device) => followed?,
+                full = self.target_filled(disk) => {
+                    refusal = Some(full);
+                    match self.view_again(disk, &device).await? {
+                        view if view.mirrors_to_new(disk) => self.cancel_job(disk, view).await?,
+                        view => view,
+                    }
+                }
+            };
+        }
+        Ok(match view.side {
+            Side::Unknown => LiveOutcome::Unknown(self.unknown_chain(disk)),
+            // Somebody has pivoted by hand. The switch finds that, and writes the mark.
+            Side::New => LiveOutcome::Ready,
+            Side::Old if view.mirrors_to_new(disk) => {
+                step("live.mirror.ready")?;
+                LiveOutcome::Ready
+            }
+            Side::Old if view.job.is_some() => LiveOutcome::Unchanged(self.foreign_job(&view)),
+            Side::Old => LiveOutcome::Unchanged(match refusal {
+                Some(refusal) => refusal,
+                None => self.job_failure(disk).await,
+            }),
+        })
+    }
+
+    /// Completes when the copy is about to fill the target, which would pause the guests there.
+    async fn target_filled(&self, disk: &LiveDisk) -> Refusal {
+        if disk.preallocated {
+            return std::future::pending().await;
+        }
+        loop {
+            tokio::time::sleep(SPACE_CHECK_INTERVAL).await;
+            if let Some(full) = self.full_target(disk).await {
+                return full;
+            }
+        }
+    }
+}

@@ -1,0 +1,266 @@
+//! Orders that change a running VM through libvirt. Each can be interrupted at any point and run again.
+//!
+//! Only a [`LiveOutcome`] ends a stage. Every error, including a refusal, makes the cluster send the stage again.
+//!
+//! - `snapshot`, `grow`, `mirror`, `switch`: one action each.
+//! - `view`: waits for libvirt's earlier calls, and reads a disk's chain.
+//! - `block_job`: follows, limits and cancels a block job.
+//! - `guest`: suspends and freezes a guest under a note, and recovers from such notes.
+
+mod block_job;
+mod grow;
+mod guest;
+mod mirror;
+mod snapshot;
+mod switch;
+mod view;
+
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use sdm_proto::failpoint;
+use sdm_proto::reason::Reason;
+
+use super::chain::invalid;
+use super::classify_error::OrderError;
+use super::classify_error::failed;
+use super::classify_error::refused;
+use crate::domain::Domain;
+use crate::domain::measure_leaves;
+use crate::driver::DomainFile;
+use crate::driver::Storage;
+use crate::hypervisor::Call;
+use crate::hypervisor::Hypervisor;
+use crate::hypervisor::HypervisorError;
+use crate::hypervisor::StableVolume;
+use crate::hypervisor::Vm;
+use crate::order::LeafFile;
+use crate::order::LiveAction;
+use crate::order::LiveChain;
+use crate::order::LiveDisk;
+use crate::order::LiveOrder;
+use crate::order::LiveOutcome;
+use crate::order::LiveReport;
+use crate::order::MeasureLeaves;
+use crate::order::Ports;
+use crate::order::Refusal;
+use crate::order::VolumeFormat;
+use crate::order::VolumeReport;
+use crate::runs::RunDir;
+
+/// The failpoint after each step of each action, in order.
+pub const LIVE_STEPS: &[&str] = &[
+    "live.snapshot.noted",
+    "live.snapshot.frozen",
+    "live.snapshot.taken",
+    "live.snapshot.thawed",
+    "live.grow.reserved",
+    "live.grow.resized",
+    "live.mirror.started",
+    "live.mirror.ready",
+    "live.switch.noted",
+    "live.switch.suspended",
+    "live.switch.pivoted",
+    "live.switch.marked",
+    "live.switch.resumed",
+    "live.flush.noted",
+    "live.flush.suspended",
+    "live.flush.resumed",
+    "live.relink.done",
+];
+
+const NO_VMS: &str = "the worker on the VM's host does not run VMs";
+const NO_VMS_HINT: &str = "restart that worker with the option `vms`";
+
+/// A running order, and what it works with.
+struct Live<'l, S> {
+    storage: &'l S,
+    order: &'l LiveOrder,
+    ports: &'l Ports,
+    /// Whether this attempt has sent a call that changes the VM.
+    has_called: AtomicBool,
+    /// The last progress of the block job that it follows.
+    copied_bytes: AtomicU64,
+}
+
+/// Runs the order. Unless the action has measured already, the report gets the sizes of the chains that apply.
+pub(super) async fn run_live<S: Storage>(
+    storage: &S,
+    order: &LiveOrder,
+    ports: &Ports,
+) -> Result<LiveReport, OrderError> {
+    // QEMU moves the data. A pause must not block the few calls here, because a suspended guest may wait for them.
+    if order.action != LiveAction::Grow {
+        ports.throttle.exempt_storage();
+    }
+    let live = Live { storage, order, ports, has_called: AtomicBool::new(false), copied_bytes: AtomicU64::new(0) };
+    let mut report = match live.act().await {
+        Err(OrderError::Refused(cause))
+            if matches!(cause.code, Reason::LibvirtUnavailable | Reason::LibvirtTooOld) && live.is_untouched() =>
+        {
+            return Ok(LiveOutcome::Unchanged(cause).into());
+        }
+        report => report?,
+    };
+    report.bytes = live.copied_bytes.load(Ordering::Relaxed);
+    if report.volumes.is_empty() {
+        for disk in &order.disks {
+            let chain = match report.outcome {
+                LiveOutcome::Applied => disk.new.as_ref().unwrap_or(&disk.old),
+                LiveOutcome::Unchanged(_) => &disk.old,
+                LiveOutcome::Ready | LiveOutcome::Unknown(_) => break,
+            };
+            report.volumes.extend(live.measure(chain).await);
+        }
+    }
+    Ok(report)
+}
+
+impl<S: Storage> Live<'_, S> {
+    async fn act(&self) -> Result<LiveReport, OrderError> {
+        match self.order.action {
+            LiveAction::Snapshot => self.snapshot().await,
+            LiveAction::Grow => self.grow().await,
+            LiveAction::Mirror => self.mirror().await.map(Into::into),
+            LiveAction::Switch => self.switch().await.map(Into::into),
+            // The supervisor moves the links before it starts an attempt.
+            LiveAction::Relink => step("live.relink.done").map(|()| LiveOutcome::Applied.into()),
+            LiveAction::Recover => self.recover().await.map(|()| LiveOutcome::Applied.into()),
+            LiveAction::Pull | LiveAction::Commit => Err(invalid("this worker cannot merge under a guest")),
+            LiveAction::Plug | LiveAction::Unplug | LiveAction::Stop => Err(invalid("this worker cannot change a VM")),
+        }
+    }
+
+    /// Whether it is certain that the transaction has not changed the VM. A switch inherits a block job.
+    fn is_untouched(&self) -> bool {
+        let inherits = matches!(self.order.action, LiveAction::Switch | LiveAction::Recover);
+        !self.order.repeated && !inherits && !self.has_called.load(Ordering::Relaxed)
+    }
+
+    /// A worker without `--vms` has none, and can only settle a run that has ended.
+    fn hypervisor(&self) -> Result<&dyn Hypervisor, HypervisorError> {
+        self.ports
+            .hypervisor
+            .as_deref()
+            .ok_or_else(|| HypervisorError::Unavailable { message: NO_VMS.to_owned(), hint: NO_VMS_HINT.to_owned() })
+    }
+
+    fn run_dir(&self) -> Result<&dyn RunDir, OrderError> {
+        self.ports.run_dir.as_deref().ok_or_else(|| refused(Reason::VmsDisabled, NO_VMS, NO_VMS_HINT))
+    }
+
+    /// Sends a call that changes the VM.
+    async fn call(&self, call: Call) -> Result<(), HypervisorError> {
+        self.has_called.store(true, Ordering::Relaxed);
+        self.hypervisor()?.call(self.order.vm, call).await
+    }
+
+    /// Like `call`, but returns libvirt's refusal as a value. Only the chain tells what a refused call has done.
+    async fn try_call(&self, call: Call) -> Result<Option<Refusal>, OrderError> {
+        match self.call(call).await {
+            Ok(()) => Ok(None),
+            Err(error @ HypervisorError::Refused { .. }) => Ok(Some(refusal_of(error))),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// The only disk of the order.
+    fn disk(&self) -> Result<&LiveDisk, OrderError> {
+        match &self.order.disks[..] {
+            [disk] => Ok(disk),
+            _ => Err(invalid("the order must have exactly one disk")),
+        }
+    }
+
+    /// Sleeps, and fails if the attempt is being stopped. Never call it while the guest is suspended or frozen.
+    async fn wait(&self, time: Duration) -> Result<(), OrderError> {
+        tokio::time::sleep(time).await;
+        if self.ports.cancel.is_set() { Err(OrderError::Stopped) } else { Ok(()) }
+    }
+
+    /// Gives QEMU the lease of a volume that it is about to write. Returns libvirt's refusal, if any.
+    async fn attach_lease(&self, vm: &Vm, disk: &LiveDisk, leaf: StableVolume) -> Result<Option<Refusal>, OrderError> {
+        if !disk.leased || has_lease(vm, leaf) {
+            return Ok(None);
+        }
+        self.try_call(Call::AttachLease(leaf)).await
+    }
+
+    /// Takes the lease of a volume that QEMU no longer writes away from it. The lease file is about to be deleted.
+    async fn detach_lease(&self, leaf: StableVolume) -> Result<(), OrderError> {
+        if has_lease(&self.hypervisor()?.describe(self.order.vm).await?, leaf) {
+            self.call(Call::DetachLease(leaf)).await?;
+        }
+        Ok(())
+    }
+
+    /// Makes what QEMU has written to the chain's leaf durable. It does not reach QEMU's own cache of qcow2 tables.
+    async fn sync_leaf(&self, chain: &LiveChain) -> Result<(), OrderError> {
+        let domain = Domain::open(self.storage, &chain.domain).await?;
+        Ok(domain.open_volume(chain.placement, chain.leaf().volume).await?.sync()?)
+    }
+
+    /// The sizes of a chain's volumes. An error must not hold up the result, because the cluster measures again.
+    async fn measure(&self, chain: &LiveChain) -> Vec<VolumeReport> {
+        let file = |layer: &StableVolume| LeafFile {
+            placement: chain.placement,
+            volume: layer.volume,
+            format: if layer.qcow2 { VolumeFormat::Qcow2 } else { VolumeFormat::Raw },
+        };
+        let order = MeasureLeaves { domain: chain.domain.clone(), leaves: chain.layers.iter().map(file).collect() };
+        let measured = measure_leaves(self.storage, &order).await.unwrap_or_default();
+        let reports = measured.into_iter().filter(|sizes| sizes.virtual_bytes > 0).map(|sizes| VolumeReport {
+            volume: sizes.volume,
+            file_bytes: sizes.file_bytes,
+            allocated_bytes: sizes.allocated_bytes,
+            virtual_bytes: sizes.virtual_bytes,
+            true_bytes: None,
+            hash: None,
+            digest: None,
+            qcow2: None,
+        });
+        reports.collect()
+    }
+
+    /// The cause of an outcome that follows an abort.
+    fn cancelled(&self) -> Refusal {
+        cause(Reason::Aborted, "the operation was aborted", "")
+    }
+
+    /// The cause of an outcome that follows the end of the run.
+    fn vm_ended(&self) -> Refusal {
+        let message = format!("VM {} stopped before the operation was complete", self.order.vm_name);
+        cause(Reason::VmNotRunning, message, "the disk is unchanged; repeat the command")
+    }
+}
+
+/// The chain that the transaction has built for the disk.
+fn new_chain(disk: &LiveDisk) -> Result<&LiveChain, OrderError> {
+    disk.new.as_ref().ok_or_else(|| invalid("the order has no new chain"))
+}
+
+fn has_lease(vm: &Vm, leaf: StableVolume) -> bool {
+    vm.leases.iter().any(|lease| (lease.domain, lease.volume) == (leaf.domain, leaf.volume))
+}
+
+/// Ends a step. The name must be in [`LIVE_STEPS`].
+fn step(name: &str) -> Result<(), OrderError> {
+    debug_assert!(LIVE_STEPS.contains(&name), "{name}");
+    failpoint::hit(name).map_err(|error| failed(&error, ""))
+}
+
+fn cause(code: Reason, message: impl Into<String>, hint: impl Into<String>) -> Refusal {
+    Refusal { code, message: message.into(), hint: hint.into(), missing_bytes: None }
+}
+
+fn refusal_of(error: HypervisorError) -> Refusal {
+    cause(error.reason(), error.to_string(), error.hint())
+}
+
+impl From<HypervisorError> for OrderError {
+    fn from(error: HypervisorError) -> Self {
+        Self::Refused(refusal_of(error))
+    }
+}

@@ -1,0 +1,121 @@
+//! Makes a new leaf active on each of a VM's disks, all at one instant.
+//!
+//! An empty leaf over the old one reads correctly whichever of the two QEMU writes. So the new chain is always right
+//! once the run has ended.
+
+use super::Live;
+use super::new_chain;
+use super::step;
+use super::view::Side;
+use super::view::View;
+use crate::domain::Domain;
+use crate::driver::Storage;
+use crate::execute::chain::invalid;
+use crate::execute::classify_error::OrderError;
+use crate::execute::repair::repair_if_dirty;
+use crate::execute::resize::open_to_change;
+use crate::hypervisor::Call;
+use crate::order::LiveDisk;
+use crate::order::LiveOutcome;
+use crate::order::LiveReport;
+use crate::order::Refusal;
+
+impl<S: Storage> Live<'_, S> {
+    pub(super) async fn snapshot(&self) -> Result<LiveReport, OrderError> {
+        let disks = &self.order.disks;
+        if self.order.run_ended {
+            for disk in disks {
+                self.clean_frozen_layer(disk).await?;
+            }
+            return Ok(LiveOutcome::Applied.into());
+        }
+        let lock = self.lock_guest().await?;
+        let mut views = self.views().await?;
+        let (mut report, mut refusal) = (LiveReport::from(LiveOutcome::Applied), None);
+        if views.iter().all(|view| view.side == Side::Old) {
+            refusal = self.take_snapshot(&views, &mut report).await?;
+            views = self.views().await?;
+        } else if self.order.freeze {
+            "an interrupted attempt took the snapshot, so it is not known to be frozen".clone_into(&mut report.note);
+        }
+        drop(lock);
+        let first = views.first().map_or(Side::Unknown, |view| view.side);
+        let odd = disks.iter().zip(&views).find(|(_, view)| view.side == Side::Unknown || view.side != first);
+        if let Some((disk, _)) = odd {
+            return Ok(LiveOutcome::Unknown(self.unknown_chain(disk)).into());
+        }
+        for disk in disks {
+            let unused = if first == Side::New { &disk.old } else { new_chain(disk)? };
+            if disk.leased {
+                self.detach_lease(unused.leaf()).await?;
+            }
+        }
+        match (first, refusal) {
+            // QEMU has flushed the old leaves, marked them clean and dropped its write locks, also for a paused guest.
+            (Side::New, _) => Ok(report),
+            (_, Some(refusal)) => Ok(LiveOutcome::Unchanged(refusal).into()),
+            (_, None) => Err(invalid("libvirt accepted the snapshot, but shows the old chain")),
+        }
+    }
+
+    async fn views(&self) -> Result<Vec<View>, OrderError> {
+        let mut views = Vec::new();
+        for disk in &self.order.disks {
+            views.push(self.view(disk).await?);
+        }
+        Ok(views)
+    }
+
+    /// Returns why no snapshot was taken.
+    async fn take_snapshot(&self, views: &[View], report: &mut LiveReport) -> Result<Option<Refusal>, OrderError> {
+        if self.order.cancel {
+            return Ok(Some(self.cancelled()));
+        }
+        if let Some(busy) = views.iter().find(|view| view.job.is_some()) {
+            return Ok(Some(self.foreign_job(busy)));
+        }
+        let mut leaves = Vec::new();
+        for (disk, view) in self.order.disks.iter().zip(views) {
+            let leaf = new_chain(disk)?.leaf();
+            if let Some(refusal) = self.attach_lease(&view.vm, disk, leaf).await? {
+                return Ok(Some(refusal));
+            }
+            leaves.push((view.device.clone(), leaf));
+        }
+        let mut needs_thaw = false;
+        if self.order.freeze {
+            let obstacle = self.freeze_obstacle(views.iter().any(|view| view.vm.has_agent)).await?;
+            needs_thaw = obstacle.is_none();
+            let failure = if needs_thaw { self.freeze().await? } else { obstacle };
+            report.frozen = failure.is_none();
+            report.note = failure.map(|why| format!("the file systems were not frozen: {why}")).unwrap_or_default();
+        }
+        let taken = self.try_call(Call::Snapshot { leaves }).await;
+        step("live.snapshot.taken")?;
+        if needs_thaw && let Err(error) = self.thaw().await {
+            tracing::warn!(vm = self.order.vm_name, ?error, "cannot thaw the guest");
+            let separator = if report.note.is_empty() { "" } else { "; " };
+            report.note += &format!("{separator}the thaw failed, and the worker repeats it until it succeeds");
+        }
+        step("live.snapshot.thawed")?;
+        taken
+    }
+
+    /// QEMU may have died before it closed the old leaf, and no guest opens a frozen layer for writing again.
+    async fn clean_frozen_layer(&self, disk: &LiveDisk) -> Result<(), OrderError> {
+        let Some((leaf, beneath)) = disk.old.layers.split_last().filter(|(leaf, _)| leaf.qcow2) else { return Ok(()) };
+        let domain = Domain::open(self.storage, &disk.old.domain).await?;
+        let repaired = match open_to_change(&domain, disk.old.placement, leaf.volume).await {
+            Ok(file) => repair_if_dirty(&file, beneath.last().map(|parent| parent.volume), self.ports).map(drop),
+            Err(error) => Err(error),
+        };
+        match repaired {
+            // The layer can still be read, and the VM must be able to start.
+            Err(OrderError::Refused(refusal)) => {
+                tracing::warn!(volume = %leaf.volume, %refusal, "cannot repair the reference counts of a snapshot");
+                Ok(())
+            }
+            repaired => repaired,
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! Switches a guest to the target of a ready copy or active commit.
+//!
+//! ```text
+//!  note ──► suspend ──► pivot ──► see the new chain ──► durable mark ──► resume
+//! ```
+//! A ready mirror is not durable, and the old chain is out of date once the guest writes to the new one. The guest does
+//! not run between the two, so the old chain is complete until the mark exists, and the new chain from then on.
+
+use std::time::Duration;
+
+use sdm_proto::failpoint;
+use sdm_proto::reason::Reason;
+use tokio::time::Instant;
+
+use super::Live;
+use super::block_job::POLL_MIN;
+use super::cause;
+use super::guest::Suspension;
+use super::new_chain;
+use super::step;
+use super::view::Side;
+use super::view::View;
+use crate::domain::Domain;
+use crate::domain::SwitchMark;
+use crate::domain::Winner;
+use crate::driver::DomainFile;
+use crate::driver::Storage;
+use crate::execute::classify_error::OrderError;
+use crate::hypervisor::Call;
+use crate::order::LiveDisk;
+use crate::order::LiveOutcome;
+use crate::order::Refusal;
+
+/// How long the mirror may catch up before the guest is suspended. It never does under a guest that writes faster.
+const CATCH_UP_MAX: Duration = Duration::from_secs(1);
+
+/// A backlog that QEMU copies in a few milliseconds.
+const BACKLOG_BYTES: u64 = 1 << 20;
+
+/// Plants oVirt's rule, which believes that a ready mirror is complete.
+const TRUST_READY_MIRROR: &str = "live.trust-ready-mirror";
+
+type Mark<S> = SwitchMark<<S as Storage>::Driver>;
+
+impl<S: Storage> Live<'_, S> {
+    /// An abort has no effect here, because an earlier attempt may have pivoted.
+    pub(super) async fn switch(&self) -> Result<LiveOutcome, OrderError> {
+        let disk = self.disk()?;
+        if self.order.run_ended {
+            return Ok(match self.decide(disk, Winner::Old).await? {
+                Winner::New => LiveOutcome::Applied,
+                Winner::Old => LiveOutcome::Unchanged(self.vm_ended()),
+            });
+        }
+        let (begun, mut refusal) = (Instant::now(), None);
+        let view = loop {
+            let lock = self.lock_guest().await?;
+            let view = self.view(disk).await?;
+            if view.side != Side::Old || !view.mirrors_to_new(disk) {
+                break view;
+            }
+            if view.is_ready() && self.is_running().await? {
+                refusal = self.switch_running(disk, view).await?;
+                continue;
+            }
+            drop(lock);
+            self.wait_for_guest(begun).await?;
+        };
+        match view.side {
+            Side::Unknown => Ok(LiveOutcome::Unknown(self.unknown_chain(disk))),
+            Side::New if self.decide(disk, Winner::New).await? == Winner::Old => {
+                let message = format!("VM {} still runs, although its end was confirmed", self.order.vm_name);
+                let hint = "its disk has been settled without it; do not resume it, and end it with `virsh destroy`";
+                Ok(LiveOutcome::Unknown(cause(Reason::ChainUnknown, message, hint)))
+            }
+            Side::New => {
+                self.detach_lease(disk.old.leaf()).await?;
+                if let Err(error) = self.reserve_again(disk).await {
+                    tracing::warn!(disk = %disk.disk, ?error, "cannot reserve the blocks of a preallocated disk");
+                }
+                Ok(LiveOutcome::Applied)
+            }
+            Side::Old => {
+                self.detach_lease(new_chain(disk)?.leaf()).await?;
+                Ok(LiveOutcome::Unchanged(match refusal {
+                    Some(refusal) => refusal,
+                    None if view.job.is_some() => self.foreign_job(&view),
+                    None => self.job_failure(disk).await,
+                }))
+            }
+        }
+    }
+
+    /// Claims the mark, and returns what it says.
+    async fn decide(&self, disk: &LiveDisk, wanted: Winner) -> Result<Winner, OrderError> {
+        if failpoint::skips(TRUST_READY_MIRROR) {
+            return Ok(Winner::New);
+        }
+        let mark = self.stage_mark(disk, wanted, &self.order.attempt).await?;
+        let winner = mark.claim().await?;
+        mark.remove_staged().await;
+        Ok(winner)
+    }
+
+    async fn stage_mark(&self, disk: &LiveDisk, wanted: Winner, attempt: &str) -> Result<Mark<S>, OrderError> {
+        let new = new_chain(disk)?;
+        Ok(SwitchMark::stage(Domain::open(self.storage, &new.domain).await?, new.placement, wanted, attempt).await?)
+    }
+
+    /// Does the slow work while the guest still runs, and then switches. Returns why the job was ended instead.
+    async fn switch_running(&self, disk: &LiveDisk, mut view: View) -> Result<Option<Refusal>, OrderError> {
+        let new = new_chain(disk)?;
+        let staged = match self.attach_lease(&view.vm, disk, new.leaf()).await? {
+            Some(refusal) => Err(OrderError::Refused(refusal)),
+            None => self.stage_mark(disk, Winner::New, &self.order.attempt).await,
+        };
+        let mark = match staged {
+            Err(OrderError::Refused(refusal)) => return self.cancel_job(disk, view).await.map(|_| Some(refusal)),
+            staged => staged?,
+        };
+        // A rate limit would also apply to what the pivot has left to copy.
+        self.set_speed(&view, 0).await?;
+        let begun = Instant::now();
+        while view.job.is_some_and(|job| job.total_bytes.saturating_sub(job.done_bytes) > BACKLOG_BYTES)
+            && begun.elapsed() < CATCH_UP_MAX
+        {
+            self.wait(POLL_MIN).await?;
+            view = self.view_again(disk, &view.device).await?;
+        }
+        // The suspend flushes the source, and the pivot flushes the target.
+        self.sync_leaf(new).await?;
+        self.sync_leaf(&disk.old).await?;
+        if failpoint::skips(TRUST_READY_MIRROR) {
+            return self.try_call(Call::Pivot { device: view.device }).await;
+        }
+        self.note_suspension(&Suspension::Switch {
+            disk: Box::new(disk.clone()),
+            attempt: self.order.attempt.clone(),
+        })?;
+        step("live.switch.noted")?;
+        self.switch_noted(disk, Ok(mark)).await
+    }
+
+    /// Finishes the switch that an interrupted attempt has noted.
+    pub(super) async fn resume_switch(&self, disk: &LiveDisk, attempt: &str) -> Result<(), OrderError> {
+        let mark = self.stage_mark(disk, Winner::New, attempt).await;
+        self.switch_noted(disk, mark).await.map(drop)
+    }
+
+    /// The steps after the note, from wherever an earlier attempt was cut. The note stays unless this succeeds.
+    ///
+    /// The guest resumes on the old chain only when the job is gone, because a pivot may arrive late until then.
+    async fn switch_noted(
+        &self,
+        disk: &LiveDisk,
+        mark: Result<Mark<S>, OrderError>,
+    ) -> Result<Option<Refusal>, OrderError> {
+        let (mut view, mut refusal) = (self.view(disk).await?, None);
+        if view.side == Side::Old && view.mirrors_to_new(disk) && view.is_ready() && mark.is_ok() {
+            if !self.suspend().await? {
+                return Ok(None);
+            }
+            step("live.switch.suspended")?;
+            refusal = self.try_call(Call::Pivot { device: view.device.clone() }).await?;
+            step("live.switch.pivoted")?;
+            view = self.view_again(disk, &view.device).await?;
+        }
+        if view.side == Side::Old && view.mirrors_to_new(disk) {
+            view = self.cancel_job(disk, view).await?;
+        }
+        let may_run = match view.side {
+            Side::Old => true,
+            Side::New => mark?.claim().await? == Winner::New,
+            Side::Unknown => false,
+        };
+        if !may_run {
+            tracing::error!(vm = self.order.vm_name, disk = %disk.disk, "the guest stays paused, because its writes could be lost");
+            return self.forget_suspension().map(|()| refusal);
+        }
+        step("live.switch.marked")?;
+        self.resume().await?;
+        step("live.switch.resumed")?;
+        self.forget_suspension().map(|()| refusal)
+    }
+
+    /// A mirror punches holes into its target if the guest may discard.
+    async fn reserve_again(&self, disk: &LiveDisk) -> Result<(), OrderError> {
+        let new = new_chain(disk)?;
+        if disk.preallocated {
+            let domain = Domain::open(self.storage, &new.domain).await?;
+            let file = domain.change_volume(new.placement, new.leaf().volume).await?;
+            file.grow(0..file.stat()?.bytes)?;
+        }
+        Ok(())
+    }
+}

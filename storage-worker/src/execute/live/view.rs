@@ -1,0 +1,93 @@
+//! Reads what QEMU uses for a disk, after libvirt has finished all earlier calls.
+
+use sdm_proto::reason::Reason;
+use sdm_proto::text::shell_word;
+
+use super::Live;
+use super::cause;
+use crate::driver::Storage;
+use crate::execute::classify_error::OrderError;
+use crate::hypervisor::BlockJob;
+use crate::hypervisor::Mirror;
+use crate::hypervisor::Vm;
+use crate::hypervisor::VmDisk;
+use crate::order::LiveDisk;
+use crate::order::Refusal;
+
+/// The chain that QEMU has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Side {
+    Old,
+    New,
+    /// Another chain, or the VM does not have the disk.
+    Unknown,
+}
+
+#[derive(Debug)]
+pub(super) struct View {
+    pub vm: Vm,
+    /// Empty if the VM does not have the disk.
+    pub device: String,
+    pub side: Side,
+    pub job: Option<BlockJob>,
+    pub mirror: Option<Mirror>,
+}
+
+impl View {
+    /// Whether a copy or an active commit writes to the leaf of the new chain. Only sdm knows that target.
+    pub fn mirrors_to_new(&self, disk: &LiveDisk) -> bool {
+        let target = self.mirror.and_then(|mirror| mirror.target);
+        self.job.is_some() && target.is_some() && target == disk.new.as_ref().map(|chain| chain.leaf())
+    }
+
+    pub fn is_ready(&self) -> bool {
+        self.mirror.is_some_and(|mirror| mirror.ready)
+    }
+}
+
+fn find<'v>(vm: &'v Vm, disk: &LiveDisk) -> Option<&'v VmDisk> {
+    vm.disks.iter().find(|found| found.chain.iter().any(|layer| layer.disk == disk.disk))
+}
+
+impl<S: Storage> Live<'_, S> {
+    pub(super) async fn view(&self, disk: &LiveDisk) -> Result<View, OrderError> {
+        let vm = self.hypervisor()?.describe(self.order.vm).await?;
+        match find(&vm, disk) {
+            Some(found) => self.view_again(disk, &found.device).await,
+            None => Ok(View { vm, device: String::new(), side: Side::Unknown, job: None, mirror: None }),
+        }
+    }
+
+    /// Like `view`, with one call less.
+    pub(super) async fn view_again(&self, disk: &LiveDisk, device: &str) -> Result<View, OrderError> {
+        // This is the barrier, so it comes first.
+        let job = self.hypervisor()?.block_job(self.order.vm, device.to_owned()).await?;
+        let vm = self.hypervisor()?.describe(self.order.vm).await?;
+        let found = find(&vm, disk).filter(|found| found.device == device && !found.has_foreign_layer);
+        let side = match found {
+            Some(found) if found.chain == disk.old.layers => Side::Old,
+            Some(found) if disk.new.as_ref().is_some_and(|new| found.chain == new.layers) => Side::New,
+            _ => Side::Unknown,
+        };
+        let mirror = found.and_then(|found| found.mirror);
+        Ok(View { vm, device: device.to_owned(), side, job, mirror })
+    }
+
+    pub(super) fn unknown_chain(&self, disk: &LiveDisk) -> Refusal {
+        let name = &self.order.vm_name;
+        cause(
+            Reason::ChainUnknown,
+            format!("VM {name} does not use disk {} with a chain that sdm knows", disk.disk),
+            format!("another program changed the VM; see its disks with `virsh dumpxml {}`", shell_word(name)),
+        )
+    }
+
+    pub(super) fn foreign_job(&self, view: &View) -> Refusal {
+        let (name, device) = (&self.order.vm_name, &view.device);
+        cause(
+            Reason::BlockJobActive,
+            format!("device {device} of VM {name} has a block job that sdm did not start"),
+            format!("wait for it, or end it on the VM's host: virsh blockjob {} {device} --abort", shell_word(name)),
+        )
+    }
+}
