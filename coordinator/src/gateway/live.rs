@@ -36,7 +36,7 @@ pub(super) fn order(order: &LiveOrder) -> v1::LiveOrder {
         action: action.into(),
         vm_id: order.vm.to_string(),
         vm_name: order.vm_name.clone(),
-        disks: order.disks.iter().map(disk).collect(),
+        disks: order.disks.iter().map(|each| disk(order, each)).collect(),
         run_ended: order.run_ended,
         cancel: order.cancel,
         repeated: order.repeated,
@@ -49,13 +49,16 @@ pub(super) fn order(order: &LiveOrder) -> v1::LiveOrder {
     }
 }
 
-fn disk(disk: &LiveDisk) -> v1::LiveDisk {
+fn disk(order: &LiveOrder, disk: &LiveDisk) -> v1::LiveDisk {
+    // QEMU writes into the leaf, except in a commit.
+    let committed = order.volume.filter(|_| order.stage != Stage::Pull);
+    let written = disk.old.volumes.iter().find(|row| Some(row.id) == committed).or(disk.old.volumes.last());
     v1::LiveDisk {
         disk_id: disk.disk.to_string(),
         old: Some(chain(&disk.old)),
         new: disk.new.as_ref().map(chain),
         read_only: disk.read_only,
-        preallocated: disk.old.volumes.last().is_some_and(|leaf| leaf.preallocated),
+        preallocated: written.is_some_and(|row| row.preallocated),
         leased: disk.leased,
     }
 }

@@ -2,6 +2,7 @@
 //! sanlock can fence a lost worker.
 
 use crate::apply::repaired_volume;
+use crate::plan::live_merge::Merge;
 use crate::runs;
 use crate::runs::fencing::covering_leases;
 use crate::state::State;
@@ -17,6 +18,7 @@ use crate::tables::txn::Preparation;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::domain_spec::DomainChange;
+use crate::tables::txn::live::Stage;
 use crate::tables::work::Owner;
 use crate::tables::workers::Worker;
 use sdm_proto::ids::DomainId;
@@ -202,6 +204,11 @@ pub fn needed_lockspace(state: &State, owner: Owner) -> Option<Lockspace<'_>> {
 /// The volume that the transaction changes in place.
 fn written_volume(state: &State, txn: &Txn) -> Option<(PlacementId, VolumeId)> {
     let (disk, volume) = match txn.spec {
+        // Once QEMU is gone, a worker restores the backing name that a merge may have changed.
+        Spec::DeleteSnapshot { disk, .. } if matches!(txn.live_stage(), Some(Stage::Pull | Stage::Commit)) => {
+            txn.live.as_ref()?.run_ended?;
+            (disk, Merge::of(state, txn)?.rebased()?)
+        }
         // QEMU holds the lease.
         _ if txn.live.is_some() => return None,
         Spec::ResizeDisk { disk, .. } => (disk, state.chain(disk).last()?),

@@ -20,7 +20,7 @@ use serde::Serialize;
 use std::collections::BTreeSet;
 
 /// The smallest change of allocation that is worth a log entry while the guest runs.
-const CHANGE_BYTES_MIN: u64 = 16 << 20;
+pub(crate) const CHANGE_BYTES_MIN: u64 = 16 << 20;
 
 /// A leaf that needs measuring, as the catalog has it. Its measurement is void once any of these fields has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

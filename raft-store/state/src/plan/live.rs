@@ -7,6 +7,7 @@ use crate::assignments::From;
 use crate::assignments::Layer;
 use crate::plan::blueprint::Blueprint;
 use crate::plan::blueprint::of_disk;
+use crate::plan::live_merge::Merge;
 use crate::plan::work_kind::JobShape;
 use crate::plan::work_kind::Shape;
 use crate::runs;
@@ -37,6 +38,9 @@ pub(crate) fn live_of(state: &State, spec: &Spec) -> Option<Live> {
         Spec::CreateSnapshot { disk, .. } => of_disk(disk, Operation::Snapshot)?,
         Spec::ResizeDisk { disk, .. } => of_disk(disk, Operation::Growth)?,
         Spec::MoveDisk { disk, .. } => of_disk(disk, Operation::Move)?,
+        Spec::DeleteSnapshot { disk, volume, in_place } => {
+            of_disk(disk, Merge::choose(state, state.disks.get(disk)?, *volume, *in_place)?.operation())?
+        }
         Spec::SnapshotVm { vm, .. } => {
             let run = state.runs.get(vm)?;
             (run, Operation::Snapshot, run.writable_disks().collect())
@@ -81,6 +85,10 @@ pub(crate) fn marker(state: &State, txn: &Txn, live: &Live) -> Option<Marker> {
         Spec::SnapshotVm { name, .. } => {
             state.marker(txn.id, &Spec::CreateSnapshot { disk, name: name.clone(), description: String::new() }, 0)
         }
+        Spec::DeleteSnapshot { .. } => {
+            let volumes = Merge::of(state, txn)?.layers(state).iter().map(|layer| layer.volume.id).collect();
+            Some(Marker { disk: Some(disk), volumes })
+        }
         spec => state.marker(txn.id, spec, 0),
     }
 }
@@ -91,6 +99,9 @@ pub(crate) fn blueprint(state: &State, txn: &Txn, marker: &Marker) -> Option<Blu
     match &txn.spec {
         Spec::CreateSnapshot { name, description, .. } | Spec::SnapshotVm { name, description, .. } => {
             state.blueprint_of_snapshot(txn, disk, name, description, *marker.volumes.last()?)
+        }
+        Spec::DeleteSnapshot { .. } => {
+            Some(of_disk(disk, state.source_of(disk)?, Merge::of(state, txn)?.layers(state)))
         }
         Spec::MoveDisk { to, .. } => {
             let source = state.source_of(disk)?;
@@ -122,6 +133,9 @@ pub(crate) fn shape(state: &State, txn: &Txn, live: &Live) -> Shape {
             Shape::Job(JobShape { source, target, total_bytes, reserved_bytes, ..JobShape::default() })
         }
         (Stage::Build, _) => Shape::Step { domain, builds: true },
+        (Stage::Pull | Stage::Commit, _) if live.run_ended.is_none() => {
+            Merge::of(state, txn).map_or(Shape::Anywhere, |merge| merge.shape(domain))
+        }
         (Stage::Grow, Spec::ResizeDisk { size, .. }) => state.shape_of_resize(disk, *size),
         (Stage::Stop | Stage::Unplug, _) => Shape::Anywhere,
         _ => Shape::InPlace { domain, more_bytes: 0, builds: false },

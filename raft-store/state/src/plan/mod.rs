@@ -4,6 +4,7 @@
 //! - `disks`, `snapshots`, `clones`, `attachments`, `domains`, `garbage`, `sanlock`, `settings`, `throttle`, `vms`,
 //!   `workers`: plans by kind of request.
 //! - `sharing`, `attached_catalog`: checks for shared volumes and for the rows of an attached domain.
+//! - `live_merge`: how QEMU merges a snapshot that is deleted under a running VM.
 //! - `snapshot_ids`: the volume of the snapshot that a request names.
 //! - `handback`: what a detach and an attach need so that oVirt can use the domain in between.
 //! - `live`: transactions on running VMs.
@@ -23,6 +24,7 @@ pub(crate) mod flatten;
 mod garbage;
 pub mod handback;
 pub(crate) mod live;
+pub(crate) mod live_merge;
 pub(crate) mod ovf_store;
 mod sanlock;
 pub(crate) mod scheduler;

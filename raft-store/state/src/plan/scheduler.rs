@@ -103,7 +103,7 @@ impl State {
             let is_allowed = |row: &&Worker| only.map_or(row.takes_work(), |only| only == row.identity.id);
             let fitting =
                 self.workers.values().filter(is_allowed).filter(|row| super::live::suits(self, txn, live, row));
-            return self.least_busy(work, written, fitting.map(|row| row.identity.id)).map(alone);
+            return self.least_busy(work, written, fitting.map(|row| row.identity.id).filter(is_joined)).map(alone);
         }
         match owner {
             Owner::Step(txn) if self.pin_of(work).is_some() => {

@@ -2,7 +2,9 @@
 
 use super::Plan;
 use super::disk_label;
+use super::live_merge::Merge;
 use super::plan;
+use crate::runs::run_of_disk;
 use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::catalog::Disk;
@@ -137,12 +139,16 @@ impl State {
     }
 
     pub(super) fn plan_delete_snapshot(&self, disk: DiskId, volume: VolumeId, in_place: bool) -> Result<Plan, Refusal> {
-        let (disk, domain) = self.changeable_disk(disk, "merge volumes of")?;
+        let (disk, domain) = self.live_changeable_disk(disk, "merge volumes of")?;
         let at = self.frozen_at(disk, volume)?;
         self.refuse_illegal(disk)?;
         let word = self.snapshot_word(disk, volume);
+        let what = format!("delete {word} of disk {}", disk.name);
         if let Some(child) = disk.volumes.get(at + 1) {
-            self.refuse_shared(disk, *child, &format!("delete {word} of disk {}", disk.name))?;
+            self.refuse_shared(disk, *child, &what)?;
+        }
+        if let Some(merge) = run_of_disk(self, disk.id).and_then(|_| Merge::choose(self, disk, volume, in_place)) {
+            merge.check(self, &what)?;
         }
         let how = if in_place { ", merged in place" } else { "" };
         let summary = format!("delete {word} of disk {} in {}{how}", disk.name, domain.name);

@@ -15,6 +15,8 @@ use crate::execute::classify_error::require_size;
 use crate::execute::free_space::require_room;
 use crate::execute::properties::reserved_file_bytes;
 use crate::hypervisor::Call;
+use crate::hypervisor::StableVolume;
+use crate::order::LiveChain;
 use crate::order::LiveDisk;
 use crate::order::LiveOutcome;
 use crate::order::LiveReport;
@@ -71,7 +73,7 @@ impl<S: Storage> Live<'_, S> {
             return Ok(Some(self.foreign_job(view)));
         }
         if disk.preallocated {
-            match self.reserve(disk, bytes).await {
+            match self.reserve(&disk.old, disk.old.leaf(), bytes).await {
                 Err(OrderError::Refused(refusal)) => return Ok(Some(refusal)),
                 reserved => reserved?,
             }
@@ -83,8 +85,12 @@ impl<S: Storage> Live<'_, S> {
     }
 
     /// Reserves the new blocks before the guest can see them, so that a full domain leaves the size unchanged.
-    async fn reserve(&self, disk: &LiveDisk, virtual_bytes: u64) -> Result<(), OrderError> {
-        let (chain, leaf) = (&disk.old, disk.old.leaf());
+    pub(super) async fn reserve(
+        &self,
+        chain: &LiveChain,
+        leaf: StableVolume,
+        virtual_bytes: u64,
+    ) -> Result<(), OrderError> {
         let domain = Domain::open(self.storage, &chain.domain).await?;
         domain.require_placement(chain.placement, "").await?;
         let file = domain.change_volume(chain.placement, leaf.volume).await?;

@@ -6,6 +6,7 @@ use super::Live;
 use super::new_chain;
 use super::step;
 use super::view::Side;
+use super::view::View;
 use crate::driver::Storage;
 use crate::execute::classify_error::OrderError;
 use crate::hypervisor::Call;
@@ -35,18 +36,8 @@ impl<S: Storage> Live<'_, S> {
             view = self.view_again(disk, &view.device).await?;
         }
         if view.side == Side::Old && view.mirrors_to_new(disk) {
-            let device = view.device.clone();
-            view = tokio::select! {
-                biased;
-                followed = self.follow_job(disk, &device) => followed?,
-                full = self.target_filled(disk) => {
-                    refusal = Some(full);
-                    match self.view_again(disk, &device).await? {
-                        view if view.mirrors_to_new(disk) => self.cancel_job(disk, view).await?,
-                        view => view,
-                    }
-                }
-            };
+            let (followed, full) = self.follow_while_room(disk, &view.device, |view| view.mirrors_to_new(disk)).await?;
+            (view, refusal) = (followed, full.or(refusal));
         }
         Ok(match view.side {
             Side::Unknown => LiveOutcome::Unknown(self.unknown_chain(disk)),
@@ -62,6 +53,22 @@ impl<S: Storage> Live<'_, S> {
                 None => self.job_failure(disk).await,
             }),
         })
+    }
+
+    /// Like `follow_job`, but cancels the job if it is about to fill the target, and then also returns that refusal.
+    pub(super) async fn follow_while_room(
+        &self,
+        disk: &LiveDisk,
+        device: &str,
+        is_ours: impl Fn(&View) -> bool,
+    ) -> Result<(View, Option<Refusal>), OrderError> {
+        let full = tokio::select! {
+            biased;
+            followed = self.follow_job(disk, device) => return Ok((followed?, None)),
+            full = self.target_filled(disk) => full,
+        };
+        let view = self.view_again(disk, device).await?;
+        Ok((if is_ours(&view) { self.cancel_job(disk, view).await? } else { view }, Some(full)))
     }
 
     /// Completes when the copy is about to fill the target, which would pause the guests there.

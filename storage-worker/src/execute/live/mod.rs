@@ -2,7 +2,7 @@
 //!
 //! Only a [`LiveOutcome`] ends a stage. Every error, including a refusal, makes the cluster send the stage again.
 //!
-//! - `snapshot`, `grow`, `mirror`, `switch`: one action each.
+//! - `snapshot`, `grow`, `mirror`, `merge`, `switch`: one action each.
 //! - `view`: waits for libvirt's earlier calls, and reads a disk's chain.
 //! - `block_job`: follows, limits and cancels a block job.
 //! - `guest`: suspends and freezes a guest under a note, and recovers from such notes.
@@ -10,6 +10,7 @@
 mod block_job;
 mod grow;
 mod guest;
+mod merge;
 mod mirror;
 mod snapshot;
 mod switch;
@@ -60,6 +61,11 @@ pub const LIVE_STEPS: &[&str] = &[
     "live.grow.resized",
     "live.mirror.started",
     "live.mirror.ready",
+    "live.pull.started",
+    "live.pull.finished",
+    "live.commit.started",
+    "live.commit.finished",
+    "live.commit.ready",
     "live.switch.noted",
     "live.switch.suspended",
     "live.switch.pivoted",
@@ -128,7 +134,7 @@ impl<S: Storage> Live<'_, S> {
             // The supervisor moves the links before it starts an attempt.
             LiveAction::Relink => step("live.relink.done").map(|()| LiveOutcome::Applied.into()),
             LiveAction::Recover => self.recover().await.map(|()| LiveOutcome::Applied.into()),
-            LiveAction::Pull | LiveAction::Commit => Err(invalid("this worker cannot merge under a guest")),
+            LiveAction::Pull | LiveAction::Commit => self.merge().await.map(Into::into),
             LiveAction::Plug | LiveAction::Unplug | LiveAction::Stop => Err(invalid("this worker cannot change a VM")),
         }
     }

@@ -21,9 +21,6 @@ const HOLD_REASON: &str =
     "the VM stopped while its chain was changed, so this chain may have writes that the disk lacks";
 const HELD_BY: &str = "sdm";
 
-/// Runs in the entry that starts the operation's action, before any worker is asked to call libvirt.
-pub(super) fn before_action(_state: &mut State, _turn: &mut ApplyContext, _txn: &mut Txn) {}
-
 /// Makes the catalog follow a finished operation. `results` are those of the last stage.
 pub(super) fn commit(state: &mut State, turn: &mut ApplyContext, txn: &mut Txn, results: &[VolumeResult]) -> Outcome {
     let mut outcome = Outcome::default();

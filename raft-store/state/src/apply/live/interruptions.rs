@@ -3,6 +3,7 @@
 //! chain applies.
 
 use super::effects;
+use super::merge;
 use super::stages;
 use crate::apply::ApplyContext;
 use crate::state::State;
@@ -124,6 +125,7 @@ fn proceed(state: &mut State, turn: &mut ApplyContext, id: TxnId) {
     match ended.map(|live| (live.stage, stages::vm_stopped(&live.label()))) {
         Some((Stage::Rollback | Stage::Plug, stopped)) => stages::abort_now(state, turn, txn, stopped),
         Some((Stage::Relink, _)) => stages::commit(state, turn, txn, &[]),
+        Some((Stage::Pull | Stage::Commit, _)) => merge::settle_without_guest(state, turn, txn),
         Some((Stage::Grow, _)) => {
             txn.live = None;
             state.note(&mut txn, "continuing as the resize of a detached disk");

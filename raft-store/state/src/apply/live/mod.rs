@@ -3,9 +3,11 @@
 //! - `stages`: the sequence of stages, which results advance.
 //! - `interruptions`: aborts, failed attempts and the end of the run. None of them ends a stage that needs a result.
 //! - `effects`: what each operation changes in the catalog.
+//! - `merge`: what only the deletion of a snapshot needs.
 
 mod effects;
 pub(in crate::apply) mod interruptions;
+mod merge;
 pub(in crate::apply) mod stages;
 
 pub(crate) use interruptions::run_ended;

@@ -2,6 +2,7 @@
 
 use super::effects;
 use super::interruptions;
+use super::merge;
 use crate::apply::ApplyContext;
 use crate::assignments::From;
 use crate::plan;
@@ -36,7 +37,7 @@ fn enter(state: &mut State, turn: &mut ApplyContext, mut txn: Txn, stage: Stage)
     let live = live.clone();
     txn.marker = plan::live::marker(state, &txn, &live);
     if stage == live.operation.action() {
-        effects::before_action(state, turn, &mut txn);
+        merge::before_job(state, &mut txn);
     }
     state.start_stage(turn, txn);
 }
@@ -189,6 +190,7 @@ pub(super) fn unchanged(state: &mut State, turn: &mut ApplyContext, mut txn: Txn
 /// `holds_loser` is set.
 pub(super) fn abort_now(state: &mut State, turn: &mut ApplyContext, mut txn: Txn, cause: Refusal) {
     let refusal = txn.ending.take().unwrap_or(cause);
+    let refusal = merge::with_remnant_hint(state, &txn, refusal);
     state.note(&mut txn, format!("aborted: {refusal}"));
     let built: Vec<_> = txn.built.iter().map(|built| built.token).collect();
     let evidence = format!("transaction {} was aborted: {}", txn.id, refusal.message);

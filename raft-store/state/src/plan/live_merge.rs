@@ -1,0 +1,171 @@
+//! Plans the deletion of a snapshot under a running VM, where QEMU merges the snapshot's volume S with its child U.
+//!
+//! ```text
+//!  pull            P ◄─ S ◄─ U        becomes  P ◄─ U        U is the leaf; S is only read
+//!  commit          P ◄─ S ◄─ U ◄─ V   becomes  P ◄─ S ◄─ V   S gets the data and the snapshot of U
+//!  active commit   P ◄─ S ◄─ U        becomes  P ◄─ S        S gets the data of the leaf, and replaces it
+//! ```
+
+use crate::assignments::Layer;
+use crate::measurement::CHANGE_BYTES_MIN;
+use crate::plan::blueprint::QCOW2_FIXED_BYTES;
+use crate::plan::blueprint::QCOW2_SHARE;
+use crate::plan::blueprint::linked;
+use crate::plan::work_kind::JobShape;
+use crate::plan::work_kind::Shape;
+use crate::state::State;
+use crate::tables::catalog::Disk;
+use crate::tables::catalog::Format;
+use crate::tables::catalog::RAW_BLOCK_BYTES;
+use crate::tables::catalog::Snapshot;
+use crate::tables::catalog::Volume;
+use crate::tables::garbage::Garbage;
+use crate::tables::txn::Spec;
+use crate::tables::txn::Txn;
+use crate::tables::txn::live::Operation;
+use sdm_proto::ids::DomainId;
+use sdm_proto::ids::VolumeId;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+
+/// A live merge, derived from the locked chain.
+pub(crate) struct Merge<'s> {
+    pub disk: &'s Disk,
+    /// S, the volume of the snapshot that is deleted.
+    pub lower: &'s Volume,
+    /// U, its child.
+    pub upper: &'s Volume,
+    /// V, unless U is the leaf.
+    above: Option<&'s Volume>,
+    pub commits: bool,
+}
+
+impl<'s> Merge<'s> {
+    /// The merge that a deletion would do now. `None` if the volume is not frozen.
+    pub fn choose(state: &'s State, disk: &'s Disk, volume: VolumeId, in_place: bool) -> Option<Self> {
+        let merge = Self::new(state, disk, volume, true)?;
+        let Self { lower, upper, .. } = merge;
+        // A raw file is padded to whole blocks, which would change the size that the guest sees.
+        let keeps_size = lower.format == Format::Qcow2 || upper.virtual_size.is_multiple_of(RAW_BLOCK_BYTES);
+        // The leaf can be larger than its row says. A base keeps its file unless a pull is certain to be cheaper.
+        let unrecorded = if lower.parent.is_some() { CHANGE_BYTES_MIN } else { 0 };
+        let is_small = lower.allocated_bytes < upper.allocated_bytes.saturating_add(unrecorded);
+        let keeps_format = lower.format == Format::Qcow2 && !lower.preallocated;
+        let pulls = in_place || state.is_used_beside(disk, volume) || !keeps_size || (is_small && keeps_format);
+        // libvirt pulls only into the leaf.
+        Some(Self { commits: merge.above.is_some() || !pulls, ..merge })
+    }
+
+    /// The merge that the transaction does, if it is a live deletion.
+    pub fn of(state: &'s State, txn: &Txn) -> Option<Self> {
+        let (Spec::DeleteSnapshot { disk, volume, .. }, Some(live)) = (&txn.spec, &txn.live) else { return None };
+        Self::new(state, state.disks.get(disk)?, *volume, live.operation == Operation::MergeByCommit)
+    }
+
+    fn new(state: &'s State, disk: &'s Disk, volume: VolumeId, commits: bool) -> Option<Self> {
+        let mut rows = state.chain(disk.id).skip_while(|row| row.id != volume);
+        Some(Self { disk, lower: rows.next()?, upper: rows.next()?, above: rows.next(), commits })
+    }
+
+    pub fn operation(&self) -> Operation {
+        if self.commits { Operation::MergeByCommit } else { Operation::MergeByPull }
+    }
+
+    /// Refuses to commit into a volume that anything else needs.
+    pub fn check(&self, state: &State, what: &str) -> Result<(), Refusal> {
+        let Some(domain) = state.domain_of(self.disk).filter(|_| self.commits) else { return Ok(()) };
+        state.refuse_shared(self.disk, self.lower.id, &format!("{what} while its VM runs")).map_err(|refusal| {
+            let hint = format!("{}; or stop the VM first", refusal.hint);
+            refusal.hint(hint)
+        })?;
+        // A transaction holds its own garbage after a crash. The guest has written such volumes since then.
+        let is_kept = |row: &&Garbage| {
+            row.held.as_ref().is_some_and(|hold| hold.txn != row.txn) && row.volumes.contains(&self.lower.id)
+        };
+        let Some(held) = state.garbage_in(domain.id).find(is_kept) else { return Ok(()) };
+        let message = format!("cannot {what} while its VM runs: garbage on hold contains volume {}", self.lower.id);
+        Err(Refusal::new(Class::Precondition, Reason::SharedVolume, message)
+            .hint(format!("sdm gc unhold {}; or stop the VM first", held.id))
+            .blocker("garbage", held.id.to_string(), format!("held; {}", held.evidence)))
+    }
+
+    /// The layer whose backing name QEMU rewrites before it flushes. An active commit has none.
+    pub fn rebased(&self) -> Option<&'s Volume> {
+        if self.commits { self.above } else { Some(self.upper) }
+    }
+
+    /// The volume that leaves the chain, and the one that receives its data.
+    pub fn source_and_target(&self) -> (&'s Volume, &'s Volume) {
+        if self.commits { (self.upper, self.lower) } else { (self.lower, self.upper) }
+    }
+
+    /// The new chain. All of its volumes are links.
+    pub fn layers(&self, state: &State) -> Vec<Layer> {
+        let (source, target) = self.source_and_target();
+        let mut layers: Vec<Layer> = Vec::new();
+        for row in state.chain(self.disk.id).filter(|row| row.id != source.id) {
+            let mut row = Volume { parent: layers.last().map(|layer| layer.volume.id), ..row.clone() };
+            if self.commits && row.id == target.id {
+                row.virtual_size = source.virtual_size;
+                row.snapshot =
+                    source.snapshot.clone().map(|snapshot| Snapshot { id: source.snapshot_id(), ..snapshot });
+            }
+            layers.push(linked(&row));
+        }
+        layers
+    }
+
+    /// An upper bound for the growth of the target, as far as the catalog knows the leaf.
+    pub fn reserved_bytes(&self) -> u64 {
+        let (source, target) = self.source_and_target();
+        let data = match target.preallocated {
+            true => self.upper.virtual_size.saturating_sub(target.virtual_size),
+            false => source.allocated_bytes.min(self.upper.virtual_size.saturating_sub(target.allocated_bytes)),
+        };
+        match target.format {
+            Format::Qcow2 if data > 0 => data.saturating_add(data / QCOW2_SHARE).saturating_add(QCOW2_FIXED_BYTES),
+            _ => data,
+        }
+    }
+
+    /// The block job.
+    pub fn shape(&self, domain: DomainId) -> Shape {
+        Shape::Job(JobShape {
+            source: Some(domain),
+            target: Some(domain),
+            total_bytes: self.source_and_target().0.allocated_bytes,
+            reserved_bytes: self.reserved_bytes(),
+            ..JobShape::default()
+        })
+    }
+
+    /// Describes the stages for a dry run.
+    pub fn steps(&self) -> Vec<String> {
+        let (source, target) = self.source_and_target();
+        let (method, end) = match (self.commits, self.above) {
+            (false, _) => ("pull", "pause the guest briefly, so that QEMU flushes"),
+            (true, Some(_)) => ("commit", "pause the guest briefly, so that QEMU flushes"),
+            (true, None) => ("active commit", "pause the guest briefly, and make that volume the leaf"),
+        };
+        let (from, to, bytes) = (source.id, target.id, source.allocated_bytes);
+        vec![
+            format!("build a placement of hard links without volume {from}"),
+            format!("{method}: QEMU copies about {bytes} bytes from volume {from} into volume {to}"),
+            end.to_owned(),
+            "move the disk's stable path; the space is freed when the old placement is collected".to_owned(),
+        ]
+    }
+
+    /// Dry-run warnings.
+    pub fn warnings(&self) -> Vec<String> {
+        let warning = if self.commits {
+            "the snapshot is destroyed when the job starts; an abort leaves its volume in the chain without a name"
+        } else if self.lower.format == Format::Raw || self.lower.preallocated {
+            "the disk stays thin qcow2, and does not get the snapshot's format back"
+        } else {
+            return Vec::new();
+        };
+        vec![warning.to_owned()]
+    }
+}

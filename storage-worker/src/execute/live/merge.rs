@@ -1,0 +1,179 @@
+//! Has QEMU merge a snapshot's volume with its child: a pull, a commit, or an active commit up to the switch.
+//!
+//! ```text
+//!  block job ──► see the new chain ──► suspend and resume ──► report
+//! ```
+//! QEMU rewrites a backing name at the end of the job, before it flushes the merged data. Only the flush makes the new
+//! chain durable. The old chain is right at every moment, so without QEMU the old backing name is restored.
+
+use sdm_proto::reason::Reason;
+
+use super::Live;
+use super::new_chain;
+use super::step;
+use super::view::Side;
+use super::view::View;
+use crate::domain::Domain;
+use crate::driver::Storage;
+use crate::execute::chain::invalid;
+use crate::execute::classify_error::OrderError;
+use crate::execute::merge::backing_file;
+use crate::execute::merge::restore_backing;
+use crate::execute::resize::open_to_change;
+use crate::hypervisor::Call;
+use crate::hypervisor::JobKind;
+use crate::hypervisor::StableVolume;
+use crate::order::LiveAction;
+use crate::order::LiveDisk;
+use crate::order::LiveOrder;
+use crate::order::LiveOutcome;
+use crate::order::Refusal;
+use crate::order::VolumeFormat;
+use crate::volume::qcow2;
+use crate::volume::qcow2::Backing;
+use crate::volume::qcow2::BackingFile;
+
+/// The layers that a merge concerns, from the root's side.
+struct Merge {
+    kind: JobKind,
+    beneath: Option<StableVolume>,
+    /// The volume of the snapshot that is deleted.
+    lower: StableVolume,
+    upper: StableVolume,
+    above: Option<StableVolume>,
+}
+
+/// A layer whose backing name QEMU rewrites.
+struct Rebase {
+    layer: StableVolume,
+    old: StableVolume,
+    new: Option<StableVolume>,
+}
+
+impl Merge {
+    fn of(order: &LiveOrder, disk: &LiveDisk) -> Option<Self> {
+        let layers = &disk.old.layers;
+        let at = layers.iter().position(|layer| Some(layer.volume) == order.volume)?;
+        let above = layers.get(at + 2).copied();
+        let kind = match (order.action, above) {
+            (LiveAction::Pull, None) => JobKind::Pull,
+            (LiveAction::Commit, None) => JobKind::ActiveCommit,
+            (LiveAction::Commit, Some(_)) => JobKind::Commit,
+            _ => return None,
+        };
+        let beneath = layers.get(..at)?.last().copied();
+        Some(Self { kind, beneath, lower: *layers.get(at)?, upper: *layers.get(at + 1)?, above })
+    }
+
+    fn rebase(&self) -> Option<Rebase> {
+        match self.kind {
+            JobKind::Pull => Some(Rebase { layer: self.upper, old: self.lower, new: self.beneath }),
+            _ => Some(Rebase { layer: self.above?, old: self.upper, new: Some(self.lower) }),
+        }
+    }
+
+    fn call(&self, device: String, bytes_per_second: u64) -> Call {
+        match self.kind {
+            JobKind::Pull => Call::Pull { device, base: self.beneath, bytes_per_second },
+            _ => {
+                let active = self.kind == JobKind::ActiveCommit;
+                Call::Commit { device, top: self.upper, base: self.lower, active, bytes_per_second }
+            }
+        }
+    }
+
+    /// Whether the view has a job of this kind. libvirt shows the target only for an active commit.
+    fn matches(&self, view: &View, disk: &LiveDisk) -> bool {
+        view.job.is_some_and(|job| job.kind == self.kind)
+            && (self.kind != JobKind::ActiveCommit || view.mirrors_to_new(disk))
+    }
+}
+
+fn backing(layer: StableVolume) -> BackingFile {
+    backing_file(layer.volume, if layer.qcow2 { VolumeFormat::Qcow2 } else { VolumeFormat::Raw })
+}
+
+impl<S: Storage> Live<'_, S> {
+    pub(super) async fn merge(&self) -> Result<LiveOutcome, OrderError> {
+        let disk = self.disk()?;
+        new_chain(disk)?;
+        let merge = Merge::of(self.order, disk).ok_or_else(|| invalid("the volume to merge does not fit the chain"))?;
+        if self.order.run_ended {
+            self.restore_old_chain(disk, &merge).await?;
+            return Ok(LiveOutcome::Unchanged(self.vm_ended()));
+        }
+        let mut view = self.view(disk).await?;
+        let (mut may_be_ours, mut refusal) = (self.order.repeated, None);
+        if view.side == Side::Old && view.job.is_none() && !self.order.cancel {
+            match self.prepare_merge(disk, &merge).await {
+                Err(OrderError::Refused(refusal)) => return Ok(LiveOutcome::Unchanged(refusal)),
+                prepared => prepared?,
+            }
+            let speed = self.starting_speed().await?;
+            refusal = self.try_call(merge.call(view.device.clone(), speed)).await?;
+            may_be_ours = true;
+            step(if merge.kind == JobKind::Pull { "live.pull.started" } else { "live.commit.started" })?;
+            view = self.view_again(disk, &view.device).await?;
+        }
+        let is_ours = |view: &View| may_be_ours && view.side == Side::Old && merge.matches(view, disk);
+        if is_ours(&view) {
+            let (followed, full) = self.follow_while_room(disk, &view.device, is_ours).await?;
+            (view, refusal) = (followed, full.or(refusal));
+        }
+        Ok(match view.side {
+            Side::Unknown => LiveOutcome::Unknown(self.unknown_chain(disk)),
+            // Somebody has pivoted by hand. The switch finds that, and writes the mark.
+            Side::New if merge.kind == JobKind::ActiveCommit => LiveOutcome::Ready,
+            Side::New => {
+                step(if merge.kind == JobKind::Pull { "live.pull.finished" } else { "live.commit.finished" })?;
+                self.flush_guest().await?;
+                LiveOutcome::Applied
+            }
+            Side::Old if is_ours(&view) => {
+                step("live.commit.ready")?;
+                LiveOutcome::Ready
+            }
+            Side::Old if view.job.is_some() => LiveOutcome::Unchanged(self.foreign_job(&view)),
+            Side::Old => LiveOutcome::Unchanged(match refusal {
+                Some(refusal) => refusal,
+                None => self.job_failure(disk).await,
+            }),
+        })
+    }
+
+    /// Refuses a merge that could not be undone, and reserves the blocks by which a preallocated volume will grow.
+    async fn prepare_merge(&self, disk: &LiveDisk, merge: &Merge) -> Result<(), OrderError> {
+        if let Some(Rebase { layer, old, new }) = merge.rebase() {
+            let domain = Domain::open(self.storage, &disk.old.domain).await?;
+            let file = domain.open_volume(disk.old.placement, layer.volume).await?;
+            let checked =
+                qcow2::check_rebase(&file, Backing::Named(&old.volume.to_string()), new.map(backing).as_ref());
+            match checked.map_err(OrderError::from) {
+                Err(OrderError::Refused(refusal)) if refusal.code == Reason::Qcow2Unsupported => {
+                    let hint = "stop the VM, and then delete the snapshot".to_owned();
+                    return Err(OrderError::Refused(Refusal { hint, ..refusal }));
+                }
+                // QEMU has the file open, so it can be dirty or change while it is read.
+                _ => {}
+            }
+        }
+        if disk.preallocated && merge.kind != JobKind::Pull {
+            let sizes = self.measure(&disk.old).await;
+            let size =
+                |layer: StableVolume| sizes.iter().find(|row| row.volume == layer.volume).map(|row| row.virtual_bytes);
+            if let Some((_, bytes)) = size(merge.lower).zip(size(merge.upper)).filter(|(lower, upper)| lower < upper) {
+                self.reserve(&disk.old, merge.lower, bytes).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Undoes QEMU's change of a backing name. The supervisor holds the layer's lease, if the domain has leases.
+    async fn restore_old_chain(&self, disk: &LiveDisk, merge: &Merge) -> Result<(), OrderError> {
+        let Some(Rebase { layer, old, new }) = merge.rebase() else { return Ok(()) };
+        let domain = Domain::open(self.storage, &disk.old.domain).await?;
+        domain.require_placement(disk.old.placement, "").await?;
+        let file = open_to_change(&domain, disk.old.placement, layer.volume).await?;
+        restore_backing(&file, new.map(|layer| layer.volume), &backing(old), self.ports)
+    }
+}
