@@ -3,6 +3,7 @@
 //! A module imports only modules on earlier lines:
 //!
 //! - [`hypervisor`]: stable paths, libvirt's XML, and the client of its daemon.
+//! - [`runs`]: `/run/sdm`, with the links of attached disks and the socket for libvirt's hook.
 //! - [`order`], [`driver`]: orders and outcomes as plain types; file system calls, real and simulated.
 //! - [`lease`], [`volume`], [`copy`]: sanlock's files and daemon; the raw and qcow2 formats; the copy engine.
 //! - [`domain`], [`flatten`], [`merge`]: oVirt file domains; chain rewriting.

@@ -23,10 +23,18 @@ pub(crate) struct WorkerMetrics {
     pub grpc: GrpcMetrics,
     pub io: IoCounters,
     pub running_attempts: Gauge<u64, AtomicU64>,
+    /// Set once the worker has asked libvirt.
+    vms: Mutex<Option<VmMetrics>>,
     /// In the order of `RESULTS`.
     finished_attempts: [Counter; RESULTS.len()],
     /// By the id of each domain that is being probed.
     probes: Mutex<BTreeMap<String, Probes>>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct VmMetrics {
+    pub is_libvirt_up: bool,
+    pub displaced: u64,
 }
 
 #[derive(Debug, Default)]
@@ -59,6 +67,10 @@ impl WorkerMetrics {
         *known = Probes { path, is_good, duration, failures: known.failures + u64::from(!is_good) };
     }
 
+    pub fn record_vms(&self, vms: VmMetrics) {
+        *self.vms.lock().unwrap_or_else(PoisonError::into_inner) = Some(vms);
+    }
+
     pub fn forget_domain(&self, domain: &str) {
         self.probes().remove(domain);
     }
@@ -76,6 +88,15 @@ impl WorkerMetrics {
         scrape.counter("sdm_worker_written_bytes_total", "Bytes written to domains", self.io.written.get());
         let help = "I/O processes that exited although the worker did not end them";
         scrape.counter("sdm_worker_io_process_failures_total", help, self.io.failures.get());
+        if let Some(vms) = *self.vms.lock().unwrap_or_else(PoisonError::into_inner) {
+            scrape.gauge(
+                "sdm_worker_libvirt_up",
+                "Whether libvirt answered the last call",
+                u64::from(vms.is_libvirt_up),
+            );
+            let help = "VMs that the worker suspended because their disks have another user or have changed";
+            scrape.gauge("sdm_worker_vms_displaced", help, vms.displaced);
+        }
 
         let probes = self.probes();
         let keys = ["domain_id", "path"];

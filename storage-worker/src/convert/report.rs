@@ -96,6 +96,7 @@ fn done_of(order: &Order, done: order::Done) -> wire::Done {
         | order::Done::StorageProbed(_)
         | order::Done::Inspected(_)
         | order::Done::Adopted
+        | order::Done::NoWriter
         | order::Done::Projected
         | order::Done::DomainChanged
         | order::Done::Measured(_)

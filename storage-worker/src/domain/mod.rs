@@ -13,7 +13,7 @@
 //! - `ovirt_checks`, `ovirt_survey`, `ovirt_image`, `id_replacement`: adopt a domain and the disks that oVirt created.
 //! - `attempt`, `write_meta`, `delete`: create, describe and delete a placement.
 //! - `lease_files`, `template`, `handback`: sanlock's files; a template's files in its clones; `images/` for oVirt.
-//! - `open`, `inspect`, `check`, `ownership_check`, `measure`, `catalog_comparison`: read and check a domain.
+//! - `open`, `inspect`, `check`, `ownership_check`, `measure`, `writers`, `catalog_comparison`: read and check a domain.
 //! - `switch_mark`: records whether a running guest has switched to a placement.
 //! - `probe`: tests the features of its storage.
 //! - `metadata`, `location`, `volume_metadata`, `identity`, `placement_mark`, `stored_catalog`, `names`: file formats.
@@ -55,6 +55,7 @@ mod switch_mark;
 mod template;
 mod volume_metadata;
 mod write_meta;
+mod writers;
 
 pub use adopt::adopt_domain;
 pub use attach::attach_domain;
@@ -91,6 +92,7 @@ pub use volume_metadata::Legality;
 pub use volume_metadata::VolumeMetadata;
 pub use write_meta::MetaTarget;
 pub use write_meta::project_placement;
+pub use writers::require_no_writer;
 
 /// The default mode of files, as vdsm makes them. The driver applies the domain's own mode instead.
 pub const FILE_MODE: u32 = 0o660;

@@ -39,6 +39,7 @@ use crate::domain::probe_storage;
 use crate::domain::project_placement;
 use crate::domain::read_catalog_piece;
 use crate::domain::rename_domain;
+use crate::domain::require_no_writer;
 use crate::domain::write_catalog_piece;
 use crate::driver::DomainDriver;
 use crate::driver::DomainFile;
@@ -110,6 +111,9 @@ pub async fn run_on<S: Storage>(storage: &S, order: Order, mut ports: Ports) -> 
         Order::AttachDomain(order) => changed(attach_domain(storage, order).await),
         Order::AdoptImages(order) => adopt_images(storage, order).await.map(Done::ImagesAdopted).map_err(Into::into),
         Order::FormatDomain(order) => format_domain(storage, order).await.map(Done::Deleted).map_err(Into::into),
+        Order::RequireNoWriter(order) => {
+            require_no_writer(storage, order).await.map(|()| Done::NoWriter).map_err(Into::into)
+        }
         Order::CheckPlacements(order) => check_expected(storage, order, &ports).await,
         Order::MeasureLeaves(order) => measure_leaves(storage, order).await.map(Done::Measured).map_err(Into::into),
         // Boxed, so that the future of every other order stays small.

@@ -218,6 +218,7 @@ impl Gateway {
                 Some(gateway_message::Message::Welcome(welcome)) => self.on_welcome(&welcome, now_ms),
                 Some(gateway_message::Message::KeepAlive(pong)) => self.on_pong(pong.sequence, now_ms),
                 Some(gateway_message::Message::Assignments(set)) => self.on_set(set),
+                Some(gateway_message::Message::Run(reply)) => self.outbox.on_reply(reply),
                 Some(gateway_message::Message::Members(members)) => {
                     self.members.send_replace(members.addresses.clone());
                     self.endpoints.learn(members.addresses);
@@ -234,7 +235,7 @@ impl Gateway {
                     self.connect_at_ms = now_ms + self.endpoints.failed();
                 }
                 // Ignore messages of a newer member that this worker does not know.
-                Some(gateway_message::Message::Run(_)) | None => {}
+                None => {}
             },
             Event::Link(LinkEvent::Broken(status)) => self.on_broken(&status, now_ms)?,
             Event::Timer | Event::OutboxFilled => {}

@@ -1,13 +1,16 @@
 //! The reports, domain states and lockspace states to send to the cluster. Only the newest of each kind is kept. A final report is
-//! repeated until an assignment set no longer names its token.
+//! repeated until an assignment set no longer names its token, and a request about a run until it has a reply.
 
 use sdm_proto::wire::internal::v1::DomainReport;
 use sdm_proto::wire::internal::v1::DomainReports;
 use sdm_proto::wire::internal::v1::LockspaceReport;
 use sdm_proto::wire::internal::v1::LockspaceReports;
 use sdm_proto::wire::internal::v1::Report;
+use sdm_proto::wire::internal::v1::RunReply;
+use sdm_proto::wire::internal::v1::RunRequest;
 use sdm_proto::wire::internal::v1::WorkerMessage;
 use sdm_proto::wire::internal::v1::report::Outcome;
+use sdm_proto::wire::internal::v1::run_request::Request;
 use sdm_proto::wire::internal::v1::worker_message::Message;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,6 +18,7 @@ use std::sync::Mutex;
 use std::sync::MutexGuard;
 use std::sync::PoisonError;
 use tokio::sync::Notify;
+use tokio::sync::oneshot;
 
 /// The repeat interval for reports, which can be lost when a member or the leader fails.
 const REPEAT_MS: u64 = 2_000;
@@ -50,6 +54,13 @@ impl Pending {
     }
 }
 
+#[derive(Debug)]
+struct Question {
+    request: RunRequest,
+    due_ms: u64,
+    reply: oneshot::Sender<RunReply>,
+}
+
 #[derive(Debug, Default)]
 struct Content {
     sequence: u64,
@@ -59,6 +70,8 @@ struct Content {
     /// The assigned lockspaces by domain, each with its state once that is known.
     lockspaces: BTreeMap<String, Option<LockspaceReport>>,
     lockspaces_are_due: bool,
+    /// There is one at a time, because the state remembers only a session's last request.
+    question: Option<Question>,
 }
 
 impl Content {
@@ -145,12 +158,31 @@ impl Outbox {
         has_changed
     }
 
+    /// Sends a request to any member, in any session, until it has a reply or the receiver is dropped. It replaces an
+    /// earlier request.
+    pub(crate) fn ask(&self, request: Request) -> oneshot::Receiver<RunReply> {
+        let (reply, replied) = oneshot::channel();
+        let mut content = self.content();
+        content.sequence += 1;
+        let request = RunRequest { sequence: content.sequence, request: Some(request) };
+        content.question = Some(Question { request, due_ms: 0, reply });
+        self.filled.notify_one();
+        replied
+    }
+
+    pub(super) fn on_reply(&self, reply: RunReply) {
+        if let Some(question) = self.content().question.take_if(|asked| asked.request.sequence == reply.sequence) {
+            let _ = question.reply.send(reply);
+        }
+    }
+
     /// Marks everything as unsent, after a switch to another member.
     pub(super) fn rewind(&self) {
         let mut content = self.content();
         content.reports.values_mut().for_each(|pending| pending.sent_ms = None);
         content.domains_to_send = content.domains.keys().map(|id| (id.clone(), ())).collect();
         content.lockspaces_are_due |= !content.lockspaces.is_empty();
+        content.question.iter_mut().for_each(|question| question.due_ms = 0);
     }
 
     /// Returns up to `limit` messages that are due.
@@ -168,6 +200,13 @@ impl Outbox {
             let reports = LockspaceReports { sequence: content.sequence, items };
             messages.push(WorkerMessage { message: Some(Message::Lockspaces(reports)) });
         }
+        content.question.take_if(|question| question.reply.is_closed());
+        if let Some(question) =
+            content.question.as_mut().filter(|asked| asked.due_ms <= now_ms && messages.len() < limit)
+        {
+            question.due_ms = now_ms + REPEAT_MS;
+            messages.push(WorkerMessage { message: Some(Message::Run(question.request.clone())) });
+        }
         for ((_, slot), pending) in &mut content.reports {
             if messages.len() >= limit {
                 break;
@@ -182,7 +221,9 @@ impl Outbox {
 
     /// When the next repetition is due.
     pub(super) fn next_due_ms(&self) -> Option<u64> {
-        self.content().reports.iter().map(|((_, slot), pending)| pending.due_ms(*slot)).min()
+        let content = self.content();
+        let reports = content.reports.iter().map(|((_, slot), pending)| pending.due_ms(*slot));
+        reports.chain(content.question.as_ref().map(|question| question.due_ms)).min()
     }
 
     /// Completes when something was queued since the last call completed.
@@ -219,6 +260,23 @@ mod tests {
         assert_eq!(sequences(&outbox, 100 + REPEAT_MS), [2]);
         outbox.forget("1-2-3");
         assert!(sequences(&outbox, 1_000_000).is_empty());
+    }
+
+    #[test]
+    fn run_request_is_resent_until_it_is_answered_or_abandoned() {
+        let outbox = Outbox::default();
+        let abandoned = outbox.ask(Request::End(Default::default()));
+        assert_eq!([0, 1, REPEAT_MS].map(|now_ms| outbox.due(now_ms, 100).len()), [1, 0, 1]);
+        drop(abandoned);
+        assert!(outbox.due(2 * REPEAT_MS, 100).is_empty());
+        let mut asked = outbox.ask(Request::End(Default::default()));
+        let sent = outbox.due(0, 100);
+        outbox.rewind();
+        assert_eq!(outbox.due(0, 100), sent);
+        outbox.on_reply(RunReply { sequence: 1, ..RunReply::default() });
+        assert!(asked.try_recv().is_err());
+        outbox.on_reply(RunReply { sequence: 2, ..RunReply::default() });
+        assert!(asked.try_recv().is_ok() && outbox.next_due_ms().is_none());
     }
 
     #[test]

@@ -71,6 +71,7 @@ pub enum Order {
     AttachDomain(AttachDomain),
     AdoptImages(AdoptImages),
     FormatDomain(FormatDomain),
+    RequireNoWriter(RequireNoWriter),
     CheckPlacements(CheckPlacements),
     MeasureLeaves(MeasureLeaves),
     /// Changes a running VM through libvirt.
@@ -103,6 +104,7 @@ impl Order {
             Self::AttachDomain(order) => &order.domain,
             Self::AdoptImages(order) => &order.domain,
             Self::FormatDomain(order) => &order.domain,
+            Self::RequireNoWriter(order) => &order.domain,
             Self::CheckPlacements(order) => &order.domain,
             Self::MeasureLeaves(order) => &order.domain,
             Self::Live(order) => order.domain(),

@@ -58,6 +58,8 @@ pub enum Done {
     CatalogRead(String, Vec<Finding>),
     /// The disks of this page have their marks, durably.
     ImagesAdopted(ImagePage),
+    /// No process writes the placements.
+    NoWriter,
     /// The placements were compared with the catalog.
     Checked(CheckReport),
     /// The sizes of the leaves that could be read.

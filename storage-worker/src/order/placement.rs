@@ -319,6 +319,13 @@ pub struct ExpectedPlacement {
     pub volumes: Vec<VolumeSpec>,
 }
 
+/// Fails if a process has a volume of these placements open for writing. Read-only.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RequireNoWriter {
+    pub domain: DomainRoot,
+    pub placements: Vec<Uuid>,
+}
+
 /// Reads the sizes of volumes that guests may be writing. Read-only.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeasureLeaves {

@@ -16,6 +16,7 @@ use super::RunDir;
 use super::VmLock;
 use super::hook::QUEUED_CALLS_MAX;
 use super::socket;
+use crate::hypervisor::paths;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -42,13 +43,11 @@ pub struct DiskRunDir {
 
 impl Default for DiskRunDir {
     fn default() -> Self {
-        Self { root: Self::PATH.into() }
+        Self { root: paths::ROOT.into() }
     }
 }
 
 impl DiskRunDir {
-    pub const PATH: &str = "/run/sdm";
-
     fn link_path(&self, name: LinkName) -> PathBuf {
         self.root.join(format!("{}/{}", name.domain, name.disk))
     }

@@ -46,8 +46,8 @@ pub struct HookCall {
 }
 
 pub struct HookRequest {
-    pub(super) call: HookCall,
-    pub(super) reply: oneshot::Sender<Result<(), Refusal>>,
+    pub(crate) call: HookCall,
+    pub(crate) reply: oneshot::Sender<Result<(), Refusal>>,
 }
 
 /// Calls a worker's side of the hook within one process.

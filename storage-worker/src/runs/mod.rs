@@ -1,4 +1,4 @@
-//! The VMs of this host: their stable paths, libvirt's hook, and the beginning and end of their runs.
+//! The host's directory for running VMs, and the way from libvirt's hook to the worker. The supervisor answers the hook.
 //!
 //! - `run_dir`: the interface to `/run/sdm`; `disk` and `simulated` implement it.
 //! - `hook`: the calls of libvirt's hook; `socket` carries them from `sdm hook` to the worker.

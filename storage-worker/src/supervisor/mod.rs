@@ -14,6 +14,7 @@
 //! - `domain_process`, `reachability`: each domain's process and probes.
 //! - `lockspaces`, `lockspace`: the host's membership in sanlock lockspaces.
 //! - `guest_recovery`: resumes and thaws guests after an interrupted order.
+//! - `runs`: the stable paths of attached disks, and the runs of this host's VMs.
 //! - `write_queue`, `unreaped`, `handover`: delay attempts that must not start yet.
 
 mod attempt;
@@ -24,6 +25,7 @@ mod lockspace;
 mod lockspaces;
 mod reachability;
 mod reconciler;
+mod runs;
 mod stall;
 mod streams;
 mod unreaped;

@@ -19,6 +19,7 @@ use super::attempt::AttemptMessage;
 use super::domain_process::DomainProcess;
 use super::domain_process::DomainProcesses;
 use super::guest_recovery::recover_guests;
+use super::runs::HostVms;
 use crate::convert::allowed_paths::AllowedPaths;
 use crate::convert::assignment::AssignmentReader;
 use crate::convert::report;
@@ -27,7 +28,9 @@ use crate::gateway::DesiredState;
 use crate::gateway::Outbox;
 use crate::gateway::SessionFacts;
 use crate::order::DomainRoot;
+use crate::order::Order;
 use crate::order::Pace;
+use crate::runs::Claim;
 use sdm_proto::limits;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -67,6 +70,8 @@ struct Entry {
     /// Whether its task still runs. A ticket stays valid after the answer.
     alive: bool,
     may_restart: bool,
+    /// Whether it works on a running VM.
+    is_live: bool,
     /// The domain whose process the attempt may use.
     domain: Option<Uuid>,
     stop: CancellationToken,
@@ -85,6 +90,8 @@ pub(crate) struct Supervisor {
     message_sender: mpsc::Sender<AttemptMessage>,
     /// The latest attempts that reported a resume point. Running one again would replace the files that it describes.
     checkpointed: VecDeque<String>,
+    /// Set if the worker runs VMs.
+    vms: Option<HostVms>,
     incarnations: u64,
     wanted: DesiredState,
     tenure: u64,
@@ -102,7 +109,10 @@ impl Supervisor {
         reach: Vec<PathBuf>,
         outbox: Outbox,
         desired: watch::Receiver<DesiredState>,
+        claim: Option<Claim>,
     ) -> Self {
+        let reach = AllowedPaths::new(reach);
+        let vms = claim.and_then(|claim| HostVms::start(claim, &context, &outbox, &reach));
         let (message_sender, messages) = mpsc::channel(MESSAGES_MAX);
         let domains_from = DomainProcesses {
             processes: Arc::clone(&context.processes),
@@ -114,7 +124,7 @@ impl Supervisor {
         Self {
             context,
             domains_from,
-            reach: AllowedPaths::new(reach),
+            reach,
             outbox,
             desired,
             entries: BTreeMap::new(),
@@ -122,6 +132,7 @@ impl Supervisor {
             messages,
             message_sender,
             checkpointed: VecDeque::new(),
+            vms,
             incarnations: 0,
             wanted: DesiredState::default(),
             tenure: 0,
@@ -187,6 +198,7 @@ impl Supervisor {
             self.domains.values().for_each(|(_, process)| process.kill());
         }
         self.drop_absent(&items, wanted.tenure);
+        self.apply_links(&wanted);
         if let (Some(facts), Some(set)) = (&wanted.session, &wanted.assignments) {
             self.reconcile_domains(facts, &set.domains);
             for assignment in items.into_values() {
@@ -200,6 +212,16 @@ impl Supervisor {
             }
         }
         self.drop_unused_domains();
+    }
+
+    /// Runs before any attempt of the same assignments starts.
+    fn apply_links(&mut self, wanted: &DesiredState) {
+        let Some(mut vms) = self.vms.take() else { return };
+        match (&wanted.session, &wanted.assignments) {
+            (Some(facts), Some(set)) => vms.paths.apply(facts, set, |root| self.domain(root)),
+            _ => vms.paths.go_offline(self.context.clock.now_ms()),
+        }
+        self.vms = Some(vms);
     }
 
     /// Stops attempts that are no longer assigned, and settles those that have ended.
@@ -277,6 +299,11 @@ impl Supervisor {
             // It touches no storage, so no process is needed.
             return self.answer_immediately(&assignment.token, Answer::Done(wire::Done::default()));
         }
+        if let Some(wire::assignment::Order::Live(order)) = &assignment.order
+            && let Some(failure) = self.vms.as_ref().and_then(|vms| vms.paths.failure_for(order))
+        {
+            return self.answer_immediately(&assignment.token, report::refused(failure));
+        }
         let now_s = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs());
         let read = AssignmentReader { facts, now_s }.task(assignment);
         let task = match read {
@@ -316,6 +343,7 @@ impl Supervisor {
             phase: Phase::Running,
             alive: true,
             may_restart: task.may_restart(),
+            is_live: matches!(task.order, Order::Live(_)),
             domain: Some(task.order.domain().domain),
             stop: CancellationToken::new(),
             pace: watch::Sender::new(pace),
@@ -340,6 +368,7 @@ impl Supervisor {
             phase: Phase::Answered,
             alive: false,
             may_restart: false,
+            is_live: false,
             domain: None,
             stop: CancellationToken::new(),
             pace: watch::Sender::default(),
@@ -382,6 +411,10 @@ impl Supervisor {
     fn on_over(&mut self, token: &str) {
         let Some(entry) = self.entries.get_mut(token) else { return };
         entry.alive = false;
+        // The order may have ended because its VM has.
+        if let Some(vms) = self.vms.as_ref().filter(|_| entry.is_live) {
+            vms.paths.compare_now();
+        }
         if let Some(set) = &self.wanted.assignments {
             let named = set.items.iter().any(|item| item.token == token);
             if !named {

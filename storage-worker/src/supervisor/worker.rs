@@ -19,6 +19,7 @@ use crate::gateway::Outbox;
 use crate::http;
 use crate::metrics::WorkerMetrics;
 use crate::process::IoProcesses;
+use crate::runs::Claim;
 use crate::transfer::Inspector;
 use crate::transfer::ProgressBoard;
 use crate::transfer::PullClient;
@@ -179,6 +180,7 @@ async fn serve(
         .listen(config.listen.clone())
         .await
         .map_err(|source| WorkerError::Listen { address: config.listen.clone(), source })?;
+    let claim = config.processes.hypervisor().map(|_| config.processes.run_dir().claim()).transpose()?;
     let http = match &config.http_listen {
         Some(address) => Some(HttpListener::start(&config.transport, address, http::startup_router()).await?),
         None => None,
@@ -195,7 +197,7 @@ async fn serve(
     let (gone, predecessor) = watch::channel(remains);
     let watching = watch_stuck_processes(Arc::clone(&data_dir), config.pool, Arc::clone(&config.clock), gone);
     let _watching = AbortOnDropHandle::new(tokio::spawn(watching));
-    Parts::new(config, data_dir, address, WriteQueue::new(predecessor), http.as_ref())
+    Parts::new(config, data_dir, address, WriteQueue::new(predecessor), http.as_ref(), claim)
         .run(incoming, shutdown, heartbeat)
         .await
 }
@@ -273,6 +275,7 @@ impl Parts {
         address: String,
         write_queue: WriteQueue,
         http: Option<&HttpListener>,
+        claim: Option<Claim>,
     ) -> Self {
         let identity = OwnIdentity::default();
         // A worker that is being readmitted does not know the cluster's epoch yet.
@@ -339,7 +342,7 @@ impl Parts {
         Self {
             gateway,
             lockspaces,
-            supervisor: Supervisor::new(context, config.reach, outbox, desired),
+            supervisor: Supervisor::new(context, config.reach, outbox, desired, claim),
             server: TransferServer {
                 secret: config.secret,
                 identity,

@@ -94,6 +94,7 @@ impl OrderLabel {
             Order::ProbeDomain(_)
             | Order::SendPlacement(_)
             | Order::InspectDomain(_)
+            | Order::RequireNoWriter(_)
             | Order::CheckPlacements(_)
             | Order::MeasureLeaves(_)
             | Order::HashVolume(_) => Self { kind: READ, ..base },

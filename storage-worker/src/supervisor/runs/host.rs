@@ -1,0 +1,79 @@
+//! What the hook's calls and the comparison share.
+
+use super::links::View;
+use crate::gateway::Outbox;
+use crate::hypervisor::Hypervisor;
+use crate::metrics::WorkerMetrics;
+use crate::runs::NoteKind;
+use crate::runs::RunDir;
+use sdm_proto::runtime::Clock;
+use serde::Deserialize;
+use serde::Serialize;
+use std::io;
+use std::sync::Arc;
+use tokio::sync::Mutex;
+use tokio::sync::Notify;
+use tokio::sync::watch;
+use uuid::Uuid;
+
+pub(super) struct VmHost {
+    pub hypervisor: Arc<dyn Hypervisor>,
+    pub run_dir: Arc<dyn RunDir>,
+    pub clock: Arc<dyn Clock>,
+    pub outbox: Outbox,
+    pub metrics: Arc<WorkerMetrics>,
+    pub view: watch::Receiver<View>,
+    pub compare: Arc<Notify>,
+    /// Held while a request waits for its reply.
+    pub asking: Mutex<()>,
+    /// Held while a note is read and written back.
+    pub noting: std::sync::Mutex<()>,
+}
+
+/// What must survive a restart of the worker between two calls of the hook.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Note {
+    /// The kind of the next start, and when libvirt announced it.
+    pub announced: Option<(Arrival, u64)>,
+    /// libvirt has saved the VM's memory, and the run has not ended yet.
+    pub saved: bool,
+    /// The cluster has refused a run for the VM, because its disks have another user or have changed.
+    pub displaced: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Arrival {
+    Migration,
+    Restore,
+}
+
+impl VmHost {
+    pub fn note(&self, vm: Uuid) -> Note {
+        let content = self.run_dir.note(NoteKind::Hook, vm).ok().flatten();
+        content.and_then(|content| serde_json::from_slice(&content).ok()).unwrap_or_default()
+    }
+
+    /// Returns the note as it was. An empty note has no file.
+    pub fn change_note(&self, vm: Uuid, change: impl FnOnce(&mut Note)) -> io::Result<Note> {
+        let _noting = self.noting.lock();
+        let old = self.note(vm);
+        let mut new = old;
+        change(&mut new);
+        if new == Note::default() {
+            self.run_dir.remove_note(NoteKind::Hook, vm)?;
+        } else if new != old {
+            self.run_dir.write_note(NoteKind::Hook, vm, &serde_json::to_vec(&new)?)?;
+        }
+        Ok(old)
+    }
+
+    /// Returns `None` if the time runs out first.
+    pub async fn until<T>(&self, deadline_ms: u64, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            result = work => Some(result),
+            () = self.clock.sleep_until(deadline_ms) => None,
+        }
+    }
+}

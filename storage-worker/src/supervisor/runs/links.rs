@@ -1,0 +1,142 @@
+//! Makes the host's links match the assignments. The gateway passes on only sets that are newer than the session and
+//! than all earlier sets, so a link never moves back. Without a set, nothing changes.
+
+use crate::convert::AllowedPaths;
+use crate::gateway::SessionFacts;
+use crate::order::DomainRoot;
+use crate::runs::LinkName;
+use crate::runs::LinkTarget;
+use crate::runs::Links;
+use crate::supervisor::domain_process::DomainProcess;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::wire::internal::v1 as wire;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tokio::sync::Notify;
+use tokio::sync::watch;
+use uuid::Uuid;
+
+/// The last assignments whose links were applied. It outlives the session, as the runs do.
+#[derive(Clone, Default)]
+pub(super) struct View {
+    pub set: Arc<wire::Assignments>,
+    /// Since when the worker has had no valid assignments.
+    pub offline_since_ms: Option<u64>,
+    /// The domains that the links lead to.
+    pub domains: BTreeMap<Uuid, (DomainRoot, DomainProcess)>,
+    /// By disk id.
+    pub link_failures: BTreeMap<String, Refusal>,
+}
+
+impl View {
+    pub fn run_of(&self, vm: Uuid) -> Option<&wire::HostRun> {
+        let vm = vm.to_string();
+        self.set.runs.iter().find(|run| run.vm_id == vm)
+    }
+}
+
+pub(in crate::supervisor) struct StablePaths {
+    links: Box<dyn Links>,
+    reach: AllowedPaths,
+    /// The session under which the view's links were applied.
+    facts: Option<SessionFacts>,
+    pub(super) view: watch::Sender<View>,
+    pub(super) compare: Arc<Notify>,
+}
+
+impl StablePaths {
+    pub fn new(links: Box<dyn Links>, reach: AllowedPaths, now_ms: u64) -> Self {
+        let view = watch::Sender::new(View { offline_since_ms: Some(now_ms), ..View::default() });
+        Self { links, reach, facts: None, view, compare: Arc::default() }
+    }
+
+    /// Applies a set. `process_of` returns a domain's I/O process.
+    pub fn apply(
+        &mut self,
+        facts: &SessionFacts,
+        set: &Arc<wire::Assignments>,
+        mut process_of: impl FnMut(DomainRoot) -> DomainProcess,
+    ) {
+        let mut view = self.view.borrow().clone();
+        // A change of runs counts too, so that a start restores a link that somebody has removed.
+        let is_same = self.facts.as_ref() == Some(facts) && view.set.links == set.links && view.set.runs == set.runs;
+        if !is_same || !view.link_failures.is_empty() {
+            self.facts = Some(facts.clone());
+            let failures = self.update(&set.links);
+            for (disk, failure) in failures.iter().filter(|(disk, _)| !view.link_failures.contains_key(*disk)) {
+                tracing::error!(disk, %failure, "a stable path is missing or outdated");
+            }
+            view.link_failures = failures;
+            view.domains.clear();
+            for (name, LinkTarget { path, .. }) in set.links.iter().filter_map(|link| self.parse(link).ok()) {
+                view.domains.entry(name.domain).or_insert_with(|| {
+                    let (pool, cluster) = (facts.pool.uuid(), facts.cluster.uuid());
+                    let root = DomainRoot { path, domain: name.domain, pool, cluster, epoch: facts.epoch };
+                    (root.clone(), process_of(root))
+                });
+            }
+        }
+        view.set = Arc::clone(set);
+        if view.offline_since_ms.take().is_some() {
+            self.compare.notify_one();
+        }
+        self.view.send_replace(view);
+    }
+
+    pub fn go_offline(&self, now_ms: u64) {
+        self.view.send_modify(|view| _ = view.offline_since_ms.get_or_insert(now_ms));
+    }
+
+    /// Why the order must not run. Its result would tell the cluster that the links have moved.
+    pub fn failure_for(&self, order: &wire::LiveOrder) -> Option<Refusal> {
+        let view = self.view.borrow();
+        order.disks.iter().find_map(|disk| view.link_failures.get(&disk.disk_id).cloned())
+    }
+
+    /// Compares the runs with libvirt's VMs now, instead of at the next interval.
+    pub fn compare_now(&self) {
+        self.compare.notify_one();
+    }
+
+    fn parse(&self, link: &wire::DiskLink) -> Result<(LinkName, LinkTarget), String> {
+        let id = |text: &str| Uuid::try_parse(text).map_err(|_| format!("{text:?} is not a UUID"));
+        let target = LinkTarget { path: link.path.as_str().into(), placement: id(&link.placement_id)? };
+        if !self.reach.covers(&target.path) {
+            return Err(format!("{} is not under any of this worker's --reach prefixes", link.path));
+        }
+        Ok((LinkName { domain: id(&link.domain_id)?, disk: id(&link.disk_id)? }, target))
+    }
+
+    /// Returns the failures by disk id.
+    fn update(&self, assigned: &[wire::DiskLink]) -> BTreeMap<String, Refusal> {
+        let mut present = self.links.list().unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot list the stable paths");
+            BTreeMap::new()
+        });
+        let mut failures = BTreeMap::new();
+        for link in assigned {
+            let applied = self.parse(link).and_then(|(name, target)| {
+                if present.remove(&name).flatten().as_ref() == Some(&target) {
+                    return Ok(());
+                }
+                tracing::info!(disk = %name.disk, domain = %name.domain, placement = %target.placement, "linking a disk");
+                self.links.set(name, &target).map_err(|error| error.to_string())
+            });
+            if let Err(cause) = applied {
+                let message = format!("cannot link /run/sdm/{}/{}: {cause}", link.domain_id, link.disk_id);
+                let hint = "check the worker's --reach option, and that its user can write /run/sdm and /run has space";
+                let failure = Refusal::new(Class::Unavailable, Reason::FolderUnusable, message).hint(hint);
+                failures.insert(link.disk_id.clone(), failure);
+            }
+        }
+        for name in present.into_keys() {
+            match self.links.remove(name) {
+                Ok(()) => tracing::info!(disk = %name.disk, domain = %name.domain, "removed the link of a disk"),
+                Err(error) => tracing::warn!(disk = %name.disk, %error, "cannot remove the link of a disk"),
+            }
+        }
+        failures
+    }
+}

@@ -1,0 +1,57 @@
+//! Keeps the cluster's runs in step with this host's VMs. The worker has no journal of runs: the assignments say which
+//! runs the cluster knows, and libvirt says which VMs exist.
+//!
+//! ```text
+//!  assignments ──► links ──► View ──► hook_calls ◄── sdm hook
+//!                              └────► comparison ◄──► libvirt        both ──► requests ──► gateway
+//! ```
+//!
+//! - `links`: applies the assigned stable paths, in the supervisor's task.
+//! - `host`: what the other parts share, including the hook's note.
+//! - `requests`: begins and ends this host's part in a run.
+//! - `hook_calls`: answers libvirt's hook.
+//! - `comparison`: ends runs whose VM is gone, and adopts or suspends VMs without a run.
+
+mod comparison;
+mod hook_calls;
+mod host;
+mod links;
+mod requests;
+
+use super::attempt::AttemptContext;
+use crate::convert::AllowedPaths;
+use crate::gateway::Outbox;
+use crate::runs::Claim;
+use host::VmHost;
+use links::StablePaths;
+use std::sync::Arc;
+use tokio_util::task::AbortOnDropHandle;
+
+/// Dropping it changes no link, run or VM.
+pub(super) struct HostVms {
+    pub paths: StablePaths,
+    _task: AbortOnDropHandle<()>,
+}
+
+impl HostVms {
+    /// Returns `None` if the worker has no hypervisor.
+    pub fn start(claim: Claim, context: &AttemptContext, outbox: &Outbox, reach: &AllowedPaths) -> Option<Self> {
+        let Claim { links, hook_requests } = claim;
+        let paths = StablePaths::new(links, reach.clone(), context.clock.now_ms());
+        let host = Arc::new(VmHost {
+            hypervisor: context.processes.hypervisor()?,
+            run_dir: context.processes.run_dir(),
+            clock: Arc::clone(&context.clock),
+            outbox: outbox.clone(),
+            metrics: Arc::clone(&context.metrics),
+            view: paths.view.subscribe(),
+            compare: Arc::clone(&paths.compare),
+            asking: Default::default(),
+            noting: Default::default(),
+        });
+        // libvirt does not answer while a hook runs, so the hook must never wait for the comparison.
+        let both =
+            futures_util::future::join(hook_calls::serve(Arc::clone(&host), hook_requests), comparison::run(host));
+        Some(Self { paths, _task: AbortOnDropHandle::new(tokio::spawn(async { _ = both.await })) })
+    }
+}

@@ -1,0 +1,133 @@
+//! Begins and ends this host's part in a run.
+
+use super::VmHost;
+use super::links::View;
+use crate::convert::refusal_by_storage;
+use crate::hypervisor::Vm;
+use crate::hypervisor::VmDisk;
+use crate::order::Order;
+use crate::order::Outcome;
+use crate::order::RequireNoWriter;
+use crate::process::OrderEnd;
+use sdm_proto::limits;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::wire::internal::v1 as wire;
+use sdm_proto::wire::internal::v1::begin_run::Kind;
+use sdm_proto::wire::internal::v1::run_request::Request;
+use uuid::Uuid;
+
+/// Enough for an election, and for a worker that has just started to get its session.
+const QUORUM_WAIT_MS: u64 = limits::LEADER_WAIT.as_millis() as u64 + 2_000;
+
+/// As long as a domain's probe may take.
+const LOCK_TEST_WAIT_MS: u64 = 6_000;
+
+impl VmHost {
+    /// Waits for valid assignments. It fails at once if the worker has had none for a while.
+    pub(super) async fn current_view(&self) -> Result<View, Refusal> {
+        let since_ms = self.view.borrow().offline_since_ms.unwrap_or_else(|| self.clock.now_ms());
+        self.view_when(since_ms + QUORUM_WAIT_MS, |view| view.offline_since_ms.is_none()).await
+    }
+
+    async fn view_when(&self, deadline_ms: u64, is_wanted: impl Fn(&View) -> bool) -> Result<View, Refusal> {
+        let mut views = self.view.clone();
+        let wanted = async { views.wait_for(is_wanted).await.ok().map(|view| view.clone()) };
+        self.until(deadline_ms, wanted).await.flatten().ok_or_else(no_quorum)
+    }
+
+    /// A request that gets no reply may still be applied. The comparison then ends a run that it began.
+    async fn ask(&self, request: Request) -> Result<wire::RunReply, Refusal> {
+        let asked = async {
+            let _asking = self.asking.lock().await;
+            self.outbox.ask(request).await.ok()
+        };
+        let reply = self.until(self.clock.now_ms() + QUORUM_WAIT_MS, asked).await.flatten().ok_or_else(no_quorum)?;
+        match &reply.refused {
+            Some(refusal) => Err(refusal.into()),
+            None => Ok(reply),
+        }
+    }
+
+    /// Returns when the assignments have the run, and their links are applied.
+    pub(super) async fn begin(&self, vm: &Vm, kind: Kind) -> Result<View, Refusal> {
+        let disks = vm.disks.iter().filter_map(|disk| run_disk(vm, disk)).collect();
+        let begin = wire::BeginRun { vm_id: vm.id.to_string(), vm_name: vm.name.clone(), kind: kind.into(), disks };
+        let token = self.ask(Request::Begin(begin)).await?.token;
+        tracing::info!(vm = vm.name, id = %vm.id, kind = kind.as_str_name(), token, "began a run");
+        let has_run = |view: &View| view.run_of(vm.id).is_some_and(|run| run.token == token);
+        self.view_when(self.clock.now_ms() + QUORUM_WAIT_MS, has_run).await
+    }
+
+    /// Call it only when libvirt has said that the run's QEMU is gone.
+    pub(super) async fn end(&self, view: &View, vm: Uuid) -> Result<(), Refusal> {
+        let Some(run) = view.run_of(vm) else { return Ok(()) };
+        let locks_free = match self.require_no_writer(view, run).await {
+            Ok(()) => true,
+            // The QEMU on the other host has the locks.
+            Err(_) if run.migrating => false,
+            Err(refusal) => return Err(refusal),
+        };
+        let end = wire::EndRun { token: run.token.clone(), locks_free, saved: self.note(vm).saved };
+        self.ask(Request::End(end)).await?;
+        tracing::info!(vm = run.vm_name, id = %vm, token = run.token, "ended this host's part in a run");
+        Ok(())
+    }
+
+    /// Tests every linked placement, because QEMU may have switched to a leaf that the catalog does not name yet.
+    async fn require_no_writer(&self, view: &View, run: &wire::HostRun) -> Result<(), Refusal> {
+        let is_written =
+            |link: &&wire::DiskLink| run.disks.iter().any(|disk| !disk.read_only && disk.disk_id == link.disk_id);
+        for (id, (domain, process)) in &view.domains {
+            let id = id.to_string();
+            let links = view.set.links.iter().filter(|link| link.domain_id == id).filter(is_written);
+            let placements: Vec<Uuid> = links.filter_map(|link| link.placement_id.parse().ok()).collect();
+            if placements.is_empty() {
+                continue;
+            }
+            let test = async {
+                let _slot = process.slot().await;
+                let order = Order::RequireNoWriter(RequireNoWriter { domain: domain.clone(), placements });
+                match process.run(order).await {
+                    Ok(mut running) => Ok(running.ended().await),
+                    Err(error) => Err(error.to_string()),
+                }
+            };
+            let cause = match self.until(self.clock.now_ms() + LOCK_TEST_WAIT_MS, test).await {
+                Some(Ok(OrderEnd::Outcome(Outcome::Done(_)))) => continue,
+                Some(Ok(OrderEnd::Outcome(Outcome::Refused(refusal)))) => return Err(refusal_by_storage(refusal)),
+                Some(Ok(OrderEnd::Outcome(Outcome::Failed(failure)))) => failure.message,
+                Some(Ok(OrderEnd::Outcome(Outcome::Stopped) | OrderEnd::ProcessGone(_))) => {
+                    "the I/O process exited".into()
+                }
+                Some(Err(cause)) => cause,
+                None => "the domain's I/O hangs".into(),
+            };
+            let message = format!("cannot test whether QEMU has released the disks of VM {}: {cause}", run.vm_name);
+            return Err(Refusal::new(Class::Unavailable, Reason::IoFailed, message)
+                .hint(format!("check the storage at {} on this host", domain.path.display())));
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn run_disk(vm: &Vm, disk: &VmDisk) -> Option<wire::RunDisk> {
+    let leaf = disk.chain.last()?;
+    let layers = disk.chain.iter();
+    Some(wire::RunDisk {
+        domain_id: leaf.domain.to_string(),
+        disk_id: leaf.disk.to_string(),
+        chain: layers
+            .map(|layer| wire::ChainLayer { volume_id: layer.volume.to_string(), qcow2: layer.qcow2 })
+            .collect(),
+        read_only: disk.read_only,
+        leased: vm.leases.iter().any(|lease| (lease.domain, lease.volume) == (leaf.domain, leaf.volume)),
+    })
+}
+
+fn no_quorum() -> Refusal {
+    let message = "no member with a quorum answers this host's worker, so no VM with sdm disks can start here";
+    Refusal::new(Class::Unavailable, Reason::NoQuorum, message)
+        .hint("`sdm status` shows the members, which must all support feature level 8; running VMs are not affected")
+}
