@@ -136,6 +136,7 @@ async fn dispatch(command: Command, global: &GlobalOptions, shutdown: Shutdown) 
         Command::Demo(command) => command.run(global, shutdown).await,
         Command::Completions(command) => command.run(),
         Command::Generate(command) => command.run(),
+        Command::Hook(command) => Ok(command.run()),
         Command::Lock(LockCommand::Acquire(command)) => command.run(global, shutdown).await,
         Command::Cert(command) if command.needs_no_identity() => {
             operate(Command::Cert(command), &GlobalOptions { tls_dir: None, ..global.clone() }, shutdown).await

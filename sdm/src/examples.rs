@@ -108,6 +108,7 @@ const EXAMPLES: &[&str] = &[
     "bench txns|--clients 8 --seconds 5",
     "bench disks|--domain nfs1 --clients 16 --seconds 5",
     "bench fill|--data-dir /tmp/large --volumes 100000",
+    "hook|web-01 prepare begin -",
     "request-id|",
     "generate man|/usr/local/share/man/man1",
     "generate descriptors|sdm.binpb",

@@ -47,6 +47,9 @@ fn main() -> std::process::ExitCode {
         let served = archive::process_main(std::env::args_os().nth(2).unwrap_or_default().as_ref());
         return std::process::ExitCode::from(u8::from(served.is_err()));
     }
+    if let Some(hook) = commands::HookCommand::of_process() {
+        return std::process::ExitCode::from(hook.run().number());
+    }
     _ = sdm_proto::metrics::COMMIT.set(commands::version::COMMIT);
     std::process::ExitCode::from(cli::run().number())
 }

@@ -4,7 +4,7 @@
 //! - `setup`, `config`: create and check this host's configuration.
 //! - `domain`, `disk`, `snapshot`, `template`, `volume`, `gc`: storage objects.
 //! - `status`, `member`, `cert`, `settings`, `lock`, `txn`, `job`, `events`, `explain`: cluster state.
-//! - `backup`, `offline`, `bench`, `generate`, `request_id`, `version`, `exit_codes`: tools.
+//! - `backup`, `offline`, `bench`, `hook`, `generate`, `request_id`, `version`, `exit_codes`: tools.
 //! - `common`: code that several commands share.
 
 mod backup;
@@ -21,6 +21,7 @@ mod exit_codes;
 mod explain;
 mod gc;
 mod generate;
+mod hook;
 mod job;
 mod lock;
 mod member;
@@ -42,6 +43,7 @@ pub use disk::ExportDisk;
 pub use disk::ImportDisk;
 pub use disk::disk_of;
 pub use gc::garbage_of;
+pub use hook::HookCommand;
 pub use lock::LockCommand;
 pub use lock::child::become_command;
 pub use status::status_of;
@@ -142,6 +144,12 @@ pub enum Command {
     /// Benchmark the cluster
     #[command(subcommand)]
     Bench(bench::BenchCommand),
+    /// Register the start or end of a VM; libvirt calls this
+    ///
+    /// The package installs it as /etc/libvirt/hooks/qemu.d/sdm. It reads the VM's XML from standard input, and asks
+    /// this host's worker. It ignores VMs without sdm disks. It prints a refusal on standard error, as one line with
+    /// the reason code, the message and a hint. The operations release, reconnect and attach never fail.
+    Hook(HookCommand),
     /// Generate a timestamped id for --request-id
     ///
     /// The cluster remembers results for 24 hours of its clock, up to 10000 finished transactions. Within that window,
@@ -204,6 +212,7 @@ impl Command {
             | Self::Coordinator(_)
             | Self::Demo(_)
             | Self::Generate(_)
+            | Self::Hook(_)
             | Self::Config(_)
             | Self::Init(_)
             | Self::Join(_)

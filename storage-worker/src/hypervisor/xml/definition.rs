@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 const AGENT_CHANNEL: &str = "org.qemu.guest_agent.0";
 
-const DISK_HINT: &str = "replace the <disk> element with the output of `sdm disk xml DISK`";
+pub(super) const DISK_HINT: &str = "replace the <disk> element with the output of `sdm disk xml DISK`";
 
 /// Whether XML that libvirt wrote may have a disk under the stable paths. It accepts input of any size and shape, so
 /// that a VM without such a disk is never refused for its XML.

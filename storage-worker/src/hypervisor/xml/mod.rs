@@ -3,11 +3,13 @@
 //! - `document`: parses text within limits, and reports errors with their position.
 //! - `definition`: reads a VM's definition.
 //! - `elements`: writes disks, leases and the arguments of calls.
+//! - `safety`: refuses disk options that would corrupt an sdm disk.
 //! - `template`: fills in the disks of a user's file.
 
 mod definition;
 mod document;
 mod elements;
+mod safety;
 mod template;
 
 pub use definition::mentions_sdm_disk;
@@ -21,6 +23,7 @@ pub use elements::disk_element;
 pub use elements::free_device;
 pub use elements::lease_element;
 pub(super) use elements::snapshot;
+pub use safety::check_disks;
 pub use template::DiskRef;
 pub use template::FilledDisk;
 pub use template::Template;

@@ -1,0 +1,77 @@
+//! `sdm hook`: libvirt's hook. It reads no configuration and starts no runtime, because every start of a VM waits for it.
+
+use crate::output::ExitCode;
+use crate::output::one_line;
+use clap::Args;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::text::abridged;
+use sdm_storage_worker::hypervisor::paths;
+use sdm_storage_worker::hypervisor::xml;
+use sdm_storage_worker::runs::HookCall;
+use sdm_storage_worker::runs::HookOperation;
+use sdm_storage_worker::runs::ask_worker;
+use std::ffi::OsString;
+use std::io::Read;
+use std::io::Write;
+
+#[derive(Args, Debug)]
+pub struct HookCommand {
+    /// Name of the VM
+    vm: OsString,
+    /// libvirt's operation, such as prepare or release
+    operation: OsString,
+    /// begin or end
+    suboperation: OsString,
+    /// For release, why the VM has stopped; otherwise -
+    extra: OsString,
+}
+
+impl HookCommand {
+    /// Reads libvirt's arguments without clap, which takes longer and would read a VM named `-x` as an option.
+    pub fn of_process() -> Option<Self> {
+        let [_, command, vm, operation, suboperation, extra] = Vec::from_iter(std::env::args_os()).try_into().ok()?;
+        (command == "hook").then_some(Self { vm, operation, suboperation, extra })
+    }
+
+    pub fn run(&self) -> ExitCode {
+        let operation = match self.operation.to_str() {
+            Some("migrate") => HookOperation::Migrate,
+            Some("restore") => HookOperation::Restore,
+            Some("prepare") => HookOperation::Prepare,
+            Some("start") => HookOperation::Start,
+            Some("release") => HookOperation::Release { saved: self.extra == "saved" },
+            Some("reconnect") => HookOperation::Reconnect,
+            Some("attach") => HookOperation::Attach,
+            _ => return ExitCode::Done,
+        };
+        let Err(Refusal { class, reason, message, hint, .. }) = call(operation) else { return ExitCode::Done };
+        let hint = if hint.is_empty() { "see the log of this host's worker" } else { hint.as_str() };
+        let [message, hint] = [message.as_str(), hint].map(|text| abridged(&one_line(text)));
+        // `sdm vm start` finds this line in libvirt's error.
+        _ = writeln!(std::io::stderr(), "sdm: {reason}: {message}; hint: {hint}");
+        if operation.may_refuse() { class.into() } else { ExitCode::Done }
+    }
+}
+
+fn call(operation: HookOperation) -> Result<(), Refusal> {
+    let mut input = Vec::new();
+    // One more byte lets the parser report the size.
+    std::io::stdin().take(xml::BYTES_MAX as u64 + 1).read_to_end(&mut input).map_err(|error| {
+        Refusal::new(Class::Invalid, Reason::BadVmDefinition, format!("cannot read the VM's XML: {error}"))
+            .hint("pass it on standard input")
+    })?;
+    if input.len() <= xml::BYTES_MAX && !xml::mentions_sdm_disk(&input) {
+        return Ok(());
+    }
+    let text = String::from_utf8_lossy(&input);
+    let vm = xml::parse_vm(&text)?;
+    if vm.disks.is_empty() {
+        return Ok(());
+    }
+    if operation.may_refuse() {
+        xml::check_disks(&text)?;
+    }
+    ask_worker(paths::ROOT.as_ref(), &HookCall { operation, vm })
+}
