@@ -1,6 +1,7 @@
 //! Converts a job, and its pause or rate limit, to API messages.
 
 use super::domain_word;
+use super::live;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::job_control::Pace;
@@ -13,7 +14,8 @@ use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::Txn;
 
 /// The job of a transaction in any phase. `progress` is the live progress that the worker reported, if any.
-pub(crate) fn job(state: &State, txn: &Txn, pace: Pace, mut progress: Option<v1::JobProgress>) -> v1::Job {
+pub(crate) fn job(state: &State, txn: &Txn, pace: Pace, progress: Option<v1::JobProgress>) -> v1::Job {
+    let mut progress = progress.map(live::whole_progress(state, txn));
     let row = txn.job.and_then(|id| state.jobs.get(&id));
     let work = job_work(state, txn);
     let attempt = work.and_then(|work| work.attempt.as_ref());
@@ -26,7 +28,10 @@ pub(crate) fn job(state: &State, txn: &Txn, pace: Pace, mut progress: Option<v1:
         Phase::Committed(outcome) => (outcome.bytes, outcome.bytes),
         _ => (
             row.map(|row| row.total_bytes).or(progress.as_ref().map(|live| live.total_bytes)).unwrap_or(0),
-            attempt.map_or(0, |attempt| attempt.checkpoint_bytes).max(inherited_bytes),
+            attempt
+                .map_or(0, |attempt| attempt.checkpoint_bytes)
+                .max(inherited_bytes)
+                .saturating_add(live::copied_bytes(txn)),
         ),
     };
     v1::Job {

@@ -3,6 +3,7 @@
 //!
 //! - `attachment`, `disk`, `domain`, `event`, `garbage`, `job`, `lock`, `transaction`, `volume`, `worker`: one kind of row each.
 //! - `leases`: sanlock's lockspaces and leases.
+//! - `live`: the stages of transactions on running VMs.
 //! - `storage`: a domain's probe and mounts, and the warnings about them.
 //! - `dry_run`: the plan of an operation that was not started.
 //! - `phase_text`: one sentence on what a transaction is doing.
@@ -16,6 +17,7 @@ mod event;
 mod garbage;
 mod job;
 pub(crate) mod leases;
+mod live;
 mod lock;
 mod next_action;
 mod phase_text;
@@ -37,6 +39,7 @@ pub(crate) use garbage::garbage;
 pub(crate) use garbage::state_word as garbage_state;
 pub(crate) use job::job;
 pub(crate) use job::state_word as job_state;
+pub(crate) use live::whole_progress;
 pub(crate) use lock::holder;
 pub(crate) use lock::lock;
 pub(crate) use lock::state_word as lock_state;

@@ -2,6 +2,7 @@
 //! which commands an operator can run instead of waiting.
 
 use super::leases::outlook_suffix;
+use super::live;
 use super::transaction::current_work;
 use sdm_proto::wire::v1;
 use sdm_state::State;
@@ -11,6 +12,7 @@ use sdm_state::leases;
 use sdm_state::leases::Outlook;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Txn;
+use sdm_state::tables::txn::live::Stage;
 use sdm_state::tables::work::Attempt;
 use sdm_state::tables::work::Owner;
 use sdm_state::tables::work::Pin;
@@ -28,24 +30,24 @@ pub(crate) fn next_commands(state: &State, txn: &Txn) -> Option<Vec<v1::WayOut>>
     describe(state, txn).map(|(_, commands)| commands)
 }
 
-fn suggest(purpose: &str, command: String) -> v1::WayOut {
+pub(super) fn suggest(purpose: &str, command: String) -> v1::WayOut {
     v1::WayOut { text: purpose.to_owned(), command }
 }
 
-fn retry(txn: &Txn) -> v1::WayOut {
+pub(super) fn retry(txn: &Txn) -> v1::WayOut {
     suggest("retry now", format!("sdm txn retry {}", txn.id))
 }
 
-fn confirm_down(worker: &str, session: u64) -> v1::WayOut {
+pub(super) fn confirm_down(worker: &str, session: u64) -> v1::WayOut {
     let command = format!("sdm worker confirm-down {worker} --session {session} --reason WHY");
     suggest("if the host is really down, confirm it", command)
 }
 
-type NextAction = (v1::Standing, Vec<v1::WayOut>);
+pub(super) type NextAction = (v1::Standing, Vec<v1::WayOut>);
 
 fn describe(state: &State, txn: &Txn) -> Option<NextAction> {
     let settings = &state.meta.settings;
-    let (mut standing, mut commands) = match &txn.phase {
+    let mut action = match &txn.phase {
         Phase::Waiting { deadline_ms } => waiting(state, txn, *deadline_ms),
         Phase::Running if txn.phase_name() == "fencing" => fencing(state, txn),
         Phase::Running => match current_work(state, txn) {
@@ -68,6 +70,8 @@ fn describe(state: &State, txn: &Txn) -> Option<NextAction> {
         },
         Phase::Committed(_) | Phase::Aborted(_) | Phase::Refused(_) => return None,
     };
+    live::adjust(state, txn, &mut action);
+    let (mut standing, mut commands) = action;
     if txn.paused && Paces::new(state).of(txn) == Pace::Paused {
         commands.insert(0, suggest("continue the job", format!("sdm job resume {}", txn.job_id().unwrap_or_default())));
         // The other states need someone else to act as well.
@@ -100,12 +104,18 @@ fn describe(state: &State, txn: &Txn) -> Option<NextAction> {
         // An abort is already recorded, so another one is not suggested.
         let end = if txn.gives_back() {
             "after ownership of the domain is released"
+        } else if txn.needs_result() {
+            "unless QEMU has finished the operation by then, in which case it is committed"
         } else if txn.is_merge_in_place() {
             "and the disk keeps its content"
         } else {
             "unless the in-place change has finished by then, in which case it is committed"
         };
         standing.awaits = format!("{}; then the transaction is aborted ({}), {end}", standing.awaits, ending.message);
+    } else if let Some(effect) = live::abort_effect(txn) {
+        if txn.live_stage().is_some_and(Stage::can_cancel) {
+            commands.push(suggest(&format!("abort the transaction: {effect}"), format!("sdm txn abort {}", txn.id)));
+        }
     } else if !state.is_leaving_for(txn) && state.may_be_aborted(txn) {
         let purpose = "abort the transaction: the files that it created become garbage immediately, and existing data \
                        is unchanged; an in-place change ends when its worker reports or is fenced";
@@ -116,6 +126,9 @@ fn describe(state: &State, txn: &Txn) -> Option<NextAction> {
 
 /// Explains why an abort would be deferred, and until when. Returns `None` if it would take effect immediately.
 pub(crate) fn abort_deferral(state: &State, txn: &Txn) -> Option<String> {
+    if let Some(effect) = live::abort_effect(txn) {
+        return Some(effect.to_owned());
+    }
     if txn.measures && !txn.phase.is_final() {
         return Some(
             "an abort is already recorded, and takes effect when a worker has read the disk's size".to_owned(),

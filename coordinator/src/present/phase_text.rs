@@ -2,6 +2,7 @@
 //! next.
 
 use super::domain_word;
+use super::live;
 use super::seconds_until;
 use super::transaction::current_job;
 use super::transaction::current_work;
@@ -31,7 +32,10 @@ pub(super) fn of(state: &State, txn: &Txn) -> String {
         Phase::Running if txn.fencing.is_some() => fencing(state, txn),
         Phase::Running => match current_work(state, txn) {
             Some(Work { attempt: Some(attempt), .. }) => attempted(state, txn, attempt),
-            Some(work) => unassigned(state, txn, work),
+            Some(work) => match txn.live.as_ref().filter(|_| txn.needs_result()) {
+                Some(live) => live::idle_text(state, live, work),
+                None => unassigned(state, txn, work),
+            },
             None => "in progress".to_owned(),
         },
         Phase::Committed(_) => {
@@ -46,7 +50,8 @@ fn fencing(state: &State, txn: &Txn) -> String {
     let Some(fencing) = &txn.fencing else { return String::new() };
     let worker = state.worker_label(fencing.worker);
     let seconds = state.meta.clock_ms.saturating_sub(fencing.since_ms) / 1000;
-    let ending = if txn.ending.is_some() { "; the transaction is then aborted as requested" } else { "" };
+    let ending =
+        if txn.ending.is_some() && txn.live.is_none() { "; the transaction is then aborted as requested" } else { "" };
     let outlook = super::leases::outlook_suffix(state, txn);
     format!(
         "worker {worker} was lost {seconds} s ago and may still be writing in place: waiting until it \
@@ -80,6 +85,9 @@ fn waiting(state: &State, txn: &Txn, deadline_ms: u64) -> String {
 fn attempted(state: &State, txn: &Txn, attempt: &Attempt) -> String {
     let worker = state.worker_label(attempt.worker);
     let again = if attempt.number > 1 { format!(" (attempt {})", attempt.number) } else { String::new() };
+    if let Some(live) = txn.live.as_ref().filter(|_| !attempt.queued) {
+        return format!("{}{again}", live::activity(state, txn, live, attempt));
+    }
     let durable = current_job(state, txn).map(|job| durable(job, attempt)).unwrap_or_default();
     let what = match &txn.spec {
         _ if attempt.queued => format!("queued behind other work for worker {worker}"),
@@ -172,6 +180,11 @@ fn unassigned(state: &State, txn: &Txn, work: &Work) -> String {
     }
     if let Err(refusal) = check_worker_release(state, txn) {
         return format!("{}; {next}", refusal.message);
+    }
+    if let Some(host) =
+        txn.live.as_ref().and_then(|live| state.workers.get(&live.worker)).filter(|host| !host.is_live())
+    {
+        return format!("waiting for the lost worker of the VM's host {}; {next}", host.identity.name);
     }
     match missing(state, txn) {
         Some(missing) => format!("no live worker reaches {missing}; {next}"),

@@ -55,7 +55,7 @@ pub(crate) fn without_history(state: &State, txn: &Txn) -> v1::Transaction {
         last_error: work.map_or(&txn.last_error, |work| &work.last_error).clone().unwrap_or_default().into(),
         objects: txn.objects.clone(),
         locks: locks(state, txn),
-        attempt: attempt.map(|attempt| present_attempt(state, attempt, job)),
+        attempt: attempt.map(|attempt| present_attempt(state, txn, attempt, job)),
         attempts: work.map_or(txn.attempts, |work| work.attempts),
         refusal,
         outcome,
@@ -105,7 +105,7 @@ fn present_outcome(outcome: &Outcome) -> v1::Outcome {
     }
 }
 
-fn present_attempt(state: &State, attempt: &Attempt, job: Option<&Job>) -> v1::Attempt {
+fn present_attempt(state: &State, txn: &Txn, attempt: &Attempt, job: Option<&Job>) -> v1::Attempt {
     v1::Attempt {
         token: attempt.token.to_string(),
         number: attempt.number,
@@ -113,7 +113,7 @@ fn present_attempt(state: &State, attempt: &Attempt, job: Option<&Job>) -> v1::A
         worker: state.worker_label(attempt.worker),
         source_worker: attempt.source_worker.map(|id| state.worker_label(id)).unwrap_or_default(),
         assigned_ms: attempt.assigned_ms,
-        checkpoint_bytes: attempt.checkpoint_bytes,
+        checkpoint_bytes: attempt.checkpoint_bytes.saturating_add(super::live::copied_bytes(txn)),
         total_bytes: job.map_or(0, |job| job.total_bytes),
     }
 }
@@ -129,8 +129,8 @@ fn deadline_ms(state: &State, txn: &Txn, work: Option<&Work>) -> u64 {
     match (&txn.phase, work) {
         (Phase::Waiting { deadline_ms }, _) => *deadline_ms,
         (Phase::Running, Some(Work { attempt: Some(attempt), .. })) => attempt.peer_deadline_ms,
-        // Work that is unsettled or paused has no timeout.
-        (Phase::Running, Some(work)) if work.is_unsettled() || txn.paused => 0,
+        // Work that is unsettled, paused or waiting for QEMU's result has no timeout.
+        (Phase::Running, Some(work)) if work.is_unsettled() || txn.paused || txn.needs_result() => 0,
         (Phase::Running, Some(work)) => work.unassigned_since_ms.saturating_add(state.meta.settings.unassigned_max_ms),
         _ => 0,
     }

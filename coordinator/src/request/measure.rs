@@ -4,6 +4,7 @@
 use crate::consensus::core::Core;
 use crate::request::call::Call;
 use crate::request::worker_call;
+use futures_util::future::join_all;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::refusal::Refusal;
@@ -11,6 +12,7 @@ use sdm_proto::wire::internal::v1 as wire;
 use sdm_state::Command;
 use sdm_state::State;
 use sdm_state::command::Under;
+use sdm_state::live;
 use sdm_state::measurement::Leaf;
 use sdm_state::measurement::Measurement;
 use sdm_state::measurement::has_unmeasured_disks;
@@ -75,8 +77,14 @@ fn request(state: &State, worker: WorkerId, leaves: &[Leaf]) -> Option<(String, 
 
 /// Measures the disk if that has not happened since its write attachment ended.
 pub(crate) async fn after_guest(core: &Core, disk: DiskId) {
+    measure_now(core, disk, false).await;
+}
+
+async fn measure_now(core: &Core, disk: DiskId, under_guest: bool) {
     let view = core.view();
-    let Some(leaf) = leaf_to_measure(&view.state, disk).filter(|leaf| leaf.writer.is_none()) else { return };
+    let Some(leaf) = leaf_to_measure(&view.state, disk).filter(|leaf| under_guest || leaf.writer.is_none()) else {
+        return;
+    };
     let Some(worker) = worker_for(&view.state, &leaf, 0) else { return };
     let result = tokio::time::timeout(REQUEST_WAIT, Box::pin(measure(core, worker, &[leaf]))).await;
     if !matches!(result, Ok(Ok(()))) {
@@ -84,16 +92,19 @@ pub(crate) async fn after_guest(core: &Core, disk: DiskId) {
     }
 }
 
-/// Makes up for a missed measurement before a transaction plans with the disk's sizes.
+/// Measures the leaves that a guest writes or has written, before a transaction plans with their sizes.
 pub(crate) async fn before_transaction(core: &Core, state: &State, spec: &Spec, under: Option<Under>) {
-    // These need no sizes, and already wait for a lock test while the storage hangs.
-    if !has_unmeasured_disks(state) || matches!(spec, Spec::Attachment(_) | Spec::DeleteDisk { .. }) {
+    // These need no sizes, and some already wait for a lock test while the storage hangs.
+    let needs_sizes = !matches!(spec, Spec::Attachment(_) | Spec::DeleteDisk { .. } | Spec::Vm(_));
+    let is_live = live::is_live(state, spec);
+    if !needs_sizes || !(is_live || has_unmeasured_disks(state)) {
         return;
     }
     let Ok(plan) = state.dry_run(spec, under) else { return };
-    for resource in plan.locks.into_keys() {
-        if let Resource::Disk(disk) = resource {
-            after_guest(core, disk).await;
-        }
-    }
+    let disks = plan.locks.into_keys().filter_map(|resource| match resource {
+        Resource::Disk(disk) => Some(disk),
+        _ => None,
+    });
+    let measurements: Vec<_> = disks.map(|disk| measure_now(core, disk, is_live)).collect();
+    join_all(measurements).await;
 }

@@ -5,12 +5,19 @@ pub(crate) use crate::apply::live::run_ended;
 use crate::runs;
 use crate::state::State;
 use crate::tables::catalog::Disk;
+use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::live::Stage;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
+
+/// Whether the request would act on a running VM if it began now.
+#[must_use]
+pub fn is_live(state: &State, spec: &Spec) -> bool {
+    crate::plan::live::live_of(state, spec).is_some()
+}
 
 /// The running live transaction that changes the disk.
 #[must_use]

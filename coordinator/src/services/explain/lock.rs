@@ -99,6 +99,11 @@ fn add_txn_owner(state: &State, lock: &LockSet, txn: Option<&Txn>, explanation: 
             .ways_out
             .push(suggestion("abort the waiting transaction; it has changed nothing yet", abort));
     }
+    if txn.needs_result() {
+        explanation.ways_out = present::next_commands(state, txn).unwrap_or_default();
+        let refused = state.check_break(lock.id).err();
+        return explanation.not_safe.extend(refused.map(|refusal| format!("lock break: {}", refusal.message)));
+    }
     let end = state.may_be_aborted(txn).then(|| {
         suggestion(
             "abort the transaction: the files that it created become garbage, and existing data is unchanged",

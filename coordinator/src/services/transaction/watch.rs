@@ -163,8 +163,8 @@ impl TransactionWatch {
             self.ask_at = Instant::now() + PROGRESS_EVERY;
             return;
         };
-        let progress = self.progress.clone();
-        self.asking = Some(Box::pin(async move { progress.ask(questions).await.remove(&token) }));
+        let (progress, whole) = (self.progress.clone(), present::whole_progress(state, txn));
+        self.asking = Some(Box::pin(async move { progress.ask(questions).await.remove(&token).map(whole) }));
     }
 }
 

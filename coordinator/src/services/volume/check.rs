@@ -18,6 +18,7 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::storage::Mount;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_state::State;
+use sdm_state::live;
 use sdm_state::tables::attachments::AttachmentChange;
 use sdm_state::tables::locks::LockSet;
 use sdm_state::tables::locks::Owner;
@@ -146,8 +147,12 @@ pub(crate) async fn require_no_hidden_writer(core: &Core, state: &State, spec: &
     Ok(())
 }
 
-/// False if the request is refused anyway, or if one of sdm's transactions may be the writer.
+/// False if the request is refused anyway, or if one of sdm's transactions or VMs may be the writer.
 fn is_testable(state: &State, spec: &Spec) -> bool {
+    // The VM that the operation is meant for writes the disk.
+    if live::is_live(state, spec) {
+        return false;
+    }
     let Ok(plan) = state.dry_run(spec, None) else { return false };
     let is_of_txn = |lock: &LockSet| matches!(lock.owner, Owner::Txn(_)) || lock.txn.is_some();
     let is_busy = plan.waits_for.iter().filter_map(|id| state.locks.get(id)).any(is_of_txn);

@@ -32,13 +32,9 @@ pub(super) fn commit(state: &mut State, turn: &mut ApplyContext, txn: &mut Txn, 
             outcome = state.commit_resize(turn, disk, Some(size), &grown);
         }
         Spec::MoveDisk { disk, to } => {
-            let from = state.disks.get(&disk).and_then(|row| state.domain_of(row)).map(|domain| domain.id);
-            for token in state.attachments_of(disk).map(|attachment| attachment.token).collect::<Vec<_>>() {
-                state.index.attachments_in.remove(&(from.unwrap_or(to), token));
-                state.index.attachments_in.insert((to, token));
-            }
             for built in built {
                 outcome = state.commit_move(turn, txn.id, built.token, disk, to, &built.volumes);
+                outcome.bytes = built.volumes.iter().map(|row| row.file_size).fold(0, u64::saturating_add);
             }
         }
         _ => {

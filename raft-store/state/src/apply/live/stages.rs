@@ -66,12 +66,8 @@ pub(in crate::apply) fn built(
         marker,
         volumes: kept.collect(),
     });
-    live.done_bytes = blueprint
-        .layers
-        .iter()
-        .filter(|layer| layer.from != From::Fresh && layer.from != From::Link)
-        .map(|layer| layer.volume.file_size)
-        .fold(0, u64::saturating_add);
+    let copied = blueprint.layers.iter().filter(|layer| matches!(layer.from, From::Bytes(_)));
+    live.done_bytes = copied.map(|layer| layer.volume.file_size).fold(0, u64::saturating_add);
     let next = if txn.built.len() < live.disks.len() { Stage::Build } else { live.operation.action() };
     state.note(&mut txn, format!("attempt {} ({}) built {placement}", attempt.number, attempt.token));
     enter(state, turn, txn, next);
@@ -97,7 +93,7 @@ pub(in crate::apply) fn reported(
     live.holds_loser |= is_after_run && (live.unknown.is_some() || matches!(stage, Stage::Mirror | Stage::Switch));
     live.unknown = if let LiveOutcome::Unknown(cause) = &outcome { Some(cause.clone()) } else { None };
     live.frozen |= result.frozen;
-    if stage.is_block_job() && matches!(outcome, LiveOutcome::Applied | LiveOutcome::Ready) {
+    if operation.is_merge() && stage.is_block_job() && matches!(outcome, LiveOutcome::Applied | LiveOutcome::Ready) {
         live.done_bytes = live.done_bytes.saturating_add(result.bytes);
     }
     if !result.note.is_empty() {
@@ -206,7 +202,7 @@ pub(super) fn commit(state: &mut State, turn: &mut ApplyContext, mut txn: Txn, r
     let placements = live.disks.iter().filter_map(|disk| state.placements.get(&state.disks.get(disk)?.placement));
     let old: Vec<_> = placements.map(|placement| placement.token).collect();
     let mut outcome = effects::commit(state, turn, &mut txn, results);
-    outcome.bytes = live.done_bytes;
+    outcome.bytes = outcome.bytes.max(live.done_bytes);
     effects::hold_losers(state, &mut txn, &old);
     let late = txn.ending.as_ref().filter(|_| live.operation != Operation::Stop);
     let late = late.map(|refusal| format!("; the abort came too late ({})", refusal.message)).unwrap_or_default();

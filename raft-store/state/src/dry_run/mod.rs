@@ -1,4 +1,8 @@
 //! Describes what an operation would do now. It runs the same planning and checks as a real start and changes nothing.
+//!
+//! - `live`: operations on running VMs.
+
+mod live;
 
 use crate::assignments::From;
 use crate::assignments::Layer;
@@ -6,6 +10,7 @@ use crate::command::Begin;
 use crate::command::Under;
 use crate::plan::blueprint::Blueprint;
 use crate::plan::handback::ovirt_warnings;
+use crate::plan::live::live_of;
 use crate::plan::snapshot_ids::with_snapshot_volume;
 use crate::state::State;
 use crate::tables::locks::LockSet;
@@ -107,6 +112,9 @@ impl State {
         let placement = |domain: &DomainId, layer: String, reserved_bytes| {
             vec![PlacementShown { domain: *domain, layers: vec![layer], reserved_bytes }]
         };
+        if let Some((draft, live)) = drafts.first().and_then(|draft| Some((draft, draft.live.as_ref()?))) {
+            return live::shown_work(self, draft, live);
+        }
         match spec {
             Spec::CreateDomain { path, .. } => {
                 (vec![format!("create the domain's directory in {path}")], Vec::new(), 2)
@@ -202,7 +210,8 @@ impl State {
             limit: None,
             labels: Default::default(),
         };
-        Txn { stage, marker: self.marker(begin.id, spec, stage), ..self.new_txn(&begin) }
+        let live = live_of(self, spec).map(Box::new);
+        Txn { stage, marker: self.marker(begin.id, spec, stage), live, ..self.new_txn(&begin) }
     }
 
     fn shown_warnings(&self, spec: &Spec, placements: &[PlacementShown]) -> Vec<String> {
