@@ -205,7 +205,7 @@ impl Batch {
         println!("coverage, as count (in number of seeds): {}", covered.join(", "));
         let demanded = coverage::of(self.workload);
         let missing = self.missing(sum);
-        let is_large = sum.seeds >= coverage::COVERING_SEEDS;
+        let is_large = sum.seeds >= coverage::covering_seeds(self.workload);
         let undecided = sum.covered_in.get("undecided").copied().unwrap_or_default();
         if !missing.is_empty() {
             println!("not covered{}: {missing:?}", if is_large { ", and so not passed" } else { " by so few seeds" });

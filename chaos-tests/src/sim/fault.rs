@@ -4,6 +4,7 @@ use rustix::io::Errno;
 use sdm_raft_store::disk::Crash;
 use std::collections::BTreeSet;
 use std::time::Duration;
+use uuid::Uuid;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
@@ -40,6 +41,10 @@ pub enum Fault {
     DeadDaemon(String),
     /// A live worker that the operator confirms down as soon as the cluster has lost it.
     MistakenForDown(String),
+    /// The QEMU process of this VM on this host is killed.
+    DeadQemu(String, Uuid),
+    /// A host whose libvirtd is killed.
+    DeadLibvirtd(String),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,6 +103,8 @@ impl Fault {
             Fault::Stalled(_) => "stalled-in-place",
             Fault::DeadDaemon(_) => "dead-sanlock-daemon",
             Fault::MistakenForDown(_) => "mistaken-for-down",
+            Fault::DeadQemu(..) => "qemu-kill",
+            Fault::DeadLibvirtd(_) => "libvirtd-kill",
         }
     }
 }

@@ -7,6 +7,7 @@
 //! - `batch`, `child`: one child process per seed
 //! - `plan`, `run`, `shared`: a seed's configuration, main loop and shared state
 //! - `hosts`, `storage`: the product on simulated machines, and the storage that workers share
+//! - `hypervisor`: libvirt, QEMU and writing guests
 //! - `clients`: the workload and the operator
 //! - `fault`, `nemesis`: the faults, injected between steps
 //! - `invariants`: the checks
@@ -16,6 +17,7 @@ mod child;
 mod clients;
 mod fault;
 mod hosts;
+mod hypervisor;
 pub(crate) mod invariants;
 mod nemesis;
 mod plan;

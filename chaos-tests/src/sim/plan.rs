@@ -24,6 +24,8 @@ pub enum Workload {
     Locks,
     /// Locks, transactions, and disks on domains that several workers share
     Disks,
+    /// Running VMs, whose guests write while their disks change
+    Vms,
 }
 
 /// A bug that the simulation must find. The first four are in the simulated environment. The others are in the product
@@ -86,6 +88,8 @@ pub enum Planted {
     RemovedStays,
     /// A removed member is accepted and still counts as a voter
     RemovedVotes,
+    /// A ready mirror is believed to be complete, as in oVirt
+    TrustReadyMirror,
 }
 
 impl Planted {
@@ -121,6 +125,7 @@ impl Planted {
             Planted::LeaseWithoutMargin => &["plant.lease-without-margin=skip"],
             Planted::RemovedStays => &["plant.removed-stays=skip"],
             Planted::RemovedVotes => &["plant.removed-stays=skip", "plant.removed-votes=skip"],
+            Planted::TrustReadyMirror => &["live.trust-ready-mirror=skip"],
         }
     }
 
@@ -153,6 +158,7 @@ impl Workload {
         match self {
             Workload::Locks => "locks",
             Workload::Disks => "disks",
+            Workload::Vms => "vms",
         }
     }
 }
@@ -211,7 +217,7 @@ impl Plan {
         let spares = if members > 5 { 0 } else { *pick(&mut random, &[0, 1, 1]) };
         let workers = match workload {
             Workload::Locks => 0,
-            Workload::Disks => random.random_range(2..=3),
+            Workload::Disks | Workload::Vms => random.random_range(2..=3),
         };
         let timing = *pick(
             &mut random,
@@ -266,7 +272,23 @@ impl Plan {
         plan.stalls |= plan.uses_sanlock();
         // Every worker must reach the extra domain, and a backup must not catch it while it is detached.
         plan.reattaches &= !plan.apart && !plan.restores;
-        plan
+        if workload == Workload::Vms { plan.for_vms(&mut random) } else { plan }
+    }
+
+    /// Spends the run on VMs. The other workloads cover large clusters, upgrades and restores.
+    fn for_vms(self, random: &mut StdRng) -> Self {
+        Self {
+            members: 3,
+            spares: 0,
+            client_hosts: 1,
+            levels_behind: 0,
+            restores: false,
+            nfs: *pick(random, &[None, None, Some(NfsVersion::V3), Some(NfsVersion::V4_2)]),
+            sanlock: random.random(),
+            work_time: self.work_time * 2,
+            fault_pause: self.fault_pause * 2,
+            ..self
+        }
     }
 
     pub fn uses_sanlock(&self) -> bool {

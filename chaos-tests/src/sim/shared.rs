@@ -3,6 +3,7 @@
 use super::clients::restore::Restoration;
 use super::hosts::network::NetworkCuts;
 use super::hosts::roster::Roster;
+use super::hypervisor::Hypervisors;
 use super::invariants::applied::AppliedStates;
 use super::plan::MEMBER_PORT;
 use super::plan::Plan;
@@ -79,6 +80,7 @@ pub struct Shared {
     pub dirs: BTreeMap<String, SimulatedDataDir>,
     pub storage: Storage,
     pub sanlock: SimulatedSanlock,
+    pub hypervisors: Hypervisors,
     /// A live worker that the operator is to confirm down.
     pub mistaken_for_down: watch::Sender<Option<String>>,
     pub restoration: Restoration,
@@ -102,6 +104,7 @@ impl Shared {
         }
         let roster = Mutex::new(Roster::new(&plan));
         Arc::new(Self {
+            hypervisors: Hypervisors::new(&plan),
             plan,
             history,
             now_ns,

@@ -142,6 +142,8 @@ pub async fn storage_differs<S: Storage>(files: &S, path: &Path, domain: &str, d
             Err(why) => differs.push(format!("disk {}: {why}", disk.name)),
             Ok(files) => {
                 let mut wanted: BTreeSet<String> = BTreeSet::from([".sdm".to_owned()]);
+                // A power cut can bring back a staging file of the switch mark. It is deleted with its placement.
+                wanted.extend(files.iter().filter(|name| name.starts_with(".sdm.switch")).cloned());
                 for volume in &disk.volumes {
                     wanted.insert(volume.id.clone());
                     wanted.insert(format!("{}.meta", volume.id));

@@ -425,6 +425,11 @@ pub struct SimulatedFile {
 }
 
 impl SimulatedFile {
+    /// Identifies the file. Its hard links have the same number.
+    pub fn inode(&self) -> u64 {
+        self.node
+    }
+
     fn call<T>(
         &self,
         operation: &'static str,

@@ -44,6 +44,10 @@ impl SimulatedRunDir {
         HookHandle(self.content().worker.clone())
     }
 
+    pub fn links(&self) -> Vec<LinkName> {
+        self.content().links.keys().copied().collect()
+    }
+
     /// Empties the directory.
     pub fn reboot(&self) {
         *self.content() = Content::default();

@@ -70,7 +70,7 @@ pub fn file_name(volume: &v1::Volume) -> &str {
     volume.path.rsplit('/').next().unwrap_or_default()
 }
 
-fn exactly(file: &SimulatedFile, offset: u64, to: &mut [u8]) -> Result<(), String> {
+pub fn exactly(file: &SimulatedFile, offset: u64, to: &mut [u8]) -> Result<(), String> {
     let mut length = 0;
     while let Some(rest) = to.get_mut(length..).filter(|rest| !rest.is_empty()) {
         match file.read_at(rest, offset + length as u64).map_err(|error| error.to_string())? {
@@ -86,7 +86,10 @@ pub struct Layer<'f> {
     pub file: &'f SimulatedFile,
     /// The cluster size in bytes.
     pub cluster: usize,
-    bytes: u64,
+    /// The virtual size.
+    pub bytes: u64,
+    /// The name of the backing file, or empty.
+    pub backing: String,
     /// The L1 table.
     pub tables: Vec<u64>,
     /// The offset of the L1 table.
@@ -98,6 +101,15 @@ pub struct Layer<'f> {
 impl<'f> Layer<'f> {
     /// Parses the header, which must name `beneath` as its backing file, because QEMU would follow that name.
     pub fn of(file: &'f SimulatedFile, beneath: &str) -> Result<Self, String> {
+        let layer = Self::parse(file)?;
+        if layer.backing != beneath {
+            return Err(format!("its backing file is {:?}, not {beneath:?}", layer.backing));
+        }
+        Ok(layer)
+    }
+
+    /// Parses the header, whichever backing file it names.
+    pub fn parse(file: &'f SimulatedFile) -> Result<Self, String> {
         let mut head = [0; 104];
         exactly(file, 0, &mut head)?;
         let number = |at: usize, length: usize| {
@@ -109,12 +121,20 @@ impl<'f> Layer<'f> {
         }
         let mut named = vec![0; usize::try_from(number(16, 4)).unwrap_or_default().min(1024)];
         exactly(file, number(8, 8), &mut named)?;
-        if named != beneath.as_bytes() {
-            return Err(format!("its backing file is {:?}, not {beneath:?}", String::from_utf8_lossy(&named)));
-        }
+        let backing = String::from_utf8_lossy(&named).into_owned();
         let (tables_at, refcounts_at) = (number(40, 8), number(48, 8));
         let tables = entries(file, tables_at, usize::try_from(number(36, 4)).unwrap_or_default())?;
-        Ok(Self { file, cluster: 1 << number(20, 4).min(21), bytes: number(24, 8), tables, tables_at, refcounts_at })
+        let (cluster, bytes) = (1 << number(20, 4).min(21), number(24, 8));
+        Ok(Self { file, cluster, bytes, backing, tables, tables_at, refcounts_at })
+    }
+
+    /// The L2 entry of a guest cluster. It is 0 if the image does not have the cluster.
+    pub fn entry(&self, number: usize) -> Result<u64, String> {
+        let in_table = self.cluster / 8;
+        match self.tables.get(number / in_table).map_or(0, |table| table & OFFSET) {
+            0 => Ok(0),
+            table => Ok(entries(self.file, table + (number % in_table) as u64 * 8, 1)?[0]),
+        }
     }
 
     /// Overwrites `seen` with the clusters that this image has.

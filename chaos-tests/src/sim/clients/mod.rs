@@ -8,6 +8,7 @@
 //! - `membership_client`: adds and removes members
 //! - `operator`: sets up the cluster and runs the final checks
 //! - `restore`: restores a backup after all members are lost
+//! - `vms`: the workload of running VMs, which replaces the clients of `host`
 
 pub(crate) mod disk_client;
 pub(crate) mod disk_op;
@@ -22,6 +23,7 @@ pub(crate) mod membership_client;
 pub(crate) mod operator;
 pub(crate) mod overlay;
 pub(crate) mod restore;
+pub(crate) mod vms;
 
 use super::clients::disk_client::DiskClient;
 use super::clients::expected_disks::ExpectedDisks;
@@ -96,6 +98,9 @@ pub struct Expectations {
 
 /// Runs the clients of one host. `number` starts at 0.
 pub async fn host(name: String, number: usize, shared: Arc<Shared>, expectations: Expectations) -> Ended {
+    if shared.plan.workload == Workload::Vms {
+        return vms::host(name, shared).await;
+    }
     shared.wait_for(Phase::Working).await;
     let transport = SimTransport::of(&name, &shared.cuts);
     let mut seeds = StdRng::seed_from_u64(shared.plan.seed.wrapping_mul(31).wrapping_add(number as u64));

@@ -6,11 +6,14 @@ use super::domain_client::DomainClient;
 use super::expected_disks::ExpectedDisks;
 use super::guest::Content;
 use super::restore;
+use super::vms;
+use super::vms::requests::Client;
 use crate::history::Guarantee;
 use crate::sim::hosts::Ended;
 use crate::sim::hosts::network::SimTransport;
 use crate::sim::invariants::final_checks;
 use crate::sim::invariants::observer;
+use crate::sim::invariants::vm_checks;
 use crate::sim::plan::Planted;
 use crate::sim::plan::Workload;
 use crate::sim::shared::Phase;
@@ -56,7 +59,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(60);
 pub async fn host(shared: Arc<Shared>, expected_disks: Arc<ExpectedDisks>) -> Ended {
     let transport = SimTransport::of(NAME, &shared.cuts);
     let mut members = Endpoints::over(&transport, &shared.plan.addresses(), 0)?;
-    let spare = match tokio::time::timeout(FORM_TIME, form(&shared, &mut members)).await {
+    let spare = match tokio::time::timeout(FORM_TIME, form(&shared, &mut members, &expected_disks)).await {
         Ok(Ok(spare)) => spare,
         Ok(Err(why)) => return over(&shared, &format!("the cluster did not form: {why}")),
         Err(_) => return over(&shared, "the cluster did not form in time"),
@@ -73,6 +76,9 @@ pub async fn host(shared: Arc<Shared>, expected_disks: Arc<ExpectedDisks>) -> En
     }
     match tokio::time::timeout(CONVERGE_TIME, agreement(&shared, &members)).await {
         Ok(()) => {
+            if shared.plan.workload == Workload::Vms {
+                vm_checks::finish(&mut Client::new(&shared, members.clone())).await;
+            }
             final_checks::judge(&shared, &mut members, &expected_disks).await;
             if shared.plan.restores {
                 restore::judge(&shared, &mut members, &expected_disks).await;
@@ -168,7 +174,11 @@ fn complete(shared: &Shared, status: &v1::GetStatusResponse) -> bool {
 }
 
 /// Returns the content of the spare disk, in a run that has one.
-async fn form(shared: &Shared, members: &mut Endpoints) -> Result<Option<Content>, String> {
+async fn form(
+    shared: &Arc<Shared>,
+    members: &mut Endpoints,
+    expected_disks: &ExpectedDisks,
+) -> Result<Option<Content>, String> {
     for member in shared.current_members(members) {
         while !status(&member).await.is_ok_and(|status| complete(shared, &status)) {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -195,6 +205,9 @@ async fn form(shared: &Shared, members: &mut Endpoints) -> Result<Option<Content
     while let Err(why) = schedule_audits(shared, members).await {
         tracing::info!(why, "the audit interval is not set yet");
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    if shared.plan.workload == Workload::Vms {
+        vms::create_disks(&mut Client::new(shared, members.clone()), expected_disks).await;
     }
     Ok(spare)
 }

@@ -3,7 +3,9 @@
 use crate::sim::plan::Workload;
 
 /// Coverage is enforced for batches of at least this size.
-pub const COVERING_SEEDS: u64 = 50;
+pub fn covering_seeds(workload: Workload) -> u64 {
+    if workload == Workload::Vms { 30 } else { 50 }
+}
 
 const MUST_COVER: [&str; 38] = [
     "leader-in-minority",
@@ -118,9 +120,71 @@ const DISKS_MUST_COVER: [&str; 68] = [
     "domain-attached",
 ];
 
+/// The coverage points of the workload `vms`, which leaves the others to the other workloads.
+const VMS_MUST_COVER: [&str; 54] = [
+    "qemu-kill",
+    "libvirtd-kill",
+    "worker-kill",
+    "kill",
+    "host-power-cut",
+    "worker-cut-off",
+    "partition",
+    "struck-at-a-start",
+    "struck-in-a-call",
+    "struck-while-frozen",
+    "struck-at-a-live-snapshot",
+    "struck-at-a-growth",
+    "struck-at-a-plug",
+    "struck-in-a-block-job",
+    "struck-after-a-pull",
+    "struck-after-a-commit",
+    "struck-at-a-ready-mirror",
+    "struck-while-suspended",
+    "struck-at-a-pivot",
+    "struck-at-a-handover",
+    "call-outlived-its-caller",
+    "job-outlived-libvirtd",
+    "block-job-cancelled",
+    "block-job-failed",
+    "guest-paused-by-full-storage",
+    "paused-by-hand",
+    "guest-writes-acknowledged",
+    "contents-compared",
+    "snapshots-compared",
+    "did-start",
+    "did-stop",
+    "did-plug",
+    "did-unplug",
+    "did-snapshot",
+    "did-vm-snapshot",
+    "did-grow",
+    "did-merge",
+    "did-move",
+    "did-migrate",
+    "did-unhold",
+    "merged-by-pull",
+    "merged-by-commit",
+    "merged-by-active-commit",
+    "pivoted-to-a-copy",
+    "migration-failed",
+    "double-start-refused",
+    "start-beside-a-guest-refused",
+    "stale-start-refused",
+    "restarted-after-confirm-down",
+    "restarted-after-sanlock",
+    "aborts-asked-for",
+    "jobs-paused",
+    "deletions-judged",
+    "domains-checked",
+];
+
 /// Rare coverage points are enforced only for batches of at least this size.
 const SELDOM_SEEDS: u64 = 400;
-const SELDOM: [&str; 16] = [
+const SELDOM: [&str; 20] = [
+    "block-job-failed",
+    "struck-after-a-commit",
+    "restarted-after-confirm-down",
+    "restarted-after-sanlock",
     "lease-files-shared",
     "nfs-outdated-paths",
     "client-without-leader",
@@ -140,8 +204,11 @@ const SELDOM: [&str; 16] = [
 ];
 
 pub fn of(workload: Workload) -> Vec<&'static str> {
-    let of_disks: &[&str] = if workload == Workload::Disks { &DISKS_MUST_COVER } else { &[] };
-    MUST_COVER.iter().chain(of_disks).copied().collect()
+    match workload {
+        Workload::Locks => MUST_COVER.to_vec(),
+        Workload::Disks => [&MUST_COVER[..], &DISKS_MUST_COVER].concat(),
+        Workload::Vms => VMS_MUST_COVER.to_vec(),
+    }
 }
 
 /// Whether a batch of this size must reach this coverage point.

@@ -233,6 +233,11 @@ impl Journal {
         }
     }
 
+    /// Records a violation that the caller has found.
+    pub fn report(&self, what: String) {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner).broken.push(what);
+    }
+
     /// Counts a transfer of a placement between workers.
     pub fn sends(&self) {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner).sent += 1;

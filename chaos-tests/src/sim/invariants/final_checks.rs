@@ -37,7 +37,7 @@ const PROJECTED_EVERY: Duration = Duration::from_secs(5);
 const LEASES_TIME: Duration = Duration::from_secs(30);
 
 pub async fn judge(shared: &Shared, members: &mut Endpoints, expected_disks: &ExpectedDisks) {
-    let disks = shared.plan.workload == Workload::Disks;
+    let disks = shared.plan.workload != Workload::Locks;
     if let Err(why) = verify::await_idle(members, disks).await {
         shared.violated(Guarantee::Serves, why);
     }

@@ -5,6 +5,7 @@ use crate::sim::fault::DiskFault;
 use crate::sim::fault::KILL_OF_ALL;
 use crate::sim::fault::KILL_OF_MAJORITY;
 use crate::sim::fault::WORKER_KILL;
+use crate::sim::hypervisor::Libvirtd;
 use crate::sim::plan::Planted;
 use rand::RngExt;
 use sdm_raft_store::disk::Crash;
@@ -36,6 +37,7 @@ impl Nemesis {
             self.shared.cuts.set_powered_off(worker, true);
             self.shared.storage.forget_host(worker);
             self.shared.sanlock.reset(worker);
+            Libvirtd::of(&self.shared, worker).cut_power();
             dir.reboot();
         }
     }

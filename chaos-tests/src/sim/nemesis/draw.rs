@@ -195,7 +195,7 @@ impl Nemesis {
         Some(Fault::FailingStorage(worker, of, errno))
     }
 
-    fn full_storage(&self) -> Option<Fault> {
+    pub(super) fn full_storage(&self) -> Option<Fault> {
         (!self.active.iter().any(|active| active.fault == Fault::FullStorage)).then_some(Fault::FullStorage)
     }
 

@@ -5,19 +5,24 @@
 //! - `targeted`: faults that are triggered by an event
 //! - `in_place`: faults in the middle of in-place work, and watchdogs
 //! - `disks`: disk failures and power cuts
+//! - `vms`: faults of QEMU and libvirtd, and faults at the steps of a live operation
 
 mod disks;
 mod draw;
 mod in_place;
 mod targeted;
+mod vms;
 
 use self::in_place::DeadHost;
 use self::targeted::TargetedFault;
+use self::vms::Strike;
 use crate::harness::libc_overrides;
 use crate::sim::fault::Fault;
+use crate::sim::hypervisor::Libvirtd;
 use crate::sim::invariants::log_probe;
 use crate::sim::plan::MEMBER_PORT;
 use crate::sim::plan::Plan;
+use crate::sim::plan::Workload;
 use crate::sim::shared::Shared;
 use rand::RngExt;
 use rand::SeedableRng;
@@ -60,6 +65,7 @@ pub struct Nemesis {
     dead_host: Option<DeadHost>,
     /// The transaction and worker of a stalled write.
     writer: Option<(TxnId, String)>,
+    strikes: Vec<Strike>,
     next: Duration,
 }
 
@@ -76,7 +82,16 @@ fn between(one: &[String], other: &[String]) -> BTreeSet<(String, String)> {
 impl Nemesis {
     pub fn new(shared: Arc<Shared>) -> Self {
         let random = StdRng::seed_from_u64(shared.plan.seed ^ 0x006e_656d_6573_6973);
-        Self { shared, random, active: Vec::new(), targeted: None, dead_host: None, writer: None, next: Duration::ZERO }
+        Self {
+            shared,
+            random,
+            active: Vec::new(),
+            targeted: None,
+            dead_host: None,
+            writer: None,
+            strikes: Vec::new(),
+            next: Duration::ZERO,
+        }
     }
 
     fn plan(&self) -> &Plan {
@@ -108,6 +123,10 @@ impl Nemesis {
         self.take_turns(sim, now);
         self.strike_at_snapshots(sim, now);
         self.advance_targeted(sim, now);
+        let has_vms = self.plan().workload == Workload::Vms;
+        if has_vms {
+            self.strike_at_steps(sim, now);
+        }
         if self.next.is_zero() {
             self.next = now + millis(&mut self.random, 500, 3_000);
             // SANLock needs the current feature level, so these runs upgrade first.
@@ -123,7 +142,9 @@ impl Nemesis {
         if self.active.iter().filter(|active| !active.is_lasting).count() >= ACTIVE_MAX {
             return;
         }
-        if self.random.random_range(0..TARGETED_ONE_OF) == 0 {
+        if has_vms && self.random.random_ratio(1, 3) {
+            self.strike_a_vm(sim, now);
+        } else if self.random.random_range(0..TARGETED_ONE_OF) == 0 {
             self.start_targeted(sim, now);
         } else if let Some((fault, time)) = self.draw() {
             self.start(sim, fault, now, time);
@@ -265,6 +286,8 @@ impl Nemesis {
             // `take_turns` drives the first, the storage has begun the second.
             Fault::RollingRestart(..) | Fault::Stalled(_) => {}
             Fault::DeadDaemon(worker) => self.shared.sanlock.kill_daemon(worker),
+            Fault::DeadQemu(host, vm) => Libvirtd::of(&self.shared, host).kill_qemu(*vm),
+            Fault::DeadLibvirtd(host) => Libvirtd::of(&self.shared, host).kill(),
             Fault::MistakenForDown(worker) => _ = self.shared.mistaken_for_down.send_replace(Some(worker.clone())),
             Fault::Down(how, hosts) => {
                 for host in hosts {
@@ -303,6 +326,9 @@ impl Nemesis {
             Fault::HungStorage(worker) => self.release_hold(worker),
             Fault::Stalled(_) => self.shared.storage.stalls.release(),
             Fault::DeadDaemon(worker) => self.shared.sanlock.restart_daemon(worker),
+            // The VM's manager starts it again.
+            Fault::DeadQemu(..) => {}
+            Fault::DeadLibvirtd(host) => self.restart_libvirtd(host),
             Fault::MistakenForDown(_) => _ = self.shared.mistaken_for_down.send_replace(None),
             Fault::HungDomain(path) => {
                 self.shared.storage.hang(path, false);
@@ -324,6 +350,7 @@ impl Nemesis {
                 hosts.retain(|host| !self.shared.dirs.contains_key(host) || !self.away().contains(host));
                 for host in hosts {
                     self.shared.cuts.set_powered_off(&host, false);
+                    self.restart_libvirtd(&host);
                     sim.bounce(host.as_str());
                 }
             }

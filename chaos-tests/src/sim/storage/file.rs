@@ -12,6 +12,7 @@ use sdm_storage_worker::driver::EntryStat;
 use sdm_storage_worker::driver::ImageUsers;
 use sdm_storage_worker::driver::SimulatedFile;
 use sdm_storage_worker::driver::StorageError;
+use sdm_storage_worker::driver::StorageErrorKind;
 use std::ops::Range;
 use std::sync::Mutex;
 use std::sync::PoisonError;
@@ -69,6 +70,14 @@ impl WatchedFile {
         Ok(())
     }
 
+    /// Fails if QEMU holds a conflicting image lock. With `nolock`, a host sees only its own locks.
+    fn meet_qemu(&self, users: ImageUsers) -> Result<(), StorageError> {
+        let conflicts = self.storage.storage.open_images.users(&self.inner).iter().any(|user| {
+            (user.writes || users == ImageUsers::All) && (!self.is_nfs_3() || user.host == self.storage.label.worker)
+        });
+        if conflicts { Err(StorageError::of_kind("lock", &self.name, StorageErrorKind::InUse)) } else { Ok(()) }
+    }
+
     /// The private copy that stands for the file while its order is stalled.
     fn copy(&self) -> Option<SimulatedFile> {
         self.storage.storage.stalls.copy_for(&self.storage.label, self.inner.entry())
@@ -99,6 +108,10 @@ impl WatchedFile {
             return Ok(());
         }
         self.storage.may_fail("write", &self.name)?;
+        let WatchedStorage { storage, label, .. } = &self.storage;
+        for user in storage.open_images.users(&self.inner) {
+            storage.journal.report(format!("{} was written while QEMU on {} used it: {label:?}", self.name, user.host));
+        }
         self.change(FileCall::Write(offset, bytes.to_vec())).map(drop)
     }
 }
@@ -185,14 +198,17 @@ impl DomainFile for WatchedFile {
     }
 
     fn lock_against_writers(&self) -> Result<(), StorageError> {
+        self.meet_qemu(ImageUsers::Writers)?;
         self.inner.lock_against_writers()
     }
 
     fn lock_as_writer(&self) -> Result<(), StorageError> {
+        self.meet_qemu(ImageUsers::All)?;
         self.inner.lock_as_writer()
     }
 
     fn require_unused(&self, users: ImageUsers) -> Result<(), StorageError> {
+        self.meet_qemu(users)?;
         self.inner.require_unused(users)
     }
 }

@@ -2,6 +2,8 @@
 //! takes no simulated time, so the nemesis cannot interrupt it; the kill is decided when the copy starts.
 
 use super::Runner;
+use crate::sim::hypervisor::Libvirtd;
+use crate::sim::plan::Workload;
 use crate::sim::shared::Shared;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -32,8 +34,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(4);
 pub fn processes(worker: &str, shared: &Arc<Shared>) -> Arc<InProcess> {
     Arc::new_cyclic(|processes| {
         let (runner, processes) = (shared.storage.runner(worker), processes.clone());
-        InProcess::new(Arc::new(KillingRunner { runner, worker: worker.to_owned(), shared: shared.clone(), processes }))
-            .with_lease_daemon(shared.sanlock.daemon(worker))
+        let runner = KillingRunner { runner, worker: worker.to_owned(), shared: shared.clone(), processes };
+        let processes = InProcess::new(Arc::new(runner)).with_lease_daemon(shared.sanlock.daemon(worker));
+        if shared.plan.workload != Workload::Vms {
+            return processes;
+        }
+        let libvirtd = Libvirtd::of(shared, worker);
+        processes.with_run_dir(libvirtd.run_dir().clone()).with_hypervisor(Arc::new(libvirtd))
     })
 }
 

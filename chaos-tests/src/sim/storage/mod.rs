@@ -3,6 +3,7 @@
 //!
 //! - `directory`, `file`: the driver and its open files
 //! - `nfs`, `late_call`, `late_write`, `lookup_cache`: NFS semantics
+//! - `open_images`: the volumes that QEMU has open, with its image locks
 //! - `stall`: in-place work that stalls between two writes
 //! - `killed_copy`: copies that are killed after a checkpoint
 
@@ -13,6 +14,7 @@ pub(crate) mod late_call;
 pub(crate) mod late_write;
 pub(crate) mod lookup_cache;
 pub(crate) mod nfs;
+pub(crate) mod open_images;
 pub(crate) mod stall;
 
 use super::clients::operator::DOMAINS;
@@ -23,6 +25,7 @@ use super::plan::Plan;
 use super::plan::Planted;
 use super::storage::late_write::LateWrite;
 use super::storage::nfs::Nfs;
+use super::storage::open_images::OpenImages;
 use super::storage::stall::Stalls;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -80,6 +83,7 @@ pub struct Storage {
     hung: Arc<Mutex<BTreeSet<String>>>,
     pub nfs: Option<Nfs>,
     pub stalls: Stalls,
+    pub open_images: OpenImages,
 }
 
 impl Storage {
@@ -98,6 +102,7 @@ impl Storage {
             failing: Arc::default(),
             hung: Arc::default(),
             stalls: Stalls::default(),
+            open_images: OpenImages::default(),
         }
     }
 

@@ -1,0 +1,151 @@
+//! Changes the disks of one VM, whether or not it runs, and checks their contents after each round.
+
+use super::Definition;
+use super::pause;
+use super::requests::Client;
+use crate::sim::clients::disk_op::DISK_BYTES;
+use crate::sim::clients::disk_op::Op;
+use crate::sim::clients::job_control;
+use crate::sim::clients::operator::DOMAINS;
+use crate::sim::invariants::vm_checks;
+use futures_util::future::join_all;
+use sdm_client::services::transactions;
+use sdm_client::services::vms;
+use sdm_proto::wire::v1;
+
+/// Limits that keep the checks quick.
+const LAYERS_MAX: usize = 4;
+const BYTES_MAX: u64 = 2 * DISK_BYTES;
+
+/// One transaction in this many is aborted, and one more is paused or limited.
+const DISTURB_ONE_OF: u32 = 8;
+
+#[derive(Clone)]
+pub struct Operations {
+    pub client: Client,
+    pub vm: &'static Definition,
+}
+
+fn snapshot_name() -> String {
+    format!("s{}", rand::random::<u32>())
+}
+
+fn choose(disk: &v1::Disk) -> Op {
+    let (name, frozen) = (disk.name.clone(), &disk.volumes[..disk.volumes.len().saturating_sub(1)]);
+    match (rand::random_range(0..12), frozen.get(rand::random_range(0..frozen.len().max(1)))) {
+        (0, _) if disk.virtual_size < BYTES_MAX => Op::Grow { disk: name },
+        (0..3, _) => {
+            let to = DOMAINS.iter().find(|(domain, _)| *domain != disk.domain).map_or("", |(domain, _)| domain);
+            Op::Move { disk: name, to: to.to_owned() }
+        }
+        (dice, Some(layer)) if dice < 8 || disk.volumes.len() >= LAYERS_MAX => {
+            // An aborted commit leaves a layer without a name.
+            let layer = if layer.snapshot.is_empty() { &layer.id } else { &layer.snapshot };
+            // Beneath the leaf, `in_place` asks for a pull.
+            Op::DeleteSnapshot { disk: name, name: layer.clone(), in_place: rand::random_ratio(1, 3) }
+        }
+        _ => Op::Snapshot { disk: name, name: snapshot_name() },
+    }
+}
+
+impl Operations {
+    pub async fn run(mut self) {
+        let shared = self.client.shared.clone();
+        while shared.works() {
+            pause(100..1_500).await;
+            // Operations without a guest mostly delay its restart.
+            if self.vm.find(&shared).is_none() && !rand::random_ratio(1, 8) {
+                continue;
+            }
+            let mut disks = self.vm.all_disks();
+            match (rand::random_range(0..12), self.vm.spare) {
+                (0, _) => self.snapshot_vm().await,
+                (1..5, Some(spare)) => self.plug_or_unplug(spare).await,
+                (dice, _) => {
+                    if dice % 2 == 0 {
+                        disks = vec![disks[rand::random_range(0..disks.len())]];
+                    }
+                    join_all(disks.iter().map(|disk| self.clone().change(disk))).await;
+                }
+            }
+            for disk in disks {
+                vm_checks::compare_disk(&mut self.client, disk).await;
+            }
+        }
+    }
+
+    /// Follows a transaction, and sometimes aborts, pauses or limits it. Returns whether it has committed.
+    async fn finish(&mut self, what: &str, id: Option<String>) -> bool {
+        let Some(id) = id else { return false };
+        let (dice, shared) = (rand::random_range(0..DISTURB_ONE_OF), self.client.shared.clone());
+        if dice < 2 {
+            pause(0..900).await;
+        }
+        if dice == 0 {
+            let abort = |link| {
+                let reason = "aborted by the simulation".to_owned();
+                let request = v1::AbortTransactionRequest { id: id.clone(), reason, dry_run: false };
+                async move { transactions(link).abort_transaction(request).await }
+            };
+            let is_accepted = self.client.ask(abort).await.is_ok();
+            shared.coverage().add("aborts-asked-for", is_accepted.into());
+        } else if dice == 1 {
+            let mut random = rand::SeedableRng::seed_from_u64(rand::random());
+            job_control::disturb(&mut self.client.members, &shared, &mut random, &id).await;
+        }
+        self.client.finish(what, &id).await
+    }
+
+    async fn change(mut self, name: &str) {
+        let Some(disk) = self.client.disk(name).await else { return };
+        let (op, shared) = (choose(&disk), self.client.shared.clone());
+        if let Op::DeleteSnapshot { name: snapshot, .. } = &op {
+            shared.hypervisors.writes().snapshots.remove(&(name.to_owned(), snapshot.clone()));
+        }
+        let began = shared.now();
+        let id = self.client.submit(op.word(), name, |link, header| op.clone().ask(link, header)).await;
+        if let (true, Op::Snapshot { name: snapshot, .. }) = (self.finish(op.word(), id).await, &op) {
+            shared.hypervisors.writes().snapshots.insert((name.to_owned(), snapshot.clone()), began..shared.now());
+        }
+    }
+
+    async fn snapshot_vm(&mut self) {
+        let (vm, name, no_freeze) = (self.vm.name, snapshot_name(), rand::random_ratio(1, 4));
+        let snapshot = |link, header| {
+            let (vm, name) = (vm.to_owned(), name.clone());
+            let request = v1::SnapshotVmRequest { header, vm, name, no_freeze, ..Default::default() };
+            async move { vms(link).snapshot_vm(request).await }
+        };
+        let began = self.client.shared.now();
+        let id = self.client.submit("vm-snapshot", vm, snapshot).await;
+        if self.finish("vm-snapshot", id).await {
+            vm_checks::record_vm_snapshot(&mut self.client, self.vm, &name, began).await;
+        }
+    }
+
+    async fn plug_or_unplug(&mut self, disk: &str) {
+        let (vm, read_only) = (self.vm.name, rand::random_ratio(1, 6));
+        let Some(found) = self.client.disk(disk).await else { return };
+        if found.attachments.is_empty() {
+            let plug = |link, header| {
+                let (vm, disk) = (vm.to_owned(), disk.to_owned());
+                let request = v1::AttachVmDiskRequest { header, vm, disk, read_only, ..Default::default() };
+                async move { vms(link).attach_vm_disk(request).await }
+            };
+            let id = self.client.submit("plug", disk, plug).await;
+            self.finish("plug", id).await;
+        } else {
+            let unplug = |link, header| {
+                let request = v1::DetachVmDiskRequest { header, vm: vm.to_owned(), disk: disk.to_owned() };
+                async move { vms(link).detach_vm_disk(request).await }
+            };
+            let id = self.client.submit("unplug", disk, unplug).await;
+            self.finish("unplug", id).await;
+            // The guest may release the device after a failed request. The disk stays attached until that is repeated.
+            while self.client.disk(disk).await.is_some_and(|found| !found.attachments.is_empty()) {
+                pause(100..1_000).await;
+                self.client.transact("unplug", disk, unplug).await;
+            }
+        }
+    }
+}

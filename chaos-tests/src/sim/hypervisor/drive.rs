@@ -1,0 +1,297 @@
+//! One disk of a QEMU process: its open chain and its block job.
+
+use super::Libvirtd;
+use super::Step;
+use super::node::CLUSTER;
+use super::node::Node;
+use crate::sim::clients::overlay::GuestError;
+use sdm_storage_worker::hypervisor::BlockJob;
+use sdm_storage_worker::hypervisor::JobKind;
+use sdm_storage_worker::hypervisor::Mirror;
+use sdm_storage_worker::hypervisor::StableVolume;
+use sdm_storage_worker::hypervisor::VmDisk;
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::time::Duration;
+use uuid::Uuid;
+
+/// The time that a job without a limit takes for one cluster.
+const CLUSTER_TIME: Duration = Duration::from_millis(20);
+
+/// How long a mirror sleeps when it has nothing to copy.
+const MIRROR_SLEEP: Duration = Duration::from_millis(100);
+
+pub enum Work {
+    /// Copies the layers from `from` on into the leaf.
+    Pull { from: usize },
+    /// Copies the layers above `base`, up to `top`, into `base`.
+    Commit { base: usize, top: usize },
+    /// Copies the leaf into `target`. `beneath` is opened only at the pivot.
+    Copy { target: Node, beneath: Vec<StableVolume> },
+}
+
+pub struct Job {
+    work: Work,
+    kind: JobKind,
+    /// The clusters that are still to be copied.
+    dirty: BTreeSet<usize>,
+    copied: usize,
+    is_ready: bool,
+    bytes_per_second: u64,
+    next: Duration,
+}
+
+impl Job {
+    fn is_mirror(&self) -> bool {
+        matches!(self.kind, JobKind::Copy | JobKind::ActiveCommit)
+    }
+
+    /// Also wakes the job, which may be sleeping at the old speed.
+    pub fn set_speed(&mut self, bytes_per_second: u64) {
+        (self.bytes_per_second, self.next) = (bytes_per_second, Duration::ZERO);
+    }
+
+    pub fn describe(&self) -> BlockJob {
+        let (done_bytes, left) = ((self.copied * CLUSTER) as u64, (self.dirty.len() * CLUSTER) as u64);
+        BlockJob {
+            kind: self.kind,
+            done_bytes,
+            total_bytes: done_bytes + left,
+            bytes_per_second: self.bytes_per_second,
+        }
+    }
+}
+
+pub struct Drive {
+    pub device: String,
+    bus: String,
+    pub read_only: bool,
+    /// Root first, and never empty.
+    pub chain: Vec<Node>,
+    pub job: Option<Job>,
+    /// When the guest releases the device.
+    pub unplug_at: Option<Duration>,
+}
+
+/// Reads a cluster through these layers.
+fn read(layers: &[Node], number: usize) -> Result<Vec<u8>, GuestError> {
+    for layer in layers.iter().rev() {
+        if layer.holds(number)? {
+            return layer.read(number);
+        }
+    }
+    Ok(vec![0; CLUSTER])
+}
+
+impl Drive {
+    /// Opens the chain that the definition names. Like QEMU, it does not compare that with the headers.
+    pub fn open(host: &Libvirtd, disk: &VmDisk) -> Result<Self, GuestError> {
+        let open = |(at, volume): (usize, _)| Node::open(host, volume, at + 1 == disk.chain.len() && !disk.read_only);
+        let chain = disk.chain.iter().copied().enumerate().map(open).collect::<Result<_, _>>()?;
+        let (device, bus) = (disk.device.clone(), disk.bus.clone());
+        Ok(Self { device, bus, read_only: disk.read_only, chain, job: None, unplug_at: None })
+    }
+
+    fn top(&self) -> usize {
+        self.chain.len() - 1
+    }
+
+    pub fn leaf(&mut self) -> &mut Node {
+        let top = self.top();
+        &mut self.chain[top]
+    }
+
+    pub fn disk(&self) -> Uuid {
+        self.chain[0].volume.disk
+    }
+
+    pub fn position(&self, volume: StableVolume) -> Option<usize> {
+        self.chain.iter().position(|node| node.volume == volume)
+    }
+
+    /// Every open file.
+    pub fn nodes(&mut self) -> impl Iterator<Item = &mut Node> {
+        let target = self.job.as_mut().and_then(|job| match &mut job.work {
+            Work::Copy { target, .. } => Some(target),
+            _ => None,
+        });
+        self.chain.iter_mut().chain(target)
+    }
+
+    pub fn describe(&self) -> VmDisk {
+        let mirror = self.job.as_ref().filter(|job| job.is_mirror()).map(|job| {
+            let target = match &job.work {
+                Work::Copy { target, .. } => Some(target.volume),
+                Work::Commit { base, .. } => Some(self.chain[*base].volume),
+                Work::Pull { .. } => None,
+            };
+            Mirror { target, ready: job.is_ready }
+        });
+        VmDisk {
+            device: self.device.clone(),
+            bus: self.bus.clone(),
+            read_only: self.read_only,
+            chain: self.chain.iter().map(|node| node.volume).collect(),
+            has_foreign_layer: false,
+            mirror,
+        }
+    }
+
+    /// A write of the guest, within one cluster. A mirror copies it later.
+    pub fn write(&mut self, at: usize, bytes: &[u8]) -> Result<(), GuestError> {
+        let number = at / CLUSTER;
+        self.copy_up(number)?;
+        self.leaf().write(at, bytes)?;
+        if let Some(job) = self.job.as_mut().filter(|job| job.is_mirror()) {
+            job.dirty.insert(number);
+        }
+        Ok(())
+    }
+
+    fn copy_up(&mut self, number: usize) -> Result<(), GuestError> {
+        if self.leaf().holds(number)? {
+            return Ok(());
+        }
+        let bytes = read(&self.chain, number)?;
+        self.leaf().write(number * CLUSTER, &bytes)
+    }
+
+    pub fn start_job(&mut self, host: &Libvirtd, work: Work, bytes_per_second: u64) -> Result<(), GuestError> {
+        let leaf = self.top();
+        let (kind, sources): (_, Range<usize>) = match &work {
+            Work::Pull { from } => (JobKind::Pull, *from..leaf),
+            Work::Copy { .. } => (JobKind::Copy, leaf..leaf + 1),
+            Work::Commit { base, top } => {
+                let bytes = self.chain[*top].bytes;
+                let target = &mut self.chain[*base];
+                target.check_path(host)?;
+                if target.bytes < bytes {
+                    target.resize(bytes)?;
+                }
+                target.set_writable(host, true)?;
+                (if *top == leaf { JobKind::ActiveCommit } else { JobKind::Commit }, base + 1..top + 1)
+            }
+        };
+        let mut dirty = BTreeSet::new();
+        for node in &self.chain[sources] {
+            for number in 0..node.clusters() {
+                if node.holds(number)? {
+                    dirty.insert(number);
+                }
+            }
+        }
+        let next = host.shared.now();
+        self.job = Some(Job { work, kind, dirty, copied: 0, is_ready: false, bytes_per_second, next });
+        Ok(())
+    }
+
+    /// Advances the block job. A full storage ends it, and only the chain shows that it failed.
+    pub fn advance_job(&mut self, host: &Libvirtd) -> Result<Option<Step>, GuestError> {
+        let now = host.shared.now();
+        let Some(job) = self.job.as_mut().filter(|job| job.next <= now) else { return Ok(None) };
+        let limited = Duration::from_millis((CLUSTER as u64 * 1_000).checked_div(job.bytes_per_second).unwrap_or(0));
+        job.next = now + if job.dirty.is_empty() { MIRROR_SLEEP } else { CLUSTER_TIME.max(limited) };
+        let outcome = match self.copy_cluster() {
+            Ok(true) => Ok(None),
+            Ok(false) => self.finish(host),
+            Err(error) => Err(error),
+        };
+        self.fail_if_full(host, outcome).map(Option::flatten)
+    }
+
+    fn fail_if_full<T>(&mut self, host: &Libvirtd, outcome: Result<T, GuestError>) -> Result<Option<T>, GuestError> {
+        if !matches!(outcome, Err(GuestError::NoRoom)) {
+            return outcome.map(Some);
+        }
+        host.shared.coverage().count("block-job-failed");
+        self.cancel_job(host).map(|()| None)
+    }
+
+    /// Copies the next cluster, and returns whether there was one.
+    fn copy_cluster(&mut self) -> Result<bool, GuestError> {
+        let Some(job) = &mut self.job else { return Ok(false) };
+        let Some(number) = job.dirty.pop_first() else { return Ok(false) };
+        job.copied += 1;
+        match &mut job.work {
+            Work::Pull { .. } => self.copy_up(number)?,
+            Work::Copy { target, .. } => target.write(number * CLUSTER, &read(&self.chain, number)?)?,
+            Work::Commit { base, top } => {
+                let bytes = read(&self.chain[..=*top], number)?;
+                self.chain[*base].write(number * CLUSTER, &bytes)?;
+            }
+        }
+        Ok(true)
+    }
+
+    fn flush_target(&mut self) -> Result<(), GuestError> {
+        match self.job.as_mut().map(|job| &mut job.work) {
+            Some(Work::Copy { target, .. }) => target.flush(),
+            Some(Work::Commit { base, .. }) => self.chain[*base].flush(),
+            _ => Ok(()),
+        }
+    }
+
+    /// Makes a mirror ready, with one flush. Any other job rewrites a header and ends, without a flush.
+    fn finish(&mut self, host: &Libvirtd) -> Result<Option<Step>, GuestError> {
+        let leaf = self.top();
+        let merged = match &self.job {
+            Some(job) if job.is_ready => return Ok(None),
+            Some(Job { work: Work::Pull { from }, .. }) => *from..leaf,
+            Some(Job { work: Work::Commit { base, top }, .. }) if *top < leaf => base + 1..top + 1,
+            _ => {
+                self.flush_target()?;
+                self.job.iter_mut().for_each(|job| job.is_ready = true);
+                return Ok(Some(Step::Ready));
+            }
+        };
+        let backing = merged.start.checked_sub(1).map(|base| self.chain[base].volume);
+        let overlay = &mut self.chain[merged.end];
+        if merged.end < leaf {
+            overlay.check_path(host)?;
+        }
+        overlay.set_backing(backing)?;
+        let (step, what) = match merged.end == leaf {
+            true => (Step::Pulled, "merged-by-pull"),
+            false => (Step::Committed, "merged-by-commit"),
+        };
+        host.shared.coverage().count(what);
+        self.cancel_job(host)?;
+        self.chain.drain(merged);
+        Ok(Some(step))
+    }
+
+    /// Ends the job, and leaves the chain as it is.
+    pub fn cancel_job(&mut self, host: &Libvirtd) -> Result<(), GuestError> {
+        match self.job.take().map(|job| job.work) {
+            Some(Work::Commit { base, .. }) => self.chain[base].set_writable(host, false),
+            _ => Ok(()),
+        }
+    }
+
+    pub fn is_ready(&self) -> bool {
+        self.job.as_ref().is_some_and(|job| job.is_ready)
+    }
+
+    /// Completes a ready mirror, flushes its target and makes that the leaf. If the job fails, the old chain stays.
+    pub fn pivot(&mut self, host: &Libvirtd) -> Result<(), GuestError> {
+        let mut complete = || {
+            while self.copy_cluster()? {}
+            self.flush_target()
+        };
+        let outcome = complete();
+        self.fail_if_full(host, outcome)?;
+        match self.job.take().map(|job| job.work) {
+            Some(Work::Commit { base, .. }) => {
+                host.shared.coverage().count("merged-by-active-commit");
+                self.chain.truncate(base + 1);
+            }
+            Some(Work::Copy { target, beneath }) => {
+                host.shared.coverage().count("pivoted-to-a-copy");
+                let beneath = beneath.into_iter().map(|volume| Node::open(host, volume, false));
+                self.chain = beneath.chain([Ok(target)]).collect::<Result<_, _>>()?;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}

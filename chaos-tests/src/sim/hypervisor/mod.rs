@@ -1,0 +1,150 @@
+//! libvirt and QEMU on each worker's host, with guests that write to real images on the simulated storage.
+//!
+//! - `libvirtd`: the worker's interface, whose calls outlive their callers
+//! - `lifecycle`: starts, migrations and exits, with the calls of the hook; kills and reboots
+//! - `qemu`, `guest`: a QEMU process and its guest
+//! - `drive`, `node`: a disk with its block job, and one open volume
+
+mod drive;
+mod guest;
+mod libvirtd;
+mod lifecycle;
+mod node;
+mod qemu;
+
+pub use guest::Guest;
+pub use libvirtd::Libvirtd;
+pub use lifecycle::Process;
+
+use self::qemu::Qemu;
+use super::invariants::guest_writes::GuestWrites;
+use super::plan::Plan;
+use super::shared::Shared;
+use crate::history::Guarantee;
+use sdm_storage_worker::hypervisor::Vm;
+use sdm_storage_worker::runs::SimulatedRunDir;
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::OnceLock;
+use std::sync::PoisonError;
+use std::time::Duration;
+use tokio::runtime::Handle;
+use uuid::Uuid;
+
+/// The resolution of guests and block jobs.
+const TICK: Duration = Duration::from_millis(12);
+
+/// An event in QEMU at which the nemesis can aim.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// The hook has allowed a start or an incoming migration.
+    Prepared,
+    /// A call has arrived that takes effect much later.
+    SlowCall,
+    Frozen,
+    Snapshot,
+    Resized,
+    Plugged,
+    JobStarted,
+    Pulled,
+    Committed,
+    Ready,
+    Suspended,
+    Pivoted,
+    /// A migrating guest runs on its target.
+    HandedOver,
+}
+
+impl Step {
+    /// The coverage point of a fault at this step.
+    pub fn struck(self) -> &'static str {
+        match self {
+            Step::Prepared => "struck-at-a-start",
+            Step::SlowCall => "struck-in-a-call",
+            Step::Frozen => "struck-while-frozen",
+            Step::Snapshot => "struck-at-a-live-snapshot",
+            Step::Resized => "struck-at-a-growth",
+            Step::Plugged => "struck-at-a-plug",
+            Step::JobStarted => "struck-in-a-block-job",
+            Step::Pulled => "struck-after-a-pull",
+            Step::Committed => "struck-after-a-commit",
+            Step::Ready => "struck-at-a-ready-mirror",
+            Step::Suspended => "struck-while-suspended",
+            Step::Pivoted => "struck-at-a-pivot",
+            Step::HandedOver => "struck-at-a-handover",
+        }
+    }
+}
+
+#[derive(Default)]
+struct Host {
+    is_libvirtd_down: bool,
+    /// How often libvirtd has died. A call belongs to one of its lives.
+    deaths: u64,
+    qemus: BTreeMap<Uuid, Qemu>,
+    /// VMs that have ended, and whose `release` hook has not begun.
+    ended: Vec<Vm>,
+    /// The VM of each running hook. libvirt answers nothing about such a VM.
+    in_hook: Vec<Uuid>,
+    /// libvirtd has restarted, and has not called `reconnect` yet.
+    must_reconnect: bool,
+    /// The VMs that ran here when the power failed, until it returns.
+    powerless: Vec<Uuid>,
+    /// The latest step since the nemesis last looked, and its VM.
+    step: Option<(Step, Uuid)>,
+}
+
+/// The hypervisors of all hosts. They outlive the workers.
+pub struct Hypervisors {
+    hosts: BTreeMap<String, (Mutex<Host>, SimulatedRunDir)>,
+    writes: Mutex<GuestWrites>,
+    /// The VMs that a client has asked sdm to stop.
+    stopping: Mutex<BTreeSet<Uuid>>,
+    /// A runtime that is never crashed, for calls that outlive their callers.
+    runtime: OnceLock<Handle>,
+}
+
+impl std::fmt::Debug for Hypervisors {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Hypervisors").finish_non_exhaustive()
+    }
+}
+
+impl Hypervisors {
+    pub fn new(plan: &Plan) -> Self {
+        let hosts = plan.worker_names().into_iter().map(|name| (name, Default::default())).collect();
+        Self { hosts, writes: Mutex::default(), stopping: Mutex::default(), runtime: OnceLock::new() }
+    }
+
+    pub fn writes(&self) -> MutexGuard<'_, GuestWrites> {
+        self.writes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn stopping(&self) -> MutexGuard<'_, BTreeSet<Uuid>> {
+        self.stopping.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Runs the guests, block jobs and hooks of all hosts, and checks that no disk has two writers.
+pub async fn run(shared: Arc<Shared>) {
+    shared.hypervisors.runtime.get_or_init(Handle::current);
+    let (hosts, mut reported) = (Libvirtd::all(&shared), BTreeSet::new());
+    loop {
+        tokio::time::sleep(TICK).await;
+        let mut writers = BTreeMap::new();
+        for host in &hosts {
+            host.tick();
+            for disk in host.written_disks() {
+                if let Some(other) = writers.insert(disk, &host.name)
+                    && reported.insert(disk)
+                {
+                    let what = format!("QEMU processes on {other} and {} both write disk {disk}", host.name);
+                    shared.violated(Guarantee::Fenced, what);
+                }
+            }
+        }
+    }
+}
