@@ -15,8 +15,8 @@ pub struct FoundImage {
     pub chain: Vec<FoundVolume>,
 }
 
-/// sdm's mark, the only other file in the directory. vdsm's globs do not match it.
-const MARK: &str = ".sdm";
+/// sdm's marks, the only other files in the directory. vdsm's globs do not match them.
+const MARKS: [&str; 2] = [".sdm", ".sdm.switch"];
 
 /// Reads an image directory, and asserts that it contains exactly one chain of volumes.
 #[track_caller]
@@ -25,7 +25,7 @@ pub fn read_image(dir: &Path, domain: &str) -> FoundImage {
     assert!(is_uuid(&image), "{image} is no name of an image");
     let mut volumes = Vec::new();
     for name in all_names(dir) {
-        if name == MARK {
+        if MARKS.contains(&name.as_str()) {
             continue;
         }
         let Some(volume) = name.strip_suffix(".meta") else {

@@ -1,0 +1,178 @@
+//! Tests the freeze around a live snapshot (story 6).
+//!
+//! The writing guest has no operating system, so no real agent can run in it. The test plays the agent on the channel's
+//! socket, and the real libvirt talks to it.
+
+use super::rig::HOST_1;
+use super::rig::Layout;
+use super::rig::Rig;
+use super::rig::Vm;
+use crate::cluster::request_id;
+use crate::cluster::story;
+use crate::host::text;
+use crate::host::until;
+use serde_json::Value;
+use serde_json::json;
+use std::io::BufRead;
+use std::io::BufReader;
+use std::io::Write;
+use std::os::unix::net::UnixListener;
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+
+#[derive(Debug, Default)]
+struct AgentState {
+    is_frozen: bool,
+    /// Refuses the commands whose names end with this text.
+    refuses: Option<&'static str>,
+    /// The freezes and thaws that it has received.
+    calls: Vec<String>,
+}
+
+#[derive(Debug, Clone, Default)]
+struct Agent(Arc<Mutex<AgentState>>);
+
+impl Agent {
+    fn state(&self) -> MutexGuard<'_, AgentState> {
+        self.0.lock().expect("no holder has panicked")
+    }
+
+    fn take_calls(&self) -> Vec<String> {
+        std::mem::take(&mut self.state().calls)
+    }
+
+    fn serve(&self, mut stream: &UnixStream) {
+        for line in BufReader::new(stream).split(b'\n').map_while(Result::ok) {
+            let start = line.iter().position(|byte| *byte == b'{').unwrap_or(0);
+            let Ok(request) = serde_json::from_slice::<Value>(&line[start..]) else { continue };
+            _ = stream.write_all(format!("{}\n", self.answer(&request)).as_bytes());
+        }
+    }
+
+    /// Like the real agent, it refuses almost everything but a thaw while it is frozen.
+    fn answer(&self, request: &Value) -> Value {
+        let (command, mut state) = (request["execute"].as_str().unwrap_or_default(), self.state());
+        state.calls.extend(command.strip_prefix("guest-fsfreeze-").map(str::to_owned));
+        let error = |description: &str| json!({"error": {"class": "GenericError", "desc": description}});
+        match command {
+            "guest-sync" => return json!({"return": request["arguments"]["id"]}),
+            _ if state.refuses.is_some_and(|end| command.ends_with(end)) => return error("a file system is busy"),
+            "guest-fsfreeze-thaw" => state.is_frozen = false,
+            _ if state.is_frozen => return error("the command has been disabled"),
+            "guest-fsfreeze-freeze" => state.is_frozen = true,
+            _ => {}
+        }
+        json!({"return": 1})
+    }
+}
+
+/// Starts a VM with two disks whose agent is played by the test.
+fn running_vm_with_agent(rig: &Rig) -> (Vm, Agent) {
+    let (vm, agent) = (rig.create_vm("web", &["root", "data"]), Agent::default());
+    let socket = rig.cluster.path("agent");
+    // Both QEMU and libvirt connect. A console port counts as open without a driver in the guest.
+    let (listener, served) = (UnixListener::bind(&socket).expect("it listens"), agent.clone());
+    std::thread::spawn(move || {
+        for stream in listener.incoming().take(2).map_while(Result::ok) {
+            let agent = served.clone();
+            std::thread::spawn(move || agent.serve(&stream));
+        }
+    });
+    let channel = format!(
+        "<channel type='unix'><source mode='connect' path='{}'/><target type='virtio' name='org.qemu.guest_agent.0'/>
+           <alias name='ua-agent'/></channel></devices>
+         <qemu:override><qemu:device alias='ua-agent'><qemu:frontend>
+           <qemu:property name='driver' type='string' value='virtconsole'/></qemu:frontend></qemu:device></qemu:override>",
+        text(&socket)
+    );
+    let root = "<domain xmlns:qemu='http://libvirt.org/schemas/domain/qemu/1.0' ";
+    let xml = vm.xml().replace("<domain ", root).replace("</devices>", &channel);
+    rig.sdm.done(&["vm", "start", &vm.write_file("agent.xml", &xml)]);
+    vm.await_writes(3);
+    (vm, agent)
+}
+
+/// Takes a snapshot of the whole VM, and returns the transaction's history.
+#[track_caller]
+fn snapshot(rig: &Rig, name: &str) -> String {
+    let id = request_id(&rig.sdm);
+    rig.sdm.done(&["vm", "snapshot", "web", name, "--request-id", &id]);
+    story(&rig.sdm, &id).1.join("\n")
+}
+
+#[track_caller]
+fn assert_says(history: &str, words: &str) {
+    assert!(history.contains(words), "no {words:?} in:\n{history}");
+}
+
+#[test]
+fn story_6_a_snapshot_is_taken_whether_or_not_the_guest_can_be_frozen() {
+    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let ((vm, agent), host) = (running_vm_with_agent(&rig), rig.host(HOST_1));
+
+    let (before, gate) = (vm.acknowledged(), host.gate("live.snapshot.taken"));
+    let history = std::thread::scope(|scope| {
+        let taking = scope.spawn(|| snapshot(&rig, "frozen"));
+        gate.await_reached();
+        let was_frozen = agent.state().is_frozen;
+        gate.open();
+        assert!(was_frozen, "the guest is frozen while the snapshot is taken");
+        taking.join().expect("it succeeds")
+    });
+    assert_says(&history, "with the guest's file systems frozen");
+    assert_eq!(agent.take_calls(), ["freeze", "thaw"]);
+    let exported = rig.cluster.path("exported");
+    rig.sdm.done(&["disk", "export", "root", text(&exported), "--snapshot", "frozen", "--collapse"]);
+    assert_eq!(super::rig::guest::missing_writes(&exported, &before).expect("it is readable"), []);
+
+    agent.state().refuses = Some("-freeze");
+    assert_says(&snapshot(&rig, "busy"), "a file system is busy");
+    assert_eq!(agent.take_calls(), ["freeze", "thaw"]);
+    agent.state().refuses = None;
+
+    host.virsh(&["domfsfreeze", vm.name()]);
+    assert_says(&snapshot(&rig, "foreign"), "another program has frozen them");
+    assert_eq!(agent.take_calls(), ["freeze"], "only virsh has called");
+    host.virsh(&["domfsthaw", vm.name()]);
+
+    host.virsh(&["suspend", vm.name()]);
+    assert_says(&snapshot(&rig, "paused"), "the guest is paused");
+    assert_eq!(host.state(&vm).as_deref(), Some("paused (user)"));
+    assert_eq!(rig.missing_in_snapshot("data", "paused", &vm.acknowledged()), []);
+    host.virsh(&["resume", vm.name()]);
+    vm.await_writes(3);
+    rig.verify(&[&vm]);
+}
+
+#[test]
+fn story_6_a_guest_is_thawed_after_the_workers_death_and_after_a_failed_thaw() {
+    let Some(mut rig) = Rig::start(Layout::default()) else { return };
+    let (vm, agent) = running_vm_with_agent(&rig);
+    let await_thaw =
+        || until("the guest is thawed", || if agent.state().is_frozen { Err(String::new()) } else { Ok(()) });
+
+    let (member, gate) = (rig.cluster.leader(), rig.host(HOST_1).gate("live.snapshot.taken"));
+    let command = rig.sdm.start(&["vm", "snapshot", "web", "first"]);
+    gate.await_reached();
+    command.kill();
+    rig.cluster.kill(HOST_1);
+    rig.cluster.kill_members();
+    gate.open();
+    assert!(agent.state().is_frozen);
+    rig.cluster.start_node(HOST_1);
+    await_thaw();
+    rig.cluster.start_node(&member);
+    rig.cluster.await_members(1);
+    rig.await_transactions();
+    assert_eq!(rig.missing_in_snapshot("data", "first", &vm.acknowledged()[..3]), []);
+
+    agent.state().refuses = Some("-thaw");
+    assert_says(&snapshot(&rig, "second"), "the thaw failed");
+    assert!(agent.state().is_frozen);
+    agent.state().refuses = None;
+    await_thaw();
+    vm.await_writes(3);
+    rig.verify(&[&vm]);
+}
