@@ -397,6 +397,8 @@ pub enum Reason {
     GraceTooLong,
     /// The operation needs a running guest, and the guest is paused.
     GuestPaused,
+    /// The guest did not shut down, or did not release a disk, in time.
+    GuestUnresponsive,
     /// The data that was read or received does not have the expected hash.
     HashMismatch,
     /// A check found that a volume's contents differ from its recorded hash.
@@ -951,6 +953,8 @@ pub enum Reason {
     VmNotRunning,
     /// The VM already runs, or a running VM uses the disk.
     VmRunning,
+    /// A VM may still run on a lost host, so it cannot start elsewhere until that host is fenced.
+    VmUnfenced,
     /// The host has no running worker with the option `vms`.
     VmsDisabled,
     /// The deleted disk cannot be restored because a volume that it shares has changed.

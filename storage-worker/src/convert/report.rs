@@ -256,11 +256,13 @@ fn class(code: Reason) -> Class {
         | Reason::CatalogChanged
         | Reason::ChainUnknown
         | Reason::GuestPaused
+        | Reason::GuestUnresponsive
         | Reason::LibvirtRefused
         | Reason::LibvirtTooOld
         | Reason::HashMismatch => Class::Precondition,
         Reason::BadPath
         | Reason::BadOwnership
+        | Reason::BadVmDefinition
         | Reason::StreamInvalid
         | Reason::SizeInvalid
         | Reason::SizeMismatch

@@ -7,6 +7,7 @@ use crate::plan;
 use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::catalog::Volume;
+use crate::tables::runs::VmChange;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::live::Stage;
@@ -81,6 +82,8 @@ impl State {
             Spec::SnapshotVm { freeze, .. } => order.freeze = *freeze,
             Spec::ResizeDisk { size, .. } => order.size = *size,
             Spec::DeleteSnapshot { volume, .. } => order.volume = Some(*volume),
+            Spec::Vm(VmChange::Stop { force, .. }) => order.force = *force,
+            Spec::Vm(VmChange::Plug { device, bus, .. }) => (order.device, order.bus) = (device.clone(), bus.clone()),
             _ => {}
         }
         Some(Order::Live(Box::new(order)))

@@ -16,6 +16,7 @@ use crate::tables::attachments::Access;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Volume;
 use crate::tables::locks::Mode;
+use crate::tables::runs::VmChange;
 use crate::tables::txn::Marker;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
@@ -44,6 +45,14 @@ pub(crate) fn live_of(state: &State, spec: &Spec) -> Option<Live> {
         Spec::SnapshotVm { vm, .. } => {
             let run = state.runs.get(vm)?;
             (run, Operation::Snapshot, run.writable_disks().collect())
+        }
+        Spec::Vm(change) => {
+            let operation = match change {
+                VmChange::Stop { .. } => Operation::Stop,
+                VmChange::Plug { .. } => Operation::Plug,
+                VmChange::Unplug { .. } => Operation::Unplug,
+            };
+            (state.runs.get(&change.vm())?, operation, change.disk().into_iter().collect())
         }
         _ => return None,
     };

@@ -2,7 +2,7 @@
 //!
 //! Only a [`LiveOutcome`] ends a stage. Every error, including a refusal, makes the cluster send the stage again.
 //!
-//! - `snapshot`, `grow`, `mirror`, `merge`, `switch`: one action each.
+//! - `snapshot`, `grow`, `mirror`, `merge`, `switch`, `plug`, `unplug`, `stop`: one action each.
 //! - `view`: waits for libvirt's earlier calls, and reads a disk's chain.
 //! - `block_job`: follows, limits and cancels a block job.
 //! - `guest`: suspends and freezes a guest under a note, and recovers from such notes.
@@ -12,8 +12,11 @@ mod grow;
 mod guest;
 mod merge;
 mod mirror;
+mod plug;
 mod snapshot;
+mod stop;
 mod switch;
+mod unplug;
 mod view;
 
 use std::sync::atomic::AtomicBool;
@@ -75,6 +78,11 @@ pub const LIVE_STEPS: &[&str] = &[
     "live.flush.suspended",
     "live.flush.resumed",
     "live.relink.done",
+    "live.plug.leased",
+    "live.plug.plugged",
+    "live.unplug.asked",
+    "live.unplug.released",
+    "live.stop.asked",
 ];
 
 const NO_VMS: &str = "the worker on the VM's host does not run VMs";
@@ -135,7 +143,9 @@ impl<S: Storage> Live<'_, S> {
             LiveAction::Relink => step("live.relink.done").map(|()| LiveOutcome::Applied.into()),
             LiveAction::Recover => self.recover().await.map(|()| LiveOutcome::Applied.into()),
             LiveAction::Pull | LiveAction::Commit => self.merge().await.map(Into::into),
-            LiveAction::Plug | LiveAction::Unplug | LiveAction::Stop => Err(invalid("this worker cannot change a VM")),
+            LiveAction::Plug => self.plug().await.map(Into::into),
+            LiveAction::Unplug => self.unplug().await.map(Into::into),
+            LiveAction::Stop => self.stop().await.map(Into::into),
         }
     }
 

@@ -1,6 +1,7 @@
 //! What each live operation changes in the catalog: before QEMU acts, at the commit, and at an abort.
 
 use crate::apply::ApplyContext;
+use crate::apply::vm::hotplug;
 use crate::measurement::grown_size;
 use crate::plan;
 use crate::state::State;
@@ -26,6 +27,7 @@ pub(super) fn commit(state: &mut State, turn: &mut ApplyContext, txn: &mut Txn, 
     let mut outcome = Outcome::default();
     let built = std::mem::take(&mut txn.built);
     match txn.spec {
+        Spec::Vm(ref change) => outcome = hotplug::commit(state, txn, change),
         Spec::ResizeDisk { disk, size } => {
             let leaf = state.chain(disk).last().map(|leaf| leaf.id);
             let grown: Vec<_> = results.iter().filter(|result| Some(result.volume) == leaf).cloned().collect();
@@ -49,6 +51,7 @@ pub(super) fn commit(state: &mut State, turn: &mut ApplyContext, txn: &mut Txn, 
 
 /// Runs when a transaction is aborted in a stage after its builds.
 pub(super) fn undo(state: &mut State, turn: &mut ApplyContext, txn: &Txn, refusal: &Refusal) {
+    hotplug::undo(state, txn);
     state.project_after_abort(turn, txn, refusal);
 }
 

@@ -4,6 +4,7 @@ use super::effects;
 use super::interruptions;
 use super::merge;
 use crate::apply::ApplyContext;
+use crate::apply::vm::hotplug;
 use crate::assignments::From;
 use crate::plan;
 use crate::state::State;
@@ -24,6 +25,7 @@ use sdm_proto::refusal::Refusal;
 pub(in crate::apply) fn begin(state: &mut State, turn: &mut ApplyContext, mut txn: Txn) {
     let Some(live) = txn.live.clone() else { return };
     state.note(&mut txn, format!("VM {} runs on host {}", live.label(), state.worker_label(live.worker)));
+    hotplug::begin(state, turn, &txn);
     enter(state, turn, txn, live.stage);
 }
 

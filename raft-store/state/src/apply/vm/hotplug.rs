@@ -1,0 +1,49 @@
+//! Changes a run's disks for a hot-plug. A disk is attached before QEMU is asked to open it, and stays attached until a
+//! worker reports that QEMU does not have it.
+
+use super::runs::attach;
+use super::runs::remove_disk;
+use crate::apply::ApplyContext;
+use crate::state::State;
+use crate::tables::attachments::Access;
+use crate::tables::runs::VmChange;
+use crate::tables::runs::put_run;
+use crate::tables::txn::Outcome;
+use crate::tables::txn::Spec;
+use crate::tables::txn::Txn;
+use sdm_proto::ids::DiskId;
+
+pub(in crate::apply) fn begin(state: &mut State, turn: &mut ApplyContext, txn: &Txn) {
+    let Spec::Vm(VmChange::Plug { vm, disk, read_only, .. }) = txn.spec else { return };
+    let Some(mut run) = state.runs.get(&vm).cloned() else { return };
+    let (worker, access) = (run.worker(), if read_only { Access::Read } else { Access::Write });
+    let has_lockspace = !read_only && has_lockspace(state, disk);
+    run.disks.insert(disk, access);
+    // Without a lock manager libvirt accepts a lease and ignores it. A lease that the VM started with shows that it has one.
+    for side in run.sides.iter_mut().filter(|side| has_lockspace && !side.leased.is_empty()) {
+        side.leased.insert(disk);
+    }
+    put_run(state, run);
+    attach(state, turn, (vm, worker), disk, access, Some(txn));
+}
+
+fn has_lockspace(state: &State, disk: DiskId) -> bool {
+    state.disks.get(&disk).and_then(|disk| state.domain_of(disk)).is_some_and(|domain| domain.sanlock.is_some())
+}
+
+pub(in crate::apply) fn commit(state: &mut State, txn: &Txn, change: &VmChange) -> Outcome {
+    let (vm, disk) = (change.vm(), change.disk());
+    let own = disk.and_then(|disk| state.attachments_of(disk).find(|attachment| attachment.vm() == Some(vm)));
+    let (attachment, worker) = (own.map(|attachment| attachment.token), txn.live.as_ref().map(|live| live.worker));
+    if let VmChange::Unplug { disk, .. } = change {
+        remove_disk(state, vm, *disk);
+    }
+    Outcome { disk, attachment, worker, ..Outcome::default() }
+}
+
+/// Takes back the attachment of a plug that did not take place.
+pub(in crate::apply) fn undo(state: &mut State, txn: &Txn) {
+    if let Spec::Vm(VmChange::Plug { vm, disk, .. }) = txn.spec {
+        remove_disk(state, vm, disk);
+    }
+}

@@ -1,0 +1,99 @@
+//! Stops a VM. The transaction commits when the run ends, which the hook and the supervisor report.
+
+use std::time::Duration;
+
+use sdm_proto::failpoint;
+use sdm_proto::reason::Reason;
+use sdm_proto::text::shell_word;
+
+use super::Live;
+use super::cause;
+use super::step;
+use crate::driver::Storage;
+use crate::execute::classify_error::OrderError;
+use crate::hypervisor::Call;
+use crate::hypervisor::HypervisorError;
+use crate::hypervisor::VmState;
+use crate::order::LiveOutcome;
+
+pub(super) const POLL: Duration = Duration::from_millis(250);
+
+/// Longer than the 90 s that systemd gives a service to stop, and shorter than the cluster's time limit for a step.
+const PATIENCE: Duration = Duration::from_secs(180);
+
+/// A guest that is still booting misses the power button, so it is pressed again.
+const PRESS_EVERY: Duration = Duration::from_secs(10);
+
+/// A switch or a flush suspends a guest for much less than this.
+const PAUSE_MAX: Duration = Duration::from_secs(3);
+
+/// The supervisor needs a few of its comparisons with libvirt if the hook has missed the end.
+const END_WITHIN: Duration = Duration::from_secs(10);
+
+/// How many polls take this long. A test can make the wait short.
+pub(super) fn polls_within(time: Duration) -> u32 {
+    let time = if failpoint::skips("live.guest.patience") { time.min(PAUSE_MAX) } else { time };
+    u32::try_from(time.as_millis() / POLL.as_millis()).unwrap_or(u32::MAX)
+}
+
+impl<S: Storage> Live<'_, S> {
+    pub(super) async fn stop(&self) -> Result<LiveOutcome, OrderError> {
+        let asked = if self.order.force { self.destroy().await } else { self.shut_down().await };
+        match asked {
+            Err(OrderError::Refused(cause)) if cause.code == Reason::VmNotRunning => {}
+            Ok(LiveOutcome::Applied) => {}
+            other => return other,
+        }
+        self.await_end_of_run().await?;
+        Ok(LiveOutcome::Applied)
+    }
+
+    async fn destroy(&self) -> Result<LiveOutcome, OrderError> {
+        self.call(Call::Destroy).await?;
+        step("live.stop.asked")?;
+        Ok(LiveOutcome::Applied)
+    }
+
+    /// Fails with VM_NOT_RUNNING when the guest has shut down.
+    async fn shut_down(&self) -> Result<LiveOutcome, OrderError> {
+        let (name, id) = (shell_word(&self.order.vm_name), self.order.vm);
+        let force = format!("power it off, which loses what the guest has not written: sdm vm stop {id} --force");
+        let (mut running, mut paused) = (0, 0);
+        for _ in 0..polls_within(PATIENCE) {
+            if self.hypervisor()?.state(id).await? == VmState::Running {
+                if running % polls_within(PRESS_EVERY) == 0 {
+                    self.press_power_button(running == 0).await?;
+                }
+                (running, paused) = (running + 1, 0);
+            } else if running == 0 && paused + 1 >= polls_within(PAUSE_MAX) {
+                let message = format!("VM {name} is paused, so its guest cannot shut down");
+                let hint = format!("resume it with `virsh resume {id}` and repeat the command; or {force}");
+                return Ok(LiveOutcome::Unchanged(cause(Reason::GuestPaused, message, hint)));
+            } else {
+                paused += 1;
+            }
+            self.wait(POLL).await?;
+        }
+        let seconds = PATIENCE.as_secs();
+        let message =
+            format!("the guest of VM {name} did not shut down within {seconds} s; it keeps its disks while it runs");
+        Ok(LiveOutcome::Unchanged(cause(Reason::GuestUnresponsive, message, format!("repeat the command, or {force}"))))
+    }
+
+    /// libvirt refuses the call for a guest that is shutting down already.
+    async fn press_power_button(&self, is_first: bool) -> Result<(), OrderError> {
+        match self.call(Call::Shutdown).await {
+            Ok(()) => step("live.stop.asked"),
+            Err(HypervisorError::Refused { .. }) if !is_first || self.order.repeated => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Waits to be stopped, which happens when the end of the run has committed the transaction.
+    pub(super) async fn await_end_of_run(&self) -> Result<(), OrderError> {
+        for _ in 0..polls_within(END_WITHIN) {
+            self.wait(POLL).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,94 @@
+//! Hot-unplugs a disk. The guest decides when it releases the device, so the outcome is `Applied` only once QEMU has
+//! closed the disk. After any other outcome the disk stays attached, and a later request finds out what has happened.
+
+use std::time::Duration;
+
+use sdm_proto::reason::Reason;
+use sdm_proto::text::shell_word;
+
+use super::Live;
+use super::cause;
+use super::step;
+use super::stop::POLL;
+use super::stop::polls_within;
+use super::view::View;
+use crate::domain::Domain;
+use crate::driver::DomainFile;
+use crate::driver::ImageUsers;
+use crate::driver::Storage;
+use crate::driver::StorageErrorKind;
+use crate::execute::classify_error::OrderError;
+use crate::hypervisor::Call;
+use crate::order::LiveDisk;
+use crate::order::LiveOutcome;
+
+/// A guest that supports hot-unplugging needs a few seconds, also with PCIe's five seconds for an operator to cancel.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+impl<S: Storage> Live<'_, S> {
+    pub(super) async fn unplug(&self) -> Result<LiveOutcome, OrderError> {
+        match self.ask_to_unplug().await {
+            Err(OrderError::Refused(cause)) if cause.code == Reason::VmNotRunning => {
+                self.await_end_of_run().await?;
+                Err(OrderError::Refused(cause))
+            }
+            outcome => outcome,
+        }
+    }
+
+    async fn ask_to_unplug(&self) -> Result<LiveOutcome, OrderError> {
+        let disk = self.disk()?;
+        let mut view = self.view(disk).await?;
+        if view.job.is_some() {
+            return Ok(LiveOutcome::Unchanged(self.foreign_job(&view)));
+        }
+        let device = view.device.clone();
+        if !device.is_empty() {
+            let refusal = self.try_call(Call::DetachDisk { device: device.clone() }).await?;
+            step("live.unplug.asked")?;
+            view = self.view_if_present(disk).await?;
+            // The guest may have answered an earlier request just before this one.
+            if let Some(refusal) = refusal.filter(|_| !view.device.is_empty()) {
+                return Ok(LiveOutcome::Unchanged(refusal));
+            }
+        }
+        for _ in 0..polls_within(PATIENCE) {
+            if view.device.is_empty() {
+                self.require_closed(disk).await?;
+                self.detach_lease(disk.old.leaf()).await?;
+                step("live.unplug.released")?;
+                return Ok(LiveOutcome::Applied);
+            }
+            self.wait(POLL).await?;
+            view = self.view_if_present(disk).await?;
+        }
+        let (name, seconds) = (shell_word(&self.order.vm_name), PATIENCE.as_secs());
+        Ok(LiveOutcome::Unchanged(cause(
+            Reason::GuestUnresponsive,
+            format!(
+                "the guest of VM {name} did not release device {device} within {seconds} s, so the disk stays attached"
+            ),
+            "check that the guest runs and supports hot-unplugging, and unmount the disk in it; then repeat the command, \
+             also if the guest has released the device by then",
+        )))
+    }
+
+    /// The barrier is refused if the device disappears just before it.
+    async fn view_if_present(&self, disk: &LiveDisk) -> Result<View, OrderError> {
+        match self.view(disk).await {
+            Err(OrderError::Refused(cause)) if cause.code == Reason::LibvirtRefused => self.view(disk).await,
+            view => view,
+        }
+    }
+
+    /// libvirt removes a disk from its XML even if QEMU has failed to close it. Unreachable storage must not prevent an
+    /// unplug, so only a lock counts.
+    async fn require_closed(&self, disk: &LiveDisk) -> Result<(), OrderError> {
+        let Ok(domain) = Domain::open(self.storage, &disk.old.domain).await else { return Ok(()) };
+        let Ok(leaf) = domain.open_volume(disk.old.placement, disk.old.leaf().volume).await else { return Ok(()) };
+        match leaf.require_unused(ImageUsers::Writers) {
+            Err(error) if error.is(StorageErrorKind::InUse) => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+}
