@@ -2,6 +2,16 @@
 
 use serde::Deserialize;
 use serde::Serialize;
+use uuid::Uuid;
+
+/// The directory of all stable paths. It is the same on every host.
+pub const STABLE_ROOT: &str = "/run/sdm";
+
+/// The symbolic link to the placement of an attached disk.
+#[must_use]
+pub fn stable_path(domain: Uuid, disk: Uuid) -> String {
+    format!("{STABLE_ROOT}/{domain}/{disk}")
+}
 
 /// File systems that only one host can mount.
 const LOCAL_FILE_SYSTEMS: &[&str] = &["btrfs", "ext2", "ext3", "ext4", "f2fs", "overlay", "tmpfs", "xfs", "zfs"];

@@ -128,7 +128,13 @@ mod tests {
     fn hello(nonce: &str) -> CheckedHello {
         let mut identity = identity("a");
         identity.process_nonce = nonce.to_owned();
-        CheckedHello { identity, cluster_id: String::new(), session: None, obeys_limits: true, requires_tls: false }
+        CheckedHello {
+            identity,
+            cluster_id: String::new(),
+            session: None,
+            abilities: Default::default(),
+            requires_tls: false,
+        }
     }
 
     #[test]

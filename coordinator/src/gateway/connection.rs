@@ -4,21 +4,22 @@
 use super::admission::Admitted;
 use super::admission::owns;
 use super::delivery::deliver;
+use super::domain_queue::DomainQueue;
+use super::full_set::FullSet;
+use super::hello::Abilities;
 use super::lockspaces;
-use super::lockspaces::LockspaceInputs;
 use super::lockspaces::LockspaceQueue;
-use super::orders;
 use super::report_queue::PushResult;
 use super::report_queue::ReportQueue;
 use super::reports;
 use super::reports::is_recorded;
+use super::runs::RunQueue;
 use crate::background::certificates::revoked_serials;
 use crate::consensus::core::Core;
 use crate::consensus::core::Proposed;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::stream::StreamExt;
-use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::limits;
 use sdm_proto::reason::Reason;
@@ -26,24 +27,18 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
 use sdm_proto::token::Token;
-use sdm_proto::wire::internal::v1::Assignments;
 use sdm_proto::wire::internal::v1::GatewayMessage;
 use sdm_proto::wire::internal::v1::KeepAlivePong;
 use sdm_proto::wire::internal::v1::Members;
 use sdm_proto::wire::internal::v1::Revocations;
+use sdm_proto::wire::internal::v1::RunReply;
 use sdm_proto::wire::internal::v1::SessionEnded;
 use sdm_proto::wire::internal::v1::WorkerMessage;
 use sdm_proto::wire::internal::v1::gateway_message::Message as Out;
 use sdm_proto::wire::internal::v1::worker_message::Message as In;
 use sdm_state::Command;
 use sdm_state::Reply;
-use sdm_state::assignments::Assignment;
 use sdm_state::command::SessionRef;
-use sdm_state::feature_level::JOB_CONTROL_LEVEL;
-use sdm_state::feature_level::PROBE_LEVEL;
-use sdm_state::tables::workers::DomainProbe;
-use sdm_state::tables::workers::DomainReport;
-use std::collections::BTreeMap;
 use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -61,12 +56,6 @@ const PINGS_MAX: usize = 8;
 /// Messages buffered for the worker. A set is built only when there is room, so it is always the latest.
 const OUTGOING_MAX: usize = 4;
 
-/// The most domain reports that wait to be proposed. Far more than a pool has.
-const DOMAINS_MAX: usize = 4096;
-
-/// Domain reports per entry. Even with the longest error texts, this stays far below the command size limit.
-const DOMAINS_PER_ENTRY: usize = 128;
-
 /// The connection is closed if the worker reads nothing for this long.
 const SEND_WITHIN: Duration = limits::SESSION_TTL;
 
@@ -78,21 +67,13 @@ type Outgoing = Result<GatewayMessage, Status>;
 /// The stream to the worker.
 pub(super) type Stream = ReceiverStream<Outgoing>;
 
-/// The assignments and domains that a worker is sent.
-#[derive(Clone, Debug, PartialEq)]
-struct FullSet {
-    assignments: Vec<Assignment>,
-    /// The checksum of the domain table. Domains are scanned only when it changes, not after every entry.
-    domains: [u64; 4],
-    lockspaces: LockspaceInputs,
-}
-
 /// The result of a background operation.
 enum Finished {
     Ping { sequence: u64, acknowledged: bool },
     Report { token: Token, answer: Result<Proposed, Refusal> },
     Domains(Result<Proposed, Refusal>),
     Lockspaces(Result<Proposed, Refusal>),
+    Run(RunReply),
     Closed(Result<Proposed, Refusal>),
 }
 
@@ -115,14 +96,14 @@ pub(super) struct Connection {
     underway: FuturesUnordered<BoxFuture<'static, Finished>>,
     reports: ReportQueue,
     pings: usize,
-    /// The latest domain probes that are not proposed yet, and whether a proposal is in flight.
-    domains: BTreeMap<DomainId, DomainProbe>,
-    /// The latest probes whose mounts the feature level does not allow yet.
-    deferred_domains: BTreeMap<DomainId, DomainProbe>,
+    domains: DomainQueue,
+    /// Whether a proposal of domains, or of the introduction, is in flight.
     reporting_domains: bool,
     lockspaces: LockspaceQueue,
-    /// Set until the cluster has been told that this worker cannot pause or limit jobs.
-    is_unreported_old: bool,
+    runs: RunQueue,
+    runs_vms: bool,
+    /// What the cluster has yet to be told about the worker's process.
+    introduction: Option<Command>,
     /// Replies to send. They precede a changed set.
     answers: VecDeque<Out>,
     look_at_set: bool,
@@ -155,7 +136,7 @@ impl Connection {
     pub(super) fn start(
         core: Core,
         admitted: Admitted,
-        obeys_limits: bool,
+        abilities: Abilities,
         inbound: Streaming<WorkerMessage>,
     ) -> Stream {
         let (outgoing, stream) = mpsc::channel(OUTGOING_MAX);
@@ -172,11 +153,12 @@ impl Connection {
             underway: FuturesUnordered::new(),
             reports: ReportQueue::default(),
             pings: 0,
-            domains: BTreeMap::new(),
-            deferred_domains: BTreeMap::new(),
+            domains: DomainQueue::default(),
             reporting_domains: false,
             lockspaces: LockspaceQueue::default(),
-            is_unreported_old: !obeys_limits,
+            runs: RunQueue::default(),
+            runs_vms: abilities.runs_vms,
+            introduction: abilities.introduction(admitted.session),
             answers: VecDeque::from([Out::Welcome(admitted.welcome)]),
             look_at_set: true,
             sent_members: Vec::new(),
@@ -270,10 +252,16 @@ impl Connection {
             Event::Close(why) => return Err(self.over(why)),
         }
         self.begin_reports();
-        self.begin_old_worker();
+        self.begin_introduction();
         self.begin_domains();
         if let Some(delivery) = self.lockspaces.next_delivery(&self.core, self.worker, self.session) {
             self.underway.push(Box::pin(async move { Finished::Lockspaces(delivery.await) }));
+        }
+        // Unread replies must leave room for the answers to pings.
+        if self.answers.len() < PINGS_MAX / 2
+            && let Some(delivery) = self.runs.next_delivery(&self.core, self.session)
+        {
+            self.underway.push(Box::pin(async move { Finished::Run(delivery.await) }));
         }
         self.begin_closing();
         Ok(())
@@ -291,15 +279,11 @@ impl Connection {
             }
             Some(In::Domains(domains)) => {
                 for item in domains.items {
-                    let DomainReport { domain, sight } =
-                        reports::domain(item).map_err(|error| self.invalid_report(&error))?;
-                    if self.domains.len() >= DOMAINS_MAX && !self.domains.contains_key(&domain) {
-                        tracing::error!(worker = %self.worker, %domain, "too many domains; dropping the report for this domain");
-                        continue;
-                    }
-                    self.domains.insert(domain, sight);
+                    let report = reports::domain(item).map_err(|error| self.invalid_report(&error))?;
+                    self.domains.push(self.worker, report);
                 }
             }
+            Some(In::Run(request)) => self.runs.push(request),
             Some(In::Lockspaces(message)) => {
                 let reports = lockspaces::reports(message).map_err(|error| self.invalid_report(&error))?;
                 self.lockspaces.push(reports);
@@ -314,7 +298,7 @@ impl Connection {
                 self.goodbye = Some(Goodbye { until: Instant::now() + GOODBYE_WITHIN, closing: false });
             }
             // A newer worker may send messages that this member does not know.
-            Some(In::Run(_)) | None => {}
+            None => {}
         }
         Ok(())
     }
@@ -352,44 +336,24 @@ impl Connection {
         }
     }
 
-    /// Reports an old worker as soon as the feature level allows it. Its domains wait for that, so that a new session
-    /// gets no job that it cannot limit.
-    fn begin_old_worker(&mut self) {
-        if !self.is_unreported_old
-            || self.reporting_domains
-            || self.core.view().state.meta.feature_level < JOB_CONTROL_LEVEL
-        {
-            return;
-        }
-        (self.is_unreported_old, self.reporting_domains) = (false, true);
-        let delivery = deliver(self.core.clone(), Command::ReportOldWorker { session: self.session });
+    /// Introduces the worker as soon as the feature level allows it. Its domains wait for that, so that a new session
+    /// gets no work that its process cannot do.
+    fn begin_introduction(&mut self) {
+        let is_due = |command: &mut Command| {
+            !self.reporting_domains && self.core.view().state.meta.feature_level >= command.feature_level()
+        };
+        let Some(command) = self.introduction.take_if(is_due) else { return };
+        self.reporting_domains = true;
+        let delivery = deliver(self.core.clone(), command);
         self.underway.push(Box::pin(async move { Finished::Domains(delivery.await) }));
     }
 
-    /// Proposes the latest probe of each domain, one proposal at a time. Probes that the state already shows are
-    /// skipped, because a worker repeats all of them when it changes members.
+    /// Proposes the latest probe of each domain, one proposal at a time.
     fn begin_domains(&mut self) {
-        if self.reporting_domains || (self.domains.is_empty() && self.deferred_domains.is_empty()) {
+        if self.reporting_domains || self.domains.is_empty() {
             return;
         }
-        let view = self.core.view();
-        let stores_mounts = view.state.meta.feature_level >= PROBE_LEVEL;
-        if self.deferred_domains.len() > DOMAINS_MAX {
-            self.deferred_domains.retain(|domain, _| view.state.domains.contains(domain));
-        }
-        reports::defer_mounts(stores_mounts, &mut self.domains, &mut self.deferred_domains);
-        let known = view.state.workers.get(&self.worker).map(|worker| &worker.domains);
-        // The state sets `seen_ms` itself.
-        let is_known = |known: &DomainProbe, sight: &DomainProbe| {
-            *known == DomainProbe { seen_ms: known.seen_ms, ..sight.clone() }
-        };
-        let shown = |domain: &DomainId| known.and_then(|known| known.get(domain));
-        self.domains.retain(|domain, sight| !shown(domain).is_some_and(|known| is_known(known, sight)));
-        let mut items = Vec::new();
-        while items.len() < DOMAINS_PER_ENTRY {
-            let Some((domain, sight)) = self.domains.pop_first() else { break };
-            items.push(DomainReport { domain, sight });
-        }
+        let items = self.domains.take(&self.core.view().state, self.worker);
         if items.is_empty() {
             return;
         }
@@ -400,7 +364,7 @@ impl Connection {
 
     /// Closes the session once all reports from before the goodbye have been proposed.
     fn begin_closing(&mut self) {
-        let reports_done = self.reports.is_empty();
+        let reports_done = self.reports.is_empty() && self.runs.is_empty();
         let Some(goodbye) = self.goodbye.as_mut().filter(|goodbye| reports_done && !goodbye.closing) else { return };
         goodbye.closing = true;
         let delivery = deliver(self.core.clone(), Command::CloseSession(self.session));
@@ -427,6 +391,16 @@ impl Connection {
             Finished::Lockspaces(answer) => {
                 self.lockspaces.finished();
                 self.on_answer(answer, None)
+            }
+            Finished::Run(reply) => {
+                self.runs.finished();
+                // The worker waits for a set that reflects its request, even if the request changed nothing.
+                if reply.refused.is_none() {
+                    self.repeat_from = self.repeat_from.max(Some(reply.applied_index));
+                    self.look_at_set = true;
+                }
+                self.answers.push_back(Out::Run(reply));
+                Ok(())
             }
             Finished::Closed(Ok(_)) => Err(self.session_over("the worker shut down")),
             Finished::Closed(Err(refusal)) => {
@@ -478,11 +452,7 @@ impl Connection {
             return;
         }
         self.look_at_set = false;
-        let set = FullSet {
-            assignments: state.assignments(self.worker, limits::ASSIGNMENTS_MAX),
-            domains: state.domains.sum(false),
-            lockspaces: LockspaceInputs::of(state, self.worker),
-        };
+        let set = FullSet::of(state, self.worker, self.runs_vms);
         let repeat = self.repeat_from.is_some_and(|index| state.applied_index() >= index);
         if !repeat && self.sent.as_ref() == Some(&set) {
             return;
@@ -490,18 +460,7 @@ impl Connection {
         if repeat {
             self.repeat_from = None;
         }
-        let level = state.meta.feature_level;
-        // Below that level, the state does not know which workers are old.
-        let ovirt_checksum = level >= JOB_CONTROL_LEVEL && state.workers.values().all(|row| !row.ignores_limits);
-        let message = Assignments {
-            epoch: state.meta.epoch,
-            applied_index: state.applied_index(),
-            items: set.assignments.iter().map(|item| orders::assignment(item, level, ovirt_checksum)).collect(),
-            domains: state.domains_to_probe(self.worker).iter().map(orders::domain).collect(),
-            lockspaces: set.lockspaces.lockspaces(state, self.worker),
-            links: Vec::new(),
-            runs: Vec::new(),
-        };
+        let message = set.message(state, self.worker);
         tracing::debug!(worker = %self.worker, index = message.applied_index, items = message.items.len(), "sending assignments");
         self.sent = Some(set);
         permit.send(Ok(GatewayMessage { message: Some(Out::Assignments(message)) }));

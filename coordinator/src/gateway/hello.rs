@@ -6,6 +6,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1;
 use sdm_proto::wire::internal::v1::worker_message::Message;
+use sdm_state::Command;
 use sdm_state::command::SessionRef;
 use sdm_state::tables::workers::WorkerIdentity;
 use std::time::Duration;
@@ -29,8 +30,25 @@ pub(super) struct CheckedHello {
     pub cluster_id: String,
     /// The session to resume.
     pub session: Option<SessionRef>,
-    pub obeys_limits: bool,
+    pub abilities: Abilities,
     pub requires_tls: bool,
+}
+
+/// What the worker's process can do. Its identity cannot say so, because a session may be older than the feature level.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Abilities {
+    obeys_limits: bool,
+    pub runs_vms: bool,
+}
+
+impl Abilities {
+    /// The command that records them, unless they are the state's default. An old worker never runs VMs.
+    pub(super) fn introduction(self, session: SessionRef) -> Option<Command> {
+        if !self.obeys_limits {
+            return Some(Command::ReportOldWorker { session });
+        }
+        self.runs_vms.then_some(Command::ReportVmHost { session })
+    }
 }
 
 /// Waits for the hello and checks it.
@@ -97,7 +115,7 @@ fn check(hello: v1::Hello, caller: Option<&Caller>) -> Result<CheckedHello, Refu
         identity,
         cluster_id: hello.cluster_id,
         session,
-        obeys_limits: hello.obeys_limits,
+        abilities: Abilities { obeys_limits: hello.obeys_limits, runs_vms: hello.runs_vms },
         requires_tls: hello.requires_tls,
     })
 }

@@ -12,22 +12,26 @@
 //!
 //! - `hello`, `admission`: validate the first message, and open or resume the session.
 //! - `connection`: the event loop of one stream.
-//! - `orders`: converts assignments to wire messages.
+//! - `full_set`, `orders`: derive what a worker is sent, and convert it to wire messages.
 //! - `reports`, `catalog_findings`: convert wire reports to state values.
 //! - `live`: converts orders and results of stages on running VMs.
 //! - `lockspaces`: converts sanlock's lockspaces, leases and reports.
-//! - `report_queue`, `delivery`: queue and propose reports.
+//! - `runs`: proposes the begin and the end of VMs' runs.
+//! - `report_queue`, `domain_queue`, `delivery`: queue and propose reports.
 
 mod admission;
 mod catalog_findings;
 mod connection;
 mod delivery;
+mod domain_queue;
+mod full_set;
 mod hello;
 mod live;
 mod lockspaces;
 mod orders;
 mod report_queue;
 mod reports;
+mod runs;
 
 pub(crate) use catalog_findings::mark_changed_disks_illegal;
 pub(crate) use lockspaces::lease as wire_lease;
@@ -70,12 +74,12 @@ impl WorkerGatewayService for WorkerGateway {
         let caller = request.extensions().get::<Caller>().cloned();
         let mut inbound = request.into_inner();
         let hello = hello::first_message(&mut inbound, caller.as_ref()).await.map_err(|refusal| to_status(&refusal))?;
-        let (obeys_limits, requires_tls) = (hello.obeys_limits, hello.requires_tls);
+        let (abilities, requires_tls) = (hello.abilities, hello.requires_tls);
         let admitted = admission::admit(&self.core, hello).await.map_err(|refusal| to_status(&refusal))?;
         if !requires_tls && self.core.transport().tls().is_some() {
             let mut workers = self.core.inner.plain_text_workers.lock().unwrap_or_else(PoisonError::into_inner);
             workers.insert(admitted.worker, admitted.session.id);
         }
-        Ok(Response::new(Connection::start(self.core.clone(), admitted, obeys_limits, inbound)))
+        Ok(Response::new(Connection::start(self.core.clone(), admitted, abilities, inbound)))
     }
 }

@@ -1,7 +1,9 @@
 //! Converts an attachment to its API message, including the path that the host opens.
 
+use sdm_proto::storage::stable_path;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::runs;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::attachments::Attachment;
 use sdm_state::tables::attachments::AttachmentState;
@@ -21,6 +23,9 @@ pub(crate) fn attachment(state: &State, attachment: &Attachment) -> v1::Attachme
         Access::Read => v1::AttachmentAccess::Read,
         Access::Write => v1::AttachmentAccess::Write,
     };
+    let run = runs::run_of_attachment(state, attachment);
+    let has_link = run.is_some() || state.workers.get(&attachment.worker).is_some_and(|host| host.runs_vms);
+    let stable_path = domain.filter(|_| has_link).map(|domain| stable_path(domain.id.uuid(), attachment.disk.uuid()));
     v1::Attachment {
         token: Some(token(attachment.token)),
         disk_id: attachment.disk.to_string(),
@@ -36,11 +41,14 @@ pub(crate) fn attachment(state: &State, attachment: &Attachment) -> v1::Attachme
         },
         reason: attachment.why.clone(),
         by: attachment.by.clone(),
-        transaction_id: attachment.txn.to_string(),
+        transaction_id: attachment.granted_by().map(|txn| txn.to_string()).unwrap_or_default(),
         path,
         format: leaf.map(|leaf| leaf.format.word().to_owned()).unwrap_or_default(),
         hint: state.detach_hint(attachment, &name),
         disk: name,
+        stable_path: stable_path.unwrap_or_default(),
+        vm: run.map(|run| run.name.clone()).unwrap_or_default(),
+        vm_id: run.map(|run| run.id.to_string()).unwrap_or_default(),
     }
 }
 

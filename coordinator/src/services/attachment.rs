@@ -21,6 +21,7 @@ use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::attachment_service_server::AttachmentService;
 use sdm_state::State;
 use sdm_state::command::SessionRef;
+use sdm_state::runs;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::attachments::Attachment;
 use sdm_state::tables::attachments::AttachmentChange;
@@ -95,12 +96,18 @@ impl AttachmentApi {
         };
         let view = Call::begin(&self.core).read().await?;
         let mut warning = None;
-        if let Ok(spec @ Spec::Attachment(AttachmentChange::Detach { disk, .. })) = meant(&view.state)
+        if let Ok(spec @ Spec::Attachment(AttachmentChange::Detach { disk, worker, .. })) = meant(&view.state)
             && !mutation.is_known(&view.state)
-            && let Some(writer) = view.state.attachments_of(disk).find(|at| at.access == Access::Write)
         {
-            let is_tested = check::require_no_writer(&self.core, &view.state, &spec, disk, Some(writer.worker)).await?;
-            warning = detach_warning(&view.state, writer, is_tested);
+            for writer in ending_writers(&view.state, disk, worker) {
+                let test = check::require_no_writer(&self.core, &view.state, &spec, writer.disk, Some(writer.worker));
+                let is_tested = test.await?;
+                warning = detach_warning(&view.state, writer, is_tested);
+                // A host that does not answer for one disk would delay the request for each of the others.
+                if !is_tested {
+                    break;
+                }
+            }
         }
         let begun = mutation.begin(&self.core, meant);
         let MutationResult { transaction, plan } = begun.await?;
@@ -139,6 +146,19 @@ impl AttachmentApi {
         let items = rows.into_iter().map(|row| present::attachment(state, row)).collect();
         Ok(v1::ListAttachmentsResponse { items, page: Some(next) })
     }
+}
+
+/// The write attachments that a detach ends. For a VM these are all of its disks, unless it migrates and its QEMU on the
+/// other host may hold the locks.
+fn ending_writers(state: &State, disk: DiskId, host: Option<WorkerId>) -> Vec<&Attachment> {
+    let own = state.attachments_of(disk).filter(|at| host.is_none_or(|host| at.worker == host));
+    let Some(meant) = own.min_by_key(|at| at.vm().is_some()) else { return Vec::new() };
+    let ending = match runs::run_of_attachment(state, meant) {
+        None => vec![meant],
+        Some(run) if run.is_migrating() => Vec::new(),
+        Some(run) => state.attachments_at(meant.worker).filter(|at| at.vm() == Some(run.id)).collect(),
+    };
+    ending.into_iter().filter(|at| at.access == Access::Write).collect()
 }
 
 fn detach_warning(state: &State, attachment: &Attachment, is_tested: bool) -> Option<v1::HealthCheck> {

@@ -23,6 +23,7 @@ pub const TABLES: &[&str] = &[
     "garbage",
     "hashes",
     "attachments",
+    "runs",
     "projections",
     "certificates",
 ];
@@ -44,6 +45,7 @@ pub fn table_counts(state: &State) -> BTreeMap<&'static str, u64> {
         ("garbage", state.garbage.len()),
         ("hashes", state.hashes.len()),
         ("attachments", state.attachments.len()),
+        ("runs", state.runs.len()),
         ("projections", state.projections.len()),
         ("certificates", state.certificates.len()),
     ];
@@ -67,6 +69,7 @@ pub fn rows_of<'a>(state: &'a State, table: &str) -> Option<Box<dyn Iterator<Ite
         "garbage" => values(&state.garbage),
         "hashes" => values(&state.hashes),
         "attachments" => values(&state.attachments),
+        "runs" => values(&state.runs),
         "projections" => values(&state.projections),
         "certificates" => values(&state.certificates),
         _ => return None,

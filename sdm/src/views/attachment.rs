@@ -34,9 +34,24 @@ pub struct AttachmentView {
     pub format: String,
     /// The command that ends the attachment.
     pub hint: String,
+    /// The directory of the disk's volumes, the same on every host; null unless the host's worker runs with --vms.
+    pub stable_path: Option<String>,
+    /// The running VM that owns the attachment; null if none does.
+    pub vm: Option<String>,
+    pub vm_id: Option<String>,
 }
 
 impl AttachmentView {
+    /// What determines how long the attachment lasts.
+    #[must_use]
+    pub fn owner(&self) -> String {
+        match (&self.session_id, &self.vm) {
+            (Some(id), _) => format!("session {id}"),
+            (None, Some(vm)) => format!("VM {vm}"),
+            (None, None) => "persistent".to_owned(),
+        }
+    }
+
     #[must_use]
     pub fn token_text(token: v1::Token) -> String {
         format!("{}-{}-{}", token.epoch, token.index, token.ordinal)
@@ -67,6 +82,9 @@ impl From<v1::Attachment> for AttachmentView {
             path: at.path,
             format: at.format,
             hint: at.hint,
+            stable_path: Some(at.stable_path).filter(|text| !text.is_empty()),
+            vm: Some(at.vm).filter(|text| !text.is_empty()),
+            vm_id: Some(at.vm_id).filter(|text| !text.is_empty()),
         }
     }
 }
@@ -82,7 +100,7 @@ impl Row for AttachmentView {
             self.worker.clone(),
             self.access.clone(),
             self.state.clone(),
-            self.session_id.as_ref().map_or_else(|| "persistent".to_owned(), |id| format!("session {id}")),
+            self.owner(),
             self.token.clone(),
             or_dash(&self.by),
             or_dash(&self.reason),

@@ -1,17 +1,11 @@
 //! Stable paths: `/run/sdm/<domain>/<disk>/<volume>`, where `<disk>` is a symbolic link to the disk's placement.
 
 use super::StableVolume;
+pub use sdm_proto::storage::STABLE_ROOT as ROOT;
+pub use sdm_proto::storage::stable_path as disk;
 use uuid::Uuid;
 
-/// The directory of all stable paths. It is the same on every host.
-pub const ROOT: &str = "/run/sdm";
-
 const LEASE_SUFFIX: &str = ".lease";
-
-/// The symbolic link to a disk's placement.
-pub fn disk(domain: Uuid, disk: Uuid) -> String {
-    format!("{ROOT}/{domain}/{disk}")
-}
 
 pub fn volume(volume: &StableVolume) -> String {
     format!("{}/{}", disk(volume.domain, volume.disk), volume.volume)

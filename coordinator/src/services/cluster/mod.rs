@@ -5,9 +5,11 @@
 //! - `sanlock_checks`: health checks for lockspaces, watchdogs and leases.
 //! - `space_checks`: health checks for low space and overcommit.
 //! - `status_checks`: health checks for maintenance, draining, fencing and audits.
+//! - `vm_checks`: health checks for the hosts of running VMs.
 
 pub(crate) mod api;
 mod backup_checks;
 mod sanlock_checks;
 pub(crate) mod space_checks;
 pub(crate) mod status_checks;
+mod vm_checks;

@@ -2,6 +2,7 @@
 //! that are not fenced yet, and the findings of audits.
 
 use super::sanlock_checks::sanlock_checks;
+use super::vm_checks::vm_checks;
 use crate::present::plural;
 use crate::present::unsafe_mounts;
 use sdm_proto::reason::Reason;
@@ -30,6 +31,7 @@ pub(crate) fn operator_checks(state: &State) -> Vec<v1::HealthCheck> {
     drained(state, &mut checks);
     unfenced(state, &mut checks);
     fencing(state, &mut checks);
+    vm_checks(state, &mut checks);
     sanlock_checks(state, &mut checks);
     audits(state, &mut checks);
     checks

@@ -9,6 +9,7 @@ use super::lock;
 use super::lookup;
 use super::lookup::Object;
 use super::transaction;
+use super::vm;
 use crate::consensus::core::Core;
 use crate::request::call::Call;
 use crate::request::call::answer;
@@ -64,6 +65,7 @@ fn explain_object(state: &State, object: &Object, now_ms: u64) -> v1::Explanatio
         Object::Garbage(id) => garbage::of_garbage(state, *id),
         Object::Plan(id) => garbage::of_plan(state, *id),
         Object::Attachment(id) => catalog::of_attachment(state, *id),
+        Object::Vm(id) => vm::of_vm(state, *id),
     }
 }
 

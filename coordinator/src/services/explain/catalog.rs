@@ -12,6 +12,7 @@ use super::parts::lock_link;
 use super::parts::seconds;
 use super::parts::suggestion;
 use super::parts::txn_link;
+use super::vm::vm_link;
 use crate::present;
 use crate::services::cluster::status_checks::attribution;
 use sdm_proto::ids::DiskId;
@@ -22,6 +23,7 @@ use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::VolumeUser;
 use sdm_state::remedies::remedies;
+use sdm_state::runs;
 use sdm_state::tables::attachments::Attachment;
 use sdm_state::tables::attachments::AttachmentState;
 use sdm_state::tables::catalog::Disk;
@@ -106,10 +108,12 @@ fn legality_suggestions(state: &State, disk: Option<&Disk>, volume: &Volume) -> 
     remedies(state, disk, volume).into_iter().map(|(when, command)| suggestion(when, command))
 }
 
-fn attachment_link(state: &State, attachment: &Attachment) -> v1::ExplainedLink {
-    let owner = match attachment.session() {
-        Some(session) => format!("for session {session}"),
-        None => "persistent".to_owned(),
+pub(super) fn attachment_link(state: &State, attachment: &Attachment) -> v1::ExplainedLink {
+    let by = || attribution(&attachment.by, &attachment.why);
+    let owner = match (attachment.session(), runs::run_of_attachment(state, attachment)) {
+        (Some(session), _) => format!("for session {session}, {}", by()),
+        (None, Some(run)) => format!("for VM {}", runs::vm_label(&run.name)),
+        (None, None) => format!("persistent, {}", by()),
     };
     v1::ExplainedLink {
         state: attachment.state.word().to_owned(),
@@ -117,19 +121,17 @@ fn attachment_link(state: &State, attachment: &Attachment) -> v1::ExplainedLink 
             AttachmentState::Attached => attachment.since_ms,
             AttachmentState::Unfenced { since_ms } => since_ms,
         },
-        text: format!(
-            "{} on worker {}, {owner}, {}",
-            attachment.access.word(),
-            state.worker_label(attachment.worker),
-            attribution(&attachment.by, &attachment.why)
-        ),
+        text: format!("{} on worker {}, {owner}", attachment.access.word(), state.worker_label(attachment.worker)),
         ..link("attached as", "attachment", attachment.token, format!("attachment/{}", attachment.token))
     }
 }
 
-/// Splits the attachment's hint, which has the form "condition: command; condition: command", into suggestions.
 fn detach_suggestions(state: &State, attachment: &Attachment) -> Vec<v1::WayOut> {
-    let hint = present::attachment(state, attachment).hint;
+    suggestions(&present::attachment(state, attachment).hint)
+}
+
+/// Splits a hint of the form "condition: command; condition: command".
+pub(super) fn suggestions(hint: &str) -> Vec<v1::WayOut> {
     let ways = hint.split("; ").map(|one| match one.split_once(": ") {
         Some((when, command)) => suggestion(when, command),
         None => suggestion(one, ""),
@@ -218,11 +220,12 @@ pub(super) fn of_attachment(state: &State, id: Token) -> v1::Explanation {
         name,
         ..Default::default()
     };
-    match attachment.session() {
-        Some(session) => explanation.chain.push(session_link(state, "as long as", session)),
-        None => explanation.facts.push(fact("lasts", "until it is detached")),
+    match (attachment.session(), runs::run_of_attachment(state, attachment)) {
+        (Some(session), _) => explanation.chain.push(session_link(state, "as long as", session)),
+        (None, Some(run)) => explanation.chain.push(vm_link(state, "as long as", run)),
+        (None, None) => explanation.facts.push(fact("lasts", "until it is detached")),
     }
-    explanation.chain.push(txn_link(state, "given by", attachment.txn));
+    explanation.chain.extend(attachment.granted_by().map(|txn| txn_link(state, "given by", txn)));
     explanation.ways_out.push(suggestion("see what uses the disk", format!("sdm explain {disk}")));
     explanation
 }

@@ -20,6 +20,7 @@ use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::job_control::job_work;
 use sdm_state::job_control::txn_of_job;
+use sdm_state::runs;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::garbage::Garbage;
 use sdm_state::tables::locks::Resource;
@@ -44,13 +45,14 @@ pub(super) enum Object {
     Garbage(Token),
     Plan(u64),
     Attachment(Token),
+    Vm(Uuid),
 }
 
 const OBJECT_BYTES_MAX: usize = 256;
 
 /// The kinds that may prefix an id or a name.
 const NOUNS: &str = "lock, session, txn, job, token, event, member, worker, domain, disk, snapshot, volume, placement, \
-                     garbage, gc-plan, attachment, user, name, resource";
+                     garbage, gc-plan, attachment, vm, user, name, resource";
 
 /// All objects that match `text`. The result is never empty.
 pub(super) fn find(state: &State, text: &str) -> Result<Vec<Object>, Refusal> {
@@ -80,6 +82,7 @@ pub(super) fn find(state: &State, text: &str) -> Result<Vec<Object>, Refusal> {
             "gc-plan",
             "attachment",
             "snapshot",
+            "vm",
         ]
         .into_iter()
         .flat_map(|noun| of_noun(state, noun, text))
@@ -188,6 +191,10 @@ fn of_noun(state: &State, noun: &str, text: &str) -> Vec<Object> {
         "garbage" => one(token.filter(|id| state.garbage.contains(id)).map(Object::Garbage)),
         "gc-plan" | "plan" => one(number.filter(|id| state.gc_plans.contains(id)).map(Object::Plan)),
         "attachment" => one(token.filter(|id| state.attachments.contains(id)).map(Object::Attachment)),
+        "vm" => {
+            let named = runs::runs_named(state, text).take(super::parts::NAMED_MAX).map(|run| run.id);
+            uuid.filter(|id| state.runs.contains(id)).into_iter().chain(named).map(Object::Vm).collect()
+        }
         _ => Vec::new(),
     }
 }
@@ -250,6 +257,7 @@ pub(super) fn candidate(state: &State, object: &Object) -> v1::ExplainedLink {
         }
         Object::Plan(id) => numbered("gc-plan", id),
         Object::Attachment(id) => numbered("attachment", id),
+        Object::Vm(id) => state.runs.get(id).map(|run| super::vm::vm_link(state, "", run)).unwrap_or_default(),
     }
 }
 

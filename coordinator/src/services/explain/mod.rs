@@ -3,7 +3,7 @@
 //!
 //! - `api`: the gRPC handler.
 //! - `lookup`: resolves an id or a name to objects.
-//! - `catalog`, `cluster`, `domain`, `garbage`, `lock`, `transaction`: one family of objects each.
+//! - `catalog`, `cluster`, `domain`, `garbage`, `lock`, `transaction`, `vm`: one family of objects each.
 //! - `parts`: shared building blocks.
 //!
 //! Link roles and fact names appear in JSON output, so they are stable values.
@@ -17,6 +17,7 @@ mod lock;
 mod lookup;
 mod parts;
 mod transaction;
+mod vm;
 
 pub(crate) use api::ExplainApi;
 pub(crate) use api::explain;

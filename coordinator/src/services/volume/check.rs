@@ -19,9 +19,11 @@ use sdm_proto::storage::Mount;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_state::State;
 use sdm_state::live;
+use sdm_state::runs::run_of_disk;
 use sdm_state::tables::attachments::AttachmentChange;
 use sdm_state::tables::locks::LockSet;
 use sdm_state::tables::locks::Owner;
+use sdm_state::tables::runs::VmChange;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::workers::Worker;
 use std::time::Duration;
@@ -123,6 +125,7 @@ fn may_hide_locks(worker: &Worker, domain: DomainId) -> bool {
 pub(crate) async fn require_no_hidden_writer(core: &Core, state: &State, spec: &Spec) -> Result<(), Refusal> {
     let disk = match spec {
         Spec::Attachment(AttachmentChange::Attach { disk, .. })
+        | Spec::Vm(VmChange::Plug { disk, .. })
         | Spec::CloneLinked { disk, snapshot: None, .. }
         | Spec::ConvertDisk { disk, .. }
         | Spec::CopyDisk { disk, snapshot: None, .. }
@@ -136,8 +139,8 @@ pub(crate) async fn require_no_hidden_writer(core: &Core, state: &State, spec: &
         | Spec::RevertSnapshot { disk, .. } => *disk,
         _ => return Ok(()),
     };
-    // No guest writes a template.
-    let row = state.disks.get(&disk).filter(|row| !row.template);
+    // No guest writes a template, and the writer of a run's disk is known.
+    let row = state.disks.get(&disk).filter(|row| !row.template && run_of_disk(state, disk).is_none());
     let Some(domain) = row.and_then(|row| state.domain_of(row)).map(|domain| domain.id) else { return Ok(()) };
     let is_shared = state.workers_reaching(domain).nth(1).is_some();
     let is_hidden = is_shared && state.workers_reaching(domain).any(|worker| may_hide_locks(worker, domain));

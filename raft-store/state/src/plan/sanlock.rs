@@ -3,10 +3,13 @@
 use super::Plan;
 use crate::leases::has_joined_worker;
 use crate::leases::needed_lockspace;
+use crate::runs;
+use crate::runs::fencing::leased_domains;
 use crate::state::State;
 use crate::tables::leases::IO_TIMEOUT_MAX_S;
 use crate::tables::leases::Sanlock;
 use crate::tables::locks::BLOCKERS_SHOWN;
+use crate::tables::runs::Run;
 use sdm_proto::ids::DomainId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -52,6 +55,13 @@ pub(super) fn plan_disable(state: &State, id: DomainId) -> Result<Plan, Refusal>
             Some(txn) => refusal.blocker("transaction", txn.id.to_string(), txn.summary.to_string()),
             None => refusal.blocker("projection", id.to_string(), "the domain's name is being written to the storage"),
         };
+    }
+    let holds_lease = |run: &&Run| run.sides.iter().any(|side| leased_domains(state, side).contains(&id));
+    for run in state.runs.values().filter(holds_lease).take(BLOCKERS_SHOWN) {
+        let stop = || format!("stop it first: sdm vm stop {}", runs::vm_word(state, run));
+        let next = runs::lost_hint(state, run).unwrap_or_else(stop);
+        let words = format!("{} holds a lease, so sanlock would kill it; {next}", runs::vm_label(&run.name));
+        refusal = refusal.blocker("vm", run.id.to_string(), words);
     }
     if refusal.blockers.is_empty() {
         state.plan_domain_state(id, "disable SANLock for domain", "")

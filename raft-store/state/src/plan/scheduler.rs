@@ -6,6 +6,7 @@ use crate::leases::needed_lockspace;
 use crate::plan::handback::moves_marks;
 use crate::plan::work_kind::JobShape;
 use crate::plan::work_kind::Shape;
+use crate::runs;
 use crate::state::State;
 use crate::tables::jobs::Job;
 use crate::tables::locks::BLOCKERS_SHOWN;
@@ -23,6 +24,9 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::collections::BTreeSet;
+
+/// After this many failures on each other host, a VM's own host deletes its old placement.
+const FAILURES_ELSEWHERE_MAX: usize = 3;
 
 /// The workers chosen for an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -123,8 +127,18 @@ impl State {
                 Shape::Instant | Shape::Job(_) => None,
             },
             Owner::Deletion(id) => {
-                let place = &self.garbage.get(&id)?.place;
-                if place.whole_domain { at_path(&place.path) } else { at_domain(place.domain) }
+                let garbage = self.garbage.get(&id)?;
+                let (place, avoided) = (&garbage.place, runs::hosts_using(self, garbage));
+                if place.whole_domain {
+                    return at_path(&place.path);
+                }
+                let is_able = |id: &WorkerId| {
+                    let failures = work.failed_at.iter().filter(|failed| *failed == id).count();
+                    !avoided.is_empty() && failures < FAILURES_ELSEWHERE_MAX && !self.is_read_only(*id, written)
+                };
+                let others =
+                    contents.reaching(place.domain).filter(|id| !avoided.contains(id) && is_able(id) && fresh(id));
+                self.least_busy(work, written, others).map(alone).or_else(|| at_domain(place.domain))
             }
             Owner::Describe(domain) => {
                 self.late_writer_reaching(work, domain).filter(is_joined).map(alone).or_else(|| at_domain(domain))

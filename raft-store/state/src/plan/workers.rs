@@ -2,6 +2,7 @@
 
 use super::Plan;
 use super::plan;
+use crate::runs;
 use crate::state::State;
 use crate::tables::locks::BLOCKERS_SHOWN;
 use crate::tables::locks::Mode;
@@ -68,6 +69,11 @@ impl State {
                 self.detach_hint(attachment, &disk)
             );
             refusal = refusal.blocker("attachment", attachment.token.to_string(), words);
+        }
+        // Any other run is listed through its attachments.
+        for (run, _) in runs::runs_at(self, id).filter(|(run, _)| run.disks.is_empty()).take(BLOCKERS_SHOWN) {
+            let stop = || format!("stop it first: sdm vm stop {}", runs::vm_word(self, run));
+            refusal = refusal.blocker("vm", run.id.to_string(), runs::lost_hint(self, run).unwrap_or_else(stop));
         }
         refusal.blockers.truncate(BLOCKERS_SHOWN);
         if !refusal.blockers.is_empty() {

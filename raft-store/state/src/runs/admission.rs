@@ -38,12 +38,38 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::text::quoted;
 use std::collections::BTreeSet;
 
+/// More than any chain has.
+const LAYERS_MAX: usize = 256;
+
 /// Checks that the VM may begin to run on this host now.
 ///
 /// # Errors
 /// LOCKED if the same request may succeed once a transaction has ended. Any other refusal needs an operator.
 pub fn check_begin(state: &State, worker: WorkerId, begin: &BeginRun) -> Result<(), Refusal> {
     check_definition(begin)?;
+    check_disks(state, worker, begin).map_err(|refusal| match begin.kind {
+        BeginKind::Found => doubt_after_restore(state, begin, refusal),
+        _ => refusal,
+    })
+}
+
+/// A worker suspends a guest whose disks belong to another VM or have changed. What a backup says does not prove that.
+fn doubt_after_restore(state: &State, begin: &BeginRun, refusal: Refusal) -> Refusal {
+    let is_from_backup = |used: &RunDisk| {
+        state.attachments_of(used.disk).any(|attachment| attachment.token.epoch < state.meta.epoch)
+            || state.disks.get(&used.disk).is_some_and(|disk| !state.is_legal(disk))
+    };
+    match state.refuse_suspended() {
+        Err(suspended) => suspended,
+        Ok(()) if state.meta.restored.is_some() && begin.disks.iter().any(is_from_backup) => {
+            let message = format!("the cluster was restored from a backup, according to which {}", refusal.message);
+            Refusal { reason: Reason::Restored.into(), message: message.into(), ..refusal }
+        }
+        Ok(()) => refusal,
+    }
+}
+
+fn check_disks(state: &State, worker: WorkerId, begin: &BeginRun) -> Result<(), Refusal> {
     // A VM that runs already needs its disks protected, whatever would have kept it from starting.
     if begin.kind != BeginKind::Found {
         state.refuse_suspended()?;
@@ -70,7 +96,11 @@ pub fn check_begin(state: &State, worker: WorkerId, begin: &BeginRun) -> Result<
     check_room(state, host, begin.disks.len().saturating_sub(replaced.map_or(0, |run| run.disks.len())))
 }
 
-fn check_definition(begin: &BeginRun) -> Result<(), Refusal> {
+/// The checks that need no state.
+///
+/// # Errors
+/// BAD_VM_DEFINITION.
+pub fn check_definition(begin: &BeginRun) -> Result<(), Refusal> {
     let bad =
         |message: String, hint: &str| Err(Refusal::new(Class::Invalid, Reason::BadVmDefinition, message).hint(hint));
     if begin.name.is_empty() || begin.name.len() > VM_NAME_BYTES_MAX {
@@ -81,6 +111,11 @@ fn check_definition(begin: &BeginRun) -> Result<(), Refusal> {
     if count == 0 || count > RUN_DISKS_MAX {
         let message = format!("VM {vm} has {count} disks of this cluster, but it must have 1 to {RUN_DISKS_MAX}");
         return bad(message, "change the VM's definition");
+    }
+    if let Some(used) = begin.disks.iter().find(|used| used.chain.len() > LAYERS_MAX) {
+        let message =
+            format!("VM {vm} names {} layers of disk {}, more than a disk can have", used.chain.len(), used.disk);
+        return bad(message, "start the VM with `sdm vm start FILE`, which fills in the chain");
     }
     let mut seen = BTreeSet::new();
     match begin.disks.iter().find(|used| !seen.insert(used.disk)) {

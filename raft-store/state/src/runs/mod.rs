@@ -2,19 +2,27 @@
 //!
 //! - `admission`: whether a run may begin.
 //! - `fencing`: whether sanlock can prove that a VM on a lost host has stopped, and what an operator can do.
+//! - `host`: the stable paths and runs that a worker is told of.
 
 mod admission;
 pub(crate) mod fencing;
+mod host;
 
 pub use admission::check_begin;
+pub use admission::check_definition;
 pub(crate) use admission::check_room;
 pub(crate) use admission::refuse_other_users;
 pub use fencing::lost_hint;
 pub use fencing::lost_sides;
+pub use host::HostRun;
+pub use host::Link;
+pub use host::host_runs;
+pub use host::links;
 
 use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::attachments::Attachment;
+use crate::tables::garbage::Garbage;
 use crate::tables::locks::BLOCKERS_SHOWN;
 use crate::tables::locks::Resource;
 use crate::tables::runs::Run;
@@ -47,7 +55,8 @@ pub fn runs_at(state: &State, worker: WorkerId) -> impl Iterator<Item = (&Run, &
     own.filter_map(move |(_, id)| state.runs.get(id).and_then(|run| Some((run, run.side_at(worker)?))))
 }
 
-fn runs_named<'s>(state: &'s State, name: &str) -> impl Iterator<Item = &'s Run> + use<'s> {
+/// The runs of the VMs with this name, by rising UUID.
+pub fn runs_named<'s>(state: &'s State, name: &str) -> impl Iterator<Item = &'s Run> + use<'s> {
     let first = (name.to_owned(), Uuid::nil());
     let own = state.index.runs_by_name.range(first.clone()..).take_while(move |(found, _)| *found == first.0);
     own.filter_map(|(_, id)| state.runs.get(id))
@@ -119,6 +128,14 @@ pub fn vm_word(state: &State, run: &Run) -> String {
 #[must_use]
 pub fn vm_object(state: &State, run: &Run) -> String {
     format!("vm/{}", vm_word(state, run))
+}
+
+/// The hosts whose VM may have opened files of this garbage through its directory. Deleting them there leaves `.nfs`
+/// files until the VM stops.
+pub(crate) fn hosts_using(state: &State, garbage: &Garbage) -> Vec<WorkerId> {
+    let disk = garbage.volumes.iter().rev().find_map(|volume| state.users_of(*volume).next());
+    let run = disk.and_then(|disk| run_of_disk(state, disk));
+    run.iter().flat_map(|run| &run.sides).map(|side| side.worker).collect()
 }
 
 /// The lock of a transaction that stops the VM. A forced stop has its own, so that it can overtake a shutdown.

@@ -114,6 +114,12 @@ impl Attachment {
         }
     }
 
+    /// The transaction that granted it, unless the start of a VM did.
+    #[must_use]
+    pub fn granted_by(&self) -> Option<TxnId> {
+        Some(self.txn).filter(|txn| *txn != TxnId::default())
+    }
+
     /// The VM whose run owns the attachment, if any.
     #[must_use]
     pub fn vm(&self) -> Option<Uuid> {
@@ -263,8 +269,7 @@ impl State {
             return;
         }
         let text = self.describe_attachment(attachment);
-        let txn = Some(attachment.txn).filter(|txn| *txn != TxnId::default());
-        self.emit_event(Kind::Attached, self.disk_object(attachment.disk), txn, text);
+        self.emit_event(Kind::Attached, self.disk_object(attachment.disk), attachment.granted_by(), text);
     }
 
     pub(crate) fn disk_object(&self, disk: DiskId) -> String {

@@ -50,7 +50,8 @@ pub struct DetachDisk {
     /// Name or id of the host's worker; needed if the disk is attached to several hosts
     #[arg(long, value_name = "WORKER")]
     host: Option<String>,
-    /// Confirm that nothing on the host uses the disk, for an attachment whose owner or host is gone; requires --reason
+    /// Confirm that nothing on the host uses the disk, for an attachment whose owner or host is gone. For a VM's attachment it
+    /// releases all disks of the VM. Requires --reason
     #[arg(long)]
     stopped: bool,
     #[command(flatten)]
@@ -79,14 +80,15 @@ impl Report for AttachmentResult {
         }
         match &self.attachment {
             Some(at) => format!(
-                "disk {} is attached {} to host {}   token {}{}\n{}   {}\nnext: sdm disk detach {0} --host {2}\n",
+                "disk {} is attached {} to host {}   token {}{}\n{}   {}\n{}next: sdm disk detach {0} --host {2}\n",
                 at.disk,
                 if at.access == "write" { "read-write" } else { "read-only" },
                 at.worker,
                 at.token,
                 self.transaction.mark(),
                 at.path,
-                at.format
+                at.format,
+                at.stable_path.as_ref().map(|path| format!("stable path: {path}\n")).unwrap_or_default()
             ),
             None => format!("done: {}{}\n", self.transaction.summary, self.transaction.mark()),
         }

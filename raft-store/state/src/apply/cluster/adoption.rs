@@ -5,7 +5,6 @@ use crate::index::volume_users::VolumeUser;
 use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::attachments::Access;
-use crate::tables::attachments::Attachment;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
@@ -124,9 +123,6 @@ impl State {
             return Ok(Reply::Done);
         }
         let volumes = checked_volumes(self, adoption)?;
-        // Attachments are indexed by domain, which may change.
-        let attachments: Vec<Attachment> = self.attachments_of(disk.id).cloned().collect();
-        attachments.iter().for_each(|attachment| self.unindex_attachment(attachment.token));
         if let Some(replaced) = replaces.filter(|id| *id != placement.id) {
             self.remove_projection(replaced);
             self.remove_placement(replaced);
@@ -134,7 +130,6 @@ impl State {
         volumes.into_iter().for_each(|volume| self.put_volume(volume));
         self.put_placement(placement.clone());
         self.put_disk(disk.clone());
-        attachments.into_iter().for_each(|attachment| self.put_attachment(attachment));
         let old_chain = old.map(|old| old.volumes).unwrap_or_default();
         let dropped: Vec<VolumeId> = old_chain.into_iter().filter(|id| !disk.volumes.contains(id)).collect();
         self.drop_volumes(disk.id, &dropped);

@@ -4,6 +4,7 @@
 use crate::apply::ApplyContext;
 use crate::apply::cluster::members::member;
 use crate::apply::domain::sanlock::skip_host_ids;
+use crate::apply::vm::fencing::forget_evidence;
 use crate::command::AddMember;
 use crate::reply::Reply;
 use crate::state::State;
@@ -66,6 +67,7 @@ impl State {
         self.raise_level_to(restore.member.feature_level_max);
         self.forget_holders();
         skip_host_ids(&mut self);
+        forget_evidence(&mut self);
         // A token may have been used or revoked after the backup. Certificates and their revocations stay.
         self.join_tokens = Table::default();
         for id in self.members.values().map(|member| member.id).collect::<Vec<_>>() {

@@ -22,6 +22,7 @@ use crate::tables::locks::BLOCKERS_SHOWN;
 use crate::tables::locks::Granted;
 use crate::tables::locks::LockSet;
 use crate::tables::locks::Owner as LockOwner;
+use crate::tables::runs::forget_saves;
 use crate::tables::sessions::Holder;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Spec;
@@ -274,6 +275,10 @@ impl State {
             return self.end(turn, txn, Phase::Refused(refusal));
         }
         self.note(&mut txn, "locks granted");
+        // Other changes of a disk replace its placement.
+        if let Spec::ResizeDisk { disk, .. } | Spec::AcceptVolume { disk, .. } = txn.spec {
+            forget_saves(self, disk);
+        }
         match txn.spec.clone() {
             _ if txn.live.is_some() => stages::begin(self, turn, txn),
             Spec::DeleteDisk { disk } => self.commit_delete(turn, txn, disk),

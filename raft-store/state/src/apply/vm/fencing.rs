@@ -14,6 +14,7 @@ use crate::tables::runs::Run;
 use crate::tables::runs::RunSide;
 use crate::tables::runs::Uuid;
 use crate::tables::runs::put_run;
+use crate::tables::table::Table;
 use sdm_proto::ids::WorkerId;
 
 /// Ends all sides of a host that was rebooted or confirmed down.
@@ -34,6 +35,16 @@ pub(crate) fn record_leases(state: &mut State, id: WorkerId) {
             let host = |domain| Some((domain, worker.joined(domain).or_else(|| earlier(domain))?));
             side.leases = leased_domains(state, side).into_iter().filter_map(host).collect();
         }
+        put_run(state, run);
+    }
+}
+
+/// Keeps the runs of a backup, because their VMs may still run. Since the backup, their hosts may have joined the
+/// lockspaces again, and any disk may have been written.
+pub(in crate::apply) fn forget_evidence(state: &mut State) {
+    state.saved_disks = Table::default();
+    for mut run in state.runs.values().cloned().collect::<Vec<_>>() {
+        run.sides.iter_mut().for_each(|side| side.leases.clear());
         put_run(state, run);
     }
 }

@@ -3,6 +3,7 @@
 use crate::apply::ApplyContext;
 use crate::command::SessionRef;
 use crate::leases;
+use crate::live;
 use crate::reply::Reply;
 use crate::runs;
 use crate::state::State;
@@ -152,7 +153,7 @@ fn record_save(state: &mut State, run: &Run) {
 }
 
 /// Removes a host's side with its attachments. The run ends with its last side.
-pub(crate) fn end_side(state: &mut State, _turn: &mut ApplyContext, vm: Uuid, worker: WorkerId, why: &str) {
+pub(crate) fn end_side(state: &mut State, turn: &mut ApplyContext, vm: Uuid, worker: WorkerId, why: &str) {
     let Some(mut run) = state.runs.get(&vm).filter(|run| run.side_at(worker).is_some()).cloned() else { return };
     let (object, host) = (runs::vm_object(state, &run), state.worker_label(worker));
     let own = state.attachments_at(worker).filter(|attachment| attachment.vm() == Some(vm));
@@ -163,6 +164,7 @@ pub(crate) fn end_side(state: &mut State, _turn: &mut ApplyContext, vm: Uuid, wo
     if run.sides.is_empty() {
         remove_run(state, vm);
         state.emit_event(Kind::VmEnded, object, None, format!("ended on host {host}: {why}"));
+        live::run_ended(state, turn, vm);
     } else {
         let text = format!("left host {host}: {why}; host {} has its disks", state.worker_label(run.worker()));
         put_run(state, run);

@@ -1,0 +1,54 @@
+//! Everything that a worker is told to do and to keep. The set is derived after each change and sent if it differs.
+
+use super::lockspaces::LockspaceInputs;
+use super::orders;
+use super::runs;
+use sdm_proto::ids::WorkerId;
+use sdm_proto::limits;
+use sdm_proto::wire::internal::v1::Assignments;
+use sdm_state::State;
+use sdm_state::assignments::Assignment;
+use sdm_state::feature_level::JOB_CONTROL_LEVEL;
+use sdm_state::runs::HostRun;
+use sdm_state::runs::Link;
+use sdm_state::runs::host_runs;
+use sdm_state::runs::links;
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct FullSet {
+    assignments: Vec<Assignment>,
+    /// The checksum of the domain table. Domains are scanned only when it changes, not after every entry.
+    domains: [u64; 4],
+    lockspaces: LockspaceInputs,
+    links: Vec<Link>,
+    runs: Vec<HostRun>,
+}
+
+impl FullSet {
+    /// `runs_vms` is the worker's own claim. The state learns of it later, and the first set must already have the links
+    /// that running guests depend on.
+    pub(super) fn of(state: &State, worker: WorkerId, runs_vms: bool) -> Self {
+        Self {
+            assignments: state.assignments(worker, limits::ASSIGNMENTS_MAX),
+            domains: state.domains.sum(false),
+            lockspaces: LockspaceInputs::of(state, worker),
+            links: if runs_vms { links(state, worker) } else { Vec::new() },
+            runs: if runs_vms { host_runs(state, worker) } else { Vec::new() },
+        }
+    }
+
+    pub(super) fn message(&self, state: &State, worker: WorkerId) -> Assignments {
+        let level = state.meta.feature_level;
+        // Below that level, the state does not know which workers are old.
+        let ovirt_checksum = level >= JOB_CONTROL_LEVEL && state.workers.values().all(|row| !row.ignores_limits);
+        Assignments {
+            epoch: state.meta.epoch,
+            applied_index: state.applied_index(),
+            items: self.assignments.iter().map(|item| orders::assignment(item, level, ovirt_checksum)).collect(),
+            domains: state.domains_to_probe(worker).iter().map(orders::domain).collect(),
+            lockspaces: self.lockspaces.lockspaces(state, worker),
+            links: self.links.iter().map(runs::link).collect(),
+            runs: self.runs.iter().map(runs::host_run).collect(),
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Proposes a worker's requests to begin and end runs, and converts its links and runs to wire messages.
+
+use super::delivery::deliver;
+use crate::consensus::core::Core;
+use crate::consensus::core::Proposed;
+use futures_util::future::BoxFuture;
+use sdm_proto::ids::VolumeId;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::text::quoted;
+use sdm_proto::wire::internal::v1;
+use sdm_proto::wire::internal::v1::begin_run::Kind;
+use sdm_proto::wire::internal::v1::run_request::Request;
+use sdm_state::Command;
+use sdm_state::Reply;
+use sdm_state::command::SessionRef;
+use sdm_state::runs;
+use sdm_state::tables::attachments::Access;
+use sdm_state::tables::catalog::Format;
+use sdm_state::tables::runs::BeginKind;
+use sdm_state::tables::runs::BeginRun;
+use sdm_state::tables::runs::EndRun;
+use sdm_state::tables::runs::HOST_RUN_DISKS_MAX;
+use sdm_state::tables::runs::RunDisk;
+use sdm_state::tables::runs::RunRequest;
+use std::collections::BTreeMap;
+use std::str::FromStr;
+
+/// Enough for a begin and an end of every VM of a host. The worker repeats a request that was dropped.
+const QUEUED_MAX: usize = 2 * HOST_RUN_DISKS_MAX;
+
+/// The requests of one worker. They are proposed one at a time by rising sequence, because the state refuses a begin
+/// that a later one has overtaken.
+#[derive(Debug, Default)]
+pub(super) struct RunQueue {
+    waiting: BTreeMap<u64, Result<RunRequest, Refusal>>,
+    proposing: Option<u64>,
+}
+
+impl RunQueue {
+    pub(super) fn push(&mut self, message: v1::RunRequest) {
+        if self.proposing != Some(message.sequence) && self.waiting.len() < QUEUED_MAX {
+            self.waiting.insert(message.sequence, request(message.request));
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiting.is_empty() && self.proposing.is_none()
+    }
+
+    /// The proposal of the next request, unless one is in flight.
+    pub(super) fn next_delivery(
+        &mut self,
+        core: &Core,
+        session: SessionRef,
+    ) -> Option<BoxFuture<'static, v1::RunReply>> {
+        let (sequence, request) = if self.proposing.is_some() { None } else { self.waiting.pop_first() }?;
+        self.proposing = Some(sequence);
+        let core = core.clone();
+        Some(Box::pin(async move {
+            let answer = match request {
+                Ok(request) => deliver(core, Command::Run { session, sequence, request }).await,
+                Err(refusal) => Err(refusal),
+            };
+            reply(sequence, answer)
+        }))
+    }
+
+    pub(super) fn finished(&mut self) {
+        self.proposing = None;
+    }
+}
+
+fn reply(sequence: u64, answer: Result<Proposed, Refusal>) -> v1::RunReply {
+    let empty = v1::RunReply { sequence, ..v1::RunReply::default() };
+    match answer {
+        Ok(Proposed { reply: Reply::Refused(refusal), .. }) | Err(refusal) => {
+            v1::RunReply { refused: Some((&refusal).into()), ..empty }
+        }
+        Ok(Proposed { index, reply: Reply::Run(token) }) => {
+            v1::RunReply { applied_index: index, token: token.to_string(), ..empty }
+        }
+        Ok(Proposed { index, .. }) => v1::RunReply { applied_index: index, ..empty },
+    }
+}
+
+fn bad(message: String) -> Refusal {
+    Refusal::new(Class::Invalid, Reason::BadMessage, message).hint("run the same sdm release on workers and members")
+}
+
+fn parse<T: FromStr>(what: &str, text: &str) -> Result<T, Refusal> {
+    text.parse().map_err(|_| bad(format!("the worker's request has an invalid {what}: {}", quoted(text))))
+}
+
+fn request(request: Option<Request>) -> Result<RunRequest, Refusal> {
+    let unknown = || bad("this member does not know the worker's request".to_owned());
+    let begin = match request.ok_or_else(unknown)? {
+        Request::Begin(begin) => begin,
+        Request::End(v1::EndRun { token, locks_free, saved }) => {
+            return Ok(RunRequest::End(EndRun { token: parse("token", &token)?, locks_free, saved }));
+        }
+    };
+    let kind = match Kind::try_from(begin.kind).map_err(|_| unknown())? {
+        Kind::Start => BeginKind::Start,
+        Kind::Incoming => BeginKind::Incoming,
+        Kind::Restore => BeginKind::Restore,
+        Kind::Found => BeginKind::Found,
+    };
+    let disks = begin.disks.iter().map(run_disk).collect::<Result<_, _>>()?;
+    let begin = BeginRun { vm: parse("UUID", &begin.vm_id)?, name: begin.vm_name, kind, disks };
+    // An oversized request must not reach the log.
+    runs::check_definition(&begin)?;
+    Ok(RunRequest::Begin(begin))
+}
+
+fn run_disk(disk: &v1::RunDisk) -> Result<RunDisk, Refusal> {
+    let format = |qcow2| if qcow2 { Format::Qcow2 } else { Format::Raw };
+    let chain = disk.chain.iter().map(|layer| Ok((parse("volume id", &layer.volume_id)?, format(layer.qcow2))));
+    Ok(RunDisk {
+        domain: parse("domain id", &disk.domain_id)?,
+        disk: parse("disk id", &disk.disk_id)?,
+        chain: chain.collect::<Result<_, Refusal>>()?,
+        access: if disk.read_only { Access::Read } else { Access::Write },
+        leased: disk.leased,
+    })
+}
+
+pub(super) fn link(link: &runs::Link) -> v1::DiskLink {
+    v1::DiskLink {
+        domain_id: link.domain.to_string(),
+        path: link.path.clone(),
+        disk_id: link.disk.to_string(),
+        placement_id: link.placement.to_string(),
+    }
+}
+
+pub(super) fn host_run(run: &runs::HostRun) -> v1::HostRun {
+    let layer = |(volume, format): &(VolumeId, Format)| v1::ChainLayer {
+        volume_id: volume.to_string(),
+        qcow2: *format == Format::Qcow2,
+    };
+    let disk = |disk: &RunDisk| v1::RunDisk {
+        domain_id: disk.domain.to_string(),
+        disk_id: disk.disk.to_string(),
+        chain: disk.chain.iter().map(layer).collect(),
+        read_only: disk.access == Access::Read,
+        leased: disk.leased,
+    };
+    v1::HostRun {
+        token: run.token.to_string(),
+        vm_id: run.vm.to_string(),
+        vm_name: run.name.clone(),
+        disks: run.disks.iter().map(disk).collect(),
+        migrating: run.migrating,
+    }
+}

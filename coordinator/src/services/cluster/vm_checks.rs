@@ -1,0 +1,25 @@
+//! Status warnings about VMs whose disks cannot be released or changed, because their host's worker is lost or does not
+//! drive libvirt.
+
+use super::status_checks::push_warnings;
+use sdm_proto::reason::Reason;
+use sdm_proto::wire::v1;
+use sdm_state::State;
+use sdm_state::runs;
+
+pub(super) fn vm_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
+    let unfenced = runs::lost_sides(state).map(|(run, side)| {
+        let (vm, host) = (runs::vm_label(&run.name), state.worker_label(side.worker));
+        let message = format!("VM {vm} may still run on the lost host {host}, so it cannot start elsewhere yet");
+        (message, runs::lost_hint(state, run).unwrap_or_default())
+    });
+    push_warnings(checks, Reason::VmUnfenced, unfenced.collect());
+    // A worker that has just connected reports the option before its domains.
+    let plain = state.workers.values().filter(|worker| !worker.runs_vms && !worker.domains.is_empty());
+    let disabled = plain.filter(|worker| runs::runs_at(state, worker.identity.id).next().is_some()).map(|worker| {
+        let name = &worker.identity.name;
+        let message = format!("host {name} has VMs, but its worker runs without --vms and cannot tell when they stop");
+        (message, "restart that worker with --vms".to_owned())
+    });
+    push_warnings(checks, Reason::VmsDisabled, disabled.collect());
+}

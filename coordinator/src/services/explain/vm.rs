@@ -1,0 +1,55 @@
+//! Explains a running VM.
+
+use super::catalog::attachment_link;
+use super::catalog::suggestions;
+use super::parts::NAMED_MAX;
+use super::parts::events;
+use super::parts::link;
+use super::parts::suggestion;
+use super::parts::txn_link;
+use crate::present::plural;
+use sdm_proto::wire::v1;
+use sdm_state::State;
+use sdm_state::runs;
+use sdm_state::tables::runs::Run;
+use uuid::Uuid;
+
+pub(super) fn vm_link(state: &State, role: &str, run: &Run) -> v1::ExplainedLink {
+    v1::ExplainedLink {
+        since_ms: run.since_ms,
+        text: format!("on worker {}", state.worker_label(run.worker())),
+        ..link(role, "vm", run.id, runs::vm_object(state, run))
+    }
+}
+
+pub(super) fn of_vm(state: &State, id: Uuid) -> v1::Explanation {
+    let Some(run) = state.runs.get(&id) else { return v1::Explanation::default() };
+    let (name, lost) = (runs::vm_object(state, run), runs::lost_hint(state, run));
+    let hosts = ["on", "migrates to"].into_iter().zip(&run.sides);
+    let hosts = hosts
+        .map(|(role, side)| link(role, "worker", side.worker, format!("worker/{}", state.worker_label(side.worker))));
+    let attachments = state.attachments_at(run.worker()).filter(|attachment| attachment.vm() == Some(id));
+    let attachments = attachments.take(NAMED_MAX).flat_map(|attachment| {
+        [link("uses", "disk", attachment.disk, state.disk_label(attachment.disk)), attachment_link(state, attachment)]
+    });
+    let txns = state.open_txns_from(0).filter(|txn| txn.live.as_ref().is_some_and(|live| live.vm == id));
+    let txns = txns.take(NAMED_MAX).map(|txn| txn_link(state, "changed by", txn.id));
+    let mut ways_out = lost.as_deref().map(suggestions).unwrap_or_default();
+    ways_out.push(suggestion("show the VM's details", format!("sdm vm show {}", runs::vm_word(state, run))));
+    v1::Explanation {
+        kind: "vm".to_owned(),
+        id: id.to_string(),
+        title: format!("the VM {}, with {}", runs::vm_label(&run.name), plural(run.disks.len(), "disk")),
+        state: match (lost, run.is_migrating()) {
+            (Some(_), _) => "unknown",
+            (None, true) => "migrating",
+            (None, false) => "running",
+        }
+        .to_owned(),
+        chain: hosts.chain(attachments).chain(txns).collect(),
+        ways_out,
+        events: events(state, std::slice::from_ref(&name), None),
+        name,
+        ..Default::default()
+    }
+}

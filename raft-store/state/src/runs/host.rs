@@ -1,0 +1,72 @@
+//! Derives the stable paths and the runs that a host's worker is told of.
+
+use super::runs_at;
+use crate::live::linked_placements;
+use crate::state::State;
+use crate::tables::runs::RunDisk;
+use crate::tables::runs::Uuid;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::DomainId;
+use sdm_proto::ids::PlacementId;
+use sdm_proto::ids::WorkerId;
+use sdm_proto::token::Token;
+use std::collections::BTreeSet;
+
+/// A disk's stable path in one domain, and the placement to which it leads.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Link {
+    pub domain: DomainId,
+    /// The parent of the domain's directory.
+    pub path: String,
+    pub disk: DiskId,
+    pub placement: PlacementId,
+}
+
+/// A run, as one of its hosts sees it.
+#[derive(Clone, Debug, PartialEq)]
+pub struct HostRun {
+    /// The token of the host's side.
+    pub token: Token,
+    pub vm: Uuid,
+    pub name: String,
+    /// With the catalog's whole chains.
+    pub disks: Vec<RunDisk>,
+    pub migrating: bool,
+}
+
+/// The links of all disks that are attached to the host, with or without a run.
+#[must_use]
+pub fn links(state: &State, worker: WorkerId) -> Vec<Link> {
+    let disks: BTreeSet<DiskId> = state.attachments_at(worker).map(|attachment| attachment.disk).collect();
+    let mut links = Vec::new();
+    for disk in disks.iter().filter_map(|id| state.disks.get(id)) {
+        for (domain, placement) in linked_placements(state, disk) {
+            let link = |path: &String| Link { domain, path: path.clone(), disk: disk.id, placement };
+            links.extend(state.domains.get(&domain).map(|row| link(&row.path)));
+        }
+    }
+    links
+}
+
+#[must_use]
+pub fn host_runs(state: &State, worker: WorkerId) -> Vec<HostRun> {
+    let runs = runs_at(state, worker).map(|(run, side)| {
+        let disks = run.disks.iter().filter_map(|(disk, access)| {
+            Some(RunDisk {
+                domain: state.domain_of(state.disks.get(disk)?)?.id,
+                disk: *disk,
+                chain: state.chain(*disk).map(|volume| (volume.id, volume.format)).collect(),
+                access: *access,
+                leased: side.leased.contains(disk),
+            })
+        });
+        HostRun {
+            token: side.token,
+            vm: run.id,
+            name: run.name.clone(),
+            disks: disks.collect(),
+            migrating: run.is_migrating(),
+        }
+    });
+    runs.collect()
+}
