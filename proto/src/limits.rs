@@ -50,6 +50,10 @@ pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// 4 s) and a second round (2 s).
 pub const LEADER_WAIT: Duration = Duration::from_secs(8);
 
+/// The disks of one VM for which QEMU holds a sanlock lease. libvirt cannot resume a guest that has more than seven
+/// leases, and a change of a leaf needs one for the new leaf.
+pub const VM_LEASES_MAX: usize = 6;
+
 /// Length of a worker's or client's lease.
 pub const SESSION_TTL: Duration = Duration::from_secs(10);
 

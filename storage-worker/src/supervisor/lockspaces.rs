@@ -37,13 +37,25 @@ pub(super) struct Lockspaces {
 /// The lockspace of each domain's task, and the channel that tells it to leave with `None`.
 type Tasks = BTreeMap<Uuid, (Lockspace, watch::Sender<Option<Wanted>>)>;
 
+/// The host must stay in these lockspaces. sanlock would let it leave while the guest is paused, and the guest could then
+/// not resume.
+fn domains_of_vm_leases(set: &wire::Assignments) -> BTreeSet<Uuid> {
+    let leased = set.runs.iter().flat_map(|run| &run.disks).filter(|disk| disk.leased);
+    let disks: BTreeSet<_> = leased.map(|disk| &disk.disk_id).collect();
+    set.links
+        .iter()
+        .filter(|link| disks.contains(&link.disk_id))
+        .filter_map(|link| link.domain_id.parse().ok())
+        .collect()
+}
+
 impl Lockspaces {
-    /// Runs until `leave` is cancelled and every lockspace is left. Losing the session changes nothing, because a host
+    /// Runs until `leave` is cancelled and every lockspace that no VM needs is left. Losing the session changes nothing, because a host
     /// that is only cut off from the members must stay visible as alive.
     pub(super) async fn run(mut self, leave: CancellationToken) {
         let (mut tasks, mut started, mut running) = (Tasks::new(), BTreeSet::new(), JoinSet::new());
         let mut inherited = self.data_dir.lockspaces();
-        let mut assigned = None;
+        let (mut assigned, mut latest) = (None, None);
         loop {
             tokio::select! {
                 biased;
@@ -54,6 +66,7 @@ impl Lockspaces {
                 }
                 Ok(()) = self.desired.changed() => {
                     let Some(set) = self.desired.borrow_and_update().assignments.clone() else { continue };
+                    latest = Some(Arc::clone(&set));
                     if assigned.as_ref() == Some(&set.lockspaces) {
                         continue;
                     }
@@ -77,8 +90,20 @@ impl Lockspaces {
                 }
             }
         }
-        tasks.values().for_each(|(_, sender)| _ = sender.send_replace(None));
-        while running.join_next().await.is_some() {}
+        let needed = latest.as_deref().map(domains_of_vm_leases).unwrap_or_default();
+        for (domain, (lockspace, sender)) in &tasks {
+            if needed.contains(domain) {
+                started.remove(domain);
+                inherited.push(lockspace.clone());
+            } else {
+                sender.send_replace(None);
+            }
+        }
+        while !started.is_empty()
+            && let Some(ended) = running.join_next().await
+        {
+            started.remove(&ended.unwrap_or_default());
+        }
         self.record(inherited).await;
     }
 

@@ -6,10 +6,12 @@
 //! - `view`: waits for libvirt's earlier calls, and reads a disk's chain.
 //! - `block_job`: follows, limits and cancels a block job.
 //! - `guest`: suspends and freezes a guest under a note, and recovers from such notes.
+//! - `leases`: gives QEMU the sanlock leases of its leaves.
 
 mod block_job;
 mod grow;
 mod guest;
+mod leases;
 mod merge;
 mod mirror;
 mod plug;
@@ -39,7 +41,6 @@ use crate::hypervisor::Call;
 use crate::hypervisor::Hypervisor;
 use crate::hypervisor::HypervisorError;
 use crate::hypervisor::StableVolume;
-use crate::hypervisor::Vm;
 use crate::order::LeafFile;
 use crate::order::LiveAction;
 use crate::order::LiveChain;
@@ -196,22 +197,6 @@ impl<S: Storage> Live<'_, S> {
         if self.ports.cancel.is_set() { Err(OrderError::Stopped) } else { Ok(()) }
     }
 
-    /// Gives QEMU the lease of a volume that it is about to write. Returns libvirt's refusal, if any.
-    async fn attach_lease(&self, vm: &Vm, disk: &LiveDisk, leaf: StableVolume) -> Result<Option<Refusal>, OrderError> {
-        if !disk.leased || has_lease(vm, leaf) {
-            return Ok(None);
-        }
-        self.try_call(Call::AttachLease(leaf)).await
-    }
-
-    /// Takes the lease of a volume that QEMU no longer writes away from it. The lease file is about to be deleted.
-    async fn detach_lease(&self, leaf: StableVolume) -> Result<(), OrderError> {
-        if has_lease(&self.hypervisor()?.describe(self.order.vm).await?, leaf) {
-            self.call(Call::DetachLease(leaf)).await?;
-        }
-        Ok(())
-    }
-
     /// Makes what QEMU has written to the chain's leaf durable. It does not reach QEMU's own cache of qcow2 tables.
     async fn sync_leaf(&self, chain: &LiveChain) -> Result<(), OrderError> {
         let domain = Domain::open(self.storage, &chain.domain).await?;
@@ -255,10 +240,6 @@ impl<S: Storage> Live<'_, S> {
 /// The chain that the transaction has built for the disk.
 fn new_chain(disk: &LiveDisk) -> Result<&LiveChain, OrderError> {
     disk.new.as_ref().ok_or_else(|| invalid("the order has no new chain"))
-}
-
-fn has_lease(vm: &Vm, leaf: StableVolume) -> bool {
-    vm.leases.iter().any(|lease| (lease.domain, lease.volume) == (leaf.domain, leaf.volume))
 }
 
 /// Ends a step. The name must be in [`LIVE_STEPS`].

@@ -12,6 +12,7 @@ use crate::hypervisor::Call;
 use crate::hypervisor::HypervisorError;
 use crate::hypervisor::Vm;
 use crate::hypervisor::VmDisk;
+use crate::hypervisor::xml::free_device;
 use crate::order::LiveDisk;
 use crate::order::LiveOutcome;
 use crate::order::Refusal;
@@ -30,7 +31,7 @@ impl<S: Storage> Live<'_, S> {
             let is_ours = view.side == Side::Old;
             return Ok(if is_ours { LiveOutcome::Applied } else { LiveOutcome::Unknown(self.unknown_chain(disk)) });
         }
-        self.detach_lease(disk.old.leaf()).await?;
+        self.settle_leases().await?;
         let removed = || cause(Reason::LibvirtRefused, "the disk was unplugged again at once", "check the guest's log");
         Ok(LiveOutcome::Unchanged(refusal.unwrap_or_else(removed)))
     }
@@ -48,7 +49,8 @@ impl<S: Storage> Live<'_, S> {
             Ok(chosen) => chosen,
             Err(refusal) => return Ok(Some(refusal)),
         };
-        if let Some(refusal) = self.attach_lease(vm, disk, disk.old.leaf()).await? {
+        let _lock = self.lock_guest().await?;
+        if let Some(refusal) = self.hold_leases().await? {
             return Ok(Some(refusal));
         }
         step("live.plug.leased")?;
@@ -67,21 +69,13 @@ fn choose_device(vm: &Vm, device: &str, bus: &str) -> Result<(String, String), R
         "" => "virtio",
         bus => bus,
     };
-    let is_free = |name: &String| !vm.other_devices.contains(name) && vm.disks.iter().all(|disk| disk.device != *name);
-    let prefix = if bus == "virtio" { "vd" } else { "sd" };
-    let letters = || 'a'..='z';
-    let long = letters().flat_map(|first| letters().map(move |second| format!("{prefix}{first}{second}")));
-    let chosen = match device {
-        "" => letters().map(|letter| format!("{prefix}{letter}")).chain(long).find(is_free),
-        device => Some(device.to_owned()).filter(is_free),
-    };
-    chosen.map(|device| (device, bus.to_owned())).ok_or_else(|| {
-        let message = match device {
-            "" => format!("VM {} has no free device name on the bus {bus}", vm.name),
-            device => format!("VM {} already has a device named {device}", vm.name),
-        };
-        cause(Reason::BadVmDefinition, message, "choose another --device, or omit it to get the first free name")
-    })
+    let device = if device.is_empty() { free_device(vm, bus) } else { device.to_owned() };
+    if vm.other_devices.contains(&device) || vm.disks.iter().any(|disk| disk.device == device) {
+        let message = format!("VM {} already has a device named {device}", vm.name);
+        let hint = "choose another --device, or omit it to get the first free name";
+        return Err(cause(Reason::BadVmDefinition, message, hint));
+    }
+    Ok((device, bus.to_owned()))
 }
 
 #[cfg(test)]

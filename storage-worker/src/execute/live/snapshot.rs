@@ -44,12 +44,7 @@ impl<S: Storage> Live<'_, S> {
         if let Some((disk, _)) = odd {
             return Ok(LiveOutcome::Unknown(self.unknown_chain(disk)).into());
         }
-        for disk in disks {
-            let unused = if first == Side::New { &disk.old } else { new_chain(disk)? };
-            if disk.leased {
-                self.detach_lease(unused.leaf()).await?;
-            }
-        }
+        self.settle_leases().await?;
         match (first, refusal) {
             // QEMU has flushed the old leaves, marked them clean and dropped its write locks, also for a paused guest.
             (Side::New, _) => Ok(report),
@@ -74,13 +69,12 @@ impl<S: Storage> Live<'_, S> {
         if let Some(busy) = views.iter().find(|view| view.job.is_some()) {
             return Ok(Some(self.foreign_job(busy)));
         }
+        if let Some(refusal) = self.hold_leases().await? {
+            return Ok(Some(refusal));
+        }
         let mut leaves = Vec::new();
         for (disk, view) in self.order.disks.iter().zip(views) {
-            let leaf = new_chain(disk)?.leaf();
-            if let Some(refusal) = self.attach_lease(&view.vm, disk, leaf).await? {
-                return Ok(Some(refusal));
-            }
-            leaves.push((view.device.clone(), leaf));
+            leaves.push((view.device.clone(), new_chain(disk)?.leaf()));
         }
         let mut needs_thaw = false;
         if self.order.freeze {

@@ -74,14 +74,14 @@ impl<S: Storage> Live<'_, S> {
                 Ok(LiveOutcome::Unknown(cause(Reason::ChainUnknown, message, hint)))
             }
             Side::New => {
-                self.detach_lease(disk.old.leaf()).await?;
+                self.settle_leases().await?;
                 if let Err(error) = self.reserve_again(disk).await {
                     tracing::warn!(disk = %disk.disk, ?error, "cannot reserve the blocks of a preallocated disk");
                 }
                 Ok(LiveOutcome::Applied)
             }
             Side::Old => {
-                self.detach_lease(new_chain(disk)?.leaf()).await?;
+                self.settle_leases().await?;
                 Ok(LiveOutcome::Unchanged(match refusal {
                     Some(refusal) => refusal,
                     None if view.job.is_some() => self.foreign_job(&view),
@@ -110,7 +110,7 @@ impl<S: Storage> Live<'_, S> {
     /// Does the slow work while the guest still runs, and then switches. Returns why the job was ended instead.
     async fn switch_running(&self, disk: &LiveDisk, mut view: View) -> Result<Option<Refusal>, OrderError> {
         let new = new_chain(disk)?;
-        let staged = match self.attach_lease(&view.vm, disk, new.leaf()).await? {
+        let staged = match self.hold_leases().await? {
             Some(refusal) => Err(OrderError::Refused(refusal)),
             None => self.stage_mark(disk, Winner::New, &self.order.attempt).await,
         };

@@ -55,7 +55,7 @@ impl<S: Storage> Live<'_, S> {
         for _ in 0..polls_within(PATIENCE) {
             if view.device.is_empty() {
                 self.require_closed(disk).await?;
-                self.detach_lease(disk.old.leaf()).await?;
+                self.settle_leases().await?;
                 step("live.unplug.released")?;
                 return Ok(LiveOutcome::Applied);
             }

@@ -13,6 +13,7 @@ use crate::hypervisor::StableVolume;
 use crate::hypervisor::paths;
 use quick_xml::escape::escape;
 use roxmltree::Node;
+use sdm_proto::limits::VM_LEASES_MAX;
 use std::collections::BTreeSet;
 use std::ops::Range;
 use uuid::Uuid;
@@ -33,7 +34,7 @@ pub struct DiskRef {
 pub struct FilledDisk {
     /// Root first.
     pub chain: Vec<StableVolume>,
-    /// Whether QEMU is to hold the leaf's lease. It is ignored for a read-only disk.
+    /// Whether QEMU is to hold the leaf's lease. It is ignored for a read-only disk, and beyond the limit of leases.
     pub leased: bool,
 }
 
@@ -96,9 +97,14 @@ impl Template {
         let named = devices(root, "disk").filter_map(|disk| child_attribute(disk, "target", "dev"));
         let mut used: BTreeSet<_> = named.map(str::to_owned).collect();
         let ours = devices(root, "disk").filter(|element| matches!(named_disk(*element), Ok(Some(_))));
+        let mut leases = Vec::new();
         for (element, disk) in ours.zip(disks) {
             fill_disk(&mut edits, element, disk, &mut used);
+            let leaf = disk.chain.last().filter(|_| disk.leased && !definition::is_read_only(element));
+            let lines = leaf.map(|leaf| elements::lease_element(leaf).lines().map(str::to_owned).collect::<Vec<_>>());
+            leases.extend(lines.map(|lines| after(element, &lines)));
         }
+        edits.extend(leases.into_iter().take(VM_LEASES_MAX));
         apply(document.input_text(), edits)
     }
 }
@@ -153,9 +159,6 @@ fn fill_disk(edits: &mut Vec<Edit>, element: Node<'_, '_>, disk: &FilledDisk, us
         used.insert(device);
     }
     edits.push(after(source, &added));
-    if disk.leased && !definition::is_read_only(element) {
-        edits.push(after(element, &elements::lease_element(leaf).lines().map(str::to_owned).collect::<Vec<_>>()));
-    }
 }
 
 /// Replaces an attribute, or adds it after the element's name.

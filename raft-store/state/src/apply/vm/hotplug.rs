@@ -12,6 +12,7 @@ use crate::tables::txn::Outcome;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use sdm_proto::ids::DiskId;
+use sdm_proto::limits::VM_LEASES_MAX;
 
 pub(in crate::apply) fn begin(state: &mut State, turn: &mut ApplyContext, txn: &Txn) {
     let Spec::Vm(VmChange::Plug { vm, disk, read_only, .. }) = txn.spec else { return };
@@ -20,7 +21,7 @@ pub(in crate::apply) fn begin(state: &mut State, turn: &mut ApplyContext, txn: &
     let has_lockspace = !read_only && has_lockspace(state, disk);
     run.disks.insert(disk, access);
     // Without a lock manager libvirt accepts a lease and ignores it. A lease that the VM started with shows that it has one.
-    for side in run.sides.iter_mut().filter(|side| has_lockspace && !side.leased.is_empty()) {
+    for side in run.sides.iter_mut().filter(|side| has_lockspace && (1..VM_LEASES_MAX).contains(&side.leased.len())) {
         side.leased.insert(disk);
     }
     put_run(state, run);
