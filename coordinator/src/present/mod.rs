@@ -1,7 +1,7 @@
 //! Pure functions that convert rows of the state to API messages. They omit secrets, except for the transfer ticket
 //! that an import or export needs.
 //!
-//! - `attachment`, `disk`, `domain`, `event`, `garbage`, `job`, `lock`, `transaction`, `volume`, `worker`: one kind of row each.
+//! - `attachment`, `disk`, `domain`, `event`, `garbage`, `job`, `lock`, `transaction`, `vm`, `volume`, `worker`: one kind of row each.
 //! - `leases`: sanlock's lockspaces and leases.
 //! - `live`: the stages of transactions on running VMs.
 //! - `storage`: a domain's probe and mounts, and the warnings about them.
@@ -23,6 +23,7 @@ mod next_action;
 mod phase_text;
 mod storage;
 mod transaction;
+mod vm;
 mod volume;
 mod worker;
 
@@ -52,6 +53,8 @@ pub(crate) use storage::unsafe_mounts;
 pub(crate) use transaction::current_work;
 pub(crate) use transaction::transaction;
 pub(crate) use transaction::without_history;
+pub(crate) use vm::vm;
+pub(crate) use vm::vm_disk;
 pub(crate) use volume::places;
 pub(crate) use volume::snapshot;
 pub(crate) use volume::snapshots;

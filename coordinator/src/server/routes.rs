@@ -21,6 +21,7 @@ use crate::services::settings::SettingsApi;
 use crate::services::snapshot::SnapshotApi;
 use crate::services::template::TemplateApi;
 use crate::services::transaction::api::TransactionApi;
+use crate::services::vm::VmApi;
 use crate::services::volume::api::VolumeApi;
 use crate::services::worker::WorkerApi;
 use sdm_proto::auth::Guard;
@@ -44,6 +45,7 @@ use sdm_proto::wire::v1::settings_service_server::SettingsServiceServer;
 use sdm_proto::wire::v1::snapshot_service_server::SnapshotServiceServer;
 use sdm_proto::wire::v1::template_service_server::TemplateServiceServer;
 use sdm_proto::wire::v1::transaction_service_server::TransactionServiceServer;
+use sdm_proto::wire::v1::vm_service_server::VmServiceServer;
 use sdm_proto::wire::v1::volume_service_server::VolumeServiceServer;
 use sdm_proto::wire::v1::worker_service_server::WorkerServiceServer;
 use tonic::service::Routes;
@@ -95,6 +97,7 @@ pub(crate) fn all(core: &Core, health: &HealthReporter) -> Routes {
         .add_service(guarded!(TransactionServiceServer, TransactionApi::new(core.clone()), public))
         .add_service(guarded!(JobServiceServer, JobApi::new(core.clone()), public))
         .add_service(guarded!(AttachmentServiceServer, AttachmentApi::new(core.clone()), public))
+        .add_service(guarded!(VmServiceServer, VmApi::new(core.clone()), public))
         .add_service(guarded!(WorkerServiceServer, WorkerApi::new(core.clone()), public))
         .add_service(guarded!(SettingsServiceServer, SettingsApi::new(core.clone()), public))
         .add_service(guarded!(GcServiceServer, GcApi::new(core.clone()), public))

@@ -1,6 +1,7 @@
 //! The gRPC services of a member, one file or directory per service.
 //!
 //! - `disk`, `snapshot`, `template`, `volume`, `attachment`, `domain`: the storage catalog.
+//! - `vm`: running virtual machines.
 //! - `transaction`, `job`, `lock`, `gc`: work in progress, locks and garbage collection.
 //! - `cluster`, `settings`, `worker`, `certificate`, `backup`: cluster administration.
 //! - `event`, `explain`: diagnosis.
@@ -22,5 +23,6 @@ pub(crate) mod settings;
 pub(crate) mod snapshot;
 pub(crate) mod template;
 pub(crate) mod transaction;
+pub(crate) mod vm;
 pub(crate) mod volume;
 pub(crate) mod worker;

@@ -1,9 +1,10 @@
-//! Renders the lists of members and workers.
+//! Renders the lists of members, workers and VMs.
 
 use super::parts::Window;
 use super::parts::badge;
 use super::parts::card;
 use super::parts::count;
+use super::parts::hint;
 use super::parts::named;
 use super::parts::note;
 use super::parts::table;
@@ -13,6 +14,8 @@ use crate::services::cluster::status_checks::attribution;
 use maud::Markup;
 use maud::html;
 use sdm_proto::human::clock_text;
+use sdm_state::tables::runs::RunSide;
+use sdm_state::tables::workers::Worker;
 
 pub(super) fn members(context: &Context, window: Window) -> Markup {
     let status = &context.report.status;
@@ -72,4 +75,36 @@ pub(super) fn workers(context: &Context, window: Window) -> Markup {
         html! { (count(state.live_workers())) " of " (count(state.workers.len())) " live" },
         body,
     )
+}
+
+/// Nothing if no VM runs.
+pub(super) fn vms(context: &Context, window: Window) -> Markup {
+    let state = context.state;
+    if state.runs.is_empty() {
+        return html! {};
+    }
+    let is_live = |side: &RunSide| state.workers.get(&side.worker).is_some_and(Worker::is_live);
+    let mut runs: Vec<_> = state.runs.values().collect();
+    runs.sort_by_cached_key(|run| (run.sides.iter().all(is_live), &run.name));
+    let rows = window.of(runs).map(|run| {
+        let vm = present::vm(state, run);
+        let cells = [
+            html! {
+                (vm.name)
+                small { @for disk in &vm.disks { (named("disk", &disk.disk)) " " } }
+                @if !vm.hint.is_empty() { small { (hint(&vm.hint)) } }
+            },
+            html! {
+                (named("worker", &vm.worker))
+                @if !vm.incoming_worker.is_empty() { small { "to " (named("worker", &vm.incoming_worker)) } }
+            },
+            badge(&vm.state),
+        ];
+        (vm.id, cells)
+    });
+    let body = html! {
+        (table(["*VM", "Host", "State"], rows, "No VMs."))
+        (window.footer("vms", state.runs.len()))
+    };
+    card("vms", "Virtual machines", html! { (count(state.runs.len())) " in total" }, body)
 }

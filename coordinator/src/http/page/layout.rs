@@ -81,6 +81,7 @@ pub(super) fn overview(context: &Context) -> Page {
         div.columns {
             div {
                 (activity::jobs(context, Window::first(6)))
+                (cluster::vms(context, Window::first(6)))
                 (activity::locks(context, Window::first(5)))
                 (activity::leases(context, Window::first(5)))
                 (activity::transactions(context, Window::first(8)))

@@ -69,7 +69,7 @@ struct Params {
 type Renderer = fn(&Context, &Params) -> Page;
 
 /// All pages are at the top level and link to each other by relative URLs, so they work behind a proxy's path prefix.
-const PAGES: [(&str, Renderer); 12] = [
+const PAGES: [(&str, Renderer); 13] = [
     ("/", |context, _| layout::overview(context)),
     ("/object", |context, params| detail::page(context, params.name.trim())),
     ("/disks", |context, params| storage::disks(context, params.domain.trim(), params.from.trim())),
@@ -86,6 +86,7 @@ const PAGES: [(&str, Renderer); 12] = [
     ("/transactions", |context, params| {
         Page::new("Transactions", activity::transactions(context, Window::page(params.page)))
     }),
+    ("/vms", |context, params| Page::new("Virtual machines", cluster::vms(context, Window::page(params.page)))),
     ("/workers", |context, params| Page::new("Workers", cluster::workers(context, Window::page(params.page)))),
 ];
 

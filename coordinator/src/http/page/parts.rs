@@ -109,8 +109,10 @@ pub(super) fn short(object: &str) -> String {
 pub(super) fn tone(state: &str) -> &'static str {
     match state {
         "ok" | "live" | "reachable" | "committed" | "legal" => "ok",
-        "running" | "deleting" | "arriving" | "leaving" | "leader" | "locked" | "attached" | "info" => "busy",
-        "warn" | "paused" | "draining" | "maintenance" | "stale" | "unassigned" | "low space" => "warn",
+        "running" | "deleting" | "arriving" | "leaving" | "leader" | "locked" | "attached" | "migrating" | "info" => {
+            "busy"
+        }
+        "warn" | "paused" | "draining" | "maintenance" | "stale" | "unassigned" | "low space" | "unknown" => "warn",
         "error" | "lost" | "unreachable" | "aborted" | "refused" | "fencing" | "illegal" | "unfenced" => "error",
         _ if state.starts_with("waiting") => "warn",
         _ => "plain",

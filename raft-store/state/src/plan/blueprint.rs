@@ -168,7 +168,7 @@ fn up_to(mut chain: Vec<Volume>, volume: Option<VolumeId>) -> Option<Vec<Volume>
 
 impl State {
     /// The volumes of a disk, root first.
-    pub(crate) fn chain(&self, disk: DiskId) -> impl Iterator<Item = &Volume> + '_ {
+    pub fn chain(&self, disk: DiskId) -> impl Iterator<Item = &Volume> + '_ {
         let volumes = self.disks.get(&disk).map(|disk| disk.volumes.as_slice()).unwrap_or_default();
         volumes.iter().filter_map(|id| self.volumes.get(id))
     }
