@@ -3,6 +3,7 @@
 //! - `serve`, `coordinator`, `worker`, `demo`: long-running processes.
 //! - `setup`, `config`: create and check this host's configuration.
 //! - `domain`, `disk`, `snapshot`, `template`, `volume`, `gc`: storage objects.
+//! - `vm`: running virtual machines.
 //! - `status`, `member`, `cert`, `settings`, `lock`, `txn`, `job`, `events`, `explain`: cluster state.
 //! - `backup`, `offline`, `bench`, `hook`, `generate`, `request_id`, `version`, `exit_codes`: tools.
 //! - `common`: code that several commands share.
@@ -36,6 +37,7 @@ mod template;
 mod txn;
 mod txn_list;
 pub(crate) mod version;
+mod vm;
 mod volume;
 mod worker;
 
@@ -105,6 +107,9 @@ pub enum Command {
     /// Manage virtual machine disks
     #[command(subcommand)]
     Disk(disk::DiskCommand),
+    /// Start, list, snapshot and stop virtual machines
+    #[command(subcommand)]
+    Vm(vm::VmCommand),
     /// Manage disk snapshots
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
@@ -192,6 +197,7 @@ impl Command {
             Self::Cert(command) => Box::pin(command.run(context)),
             Self::Domain(command) => Box::pin(command.run(context)),
             Self::Disk(command) => Box::pin(command.run(context)),
+            Self::Vm(command) => Box::pin(command.run(context)),
             Self::Snapshot(command) => Box::pin(command.run(context)),
             Self::Template(command) => Box::pin(command.run(context)),
             Self::Volume(command) => Box::pin(command.run(context)),

@@ -162,7 +162,7 @@ impl CreateSnapshot {
 }
 
 /// Generates a name from the current time. With `--request-id` this is refused, because a retry would get another name.
-fn name_of_now(is_repetition: bool) -> Result<String, Failure> {
+pub(super) fn name_of_now(is_repetition: bool) -> Result<String, Failure> {
     if is_repetition {
         let message = "--request-id requires a snapshot NAME, because the default name changes with each retry";
         return Err(Failure::new(Class::Invalid, Reason::NameMissing, message));

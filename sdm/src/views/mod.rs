@@ -25,6 +25,7 @@ mod storage;
 mod survey;
 mod transaction;
 mod transaction_detail;
+mod vm;
 mod volume;
 mod worker;
 
@@ -56,6 +57,7 @@ pub use storage::StorageView;
 pub use survey::AttachPlanView;
 pub use transaction::TransactionView;
 pub use transaction_detail::TransactionDetail;
+pub use vm::VmView;
 pub use volume::VolumeDetail;
 pub use worker::WorkerView;
 

@@ -48,6 +48,8 @@ fn empty_messages_keep_all_their_keys() {
     holds_every_field("Lockspace", &json(&sanlock::LockspaceView::from(v1::Lockspace::default())));
     holds_every_field("LockspaceHost", &json(&sanlock::LockspaceHostView::from(v1::LockspaceHost::default())));
     holds_every_field("StorageLease", &json(&sanlock::StorageLeaseView::from(v1::StorageLease::default())));
+    holds_every_field("Vm", &json(&VmView::from(v1::Vm::default())));
+    holds_every_field("VmDisk", &json(&vm::VmDiskView::from(v1::VmDisk::default())));
     holds_every_field("Lock", &json(&LockView::from(v1::Lock::default())));
     holds_every_field("Job", &json(&JobView::from(v1::Job::default())));
     holds_every_field("Worker", &json(&WorkerView::from(v1::Worker::default())));

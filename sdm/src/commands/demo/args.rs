@@ -24,6 +24,12 @@ pub struct DemoCommand {
     /// Leave the cluster running at the end and print how to connect to it and the address of its status page
     #[arg(long)]
     keep: bool,
+    /// Snapshot and move the disk under a running guest; needs root, libvirt and QEMU
+    #[arg(long, conflicts_with = "keep")]
+    vm: bool,
+    /// Set by the demo itself, once it runs beside its private libvirtd
+    #[arg(long, hide = true, requires = "vm")]
+    isolated: bool,
 }
 
 /// A smaller disk moves too quickly to kill the leader during the move.
@@ -40,11 +46,15 @@ impl DemoCommand {
             let message = "--size: the demo needs at least 64 MiB, because a smaller disk moves too quickly";
             return Err(Refusal::new(Class::Invalid, Reason::BadSize, message).into());
         }
-        Ok(DemoConfig { dir: self.dir.clone(), size, keep: self.keep })
+        Ok(DemoConfig { dir: self.dir.clone(), size, keep: self.keep, vm: self.vm })
     }
 
     pub async fn run(self, global: &GlobalOptions, shutdown: Shutdown) -> Result<ExitCode, Failure> {
         crate::logging::begin_quiet(global.log_format);
-        crate::commands::demo::run(self.resolve(global.output)?, shutdown).await
+        let config = self.resolve(global.output)?;
+        if self.vm && !self.isolated {
+            return Err(super::vm_host::enter());
+        }
+        crate::commands::demo::run(config, shutdown).await
     }
 }

@@ -24,8 +24,6 @@ pub const MEMBERS: [&str; 3] = ["node-a", "node-b", "node-c"];
 /// Each worker's name and the storage directory that it can access.
 pub const WORKERS: [(&str, &str); 2] = [("host-1", "shelf-1"), ("host-2", "shelf-2")];
 
-const STEPS: usize = 11;
-
 /// Conditions normally hold within a second or two; the margin is for loaded machines.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -41,6 +39,8 @@ pub struct DemoCluster {
     pub workers: Vec<String>,
     /// A client for all members.
     pub context: Context,
+    /// The number of steps, for the headings.
+    pub steps: usize,
     step: usize,
 }
 
@@ -51,7 +51,7 @@ impl DemoCluster {
         let pages = members.split_off(MEMBERS.len());
         let context = context_of(&members)?;
         let processes = Processes::new(directory.logs(), keep);
-        Ok(Self { directory, processes, members, pages, workers, context, step: 0 })
+        Ok(Self { directory, processes, members, pages, workers, context, steps: 0, step: 0 })
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -73,7 +73,7 @@ impl DemoCluster {
     /// Prints the heading of the next step.
     pub fn step(&mut self, text: &str) {
         self.step += 1;
-        print_line(&format!("[{:>2}/{STEPS}] {text}", self.step));
+        print_line(&format!("[{:>2}/{}] {text}", self.step, self.steps));
     }
 
     /// Prints one line of a step's result.

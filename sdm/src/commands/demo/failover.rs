@@ -87,7 +87,7 @@ pub async fn move_and_kill(demo: &mut DemoCluster, to: &str, limit: u64) -> Resu
     }
     let poll = async |context: &Context| leader_other_than(context, &leader).await;
     let (successor, term) = demo.wait_until("a new leader", poll).await?;
-    demo.result(&format!("{successor} is the new leader (term {term}); the workers kept copying during the election"));
+    demo.result(&format!("{successor} is the new leader (term {term}); the copy continued during the election"));
     Ok(MoveResult { transaction: txn, killed: Some(Failover { victim: leader, successor }) })
 }
 

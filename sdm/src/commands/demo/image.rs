@@ -13,7 +13,7 @@ use std::path::Path;
 /// Size of each data extent and of each hole.
 const EXTENT_BYTES: u64 = 16 << 20;
 
-/// Every nth extent is a hole.
+/// Every nth extent is a hole, starting with the first, where the guest of `--vm` writes.
 const HOLE_EVERY: u64 = 4;
 
 const CHUNK_BYTES: usize = 1 << 20;
@@ -44,7 +44,7 @@ fn write(path: &Path, size: u64) -> io::Result<Image> {
     let mut chunk = vec![0; CHUNK_BYTES];
     let mut offset = 0;
     while offset < size {
-        let is_hole = offset / EXTENT_BYTES % HOLE_EVERY == HOLE_EVERY - 1;
+        let is_hole = (offset / EXTENT_BYTES).is_multiple_of(HOLE_EVERY);
         let length = usize::try_from(size - offset).unwrap_or(usize::MAX).min(CHUNK_BYTES);
         if !is_hole {
             let bytes = chunk.get_mut(..length).unwrap_or_default();
@@ -73,7 +73,7 @@ mod tests {
         let image = make(&path, size).unwrap();
         let bytes = std::fs::read(&path).unwrap();
         assert_eq!(image.hash, sdm_proto::digest::digest(&bytes));
-        assert_eq!(image.data_bytes, 4 * EXTENT_BYTES + 4096);
+        assert_eq!(image.data_bytes, 3 * EXTENT_BYTES + 4096);
         assert!(std::fs::metadata(&path).unwrap().blocks() * 512 < size);
     }
 }

@@ -3,6 +3,7 @@
 //!
 //! - `args`: the command's options.
 //! - `steps`: the demo's steps, in order; `failover` is the step that kills the leader.
+//! - `vm_steps`, `vm_host`, `guest`: the steps of `--vm`, its private libvirtd, and its guest.
 //! - `cluster`, `processes`, `ports`, `directory`: the local cluster and its resources.
 //! - `image`: the generated disk image.
 
@@ -10,10 +11,13 @@ pub(crate) mod args;
 mod cluster;
 mod directory;
 mod failover;
+mod guest;
 mod image;
 mod ports;
 mod processes;
 mod steps;
+mod vm_host;
+mod vm_steps;
 
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -32,6 +36,8 @@ pub struct DemoConfig {
     pub size: u64,
     /// Whether the cluster stays up at the end.
     pub keep: bool,
+    /// Whether a guest writes to the disk.
+    pub vm: bool,
 }
 
 /// Runs the demo. After a failure or an interrupt, the directory is kept for its logs.
@@ -41,7 +47,10 @@ pub async fn run(config: DemoConfig, shutdown: Shutdown) -> Result<ExitCode, Fai
     let logs = directory.logs();
     let shown = async {
         let mut demo = DemoCluster::new(directory, config.keep)?;
-        steps::run(&mut demo, config.size).await?;
+        match config.vm {
+            true => vm_steps::run(&mut demo, config.size).await?,
+            false => steps::run(&mut demo, config.size).await?,
+        }
         demo.close(config.keep).await
     };
     let result = tokio::select! {

@@ -40,8 +40,10 @@ pub const DISK: &str = "web-01";
 const MOVES_MAX: usize = 6;
 
 pub async fn run(demo: &mut DemoCluster, size: u64) -> Result<(), Failure> {
+    demo.steps = 11;
     start_members(demo).await?;
-    start_workers(demo).await?;
+    demo.step("Start two workers. Each can access only its own storage directory.");
+    start_workers(demo, &WORKERS.map(|(name, shelf)| (name, vec![shelf])), &[]).await?;
     make_domains(demo).await?;
     let image = make_image(demo, size).await?;
     import(demo, &image).await?;
@@ -53,7 +55,7 @@ pub async fn run(demo: &mut DemoCluster, size: u64) -> Result<(), Failure> {
     final_status(demo).await
 }
 
-async fn start_members(demo: &mut DemoCluster) -> Result<(), Failure> {
+pub async fn start_members(demo: &mut DemoCluster) -> Result<(), Failure> {
     demo.step("Start three members. Any member accepts any request, and a majority decides.");
     demo.result(&format!("the demo's files are in {}", demo.directory().display()));
     let first = demo.members.first().cloned().unwrap_or_default();
@@ -81,34 +83,29 @@ async fn start_members(demo: &mut DemoCluster) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn start_workers(demo: &mut DemoCluster) -> Result<(), Failure> {
-    demo.step("Start two workers. Each can access only its own storage directory.");
+/// Starts workers, each with its name and the storage directories that it can access.
+pub async fn start_workers(
+    demo: &mut DemoCluster,
+    hosts: &[(&str, Vec<&str>)],
+    options: &[&str],
+) -> Result<(), Failure> {
     let coordinators = demo.members.join(",");
-    for ((name, shelf), address) in WORKERS.iter().zip(demo.workers.clone()) {
-        let (directory, reach) = (demo.path(name).display().to_string(), demo.path(shelf).display().to_string());
-        let arguments = [
-            "worker",
-            "--name",
-            name,
-            "--listen",
-            &address,
-            "--data-dir",
-            &directory,
-            "--coordinators",
-            &coordinators,
-            "--reach",
-            &reach,
-        ];
+    for ((name, shelves), address) in hosts.iter().zip(demo.workers.clone()) {
+        let directory = demo.path(name).display().to_string();
+        let reach: Vec<_> = shelves.iter().map(|shelf| format!("--reach={}", demo.path(shelf).display())).collect();
+        let mut arguments = vec!["worker", "--name", name, "--listen", &address, "--data-dir", &directory];
+        arguments.extend(["--coordinators", &coordinators]);
+        arguments.extend(reach.iter().map(String::as_str).chain(options.iter().copied()));
         demo.processes.start(name, &address, &arguments)?;
     }
     let live = async |context: &Context| match workers_of(context).await {
-        Ok(workers) if workers.iter().filter(|worker| worker.state == "live").count() == WORKERS.len() => {
+        Ok(workers) if workers.iter().filter(|worker| worker.state == "live").count() == hosts.len() => {
             Readiness::Ready(())
         }
-        Ok(workers) => Readiness::Pending(format!("{} of {} workers registered", workers.len(), WORKERS.len())),
+        Ok(workers) => Readiness::Pending(format!("{} of {} workers registered", workers.len(), hosts.len())),
         Err(failure) => Readiness::Pending(failure.to_string()),
     };
-    demo.wait_until("two live workers", live).await
+    demo.wait_until("the workers", live).await
 }
 
 async fn workers_of(context: &Context) -> Result<Vec<WorkerView>, Failure> {
@@ -120,8 +117,8 @@ async fn workers_of(context: &Context) -> Result<Vec<WorkerView>, Failure> {
     Ok(list.await?.items)
 }
 
-async fn make_domains(demo: &mut DemoCluster) -> Result<(), Failure> {
-    demo.step("Create two storage domains, one for each worker.");
+pub async fn make_domains(demo: &mut DemoCluster) -> Result<(), Failure> {
+    demo.step("Create two storage domains.");
     for (_, shelf) in WORKERS {
         let path = demo.path(shelf).display().to_string();
         demo.command(&format!("domain create {shelf} --path {path} --local"));
@@ -144,7 +141,7 @@ fn header() -> v1::MutationHeader {
     v1::MutationHeader { request_id: new_request_id(), initiator: "sdm demo".to_owned(), ..Default::default() }
 }
 
-async fn make_image(demo: &mut DemoCluster, size: u64) -> Result<Image, Failure> {
+pub async fn make_image(demo: &mut DemoCluster, size: u64) -> Result<Image, Failure> {
     demo.step(&format!("Generate a sparse disk image of {}.", bytes_text(size)));
     let path = demo.path("image.raw");
     let image = blocking(move || image::make(&path, size)).await?;
@@ -157,7 +154,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, Failure> +
     joined.map_err(|error| Failure::new(Class::Internal, Reason::DemoFailed, error.to_string()))?
 }
 
-async fn import(demo: &mut DemoCluster, image: &Image) -> Result<(), Failure> {
+pub async fn import(demo: &mut DemoCluster, image: &Image) -> Result<(), Failure> {
     demo.step("Import the image. The client streams it to a worker, which verifies and publishes it.");
     let path = demo.path("image.raw");
     demo.command(&format!("disk import {} --name {DISK} --domain shelf-1 --format raw", path.display()));
@@ -232,7 +229,7 @@ async fn collect(demo: &mut DemoCluster, source: &DiskView, killed: &Failover) -
     Ok(())
 }
 
-async fn restart_killed_member(demo: &mut DemoCluster, killed: &Failover) -> Result<(), Failure> {
+pub async fn restart_killed_member(demo: &mut DemoCluster, killed: &Failover) -> Result<(), Failure> {
     let victim = &killed.victim;
     demo.step(&format!("Restart {victim}. It reads its own log and catches up."));
     failover::restart(demo, victim).await

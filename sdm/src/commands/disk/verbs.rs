@@ -20,6 +20,7 @@ use super::show::ListDisks;
 use super::show::show;
 use super::show::tree;
 use super::verify::VerifyDisk;
+use crate::commands::vm::DiskXml;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -60,6 +61,8 @@ pub enum DiskCommand {
     Detach(DetachDisk),
     /// List disk attachments
     Attachments(ListAttachments),
+    /// Print a disk's element for a libvirt definition
+    Xml(DiskXml),
     /// Delete a disk
     Delete(DeleteDisk),
     /// List disks
@@ -95,6 +98,7 @@ impl DiskCommand {
             Self::Attach(attach) => Box::pin(attach.run(context)),
             Self::Detach(detach) => Box::pin(detach.run(context)),
             Self::Attachments(list) => Box::pin(list.run(context)),
+            Self::Xml(xml) => Box::pin(xml.run(context)),
             Self::Delete(delete) => Box::pin(delete.run(context)),
             Self::List(list) => Box::pin(list.run(context)),
             Self::Show { disk } => Box::pin(async move { show(context, &disk).await }),

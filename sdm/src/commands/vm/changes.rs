@@ -1,0 +1,153 @@
+//! `sdm vm stop`, `attach`, `detach` and `snapshot`.
+
+use crate::commands::common::submit::Change;
+use crate::commands::snapshot::name_of_now;
+use crate::context::Context;
+use crate::output::ExitCode;
+use crate::output::Failure;
+use crate::output::Report;
+use crate::output::one_line;
+use crate::values::parse_name;
+use crate::values::parse_reference;
+use crate::views::TransactionView;
+use clap::Args;
+use sdm_client::MutationResponse;
+use sdm_client::services;
+use sdm_proto::wire::v1;
+use serde::Serialize;
+
+#[derive(Args, Debug)]
+pub struct StopVm {
+    /// VM name or UUID
+    vm: String,
+    /// End QEMU at once, like a power cut, instead of asking the guest
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    change: Change,
+}
+
+#[derive(Args, Debug)]
+pub struct AttachVmDisk {
+    /// VM name or UUID
+    vm: String,
+    /// Disk name or id
+    disk: String,
+    /// Attach read-only, which allows other readers
+    #[arg(long)]
+    read_only: bool,
+    /// The device's name, such as vdb [default: the first free one]
+    #[arg(long, value_name = "NAME")]
+    device: Option<String>,
+    /// The bus: virtio, scsi or usb [default: virtio, or scsi for a device such as sdb]
+    #[arg(long, value_name = "BUS")]
+    bus: Option<String>,
+    #[command(flatten)]
+    change: Change,
+}
+
+#[derive(Args, Debug)]
+pub struct DetachVmDisk {
+    /// VM name or UUID
+    vm: String,
+    /// Disk name or id
+    disk: String,
+    #[command(flatten)]
+    change: Change,
+}
+
+#[derive(Args, Debug)]
+pub struct SnapshotVm {
+    /// VM name or UUID
+    vm: String,
+    /// The snapshot's name on each disk [default: the current time, such as 20260131-093000-250]
+    name: Option<String>,
+    /// One-line description
+    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+    description: String,
+    /// Do not ask the guest agent to freeze the file systems
+    #[arg(long)]
+    no_freeze: bool,
+    #[command(flatten)]
+    change: Change,
+}
+
+#[derive(Serialize)]
+struct VmResult {
+    transaction: TransactionView,
+    /// The name of the new snapshots; null for other commands.
+    snapshot: Option<String>,
+}
+
+impl Report for VmResult {
+    fn text(&self) -> String {
+        let txn = &self.transaction;
+        txn.unfinished().unwrap_or_else(|| format!("done: {}{}\n", one_line(&txn.summary), txn.mark()))
+    }
+}
+
+impl StopVm {
+    pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+        let header = self.change.mutation.header()?;
+        let request = v1::StopVmRequest { header: Some(header.clone()), vm: self.vm, force: self.force };
+        let ask = context.cluster.call(async |link| services::vms(link).stop_vm(request.clone()).await);
+        carry_out(context, &self.change, &header, &format!("stop {}", request.vm), None, ask).await
+    }
+}
+
+impl AttachVmDisk {
+    pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+        let header = self.change.mutation.header()?;
+        let request = v1::AttachVmDiskRequest {
+            header: Some(header.clone()),
+            vm: self.vm,
+            disk: parse_reference("DISK", &self.disk)?,
+            read_only: self.read_only,
+            device: super::disks::device_name(&self.device.unwrap_or_default()),
+            bus: self.bus.unwrap_or_default().to_ascii_lowercase(),
+        };
+        let ask = context.cluster.call(async |link| services::vms(link).attach_vm_disk(request.clone()).await);
+        carry_out(context, &self.change, &header, &format!("attach {}", self.disk), None, ask).await
+    }
+}
+
+impl DetachVmDisk {
+    pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+        let header = self.change.mutation.header()?;
+        let disk = parse_reference("DISK", &self.disk)?;
+        let request = v1::DetachVmDiskRequest { header: Some(header.clone()), vm: self.vm, disk };
+        let ask = context.cluster.call(async |link| services::vms(link).detach_vm_disk(request.clone()).await);
+        carry_out(context, &self.change, &header, &format!("detach {}", self.disk), None, ask).await
+    }
+}
+
+impl SnapshotVm {
+    pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+        let header = self.change.mutation.header()?;
+        let name: String = match &self.name {
+            Some(name) => parse_name("NAME", name)?.into(),
+            None => name_of_now(self.change.mutation.is_repetition())?,
+        };
+        let request = v1::SnapshotVmRequest {
+            header: Some(header.clone()),
+            vm: self.vm,
+            name: name.clone(),
+            description: self.description,
+            no_freeze: self.no_freeze,
+        };
+        let ask = context.cluster.call(async |link| services::vms(link).snapshot_vm(request.clone()).await);
+        carry_out(context, &self.change, &header, &format!("snapshot {name} of {}", request.vm), Some(name), ask).await
+    }
+}
+
+async fn carry_out<A: MutationResponse>(
+    context: &Context,
+    change: &Change,
+    header: &v1::MutationHeader,
+    label: &str,
+    snapshot: Option<String>,
+    ask: impl Future<Output = Result<A, sdm_client::Error>>,
+) -> Result<ExitCode, Failure> {
+    let Some(txn) = change.carry_out(context, header, &one_line(label), ask).await? else { return Ok(ExitCode::Done) };
+    context.printer.print(&VmResult { transaction: txn.into(), snapshot })
+}

@@ -1,0 +1,116 @@
+//! Table and JSON forms of a running VM.
+
+use super::list::Fields;
+use super::list::Row;
+use crate::output::bytes_text;
+use sdm_proto::human::plural;
+use sdm_proto::wire::v1;
+use serde::Serialize;
+
+#[derive(Serialize)]
+pub struct VmView {
+    /// libvirt's UUID.
+    id: String,
+    pub name: String,
+    /// running, migrating or unknown.
+    state: String,
+    worker_id: String,
+    worker: String,
+    /// Null unless the VM is migrating.
+    incoming_worker: Option<String>,
+    /// Cluster clock, milliseconds.
+    since_ms: u64,
+    disks: Vec<VmDiskView>,
+    transaction_ids: Vec<String>,
+    hint: String,
+}
+
+#[derive(Serialize)]
+pub struct VmDiskView {
+    disk_id: String,
+    disk: String,
+    domain_id: String,
+    domain: String,
+    read_only: bool,
+    virtual_size: u64,
+    stable_path: String,
+    /// Root first.
+    chain: Vec<LayerView>,
+    sanlock: bool,
+}
+
+#[derive(Serialize)]
+struct LayerView {
+    volume_id: String,
+    format: String,
+}
+
+impl From<v1::Vm> for VmView {
+    fn from(vm: v1::Vm) -> Self {
+        Self {
+            id: vm.id,
+            name: vm.name,
+            state: vm.state,
+            worker_id: vm.worker_id,
+            worker: vm.worker,
+            incoming_worker: Some(vm.incoming_worker).filter(|name| !name.is_empty()),
+            since_ms: vm.since_ms,
+            disks: vm.disks.into_iter().map(VmDiskView::from).collect(),
+            transaction_ids: vm.transaction_ids,
+            hint: vm.hint,
+        }
+    }
+}
+
+impl From<v1::VmDisk> for VmDiskView {
+    fn from(disk: v1::VmDisk) -> Self {
+        let layer = |layer: v1::VmDiskLayer| LayerView { volume_id: layer.volume_id, format: layer.format };
+        Self {
+            disk_id: disk.disk_id,
+            disk: disk.disk,
+            domain_id: disk.domain_id,
+            domain: disk.domain,
+            read_only: disk.read_only,
+            virtual_size: disk.virtual_size,
+            stable_path: disk.stable_path,
+            chain: disk.chain.into_iter().map(layer).collect(),
+            sanlock: disk.sanlock,
+        }
+    }
+}
+
+impl VmView {
+    fn hosts(&self) -> String {
+        self.incoming_worker.as_ref().map_or_else(|| self.worker.clone(), |to| format!("{} -> {to}", self.worker))
+    }
+}
+
+impl Row for VmView {
+    const HEADINGS: &'static [&'static str] = &["NAME", "STATE", "HOST", "DISKS", "UUID"];
+    const EMPTY_TEXT: &'static str = "No running VMs found. Start one on its host with: sdm vm start FILE";
+
+    fn cells(&self) -> Vec<String> {
+        let disks: Vec<_> = self.disks.iter().map(|disk| disk.disk.as_str()).collect();
+        vec![self.name.clone(), self.state.clone(), self.hosts(), disks.join(", "), self.id.clone()]
+    }
+}
+
+impl Fields for VmView {
+    fn fields(&self) -> Vec<(&'static str, String)> {
+        let mut fields = vec![
+            ("name", self.name.clone()),
+            ("uuid", self.id.clone()),
+            ("state", self.state.clone()),
+            ("host", self.hosts()),
+        ];
+        for disk in &self.disks {
+            let (size, volumes) = (bytes_text(disk.virtual_size), plural(disk.chain.len() as u64, "volume"));
+            let access = if disk.read_only { ", read-only" } else { "" };
+            fields.push(("disk", format!("{} in {} ({size}, {volumes}{access})", disk.disk, disk.domain)));
+            fields.push(("", disk.stable_path.clone()));
+        }
+        fields.extend(self.transaction_ids.iter().map(|id| ("in progress", format!("sdm txn show {id}"))));
+        fields.extend((!self.hint.is_empty()).then(|| ("next", self.hint.clone())));
+        fields
+    }
+}
