@@ -97,6 +97,7 @@ fn request(request: Option<Request>) -> Result<RunRequest, Refusal> {
     let unknown = || bad("this member does not know the worker's request".to_owned());
     let begin = match request.ok_or_else(unknown)? {
         Request::Begin(begin) => begin,
+        Request::ConfirmLeases(token) => return Ok(RunRequest::ConfirmLeases(parse("token", &token)?)),
         Request::End(v1::EndRun { token, locks_free, saved }) => {
             return Ok(RunRequest::End(EndRun { token: parse("token", &token)?, locks_free, saved }));
         }
@@ -153,5 +154,6 @@ pub(super) fn host_run(run: &runs::HostRun) -> v1::HostRun {
         vm_name: run.name.clone(),
         disks: run.disks.iter().map(disk).collect(),
         migrating: run.migrating,
+        leases_confirmed: run.leases_confirmed,
     }
 }

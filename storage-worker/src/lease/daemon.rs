@@ -105,6 +105,9 @@ pub trait LeaseDaemon: Send + Sync + std::fmt::Debug + 'static {
     /// Answers from the daemon's memory, without I/O on the domain.
     fn membership(&self, domain: Uuid) -> BoxFuture<'_, Result<Membership, LeaseError>>;
 
+    /// The volumes whose lease a process of this host holds. It also answers from memory.
+    fn held_volumes(&self) -> BoxFuture<'_, Result<Vec<Uuid>, LeaseError>>;
+
     /// Takes two I/O timeouts, or until the id's previous owner is dead. Dropping the future does not stop the join.
     fn join(&self, lockspace: Lockspace, io_timeout_s: u32) -> BoxFuture<'_, Result<(), LeaseError>>;
 

@@ -14,6 +14,7 @@ const NAME_BYTES: usize = 48;
 const PATH_BYTES: usize = 1024;
 const LOCKSPACE_BYTES: usize = 1104;
 const RESOURCE_BYTES: usize = 128;
+const DISK_BYTES: usize = PATH_BYTES + 16;
 const HOST_BYTES: usize = 32;
 const STATE_BYTES: usize = 80;
 pub(super) const OPTIONS_BYTES: usize = 56;
@@ -21,6 +22,7 @@ pub(super) const OPTIONS_BYTES: usize = 56;
 /// The types of state records.
 pub(super) const DAEMON_STATE: u32 = 1;
 pub(super) const LOCKSPACE_STATE: u32 = 3;
+pub(super) const RESOURCE_STATE: u32 = 4;
 
 /// The flag of a host whose record the daemon has not seen change.
 const HOST_UNKNOWN: u32 = 1;
@@ -169,6 +171,9 @@ impl State {
             if kind == LOCKSPACE_STATE {
                 take(LOCKSPACE_BYTES)?;
                 id = host_id(&field::<8>(head, 16));
+            } else if kind == RESOURCE_STATE {
+                let disks = word(take(RESOURCE_BYTES)?, RESOURCE_BYTES - 4);
+                take(disks as usize * DISK_BYTES)?;
             }
             states.push(Self { kind, name, host_id: id, values });
         }

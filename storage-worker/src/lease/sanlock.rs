@@ -223,6 +223,15 @@ impl LeaseDaemon for Sanlock {
         })
     }
 
+    fn held_volumes(&self) -> BoxFuture<'_, Result<Vec<Uuid>, LeaseError>> {
+        Box::pin(self.promptly(async {
+            let body = self.query(Command::Status, protocol::RESOURCE_STATE, &[]).await?;
+            let is_held = |state: &State| state.kind == protocol::RESOURCE_STATE && state.value("list") == Some("held");
+            let held = State::decode_all(&body.unwrap_or_default())?.into_iter().filter(is_held);
+            Ok(held.filter_map(|state| state.name.parse().ok()).collect())
+        }))
+    }
+
     fn join(&self, lockspace: Lockspace, io_timeout_s: u32) -> BoxFuture<'_, Result<(), LeaseError>> {
         Box::pin(async move {
             let body = encode(&lockspace)?;

@@ -388,6 +388,15 @@ impl LeaseDaemon for SimulatedDaemon {
         .boxed()
     }
 
+    fn held_volumes(&self) -> BoxFuture<'_, Result<Vec<Uuid>, LeaseError>> {
+        async move {
+            let mut state = self.sanlock.state();
+            let holders = state.running(&self.host)?.spaces.values().flat_map(|space| &space.holders);
+            Ok(holders.filter(|(_, holder)| !holder.is_closed()).filter_map(|(volume, _)| *volume).collect())
+        }
+        .boxed()
+    }
+
     fn join(&self, lockspace: Lockspace, io_timeout_s: u32) -> BoxFuture<'_, Result<(), LeaseError>> {
         async move {
             self.sanlock.require_initialized(&lockspace, "dom_md/ids").await?;

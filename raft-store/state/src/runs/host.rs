@@ -32,6 +32,7 @@ pub struct HostRun {
     /// With the catalog's whole chains.
     pub disks: Vec<RunDisk>,
     pub migrating: bool,
+    pub leases_confirmed: bool,
 }
 
 /// The links of all disks that are attached to the host, with or without a run.
@@ -66,6 +67,7 @@ pub fn host_runs(state: &State, worker: WorkerId) -> Vec<HostRun> {
             name: run.name.clone(),
             disks: disks.collect(),
             migrating: run.is_migrating(),
+            leases_confirmed: side.leases_confirmed,
         }
     });
     runs.collect()

@@ -54,9 +54,12 @@ pub struct RunSide {
     pub token: Token,
     pub worker: WorkerId,
     pub boot_id: String,
-    /// The disks for whose leaf QEMU holds a sanlock lease.
+    /// The disks for whose leaf the VM has a lease device.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub leased: BTreeSet<DiskId>,
+    /// The host's sanlock daemon has shown that QEMU holds those leases. libvirt ignores them without a lock manager.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub leases_confirmed: bool,
     /// The host in the lockspaces of those leases, as it was when its worker was last lost.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub leases: BTreeMap<DomainId, Host>,
@@ -84,7 +87,7 @@ impl Run {
         self.disks.iter().filter(|(_, access)| **access == Access::Write).map(|(disk, _)| *disk)
     }
 
-    /// Whether QEMU holds the lease of the disk's leaf.
+    /// Whether the VM has a lease device for the disk's leaf.
     #[must_use]
     pub fn is_leased(&self, disk: DiskId) -> bool {
         self.sides.iter().any(|side| side.leased.contains(&disk))
@@ -107,6 +110,8 @@ pub struct SavedDisk {
 pub enum RunRequest {
     Begin(BeginRun),
     End(EndRun),
+    /// QEMU holds the leases of the side with this token.
+    ConfirmLeases(Token),
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -84,7 +84,7 @@ impl VmHost {
         let mut obstacle =
             Refusal::new(Class::Timeout, Reason::TimedOut, "the cluster did not register the VM in time")
                 .hint("check `sdm status`, and start the VM again");
-        while let Some(result) = self.until(deadline_ms, self.try_start(vm, kind)).await {
+        while let Some(result) = self.until(deadline_ms, self.try_start(vm, kind, deadline_ms)).await {
             match result {
                 Err(refusal) if refusal.reason == Reason::Locked => obstacle = refusal,
                 result => return result,
@@ -98,13 +98,14 @@ impl VmHost {
         Err(obstacle)
     }
 
-    async fn try_start(&self, vm: &Vm, kind: Kind) -> Result<(), Refusal> {
+    async fn try_start(&self, vm: &Vm, kind: Kind, deadline_ms: u64) -> Result<(), Refusal> {
         // libvirt starts a VM only if it does not run, so a run that this host still has is over.
         self.end(&self.current_view().await?, vm.id).await?;
         self.change_note_of(vm, |note| note.saved = false)?;
         let view = self.begin(vm, kind).await?;
         let mut disks = view.run_of(vm.id).into_iter().flat_map(|run| &run.disks);
-        disks.find_map(|disk| view.link_failures.get(&disk.disk_id).cloned()).map_or(Ok(()), Err)
+        disks.find_map(|disk| view.link_failures.get(&disk.disk_id).cloned()).map_or(Ok(()), Err)?;
+        self.prepare_leases(&view, vm.id, deadline_ms).await
     }
 
     /// The definition may name only the leaves. By now libvirt has read the other layers from the images' headers.

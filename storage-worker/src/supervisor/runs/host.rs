@@ -3,6 +3,7 @@
 use super::links::View;
 use crate::gateway::Outbox;
 use crate::hypervisor::Hypervisor;
+use crate::lease::LeaseDaemon;
 use crate::metrics::WorkerMetrics;
 use crate::runs::NoteKind;
 use crate::runs::RunDir;
@@ -18,6 +19,7 @@ use uuid::Uuid;
 
 pub(super) struct VmHost {
     pub hypervisor: Arc<dyn Hypervisor>,
+    pub sanlock: Arc<dyn LeaseDaemon>,
     pub run_dir: Arc<dyn RunDir>,
     pub clock: Arc<dyn Clock>,
     pub outbox: Outbox,

@@ -11,10 +11,12 @@
 //! - `requests`: begins and ends this host's part in a run.
 //! - `hook_calls`: answers libvirt's hook.
 //! - `comparison`: ends runs whose VM is gone, and adopts or suspends VMs without a run.
+//! - `leases`: prepares a VM's sanlock leases, and confirms that QEMU holds them.
 
 mod comparison;
 mod hook_calls;
 mod host;
+mod leases;
 mod links;
 mod requests;
 
@@ -40,6 +42,7 @@ impl HostVms {
         let paths = StablePaths::new(links, reach.clone(), context.clock.now_ms());
         let host = Arc::new(VmHost {
             hypervisor: context.processes.hypervisor()?,
+            sanlock: context.processes.lease_daemon(),
             run_dir: context.processes.run_dir(),
             clock: Arc::clone(&context.clock),
             outbox: outbox.clone(),
@@ -50,8 +53,8 @@ impl HostVms {
             noting: Default::default(),
         });
         // libvirt does not answer while a hook runs, so the hook must never wait for the comparison.
-        let both =
-            futures_util::future::join(hook_calls::serve(Arc::clone(&host), hook_requests), comparison::run(host));
-        Some(Self { paths, _task: AbortOnDropHandle::new(tokio::spawn(async { _ = both.await })) })
+        let calls = hook_calls::serve(Arc::clone(&host), hook_requests);
+        let all = futures_util::future::join3(calls, leases::confirm(Arc::clone(&host)), comparison::run(host));
+        Some(Self { paths, _task: AbortOnDropHandle::new(tokio::spawn(async { _ = all.await })) })
     }
 }

@@ -38,7 +38,7 @@ impl VmHost {
     }
 
     /// A request that gets no reply may still be applied. The comparison then ends a run that it began.
-    async fn ask(&self, request: Request) -> Result<wire::RunReply, Refusal> {
+    pub(super) async fn ask(&self, request: Request) -> Result<wire::RunReply, Refusal> {
         let asked = async {
             let _asking = self.asking.lock().await;
             self.outbox.ask(request).await.ok()

@@ -51,6 +51,14 @@ pub(in crate::apply) fn request(
     match request {
         // A token is used once, so an end needs no sequence number.
         RunRequest::End(request) => end(state, turn, worker, request),
+        RunRequest::ConfirmLeases(token) => {
+            let own = runs::runs_at(state, worker).find(|(_, side)| side.token == *token);
+            if let Some(mut run) = own.map(|(run, _)| run.clone()) {
+                run.sides.iter_mut().for_each(|side| side.leases_confirmed |= side.token == *token);
+                put_run(state, run);
+            }
+            Ok(Reply::Done)
+        }
         // A late copy of a begin must not replace the side of a later one.
         RunRequest::Begin(request) => {
             if let Some(reply) = state.repeated(session, sequence)? {
@@ -79,7 +87,7 @@ fn begin(state: &mut State, turn: &mut ApplyContext, worker: WorkerId, begin: &B
     let new =
         || Run { id: begin.vm, name: begin.name.clone(), since_ms: state.meta.clock_ms, disks, sides: Vec::new() };
     let mut run = state.runs.get(&begin.vm).cloned().unwrap_or_else(new);
-    run.sides.push(RunSide { token, worker, boot_id, leased, leases: BTreeMap::new() });
+    run.sides.push(RunSide { token, worker, boot_id, leased, leases_confirmed: false, leases: BTreeMap::new() });
     put_run(state, run.clone());
     let host = state.worker_label(worker);
     let (kind, text) = match begin.kind {
