@@ -27,6 +27,7 @@ use crate::driver::DomainFile;
 use crate::driver::Storage;
 use crate::execute::classify_error::OrderError;
 use crate::hypervisor::Call;
+use crate::order::Failure;
 use crate::order::LiveDisk;
 use crate::order::LiveOutcome;
 use crate::order::Refusal;
@@ -110,14 +111,9 @@ impl<S: Storage> Live<'_, S> {
     /// Does the slow work while the guest still runs, and then switches. Returns why the job was ended instead.
     async fn switch_running(&self, disk: &LiveDisk, mut view: View) -> Result<Option<Refusal>, OrderError> {
         let new = new_chain(disk)?;
-        let staged = match self.hold_leases().await? {
-            Some(refusal) => Err(OrderError::Refused(refusal)),
-            None => self.stage_mark(disk, Winner::New, &self.order.attempt).await,
-        };
-        let mark = match staged {
-            Err(OrderError::Refused(refusal)) => return self.cancel_job(disk, view).await.map(|_| Some(refusal)),
-            staged => staged?,
-        };
+        if let Some(refusal) = self.hold_leases().await? {
+            return self.cancel_job(disk, view).await.map(|_| Some(refusal));
+        }
         // A rate limit would also apply to what the pivot has left to copy.
         self.set_speed(&view, 0).await?;
         let begun = Instant::now();
@@ -127,9 +123,25 @@ impl<S: Storage> Live<'_, S> {
             self.wait(POLL_MIN).await?;
             view = self.view_again(disk, &view.device).await?;
         }
-        // The suspend flushes the source, and the pivot flushes the target.
-        self.sync_leaf(new).await?;
-        self.sync_leaf(&disk.old).await?;
+        // The pivot flushes the target, and the suspend flushes the source. Both then have little left to do.
+        let staged = match self.sync_leaf(new).await {
+            Ok(()) => self.stage_mark(disk, Winner::New, &self.order.attempt).await,
+            Err(error) => Err(error),
+        };
+        let mark = match staged {
+            Ok(mark) => mark,
+            Err(OrderError::Refused(refusal)) => return self.cancel_job(disk, view).await.map(|_| Some(refusal)),
+            // An operator cannot abort this stage, so a target that keeps failing must end it.
+            Err(OrderError::Failed(Failure { message, hint })) if self.order.repeated => {
+                return self.cancel_job(disk, view).await.map(|_| Some(cause(Reason::BlockJobFailed, message, hint)));
+            }
+            Err(error) => return Err(error),
+        };
+        _ = self.sync_leaf(&disk.old).await;
+        if !self.is_running().await? {
+            // Somebody has paused the guest meanwhile.
+            return Ok(None);
+        }
         if failpoint::skips(TRUST_READY_MIRROR) {
             return self.try_call(Call::Pivot { device: view.device }).await;
         }
