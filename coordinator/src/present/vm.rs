@@ -57,5 +57,6 @@ pub(crate) fn vm_disk(state: &State, disk: &Disk) -> v1::VmDisk {
         stable_path: domain.map(|domain| stable_path(domain.id.uuid(), disk.id.uuid())).unwrap_or_default(),
         chain: chain.collect(),
         sanlock: domain.is_some_and(|domain| domain.sanlock.is_some()),
+        preallocated: state.chain(disk.id).any(|volume| volume.preallocated),
     }
 }

@@ -37,6 +37,7 @@ pub struct VmDiskView {
     /// Root first.
     chain: Vec<LayerView>,
     sanlock: bool,
+    preallocated: bool,
 }
 
 #[derive(Serialize)]
@@ -75,6 +76,7 @@ impl From<v1::VmDisk> for VmDiskView {
             stable_path: disk.stable_path,
             chain: disk.chain.into_iter().map(layer).collect(),
             sanlock: disk.sanlock,
+            preallocated: disk.preallocated,
         }
     }
 }

@@ -38,6 +38,8 @@ pub struct VmDisk {
     pub device: String,
     pub bus: String,
     pub read_only: bool,
+    /// Whether QEMU may punch holes. Without that, a block copy allocates every block of a raw target.
+    pub discards: bool,
     /// Root first, and never empty. It ends early, at the root's side, if the XML does not name the whole chain.
     pub chain: Vec<StableVolume>,
     /// Whether a layer is no volume under a stable path. It can also be an overlay above `chain`.

@@ -128,6 +128,7 @@ impl Drive {
             Mirror { target, ready: job.is_ready }
         });
         VmDisk {
+            discards: false,
             device: self.device.clone(),
             bus: self.bus.clone(),
             read_only: self.read_only,

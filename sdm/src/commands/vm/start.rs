@@ -124,7 +124,8 @@ async fn fill(context: &Context, template: &Template, id: Uuid) -> Result<String
     let found = lookup(context, named.iter().map(|disk| disk.disk.clone()).collect()).await?;
     let mut filled = Vec::new();
     for (named, found) in named.iter().zip(&found) {
-        filled.push(FilledDisk { chain: chain_of(found)?, leased: found.sanlock && !named.read_only });
+        let (leased, discards) = (found.sanlock && !named.read_only, !found.preallocated && !named.read_only);
+        filled.push(FilledDisk { chain: chain_of(found)?, leased, discards });
     }
     Ok(template.fill(&filled, id))
 }

@@ -178,6 +178,7 @@ mod tests {
     /// Makes all changes for a VM with these `active` leaves, and checks the leases after each.
     fn converge(active: &[StableVolume], leases: &mut Vec<StableVolume>, wanted: &[StableVolume]) {
         let disk = |leaf: &StableVolume| VmDisk {
+            discards: false,
             device: String::new(),
             bus: String::new(),
             read_only: false,

@@ -122,6 +122,7 @@ fn disk(element: Node<'_, '_>) -> Result<Option<VmDisk>, XmlError> {
         device: child_attribute(element, "target", "dev").ok_or_else(no_device)?.to_owned(),
         bus: child_attribute(element, "target", "bus").unwrap_or_default().to_owned(),
         read_only: is_read_only(element),
+        discards: child_attribute(element, "driver", "discard") == Some("unmap"),
         has_foreign_layer: chain.len() < layers.len(),
         chain,
         mirror,

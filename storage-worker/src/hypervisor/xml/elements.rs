@@ -11,10 +11,14 @@ pub(super) const NO_RELABEL: &str = "<seclabel model='dac' relabel='no'/>";
 
 /// A `<disk>` element that names the whole chain, so that libvirt probes no file.
 pub fn disk_element(disk: &VmDisk) -> String {
-    let mut lines = layers(&disk.chain, " cache='none' error_policy='stop'");
+    let mut lines = layers(&disk.chain, &driver_options(disk.discards));
     lines.push(target(&disk.device, &disk.bus));
     lines.extend(disk.read_only.then(|| "<readonly/>".to_owned()));
     element("<disk type='file' device='disk'>", lines, "</disk>").join("\n")
+}
+
+pub(super) fn driver_options(discards: bool) -> String {
+    format!(" cache='none' error_policy='stop'{}", if discards { " discard='unmap'" } else { "" })
 }
 
 /// A `<lease>` device for a volume's sanlock lease.

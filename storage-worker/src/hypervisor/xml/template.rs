@@ -36,6 +36,8 @@ pub struct FilledDisk {
     pub chain: Vec<StableVolume>,
     /// Whether QEMU is to hold the leaf's lease. It is ignored for a read-only disk, and beyond the limit of leases.
     pub leased: bool,
+    /// The default for a definition that does not say whether QEMU may punch holes.
+    pub discards: bool,
 }
 
 /// A definition whose disks have `<source sdm='DISK'/>`, or a stable path that may be out of date.
@@ -143,8 +145,9 @@ fn fill_disk(edits: &mut Vec<Edit>, element: Node<'_, '_>, disk: &FilledDisk, us
         // The other modes use the host's page cache, which another host does not see after a migration.
         edits.extend((driver.attribute("cache") != Some("directsync")).then(|| set(driver, "cache", "none")));
         edits.extend((!driver.has_attribute("error_policy")).then(|| set(driver, "error_policy", "stop")));
+        edits.extend((disk.discards && !driver.has_attribute("discard")).then(|| set(driver, "discard", "unmap")));
     } else {
-        added.push(format!("<driver name='qemu' type='{format}' cache='none' error_policy='stop'/>"));
+        added.push(format!("<driver name='qemu' type='{format}'{}/>", elements::driver_options(disk.discards)));
     }
 
     let target = child(element, "target");

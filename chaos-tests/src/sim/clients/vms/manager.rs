@@ -119,7 +119,15 @@ impl Manager {
         for (letter, disk) in ('a'..).zip(self.client.ask(call).await.ok()?.disks) {
             let (chain, device, bus) = (chain_of(&disk)?, format!("vd{letter}"), "virtio".to_owned());
             vm.leases.extend(chain.last().filter(|_| disk.sanlock).map(|leaf| StableVolume { qcow2: false, ..*leaf }));
-            vm.disks.push(VmDisk { device, bus, read_only: false, chain, has_foreign_layer: false, mirror: None });
+            vm.disks.push(VmDisk {
+                device,
+                bus,
+                read_only: false,
+                discards: false,
+                chain,
+                has_foreign_layer: false,
+                mirror: None,
+            });
         }
         Some(vm)
     }
