@@ -67,7 +67,7 @@ pub struct CreateSnapshot {
 pub struct DeleteSnapshot {
     /// Disk name or id
     disk: String,
-    /// Snapshot name or id
+    /// Snapshot name or id, or the volume id of a layer that an aborted deletion has left
     snapshot: String,
     /// Merge into the layer above instead of a new file, which needs space only for the snapshot's data
     #[arg(long)]

@@ -23,6 +23,7 @@ use sdm_proto::wire::v1::check_domain_response::Message;
 use sdm_state::Command;
 use sdm_state::State;
 use sdm_state::feature_level::DIGEST_LEVEL;
+use sdm_state::live::txn_of_disk;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Domain;
@@ -256,6 +257,13 @@ pub(crate) fn present_finding(
     let reason = finding.reason.parse::<Reason>().ok();
     let written = |state: &State| state.attachments_of(disk.id).any(|at| at.access == Access::Write);
     if matches!(reason, Some(Reason::SizeWrong | Reason::NotClosed)) && (written(before) || written(after)) {
+        return None;
+    }
+    // QEMU writes frozen volumes and backing names in a merge, before the catalog follows.
+    let merges = |state: &State| {
+        txn_of_disk(state, disk.id).and_then(|txn| txn.live.as_ref()).is_some_and(|live| live.operation.is_merge())
+    };
+    if reason == Some(Reason::FormatWrong) && (merges(before) || merges(after)) {
         return None;
     }
     // libvirt changes the owner of the files of a running guest.

@@ -4,6 +4,7 @@ use super::PlacementShown;
 use super::build_words;
 use super::placement_shown;
 use crate::plan;
+use crate::plan::live_merge::Merge;
 use crate::plan::work_kind::Shape;
 use crate::state::State;
 use crate::tables::txn::Spec;
@@ -25,6 +26,9 @@ pub(super) fn shown_work(state: &State, draft: &Txn, live: &Live) -> (Vec<String
         built.map(|blueprint| (build_words(&blueprint), placement_shown(&blueprint))).unzip();
     if let (Shape::Job(job), [placement]) = (state.shape(draft), &mut placements[..]) {
         placement.reserved_bytes = job.reserved_bytes;
+    }
+    if let (Some(merge), [placement]) = (Merge::of(state, draft), &mut placements[..]) {
+        placement.reserved_bytes = merge.reserved_bytes();
     }
     let (actions, stages) = actions(state, &draft.spec, live);
     let entries = u32::try_from(steps.len() + stages + 1).unwrap_or(u32::MAX);

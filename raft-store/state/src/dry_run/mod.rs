@@ -11,6 +11,7 @@ use crate::command::Under;
 use crate::plan::blueprint::Blueprint;
 use crate::plan::handback::ovirt_warnings;
 use crate::plan::live::live_of;
+use crate::plan::live_merge::Merge;
 use crate::plan::snapshot_ids::with_snapshot_volume;
 use crate::state::State;
 use crate::tables::locks::LockSet;
@@ -101,7 +102,8 @@ impl State {
         }
         let (mut steps, placements, log_entries) = self.shown_work(spec, &drafts);
         steps.extend(limit.map(|rate| format!("limit the job to {rate}")));
-        let warnings = self.shown_warnings(spec, &placements);
+        let mut warnings = self.shown_warnings(spec, &placements);
+        warnings.extend(drafts.first().and_then(|draft| Merge::of(self, draft)?.warning()).map(str::to_owned));
         let (summary, objects, locks) = (plan.summary, plan.objects, plan.locks);
         Ok(PlanShown { summary, objects, locks, steps, placements, log_entries, waits_for, warnings })
     }

@@ -96,7 +96,7 @@ impl<'s> Merge<'s> {
     }
 
     /// The volume that leaves the chain, and the one that receives its data.
-    pub fn source_and_target(&self) -> (&'s Volume, &'s Volume) {
+    fn source_and_target(&self) -> (&'s Volume, &'s Volume) {
         if self.commits { (self.upper, self.lower) } else { (self.lower, self.upper) }
     }
 
@@ -140,32 +140,12 @@ impl<'s> Merge<'s> {
         })
     }
 
-    /// Describes the stages for a dry run.
-    pub fn steps(&self) -> Vec<String> {
-        let (source, target) = self.source_and_target();
-        let (method, end) = match (self.commits, self.above) {
-            (false, _) => ("pull", "pause the guest briefly, so that QEMU flushes"),
-            (true, Some(_)) => ("commit", "pause the guest briefly, so that QEMU flushes"),
-            (true, None) => ("active commit", "pause the guest briefly, and make that volume the leaf"),
-        };
-        let (from, to, bytes) = (source.id, target.id, source.allocated_bytes);
-        vec![
-            format!("build a placement of hard links without volume {from}"),
-            format!("{method}: QEMU copies about {bytes} bytes from volume {from} into volume {to}"),
-            end.to_owned(),
-            "move the disk's stable path; the space is freed when the old placement is collected".to_owned(),
-        ]
-    }
-
-    /// Dry-run warnings.
-    pub fn warnings(&self) -> Vec<String> {
-        let warning = if self.commits {
-            "the snapshot is destroyed when the job starts; an abort leaves its volume in the chain without a name"
-        } else if self.lower.format == Format::Raw || self.lower.preallocated {
-            "the disk stays thin qcow2, and does not get the snapshot's format back"
-        } else {
-            return Vec::new();
-        };
-        vec![warning.to_owned()]
+    /// What a dry run warns of.
+    pub fn warning(&self) -> Option<&'static str> {
+        if self.commits {
+            return Some("the snapshot is destroyed when the job starts; an abort leaves its volume without a name");
+        }
+        (self.lower.format == Format::Raw || self.lower.preallocated)
+            .then_some("the disk stays thin qcow2, and does not get its original format back")
     }
 }
