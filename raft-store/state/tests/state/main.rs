@@ -28,6 +28,7 @@ mod late_writers;
 mod lease_histories;
 mod leases;
 mod levels;
+mod live_merges;
 mod lock_cost;
 mod lock_model;
 mod lock_modes;

@@ -7,5 +7,6 @@
 mod commands;
 mod freezing;
 mod guest;
+mod merges;
 mod moves;
 mod rig;
