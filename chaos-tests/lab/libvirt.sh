@@ -9,7 +9,9 @@ usage() {
 usage: libvirt.sh prepare               download and unpack libvirt, QEMU and sanlock into $LIBVIRT_DIR, if needed
        libvirt.sh host DIR [OPTION...]  run a host in the foreground; DIR's last component is its name
            --sdm FILE                   install FILE as /usr/bin/sdm, and the package's libvirt hook
-           --sanlock                    run sanlock without a watchdog, and make it libvirt's lock manager
+           --qemu-user USER             run QEMU as USER instead of root
+           --sanlock-plugin             make sanlock libvirt's lock manager
+           --sanlock                    the same, and run sanlock without a watchdog
        libvirt.sh wait DIR              wait until the host's libvirtd accepts connections
        libvirt.sh run DIR COMMAND...    run a command in the host
        libvirt.sh libvirtd DIR ACTION   kill or restart the host's libvirtd
@@ -83,8 +85,10 @@ mount_private_directories() {
   mount -t tmpfs -o mode=755 tmpfs /run
   # This /dev has no /dev/kvm and no watchdog.
   mount -t tmpfs -o mode=755 --mkdir tmpfs /run/dev
-  cp -a /dev/{null,zero,full,random,urandom,tty,ptmx,fd,stdin,stdout,stderr} /run/dev/
-  for path in pts shm; do mount --rbind --mkdir "/dev/$path" "/run/dev/$path"; done
+  cp -a /dev/{null,zero,full,random,urandom,tty,fd} /run/dev/
+  ln -s pts/ptmx /run/dev/ptmx && ln -s fd/0 /run/dev/stdin && ln -s fd/1 /run/dev/stdout && ln -s fd/2 /run/dev/stderr
+  mount -t devpts -o ptmxmode=666 --mkdir devpts /run/dev/pts
+  mount --rbind --mkdir /dev/shm /run/dev/shm
   mount --move /run/dev /dev
   cat /proc/sys/kernel/random/uuid >/run/boot_id
   mount --bind /run/boot_id /proc/sys/kernel/random/boot_id
@@ -92,15 +96,16 @@ mount_private_directories() {
 
 configure() {
   hostname "${dir##*/}"
-  [ ! -e "$dir/etc/libvirt/qemu.conf" ] || return 0
-  rm -rf /etc/libvirt /etc/sdm /etc/machine-id
+  if [ ! -e "$dir/etc/machine-id" ]; then
+    rm -rf /etc/libvirt /etc/sdm /etc/machine-id
+    tr -d - </proc/sys/kernel/random/uuid >/etc/machine-id
+    printf '127.0.0.1 %s\n' localhost "${dir##*/}" >>/etc/hosts
+  fi
   mkdir -p /etc/libvirt/drivers
-  tr -d - </proc/sys/kernel/random/uuid >/etc/machine-id
-  echo "127.0.0.1 localhost ${dir##*/}" >/etc/hosts
   grep -q ^libvirt-qemu: /etc/passwd || echo libvirt-qemu:x:64055:64055::/:/bin/false >>/etc/passwd
   grep -q ^libvirt-qemu: /etc/group || echo libvirt-qemu:x:64055: >>/etc/group
   # With only this driver, libvirtd leaves the machine's network alone.
-  ln -s /usr/lib/x86_64-linux-gnu/libvirt/connection-driver/libvirt_driver_qemu.so /etc/libvirt/drivers/
+  ln -sf /usr/lib/x86_64-linux-gnu/libvirt/connection-driver/libvirt_driver_qemu.so /etc/libvirt/drivers/
   printf '%s\n' 'host_uuid_source="machine-id"' 'auth_unix_rw="none"' 'unix_sock_rw_perms="0700"' \
     >/etc/libvirt/libvirtd.conf
   printf '%s\n' 'user="root"' 'group="root"' dynamic_ownership=0 remember_owner=0 'security_driver="none"' \
@@ -113,10 +118,17 @@ install_sdm() {
   install -D "$SOURCES/../../packaging/libvirt/sdm" /etc/libvirt/hooks/qemu.d/sdm
 }
 
-start_sanlock() {
-  grep -q ^lock_manager /etc/libvirt/qemu.conf || echo 'lock_manager="sanlock"' >>/etc/libvirt/qemu.conf
+set_qemu_user() {
+  sed -i -e "s/^user=.*/user=\"$1\"/" -e "s/^group=.*/group=\"$(id -gn "$1")\"/" /etc/libvirt/qemu.conf
+}
+
+enable_sanlock_plugin() {
+  echo 'lock_manager="sanlock"' >>/etc/libvirt/qemu.conf
   printf '%s\n' auto_disk_leases=0 require_lease_for_disks=0 'user="root"' 'group="root"' \
     >/etc/libvirt/qemu-sanlock.conf
+}
+
+start_sanlock() {
   SANLOCK_PRIVILEGED=0 setsid -f sanlock daemon -D -w 0 -l 0 -h 0 -U root -G root -e "${dir##*/}" \
     >>"$dir/sanlock.log" 2>&1
   await "sanlock responds" sanlock client status >/dev/null 2>&1
@@ -167,7 +179,9 @@ boot() {
     while [ $# -gt 0 ]; do
       case $1 in
       --sdm) install_sdm "$(realpath "${2:?--sdm needs a file}")"; shift ;;
-      --sanlock) start_sanlock ;;
+      --qemu-user) set_qemu_user "${2:?--qemu-user needs a user}"; shift ;;
+      --sanlock-plugin) enable_sanlock_plugin ;;
+      --sanlock) enable_sanlock_plugin; start_sanlock ;;
       *) usage ;;
       esac
       shift

@@ -71,9 +71,10 @@ impl Lab {
 
     fn launch_worker(&self, host: Guest, user: User) -> Result<()> {
         let (id, number) = (user.id(), host as u8);
+        let vms = if self.libvirt_hosts.contains(&host) { "--vms" } else { "" };
         let worker = user.runs(&format!(
             "sdm worker --name {host} --listen 10.77.0.{number}:7500 --data-dir /data/sdm/worker \
-             --coordinators {MEMBER} --secret-file /data/sdm/secret"
+             --coordinators {MEMBER} --secret-file /data/sdm/secret {vms}"
         ));
         let script = format!(
             "install -D -m 600 /share/secret /data/sdm/secret; chown -R {id}:{id} /data/sdm
@@ -131,6 +132,11 @@ impl Lab {
     /// Runs `sdm` in the shared directory. The arguments are separated by spaces.
     pub fn try_sdm(&self, arguments: &str) -> Result<Output> {
         self.execute(self.client(&self.equipment.sdm).args(arguments.split_whitespace()))
+    }
+
+    /// Runs `sdm` on a host, as root.
+    pub fn try_sdm_on(&self, host: Guest, arguments: &str) -> Result<Output> {
+        self.try_run(host, &format!("sdm --endpoints {MEMBER} --secret-file /data/sdm/secret {arguments}"))
     }
 
     /// Runs a command that must succeed, and returns its JSON output.

@@ -71,6 +71,7 @@ impl Lab {
     /// Cuts the power. The guest loses its memory and keeps its disk.
     pub fn power_off(&mut self, guest: Guest) {
         self.step(&format!("{guest} loses power"));
+        self.libvirt_hosts.remove(&guest);
         self.guests.remove(&guest);
     }
 
@@ -110,7 +111,9 @@ impl Lab {
     /// left in the background needs `setsid` and its own output file.
     pub fn try_run(&self, guest: Guest, command: &str) -> Result<Output> {
         self.record(&format!("{guest}$ {command}"));
-        let output = self.ask_agent(guest, command).with_context(|| format!("running `{command}` on {guest}"))?;
+        let output = self
+            .ask_agent(guest, &self.beside_libvirtd(guest, command))
+            .with_context(|| format!("running `{command}` on {guest}"))?;
         self.record(&format!("exit {}: {}", output.code, output.text));
         Ok(output)
     }

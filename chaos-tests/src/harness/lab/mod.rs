@@ -5,6 +5,7 @@
 //! - `guests`: power, links and shell commands
 //! - `exports`: the NFS server and the hosts' mounts
 //! - `cluster`: the member, the workers and `sdm` commands
+//! - `libvirt`: libvirt and QEMU in the hosts
 //! - `child`: processes on this machine
 //!
 //! Every process of the lab dies with the thread that started it, and the networks go with the last process. A killed
@@ -14,6 +15,7 @@ mod child;
 mod cluster;
 mod exports;
 mod guests;
+mod libvirt;
 
 pub use cluster::User;
 pub use cluster::text;
@@ -31,6 +33,7 @@ use anyhow::bail;
 use anyhow::ensure;
 use child::Child;
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write;
 use std::path::Path;
@@ -70,16 +73,22 @@ pub fn missing() -> Option<String> {
 pub struct Equipment {
     /// The directory with QEMU and the guests' packages.
     packages: PathBuf,
+    /// The directory with libvirt and the QEMU that it starts.
+    libvirt: PathBuf,
     sdm: PathBuf,
 }
 
 impl Equipment {
     /// Downloads the packages unless they are cached. This needs the machine's network, so it precedes the first lab.
-    pub fn prepare(packages: &Path, sdm: &Path) -> Result<Self> {
+    pub fn prepare(packages: &Path, libvirt: &Path, sdm: &Path) -> Result<Self> {
         let sdm = sdm.canonicalize().with_context(|| format!("opening the sdm binary {}", sdm.display()))?;
-        let equipment = Self { packages: std::path::absolute(packages)?, sdm };
-        let status = equipment.script().arg("prepare").status().with_context(|| format!("starting {SCRIPT}"))?;
-        ensure!(status.success(), "{SCRIPT} prepare failed ({status})");
+        let equipment = Self { packages: std::path::absolute(packages)?, libvirt: std::path::absolute(libvirt)?, sdm };
+        for script in [SCRIPT, libvirt::SCRIPT] {
+            let mut command = Command::new(script);
+            command.arg("prepare").env("LAB_DIR", &equipment.packages).env("LIBVIRT_DIR", &equipment.libvirt);
+            let status = command.status().with_context(|| format!("starting {script}"))?;
+            ensure!(status.success(), "{script} prepare failed ({status})");
+        }
         Ok(equipment)
     }
 
@@ -111,6 +120,7 @@ pub struct Lab {
     dir: PathBuf,
     guests: BTreeMap<Guest, Child>,
     exports: Vec<Export>,
+    libvirt_hosts: BTreeSet<Guest>,
     member: Option<Process>,
     transcript: File,
     begun: Instant,
@@ -126,6 +136,7 @@ impl Lab {
             dir: dir.to_owned(),
             guests: BTreeMap::new(),
             exports: Vec::new(),
+            libvirt_hosts: BTreeSet::new(),
             member: None,
             transcript: File::create(dir.join("transcript.txt"))?,
             begun: Instant::now(),

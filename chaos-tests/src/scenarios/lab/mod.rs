@@ -7,6 +7,7 @@
 //! - `storage`: the probe, locks, space and missing features
 //! - `leases`, `leases_host`: faults on domains with sanlock; the hosts' daemons and their tools
 //! - `ownership`: workers of different users, with and without root squashing
+//! - `vms`: a running VM, with libvirt and QEMU nested in the hosts
 
 mod disk;
 mod faults;
@@ -16,6 +17,7 @@ mod leases_host;
 mod ownership;
 mod storage;
 mod turns;
+mod vms;
 
 use crate::harness::lab;
 use crate::harness::lab::Equipment;
@@ -58,6 +60,8 @@ const SCENARIOS: &[Scenario] = &[
     Scenario { name: "leases-export-lost", is_short: false, run: leases::export_lost },
     Scenario { name: "leases-daemon-dies", is_short: false, run: leases::daemon_dies },
     Scenario { name: "ownership", is_short: false, run: ownership::run },
+    Scenario { name: "vm-backup-and-move", is_short: false, run: vms::backup_and_move },
+    Scenario { name: "vm-host-loses-power", is_short: false, run: vms::host_loses_power },
 ];
 
 /// The domains that `start_on_both_versions` creates.
@@ -86,7 +90,9 @@ impl LabRun {
         let begun = Instant::now();
         let run = RunDir::make(&self.base)?;
         let packages = std::env::var_os("LAB_DIR").map_or_else(|| self.base.join("lab"), PathBuf::from);
-        let equipment = Equipment::prepare(&packages, &self.sdm)?;
+        let libvirt =
+            std::env::var_os("LIBVIRT_DIR").map_or_else(|| self.base.with_file_name("libvirt"), PathBuf::from);
+        let equipment = Equipment::prepare(&packages, &libvirt, &self.sdm)?;
         let (mut passed, mut failed) = (0, Vec::new());
         for Scenario { name, run: scenario, .. } in SCENARIOS.iter().filter(|scenario| self.selects(scenario)) {
             println!("{name}");
@@ -140,9 +146,13 @@ impl LabRun {
 
 /// Starts the workers as user 36, and creates a domain on NFS 4.2 and one on NFS 3.
 fn start_on_both_versions(lab: &mut Lab) -> Result<()> {
+    start_on_both_versions_as(lab, User::Vdsm)
+}
+
+fn start_on_both_versions_as(lab: &mut Lab, user: User) -> Result<()> {
     for (name, version) in DOMAINS.into_iter().zip([Version::V4_2, Version::V3]) {
         lab.add_export(Export::new(name, version))?;
     }
-    lab.start_workers(User::Vdsm)?;
+    lab.start_workers(user)?;
     DOMAINS.into_iter().try_for_each(|name| lab.create_domain(name, "").map(drop))
 }
