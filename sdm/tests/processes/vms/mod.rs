@@ -7,6 +7,7 @@
 mod commands;
 mod freezing;
 mod guest;
+mod kills;
 mod merges;
 mod moves;
 mod rig;

@@ -57,6 +57,7 @@ use crate::runs::RunDir;
 
 /// The failpoint after each step of each action, in order.
 pub const LIVE_STEPS: &[&str] = &[
+    "live.begun",
     "live.snapshot.noted",
     "live.snapshot.frozen",
     "live.snapshot.taken",
@@ -135,6 +136,7 @@ pub(super) async fn run_live<S: Storage>(
 
 impl<S: Storage> Live<'_, S> {
     async fn act(&self) -> Result<LiveReport, OrderError> {
+        step("live.begun")?;
         match self.order.action {
             LiveAction::Snapshot => self.snapshot().await,
             LiveAction::Grow => self.grow().await,

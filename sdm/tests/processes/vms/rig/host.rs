@@ -12,6 +12,8 @@ use crate::host::send;
 use crate::host::text;
 use crate::host::until;
 use rustix::process::Signal;
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::path::PathBuf;
 use std::process::Command;
@@ -213,6 +215,22 @@ impl LibvirtHost {
         let armed = self.gates.join(failpoint);
         std::fs::write(&armed, "").expect("the gate is created");
         Gate { armed, reached: self.gates.join(format!("{failpoint}.reached")) }
+    }
+
+    /// Holds libvirt after sdm's hook has run for this operation, such as `prepare`, until the gate is dropped.
+    pub fn hook_gate(&self, operation: &str) -> Gate {
+        // libvirt runs the hooks in the order of their names.
+        let hook = self.path("/etc/libvirt/hooks/qemu.d/test-gate");
+        if !hook.exists() {
+            let script = format!(
+                "#!/bin/sh\ncat >/dev/null\ngate='{}'/hook.$2\nmv \"$gate\" \"$gate.reached\" 2>/dev/null || exit 0\n\
+                 while [ -e \"$gate.reached\" ]; do sleep 0.02; done\n",
+                self.gates.display()
+            );
+            std::fs::write(&hook, script).expect("the hook is written");
+            std::fs::set_permissions(&hook, Permissions::from_mode(0o755)).expect("the hook becomes executable");
+        }
+        self.gate(&format!("hook.{operation}"))
     }
 
     fn print_logs(&self) {

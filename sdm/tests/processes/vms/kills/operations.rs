@@ -1,0 +1,167 @@
+//! The operations on a running VM's disks, their steps, and the check of their effects.
+
+use super::Case;
+use super::Victim;
+use super::assert_runs;
+use super::restart;
+use crate::cluster::request_id;
+use crate::cluster::story;
+use crate::cluster::text_of;
+use crate::host::until;
+use crate::vms::rig::DISK_BYTES;
+use crate::vms::rig::DOMAIN_2;
+use crate::vms::rig::HOST_1;
+use crate::vms::rig::Rig;
+use crate::vms::rig::Vm;
+use serde_json::Value;
+
+/// More than one qcow2 cluster, so that each layer has clusters that no other layer has.
+const WRITES_PER_LAYER: usize = 20;
+
+/// After the build and the links, and before the first call to libvirt.
+const BEGUN: &[&str] = &["live.begun"];
+const SNAPSHOT: &[&str] = &["live.snapshot.taken", "live.snapshot.thawed"];
+const FLUSH: &[&str] = &["live.flush.noted", "live.flush.suspended", "live.flush.resumed"];
+const SWITCH: &[&str] =
+    &["live.switch.noted", "live.switch.suspended", "live.switch.pivoted", "live.switch.marked", "live.switch.resumed"];
+const RELINK: &[&str] = &["live.relink.done"];
+
+pub struct Operation {
+    pub name: &'static str,
+    disks: &'static [&'static str],
+    /// The snapshots of `root` that exist before the operation.
+    snapshots: &'static [&'static str],
+    command: &'static [&'static str],
+    steps: &'static [&'static [&'static str]],
+    /// Whether `sdm disk show` has the operation's effect.
+    is_done: fn(&Value) -> bool,
+}
+
+pub static OPERATIONS: &[Operation] = &[
+    Operation {
+        name: "snapshot",
+        disks: &["root"],
+        snapshots: &[],
+        command: &["snapshot", "create", "root", "new"],
+        steps: &[BEGUN, SNAPSHOT],
+        is_done: |disk| has_snapshot(disk, "new"),
+    },
+    Operation {
+        name: "vm-snapshot",
+        disks: &["root", "data"],
+        snapshots: &["old"],
+        command: &["vm", "snapshot", "vm", "new"],
+        steps: &[BEGUN, SNAPSHOT],
+        is_done: |disk| has_snapshot(disk, "new"),
+    },
+    Operation {
+        name: "growth",
+        disks: &["root"],
+        snapshots: &["old"],
+        command: &["disk", "resize", "root", "128M"],
+        steps: &[BEGUN, &["live.grow.reserved", "live.grow.resized"]],
+        is_done: |disk| disk["virtual_size"] == 2 * DISK_BYTES,
+    },
+    Operation {
+        name: "pull",
+        disks: &["root"],
+        snapshots: &["kept", "old"],
+        command: &["snapshot", "delete", "root", "old", "--in-place", "--yes"],
+        steps: &[BEGUN, &["live.pull.started", "live.pull.finished"], FLUSH, RELINK],
+        is_done: |disk| layers(disk) == 2,
+    },
+    Operation {
+        name: "commit",
+        disks: &["root"],
+        snapshots: &["old", "kept"],
+        command: &["snapshot", "delete", "root", "old", "--yes"],
+        steps: &[BEGUN, &["live.commit.started", "live.commit.finished"], FLUSH, RELINK],
+        is_done: |disk| layers(disk) == 2,
+    },
+    Operation {
+        name: "active-commit",
+        disks: &["root"],
+        snapshots: &["old"],
+        command: &["snapshot", "delete", "root", "old", "--yes"],
+        steps: &[BEGUN, &["live.commit.started", "live.commit.ready"], SWITCH, RELINK],
+        is_done: |disk| layers(disk) == 1,
+    },
+    Operation {
+        name: "move",
+        disks: &["root"],
+        // The leaf is then qcow2, whose tables QEMU does not flush while it is a mirror's target.
+        snapshots: &["kept"],
+        command: &["disk", "move", "root", "--to", DOMAIN_2],
+        steps: &[BEGUN, &["live.mirror.started", "live.mirror.ready"], SWITCH],
+        is_done: |disk| disk["domain"] == DOMAIN_2,
+    },
+];
+
+fn has_snapshot(disk: &Value, name: &str) -> bool {
+    disk["snapshots"].as_array().into_iter().flatten().any(|snapshot| snapshot["name"] == name)
+}
+
+fn layers(disk: &Value) -> usize {
+    disk["volumes"].as_array().map_or(0, Vec::len)
+}
+
+impl Operation {
+    pub fn steps(&self) -> impl Iterator<Item = &'static str> + use<> {
+        let steps: &'static [&'static [&'static str]] = self.steps;
+        steps.iter().flat_map(|group| group.iter().copied())
+    }
+}
+
+/// Returns the VM, which runs, and the phase in which the transaction ended.
+pub fn run(rig: &mut Rig, operation: &Operation, step: &str, case: &Case) -> (Vm, String) {
+    let vm = rig.running_vm("vm", operation.disks);
+    // Each snapshot, and the writes that it must contain.
+    let mut snapshots = Vec::new();
+    for name in operation.snapshots {
+        vm.await_writes(WRITES_PER_LAYER);
+        snapshots.push((*name, vm.acknowledged()));
+        rig.sdm.done(&["snapshot", "create", "root", name]);
+    }
+    vm.await_writes(WRITES_PER_LAYER);
+    if case.is_idle {
+        rig.host(HOST_1).make_idle(&vm);
+    }
+    snapshots.push(("new", vm.acknowledged()));
+
+    let (gate, id) = (rig.host(HOST_1).gate(step), request_id(&rig.sdm));
+    let mut command = rig.sdm.start(&[operation.command, &["--request-id", &id]].concat());
+    until(&format!("the worker reaches {step}, or the command ends"), || {
+        if gate.is_reached() || !command.is_running() { Ok(()) } else { Err(story(&rig.sdm, &id).1.join("\n")) }
+    });
+    assert!(gate.is_reached(), "{step} was not reached; only a debug build has failpoints: {:?}", command.finish());
+    if !case.is_idle && rig.host(HOST_1).state(&vm).is_some_and(|state| state.starts_with("running")) {
+        // These writes exist only on the side that the guest uses at this step.
+        vm.await_writes(WRITES_PER_LAYER);
+    }
+    case.victim.kill(rig, &vm, || gate.open());
+
+    let (phase, history) = until("the transaction has ended", || {
+        let (txn, history) = story(&rig.sdm, &id);
+        let (phase, history) = (text_of(&txn, "phase").to_owned(), history.join("\n"));
+        if phase == "committed" || phase == "aborted" { Ok((phase, history)) } else { Err(format!("{txn}\n{history}")) }
+    });
+    let (finished, is_committed) = (command.finish(), phase == "committed");
+    eprintln!("{history}");
+    assert_eq!(finished.code == 0, is_committed, "{finished:?}");
+    // The operation cannot begin without libvirtd, or continue without QEMU.
+    let may_abort = matches!((case.victim, step), (Victim::Qemu(_), _) | (Victim::Libvirtd(_), "live.begun"));
+    assert!(is_committed || may_abort, "{finished:?}");
+    for disk in operation.disks {
+        let shown = rig.sdm.done(&["disk", "show", disk]);
+        assert_eq!((operation.is_done)(&shown), is_committed, "the transaction is {phase}: {shown}");
+        assert!(has_snapshot(&shown, "kept") || !operation.snapshots.contains(&"kept"), "{shown}");
+        for (name, writes) in snapshots.iter().filter(|(name, _)| has_snapshot(&shown, name)) {
+            assert_eq!(rig.missing_in_snapshot(disk, name, writes), [], "writes missing in snapshot {name} of {disk}");
+        }
+    }
+    match case.victim {
+        Victim::Qemu(_) => restart(rig, &vm),
+        _ => assert_runs(rig, HOST_1, &vm, case),
+    }
+    (vm, phase)
+}
