@@ -112,6 +112,20 @@ tests:
           - {labels: '{alertname="SdmWorkerProcessFailures"}', value: 1}
           - {labels: '{alertname="SdmJobStalled"}', value: 1}
 
+  - name: a host with VMs
+    interval: 1m
+    input_series:
+      - {series: 'sdm_worker_libvirt_unavailable{instance="a"}', values: '0 1x10'}
+      - {series: 'sdm_worker_vms_displaced{instance="b"}', values: '0x5 1x5'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+      - expr: *firing
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{alertname="SdmLibvirtUnavailable"}', value: 1}
+          - {labels: '{alertname="SdmVmDisplaced"}', value: 1}
+
   - name: a domain fills up
     interval: 1m
     input_series:

@@ -103,6 +103,19 @@ groups:
         annotations:
           summary: I/O processes keep dying at {{ $labels.instance }}.
           hint: Read the worker's log, and look for the out-of-memory killer in the kernel log.
+      - alert: SdmLibvirtUnavailable
+        expr: sdm_worker_libvirt_unavailable == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: libvirt does not answer the worker at {{ $labels.instance }}.
+          hint: The worker's log says why. Guests continue, but operations on their disks wait or fail.
+      - alert: SdmVmDisplaced
+        expr: sdm_worker_vms_displaced > 0
+        labels: {severity: critical}
+        annotations:
+          summary: The worker at {{ $labels.instance }} has suspended a VM whose disks have another user or have changed.
+          hint: The worker's log names the VM. Do not resume it; end it with `virsh destroy`.
       - alert: SdmJobStalled
         expr: increase(sdm_worker_attempts_total{result="stalled"}[30m]) > 0
         labels: {severity: warning}

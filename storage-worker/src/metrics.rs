@@ -23,18 +23,12 @@ pub(crate) struct WorkerMetrics {
     pub grpc: GrpcMetrics,
     pub io: IoCounters,
     pub running_attempts: Gauge<u64, AtomicU64>,
-    /// Set once the worker has asked libvirt.
-    vms: Mutex<Option<VmMetrics>>,
+    pub libvirt_unavailable: Gauge<u64, AtomicU64>,
+    pub displaced_vms: Gauge<u64, AtomicU64>,
     /// In the order of `RESULTS`.
     finished_attempts: [Counter; RESULTS.len()],
     /// By the id of each domain that is being probed.
     probes: Mutex<BTreeMap<String, Probes>>,
-}
-
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct VmMetrics {
-    pub is_libvirt_up: bool,
-    pub displaced: u64,
 }
 
 #[derive(Debug, Default)]
@@ -67,10 +61,6 @@ impl WorkerMetrics {
         *known = Probes { path, is_good, duration, failures: known.failures + u64::from(!is_good) };
     }
 
-    pub fn record_vms(&self, vms: VmMetrics) {
-        *self.vms.lock().unwrap_or_else(PoisonError::into_inner) = Some(vms);
-    }
-
     pub fn forget_domain(&self, domain: &str) {
         self.probes().remove(domain);
     }
@@ -88,15 +78,10 @@ impl WorkerMetrics {
         scrape.counter("sdm_worker_written_bytes_total", "Bytes written to domains", self.io.written.get());
         let help = "I/O processes that exited although the worker did not end them";
         scrape.counter("sdm_worker_io_process_failures_total", help, self.io.failures.get());
-        if let Some(vms) = *self.vms.lock().unwrap_or_else(PoisonError::into_inner) {
-            scrape.gauge(
-                "sdm_worker_libvirt_up",
-                "Whether libvirt answered the last call",
-                u64::from(vms.is_libvirt_up),
-            );
-            let help = "VMs that the worker suspended because their disks have another user or have changed";
-            scrape.gauge("sdm_worker_vms_displaced", help, vms.displaced);
-        }
+        let help = "Whether the worker runs VMs and libvirt does not answer it";
+        scrape.gauge("sdm_worker_libvirt_unavailable", help, self.libvirt_unavailable.get());
+        let help = "VMs that the worker suspended because their disks have another user or have changed";
+        scrape.gauge("sdm_worker_vms_displaced", help, self.displaced_vms.get());
 
         let probes = self.probes();
         let keys = ["domain_id", "path"];

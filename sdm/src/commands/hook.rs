@@ -41,6 +41,7 @@ impl HookCommand {
             Some("restore") => HookOperation::Restore,
             Some("prepare") => HookOperation::Prepare,
             Some("start") => HookOperation::Start,
+            Some("release") if self.extra == "failed" => HookOperation::FailedStart,
             Some("release") => HookOperation::Release { saved: self.extra == "saved" },
             Some("reconnect") => HookOperation::Reconnect,
             Some("attach") => HookOperation::Attach,

@@ -22,10 +22,12 @@ pub enum HookOperation {
     Prepare,
     /// QEMU is about to start. The VM has the chains that libvirt found.
     Start,
-    /// QEMU has ended, or the start has failed or was refused.
+    /// QEMU has ended.
     Release {
         saved: bool,
     },
+    /// The release after a start that has failed or was refused. The guest has not run.
+    FailedStart,
     /// A restarted libvirtd has found the running VM.
     Reconnect,
     /// libvirt takes over a QEMU that it did not start.
@@ -55,7 +57,7 @@ pub struct HookRequest {
 pub struct HookHandle(pub(super) Option<mpsc::Sender<HookRequest>>);
 
 impl HookHandle {
-    /// Has the result of `sdm hook`. After a refusal of `Prepare` or `Start`, libvirt calls `Release`.
+    /// Has the result of `sdm hook`. After a refusal of `Prepare` or `Start`, libvirt calls a release.
     pub async fn call(&self, operation: HookOperation, vm: Vm) -> Result<(), Refusal> {
         if vm.disks.is_empty() {
             return Ok(());

@@ -8,7 +8,6 @@ use crate::hypervisor::Call;
 use crate::hypervisor::HypervisorError;
 use crate::hypervisor::Vm;
 use crate::hypervisor::VmState;
-use crate::metrics::VmMetrics;
 use crate::runs::NoteKind;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Refusal;
@@ -85,7 +84,8 @@ pub(super) async fn run(host: Arc<VmHost>) {
                     Ok(active) if view.offline_since_ms.is_none() => host.compare(&view, &BTreeSet::from_iter(active)),
                     _ => BTreeSet::new(),
                 };
-                host.metrics.record_vms(VmMetrics { is_libvirt_up, displaced: host.count_displaced() });
+                host.metrics.libvirt_unavailable.set(u64::from(!is_libvirt_up));
+                host.metrics.displaced_vms.set(host.count_displaced());
                 differences.retain(|difference, progress| progress.is_running || found.contains(difference));
                 for difference in found {
                     differences.entry(difference).or_default();
@@ -129,6 +129,7 @@ impl VmHost {
                     announced: note.announced.filter(|(_, at_ms)| self.clock.now_ms() < at_ms + ANNOUNCEMENT_KEPT_MS),
                     saved: note.saved && has_run,
                     displaced: note.displaced && !has_run && active.contains(&vm),
+                    restored: note.restored && has_run,
                 };
             });
         }

@@ -8,6 +8,7 @@ use crate::hypervisor::Vm;
 use crate::runs::HookCall;
 use crate::runs::HookOperation;
 use crate::runs::HookRequest;
+use crate::runs::NoteKind;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -29,7 +30,14 @@ const RELEASE_WAIT_MS: u64 = 2_000;
 /// migration fails there, so the announcement must expire.
 const MIGRATION_ANNOUNCED_MS: u64 = 60_000;
 
+const IN_USE_HINT: &str = "end that process, on whichever host it runs; an NFSv4 server releases the locks of a dead \
+                           host after about 90 s, and an NFSv3 server only when that host has rebooted";
+
 pub(super) async fn serve(host: Arc<VmHost>, mut requests: mpsc::Receiver<HookRequest>) {
+    // A restored guest may have run and ended while no worker was there.
+    for vm in host.run_dir.noted_vms(NoteKind::Hook).unwrap_or_default() {
+        let _ = host.change_note(vm, |note| note.restored = false);
+    }
     // The socket limits the number of calls.
     let mut calls = JoinSet::new();
     while let Some(HookRequest { call: HookCall { operation, vm }, reply }) = requests.recv().await {
@@ -53,6 +61,7 @@ impl VmHost {
             HookOperation::Prepare => self.prepare(vm).await,
             HookOperation::Start => self.check_chains(vm).await,
             HookOperation::Release { saved } => self.release(vm, saved).await,
+            HookOperation::FailedStart => self.release(vm, self.note(vm.id).restored).await,
             HookOperation::Reconnect | HookOperation::Attach => {
                 self.compare.notify_one();
                 Ok(())
@@ -86,7 +95,12 @@ impl VmHost {
                 .hint("check `sdm status`, and start the VM again");
         while let Some(result) = self.until(deadline_ms, self.try_start(vm, kind, deadline_ms)).await {
             match result {
-                Err(refusal) if refusal.reason == Reason::Locked => obstacle = refusal,
+                Err(refusal) if refusal.is_any(&[Reason::Locked, Reason::SessionExpired]) => {
+                    if obstacle.reason != refusal.reason {
+                        tracing::info!(vm = vm.name, why = %refusal.message, "the start of a VM waits");
+                    }
+                    obstacle = refusal;
+                }
                 result => return result,
             }
             if self.clock.now_ms() + delay_ms >= deadline_ms {
@@ -103,8 +117,20 @@ impl VmHost {
         self.end(&self.current_view().await?, vm.id).await?;
         self.change_note_of(vm, |note| note.saved = false)?;
         let view = self.begin(vm, kind).await?;
-        let mut disks = view.run_of(vm.id).into_iter().flat_map(|run| &run.disks);
-        disks.find_map(|disk| view.link_failures.get(&disk.disk_id).cloned()).map_or(Ok(()), Err)?;
+        self.change_note_of(vm, |note| note.restored = kind == Kind::Restore)?;
+        let Some(run) = view.run_of(vm.id) else { return Ok(()) };
+        if let Some(failure) = run.disks.iter().find_map(|disk| view.link_failures.get(&disk.disk_id)) {
+            return Err(failure.clone());
+        }
+        // QEMU would fail on another process's lock, and that lock would then keep this run from ending.
+        if kind != Kind::Incoming
+            && let Err(refusal) = self.require_no_writer(&view, run).await
+        {
+            let is_in_use = refusal.reason == Reason::VolumeInUse;
+            // No QEMU of this run exists yet.
+            self.report_end(run, true, kind == Kind::Restore && !is_in_use).await?;
+            return Err(if is_in_use { refusal.hint(IN_USE_HINT) } else { refusal });
+        }
         self.prepare_leases(&view, vm.id, deadline_ms).await
     }
 

@@ -40,6 +40,8 @@ pub(super) struct Note {
     pub announced: Option<(Arrival, u64)>,
     /// libvirt has saved the VM's memory, and the run has not ended yet.
     pub saved: bool,
+    /// The run began with saved memory. If its start fails, that memory is still valid.
+    pub restored: bool,
     /// The cluster has refused a run for the VM, because its disks have another user or have changed.
     pub displaced: bool,
 }

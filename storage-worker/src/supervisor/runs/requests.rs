@@ -69,14 +69,17 @@ impl VmHost {
             Err(_) if run.migrating => false,
             Err(refusal) => return Err(refusal),
         };
-        let end = wire::EndRun { token: run.token.clone(), locks_free, saved: self.note(vm).saved };
-        self.ask(Request::End(end)).await?;
-        tracing::info!(vm = run.vm_name, id = %vm, token = run.token, "ended this host's part in a run");
+        self.report_end(run, locks_free, self.note(vm).saved).await
+    }
+
+    pub(super) async fn report_end(&self, run: &wire::HostRun, locks_free: bool, saved: bool) -> Result<(), Refusal> {
+        self.ask(Request::End(wire::EndRun { token: run.token.clone(), locks_free, saved })).await?;
+        tracing::info!(vm = run.vm_name, id = run.vm_id, token = run.token, "ended this host's part in a run");
         Ok(())
     }
 
     /// Tests every linked placement, because QEMU may have switched to a leaf that the catalog does not name yet.
-    async fn require_no_writer(&self, view: &View, run: &wire::HostRun) -> Result<(), Refusal> {
+    pub(super) async fn require_no_writer(&self, view: &View, run: &wire::HostRun) -> Result<(), Refusal> {
         let is_written =
             |link: &&wire::DiskLink| run.disks.iter().any(|disk| !disk.read_only && disk.disk_id == link.disk_id);
         for (id, (domain, process)) in &view.domains {
@@ -104,7 +107,7 @@ impl VmHost {
                 Some(Err(cause)) => cause,
                 None => "the domain's I/O hangs".into(),
             };
-            let message = format!("cannot test whether QEMU has released the disks of VM {}: {cause}", run.vm_name);
+            let message = format!("cannot test QEMU's locks on the disks of VM {}: {cause}", run.vm_name);
             return Err(Refusal::new(Class::Unavailable, Reason::IoFailed, message)
                 .hint(format!("check the storage at {} on this host", domain.path.display())));
         }
