@@ -7,7 +7,9 @@
 mod commands;
 mod freezing;
 mod guest;
+mod hook;
 mod kills;
 mod merges;
+mod migration;
 mod moves;
 mod rig;

@@ -1,0 +1,106 @@
+//! Tests `virsh migrate`: both hosts hold the disks meanwhile, and exactly one does afterwards.
+
+use super::hook::LaterHook;
+use super::hook::assert_refused;
+use super::hook::await_no_link;
+use super::hook::link_of;
+use super::rig::HOST_1;
+use super::rig::HOST_2;
+use super::rig::Layout;
+use super::rig::Rig;
+use super::rig::Vm;
+use crate::cluster::Started;
+use crate::cluster::items;
+use crate::host::until;
+
+#[track_caller]
+fn assert_only_holder(rig: &Rig, vm: &Vm, holder: &str) {
+    rig.await_run_on(vm, holder);
+    assert_eq!(items(&rig.sdm.done(&["disk", "attachments", "root"])).len(), 1);
+    await_no_link(rig, if holder == HOST_1 { HOST_2 } else { HOST_1 }, "root");
+    assert!(link_of(rig, holder, "root").is_dir());
+    vm.await_writes(3);
+}
+
+/// Starts a migration to the second host that does not converge, because the busy guest may not be paused.
+fn start_endless_migration(rig: &Rig, vm: &Vm) -> Started {
+    let source = rig.host(HOST_1);
+    source.virsh(&["migrate-setmaxdowntime", vm.name(), "1"]);
+    let migration = source.migrate(vm, rig.host(HOST_2), &["--bandwidth", "1"]);
+    until("memory is being copied", || {
+        let shown = source.try_virsh(&["domjobinfo", vm.name()]).stdout;
+        if shown.contains("Memory processed") { Ok(()) } else { Err(shown) }
+    });
+    migration
+}
+
+#[test]
+fn a_vm_migrates_there_and_back_with_the_chain_of_its_live_snapshots() {
+    let Some(rig) = Rig::start(Layout::two_hosts()) else { return };
+    let vm = rig.running_vm("web", &["root", "data"]);
+    for (from, to) in [(HOST_1, HOST_2), (HOST_2, HOST_1)] {
+        rig.sdm.done(&["snapshot", "create", "root", from]);
+        rig.collect_garbage();
+        let migrated = rig.host(from).migrate(&vm, rig.host(to), &[]).finish();
+        assert_eq!(migrated.code, 0, "{migrated:?}");
+        assert_only_holder(&rig, &vm, to);
+    }
+    rig.verify(&[&vm]);
+}
+
+#[test]
+fn a_failed_or_cancelled_migration_leaves_exactly_one_holder() {
+    let Some(mut rig) = Rig::start(Layout::two_hosts()) else { return };
+    let vm = rig.running_vm("web", &["root"]);
+    let (source, target) = (rig.host(HOST_1), rig.host(HOST_2));
+
+    let failing = LaterHook::failing(target, "start");
+    assert_ne!(source.migrate(&vm, target, &[]).finish().code, 0);
+    failing.await_reached();
+    drop(failing);
+    assert_only_holder(&rig, &vm, HOST_1);
+
+    let migration = start_endless_migration(&rig, &vm);
+    assert_eq!(rig.run_of(&vm).expect("it runs")["incoming_worker"], HOST_2);
+    assert_eq!(items(&rig.sdm.done(&["disk", "attachments", "root"])).len(), 2);
+    rig.sdm.refused(&["snapshot", "create", "root"]).says(5, "VM_MIGRATING", &[HOST_1, HOST_2]);
+    source.virsh(&["domjobabort", "web"]);
+    assert_ne!(migration.finish().code, 0);
+    assert_only_holder(&rig, &vm, HOST_1);
+
+    // The target's worker misses the end of its QEMU.
+    let migration = start_endless_migration(&rig, &vm);
+    rig.cluster.kill(HOST_2);
+    rig.host(HOST_2).kill_qemu(&vm);
+    assert_ne!(migration.finish().code, 0);
+    assert_refused(&rig.host(HOST_1).migrate(&vm, rig.host(HOST_2), &[]).finish(), "VMS_DISABLED", &[]);
+    rig.start_worker(HOST_2);
+    assert_only_holder(&rig, &vm, HOST_1);
+    rig.verify(&[&vm]);
+}
+
+#[test]
+fn story_4_a_migration_that_succeeded_despite_an_error_allows_no_second_start_and_no_deletion() {
+    let Some(mut rig) = Rig::start(Layout::two_hosts()) else { return };
+    let vm = rig.running_vm("web", &["root"]);
+    let file = vm.virsh_xml_file(&rig.sdm);
+    let (source, target) = (rig.host(HOST_1), rig.host(HOST_2));
+    // The source's libvirtd dies in the last phase, before `release`.
+    let held = LaterHook::holding(source, "stopped");
+    let migration = source.migrate(&vm, target, &[]);
+    held.await_reached();
+    source.kill_libvirtd();
+    drop(held);
+    migration.finish();
+    target.await_state(&vm, "running");
+    assert_eq!(items(&rig.sdm.done(&["disk", "attachments", "root"])).len(), 2);
+    assert_eq!(rig.sdm.refused(&["disk", "delete", "root"]).code, 5);
+
+    rig.cluster.kill(HOST_1);
+    rig.host(HOST_1).restart_libvirtd();
+    rig.start_worker(HOST_1);
+    assert_refused(&rig.host(HOST_1).try_virsh(&["create", &file]), "VM_RUNNING", &["web", HOST_2]);
+    assert_eq!(rig.sdm.refused(&["disk", "delete", "root"]).code, 5);
+    assert_only_holder(&rig, &vm, HOST_2);
+    rig.verify(&[&vm]);
+}
