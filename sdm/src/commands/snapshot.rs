@@ -28,7 +28,7 @@ use serde::Serialize;
 
 #[derive(Subcommand, Debug)]
 pub enum SnapshotCommand {
-    /// Create a snapshot of a disk
+    /// Create a snapshot of a disk, also while a VM runs on it
     Create(CreateSnapshot),
     /// List a disk's snapshots, oldest first
     List {

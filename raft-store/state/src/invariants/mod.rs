@@ -4,11 +4,13 @@
 //! - `chains`: volume chains and shared volumes.
 //! - `jobs`: pauses, rate limits and queued attempts.
 //! - `leases`: host ids and storage leases.
+//! - `live`: transactions on running VMs.
 //! - `runs`: running VMs and their attachments.
 
 pub(crate) mod chains;
 mod jobs;
 mod leases;
+mod live;
 mod runs;
 
 use crate::state::State;
@@ -44,6 +46,7 @@ pub fn check_rules(state: &State) -> Result<(), Vec<String>> {
     attachments_agree(state, &mut violations);
     jobs::check(state, &mut violations);
     leases::check(state, &mut violations);
+    live::check(state, &mut violations);
     runs::check(state, &mut violations);
     if violations.is_empty() { Ok(()) } else { Err(violations) }
 }

@@ -186,6 +186,7 @@ fn story() -> World {
     sanlock(&mut world, s1, d1);
     throttles(&mut world, s1, d1);
     certificates(&mut world);
+    crate::golden_vms::story(&mut world, s1, d1);
     // This comes last because it leaves every kind of unfinished work and a lost worker.
     unfinished(&mut world, s1, d1);
     world

@@ -37,7 +37,7 @@ pub enum DiskCommand {
     Export(ExportDisk),
     /// Verify a disk's volumes against their recorded checksums
     Verify(VerifyDisk),
-    /// Move a disk to another domain
+    /// Move a disk to another domain, also while a VM runs on it
     Move(MoveDisk),
     /// Copy a disk to a new, independent disk, optionally in another domain or format
     Copy(CopyDisk),
@@ -53,7 +53,7 @@ pub enum DiskCommand {
     Describe(DescribeDisk),
     /// Set or remove a disk's labels
     Label(LabelDisk),
-    /// Grow a disk
+    /// Grow a disk, also while a VM runs on it
     Resize(ResizeDisk),
     /// Attach a disk to a host
     Attach(AttachDisk),

@@ -6,6 +6,7 @@
 
 mod commands;
 mod freezing;
+mod growth;
 mod guest;
 mod hook;
 mod kills;
@@ -13,3 +14,4 @@ mod merges;
 mod migration;
 mod moves;
 mod rig;
+mod snapshots;

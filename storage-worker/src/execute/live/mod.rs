@@ -58,6 +58,7 @@ use crate::runs::RunDir;
 /// The failpoint after each step of each action, in order.
 pub const LIVE_STEPS: &[&str] = &[
     "live.begun",
+    "live.snapshot.checked",
     "live.snapshot.noted",
     "live.snapshot.frozen",
     "live.snapshot.taken",

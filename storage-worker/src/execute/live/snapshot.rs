@@ -76,6 +76,7 @@ impl<S: Storage> Live<'_, S> {
         for (disk, view) in self.order.disks.iter().zip(views) {
             leaves.push((view.device.clone(), new_chain(disk)?.leaf()));
         }
+        step("live.snapshot.checked")?;
         let mut needs_thaw = false;
         if self.order.freeze {
             let obstacle = self.freeze_obstacle(views.iter().any(|view| view.vm.has_agent)).await?;

@@ -1,0 +1,142 @@
+//! Snapshots of running VMs.
+
+use super::rig::HOST_1;
+use super::rig::Layout;
+use super::rig::Rig;
+use crate::cluster::list;
+use crate::cluster::names;
+use crate::cluster::request_id;
+use crate::cluster::story;
+use crate::cluster::text_of;
+use crate::host::send;
+use crate::host::until;
+use rustix::process::Signal;
+
+fn snapshots(rig: &Rig, disk: &str) -> Vec<String> {
+    names(rig.sdm.done(&["disk", "show", disk])["snapshots"].as_array().expect("a list"))
+}
+
+#[test]
+fn a_snapshot_has_the_earlier_writes_and_two_disks_are_frozen_at_one_instant() {
+    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let vm = rig.running_vm("web", &["root", "data"]);
+    let plan = rig.sdm.done(&["snapshot", "create", "root", "one", "--dry-run"]).to_string();
+    assert!(plan.contains("switch VM web on host host-1"), "{plan}");
+
+    let (before, id) = (vm.acknowledged(), request_id(&rig.sdm));
+    rig.sdm.done(&["snapshot", "create", "root", "one", "--request-id", &id]);
+    vm.await_writes(3);
+    let history = story(&rig.sdm, &id).1.join("\n");
+    assert!(history.contains("without freezing the guest's file systems"), "{history}");
+    assert_eq!(rig.missing_in_snapshot("root", "one", &before), []);
+    assert_ne!(rig.missing_in_snapshot("root", "one", &vm.acknowledged()), []);
+
+    rig.collect_garbage();
+    let before = vm.acknowledged();
+    rig.sdm.done(&["vm", "snapshot", "web", "both"]);
+    vm.await_writes(3);
+    let all = vm.acknowledged();
+    let [root, data] = ["root", "data"].map(|disk| rig.missing_in_snapshot(disk, "both", &all));
+    assert!(!root.is_empty() && before.iter().all(|write| !root.contains(write) && !data.contains(write)));
+    // The guest writes each stamp to one disk after the other.
+    assert!(root.len().abs_diff(data.len()) <= 1, "root lacks {root:x?}, and data lacks {data:x?}");
+
+    rig.sdm.refused(&["vm", "snapshot", "web", "one"]).says(4, "SNAPSHOT_EXISTS", &["root"]);
+    assert_eq!(
+        (snapshots(&rig, "root"), snapshots(&rig, "data")),
+        (vec!["one".into(), "both".into()], vec!["both".into()])
+    );
+    let refused = rig.sdm.refused(&["snapshot", "revert", "root", "both", "--yes"]);
+    assert!(refused.reason() == "ATTACHED" && refused.hint().contains("sdm vm stop web"), "{}", refused.hint());
+    rig.verify(&[&vm]);
+}
+
+#[test]
+fn a_late_snapshot_is_committed_although_its_worker_died_and_it_was_aborted() {
+    let Some(mut rig) = Rig::start(Layout::default()) else { return };
+    let (vm, id) = (rig.running_vm("web", &["root"]), request_id(&rig.sdm));
+    let (gate, qemu) =
+        (rig.host(HOST_1).gate("live.snapshot.checked"), rig.host(HOST_1).qemu_pid(&vm).expect("it runs"));
+    let create = rig.sdm.start(&["snapshot", "create", "root", "late", "--request-id", &id]);
+    gate.await_reached();
+    send(qemu, Signal::STOP);
+    gate.open();
+    // libvirt waits for QEMU while it holds the VM's job, which makes a second caller wait too.
+    until("libvirt has the call", || {
+        let control = rig.host(HOST_1).virsh(&["domcontrol", vm.name()]);
+        if control.starts_with("occupied") { Ok(()) } else { Err(control) }
+    });
+    rig.cluster.kill(HOST_1);
+    rig.sdm.run(&["txn", "abort", &id, "--reason", "impatient"]);
+    assert!(snapshots(&rig, "root").is_empty() && list(&rig.sdm, "gc").is_empty());
+    rig.start_worker(HOST_1);
+    send(qemu, Signal::CONT);
+    create.finish().result();
+    assert_eq!(snapshots(&rig, "root"), ["late"]);
+    rig.collect_garbage();
+    vm.await_writes(3);
+    rig.verify(&[&vm]);
+}
+
+#[test]
+fn a_snapshot_that_loses_the_quorum_keeps_the_guest_running_and_is_committed_later() {
+    let Some(mut rig) = Rig::start(Layout::default()) else { return };
+    let (vm, id) = (rig.running_vm("web", &["root"]), request_id(&rig.sdm));
+    let gate = rig.host(HOST_1).gate("live.snapshot.taken");
+    let create = rig.sdm.start(&["snapshot", "create", "root", "s", "--request-id", &id]);
+    gate.await_reached();
+    assert!(text_of(&story(&rig.sdm, &id).0, "phase_reason").starts_with("switching VM web"));
+    create.kill();
+    rig.cluster.kill_members();
+    gate.open();
+    vm.await_writes(10);
+    rig.cluster.member_names().iter().for_each(|member| rig.cluster.start_node(member));
+    rig.cluster.await_members(1);
+    rig.await_transactions();
+    assert_eq!(snapshots(&rig, "root"), ["s"]);
+    rig.verify(&[&vm]);
+}
+
+#[test]
+fn without_libvirtd_each_operation_fails_at_once_and_the_guest_runs_on() {
+    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let vm = rig.running_vm("web", &["root"]);
+    let before = rig.sdm.done(&["disk", "show", "root"]);
+    rig.host(HOST_1).kill_libvirtd();
+    for line in [
+        &["vm", "snapshot", "web", "s"][..],
+        &["disk", "resize", "root", "1G"],
+        &["disk", "move", "root", "--to", "d2"],
+    ] {
+        let refused = rig.sdm.refused(line);
+        assert!(
+            refused.reason() == "LIBVIRT_UNAVAILABLE" && !refused.hint().is_empty(),
+            "{line:?}: {}",
+            refused.message()
+        );
+    }
+    assert_eq!(rig.sdm.done(&["disk", "show", "root"])["placement_id"], before["placement_id"]);
+    vm.await_writes(3);
+    rig.host(HOST_1).restart_libvirtd();
+    rig.sdm.done(&["vm", "snapshot", "web", "s"]);
+    rig.verify(&[&vm]);
+}
+
+#[test]
+fn a_disk_that_is_attached_without_a_run_is_refused() {
+    let Some(rig) = Rig::start(Layout::default()) else { return };
+    rig.create_vm("web", &["root"]);
+    rig.sdm.done(&["disk", "attach", "root", "--host", HOST_1]);
+    for line in [
+        &["snapshot", "create", "root", "s"][..],
+        &["disk", "resize", "root", "1G"],
+        &["disk", "move", "root", "--to", "d2"],
+    ] {
+        let refused = rig.sdm.refused(line);
+        assert!(
+            refused.reason() == "ATTACHED" && refused.hint().contains("sdm disk detach root"),
+            "{}",
+            refused.hint()
+        );
+    }
+}
