@@ -26,7 +26,9 @@ use sdm_state::State;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::Txn;
+use sdm_state::tables::txn::live::Stage;
 use std::pin::Pin;
+use std::time::Duration;
 use tonic::Request;
 use tonic::Response;
 use tonic::Status;
@@ -135,6 +137,15 @@ const HISTORY_PAGE_SIZE_MAX: u32 = 100;
 /// Limits the reason of an abort, which is stored in the transaction's history.
 const REASON_BYTES_MAX: usize = 1024;
 
+/// How long an abort waits for a VM's host to cancel a stage, so that it usually returns the final outcome.
+const CANCEL_WAIT: Duration = Duration::from_secs(3);
+
+/// Whether a worker is expected to end the transaction within moments.
+fn is_being_cancelled(state: &State, id: TxnId) -> bool {
+    let is_ending = |txn: &Txn| txn.is_cancelling() || txn.live_stage() == Some(Stage::Rollback);
+    state.txns.get(&id).is_some_and(|txn| is_ending(txn) && txn.fencing.is_none())
+}
+
 impl TransactionApi {
     async fn abort(&self, request: v1::AbortTransactionRequest) -> Result<v1::AbortTransactionResponse, Refusal> {
         let txn = resolve::txn_id(&request.id)?;
@@ -150,9 +161,23 @@ impl TransactionApi {
             let would = abort_effects(state, row);
             return Ok(v1::AbortTransactionResponse { transaction: Some(present::transaction(state, row)), would });
         }
-        let answered =
-            Call::begin(&self.core).propose(Command::Abort { txn, reason: attributed(request.reason) }).await?;
-        let state = &answered.view.state;
+        let (call, abort) = (Call::begin(&self.core), Command::Abort { txn, reason: attributed(request.reason) });
+        let mut view = call.propose(abort.clone()).await?.view;
+        if is_being_cancelled(&view.state, txn) {
+            let ended = async {
+                while is_being_cancelled(&view.state, txn)
+                    && call.applied_here(view.state.applied_index() + 1).await.is_ok()
+                {
+                    view = self.core.view();
+                }
+            };
+            _ = tokio::time::timeout(CANCEL_WAIT, ended).await;
+            if view.state.txns.get(&txn).is_some_and(|row| matches!(row.phase, Phase::Committed(_))) {
+                // QEMU finished first. The state has the refusal for that.
+                call.propose(abort).await?;
+            }
+        }
+        let state = &view.state;
         let row = state.txns.get(&txn).ok_or_else(|| resolve::unknown_txn(state, txn))?;
         let transaction = Some(present::transaction(state, row));
         Ok(v1::AbortTransactionResponse { transaction, would: Vec::new() })
