@@ -19,6 +19,7 @@ use crate::fixture;
 use crate::fuzz_targets::domain_files;
 use crate::fuzz_targets::frames;
 use crate::fuzz_targets::qcow2;
+use crate::fuzz_targets::vm_xml;
 use crate::fuzz_targets::volume_meta;
 
 /// A seed that is refused would leave the fuzzer outside the parser.
@@ -34,6 +35,7 @@ fn assert_accepted(seeds: &[Vec<u8>], run: fn(&[u8]) -> bool) {
 fn every_seed_is_accepted() {
     assert_accepted(&volume_meta::seeds(), volume_meta::run);
     assert_accepted(&domain_files::seeds(), domain_files::run);
+    assert_accepted(&vm_xml::seeds(), vm_xml::run);
     assert_accepted(&frames::seeds(), frames::run);
     if fixture::has_qemu_img("every_seed_is_accepted") {
         assert_accepted(&qcow2::seeds(), qcow2::run);

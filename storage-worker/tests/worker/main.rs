@@ -3,6 +3,7 @@
 //! - `domain_*`, `power_cuts`: domains and placements.
 //! - `copy_*`, `chain_build`, `flatten_hostile`, `qcow2_*`: copies and images.
 //! - `fuzz_*`: the fuzz targets, run on their seeds and on what they found.
+//! - `libvirt_*`: libvirt's XML and protocol.
 //! - `worker_*`, `process_spawned`, `noop`, `step_rate`: whole workers and I/O processes.
 
 mod chain_build;
@@ -19,6 +20,8 @@ mod flatten_hostile;
 mod fuzz_findings;
 #[path = "../../fuzz/src/targets/mod.rs"]
 mod fuzz_targets;
+mod libvirt_client;
+mod libvirt_xml;
 mod noop;
 mod power_cuts;
 mod process_spawned;

@@ -7,6 +7,7 @@ pub mod domain_files;
 pub mod frames;
 mod pieces;
 pub mod qcow2;
+pub mod vm_xml;
 pub mod volume_meta;
 
 use std::path::Path;
