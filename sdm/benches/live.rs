@@ -2,7 +2,7 @@
 //! members. It needs root, and `chaos-tests/lab/libvirt.sh prepare`.
 //!
 //! ```sh
-//! cargo bench -p sdm --bench live     # SDM_BENCH_ROUNDS=5, SDM_BENCH_MIB=2048
+//! cargo bench -p sdm --bench live     # SDM_BENCH_ROUNDS=5, SDM_BENCH_MIB=2048, SDM_BENCH_SANLOCK=0
 //! ```
 
 #[path = "../tests/processes/cluster/mod.rs"]
@@ -142,7 +142,8 @@ fn pauses(events: &str, vm: &str) -> impl Iterator<Item = f64> {
 }
 
 fn main() {
-    let Some(rig) = Rig::start(Layout { members: 3, ..Layout::default() }) else { return };
+    let sanlock = setting("SDM_BENCH_SANLOCK", 0) == 1;
+    let Some(rig) = Rig::start(Layout { members: 3, sanlock, ..Layout::default() }) else { return };
     let file = rig.cluster.scratch().dir("plain").join("plain.raw");
     write_image(&file, setting("SDM_BENCH_MIB", 2048));
     rig.sdm.done(&["disk", "import", text(&file), "--name", "root", "--domain", DOMAIN_1, "--format", "raw"]);

@@ -39,6 +39,7 @@ pub(crate) fn vm(state: &State, run: &Run) -> v1::Vm {
         disks,
         transaction_ids: txns.collect::<BTreeSet<_>>().into_iter().collect(),
         hint: hint.unwrap_or_default(),
+        leased: run.sides.first().is_some_and(|side| run.is_covered_by_leases(side)),
     }
 }
 

@@ -23,6 +23,8 @@ pub struct VmView {
     disks: Vec<VmDiskView>,
     transaction_ids: Vec<String>,
     hint: String,
+    /// Whether sanlock can fence it.
+    leased: bool,
 }
 
 #[derive(Serialize)]
@@ -59,6 +61,7 @@ impl From<v1::Vm> for VmView {
             disks: vm.disks.into_iter().map(VmDiskView::from).collect(),
             transaction_ids: vm.transaction_ids,
             hint: vm.hint,
+            leased: vm.leased,
         }
     }
 }
@@ -105,6 +108,11 @@ impl Fields for VmView {
             ("state", self.state.clone()),
             ("host", self.hosts()),
         ];
+        if self.disks.iter().any(|disk| disk.sanlock && !disk.read_only) {
+            let held = "QEMU holds a lease for each writable disk";
+            let missing = "QEMU's leases are missing or not confirmed yet, so a host failure needs confirm-down";
+            fields.push(("sanlock", if self.leased { held } else { missing }.to_owned()));
+        }
         for disk in &self.disks {
             let (size, volumes) = (bytes_text(disk.virtual_size), plural(disk.chain.len() as u64, "volume"));
             let access = if disk.read_only { ", read-only" } else { "" };

@@ -36,8 +36,7 @@ pub(crate) fn leased_domains(state: &State, side: &RunSide) -> BTreeSet<DomainId
 
 /// The leases that cover all writes of a lost side. `None` if it can write without one.
 pub(crate) fn covering_leases(state: &State, run: &Run, side: &RunSide) -> Option<Vec<Lease>> {
-    if !side.leases_confirmed || side.leased.is_empty() || run.writable_disks().any(|disk| !side.leased.contains(&disk))
-    {
+    if !run.is_covered_by_leases(side) {
         return None;
     }
     let lease =

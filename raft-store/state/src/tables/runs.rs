@@ -87,6 +87,13 @@ impl Run {
         self.disks.iter().filter(|(_, access)| **access == Access::Write).map(|(disk, _)| *disk)
     }
 
+    /// Whether the side's QEMU holds a lease for each disk that it writes.
+    #[must_use]
+    pub fn is_covered_by_leases(&self, side: &RunSide) -> bool {
+        let has_all = self.writable_disks().all(|disk| side.leased.contains(&disk));
+        side.leases_confirmed && !side.leased.is_empty() && has_all
+    }
+
     /// Whether the VM has a lease device for the disk's leaf.
     #[must_use]
     pub fn is_leased(&self, disk: DiskId) -> bool {

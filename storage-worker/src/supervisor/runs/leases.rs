@@ -13,6 +13,7 @@ use crate::order::LeaseFiles;
 use crate::order::Order;
 use crate::order::Outcome;
 use crate::process::OrderEnd;
+use sdm_proto::limits::VM_LEASES_MAX;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -78,6 +79,11 @@ impl VmHost {
     /// libvirt would otherwise fail with "No such file or directory" or "No space left on device".
     pub(super) async fn prepare_leases(&self, view: &View, vm: Uuid, deadline_ms: u64) -> Result<(), Refusal> {
         let Some(run) = view.run_of(vm) else { return Ok(()) };
+        if leased_leaves(run).count() > VM_LEASES_MAX {
+            let message = format!("VM {} has more than {VM_LEASES_MAX} sanlock leases", run.vm_name);
+            return Err(Refusal::new(Class::Invalid, Reason::BadVmDefinition, message)
+                .hint("remove <lease> elements, or use `sdm vm start`, which adds no more than libvirt can hold"));
+        }
         for (disk, domain, volume) in leased_leaves(run) {
             let link =
                 view.set.links.iter().find(|link| (&link.domain_id, &link.disk_id) == (&disk.domain_id, &disk.disk_id));

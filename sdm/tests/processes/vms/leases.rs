@@ -1,0 +1,176 @@
+//! Tests QEMU's volume leases against real sanlock daemons. They have no watchdog, so the cluster never fences by itself.
+
+use super::rig::DOMAIN_1;
+use super::rig::DOMAIN_2;
+use super::rig::HOST_1;
+use super::rig::HOST_2;
+use super::rig::Layout;
+use super::rig::LibvirtHost;
+use super::rig::Rig;
+use super::rig::Vm;
+use crate::cluster::text_of;
+use crate::host::send;
+use crate::host::until;
+use rustix::process::Signal;
+use sdm_proto::limits::VM_LEASES_MAX;
+use serde_json::Value;
+use std::collections::BTreeSet;
+
+#[track_caller]
+fn sanlock(host: &LibvirtHost, arguments: &[&str]) -> String {
+    let finished = host.start_program("sanlock", &[&["client"], arguments].concat()).finish();
+    assert_eq!(finished.code, 0, "{finished:?}");
+    finished.stdout
+}
+
+/// The host's leases as "LOCKSPACE:VOLUME PID".
+#[track_caller]
+fn held(host: &LibvirtHost) -> BTreeSet<String> {
+    let lease = |line: &str| {
+        let name: Vec<_> = line.strip_prefix("r ")?.split(':').take(2).collect();
+        Some(format!("{} {}", name.join(":"), line.split_whitespace().nth(3)?))
+    };
+    sanlock(host, &["status"]).lines().filter_map(lease).collect()
+}
+
+#[track_caller]
+fn shown(rig: &Rig, vm: &Vm) -> Value {
+    rig.cluster.sdm().done(&["vm", "show", vm.name()])
+}
+
+/// Checks that QEMU holds the leases of the catalog's leaves and no others, also after libvirt has acquired them again
+/// by path. It first deletes the old placements.
+#[track_caller]
+fn assert_holds_leaves(rig: &Rig, host: &LibvirtHost, vm: &Vm) {
+    let pid = host.qemu_pid(vm).expect("QEMU runs");
+    let lease = |disk: &Value| {
+        let leaf = disk["chain"].as_array().and_then(|chain| chain.last()).expect("a leaf");
+        format!("{}:{} {pid}", text_of(disk, "domain_id"), text_of(leaf, "volume_id"))
+    };
+    let expected: BTreeSet<_> = shown(rig, vm)["disks"].as_array().expect("disks").iter().map(lease).collect();
+    assert_eq!(held(host), expected);
+    rig.collect_garbage();
+    host.virsh(&["suspend", vm.name()]);
+    assert_eq!(held(host), BTreeSet::new(), "libvirt releases the leases of a paused guest");
+    host.virsh(&["resume", vm.name()]);
+    assert_eq!(held(host), expected);
+    vm.await_writes(2);
+}
+
+#[track_caller]
+fn await_leased(rig: &Rig, vm: &Vm) {
+    until("the run counts as leased", || match shown(rig, vm) {
+        run if run["leased"] == true => Ok(()),
+        run => Err(run.to_string()),
+    });
+}
+
+#[test]
+fn qemu_holds_the_lease_of_the_leaf_through_snapshot_merge_and_move() {
+    let Some(mut rig) = Rig::start(Layout { sanlock: true, ..Layout::default() }) else { return };
+    let vm = rig.create_vm("web", &["root"]);
+    // A volume that is older than the lockspace has no lease file.
+    let disk = rig.sdm.done(&["disk", "show", "root"]);
+    std::fs::remove_file(format!("{}.lease", text_of(&disk["volumes"][0], "path"))).expect("it has one");
+    let host = rig.host(HOST_1);
+    host.start_vm(&vm);
+    await_leased(&rig, &vm);
+    for command in [
+        &["snapshot", "create", "root", "first"][..],
+        &["snapshot", "create", "root", "second"],
+        &["snapshot", "delete", "root", "first"],
+        &["disk", "move", "root", "--to", DOMAIN_2],
+        &["snapshot", "delete", "root", "second"],
+    ] {
+        rig.sdm.done(command);
+        assert_holds_leaves(&rig, host, &vm);
+    }
+
+    host.virsh(&["suspend", "web"]);
+    let refused = rig.sdm.refused(&["snapshot", "create", "root", "paused"]);
+    assert_eq!(refused.reason(), "GUEST_PAUSED", "{}", refused.message());
+    // The worker must stay in the lockspace, although no lease is held now.
+    send(rig.cluster.pid(HOST_1), Signal::TERM);
+    until("the worker has stopped", || match rig.cluster.process(HOST_1).and_then(|worker| worker.has_ended()) {
+        Some(_) => Ok(()),
+        None => Err("it runs".to_owned()),
+    });
+    rig.host(HOST_1).virsh(&["resume", "web"]);
+    rig.restart_worker(HOST_1);
+    assert_holds_leaves(&rig, rig.host(HOST_1), &vm);
+    assert_eq!(shown(&rig, &vm)["leased"], true);
+    rig.verify(&[&vm]);
+}
+
+#[test]
+fn the_leases_of_many_disks_stay_within_the_limit_of_libvirt() {
+    let Some(rig) = Rig::start(Layout { sanlock: true, ..Layout::default() }) else { return };
+    let (host, vm) = (rig.host(HOST_1), rig.running_vm("web", &["root"]));
+    let plug = |number: usize| {
+        let disk = format!("data-{number}");
+        rig.sdm.done(&["disk", "create", &disk, "--domain", DOMAIN_1, "--size", "1MiB"]);
+        rig.sdm.done(&["vm", "attach", "web", &disk]);
+    };
+    (1..VM_LEASES_MAX).for_each(&plug);
+    rig.sdm.done(&["vm", "snapshot", "web", "all"]);
+    assert_holds_leaves(&rig, host, &vm);
+    await_leased(&rig, &vm);
+
+    plug(VM_LEASES_MAX);
+    assert_eq!((held(host).len(), &shown(&rig, &vm)["leased"]), (VM_LEASES_MAX, &Value::from(false)));
+    rig.sdm.done(&["vm", "detach", "web", &format!("data-{VM_LEASES_MAX}")]);
+    rig.sdm.done(&["vm", "detach", "web", "data-1"]);
+    assert_holds_leaves(&rig, host, &vm);
+    rig.verify(&[&vm]);
+}
+
+#[test]
+fn the_lease_follows_a_migration_and_sanlock_stops_the_guest_before_a_restart_elsewhere() {
+    let Some(mut rig) = Rig::start(Layout { sanlock: true, ..Layout::two_hosts() }) else { return };
+    let vm = rig.running_vm("web", &["root"]);
+    let migrated = rig.host(HOST_1).migrate(&vm, rig.host(HOST_2), &[]).finish();
+    assert_eq!(migrated.code, 0, "{migrated:?}");
+    rig.await_run_on(&vm, HOST_2);
+    await_leased(&rig, &vm);
+    assert_eq!(held(rig.host(HOST_1)), BTreeSet::new());
+    assert_holds_leaves(&rig, rig.host(HOST_2), &vm);
+
+    rig.cluster.kill(HOST_2);
+    rig.cluster.await_worker_state(HOST_2, "lost");
+    vm.await_writes(2);
+    let (first, second) = (rig.host(HOST_1), rig.host(HOST_2));
+    // sanlock kills the holders of a lockspace that is removed, as it does when it cannot renew.
+    for line in sanlock(second, &["status"]).lines() {
+        line.strip_prefix("s ")
+            .into_iter()
+            .for_each(|space| _ = sanlock(second, &["rem_lockspace", "-s", space.trim()]));
+    }
+    assert_eq!(second.qemu_pid(&vm), None);
+    let refused = first.sdm.refused(&["vm", "start", &vm.xml_file()]);
+    assert!(refused.hint().contains("watchdog"), "{} {}", refused.message(), refused.hint());
+
+    let worker = rig.sdm.done(&["worker", "show", HOST_2]);
+    rig.sdm.done(&["worker", "confirm-down", HOST_2, "--session", text_of(&worker, "session_id"), "--reason", "off"]);
+    first.start_vm(&vm);
+    assert_holds_leaves(&rig, first, &vm);
+    rig.verify(&[&vm]);
+}
+
+#[test]
+fn a_run_does_not_count_as_leased_if_libvirt_ignores_its_leases() {
+    let Some(rig) = Rig::start(Layout { sanlock: true, ..Layout::default() }) else { return };
+    let host = rig.host(HOST_1);
+    let path = host.path("/etc/libvirt/qemu.conf");
+    let configuration = std::fs::read_to_string(&path).expect("it is readable");
+    std::fs::write(&path, configuration.replace("lock_manager", "#lock_manager")).expect("it is written");
+    host.restart_libvirtd();
+
+    let vm = rig.running_vm("web", &["root"]);
+    until("the worker warns", || match rig.cluster.read_log(HOST_1) {
+        log if log.contains("libvirt ignores the VM's sanlock leases") => Ok(()),
+        log => Err(log),
+    });
+    rig.sdm.done(&["snapshot", "create", "root", "first"]);
+    assert_eq!((held(host), &shown(&rig, &vm)["leased"]), (BTreeSet::new(), &Value::from(false)));
+    rig.verify(&[&vm]);
+}
