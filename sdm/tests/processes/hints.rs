@@ -27,7 +27,7 @@ fn arguments(hint: &str, start: &str) -> Vec<String> {
 }
 
 #[track_caller]
-fn follow(sdm: &Sdm, hint: &str, start: &str) -> Value {
+pub fn follow(sdm: &Sdm, hint: &str, start: &str) -> Value {
     sdm.done(&arguments(hint, start).iter().map(String::as_str).collect::<Vec<_>>())
 }
 

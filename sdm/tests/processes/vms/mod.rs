@@ -16,4 +16,5 @@ mod merges;
 mod migration;
 mod moves;
 mod rig;
+mod runs;
 mod snapshots;

@@ -1,0 +1,196 @@
+//! Random histories of VMs that start, migrate, crash and change their disks, on hosts that lose their worker or their
+//! power, with late copies of earlier requests. A model knows what each QEMU really has open. The state must always
+//! have a side and an attachment for that, and must release everything in the end.
+
+use crate::live_scene::refusal;
+use crate::live_scene::result;
+use crate::run_scene::HOSTS;
+use crate::run_scene::Site;
+use crate::run_scene::vm;
+use crate::world;
+use proptest::prelude::*;
+use proptest::strategy::ValueTree;
+use sdm_proto::ids::DiskId;
+use sdm_proto::reason::Reason;
+use sdm_state::Command;
+use sdm_state::Reply;
+use sdm_state::assignments::Order;
+use sdm_state::tables::events::Kind;
+use sdm_state::tables::leases::HostState;
+use sdm_state::tables::runs::BeginKind;
+use sdm_state::tables::runs::RunRequest;
+use sdm_state::tables::runs::VmChange;
+use sdm_state::tables::txn::Spec;
+use sdm_state::tables::txn::live::LiveOutcome;
+use sdm_state::tables::txn::live::Stage;
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use world::worker_id;
+
+const VMS: u8 = 3;
+
+struct History {
+    site: Site,
+    /// The disks that each QEMU has open, by host and VM.
+    qemus: BTreeMap<(&'static str, u8), BTreeSet<DiskId>>,
+    powered_off: BTreeSet<&'static str>,
+    /// How often each kind of step had an effect.
+    effects: BTreeMap<String, usize>,
+}
+
+impl History {
+    fn is_live(&self, host: &str) -> bool {
+        self.site.world.worker(host).is_live()
+    }
+
+    fn count(&mut self, effect: impl std::fmt::Debug) {
+        *self.effects.entry(format!("{effect:?}")).or_default() += 1;
+    }
+
+    fn take(&mut self, (action, host, n, pick): (u8, usize, u8, usize)) {
+        let (host, disk) = (HOSTS[host], self.site.disks[pick % 3]);
+        let is_live = self.is_live(host);
+        match action {
+            0..=2 if is_live => self.start(host, n, &[usize::from(n), pick % 3], BeginKind::Start),
+            3..=4 if is_live => self.migrate(host, n),
+            5 => _ = self.qemus.remove(&(host, n)),
+            6 if is_live => self.end_runs(host),
+            7 if is_live => self.site.world.lose(host),
+            8 if pick < 4 => self.power_off(host),
+            9..=10 => self.connect(host),
+            11 if self.powered_off.contains(host) && pick < 4 => self.site.confirm_down(host),
+            12..=13 if is_live => {
+                for other in HOSTS.into_iter().filter(|other| *other != host) {
+                    let state = if self.powered_off.contains(other) { HostState::Dead } else { HostState::Live };
+                    self.site.see(host, 0, other, state);
+                }
+            }
+            14 => {
+                let commands = self.site.world.entries.iter().map(|entry| &entry.command);
+                let late = commands.filter(|command| matches!(command, Command::Run { .. })).nth_back(pick).cloned();
+                late.into_iter().for_each(|command| _ = self.site.world.apply(command));
+            }
+            15..=17 => {
+                let change = match pick / 3 {
+                    0 => VmChange::Plug { vm: vm(n), disk, read_only: false, device: "".into(), bus: "".into() },
+                    1 => VmChange::Unplug { vm: vm(n), disk },
+                    _ => VmChange::Stop { vm: vm(n), force: pick == 6 },
+                };
+                self.site.world.begin(Spec::Vm(change));
+            }
+            18..=20 if is_live => self.work(host, pick),
+            _ => self.site.world.pass(20_000),
+        }
+    }
+
+    /// libvirt runs the hook only for a VM that does not run on its host.
+    fn start(&mut self, host: &'static str, n: u8, disks: &[usize], kind: BeginKind) {
+        if self.qemus.contains_key(&(host, n)) {
+            return;
+        }
+        let disks: BTreeSet<usize> = disks.iter().copied().collect();
+        let begin = self.site.definition(n, &Vec::from_iter(disks), kind);
+        let opened = begin.disks.iter().map(|used| used.disk).collect();
+        let Reply::Run(token) = self.site.begin(host, begin) else { return };
+        let copies = self.qemus.keys().filter(|(_, other)| *other == n).count();
+        assert_eq!(copies, usize::from(kind == BeginKind::Incoming), "VM {n} runs twice");
+        self.qemus.insert((host, n), opened);
+        self.site.request(host, RunRequest::ConfirmLeases(token));
+        self.count(kind);
+    }
+
+    fn migrate(&mut self, host: &'static str, n: u8) {
+        let Some((_, opened)) = self.qemus.iter().find(|((_, other), _)| *other == n) else { return };
+        let disks: Vec<usize> = (0..3).filter(|at| opened.contains(&self.site.disks[*at])).collect();
+        self.start(host, n, &disks, BeginKind::Incoming);
+    }
+
+    fn end_runs(&mut self, host: &'static str) {
+        for n in 0..VMS {
+            if self.site.side(host, n).is_some() && !self.qemus.contains_key(&(host, n)) {
+                self.site.end(host, n, false);
+            }
+        }
+    }
+
+    fn power_off(&mut self, host: &'static str) {
+        if self.is_live(host) {
+            self.site.world.lose(host);
+        }
+        self.qemus.retain(|(at, _), _| *at != host);
+        self.powered_off.insert(host);
+    }
+
+    fn connect(&mut self, host: &'static str) {
+        let reboot = if self.powered_off.remove(host) { "+" } else { "" };
+        self.site.connect(host, &format!("{}{reboot}", self.site.world.worker(host).identity.boot_id));
+    }
+
+    /// Runs the host's orders. The guest sometimes ignores one, and a result is sometimes lost.
+    fn work(&mut self, host: &'static str, pick: usize) {
+        for assignment in self.site.world.assignments(host) {
+            let Order::Live(order) = &assignment.order else { continue };
+            let key = (host, (0..VMS).find(|n| vm(*n) == order.vm).unwrap());
+            let disk = order.disks.first().map(|used| used.disk).unwrap_or_default();
+            let is_applied = match (order.stage, self.qemus.get_mut(&key)) {
+                (Stage::Plug, Some(opened)) => (pick > 0 && opened.insert(disk)) || opened.contains(&disk),
+                (Stage::Unplug, Some(opened)) => (pick > 0 && opened.remove(&disk)) || !opened.contains(&disk),
+                (_, Some(_)) => pick > 0 && self.qemus.remove(&key).is_some(),
+                (_, None) => false,
+            };
+            if is_applied {
+                self.count(order.stage);
+            }
+            let ignored = || LiveOutcome::Unchanged(refusal(Reason::GuestUnresponsive));
+            let report = result(order, if is_applied { LiveOutcome::Applied } else { ignored() });
+            if pick != 1 {
+                self.site.world.report(self.site.world.session_of(host), assignment.token, report);
+            }
+        }
+    }
+
+    /// The invariants of the state say that attachments exclude each other.
+    fn check(&self) {
+        for ((host, n), opened) in &self.qemus {
+            assert!(self.site.side(host, *n).is_some(), "VM {n} runs on {host} without a side");
+            for disk in opened {
+                let mut own = self.site.world.state.attachments_of(*disk);
+                assert!(own.any(|at| at.vm() == Some(vm(*n)) && at.worker == worker_id(host)), "VM {n} on {host}");
+            }
+        }
+    }
+
+    fn heal(&mut self) {
+        self.qemus.clear();
+        for host in HOSTS {
+            self.connect(host);
+            self.end_runs(host);
+        }
+        HOSTS.into_iter().for_each(|host| self.work(host, 2));
+        let state = &self.site.world.state;
+        assert_eq!((state.runs.len(), state.attachments.len(), state.open_txns()), (0, 0, 0));
+        let fences = state.events.values().filter(|event| event.kind == Kind::WorkerFenced).count();
+        (0..fences).for_each(|_| self.count(Kind::WorkerFenced));
+    }
+}
+
+#[test]
+fn no_qemu_ever_has_a_disk_without_its_attachment() {
+    let cases = std::env::var("SDM_HISTORIES").ok().and_then(|text| text.parse().ok()).unwrap_or(24);
+    let mut runner = proptest::test_runner::TestRunner::deterministic();
+    let steps = prop::collection::vec((0u8..22, 0..HOSTS.len(), 0..VMS, 0usize..8), 120..160);
+    let mut effects = BTreeMap::new();
+    for _ in 0..cases {
+        let mut site = Site::with_sanlock(1);
+        site.world.checks_each_entry = false;
+        let mut history = History { site, qemus: BTreeMap::new(), powered_off: BTreeSet::new(), effects };
+        for step in steps.new_tree(&mut runner).expect("steps").current() {
+            history.take(step);
+            history.check();
+            world::check_after(history.site.world.index, &history.site.world.state).unwrap();
+        }
+        history.heal();
+        effects = history.effects;
+    }
+    assert!(effects.keys().eq(["Incoming", "Plug", "Start", "Stop", "Unplug", "WorkerFenced"]), "{effects:?}");
+}
