@@ -57,6 +57,7 @@ fn written_disks_and_leases_are_read_back() {
                 chain: (0..random.random_range(1..=64)).map(|layer| volume(disk, layer)).collect(),
                 has_foreign_layer: false,
                 mirror: None,
+                discards: false,
             })
             .collect();
         let leases: Vec<_> = disks.iter().map(|disk| disk.chain[0]).collect();
@@ -142,7 +143,8 @@ fn a_filled_template_keeps_the_rest_of_the_text() {
     let named = |disk: &str, read_only| DiskRef { disk: disk.to_owned(), read_only };
     assert_eq!((template.name(), template.id()), ("a & <b>", None));
     assert_eq!(template.disks(), [named("a", false), named("b", true)]);
-    let filled = template.fill(&[1, 2].map(|disk| FilledDisk { chain: vec![volume(disk, 0)], leased: true }), VM);
+    let filled = template
+        .fill(&[1, 2].map(|disk| FilledDisk { chain: vec![volume(disk, 0)], leased: true, discards: false }), VM);
     assert!(kept.iter().all(|part| filled.contains(part)) && !filled.contains("unsafe"), "{filled}");
     let vm = xml::parse_vm(&filled).unwrap();
     let targets: Vec<_> = vm.disks.iter().map(|disk| (disk.device.as_str(), disk.bus.as_str())).collect();
@@ -165,7 +167,7 @@ fn filling_again_replaces_stale_chains_and_leases() {
             let disk = |disk| {
                 let root: u128 = random.random_range(0..4);
                 let chain = (root..root + random.random_range(1..4)).map(|layer| volume(disk, layer)).collect();
-                FilledDisk { chain, leased: random.random() }
+                FilledDisk { chain, leased: random.random(), discards: random.random() }
             };
             let disks: Vec<_> = (0..count).map(disk).collect();
             text = Template::parse(&text).unwrap().fill(&disks, Uuid::nil());

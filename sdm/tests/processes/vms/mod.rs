@@ -10,7 +10,6 @@ mod growth;
 mod guest;
 mod hook;
 mod kills;
-||||||| parent of 97340fda (Show whether sanlock can fence a VM, and test QEMU's leases)
 mod leases;
 mod merges;
 mod migration;
