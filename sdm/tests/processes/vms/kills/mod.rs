@@ -16,6 +16,8 @@ use super::rig::HOST_1;
 use super::rig::Layout;
 use super::rig::Rig;
 use super::rig::Vm;
+use crate::cluster::list;
+use crate::cluster::names;
 use operations::OPERATIONS;
 use operations::Operation;
 use sdm_storage_worker::execute::LIVE_STEPS;
@@ -143,8 +145,8 @@ impl Case {
             Step::Migration(step) => migration::run(rig, step, self),
         };
         rig.verify(&[&vm]);
-        for disk in &vm.disks {
-            rig.sdm.done(&["disk", "delete", disk, "--yes"]);
+        for disk in names(&list(&rig.sdm, "disk")) {
+            rig.sdm.done(&["disk", "delete", &disk, "--yes"]);
         }
         rig.cluster.assert_no_panics();
         outcome
@@ -219,10 +221,10 @@ fn no_kill_loses_an_acknowledged_write() {
 
 #[test]
 fn the_matrix_has_every_step() {
-    // The writing guest has no agent, so it is never frozen.
-    const FREEZING: &[&str] = &["live.snapshot.noted", "live.snapshot.frozen"];
+    // The writing guest has no agent, so it is never frozen. After a stop there is no guest to check.
+    const LEFT_OUT: &[&str] = &["live.snapshot.noted", "live.snapshot.frozen", "live.stop.asked"];
     let covered: Vec<&str> = OPERATIONS.iter().flat_map(Operation::steps).collect();
     let left_out: Vec<&str> = LIVE_STEPS.iter().copied().filter(|step| !covered.contains(step)).collect();
-    assert_eq!(left_out, FREEZING);
+    assert_eq!(left_out, LEFT_OUT);
     assert!(covered.iter().all(|step| LIVE_STEPS.contains(step)), "{covered:?}");
 }

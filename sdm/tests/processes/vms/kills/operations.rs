@@ -20,7 +20,7 @@ const WRITES_PER_LAYER: usize = 20;
 
 /// After the build and the links, and before the first call to libvirt.
 const BEGUN: &[&str] = &["live.begun"];
-const SNAPSHOT: &[&str] = &["live.snapshot.taken", "live.snapshot.thawed"];
+const SNAPSHOT: &[&str] = &["live.snapshot.checked", "live.snapshot.taken", "live.snapshot.thawed"];
 const FLUSH: &[&str] = &["live.flush.noted", "live.flush.suspended", "live.flush.resumed"];
 const SWITCH: &[&str] =
     &["live.switch.noted", "live.switch.suspended", "live.switch.pivoted", "live.switch.marked", "live.switch.resumed"];
@@ -29,6 +29,8 @@ const RELINK: &[&str] = &["live.relink.done"];
 pub struct Operation {
     pub name: &'static str,
     disks: &'static [&'static str],
+    /// For an operation that plugs or unplugs the disk `extra`: whether it is plugged in before.
+    plugging: Option<bool>,
     /// The snapshots of `root` that exist before the operation.
     snapshots: &'static [&'static str],
     command: &'static [&'static str],
@@ -41,6 +43,7 @@ pub static OPERATIONS: &[Operation] = &[
     Operation {
         name: "snapshot",
         disks: &["root"],
+        plugging: None,
         snapshots: &[],
         command: &["snapshot", "create", "root", "new"],
         steps: &[BEGUN, SNAPSHOT],
@@ -49,6 +52,7 @@ pub static OPERATIONS: &[Operation] = &[
     Operation {
         name: "vm-snapshot",
         disks: &["root", "data"],
+        plugging: None,
         snapshots: &["old"],
         command: &["vm", "snapshot", "vm", "new"],
         steps: &[BEGUN, SNAPSHOT],
@@ -57,6 +61,7 @@ pub static OPERATIONS: &[Operation] = &[
     Operation {
         name: "growth",
         disks: &["root"],
+        plugging: None,
         snapshots: &["old"],
         command: &["disk", "resize", "root", "128M"],
         steps: &[BEGUN, &["live.grow.reserved", "live.grow.resized"]],
@@ -65,6 +70,7 @@ pub static OPERATIONS: &[Operation] = &[
     Operation {
         name: "pull",
         disks: &["root"],
+        plugging: None,
         snapshots: &["kept", "old"],
         command: &["snapshot", "delete", "root", "old", "--in-place", "--yes"],
         steps: &[BEGUN, &["live.pull.started", "live.pull.finished"], FLUSH, RELINK],
@@ -73,6 +79,7 @@ pub static OPERATIONS: &[Operation] = &[
     Operation {
         name: "commit",
         disks: &["root"],
+        plugging: None,
         snapshots: &["old", "kept"],
         command: &["snapshot", "delete", "root", "old", "--yes"],
         steps: &[BEGUN, &["live.commit.started", "live.commit.finished"], FLUSH, RELINK],
@@ -81,6 +88,7 @@ pub static OPERATIONS: &[Operation] = &[
     Operation {
         name: "active-commit",
         disks: &["root"],
+        plugging: None,
         snapshots: &["old"],
         command: &["snapshot", "delete", "root", "old", "--yes"],
         steps: &[BEGUN, &["live.commit.started", "live.commit.ready"], SWITCH, RELINK],
@@ -89,13 +97,36 @@ pub static OPERATIONS: &[Operation] = &[
     Operation {
         name: "move",
         disks: &["root"],
+        plugging: None,
         // The leaf is then qcow2, whose tables QEMU does not flush while it is a mirror's target.
         snapshots: &["kept"],
         command: &["disk", "move", "root", "--to", DOMAIN_2],
         steps: &[BEGUN, &["live.mirror.started", "live.mirror.ready"], SWITCH],
         is_done: |disk| disk["domain"] == DOMAIN_2,
     },
+    Operation {
+        name: "attach",
+        disks: &["root"],
+        plugging: Some(false),
+        snapshots: &[],
+        command: &["vm", "attach", "vm", "extra"],
+        steps: &[BEGUN, &["live.plug.leased", "live.plug.plugged"]],
+        is_done: is_attached,
+    },
+    Operation {
+        name: "detach",
+        disks: &["root"],
+        plugging: Some(true),
+        snapshots: &[],
+        command: &["vm", "detach", "vm", "extra"],
+        steps: &[BEGUN, &["live.unplug.asked", "live.unplug.released"]],
+        is_done: |disk| !is_attached(disk),
+    },
 ];
+
+fn is_attached(disk: &Value) -> bool {
+    disk["attachments"].as_array().is_some_and(|attachments| !attachments.is_empty())
+}
 
 fn has_snapshot(disk: &Value, name: &str) -> bool {
     disk["snapshots"].as_array().into_iter().flatten().any(|snapshot| snapshot["name"] == name)
@@ -115,6 +146,12 @@ impl Operation {
 /// Returns the VM, which runs, and the phase in which the transaction ended.
 pub fn run(rig: &mut Rig, operation: &Operation, step: &str, case: &Case) -> (Vm, String) {
     let vm = rig.running_vm("vm", operation.disks);
+    if let Some(is_plugged) = operation.plugging {
+        rig.sdm.done(&["disk", "create", "extra", "--domain", DOMAIN_2, "--size", "1M"]);
+        if is_plugged {
+            rig.sdm.done(&["vm", "attach", "vm", "extra"]);
+        }
+    }
     // Each snapshot, and the writes that it must contain.
     let mut snapshots = Vec::new();
     for name in operation.snapshots {
@@ -131,7 +168,7 @@ pub fn run(rig: &mut Rig, operation: &Operation, step: &str, case: &Case) -> (Vm
     let (gate, id) = (rig.host(HOST_1).gate(step), request_id(&rig.sdm));
     let mut command = rig.sdm.start(&[operation.command, &["--request-id", &id]].concat());
     until(&format!("the worker reaches {step}, or the command ends"), || {
-        if gate.is_reached() || !command.is_running() { Ok(()) } else { Err(story(&rig.sdm, &id).1.join("\n")) }
+        if gate.is_reached() || !command.is_running() { Ok(()) } else { Err("it has not".to_owned()) }
     });
     assert!(gate.is_reached(), "{step} was not reached; only a debug build has failpoints: {:?}", command.finish());
     if !case.is_idle && rig.host(HOST_1).state(&vm).is_some_and(|state| state.starts_with("running")) {
@@ -151,7 +188,13 @@ pub fn run(rig: &mut Rig, operation: &Operation, step: &str, case: &Case) -> (Vm
     // The operation cannot begin without libvirtd, or continue without QEMU.
     let may_abort = matches!((case.victim, step), (Victim::Qemu(_), _) | (Victim::Libvirtd(_), "live.begun"));
     assert!(is_committed || may_abort, "{finished:?}");
-    for disk in operation.disks {
+    if operation.plugging.is_some() && !matches!(case.victim, Victim::Qemu(_)) {
+        let shown = rig.sdm.done(&["disk", "show", "extra"]);
+        assert_eq!((operation.is_done)(&shown), is_committed, "the transaction is {phase}: {shown}");
+        let devices = rig.host(HOST_1).virsh(&["domblklist", "vm"]);
+        assert_eq!(devices.contains(text_of(&shown, "id")), is_attached(&shown), "{devices}\n{shown}");
+    }
+    for disk in operation.disks.iter().filter(|_| operation.plugging.is_none()) {
         let shown = rig.sdm.done(&["disk", "show", disk]);
         assert_eq!((operation.is_done)(&shown), is_committed, "the transaction is {phase}: {shown}");
         assert!(has_snapshot(&shown, "kept") || !operation.snapshots.contains(&"kept"), "{shown}");
