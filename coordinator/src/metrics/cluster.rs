@@ -32,6 +32,7 @@ pub(super) fn collect(scrape: &mut Scrape, state: &State, totals: &DomainTotals,
         ("sdm_volumes", "Volumes", state.volumes.len()),
         ("sdm_volumes_illegal", "Volumes that must not be used", state.illegal_volumes()),
         ("sdm_attachments", "Attachments of disks to hosts", state.attachments.len()),
+        ("sdm_vms", "Running VMs that use disks of the cluster", state.runs.len()),
         ("sdm_sessions", "Sessions of clients and workers", state.sessions.len()),
     ] {
         scrape.gauge(name, help, value);

@@ -107,7 +107,7 @@ pub enum WorkerVerb {
     Limit(LimitWorker),
     /// Remove a lost or drained worker that nothing refers to
     Remove(RemoveWorker),
-    /// Confirm that a lost worker's host is down, so that its in-place work can resume elsewhere
+    /// Confirm that a lost worker's host is down, so that its in-place work and its VMs can continue elsewhere
     ConfirmDown(ConfirmDown),
 }
 
