@@ -25,38 +25,14 @@ pub(super) fn assert_refused(finished: &Finished, reason: &str, mentions: &[&str
     }
 }
 
-/// A second hook, which libvirt runs after sdm's until this is dropped.
-pub(super) struct LaterHook(PathBuf, PathBuf);
-
-impl LaterHook {
-    /// Makes libvirt wait in this operation.
-    pub(super) fn holding(host: &LibvirtHost, operation: &str) -> Self {
-        Self::install(host, operation, "while [ -e \"$0\" ]; do sleep 0.05; done")
-    }
-
-    pub(super) fn failing(host: &LibvirtHost, operation: &str) -> Self {
-        Self::install(host, operation, "exit 1")
-    }
-
-    fn install(host: &LibvirtHost, operation: &str, action: &str) -> Self {
-        let hook = Self(host.path("/etc/libvirt/hooks/qemu.d/zz-test"), host.path("/run/hook-reached"));
-        let script = format!("#!/bin/sh\n[ \"$2\" = {operation} ] || exit 0\n: >/run/hook-reached\n{action}\n");
-        std::fs::write(&hook.0, script).expect("it is written");
-        std::fs::set_permissions(&hook.0, PermissionsExt::from_mode(0o755)).expect("it is executable");
-        hook
-    }
-
-    #[track_caller]
-    pub(super) fn await_reached(&self) {
-        until("libvirt runs the hook", || if self.1.exists() { Ok(()) } else { Err("it does not".to_owned()) });
-    }
-}
-
-impl Drop for LaterHook {
-    fn drop(&mut self) {
-        _ = std::fs::remove_file(&self.0);
-        _ = std::fs::remove_file(&self.1);
-    }
+/// Runs `action` while a second hook, which libvirt runs after sdm's, fails every start.
+pub(super) fn with_failing_start(host: &LibvirtHost, action: impl FnOnce() -> Finished) {
+    let hook = host.path("/etc/libvirt/hooks/qemu.d/test-failure");
+    std::fs::write(&hook, "#!/bin/sh\n[ \"$2\" != start ]\n").expect("it is written");
+    std::fs::set_permissions(&hook, PermissionsExt::from_mode(0o755)).expect("it is executable");
+    let finished = action();
+    assert!(finished.code != 0 && finished.stderr.contains("test-failure"), "{finished:?}");
+    std::fs::remove_file(hook).expect("it is removed");
 }
 
 /// The link of a disk, as the test reaches it.
@@ -241,7 +217,7 @@ fn a_start_waits_for_a_lock_and_survives_a_restart_of_the_worker() {
     let holder = rig.cluster.sdm().start(&["lock", "acquire", "disk/root", "--", "sh", "-c", script, text(&flag)]);
     until("the lock is held", || if flag.exists() { Ok(()) } else { Err("it is not".to_owned()) });
 
-    let held = LaterHook::holding(rig.host(HOST_1), "prepare");
+    let held = rig.host(HOST_1).hook_gate("prepare");
     let starting = rig.host(HOST_1).start_program("virsh", &["create", &file]);
     await_log(&rig, HOST_1, "the start of a VM waits");
     std::fs::remove_file(&flag).unwrap();
@@ -249,7 +225,7 @@ fn a_start_waits_for_a_lock_and_survives_a_restart_of_the_worker() {
     held.await_reached();
     assert!(link_of(&rig, HOST_1, "root").is_dir());
     rig.restart_worker(HOST_1);
-    drop(held);
+    held.open();
     let started = starting.finish();
     assert_eq!(started.code, 0, "{started:?}");
     vm.await_writes(3);
@@ -265,9 +241,7 @@ fn a_restore_works_after_a_failed_one_but_not_after_a_revert_or_another_boot() {
     host.start_vm_with_virsh(&vm);
     host.virsh(&["save", "web", text(&saved)]);
     rig.await_run_ended(&vm);
-    let failing = LaterHook::failing(host, "start");
-    assert_ne!(host.try_virsh(&["restore", text(&saved)]).code, 0);
-    drop(failing);
+    with_failing_start(host, || host.try_virsh(&["restore", text(&saved)]));
     host.virsh(&["restore", text(&saved)]);
     vm.await_writes(3);
     host.virsh(&["destroy", "web"]);

@@ -1,9 +1,10 @@
 //! Tests `virsh migrate`: both hosts hold the disks meanwhile, and exactly one does afterwards.
 
-use super::hook::LaterHook;
 use super::hook::assert_refused;
 use super::hook::await_no_link;
 use super::hook::link_of;
+use super::hook::with_failing_start;
+use super::rig::Gate;
 use super::rig::HOST_1;
 use super::rig::HOST_2;
 use super::rig::Layout;
@@ -11,7 +12,6 @@ use super::rig::Rig;
 use super::rig::Vm;
 use crate::cluster::Started;
 use crate::cluster::items;
-use crate::host::until;
 
 #[track_caller]
 fn assert_only_holder(rig: &Rig, vm: &Vm, holder: &str) {
@@ -22,16 +22,12 @@ fn assert_only_holder(rig: &Rig, vm: &Vm, holder: &str) {
     vm.await_writes(3);
 }
 
-/// Starts a migration to the second host that does not converge, because the busy guest may not be paused.
-fn start_endless_migration(rig: &Rig, vm: &Vm) -> Started {
-    let source = rig.host(HOST_1);
-    source.virsh(&["migrate-setmaxdowntime", vm.name(), "1"]);
-    let migration = source.migrate(vm, rig.host(HOST_2), &["--bandwidth", "1"]);
-    until("memory is being copied", || {
-        let shown = source.try_virsh(&["domjobinfo", vm.name()]).stdout;
-        if shown.contains("Memory processed") { Ok(()) } else { Err(shown) }
-    });
-    migration
+/// Starts a migration to the second host, and holds it when that host's QEMU has started.
+fn hold_migration(rig: &Rig, vm: &Vm) -> (Started, Gate) {
+    let gate = rig.host(HOST_2).hook_gate("started");
+    let migration = rig.host(HOST_1).migrate(vm, rig.host(HOST_2), &[]);
+    gate.await_reached();
+    (migration, gate)
 }
 
 #[test]
@@ -54,24 +50,23 @@ fn a_failed_or_cancelled_migration_leaves_exactly_one_holder() {
     let vm = rig.running_vm("web", &["root"]);
     let (source, target) = (rig.host(HOST_1), rig.host(HOST_2));
 
-    let failing = LaterHook::failing(target, "start");
-    assert_ne!(source.migrate(&vm, target, &[]).finish().code, 0);
-    failing.await_reached();
-    drop(failing);
+    with_failing_start(target, || source.migrate(&vm, target, &[]).finish());
     assert_only_holder(&rig, &vm, HOST_1);
 
-    let migration = start_endless_migration(&rig, &vm);
+    let (migration, gate) = hold_migration(&rig, &vm);
     assert_eq!(rig.run_of(&vm).expect("it runs")["incoming_worker"], HOST_2);
     assert_eq!(items(&rig.sdm.done(&["disk", "attachments", "root"])).len(), 2);
     rig.sdm.refused(&["snapshot", "create", "root"]).says(5, "VM_MIGRATING", &[HOST_1, HOST_2]);
     source.virsh(&["domjobabort", "web"]);
+    gate.open();
     assert_ne!(migration.finish().code, 0);
     assert_only_holder(&rig, &vm, HOST_1);
 
     // The target's worker misses the end of its QEMU.
-    let migration = start_endless_migration(&rig, &vm);
+    let (migration, gate) = hold_migration(&rig, &vm);
     rig.cluster.kill(HOST_2);
     rig.host(HOST_2).kill_qemu(&vm);
+    gate.open();
     assert_ne!(migration.finish().code, 0);
     assert_refused(&rig.host(HOST_1).migrate(&vm, rig.host(HOST_2), &[]).finish(), "VMS_DISABLED", &[]);
     rig.start_worker(HOST_2);
@@ -86,11 +81,11 @@ fn story_4_a_migration_that_succeeded_despite_an_error_allows_no_second_start_an
     let file = vm.virsh_xml_file(&rig.sdm);
     let (source, target) = (rig.host(HOST_1), rig.host(HOST_2));
     // The source's libvirtd dies in the last phase, before `release`.
-    let held = LaterHook::holding(source, "stopped");
+    let held = source.hook_gate("stopped");
     let migration = source.migrate(&vm, target, &[]);
     held.await_reached();
     source.kill_libvirtd();
-    drop(held);
+    held.open();
     migration.finish();
     target.await_state(&vm, "running");
     assert_eq!(items(&rig.sdm.done(&["disk", "attachments", "root"])).len(), 2);
