@@ -40,8 +40,8 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(15);
 /// libvirt itself waits 30 s for an earlier call on the same VM.
 const CALL_LIMIT: Duration = Duration::from_secs(45);
 
-/// A start runs the hook several times, and each run may wait 30 s. QEMU may also have to allocate its memory.
-const CREATE_LIMIT: Duration = Duration::from_secs(300);
+/// A start may wait 30 s in the hook, and up to 540 s for the sanlock lease of a host that has just died.
+const CREATE_LIMIT: Duration = Duration::from_secs(720);
 
 /// A process rarely has more calls in progress at once. Further connections are closed after their call.
 const IDLE_CONNECTIONS_MAX: usize = 4;
