@@ -1,10 +1,11 @@
 //! Status warnings about VMs whose disks cannot be released or changed, because their host's worker is lost or does not
-//! drive libvirt.
+//! drive libvirt, or because QEMU uses an unexpected chain.
 
 use super::status_checks::push_warnings;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::live;
 use sdm_state::runs;
 
 pub(super) fn vm_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
@@ -22,4 +23,12 @@ pub(super) fn vm_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
         (message, "restart that worker with --vms".to_owned())
     });
     push_warnings(checks, Reason::VmsDisabled, disabled.collect());
+    let unknown = state.open_txns_from(0).filter_map(|txn| {
+        let cause = &txn.live.as_ref()?.unknown.as_ref()?.message;
+        Some((
+            format!("transaction {} ({}) needs an operator: {cause}", txn.id, txn.summary),
+            live::exit_hint(state, txn)?,
+        ))
+    });
+    push_warnings(checks, Reason::ChainUnknown, unknown.collect());
 }

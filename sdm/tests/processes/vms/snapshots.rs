@@ -64,7 +64,7 @@ fn a_late_snapshot_is_committed_although_its_worker_died_and_it_was_aborted() {
     // libvirt waits for QEMU while it holds the VM's job, which makes a second caller wait too.
     until("libvirt has the call", || {
         let control = rig.host(HOST_1).virsh(&["domcontrol", vm.name()]);
-        if control.starts_with("occupied") { Ok(()) } else { Err(control) }
+        if control.starts_with("background job") { Ok(()) } else { Err(control) }
     });
     rig.cluster.kill(HOST_1);
     rig.sdm.run(&["txn", "abort", &id, "--reason", "impatient"]);
@@ -119,6 +119,39 @@ fn without_libvirtd_each_operation_fails_at_once_and_the_guest_runs_on() {
     vm.await_writes(3);
     rig.host(HOST_1).restart_libvirtd();
     rig.sdm.done(&["vm", "snapshot", "web", "s"]);
+    rig.verify(&[&vm]);
+}
+
+#[test]
+fn a_layer_that_another_program_adds_fails_a_snapshot_at_once_or_makes_it_wait_for_an_operator() {
+    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let (vm, host, id) = (rig.running_vm("web", &["root"]), rig.host(HOST_1), request_id(&rig.sdm));
+    let add_layer = |file: &str| {
+        let layer = format!("vda,file={}", rig.cluster.path(file).display());
+        let only_vda = ["--diskspec", &layer, "--diskspec", "vdz,snapshot=no"];
+        host.virsh(&[&["snapshot-create-as", vm.name(), "--disk-only", "--no-metadata"][..], &only_vda].concat());
+    };
+    let remove_layer = || host.virsh(&["blockcommit", vm.name(), "vda", "--active", "--shallow", "--pivot"]);
+    add_layer("before.qcow2");
+    assert_eq!(rig.sdm.refused(&["snapshot", "create", "root", "s"]).reason(), "CHAIN_UNKNOWN");
+    remove_layer();
+
+    let gate = host.gate("live.snapshot.taken");
+    let create = rig.sdm.start(&["snapshot", "create", "root", "s", "--request-id", &id]);
+    gate.await_reached();
+    add_layer("during.qcow2");
+    gate.open();
+    until("the transaction needs an operator", || {
+        let standing = story(&rig.sdm, &id).0["standing"].to_string();
+        if standing.contains("chain_unknown") && standing.contains("sdm vm stop web") { Ok(()) } else { Err(standing) }
+    });
+    let status = rig.sdm.run(&["status"]).stdout;
+    assert!(status.contains("CHAIN_UNKNOWN") && status.contains(&format!("sdm txn retry {id}")), "{status}");
+    remove_layer();
+    // An automatic attempt may come first.
+    rig.sdm.run(&["txn", "retry", &id]);
+    create.finish().result();
+    assert_eq!(snapshots(&rig, "root"), ["s"]);
     rig.verify(&[&vm]);
 }
 

@@ -119,6 +119,10 @@ pub(super) async fn run_live<S: Storage>(
         {
             return Ok(LiveOutcome::Unchanged(cause).into());
         }
+        // Another program changed the chain before this stage began, so QEMU cannot be using what was built.
+        Ok(LiveReport { outcome: LiveOutcome::Unknown(cause), .. }) if live.is_untouched() => {
+            return Ok(LiveOutcome::Unchanged(cause).into());
+        }
         report => report?,
     };
     report.bytes = live.copied_bytes.load(Ordering::Relaxed);

@@ -71,7 +71,10 @@ pub(in crate::apply) fn built(
     let copied = blueprint.layers.iter().filter(|layer| matches!(layer.from, From::Bytes(_)));
     live.done_bytes = copied.map(|layer| layer.volume.file_size).fold(0, u64::saturating_add);
     let next = if txn.built.len() < live.disks.len() { Stage::Build } else { live.operation.action() };
-    state.note(&mut txn, format!("attempt {} ({}) built {placement}", attempt.number, attempt.token));
+    state.note(
+        &mut txn,
+        format!("attempt {} ({}) built {placement}; next stage: {next:?}", attempt.number, attempt.token),
+    );
     enter(state, turn, txn, next);
 }
 
