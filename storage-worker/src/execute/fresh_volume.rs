@@ -69,8 +69,10 @@ pub(crate) fn mirror_target<F: DomainFile>(
     let whole = if is_raw { virtual_bytes / RAW_ALIGNMENT * RAW_ALIGNMENT } else { virtual_bytes };
     let report =
         fresh_volume(file, &VolumeSpec { virtual_bytes: Some(whole), ..spec.clone() }, backing, ports, advance)?;
-    if is_raw {
+    if whole < virtual_bytes {
         file.extend_to(virtual_bytes)?;
+        // QEMU probes the alignment of direct I/O on the first block. For a hole it assumes 4 KiB, and refuses this size.
+        file.write_at(&[0; RAW_ALIGNMENT as usize], 0)?;
     }
     let true_bytes = spec.true_bytes.filter(|_| spec.virtual_bytes == Some(virtual_bytes));
     Ok(VolumeReport { virtual_bytes, true_bytes, ..report })
