@@ -165,8 +165,9 @@ impl TransactionApi {
         let mut view = call.propose(abort.clone()).await?.view;
         if is_being_cancelled(&view.state, txn) {
             let ended = async {
+                // The state's own index skips Raft's entries, such as the first one of a new leader.
                 while is_being_cancelled(&view.state, txn)
-                    && call.applied_here(view.state.applied_index() + 1).await.is_ok()
+                    && call.applied_here(view.applied_index().unwrap_or(0) + 1).await.is_ok()
                 {
                     view = self.core.view();
                 }
