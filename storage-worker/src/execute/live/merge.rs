@@ -17,6 +17,7 @@ use crate::domain::Domain;
 use crate::driver::Storage;
 use crate::execute::chain::invalid;
 use crate::execute::classify_error::OrderError;
+use crate::execute::free_space::require_room;
 use crate::execute::merge::backing_file;
 use crate::execute::merge::restore_backing;
 use crate::execute::resize::open_to_change;
@@ -141,10 +142,10 @@ impl<S: Storage> Live<'_, S> {
         })
     }
 
-    /// Refuses a merge that could not be undone, and reserves the blocks by which a preallocated volume will grow.
+    /// Refuses a merge that could not be undone or does not fit. Reserves the blocks by which a preallocated volume grows.
     async fn prepare_merge(&self, disk: &LiveDisk, merge: &Merge) -> Result<(), OrderError> {
+        let domain = Domain::open(self.storage, &disk.old.domain).await?;
         if let Some(Rebase { layer, old, new }) = merge.rebase() {
-            let domain = Domain::open(self.storage, &disk.old.domain).await?;
             let file = domain.open_volume(disk.old.placement, layer.volume).await?;
             let checked =
                 qcow2::check_rebase(&file, Backing::Named(&old.volume.to_string()), new.map(backing).as_ref());
@@ -157,13 +158,17 @@ impl<S: Storage> Live<'_, S> {
                 _ => {}
             }
         }
-        if disk.preallocated && merge.kind != JobKind::Pull {
-            let sizes = self.measure(&disk.old).await;
-            let size =
-                |layer: StableVolume| sizes.iter().find(|row| row.volume == layer.volume).map(|row| row.virtual_bytes);
-            if let Some((_, bytes)) = size(merge.lower).zip(size(merge.upper)).filter(|(lower, upper)| lower < upper) {
-                self.reserve(&disk.old, merge.lower, bytes).await?;
-            }
+        let sizes = self.measure(&disk.old).await;
+        let size = |layer: StableVolume| sizes.iter().find(|row| row.volume == layer.volume);
+        let (Some(lower), Some(upper)) = (size(merge.lower), size(merge.upper)) else { return Ok(()) };
+        let (source, target) = if merge.kind == JobKind::Pull { (lower, upper) } else { (upper, lower) };
+        if !disk.preallocated {
+            // The cluster's reservation can miss what the guest has written lately.
+            let needed = source.allocated_bytes.min(upper.virtual_bytes.saturating_sub(target.allocated_bytes));
+            return require_room(domain.driver(), needed).await;
+        }
+        if target.virtual_bytes < upper.virtual_bytes {
+            self.reserve(&disk.old, merge.lower, upper.virtual_bytes).await?;
         }
         Ok(())
     }
