@@ -94,6 +94,24 @@ fn disks_that_changed_or_were_created_after_the_backup_are_adopted_with_their_ch
 }
 
 #[test]
+fn a_snapshot_whose_volume_was_committed_into_after_the_backup_does_not_keep_its_name() {
+    let Some(mut site) = Site::start() else { return };
+    site.import("web", "compat=1.1");
+    let before = site.done("snapshot create web before")["snapshot"]["id"].clone();
+    back_up(&site);
+    // This leaves the files as a live deletion and another snapshot do.
+    site.guest("web", &["write -P 2 2M 1M"]);
+    run("qemu-img", &["commit", "-f", "qcow2", text(&site.leaf("web"))]);
+    site.done("snapshot revert web before");
+    site.done("gc run");
+    lose_and_restore(&mut site);
+    site.done("backup reconcile");
+    let found = site.done("snapshot list web")["items"][0].clone();
+    assert!(text_of(&found, "name").starts_with("recovered-") && found["id"] != before, "{found}");
+    assert_eq!(found["volume_id"], before);
+}
+
+#[test]
 fn the_operator_chooses_between_two_placements_and_the_other_one_is_held() {
     let Some(mut site) = Site::start() else { return };
     let disks = ["keep-new", "keep-old"];

@@ -2,11 +2,13 @@
 
 use super::rig::DISK_BYTES;
 use super::rig::DOMAIN_1;
+use super::rig::DOMAIN_2;
 use super::rig::HOST_1;
 use super::rig::Layout;
 use super::rig::Rig;
 use super::rig::Vm;
 use super::rig::guest::missing_writes;
+use crate::backup::restore;
 use crate::cluster::Started;
 use crate::cluster::request_id;
 use crate::cluster::story;
@@ -96,8 +98,10 @@ fn has_data(image: &Path) -> bool {
 
 #[test]
 fn a_commit_a_pull_and_an_active_commit_leave_the_grown_raw_volume() {
-    let Some(rig) = Rig::start(Layout::default()) else { return };
-    let vm = rig.running_vm("web", &["root"]);
+    let Some(mut rig) = Rig::start(Layout::default()) else { return };
+    create_disk(&rig, "root", &["--format", "raw", "--preallocate"]);
+    let vm = rig.vm("web", &["root"]);
+    rig.host(HOST_1).start_vm(&vm);
     let a = snapshot(&rig, &vm, "root", "a");
     let before_b = vm.acknowledged();
     let b = snapshot(&rig, &vm, "root", "b");
@@ -129,6 +133,8 @@ fn a_commit_a_pull_and_an_active_commit_leave_the_grown_raw_volume() {
         (&leaf["id"], &leaf["format"], &leaf["virtual_size"]),
         (&a["id"], &json!("raw"), &json!(2 * DISK_BYTES))
     );
+    let blocks = std::fs::metadata(text_of(leaf, "path")).expect("it exists").blocks();
+    assert!(leaf["preallocated"] == true && blocks * 512 >= 2 * DISK_BYTES, "{blocks} blocks in {leaf}");
     let last = snapshot(&rig, &vm, "root", "last");
     assert_ne!(last["id"], a["id"]);
     rig.verify(&[&vm]);
@@ -137,7 +143,13 @@ fn a_commit_a_pull_and_an_active_commit_leave_the_grown_raw_volume() {
     rig.sdm.done(&["domain", "maintenance", DOMAIN_1]);
     rig.sdm.done(&["domain", "detach", DOMAIN_1, "--yes"]);
     rig.sdm.done(&["domain", "attach", text_of(&domain, "path"), "--local"]);
-    assert_eq!(rig.sdm.done(&["snapshot", "show", "root", text_of(&last, "id")])["name"], "last");
+    let (show, backup) = (["snapshot", "show", "root", text_of(&last, "id")], rig.cluster.path("state.backup"));
+    assert_eq!(rig.sdm.done(&show)["name"], "last");
+    rig.sdm.done(&["backup", "create", text(&backup)]);
+    rig.cluster.kill_members();
+    rig.cluster.kill(HOST_1);
+    restore(&mut rig.cluster, text(&backup), "node-r");
+    assert_eq!(rig.cluster.sdm_at(&["node-r"]).done(&show)["name"], "last");
 }
 
 #[test]
@@ -355,5 +367,30 @@ fn a_merge_waits_for_a_paused_guest_and_does_not_resume_it() {
     host.virsh(&["resume", vm.name()]);
     rig.await_transactions();
     assert_eq!(ids(&rig, "root").len(), 1);
+    rig.verify(&[&vm]);
+}
+
+#[test]
+fn a_merge_that_does_not_fit_is_refused_before_it_fills_the_domain() {
+    let Some(rig) = Rig::start(Layout { small_second_domain: Some(48 << 20), ..Layout::default() }) else { return };
+    rig.sdm.done(&[
+        "disk",
+        "create",
+        "root",
+        "--domain",
+        DOMAIN_2,
+        "--size",
+        &DISK_BYTES.to_string(),
+        "--format",
+        "raw",
+    ]);
+    rig.sdm.done(&["snapshot", "create", "root", "old"]);
+    leaf_io(&rig, "root", "write");
+    let vm = rig.vm("web", &["root"]);
+    rig.host(HOST_1).start_vm(&vm);
+    assert_eq!(rig.sdm.refused(&["snapshot", "delete", "root", "old"]).reason(), "NO_SPACE");
+    // The snapshot is empty, so a pull fits.
+    rig.sdm.done(&["snapshot", "delete", "root", &ids(&rig, "root")[0], "--in-place"]);
+    vm.await_writes(2);
     rig.verify(&[&vm]);
 }
