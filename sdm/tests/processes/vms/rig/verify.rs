@@ -12,6 +12,7 @@ use crate::cluster::nothing_is_open;
 use crate::cluster::text_of;
 use crate::host::run;
 use crate::host::text;
+use crate::host::try_run;
 use crate::host::until;
 use crate::ovirt;
 use serde_json::Value;
@@ -105,6 +106,7 @@ impl Rig {
                 let pending = disks.iter().find(|disk| disk["projection_pending"] == true).map(Value::to_string);
                 pending.map_or(Ok(disks), Err)
             });
+            disks.iter().for_each(free_leaked_clusters);
             let directory = self.domain_dir(domain);
             let mut images = ovirt::read_images(&directory);
             images.retain(|image| !trash.contains(image.name.as_str()));
@@ -118,5 +120,16 @@ impl Rig {
             }
         }
         nothing_is_open(&sdm);
+    }
+}
+
+/// A QEMU that is killed while it allocates a cluster leaks it, which is harmless. Any other damage is left as it is.
+fn free_leaked_clusters(disk: &Value) {
+    const ONLY_LEAKS: i32 = 3;
+    for volume in disk["volumes"].as_array().into_iter().flatten().filter(|volume| volume["format"] == "qcow2") {
+        let path = text_of(volume, "path");
+        if try_run("qemu-img", &["check", "-q", "-f", "qcow2", path]).status.code() == Some(ONLY_LEAKS) {
+            run("qemu-img", &["check", "-q", "-r", "leaks", "-f", "qcow2", path]);
+        }
     }
 }
