@@ -289,6 +289,33 @@ fn story_7_a_resume_by_hand_in_the_switch_loses_no_write() {
 }
 
 #[test]
+fn a_guest_is_not_resumed_after_a_pivot_that_libvirtd_did_not_record_before_it_died() {
+    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let (vm, host) = (rig.running_vm("web", &["root"]), rig.host(HOST_1));
+    let suspended = host.gate("live.switch.suspended");
+    let (command, id) = start_move(&rig, "root", DOMAIN_2, &[]);
+    suspended.await_reached();
+    let record = std::fs::read(host.path("/run/libvirt/qemu/web.xml")).expect("libvirt has a record");
+    let pivoted = host.gate("live.switch.pivoted");
+    suspended.open();
+    pivoted.await_reached();
+    host.kill_libvirtd();
+    std::fs::write(host.path("/run/libvirt/qemu/web.xml"), record).expect("the record is put back");
+    host.restart_libvirtd();
+    pivoted.open();
+    until("the transaction needs an operator", || {
+        let history = story(&rig.sdm, &id).1.join("\n");
+        if history.contains("that libvirt does not show") { Ok(()) } else { Err(history) }
+    });
+    assert_eq!(host.state(&vm).as_deref(), Some("paused (user)"));
+    host.kill_qemu(&vm);
+    assert_eq!(command.finish().refusal().reason(), "VM_NOT_RUNNING");
+    assert_eq!(domain_of(&rig, "root"), DOMAIN_1);
+    rig.await_run_ended(&vm);
+    rig.verify_writes(&vm);
+}
+
+#[test]
 fn a_worker_that_dies_in_the_switch_finishes_it_without_a_quorum() {
     let Some(mut rig) = Rig::start(Layout::default()) else { return };
     let vm = rig.running_vm("web", &["root"]);

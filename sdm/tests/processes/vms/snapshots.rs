@@ -79,6 +79,30 @@ fn a_late_snapshot_is_committed_although_its_worker_died_and_it_was_aborted() {
 }
 
 #[test]
+fn a_snapshot_that_libvirtd_did_not_record_before_it_died_is_not_rolled_back() {
+    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let (vm, host, id) = (rig.running_vm("web", &["root"]), rig.host(HOST_1), request_id(&rig.sdm));
+    let record = std::fs::read(host.path("/run/libvirt/qemu/web.xml")).expect("libvirt has a record");
+    let gate = host.gate("live.snapshot.taken");
+    let create = rig.sdm.start(&["snapshot", "create", "root", "s", "--request-id", &id]);
+    gate.await_reached();
+    host.kill_libvirtd();
+    std::fs::write(host.path("/run/libvirt/qemu/web.xml"), record).expect("the record is put back");
+    host.restart_libvirtd();
+    gate.open();
+    until("the transaction needs an operator", || {
+        let history = story(&rig.sdm, &id).1.join("\n");
+        if history.contains("that libvirt does not show") { Ok(()) } else { Err(history) }
+    });
+    vm.await_writes(3);
+    host.kill_qemu(&vm);
+    create.finish().result();
+    assert_eq!(snapshots(&rig, "root"), ["s"]);
+    rig.await_run_ended(&vm);
+    rig.verify_writes(&vm);
+}
+
+#[test]
 fn a_snapshot_that_loses_the_quorum_keeps_the_guest_running_and_is_committed_later() {
     let Some(mut rig) = Rig::start(Layout::default()) else { return };
     let (vm, id) = (rig.running_vm("web", &["root"]), request_id(&rig.sdm));

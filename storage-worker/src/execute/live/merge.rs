@@ -123,6 +123,10 @@ impl<S: Storage> Live<'_, S> {
         }
         Ok(match view.side {
             Side::Unknown => LiveOutcome::Unknown(self.unknown_chain(disk)),
+            // libvirt takes a cancel that it has not recorded for a pivot.
+            Side::New if merge.kind == JobKind::ActiveCommit && self.has_writer(&disk.old).await? => {
+                LiveOutcome::Unknown(self.outdated_chain(disk))
+            }
             // Somebody has pivoted by hand. The switch finds that, and writes the mark.
             Side::New if merge.kind == JobKind::ActiveCommit => LiveOutcome::Ready,
             Side::New => {

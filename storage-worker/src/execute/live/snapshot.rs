@@ -33,6 +33,11 @@ impl<S: Storage> Live<'_, S> {
         let mut views = self.views().await?;
         let (mut report, mut refusal) = (LiveReport::from(LiveOutcome::Applied), None);
         if views.iter().all(|view| view.side == Side::Old) {
+            if self.order.repeated
+                && let Some(cause) = self.unrecorded_snapshot().await?
+            {
+                return Ok(LiveOutcome::Unknown(cause).into());
+            }
             refusal = self.take_snapshot(&views, &mut report).await?;
             views = self.views().await?;
         } else if self.order.freeze {
@@ -44,6 +49,11 @@ impl<S: Storage> Live<'_, S> {
         if let Some((disk, _)) = odd {
             return Ok(LiveOutcome::Unknown(self.unknown_chain(disk)).into());
         }
+        if first == Side::Old
+            && let Some(cause) = self.unrecorded_snapshot().await?
+        {
+            return Ok(LiveOutcome::Unknown(cause).into());
+        }
         self.settle_leases().await?;
         match (first, refusal) {
             // QEMU has flushed the old leaves, marked them clean and dropped its write locks, also for a paused guest.
@@ -51,6 +61,16 @@ impl<S: Storage> Live<'_, S> {
             (_, Some(refusal)) => Ok(LiveOutcome::Unchanged(refusal).into()),
             (_, None) => Err(invalid("libvirt accepted the snapshot, but shows the old chain")),
         }
+    }
+
+    /// Why the old chains that libvirt shows are wrong, if QEMU's locks prove that it has switched.
+    async fn unrecorded_snapshot(&self) -> Result<Option<Refusal>, OrderError> {
+        for disk in &self.order.disks {
+            if self.has_writer(new_chain(disk)?).await? && !self.has_writer(&disk.old).await? {
+                return Ok(Some(self.outdated_chain(disk)));
+            }
+        }
+        Ok(None)
     }
 
     async fn views(&self) -> Result<Vec<View>, OrderError> {

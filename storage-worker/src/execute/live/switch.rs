@@ -81,6 +81,7 @@ impl<S: Storage> Live<'_, S> {
                 }
                 Ok(LiveOutcome::Applied)
             }
+            Side::Old if self.has_unrecorded_pivot(disk).await => Ok(LiveOutcome::Unknown(self.outdated_chain(disk))),
             Side::Old => {
                 self.settle_leases().await?;
                 Ok(LiveOutcome::Unchanged(match refusal {
@@ -90,6 +91,14 @@ impl<S: Storage> Live<'_, S> {
                 }))
             }
         }
+    }
+
+    /// Whether QEMU still writes the target of a copy that has ended. libvirt takes a pivot that it has not recorded
+    /// for a cancel. A target that cannot be read counts as unused, because its failure is what ends most copies.
+    async fn has_unrecorded_pivot(&self, disk: &LiveDisk) -> bool {
+        // The target of a commit may stay open for writing after a cancel.
+        let Some(copy) = disk.new.as_ref().filter(|new| !disk.old.layers.contains(&new.leaf())) else { return false };
+        matches!(self.has_writer(copy).await, Ok(true))
     }
 
     /// Claims the mark, and returns what it says.
@@ -181,7 +190,7 @@ impl<S: Storage> Live<'_, S> {
             view = self.cancel_job(disk, view).await?;
         }
         let may_run = match view.side {
-            Side::Old => true,
+            Side::Old => !self.has_unrecorded_pivot(disk).await,
             Side::New => mark?.claim().await? == Winner::New,
             Side::Unknown => false,
         };

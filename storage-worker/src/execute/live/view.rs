@@ -5,12 +5,17 @@ use sdm_proto::text::shell_word;
 
 use super::Live;
 use super::cause;
+use crate::domain::Domain;
+use crate::driver::DomainFile;
+use crate::driver::ImageUsers;
 use crate::driver::Storage;
+use crate::driver::StorageErrorKind;
 use crate::execute::classify_error::OrderError;
 use crate::hypervisor::BlockJob;
 use crate::hypervisor::Mirror;
 use crate::hypervisor::Vm;
 use crate::hypervisor::VmDisk;
+use crate::order::LiveChain;
 use crate::order::LiveDisk;
 use crate::order::Refusal;
 
@@ -71,6 +76,33 @@ impl<S: Storage> Live<'_, S> {
         };
         let mirror = found.and_then(|found| found.mirror);
         Ok(View { vm, device: device.to_owned(), side, job, mirror })
+    }
+
+    /// Whether QEMU has the chain's leaf open for writing. libvirt never asks QEMU for a chain, so it shows the wrong
+    /// one for good if its daemon dies between a command to QEMU and its own record of that command.
+    pub(super) async fn has_writer(&self, chain: &LiveChain) -> Result<bool, OrderError> {
+        let domain = Domain::open(self.storage, &chain.domain).await?;
+        let file = match domain.open_volume(chain.placement, chain.leaf().volume).await {
+            Err(error) if error.is_storage(StorageErrorKind::NotFound) => return Ok(false),
+            opened => opened?,
+        };
+        match file.require_unused(ImageUsers::Writers) {
+            Err(error) if error.is(StorageErrorKind::InUse) => Ok(true),
+            tested => Ok(tested.map(|()| false)?),
+        }
+    }
+
+    pub(super) fn outdated_chain(&self, disk: &LiveDisk) -> Refusal {
+        let name = &self.order.vm_name;
+        cause(
+            Reason::ChainUnknown,
+            format!("QEMU writes a volume of disk {} that libvirt does not show for VM {name}", disk.disk),
+            format!(
+                "libvirtd probably died during the operation; do not resume or migrate the VM, but stop it (with \
+                 --force if it is paused) and start it again: sdm vm stop {}",
+                shell_word(name)
+            ),
+        )
     }
 
     pub(super) fn unknown_chain(&self, disk: &LiveDisk) -> Refusal {
