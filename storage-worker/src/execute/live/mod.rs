@@ -41,6 +41,7 @@ use crate::hypervisor::Call;
 use crate::hypervisor::Hypervisor;
 use crate::hypervisor::HypervisorError;
 use crate::hypervisor::StableVolume;
+use crate::order::Failure;
 use crate::order::LeafFile;
 use crate::order::LiveAction;
 use crate::order::LiveChain;
@@ -122,6 +123,12 @@ pub(super) async fn run_live<S: Storage>(
         // Another program changed the chain before this stage began, so QEMU cannot be using what was built.
         Ok(LiveReport { outcome: LiveOutcome::Unknown(cause), .. }) if live.is_untouched() => {
             return Ok(LiveOutcome::Unchanged(cause).into());
+        }
+        // The cluster takes this refusal as proof that libvirt was not called.
+        Err(OrderError::Refused(Refusal { code: Reason::InvalidOrder, message, hint, .. }))
+            if live.has_called.load(Ordering::Relaxed) =>
+        {
+            return Err(OrderError::Failed(Failure { message, hint }));
         }
         report => report?,
     };
