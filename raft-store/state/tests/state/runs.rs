@@ -324,6 +324,20 @@ fn sanlock_also_fences_the_attempt_of_a_live_move() {
 }
 
 #[test]
+fn an_aborted_growth_ends_after_the_host_has_rebooted() {
+    let mut site = Site::new();
+    site.start("w1", 1, &[0], Start);
+    let txn = site.world.begin(Spec::ResizeDisk { disk: site.disks[0], size: 2 << 20 });
+    site.world.lose("w1");
+    site.world.apply(Command::Abort { txn, reason: "the host is down".into() });
+    site.connect("w1", "boot2");
+    let (worker, assignment) = assignment_of(&site.world, txn).expect("an attempt");
+    assert!(matches!(assignment.order, Order::Resize { .. }), "{assignment:?}");
+    site.world.report(site.world.session_of(&worker), assignment.token, world::done(&assignment.order).unwrap());
+    site.start("w1", 1, &[0], Start);
+}
+
+#[test]
 fn a_disk_is_attached_whenever_qemu_may_have_it() {
     let mut site = Site::new();
     site.start("w1", 1, &[0], Start);

@@ -151,7 +151,11 @@ pub(crate) fn run_ended(state: &mut State, turn: &mut ApplyContext, vm: Uuid) {
         let (live, owner) = (live.clone(), State::work_owner(&txn));
         state.note(&mut txn, format!("VM {} no longer runs", live.label()));
         state.put_txn(txn.clone());
-        let work = state.work_of(owner).cloned().unwrap_or_default();
+        let mut work = state.work_of(owner).cloned().unwrap_or_default();
+        // Fencing a rebooted host can assign an attempt earlier in this entry. It was chosen for a running VM, and is unsent.
+        if work.attempt.take_if(|attempt| live.is_after_run(attempt)).is_some() {
+            work.in_place = false;
+        }
         let is_host_live = state.workers.get(&live.worker).is_some_and(|host| host.is_live());
         match (live.stage, &work.attempt) {
             (Stage::Build, _) => state.abort(turn, id, stages::vm_stopped(&live.label()), true),
