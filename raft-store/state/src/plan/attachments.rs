@@ -46,6 +46,20 @@ fn refuse_detach_from_vm(state: &State, attachment: &Attachment, disk: &str) -> 
     ))
 }
 
+/// A disk that several VMs read does not say which VM has stopped, so it must not free a disk that one of them writes.
+fn refuse_ambiguous_vm(state: &State, readers: &[&Attachment], disk: &str) -> Result<(), Refusal> {
+    let [first, _, ..] = readers else { return Ok(()) };
+    let Some(run) = runs::run_of_attachment(state, first) else { return Ok(()) };
+    let Some(written) = run.writable_disks().find_map(|id| state.disks.get(&id)) else { return Ok(()) };
+    let host = state.host_to_name(first.worker);
+    let message = format!("{} VMs on host {host} read disk {disk}", readers.len());
+    Err(Refusal::new(Class::Invalid, Reason::Ambiguous, message).hint(format!(
+        "name a disk that the stopped VM writes; for VM {}: sdm disk detach {} --host {host} --stopped --reason TEXT",
+        runs::vm_label(&run.name),
+        written.name
+    )))
+}
+
 impl State {
     pub(super) fn plan_attachment(&self, change: &AttachmentChange) -> Result<Plan, Refusal> {
         let lock = |disk: DiskId| vec![(Resource::Disk(disk), Mode::Exclusive)];
@@ -186,6 +200,7 @@ impl State {
             return Err(refuse_detach_from_vm(self, first, &name));
         } else if worker.is_some() {
             // Several VMs on one host can read a disk. Each request ends one of them.
+            refuse_ambiguous_vm(self, &fitting, &name)?;
             fitting.truncate(1);
         }
         let attachment = match fitting[..] {

@@ -324,6 +324,20 @@ fn sanlock_also_fences_the_attempt_of_a_live_move() {
 }
 
 #[test]
+fn a_disk_that_several_vms_read_does_not_select_the_stopped_one() {
+    let mut site = Site::new();
+    for (n, disk) in [(1, 0), (2, 1)] {
+        let mut begin = site.definition(n, &[disk, 2], Start);
+        begin.disks[1].access = Access::Read;
+        assert!(matches!(site.begin("w1", begin), Reply::Run(_)));
+    }
+    site.world.lose("w1");
+    site.fails(detach(&site, 2, true), "AMBIGUOUS");
+    site.commit(detach(&site, 1, true));
+    assert_eq!((site.hosts(1).len(), site.hosts(2).len()), (1, 0));
+}
+
+#[test]
 fn an_aborted_growth_ends_after_the_host_has_rebooted() {
     let mut site = Site::new();
     site.start("w1", 1, &[0], Start);
