@@ -1,0 +1,323 @@
+//! The operations that a transaction can carry out.
+
+use crate::tables::attachments::AttachmentChange;
+use crate::tables::catalog::Format;
+use crate::tables::labels::LabelChange;
+use crate::tables::runs::VmChange;
+use crate::tables::throttle::ThrottleChange;
+use crate::tables::txn::domain_spec::DomainChange;
+use crate::tables::txn::gc_spec::GarbageOrder;
+use crate::tables::workers::WorkerChange;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::DomainId;
+use sdm_proto::ids::VolumeId;
+use sdm_proto::names::Name;
+use sdm_proto::ovirt::Uuid;
+use sdm_proto::ownership::OwnershipRequest;
+use serde::Deserialize;
+use serde::Serialize;
+
+/// What a transaction is to do. A field that names a snapshot holds the snapshot's id until the locks are granted, and
+/// then that of its volume.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Spec {
+    /// Creates an empty domain.
+    CreateDomain {
+        name: Name,
+        #[serde(default, skip_serializing_if = "OwnershipRequest::is_default")]
+        ownership: OwnershipRequest,
+        path: String,
+        /// Whether the path need not be a mount point.
+        local: bool,
+    },
+    /// Creates an empty disk.
+    CreateDisk {
+        name: Name,
+        domain: DomainId,
+        /// Virtual size in bytes.
+        size: u64,
+        /// The volume's format.
+        format: Format,
+        /// Whether all blocks of its file are allocated at once.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        preallocated: bool,
+        /// The user's description.
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        description: String,
+    },
+    /// Imports a file as a disk.
+    ImportDisk {
+        name: Name,
+        domain: DomainId,
+        /// The file's format.
+        format: Format,
+        /// Length of the file, or 0 for a stream whose length is known only at its end.
+        file_size: u64,
+        /// The file's size without holes.
+        allocated_bytes: u64,
+    },
+    /// Exports a disk to a file.
+    ExportDisk { disk: DiskId },
+    /// Exports a disk or snapshot: a single volume unchanged, or its guest data as one image.
+    ExportChain {
+        disk: DiskId,
+        /// The snapshot to read; `None` for the current contents.
+        snapshot: Option<VolumeId>,
+        /// Allows collapsing a chain into one image.
+        collapse: bool,
+        /// The image's format, from feature level 8 on. `None` keeps that of a single volume, and is raw for a chain.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        format: Option<Format>,
+    },
+    /// Moves a disk to another domain.
+    MoveDisk {
+        disk: DiskId,
+        /// The target domain.
+        to: DomainId,
+    },
+    /// Deletes a disk.
+    DeleteDisk { disk: DiskId },
+    /// Renames a disk.
+    RenameDisk {
+        disk: DiskId,
+        /// Its new name.
+        name: Name,
+    },
+    /// Changes a disk's description.
+    DescribeDisk {
+        disk: DiskId,
+        /// May be empty.
+        description: String,
+    },
+    /// Sets and removes labels of a disk.
+    LabelDisk { disk: DiskId, change: LabelChange },
+    /// Grows a disk's leaf in place.
+    ResizeDisk {
+        disk: DiskId,
+        /// Its new virtual size in bytes.
+        size: u64,
+    },
+    /// Copies a disk or snapshot into a new single-volume disk or template.
+    CopyDisk {
+        disk: DiskId,
+        /// The snapshot to copy; `None` for the current contents.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        snapshot: Option<VolumeId>,
+        /// The new disk's name.
+        name: Name,
+        /// The user's description.
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        description: String,
+        to: DomainId,
+        /// The new volume's format; `None` uses the format of the source's leaf.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        format: Option<Format>,
+        /// Whether all blocks of its file are allocated at once.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        preallocated: bool,
+        /// Allows collapsing a chain into one volume. The copy has no snapshots.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        collapse: bool,
+        /// Whether a template is made.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        template: bool,
+    },
+    /// Creates a disk that shares the frozen volumes of another disk.
+    CloneLinked {
+        disk: DiskId,
+        /// The snapshot to clone; `None` for the current contents.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        snapshot: Option<VolumeId>,
+        /// The new disk's name.
+        name: Name,
+        /// The user's description.
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        description: String,
+    },
+    /// Converts a single-volume disk to another format.
+    ConvertDisk {
+        disk: DiskId,
+        /// The new format.
+        format: Format,
+        /// Whether all blocks of its file are allocated.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        preallocated: bool,
+    },
+    /// Ends a disk's sharing, leaving only its own snapshots and its leaf.
+    FlattenDisk { disk: DiskId },
+    /// Freezes a disk's current contents as a named snapshot.
+    CreateSnapshot {
+        disk: DiskId,
+        /// Unique among its snapshots.
+        name: Name,
+        /// The user's description.
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        description: String,
+    },
+    /// Freezes all writable disks of a running VM at one instant.
+    SnapshotVm {
+        vm: Uuid,
+        /// The snapshot's name on each disk.
+        name: Name,
+        /// The user's description.
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        description: String,
+        /// Whether to freeze the guest's file systems if its agent answers.
+        freeze: bool,
+    },
+    /// Deletes a snapshot by merging its volume with the one above.
+    DeleteSnapshot {
+        disk: DiskId,
+        /// Its frozen volume.
+        volume: VolumeId,
+        /// Merges in place instead of writing a new volume, to save space.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        in_place: bool,
+    },
+    /// Reverts a disk to a snapshot.
+    RevertSnapshot {
+        disk: DiskId,
+        /// The snapshot's frozen volume.
+        volume: VolumeId,
+        /// Allows discarding newer snapshots.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        discard_newer: bool,
+    },
+    /// Marks a volume legal or illegal.
+    SetVolumeLegality {
+        disk: DiskId,
+        volume: VolumeId,
+        /// The new legality.
+        legal: bool,
+    },
+    /// Records the current hash and size of a volume whose file was changed on purpose outside sdm.
+    AcceptVolume {
+        /// The disk through which the volume is locked.
+        disk: DiskId,
+        /// The changed volume.
+        volume: VolumeId,
+    },
+    /// Rewrites the `.meta` files of a disk.
+    RepairProjection { disk: DiskId },
+    /// A change of a storage domain itself.
+    Domain(DomainChange),
+    /// A change of a disk's attachments.
+    Attachment(AttachmentChange),
+    /// Stops a VM, or plugs or unplugs a disk.
+    Vm(VmChange),
+    /// A change of a worker's status.
+    Worker(WorkerChange),
+    /// Changes a cluster setting.
+    ChangeSetting {
+        /// A key of `setting_keys`.
+        key: String,
+        value: u64,
+    },
+    /// A trash or garbage collection operation.
+    Garbage(GarbageOrder),
+    /// Pauses or resumes a job, or sets a rate limit.
+    Throttle(ThrottleChange),
+    /// Takes a lock and runs an empty step on a worker, to measure the minimum transaction latency.
+    Noop {
+        /// The resource to lock, under `user/`.
+        resource: String,
+    },
+}
+
+impl Spec {
+    /// All user-visible transaction kinds.
+    pub const KINDS: [&str; 55] = [
+        "domain-create",
+        "domain-maintenance",
+        "domain-activate",
+        "domain-rename",
+        "domain-detach",
+        "domain-delete",
+        "domain-forget",
+        "domain-attach",
+        "domain-set",
+        "domain-sanlock-enable",
+        "domain-sanlock-disable",
+        "disk-create",
+        "disk-import",
+        "disk-export",
+        "disk-move",
+        "disk-delete",
+        "disk-rename",
+        "disk-describe",
+        "disk-label",
+        "disk-resize",
+        "disk-copy",
+        "disk-clone",
+        "disk-convert",
+        "disk-flatten",
+        "disk-attach",
+        "disk-detach",
+        "vm-stop",
+        "vm-attach",
+        "vm-detach",
+        "template-make",
+        "snapshot-create",
+        "snapshot-delete",
+        "snapshot-revert",
+        "vm-snapshot",
+        "volume-legality",
+        "volume-accept",
+        "projection-repair",
+        "worker-drain",
+        "worker-undrain",
+        "worker-remove",
+        "worker-confirm-down",
+        "setting-change",
+        "trash-restore",
+        "trash-purge",
+        "gc-hold",
+        "gc-unhold",
+        "gc-plan",
+        "gc-apply",
+        "gc-audit",
+        "job-pause",
+        "job-resume",
+        "job-limit",
+        "worker-limit",
+        "domain-limit",
+        "noop",
+    ];
+
+    /// The user-visible transaction kind.
+    #[must_use]
+    pub fn kind(&self) -> &'static str {
+        match self {
+            Self::CreateDomain { .. } => "domain-create",
+            Self::CreateDisk { .. } => "disk-create",
+            Self::ImportDisk { .. } => "disk-import",
+            Self::ExportDisk { .. } | Self::ExportChain { .. } => "disk-export",
+            Self::MoveDisk { .. } => "disk-move",
+            Self::DeleteDisk { .. } => "disk-delete",
+            Self::RenameDisk { .. } => "disk-rename",
+            Self::DescribeDisk { .. } => "disk-describe",
+            Self::LabelDisk { .. } => "disk-label",
+            Self::ResizeDisk { .. } => "disk-resize",
+            Self::CopyDisk { template: true, .. } => "template-make",
+            Self::CopyDisk { .. } => "disk-copy",
+            Self::CloneLinked { .. } => "disk-clone",
+            Self::ConvertDisk { .. } => "disk-convert",
+            Self::FlattenDisk { .. } => "disk-flatten",
+            Self::CreateSnapshot { .. } => "snapshot-create",
+            Self::SnapshotVm { .. } => "vm-snapshot",
+            Self::DeleteSnapshot { .. } => "snapshot-delete",
+            Self::RevertSnapshot { .. } => "snapshot-revert",
+            Self::SetVolumeLegality { .. } => "volume-legality",
+            Self::AcceptVolume { .. } => "volume-accept",
+            Self::RepairProjection { .. } => "projection-repair",
+            Self::Domain(change) => change.kind(),
+            Self::Attachment(change) => change.kind(),
+            Self::Vm(change) => change.kind(),
+            Self::Worker(change) => change.kind(),
+            Self::ChangeSetting { .. } => "setting-change",
+            Self::Garbage(order) => order.kind(),
+            Self::Throttle(change) => change.kind(),
+            Self::Noop { .. } => "noop",
+        }
+    }
+}
