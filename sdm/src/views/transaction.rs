@@ -112,6 +112,8 @@ impl StandingView {
         };
         let attempt = match self.attempt {
             0 => String::new(),
+            // A stage that needs a result is retried beyond the limit.
+            attempt if attempt > self.attempts_max => format!(", attempt {attempt}"),
             attempt => format!(", attempt {attempt} of {}", self.attempts_max),
         };
         format!("{}   owner: {who}{attempt}", self.state)
@@ -322,5 +324,18 @@ impl Row for TransactionView {
             or_dash(&self.reason),
             why,
         ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_attempt_beyond_the_limit_is_shown_without_it() {
+        let shown =
+            |attempt| StandingView::from(v1::Standing { attempt, attempts_max: 6, ..Default::default() }).summary();
+        assert!(shown(6).ends_with(", attempt 6 of 6"));
+        assert!(shown(9).ends_with(", attempt 9"));
     }
 }

@@ -167,12 +167,10 @@ pub(super) fn chain_of_txn(state: &State, txn: &Txn, role: &str) -> Vec<v1::Expl
         format!(", {} of {} bytes copied", attempt.checkpoint_bytes.min(job.total_bytes), job.total_bytes)
     });
     let error = work.last_error.as_ref().map(|error| format!("; last error: {error}"));
-    through.text = format!(
-        "attempt {number} of {}{}{}",
-        work.attempts_allowed(state.meta.settings.attempts_max),
-        durable.unwrap_or_default(),
-        error.unwrap_or_default()
-    );
+    let allowed = work.attempts_allowed(state.meta.settings.attempts_max);
+    // A stage that needs a result is retried beyond the limit.
+    let limit = if number <= allowed { format!(" of {allowed}") } else { String::new() };
+    through.text = format!("attempt {number}{limit}{}{}", durable.unwrap_or_default(), error.unwrap_or_default());
     chain.push(through);
     if let Some(attempt) = &work.attempt {
         chain.extend(worker_links(state, attempt));
