@@ -9,8 +9,10 @@ for directory in /run /etc/libvirt /var/lib/libvirt /var/log/libvirt /var/cache/
   mount -t tmpfs -o mode=755 tmpfs "$directory"
 done
 mkdir -p /etc/libvirt/drivers /etc/libvirt/hooks/qemu.d
-ln -s "$1" /run/sdm-program
-printf '%s\n' '#!/bin/sh' 'exec /run/sdm-program hook "$@"' >/etc/libvirt/hooks/qemu.d/sdm
+# libvirtd's AppArmor profile lets a hook run programs in this directory, but not in a home directory or /usr/local.
+touch /etc/libvirt/hooks/sdm-program
+mount --bind "$1" /etc/libvirt/hooks/sdm-program
+printf '%s\n' '#!/bin/sh' 'exec /etc/libvirt/hooks/sdm-program hook "$@"' >/etc/libvirt/hooks/qemu.d/sdm
 chmod +x /etc/libvirt/hooks/qemu.d/sdm
 printf '%s\n' 'auth_unix_rw="none"' 'unix_sock_rw_perms="0700"' >/etc/libvirt/libvirtd.conf
 printf '%s\n' 'user="root"' 'group="root"' dynamic_ownership=0 remember_owner=0 'security_driver="none"' \
