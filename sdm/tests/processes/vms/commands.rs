@@ -4,8 +4,6 @@ use super::rig::HOST_1;
 use super::rig::Layout;
 use super::rig::Rig;
 use crate::cluster::program;
-use crate::host::Need;
-use crate::host::ready;
 use crate::host::text;
 
 #[test]
@@ -77,13 +75,12 @@ fn the_demo_verifies_a_guests_writes() {
 
 #[test]
 fn without_libvirt_the_demo_says_what_to_install() {
-    if !ready("the demo without libvirt", &[Need::Root, Need::Tool("unshare")]) {
+    // The demo also searches /usr/sbin, which some systems link to /usr/bin.
+    if std::path::Path::new("/usr/sbin/unshare").exists() {
+        eprintln!("SKIPPED: the demo without libvirt: /usr/sbin has all programs");
         return;
     }
-    // The demo also searches the directories for system programs.
-    let script = r#"mount -t tmpfs tmpfs /usr/sbin && PATH=/absent exec "$0" demo --vm"#;
-    let mut command = std::process::Command::new("unshare");
-    let output = command.args(["--mount", "sh", "-c", script]).arg(program().get_program()).output().unwrap();
+    let output = program().args(["demo", "--vm"]).env("PATH", "/absent").output().unwrap();
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(error.contains("LIBVIRT_UNAVAILABLE") && error.contains("apt install libvirt"), "{error}");
 }
