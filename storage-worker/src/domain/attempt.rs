@@ -47,6 +47,7 @@ pub struct Attempt<'d, D> {
     published: EntryPath,
     /// The directory from which volumes were linked.
     source: OnceLock<EntryPath>,
+    mirror_target: OnceLock<()>,
 }
 
 impl<D: DomainDriver> Domain<D> {
@@ -181,7 +182,12 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
         let dot: DotName = order.dot_name.parse()?;
         let directory = domain.image(dot.as_str())?;
         let published = domain.image(&order.placement.to_string())?;
-        Ok(Self { domain, order, directory, published, source: OnceLock::new() })
+        Ok(Self { domain, order, directory, published, source: OnceLock::new(), mirror_target: OnceLock::new() })
+    }
+
+    /// Has the mark record that QEMU fills the leaf after the placement is published.
+    pub fn set_mirror_target(&self) {
+        let _ = self.mirror_target.set(());
     }
 
     /// Opens the volume that an earlier attempt was writing, after all writes of its process have completed.
@@ -277,6 +283,7 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
             transaction: self.order.transaction.clone(),
             disk: self.order.disk,
             volumes: volumes.to_vec(),
+            mirror_target: self.mirror_target.get().is_some(),
         };
         let mark = serde_json::to_vec(&mark)
             .map_err(|error| DomainError::Corrupt { entry: MARK.to_owned(), reason: error.to_string() })?;

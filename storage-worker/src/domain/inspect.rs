@@ -42,6 +42,7 @@ use super::ovirt_survey::has_images;
 use super::ovirt_survey::not_an_image;
 use super::ovirt_survey::survey;
 use super::small_file::read_text_up_to;
+use super::switch_mark::has_switched;
 use super::write_meta::read_metadata;
 
 /// The approximate size limit for a page, which must fit in one frame.
@@ -231,6 +232,10 @@ async fn placement<D: DomainDriver>(
     if !domain.knows_pool(mark.pool) || !name.parse().is_ok_and(|name| mark.matches(name)) {
         return Ok(FoundKind::Other(format!("a directory with a mark of pool {} and token {}", mark.pool, mark.token)));
     }
+    let switched = match details {
+        Details::Yes => has_switched(domain.driver(), &directory).await?.or(mark.mirror_target.then_some(false)),
+        Details::No => None,
+    };
     let (volumes, details) = volumes_of(domain, &directory, details).await?;
     Ok(FoundKind::Placement {
         cluster: mark.cluster,
@@ -240,6 +245,7 @@ async fn placement<D: DomainDriver>(
         epoch: mark.epoch,
         disk: mark.disk,
         details,
+        switched,
     })
 }
 

@@ -178,6 +178,7 @@ fn mark(order: &AdoptImages, id: Uuid, image: &OvirtImage) -> PlacementMark {
     });
     let root = &order.domain;
     PlacementMark {
+        mirror_target: false,
         pool: root.pool,
         cluster: root.cluster,
         epoch: root.epoch,

@@ -30,6 +30,9 @@ pub struct PlacementMark {
     pub disk: Option<Uuid>,
     /// The volumes, base first, as they were when it was published.
     pub volumes: Vec<VolumeReport>,
+    /// Its leaf was published empty, and is complete only if the switch mark says so.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub mirror_target: bool,
 }
 
 impl PlacementMark {

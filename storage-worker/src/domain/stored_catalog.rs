@@ -66,6 +66,7 @@ impl StoredCatalog {
         let mark = |disk: &Disk| {
             let placement = placements.get(&disk.placement)?;
             Some(PlacementMark {
+                mirror_target: false,
                 pool: root.pool,
                 cluster: placement.cluster.unwrap_or(self.cluster),
                 epoch: placement.token.epoch,

@@ -30,6 +30,17 @@ pub enum Winner {
     New,
 }
 
+/// Whether the mark says that the guest has switched. `None` if the placement has no mark.
+pub(super) async fn has_switched<D: DomainDriver>(
+    driver: &D,
+    directory: &EntryPath,
+) -> Result<Option<bool>, DomainError> {
+    match read_text(driver, &directory.join(SWITCH_MARK)?).await {
+        Err(error) if error.is_storage(StorageErrorKind::NotFound) => Ok(None),
+        text => Ok(Some(text? == NEW)),
+    }
+}
+
 /// A claim that is ready to be made with one link.
 #[derive(Debug)]
 pub struct SwitchMark<D> {

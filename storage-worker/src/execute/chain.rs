@@ -243,7 +243,10 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         let backing = self.backing(index);
         let mirrored = if self.order.under_guest { self.sources()?.mirrored_bytes(spec.volume)? } else { None };
         let report = match mirrored {
-            Some(bytes) => mirror_target(&file, spec, bytes, backing.as_ref(), self.ports, advance)?,
+            Some(bytes) => {
+                self.attempt.set_mirror_target();
+                mirror_target(&file, spec, bytes, backing.as_ref(), self.ports, advance)?
+            }
             None => {
                 let seen = self.backing_virtual_bytes(index)?;
                 let spec =

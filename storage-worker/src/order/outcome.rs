@@ -227,6 +227,8 @@ pub enum FoundKind {
         disk: Option<Uuid>,
         /// If requested: the volumes in detail, base first.
         details: Vec<FoundVolume>,
+        /// With the details: whether a guest has switched to it, if it has a switch mark or is the target of a mirror.
+        switched: Option<bool>,
     },
     /// Another program's image directory; reported only in a domain that belongs to no pool.
     Image {

@@ -291,18 +291,21 @@ fn image(found: FoundImage) -> wire::FoundImage {
     use wire::found_image::Kind;
     let name = found.name;
     match found.kind {
-        FoundKind::Placement { cluster, token, transaction, volumes, epoch, disk, details } => wire::FoundImage {
-            name,
-            kind: Kind::Placement.into(),
-            cluster_id: cluster.to_string(),
-            token,
-            transaction_id: transaction,
-            volume_ids: volumes.iter().map(Uuid::to_string).collect(),
-            words: String::new(),
-            disk_id: disk.map(|disk| disk.to_string()).unwrap_or_default(),
-            volumes: details.into_iter().map(volume).collect(),
-            epoch,
-        },
+        FoundKind::Placement { cluster, token, transaction, volumes, epoch, disk, details, switched } => {
+            wire::FoundImage {
+                name,
+                kind: Kind::Placement.into(),
+                cluster_id: cluster.to_string(),
+                token,
+                transaction_id: transaction,
+                volume_ids: volumes.iter().map(Uuid::to_string).collect(),
+                words: String::new(),
+                disk_id: disk.map(|disk| disk.to_string()).unwrap_or_default(),
+                volumes: details.into_iter().map(volume).collect(),
+                epoch,
+                switched,
+            }
+        }
         FoundKind::Image { details } => wire::FoundImage {
             name,
             kind: Kind::Other.into(),

@@ -1,7 +1,8 @@
 //! Recovers the disks that were changed or created after the backup from which the cluster was restored.
 //!
 //! A mark proves which disk a placement belongs to, but not that its transaction committed. So a disk is adopted
-//! automatically only if it has one placement on the storage. Otherwise the operator chooses.
+//! automatically only if it has one placement on the storage, or if switch marks rule out all others. Otherwise the
+//! operator chooses.
 
 use crate::consensus::core::Core;
 use crate::request::call::Call;
@@ -12,6 +13,7 @@ use sdm_proto::ids::PlacementId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::token::Token;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::v1;
 use sdm_state::Command;
@@ -29,6 +31,8 @@ struct Candidate {
     image: wire::FoundImage,
     /// It may be adopted without a request if the disk has no other placement.
     is_automatic: bool,
+    /// The guest never switched to it, or has switched to a later placement.
+    is_ruled_out: bool,
     /// The placement that the catalog had for the disk when the storage was read.
     recorded: Option<Placement>,
     shown: v1::RecoveryCandidate,
@@ -44,27 +48,37 @@ pub(crate) struct Recovery {
 
 impl Recovery {
     /// Adds the placements of a domain. `state` is the state against which the domain was read.
-    pub(crate) fn add(&mut self, state: &State, domain: &Domain, images: Vec<wire::FoundImage>) {
+    pub(crate) fn add(&mut self, state: &State, domain: &Domain, mut images: Vec<wire::FoundImage>) {
         self.domains.insert(domain.id);
-        let chains = images.iter().filter(|image| recovery_chain::chain(image).is_ok());
-        let parents = chains.flat_map(|image| image.volumes.iter().map(|volume| (&volume.parent_id, &image.name)));
-        let frozen: BTreeMap<String, String> = parents.map(|(parent, name)| (parent.clone(), name.clone())).collect();
+        let token = |image: &wire::FoundImage| image.token.parse::<Token>().ok();
+        // The newest placement that has a volume as a lower layer comes last, and stays in `frozen`.
+        images.sort_by_cached_key(token);
+        let chains =
+            images.iter().filter(|image| image.switched != Some(false) && recovery_chain::chain(image).is_ok());
+        let parents = chains.flat_map(|image| image.volumes.iter().map(move |volume| (&volume.parent_id, image)));
+        let frozen: BTreeMap<String, _> =
+            parents.map(|(parent, image)| (parent.clone(), (token(image), image.name.clone()))).collect();
         for image in images {
             let Some(placement) = recovery_chain::placement_row(domain.id, &image) else { continue };
             let chain = recovery_chain::chain(&image);
             let top = chain.as_ref().ok().and_then(|chain| chain.last());
             // Placements share a volume by hard link, so a guest that wrote this one would corrupt the layers above it.
             let above = top.filter(|top| top.role == "LEAF").and_then(|top| frozen.get(&top.volume_id));
-            let is_frozen = above.map(|other| format!("its top volume is a lower layer of placement {other}"));
+            // An active commit makes a lower layer of the old placement the leaf.
+            let above = above.filter(|(other, _)| image.switched != Some(true) || *other > Some(placement.token));
+            let is_frozen = above.map(|(_, other)| format!("its top volume is a lower layer of placement {other}"));
+            let in_catalog = state.placements.contains(&placement.id);
+            let is_ruled_out = image.switched == Some(false) && !in_catalog;
+            let unswitched = is_ruled_out.then(|| "the VM never switched to it, so its leaf is incomplete".to_owned());
             let shown = v1::RecoveryCandidate {
                 placement_id: image.name.clone(),
                 domain: domain.name.to_string(),
                 path: format!("{}/{}/images/{}", domain.path, domain.id, image.name),
-                in_catalog: state.placements.contains(&placement.id),
+                in_catalog,
                 volumes: u32::try_from(image.volumes.len()).unwrap_or(u32::MAX),
                 virtual_size: top.map_or(0, |top| recovery_chain::virtual_size(top)),
                 modified_unix_s: image.volumes.iter().map(|volume| volume.modified_unix_s).max().unwrap_or(0),
-                problem: chain.err().or(is_frozen).unwrap_or_default(),
+                problem: chain.err().or(unswitched).or(is_frozen).unwrap_or_default(),
             };
             // Once the cluster works, an unknown placement may be left over from a disk that was deleted since.
             let is_first_reading = state.is_suspended() || domain.adopted_epoch.is_none();
@@ -72,7 +86,7 @@ impl Recovery {
             let recorded =
                 state.disks.get(&placement.disk).and_then(|disk| state.placements.get(&disk.placement)).cloned();
             let candidates = self.disks.entry(placement.disk).or_default();
-            candidates.push(Candidate { placement, image, is_automatic, recorded, shown });
+            candidates.push(Candidate { placement, image, is_automatic, is_ruled_out, recorded, shown });
         }
     }
 
@@ -106,6 +120,7 @@ impl Recovery {
         let mut pending: Vec<Vec<Candidate>> = disks.into_values().filter(has_unknown).collect();
         for candidates in &mut pending {
             candidates.sort_by_key(|found| found.placement.token);
+            rule_out_switched_from(candidates);
         }
         // The first disk that brings a shared volume becomes its owner: templates first, then known and older disks.
         let view = core.view();
@@ -132,6 +147,17 @@ impl Recovery {
                 return Ok(reports);
             }
         }
+    }
+}
+
+/// Rules out the placements before the last one to which a guest has switched. `candidates` are sorted by age.
+fn rule_out_switched_from(candidates: &mut [Candidate]) {
+    let is_winner =
+        |found: &Candidate| found.image.switched == Some(true) && recovery_chain::chain(&found.image).is_ok();
+    let Some((at, winner)) = candidates.iter().enumerate().rfind(|(_, found)| is_winner(found)) else { return };
+    let problem = format!("the VM has switched to placement {}, which has its later writes", winner.placement.id);
+    for older in candidates.iter_mut().take(at) {
+        (older.is_ruled_out, older.shown.problem) = (true, problem.clone());
     }
 }
 
@@ -192,7 +218,9 @@ async fn recover(
     };
     // The recorded placement is a candidate too, even if its domain could not be read.
     let unread = newest.recorded.as_ref().filter(|recorded| !read_domains.contains(&recorded.domain));
-    let only = Some(newest).filter(|only| candidates.len() == 1 && only.is_automatic && unread.is_none());
+    let mut possible = candidates.iter().filter(|found| !found.is_ruled_out);
+    let only = possible.next().filter(|only| (only.is_automatic || only.shown.in_catalog) && unread.is_none());
+    let only = only.filter(|_| possible.next().is_none());
     let Some(choice) = candidates.iter().find(|found| chosen.contains(&found.placement.id)).or(only) else {
         report.state = "undecided".to_owned();
         report.message = match (unread, candidates.len()) {
