@@ -12,6 +12,7 @@ use sdm_state::feature_level::JOB_CONTROL_LEVEL;
 use sdm_state::runs::HostRun;
 use sdm_state::runs::Link;
 use sdm_state::runs::host_runs;
+use sdm_state::runs::keeps_links;
 use sdm_state::runs::links;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -21,6 +22,7 @@ pub(super) struct FullSet {
     domains: [u64; 4],
     lockspaces: LockspaceInputs,
     links: Vec<Link>,
+    keep_links: bool,
     runs: Vec<HostRun>,
 }
 
@@ -33,6 +35,7 @@ impl FullSet {
             domains: state.domains.sum(false),
             lockspaces: LockspaceInputs::of(state, worker),
             links: if runs_vms { links(state, worker) } else { Vec::new() },
+            keep_links: runs_vms && keeps_links(state, worker),
             runs: if runs_vms { host_runs(state, worker) } else { Vec::new() },
         }
     }
@@ -48,6 +51,7 @@ impl FullSet {
             domains: state.domains_to_probe(worker).iter().map(orders::domain).collect(),
             lockspaces: self.lockspaces.lockspaces(state, worker),
             links: self.links.iter().map(runs::link).collect(),
+            keep_links: self.keep_links,
             runs: self.runs.iter().map(runs::host_run).collect(),
         }
     }

@@ -155,5 +155,6 @@ pub(super) fn host_run(run: &runs::HostRun) -> v1::HostRun {
         disks: run.disks.iter().map(disk).collect(),
         migrating: run.migrating,
         leases_confirmed: run.leases_confirmed,
+        needs_registration: run.needs_registration,
     }
 }

@@ -174,6 +174,12 @@ pub(crate) fn check_start(state: &State, txn: &Txn, live: &Live) -> Result<(), R
         return Ok(());
     }
     let (name, vm) = (&host.identity.name, live.label());
+    if runs::known_run(state, live.vm)?.sides.iter().any(|side| runs::is_from_backup(state, side.token)) {
+        let message = format!("VM {vm} has not been registered again since the cluster was restored from a backup");
+        return Err(Refusal::new(Class::Precondition, Reason::Restored, message).hint(format!(
+            "adopt its disks with `sdm backup reconcile`, then retry with a new request id; if this persists, the log of worker {name} says why"
+        )));
+    }
     if !host.takes_work() {
         let message = format!("VM {vm} runs on host {name}, whose worker is drained");
         return Err(Refusal::new(Class::Precondition, Reason::NoLiveWorker, message)

@@ -3,6 +3,7 @@
 use super::disks_lock;
 use super::lost_hint;
 use super::refuse_migrating;
+use super::restore::is_unreconciled;
 use super::run_of_attachment;
 use super::runs_at;
 use super::stop_lock;
@@ -57,7 +58,7 @@ pub fn check_begin(state: &State, worker: WorkerId, begin: &BeginRun) -> Result<
 fn doubt_after_restore(state: &State, begin: &BeginRun, refusal: Refusal) -> Refusal {
     let is_from_backup = |used: &RunDisk| {
         state.attachments_of(used.disk).any(|attachment| attachment.token.epoch < state.meta.epoch)
-            || state.disks.get(&used.disk).is_some_and(|disk| !state.is_legal(disk))
+            || is_unreconciled(state, used.disk)
     };
     match state.refuse_suspended() {
         Err(suspended) => suspended,

@@ -1,5 +1,8 @@
 //! Derives the stable paths and the runs that a host's worker is told of.
 
+use super::restore::is_from_backup;
+use super::restore::is_link_unknown;
+use super::restore::is_unreconciled;
 use super::runs_at;
 use crate::live::linked_placements;
 use crate::state::State;
@@ -33,12 +36,21 @@ pub struct HostRun {
     pub disks: Vec<RunDisk>,
     pub migrating: bool,
     pub leases_confirmed: bool,
+    /// The side comes from a backup, and the catalog is ready to be compared with the VM.
+    pub needs_registration: bool,
 }
 
-/// The links of all disks that are attached to the host, with or without a run.
+/// Whether the host's VMs may depend on links that [`links`] omits.
+#[must_use]
+pub fn keeps_links(state: &State, worker: WorkerId) -> bool {
+    state.is_suspended() || state.attachments_at(worker).any(|attachment| is_link_unknown(state, attachment))
+}
+
+/// The links of the disks that are attached to the host, with or without a run.
 #[must_use]
 pub fn links(state: &State, worker: WorkerId) -> Vec<Link> {
-    let disks: BTreeSet<DiskId> = state.attachments_at(worker).map(|attachment| attachment.disk).collect();
+    let known = state.attachments_at(worker).filter(|attachment| !is_link_unknown(state, attachment));
+    let disks: BTreeSet<DiskId> = known.map(|attachment| attachment.disk).collect();
     let mut links = Vec::new();
     for disk in disks.iter().filter_map(|id| state.disks.get(id)) {
         for (domain, placement) in linked_placements(state, disk) {
@@ -68,6 +80,8 @@ pub fn host_runs(state: &State, worker: WorkerId) -> Vec<HostRun> {
             disks: disks.collect(),
             migrating: run.is_migrating(),
             leases_confirmed: side.leases_confirmed,
+            needs_registration: is_from_backup(state, side.token)
+                && !run.disks.keys().any(|disk| is_unreconciled(state, *disk)),
         }
     });
     runs.collect()

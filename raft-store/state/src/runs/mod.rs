@@ -3,10 +3,12 @@
 //! - `admission`: whether a run may begin.
 //! - `fencing`: whether sanlock can prove that a VM on a lost host has stopped, and what an operator can do.
 //! - `host`: the stable paths and runs that a worker is told of.
+//! - `restore`: what a cluster that was restored from a backup cannot know about them.
 
 mod admission;
 pub(crate) mod fencing;
 mod host;
+mod restore;
 
 pub use admission::check_begin;
 pub use admission::check_definition;
@@ -17,7 +19,9 @@ pub use fencing::lost_sides;
 pub use host::HostRun;
 pub use host::Link;
 pub use host::host_runs;
+pub use host::keeps_links;
 pub use host::links;
+pub(crate) use restore::is_from_backup;
 
 use crate::state::State;
 use crate::tables::attachments::Access;

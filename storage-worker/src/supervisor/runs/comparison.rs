@@ -119,8 +119,8 @@ pub(super) async fn run(host: Arc<VmHost>) {
 impl VmHost {
     /// Also removes the notes that no longer apply.
     fn compare(&self, view: &View, active: &BTreeSet<Uuid>) -> BTreeSet<Difference> {
-        let runs: BTreeMap<Uuid, &String> =
-            view.set.runs.iter().filter_map(|run| Some((run.vm_id.parse().ok()?, &run.token))).collect();
+        let runs: BTreeMap<Uuid, _> =
+            view.set.runs.iter().filter_map(|run| Some((run.vm_id.parse().ok()?, run))).collect();
         for vm in self.run_dir.noted_vms(NoteKind::Hook).unwrap_or_default() {
             // The VM may have started and ended since `view`.
             let has_run = self.view.borrow().run_of(vm).is_some();
@@ -133,8 +133,9 @@ impl VmHost {
                 };
             });
         }
-        let over = runs.iter().filter(|(vm, _)| !active.contains(vm)).map(|(vm, token)| (*vm, Some((*token).clone())));
-        over.chain(active.iter().filter(|vm| !runs.contains_key(vm)).map(|vm| (*vm, None))).collect()
+        let over = runs.iter().filter(|(vm, _)| !active.contains(vm)).map(|(vm, run)| (*vm, Some(run.token.clone())));
+        let is_registered = |vm: &Uuid| runs.get(vm).is_some_and(|run| !run.needs_registration);
+        over.chain(active.iter().filter(|vm| !is_registered(vm)).map(|vm| (*vm, None))).collect()
     }
 
     fn count_displaced(&self) -> u64 {
@@ -166,7 +167,9 @@ impl VmHost {
                 self.displace(&vm, &refusal).await?;
                 Ok((0, None))
             }
-            Err(refusal) if refusal.is_any(&[Reason::Locked, Reason::NoQuorum]) => Ok((0, Some(refusal.to_string()))),
+            Err(refusal) if refusal.is_any(&[Reason::Locked, Reason::NoQuorum, Reason::Suspended]) => {
+                Ok((0, Some(refusal.to_string())))
+            }
             Err(refusal) => Ok((RECHECK_MS, Some(refusal.to_string()))),
         }
     }
@@ -175,7 +178,8 @@ impl VmHost {
     /// assignments, so the state must be read first.
     async fn state_without_run(&self, vm: Uuid) -> Result<Option<VmState>, HypervisorError> {
         let state = self.hypervisor.state(vm).await?;
-        Ok((state != VmState::Paused && self.view.borrow().run_of(vm).is_none()).then_some(state))
+        let is_unregistered = self.view.borrow().run_of(vm).is_none_or(|run| run.needs_registration);
+        Ok((state != VmState::Paused && is_unregistered).then_some(state))
     }
 
     async fn displace(&self, vm: &Vm, refusal: &Refusal) -> Result<(), HypervisorError> {

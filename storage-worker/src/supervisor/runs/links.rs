@@ -62,9 +62,9 @@ impl StablePaths {
         let mut view = self.view.borrow().clone();
         // A change of runs counts too, so that a start restores a link that somebody has removed.
         let is_same = self.facts.as_ref() == Some(facts) && view.set.links == set.links && view.set.runs == set.runs;
-        if !is_same || !view.link_failures.is_empty() {
+        if !is_same || view.set.keep_links != set.keep_links || !view.link_failures.is_empty() {
             self.facts = Some(facts.clone());
-            let failures = self.update(&set.links);
+            let failures = self.update(set);
             for (disk, failure) in failures.iter().filter(|(disk, _)| !view.link_failures.contains_key(*disk)) {
                 tracing::error!(disk, %failure, "a stable path is missing or outdated");
             }
@@ -110,13 +110,13 @@ impl StablePaths {
     }
 
     /// Returns the failures by disk id.
-    fn update(&self, assigned: &[wire::DiskLink]) -> BTreeMap<String, Refusal> {
+    fn update(&self, set: &wire::Assignments) -> BTreeMap<String, Refusal> {
         let mut present = self.links.list().unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot list the stable paths");
             BTreeMap::new()
         });
         let mut failures = BTreeMap::new();
-        for link in assigned {
+        for link in &set.links {
             let applied = self.parse(link).and_then(|(name, target)| {
                 if present.remove(&name).flatten().as_ref() == Some(&target) {
                     return Ok(());
@@ -131,7 +131,7 @@ impl StablePaths {
                 failures.insert(link.disk_id.clone(), failure);
             }
         }
-        for name in present.into_keys() {
+        for name in present.into_keys().filter(|_| !set.keep_links) {
             match self.links.remove(name) {
                 Ok(()) => tracing::info!(disk = %name.disk, domain = %name.domain, "removed the link of a disk"),
                 Err(error) => tracing::warn!(disk = %name.disk, %error, "cannot remove the link of a disk"),

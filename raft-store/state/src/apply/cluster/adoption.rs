@@ -3,6 +3,7 @@
 use crate::apply::ApplyContext;
 use crate::index::volume_users::VolumeUser;
 use crate::reply::Reply;
+use crate::runs;
 use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::catalog::Disk;
@@ -48,9 +49,10 @@ fn check_catalog(state: &State, adoption: &DiskAdoption) -> Result<(), Refusal> 
         let hint = format!("see `sdm lock list`, wait for the lock, then {again}");
         return Err(refusal(format!("disk {} or its domain is locked", disk.name), hint));
     }
+    // An attachment that the backup recorded says nothing about which placement the host uses now.
+    let is_in_use = state.attachments_of(disk.id).any(|at| at.vm().is_none() || !runs::is_from_backup(state, at.token));
     match known {
-        // An attachment that the backup recorded says nothing about which placement the host uses now.
-        Some(known) if !is_kept && !state.is_suspended() => state.refuse_attached(known, Access::Write),
+        Some(known) if !is_kept && !state.is_suspended() && is_in_use => state.refuse_attached(known, Access::Write),
         Some(_) => Ok(()),
         None => state.check_new_disk(&disk.name),
     }

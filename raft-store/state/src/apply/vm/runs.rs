@@ -74,12 +74,16 @@ pub(in crate::apply) fn request(
 fn begin(state: &mut State, turn: &mut ApplyContext, worker: WorkerId, begin: &BeginRun) -> Result<Token, Refusal> {
     let disks: BTreeMap<DiskId, Access> = begin.disks.iter().map(|used| (used.disk, used.access)).collect();
     let known = state.runs.get(&begin.vm).filter(|run| begin.kind == BeginKind::Found && run.disks == disks);
-    if let Some(side) = known.and_then(|run| run.side_at(worker)) {
+    if let Some(side) =
+        known.and_then(|run| run.side_at(worker)).filter(|side| !runs::is_from_backup(state, side.token))
+    {
         return Ok(side.token);
     }
     runs::check_begin(state, worker, begin)?;
     let boot_id = state.known_worker(worker)?.identity.boot_id.clone();
-    end_side(state, turn, begin.vm, worker, "libvirt has a new instance of it");
+    let why =
+        if begin.kind == BeginKind::Found { "it is registered again" } else { "libvirt has a new instance of it" };
+    end_side(state, turn, begin.vm, worker, why);
     let is_leased =
         |used: &&RunDisk| used.leased && used.access == Access::Write && leases::enabled(state, used.domain).is_some();
     let leased = begin.disks.iter().filter(is_leased).map(|used| used.disk).collect();
