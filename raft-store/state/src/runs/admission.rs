@@ -1,6 +1,7 @@
 //! Decides whether a run may begin: with all of its disks, or not at all.
 
 use super::disks_lock;
+use super::is_predecessor;
 use super::lost_hint;
 use super::refuse_migrating;
 use super::restore::is_unreconciled;
@@ -151,6 +152,15 @@ fn check_sides(state: &State, worker: WorkerId, begin: &BeginRun) -> Result<(), 
                 "migrate it without changing its disks; to list them: sdm vm show {}",
                 vm_word(state, run)
             )))
+        }
+        // It is the same QEMU, so no refusal may make the worker suspend it. `refuse_locked` covers open transactions.
+        (Some(run), BeginKind::Found) if run.sides.iter().any(|side| is_predecessor(state, side, worker)) => {
+            if !run.is_migrating() && state.workers.get(&run.worker()).is_some_and(|old| !old.is_live()) {
+                return Ok(());
+            }
+            let message = format!("VM {vm} is still registered for an earlier worker of this host");
+            Err(Refusal::new(Class::Conflict, Reason::Locked, message)
+                .hint("wait until that worker is lost and the VM does not migrate; see `sdm worker list`"))
         }
         (Some(run), _) => {
             let other = run.sides.iter().find(|side| side.worker != worker).map_or(worker, |side| side.worker);

@@ -1,5 +1,7 @@
 //! Derives the stable paths and the runs that a host's worker is told of.
 
+use super::is_predecessor;
+use super::lost_sides;
 use super::restore::is_from_backup;
 use super::restore::is_link_unknown;
 use super::restore::is_unreconciled;
@@ -43,7 +45,9 @@ pub struct HostRun {
 /// Whether the host's VMs may depend on links that [`links`] omits.
 #[must_use]
 pub fn keeps_links(state: &State, worker: WorkerId) -> bool {
-    state.is_suspended() || state.attachments_at(worker).any(|attachment| is_link_unknown(state, attachment))
+    state.is_suspended()
+        || state.attachments_at(worker).any(|attachment| is_link_unknown(state, attachment))
+        || lost_sides(state).any(|(_, side)| is_predecessor(state, side, worker))
 }
 
 /// The links of the disks that are attached to the host, with or without a run.

@@ -59,6 +59,13 @@ pub fn runs_at(state: &State, worker: WorkerId) -> impl Iterator<Item = (&Run, &
     own.filter_map(move |(_, id)| state.runs.get(id).and_then(|run| Some((run, run.side_at(worker)?))))
 }
 
+/// Whether the side belongs to another worker id on this worker's machine since its last boot. A worker gets a new id
+/// when its data directory is replaced.
+pub(crate) fn is_predecessor(state: &State, side: &RunSide, worker: WorkerId) -> bool {
+    let machine = |id: WorkerId| state.workers.get(&id).map(|row| (&row.identity.machine_id, &row.identity.boot_id));
+    side.worker != worker && machine(side.worker) == machine(worker)
+}
+
 /// The runs of the VMs with this name, by rising UUID.
 pub fn runs_named<'s>(state: &'s State, name: &str) -> impl Iterator<Item = &'s Run> + use<'s> {
     let first = (name.to_owned(), Uuid::nil());

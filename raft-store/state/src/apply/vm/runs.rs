@@ -83,7 +83,9 @@ fn begin(state: &mut State, turn: &mut ApplyContext, worker: WorkerId, begin: &B
     let boot_id = state.known_worker(worker)?.identity.boot_id.clone();
     let why =
         if begin.kind == BeginKind::Found { "it is registered again" } else { "libvirt has a new instance of it" };
-    end_side(state, turn, begin.vm, worker, why);
+    // Unless the VM migrates here, the check has allowed only a side on this machine, which is replaced.
+    let replaced = state.runs.get(&begin.vm).filter(|_| begin.kind != BeginKind::Incoming).map_or(worker, Run::worker);
+    end_side(state, turn, begin.vm, replaced, why);
     let is_leased =
         |used: &&RunDisk| used.leased && used.access == Access::Write && leases::enabled(state, used.domain).is_some();
     let leased = begin.disks.iter().filter(is_leased).map(|used| used.disk).collect();
