@@ -159,7 +159,7 @@ fn check_sides(state: &State, worker: WorkerId, begin: &BeginRun) -> Result<(), 
                 return Ok(());
             }
             let message = format!("VM {vm} is still registered for an earlier worker of this host");
-            Err(Refusal::new(Class::Conflict, Reason::Locked, message)
+            Err(Refusal::new(Class::Precondition, Reason::Locked, message)
                 .hint("wait until that worker is lost and the VM does not migrate; see `sdm worker list`"))
         }
         (Some(run), _) => {
