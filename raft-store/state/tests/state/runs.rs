@@ -433,3 +433,52 @@ fn a_restored_cluster_keeps_its_runs_and_adopts_newer_ones() {
     site.end("w1", 1, false);
     site.start("w2", 1, &[0], Found);
 }
+
+#[test]
+fn a_run_from_a_backup_gets_links_and_live_operations_only_after_it_is_registered_again() {
+    let mut site = Site::new();
+    site.start("w1", 1, &[0], Start);
+    let (cluster_id, index) = (ClusterId::derive("restored", &[]), site.world.index);
+    let restore = RestoreAs { cluster_id, member: world::member("r"), member_id: index, index };
+    site.world.state = site.world.state.clone().restored(restore);
+    // The number of links, whether the host keeps other links, and whether it is to register the VM.
+    let told = |site: &Site| {
+        let (state, host) = (&site.world.state, worker_id("w1"));
+        (site.links("w1"), runs::keeps_links(state, host), runs::host_runs(state, host)[0].needs_registration)
+    };
+    site.world.apply(Command::Reconcile(Reconcile::Release { without: site.domains.to_vec() }));
+    assert_eq!(told(&site), (0, true, false), "the domain has not been read");
+    site.connect("w1", "boot");
+    assert_eq!(told(&site), (0, true, true));
+    site.fails(snapshot(&site, 0, "one"), "RESTORED");
+    let mut newer = site.definition(1, &[0], Found);
+    newer.disks[0].chain[0].0 = Default::default();
+    site.refused("w1", newer, "RESTORED");
+    site.start("w1", 1, &[0, 1], Found);
+    assert_eq!(told(&site), (2, false, false));
+    site.commit(snapshot(&site, 0, "one"));
+}
+
+/// LOCKED makes the worker ask again. VM_RUNNING makes it suspend the guest.
+#[test]
+fn a_worker_with_a_new_data_directory_takes_over_the_vms_of_its_machine() {
+    let mut site = Site::new();
+    site.start("w1", 1, &[0], Start);
+    site.start("w1", 2, &[1], Start);
+    let growth = site.world.begin(Spec::ResizeDisk { disk: site.disks[1], size: 2 << 20 });
+    for (worker, boot_id) in [("new", "boot"), ("rebooted", "next boot")] {
+        let (mut identity, nonce) = (world::identity(worker, worker), worker.to_owned());
+        (identity.machine_id, identity.boot_id) = (site.world.worker("w1").identity.machine_id.clone(), boot_id.into());
+        let owner = SessionOwner::Worker(identity);
+        site.world.apply(Command::OpenSession(OpenSession { owner, ttl_ms: 10_000, nonce }));
+    }
+    site.refused("new", site.definition(1, &[0], Found), "LOCKED");
+    site.world.lose("w1");
+    for other in ["w2", "rebooted"] {
+        site.refused(other, site.definition(1, &[0], Found), "VM_RUNNING");
+    }
+    site.start("new", 1, &[0], Found);
+    site.refused("new", site.definition(2, &[1], Found), "LOCKED");
+    assert_eq!([site.hosts(1), site.hosts(2)], [["new"], ["w1"]]);
+    assert!(runs::keeps_links(&site.world.state, worker_id("new")) && !site.world.phase(growth).is_final());
+}

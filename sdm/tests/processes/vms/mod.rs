@@ -14,6 +14,7 @@ mod leases;
 mod merges;
 mod migration;
 mod moves;
+mod restores;
 mod rig;
 mod runs;
 mod snapshots;

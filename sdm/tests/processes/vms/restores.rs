@@ -1,0 +1,119 @@
+//! Tests guests that run while the cluster is restored from a backup, or while their worker loses its data directory.
+
+use super::rig::DOMAIN_1;
+use super::rig::DOMAIN_2;
+use super::rig::HOST_1;
+use super::rig::Layout;
+use super::rig::Rig;
+use crate::backup::await_worker;
+use crate::cluster::Sdm;
+use crate::cluster::text_of;
+use crate::host::run;
+use crate::host::text;
+use crate::host::until;
+use std::path::Path;
+use std::path::PathBuf;
+
+fn directory_of(rig: &Rig, disk: &str) -> PathBuf {
+    let shown = rig.sdm.done(&["disk", "show", disk]);
+    Path::new(text_of(&shown["volumes"][0], "path")).parent().expect("a directory").to_owned()
+}
+
+/// The targets of the host's stable paths.
+fn links(rig: &Rig) -> String {
+    let found = rig.host(HOST_1).command("find").args(["/run/sdm", "-type", "l", "-printf", "%l\\n"]).output();
+    let found = String::from_utf8(found.expect("it starts").stdout).expect("text");
+    let mut targets: Vec<&str> = found.lines().collect();
+    targets.sort_unstable();
+    targets.join("\n")
+}
+
+/// Replaces the only member, which must be down, and starts the worker again.
+fn restore(rig: &mut Rig, file: &Path) {
+    let member = rig.cluster.member_names().remove(0);
+    let (dir, address) = (rig.cluster.path(&member), rig.cluster.address_of(&member).to_owned());
+    std::fs::rename(&dir, rig.cluster.path("lost")).expect("it is renamed");
+    let line = ["backup", "restore", text(file), "--data-dir", text(&dir), "--name", &member, "--advertise", &address];
+    let restored = Sdm::default().done(&line);
+    rig.cluster.start_node(&member);
+    rig.cluster.await_members(1);
+    rig.cluster.readmit(HOST_1, &member, text_of(&restored, "cluster_id"));
+    rig.cluster.start_node(HOST_1);
+    await_worker(&rig.sdm, HOST_1);
+}
+
+#[test]
+fn guests_run_through_a_restore_and_the_switch_mark_decides_between_placements() {
+    let Some(mut rig) = Rig::start(Layout::default()) else { return };
+    let (web, db) = (rig.running_vm("web", &["same", "snap", "merged"]), rig.create_vm("db", &["moved", "stuck"]));
+    rig.sdm.done(&["snapshot", "create", "merged", "old"]);
+    rig.collect_garbage();
+    let file = rig.cluster.path("state.backup");
+    rig.sdm.done(&["backup", "create", text(&file)]);
+
+    rig.host(HOST_1).start_vm(&db);
+    // The cluster is lost before it has collected these two directories.
+    let uncollected = ["merged", "moved"].map(|disk| (directory_of(&rig, disk), rig.cluster.path(disk)));
+    uncollected.iter().for_each(|(old, saved)| _ = run("cp", &["-al", text(old), text(saved)]));
+    rig.sdm.done(&["snapshot", "create", "snap", "new"]);
+    rig.sdm.done(&["snapshot", "delete", "merged", "old"]);
+    rig.sdm.done(&["disk", "move", "moved", "--to", DOMAIN_2]);
+    rig.collect_garbage();
+    uncollected.iter().for_each(|(old, saved)| std::fs::rename(saved, old).expect("it is put back"));
+    assert!(directory_of(&rig, "merged").join(".sdm.switch").exists(), "it was an active commit");
+    let disks = ["same", "snap", "merged", "moved", "stuck"];
+    let directories = disks.map(|disk| directory_of(&rig, disk));
+    let gate = rig.host(HOST_1).gate("live.mirror.ready");
+    let command = rig.sdm.start(&["disk", "move", "stuck", "--to", DOMAIN_2]);
+    gate.await_reached();
+    command.kill();
+    let before = links(&rig);
+    assert_eq!(before.lines().count(), 6, "{before}");
+    rig.cluster.kill(HOST_1);
+    rig.cluster.kill_members();
+    gate.open();
+    restore(&mut rig, &file);
+
+    let planned = rig.sdm.done(&["backup", "reconcile", "--dry-run"]);
+    let mut found = planned["disks"].as_array().into_iter().flatten();
+    let target = &found.find(|disk| disk["name"] == "stuck").expect("it is listed")["candidates"][1];
+    let adopt = ["backup", "reconcile", "--adopt", text_of(target, "placement_id")];
+    rig.sdm.refused(&adopt).says(5, "NOT_ADOPTABLE", &["never switched"]);
+    assert_eq!(rig.sdm.done(&["backup", "reconcile"])["illegal_disks"], 0);
+    assert_eq!((disks.map(|disk| directory_of(&rig, disk)), links(&rig)), (directories.clone(), before));
+
+    rig.host(HOST_1).virsh(&["blockjob", "db", "vdb", "--abort"]);
+    rig.sdm.done(&["backup", "reconcile", "--release"]);
+    [DOMAIN_1, DOMAIN_2].iter().for_each(|domain| rig.cluster.await_reach(domain, &[HOST_1]));
+    until("both VMs are registered, and the link to the target of the move is gone", || {
+        let links = links(&rig);
+        let is_current = links.lines().count() == 5 && directories.iter().all(|at| links.contains(text(at)));
+        if is_current && rig.run_of(&db).is_some() { Ok(()) } else { Err(links) }
+    });
+    assert_eq!(rig.collect_garbage().len(), 3, "the placements that lost are held");
+    for vm in [&web, &db] {
+        vm.await_writes(3);
+        rig.sdm.done(&["vm", "snapshot", vm.name(), "after"]);
+        vm.await_writes(3);
+    }
+    rig.verify(&[&web, &db]);
+}
+
+#[test]
+fn a_guest_keeps_running_when_its_workers_data_directory_is_replaced() {
+    let Some(mut rig) = Rig::start(Layout::default()) else { return };
+    let vm = rig.running_vm("web", &["root"]);
+    rig.cluster.kill(HOST_1);
+    std::fs::rename(rig.cluster.path(HOST_1), rig.cluster.path("lost")).expect("it is renamed");
+    until("the old worker is lost", || {
+        let shown = rig.sdm.done(&["worker", "show", HOST_1]);
+        if shown["state"] == "live" { Err(shown.to_string()) } else { Ok(()) }
+    });
+    rig.cluster.start_node(HOST_1);
+    until("the new worker has the VM", || {
+        let taken = rig.sdm.run(&["snapshot", "create", "root", "first"]);
+        if taken.code == 0 { Ok(()) } else { Err(format!("{taken:?}")) }
+    });
+    vm.await_writes(3);
+    rig.verify(&[&vm]);
+}
