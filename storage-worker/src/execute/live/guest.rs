@@ -49,6 +49,7 @@ impl<S: Storage> Live<'_, S> {
     pub(super) async fn lock_guest(&self) -> Result<VmLock, OrderError> {
         let lock = self.take_lock().await?;
         self.recover_suspension().await?;
+        self.recover_leases().await?;
         // A guest whose agent has died must not hold up its disks.
         if let Err(error) = self.recover_freeze().await {
             tracing::warn!(vm = self.order.vm_name, ?error, "cannot thaw the guest");
@@ -99,7 +100,7 @@ impl<S: Storage> Live<'_, S> {
     }
 
     /// Waits for a call that an earlier attempt sent before it died.
-    async fn await_calls(&self) -> Result<(), OrderError> {
+    pub(super) async fn await_calls(&self) -> Result<(), OrderError> {
         let vm = self.hypervisor()?.describe(self.order.vm).await?;
         if let Some(disk) = vm.disks.into_iter().next() {
             self.hypervisor()?.block_job(self.order.vm, disk.device).await?;

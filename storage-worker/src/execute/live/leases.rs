@@ -77,6 +77,22 @@ impl<S: Storage> Live<'_, S> {
         }
     }
 
+    /// Takes back a lease that an interrupted order attached just after the guest had paused, because it would make
+    /// every resume fail. For any other lease of a paused guest, the detach fails and changes nothing.
+    pub(super) async fn recover_leases(&self) -> Result<(), OrderError> {
+        if !self.order.disks.iter().any(|disk| disk.leased) || self.is_running().await? {
+            return Ok(());
+        }
+        self.await_calls().await?;
+        let vm = self.hypervisor()?.describe(self.order.vm).await?;
+        for lease in &vm.leases {
+            if !is_leaf(&vm, lease) && !self.is_running().await? {
+                self.try_call(Call::DetachLease(*lease)).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// The leaves that QEMU has for the order's leased disks.
     fn leased_leaves(&self, vm: &Vm) -> Vec<StableVolume> {
         let is_leased = |leaf: &StableVolume| self.order.disks.iter().any(|disk| disk.leased && disk.disk == leaf.disk);
