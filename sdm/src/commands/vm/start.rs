@@ -31,8 +31,10 @@ use uuid::Uuid;
 const STARTS_MAX: usize = 3;
 
 #[derive(Args, Debug)]
-#[command(after_help = "In FILE, name each sdm disk like this:\n  <disk><source sdm='web-01'/><target dev='vda' \
-    bus='virtio'/></disk>\n\nThe VM is transient: libvirt forgets it when it stops.\n\nExample: sdm vm start web.xml")]
+#[command(
+    after_help = "In FILE, name each disk of the catalog like this:\n  <disk><source sdm='web-01'/><target dev='vda' \
+    bus='virtio'/></disk>\n\nThe VM is transient: libvirt forgets it when it stops.\n\nExample: sdm vm start web.xml"
+)]
 pub struct StartVm {
     /// A libvirt domain definition, or - for standard input
     file: PathBuf,
@@ -68,7 +70,7 @@ impl StartVm {
         let text = reading.map_err(io::Error::other).flatten().map_err(|error| unreadable(&self.file, &error))?;
         let template = Template::parse(&text).map_err(Refusal::from)?;
         if template.disks().is_empty() {
-            let message = format!("the definition of VM {} has no sdm disk", quoted(template.name()));
+            let message = format!("the definition of VM {} names no disk of the catalog", quoted(template.name()));
             let hint = "name a disk with <disk><source sdm='DISK'/></disk>, or start this VM with virsh create";
             return Err(Refusal::new(Class::Invalid, Reason::BadVmDefinition, message).hint(hint).into());
         }

@@ -16,7 +16,7 @@ fn bad_definitions_are_refused_and_leave_a_running_guest_alone() {
         (good.replace("</devices>", ""), "BAD_VM_DEFINITION", "XML"),
         (good.clone() + &" ".repeat(5 << 20), "BAD_VM_DEFINITION", "larger than 4 MiB"),
         (String::new(), "BAD_VM_DEFINITION", "XML"),
-        (other.guest.xml(&[]), "BAD_VM_DEFINITION", "no sdm disk"),
+        (other.guest.xml(&[]), "BAD_VM_DEFINITION", "no disk of the catalog"),
         (other.guest.xml(&["spare", "spare"]), "BAD_VM_DEFINITION", "twice"),
         (other.guest.xml(&["absent"]), "DISK_NOT_FOUND", "absent"),
         (other.guest.xml(&["spare", "root"]), "VM_RUNNING", "web"),
