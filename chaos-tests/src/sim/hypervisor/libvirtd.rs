@@ -260,8 +260,11 @@ impl Libvirtd {
         let is_wrong = match (caller, call) {
             (Caller::Worker, Call::Shutdown | Call::Destroy) => !self.shared.hypervisors.stopping().contains(&vm),
             (Caller::Worker, Call::Resume) => self.with_process(vm, pid, is_operators) == Some(true),
-            // sdm does not promise to survive a resume by hand between a pivot and its mark.
-            (Caller::Operator, Call::Resume) if self.has_pause_note(vm) => return Err(refused("sdm is switching")),
+            // sdm does not promise to survive a resume by hand between a pivot and its mark. While its note exists,
+            // it also cannot tell an operator's suspend from its own.
+            (Caller::Operator, Call::Resume | Call::Suspend) if self.has_pause_note(vm) => {
+                return Err(refused("sdm is switching"));
+            }
             _ => false,
         };
         if is_wrong {
