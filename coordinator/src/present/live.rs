@@ -72,7 +72,7 @@ pub(super) fn idle_text(state: &State, live: &Live, work: &Work) -> String {
     }
 }
 
-/// Corrects the next action of a stage that needs a result: it has no deadline, and other ways out.
+/// Corrects the next action of a stage that needs a result: it has no deadline, and other commands end it.
 pub(super) fn adjust(state: &State, txn: &Txn, (standing, commands): &mut NextAction) {
     let (Some(live), Some(work)) = (txn.live.as_ref().filter(|_| txn.needs_result()), current_work(state, txn)) else {
         return;

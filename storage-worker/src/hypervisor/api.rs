@@ -175,6 +175,12 @@ impl HypervisorError {
         match self {
             Self::Unavailable { hint, .. } => hint,
             Self::TooOld { .. } => "upgrade libvirt on this host, and restart its daemon",
+            Self::Refused { message }
+                if message.contains(super::paths::ROOT) && message.contains("Permission denied") =>
+            {
+                "QEMU's user must be able to enter the domain's path, and must be in the group of its files, which `sdm \
+                 domain show DOMAIN` shows; AppArmor or SELinux can also deny access (see docs/libvirt.md)"
+            }
             Self::NotRunning | Self::Refused { .. } => "",
         }
     }

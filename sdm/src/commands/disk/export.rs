@@ -138,8 +138,20 @@ impl ExportDisk {
         is_stdout(&self.file)
     }
 
+    /// A disk that a guest writes is exported through a snapshot.
+    fn suggest_snapshot(&self, mut failure: Failure) -> Failure {
+        let refusal = &mut failure.refusal;
+        if refusal.reason == Reason::Attached && refusal.hint.as_str().contains("sdm vm ") {
+            let hint =
+                format!("take a snapshot with `sdm snapshot create {} NAME`, then add --snapshot NAME", self.disk);
+            refusal.hint = hint.into();
+        }
+        failure
+    }
+
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let Some(exported) = self.export(context).await? else { return Ok(ExitCode::Done) };
+        let exported = self.export(context).await.map_err(|failure| self.suggest_snapshot(failure))?;
+        let Some(exported) = exported else { return Ok(ExitCode::Done) };
         let recorded = exported.transaction.outcome.as_ref().map(|outcome| outcome.format.clone());
         let format = match recorded.filter(|format| !format.is_empty()) {
             None => self.default_format(context).await.ok(),

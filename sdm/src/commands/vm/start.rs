@@ -74,16 +74,18 @@ impl StartVm {
             let hint = "name a disk with <disk><source sdm='DISK'/></disk>, or start this VM with virsh create";
             return Err(Refusal::new(Class::Invalid, Reason::BadVmDefinition, message).hint(hint).into());
         }
-        let id = template.id().unwrap_or_else(|| id_of(template.name()));
+        let mut id = template.id().unwrap_or_else(|| id_of(template.name()));
         let mut xml = fill(context, &template, id).await?;
         if !self.dry_run {
             let libvirt = Libvirt::new(self.libvirt_socket);
             for start in 1.. {
                 let Err(error) = libvirt.create(&xml, false).await else { break };
+                let defined = defined_id(&error.to_string()).filter(|_| template.id().is_none());
                 let refusal = refusal_of(error);
-                if refusal.reason != Reason::StaleDefinition || start == STARTS_MAX {
+                if (refusal.reason != Reason::StaleDefinition && defined.is_none()) || start == STARTS_MAX {
                     return Err(refusal.into());
                 }
+                id = defined.unwrap_or(id);
                 xml = fill(context, &template, id).await?;
             }
         }
@@ -121,6 +123,11 @@ fn id_of(name: &str) -> Uuid {
     uuid::Builder::from_custom_bytes(bytes).into_uuid()
 }
 
+/// The UUID of this host's persistent definition of the same name, if libvirt refused the start because of it.
+fn defined_id(error: &str) -> Option<Uuid> {
+    error.rsplit_once("already exists with uuid ")?.1.trim().parse().ok()
+}
+
 async fn fill(context: &Context, template: &Template, id: Uuid) -> Result<String, Failure> {
     let named = template.disks();
     let found = lookup(context, named.iter().map(|disk| disk.disk.clone()).collect()).await?;
@@ -146,6 +153,10 @@ fn refusal_of(error: HypervisorError) -> Refusal {
         )
     } else if message.contains("is already active") || message.contains("is already being started") {
         (Reason::VmRunning, "sdm vm list")
+    } else if message.contains("type=kvm") || message.contains("virt type 'kvm'") {
+        (Reason::LibvirtRefused, "enable KVM on this host, or use <domain type='qemu'> for software emulation")
+    } else if !error.hint().is_empty() {
+        (Reason::LibvirtRefused, error.hint())
     } else {
         (Reason::LibvirtRefused, "add --dry-run to see the definition that libvirt received")
     };

@@ -64,6 +64,25 @@ fn a_name_with_markup_stays_text_and_a_dumped_definition_starts_again() {
 }
 
 #[test]
+fn the_hints_for_a_stale_definition_and_for_an_export_work() {
+    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let (host, mut vm) = (rig.host(HOST_1), rig.create_vm("web", &["root"]));
+    let without_uuid = vm.virsh_xml(&rig.sdm).replace(&format!("<uuid>{}</uuid>", vm.guest.id), "");
+    let file = vm.write_file("defined.xml", &without_uuid);
+    host.virsh(&["define", &file]);
+    vm.guest.id = host.virsh(&["domuuid", "web"]).parse().unwrap();
+    rig.sdm.done(&["snapshot", "create", "root", "cold"]);
+    assert!(host.try_virsh(&["start", "web"]).stderr.contains("sdm vm start FILE"));
+    assert_eq!(rig.sdm.done(&["vm", "start", &file])["id"], vm.guest.id.to_string());
+    vm.await_writes(3);
+
+    let image = rig.cluster.scratch().dir("export").join("root.raw");
+    let refused = rig.sdm.run_for_people(&["disk", "export", "root", text(&image), "--format", "raw"]);
+    assert!(refused.stderr.contains("sdm snapshot create root NAME"), "{refused:?}");
+    rig.verify(&[&vm]);
+}
+
+#[test]
 fn the_demo_verifies_a_guests_writes() {
     let Some(rig) = Rig::start(Layout::default()) else { return };
     let directory = rig.cluster.scratch().dir("demo");

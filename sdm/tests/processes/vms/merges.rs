@@ -22,7 +22,7 @@ use std::os::unix::fs::FileExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// The data of a disk before the guest starts. It lies in the second half, which the guest does not reach.
+/// The data of a disk before the guest starts. It is in the second half, which the guest does not reach.
 const DATA_BYTES: u64 = 24 << 20;
 const DATA_OFFSET: u64 = DISK_BYTES / 2;
 const PATTERN: u8 = 0x5a;
