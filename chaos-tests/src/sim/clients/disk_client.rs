@@ -371,7 +371,8 @@ impl DiskClient {
             true => first,
             false => {
                 if !first.job_id.is_empty() && self.random.random_range(0..DISTURB_ONE_OF) == 0 {
-                    job_control::disturb(&mut self.endpoints, &self.shared, &mut self.random, id).await;
+                    job_control::disturb(&mut self.endpoints, &self.shared, &mut self.random, id, &job_control::RATES)
+                        .await;
                 }
                 if self.random.random_range(0..ABORT_ONE_OF) == 0 {
                     self.abort(id).await;

@@ -16,7 +16,10 @@ use sdm_proto::wire::v1;
 use std::time::Duration;
 
 /// In bytes per second. 0 is no limit, and the others delay a simulated disk by seconds at most.
-const RATES: [u64; 4] = [0, 0, 512 << 10, 8 << 20];
+pub const RATES: [u64; 4] = [0, 0, 512 << 10, 8 << 20];
+
+/// A mirror ends only if it copies faster than its guest writes, which is up to 1 MiB/s. Several jobs share a limit.
+pub const RATES_UNDER_GUESTS: [u64; 4] = [0, 0, 8 << 20, 16 << 20];
 
 const PAUSE_MS_MAX: u64 = 4_000;
 
@@ -27,8 +30,8 @@ pub fn first_limit(id: &str, op: &Op) -> u64 {
 }
 
 /// Changes one limit, or pauses the transaction's job for a while.
-pub async fn disturb(members: &mut Endpoints, shared: &Shared, random: &mut StdRng, txn: &str) {
-    let (history, limit_bytes_per_second) = (&shared.history, *pick(random, &RATES));
+pub async fn disturb(members: &mut Endpoints, shared: &Shared, random: &mut StdRng, txn: &str, rates: &[u64]) {
+    let (history, limit_bytes_per_second) = (&shared.history, *pick(random, rates));
     let answer = match random.random_range(0..6) {
         0 => {
             let limit = |link, header| {

@@ -91,7 +91,8 @@ impl Operations {
             shared.coverage().add("aborts-asked-for", is_accepted.into());
         } else if dice == 1 {
             let mut random = rand::SeedableRng::seed_from_u64(rand::random());
-            job_control::disturb(&mut self.client.members, &shared, &mut random, &id).await;
+            job_control::disturb(&mut self.client.members, &shared, &mut random, &id, &job_control::RATES_UNDER_GUESTS)
+                .await;
         }
         self.client.finish(what, &id).await
     }
