@@ -7,7 +7,7 @@ use crate::services::certificate::propose;
 use sdm_proto::refusal::Class;
 use sdm_proto::tls::Tls;
 use sdm_state::State;
-use sdm_state::feature_level::CERTIFICATE_LEVEL;
+use sdm_state::feature_level::LEVEL_8;
 use sdm_state::tables::certificates::CertificateChange;
 use std::time::Duration;
 
@@ -51,7 +51,7 @@ async fn follow_revocations(core: &Core, tls: &Tls) {
 }
 
 async fn record_seen(core: &Core, tls: &Tls) {
-    while core.view().state.meta.feature_level < CERTIFICATE_LEVEL {
+    while core.view().state.meta.feature_level < LEVEL_8 {
         tokio::time::sleep(RETRY).await;
     }
     loop {

@@ -4,7 +4,7 @@ use super::reports;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
 use sdm_state::State;
-use sdm_state::feature_level::PROBE_LEVEL;
+use sdm_state::feature_level::LEVEL_8;
 use sdm_state::tables::workers::DomainProbe;
 use sdm_state::tables::workers::DomainReport;
 use std::collections::BTreeMap;
@@ -41,7 +41,7 @@ impl DomainQueue {
         if self.deferred.len() > DOMAINS_MAX {
             self.deferred.retain(|domain, _| state.domains.contains(domain));
         }
-        reports::defer_mounts(state.meta.feature_level >= PROBE_LEVEL, &mut self.waiting, &mut self.deferred);
+        reports::defer_mounts(state.meta.feature_level >= LEVEL_8, &mut self.waiting, &mut self.deferred);
         let known = state.workers.get(&worker).map(|worker| &worker.domains);
         // The state sets `seen_ms` itself.
         let is_known = |known: &DomainProbe, sight: &DomainProbe| {

@@ -8,7 +8,7 @@ use sdm_proto::limits;
 use sdm_proto::wire::internal::v1::Assignments;
 use sdm_state::State;
 use sdm_state::assignments::Assignment;
-use sdm_state::feature_level::JOB_CONTROL_LEVEL;
+use sdm_state::feature_level::LEVEL_8;
 use sdm_state::runs::HostRun;
 use sdm_state::runs::Link;
 use sdm_state::runs::host_runs;
@@ -43,7 +43,7 @@ impl FullSet {
     pub(super) fn message(&self, state: &State, worker: WorkerId) -> Assignments {
         let level = state.meta.feature_level;
         // Below that level, the state does not know which workers are old.
-        let ovirt_checksum = level >= JOB_CONTROL_LEVEL && state.workers.values().all(|row| !row.ignores_limits);
+        let ovirt_checksum = level >= LEVEL_8 && state.workers.values().all(|row| !row.ignores_limits);
         Assignments {
             epoch: state.meta.epoch,
             applied_index: state.applied_index(),

@@ -14,8 +14,7 @@ use sdm_state::assignments::Layer;
 use sdm_state::assignments::NewPlacement;
 use sdm_state::assignments::Order;
 use sdm_state::assignments::Target;
-use sdm_state::feature_level::DIGEST_LEVEL;
-use sdm_state::feature_level::RESUME_LEVEL;
+use sdm_state::feature_level::LEVEL_8;
 use sdm_state::job_control::Pace;
 use sdm_state::tables::catalog::Volume;
 use sdm_state::tables::txn::domain_spec::Adoption;
@@ -28,8 +27,8 @@ pub(super) fn assignment(assignment: &Assignment, feature_level: u32, ovirt_chec
         stop: assignment.stop,
         paused: assignment.pace == Pace::Paused,
         bytes_per_second: if let Pace::Limited(share) = assignment.pace { share.rate.0 } else { 0 },
-        digest_only: feature_level >= DIGEST_LEVEL,
-        keeps_checkpoints: feature_level >= RESUME_LEVEL,
+        digest_only: feature_level >= LEVEL_8,
+        keeps_checkpoints: feature_level >= LEVEL_8,
         resume_point: assignment.resume_point.clone().into(),
         lease: assignment.lease.as_ref().map(lockspaces::lease),
         ovirt_checksum,
@@ -298,7 +297,7 @@ mod tests {
     use sdm_state::tables::txn::Spec;
 
     fn orders(sample: &Sample, worker: WorkerId) -> Vec<v1::Assignment> {
-        sample.state.assignments(worker, 10).iter().map(|item| assignment(item, DIGEST_LEVEL, true)).collect()
+        sample.state.assignments(worker, 10).iter().map(|item| assignment(item, LEVEL_8, true)).collect()
     }
 
     fn only(sample: &Sample, label: &str) -> (v1::Assignment, WireOrder) {

@@ -14,66 +14,30 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
-/// The level of the first release. Lower levels belong to unsupported development builds.
+/// The level of release 0.1. Lower levels belong to unsupported development builds.
 pub const FEATURE_LEVEL_MIN: u32 = 7;
 
-/// The level that protects guest data against changes made outside sdm: garbage lists its volumes, dirty images are
-/// repaired, merges in place verify their target, volumes can be accepted and disks adopted, and the catalog follows
-/// the sizes of leaves that guests write.
-pub(crate) const GUEST_DATA_LEVEL: u32 = 8;
+/// The level of release 0.2. It is frozen. docs/upgrades.md lists what each level adds.
+pub const LEVEL_8: u32 = 8;
 
-/// The level from which audits run on a schedule and record their results.
-pub const AUDIT_LEVEL: u32 = 8;
-/// The level from which the state records certificates and join tokens.
-pub const CERTIFICATE_LEVEL: u32 = 8;
+/// The level of release 0.3.
+pub const LEVEL_9: u32 = 9;
 
-/// The level from which the state records mounts and storage probes.
-pub const PROBE_LEVEL: u32 = 8;
-
-/// The level from which volumes record a block digest.
-pub const DIGEST_LEVEL: u32 = 8;
-
-/// The level from which an import may start without knowing the length of its file.
-pub const STREAM_IMPORT_LEVEL: u32 = 8;
-
-/// The level from which an attempt resumes the copy of an earlier one.
-pub const RESUME_LEVEL: u32 = 8;
-
-/// The level from which jobs can be paused and limited, and attempts queue at a full worker.
-pub const JOB_CONTROL_LEVEL: u32 = 8;
-
-/// The level from which domains can use SANLock.
-pub const SANLOCK_LEVEL: u32 = 8;
-
-/// The level from which a new domain can be given an owner and a mode, and probes record them.
-pub const OWNERSHIP_LEVEL: u32 = 8;
-
-/// The level from which disks have labels.
-pub const LABEL_LEVEL: u32 = 8;
-
-/// The level from which cluster settings can be changed.
-pub const SETTINGS_LEVEL: u32 = 8;
-
-/// The level from which followers replace a silent leader before its lease ends.
-pub const SILENCE_LEVEL: u32 = 8;
-
-/// The level from which an export can choose its format, and records it.
-pub const EXPORT_FORMAT_LEVEL: u32 = 8;
-
-/// The level from which an attach adopts the disks that oVirt created.
-pub const OVIRT_LEVEL: u32 = 8;
-
-/// The level from which the state knows running VMs.
-pub const VM_LEVEL: u32 = 8;
-
-/// The level from which events, disks and snapshots record their wall-clock time.
-pub(crate) const WALL_CLOCK_LEVEL: u32 = 8;
-
-fn concerns_sanlock(spec: &Spec) -> bool {
+/// Whether an operation, apart from the options of its request, came with level 8.
+fn is_level_8(spec: &Spec) -> bool {
     match spec {
-        Spec::Domain(DomainChange::EnableSanlock { .. } | DomainChange::DisableSanlock { .. }) => true,
-        Spec::Domain(DomainChange::Attach(attach)) => attach.contents.sanlock.is_some(),
-        _ => false,
+        Spec::AcceptVolume { .. }
+        | Spec::ImportDisk { file_size: 0, .. }
+        | Spec::ExportChain { format: Some(_), .. }
+        | Spec::Throttle(_)
+        | Spec::LabelDisk { .. }
+        | Spec::ChangeSetting { .. }
+        | Spec::SnapshotVm { .. }
+        | Spec::Vm(_)
+        | Spec::Domain(DomainChange::EnableSanlock { .. } | DomainChange::DisableSanlock { .. }) => true,
+        Spec::Domain(DomainChange::Attach(attach)) if attach.contents.sanlock.is_some() => true,
+        Spec::CreateDomain { ownership, .. } => !ownership.is_default(),
+        _ => spec.adoption().is_some(),
     }
 }
 
@@ -82,33 +46,20 @@ impl Command {
     #[must_use]
     pub fn feature_level(&self) -> u32 {
         match self {
-            Self::Reconcile(Reconcile::AdoptDisk(_)) | Self::RecordMeasurements { .. } => GUEST_DATA_LEVEL,
-            Self::Begin(begin) if matches!(begin.spec, Spec::AcceptVolume { .. }) => GUEST_DATA_LEVEL,
-            Self::Begin(begin) if matches!(begin.spec, Spec::ImportDisk { file_size: 0, .. }) => STREAM_IMPORT_LEVEL,
-            Self::Begin(begin) if begin.limit.is_some() || matches!(begin.spec, Spec::Throttle(_)) => JOB_CONTROL_LEVEL,
-            Self::Begin(begin) if !begin.labels.is_empty() || matches!(begin.spec, Spec::LabelDisk { .. }) => {
-                LABEL_LEVEL
+            Self::Begin(begin) if begin.limit.is_some() || !begin.labels.is_empty() || is_level_8(&begin.spec) => {
+                LEVEL_8
             }
-            Self::ReportLockspaces { .. } => SANLOCK_LEVEL,
-            Self::Begin(begin) if concerns_sanlock(&begin.spec) => SANLOCK_LEVEL,
-            Self::Begin(begin) if matches!(&begin.spec, Spec::CreateDomain { ownership, .. } if !ownership.is_default()) => {
-                OWNERSHIP_LEVEL
-            }
-            Self::Begin(begin) if begin.spec.adoption().is_some() => OVIRT_LEVEL,
-            Self::ReportAttempt { report: Report::Images(_), .. } => OVIRT_LEVEL,
-            Self::Begin(begin) if matches!(begin.spec, Spec::SnapshotVm { .. }) => VM_LEVEL,
-            Self::ReportAttempt { report: Report::Live(_), .. } => VM_LEVEL,
-            Self::RecordAudit { .. } => AUDIT_LEVEL,
-            Self::RecordProbe { .. } => PROBE_LEVEL,
-            Self::Begin(begin) if matches!(begin.spec, Spec::ChangeSetting { .. }) => SETTINGS_LEVEL,
-            Self::Certificates(_) => CERTIFICATE_LEVEL,
-            Self::ReportOldWorker { .. } => JOB_CONTROL_LEVEL,
-            Self::Begin(begin) if matches!(begin.spec, Spec::ExportChain { format: Some(_), .. }) => {
-                EXPORT_FORMAT_LEVEL
-            }
-            Self::RecordDigests { .. } => DIGEST_LEVEL,
-            Self::ReportVmHost { .. } | Self::Run { .. } => VM_LEVEL,
-            Self::Begin(begin) if matches!(begin.spec, Spec::Vm(_)) => VM_LEVEL,
+            Self::Reconcile(Reconcile::AdoptDisk(_))
+            | Self::ReportAttempt { report: Report::Images(_) | Report::Live(_), .. }
+            | Self::RecordMeasurements { .. }
+            | Self::RecordAudit { .. }
+            | Self::RecordProbe { .. }
+            | Self::RecordDigests { .. }
+            | Self::ReportLockspaces { .. }
+            | Self::ReportOldWorker { .. }
+            | Self::ReportVmHost { .. }
+            | Self::Certificates(_)
+            | Self::Run { .. } => LEVEL_8,
             _ => FEATURE_LEVEL_MIN,
         }
     }

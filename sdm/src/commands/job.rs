@@ -20,7 +20,7 @@ use sdm_client::services;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
-use sdm_state::feature_level::JOB_CONTROL_LEVEL;
+use sdm_state::feature_level::LEVEL_8;
 use serde::Serialize;
 
 #[derive(Subcommand, Debug)]
@@ -155,7 +155,7 @@ impl ChangeJob {
 
 /// An older member would only answer that it does not know the call.
 pub(super) async fn require_job_control(context: &Context) -> Result<(), Failure> {
-    require_level(context, "pauses and rate limits", JOB_CONTROL_LEVEL).await
+    require_level(context, "pauses and rate limits", LEVEL_8).await
 }
 
 async fn list(context: &Context) -> Result<ExitCode, Failure> {

@@ -21,7 +21,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
-use sdm_state::feature_level::SETTINGS_LEVEL;
+use sdm_state::feature_level::LEVEL_8;
 use sdm_state::tables::setting_keys::Unit;
 use serde::Serialize;
 
@@ -75,7 +75,7 @@ impl Report for SettingResult {
 impl SettingsCommand {
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         // An older member would only answer that it does not know the call.
-        require_level(context, "settings", SETTINGS_LEVEL).await?;
+        require_level(context, "settings", LEVEL_8).await?;
         match self.verb.unwrap_or(SettingsVerb::List) {
             SettingsVerb::List => context.printer.print(&list(context).await?),
             SettingsVerb::Get { key } => context.printer.print(&Shown(find(context, &key).await?)),

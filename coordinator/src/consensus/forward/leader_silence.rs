@@ -3,7 +3,7 @@
 use crate::consensus::core::Core;
 use crate::consensus::reachability;
 use sdm_raft_store::NodeId;
-use sdm_state::feature_level::SILENCE_LEVEL;
+use sdm_state::feature_level::LEVEL_8;
 use std::sync::Mutex;
 use std::sync::PoisonError;
 use std::time::Duration;
@@ -69,5 +69,5 @@ pub(super) async fn wait(core: &Core, leader: NodeId, address: &str) {
 /// Whether the leader may run the first release. Its reads are linearizable only if the followers wait for its lease,
 /// so Raft's own timer has to replace it.
 fn may_rely_on_lease(core: &Core) -> bool {
-    core.view().state.meta.feature_level < SILENCE_LEVEL
+    core.view().state.meta.feature_level < LEVEL_8
 }

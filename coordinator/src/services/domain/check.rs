@@ -22,7 +22,7 @@ use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::check_domain_response::Message;
 use sdm_state::Command;
 use sdm_state::State;
-use sdm_state::feature_level::DIGEST_LEVEL;
+use sdm_state::feature_level::LEVEL_8;
 use sdm_state::live::txn_of_disk;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::catalog::Disk;
@@ -156,7 +156,7 @@ impl DomainCheck {
     /// A failure only means that the next check computes BLAKE3 again.
     async fn record_digests(&self, before: &State, disk: DiskId, answer: &wire::CheckPlacementsResponse) {
         let volumes = new_digests(before, disk, answer);
-        if volumes.is_empty() || before.meta.feature_level < DIGEST_LEVEL {
+        if volumes.is_empty() || before.meta.feature_level < LEVEL_8 {
             return;
         }
         if let Err(refusal) = Call::begin(&self.core).propose(Command::RecordDigests { disk, volumes }).await {

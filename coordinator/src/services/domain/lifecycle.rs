@@ -23,7 +23,7 @@ use sdm_proto::text::quoted;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::feature_level::OVIRT_LEVEL;
+use sdm_state::feature_level::LEVEL_8;
 use sdm_state::tables::domain_catalog::DomainCatalog;
 use sdm_state::tables::domain_catalog::IMPORT_CHAIN_HINT;
 use sdm_state::tables::txn::Spec;
@@ -262,7 +262,7 @@ pub(super) async fn read_catalog(
                 let warnings =
                     mark_changed_disks_illegal(&mut catalog.contents, &page.catalog_findings, state.meta.clock_ms);
                 // Below that level, a domain with a catalog is attached as before. Any other is refused by the state.
-                let may_adopt = state.meta.feature_level >= OVIRT_LEVEL || blake3.is_none();
+                let may_adopt = state.meta.feature_level >= LEVEL_8 || blake3.is_none();
                 let (blake3, adopts) = (blake3.unwrap_or_default(), page.needs_adoption && may_adopt);
                 return Ok(FoundCatalog { catalog, blake3, warnings, adopts, worker: (worker, address) });
             }

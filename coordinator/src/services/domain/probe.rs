@@ -11,7 +11,7 @@ use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::v1;
 use sdm_state::Command;
 use sdm_state::State;
-use sdm_state::feature_level::PROBE_LEVEL;
+use sdm_state::feature_level::LEVEL_8;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::catalog::LastProbe;
 use std::time::Duration;
@@ -58,7 +58,7 @@ async fn ask(core: &Core, state: &State, domain: &Domain) -> Result<(WorkerId, S
 }
 
 async fn record(core: &Core, domain: &Domain, worker: WorkerId, probe: &StorageProbe) {
-    if core.view().state.meta.feature_level < PROBE_LEVEL {
+    if core.view().state.meta.feature_level < LEVEL_8 {
         return;
     }
     let command = Command::RecordProbe { domain: domain.id, worker, probe: Box::new(probe.clone()) };

@@ -1,8 +1,7 @@
 //! The only functions that change rows. Each updates the indexes and emits events. Callers validate the change.
 
 use crate::apply::vm::fencing::follow_placement;
-use crate::feature_level::DIGEST_LEVEL;
-use crate::feature_level::WALL_CLOCK_LEVEL;
+use crate::feature_level::LEVEL_8;
 use crate::index::changed_rows::Touched;
 use crate::index::deadlines;
 use crate::index::volume_users::VolumeUser;
@@ -156,7 +155,7 @@ impl State {
 
     /// Stores a disk without updating the index of volume users.
     pub(crate) fn put_disk_alone(&mut self, mut disk: Disk) {
-        if self.meta.feature_level < WALL_CLOCK_LEVEL {
+        if self.meta.feature_level < LEVEL_8 {
             // An older member would drop the field, and its rows would differ.
             disk.created_unix_ms = 0;
         }
@@ -187,8 +186,8 @@ impl State {
 
     pub(crate) fn put_volume(&mut self, mut volume: Volume) {
         // An older member would drop these fields, and its rows would differ.
-        volume.digest = volume.digest.filter(|_| self.meta.feature_level >= DIGEST_LEVEL);
-        if let Some(snapshot) = volume.snapshot.as_mut().filter(|_| self.meta.feature_level < WALL_CLOCK_LEVEL) {
+        volume.digest = volume.digest.filter(|_| self.meta.feature_level >= LEVEL_8);
+        if let Some(snapshot) = volume.snapshot.as_mut().filter(|_| self.meta.feature_level < LEVEL_8) {
             snapshot.created_unix_ms = 0;
         }
         if let Some(snapshot) = volume.snapshot.as_mut().filter(|_| volume.overwritten) {

@@ -3,7 +3,7 @@
 //!
 //! `user/` locks, noops, checkpoints and lease renewals are too frequent and emit no events.
 
-use crate::feature_level::WALL_CLOCK_LEVEL;
+use crate::feature_level::LEVEL_8;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Domain;
@@ -225,7 +225,7 @@ impl State {
         let Some(ordinal) = self.index.telling else { return };
         self.index.telling = Some(ordinal.saturating_add(1));
         let (index, at_ms) = (self.meta.applied_index, self.meta.clock_ms);
-        let unix_ms = if self.meta.feature_level >= WALL_CLOCK_LEVEL { self.index.entry_unix_ms } else { 0 };
+        let unix_ms = if self.meta.feature_level >= LEVEL_8 { self.index.entry_unix_ms } else { 0 };
         self.put_event(Event { index, ordinal, at_ms, unix_ms, kind, object, txn, text: cut(text.into()).into() });
     }
 

@@ -74,11 +74,18 @@ use world::name;
 use world::request;
 
 /// Frozen recordings: level, BLAKE3 of the log's text, and hash of the replayed state.
-const SETTLED: [(u32, &str, &str); 1] = [(
-    7,
-    "2fc8535c2f11a710d658277c400dfae5382dc1bf221708575d401a71318a7001",
-    "b042017d8d1febb51631984b91083fb0644de95320293cad9081468e2e555d46",
-)];
+const SETTLED: [(u32, &str, &str); 2] = [
+    (
+        7,
+        "2fc8535c2f11a710d658277c400dfae5382dc1bf221708575d401a71318a7001",
+        "b042017d8d1febb51631984b91083fb0644de95320293cad9081468e2e555d46",
+    ),
+    (
+        8,
+        "f9a18d47b74d1665de5aeaf37efcb4e6d29ded54ba9fcee0b06a5f12e131066b",
+        "ff68e83b6ba21515f958e2f1188c45ae4aa4b25bd702e3d49b6f03ccea9578a3",
+    ),
+];
 
 fn file(level: u32, name: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("tests/golden/level-{level}")).join(name)

@@ -6,7 +6,7 @@ use crate::output::Failure;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-use sdm_state::feature_level::LABEL_LEVEL;
+use sdm_state::feature_level::LEVEL_8;
 use sdm_state::tables::labels::LabelChange;
 use sdm_state::tables::labels::LabelFilter;
 use std::collections::HashMap;
@@ -50,7 +50,7 @@ impl LabelConditions {
 }
 
 pub async fn require_labels(context: &Context) -> Result<(), Failure> {
-    require_level(context, "disk labels", LABEL_LEVEL).await
+    require_level(context, "disk labels", LEVEL_8).await
 }
 
 /// Parses words of the form `KEY=VALUE`, and `KEY-` if `may_remove` is set.

@@ -13,11 +13,8 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
-use sdm_state::feature_level::JOB_CONTROL_LEVEL;
+use sdm_state::feature_level::LEVEL_8;
 use std::future::Future;
-
-/// From this feature level on every member knows dry runs.
-const DRY_RUN_LEVEL: u32 = 2;
 
 /// Whether a command waits for the outcome.
 #[derive(clap::Args, Debug, Clone, Default)]
@@ -59,7 +56,7 @@ pub async fn begin<A: MutationResponse>(
     ask: impl Future<Output = Result<A, sdm_client::Error>>,
 ) -> Result<Option<v1::Transaction>, Failure> {
     if header.limit_bytes_per_second > 0 {
-        require_level(context, "rate limits", JOB_CONTROL_LEVEL).await?;
+        require_level(context, "rate limits", LEVEL_8).await?;
     }
     if header.dry_run {
         return show_plan(context, ask).await.map(|()| None);
@@ -101,7 +98,6 @@ async fn show_plan<A: MutationResponse>(
     context: &Context,
     ask: impl Future<Output = Result<A, sdm_client::Error>>,
 ) -> Result<(), Failure> {
-    require_level(context, "dry runs", DRY_RUN_LEVEL).await?;
     context.printer.print(&DryRunView::from(plan_of(ask.await?)?)).map(|_| ())
 }
 

@@ -35,7 +35,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::disk_service_client::DiskServiceClient;
-use sdm_state::feature_level::EXPORT_FORMAT_LEVEL;
+use sdm_state::feature_level::LEVEL_8;
 use serde::Serialize;
 use std::ffi::OsStr;
 use std::path::PathBuf;
@@ -204,7 +204,7 @@ impl ExportDisk {
     async fn requested_format(&self, context: &Context) -> Result<Option<DiskFormat>, Failure> {
         let Some(format) = self.format.or(self.collapse.then_some(DiskFormat::Raw)) else { return Ok(None) };
         let what = format!("exports that convert to {}", format.word());
-        match require_level(context, &what, EXPORT_FORMAT_LEVEL).await {
+        match require_level(context, &what, LEVEL_8).await {
             Ok(()) => Ok(Some(format)),
             Err(failure) if failure.refusal.reason != Reason::FeatureLevel => Err(failure),
             Err(_) if self.default_format(context).await? == format.word() => Ok(None),

@@ -33,7 +33,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::disk_service_client::DiskServiceClient;
-use sdm_state::feature_level::STREAM_IMPORT_LEVEL;
+use sdm_state::feature_level::LEVEL_8;
 use sdm_state::tables::domain_catalog::IMPORT_CHAIN_HINT;
 use serde::Serialize;
 use std::path::Path;
@@ -208,7 +208,7 @@ impl ImportDisk {
             request.size_unknown = request.file_size == 0;
         }
         if request.size_unknown {
-            require_level(context, "imports of unknown length", STREAM_IMPORT_LEVEL).await?;
+            require_level(context, "imports of unknown length", LEVEL_8).await?;
         }
         let import = async |link| DiskServiceClient::new(link).import_disk(request.clone()).await;
         let ask = context.cluster.call(import);

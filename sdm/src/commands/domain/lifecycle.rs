@@ -29,7 +29,7 @@ use sdm_proto::status::from_status;
 use sdm_proto::text::shell_word;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::domain_service_client::DomainServiceClient;
-use sdm_state::feature_level::OVIRT_LEVEL;
+use sdm_state::feature_level::LEVEL_8;
 use serde::Serialize;
 use std::cell::RefCell;
 
@@ -348,7 +348,7 @@ impl AttachDomain {
         }
         let attach = async |link| DomainServiceClient::new(link).attach_domain(request.clone()).await;
         let (label, ask) = (format!("attach {}", self.folder), context.cluster.call(attach));
-        if header.dry_run && status_of(context).await?.feature_level >= OVIRT_LEVEL {
+        if header.dry_run && status_of(context).await?.feature_level >= LEVEL_8 {
             let plan = plan_of(ask.await?)?;
             // The plan for a request id that was already used has no steps.
             let images = if plan.steps.is_empty() { Vec::new() } else { survey(context, &request).await? };

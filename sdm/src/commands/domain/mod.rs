@@ -46,7 +46,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::domain_service_client::DomainServiceClient;
 use sdm_proto::wire::v1::set_domain_request::Retention;
-use sdm_state::feature_level::OWNERSHIP_LEVEL;
+use sdm_state::feature_level::LEVEL_8;
 use serde::Serialize;
 
 #[derive(Subcommand, Debug)]
@@ -220,7 +220,7 @@ impl CreateDomain {
             sanlock::require_sanlock_level(context).await?;
         }
         if self.owner.is_some() || self.mode.is_some() {
-            require_level(context, "the options --owner and --mode", OWNERSHIP_LEVEL).await?;
+            require_level(context, "the options --owner and --mode", LEVEL_8).await?;
         }
         let header = request.header.clone().unwrap_or_default();
         let create = async |link| DomainServiceClient::new(link).create_domain(request.clone()).await;

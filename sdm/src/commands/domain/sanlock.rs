@@ -17,7 +17,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::text::quoted;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::domain_service_client::DomainServiceClient;
-use sdm_state::feature_level::SANLOCK_LEVEL;
+use sdm_state::feature_level::LEVEL_8;
 use sdm_state::tables::leases::IO_TIMEOUT_MAX_S;
 
 #[derive(Subcommand, Debug)]
@@ -74,7 +74,7 @@ fn parse_io_timeout(text: Option<&str>) -> Result<u32, Failure> {
 
 /// An older member would ignore the SANLock fields of a request.
 pub(super) async fn require_sanlock_level(context: &Context) -> Result<(), Failure> {
-    require_level(context, "sanlock leases", SANLOCK_LEVEL).await
+    require_level(context, "sanlock leases", LEVEL_8).await
 }
 
 async fn enable(

@@ -1,7 +1,7 @@
 //! Records the digests of volumes that had only a BLAKE3, so that the next read skips holes.
 
 use crate::command::VerifiedVolume;
-use crate::feature_level::DIGEST_LEVEL;
+use crate::feature_level::LEVEL_8;
 use crate::measurement::is_in_transaction;
 use crate::reply::Reply;
 use crate::state::State;
@@ -28,7 +28,7 @@ pub(in crate::apply) fn record_digests(
 pub(in crate::apply) fn record_digest(state: &mut State, verified: &VerifiedVolume) {
     let is_same = |row: &&Volume| row.blake3 == Some(verified.blake3) && row.digest.is_none();
     let row = state.volumes.get(&verified.volume).filter(is_same);
-    if let Some(row) = row.filter(|_| state.meta.feature_level >= DIGEST_LEVEL) {
+    if let Some(row) = row.filter(|_| state.meta.feature_level >= LEVEL_8) {
         state.put_volume(Volume { digest: Some(verified.digest), ..row.clone() });
     }
 }

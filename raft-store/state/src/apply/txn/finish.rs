@@ -8,9 +8,7 @@ use crate::apply::domain::sanlock::leases_initialized;
 use crate::apply::live::interruptions;
 use crate::apply::live::stages;
 use crate::command::VerifiedVolume;
-use crate::feature_level::DIGEST_LEVEL;
-use crate::feature_level::EXPORT_FORMAT_LEVEL;
-use crate::feature_level::GUEST_DATA_LEVEL;
+use crate::feature_level::LEVEL_8;
 use crate::plan::work_kind::Shape;
 use crate::reply::Reply;
 use crate::state::State;
@@ -221,8 +219,7 @@ impl State {
             _ => return,
         };
         let blake3 = volumes.last().and_then(|volume| volume.blake3);
-        let digest =
-            volumes.last().and_then(|volume| volume.digest).filter(|_| self.meta.feature_level >= DIGEST_LEVEL);
+        let digest = volumes.last().and_then(|volume| volume.digest).filter(|_| self.meta.feature_level >= LEVEL_8);
         let outcome = Outcome { bytes, blake3, digest, ..outcome };
         // The committed attempt is no longer assigned, and its output must not become garbage.
         self.clear_attempt(&mut txn);
@@ -244,7 +241,7 @@ impl State {
         }
         let own = || self.seen_chain(disk, snapshot).last().map(|row| row.format);
         let format = self.export_conversion(disk, snapshot, format).or_else(own);
-        let format = format.filter(|_| self.meta.feature_level >= EXPORT_FORMAT_LEVEL);
+        let format = format.filter(|_| self.meta.feature_level >= LEVEL_8);
         Outcome { disk: Some(disk), format, ..Outcome::default() }
     }
 
@@ -484,7 +481,7 @@ impl State {
 
     /// The value of [`Garbage::volumes`] for the placement of this disk.
     pub(in crate::apply) fn garbage_volumes(&self, disk: Option<&Disk>) -> Vec<VolumeId> {
-        let disk = disk.filter(|_| self.meta.feature_level >= GUEST_DATA_LEVEL);
+        let disk = disk.filter(|_| self.meta.feature_level >= LEVEL_8);
         disk.map(|disk| disk.volumes.clone()).unwrap_or_default()
     }
 

@@ -1,7 +1,7 @@
 //! Keeps the files of a failed copy, so that the next attempt on the same worker can resume it (docs/adr/0024).
 
 use crate::apply::ApplyContext;
-use crate::feature_level::RESUME_LEVEL;
+use crate::feature_level::LEVEL_8;
 use crate::job_control::job_of;
 use crate::state::State;
 use crate::tables::garbage::Garbage;
@@ -30,7 +30,7 @@ impl State {
         if self.checkpoint_of(owner).is_some_and(|checkpoint| checkpoint.token != attempt.token) {
             self.drop_checkpoint(owner);
         }
-        if resume_point.is_empty() || self.meta.feature_level < RESUME_LEVEL || !matches!(owner, Owner::Job(_)) {
+        if resume_point.is_empty() || self.meta.feature_level < LEVEL_8 || !matches!(owner, Owner::Job(_)) {
             return;
         }
         let Some((work, worker)) = self.work_of(owner).zip(self.workers.get(&attempt.worker)) else { return };

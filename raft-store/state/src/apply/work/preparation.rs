@@ -2,7 +2,7 @@
 //! repair before a dirty leaf is frozen.
 
 use crate::apply::ApplyContext;
-use crate::feature_level::GUEST_DATA_LEVEL;
+use crate::feature_level::LEVEL_8;
 use crate::state::State;
 use crate::tables::catalog::Volume;
 use crate::tables::txn::Preparation;
@@ -18,7 +18,7 @@ use sdm_proto::refusal::Refusal;
 pub(in crate::apply) fn first_preparation(state: &State, txn: &Txn) -> Option<Preparation> {
     let Spec::DeleteSnapshot { disk, volume, in_place: true } = txn.spec else { return None };
     let has_hash = state.child_in_chain(disk, volume)?.has_checksum();
-    (has_hash && state.meta.feature_level >= GUEST_DATA_LEVEL).then_some(Preparation::VerifyHash)
+    (has_hash && state.meta.feature_level >= LEVEL_8).then_some(Preparation::VerifyHash)
 }
 
 /// The volume that the transaction's current job hashes, and its disk.
@@ -50,7 +50,7 @@ pub(crate) fn repaired_volume<'s>(state: &'s State, txn: &Txn) -> Option<&'s Vol
 impl State {
     /// Repeats the step as work in place if the worker refused to freeze a dirty leaf. Returns whether it did.
     pub(in crate::apply) fn start_repair(&mut self, turn: &mut ApplyContext, id: TxnId, refusal: &Refusal) -> bool {
-        if refusal.reason != Reason::Qcow2Dirty || self.meta.feature_level < GUEST_DATA_LEVEL {
+        if refusal.reason != Reason::Qcow2Dirty || self.meta.feature_level < LEVEL_8 {
             return false;
         }
         let txn = self.txns.get(&id).filter(|txn| txn.preparation.is_none());

@@ -1,7 +1,7 @@
 //! Queues the attempts that a worker has no room for. A queued attempt is not sent, so its deadlines start only when it
 //! leaves the queue.
 
-use crate::feature_level::JOB_CONTROL_LEVEL;
+use crate::feature_level::LEVEL_8;
 use crate::index::attempt_queue::Lane;
 use crate::state::State;
 use crate::tables::work::Attempt;
@@ -29,7 +29,7 @@ impl State {
 
     /// Starts the deadlines of a new attempt, or queues it.
     pub(in crate::apply) fn send_or_queue(&self, owner: Owner, attempt: &mut Attempt) {
-        attempt.queued = self.meta.feature_level >= JOB_CONTROL_LEVEL && !self.has_room(&Lane::of(owner, attempt));
+        attempt.queued = self.meta.feature_level >= LEVEL_8 && !self.has_room(&Lane::of(owner, attempt));
         attempt.assigned_ms = self.meta.clock_ms;
         if !attempt.queued && self.needs_peer(owner) {
             attempt.peer_deadline_ms = self.meta.clock_ms + self.meta.settings.peer_absence_max_ms;

@@ -5,7 +5,7 @@ use crate::apply::live::interruptions;
 use crate::apply::live::stages;
 use crate::apply::work::lease_fencing::wait_for_lease;
 use crate::command::SessionRef;
-use crate::feature_level::OWNERSHIP_LEVEL;
+use crate::feature_level::LEVEL_8;
 use crate::plan::work_kind::Shape;
 use crate::reply::Reply;
 use crate::state::State;
@@ -96,7 +96,7 @@ impl State {
         for item in items {
             let newest = worker.domains.get(&item.domain).map_or(0, |sight| sight.sequence);
             if self.domains.contains(&item.domain) && item.sight.sequence >= newest {
-                let ownership = item.sight.ownership.filter(|_| self.meta.feature_level >= OWNERSHIP_LEVEL);
+                let ownership = item.sight.ownership.filter(|_| self.meta.feature_level >= LEVEL_8);
                 let error = self.too_old_for(&worker, item.domain).or_else(|| item.sight.error.clone());
                 let mount = item.sight.mount.clone().filter(|_| !self.is_level_7());
                 worker
@@ -258,7 +258,7 @@ impl State {
     /// error, because permissions do not change by themselves.
     fn is_denied_to_all(&self, owner: Owner, worker: WorkerId, reason: &str) -> bool {
         if reason != Reason::StorageAccessDenied.as_ref()
-            || self.meta.feature_level < OWNERSHIP_LEVEL
+            || self.meta.feature_level < LEVEL_8
             || self.needs_result(owner)
         {
             return false;
@@ -379,8 +379,7 @@ impl State {
         // ran out later.
         let leaves_names = !domain_path || refusal.class == Class::Exhausted;
         let depends_on_host = refusal.reason == Reason::PathMissing
-            || (self.meta.feature_level >= OWNERSHIP_LEVEL
-                && refusal.is_any(&[Reason::NotWritable, Reason::BadOwnership]));
+            || (self.meta.feature_level >= LEVEL_8 && refusal.is_any(&[Reason::NotWritable, Reason::BadOwnership]));
         if domain_path && depends_on_host && self.try_another_worker(turn, owner, worker, refusal) {
             return;
         }
