@@ -179,7 +179,9 @@ impl Cluster {
     /// Returns a client for the same members that has its own connections.
     pub fn with_new_connections(&self) -> Result<Self, Error> {
         let addresses: Vec<String> = self.endpoints.iter().map(|endpoint| endpoint.address.clone()).collect();
-        Ok(Self::new(&addresses, self.secret.clone(), Arc::clone(&self.transport))?.with_initiator(self.initiator()))
+        let cluster = Self::new(&addresses, self.secret.clone(), Arc::clone(&self.transport))?;
+        cluster.pin_cluster_id(self.pinned.get().unwrap_or_default());
+        Ok(cluster.with_initiator(self.initiator()))
     }
 
     /// Returns a clone that first tries the endpoint at `index`, modulo their number. This spreads callers over members.

@@ -1,4 +1,5 @@
-//! Finds out why no endpoint serves requests, so that a timeout can be reported with its cause.
+//! Finds out why no endpoint serves requests, so that a timeout can be reported with its cause, and which endpoints
+//! belong to another cluster.
 
 use crate::Cluster;
 use crate::retry::Skipped;
@@ -11,12 +12,15 @@ use futures_util::stream::FuturesUnordered;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::status::from_status;
 use sdm_proto::wire::v1;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// The longest time that [`diagnose`] takes. A member without a leader probes its peers for a second before it responds.
 pub const DIAGNOSIS_TIMEOUT: Duration = Duration::from_millis(1500);
+
+const REFUSAL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Requests the status of all endpoints at once and returns why none can serve, or `None` if one can.
 pub async fn diagnose(cluster: &Cluster) -> Option<Refusal> {
@@ -42,6 +46,19 @@ pub async fn diagnose(cluster: &Cluster) -> Option<Refusal> {
         });
     }
     Some(*unavailable(&skipped).refusal)
+}
+
+/// Pins `cluster_id`, and returns the address and refusal of each endpoint that belongs to another cluster. Such an
+/// endpoint refuses at once, also without a quorum.
+pub async fn foreign_endpoints(cluster: &Cluster, cluster_id: &str) -> Vec<(String, Refusal)> {
+    cluster.pin_cluster_id(cluster_id);
+    let requests = cluster.endpoints().iter().map(|endpoint| async move {
+        let mut client = services::cluster(endpoint.link.clone());
+        let request = client.issue_request_id(v1::IssueRequestIdRequest {});
+        let refusal = from_status(&tokio::time::timeout(REFUSAL_TIMEOUT, request).await.ok()?.err()?);
+        (refusal.reason == Reason::WrongCluster).then(|| (endpoint.address.clone(), refusal))
+    });
+    futures_util::future::join_all(requests).await.into_iter().flatten().collect()
 }
 
 /// Describes a member that knows no leader with a quorum.

@@ -54,6 +54,7 @@ pub use cluster::Cluster;
 pub use cluster::Link;
 pub use diagnosis::DIAGNOSIS_TIMEOUT;
 pub use diagnosis::diagnose;
+pub use diagnosis::foreign_endpoints;
 pub use error::Error;
 pub use error::ErrorKind;
 pub use events::EventWatch;

@@ -98,6 +98,10 @@ pub(crate) fn unavailable(skipped: &[Skipped]) -> Error {
     let (reason, message, hint) = if any(Reason::NoQuorum) {
         let hint = "start the members that are down; `sdm status` shows what the reachable members know";
         (Reason::NoQuorum, format!("no leader: {responded}, and none can reach a majority"), hint)
+    } else if any(Reason::WrongCluster) {
+        let hint = "start the members of the expected cluster, or list them in --endpoints; to use the other cluster \
+                    instead, pass its id with --cluster-id";
+        (Reason::Unavailable, format!("no endpoint of the expected cluster can serve the request: {responded}"), hint)
     } else if alive > 0 {
         let hint = "a member that is joining serves requests as soon as it has joined";
         (Reason::Unavailable, format!("no endpoint can serve the request: {responded}"), hint)

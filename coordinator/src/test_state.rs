@@ -277,7 +277,7 @@ impl Sample {
 
     /// Reports a checkpoint of the latest attempt.
     pub(crate) fn checkpoint(&mut self, durable_bytes: u64) {
-        self.report(Report::Checkpoint { durable_bytes, resume_point: Vec::new() });
+        self.report(Report::Checkpoint { durable_bytes, resume_point: Vec::new(), allocated_bytes: None });
     }
 
     /// A command connected to the latest attempt.

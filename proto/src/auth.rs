@@ -61,6 +61,11 @@ impl ExpectedCluster {
     pub fn set(&self, cluster_id: &str) {
         let _ = self.0.set(cluster_id.to_owned());
     }
+
+    #[must_use]
+    pub fn get(&self) -> Option<&str> {
+        self.0.get().map(String::as_str)
+    }
 }
 
 /// Client side: puts the secret on every call, and the identity on internal ones.
@@ -173,7 +178,7 @@ impl Guard {
         match own.get() {
             Some(identity) if !meant.is_empty() && meant != identity.cluster_id => {
                 let message = format!(
-                    "the caller's session belongs to cluster {meant}, but this is {} of cluster {}",
+                    "the caller expects cluster {meant}, but this is {} of cluster {}",
                     identity.name, identity.cluster_id
                 );
                 // Unavailable, because another endpoint may belong to the right cluster.

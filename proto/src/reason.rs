@@ -409,7 +409,7 @@ pub enum Reason {
     HistoryGap,
     /// libvirt did not run sdm's hook.
     HookMissing,
-    /// Several hosts with this name have the disk attached.
+    /// Several hosts have this name, so the command needs an id.
     HostAmbiguous,
     /// Another host or worker uses this worker's host id or sanlock daemon in the domain's lockspace.
     HostIdInUse,
@@ -763,7 +763,7 @@ pub enum Reason {
     SanlockUnavailable,
     /// A disk of the VM has changed since its memory was saved.
     SavedStateStale,
-    /// The member bootstrapped a new cluster at an address that an existing cluster uses.
+    /// Another cluster expects one of its members at this member's address.
     SecondCluster,
     /// A member without a secret can listen only on a loopback address.
     SecretNeeded,
@@ -973,6 +973,8 @@ pub enum Reason {
     WhatToPurge,
     /// The worker is already inspecting the maximum number of domains.
     WorkerBusy,
+    /// Two hosts use one worker's identity, or a worker started at a new address while its old host may still write.
+    WorkerCloned,
     /// The worker is drained and accepts no new work.
     WorkerDraining,
     /// The worker's connection to the member broke.

@@ -7,6 +7,10 @@ use serde::Deserialize;
 use serde::Serialize;
 use std::fmt;
 
+/// The hint for a worker whose port does not accept connections.
+pub const WORKER_PORT_HINT: &str =
+    "check that no firewall blocks that port, and that the worker's --advertise address is right";
+
 /// The category of a refusal. Stored in the log: add variants, but never rename one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Class {

@@ -10,6 +10,7 @@ use crate::output::Format;
 use crate::output::Printer;
 use crate::shutdown::Shutdown;
 use crate::values::parse_addresses;
+use crate::values::parse_cluster_id;
 use crate::values::parse_duration;
 use sdm_proto::auth::ClusterSecret;
 use sdm_proto::net::TcpTransport;
@@ -48,6 +49,9 @@ pub struct GlobalOptions {
         help_heading = "Global options"
     )]
     pub endpoints: Vec<String>,
+    /// Use only endpoints of the cluster with this id [default: worker.readmit of the configuration file]
+    #[arg(long, global = true, env = "SDM_CLUSTER_ID", value_name = "ID", help_heading = "Global options")]
+    pub cluster_id: Option<String>,
     /// Output format: table, json (one object with all fields) or jsonl (one line per item)
     #[arg(
         short,
@@ -159,6 +163,11 @@ impl GlobalOptions {
     fn new_context(&self, shutdown: Shutdown) -> Result<Context, Failure> {
         let printer = Printer::new(self.output);
         let context = Context::new(&self.addresses()?, self.secret()?, self.transport()?, printer, shutdown)?;
+        // After a restore, the file may still list members of the old cluster.
+        let readmitted = || Some(("worker.readmit", self.configuration.get("worker.readmit")?.text()));
+        if let Some((option, id)) = self.cluster_id.clone().map(|id| ("--cluster-id", id)).or_else(readmitted) {
+            context.cluster.pin_cluster_id(&parse_cluster_id(option, &id)?.to_string());
+        }
         Ok(if self.stale { context.with_stale_reads() } else { context })
     }
 }

@@ -16,11 +16,14 @@ use crate::TransactionWatch;
 use crate::outcome_of;
 use crate::retry::is_from_sdm;
 use crate::retry::root_cause;
+use crate::services;
 use crate::try_abort;
 use futures_util::StreamExt;
+use sdm_proto::net::is_connect_failure;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::refusal::WORKER_PORT_HINT;
 use sdm_proto::status::from_status;
 use sdm_proto::wire::v1;
 use std::sync::Arc;
@@ -35,6 +38,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Pause before a broken stream restarts, which gives the cluster time to assign a new attempt.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// After this many failed connections in a row, the cluster is asked for another worker.
+const CONNECT_FAILURES_MAX: u32 = 3;
 
 /// What [`import`] and [`export`] report while they run. Progress is reported five times per second.
 #[derive(Clone, Copy, Debug)]
@@ -130,6 +136,8 @@ pub(super) enum StreamError {
     NotReady,
     /// The stream broke and restarts.
     Broken(String),
+    /// No connection to the worker could be opened. The stream restarts, perhaps at another worker.
+    Unreachable(String),
 }
 
 impl From<Error> for StreamError {
@@ -143,6 +151,7 @@ impl From<Status> for StreamError {
         let refusal = from_status(&status);
         let is_not_ready = refusal.reason == Reason::TicketUnknown || refusal.reason == Reason::TransferBusy;
         match refusal.class {
+            _ if is_connect_failure(&status) => Self::Unreachable(root_cause(&status)),
             _ if !is_from_sdm(&refusal) => Self::Broken(root_cause(&status)),
             Class::Unavailable if is_not_ready => Self::NotReady,
             Class::Unavailable | Class::Timeout | Class::NotFound => Self::Broken(refusal.message.into()),
@@ -208,7 +217,18 @@ where
             },
             _ = ticks.tick() => observe(streams.progress(&txn, counters)),
         }
+        if streams.connect_failures >= CONNECT_FAILURES_MAX {
+            streams.connect_failures = 0;
+            request_another_worker(cluster, &txn.id, &streams.token).await;
+        }
     }
+}
+
+/// A failure is ignored: the request is repeated, and a member of an older release refuses it.
+async fn request_another_worker(cluster: &Cluster, id: &str, token: &str) {
+    let (id, unreachable_token, initiator) = (id.to_owned(), token.to_owned(), cluster.initiator().to_owned());
+    let request = v1::RetryTransactionRequest { id, initiator, dry_run: false, unreachable_token };
+    _ = cluster.call(async |link| services::transactions(link).retry_transaction(request.clone()).await).await;
 }
 
 /// Aborts the transaction after a local failure, so that its locks are released now and not after a minute.
@@ -234,11 +254,24 @@ struct Streams<T> {
     token: String,
     result: Option<T>,
     refused: Option<Refusal>,
+    /// The name and address of the attempt's worker.
+    worker: String,
+    /// Set if the last stream could not connect.
+    unreachable: Option<String>,
+    connect_failures: u32,
 }
 
 impl<T: Send + 'static> Streams<T> {
     fn new() -> Self {
-        Self { tasks: JoinSet::new(), token: String::new(), result: None, refused: None }
+        Self {
+            tasks: JoinSet::new(),
+            token: String::new(),
+            result: None,
+            refused: None,
+            worker: String::new(),
+            unreachable: None,
+            connect_failures: 0,
+        }
     }
 
     /// Starts a stream for the current attempt if it needs one, and stops those of earlier attempts.
@@ -254,6 +287,9 @@ impl<T: Send + 'static> Streams<T> {
             transfer.token.clone_into(&mut self.token);
             self.result = None;
             self.refused = None;
+            let name = txn.attempt.as_ref().map_or("", |attempt| &attempt.worker);
+            self.worker = format!("worker {name} at {}", transfer.address);
+            (self.unreachable, self.connect_failures) = (None, 0);
         }
         if self.tasks.is_empty() && self.result.is_none() && self.refused.is_none() {
             let stream = start(transfer.clone());
@@ -267,7 +303,14 @@ impl<T: Send + 'static> Streams<T> {
 
     /// Records the end of a stream. Returns the cause if it broke.
     fn on_end(&mut self, ended: Result<Result<T, StreamError>, JoinError>) -> Result<Option<String>, Error> {
+        self.unreachable = None;
+        let failures = std::mem::take(&mut self.connect_failures);
         match ended {
+            Ok(Err(StreamError::Unreachable(cause))) => {
+                self.connect_failures = failures + 1;
+                let message = self.unreachable.insert(format!("cannot connect to {}: {cause}", self.worker));
+                return Ok(Some(format!("{message}; {WORKER_PORT_HINT}")));
+            }
             Ok(Ok(result)) => self.result = Some(result),
             Ok(Err(StreamError::Fatal(error))) => return Err(error),
             Ok(Err(StreamError::Refused(refusal))) => self.refused = Some(refusal),
@@ -303,7 +346,15 @@ impl<T: Send + 'static> Streams<T> {
             (Err(error), Some(refusal)) if error.refusal.reason == Reason::SourceGone => {
                 Err(Error { kind: ErrorKind::Refused, refusal: Box::new(refusal), ..error })
             }
-            (Err(error), _) => Err(error),
+            (Err(mut error), _) => {
+                let is_peer_gone = error.refusal.is_any(&[Reason::SourceGone, Reason::ReaderGone]);
+                if let Some(cause) = self.unreachable.filter(|_| is_peer_gone) {
+                    let refusal = &mut error.refusal;
+                    refusal.message = format!("{cause}, so {}", refusal.message).into();
+                    refusal.hint = format!("{WORKER_PORT_HINT}; then {}", refusal.hint).into();
+                }
+                Err(error)
+            }
         }
     }
 }

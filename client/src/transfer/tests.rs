@@ -261,6 +261,7 @@ async fn truncated_or_corrupt_download_leaves_no_file() {
         let error = downloaded(messages.to_vec(), dir.path()).await.unwrap_err();
         let found = match &error {
             StreamError::Broken(_) => "broken",
+            StreamError::Unreachable(_) => "unreachable",
             StreamError::Fatal(error) => &error.refusal.reason,
             StreamError::Refused(refusal) => &refusal.reason,
             StreamError::NotReady => "not yet",

@@ -8,6 +8,7 @@
 //! - `leaf_sizes`: has the leaves that guests write measured, on the leader.
 //! - `timekeeper`: advances the cluster clock and expires sessions, on the leader.
 //! - `version_report`: reports this member's version and raises the feature level.
+//! - `worker_ports`: checks that this member can connect to each live worker.
 
 pub(crate) mod archiver;
 pub(crate) mod backups;
@@ -17,3 +18,4 @@ pub(crate) mod domain_totals;
 pub(crate) mod leaf_sizes;
 pub(crate) mod timekeeper;
 pub(crate) mod version_report;
+pub(crate) mod worker_ports;

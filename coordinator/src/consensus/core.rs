@@ -9,6 +9,7 @@ use crate::consensus::identity_check::LocalIdentity;
 use crate::consensus::keepalive::Leases;
 use crate::consensus::keepalive::Renewal;
 use crate::consensus::leadership::Leadership;
+use crate::consensus::observations::Observations;
 use crate::consensus::peers::Peers;
 use crate::consensus::proposal_metrics::ProposalMetrics;
 use crate::consensus::reachability::Reachability;
@@ -121,6 +122,7 @@ pub(crate) struct Inner {
     pub domain_totals: watch::Sender<Arc<DomainTotals>>,
     /// The sessions of workers that connected to this member and accept plain text. Empty without TLS.
     pub plain_text_workers: Mutex<BTreeMap<WorkerId, u64>>,
+    pub observations: Observations,
     /// `None` if this member has no history archive.
     pub history: Option<History>,
     pub local: LocalIdentity,

@@ -7,6 +7,7 @@
 //! - `peers`, `reachability`: connections to other members, and pings.
 //! - `stopwatch`, `display_clock`: the cluster clock, for log entries and for display.
 //! - `divergence`, `identity_check`, `follower_acks`, `second_cluster`: detect a member that must stop.
+//! - `observations`: problems that only this member sees, for `sdm status`.
 //! - `proposal_metrics`: counts and times proposals.
 //! - `stop_reason`: records why it must stop.
 
@@ -20,6 +21,7 @@ pub(crate) mod identity_check;
 pub(crate) mod keepalive;
 pub(crate) mod leader_routing;
 pub(crate) mod leadership;
+pub(crate) mod observations;
 pub(crate) mod peers;
 pub(crate) mod proposal_metrics;
 pub(crate) mod propose;

@@ -1,4 +1,4 @@
-//! Stops a cluster that was bootstrapped by mistake.
+//! Reports calls from another cluster, and stops a cluster that was bootstrapped by mistake.
 //!
 //! A member that is started with `--bootstrap` on an emptied or unmounted data directory founds a second cluster at its
 //! old address. Clients could then get locks from both clusters. The first cluster keeps calling that address, which
@@ -13,8 +13,11 @@ use sdm_proto::refusal::Refusal;
 /// configuration must not stop an older one.
 const YOUNG_MS: u64 = 10 * 60 * 1000;
 
+/// How long `sdm status` shows the last call.
+const SHOWN_MS: u64 = 60_000;
+
 /// Handles a call from another cluster that expects its member `addressee` here. Stops this member if its own cluster
-/// is young, has no other member and has no storage.
+/// is young, was not restored, and has no other member and no storage.
 pub(crate) fn on_foreign_call(core: &Core, addressee: &str, cause: &Refusal) {
     let state = &core.view().state;
     let alone = {
@@ -22,9 +25,19 @@ pub(crate) fn on_foreign_call(core: &Core, addressee: &str, cause: &Refusal) {
         let leadership = core.inner.leadership.borrow();
         leadership.own.is_some() && leadership.raft_members.len() == 1
     };
-    if !alone || state.members.len() != 1 || !state.domains.is_empty() || state.meta.clock_ms > YOUNG_MS {
-        tracing::warn!("another cluster expects its {addressee} at this address: {}", cause.message);
-        return;
+    let is_restored = state.meta.restored.is_some();
+    if is_restored || !alone || state.members.len() != 1 || !state.domains.is_empty() || state.meta.clock_ms > YOUNG_MS
+    {
+        let (name, cause) = (core.member_name(), cause.message.as_str());
+        let message =
+            format!("another cluster expects its {addressee:.64} at the address of member {name}: {cause:.512}");
+        let hint = if is_restored {
+            "members from before the restore may be running: stop and disable them, and move their data directories away"
+        } else {
+            "stop that cluster, or remove the member from it: `sdm member list` there shows its id and name"
+        };
+        let problem = Refusal::new(Class::Precondition, Reason::SecondCluster, &*message).hint(hint);
+        return core.inner.observations.record(&message, &problem, core.clock().now_ms(), SHOWN_MS);
     }
     let message = format!(
         "this member bootstrapped a new cluster at an address where another cluster expects its {addressee}: {}",

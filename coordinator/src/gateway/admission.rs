@@ -1,6 +1,7 @@
 //! Resumes a worker's session or opens a new one. A linearizable read comes first, so that this member never sends the
 //! worker older state than another member already did.
 
+use super::clones::Newcomers;
 use super::hello::CheckedHello;
 use crate::consensus::core::Core;
 use crate::request::call::Call;
@@ -26,7 +27,7 @@ pub(super) struct Admitted {
     pub welcome: Welcome,
 }
 
-pub(super) async fn admit(core: &Core, hello: CheckedHello) -> Result<Admitted, Refusal> {
+pub(super) async fn admit(core: &Core, newcomers: &Newcomers, hello: CheckedHello) -> Result<Admitted, Refusal> {
     let call = Call::begin(core);
     let view = call.read().await?;
     check_cluster(&view.state, &hello.cluster_id, core.member_name().as_str())?;
@@ -40,6 +41,7 @@ pub(super) async fn admit(core: &Core, hello: CheckedHello) -> Result<Admitted, 
         tracing::info!(%worker, session = session.id, "a worker resumed its session");
         return Ok(admitted(core, &view.state, worker, session));
     }
+    newcomers.check(core, &view.state, &hello.identity).await?;
     let open = OpenSession {
         // The nonce gives each process one session, which a repeated hello finds again.
         nonce: hello.identity.process_nonce.clone(),

@@ -11,6 +11,7 @@
 //! ```
 //!
 //! - `hello`, `admission`: validate the first message, and open or resume the session.
+//! - `clones`: tells a rebooted host from a clone.
 //! - `connection`: the event loop of one stream.
 //! - `full_set`, `orders`: derive what a worker is sent, and convert it to wire messages.
 //! - `reports`, `catalog_findings`: convert wire reports to state values.
@@ -21,6 +22,7 @@
 
 mod admission;
 mod catalog_findings;
+mod clones;
 mod connection;
 mod delivery;
 mod domain_queue;
@@ -39,12 +41,14 @@ pub(crate) use orders::placed_chain;
 pub(crate) use reports::unreadable_images;
 
 use crate::consensus::core::Core;
+use clones::Newcomers;
 use connection::Connection;
 use connection::Stream as GatewayStream;
 use sdm_proto::auth::Caller;
 use sdm_proto::status::to_status;
 use sdm_proto::wire::internal::v1::WorkerMessage;
 use sdm_proto::wire::internal::v1::worker_gateway_service_server::WorkerGatewayService;
+use std::sync::Arc;
 use std::sync::PoisonError;
 use tonic::Request;
 use tonic::Response;
@@ -54,12 +58,13 @@ use tonic::Streaming;
 #[derive(Clone)]
 pub struct WorkerGateway {
     core: Core,
+    newcomers: Arc<Newcomers>,
 }
 
 impl WorkerGateway {
     #[must_use]
     pub fn new(core: Core) -> Self {
-        Self { core }
+        Self { core, newcomers: Arc::default() }
     }
 }
 
@@ -75,7 +80,8 @@ impl WorkerGatewayService for WorkerGateway {
         let mut inbound = request.into_inner();
         let hello = hello::first_message(&mut inbound, caller.as_ref()).await.map_err(|refusal| to_status(&refusal))?;
         let (abilities, requires_tls) = (hello.abilities, hello.requires_tls);
-        let admitted = admission::admit(&self.core, hello).await.map_err(|refusal| to_status(&refusal))?;
+        let admitted =
+            admission::admit(&self.core, &self.newcomers, hello).await.map_err(|refusal| to_status(&refusal))?;
         if !requires_tls && self.core.transport().tls().is_some() {
             let mut workers = self.core.inner.plain_text_workers.lock().unwrap_or_else(PoisonError::into_inner);
             workers.insert(admitted.worker, admitted.session.id);

@@ -14,6 +14,7 @@ use sdm_proto::token::Token;
 use sdm_proto::wire::internal::v1;
 use sdm_proto::wire::internal::v1::report::Outcome;
 use sdm_state::State;
+use sdm_state::feature_level::LEVEL_9;
 use sdm_state::tables::domain_catalog::DOMAIN_CATALOG_VERSION;
 use sdm_state::tables::domain_catalog::DomainCatalog;
 use sdm_state::tables::work::Report;
@@ -64,9 +65,10 @@ pub(super) struct ParsedReport {
 pub(super) fn report(message: v1::Report, clock_ms: u64) -> Result<ParsedReport, BadReport> {
     let token = message.token.parse()?;
     let report = match message.outcome.ok_or(BadReport::Empty(token))? {
-        Outcome::Checkpoint(v1::Checkpoint { durable_bytes, resume_point }) => {
+        Outcome::Checkpoint(v1::Checkpoint { durable_bytes, resume_point, allocated_bytes }) => {
             let fits = resume_point.len() <= limits::RESUME_POINT_BYTES_MAX;
-            Report::Checkpoint { durable_bytes, resume_point: if fits { resume_point.into() } else { Vec::new() } }
+            let resume_point = if fits { resume_point.into() } else { Vec::new() };
+            Report::Checkpoint { durable_bytes, resume_point, allocated_bytes }
         }
         Outcome::Sender(v1::SenderState { connected }) => Report::Peer { connected },
         Outcome::Done(done) if !done.catalog.is_empty() => catalog_report(&done, clock_ms),
@@ -129,7 +131,10 @@ pub(super) fn is_recorded(state: &State, worker: WorkerId, token: Token, report:
     let work = state.attempts_of(worker).find(|(of, _)| *of == token).and_then(|(_, owner)| state.work_of(owner));
     let Some(attempt) = work.and_then(|work| work.attempt.as_ref()) else { return false };
     match report {
-        Report::Checkpoint { durable_bytes, .. } => attempt.checkpoint_bytes == *durable_bytes,
+        Report::Checkpoint { durable_bytes, allocated_bytes, .. } => {
+            attempt.checkpoint_bytes == *durable_bytes
+                && (attempt.allocated_bytes == *allocated_bytes || state.meta.feature_level < LEVEL_9)
+        }
         Report::Peer { connected } => *connected == (attempt.peer_deadline_ms == 0),
         Report::Done { .. }
         | Report::Catalog { .. }
@@ -243,8 +248,12 @@ mod tests {
     /// Builds the message that a worker would send for this report.
     fn to_outcome(report: &Report) -> Outcome {
         match report.clone() {
-            Report::Checkpoint { durable_bytes, resume_point } => {
-                Outcome::Checkpoint(v1::Checkpoint { durable_bytes, resume_point: resume_point.into() })
+            Report::Checkpoint { durable_bytes, resume_point, allocated_bytes } => {
+                Outcome::Checkpoint(v1::Checkpoint {
+                    durable_bytes,
+                    resume_point: resume_point.into(),
+                    allocated_bytes,
+                })
             }
             Report::Peer { connected } => Outcome::Sender(v1::SenderState { connected }),
             Report::Done { volumes, bytes } => {
@@ -283,7 +292,7 @@ mod tests {
             .hint("free some")
             .blocker("domain", "nfs1", "is full");
         for report_meant in [
-            Report::Checkpoint { durable_bytes: 1 << 40, resume_point: vec![1, 2, 3] },
+            Report::Checkpoint { durable_bytes: 1 << 40, resume_point: vec![1, 2, 3], allocated_bytes: Some(5) },
             Report::Peer { connected: true },
             Report::Peer { connected: false },
             Report::Done { volumes: vec![volume(None), volume(Some([3; 32]))], bytes: 5 },
@@ -330,15 +339,21 @@ mod tests {
         sample.checkpoint(4096);
         assert!(known(&sample, Report::Peer { connected: true }));
         assert!(!known(&sample, Report::Peer { connected: false }));
-        assert!(known(&sample, Report::Checkpoint { durable_bytes: 4096, resume_point: Vec::new() }));
-        assert!(!known(&sample, Report::Checkpoint { durable_bytes: 8192, resume_point: Vec::new() }));
+        assert!(known(
+            &sample,
+            Report::Checkpoint { durable_bytes: 4096, resume_point: Vec::new(), allocated_bytes: None }
+        ));
+        assert!(!known(
+            &sample,
+            Report::Checkpoint { durable_bytes: 8192, resume_point: Vec::new(), allocated_bytes: None }
+        ));
         assert!(!known(&sample, Report::Stopped));
         let another = Token { index: token.index + 1, ..token };
         assert!(!is_recorded(
             &sample.state,
             worker,
             another,
-            &Report::Checkpoint { durable_bytes: 4096, resume_point: Vec::new() }
+            &Report::Checkpoint { durable_bytes: 4096, resume_point: Vec::new(), allocated_bytes: None }
         ));
     }
 

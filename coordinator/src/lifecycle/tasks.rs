@@ -8,6 +8,7 @@ use crate::background::domain_totals;
 use crate::background::leaf_sizes;
 use crate::background::timekeeper;
 use crate::background::version_report;
+use crate::background::worker_ports;
 use crate::config::MemberConfig;
 use crate::consensus::coalesce;
 use crate::consensus::coalesce::Coalescer;
@@ -26,6 +27,7 @@ use crate::consensus::identity_check::LogAtStart;
 use crate::consensus::keepalive;
 use crate::consensus::keepalive::Leases;
 use crate::consensus::leadership::watch_leadership;
+use crate::consensus::observations::Observations;
 use crate::consensus::peers::Peers;
 use crate::consensus::proposal_metrics::ProposalMetrics;
 use crate::consensus::reachability::Reachability;
@@ -128,6 +130,7 @@ impl Tasks {
                 log_syncs,
                 domain_totals: watch::Sender::default(),
                 plain_text_workers: Mutex::default(),
+                observations: Observations::default(),
                 history,
                 local,
                 membership: tokio::sync::Mutex::default(),
@@ -160,6 +163,7 @@ impl Tasks {
         self.loops.spawn(version_report::run(self.core.clone()));
         self.loops.spawn(Collector::new(self.core.clone()).run());
         self.loops.spawn(leaf_sizes::run(self.core.clone()));
+        self.loops.spawn(worker_ports::run(self.core.clone()));
         self.loops.spawn(audit_schedule::run(self.core.clone()));
         self.loops.spawn(domain_totals::run(self.core.clone()));
         self.loops.spawn(membership::reconciler::run(self.core.clone()));

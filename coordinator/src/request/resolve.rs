@@ -1,6 +1,7 @@
 //! Resolves names and ids in requests. A UUID is always an id and anything else must be a name, so the two cannot be
 //! confused. A failed lookup suggests existing names.
 
+use crate::present::worker_state;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
@@ -88,27 +89,42 @@ pub(crate) fn waits(state: &State, row: &Garbage) -> bool {
 
 /// Resolves a worker. Names are not unique, so it prefers the live worker, then the one that was lost last.
 pub(crate) fn worker<'a>(state: &'a State, text: &str) -> Result<&'a Worker, Refusal> {
-    worker_where(state, text, Worker::is_live)
-}
-
-/// Like `worker`, but prefers a worker for which `is_meant` is true.
-pub(crate) fn worker_where<'a>(
-    state: &'a State,
-    text: &str,
-    is_meant: impl Fn(&Worker) -> bool,
-) -> Result<&'a Worker, Refusal> {
     let found = match Reference::parse(text)? {
         Reference::Id(uuid) => state.workers.get(&sdm_proto::ids::Id::from_uuid(uuid)),
         Reference::Name(name) => state
             .workers
             .values()
             .filter(|worker| worker.identity.name == name)
-            .max_by_key(|worker| (is_meant(worker), worker.is_live(), worker.since_ms, worker.identity.id)),
+            .max_by_key(|worker| (worker.is_live(), worker.since_ms, worker.identity.id)),
     };
     found.ok_or_else(|| {
         let names = state.workers.values().map(|worker| worker.identity.name.as_str());
         unknown("worker", Reason::WorkerNotFound, text, state.workers.len(), names)
     })
+}
+
+/// Resolves the worker that a change is for. A name that several workers have must fit exactly one by `is_meant`.
+pub(crate) fn worker_where<'a>(
+    state: &'a State,
+    text: &str,
+    is_meant: impl Fn(&Worker) -> bool,
+) -> Result<&'a Worker, Refusal> {
+    let named: Vec<&Worker> = state.workers.values().filter(|row| row.identity.name.as_str() == text).collect();
+    if named.len() <= 1 {
+        return worker(state, text);
+    }
+    let mut meant = named.iter().copied().filter(|row| is_meant(row));
+    if let (Some(only), None) = (meant.next(), meant.next()) {
+        return Ok(only);
+    }
+    let message = format!("{} workers are named {text}", named.len());
+    let refusal = Refusal::new(Class::Invalid, Reason::HostAmbiguous, message).hint("pass one of their ids instead");
+    Err(named.iter().take(SUGGESTIONS_MAX).fold(refusal, |refusal, row| {
+        let (word, session) = (worker_state(row), row.last_session().unwrap_or_default());
+        let seconds = state.meta.clock_ms.saturating_sub(row.since_ms) / 1000;
+        let description = format!("{word} for {seconds} s, at {}, session {session}", row.identity.address);
+        refusal.blocker("worker", row.identity.id.to_string(), description)
+    }))
 }
 
 pub(crate) fn domain_of<'a>(state: &'a State, disk: &Disk) -> Result<&'a Domain, Refusal> {
@@ -333,7 +349,10 @@ mod tests {
         assert_eq!(worker(&sample.state, "a").unwrap().identity.id, identity.id);
         assert_eq!(found(&|worker| worker.identity.id == lost), lost);
         assert_eq!(found(&|worker| !worker.is_live()), lost);
-        assert_eq!(found(&|_| false), identity.id);
+        for is_meant in [false, true] {
+            let refusal = worker_where(&sample.state, "a", |_| is_meant).unwrap_err();
+            assert_eq!((refusal.reason.as_str(), refusal.blockers.len()), ("HOST_AMBIGUOUS", 2));
+        }
     }
 
     #[test]

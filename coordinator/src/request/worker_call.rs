@@ -8,6 +8,7 @@ use sdm_proto::net;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::refusal::WORKER_PORT_HINT;
 use sdm_proto::status::from_status;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::worker_data_service_client::WorkerDataServiceClient;
@@ -76,8 +77,9 @@ where
     F: Future<Output = Result<Response<T>, Status>>,
 {
     let unusable = |error: &dyn std::fmt::Display| {
-        let message = format!("worker {worker} at {address}: {error}");
-        Refusal::new(Class::Unavailable, Reason::WorkerUnreachable, message).hint("see `sdm worker list`")
+        let (member, name) = (core.member_name(), core.view().state.worker_label(worker));
+        let message = format!("member {member} cannot reach worker {name} at {address}: {error}");
+        Refusal::new(Class::Unavailable, Reason::WorkerUnreachable, message).hint(WORKER_PORT_HINT)
     };
     let channel = net::worker_channel(core.transport(), address).map_err(|error| unusable(&error))?;
     let credentials = core.credentials_internal(format!("worker/{worker}"));
@@ -85,6 +87,10 @@ where
         .max_decoding_message_size(limits::MESSAGE_BYTES_MAX);
     match tokio::time::timeout(within, call(client)).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Err(status)) if net::is_connect_failure(&status) => {
+            // Programs know this failure as UNREACHABLE.
+            Err(Refusal { reason: Reason::Unreachable.into(), ..unusable(&status.message()) })
+        }
         Ok(Err(status)) => Err(from_status(&status)),
         Err(_) => Err(unusable(&format!("no answer within {} s", within.as_secs()))),
     }

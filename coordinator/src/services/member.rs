@@ -115,6 +115,7 @@ pub(crate) fn ping(core: &Core) -> wire::PingResponse {
         state: Some(state_hash(view.state.applied_index(), view.state.hash())),
         hashes: view.state.hashes.values().map(|point| state_hash(point.index, point.own)).collect(),
         leader_lost: false,
+        observations: core.inner.observations.current(core.clock().now_ms()),
         archive: history::status::of(core),
         backups: crate::background::backups::report(core),
         tls: tls_status(core, &view.state),

@@ -75,7 +75,7 @@ impl WorkerApi {
         let rate = request.limit_bytes_per_second;
         let hash = RequestHash::of("worker-limit").text("worker", &request.worker).number("limit", rate);
         let begun = Mutation::parse(request.header, hash)?.begin(&self.core, |state| {
-            let worker = resolve::worker(state, &request.worker)?.identity.id;
+            let worker = resolve::worker_where(state, &request.worker, Worker::is_live)?.identity.id;
             Ok(Spec::Throttle(ThrottleChange::LimitWorker { worker, limit: Rate::from_wire(rate) }))
         });
         let MutationResult { transaction, plan } = begun.await?;

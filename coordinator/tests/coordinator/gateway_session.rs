@@ -157,3 +157,39 @@ async fn closing_member_ends_its_streams() {
     stage.close().await;
     while let Ok(Some(_)) = worker.next().await {}
 }
+
+fn next_boot() -> Hello {
+    Hello { boot_id: "boot-2".into(), process_nonce: "next".into(), ..hello("a") }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_boot_is_admitted_once_the_old_session_has_expired() {
+    let clock = SimulatedClock::default();
+    let stage = Stage::open_on(Some(clock.clone())).await;
+    let _old = Scripted::connect(&stage, hello("a")).await.unwrap();
+    let early = Scripted::connect(&stage, next_boot()).await.err().unwrap();
+    assert_eq!((early.class, early.reason.as_str()), (Class::Unavailable, "WORKER_LIVE"));
+    until("the new boot is admitted", async || {
+        clock.advance(1_000);
+        Scripted::connect(&stage, next_boot()).await.ok()
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clone_is_refused_while_the_original_renews_its_session() {
+    let clock = SimulatedClock::default();
+    let stage = Stage::open_on(Some(clock.clone())).await;
+    let session = Scripted::connect(&stage, hello("a")).await.unwrap().welcome.session_id;
+    let same_boot = Hello { process_nonce: "copy".into(), address: "b:7401".into(), ..hello("a") };
+    for clone in [next_boot(), same_boot] {
+        let refusal = until("the clone is refused", async || {
+            clock.advance(5_000);
+            assert_eq!(Scripted::connect(&stage, hello("a")).await.unwrap().welcome.session_id, session);
+            let refusal = Scripted::connect(&stage, clone.clone()).await.err().expect("it is never admitted");
+            (refusal.class != Class::Unavailable).then_some(refusal)
+        })
+        .await;
+        assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Conflict, "WORKER_CLONED"));
+    }
+}

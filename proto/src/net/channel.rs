@@ -38,6 +38,16 @@ pub fn worker_channel(transport: &Arc<dyn Transport>, address: &str) -> io::Resu
     channel_over(Arc::new(move |address| transport.connect_worker(address)), address)
 }
 
+/// Whether a call failed because no connection could be opened, as opposed to one that broke.
+#[must_use]
+pub fn is_connect_failure(status: &tonic::Status) -> bool {
+    let mut causes = std::iter::successors(std::error::Error::source(status), |&error| error.source());
+    // tonic does not wrap the expiry of its own connect timeout.
+    let is_timeout = |error: &io::Error| error.kind() == io::ErrorKind::TimedOut;
+    causes.any(|error| error.is::<tonic::ConnectError>() || error.downcast_ref().is_some_and(is_timeout))
+        && crate::tls::handshake_failure(status).is_none()
+}
+
 type Connect = dyn Fn(String) -> BoxFuture<'static, io::Result<Connection>> + Send + Sync;
 
 fn channel_over(connect: Arc<Connect>, address: &str) -> io::Result<Channel> {

@@ -14,6 +14,7 @@ mod transport;
 
 pub use channel::channel;
 pub use channel::counted_server;
+pub use channel::is_connect_failure;
 pub use channel::server;
 pub use channel::worker_channel;
 pub use simulated::SimulatedNetwork;

@@ -134,6 +134,8 @@ pub enum Command {
     ReportVmHost { session: SessionRef },
     /// A worker begins or ends a VM's run on its host. `sequence` rises with each new request of the session.
     Run { session: SessionRef, sequence: u64, request: RunRequest },
+    /// The client of an import or export cannot connect to the worker of this attempt.
+    ReportUnreachable { txn: TxnId, token: Token },
 }
 
 /// Both checksums of a volume's file, from one read.
@@ -284,6 +286,7 @@ impl Command {
             Self::Begin(_) => "begin",
             Self::Abort { .. } => "abort",
             Self::RetryTxn { .. } => "retry-txn",
+            Self::ReportUnreachable { .. } => "report-unreachable",
             Self::Collect { .. } => "collect",
             Self::RecordAudit { .. } => "record-audit",
             Self::RecordProbe { .. } => "record-probe",

@@ -49,6 +49,7 @@ impl Command {
             Self::Begin(begin) if begin.limit.is_some() || !begin.labels.is_empty() || is_level_8(&begin.spec) => {
                 LEVEL_8
             }
+            Self::ReportUnreachable { .. } => LEVEL_9,
             Self::Reconcile(Reconcile::AdoptDisk(_))
             | Self::ReportAttempt { report: Report::Images(_) | Report::Live(_), .. }
             | Self::RecordMeasurements { .. }

@@ -8,12 +8,14 @@ use crate::values::milliseconds;
 use crate::values::parse_duration;
 use crate::views::StatusView;
 use clap::Args;
+use sdm_client::foreign_endpoints;
 use sdm_client::services;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1::GetStatusRequest;
 use sdm_proto::wire::v1::GetStatusResponse;
+use sdm_proto::wire::v1::HealthCheck;
 use std::time::Duration;
 
 #[derive(Args, Debug)]
@@ -32,10 +34,20 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 impl StatusCommand {
     /// Prints the status from a member with a quorum, or else from any member, marked as having none.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let status = match &self.wait {
+        let mut status = match &self.wait {
             Some(text) => wait_for_leader(context, parse_duration("--wait", text)?).await?,
             None => status_of(context).await?,
         };
+        for (address, refusal) in foreign_endpoints(&context.cluster, &status.cluster_id).await {
+            status.checks.push(HealthCheck {
+                code: refusal.reason,
+                severity: "warn".to_owned(),
+                message: format!("the endpoints disagree: {address} belongs to another cluster: {}", refusal.message),
+                hint: "stop members that are left from before a restore, or correct --endpoints; until then, set \
+                       --cluster-id so that commands cannot reach the wrong cluster"
+                    .to_owned(),
+            });
+        }
         let status = StatusView::from(status);
         context.printer.print(&status)?;
         Ok(if self.check { status.check() } else { ExitCode::Done })

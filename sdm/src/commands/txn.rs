@@ -200,7 +200,7 @@ impl Report for Watched {
 const RUNS: Reason = Reason::TxnRunning;
 
 async fn retry(context: &Context, id: String, dry_run: bool) -> Result<ExitCode, Failure> {
-    let request = RetryTransactionRequest { id: id.clone(), initiator: initiator(), dry_run };
+    let request = RetryTransactionRequest { id: id.clone(), initiator: initiator(), dry_run, ..Default::default() };
     context.attachment.set(Begun::Change(format!("sdm txn show {id}")));
     let retry = async |link| services::transactions(link).retry_transaction(request.clone()).await;
     let answer = context.cluster.call_without_id(RUNS, dry_run, retry).await;

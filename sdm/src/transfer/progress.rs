@@ -23,7 +23,7 @@ pub fn show_transfer(label: &str, finishing: &'static str, format: Format) -> im
             progress.note(&format!("lost the connection to the member at {address} ({cause}); trying the next one"));
         }
         TransferEvent::Restarting(cause) => {
-            progress.note(&format!("the stream to the worker broke ({cause}); reconnecting"));
+            progress.note(&format!("the stream to the worker failed ({cause}); trying again"));
         }
     }
 }

@@ -15,6 +15,9 @@ use serde::Serialize;
 pub struct WorkerView {
     pub id: String,
     pub name: String,
+    /// Whether another worker has the same name, so that text must show the id.
+    #[serde(skip)]
+    pub has_namesake: bool,
     pub address: String,
     /// live or lost.
     pub state: String,
@@ -73,6 +76,7 @@ impl From<v1::Worker> for WorkerView {
         Self {
             id: worker.id,
             name: worker.name,
+            has_namesake: false,
             address: worker.address,
             state: worker.state,
             machine_id: worker.machine_id,
@@ -118,6 +122,12 @@ impl From<v1::WorkerDomain> for WorkerDomainView {
 }
 
 impl WorkerView {
+    /// The name, with the id if the name is ambiguous.
+    #[must_use]
+    pub fn label(&self) -> String {
+        if self.has_namesake { format!("{} ({})", self.name, self.id) } else { self.name.clone() }
+    }
+
     /// The state, with the operator's drain or confirm-down note, and the rate limit.
     #[must_use]
     pub fn state_text(&self) -> String {
@@ -177,7 +187,7 @@ impl Row for WorkerView {
             or_dash(&domains.map(|domain| domain.domain.as_str()).collect::<Vec<_>>().join(","))
         };
         vec![
-            self.name.clone(),
+            self.label(),
             self.state.clone(),
             self.address.clone(),
             self.assignments.to_string(),

@@ -73,3 +73,4 @@ mod tls;
 mod typed_input;
 mod vms;
 mod worker_care;
+mod worker_hosts;

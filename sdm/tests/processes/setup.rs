@@ -13,6 +13,7 @@ use crate::host::Scratch;
 use crate::host::text;
 use crate::host::until;
 use crate::serve;
+use crate::worker_hosts::await_check;
 use sdm_proto::tls::Authority;
 use sdm_proto::tls::CertificateInfo;
 use sdm_proto::tls::unix_now;
@@ -155,6 +156,90 @@ fn configured_hosts_recover_from_a_survivor() {
     site.await_hosts(2, 2);
     site.on("a", "disk create second --size 1G").result();
     assert_eq!(names(&items(&site.on("b", "disk list").result())), ["second", "web"]);
+}
+
+#[test]
+fn restored_host_and_its_commands_ignore_an_old_member() {
+    let site = Site::new();
+    let tokens = site.init();
+    let first = serve::ready(site.start("a"));
+    site.set_up("b", &["join", &tokens[0]]).result();
+    let second = serve::ready(site.start("b"));
+    site.await_hosts(2, 2);
+    let (backup, dir) = (site.scratch.join("backup"), site.scratch.join("b/member"));
+    site.on("a", &format!("backup create {}", text(&backup))).result();
+    let address = text_of(&site.on("b", "member list").result()["items"][1], "address").to_owned();
+    serve::stop(second);
+    serve::stop(first);
+    std::fs::rename(&dir, site.scratch.join("b/old")).unwrap();
+    let restore = format!("backup restore {} --data-dir {} --name b --advertise {address}", text(&backup), text(&dir));
+    let id = site.on("b", &restore).result()["cluster_id"].take();
+    let content = std::fs::read_to_string(site.file("b")).unwrap();
+    std::fs::write(site.file("b"), content.replace("[worker]", &format!("[worker]\nreadmit = {id}"))).unwrap();
+    let await_worker = || site.on("b", "worker list --wait 1").result();
+    let restored = serve::ready(site.start("b"));
+    await_worker();
+    serve::stop(restored);
+
+    // The old member answers, and the restored one does not.
+    let _old = site.start("a");
+    until("the old member refuses the restored host's commands", || {
+        let said = site.on("b", "disk list --stale");
+        assert_ne!(said.code, 0, "{}", said.stdout);
+        let said = said.stdout + &said.stderr;
+        if said.contains("WRONG_CLUSTER") { Ok(()) } else { Err(said) }
+    });
+    let only = |role| serve::start(&site.scratch, role, &["--config", &site.file("b"), "--only", role]);
+    let worker = only("worker");
+    until("the worker skips the old member", || {
+        let log = worker.read_log();
+        if log.contains("skipping a member of another cluster") { Ok(()) } else { Err(log) }
+    });
+    let member = serve::ready(only("member"));
+    await_worker();
+    for code in ["WRONG_CLUSTER", "SECOND_CLUSTER"] {
+        await_check(|| site.on("b", "status").result(), code);
+    }
+    assert_eq!(member.read_log().matches("another cluster expects").count(), 1);
+}
+
+/// Follows the steps of docs/members.md.
+#[test]
+fn reinstalled_host_replaces_its_member_and_worker() {
+    let site = Site::new();
+    let tokens = site.init();
+    let _first = serve::ready(site.start("a"));
+    let [second, _third] = [("b", &tokens[0]), ("c", &tokens[1])].map(|(name, token)| {
+        site.set_up(name, &["join", token]).result();
+        serve::ready(site.start(name))
+    });
+    site.await_hosts(3, 3);
+    let old = site.on("a", "worker show b").result();
+    let (old_id, session) = (text_of(&old, "id"), text_of(&old, "session_id"));
+    serve::stop(second);
+    std::fs::remove_dir_all(site.scratch.join("b")).unwrap();
+    for line in ["member remove b", "cert revoke member/b", "cert revoke worker/b"] {
+        site.on("a", line).result();
+    }
+    let token = site.on("a", "cert token create --name b").result();
+    site.set_up("b", &["join", text_of(&token, "token")]).result();
+    let second = serve::ready(site.start("b"));
+    site.await_hosts(3, 3);
+
+    // The operator has skipped the removal of the old worker.
+    let check = await_check(|| site.on("a", "status").result(), "WORKER_LOST");
+    assert!(text_of(&check, "hint").contains(&format!("sdm worker remove {old_id}")), "{check}");
+    let table = Sdm::default().run_for_people(&["worker", "list", "--config", &site.file("a")]).stdout;
+    assert!(table.contains(old_id), "{table}");
+    let confirmed = site.on("a", &format!("worker confirm-down b --session {session} --reason reinstalled")).result();
+    assert_eq!((text_of(&confirmed["worker"], "id"), text_of(&confirmed["worker"], "state")), (old_id, "lost"));
+    serve::stop(second);
+    until("both workers are lost", || {
+        let shown = site.on("a", "worker show b").result();
+        if shown["state"] == "lost" { Ok(()) } else { Err(shown.to_string()) }
+    });
+    site.on("a", "worker remove b --yes").refusal().says(2, "HOST_AMBIGUOUS", &["2 workers"]);
+    site.on("a", &format!("worker remove {old_id} --yes")).result();
 }
 
 #[test]

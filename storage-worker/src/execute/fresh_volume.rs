@@ -31,7 +31,10 @@ pub(crate) fn fresh_volume<F: DomainFile>(
         (VolumeFormat::Raw, true) => {
             let progress = advance.progress();
             let total = asked.next_multiple_of(RAW_ALIGNMENT);
-            let made = create_raw_preallocated(file, asked, &ports.cancel, |done| progress(done, total))?;
+            let made = create_raw_preallocated(file, asked, &ports.cancel, |done| {
+                (ports.allocated)(spec.volume, done);
+                progress(done, total);
+            })?;
             made.ok_or(OrderError::Stopped)?
         }
         (VolumeFormat::Qcow2, preallocated) => {
@@ -44,6 +47,9 @@ pub(crate) fn fresh_volume<F: DomainFile>(
         }
     };
     let stat = file.stat()?;
+    if spec.preallocated {
+        (ports.allocated)(spec.volume, stat.allocated_bytes);
+    }
     Ok(VolumeReport {
         volume: spec.volume,
         file_bytes: stat.bytes,

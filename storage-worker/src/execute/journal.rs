@@ -1,5 +1,6 @@
 //! Reports the checkpoints of an attempt that copies volumes, and resumes from those of an earlier attempt.
 
+use crate::driver::DomainFile;
 use std::sync::Arc;
 use std::sync::OnceLock;
 
@@ -76,6 +77,7 @@ impl<'j, D: DomainDriver> Journal<'j, D> {
         }
         let durable_bytes = resumed.partial.as_ref().map_or(0, |(_, prefix)| prefix.durable_bytes());
         journal.report(last, durable_bytes, Some(resumed.partial.clone()));
+        resumed.finished.iter().for_each(|report| (ports.allocated)(report.volume, report.allocated_bytes));
         Ok(journal)
     }
 
@@ -102,13 +104,21 @@ impl<'j, D: DomainDriver> Journal<'j, D> {
         spec: &VolumeSpec,
         progress: &(impl Fn(u64, u64) + Send + Sync),
     ) -> Result<Arc<D::File>, OrderError> {
-        if self.done(spec).is_some() {
-            return Ok(Arc::new(self.attempt.resume_volume(spec.volume).await?));
+        let allocated = |bytes| (self.ports.allocated)(spec.volume, bytes);
+        if let Some(prefix) = self.done(spec) {
+            let target = self.attempt.resume_volume(spec.volume).await?;
+            allocated(if spec.preallocated { target.stat()?.allocated_bytes } else { prefix.data_bytes });
+            return Ok(Arc::new(target));
         }
         let target = self.attempt.create_volume(spec.volume).await?;
         if let Some(bytes) = spec.virtual_bytes.filter(|_| spec.preallocated && spec.format == VolumeFormat::Raw) {
-            create_raw_preallocated(&target, bytes, &self.ports.cancel, |_| progress(0, bytes))?
-                .ok_or(OrderError::Stopped)?;
+            let written = |done| {
+                allocated(done);
+                progress(0, bytes);
+            };
+            allocated(
+                create_raw_preallocated(&target, bytes, &self.ports.cancel, written)?.ok_or(OrderError::Stopped)?,
+            );
         }
         Ok(Arc::new(target))
     }
@@ -122,6 +132,7 @@ impl<'j, D: DomainDriver> Journal<'j, D> {
         move |prefix| {
             let is_clean = |file| FileImage::new(file).is_ok_and(|image| Header::read(&image).is_ok());
             let durable_bytes = prefix.durable_bytes();
+            (self.ports.allocated)(spec.volume, prefix.data_bytes);
             self.report(
                 spec.volume,
                 durable_bytes,
@@ -143,6 +154,7 @@ impl<'j, D: DomainDriver> Journal<'j, D> {
 
     /// Records a volume that is complete and durable.
     pub fn finish(&mut self, report: VolumeReport) -> VolumeReport {
+        (self.ports.allocated)(report.volume, report.allocated_bytes);
         self.point.finished.push(report.clone());
         self.unreported_bytes += report.allocated_bytes;
         if self.unreported_bytes >= FINISHED_BYTES {

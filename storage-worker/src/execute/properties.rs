@@ -59,7 +59,11 @@ pub(crate) fn reserve_qcow2<F: DomainFile>(
     if !spec.preallocated || spec.format != VolumeFormat::Qcow2 {
         return Ok(());
     }
-    if !reserve_all(file, bytes, &ports.cancel, progress)? {
+    let written = |done| {
+        (ports.allocated)(spec.volume, done);
+        progress(done);
+    };
+    if !reserve_all(file, bytes, &ports.cancel, written)? {
         return Err(OrderError::Stopped);
     }
     Ok(file.sync()?)

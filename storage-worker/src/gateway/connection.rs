@@ -104,8 +104,9 @@ fn with_readmit_hint(refusal: Refusal) -> Refusal {
         return refusal;
     }
     refusal.hint(
-        "check --coordinators; if that cluster was restored from a backup of this worker's cluster, restart \
-             the worker with --readmit CLUSTER_ID (`sdm status` on that cluster shows the id)",
+        "list the members of this worker's cluster in --coordinators (worker.coordinators), and stop members that are \
+         left from before a restore; if instead the worker has yet to join a restored cluster, restart it with \
+         --readmit CLUSTER_ID, using the id that `sdm backup restore` printed",
     )
 }
 
@@ -316,6 +317,19 @@ impl Gateway {
     fn on_broken(&mut self, status: &Status, now_ms: u64) -> Result<(), GatewayError> {
         let refusal = from_status(status);
         let welcomed = self.link.as_ref().is_some_and(|link| link.welcomed);
+        // A member from before a restore may return at any time. It says nothing about this worker's session.
+        let endpoint = self.link.as_ref().map(|link| link.endpoint.clone()).unwrap_or_default();
+        let is_foreign = refusal.reason == Reason::WrongCluster;
+        let is_change = self.endpoints.set_foreign(&endpoint, is_foreign);
+        if is_foreign && !self.endpoints.are_all_foreign() {
+            if is_change {
+                let refusal = with_readmit_hint(refusal);
+                tracing::warn!(endpoint, %refusal, hint = %refusal.hint, "skipping a member of another cluster");
+            }
+            self.link = None;
+            self.connect_at_ms = now_ms + self.endpoints.failed();
+            return Ok(());
+        }
         // A learned address may belong to another cluster by now, so only a configured member's refusal is final.
         let named = self.link.as_ref().is_some_and(|link| self.settings.coordinators.contains(&link.endpoint));
         if !welcomed && named && is_definite(&refusal) {
@@ -326,7 +340,11 @@ impl Gateway {
             tracing::warn!(%refusal, "cannot resume the session; stopping all work");
             self.end_session();
         }
-        self.drop_link(refusal.message.as_str(), now_ms);
+        if refusal.reason == Reason::WorkerCloned {
+            self.drop_link(&format!("{}; {}", refusal.message, refusal.hint), now_ms);
+        } else {
+            self.drop_link(refusal.message.as_str(), now_ms);
+        }
         Ok(())
     }
 
@@ -360,6 +378,7 @@ impl Gateway {
             return self.drop_link("the member's welcome has no valid cluster and pool id", now_ms);
         };
         let Some(link) = &mut self.link else { return };
+        self.endpoints.set_foreign(&link.endpoint, false);
         link.welcomed = true;
         link.heard_ms = now_ms;
         link.ping_at_ms = now_ms;

@@ -1,6 +1,7 @@
 //! Chooses the member to try next, and the backoff before that.
 
 use rand::RngExt;
+use std::collections::BTreeSet;
 
 /// First wait after all members were tried once.
 const BACKOFF_FIRST_MS: u64 = 100;
@@ -18,13 +19,15 @@ pub(super) struct Endpoints {
     addresses: Vec<String>,
     next: usize,
     failures: u32,
+    /// The addresses whose last answer came from another cluster.
+    foreign: BTreeSet<String>,
 }
 
 impl Endpoints {
     /// Starts at a random address, so that workers spread over the members.
     pub(super) fn new(addresses: Vec<String>) -> Self {
         let next = if addresses.is_empty() { 0 } else { rand::rng().random_range(0..addresses.len()) };
-        Self { given: addresses.len(), addresses, next, failures: 0 }
+        Self { given: addresses.len(), addresses, next, failures: 0, foreign: BTreeSet::new() }
     }
 
     /// Adds the members that a member announced, so that a worker with one configured address can fail over.
@@ -46,6 +49,15 @@ impl Endpoints {
         let address = self.addresses.get(self.next).cloned().unwrap_or_default();
         self.next = (self.next + 1) % self.addresses.len().max(1);
         address
+    }
+
+    /// Records whether the address has answered for another cluster. Returns whether that is a change.
+    pub(super) fn set_foreign(&mut self, address: &str, is_foreign: bool) -> bool {
+        if is_foreign { self.foreign.insert(address.to_owned()) } else { self.foreign.remove(address) }
+    }
+
+    pub(super) fn are_all_foreign(&self) -> bool {
+        self.addresses.iter().all(|address| self.foreign.contains(address))
     }
 
     pub(super) fn succeeded(&mut self) {

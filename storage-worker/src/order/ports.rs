@@ -62,6 +62,8 @@ pub struct Ports {
     pub progress: Arc<dyn Fn(Progress) + Send + Sync>,
     /// Called after each checkpoint, from any thread.
     pub checkpoint: Arc<dyn Fn(Checkpoint) + Send + Sync>,
+    /// Called with the space that the order has taken for a volume so far, which then no longer counts as reserved.
+    pub allocated: Arc<dyn Fn(Uuid, u64) + Send + Sync>,
     /// Monotonic time in milliseconds, used to schedule checkpoints.
     pub now_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
     pub cancel: CancelFlag,
@@ -83,6 +85,7 @@ impl Ports {
         Self {
             progress: Arc::new(|_| {}),
             checkpoint: Arc::new(|_| {}),
+            allocated: Arc::new(|_, _| {}),
             now_ms: Arc::new(|| 0),
             cancel: CancelFlag::new(),
             throttle: Throttle::default(),

@@ -234,6 +234,10 @@ fn prepare(incoming: mpsc::Receiver<Piece>, vms: Option<VmAccess>) -> OrderPorts
             let state = state.clone();
             Arc::new(move |checkpoint| state.send_modify(|state| state.record(checkpoint)))
         },
+        allocated: {
+            let state = state.clone();
+            Arc::new(move |volume, bytes| state.send_modify(|state| state.allocate(volume, bytes)))
+        },
         now_ms: Arc::new(|| BootClock.now_ms()),
         cancel: CancelFlag::new(),
         throttle: Throttle::default(),

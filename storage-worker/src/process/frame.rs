@@ -51,6 +51,9 @@ pub struct OrderState {
     pub io_bytes: [u64; 2],
     /// The order has not started, because the owner of its lease is silent but not dead yet.
     pub awaits_lease: bool,
+    /// The space that the order has taken for each volume.
+    #[serde(default)]
+    pub allocated: BTreeMap<Uuid, u64>,
 }
 
 impl OrderState {
@@ -68,6 +71,18 @@ impl OrderState {
             *durable = (*durable).max(report.file_bytes);
         }
         self.resume = checkpoint.resume;
+    }
+
+    /// Keeps the maximum, because writes into a preallocated volume take no further space.
+    pub(super) fn allocate(&mut self, volume: Uuid, bytes: u64) {
+        let allocated = self.allocated.entry(volume).or_default();
+        *allocated = (*allocated).max(bytes);
+    }
+
+    /// The space taken for all volumes together.
+    #[must_use]
+    pub fn allocated_bytes(&self) -> u64 {
+        self.allocated.values().copied().fold(0, u64::saturating_add)
     }
 
     /// Durable bytes of all volumes together.

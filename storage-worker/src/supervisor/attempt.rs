@@ -90,6 +90,21 @@ pub(super) struct DedicatedProcess {
     pub(super) order: RunningOrder,
 }
 
+/// What the cluster was last told about an order's progress.
+struct Reported {
+    durable_bytes: u64,
+    allocated_bytes: u64,
+    start_ms: u64,
+    last_ms: u64,
+}
+
+impl Reported {
+    /// When to report space that was taken without a checkpoint. Each report is a log entry, so they get rarer with age.
+    fn growth_due_ms(&self) -> u64 {
+        self.last_ms + (self.last_ms.saturating_sub(self.start_ms) / 16).clamp(2_000, 30_000)
+    }
+}
+
 pub(super) enum DriveEnd {
     Ended(OrderEnd),
     /// The attempt was stopped and its process killed. The process may take long to exit, so the caller must release
@@ -214,13 +229,22 @@ impl Attempt {
     ) -> DriveEnd {
         let mut state = running.state();
         let mut asked = false;
-        let mut reported_bytes = 0;
+        let start_ms = self.context.clock.now_ms();
+        let mut reported = Reported { durable_bytes: 0, allocated_bytes: 0, start_ms, last_ms: start_ms };
         loop {
+            let has_grown = state.borrow().allocated_bytes() > reported.allocated_bytes;
             tokio::select! {
                 end = running.ended() => return DriveEnd::Ended(end),
                 Ok(()) = state.changed() => {
                     let now = state.borrow_and_update().clone();
-                    self.publish_progress(&now, &mut reported_bytes, row).await;
+                    row.advance(&now, self.context.clock.now_ms());
+                    if now.durable_bytes() > reported.durable_bytes {
+                        self.report_checkpoint(&now, &mut reported).await;
+                    }
+                }
+                () = async { self.context.clock.sleep_until(reported.growth_due_ms()).await }, if has_grown => {
+                    let now = state.borrow().clone();
+                    self.report_checkpoint(&now, &mut reported).await;
                 }
                 () = self.stop.cancelled(), if !asked => {
                     asked = true;
@@ -252,15 +276,13 @@ impl Attempt {
         }
     }
 
-    async fn publish_progress(&self, state: &OrderState, reported_bytes: &mut u64, row: &ProgressRow) {
-        row.advance(state, self.context.clock.now_ms());
-        let durable_bytes = state.durable_bytes();
-        if durable_bytes > *reported_bytes {
-            *reported_bytes = durable_bytes;
-            let point = state.resume.as_ref().filter(|_| self.task.keeps_checkpoints);
-            let resume_point = point.and_then(ResumePoint::encode).unwrap_or_default().into();
-            self.report(Answer::Checkpoint(wire::Checkpoint { durable_bytes, resume_point })).await;
-        }
+    async fn report_checkpoint(&self, state: &OrderState, reported: &mut Reported) {
+        let (durable_bytes, allocated_bytes) = (state.durable_bytes(), state.allocated_bytes());
+        *reported = Reported { durable_bytes, allocated_bytes, last_ms: self.context.clock.now_ms(), ..*reported };
+        let point = state.resume.as_ref().filter(|_| self.task.keeps_checkpoints);
+        let resume_point = point.and_then(ResumePoint::encode).unwrap_or_default().into();
+        let checkpoint = wire::Checkpoint { durable_bytes, resume_point, allocated_bytes: Some(allocated_bytes) };
+        self.report(Answer::Checkpoint(checkpoint)).await;
     }
 
     pub(super) fn answer_of(&self, order: &Order, end: OrderEnd) -> Answer {

@@ -16,6 +16,7 @@ use sdm_proto::net::Transport;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::refusal::WORKER_PORT_HINT;
 use sdm_proto::runtime::Clock;
 use sdm_proto::status::from_status;
 use sdm_proto::wire::internal::v1::PullRequest;
@@ -89,6 +90,9 @@ impl PullClient {
                 Ok(response) => {
                     let resume = resume.filter(|_| response.metadata().contains_key(RESUMES_HEADER));
                     return Ok((response.into_inner(), resume));
+                }
+                Err(status) if net::is_connect_failure(&status) => {
+                    lost(address, from_status(&status).hint(WORKER_PORT_HINT))
                 }
                 Err(status) => lost(address, from_status(&status)),
             };

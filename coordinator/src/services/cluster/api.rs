@@ -1,6 +1,8 @@
 //! The `ClusterService` handlers. Status also answers without a quorum, and then reports that it may be stale.
 
 use super::status_checks::confirmed_down;
+use super::worker_checks::observed_checks;
+use super::worker_checks::replaced;
 use crate::background::backups;
 use crate::background::domain_totals;
 use crate::background::version_report;
@@ -73,6 +75,7 @@ impl ClusterService for ClusterApi {
         let others = pings.iter().filter_map(|ping| ping.answer.as_ref().ok()?.backups.clone());
         let backups: Vec<_> = backups::report(core).into_iter().chain(others).collect();
         backup_checks(&backups, &mut checks);
+        observed_checks(core, &pings, &mut checks);
         tls_checks(core, &view.state, &pings, &mut checks);
         let mut notices = space_checks(&view.state, &domain_totals::recent(core, &view.state), &mut checks);
         notices.extend(mount_notices(&view.state));
@@ -420,6 +423,10 @@ fn worker_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
     for worker in state.workers.values().filter(|worker| !worker.is_live()) {
         if state.fenced(worker.identity.id, worker.last_session().unwrap_or_default()) {
             checks.push(confirmed_down(state, worker));
+            continue;
+        }
+        if let Some(check) = replaced(state, worker) {
+            checks.push(check);
             continue;
         }
         let message = format!("worker {} is lost: it did not renew its lease", worker.identity.name);

@@ -6,6 +6,7 @@
 //! - `space_checks`: health checks for low space and overcommit.
 //! - `status_checks`: health checks for maintenance, draining, fencing and audits.
 //! - `vm_checks`: health checks for the hosts of running VMs.
+//! - `worker_checks`: health checks for replaced, cloned and unreachable workers, and for calls from another cluster.
 
 pub(crate) mod api;
 mod backup_checks;
@@ -13,3 +14,4 @@ mod sanlock_checks;
 pub(crate) mod space_checks;
 pub(crate) mod status_checks;
 mod vm_checks;
+mod worker_checks;

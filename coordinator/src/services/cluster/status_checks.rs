@@ -92,7 +92,7 @@ pub(crate) fn confirmed_down(state: &State, worker: &Worker) -> v1::HealthCheck 
     let attached = state.attachments_at(worker.identity.id).next();
     let hint = match attached.and_then(|row| Some((row, state.disks.get(&row.disk)?))) {
         Some((row, disk)) => state.detach_hint(row, disk.name.as_str()),
-        None => format!("if the host will not return: sdm worker remove {name}"),
+        None => format!("if the host will not return: sdm worker remove {}", state.host_to_name(worker.identity.id)),
     };
     let message = format!("worker {name} is lost, and its host is confirmed down");
     v1::HealthCheck { code: Reason::WorkerLost.into(), severity: "warn".to_owned(), message, hint }

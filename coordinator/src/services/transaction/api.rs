@@ -184,10 +184,36 @@ impl TransactionApi {
         Ok(v1::AbortTransactionResponse { transaction, would: Vec::new() })
     }
 
+    async fn try_another_worker(
+        &self,
+        txn: TxnId,
+        request: &v1::RetryTransactionRequest,
+    ) -> Result<v1::RetryTransactionResponse, Refusal> {
+        let token = request.unreachable_token.parse().map_err(|_| {
+            Refusal::new(Class::Invalid, Reason::BadToken, "unreachable_token is not a token")
+                .hint("pass the token of the transaction's transfer")
+        })?;
+        let call = Call::begin(&self.core);
+        let (mut view, mut would) = (call.read().await?, Vec::new());
+        // The client repeats its request, so one that changes nothing must not reach the log.
+        if view.state.can_try_another_worker(txn, token) {
+            if request.dry_run {
+                would.push(format!("transaction {txn} would be assigned to another worker"));
+            } else {
+                view = call.propose(Command::ReportUnreachable { txn, token }).await?.view;
+            }
+        }
+        let row = view.state.txns.get(&txn).ok_or_else(|| resolve::unknown_txn(&view.state, txn))?;
+        Ok(v1::RetryTransactionResponse { transaction: Some(present::transaction(&view.state, row)), would })
+    }
+
     async fn retry(&self, request: v1::RetryTransactionRequest) -> Result<v1::RetryTransactionResponse, Refusal> {
         let txn = resolve::txn_id(&request.id)?;
         let by =
             attributed(request.initiator.chars().filter(|c| !c.is_control()).take(REASON_BYTES_MAX / 16).collect());
+        if !request.unreachable_token.is_empty() {
+            return self.try_another_worker(txn, &request).await;
+        }
         if request.dry_run {
             let view = Call::begin(&self.core).read().await?;
             let state = &view.state;

@@ -134,6 +134,7 @@ impl State {
             Command::Begin(begin) => self.begin(turn, begin),
             Command::Abort { txn, reason } => self.request_abort(turn, *txn, reason),
             Command::RetryTxn { txn, by } => self.request_retry(turn, *txn, by),
+            Command::ReportUnreachable { txn, token } => Ok(self.report_unreachable(turn, *txn, *token)),
             Command::Collect { garbage } => self.collect(turn, garbage),
             Command::RecordAudit { domain, outcome } => record_audit(self, *domain, outcome),
             Command::RecordProbe { domain, worker, probe } => record_probe(self, *domain, *worker, probe),

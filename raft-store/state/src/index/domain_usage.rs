@@ -12,7 +12,7 @@ use sdm_proto::ids::WorkerId;
 pub(crate) struct DomainUsage {
     /// Placements in it.
     pub placements: u64,
-    /// Bytes that jobs reserved there and have not made durable yet.
+    /// Bytes that jobs reserved there and have not allocated yet.
     pub promised_bytes: u64,
 }
 
@@ -29,8 +29,7 @@ pub(crate) struct UsageIndex {
 
 /// The bytes that a job still has reserved in its target domain.
 fn promise(job: &Job) -> Option<(DomainId, u64)> {
-    let durable = job.work.attempt.as_ref().map_or(0, |attempt| attempt.checkpoint_bytes);
-    Some((job.target?, job.reserved_bytes.saturating_sub(durable)))
+    Some((job.target?, job.unallocated_bytes()))
 }
 
 fn reached(worker: &Worker) -> impl Iterator<Item = DomainId> + '_ {

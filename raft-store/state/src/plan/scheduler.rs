@@ -261,7 +261,8 @@ impl State {
             let txn = self.txns.get(&job.txn);
             let long = txn.map(|txn| self.since(txn.began_ms)).unwrap_or_default();
             let what = txn.map(|txn| format!(" ({})", txn.summary)).unwrap_or_default();
-            let words = format!("{} bytes are reserved{long} for transaction {}{what}", job.reserved_bytes, job.txn);
+            let words =
+                format!("{} bytes are reserved{long} for transaction {}{what}", job.unallocated_bytes(), job.txn);
             refusal.blocker("job", job.id.to_string(), words)
         })
     }

@@ -346,7 +346,8 @@ impl State {
     }
 
     /// Returns the worker's name, or its id if the name is ambiguous, as after a host was reinstalled.
-    pub(crate) fn host_to_name(&self, id: WorkerId) -> String {
+    #[must_use]
+    pub fn host_to_name(&self, id: WorkerId) -> String {
         let name = self.worker_label(id);
         let is_namesake = |other: &Worker| other.identity.id != id && other.identity.name.as_str() == name;
         let is_ambiguous = self.workers.values().any(is_namesake);

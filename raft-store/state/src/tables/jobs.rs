@@ -21,3 +21,15 @@ pub struct Job {
     pub reserved_bytes: u64,
     pub work: Work,
 }
+
+impl Job {
+    /// The part of the reservation that is not allocated yet. The rest is already missing from the free space.
+    #[must_use]
+    pub fn unallocated_bytes(&self) -> u64 {
+        let attempt = self.work.attempt.as_ref();
+        let kept = || self.work.checkpoint.as_ref()?.allocated_bytes;
+        let allocated = attempt.and_then(|attempt| attempt.allocated_bytes).or_else(kept);
+        // Without a report, the durable bytes are the best estimate.
+        self.reserved_bytes.saturating_sub(allocated.or(attempt.map(|attempt| attempt.checkpoint_bytes)).unwrap_or(0))
+    }
+}

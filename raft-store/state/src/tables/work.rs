@@ -128,6 +128,9 @@ pub struct Checkpoint {
     pub taken_ms: u64,
     /// Until when no other worker gets the job; 0 if any may.
     pub awaited_until_ms: u64,
+    /// The space that the files take. From level 9 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allocated_bytes: Option<u64>,
 }
 
 impl Work {
@@ -185,6 +188,9 @@ pub struct Attempt {
     /// Set if it holds a storage lease while it writes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<Lease>,
+    /// The space that it has taken on its target, once its worker has reported that. From level 9 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allocated_bytes: Option<u64>,
 }
 
 impl Attempt {
@@ -203,6 +209,9 @@ pub enum Report {
         /// See [`Checkpoint`]. Empty if the attempt cannot be resumed from here.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         resume_point: Vec<u8>,
+        /// The space that the attempt has taken on its target, if the worker reports it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        allocated_bytes: Option<u64>,
     },
     /// The client of the data stream connected or disconnected.
     Peer {

@@ -47,7 +47,11 @@ impl Move {
     }
 
     fn checkpoint(&mut self, number: u8) {
-        self.report(Report::Checkpoint { durable_bytes: u64::from(number) << 12, resume_point: vec![number] });
+        self.report(Report::Checkpoint {
+            durable_bytes: u64::from(number) << 12,
+            resume_point: vec![number],
+            allocated_bytes: None,
+        });
     }
 
     /// The number of failed attempts whose files are not collectable.
@@ -132,4 +136,38 @@ fn released_level_keeps_no_checkpoint() {
     job.report(died());
     job.world.pass(1_000);
     assert_eq!((job.assigned("w2").unwrap().resume_point, job.kept()), (vec![], 0));
+}
+
+#[test]
+fn reservation_shrinks_by_what_is_allocated_also_between_attempts() {
+    let mut world = World::founded();
+    let (session, domain) = world.with_domain("w1", "d1");
+    let (name, format) = (crate::world::name("a"), sdm_state::tables::catalog::Format::Raw);
+    world.begin(Spec::ImportDisk { name, domain, format, file_size: 1000, allocated_bytes: 100 });
+    let token = world.assignments("w1")[0].token;
+    // A hole is durable but takes no space, and preallocated space is not durable.
+    for (durable_bytes, allocated, left) in [(500, 10, 90), (500, 70, 30)] {
+        let allocated_bytes = Some(allocated);
+        world.report(session, token, Report::Checkpoint { durable_bytes, resume_point: vec![1], allocated_bytes });
+        assert_eq!(world.state.promised_bytes(domain), left);
+    }
+    world.report(session, token, died());
+    assert_eq!(world.state.promised_bytes(domain), 30, "the files are kept for the next attempt");
+}
+
+#[test]
+fn unreachable_transfer_goes_to_each_other_worker_once() {
+    let mut world = World::founded();
+    let (_, domain) = world.with_domain("w1", "d1");
+    let (name, format) = (crate::world::name("a"), sdm_state::tables::catalog::Format::Raw);
+    let txn = world.begin(Spec::ImportDisk { name, domain, format, file_size: 1000, allocated_bytes: 100 });
+    let token = world.assignments("w1")[0].token;
+    world.apply(Command::ReportUnreachable { txn, token });
+    assert_eq!(world.assignments("w1")[0].token, token, "there is no other worker");
+    let session = world.open_worker("w2", "p1");
+    world.reach(session, domain, 1 << 39);
+    world.apply(Command::ReportUnreachable { txn, token });
+    world.apply(Command::RetryTxn { txn, by: String::new() });
+    let second = world.assignments("w2").into_iter().find(|row| row.txn == txn).expect("w2 has it").token;
+    assert!(!world.state.can_try_another_worker(txn, token) && !world.state.can_try_another_worker(txn, second));
 }

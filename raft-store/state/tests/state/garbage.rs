@@ -437,7 +437,11 @@ fn closed_attempts_are_collected_before_retry_when_space_is_low() {
     });
     let first = kept.world.assignments("w1")[0].token;
     // The attempt has filled the domain, then it fails.
-    kept.world.report(session, first, Report::Checkpoint { durable_bytes: 1 << 38, resume_point: Vec::new() });
+    kept.world.report(
+        session,
+        first,
+        Report::Checkpoint { durable_bytes: 1 << 38, resume_point: Vec::new(), allocated_bytes: None },
+    );
     kept.world.reach(session, domain, 1 << 30);
     let failed = Report::Failed { reason: "IO".into(), message: "no".into(), hint: String::new() };
     kept.world.report(session, first, failed);

@@ -124,10 +124,15 @@ fn story() -> World {
         file_size: 1 << 20,
         allocated_bytes: 9,
     };
-    world.begin(import.clone());
+    let txn = world.begin(import.clone());
     let token = world.assignments("w2")[0].token;
     world.report(s2, token, Report::Peer { connected: true });
-    world.report(s2, token, Report::Checkpoint { durable_bytes: 77, resume_point: Vec::new() });
+    world.apply(Command::ReportUnreachable { txn, token });
+    world.report(
+        s2,
+        token,
+        Report::Checkpoint { durable_bytes: 77, resume_point: Vec::new(), allocated_bytes: Some(4) },
+    );
     world.report(
         s2,
         token,

@@ -80,9 +80,10 @@ impl Report for WorkerResult {
             Some(worker) => {
                 let mark = self.transaction.mark();
                 format!(
-                    "worker {} is {}{mark}\nnext: sdm worker show {0}\n",
-                    worker.name,
-                    one_line(&worker.state_text())
+                    "worker {} is {}{mark}\nnext: sdm worker show {}\n",
+                    worker.label(),
+                    one_line(&worker.state_text()),
+                    if worker.has_namesake { &worker.id } else { &worker.name }
                 )
             }
             None => {
@@ -112,10 +113,14 @@ async fn finish<A: MutationResponse>(
     ask: impl Future<Output = Result<A, sdm_client::Error>>,
 ) -> Result<ExitCode, Failure> {
     let Some(txn) = change.carry_out(context, header, label, ask).await? else { return Ok(ExitCode::Done) };
-    let worker = match worker {
-        Some(worker) => worker_of(context, worker).await.ok(),
+    let changed = txn.outcome.as_ref().map(|outcome| outcome.worker_id.as_str()).filter(|id| !id.is_empty());
+    let mut worker = match worker {
+        Some(worker) => worker_of(context, changed.unwrap_or(worker)).await.ok(),
         None => None,
     };
+    if let Some(worker) = &mut worker {
+        worker.has_namesake = worker_of(context, &worker.name).await.is_ok_and(|named| named.id != worker.id);
+    }
     context.printer.print(&WorkerResult { transaction: txn.into(), worker })
 }
 

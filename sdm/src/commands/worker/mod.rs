@@ -242,5 +242,9 @@ async fn workers_of(context: &Context) -> Result<List<WorkerView>, Failure> {
         let answer = context.cluster.call(async |link| services::workers(link).list_workers(request.clone()).await);
         answer.await.map(|answer| (answer.items, answer.page))
     });
-    Ok(list.await?.sorted_by(|worker| &worker.name))
+    let mut list = list.await?.sorted_by(|worker| &worker.name);
+    for namesakes in list.items.chunk_by_mut(|a, b| a.name == b.name).filter(|namesakes| namesakes.len() > 1) {
+        namesakes.iter_mut().for_each(|worker| worker.has_namesake = true);
+    }
+    Ok(list)
 }

@@ -2,6 +2,7 @@
 //!
 //! The job belongs to QEMU. It goes on when the attempt is stopped, and the next attempt finds it.
 
+use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -17,12 +18,16 @@ use crate::driver::Storage;
 use crate::execute::classify_error::OrderError;
 use crate::execute::free_space::floor_bytes;
 use crate::hypervisor::Call;
+use crate::order::LiveAction;
 use crate::order::LiveDisk;
 use crate::order::Progress;
 use crate::order::Refusal;
 
 /// libvirt cannot pause a block job, so a paused job gets the lowest speed.
 const PAUSED_BYTES_PER_SECOND: u64 = 1;
+
+/// Half the shortest interval between two reports of a domain's free space.
+const GROWTH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The interval between polls is this fraction of the job's age, so that noticing its end adds little to its time.
 const POLLS_PER_AGE: u32 = 50;
@@ -65,6 +70,21 @@ impl<S: Storage> Live<'_, S> {
             }
             self.set_speed(&view, if pace.paused { PAUSED_BYTES_PER_SECOND } else { pace.bytes_per_second }).await?;
             self.wait((begun.elapsed() / POLLS_PER_AGE).clamp(POLL_MIN, POLL_MAX)).await?;
+        }
+    }
+
+    /// Reports how much the volume that QEMU fills has grown. The job's progress does not tell, because it counts holes.
+    pub(super) async fn report_growth(&self, disk: &LiveDisk) -> Infallible {
+        let Some(chain) = &disk.new else { return std::future::pending().await };
+        let committed = self.order.volume.filter(|_| self.order.action == LiveAction::Commit);
+        let volume = committed.unwrap_or(chain.leaf().volume);
+        let mut first = None;
+        loop {
+            if let Some(size) = self.measure(chain).await.iter().find(|size| size.volume == volume) {
+                let before = *first.get_or_insert(size.allocated_bytes);
+                (self.ports.allocated)(volume, size.allocated_bytes.saturating_sub(before));
+            }
+            tokio::time::sleep(GROWTH_INTERVAL).await;
         }
     }
 

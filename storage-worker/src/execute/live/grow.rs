@@ -106,6 +106,7 @@ impl<S: Storage> Live<'_, S> {
         } else if !extend_reserved(&file, bytes, &self.ports.cancel, |done| progress(done, bytes))? {
             return Err(OrderError::Stopped);
         }
+        (self.ports.allocated)(leaf.volume, file.stat()?.bytes.saturating_sub(present));
         Ok(file.sync()?)
     }
 }

@@ -66,6 +66,7 @@ impl<S: Storage> Live<'_, S> {
             biased;
             followed = self.follow_job(disk, device) => return Ok((followed?, None)),
             full = self.target_filled(disk) => full,
+            never = self.report_growth(disk) => match never {},
         };
         let view = self.view_again(disk, device).await?;
         Ok((if is_ours(&view) { self.cancel_job(disk, view).await? } else { view }, Some(full)))

@@ -1,4 +1,5 @@
-//! Retries a transaction immediately on an operator's request, skipping the backoff.
+//! Retries a transaction immediately on an operator's request, skipping the backoff, or on another worker if its client
+//! cannot connect.
 
 use crate::apply::ApplyContext;
 use crate::leases::fencing_prefix;
@@ -7,10 +8,13 @@ use crate::state::State;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Txn;
 use crate::tables::work::Owner;
+use crate::tables::workers::Worker;
 use sdm_proto::ids::TxnId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::refusal::WORKER_PORT_HINT;
+use sdm_proto::token::Token;
 
 const NEW_ID: &str = "to run it again, repeat the command under a new request id (sdm request-id)";
 
@@ -77,6 +81,32 @@ impl State {
             return Err(precondition(Reason::TxnRunning, message, format!("watch it: sdm txn watch {id}")));
         }
         Ok(owner)
+    }
+
+    /// Whether this attempt waits for its client, has nothing to resume, and could go to a worker that was not tried.
+    #[must_use]
+    pub fn can_try_another_worker(&self, txn: TxnId, token: Token) -> bool {
+        let Some((owner, attempt)) = self.attempt(token) else { return false };
+        let Some(work) = self.work_of(owner).filter(|work| work.checkpoint.is_none()) else { return false };
+        let (source, target) = self.domains_of(owner);
+        let is_untried = |row: &Worker| {
+            row.takes_work() && row.identity.id != attempt.worker && !work.failed_at.contains(&row.identity.id)
+        };
+        self.txn_of(owner) == Some(txn)
+            && attempt.peer_deadline_ms > 0
+            && source.or(target).is_some_and(|domain| self.workers_reaching(domain).any(is_untried))
+    }
+
+    /// Fails the attempt, so that the next one prefers another worker. Otherwise the client keeps trying this one.
+    pub(in crate::apply) fn report_unreachable(&mut self, turn: &mut ApplyContext, txn: TxnId, token: Token) -> Reply {
+        if let Some((owner, attempt)) = self.attempt(token).filter(|_| self.can_try_another_worker(txn, token))
+            && let Some(worker) = self.workers.get(&attempt.worker)
+        {
+            let (name, address) = (&worker.identity.name, &worker.identity.address);
+            let error = format!("the client cannot connect to worker {name} at {address}; {WORKER_PORT_HINT}");
+            self.attempt_failed(turn, owner, &error, true);
+        }
+        Reply::Txn(txn)
     }
 
     pub(in crate::apply) fn request_retry(

@@ -145,6 +145,7 @@ impl State {
             assigned_ms: self.meta.clock_ms,
             ticket: token.ticket(&turn.entropy, "stream"),
             checkpoint_bytes: 0,
+            allocated_bytes: None,
             unreachable_since_ms: 0,
             settles,
             peer_deadline_ms: 0,

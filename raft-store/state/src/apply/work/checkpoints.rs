@@ -42,6 +42,7 @@ impl State {
             resume_point: resume_point.to_vec(),
             taken_ms: self.meta.clock_ms,
             awaited_until_ms: 0,
+            allocated_bytes: attempt.allocated_bytes,
         };
         self.put_work(owner, Work { checkpoint: Some(Box::new(checkpoint)), ..work.clone() });
     }

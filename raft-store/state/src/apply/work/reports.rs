@@ -6,6 +6,7 @@ use crate::apply::live::stages;
 use crate::apply::work::lease_fencing::wait_for_lease;
 use crate::command::SessionRef;
 use crate::feature_level::LEVEL_8;
+use crate::feature_level::LEVEL_9;
 use crate::plan::work_kind::Shape;
 use crate::reply::Reply;
 use crate::state::State;
@@ -228,7 +229,9 @@ impl State {
                 }
                 let text = format!("{message} [{reason}]{}{hint}", if hint.is_empty() { "" } else { "; " });
                 let who = self.worker_label(worker);
-                let error = format!("attempt {token} failed at worker {who}: {text}");
+                let source = attempt.source_worker.filter(|_| *reason == Reason::SourceUnreachable);
+                let source = source.map(|id| format!(", which pulls from worker {}", self.worker_label(id)));
+                let error = format!("attempt {token} failed at worker {who}{}: {text}", source.unwrap_or_default());
                 let wrote_nothing = attempt.lease.is_some() && *reason == Reason::LeaseHeld;
                 self.attempt_failed_with(turn, owner, reason.parse().ok(), &error, !wrote_nothing);
             }
@@ -239,8 +242,9 @@ impl State {
             Report::Refused(refusal) => self.attempt_refused(turn, owner, worker, refusal),
             // The source of a pull reports only failures. The pulling worker reports the rest.
             _ if serves_source => {}
-            Report::Checkpoint { durable_bytes, resume_point } => {
-                let attempt = Attempt { checkpoint_bytes: *durable_bytes, ..attempt };
+            Report::Checkpoint { durable_bytes, resume_point, allocated_bytes } => {
+                let allocated_bytes = allocated_bytes.filter(|_| self.meta.feature_level >= LEVEL_9);
+                let attempt = Attempt { checkpoint_bytes: *durable_bytes, allocated_bytes, ..attempt };
                 self.record_checkpoint(owner, &attempt, resume_point);
                 self.put_attempt(owner, attempt);
             }

@@ -78,7 +78,8 @@ impl State {
         turn.workers_changed = true;
     }
 
-    /// Registers a worker. A new boot id on the same machine fences its earlier processes.
+    /// Registers a worker. A new boot id on the same machine fences its earlier processes. The gateway has made sure
+    /// that it is not the boot id of a clone.
     pub(in crate::apply) fn welcome(
         &mut self,
         turn: &mut ApplyContext,
@@ -118,7 +119,8 @@ impl State {
     }
 
     /// Whether something in the state needs this worker's row.
-    pub(crate) fn is_needed(&self, worker: &Worker) -> bool {
+    #[must_use]
+    pub fn is_needed(&self, worker: &Worker) -> bool {
         let id = worker.identity.id;
         self.attempts_of(id).next().is_some()
             || self.attachments_at(id).next().is_some()
