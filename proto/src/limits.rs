@@ -63,3 +63,12 @@ pub const SESSION_TTL: Duration = Duration::from_secs(10);
 pub const fn lease_kept_ms(promised_ms: u64) -> u64 {
     promised_ms.saturating_add(promised_ms / 5)
 }
+
+/// How long a snapshot waits for the guest to freeze its file systems, unless the request says otherwise.
+pub const FREEZE_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// With a shorter wait, the thaw could reach the guest before the freeze.
+pub const FREEZE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+
+/// The freeze is part of a step, and must end within the default `step_timeout`.
+pub const FREEZE_TIMEOUT_MAX: Duration = Duration::from_secs(120);

@@ -389,13 +389,17 @@ pub enum Reason {
     ForeignDomain,
     /// A volume file is corrupt or does not have its recorded format.
     FormatWrong,
+    /// The snapshot requires frozen file systems, and the guest did not freeze them.
+    FreezeFailed,
     /// The garbage item is on hold.
     GarbageHeld,
     /// The garbage item does not exist, or was already deleted or restored.
     GarbageNotFound,
     /// The audit's grace period exceeds one hour.
     GraceTooLong,
-    /// The operation needs a running guest, and the guest is paused.
+    /// A guest's file systems are still frozen after a snapshot, or may be because its worker is lost.
+    GuestFrozen,
+    /// A guest is paused. Some operations need it to run.
     GuestPaused,
     /// The guest did not shut down, or did not release a disk, in time.
     GuestUnresponsive,

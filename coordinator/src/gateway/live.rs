@@ -43,6 +43,8 @@ pub(super) fn order(order: &LiveOrder) -> v1::LiveOrder {
         volume_id: order.volume.map(|volume| volume.to_string()).unwrap_or_default(),
         size: order.size,
         freeze: order.freeze,
+        require_freeze: order.freeze_options.required,
+        freeze_timeout_ms: order.freeze_options.timeout_ms,
         force: order.force,
         device: order.device.clone(),
         bus: order.bus.clone(),

@@ -10,6 +10,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::quoted;
 use sdm_proto::wire::internal::v1;
+use sdm_proto::wire::internal::v1::GuestState;
 use sdm_proto::wire::internal::v1::begin_run::Kind;
 use sdm_proto::wire::internal::v1::run_request::Request;
 use sdm_state::Command;
@@ -22,6 +23,7 @@ use sdm_state::tables::runs::BeginKind;
 use sdm_state::tables::runs::BeginRun;
 use sdm_state::tables::runs::EndRun;
 use sdm_state::tables::runs::HOST_RUN_DISKS_MAX;
+use sdm_state::tables::runs::Halt;
 use sdm_state::tables::runs::RunDisk;
 use sdm_state::tables::runs::RunRequest;
 use std::collections::BTreeMap;
@@ -98,6 +100,18 @@ fn request(request: Option<Request>) -> Result<RunRequest, Refusal> {
     let begin = match request.ok_or_else(unknown)? {
         Request::Begin(begin) => begin,
         Request::ConfirmLeases(token) => return Ok(RunRequest::ConfirmLeases(parse("token", &token)?)),
+        Request::ReportGuest(report) => {
+            let halt = match report.state() {
+                GuestState::Unrecorded => return Err(unknown()),
+                GuestState::Running => None,
+                GuestState::Suspended => Some(Halt::Suspended),
+                GuestState::NoSpace => Some(Halt::NoSpace),
+                GuestState::IoError => Some(Halt::IoError),
+                GuestState::Paused => Some(Halt::Paused),
+                GuestState::Frozen => Some(Halt::Frozen),
+            };
+            return Ok(RunRequest::ReportGuest { token: parse("token", &report.token)?, halt });
+        }
         Request::End(v1::EndRun { token, locks_free, saved }) => {
             return Ok(RunRequest::End(EndRun { token: parse("token", &token)?, locks_free, saved }));
         }
@@ -148,7 +162,17 @@ pub(super) fn host_run(run: &runs::HostRun) -> v1::HostRun {
         read_only: disk.access == Access::Read,
         leased: disk.leased,
     };
+    let guest_state = match run.halt {
+        None if !run.records_halts => GuestState::Unrecorded,
+        None => GuestState::Running,
+        Some(Halt::Suspended) => GuestState::Suspended,
+        Some(Halt::NoSpace) => GuestState::NoSpace,
+        Some(Halt::IoError) => GuestState::IoError,
+        Some(Halt::Paused) => GuestState::Paused,
+        Some(Halt::Frozen) => GuestState::Frozen,
+    };
     v1::HostRun {
+        guest_state: guest_state.into(),
         token: run.token.to_string(),
         vm_id: run.vm.to_string(),
         vm_name: run.name.clone(),

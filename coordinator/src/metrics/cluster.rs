@@ -7,6 +7,8 @@ use sdm_state::State;
 use sdm_state::job_control::Paces;
 use sdm_state::job_control::has_open_job;
 use sdm_state::leases;
+use sdm_state::runs;
+use sdm_state::runs::Condition;
 use sdm_state::space::DomainTotals;
 use sdm_state::tables::txn::Phase;
 use std::collections::BTreeMap;
@@ -37,11 +39,19 @@ pub(super) fn collect(scrape: &mut Scrape, state: &State, totals: &DomainTotals,
     ] {
         scrape.gauge(name, help, value);
     }
+    guests(scrape, state);
     workers(scrape, state);
     sanlock(scrape, state);
     locks(scrape, state, now_ms);
     transactions(scrape, state, now_ms);
     domains(scrape, state, totals, now_ms);
+}
+
+fn guests(scrape: &mut Scrape, state: &State) {
+    let found = state.runs.values().filter_map(|run| runs::condition(state, run)).map(|condition| (condition, 1_u64));
+    let counted = Condition::ALL.into_iter().map(|condition| (condition, 0)).chain(found);
+    let rows = counted.map(|(condition, count)| ([condition.state(), condition.reason()], count));
+    scrape.gauges("sdm_vms_halted", "VMs whose guest is or may be paused or frozen", ["state", "reason"], rows);
 }
 
 fn workers(scrape: &mut Scrape, state: &State) {

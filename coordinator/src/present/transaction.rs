@@ -13,6 +13,7 @@ use sdm_state::tables::txn::Outcome;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::Txn;
+use sdm_state::tables::txn::live::Operation;
 use sdm_state::tables::work::Attempt;
 use sdm_state::tables::work::Work;
 
@@ -31,7 +32,7 @@ pub(crate) fn without_history(state: &State, txn: &Txn) -> v1::Transaction {
         _ => None,
     };
     let outcome = match &txn.phase {
-        Phase::Committed(outcome) => Some(present_outcome(outcome)),
+        Phase::Committed(outcome) => Some(present_outcome(txn, outcome)),
         _ => None,
     };
     let throttle = super::job::throttle(state, txn, Paces::new(state).of(txn));
@@ -88,8 +89,11 @@ fn event(event: &Event) -> v1::Event {
     v1::Event { at_ms: event.at_ms, index: event.index, text: event.text.to_string() }
 }
 
-fn present_outcome(outcome: &Outcome) -> v1::Outcome {
+fn present_outcome(txn: &Txn, outcome: &Outcome) -> v1::Outcome {
+    let snapshot = txn.live.as_ref().filter(|live| live.operation == Operation::Snapshot);
     v1::Outcome {
+        frozen: snapshot.map(|live| live.frozen),
+        warning: snapshot.and_then(|live| live.warning.clone()).unwrap_or_default().into(),
         attachment: outcome.attachment.map(super::attachment::token),
         worker_id: outcome.worker.map(|id| id.to_string()).unwrap_or_default(),
         domain_id: outcome.domain.map(|id| id.to_string()).unwrap_or_default(),

@@ -4,6 +4,7 @@ use sdm_proto::storage::stable_path;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::runs;
+use sdm_state::runs::Condition;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::locks::Owner;
@@ -12,12 +13,7 @@ use sdm_state::tables::runs::Run;
 use std::collections::BTreeSet;
 
 pub(crate) fn vm(state: &State, run: &Run) -> v1::Vm {
-    let hint = runs::lost_hint(state, run);
-    let word = match (&hint, run.is_migrating()) {
-        (Some(_), _) => "unknown",
-        (None, true) => "migrating",
-        (None, false) => "running",
-    };
+    let ((word, hint), condition) = (runs::shown_state(state, run), runs::condition(state, run));
     let disks = run.disks.iter().filter_map(|(disk, access)| {
         Some(v1::VmDisk { read_only: *access == Access::Read, ..vm_disk(state, state.disks.get(disk)?) })
     });
@@ -32,6 +28,8 @@ pub(crate) fn vm(state: &State, run: &Run) -> v1::Vm {
         id: run.id.to_string(),
         name: run.name.clone(),
         state: word.to_owned(),
+        state_reason: condition.map(Condition::reason).unwrap_or_default().to_owned(),
+        state_text: condition.map(Condition::text).unwrap_or_default().to_owned(),
         worker_id: run.worker().to_string(),
         worker: state.worker_label(run.worker()),
         incoming_worker: run.sides.get(1).map(|side| state.worker_label(side.worker)).unwrap_or_default(),

@@ -79,6 +79,7 @@ pub(crate) fn snapshot(state: &State, disk: &Disk, volume: &Volume) -> Option<v1
         disk_id: disk.id.to_string(),
         disk: disk.name.to_string(),
         created_ms: snapshot.created_ms,
+        frozen: snapshot.frozen,
         created_by: snapshot.txn.to_string(),
         created_unix_ms: super::created_unix_ms(state, snapshot.created_unix_ms, snapshot.txn),
         format: volume.format.word().to_owned(),

@@ -10,6 +10,7 @@ use crate::request::mutation::RequestHash;
 use crate::request::page::Page;
 use crate::request::resolve;
 use crate::services::disk::description;
+use sdm_proto::limits;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -21,6 +22,8 @@ use sdm_state::tables::runs::RUN_DISKS_MAX;
 use sdm_state::tables::runs::Uuid;
 use sdm_state::tables::runs::VmChange;
 use sdm_state::tables::txn::Spec;
+use sdm_state::tables::txn::live::FreezeOptions;
+use std::time::Duration;
 use tonic::Request;
 use tonic::Response;
 use tonic::Status;
@@ -110,17 +113,38 @@ impl VmApi {
     async fn snapshot(&self, request: v1::SnapshotVmRequest) -> Result<v1::SnapshotVmResponse, Refusal> {
         let (name, description) = (resolve::new_name(&request.name)?, description(request.description)?);
         let freeze = !request.no_freeze;
-        let hash = RequestHash::of("vm-snapshot")
+        let freeze_options = FreezeOptions { required: request.require_freeze, timeout_ms: request.freeze_timeout_ms };
+        check_freeze(freeze, freeze_options)?;
+        let mut hash = RequestHash::of("vm-snapshot")
             .text("vm", &request.vm)
             .text("name", name.as_str())
             .text("description", &description)
             .number("freeze", u64::from(freeze));
-        let spec =
-            |state: &State| Ok(Spec::SnapshotVm { vm: find_run(state, &request.vm)?.id, name, description, freeze });
+        // A request without them keeps the hash that release 0.2 gave it.
+        if !freeze_options.is_default() {
+            hash = hash
+                .number("require-freeze", u64::from(freeze_options.required))
+                .number("freeze-timeout", freeze_options.timeout_ms);
+        }
+        let spec = |state: &State| {
+            Ok(Spec::SnapshotVm { vm: find_run(state, &request.vm)?.id, name, description, freeze, freeze_options })
+        };
         let MutationResult { transaction, plan } =
             Mutation::parse(request.header, hash)?.begin(&self.core, spec).await?;
         Ok(v1::SnapshotVmResponse { transaction, plan })
     }
+}
+
+fn check_freeze(freeze: bool, options: FreezeOptions) -> Result<(), Refusal> {
+    let (min, max) = (limits::FREEZE_TIMEOUT_MIN, limits::FREEZE_TIMEOUT_MAX);
+    let message = if !freeze && !options.is_default() {
+        "a snapshot without a freeze can neither require one nor have a freeze timeout".to_owned()
+    } else if options.timeout_ms != 0 && !(min..=max).contains(&Duration::from_millis(options.timeout_ms)) {
+        format!("the freeze timeout must be from {} to {} s", min.as_secs(), max.as_secs())
+    } else {
+        return Ok(());
+    };
+    Err(Refusal::new(Class::Invalid, Reason::BadRequest, message).hint("sdm vm snapshot --help"))
 }
 
 #[tonic::async_trait]

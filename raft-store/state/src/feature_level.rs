@@ -7,6 +7,7 @@ use crate::encoding::envelope::VERSION_BASE;
 use crate::state::State;
 use crate::tables::members::FEATURE_LEVEL_MAX;
 use crate::tables::restore::Reconcile;
+use crate::tables::runs::RunRequest;
 use crate::tables::txn::Spec;
 use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::work::Report;
@@ -46,6 +47,8 @@ impl Command {
     #[must_use]
     pub fn feature_level(&self) -> u32 {
         match self {
+            Self::Run { request: RunRequest::ReportGuest { .. }, .. } => LEVEL_9,
+            Self::Begin(begin) if !begin.spec.freeze_options().is_default() => LEVEL_9,
             Self::Begin(begin) if begin.limit.is_some() || !begin.labels.is_empty() || is_level_8(&begin.spec) => {
                 LEVEL_8
             }

@@ -153,12 +153,23 @@ impl CreateSnapshot {
         let create = async |link| SnapshotServiceClient::new(link).create_snapshot(request.clone()).await;
         let (label, ask) = (format!("snapshot {name} of {}", self.disk), context.cluster.call(create));
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
+        warn_of_freeze(context, &txn);
         let snapshot = match txn.outcome.is_some() {
             true => snapshot_of(context, &disk, &name).await.ok(),
             false => None,
         };
         context.printer.print(&SnapshotResult { transaction: txn.into(), snapshot })
     }
+}
+
+/// Prints what went wrong with the freeze of a guest's file systems.
+pub(super) fn warn_of_freeze(context: &Context, txn: &v1::Transaction) {
+    let Some(outcome) = txn.outcome.as_ref().filter(|outcome| !outcome.warning.is_empty()) else { return };
+    let hint = match outcome.frozen() {
+        true => "check qemu-guest-agent and its freeze hooks in the guest",
+        false => "the snapshot may be only crash-consistent; `sdm vm snapshot VM --require-freeze` fails instead",
+    };
+    context.printer.warn(&outcome.warning, hint);
 }
 
 /// Generates a name from the current time. With `--request-id` this is refused, because a retry would get another name.

@@ -35,6 +35,8 @@ pub struct SnapshotView {
     shared_by: Vec<ReferenceView>,
     shared_by_count: u64,
     path: String,
+    /// Whether the guest's file systems were frozen; null if no VM wrote the disk, or if that was not recorded.
+    frozen: Option<bool>,
 }
 
 impl From<v1::Snapshot> for SnapshotView {
@@ -59,13 +61,25 @@ impl From<v1::Snapshot> for SnapshotView {
             shared_by: snapshot.shared_by.into_iter().map(ReferenceView::from).collect(),
             shared_by_count: snapshot.shared_by_count,
             path: snapshot.path,
+            frozen: snapshot.frozen,
         }
     }
 }
 
 impl Row for SnapshotView {
-    const HEADINGS: &'static [&'static str] =
-        &["NAME", "CREATED", "FORMAT", ">SIZE", ">ALLOCATED", ">LAYERS", "STATE", ">SHARED BY", "DESCRIPTION", "ID"];
+    const HEADINGS: &'static [&'static str] = &[
+        "NAME",
+        "CREATED",
+        "FORMAT",
+        ">SIZE",
+        ">ALLOCATED",
+        ">LAYERS",
+        "STATE",
+        ">SHARED BY",
+        "FROZEN",
+        "DESCRIPTION",
+        "ID",
+    ];
     const EMPTY_TEXT: &'static str = "No snapshots found. Create one with: sdm snapshot create DISK NAME";
 
     fn cells(&self) -> Vec<String> {
@@ -78,6 +92,7 @@ impl Row for SnapshotView {
             self.layers.to_string(),
             if self.legal { "legal" } else { "illegal" }.to_owned(),
             self.shared_by_count.to_string(),
+            self.frozen.map_or("-", |frozen| if frozen { "yes" } else { "no" }).to_owned(),
             or_dash(&self.description),
             self.id.clone(),
         ]
@@ -87,6 +102,7 @@ impl Row for SnapshotView {
 impl Fields for SnapshotView {
     fn fields(&self) -> Vec<(&'static str, String)> {
         let sharers: Vec<_> = self.shared_by.iter().map(ReferenceView::label).collect();
+        let frozen = self.frozen.map_or("-", |frozen| if frozen { "yes" } else { "no (crash-consistent)" });
         vec![
             ("name", self.name.clone()),
             ("id", self.id.clone()),
@@ -99,6 +115,7 @@ impl Fields for SnapshotView {
             ("allocated", bytes_text(self.allocated_bytes)),
             ("layers", self.layers.to_string()),
             ("state", if self.legal { "legal" } else { "illegal" }.to_owned()),
+            ("guest frozen", frozen.to_owned()),
             ("shared by", or_dash(&sharers.join(", "))),
             ("volume", self.volume_id.clone()),
             ("path", self.path.clone()),

@@ -162,6 +162,10 @@ pub struct OutcomeView {
     pub kept_ms: u64,
     /// The format of an exported image.
     pub format: Option<String>,
+    /// For a snapshot of a running VM: whether the guest's file systems were frozen.
+    pub frozen: Option<bool>,
+    /// Set if that freeze or its thaw failed or was slow.
+    pub warning: Option<String>,
 }
 
 /// Ticket for a byte stream.
@@ -258,6 +262,8 @@ impl From<v1::Outcome> for OutcomeView {
             bytes: outcome.bytes,
             blake3: some(outcome.blake3),
             digest: some(outcome.digest),
+            frozen: outcome.frozen,
+            warning: some(outcome.warning),
             trash_id: some(outcome.trash_id),
             kept_ms: outcome.kept_ms,
             format: some(outcome.format),

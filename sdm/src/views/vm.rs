@@ -12,8 +12,12 @@ pub struct VmView {
     /// libvirt's UUID.
     id: String,
     pub name: String,
-    /// running, migrating or unknown.
+    /// running, migrating, paused, frozen or unknown.
     state: String,
+    /// Why the guest is or may be paused or frozen; otherwise null.
+    state_reason: Option<String>,
+    #[serde(skip)]
+    state_text: String,
     worker_id: String,
     worker: String,
     /// Null unless the VM is migrating.
@@ -54,6 +58,8 @@ impl From<v1::Vm> for VmView {
             id: vm.id,
             name: vm.name,
             state: vm.state,
+            state_reason: Some(vm.state_reason).filter(|reason| !reason.is_empty()),
+            state_text: vm.state_text,
             worker_id: vm.worker_id,
             worker: vm.worker,
             incoming_worker: Some(vm.incoming_worker).filter(|name| !name.is_empty()),
@@ -85,6 +91,10 @@ impl From<v1::VmDisk> for VmDiskView {
 }
 
 impl VmView {
+    fn state_and_reason(&self) -> String {
+        self.state_reason.as_ref().map_or_else(|| self.state.clone(), |reason| format!("{} ({reason})", self.state))
+    }
+
     fn hosts(&self) -> String {
         self.incoming_worker.as_ref().map_or_else(|| self.worker.clone(), |to| format!("{} -> {to}", self.worker))
     }
@@ -96,18 +106,16 @@ impl Row for VmView {
 
     fn cells(&self) -> Vec<String> {
         let disks: Vec<_> = self.disks.iter().map(|disk| disk.disk.as_str()).collect();
-        vec![self.name.clone(), self.state.clone(), self.hosts(), disks.join(", "), self.id.clone()]
+        vec![self.name.clone(), self.state_and_reason(), self.hosts(), disks.join(", "), self.id.clone()]
     }
 }
 
 impl Fields for VmView {
     fn fields(&self) -> Vec<(&'static str, String)> {
-        let mut fields = vec![
-            ("name", self.name.clone()),
-            ("uuid", self.id.clone()),
-            ("state", self.state.clone()),
-            ("host", self.hosts()),
-        ];
+        let mut fields =
+            vec![("name", self.name.clone()), ("uuid", self.id.clone()), ("state", self.state_and_reason())];
+        fields.extend((!self.state_text.is_empty()).then(|| ("", format!("the guest {}", self.state_text))));
+        fields.push(("host", self.hosts()));
         if self.disks.iter().any(|disk| disk.sanlock && !disk.read_only) {
             let held = "QEMU holds a lease for each writable disk";
             let missing = "QEMU's leases are missing or not confirmed yet, so a host failure needs confirm-down";

@@ -47,6 +47,8 @@ impl AssignmentReader<'_> {
             volume: (!order.volume_id.is_empty()).then(|| id(&order.volume_id, "volume")).transpose()?,
             size: order.size,
             freeze: order.freeze,
+            require_freeze: order.require_freeze,
+            freeze_timeout_ms: order.freeze_timeout_ms,
             force: order.force,
             device: order.device.clone(),
             bus: order.bus.clone(),

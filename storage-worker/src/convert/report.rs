@@ -255,6 +255,7 @@ fn class(code: Reason) -> Class {
         | Reason::DomainHasLiveHosts
         | Reason::CatalogChanged
         | Reason::ChainUnknown
+        | Reason::FreezeFailed
         | Reason::GuestPaused
         | Reason::GuestUnresponsive
         | Reason::LibvirtRefused

@@ -4,7 +4,6 @@
 use super::classify_error::OrderError;
 use super::classify_error::refused;
 use crate::driver::DomainDriver;
-use crate::driver::Space;
 use crate::order::Refusal;
 use sdm_proto::reason::Reason;
 use tokio::sync::watch;
@@ -18,8 +17,8 @@ const CHECK_BYTES: u64 = 8 << 20;
 const HINT: &str = "free some space on the target, or choose another domain";
 
 /// The space that must stay free.
-pub(super) fn floor_bytes(space: &Space) -> u64 {
-    space.total_bytes / 100 * FLOOR_PERCENT
+pub(crate) fn floor_bytes(total_bytes: u64) -> u64 {
+    total_bytes / 100 * FLOOR_PERCENT
 }
 
 /// Refuses a copy whose sources take more space than is free now.
@@ -45,7 +44,7 @@ pub(super) async fn keep_free(driver: &impl DomainDriver, mut written: watch::Re
         next = done + CHECK_BYTES;
         // If the storage fails, the writes report it.
         let Ok(space) = driver.space().await else { continue };
-        let floor = floor_bytes(&space);
+        let floor = floor_bytes(space.total_bytes);
         if space.free_bytes < floor {
             let message = format!(
                 "the domain has no space left after {done} bytes of the image: {} bytes are free, and {floor} bytes \

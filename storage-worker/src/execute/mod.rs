@@ -30,6 +30,7 @@ mod resize;
 mod run;
 mod verify;
 
+pub(crate) use free_space::floor_bytes;
 pub use live::LIVE_STEPS;
 pub use run::run;
 pub use run::run_on;

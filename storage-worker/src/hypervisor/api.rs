@@ -61,8 +61,21 @@ pub enum VmState {
     Running,
     /// Paused by a `suspend`, ours or somebody else's.
     Suspended,
-    /// Paused for any other reason, such as an I/O error, a start or a migration.
+    /// Paused by an I/O error. QEMU repeats the failed requests when the guest resumes.
+    IoError,
+    /// Paused for any other reason, such as a start or a migration.
     Paused,
+}
+
+/// Why a guest is paused until somebody resumes it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Pause {
+    Suspended,
+    /// These devices have found no space, and no device has another error.
+    NoSpace(Vec<String>),
+    IoError,
+    /// For example by a watchdog, or after a crash of the guest.
+    Other,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -203,6 +216,16 @@ pub type Answer<'a, T> = BoxFuture<'a, Result<T, HypervisorError>>;
 pub trait Hypervisor: Send + Sync + std::fmt::Debug + 'static {
     /// The VMs that have a QEMU process or are starting one.
     fn active_vms(&self) -> Answer<'_, Vec<Uuid>>;
+
+    fn paused_vms(&self) -> Answer<'_, Vec<Uuid>>;
+
+    /// `None` if the guest runs, or if libvirt ends the pause by itself, as after a start or a migration.
+    fn pause(&self, vm: Uuid) -> Answer<'_, Option<Pause>>;
+
+    /// libvirt's version, if it is known to be too old to tell the hook of a save. It makes no call.
+    fn version_without_saves(&self) -> Option<String> {
+        None
+    }
 
     /// May be out of date while a call is in progress; `block_job` waits for such a call.
     fn describe(&self, vm: Uuid) -> Answer<'_, Vm>;

@@ -29,6 +29,12 @@ pub struct LiveOrder {
     /// The size that a growth asks for.
     pub size: u64,
     pub freeze: bool,
+    /// No snapshot is taken unless the freeze succeeds.
+    #[serde(default)]
+    pub require_freeze: bool,
+    /// 0 selects the default.
+    #[serde(default)]
+    pub freeze_timeout_ms: u64,
     pub force: bool,
     /// The name and bus of a device to plug. If empty, the worker chooses them.
     pub device: String,
@@ -122,7 +128,7 @@ pub struct LiveReport {
     pub outcome: LiveOutcome,
     /// The guest's file systems were frozen during the snapshot.
     pub frozen: bool,
-    /// For the transaction's history.
+    /// For the transaction's history. That of a snapshot is also shown as a warning.
     pub note: String,
     /// The bytes that a block job has copied.
     pub bytes: u64,

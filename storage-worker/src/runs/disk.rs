@@ -177,6 +177,7 @@ fn suffix(kind: NoteKind) -> &'static str {
         NoteKind::Pause => ".pause",
         NoteKind::Freeze => ".freeze",
         NoteKind::Hook => ".hook",
+        NoteKind::Hold => ".hold",
     }
 }
 

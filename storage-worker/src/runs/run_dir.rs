@@ -31,6 +31,8 @@ pub enum NoteKind {
     Freeze,
     /// What the hook has learned about the VM's next start or last end.
     Hook,
+    /// The worker must not resume the paused guest, because its writes could be lost.
+    Hold,
 }
 
 /// Holds a VM's lock until it is dropped or its process dies.

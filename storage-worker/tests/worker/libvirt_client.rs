@@ -1,6 +1,7 @@
 //! Tests the libvirt client against a scripted daemon, for what the real one in the tests of VMs never does.
 
 use sdm_proto::reason::Reason;
+use sdm_storage_worker::hypervisor::Hypervisor;
 use sdm_storage_worker::hypervisor::HypervisorError;
 use sdm_storage_worker::hypervisor::Libvirt;
 use std::io::Read;
@@ -82,6 +83,30 @@ async fn the_client_authenticates_with_polkit_and_connects_again_after_a_restart
     drop(listener);
     let error = libvirt.version().await.unwrap_err();
     assert!(error.to_string().contains("not running") && error.hint().contains("systemctl start"), "{error:?}");
+}
+
+#[tokio::test]
+async fn a_connection_through_a_proxy_that_lost_its_daemon_is_replaced() {
+    let (_directory, listener, libvirt) = daemon();
+    // An internal error of the RPC module. The proxy would repeat it on the same connection.
+    let lost = (VERSION, 1, vec![1, 7, 0]);
+    let proxy = serve(&listener, [&greeting(9_000_000)[..3], &[lost.clone(), lost]].concat());
+    assert_eq!(libvirt.version().await.unwrap_err().reason(), Reason::LibvirtUnavailable);
+    let serving = serve(&listener, greeting(10_005_000));
+    assert_eq!(libvirt.version_without_saves().as_deref(), Some("9.0.0"));
+    assert_eq!(libvirt.version().await.as_deref(), Ok("10.5.0"));
+    assert_eq!(libvirt.version_without_saves(), None);
+    proxy.join().unwrap();
+    serving.join().unwrap();
+}
+
+#[tokio::test]
+async fn a_translated_system_error_gets_its_english_text() {
+    let (_directory, listener, libvirt) = daemon();
+    let error = vec![38, 18, 1, 4, u32::from_be_bytes(*b"Nein"), 2, 0, 0, 0, 0, 2];
+    let serving = serve(&listener, [&greeting(9_000_000)[..3], &[(VERSION, 1, error)]].concat());
+    assert_eq!(libvirt.version().await.unwrap_err().to_string(), "Nein (No such file or directory)");
+    serving.join().unwrap();
 }
 
 #[tokio::test(start_paused = true)]

@@ -20,6 +20,7 @@ use sdm_storage_worker::hypervisor::BlockJob;
 use sdm_storage_worker::hypervisor::Call;
 use sdm_storage_worker::hypervisor::Hypervisor;
 use sdm_storage_worker::hypervisor::HypervisorError;
+use sdm_storage_worker::hypervisor::Pause;
 use sdm_storage_worker::hypervisor::StableVolume;
 use sdm_storage_worker::hypervisor::Vm;
 use sdm_storage_worker::hypervisor::VmState;
@@ -292,6 +293,21 @@ impl Hypervisor for Libvirtd {
             Ok(active)
         })
         .boxed()
+    }
+
+    fn paused_vms(&self) -> Answer<'_, Vec<Uuid>> {
+        in_time(async move {
+            self.connect(None).await?;
+            let is_paused = |(vm, qemu): (&Uuid, &Qemu)| (qemu.state != VmState::Running).then_some(*vm);
+            let paused = self.host().qemus.iter().filter_map(is_paused).collect();
+            sleep(REPLY_TIME).await;
+            Ok(paused)
+        })
+        .boxed()
+    }
+
+    fn pause(&self, vm: Uuid) -> Answer<'_, Option<Pause>> {
+        in_time(self.look(vm, |qemu| qemu.cause_of_pause())).boxed()
     }
 
     fn describe(&self, vm: Uuid) -> Answer<'_, Vm> {

@@ -52,7 +52,7 @@ impl Libvirtd {
         let host = self.host();
         let qemu = host.qemus.get(&vm)?;
         let is_operators = qemu.state == VmState::Suspended && qemu.suspended_by == Caller::Operator;
-        let awaits_operator = is_operators || qemu.state == VmState::Paused;
+        let awaits_operator = is_operators || matches!(qemu.state, VmState::IoError | VmState::Paused);
         Some(Process {
             vm: qemu.describe(),
             state: qemu.state,

@@ -9,6 +9,7 @@ use super::node::Node;
 use crate::sim::clients::overlay::GuestError;
 use futures_util::FutureExt;
 use sdm_storage_worker::hypervisor::Call;
+use sdm_storage_worker::hypervisor::Pause;
 use sdm_storage_worker::hypervisor::StableVolume;
 use sdm_storage_worker::hypervisor::Vm;
 use sdm_storage_worker::hypervisor::VmState;
@@ -93,6 +94,15 @@ impl Qemu {
         }
     }
 
+    /// A full storage is the only I/O error here, and it counts for every drive.
+    pub fn cause_of_pause(&self) -> Option<Pause> {
+        match self.state {
+            VmState::Running | VmState::Paused => None,
+            VmState::Suspended => Some(Pause::Suspended),
+            VmState::IoError => Some(Pause::NoSpace(self.drives.iter().map(|drive| drive.device.clone()).collect())),
+        }
+    }
+
     pub fn flush(&mut self) -> Result<(), GuestError> {
         self.drives.iter_mut().flat_map(Drive::nodes).try_for_each(Node::flush)
     }
@@ -126,7 +136,7 @@ impl Qemu {
         match guest.run(host, &mut self.drives) {
             Err(GuestError::NoRoom) => {
                 host.shared.coverage().count("guest-paused-by-full-storage");
-                self.pause(VmState::Paused);
+                self.pause(VmState::IoError);
             }
             outcome => outcome?,
         }

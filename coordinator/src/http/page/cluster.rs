@@ -83,15 +83,16 @@ pub(super) fn vms(context: &Context, window: Window) -> Markup {
     if state.runs.is_empty() {
         return html! {};
     }
-    let is_live = |side: &RunSide| state.workers.get(&side.worker).is_some_and(Worker::is_live);
+    let is_fine = |side: &RunSide| side.halt.is_none() && state.workers.get(&side.worker).is_some_and(Worker::is_live);
     let mut runs: Vec<_> = state.runs.values().collect();
-    runs.sort_by_cached_key(|run| (run.sides.iter().all(is_live), &run.name));
+    runs.sort_by_cached_key(|run| (run.sides.iter().all(is_fine), &run.name));
     let rows = window.of(runs).map(|run| {
         let vm = present::vm(state, run);
         let cells = [
             html! {
                 (vm.name)
                 small { @for disk in &vm.disks { (named("disk", &disk.disk)) " " } }
+                (note(&vm.state_text))
                 @if !vm.hint.is_empty() { small { (hint(&vm.hint)) } }
             },
             html! {

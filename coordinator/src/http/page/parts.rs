@@ -112,7 +112,8 @@ pub(super) fn tone(state: &str) -> &'static str {
         "running" | "deleting" | "arriving" | "leaving" | "leader" | "locked" | "attached" | "migrating" | "info" => {
             "busy"
         }
-        "warn" | "paused" | "draining" | "maintenance" | "stale" | "unassigned" | "low space" | "unknown" => "warn",
+        "warn" | "paused" | "frozen" | "draining" | "maintenance" | "stale" | "unassigned" | "low space"
+        | "unknown" => "warn",
         "error" | "lost" | "unreachable" | "aborted" | "refused" | "fencing" | "illegal" | "unfenced" => "error",
         _ if state.starts_with("waiting") => "warn",
         _ => "plain",

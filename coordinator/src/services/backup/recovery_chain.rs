@@ -85,8 +85,15 @@ pub(crate) fn disk_rows(
             // The storage does not record snapshot names.
             let name = with_suffix("recovered", row.id.to_string())?;
             let (description, created_ms) = ("made after the backup".to_owned(), state.meta.clock_ms);
-            row.snapshot =
-                Some(Snapshot { id: None, name, description, created_ms, created_unix_ms: 0, txn: placement.txn });
+            row.snapshot = Some(Snapshot {
+                id: None,
+                name,
+                description,
+                created_ms,
+                created_unix_ms: 0,
+                txn: placement.txn,
+                frozen: None,
+            });
         }
         volumes.push(row);
     }

@@ -1,5 +1,5 @@
 //! Status warnings about VMs whose disks cannot be released or changed, because their host's worker is lost or does not
-//! drive libvirt, or because QEMU uses an unexpected chain.
+//! drive libvirt, or because QEMU uses an unexpected chain; and about guests that are paused or frozen.
 
 use super::status_checks::push_warnings;
 use sdm_proto::reason::Reason;
@@ -15,6 +15,14 @@ pub(super) fn vm_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
         (message, runs::lost_hint(state, run).unwrap_or_default())
     });
     push_warnings(checks, Reason::VmUnfenced, unfenced.collect());
+    for (code, is_frozen) in [(Reason::GuestPaused, false), (Reason::GuestFrozen, true)] {
+        let halted = state.runs.values().filter_map(|run| {
+            let condition = runs::condition(state, run).filter(|condition| condition.is_frozen() == is_frozen)?;
+            let (vm, host) = (runs::vm_label(&run.name), state.worker_label(run.worker()));
+            Some((format!("VM {vm} on host {host} {}", condition.text()), condition.hint(state, run)))
+        });
+        push_warnings(checks, code, halted.collect());
+    }
     // A worker that has just connected reports the option before its domains.
     let plain = state.workers.values().filter(|worker| !worker.runs_vms && !worker.domains.is_empty());
     let disabled = plain.filter(|worker| runs::runs_at(state, worker.identity.id).next().is_some()).map(|worker| {

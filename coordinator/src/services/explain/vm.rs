@@ -24,7 +24,7 @@ pub(super) fn vm_link(state: &State, role: &str, run: &Run) -> v1::ExplainedLink
 
 pub(super) fn of_vm(state: &State, id: Uuid) -> v1::Explanation {
     let Some(run) = state.runs.get(&id) else { return v1::Explanation::default() };
-    let (name, lost) = (runs::vm_object(state, run), runs::lost_hint(state, run));
+    let (name, (word, hint)) = (runs::vm_object(state, run), runs::shown_state(state, run));
     let hosts = ["on", "migrates to"].into_iter().zip(&run.sides);
     let hosts = hosts
         .map(|(role, side)| link(role, "worker", side.worker, format!("worker/{}", state.worker_label(side.worker))));
@@ -34,18 +34,13 @@ pub(super) fn of_vm(state: &State, id: Uuid) -> v1::Explanation {
     });
     let txns = state.open_txns_from(0).filter(|txn| txn.live.as_ref().is_some_and(|live| live.vm == id));
     let txns = txns.take(NAMED_MAX).map(|txn| txn_link(state, "changed by", txn.id));
-    let mut ways_out = lost.as_deref().map(suggestions).unwrap_or_default();
+    let mut ways_out = hint.as_deref().map(suggestions).unwrap_or_default();
     ways_out.push(suggestion("show the VM's details", format!("sdm vm show {}", runs::vm_word(state, run))));
     v1::Explanation {
         kind: "vm".to_owned(),
         id: id.to_string(),
         title: format!("the VM {}, with {}", runs::vm_label(&run.name), plural(run.disks.len(), "disk")),
-        state: match (lost, run.is_migrating()) {
-            (Some(_), _) => "unknown",
-            (None, true) => "migrating",
-            (None, false) => "running",
-        }
-        .to_owned(),
+        state: word.to_owned(),
         chain: hosts.chain(attachments).chain(txns).collect(),
         ways_out,
         events: events(state, std::slice::from_ref(&name), None),

@@ -2,6 +2,7 @@
 
 use crate::apply::vm::fencing::follow_placement;
 use crate::feature_level::LEVEL_8;
+use crate::feature_level::LEVEL_9;
 use crate::index::changed_rows::Touched;
 use crate::index::deadlines;
 use crate::index::volume_users::VolumeUser;
@@ -189,6 +190,9 @@ impl State {
         volume.digest = volume.digest.filter(|_| self.meta.feature_level >= LEVEL_8);
         if let Some(snapshot) = volume.snapshot.as_mut().filter(|_| self.meta.feature_level < LEVEL_8) {
             snapshot.created_unix_ms = 0;
+        }
+        if let Some(snapshot) = volume.snapshot.as_mut().filter(|_| self.meta.feature_level < LEVEL_9) {
+            snapshot.frozen = None;
         }
         if let Some(snapshot) = volume.snapshot.as_mut().filter(|_| volume.overwritten) {
             // The volume's own id belonged to a snapshot that was deleted.

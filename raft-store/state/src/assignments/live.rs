@@ -10,6 +10,7 @@ use crate::tables::catalog::Volume;
 use crate::tables::runs::VmChange;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
+use crate::tables::txn::live::FreezeOptions;
 use crate::tables::txn::live::Stage;
 use crate::tables::work::Attempt;
 use sdm_proto::ids::DiskId;
@@ -31,6 +32,7 @@ pub struct LiveOrder {
     pub volume: Option<VolumeId>,
     pub size: u64,
     pub freeze: bool,
+    pub freeze_options: FreezeOptions,
     pub force: bool,
     pub device: String,
     pub bus: String,
@@ -72,14 +74,13 @@ impl State {
             repeated: self.work_of(Self::work_owner(txn))?.is_repeated(),
             volume: None,
             size: 0,
-            freeze: false,
+            freeze: txn.spec.asks_for_freeze(),
+            freeze_options: txn.spec.freeze_options(),
             force: false,
             device: String::new(),
             bus: String::new(),
         };
         match &txn.spec {
-            Spec::CreateSnapshot { .. } => order.freeze = true,
-            Spec::SnapshotVm { freeze, .. } => order.freeze = *freeze,
             Spec::ResizeDisk { size, .. } => order.size = *size,
             Spec::DeleteSnapshot { volume, .. } => order.volume = Some(*volume),
             Spec::Vm(VmChange::Stop { force, .. }) => order.force = *force,

@@ -43,6 +43,7 @@ fn actions(state: &State, spec: &Spec, live: &Live) -> (Vec<String>, usize) {
         (Operation::Snapshot, _) => {
             let freeze = match spec {
                 Spec::SnapshotVm { freeze: false, .. } => "without freezing its file systems",
+                _ if spec.freeze_options().required => "but only if its guest agent freezes its file systems",
                 _ => "with its file systems frozen if its guest agent answers",
             };
             (vec![format!("switch {vm} to the new leaf volumes at one instant, {freeze}")], 1)

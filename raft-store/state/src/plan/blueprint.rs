@@ -3,6 +3,7 @@
 
 use crate::assignments::From;
 use crate::assignments::Layer;
+use crate::feature_level::LEVEL_9;
 use crate::plan::flatten::flattened;
 use crate::state::State;
 use crate::tables::catalog::Disk;
@@ -360,6 +361,7 @@ impl State {
             created_ms: self.meta.clock_ms,
             created_unix_ms: txn.began_unix_ms,
             txn: txn.id,
+            frozen: txn.live.as_ref().filter(|_| self.meta.feature_level >= LEVEL_9).map(|live| live.frozen),
         };
         self.with_new_leaf(txn, disk, Some(snapshot), leaf)
     }

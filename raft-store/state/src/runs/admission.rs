@@ -281,8 +281,10 @@ fn check_saved(state: &State, begin: &BeginRun, disk: &Disk) -> Result<(), Refus
     }
     let (vm, id) = (vm_label(&begin.name), begin.vm);
     let message = format!("VM {vm} cannot be restored: disk {} may have changed since the VM was saved", disk.name);
-    Err(Refusal::new(Class::Precondition, Reason::SavedStateStale, message)
-        .hint(format!("boot the VM instead, with `sdm vm start FILE` or `virsh start {id} --force-boot`")))
+    Err(Refusal::new(Class::Precondition, Reason::SavedStateStale, message).hint(format!(
+        "discard the saved memory (after a managed save: `virsh managedsave-remove {id}`), then boot the VM with \
+         `sdm vm start FILE` or `virsh start {id}`"
+    )))
 }
 
 /// Refuses `more` disks if the host or the cluster would exceed its limit.

@@ -6,8 +6,10 @@ use super::restore::is_from_backup;
 use super::restore::is_link_unknown;
 use super::restore::is_unreconciled;
 use super::runs_at;
+use crate::feature_level::LEVEL_9;
 use crate::live::linked_placements;
 use crate::state::State;
+use crate::tables::runs::Halt;
 use crate::tables::runs::RunDisk;
 use crate::tables::runs::Uuid;
 use sdm_proto::ids::DiskId;
@@ -40,6 +42,9 @@ pub struct HostRun {
     pub leases_confirmed: bool,
     /// The side comes from a backup, and the catalog is ready to be compared with the VM.
     pub needs_registration: bool,
+    /// Whether the cluster's level allows reports of `halt`.
+    pub records_halts: bool,
+    pub halt: Option<Halt>,
 }
 
 /// Whether the host's VMs may depend on links that [`links`] omits.
@@ -84,6 +89,8 @@ pub fn host_runs(state: &State, worker: WorkerId) -> Vec<HostRun> {
             disks: disks.collect(),
             migrating: run.is_migrating(),
             leases_confirmed: side.leases_confirmed,
+            records_halts: state.meta.feature_level >= LEVEL_9,
+            halt: side.halt,
             needs_registration: is_from_backup(state, side.token)
                 && !run.disks.keys().any(|disk| is_unreconciled(state, *disk)),
         }

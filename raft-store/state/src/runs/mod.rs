@@ -2,11 +2,13 @@
 //!
 //! - `admission`: whether a run may begin.
 //! - `fencing`: whether sanlock can prove that a VM on a lost host has stopped, and what an operator can do.
+//! - `guest`: whether a guest is paused or frozen.
 //! - `host`: the stable paths and runs that a worker is told of.
 //! - `restore`: what a cluster that was restored from a backup cannot know about them.
 
 mod admission;
 pub(crate) mod fencing;
+mod guest;
 mod host;
 mod restore;
 
@@ -16,6 +18,10 @@ pub(crate) use admission::check_room;
 pub(crate) use admission::refuse_other_users;
 pub use fencing::lost_hint;
 pub use fencing::lost_sides;
+pub use guest::Condition;
+pub use guest::condition;
+pub(crate) use guest::interrupted;
+pub use guest::shown_state;
 pub use host::HostRun;
 pub use host::Link;
 pub use host::host_runs;

@@ -367,6 +367,9 @@ pub struct Snapshot {
     /// The wall-clock start of that transaction in milliseconds since 1970, or 0. Set from level 8 on.
     #[serde(default, skip_serializing_if = "crate::state::is_zero")]
     pub created_unix_ms: u64,
+    /// Whether the guest's file systems were frozen. `None` if no VM wrote the disk, and below level 9.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub frozen: Option<bool>,
 }
 
 /// A disk's directory in one domain, created by one attempt.

@@ -96,10 +96,16 @@ pub enum Kind {
     VmChanged,
     /// A VM's run ended.
     VmEnded,
+    /// A guest is paused, or may be because its worker was lost.
+    VmPaused,
+    /// A guest's file systems have stayed frozen, or may have because its worker was lost.
+    VmFrozen,
+    /// A paused or frozen guest runs again.
+    VmResumed,
 }
 
 impl Kind {
-    pub const ALL: [Self; 35] = [
+    pub const ALL: [Self; 38] = [
         Self::TxnBegun,
         Self::TxnFinished,
         Self::AttemptAssigned,
@@ -135,6 +141,9 @@ impl Kind {
         Self::VmStarted,
         Self::VmChanged,
         Self::VmEnded,
+        Self::VmPaused,
+        Self::VmFrozen,
+        Self::VmResumed,
     ];
 
     /// The user-visible name, in the form `noun-verb`.
@@ -176,6 +185,9 @@ impl Kind {
             Self::VmStarted => "vm-started",
             Self::VmChanged => "vm-changed",
             Self::VmEnded => "vm-ended",
+            Self::VmPaused => "vm-paused",
+            Self::VmFrozen => "vm-frozen",
+            Self::VmResumed => "vm-resumed",
         }
     }
 }

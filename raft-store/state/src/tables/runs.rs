@@ -63,6 +63,24 @@ pub struct RunSide {
     /// The host in the lockspaces of those leases, as it was when its worker was last lost.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub leases: BTreeMap<DomainId, Host>,
+    /// Why the guest does not run, as its worker last reported. Set from level 9 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub halt: Option<Halt>,
+}
+
+/// Why a guest does not run, or cannot write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Halt {
+    /// Paused by a request to libvirt.
+    Suspended,
+    /// Paused by a write that found no space.
+    NoSpace,
+    /// Paused by another I/O error.
+    IoError,
+    /// Paused for any other reason.
+    Paused,
+    /// Its file systems were frozen for a snapshot, and are not thawed yet.
+    Frozen,
 }
 
 impl Run {
@@ -119,6 +137,11 @@ pub enum RunRequest {
     End(EndRun),
     /// QEMU holds the leases of the side with this token.
     ConfirmLeases(Token),
+    /// The guest of the side with this token has halted, or runs again.
+    ReportGuest {
+        token: Token,
+        halt: Option<Halt>,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

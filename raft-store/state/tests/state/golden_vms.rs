@@ -7,15 +7,19 @@ use crate::live_scene::build;
 use crate::live_scene::end_run;
 use crate::live_scene::failure;
 use crate::live_scene::refusal;
+use crate::live_scene::report_guest;
 use crate::live_scene::snapshot_vm;
+use crate::live_scene::snapshot_vm_with;
 use crate::world::World;
 use sdm_proto::ids::DomainId;
 use sdm_proto::reason::Reason;
 use sdm_state::Reply;
 use sdm_state::command::SessionRef;
 use sdm_state::tables::runs::BeginKind;
+use sdm_state::tables::runs::Halt;
 use sdm_state::tables::runs::VmChange;
 use sdm_state::tables::txn::Spec;
+use sdm_state::tables::txn::live::FreezeOptions;
 use sdm_state::tables::txn::live::LiveOutcome;
 use sdm_state::tables::txn::live::LiveOutcome::Applied;
 use sdm_state::tables::txn::live::LiveOutcome::Ready;
@@ -36,7 +40,11 @@ pub fn story(world: &mut World, session: SessionRef, domain: DomainId) {
     let plug = VmChange::Plug { vm: VM, disk: extra, read_only: false, device: "vdb".into(), bus: "virtio".into() };
     operate(world, Spec::Vm(plug), &[Applied], "committed");
     operate(world, snapshot_vm("live"), &[LiveOutcome::Unchanged(refusal(Reason::LibvirtRefused)), Applied], "aborted");
-    operate(world, snapshot_vm("live"), &[Applied], "committed");
+    let options = FreezeOptions { required: true, timeout_ms: 5_000 };
+    operate(world, snapshot_vm_with("live", options), &[Applied], "committed");
+    for halt in [Some(Halt::NoSpace), None, Some(Halt::Frozen), None] {
+        assert_eq!(report_guest(world, halt), Reply::Done);
+    }
     operate(world, Spec::Vm(VmChange::Unplug { vm: VM, disk: extra }), &[Applied], "committed");
     operate(world, Spec::ResizeDisk { disk, size: 2 << 20 }, &[Applied], "committed");
     operate(world, Spec::MoveDisk { disk, to }, &[Ready, Applied], "committed");

@@ -24,10 +24,12 @@ use sdm_state::tables::catalog::Volume;
 use sdm_state::tables::runs::BeginKind;
 use sdm_state::tables::runs::BeginRun;
 use sdm_state::tables::runs::EndRun;
+use sdm_state::tables::runs::Halt;
 use sdm_state::tables::runs::RunDisk;
 use sdm_state::tables::runs::RunRequest;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::Txn;
+use sdm_state::tables::txn::live::FreezeOptions;
 use sdm_state::tables::txn::live::LiveOutcome;
 use sdm_state::tables::txn::live::LiveResult;
 use sdm_state::tables::work::Report;
@@ -114,7 +116,19 @@ pub fn failure(reason: Reason) -> Report {
 }
 
 pub fn snapshot_vm(snapshot: &str) -> Spec {
-    Spec::SnapshotVm { vm: VM, name: name(snapshot), description: String::new(), freeze: true }
+    snapshot_vm_with(snapshot, FreezeOptions::default())
+}
+
+pub fn snapshot_vm_with(snapshot: &str, freeze_options: FreezeOptions) -> Spec {
+    Spec::SnapshotVm { vm: VM, name: name(snapshot), description: String::new(), freeze: true, freeze_options }
+}
+
+/// The host of [`VM`] reports whether its guest runs.
+pub fn report_guest(world: &mut World, halt: Option<Halt>) -> Reply {
+    let side = world.state.runs.get(&VM).expect("a run").sides[0].clone();
+    let session = world.session_of(&world.state.worker_label(side.worker));
+    let request = RunRequest::ReportGuest { token: side.token, halt };
+    world.apply(Command::Run { session, sequence: world.index, request })
 }
 
 /// Hosts `w1` and `w2` reach both domains. The VM runs on `w1`, and its disks are in the first domain.

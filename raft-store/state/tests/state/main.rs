@@ -22,6 +22,7 @@ mod golden;
 mod golden_vms;
 mod guest_data;
 mod guest_sizes;
+mod guests;
 mod hashes;
 mod job_control;
 mod labels;

@@ -1,19 +1,27 @@
 //! `sdm vm stop`, `attach`, `detach` and `snapshot`.
 
 use crate::commands::common::submit::Change;
+use crate::commands::common::submit::require_level;
 use crate::commands::snapshot::name_of_now;
+use crate::commands::snapshot::warn_of_freeze;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
 use crate::output::one_line;
+use crate::values::milliseconds;
+use crate::values::parse_duration;
 use crate::values::parse_name;
 use crate::values::parse_reference;
 use crate::views::TransactionView;
 use clap::Args;
 use sdm_client::MutationResponse;
 use sdm_client::services;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
+use sdm_state::feature_level::LEVEL_9;
 use serde::Serialize;
 
 #[derive(Args, Debug)]
@@ -68,6 +76,12 @@ pub struct SnapshotVm {
     /// Do not ask the guest agent to freeze the file systems
     #[arg(long)]
     no_freeze: bool,
+    /// Fail unless the guest agent freezes the file systems
+    #[arg(long, conflicts_with = "no_freeze")]
+    require_freeze: bool,
+    /// How long to wait for the freeze, from 1s to 2m [default: 45s]
+    #[arg(long, value_name = "DURATION", conflicts_with = "no_freeze")]
+    freeze_timeout: Option<String>,
     #[command(flatten)]
     change: Change,
 }
@@ -91,7 +105,7 @@ impl StopVm {
         let header = self.change.mutation.header()?;
         let request = v1::StopVmRequest { header: Some(header.clone()), vm: self.vm, force: self.force };
         let ask = context.cluster.call(async |link| services::vms(link).stop_vm(request.clone()).await);
-        carry_out(context, &self.change, &header, &format!("stop {}", request.vm), None, ask).await
+        carry_out(context, &self.change, &header, &format!("stop {}", request.vm), ask).await
     }
 }
 
@@ -107,7 +121,7 @@ impl AttachVmDisk {
             bus: self.bus.unwrap_or_default().to_ascii_lowercase(),
         };
         let ask = context.cluster.call(async |link| services::vms(link).attach_vm_disk(request.clone()).await);
-        carry_out(context, &self.change, &header, &format!("attach {}", self.disk), None, ask).await
+        carry_out(context, &self.change, &header, &format!("attach {}", self.disk), ask).await
     }
 }
 
@@ -117,7 +131,7 @@ impl DetachVmDisk {
         let disk = parse_reference("DISK", &self.disk)?;
         let request = v1::DetachVmDiskRequest { header: Some(header.clone()), vm: self.vm, disk };
         let ask = context.cluster.call(async |link| services::vms(link).detach_vm_disk(request.clone()).await);
-        carry_out(context, &self.change, &header, &format!("detach {}", self.disk), None, ask).await
+        carry_out(context, &self.change, &header, &format!("detach {}", self.disk), ask).await
     }
 }
 
@@ -128,15 +142,32 @@ impl SnapshotVm {
             Some(name) => parse_name("NAME", name)?.into(),
             None => name_of_now(self.change.mutation.is_repetition())?,
         };
+        let timeout = self.freeze_timeout.map(|text| parse_duration("--freeze-timeout", &text)).transpose()?;
+        if self.require_freeze || timeout.is_some() {
+            require_level(context, "--require-freeze and --freeze-timeout", LEVEL_9).await?;
+        }
         let request = v1::SnapshotVmRequest {
             header: Some(header.clone()),
             vm: self.vm,
             name: name.clone(),
             description: self.description,
             no_freeze: self.no_freeze,
+            require_freeze: self.require_freeze,
+            // 0 would select the default.
+            freeze_timeout_ms: timeout.map_or(0, |timeout| milliseconds(timeout).max(1)),
         };
         let ask = context.cluster.call(async |link| services::vms(link).snapshot_vm(request.clone()).await);
-        carry_out(context, &self.change, &header, &format!("snapshot {name} of {}", request.vm), Some(name), ask).await
+        let label = one_line(&format!("snapshot {name} of {}", request.vm));
+        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
+        // A snapshot that QEMU has taken always commits, even if its worker or the VM died before the result.
+        if self.require_freeze && txn.outcome.as_ref().is_some_and(|outcome| !outcome.frozen()) {
+            let message =
+                format!("snapshot {name} was taken, but the guest's file systems are not known to have been frozen");
+            let hint = format!("delete it from each disk, and repeat the command: sdm snapshot delete DISK {name}");
+            return Err(Refusal::new(Class::Precondition, Reason::FreezeFailed, message).hint(hint).into());
+        }
+        warn_of_freeze(context, &txn);
+        context.printer.print(&VmResult { transaction: txn.into(), snapshot: Some(name) })
     }
 }
 
@@ -145,9 +176,8 @@ async fn carry_out<A: MutationResponse>(
     change: &Change,
     header: &v1::MutationHeader,
     label: &str,
-    snapshot: Option<String>,
     ask: impl Future<Output = Result<A, sdm_client::Error>>,
 ) -> Result<ExitCode, Failure> {
     let Some(txn) = change.carry_out(context, header, &one_line(label), ask).await? else { return Ok(ExitCode::Done) };
-    context.printer.print(&VmResult { transaction: txn.into(), snapshot })
+    context.printer.print(&VmResult { transaction: txn.into(), snapshot: None })
 }

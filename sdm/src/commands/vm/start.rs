@@ -13,6 +13,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::quoted;
+use sdm_storage_worker::hypervisor::Hypervisor;
 use sdm_storage_worker::hypervisor::HypervisorError;
 use sdm_storage_worker::hypervisor::Libvirt;
 use sdm_storage_worker::hypervisor::paths;
@@ -41,7 +42,7 @@ pub struct StartVm {
     /// Print the completed definition instead of starting the VM
     #[arg(long)]
     dry_run: bool,
-    /// libvirt's socket [default: libvirt-sock or virtqemud-sock in /run/libvirt]
+    /// libvirt's socket [default: virtqemud-sock or libvirt-sock in /run/libvirt]
     #[arg(long, value_name = "FILE")]
     libvirt_socket: Option<PathBuf>,
 }
@@ -80,8 +81,12 @@ impl StartVm {
             let libvirt = Libvirt::new(self.libvirt_socket);
             for start in 1.. {
                 let Err(error) = libvirt.create(&xml, false).await else { break };
-                let defined = defined_id(&error.to_string()).filter(|_| template.id().is_none());
-                let refusal = refusal_of(error);
+                // libvirt's messages are translated, so it is asked what it knows about the VM.
+                let is_refused = matches!(error, HypervisorError::Refused { .. });
+                let named = if is_refused { libvirt.id_of(template.name()).await.ok() } else { None };
+                // The name may belong to a persistent definition with a UUID of its own.
+                let defined = named.filter(|named| template.id().is_none() && *named != id);
+                let refusal = refusal_of(error, named == Some(id) && libvirt.state(id).await.is_ok());
                 if (refusal.reason != Reason::StaleDefinition && defined.is_none()) || start == STARTS_MAX {
                     return Err(refusal.into());
                 }
@@ -123,11 +128,6 @@ fn id_of(name: &str) -> Uuid {
     uuid::Builder::from_custom_bytes(bytes).into_uuid()
 }
 
-/// The UUID of this host's persistent definition of the same name, if libvirt refused the start because of it.
-fn defined_id(error: &str) -> Option<Uuid> {
-    error.rsplit_once("already exists with uuid ")?.1.trim().parse().ok()
-}
-
 async fn fill(context: &Context, template: &Template, id: Uuid) -> Result<String, Failure> {
     let named = template.disks();
     let found = lookup(context, named.iter().map(|disk| disk.disk.clone()).collect()).await?;
@@ -139,8 +139,8 @@ async fn fill(context: &Context, template: &Template, id: Uuid) -> Result<String
     Ok(template.fill(&filled, id))
 }
 
-/// Finds the cause in libvirt's error, which quotes the hook's output.
-fn refusal_of(error: HypervisorError) -> Refusal {
+/// Finds the cause in libvirt's error, which quotes the hook's output. `is_active` tells whether libvirt runs the VM.
+fn refusal_of(error: HypervisorError, is_active: bool) -> Refusal {
     let HypervisorError::Refused { message } = &error else { return error.into() };
     if let Some(refusal) = message.match_indices("sdm: ").find_map(|(at, tag)| hook_refusal(&message[at + tag.len()..]))
     {
@@ -151,9 +151,12 @@ fn refusal_of(error: HypervisorError) -> Refusal {
             Reason::HookMissing,
             "install the package sdm, which provides /etc/libvirt/hooks/qemu.d/sdm, then restart libvirtd",
         )
-    } else if message.contains("is already active") || message.contains("is already being started") {
+    } else if is_active {
         (Reason::VmRunning, "sdm vm list")
-    } else if message.contains("type=kvm") || message.contains("virt type 'kvm'") {
+    } else if message
+        .split(|letter: char| !letter.is_alphanumeric() && !"-_/".contains(letter))
+        .any(|word| word == "kvm")
+    {
         (Reason::LibvirtRefused, "enable KVM on this host, or use <domain type='qemu'> for software emulation")
     } else if !error.hint().is_empty() {
         (Reason::LibvirtRefused, error.hint())
@@ -184,9 +187,17 @@ mod tests {
     fn hook_refusal_is_found_in_libvirts_error() {
         let message = "Hook script execution failed: internal error: Child process (LC_ALL=C /etc/libvirt/hooks/qemu.d/sdm \
             'sdm: x' prepare begin -) unexpected exit status 1: sdm: VM_RUNNING: VM a runs: on h1; hint: sdm vm show a\n";
-        let refusal = refusal_of(HypervisorError::Refused { message: message.to_owned() });
+        let refusal = refusal_of(HypervisorError::Refused { message: message.to_owned() }, false);
         assert_eq!(refusal.reason, "VM_RUNNING");
         assert_eq!((refusal.message.as_str(), refusal.hint.as_str()), ("VM a runs: on h1", "sdm vm show a"));
+    }
+
+    #[test]
+    fn causes_are_found_in_translated_errors() {
+        let refusal = |text: &str, is_active| refusal_of(HypervisorError::Refused { message: text.into() }, is_active);
+        assert_eq!(refusal("Domain 'web' ist bereits aktiv", true).reason, "VM_RUNNING");
+        assert!(refusal("Emulator unterstützt den Typ »kvm« nicht", false).hint.as_str().contains("enable KVM"));
+        assert!(!refusal("/usr/libexec/qemu-kvm: Fehler", false).hint.as_str().contains("enable KVM"));
     }
 
     #[test]

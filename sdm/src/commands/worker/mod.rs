@@ -75,7 +75,7 @@ pub struct WorkerCommand {
     /// Serve the VMs of this host's libvirt: keep stable paths in /run/sdm, answer the hook, and change disks under guests
     #[arg(long)]
     vms: bool,
-    /// libvirt's socket, for --vms [default: libvirt-sock or virtqemud-sock in /run/libvirt]
+    /// libvirt's socket, for --vms [default: virtqemud-sock or libvirt-sock in /run/libvirt]
     #[arg(long, value_name = "FILE")]
     libvirt_socket: Option<PathBuf>,
     /// Switch the worker to this cluster, after a restore from a backup

@@ -29,6 +29,7 @@ pub use sanlock::Sanlock;
 pub use scratch::Scratch;
 pub use tools::Need;
 pub use tools::libvirt_dir;
+pub use tools::linux_guest_dir;
 pub use tools::python;
 pub use tools::ready;
 pub use tools::run;

@@ -21,6 +21,8 @@ pub enum Need {
     Device(&'static str),
     /// The packages that `chaos-tests/lab/libvirt.sh prepare` unpacks.
     Libvirt,
+    /// The kernel and initramfs that `chaos-tests/lab/linux-guest.sh build` writes.
+    LinuxGuest,
 }
 
 /// Whether all prerequisites are met. Prints a notice if not, or panics if a tool is missing and `SDM_REQUIRE` is set.
@@ -30,7 +32,8 @@ pub fn ready(test: &str, needs: &[Need]) -> bool {
         return true;
     }
     let tools = needs.iter().any(|need| {
-        matches!(need, Need::Tool(_) | Need::PythonModule(_) | Need::Libvirt) && self::missing(need).is_some()
+        matches!(need, Need::Tool(_) | Need::PythonModule(_) | Need::Libvirt | Need::LinuxGuest)
+            && self::missing(need).is_some()
     });
     assert!(!(tools && std::env::var_os(REQUIRE).is_some()), "{test}: {} (and {REQUIRE} is set)", missing.join(", "));
     // `eprintln!` output would be shown only if the test fails.
@@ -48,6 +51,12 @@ fn missing(need: &Need) -> Option<String> {
         }
         Need::Root => (!rustix::process::geteuid().is_root()).then(|| "needs root".to_owned()),
         Need::Device(path) => (!Path::new(path).exists()).then(|| format!("{path} is not there")),
+        Need::LinuxGuest => (!linux_guest_dir().join("initrd").exists()).then(|| {
+            format!(
+                "the Linux guest is not built; run: chaos-tests/lab/linux-guest.sh build {}",
+                linux_guest_dir().display()
+            )
+        }),
         Need::Libvirt => (!libvirt_dir().join("prepared").exists()).then(|| {
             format!("libvirt is not unpacked in {}; run: chaos-tests/lab/libvirt.sh prepare", libvirt_dir().display())
         }),
@@ -58,6 +67,12 @@ fn missing(need: &Need) -> Option<String> {
 pub fn libvirt_dir() -> std::path::PathBuf {
     let default = || Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("libvirt");
     std::env::var_os("LIBVIRT_DIR").map_or_else(default, Into::into)
+}
+
+/// The directory in `LINUX_GUEST_DIR`, or else `target/linux-guest`.
+pub fn linux_guest_dir() -> std::path::PathBuf {
+    let default = || Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("linux-guest");
+    std::env::var_os("LINUX_GUEST_DIR").map_or_else(default, Into::into)
 }
 
 /// The interpreter in `SDM_TEST_PYTHON`, or else `python3`.

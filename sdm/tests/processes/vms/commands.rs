@@ -103,3 +103,18 @@ fn without_libvirt_the_demo_says_what_to_install() {
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(error.contains("LIBVIRT_UNAVAILABLE") && error.contains("apt install libvirt"), "{error}");
 }
+
+#[test]
+fn a_vm_whose_files_libvirt_does_not_relabel_starts_and_changes() {
+    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let vm = rig.create_vm("web", &["root"]);
+    let label = "<seclabel type='static' model='dac' relabel='no'><label>+0:+0</label></seclabel></domain>";
+    rig.sdm.done(&["snapshot", "create", "root", "before"]);
+    rig.sdm.done(&["vm", "start", &vm.write_file("label.xml", &vm.xml().replace("</domain>", label))]);
+    vm.await_writes(3);
+    rig.sdm.done(&["vm", "snapshot", "web", "live"]);
+    rig.sdm.done(&["disk", "move", "root", "--to", super::rig::DOMAIN_2]);
+    rig.create_vm("unused", &["extra"]);
+    rig.sdm.done(&["vm", "attach", "web", "extra"]);
+    rig.verify(&[&vm]);
+}

@@ -27,6 +27,8 @@ struct AgentState {
     is_frozen: bool,
     /// Refuses the commands whose names end with this text.
     refuses: Option<&'static str>,
+    /// Delays its answer to a freeze.
+    is_slow: bool,
     /// The freezes and thaws that it has received.
     calls: Vec<String>,
 }
@@ -47,7 +49,11 @@ impl Agent {
         for line in BufReader::new(stream).split(b'\n').map_while(Result::ok) {
             let start = line.iter().position(|byte| *byte == b'{').unwrap_or(0);
             let Ok(request) = serde_json::from_slice::<Value>(&line[start..]) else { continue };
-            _ = stream.write_all(format!("{}\n", self.answer(&request)).as_bytes());
+            let answer = self.answer(&request);
+            while request["execute"] == "guest-fsfreeze-freeze" && self.state().is_slow {
+                std::thread::sleep(std::time::Duration::from_millis(20));
+            }
+            _ = stream.write_all(format!("{answer}\n").as_bytes());
         }
     }
 
@@ -171,8 +177,42 @@ fn story_6_a_guest_is_thawed_after_the_workers_death_and_after_a_failed_thaw() {
     agent.state().refuses = Some("-thaw");
     assert_says(&snapshot(&rig, "second"), "the thaw failed");
     assert!(agent.state().is_frozen);
+    rig.await_shown(&vm, "frozen", Some("snapshot"));
+    assert_says(&rig.sdm.run_for_people(&["status"]).stdout, "GUEST_FROZEN");
     agent.state().refuses = None;
     await_thaw();
+    rig.await_shown(&vm, "running", None);
     vm.await_writes(3);
+    rig.verify(&[&vm]);
+}
+
+#[test]
+fn a_failed_or_slow_freeze_is_a_warning_or_on_request_an_error() {
+    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let (vm, agent) = running_vm_with_agent(&rig);
+    let warning = |arguments: &[&str]| {
+        let finished = rig.sdm.run_for_people(arguments);
+        assert_eq!(finished.code, 0, "{finished:?}");
+        finished.stderr.lines().find(|line| line.starts_with("warning")).unwrap_or_default().to_owned()
+    };
+    assert_eq!(warning(&["vm", "snapshot", "web", "good", "--require-freeze"]), "");
+    assert_eq!(warning(&["vm", "snapshot", "web", "unasked", "--no-freeze"]), "");
+
+    agent.state().refuses = Some("-freeze");
+    assert_says(&warning(&["snapshot", "create", "root", "busy"]), "a file system is busy");
+    let refused = rig.sdm.refused(&["vm", "snapshot", "web", "required", "--require-freeze"]);
+    refused.says(5, "FREEZE_FAILED", &["a file system is busy"]);
+    agent.state().refuses = None;
+
+    agent.state().is_slow = true;
+    assert_says(&warning(&["vm", "snapshot", "web", "slow", "--freeze-timeout", "1s"]), "did not answer within 1s");
+    assert!(agent.state().is_frozen);
+    agent.state().is_slow = false;
+    until("the late freeze is undone", || if agent.state().is_frozen { Err(String::new()) } else { Ok(()) });
+    assert_eq!(rig.sdm.refused(&["vm", "snapshot", "web", "x", "--freeze-timeout", "1h"]).reason(), "BAD_REQUEST");
+
+    let listed = crate::cluster::items(&rig.sdm.done(&["snapshot", "list", "root"]));
+    let recorded = Value::from_iter(listed.iter().map(|row| json!([row["name"], row["frozen"]])));
+    assert_eq!(recorded, json!([["good", true], ["unasked", false], ["busy", false], ["slow", false]]));
     rig.verify(&[&vm]);
 }

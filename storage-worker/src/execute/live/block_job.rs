@@ -134,6 +134,6 @@ impl<S: Storage> Live<'_, S> {
         let space = Domain::open(self.storage, root).await.ok()?.driver().space().await.ok()?;
         let message = format!("the target {} is full: {} bytes are free", root.path.display(), space.free_bytes);
         let hint = "the guest still uses the old chain; free some space on the target, or choose another domain";
-        (space.free_bytes < floor_bytes(&space)).then(|| cause(Reason::NoSpace, message, hint))
+        (space.free_bytes < floor_bytes(space.total_bytes)).then(|| cause(Reason::NoSpace, message, hint))
     }
 }

@@ -7,6 +7,7 @@
 use std::io;
 use std::time::Duration;
 
+use sdm_proto::limits;
 use sdm_proto::reason::Reason;
 use sdm_proto::text::shell_word;
 use serde::Deserialize;
@@ -38,6 +39,18 @@ const PAUSED_GUEST_POLL: Duration = Duration::from_millis(100);
 pub(super) enum Suspension {
     Flush,
     Switch { disk: Box<LiveDisk>, attempt: String },
+}
+
+/// The result of a request to freeze the guest's file systems.
+#[derive(Debug)]
+pub(super) enum Freeze {
+    Done,
+    /// Nothing was frozen, because the guest could not be asked.
+    Skipped(String),
+    /// It may still have taken effect, so the caller must thaw.
+    Failed(String),
+    /// The agent is still busy, so a thaw would wait too. The note makes the supervisor thaw after the order.
+    TimedOut(Duration),
 }
 
 fn note_failed(error: io::Error) -> OrderError {
@@ -108,7 +121,7 @@ impl<S: Storage> Live<'_, S> {
         Ok(())
     }
 
-    async fn state(&self) -> Result<VmState, OrderError> {
+    pub(super) async fn state(&self) -> Result<VmState, OrderError> {
         Ok(self.hypervisor()?.state(self.order.vm).await?)
     }
 
@@ -155,6 +168,12 @@ impl<S: Storage> Live<'_, S> {
         self.run_dir()?.write_note(NoteKind::Pause, self.order.vm, &content).map_err(note_failed)
     }
 
+    /// Ends a suspension, but keeps the supervisor from resuming the guest when its domain has space.
+    pub(super) fn leave_paused(&self) -> Result<(), OrderError> {
+        self.run_dir()?.write_note(NoteKind::Hold, self.order.vm, &[]).map_err(note_failed)?;
+        self.forget_suspension()
+    }
+
     pub(super) fn forget_suspension(&self) -> Result<(), OrderError> {
         self.run_dir()?.remove_note(NoteKind::Pause, self.order.vm).map_err(note_failed)
     }
@@ -178,7 +197,7 @@ impl<S: Storage> Live<'_, S> {
     }
 
     /// Why the guest cannot be frozen now.
-    pub(super) async fn freeze_obstacle(&self, has_agent: bool) -> Result<Option<String>, OrderError> {
+    async fn freeze_obstacle(&self, has_agent: bool) -> Result<Option<String>, OrderError> {
         if !has_agent {
             return Ok(Some("the VM has no channel for the guest agent".to_owned()));
         }
@@ -189,13 +208,23 @@ impl<S: Storage> Live<'_, S> {
         Ok(answer.err().map(|error| format!("the guest agent is absent, or another program has frozen them ({error})")))
     }
 
-    /// Returns why the freeze failed. A failed freeze may still take effect, so the caller must thaw in any case.
-    pub(super) async fn freeze(&self) -> Result<Option<String>, OrderError> {
+    pub(super) async fn freeze(&self, has_agent: bool) -> Result<Freeze, OrderError> {
+        if let Some(obstacle) = self.freeze_obstacle(has_agent).await? {
+            return Ok(Freeze::Skipped(obstacle));
+        }
+        let limit = match self.order.freeze_timeout_ms {
+            0 => limits::FREEZE_TIMEOUT,
+            ms => Duration::from_millis(ms),
+        };
         self.run_dir()?.write_note(NoteKind::Freeze, self.order.vm, &[]).map_err(note_failed)?;
         step("live.snapshot.noted")?;
-        let frozen = self.call(Call::Freeze).await;
+        let frozen = tokio::time::timeout(limit, self.call(Call::Freeze)).await;
         step("live.snapshot.frozen")?;
-        Ok(frozen.err().map(|error| error.to_string()))
+        Ok(match frozen {
+            Ok(Ok(())) => Freeze::Done,
+            Ok(Err(error)) => Freeze::Failed(error.to_string()),
+            Err(_) => Freeze::TimedOut(limit),
+        })
     }
 
     /// The note stays until the guest is thawed or gone.

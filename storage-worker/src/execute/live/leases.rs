@@ -28,8 +28,7 @@ impl<S: Storage> Live<'_, S> {
     /// Gives QEMU the leases of the leaves that the order is about to activate. The caller holds the VM's lock until it
     /// has activated them. Returns why it must not.
     pub(super) async fn hold_leases(&self) -> Result<Option<Refusal>, OrderError> {
-        let leased = self.order.disks.iter().filter(|disk| disk.leased);
-        let chains: Vec<_> = leased.map(|disk| disk.new.as_ref().unwrap_or(&disk.old)).collect();
+        let chains = self.leased_chains();
         if chains.is_empty() {
             return Ok(None);
         }
@@ -46,12 +45,23 @@ impl<S: Storage> Live<'_, S> {
         if !self.is_running().await? {
             return Ok(Some(self.paused_with_leases()));
         }
-        for chain in chains {
+        self.create_lease_files().await?;
+        self.change_leases(&vm, &leaves).await
+    }
+
+    /// The chains that the order activates under a lease.
+    fn leased_chains(&self) -> Vec<&LiveChain> {
+        let leased = self.order.disks.iter().filter(|disk| disk.leased);
+        leased.map(|disk| disk.new.as_ref().unwrap_or(&disk.old)).collect()
+    }
+
+    pub(super) async fn create_lease_files(&self) -> Result<(), OrderError> {
+        for chain in self.leased_chains() {
             // The volume may be older than the domain's lockspace.
             let domain = Domain::open(self.storage, &chain.domain).await?;
             ensure_volume_lease(&domain, chain.placement, chain.leaf().volume, &self.order.attempt).await?;
         }
-        self.change_leases(&vm, &leaves).await
+        Ok(())
     }
 
     /// Leaves QEMU with the leases of its current leaves and no others, whether the order has succeeded or not. Call it

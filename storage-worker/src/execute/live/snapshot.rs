@@ -3,7 +3,14 @@
 //! An empty leaf over the old one reads correctly whichever of the two QEMU writes. So the new chain is always right
 //! once the run has ended.
 
+use std::time::Duration;
+
+use sdm_proto::reason::Reason;
+use tokio::time::Instant;
+
 use super::Live;
+use super::cause;
+use super::guest::Freeze;
 use super::new_chain;
 use super::step;
 use super::view::Side;
@@ -19,6 +26,12 @@ use crate::order::LiveDisk;
 use crate::order::LiveOutcome;
 use crate::order::LiveReport;
 use crate::order::Refusal;
+
+/// The time from a freeze to its thaw that earns a warning. Windows thaws by itself after it.
+const SLOW_FREEZE: Duration = Duration::from_secs(10);
+
+const FREEZE_HINT: &str = "no snapshot was taken; check that qemu-guest-agent runs in the guest, or allow it more time \
+                           with --freeze-timeout";
 
 impl<S: Storage> Live<'_, S> {
     pub(super) async fn snapshot(&self) -> Result<LiveReport, OrderError> {
@@ -40,7 +53,7 @@ impl<S: Storage> Live<'_, S> {
             }
             refusal = self.take_snapshot(&views, &mut report).await?;
             views = self.views().await?;
-        } else if self.order.freeze {
+        } else if self.order.freeze && views.iter().any(|view| view.vm.has_agent) {
             "an interrupted attempt took the snapshot, so it is not known to be frozen".clone_into(&mut report.note);
         }
         drop(lock);
@@ -97,21 +110,30 @@ impl<S: Storage> Live<'_, S> {
             leaves.push((view.device.clone(), new_chain(disk)?.leaf()));
         }
         step("live.snapshot.checked")?;
-        let mut needs_thaw = false;
-        if self.order.freeze {
-            let obstacle = self.freeze_obstacle(views.iter().any(|view| view.vm.has_agent)).await?;
-            needs_thaw = obstacle.is_none();
-            let failure = if needs_thaw { self.freeze().await? } else { obstacle };
-            report.frozen = failure.is_none();
-            report.note = failure.map(|why| format!("the file systems were not frozen: {why}")).unwrap_or_default();
-        }
-        let taken = self.try_call(Call::Snapshot { leaves }).await;
+        let (begun, has_agent) = (Instant::now(), views.iter().any(|view| view.vm.has_agent));
+        let wants_freeze = self.order.require_freeze || (self.order.freeze && has_agent);
+        let freeze = if wants_freeze { Some(self.freeze(has_agent).await?) } else { None };
+        let (needs_thaw, failure) = match freeze {
+            None => (false, None),
+            Some(Freeze::Done) => (true, None),
+            Some(Freeze::Skipped(why)) => (false, Some(why)),
+            Some(Freeze::Failed(why)) => (true, Some(why)),
+            Some(Freeze::TimedOut(limit)) => (false, Some(format!("the guest agent did not answer within {limit:?}"))),
+        };
+        report.frozen = wants_freeze && failure.is_none();
+        let mut notes = Vec::from_iter(failure.map(|why| format!("the file systems were not frozen: {why}")));
+        let taken = match notes.first().filter(|_| self.order.require_freeze) {
+            Some(message) => Ok(Some(cause(Reason::FreezeFailed, message.as_str(), FREEZE_HINT))),
+            None => self.try_call(Call::Snapshot { leaves }).await,
+        };
         step("live.snapshot.taken")?;
         if needs_thaw && let Err(error) = self.thaw().await {
             tracing::warn!(vm = self.order.vm_name, ?error, "cannot thaw the guest");
-            let separator = if report.note.is_empty() { "" } else { "; " };
-            report.note += &format!("{separator}the thaw failed, and the worker repeats it until it succeeds");
+            notes.push("the thaw failed, and the worker repeats it until it succeeds".to_owned());
+        } else if report.frozen && begun.elapsed() > SLOW_FREEZE {
+            notes.push(format!("the freeze was slow: the guest's writes waited up to {} s", begun.elapsed().as_secs()));
         }
+        report.note = notes.join("; ");
         step("live.snapshot.thawed")?;
         taken
     }

@@ -5,6 +5,9 @@
 //! ```
 //! A ready mirror is not durable, and the old chain is out of date once the guest writes to the new one. The guest does
 //! not run between the two, so the old chain is complete until the mark exists, and the new chain from then on.
+//!
+//! A guest that an I/O error has paused can leave its domain in the same way. Its flushed writes are in the old chain,
+//! the pivot flushes all others into the new one, and QEMU repeats the failed ones there when the guest resumes.
 
 use std::time::Duration;
 
@@ -27,6 +30,7 @@ use crate::driver::DomainFile;
 use crate::driver::Storage;
 use crate::execute::classify_error::OrderError;
 use crate::hypervisor::Call;
+use crate::hypervisor::VmState;
 use crate::order::Failure;
 use crate::order::LiveDisk;
 use crate::order::LiveOutcome;
@@ -60,7 +64,7 @@ impl<S: Storage> Live<'_, S> {
             if view.side != Side::Old || !view.mirrors_to_new(disk) {
                 break view;
             }
-            if view.is_ready() && self.is_running().await? {
+            if view.is_ready() && (self.is_running().await? || self.leaves_failed_domain(disk).await?) {
                 refusal = self.switch_running(disk, view).await?;
                 continue;
             }
@@ -93,6 +97,12 @@ impl<S: Storage> Live<'_, S> {
         }
     }
 
+    /// Whether the disk moves to another domain while an I/O error keeps the guest paused. A guest that somebody has
+    /// suspended does not count, because it may be resumed between the pivot and the mark.
+    async fn leaves_failed_domain(&self, disk: &LiveDisk) -> Result<bool, OrderError> {
+        Ok(new_chain(disk)?.domain.domain != disk.old.domain.domain && self.state().await? == VmState::IoError)
+    }
+
     /// Whether QEMU still writes the target of a copy that has ended. libvirt takes a pivot that it has not recorded
     /// for a cancel. A target that cannot be read counts as unused, because its failure is what ends most copies.
     async fn has_unrecorded_pivot(&self, disk: &LiveDisk) -> bool {
@@ -120,7 +130,10 @@ impl<S: Storage> Live<'_, S> {
     /// Does the slow work while the guest still runs, and then switches. Returns why the job was ended instead.
     async fn switch_running(&self, disk: &LiveDisk, mut view: View) -> Result<Option<Refusal>, OrderError> {
         let new = new_chain(disk)?;
-        if let Some(refusal) = self.hold_leases().await? {
+        // A paused guest's leases cannot change. It resumes under the old leaf's lease, which fencing also waits for.
+        if self.leaves_failed_domain(disk).await? {
+            self.create_lease_files().await?;
+        } else if let Some(refusal) = self.hold_leases().await? {
             return self.cancel_job(disk, view).await.map(|_| Some(refusal));
         }
         // A rate limit would also apply to what the pivot has left to copy.
@@ -147,7 +160,7 @@ impl<S: Storage> Live<'_, S> {
             Err(error) => return Err(error),
         };
         _ = self.sync_leaf(&disk.old).await;
-        if !self.is_running().await? {
+        if !self.is_running().await? && !self.leaves_failed_domain(disk).await? {
             // Somebody has paused the guest meanwhile.
             return Ok(None);
         }
@@ -178,7 +191,7 @@ impl<S: Storage> Live<'_, S> {
     ) -> Result<Option<Refusal>, OrderError> {
         let (mut view, mut refusal) = (self.view(disk).await?, None);
         if view.side == Side::Old && view.mirrors_to_new(disk) && view.is_ready() && mark.is_ok() {
-            if !self.suspend().await? {
+            if !self.leaves_failed_domain(disk).await? && !self.suspend().await? {
                 return Ok(None);
             }
             step("live.switch.suspended")?;
@@ -196,7 +209,7 @@ impl<S: Storage> Live<'_, S> {
         };
         if !may_run {
             tracing::error!(vm = self.order.vm_name, disk = %disk.disk, "the guest stays paused, because its writes could be lost");
-            return self.forget_suspension().map(|()| refusal);
+            return self.leave_paused().map(|()| refusal);
         }
         step("live.switch.marked")?;
         self.resume().await?;

@@ -36,10 +36,14 @@ const OLDEST_VERSION: u64 = 9_000_000;
 /// The wait when the daemon's listen queue is full. The caller's time limit ends the retries.
 const CONNECT_AGAIN: Duration = Duration::from_millis(20);
 
+const ERROR_SYSTEM: u32 = 38;
 const ERROR_NO_DOMAIN: u32 = 42;
 const ERROR_TIMEOUT: u32 = 68;
 /// A read-only connection, failed or cancelled authentication, an access rule, and no authentication agent.
 const ERRORS_DENIED: [u32; 5] = [29, 45, 79, 88, 94];
+
+/// The module of errors on a link between two daemons, such as virtproxyd and virtqemud.
+const MODULE_RPC: u32 = 7;
 
 const INSTALL_HINT: &str = "install libvirt (on Debian: `apt install libvirt-daemon-system qemu-system-x86`) and start \
                             it with `systemctl start libvirtd`";
@@ -86,8 +90,8 @@ impl IdleConnection {
 }
 
 impl Connection {
-    /// Connects to the first socket that a daemon listens on, authenticates, and checks the version.
-    pub(super) async fn open(sockets: &[PathBuf]) -> Result<Self, HypervisorError> {
+    /// Connects to the first socket that a daemon listens on, authenticates, and checks and returns the version.
+    pub(super) async fn open(sockets: &[PathBuf]) -> Result<(Self, u64), HypervisorError> {
         let mut connection = Self { stream: connect_to_any(sockets).await?, serial: 0 };
         let methods = connection.setup(Procedure::AuthList, Arguments::default()).await?;
         let methods = Values(&methods).list(Values::u32).map_err(broken)?;
@@ -103,7 +107,7 @@ impl Connection {
         if version < OLDEST_VERSION {
             return Err(HypervisorError::TooOld { found: version_text(version), needed: version_text(OLDEST_VERSION) });
         }
-        Ok(connection)
+        Ok((connection, version))
     }
 
     /// A call that prepares the connection. Its refusal says nothing about any VM.
@@ -150,14 +154,42 @@ impl Connection {
 
 fn decode_error(body: &[u8]) -> io::Result<HypervisorError> {
     let mut values = Values(body);
-    let (code, _module, has_message) = (values.u32()?, values.u32()?, values.u32()? != 0);
-    let message = if has_message { values.string()?.trim_end().to_owned() } else { format!("libvirt error {code}") };
+    let (code, module, has_message) = (values.u32()?, values.u32()?, values.u32()? != 0);
+    let mut message =
+        if has_message { values.string()?.trim_end().to_owned() } else { format!("libvirt error {code}") };
+    // The message is in the daemon's language, and callers look for the C library's English text.
+    if code == ERROR_SYSTEM
+        && let Ok(errno @ 1..) = decode_errno(values).map(u32::cast_signed)
+    {
+        let text = io::Error::from_raw_os_error(errno).to_string();
+        let english = text.split(" (").next().unwrap_or_default();
+        if !message.contains(english) {
+            message = format!("{message} ({english})");
+        }
+    }
     Ok(match code {
         ERROR_NO_DOMAIN => HypervisorError::NotRunning,
         ERROR_TIMEOUT => unavailable(format!("libvirt is busy with an earlier call: {message}"), STATUS_HINT),
         _ if ERRORS_DENIED.contains(&code) => unavailable(format!("libvirt denies access: {message}"), ACCESS_HINT),
+        _ if module == MODULE_RPC => {
+            unavailable(format!("libvirt cannot reach one of its daemons: {message}"), STATUS_HINT)
+        }
         _ => HypervisorError::Refused { message },
     })
+}
+
+/// Reads the part of an error that follows its message: a level, an optional domain, three optional strings and `errno`.
+fn decode_errno(mut values: Values<'_>) -> io::Result<u32> {
+    values.u32()?;
+    if values.u32()? != 0 {
+        values.domain()?;
+    }
+    for _ in 0..3 {
+        if values.u32()? != 0 {
+            values.string()?;
+        }
+    }
+    values.u32()
 }
 
 async fn connect_to_any(sockets: &[PathBuf]) -> Result<UnixStream, HypervisorError> {

@@ -14,6 +14,7 @@ use super::Call;
 use super::Hypervisor;
 use super::HypervisorError;
 use super::JobKind;
+use super::Pause;
 use super::Vm;
 use super::VmState;
 use super::xml;
@@ -21,18 +22,37 @@ use connection::Connection;
 use connection::IdleConnection;
 use requests::Procedure;
 use requests::flag;
+use sdm_proto::limits;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Mutex;
 use std::sync::MutexGuard;
 use std::sync::PoisonError;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use uuid::Uuid;
 use xdr::Arguments;
 use xdr::Values;
 
-/// The sockets of libvirtd, and of the modular daemon that replaces it on some distributions.
-const DEFAULT_SOCKETS: [&str; 2] = ["/run/libvirt/libvirt-sock", "/run/libvirt/virtqemud-sock"];
+/// The sockets of the modular daemon and of libvirtd. Beside the modular daemon, the second one is only a proxy's.
+const DEFAULT_SOCKETS: [&str; 2] = ["/run/libvirt/virtqemud-sock", "/run/libvirt/libvirt-sock"];
+
+/// The first version that tells the hook why a VM has stopped: 10.5.0.
+const VERSION_WITH_SAVES: u64 = 10_005_000;
+
+/// The protocol's limit for one list of disk errors.
+const DISK_ERRORS_MAX: u32 = 256;
+
+// libvirt's states of a VM, and reasons for a pause.
+const RUNNING: u32 = 1;
+const PAUSED: u32 = 3;
+const SHUTTING_DOWN: u32 = 4;
+const SHUT_OFF: u32 = 5;
+const BY_USER: u32 = 1;
+const BY_IO_ERROR: u32 = 5;
+/// A migration, a save, a dump, a shutdown, a snapshot, a start and a post-copy migration.
+const BY_OPERATION: [u32; 7] = [2, 3, 4, 8, 9, 11, 12];
 
 /// Enough for systemd to start the daemon on demand.
 const CONNECT_LIMIT: Duration = Duration::from_secs(15);
@@ -51,13 +71,15 @@ const IDLE_CONNECTIONS_MAX: usize = 4;
 pub struct Libvirt {
     sockets: Vec<PathBuf>,
     idle: Mutex<Vec<IdleConnection>>,
+    /// The daemon's version at the last connection, or 0.
+    last_version: AtomicU64,
 }
 
 impl Libvirt {
-    /// Without a socket, it uses that of libvirtd, or else that of virtqemud.
+    /// Without a socket, it uses that of virtqemud, or else that of libvirtd.
     pub fn new(socket: Option<PathBuf>) -> Self {
         let sockets = socket.map_or_else(|| DEFAULT_SOCKETS.map(PathBuf::from).into(), |socket| vec![socket]);
-        Self { sockets, idle: Mutex::default() }
+        Self { sockets, idle: Mutex::default(), last_version: AtomicU64::new(0) }
     }
 
     /// The daemon's version, such as `11.3.0`. It fails for a version that is too old.
@@ -74,6 +96,21 @@ impl Libvirt {
         }
         let arguments = Arguments::default().string(xml).u32(if paused { flag::START_PAUSED } else { 0 });
         self.ask(Procedure::Create, arguments, |reply| reply.domain()).await
+    }
+
+    /// The UUID of the running or defined VM that has this name.
+    pub async fn id_of(&self, name: &str) -> Result<Uuid, HypervisorError> {
+        self.ask(Procedure::LookupByName, Arguments::default().string(name), |reply| reply.domain()).await
+    }
+
+    async fn list(&self, flags: u32) -> Result<Vec<Uuid>, HypervisorError> {
+        // The first argument asks for the list, and not only its length.
+        self.ask(Procedure::ListDomains, Arguments::default().u32(1).u32(flags), |reply| reply.list(Values::domain))
+            .await
+    }
+
+    async fn xml_of(&self, vm: Uuid) -> Result<String, HypervisorError> {
+        self.ask(Procedure::GetXml, Arguments::of(vm).u32(0), |reply| reply.string()).await
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<IdleConnection>> {
@@ -101,11 +138,25 @@ impl Libvirt {
     ) -> Result<T, HypervisorError> {
         let mut connection = match self.reuse() {
             Some(connection) => connection,
-            None => within(CONNECT_LIMIT, Connection::open(&self.sockets)).await??,
+            None => {
+                let (connection, version) = within(CONNECT_LIMIT, Connection::open(&self.sockets)).await??;
+                self.last_version.store(version, Ordering::Relaxed);
+                connection
+            }
         };
-        let limit = if procedure == Procedure::Create { CREATE_LIMIT } else { CALL_LIMIT };
+        let limit = if procedure == Procedure::Create {
+            CREATE_LIMIT
+        } else if procedure == Procedure::Freeze {
+            // The caller has a shorter limit.
+            limits::FREEZE_TIMEOUT_MAX + CALL_LIMIT
+        } else {
+            CALL_LIMIT
+        };
         let reply = within(limit, connection.call(procedure, arguments)).await?.map_err(connection::broken)?;
-        self.keep(connection);
+        // A proxy that has lost its daemon keeps the connection open, and fails every further call on it.
+        if !matches!(reply, Err(HypervisorError::Unavailable { .. })) {
+            self.keep(connection);
+        }
         decode(&mut Values(&reply?)).map_err(connection::broken)
     }
 
@@ -135,17 +186,27 @@ async fn within<T>(limit: Duration, work: impl Future<Output = T>) -> Result<T, 
 
 /// `None` for a VM that is shut off.
 fn decode_state(reply: &mut Values<'_>) -> io::Result<Option<VmState>> {
-    const RUNNING: u32 = 1;
-    const PAUSED: u32 = 3;
-    const SHUTTING_DOWN: u32 = 4;
-    const SHUT_OFF: u32 = 5;
-    const BY_USER: u32 = 1;
     Ok(match (reply.u32()?, reply.u32()?) {
         (SHUT_OFF, _) => None,
         (RUNNING | SHUTTING_DOWN, _) => Some(VmState::Running),
         (PAUSED, BY_USER) => Some(VmState::Suspended),
+        (PAUSED, BY_IO_ERROR) => Some(VmState::IoError),
         _ => Some(VmState::Paused),
     })
+}
+
+fn decode_disk_errors(reply: &mut Values<'_>) -> io::Result<Pause> {
+    const NO_SPACE: u32 = 2;
+    let errors = reply.list(|error| Ok((error.string()?, error.u32()?)))?;
+    if errors.is_empty() || errors.iter().any(|(_, error)| *error != NO_SPACE) {
+        return Ok(Pause::IoError);
+    }
+    Ok(Pause::NoSpace(errors.into_iter().map(|(device, _)| device).collect()))
+}
+
+fn active_vm(text: &str) -> Result<Vm, HypervisorError> {
+    let vm = xml::parse_active_vm(text).map_err(|error| HypervisorError::Refused { message: error.message })?;
+    vm.ok_or(HypervisorError::NotRunning)
 }
 
 fn decode_job(reply: &mut Values<'_>) -> io::Result<Option<BlockJob>> {
@@ -163,18 +224,36 @@ fn decode_job(reply: &mut Values<'_>) -> io::Result<Option<BlockJob>> {
 
 impl Hypervisor for Libvirt {
     fn active_vms(&self) -> Answer<'_, Vec<Uuid>> {
-        // The first argument asks for the list, and not only its length.
-        let arguments = Arguments::default().u32(1).u32(flag::LIST_ACTIVE);
-        Box::pin(self.ask(Procedure::ListDomains, arguments, |reply| reply.list(Values::domain)))
+        Box::pin(self.list(flag::LIST_ACTIVE))
+    }
+
+    fn paused_vms(&self) -> Answer<'_, Vec<Uuid>> {
+        Box::pin(self.list(flag::LIST_PAUSED))
+    }
+
+    fn pause(&self, vm: Uuid) -> Answer<'_, Option<Pause>> {
+        Box::pin(async move {
+            let state =
+                self.ask(Procedure::GetState, Arguments::of(vm).u32(0), |reply| Ok((reply.u32()?, reply.u32()?)));
+            Ok(match state.await? {
+                (PAUSED, BY_USER) => Some(Pause::Suspended),
+                (PAUSED, BY_IO_ERROR) => {
+                    let arguments = Arguments::of(vm).u32(DISK_ERRORS_MAX).u32(0);
+                    Some(self.ask_running(vm, (Procedure::GetDiskErrors, arguments), decode_disk_errors).await?)
+                }
+                (PAUSED, reason) if !BY_OPERATION.contains(&reason) => Some(Pause::Other),
+                _ => None,
+            })
+        })
+    }
+
+    fn version_without_saves(&self) -> Option<String> {
+        let version = self.last_version.load(Ordering::Relaxed);
+        (1..VERSION_WITH_SAVES).contains(&version).then(|| connection::version_text(version))
     }
 
     fn describe(&self, vm: Uuid) -> Answer<'_, Vm> {
-        Box::pin(async move {
-            let text = self.ask(Procedure::GetXml, Arguments::of(vm).u32(0), |reply| reply.string()).await?;
-            let vm =
-                xml::parse_active_vm(&text).map_err(|error| HypervisorError::Refused { message: error.message })?;
-            vm.ok_or(HypervisorError::NotRunning)
-        })
+        Box::pin(async move { active_vm(&self.xml_of(vm).await?) })
     }
 
     fn state(&self, vm: Uuid) -> Answer<'_, VmState> {
@@ -197,12 +276,14 @@ impl Hypervisor for Libvirt {
 
     fn call(&self, vm: Uuid, call: Call) -> Answer<'_, ()> {
         Box::pin(async move {
-            let mut devices = Vec::new();
-            if matches!(call, Call::Snapshot { .. }) {
-                let Vm { disks, other_devices, .. } = self.describe(vm).await?;
+            let (mut devices, mut relabels) = (Vec::new(), true);
+            if matches!(call, Call::Snapshot { .. } | Call::Copy { .. } | Call::AttachDisk(_)) {
+                let text = self.xml_of(vm).await?;
+                let Vm { disks, other_devices, .. } = active_vm(&text)?;
+                relabels = xml::relabels(&text);
                 devices.extend(disks.into_iter().map(|disk| disk.device).chain(other_devices));
             }
-            self.ask_running(vm, requests::encode(vm, &call, &devices), |_| Ok(())).await
+            self.ask_running(vm, requests::encode(vm, &call, &devices, relabels), |_| Ok(())).await
         })
     }
 }

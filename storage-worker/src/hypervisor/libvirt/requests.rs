@@ -13,6 +13,7 @@ pub(super) enum Procedure {
     Create = 10,
     Destroy = 12,
     GetXml = 14,
+    LookupByName = 23,
     Resume = 28,
     Shutdown = 33,
     Suspend = 34,
@@ -28,6 +29,7 @@ pub(super) enum Procedure {
     GetBlockJob = 238,
     SetBlockJobSpeed = 239,
     BlockResize = 251,
+    GetDiskErrors = 263,
     BlockRebase = 266,
     ListDomains = 273,
     BlockCommit = 290,
@@ -41,6 +43,7 @@ pub(super) enum Procedure {
 pub(super) mod flag {
     pub const START_PAUSED: u32 = 1;
     pub const LIST_ACTIVE: u32 = 1;
+    pub const LIST_PAUSED: u32 = 1 << 5;
     pub const DEVICE_LIVE: u32 = 1;
     pub const RESIZE_BYTES: u32 = 1;
     pub const JOB_BYTES: u32 = 1;
@@ -62,11 +65,12 @@ pub(super) mod flag {
 /// The type tag of a named parameter with an unsigned 64-bit value.
 const PARAMETER_U64: u32 = 4;
 
-/// Encodes a call. A snapshot leaves the VM's other `devices` as they are.
-pub(super) fn encode(vm: Uuid, call: &Call, devices: &[String]) -> (Procedure, Arguments) {
+/// Encodes a call. A snapshot leaves the VM's other `devices` as they are. `relabels` is that of [`xml::relabels`].
+pub(super) fn encode(vm: Uuid, call: &Call, devices: &[String], relabels: bool) -> (Procedure, Arguments) {
     let of = Arguments::of(vm);
     let path = |volume: &StableVolume| Some(paths::volume(volume));
-    let device_xml = |xml: String| Arguments::of(vm).string(&xml).u32(flag::DEVICE_LIVE);
+    let fit = |text: String| xml::fit_labels(text, relabels);
+    let device_xml = |xml: String| Arguments::of(vm).string(&fit(xml)).u32(flag::DEVICE_LIVE);
     match call {
         Call::Suspend => (Procedure::Suspend, of),
         Call::Resume => (Procedure::Resume, of),
@@ -82,13 +86,13 @@ pub(super) fn encode(vm: Uuid, call: &Call, devices: &[String]) -> (Procedure, A
                 | flag::SNAPSHOT_DISK_ONLY
                 | flag::SNAPSHOT_REUSE_FILES
                 | flag::SNAPSHOT_ATOMIC;
-            (Procedure::CreateSnapshot, of.string(&xml::snapshot(devices, leaves)).u32(flags))
+            (Procedure::CreateSnapshot, of.string(&fit(xml::snapshot(devices, leaves))).u32(flags))
         }
         Call::Resize { device, bytes } => {
             (Procedure::BlockResize, of.string(device).u64(*bytes).u32(flag::RESIZE_BYTES))
         }
         Call::Copy { device, target, bytes_per_second } => {
-            let of = of.string(device).string(&xml::copy_target(target));
+            let of = of.string(device).string(&fit(xml::copy_target(target)));
             let of = of.u32(1).string("bandwidth").u32(PARAMETER_U64).u64(*bytes_per_second);
             let shallow = if target.len() > 1 { flag::COPY_SHALLOW } else { 0 };
             (Procedure::BlockCopy, of.u32(shallow | flag::COPY_REUSE_FILES | flag::COPY_TRANSIENT_JOB))

@@ -59,6 +59,16 @@ fn vm(root: Node<'_, '_>) -> Result<Vm, XmlError> {
     Ok(vm)
 }
 
+/// Whether libvirt changes the owners of the VM's files. Only then does it accept a disk that opts out of that.
+pub(in crate::hypervisor) fn relabels(xml: &str) -> bool {
+    let Ok(document) = document::parse(xml) else { return true };
+    let is_dac = |node: &Node<'_, '_>| document::is(*node, "seclabel") && node.attribute("model") == Some("dac");
+    document.root_element().children().filter(is_dac).all(|label| match label.attribute("relabel") {
+        Some(relabel) => relabel != "no",
+        None => !matches!(label.attribute("type"), Some("static" | "none")),
+    })
+}
+
 pub(super) fn name(root: Node<'_, '_>) -> Result<String, XmlError> {
     let name = child(root, "name").map(text).filter(|name| !name.trim().is_empty());
     name.ok_or_else(|| XmlError::at(root, "the VM has no <name>", "add a <name> element, such as <name>web-01</name>"))

@@ -9,6 +9,11 @@ use quick_xml::escape::escape;
 /// Without it, libvirt changes the owner of the whole chain, and restores only that of the leaf.
 pub(super) const NO_RELABEL: &str = "<seclabel model='dac' relabel='no'/>";
 
+/// Removes [`NO_RELABEL`] from XML of this module, for a VM whose files libvirt does not relabel.
+pub(in crate::hypervisor) fn fit_labels(xml: String, relabels: bool) -> String {
+    if relabels { xml } else { xml.replace(NO_RELABEL, "") }
+}
+
 /// A `<disk>` element that names the whole chain, so that libvirt probes no file.
 pub fn disk_element(disk: &VmDisk) -> String {
     let mut lines = layers(&disk.chain, &driver_options(disk.discards));

@@ -99,9 +99,9 @@ impl Template {
         let named = devices(root, "disk").filter_map(|disk| child_attribute(disk, "target", "dev"));
         let mut used: BTreeSet<_> = named.map(str::to_owned).collect();
         let ours = devices(root, "disk").filter(|element| matches!(named_disk(*element), Ok(Some(_))));
-        let mut leases = Vec::new();
+        let (mut leases, relabels) = (Vec::new(), definition::relabels(&self.text));
         for (element, disk) in ours.zip(disks) {
-            fill_disk(&mut edits, element, disk, &mut used);
+            fill_disk(&mut edits, element, disk, &mut used, relabels);
             let leaf = disk.chain.last().filter(|_| disk.leased && !definition::is_read_only(element));
             let lines = leaf.map(|leaf| elements::lease_element(leaf).lines().map(str::to_owned).collect::<Vec<_>>());
             leases.extend(lines.map(|lines| after(element, &lines)));
@@ -127,7 +127,13 @@ fn named_disk(element: Node<'_, '_>) -> Result<Option<String>, XmlError> {
     Ok(Some(volume.disk.to_string()))
 }
 
-fn fill_disk(edits: &mut Vec<Edit>, element: Node<'_, '_>, disk: &FilledDisk, used: &mut BTreeSet<String>) {
+fn fill_disk(
+    edits: &mut Vec<Edit>,
+    element: Node<'_, '_>,
+    disk: &FilledDisk,
+    used: &mut BTreeSet<String>,
+    relabels: bool,
+) {
     let (Some((leaf, below)), Some(source)) = (disk.chain.split_last(), child(element, "source")) else { return };
     edits.push(set(element, "type", "file"));
     edits.extend(element.children().filter(|node| is(*node, "backingStore") || is(*node, "mirror")).map(removal));
@@ -136,9 +142,10 @@ fn fill_disk(edits: &mut Vec<Edit>, element: Node<'_, '_>, disk: &FilledDisk, us
     edits.push(set(source, "file", &paths::volume(leaf)));
     let is_dac_label = |node: &Node<'_, '_>| is(*node, "seclabel") && node.attribute("model") == Some("dac");
     edits.extend(source.children().filter(is_dac_label).map(removal));
-    edits.push(append(source, elements::NO_RELABEL));
+    edits.extend(relabels.then(|| append(source, elements::NO_RELABEL)));
 
     let mut added = elements::backing_store(below);
+    added.retain(|line| relabels || line.trim() != elements::NO_RELABEL);
     let format = elements::format_name(leaf);
     if let Some(driver) = child(element, "driver") {
         edits.extend([set(driver, "name", "qemu"), set(driver, "type", format)]);

@@ -179,7 +179,7 @@ impl VmHost {
     async fn state_without_run(&self, vm: Uuid) -> Result<Option<VmState>, HypervisorError> {
         let state = self.hypervisor.state(vm).await?;
         let is_unregistered = self.view.borrow().run_of(vm).is_none_or(|run| run.needs_registration);
-        Ok((state != VmState::Paused && is_unregistered).then_some(state))
+        Ok((matches!(state, VmState::Running | VmState::Suspended) && is_unregistered).then_some(state))
     }
 
     async fn displace(&self, vm: &Vm, refusal: &Refusal) -> Result<(), HypervisorError> {

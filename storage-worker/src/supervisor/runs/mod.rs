@@ -11,9 +11,11 @@
 //! - `requests`: begins and ends this host's part in a run.
 //! - `hook_calls`: answers libvirt's hook.
 //! - `comparison`: ends runs whose VM is gone, and adopts or suspends VMs without a run.
+//! - `guests`: reports paused and frozen guests, and resumes those that were paused for lack of space.
 //! - `leases`: prepares a VM's sanlock leases, and confirms that QEMU holds them.
 
 mod comparison;
+mod guests;
 mod hook_calls;
 mod host;
 mod leases;
@@ -54,7 +56,8 @@ impl HostVms {
         });
         // libvirt does not answer while a hook runs, so the hook must never wait for the comparison.
         let calls = hook_calls::serve(Arc::clone(&host), hook_requests);
-        let all = futures_util::future::join3(calls, leases::confirm(Arc::clone(&host)), comparison::run(host));
+        let (leases, guests) = (leases::confirm(Arc::clone(&host)), guests::watch(Arc::clone(&host)));
+        let all = futures_util::future::join4(calls, leases, guests, comparison::run(host));
         Some(Self { paths, _task: AbortOnDropHandle::new(tokio::spawn(async { _ = all.await })) })
     }
 }

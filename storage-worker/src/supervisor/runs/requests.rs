@@ -13,6 +13,7 @@ use sdm_proto::limits;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::text::quoted;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::begin_run::Kind;
 use sdm_proto::wire::internal::v1::run_request::Request;
@@ -54,10 +55,25 @@ impl VmHost {
     pub(super) async fn begin(&self, vm: &Vm, kind: Kind) -> Result<View, Refusal> {
         let disks = vm.disks.iter().filter_map(|disk| run_disk(vm, disk)).collect();
         let begin = wire::BeginRun { vm_id: vm.id.to_string(), vm_name: vm.name.clone(), kind: kind.into(), disks };
-        let token = self.ask(Request::Begin(begin)).await?.token;
+        let token = self.ask(Request::Begin(begin)).await.map_err(|refusal| self.blame_version(vm, refusal))?.token;
         tracing::info!(vm = vm.name, id = %vm.id, kind = kind.as_str_name(), token, "began a run");
         let has_run = |view: &View| view.run_of(vm.id).is_some_and(|run| run.token == token);
         self.view_when(self.clock.now_ms() + QUORUM_WAIT_MS, has_run).await
+    }
+
+    /// The cluster cannot know that a restore fails only because libvirt has not reported the save.
+    fn blame_version(&self, vm: &Vm, mut refusal: Refusal) -> Refusal {
+        if let Some(version) =
+            self.hypervisor.version_without_saves().filter(|_| refusal.reason == Reason::SavedStateStale)
+        {
+            refusal.message = format!(
+                "VM {} cannot be restored: libvirt {version} does not report a save to sdm, so its disks are not known \
+                 to be unchanged; a restore needs libvirt 10.5 or later",
+                quoted(&vm.name)
+            )
+            .into();
+        }
+        refusal
     }
 
     /// Call it only when libvirt has said that the run's QEMU is gone.

@@ -165,6 +165,7 @@ fn volume_rows(state: &State, txn: TxnId, disk: DiskId, image: &OvirtImage) -> V
                 created_ms: state.meta.clock_ms,
                 txn,
                 created_unix_ms: child.created_unix_s.saturating_mul(1000),
+                frozen: None,
             })
         });
         rows.push(Volume {

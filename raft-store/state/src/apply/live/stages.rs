@@ -6,6 +6,7 @@ use super::merge;
 use crate::apply::ApplyContext;
 use crate::apply::vm::hotplug;
 use crate::assignments::From;
+use crate::feature_level::LEVEL_9;
 use crate::plan;
 use crate::state::State;
 use crate::tables::txn::Built;
@@ -98,6 +99,10 @@ pub(in crate::apply) fn reported(
     live.holds_loser |= is_after_run && (live.unknown.is_some() || matches!(stage, Stage::Mirror | Stage::Switch));
     live.unknown = if let LiveOutcome::Unknown(cause) = &outcome { Some(cause.clone()) } else { None };
     live.frozen |= result.frozen;
+    if stage == Stage::Snapshot && state.meta.feature_level >= LEVEL_9 {
+        let stopped = is_after_run.then(|| snapshot_text(true, false).into());
+        live.warning = Some(result.note.clone()).filter(|note| !note.is_empty()).or(stopped);
+    }
     if operation.is_merge() && stage.is_block_job() && matches!(outcome, LiveOutcome::Applied | LiveOutcome::Ready) {
         live.done_bytes = live.done_bytes.saturating_add(result.bytes);
     }

@@ -3,6 +3,7 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::vm::fencing::record_leases;
+use crate::apply::vm::fencing::report_interrupted;
 use crate::command::AcquireLocks;
 use crate::command::OpenSession;
 use crate::command::SessionOwner;
@@ -198,6 +199,7 @@ impl State {
         worker.domains.clear();
         worker.lockspaces = LockspaceReports::default();
         record_leases(self, id);
+        report_interrupted(self, id);
         self.put_worker(worker);
         turn.workers_changed = true;
         let attempts: Vec<_> = self.attempts_of(id).collect();

@@ -5,6 +5,7 @@ use crate::apply::ApplyContext;
 use crate::apply::live::stages;
 use crate::apply::work::preparation::first_preparation;
 use crate::command::Begin;
+use crate::feature_level::LEVEL_9;
 use crate::leases;
 use crate::plan::Plan;
 use crate::plan::blueprint::inheritance;
@@ -104,6 +105,11 @@ impl State {
         {
             // An older member stores the request without these fields, and its state hash would differ after the upgrade.
             attach.contents.clear_level_8_fields();
+        }
+        if let Spec::Domain(DomainChange::Attach(attach)) = &mut spec
+            && self.meta.feature_level < LEVEL_9
+        {
+            attach.contents.clear_level_9_fields();
         }
         Txn {
             id: begin.id,

@@ -3,6 +3,7 @@
 use super::runs::end_side;
 use crate::apply::ApplyContext;
 use crate::apply::work::lease_fencing;
+use crate::feature_level::LEVEL_9;
 use crate::leases;
 use crate::runs;
 use crate::runs::fencing::covering_leases;
@@ -36,6 +37,18 @@ pub(crate) fn record_leases(state: &mut State, id: WorkerId) {
             side.leases = leased_domains(state, side).into_iter().filter_map(host).collect();
         }
         put_run(state, run);
+    }
+}
+
+/// Reports the guests that a worker may have left frozen or paused when it was lost.
+pub(crate) fn report_interrupted(state: &mut State, worker: WorkerId) {
+    if state.meta.feature_level < LEVEL_9 {
+        return;
+    }
+    let found = runs::runs_at(state, worker)
+        .filter_map(|(run, _)| Some((runs::interrupted(state, run)?, runs::vm_object(state, run))));
+    for (condition, object) in found.collect::<Vec<_>>() {
+        state.emit_event(condition.event_kind(), object, None, condition.text().to_owned());
     }
 }
 

@@ -6,6 +6,7 @@ use crate::leases;
 use crate::live;
 use crate::reply::Reply;
 use crate::runs;
+use crate::runs::Condition;
 use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::attachments::Attachment;
@@ -15,6 +16,7 @@ use crate::tables::events::Kind;
 use crate::tables::runs::BeginKind;
 use crate::tables::runs::BeginRun;
 use crate::tables::runs::EndRun;
+use crate::tables::runs::Halt;
 use crate::tables::runs::Run;
 use crate::tables::runs::RunDisk;
 use crate::tables::runs::RunRequest;
@@ -59,6 +61,10 @@ pub(in crate::apply) fn request(
             }
             Ok(Reply::Done)
         }
+        RunRequest::ReportGuest { token, halt } => {
+            record_halt(state, worker, *token, *halt);
+            Ok(Reply::Done)
+        }
         // A late copy of a begin must not replace the side of a later one.
         RunRequest::Begin(request) => {
             if let Some(reply) = state.repeated(session, sequence)? {
@@ -69,6 +75,19 @@ pub(in crate::apply) fn request(
             Ok(reply)
         }
     }
+}
+
+/// A late report needs no check, because the worker corrects any difference that it sees in its assignments.
+fn record_halt(state: &mut State, worker: WorkerId, token: Token, halt: Option<Halt>) {
+    let changed = runs::runs_at(state, worker).find(|(_, side)| side.token == token && side.halt != halt);
+    let Some(mut run) = changed.map(|(run, _)| run.clone()) else { return };
+    run.sides.iter_mut().filter(|side| side.token == token).for_each(|side| side.halt = halt);
+    let (kind, text) = match halt.map(Condition::Reported) {
+        Some(condition) => (condition.event_kind(), condition.text()),
+        None => (Kind::VmResumed, "runs again"),
+    };
+    state.emit_event(kind, runs::vm_object(state, &run), None, text.to_owned());
+    put_run(state, run);
 }
 
 fn begin(state: &mut State, turn: &mut ApplyContext, worker: WorkerId, begin: &BeginRun) -> Result<Token, Refusal> {
@@ -93,7 +112,15 @@ fn begin(state: &mut State, turn: &mut ApplyContext, worker: WorkerId, begin: &B
     let new =
         || Run { id: begin.vm, name: begin.name.clone(), since_ms: state.meta.clock_ms, disks, sides: Vec::new() };
     let mut run = state.runs.get(&begin.vm).cloned().unwrap_or_else(new);
-    run.sides.push(RunSide { token, worker, boot_id, leased, leases_confirmed: false, leases: BTreeMap::new() });
+    run.sides.push(RunSide {
+        token,
+        worker,
+        boot_id,
+        leased,
+        leases_confirmed: false,
+        leases: BTreeMap::new(),
+        halt: None,
+    });
     put_run(state, run.clone());
     let host = state.worker_label(worker);
     let (kind, text) = match begin.kind {

@@ -125,6 +125,11 @@ impl DomainContents {
             volume.snapshot.iter_mut().for_each(|snapshot| (snapshot.id, snapshot.created_unix_ms) = (None, 0));
         }
     }
+
+    /// Drops the fields that a member at level 8 does not store.
+    pub(crate) fn clear_level_9_fields(&mut self) {
+        self.volumes.iter_mut().flat_map(|volume| &mut volume.snapshot).for_each(|snapshot| snapshot.frozen = None);
+    }
 }
 
 impl DomainChange {

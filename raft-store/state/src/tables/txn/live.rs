@@ -46,6 +46,25 @@ pub struct Live {
     /// The bytes that the jobs of earlier stages have copied.
     #[serde(default, skip_serializing_if = "crate::state::is_zero")]
     pub done_bytes: u64,
+    /// What went wrong with the freeze or the thaw. Set from level 9 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<Text>,
+}
+
+/// How a snapshot treats the freeze of the guest's file systems. Anything but the default needs level 9.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FreezeOptions {
+    /// No snapshot is taken unless the freeze succeeds.
+    pub required: bool,
+    /// 0 selects the worker's default.
+    pub timeout_ms: u64,
+}
+
+impl FreezeOptions {
+    #[must_use]
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// Selects the sequence of stages.
@@ -145,6 +164,7 @@ impl Live {
             holds_loser: false,
             frozen: false,
             done_bytes: 0,
+            warning: None,
         }
     }
 

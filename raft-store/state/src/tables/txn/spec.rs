@@ -7,6 +7,7 @@ use crate::tables::runs::VmChange;
 use crate::tables::throttle::ThrottleChange;
 use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::txn::gc_spec::GarbageOrder;
+use crate::tables::txn::live::FreezeOptions;
 use crate::tables::workers::WorkerChange;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
@@ -164,6 +165,8 @@ pub enum Spec {
         description: String,
         /// Whether to freeze the guest's file systems if its agent answers.
         freeze: bool,
+        #[serde(default, skip_serializing_if = "FreezeOptions::is_default")]
+        freeze_options: FreezeOptions,
     },
     /// Deletes a snapshot by merging its volume with the one above.
     DeleteSnapshot {
@@ -225,6 +228,17 @@ pub enum Spec {
 }
 
 impl Spec {
+    /// Whether a running guest is asked to freeze its file systems.
+    #[must_use]
+    pub fn asks_for_freeze(&self) -> bool {
+        matches!(self, Self::CreateSnapshot { .. } | Self::SnapshotVm { freeze: true, .. })
+    }
+
+    #[must_use]
+    pub fn freeze_options(&self) -> FreezeOptions {
+        if let Self::SnapshotVm { freeze_options, .. } = self { *freeze_options } else { FreezeOptions::default() }
+    }
+
     /// All user-visible transaction kinds.
     pub const KINDS: [&str; 55] = [
         "domain-create",

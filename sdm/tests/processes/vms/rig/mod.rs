@@ -95,7 +95,7 @@ impl Rig {
     fn start_here(layout: Layout) -> Self {
         let names = &[HOST_1, HOST_2][..layout.hosts];
         let workers: Vec<(&str, &[&str])> = names.iter().map(|name| (*name, &[][..])).collect();
-        let mut cluster = Cluster::prepare(&Shape { members: layout.members, ..Shape::usual() }.hosts(&workers));
+        let mut cluster = Cluster::prepare(&Shape { members: layout.members, ..Shape::usual() }.hosts(&workers).http());
         // A host sees only the mounts that are older than itself.
         let mount = layout.small_second_domain.map(|bytes| Mount::small_ext4(&cluster.path(DOMAIN_2), bytes));
         for name in cluster.member_names() {
@@ -162,6 +162,15 @@ impl Rig {
     pub fn await_run_on(&self, vm: &Vm, host: &str) {
         until(&format!("{} runs only on {host}", vm.name()), || match self.run_of(vm) {
             Some(run) if run["worker"] == host && run["incoming_worker"].as_str().is_none_or(str::is_empty) => Ok(()),
+            run => Err(format!("{run:?}")),
+        });
+    }
+
+    /// Waits until `sdm vm list` has this state and reason for the VM.
+    #[track_caller]
+    pub fn await_shown(&self, vm: &Vm, state: &str, reason: Option<&str>) {
+        until(&format!("{} is shown as {state} ({reason:?})", vm.name()), || match self.run_of(vm) {
+            Some(run) if run["state"] == state && run["state_reason"].as_str() == reason => Ok(()),
             run => Err(format!("{run:?}")),
         });
     }

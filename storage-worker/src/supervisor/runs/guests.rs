@@ -1,0 +1,149 @@
+//! Reports the guests that are paused or frozen, and resumes those that QEMU paused for lack of space.
+
+use super::VmHost;
+use super::links::View;
+use crate::execute::floor_bytes;
+use crate::hypervisor::Call;
+use crate::hypervisor::HypervisorError;
+use crate::hypervisor::Pause;
+use crate::hypervisor::VmState;
+use crate::order::Done;
+use crate::order::Order;
+use crate::order::Outcome;
+use crate::process::OrderEnd;
+use crate::runs::NoteKind;
+use futures_util::StreamExt;
+use futures_util::stream;
+use sdm_proto::wire::internal::v1 as wire;
+use sdm_proto::wire::internal::v1::GuestState;
+use sdm_proto::wire::internal::v1::run_request::Request;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use uuid::Uuid;
+
+/// While no guest is paused, a round is one call to libvirt.
+const INTERVAL_MS: u64 = 2_000;
+
+/// Guests that are examined at once, so that one whose QEMU or storage hangs does not hide the others.
+const AT_ONCE: usize = 4;
+
+/// The least time between two resumes of a guest. Storage can report free space and still refuse a write.
+const RESUME_AGAIN_MS: u64 = 10_000;
+
+/// As long as a domain's probe may take.
+const PROBE_WAIT_MS: u64 = 6_000;
+
+/// What the previous rounds have learned about a guest.
+#[derive(Clone, Copy, Default)]
+struct Memory {
+    seen: GuestState,
+    resume_from_ms: u64,
+}
+
+/// Runs until it is dropped.
+pub(super) async fn watch(host: Arc<VmHost>) {
+    let mut memories = BTreeMap::<Uuid, Memory>::new();
+    loop {
+        host.clock.sleep_until(host.clock.now_ms() + INTERVAL_MS).await;
+        let view = host.view.borrow().clone();
+        // Read before the list, so that a guest which the list lacks has left the pause that its note is about.
+        let held = host.run_dir.noted_vms(NoteKind::Hold).unwrap_or_default();
+        if view.offline_since_ms.is_some() || (view.set.runs.is_empty() && held.is_empty()) {
+            continue;
+        }
+        // The comparison logs libvirt's absence.
+        let Ok(paused) = host.hypervisor.paused_vms().await else { continue };
+        for vm in held.into_iter().filter(|vm| !paused.contains(vm)) {
+            let _ = host.run_dir.remove_note(NoteKind::Hold, vm);
+        }
+        let frozen = host.run_dir.noted_vms(NoteKind::Freeze).unwrap_or_default();
+        let mut examinations = Vec::new();
+        for run in &view.set.runs {
+            let Ok(vm) = run.vm_id.parse::<Uuid>() else { continue };
+            let guest = Guest { host: &host, run, vm, memory: memories.get(&vm).copied().unwrap_or_default() };
+            examinations.push(guest.examine(paused.contains(&vm), frozen.contains(&vm)));
+        }
+        memories = stream::iter(examinations).buffer_unordered(AT_ONCE).collect().await;
+    }
+}
+
+struct Guest<'g> {
+    host: &'g VmHost,
+    run: &'g wire::HostRun,
+    vm: Uuid,
+    memory: Memory,
+}
+
+impl Guest<'_> {
+    async fn examine(mut self, is_paused: bool, is_frozen: bool) -> (Uuid, Memory) {
+        let pause = if is_paused { self.host.hypervisor.pause(self.vm).await } else { Ok(None) };
+        let Ok(pause) = pause else { return (self.vm, self.memory) };
+        let state = match pause {
+            Some(Pause::Suspended) => GuestState::Suspended,
+            Some(Pause::NoSpace(_)) => GuestState::NoSpace,
+            Some(Pause::IoError) => GuestState::IoError,
+            Some(Pause::Other) => GuestState::Paused,
+            None if is_frozen => GuestState::Frozen,
+            None => GuestState::Running,
+        };
+        // Every switch suspends a guest, and every snapshot freezes it, so these count only if they last for a round.
+        let is_lasting = state == self.memory.seen || !matches!(state, GuestState::Suspended | GuestState::Frozen);
+        self.memory.seen = state;
+        if is_lasting && ![state, GuestState::Unrecorded].contains(&self.run.guest_state()) {
+            // The next round repeats a request that failed.
+            let report = wire::ReportGuest { token: self.run.token.clone(), state: state.into() };
+            let _ = self.host.ask(Request::ReportGuest(report)).await;
+        }
+        if let Some(Pause::NoSpace(devices)) = pause
+            && self.memory.resume_from_ms <= self.host.clock.now_ms()
+            && let Err(error) = self.resume_if_room(&devices).await
+        {
+            tracing::warn!(vm = self.run.vm_name, %error, "cannot resume a guest that was paused for lack of space");
+        }
+        (self.vm, self.memory)
+    }
+
+    async fn resume_if_room(&mut self, devices: &[String]) -> Result<(), HypervisorError> {
+        let host = self.host;
+        let (described, view) = (host.hypervisor.describe(self.vm).await?, host.view.borrow().clone());
+        for device in devices {
+            // The space is known only for a leaf in a domain.
+            let disk = described.disks.iter().find(|disk| disk.device == *device && !disk.has_foreign_layer);
+            let Some(leaf) = disk.and_then(|disk| disk.chain.last()) else { return Ok(()) };
+            if !self.has_room(&view, leaf.domain).await {
+                return Ok(());
+            }
+        }
+        // A switch keeps its lock or its note until the guest may write again.
+        let Ok(Some(_lock)) = host.run_dir.try_lock(self.vm) else { return Ok(()) };
+        let has_note = |kind| !matches!(host.run_dir.note(kind, self.vm), Ok(None));
+        if has_note(NoteKind::Pause) || has_note(NoteKind::Hold) {
+            return Ok(());
+        }
+        if host.hypervisor.state(self.vm).await? != VmState::IoError || !self.owns_disks() {
+            return Ok(());
+        }
+        self.memory.resume_from_ms = host.clock.now_ms() + RESUME_AGAIN_MS;
+        tracing::info!(vm = self.run.vm_name, "resuming a guest that was paused for lack of space");
+        host.hypervisor.call(self.vm, Call::Resume).await
+    }
+
+    /// Without current assignments, the run may have ended, and another guest may write the disks.
+    fn owns_disks(&self) -> bool {
+        let view = self.host.view.borrow();
+        let is_settled = |run: &wire::HostRun| run.token == self.run.token && !run.migrating && !run.needs_registration;
+        view.offline_since_ms.is_none() && view.run_of(self.vm).is_some_and(is_settled)
+    }
+
+    async fn has_room(&self, view: &View, domain: Uuid) -> bool {
+        let Some((root, process)) = view.domains.get(&domain) else { return false };
+        let probe = async {
+            let _slot = process.slot().await;
+            let mut running = process.run(Order::ProbeDomain(root.clone())).await.ok()?;
+            Some(running.ended().await)
+        };
+        let end = self.host.until(self.host.clock.now_ms() + PROBE_WAIT_MS, probe).await.flatten();
+        matches!(end, Some(OrderEnd::Outcome(Outcome::Done(Done::DomainProbed(report))))
+            if report.free_bytes > floor_bytes(report.total_bytes))
+    }
+}
