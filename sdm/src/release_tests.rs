@@ -1,10 +1,13 @@
-//! Checks that the command lines of release ad40abb still parse. See docs/compatibility.md.
+//! Checks that the command lines of the releases still parse. See docs/compatibility.md.
 
 use crate::cli::command_line;
 
 #[test]
 fn every_recorded_command_flag_and_value_still_parses() {
-    let recorded = include_str!("../tests/fixtures/ad40abb/command_lines.txt");
+    let recorded = concat!(
+        include_str!("../tests/fixtures/ad40abb/command_lines.txt"),
+        include_str!("../tests/fixtures/68ed16d/command_lines.txt")
+    );
     let mut parser = command_line();
     let rejection = |line: &str| {
         let error = parser.try_get_matches_from_mut(line.split(' ')).err()?;

@@ -1,7 +1,8 @@
 //! Repeats the recorded commands, and compares their exit codes and JSON with those of the release.
 
 use super::fixture::Fixture;
-use super::fixture::ROOT;
+use super::fixture::RELEASE_0_1;
+use super::fixture::root;
 use crate::cluster::Sdm;
 use crate::cluster::text_of;
 use crate::host::Stopped;
@@ -113,13 +114,15 @@ fn forget_blake3(recorded: &mut Value) {
 }
 
 /// Runs the commands of `answers/{name}.jsonl` in order, and reports all differences together.
-pub fn replay(sdm: &Sdm, name: &str, comparison: Comparison) {
-    let lines = std::fs::read_to_string(format!("{ROOT}/answers/{name}.jsonl")).expect("the answers are recorded");
+pub fn replay(release: &str, sdm: &Sdm, name: &str, comparison: Comparison) {
+    let lines =
+        std::fs::read_to_string(format!("{}/answers/{name}.jsonl", root(release))).expect("the answers are recorded");
     assert!(!lines.is_empty(), "{name} has no answers");
     let mut differences = Vec::new();
     for line in lines.lines() {
         let mut recorded: Value = serde_json::from_str(line).expect("each line is JSON");
-        if text_of(&recorded, "command").starts_with("offline replay") && recorded["code"] == 0 {
+        let is_replay = text_of(&recorded, "command").starts_with("offline replay") && recorded["code"] == 0;
+        if is_replay && release == RELEASE_0_1 {
             // The release's hash covers its wording. Text with a space is compared by type alone.
             recorded["output"]["state_hash"] = json!("any hash");
         }
@@ -143,26 +146,23 @@ pub fn replay(sdm: &Sdm, name: &str, comparison: Comparison) {
     assert!(differences.is_empty(), "answers differ from the release:\n{}", differences.join("\n"));
 }
 
-#[test]
-fn offline_commands_give_the_recorded_answers_and_state_hashes() {
-    let _fixture = Fixture::unpack();
-    replay(&Sdm::default(), "offline", Comparison::Files);
+fn offline_commands_give_the_recorded_answers_and_state_hashes(release: &str) {
+    let _fixture = Fixture::unpack(release);
+    replay(release, &Sdm::default(), "offline", Comparison::Files);
 }
 
-#[test]
-fn queries_give_the_recorded_answers() {
-    let fixture = Fixture::start();
-    replay(&fixture.cluster.sdm(), "queries", Comparison::RecordedObjects);
+fn queries_give_the_recorded_answers(release: &str) {
+    let fixture = Fixture::start(release);
+    replay(release, &fixture.cluster.sdm(), "queries", Comparison::RecordedObjects);
 }
 
-#[test]
-fn changes_give_the_recorded_answers() {
-    let fixture = Fixture::start();
+fn changes_give_the_recorded_answers(release: &str) {
+    let fixture = Fixture::start(release);
     let sdm = fixture.cluster.sdm();
-    replay(&sdm, "changes", Comparison::NewObjects);
+    replay(release, &sdm, "changes", Comparison::NewObjects);
     // A stopped worker keeps the recorded move running.
     let _stopped = Stopped::new(vec![fixture.cluster.pid("host-1")]);
-    replay(&sdm, "running", Comparison::NewObjects);
+    replay(release, &sdm, "running", Comparison::NewObjects);
 }
 
 #[test]
@@ -177,3 +177,9 @@ fn the_comparison_accepts_additions_and_rejects_changes() {
         assert!(!accepts(json!([{"format": "cow", "revision": 1, "hint": ""}])));
     }
 }
+
+for_each_release!(
+    offline_commands_give_the_recorded_answers_and_state_hashes,
+    queries_give_the_recorded_answers,
+    changes_give_the_recorded_answers
+);

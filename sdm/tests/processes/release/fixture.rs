@@ -10,11 +10,18 @@ use crate::host::until;
 use std::fs::File;
 use std::os::unix::fs::symlink;
 
-/// The directory of the fixtures.
-pub const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/ad40abb");
+pub const RELEASE_0_1: &str = "ad40abb";
+pub const RELEASE_0_2: &str = "68ed16d";
+
+/// The path of one of a release's fixtures.
+pub fn file(release: &str, name: &str) -> String {
+    format!("{}/tests/fixtures/{release}/{name}", env!("CARGO_MANIFEST_DIR"))
+}
 
 /// The recorded catalog stores absolute paths below this one. Each test links it to its own copy of the archive.
-pub const ROOT: &str = "/tmp/sdm-ad40abb";
+pub fn root(release: &str) -> String {
+    format!("/tmp/sdm-{release}")
+}
 
 /// A private copy of the recorded cluster.
 pub struct Fixture {
@@ -23,46 +30,51 @@ pub struct Fixture {
     _link: RootLink,
 }
 
-/// Exclusive use of `ROOT` among all threads and processes of this machine.
+/// Exclusive use of a release's `root` among all threads and processes of this machine.
 struct RootLink {
+    root: String,
     _lock: File,
 }
 
 impl RootLink {
-    fn new(target: &std::path::Path) -> Self {
-        let path = format!("{ROOT}.lock");
+    fn new(root: String, target: &std::path::Path) -> Self {
+        let path = format!("{root}.lock");
         // Another user may own the file. A read-only descriptor is enough to lock it.
         let lock = File::create_new(&path).or_else(|_| File::open(&path)).expect("the lock file opens");
         lock.lock().expect("the lock is granted");
         // A killed test leaves its link behind.
-        _ = std::fs::remove_file(ROOT);
-        symlink(target, ROOT).unwrap_or_else(|error| panic!("cannot create the link {ROOT}; remove it: {error}"));
-        Self { _lock: lock }
+        _ = std::fs::remove_file(&root);
+        symlink(target, &root).unwrap_or_else(|error| panic!("cannot create the link {root}; remove it: {error}"));
+        Self { root, _lock: lock }
     }
 }
 
 impl Drop for RootLink {
     fn drop(&mut self) {
-        _ = std::fs::remove_file(ROOT);
+        _ = std::fs::remove_file(&self.root);
     }
 }
 
 impl Fixture {
     /// Unpacks the archive and starts no process.
-    pub fn unpack() -> Self {
+    pub fn unpack(release: &str) -> Self {
+        Self::unpack_archive(release, "state.tar.gz")
+    }
+
+    pub fn unpack_archive(release: &str, name: &str) -> Self {
         let cluster = Cluster::prepare(&Shape::smallest());
         let directory = cluster.scratch().path();
-        run("tar", &["-xzf", &format!("{FIXTURES}/state.tar.gz"), "--no-same-owner", "-C", text(directory)]);
+        run("tar", &["-xzf", &file(release, name), "--no-same-owner", "-C", text(directory)]);
         // Some recorded commands run this path under a lock.
         let binary = std::path::absolute(program().get_program()).expect("the binary has a path");
         symlink(binary, cluster.path("sdm")).expect("the link is created");
-        let link = RootLink::new(directory);
+        let link = RootLink::new(root(release), directory);
         Self { cluster, _link: link }
     }
 
     /// Starts the recorded member and worker, and waits until the cluster has the feature level of this build.
-    pub fn start() -> Self {
-        let mut fixture = Self::unpack();
+    pub fn start(release: &str) -> Self {
+        let mut fixture = Self::unpack(release);
         let cluster = &mut fixture.cluster;
         cluster.start_node("node-a");
         cluster.await_members(1);

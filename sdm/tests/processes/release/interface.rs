@@ -1,6 +1,6 @@
 //! The protobuf API and the reason codes of the release still exist.
 
-use super::fixture::FIXTURES;
+use super::fixture::file;
 use prost_reflect::DescriptorPool;
 use sdm_proto::reason::Reason;
 use std::collections::BTreeSet;
@@ -31,17 +31,17 @@ fn declarations(descriptor_set: &[u8]) -> BTreeSet<String> {
     lines
 }
 
-#[test]
-fn every_rpc_message_field_and_enum_value_still_exists() {
-    let recorded = declarations(&std::fs::read(format!("{FIXTURES}/descriptors.binpb")).expect("the fixture exists"));
+fn every_rpc_message_field_and_enum_value_still_exists(release: &str) {
+    let recorded = declarations(&std::fs::read(file(release, "descriptors.binpb")).expect("the fixture exists"));
     let current = declarations(sdm_proto::wire::DESCRIPTORS);
     let missing: Vec<_> = recorded.difference(&current).collect();
     assert!(!recorded.is_empty() && missing.is_empty(), "removed or changed: {missing:#?}");
 }
 
-#[test]
-fn every_reason_code_still_exists() {
-    let recorded = std::fs::read_to_string(format!("{FIXTURES}/reason_codes.txt")).expect("the fixture exists");
+fn every_reason_code_still_exists(release: &str) {
+    let recorded = std::fs::read_to_string(file(release, "reason_codes.txt")).expect("the fixture exists");
     let missing: Vec<_> = recorded.lines().filter(|code| code.parse::<Reason>().is_err()).collect();
     assert!(!recorded.is_empty() && missing.is_empty(), "removed or renamed: {missing:?}");
 }
+
+for_each_release!(every_rpc_message_field_and_enum_value_still_exists, every_reason_code_still_exists);

@@ -3,7 +3,8 @@
 use super::answers::Comparison;
 use super::answers::replay;
 use super::fixture::Fixture;
-use super::fixture::ROOT;
+use super::fixture::RELEASE_0_1;
+use super::fixture::root;
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
 use crate::cluster::Shape;
@@ -25,7 +26,7 @@ fn assert_contents(fixture: &Fixture, sdm: &Sdm, images: &[&str]) {
     let file = fixture.cluster.path("export.raw");
     for image in images {
         let recorded = std::fs::read(fixture.cluster.path("contents").join(image)).expect("the content is recorded");
-        // The release did not apply --collapse to a single qcow2 volume.
+        // Release 0.1 did not apply --collapse to a single qcow2 volume.
         let form = if recorded.starts_with(b"QFI") { "--format=qcow2" } else { "--collapse" };
         let mut arguments = vec!["disk", "export", form, "--overwrite"];
         match image.split_once('@') {
@@ -44,7 +45,7 @@ fn assert_domains_are_clean(sdm: &Sdm) {
     }
 }
 
-/// The release recorded only BLAKE3.
+/// Release 0.1 recorded only BLAKE3.
 fn assert_checks_add_digests(sdm: &Sdm) {
     let base = |disk: &str| sdm.done(&["disk", "show", disk])["volumes"][0].clone();
     let assert_adds = |disk: &str, check: &dyn Fn()| {
@@ -58,11 +59,12 @@ fn assert_checks_add_digests(sdm: &Sdm) {
     assert_adds("moved", &|| assert_domains_are_clean(sdm));
 }
 
-#[test]
-fn the_member_and_worker_directories_open_and_the_cluster_works() {
-    let mut fixture = Fixture::start();
+fn the_member_and_worker_directories_open_and_the_cluster_works(release: &str) {
+    let mut fixture = Fixture::start(release);
     let sdm = fixture.cluster.sdm();
-    assert_checks_add_digests(&sdm);
+    if release == RELEASE_0_1 {
+        assert_checks_add_digests(&sdm);
+    }
     assert_contents(&fixture, &sdm, &IMAGES);
 
     sdm.done(&["gc", "trash", "restore", "trashed"]);
@@ -87,12 +89,13 @@ fn the_member_and_worker_directories_open_and_the_cluster_works() {
     nothing_is_open(&sdm);
 }
 
-#[test]
-fn the_recorded_garbage_is_collected() {
-    let fixture = Fixture::start();
+fn the_recorded_garbage_is_collected(release: &str) {
+    let fixture = Fixture::start(release);
     let sdm = fixture.cluster.sdm();
-    let images =
-        Path::new(ROOT).join("main").join(text_of(&sdm.done(&["domain", "show", "main"]), "id")).join("images");
+    let images = Path::new(&root(release))
+        .join("main")
+        .join(text_of(&sdm.done(&["domain", "show", "main"]), "id"))
+        .join("images");
     let placements = || std::fs::read_dir(&images).expect("the domain has images").count();
     let before = placements();
 
@@ -113,9 +116,8 @@ fn the_recorded_garbage_is_collected() {
     assert_domains_are_clean(&sdm);
 }
 
-#[test]
-fn the_detached_domain_attaches_to_another_cluster() {
-    let fixture = Fixture::unpack();
+fn the_detached_domain_attaches_to_another_cluster(release: &str) {
+    let fixture = Fixture::unpack(release);
     let cluster = Cluster::start(&Shape::smallest());
     let sdm = cluster.sdm();
     let mut entries = std::fs::read_dir(fixture.cluster.path("detached")).expect("the directory is recorded");
@@ -126,9 +128,8 @@ fn the_detached_domain_attaches_to_another_cluster() {
     assert_domains_are_clean(&sdm);
 }
 
-#[test]
-fn the_backup_restores_and_reconciles() {
-    let mut fixture = Fixture::unpack();
+fn the_backup_restores_and_reconciles(release: &str) {
+    let mut fixture = Fixture::unpack(release);
     let cluster = &mut fixture.cluster;
     cluster.add_member("node-r");
     let (backup, directory) = (cluster.path("backup"), cluster.path("node-r"));
@@ -142,7 +143,7 @@ fn the_backup_restores_and_reconciles() {
     sdm.done(&["status", "--wait"]);
     sdm.done(&["worker", "list", "--wait", "1"]);
 
-    replay(&sdm, "reconcile", Comparison::NewObjects);
+    replay(release, &sdm, "reconcile", Comparison::NewObjects);
     until("the worker reaches all domains", || match list(&sdm, "domain") {
         domains if domains.iter().all(|domain| domain["workers"] == json!(["host-2"])) => Ok(()),
         domains => Err(format!("{domains:?}")),
@@ -151,3 +152,10 @@ fn the_backup_restores_and_reconciles() {
     assert_domains_are_clean(&sdm);
     sdm.done(&["snapshot", "create", "web", "third"]);
 }
+
+for_each_release!(
+    the_member_and_worker_directories_open_and_the_cluster_works,
+    the_recorded_garbage_is_collected,
+    the_detached_domain_attaches_to_another_cluster,
+    the_backup_restores_and_reconciles
+);

@@ -1,0 +1,62 @@
+//! The host that `sdm init` of release 0.2 set up still works: its configuration, identities, history and catalog.
+
+use super::answers::Comparison;
+use super::answers::replay;
+use super::fixture::Fixture;
+use super::fixture::RELEASE_0_2;
+use super::fixture::root;
+use crate::cluster::Cluster;
+use crate::cluster::Sdm;
+use crate::cluster::Shape;
+use crate::cluster::items;
+use crate::cluster::list;
+use crate::cluster::names;
+use crate::cluster::program;
+use crate::cluster::text_of;
+use crate::host::Process;
+use crate::host::text;
+use crate::host::until;
+use serde_json::json;
+
+const ARCHIVE: &str = "host.tar.gz";
+
+#[test]
+fn the_host_starts_with_its_identities_history_settings_and_run() {
+    let fixture = Fixture::unpack_archive(RELEASE_0_2, ARCHIVE);
+    let configuration = format!("{}/host/sdm.toml", root(RELEASE_0_2));
+    let mut serve = program();
+    serve.args(["serve", "--config", &configuration, "--only", "member", "--set", "member.http_listen="]);
+    let member = Process::start("kvm1", serve, &fixture.cluster.path("logs/kvm1.log"));
+    let with_identity = |directory: &str| Sdm {
+        endpoints: vec!["127.1.0.3:7400".to_owned()],
+        tls: Some(fixture.cluster.path(directory)),
+        ..Sdm::default()
+    };
+    let sdm = with_identity("eve");
+    until("the feature level is raised", || {
+        let status = sdm.run(&["status"]);
+        let status = if status.code == 0 { status.result() } else { return Err(status.stderr + &member.read_log()) };
+        let raised = status["feature_level"] == status["members"][0]["feature_level_max"];
+        if raised { Ok(()) } else { Err(status.to_string()) }
+    });
+    replay(RELEASE_0_2, &sdm, "host", Comparison::RecordedObjects);
+    assert!(!member.read_log().contains("damaged"), "{}", member.read_log());
+
+    with_identity("ann").done(&["disk", "label", "db", "tier=1"]);
+    assert_eq!(with_identity("bob").refused(&["disk", "list"]).reason(), "CERTIFICATE_REVOKED");
+    assert_eq!(names(&list(&sdm, "vm")), ["web-vm"]);
+    assert_eq!(sdm.refused(&["disk", "delete", "web"]).code, 5);
+    assert_eq!(sdm.done(&["domain", "show", "leased"])["sanlock"]["io_timeout_ms"], 1000);
+}
+
+#[test]
+fn the_detached_domain_keeps_its_labels() {
+    let fixture = Fixture::unpack_archive(RELEASE_0_2, ARCHIVE);
+    let cluster = Cluster::start(&Shape::smallest());
+    let sdm = cluster.sdm();
+    let mut entries = std::fs::read_dir(fixture.cluster.path("detached")).expect("the directory is recorded");
+    let domain = entries.next().expect("it holds a domain").expect("the entry is readable").path();
+    sdm.done(&["domain", "attach", text(&domain), "--local"]);
+    let disks = items(&sdm.done(&["disk", "list"]));
+    assert_eq!((text_of(&disks[0], "name"), &disks[0]["labels"]), ("archive", &json!({"env": "prod"})));
+}
