@@ -329,7 +329,7 @@ async fn domain_is_not_created_under_a_vanished_mount() {
     std::fs::create_dir(&path).expect("a directory");
     let mount = Command::new("mount").args(["-t", "tmpfs", "none"]).arg(&path).output();
     if !mount.is_ok_and(|output| output.status.success()) {
-        println!("SKIPPED: domain_is_not_created_under_a_vanished_mount: mounting a tmpfs needs root");
+        fixture::skip::notice("mounting a tmpfs needs root");
         return;
     }
     let domain = root(&path, 1);

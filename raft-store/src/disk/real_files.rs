@@ -199,7 +199,10 @@ mod tests {
                 drop_cached(&path).expect("dropped");
             }
         } else {
-            println!("SKIPPED: this file system does not tell what is cached");
+            // The output of `eprintln!` would be shown only if the test fails.
+            let notice =
+                b"\nSKIPPED: dropping_page_cache_keeps_content: the file system does not report cached pages\n";
+            _ = std::io::Write::write_all(&mut std::io::stderr(), notice);
         }
         assert_eq!(std::fs::read(&path).expect("readable"), vec![7; 10_000]);
     }

@@ -81,7 +81,7 @@ impl Mounted {
             .into_iter()
             .filter_map(|(name, mounted)| {
                 if mounted.is_none() {
-                    println!("SKIPPED: cannot mount a {name} for the test (it needs root)");
+                    crate::skip::notice(&format!("mounting a {name} needs root"));
                 }
                 Some((name, mounted?))
             })

@@ -142,7 +142,7 @@ fn unusable_files_are_refused_before_any_request() {
 fn worker_permissions_do_not_grant_file_access() {
     const NOBODY: u32 = 65_534;
     if !rustix::process::geteuid().is_root() {
-        eprintln!("SKIPPED: worker_permissions_do_not_grant_file_access: switching users needs root");
+        crate::host::skip::notice("switching users needs root");
         return;
     }
     // Other users may have no access to the build directory.

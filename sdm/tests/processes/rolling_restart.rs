@@ -77,7 +77,7 @@ fn finish_bench(mut locks: Started) {
     assert!(locked["ops"].as_u64() > Some(0) && locked["errors"] == 0, "{locked}");
 }
 
-/// Names a binary of the release ad40abb. `.ci/long` builds one.
+/// Names a binary of release 0.1 or 0.2. `.ci/long` builds both.
 const OLDER_BINARY: &str = "SDM_OLDER_BINARY";
 
 /// The feature level that the cluster is at.
@@ -119,13 +119,13 @@ fn start(cluster: &mut Cluster, name: &str, binary: Option<&PathBuf>) {
 fn older_binary() -> Option<PathBuf> {
     let older = std::env::var_os(OLDER_BINARY).map(PathBuf::from);
     if older.is_none() {
-        eprintln!("SKIPPED: {OLDER_BINARY} names no binary of an earlier build");
+        host::skip::missing(&format!("{OLDER_BINARY} names no binary of an earlier release"));
     }
     older
 }
 
 #[test]
-fn upgraded_members_wait_for_the_lease_of_a_released_leader() {
+fn upgrade_from_level_7_waits_for_the_lease_of_the_released_leader() {
     let Some(older) = older_binary() else { return };
     let mut cluster = Cluster::start_with(&Shape::usual().hosts(&[]), Some(older));
     let upgraded = ["node-b", "node-c"];
@@ -145,7 +145,7 @@ fn upgraded_members_wait_for_the_lease_of_a_released_leader() {
 }
 
 #[test]
-fn a_released_cluster_is_upgraded_member_by_member_and_no_command_fails() {
+fn upgrade_from_a_release_goes_member_by_member_and_no_command_fails() {
     let Some(older) = older_binary() else { return };
     let mut cluster = Cluster::start_with(&Shape::usual(), Some(older.clone()));
     cluster.make_domain("shelf-1");

@@ -289,11 +289,14 @@ mod tests {
         }
 
         #[test]
-        fn random_bytes_are_rejected_without_allocating(bytes in prop::collection::vec(any::<u8>(), 1..200)) {
+        fn an_oversized_frame_is_rejected_before_its_content_is_read(excess in 1..u32::MAX / 2, in_header: bool) {
+            let oversized = u32::MAX / 2 + excess;
+            let lengths = if in_header { [oversized, 0] } else { [1, oversized] };
+            let bytes = [lengths[0].to_le_bytes(), lengths[1].to_le_bytes(), [7; 4]].concat();
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
             let mut reader = bytes.as_slice();
-            // Reading must return. Random bytes may or may not decode.
-            let _ = runtime.block_on(read::<_, ToChild>(&mut reader));
+            prop_assert!(runtime.block_on(read::<_, ToChild>(&mut reader)).is_err());
+            prop_assert_eq!(reader, [7; 4]);
         }
     }
 

@@ -310,7 +310,7 @@ async fn full_real_file_system_refuses_the_copy_and_space_is_freed() {
     std::fs::create_dir(&path).expect("a directory");
     let mount = std::process::Command::new("mount").args(["-t", "tmpfs", "-o", "size=8m", "none"]).arg(&path).output();
     if !mount.is_ok_and(|output| output.status.success()) {
-        println!("SKIPPED: full_real_file_system_refuses_the_copy...: mounting a tmpfs needs root");
+        crate::fixture::skip::notice("mounting a tmpfs needs root");
         return;
     }
     let _mounted = Mounted(path.clone());

@@ -222,7 +222,7 @@ async fn planted_link_fifo_or_device_is_reported_and_never_opened() {
     for (kind, plant) in plant {
         std::fs::remove_file(&volume).expect("what was there goes");
         if !plant() {
-            println!("SKIPPED: planted_link_fifo_or_device_is_reported_and_never_opened: {kind} needs root");
+            crate::fixture::skip::notice(&format!("{kind} needs root"));
             std::fs::write(&volume, "").expect("something to remove");
             continue;
         }

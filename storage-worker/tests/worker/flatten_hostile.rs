@@ -170,7 +170,11 @@ impl Xfs {
         std::fs::create_dir(&mount).expect("a directory");
         std::fs::File::create(&image).and_then(|file| file.set_len(400 << 20)).expect("an image");
         let ran = |program: &str, arguments: &[&str]| {
-            Command::new(program).args(arguments).output().is_ok_and(|output| output.status.success())
+            let output = Command::new(program).args(arguments).output();
+            if output.is_err() && rustix::process::geteuid().is_root() {
+                crate::fixture::skip::missing(&format!("{program} is not installed"));
+            }
+            output.is_ok_and(|output| output.status.success())
         };
         let is_there =
             ran("mkfs.xfs", &["-q", text(&image)]) && ran("mount", &["-o", "loop", text(&image), text(&mount)]);
@@ -191,7 +195,7 @@ impl Drop for Xfs {
 #[tokio::test]
 async fn flatten_uses_little_space_with_reflinks() {
     let Some(xfs) = Xfs::new() else {
-        println!("SKIPPED: flatten_uses_little_space_with_reflinks: needs root, mkfs.xfs (xfsprogs) and loop mounts");
+        crate::fixture::skip::notice("needs root, mkfs.xfs (xfsprogs) and loop mounts");
         return;
     };
     let path = xfs.path();
@@ -218,7 +222,7 @@ async fn flatten_uses_little_space_with_reflinks() {
 #[tokio::test]
 async fn copy_shares_blocks_unless_preallocated_and_still_verifies() {
     let Some(xfs) = Xfs::new() else {
-        println!("SKIPPED: copy_shares_blocks: needs root, mkfs.xfs (xfsprogs) and loop mounts");
+        crate::fixture::skip::notice("needs root, mkfs.xfs (xfsprogs) and loop mounts");
         return;
     };
     let (path, bytes) = (xfs.path(), noise((32 << 20) + 512, 5));

@@ -21,7 +21,7 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::path::PathBuf;
 
-/// What a worker of ad40abb logs when it has connected to a member.
+/// What a worker of release 0.1 logs when it has connected to a member.
 const RELEASED_WELCOME: &str = ": welcomed ";
 
 /// Lines of each log that are shown when a test fails.

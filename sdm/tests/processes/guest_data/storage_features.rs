@@ -147,7 +147,7 @@ fn without_a_hole_map_an_empty_disk_is_not_read_and_a_copy_stays_sparse() {
     let _mount = Mount::served(&site.cluster.path("behind"), &path, &site.cluster.path("bindfs.log"));
     let made = site.done(&format!("domain create plain --path {}", text(&path)));
     if made["domain"]["storage"]["probe"]["hole_map"] == true {
-        _ = writeln!(std::io::stderr(), "\nSKIPPED: this version of bindfs has a hole map");
+        crate::host::skip::notice("this version of bindfs has a hole map");
         return;
     }
     assert!(codes(&made["domain"]["storage"]["warnings"]).contains(&"NO_HOLE_MAP"), "{made}");

@@ -2,7 +2,7 @@
 //!
 //! - `process`, `qemu`, `sanlock`: child processes.
 //! - `scratch`, `mount`: temporary directories and mounts.
-//! - `tools`: external tools and test prerequisites.
+//! - `tools`, `skip`: external tools and test prerequisites.
 //! - `wait`: polling for a condition.
 
 // Each benchmark uses a part of it.
@@ -13,6 +13,8 @@ mod process;
 mod qemu;
 mod sanlock;
 mod scratch;
+#[path = "../../../../test-support/skip.rs"]
+pub mod skip;
 mod tools;
 mod wait;
 

@@ -1,12 +1,9 @@
 //! Runs the external tools that verify results, and checks the prerequisites of a test.
 
-use std::io::Write;
+use super::skip;
 use std::path::Path;
 use std::process::Command;
 use std::process::Output;
-
-/// Environment variable that makes a missing tool fail the test instead of skipping it.
-const REQUIRE: &str = "SDM_REQUIRE";
 
 /// What a test needs.
 #[derive(Debug, Clone, Copy)]
@@ -35,9 +32,8 @@ pub fn ready(test: &str, needs: &[Need]) -> bool {
         matches!(need, Need::Tool(_) | Need::PythonModule(_) | Need::Libvirt | Need::LinuxGuest)
             && self::missing(need).is_some()
     });
-    assert!(!(tools && std::env::var_os(REQUIRE).is_some()), "{test}: {} (and {REQUIRE} is set)", missing.join(", "));
-    // `eprintln!` output would be shown only if the test fails.
-    _ = writeln!(std::io::stderr(), "\nSKIPPED: {test}: {}", missing.join(", "));
+    let report = if tools { skip::missing } else { skip::notice };
+    report(&format!("{test}: {}", missing.join(", ")));
     false
 }
 

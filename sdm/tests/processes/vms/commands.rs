@@ -96,7 +96,7 @@ fn the_demo_verifies_a_guests_writes() {
 fn without_libvirt_the_demo_says_what_to_install() {
     // The demo also searches /usr/sbin, which some systems link to /usr/bin.
     if std::path::Path::new("/usr/sbin/unshare").exists() {
-        eprintln!("SKIPPED: the demo without libvirt: /usr/sbin has all programs");
+        crate::host::skip::notice("/usr/sbin has all programs");
         return;
     }
     let output = program().args(["demo", "--vm"]).env("PATH", "/absent").output().unwrap();
