@@ -3,10 +3,13 @@
 //! They describe this process, never the cluster. A member without a quorum and a worker without a member are ready and
 //! alive, because waiting for other hosts would block the boot and a restart would not bring those hosts back.
 
+use crate::output::ExitCode;
+use crate::output::Failure;
 use crate::shutdown::Shutdown;
 use futures_util::FutureExt;
 use sd_notify::NotifyState;
 use sdm_coordinator::Core;
+use sdm_proto::reason::Reason;
 use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
@@ -15,6 +18,28 @@ use tokio::sync::watch;
 /// How long readiness waits for the member and the worker to start. Until then, a bad configuration or data directory
 /// fails `systemctl start`. A new member that is waiting for its cluster must not block that command.
 const START_WAIT: Duration = Duration::from_secs(10);
+
+/// The packaged units set this variable to an exit code after which systemd does not restart them.
+const NO_RESTART_VARIABLE: &str = "SDM_NO_RESTART_EXIT_CODE";
+
+/// A member that stops for one of these reasons would stop again. Their exit codes are shared with passing failures.
+const PERMANENT: [Reason; 6] = [
+    Reason::RemovedMember,
+    Reason::MemberNotFound,
+    Reason::StateDiverged,
+    Reason::OldCopy,
+    Reason::SecondCluster,
+    Reason::WrongCluster,
+];
+
+/// Gives a permanent failure the exit code that the unit asks for.
+pub fn prevent_useless_restart(failure: Failure) -> Failure {
+    let code = std::env::var(NO_RESTART_VARIABLE).ok().and_then(|code| code.parse::<std::num::NonZeroU8>().ok());
+    match code.filter(|_| failure.refusal.is_any(&PERMANENT)) {
+        Some(code) => Failure { exit_code: ExitCode::OfCommand(code.get()), ..failure },
+        None => failure,
+    }
+}
 
 /// Reports on the parts of this process: its member, its worker, or both.
 #[derive(Default)]

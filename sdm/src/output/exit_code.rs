@@ -18,7 +18,8 @@ pub enum ExitCode {
     HealthWarning,
     HealthError,
     SessionLost,
-    /// The exit code of the command run by `lock acquire`, or 126 or 127 if it could not be run.
+    /// The exit code of the command run by `lock acquire`, or 126 or 127 if it could not be run. Also the code that a
+    /// unit of systemd has chosen.
     OfCommand(u8),
     Unavailable,
     Unsupported,

@@ -15,6 +15,7 @@ use crate::logging;
 use crate::options::GlobalOptions;
 use crate::output::ExitCode;
 use crate::output::Failure;
+use crate::service_manager::prevent_useless_restart;
 use crate::shutdown::Shutdown;
 use crate::shutdown::die_with_parent;
 use clap::Args;
@@ -72,7 +73,7 @@ impl ServeCommand {
             }
             tracing::info!("this host is ready");
         };
-        host.run(shutdown, ready).await?;
+        host.run(shutdown, ready).await.map_err(prevent_useless_restart)?;
         Ok(ExitCode::Done)
     }
 
@@ -116,8 +117,12 @@ fn refuse_root(configuration: &Configuration, section: Section) -> Result<(), Re
         return Ok(());
     }
     let message = format!("{directory} belongs to user {owner} (sdm), which could not use the files that root creates");
-    Err(Refusal::new(Class::Denied, Reason::FolderUnusable, message)
-        .hint("run `systemctl start sdm`, or in the foreground: `runuser -u sdm -- sdm serve`"))
+    let hint = if configuration.get("worker.vms").is_some_and(|value| value.text() == "true") {
+        "run `sdm host prepare`, which starts the service with a worker for VMs"
+    } else {
+        "run `systemctl start sdm`, or in the foreground: `runuser -u sdm -- sdm serve`"
+    };
+    Err(Refusal::new(Class::Denied, Reason::FolderUnusable, message).hint(hint))
 }
 
 /// Flags and variables alone can also configure a host, as in a container.
