@@ -419,6 +419,8 @@ pub enum Reason {
     HostIdInUse,
     /// The disk is attached to several hosts, so the request must name one.
     HostNeeded,
+    /// This host lacks a part of its setup, which `sdm host check` lists.
+    HostNotPrepared,
     /// `--http-listen` is not a loopback address, so TLS is required.
     HttpNeedsTls,
     /// The directory already holds an identity or a CA.

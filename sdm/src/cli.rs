@@ -131,6 +131,7 @@ async fn dispatch(command: Command, global: &GlobalOptions, shutdown: Shutdown) 
         Command::Join(command) => command.run(global, shutdown).await,
         Command::Serve(command) => command.run(global, shutdown).await,
         Command::Config(command) => command.run(global).await,
+        Command::Host(command) => command.run(global, shutdown).await,
         Command::Coordinator(command) => command.run(global, shutdown).await,
         Command::Worker(command) if command.is_process() => command.run(global, shutdown).await,
         Command::Demo(command) => command.run(global, shutdown).await,

@@ -9,6 +9,8 @@ const EXAMPLES: &[&str] = &[
     "serve|--config /etc/sdm/sdm.toml --only worker",
     "config check|--config /etc/sdm/sdm.toml",
     "config show|",
+    "host prepare|--local-domain /srv/fast",
+    "host check|--sanlock",
     "coordinator|--name a --listen 10.0.0.1:7400 --data-dir /var/lib/sdm/member --secret-file /etc/sdm/secret \
         --bootstrap",
     "worker|--name kvm1 --listen 10.0.0.11:7500 --data-dir /var/lib/sdm/worker --coordinators \

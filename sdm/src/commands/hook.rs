@@ -11,6 +11,8 @@ use sdm_storage_worker::hypervisor::paths;
 use sdm_storage_worker::hypervisor::xml;
 use sdm_storage_worker::runs::HookCall;
 use sdm_storage_worker::runs::HookOperation;
+use sdm_storage_worker::runs::apparmor;
+use sdm_storage_worker::runs::apparmor::Profile;
 use sdm_storage_worker::runs::ask_worker;
 use std::ffi::OsString;
 use std::io::Read;
@@ -74,5 +76,24 @@ fn call(operation: HookOperation) -> Result<(), Refusal> {
     if operation.may_refuse() {
         xml::check_disks(&text)?;
     }
-    ask_worker(paths::ROOT.as_ref(), &HookCall { operation, vm })
+    let confined = confine(operation, vm.id, &text);
+    ask_worker(paths::ROOT.as_ref(), &HookCall { operation, vm }).and(confined)
+}
+
+/// Connects the VM's AppArmor profile to its rules. The worker cannot, because only root may write a profile.
+fn confine(operation: HookOperation, vm: uuid::Uuid, xml: &str) -> Result<(), Refusal> {
+    match operation {
+        // libvirt has generated the profile by now.
+        HookOperation::Start | HookOperation::Reconnect | HookOperation::Attach => {
+            Profile::of(xml).map_or(Ok(()), |profile| profile.include_rules())
+        }
+        HookOperation::Prepare | HookOperation::FailedStart | HookOperation::Release { .. } => {
+            apparmor::remove_rules(vm).map_err(|error| {
+                let message = format!("cannot remove the AppArmor rules of the VM's last run: {error}");
+                Refusal::new(Class::Precondition, Reason::FolderUnusable, message)
+                    .hint(format!("remove /run/sdm/apparmor/{vm} as root"))
+            })
+        }
+        HookOperation::Migrate | HookOperation::Restore => Ok(()),
+    }
 }

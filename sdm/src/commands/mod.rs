@@ -1,7 +1,7 @@
 //! The subcommands of `sdm`, one file or directory per noun, each with its options and its API calls.
 //!
 //! - `serve`, `coordinator`, `worker`, `demo`: long-running processes.
-//! - `setup`, `config`: create and check this host's configuration.
+//! - `setup`, `config`, `host`: create and check this host's configuration.
 //! - `domain`, `disk`, `snapshot`, `template`, `volume`, `gc`: storage objects.
 //! - `vm`: running virtual machines.
 //! - `status`, `member`, `cert`, `settings`, `lock`, `txn`, `job`, `events`, `explain`: cluster state.
@@ -23,6 +23,7 @@ mod explain;
 mod gc;
 mod generate;
 mod hook;
+mod host;
 mod job;
 mod lock;
 mod member;
@@ -77,6 +78,9 @@ pub enum Command {
     /// Check and show this host's configuration
     #[command(subcommand)]
     Config(config::ConfigCommand),
+    /// Prepare this host for VMs and SANLock, or check it
+    #[command(subcommand)]
+    Host(host::HostCommand),
     /// Run a cluster member from flags alone
     Coordinator(coordinator::CoordinatorCommand),
     /// Run a storage worker, or manage workers
@@ -219,6 +223,7 @@ impl Command {
             | Self::Demo(_)
             | Self::Generate(_)
             | Self::Hook(_)
+            | Self::Host(_)
             | Self::Config(_)
             | Self::Init(_)
             | Self::Join(_)

@@ -34,6 +34,7 @@ mod guest_data;
 mod hints;
 mod history;
 mod host;
+mod host_preparation;
 mod images;
 mod imports;
 mod job_control;

@@ -251,6 +251,10 @@ fn a_worker_outside_the_group_is_refused_and_leaves_nothing() {
     site.create("open", &site.path("open", "0:0", "777"), "");
     site.await_shown("open", 65534, 65534, "0660");
     let line = format!("domain create d --path {} --local", site.path("roots", "0:0", "755"));
+    // The owner of the path is not the only obstacle, so the hint names both.
+    let refused = site.refused(&format!("{line} --owner 0:36"));
+    let hint = refused.says(6, "NOT_WRITABLE", &["nobody"]).hint();
+    assert!(hint.contains("usermod -aG 36 nobody") && hint.contains("chown 65534:65534"), "{hint}");
     follow(site.refused(&line).says(6, "NOT_WRITABLE", &["nobody", "0:0"]).hint());
     site.done(&line);
 }

@@ -313,6 +313,7 @@ mkdir -p /var/lib/sdm/standalone; chown -R 736:736 /var/lib/sdm
 (umask 077; sdm init --advertise "$2")
 stat -c '%u %n' /etc/sdm/tls/*/key.pem
 sdm serve || true
+sdm serve --set worker.vms=true || true
 setpriv --reuid 736 --regid 736 --clear-groups sdm serve --die-with-parent &
 sdm status --wait=60s
 sdm worker list --wait 1
@@ -338,6 +339,7 @@ fn root_sets_up_the_system_places_for_the_service_user() {
         "the single-node cluster in /var/lib/sdm/standalone is kept",
         "0 /etc/sdm/tls/admin/key.pem\n736 /etc/sdm/tls/member/key.pem\n736 /etc/sdm/tls/worker/key.pem",
         "belongs to user 736",
+        "run `sdm host prepare`, which starts the service",
         "/etc/sdm/sdm.toml is missing, but this host belongs to a cluster",
         "644 /etc/sdm/tls/worker/cert.pem",
     ] {

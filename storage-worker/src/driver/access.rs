@@ -45,7 +45,7 @@ pub(super) fn locate(path: &Path) -> Result<(OwnedFd, Stat), StorageError> {
                     return error;
                 }
                 let site = RepairSite::new(&parent.display().to_string(), mount_of(directory.as_fd()).ok());
-                ownership::explain(error, &site, &EntryPath::root(), &stat, None)
+                ownership::explain(error, &site, &EntryPath::root(), &stat, None, None)
             })
         }
         (opened, ..) => opened,
@@ -93,7 +93,8 @@ impl FileDriver {
         let (entry, stat) = parent.and_then(|(parent, _)| self.nearest(&parent)).unwrap_or((entry, stat));
         let domain = self.ownership.filter(|_| self.is_in_domain);
         let site = RepairSite::new(&self.display, mount_of(self.root.as_fd()).ok());
-        Err(ownership::explain(error, &site, &entry, &stat, domain))
+        let requested = self.ownership.filter(|_| !self.is_in_domain).map(|ownership| ownership.files);
+        Err(ownership::explain(error, &site, &entry, &stat, domain, requested))
     }
 
     /// The entry, or else the nearest directory above it that can be seen.

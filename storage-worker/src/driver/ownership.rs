@@ -153,13 +153,14 @@ fn unusable(given: Ownership, wanted: Ownership) -> Denial {
 }
 
 /// Explains a denied access. `entry` is the denied entry or the nearest visible directory above it. `domain` is set if
-/// the site is a domain's directory.
+/// the site is a domain's directory, and `requested` if a domain is being created in it.
 pub(super) fn explain(
     error: StorageError,
     site: &RepairSite,
     entry: &EntryPath,
     found: &Stat,
     domain: Option<DomainOwnership>,
+    requested: Option<Ownership>,
 ) -> StorageError {
     let is_directory = rustix::fs::FileType::from_raw_mode(found.st_mode).is_dir();
     let (worker, found, path, as_root) = (User::process(), ownership_of(found), site.word(entry), site.instruction());
@@ -185,7 +186,11 @@ pub(super) fn explain(
     } else if found.uid == worker.uid {
         format!("{as_root}: chmod u+rwX {path}")
     } else if found.gid == 0 && domain.is_none() {
-        format!("{as_root}: chown {}:{} {path}", worker.uid, worker.gid)
+        let chown = format!("{as_root}: chown {}:{} {path}", worker.uid, worker.gid);
+        match requested.filter(|requested| requested.gid != 0 && !is_in_group(requested.gid)) {
+            Some(requested) => format!("omit --owner, or {}; in both cases, {chown}", join_hint(requested)),
+            None => chown,
+        }
     } else if found.gid == 0 {
         run_as_hint(found.uid)
     } else if found.mode & 0o020 != 0 && !is_in_group(found.gid) {

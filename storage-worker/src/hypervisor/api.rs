@@ -189,10 +189,12 @@ impl HypervisorError {
             Self::Unavailable { hint, .. } => hint,
             Self::TooOld { .. } => "upgrade libvirt on this host, and restart its daemon",
             Self::Refused { message }
-                if message.contains(super::paths::ROOT) && message.contains("Permission denied") =>
+                if message.contains(super::paths::ROOT) && message.contains("Permission denied")
+                    || message.contains("Operation not permitted") && message.contains("pivot") =>
             {
                 "QEMU's user must be able to enter the domain's path, and must be in the group of its files, which `sdm \
-                 domain show DOMAIN` shows; AppArmor or SELinux can also deny access (see docs/libvirt.md)"
+                 domain show DOMAIN` shows; AppArmor or SELinux can also deny access, so run `sdm host check` on the \
+                 VM's host"
             }
             Self::NotRunning | Self::Refused { .. } => "",
         }

@@ -5,6 +5,7 @@
 //! worker.lock           held by the worker that owns the directory
 //! worker.sock           the socket for libvirt's hook
 //! notes/<vm>.<kind>     notes, and each VM's lock
+//! apparmor/<vm>/<disk>  the rules that the VM's AppArmor profile includes
 //! ```
 
 use super::Claim;
@@ -14,6 +15,8 @@ use super::Links;
 use super::NoteKind;
 use super::RunDir;
 use super::VmLock;
+use super::apparmor;
+use super::apparmor::VolumeAccess;
 use super::hook::QUEUED_CALLS_MAX;
 use super::socket;
 use crate::hypervisor::paths;
@@ -110,6 +113,10 @@ impl RunDir for DiskRunDir {
             Some(file) if file.metadata()?.nlink() > 0 => Ok(Some(Box::new(LockFile { path, _file: file }))),
             _ => Ok(None),
         }
+    }
+
+    fn allow_volumes(&self, vm: Uuid, disk: Uuid, volumes: &[VolumeAccess]) -> io::Result<()> {
+        apparmor::write_rules(&self.root, vm, disk, volumes)
     }
 
     fn claim(&self) -> Result<Claim, Refusal> {
@@ -213,7 +220,7 @@ fn try_lock_file(path: &Path) -> io::Result<Option<File>> {
     }
 }
 
-fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+pub(super) fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         other => other.map(Some),

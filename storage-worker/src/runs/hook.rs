@@ -75,5 +75,5 @@ impl HookHandle {
 pub(super) fn no_worker(cause: impl std::fmt::Display) -> Refusal {
     let message = format!("the VM has sdm disks, but this host's worker for VMs does not answer: {cause}");
     Refusal::new(Class::Unavailable, Reason::VmsDisabled, message)
-        .hint("set `vms = true` in the [worker] section of /etc/sdm/sdm.toml, and start or restart the sdm service")
+        .hint("run `sdm host prepare` as root, which sets `vms = true` for the worker and starts its service")
 }

@@ -2,7 +2,9 @@
 //!
 //! - `run_dir`: the interface to `/run/sdm`; `disk` and `simulated` implement it.
 //! - `hook`: the calls of libvirt's hook; `socket` carries them from `sdm hook` to the worker.
+//! - `apparmor`: the rules with which a confined QEMU opens its volumes.
 
+pub mod apparmor;
 mod disk;
 mod hook;
 mod run_dir;
@@ -17,3 +19,4 @@ pub use hook::HookRequest;
 pub use run_dir::*;
 pub use simulated::SimulatedRunDir;
 pub use socket::ask_worker;
+pub use socket::is_worker_listening;

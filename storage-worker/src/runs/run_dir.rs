@@ -1,6 +1,7 @@
 //! The interface to `/run/sdm`. Its contents outlive the worker, but not a reboot. It is in memory, so no call blocks.
 
 use super::HookRequest;
+use super::apparmor::VolumeAccess;
 use sdm_proto::refusal::Refusal;
 use std::collections::BTreeMap;
 use std::io;
@@ -55,6 +56,9 @@ pub trait RunDir: Send + Sync + std::fmt::Debug + 'static {
 
     /// Returns `None` while another order or process holds the VM's lock.
     fn try_lock(&self, vm: Uuid) -> io::Result<Option<VmLock>>;
+
+    /// Replaces the VM's AppArmor rules for one disk. It resolves the domains' paths, so only an I/O process may call it.
+    fn allow_volumes(&self, vm: Uuid, disk: Uuid, volumes: &[VolumeAccess]) -> io::Result<()>;
 
     /// Makes the caller the host's only worker for VMs, until it drops the result. Needs a runtime.
     fn claim(&self) -> Result<Claim, Refusal>;

@@ -9,6 +9,7 @@ use super::Links;
 use super::NoteKind;
 use super::RunDir;
 use super::VmLock;
+use super::apparmor::VolumeAccess;
 use super::hook::QUEUED_CALLS_MAX;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -86,6 +87,11 @@ impl RunDir for SimulatedRunDir {
         let holder = Arc::new(());
         content.locks.insert(vm, Arc::downgrade(&holder));
         Ok(Some(Box::new(holder)))
+    }
+
+    /// A simulated QEMU is not confined.
+    fn allow_volumes(&self, _: Uuid, _: Uuid, _: &[VolumeAccess]) -> io::Result<()> {
+        Ok(())
     }
 
     fn claim(&self) -> Result<Claim, Refusal> {

@@ -4,6 +4,7 @@ use super::HookCall;
 use super::HookHandle;
 use super::HookRequest;
 use super::hook::no_worker;
+use crate::hypervisor::paths;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -38,6 +39,18 @@ const NOTICE_WAIT: Duration = Duration::from_secs(3);
 
 /// The pause after a failed accept, such as when no descriptor is left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Whether this host has a running worker for VMs.
+pub fn is_worker_listening() -> bool {
+    let probe = || -> io::Result<usize> {
+        let mut stream = std::os::unix::net::UnixStream::connect(Path::new(paths::ROOT).join(SOCKET_NAME))?;
+        stream.set_read_timeout(Some(VERDICT_WAIT))?;
+        // The worker refuses an empty call.
+        stream.shutdown(std::net::Shutdown::Write)?;
+        stream.read_to_end(&mut Vec::new())
+    };
+    probe().is_ok_and(|length| length > 0)
+}
 
 /// Passes a call to the worker that owns `run_dir`, and blocks until it replies.
 pub fn ask_worker(run_dir: &Path, call: &HookCall) -> Result<(), Refusal> {

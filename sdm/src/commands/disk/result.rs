@@ -132,25 +132,24 @@ impl Report for DiskResult {
         let (name, domain, format, id) = (&disk.name, &disk.domain, &disk.format, &disk.id);
         let size = bytes_text(disk.virtual_size);
         let show = format!("next: sdm disk show {name}\n");
-        let attach = format!("next: sdm disk attach {name} --host WORKER\n");
+        let start =
+            format!("next: give a VM's definition a disk with <source sdm='{name}'/>, then: sdm vm start FILE\n");
         match self.verb {
             Verb::Move => format!("disk {name} is on {domain} ({size}{}){mark}\n{show}", self.verified()),
             Verb::Import => {
                 let (verified, padded) = self.imported();
-                format!("disk {name} is on {domain} ({format}, {size}{verified})   id {id}{mark}\n{padded}{attach}")
+                format!("disk {name} is on {domain} ({format}, {size}{verified})   id {id}{mark}\n{padded}{start}")
             }
             Verb::Clone => {
                 let kind = self.clone_kind.unwrap_or("new");
                 let why = self.clone_reason.as_deref().unwrap_or_default();
-                format!(
-                    "disk {name} is on {domain} ({format}, {size}), a {kind} clone: {why}   id {id}{mark}\n{attach}"
-                )
+                format!("disk {name} is on {domain} ({format}, {size}), a {kind} clone: {why}   id {id}{mark}\n{start}")
             }
             Verb::Change => {
                 format!("done: {}{mark}\ndisk {name} is on {domain} ({format}, {size})\n{show}", one_line(&txn.summary))
             }
             Verb::Create | Verb::Delete => {
-                format!("disk {name} is on {domain} ({format}, {size})   id {id}{mark}\n{attach}")
+                format!("disk {name} is on {domain} ({format}, {size})   id {id}{mark}\n{start}")
             }
         }
     }

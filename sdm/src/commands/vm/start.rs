@@ -149,7 +149,7 @@ fn refusal_of(error: HypervisorError, is_active: bool) -> Refusal {
     let (reason, hint) = if message.contains(paths::ROOT) && message.contains("No such file") {
         (
             Reason::HookMissing,
-            "install the package sdm, which provides /etc/libvirt/hooks/qemu.d/sdm, then restart libvirtd",
+            "run `sdm host prepare` as root, which installs /etc/libvirt/hooks/qemu.d/sdm and restarts libvirtd",
         )
     } else if is_active {
         (Reason::VmRunning, "sdm vm list")

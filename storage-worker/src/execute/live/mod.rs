@@ -7,8 +7,10 @@
 //! - `block_job`: follows, limits and cancels a block job.
 //! - `guest`: suspends and freezes a guest under a note, and recovers from such notes.
 //! - `leases`: gives QEMU the sanlock leases of its leaves.
+//! - `confinement`: the volumes that AppArmor lets QEMU open.
 
 mod block_job;
+mod confinement;
 mod grow;
 mod guest;
 mod leases;
@@ -149,6 +151,7 @@ pub(super) async fn run_live<S: Storage>(
 impl<S: Storage> Live<'_, S> {
     async fn act(&self) -> Result<LiveReport, OrderError> {
         step("live.begun")?;
+        self.allow_volumes();
         match self.order.action {
             LiveAction::Snapshot => self.snapshot().await,
             LiveAction::Grow => self.grow().await,

@@ -1,0 +1,127 @@
+//! `sdm host`: prepares this host for VMs and SANLock, or checks that it is prepared. Both go through the same steps.
+//!
+//! - `steps`: runs a step, and reports the results.
+//! - `system`: services, groups and configuration files.
+//! - `vms`: the steps for libvirt, AppArmor and the worker.
+//! - `sanlock`: the steps for sanlock and the watchdog.
+//! - `domains`: creates local domains.
+
+mod domains;
+mod sanlock;
+mod steps;
+mod system;
+mod vms;
+
+use crate::configuration::Section;
+use crate::configuration::places;
+use crate::options::GlobalOptions;
+use crate::output::ExitCode;
+use crate::output::Failure;
+use crate::output::Printer;
+use crate::shutdown::Shutdown;
+use clap::Args;
+use clap::Subcommand;
+use domains::LocalDomain;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use std::path::PathBuf;
+use steps::Steps;
+use system::Service;
+
+#[derive(Subcommand, Debug)]
+pub enum HostCommand {
+    /// Prepare this host to run VMs, start its service, and list what was changed
+    ///
+    /// Run it as root, after `sdm init` or `sdm join`. It installs libvirt's hook, sets worker.vms, adds the worker's
+    /// user to the group libvirt and QEMU's user to the worker's group, and restarts the services that need it. Guests
+    /// keep running. It installs no package, and can be repeated. It exits with 5 if something is still missing.
+    Prepare(PrepareHost),
+    /// List what this host lacks to run VMs, and change nothing
+    ///
+    /// Run it as root. It exits with 5 if something is missing.
+    Check(Scope),
+}
+
+#[derive(Args, Debug)]
+pub struct Scope {
+    /// Include sanlock, its watchdog and libvirt's lock manager [default: if libvirt's lock manager is sanlock]
+    #[arg(long)]
+    sanlock: bool,
+    /// Leave out libvirt, for a host that runs no VMs
+    #[arg(long)]
+    no_vms: bool,
+}
+
+#[derive(Args, Debug)]
+pub struct PrepareHost {
+    #[command(flatten)]
+    scope: Scope,
+    /// Watchdog driver to load now and at each boot, such as softdog [default: the driver of /dev/watchdog]
+    #[arg(long, value_name = "MODULE", requires = "sanlock", value_parser = sanlock::parse_module)]
+    watchdog: Option<String>,
+    /// Create this directory, and a local domain in it that is named after it; can be repeated
+    #[arg(long, value_name = "DIR")]
+    local_domain: Vec<PathBuf>,
+}
+
+impl HostCommand {
+    pub async fn run(self, global: &GlobalOptions, shutdown: Shutdown) -> Result<ExitCode, Failure> {
+        let (may_change, PrepareHost { scope, watchdog, local_domain }) = match self {
+            Self::Prepare(prepare) => (true, prepare),
+            Self::Check(scope) => (false, PrepareHost { scope, watchdog: None, local_domain: Vec::new() }),
+        };
+        let domains: Vec<_> = local_domain.iter().map(|path| LocalDomain::at(path)).collect::<Result<_, _>>()?;
+        let (file, worker) = require_setup(global)?;
+        let uses_sanlock = scope.sanlock || sanlock::is_lock_manager();
+        let prepare = format!(
+            "sdm host prepare{}{}",
+            if uses_sanlock { " --sanlock" } else { "" },
+            if scope.no_vms { " --no-vms" } else { "" }
+        );
+        let mut steps = Steps::new(may_change, prepare);
+        let runs_vms = !scope.no_vms && vms::prepare(&mut steps, &worker, &file, &global.configuration);
+        if uses_sanlock {
+            sanlock::prepare(&mut steps, &worker, watchdog.as_deref(), runs_vms);
+        }
+        vms::start_worker(&mut steps, &worker, runs_vms, uses_sanlock);
+        if runs_vms {
+            vms::reload_libvirt(&mut steps);
+            vms::check_apparmor(&mut steps);
+        }
+        // A domain needs the worker.
+        if steps.is_prepared() {
+            for domain in &domains {
+                let created = tokio::select! {
+                    created = domain.create(global, &worker) => created,
+                    () = shutdown.clone().requested() => {
+                        Printer::new(global.output).print(&steps)?;
+                        return Ok(ExitCode::Interrupted);
+                    }
+                };
+                domain.report(&mut steps, created);
+            }
+        }
+        Printer::new(global.output).print(&steps)?;
+        Ok(if steps.is_prepared() { ExitCode::Done } else { ExitCode::Precondition })
+    }
+}
+
+/// Returns the configuration file and the worker's service, without which no step can be judged.
+fn require_setup(global: &GlobalOptions) -> Result<(PathBuf, Service), Refusal> {
+    let refused = |class, message: &str, hint: &str| Refusal::new(class, Reason::HostNotPrepared, message).hint(hint);
+    if !rustix::process::geteuid().is_root() {
+        return Err(refused(Class::Denied, "only root can read and change the host's setup", "run it with sudo"));
+    }
+    let configuration = &global.configuration;
+    let file = configuration.file.clone().filter(|file| Some(file) == places::default_file().as_ref());
+    let file = file.filter(|_| configuration.has(Section::Worker)).ok_or_else(|| {
+        let message = "this command needs the service's configuration /etc/sdm/sdm.toml, with a [worker] section";
+        refused(Class::Precondition, message, "run `sdm init` or `sdm join` first, and omit --config and --endpoints")
+    })?;
+    let worker = Service::find(&["sdm.service", "sdm-worker.service"]).ok_or_else(|| {
+        let hint = "install the package sdm, or its unit as docs/install.md describes";
+        refused(Class::Precondition, "systemd does not run, or has no unit sdm.service", hint)
+    })?;
+    Ok((file, worker))
+}

@@ -1,0 +1,123 @@
+//! The steps for SANLock: the watchdog's driver, wdmd, the sanlock daemon and libvirt's lock manager.
+
+use super::steps::Steps;
+use super::system;
+use super::system::Service;
+use super::vms::QEMU_CONFIGURATION;
+use std::fs;
+use std::io;
+use std::path::Path;
+
+pub const PLUGIN_CONFIGURATION: &str = "/etc/libvirt/qemu-sanlock.conf";
+
+/// Debian's options for the daemon, which turn the watchdog off.
+const DAEMON_OPTIONS: &str = "/etc/default/sanlock";
+const MODULES: &str = "/etc/modules-load.d/sdm-watchdog.conf";
+
+pub fn parse_module(text: &str) -> Result<String, &'static str> {
+    let is_name = text.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && text.chars().all(|one| one.is_ascii_alphanumeric() || "_-".contains(one));
+    if is_name { Ok(text.to_owned()) } else { Err("give the name of a kernel module, such as softdog") }
+}
+
+pub fn is_lock_manager() -> bool {
+    system::setting(QEMU_CONFIGURATION, "lock_manager").is_some_and(|manager| manager == "sanlock")
+}
+
+pub fn prepare(steps: &mut Steps, worker: &Service, module: Option<&str>, runs_vms: bool) {
+    let services = Service::find(&["wdmd.service"]).zip(Service::find(&["sanlock.service"]));
+    steps.require("sanlock", "sanlock is installed", services.is_some(), "on Debian: apt install sanlock");
+    let Some((wdmd, daemon)) = services else { return };
+    system::ensure_group(steps, "worker_sanlock_group", worker.user(), "sanlock");
+    system::ensure_group(steps, "sanlock_group", "sanlock", worker.group());
+    // Without wdmd, a daemon that uses the watchdog joins no lockspace.
+    if prepare_watchdog(steps, module) && start(steps, "wdmd", &wdmd, true, || wdmd.control("restart")) {
+        prepare_daemon(steps, &daemon, worker.group());
+    }
+    if runs_vms {
+        prepare_lock_manager(steps, Service::find(&["sanlock.service"]).is_some_and(|daemon| daemon.is_active()));
+    }
+}
+
+fn start(
+    steps: &mut Steps,
+    name: &'static str,
+    service: &Service,
+    is_current: bool,
+    restart: impl FnOnce() -> io::Result<()>,
+) -> bool {
+    let (requirement, is_running) =
+        (format!("{} runs with these settings, and starts at boot", service.unit), service.is_active() && is_current);
+    steps.ensure(name, &requirement, is_running && service.is_enabled(), || {
+        service.control("enable")?;
+        if is_running { Ok(()) } else { restart() }
+    })
+}
+
+/// The module of the first watchdog. `None` if there is none, or its driver is part of the kernel.
+fn loaded_module() -> Option<String> {
+    let device = Path::new("/sys/class/watchdog/watchdog0");
+    match fs::read_link(device.join("device/driver/module")) {
+        Ok(module) => Some(module.file_name()?.to_str()?.to_owned()),
+        Err(_) => (device.exists() && Path::new("/sys/module/softdog").exists()).then(|| "softdog".to_owned()),
+    }
+}
+
+fn prepare_watchdog(steps: &mut Steps, module: Option<&str>) -> bool {
+    let listed = fs::read_to_string(MODULES).ok().map(|text| text.trim().to_owned());
+    let has_device = || Path::new("/dev/watchdog").exists();
+    // udev loads a driver too, but wdmd may start before that, and then stays failed.
+    if let Some(module) = module.map(str::to_owned).or(listed.clone()).or_else(loaded_module) {
+        let requirement =
+            format!("the watchdog's driver {module} is loaded, and {MODULES} loads it before wdmd starts");
+        steps.ensure("watchdog_driver", &requirement, listed.as_ref() == Some(&module) && has_device(), || {
+            system::run("modprobe", &[&module])?;
+            system::write_file(MODULES.as_ref(), &format!("{module}\n"), None)
+        });
+    }
+    let hint = "name the driver of the host's watchdog; for a test: sdm host prepare --sanlock --watchdog softdog";
+    steps.require("watchdog", "/dev/watchdog exists", has_device(), hint)
+}
+
+fn prepare_daemon(steps: &mut Steps, daemon: &Service, group: &str) {
+    let options = system::setting(DAEMON_OPTIONS, "sanlock_opts").unwrap_or_default();
+    let with_watchdog = options.replace("-w 0", "-w 1");
+    steps.ensure("sanlock_watchdog", "sanlock is set to use the watchdog", with_watchdog == options, || {
+        system::set(DAEMON_OPTIONS, "sanlock_opts", &format!("sanlock_opts=\"{with_watchdog}\""))
+    });
+    let is_current =
+        daemon.runs_with_group(group) && !system::has_changed_since("/run/sanlock/sanlock.pid", &[DAEMON_OPTIONS]);
+    start(steps, "sanlock_service", daemon, is_current, || {
+        // The watchdog resets a host whose daemon ends while it is in a lockspace.
+        if daemon.is_active() && !system::run("sanlock", &["client", "gets"])?.is_empty() {
+            return Err(io::Error::other(
+                "sanlock is in a lockspace, so it was not restarted; stop this host's VMs and its worker, and repeat \
+                 this command",
+            ));
+        }
+        daemon.control("restart")
+    });
+}
+
+fn prepare_lock_manager(steps: &mut Steps, has_daemon: bool) {
+    let (is_installed, hint) = (Path::new(PLUGIN_CONFIGURATION).exists(), "on Debian 12: apt install libvirt-sanlock");
+    // With this lock manager and no daemon, libvirt would start no VM at all.
+    if !steps.require("sanlock_plugin", "libvirt's plugin for sanlock is installed", is_installed, hint) || !has_daemon
+    {
+        return;
+    }
+    let key = "require_lease_for_disks";
+    let is_optional = system::setting(PLUGIN_CONFIGURATION, key).is_some_and(|value| value == "0");
+    let requirement = format!("{PLUGIN_CONFIGURATION} lets VMs without leases start");
+    let allow = || system::set(PLUGIN_CONFIGURATION, key, &format!("{key} = 0"));
+    if !steps.ensure("optional_leases", &requirement, is_optional, allow) {
+        return;
+    }
+    let requirement = format!("{QEMU_CONFIGURATION} makes sanlock the lock manager");
+    steps.ensure("lock_manager", &requirement, is_lock_manager(), || {
+        if let Some(other) = system::setting(QEMU_CONFIGURATION, "lock_manager").filter(|other| other != "nop") {
+            return Err(io::Error::other(format!("libvirt uses {other}; if no VM needs that, remove its line")));
+        }
+        system::set(QEMU_CONFIGURATION, "lock_manager", "lock_manager = \"sanlock\"")
+    });
+}

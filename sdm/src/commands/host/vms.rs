@@ -1,0 +1,132 @@
+//! The steps for VMs: libvirt, its hook, the groups, the worker and AppArmor.
+
+use super::sanlock::PLUGIN_CONFIGURATION;
+use super::steps::Steps;
+use super::system;
+use super::system::Service;
+use crate::configuration::Configuration;
+use sdm_storage_worker::driver::user_id;
+use sdm_storage_worker::hypervisor::xml;
+use sdm_storage_worker::runs::apparmor::Profile;
+use sdm_storage_worker::runs::is_worker_listening;
+use std::fs;
+use std::io;
+use std::path::Path;
+
+pub const QEMU_CONFIGURATION: &str = "/etc/libvirt/qemu.conf";
+
+const HOOK: &str = "/etc/libvirt/hooks/qemu.d/sdm";
+const HOOK_SCRIPT: &str = include_str!("../../../../packaging/libvirt/sdm");
+const DAEMONS: [&str; 2] = ["libvirtd.service", "virtqemud.service"];
+
+/// The administrator's AppArmor rules for all VMs.
+const SHARED_RULES: &str = "/etc/apparmor.d/local/abstractions/libvirt-qemu";
+
+/// Returns whether libvirt is installed.
+pub fn prepare(steps: &mut Steps, worker: &Service, file: &Path, configuration: &Configuration) -> bool {
+    let is_installed = Service::find(&DAEMONS).is_some();
+    let hint = "on Debian: apt install libvirt-daemon-system qemu-system-x86";
+    if !steps.require("libvirt", "libvirt is installed", is_installed, hint) {
+        return false;
+    }
+    steps.ensure("hook", &format!("libvirt has the hook {HOOK}"), system::is_executable(HOOK.as_ref()), || {
+        // An existing hook may name another program.
+        let script = fs::read_to_string(HOOK).unwrap_or_else(|_| HOOK_SCRIPT.to_owned());
+        system::write_file(HOOK.as_ref(), &script, Some(0o755))
+    });
+    let program = system::setting(HOOK, "sdm").unwrap_or_else(|| "/usr/bin/sdm".to_owned());
+    let (is_installed, hint) = (system::is_executable(program.as_ref()), "copy this program there");
+    steps.require("hook_program", &format!("the hook's program {program} exists"), is_installed, hint);
+    system::ensure_group(steps, "worker_group", worker.user(), "libvirt");
+    if let Some(user) = qemu_user() {
+        system::ensure_group(steps, "qemu_group", &user, worker.group());
+    }
+    let has_vms = configuration.get("worker.vms").is_some_and(|value| value.text() == "true");
+    steps.ensure("worker_vms", &format!("{} sets worker.vms", file.display()), has_vms, || {
+        let text = fs::read_to_string(file).ok().and_then(|text| with_vms(&text));
+        let text = text.ok_or_else(|| io::Error::other("add `vms = true` to its [worker] section by hand"))?;
+        system::write_file(file, &text, None)
+    });
+    true
+}
+
+fn qemu_user() -> Option<String> {
+    match system::setting(QEMU_CONFIGURATION, "user") {
+        // It can also be a number, with a plus sign.
+        Some(user) => Some(system::run("id", &["-nu", user.trim_start_matches('+')]).unwrap_or(user)),
+        None => ["libvirt-qemu", "qemu"].into_iter().find(|user| user_id(user).is_some()).map(str::to_owned),
+    }
+}
+
+/// Sets `worker.vms` and keeps all other lines. `None` if that does not give the intended configuration.
+fn with_vms(text: &str) -> Option<String> {
+    let mut edited = String::new();
+    for line in text.split_inclusive('\n').filter(|line| system::value_in(line, "vms").is_none()) {
+        edited += line;
+        if line.split('#').next()?.split_whitespace().collect::<String>() == "[worker]" {
+            edited += "vms = true\n";
+        }
+    }
+    let mut intended: toml::Table = text.parse().ok()?;
+    intended.get_mut("worker")?.as_table_mut()?.insert("vms".to_owned(), true.into());
+    (edited.parse::<toml::Table>().ok()? == intended).then_some(edited)
+}
+
+pub fn start_worker(steps: &mut Steps, worker: &Service, runs_vms: bool, uses_sanlock: bool) {
+    let unit = worker.unit;
+    steps
+        .ensure("service_enabled", &format!("{unit} starts at boot"), worker.is_enabled(), || worker.control("enable"));
+    let is_current = worker.is_active()
+        && (!runs_vms || worker.runs_with_group("libvirt") && is_worker_listening())
+        && (!uses_sanlock || worker.runs_with_group("sanlock"));
+    steps.ensure("service", &format!("{unit} runs with these settings"), is_current, || worker.control("restart"));
+}
+
+/// libvirt reads its configuration and looks for hooks only when it starts.
+pub fn reload_libvirt(steps: &mut Steps) {
+    let Some(daemon) = Service::find(&DAEMONS) else { return };
+    let pid_file = format!("/run/{}", daemon.unit.replace(".service", ".pid"));
+    let files = [HOOK, QEMU_CONFIGURATION, PLUGIN_CONFIGURATION];
+    let is_current = daemon.is_active() && !system::has_changed_since(&pid_file, &files);
+    let requirement = format!("{} runs with the hook and its configuration", daemon.unit);
+    steps.ensure("libvirt_service", &requirement, is_current, || daemon.control("restart"));
+}
+
+pub fn check_apparmor(steps: &mut Steps) {
+    // A VM that an earlier release started lacks the include.
+    let states = fs::read_dir("/run/libvirt/qemu").into_iter().flatten().flatten().map(|entry| entry.path());
+    let states = states.filter(|path| path.extension().is_some_and(|extension| extension == "xml"));
+    let states = states.filter_map(|path| fs::read(path).ok()).filter(|state| xml::mentions_sdm_disk(state));
+    let profiles: Vec<_> = states.filter_map(|state| Profile::of(&String::from_utf8_lossy(&state))).collect();
+    let requirement = "each VM that AppArmor confines has rules for its own volumes";
+    steps.ensure("apparmor", requirement, profiles.iter().all(Profile::includes_rules), || {
+        let included = profiles.iter().try_for_each(Profile::include_rules);
+        included.map_err(|refusal| io::Error::other(refusal.to_string()))
+    });
+    let rules = fs::read_to_string(SHARED_RULES).unwrap_or_default();
+    let shared = rules.lines().map(str::trim).filter(|rule| opens_a_domain(rule));
+    let hints: Vec<_> = shared.map(|rule| format!("remove the line `{rule}` from {SHARED_RULES}")).collect();
+    let requirement = "no AppArmor rule opens a domain to all VMs";
+    steps.require("apparmor_shared", requirement, hints.is_empty(), &hints.join("; "));
+}
+
+/// Whether the rule is `PATH/** rwk,` for a path that holds a domain, as the manual of release 0.2 advised.
+fn opens_a_domain(rule: &str) -> bool {
+    let Some((path, _)) = rule.trim_start_matches('"').split_once("/**") else { return false };
+    path.starts_with('/')
+        && fs::read_dir(path).into_iter().flatten().flatten().any(|entry| entry.path().join("dom_md").is_dir())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_option_is_set_without_changing_anything_else() {
+        let edited = with_vms("# mine\n[ worker ] # w\r\nname = 'a'\n vms=false\n# vms = no\n[member]\nname = 'a'");
+        let expected = "# mine\n[ worker ] # w\r\nvms = true\nname = 'a'\n# vms = no\n[member]\nname = 'a'";
+        assert_eq!(edited.as_deref(), Some(expected));
+        assert_eq!(with_vms("worker.name = 'a'\n"), None);
+        assert_eq!(with_vms("[worker]\nname = '''\nvms = 1\n'''\n"), None);
+    }
+}

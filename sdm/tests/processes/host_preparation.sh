@@ -1,0 +1,102 @@
+#!/usr/bin/env bash
+# Runs in new mount and PID namespaces, with its own /etc, /run, /srv, /dev and /var/lib.
+# Arguments: the binary, a free address, and a scratch directory.
+set -euo pipefail
+[ $$ = 1 ] || { echo "this script must be the first process of new namespaces" >&2; exit 1; }
+mkdir -p "$3"/{etc,dev,srv} && chmod 755 "$3"/*
+cp -a /etc/ld.so.cache "$3/etc" && cp -a /dev/{null,urandom,fd} "$3/dev"
+mount -t tmpfs -o mode=755 none /run
+mkdir -p /run/{bin,units,dev} && cp -a "$3"/dev/* /run/dev && install "$1" /run/bin/sdm
+mount --bind "$3/srv" /srv && mount --bind "$3/etc" /etc && mount --bind /run/dev /dev
+mount -t tmpfs -o mode=755 none /var/lib
+printf '%s:x:%s::/:/bin/false\n' root 0:0 sdm 736:736 libvirt-qemu 737:737 sanlock 738:738 >/etc/passwd
+printf '%s:x:%s:\n' root 0 sdm 736 libvirt-qemu 737 sanlock 738 libvirt 739 >/etc/group
+export PATH=/run/bin:$PATH
+
+# A unit is a file of properties, in which the first line of each name counts.
+install /dev/fd/0 /run/bin/systemctl <<'END'
+#!/bin/bash
+unit=/run/units/${*: -1}
+put() { sed -i "1i $1" "$unit"; }
+case $1 in
+show) cat "$unit" 2>/dev/null || echo LoadState=not-found ;;
+enable) put UnitFileState=enabled ;;
+restart)
+  echo "$2" >>/run/restarts
+  put ActiveState=active && put MainPID=1
+  case $2 in
+  libvirtd.service) touch /run/libvirtd.pid ;;
+  sanlock.service) mkdir -p /run/sanlock && touch /run/sanlock/sanlock.pid ;;
+  sdm.service)
+    if pid=$(cat /run/sdm.pid 2>/dev/null); then kill "$pid"; while [ -e "/proc/$pid/exe" ]; do sleep 0.05; done; fi
+    install -d -o sdm /run/sdm
+    setpriv --reuid sdm --regid sdm --init-groups sdm serve >>/run/log 2>&1 &
+    echo $! >/run/sdm.pid && put MainPID=$!
+    sdm status --wait=60s >/dev/null
+    ;;
+  esac
+  ;;
+esac
+END
+printf '#!/bin/sh\ncat /run/lockspaces\n' | install /dev/fd/0 /run/bin/sanlock
+printf '#!/bin/sh\ntouch /dev/watchdog\n' | install /dev/fd/0 /run/bin/modprobe
+add_unit() { printf '%s\n' LoadState=loaded "${@:2}" >"/run/units/$1.service"; }
+
+# Arguments: the exit code, the arguments of `sdm host`, and the texts that it must print.
+expect() {
+  local code=0 text
+  # shellcheck disable=SC2086
+  output=$(sdm host $2 2>&1) || code=$?
+  printf '$ sdm host %s\n%s\n' "$2" "$output"
+  [ "$code" = "$1" ]
+  for text in "${@:3}"; do [[ $output == *"$text"* ]] || { echo "missing: $text"; return 1; }; done
+}
+trap 'echo "failed in line $LINENO"; tail /run/log' ERR
+
+expect 5 prepare "sdm init"
+sdm init --advertise "$2" >/dev/null
+expect 5 prepare "no unit sdm.service"
+add_unit sdm User=sdm Group=sdm
+expect 5 check "MISSING  libvirt is installed" "apt install"
+add_unit libvirtd
+mkdir -p /etc/libvirt && echo '#lock_manager = "lockd"' | install -m 600 /dev/fd/0 /etc/libvirt/qemu.conf
+
+before=$(find /etc -type f -exec cksum {} +)
+expect 5 check "MISSING  the user sdm is in the group libvirt" "MISSING  libvirt has the hook" "hint: sdm host prepare"
+expect 2 "prepare --local-domain /"
+[ "$(find /etc -type f -exec cksum {} +)" = "$before" ]
+[ ! -e /run/restarts ]
+
+mkdir -p /etc/libvirt/hooks/qemu.d && echo sdm=/run/bin/sdm >/etc/libvirt/hooks/qemu.d/sdm
+expect 0 "prepare --local-domain /srv/new/fast/" "changed  the user libvirt-qemu is in the group sdm" \
+  "changed  /etc/sdm/sdm.toml sets worker.vms" "changed  the domain fast is in /srv/new/fast"
+[[ $(sdm disk create web --size 1M) == *"<source sdm='web'/>, then: sdm vm start"* ]]
+rm /run/restarts
+expect 0 "prepare --local-domain /srv/new/fast" "this host is prepared"
+[[ $output != *changed* && ! -e /run/restarts ]]
+
+# A VM that an earlier release started, and the rule that its manual advised.
+vm=6f1c2a0e-8f0b-4c53-9d0e-0d6a2d0f7a11
+mkdir -p /run/libvirt/qemu /etc/apparmor.d/{libvirt,local/abstractions}
+echo "$(sdm disk xml web)<label>libvirt-$vm</label>" >/run/libvirt/qemu/web.xml
+printf 'profile p {\n  #include <libvirt/libvirt-%s.files>\n}\n' $vm >/etc/apparmor.d/libvirt/libvirt-$vm
+printf '%s\n' '/srv/iso/** r,' '/srv/new/fast/** rwk,' >/etc/apparmor.d/local/abstractions/libvirt-qemu
+expect 5 prepare "changed  each VM that AppArmor confines" "hint: remove the line \`/srv/new/fast/** rwk,\`"
+grep -q "include if exists \"/run/sdm/apparmor/$vm\"" /etc/apparmor.d/libvirt/libvirt-$vm
+sed -i /fast/d /etc/apparmor.d/local/abstractions/libvirt-qemu
+
+expect 5 "check --sanlock" "apt install sanlock"
+add_unit wdmd && add_unit sanlock ActiveState=active
+mkdir /etc/default && echo 'sanlock_opts="-w 0 -t 9"' >/etc/default/sanlock
+echo "s lockspace" >/run/lockspaces
+expect 5 "prepare --sanlock" "MISSING  /dev/watchdog exists" "apt install libvirt-sanlock"
+expect 5 "prepare --sanlock --watchdog softdog" "sanlock is in a lockspace"
+[[ $(cat /run/restarts) != *sanlock* ]]
+: >/run/lockspaces
+echo '#require_lease_for_disks = 1' >/etc/libvirt/qemu-sanlock.conf
+expect 0 "prepare --sanlock" "changed  sanlock.service runs" "changed  libvirtd.service runs"
+grep -qx softdog /etc/modules-load.d/sdm-watchdog.conf
+grep -qx 'sanlock_opts="-w 1 -t 9"' /etc/default/sanlock
+[ "$(cat /etc/libvirt/qemu.conf)" = $'#lock_manager = "lockd"\nlock_manager = "sanlock"' ]
+[ "$(stat -c %a /etc/libvirt/qemu.conf)" = 600 ]
+expect 0 "check -o json" '"lock_manager"'

@@ -1,0 +1,93 @@
+//! Decides which volumes a confined QEMU may open during and after an order.
+
+use super::Live;
+use crate::driver::Storage;
+use crate::order::LiveAction;
+use crate::order::LiveDisk;
+use crate::order::LiveOrder;
+use crate::runs::apparmor::VolumeAccess;
+
+impl<S: Storage> Live<'_, S> {
+    /// Call it before libvirt, which then loads the rules.
+    pub(super) fn allow_volumes(&self) {
+        let Some(run_dir) = self.ports.run_dir.as_deref() else { return };
+        for disk in &self.order.disks {
+            // A VM that is not confined needs no rules, and any other reports the denial.
+            if let Some(volumes) = allowed(self.order, disk)
+                && let Err(error) = run_dir.allow_volumes(self.order.vm, disk.disk, &volumes)
+            {
+                tracing::warn!(vm = self.order.vm_name, %error, "cannot write the VM's AppArmor rules");
+            }
+        }
+    }
+}
+
+/// `None` if the order keeps the disk's rules.
+fn allowed(order: &LiveOrder, disk: &LiveDisk) -> Option<Vec<VolumeAccess>> {
+    if order.run_ended || order.cancel {
+        return None;
+    }
+    // A commit writes its base, and the backing name of the layer above its top.
+    let committed = match order.action {
+        LiveAction::Commit => order.volume,
+        LiveAction::Snapshot | LiveAction::Mirror | LiveAction::Pull => None,
+        LiveAction::Unplug => return Some(Vec::new()),
+        LiveAction::Grow
+        | LiveAction::Switch
+        | LiveAction::Relink
+        | LiveAction::Plug
+        | LiveAction::Stop
+        | LiveAction::Recover => return None,
+    };
+    let from_base = || disk.old.layers.iter().map(|layer| layer.volume).skip_while(|id| Some(*id) != committed);
+    let mut volumes = Vec::new();
+    for chain in std::iter::once(&disk.old).chain(&disk.new) {
+        for volume in chain.layers.iter().map(|layer| layer.volume) {
+            let is_written = volume == chain.leaf().volume || from_base().take(3).any(|id| id == volume);
+            let domain = chain.domain.path.join(chain.domain.domain.to_string());
+            let access = VolumeAccess { domain, volume, writable: is_written && !disk.read_only };
+            if !volumes.contains(&access) {
+                volumes.push(access);
+            }
+        }
+    }
+    Some(volumes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::hypervisor::StableVolume;
+    use crate::order::DomainRoot;
+    use crate::order::LiveChain;
+    use uuid::Uuid;
+
+    fn chain(path: &str, volumes: &[u128]) -> LiveChain {
+        let nil = Uuid::nil();
+        let layer = |id: &u128| StableVolume { domain: nil, disk: nil, volume: Uuid::from_u128(*id), qcow2: true };
+        let domain = DomainRoot { path: path.into(), domain: nil, pool: nil, cluster: nil, epoch: 0 };
+        LiveChain { domain, placement: nil, layers: volumes.iter().map(layer).collect() }
+    }
+
+    fn rules(action: LiveAction, old: LiveChain, new: LiveChain) -> String {
+        let order = LiveOrder { action, volume: Some(Uuid::from_u128(2)), ..LiveOrder::default() };
+        let (disk, new) = (Uuid::nil(), Some(new));
+        let disk = LiveDisk { disk, old, new, read_only: false, preallocated: false, leased: false };
+        let text = |access: &VolumeAccess| {
+            let mode = if access.writable { "w" } else { "" };
+            format!("{}{}{mode}", access.domain.parent().unwrap().display(), access.volume.as_u128())
+        };
+        allowed(&order, &disk).unwrap().iter().map(text).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn only_the_layers_that_qemu_writes_are_writable() {
+        let old = || chain("a", &[1, 2, 3]);
+        assert_eq!(rules(LiveAction::Snapshot, old(), chain("a", &[1, 2, 3, 4])), "a1 a2 a3w a3 a4w");
+        assert_eq!(rules(LiveAction::Mirror, old(), chain("b", &[1, 2, 3])), "a1 a2 a3w b1 b2 b3w");
+        assert_eq!(rules(LiveAction::Pull, old(), chain("a", &[1, 3])), "a1 a2 a3w");
+        let (long, merged) = (chain("a", &[1, 2, 3, 4, 5, 6]), chain("a", &[1, 2, 4, 5, 6]));
+        assert_eq!(rules(LiveAction::Commit, long, merged), "a1 a2w a3w a4w a5 a6w");
+        assert_eq!(rules(LiveAction::Unplug, old(), old()), "");
+    }
+}
