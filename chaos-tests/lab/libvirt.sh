@@ -45,7 +45,7 @@ await() {
 }
 
 prepare() {
-  local apt=$LIBVIRT_DIR/apt stamp suite
+  local apt=$LIBVIRT_DIR/apt stamp suite mirror
   mkdir -p "$LIBVIRT_DIR"
   exec 9>"$LIBVIRT_DIR/lock" && flock 9
   # What must be unpacked depends on what this machine has installed.
@@ -55,8 +55,9 @@ prepare() {
   echo "libvirt.sh: unpacking libvirt and QEMU into $LIBVIRT_DIR" >&2
   rm -rf "$LIBVIRT_DIR"/{prepared,capabilities}
   mkdir -p "$apt/lists/partial" "$LIBVIRT_DIR/capabilities"
+  mirror=$(debian_mirror)
   for suite in bookworm bookworm-backports; do
-    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] http://deb.debian.org/debian $suite main"
+    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $suite main"
   done >"$apt/sources.list"
   apt=$(realpath "$apt")
   printf '%s "%s";\n' Dir::Etc::SourceList "$apt/sources.list" Dir::Etc::SourceParts - Dir::State::Lists "$apt/lists" \

@@ -1,5 +1,14 @@
 # shellcheck shell=bash
-# Shared by lab.sh and libvirt.sh.
+# Shared by the lab's scripts.
+
+# Prints the mirror from which this machine's apt gets Debian 12.
+debian_mirror() {
+  local mirror
+  # shellcheck disable=SC2016 # apt expands it.
+  mirror=$(apt-get indextargets --no-release-info --format '$(REPO_URI)' 'Release: bookworm' 'Component: main' | sed -n 1p)
+  [ -n "$mirror" ] || { echo "this machine's apt has no source for bookworm main" >&2; return 1; }
+  echo "$mirror"
+}
 
 # Unpacks packages, and the dependencies that this machine lacks, into a directory with a merged /usr.
 unpack() {
