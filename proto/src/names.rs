@@ -1,6 +1,9 @@
 //! Validation of names and paths. A name has 1 to 128 characters from `[A-Za-z0-9._-]` and starts with a letter or
 //! digit. It never parses as a UUID, so names and ids cannot be confused.
 
+use crate::reason::Reason;
+use crate::refusal::Class;
+use crate::refusal::Refusal;
 use serde::Deserialize;
 use serde::Serialize;
 use std::fmt;
@@ -18,6 +21,31 @@ pub fn is_domain_path(path: &str) -> bool {
     let parts_ok = path.split('/').skip(1).all(|part| !matches!(part, "" | "." | ".."));
     let plain = path.starts_with('/') && path.len() > 1 && parts_ok && !path.chars().any(char::is_control);
     plain && path.len() <= DOMAIN_PATH_BYTES_MAX
+}
+
+/// Refuses a path that fails [`is_domain_path`], and names the cause.
+pub fn check_domain_path(path: &str) -> Result<(), Refusal> {
+    if is_domain_path(path) {
+        return Ok(());
+    }
+    let (message, hint) = if path.len() > DOMAIN_PATH_BYTES_MAX {
+        let length = path.len();
+        (
+            format!("the path is too long: {length} bytes, and the limit is {DOMAIN_PATH_BYTES_MAX}"),
+            "use a shorter path",
+        )
+    } else if let Some(control) = path.chars().find(|c| c.is_control()) {
+        (
+            format!("the path {path:?} contains the control character {control:?}"),
+            "remove that character, or mount the storage at a path without it",
+        )
+    } else {
+        (
+            format!("{path:?} is not a valid absolute directory path"),
+            "use an absolute path without '.', '..', doubled or trailing slashes",
+        )
+    };
+    Err(Refusal::new(Class::Invalid, Reason::BadPath, message).hint(hint))
 }
 
 /// Longest lock name under `user/`.
@@ -145,5 +173,10 @@ mod tests {
             assert!(!is_domain_path(path), "{path:?}");
         }
         assert!(!is_domain_path(&of_length(DOMAIN_PATH_BYTES_MAX + 1)));
+        for (path, cause) in [("srv/a", "absolute"), (of_length(DOMAIN_PATH_BYTES_MAX + 1).as_str(), "too long")] {
+            assert!(check_domain_path(path).unwrap_err().to_string().contains(cause), "{path}");
+        }
+        let refusal = check_domain_path("/mnt/a\tb").unwrap_err().to_string();
+        assert!(refusal.contains("control character '\\t'") && !refusal.contains("slashes"), "{refusal}");
     }
 }

@@ -57,7 +57,7 @@ impl DiskType {
     }
 }
 
-/// Consecutive entries of `images/` that are not in the catalog of the last detach.
+/// Consecutive entries of `images/` that are not in the catalog of the last detach, or that differ from it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImagePage {
     pub images: Vec<OvirtImage>,
@@ -82,6 +82,19 @@ pub struct OvirtImage {
     pub stale_metadata: bool,
     /// Harmless findings. Only a dry run reports them.
     pub notes: Vec<String>,
+    /// The alias, or else the description, transliterated to ASCII. Empty if that text is ASCII already.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub ascii_name: String,
+    /// Set if the catalog of the last detach lists the directory. Used from feature level 9 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub change: Option<ImageChange>,
+}
+
+/// What happened to a disk's directory while its domain was detached.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ImageChange {
+    Modified,
+    Deleted,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

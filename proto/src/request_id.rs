@@ -24,6 +24,14 @@ pub fn issued_at_ms(id: TxnId) -> Option<u64> {
     Some(u64::from_be_bytes(clock))
 }
 
+/// The start of a UUID in lower case, if `text` has at least the eight digits that the status page shows.
+#[must_use]
+pub fn id_prefix(text: &str) -> Option<String> {
+    let prefix = text.strip_suffix('…').unwrap_or(text);
+    let rest = "00000000-0000-0000-0000-000000000000".get(prefix.len()..).filter(|_| prefix.len() >= 8)?;
+    Uuid::try_parse(&format!("{prefix}{rest}")).is_ok().then(|| prefix.to_ascii_lowercase())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

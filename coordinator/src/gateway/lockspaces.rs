@@ -17,6 +17,7 @@ use sdm_state::State;
 use sdm_state::command::SessionRef;
 use sdm_state::leases;
 use sdm_state::leases::NamedLease;
+use sdm_state::tables::leases::DaemonDetails;
 use sdm_state::tables::leases::Host;
 use sdm_state::tables::leases::HostState;
 use sdm_state::tables::leases::HostView;
@@ -140,6 +141,7 @@ fn membership(item: v1::LockspaceReport, text_bytes: usize) -> Membership {
         return Membership::Joined {
             host,
             watched: item.hosts.iter().map(|host| (host.host_id, view(host))).collect(),
+            details: DaemonDetails { alignment_bytes: item.alignment_bytes, late_watchdog_s: item.late_watchdog_s },
         };
     }
     if item.reason.is_empty() {

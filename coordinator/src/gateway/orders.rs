@@ -200,11 +200,14 @@ fn order(order: &Order) -> WireOrder {
             from_pool_id: from_pool_id(*adoption),
             catalog_blake3: catalog.clone(),
         }),
-        Order::AdoptImages { target, after, replaced_ids } => WireOrder::AdoptImages(v1::AdoptImagesOrder {
-            domain: Some(domain(target)),
-            after: after.clone(),
-            replaced_ids: replaced_ids.iter().map(ToString::to_string).collect(),
-        }),
+        Order::AdoptImages { target, after, replaced_ids, include_changed } => {
+            WireOrder::AdoptImages(v1::AdoptImagesOrder {
+                include_changed: *include_changed,
+                domain: Some(domain(target)),
+                after: after.clone(),
+                replaced_ids: replaced_ids.iter().map(ToString::to_string).collect(),
+            })
+        }
         Order::FormatDomain { target, dot_name, emptied } => WireOrder::FormatDomain(v1::FormatDomainOrder {
             domain: Some(domain(target)),
             dot_name: dot_name.clone(),

@@ -1,6 +1,7 @@
 //! Converts sanlock lockspaces and storage leases to API messages. Their names are those that `sanlock client status`
 //! prints.
 
+use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::wire::v1;
 use sdm_state::State;
@@ -15,18 +16,30 @@ use sdm_state::tables::workers::Worker;
 /// The longest list of leases or hosts, so that a message stays small in a large cluster.
 const SHOWN_MAX: usize = 100;
 
-/// oVirt keeps the domain lease in the second slot of `dom_md/leases`.
-const DOMAIN_LEASE_OFFSET: u64 = 1 << 20;
+/// The size of a lease area in the domains that sdm creates. It is assumed if no worker reports one.
+const DEFAULT_ALIGNMENT_BYTES: u64 = 1 << 20;
 
 fn file(path: &str, domain: impl std::fmt::Display, name: &str) -> String {
     format!("{}/{domain}/{name}", path.trim_end_matches('/'))
 }
 
+/// oVirt keeps the domain lease in the second lease area of `dom_md/leases`.
+fn domain_lease_offset(state: &State, domain: DomainId) -> u64 {
+    let mut reported = state.workers.values().map(|worker| worker.daemon_details(domain).alignment_bytes);
+    reported.find(|bytes| *bytes > 0).unwrap_or(DEFAULT_ALIGNMENT_BYTES)
+}
+
 /// The lockspace without its hosts, for lists.
 pub(crate) fn lockspace(state: &State, lockspace: Lockspace<'_>) -> v1::Lockspace {
     let workers = leases::joiners(state, lockspace).count() as u64;
-    let joined = leases::joiners(state, lockspace).filter(|row| row.joined(lockspace.domain).is_some()).count() as u64;
+    let hosts = || leases::joiners(state, lockspace).filter_map(|row| row.joined(lockspace.domain));
+    let (joined, armed) = (hosts().count() as u64, hosts().filter(|host| host.watchdog).count() as u64);
     let (io_timeout_s, host_dead_s) = (lockspace.sanlock.io_timeout_s, lockspace.sanlock.host_dead_s());
+    let fencing = match armed {
+        0 if joined > 0 => "; no host has a usable watchdog, so none is fenced automatically".to_owned(),
+        _ if armed == joined && joined > 0 => format!(", so a silent host is dead after {host_dead_s} s"),
+        _ => format!(", so a silent host that has a watchdog is dead after {host_dead_s} s"),
+    };
     v1::Lockspace {
         domain: lockspace.name.to_string(),
         name: lockspace.domain.to_string(),
@@ -35,10 +48,7 @@ pub(crate) fn lockspace(state: &State, lockspace: Lockspace<'_>) -> v1::Lockspac
         host_dead_s,
         workers,
         joined,
-        description: format!(
-            "{joined} of {workers} workers joined; I/O timeout {io_timeout_s} s, so a silent host is dead after \
-             {host_dead_s} s"
-        ),
+        description: format!("{joined} of {workers} workers joined; I/O timeout {io_timeout_s} s{fencing}"),
         hosts: Vec::new(),
     }
 }
@@ -68,7 +78,11 @@ fn host(worker: &Worker, lockspace: Lockspace<'_>) -> v1::LockspaceHost {
     let (joined, error) = (worker.joined(lockspace.domain), worker.join_error(lockspace.domain));
     let (state, detail) = match (joined, &error) {
         (Some(host), _) => {
-            let watchdog = if host.watchdog { "watchdog armed" } else { "no watchdog, so no automatic fencing" };
+            let watchdog = match worker.daemon_details(lockspace.domain).late_watchdog_s {
+                _ if host.watchdog => "watchdog armed".to_owned(),
+                0 => "no watchdog, so no automatic fencing".to_owned(),
+                timeout_s => format!("its watchdog takes {timeout_s} s, which is too long for automatic fencing"),
+            };
             ("joined", format!("joined with generation {}, {watchdog}", host.generation))
         }
         (None, Some(error)) => ("failed", format!("cannot join: {} [{}]", error.message, error.reason)),
@@ -92,7 +106,7 @@ fn lease(state: &State, (owner, worker, lease): (Owner, WorkerId, Lease)) -> Opt
     let named = leases::named(state, owner, lease)?;
     let (resource, name, offset) = match named.volume {
         Some((placement, volume)) => (volume.to_string(), format!("images/{placement}/{volume}.lease"), 0),
-        None => ("SDM".to_owned(), "dom_md/leases".to_owned(), DOMAIN_LEASE_OFFSET),
+        None => ("SDM".to_owned(), "dom_md/leases".to_owned(), domain_lease_offset(state, lease.domain)),
     };
     let txn = if let Owner::Step(id) = owner { state.txns.get(&id) } else { None };
     let is_lost = state.workers.get(&worker).is_some_and(|row| !row.is_live());

@@ -8,6 +8,7 @@ use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::request_id::id_prefix;
 use sdm_state::State;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Domain;
@@ -35,6 +36,28 @@ pub(crate) fn txn_id(text: &str) -> Result<TxnId, Refusal> {
         let message = format!("{:?} is not a transaction id", short(text));
         Refusal::new(Class::Invalid, Reason::BadRequestId, message).hint("a transaction id is a UUID; see sdm txn list")
     })
+}
+
+/// Like [`txn_id`], but also accepts the start of the id of one transaction in the state.
+pub(crate) fn txn_id_or_prefix(state: &State, text: &str) -> Result<TxnId, Refusal> {
+    const MATCHES_SHOWN: usize = 8;
+    let Some(prefix) = id_prefix(text).filter(|_| text.parse::<TxnId>().is_err()) else { return txn_id(text) };
+    let found: Vec<_> = state.txns.values().filter(|txn| txn.id.to_string().starts_with(&prefix)).collect();
+    match found[..] {
+        [txn] => Ok(txn.id),
+        [] => {
+            let message = format!("no recent transaction has an id that starts with {prefix}");
+            Err(Refusal::new(Class::NotFound, Reason::TxnNotFound, message)
+                .hint("an archived transaction needs its whole id; see sdm txn list"))
+        }
+        _ => {
+            let message = format!("{prefix} matches {} transactions", found.len());
+            let refusal = Refusal::new(Class::Invalid, Reason::Ambiguous, message).hint("pass more of the id");
+            Err(found.iter().take(MATCHES_SHOWN).fold(refusal, |refusal, txn| {
+                refusal.blocker("transaction", txn.id.to_string(), txn.summary.to_string())
+            }))
+        }
+    }
 }
 
 /// Returns `text` in lower case. It must be a prefix of a known kind, because any other filter would silently match

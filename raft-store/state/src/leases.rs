@@ -6,6 +6,7 @@ use crate::plan::live_merge::Merge;
 use crate::runs;
 use crate::runs::fencing::covering_leases;
 use crate::state::State;
+use crate::tables::leases::DaemonDetails;
 use crate::tables::leases::Host;
 use crate::tables::leases::HostState;
 use crate::tables::leases::HostView;
@@ -85,7 +86,7 @@ impl Outlook {
     #[must_use]
     pub fn describe(self, now_ms: u64) -> String {
         match self {
-            Self::NoWatchdog => "no automatic fencing, because the host has no watchdog".to_owned(),
+            Self::NoWatchdog => "no automatic fencing, because the host has no usable watchdog".to_owned(),
             Self::NoObserver => "no automatic fencing until another worker joins the lockspace".to_owned(),
             Self::Unknown => "sanlock fences the host automatically if it has stopped renewing its lease".to_owned(),
             Self::Renews => "no automatic fencing while the host still renews its lease".to_owned(),
@@ -121,6 +122,15 @@ impl Worker {
         match self.lockspaces.items.get(&domain)? {
             Membership::Joined { host, .. } => Some(*host).filter(|host| self.is_live() && host.id == self.host_id),
             Membership::Joining | Membership::Failed(_) => None,
+        }
+    }
+
+    /// What its daemon last said about the domain's lockspace.
+    #[must_use]
+    pub fn daemon_details(&self, domain: DomainId) -> DaemonDetails {
+        match self.lockspaces.items.get(&domain) {
+            Some(Membership::Joined { details, .. }) => *details,
+            Some(Membership::Joining | Membership::Failed(_)) | None => DaemonDetails::default(),
         }
     }
 

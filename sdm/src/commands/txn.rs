@@ -19,6 +19,7 @@ use sdm_client::services;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::request_id::id_prefix;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::AbortTransactionRequest;
 use sdm_proto::wire::v1::GetTransactionRequest;
@@ -48,7 +49,7 @@ pub enum TxnCommand {
     },
     /// Follow a transaction's progress and exit with its result
     Watch {
-        /// Transaction id (the id of its request)
+        /// Transaction id (the id of its request), or its first 8 or more characters
         id: String,
     },
     /// Retry a transaction now, skipping the backoff
@@ -56,7 +57,7 @@ pub enum TxnCommand {
     /// Workers that failed earlier become eligible again. The attempt limit is unchanged. If the transaction is waiting
     /// for something other than a retry, the command is refused and says what it is waiting for.
     Retry {
-        /// Transaction id (the id of its request)
+        /// Transaction id (the id of its request), or its first 8 or more characters
         id: String,
         /// Show what would happen without changing anything
         #[arg(long)]
@@ -64,7 +65,7 @@ pub enum TxnCommand {
     },
     /// Show a transaction's details and history
     Show {
-        /// Transaction id (the id of its request)
+        /// Transaction id (the id of its request), or its first 8 or more characters
         id: String,
     },
     /// Abort an unfinished transaction, releasing its locks and marking its files as garbage
@@ -76,7 +77,7 @@ pub enum TxnCommand {
     /// Aborting an aborted or refused transaction succeeds and changes nothing. Aborting a committed transaction is
     /// refused (TXN_COMMITTED).
     Abort {
-        /// Transaction id (the id of its request)
+        /// Transaction id (the id of its request), or its first 8 or more characters
         id: String,
         /// Reason for the abort, recorded in the transaction's history
         #[arg(long, value_name = "TEXT")]
@@ -133,11 +134,11 @@ impl TxnCommand {
         match self {
             Self::List { open, filter } => list(context, &filter, open, false).await,
             Self::Log { filter } => list(context, &filter, false, true).await,
-            Self::Show { id } => show(context, &parse_id(&id)?).await,
-            Self::Watch { id } => watch(context, &parse_id(&id)?).await,
-            Self::Retry { id, dry_run } => retry(context, parse_id(&id)?, dry_run).await,
+            Self::Show { id } => show(context, &resolve_id(context, &id).await?).await,
+            Self::Watch { id } => watch(context, &resolve_id(context, &id).await?).await,
+            Self::Retry { id, dry_run } => retry(context, resolve_id(context, &id).await?, dry_run).await,
             Self::Abort { id, reason, dry_run } => {
-                abort(context, parse_id(&id)?, reason.unwrap_or_default(), dry_run).await
+                abort(context, resolve_id(context, &id).await?, reason.unwrap_or_default(), dry_run).await
             }
         }
     }
@@ -217,11 +218,17 @@ async fn retry(context: &Context, id: String, dry_run: bool) -> Result<ExitCode,
     }
 }
 
-fn parse_id(id: &str) -> Result<String, Refusal> {
-    parse_request_id(id).map_err(|_| {
-        let message = format!("{id:?} is not a transaction id: expected a UUID");
+/// Accepts an id or its start, also in the form `txn/ID` that other commands and the status page print.
+async fn resolve_id(context: &Context, text: &str) -> Result<String, Failure> {
+    let bare = text.strip_prefix("txn/").unwrap_or(text);
+    if let Ok(id) = parse_request_id(bare) {
+        return Ok(id);
+    }
+    let prefix = id_prefix(bare).ok_or_else(|| {
+        let message = format!("{text:?} is not a transaction id: expected a UUID, or at least its first 8 characters");
         Refusal::new(Class::Invalid, Reason::BadTransactionId, message).hint("`sdm txn list` shows the ids")
-    })
+    })?;
+    Ok(transaction_of(context, &prefix).await?.transaction.map_or(prefix, |txn| txn.id))
 }
 
 async fn show(context: &Context, id: &str) -> Result<ExitCode, Failure> {

@@ -94,7 +94,12 @@ impl SetLegality {
         let volume = parse_volume(&self.volume)?;
         let request = v1::SetVolumeLegalityRequest { header: Some(header.clone()), volume, legal };
         let set = async |link| VolumeServiceClient::new(link).set_volume_legality(request.clone()).await;
-        let (label, ask) = (format!("change volume {}", self.volume), context.cluster.call(set));
+        let label = format!("change volume {}", self.volume);
+        let ask = async {
+            let response = context.cluster.call(set).await?;
+            response.warnings.iter().for_each(|warning| context.printer.warn(warning, ""));
+            Ok::<_, sdm_client::Error>(response)
+        };
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
         context.printer.print(&DiskResult::of(context, Verb::Change, txn).await)
     }

@@ -14,7 +14,7 @@ use serde::Serialize;
 pub struct AttachPlanView {
     #[serde(flatten)]
     plan: DryRunView,
-    /// The entries of `images/` that sdm did not create.
+    /// The entries of `images/` that sdm did not create, or that changed while the domain was detached.
     images: Vec<ImageView>,
 }
 

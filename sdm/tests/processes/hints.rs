@@ -194,3 +194,44 @@ fn a_vmdk_that_was_declared_qcow2_is_imported_without_the_format() {
     assert!(refused.hint().contains("without --format"), "{refused:?}");
     assert_eq!(sdm.done(&import)["disk"]["virtual_size"], 8 << 20);
 }
+
+#[test]
+fn a_chain_is_exported_in_the_format_of_its_file_name() {
+    let cluster = Cluster::start(&Shape::smallest());
+    let sdm = cluster.sdm();
+    cluster.make_domain("d1");
+    create(&sdm, "web", "d1");
+    sdm.done(&["snapshot", "create", "web", "first"]);
+    let file = cluster.scratch().dir(ODD_NAME).join("w.qcow2");
+    let refused = sdm.refused(&["disk", "export", "web", text(&file)]);
+    assert_eq!(follow(&sdm, refused.hint(), "sdm disk export")["format"], "qcow2");
+    assert!(std::fs::read(file).unwrap().starts_with(b"QFI"));
+}
+
+#[test]
+fn a_deletion_is_found_with_its_reason_by_name_and_by_an_abbreviated_id() {
+    let cluster = Cluster::start(&Shape::smallest());
+    let sdm = cluster.sdm();
+    cluster.make_domain("d1");
+    create(&sdm, "web", "d1");
+    let id = "93ce6669-1111-4222-8333-444444444444";
+    sdm.done(&["domain", "set", "d1", "--retention", "1h"]);
+    sdm.done(&["disk", "delete", "web", "--yes", "--reason", "ticket 4711", "--request-id", id]);
+    for command in [&["explain", "web"][..], &["events", "--object", "disk/web"], &["explain", "txn/93ce6669…"]] {
+        let shown = sdm.run_for_people(command);
+        assert!(shown.stdout.contains("ticket 4711"), "{command:?}: {shown:?}");
+    }
+    for prefix in ["93ce6669", "txn/93CE6669-11"] {
+        assert_eq!(sdm.done(&["txn", "show", prefix])["id"], id);
+    }
+    sdm.refused(&["txn", "show", "93ce6668"]).says(3, "TXN_NOT_FOUND", &["93ce6668"]);
+
+    sdm.done(&["domain", "set", "d1", "--retention", "0s"]);
+    create(&sdm, "db", "d1");
+    sdm.done(&["disk", "delete", "db", "--yes"]);
+    let history = follow(&sdm, sdm.refused(&["explain", "db"]).hint(), "sdm txn list").to_string();
+    assert!(history.contains("delete disk db") && !history.contains(id), "{history}");
+
+    sdm.done(&["disk", "create", "other", "--size", "1M", "--request-id", &id.replace("1111", "2222")]);
+    sdm.refused(&["txn", "show", "93ce6669"]).says(4, "AMBIGUOUS", &["2 transactions"]);
+}

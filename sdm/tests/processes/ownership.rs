@@ -270,6 +270,10 @@ fn a_writable_path_of_another_user_or_group_gives_the_domain_to_the_worker() {
         site.await_entries(&domain, &["d 65534:65534 775", "f 65534:65534 660"]);
         site.done(&format!("domain check {name}"));
     }
+    for (name, owner, warns) in [("foreign", "36:36", true), ("same", "65534:65534", false), ("roots", "0:0", false)] {
+        let created = site.run(&format!("domain create {name} --local --path {}", site.path(name, owner, "777")));
+        assert_eq!((created.code, created.stderr.contains("belongs to 65534:65534")), (0, warns), "{created:?}");
+    }
 }
 
 #[test]

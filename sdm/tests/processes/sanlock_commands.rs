@@ -57,7 +57,11 @@ fn both_layers_are_shown_and_the_setting_survives_a_detach() {
     let (sdm, path) = (cluster.sdm(), cluster.path("d1"));
     std::fs::create_dir_all(&path).unwrap();
     sdm.done(&["domain", "create", "d1", "--path", text(&path), "--local", "--sanlock", "--io-timeout", "1s"]);
-    shows(&sdm, &["domain", "show", "d1"], &["1 of 1 workers joined", "dead after 68 s", "host id 1: joined"]);
+    shows(
+        &sdm,
+        &["domain", "show", "d1"],
+        &["1 of 1 workers joined", "none is fenced automatically", "host id 1: joined"],
+    );
     shows(&sdm, &["status"], &["NO_WATCHDOG", "sanlock   d1: 1 of 1 workers joined"]);
 
     let content = noise(cluster.scratch().path(), "content", 4);

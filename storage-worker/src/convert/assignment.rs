@@ -168,6 +168,7 @@ impl AssignmentReader<'_> {
                 ovirt_checksum: assignment.ovirt_checksum,
             }),
             WireOrder::AdoptImages(order) => Order::AdoptImages(AdoptImages {
+                include_changed: order.include_changed,
                 domain: self.required_root(order.domain.as_ref())?,
                 after: order.after.clone(),
                 replaced_ids: order

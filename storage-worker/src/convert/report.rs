@@ -93,7 +93,7 @@ fn done_of(order: &Order, done: order::Done) -> wire::Done {
         }
         order::Done::DomainCreated(_)
         | order::Done::DomainProbed(_)
-        | order::Done::StorageProbed(_)
+        | order::Done::StorageProbed { .. }
         | order::Done::Inspected(_)
         | order::Done::Adopted
         | order::Done::NoWriter

@@ -196,6 +196,7 @@ mod tests {
             compare_catalog: false,
             requires_mount: false,
             survey: false,
+            include_changed: false,
             from_pool: None,
         };
         let page = inspect_domain(&FileStorage, &order).await.expect("readable");
@@ -267,6 +268,7 @@ mod tests {
             compare_catalog: false,
             requires_mount: false,
             survey: false,
+            include_changed: false,
             from_pool: None,
         };
         assert!(inspect_domain(&FileStorage, &order).await.is_err());

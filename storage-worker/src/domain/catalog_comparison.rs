@@ -3,6 +3,8 @@
 
 use std::collections::BTreeSet;
 
+use sdm_proto::ovirt::ImageChange;
+use sdm_proto::ovirt::OvirtImage;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use uuid::Uuid;
@@ -23,6 +25,7 @@ use super::inspect::Details;
 use super::inspect::volumes_of;
 use super::names::CATALOG;
 use super::names::catalog_piece;
+use super::ovirt_image::ImageReader;
 use super::small_file::read_text_up_to;
 
 /// Limits the text of a finding, because the findings travel in one frame with the catalog.
@@ -38,7 +41,7 @@ struct Catalog {
 }
 
 #[derive(Deserialize)]
-struct Contents {
+pub(super) struct Contents {
     disks: Vec<CatalogDisk>,
     /// A shared volume is listed in one piece of the catalog only.
     volumes: Vec<CatalogVolume>,
@@ -69,6 +72,51 @@ enum CatalogFormat {
     Qcow2,
 }
 
+/// A disk of the catalog, with the volumes of its piece.
+pub(super) struct ListedDisk<'c> {
+    disk: &'c CatalogDisk,
+    rows: &'c [CatalogVolume],
+}
+
+impl Contents {
+    /// Each disk, after the name of its directory.
+    pub fn disks(&self) -> impl Iterator<Item = (String, ListedDisk<'_>)> {
+        self.disks.iter().map(|disk| (disk.placement.to_string(), ListedDisk { disk, rows: &self.volumes }))
+    }
+}
+
+impl ListedDisk<'_> {
+    /// Reads the directory again if it differs from the catalog. `None` also if it is not this disk's directory any
+    /// more, or cannot be compared; the disk then stays illegal.
+    pub async fn read_if_changed<D: DomainDriver>(
+        &self,
+        domain: &Domain<D>,
+        reader: &mut ImageReader<'_, D>,
+    ) -> Result<Option<OvirtImage>, DomainError> {
+        let name = self.disk.placement.to_string();
+        if domain.driver().stat(&domain.image(&name)?).await?.is_none() {
+            return Ok(Some(OvirtImage { name, change: Some(ImageChange::Deleted), ..OvirtImage::default() }));
+        }
+        match compare_disk(domain, self.disk, self.rows).await {
+            Err(error) if error.is_unreadable() => return Err(error),
+            Err(_) | Ok(None | Some((FindingReason::PlacementMissing, _))) => return Ok(None),
+            Ok(Some(_)) => {}
+        }
+        let read = reader.read(self.disk.placement).await?;
+        let mut image = OvirtImage { change: Some(ImageChange::Modified), ..read.image };
+        if let Some((volume, _)) = read.old_backing_names.first() {
+            image.problem.get_or_insert(format!("the backing file name of volume {volume} has a directory"));
+        }
+        // The padding of a raw file is not a resize.
+        for volume in image.chain.iter_mut().filter(|volume| !volume.qcow2) {
+            let recorded = self.rows.iter().find(|row| row.id == volume.id).map(|row| row.virtual_size);
+            let is_padded = |size: &u64| size.checked_next_multiple_of(RAW_ALIGNMENT) == Some(volume.virtual_size);
+            volume.virtual_size = recorded.filter(is_padded).unwrap_or(volume.virtual_size);
+        }
+        Ok(Some(image))
+    }
+}
+
 type Difference = (FindingReason, String);
 
 /// The number of pieces after a catalog's head; `None` if it does not parse.
@@ -78,7 +126,12 @@ pub(super) fn further_pieces(head: &str) -> Option<u32> {
 
 /// The directory names in all pieces of the catalog.
 pub(super) async fn catalog_placements<D: DomainDriver>(domain: &Domain<D>) -> Result<BTreeSet<String>, DomainError> {
-    let (mut names, mut piece, mut last) = (BTreeSet::new(), 0, 0);
+    Ok(read_pieces(domain).await?.iter().flat_map(Contents::disks).map(|(name, _)| name).collect())
+}
+
+/// Reads all pieces of the catalog.
+pub(super) async fn read_pieces<D: DomainDriver>(domain: &Domain<D>) -> Result<Vec<Contents>, DomainError> {
+    let (mut pieces, mut piece, mut last) = (Vec::new(), 0, 0);
     while piece <= last {
         let name = if piece == 0 { CATALOG.to_owned() } else { catalog_piece(piece) };
         let path = EntryPath::parse("dom_md")?.join(&name)?;
@@ -90,10 +143,10 @@ pub(super) async fn catalog_placements<D: DomainDriver>(domain: &Domain<D>) -> R
             text => text,
         };
         let catalog: Catalog = serde_json::from_str(&text?).map_err(|error| corrupt(error.to_string()))?;
-        names.extend(catalog.contents.disks.iter().map(|disk| disk.placement.to_string()));
+        pieces.push(catalog.contents);
         (piece, last) = (piece + 1, if piece == 0 { catalog.pieces } else { last });
     }
-    Ok(names)
+    Ok(pieces)
 }
 
 /// Returns the first difference of each placement that has one.

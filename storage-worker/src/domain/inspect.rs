@@ -100,7 +100,7 @@ pub async fn inspect_domain<S: Storage>(storage: &S, order: &InspectDomain) -> R
         if order.after.is_empty() && state != DomainState::Ours {
             require_no_hosts(&domain, in_pool).await?;
         }
-        let survey = Some(Box::new(survey(&domain, &owner, &order.after).await?));
+        let survey = Some(Box::new(survey(&domain, &owner, &order.after, order.include_changed).await?));
         return Ok(InspectionPage { survey, catalog: String::new(), ..page });
     }
     if order.compare_catalog {

@@ -43,7 +43,7 @@ pub(super) async fn require_attachable<D: DomainDriver>(
     require_no_hosts(domain, in_pool).await?;
     let mut after = Some(String::new());
     while let Some(name) = after {
-        after = match survey(domain, &owner, &name).await {
+        after = match survey(domain, &owner, &name, false).await {
             // The attach reads the catalog itself, and reports what is wrong with it.
             Err(DomainError::Corrupt { .. }) => None,
             page => page?.next_after,

@@ -40,6 +40,9 @@ const VOLUMES_MAX: usize = 64;
 const NOTES_MAX: usize = 6;
 const TEXT_CHARS_MAX: usize = 200;
 
+/// A transliteration can be several times as long as its text, and must still fit in a name.
+const ASCII_NAME_CHARS_MAX: usize = 88;
+
 /// A directory as it was read.
 pub(super) struct ReadImage {
     pub image: OvirtImage,
@@ -302,6 +305,10 @@ fn describe(
             created_unix_s: metadata.created_at_s,
         });
         beneath = Some(layer);
+    }
+    let label = if image.alias.is_empty() { &image.description } else { &image.alias };
+    if !label.is_ascii() {
+        image.ascii_name = deunicode::deunicode_with_tofu(label, " ").chars().take(ASCII_NAME_CHARS_MAX).collect();
     }
     image.problem = problems.first().map(|problem| cut(problem));
     image.notes = problems.iter().skip(1).chain(&notes).take(NOTES_MAX).map(|note| cut(note)).collect();

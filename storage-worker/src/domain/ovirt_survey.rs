@@ -1,6 +1,7 @@
 //! Goes through the entries of `images/` that the catalog of the last detach does not list, page by page. A survey only
 //! reads them. An adoption also makes them placements: it gives each disk a mark, and removes the directory from old
 //! backing file names, because the next change of the chain renames that directory.
+//! On request, both also report the directories that differ from that catalog.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +24,9 @@ use super::DomainError;
 use super::DotName;
 use super::PlacementMark;
 use super::attempt::read_mark;
-use super::catalog_comparison::catalog_placements;
+use super::catalog_comparison::Contents;
+use super::catalog_comparison::ListedDisk;
+use super::catalog_comparison::read_pieces;
 use super::handback::give_marks;
 use super::id_replacement::IdReplacement;
 use super::id_replacement::rename_backing;
@@ -53,12 +56,33 @@ pub(super) fn not_an_image(entry: &Entry) -> Option<String> {
     }
 }
 
-/// The entries that are neither in the catalog nor temporary directories of sdm, sorted by name.
-async fn candidates<D: DomainDriver>(domain: &Domain<D>, owner: &Owner) -> Result<Vec<Entry>, DomainError> {
-    let listed = if owner.has_catalog() { catalog_placements(domain).await? } else { Default::default() };
-    let mut entries = domain.driver().list(&images()).await?;
-    entries.retain(|entry| !listed.contains(&entry.name) && entry.name.parse::<DotName>().is_err());
-    Ok(entries)
+enum Candidate<'c> {
+    /// An entry that is neither in the catalog nor a temporary directory of sdm.
+    Unlisted(Entry),
+    Listed(ListedDisk<'c>),
+}
+
+async fn catalog_of<D: DomainDriver>(domain: &Domain<D>, owner: &Owner) -> Result<Vec<Contents>, DomainError> {
+    if owner.has_catalog() { read_pieces(domain).await } else { Ok(Vec::new()) }
+}
+
+/// What a page may have to report, by name.
+async fn candidates<'c, D: DomainDriver>(
+    domain: &Domain<D>,
+    catalog: &'c [Contents],
+    include_listed: bool,
+) -> Result<BTreeMap<String, Candidate<'c>>, DomainError> {
+    let entries = domain.driver().list(&images()).await?.into_iter();
+    let entries = entries.filter(|entry| entry.name.parse::<DotName>().is_err());
+    let mut found: BTreeMap<_, _> = entries.map(|entry| (entry.name.clone(), Candidate::Unlisted(entry))).collect();
+    for (name, disk) in catalog.iter().flat_map(Contents::disks) {
+        if include_listed {
+            found.insert(name, Candidate::Listed(disk));
+        } else {
+            found.remove(&name);
+        }
+    }
+    Ok(found)
 }
 
 /// The image id of a directory that oVirt created, or why the entry is something else.
@@ -78,8 +102,11 @@ async fn image_id<D: DomainDriver>(domain: &Domain<D>, entry: &Entry) -> Result<
 
 /// Whether the domain has a directory that an attach would adopt.
 pub(super) async fn has_images<D: DomainDriver>(domain: &Domain<D>, owner: &Owner) -> Result<bool, DomainError> {
-    for entry in candidates(domain, owner).await? {
-        if image_id(domain, &entry).await?.is_ok() {
+    let catalog = catalog_of(domain, owner).await?;
+    for candidate in candidates(domain, &catalog, false).await?.into_values() {
+        if let Candidate::Unlisted(entry) = candidate
+            && image_id(domain, &entry).await?.is_ok()
+        {
             return Ok(true);
         }
     }
@@ -94,13 +121,26 @@ pub(super) async fn survey<D: DomainDriver>(
     domain: &Domain<D>,
     owner: &Owner,
     after: &str,
+    include_changed: bool,
 ) -> Result<ImagePage, DomainError> {
     let (mut reader, mut page, mut bytes) = (ImageReader::new(domain), ImagePage::default(), 0);
-    for entry in candidates(domain, owner).await?.into_iter().filter(|entry| entry.name.as_str() > after) {
+    let (catalog, mut last) = (catalog_of(domain, owner).await?, None);
+    for (name, candidate) in candidates(domain, &catalog, include_changed).await? {
+        if name.as_str() <= after {
+            continue;
+        }
         if bytes >= PAGE_BYTES {
-            page.next_after = page.images.last().map(|image| image.name.clone());
+            page.next_after = last;
             break;
         }
+        last = Some(name);
+        let entry = match candidate {
+            Candidate::Unlisted(entry) => entry,
+            Candidate::Listed(disk) => {
+                bytes += add_change(&mut page, disk.read_if_changed(domain, &mut reader).await?);
+                continue;
+            }
+        };
         let ReadImage { image, .. } = match image_id(domain, &entry).await? {
             Ok(id) => reader.read(id).await?,
             Err(why) => skipped(&entry.name, &why),
@@ -116,8 +156,19 @@ pub(super) async fn survey<D: DomainDriver>(
     Ok(page)
 }
 
+/// Returns the cost. An unchanged disk has one too, which limits the time that a page takes.
+fn add_change(page: &mut ImagePage, changed: Option<OvirtImage>) -> usize {
+    let changed = changed.map(|image| OvirtImage { notes: Vec::new(), ..image });
+    let bytes = changed.as_ref().map_or(IMAGE_BYTES, cost);
+    page.images.extend(changed);
+    bytes
+}
+
 fn cost(image: &OvirtImage) -> usize {
-    let texts = [&image.name, &image.alias, &image.description].into_iter().chain(&image.problem).chain(&image.notes);
+    let texts = [&image.name, &image.alias, &image.ascii_name, &image.description]
+        .into_iter()
+        .chain(&image.problem)
+        .chain(&image.notes);
     // A text is escaped twice on its way to the member.
     let text_bytes =
         texts.flat_map(|text| text.bytes()).map(|byte| if b" \"\\".contains(&byte.max(b' ')) { 7 } else { 1 });
@@ -130,16 +181,25 @@ pub async fn adopt_images<S: Storage>(storage: &S, order: &AdoptImages) -> Resul
     owner.require(&order.domain)?;
     let replacement = IdReplacement::new(&domain, order);
     // A directory keeps its position if an earlier attempt has renamed it, so that the page stays the same.
-    let entries = candidates(&domain, &owner).await?.into_iter();
+    let catalog = catalog_of(&domain, &owner).await?;
+    let entries = candidates(&domain, &catalog, order.include_changed).await?.into_iter();
     let entries: BTreeMap<_, _> =
-        entries.map(|entry| ((replacement.original(&entry.name), entry.name.clone()), entry)).collect();
+        entries.map(|(name, candidate)| ((replacement.original(&name), name), candidate)).collect();
     let (mut reader, mut page, mut bytes) = (ImageReader::new(&domain), ImagePage::default(), 0);
     let (mut marks, mut last) = (Vec::new(), None);
-    for ((position, _), entry) in entries.into_iter().filter(|((position, _), _)| *position > order.after) {
+    for ((position, _), candidate) in entries.into_iter().filter(|((position, _), _)| *position > order.after) {
         if bytes >= PAGE_BYTES {
             page.next_after = last;
             break;
         }
+        last = Some(position);
+        let entry = match candidate {
+            Candidate::Unlisted(entry) => entry,
+            Candidate::Listed(disk) => {
+                bytes += add_change(&mut page, disk.read_if_changed(&domain, &mut reader).await?);
+                continue;
+            }
+        };
         let ReadImage { mut image, old_backing_names } = match image_id(&domain, &entry).await? {
             Ok(id) => reader.read(replacement.apply(id).await?).await?,
             Err(why) => skipped(&entry.name, &why),
@@ -158,7 +218,6 @@ pub async fn adopt_images<S: Storage>(storage: &S, order: &AdoptImages) -> Resul
         image.notes.clear();
         bytes += cost(&image);
         page.images.push(image);
-        last = Some(position);
     }
     give_marks(&domain, &marks, &order.attempt).await?;
     domain.driver().sync_directory(&images()).await?;

@@ -3,6 +3,7 @@
 //! The tests use a file in `dom_md` that is unlinked before anything is written to it. A probe that is killed can
 //! therefore leave only empty files, and a later probe removes them.
 
+use sdm_proto::ownership::Ownership;
 use sdm_proto::storage::StorageProbe;
 
 use crate::driver::DomainDriver;
@@ -19,6 +20,7 @@ use super::Domain;
 use super::DomainError;
 use super::FILE_MODE;
 use super::names::DOMAIN_METADATA;
+use super::open::open_path;
 
 const PREFIX: &str = ".sdm-probe-";
 
@@ -31,8 +33,12 @@ const FILE_BYTES: u64 = 4 << 20;
 /// An older file belongs to no running probe, because a probe needs its names only for a few calls.
 const LEFTOVER_AGE_NS: u64 = 60_000_000_000;
 
-/// Runs every test that the storage allows. On a read-only or full file system, some features stay unknown.
-pub async fn probe_storage<S: Storage>(storage: &S, root: &DomainRoot) -> Result<StorageProbe, DomainError> {
+/// Runs every test that the storage allows. On a read-only or full file system, some features stay unknown. Also
+/// returns the difference between the domain's owner and its path's, if it matters.
+pub async fn probe_storage<S: Storage>(
+    storage: &S,
+    root: &DomainRoot,
+) -> Result<(StorageProbe, Option<String>), DomainError> {
     let domain = Domain::open(storage, root).await?;
     let mut probe = StorageProbe { mount: domain.mount().await?, ..StorageProbe::default() };
     let (driver, dom_md) = (domain.driver(), EntryPath::root().join("dom_md")?);
@@ -42,7 +48,20 @@ pub async fn probe_storage<S: Storage>(storage: &S, root: &DomainRoot) -> Result
             tracing::debug!(%error, "cannot probe the storage with the domain's own files");
         }
     }
-    Ok(probe)
+    Ok((probe, owner_mismatch(storage, &domain).await))
+}
+
+/// Describes a domain that does not have the owner of its path, as after a worker could not give files to that owner.
+async fn owner_mismatch<S: Storage, D: DomainDriver>(storage: &S, domain: &Domain<D>) -> Option<String> {
+    let path = &domain.root().path;
+    let wanted = open_path(storage, path).await.ok()?.stat(&EntryPath::root()).await.ok()??.ownership;
+    let found = domain.driver().ownership()?.files;
+    // A shared group is enough for access, and root needs no permission.
+    let is_met = if wanted.gid == 0 { [0, found.uid].contains(&wanted.uid) } else { found.gid == wanted.gid };
+    (!is_met).then(|| {
+        let Ownership { uid, gid, .. } = found;
+        format!("the domain belongs to {uid}:{gid}, but {} belongs to {}:{}", path.display(), wanted.uid, wanted.gid)
+    })
 }
 
 async fn test_new_file<D: DomainDriver>(

@@ -80,7 +80,10 @@ pub async fn run(order: Order, ports: Ports) -> Outcome {
 pub async fn run_on<S: Storage>(storage: &S, order: Order, mut ports: Ports) -> Outcome {
     let done = match &order {
         Order::ProbeDomain(root) => probe_domain(storage, root).await,
-        Order::ProbeStorage(root) => probe_storage(storage, root).await.map(Done::StorageProbed).map_err(Into::into),
+        Order::ProbeStorage(root) => probe_storage(storage, root)
+            .await
+            .map(|(probe, owner_mismatch)| Done::StorageProbed { probe, owner_mismatch })
+            .map_err(Into::into),
         Order::CreateDomain(order) => create_domain(storage, order).await.map(Done::DomainCreated).map_err(Into::into),
         Order::CreateDisk(order) => create_disk(storage, order, &ports).await.map(placed),
         Order::BuildPlacement(order) => build_placement(storage, order, &mut ports).await.map(placed),

@@ -62,6 +62,10 @@ pub struct LockspaceView {
     pub io_timeout_s: u64,
     /// Whether the daemon protects this lockspace with a watchdog.
     pub watchdog: bool,
+    /// The timeout of a watchdog that does not count because it fires too late; otherwise 0.
+    pub late_watchdog_s: u64,
+    /// The size of a lease area; 0 if unknown.
+    pub alignment_bytes: u64,
     /// Seconds since the daemon last renewed its host id. It reads `hosts` only when it renews, every two I/O timeouts.
     pub age_s: u64,
     /// Every host id that was ever used.

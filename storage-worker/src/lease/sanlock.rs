@@ -72,7 +72,10 @@ impl Sanlock {
                 format!("did not respond within {} s", ANSWER_WITHIN.as_secs()),
                 "check the daemon with `systemctl status sanlock`; it may be stopped or overloaded",
             ),
-            io::ErrorKind::InvalidData => (format!("cannot be used: {error}"), "install sanlock 3.8"),
+            io::ErrorKind::InvalidData => (
+                format!("cannot be used: {error}"),
+                "use sanlock 3.8 or later, and check that the socket belongs to its daemon",
+            ),
             _ => ("closed the connection".to_owned(), "check the daemon with `systemctl status sanlock`"),
         };
         let message = format!("the sanlock daemon at {} {problem}", self.socket.display());
@@ -143,11 +146,14 @@ impl Sanlock {
         };
         // Later versions can be set to reset the host later than the other workers assume.
         let fires_s = daemon.number("watchdog_fire_timeout").unwrap_or(WATCHDOG_S);
+        let uses_watchdog = daemon.number("use_watchdog")? != 0;
         Ok(Membership::Joined(LockspaceView {
             host_id: space.host_id,
             generation: space.number("host_generation")?,
             io_timeout_s,
-            watchdog: daemon.number("use_watchdog")? != 0 && fires_s <= WATCHDOG_S,
+            watchdog: uses_watchdog && fires_s <= WATCHDOG_S,
+            late_watchdog_s: if uses_watchdog && fires_s > WATCHDOG_S { fires_s } else { 0 },
+            alignment_bytes: space.number("align_size").unwrap_or_default(),
             age_s: now_s.saturating_sub(read_s),
             hosts: records.iter().map(host).collect::<io::Result<_>>()?,
         }))
@@ -331,9 +337,11 @@ fn file_error(error: i32, file: &Path) -> LeaseError {
             "if no host uses the file, empty it with `truncate -s 0 FILE`, then disable and enable sanlock for the \
              domain, which initializes empty lease files",
         ),
-        code::HOST_ID_TOO_HIGH => {
-            ("has no room for this worker's host id in", "remove unused workers, which frees their host ids")
-        }
+        code::HOST_ID_TOO_HIGH => (
+            "has no room for this worker's host id in",
+            "only host ids up to 250 fit every lockspace; to get one, remove unused workers, then stop this worker, run \
+             `sdm worker remove NAME`, and start it again",
+        ),
         code::IO_TIMEOUT => ("timed out on", LOG_HINT),
         libc::EINVAL => (
             "uses another host id or path than",

@@ -381,6 +381,8 @@ impl LeaseDaemon for SimulatedDaemon {
                 generation: space.generation,
                 io_timeout_s: space.io_timeout_s,
                 watchdog: host.has_watchdog,
+                late_watchdog_s: 0,
+                alignment_bytes: 0,
                 age_s: now_s - space.renewed_s,
                 hosts: hosts.collect(),
             }))

@@ -58,7 +58,16 @@ mod tests {
     fn view(io_timeout_s: u64, age_s: u64, silent_s: u64) -> LockspaceView {
         let other = HostView { host_id: 2, generation: 7, io_timeout_s, free: false, seen_renewing: true, silent_s };
         let hosts = vec![HostView { host_id: 1, silent_s: age_s, ..other }, other];
-        LockspaceView { host_id: 1, generation: 1, io_timeout_s, watchdog: true, age_s, hosts }
+        LockspaceView {
+            host_id: 1,
+            generation: 1,
+            io_timeout_s,
+            watchdog: true,
+            late_watchdog_s: 0,
+            alignment_bytes: 0,
+            age_s,
+            hosts,
+        }
     }
 
     fn verdict(view: &LockspaceView) -> (State, u64) {

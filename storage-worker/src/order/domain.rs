@@ -79,6 +79,8 @@ pub struct InspectDomain {
     pub requires_mount: bool,
     /// Reads what an attach would adopt, instead of listing all entries.
     pub survey: bool,
+    /// As [`AdoptImages::include_changed`], for a survey.
+    pub include_changed: bool,
     /// An oVirt pool that the domain may still name.
     pub from_pool: Option<Uuid>,
 }
@@ -190,6 +192,8 @@ pub struct AdoptImages {
     pub after: String,
     /// Image and volume ids to replace on the storage.
     pub replaced_ids: Vec<Uuid>,
+    /// Also reports the directories that differ from the domain's catalog.
+    pub include_changed: bool,
     /// The transaction, recorded in each `.sdm`.
     pub transaction: String,
     /// The attempt's token, used in the names of staging files.

@@ -31,7 +31,10 @@ pub enum Outcome {
 pub enum Done {
     /// The domain is present and owned by this cluster.
     DomainProbed(DomainReport),
-    StorageProbed(StorageProbe),
+    StorageProbed {
+        probe: StorageProbe,
+        owner_mismatch: Option<String>,
+    },
     /// The domain exists under its final name.
     DomainCreated(DomainReport),
     /// The placement is durable under its final name.

@@ -97,6 +97,8 @@ impl LockspaceTask {
                 joined: true,
                 generation: view.generation,
                 watchdog: view.watchdog,
+                late_watchdog_s: view.late_watchdog_s,
+                alignment_bytes: view.alignment_bytes,
                 hosts: watched.iter().map(|id| view.report_on(*id)).collect(),
                 ..joining.clone()
             },

@@ -87,9 +87,19 @@ impl Inspector {
         let domain = self.root(request.domain.as_ref(), &request.pool_id, Uuid::nil(), 0)?;
         let requires_mount = request.compare_catalog && request.domain.as_ref().is_some_and(|target| !target.local);
         let from_pool = request.from_pool_id.parse().ok();
-        let wire::InspectDomainRequest { after, free_too, volumes, compare_catalog, survey, .. } = request;
-        let order =
-            InspectDomain { domain, after, free_too, volumes, compare_catalog, requires_mount, survey, from_pool };
+        let wire::InspectDomainRequest { after, free_too, volumes, compare_catalog, survey, include_changed, .. } =
+            request;
+        let order = InspectDomain {
+            domain,
+            after,
+            free_too,
+            volumes,
+            compare_catalog,
+            requires_mount,
+            survey,
+            include_changed,
+            from_pool,
+        };
         match self.run(Order::InspectDomain(order)).await? {
             Done::Inspected(page) => Ok(wire::InspectDomainResponse {
                 domain_id: page.domain.to_string(),
@@ -120,9 +130,11 @@ impl Inspector {
         let domain = self.root(request.domain.as_ref(), &request.pool_id, cluster, request.epoch)?;
         if request.probe {
             return match self.run(Order::ProbeStorage(domain)).await? {
-                Done::StorageProbed(probe) => {
-                    Ok(wire::CheckPlacementsResponse { probe: Some(probe.into()), ..Default::default() })
-                }
+                Done::StorageProbed { probe, owner_mismatch } => Ok(wire::CheckPlacementsResponse {
+                    probe: Some(probe.into()),
+                    owner_mismatch: owner_mismatch.unwrap_or_default(),
+                    ..Default::default()
+                }),
                 other => Err(unexpected(&other)),
             };
         }
@@ -147,7 +159,7 @@ impl Inspector {
                     .chain(report.ownership.into_iter().map(ownership_finding))
                     .collect(),
                 digests: report.digests.iter().map(|(id, digest)| (id.to_string(), digest.0.to_vec().into())).collect(),
-                probe: None,
+                ..Default::default()
             }),
             other => Err(unexpected(&other)),
         }

@@ -110,6 +110,7 @@ async fn require_changed(storage: &SimulatedStorage, change: &Change, at: &str) 
         compare_catalog: false,
         requires_mount: false,
         survey: false,
+        include_changed: false,
         from_pool: None,
     };
     let Done::Inspected(page) = done(execute(storage, Order::InspectDomain(order)).await) else {

@@ -115,6 +115,7 @@ async fn inspect(domain: &DomainRoot) -> InspectionPage {
         compare_catalog: false,
         requires_mount: false,
         survey: false,
+        include_changed: false,
         from_pool: None,
     };
     match done(execute(Order::InspectDomain(order)).await) {

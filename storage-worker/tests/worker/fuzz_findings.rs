@@ -103,6 +103,7 @@ async fn a_catalog_too_large_for_a_frame_fails_only_its_own_order() {
         compare_catalog: true,
         requires_mount: false,
         survey: false,
+        include_changed: false,
         from_pool: None,
     };
     let outcome = outcome_of(1, Order::InspectDomain(inspect)).await;

@@ -25,7 +25,17 @@ pub(super) fn sanlock_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
             let hint = if error.hint.is_empty() { format!("sdm worker show {name}") } else { error.hint.into() };
             failed.push((message, hint));
         }
-        if own().any(|lockspace| worker.joined(lockspace.domain).is_some_and(|host| !host.watchdog)) {
+        let unarmed = own().find(|lockspace| worker.joined(lockspace.domain).is_some_and(|host| !host.watchdog));
+        let late_s = unarmed.map(|lockspace| worker.daemon_details(lockspace.domain).late_watchdog_s);
+        if let Some(timeout_s @ 1..) = late_s {
+            let message = format!(
+                "the watchdog on the host of worker {name} fires after {timeout_s} s, but automatic fencing needs at \
+                 most 60 s"
+            );
+            let hint = "on that host, stop the worker, set watchdog_fire_timeout to 60 in /etc/sanlock/sanlock.conf, \
+                        and restart sanlock";
+            unguarded.push((message, hint.to_owned()));
+        } else if unarmed.is_some() {
             let message =
                 format!("the host of worker {name} has no watchdog, so sanlock cannot fence it automatically");
             unguarded.push((

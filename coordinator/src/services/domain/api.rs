@@ -16,8 +16,7 @@ use crate::services::domain::lifecycle;
 use crate::services::domain::sanlock;
 use crate::services::domain::survey;
 use sdm_proto::ids::DomainId;
-use sdm_proto::names::DOMAIN_PATH_BYTES_MAX;
-use sdm_proto::names::is_domain_path;
+use sdm_proto::names::check_domain_path;
 use sdm_proto::ownership::OwnershipRequest;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -48,7 +47,7 @@ impl DomainApi {
 
     async fn create(&self, request: v1::CreateDomainRequest) -> Result<v1::CreateDomainResponse, Refusal> {
         let name = resolve::new_name(&request.name)?;
-        check_path(&request.path)?;
+        check_domain_path(&request.path)?;
         let (path, local) = (request.path, request.local);
         let ownership = OwnershipRequest { user: request.owner, group: request.group, mode: request.mode }.checked()?;
         let mut hash = RequestHash::of("domain-create")
@@ -124,20 +123,6 @@ impl DomainApi {
         let items = rows.into_iter().map(|row| present::domain(state, row, &totals, now_ms)).collect();
         Ok(v1::ListDomainsResponse { items, page: Some(next) })
     }
-}
-
-/// Refuses an invalid path before anything is recorded.
-pub(crate) fn check_path(path: &str) -> Result<(), Refusal> {
-    if is_domain_path(path) {
-        return Ok(());
-    }
-    let refusal = |message: String| Refusal::new(Class::Invalid, Reason::BadPath, message);
-    if path.len() > DOMAIN_PATH_BYTES_MAX {
-        let message = format!("the path is too long: {} bytes, and the limit is {DOMAIN_PATH_BYTES_MAX}", path.len());
-        return Err(refusal(message).hint("use a shorter path"));
-    }
-    Err(refusal(format!("{path:?} is not a valid absolute directory path"))
-        .hint("use an absolute path without '.', '..', doubled or trailing slashes"))
 }
 
 #[tonic::async_trait]
@@ -272,18 +257,5 @@ impl DomainService for DomainApi {
         request: Request<v1::ListDomainsRequest>,
     ) -> Result<Response<v1::ListDomainsResponse>, Status> {
         answer(self.list(request.into_inner()).await)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn bad_path_is_refused_with_reason() {
-        assert_eq!(check_path("/srv/a"), Ok(()));
-        assert!(check_path("srv/a").unwrap_err().message.as_str().contains("absolute"));
-        let long = check_path(&"/a".repeat(DOMAIN_PATH_BYTES_MAX)).unwrap_err();
-        assert!(long.message.as_str().contains("bytes"), "{long}");
     }
 }

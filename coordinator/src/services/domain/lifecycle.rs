@@ -11,11 +11,11 @@ use crate::request::mutation::RequestHash;
 use crate::request::resolve;
 use crate::request::worker_call;
 use crate::request::worker_call::WorkerAddress;
-use crate::services::domain::api::check_path;
 use crate::services::domain::sanlock;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PoolId;
 use sdm_proto::names::Name;
+use sdm_proto::names::check_domain_path;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -117,7 +117,7 @@ pub(crate) async fn forget(core: &Core, request: v1::ForgetDomainRequest) -> Res
 pub(super) fn parse_attach(
     request: &v1::AttachDomainRequest,
 ) -> Result<(DomainId, Option<Name>, Option<PoolId>), Refusal> {
-    check_path(&request.path)?;
+    check_domain_path(&request.path)?;
     // The nil id asks the worker for the only domain under the path.
     let id = if request.domain_id.is_empty() { Ok(DomainId::default()) } else { request.domain_id.parse() };
     let id = id.map_err(|_| {
@@ -180,7 +180,7 @@ pub(super) struct FoundCatalog {
     blake3: String,
     /// One for each disk that differs.
     warnings: Vec<String>,
-    /// Whether the attach also adopts disks that oVirt created.
+    /// Whether the attach also adopts disks that oVirt created or changed.
     adopts: bool,
     /// The worker that read it.
     pub worker: WorkerAddress,
@@ -222,6 +222,7 @@ pub(super) fn inspection(state: &State, request: &v1::AttachDomainRequest, id: D
         pool_id: state.meta.pool_id.to_string(),
         free_too: true,
         compare_catalog: true,
+        include_changed: state.adopts_changed_disks(),
         from_pool_id: request.from_pool_id.clone(),
         ..Default::default()
     }
@@ -259,11 +260,15 @@ pub(super) async fn read_catalog(
                 let blake3 =
                     (!page.catalog.is_empty()).then(|| blake3::hash(page.catalog.as_bytes()).to_hex().to_string());
                 let mut catalog = parse_catalog(state, id, &page)?;
-                let warnings =
+                let changed =
                     mark_changed_disks_illegal(&mut catalog.contents, &page.catalog_findings, state.meta.clock_ms);
+                let rereads = state.adopts_changed_disks() && !changed.is_empty();
+                let effect = if rereads { "read again" } else { "illegal" };
+                let warnings =
+                    changed.iter().map(|(disk, why)| format!("disk {disk} would be {effect}: {why}")).collect();
                 // Below that level, a domain with a catalog is attached as before. Any other is refused by the state.
                 let may_adopt = state.meta.feature_level >= LEVEL_8 || blake3.is_none();
-                let (blake3, adopts) = (blake3.unwrap_or_default(), page.needs_adoption && may_adopt);
+                let (blake3, adopts) = (blake3.unwrap_or_default(), rereads || (page.needs_adoption && may_adopt));
                 return Ok(FoundCatalog { catalog, blake3, warnings, adopts, worker: (worker, address) });
             }
             // Every worker that sees the domain would say the same, and one that does not see it would hide this.

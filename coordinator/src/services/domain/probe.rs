@@ -23,7 +23,8 @@ const PROBE_WITHIN: Duration = Duration::from_secs(20);
 pub(super) async fn probe(core: &Core, domain: &Domain, summary: &mut v1::DomainCheckSummary) {
     let before = core.view();
     let last = match ask(core, &before.state, domain).await {
-        Ok((worker, probe)) => {
+        Ok((worker, probe, owner_mismatch)) => {
+            summary.owner_mismatch = owner_mismatch;
             record(core, domain, worker, &probe).await;
             let at_ms = core.display_clock_ms(&core.view().state);
             let name = before.state.workers.get(&worker).map(|worker| worker.identity.name.clone());
@@ -40,7 +41,7 @@ pub(super) async fn probe(core: &Core, domain: &Domain, summary: &mut v1::Domain
 }
 
 /// Returns the result of the first worker that has one, or else the reason of the last worker.
-async fn ask(core: &Core, state: &State, domain: &Domain) -> Result<(WorkerId, StorageProbe), String> {
+async fn ask(core: &Core, state: &State, domain: &Domain) -> Result<(WorkerId, StorageProbe, String), String> {
     let mut workers: Vec<_> = state.workers_reaching(domain.id).collect();
     workers.sort_by_key(|worker| (worker.ignores_limits, worker.is_read_only(domain.id), !worker.takes_work()));
     let mut error = "no live worker reaches the domain".to_owned();
@@ -48,8 +49,8 @@ async fn ask(core: &Core, state: &State, domain: &Domain) -> Result<(WorkerId, S
         let request = wire::CheckPlacementsRequest { probe: true, ..check_request(state, domain, Vec::new()) };
         let call = async |mut client: worker_call::WorkerClient| client.check_placements(request).await;
         let answer = worker_call::ask_for(PROBE_WITHIN, core, worker, &address, call).await;
-        error = match answer.map(|answer| answer.probe) {
-            Ok(Some(probe)) => return Ok((worker, probe.into())),
+        error = match answer.map(|answer| answer.probe.map(|probe| (probe, answer.owner_mismatch))) {
+            Ok(Some((probe, owner_mismatch))) => return Ok((worker, probe.into(), owner_mismatch)),
             Ok(None) => format!("worker {} is too old to probe storage; upgrade it", state.worker_label(worker)),
             Err(refusal) => format!("worker {}: {}", state.worker_label(worker), refusal.message),
         };

@@ -1,4 +1,4 @@
-//! Shows what an attach would do with the disks that oVirt created. A worker reads them page by page, and the state's
+//! Shows what an attach would do with the disks that oVirt created or changed. A worker reads them page by page, and the state's
 //! own rules name and check them on a copy of the state.
 
 use crate::consensus::core::Core;
@@ -70,7 +70,7 @@ async fn send_pages(
             return Ok(());
         }
         let page: ImagePage = serde_json::from_str(&survey).map_err(|error| unreadable_images(&error))?;
-        let images = page.images.into_iter().map(|image| present(preview.add(&image), image)).collect();
+        let images = page.images.into_iter().filter_map(|image| Some(present(preview.add(&image)?, image))).collect();
         let is_sent = to.send(Ok(v1::SurveyDomainResponse { images })).await.is_ok();
         match page.next_after.filter(|after| is_sent && *after > inspect.after) {
             Some(after) => inspect.after = after,

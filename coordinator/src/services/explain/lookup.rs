@@ -14,6 +14,7 @@ use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::request_id::id_prefix;
 use sdm_proto::request_id::issued_at_ms;
 use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
@@ -94,6 +95,9 @@ pub(super) fn find(state: &State, text: &str) -> Result<Vec<Object>, Refusal> {
     if found.is_empty() {
         found = in_garbage(state, text);
     }
+    if found.is_empty() {
+        found = by_id_prefix(state, text);
+    }
     if found.is_empty() { Err(unknown(state, text)) } else { Ok(found) }
 }
 
@@ -128,6 +132,22 @@ fn in_garbage(state: &State, text: &str) -> Vec<Object> {
             || (may_be("domain") && row.place.whole_domain && Some(row.place.domain.uuid()) == id)
     };
     state.garbage.values().filter(is_meant).map(|row| Object::Garbage(row.id)).take(super::parts::NAMED_MAX).collect()
+}
+
+/// Finds objects by the start of their id, as the status page abbreviates it.
+fn by_id_prefix(state: &State, text: &str) -> Vec<Object> {
+    let (noun, word) = text.split_once('/').map_or((None, text), |(noun, word)| (Some(noun), word));
+    let Some(prefix) = id_prefix(word) else { return Vec::new() };
+    let ids = (state.txns.values().map(|row| ("txn", row.id.uuid())))
+        .chain(state.disks.values().map(|row| ("disk", row.id.uuid())))
+        .chain(state.volumes.values().map(|row| ("volume", row.id.uuid())))
+        .chain(state.placements.values().map(|row| ("placement", row.id.uuid())))
+        .chain(state.domains.values().map(|row| ("domain", row.id.uuid())))
+        .chain(state.workers.values().map(|row| ("worker", row.identity.id.uuid())))
+        .chain(state.runs.values().map(|row| ("vm", row.id)));
+    let ids = ids.filter(|(kind, _)| noun.is_none_or(|noun| noun == *kind)).map(|(kind, id)| (kind, id.to_string()));
+    let matching = ids.filter(|(_, id)| id.starts_with(&prefix)).take(super::parts::NAMED_MAX);
+    matching.flat_map(|(kind, id)| of_noun(state, kind, &id)).collect()
 }
 
 fn is_noun(noun: &str) -> bool {
@@ -279,7 +299,15 @@ fn unknown(state: &State, text: &str) -> Refusal {
                 issued.unwrap_or_default()
             )
         }
-        None => format!("searched these kinds: {NOUNS}; see sdm disk list, sdm lock list, sdm txn list, sdm events"),
+        None => {
+            let name = text.strip_prefix("disk/").unwrap_or(text).parse::<Name>().ok();
+            let history =
+                name.map(|name| format!("if it was deleted, see its history: sdm txn list --object {name}; "));
+            format!(
+                "{}searched these kinds: {NOUNS}; see sdm disk list, sdm lock list, sdm events",
+                history.unwrap_or_default()
+            )
+        }
     };
     Refusal::new(Class::NotFound, Reason::NothingKnown, message).hint(hint)
 }

@@ -4,6 +4,7 @@ use crate::present;
 use sdm_proto::ids::TxnId;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::tables::events::reason_suffix;
 use sdm_state::tables::locks::LockSet;
 use sdm_state::tables::work::Attempt;
 
@@ -52,7 +53,7 @@ pub(super) fn txn_link(state: &State, role: &str, id: TxnId) -> v1::ExplainedLin
     v1::ExplainedLink {
         state: txn.phase_name().to_owned(),
         since_ms: txn.began_ms,
-        text: format!("{}{by}", txn.summary),
+        text: format!("{}{by}{}", txn.summary, reason_suffix(&txn.reason)),
         ..link(role, "transaction", id, format!("txn/{id}"))
     }
 }

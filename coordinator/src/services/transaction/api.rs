@@ -46,9 +46,9 @@ impl TransactionApi {
     }
 
     async fn get(&self, request: v1::GetTransactionRequest) -> Result<v1::GetTransactionResponse, Refusal> {
-        let id = resolve::txn_id(&request.id)?;
         let view = Call::begin(&self.core).read().await?;
         let state = &view.state;
+        let id = resolve::txn_id_or_prefix(state, &request.id)?;
         let (transaction, archived) = match state.txns.get(&id) {
             Some(txn) => (present::transaction(&self.core.display_state(state), txn), false),
             None => (self.archived(state, id).await?, true),

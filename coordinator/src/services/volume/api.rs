@@ -17,6 +17,7 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::volume_service_server::VolumeService;
 use sdm_state::State;
+use sdm_state::remedies::set_legal_warning;
 use sdm_state::tables::catalog::Volume;
 use sdm_state::tables::txn::Spec;
 use tonic::Request;
@@ -55,10 +56,12 @@ impl VolumeApi {
             Ok(Spec::SetVolumeLegality { disk: owner(state, volume)?, volume: volume.id, legal })
         };
         let view = Call::begin(&self.core).read().await?;
+        let mut warnings = Vec::new();
         if legal
             && !mutation.is_known(&view.state)
             && let Ok(Spec::SetVolumeLegality { disk, volume, .. }) = resolve(&view.state)
         {
+            warnings.extend(set_legal_warning(&view.state, volume));
             let checked = check::require_volume(&self.core, &view.state, disk, volume).await;
             // A shared volume is intact if another disk still has its link.
             match view.state.users_of(volume).find(|other| *other != disk).filter(|_| checked.is_err()) {
@@ -67,7 +70,8 @@ impl VolumeApi {
             }
         }
         let MutationResult { transaction, plan } = mutation.begin(&self.core, resolve).await?;
-        Ok(v1::SetVolumeLegalityResponse { transaction, plan })
+        warnings.retain(|_| plan.is_none());
+        Ok(v1::SetVolumeLegalityResponse { transaction, plan, warnings })
     }
 
     async fn accept(&self, request: v1::AcceptVolumeRequest) -> Result<v1::AcceptVolumeResponse, Refusal> {

@@ -173,13 +173,13 @@ impl State {
         self.disks.put(disk.id, disk);
     }
 
-    pub(crate) fn remove_disk(&mut self, id: DiskId) {
+    pub(crate) fn remove_disk(&mut self, id: DiskId, reason: &str) {
         if let Some(disk) = self.disks.get(&id) {
             let name = disk.name.clone();
             self.index.disk_names.remove(&name);
             self.index.unmeasured_disks.remove(&id);
             self.index.volume_users.change(VolumeUser::Disk(id), &disk.volumes, &[]);
-            self.emit_disk_gone_event(&name, id);
+            self.emit_disk_gone_event(&name, id, reason);
             forget_saves(self, id);
         }
         self.disks.remove(&id);

@@ -193,6 +193,8 @@ pub enum Order {
         after: String,
         /// Ids to replace on the storage.
         replaced_ids: Vec<Uuid>,
+        /// Also report the directories that differ from the domain's catalog.
+        include_changed: bool,
     },
     /// Delete the directory of an empty domain.
     FormatDomain {

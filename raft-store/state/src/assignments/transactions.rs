@@ -102,7 +102,12 @@ impl State {
             Spec::Domain(DomainChange::Attach(attach)) if txn.adoption_progress().is_some() => {
                 let progress = txn.adoption_progress()?.clone();
                 let target = self.target(attach.domain)?;
-                Some(Order::AdoptImages { target, after: progress.after, replaced_ids: progress.replaced_ids })
+                Some(Order::AdoptImages {
+                    target,
+                    after: progress.after,
+                    replaced_ids: progress.replaced_ids,
+                    include_changed: self.adopts_changed_disks(),
+                })
             }
             Spec::Domain(DomainChange::Attach(attach)) if txn.reads_catalog() => Some(Order::ReadCatalog {
                 target: Target { domain: attach.domain, path: attach.path.clone(), local: attach.local },

@@ -13,6 +13,7 @@ use crate::plan::handback::ovirt_warnings;
 use crate::plan::live::live_of;
 use crate::plan::live_merge::Merge;
 use crate::plan::snapshot_ids::with_snapshot_volume;
+use crate::remedies::set_legal_warning;
 use crate::state::State;
 use crate::tables::locks::LockSet;
 use crate::tables::locks::Mode;
@@ -228,6 +229,9 @@ impl State {
             Spec::RevertSnapshot { disk, volume, .. } => self.revert_warnings(*disk, *volume),
             Spec::Garbage(GarbageOrder::PurgeTrash { garbage }) => self.purge_warnings(garbage),
             Spec::FlattenDisk { disk } => self.flatten_warnings(*disk),
+            Spec::SetVolumeLegality { volume, legal: true, .. } => {
+                set_legal_warning(self, *volume).into_iter().collect()
+            }
             Spec::CloneLinked { disk, snapshot, .. } => self.clone_warnings(*disk, *snapshot, self.stages(spec)),
             Spec::CreateSnapshot { disk, .. } => self.leaf_warnings(*disk),
             _ => Vec::new(),

@@ -113,10 +113,14 @@ impl State {
     }
 
     fn check_volume(&self, volume: &Volume) -> Result<(), String> {
-        let most = self.meta.settings.disk_bytes_max;
         if self.volumes.contains(&volume.id) {
             return Err("is already in the catalog".to_owned());
         }
+        self.check_volume_limits(volume)
+    }
+
+    pub(crate) fn check_volume_limits(&self, volume: &Volume) -> Result<(), String> {
+        let most = self.meta.settings.disk_bytes_max;
         if volume.virtual_size == 0 || volume.virtual_size > most {
             return Err(format!("has {} bytes; the allowed range is 1 to {most}", volume.virtual_size));
         }
@@ -229,7 +233,7 @@ impl State {
 }
 
 /// Applies the same chain rules as for disks created in this cluster.
-fn check_layer(volume: &Volume, parent: Option<&Volume>) -> Result<(), String> {
+pub(crate) fn check_layer(volume: &Volume, parent: Option<&Volume>) -> Result<(), String> {
     let id = volume.id;
     if volume.parent != parent.map(|parent| parent.id) {
         return Err(format!("has a chain that is broken at volume {id}"));

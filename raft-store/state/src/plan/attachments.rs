@@ -17,6 +17,7 @@ use crate::tables::locks::Resource;
 use crate::tables::sessions::Holder;
 use crate::tables::sessions::Session;
 use crate::tables::workers::Worker;
+use sdm_proto::human::plural;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::reason::Reason;
@@ -180,7 +181,7 @@ impl State {
         if (self.attachments.len() + more) as u64 <= most {
             return Ok(());
         }
-        let message = format!("the limit of {most} attachments is reached");
+        let message = format!("the limit of {} is reached", plural(most, "attachment"));
         Err(Refusal::new(Class::Exhausted, Reason::TooManyAttachments, message).hint("detach unused disks"))
     }
 

@@ -15,6 +15,7 @@ use crate::tables::garbage::Garbage;
 use crate::tables::labels::LabelChange;
 use crate::tables::labels::check_labels;
 use crate::tables::locks::BLOCKERS_SHOWN;
+use sdm_proto::human::plural;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
@@ -95,7 +96,7 @@ impl State {
         // The metadata of every disk that shares the volume is rewritten, and that must fit in one entry.
         let most = usize::try_from(self.meta.settings.work_per_entry).unwrap_or(usize::MAX);
         if self.volume_users(volume).take(most + 1).count() > most {
-            let message = format!("volume {volume} is shared by more than {most} disks");
+            let message = format!("volume {volume} is shared by more than {}", plural(most as u64, "disk"));
             return Err(Refusal::new(Class::Exhausted, Reason::TooManyClones, message)
                 .hint("flatten some clones (sdm disk flatten CLONE), or delete some"));
         }
@@ -121,7 +122,8 @@ impl State {
     pub(crate) fn check_new_disk(&self, name: &Name) -> Result<(), Refusal> {
         self.refuse_taken_name(name)?;
         if self.disks.len() as u64 >= self.meta.settings.disks_max {
-            let message = format!("the disk limit is reached: the cluster has {} disks", self.disks.len());
+            let message =
+                format!("the disk limit is reached: the cluster has {}", plural(self.disks.len() as u64, "disk"));
             let refusal = Refusal::new(Class::Exhausted, Reason::TooManyDisks, message);
             return Err(refusal.hint("delete unused disks: sdm disk list"));
         }

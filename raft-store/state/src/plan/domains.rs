@@ -22,13 +22,14 @@ use crate::tables::txn::Txn;
 use crate::tables::txn::domain_spec::AttachDomain;
 use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::work::Owner;
+use sdm_proto::human::plural;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
-use sdm_proto::names::is_domain_path;
+use sdm_proto::names::check_domain_path;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Blocker;
 use sdm_proto::refusal::Class;
@@ -176,7 +177,7 @@ impl State {
         }
         let locks = vec![lock, name_of(&domain.name)];
         let disks = self.disks_in(id);
-        Ok(plan(locks, format!("forget domain {} with {disks} disks", domain.name), &[domain_word(domain)]))
+        Ok(plan(locks, format!("forget domain {} with {}", domain.name, plural(disks, "disk")), &[domain_word(domain)]))
     }
 
     /// Refuses to forget a domain while a transaction works in it, or a live host has a disk of it.
@@ -221,11 +222,7 @@ impl State {
 
     fn plan_domain_attach(&self, attach: &AttachDomain) -> Result<Plan, Refusal> {
         let AttachDomain { domain, name, path, contents, .. } = attach;
-        if !is_domain_path(path) {
-            let message = format!("{path:?} is not an absolute directory path");
-            return Err(Refusal::new(Class::Invalid, Reason::BadPath, message)
-                .hint("specify the path without '.', '..', doubled or trailing slashes"));
-        }
+        check_domain_path(path)?;
         if let Some(known) = self.domains.get(domain) {
             let message = format!("domain {domain} is already attached as {}", known.name);
             return Err(Refusal::new(Class::Conflict, Reason::DomainExists, message).hint("sdm domain list"));
@@ -261,7 +258,7 @@ impl State {
         locks.extend(contents.disks.iter().map(|disk| super::disk_name(&disk.name)));
         let summary = match attach.adoption {
             Some(_) => format!("attach domain {name} at {path} and adopt any disks from oVirt"),
-            None => format!("attach domain {name} at {path} with {} disks", contents.disks.len()),
+            None => format!("attach domain {name} at {path} with {}", plural(contents.disks.len() as u64, "disk")),
         };
         Ok(plan(locks, summary, &[format!("domain/{name}")]))
     }

@@ -11,6 +11,7 @@ use crate::tables::locks::joined;
 use crate::tables::txn::gc_spec::GarbageOrder;
 use crate::tables::txn::gc_spec::NAMED_MAX;
 use crate::tables::txn::gc_spec::RETENTION_MAX_MS;
+use sdm_proto::human::plural;
 use sdm_proto::ids::DomainId;
 use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;
@@ -81,7 +82,8 @@ impl State {
                 .hint(format!("restore the disk under another name: sdm gc trash restore {id} --name NEW")));
         }
         if self.disks.len() as u64 >= self.meta.settings.disks_max {
-            let message = format!("the disk limit is reached: the cluster has {} disks", self.disks.len());
+            let message =
+                format!("the disk limit is reached: the cluster has {}", plural(self.disks.len() as u64, "disk"));
             return Err(Refusal::new(Class::Exhausted, Reason::TooManyDisks, message).hint("delete unused disks first"));
         }
         let locks = joined(vec![

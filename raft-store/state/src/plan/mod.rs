@@ -13,7 +13,7 @@
 //! - `certificates`: checks of changes to certificates and join tokens.
 //! - `work_kind`, `scheduler`: the kind of work in a stage, and the worker that runs it.
 
-mod attached_catalog;
+pub(crate) mod attached_catalog;
 mod attachments;
 pub(crate) mod blueprint;
 pub mod certificates;
@@ -45,11 +45,12 @@ use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
 use crate::tables::locks::joined;
 use crate::tables::txn::Spec;
+use sdm_proto::human::plural;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
-use sdm_proto::names::is_domain_path;
+use sdm_proto::names::check_domain_path;
 use sdm_proto::names::is_lock_name;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -196,18 +197,15 @@ impl State {
     }
 
     fn plan_create_domain(&self, name: &Name, path: &str, local: bool) -> Result<Plan, Refusal> {
-        if !is_domain_path(path) {
-            let message = format!("{path:?} is not an absolute directory path");
-            return Err(Refusal::new(Class::Invalid, Reason::BadPath, message)
-                .hint("specify the path without '.', '..', doubled or trailing slashes"));
-        }
+        check_domain_path(path)?;
         if self.domain_named(name).is_some() {
             return Err(Refusal::new(Class::Conflict, Reason::DomainExists, format!("domain {name} already exists"))
                 .hint(format!("choose another name, or see `sdm domain show {name}`")));
         }
         self.refuse_domain_path(path)?;
         if self.domains.len() as u64 >= self.meta.settings.domains_max {
-            let message = format!("the domain limit is reached: the cluster has {} domains", self.domains.len());
+            let message =
+                format!("the domain limit is reached: the cluster has {}", plural(self.domains.len() as u64, "domain"));
             return Err(Refusal::new(Class::Exhausted, Reason::TooManyDomains, message)
                 .hint("delete an unused domain (sdm domain list, sdm domain delete NAME), then retry"));
         }

@@ -1,6 +1,7 @@
 //! The catalog rows that a detach writes to a domain, so that another cluster can attach it. They are written before
 //! they leave the catalog, in pieces if they do not fit into one command.
 
+use crate::feature_level::LEVEL_9;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Volume;
@@ -86,6 +87,9 @@ pub struct AdoptionProgress {
     pub skipped: u64,
     /// Whether any id was replaced on an earlier page.
     pub has_replaced_ids: bool,
+    /// Disks of the domain's catalog whose directories are gone. Set from level 9 on.
+    #[serde(default, skip_serializing_if = "crate::state::is_zero")]
+    pub deleted: u64,
 }
 
 impl Txn {
@@ -155,6 +159,12 @@ impl State {
     #[must_use]
     pub fn domain_catalog_version(&self) -> u32 {
         if self.is_level_7() { 1 } else { DOMAIN_CATALOG_VERSION }
+    }
+
+    /// Whether an attach reads a disk again that differs from the domain's catalog. Otherwise that disk is illegal.
+    #[must_use]
+    pub fn adopts_changed_disks(&self) -> bool {
+        self.meta.feature_level >= LEVEL_9
     }
 
     /// The rows of the domain's disks from `first` on, as many as fit in one entry, and the start of the next piece. A

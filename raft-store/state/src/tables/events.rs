@@ -231,6 +231,12 @@ fn named(noun: &str, id: impl std::fmt::Display) -> String {
     format!("{noun}/{id}")
 }
 
+/// The reason that a requester gave, to follow the description of the request. Empty if there is none.
+#[must_use]
+pub fn reason_suffix(reason: &str) -> String {
+    if reason.is_empty() { String::new() } else { format!(" (reason: {reason})") }
+}
+
 impl State {
     /// Emits an event. Does nothing outside `apply`, because a loaded snapshot already contains its events.
     pub(crate) fn emit_event(&mut self, kind: Kind, object: String, txn: Option<TxnId>, text: impl Into<String>) {
@@ -294,15 +300,20 @@ impl State {
         }
         let old = self.txns.get(&txn.id).map(|old| old.phase.is_final());
         let by = if txn.initiator.is_empty() { String::new() } else { format!(", by {}", txn.initiator) };
+        let reason = reason_suffix(&txn.reason);
         let (kind, text) = match (&txn.phase, old) {
-            (Phase::Committed(_), None | Some(false)) => (Kind::TxnFinished, format!("committed: {}", txn.summary)),
+            (Phase::Committed(_), None | Some(false)) => {
+                (Kind::TxnFinished, format!("committed: {}{reason}", txn.summary))
+            }
             (Phase::Aborted(refusal) | Phase::Refused(refusal), None | Some(false)) => {
                 let message =
                     format!("{}: {}: {} [{}]", txn.phase.word(), txn.summary, refusal.message, refusal.reason);
                 (Kind::TxnFinished, message)
             }
-            (Phase::Waiting { .. }, None) => (Kind::TxnBegun, format!("{}{by}: waiting for locks", txn.summary)),
-            (_, None) => (Kind::TxnBegun, format!("{}{by}", txn.summary)),
+            (Phase::Waiting { .. }, None) => {
+                (Kind::TxnBegun, format!("{}{by}{reason}: waiting for locks", txn.summary))
+            }
+            (_, None) => (Kind::TxnBegun, format!("{}{by}{reason}", txn.summary)),
             _ => return,
         };
         self.emit_event(kind, named("txn", txn.id), Some(txn.id), text);
@@ -374,8 +385,18 @@ impl State {
         self.emit_event(kind, named("disk", &disk.name), None, text);
     }
 
-    pub(crate) fn emit_disk_gone_event(&mut self, name: &sdm_proto::names::Name, id: sdm_proto::ids::DiskId) {
-        self.emit_event(Kind::DiskGone, named("disk", name), None, format!("removed, id {id}"));
+    pub(crate) fn emit_disk_gone_event(
+        &mut self,
+        name: &sdm_proto::names::Name,
+        id: sdm_proto::ids::DiskId,
+        reason: &str,
+    ) {
+        self.emit_event(
+            Kind::DiskGone,
+            named("disk", name),
+            None,
+            format!("removed, id {id}{}", reason_suffix(reason)),
+        );
     }
 
     pub(crate) fn emit_placement_event(&mut self, placement: &Placement, made: bool) {

@@ -13,6 +13,9 @@ use std::collections::BTreeMap;
 /// The number of hosts in a lockspace with 512-byte sectors. Host ids start at 1.
 pub const HOST_ID_MAX: u32 = 2000;
 
+/// The number of hosts in the smallest lockspace, which has 4096-byte sectors and an alignment of 1 MiB.
+pub const HOST_ID_PORTABLE_MAX: u32 = 250;
+
 /// sanlock's own default, and the only value that oVirt tests.
 pub const IO_TIMEOUT_DEFAULT_S: u32 = 10;
 
@@ -57,7 +60,26 @@ pub enum Membership {
         host: Host,
         /// What this host sees of the hosts that it was asked to watch, by host id.
         watched: BTreeMap<u32, HostView>,
+        /// Set from level 9 on.
+        #[serde(default, skip_serializing_if = "DaemonDetails::is_unset")]
+        details: DaemonDetails,
     },
+}
+
+/// What a host's daemon says about a lockspace. Only displayed; 0 is unknown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DaemonDetails {
+    /// The size of a lease area, which is also the offset of the domain lease.
+    pub alignment_bytes: u64,
+    /// The timeout of a watchdog that fires too late to count.
+    pub late_watchdog_s: u64,
+}
+
+impl DaemonDetails {
+    #[must_use]
+    pub fn is_unset(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// One stay of a host in a lockspace.

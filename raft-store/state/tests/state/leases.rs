@@ -22,6 +22,7 @@ use sdm_state::tables::attachments::Access;
 use sdm_state::tables::attachments::AttachmentChange;
 use sdm_state::tables::events::Kind;
 use sdm_state::tables::leases::HOST_ID_MAX;
+use sdm_state::tables::leases::HOST_ID_PORTABLE_MAX;
 use sdm_state::tables::leases::HostState;
 use sdm_state::tables::leases::HostView;
 use sdm_state::tables::leases::LockspaceReports;
@@ -188,10 +189,15 @@ fn a_host_id_stays_with_its_machine_and_is_reused_last() {
     world.open_worker("w4", "p1");
     assert_eq!((world.worker("w1").host_id, world.worker("w4").host_id), (1, 37));
 
-    world.state.meta.last_host_id = HOST_ID_MAX - 1;
+    world.state.meta.last_host_id = HOST_ID_PORTABLE_MAX - 1;
     world.open_worker("w5", "p1");
     world.open_worker("w6", "p1");
-    assert_eq!((world.worker("w5").host_id, world.worker("w6").host_id), (HOST_ID_MAX, 2));
+    assert_eq!((world.worker("w5").host_id, world.worker("w6").host_id), (HOST_ID_PORTABLE_MAX, 2));
+
+    // Level 8 cycled through all ids, and can have left the counter beyond the smallest lockspace.
+    world.state.meta.last_host_id = HOST_ID_MAX - 1;
+    world.open_worker("w7", "p1");
+    assert!((1..=HOST_ID_PORTABLE_MAX).contains(&world.worker("w7").host_id));
 }
 
 #[test]

@@ -33,6 +33,7 @@ use sdm_client::transfer::SourceFile;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::text::shell_word;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::disk_service_client::DiskServiceClient;
 use sdm_state::feature_level::LEVEL_8;
@@ -150,7 +151,8 @@ impl ExportDisk {
     }
 
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let exported = self.export(context).await.map_err(|failure| self.suggest_snapshot(failure))?;
+        let exported =
+            self.export(context).await.map_err(|failure| self.suggest_format(self.suggest_snapshot(failure)))?;
         let Some(exported) = exported else { return Ok(ExitCode::Done) };
         let recorded = exported.transaction.outcome.as_ref().map(|outcome| outcome.format.clone());
         let format = match recorded.filter(|format| !format.is_empty()) {
@@ -170,6 +172,29 @@ impl ExportDisk {
         })
     }
 
+    /// The format that FILE suggests.
+    fn format_of_name(&self) -> Option<DiskFormat> {
+        let is_compressed = Compression::of_name(&self.file).is_some();
+        let image = if is_compressed { self.file.with_extension("") } else { self.file.clone() };
+        match image.extension().and_then(OsStr::to_str) {
+            _ if is_block_device(&self.file) => Some(DiskFormat::Raw).filter(|_| self.format.is_none()),
+            extension => extension.and_then(|extension| DiskFormat::from_str(extension, true).ok()),
+        }
+    }
+
+    /// The cluster suggests a raw image for a chain, because it does not know the name of FILE.
+    fn suggest_format(&self, mut failure: Failure) -> Failure {
+        if failure.refusal.reason == Reason::ChainTooLong && matches!(self.format_of_name(), Some(DiskFormat::Qcow2)) {
+            let (disk, file) = (&self.disk, shell_word(&self.file.to_string_lossy()));
+            let mut hint = format!("export the chain as a single image: sdm disk export {disk} {file} --format qcow2");
+            hint.extend(self.snapshot.iter().map(|snapshot| format!(" --snapshot {snapshot}")));
+            hint.extend(self.compress.map(|method| format!(" --compress {}", method.word())));
+            hint.extend(self.overwrite.then_some(" --overwrite"));
+            failure.refusal.hint = hint.into();
+        }
+        failure
+    }
+
     /// Warns if FILE suggests another content than it got.
     fn warn_of_name(&self, context: &Context, format: Option<&str>) {
         let file = self.file.display();
@@ -178,12 +203,9 @@ impl ExportDisk {
             let message = format!("{file} is not compressed with {method}, despite its name");
             context.printer.warn(&message, &format!("to compress it, export again with --compress {method}"));
         }
-        let image = if named.is_some() { self.file.with_extension("") } else { self.file.clone() };
-        let suggested = match image.extension().and_then(OsStr::to_str) {
-            _ if is_block_device(&self.file) => Some(DiskFormat::Raw).filter(|_| self.format.is_none()),
-            extension => extension.and_then(|extension| DiskFormat::from_str(extension, true).ok()),
-        };
-        if let Some((suggested, format)) = suggested.map(DiskFormat::word).zip(format).filter(|(a, b)| a != b) {
+        if let Some((suggested, format)) =
+            self.format_of_name().map(DiskFormat::word).zip(format).filter(|(a, b)| a != b)
+        {
             let hint = format!("for a {suggested} image, export again with --format {suggested}");
             context.printer.warn(&format!("{file} holds a {format} image"), &hint);
         }

@@ -52,6 +52,9 @@ pub struct CheckResult {
     pub storage: Option<StorageView>,
     /// Why the storage could not be probed. `storage` then has the previous probe.
     pub probe_error: Option<String>,
+    /// Only `domain create` shows it, because an owner can be chosen on purpose.
+    #[serde(skip)]
+    pub owner_mismatch: String,
 }
 
 #[derive(Serialize)]
@@ -178,6 +181,7 @@ impl CheckResult {
         Self {
             domain: summary.domain,
             domain_id: summary.domain_id,
+            owner_mismatch: summary.owner_mismatch,
             worker: summary.worker,
             placements: summary.placements,
             findings,

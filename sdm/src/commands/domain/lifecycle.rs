@@ -374,7 +374,7 @@ async fn survey(context: &Context, attach: &v1::AttachDomainRequest) -> Result<V
     Ok(images)
 }
 
-/// An attach marks each disk illegal that differs from the domain's catalog, or that oVirt left incomplete.
+/// An attach marks each disk illegal that oVirt left incomplete, or whose change it cannot adopt.
 async fn warn_of_illegal_disks(context: &Context, domain: &str) {
     let Ok(disks) = disks_in(context, domain, &[]).await else { return };
     let illegal: Vec<_> = disks.items.iter().filter(|disk| !disk.legal).collect();

@@ -232,7 +232,7 @@ impl CreateDomain {
         }
         let made = txn.outcome.as_ref().map(|outcome| outcome.domain_id.clone()).filter(|id| !id.is_empty());
         let domain = match made {
-            Some(id) => probed_domain(context, id).await,
+            Some(id) => probed_domain(context, id, self.owner.is_none()).await,
             None => None,
         };
         context.printer.print(&Created(DomainResult { transaction: txn.into(), domain }))
@@ -240,10 +240,19 @@ impl CreateDomain {
 }
 
 /// Probes the storage of a new domain. The domain exists even if that fails.
-async fn probed_domain(context: &Context, id: String) -> Option<DomainView> {
+async fn probed_domain(context: &Context, id: String, wants_owner_of_path: bool) -> Option<DomainView> {
     let request = v1::CheckDomainRequest { domain: id.clone(), hash: false, probe: true, skip_disks: true };
     let (storage, error) = match CheckResult::request(context, request).await {
-        Ok(result) => (result.storage, result.probe_error),
+        Ok(result) => {
+            if wants_owner_of_path && !result.owner_mismatch.is_empty() {
+                let message =
+                    format!("{}, because the worker could not give files to that owner", result.owner_mismatch);
+                let hint = "make sure that QEMU can open the files; or delete the domain, add the worker's user to the \
+                            path's group, restart the worker, and create the domain again";
+                context.printer.warn(&message, hint);
+            }
+            (result.storage, result.probe_error)
+        }
         Err(failure) => (None, Some(failure.refusal.message.into())),
     };
     let mut domain = domain_of(context, &id).await.ok()?;

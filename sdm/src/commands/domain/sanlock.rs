@@ -29,7 +29,7 @@ pub enum SanlockCommand {
     Enable {
         /// Domain name or id
         domain: String,
-        /// sanlock's I/O timeout; a silent host is dead after 8 times this plus 60 s [default: 10s]
+        /// sanlock's I/O timeout; a silent host with a watchdog is dead after 8 times this plus 60 s [default: 10s]
         #[arg(long, value_name = "DURATION")]
         io_timeout: Option<String>,
         #[command(flatten)]
@@ -49,7 +49,7 @@ pub struct SanlockOptions {
     /// Hold sanlock leases during work in place, so that lost hosts are fenced automatically
     #[arg(long)]
     sanlock: bool,
-    /// sanlock's I/O timeout; a silent host is dead after 8 times this plus 60 s [default: 10s]
+    /// sanlock's I/O timeout; a silent host with a watchdog is dead after 8 times this plus 60 s [default: 10s]
     #[arg(long, value_name = "DURATION", requires = "sanlock")]
     io_timeout: Option<String>,
 }

@@ -383,3 +383,16 @@ fn restored_cluster_finds_adopted_disks_and_their_later_changes() {
     assert!(!domain.image(34).exists());
     site.assert_consistent("data");
 }
+
+#[test]
+fn an_alias_beyond_ascii_is_transliterated() {
+    let Some(site) = Site::start(&Shape::smallest()) else { return };
+    let domain = site.ovirt_domain(1, "data", 5);
+    for (number, name) in [(10, "диск 1"), (20, "Büro"), (30, "数据")] {
+        domain.raw(number, &alias(name));
+    }
+    site.done(&attach_line(&domain, ""));
+    let mut found = names(&list(&site.sdm, "disk"));
+    found.sort();
+    assert_eq!(found, ["Buro", "Shu-Ju", "disk-1"]);
+}

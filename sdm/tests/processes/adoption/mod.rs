@@ -2,9 +2,11 @@
 //!
 //! - `ovirt_domain`: builds such domains.
 //! - `disks`: what becomes of each kind of image, and the operations on adopted disks.
+//! - `changes`: disks of sdm that oVirt changed while the domain was detached.
 //! - `refusals`: domains that must not be attached.
 //! - `interruptions`: kills and aborts.
 
+mod changes;
 mod disks;
 mod interruptions;
 mod ovirt_domain;

@@ -50,39 +50,31 @@ fn illegal_disks(site: &Site) -> Vec<String> {
 }
 
 #[test]
-fn attach_marks_disks_that_differ_from_the_catalog_illegal() {
+fn attach_marks_disks_illegal_whose_change_is_incomplete() {
     let Some(site) = Site::start() else { return };
-    let [snapshot, deleted, grown, merging, written, _] =
-        ["snapshot", "deleted", "grown", "merging", "written", "untouched"].map(|disk| {
-            site.import(disk, "compat=1.1");
-            site.leaf(disk)
-        });
+    let [snapshot, shrunk, merging, _] = ["snapshot", "shrunk", "merging", "untouched"].map(|disk| {
+        site.import(disk, "compat=1.1");
+        site.leaf(disk)
+    });
     detach(&site);
     let new_leaf = ovirt_snapshot(&snapshot);
-    std::fs::remove_dir_all(deleted.parent().expect("a directory")).expect("removed");
-    run("qemu-img", &["resize", "-q", text(&grown), "128M"]);
+    set_key(&new_leaf.with_extension("meta"), "VOLTYPE", "INTERNAL");
+    run("qemu-img", &["resize", "-q", "--shrink", text(&shrunk), "1M"]);
     set_key(&merging.with_extension("meta"), "LEGALITY", "ILLEGAL");
-    run("qemu-io", &["-c", "write -P 3 8M 1M", text(&written)]);
 
     let plan = site.done(&format!("{} --dry-run", attach_line(&site)));
-    assert_eq!(plan["warnings"].as_array().map(Vec::len), Some(5), "{plan}");
+    assert_eq!(plan["warnings"].as_array().map(Vec::len), Some(3), "{plan}");
     let attached = site.sdm.run(&attach_line(&site).split(' ').collect::<Vec<_>>());
-    assert!(attached.code == 0 && attached.stderr.contains("5 illegal disks"), "{attached:?}");
-    assert_eq!(illegal_disks(&site), ["deleted", "grown", "merging", "snapshot", "written"]);
+    assert!(attached.code == 0 && attached.stderr.contains("3 illegal disks"), "{attached:?}");
+    assert_eq!(illegal_disks(&site), ["merging", "shrunk", "snapshot"]);
     site.cluster.await_reach("fast", &["host-1"]);
     let new_id = new_leaf.file_name().and_then(|name| name.to_str()).expect("a name");
     for line in ["disk attach snapshot --host host-1", "disk move snapshot --to bulk"] {
-        site.refused(line).says(5, "DISK_ILLEGAL", &[new_id]);
+        site.refused(line).says(5, "DISK_ILLEGAL", &[new_id, "is not a leaf"]);
     }
+    site.refused("disk attach shrunk --host host-1").says(5, "DISK_ILLEGAL", &["has shrunk"]);
     let id = |disk| text_of(&site.volumes(disk)[0], "id").to_owned();
     site.refused(&format!("volume set-legal {} --reason why", id("snapshot"))).says(5, "VOLUME_MISSING", &[new_id]);
-
-    for disk in ["grown", "written"] {
-        site.done(&format!("volume accept {} --reason oVirt", id(disk)));
-        site.done(&format!("volume set-legal {} --reason oVirt", id(disk)));
-        site.done(&format!("disk move {disk} --to bulk"));
-    }
-    site.assert_holds("written", "3 8M 1M");
 
     // The `.meta` files are the only record of the real chain.
     site.done("volume repair snapshot");
@@ -98,17 +90,15 @@ fn attach_marks_disks_that_differ_from_the_catalog_illegal() {
 }
 
 #[test]
-fn hint_after_foreign_merge_advises_import_not_delete_or_repair() {
+fn hint_after_unfinished_foreign_merge_advises_import_not_delete_or_repair() {
     let Some(site) = Site::start() else { return };
     site.import("vm", "compat=1.1");
     site.done("snapshot create vm first");
     site.guest("vm", &["write -P 2 0 64k"]);
     let leaf = site.leaf("vm");
-    let base = leaf.with_file_name(text_of(&site.volumes("vm")[0], "id"));
     detach(&site);
     run("qemu-img", &["commit", "-q", text(&leaf)]);
     [&leaf, &leaf.with_extension("meta")].iter().for_each(|file| std::fs::remove_file(file).expect("removed"));
-    set_key(&base.with_extension("meta"), "VOLTYPE", "LEAF");
     site.done(&attach_line(&site));
     site.cluster.await_reach("fast", &["host-1"]);
 
@@ -138,7 +128,7 @@ fn attach_compares_every_piece_of_a_large_catalog() {
     assert!(piece.contains(&format!("\"{last}\"")));
     ovirt_snapshot(&leaf);
     site.done(&attach_line(&site));
-    assert_eq!(illegal_disks(&site), [last]);
+    assert_eq!((illegal_disks(&site).len(), site.volumes(last).len()), (0, 2));
 }
 
 #[test]

@@ -101,6 +101,7 @@ async fn use_domain(sample: &Sample, which: usize, bytes: &[u8]) -> bool {
         compare_catalog: true,
         requires_mount: false,
         survey: false,
+        include_changed: false,
         from_pool: None,
     };
     let Ok(page) = inspect_domain(&storage, &inspect).await else {

@@ -3,7 +3,9 @@
 //! A directory that cannot become a valid disk is skipped, and does not fail the attach. If the cluster has an id of a
 //! page in another domain, the worker replaces that id on the storage and reports the page again.
 
+use super::ovirt_changes::adopt_change;
 use crate::apply::ApplyContext;
+use crate::feature_level::LEVEL_9;
 use crate::index::volume_users::VolumeUser;
 use crate::remedies::BARRED_BY_ATTACH;
 use crate::state::State;
@@ -25,6 +27,7 @@ use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::txn::domain_spec::DomainContents;
 use crate::tables::work::Owner;
 use crate::tables::workers::Worker;
+use sdm_proto::human::plural;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -86,9 +89,16 @@ impl AdoptionPreview {
         Self { state, attach }
     }
 
-    /// Call it for each entry, in the order of the survey.
-    pub fn add(&mut self, image: &OvirtImage) -> ImageFate {
+    /// Call it for each entry, in the order of the survey. `None` for a changed disk of a later piece of the catalog,
+    /// which only the attach reads.
+    pub fn add(&mut self, image: &OvirtImage) -> Option<ImageFate> {
         let domain = self.attach.domain;
+        if image.change.is_some() {
+            let disk = adopt_change(&mut self.state, domain, TxnId::default(), image)?;
+            let kept = self.state.disks.get(&disk.id).cloned();
+            let kept = kept.ok_or_else(|| format!("disk {} was deleted while the domain was detached", disk.name));
+            return Some(self.fate(kept, Vec::new()));
+        }
         let replaced_ids = taken_ids(&self.state, domain, image);
         let replace = |id: Uuid| if replaced_ids.contains(&id) { replacement_id(domain, id) } else { id };
         let mut image = image.clone();
@@ -98,6 +108,10 @@ impl AdoptionPreview {
             .iter_mut()
             .for_each(|volume| (volume.id, volume.owner) = (replace(volume.id), replace(volume.owner)));
         let disk = self.state.adopt_image(&self.attach, TxnId::default(), &image);
+        Some(self.fate(disk, replaced_ids))
+    }
+
+    fn fate(&self, disk: Result<Disk, String>, replaced_ids: Vec<Uuid>) -> ImageFate {
         let barred =
             disk.iter().flat_map(|disk| self.state.chain(disk.id)).filter_map(|row| row.barred.as_ref()).last();
         ImageFate { illegal: barred.map(|mark| mark.reason.to_string()), disk, replaced_ids }
@@ -135,7 +149,10 @@ fn free_name(state: &State, prefix: &str, id: DiskId, image: &OvirtImage) -> Res
     };
     let stem = match image.disk_type {
         DiskType::OvfStore => Some("OVF_STORE".to_owned()),
-        _ => words(&image.alias).or_else(|| words(&image.description)),
+        _ => {
+            let transliterated = words(&image.ascii_name).filter(|_| state.meta.feature_level >= LEVEL_9);
+            transliterated.or_else(|| words(&image.alias)).or_else(|| words(&image.description))
+        }
     };
     let (plain, id) = (stem.as_ref().map(|stem| format!("{prefix}{stem}")), id.to_string());
     let stem = plain.clone().unwrap_or_else(|| format!("{prefix}disk"));
@@ -149,12 +166,13 @@ fn one_line(text: &str) -> String {
     fitting.map(|(_, c)| if c.is_control() { ' ' } else { c }).collect()
 }
 
-fn volume_rows(state: &State, txn: TxnId, disk: DiskId, image: &OvirtImage) -> Vec<Volume> {
+pub(super) fn volume_rows(state: &State, txn: TxnId, disk: DiskId, image: &OvirtImage) -> Vec<Volume> {
     let (mut rows, mut snapshots) = (Vec::<Volume>::new(), 0_u32);
     for (at, found) in image.chain.iter().enumerate() {
         let child = image.chain.get(at + 1);
         let own_reason = found.illegal.then(|| format!("oVirt marked volume {} as illegal", found.id));
-        let reason = image.problem.clone().filter(|_| child.is_none()).or(own_reason);
+        let problem = image.problem.clone().filter(|_| child.is_none());
+        let reason = own_reason.into_iter().chain(problem).reduce(|own, problem| format!("{own}, and {problem}"));
         // oVirt keeps the names of snapshots in its engine. A snapshot was taken when the layer above it was created.
         let snapshot = child.filter(|_| found.owner == disk.uuid()).and_then(|child| {
             snapshots += 1;
@@ -206,22 +224,34 @@ impl State {
         if let Some(ending) = txn.ending.clone() {
             return self.abort(turn, txn.id, ending, false);
         }
+        let (changed, added): (Vec<_>, Vec<_>) =
+            page.images.iter().partition(|image| image.change.is_some() && self.adopts_changed_disks());
         let most = self.meta.settings.disks_max;
-        if (self.disks.len() + page.images.iter().filter(|image| !image.chain.is_empty()).count()) as u64 > most {
-            let message = format!("adopting the domain's disks would exceed the limit of {most} disks");
+        if (self.disks.len() + added.iter().filter(|image| !image.chain.is_empty()).count()) as u64 > most {
+            let message = format!("adopting the domain's disks would exceed the limit of {}", plural(most, "disk"));
             let refusal = Refusal::new(Class::Exhausted, Reason::TooManyDisks, message);
             return self.abort(turn, txn.id, refusal.hint("delete unused disks: sdm disk list"), false);
         }
         // Each page is repeated at most once. An id that is still taken then makes its disk invalid.
         if progress.replaced_ids.is_empty() {
-            let taken = page.images.iter().flat_map(|image| taken_ids(self, attach.domain, image));
+            let taken = added.iter().flat_map(|image| taken_ids(self, attach.domain, image));
             progress.replaced_ids = taken.collect::<BTreeSet<_>>().into_iter().collect();
             if !progress.replaced_ids.is_empty() {
                 progress.has_replaced_ids = true;
                 return self.adopt_next_page(turn, txn, progress);
             }
         }
-        for image in &page.images {
+        for image in changed {
+            if let Some(disk) = adopt_change(self, attach.domain, txn.id, image)
+                && !self.disks.contains(&disk.id)
+            {
+                progress.deleted += 1;
+                if progress.deleted <= SKIP_NOTES_MAX {
+                    self.note(&mut txn, format!("disk {} was deleted while the domain was detached", disk.name));
+                }
+            }
+        }
+        for image in added {
             // A directory that got a new name can appear again on a later page.
             let placement = image.name.parse().ok().and_then(|id| self.domain_of_placement(id));
             if placement != Some(attach.domain)
@@ -237,7 +267,10 @@ impl State {
             return self.adopt_next_page(turn, txn, AdoptionProgress { after, replaced_ids: Vec::new(), ..progress });
         }
         let (name, disks) = (&attach.name, self.disks_in(attach.domain));
-        let mut summary = format!("attach domain {name} at {} with {disks} disks", attach.path);
+        let mut summary = format!("attach domain {name} at {} with {}", attach.path, plural(disks, "disk"));
+        if progress.deleted > 0 {
+            summary += &format!("; disks deleted while it was detached: {}", progress.deleted);
+        }
         if progress.has_replaced_ids {
             summary += "; ids that this cluster already had were replaced";
         }

@@ -134,7 +134,7 @@ impl State {
                 }
             }
             self.remove_projection(disk.placement);
-            self.remove_disk(disk.id);
+            self.remove_disk(disk.id, "");
             self.remove_placement(disk.placement);
             // Volumes that are used outside the domain remain.
             self.forget_unused(&disk.volumes);

@@ -7,10 +7,12 @@
 //! Both are aborted as soon as every worker has failed to join.
 
 use crate::apply::ApplyContext;
+use crate::feature_level::LEVEL_9;
 use crate::leases;
 use crate::state::State;
 use crate::tables::catalog::Domain;
 use crate::tables::leases::HOST_ID_MAX;
+use crate::tables::leases::HOST_ID_PORTABLE_MAX;
 use crate::tables::leases::Membership;
 use crate::tables::leases::Sanlock;
 use crate::tables::txn::Outcome;
@@ -25,7 +27,7 @@ use std::collections::BTreeSet;
 const HOST_IDS_SKIPPED_AT_RESTORE: u32 = 32;
 
 /// Gives a host id to each live worker without one, if the cluster has a lockspace. Ids are given out in a cycle, so the
-/// id of a removed worker is reused as late as possible.
+/// id of a removed worker is reused as late as possible. Ids that fit every lockspace come first.
 pub(in crate::apply) fn give_host_ids(state: &mut State) {
     if leases::lockspaces(state).is_empty() {
         return;
@@ -35,8 +37,9 @@ pub(in crate::apply) fn give_host_ids(state: &mut State) {
         state.workers.values().filter(|row| row.is_live() && row.host_id == 0).cloned().collect();
     for worker in without {
         let last = state.meta.last_host_id;
-        let mut cycle = (0..HOST_ID_MAX).map(|step| (last + step) % HOST_ID_MAX + 1);
-        let Some(host_id) = cycle.find(|id| !taken.contains(id)) else { return };
+        let next_free = |max: u32| (0..max).map(|step| (last + step) % max + 1).find(|id| !taken.contains(id));
+        let portable = next_free(HOST_ID_PORTABLE_MAX).filter(|_| state.meta.feature_level >= LEVEL_9);
+        let Some(host_id) = portable.or_else(|| next_free(HOST_ID_MAX)) else { return };
         taken.insert(host_id);
         state.meta.last_host_id = host_id;
         state.put_worker(Worker { host_id, ..worker });

@@ -10,6 +10,7 @@ use crate::state::State;
 use crate::tables::txn::Txn;
 use crate::tables::txn::live::Stage;
 use crate::tables::work::Work;
+use sdm_proto::human::plural;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ovirt::Uuid;
 use sdm_proto::reason::Reason;
@@ -90,7 +91,7 @@ pub(in crate::apply) fn repeat(
         && live.unknown.is_none()
         && !waits
     {
-        let message = format!("{} attempts failed; last error: {error}", work.attempts);
+        let message = format!("{} failed; last error: {error}", plural(work.attempts.into(), "attempt"));
         let hint = "fix the cause, then retry with a new request id";
         txn.ending.get_or_insert_with(|| Refusal::new(Class::Aborted, Reason::AttemptsUsedUp, message).hint(hint));
     }

@@ -460,7 +460,7 @@ impl State {
                 self.project_trash(&row);
             }
         }
-        self.remove_disk(id);
+        self.remove_disk(id, &txn.reason);
         for placement in domain.map(|domain| self.only_sharers(domain, id, &disk.volumes)).unwrap_or_default() {
             self.project(turn, placement);
         }

@@ -6,10 +6,12 @@
 use crate::apply::ApplyContext;
 use crate::apply::domain::sanlock::abort_unjoinable;
 use crate::command::SessionRef;
+use crate::feature_level::LEVEL_9;
 use crate::leases;
 use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::events::Kind;
+use crate::tables::leases::DaemonDetails;
 use crate::tables::leases::HostState;
 use crate::tables::leases::Lease;
 use crate::tables::leases::LockspaceReports;
@@ -38,7 +40,11 @@ pub(in crate::apply) fn report_lockspaces(
     let Some(worker) = worker.cloned() else { return Ok(Reply::Done) };
     let mut lockspaces = reports.clone();
     for membership in lockspaces.items.values_mut() {
-        if let Membership::Joined { watched, .. } = membership {
+        if let Membership::Joined { watched, details, .. } = membership {
+            if state.meta.feature_level < LEVEL_9 {
+                // An older member would drop the field, and its rows would differ.
+                *details = DaemonDetails::default();
+            }
             for view in watched.values_mut().filter(|view| view.dead_at_ms > 0) {
                 view.dead_at_ms = view.dead_at_ms.saturating_add(state.meta.clock_ms);
             }

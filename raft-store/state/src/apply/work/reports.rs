@@ -23,6 +23,7 @@ use crate::tables::work::VolumeResult;
 use crate::tables::workers::DomainProbe;
 use crate::tables::workers::DomainReport;
 use sdm_proto::failpoint;
+use sdm_proto::human::plural;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::reason::Reason;
@@ -483,7 +484,7 @@ impl State {
             return self.abort(turn, txn, ending, true);
         }
         if used_up && !measures {
-            let message = format!("{attempts} attempts failed; last error: {error}");
+            let message = format!("{} failed; last error: {error}", plural(attempts.into(), "attempt"));
             let refusal = Refusal::new(Class::Aborted, Reason::AttemptsUsedUp, message)
                 .hint("fix the cause, then retry with a new request id");
             let refusal =

@@ -51,7 +51,11 @@ impl World {
 
     pub fn join(&mut self, worker: &str, domain: DomainId, generation: u64, watchdog: bool) {
         let host = Host { id: self.worker(worker).host_id, generation, watchdog };
-        self.report_lockspace(worker, domain, Membership::Joined { host, watched: Default::default() });
+        self.report_lockspace(
+            worker,
+            domain,
+            Membership::Joined { host, watched: Default::default(), details: Default::default() },
+        );
     }
 
     pub fn fail_to_join(&mut self, worker: &str, domain: DomainId) {
@@ -63,7 +67,7 @@ impl World {
     pub fn see(&mut self, observer: &str, domain: DomainId, worker: &str, view: HostView) {
         let host = self.worker(observer).joined(domain).expect("a joined observer");
         let watched = [(self.worker(worker).host_id, view)].into();
-        self.report_lockspace(observer, domain, Membership::Joined { host, watched });
+        self.report_lockspace(observer, domain, Membership::Joined { host, watched, details: Default::default() });
     }
 
     /// Enables SANLock. The workers join with generation 1 and a watchdog.
