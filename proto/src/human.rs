@@ -131,6 +131,12 @@ pub fn time_left_text(done: u64, total: u64, per_second: u64) -> Option<String> 
     Some(age_text(total.saturating_sub(done).checked_div(per_second)?.saturating_mul(1000)))
 }
 
+/// Formats bytes as lower-case hex.
+#[must_use]
+pub fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
 /// `1 disk`, `2 disks`.
 #[must_use]
 pub fn plural(count: u64, noun: &str) -> String {

@@ -3,6 +3,7 @@
 
 use crate::consensus::core::Core;
 use crate::consensus::propose::WriteError;
+use sdm_proto::human::hex;
 use sdm_proto::limits;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -12,7 +13,6 @@ use sdm_state::Command;
 use sdm_state::tables::state_hashes::Parted;
 use sdm_state::tables::state_hashes::Split;
 use sdm_state::tables::state_hashes::Verdict;
-use sdm_state::tables::state_hashes::hex;
 use std::time::Duration;
 use tokio::time::Instant;
 

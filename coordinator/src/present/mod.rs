@@ -68,7 +68,7 @@ use sdm_state::State;
 
 /// A hash in hex; empty when there is none.
 pub(crate) fn hex(hash: Option<[u8; 32]>) -> String {
-    hash.map(|bytes| blake3::Hash::from_bytes(bytes).to_hex().to_string()).unwrap_or_default()
+    hash.map(|bytes| sdm_proto::human::hex(&bytes)).unwrap_or_default()
 }
 
 /// The wall-clock time at which `txn` created a row. A row from below feature level 8 has not `recorded` it.

@@ -27,7 +27,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::task::AbortHandle;
+use tokio_util::task::AbortOnDropHandle;
 use tower::ServiceExt;
 
 /// Open connections. It is a quarter of the descriptors that the gRPC port leaves free, and enough for a few scrapers
@@ -45,23 +45,7 @@ const HEADER_BYTES_MAX: usize = 64 << 10;
 pub struct HttpListener {
     routes: watch::Sender<Router>,
     is_public: bool,
-    _accepting: Task,
-}
-
-/// Aborts a task when dropped.
-#[derive(Debug)]
-struct Task(AbortHandle);
-
-impl Task {
-    fn spawn(task: impl Future<Output = ()> + Send + 'static) -> Self {
-        Self(tokio::spawn(task).abort_handle())
-    }
-}
-
-impl Drop for Task {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
+    _accepting: AbortOnDropHandle<()>,
 }
 
 impl HttpListener {
@@ -84,7 +68,7 @@ impl HttpListener {
         tracing::info!(url = format!("{scheme}://{bound}"), "serving HTTP");
         let (routes, current) = watch::channel(routes);
         let tls = is_public.then(|| Arc::clone(transport));
-        Ok(Self { routes, is_public, _accepting: Task::spawn(accept(incoming, tls, current)) })
+        Ok(Self { routes, is_public, _accepting: AbortOnDropHandle::new(tokio::spawn(accept(incoming, tls, current))) })
     }
 
     /// Whether other hosts can reach the listener, so that it checks certificates.
@@ -101,14 +85,14 @@ impl HttpListener {
 
 /// At the limit, a new connection replaces the oldest one, so that forgotten browser tabs cannot block health probes.
 async fn accept(mut incoming: Incoming, tls: Option<Arc<dyn Transport>>, routes: watch::Receiver<Router>) {
-    let mut open: VecDeque<Task> = VecDeque::new();
+    let mut open: VecDeque<AbortOnDropHandle<()>> = VecDeque::new();
     while let Some(accepted) = incoming.next().await {
         let Ok(connection) = accepted else { continue };
-        open.retain(|task| !task.0.is_finished());
+        open.retain(|task| !task.is_finished());
         if open.len() >= CONNECTIONS_MAX {
             open.pop_front();
         }
-        open.push_back(Task::spawn(serve(connection, tls.clone(), routes.clone())));
+        open.push_back(AbortOnDropHandle::new(tokio::spawn(serve(connection, tls.clone(), routes.clone()))));
         // Lets the replaced connection close before the next one is accepted.
         tokio::task::yield_now().await;
     }

@@ -12,6 +12,7 @@ use super::directory::CA;
 use super::directory::CA_KEY;
 use super::unix_now;
 use super::verifier::random;
+use crate::human::hex;
 use crate::reason::Reason;
 use crate::refusal::Class;
 use crate::refusal::Refusal;
@@ -69,7 +70,7 @@ impl Authority {
         directory::refuse_existing(dir, CA)?;
         directory::refuse_existing(dir, CA_KEY)?;
         let key = KeyPair::generate().map_err(failed)?;
-        let mut params = parameters(&format!("sdm CA {}", certificate::hex(&random::<4>()?)), LIFETIME_MAX)?;
+        let mut params = parameters(&format!("sdm CA {}", hex(&random::<4>()?)), LIFETIME_MAX)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let certificate = params.self_signed(&key).map_err(failed)?;

@@ -3,6 +3,7 @@
 
 use super::Principal;
 use super::Role;
+use crate::human::hex;
 use crate::reason::Reason;
 use crate::refusal::Class;
 use crate::refusal::Refusal;
@@ -104,10 +105,6 @@ fn host_of(name: &GeneralName<'_>) -> Option<String> {
 fn unusable(why: &str) -> Refusal {
     Refusal::new(Class::Invalid, Reason::BadCertificate, format!("the certificate is not usable: {why}"))
         .hint("sdm needs an X.509 v3 certificate with a subject such as CN=ann, OU=sdm-operator")
-}
-
-pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// The wall clock in seconds since 1970. Certificates are the only thing that sdm compares with it.

@@ -10,6 +10,7 @@ use crate::disk::read_exact_at;
 use crate::snapshot::Contents;
 use crate::snapshot::SnapshotError;
 use crate::snapshot::read_contents;
+use sdm_proto::human::hex;
 use sdm_state::State;
 use sdm_state::encoding::envelope::EnvelopeError;
 use std::fs::File;
@@ -192,7 +193,7 @@ pub(super) fn inconsistent(mut broken: Vec<String>) -> BackupError {
 fn read_state(file: &Section, header: &BackupHeader) -> Result<(State, Vec<String>), BackupError> {
     let Contents { header: snapshot, state, .. } = read_contents(file)?;
     let hash = snapshot.state_hash;
-    let hex = blake3::Hash::from_bytes(hash).to_hex().to_string();
+    let hex = hex(&hash);
     let meta = &state.meta;
     let fits = hex == header.state_hash
         && meta.cluster_id == Some(header.cluster_id)

@@ -9,6 +9,7 @@ use crate::StateView;
 use crate::disk::FileWriter;
 use crate::snapshot::SnapshotHeader;
 use crate::snapshot::SnapshotWriter;
+use sdm_proto::human::hex;
 use std::fs::File;
 use std::io;
 use std::io::Write;
@@ -102,7 +103,7 @@ pub fn write_backup(view: &StateView, facts: BackupFacts, out: Box<dyn FileWrite
         epoch: meta.epoch,
         index: last.index,
         feature_level: meta.feature_level,
-        state_hash: blake3::Hash::from_bytes(snapshot_header.state_hash).to_hex().to_string(),
+        state_hash: hex(&snapshot_header.state_hash),
         created_unix_ms: facts.created_unix_ms,
         member: facts.member,
         sdm_version: facts.sdm_version,

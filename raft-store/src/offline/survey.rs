@@ -12,6 +12,7 @@ use crate::types::LogId;
 use crate::types::Payload;
 use openraft::storage::RaftLogReader;
 use openraft::storage::RaftLogStorage;
+use sdm_proto::human::hex;
 use serde::Serialize;
 use serde_json::Value;
 use serde_json::json;
@@ -89,12 +90,12 @@ impl StoppedDataDir {
                 index: file.meta().last_log_id.map_or(0, |id| id.index),
                 term: file.meta().last_log_id.map_or(0, |id| id.leader_id.term),
                 bytes: file.length(),
-                blake3: hex(file.hash()),
+                blake3: hex(&file.hash()),
             }),
             voters: membership.voter_ids().collect(),
             members: membership.nodes().map(|(id, node)| (*id, node.to_string())).collect(),
             clock_ms: view.state.meta.clock_ms,
-            state_hash: hex(view.state.stored_hash()),
+            state_hash: hex(&view.state.stored_hash()),
             tables: table_counts(&view.state),
         })
     }
@@ -110,10 +111,6 @@ impl StoppedDataDir {
     pub(super) fn log_read_error(&self, source: io::Error) -> StoppedError {
         StoppedError::Files { operation: "read the log in", path: self.path().to_owned(), source }
     }
-}
-
-pub(super) fn hex(hash: [u8; 32]) -> String {
-    blake3::Hash::from_bytes(hash).to_hex().to_string()
 }
 
 pub(super) async fn log_range(log: &mut LogStore) -> io::Result<LogRange> {

@@ -14,6 +14,7 @@ use crate::common::snapshot;
 use crate::common::tick;
 use crate::common::vote;
 use openraft::storage::RaftLogStorage;
+use sdm_proto::human::hex;
 use sdm_raft_store::Identity;
 use sdm_raft_store::IdentityFile;
 use sdm_raft_store::LogEntry;
@@ -23,7 +24,6 @@ use sdm_raft_store::SimulatedDisk;
 use sdm_state::command::AddMember;
 use sdm_state::command::Found;
 use sdm_state::tables::settings::Settings;
-use std::fmt::Write;
 use std::path::PathBuf;
 
 /// The current format: one metadata record, chained entries and a witness.
@@ -31,13 +31,6 @@ const PRESENT: &str = "folder-2.hex";
 
 fn path(name: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name)
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        write!(text, "{byte:02x}").expect("text grows");
-        text
-    })
 }
 
 fn unhex(text: &str) -> Vec<u8> {

@@ -9,6 +9,7 @@ use crate::output::bytes_text;
 use crate::output::plural;
 use clap::Args;
 use clap::Subcommand;
+use sdm_proto::human::hex;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -285,7 +286,7 @@ impl Replay {
         let view = ReplayView {
             folder: self.source.shown(),
             index: replayed.index,
-            state_hash: blake3::Hash::from_bytes(state.hash()).to_hex().to_string(),
+            state_hash: hex(&state.hash()),
             clock_ms: state.meta.clock_ms,
             cluster_id: state.cluster_id().to_string(),
             epoch: state.meta.epoch,

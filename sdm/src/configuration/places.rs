@@ -9,10 +9,7 @@ pub const FILE_NAME: &str = "sdm.toml";
 
 /// The user and group id of [`SERVICE_USER`], if it exists.
 pub fn service_ids() -> Option<(u32, u32)> {
-    let users = std::fs::read_to_string("/etc/passwd").ok()?;
-    let line = users.lines().find(|line| line.split(':').next() == Some(SERVICE_USER))?;
-    let mut ids = line.split(':').skip(2).map(|id| id.parse().ok());
-    Some((ids.next()??, ids.next()??))
+    uzers::get_user_by_name(SERVICE_USER).map(|user| (user.uid(), user.primary_group_id()))
 }
 
 /// Root and the service share the system's configuration.

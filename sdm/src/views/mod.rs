@@ -61,10 +61,5 @@ pub use vm::VmView;
 pub use volume::VolumeDetail;
 pub use worker::WorkerView;
 
-/// Bytes as lower-case hex.
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 #[cfg(test)]
 mod tests;

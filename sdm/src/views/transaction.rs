@@ -2,12 +2,12 @@
 
 use super::AttachmentView;
 use super::BlockerView;
-use super::hex;
 use super::job::ThrottleView;
 use super::list::Row;
 use super::sanlock::StorageLeaseView;
 use crate::output::or_dash;
 use crate::output::utc_text;
+use sdm_proto::human::hex;
 use sdm_proto::wire::v1;
 use serde::Serialize;
 

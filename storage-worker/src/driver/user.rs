@@ -4,16 +4,10 @@
 //! owner. They belong to one thread and are held for one driver call, because a thread may serve several domains.
 
 use std::cell::Cell;
-use std::ffi::CStr;
-use std::ffi::CString;
 use std::marker::PhantomData;
-use std::mem::MaybeUninit;
 use std::sync::LazyLock;
 
 use sdm_proto::ownership::Ownership;
-
-/// Room for one entry of the user or group database. A group's entry lists all its members.
-const ENTRY_BYTES: usize = 1 << 20;
 
 thread_local! {
     /// The ids that this thread has set. No thread is started while a guard is held, so each begins with the default.
@@ -71,44 +65,18 @@ pub(super) fn is_in_group(gid: u32) -> bool {
     User::process().gid == gid || groups.iter().any(|group| group.as_raw() == gid)
 }
 
-/// Runs a `get*_r` function, and reads the entry if it found one.
-fn look_up<E, T>(
-    get: impl FnOnce(*mut E, *mut libc::c_char, *mut *mut E) -> libc::c_int,
-    read: impl FnOnce(&E) -> T,
-) -> Option<T> {
-    let (mut entry, mut strings, mut found) = (MaybeUninit::<E>::uninit(), vec![0; ENTRY_BYTES], std::ptr::null_mut());
-    get(entry.as_mut_ptr(), strings.as_mut_ptr(), &raw mut found);
-    // SAFETY: `found` is null, or points to `entry`, which the call has filled with pointers into `strings`.
-    unsafe { found.as_ref() }.map(read)
-}
-
 /// The id of a user of this host. A number needs no account.
 pub fn user_id(name: &str) -> Option<u32> {
-    name.parse().ok().or_else(|| {
-        let name = CString::new(name).ok()?;
-        // SAFETY: `look_up` passes valid pointers and a buffer of `ENTRY_BYTES`.
-        let get =
-            |entry, strings, found| unsafe { libc::getpwnam_r(name.as_ptr(), entry, strings, ENTRY_BYTES, found) };
-        look_up(get, |entry: &libc::passwd| entry.pw_uid)
-    })
+    name.parse().ok().or_else(|| uzers::get_user_by_name(name).map(|user| user.uid()))
 }
 
 /// The id of a group of this host. A number needs no entry.
 pub fn group_id(name: &str) -> Option<u32> {
-    name.parse().ok().or_else(|| {
-        let name = CString::new(name).ok()?;
-        // SAFETY: `look_up` passes valid pointers and a buffer of `ENTRY_BYTES`.
-        let get =
-            |entry, strings, found| unsafe { libc::getgrnam_r(name.as_ptr(), entry, strings, ENTRY_BYTES, found) };
-        look_up(get, |entry: &libc::group| entry.gr_gid)
-    })
+    name.parse().ok().or_else(|| uzers::get_group_by_name(name).map(|group| group.gid()))
 }
 
 pub(super) fn user_name(uid: u32) -> Option<String> {
-    // SAFETY: `look_up` passes valid pointers and a buffer of `ENTRY_BYTES`.
-    let get = |entry, strings, found| unsafe { libc::getpwuid_r(uid, entry, strings, ENTRY_BYTES, found) };
-    // SAFETY: the name of an entry is a C string in the buffer, which lives until `look_up` returns.
-    look_up(get, |entry: &libc::passwd| unsafe { CStr::from_ptr(entry.pw_name) }.to_string_lossy().into_owned())
+    uzers::get_user_by_uid(uid).map(|user| user.name().to_string_lossy().into_owned())
 }
 
 #[cfg(test)]

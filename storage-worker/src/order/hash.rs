@@ -100,10 +100,7 @@ impl From<blake3::Hash> for FileHash {
 
 impl fmt::Display for FileHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for byte in self.0 {
-            write!(f, "{byte:02x}")?;
-        }
-        Ok(())
+        f.write_str(&sdm_proto::human::hex(&self.0))
     }
 }
 

@@ -24,6 +24,7 @@ use crate::services::cluster::status_checks::mount_notices;
 use crate::services::cluster::status_checks::operator_checks;
 use crate::services::member;
 use openraft::async_runtime::WatchReceiver;
+use sdm_proto::human::hex;
 use sdm_proto::limits;
 use sdm_proto::reason::Reason;
 use sdm_proto::request_id;
@@ -37,7 +38,6 @@ use sdm_raft_store::StateView;
 use sdm_state::State;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::members::AnnouncedMember;
-use sdm_state::tables::state_hashes::hex;
 use std::sync::Arc;
 use tokio::time::Instant;
 use tonic::Request;
@@ -299,7 +299,7 @@ fn announced(expected: &AnnouncedMember) -> v1::Member {
 /// The index and hash of the member's latest state hash point.
 fn last_hash(answer: &wire::PingResponse) -> (u64, String) {
     let last = answer.hashes.last();
-    last.map(|point| (point.index, hex(&point.hash.as_ref().try_into().unwrap_or_default()))).unwrap_or_default()
+    last.map(|point| (point.index, hex(&point.hash))).unwrap_or_default()
 }
 
 fn check(code: impl Into<String>, severity: &str, message: String, hint: impl Into<String>) -> v1::HealthCheck {

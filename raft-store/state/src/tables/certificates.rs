@@ -3,6 +3,7 @@
 //! Certificates expire by the wall clock, which the state does not have. A row therefore lasts for the certificate's
 //! whole lifetime on the cluster's clock, which never runs ahead, so a revocation outlasts its certificate.
 
+use sdm_proto::human::hex;
 use sdm_proto::principal::Principal;
 use sdm_proto::principal::Role;
 use serde::Deserialize;
@@ -91,7 +92,7 @@ pub struct TokenUse {
 /// The id of the token with this hash, which is the key of its row.
 #[must_use]
 pub fn token_id(hash: &[u8; 32]) -> String {
-    hash.iter().take(6).map(|byte| format!("{byte:02x}")).collect()
+    hex(&hash[..6])
 }
 
 /// A change to the certificates or join tokens. Each is idempotent.

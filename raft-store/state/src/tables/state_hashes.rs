@@ -127,9 +127,3 @@ impl State {
         self.hashes.values().next_back()
     }
 }
-
-/// Formats a hash for display.
-#[must_use]
-pub fn hex(hash: &Hash) -> String {
-    blake3::Hash::from_bytes(*hash).to_hex().to_string()
-}

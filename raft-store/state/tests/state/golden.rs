@@ -6,6 +6,7 @@
 
 use crate::script::certificate_change;
 use crate::world;
+use sdm_proto::human::hex;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ovirt::DiskType;
 use sdm_proto::ovirt::ImagePage;
@@ -67,7 +68,6 @@ use sdm_state::tables::work::Report;
 use sdm_state::tables::workers::WorkerChange;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
-use std::fmt::Write as _;
 use std::path::PathBuf;
 use world::World;
 use world::name;
@@ -93,14 +93,6 @@ fn file(level: u32, name: &str) -> PathBuf {
 
 fn read(level: u32, name: &str) -> String {
     std::fs::read_to_string(file(level, name)).unwrap_or_else(|error| panic!("level {level}, {name}: {error}"))
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        // Writing to a String cannot fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
 }
 
 fn unhex(text: &str) -> Vec<u8> {

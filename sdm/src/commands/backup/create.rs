@@ -14,6 +14,7 @@ use crate::output::bytes_text;
 use crate::transfer::BackupFile;
 use clap::Args;
 use sdm_client::services;
+use sdm_proto::human::hex;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -110,7 +111,7 @@ impl CreateBackup {
             feature_level: header.feature_level,
             state_hash: header.state_hash,
             bytes,
-            blake3: blake3::Hash::from_bytes(backup.blake3).to_hex().to_string(),
+            blake3: hex(&backup.blake3),
             member: header.member,
             unconfirmed: header.unconfirmed,
         })

@@ -12,6 +12,7 @@ use crate::output::utc_text;
 use crate::values::parse_address;
 use crate::values::parse_name;
 use clap::Args;
+use sdm_proto::human::hex;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -205,7 +206,7 @@ impl VerifyBackup {
             feature_level: header.feature_level,
             state_hash: header.state_hash,
             bytes: backup.bytes,
-            blake3: blake3::Hash::from_bytes(backup.blake3).to_hex().to_string(),
+            blake3: hex(&backup.blake3),
             created: utc_text(header.created_unix_ms),
             member: header.member,
             sdm_version: header.sdm_version,

@@ -2,6 +2,7 @@
 //!
 //! The process tests include this file by path, so it imports nothing from this crate.
 
+use quick_xml::escape::escape;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -62,7 +63,7 @@ impl Guest {
     /// The XML with these device elements. The guest needs at least one disk that went through [`data_disk`].
     pub fn xml_with(&self, devices: &str) -> String {
         let (name, id) = (escape(&self.name), self.id);
-        let [boot_disk, serial_log] = [&self.boot_disk, &self.serial_log].map(|path| escape(&path.to_string_lossy()));
+        let [boot_disk, serial_log] = [&self.boot_disk, &self.serial_log].map(|path| escape(path.to_string_lossy()));
         format!(
             "<domain type='qemu'>
   <name>{name}</name>
@@ -119,8 +120,4 @@ pub fn missing_writes(image: &Path, writes: &[Stamp]) -> io::Result<Vec<Stamp>> 
         }
     }
     Ok(missing)
-}
-
-pub fn escape(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('\'', "&apos;")
 }

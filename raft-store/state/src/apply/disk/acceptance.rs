@@ -7,13 +7,14 @@ use crate::tables::catalog::Volume;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Txn;
 use crate::tables::work::VolumeResult;
+use sdm_proto::human::hex;
 use sdm_proto::ids::DiskId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
 fn hash_text(hash: Option<[u8; 32]>) -> String {
-    hash.map_or_else(|| "none".to_owned(), |hash| blake3::Hash::from_bytes(hash).to_hex().to_string())
+    hash.map_or_else(|| "none".to_owned(), |hash| hex(&hash))
 }
 
 /// Refuses a volume that has shrunk: the guest would lose the end of its disk.

@@ -179,7 +179,7 @@ impl LibvirtHost {
     pub fn qemu_pid(&self, vm: &Vm) -> Option<u32> {
         self.process.as_ref()?;
         // libvirt escapes the name of this file as if it were XML.
-        let name = super::guest::escape(vm.name());
+        let name = quick_xml::escape::escape(vm.name());
         let written = std::fs::read_to_string(self.path(&format!("/run/libvirt/qemu/{name}.pid"))).ok()?;
         let pid: u32 = written.trim().parse().ok()?;
         let arguments = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
