@@ -273,7 +273,7 @@ pub enum Reason {
     ContentDiffers,
     /// qemu-img cannot read or convert the image.
     ConversionFailed,
-    /// The compressed source of an import is damaged or truncated.
+    /// The compressed source of an import, or its OVA, is damaged or truncated.
     DecompressionFailed,
     /// An internal error occurred; report it as a bug.
     Defect,

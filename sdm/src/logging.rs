@@ -1,7 +1,11 @@
 //! Sets up logging. Logs always go to stderr, because stdout is for results.
 
 use std::io;
+use tracing::Level;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::filter_fn;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum LogFormat {
@@ -40,9 +44,11 @@ pub fn begin_quiet(format: LogFormat) {
 fn begin_at(format: LogFormat, default: &str) {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default));
     let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr).with_ansi(false);
+    // At level trace, ureq logs the query and the headers of a download, which are often secrets.
+    let no_secrets = filter_fn(|line| *line.level() != Level::TRACE || !line.target().starts_with("ureq"));
     // An error means that logging was already started.
     _ = match format {
-        LogFormat::Text => lines.try_init(),
-        LogFormat::Json => lines.json().try_init(),
+        LogFormat::Text => lines.finish().with(no_secrets).try_init(),
+        LogFormat::Json => lines.json().finish().with(no_secrets).try_init(),
     };
 }

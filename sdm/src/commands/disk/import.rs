@@ -243,9 +243,10 @@ impl ImportDisk {
             context.printer.warn(&what, &format!("to import the whole disk: {IMPORT_CHAIN_HINT}"));
         }
         let mut progress = Progress::begin(&format!("import {}", self.name), context.printer.format);
-        if self.format.is_none() || input.compression.is_some() {
+        if self.format.is_none() || input.compression.is_some() || input.member.is_some() {
+            let member = input.member.as_ref().map(|name| format!("{name:?} of ")).unwrap_or_default();
             let packed = input.compression.map(|kind| format!(", compressed with {}", kind.word())).unwrap_or_default();
-            progress.note(&format!("found a {} image in {}{packed}", input.format, self.file_name()));
+            progress.note(&format!("found a {} image in {member}{}{packed}", input.format, self.file_name()));
         }
         progress
     }

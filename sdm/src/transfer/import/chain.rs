@@ -66,7 +66,7 @@ fn file_options(file: &LocalFile) -> Value {
 /// The open files of an image.
 pub struct Chain {
     options: InputOptions,
-    /// The canonical directory of the image; `None` for a download or standard input.
+    /// The canonical directory of the image; `None` for a download, standard input or an OVA.
     directory: Option<PathBuf>,
     files: Vec<LocalFile>,
 }

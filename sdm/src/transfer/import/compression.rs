@@ -1,8 +1,8 @@
 //! Recognizes and decompresses gzip, xz and zstd, including files of several members.
 
 use super::io_error;
+use super::is_from_source;
 use super::reader_of;
-use sdm_client::Error;
 use sdm_client::transfer::Reader;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -59,8 +59,7 @@ impl Compression {
     }
 
     fn damaged(self, name: &str, error: io::Error) -> io::Error {
-        let is_from_source = error.raw_os_error().is_some() || error.get_ref().is_some_and(|inner| inner.is::<Error>());
-        if is_from_source {
+        if is_from_source(&error) {
             return error;
         }
         let state = if error.kind() == io::ErrorKind::UnexpectedEof { "truncated" } else { "damaged" };

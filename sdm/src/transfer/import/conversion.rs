@@ -43,10 +43,11 @@ pub struct Conversion {
 impl Conversion {
     /// Opens and checks all files of the image.
     pub async fn open(input: Input, mut progress: Progress) -> Result<Self, Error> {
-        let Input { format, compression, origin, mut reader, .. } = input;
+        let plain_file = input.plain_file();
+        let Input { format, member, origin, mut reader, .. } = input;
         qemu_img::require_installed(&origin.name, format).await?;
         let name = origin.name.clone();
-        let file = match origin.file.clone().filter(|_| compression.is_none()) {
+        let file = match plain_file {
             Some(file) if origin.options.checksum.is_none() => file,
             Some(file) => {
                 progress.state("verifying the checksum");
@@ -63,7 +64,9 @@ impl Conversion {
                 LocalFile::unlocked(descriptor_path(&saved).as_ref())?
             }
         };
-        let mut chain = Chain::new(origin.options, origin.file.as_ref().map(|file| file.path.as_path()));
+        // The files beside an OVA are not part of its image.
+        let path = origin.file.as_ref().filter(|_| member.is_none()).map(|file| file.path.as_path());
+        let mut chain = Chain::new(origin.options, path);
         let image = chain.open(&origin.name, file, format).await?;
         Ok(Self { chain, image, progress })
     }

@@ -1,18 +1,26 @@
-//! Opens the source of an import: verifies and decompresses it on the way, and determines its format.
+//! Opens the source of an import: verifies, decompresses and extracts it on the way, and determines its format.
 
 use super::Checksum;
 use super::Compression;
 use super::ImageFormat;
 use super::blocking;
+use super::download::Announced;
+use super::download::download;
 use super::io_error;
 use super::known_image::HEAD_BYTES;
 use super::known_image::HTML_PAGE;
 use super::known_image::Known;
+use super::known_image::TAR_ARCHIVE;
+use super::known_image::TEXT;
 use super::known_image::VHD_MAGIC;
+use super::known_image::is_document;
+use super::known_image::is_text;
 use super::known_image::known_image;
+use super::known_image::promised_format;
 use super::local_file::LocalFile;
+use super::ova;
+use super::ova::Member;
 use super::reader_of;
-use super::url::Announced;
 use super::url::Url;
 use crate::output::Printer;
 use rustix::fs::FileType;
@@ -30,6 +38,9 @@ use std::io;
 use std::io::Read;
 use std::path::Path;
 use std::path::PathBuf;
+
+/// Text of this length or more may be a raw disk.
+const TEXT_BYTES_MAX: usize = 1 << 20;
 
 /// What the user named.
 #[derive(Clone)]
@@ -94,12 +105,29 @@ pub(super) struct Origin {
     location: Location,
 }
 
+/// The image, and what it was taken out of.
+struct Content {
+    reader: Reader,
+    /// The first bytes. If they are text, up to `TEXT_BYTES_MAX` of them.
+    head: Vec<u8>,
+    compression: Option<Compression>,
+    /// The image's file in an OVA.
+    member: Option<String>,
+    size: Option<u64>,
+}
+
+impl Content {
+    fn is_unpacked(&self) -> bool {
+        self.compression.is_some() || self.member.is_some()
+    }
+}
+
 impl Origin {
     /// Reads the bytes as published.
     fn published(&self) -> Result<(Reader, Announced), Error> {
         let (reader, announced) = match (&self.file, &self.location) {
             (Some(file), _) => (file.reader(), Announced { size: Some(file.size), ..Announced::default() }),
-            (None, Location::Url(url)) => url.get()?,
+            (None, Location::Url(url)) => download(url)?,
             (None, _) => (standard_input(&self.options)?, Announced::default()),
         };
         match &self.options.checksum {
@@ -108,28 +136,43 @@ impl Origin {
         }
     }
 
-    /// Decompresses the published bytes, and limits the length of the result.
-    fn content(&self, published: Reader, compression: Option<Compression>) -> Result<Reader, Error> {
-        let mut reader = match compression {
-            Some(kind) => kind.decompress(&self.name, published).map_err(|error| read_error(&self.name, error))?,
-            None => published,
-        };
-        let (name, options, mut bytes) = (self.name.clone(), self.options.clone(), 0);
-        Ok(reader_of(move |buffer| {
+    /// Takes the image out of the published bytes, and limits its length.
+    fn content(&self, published: Reader, size: Option<u64>) -> Result<Content, Error> {
+        let (head, reader) = self.peek(published, HEAD_BYTES)?;
+        let mut content = Content { reader, head, compression: None, member: None, size };
+        // A raw disk may start with any bytes, so `--format raw` alone keeps them.
+        let is_raw = self.options.format == Some(ImageFormat::Raw);
+        if !is_raw || self.options.decompress {
+            content = self.decompressed(content)?;
+        }
+        if !is_raw && known_image(&content.head) == Some(Known::Other(TAR_ARCHIVE)) {
+            let (Member { name, size, .. }, reader) = ova::open_disk(&self.name, content.reader)?;
+            let (head, reader) = self.peek(reader, HEAD_BYTES)?;
+            content = self.decompressed(Content { reader, head, member: Some(name), size: Some(size), ..content })?;
+        }
+        if is_text(&content.head) {
+            (content.head, content.reader) = self.peek(content.reader, TEXT_BYTES_MAX)?;
+        }
+        let (name, options, mut reader, mut bytes) = (self.name.clone(), self.options.clone(), content.reader, 0);
+        content.reader = reader_of(move |buffer| {
             let read = reader.read(buffer)?;
             bytes += read as u64;
             options.check_size(&name, bytes).map(|()| read).map_err(io_error)
-        }))
+        });
+        Ok(content)
+    }
+
+    fn decompressed(&self, content: Content) -> Result<Content, Error> {
+        let Some(kind) = Compression::of(&content.head) else { return Ok(content) };
+        let reader = kind.decompress(&self.name, content.reader).map_err(|error| read_error(&self.name, error))?;
+        let (head, reader) = self.peek(reader, HEAD_BYTES)?;
+        Ok(Content { reader, head, compression: Some(kind), size: None, ..content })
     }
 
     /// Returns the first bytes, and a reader that still starts with them.
-    fn peek(&self, mut reader: Reader) -> Result<(Vec<u8>, Reader), Error> {
+    fn peek(&self, mut reader: Reader, length: usize) -> Result<(Vec<u8>, Reader), Error> {
         let mut head = Vec::new();
-        reader
-            .by_ref()
-            .take(HEAD_BYTES as u64)
-            .read_to_end(&mut head)
-            .map_err(|error| read_error(&self.name, error))?;
+        reader.by_ref().take(length as u64).read_to_end(&mut head).map_err(|error| read_error(&self.name, error))?;
         if head.is_empty() {
             let message = format!("{} is empty: it contains no disk image", self.name);
             return Err(Error::local(Class::Invalid, Reason::EmptyFile, message));
@@ -137,31 +180,49 @@ impl Origin {
         Ok((head.clone(), Box::new(io::Cursor::new(head).chain(reader))))
     }
 
-    /// Whether this is a fixed VHD, which is raw data with a footer. The end of a stream comes too late, so there the
-    /// name decides.
-    fn is_fixed_vhd(&self, compression: Option<Compression>) -> Result<bool, Error> {
-        if let Some(file) = self.file.as_ref().filter(|_| compression.is_none()) {
-            return Ok(file.tail()?.starts_with(VHD_MAGIC));
+    /// Judges content that has no signature at its start.
+    fn known_without_signature(&self, content: &Content, content_type: &str) -> Result<Option<Known>, Error> {
+        let promised = promised_format(content.member.as_ref().unwrap_or(&self.name));
+        let is_little_text = content.head.len() < TEXT_BYTES_MAX && is_text(&content.head);
+        // A fixed VHD is raw data with a footer. The end of a stream comes too late, so there the name decides.
+        let is_fixed_vhd = match self.file.as_ref().filter(|_| !content.is_unpacked()) {
+            Some(file) => file.tail()?.starts_with(VHD_MAGIC),
+            None => promised == Some("vhd") && !is_little_text,
+        };
+        if is_fixed_vhd {
+            return Ok(Some(Known::Image(ImageFormat::Vhd)));
         }
-        let name = self.name.to_ascii_lowercase();
-        Ok([".vhd", ".vhd.gz", ".vhd.xz", ".vhd.zst"].iter().any(|end| name.ends_with(end)))
+        let is_detected = self.options.format.is_none();
+        if is_detected && content_type.contains("text/html") && !content.is_unpacked() {
+            return Ok(Some(Known::Other(HTML_PAGE)));
+        }
+        let has_text_type = ["text/", "json", "xml"].iter().any(|word| content_type.contains(word));
+        if is_little_text && (promised.is_some() || has_text_type || is_document(&content.head)) {
+            return Ok(Some(Known::Other(TEXT)));
+        }
+        let doubt = match promised {
+            Some(extension) => Some(format!("is named .{extension} but lacks that format's signature")),
+            None => is_little_text.then(|| format!("has only {} bytes of text", content.head.len())),
+        };
+        if let Some(doubt) = doubt.filter(|_| is_detected) {
+            let what = format!("{} {doubt}, and is imported as raw guest data", self.name);
+            self.options.printer.warn(&what, "if this is a mistake, run `sdm disk delete` and get the image again");
+        }
+        Ok(None)
     }
 
     /// Returns the format to import. Warns if the content contradicts `--format`.
-    fn format(&self, head: &[u8], compression: Option<Compression>, is_html: bool) -> Result<ImageFormat, Error> {
+    fn format(&self, content: &Content, content_type: &str) -> Result<ImageFormat, Error> {
         let name = &self.name;
-        let known = match (Compression::of(head), known_image(head)) {
-            (Some(_), _) if compression.is_some() => Some(Known::Other("a file that was compressed twice")),
+        let known = match (Compression::of(&content.head), known_image(&content.head)) {
+            (Some(_), _) if content.is_unpacked() => Some(Known::Other("a file that was compressed twice")),
             (Some(found), _) => {
                 let what = format!("{name} is compressed with {}, but --format raw imports it unchanged", found.word());
                 let hint = "if this is a mistake, run `sdm disk delete` and import it again with --decompress";
                 self.options.printer.warn(&what, hint);
                 None
             }
-            (None, None) if self.is_fixed_vhd(compression)? => Some(Known::Image(ImageFormat::Vhd)),
-            (None, None) if is_html && compression.is_none() && self.options.format.is_none() => {
-                Some(Known::Other(HTML_PAGE))
-            }
+            (None, None) => self.known_without_signature(content, content_type)?,
             (None, known) => known,
         };
         let (seen, hint) = match (self.options.format, known) {
@@ -175,11 +236,7 @@ impl Origin {
             (None, Some(Known::Image(format))) => return Ok(format),
             (None, Some(Known::Other(what))) => {
                 let message = format!("{name} looks like {what}, which sdm cannot import");
-                let step = if what == HTML_PAGE {
-                    "check the URL of the image"
-                } else {
-                    "extract or convert the disk image first"
-                };
+                let step = next_step(what);
                 let hint = format!("{step}; if this is raw guest data, add --format raw");
                 return Err(Refusal::new(Class::Invalid, Reason::ImageUnsupported, message).hint(hint).into());
             }
@@ -194,12 +251,21 @@ impl Origin {
                 "a LUKS file".to_owned(),
                 "this is correct if the guest encrypts its own disk; otherwise decrypt the file first".to_owned(),
             ),
-            (_, Some(Known::Other(what))) => {
-                (what.to_owned(), "if this is a mistake, extract or convert the disk image first".to_owned())
-            }
+            (_, Some(Known::Other(what))) => (what.to_owned(), format!("if this is a mistake, {}", next_step(what))),
         };
         self.options.printer.warn(&format!("{name} looks like {seen}, but is imported as raw guest data"), &hint);
         Ok(ImageFormat::Raw)
+    }
+}
+
+/// What to do about a file that is not an image.
+fn next_step(what: &str) -> &'static str {
+    match what {
+        HTML_PAGE => "check the URL of the image",
+        TEXT => {
+            "check the URL or the path: it may give an error message, a Git LFS pointer or an .ovf file instead of the image"
+        }
+        _ => "extract or convert the disk image first",
     }
 }
 
@@ -233,6 +299,8 @@ fn standard_input(options: &InputOptions) -> Result<Reader, Error> {
 pub struct Input {
     pub format: ImageFormat,
     pub compression: Option<Compression>,
+    /// The image's file in an OVA.
+    pub member: Option<String>,
     pub(super) origin: Origin,
     /// The content from its first byte.
     pub(super) reader: Reader,
@@ -252,13 +320,9 @@ impl Input {
         };
         let origin = Origin { name: location.name(), options, file, location };
         let (published, announced) = origin.published()?;
-        let (head, published) = origin.peek(published)?;
-        // A raw disk may start with any bytes, so `--format raw` alone keeps them.
-        let keeps_bytes = origin.options.format == Some(ImageFormat::Raw) && !origin.options.decompress;
-        let compression = Compression::of(&head).filter(|_| !keeps_bytes);
-        let (head, reader) = origin.peek(origin.content(published, compression)?)?;
-        let format = origin.format(&head, compression, announced.is_html)?;
-        let is_unchecked = format == ImageFormat::Raw && compression.is_none() && origin.options.checksum.is_none();
+        let content = origin.content(published, announced.size)?;
+        let format = origin.format(&content, &announced.content_type)?;
+        let is_unchecked = format == ImageFormat::Raw && !content.is_unpacked() && origin.options.checksum.is_none();
         if announced.is_unframed && is_unchecked {
             let what = format!(
                 "the server sends {} without a length, so a truncated download cannot be detected",
@@ -266,13 +330,13 @@ impl Input {
             );
             origin.options.printer.warn(&what, "to verify the download, import it with --checksum sha256:HEX");
         }
-        let size = announced.size.filter(|_| compression.is_none());
+        let Content { reader, head, compression, member, size } = content;
         // Without the option, the cluster judges the sizes that are known in advance.
         if origin.options.max_size.is_some() {
             let declared = qcow2::virtual_bytes_in(&head).filter(|_| format == ImageFormat::Qcow2);
             origin.options.check_size(&origin.name, size.max(declared).unwrap_or(0))?;
         }
-        Ok(Self { format, compression, origin, reader, head, size })
+        Ok(Self { format, compression, member, origin, reader, head, size })
     }
 
     /// Whether qemu-img has to turn the input into an image that a worker accepts.
@@ -284,10 +348,15 @@ impl Input {
         }
     }
 
+    /// The local file, if it is the image itself.
+    pub(super) fn plain_file(&self) -> Option<LocalFile> {
+        self.origin.file.clone().filter(|_| self.compression.is_none() && self.member.is_none())
+    }
+
     /// Returns the content as it is.
     pub fn into_source(self) -> Source {
-        let Self { origin, reader, compression, size, .. } = self;
-        let regular = origin.file.as_ref().and_then(|file| file.regular.clone()).filter(|_| compression.is_none());
+        let regular = self.plain_file().and_then(|file| file.regular);
+        let Self { origin, reader, size, .. } = self;
         let mut stream = SourceStream::new(&origin.name, reader);
         match (regular, size) {
             (Some(file), _) if origin.options.checksum.is_none() => return file.into(),
@@ -297,7 +366,7 @@ impl Input {
         }
         match origin.location {
             Location::StandardInput => stream.into(),
-            _ => stream.with_reopen(move || origin.content(origin.published()?.0, compression)).into(),
+            _ => stream.with_reopen(move || Ok(origin.content(origin.published()?.0, None)?.reader)).into(),
         }
     }
 }

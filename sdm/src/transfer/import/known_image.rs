@@ -18,6 +18,11 @@ pub const SESPARSE_MAGIC: &[u8] = &0xcafe_babe_u64.to_le_bytes();
 /// What a server often sends instead of an image.
 pub const HTML_PAGE: &str = "an HTML page";
 
+/// The text of an error, a listing or a pointer file.
+pub const TEXT: &str = "text";
+
+pub const TAR_ARCHIVE: &str = "a tar archive";
+
 /// A format that can be imported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum ImageFormat {
@@ -88,7 +93,7 @@ pub fn known_image(head: &[u8]) -> Option<Known> {
         (VDI_AT, &[0x7f, 0x10, 0xda, 0xbe], Known::Image(ImageFormat::Vdi)),
         (0, b"LUKS\xba\xbe", Known::Luks),
         (0, b"QED\0", Known::Other("a QED image")),
-        (257, b"ustar", Known::Other("a tar or OVA archive")),
+        (257, b"ustar", Known::Other(TAR_ARCHIVE)),
         (0, b"PK\x03\x04", Known::Other("a zip archive")),
         (0, b"7z\xbc\xaf\x27\x1c", Known::Other("a 7z archive")),
         (4, b"1AY&SY", Known::Other("a bzip2 file")),
@@ -98,6 +103,27 @@ pub fn known_image(head: &[u8]) -> Option<Known> {
     let text = head.strip_prefix(b"\xef\xbb\xbf").unwrap_or(head).trim_ascii_start().to_ascii_lowercase();
     let page = (text.starts_with(b"<!doctype html") || text.starts_with(b"<html")).then_some(Known::Other(HTML_PAGE));
     MARKS.iter().find(|(at, mark, _)| has(*at, mark)).map(|(_, _, known)| *known).or(page)
+}
+
+/// Whether `bytes` are UTF-8 without control characters. They may end within a character.
+pub fn is_text(bytes: &[u8]) -> bool {
+    bytes.iter().all(|byte| !byte.is_ascii_control() || byte.is_ascii_whitespace())
+        && std::str::from_utf8(bytes).err().is_none_or(|error| error.error_len().is_none())
+}
+
+/// Whether text starts like JSON, XML or a Git LFS pointer.
+pub fn is_document(text: &[u8]) -> bool {
+    let text = text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text).trim_ascii_start();
+    matches!(text.first(), Some(b'{' | b'[' | b'<')) || text.starts_with(b"version https://git-lfs")
+}
+
+/// Returns the extension of a file name if it promises a signature, also before that of a compression.
+pub fn promised_format(name: &str) -> Option<&'static str> {
+    let name = name.to_ascii_lowercase();
+    let name = [".gz", ".xz", ".zst"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(&name);
+    // The extent of a flat VMDK is raw data.
+    let (_, extension) = name.rsplit_once('.').filter(|_| !name.ends_with("-flat.vmdk"))?;
+    ["qcow2", "vmdk", "vhd", "vhdx", "vdi", "ova"].into_iter().find(|known| *known == extension)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Turns what a user names into the source of an import.
 //!
-//! - `local_file`, `url`: open a file, a block device or a download.
-//! - `checksum`, `compression`: verify and decompress the bytes on the way.
+//! - `local_file` opens a file or a block device. `download` reads a `url`, through the `proxy` for it.
+//! - `checksum`, `compression`, `ova`: verify, decompress and extract the bytes on the way.
 //! - `known_image` recognizes formats, and `input` combines all of these.
 //! - `conversion` turns other formats and chains into one image. `chain` and `vmdk` decide which files it reads, and
 //!   `qemu_img` runs the tool.
@@ -10,9 +10,12 @@ mod chain;
 mod checksum;
 mod compression;
 mod conversion;
+mod download;
 mod input;
 mod known_image;
 mod local_file;
+mod ova;
+mod proxy;
 mod qemu_img;
 mod url;
 mod vmdk;
@@ -46,6 +49,11 @@ fn reader_of(read: impl FnMut(&mut [u8]) -> io::Result<usize> + Send + 'static) 
 /// Wraps a refusal, so that it passes through other readers unchanged.
 fn io_error(refusal: impl Into<Error>) -> io::Error {
     io::Error::other(refusal.into())
+}
+
+/// Whether a decoder's error is that of the reader below it.
+fn is_from_source(error: &io::Error) -> bool {
+    error.raw_os_error().is_some() || error.get_ref().is_some_and(|inner| inner.is::<Error>())
 }
 
 /// Runs blocking work on another thread, so that Ctrl-C and `--timeout` still end the command.

@@ -1,47 +1,31 @@
-//! Downloads over HTTP and HTTPS. Credentials and query strings are often secrets, so no message contains them.
+//! Parses the URL of a download, and resolves redirects. Credentials and query strings are often secrets, so no message
+//! contains them.
 
-use super::io_error;
-use sdm_client::Error;
-use sdm_client::transfer::Reader;
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use iri_string::types::UriAbsoluteStr;
+use iri_string::types::UriReferenceStr;
+use percent_encoding::AsciiSet;
+use percent_encoding::CONTROLS;
+use percent_encoding::percent_decode_str;
+use percent_encoding::percent_encode;
+use percent_encoding::percent_encode_byte;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-use std::io;
-use std::io::Read;
-use std::sync::Arc;
-use std::time::Duration;
-use ureq::Body;
-use ureq::BodyReader;
-use ureq::ProxyProtocol;
-use ureq::ResponseExt;
-use ureq::config::RedirectAuthHeaders;
-use ureq::http::Response;
 use ureq::http::Uri;
-use ureq::tls::RootCerts;
-use ureq::tls::TlsConfig;
 
-/// How long a server may stay silent.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
-
-/// The pause before each try to continue a download. Progress starts the list again.
-const RESUME_PAUSES: [Duration; 3] = [Duration::ZERO, Duration::from_millis(250), Duration::from_secs(1)];
+/// What a request cannot contain, besides bytes that are not ASCII. The rest is sent as it is, because it may be signed.
+const UNSENDABLE: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'`');
 
 #[derive(Clone)]
 pub struct Url {
     /// Without credentials and query.
     pub shown: String,
-    uri: Uri,
-    authorization: Option<String>,
-    silence_max: Duration,
-}
-
-/// What is known about a source before its content is read.
-#[derive(Default)]
-pub struct Announced {
-    pub size: Option<u64>,
-    pub is_html: bool,
-    /// The response has neither a length nor chunks, so a broken connection looks like its end.
-    pub is_unframed: bool,
+    /// Without credentials.
+    pub(super) uri: Uri,
+    /// The value of the header.
+    pub(super) authorization: Option<String>,
 }
 
 impl Url {
@@ -60,187 +44,66 @@ impl Url {
         }
         let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
         let (user, host) = authority.rsplit_once('@').map_or((None, authority), |(user, host)| (Some(user), host));
-        let uri = format!("{scheme}://{host}{}", path.replace(' ', "%20")).parse::<Uri>().ok();
+        let uri = format!("{scheme}://{host}{}", percent_encode(path.as_bytes(), UNSENDABLE)).parse::<Uri>().ok();
         // What follows the colon is part of a password if it is not a port.
         let uri = uri.filter(|uri| !host.is_empty() && (uri.host() == Some(host) || uri.port().is_some()));
         let hint = "use the form https://HOST/PATH, and percent-encode special characters in a password";
         let uri = uri.ok_or_else(|| bad("the URL is not valid".to_owned(), hint))?;
         let shown = format!("{scheme}://{host}{}", uri.path());
-        Ok(Self { shown, uri, authorization: user.map(basic_authorization), silence_max: SILENCE_MAX })
+        Ok(Self { shown, uri, authorization: user.map(basic_authorization) })
     }
 
-    /// Starts the download, and returns what the headers say about it. Blocks.
-    pub fn get(&self) -> Result<(Reader, Announced), Error> {
-        self.refuse_socks(&self.uri)?;
-        let response = self.request(&[]).map_err(|error| self.failed(Class::Aborted, &self.cause(error)))?;
-        self.refuse_socks(response.get_uri())?;
-        let status = response.status();
-        if status != 200 {
-            let class = match status.as_u16() {
-                404 | 410 => Class::NotFound,
-                401 | 403 => Class::Denied,
-                _ => Class::Aborted,
-            };
-            return Err(self.failed(class, &format!("the server answered {status}")));
-        }
-        let validator = ["etag", "last-modified"].into_iter().find_map(|name| {
-            header(&response, name).filter(|value| !value.starts_with("W/")).map(|value| (name, value.to_owned()))
-        });
-        let size = response.body().content_length();
-        let has = |name: &str, word: &str| {
-            header(&response, name).is_some_and(|value| value.to_ascii_lowercase().contains(word))
-        };
-        let is_unframed = size.is_none() && !has("transfer-encoding", "chunked");
-        let announced = Announced { size, is_html: has("content-type", "text/html"), is_unframed };
-        let body = response.into_body().into_reader();
-        Ok((Box::new(Download { url: self.clone(), body, validator, size, done: 0 }), announced))
+    pub(super) fn is_https(&self) -> bool {
+        self.uri.scheme_str() == Some("https")
     }
 
-    /// ureq is built without SOCKS, and would connect directly.
-    fn refuse_socks(&self, uri: &Uri) -> Result<(), Error> {
-        let proxy = ureq::Proxy::try_from_env().filter(|proxy| !proxy.is_no_proxy(uri));
-        if proxy.is_none_or(|proxy| matches!(proxy.protocol(), ProxyProtocol::Http | ProxyProtocol::Https)) {
-            return Ok(());
-        }
-        let mut error = self.failed(Class::Precondition, "SOCKS proxies are not supported");
-        let hint = "set ALL_PROXY to an HTTP proxy, add the host to NO_PROXY, or pipe the download: \
-                    curl -fL URL | sdm disk import - --name NAME --domain DOMAIN";
-        error.refusal.hint = hint.to_owned().into();
-        Err(error)
+    /// Returns the target of a `Location` header, or `None` if it is not an http or https URL.
+    pub(super) fn join(&self, location: &[u8]) -> Option<Self> {
+        let location = percent_encode(location, UNSENDABLE).to_string();
+        let location = location.split('#').next()?;
+        let (reference, query) = location.split_at(location.find('?').unwrap_or(location.len()));
+        let (base, reference) = (strictly_encoded(&self.shown), strictly_encoded(reference));
+        let target = UriReferenceStr::new(&reference).ok()?.resolve_against(UriAbsoluteStr::new(&base).ok()?);
+        Self::parse(&format!("{target}{query}"))?.ok()
     }
 
-    fn request(&self, headers: &[(&str, &str)]) -> Result<Response<Body>, ureq::Error> {
-        #[expect(deprecated, reason = "ring has no post-quantum key exchange, which ADR 4 accepts")]
-        let tls = TlsConfig::builder()
-            .root_certs(RootCerts::PlatformVerifier)
-            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()));
-        let timeout = Some(self.silence_max);
-        let config = ureq::Agent::config_builder()
-            .tls_config(tls.build())
-            .https_only(self.uri.scheme_str() == Some("https"))
-            .redirect_auth_headers(RedirectAuthHeaders::SameHost)
-            .http_status_as_error(false)
-            .user_agent(concat!("sdm/", env!("CARGO_PKG_VERSION")))
-            .timeout_resolve(timeout)
-            .timeout_connect(timeout)
-            .timeout_recv_response(timeout)
-            .timeout_per_read(timeout);
-        let mut request = config.build().new_agent().get(self.uri.clone()).header("accept-encoding", "identity");
-        if let Some(authorization) = &self.authorization {
-            request = request.header("authorization", authorization);
-        }
-        headers.iter().fold(request, |request, (name, value)| request.header(*name, *value)).call()
-    }
-
-    fn cause(&self, error: ureq::Error) -> String {
-        match error {
-            ureq::Error::Timeout(_) => format!("the server was silent for {} s", self.silence_max.as_secs()),
-            ureq::Error::Io(error) => error.to_string(),
-            // The texts of these errors can contain a URL.
-            ureq::Error::RequireHttpsOnly(_) => "the server redirects from https to http".to_owned(),
-            ureq::Error::BadUri(_) | ureq::Error::Protocol(_) => "the server's response is not valid".to_owned(),
-            error => error.to_string(),
-        }
-    }
-
-    fn failed(&self, class: Class, cause: &str) -> Error {
-        let message = format!("the download of {} failed: {cause}", self.shown);
-        let hint = if cause.contains("certificate") {
-            "add the server's CA to the system's store, or set SSL_CERT_FILE to its certificate"
-        } else {
-            "check the URL and the proxy settings, and try again"
-        };
-        Refusal::new(class, Reason::DownloadFailed, message).hint(hint).into()
+    /// The credentials of this URL, if `target` may have them: it has the same scheme, host and port, or is the upgrade
+    /// from port 80 to https on port 443.
+    pub(super) fn authorization_for(&self, target: &Self) -> Option<String> {
+        let service =
+            |url: &Self| (url.is_https(), url.uri.port_u16().unwrap_or(if url.is_https() { 443 } else { 80 }));
+        let (from, to) = (service(self), service(target));
+        let is_same_host = self.uri.host()?.eq_ignore_ascii_case(target.uri.host()?);
+        self.authorization.clone().filter(|_| is_same_host && (from == to || (from, to) == ((false, 80), (true, 443))))
     }
 }
 
-fn header<'r>(response: &'r Response<Body>, name: &str) -> Option<&'r str> {
-    response.headers().get(name)?.to_str().ok()
-}
-
-/// A body that continues on a new connection. Servers close a connection that a paused or slow import does not read.
-struct Download {
-    url: Url,
-    body: BodyReader<'static>,
-    /// The name and value of the header that identifies this version of the file.
-    validator: Option<(&'static str, String)>,
-    size: Option<u64>,
-    done: u64,
-}
-
-impl Download {
-    fn read_body(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let read = self.body.read(buffer)?;
-        self.done += read as u64;
-        let is_early = read == 0 && !buffer.is_empty() && self.size.is_some_and(|size| self.done < size);
-        if is_early { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(read) }
+/// Encodes what servers send and accept although RFC 3986 forbids it.
+fn strictly_encoded(text: &str) -> String {
+    if UriReferenceStr::new(text).is_ok() {
+        return text.to_owned();
     }
-
-    /// Requests the rest. The inner error says why another try is useless.
-    fn resume(&mut self, name: &str, value: &str) -> io::Result<Result<(), String>> {
-        let range = format!("bytes={}-", self.done);
-        let response = self.url.request(&[("range", &range), ("if-range", value)]).map_err(ureq::Error::into_io)?;
-        let range = header(&response, "content-range").filter(|got| got.starts_with(&format!("bytes {}-", self.done)));
-        let is_same = header(&response, name).map(|found| found == value);
-        let (skip, size) = match (response.status().as_u16(), is_same, range) {
-            (200, Some(true), _) => (self.done, response.body().content_length()),
-            (206, Some(true) | None, Some(range)) => (0, range.rsplit('/').next().and_then(|size| size.parse().ok())),
-            (200, ..) | (206, Some(false), _) => return Ok(Err("the file has changed on the server".to_owned())),
-            (206, ..) => return Ok(Err("the server sent another range".to_owned())),
-            _ => return Ok(Err(format!("the server answered {}", response.status()))),
-        };
-        if self.size.zip(size).is_some_and(|(old, new)| old != new) {
-            return Ok(Err("its length has changed on the server".to_owned()));
-        }
-        (self.body, self.size) = (response.into_body().into_reader(), self.size.or(size));
-        let skipped = io::copy(&mut self.body.by_ref().take(skip), &mut io::sink())?;
-        if skipped < skip { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(Ok(())) }
-    }
-
-    fn ended(&self, cause: &str) -> io::Error {
-        let total = self.size.map(|size| format!(" of {size} bytes")).unwrap_or_default();
-        io_error(self.url.failed(Class::Aborted, &format!("it ended after {} bytes{total}: {cause}", self.done)))
-    }
-}
-
-impl Read for Download {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut result = self.read_body(buffer);
-        for pause in RESUME_PAUSES {
-            let (Err(_), Some((name, value)), 1..) = (&result, self.validator.clone(), self.done) else { break };
-            std::thread::sleep(pause);
-            result = match self.resume(name, &value) {
-                Ok(Ok(())) => self.read_body(buffer),
-                Ok(Err(why)) => return Err(self.ended(&format!("it cannot continue, because {why}"))),
-                Err(error) => Err(error),
-            };
-        }
-        result.map_err(|error| self.ended(&self.url.cause(error.into())))
-    }
+    let is_escape = |at: usize| text.get(at + 1..at + 3).is_some_and(|hex| hex.bytes().all(|b| b.is_ascii_hexdigit()));
+    let encode = |(at, byte): (usize, u8)| match text.get(at..=at) {
+        Some(kept) if !b"[]\\^{|}".contains(&byte) && (byte != b'%' || is_escape(at)) => kept,
+        _ => percent_encode_byte(byte),
+    };
+    text.bytes().enumerate().map(encode).collect()
 }
 
 /// The header value for `USER:PASSWORD`. ureq would send it without percent-decoding it.
 fn basic_authorization(user: &str) -> String {
-    const BASE64: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut parts = user.split('%');
-    let mut bytes = Vec::from(parts.next().unwrap_or_default());
-    for part in parts {
-        let escape = part.split_at_checked(2).and_then(|(hex, rest)| Some((u8::from_str_radix(hex, 16).ok()?, rest)));
-        let (byte, rest) = escape.unwrap_or((b'%', part));
-        bytes.extend([byte].into_iter().chain(rest.bytes()));
-    }
-    bytes.extend((!user.contains(':')).then_some(b':'));
-    let digits = bytes.chunks(3).flat_map(|chunk| {
-        let bits = (0..3).fold(0, |bits, at| bits << 8 | usize::from(chunk.get(at).copied().unwrap_or(0)));
-        (0..4).map(move |at| if at > chunk.len() { '=' } else { char::from(BASE64[bits >> (18 - 6 * at) & 63]) })
-    });
-    format!("Basic {}", digits.collect::<String>())
+    let bytes: Vec<u8> = percent_decode_str(user).chain((!user.contains(':')).then_some(b':')).collect();
+    format!("Basic {}", BASE64_STANDARD.encode(bytes))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::io::Write;
+
+    fn url(text: &str) -> Url {
+        Url::parse(text).unwrap().unwrap()
+    }
 
     #[test]
     fn secrets_are_never_shown() {
@@ -256,20 +119,31 @@ mod tests {
     }
 
     #[test]
-    fn silent_server_times_out_before_and_during_the_body() {
-        for answer in ["", "HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nabc"] {
-            let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-            let url = Url::parse(&format!("http://{}/a", listener.local_addr().unwrap())).unwrap().unwrap();
-            std::thread::spawn(move || {
-                let (mut socket, _) = listener.accept().unwrap();
-                socket.write_all(answer.as_bytes()).unwrap();
-                _ = socket.read_to_end(&mut Vec::new());
-            });
-            let error = match (Url { silence_max: Duration::from_millis(300), ..url }).get() {
-                Ok((mut reader, _)) => reader.read_to_end(&mut Vec::new()).unwrap_err().to_string(),
-                Err(error) => error.to_string(),
-            };
-            assert!(error.contains("the server was silent"), "{error}");
+    fn locations_are_resolved_as_servers_send_them() {
+        let base = url("http://host/a/b?old");
+        for (location, target) in [
+            ("c d?e f#g", "http://host/a/c%20d?e%20f"),
+            ("/диск", "http://host/%D0%B4%D0%B8%D1%81%D0%BA"),
+            ("../../../c", "http://host/c"),
+            ("?new", "http://host/a/b?new"),
+            ("//[::1]:81/c%2fd?e[]=%7e/../|", "http://[::1]:81/c%2fd?e[]=%7e/../|"),
+            ("HTTPS://me:secret@other/100%/[1]%20", "https://other/100%25/%5B1%5D%20"),
+        ] {
+            assert_eq!(base.join(location.as_bytes()).expect(location).uri.to_string(), target);
+        }
+        for location in ["file:///a", "ftp://host/a", "http://", "mailto:a"] {
+            assert!(base.join(location.as_bytes()).is_none(), "{location}");
+        }
+    }
+
+    #[test]
+    fn credentials_stay_with_their_origin() {
+        let first = url("http://me:secret@host/a");
+        for target in ["http://HOST:80/b", "https://host/b"] {
+            assert!(first.authorization_for(&url(target)).is_some(), "{target}");
+        }
+        for target in ["http://host:81/a", "https://host:80/a", "http://cdn.host/a"] {
+            assert_eq!(first.authorization_for(&url(target)), None, "{target}");
         }
     }
 }

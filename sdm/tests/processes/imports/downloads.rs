@@ -20,6 +20,8 @@ use crate::images::noise;
 use rustix::process::Signal;
 use std::io::Write;
 use std::sync::Mutex;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering;
 
 #[test]
 fn download_follows_redirects_and_keeps_its_secrets() {
@@ -48,7 +50,8 @@ fn download_follows_redirects_and_keeps_its_secrets() {
         _ = out.write_all(&answer);
     });
     let import = |path: &str| {
-        let finished = site.import(&format!("http://me:secret@{server}/{path}?token=secret"), path, &[]);
+        let url = format!("http://me:secret@{server}/{path}?token=secret");
+        let finished = site.import(&url, path, &[]);
         assert!(!finished.stdout.contains("secret") && !finished.stderr.contains("secret"), "{finished:?}");
         finished
     };
@@ -66,6 +69,11 @@ fn download_follows_redirects_and_keeps_its_secrets() {
         assert!(import(path).refusal().says(2, "IMAGE_UNSUPPORTED", &["HTML"]).hint().contains("check the URL"));
     }
     site.import(&format!("http://{server}/whole"), "denied", &[]).refusal().says(6, "DOWNLOAD_FAILED", &["401"]);
+    let url = format!("http://me:secret@{server}/moved?token=secret");
+    let traced =
+        site.start(&url, "traced", &["--dry-run"], |command| _ = command.env("RUST_LOG", "ureq=trace")).finish();
+    assert!(traced.stderr.contains("ureq"), "{traced:?}");
+    assert!(!traced.stderr.contains("secret") && !traced.stderr.contains("bWU6c2VjcmV0"), "{traced:?}");
     site.assert_only_disks(3);
 }
 
@@ -111,6 +119,102 @@ fn broken_download_continues_only_with_the_same_file() {
 }
 
 #[test]
+fn download_continues_at_its_mirror_and_waits_for_a_busy_server() {
+    let site = Site::new("mirrored");
+    let file = noise(site.files.path(), "raw", 1);
+    let (bytes, seen) = (read(&file), Mutex::new(Vec::new()));
+    let mirror = serve(None, move |request, out| {
+        let target = request.split(' ').nth(1).unwrap();
+        let mut seen = seen.lock().unwrap();
+        let earlier = seen.iter().filter(|seen| *seen == target).count();
+        seen.push(target.to_owned());
+        // Each mirror has its own tag, and each signed URL works once.
+        let is_signed = target.starts_with("/signed");
+        let whole = response(&format!("200 OK\r\netag: \"{}\"", if is_signed { "1" } else { target }), &bytes);
+        _ = match (is_signed, earlier) {
+            _ if request.contains("authorization") => out.write_all(&response("400 Bad Request", b"")),
+            (true, 1..) => out.write_all(&response("403 Forbidden", b"")),
+            (false, 1) => out.write_all(&response("503 Service Unavailable\r\nretry-after: 0", b"")),
+            _ if request.contains("range: ") => out.write_all(&whole),
+            _ => out.write_all(&whole[..100_000]),
+        };
+    });
+    let requests = AtomicUsize::new(0);
+    let redirector = serve(None, move |request, out| {
+        let head = match (requests.fetch_add(1, Ordering::Relaxed), request.split(' ').nth(1).unwrap()) {
+            (0, _) => "429 Too Many Requests".to_owned(),
+            (_, "/down") => "503 Service Unavailable\r\nretry-after: 0".to_owned(),
+            (_, "/loop") => "302 Found\r\nlocation: loop".to_owned(),
+            (number, path) => format!("302 Found\r\nlocation: //{mirror}/..{path} é{number}"),
+        };
+        _ = out.write_all(&response(&head, b""));
+    });
+    let import = |path: &str| site.import(&format!("http://me:secret@{redirector}/{path}"), path, &[]);
+    for path in ["image", "signed"] {
+        import(path).result();
+        site.assert_holds(path, &file);
+    }
+    import("down").refusal().says(8, "DOWNLOAD_FAILED", &["503"]);
+    import("loop").refusal().says(8, "DOWNLOAD_FAILED", &["redirects more than"]);
+}
+
+#[test]
+fn content_encoding_is_decoded_or_refused() {
+    if !ready("content_encoding_is_decoded_or_refused", &[Need::Tool("gzip")]) {
+        return;
+    }
+    let site = Site::new("encoded");
+    let file = noise(site.files.path(), "raw", 1);
+    let (sum, packed_sum) = (site.shell("sha256sum raw"), site.shell("gzip -k raw; sha256sum raw.gz"));
+    let packed = read(site.files.join("raw.gz"));
+    let server = serve(None, move |request, out| {
+        let coding = request.split([' ', '/']).nth(2).unwrap();
+        _ = out.write_all(&response(&format!("200 OK\r\ncontent-encoding: {coding}"), &packed));
+    });
+    let import =
+        |path: &str, name: &str, options: &[&str]| site.import(&format!("http://{server}/{path}"), name, options);
+    import("gzip/a", "decoded", &["--format", "raw", "--checksum", &sum]).result();
+    site.assert_holds("decoded", &file);
+    import("gzip/a.gz", "labelled", &["--checksum", &packed_sum]).result();
+    site.assert_holds("labelled", &file);
+    for coding in ["deflate", "br", "gzip,gzip"] {
+        import(coding, "refused", &["--format", "raw"]).refusal().says(
+            8,
+            "DOWNLOAD_FAILED",
+            &["Content-Encoding", coding],
+        );
+    }
+    site.assert_only_disks(2);
+}
+
+#[test]
+fn text_is_refused_or_imported_with_a_warning() {
+    let site = Site::new("texts");
+    let import = |name: &str, content: &[u8], options: &[&str]| {
+        std::fs::write(site.files.join(name), content).unwrap();
+        site.import(&site.path(name), "a", &[options, &["--dry-run"]].concat())
+    };
+    let listing = format!("<?xml version=\"1.0\"?>{}", "<Key>é</Key>\n".repeat(9999));
+    for (name, content) in [
+        ("error", "{\"error\":\"login required\"}"),
+        ("pointer", "version https://git-lfs.github.com/spec/v1\n"),
+        ("app.ovf", listing.as_str()),
+        ("a.qcow2", "Not Found"),
+    ] {
+        import(name, content.as_bytes(), &[]).refusal().says(2, "IMAGE_UNSUPPORTED", &["looks like text"]);
+        assert!(import(name, content.as_bytes(), &["--format", "raw"]).stderr.contains("imported as raw"), "{name}");
+    }
+    let server = serve(None, |_, out| _ = out.write_all(&response("200 OK\r\ncontent-type: text/plain", b"Denied")));
+    site.import(&format!("http://{server}/a"), "a", &[]).refusal().says(2, "IMAGE_UNSUPPORTED", &["looks like text"]);
+
+    assert!(import("note", b"hello\n", &[]).stderr.contains("only 6 bytes of text"));
+    assert!(import("b.qcow2", &[0; 4096], &[]).stderr.contains("lacks that format's signature"));
+    let disk = import("disk", &[listing.as_bytes(), &[0; 512]].concat(), &[]);
+    assert!(!disk.stderr.contains("warning"), "{disk:?}");
+    disk.result();
+}
+
+#[test]
 fn download_uses_the_proxy_unless_the_host_is_exempt() {
     let site = Site::new("proxied");
     let answering = |body: &'static [u8]| {
@@ -120,7 +224,7 @@ fn download_uses_the_proxy_unless_the_host_is_exempt() {
         })
     };
     let (origin, proxy) = (answering(b"origin"), answering(b"proxy"));
-    for (name, exempt) in [("proxy", ""), ("origin", "127.0.0.1")] {
+    for (name, exempt) in [("proxy", ""), ("origin", "example.org, 127.0.0.0/8")] {
         let started = site.start(&format!("http://{origin}/a"), name, &[], |command| {
             command.env("http_proxy", format!("http://{proxy}")).env("no_proxy", exempt);
         });

@@ -3,7 +3,9 @@
 //! - `streams`: compressed files, standard input and block devices.
 //! - `downloads`: URLs, with `server` as their origin.
 //! - `conversions`: other formats, and images that refer to other files.
+//! - `appliances`: OVA files.
 
+mod appliances;
 mod conversions;
 mod downloads;
 mod server;
