@@ -54,7 +54,7 @@ impl Guest {
     /// The XML for `sdm vm start`. The guest writes to all of these sdm disks, which become vda, vdb and so on.
     pub fn xml(&self, disks: &[&str]) -> String {
         let element = |(index, disk): (usize, &&str)| {
-            let (disk, device) = (escape(disk), device(index));
+            let (disk, device) = (escape(*disk), device(index));
             data_disk(index, &format!("<disk><source sdm='{disk}'/><target dev='{device}' bus='virtio'/></disk>"))
         };
         self.xml_with(&disks.iter().enumerate().map(element).collect::<Vec<_>>().join("\n    "))
