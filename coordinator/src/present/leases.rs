@@ -156,3 +156,36 @@ pub(super) fn outlook_suffix(state: &State, txn: &Txn) -> String {
     let outlook = leases::outlook_of(state, txn);
     outlook.map(|outlook| format!("; {}", outlook.describe(state.meta.clock_ms))).unwrap_or_default()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_state::Sample;
+    use sdm_state::Command;
+    use sdm_state::tables::leases::DaemonDetails;
+    use sdm_state::tables::leases::Host;
+    use sdm_state::tables::leases::LockspaceReports;
+    use sdm_state::tables::leases::Membership;
+    use sdm_state::tables::leases::Sanlock;
+    use std::collections::BTreeMap;
+
+    #[test]
+    fn the_daemons_alignment_and_late_watchdog_are_shown_from_level_9() {
+        for (level, offset, watchdog) in [(8, 1 << 20, "no watchdog"), (9, 8 << 20, "watchdog takes 120 s")] {
+            let mut sample = Sample::at_level(level);
+            let domain = sample.domain("nfs1").clone();
+            let joined = Membership::Joined {
+                host: Host { id: sample.worker("a").host_id, generation: 1, watchdog: false },
+                watched: BTreeMap::new(),
+                details: DaemonDetails { alignment_bytes: 8 << 20, late_watchdog_s: 120 },
+            };
+            let reports = LockspaceReports { sequence: 1, items: [(domain.id, joined)].into() };
+            sample.apply(Command::ReportLockspaces { session: sample.session("a"), reports });
+            assert_eq!(domain_lease_offset(&sample.state, domain.id), offset);
+            let sanlock = Sanlock { io_timeout_s: 10 };
+            let lockspace = Lockspace { domain: domain.id, name: &domain.name, path: &domain.path, sanlock };
+            let description = host(sample.worker("a"), lockspace).description;
+            assert!(description.contains(watchdog), "{description}");
+        }
+    }
+}
