@@ -233,5 +233,5 @@ fn a_deletion_is_found_with_its_reason_by_name_and_by_an_abbreviated_id() {
     assert!(history.contains("delete disk db") && !history.contains(id), "{history}");
 
     sdm.done(&["disk", "create", "other", "--size", "1M", "--request-id", &id.replace("1111", "2222")]);
-    sdm.refused(&["txn", "show", "93ce6669"]).says(4, "AMBIGUOUS", &["2 transactions"]);
+    sdm.refused(&["txn", "show", "93ce6669"]).says(2, "AMBIGUOUS", &["2 transactions"]);
 }

@@ -60,7 +60,7 @@ pub enum Done {
     /// A piece of a domain's catalog, and its placements that differ from the storage.
     CatalogRead(String, Vec<Finding>),
     /// The disks of this page have their marks, durably.
-    ImagesAdopted(ImagePage),
+    ImagesAdopted(#[serde(with = "as_json")] ImagePage),
     /// No process writes the placements.
     NoWriter,
     /// The placements were compared with the catalog.
@@ -107,6 +107,23 @@ pub enum DomainState {
     Released,
     /// Created by another program, and in no pool.
     Free,
+}
+
+/// Frames encode fields by position, so a value that omits fields travels in them as JSON.
+mod as_json {
+    use serde::Deserialize;
+    use serde::Deserializer;
+    use serde::Serialize;
+    use serde::Serializer;
+    use serde::de::DeserializeOwned;
+
+    pub fn serialize<T: Serialize, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&serde_json::to_string(value).map_err(serde::ser::Error::custom)?)
+    }
+
+    pub fn deserialize<'de, T: DeserializeOwned, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
+        serde_json::from_str(&String::deserialize(deserializer)?).map_err(serde::de::Error::custom)
+    }
 }
 
 /// One difference between the storage and the catalog.
@@ -203,6 +220,7 @@ pub struct InspectionPage {
     /// With that comparison: the domain may have disks that its catalog does not list.
     pub needs_adoption: bool,
     /// If requested: the entries that an attach would try to adopt.
+    #[serde(with = "as_json")]
     pub survey: Option<Box<ImagePage>>,
 }
 
