@@ -15,9 +15,11 @@ const RECORDED_MEMBER: &str = "127.1.0.1:7400";
 /// Keys whose values depend on the machine, the build or the moment once a cluster runs.
 const VOLATILE_KEYS: &[&str] = &[
     "address",
+    "age_ms",
     "applied_index",
     "boot_id",
     "clock_ms",
+    "directory",
     "feature_level",
     "feature_level_max",
     "free_bytes",
@@ -39,7 +41,7 @@ const VOLATILE_KEYS: &[&str] = &[
 const STABLE_NUMBERS: &[&str] =
     &["exit_code", "file_bytes", "illegal_disks", "kept_ms", "known", "missing", "retention_ms", "virtual_size"];
 
-/// Selects the values that must be equal. Keys and types always must, and free text and `version` never.
+/// Selects the values that must be equal. Keys and types always must, and free text, `version` and `commit` never.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Comparison {
     /// The commands read the recorded files, so all values are equal.
@@ -64,7 +66,7 @@ impl Comparison {
             Self::RecordedObjects => VOLATILE_KEYS.contains(&key),
             Self::NewObjects => VOLATILE_KEYS.contains(&key) || is_generated,
         };
-        !(varies || is_free_text || key == "version")
+        !(varies || is_free_text || key == "version" || key == "commit")
     }
 
     /// Checks that `current` contains `recorded`. It may have more keys and more items.

@@ -46,7 +46,7 @@ fn the_host_starts_with_its_identities_history_settings_and_run() {
     assert_eq!(with_identity("bob").refused(&["disk", "list"]).reason(), "CERTIFICATE_REVOKED");
     assert_eq!(names(&list(&sdm, "vm")), ["web-vm"]);
     assert_eq!(sdm.refused(&["disk", "delete", "web"]).code, 5);
-    assert_eq!(sdm.done(&["domain", "show", "leased"])["sanlock"]["io_timeout_ms"], 1000);
+    assert_eq!(sdm.done(&["domain", "show", "leased"])["sanlock"]["io_timeout_s"], 1);
 }
 
 #[test]
