@@ -74,11 +74,12 @@ impl HostCommand {
         let domains: Vec<_> = local_domain.iter().map(|path| LocalDomain::at(path)).collect::<Result<_, _>>()?;
         let (file, worker) = require_setup(global)?;
         let uses_sanlock = scope.sanlock || sanlock::is_lock_manager();
-        let prepare = format!(
-            "sdm host prepare{}{}",
-            if uses_sanlock { " --sanlock" } else { "" },
-            if scope.no_vms { " --no-vms" } else { "" }
-        );
+        let prepare = match (uses_sanlock, scope.no_vms) {
+            (false, false) => "sdm host prepare",
+            (false, true) => "sdm host prepare --no-vms",
+            (true, false) => "sdm host prepare --sanlock",
+            (true, true) => "sdm host prepare --sanlock --no-vms",
+        };
         let mut steps = Steps::new(may_change, prepare);
         let runs_vms = !scope.no_vms && vms::prepare(&mut steps, &worker, &file, &global.configuration);
         if uses_sanlock {

@@ -13,7 +13,7 @@ pub struct Steps {
     may_change: bool,
     /// The command that makes the changes.
     #[serde(skip)]
-    prepare: String,
+    prepare: &'static str,
 }
 
 #[derive(Serialize)]
@@ -34,7 +34,7 @@ pub enum State {
 }
 
 impl Steps {
-    pub fn new(may_change: bool, prepare: String) -> Self {
+    pub fn new(may_change: bool, prepare: &'static str) -> Self {
         Self { prepared: true, items: Vec::new(), may_change, prepare }
     }
 
@@ -66,7 +66,7 @@ impl Steps {
         let result = match (is_met, self.may_change) {
             (true, _) => Ok(State::Ok),
             (false, true) => change().map(|()| State::Changed).map_err(|error| error.to_string()),
-            (false, false) => Err(self.prepare.clone()),
+            (false, false) => Err(self.prepare.to_owned()),
         };
         self.record(name, requirement, result)
     }
