@@ -53,6 +53,7 @@ mutation_responses! {
     ExportDiskResponse FlattenDiskResponse ForgetDomainResponse HoldGarbageResponse ImportDiskResponse
     MaintainDomainResponse MakeTemplateResponse MoveDiskResponse PlanCollectionResponse PurgeTrashResponse
     RemoveWorkerResponse RenameDiskResponse RenameDomainResponse RepairProjectionResponse ResizeDiskResponse
+    ResolveDiskResponse
     RestoreTrashResponse RevertSnapshotResponse SetDomainResponse SetVolumeLegalityResponse UndrainWorkerResponse
     UnholdGarbageResponse
     DisableSanlockResponse EnableSanlockResponse

@@ -385,6 +385,8 @@ pub enum Reason {
     FolderNotFound,
     /// The data directory cannot be read or written, or is corrupt.
     FolderUnusable,
+    /// Another program changed the disk's chain under a VM, so the catalog's chain may lack the guest's writes.
+    ForeignChain,
     /// The path contains an oVirt domain that sdm did not create.
     ForeignDomain,
     /// A volume file is corrupt or does not have its recorded format.
@@ -551,6 +553,8 @@ pub enum Reason {
     NewerSnapshots,
     /// The data or request comes from a newer version of sdm.
     NewerVersion,
+    /// The disk has no foreign chain to resolve.
+    NoForeignChain,
     /// The operation stopped because the client disconnected.
     NobodyListens,
     /// No operation of the benchmark succeeded.

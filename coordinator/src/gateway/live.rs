@@ -48,7 +48,15 @@ pub(super) fn order(order: &LiveOrder) -> v1::LiveOrder {
         force: order.force,
         device: order.device.clone(),
         bus: order.bus.clone(),
+        recorded: order.recorded.iter().map(recorded).collect(),
+        foreign_volume: (order.disks.iter())
+            .any(|disk| disk.old.volumes.iter().any(|row| Some(row.id) == order.volume && row.disk != disk.disk)),
     }
+}
+
+fn recorded(row: &Volume) -> v1::RecordedVolume {
+    let bytes = |hash: Option<[u8; 32]>| hash.map(Vec::from).unwrap_or_default().into();
+    v1::RecordedVolume { volume_id: row.id.to_string(), blake3: bytes(row.blake3), digest: bytes(row.digest) }
 }
 
 fn disk(order: &LiveOrder, disk: &LiveDisk) -> v1::LiveDisk {
@@ -88,5 +96,12 @@ pub(super) fn result(result: v1::LiveResult, volumes: Vec<VolumeResult>, bytes: 
         Outcome::Unchanged => LiveOutcome::Unchanged(cause(Reason::Aborted, "the VM was not changed")),
         Outcome::Unknown => LiveOutcome::Unknown(cause(Reason::ChainUnknown, "QEMU uses an unexpected chain")),
     };
-    LiveResult { outcome, volumes, bytes, frozen: result.frozen, note: cut(result.note).into() }
+    LiveResult {
+        outcome,
+        untouched: result.untouched,
+        volumes,
+        bytes,
+        frozen: result.frozen,
+        note: cut(result.note).into(),
+    }
 }

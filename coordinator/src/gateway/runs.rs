@@ -21,6 +21,7 @@ use sdm_state::tables::attachments::Access;
 use sdm_state::tables::catalog::Format;
 use sdm_state::tables::runs::BeginKind;
 use sdm_state::tables::runs::BeginRun;
+use sdm_state::tables::runs::ChainReport;
 use sdm_state::tables::runs::EndRun;
 use sdm_state::tables::runs::HOST_RUN_DISKS_MAX;
 use sdm_state::tables::runs::Halt;
@@ -31,6 +32,9 @@ use std::str::FromStr;
 
 /// Enough for a begin and an end of every VM of a host. The worker repeats a request that was dropped.
 const QUEUED_MAX: usize = 2 * HOST_RUN_DISKS_MAX;
+
+/// The paths of a disk's overlays are stored in its row. This is enough for a hundred default paths.
+const OVERLAY_BYTES_MAX: usize = 16 << 10;
 
 /// The requests of one worker. They are proposed one at a time by rising sequence, because the state refuses a begin
 /// that a later one has overtaken.
@@ -99,6 +103,7 @@ fn request(request: Option<Request>) -> Result<RunRequest, Refusal> {
     let unknown = || bad("this member does not know the worker's request".to_owned());
     let begin = match request.ok_or_else(unknown)? {
         Request::Begin(begin) => begin,
+        Request::Chain(report) => return chain_report(report).map(RunRequest::ReportChain),
         Request::ConfirmLeases(token) => return Ok(RunRequest::ConfirmLeases(parse("token", &token)?)),
         Request::ReportGuest(report) => {
             let halt = match report.state() {
@@ -127,6 +132,22 @@ fn request(request: Option<Request>) -> Result<RunRequest, Refusal> {
     // An oversized request must not reach the log.
     runs::check_definition(&begin)?;
     Ok(RunRequest::Begin(begin))
+}
+
+fn chain_report(report: v1::ChainReport) -> Result<ChainReport, Refusal> {
+    let ids = |ids: &[String]| -> Result<Vec<VolumeId>, Refusal> {
+        ids.iter().take(runs::LAYERS_MAX).map(|id| parse("volume id", id)).collect()
+    };
+    let fits = report.overlays.iter().map(|path| path.len() + 1).sum::<usize>() <= OVERLAY_BYTES_MAX;
+    Ok(ChainReport {
+        token: parse("token", &report.token)?,
+        disk: parse("disk id", &report.disk_id)?,
+        expected: ids(&report.expected)?,
+        volumes: ids(&report.volumes)?,
+        // A partial list would commit only some of the writes.
+        overlays: if fits { report.overlays } else { vec![String::new()] },
+        at_end: report.at_end,
+    })
 }
 
 fn run_disk(disk: &v1::RunDisk) -> Result<RunDisk, Refusal> {
@@ -161,6 +182,7 @@ pub(super) fn host_run(run: &runs::HostRun) -> v1::HostRun {
         chain: disk.chain.iter().map(layer).collect(),
         read_only: disk.access == Access::Read,
         leased: disk.leased,
+        has_foreign_chain: run.foreign_chains.contains(&disk.disk),
     };
     let guest_state = match run.halt {
         None if !run.records_halts => GuestState::Unrecorded,

@@ -35,6 +35,13 @@ pub(crate) fn disk(state: &State, disk: &Disk) -> v1::Disk {
         ovirt_type: disk.ovirt.as_ref().map(|ovirt| ovirt.disk_type.code().to_owned()).unwrap_or_default(),
         ovirt_alias: disk.ovirt.as_ref().and_then(|ovirt| ovirt.alias.clone()).unwrap_or_default(),
         template: disk.template,
+        foreign_chain: disk.foreign_chain.as_deref().map(|chain| v1::ForeignChain {
+            vm: chain.vm_name.clone(),
+            worker: state.worker_label(chain.worker),
+            volumes: chain.volumes.iter().map(ToString::to_string).collect(),
+            overlays: chain.overlays.clone(),
+            at_end: chain.at_end,
+        }),
         created_ms: disk.created_ms,
         created_unix_ms: super::created_unix_ms(state, disk.created_unix_ms, disk.created_by),
         snapshots: snapshots(state, disk),

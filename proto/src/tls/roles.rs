@@ -43,7 +43,7 @@ const TABLE: &[(&str, &[Role], &[&str])] = &[
     ("sdm.v1.DiskService", VIEWERS, &["GetDisk", "ListDisks"]),
     ("sdm.v1.DiskService", OPERATORS, &["CreateDisk", "ImportDisk", "ExportDisk", "MoveDisk", "DeleteDisk"]),
     ("sdm.v1.DiskService", OPERATORS, &["RenameDisk", "DescribeDisk", "ResizeDisk", "CopyDisk", "CloneDisk"]),
-    ("sdm.v1.DiskService", OPERATORS, &["ConvertDisk", "FlattenDisk", "VerifyDisk", "LabelDisk"]),
+    ("sdm.v1.DiskService", OPERATORS, &["ConvertDisk", "FlattenDisk", "VerifyDisk", "LabelDisk", "ResolveDisk"]),
     ("sdm.v1.DomainService", VIEWERS, &["GetDomain", "ListDomains"]),
     ("sdm.v1.DomainService", OPERATORS, &["CheckDomain"]),
     ("sdm.v1.DomainService", ADMINS, &["CreateDomain", "SetDomain", "LimitDomain", "MaintainDomain"]),

@@ -180,6 +180,7 @@ fn put_disk(state: &mut State, number: u64, domain: DomainId, volumes: u64) -> R
         description: String::new(),
         template: false,
         unmeasured_since: None,
+        foreign_chain: None,
         ovirt: None,
         labels: Default::default(),
     });

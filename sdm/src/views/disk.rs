@@ -57,6 +57,18 @@ pub struct DiskView {
     /// Whether the disk's oVirt metadata is being rewritten.
     pub projection_pending: bool,
     pub attachments: Vec<AttachmentView>,
+    /// The chain that another program gave a VM; null if there is none to resolve.
+    pub foreign_chain: Option<ForeignChainView>,
+}
+
+/// See `ForeignChain` in the API.
+#[derive(Serialize)]
+pub struct ForeignChainView {
+    pub vm: String,
+    pub worker: String,
+    pub volumes: Vec<String>,
+    pub overlays: Vec<String>,
+    pub at_end: bool,
 }
 
 impl From<v1::Disk> for DiskView {
@@ -86,6 +98,9 @@ impl From<v1::Disk> for DiskView {
             shares_with_count: disk.shares_with_count,
             projection_pending: disk.projection_pending,
             attachments: disk.attachments.into_iter().map(AttachmentView::from).collect(),
+            foreign_chain: disk.foreign_chain.map(|v1::ForeignChain { vm, worker, volumes, overlays, at_end }| {
+                ForeignChainView { vm, worker, volumes, overlays, at_end }
+            }),
         }
     }
 }
@@ -131,7 +146,7 @@ impl Row for DiskView {
             bytes_text(self.virtual_size),
             bytes_text(self.allocated_bytes()),
             self.volumes.len().to_string(),
-            legality(self.legal),
+            if self.legal && self.foreign_chain.is_some() { "foreign-chain".to_owned() } else { legality(self.legal) },
             or_dash(self.created_at.as_deref().unwrap_or_default()),
             self.id.clone(),
         ]
@@ -168,6 +183,10 @@ impl Report for DiskView {
             ("created", or_dash(self.created_at.as_deref().unwrap_or_default())),
             ("created by", format!("txn {}", self.created_by)),
         ];
+        fields.extend(self.foreign_chain.as_ref().map(|chain| {
+            let layers = [&chain.volumes[..], &chain.overlays].concat().join(", ");
+            ("foreign chain", format!("{} (VM {} on {})", or_dash(&layers), chain.vm, chain.worker))
+        }));
         fields.extend(self.ovirt_alias.clone().map(|alias| ("name in oVirt", alias)));
         let mut table = Table::new(&[
             "VOLUME",

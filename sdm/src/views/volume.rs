@@ -11,8 +11,8 @@ use serde::Serialize;
 
 #[derive(Serialize)]
 pub struct VolumeView {
-    pub(super) id: String,
-    pub(super) format: String,
+    pub id: String,
+    pub format: String,
     pub(super) virtual_size: u64,
     pub(super) file_size: u64,
     pub(super) allocated_bytes: u64,
@@ -20,8 +20,8 @@ pub struct VolumeView {
     pub(super) legal: bool,
     pub(super) blake3: Option<String>,
     pub(super) digest: Option<String>,
-    pub(super) path: String,
-    pub(super) preallocated: bool,
+    pub path: String,
+    pub preallocated: bool,
     /// leaf, internal or shared.
     pub(super) role: String,
     /// The snapshot's name, if the volume is a snapshot.

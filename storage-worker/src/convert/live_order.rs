@@ -6,6 +6,7 @@ use super::assignment::id;
 use super::assignment::missing;
 use super::report::refusal_by_storage;
 use crate::hypervisor::StableVolume;
+use crate::order::Checksums;
 use crate::order::LiveAction;
 use crate::order::LiveChain;
 use crate::order::LiveDisk;
@@ -45,6 +46,8 @@ impl AssignmentReader<'_> {
             cancel: order.cancel,
             repeated: order.repeated,
             volume: (!order.volume_id.is_empty()).then(|| id(&order.volume_id, "volume")).transpose()?,
+            recorded: order.recorded.iter().map(recorded).collect::<Result<_, _>>()?,
+            foreign_volume: order.foreign_volume,
             size: order.size,
             freeze: order.freeze,
             require_freeze: order.require_freeze,
@@ -84,6 +87,11 @@ impl AssignmentReader<'_> {
     }
 }
 
+fn recorded(volume: &wire::RecordedVolume) -> Result<(Uuid, Checksums), InvalidAssignment> {
+    let checksums = Checksums::from_wire(&volume.blake3, &volume.digest).ok_or_else(|| missing("a valid checksum"))?;
+    Ok((id(&volume.volume_id, "volume")?, checksums))
+}
+
 pub(super) fn live_result(report: LiveReport) -> wire::LiveResult {
     let (outcome, cause) = match report.outcome {
         LiveOutcome::Applied => (Outcome::Applied, None),
@@ -92,5 +100,11 @@ pub(super) fn live_result(report: LiveReport) -> wire::LiveResult {
         LiveOutcome::Unknown(cause) => (Outcome::Unknown, Some(cause)),
     };
     let cause = cause.map(|cause| (&refusal_by_storage(cause)).into());
-    wire::LiveResult { outcome: outcome.into(), cause, frozen: report.frozen, note: report.note }
+    wire::LiveResult {
+        outcome: outcome.into(),
+        untouched: report.untouched,
+        cause,
+        frozen: report.frozen,
+        note: report.note,
+    }
 }

@@ -202,6 +202,14 @@ impl DomainFile for FileHandle {
         }
     }
 
+    fn punch_hole(&self, range: Range<u64>) -> Result<(), StorageError> {
+        let (flags, length) = (FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, range.end - range.start);
+        match self.call("storage.fallocate", || rustix::fs::fallocate(&self.buffered, flags, range.start, length)) {
+            Err(error) if cannot_allocate(&error) => Ok(()),
+            answer => answer,
+        }
+    }
+
     fn grow(&self, range: Range<u64>) -> Result<bool, StorageError> {
         if range.is_empty() {
             return Ok(true);

@@ -170,6 +170,11 @@ pub trait DomainFile: Send + Sync + 'static {
     /// Reserves blocks within the file's size. Does nothing if the storage cannot.
     fn allocate(&self, range: Range<u64>) -> Result<(), StorageError>;
 
+    /// Frees the blocks of a range that reads as zeros. Does nothing if the storage cannot.
+    fn punch_hole(&self, _range: Range<u64>) -> Result<(), StorageError> {
+        Ok(())
+    }
+
     /// Extends the file to at least the end of `range` and reserves its blocks. Never truncates, however late the call
     /// takes effect. Returns `false`, having done nothing, if the file system cannot do that.
     ///

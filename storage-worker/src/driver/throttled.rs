@@ -206,6 +206,10 @@ impl<F: DomainFile> DomainFile for Throttled<F> {
         self.inner.allocate(range)
     }
 
+    fn punch_hole(&self, range: Range<u64>) -> Result<(), StorageError> {
+        self.inner.punch_hole(range)
+    }
+
     fn grow(&self, range: Range<u64>) -> Result<bool, StorageError> {
         self.inner.grow(range)
     }

@@ -141,6 +141,14 @@ impl<'o, F: DomainFile> Sources<'o, F> {
             let hint = "stop the VM for the move, or create a snapshot first, so that the image is copied as a file";
             return Err(Qcow2Error::WouldBeLost { what: "internal snapshots".to_owned(), hint }.into());
         }
+        let parent = self.chain.volumes.iter().rev().nth(1).map(|known| known.volume.to_string());
+        let backing = parent.as_deref().map_or(Backing::None, Backing::Named);
+        // QEMU can change the leaf while it is read.
+        if leaf.format == VolumeFormat::Qcow2
+            && let Ok(bitmaps) = LayerBitmaps::read(self.get(volume)?.1.file.as_ref(), backing)
+        {
+            bitmaps.require_kept(true)?;
+        }
         self.virtual_bytes_in_use(volume).map(Some)
     }
 

@@ -44,6 +44,9 @@ pub struct VmDisk {
     pub chain: Vec<StableVolume>,
     /// Whether a layer is no volume under a stable path. It can also be an overlay above `chain`.
     pub has_foreign_layer: bool,
+    /// The paths of the foreign layers above `chain`, lowest first. A layer that is no file has an empty path.
+    #[serde(default)]
+    pub overlays: Vec<String>,
     pub mirror: Option<Mirror>,
 }
 

@@ -1,5 +1,6 @@
 //! The parameters and the result of an order that changes a running VM.
 
+use super::Checksums;
 use std::path::PathBuf;
 
 use serde::Deserialize;
@@ -26,6 +27,10 @@ pub struct LiveOrder {
     pub repeated: bool,
     /// The volume that a pull or a commit merges.
     pub volume: Option<Uuid>,
+    /// The volumes that must match their checksums before a merge starts.
+    pub recorded: Vec<(Uuid, Checksums)>,
+    /// Another disk made `volume`, so its bitmaps and internal snapshots are not this disk's to keep.
+    pub foreign_volume: bool,
     /// The size that a growth asks for.
     pub size: u64,
     pub freeze: bool,
@@ -126,6 +131,8 @@ pub enum LiveOutcome {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LiveReport {
     pub outcome: LiveOutcome,
+    /// No attempt of the stage has sent a call that changes the VM.
+    pub untouched: bool,
     /// The guest's file systems were frozen during the snapshot.
     pub frozen: bool,
     /// For the transaction's history. That of a snapshot is also shown as a warning.
@@ -138,6 +145,6 @@ pub struct LiveReport {
 
 impl From<LiveOutcome> for LiveReport {
     fn from(outcome: LiveOutcome) -> Self {
-        Self { outcome, frozen: false, note: String::new(), bytes: 0, volumes: Vec::new() }
+        Self { outcome, untouched: false, frozen: false, note: String::new(), bytes: 0, volumes: Vec::new() }
     }
 }

@@ -56,6 +56,7 @@ fn written_disks_and_leases_are_read_back() {
                 read_only: random.random(),
                 chain: (0..random.random_range(1..=64)).map(|layer| volume(disk, layer)).collect(),
                 has_foreign_layer: false,
+                overlays: Vec::new(),
                 mirror: None,
                 discards: false,
             })

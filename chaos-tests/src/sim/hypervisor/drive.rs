@@ -134,6 +134,7 @@ impl Drive {
             read_only: self.read_only,
             chain: self.chain.iter().map(|node| node.volume).collect(),
             has_foreign_layer: false,
+            overlays: Vec::new(),
             mirror,
         }
     }

@@ -116,6 +116,7 @@ pub(crate) fn disk_rows(
             description: top.disk_description.clone(),
             template: top.role == "SHARED",
             unmeasured_since: None,
+            foreign_chain: None,
             ovirt: None,
             labels: Default::default(),
         },

@@ -39,4 +39,5 @@ pub(super) fn vm_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
         ))
     });
     push_warnings(checks, Reason::ChainUnknown, unknown.collect());
+    push_warnings(checks, Reason::ForeignChain, runs::foreign_chain::warnings(state).collect());
 }

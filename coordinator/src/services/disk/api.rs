@@ -112,6 +112,13 @@ impl DiskService for DiskApi {
         answer(self.convert(request.into_inner()).await)
     }
 
+    async fn resolve_disk(
+        &self,
+        request: Request<v1::ResolveDiskRequest>,
+    ) -> Result<Response<v1::ResolveDiskResponse>, Status> {
+        answer(self.resolve(request.into_inner()).await)
+    }
+
     async fn flatten_disk(
         &self,
         request: Request<v1::FlattenDiskRequest>,

@@ -1,4 +1,4 @@
-//! Changes a disk's name, description, labels or size.
+//! Changes a disk's name, description, labels or size, and resolves its foreign chain.
 
 use super::api::DiskApi;
 use super::validate::description;
@@ -12,6 +12,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::runs::foreign_chain::resolution;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::labels::LabelChange;
 use sdm_state::tables::txn::Spec;
@@ -33,6 +34,16 @@ impl DiskApi {
         let resolve = |state: &_| Ok(Spec::DescribeDisk { disk: resolve::disk(state, &request.disk)?.id, description });
         let MutationResult { transaction, plan } = mutation.begin(self.core(), resolve).await?;
         Ok(v1::DescribeDiskResponse { transaction, plan })
+    }
+
+    pub(super) async fn resolve(&self, request: v1::ResolveDiskRequest) -> Result<v1::ResolveDiskResponse, Refusal> {
+        let committed = request.committed;
+        let hash =
+            RequestHash::of("disk-resolve").text("disk", &request.disk).number("committed", u64::from(committed));
+        let mutation = Mutation::parse(request.header, hash)?;
+        let resolve = |state: &State| Ok(resolution(state, resolve::disk(state, &request.disk)?, committed));
+        let MutationResult { transaction, plan } = mutation.begin(self.core(), resolve).await?;
+        Ok(v1::ResolveDiskResponse { transaction, plan })
     }
 
     pub(super) async fn label(&self, request: v1::LabelDiskRequest) -> Result<v1::LabelDiskResponse, Refusal> {

@@ -160,6 +160,10 @@ impl State {
             // An older member would drop the field, and its rows would differ.
             disk.created_unix_ms = 0;
         }
+        if self.meta.feature_level < LEVEL_9 {
+            // It can come with the catalog of an attached domain.
+            disk.foreign_chain = None;
+        }
         self.emit_disk_event(&disk);
         if let Some(old) = self.disks.get(&disk.id).filter(|old| old.name != disk.name) {
             self.index.disk_names.remove(&old.name);
@@ -170,6 +174,11 @@ impl State {
         } else {
             self.index.unmeasured_disks.remove(&disk.id);
         }
+        if disk.foreign_chain.is_some() {
+            self.index.foreign_chains.insert(disk.id);
+        } else {
+            self.index.foreign_chains.remove(&disk.id);
+        }
         self.disks.put(disk.id, disk);
     }
 
@@ -178,6 +187,7 @@ impl State {
             let name = disk.name.clone();
             self.index.disk_names.remove(&name);
             self.index.unmeasured_disks.remove(&id);
+            self.index.foreign_chains.remove(&id);
             self.index.volume_users.change(VolumeUser::Disk(id), &disk.volumes, &[]);
             self.emit_disk_gone_event(&name, id, reason);
             forget_saves(self, id);

@@ -4,6 +4,7 @@ use super::Order;
 use super::Target;
 use crate::leases;
 use crate::plan;
+use crate::plan::live_merge::Merge;
 use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::catalog::Volume;
@@ -30,6 +31,7 @@ pub struct LiveOrder {
     pub cancel: bool,
     pub repeated: bool,
     pub volume: Option<VolumeId>,
+    pub recorded: Vec<Volume>,
     pub size: u64,
     pub freeze: bool,
     pub freeze_options: FreezeOptions,
@@ -73,6 +75,7 @@ impl State {
             cancel: attempt.settles,
             repeated: self.work_of(Self::work_owner(txn))?.is_repeated(),
             volume: None,
+            recorded: Vec::new(),
             size: 0,
             freeze: txn.spec.asks_for_freeze(),
             freeze_options: txn.spec.freeze_options(),
@@ -82,7 +85,13 @@ impl State {
         };
         match &txn.spec {
             Spec::ResizeDisk { size, .. } => order.size = *size,
-            Spec::DeleteSnapshot { volume, .. } => order.volume = Some(*volume),
+            Spec::DeleteSnapshot { volume, .. } => {
+                order.volume = Some(*volume);
+                // An earlier attempt's job may have changed all but the source.
+                let written = live.before_job.iter().filter(|_| !order.repeated);
+                let source = Merge::of(self, txn).map(|merge| merge.source_and_target().0);
+                order.recorded = written.chain(source).filter(|row| row.has_checksum()).cloned().collect();
+            }
             Spec::Vm(VmChange::Stop { force, .. }) => order.force = *force,
             Spec::Vm(VmChange::Plug { device, bus, .. }) => (order.device, order.bus) = (device.clone(), bus.clone()),
             _ => {}

@@ -165,6 +165,7 @@ impl State {
             Spec::RenameDisk { .. }
             | Spec::DescribeDisk { .. }
             | Spec::SetVolumeLegality { .. }
+            | Spec::ResolveDisk { .. }
             | Spec::RepairProjection { .. } => {
                 (step("commit immediately; a worker updates .meta afterwards"), Vec::new(), 1)
             }

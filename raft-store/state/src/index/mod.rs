@@ -77,6 +77,8 @@ pub(crate) struct Index {
     pub illegal_volumes: imbl::OrdSet<VolumeId>,
     /// Disks that have not been measured since a write attachment ended.
     pub unmeasured_disks: imbl::OrdSet<DiskId>,
+    /// Disks that have a foreign chain.
+    pub foreign_chains: imbl::OrdSet<DiskId>,
     /// Rows changed by the current or last entry.
     pub touched: Vec<Touched>,
     pub txns_by_age: imbl::OrdMap<u64, TxnId>,

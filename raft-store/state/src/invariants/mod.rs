@@ -298,6 +298,7 @@ fn indexes_match(state: &State, violations: &mut Vec<String>) {
         && fresh.index.locks_held == state.index.locks_held
         && fresh.index.illegal_volumes == state.index.illegal_volumes
         && fresh.index.unmeasured_disks == state.index.unmeasured_disks
+        && fresh.index.foreign_chains == state.index.foreign_chains
         && fresh.index.finished_txns == state.index.finished_txns
         && fresh.index.attachments_by_disk == state.index.attachments_by_disk
         && fresh.index.attachments_by_worker == state.index.attachments_by_worker

@@ -8,6 +8,7 @@ use super::snapshots::check_description;
 use super::snapshots::own_locks;
 use crate::index::volume_users::VolumeUser;
 use crate::plan::blueprint::SECTOR_BYTES;
+use crate::runs::foreign_chain;
 use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::catalog::Disk;
@@ -166,4 +167,23 @@ impl State {
             }
         }
     }
+}
+
+pub(super) fn plan_resolve(state: &State, disk: DiskId, committed: bool) -> Result<Plan, Refusal> {
+    let (disk, domain) = state.known_disk(disk)?;
+    let Some(chain) = disk.foreign_chain.as_deref() else {
+        let message = format!("disk {} has no foreign chain to resolve", disk.name);
+        return Err(Refusal::new(Class::Precondition, Reason::NoForeignChain, message)
+            .hint(format!("sdm disk show {}", disk.name)));
+    };
+    state.refuse_attached(disk, Access::Write)?;
+    let is_possible = match committed {
+        true => chain.volumes.last() == disk.volumes.last(),
+        false => !foreign_chain::is_merged(disk, chain),
+    };
+    if !is_possible {
+        return Err(foreign_chain::refusal(state, disk, chain));
+    }
+    let summary = format!("{} the foreign chain of disk {}", if committed { "commit" } else { "discard" }, disk.name);
+    Ok(plan(own_locks(disk, domain), summary, &[disk_label(disk)]))
 }

@@ -90,13 +90,22 @@ impl<'s> Merge<'s> {
             .blocker("garbage", held.id.to_string(), format!("held; {}", held.evidence)))
     }
 
+    /// The other way to merge with the leaf, if it can keep the bitmaps or internal snapshots that this one would lose.
+    /// The format decides, so the other way has no alternative in turn.
+    pub fn alternative(self, state: &State, in_place: bool) -> Option<Self> {
+        let other = Self { commits: self.lower.format == Format::Qcow2, ..self };
+        let may_commit = || !in_place && !state.is_used_beside(other.disk, other.lower.id);
+        let is_possible = other.above.is_none() && (!other.commits || may_commit()) && other.check(state, "").is_ok();
+        (is_possible && other.commits != self.commits).then_some(other)
+    }
+
     /// The layer whose backing name QEMU rewrites before it flushes. An active commit has none.
     pub fn rebased(&self) -> Option<&'s Volume> {
         if self.commits { self.above } else { Some(self.upper) }
     }
 
     /// The volume that leaves the chain, and the one that receives its data.
-    fn source_and_target(&self) -> (&'s Volume, &'s Volume) {
+    pub fn source_and_target(&self) -> (&'s Volume, &'s Volume) {
         if self.commits { (self.upper, self.lower) } else { (self.lower, self.upper) }
     }
 

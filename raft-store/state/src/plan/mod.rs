@@ -161,6 +161,7 @@ impl State {
             Spec::RevertSnapshot { disk, volume, discard_newer } => self.plan_revert(*disk, *volume, *discard_newer),
             Spec::SetVolumeLegality { disk, volume, legal } => self.plan_legality(*disk, *volume, *legal),
             Spec::AcceptVolume { disk, volume } => disks::plan_accept(self, *disk, *volume),
+            Spec::ResolveDisk { disk, committed } => disks::plan_resolve(self, *disk, *committed),
             Spec::RepairProjection { disk } => self.plan_repair(*disk),
         }
     }

@@ -4,6 +4,7 @@ use super::Plan;
 use super::disk_label;
 use super::live_merge::Merge;
 use super::plan;
+use crate::runs::foreign_chain;
 use crate::runs::run_of_disk;
 use crate::state::State;
 use crate::tables::attachments::Access;
@@ -159,6 +160,12 @@ impl State {
         let (disk, domain) = self.changeable_disk(disk, "revert")?;
         let at = self.frozen_at(disk, volume)?;
         let kept: Vec<&Volume> = self.chain(disk.id).take(at + 1).collect();
+        // The snapshots above a volume that another program has committed into mix old and new data.
+        if let Some((chain, written)) = disk.foreign_chain.as_deref().zip(foreign_chain::overwritten_volume(self, disk))
+            && kept.iter().take(at).any(|row| row.id == written.id)
+        {
+            return Err(foreign_chain::refusal(self, disk, chain));
+        }
         if let Some(bad) = kept.iter().find(|row| !row.legal) {
             let message = format!(
                 "{} of disk {} is illegal, or is based on an illegal volume",

@@ -174,6 +174,7 @@ impl State {
             | Spec::AcceptVolume { .. }
             // Always live once it has started.
             | Spec::SnapshotVm { .. }
+            | Spec::ResolveDisk { .. }
             | Spec::RepairProjection { .. } => Shape::Instant,
             Spec::CreateDisk { .. }
             | Spec::CopyDisk { .. }

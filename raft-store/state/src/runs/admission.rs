@@ -41,7 +41,7 @@ use sdm_proto::text::quoted;
 use std::collections::BTreeSet;
 
 /// More than any chain has.
-const LAYERS_MAX: usize = 256;
+pub const LAYERS_MAX: usize = 256;
 
 /// Checks that the VM may begin to run on this host now.
 ///

@@ -38,6 +38,8 @@ pub struct HostRun {
     pub name: String,
     /// With the catalog's whole chains.
     pub disks: Vec<RunDisk>,
+    /// Those of them that have a foreign chain.
+    pub foreign_chains: BTreeSet<DiskId>,
     pub migrating: bool,
     pub leases_confirmed: bool,
     /// The side comes from a backup, and the catalog is ready to be compared with the VM.
@@ -87,6 +89,7 @@ pub fn host_runs(state: &State, worker: WorkerId) -> Vec<HostRun> {
             vm: run.id,
             name: run.name.clone(),
             disks: disks.collect(),
+            foreign_chains: run.writable_disks().filter(|disk| state.index.foreign_chains.contains(disk)).collect(),
             migrating: run.is_migrating(),
             leases_confirmed: side.leases_confirmed,
             records_halts: state.meta.feature_level >= LEVEL_9,

@@ -3,15 +3,18 @@
 //! - `admission`: whether a run may begin.
 //! - `fencing`: whether sanlock can prove that a VM on a lost host has stopped, and what an operator can do.
 //! - `guest`: whether a guest is paused or frozen.
+//! - `foreign_chain`: disks whose chain another program has changed under a VM.
 //! - `host`: the stable paths and runs that a worker is told of.
 //! - `restore`: what a cluster that was restored from a backup cannot know about them.
 
 mod admission;
 pub(crate) mod fencing;
+pub mod foreign_chain;
 mod guest;
 mod host;
 mod restore;
 
+pub use admission::LAYERS_MAX;
 pub use admission::check_begin;
 pub use admission::check_definition;
 pub(crate) use admission::check_room;

@@ -3,6 +3,7 @@
 use crate::tables::audits::LastAudit;
 use crate::tables::labels::Labels;
 use crate::tables::leases::Sanlock;
+use crate::tables::runs::ForeignChain;
 use crate::tables::throttle::Rate;
 use crate::tables::work::VolumeResult;
 use crate::tables::work::Work;
@@ -164,6 +165,9 @@ pub struct Disk {
     /// Set if oVirt created the disk, from level 8 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ovirt: Option<Box<OvirtDisk>>,
+    /// Set from level 9 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub foreign_chain: Option<Box<ForeignChain>>,
 }
 
 /// What the `.meta` files of an adopted disk must keep.

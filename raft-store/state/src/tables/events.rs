@@ -379,6 +379,8 @@ impl State {
             Some(old) if old.placement != disk.placement => {
                 (Kind::DiskChanged, format!("moved to placement {}", disk.placement))
             }
+            // Its callers tell why.
+            Some(old) if old.foreign_chain != disk.foreign_chain => return,
             Some(old) if old.unmeasured_since != disk.unmeasured_since => return,
             Some(_) => (Kind::DiskChanged, "changed".to_owned()),
         };

@@ -186,6 +186,7 @@ impl State {
 
     /// Refuses to read a disk that has an illegal volume.
     pub(crate) fn refuse_illegal(&self, disk: &Disk) -> Result<(), Refusal> {
+        crate::runs::foreign_chain::refuse_use(self, disk)?;
         let Some(row) = self.chain(disk.id).find(|row| !row.legal) else { return Ok(()) };
         let why = self.why_illegal(row).unwrap_or_else(|| "no reason is recorded".to_owned());
         let message = format!("disk {} is illegal: its volume {} must not be used ({why})", disk.name, row.id);

@@ -142,6 +142,31 @@ pub enum RunRequest {
         token: Token,
         halt: Option<Halt>,
     },
+    ReportChain(ChainReport),
+}
+
+/// The chain that libvirt shows for a writable disk of a run. live.proto describes the fields.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ChainReport {
+    pub token: Token,
+    pub disk: DiskId,
+    pub expected: Vec<VolumeId>,
+    pub volumes: Vec<VolumeId>,
+    pub overlays: Vec<String>,
+    pub at_end: bool,
+}
+
+/// A chain that another program gave a running VM. It outlives the run, and then blocks the disk.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ForeignChain {
+    pub vm_name: String,
+    pub worker: WorkerId,
+    /// The disk's volumes that the VM used, root first. Empty if it left the disk for another file.
+    pub volumes: Vec<VolumeId>,
+    /// The paths of other files above them, lowest first. Workers never open them.
+    pub overlays: Vec<String>,
+    /// Whether the VM is known to have ended with this chain.
+    pub at_end: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -7,6 +7,7 @@ use crate::live_scene::build;
 use crate::live_scene::end_run;
 use crate::live_scene::failure;
 use crate::live_scene::refusal;
+use crate::live_scene::report_chain;
 use crate::live_scene::report_guest;
 use crate::live_scene::snapshot_vm;
 use crate::live_scene::snapshot_vm_with;
@@ -53,6 +54,10 @@ pub fn story(world: &mut World, session: SessionRef, domain: DomainId) {
     operate(world, Spec::Vm(VmChange::Stop { vm: VM, force: false }), &[Applied], "running");
     end_run(world, true);
     start(world, BeginKind::Restore);
+    assert_eq!(report_chain(world, disk, &[volume], &["/backup/overlay"]), Reply::Done);
+    end_run(world, false);
+    operate(world, Spec::ResolveDisk { disk, committed: true }, &[], "committed");
+    start(world, BeginKind::Start);
     let txn = world.begin(Spec::MoveDisk { disk, to: domain });
     build(world, txn);
     world.end_attempt(txn, Some(failure(Reason::LibvirtUnavailable)));

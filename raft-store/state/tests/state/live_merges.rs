@@ -73,7 +73,7 @@ fn order(scene: &Scene, txn: TxnId) -> LiveOrder {
 }
 
 fn answer(scene: &mut Scene, txn: TxnId, outcome: LiveOutcome, volumes: Vec<VolumeResult>) {
-    let result = LiveResult { outcome, volumes, bytes: 0, frozen: false, note: "".into() };
+    let result = LiveResult { outcome, untouched: false, volumes, bytes: 0, frozen: false, note: "".into() };
     scene.world.report(scene.worker, scene.step(txn).token, Report::Live(result.into()));
 }
 
@@ -261,5 +261,18 @@ fn after_the_run_a_worker_restores_the_backing_name_under_the_lease_even_if_an_a
     assert_eq!(scene.world.phase(txn), &Phase::Running);
     answer(&mut scene, txn, unchanged(), Vec::new());
     assert!(matches!(scene.world.phase(txn), Phase::Aborted(_)));
+    assert_eq!(chain(&scene), before);
+}
+
+#[test]
+fn a_commit_that_is_refused_before_its_job_keeps_the_snapshot() {
+    let mut scene = running(&["a", "b"]);
+    let (before, spec) = (chain(&scene), delete(&scene, ids(&scene)[0]));
+    let txn = begin(&mut scene, spec);
+    assert_eq!(chain(&scene)[0].snapshot, None);
+    let Report::Live(mut result) = crate::live_scene::result(&order(&scene, txn), unchanged()) else { panic!() };
+    (result.untouched, result.volumes) = (true, Vec::new());
+    scene.world.report(scene.worker, scene.step(txn).token, Report::Live(result));
+    assert!(!scene.world.refusal_of(txn).hint.to_string().contains("no longer exists"));
     assert_eq!(chain(&scene), before);
 }

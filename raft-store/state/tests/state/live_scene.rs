@@ -8,6 +8,7 @@ use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::ids::VolumeId;
 use sdm_proto::ovirt::Uuid;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -23,6 +24,7 @@ use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Volume;
 use sdm_state::tables::runs::BeginKind;
 use sdm_state::tables::runs::BeginRun;
+use sdm_state::tables::runs::ChainReport;
 use sdm_state::tables::runs::EndRun;
 use sdm_state::tables::runs::Halt;
 use sdm_state::tables::runs::RunDisk;
@@ -66,6 +68,21 @@ pub fn end_run(world: &mut World, saved: bool) {
     assert_eq!(world.apply(Command::Run { session, sequence: world.index, request }), Reply::Done);
 }
 
+/// The host of [`VM`] reports that the VM uses these volumes of the disk, with overlays above them.
+pub fn report_chain(world: &mut World, disk: DiskId, volumes: &[VolumeId], overlays: &[&str]) -> Reply {
+    let side = world.state.runs.get(&VM).expect("a run").sides[0].clone();
+    let session = world.session_of(&world.state.worker_label(side.worker));
+    let report = ChainReport {
+        token: side.token,
+        disk,
+        expected: world.state.disks.get(&disk).unwrap().volumes.clone(),
+        volumes: volumes.to_vec(),
+        overlays: overlays.iter().map(|path| (*path).to_owned()).collect(),
+        at_end: false,
+    };
+    world.apply(Command::Run { session, sequence: world.index, request: RunRequest::ReportChain(report) })
+}
+
 /// The transaction's assignment, and its worker.
 pub fn assignment_of(world: &World, txn: TxnId) -> Option<(String, Assignment)> {
     world.state.workers.values().find_map(|row| {
@@ -91,7 +108,14 @@ pub fn result(order: &LiveOrder, outcome: LiveOutcome) -> Report {
     let volumes =
         chains.flat_map(|chain| chain.volumes.iter().map(|row| measured(row, chain.volumes.last() == Some(row))));
     let frozen = is_applied && order.freeze && !order.run_ended;
-    Report::Live(Box::new(LiveResult { outcome, volumes: volumes.collect(), bytes: 0, frozen, note: "".into() }))
+    Report::Live(Box::new(LiveResult {
+        outcome,
+        untouched: false,
+        volumes: volumes.collect(),
+        bytes: 0,
+        frozen,
+        note: "".into(),
+    }))
 }
 
 pub fn answer(world: &mut World, txn: TxnId, outcome: LiveOutcome) {

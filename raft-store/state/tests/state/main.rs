@@ -17,6 +17,7 @@ mod envelope;
 mod exports;
 mod fencing;
 mod fill;
+mod foreign_chains;
 mod garbage;
 mod golden;
 mod golden_vms;

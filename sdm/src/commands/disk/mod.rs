@@ -1,7 +1,8 @@
 //! `sdm disk`: manages virtual machine disks.
 //!
 //! - `verbs`: the subcommands and their dispatch.
-//! - `create`, `import`, `export`, `copies`, `moves`, `changes`, `attach`, `show`, `verify`: their implementations.
+//! - `create`, `import`, `export`, `copies`, `moves`, `changes`, `attach`, `resolve`, `show`, `verify`: their
+//!   implementations.
 //! - `target_domain`: the default of `--domain`.
 //! - `format`, `result`: the `--format` value and the printed result, shared with snapshots, templates and volumes.
 
@@ -14,6 +15,7 @@ mod format;
 mod hashing;
 mod import;
 mod moves;
+mod resolve;
 mod result;
 mod show;
 mod target_domain;

@@ -16,6 +16,7 @@ use super::export::ExportDisk;
 use super::import::ImportDisk;
 use super::moves::DeleteDisk;
 use super::moves::MoveDisk;
+use super::resolve::ResolveDisk;
 use super::show::ListDisks;
 use super::show::show;
 use super::show::tree;
@@ -55,6 +56,8 @@ pub enum DiskCommand {
     Label(LabelDisk),
     /// Grow a disk, also while a VM runs on it
     Resize(ResizeDisk),
+    /// Commit or discard the overlay that another program put on a VM's disk
+    Resolve(ResolveDisk),
     /// Attach a disk to a host
     Attach(AttachDisk),
     /// Detach a disk from a host
@@ -95,6 +98,7 @@ impl DiskCommand {
             Self::Describe(describe) => Box::pin(describe.run(context)),
             Self::Label(label) => Box::pin(label.run(context)),
             Self::Resize(resize) => Box::pin(resize.run(context)),
+            Self::Resolve(resolve) => Box::pin(resolve.run(context)),
             Self::Attach(attach) => Box::pin(attach.run(context)),
             Self::Detach(detach) => Box::pin(detach.run(context)),
             Self::Attachments(list) => Box::pin(list.run(context)),

@@ -55,7 +55,16 @@ impl DiskXml {
             let (chain, read_only) = (chain_of(&disk)?, self.read_only || disk.read_only);
             let lease = chain.last().filter(|_| disk.sanlock && !read_only).map(xml::lease_element);
             let (device, bus, discards) = (device.clone(), bus.clone(), !disk.preallocated && !read_only);
-            let disk = VmDisk { device, bus, read_only, discards, chain, has_foreign_layer: false, mirror: None };
+            let disk = VmDisk {
+                device,
+                bus,
+                read_only,
+                discards,
+                chain,
+                has_foreign_layer: false,
+                overlays: Vec::new(),
+                mirror: None,
+            };
             elements.extend([xml::disk_element(&disk)].into_iter().chain(lease));
         }
         context.printer.print(&Elements { xml: elements.join("\n") })

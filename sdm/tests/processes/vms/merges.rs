@@ -390,7 +390,7 @@ fn a_merge_that_does_not_fit_is_refused_before_it_fills_the_domain() {
     rig.host(HOST_1).start_vm(&vm);
     assert_eq!(rig.sdm.refused(&["snapshot", "delete", "root", "old"]).reason(), "NO_SPACE");
     // The snapshot is empty, so a pull fits.
-    rig.sdm.done(&["snapshot", "delete", "root", &ids(&rig, "root")[0], "--in-place"]);
+    rig.sdm.done(&["snapshot", "delete", "root", "old", "--in-place"]);
     vm.await_writes(2);
     rig.verify(&[&vm]);
 }

@@ -5,6 +5,7 @@
 //! - Each other module tests one feature.
 
 mod commands;
+mod foreign_chains;
 mod freezing;
 mod growth;
 mod guest;
@@ -12,6 +13,7 @@ mod hook;
 mod kills;
 mod leases;
 mod linux_guest;
+mod merge_properties;
 mod merges;
 mod migration;
 mod moves;

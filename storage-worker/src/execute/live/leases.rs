@@ -210,6 +210,7 @@ mod tests {
             read_only: false,
             chain: vec![*leaf],
             has_foreign_layer: false,
+            overlays: Vec::new(),
             mirror: None,
         };
         let (disks, name) = (active.iter().map(disk).collect(), String::new());

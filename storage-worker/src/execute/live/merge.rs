@@ -35,12 +35,12 @@ use crate::volume::qcow2::Backing;
 use crate::volume::qcow2::BackingFile;
 
 /// The layers that a merge concerns, from the root's side.
-struct Merge {
-    kind: JobKind,
+pub(super) struct Merge {
+    pub kind: JobKind,
     beneath: Option<StableVolume>,
     /// The volume of the snapshot that is deleted.
-    lower: StableVolume,
-    upper: StableVolume,
+    pub lower: StableVolume,
+    pub upper: StableVolume,
     above: Option<StableVolume>,
 }
 
@@ -64,6 +64,18 @@ impl Merge {
         };
         let beneath = layers.get(..at)?.last().copied();
         Some(Self { kind, beneath, lower: *layers.get(at)?, upper: *layers.get(at + 1)?, above })
+    }
+
+    /// The volume that leaves the chain, and the name of its backing file.
+    pub fn source(&self) -> (StableVolume, Option<String>) {
+        match self.kind {
+            JobKind::Pull => (self.lower, self.lower_backing()),
+            _ => (self.upper, Some(self.lower.volume.to_string())),
+        }
+    }
+
+    pub fn lower_backing(&self) -> Option<String> {
+        self.beneath.map(|layer| layer.volume.to_string())
     }
 
     fn rebase(&self) -> Option<Rebase> {
@@ -121,6 +133,9 @@ impl<S: Storage> Live<'_, S> {
             let (followed, full) = self.follow_while_room(disk, &view.device, is_ours).await?;
             (view, refusal) = (followed, full.or(refusal));
         }
+        if may_be_ours && view.side == Side::Old && view.job.is_none() {
+            self.release_zeros(disk, &merge).await?;
+        }
         Ok(match view.side {
             Side::Unknown => LiveOutcome::Unknown(self.unknown_chain(disk)),
             // libvirt takes a cancel that it has not recorded for a pivot.
@@ -132,6 +147,7 @@ impl<S: Storage> Live<'_, S> {
             Side::New => {
                 step(if merge.kind == JobKind::Pull { "live.pull.finished" } else { "live.commit.finished" })?;
                 self.flush_guest().await?;
+                self.release_zeros(disk, &merge).await?;
                 LiveOutcome::Applied
             }
             Side::Old if is_ours(&view) => {
@@ -146,7 +162,8 @@ impl<S: Storage> Live<'_, S> {
         })
     }
 
-    /// Refuses a merge that could not be undone or does not fit. Reserves the blocks by which a preallocated volume grows.
+    /// Refuses a merge that would lose something, could not be undone or does not fit. Reserves the blocks by which a
+    /// preallocated volume grows.
     async fn prepare_merge(&self, disk: &LiveDisk, merge: &Merge) -> Result<(), OrderError> {
         let domain = Domain::open(self.storage, &disk.old.domain).await?;
         if let Some(Rebase { layer, old, new }) = merge.rebase() {
@@ -162,14 +179,24 @@ impl<S: Storage> Live<'_, S> {
                 _ => {}
             }
         }
+        self.check_merge(disk, merge).await?;
         let sizes = self.measure(&disk.old).await;
         let size = |layer: StableVolume| sizes.iter().find(|row| row.volume == layer.volume);
         let (Some(lower), Some(upper)) = (size(merge.lower), size(merge.upper)) else { return Ok(()) };
         let (source, target) = if merge.kind == JobKind::Pull { (lower, upper) } else { (upper, lower) };
         if !disk.preallocated {
             // The cluster's reservation can miss what the guest has written lately.
-            let needed = source.allocated_bytes.min(upper.virtual_bytes.saturating_sub(target.allocated_bytes));
-            return require_room(domain.driver(), needed).await;
+            let most = upper.virtual_bytes.saturating_sub(target.allocated_bytes);
+            require_room(domain.driver(), source.allocated_bytes.min(most)).await?;
+            let zeros = self.zero_bytes(disk, merge).await?;
+            return match require_room(domain.driver(), source.allocated_bytes.saturating_add(zeros).min(most)).await {
+                Err(OrderError::Refused(refusal)) if zeros > 0 => {
+                    let message = format!("{}, because QEMU writes {zeros} trimmed bytes as data", refusal.message);
+                    let hint = "free some space for the time of the merge, or stop the VM first".to_owned();
+                    Err(OrderError::Refused(Refusal { message, hint, ..refusal }))
+                }
+                checked => checked,
+            };
         }
         if target.virtual_bytes < upper.virtual_bytes {
             self.reserve(&disk.old, merge.lower, upper.virtual_bytes).await?;

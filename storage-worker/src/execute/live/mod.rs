@@ -3,6 +3,8 @@
 //! Only a [`LiveOutcome`] ends a stage. Every error, including a refusal, makes the cluster send the stage again.
 //!
 //! - `snapshot`, `grow`, `mirror`, `merge`, `switch`, `plug`, `unplug`, `stop`: one action each.
+//! - `merge_checks`: refuses a merge that would lose something.
+//! - `zeros`: keeps a commit from making a thin volume thick.
 //! - `view`: waits for libvirt's earlier calls, and reads a disk's chain.
 //! - `block_job`: follows, limits and cancels a block job.
 //! - `guest`: suspends and freezes a guest under a note, and recovers from such notes.
@@ -15,6 +17,7 @@ mod grow;
 mod guest;
 mod leases;
 mod merge;
+mod merge_checks;
 mod mirror;
 mod plug;
 mod snapshot;
@@ -22,6 +25,7 @@ mod stop;
 mod switch;
 mod unplug;
 mod view;
+mod zeros;
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicU64;
@@ -120,11 +124,11 @@ pub(super) async fn run_live<S: Storage>(
         Err(OrderError::Refused(cause))
             if matches!(cause.code, Reason::LibvirtUnavailable | Reason::LibvirtTooOld) && live.is_untouched() =>
         {
-            return Ok(LiveOutcome::Unchanged(cause).into());
+            return Ok(LiveReport { untouched: true, ..LiveOutcome::Unchanged(cause).into() });
         }
         // Another program changed the chain before this stage began, so QEMU cannot be using what was built.
         Ok(LiveReport { outcome: LiveOutcome::Unknown(cause), .. }) if live.is_untouched() => {
-            return Ok(LiveOutcome::Unchanged(cause).into());
+            return Ok(LiveReport { untouched: true, ..LiveOutcome::Unchanged(cause).into() });
         }
         // The cluster takes this refusal as proof that libvirt was not called.
         Err(OrderError::Refused(Refusal { code: Reason::InvalidOrder, message, hint, .. }))
@@ -135,6 +139,7 @@ pub(super) async fn run_live<S: Storage>(
         report => report?,
     };
     report.bytes = live.copied_bytes.load(Ordering::Relaxed);
+    report.untouched = matches!(report.outcome, LiveOutcome::Unchanged(_)) && live.is_untouched();
     if report.volumes.is_empty() {
         for disk in &order.disks {
             let chain = match report.outcome {

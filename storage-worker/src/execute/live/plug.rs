@@ -56,7 +56,16 @@ impl<S: Storage> Live<'_, S> {
         step("live.plug.leased")?;
         let chain = disk.old.layers.clone();
         let (read_only, discards) = (disk.read_only, !disk.preallocated && !disk.read_only);
-        let element = VmDisk { device, bus, read_only, discards, chain, has_foreign_layer: false, mirror: None };
+        let element = VmDisk {
+            device,
+            bus,
+            read_only,
+            discards,
+            chain,
+            has_foreign_layer: false,
+            overlays: Vec::new(),
+            mirror: None,
+        };
         let refusal = self.try_call(Call::AttachDisk(element)).await?;
         step("live.plug.plugged")?;
         Ok(refusal)

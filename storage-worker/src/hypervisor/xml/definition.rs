@@ -118,6 +118,8 @@ fn disk(element: Node<'_, '_>) -> Result<Option<VmDisk>, XmlError> {
     // An empty <backingStore/> ends the chain.
     let layers: Vec<_> = [element].into_iter().chain(below.filter(|layer| child(*layer, "source").is_some())).collect();
     let volumes = layers.iter().rev().map(|layer| volume(*layer)).collect::<Result<Vec<_>, _>>()?;
+    let above = layers.iter().take(volumes.iter().rev().take_while(|volume| volume.is_none()).count());
+    let overlays = above.rev().map(|layer| source_path(*layer).unwrap_or_default().to_owned()).collect();
     let chain: Vec<_> = volumes.into_iter().flatten().collect();
     if chain.is_empty() {
         let stray = layers.iter().filter_map(|layer| source_path(*layer)).find(|path| paths::is_under_root(path));
@@ -134,6 +136,7 @@ fn disk(element: Node<'_, '_>) -> Result<Option<VmDisk>, XmlError> {
         read_only: is_read_only(element),
         discards: child_attribute(element, "driver", "discard") == Some("unmap"),
         has_foreign_layer: chain.len() < layers.len(),
+        overlays,
         chain,
         mirror,
     }))

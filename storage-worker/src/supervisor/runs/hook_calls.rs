@@ -60,7 +60,10 @@ impl VmHost {
             HookOperation::Restore => self.announce(vm, Arrival::Restore),
             HookOperation::Prepare => self.prepare(vm).await,
             HookOperation::Start => self.check_chains(vm).await,
-            HookOperation::Release { saved } => self.release(vm, saved).await,
+            HookOperation::Release { saved } => {
+                self.keep_last_chains(vm);
+                self.release(vm, saved).await
+            }
             HookOperation::FailedStart => self.release(vm, self.note(vm.id).restored).await,
             HookOperation::Reconnect | HookOperation::Attach => {
                 self.compare.notify_one();

@@ -30,6 +30,8 @@ pub(super) struct VmHost {
     pub asking: Mutex<()>,
     /// Held while a note is read and written back.
     pub noting: std::sync::Mutex<()>,
+    /// By the token of a run and the id of its disk.
+    pub chains: std::sync::Mutex<super::chains::KnownChains>,
 }
 
 /// What must survive a restart of the worker between two calls of the hook.

@@ -12,8 +12,10 @@
 //! - `hook_calls`: answers libvirt's hook.
 //! - `comparison`: ends runs whose VM is gone, and adopts or suspends VMs without a run.
 //! - `guests`: reports paused and frozen guests, and resumes those that were paused for lack of space.
+//! - `chains`: reports chains that another program has changed.
 //! - `leases`: prepares a VM's sanlock leases, and confirms that QEMU holds them.
 
+mod chains;
 mod comparison;
 mod guests;
 mod hook_calls;
@@ -53,9 +55,11 @@ impl HostVms {
             compare: Arc::clone(&paths.compare),
             asking: Default::default(),
             noting: Default::default(),
+            chains: Default::default(),
         });
         // libvirt does not answer while a hook runs, so the hook must never wait for the comparison.
         let calls = hook_calls::serve(Arc::clone(&host), hook_requests);
+        let calls = futures_util::future::join(calls, chains::compare(Arc::clone(&host)));
         let (leases, guests) = (leases::confirm(Arc::clone(&host)), guests::watch(Arc::clone(&host)));
         let all = futures_util::future::join4(calls, leases, guests, comparison::run(host));
         Some(Self { paths, _task: AbortOnDropHandle::new(tokio::spawn(async { _ = all.await })) })

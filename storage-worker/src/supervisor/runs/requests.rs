@@ -79,6 +79,7 @@ impl VmHost {
     /// Call it only when libvirt has said that the run's QEMU is gone.
     pub(super) async fn end(&self, view: &View, vm: Uuid) -> Result<(), Refusal> {
         let Some(run) = view.run_of(vm) else { return Ok(()) };
+        self.report_last_chains(run).await?;
         let locks_free = match self.require_no_writer(view, run).await {
             Ok(()) => true,
             // The QEMU on the other host has the locks.
@@ -141,6 +142,7 @@ pub(super) fn run_disk(vm: &Vm, disk: &VmDisk) -> Option<wire::RunDisk> {
             .map(|layer| wire::ChainLayer { volume_id: layer.volume.to_string(), qcow2: layer.qcow2 })
             .collect(),
         read_only: disk.read_only,
+        has_foreign_chain: false,
         leased: vm.leases.iter().any(|lease| (lease.domain, lease.volume) == (leaf.domain, leaf.volume)),
     })
 }

@@ -29,6 +29,17 @@ impl<'f, F: DomainFile> LayerBitmaps<'f, F> {
         let by_name = read_directory(&image, &header)?.into_iter().map(|found| (found.name.clone(), found)).collect();
         Ok(Self { file, header, by_name })
     }
+
+    /// Refuses a block job that would leave bitmaps of this layer behind. None takes the disabled ones along.
+    pub fn require_kept(&self, keeps_enabled: bool) -> Result<(), Qcow2Error> {
+        match self.by_name.values().filter(|bitmap| !(keeps_enabled && bitmap.is_enabled)).count() {
+            0 => Ok(()),
+            lost => Err(Qcow2Error::WouldBeLost {
+                what: super::counted(u32::try_from(lost).unwrap_or(u32::MAX), "dirty bitmap"),
+                hint: "stop the VM first, which lets sdm keep them; or delete the checkpoints if no backup needs them",
+            }),
+        }
+    }
 }
 
 /// A stored bitmap whose bits go into a planned one.

@@ -126,6 +126,7 @@ impl Manager {
                 discards: false,
                 chain,
                 has_foreign_layer: false,
+                overlays: Vec::new(),
                 mirror: None,
             });
         }

@@ -3,6 +3,7 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::cluster::level7::NEXT_STAGE;
+use crate::apply::vm::foreign_chain;
 use crate::assignments::From;
 use crate::index::volume_users::VolumeUser;
 use crate::plan::blueprint::Blueprint;
@@ -214,12 +215,16 @@ impl State {
                 description: blueprint.description.clone(),
                 template: blueprint.template,
                 unmeasured_since: None,
+                foreign_chain: None,
                 ovirt: None,
                 labels: txn.labels.clone(),
             },
         };
         let is_new = !self.disks.contains(&disk);
         self.put_disk(row);
+        if matches!(txn.spec, Spec::RevertSnapshot { .. }) {
+            foreign_chain::resolve(self, turn, disk);
+        }
         if is_new {
             // The linked volumes are now shared, so the other placement's metadata needs an update.
             for placement in self.only_sharers(domain, disk, &volumes) {

@@ -2,6 +2,7 @@
 //! a worker confirms the write.
 
 use crate::apply::ApplyContext;
+use crate::apply::vm::foreign_chain;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::IllegalMark;
@@ -49,6 +50,10 @@ impl State {
             Spec::SetVolumeLegality { disk, volume, legal } => {
                 self.set_legality(turn, volume, legal, &txn);
                 (disk, format!("volume {volume} is {}", if legal { "legal" } else { "illegal" }))
+            }
+            Spec::ResolveDisk { disk, committed } => {
+                foreign_chain::resolve(self, turn, disk);
+                (disk, format!("the foreign chain was {}", if committed { "committed" } else { "discarded" }))
             }
             Spec::RepairProjection { disk } => {
                 self.change_disk(turn, disk, |_| {});

@@ -300,6 +300,7 @@ impl State {
             description: one_line(&image.description),
             template: image.template,
             unmeasured_since: None,
+            foreign_chain: None,
             labels: Default::default(),
             ovirt: Some(Box::new(OvirtDisk { disk_type: image.disk_type, alias: Some(image.alias.clone()) })),
         };

@@ -30,6 +30,7 @@ pub(in crate::apply) fn abort(state: &mut State, turn: &mut ApplyContext, mut tx
     let (Some(stage), Some(mut work)) = (txn.live_stage(), state.work_of(owner).cloned()) else { return };
     let sent = work.attempts - u32::from(work.attempt.as_ref().is_some_and(|attempt| attempt.queued));
     if sent == 0 && stage.can_cancel() {
+        merge::job_not_started(state, &mut txn);
         return stages::unchanged(state, turn, txn, refusal);
     }
     if txn.ending.is_none() {
@@ -54,6 +55,7 @@ pub(in crate::apply) fn refused(state: &mut State, turn: &mut ApplyContext, mut 
     let Some(stage) = txn.live_stage() else { return };
     let is_first = state.work_of(State::work_owner(&txn)).is_some_and(|work| !work.is_repeated());
     if stage.can_cancel() && is_first && refusal.is_any(&REFUSALS_BEFORE_ANY_CALL) {
+        merge::job_not_started(state, &mut txn);
         return stages::unchanged(state, turn, txn, refusal.clone());
     }
     let reason = refusal.reason.parse().ok();

@@ -1,11 +1,14 @@
 //! What a live merge changes before its commit, and how it continues without QEMU.
 
 use crate::apply::ApplyContext;
+use crate::feature_level::LEVEL_9;
 use crate::plan::live_merge::Merge;
 use crate::state::State;
 use crate::tables::catalog::Volume;
+use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::work::Owner;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Refusal;
 
 /// Drops what QEMU's first write invalidates: the checksums of the files that it changes, and the snapshot that a
@@ -14,6 +17,11 @@ pub(super) fn before_job(state: &mut State, txn: &mut Txn) {
     let Some(merge) = Merge::of(state, txn) else { return };
     let rebased = merge.rebased().map(|row| row.clone().without_checksums());
     let overwritten = Volume { snapshot: None, overwritten: true, ..merge.lower.clone().without_checksums() };
+    if state.meta.feature_level >= LEVEL_9
+        && let Some(live) = &mut txn.live
+    {
+        live.before_job = merge.rebased().into_iter().chain(merge.commits.then_some(merge.lower)).cloned().collect();
+    }
     if merge.commits {
         state.note(txn, format!("volume {} is no longer a snapshot, because QEMU commits into it", overwritten.id));
         state.put_volume(overwritten);
@@ -23,9 +31,42 @@ pub(super) fn before_job(state: &mut State, txn: &mut Txn) {
     }
 }
 
+/// Undoes `before_job`. Call it only if it is certain that QEMU was not asked to start the job.
+pub(super) fn job_not_started(state: &mut State, txn: &mut Txn) {
+    let live = txn.live.as_mut().filter(|live| live.stage.is_block_job());
+    for old in live.map(|live| std::mem::take(&mut live.before_job)).unwrap_or_default() {
+        let Some(row) = state.volumes.get(&old.id).cloned() else { continue };
+        if row.snapshot.is_none() && old.snapshot.is_some() {
+            state.note(txn, format!("volume {} is a snapshot again, because the commit has not started", row.id));
+        }
+        let Volume { snapshot, overwritten, blake3, digest, .. } = old;
+        state.put_volume(Volume { snapshot, overwritten, blake3, digest, ..row });
+    }
+}
+
+/// Changes to the other way of merging if the worker has refused this one for what it would lose. Returns whether it
+/// did; the transaction must then build again. Only a worker can see bitmaps and internal snapshots.
+pub(super) fn change_method(state: &mut State, turn: &mut ApplyContext, txn: &mut Txn, cause: &Refusal) -> bool {
+    let Spec::DeleteSnapshot { in_place, .. } = txn.spec else { return false };
+    let applies =
+        state.meta.feature_level >= LEVEL_9 && cause.reason == Reason::Qcow2Unsupported && txn.ending.is_none();
+    let other = Merge::of(state, txn).filter(|_| applies).and_then(|merge| merge.alternative(state, in_place));
+    let (Some(other), Some(live)) = (other, txn.live.as_mut().filter(|live| live.run_ended.is_none())) else {
+        return false;
+    };
+    live.operation = other.operation();
+    let text = format!("merging by a {} instead: {}", if other.commits { "commit" } else { "pull" }, cause.message);
+    state.discard_built(turn, txn, &text);
+    state.note(txn, text);
+    true
+}
+
 /// Adds how to finish the deletion to the refusal that ends a commit.
 pub(super) fn with_remnant_hint(state: &State, txn: &Txn, refusal: Refusal) -> Refusal {
     let Some(Merge { disk, lower, commits: true, .. }) = Merge::of(state, txn) else { return refusal };
+    if lower.snapshot.is_some() {
+        return refusal;
+    }
     let before = if refusal.hint.is_empty() { String::new() } else { format!("{}; ", refusal.hint) };
     refusal.hint(format!(
         "{before}the snapshot no longer exists, so name its volume to finish the deletion: sdm snapshot delete {} {}",

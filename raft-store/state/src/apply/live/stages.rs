@@ -115,6 +115,12 @@ pub(in crate::apply) fn reported(
         }
         LiveOutcome::Unchanged(cause) => {
             effects::follow_sizes(state, turn, &txn, &result.volumes);
+            if result.untouched {
+                merge::job_not_started(state, &mut txn);
+                if merge::change_method(state, turn, &mut txn, &cause) {
+                    return enter(state, turn, txn, Stage::Build);
+                }
+            }
             unchanged(state, turn, txn, cause);
         }
         // An attempt that was told to cancel reports this only if QEMU has switched already.

@@ -298,6 +298,7 @@ impl State {
             | Spec::DescribeDisk { .. }
             | Spec::LabelDisk { .. }
             | Spec::SetVolumeLegality { .. }
+            | Spec::ResolveDisk { .. }
             | Spec::RepairProjection { .. } => self.commit_metadata_change(turn, txn),
             Spec::FlattenDisk { disk } if self.flattens_nothing(&txn) => self.commit_unchanged(turn, txn, disk),
             _ => {

@@ -389,6 +389,7 @@ impl State {
             description: String::new(),
             template: false,
             unmeasured_since: None,
+            foreign_chain: None,
             ovirt: None,
             labels: txn.labels.clone(),
         });

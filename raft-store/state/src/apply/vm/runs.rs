@@ -53,6 +53,7 @@ pub(in crate::apply) fn request(
     match request {
         // A token is used once, so an end needs no sequence number.
         RunRequest::End(request) => end(state, turn, worker, request),
+        RunRequest::ReportChain(report) => super::foreign_chain::report(state, worker, report),
         RunRequest::ConfirmLeases(token) => {
             let own = runs::runs_at(state, worker).find(|(_, side)| side.token == *token);
             if let Some(mut run) = own.map(|(run, _)| run.clone()) {

@@ -8,6 +8,7 @@
 //! VM         Stop, Plug or Unplug ─▶ commit
 //! ```
 
+use crate::tables::catalog::Volume;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Txn;
 use crate::tables::work::Attempt;
@@ -49,6 +50,9 @@ pub struct Live {
     /// What went wrong with the freeze or the thaw. Set from level 9 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<Text>,
+    /// The rows that a merge has changed for its block job, as they were. Set from level 9 on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub before_job: Vec<Volume>,
 }
 
 /// How a snapshot treats the freeze of the guest's file systems. Anything but the default needs level 9.
@@ -165,6 +169,7 @@ impl Live {
             frozen: false,
             done_bytes: 0,
             warning: None,
+            before_job: Vec::new(),
         }
     }
 
@@ -205,6 +210,9 @@ impl Txn {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LiveResult {
     pub outcome: LiveOutcome,
+    /// No attempt of the stage has sent a call that changes the VM.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub untouched: bool,
     /// The measured volumes of the chains that now apply.
     pub volumes: Vec<VolumeResult>,
     /// Bytes that a block job copied.

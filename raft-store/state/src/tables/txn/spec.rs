@@ -225,6 +225,12 @@ pub enum Spec {
         /// The resource to lock, under `user/`.
         resource: String,
     },
+    /// Forgets a disk's foreign chain.
+    ResolveDisk {
+        disk: DiskId,
+        /// Whether the client has brought that chain's data into the disk.
+        committed: bool,
+    },
 }
 
 impl Spec {
@@ -240,7 +246,7 @@ impl Spec {
     }
 
     /// All user-visible transaction kinds.
-    pub const KINDS: [&str; 55] = [
+    pub const KINDS: [&str; 56] = [
         "domain-create",
         "domain-maintenance",
         "domain-activate",
@@ -265,6 +271,7 @@ impl Spec {
         "disk-clone",
         "disk-convert",
         "disk-flatten",
+        "disk-resolve",
         "disk-attach",
         "disk-detach",
         "vm-stop",
@@ -317,6 +324,7 @@ impl Spec {
             Self::CloneLinked { .. } => "disk-clone",
             Self::ConvertDisk { .. } => "disk-convert",
             Self::FlattenDisk { .. } => "disk-flatten",
+            Self::ResolveDisk { .. } => "disk-resolve",
             Self::CreateSnapshot { .. } => "snapshot-create",
             Self::SnapshotVm { .. } => "vm-snapshot",
             Self::DeleteSnapshot { .. } => "snapshot-delete",

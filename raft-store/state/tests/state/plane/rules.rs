@@ -94,6 +94,7 @@ impl Book {
             Spec::DescribeDisk { disk, .. }
             | Spec::LabelDisk { disk, .. }
             | Spec::SetVolumeLegality { disk, .. }
+            | Spec::ResolveDisk { disk, .. }
             | Spec::RepairProjection { disk } => {
                 self.known(to, *disk);
                 self.disk_works(to, *disk);

@@ -1,0 +1,84 @@
+//! Disks whose chain another program has changed under a VM: what they refuse, and what an operator can do.
+
+use super::run_of_disk;
+use super::vm_label;
+use super::vm_word;
+use crate::state::State;
+use crate::tables::catalog::Disk;
+use crate::tables::catalog::Volume;
+use crate::tables::runs::ForeignChain;
+use crate::tables::txn::Spec;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+
+/// The message and the hint for each disk that has a foreign chain.
+pub fn warnings(state: &State) -> impl Iterator<Item = (String, String)> {
+    state.index.foreign_chains.iter().filter_map(|id| {
+        let disk = state.disks.get(id)?;
+        let chain = disk.foreign_chain.as_deref()?;
+        Some((message(state, disk, chain), hint(state, disk, chain)))
+    })
+}
+
+/// While the VM runs, each live operation compares the chains itself.
+pub(crate) fn refuse_use(state: &State, disk: &Disk) -> Result<(), Refusal> {
+    match disk.foreign_chain.as_deref().filter(|_| run_of_disk(state, disk.id).is_none()) {
+        Some(chain) => Err(refusal(state, disk, chain)),
+        None => Ok(()),
+    }
+}
+
+pub(crate) fn refusal(state: &State, disk: &Disk, chain: &ForeignChain) -> Refusal {
+    Refusal::new(Class::Precondition, Reason::ForeignChain, message(state, disk, chain)).hint(hint(state, disk, chain))
+}
+
+/// Whether the other program has merged volumes of the disk, which cannot be discarded.
+pub(crate) fn is_merged(disk: &Disk, chain: &ForeignChain) -> bool {
+    chain.volumes != disk.volumes && chain.volumes.last().is_some_and(|top| disk.volumes.contains(top))
+}
+
+/// The volume that the guest wrote instead of the leaf, after the other program committed the leaf into it.
+pub(crate) fn overwritten_volume<'s>(state: &'s State, disk: &Disk) -> Option<&'s Volume> {
+    let top = disk.foreign_chain.as_ref()?.volumes.last()?;
+    state.volumes.get(top).filter(|_| disk.volumes.contains(top) && disk.volumes.last() != Some(top))
+}
+
+/// The operation that resolves the disk's foreign chain.
+#[must_use]
+pub fn resolution(state: &State, disk: &Disk, committed: bool) -> Spec {
+    match overwritten_volume(state, disk).filter(|_| committed) {
+        Some(row) => {
+            Spec::RevertSnapshot { disk: disk.id, volume: row.snapshot_id().unwrap_or(row.id), discard_newer: true }
+        }
+        None => Spec::ResolveDisk { disk: disk.id, committed },
+    }
+}
+
+pub(crate) fn message(state: &State, disk: &Disk, chain: &ForeignChain) -> String {
+    let change = match chain.overlays.last() {
+        _ if chain.volumes.is_empty() => "switched it to another file".to_owned(),
+        Some(path) => format!("added the overlay {path:?}"),
+        None => "merged some of its volumes".to_owned(),
+    };
+    let (vm, host) = (vm_label(&chain.vm_name), state.worker_label(chain.worker));
+    format!("disk {} may lack writes of VM {vm} on host {host}: another program {change}", disk.name)
+}
+
+fn hint(state: &State, disk: &Disk, chain: &ForeignChain) -> String {
+    let (name, host) = (&disk.name, state.worker_label(chain.worker));
+    let commit = format!("to keep the guest's writes, run this on host {host}: sdm disk resolve {name} --commit");
+    let discard = format!("sdm disk resolve {name} --discard");
+    match run_of_disk(state, disk.id).map(|run| vm_word(state, run)) {
+        Some(vm) if chain.volumes == disk.volumes => format!(
+            "let that program finish, or commit each overlay with `virsh blockcommit {vm} DEVICE --active --shallow \
+             --pivot`; otherwise the disk is blocked when the VM stops"
+        ),
+        Some(vm) => format!("stop the VM with `sdm vm stop {vm}`, and then see `sdm status` again"),
+        None if chain.volumes.is_empty() => {
+            format!("import that file if you need the guest's writes; to use the disk without them: {discard}")
+        }
+        None if is_merged(disk, chain) => commit,
+        None => format!("{commit}; to drop them: {discard}"),
+    }
+}

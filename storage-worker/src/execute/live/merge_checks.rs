@@ -1,0 +1,67 @@
+//! Refuses a live merge that would lose what a merge of a detached disk keeps or refuses for: dirty bitmaps, internal
+//! snapshots, and the evidence that a volume no longer matches its checksum.
+
+use super::Live;
+use super::merge::Merge;
+use crate::domain::Domain;
+use crate::driver::DomainDriver;
+use crate::driver::DomainFile;
+use crate::driver::Storage;
+use crate::execute::classify_error::OrderError;
+use crate::execute::run::open_unlocked;
+use crate::execute::run::open_volume;
+use crate::execute::verify::verify_source;
+use crate::hypervisor::JobKind;
+use crate::order::LiveDisk;
+use crate::order::Progress;
+use crate::order::SourceVolume;
+use crate::order::VolumeFormat;
+use crate::volume::qcow2;
+use crate::volume::qcow2::Backing;
+use crate::volume::qcow2::LayerBitmaps;
+use crate::volume::qcow2::Qcow2Error;
+
+impl<S: Storage> Live<'_, S> {
+    pub(super) async fn check_merge(&self, disk: &LiveDisk, merge: &Merge) -> Result<(), OrderError> {
+        let (domain, placement) = (Domain::open(self.storage, &disk.old.domain).await?, disk.old.placement);
+        let (source, backing) = merge.source();
+        if source.qcow2 && !self.order.foreign_volume {
+            let file = open_unlocked(&domain, placement, source.volume).await?;
+            match require_nothing_lost(&file, backing.as_deref().map_or(Backing::None, Backing::Named), merge) {
+                Err(lost @ Qcow2Error::WouldBeLost { .. }) => return Err(lost.into()),
+                // QEMU can change the leaf while it is read.
+                Err(_) if source == disk.old.leaf() => {}
+                checked => checked?,
+            }
+        }
+        for layer in &disk.old.layers {
+            let Some(&(volume, recorded)) = self.order.recorded.iter().find(|(id, _)| *id == layer.volume) else {
+                continue;
+            };
+            let format = if layer.qcow2 { VolumeFormat::Qcow2 } else { VolumeFormat::Raw };
+            let (file, known) =
+                (open_volume(&domain, placement, volume).await?, SourceVolume { volume, format, recorded });
+            verify_source(&file, &known, domain.driver().io_threads(), self.ports, || self.heartbeat()).await?;
+        }
+        Ok(())
+    }
+
+    /// Shows that the attempt has not stalled, while QEMU has no job.
+    pub(super) fn heartbeat(&self) {
+        let bytes = self.copied_bytes.load(std::sync::atomic::Ordering::Relaxed);
+        (self.ports.progress)(Progress { done_bytes: bytes, total_bytes: bytes });
+    }
+}
+
+/// Checks the volume that leaves the chain. libvirt carries over only the enabled bitmaps, and only in a commit into
+/// qcow2. A bitmap of the same name in a later layer would still look valid, without the lost bits.
+fn require_nothing_lost<F: DomainFile>(file: &F, backing: Backing<'_>, merge: &Merge) -> Result<(), Qcow2Error> {
+    let mut head = [0; 72];
+    file.read_at(&mut head, 0)?;
+    if qcow2::has_snapshots_in(&head) {
+        let hint = "stop the VM, and remove them with `qemu-img snapshot -d NAME FILE`";
+        return Err(Qcow2Error::WouldBeLost { what: "internal snapshots".to_owned(), hint });
+    }
+    let keeps_enabled = merge.kind != JobKind::Pull && merge.lower.qcow2;
+    LayerBitmaps::read(file, backing)?.require_kept(keeps_enabled)
+}

@@ -1,0 +1,136 @@
+//! Keeps a commit between two snapshots from making a thin volume thick.
+//!
+//! QEMU's commit job writes the zero clusters of the upper layer, which a guest's trim leaves, as data. So they need
+//! space while the job runs, and become holes after it. A pull and an active commit keep them sparse.
+
+use std::ops::Range;
+
+use super::Live;
+use super::merge::Merge;
+use crate::copy::is_zero;
+use crate::domain::Domain;
+use crate::driver::DomainFile;
+use crate::driver::Storage;
+use crate::execute::classify_error::OrderError;
+use crate::execute::run::open_volume;
+use crate::hypervisor::JobKind;
+use crate::order::CancelFlag;
+use crate::order::LiveDisk;
+use crate::volume::qcow2;
+use crate::volume::qcow2::Backing;
+use crate::volume::qcow2::FileImage;
+use crate::volume::qcow2::Map;
+use crate::volume::qcow2::Mapped;
+
+/// How much is read at once.
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// Looks up guest addresses in a frozen qcow2 layer.
+struct Layer<'f, F> {
+    image: FileImage<'f, F>,
+    map: Map,
+}
+
+impl<'f, F: DomainFile> Layer<'f, F> {
+    fn open(file: &'f F, backing: Option<&str>, cancel: &CancelFlag) -> Result<Self, OrderError> {
+        let image = FileImage::new(file)?;
+        let (header, _) =
+            qcow2::check_layer_for_reading(&image, backing.map_or(Backing::None, Backing::Named), cancel)?;
+        Ok(Self { image, map: Map::new(header) })
+    }
+
+    /// Calls `each` with the mapping and the guest addresses of each run in `range`.
+    fn each_run(
+        &mut self,
+        range: Range<u64>,
+        mut each: impl FnMut(Mapped, Range<u64>) -> Result<(), OrderError>,
+    ) -> Result<(), OrderError> {
+        let (mut at, end) = (range.start, range.end.min(self.map.header().virtual_bytes));
+        while at < end {
+            let (mapped, length) = self.map.run_at(&self.image, at, end - at)?;
+            each(mapped, at..at + length)?;
+            at += length;
+        }
+        Ok(())
+    }
+}
+
+fn writes_zeros(disk: &LiveDisk, merge: &Merge) -> bool {
+    merge.kind == JobKind::Commit && !disk.preallocated
+}
+
+impl<S: Storage> Live<'_, S> {
+    /// The bytes that the job writes although they take no space in its source.
+    pub(super) async fn zero_bytes(&self, disk: &LiveDisk, merge: &Merge) -> Result<u64, OrderError> {
+        let mut bytes = 0;
+        if writes_zeros(disk, merge) {
+            let (domain, (source, backing)) = (Domain::open(self.storage, &disk.old.domain).await?, merge.source());
+            let file = open_volume(&domain, disk.old.placement, source.volume).await?;
+            Layer::open(file.as_ref(), backing.as_deref(), &self.ports.cancel)?.each_run(
+                0..u64::MAX,
+                |mapped, run| {
+                    bytes += if mapped == Mapped::Zero { run.end - run.start } else { 0 };
+                    Ok(())
+                },
+            )?;
+        }
+        Ok(bytes)
+    }
+
+    /// Frees the space of the zeros that a job has written. It changes no data, so a failure does not fail the merge.
+    pub(super) async fn release_zeros(&self, disk: &LiveDisk, merge: &Merge) -> Result<(), OrderError> {
+        if writes_zeros(disk, merge)
+            && let Err(error) = self.punch_holes(disk, merge).await
+        {
+            if self.ports.cancel.is_set() {
+                return Err(OrderError::Stopped);
+            }
+            tracing::warn!(volume = %merge.lower.volume, ?error, "cannot free the zeros that a commit has written");
+        }
+        Ok(())
+    }
+
+    async fn punch_holes(&self, disk: &LiveDisk, merge: &Merge) -> Result<(), OrderError> {
+        if self.zero_bytes(disk, merge).await? == 0 {
+            return Ok(());
+        }
+        let (domain, placement) = (Domain::open(self.storage, &disk.old.domain).await?, disk.old.placement);
+        let ((source, backing), cancel) = (merge.source(), &self.ports.cancel);
+        let source = open_volume(&domain, placement, source.volume).await?;
+        // Its lock keeps writers out between a read and the hole.
+        let reader = open_volume(&domain, placement, merge.lower.volume).await?;
+        let writer = domain.change_volume(placement, merge.lower.volume).await?;
+        let mut target = match merge.lower.qcow2 {
+            true => Some(Layer::open(reader.as_ref(), merge.lower_backing().as_deref(), cancel)?),
+            false => None,
+        };
+        let mut buffer = vec![0; CHUNK_BYTES];
+        // Only what reads as zeros becomes a hole, so this is also right after a job that did not finish.
+        let mut punch = |range: Range<u64>| -> Result<(), OrderError> {
+            for at in range.clone().step_by(CHUNK_BYTES) {
+                if cancel.is_set() {
+                    return Err(OrderError::Stopped);
+                }
+                let chunk = &mut buffer[..(range.end - at).min(CHUNK_BYTES as u64) as usize];
+                let read = reader.read_at(chunk, at)?;
+                if read > 0 && is_zero(&chunk[..read]) {
+                    writer.punch_hole(at..at + read as u64)?;
+                }
+                self.heartbeat();
+            }
+            Ok(())
+        };
+        Layer::open(source.as_ref(), backing.as_deref(), cancel)?.each_run(
+            0..u64::MAX,
+            |mapped, zeros| match target.as_mut() {
+                _ if mapped != Mapped::Zero => Ok(()),
+                None => punch(zeros),
+                Some(target) => target.each_run(zeros, |mapped, run| match mapped {
+                    Mapped::Data { offset } => punch(offset..offset + (run.end - run.start)),
+                    Mapped::Unallocated | Mapped::Zero | Mapped::Compressed { .. } => Ok(()),
+                }),
+            },
+        )?;
+        Ok(writer.sync()?)
+    }
+}
