@@ -103,7 +103,11 @@ pub(crate) fn unavailable(skipped: &[Skipped]) -> Error {
                     instead, pass its id with --cluster-id";
         (Reason::Unavailable, format!("no endpoint of the expected cluster can serve the request: {responded}"), hint)
     } else if alive > 0 {
-        let hint = "a member that is joining serves requests as soon as it has joined";
+        let mut hints = skipped.iter().filter(|endpoint| endpoint.alive).map(|endpoint| endpoint.refusal.hint.as_str());
+        let hint = match any(Reason::NotAMemberYet) {
+            true => "a member that is joining serves requests as soon as it has joined",
+            false => hints.find(|hint| !hint.is_empty()).unwrap_or("retry, or use other members with --endpoints"),
+        };
         (Reason::Unavailable, format!("no endpoint can serve the request: {responded}"), hint)
     } else if any(Reason::NotAMember) {
         let hint = "--endpoints and SDM_ENDPOINTS take members, not workers; `sdm member list` shows their addresses";
@@ -146,6 +150,16 @@ mod tests {
         assert!(skipped(&refusal(Class::Unavailable, Reason::NotAMemberYet)).is_some_and(|s| s.alive));
         assert!(skipped(&refusal(Class::Unavailable, Reason::NoQuorum)).is_some_and(|s| s.alive));
         assert!(skipped(&refusal(Class::Timeout, Reason::MemberBehind)).is_some_and(|s| s.alive));
+    }
+
+    #[test]
+    fn only_a_joining_member_gets_the_hint_to_wait() {
+        let hint = |reason: Reason| {
+            let status = to_status(&Refusal::new(Class::Unavailable, reason, "refused").hint("replace the identity"));
+            unavailable(&[skipped(&status).unwrap()]).refusal.hint.to_string()
+        };
+        assert_eq!(hint(Reason::CertificateExpired), "replace the identity");
+        assert!(hint(Reason::NotAMemberYet).contains("joining"));
     }
 
     #[test]

@@ -30,6 +30,8 @@
 pub mod auth;
 pub mod digest;
 pub mod failpoint;
+#[cfg(feature = "grpc")]
+mod host_status;
 pub mod human;
 pub mod ids;
 pub mod limits;

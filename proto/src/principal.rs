@@ -42,6 +42,16 @@ impl FromStr for Role {
     }
 }
 
+/// Identifies a certificate, whose serial number is unique only for its issuer (RFC 5280, 4.1.2.2). Without an issuer,
+/// the id stands for every certificate with that serial number. It is stored in the state, so it must never change.
+#[must_use]
+pub fn certificate_id(serial: &str, issuer: &str) -> String {
+    match issuer {
+        "" => serial.to_owned(),
+        _ => format!("{serial}-{:.16}", blake3::hash(issuer.as_bytes()).to_hex().as_str()),
+    }
+}
+
 /// An authenticated caller. It is displayed as `role/name`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Principal {

@@ -227,6 +227,8 @@ pub enum Reason {
     CatalogChanged,
     /// The CA's certificate expires within 180 days.
     CaExpiring,
+    /// A member or worker has missed a step of the CA's replacement.
+    CaMismatch,
     /// The name that a host wants to enroll with already has a valid certificate.
     CertificateExists,
     /// A certificate has expired.
@@ -257,6 +259,8 @@ pub enum Reason {
     CheckBrokeOff,
     /// The source of an import does not have the SHA-256 that `--checksum` gives.
     ChecksumMismatch,
+    /// The clocks of two hosts differ by more than 30 seconds.
+    ClockSkew,
     /// Some garbage could not be deleted.
     CollectionFailed,
     /// The program to run under the lock was not found.

@@ -6,9 +6,13 @@ use crate::services::certificate::facts_of;
 use crate::services::certificate::propose;
 use sdm_proto::refusal::Class;
 use sdm_proto::tls::Tls;
+use sdm_proto::wire::internal::v1::Revocations;
 use sdm_state::State;
+use sdm_state::certificates::key_of;
 use sdm_state::feature_level::LEVEL_8;
+use sdm_state::feature_level::LEVEL_9;
 use sdm_state::tables::certificates::CertificateChange;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Keeps an entry far below the size limit of a command.
@@ -17,20 +21,22 @@ const PER_ENTRY: usize = 256;
 /// The pause while the cluster has no quorum, or its feature level is too low.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// The serial numbers of all revoked certificates.
-pub(crate) fn revoked_serials(state: &State) -> Vec<String> {
-    state.certificates.iter().filter(|(_, row)| row.revoked.is_some()).map(|(serial, _)| serial.clone()).collect()
+/// All revoked certificates.
+pub(crate) fn revocations(state: &State) -> Revocations {
+    let revoked = state.certificates.values().filter(|row| row.revoked.is_some());
+    let (serials, ids) = revoked.map(|row| (row.facts.serial.clone(), row.facts.id())).unzip();
+    Revocations { serials, ids }
 }
 
 /// Applies the stored revocations at once, before the member serves any call, and returns the task.
 pub(crate) fn start(core: Core, tls: Tls) -> impl Future<Output = ()> {
-    tls.revoke(revoked_serials(&core.view().state));
+    tls.revoke(revocations(&core.view().state).ids);
     async move {
         let members = || core.view().state.members.values().map(|member| member.address.clone()).collect();
         tokio::select! {
             () = follow_revocations(&core, &tls) => {}
             () = record_seen(&core, &tls) => {}
-            () = tls.clone().keep_renewed(members) => {}
+            () = tls.clone().keep_renewed(core.inner.local.address.clone(), members) => {}
         }
     }
 }
@@ -42,7 +48,7 @@ async fn follow_revocations(core: &Core, tls: &Tls) {
         applied.mark_unchanged();
         let sum = core.view().state.certificates.sum(false);
         if known.replace(sum) != Some(sum) {
-            tls.revoke(revoked_serials(&core.view().state));
+            tls.revoke(revocations(&core.view().state).ids);
         }
         if applied.changed().await.is_err() {
             return;
@@ -50,15 +56,35 @@ async fn follow_revocations(core: &Core, tls: &Tls) {
     }
 }
 
-async fn record_seen(core: &Core, tls: &Tls) {
-    while core.view().state.meta.feature_level < LEVEL_8 {
+async fn await_level(core: &Core, level: u32) {
+    while core.view().state.meta.feature_level < level {
         tokio::time::sleep(RETRY).await;
     }
+}
+
+async fn record_seen(core: &Core, tls: &Tls) {
+    await_level(core, LEVEL_8).await;
+    // Connections outlast an upgrade, so these are recorded again once the state can hold their issuers.
+    let mut without_issuer = BTreeMap::new();
     loop {
-        let mut seen = tls.take_seen().await;
-        seen.retain(|certificate| !core.view().state.certificates.contains(&certificate.serial));
-        for batch in seen.chunks(PER_ENTRY) {
-            let change = CertificateChange::Observe { certificates: batch.iter().map(|seen| facts_of(seen)).collect() };
+        let seen = tokio::select! {
+            seen = tls.take_seen() => seen,
+            () = await_level(core, LEVEL_9), if !without_issuer.is_empty() => {
+                std::mem::take(&mut without_issuer).into_values().collect::<Vec<_>>()
+            }
+        };
+        let view = core.view();
+        let (state, level) = (&view.state, view.state.meta.feature_level);
+        if level < LEVEL_9 {
+            without_issuer.extend(seen.iter().map(|certificate| (certificate.id(), certificate.clone())));
+        }
+        let mut new: Vec<_> = seen.iter().map(|certificate| facts_of(certificate, level)).collect();
+        new.retain(|facts| {
+            state.certificates.get(&key_of(state, facts)).is_none_or(|row| row.facts.issuer != facts.issuer)
+        });
+        drop(view);
+        for batch in new.chunks(PER_ENTRY) {
+            let change = CertificateChange::Observe { certificates: batch.to_vec() };
             while let Err(refusal) = propose(core, change.clone()).await.map(drop) {
                 if !matches!(refusal.class, Class::Unavailable | Class::Timeout) {
                     tracing::warn!("cannot record certificates: {refusal}");

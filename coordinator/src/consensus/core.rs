@@ -17,6 +17,7 @@ use crate::consensus::staleness::LastRead;
 use crate::consensus::stop_reason::StopReason;
 use crate::consensus::stopwatch::Stopwatch;
 use crate::history::History;
+use crate::services::cluster::host_checks::WorkerHosts;
 use futures_util::future::BoxFuture;
 use sdm_proto::auth::CallCredentials;
 use sdm_proto::auth::ClusterSecret;
@@ -123,6 +124,7 @@ pub(crate) struct Inner {
     /// The sessions of workers that connected to this member and accept plain text. Empty without TLS.
     pub plain_text_workers: Mutex<BTreeMap<WorkerId, u64>>,
     pub observations: Observations,
+    pub worker_hosts: WorkerHosts,
     /// `None` if this member has no history archive.
     pub history: Option<History>,
     pub local: LocalIdentity,

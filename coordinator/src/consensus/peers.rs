@@ -151,7 +151,9 @@ impl Peers {
 
     /// A client for all other calls between members.
     pub fn member(&self, id: NodeId, address: &str) -> Result<MemberServiceClient<PeerChannel>, Refusal> {
-        let channel = self.channel(id, address, Purpose::Member).map_err(|error| bad_address(&error))?;
+        let channel = self
+            .channel(id, self.moved_to(id).as_deref().unwrap_or(address), Purpose::Member)
+            .map_err(|error| bad_address(&error))?;
         Ok(limited(MemberServiceClient::new(channel)))
     }
 

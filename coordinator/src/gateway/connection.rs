@@ -14,7 +14,7 @@ use super::report_queue::ReportQueue;
 use super::reports;
 use super::reports::is_recorded;
 use super::runs::RunQueue;
-use crate::background::certificates::revoked_serials;
+use crate::background::certificates::revocations;
 use crate::consensus::core::Core;
 use crate::consensus::core::Proposed;
 use futures_util::future::BoxFuture;
@@ -30,7 +30,6 @@ use sdm_proto::token::Token;
 use sdm_proto::wire::internal::v1::GatewayMessage;
 use sdm_proto::wire::internal::v1::KeepAlivePong;
 use sdm_proto::wire::internal::v1::Members;
-use sdm_proto::wire::internal::v1::Revocations;
 use sdm_proto::wire::internal::v1::RunReply;
 use sdm_proto::wire::internal::v1::SessionEnded;
 use sdm_proto::wire::internal::v1::WorkerMessage;
@@ -176,6 +175,7 @@ impl Connection {
         loop {
             let event = self.next_event().await;
             if let Err(Closed(last_word)) = self.on_event(event) {
+                self.core.inner.worker_hosts.set(self.worker, None);
                 if let Some(last_word) = last_word {
                     // If the worker does not read the message, its lease expires.
                     let _ = self.outgoing.send_timeout(*last_word, SEND_WITHIN).await;
@@ -269,7 +269,10 @@ impl Connection {
 
     fn on_message(&mut self, message: Option<In>) -> Result<(), Closed> {
         match message {
-            Some(In::KeepAlive(ping)) => self.on_ping(ping.sequence),
+            Some(In::KeepAlive(ping)) => {
+                self.core.inner.worker_hosts.set(self.worker, ping.host);
+                self.on_ping(ping.sequence);
+            }
             Some(In::Report(report)) => {
                 let clock_ms = self.core.view().state.meta.clock_ms;
                 let heard = reports::report(report, clock_ms).map_err(|error| self.invalid_report(&error))?;
@@ -447,7 +450,7 @@ impl Connection {
         }
         let certificates = state.certificates.sum(false);
         if std::mem::replace(&mut self.sent_certificates, certificates) != certificates {
-            let message = Out::Revocations(Revocations { serials: revoked_serials(state) });
+            let message = Out::Revocations(revocations(state));
             permit.send(Ok(GatewayMessage { message: Some(message) }));
             return;
         }

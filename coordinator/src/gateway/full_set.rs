@@ -47,7 +47,7 @@ impl FullSet {
         Assignments {
             epoch: state.meta.epoch,
             applied_index: state.applied_index(),
-            items: self.assignments.iter().map(|item| orders::assignment(item, level, ovirt_checksum)).collect(),
+            items: self.assignments.iter().map(|item| orders::assignment(state, item, ovirt_checksum)).collect(),
             domains: state.domains_to_probe(worker).iter().map(orders::domain).collect(),
             lockspaces: self.lockspaces.lockspaces(state, worker),
             links: self.links.iter().map(runs::link).collect(),

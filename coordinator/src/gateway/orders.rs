@@ -3,9 +3,11 @@
 use super::live;
 use super::lockspaces;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::principal::Principal;
 use sdm_proto::wire::internal::v1;
 use sdm_proto::wire::internal::v1::assignment::Order as WireOrder;
 use sdm_proto::wire::internal::v1::layer::From as WireFrom;
+use sdm_state::State;
 use sdm_state::assignments::Assignment;
 use sdm_state::assignments::BuildSource;
 use sdm_state::assignments::CopySource;
@@ -17,9 +19,12 @@ use sdm_state::assignments::Target;
 use sdm_state::feature_level::LEVEL_8;
 use sdm_state::job_control::Pace;
 use sdm_state::tables::catalog::Volume;
+use sdm_state::tables::txn::Txn;
 use sdm_state::tables::txn::domain_spec::Adoption;
 
-pub(super) fn assignment(assignment: &Assignment, feature_level: u32, ovirt_checksum: bool) -> v1::Assignment {
+pub(super) fn assignment(state: &State, assignment: &Assignment, ovirt_checksum: bool) -> v1::Assignment {
+    let feature_level = state.meta.feature_level;
+    let owner = |txn: &Txn| Principal::of_actor(&txn.initiator).map(|owner| owner.to_string());
     v1::Assignment {
         token: assignment.token.to_string(),
         transaction_id: assignment.txn.to_string(),
@@ -32,6 +37,7 @@ pub(super) fn assignment(assignment: &Assignment, feature_level: u32, ovirt_chec
         resume_point: assignment.resume_point.clone().into(),
         lease: assignment.lease.as_ref().map(lockspaces::lease),
         ovirt_checksum,
+        owner: state.txns.get(&assignment.txn).and_then(owner).unwrap_or_default(),
         order: Some(order(&assignment.order)),
     }
 }
@@ -300,7 +306,7 @@ mod tests {
     use sdm_state::tables::txn::Spec;
 
     fn orders(sample: &Sample, worker: WorkerId) -> Vec<v1::Assignment> {
-        sample.state.assignments(worker, 10).iter().map(|item| assignment(item, LEVEL_8, true)).collect()
+        sample.state.assignments(worker, 10).iter().map(|item| assignment(&sample.state, item, true)).collect()
     }
 
     fn only(sample: &Sample, label: &str) -> (v1::Assignment, WireOrder) {

@@ -10,6 +10,7 @@ use crate::services::certificate::facts_of;
 use sdm_proto::tls::CertificateInfo;
 use sdm_raft_store::IdentityFile;
 use sdm_raft_store::MemberDisk;
+use sdm_state::feature_level::LEVEL_8;
 use sdm_state::tables::certificates::CertificateChange;
 use sdm_state::tables::certificates::Grant;
 use std::path::Path;
@@ -36,8 +37,10 @@ impl FirstStart {
             let step = match self {
                 Self::Bootstrap { certificates, join_tokens } => {
                     let by = || "sdm init".to_owned();
-                    let issue =
-                        |info: &CertificateInfo| CertificateChange::Issue { certificate: facts_of(info), by: by() };
+                    let issue = |info: &CertificateInfo| CertificateChange::Issue {
+                        certificate: facts_of(info, LEVEL_8),
+                        by: by(),
+                    };
                     let create =
                         |grant: Grant| CertificateChange::CreateToken { grant, ttl_ms: FIRST_TOKENS_TTL_MS, by: by() };
                     let changes = certificates.iter().map(issue).chain(join_tokens.into_iter().map(create)).collect();

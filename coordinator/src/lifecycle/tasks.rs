@@ -131,6 +131,7 @@ impl Tasks {
                 domain_totals: watch::Sender::default(),
                 plain_text_workers: Mutex::default(),
                 observations: Observations::default(),
+                worker_hosts: Default::default(),
                 history,
                 local,
                 membership: tokio::sync::Mutex::default(),

@@ -140,7 +140,7 @@ fn deadline_ms(state: &State, txn: &Txn, work: Option<&Work>) -> u64 {
     }
 }
 
-/// The endpoint to which a client connects to send or read the data.
+/// The endpoint to which a client connects to send or read the data. `request::ownership` adds the ticket.
 fn transfer(state: &State, txn: &Txn, attempt: &Attempt) -> Option<v1::Transfer> {
     let volumes = &txn.marker.as_ref()?.volumes;
     let volume = match &txn.spec {
@@ -150,7 +150,7 @@ fn transfer(state: &State, txn: &Txn, attempt: &Attempt) -> Option<v1::Transfer>
     };
     Some(v1::Transfer {
         address: state.workers.get(&attempt.worker)?.identity.address.clone(),
-        ticket: attempt.ticket.clone().into(),
+        ticket: Default::default(),
         token: attempt.token.to_string(),
         volume_id: volume.to_string(),
     })
@@ -191,7 +191,7 @@ mod tests {
         let transfer = txn.transfer.unwrap();
         assert_eq!(transfer.address, sample.worker("a").identity.address);
         assert_eq!(transfer.token, txn.attempt.unwrap().token);
-        assert!(!transfer.ticket.is_empty() && !transfer.volume_id.is_empty());
+        assert!(transfer.ticket.is_empty() && !transfer.volume_id.is_empty());
         assert!(txn.deadline_ms > sample.state.meta.clock_ms, "there is no sender yet");
         sample.lose("a");
         let txn = shown(&sample, id);

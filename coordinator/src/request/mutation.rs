@@ -5,6 +5,7 @@ use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
 use crate::request::measure;
+use crate::request::ownership;
 use crate::request::resolve;
 use crate::services::volume::check::require_no_hidden_writer;
 use sdm_proto::ids::TxnId;
@@ -13,6 +14,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::request_id;
 use sdm_proto::runtime::unix_ms;
+use sdm_proto::tls;
 use sdm_proto::tls::attributed;
 use sdm_proto::wire::v1;
 use sdm_state::Command;
@@ -157,6 +159,9 @@ impl Mutation {
             return recorded.map(|transaction| self.of_known(state, transaction));
         }
         refuse_foreign_lock(state, self.under.is_some(), &self.granted_by)?;
+        if let Some(under) = self.under {
+            ownership::check_session(state, tls::caller().as_deref(), under.session.id)?;
+        }
         let spec = resolve(state)?;
         if self.dry_run {
             let plan = state.dry_run_limited(&spec, self.under, self.limit)?;
@@ -170,9 +175,10 @@ impl Mutation {
         let answered = call.propose(Command::Begin(begin)).await?;
         let state = &answered.view.state;
         let txn = state.txns.get(&id).ok_or_else(|| resolve::unknown_txn(state, id))?;
+        ownership::check_request_id(txn)?;
         match &txn.phase {
             Phase::Refused(refusal) => Err(refusal.clone()),
-            _ => Ok(MutationResult { transaction: Some(present::transaction(state, txn)), plan: None }),
+            _ => Ok(MutationResult { transaction: Some(ownership::transaction_for_caller(state, txn)), plan: None }),
         }
     }
 
@@ -208,12 +214,16 @@ impl Mutation {
     /// Begins a transaction without a read, and returns its id. The transaction must resolve no names and be safe to
     /// repeat after its result is forgotten.
     pub(crate) async fn begin_unread(self, core: &Core, spec: Spec) -> Result<TxnId, Refusal> {
+        if let Some(under) = self.under {
+            ownership::check_sessions(core, tls::caller().as_deref(), &[under.session]).await?;
+        }
         let view = core.view();
         let id = self.id.unwrap_or_else(|| request_id::issue(view.state.meta.clock_ms, rand::random()));
         let begin = self.command(&view.state, id, spec);
         drop(view);
         let answered = Call::begin(core).propose(Command::Begin(begin)).await?;
         let state = &answered.view.state;
+        state.txns.get(&id).map_or(Ok(()), ownership::check_request_id)?;
         match state.txns.get(&id).map(|txn| &txn.phase) {
             Some(Phase::Refused(refusal)) => Err(refusal.clone()),
             Some(_) => Ok(id),
@@ -245,10 +255,10 @@ impl Mutation {
             let message = format!("request id {id} was used for another request: {}", known.summary);
             return Some(Err(Refusal::new(Class::Conflict, Reason::RequestIdReused, message).hint(NEW_ID)));
         }
-        Some(match &known.phase {
+        Some(ownership::check_request_id(known).and_then(|()| match &known.phase {
             Phase::Refused(refusal) => Err(as_recorded(refusal)),
-            _ => Ok(present::transaction(state, known)),
-        })
+            _ => Ok(ownership::transaction_for_caller(state, known)),
+        }))
     }
 }
 

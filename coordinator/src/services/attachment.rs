@@ -8,6 +8,7 @@ use crate::request::measure;
 use crate::request::mutation::Mutation;
 use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
+use crate::request::ownership::check_session;
 use crate::request::page::Page;
 use crate::request::resolve;
 use crate::services::volume::check;
@@ -16,6 +17,7 @@ use sdm_proto::ids::WorkerId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::tls;
 use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::attachment_service_server::AttachmentService;
@@ -25,6 +27,7 @@ use sdm_state::runs;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::attachments::Attachment;
 use sdm_state::tables::attachments::AttachmentChange;
+use sdm_state::tables::attachments::AttachmentOwner;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::workers::Worker;
 use tonic::Request;
@@ -55,6 +58,9 @@ impl AttachmentApi {
             let disk = resolve::disk(state, &request.disk)?.id;
             let worker = resolve::worker(state, &request.worker)?.identity.id;
             let session = session.map(|session| current(state, session)).transpose()?;
+            if let Some(session) = session {
+                check_session(state, tls::caller().as_deref(), session.id)?;
+            }
             Ok::<_, Refusal>(AttachmentChange::Attach { disk, worker, access, session })
         };
         let view = Call::begin(&self.core).read().await?;
@@ -92,6 +98,11 @@ impl AttachmentApi {
                 "" => None,
                 text => Some(attached_host(state, disk, text)?),
             };
+            for row in state.attachments_of(disk).filter(|row| worker.is_none_or(|worker| worker == row.worker)) {
+                if let AttachmentOwner::Session { id, .. } = &row.owner {
+                    check_session(state, tls::caller().as_deref(), *id)?;
+                }
+            }
             Ok(Spec::Attachment(AttachmentChange::Detach { disk, worker, stopped }))
         };
         let view = Call::begin(&self.core).read().await?;

@@ -13,6 +13,7 @@ use crate::membership;
 use crate::membership::admission;
 use crate::server::peer_auth::check_name;
 use crate::services::certificate::checks::tls_status;
+use crate::services::cluster::host_checks;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use sdm_proto::auth::Caller;
@@ -119,6 +120,8 @@ pub(crate) fn ping(core: &Core) -> wire::PingResponse {
         archive: history::status::of(core),
         backups: crate::background::backups::report(core),
         tls: tls_status(core, &view.state),
+        host: Some(wire::HostStatus::now(&**core.transport())),
+        worker_checks: host_checks::of_workers(core, &view.state),
     }
 }
 

@@ -11,6 +11,7 @@ use crate::refusal::Class;
 use crate::refusal::Refusal;
 use crate::status::to_status;
 use futures_util::future::Either;
+use std::fmt::Display;
 use std::future::Ready;
 use std::sync::Arc;
 use std::task::Context;
@@ -112,6 +113,17 @@ pub fn attributed(claimed: String) -> String {
         Some(caller) if claimed.is_empty() => caller.principal.to_string(),
         Some(caller) => format!("{} ({claimed})", caller.principal),
     }
+}
+
+/// Refuses the use of `what` by anyone but an admin and the principal in the recorded `actor`. Without TLS there are no
+/// principals, so a plain-text caller may use everything, and what it creates has no owner.
+pub fn check_owner(caller: Option<&CertificateInfo>, actor: &str, what: impl Display) -> Result<(), Refusal> {
+    let Some(principal) = caller.map(|caller| &caller.principal).filter(|caller| caller.role != Role::Admin) else {
+        return Ok(());
+    };
+    let Some(owner) = Principal::of_actor(actor).filter(|owner| owner != principal) else { return Ok(()) };
+    let message = format!("{what} belongs to {owner}, not to {principal}");
+    Err(Refusal::new(Class::Denied, Reason::WrongPrincipal, message).hint("use that identity, or an admin's"))
 }
 
 /// Wraps all services of a gRPC server.

@@ -70,7 +70,7 @@ impl Authority {
         directory::refuse_existing(dir, CA)?;
         directory::refuse_existing(dir, CA_KEY)?;
         let key = KeyPair::generate().map_err(failed)?;
-        let mut params = parameters(&format!("sdm CA {}", hex(&random::<4>()?)), LIFETIME_MAX)?;
+        let mut params = parameters(&format!("sdm CA {}", hex(&random::<4>()?)), unix_now(), LIFETIME_MAX)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let certificate = params.self_signed(&key).map_err(failed)?;
@@ -116,12 +116,24 @@ impl Authority {
         hosts: &[String],
         lifetime: Duration,
     ) -> Result<(CertificateInfo, v1::SignedIdentity), Refusal> {
+        self.sign_at(unix_now(), public_key, principal, hosts, lifetime)
+    }
+
+    /// Like `sign`, on a host whose clock shows `now_unix`.
+    pub fn sign_at(
+        &self,
+        now_unix: u64,
+        public_key: &[u8],
+        principal: &Principal,
+        hosts: &[String],
+        lifetime: Duration,
+    ) -> Result<(CertificateInfo, v1::SignedIdentity), Refusal> {
         if lifetime.as_secs() == 0 || lifetime > LIFETIME_MAX {
             let message = "the lifetime of a certificate must be between one second and ten years";
             return Err(Refusal::new(Class::Invalid, Reason::BadDuration, message));
         }
         let key = SubjectPublicKeyInfo::from_der(public_key).map_err(|_| bad_request("its key type is unsupported"))?;
-        let mut params = parameters(&principal.name, lifetime)?;
+        let mut params = parameters(&principal.name, now_unix, lifetime)?;
         params.distinguished_name.push(DnType::OrganizationalUnitName, format!("{ROLE_PREFIX}{}", principal.role));
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
@@ -150,6 +162,18 @@ impl Authority {
         fingerprint(&self.certificate)
     }
 
+    /// The name that its certificates have as their issuer.
+    #[must_use]
+    pub fn name(&self) -> String {
+        certificate::parse(&self.certificate).map(|ca| certificate::ca_name(ca.subject())).unwrap_or_default()
+    }
+
+    /// Whether the CA exists by this host's clock. If not, the clock is wrong.
+    pub(super) fn has_begun(&self) -> bool {
+        let begins = certificate::parse(&self.certificate).map(|ca| ca.validity().not_before.timestamp());
+        begins.is_ok_and(|begins| u64::try_from(begins).unwrap_or(0) <= unix_now())
+    }
+
     pub(super) fn certificate(&self) -> &CertificateDer<'static> {
         &self.certificate
     }
@@ -159,8 +183,8 @@ pub(super) fn fingerprint(certificate: &[u8]) -> [u8; 32] {
     *blake3::hash(certificate).as_bytes()
 }
 
-fn parameters(name: &str, lifetime: Duration) -> Result<CertificateParams, Refusal> {
-    let now = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(unix_now());
+fn parameters(name: &str, now_unix: u64, lifetime: Duration) -> Result<CertificateParams, Refusal> {
+    let now = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(now_unix);
     let mut serial = random::<16>()?;
     // A positive number without a leading zero.
     serial[0] = (serial[0] & 0x3f) | 0x40;
@@ -176,9 +200,10 @@ fn parameters(name: &str, lifetime: Duration) -> Result<CertificateParams, Refus
 /// Validates the hosts, and adds the names that every server has.
 fn server_names(role: Role, hosts: &[String]) -> Result<Vec<String>, Refusal> {
     let own = role_host(role);
-    let mut names = BTreeSet::from([own.clone(), "localhost".to_owned(), "127.0.0.1".to_owned(), "::1".to_owned()]);
+    let mut names = BTreeSet::from(certificate::LOOPBACK_HOSTS.map(str::to_owned));
+    names.insert(own.clone());
     for host in hosts {
-        let name = host.trim().trim_start_matches('[').trim_end_matches([']', '.']).to_ascii_lowercase();
+        let name = certificate::host_name(host);
         if ServerName::try_from(name.as_str()).is_err() || (name.ends_with(ROLE_DOMAIN) && name != own) {
             let shown: String = host.chars().take(256).collect();
             return Err(Refusal::new(Class::Invalid, Reason::BadAddress, format!("{shown:?} is not a usable host"))

@@ -3,7 +3,9 @@
 
 use super::Principal;
 use super::Role;
+use super::authority::role_host;
 use crate::human::hex;
+use crate::principal::certificate_id;
 use crate::reason::Reason;
 use crate::refusal::Class;
 use crate::refusal::Refusal;
@@ -14,6 +16,7 @@ use std::time::Duration;
 use std::time::SystemTime;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
+use x509_parser::x509::X509Name;
 
 pub(super) const ROLE_PREFIX: &str = "sdm-";
 
@@ -23,11 +26,19 @@ pub(super) const BACKDATE_S: u64 = 15 * 60;
 /// The limit of RFC 5280. Serial numbers are stored in the replicated state.
 const SERIAL_BYTES_MAX: usize = 20;
 
+/// Names of CAs are stored in the replicated state too.
+const CA_NAME_CHARS_MAX: usize = 256;
+
+/// The hosts that every server's certificate names, besides the one for its role.
+pub(super) const LOOPBACK_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+
 /// The contents of a certificate. Parsing does not verify them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateInfo {
     /// In lower-case hex.
     pub serial: String,
+    /// The name of the CA that signed it, such as `CN=sdm CA 1f2e3d4c`.
+    pub issuer: String,
     pub principal: Principal,
     /// The DNS names and IP addresses that standard clients verify.
     pub hosts: Vec<String>,
@@ -63,12 +74,31 @@ impl CertificateInfo {
         let validity = certificate.validity();
         Ok(Self {
             serial: hex(&serial),
+            issuer: ca_name(certificate.issuer()),
             principal: Principal::new(role, name)?,
             hosts: alternatives.filter_map(host_of).collect(),
             not_before: validity.not_before.timestamp().try_into().unwrap_or(0),
             not_after: validity.not_after.timestamp().try_into().unwrap_or(0),
             public_key: certificate.public_key().raw.to_vec(),
         })
+    }
+
+    /// Identifies it among the certificates of all CAs.
+    #[must_use]
+    pub fn id(&self) -> String {
+        certificate_id(&self.serial, &self.issuer)
+    }
+
+    /// The host of a `host:port` address, if the certificate was issued for other hosts only. A certificate that was
+    /// issued for no host is not meant to be verified by address.
+    #[must_use]
+    pub fn missing_host(&self, address: &str) -> Option<String> {
+        let host = host_name(address.rsplit_once(':')?.0);
+        let host = host.parse::<IpAddr>().map_or(host, |address| address.to_string());
+        let is_standard =
+            |name: &String| LOOPBACK_HOSTS.contains(&name.as_str()) || *name == role_host(self.principal.role);
+        let is_named = self.hosts.iter().any(|name| name.eq_ignore_ascii_case(&host));
+        (!is_named && !self.hosts.iter().all(is_standard)).then_some(host)
     }
 
     /// The time from issue to expiry.
@@ -89,6 +119,15 @@ impl CertificateInfo {
 pub(super) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, Refusal> {
     let parsed = x509_parser::parse_x509_certificate(der);
     parsed.map(|(_, certificate)| certificate).map_err(|error| unusable(&error.to_string()))
+}
+
+pub(super) fn ca_name(name: &X509Name<'_>) -> String {
+    name.to_string().chars().filter(|c| !c.is_control()).take(CA_NAME_CHARS_MAX).collect()
+}
+
+/// A host as a certificate names it.
+pub(super) fn host_name(host: &str) -> String {
+    host.trim().trim_start_matches('[').trim_end_matches([']', '.']).to_ascii_lowercase()
 }
 
 fn host_of(name: &GeneralName<'_>) -> Option<String> {

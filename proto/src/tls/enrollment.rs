@@ -65,6 +65,16 @@ pub async fn enroll(
     identities.iter().zip(&signed).map(|(new, signed)| new.install(signed)).collect()
 }
 
+/// The hint for a member or worker that cannot renew its certificate.
+#[must_use]
+pub fn replacement_steps(Principal { role, name }: &Principal, host: &str, dir: &str) -> String {
+    format!(
+        "have an admin run `sdm cert token create --role {role} --name {name}`. On the {role}'s host, move {dir} away, \
+         run `sdm cert enroll TOKEN --host {host} --dir {dir}`, give the new directory the old one's owner, and start \
+         the {role}"
+    )
+}
+
 fn trusts(dir: &Path, token: &JoinToken) -> bool {
     let trusted = directory::read_certificates(dir, directory::CA);
     trusted.is_ok_and(|(_, cas)| cas.iter().any(|ca| fingerprint(ca) == token.ca_fingerprint))

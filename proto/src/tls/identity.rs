@@ -10,7 +10,9 @@ use super::directory::CA;
 use super::directory::CA_KEY;
 use super::directory::CERTIFICATE;
 use super::directory::KEY;
+use super::replacement_steps;
 use super::transport::TlsTransport;
+use super::unix_now;
 use super::verifier;
 use super::verifier::PROVIDER;
 use super::verifier::ServerTrust;
@@ -20,6 +22,7 @@ use crate::net::Transport;
 use crate::reason::Reason;
 use crate::refusal::Class;
 use crate::refusal::Refusal;
+use crate::wire::internal::v1::CaNames;
 use rustls::CertificateError;
 use rustls::ClientConfig;
 use rustls::RootCertStore;
@@ -66,6 +69,11 @@ fn versions(dir: &Path) -> Versions {
     })
 }
 
+/// A revocation without an issuer applies to the serial number of every CA.
+pub(super) fn is_revoked(revoked: &BTreeSet<String>, certificate: &CertificateInfo) -> bool {
+    revoked.contains(&certificate.serial) || revoked.contains(&certificate.id())
+}
+
 /// The contents of the files at one time.
 pub(super) struct Loaded {
     pub client: Arc<ClientConfig>,
@@ -74,6 +82,7 @@ pub(super) struct Loaded {
     chain: Vec<CertificateDer<'static>>,
     certificate: Arc<CertificateInfo>,
     ca_not_after: u64,
+    ca_names: CaNames,
     authority: Option<Arc<Authority>>,
 }
 
@@ -87,12 +96,16 @@ impl Loaded {
         let key = PrivateKeyDer::from_pem_slice(directory::read(dir, KEY)?.as_bytes())
             .map_err(|_| directory::unusable(dir, KEY, "it is not an unencrypted private key in PEM format"))?;
         let (mut roots, mut ca_not_after) = (RootCertStore::empty(), 0);
+        let issuers = chain.iter().filter_map(|der| Some(certificate::ca_name(certificate::parse(der).ok()?.issuer())));
+        let mut ca_names = CaNames { issuers: issuers.collect(), ..CaNames::default() };
         for ca in directory::read_certificates(dir, CA)?.1 {
             ca_not_after = certificate::parse(&ca)?.validity().not_after.timestamp().max(ca_not_after);
+            ca_names.trusted.push(certificate::ca_name(certificate::parse(&ca)?.subject()));
             roots.add(ca).map_err(|error| directory::unusable(dir, CA, error))?;
         }
         let roots = Arc::new(roots);
         let authority = dir.join(CA_KEY).exists().then(|| Authority::open(dir).map(Arc::new)).transpose()?;
+        ca_names.signer = authority.as_ref().map(|authority| authority.name()).unwrap_or_default();
         // A host that enrolls knows only the CA's fingerprint.
         chain.extend(authority.iter().map(|authority| authority.certificate().clone()));
         let bad_key = |error: rustls::Error| match error {
@@ -109,6 +122,7 @@ impl Loaded {
             chain,
             certificate: Arc::new(certificate),
             ca_not_after: ca_not_after.try_into().unwrap_or(0),
+            ca_names,
             authority,
         })
     }
@@ -170,6 +184,12 @@ impl Tls {
         self.current().ca_not_after
     }
 
+    /// The CAs in the identity's files, which `sdm status` compares among the processes.
+    #[must_use]
+    pub fn ca_names(&self) -> CaNames {
+        self.current().ca_names.clone()
+    }
+
     /// The CA, if this identity has its key.
     pub fn authority(&self) -> Result<Arc<Authority>, Refusal> {
         self.current().authority.clone().ok_or_else(|| {
@@ -179,14 +199,16 @@ impl Tls {
         })
     }
 
-    /// Checks at startup that this is a valid identity for a member or worker. A member that was down when its
-    /// certificate expired signs a new one.
+    /// Checks at startup that this is a valid identity for a member or worker. A member replaces its certificate if it
+    /// is not valid now.
     pub fn check_server(&self, role: Role, name: &str) -> Result<(), Refusal> {
-        self.check_server_with(role, name, self)
+        self.inspect_server(role, name, self)?;
+        self.renew_if_invalid(self)?;
+        self.verify_own()
     }
 
-    /// Like `check_server`, but `signer` renews an expired certificate if it has the CA's key.
-    pub fn check_server_with(&self, role: Role, name: &str, signer: &Self) -> Result<(), Refusal> {
+    /// Like `check_server`, but changes nothing. It accepts a certificate that `signer` would renew.
+    pub fn inspect_server(&self, role: Role, name: &str, signer: &Self) -> Result<(), Refusal> {
         let (own, needed) = (self.certificate(), Principal::new(role, name)?);
         if own.principal != needed {
             let reason = if own.principal.role == role { Reason::WrongPrincipal } else { Reason::WrongRole };
@@ -195,11 +217,45 @@ impl Tls {
                 "check --name and --tls-dir, or create the identity: sdm cert issue {name} --role {role} --dir DIR"
             )));
         }
-        if let Some(authority) = signer.authority().ok().filter(|_| own.remaining().is_zero()) {
-            self.replace_certificate(&authority.renew(&own)?.1)?;
+        if self.needs_signature_of(signer) { Ok(()) } else { self.verify_own() }
+    }
+
+    /// Whether the certificate has expired or is not valid yet, and `signer` has the CA's key to replace it. The latter
+    /// happens if it was signed while the clock was ahead.
+    #[must_use]
+    pub fn needs_signature_of(&self, signer: &Self) -> bool {
+        let own = self.certificate();
+        (own.remaining().is_zero() || own.not_before > unix_now())
+            && signer.authority().is_ok_and(|authority| authority.has_begun())
+    }
+
+    /// Replaces the certificate without the cluster, if it [needs that](Self::needs_signature_of).
+    pub fn renew_if_invalid(&self, signer: &Self) -> Result<(), Refusal> {
+        if self.needs_signature_of(signer) {
+            let old = self.certificate();
+            self.refuse_revoked(&old)?;
+            self.replace_certificate(&signer.authority()?.renew(&old)?.1)?;
+            let [from, until] = [old.not_before, old.not_after].map(super::date_text);
+            tracing::warn!(principal = %old.principal, from, until, "replaced a certificate that is not valid by this host's clock");
         }
+        Ok(())
+    }
+
+    fn verify_own(&self) -> Result<(), Refusal> {
         let loaded = self.current();
-        self.verify_client(&loaded, &loaded.chain).map(drop)
+        let Err(refusal) = self.verify_client(&loaded, &loaded.chain) else { return Ok(()) };
+        let dir = self.dir().to_string_lossy();
+        let steps = replacement_steps(&loaded.certificate.principal, "HOST", &crate::text::shell_word(&dir));
+        let hint = match refusal.reason.parse() {
+            Ok(Reason::UnknownCa) => {
+                format!("ca.pem lacks {}. If that CA was replaced, {steps}", loaded.certificate.issuer)
+            }
+            Ok(Reason::CertificateExpired | Reason::CertificateNotYetValid) => {
+                format!("this host's clock shows {}. If that is right, {steps}", super::date_text(unix_now()))
+            }
+            _ => refusal.hint.to_string(),
+        };
+        Err(Refusal { message: format!("{dir}: {}", refusal.message).into(), ..refusal }.hint(hint))
     }
 
     /// Stores a renewed certificate, which must be for the same key.
@@ -232,18 +288,18 @@ impl Tls {
     }
 
     pub(super) fn refuse_revoked(&self, certificate: &CertificateInfo) -> Result<(), Refusal> {
-        if !self.0.revoked.borrow().contains(&certificate.serial) {
+        if !is_revoked(&self.0.revoked.borrow(), certificate) {
             return Ok(());
         }
         Err(verifier::refusal_of(&CertificateError::Revoked.into(), &certificate.principal.to_string()))
     }
 
-    /// Refuses these serial numbers from now on, and closes their connections. A revocation is never undone, so the
+    /// Refuses the certificates with these ids from now on, and closes their connections. A revocation is never undone, so the
     /// list from a member that is behind does no harm.
-    pub fn revoke(&self, serials: impl IntoIterator<Item = String>) {
+    pub fn revoke(&self, ids: impl IntoIterator<Item = String>) {
         self.0.revoked.send_if_modified(|revoked| {
             let before = revoked.len();
-            revoked.extend(serials);
+            revoked.extend(ids);
             revoked.len() > before
         });
     }
@@ -255,7 +311,7 @@ impl Tls {
     fn note_seen(&self, certificate: &Arc<CertificateInfo>) {
         let mut seen = self.0.seen.lock().unwrap_or_else(PoisonError::into_inner);
         if seen.len() < SEEN_MAX {
-            seen.insert(certificate.serial.clone(), certificate.clone());
+            seen.insert(certificate.id(), certificate.clone());
         }
         self.0.has_seen.notify_one();
     }

@@ -172,7 +172,8 @@ pub(super) fn refusal_of(error: &Error, holder: &str) -> Refusal {
             (Reason::CertificateNotYetValid, fault, "check the clocks of both hosts")
         }
         Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
-            let hint = "check that the address and the identity or token belong to the same cluster";
+            let hint = "check that the address and the identity or token belong to the same cluster; an identity that \
+                        missed a replacement of the CA must be created again, as `sdm cert enroll --help` describes";
             (Reason::UnknownCa, "was issued by another CA".to_owned(), hint)
         }
         Error::InvalidCertificate(CertificateError::Revoked) => {

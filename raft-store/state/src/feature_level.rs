@@ -51,6 +51,7 @@ impl Command {
             Self::Begin(begin) if !begin.spec.freeze_options().is_default() => LEVEL_9,
             Self::Begin(begin) if matches!(begin.spec, Spec::ResolveDisk { .. }) => LEVEL_9,
             Self::Run { request: RunRequest::ReportChain(_), .. } => LEVEL_9,
+            Self::Certificates(change) if change.has_issuer() => LEVEL_9,
             Self::Begin(begin) if begin.limit.is_some() || !begin.labels.is_empty() || is_level_8(&begin.spec) => {
                 LEVEL_8
             }

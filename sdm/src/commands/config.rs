@@ -102,7 +102,9 @@ async fn check(global: &GlobalOptions, configuration: Configuration) -> Result<C
     global.context(Shutdown::never())?;
     global.warn_of_secret(&Printer::new(global.output));
     let (file, sections) = (configuration.file.clone(), configured_sections(&configuration));
-    Host::check(configuration, &sections).await?;
+    for (warning, hint) in Host::check(configuration, &sections).await?.warnings() {
+        Printer::new(global.output).warn(&warning, hint);
+    }
     Ok(Checked { file, sections: sections.into_iter().map(Section::name).collect() })
 }
 

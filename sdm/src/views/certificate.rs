@@ -32,6 +32,8 @@ pub struct CertificateView {
     pub issued_by: Option<String>,
     pub revoked_by: Option<String>,
     pub revocation_reason: Option<String>,
+    /// The CA that signed it. Null if that is not recorded.
+    pub ca: Option<String>,
 }
 
 impl From<v1::Certificate> for CertificateView {
@@ -45,6 +47,7 @@ impl From<v1::Certificate> for CertificateView {
             issued_by: unless_empty(row.issued_by),
             revoked_by: unless_empty(row.revoked_by),
             revocation_reason: unless_empty(row.revocation_reason),
+            ca: unless_empty(row.ca),
         }
     }
 }
@@ -56,12 +59,20 @@ impl CertificateView {
 }
 
 impl Row for CertificateView {
-    const HEADINGS: &'static [&'static str] = &["NAME", "ROLE", "STATE", "EXPIRES", "SERIAL", "ISSUED BY"];
+    const HEADINGS: &'static [&'static str] = &["NAME", "ROLE", "STATE", "EXPIRES", "SERIAL", "ISSUED BY", "CA"];
     const EMPTY_TEXT: &'static str = "No certificates found.";
 
     fn cells(&self) -> Vec<String> {
         let (expires, by) = (date_text(self.expires_unix), cell(self.issued_by.as_ref()));
-        vec![self.name.clone(), self.role.clone(), self.state.clone(), expires, self.serial.clone(), by]
+        vec![
+            self.name.clone(),
+            self.role.clone(),
+            self.state.clone(),
+            expires,
+            self.serial.clone(),
+            by,
+            cell(self.ca.as_ref()),
+        ]
     }
 }
 

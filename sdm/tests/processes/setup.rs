@@ -47,6 +47,11 @@ impl Site {
         text(&self.scratch.join(name).join("sdm.toml")).to_owned()
     }
 
+    fn certificate(&self, name: &str, role: &str) -> CertificateInfo {
+        let file = self.scratch.join(&format!("{name}/tls/{role}/cert.pem"));
+        CertificateInfo::from_pem(&std::fs::read_to_string(file).unwrap()).unwrap()
+    }
+
     fn start(&self, name: &str) -> Process {
         serve::start(&self.scratch, name, &["--config", &self.file(name)])
     }
@@ -274,8 +279,92 @@ fn a_host_that_was_down_at_expiry_renews_its_workers_certificate() {
     let (brief, signed) = authority.sign(&old.public_key, &old.principal, &old.hosts, Duration::from_secs(8)).unwrap();
     std::fs::write(&file, signed.certificate_pem).unwrap();
     until("the certificate expires", || (unix_now() > brief.not_after).then_some(()).ok_or_else(String::new));
+    let checked = site.on("a", "config check");
+    assert!(checked.code == 0 && checked.stderr.contains("is valid only from"), "{checked:?}");
+    assert_eq!(read(), brief, "a check changes nothing");
     let _host = serve::ready(site.start("a"));
     assert!(read().not_after > brief.not_after);
+}
+
+#[test]
+fn a_host_starts_again_after_a_start_with_a_clock_that_was_ahead() {
+    let site = Site::new();
+    site.init();
+    let member = site.scratch.join("a/tls/member");
+    let authority = Authority::open(&member).unwrap();
+    let in_400_days = unix_now() + 400 * 86_400;
+    for role in ["member", "worker"] {
+        let old = site.certificate("a", role);
+        let signed = authority.sign_at(in_400_days, &old.public_key, &old.principal, &old.hosts, old.lifetime());
+        let file = site.scratch.join(&format!("a/tls/{role}/cert.pem"));
+        std::fs::write(file, signed.unwrap().1.certificate_pem).unwrap();
+    }
+    let _host = serve::ready(site.start("a"));
+    site.await_hosts(1, 1);
+}
+
+/// Follows the steps of docs/members.md.
+#[test]
+fn all_hosts_get_new_addresses_at_once() {
+    let site = Site::new();
+    let tokens = site.init();
+    let mut hosts = vec![serve::ready(site.start("a"))];
+    for (name, token) in ["b", "c"].into_iter().zip(&tokens) {
+        site.set_up(name, &["join", token]).result();
+        hosts.push(site.start(name));
+    }
+    site.await_hosts(3, 3);
+    drop(hosts);
+
+    let [old, new] = [site.network, free_network()].map(|[second, third]| format!("127.{second}.{third}."));
+    for name in ["a", "b", "c"] {
+        let content = std::fs::read_to_string(site.file(name)).unwrap().replace(&old, &new);
+        let join = if name == "a" { String::new() } else { format!("\njoin = \"{new}1:7400\"") };
+        std::fs::write(site.file(name), content.replace("[member]", &format!("[member]{join}"))).unwrap();
+    }
+    let checked = site.on("b", "config check");
+    assert!(checked.code == 0 && checked.stderr.contains(&format!("does not name {new}2")), "{checked:?}");
+    let _hosts = ["a", "b", "c"].map(|name| site.start(name));
+    site.await_hosts(3, 3);
+    for (name, number) in [("a", 1), ("b", 2), ("c", 3)] {
+        for role in ["member", "worker"] {
+            until("the certificate names the new address", || {
+                let hosts = site.certificate(name, role).hosts;
+                if hosts.contains(&format!("{new}{number}")) {
+                    Ok(())
+                } else {
+                    Err(format!("{role} {name}: {hosts:?}"))
+                }
+            });
+        }
+    }
+    assert_eq!(items(&site.on("a", "events --kind member-changed").result()).len(), 3);
+}
+
+#[test]
+fn the_hints_for_a_worker_without_a_usable_identity_work() {
+    let site = Site::new();
+    site.init();
+    let _first = serve::ready(site.start("a"));
+    let token = |line: &str| text_of(&site.on("a", line).result(), "token").to_owned();
+    site.set_up("b", &["join", &token("cert token create --role worker")]).result();
+    let follow = |hint: &str, dir: &str| {
+        let commands: Vec<_> = hint.split('`').filter_map(|part| part.strip_prefix("sdm ")).collect();
+        let enroll = commands[1].replace("HOST", "b.example").replace("DIR", dir).replace("TOKEN", &token(commands[0]));
+        site.on("b", &enroll).result();
+    };
+    let viewer = site.scratch.join("viewer");
+    follow(site.on("b", "status").refusal().says(6, "TLS_REQUIRED", &[]).hint(), text(&viewer));
+    site.on("b", &format!("status --tls-dir {}", text(&viewer))).result();
+
+    let (worker, other_ca) = (site.scratch.join("b/tls/worker"), site.scratch.join("other-ca"));
+    Authority::create(&other_ca).unwrap();
+    std::fs::copy(other_ca.join("ca.pem"), worker.join("ca.pem")).unwrap();
+    let refused = site.on("b", "config check").refusal();
+    std::fs::rename(&worker, site.scratch.join("away")).unwrap();
+    follow(refused.says(6, "UNKNOWN_CA", &[text(&worker)]).hint(), text(&worker));
+    let _second = site.start("b");
+    site.await_hosts(1, 2);
 }
 
 #[test]

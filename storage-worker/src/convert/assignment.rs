@@ -90,6 +90,7 @@ impl AssignmentReader<'_> {
             order: converted,
             lease: assignment.lease.as_ref().map(super::lease::lease).transpose()?,
             stream: stream(order),
+            owner: assignment.owner.clone(),
             resume: ResumePoint::decode(&assignment.resume_point),
             keeps_checkpoints: assignment.keeps_checkpoints,
         })

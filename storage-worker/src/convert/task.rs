@@ -19,6 +19,8 @@ pub(crate) struct Task {
     /// Held while the order runs.
     pub(crate) lease: Option<Lease>,
     pub(crate) stream: Option<Stream>,
+    /// The principal that may upload or download, besides admins. Empty if there is none.
+    pub(crate) owner: String,
     /// The checkpoint of an earlier attempt on this host.
     pub(crate) resume: Option<ResumePoint>,
     /// Whether the cluster passes this attempt's checkpoints on to the next one.

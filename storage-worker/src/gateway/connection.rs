@@ -27,6 +27,7 @@ use sdm_proto::status::from_status;
 use sdm_proto::wire::internal::v1::Assignments;
 use sdm_proto::wire::internal::v1::Goodbye;
 use sdm_proto::wire::internal::v1::Hello;
+use sdm_proto::wire::internal::v1::HostStatus;
 use sdm_proto::wire::internal::v1::KeepAlivePing;
 use sdm_proto::wire::internal::v1::Welcome;
 use sdm_proto::wire::internal::v1::WorkerMessage;
@@ -145,7 +146,7 @@ impl Gateway {
     pub(crate) fn renewal(&self) -> Option<impl Future<Output = ()> + use<>> {
         let (given, announced) = (self.settings.coordinators.clone(), self.members.subscribe());
         let members = move || [given.clone(), announced.borrow().clone()].concat();
-        Some(self.settings.transport.tls()?.clone().keep_renewed(members))
+        Some(self.settings.transport.tls()?.clone().keep_renewed(self.settings.address.clone(), members))
     }
 
     /// Runs until the cluster definitely refuses this worker.
@@ -226,7 +227,7 @@ impl Gateway {
                 }
                 Some(gateway_message::Message::Revocations(revoked)) => {
                     if let Some(tls) = self.settings.transport.tls() {
-                        tls.revoke(revoked.serials);
+                        tls.revoke(if revoked.ids.is_empty() { revoked.serials } else { revoked.ids });
                     }
                 }
                 Some(gateway_message::Message::SessionEnded(ended)) => {
@@ -269,7 +270,8 @@ impl Gateway {
         if now_ms >= link.ping_at_ms {
             link.ping_at_ms = now_ms + self.lease.ping_interval_ms();
             let sequence = self.lease.ping(now_ms);
-            taken = link.send(WorkerMessage { message: Some(Message::KeepAlive(KeepAlivePing { sequence })) });
+            let host = Some(HostStatus::now(&*self.settings.transport));
+            taken = link.send(WorkerMessage { message: Some(Message::KeepAlive(KeepAlivePing { sequence, host })) });
         }
         for message in self.outbox.due(now_ms, link.room()) {
             taken &= link.send(message);

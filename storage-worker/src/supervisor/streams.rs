@@ -20,7 +20,6 @@ use crate::process::PieceSender;
 use crate::process::RunningOrder;
 use crate::transfer::Peer;
 use crate::transfer::ProgressRow;
-use crate::transfer::Purpose;
 use crate::transfer::Reader;
 use crate::transfer::Sender;
 use sdm_proto::reason::Reason;
@@ -107,7 +106,8 @@ pub(super) async fn receive(
     ticket: &[u8],
     row: &ProgressRow,
 ) {
-    let mut registration = attempt.context.tickets.register_upload(&attempt.task.token, ticket, resume.as_ref());
+    let mut registration =
+        attempt.context.tickets.register_upload(&attempt.task.token, ticket, &attempt.task.owner, resume.as_ref());
     let mut over: Option<Result<Checksums, Refusal>> = None;
     loop {
         let peer = tokio::select! {
@@ -239,7 +239,7 @@ async fn feed(pieces: &mut mpsc::Receiver<Piece>, to: &PieceSender, sent: &mut O
 
 /// Sends a volume to a client. The attempt is done when the client has read all of it.
 pub(super) async fn send(attempt: &Attempt, order: Order, ticket: &[u8], row: &ProgressRow) {
-    let mut registration = attempt.context.tickets.register(&attempt.task.token, ticket, Purpose::Download, Vec::new());
+    let mut registration = attempt.context.tickets.register_download(&attempt.task.token, ticket, &attempt.task.owner);
     loop {
         let peer = tokio::select! {
             peer = registration.peers.recv() => peer,
@@ -271,7 +271,7 @@ pub(super) async fn send(attempt: &Attempt, order: Order, ticket: &[u8], row: &P
 
 /// Sends a placement to another worker as often as it asks. The other worker owns the attempt and reports it.
 pub(super) async fn serve(attempt: &Attempt, order: Order, ticket: &[u8], volumes: Vec<String>, row: &ProgressRow) {
-    let mut registration = attempt.context.tickets.register(&attempt.task.token, ticket, Purpose::Pull, volumes);
+    let mut registration = attempt.context.tickets.register_pull(&attempt.task.token, ticket, volumes);
     loop {
         let peer = tokio::select! {
             peer = registration.peers.recv() => peer,

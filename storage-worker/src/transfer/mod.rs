@@ -23,7 +23,6 @@ pub(crate) use progress::ProgressRow;
 pub(crate) use pull::PullClient;
 pub(crate) use server::TransferServer;
 pub(crate) use tickets::Peer;
-pub(crate) use tickets::Purpose;
 pub(crate) use tickets::Reader;
 pub(crate) use tickets::Sender;
 pub(crate) use tickets::Tickets;

@@ -7,6 +7,7 @@ use crate::order::ResumePoint;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::tls;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -67,6 +68,8 @@ pub(crate) enum Peer {
 struct TicketEntry {
     ticket: Vec<u8>,
     purpose: Purpose,
+    /// The principal that may use the ticket, besides admins. Empty if there is none.
+    owner: String,
     volumes: Arc<[String]>,
     /// The stamp of an upload that may be resumed, and the offset at which it continues.
     resumable: (u64, u64),
@@ -119,7 +122,9 @@ fn find<'e>(
             found = Some(entry);
         }
     }
-    found.ok_or_else(unknown)
+    let entry = found.ok_or_else(unknown)?;
+    tls::check_owner(tls::caller().as_deref(), &entry.owner, "the ticket")?;
+    Ok(entry)
 }
 
 impl Tickets {
@@ -127,15 +132,26 @@ impl Tickets {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers an attempt's ticket. `volumes` are the ids of the volumes that are read, in order.
-    pub(crate) fn register(&self, token: &str, ticket: &[u8], purpose: Purpose, volumes: Vec<String>) -> Registration {
-        self.insert(token, ticket, purpose, volumes, (0, 0))
+    /// Registers the ticket of a pull. `volumes` are the ids of the volumes that are read, in order.
+    pub(crate) fn register_pull(&self, token: &str, ticket: &[u8], volumes: Vec<String>) -> Registration {
+        self.insert(token, ticket, Purpose::Pull, "", volumes, (0, 0))
+    }
+
+    /// Registers the ticket of a download.
+    pub(crate) fn register_download(&self, token: &str, ticket: &[u8], owner: &str) -> Registration {
+        self.insert(token, ticket, Purpose::Download, owner, Vec::new(), (0, 0))
     }
 
     /// Registers the ticket of an upload that may continue at `resume`.
-    pub(crate) fn register_upload(&self, token: &str, ticket: &[u8], resume: Option<&ResumePoint>) -> Registration {
+    pub(crate) fn register_upload(
+        &self,
+        token: &str,
+        ticket: &[u8],
+        owner: &str,
+        resume: Option<&ResumePoint>,
+    ) -> Registration {
         let resumable = resume.map_or((0, 0), |point| (point.stamp, point.offset()));
-        self.insert(token, ticket, Purpose::Upload, Vec::new(), resumable)
+        self.insert(token, ticket, Purpose::Upload, owner, Vec::new(), resumable)
     }
 
     fn insert(
@@ -143,11 +159,19 @@ impl Tickets {
         token: &str,
         ticket: &[u8],
         purpose: Purpose,
+        owner: &str,
         volumes: Vec<String>,
         resumable: (u64, u64),
     ) -> Registration {
         let (peers, waiting) = mpsc::channel(WAITING_MAX);
-        let entry = TicketEntry { ticket: ticket.to_vec(), purpose, volumes: volumes.into(), resumable, peers };
+        let entry = TicketEntry {
+            ticket: ticket.to_vec(),
+            purpose,
+            owner: owner.to_owned(),
+            volumes: volumes.into(),
+            resumable,
+            peers,
+        };
         self.entries().insert(token.to_owned(), entry);
         Registration { tickets: self.clone(), token: token.to_owned(), peers: waiting }
     }
@@ -158,8 +182,8 @@ impl Tickets {
         Ok(if earlier == stamp { offset } else { 0 })
     }
 
-    /// Passes a peer to the attempt with this ticket, and returns that attempt's volumes. Both refusals (unknown
-    /// ticket, another peer is waiting) are transient.
+    /// Passes a peer to the attempt with this ticket, and returns that attempt's volumes. An unknown ticket and
+    /// another waiting peer are transient refusals.
     pub(crate) fn connect(
         &self,
         purpose: Purpose,
@@ -201,7 +225,7 @@ mod tests {
     fn access_requires_matching_ticket_and_purpose() {
         let tickets = Tickets::default();
         let unknown = || Err("TICKET_UNKNOWN".to_owned());
-        let registration = tickets.register("1-2-3", TICKET, Purpose::Upload, vec![]);
+        let registration = tickets.register_upload("1-2-3", TICKET, "", None);
         assert_eq!(outcome(&tickets, Purpose::Upload, b"sixteen secrets!", ""), unknown());
         assert_eq!(outcome(&tickets, Purpose::Upload, b"", ""), unknown());
         assert_eq!(outcome(&tickets, Purpose::Download, TICKET, "1-2-3"), unknown());
@@ -216,8 +240,8 @@ mod tests {
     fn a_pull_needs_the_token_and_the_ticket_of_one_assignment() {
         let tickets = Tickets::default();
         let unknown = || Err("TICKET_UNKNOWN".to_owned());
-        let _one = tickets.register("1-2-3", TICKET, Purpose::Pull, vec![]);
-        let _other = tickets.register("1-2-4", b"another 16 bytes", Purpose::Pull, vec![]);
+        let _one = tickets.register_pull("1-2-3", TICKET, vec![]);
+        let _other = tickets.register_pull("1-2-4", b"another 16 bytes", vec![]);
         assert_eq!(outcome(&tickets, Purpose::Pull, TICKET, ""), unknown());
         assert_eq!(outcome(&tickets, Purpose::Pull, TICKET, "1-2-4"), unknown());
         assert_eq!(outcome(&tickets, Purpose::Pull, TICKET, "1-2-3"), Ok(()));
@@ -226,14 +250,14 @@ mod tests {
     #[test]
     fn upload_of_another_file_starts_at_zero() {
         let tickets = Tickets::default();
-        let _registration = tickets.insert("1-2-3", TICKET, Purpose::Upload, vec![], (7, 4096));
+        let _registration = tickets.insert("1-2-3", TICKET, Purpose::Upload, "", vec![], (7, 4096));
         assert_eq!([7, 8, 0].map(|stamp| tickets.upload_offset(TICKET, "1-2-3", stamp).ok()), [4096, 0, 0].map(Some));
     }
 
     #[test]
     fn empty_ticket_is_always_refused() {
         let tickets = Tickets::default();
-        let _registration = tickets.register("1-2-3", b"", Purpose::Upload, vec![]);
+        let _registration = tickets.register_upload("1-2-3", b"", "", None);
         assert_eq!(outcome(&tickets, Purpose::Upload, b"", "1-2-3"), Err("TICKET_UNKNOWN".into()));
     }
 }

@@ -1,6 +1,7 @@
 //! The `CertificateService` handlers.
 
 use super::actor;
+use super::addresses_of;
 use super::authority;
 use super::facts_of;
 use super::present;
@@ -16,10 +17,12 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::tls;
+use sdm_proto::tls::CertificateInfo;
 use sdm_proto::tls::Credential;
 use sdm_proto::tls::Principal;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::certificate_service_server::CertificateService;
+use sdm_state::certificates::key_of;
 use sdm_state::tables::certificates::CertificateChange;
 use std::time::Duration;
 use tonic::Request;
@@ -47,14 +50,34 @@ impl CertificateApi {
         };
         let key = tls::requested_key(&asked.request_pem)?;
         let (certificate, identity) = authority.sign(&key, &principal, &asked.hosts, lifetime)?;
-        propose(&self.core, CertificateChange::Issue { certificate: facts_of(&certificate), by: actor() }).await?;
+        let certificate = facts_of(&certificate, self.core.view().state.meta.feature_level);
+        propose(&self.core, CertificateChange::Issue { certificate, by: actor() }).await?;
         Ok(v1::IssueCertificateResponse { identity: Some(identity) })
     }
 
-    async fn renew(&self) -> Result<v1::RenewCertificateResponse, Refusal> {
+    async fn renew(&self, asked: v1::RenewCertificateRequest) -> Result<v1::RenewCertificateResponse, Refusal> {
         let old = tls::caller().ok_or_else(|| needs_tls("renewal"))?;
-        let (new, certificate_pem) = authority(&self.core)?.renew(&old)?;
-        propose(&self.core, CertificateChange::Renew { old: old.serial.clone(), certificate: facts_of(&new) }).await?;
+        let authority = authority(&self.core)?;
+        let view = Call::begin(&self.core).read().await?;
+        let (state, level) = (&view.state, view.state.meta.feature_level);
+        // The holder cannot choose hosts: it gets only the one at which the cluster calls it.
+        let addresses = addresses_of(state, &old.principal);
+        if !asked.address.is_empty() && !addresses.contains(&asked.address.as_str()) {
+            let message =
+                format!("the cluster has not recorded the address {:.256} of {}", asked.address, old.principal);
+            return Err(
+                Refusal::new(Class::Unavailable, Reason::BadAddress, message).hint("retry once it has connected")
+            );
+        }
+        let mut moved = CertificateInfo::clone(&old);
+        moved.hosts.extend(addresses.iter().filter_map(|address| old.missing_host(address)));
+        let (new, certificate_pem) = match authority.renew(&moved) {
+            // A host that cannot be added must not let the certificate expire.
+            Err(_) if asked.address.is_empty() => authority.renew(&old),
+            renewed => renewed,
+        }?;
+        let old = key_of(state, &facts_of(&old, level));
+        propose(&self.core, CertificateChange::Renew { old, certificate: facts_of(&new, level) }).await?;
         Ok(v1::RenewCertificateResponse { certificate_pem })
     }
 
@@ -84,9 +107,9 @@ impl CertificateService for CertificateApi {
 
     async fn renew_certificate(
         &self,
-        _request: Request<v1::RenewCertificateRequest>,
+        request: Request<v1::RenewCertificateRequest>,
     ) -> Result<Response<v1::RenewCertificateResponse>, Status> {
-        answer(self.renew().await)
+        answer(self.renew(request.into_inner()).await)
     }
 
     async fn list_certificates(

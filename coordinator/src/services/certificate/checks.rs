@@ -1,5 +1,6 @@
 //! Status warnings: certificates that expire soon, and processes that still accept plain text.
 
+use super::addresses_of;
 use crate::consensus::core::Core;
 use crate::consensus::reachability::Ping;
 use crate::services::cluster::status_checks::push_warnings;
@@ -41,8 +42,16 @@ pub(crate) fn tls_checks(core: &Core, state: &State, pings: &[Ping], checks: &mu
     let Some(own) = core.transport().tls() else { return };
     let now = tls::unix_now();
     let (expired, expiring): (Vec<_>, Vec<_>) = due(state, now).partition(|facts| facts.expires_unix <= now);
-    push_warnings(checks, Reason::CertificateExpired, expired.into_iter().map(|facts| warning(facts, now)).collect());
-    push_warnings(checks, Reason::CertificateExpiring, expiring.into_iter().map(|facts| warning(facts, now)).collect());
+    push_warnings(
+        checks,
+        Reason::CertificateExpired,
+        expired.into_iter().map(|facts| warning(state, facts, now)).collect(),
+    );
+    push_warnings(
+        checks,
+        Reason::CertificateExpiring,
+        expiring.into_iter().map(|facts| warning(state, facts, now)).collect(),
+    );
     let ca_expires = own.ca_not_after();
     if ca_expires < now + CA_WARNING_S {
         let message = format!("the CA's certificate is valid only until {}", tls::date_text(ca_expires));
@@ -88,10 +97,15 @@ fn due(state: &State, now: u64) -> impl Iterator<Item = &CertificateFacts> {
     })
 }
 
-fn warning(facts: &CertificateFacts, now: u64) -> (String, String) {
+fn warning(state: &State, facts: &CertificateFacts, now: u64) -> (String, String) {
     let (principal @ Principal { role, name }, date) = (&facts.principal, tls::date_text(facts.expires_unix));
     if facts.expires_unix <= now {
-        let hint = format!("give it a new identity: sdm cert issue {name} --role {role} --dir DIR");
+        let addresses = addresses_of(state, principal);
+        let host = addresses.first().and_then(|address| address.rsplit_once(':')).map_or("HOST", |(host, _)| host);
+        let steps = tls::replacement_steps(principal, host.trim_matches(['[', ']']), "DIR");
+        let hint = format!(
+            "a host with a member renews it when it starts. Otherwise, with the {role}'s identity in DIR, {steps}"
+        );
         return (format!("the certificate of {principal} expired at {date}"), hint);
     }
     let hint = match role.is_server() {

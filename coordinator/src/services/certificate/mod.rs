@@ -20,16 +20,20 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::tls;
 use sdm_proto::tls::Authority;
 use sdm_proto::tls::CertificateInfo;
+use sdm_proto::tls::Principal;
+use sdm_proto::tls::Role;
 use sdm_proto::wire::v1;
 use sdm_raft_store::StateView;
 use sdm_state::Command;
+use sdm_state::State;
 use sdm_state::certificates::check;
+use sdm_state::feature_level::LEVEL_9;
 use sdm_state::tables::certificates::Certificate;
 use sdm_state::tables::certificates::CertificateChange;
 use sdm_state::tables::certificates::CertificateFacts;
 use std::sync::Arc;
 
-pub(crate) fn facts_of(certificate: &CertificateInfo) -> CertificateFacts {
+pub(crate) fn facts_of(certificate: &CertificateInfo, feature_level: u32) -> CertificateFacts {
     // More than its lifetime remains if it is not valid yet.
     let seconds = certificate.lifetime().max(certificate.remaining()).as_secs();
     CertificateFacts {
@@ -37,6 +41,7 @@ pub(crate) fn facts_of(certificate: &CertificateInfo) -> CertificateFacts {
         principal: certificate.principal.clone(),
         expires_unix: certificate.not_after,
         lifetime_ms: seconds.saturating_mul(1000),
+        issuer: if feature_level >= LEVEL_9 { certificate.issuer.clone() } else { String::new() },
     }
 }
 
@@ -57,6 +62,14 @@ fn authority(core: &Core) -> Result<Arc<Authority>, Refusal> {
             .hint("create a CA with `sdm cert ca DIR`; `sdm cert --help` shows the next steps")
     };
     core.transport().tls().ok_or_else(no_tls)?.authority()
+}
+
+/// The addresses of the members or workers that act as this principal.
+fn addresses_of<'a>(state: &'a State, Principal { role, name }: &Principal) -> Vec<&'a str> {
+    let members = state.members.values().map(|member| (Role::Member, &member.name, &member.address));
+    let workers = state.workers.values().map(|worker| (Role::Worker, &worker.identity.name, &worker.identity.address));
+    let own = members.chain(workers).filter(|(of, named, _)| of == role && named.as_str() == name);
+    own.map(|(_, _, address)| address.as_str()).collect()
 }
 
 /// The caller, for the audit log.
@@ -85,5 +98,6 @@ fn present(row: &Certificate) -> v1::Certificate {
         issued_by: row.issued_by.clone(),
         revoked_by,
         revocation_reason,
+        ca: row.facts.issuer.clone(),
     }
 }

@@ -30,14 +30,15 @@ pub(super) async fn revoke(
 ) -> Result<v1::RevokeCertificateResponse, Refusal> {
     check_length("reason", &asked.reason, REASON_BYTES_MAX, Reason::ReasonTooLong)?;
     let view = Call::begin(core).read().await?;
+    let level = view.state.meta.feature_level;
     let (principal, only) = if asked.certificate_pem.is_empty() {
         find(&view.state, asked.target.trim())?
     } else {
-        let facts = facts_of(&CertificateInfo::from_pem(&asked.certificate_pem)?);
+        let facts = facts_of(&CertificateInfo::from_pem(&asked.certificate_pem)?, level);
         (facts.principal.clone(), Some(facts))
     };
-    let is_selected = |serial: &String| only.as_ref().is_none_or(|only| only.serial == *serial);
-    if tls::caller().is_some_and(|caller| caller.principal == principal && is_selected(&caller.serial)) {
+    let is_selected = |facts: &CertificateFacts| only.as_ref().is_none_or(|only| only.is_same(facts));
+    if tls::caller().is_some_and(|caller| caller.principal == principal && is_selected(&facts_of(&caller, level))) {
         let message = format!("refusing to revoke the certificate of {principal} that this request uses");
         return Err(Refusal::new(Class::Precondition, Reason::RevokesItself, message).hint(format!(
             "create a new identity with `sdm cert issue {} --role admin --dir DIR`, and use it to revoke this one by \
@@ -56,7 +57,7 @@ pub(super) async fn revoke(
     let view = propose(core, change).await?;
     let rows = || certificates_of(&view.state, &principal);
     Ok(v1::RevokeCertificateResponse {
-        revoked: rows().filter(|row| is_selected(&row.facts.serial)).map(present).collect(),
+        revoked: rows().filter(|row| is_selected(&row.facts)).map(present).collect(),
         remaining: rows().filter(|row| is_valid(row)).map(present).collect(),
     })
 }
@@ -65,8 +66,15 @@ pub(super) async fn revoke(
 fn find(state: &State, target: &str) -> Result<(Principal, Option<CertificateFacts>), Refusal> {
     // openssl and browsers print serial numbers in upper case, or with colons.
     let serial = target.trim_start_matches("cert/").replace(':', "").to_ascii_lowercase();
-    if let Some(row) = state.certificates.get(&serial) {
-        return Ok((row.facts.principal.clone(), Some(row.facts.clone())));
+    match Vec::from_iter(state.certificates.values().filter(|row| row.facts.serial == serial)).as_slice() {
+        [] => {}
+        [row] => return Ok((row.facts.principal.clone(), Some(row.facts.clone()))),
+        several => {
+            let names: Vec<_> = several.iter().map(|row| row.facts.principal.to_string()).collect();
+            let message = format!("several CAs have used the serial number {serial}, for {}", names.join(" and "));
+            return Err(Refusal::new(Class::Invalid, Reason::Ambiguous, message)
+                .hint("name the principal, or the certificate with `sdm cert revoke --file cert.pem`"));
+        }
     }
     let principals = state.certificates.values().map(|row| &row.facts.principal);
     let named: BTreeSet<_> = principals.filter(|known| known.name == target || known.to_string() == target).collect();
@@ -88,11 +96,15 @@ fn find(state: &State, target: &str) -> Result<(Principal, Option<CertificateFac
 
 /// A member uses its newest certificate, and keeps older connections open with its earlier one. `sdm serve` also
 /// stops the member when the worker of the same name is refused.
-fn protect_member(state: &State, principal: &Principal, is_selected: impl Fn(&String) -> bool) -> Result<(), Refusal> {
+fn protect_member(
+    state: &State,
+    principal: &Principal,
+    is_selected: impl Fn(&CertificateFacts) -> bool,
+) -> Result<(), Refusal> {
     let name = &principal.name;
     let newest = certificates_of(state, principal).filter(|row| is_valid(row)).max_by_key(|row| row.recorded_ms);
     let is_member = state.members.values().any(|member| member.name.as_str() == name);
-    if !is_member || !newest.is_some_and(|row| is_selected(&row.facts.serial)) {
+    if !is_member || !newest.is_some_and(|row| is_selected(&row.facts)) {
         return Ok(());
     }
     let effect = match principal.role {

@@ -100,7 +100,8 @@ pub(super) async fn revoke(
 pub(super) async fn enroll(core: &Core, asked: v1::EnrollRequest) -> Result<v1::EnrollResponse, Refusal> {
     let hash = asked.token.parse::<JoinToken>()?.hash();
     // The caller is anonymous, so nothing is signed before its token is known.
-    usable_token(&Call::begin(core).read().await?.state, &hash)?;
+    let view = Call::begin(core).read().await?;
+    usable_token(&view.state, &hash)?;
     let authority = authority(core)?;
     let roles = roles_of(asked.requests.iter().map(|request| &request.role))?;
     let (mut keys, mut certificates, mut identities) = (blake3::Hasher::new(), Vec::new(), Vec::new());
@@ -108,7 +109,7 @@ pub(super) async fn enroll(core: &Core, asked: v1::EnrollRequest) -> Result<v1::
         let (principal, key) = (Principal::new(role, &asked.name)?, tls::requested_key(&request.request_pem)?);
         keys.update(role.to_string().as_bytes()).update(&key);
         let (certificate, identity) = authority.sign(&key, &principal, &asked.hosts, tls::LIFETIME_DEFAULT)?;
-        certificates.push(facts_of(&certificate));
+        certificates.push(facts_of(&certificate, view.state.meta.feature_level));
         identities.push(identity);
     }
     let enrollment = TokenUse { name: asked.name, keys: *keys.finalize().as_bytes() };

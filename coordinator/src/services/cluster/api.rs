@@ -19,6 +19,7 @@ use crate::request::page::Page;
 use crate::request::stale;
 use crate::services::certificate::checks::tls_checks;
 use crate::services::cluster::backup_checks::backup_checks;
+use crate::services::cluster::host_checks::host_checks;
 use crate::services::cluster::space_checks::space_checks;
 use crate::services::cluster::status_checks::mount_notices;
 use crate::services::cluster::status_checks::operator_checks;
@@ -28,6 +29,7 @@ use sdm_proto::human::hex;
 use sdm_proto::limits;
 use sdm_proto::reason::Reason;
 use sdm_proto::request_id;
+use sdm_proto::runtime::unix_ms;
 use sdm_proto::status::to_status;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::change_membership_request::Change;
@@ -63,6 +65,7 @@ impl ClusterService for ClusterApi {
         _request: Request<v1::GetStatusRequest>,
     ) -> Result<Response<v1::GetStatusResponse>, Status> {
         let core = &self.core;
+        let began_unix_ms = unix_ms();
         let (read, pings) =
             tokio::join!(core.read(Instant::now() + PING_TIME), reachability::ping_all(core, PING_TIME));
         let has_quorum = read.is_ok();
@@ -77,6 +80,7 @@ impl ClusterService for ClusterApi {
         backup_checks(&backups, &mut checks);
         observed_checks(core, &pings, &mut checks);
         tls_checks(core, &view.state, &pings, &mut checks);
+        host_checks(core, &view.state, &pings, began_unix_ms, &mut checks);
         let mut notices = space_checks(&view.state, &domain_totals::recent(core, &view.state), &mut checks);
         notices.extend(mount_notices(&view.state));
         notices.extend(history::status::checks(core, &pings, &mut checks));

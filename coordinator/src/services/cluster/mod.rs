@@ -2,6 +2,7 @@
 //!
 //! - `api`: the gRPC handlers, and the health checks of members, workers and domains.
 //! - `backup_checks`: health checks for scheduled backups.
+//! - `host_checks`: health checks for clocks and CAs that differ among hosts.
 //! - `sanlock_checks`: health checks for lockspaces, watchdogs and leases.
 //! - `space_checks`: health checks for low space and overcommit.
 //! - `status_checks`: health checks for maintenance, draining, fencing and audits.
@@ -10,6 +11,7 @@
 
 pub(crate) mod api;
 mod backup_checks;
+pub(crate) mod host_checks;
 mod sanlock_checks;
 pub(crate) mod space_checks;
 pub(crate) mod status_checks;

@@ -3,10 +3,10 @@
 
 use super::catalog;
 use super::request;
-use super::session::check_owner;
 use super::session::unexpected;
 use crate::consensus::core::Core;
 use crate::request::call::Call;
+use crate::request::ownership::check_sessions;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -48,7 +48,7 @@ pub(super) async fn acquire(
     asked: v1::AcquireRequest,
 ) -> Result<v1::AcquireResponse, Refusal> {
     let session = request::session(asked.session)?;
-    check_owner(core, caller, session).await?;
+    check_sessions(core, caller, &[session]).await?;
     let sequence = request::sequence(asked.sequence)?;
     let asked = AcquireLocks {
         session,
@@ -199,7 +199,7 @@ pub(super) async fn release(
     asked: v1::ReleaseRequest,
 ) -> Result<v1::ReleaseResponse, Refusal> {
     let session = request::session(asked.session)?;
-    check_owner(core, caller, session).await?;
+    check_sessions(core, caller, &[session]).await?;
     let sequence = request::sequence(asked.sequence)?;
     // Lock id 0 means the lock of the session's previous request.
     let lock = if asked.lock_id.is_empty() { 0 } else { request::lock_id(&asked.lock_id)? };

@@ -2,10 +2,10 @@
 //! view, and proposes nothing.
 
 use super::request;
-use super::session::check_owner;
 use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
+use crate::request::ownership::check_sessions;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -70,7 +70,7 @@ pub(super) async fn release_of(
     let id = request::lock_id(&asked.id)?;
     let session = asked.session.map(|key| request::session(Some(key))).transpose()?;
     if let Some(session) = session {
-        check_owner(core, tls::caller().as_deref(), session).await?;
+        check_sessions(core, tls::caller().as_deref(), &[session]).await?;
     }
     let call = Call::begin(core);
     let view = call.read().await?;

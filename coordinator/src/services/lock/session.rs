@@ -3,14 +3,13 @@
 use super::request;
 use crate::consensus::core::Core;
 use crate::request::call::Call;
+use crate::request::ownership::check_session;
+use crate::request::ownership::check_sessions;
 use sdm_proto::limits::SESSION_TTL;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::tls;
-use sdm_proto::tls::CertificateInfo;
-use sdm_proto::tls::Principal;
-use sdm_proto::tls::Role;
 use sdm_proto::tls::attributed;
 use sdm_proto::wire::v1;
 use sdm_state::Command;
@@ -24,28 +23,15 @@ fn key(session: SessionRef) -> v1::SessionKey {
     v1::SessionKey { id: session.id, epoch: session.epoch }
 }
 
-/// Refuses the use of another principal's session, except by an admin. Session keys are not secret, so an operator could
-/// otherwise break any client's locks.
-pub(super) async fn check_owner(
-    core: &Core,
-    caller: Option<&CertificateInfo>,
-    session: SessionRef,
-) -> Result<(), Refusal> {
-    let Some(CertificateInfo { principal, .. }) = caller else { return Ok(()) };
-    if principal.role == Role::Admin {
-        return Ok(());
-    }
-    let mut view = core.view();
-    if !view.state.sessions.contains(&session.id) {
-        // This member may be behind. Boxed, so that the common case has a small future.
-        view = Box::pin(async { Call::begin(core).read().await }).await?;
-    }
-    let Some(Holder::Client(label)) = view.state.sessions.get(&session.id).map(|row| &row.holder) else {
+/// A worker renews and closes its own session. The local view is enough: a session id comes from an entry that is
+/// applied here already, or will be soon.
+fn refuse_worker_session(core: &Core, session: SessionRef, verb: &str) -> Result<(), Refusal> {
+    let view = core.view();
+    let Some(Holder::Worker(worker)) = view.state.sessions.get(&session.id).map(|row| &row.holder) else {
         return Ok(());
     };
-    let Some(owner) = Principal::of_actor(label).filter(|owner| owner != principal) else { return Ok(()) };
-    let message = format!("session {} belongs to {owner}, not to {principal}", session.id);
-    Err(Refusal::new(Class::Denied, Reason::WrongPrincipal, message).hint("use that identity, or an admin's"))
+    let message = format!("cannot {verb} session {}: it belongs to worker {worker}, not to a client", session.id);
+    Err(Refusal::new(Class::Denied, Reason::NotAClient, message).hint("a worker's session lasts while the worker runs"))
 }
 
 pub(super) async fn open(core: &Core, asked: v1::OpenSessionRequest) -> Result<v1::OpenSessionResponse, Refusal> {
@@ -56,6 +42,8 @@ pub(super) async fn open(core: &Core, asked: v1::OpenSessionRequest) -> Result<v
     let call = Call::begin(core);
     let answered = call.propose(Command::OpenSession(OpenSession { owner, ttl_ms, nonce })).await?;
     let Reply::Session { session, ttl_ms } = answered.reply else { return Err(unexpected(&answered.reply)) };
+    // The nonce may be that of another principal.
+    check_session(&answered.view.state, tls::caller().as_deref(), session.id)?;
     // A session that an earlier request opened has used part of its lease. Renew it, because the client counts from
     // now.
     if session.epoch != answered.index && !call.keep_alive(session).await? {
@@ -68,7 +56,10 @@ pub(super) async fn open(core: &Core, asked: v1::OpenSessionRequest) -> Result<v
 }
 
 pub(super) async fn keep_alive(core: &Core, asked: v1::KeepAliveRequest) -> Result<v1::KeepAliveResponse, Refusal> {
-    let renewed = Call::begin(core).keep_all_alive(request::sessions(asked.sessions)?).await?;
+    let sessions = request::sessions(asked.sessions)?;
+    check_sessions(core, tls::caller().as_deref(), &sessions).await?;
+    sessions.iter().try_for_each(|session| refuse_worker_session(core, *session, "renew"))?;
+    let renewed = Call::begin(core).keep_all_alive(sessions).await?;
     let view = core.view();
     let rows = renewed.iter().filter_map(|session| view.state.sessions.get(&session.id));
     let broken = rows.flat_map(|row| &row.broken).map(|broken| v1::BrokenLock {
@@ -82,14 +73,8 @@ pub(super) async fn keep_alive(core: &Core, asked: v1::KeepAliveRequest) -> Resu
 
 pub(super) async fn close(core: &Core, asked: v1::CloseSessionRequest) -> Result<v1::CloseSessionResponse, Refusal> {
     let session = request::session(asked.session)?;
-    check_owner(core, tls::caller().as_deref(), session).await?;
-    // A worker closes its own session. The local view is enough: a session id comes from an entry that is applied here
-    // already, or will be soon.
-    let view = core.view();
-    if let Some(Holder::Worker(worker)) = view.state.sessions.get(&session.id).map(|row| &row.holder) {
-        let message = format!("cannot close session {}: it belongs to worker {worker}, not to a client", session.id);
-        return Err(Refusal::new(Class::Denied, Reason::NotAClient, message).hint("stop the worker to end its session"));
-    }
+    check_sessions(core, tls::caller().as_deref(), &[session]).await?;
+    refuse_worker_session(core, session, "close")?;
     Call::begin(core).propose_answer(Command::CloseSession(session)).await?;
     Ok(v1::CloseSessionResponse {})
 }

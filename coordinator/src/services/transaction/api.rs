@@ -6,6 +6,7 @@ use crate::present;
 use crate::request::call::Call;
 use crate::request::call::answer;
 use crate::request::mutation::MutationResult;
+use crate::request::ownership;
 use crate::request::page::Page;
 use crate::request::progress::ProgressReader;
 use crate::request::resolve;
@@ -17,6 +18,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
+use sdm_proto::tls;
 use sdm_proto::tls::attributed;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::transaction_service_server::TransactionService;
@@ -50,7 +52,7 @@ impl TransactionApi {
         let state = &view.state;
         let id = resolve::txn_id_or_prefix(state, &request.id)?;
         let (transaction, archived) = match state.txns.get(&id) {
-            Some(txn) => (present::transaction(&self.core.display_state(state), txn), false),
+            Some(txn) => (ownership::transaction_for_caller(&self.core.display_state(state), txn), false),
             None => (self.archived(state, id).await?, true),
         };
         Ok(v1::GetTransactionResponse {
@@ -113,8 +115,9 @@ impl TransactionApi {
         let gaps = search::describe::<v1::Transaction>(core, state, &query, &found.gaps).await;
         let last = found.records.last().filter(|_| found.has_more);
         let next_page_token = last.map(|txn| page.token_after(txn.began_index)).unwrap_or_default();
+        let caller = tls::caller();
         Ok(v1::ListTransactionsResponse {
-            items: found.records,
+            items: found.records.into_iter().map(|txn| ownership::with_ticket(state, caller.as_deref(), txn)).collect(),
             page: Some(v1::PageResponse { next_page_token, revision: state.applied_index() }),
             clock_ms: core.display_clock_ms(state),
             coverage: Some(v1::HistoryCoverage { gaps, truncated: found.truncated }),
@@ -159,7 +162,10 @@ impl TransactionApi {
             let state = &view.state;
             let row = state.txns.get(&txn).ok_or_else(|| resolve::unknown_txn(state, txn))?;
             let would = abort_effects(state, row);
-            return Ok(v1::AbortTransactionResponse { transaction: Some(present::transaction(state, row)), would });
+            return Ok(v1::AbortTransactionResponse {
+                transaction: Some(ownership::transaction_for_caller(state, row)),
+                would,
+            });
         }
         let (call, abort) = (Call::begin(&self.core), Command::Abort { txn, reason: attributed(request.reason) });
         let mut view = call.propose(abort.clone()).await?.view;
@@ -180,7 +186,7 @@ impl TransactionApi {
         }
         let state = &view.state;
         let row = state.txns.get(&txn).ok_or_else(|| resolve::unknown_txn(state, txn))?;
-        let transaction = Some(present::transaction(state, row));
+        let transaction = Some(ownership::transaction_for_caller(state, row));
         Ok(v1::AbortTransactionResponse { transaction, would: Vec::new() })
     }
 
@@ -204,7 +210,10 @@ impl TransactionApi {
             }
         }
         let row = view.state.txns.get(&txn).ok_or_else(|| resolve::unknown_txn(&view.state, txn))?;
-        Ok(v1::RetryTransactionResponse { transaction: Some(present::transaction(&view.state, row)), would })
+        Ok(v1::RetryTransactionResponse {
+            transaction: Some(ownership::transaction_for_caller(&view.state, row)),
+            would,
+        })
     }
 
     async fn retry(&self, request: v1::RetryTransactionRequest) -> Result<v1::RetryTransactionResponse, Refusal> {
@@ -220,7 +229,10 @@ impl TransactionApi {
             state.check_retry(txn)?;
             let row = state.txns.get(&txn).ok_or_else(|| resolve::unknown_txn(state, txn))?;
             let would = vec![format!("transaction {txn} would be retried now: {}", row.summary)];
-            return Ok(v1::RetryTransactionResponse { transaction: Some(present::transaction(state, row)), would });
+            return Ok(v1::RetryTransactionResponse {
+                transaction: Some(ownership::transaction_for_caller(state, row)),
+                would,
+            });
         }
         let call = Call::begin(&self.core);
         call.read().await?.state.check_retry(txn)?;
@@ -233,7 +245,7 @@ impl TransactionApi {
         };
         let state = &view.state;
         let row = state.txns.get(&txn).ok_or_else(|| resolve::unknown_txn(state, txn))?;
-        let transaction = Some(present::transaction(state, row));
+        let transaction = Some(ownership::transaction_for_caller(state, row));
         Ok(v1::RetryTransactionResponse { transaction, would: Vec::new() })
     }
 }

@@ -6,6 +6,7 @@
 use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
+use crate::request::ownership;
 use crate::request::progress::ProgressQuery;
 use crate::request::progress::ProgressReader;
 use crate::request::resolve;
@@ -16,6 +17,8 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
+use sdm_proto::tls;
+use sdm_proto::tls::CertificateInfo;
 use sdm_proto::token::Token;
 use sdm_proto::wire::v1::JobProgress;
 use sdm_proto::wire::v1::WatchTransactionResponse;
@@ -25,6 +28,7 @@ use sdm_state::Touched;
 use sdm_state::job_control::job_work;
 use sdm_state::tables::txn::Txn;
 use sdm_state::tables::work::Work;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
@@ -38,6 +42,8 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) struct TransactionWatch {
     core: Core,
     progress: ProgressReader,
+    /// A response stream runs outside the call that knows its caller.
+    caller: Option<Arc<CertificateInfo>>,
     id: TxnId,
     changes: RowWatch,
     shown: Option<Fingerprint>,
@@ -84,7 +90,8 @@ impl TransactionWatch {
     pub(crate) fn new(core: Core, progress: ProgressReader, id: TxnId) -> Self {
         let (changes, now) = (core.watch_row(Touched::Txn(id)), Instant::now());
         let heartbeat_at = now + HEARTBEAT_INTERVAL;
-        Self { core, progress, id, changes, shown: None, asking: None, ask_at: now, heartbeat_at, ended: false }
+        let caller = tls::caller();
+        Self { core, progress, caller, id, changes, shown: None, asking: None, ask_at: now, heartbeat_at, ended: false }
     }
 
     /// The stream ends after the outcome.
@@ -113,7 +120,7 @@ impl TransactionWatch {
                 // Only rows count as heartbeats. Progress comes from a worker, even if this member has lost its
                 // majority.
                 self.heartbeat_at = Instant::now() + HEARTBEAT_INTERVAL;
-                return Some(Ok(response(state, txn, None)));
+                return Some(Ok(self.response(state, txn, None)));
             }
             match self.event(token.is_some()).await {
                 Event::Changed => {}
@@ -122,7 +129,7 @@ impl TransactionWatch {
                 Event::Progress(None) => self.ask_at = Instant::now() + PROGRESS_EVERY,
                 Event::Progress(progress) => {
                     self.ask_at = Instant::now() + PROGRESS_EVERY;
-                    return Some(Ok(response(state, txn, progress)));
+                    return Some(Ok(self.response(state, txn, progress)));
                 }
                 Event::HeartbeatDue => match Call::begin(&self.core).read().await {
                     // The next iteration sends the row, changed or not.
@@ -166,10 +173,11 @@ impl TransactionWatch {
         let (progress, whole) = (self.progress.clone(), present::whole_progress(state, txn));
         self.asking = Some(Box::pin(async move { progress.ask(questions).await.remove(&token).map(whole) }));
     }
-}
 
-fn response(state: &State, txn: &Txn, progress: Option<JobProgress>) -> WatchTransactionResponse {
-    WatchTransactionResponse { transaction: Some(present::transaction(state, txn)), progress }
+    fn response(&self, state: &State, txn: &Txn, progress: Option<JobProgress>) -> WatchTransactionResponse {
+        let transaction = ownership::with_ticket(state, self.caller.as_deref(), present::transaction(state, txn));
+        WatchTransactionResponse { transaction: Some(transaction), progress }
+    }
 }
 
 fn closing() -> Refusal {

@@ -135,7 +135,7 @@ impl Scripted {
     }
 
     pub async fn ping(&mut self, sequence: u64) {
-        self.send(In::KeepAlive(KeepAlivePing { sequence })).await;
+        self.send(In::KeepAlive(KeepAlivePing { sequence, host: None })).await;
     }
 
     /// Reports all domains of the set as reachable.

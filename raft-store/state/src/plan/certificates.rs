@@ -67,6 +67,15 @@ pub fn check(state: &State, change: &CertificateChange) -> Result<(), Refusal> {
     }
 }
 
+/// The key of a certificate's row: its serial number, or its id if another CA's certificate had that key first. Without
+/// an issuer, both are the same.
+#[must_use]
+pub fn key_of(state: &State, facts: &CertificateFacts) -> String {
+    let id = facts.id();
+    let is_taken = state.certificates.get(&facts.serial).is_some_and(|row| !row.facts.is_same(facts));
+    if is_taken || state.certificates.contains(&id) { id } else { facts.serial.clone() }
+}
+
 /// The certificates of a principal.
 pub fn certificates_of<'a>(state: &'a State, principal: &'a Principal) -> impl Iterator<Item = &'a Certificate> {
     state.certificates.values().filter(move |row| row.facts.principal == *principal)
@@ -143,7 +152,7 @@ fn check_room<'a>(
     certificates: impl IntoIterator<Item = &'a CertificateFacts>,
     limit: usize,
 ) -> Result<(), Refusal> {
-    let new = certificates.into_iter().filter(|facts| !state.certificates.contains(&facts.serial)).count();
+    let new = certificates.into_iter().filter(|facts| !state.certificates.contains(&key_of(state, facts))).count();
     if new == 0 || new + state.certificates.values().filter(|row| row.is_kept(state.meta.clock_ms)).count() <= limit {
         return Ok(());
     }

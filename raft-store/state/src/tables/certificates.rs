@@ -6,6 +6,7 @@
 use sdm_proto::human::hex;
 use sdm_proto::principal::Principal;
 use sdm_proto::principal::Role;
+use sdm_proto::principal::certificate_id;
 use serde::Deserialize;
 use serde::Serialize;
 
@@ -25,6 +26,27 @@ pub struct CertificateFacts {
     pub expires_unix: u64,
     /// The longest that it can still be valid.
     pub lifetime_ms: u64,
+    /// The name of the CA that signed it. Empty below feature level 9.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub issuer: String,
+}
+
+impl CertificateFacts {
+    /// What a revocation of it refuses.
+    #[must_use]
+    pub fn id(&self) -> String {
+        certificate_id(&self.serial, &self.issuer)
+    }
+
+    /// Whether both describe one certificate. Two CAs can use the same serial number.
+    #[must_use]
+    pub fn is_same(&self, other: &Self) -> bool {
+        self.serial == other.serial
+            && match self.issuer.is_empty() || other.issuer.is_empty() {
+                true => self.principal == other.principal && self.expires_unix == other.expires_unix,
+                false => self.issuer == other.issuer,
+            }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -106,7 +128,7 @@ pub enum CertificateChange {
         certificate: CertificateFacts,
         by: String,
     },
-    /// The holder of `old` obtains a successor.
+    /// The holder of the certificate with the key `old` obtains a successor.
     Renew {
         old: String,
         certificate: CertificateFacts,
@@ -136,4 +158,18 @@ pub enum CertificateChange {
         id: String,
         by: String,
     },
+}
+
+impl CertificateChange {
+    /// Whether it names an issuer, which older builds would drop.
+    pub(crate) fn has_issuer(&self) -> bool {
+        let has_issuer = |facts: &CertificateFacts| !facts.issuer.is_empty();
+        match self {
+            Self::Observe { certificates } | Self::Enroll { certificates, .. } => certificates.iter().any(has_issuer),
+            Self::Issue { certificate, .. } | Self::Renew { certificate, .. } | Self::Revoke { certificate, .. } => {
+                has_issuer(certificate)
+            }
+            Self::RevokePrincipal { .. } | Self::CreateToken { .. } | Self::RevokeToken { .. } => false,
+        }
+    }
 }

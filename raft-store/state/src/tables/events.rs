@@ -4,6 +4,7 @@
 //! `user/` locks, noops, checkpoints and lease renewals are too frequent and emit no events.
 
 use crate::feature_level::LEVEL_8;
+use crate::feature_level::LEVEL_9;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Domain;
@@ -102,10 +103,12 @@ pub enum Kind {
     VmFrozen,
     /// A paused or frozen guest runs again.
     VmResumed,
+    /// A member has a new address.
+    MemberChanged,
 }
 
 impl Kind {
-    pub const ALL: [Self; 38] = [
+    pub const ALL: [Self; 39] = [
         Self::TxnBegun,
         Self::TxnFinished,
         Self::AttemptAssigned,
@@ -144,6 +147,7 @@ impl Kind {
         Self::VmPaused,
         Self::VmFrozen,
         Self::VmResumed,
+        Self::MemberChanged,
     ];
 
     /// The user-visible name, in the form `noun-verb`.
@@ -176,6 +180,7 @@ impl Kind {
             Self::LockBroken => "lock-broken",
             Self::SettingChanged => "setting-changed",
             Self::MemberAdded => "member-added",
+            Self::MemberChanged => "member-changed",
             Self::MemberRemoved => "member-removed",
             Self::FeatureLevel => "cluster-feature-level",
             Self::CertificateAdded => "cert-added",
@@ -436,9 +441,16 @@ impl State {
     }
 
     pub(crate) fn emit_member_event(&mut self, member: &Member) {
-        if self.index.telling.is_some() && !self.members.contains(&member.id) {
-            let text = format!("added, id {}, at {}", member.id, member.address);
-            self.emit_event(Kind::MemberAdded, named("member", &member.name), None, text);
+        if self.index.telling.is_none() {
+            return;
         }
+        let (kind, text) = match self.members.get(&member.id) {
+            None => (Kind::MemberAdded, format!("added, id {}, at {}", member.id, member.address)),
+            Some(old) if old.address != member.address && self.meta.feature_level >= LEVEL_9 => {
+                (Kind::MemberChanged, format!("moved from {} to {}", old.address, member.address))
+            }
+            Some(_) => return,
+        };
+        self.emit_event(kind, named("member", &member.name), None, text);
     }
 }

@@ -206,6 +206,7 @@ fn certificates(world: &mut World) {
         "token use 1 key 1 a4 worker/w1",
         "token revoke 1",
         "cert revoke worker/w1",
+        "cert observe a1@ca member/m2",
     ] {
         let change = certificate_change(&line.split(' ').collect::<Vec<_>>()).expect("a command");
         assert_eq!(world.apply(Command::Certificates(change)), sdm_state::Reply::Done, "{line}");

@@ -18,6 +18,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::shell_word;
+use sdm_proto::tls::Role;
 use sdm_raft_store::backup::Backup;
 use sdm_raft_store::backup::BackupError;
 use sdm_raft_store::backup::BackupHeader;
@@ -116,23 +117,37 @@ struct RestoredCluster {
     index: u64,
     backup_cluster_id: String,
     suspended: bool,
+    #[serde(skip)]
+    has_tls: bool,
 }
 
 impl Report for RestoredCluster {
     fn text(&self) -> String {
         let Self { data_dir, name, address, cluster_id, index, backup_cluster_id, epoch, .. } = self;
         let (data_dir, address) = (shell_word(data_dir), shell_word(address));
+        let (member, admin) = match self.has_tls {
+            true => (" --tls-dir MEMBER_IDENTITY_DIR", " --tls-dir ADMIN_IDENTITY_DIR"),
+            false => ("", ""),
+        };
+        let secret = if self.has_tls { "" } else { "if the cluster has a secret, give each command --secret-file\n" };
         format!(
-            "{data_dir} now holds member {name} of the new cluster {cluster_id} (epoch {epoch}), restored \
-                 from cluster {backup_cluster_id} up to entry {index}. The cluster is suspended.\nnext (keep all \
-                 members and workers of the old cluster stopped):\n  sdm coordinator --data-dir {data_dir} \
-                 --name {name} --listen {address}\n  on each host, start the worker as usual, with \
-                 --coordinators {address} --readmit {cluster_id}\n  sdm --endpoints {address} backup reconcile \
-                 --dry-run\n  sdm --endpoints {address} backup reconcile\n  sdm --endpoints {address} backup \
-                 reconcile --release\non a host with a configuration file, replace the first two steps \
-                 (docs/backup.md):\n  with the Debian package, run: chown -R sdm: {data_dir}\n  on each host, set \
-                 readmit = \"{cluster_id}\" in the section [worker]\n  start the service here, and only the workers \
-                 on the other hosts\n"
+            "{data_dir} now holds member {name} of the new cluster {cluster_id} (epoch {epoch}), restored from cluster \
+             {backup_cluster_id} up to entry {index}. The cluster is suspended.\n\
+             next (keep all members and workers of the old cluster stopped; see docs/backup.md)\n\
+             on hosts with a configuration file, which `sdm init` and `sdm join` write:\n  \
+             here, make {data_dir} the data_dir in the section [member]\n  \
+             with the Debian package, run: chown -R sdm: {data_dir}\n  \
+             on each host, set readmit = \"{cluster_id}\" in the section [worker]\n  \
+             start the service here, and only the workers on the other hosts\n\
+             or on hosts without one:\n  \
+             {start}{member}\n  \
+             on each host, start the worker as usual, with --coordinators {address} --readmit {cluster_id}\n\
+             then:\n  \
+             {reconcile} --dry-run{admin}\n  \
+             {reconcile}{admin}\n  \
+             {reconcile} --release{admin}\n{secret}",
+            start = format_args!("sdm coordinator --data-dir {data_dir} --name {name} --listen {address}"),
+            reconcile = format_args!("sdm --endpoints {address} backup reconcile"),
         )
     }
 }
@@ -231,6 +246,7 @@ impl RestoreBackup {
         };
         warn_if_unconfirmed(context, &backup.header);
         let backup_cluster_id = backup.header.cluster_id.to_string();
+        let has_tls = backup.state.certificates.values().any(|row| row.facts.principal.role == Role::Member);
         let plan = RestorePlan {
             cluster_id: ClusterId::from_uuid(random_uuid()),
             incarnation: random_uuid(),
@@ -250,6 +266,7 @@ impl RestoreBackup {
             index: restored.index,
             backup_cluster_id,
             suspended: true,
+            has_tls,
         })
     }
 }

@@ -184,7 +184,7 @@ async fn renew(context: &Context) -> Result<ExitCode, Failure> {
         Refusal::new(Class::Invalid, Reason::Usage, "there is no identity to renew")
             .hint("pass its directory with --tls-dir (or SDM_TLS_DIR)")
     })?;
-    let ask = async |link| services::certificates(link).renew_certificate(v1::RenewCertificateRequest {}).await;
+    let ask = async |link| services::certificates(link).renew_certificate(v1::RenewCertificateRequest::default()).await;
     let certificate = identity.replace_certificate(&context.cluster.call(ask).await?.certificate_pem)?;
     context.printer.print(&IdentityView::new(identity.dir(), &certificate))
 }

@@ -17,6 +17,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::tls::Role;
 use sdm_proto::tls::Tls;
+use sdm_proto::tls::date_text;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use tokio::sync::oneshot;
@@ -30,6 +31,30 @@ pub struct Host {
     configuration: Configuration,
     member: Option<(CoordinatorCommand, GlobalOptions)>,
     worker: Option<(WorkerCommand, GlobalOptions)>,
+    identities: Vec<Identity>,
+}
+
+/// The TLS identity of the member or the worker.
+struct Identity {
+    tls: Tls,
+    /// The host's member, if there is one. It replaces an invalid certificate of the worker, which would stop both.
+    signer: Tls,
+    address: String,
+}
+
+impl Identity {
+    fn check(
+        transport: &dyn Transport,
+        role: Role,
+        name: &str,
+        address: &str,
+        member: Option<&Self>,
+    ) -> Result<Option<Self>, Failure> {
+        let Some(tls) = transport.tls() else { return Ok(None) };
+        let signer = member.map_or(tls, |member| &member.tls);
+        tls.inspect_server(role, name, signer)?;
+        Ok(Some(Self { tls: tls.clone(), signer: signer.clone(), address: address.to_owned() }))
+    }
 }
 
 /// The address at which this host's own processes reach its member.
@@ -45,10 +70,10 @@ pub fn add_defaults(configuration: &mut Configuration) {
 }
 
 impl Host {
-    /// Validates the values of these sections, without opening a port or a data directory.
+    /// Validates the values of these sections, without changing a file or opening a port or a data directory.
     pub async fn check(mut configuration: Configuration, sections: &[Section]) -> Result<Self, Failure> {
         add_defaults(&mut configuration);
-        let (mut member, mut worker, mut signer) = (None, None, None);
+        let (mut member, mut worker, mut identities) = (None, None, Vec::new());
         let mut addresses = Vec::new();
         for &section in sections {
             configuration.require_keys(section)?;
@@ -58,15 +83,20 @@ impl Host {
             match command {
                 Command::Coordinator(command) => {
                     let config = command.resolve(&global).await.map_err(located)?;
-                    check_identity(&*config.transport, Role::Member, config.name.as_str(), None).map_err(located)?;
-                    signer = config.transport.tls().cloned();
+                    let address = config.advertise.as_ref().unwrap_or(&config.listen);
+                    let identity =
+                        Identity::check(&*config.transport, Role::Member, config.name.as_str(), address, None);
+                    identities.extend(identity.map_err(located)?);
                     check_http(&*config.transport, config.http_listen.as_deref()).map_err(located)?;
                     claim_addresses(&mut addresses, config.listen, config.http_listen).map_err(located)?;
                     member = Some((command, global));
                 }
                 Command::Worker(command) => {
                     let config = command.resolve(&global).await.map_err(located)?;
-                    check_identity(&*config.transport, Role::Worker, &config.name, signer.as_ref()).map_err(located)?;
+                    let address = config.advertise.as_ref().unwrap_or(&config.listen);
+                    let identity =
+                        Identity::check(&*config.transport, Role::Worker, &config.name, address, identities.first());
+                    identities.extend(identity.map_err(located)?);
                     check_http(&*config.transport, config.http_listen.as_deref()).map_err(located)?;
                     claim_addresses(&mut addresses, config.listen, config.http_listen).map_err(located)?;
                     worker = Some((command, global));
@@ -74,7 +104,28 @@ impl Host {
                 _ => {}
             }
         }
-        Ok(Self { configuration, member, worker })
+        Ok(Self { configuration, member, worker, identities })
+    }
+
+    /// The certificates that the next start replaces, each with a hint.
+    pub fn warnings(&self) -> Vec<(String, &'static str)> {
+        let mut warnings = Vec::new();
+        for Identity { tls, signer, address } in &self.identities {
+            let (certificate, dir) = (tls.certificate(), tls.dir().display());
+            if tls.needs_signature_of(signer) {
+                let [from, until] = [certificate.not_before, certificate.not_after].map(date_text);
+                let hint = "check this host's clock; the next start replaces the certificate";
+                warnings.push((format!("the certificate in {dir} is valid only from {from} to {until}"), hint));
+            }
+            if let Some(host) = certificate.missing_host(address) {
+                let hint = "the cluster adds the host after the next start; with your own CA, get a new certificate";
+                warnings.push((
+                    format!("the certificate in {dir} does not name {host}, which clients other than sdm verify"),
+                    hint,
+                ));
+            }
+        }
+        warnings
     }
 
     /// Runs until `shutdown` completes or either part fails. `ready` starts once both listen and the member belongs to
@@ -82,7 +133,8 @@ impl Host {
     ///
     /// The worker starts after the member and stops before it, so that it can close its session.
     pub async fn run(self, shutdown: Shutdown, ready: impl Future<Output = ()>) -> Result<(), Failure> {
-        let Self { configuration, member, worker } = self;
+        let Self { configuration, member, worker, identities } = self;
+        identities.iter().try_for_each(|identity| identity.tls.renew_if_invalid(&identity.signer))?;
         let mut manager = ServiceManager::default();
         let member = member.map(|part| (part, manager.heartbeat()));
         let worker = worker.map(|part| (part, manager.heartbeat()));
@@ -128,23 +180,25 @@ impl Host {
                 ready.await;
                 std::future::pending().await
             };
+            let sign = async {
+                match identities.as_slice() {
+                    [_, worker] => worker.tls.keep_signed_by(&worker.signer).await,
+                    _ => std::future::pending().await,
+                }
+            };
             tokio::select! {
                 biased;
                 () = stop_worker.cancelled() => {}
                 () = stop_member.cancelled() => {}
                 () = shutdown.clone().requested() => stop_worker.cancel(),
                 () = announce => {}
+                () = sign => {}
             }
         };
         let (member, worker, ()) =
             manager.supervise(shutdown.clone(), async { tokio::join!(member, worker, control) }).await;
         member.and(worker)
     }
-}
-
-/// The host's member renews the worker's expired certificate, which would otherwise stop both after a long outage.
-fn check_identity(transport: &dyn Transport, role: Role, name: &str, member: Option<&Tls>) -> Result<(), Failure> {
-    Ok(transport.tls().map_or(Ok(()), |tls| tls.check_server_with(role, name, member.unwrap_or(tls)))?)
 }
 
 /// Refuses an address that an earlier key listens on.

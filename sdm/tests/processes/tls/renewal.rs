@@ -133,8 +133,20 @@ fn the_ca_is_replaced_without_a_restart() {
         fs::write(dir.join("ca.pem"), [&old[..], &new[..]].concat()).expect("ca.pem");
     }
     fs::copy(new_ca.join("ca-key.pem"), identities[0].join("ca-key.pem")).expect("the new key");
-    for dir in &identities {
+    let await_left_out = |processes: &[&str]| {
+        until("status names the processes that are left", || {
+            let found = warnings(&sdm, "CA_MISMATCH");
+            let are_named = found.iter().zip(processes).all(|(message, process)| message.contains(process));
+            if are_named && found.len() == processes.len() { Ok(()) } else { Err(format!("{found:?}")) }
+        });
+    };
+    await_left_out(&["member node-a has", "worker host-1 has"]);
+    let new_name = Authority::open(&new_ca).expect("the new CA").name();
+    for (dir, left) in identities.iter().zip([&["worker host-1 has"][..], &[], &[]]) {
+        assert_ne!(listed(&sdm, dir)["ca"], new_name);
         cluster.sdm_with(dir.clone()).done(&["cert", "renew"]);
+        assert_eq!(listed(&sdm, dir)["ca"], new_name);
+        await_left_out(left);
     }
     for dir in &identities {
         fs::write(dir.join("ca.pem"), &new).expect("ca.pem");

@@ -1,5 +1,6 @@
 //! Disk data crosses TLS unchanged, and the audit log names the authenticated principal.
 
+use super::channel;
 use super::runtime;
 use crate::cluster::Cluster;
 use crate::cluster::Shape;
@@ -11,12 +12,15 @@ use crate::cluster::request_id;
 use crate::cluster::story;
 use crate::cluster::text_of;
 use crate::host::text;
+use crate::host::until;
 use crate::images::noise;
 use sdm_client::Tls;
 use sdm_client::services;
 use sdm_client::v1;
 use sdm_client::v1::lock_call::Call;
+use sdm_proto::status::from_status;
 use sdm_proto::tls::Role;
+use sdm_proto::wire::v1::transfer_service_client::TransferServiceClient;
 
 #[test]
 fn an_operator_imports_moves_and_exports_a_disk() {
@@ -85,7 +89,22 @@ fn only_its_principal_or_an_admin_can_use_a_session() {
             let close = move |link| async move {
                 services::locks(link).close_session(v1::CloseSessionRequest { session }).await
             };
+            let keep_alive = v1::KeepAliveRequest { sessions: session.into_iter().collect() };
+            let key = session.expect("a key");
+            let under = v1::UnderToken {
+                token: "1-1-0".into(),
+                session_id: key.id,
+                session_epoch: key.epoch,
+                ..Default::default()
+            };
+            let header = Some(v1::MutationHeader { under: Some(under), ..bob.new_header() });
+            let drain = v1::DrainWorkerRequest { header: header.clone(), worker: "host-1".into() };
+            let noop = v1::BeginNoopRequest { header, resource: "user/a".into(), wait_ms: 0 };
             let errors = [
+                bob.call(async |link| services::locks(link).open_session(open.clone()).await).await.err(),
+                bob.call(async |link| services::locks(link).keep_alive(keep_alive.clone()).await).await.err(),
+                bob.call(async |link| services::workers(link).drain_worker(drain.clone()).await).await.err(),
+                bob.call(async |link| services::transactions(link).begin_noop(noop.clone()).await).await.err(),
                 bob.call_lock(&acquire).await.err(),
                 bob.call(async |link| services::locks(link).release(release.clone()).await).await.err(),
                 bob.call(async |link| services::locks(link).release_lock_of(release_of.clone()).await).await.err(),
@@ -97,4 +116,64 @@ fn only_its_principal_or_an_admin_can_use_a_session() {
             closer.call(close).await.expect("the session is closed");
         }
     });
+}
+
+#[test]
+fn only_its_principal_or_an_admin_can_use_a_ticket_a_request_id_or_an_attachment_of_a_session() {
+    let cluster = Cluster::start(&Shape::smallest().tls());
+    cluster.make_domain("shelf-1");
+    for disk in ["web-01", "web-02"] {
+        cluster.sdm().done(&["disk", "create", disk, "--domain", "shelf-1", "--size", "1M"]);
+    }
+    let runtime = runtime();
+    let _entered = runtime.enter();
+    let connect = |name| {
+        let identity = Tls::open(&cluster.identity(Role::Operator, name)).expect("an identity");
+        sdm_client::Cluster::connect_tls(&cluster.sdm().endpoints, &identity).expect("a client")
+    };
+    let (ann, bob) = (connect("ann"), connect("bob"));
+
+    let open = v1::OpenSessionRequest { nonce: sdm_client::new_request_id(), label: "app".into(), ttl_ms: 60_000 };
+    let opened = runtime.block_on(ann.call(async |link| services::locks(link).open_session(open.clone()).await));
+    let session = opened.expect("a session").session.expect("a key");
+    let attach = |client: &sdm_client::Cluster| {
+        let request = v1::AttachDiskRequest {
+            header: Some(client.new_header()),
+            disk: "web-02".into(),
+            worker: "host-1".into(),
+            access: v1::AttachmentAccess::Write.into(),
+            session_id: session.id.to_string(),
+            session_epoch: session.epoch,
+        };
+        runtime.block_on(client.call(async |link| services::attachments(link).attach_disk(request.clone()).await))
+    };
+    assert_eq!(attach(&bob).expect_err("a refusal").refusal.reason, "WRONG_PRINCIPAL");
+    attach(&ann).expect("an attachment");
+    cluster.sdm_as(Role::Operator, "bob").refused(&["disk", "detach", "web-02"]).says(6, "WRONG_PRINCIPAL", &["ann"]);
+
+    let request = v1::ExportDiskRequest { header: Some(ann.new_header()), disk: "web-01".into(), ..Default::default() };
+    let export = |client: &sdm_client::Cluster| {
+        runtime.block_on(client.call(async |link| services::disks(link).export_disk(request.clone()).await))
+    };
+    let transfer = until("the export has a worker", || {
+        export(&ann).expect("an export").transaction.and_then(|txn| txn.transfer).ok_or_else(String::new)
+    });
+    assert_eq!(export(&bob).expect_err("a refusal").refusal.reason, "WRONG_PRINCIPAL");
+    let viewers = [(Role::Operator, "ann"), (Role::Admin, "root"), (Role::Operator, "bob"), (Role::Viewer, "ann")];
+    let sees_ticket = viewers.map(|(role, name)| {
+        let listed = items(&cluster.sdm_as(role, name).done(&["txn", "list"]));
+        listed.iter().any(|txn| txn["transfer"]["ticket"].as_str().is_some_and(|ticket| !ticket.is_empty()))
+    });
+    assert_eq!(sees_ticket, [true, true, false, false]);
+    let download = |name| {
+        let request = v1::DownloadRequest { ticket: transfer.ticket.clone(), ..Default::default() };
+        let mut client =
+            TransferServiceClient::new(channel(&cluster, "host-1", &cluster.identity(Role::Operator, name)));
+        runtime.block_on(client.download(request)).map(drop).map_err(|status| from_status(&status).reason)
+    };
+    let refused = until("the worker knows the ticket", || match download("bob") {
+        Err(reason) if reason == "TICKET_UNKNOWN" => Err(reason),
+        outcome => Ok(outcome),
+    });
+    assert_eq!((refused, download("ann")), (Err("WRONG_PRINCIPAL".to_owned()), Ok(())));
 }

@@ -429,6 +429,7 @@ impl Domain {
 /// An assignment under this token.
 pub fn assignment(token: Token, order: wire::assignment::Order) -> wire::Assignment {
     wire::Assignment {
+        owner: String::new(),
         keeps_checkpoints: false,
         resume_point: Default::default(),
         digest_only: false,

@@ -1,7 +1,7 @@
 //! Applies changes to certificates and join tokens. Each change also prunes both tables, which only grow here.
 
-use crate::plan::certificates::certificates_of;
 use crate::plan::certificates::check;
+use crate::plan::certificates::key_of;
 use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::certificates::Certificate;
@@ -30,11 +30,12 @@ pub(in crate::apply) fn change_certificates(state: &mut State, change: &Certific
         }
         CertificateChange::Revoke { certificate, revocation } => {
             record(state, certificate, "");
-            revoke(state, &certificate.serial, revocation);
+            revoke(state, &key_of(state, certificate), revocation);
         }
         CertificateChange::RevokePrincipal { principal, revocation } => {
-            let serials: Vec<_> = certificates_of(state, principal).map(|row| row.facts.serial.clone()).collect();
-            serials.iter().for_each(|serial| revoke(state, serial, revocation));
+            for (key, _) in state.certificates.clone().iter().filter(|(_, row)| row.facts.principal == *principal) {
+                revoke(state, key, revocation);
+            }
         }
         CertificateChange::CreateToken { grant, ttl_ms, by } => {
             let id = token_id(&grant.hash);
@@ -63,7 +64,13 @@ fn prune(state: &mut State) {
 }
 
 fn record(state: &mut State, facts: &CertificateFacts, by: &str) {
-    if state.certificates.contains(&facts.serial) {
+    let key = key_of(state, facts);
+    if let Some(row) = state.certificates.get(&key) {
+        if row.facts.issuer.is_empty() && !facts.issuer.is_empty() {
+            let mut row = row.clone();
+            row.facts.issuer.clone_from(&facts.issuer);
+            state.certificates.put(key, row);
+        }
         return;
     }
     let origin = if by.is_empty() { "signed outside the cluster".to_owned() } else { format!("issued by {by}") };
@@ -71,15 +78,15 @@ fn record(state: &mut State, facts: &CertificateFacts, by: &str) {
     state.emit_event(Kind::CertificateAdded, format!("cert/{}", facts.serial), None, text);
     let row =
         Certificate { facts: facts.clone(), recorded_ms: state.meta.clock_ms, issued_by: by.to_owned(), revoked: None };
-    state.certificates.put(facts.serial.clone(), row);
+    state.certificates.put(key, row);
 }
 
-fn revoke(state: &mut State, serial: &String, revocation: &Revocation) {
-    let Some(row) = state.certificates.get(serial).filter(|row| row.revoked.is_none()).cloned() else { return };
+fn revoke(state: &mut State, key: &String, revocation: &Revocation) {
+    let Some(row) = state.certificates.get(key).filter(|row| row.revoked.is_none()).cloned() else { return };
     let (principal, Revocation { by, reason }) = (&row.facts.principal, revocation);
     let reason = if reason.is_empty() { String::new() } else { format!(": {reason}") };
     let text = format!("of {principal}, revoked by {by}{reason}");
-    state.emit_event(Kind::CertificateRevoked, format!("cert/{serial}"), None, text);
+    state.emit_event(Kind::CertificateRevoked, format!("cert/{}", row.facts.serial), None, text);
     // Repeating the enrollment would certify the revoked key again.
     for (id, token) in state.join_tokens.clone().iter() {
         let has_enrolled = token.used.as_ref().is_some_and(|used| used.name == principal.name);
@@ -87,7 +94,7 @@ fn revoke(state: &mut State, serial: &String, revocation: &Revocation) {
             revoke_token(state, id, by);
         }
     }
-    state.certificates.put(serial.clone(), Certificate { revoked: Some(revocation.clone()), ..row });
+    state.certificates.put(key.clone(), Certificate { revoked: Some(revocation.clone()), ..row });
 }
 
 fn revoke_token(state: &mut State, id: &String, by: &str) {

@@ -20,9 +20,11 @@ fn principal(word: &str) -> Principal {
     Principal::new(role.parse().expect("a role"), name).expect("a name")
 }
 
-/// A certificate that is valid for two hours.
+/// A certificate that is valid for two hours. `serial` may continue with `@ISSUER`.
 fn facts(serial: &str, holder: &str) -> CertificateFacts {
-    CertificateFacts { serial: serial.into(), principal: principal(holder), expires_unix: 1, lifetime_ms: 2 * HOUR_MS }
+    let (serial, issuer) = serial.split_once('@').unwrap_or((serial, ""));
+    let (serial, issuer) = (serial.into(), issuer.into());
+    CertificateFacts { serial, issuer, principal: principal(holder), expires_unix: 1, lifetime_ms: 2 * HOUR_MS }
 }
 
 fn hash(word: &str) -> [u8; 32] {
@@ -76,7 +78,8 @@ impl Script {
         for row in state.certificates.values() {
             let live = if row.is_live(state.meta.clock_ms) { "live" } else { "expired" };
             let condition = if row.revoked.is_some() { "revoked" } else { live };
-            _ = writeln!(out, "  cert {} of {}: {condition}", row.facts.serial, row.facts.principal);
+            let issuer = if row.facts.issuer.is_empty() { String::new() } else { format!("@{}", row.facts.issuer) };
+            _ = writeln!(out, "  cert {}{issuer} of {}: {condition}", row.facts.serial, row.facts.principal);
         }
         for row in state.join_tokens.values() {
             let used = row.used.as_ref().map_or("unused".to_owned(), |used| format!("used by {}", used.name));
