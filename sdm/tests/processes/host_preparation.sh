@@ -9,6 +9,8 @@ mount -t tmpfs -o mode=755 none /run
 mkdir -p /run/{bin,units,dev} && cp -a "$3"/dev/* /run/dev && install "$1" /run/bin/sdm
 mount --bind "$3/srv" /srv && mount --bind "$3/etc" /etc && mount --bind /run/dev /dev
 mount -t tmpfs -o mode=755 none /var/lib
+# This machine's own watchdog must not be detected.
+for path in /sys/class/watchdog /sys/module/watchdog; do [ ! -d $path ] || mount -t tmpfs none $path; done
 printf '%s:x:%s::/:/bin/false\n' root 0:0 sdm 736:736 libvirt-qemu 737:737 sanlock 738:738 >/etc/passwd
 printf '%s:x:%s:\n' root 0 sdm 736 libvirt-qemu 737 sanlock 738 libvirt 739 >/etc/group
 export PATH=/run/bin:$PATH
@@ -90,6 +92,9 @@ add_unit wdmd && add_unit sanlock ActiveState=active
 mkdir /etc/default && echo 'sanlock_opts="-w 0 -t 9"' >/etc/default/sanlock
 echo "s lockspace" >/run/lockspaces
 expect 5 "prepare --sanlock" "MISSING  /dev/watchdog exists" "apt install libvirt-sanlock"
+touch /dev/watchdog
+expect 5 "check --sanlock" "MISSING  the watchdog's driver"
+rm /dev/watchdog
 expect 5 "prepare --sanlock --watchdog softdog" "sanlock is in a lockspace"
 [[ $(cat /run/restarts) != *sanlock* ]]
 : >/run/lockspaces

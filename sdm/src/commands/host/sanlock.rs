@@ -54,13 +54,16 @@ fn start(
     })
 }
 
-/// The module of the first watchdog. `None` if there is none, or its driver is part of the kernel.
+/// The module of the first watchdog, if the kernel tells it.
 fn loaded_module() -> Option<String> {
-    let device = Path::new("/sys/class/watchdog/watchdog0");
-    match fs::read_link(device.join("device/driver/module")) {
-        Ok(module) => Some(module.file_name()?.to_str()?.to_owned()),
-        Err(_) => (device.exists() && Path::new("/sys/module/softdog").exists()).then(|| "softdog".to_owned()),
-    }
+    let of_device = fs::read_link("/sys/class/watchdog/watchdog0/device/driver/module").ok();
+    // Some drivers register no parent device. They still use the module of the watchdog core.
+    let module = of_device.or_else(|| {
+        let mut users = fs::read_dir("/sys/module/watchdog/holders").ok()?.flatten();
+        let only = users.next()?.path();
+        users.next().is_none().then_some(only)
+    })?;
+    Some(module.file_name()?.to_str()?.to_owned())
 }
 
 fn prepare_watchdog(steps: &mut Steps, module: Option<&str>) -> bool {
@@ -74,6 +77,9 @@ fn prepare_watchdog(steps: &mut Steps, module: Option<&str>) -> bool {
             system::run("modprobe", &[&module])?;
             system::write_file(MODULES.as_ref(), &format!("{module}\n"), None)
         });
+    } else if has_device() {
+        let hint = "find it with lsmod, and run `sdm host prepare --sanlock --watchdog MODULE`";
+        steps.require("watchdog_driver", "the watchdog's driver is loaded before wdmd starts", false, hint);
     }
     let hint = "name the driver of the host's watchdog; for a test: sdm host prepare --sanlock --watchdog softdog";
     steps.require("watchdog", "/dev/watchdog exists", has_device(), hint)
