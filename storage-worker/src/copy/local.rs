@@ -82,7 +82,7 @@ pub async fn copy_file<F: DomainFile>(
     let mut hasher = FileHasher::resume(hashing, &done)?;
     let mut units = Units::new(source.clone(), bytes, done.offset..bytes, hashing.blake3)?;
     let mut checkpoints = Checkpoints::new(ports, done.data_bytes);
-    let mut data_done = done.data_bytes;
+    let (mut data_done, mut allocated_bytes) = (done.data_bytes, done.data_bytes);
     let mut pipeline = Pipeline::new(threads);
     // A server that copies halves the traffic: the data is still read for its hash, but not sent back.
     let on_server = may_share_blocks && server_copies(source.as_ref(), target.as_ref())?;
@@ -100,9 +100,13 @@ pub async fn copy_file<F: DomainFile>(
             if ports.cancel.is_set() {
                 return Err(CopyError::Cancelled);
             }
-            let unit = units.next(|run| match reserves_runs {
-                true => target.allocate(run.clone()).map_err(|error| CopyError::target(error, missing)),
-                false => Ok(()),
+            let unit = units.next(|run| {
+                if reserves_runs {
+                    target.allocate(run.clone()).map_err(|error| CopyError::target(error, missing))?;
+                    allocated_bytes = allocated_bytes.saturating_add(run.end - run.start).min(data_total);
+                    (ports.allocated)(ports.volume, allocated_bytes);
+                }
+                Ok(())
             });
             let Some(unit) = unit? else { break };
             let (source, target) = (source.clone(), (!on_server).then(|| target.clone()));

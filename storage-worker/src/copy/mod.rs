@@ -67,6 +67,10 @@ pub struct CopyPorts<'p> {
     pub progress: &'p (dyn Fn(u64, u64) + Send + Sync),
     /// Reports the durable part of the target.
     pub checkpoint: &'p (dyn Fn(Prefix) + Send + Sync),
+    /// Reports the space that `volume` takes, if the copy allocates ahead of its writes.
+    pub allocated: &'p (dyn Fn(uuid::Uuid, u64) + Send + Sync),
+    /// The target.
+    pub volume: uuid::Uuid,
     /// What an earlier attempt has done. The caller must know that the source is unchanged.
     pub done: Option<&'p Prefix>,
     /// Checked before each unit.
@@ -78,7 +82,15 @@ pub struct CopyPorts<'p> {
 impl<'p> CopyPorts<'p> {
     /// Ports for a copy that starts at the beginning and takes no checkpoints.
     pub fn plain(progress: &'p (dyn Fn(u64, u64) + Send + Sync), cancel: &'p CancelFlag) -> Self {
-        Self { progress, checkpoint: &|_| {}, done: None, cancel, now_ms: &|| 0 }
+        Self {
+            progress,
+            checkpoint: &|_| {},
+            allocated: &|_, _| {},
+            volume: uuid::Uuid::nil(),
+            done: None,
+            cancel,
+            now_ms: &|| 0,
+        }
     }
 }
 

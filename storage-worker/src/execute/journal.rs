@@ -149,7 +149,8 @@ impl<'j, D: DomainDriver> Journal<'j, D> {
         checkpoint: &'p (dyn Fn(Prefix) + Send + Sync),
     ) -> CopyPorts<'p> {
         let (cancel, now_ms) = (&self.ports.cancel, self.ports.now_ms.as_ref());
-        CopyPorts { progress, checkpoint, done: self.done(spec), cancel, now_ms }
+        let (allocated, volume) = (self.ports.allocated.as_ref(), spec.volume);
+        CopyPorts { progress, checkpoint, allocated, volume, done: self.done(spec), cancel, now_ms }
     }
 
     /// Records a volume that is complete and durable.
