@@ -43,8 +43,8 @@ fn snapshots(site: &Site, disk: &str) -> Vec<Value> {
 /// Commits a volume into its parent and removes it, as a cold merge does.
 fn commit(volume: &Path) {
     run("qemu-img", &["commit", "-q", text(volume)]);
-    for file in [volume, &volume.with_extension("meta")] {
-        std::fs::remove_file(file).expect("removed");
+    for file in [volume, &volume.with_extension("meta"), &volume.with_extension("lease")] {
+        assert!(std::fs::remove_file(file).is_ok() || !file.exists(), "{}", file.display());
     }
 }
 

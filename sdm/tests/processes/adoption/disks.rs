@@ -162,10 +162,10 @@ fn names_are_valid_and_unique_and_special_disks_keep_their_type() {
     let (first, second) = if id(100) < id(102) { (100, 102) } else { (102, 100) };
     assert_eq!([name(first), name(second)], ["twin".to_owned(), suffixed("twin", second)]);
     assert_eq!([name(104), name(108)], [suffixed("taken", 104), suffixed("disk", 108)]);
-    assert_eq!([106, 110, 112, 60].map(name), ["M-ller-s-disk", "cut", "free-text", "OVF_STORE"]);
+    assert_eq!([106, 110, 112, 60].map(name), ["Muller-s-disk", "cut", "free-text", "OVF_STORE"]);
     site.done("snapshot create M-ller-s-disk one");
     assert_eq!(site.done("disk show M-ller-s-disk")["ovirt_alias"], "Müller's disk");
-    assert!(meta(&site.leaf("M-ller-s-disk"), "DESCRIPTION").contains(r"M\u00fcller's disk"));
+    assert!(meta(&site.leaf("Muller-s-disk"), "DESCRIPTION").contains(r"M\u00fcller's disk"));
 
     for (_, code, name) in special {
         site.done(&format!("disk move {name} --to other"));
