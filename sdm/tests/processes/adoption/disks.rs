@@ -163,8 +163,8 @@ fn names_are_valid_and_unique_and_special_disks_keep_their_type() {
     assert_eq!([name(first), name(second)], ["twin".to_owned(), suffixed("twin", second)]);
     assert_eq!([name(104), name(108)], [suffixed("taken", 104), suffixed("disk", 108)]);
     assert_eq!([106, 110, 112, 60].map(name), ["Muller-s-disk", "cut", "free-text", "OVF_STORE"]);
-    site.done("snapshot create M-ller-s-disk one");
-    assert_eq!(site.done("disk show M-ller-s-disk")["ovirt_alias"], "Müller's disk");
+    site.done("snapshot create Muller-s-disk one");
+    assert_eq!(site.done("disk show Muller-s-disk")["ovirt_alias"], "Müller's disk");
     assert!(meta(&site.leaf("Muller-s-disk"), "DESCRIPTION").contains(r"M\u00fcller's disk"));
 
     for (_, code, name) in special {
