@@ -108,6 +108,12 @@ impl State {
             DomainChange::Maintenance { domain } => self.plan_domain_state(*domain, "put domain", "into maintenance"),
             DomainChange::Activate { domain } => self.plan_domain_state(*domain, "activate domain", ""),
             DomainChange::Detach { domain } => {
+                // oVirt and release 0.2 would attach such a disk without its block.
+                for disk in self.index.foreign_chains.iter().filter_map(|disk| self.disks.get(disk)) {
+                    if self.domain_of(disk).is_some_and(|own| own.id == *domain) {
+                        crate::runs::foreign_chain::refuse_use(self, disk)?;
+                    }
+                }
                 let plan = self.plan_domain_end(*domain, "detach")?;
                 self.refuse_large(self.disks_in(*domain))?;
                 Ok(plan)

@@ -166,6 +166,12 @@ impl State {
         {
             return Err(foreign_chain::refusal(self, disk, chain));
         }
+        if let Some(chain) = disk.foreign_chain.as_deref()
+            && foreign_chain::overwritten_volume(self, disk).is_none()
+            && foreign_chain::merged_into(self, disk).any(|written| kept.iter().any(|row| row.id == written.id))
+        {
+            return Err(foreign_chain::refusal(self, disk, chain));
+        }
         if let Some(bad) = kept.iter().find(|row| !row.legal) {
             let message = format!(
                 "{} of disk {} is illegal, or is based on an illegal volume",

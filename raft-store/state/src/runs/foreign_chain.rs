@@ -44,6 +44,16 @@ pub(crate) fn overwritten_volume<'s>(state: &'s State, disk: &Disk) -> Option<&'
     state.volumes.get(top).filter(|_| disk.volumes.contains(top) && disk.volumes.last() != Some(top))
 }
 
+/// The volumes beneath those that the other program has removed from the chain. A commit cannot be told from a pull, so
+/// they may have been written.
+pub(crate) fn merged_into<'s>(state: &'s State, disk: &'s Disk) -> impl Iterator<Item = &'s Volume> {
+    let pairs = disk.foreign_chain.iter().flat_map(|chain| chain.volumes.windows(2));
+    pairs
+        .filter(|pair| state.volumes.get(&pair[1]).is_some_and(|child| child.parent != Some(pair[0])))
+        .filter_map(|pair| state.volumes.get(&pair[0]))
+        .filter(|row| row.disk == disk.id)
+}
+
 /// The operation that resolves the disk's foreign chain.
 #[must_use]
 pub fn resolution(state: &State, disk: &Disk, committed: bool) -> Spec {

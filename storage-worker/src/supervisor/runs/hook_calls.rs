@@ -55,13 +55,21 @@ pub(super) async fn serve(host: Arc<VmHost>, mut requests: mpsc::Receiver<HookRe
 
 impl VmHost {
     async fn answer(&self, operation: HookOperation, vm: &Vm) -> Result<(), Refusal> {
+        let starting = || self.starting.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         match operation {
             HookOperation::Migrate => self.announce(vm, Arrival::Migration),
             HookOperation::Restore => self.announce(vm, Arrival::Restore),
-            HookOperation::Prepare => self.prepare(vm).await,
-            HookOperation::Start => self.check_chains(vm).await,
+            HookOperation::Prepare => {
+                starting().insert(vm.id);
+                self.prepare(vm).await
+            }
+            HookOperation::Start => self.check_chains(vm).await.inspect(|()| _ = starting().remove(&vm.id)),
             HookOperation::Release { saved } => {
-                self.keep_last_chains(vm);
+                // Before 10.5, libvirt does not say that a start has failed. Its definition is not an earlier run's chain.
+                let has_run = !starting().remove(&vm.id);
+                if has_run {
+                    self.keep_last_chains(vm);
+                }
                 self.release(vm, saved).await
             }
             HookOperation::FailedStart => self.release(vm, self.note(vm.id).restored).await,

@@ -32,6 +32,8 @@ pub(super) struct VmHost {
     pub noting: std::sync::Mutex<()>,
     /// By the token of a run and the id of its disk.
     pub chains: std::sync::Mutex<super::chains::KnownChains>,
+    /// The VMs whose latest start has not passed the `start` hook.
+    pub starting: std::sync::Mutex<std::collections::BTreeSet<Uuid>>,
 }
 
 /// What must survive a restart of the worker between two calls of the hook.

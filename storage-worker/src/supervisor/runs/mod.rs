@@ -56,6 +56,7 @@ impl HostVms {
             asking: Default::default(),
             noting: Default::default(),
             chains: Default::default(),
+            starting: Default::default(),
         });
         // libvirt does not answer while a hook runs, so the hook must never wait for the comparison.
         let calls = hook_calls::serve(Arc::clone(&host), hook_requests);

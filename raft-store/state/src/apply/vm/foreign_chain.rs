@@ -65,7 +65,9 @@ fn lasting_path(state: &State, disk: &Disk, path: &str) -> String {
 /// Forgets the disk's foreign chain, if it has one, and what the catalog knew about the volumes that were written.
 pub(in crate::apply) fn resolve(state: &mut State, turn: &mut ApplyContext, id: DiskId) {
     let Some(disk) = state.disks.get(&id).filter(|disk| disk.foreign_chain.is_some()).cloned() else { return };
-    if let Some(row) = foreign_chain::overwritten_volume(state, &disk).filter(|row| row.disk == id).cloned() {
+    let top = foreign_chain::overwritten_volume(state, &disk).filter(|row| row.disk == id);
+    let written: Vec<Volume> = foreign_chain::merged_into(state, &disk).chain(top).cloned().collect();
+    for row in written {
         state.put_volume(Volume { snapshot: None, overwritten: true, ..row.without_checksums() });
     }
     if let Some(leaf) = state.chain(id).last().cloned() {
