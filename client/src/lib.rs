@@ -12,7 +12,7 @@
 //! let cluster = Cluster::connect_tls(&endpoints, &Tls::open("/etc/myapp/sdm".as_ref())?)?;
 //!
 //! // Build the request outside the closure, so that every attempt has the same request id.
-//! let request = v1::DeleteDiskRequest { header: Some(cluster.new_header()), disk: "web-01".to_owned() };
+//! let request = v1::DeleteDiskRequest { header: Some(cluster.new_header()), disk: "web-01".into(), ..Default::default() };
 //! let response = cluster.call(async |link| services::disks(link).delete_disk(request.clone()).await).await?;
 //! let committed = sdm_client::wait_for_outcome(&cluster, sdm_client::transaction_in(response)?, |_| {}).await?;
 //! println!("{}", committed.summary);

@@ -36,7 +36,7 @@ pub(crate) fn start(core: Core, tls: Tls) -> impl Future<Output = ()> {
         tokio::select! {
             () = follow_revocations(&core, &tls) => {}
             () = record_seen(&core, &tls) => {}
-            () = tls.clone().keep_renewed(core.inner.local.address.clone(), members) => {}
+            () = tls.clone().keep_renewed_at(core.inner.local.address.clone(), members) => {}
         }
     }
 }

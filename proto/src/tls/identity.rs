@@ -202,8 +202,13 @@ impl Tls {
     /// Checks at startup that this is a valid identity for a member or worker. A member replaces its certificate if it
     /// is not valid now.
     pub fn check_server(&self, role: Role, name: &str) -> Result<(), Refusal> {
-        self.inspect_server(role, name, self)?;
-        self.renew_if_invalid(self)?;
+        self.check_server_with(role, name, self)
+    }
+
+    /// Like `check_server`, but `signer` renews the certificate if it has the CA's key.
+    pub fn check_server_with(&self, role: Role, name: &str, signer: &Self) -> Result<(), Refusal> {
+        self.inspect_server(role, name, signer)?;
+        self.renew_if_invalid(signer)?;
         self.verify_own()
     }
 

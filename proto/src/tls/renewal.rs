@@ -22,9 +22,13 @@ const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(3600);
 
 impl Tls {
-    /// Keeps the certificate valid for the process at `address`, and never returns. `members` gives the current addresses
-    /// of the members.
-    pub async fn keep_renewed(self, address: String, members: impl Fn() -> Vec<String>) {
+    /// Keeps the certificate valid, and never returns. `members` gives the current addresses of the members.
+    pub async fn keep_renewed(self, members: impl Fn() -> Vec<String>) {
+        self.renew_when_due(&members).await;
+    }
+
+    /// Like `keep_renewed`, and also adds the host of the server's `address` to the certificate.
+    pub async fn keep_renewed_at(self, address: String, members: impl Fn() -> Vec<String>) {
         tokio::join!(self.add_host(&address, &members), self.renew_when_due(&members));
     }
 

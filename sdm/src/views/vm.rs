@@ -16,7 +16,6 @@ pub struct VmView {
     state: String,
     /// Why the guest is or may be paused or frozen; otherwise null.
     state_reason: Option<String>,
-    #[serde(skip)]
     state_text: String,
     worker_id: String,
     worker: String,

@@ -146,7 +146,7 @@ impl Gateway {
     pub(crate) fn renewal(&self) -> Option<impl Future<Output = ()> + use<>> {
         let (given, announced) = (self.settings.coordinators.clone(), self.members.subscribe());
         let members = move || [given.clone(), announced.borrow().clone()].concat();
-        Some(self.settings.transport.tls()?.clone().keep_renewed(self.settings.address.clone(), members))
+        Some(self.settings.transport.tls()?.clone().keep_renewed_at(self.settings.address.clone(), members))
     }
 
     /// Runs until the cluster definitely refuses this worker.

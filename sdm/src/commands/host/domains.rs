@@ -62,7 +62,9 @@ impl LocalDomain {
             }
         }
         let list = async |link| services::domains(link).list_domains(v1::ListDomainsRequest::default()).await;
-        if cluster.call(list).await?.items.iter().any(|one| one.name == self.name && one.path == self.path) {
+        // Another host may have a local domain with the same name and path.
+        let is_here = |one: &v1::Domain| one.path == self.path && Path::new(&one.path).join(&one.id).is_dir();
+        if cluster.call(list).await?.items.iter().any(|one| one.name == self.name && is_here(one)) {
             return Ok(State::Ok);
         }
         create_directory(self.path.as_ref(), worker).map_err(|error| {

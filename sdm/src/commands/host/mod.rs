@@ -120,7 +120,10 @@ fn require_setup(global: &GlobalOptions) -> Result<(PathBuf, Service), Refusal> 
         let message = "this command needs the service's configuration /etc/sdm/sdm.toml, with a [worker] section";
         refused(Class::Precondition, message, "run `sdm init` or `sdm join` first, and omit --config and --endpoints")
     })?;
-    let worker = Service::find(&["sdm.service", "sdm-worker.service"]).ok_or_else(|| {
+    // sdm.service would stop a member that has its own unit.
+    let is_split = Service::find(&["sdm-member.service"]).is_some_and(|unit| unit.is_active() || unit.is_enabled());
+    let units = if is_split { ["sdm-worker.service", "sdm.service"] } else { ["sdm.service", "sdm-worker.service"] };
+    let worker = Service::find(&units).ok_or_else(|| {
         let hint = "install the package sdm, or its unit as docs/install.md describes";
         refused(Class::Precondition, "systemd does not run, or has no unit sdm.service", hint)
     })?;

@@ -105,10 +105,11 @@ pub fn known_image(head: &[u8]) -> Option<Known> {
     MARKS.iter().find(|(at, mark, _)| has(*at, mark)).map(|(_, _, known)| *known).or(page)
 }
 
-/// Whether `bytes` are UTF-8 without control characters. They may end within a character.
+/// Whether `bytes` are UTF-8, or mostly ASCII, without control characters. They may end within a character.
 pub fn is_text(bytes: &[u8]) -> bool {
     bytes.iter().all(|byte| !byte.is_ascii_control() || byte.is_ascii_whitespace())
-        && std::str::from_utf8(bytes).err().is_none_or(|error| error.error_len().is_none())
+        && (std::str::from_utf8(bytes).err().is_none_or(|error| error.error_len().is_none())
+            || bytes.iter().filter(|byte| byte.is_ascii()).count() * 4 > bytes.len() * 3)
 }
 
 /// Whether text starts like JSON, XML or a Git LFS pointer.
