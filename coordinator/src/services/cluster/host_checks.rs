@@ -147,7 +147,7 @@ mod tests {
         let member = |name, ahead_ms| Process { role: Role::Member, name, ahead_ms, cas: None };
         assert!(messages(&[member("a", -20_000), member("b", 0), member("c", 20_000)]).is_empty());
         let found = messages(&[member("b", -10_800_000), member("c", -10_800_000), member("a", 0)]);
-        assert_eq!(found, [format!("the clock of member a is {} ahead of that of member b", age_text(10_800_000))]);
+        assert_eq!(found, [format!("the clock of member a is {} ahead of that of member c", age_text(10_800_000))]);
         let found = messages(&[member("b", -60_000), member("a", 0), member("c", 0)]);
         assert_eq!(found, [format!("the clock of member b is {} behind that of member a", age_text(60_000))]);
     }

@@ -195,7 +195,7 @@ impl State {
             Row::Attachment(attachment) => self.put_attachment(attachment),
             Row::Event(event) => self.put_event(event),
             Row::Forgotten(forgotten) => self.put_forgotten(forgotten),
-            Row::Certificate(row) => self.certificates.put(row.facts.serial.clone(), row),
+            Row::Certificate(row) => self.certificates.put(row.facts.id(), row),
             Row::JoinToken(row) => self.join_tokens.put(token_id(&row.grant.hash), row),
             Row::Run(run) => put_run(self, run),
             Row::SavedDisk(row) => self.saved_disks.put((row.disk, row.vm), row),

@@ -67,13 +67,12 @@ pub fn check(state: &State, change: &CertificateChange) -> Result<(), Refusal> {
     }
 }
 
-/// The key of a certificate's row: its serial number, or its id if another CA's certificate had that key first. Without
-/// an issuer, both are the same.
+/// The key of a certificate's row, which is the id of the row's facts. It differs from the id of `facts` if only one of
+/// the two has the issuer.
 #[must_use]
 pub fn key_of(state: &State, facts: &CertificateFacts) -> String {
-    let id = facts.id();
-    let is_taken = state.certificates.get(&facts.serial).is_some_and(|row| !row.facts.is_same(facts));
-    if is_taken || state.certificates.contains(&id) { id } else { facts.serial.clone() }
+    let mut rows = state.certificates.from_key(&facts.serial).take_while(|(_, row)| row.facts.serial == facts.serial);
+    rows.find(|(_, row)| row.facts.is_same(facts)).map_or_else(|| facts.id(), |(key, _)| key.clone())
 }
 
 /// The certificates of a principal.

@@ -32,7 +32,7 @@ pub struct CertificateFacts {
 }
 
 impl CertificateFacts {
-    /// What a revocation of it refuses.
+    /// The key of its row, and what a revocation of it refuses.
     #[must_use]
     pub fn id(&self) -> String {
         certificate_id(&self.serial, &self.issuer)

@@ -30,6 +30,11 @@ fn snapshots_script() {
 }
 
 #[test]
+fn certificate_issuers_script() {
+    check("certificate_issuers");
+}
+
+#[test]
 fn certificates_script() {
     check("certificates");
 }

@@ -99,7 +99,7 @@ fn only_its_principal_or_an_admin_can_use_a_session() {
             };
             let header = Some(v1::MutationHeader { under: Some(under), ..bob.new_header() });
             let drain = v1::DrainWorkerRequest { header: header.clone(), worker: "host-1".into() };
-            let noop = v1::BeginNoopRequest { header, resource: "user/a".into(), wait_ms: 0 };
+            let noop = v1::BeginNoopRequest { header, resource: "bench/a".into(), wait_ms: 0 };
             let errors = [
                 bob.call(async |link| services::locks(link).open_session(open.clone()).await).await.err(),
                 bob.call(async |link| services::locks(link).keep_alive(keep_alive.clone()).await).await.err(),

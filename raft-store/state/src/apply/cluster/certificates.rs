@@ -69,7 +69,8 @@ fn record(state: &mut State, facts: &CertificateFacts, by: &str) {
         if row.facts.issuer.is_empty() && !facts.issuer.is_empty() {
             let mut row = row.clone();
             row.facts.issuer.clone_from(&facts.issuer);
-            state.certificates.put(key, row);
+            state.certificates.remove(&key);
+            state.certificates.put(row.facts.id(), row);
         }
         return;
     }

@@ -75,7 +75,9 @@ impl Script {
             return Some(format!("  refused {}\n", refusal_words(&refusal)));
         }
         let (state, mut out) = (&self.world.state, String::new());
-        for row in state.certificates.values() {
+        let mut rows: Vec<_> = state.certificates.values().collect();
+        rows.sort_by_key(|row| (row.facts.serial.clone(), row.facts.issuer.clone()));
+        for row in rows {
             let live = if row.is_live(state.meta.clock_ms) { "live" } else { "expired" };
             let condition = if row.revoked.is_some() { "revoked" } else { live };
             let issuer = if row.facts.issuer.is_empty() { String::new() } else { format!("@{}", row.facts.issuer) };
