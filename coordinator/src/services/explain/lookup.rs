@@ -294,7 +294,8 @@ fn unknown(state: &State, text: &str) -> Refusal {
             format!(
                 "searched transactions, disks, domains, volumes, placements, workers and garbage; \
                      transaction results are kept for at most {hours} h, and only the last {}; a request that \
-                     was refused before it started is not recorded{}",
+                     was refused before it started is not recorded{}; the history has older transactions \
+                     (sdm txn show {id}) and deleted disks (sdm txn list --kind disk-delete)",
                 state.meta.settings.finished_txns_max,
                 issued.unwrap_or_default()
             )
