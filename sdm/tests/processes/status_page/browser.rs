@@ -127,7 +127,10 @@ impl Browser {
     /// The console's messages since the last call. They include failed requests and violations of the security policy.
     #[track_caller]
     pub fn console(&self) -> Value {
-        self.post("/se/log", &json!({"type": "browser"}))
+        let log = self.post("/se/log", &json!({"type": "browser"}));
+        // Chromium's own start page logs there too.
+        let is_ours = |entry: &&Value| !entry["message"].as_str().is_some_and(|text| text.starts_with("chrome://"));
+        log.as_array().expect("a list of messages").iter().filter(is_ours).cloned().collect()
     }
 }
 
