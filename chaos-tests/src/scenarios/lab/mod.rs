@@ -47,7 +47,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario { name: "turns", is_short: true, run: turns::run },
     Scenario { name: "server-stops", is_short: false, run: faults::server_stops },
     Scenario { name: "server-loses-power", is_short: false, run: faults::server_loses_power },
-    Scenario { name: "host-loses-power", is_short: true, run: faults::host_loses_power },
+    Scenario { name: "host-loses-power", is_short: false, run: faults::host_loses_power },
     Scenario { name: "locks-outlive-host", is_short: false, run: faults::locks_outlive_host },
     Scenario { name: "host-reboots", is_short: false, run: faults::host_reboots },
     Scenario { name: "storage-link-lost", is_short: false, run: faults::storage_link_lost },
