@@ -132,9 +132,9 @@ impl Batch {
 
     fn child(&self, seed: u64, trace: Option<&Path>) -> Result<Report> {
         let mut command = Command::new(std::env::current_exe()?);
-        command.arg("sim-seed").arg(seed.to_string()).arg("--workload").arg(self.workload.word());
+        command.arg("sim-seed").arg(seed.to_string()).arg("--workload").arg(self.workload.as_str());
         if let Some(planted) = self.planted {
-            command.arg("--planted").arg(planted.word());
+            command.arg("--planted").arg(planted.as_str());
         }
         if let Some(dir) = trace {
             command.arg("--trace").arg(dir).arg("--log").arg(&self.log);
@@ -187,8 +187,8 @@ impl Batch {
             println!("  {line}");
         }
         println!(" history, log and storage changes: {}", dir.display());
-        let workload = self.workload.word();
-        let planted = self.planted.map(|planted| format!(" --planted {}", planted.word())).unwrap_or_default();
+        let workload = self.workload.as_str();
+        let planted = self.planted.map(|planted| format!(" --planted {}", planted.as_str())).unwrap_or_default();
         let program = evidence::command_line(self.planted.is_some());
         println!(" reproduce: {program} sim --seeds {seed} --workload {workload}{planted} --keep");
         Ok(())

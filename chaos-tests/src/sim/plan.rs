@@ -93,7 +93,7 @@ pub enum Planted {
 }
 
 impl Planted {
-    pub fn word(self) -> String {
+    pub fn as_str(self) -> String {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
 
@@ -154,7 +154,7 @@ fn arm(_plan: &str) -> bool {
 }
 
 impl Workload {
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Workload::Locks => "locks",
             Workload::Disks => "disks",

@@ -286,7 +286,7 @@ fn placement(new: &NewPlacement) -> v1::PlacementTarget {
 fn volume(volume: &Volume) -> v1::VolumeSpec {
     v1::VolumeSpec {
         volume_id: volume.id.to_string(),
-        format: volume.format.word().to_owned(),
+        format: volume.format.as_str().to_owned(),
         virtual_size: volume.virtual_size,
         file_size: volume.file_size,
         allocated_bytes: volume.allocated_bytes,

@@ -90,8 +90,9 @@ impl Recent for v1::ClusterEvent {
         let events = state.events_after(query.after.max(state.events_floor()));
         let events: Vec<&Event> = events.take_while(|event| query.before == 0 || event.index < query.before).collect();
         let mut entries = events.chunk_by(|a, b| a.index == b.index);
-        let may_match =
-            |event: &&Event| event.kind.word().starts_with(&query.kind_prefix) && event.object.ends_with(&query.object);
+        let may_match = |event: &&Event| {
+            event.kind.as_str().starts_with(&query.kind_prefix) && event.object.ends_with(&query.object)
+        };
         while let Some(entry) = if query.newest_first { entries.next_back() } else { entries.next() } {
             if !selection.has_room_for(entry[0].index) {
                 break;

@@ -42,7 +42,7 @@ impl Default for Counts {
         let results = kinds.flat_map(|kind| ["committed", "aborted", "refused"].map(|result| ([kind, result], 0)));
         Self {
             leader_changes: 0,
-            events: Kind::ALL.into_iter().map(|kind| ([kind.word()], 0)).collect(),
+            events: Kind::ALL.into_iter().map(|kind| ([kind.as_str()], 0)).collect(),
             transactions: results.collect(),
             durations: BTreeMap::new(),
             job_bytes: 0,
@@ -52,11 +52,11 @@ impl Default for Counts {
 
 impl Counts {
     fn count(&mut self, state: &State, event: &Event) {
-        *self.events.entry([event.kind.word()]).or_default() += 1;
+        *self.events.entry([event.kind.as_str()]).or_default() += 1;
         let finished = event.txn.filter(|_| event.kind == Kind::TxnFinished);
         let Some(txn) = finished.and_then(|id| state.txns.get(&id)) else { return };
         let kind = txn.spec.kind();
-        *self.transactions.entry([kind, txn.phase.word()]).or_default() += 1;
+        *self.transactions.entry([kind, txn.phase.as_str()]).or_default() += 1;
         let Phase::Committed(outcome) = &txn.phase else { return };
         let duration = Duration::from_millis(txn.finished_ms.saturating_sub(txn.began_ms));
         self.durations.entry([kind]).or_insert_with(|| Histogram::new(DURATIONS)).observe(duration.as_secs_f64());

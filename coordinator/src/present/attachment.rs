@@ -33,7 +33,7 @@ pub(crate) fn attachment(state: &State, attachment: &Attachment) -> v1::Attachme
         worker: state.worker_label(attachment.worker),
         access: access.into(),
         session_id: attachment.session().map(|session| session.to_string()).unwrap_or_default(),
-        state: attachment.state.word().to_owned(),
+        state: attachment.state.as_str().to_owned(),
         since_ms: attachment.since_ms,
         unfenced_since_ms: match attachment.state {
             AttachmentState::Attached => 0,
@@ -43,7 +43,7 @@ pub(crate) fn attachment(state: &State, attachment: &Attachment) -> v1::Attachme
         by: attachment.by.clone(),
         transaction_id: attachment.granted_by().map(|txn| txn.to_string()).unwrap_or_default(),
         path,
-        format: leaf.map(|leaf| leaf.format.word().to_owned()).unwrap_or_default(),
+        format: leaf.map(|leaf| leaf.format.as_str().to_owned()).unwrap_or_default(),
         hint: state.detach_hint(attachment, &name),
         disk: name,
         stable_path: stable_path.unwrap_or_default(),

@@ -25,7 +25,7 @@ pub(crate) fn disk(state: &State, disk: &Disk) -> v1::Disk {
         domain_id: domain.map(|id| id.to_string()).unwrap_or_default(),
         domain: domain.map(|id| domain_word(state, id)).unwrap_or_default(),
         placement_id: disk.placement.to_string(),
-        format: leaf.map(|leaf| leaf.format.word().to_owned()).unwrap_or_default(),
+        format: leaf.map(|leaf| leaf.format.as_str().to_owned()).unwrap_or_default(),
         virtual_size: leaf.map_or(0, |leaf| leaf.virtual_size),
         volumes: chain.iter().map(|row| volume_at(state, row, &path)).collect(),
         created_by: disk.created_by.to_string(),

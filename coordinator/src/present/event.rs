@@ -10,7 +10,7 @@ pub(crate) fn event(event: &Event) -> v1::ClusterEvent {
         ordinal: event.ordinal,
         at_ms: event.at_ms,
         unix_ms: event.unix_ms,
-        kind: event.kind.word().to_owned(),
+        kind: event.kind.as_str().to_owned(),
         object: event.object.clone(),
         transaction_id: event.txn.map(|txn| txn.to_string()).unwrap_or_default(),
         text: event.text.to_string(),

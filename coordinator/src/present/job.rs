@@ -62,7 +62,7 @@ pub(crate) fn state_word(state: &State, txn: &Txn, pace: Pace) -> &'static str {
     match job_work(state, txn).map(|work| work.attempt.as_ref()) {
         _ if pace == Pace::Paused => "paused",
         None if matches!(txn.phase, Phase::Waiting { .. }) => "waiting for locks",
-        None => txn.phase.word(),
+        None => txn.phase.as_str(),
         Some(None) => "unassigned",
         Some(Some(attempt)) if attempt.queued => "queued",
         Some(Some(attempt)) if attempt.peer_deadline_ms > 0 && exports => "waiting for reader",

@@ -126,7 +126,7 @@ fn lease(state: &State, (owner, worker, lease): (Owner, WorkerId, Lease)) -> Opt
         watchdog: host.watchdog,
         transaction_id: txn.map(|txn| txn.id.to_string()).unwrap_or_default(),
         lock_id: txn.and_then(|txn| txn.lock).map(|id| id.to_string()).unwrap_or_default(),
-        fencing: outlook.map_or("not_needed", Outlook::word).to_owned(),
+        fencing: outlook.map_or("not_needed", Outlook::as_str).to_owned(),
         fence_at_ms,
         fence_in_ms: fence_at_ms.saturating_sub(now_ms),
         description: format!(

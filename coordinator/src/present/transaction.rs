@@ -103,7 +103,7 @@ fn present_outcome(txn: &Txn, outcome: &Outcome) -> v1::Outcome {
         bytes: outcome.bytes,
         blake3: hex(outcome.blake3),
         digest: hex(outcome.digest),
-        format: outcome.format.map(|format| format.word().to_owned()).unwrap_or_default(),
+        format: outcome.format.map(|format| format.as_str().to_owned()).unwrap_or_default(),
         trash_id: outcome.trash.map(|id| id.to_string()).unwrap_or_default(),
         kept_ms: outcome.kept_ms.unwrap_or_default(),
     }

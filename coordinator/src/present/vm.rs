@@ -45,7 +45,7 @@ pub(crate) fn vm_disk(state: &State, disk: &Disk) -> v1::VmDisk {
     let domain = state.domain_of(disk);
     let volumes = || disk.volumes.iter().filter_map(|id| state.volumes.get(id));
     let chain = volumes()
-        .map(|volume| v1::VmDiskLayer { volume_id: volume.id.to_string(), format: volume.format.word().to_owned() });
+        .map(|volume| v1::VmDiskLayer { volume_id: volume.id.to_string(), format: volume.format.as_str().to_owned() });
     v1::VmDisk {
         disk_id: disk.id.to_string(),
         disk: disk.name.to_string(),

@@ -24,7 +24,7 @@ pub(super) fn volume_at(state: &State, volume: &Volume, directory: &str) -> v1::
     let users = state.users_of(volume.id);
     v1::Volume {
         id: volume.id.to_string(),
-        format: volume.format.word().to_owned(),
+        format: volume.format.as_str().to_owned(),
         virtual_size: volume.virtual_size,
         file_size: volume.file_size,
         allocated_bytes: volume.allocated_bytes,
@@ -82,7 +82,7 @@ pub(crate) fn snapshot(state: &State, disk: &Disk, volume: &Volume) -> Option<v1
         frozen: snapshot.frozen,
         created_by: snapshot.txn.to_string(),
         created_unix_ms: super::created_unix_ms(state, snapshot.created_unix_ms, snapshot.txn),
-        format: volume.format.word().to_owned(),
+        format: volume.format.as_str().to_owned(),
         virtual_size: volume.virtual_size,
         allocated_bytes: volume.allocated_bytes,
         legal: volume.legal,

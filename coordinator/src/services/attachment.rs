@@ -51,7 +51,7 @@ impl AttachmentApi {
         let hash = RequestHash::of("disk-attach")
             .text("disk", &request.disk)
             .text("worker", &request.worker)
-            .text("access", access.word())
+            .text("access", access.as_str())
             .text("session", &request.session_id);
         let mutation = Mutation::parse(request.header, hash)?;
         let meant = |state: &State| {

@@ -44,7 +44,7 @@ impl EventApi {
     }
 
     async fn watch(&self, asked: v1::WatchEventsRequest) -> Result<EventWatch, Refusal> {
-        let kind_prefix = resolve::kind_prefix("event", &asked.kind, &Kind::ALL.map(Kind::word))?;
+        let kind_prefix = resolve::kind_prefix("event", &asked.kind, &Kind::ALL.map(Kind::as_str))?;
         if stale::is_requested() && !asked.once {
             return Err(stale::not_allowed("following events"));
         }

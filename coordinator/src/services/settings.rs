@@ -50,7 +50,7 @@ fn list(state: &State) -> v1::ListSettingsResponse {
         let (min, max) = setting.allowed.clone().unwrap_or(value..=value).into_inner();
         v1::Setting {
             key: setting.key.to_owned(),
-            unit: setting.unit.word().to_owned(),
+            unit: setting.unit.as_str().to_owned(),
             value,
             default_value: setting.default_value(),
             read_only: setting.allowed.is_none(),

@@ -54,7 +54,7 @@ async fn committed(core: &Core, id: &str) {
     let id = id.parse().unwrap();
     let mut applied = core.watch();
     let shown = async {
-        while core.view().state.txns.get(&id).is_none_or(|txn| txn.phase.word() != "committed") {
+        while core.view().state.txns.get(&id).is_none_or(|txn| txn.phase.as_str() != "committed") {
             applied.changed().await.unwrap();
         }
     };

@@ -179,7 +179,7 @@ impl Operations {
         let token: Token = self.state.attempts_of(worker).next().expect("an attempt").0;
         let report = Report::Done { volumes, bytes: 1 };
         self.timed(name, Command::ReportAttempt { session: self.worker, token, report });
-        let phase = self.state.txns.get(&txn).map(|txn| txn.phase.word());
+        let phase = self.state.txns.get(&txn).map(|txn| txn.phase.as_str());
         assert_eq!(phase, Some("committed"), "{name}");
     }
 

@@ -72,7 +72,7 @@ pub enum Outlook {
 impl Outlook {
     /// The value in the API.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::NoWatchdog => "no_watchdog",
             Self::NoObserver => "no_observer",

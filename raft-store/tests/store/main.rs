@@ -9,8 +9,7 @@ mod golden;
 mod log_on_a_simulated_disk;
 mod lost_log;
 mod newer_versions;
-#[path = "../../../test-support/skip.rs"]
-mod skip;
+use sdm_test_support::skip;
 mod snapshots;
 mod three_members;
 mod torn_deletions;

@@ -28,7 +28,7 @@ impl Compression {
         Self::from_str(path.extension()?.to_str()?, true).ok()
     }
 
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Gzip => "gzip",
             Self::Xz => "xz",

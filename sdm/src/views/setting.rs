@@ -28,7 +28,7 @@ impl From<v1::Setting> for SettingView {
 impl SettingView {
     /// A unit of a later release counts as a plain number.
     pub fn unit(&self) -> Unit {
-        Unit::ALL.into_iter().find(|unit| unit.word() == self.unit).unwrap_or(Unit::Count)
+        Unit::ALL.into_iter().find(|unit| unit.as_str() == self.unit).unwrap_or(Unit::Count)
     }
 }
 

@@ -106,8 +106,8 @@ fn proto_files_document_fixed_values_and_name_their_packages() {
             }
         }
     }
-    let garbage_kinds = garbage::Kind::ALL.map(|kind| kind.word());
-    let event_kinds = events::Kind::ALL.map(|kind| kind.word());
+    let garbage_kinds = garbage::Kind::ALL.map(|kind| kind.as_str());
+    let event_kinds = events::Kind::ALL.map(|kind| kind.as_str());
     let all = [("Transaction", &Spec::KINDS[..]), ("Garbage", &garbage_kinds), ("ClusterEvent", &event_kinds)];
     for (message, kinds) in all {
         let field = pool.get_message_by_name(&format!("sdm.v1.{message}")).unwrap().get_field_by_name("kind");

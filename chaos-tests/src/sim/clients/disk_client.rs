@@ -139,7 +139,7 @@ impl DiskClient {
     async fn perform(&mut self, op: Op) {
         let id = uuid::Builder::from_random_bytes(self.random.random()).into_uuid().to_string();
         self.history.record().request_ids.insert(id.clone());
-        self.history.event("invoke", &self.name, op.word(), op.disk(), op.asked(&id));
+        self.history.event("invoke", &self.name, op.as_str(), op.disk(), op.asked(&id));
         let asked = Instant::now();
         let end = self.execute(&id, &op).await;
         self.look_for_emptied_trash(&op, &end);
@@ -148,7 +148,7 @@ impl DiskClient {
             OpOutcome::Failed(why) => ("fail", why.clone()),
             OpOutcome::Unknown(why) => ("info", why.clone()),
         };
-        self.history.event(kind, &self.name, op.word(), op.disk(), json!({ "id": id, "told": response }));
+        self.history.event(kind, &self.name, op.as_str(), op.disk(), json!({ "id": id, "told": response }));
         match end {
             OpOutcome::Unknown(_) => self.history.record().counts.unknown += 1,
             _ => self.history.record().counts.acknowledged += 1,

@@ -104,7 +104,7 @@ fn format(qcow2: bool) -> i32 {
 
 impl Op {
     /// The operation's name in the history.
-    pub fn word(&self) -> &'static str {
+    pub fn as_str(&self) -> &'static str {
         match self {
             Op::Create { .. } => "create",
             Op::Copy { .. } => "copy",

@@ -168,7 +168,7 @@ impl Nemesis {
                 let what = format!("no host took over leased work from the dead host {}: {txn:?}", dead.worker);
                 self.shared.violated(Guarantee::Serves, what);
             }
-            Some(txn) if txn.phase.word() == "committed" => self.shared.coverage().count("taken-over-from-dead-host"),
+            Some(txn) if txn.phase.as_str() == "committed" => self.shared.coverage().count("taken-over-from-dead-host"),
             _ => {}
         }
         self.dead_host = None;

@@ -114,7 +114,7 @@ impl WatchedDriver {
 
     async fn change(&self, call: NameCall) -> Result<(), StorageError> {
         // An order that has run ahead has not sent this call yet.
-        self.storage.catch_up(call.word(), &self.root).await?;
+        self.storage.catch_up(call.as_str(), &self.root).await?;
         let (at, change) = (self.name(call.path()), call.change(|path| self.name(path)));
         let (storage, worker) = (&self.storage.storage, self.storage.label.worker.as_str());
         let late = LateCall {
@@ -130,8 +130,8 @@ impl WatchedDriver {
         }
         let passed = tokio::select! {
             biased;
-            passed = self.storage.pass(call.word(), &at) => passed,
-            () = self.timed_out(&at) => return Err(StorageError::new(call.word(), &at, Errno::IO.into())),
+            passed = self.storage.pass(call.as_str(), &at) => passed,
+            () = self.timed_out(&at) => return Err(StorageError::new(call.as_str(), &at, Errno::IO.into())),
         };
         sent.answered();
         passed?;
@@ -140,7 +140,7 @@ impl WatchedDriver {
         }
         let believes = |nfs: &Nfs| !matches!(call, NameCall::MakeDir(..)) && nfs.is_cached_missing(worker, &at);
         if storage.nfs.as_ref().is_some_and(believes) {
-            return Err(StorageError::new(call.word(), at, Errno::NOENT.into()));
+            return Err(StorageError::new(call.as_str(), at, Errno::NOENT.into()));
         }
         let done = call.map(|path| self.resolve_parent(path)).execute(&self.inner).await;
         if let Some(nfs) = self.nfs() {
@@ -168,7 +168,7 @@ impl WatchedDriver {
         }
         self.storage.note(change);
         match storage.nfs.as_ref().and_then(|nfs| nfs.retransmission_error(&call)) {
-            Some(errno) => Err(StorageError::new(call.word(), at, errno.into())),
+            Some(errno) => Err(StorageError::new(call.as_str(), at, errno.into())),
             None => Ok(()),
         }
     }

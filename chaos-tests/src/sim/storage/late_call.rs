@@ -23,7 +23,7 @@ pub enum NameCall {
 
 impl NameCall {
     /// The system call's name in errors.
-    pub fn word(&self) -> &'static str {
+    pub fn as_str(&self) -> &'static str {
         match self {
             NameCall::MakeDir(..) => "mkdir",
             NameCall::Rename(..) => "rename",

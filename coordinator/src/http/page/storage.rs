@@ -119,11 +119,11 @@ pub(super) fn disk_table(state: &State, disks: &[&Disk]) -> Markup {
                 (named("disk", disk.name.as_str()))
                 @if disk.template { (badge("template")) }
                 @if !state.is_legal(disk) { (badge("illegal")) }
-                @if let Some(attachment) = state.attachments_of(disk.id).next() { (badge(attachment.state.word())) }
+                @if let Some(attachment) = state.attachments_of(disk.id).next() { (badge(attachment.state.as_str())) }
                 (note(&disk.description))
             },
             html! { @if let Some(domain) = state.domain_of(disk) { (named("domain", domain.name.as_str())) } },
-            html! { (leaf.map_or("-", |leaf| leaf.format.word())) },
+            html! { (leaf.map_or("-", |leaf| leaf.format.as_str())) },
             html! { (disk.volumes.len()) },
             html! { (bytes_text(leaf.map_or(0, |leaf| leaf.virtual_size))) },
         ];

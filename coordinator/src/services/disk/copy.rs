@@ -140,7 +140,7 @@ impl DiskApi {
         let preallocated = request.preallocate;
         let hash = RequestHash::of("disk-convert")
             .text("disk", &request.disk)
-            .text("format", format.word())
+            .text("format", format.as_str())
             .number("preallocate", u64::from(preallocated));
         let mutation = Mutation::parse(request.header, hash)?;
         let resolve =

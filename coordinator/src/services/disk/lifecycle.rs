@@ -29,7 +29,7 @@ impl DiskApi {
             .text("name", name.as_str())
             .text("domain", &request.domain)
             .number("size", request.size)
-            .text("format", format.word());
+            .text("format", format.as_str());
         // Default values are not hashed. Request hashes are stored, so the hash of a request must not change.
         if preallocated {
             hash = hash.number("preallocate", 1);
@@ -58,7 +58,7 @@ impl DiskApi {
         let hash = RequestHash::of("disk-import")
             .text("name", name.as_str())
             .text("domain", &request.domain)
-            .text("format", format.word())
+            .text("format", format.as_str())
             .number("file-size", file_size);
         let mutation = Mutation::parse(request.header, hash)?.with_labels(request.labels)?;
         let resolve = |state: &_| {
@@ -79,7 +79,7 @@ impl DiskApi {
             hash = hash.text("snapshot", &request.snapshot).number("collapse", u64::from(collapse));
         }
         if let Some(format) = format {
-            hash = hash.text("format", format.word());
+            hash = hash.text("format", format.as_str());
         }
         let mutation = Mutation::parse(request.header, hash)?;
         let resolve = |state: &State| {

@@ -35,7 +35,7 @@ pub(in crate::services) fn format_if_any(format: i32) -> Result<Option<Format>, 
 
 /// The format as it appears in a request hash.
 pub(super) fn format_word(format: Option<Format>) -> &'static str {
-    format.map_or("", Format::word)
+    format.map_or("", Format::as_str)
 }
 
 pub(super) fn check_size(bytes: u64) -> Result<u64, Refusal> {

@@ -48,7 +48,7 @@ pub(super) fn of_disk(state: &State, id: DiskId, now_ms: u64) -> v1::Explanation
         } else if !state.is_legal(disk) {
             "illegal"
         } else {
-            state.attachments_of(id).next().map_or("free", |attachment| attachment.state.word())
+            state.attachments_of(id).next().map_or("free", |attachment| attachment.state.as_str())
         }
         .to_owned(),
         events: events(state, std::slice::from_ref(&name), None),
@@ -116,12 +116,12 @@ pub(super) fn attachment_link(state: &State, attachment: &Attachment) -> v1::Exp
         (None, None) => format!("persistent, {}", by()),
     };
     v1::ExplainedLink {
-        state: attachment.state.word().to_owned(),
+        state: attachment.state.as_str().to_owned(),
         since_ms: match attachment.state {
             AttachmentState::Attached => attachment.since_ms,
             AttachmentState::Unfenced { since_ms } => since_ms,
         },
-        text: format!("{} on worker {}, {owner}", attachment.access.word(), state.worker_label(attachment.worker)),
+        text: format!("{} on worker {}, {owner}", attachment.access.as_str(), state.worker_label(attachment.worker)),
         ..link("attached as", "attachment", attachment.token, format!("attachment/{}", attachment.token))
     }
 }
@@ -154,7 +154,7 @@ pub(super) fn of_volume(state: &State, id: VolumeId) -> v1::Explanation {
         kind: if snapshot.is_some() { "snapshot" } else { "volume" }.to_owned(),
         id: id.to_string(),
         name: snapshot.map_or_else(|| format!("volume/{id}"), |snapshot| format!("snapshot/{}", snapshot.name)),
-        title: format!("a {} volume of {} bytes", volume.format.word(), volume.virtual_size),
+        title: format!("a {} volume of {} bytes", volume.format.as_str(), volume.virtual_size),
         state: if volume.legal { "legal" } else { "illegal" }.to_owned(),
         facts: vec![fact("allocated bytes", volume.allocated_bytes.to_string())],
         ..Default::default()
@@ -204,8 +204,8 @@ pub(super) fn of_attachment(state: &State, id: Token) -> v1::Explanation {
     let mut explanation = v1::Explanation {
         kind: "attachment".to_owned(),
         id: id.to_string(),
-        title: format!("{} access to {disk} on worker {worker}", attachment.access.word()),
-        state: attachment.state.word().to_owned(),
+        title: format!("{} access to {disk} on worker {worker}", attachment.access.as_str()),
+        state: attachment.state.as_str().to_owned(),
         chain: vec![
             link("to", "disk", attachment.disk, disk.clone()),
             link("at", "worker", attachment.worker, format!("worker/{worker}")),

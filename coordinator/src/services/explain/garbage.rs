@@ -20,7 +20,7 @@ pub(super) fn of_garbage(state: &State, id: Token) -> v1::Explanation {
     let mut explanation = v1::Explanation {
         kind: "garbage".to_owned(),
         id: id.to_string(),
-        title: format!("{}: {}", garbage.kind.word(), garbage.evidence),
+        title: format!("{}: {}", garbage.kind.as_str(), garbage.evidence),
         state: present::garbage_state(state, garbage).to_owned(),
         facts: vec![fact("bytes", garbage.bytes.to_string()), fact("made by token", garbage.made_by.to_string())],
         events: events(state, std::slice::from_ref(&name), None),

@@ -33,9 +33,9 @@ pub(crate) fn kind_of(text: &str) -> Result<Option<Kind>, Refusal> {
     if text.is_empty() {
         return Ok(None);
     }
-    let known = Kind::ALL.into_iter().find(|kind| kind.word().eq_ignore_ascii_case(text));
+    let known = Kind::ALL.into_iter().find(|kind| kind.as_str().eq_ignore_ascii_case(text));
     known.map(Some).ok_or_else(|| {
-        let words: Vec<_> = Kind::ALL.iter().map(|kind| kind.word()).collect();
+        let words: Vec<_> = Kind::ALL.iter().map(|kind| kind.as_str()).collect();
         let shown: String = text.chars().take(64).collect();
         Refusal::new(Class::Invalid, Reason::BadKind, format!("unknown garbage kind {shown:?}"))
             .hint(format!("valid kinds: {}", words.join(", ")))

@@ -141,7 +141,11 @@ impl AuditFindings {
             Ok(()) => {
                 let whose = match txn.map(|id| (id, state.txns.get(&id))) {
                     Some((_, Some(row))) => {
-                        format!("attempt {token} was not committed, and transaction {} is {}", row.id, row.phase.word())
+                        format!(
+                            "attempt {token} was not committed, and transaction {} is {}",
+                            row.id,
+                            row.phase.as_str()
+                        )
                     }
                     Some((id, None)) => format!("transaction {id} finished too long ago to be retained"),
                     // A committed attempt would have renamed this directory.

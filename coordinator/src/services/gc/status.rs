@@ -87,7 +87,7 @@ pub(crate) fn of(state: &State) -> v1::GetGarbageStatusResponse {
     let mut oldest_ms = u64::MAX;
     for row in state.garbage.values() {
         total.add(row);
-        kinds.entry(row.kind.word()).or_default().add(row);
+        kinds.entry(row.kind.as_str()).or_default().add(row);
         states.entry(present::garbage_state(state, row)).or_default().add(row);
         let place = Some(row.place.domain).filter(|_| !row.place.whole_domain);
         places.entry(place).or_default().add(state, row);

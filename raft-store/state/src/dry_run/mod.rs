@@ -123,13 +123,13 @@ impl State {
                 (vec![format!("create the domain's directory in {path}")], Vec::new(), 2)
             }
             Spec::CreateDisk { domain, size, format, preallocated: false, .. } => {
-                let layer = format!("new {} volume of {size} bytes", format.word());
+                let layer = format!("new {} volume of {size} bytes", format.as_str());
                 (step("create an empty volume"), placement(domain, layer, 0), 2)
             }
             Spec::ImportDisk { domain, format, file_size, allocated_bytes, .. } => {
                 let layer = match file_size {
-                    0 => format!("{} volume of unknown length", format.word()),
-                    _ => format!("{} volume, {file_size} bytes long", format.word()),
+                    0 => format!("{} volume of unknown length", format.as_str()),
+                    _ => format!("{} volume, {file_size} bytes long", format.as_str()),
                 };
                 (step("receive, verify and hash the file"), placement(domain, layer, *allocated_bytes), 2)
             }
@@ -141,7 +141,7 @@ impl State {
                 let (layers, bytes) =
                     (self.seen_chain(*disk, *snapshot).len(), self.exported_bytes(*disk, *snapshot, *format));
                 let source = if layers == 1 { "the volume".to_owned() } else { format!("{layers} layers") };
-                let step = match self.export_conversion(*disk, *snapshot, *format).map(|format| format.word()) {
+                let step = match self.export_conversion(*disk, *snapshot, *format).map(|format| format.as_str()) {
                     Some(format) => format!(
                         "read {source} as one {format} image ({bytes} bytes), hash it, and send it to the client"
                     ),
@@ -151,7 +151,7 @@ impl State {
             }
             Spec::MoveDisk { disk, to } => {
                 let layers =
-                    self.chain(*disk).map(|v| format!("copy of {} volume {}", v.format.word(), v.id)).collect();
+                    self.chain(*disk).map(|v| format!("copy of {} volume {}", v.format.as_str(), v.id)).collect();
                 let reserved_bytes = self.chain(*disk).map(|volume| volume.allocated_bytes).sum();
                 let placements = vec![PlacementShown { domain: *to, layers, reserved_bytes }];
                 (step("copy and verify the chain; the old placement becomes garbage"), placements, 2)
@@ -260,7 +260,7 @@ fn placement_shown(blueprint: &Blueprint) -> PlacementShown {
 /// Describes a layer. New volumes have no id until the transaction begins.
 fn layer_words(layer: &Layer) -> String {
     let row = &layer.volume;
-    let (format, size) = (row.format.word(), row.virtual_size);
+    let (format, size) = (row.format.as_str(), row.virtual_size);
     let kind = if row.preallocated { "preallocated " } else { "" };
     match &layer.from {
         From::Link => format!("link of {format} volume {}", row.id),

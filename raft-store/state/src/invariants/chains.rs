@@ -31,7 +31,11 @@ fn chains_are_valid(state: &State, violations: &mut Vec<String>) {
                 violations.push(format!("disk {} has a broken chain at {id}", disk.name));
             }
             if row.parent.is_some() && row.format != Format::Qcow2 {
-                violations.push(format!("volume {id} of disk {} has a parent and is {}", disk.name, row.format.word()));
+                violations.push(format!(
+                    "volume {id} of disk {} has a parent and is {}",
+                    disk.name,
+                    row.format.as_str()
+                ));
             }
             if parent.is_some_and(|parent| parent.virtual_size > row.virtual_size) {
                 violations.push(format!("volume {id} of disk {} is smaller than its parent", disk.name));
@@ -103,7 +107,7 @@ fn stages_commit_together(state: &State, violations: &mut Vec<String>) {
             txn.built.is_empty()
         };
         if !fine {
-            let (id, word, stage) = (txn.id, txn.phase.word(), txn.stage);
+            let (id, word, stage) = (txn.id, txn.phase.as_str(), txn.stage);
             violations.push(format!("transaction {id} is {word} at stage {stage} with {} built", txn.built.len()));
         }
         for built in &txn.built {

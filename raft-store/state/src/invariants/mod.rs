@@ -95,7 +95,7 @@ fn open_txns_hold_their_locks(state: &State, violations: &mut Vec<String>) {
             violations.push(format!(
                 "transaction {} is {} with lock {:?} and job {:?}",
                 txn.id,
-                txn.phase.word(),
+                txn.phase.as_str(),
                 txn.lock,
                 txn.job
             ));

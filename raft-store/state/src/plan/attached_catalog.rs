@@ -242,7 +242,7 @@ pub(crate) fn check_layer(volume: &Volume, parent: Option<&Volume>) -> Result<()
     if volume.format != Format::Qcow2 {
         return Err(format!(
             "has a {} volume {id} with a backing volume; only qcow2 supports that",
-            volume.format.word()
+            volume.format.as_str()
         ));
     }
     if volume.virtual_size < parent.virtual_size {

@@ -24,7 +24,7 @@ use sdm_proto::refusal::Refusal;
 /// At level 7 only raw files can be preallocated.
 pub(super) fn check_preallocated(state: &State, format: Format, preallocated: bool) -> Result<(), Refusal> {
     if preallocated && format != Format::Raw && state.is_level_7() {
-        let message = format!("a {} volume cannot be preallocated below feature level 8", format.word());
+        let message = format!("a {} volume cannot be preallocated below feature level 8", format.as_str());
         return Err(Refusal::new(Class::Invalid, Reason::BadPreallocation, message)
             .hint("upgrade all members, or use the raw format: --format raw --preallocate"));
     }
@@ -184,7 +184,7 @@ impl State {
             "first {}; or copy it: sdm disk copy {} NAME --format {} --collapse",
             ways.join(", then "),
             disk.name,
-            format.word()
+            format.as_str()
         );
         let refusal = Refusal::new(Class::Precondition, Reason::HasSnapshots, message).hint(hint);
         let frozen = disk.volumes.len().saturating_sub(1).min(BLOCKERS_SHOWN);
@@ -203,11 +203,11 @@ impl State {
         let Some(row) = self.chain(disk.id).last() else { return Err(super::not_yet_word("disk-convert")) };
         self.refuse_shared(disk, row.id, &format!("convert disk {}", disk.name))?;
         if row.format == format && row.preallocated == preallocated {
-            let message = format!("disk {} is already {}", disk.name, format.word());
+            let message = format!("disk {} is already {}", disk.name, format.as_str());
             return Err(Refusal::new(Class::Precondition, Reason::AlreadySo, message).hint("no conversion is needed"));
         }
         let kind = if preallocated { "preallocated " } else { "" };
-        let summary = format!("convert disk {} in {} to {kind}{}", disk.name, domain.name, format.word());
+        let summary = format!("convert disk {} in {} to {kind}{}", disk.name, domain.name, format.as_str());
         Ok(plan(own_locks(disk, domain), summary, &[disk_label(disk)]))
     }
 }

@@ -101,7 +101,7 @@ impl State {
     /// The row is not a deleted disk, its deletion was assigned, or a volume of its chain has changed.
     pub fn restorable<'a>(&self, row: &'a Garbage) -> Result<&'a Trashed, Refusal> {
         let Some(trashed) = &row.trash else {
-            let message = format!("garbage {} ({}) does not contain a restorable disk", row.id, row.kind.word());
+            let message = format!("garbage {} ({}) does not contain a restorable disk", row.id, row.kind.as_str());
             return Err(Refusal::new(Class::Precondition, Reason::NotRestorable, message)
                 .hint("list the restorable disks: sdm gc trash list"));
         };
@@ -154,7 +154,7 @@ impl State {
         for id in ids {
             let row = self.known_garbage(*id)?;
             if row.trash.is_none() {
-                let message = format!("garbage {id} ({}) is not in the trash", row.kind.word());
+                let message = format!("garbage {id} ({}) is not in the trash", row.kind.as_str());
                 return Err(Refusal::new(Class::Precondition, Reason::NotInTrash, message)
                     .hint("it is deleted automatically when due; to list the trash: sdm gc trash list"));
             }

@@ -121,8 +121,8 @@ impl State {
         if let (Some(root), Some(kept)) = formats
             && root.format != kept.volume.format
         {
-            let format = kept.volume.format.word();
-            warnings.push(format!("the {} base becomes {format}, like the layer above it", root.format.word()));
+            let format = kept.volume.format.as_str();
+            warnings.push(format!("the {} base becomes {format}, like the layer above it", root.format.as_str()));
         }
         warnings
     }

@@ -63,7 +63,7 @@ fn open_job(state: &State, id: TxnId) -> Result<&Txn, Refusal> {
         return Ok(txn);
     }
     let message = if txn.phase.is_final() {
-        format!("the job has ended: its transaction is {} ({})", txn.phase.word(), txn.summary)
+        format!("the job has ended: its transaction is {} ({})", txn.phase.as_str(), txn.summary)
     } else {
         format!("transaction {id} has no data left to move ({})", txn.summary)
     };

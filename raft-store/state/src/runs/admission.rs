@@ -249,7 +249,7 @@ fn check_chain(state: &State, disk: &Disk, domain: &Domain, used: &RunDisk) -> R
             format!("it names volume {}, but the disk's leaf is {}", named.0, leaf.0)
         }
         Some((named, leaf)) if named.1 != leaf.1 => {
-            format!("it names the format {}, but the disk's leaf is {}", named.1.word(), leaf.1.word())
+            format!("it names the format {}, but the disk's leaf is {}", named.1.as_str(), leaf.1.as_str())
         }
         Some(_) if !chain.ends_with(&used.chain) => "its backing chain is not the disk's current one".to_owned(),
         Some(_) => return Ok(()),

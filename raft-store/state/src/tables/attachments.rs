@@ -39,7 +39,7 @@ pub enum Access {
 
 impl Access {
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Read => "read",
             Self::Write => "write",
@@ -75,7 +75,7 @@ pub enum AttachmentState {
 
 impl AttachmentState {
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Attached => "attached",
             Self::Unfenced { .. } => "unfenced",

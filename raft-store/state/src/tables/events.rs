@@ -152,7 +152,7 @@ impl Kind {
 
     /// The user-visible name, in the form `noun-verb`.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::TxnBegun => "txn-begun",
             Self::TxnFinished => "txn-finished",
@@ -312,7 +312,7 @@ impl State {
             }
             (Phase::Aborted(refusal) | Phase::Refused(refusal), None | Some(false)) => {
                 let message =
-                    format!("{}: {}: {} [{}]", txn.phase.word(), txn.summary, refusal.message, refusal.reason);
+                    format!("{}: {}: {} [{}]", txn.phase.as_str(), txn.summary, refusal.message, refusal.reason);
                 (Kind::TxnFinished, message)
             }
             (Phase::Waiting { .. }, None) => {
@@ -421,7 +421,7 @@ impl State {
         if self.index.telling.is_none() || self.garbage.contains(&garbage.id) {
             return;
         }
-        let text = format!("{}: {}", garbage.kind.word(), garbage.evidence);
+        let text = format!("{}: {}", garbage.kind.as_str(), garbage.evidence);
         self.emit_event(Kind::GarbageMade, named("garbage", garbage.id), Some(garbage.txn), text);
     }
 

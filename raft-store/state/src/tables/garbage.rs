@@ -33,7 +33,7 @@ pub enum Kind {
 
 impl Kind {
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::ClosedAttempt => "closed-attempt",
             Self::Superseded => "superseded",

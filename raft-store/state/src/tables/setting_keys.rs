@@ -28,7 +28,7 @@ impl Unit {
 
     /// The name in the API.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Count => "count",
             Self::Milliseconds => "ms",

@@ -29,7 +29,7 @@ fn operate(world: &mut World, spec: Spec, outcomes: &[LiveOutcome], phase: &str)
     let txn = world.begin(spec);
     build(world, txn);
     outcomes.iter().for_each(|outcome| answer(world, txn, outcome.clone()));
-    assert_eq!(world.phase(txn).word(), phase, "{:?}", world.state.txns.get(&txn));
+    assert_eq!(world.phase(txn).as_str(), phase, "{:?}", world.state.txns.get(&txn));
 }
 
 /// Covers each live operation and outcome, and saved memory. It leaves a move whose chain is unknown.

@@ -127,7 +127,7 @@ fn an_accepted_volume_takes_the_measured_hash_and_only_a_leaf_grows() {
         };
         scene.world.report(scene.worker, step.token, Report::Done { volumes: vec![found], bytes: 5 });
         let row = scene.volume(volume);
-        (scene.world.phase(txn).word(), row.blake3 == Some([3; 32]), row.virtual_size)
+        (scene.world.phase(txn).as_str(), row.blake3 == Some([3; 32]), row.virtual_size)
     };
     assert_eq!(accept(base, 4096), ("aborted", false, 1 << 20));
     assert_eq!(accept(base, 2 << 20), ("committed", true, 1 << 20));
@@ -145,7 +145,7 @@ fn digests_are_recorded_from_level_8_and_verified() {
             let volumes = vec![VolumeResult { volume, virtual_size, file_size, allocated_bytes, blake3, digest }];
             let token = scene.step(txn).token;
             scene.world.report(scene.worker, token, Report::Done { volumes, bytes: 5 });
-            (scene.world.phase(txn).word(), scene.volume(volume).digest)
+            (scene.world.phase(txn).as_str(), scene.volume(volume).digest)
         };
         assert_eq!(export(leaf.blake3, Some([5; 32])), ("committed", recorded));
         assert_eq!(export(None, Some([6; 32])), (if level == 8 { "aborted" } else { "committed" }, recorded));
@@ -162,7 +162,7 @@ fn an_old_worker_cannot_commit_a_read_of_a_volume_that_has_only_a_digest() {
         let volumes = vec![VolumeResult { volume, virtual_size, file_size, allocated_bytes, blake3, digest }];
         let token = scene.step(txn).token;
         scene.world.report(scene.worker, token, Report::Done { volumes, bytes: 5 });
-        scene.world.phase(txn).word()
+        scene.world.phase(txn).as_str()
     };
     assert_eq!(run(accept, None, Some([5; 32])), "committed");
     assert_eq!(run(export, Some([6; 32]), None), "aborted");
@@ -197,7 +197,7 @@ fn a_merge_into_a_raw_base_is_raw_unless_a_worker_refuses_that() {
         let (mut scene, txn) = deleting_a_raw_base(level);
         (0..refusals).for_each(|_| scene.refuse(txn, "QCOW2_UNSUPPORTED"));
         scene.succeed(txn);
-        assert_eq!((scene.chain().len(), scene.volume(scene.chain()[0]).format.word()), (1, format));
+        assert_eq!((scene.chain().len(), scene.volume(scene.chain()[0]).format.as_str()), (1, format));
     }
     let (mut scene, txn) = deleting_a_raw_base(8);
     (0..2).for_each(|_| scene.refuse(txn, "QCOW2_UNSUPPORTED"));
@@ -209,7 +209,7 @@ fn a_merge_commits_the_format_that_it_ordered_if_the_level_rises_meanwhile() {
     let (mut scene, txn) = deleting_a_raw_base(7);
     scene.world.state.meta.feature_level = 8;
     scene.succeed(txn);
-    assert_eq!(scene.volume(scene.chain()[0]).format.word(), "qcow2");
+    assert_eq!(scene.volume(scene.chain()[0]).format.as_str(), "qcow2");
 }
 
 #[test]

@@ -185,7 +185,7 @@ impl History {
         }
         assert_eq!(self.world.state.open_txns(), 0);
         let disable = self.world.begin(Spec::Domain(DomainChange::DisableSanlock { domain: self.domain }));
-        assert_eq!(self.world.phase(disable).word(), "committed");
+        assert_eq!(self.world.phase(disable).as_str(), "committed");
     }
 }
 

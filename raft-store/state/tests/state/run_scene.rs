@@ -157,7 +157,7 @@ impl Site {
             };
             self.world.report(self.world.session_of(&worker), assignment.token, report);
         }
-        assert_eq!(self.world.phase(txn).word(), "committed", "{:?}", self.world.phase(txn));
+        assert_eq!(self.world.phase(txn).as_str(), "committed", "{:?}", self.world.phase(txn));
     }
 
     #[track_caller]

@@ -166,7 +166,7 @@ fn a_start_waits_for_a_transaction_unless_that_reads_only_a_snapshot() {
     let of_snapshot = site.world.begin(export(Some(frozen)));
     site.start("w1", 1, &[0], Start);
     site.world.step_of(of_snapshot);
-    assert_eq!(site.world.phase(of_snapshot).word(), "committed");
+    assert_eq!(site.world.phase(of_snapshot).as_str(), "committed");
 }
 
 #[test]
@@ -388,9 +388,9 @@ fn a_forced_stop_overtakes_a_shutdown_and_a_job_and_commits_with_the_end_of_the_
     let (_, assignment) = assignment_of(&site.world, stops[1]).unwrap();
     assert!(matches!(assignment.order, Order::Live(order) if order.force));
     answer(&mut site.world, stops[1], LiveOutcome::Applied);
-    assert_eq!(stops.map(|txn| site.world.phase(txn).word()), ["running"; 2]);
+    assert_eq!(stops.map(|txn| site.world.phase(txn).as_str()), ["running"; 2]);
     site.end("w1", 1, false);
-    assert_eq!(stops.map(|txn| site.world.phase(txn).word()), ["committed"; 2]);
+    assert_eq!(stops.map(|txn| site.world.phase(txn).as_str()), ["committed"; 2]);
 }
 
 #[test]

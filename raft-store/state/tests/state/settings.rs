@@ -17,7 +17,7 @@ fn outcome(world: &mut World, key: &str, value: u64) -> String {
     let id = world.begin(change(key, value));
     match world.phase(id) {
         Phase::Refused(refusal) => refusal.reason.clone(),
-        phase => phase.word().to_owned(),
+        phase => phase.as_str().to_owned(),
     }
 }
 

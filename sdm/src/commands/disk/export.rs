@@ -109,7 +109,7 @@ impl Report for ExportResult {
         let file = if is_stdout(self.file.as_ref()) { "standard output" } else { &self.file };
         let format = self.format.as_ref().map(|format| format!("{format}, ")).unwrap_or_default();
         let compressed = self.compression.zip(self.compressed_bytes);
-        let compressed = compressed.map(|(method, bytes)| format!(", {} with {}", bytes_text(bytes), method.word()));
+        let compressed = compressed.map(|(method, bytes)| format!(", {} with {}", bytes_text(bytes), method.as_str()));
         let (bytes, compressed) = (bytes_text(self.bytes), compressed.unwrap_or_default());
         format!("exported to {file}: {format}{bytes} (digest {}){compressed}\n", self.digest)
     }
@@ -188,7 +188,7 @@ impl ExportDisk {
             let (disk, file) = (&self.disk, shell_word(&self.file.to_string_lossy()));
             let mut hint = format!("export the chain as a single image: sdm disk export {disk} {file} --format qcow2");
             hint.extend(self.snapshot.iter().map(|snapshot| format!(" --snapshot {snapshot}")));
-            hint.extend(self.compress.map(|method| format!(" --compress {}", method.word())));
+            hint.extend(self.compress.map(|method| format!(" --compress {}", method.as_str())));
             hint.extend(self.overwrite.then_some(" --overwrite"));
             failure.refusal.hint = hint.into();
         }
@@ -199,12 +199,12 @@ impl ExportDisk {
     fn warn_of_name(&self, context: &Context, format: Option<&str>) {
         let file = self.file.display();
         let named = Compression::of_name(&self.file);
-        if let Some(method) = named.filter(|method| Some(*method) != self.compress).map(Compression::word) {
+        if let Some(method) = named.filter(|method| Some(*method) != self.compress).map(Compression::as_str) {
             let message = format!("{file} is not compressed with {method}, despite its name");
             context.printer.warn(&message, &format!("to compress it, export again with --compress {method}"));
         }
         if let Some((suggested, format)) =
-            self.format_of_name().map(DiskFormat::word).zip(format).filter(|(a, b)| a != b)
+            self.format_of_name().map(DiskFormat::as_str).zip(format).filter(|(a, b)| a != b)
         {
             let hint = format!("for a {suggested} image, export again with --format {suggested}");
             context.printer.warn(&format!("{file} holds a {format} image"), &hint);
@@ -219,17 +219,17 @@ impl ExportDisk {
         let snapshot = reference_or_none("--snapshot", self.snapshot.as_deref())?;
         let is_base = |named: &v1::Snapshot| named.layers == 1 && [&named.id, &named.name].contains(&&snapshot);
         let is_single = volumes.len() == 1 || snapshots.iter().any(is_base);
-        Ok(volumes.first().filter(|_| is_single).map_or(DiskFormat::Raw.word(), |base| &base.format).to_owned())
+        Ok(volumes.first().filter(|_| is_single).map_or(DiskFormat::Raw.as_str(), |base| &base.format).to_owned())
     }
 
     /// The format for the request. An older member would ignore it, so until all are upgraded the default must do.
     async fn requested_format(&self, context: &Context) -> Result<Option<DiskFormat>, Failure> {
         let Some(format) = self.format.or(self.collapse.then_some(DiskFormat::Raw)) else { return Ok(None) };
-        let what = format!("exports that convert to {}", format.word());
+        let what = format!("exports that convert to {}", format.as_str());
         match require_level(context, &what, LEVEL_8).await {
             Ok(()) => Ok(Some(format)),
             Err(failure) if failure.refusal.reason != Reason::FeatureLevel => Err(failure),
-            Err(_) if self.default_format(context).await? == format.word() => Ok(None),
+            Err(_) if self.default_format(context).await? == format.as_str() => Ok(None),
             Err(failure) => Err(failure),
         }
     }

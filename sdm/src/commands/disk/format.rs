@@ -14,7 +14,7 @@ pub enum DiskFormat {
 impl DiskFormat {
     /// The name in the API's text fields and in JSON.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Raw => "raw",
             Self::Qcow2 => "qcow2",

@@ -174,8 +174,8 @@ impl ImportDisk {
         };
         let progress = self.describe(context, &input);
         let view = SourceView {
-            source_format: Some(input.format.word()),
-            source_compression: input.compression.map(Compression::word),
+            source_format: Some(input.format.as_str()),
+            source_compression: input.compression.map(Compression::as_str),
         };
         let format = if input.format == ImageFormat::Qcow2 { v1::DiskFormat::Qcow2 } else { v1::DiskFormat::Raw };
         let mut request = v1::ImportDiskRequest {
@@ -245,7 +245,8 @@ impl ImportDisk {
         let mut progress = Progress::begin(&format!("import {}", self.name), context.printer.format);
         if self.format.is_none() || input.compression.is_some() || input.member.is_some() {
             let member = input.member.as_ref().map(|name| format!("{name:?} of ")).unwrap_or_default();
-            let packed = input.compression.map(|kind| format!(", compressed with {}", kind.word())).unwrap_or_default();
+            let packed =
+                input.compression.map(|kind| format!(", compressed with {}", kind.as_str())).unwrap_or_default();
             progress.note(&format!("found a {} image in {member}{}{packed}", input.format, self.file_name()));
         }
         progress

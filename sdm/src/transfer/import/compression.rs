@@ -34,7 +34,7 @@ impl Compression {
         }
     }
 
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Gzip => "gzip",
             Self::Xz => "xz",
@@ -63,7 +63,7 @@ impl Compression {
             return error;
         }
         let state = if error.kind() == io::ErrorKind::UnexpectedEof { "truncated" } else { "damaged" };
-        let message = format!("the {} data of {name} is {state}: {error}", self.word());
+        let message = format!("the {} data of {name} is {state}: {error}", self.as_str());
         io_error(Refusal::new(Class::Aborted, Reason::DecompressionFailed, message).hint("get the file again"))
     }
 }

@@ -217,7 +217,8 @@ impl Origin {
         let known = match (Compression::of(&content.head), known_image(&content.head)) {
             (Some(_), _) if content.is_unpacked() => Some(Known::Other("a file that was compressed twice")),
             (Some(found), _) => {
-                let what = format!("{name} is compressed with {}, but --format raw imports it unchanged", found.word());
+                let what =
+                    format!("{name} is compressed with {}, but --format raw imports it unchanged", found.as_str());
                 let hint = "if this is a mistake, run `sdm disk delete` and import it again with --decompress";
                 self.options.printer.warn(&what, hint);
                 None
@@ -228,7 +229,7 @@ impl Origin {
         let (seen, hint) = match (self.options.format, known) {
             (format, None) => return Ok(format.unwrap_or(ImageFormat::Raw)),
             (Some(format), Some(Known::Image(found))) if format != ImageFormat::Raw && format != found => {
-                let what = format!("{name} looks like a {found} file, but --format is {}", format.word());
+                let what = format!("{name} looks like a {found} file, but --format is {}", format.as_str());
                 self.options.printer.warn(&what, "omit --format; with --format raw, a guest could not use the disk");
                 return Ok(format);
             }
@@ -244,7 +245,7 @@ impl Origin {
                 format!("a {format} file"),
                 format!(
                     "if this is a mistake, run `sdm disk delete` and import it again with --format {}",
-                    format.word()
+                    format.as_str()
                 ),
             ),
             (_, Some(Known::Luks)) => (

@@ -43,7 +43,7 @@ pub enum ImageFormat {
 
 impl ImageFormat {
     /// The value of `--format`.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Raw => "raw",
             Self::Qcow2 => "qcow2",
@@ -56,15 +56,15 @@ impl ImageFormat {
 
     /// QEMU's name of the format.
     pub fn driver(self) -> &'static str {
-        if self == Self::Vhd { "vpc" } else { self.word() }
+        if self == Self::Vhd { "vpc" } else { self.as_str() }
     }
 }
 
 impl fmt::Display for ImageFormat {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Raw | Self::Qcow2 => f.write_str(self.word()),
-            _ => f.write_str(&self.word().to_uppercase()),
+            Self::Raw | Self::Qcow2 => f.write_str(self.as_str()),
+            _ => f.write_str(&self.as_str().to_uppercase()),
         }
     }
 }

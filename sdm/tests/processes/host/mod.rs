@@ -13,8 +13,7 @@ mod process;
 mod qemu;
 mod sanlock;
 mod scratch;
-#[path = "../../../../test-support/skip.rs"]
-pub mod skip;
+pub use sdm_test_support::skip;
 mod tools;
 mod wait;
 

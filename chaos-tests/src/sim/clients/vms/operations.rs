@@ -104,8 +104,8 @@ impl Operations {
             shared.hypervisors.writes().snapshots.remove(&(name.to_owned(), snapshot.clone()));
         }
         let began = shared.now();
-        let id = self.client.submit(op.word(), name, |link, header| op.clone().ask(link, header)).await;
-        if let (true, Op::Snapshot { name: snapshot, .. }) = (self.finish(op.word(), id).await, &op) {
+        let id = self.client.submit(op.as_str(), name, |link, header| op.clone().ask(link, header)).await;
+        if let (true, Op::Snapshot { name: snapshot, .. }) = (self.finish(op.as_str(), id).await, &op) {
             shared.hypervisors.writes().snapshots.insert((name.to_owned(), snapshot.clone()), began..shared.now());
         }
     }

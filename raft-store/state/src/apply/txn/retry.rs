@@ -35,7 +35,7 @@ impl State {
                 Err(precondition(Reason::TxnFinal, message, "there is nothing to retry".to_owned()))
             }
             Phase::Aborted(refusal) | Phase::Refused(refusal) => {
-                let word = txn.phase.word();
+                let word = txn.phase.as_str();
                 let message = format!("transaction {id} has ended: {word}: {} [{}]", refusal.message, refusal.reason);
                 Err(precondition(Reason::TxnFinal, message, NEW_ID.to_owned()))
             }

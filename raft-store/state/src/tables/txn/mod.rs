@@ -55,7 +55,7 @@ pub enum Phase {
 
 impl Phase {
     #[must_use]
-    pub fn word(&self) -> &'static str {
+    pub fn as_str(&self) -> &'static str {
         match self {
             Self::Waiting { .. } => "waiting",
             Self::Running => "running",
@@ -307,6 +307,6 @@ impl Txn {
     /// The user-visible phase name.
     #[must_use]
     pub fn phase_name(&self) -> &'static str {
-        if self.fencing.is_some() && !self.phase.is_final() { "fencing" } else { self.phase.word() }
+        if self.fencing.is_some() && !self.phase.is_final() { "fencing" } else { self.phase.as_str() }
     }
 }

@@ -252,7 +252,7 @@ impl History {
             if asked.ended.is_some() && !before.txns.contains(&row.id) {
                 return Err(format!("{} was done before, and is begun once more", row.id));
             }
-            let ended = row.phase.is_final().then(|| row.phase.word());
+            let ended = row.phase.is_final().then(|| row.phase.as_str());
             if asked.ended == ended {
                 continue;
             }
@@ -262,7 +262,7 @@ impl History {
             if let Some(asked) = self.book.asked.get_mut(&row.id) {
                 asked.ended = ended;
             }
-            self.count(format!("{} {}", asked.begin.spec.kind(), row.phase.word()));
+            self.count(format!("{} {}", asked.begin.spec.kind(), row.phase.as_str()));
             match &row.phase {
                 Phase::Committed(outcome) => {
                     let moment = Moment { before, after: &after, storage: &self.storage, sent: asked.sent };

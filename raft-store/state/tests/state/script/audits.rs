@@ -31,7 +31,7 @@ impl Script {
         }
         let state = &self.world.state;
         for event in state.events_after(before) {
-            _ = writeln!(out, "  {} {}: {}", event.kind.word(), event.object, event.text);
+            _ = writeln!(out, "  {} {}: {}", event.kind.as_str(), event.object, event.text);
         }
         let row = state.domains.get(&domain).expect("a domain");
         let orphans = row.last_audit.as_ref().map_or(0, |last| last.counts.orphans);

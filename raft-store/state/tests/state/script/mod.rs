@@ -291,7 +291,7 @@ impl Script {
         let row = &layer.volume;
         let label = self.label(row.id);
         let kind = if row.preallocated { "preallocated " } else { "" };
-        let new = format!("{kind}{} {label} of {}", row.format.word(), size_word(row.virtual_size));
+        let new = format!("{kind}{} {label} of {}", row.format.as_str(), size_word(row.virtual_size));
         match &layer.from {
             From::Link => format!("link {label}"),
             From::Fresh => format!("new {new}"),
@@ -306,7 +306,8 @@ impl Script {
     fn order_words(&mut self, assignment: &Assignment) -> String {
         match &assignment.order {
             Order::CreateDisk { new, volumes } => {
-                let words = volumes.iter().map(|row| format!("{} {}", row.format.word(), size_word(row.virtual_size)));
+                let words =
+                    volumes.iter().map(|row| format!("{} {}", row.format.as_str(), size_word(row.virtual_size)));
                 format!("create {}: {}", new.description, words.collect::<Vec<_>>().join(", "))
             }
             Order::Build { new, layers, .. } => {
@@ -367,7 +368,7 @@ impl Script {
                 let snapshot = row.snapshot.as_ref().map(|s| format!("={}", s.name)).unwrap_or_default();
                 let bad = if row.legal { "" } else { " ILLEGAL" };
                 let kind = if row.preallocated { " preallocated" } else { "" };
-                format!("{label}{snapshot} {} {}{kind}{bad}", row.format.word(), size_word(row.virtual_size))
+                format!("{label}{snapshot} {} {}{kind}{bad}", row.format.as_str(), size_word(row.virtual_size))
             })
             .collect();
         let kind = if disk.template { "template" } else { "disk" };
@@ -399,7 +400,7 @@ impl Script {
         self.disks = now;
         let state = &self.world.state;
         let garbage: Vec<String> =
-            state.garbage.values().map(|row| format!("{} {}", row.kind.word(), size_word(row.bytes))).collect();
+            state.garbage.values().map(|row| format!("{} {}", row.kind.as_str(), size_word(row.bytes))).collect();
         if !garbage.is_empty() {
             _ = writeln!(out, "  garbage: {}", garbage.join(", "));
         }

@@ -394,7 +394,7 @@ impl Script {
             let disk = state.disks.get(&row.disk).map(|disk| disk.name.to_string()).unwrap_or_default();
             let host = state.workers.get(&row.worker).map(|host| host.identity.name.to_string()).unwrap_or_default();
             let whose = if row.session().is_some() { "for a session" } else { "durably" };
-            let words = format!("{} {whose}, {}", row.access.word(), row.state.word());
+            let words = format!("{} {whose}, {}", row.access.as_str(), row.state.as_str());
             lines.insert(format!("disk {disk} at {host}"), words);
         }
         for row in state.domains.values() {

@@ -78,7 +78,7 @@ impl World {
             self.join(worker, domain, 1, true);
         }
         self.step_of(txn);
-        assert_eq!(self.phase(txn).word(), "committed");
+        assert_eq!(self.phase(txn).as_str(), "committed");
     }
 
     /// Ends the transaction's current attempt with this report, or with success.

@@ -1,7 +1,4 @@
-//! Reports skipped tests. The test programs of all crates include this file with `#[path]`.
-
-// Each program uses a part of it.
-#![allow(dead_code)]
+//! Reports skipped tests.
 
 use std::io::Write;
 

@@ -1,0 +1,3 @@
+//! What the tests of several crates share. The product does not depend on this crate.
+
+pub mod skip;
