@@ -8,7 +8,7 @@
 //! - `copies`: pauses a copy in progress.
 //! - `http`: requests to the HTTP listeners.
 
-// Each benchmark uses a part of it.
+// The benchmarks use only a part of it.
 #![allow(dead_code, unused_imports)]
 
 mod command;

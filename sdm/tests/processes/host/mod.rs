@@ -5,7 +5,7 @@
 //! - `tools`, `skip`: external tools and test prerequisites.
 //! - `wait`: polling for a condition.
 
-// Each benchmark uses a part of it.
+// The benchmarks use only a part of it.
 #![allow(dead_code, unused_imports)]
 
 mod mount;

@@ -11,10 +11,8 @@
 //! - `host`: one libvirt host, and the failpoints of its worker.
 //! - `vm`: one guest, and its acknowledged writes.
 //! - `verify`: checks the writes and the storage.
-//!
-//! A benchmark that includes this module also needs `cluster`, `host` and `ovirt`.
 
-// Each benchmark uses a part of it.
+// The benchmarks use only a part of it.
 #![allow(dead_code, unused_imports)]
 
 #[path = "../../../../src/commands/demo/guest.rs"]

@@ -1,9 +1,6 @@
 //! Runs etcd for comparison: three members on the loopback network that use the same disk as sdm, and clients that lock
 //! through etcd's gRPC API. The few required messages are defined by hand.
 
-// Each benchmark uses a part of this module.
-#![allow(dead_code)]
-
 use crate::host::Process;
 use crate::host::Scratch;
 use crate::host::text;
@@ -239,9 +236,9 @@ impl Client {
 
     async fn work_until(mut self, end: Instant) -> Result<Vec<u64>, Status> {
         let mut latencies = Vec::new();
-        for turn in 0_u64.. {
+        for iteration in 0_u64.. {
             let begun = Instant::now();
-            let name = format!("bench/{}/{}", self.number, turn % NAMES).into_bytes();
+            let name = format!("bench/{}/{}", self.number, iteration % NAMES).into_bytes();
             let locked: LockResponse =
                 self.call("/v3lockpb.Lock/Lock", LockRequest { name, lease: self.lease }).await?;
             let Nothing {} = self.call("/v3lockpb.Lock/Unlock", UnlockRequest { key: locked.key }).await?;

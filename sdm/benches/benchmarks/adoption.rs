@@ -1,29 +1,21 @@
 //! Measures how long three durable members and one worker take to survey, adopt and detach an oVirt domain on a local disk.
 //!
 //! ```sh
-//! cargo bench -p sdm --bench adoption     # SDM_BENCH_VOLUMES=10000, SDM_BENCH_LAYERS=1,4
+//! cargo bench -p sdm -- adoption     # SDM_BENCH_VOLUMES=10000, SDM_BENCH_LAYERS=1,4
 //! ```
 
-#[path = "../tests/processes/cluster/mod.rs"]
-mod cluster;
-#[path = "../tests/processes/host/mod.rs"]
-mod host;
-#[path = "../tests/processes/adoption/ovirt_domain.rs"]
-mod ovirt_domain;
-
-use cluster::Cluster;
-use cluster::Shape;
-use ovirt_domain::OvirtDomain;
+use crate::cluster::Cluster;
+use crate::cluster::Shape;
+use crate::cluster::text_of;
+use crate::host;
+use crate::ovirt_domain::OvirtDomain;
+use crate::settings::list;
+use crate::settings::setting;
 use std::time::Instant;
 
-fn numbers(name: &str, default: &str) -> Vec<u32> {
-    let text = std::env::var(name).unwrap_or_else(|_| default.to_owned());
-    text.split(',').map(|number| number.parse().unwrap_or_else(|_| panic!("{name}: {number:?}"))).collect()
-}
-
-fn main() {
-    let volumes = numbers("SDM_BENCH_VOLUMES", "10000")[0];
-    for layers in numbers("SDM_BENCH_LAYERS", "1,4") {
+pub fn run() {
+    let volumes = setting("SDM_BENCH_VOLUMES", 10_000_u32);
+    for layers in list::<u32>("SDM_BENCH_LAYERS", "1,4") {
         let (cluster, disks) = (Cluster::start(&Shape::usual()), volumes / layers);
         let domain = OvirtDomain::new(&cluster.scratch().dir("data"), 1, "data", 5);
         domain.fill(disks, layers);
@@ -39,7 +31,7 @@ fn main() {
         assert_eq!(plan["images"].as_array().map(Vec::len), Some(disks as usize));
         let (attached, attach_s) = timed(&[]);
         let txn = &attached["transaction"];
-        assert!(cluster::text_of(txn, "summary").ends_with(&format!("with {disks} disks")), "{txn}");
+        assert!(text_of(txn, "summary").ends_with(&format!("with {disks} disks")), "{txn}");
         let entries =
             txn["revision"].as_u64().zip(txn["began_index"].as_u64()).map_or(0, |(end, begin)| end + 1 - begin);
         cluster.sdm().done(&["domain", "maintenance", "data"]);

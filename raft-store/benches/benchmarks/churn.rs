@@ -1,16 +1,14 @@
 //! Appends a million or more entries to a real log, with snapshots and purges. Reports disk and memory use, throughput,
 //! the slowest write and the time to reopen.
 //!
-//! `cargo bench -p sdm-raft-store --bench churn -- ENTRIES [DIRECTORY]`
+//! `cargo bench -p sdm-raft-store -- churn [ENTRIES [DIRECTORY]]`
 
+use crate::identity;
 use openraft::storage::RaftLogStorage;
 use openraft::storage::RaftSnapshotBuilder;
 use openraft::storage::RaftStateMachine;
 use openraft::type_config::TypeConfigExt;
-use sdm_proto::ids::ClusterId;
-use sdm_proto::ids::PoolId;
 use sdm_proto::ids::TxnId;
-use sdm_raft_store::Identity;
 use sdm_raft_store::IdentityFile;
 use sdm_raft_store::IoFlushed;
 use sdm_raft_store::LeaderId;
@@ -20,6 +18,7 @@ use sdm_raft_store::MemberDisk;
 use sdm_raft_store::Opened;
 use sdm_raft_store::Payload;
 use sdm_raft_store::TypeConfig;
+use sdm_test_support::benchmark;
 use std::collections::VecDeque;
 use std::error::Error;
 use std::path::Path;
@@ -171,15 +170,7 @@ async fn open(dir: &Path) -> Result<Opened, Box<dyn Error>> {
     let disk = MemberDisk::open(dir).await?;
     let file = IdentityFile::of(&disk);
     if file.read().await?.is_none() {
-        let identity = Identity {
-            cluster_id: ClusterId::from_uuid(Uuid::from_u128(1)),
-            pool_id: PoolId::from_uuid(Uuid::from_u128(2)),
-            epoch: 1,
-            node_id: 1,
-            name: "churn".to_owned(),
-            incarnation: Uuid::from_u128(3),
-        };
-        file.write(&identity).await?;
+        file.write(&identity()).await?;
     }
     Ok(sdm_raft_store::open(&disk).await?)
 }
@@ -191,7 +182,7 @@ async fn reopen(dir: &Path, what: &str) -> Result<Opened, Box<dyn Error>> {
     Ok(opened)
 }
 
-async fn run(entries: u64, dir: &Path) -> Result<(), Box<dyn Error>> {
+async fn measure(entries: u64, dir: &Path) -> Result<(), Box<dyn Error>> {
     let opened = open(dir).await?;
     let mut churn = Churn {
         dir: dir.to_owned(),
@@ -230,10 +221,10 @@ async fn run(entries: u64, dir: &Path) -> Result<(), Box<dyn Error>> {
 }
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
-async fn main() -> Result<(), Box<dyn Error>> {
-    let mut arguments = std::env::args().skip(1).filter(|argument| argument != "--bench");
-    let entries = arguments.next().map_or(Ok(1_000_000), |entries| entries.parse())?;
+pub async fn run() {
+    let mut arguments = benchmark::arguments();
+    let entries = arguments.next().map_or(1_000_000, |text| text.parse().expect("a number of entries"));
     let parent = arguments.next().map_or_else(|| PathBuf::from(env!("CARGO_TARGET_TMPDIR")), PathBuf::from);
-    let dir = tempfile::Builder::new().prefix("churn-").tempdir_in(parent)?;
-    run(entries, dir.path()).await
+    let dir = tempfile::Builder::new().prefix("churn-").tempdir_in(parent).expect("a temporary directory");
+    measure(entries, dir.path()).await.expect("the log works");
 }

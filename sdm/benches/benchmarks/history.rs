@@ -2,40 +2,22 @@
 //! memory, and the rate of disk creation with and without an archive.
 //!
 //! ```sh
-//! cargo bench -p sdm --bench history     # SDM_BENCH_TRANSACTIONS, SDM_BENCH_SECONDS, SDM_BENCH_ROUNDS
+//! cargo bench -p sdm -- history     # SDM_BENCH_TRANSACTIONS, SDM_BENCH_SECONDS, SDM_BENCH_ROUNDS
 //! ```
 
-#[path = "../tests/processes/cluster/mod.rs"]
-mod cluster;
-#[path = "../tests/processes/host/mod.rs"]
-mod host;
-#[path = "../tests/processes/history/seed.rs"]
-mod seed;
-
-use cluster::Cluster;
-use cluster::Shape;
-use seed::Synthetic;
+use crate::cluster::Cluster;
+use crate::cluster::Shape;
+use crate::host;
+use crate::seed;
+use crate::seed::Synthetic;
+use crate::settings::setting;
+use crate::statistics::median;
+use crate::usage::memory_mib;
 use std::time::Duration;
 use std::time::Instant;
 
 /// Runs of each query.
 const RUNS: u64 = 11;
-
-fn number(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name}: {text:?}")))
-}
-
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values[values.len() / 2]
-}
-
-/// A field of the process's status, such as "VmRSS:".
-fn mib(pid: u32, field: &str) -> f64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let kib = status.lines().find_map(|line| line.strip_prefix(field)?.split_whitespace().next()?.parse().ok());
-    kib.unwrap_or(0.0) / 1024.0
-}
 
 /// Waits until the member has ended its sled process, and prints its memory.
 fn print_idle_memory(cluster: &Cluster, when: &str) {
@@ -44,11 +26,11 @@ fn print_idle_memory(cluster: &Cluster, when: &str) {
     // The verification after a start pauses for five seconds between databases.
     while used_at.elapsed() < Duration::from_secs(7) {
         for child in host::children_of(pid) {
-            (sled_mib, used_at) = (sled_mib.max(mib(child, "VmRSS:")), Instant::now());
+            (sled_mib, used_at) = (sled_mib.max(memory_mib(child, "VmRSS")), Instant::now());
         }
         std::thread::sleep(Duration::from_millis(50));
     }
-    let [resident, heap] = ["VmRSS:", "RssAnon:"].map(|field| mib(pid, field));
+    let [resident, heap] = ["VmRSS", "RssAnon"].map(|field| memory_mib(pid, field));
     println!("idle member {when}: {resident:.1} MiB resident, {heap:.1} MiB of it heap; sled had {sled_mib:.1} MiB");
 }
 
@@ -118,11 +100,11 @@ fn disks_per_second(options: &[&str], seconds: u64) -> f64 {
     rate
 }
 
-fn main() {
-    queries(Synthetic { transactions: number("SDM_BENCH_TRANSACTIONS", 1_000_000), days: 360 });
-    let seconds = number("SDM_BENCH_SECONDS", 10);
+pub fn run() {
+    queries(Synthetic { transactions: setting("SDM_BENCH_TRANSACTIONS", 1_000_000), days: 360 });
+    let seconds = setting("SDM_BENCH_SECONDS", 10);
     let (mut without, mut with) = (Vec::new(), Vec::new());
-    for round in 0..number("SDM_BENCH_ROUNDS", 5) {
+    for round in 0..setting("SDM_BENCH_ROUNDS", 5) {
         // The order alternates, so that a drift of the machine affects both alike.
         for has_archive in [round % 2 == 0, round % 2 == 1] {
             let (rates, options) =

@@ -1,5 +1,6 @@
 //! Collects call latencies.
 
+use crate::statistics::quantile;
 use std::fmt;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ impl fmt::Display for Times {
         let mut sorted = self.0.clone();
         sorted.sort_unstable();
         let Some(longest) = sorted.last() else { return f.write_str("no calls") };
-        let at = |share: f64| sorted[((sorted.len() as f64 * share) as usize).min(sorted.len() - 1)];
+        let at = |share: f64| quantile(&sorted, share);
         let ms = |time: Duration| time.as_secs_f64() * 1e3;
         write!(
             f,

@@ -2,26 +2,20 @@
 //! members. It needs root, and `chaos-tests/lab/libvirt.sh prepare`.
 //!
 //! ```sh
-//! cargo bench -p sdm --bench live     # SDM_BENCH_ROUNDS=5, SDM_BENCH_MIB=2048, SDM_BENCH_SANLOCK=0
+//! cargo bench -p sdm -- live     # SDM_BENCH_ROUNDS=5, SDM_BENCH_MIB=2048, SDM_BENCH_SANLOCK=0
 //! ```
 
-#[path = "../tests/processes/cluster/mod.rs"]
-mod cluster;
-#[path = "../tests/processes/host/mod.rs"]
-mod host;
-#[allow(dead_code, unused_imports, reason = "only the rig uses it")]
-#[path = "../tests/processes/ovirt/mod.rs"]
-mod ovirt;
-#[path = "../tests/processes/vms/rig/mod.rs"]
-mod rig;
-
-use host::text;
-use rig::DOMAIN_1;
-use rig::DOMAIN_2;
-use rig::HOST_1;
-use rig::Layout;
-use rig::Rig;
-use rig::Vm;
+use crate::host;
+use crate::host::text;
+use crate::rig;
+use crate::rig::DOMAIN_1;
+use crate::rig::DOMAIN_2;
+use crate::rig::HOST_1;
+use crate::rig::Layout;
+use crate::rig::Rig;
+use crate::rig::Vm;
+use crate::settings::setting;
+use crate::statistics::median;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::os::unix::fs::PermissionsExt;
@@ -43,10 +37,6 @@ struct Bench {
     rounds: u64,
 }
 
-fn setting(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name} must be a number")))
-}
-
 fn timed(work: impl FnOnce()) -> f64 {
     let began = Instant::now();
     work();
@@ -55,11 +45,9 @@ fn timed(work: impl FnOnce()) -> f64 {
 
 /// Prints the medians of pairs of times in milliseconds.
 fn report(what: &str, pairs: Vec<(f64, f64)>) {
-    let (mut ours, mut theirs): (Vec<f64>, Vec<f64>) = pairs.into_iter().unzip();
-    let [(ours, worst), (theirs, _)] = [&mut ours, &mut theirs].map(|times| {
-        times.sort_by(f64::total_cmp);
-        (times[times.len() / 2], times[times.len() - 1])
-    });
+    let (ours, theirs): (Vec<f64>, Vec<f64>) = pairs.into_iter().unzip();
+    let worst = ours.iter().copied().fold(0.0, f64::max);
+    let (ours, theirs) = (median(ours), median(theirs));
     println!(
         "{what:<9} sdm {ours:>6.0} ms (worst {worst:>6.0})   virsh {theirs:>6.0} ms   difference {:>+6.0} ms   ratio {:.2}",
         ours - theirs,
@@ -141,7 +129,7 @@ fn pauses(events: &str, vm: &str) -> impl Iterator<Item = f64> {
     times("Suspended").into_iter().zip(times("Resumed")).map(|(from, to)| to.duration_since(from).as_millis_f64())
 }
 
-fn main() {
+pub fn run() {
     let sanlock = setting("SDM_BENCH_SANLOCK", 0) == 1;
     let Some(rig) = Rig::start(Layout { members: 3, sanlock, ..Layout::default() }) else { return };
     let file = rig.cluster.scratch().dir("plain").join("plain.raw");

@@ -2,20 +2,18 @@
 //! because disk speed drifts within minutes. As root, the benchmark drops the caches before each run.
 //!
 //! ```sh
-//! cargo bench -p sdm --bench data    # SDM_BENCH_BYTES, SDM_BENCH_ROUNDS; SDM_BENCH_SHAPES=import,move selects rows
+//! cargo bench -p sdm -- data    # SDM_BENCH_BYTES, SDM_BENCH_ROUNDS; SDM_BENCH_SHAPES=import,move selects rows
 //! ```
 
-#[path = "../tests/processes/cluster/mod.rs"]
-mod cluster;
-#[path = "../tests/processes/host/mod.rs"]
-mod host;
-
-use cluster::Cluster;
-use cluster::Shape;
-use cluster::text_of;
-use host::children_of;
-use host::run;
-use host::text;
+use crate::cluster::Cluster;
+use crate::cluster::Shape;
+use crate::cluster::text_of;
+use crate::host;
+use crate::host::children_of;
+use crate::host::text;
+use crate::settings::setting;
+use crate::statistics::median;
+use crate::usage::memory_mib;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -26,22 +24,13 @@ use std::time::Instant;
 
 const MIB: u64 = 1 << 20;
 
-fn number(name: &str, default: u64) -> u64 {
-    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
-}
-
 fn is_selected(row: &str) -> bool {
-    std::env::var("SDM_BENCH_SHAPES").map_or(true, |rows| rows.split(',').any(|word| row.contains(word)))
-}
-
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values[values.len() / 2]
+    std::env::var("SDM_BENCH_SHAPES").map_or(true, |rows| rows.split(',').any(|part| row.contains(part)))
 }
 
 /// Returns the seconds that `work` takes with cold caches.
 fn time(work: impl FnOnce()) -> f64 {
-    run("sync", &[]);
+    host::run("sync", &[]);
     // Without root, the caches stay warm for both sides.
     let _ = std::fs::write("/proc/sys/vm/drop_caches", "3");
     let begun = Instant::now();
@@ -93,23 +82,20 @@ impl Bench {
     }
 
     /// The most MiB that an I/O process has resident while `work` runs.
-    fn peak_memory(&self, work: impl FnOnce()) -> u64 {
+    fn peak_memory(&self, work: impl FnOnce()) -> f64 {
         let workers = ["host-1", "host-2"].map(|worker| self.cluster.pid(worker));
-        let peak_kib = |pid| {
-            let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-            status.split("VmHWM:").nth(1)?.split_whitespace().next()?.parse::<u64>().ok()
-        };
         let (running, ended) = std::sync::mpsc::channel::<()>();
         let poller = std::thread::spawn(move || {
-            let mut peak = 0;
+            let mut peak = 0.0;
             while ended.recv_timeout(Duration::from_millis(200)) == Err(RecvTimeoutError::Timeout) {
-                peak = workers.into_iter().flat_map(children_of).filter_map(peak_kib).fold(peak, u64::max);
+                let processes = workers.into_iter().flat_map(children_of);
+                peak = processes.map(|pid| memory_mib(pid, "VmHWM")).fold(peak, f64::max);
             }
             peak
         });
         work();
         drop(running);
-        poller.join().expect("the peak") >> 10
+        poller.join().expect("the peak")
     }
 
     /// Makes the disk `d`, from the raw file `image` or from its conversion to qcow2 with these options.
@@ -117,7 +103,7 @@ impl Bench {
         let (raw, converted) = (self.path("image"), self.path("image.qcow2"));
         image.write(raw.as_ref());
         if let Some(options) = qcow2 {
-            run("qemu-img", &[&["convert", "-f", "raw", "-O", "qcow2"], options, &[&raw, &converted]].concat());
+            host::run("qemu-img", &[&["convert", "-f", "raw", "-O", "qcow2"], options, &[&raw, &converted]].concat());
             std::fs::rename(&converted, &raw).expect("renamed");
         }
         let format = if qcow2.is_some() { "qcow2" } else { "raw" };
@@ -128,8 +114,8 @@ impl Bench {
     /// format and path, and the path to write.
     fn compare(&self, row: &str, target: f64, line: &str, undo: impl Fn(), peer: impl Fn(&str, &str, &str)) {
         let (mut ours, mut theirs, output) = (Vec::new(), Vec::new(), self.path("peer"));
-        let mut memory = 0;
-        for _ in 0..number("SDM_BENCH_ROUNDS", 7) {
+        let mut memory = 0.0_f64;
+        for _ in 0..setting("SDM_BENCH_ROUNDS", 7) {
             let volume = self.sdm("disk show d")["volumes"][0].clone();
             theirs.push(time(|| {
                 peer(text_of(&volume, "format"), text_of(&volume, "path"), &output);
@@ -140,7 +126,11 @@ impl Bench {
             undo();
         }
         let ratio = median(ours.iter().zip(&theirs).map(|(own, peer)| own / peer).collect());
-        println!("| {row} | {:.2} s | {:.2} s | {ratio:.2} | {target} | {memory} MiB |", median(ours), median(theirs));
+        println!(
+            "| {row} | {:.2} s | {:.2} s | {ratio:.2} | {target} | {memory:.0} MiB |",
+            median(ours),
+            median(theirs)
+        );
         self.delete("d");
     }
 
@@ -176,16 +166,16 @@ impl Bench {
         let free = || rustix::fs::statvfs(&mount).map(|found| found.f_bfree * found.f_frsize).expect("statvfs");
         let before = free();
         let clone = |round| time(|| drop(self.sdm(&format!("disk copy d clone{round}"))));
-        let rounds = number("SDM_BENCH_ROUNDS", 7);
+        let rounds: u64 = setting("SDM_BENCH_ROUNDS", 7);
         let (seconds, used) = (median((0..rounds).map(clone).collect()), before.saturating_sub(free()) / rounds);
         println!("| full clone on XFS | {seconds:.2} s, {} KiB used | | | under 1 s | |", used >> 10);
-        run("umount", &["--lazy", text(&mount)]);
+        host::run("umount", &["--lazy", text(&mount)]);
     }
 }
 
 fn qemu_img(to: &'static str) -> impl Fn(&str, &str, &str) {
     move |from, source, target| {
-        run(
+        host::run(
             "qemu-img",
             &["convert", "-f", from, "-O", to, "-W", "-m", "16", "-t", "none", "-T", "none", source, target],
         );
@@ -193,13 +183,13 @@ fn qemu_img(to: &'static str) -> impl Fn(&str, &str, &str) {
 }
 
 fn nbdcopy(from: &str, source: &str, target: &str) {
-    run(
+    host::run(
         "nbdcopy",
         &["--flush", "--", "[", "qemu-nbd", "-r", "-e", "8", "--cache=none", "-f", from, source, "]", target],
     );
 }
 
-fn main() {
+pub fn run() {
     let is_installed = |program| Command::new(program).arg("--version").output().is_ok();
     if !is_installed("qemu-img") {
         return println!("SKIPPED: this benchmark compares with qemu-img (Debian package qemu-utils)");
@@ -209,7 +199,7 @@ fn main() {
     for domain in ["left", "right", "far"] {
         bench.cluster.make_domain(domain);
     }
-    let half = Image { bytes: number("SDM_BENCH_BYTES", 2 << 30), run: 16 * MIB, step: 32 * MIB, mask: 0xFF };
+    let half = Image { bytes: setting("SDM_BENCH_BYTES", 2 << 30), run: 16 * MIB, step: 32 * MIB, mask: 0xFF };
     let compressible = Image { mask: 0x0F, ..half };
     // The largest file of ext4 is just under 16 TiB.
     let sparse = |bytes: u64| Image { bytes: bytes - MIB, run: MIB, step: bytes / 64, mask: 0xFF };

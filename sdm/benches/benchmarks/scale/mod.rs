@@ -3,18 +3,14 @@
 //! small entries, and a three-member cluster under load in which two members received the state as a snapshot.
 //!
 //! ```sh
-//! cargo bench -p sdm --bench scale           # SDM_BENCH_VOLUMES to change it; SDM_BENCH_SHAPES=restart or page for that alone
+//! cargo bench -p sdm -- scale           # SDM_BENCH_VOLUMES to change it; SDM_BENCH_SHAPES=restart or page for that alone
 //! ```
 
-#[path = "../tests/processes/host/mod.rs"]
-mod host;
-#[path = "scale/load.rs"]
 mod load;
-#[path = "scale/member.rs"]
 mod member;
-#[path = "scale/times.rs"]
 mod times;
 
+use crate::settings::setting;
 use load::Load;
 use member::Filled;
 use member::Member;
@@ -36,8 +32,7 @@ const IDLE: Duration = Duration::from_secs(10);
 /// Timeout for writing enough log to trigger a snapshot.
 const LOG_TIME: Duration = Duration::from_secs(1_800);
 
-/// Poll interval.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Time of load before the snapshot begins, at least.
 const BEFORE: Duration = Duration::from_secs(2);
@@ -175,7 +170,7 @@ async fn restart_figures(filled: &Filled) {
     let begun = Instant::now();
     while !filled.writes_snapshot() {
         assert!(begun.elapsed() < LOG_TIME, "no snapshot is due, with a log of {} bytes", filled.log_bytes());
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     loading.end().await;
     let applied = revision(&member.channel).await;
@@ -218,7 +213,7 @@ async fn cluster_figures(filled: &Filled, disks: u64) {
         status.members.iter().filter(|member| member.role != "learner" && member.lag < 10).count()
     };
     while voters().await < 3 {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     println!("through one of three");
     println!("  disk show    {}", show(&second.channel, disks).await);
@@ -230,8 +225,8 @@ fn loading_mib() -> u64 {
     load::written_bytes() >> 20
 }
 
-fn main() {
-    let volumes = std::env::var("SDM_BENCH_VOLUMES").ok().and_then(|text| text.parse().ok()).unwrap_or(1_000_000);
+pub fn run() {
+    let volumes = setting("SDM_BENCH_VOLUMES", 1_000_000_u64);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("a runtime");
     let disks = (volumes / 10).max(1);
     runtime.block_on(async {

@@ -1,25 +1,23 @@
 //! Creates a populated data directory, starts a member on it and measures the process.
 
+use crate::cluster::program;
 use crate::host::Process;
 use crate::host::Scratch;
 use crate::host::text;
+use crate::usage::cpu_seconds;
+use crate::usage::memory_mib;
 use sdm_proto::wire::v1;
 use std::net::TcpListener;
 use std::path::PathBuf;
-use std::process::Command;
 use std::time::Duration;
 use std::time::Instant;
 use tonic::transport::Channel;
 use tonic::transport::Endpoint;
 
-/// Poll interval.
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Timeout for every wait.
 const PATIENCE: Duration = Duration::from_secs(300);
-
-/// Clock ticks a second in /proc/PID/stat; fixed at 100 on every Linux that Rust's std supports.
-const TICKS_PER_SECOND: f64 = 100.0;
 
 /// A populated data directory.
 pub struct Filled {
@@ -46,7 +44,7 @@ impl Filled {
         let scratch = Scratch::new("scale");
         let address = free_address();
         let dir = scratch.join("member");
-        let made = Command::new(env!("CARGO_BIN_EXE_sdm"))
+        let made = program()
             .args(["bench", "fill", "--data-dir", text(&dir), "--listen", &address])
             .args(["--volumes", &volumes.to_string(), "--disks", &disks.to_string()])
             .args(["--waiting", &waiting.to_string()])
@@ -84,7 +82,7 @@ impl Filled {
     }
 
     async fn run(&self, name: &str, address: &str, options: &[&str]) -> Member {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_sdm"));
+        let mut command = program();
         let dir = self.scratch.join(if name == "fill" { "member" } else { name });
         command.args(["coordinator", "--name", name, "--listen", address, "--data-dir", text(&dir)]).args(options);
         let http_address = free_address();
@@ -99,7 +97,7 @@ impl Filled {
                 break;
             }
             assert!(begun.elapsed() < PATIENCE, "the member does not serve: see {}", self.scratch.path().display());
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Member { process, channel, http_address, serving_after: begun.elapsed().as_secs_f64() }
     }
@@ -124,7 +122,7 @@ impl Filled {
                 return Snapshot { begun, ended: Instant::now(), bytes: *bytes };
             }
             assert!(waiting.elapsed() < PATIENCE, "no snapshot was taken");
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -140,27 +138,17 @@ pub struct Member {
 }
 
 impl Member {
-    fn status_mib(&self, field: &str) -> f64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.process.pid())).expect("the process");
-        let line = status.lines().find(|line| line.starts_with(field)).expect("the field");
-        line.split_whitespace().nth(1).and_then(|kib| kib.parse::<f64>().ok()).expect("KiB") / 1024.0
-    }
-
     pub fn resident_mib(&self) -> f64 {
-        self.status_mib("VmRSS:")
+        memory_mib(self.process.pid(), "VmRSS")
     }
 
     /// Peak resident memory.
     pub fn peak_mib(&self) -> f64 {
-        self.status_mib("VmHWM:")
+        memory_mib(self.process.pid(), "VmHWM")
     }
 
     /// User and system time so far.
     pub fn cpu_seconds(&self) -> f64 {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.process.pid())).expect("the process");
-        // The process name in parentheses may contain any character.
-        let fields: Vec<&str> = stat.rsplit_once(')').expect("a stat line").1.split_whitespace().collect();
-        let ticks = |at: usize| fields[at].parse::<f64>().expect("ticks");
-        (ticks(11) + ticks(12)) / TICKS_PER_SECOND
+        cpu_seconds(self.process.pid())
     }
 }

@@ -1,7 +1,7 @@
 //! Workloads that grow the log but not the state: sessions acquire and release lock sets. Large sets trigger a snapshot
 //! while a probe measures small ones; small sets produce many short log entries.
 
-use crate::times::Times;
+use super::times::Times;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::lock_service_client::LockServiceClient;
 use std::sync::Arc;

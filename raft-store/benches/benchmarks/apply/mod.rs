@@ -1,22 +1,19 @@
 //! Measures `apply` in a small and a large state, and its longest pause while a snapshot is written. The state machine
 //! runs without a log or a network.
 //!
-//! `cargo bench -p sdm-raft-store --bench apply -- [VOLUMES [DIRECTORY]]`
+//! `cargo bench -p sdm-raft-store -- apply [VOLUMES [DIRECTORY]]`
 //!
 //! - `SDM_BENCH_BETWEEN_US=0` removes the pause between entries.
 //! - `SDM_BENCH_ALONE=1` runs the operations once, untimed, in the large state only, for counting instructions.
 
-#[path = "apply/operations.rs"]
 mod operations;
 
+use crate::identity;
 use futures_util::stream;
 use openraft::storage::RaftSnapshotBuilder;
 use openraft::storage::RaftStateMachine;
 use operations::Caches;
 use operations::Operations;
-use sdm_proto::ids::ClusterId;
-use sdm_proto::ids::PoolId;
-use sdm_raft_store::Identity;
 use sdm_raft_store::LeaderId;
 use sdm_raft_store::LogEntry;
 use sdm_raft_store::LogId;
@@ -35,10 +32,10 @@ use sdm_state::command::SessionOwner;
 use sdm_state::fill::Fill;
 use sdm_state::tables::members::FEATURE_LEVEL_MAX;
 use sdm_state::tables::settings::Settings;
+use sdm_test_support::benchmark;
 use std::path::Path;
 use std::time::Duration;
 use std::time::Instant;
-use uuid::Uuid;
 
 /// Volumes per disk.
 const CHAIN: u64 = 10;
@@ -51,17 +48,6 @@ const WAITING: u64 = 9_000;
 
 /// How long `apply` latency is measured without a snapshot.
 const WATCHED: Duration = Duration::from_secs(3);
-
-fn identity() -> Identity {
-    Identity {
-        cluster_id: ClusterId::from_uuid(Uuid::from_u128(1)),
-        pool_id: PoolId::from_uuid(Uuid::from_u128(2)),
-        epoch: 1,
-        node_id: 1,
-        name: "m1".to_owned(),
-        incarnation: Uuid::from_u128(3),
-    }
-}
 
 fn state(volumes: u64, waiting: u64) -> State {
     let member = AddMember {
@@ -79,8 +65,8 @@ fn state(volumes: u64, waiting: u64) -> State {
 
 /// The median of each operation, in a small and a large state, without and with waiting requests.
 fn costs(volumes: u64, caches: Caches) {
-    let shapes = [(SMALL_VOLUMES, 0), (volumes, 0), (SMALL_VOLUMES, WAITING), (volumes, WAITING)];
-    let columns = shapes.map(|(volumes, waiting)| Operations::of(state(volumes, waiting), caches).medians());
+    let sizes = [(SMALL_VOLUMES, 0), (volumes, 0), (SMALL_VOLUMES, WAITING), (volumes, WAITING)];
+    let columns = sizes.map(|(volumes, waiting)| Operations::of(state(volumes, waiting), caches).medians());
     let cache_label = if caches == Caches::Cold { "cold caches" } else { "one entry right after another" };
     println!("median time of apply, in microseconds, {cache_label}:");
     println!(
@@ -97,8 +83,8 @@ fn costs(volumes: u64, caches: Caches) {
 const BETWEEN: Duration = Duration::from_micros(50);
 
 fn between() -> Duration {
-    let asked = std::env::var("SDM_BENCH_BETWEEN_US").ok().and_then(|text| text.parse().ok());
-    asked.map_or(BETWEEN, Duration::from_micros)
+    let configured = std::env::var("SDM_BENCH_BETWEEN_US").ok().and_then(|text| text.parse().ok());
+    configured.map_or(BETWEEN, Duration::from_micros)
 }
 
 /// Applies and times session entries one at a time, like an up-to-date member.
@@ -187,15 +173,14 @@ async fn pauses(volumes: u64, dir: &Path) {
     }
 }
 
-fn main() {
-    // Cargo passes --bench.
-    let mut asked = std::env::args().skip(1).filter(|argument| !argument.starts_with("--"));
-    let volumes = asked.next().map_or(1_000_000, |text| text.parse().expect("a number of volumes"));
+pub fn run() {
+    let mut arguments = benchmark::arguments();
+    let volumes = arguments.next().map_or(1_000_000, |text| text.parse().expect("a number of volumes"));
     if std::env::var_os("SDM_BENCH_ALONE").is_some() {
         Operations::of(state(volumes, 0), Caches::Warm);
         return;
     }
-    let given = asked.next().map(std::path::PathBuf::from);
+    let given = arguments.next().map(std::path::PathBuf::from);
     let temporary = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory");
     let dir = given.unwrap_or_else(|| temporary.path().join("member"));
     costs(volumes, Caches::Warm);

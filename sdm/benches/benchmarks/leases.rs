@@ -2,25 +2,18 @@
 //! and in one without. The target is at least half the rate. It needs the package sanlock.
 //!
 //! ```sh
-//! cargo bench -p sdm --bench leases     # SDM_BENCH_SECONDS, SDM_BENCH_ROUNDS, SDM_BENCH_CLIENTS=1,64
+//! cargo bench -p sdm -- leases     # SDM_BENCH_SECONDS, SDM_BENCH_ROUNDS, SDM_BENCH_CLIENTS=1,64
 //! ```
 
-#[path = "../tests/processes/cluster/mod.rs"]
-mod cluster;
-#[path = "../tests/processes/host/mod.rs"]
-mod host;
+use crate::cluster::Cluster;
+use crate::cluster::Shape;
+use crate::host::Sanlock;
+use crate::settings::list;
+use crate::settings::setting;
 
-use cluster::Cluster;
-use cluster::Shape;
-use host::Sanlock;
-
-fn setting(name: &str, default: &str) -> String {
-    std::env::var(name).unwrap_or_else(|_| default.to_owned())
-}
-
-fn main() {
-    let seconds = setting("SDM_BENCH_SECONDS", "10");
-    let rounds: u32 = setting("SDM_BENCH_ROUNDS", "3").parse().expect("SDM_BENCH_ROUNDS is a number");
+pub fn run() {
+    let seconds = setting("SDM_BENCH_SECONDS", 10_u32).to_string();
+    let rounds = setting("SDM_BENCH_ROUNDS", 3_u32);
     let cluster = Cluster::start(&Shape::usual());
     let _daemon = Sanlock::start(&cluster.sanlock_dir("host-1"));
     for name in ["plain", "leased"] {
@@ -28,13 +21,13 @@ fn main() {
         cluster.await_reach(name, &["host-1"]);
     }
     cluster.sdm().done(&["domain", "sanlock", "enable", "leased", "--io-timeout", "2s"]);
-    for clients in setting("SDM_BENCH_CLIENTS", "1,64").split(',') {
+    for clients in list::<String>("SDM_BENCH_CLIENTS", "1,64") {
         let rate = |domain: &str| {
             let report = cluster.sdm().done(&[
                 "bench",
                 "disks",
                 "--clients",
-                clients,
+                &clients,
                 "--seconds",
                 &seconds,
                 "--domain",

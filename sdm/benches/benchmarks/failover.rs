@@ -3,20 +3,15 @@
 //! silent rounds too. The member returns before the next round.
 //!
 //! ```sh
-//! cargo bench -p sdm --bench failover     # SDM_BENCH_ROUNDS; SDM_BENCH_CLIENTS=64 for load meanwhile
+//! cargo bench -p sdm -- failover     # SDM_BENCH_ROUNDS; SDM_BENCH_CLIENTS=64 for load meanwhile
 //! ```
 
-#[path = "../tests/processes/cluster/mod.rs"]
-mod cluster;
-mod etcd;
-#[path = "../tests/processes/host/mod.rs"]
-mod host;
-
-use cluster::Cluster;
-use cluster::Shape;
-use cluster::Started;
-use etcd::Etcd;
-use host::Stopped;
+use crate::cluster::Cluster;
+use crate::cluster::Shape;
+use crate::cluster::Started;
+use crate::etcd::Etcd;
+use crate::host::Stopped;
+use crate::settings::setting;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::lock_service_client::LockServiceClient;
 use std::time::Duration;
@@ -37,18 +32,14 @@ const SETTLE: Duration = Duration::from_secs(2);
 /// Timeout for a grant.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-fn number(name: &str, default: u64) -> u64 {
-    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
-}
-
 /// A session at one member.
-struct Asking {
+struct Session {
     client: LockServiceClient<Channel>,
     session: v1::SessionKey,
     sequence: u64,
 }
 
-impl Asking {
+impl Session {
     async fn begin(address: &str, round: u64) -> Self {
         let channel = Endpoint::from_shared(format!("http://{address}")).expect("an address").connect_lazy();
         let mut client = LockServiceClient::new(channel);
@@ -90,14 +81,14 @@ fn round(cluster: &mut Cluster, runtime: &Runtime, round: u64, silent: bool) -> 
     let names = cluster.member_names();
     let others: Vec<&String> = names.iter().filter(|name| **name != leader).collect();
     let other = others[usize::try_from(round).expect("few rounds") % others.len()];
-    let mut asking = runtime.block_on(Asking::begin(cluster.address_of(other), round));
-    runtime.block_on(asking.grant(round)).expect("a grant before anything happens");
+    let mut session = runtime.block_on(Session::begin(cluster.address_of(other), round));
+    runtime.block_on(session.grant(round)).expect("a grant before anything happens");
     let begun = Instant::now();
     let stopped = silent.then(|| Stopped::new(vec![cluster.pid(&leader)]));
     if !silent {
         cluster.kill(&leader);
     }
-    let took = runtime.block_on(first_grant(begun, async || asking.grant(round).await));
+    let took = runtime.block_on(first_grant(begun, async || session.grant(round).await));
     match stopped {
         Some(stopped) => stopped.go_on(),
         None => cluster.start_node(&leader),
@@ -130,8 +121,8 @@ fn measure(what: &str, rounds: std::ops::Range<u64>, mut round: impl FnMut(u64) 
     };
     let mut took: Vec<Duration> = rounds.map(settled).collect();
     took.sort_unstable();
-    let (median, most) = (took[took.len() / 2], took[took.len() - 1]);
-    println!("{what}: {} rounds, median {} ms, maximum {} ms", took.len(), median.as_millis(), most.as_millis());
+    let (median, longest) = (took[took.len() / 2], took[took.len() - 1]);
+    println!("{what}: {} rounds, median {} ms, maximum {} ms", took.len(), median.as_millis(), longest.as_millis());
     median
 }
 
@@ -140,11 +131,11 @@ fn load(cluster: &Cluster, clients: u64) -> Option<Started> {
     Some(cluster.sdm().start(&["bench", "locks", "--clients", &clients, "--seconds", "3600"]))
 }
 
-fn main() {
-    let rounds = number("SDM_BENCH_ROUNDS", 20);
+pub fn run() {
+    let rounds = setting("SDM_BENCH_ROUNDS", 20);
     let mut cluster = Cluster::start(&Shape { hosts: Vec::new(), ..Shape::usual() });
     let runtime = Runtime::new().expect("a runtime");
-    let load = load(&cluster, number("SDM_BENCH_CLIENTS", 0));
+    let load = load(&cluster, setting("SDM_BENCH_CLIENTS", 0));
     measure("sdm, leader killed", 0..rounds, |number| round(&mut cluster, &runtime, number, false));
     let silent =
         measure("sdm, leader silent", rounds..2 * rounds, |number| round(&mut cluster, &runtime, number, true));

@@ -1,0 +1,50 @@
+//! Benchmarks of real processes. `cargo bench -p sdm -- NAME` runs one, and its module describes its settings.
+//! `SDM_TEST_BINARY=FILE` measures another binary.
+
+mod adoption;
+mod data;
+mod etcd;
+mod failover;
+mod history;
+mod idle;
+mod leases;
+mod live;
+mod metadata;
+mod scale;
+mod settings;
+mod statistics;
+mod usage;
+
+// The helpers of the process tests.
+#[path = "../../tests/processes/cluster/mod.rs"]
+mod cluster;
+#[path = "../../tests/processes/host/mod.rs"]
+mod host;
+#[allow(dead_code, unused_imports, reason = "only the rig uses it")]
+#[path = "../../tests/processes/ovirt/mod.rs"]
+mod ovirt;
+#[path = "../../tests/processes/adoption/ovirt_domain.rs"]
+mod ovirt_domain;
+#[path = "../../tests/processes/vms/rig/mod.rs"]
+mod rig;
+#[path = "../../tests/processes/history/seed.rs"]
+mod seed;
+
+use sdm_test_support::benchmark::Benchmark;
+use std::process::ExitCode;
+
+const BENCHMARKS: &[Benchmark] = &[
+    Benchmark { name: "adoption", about: "attaching and detaching an oVirt domain", run: adoption::run },
+    Benchmark { name: "data", about: "copies, imports and moves, against qemu-img", run: data::run },
+    Benchmark { name: "failover", about: "recovery from the leader's failure, against etcd", run: failover::run },
+    Benchmark { name: "history", about: "queries of a large archive", run: history::run },
+    Benchmark { name: "idle", about: "CPU and memory of idle members", run: idle::run },
+    Benchmark { name: "leases", about: "disk creation with and without SANLock", run: leases::run },
+    Benchmark { name: "live", about: "operations on a running VM, against virsh", run: live::run },
+    Benchmark { name: "metadata", about: "locks and disk creation, against etcd", run: metadata::run },
+    Benchmark { name: "scale", about: "a member with a million volumes", run: scale::run },
+];
+
+fn main() -> ExitCode {
+    sdm_test_support::benchmark::main(BENCHMARKS)
+}
