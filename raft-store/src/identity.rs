@@ -190,8 +190,6 @@ fn decode(bytes: &[u8]) -> Result<Identity, IdentityError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::Crash;
-    use crate::disk::SimulatedDisk;
 
     fn identity() -> Identity {
         Identity {
@@ -202,30 +200,6 @@ mod tests {
             name: "alpha".to_owned(),
             incarnation: Uuid::from_u128(5),
         }
-    }
-
-    #[tokio::test]
-    async fn a_written_identity_survives_a_crash() {
-        let machine = SimulatedDisk::new();
-        let file = IdentityFile::of(&machine.start());
-        assert_eq!(file.read().await.expect("readable"), None);
-        file.write(&identity()).await.expect("written");
-        machine.crash(Crash::LoseUnsynced);
-        let file = IdentityFile::of(&machine.start());
-        assert_eq!(file.read().await.expect("readable"), Some(identity()));
-    }
-
-    #[tokio::test]
-    async fn failed_sync_keeps_old_identity() {
-        let machine = SimulatedDisk::new();
-        let file = IdentityFile::of(&machine.start());
-        file.write(&identity()).await.expect("written");
-        machine.fail_syncs(io::ErrorKind::Other);
-        let changed = Identity { epoch: 9, ..identity() };
-        assert!(file.write(&changed).await.is_err());
-        machine.crash(Crash::LoseUnsynced);
-        let file = IdentityFile::of(&machine.start());
-        assert_eq!(file.read().await.expect("readable"), Some(identity()));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! A member's durable storage, and its adapters to openraft. Decisions are made in `sdm-state`.
 //!
-//! - `disk`: the real and the simulated disk behind [`MemberDisk`].
+//! - `disk`: the files and the log database behind [`MemberDisk`].
 //! - `identity`: the file that binds a data directory to a member.
 //! - `log`, `entry`: the Raft log and the vote, and the bytes of an entry.
 //! - `snapshot`: snapshot files.
@@ -28,11 +28,7 @@ pub mod snapshot;
 pub mod types;
 mod view;
 
-#[cfg(test)]
-mod conformance;
-
 pub use disk::MemberDisk;
-pub use disk::SimulatedDisk;
 pub use entry::EncodedEntry;
 pub use fatal::Fatal;
 pub use fatal::FatalError;

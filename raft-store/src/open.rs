@@ -165,7 +165,8 @@ pub async fn open(disk: &MemberDisk) -> Result<Opened, OpenError> {
     open_with(disk, FirstEntry::Zero).await
 }
 
-pub(crate) async fn open_with(disk: &MemberDisk, first_entry: FirstEntry) -> Result<Opened, OpenError> {
+/// Like [`open`], with a choice of the index at which an empty log may start.
+pub async fn open_with(disk: &MemberDisk, first_entry: FirstEntry) -> Result<Opened, OpenError> {
     let identity = IdentityFile::of(disk).read().await?.ok_or(OpenError::NoIdentity)?;
     let (snapshots, loaded, recovered, witness) = read(disk, identity.owner()).await?;
 

@@ -96,7 +96,7 @@ impl Stopwatch {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use sdm_proto::runtime::SimulatedClock;
+    use sdm_test_support::clock::SimulatedClock;
 
     const STEP: u64 = 120_000;
 

@@ -427,7 +427,7 @@ impl Activation {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use sdm_raft_store::SimulatedDisk;
+    use sdm_test_support::member_disk::SimulatedDisk;
     use uuid::Uuid;
 
     #[tokio::test]

@@ -2,12 +2,12 @@
 
 use crate::stage;
 use sdm_proto::refusal::Class;
-use sdm_proto::runtime::SimulatedClock;
 use sdm_proto::wire::internal::v1::Goodbye;
 use sdm_proto::wire::internal::v1::Hello;
 use sdm_proto::wire::internal::v1::Report;
 use sdm_proto::wire::internal::v1::gateway_message::Message as Out;
 use sdm_proto::wire::internal::v1::worker_message::Message as In;
+use sdm_test_support::clock::SimulatedClock;
 use stage::Stage;
 use stage::until;
 use stage::worker::Scripted;

@@ -2,8 +2,8 @@
 
 use crate::stage;
 use sdm_proto::refusal::Class;
-use sdm_proto::runtime::SimulatedClock;
 use sdm_proto::wire::v1;
+use sdm_test_support::clock::SimulatedClock;
 use stage::PATIENCE;
 use stage::Stage;
 use stage::begun;

@@ -4,12 +4,10 @@
 //! - `listener`: limits on accepted TCP connections.
 //! - `channel`: gRPC channels and servers with the shared settings.
 //! - `http`: the HTTP listener.
-//! - `simulated`: an in-memory network for tests.
 
 mod channel;
 pub mod http;
 mod listener;
-mod simulated;
 mod transport;
 
 pub use channel::channel;
@@ -17,7 +15,6 @@ pub use channel::counted_server;
 pub use channel::is_connect_failure;
 pub use channel::server;
 pub use channel::worker_channel;
-pub use simulated::SimulatedNetwork;
 pub use transport::Connection;
 pub use transport::Incoming;
 pub use transport::Peer;

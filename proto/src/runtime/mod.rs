@@ -1,6 +1,6 @@
 //! Operating system services.
 //!
-//! - `clock`: the monotonic clock, real or simulated.
+//! - `clock`: the monotonic clock.
 //! - `blocking`: where blocking work runs.
 //! - `buffer`: memory for direct I/O.
 //! - `sync_check`: detects a file system that failed during an fsync.
@@ -15,5 +15,4 @@ pub use buffer::BUFFER_BYTES;
 pub use buffer::Buffer;
 pub use clock::BootClock;
 pub use clock::Clock;
-pub use clock::SimulatedClock;
 pub use clock::unix_ms;

@@ -47,6 +47,16 @@ impl MemberDisk {
         }
     }
 
+    /// Assembles a disk from parts that never block, such as those of a simulation. All its work runs in tasks.
+    pub fn without_threads(
+        log: Arc<dyn LogDatabase>,
+        root: Arc<dyn Files>,
+        snapshots: Arc<dyn Files>,
+        closed: Closed,
+    ) -> Self {
+        Self { log, root, snapshots, execution: Execution::Tasks, closed }
+    }
+
     /// Runs blocking work off the async runtime. A panic becomes an error.
     pub async fn blocking<T: Send + 'static>(
         &self,
@@ -136,7 +146,7 @@ pub struct Closed(watch::Receiver<()>);
 
 impl Closed {
     /// Returns a guard, and the handle that signals when the guard is dropped.
-    pub(crate) fn pair() -> (watch::Sender<()>, Closed) {
+    pub fn pair() -> (watch::Sender<()>, Closed) {
         let (sender, receiver) = watch::channel(());
         (sender, Closed(receiver))
     }

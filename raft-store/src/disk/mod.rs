@@ -5,7 +5,6 @@
 //! - `member_disk`: the handle on all three parts.
 //! - `log_database`, `batch`, `files`: the traits and their types.
 //! - `real`, `real_files`, `segments`, `durable`: the implementation on a file system.
-//! - `simulated`, `simulated_files`, `simulated_log`: the in-memory implementation, with crashes and faults.
 
 mod batch;
 mod durable;
@@ -15,9 +14,6 @@ mod member_disk;
 mod real;
 mod real_files;
 mod segments;
-mod simulated;
-mod simulated_files;
-mod simulated_log;
 
 pub use batch::Batch;
 pub use batch::Change;
@@ -33,8 +29,6 @@ pub use member_disk::Closed;
 pub use member_disk::MemberDisk;
 pub use member_disk::on_background_thread;
 pub use real::OpenDataDirError;
-pub use simulated::Crash;
-pub use simulated::SimulatedDisk;
 
 // File names in the data directory.
 pub(crate) const IDENTITY_FILE: &str = "identity.json";

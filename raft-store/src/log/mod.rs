@@ -21,7 +21,7 @@
 //! - `queue`, `writer`: the write path.
 //! - `keys`, `record`, `metadata`: the stored bytes.
 //! - `recovery`, `witness`: verification at startup.
-//! - `fresh`: the empty log of a seeded directory. `tamper`: forged entries for tests.
+//! - `fresh`: the empty log of a seeded directory.
 
 mod fresh;
 mod keys;
@@ -32,7 +32,6 @@ mod record;
 mod recovery;
 mod store;
 mod tail;
-mod tamper;
 mod witness;
 mod writer;
 
@@ -40,6 +39,7 @@ pub use reader::LogReader;
 pub use record::ENTRY_BYTES_MAX;
 pub use record::RecordError;
 pub use recovery::RecoveryError;
+pub use store::FirstEntry;
 pub use store::LogStore;
 
 pub(crate) use fresh::empty_log_after;
@@ -49,5 +49,4 @@ pub(crate) use record::get_log_id;
 pub(crate) use record::put_log_id;
 pub(crate) use recovery::Recovered;
 pub(crate) use recovery::recover;
-pub(crate) use store::FirstEntry;
 pub(crate) use witness::Witness;

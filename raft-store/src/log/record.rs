@@ -288,18 +288,6 @@ impl<'a> Frame<'a> {
     }
 }
 
-/// For tests: changes the frame's command and fixes its checksum. Returns `None` if it has no command.
-pub(super) fn forged(index: u64, frame: &[u8], change: impl FnOnce(&mut [u8])) -> Option<Vec<u8>> {
-    let mut frame = frame.to_vec();
-    if !frame.starts_with(&[VERSION, NORMAL]) {
-        return None;
-    }
-    change(frame.get_mut(FRAME_FRONT..)?);
-    let ([.., a, b, c, d], rest) = frame.split_first_chunk_mut::<6>()?;
-    [*a, *b, *c, *d] = frame_checksum(index, NORMAL, rest).to_le_bytes();
-    Some(frame)
-}
-
 /// Splits a frame into database records.
 pub(crate) fn pieces(index: u64, frame: &[u8]) -> Vec<([u8; 11], Vec<u8>)> {
     let total = u16::try_from(frame.len().div_ceil(PIECE_BYTES)).unwrap_or(u16::MAX);

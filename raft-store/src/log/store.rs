@@ -36,11 +36,10 @@ use tokio::sync::oneshot;
 
 /// Which index the first entry of an empty log may have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum FirstEntry {
+pub enum FirstEntry {
     /// Index 0, where every openraft log starts. Any other index is a gap.
     Zero,
     /// Any index. Only for openraft's test suite, which never reopens such a log.
-    #[cfg(test)]
     Anywhere,
 }
 
@@ -127,7 +126,6 @@ impl LogStore {
             let next = match (last, self.first_entry) {
                 (Some(last), _) => last.index + 1,
                 (None, FirstEntry::Zero) => 0,
-                #[cfg(test)]
                 (None, FirstEntry::Anywhere) => id.index,
             };
             if id.index != next {

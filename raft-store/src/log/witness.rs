@@ -200,70 +200,81 @@ async fn follow_behind(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::Crash;
-    use crate::disk::SimulatedDisk;
+    use crate::MemberDisk;
+    use tempfile::TempDir;
 
     fn metadata(batch: u64) -> LogMetadata {
         LogMetadata { batch, ..LogMetadata::default() }
     }
 
-    fn witnessed(machine: &SimulatedDisk) -> Result<Option<u64>, RecoveryError> {
-        let disk = machine.start();
-        Ok(Witness::open(disk.root.as_ref())?.map(|witness| witness.metadata.batch))
+    async fn empty_directory() -> (TempDir, Arc<dyn Files>) {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let files = MemberDisk::open(dir.path()).await.expect("a new directory opens").root();
+        (dir, files)
     }
 
-    #[test]
-    fn latest_value_survives_crash_and_older_values_are_ignored() {
-        let machine = SimulatedDisk::new();
-        assert_eq!(witnessed(&machine).expect("readable"), None);
-        let mut witness = Witness::create(machine.start().root.as_ref(), &metadata(0)).expect("made");
+    fn witnessed(files: &dyn Files) -> Result<Option<u64>, RecoveryError> {
+        Ok(Witness::open(files)?.map(|witness| witness.metadata.batch))
+    }
+
+    fn damage(dir: &TempDir, change: impl FnOnce(&mut Vec<u8>)) {
+        let path = dir.path().join(WITNESS_FILE);
+        let mut bytes = std::fs::read(&path).expect("readable");
+        change(&mut bytes);
+        std::fs::write(&path, bytes).expect("written");
+    }
+
+    #[tokio::test]
+    async fn latest_value_is_kept_and_older_values_are_ignored() {
+        let (_dir, files) = empty_directory().await;
+        assert_eq!(witnessed(&*files).expect("readable"), None);
+        let mut witness = Witness::create(&*files, &metadata(0)).expect("made");
         for batch in [1, 2, 7, 5] {
             witness.write(&metadata(batch)).expect("written");
         }
-        machine.crash(Crash::LoseUnsynced);
-        assert_eq!(witnessed(&machine).expect("readable"), Some(7));
+        assert_eq!(witnessed(&*files).expect("readable"), Some(7));
     }
 
-    #[test]
-    fn background_write_is_skipped_while_vote_is_pending() {
-        let machine = SimulatedDisk::new();
-        let witness = Witness::create(machine.start().root.as_ref(), &metadata(0)).expect("made");
+    #[tokio::test]
+    async fn background_write_is_skipped_while_vote_is_pending() {
+        let (_dir, files) = empty_directory().await;
+        let witness = Witness::create(&*files, &metadata(0)).expect("made");
         let (handle, _following) = WitnessHandle::start(witness, Fatal::default());
         let behind = |batch| write_behind(&handle.witness, &handle.vote_waits, &metadata(batch)).expect("written");
         handle.vote_comes();
         behind(1);
-        assert_eq!(witnessed(&machine).expect("readable"), Some(0));
+        assert_eq!(witnessed(&*files).expect("readable"), Some(0));
         handle.write_now(&metadata(2)).expect("written");
-        assert_eq!(witnessed(&machine).expect("readable"), Some(2));
+        assert_eq!(witnessed(&*files).expect("readable"), Some(2));
         behind(3);
-        assert_eq!(witnessed(&machine).expect("readable"), Some(3));
+        assert_eq!(witnessed(&*files).expect("readable"), Some(3));
     }
 
-    #[test]
-    fn one_damaged_slot_is_tolerated_and_two_are_refused() {
-        let machine = SimulatedDisk::new();
-        let mut witness = Witness::create(machine.start().root.as_ref(), &metadata(0)).expect("made");
+    #[tokio::test]
+    async fn one_damaged_slot_is_tolerated_and_two_are_refused() {
+        let (dir, files) = empty_directory().await;
+        let mut witness = Witness::create(&*files, &metadata(0)).expect("made");
         witness.write(&metadata(1)).expect("written");
         witness.write(&metadata(2)).expect("written");
-        assert!(machine.damage_file(WITNESS_FILE, |bytes| bytes[SLOT_BYTES + 9] ^= 4));
-        assert_eq!(witnessed(&machine).expect("one is enough"), Some(1));
-        assert!(machine.damage_file(WITNESS_FILE, |bytes| bytes[9] ^= 4));
-        assert!(matches!(witnessed(&machine), Err(RecoveryError::WitnessDamaged(_))));
+        damage(&dir, |bytes| bytes[SLOT_BYTES + 9] ^= 4);
+        assert_eq!(witnessed(&*files).expect("one is enough"), Some(1));
+        damage(&dir, |bytes| bytes[9] ^= 4);
+        assert!(matches!(witnessed(&*files), Err(RecoveryError::WitnessDamaged(_))));
     }
 
-    #[test]
-    fn a_short_file_and_a_newer_version_are_refused() {
-        let machine = SimulatedDisk::new();
-        Witness::create(machine.start().root.as_ref(), &metadata(3)).expect("made");
-        assert!(machine.damage_file(WITNESS_FILE, |bytes| bytes.truncate(SLOT_BYTES)));
-        assert!(matches!(witnessed(&machine), Err(RecoveryError::WitnessDamaged(_))));
+    #[tokio::test]
+    async fn a_short_file_and_a_newer_version_are_refused() {
+        let (dir, files) = empty_directory().await;
+        Witness::create(&*files, &metadata(3)).expect("made");
+        damage(&dir, |bytes| bytes.truncate(SLOT_BYTES));
+        assert!(matches!(witnessed(&*files), Err(RecoveryError::WitnessDamaged(_))));
 
-        Witness::create(machine.start().root.as_ref(), &metadata(3)).expect("made");
+        Witness::create(&*files, &metadata(3)).expect("made");
         let mut newer = metadata(3).value(SLOT_KEY).split_off(4);
         newer[0] = 99;
         let newer = super::super::record::seal(SLOT_KEY, &newer);
-        assert!(machine.damage_file(WITNESS_FILE, |bytes| bytes[2..2 + newer.len()].copy_from_slice(&newer)));
-        let refused = witnessed(&machine).expect_err("newer");
+        damage(&dir, |bytes| bytes[2..2 + newer.len()].copy_from_slice(&newer));
+        let refused = witnessed(&*files).expect_err("newer");
         assert!(matches!(refused, RecoveryError::Record(RecordError::Version { version: 99, .. })), "{refused}");
     }
 }

@@ -112,7 +112,7 @@ impl Iterator for ParallelDecoder<'_, '_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::SimulatedDisk;
+    use crate::MemberDisk;
     use crate::StateView;
     use crate::snapshot::SnapshotHeader;
     use crate::snapshot::SnapshotWriter;
@@ -146,8 +146,9 @@ mod tests {
         StateView { state: fill.state(found).expect("a state"), ..StateView::default() }
     }
 
-    fn written(rows: impl Iterator<Item = Vec<u8>>, view: &StateView) -> Box<dyn FileReader> {
-        let disk = SimulatedDisk::new().start();
+    async fn written(rows: impl Iterator<Item = Vec<u8>>, view: &StateView) -> Box<dyn FileReader> {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let disk = MemberDisk::open(dir.path()).await.expect("a new directory opens");
         let file = disk.snapshots.create("rows").expect("a file");
         let mut writer = SnapshotWriter::begin(file, &SnapshotHeader::of(view)).expect("written");
         rows.for_each(|row| writer.row(&row).expect("written"));
@@ -155,10 +156,10 @@ mod tests {
         disk.snapshots.open("rows").expect("there")
     }
 
-    #[test]
-    fn parallel_decoding_gives_same_state() {
+    #[tokio::test]
+    async fn parallel_decoding_gives_same_state() {
         let view = view();
-        let file = written(view.state.to_rows(), &view);
+        let file = written(view.state.to_rows(), &view).await;
         let mut reader = SnapshotReader::begin(file.as_ref()).expect("readable");
         let state = decode_in_parallel(&mut reader).expect("a state");
         reader.finish().expect("whole");
@@ -167,14 +168,14 @@ mod tests {
         assert_eq!(state.users_of(volume).collect::<Vec<_>>(), view.state.users_of(volume).collect::<Vec<_>>());
     }
 
-    #[test]
-    fn parallel_decoding_reports_bad_row() {
+    #[tokio::test]
+    async fn parallel_decoding_reports_bad_row() {
         let view = view();
         let damaged = view.state.to_rows().enumerate().map(|(number, row)| match number {
             6_000 => row[..row.len() / 2].to_vec(),
             _ => row,
         });
-        let file = written(damaged, &view);
+        let file = written(damaged, &view).await;
         let mut reader = SnapshotReader::begin(file.as_ref()).expect("readable");
         let read = decode_in_parallel(&mut reader);
         assert!(matches!(read, Err(EnvelopeError::Unreadable { .. })), "{:?}", read.map(|state| state.hash()));

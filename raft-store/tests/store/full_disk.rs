@@ -81,7 +81,7 @@ impl Mounted {
             .into_iter()
             .filter_map(|(name, mounted)| {
                 if mounted.is_none() {
-                    crate::skip::notice(&format!("mounting a {name} needs root"));
+                    sdm_test_support::skip::notice(&format!("mounting a {name} needs root"));
                 }
                 Some((name, mounted?))
             })

@@ -20,10 +20,10 @@ use sdm_raft_store::IdentityFile;
 use sdm_raft_store::LogEntry;
 use sdm_raft_store::Opened;
 use sdm_raft_store::Payload;
-use sdm_raft_store::SimulatedDisk;
 use sdm_state::command::AddMember;
 use sdm_state::command::Found;
 use sdm_state::tables::settings::Settings;
+use sdm_test_support::member_disk::SimulatedDisk;
 use std::path::PathBuf;
 
 /// The current format: one metadata record, chained entries and a witness.

@@ -21,10 +21,10 @@ use openraft::storage::RaftLogReader;
 use openraft::storage::RaftLogStorage;
 use sdm_raft_store::OpenError;
 use sdm_raft_store::Opened;
-use sdm_raft_store::SimulatedDisk;
-use sdm_raft_store::disk::Crash;
 use sdm_raft_store::log::RecordError;
 use sdm_raft_store::log::RecoveryError;
+use sdm_test_support::member_disk::Crash;
+use sdm_test_support::member_disk::SimulatedDisk;
 use std::io;
 use std::time::Duration;
 

@@ -15,10 +15,10 @@ use crate::common::vote;
 use openraft::storage::RaftLogStorage;
 use sdm_raft_store::MemberDisk;
 use sdm_raft_store::OpenError;
-use sdm_raft_store::SimulatedDisk;
-use sdm_raft_store::disk::Crash;
 use sdm_raft_store::log::RecordError;
 use sdm_raft_store::log::RecoveryError;
+use sdm_test_support::member_disk::Crash;
+use sdm_test_support::member_disk::SimulatedDisk;
 
 #[tokio::test]
 async fn database_missing_newest_batch_is_refused() {

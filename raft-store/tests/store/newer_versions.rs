@@ -10,14 +10,14 @@ use crate::common::vote;
 use openraft::storage::RaftLogStorage;
 use sdm_raft_store::LogEntry;
 use sdm_raft_store::Payload;
-use sdm_raft_store::SimulatedDisk;
-use sdm_raft_store::disk::Crash;
 use sdm_state::Command;
 use sdm_state::Entry;
 use sdm_state::command::AddMember;
 use sdm_state::command::Found;
 use sdm_state::tables::members::FEATURE_LEVEL_MAX;
 use sdm_state::tables::settings::Settings;
+use sdm_test_support::member_disk::Crash;
+use sdm_test_support::member_disk::SimulatedDisk;
 use std::collections::BTreeMap;
 
 /// Values of the log, and names of the snapshots.

@@ -16,11 +16,11 @@ use openraft::storage::RaftLogStorage;
 use openraft::storage::RaftStateMachine;
 use sdm_raft_store::OpenError;
 use sdm_raft_store::Opened;
-use sdm_raft_store::SimulatedDisk;
 use sdm_raft_store::SnapshotFile;
 use sdm_raft_store::SnapshotReceiver;
-use sdm_raft_store::disk::Crash;
 use sdm_raft_store::snapshot::SnapshotError;
+use sdm_test_support::member_disk::Crash;
+use sdm_test_support::member_disk::SimulatedDisk;
 use std::io;
 
 fn ticks(indexes: std::ops::Range<u64>) -> Vec<sdm_raft_store::LogEntry> {

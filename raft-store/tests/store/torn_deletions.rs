@@ -13,11 +13,11 @@ use crate::common::submit;
 use futures_util::FutureExt;
 use openraft::storage::RaftLogStorage;
 use sdm_raft_store::OpenError;
-use sdm_raft_store::SimulatedDisk;
-use sdm_raft_store::disk::Crash;
 use sdm_raft_store::log::LogStore;
 use sdm_raft_store::log::RecordError;
 use sdm_raft_store::log::RecoveryError;
+use sdm_test_support::member_disk::Crash;
+use sdm_test_support::member_disk::SimulatedDisk;
 
 /// A log of the entries 0 to 9, and a snapshot of those up to 4.
 async fn ten_entries(machine: &SimulatedDisk) -> LogStore {

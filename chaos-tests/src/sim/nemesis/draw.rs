@@ -16,7 +16,7 @@ use crate::sim::plan::pick;
 use rand::RngExt;
 use rand::seq::SliceRandom;
 use rustix::io::Errno;
-use sdm_raft_store::disk::Crash;
+use sdm_test_support::member_disk::Crash;
 use std::collections::BTreeSet;
 use std::time::Duration;
 

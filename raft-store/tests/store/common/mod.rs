@@ -1,7 +1,5 @@
 //! Shared test helpers for entries, identities and logs.
 
-#![allow(dead_code)] // Each test program uses a part of it.
-
 use openraft::storage::RaftLogReader;
 use openraft::storage::RaftLogStorage;
 use openraft::storage::RaftLogStorageExt;

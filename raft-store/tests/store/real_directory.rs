@@ -1,21 +1,18 @@
-//! Tests locking, foreign files and durability on a real data directory. It is a separate test binary because its child
-//! processes would inherit the locks of other tests until they exec.
+//! Tests locking, foreign files and durability on a real data directory.
 
-#[path = "store/common/mod.rs"]
-mod common;
-
-use common::append;
-use common::blank;
-use common::blanks;
-use common::id;
-use common::indexes;
-use common::large;
-use common::open;
-use common::read;
-use common::saved_vote;
-use common::snapshot;
-use common::tick;
-use common::vote;
+use crate::common;
+use crate::common::append;
+use crate::common::blank;
+use crate::common::blanks;
+use crate::common::id;
+use crate::common::indexes;
+use crate::common::large;
+use crate::common::open;
+use crate::common::read;
+use crate::common::saved_vote;
+use crate::common::snapshot;
+use crate::common::tick;
+use crate::common::vote;
 use openraft::storage::RaftLogStorage;
 use sdm_raft_store::IdentityFile;
 use sdm_raft_store::MemberDisk;
@@ -180,7 +177,7 @@ async fn a_lost_identity_is_refused() {
 }
 
 /// Set in the process that is killed: the directory it writes to.
-const CHILD: &str = "SDM_TEST_CHILD_FOLDER";
+const CHILD: &str = "SDM_TEST_CHILD_DIRECTORY";
 
 /// The child process appends until it is killed, and prints what is durable.
 #[tokio::test]
@@ -204,7 +201,7 @@ fn killed_process_loses_no_durable_data() {
     let mut durable = 0;
     for _ in 0..3 {
         let mut child = Command::new(std::env::current_exe().expect("this test"))
-            .args(["--exact", "child_appends_until_it_is_killed", "--nocapture"])
+            .args(["--exact", "real_directory::child_appends_until_it_is_killed", "--nocapture"])
             .env(CHILD, dir.path())
             .stdout(Stdio::piped())
             .spawn()

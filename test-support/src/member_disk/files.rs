@@ -1,12 +1,12 @@
 //! Simulated directories, which track the names and bytes that would survive a crash.
 
-use super::FileReader;
-use super::FileWriter;
-use super::Files;
-use super::FixedFile;
-use super::simulated::Contents;
-use super::simulated::Crash;
-use super::simulated::SimulatedDisk;
+use super::Contents;
+use super::Crash;
+use super::SimulatedDisk;
+use sdm_raft_store::disk::FileReader;
+use sdm_raft_store::disk::FileWriter;
+use sdm_raft_store::disk::Files;
+use sdm_raft_store::disk::FixedFile;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -30,13 +30,13 @@ fn bytes(file: &File) -> MutexGuard<'_, Bytes> {
 
 /// One directory: its names now, and after a crash.
 #[derive(Debug, Default)]
-pub(crate) struct Directory {
+pub(super) struct Directory {
     current: BTreeMap<String, File>,
     synced: BTreeMap<String, File>,
 }
 
 impl Directory {
-    pub(crate) fn crash(&mut self, crash: Crash) {
+    pub(super) fn crash(&mut self, crash: Crash) {
         if crash == Crash::KeepUnsynced {
             return;
         }
@@ -47,26 +47,26 @@ impl Directory {
         }
     }
 
-    pub(crate) fn names(&self) -> Vec<String> {
+    pub(super) fn names(&self) -> Vec<String> {
         self.current.keys().cloned().collect()
     }
 
-    pub(crate) fn durable(&self, name: &str) -> Option<Vec<u8>> {
+    pub(super) fn durable(&self, name: &str) -> Option<Vec<u8>> {
         self.synced.get(name).map(|file| bytes(file).synced.clone())
     }
 
-    pub(crate) fn put(&mut self, name: &str, bytes: &[u8]) {
+    pub(super) fn put(&mut self, name: &str, bytes: &[u8]) {
         let file = Arc::new(Mutex::new(Bytes { current: bytes.to_vec(), synced: bytes.to_vec() }));
         self.current.insert(name.to_owned(), file.clone());
         self.synced.insert(name.to_owned(), file);
     }
 
-    pub(crate) fn lose(&mut self, name: &str) -> bool {
+    pub(super) fn lose(&mut self, name: &str) -> bool {
         self.synced.remove(name);
         self.current.remove(name).is_some()
     }
 
-    pub(crate) fn change(&mut self, name: &str, change: impl FnOnce(&mut Vec<u8>)) -> bool {
+    pub(super) fn change(&mut self, name: &str, change: impl FnOnce(&mut Vec<u8>)) -> bool {
         let Some(file) = self.current.get(name) else { return false };
         let mut bytes = bytes(file);
         change(&mut bytes.current);
@@ -76,11 +76,11 @@ impl Directory {
 }
 
 /// Which directory of the disk this is.
-pub(crate) type DirectorySelector = fn(&mut Contents) -> &mut Directory;
+pub(super) type DirectorySelector = fn(&mut Contents) -> &mut Directory;
 
 /// A directory of a member that started at `boot`.
 #[derive(Debug)]
-pub(crate) struct SimulatedFiles {
+pub(super) struct SimulatedFiles {
     disk: SimulatedDisk,
     boot: u64,
     which: DirectorySelector,
@@ -88,7 +88,7 @@ pub(crate) struct SimulatedFiles {
 }
 
 impl SimulatedFiles {
-    pub(crate) fn new(disk: SimulatedDisk, boot: u64, which: DirectorySelector, guard: Arc<watch::Sender<()>>) -> Self {
+    pub(super) fn new(disk: SimulatedDisk, boot: u64, which: DirectorySelector, guard: Arc<watch::Sender<()>>) -> Self {
         SimulatedFiles { disk, boot, which, guard }
     }
 

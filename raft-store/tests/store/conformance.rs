@@ -1,32 +1,20 @@
-//! Runs openraft's storage test suite on the real and the simulated disk. It is inside the crate because it starts logs
-//! at arbitrary indexes, which the public API refuses.
+//! Runs openraft's storage test suite on the real and the simulated disk.
 
-use crate::disk::MemberDisk;
-use crate::disk::SimulatedDisk;
-use crate::identity::Identity;
-use crate::identity::IdentityFile;
-use crate::log::FirstEntry;
-use crate::log::LogStore;
-use crate::open::open_with;
-use crate::raft::StateMachine;
-use crate::types::TypeConfig;
+use crate::common::identity;
 use openraft::StorageError;
 use openraft::testing::log::StoreBuilder;
 use openraft::testing::log::Suite;
-use sdm_proto::ids::ClusterId;
-use sdm_proto::ids::PoolId;
-use uuid::Uuid;
+use sdm_raft_store::IdentityFile;
+use sdm_raft_store::LogStore;
+use sdm_raft_store::MemberDisk;
+use sdm_raft_store::StateMachine;
+use sdm_raft_store::TypeConfig;
+use sdm_raft_store::log::FirstEntry;
+use sdm_raft_store::open::open_with;
+use sdm_test_support::member_disk::SimulatedDisk;
 
 async fn stores(disk: &MemberDisk) -> (LogStore, StateMachine) {
-    let identity = Identity {
-        cluster_id: ClusterId::from_uuid(Uuid::from_u128(1)),
-        pool_id: PoolId::from_uuid(Uuid::from_u128(2)),
-        epoch: 0,
-        node_id: 0,
-        name: "suite".to_owned(),
-        incarnation: Uuid::from_u128(3),
-    };
-    IdentityFile::of(disk).write(&identity).await.expect("the identity can be written");
+    IdentityFile::of(disk).write(&identity(0)).await.expect("the identity can be written");
     let opened = open_with(disk, FirstEntry::Anywhere).await.expect("a new disk opens");
     (opened.log_store, opened.state_machine)
 }

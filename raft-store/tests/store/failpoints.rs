@@ -1,19 +1,17 @@
 //! Crashes the process or fails the disk around each step of a write, and checks that acknowledged data survives. Needs
-//! a debug build. It is a separate test binary because it runs itself as the crashing process.
+//! a debug build. Failpoints apply to a whole process, so the tests set them only in a child, which runs this program.
 
 #![cfg(debug_assertions)]
 
-#[path = "store/common/mod.rs"]
-mod common;
-
-use common::append;
-use common::blank;
-use common::indexes;
-use common::large;
-use common::open;
-use common::saved_vote;
-use common::tick;
-use common::vote;
+use crate::common;
+use crate::common::append;
+use crate::common::blank;
+use crate::common::indexes;
+use crate::common::large;
+use crate::common::open;
+use crate::common::saved_vote;
+use crate::common::tick;
+use crate::common::vote;
 use openraft::storage::RaftLogStorage;
 use openraft::storage::RaftLogStorageExt;
 use openraft::storage::RaftSnapshotBuilder;
@@ -25,7 +23,7 @@ use std::process::Command;
 use std::time::Duration;
 
 /// Set in the process that is killed: the directory it writes to.
-const CHILD: &str = "SDM_TEST_CHILD_FOLDER";
+const CHILD: &str = "SDM_TEST_CHILD_DIRECTORY";
 
 const POINTS: [&str; 16] = [
     "log.append.before",
@@ -92,9 +90,9 @@ async fn child_writes_until_its_failpoint() {
     panic!("the failpoint did not end it");
 }
 
-/// The last number that the process printed after `word`.
-fn last_reported(output: &str, word: &str) -> Option<u64> {
-    let numbers = output.lines().filter_map(|line| line.split_once(word)?.1.trim().parse().ok());
+/// The last number that the process printed after `prefix`.
+fn last_reported(output: &str, prefix: &str) -> Option<u64> {
+    let numbers = output.lines().filter_map(|line| line.split_once(prefix)?.1.trim().parse().ok());
     numbers.max()
 }
 
@@ -124,7 +122,7 @@ async fn durable_data_survives_every_failpoint() {
             let mut output = String::new();
             for call in [3, 1] {
                 let ended = Command::new(std::env::current_exe().expect("this test"))
-                    .args(["--exact", "child_writes_until_its_failpoint", "--nocapture"])
+                    .args(["--exact", "failpoints::child_writes_until_its_failpoint", "--nocapture"])
                     .env(CHILD, dir.path())
                     .env("SDM_FAILPOINTS", format!("{point}={action}@{call}"))
                     .output()
@@ -143,7 +141,7 @@ async fn crash_during_identity_write_leaves_identity_or_allows_fresh_start() {
     for (point, is_written) in [("identity.write.before", false), ("identity.write.after", true)] {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let ended = Command::new(std::env::current_exe().expect("this test"))
-            .args(["--exact", "child_writes_until_its_failpoint"])
+            .args(["--exact", "failpoints::child_writes_until_its_failpoint"])
             .env(CHILD, dir.path())
             .env("SDM_FAILPOINTS", format!("{point}=abort"))
             .output()
@@ -190,7 +188,7 @@ async fn startup_drops_cached_witness_and_log_before_opening_database() {
     let before = log_files(dir.path());
     let run = |call: usize| {
         let ended = Command::new(std::env::current_exe().expect("this test"))
-            .args(["--exact", "child_prints_open_result", "--nocapture"])
+            .args(["--exact", "failpoints::child_prints_open_result", "--nocapture"])
             .env(CHILD, dir.path())
             .env("SDM_FAILPOINTS", format!("folder.drop_cached.before=eio@{call}"))
             .output()

@@ -1,13 +1,13 @@
 //! The simulated log database: the synced image, the batches written since, and the current contents.
 
-use super::Batch;
-use super::Change;
-use super::LogDatabase;
-use super::Visit;
-use super::simulated::Crash;
-use super::simulated::SimulatedDisk;
+use super::Crash;
+use super::SimulatedDisk;
 use futures_util::future::BoxFuture;
 use sdm_proto::failpoint;
+use sdm_raft_store::disk::Batch;
+use sdm_raft_store::disk::Change;
+use sdm_raft_store::disk::LogDatabase;
+use sdm_raft_store::disk::Visit;
 use std::collections::BTreeMap;
 use std::collections::VecDeque;
 use std::io;
@@ -18,7 +18,7 @@ type Pairs = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// What the log database holds.
 #[derive(Debug, Default)]
-pub(crate) struct LogImage {
+pub(super) struct LogImage {
     synced: Pairs,
     unsynced: Vec<Change>,
     current: Pairs,
@@ -75,7 +75,7 @@ impl LogImage {
         }
     }
 
-    pub(crate) fn lose_end(&mut self, batches: usize) -> usize {
+    pub(super) fn lose_end(&mut self, batches: usize) -> usize {
         for lost in 0..batches {
             let Some(before) = self.before.pop_back() else { return lost };
             for (key, value) in before.into_iter().rev() {
@@ -89,7 +89,7 @@ impl LogImage {
         batches
     }
 
-    pub(crate) fn crash(&mut self, crash: Crash) {
+    pub(super) fn crash(&mut self, crash: Crash) {
         let kept = match crash {
             Crash::LoseUnsynced => 0,
             Crash::KeepUnsynced => self.unsynced.len(),
@@ -102,28 +102,28 @@ impl LogImage {
         self.current.clone_from(&self.synced);
     }
 
-    pub(crate) fn keys(&self) -> Vec<Vec<u8>> {
+    pub(super) fn keys(&self) -> Vec<Vec<u8>> {
         self.current.keys().cloned().collect()
     }
 
-    pub(crate) fn value(&self, key: &[u8]) -> Option<Vec<u8>> {
+    pub(super) fn value(&self, key: &[u8]) -> Option<Vec<u8>> {
         self.current.get(key).cloned()
     }
 
-    pub(crate) fn put(&mut self, key: &[u8], value: &[u8]) {
+    pub(super) fn put(&mut self, key: &[u8], value: &[u8]) {
         for pairs in [&mut self.synced, &mut self.current] {
             pairs.insert(key.to_vec(), value.to_vec());
         }
     }
 
-    pub(crate) fn change(&mut self, key: &[u8], mut change: impl FnMut(&mut Vec<u8>)) -> bool {
+    pub(super) fn change(&mut self, key: &[u8], mut change: impl FnMut(&mut Vec<u8>)) -> bool {
         if let Some(value) = self.synced.get_mut(key) {
             change(value);
         }
         self.current.get_mut(key).map(change).is_some()
     }
 
-    pub(crate) fn lose(&mut self, key: &[u8]) -> bool {
+    pub(super) fn lose(&mut self, key: &[u8]) -> bool {
         self.synced.remove(key);
         self.current.remove(key).is_some()
     }
@@ -131,14 +131,14 @@ impl LogImage {
 
 /// The log of a member that started at `boot`.
 #[derive(Debug)]
-pub(crate) struct SimulatedLog {
+pub(super) struct SimulatedLog {
     disk: SimulatedDisk,
     boot: u64,
     _guard: Arc<watch::Sender<()>>,
 }
 
 impl SimulatedLog {
-    pub(crate) fn new(disk: SimulatedDisk, boot: u64, guard: Arc<watch::Sender<()>>) -> Self {
+    pub(super) fn new(disk: SimulatedDisk, boot: u64, guard: Arc<watch::Sender<()>>) -> Self {
         SimulatedLog { disk, boot, _guard: guard }
     }
 

@@ -1,9 +1,9 @@
-//! An in-memory `Transport` for tests. Cutting a link resets its open connections and refuses new ones.
+//! An in-memory `Transport`. Cutting a link resets its open connections and refuses new ones.
 
-use super::transport::Connection;
-use super::transport::Incoming;
-use super::transport::Transport;
 use futures_util::future::BoxFuture;
+use sdm_proto::net::Connection;
+use sdm_proto::net::Incoming;
+use sdm_proto::net::Transport;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::io;

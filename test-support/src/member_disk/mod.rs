@@ -1,16 +1,19 @@
-//! An in-memory disk for tests and simulations. A crash keeps only synced data. Tests can block, fail or slow its
+//! A member's disk in memory. A crash keeps only synced data. Tests can block, fail or slow its
 //! syncs, fill it, and flip bits.
 //!
 //! A crash invalidates all existing handles, so leftover tasks of the dead member get errors. Call
 //! [`SimulatedDisk::start`] to restart.
 
-use super::member_disk::Closed;
-use super::member_disk::Execution;
-use super::member_disk::MemberDisk;
-use super::simulated_files::Directory;
-use super::simulated_files::SimulatedFiles;
-use super::simulated_log::LogImage;
-use super::simulated_log::SimulatedLog;
+mod files;
+mod forgery;
+mod log;
+
+use files::Directory;
+use files::SimulatedFiles;
+use log::LogImage;
+use log::SimulatedLog;
+use sdm_raft_store::MemberDisk;
+use sdm_raft_store::disk::Closed;
 use std::io;
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -33,19 +36,19 @@ pub enum Crash {
 
 /// The injected faults.
 #[derive(Debug, Default)]
-pub(crate) struct Faults {
-    pub(crate) fail_syncs: Option<io::ErrorKind>,
-    pub(crate) fail_writes: Option<io::ErrorKind>,
-    pub(crate) fail_files: Option<io::ErrorKind>,
-    pub(crate) space_left: Option<u64>,
-    pub(crate) sync_time: Duration,
+struct Faults {
+    fail_syncs: Option<io::ErrorKind>,
+    fail_writes: Option<io::ErrorKind>,
+    fail_files: Option<io::ErrorKind>,
+    space_left: Option<u64>,
+    sync_time: Duration,
     /// Crashes in this way after this many more calls.
-    pub(crate) cut_after: Option<(u64, Crash)>,
+    cut_after: Option<(u64, Crash)>,
 }
 
 impl Faults {
     /// Reserves space for a write, or returns the injected error.
-    pub(crate) fn write(&mut self, bytes: u64) -> io::Result<()> {
+    fn write(&mut self, bytes: u64) -> io::Result<()> {
         if let Some(kind) = self.fail_writes {
             return Err(kind.into());
         }
@@ -56,12 +59,12 @@ impl Faults {
     }
 
     /// Returns the injected sync error, if any.
-    pub(crate) fn sync(&self) -> io::Result<()> {
+    fn sync(&self) -> io::Result<()> {
         self.fail_syncs.map_or(Ok(()), |kind| Err(kind.into()))
     }
 
     /// Returns the injected error for the sync of a new file, if any.
-    pub(crate) fn sync_file(&self) -> io::Result<()> {
+    fn sync_file(&self) -> io::Result<()> {
         self.sync()?;
         self.fail_files.map_or(Ok(()), |kind| Err(kind.into()))
     }
@@ -69,18 +72,18 @@ impl Faults {
 
 /// All synced and unsynced data.
 #[derive(Debug, Default)]
-pub(crate) struct Contents {
+struct Contents {
     /// Incremented by each crash, which invalidates older handles.
-    pub(crate) boot: u64,
-    pub(crate) faults: Faults,
-    pub(crate) log: LogImage,
-    pub(crate) root: Directory,
-    pub(crate) snapshots: Directory,
-    pub(crate) commits: u64,
+    boot: u64,
+    faults: Faults,
+    log: LogImage,
+    root: Directory,
+    snapshots: Directory,
+    commits: u64,
     /// Whether syncs are held again after the next one.
-    pub(crate) hold_again: bool,
+    hold_again: bool,
     /// Whether the planned crash has happened.
-    pub(crate) cut_as_planned: bool,
+    cut_as_planned: bool,
 }
 
 impl Contents {
@@ -92,7 +95,7 @@ impl Contents {
     }
 
     /// Runs at the start of every call. Refuses handles from before the last crash, and triggers a planned crash.
-    pub(crate) fn alive(&mut self, boot: u64) -> io::Result<()> {
+    fn alive(&mut self, boot: u64) -> io::Result<()> {
         match &mut self.faults.cut_after {
             Some((left, _)) if *left > 0 => *left -= 1,
             Some((_, crash)) => {
@@ -114,9 +117,9 @@ impl Contents {
 /// A test's handle on a disk. Clones share the disk.
 #[derive(Clone, Debug)]
 pub struct SimulatedDisk {
-    pub(crate) contents: Arc<Mutex<Contents>>,
+    contents: Arc<Mutex<Contents>>,
     /// Log syncs block while this is true.
-    pub(crate) held: Arc<watch::Sender<bool>>,
+    held: Arc<watch::Sender<bool>>,
 }
 
 impl Default for SimulatedDisk {
@@ -130,7 +133,7 @@ impl SimulatedDisk {
         Self::default()
     }
 
-    pub(crate) fn lock(&self) -> MutexGuard<'_, Contents> {
+    fn lock(&self) -> MutexGuard<'_, Contents> {
         self.contents.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -140,13 +143,12 @@ impl SimulatedDisk {
         let (guard, closed) = Closed::pair();
         let guard = Arc::new(guard);
         let files = |which| SimulatedFiles::new(self.clone(), boot, which, guard.clone());
-        MemberDisk {
-            log: Arc::new(SimulatedLog::new(self.clone(), boot, guard.clone())),
-            root: Arc::new(files(|contents: &mut Contents| &mut contents.root)),
-            snapshots: Arc::new(files(|contents: &mut Contents| &mut contents.snapshots)),
-            execution: Execution::Tasks,
+        MemberDisk::without_threads(
+            Arc::new(SimulatedLog::new(self.clone(), boot, guard.clone())),
+            Arc::new(files(|contents: &mut Contents| &mut contents.root)),
+            Arc::new(files(|contents: &mut Contents| &mut contents.snapshots)),
             closed,
-        }
+        )
     }
 
     /// Simulates a power cut. Invalidates all handles and treats unsynced writes according to `crash`.
