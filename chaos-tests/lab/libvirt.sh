@@ -31,12 +31,12 @@ PACKAGES=(libvirt-daemon libvirt-daemon-driver-qemu libvirt-daemon-plugin-sanloc
   qemu-utils sanlock)
 SOCKET=/run/libvirt/libvirt-sock
 # Enough for a loaded machine, and for an emulated one.
-PATIENCE_SECONDS=120
+TIMEOUT_SECONDS=120
 
 die() { echo "libvirt.sh: $*" >&2; exit 1; }
 
 await() {
-  local what=$1 deadline=$((SECONDS + PATIENCE_SECONDS))
+  local what=$1 deadline=$((SECONDS + TIMEOUT_SECONDS))
   shift
   until "$@"; do
     [ "$SECONDS" -lt "$deadline" ] || die "timed out waiting until $what"
@@ -219,7 +219,7 @@ control_libvirtd() {
 # no command line can run them on the machine itself.
 script_for() {
   echo 'set -euo pipefail'
-  declare -p dir SOURCES LIBVIRT_DIR SOCKET PATIENCE_SECONDS
+  declare -p dir SOURCES LIBVIRT_DIR SOCKET TIMEOUT_SECONDS
   declare -f
   echo "$1 \"\$@\""
 }

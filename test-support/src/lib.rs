@@ -5,3 +5,8 @@ pub mod clock;
 pub mod member_disk;
 pub mod network;
 pub mod skip;
+
+use std::time::Duration;
+
+/// How long a test waits for a condition. Most take a second, but a debug build on a loaded machine needs more.
+pub const TIMEOUT: Duration = Duration::from_secs(60);

@@ -38,13 +38,13 @@ pub fn check_file(path: &Path, steps_max: u64) -> ExitCode {
     for what in judgement.unknown.iter().take(SHOWN) {
         println!("unknown: {what}");
     }
-    let (word, code) = match (judgement.broken.len(), judgement.unknown.len()) {
+    let (verdict, code) = match (judgement.broken.len(), judgement.unknown.len()) {
         (0, 0) => ("PASSED", ExitCode::SUCCESS),
         (0, _) => ("UNKNOWN", ExitCode::from(UNDECIDED)),
         _ => ("FAILED", ExitCode::FAILURE),
     };
     println!(
-        "{word}: {} events, {} operations, {} objects linearized ({} operations), {} violations, {} \
+        "{verdict}: {} events, {} operations, {} objects linearized ({} operations), {} violations, {} \
              undecided, {:.2} s",
         events.len(),
         judgement.operations,

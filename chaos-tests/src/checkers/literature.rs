@@ -178,7 +178,7 @@ fn search_at_its_limit_is_undecided() {
     assert_eq!(search(&Register, &ops, 500), Verdict::Unknown { steps: 500 });
 }
 
-fn story(lines: &[(u64, &str, &str, &str, &str, Value)]) -> Judgement {
+fn judge_events(lines: &[(u64, &str, &str, &str, &str, Value)]) -> Judgement {
     let events: Vec<Event> = lines
         .iter()
         .enumerate()
@@ -219,7 +219,7 @@ fn lock_is_regranted_only_after_the_lease_may_have_expired() {
         lines.push((asked, "invoke", "b", "acquire", "r", json!({ "session": 8, "sequence": 1 })));
         lines.push((answered, "ok", "b", "acquire", "r", json!({ "token": "1-12-0", "lock": "12" })));
         let expected = if right { vec![] } else { vec![Guarantee::Linearizable] };
-        assert_eq!(guarantees(&story(&lines)), expected, "asked at {asked}, granted by {answered}");
+        assert_eq!(guarantees(&judge_events(&lines)), expected, "asked at {asked}, granted by {answered}");
     }
 }
 
@@ -236,7 +236,7 @@ fn unrenewed_session_may_hold_locks_until_a_majority_expires_it() {
         lines.push((4_300, "invoke", "c", "locks", "", json!(null)));
         lines.push((4_301, "ok", "c", "locks", "", list(last)));
         let expected = if right { vec![] } else { vec![Guarantee::Linearizable] };
-        assert_eq!(guarantees(&story(&lines)), expected);
+        assert_eq!(guarantees(&judge_events(&lines)), expected);
     }
 }
 
@@ -247,10 +247,10 @@ fn token_regression_is_detected_by_oracle_and_search() {
     lines.push((2_001, "ok", "a", "release", "r", json!(null)));
     lines.push((2_002, "invoke", "b", "acquire", "r", json!({ "session": 8, "sequence": 1 })));
     lines.push((2_003, "ok", "b", "acquire", "r", json!({ "token": "1-10-0", "lock": "10" })));
-    assert_eq!(guarantees(&story(&lines)), [Guarantee::Tokens, Guarantee::Linearizable]);
+    assert_eq!(guarantees(&judge_events(&lines)), [Guarantee::Tokens, Guarantee::Linearizable]);
     lines.pop();
     lines.push((2_003, "ok", "b", "acquire", "r", json!({ "token": "1-11-0", "lock": "11" })));
-    assert_eq!(guarantees(&story(&lines)), [Guarantee::Tokens, Guarantee::Linearizable], "given twice");
+    assert_eq!(guarantees(&judge_events(&lines)), [Guarantee::Tokens, Guarantee::Linearizable], "given twice");
 }
 
 #[test]
@@ -261,7 +261,7 @@ fn unanswered_release_may_or_may_not_free_the_lock() {
         lines.push((2_001, "info", "a", "release", "r", json!("no answer")));
         lines.push((2_002, "invoke", "b", "acquire", "r", json!({ "session": 8, "sequence": 1 })));
         lines.push((2_003, response.0, "b", "acquire", "r", response.1));
-        assert_eq!(guarantees(&story(&lines)), []);
+        assert_eq!(guarantees(&judge_events(&lines)), []);
     }
 }
 
@@ -282,10 +282,10 @@ fn request_overtaken_in_its_session_has_no_effect() {
         (1_109, "fail", "b", "acquire", "q", json!("LOCKED")),
     ];
     lines.extend(others.clone());
-    assert_eq!(guarantees(&story(&lines)), [Guarantee::Linearizable], "no session can hold it");
+    assert_eq!(guarantees(&judge_events(&lines)), [Guarantee::Linearizable], "no session can hold it");
     let mut lines = unsure;
     lines.extend(others);
-    assert_eq!(guarantees(&story(&lines)), [], "session 7 may have it by now");
+    assert_eq!(guarantees(&judge_events(&lines)), [], "session 7 may have it by now");
 }
 
 #[test]
@@ -301,7 +301,7 @@ fn lock_list_shows_current_holders() {
         lines.push((1_002, "invoke", "c", "locks", "", json!(null)));
         lines.push((1_003, "ok", "c", "locks", "", list(shown.clone())));
         let expected = if right { vec![] } else { vec![Guarantee::Linearizable] };
-        assert_eq!(guarantees(&story(&lines)), expected, "{shown}");
+        assert_eq!(guarantees(&judge_events(&lines)), expected, "{shown}");
     }
 }
 
@@ -316,7 +316,7 @@ fn stale_revision_is_detected_unless_concurrent() {
         ];
         lines.sort_by_key(|(ms, ..)| *ms);
         let expected = if right { vec![] } else { vec![Guarantee::Linearizable] };
-        assert_eq!(guarantees(&story(&lines)), expected);
+        assert_eq!(guarantees(&judge_events(&lines)), expected);
     }
 }
 
@@ -330,7 +330,7 @@ fn repeated_request_with_different_response_is_detected() {
             (3, "ok", "a", "repeat", "d", json!({ "id": "x", "told": again, "revision": 4 })),
         ];
         let expected = if right { vec![] } else { vec![Guarantee::Idempotent] };
-        assert_eq!(guarantees(&story(&lines)), expected);
+        assert_eq!(guarantees(&judge_events(&lines)), expected);
     }
 }
 
@@ -353,10 +353,10 @@ fn disk_state_follows_renames_moves_and_snapshots() {
             (11, "ok", "b", "show", "d", json!({ "disk": null, "revision": 9 })),
         ]
     };
-    assert_eq!(guarantees(&story(&lines(disk("east", &["s"])))), []);
-    assert_eq!(guarantees(&story(&lines(disk("west", &["s"])))), []);
+    assert_eq!(guarantees(&judge_events(&lines(disk("east", &["s"])))), []);
+    assert_eq!(guarantees(&judge_events(&lines(disk("west", &["s"])))), []);
     for wrong in [disk("north", &["s"]), disk("east", &[]), Value::Null] {
-        assert_eq!(guarantees(&story(&lines(wrong.clone()))), [Guarantee::Linearizable], "{wrong}");
+        assert_eq!(guarantees(&judge_events(&lines(wrong.clone()))), [Guarantee::Linearizable], "{wrong}");
     }
 }
 
@@ -392,8 +392,8 @@ fn reverted_disk_has_no_newer_snapshots() {
         lines.push((9, "ok", "b", "show", "d", json!({ "disk": disk, "revision": 9 })));
         lines
     };
-    assert_eq!(guarantees(&story(&lines(&["s"]))), []);
-    assert_eq!(guarantees(&story(&lines(&["s", "t"]))), [Guarantee::Linearizable]);
+    assert_eq!(guarantees(&judge_events(&lines(&["s"]))), []);
+    assert_eq!(guarantees(&judge_events(&lines(&["s", "t"]))), [Guarantee::Linearizable]);
 }
 
 /// Seed 2444: a name means the disk that has it when the request comes, and the request may wait behind a rename.
@@ -412,6 +412,6 @@ fn change_applies_to_the_disk_named_at_request_time() {
         ];
         lines.sort_by_key(|(ms, ..)| *ms);
         let expected = if right { vec![] } else { vec![Guarantee::Linearizable] };
-        assert_eq!(guarantees(&story(&lines)), expected);
+        assert_eq!(guarantees(&judge_events(&lines)), expected);
     }
 }

@@ -49,12 +49,12 @@ fn tokens(operations: &[Operation]) -> Vec<Broken> {
             continue;
         }
         if let Some(other) = given.insert(token, operation) {
-            let what = format!("token {token} was granted twice: {} and {}", words(other), words(operation));
+            let what = format!("token {token} was granted twice: {} and {}", describe(other), describe(operation));
             broken.push((Guarantee::Tokens, what));
         }
         let floor = floors.get(&operation.invoked).copied().unwrap_or_default();
         if token < floor {
-            let what = format!("{} got token {token} after {floor} had been granted", words(operation));
+            let what = format!("{} got token {token} after {floor} had been granted", describe(operation));
             broken.push((Guarantee::Tokens, what));
         }
         newest = newest.max(token);
@@ -109,10 +109,10 @@ fn answered_once(operations: &[Operation]) -> Vec<Broken> {
                 "{identity} was answered {:?} at {:?} ({}), and {:?} at {:?} ({})",
                 then.answer,
                 then.revision,
-                words(before),
+                describe(before),
                 now.answer,
                 now.revision,
-                words(operation)
+                describe(operation)
             );
             broken.push((Guarantee::Idempotent, what));
         }
@@ -145,7 +145,8 @@ fn revisions(operations: &[Operation]) -> Vec<Broken> {
         }
         let (floor, by) = floors.get(&operation.invoked).copied().unwrap_or_default();
         if matches!(operation.f.as_str(), "show" | "locks") && index < floor {
-            let what = format!("{} read revision {index}, but [{by}] had already returned {floor}", words(operation));
+            let what =
+                format!("{} read revision {index}, but [{by}] had already returned {floor}", describe(operation));
             broken.push((Guarantee::Linearizable, what));
         }
         newest = newest.max((index, operation.index));
@@ -153,7 +154,7 @@ fn revisions(operations: &[Operation]) -> Vec<Broken> {
     broken
 }
 
-fn words(operation: &Operation) -> String {
+fn describe(operation: &Operation) -> String {
     let member = operation.result_str("member").map(|member| format!(" at {member}")).unwrap_or_default();
     format!("[{}] {} {} {}{member}", operation.index, operation.process, operation.f, operation.key)
 }

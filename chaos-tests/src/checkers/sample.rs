@@ -118,7 +118,7 @@ impl Cluster {
                 let names: Vec<String> = (0..self.held.len()).map(resource).collect();
                 let rows = self.held.iter().enumerate().filter_map(|(key, held)| {
                     let (session, token) = (*held)?;
-                    Some((resource(key), json!({ "session": session, "token": words(token) })))
+                    Some((resource(key), json!({ "session": session, "token": token_text(token) })))
                 });
                 let held: serde_json::Map<String, Value> = rows.collect();
                 (Kind::Ok, json!({ "names": names, "held": held, "revision": self.index }))
@@ -131,7 +131,7 @@ impl Cluster {
             Op::Acquire(key) => match self.held.get_mut(*key) {
                 Some(held) if held.is_none() => {
                     *held = Some((session, self.index));
-                    (Kind::Ok, json!({ "token": words(self.index), "lock": self.index.to_string() }))
+                    (Kind::Ok, json!({ "token": token_text(self.index), "lock": self.index.to_string() }))
                 }
                 _ => (Kind::Fail, json!("LOCKED")),
             },
@@ -147,7 +147,7 @@ fn resource(key: usize) -> String {
     format!("user/{key}")
 }
 
-fn words(index: u64) -> String {
+fn token_text(index: u64) -> String {
     format!("1-{index}-0")
 }
 
@@ -170,7 +170,7 @@ impl Recorder {
         client.progress = match client.progress {
             Progress::Idle => {
                 let op = self.choose(&client);
-                let asked = self.words_of(&op, &mut client);
+                let asked = self.request_of(&op, &mut client);
                 self.event(Kind::Invoke, number, &op, asked);
                 self.asked += 1;
                 Progress::Asked(op)
@@ -231,12 +231,12 @@ impl Recorder {
             0..12 => Op::KeepAlive,
             12..22 => Op::Locks,
             22..24 => Op::Close,
-            dice if dice < 75 || own.is_empty() => Op::Acquire(key),
+            choice if choice < 75 || own.is_empty() => Op::Acquire(key),
             _ => Op::Release(own.get(key % own.len()).copied().unwrap_or(key)),
         }
     }
 
-    fn words_of(&mut self, op: &Op, client: &mut Client) -> Value {
+    fn request_of(&mut self, op: &Op, client: &mut Client) -> Value {
         if matches!(op, Op::Acquire(_) | Op::Release(_)) {
             client.sequence += 1;
             return json!({ "session": client.session, "sequence": client.sequence });

@@ -36,11 +36,11 @@ pub struct Operation {
 
 impl Operation {
     pub fn asked_str(&self, field: &str) -> Option<String> {
-        self.asked.get(field).and_then(words)
+        self.asked.get(field).and_then(as_text)
     }
 
     pub fn result_str(&self, field: &str) -> Option<String> {
-        self.result().and_then(|value| value.get(field)).and_then(words)
+        self.result().and_then(|value| value.get(field)).and_then(as_text)
     }
 
     /// The result, unless the outcome is unknown.
@@ -57,7 +57,7 @@ impl Operation {
 }
 
 /// A string or number as a string.
-fn words(value: &Value) -> Option<String> {
+fn as_text(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
         Value::Number(number) => Some(number.to_string()),

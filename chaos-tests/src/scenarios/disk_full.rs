@@ -4,8 +4,8 @@
 
 use crate::checkers;
 use crate::harness::cluster::Cluster;
+use crate::harness::cluster::ClusterConfig;
 use crate::harness::cluster::Node;
-use crate::harness::cluster::Shape;
 use crate::harness::loop_fs::FsKind;
 use crate::harness::process::Program;
 use crate::harness::requirements;
@@ -15,7 +15,7 @@ use crate::history::History;
 use crate::verify;
 use crate::verify::evidence;
 use crate::workload::load::Load;
-use crate::workload::load::LoadShape;
+use crate::workload::load::LoadConfig;
 use anyhow::Result;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -55,12 +55,13 @@ impl DiskFull {
         }
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
         for kind in &self.kinds {
-            let shape = Shape { members: 3, fs: *kind, bytes: FS_BYTES, worker: false, program: self.program.clone() };
-            let mut cluster = Cluster::start(&run, &kind.to_string(), &shape)?;
+            let config =
+                ClusterConfig { members: 3, fs: *kind, bytes: FS_BYTES, worker: false, program: self.program.clone() };
+            let mut cluster = Cluster::start(&run, &kind.to_string(), &config)?;
             let begun = History::new(0);
             verify::await_agreement(&mut cluster, &runtime, &begun, &mut [false; 3]);
             anyhow::ensure!(begun.violations().is_empty(), "the cluster did not start: {:?}", begun.violations());
-            let load = LoadShape { lock_clients: 24, txn_clients: 4, noop_clients: 0, read_clients: 2, disk: None };
+            let load = LoadConfig { lock_clients: 24, txn_clients: 4, noop_clients: 0, read_clients: 2, disk: None };
             let load = runtime.block_on(async { Load::start(&cluster.addresses(), load, self.seed) })?;
             wait_for_operations(load.history(), WARM_UP);
             let mut report = Run { kind: *kind, cluster: &mut cluster, load: &load, runtime: &runtime };
@@ -130,15 +131,15 @@ impl Run<'_> {
         // On a full disk it may exit again or serve from its existing data, but it must not panic.
         node.start()?;
         let ended = node.process().and_then(|process| process.ends_within(Duration::from_secs(5)));
-        if let Some(words) = node.panicked() {
-            history.violated(Guarantee::Opens, format!("started on a full disk: {words}"));
+        if let Some(output) = node.panicked() {
+            history.violated(Guarantee::Opens, format!("started on a full disk: {output}"));
         }
-        let words = node.process().map(|process| process.log_tail(3)).unwrap_or_default();
+        let output = node.process().map(|process| process.log_tail(3)).unwrap_or_default();
         println!(
             "{}: restarted on the full disk, the member {}",
             self.kind,
             match ended {
-                Some(status) => format!("exited ({status}): {words}"),
+                Some(status) => format!("exited ({status}): {output}"),
                 None => "keeps running".to_owned(),
             }
         );
@@ -226,12 +227,13 @@ pub fn exits_with_advice(node: &mut Node, history: &History) -> bool {
     };
     let output = process.output();
     if status.success() || !output.contains(ADVICE) {
-        let words = process.log_tail(6);
-        history.violated(Guarantee::Opens, format!("{name} exited ({status}) without the advice {ADVICE:?}:\n{words}"));
+        let output = process.log_tail(6);
+        history
+            .violated(Guarantee::Opens, format!("{name} exited ({status}) without the advice {ADVICE:?}:\n{output}"));
     }
     let panicked = panicked.or_else(|| node.panicked());
-    if let Some(words) = panicked {
-        history.violated(Guarantee::Opens, format!("a member panicked on a full disk: {words}"));
+    if let Some(output) = panicked {
+        history.violated(Guarantee::Opens, format!("a member panicked on a full disk: {output}"));
     }
     true
 }

@@ -4,8 +4,8 @@
 //! The cluster has one member, so that no peer can repair it. Every flip starts from the same copy of the directory.
 
 use crate::harness::cluster::Cluster;
+use crate::harness::cluster::ClusterConfig;
 use crate::harness::cluster::Node;
-use crate::harness::cluster::Shape;
 use crate::harness::loop_fs::FsKind;
 use crate::harness::loop_fs::tool;
 use crate::harness::process::Program;
@@ -14,7 +14,7 @@ use crate::harness::run_dir::RunDir;
 use crate::history::History;
 use crate::verify;
 use crate::workload::load::Load;
-use crate::workload::load::LoadShape;
+use crate::workload::load::LoadConfig;
 use anyhow::Context;
 use anyhow::Result;
 use rand::RngExt;
@@ -72,9 +72,14 @@ impl FlippedByte {
             return Ok(requirements::skipped("flipped-byte", &why));
         }
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-        let shape =
-            Shape { members: 1, fs: FsKind::Ext4, bytes: FS_BYTES, worker: false, program: self.program.clone() };
-        let mut cluster = Cluster::start(&run, "one", &shape)?;
+        let config = ClusterConfig {
+            members: 1,
+            fs: FsKind::Ext4,
+            bytes: FS_BYTES,
+            worker: false,
+            program: self.program.clone(),
+        };
+        let mut cluster = Cluster::start(&run, "one", &config)?;
         let load = self.prepare(&mut cluster, &runtime)?;
         let _held = runtime.block_on(load.pause());
         let Some(node) = cluster.nodes.first_mut() else { return Ok(ExitCode::FAILURE) };
@@ -108,8 +113,8 @@ impl FlippedByte {
         let history = History::new(0);
         verify::await_agreement(cluster, runtime, &history, &mut [false]);
         anyhow::ensure!(history.violations().is_empty(), "the member did not start: {:?}", history.violations());
-        let shape = LoadShape { lock_clients: 24, txn_clients: 4, noop_clients: 0, read_clients: 2, disk: None };
-        let load = runtime.block_on(async { Load::start(&cluster.addresses(), shape, self.seed) })?;
+        let config = LoadConfig { lock_clients: 24, txn_clients: 4, noop_clients: 0, read_clients: 2, disk: None };
+        let load = runtime.block_on(async { Load::start(&cluster.addresses(), config, self.seed) })?;
         let begun = Instant::now();
         let snapshots = cluster.nodes.first().map(|node| node.data_dir().join("snapshots")).unwrap_or_default();
         while !has_snapshot(&snapshots) {

@@ -326,7 +326,7 @@ impl Plan {
     }
 
     /// A one-line description for the history.
-    pub fn words(&self) -> String {
+    pub fn describe(&self) -> String {
         let options = [
             (self.nfs == Some(NfsVersion::V3), " over NFS 3"),
             (self.nfs == Some(NfsVersion::V4_2), " over NFS 4.2"),
@@ -350,7 +350,7 @@ impl Plan {
             self.latency.1.as_millis(),
             self.sync_time.as_millis(),
             self.call_time.as_millis(),
-            options.iter().filter(|(is_on, _)| *is_on).map(|(_, words)| *words).collect::<String>(),
+            options.iter().filter(|(is_on, _)| *is_on).map(|(_, text)| *text).collect::<String>(),
             self.work_time.as_secs(),
             self.fault_pause.as_millis(),
             self.log_cut.growth_bytes >> 10,
@@ -389,8 +389,8 @@ mod tests {
 
     #[test]
     fn plan_is_determined_by_its_seed() {
-        let words = |seed| Plan::draw(seed, Workload::Disks).words();
-        assert_eq!(words(7), words(7));
-        assert!((0..10).any(|seed| words(seed) != words(7)));
+        let describe = |seed| Plan::draw(seed, Workload::Disks).describe();
+        assert_eq!(describe(7), describe(7));
+        assert!((0..10).any(|seed| describe(seed) != describe(7)));
     }
 }

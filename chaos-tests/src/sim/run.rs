@@ -120,7 +120,7 @@ impl SeedRun {
         let expectations = Expectations::default();
         let mut sim = build(&plan);
         register(&mut sim, &shared, &expectations);
-        shared.history.event("info", "nemesis", "plan", &self.seed.to_string(), json!(plan.words()));
+        shared.history.event("info", "nemesis", "plan", &self.seed.to_string(), json!(plan.describe()));
         drive(&mut sim, &shared);
         judge(&shared);
         // Destructors are not part of the run.
@@ -165,7 +165,7 @@ impl SeedRun {
             "coverage": coverage.0,
             "violations": violations,
             "history": format!("{:016x}", digest(&shared.history.events())),
-            "plan": shared.plan.words(),
+            "plan": shared.plan.describe(),
         })
     }
 }

@@ -46,7 +46,7 @@ pub fn keep(run: &RunDir, cluster: &mut Cluster, history: &History, report: &str
         take(&as_cut, &target)?;
     }
     std::fs::write(target.join("history.jsonl"), history.events())?;
-    std::fs::write(target.join("story.txt"), report)?;
+    std::fs::write(target.join("report.txt"), report)?;
     Ok(target)
 }
 

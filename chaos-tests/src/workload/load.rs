@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, Debug)]
-pub struct LoadShape {
+pub struct LoadConfig {
     pub lock_clients: usize,
     pub txn_clients: usize,
     /// Clients of no-op transactions, which need a worker.
@@ -63,29 +63,29 @@ pub struct Paused(#[allow(dead_code, reason = "held, not read")] OwnedRwLockWrit
 
 impl Load {
     /// Starts the clients. Must be called inside a Tokio runtime.
-    pub fn start(addresses: &[String], shape: LoadShape, seed: u64) -> Result<Self> {
-        let history = Arc::new(History::new(shape.lock_clients));
+    pub fn start(addresses: &[String], config: LoadConfig, seed: u64) -> Result<Self> {
+        let history = Arc::new(History::new(config.lock_clients));
         let gate = Arc::new(RwLock::new(()));
         let mut seeds = StdRng::seed_from_u64(seed);
         let mut next = |number: usize| -> Result<_> {
             Ok((Endpoints::new(addresses, number)?, history.clone(), StdRng::seed_from_u64(seeds.random())))
         };
         let mut clients = Vec::new();
-        for number in 0..shape.lock_clients {
+        for number in 0..config.lock_clients {
             let (endpoints, history, random) = next(number)?;
             clients.push(Client::Lock(LockClient::new(number, endpoints, history, random)));
         }
-        for number in 0..shape.txn_clients {
+        for number in 0..config.txn_clients {
             let (endpoints, history, random) = next(number)?;
             clients.push(Client::Txn(TxnClient::new(number, endpoints, history, random)));
         }
-        for number in 0..shape.noop_clients {
+        for number in 0..config.noop_clients {
             let (endpoints, history, random) = next(number)?;
             clients.push(Client::Noop(NoopClient::new(number, endpoints, history, random)));
         }
-        for number in 0..shape.read_clients {
+        for number in 0..config.read_clients {
             let (endpoints, history, random) = next(number)?;
-            let disk = Box::new(move |_: &mut StdRng| shape.disk.map(str::to_owned));
+            let disk = Box::new(move |_: &mut StdRng| config.disk.map(str::to_owned));
             let resources = shared_resources().collect();
             clients.push(Client::Read(ReadClient::new(number, endpoints, history, random, resources, disk)));
         }

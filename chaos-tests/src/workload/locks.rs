@@ -58,11 +58,11 @@ impl LockClient {
         };
         let Some(session) = session else { return self.open().await };
         let first_since_cut = std::mem::replace(&mut self.cuts, cuts) != cuts;
-        let dice = self.random.random_range(0..1000);
+        let choice = self.random.random_range(0..1000);
         match last {
-            Some(last) if first_since_cut || dice < 25 => self.repeat(session, last).await,
-            _ if dice < 27 => self.close(session).await,
-            _ if dice < 150 => self.acquire(session, true).await,
+            Some(last) if first_since_cut || choice < 25 => self.repeat(session, last).await,
+            _ if choice < 27 => self.close(session).await,
+            _ if choice < 150 => self.acquire(session, true).await,
             _ if self.random.random_range(0..2 * HELD_ABOUT) >= held => self.acquire(session, false).await,
             _ => self.release(session).await,
         }
@@ -102,8 +102,8 @@ impl LockClient {
         self.counted(&answer, again);
         match answer {
             Answer::Done(opened) => {
-                let told = json!({ "session": opened.session.map(|key| key.id), "ttl_ms": opened.ttl_ms });
-                self.event("ok", "open", &self.nonce, told);
+                let reply = json!({ "session": opened.session.map(|key| key.id), "ttl_ms": opened.ttl_ms });
+                self.event("ok", "open", &self.nonce, reply);
                 let mut record = self.history.record();
                 if let Some(session_record) = record.sessions.get_mut(self.number) {
                     session_record.session = opened.session;
@@ -296,12 +296,12 @@ impl LockClient {
         let (Repeatable::Acquire(_, grant) | Repeatable::Release(_, grant)) = &last;
         let key = grant.resource.clone();
         self.event("invoke", "repeat", &key, json!({ "session": session.id, "sequence": last.sequence() }));
-        let mut told = json!(null);
+        let mut reply = json!(null);
         let wrong = match &last {
             Repeatable::Acquire(sequence, grant) => {
                 let answer = self.send_acquire(session, *sequence, &grant.resource, TIMEOUT).await.0;
                 if let Answer::Done(again) = &answer {
-                    told = json!({ "token": again.token, "lock": again.lock_id });
+                    reply = json!({ "token": again.token, "lock": again.lock_id });
                 }
                 match answer {
                     Answer::Done(again) if self.grant_of(&again, &grant.resource).as_ref() == Some(grant) => None,
@@ -323,7 +323,7 @@ impl LockClient {
                 }
             }
         };
-        self.event("ok", "repeat", &key, wrong.as_ref().map_or(told, |wrong| json!(wrong)));
+        self.event("ok", "repeat", &key, wrong.as_ref().map_or(reply, |wrong| json!(wrong)));
         self.history.record().counts.compared += 1;
         if let Some(wrong) = wrong {
             let what = format!("client {number} repeated request {} and got {wrong}", last.sequence());

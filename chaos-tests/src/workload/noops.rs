@@ -48,16 +48,16 @@ impl NoopClient {
         self.history.event("invoke", &process, "begin", &id, json!(name));
         let timeout = if self.random.random_range(0..4) == 0 { Duration::ZERO } else { TIMEOUT };
         let (answer, again) = self.send(&id, &name, timeout).await;
-        let told = outcome(&id, &name, &answer);
+        let reply = outcome(&id, &name, &answer);
         let mut record = self.history.record();
-        match &told {
+        match &reply {
             Some(_) => record.counts.acknowledged += 1,
             None => record.counts.unknown += 1,
         }
-        record.counts.repeated += u64::from(again && told.is_some());
-        let phase = told.as_ref().map(|told| told.phase.clone());
-        if let Some(told) = told {
-            record.noop_answered(told);
+        record.counts.repeated += u64::from(again && reply.is_some());
+        let phase = reply.as_ref().map(|reply| reply.phase.clone());
+        if let Some(reply) = reply {
+            record.noop_answered(reply);
         } else if let Answer::Refused(refusal) = &answer {
             record.violated(Guarantee::Idempotent, format!("a new request {id} was refused: {refusal}"));
         }

@@ -117,9 +117,9 @@ impl ReadClient {
         }
         let page = list.page.unwrap_or_default();
         // If there are more pages, a resource that is not on the first may still be held.
-        let is_told = |name: &&String| page.next_page_token.is_empty() || held.contains_key(*name);
-        let names: Vec<&String> = self.resources.iter().filter(is_told).collect();
-        let told = json!({ "names": names, "held": held, "revision": page.revision, "member": at });
-        self.event("ok", "locks", "", told);
+        let is_covered = |name: &&String| page.next_page_token.is_empty() || held.contains_key(*name);
+        let names: Vec<&String> = self.resources.iter().filter(is_covered).collect();
+        let reply = json!({ "names": names, "held": held, "revision": page.revision, "member": at });
+        self.event("ok", "locks", "", reply);
     }
 }

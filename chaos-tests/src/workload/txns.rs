@@ -95,12 +95,12 @@ impl TxnClient {
         }
         let (answer, _) = self.send(&known.id, &name, TIMEOUT).await;
         if !other_name {
-            let (kind, told) = match &answer {
+            let (kind, reply) = match &answer {
                 Answer::Refused(refusal) => ("ok", json!(refusal.reason)),
                 Answer::Unknown(why) => ("info", json!(why)),
                 other => ("ok", json!(format!("{other:?}"))),
             };
-            self.history.event(kind, &process, "repeat", &known.id, told);
+            self.history.event(kind, &process, "repeat", &known.id, reply);
         }
         self.history.record().counts.compared += 1;
         match answer {

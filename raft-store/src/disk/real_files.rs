@@ -168,7 +168,7 @@ mod tests {
     use std::time::Duration;
     use std::time::Instant;
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
 
     /// Whether a file's first page is cached. `None` if the file system cannot report it.
     fn is_cached(path: &Path) -> Option<bool> {
@@ -194,7 +194,7 @@ mod tests {
             // A page that the kernel is using stays cached briefly.
             let begun = Instant::now();
             while is_cached(&path) == Some(true) {
-                assert!(begun.elapsed() < PATIENCE, "a copy stays in the kernel");
+                assert!(begun.elapsed() < TIMEOUT, "a copy stays in the kernel");
                 std::thread::sleep(Duration::from_millis(10));
                 drop_cached(&path).expect("dropped");
             }

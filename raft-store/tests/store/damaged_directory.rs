@@ -14,13 +14,10 @@ use openraft::storage::RaftLogStorage;
 use sdm_raft_store::LogEntry;
 use sdm_raft_store::MemberDisk;
 use sdm_raft_store::Vote;
+use sdm_test_support::TIMEOUT;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::path::PathBuf;
-use std::time::Duration;
-
-/// Timeout for opening a directory.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Default number of positions to corrupt in each file.
 const PLACES: u64 = 60;
@@ -112,7 +109,7 @@ async fn refused(dir: &Path, before: &Knows, what: &str, change: impl FnOnce(&Pa
     let damaged = scratch.path().join("member");
     copy(dir, &damaged);
     change(&damaged);
-    match tokio::time::timeout(PATIENCE, knows(&damaged)).await {
+    match tokio::time::timeout(TIMEOUT, knows(&damaged)).await {
         Err(_) => panic!("{what}: opening hangs"),
         Ok(Ok(after)) => {
             assert!(after == *before, "{what}: it opened, and is not what it was");
@@ -124,7 +121,7 @@ async fn refused(dir: &Path, before: &Knows, what: &str, change: impl FnOnce(&Pa
             assert!(says_what_next.iter().any(|next| reason.contains(next)), "{what}: {reason}");
             assert!(!reason.contains("panicked"), "{what}: {reason}");
             // A second start must be refused too.
-            let again = tokio::time::timeout(PATIENCE, knows(&damaged)).await.expect("it does not hang");
+            let again = tokio::time::timeout(TIMEOUT, knows(&damaged)).await.expect("it does not hang");
             assert!(again.is_err(), "{what}: refused ({reason}), and then opened");
             true
         }

@@ -18,15 +18,13 @@ use sdm_state::command::AddMember;
 use sdm_state::command::Found;
 use sdm_state::fill::Fill;
 use sdm_state::tables::settings::Settings;
+use sdm_test_support::TIMEOUT;
 use std::io::ErrorKind;
 use std::io::Write;
 use std::path::Path;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
-
-/// Timeout for every wait.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 const MIB: usize = 1 << 20;
 
@@ -130,7 +128,7 @@ async fn disk(dir: &Path) -> MemberDisk {
 async fn close(opened: Opened) {
     let closed = opened.closed.clone();
     drop(opened);
-    tokio::time::timeout(PATIENCE, closed.wait()).await.expect("the directory is released");
+    tokio::time::timeout(TIMEOUT, closed.wait()).await.expect("the directory is released");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -200,7 +198,7 @@ async fn snapshot_waits_for_space_while_log_continues() {
         opened.log_store.blocking_append(vec![blank(2, first.index + 2)]).await.expect("the log goes on");
 
         mounted.make_room();
-        let snapshot = tokio::time::timeout(PATIENCE, built).await.expect("in time").expect("no panic");
+        let snapshot = tokio::time::timeout(TIMEOUT, built).await.expect("in time").expect("no panic");
         assert_eq!(snapshot.expect("built").meta.last_log_id.map(|id| id.index), Some(first.index + 1), "{kind}");
         let state = opened.view.load().state.hash();
         close(opened).await;

@@ -80,13 +80,13 @@ fn found() -> LogEntry {
     LogEntry { log_id: id(1, 1), payload: Payload::Normal(entry.into()) }
 }
 
-/// The entries that are left at the end of `write_story`.
+/// The entries that are left at the end of `write_scenario`.
 fn left() -> Vec<LogEntry> {
     vec![tick(1, 2), blank(1, 3), large(4, 4, 4000), tick(4, 5), blank(4, 6)]
 }
 
 /// Writes a data directory with every kind of record.
-async fn write_story(machine: &SimulatedDisk) -> [u8; 32] {
+async fn write_scenario(machine: &SimulatedDisk) -> [u8; 32] {
     let mut opened = open(&machine.start(), 1).await.expect("opens");
     let entries = vec![large(1, 0, 5), found(), tick(1, 2), blank(1, 3)];
     opened.log_store.save_vote(&vote(1)).await.expect("durable");
@@ -123,7 +123,7 @@ fn lines_of(machine: &SimulatedDisk, state: [u8; 32]) -> Lines {
     lines
 }
 
-/// Opens a disk with the golden bytes and checks that it holds what `write_story` wrote.
+/// Opens a disk with the golden bytes and checks that it holds what `write_scenario` wrote.
 async fn check(machine: &SimulatedDisk, lines: &Lines) {
     let mut opened = open(&machine.start(), 1).await.expect("opens");
     let log = &mut opened.log_store;
@@ -142,7 +142,7 @@ async fn check(machine: &SimulatedDisk, lines: &Lines) {
 #[tokio::test]
 async fn current_format_matches_golden_file() {
     let machine = SimulatedDisk::new();
-    let state = write_story(&machine).await;
+    let state = write_scenario(&machine).await;
     let lines = lines_of(&machine, state);
     if std::env::var_os("SDM_BLESS").is_some() {
         let text: String = lines.iter().map(|(kind, name, bytes)| format!("{kind} {name} {}\n", hex(bytes))).collect();

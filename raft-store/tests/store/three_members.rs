@@ -27,6 +27,7 @@ use sdm_raft_store::ViewHandle;
 use sdm_raft_store::Vote;
 use sdm_raft_store::raft::RaftTiming;
 use sdm_raft_store::raft_config;
+use sdm_test_support::TIMEOUT;
 use sdm_test_support::member_disk::Crash;
 use sdm_test_support::member_disk::SimulatedDisk;
 use std::collections::BTreeMap;
@@ -34,13 +35,9 @@ use std::collections::VecDeque;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::Mutex;
-use std::time::Duration;
 
 /// Snapshot chunk size, small enough that every snapshot has many chunks.
 const PIECE: usize = 64;
-
-/// Timeout for every wait.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 struct Running {
@@ -204,7 +201,7 @@ impl Cluster {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(PATIENCE, search).await.expect("a leader is elected")
+        tokio::time::timeout(TIMEOUT, search).await.expect("a leader is elected")
     }
 
     async fn tick(&self, count: u64) -> u64 {
@@ -224,7 +221,7 @@ impl Cluster {
         let all: Vec<Running> = self.network.0.lock().expect("no panic").values().cloned().collect();
         let mut hashes = Vec::new();
         for running in all {
-            let view = tokio::time::timeout(PATIENCE, running.view.wait_applied(index)).await;
+            let view = tokio::time::timeout(TIMEOUT, running.view.wait_applied(index)).await;
             hashes.push(view.expect("every member catches up").state.hash());
         }
         hashes
@@ -245,7 +242,7 @@ async fn founded(nodes: &[NodeId]) -> Cluster {
 /// Takes a snapshot up to an entry at least, and purges the log up to it.
 async fn compact(member: &Running, index: u64) {
     member.view.wait_applied(index).await;
-    let wait = member.raft.wait(Some(PATIENCE));
+    let wait = member.raft.wait(Some(TIMEOUT));
     member.raft.trigger().snapshot().await.expect("accepted");
     wait.metrics(|m| m.snapshot.is_some_and(|id| id.index >= index), "taken").await.expect("a snapshot is taken");
     member.raft.trigger().purge_log(index).await.expect("accepted");
@@ -366,7 +363,7 @@ async fn a_new_learner_after_a_full_purge_catches_up_and_becomes_a_voter() {
     let raft = cluster.member(1).raft;
     cluster.machines.insert(2, SimulatedDisk::new());
     cluster.run(2).await;
-    tokio::time::timeout(PATIENCE, raft.add_learner(2, node(2), true)).await.expect("in time").expect("added");
+    tokio::time::timeout(TIMEOUT, raft.add_learner(2, node(2), true)).await.expect("in time").expect("added");
     raft.change_membership([1, 2], false).await.expect("promoted");
     let index = cluster.tick(1).await;
     let hashes = cluster.all_have(index).await;
@@ -386,7 +383,7 @@ async fn disk_failure_stops_member_and_others_continue() {
     // The other two members may still commit the entry, but this member must stop.
     let _ = failed.raft.client_write(entry.into()).await;
     failed.fatal.wait().await;
-    let wait = failed.raft.wait(Some(PATIENCE));
+    let wait = failed.raft.wait(Some(TIMEOUT));
     wait.metrics(|m| m.running_state.is_err(), "stopped").await.expect("Raft has stopped");
     cluster.network.0.lock().expect("no panic").remove(&failed.node);
     let index = cluster.tick(2).await;

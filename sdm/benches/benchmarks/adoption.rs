@@ -5,7 +5,7 @@
 //! ```
 
 use crate::cluster::Cluster;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::text_of;
 use crate::host;
 use crate::ovirt_domain::OvirtDomain;
@@ -16,7 +16,7 @@ use std::time::Instant;
 pub fn run() {
     let volumes = setting("SDM_BENCH_VOLUMES", 10_000_u32);
     for layers in list::<u32>("SDM_BENCH_LAYERS", "1,4") {
-        let (cluster, disks) = (Cluster::start(&Shape::usual()), volumes / layers);
+        let (cluster, disks) = (Cluster::start(&Topology::standard()), volumes / layers);
         let domain = OvirtDomain::new(&cluster.scratch().dir("data"), 1, "data", 5);
         domain.fill(disks, layers);
         // The adoption's syncs must not pay for building the domain.

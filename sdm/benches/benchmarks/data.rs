@@ -6,7 +6,7 @@
 //! ```
 
 use crate::cluster::Cluster;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::text_of;
 use crate::host;
 use crate::host::children_of;
@@ -194,8 +194,8 @@ pub fn run() {
     if !is_installed("qemu-img") {
         return println!("SKIPPED: this benchmark compares with qemu-img (Debian package qemu-utils)");
     }
-    let shape = Shape::usual().hosts(&[("host-1", &["left", "right", "xfs"]), ("host-2", &["far"])]);
-    let bench = Bench { cluster: Cluster::start(&shape) };
+    let topology = Topology::standard().hosts(&[("host-1", &["left", "right", "xfs"]), ("host-2", &["far"])]);
+    let bench = Bench { cluster: Cluster::start(&topology) };
     for domain in ["left", "right", "far"] {
         bench.cluster.make_domain(domain);
     }

@@ -7,8 +7,8 @@
 //! ```
 
 use crate::cluster::Cluster;
-use crate::cluster::Shape;
 use crate::cluster::Started;
+use crate::cluster::Topology;
 use crate::etcd::Etcd;
 use crate::host::Stopped;
 use crate::settings::setting;
@@ -30,7 +30,7 @@ const TRY_TIME: Duration = Duration::from_millis(100);
 const SETTLE: Duration = Duration::from_secs(2);
 
 /// Timeout for a grant.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A session at one member.
 struct Session {
@@ -69,7 +69,7 @@ async fn first_grant(begun: Instant, mut grant: impl AsyncFnMut() -> Result<(), 
     loop {
         match tokio::time::timeout(TRY_TIME, grant()).await {
             Ok(Ok(())) => return begun.elapsed(),
-            failure => assert!(begun.elapsed() < PATIENCE, "no grant after {PATIENCE:?}: {failure:?}"),
+            failure => assert!(begun.elapsed() < TIMEOUT, "no grant after {TIMEOUT:?}: {failure:?}"),
         }
         tokio::time::sleep(PAUSE).await;
     }
@@ -90,7 +90,7 @@ fn round(cluster: &mut Cluster, runtime: &Runtime, round: u64, silent: bool) -> 
     }
     let took = runtime.block_on(first_grant(begun, async || session.grant(round).await));
     match stopped {
-        Some(stopped) => stopped.go_on(),
+        Some(stopped) => stopped.resume(),
         None => cluster.start_node(&leader),
     }
     cluster.await_members(names.len());
@@ -133,7 +133,7 @@ fn load(cluster: &Cluster, clients: u64) -> Option<Started> {
 
 pub fn run() {
     let rounds = setting("SDM_BENCH_ROUNDS", 20);
-    let mut cluster = Cluster::start(&Shape { hosts: Vec::new(), ..Shape::usual() });
+    let mut cluster = Cluster::start(&Topology { hosts: Vec::new(), ..Topology::standard() });
     let runtime = Runtime::new().expect("a runtime");
     let load = load(&cluster, setting("SDM_BENCH_CLIENTS", 0));
     measure("sdm, leader killed", 0..rounds, |number| round(&mut cluster, &runtime, number, false));

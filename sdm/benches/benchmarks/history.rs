@@ -6,7 +6,7 @@
 //! ```
 
 use crate::cluster::Cluster;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::host;
 use crate::seed;
 use crate::seed::Synthetic;
@@ -35,7 +35,7 @@ fn print_idle_memory(cluster: &Cluster, when: &str) {
 }
 
 fn queries(history: Synthetic) {
-    let mut cluster = Cluster::prepare(&Shape::smallest().hosts(&[]));
+    let mut cluster = Cluster::prepare(&Topology::smallest().hosts(&[]));
     let begun = Instant::now();
     history.seed(&cluster);
     let bytes = seed::open_archive(&cluster.path("node-a")).condition(0).bytes;
@@ -81,7 +81,7 @@ fn queries(history: Synthetic) {
 }
 
 fn disks_per_second(options: &[&str], seconds: u64) -> f64 {
-    let mut cluster = Cluster::prepare(&Shape::usual());
+    let mut cluster = Cluster::prepare(&Topology::standard());
     for name in cluster.member_names() {
         cluster.add_options(&name, options);
         cluster.start_node(&name);

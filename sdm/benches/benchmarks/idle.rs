@@ -5,7 +5,7 @@
 //! ```
 
 use crate::cluster::Cluster;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::settings::setting;
 use crate::usage::cpu_seconds;
 use crate::usage::memory_mib;
@@ -16,7 +16,7 @@ const SETTLE: Duration = Duration::from_secs(10);
 
 pub fn run() {
     let seconds = setting("SDM_BENCH_SECONDS", 60);
-    let cluster = Cluster::start(&Shape::usual());
+    let cluster = Cluster::start(&Topology::standard());
     cluster.make_domain("d");
     std::thread::sleep(SETTLE);
     let names = cluster.member_names();

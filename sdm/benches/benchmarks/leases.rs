@@ -6,7 +6,7 @@
 //! ```
 
 use crate::cluster::Cluster;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::host::Sanlock;
 use crate::settings::list;
 use crate::settings::setting;
@@ -14,7 +14,7 @@ use crate::settings::setting;
 pub fn run() {
     let seconds = setting("SDM_BENCH_SECONDS", 10_u32).to_string();
     let rounds = setting("SDM_BENCH_ROUNDS", 3_u32);
-    let cluster = Cluster::start(&Shape::usual());
+    let cluster = Cluster::start(&Topology::standard());
     let _daemon = Sanlock::start(&cluster.sanlock_dir("host-1"));
     for name in ["plain", "leased"] {
         cluster.make_domain(name);

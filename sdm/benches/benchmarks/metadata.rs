@@ -14,7 +14,7 @@
 //! | `SDM_BENCH_TLS` | 0 | 1: both systems use mutual TLS 1.3, with certificates from the same CA. |
 
 use crate::cluster::Cluster;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::etcd::Etcd;
 use crate::host;
 use crate::host::Need;
@@ -178,7 +178,7 @@ pub fn run() {
     let (seconds, rounds) = (setting("SDM_BENCH_SECONDS", 5), setting("SDM_BENCH_ROUNDS", 3));
     let tls = setting("SDM_BENCH_TLS", 0) != 0;
     let domain_counts: Vec<u32> = list("SDM_BENCH_DOMAINS", "1");
-    let cluster = Cluster::start(&Shape { tls, ..Shape::usual() });
+    let cluster = Cluster::start(&Topology { tls, ..Topology::standard() });
     for name in domain_names(domain_counts.iter().copied().max().unwrap_or(1)) {
         cluster.make_domain(&name);
         cluster.await_reach(&name, &[WORKER]);

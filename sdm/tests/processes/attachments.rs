@@ -4,20 +4,20 @@
 use crate::cluster;
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::list;
 use crate::cluster::text_of;
 use crate::host::until;
 use serde_json::Value;
 use std::path::Path;
 
-/// A cluster with host-1, shelf-1 and shelf-2, and the disk web-01 in shelf-1.
+/// A cluster with host-1, share-1 and share-2, and the disk web-01 in share-1.
 fn scene() -> (Cluster, Sdm) {
-    let cluster = Cluster::start(&Shape::usual());
-    cluster.make_domain("shelf-1");
-    cluster.make_domain("shelf-2");
+    let cluster = Cluster::start(&Topology::standard());
+    cluster.make_domain("share-1");
+    cluster.make_domain("share-2");
     let sdm = cluster.sdm();
-    sdm.done(&["disk", "create", "web-01", "--domain", "shelf-1", "--size", "16MiB", "--format", "raw"]);
+    sdm.done(&["disk", "create", "web-01", "--domain", "share-1", "--size", "16MiB", "--format", "raw"]);
     (cluster, sdm)
 }
 
@@ -36,12 +36,12 @@ fn attached_disk_refuses_data_operations_until_detached() {
     assert_eq!(text_of(attachment, "format"), "raw");
     assert!(Path::new(text_of(attachment, "path")).is_file(), "the attachment includes the path: {attachment}");
     for line in [
-        &["disk", "move", "web-01", "--to", "shelf-2"][..],
+        &["disk", "move", "web-01", "--to", "share-2"][..],
         &["disk", "delete", "web-01"],
         &["disk", "resize", "web-01", "32MiB"],
         &["snapshot", "create", "web-01", "s1"],
         &["disk", "convert", "web-01", "--format", "qcow2"],
-        &["disk", "copy", "web-01", "web-02", "--to", "shelf-2"],
+        &["disk", "copy", "web-01", "web-02", "--to", "share-2"],
         &["disk", "export", "web-01", "/tmp/never-written"],
     ] {
         let refused = sdm.refused(line);
@@ -56,7 +56,7 @@ fn attached_disk_refuses_data_operations_until_detached() {
     let listed = sdm.done(&["disk", "attachments", "web-01"]);
     assert_eq!(listed["items"].as_array().map(Vec::len), Some(1), "{listed}");
     sdm.done(&["disk", "detach", "web-01", "--host", "host-1"]);
-    sdm.done(&["disk", "move", "web-01", "--to", "shelf-2"]);
+    sdm.done(&["disk", "move", "web-01", "--to", "share-2"]);
     sdm.refused(&["disk", "detach", "web-01"]).says(5, "NOT_ATTACHED", &["web-01"]);
 }
 
@@ -65,13 +65,13 @@ fn readers_share_a_disk_with_read_operations() {
     let (mut cluster, sdm) = scene();
     cluster.add_worker("host-2", &[]);
     cluster.start_node("host-2");
-    cluster.await_reach("shelf-1", &["host-1", "host-2"]);
+    cluster.await_reach("share-1", &["host-1", "host-2"]);
     for host in ["host-1", "host-2"] {
         sdm.done(&["disk", "attach", "web-01", "--host", host, "--read-only"]);
     }
     sdm.refused(&["disk", "attach", "web-01", "--host", "host-1"]).says(4, "ALREADY_ATTACHED", &["read-only"]);
     sdm.refused(&["disk", "detach", "web-01"]).says(2, "HOST_NEEDED", &["2 hosts"]);
-    sdm.done(&["disk", "copy", "web-01", "web-02", "--to", "shelf-2"]);
+    sdm.done(&["disk", "copy", "web-01", "web-02", "--to", "share-2"]);
     sdm.refused(&["disk", "delete", "web-01"]).says(5, "ATTACHED", &["read-only"]);
     for host in ["host-1", "host-2"] {
         sdm.done(&["disk", "detach", "web-01", "--host", host]);
@@ -143,7 +143,7 @@ fn disk_with_missing_or_truncated_file_is_not_attached() {
     for line in [&attach[..], &[&attach[..], &["--read-only"]].concat(), &[&attach[..], &["--dry-run"]].concat()] {
         let refused = sdm.refused(line);
         refused.says(5, "VOLUME_MISSING", &["web-01", "not intact"]);
-        assert!(refused.hint().contains("sdm domain check shelf-1"), "{refused:?}");
+        assert!(refused.hint().contains("sdm domain check share-1"), "{refused:?}");
     }
     std::fs::rename(&aside, &file).expect("it is renamed back");
     std::fs::File::options().write(true).open(&file).expect("it is there").set_len(4096).expect("it is cut");

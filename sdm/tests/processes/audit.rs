@@ -3,7 +3,7 @@
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::items;
 use crate::cluster::list;
 use crate::cluster::request_id;
@@ -47,16 +47,16 @@ fn found(audit: &Value) -> Vec<(String, String)> {
 
 #[test]
 fn audit_distinguishes_orphaned_foreign_and_missing_entries() {
-    let cluster = Cluster::start(&Shape::smallest());
-    let shelf = cluster.make_domain("shelf");
+    let cluster = Cluster::start(&Topology::smallest());
+    let domain_dir = cluster.make_domain("share");
     let (sdm, aside) = (cluster.sdm(), host::Scratch::new("aside"));
-    create(&sdm, "there", "shelf");
-    let missing = create(&sdm, "missing", "shelf");
-    let lost = create(&sdm, "lost", "shelf");
-    let (copy, images) = (aside.path().join("lost"), shelf.join("images"));
+    create(&sdm, "there", "share");
+    let missing = create(&sdm, "missing", "share");
+    let lost = create(&sdm, "lost", "share");
+    let (copy, images) = (aside.path().join("lost"), domain_dir.join("images"));
     copy_dir(&lost, &copy);
     sdm.done(&["disk", "delete", "lost"]);
-    collected(&sdm, &[&shelf]);
+    collected(&sdm, &[&domain_dir]);
     // Set up a late worker's orphan, a formerly committed directory, a foreign directory, a file and a missing disk.
     let late = late_dir(&images, &copy, 77);
     copy_dir(&copy, &lost);
@@ -66,7 +66,7 @@ fn audit_distinguishes_orphaned_foreign_and_missing_entries() {
     std::fs::rename(&missing, aside.path().join("missing")).expect("it is taken away");
 
     let name = |path: &Path| path.file_name().expect("a name").to_string_lossy().into_owned();
-    let audit = sdm.done(&["gc", "audit", "shelf", "--grace", "200ms"]);
+    let audit = sdm.done(&["gc", "audit", "share", "--grace", "200ms"]);
     let of = |kind: &str, name: String| (kind.to_owned(), name);
     let mut expected = vec![
         of("orphan", name(&late)),
@@ -88,32 +88,32 @@ fn audit_distinguishes_orphaned_foreign_and_missing_entries() {
     assert!(evidence(&lost).contains("committed"), "{audit:#}");
     assert!(late.is_dir() && list(&sdm, "gc").is_empty(), "an audit changes nothing");
 
-    let audit = sdm.done(&["gc", "audit", "shelf", "--grace", "200ms", "--apply"]);
+    let audit = sdm.done(&["gc", "audit", "share", "--grace", "200ms", "--apply"]);
     assert_eq!(audit["adopted"], 1, "{audit:#}");
     sdm.done(&["gc", "run"]);
     assert!(!late.exists(), "the orphan is there");
     assert!(lost.is_dir() && strange.is_dir() && images.join("notes.txt").is_file(), "a foreign entry was modified");
     std::fs::rename(aside.path().join("missing"), &missing).expect("it is brought back");
-    let audit = sdm.done(&["gc", "audit", "shelf", "--grace", "200ms"]);
+    let audit = sdm.done(&["gc", "audit", "share", "--grace", "200ms"]);
     assert!(found(&audit).iter().all(|(kind, _)| kind == "unknown"), "{audit:#}");
 
     // A member compares a large listing on another thread.
     (0..2_100).for_each(|at| std::fs::write(images.join(format!("file-{at}")), "").expect("a file is written"));
-    let large = sdm.done(&["gc", "audit", "shelf", "--grace", "200ms"]);
+    let large = sdm.done(&["gc", "audit", "share", "--grace", "200ms"]);
     assert_eq!(large["unknown"], found(&audit).len() + 2_100);
     assert_eq!(large["known"], 2);
 }
 
 #[test]
 fn audit_during_disk_creation_finds_no_orphan() {
-    let cluster = Cluster::start(&Shape::smallest());
-    let shelf = cluster.make_domain("shelf");
+    let cluster = Cluster::start(&Topology::smallest());
+    let domain_dir = cluster.make_domain("share");
     let sdm = cluster.sdm();
     for round in 0..3 {
-        let audit = sdm.start(&["gc", "audit", "shelf", "--grace", "1s", "--apply"]);
+        let audit = sdm.start(&["gc", "audit", "share", "--grace", "1s", "--apply"]);
         let names: Vec<String> = (0..12).map(|n| format!("made-{round}-{n}")).collect();
         for disk in &names {
-            create(&sdm, disk, "shelf");
+            create(&sdm, disk, "share");
         }
         let audit = audit.finish().result();
         assert_eq!(
@@ -126,25 +126,25 @@ fn audit_during_disk_creation_finds_no_orphan() {
             sdm.done(&["disk", "delete", disk]);
         }
     }
-    collected(&sdm, &[&shelf]);
+    collected(&sdm, &[&domain_dir]);
 }
 
 #[test]
 fn killed_audit_records_each_orphan_as_garbage_once() {
-    let mut cluster = Cluster::start(&Shape::usual());
-    let shelf = cluster.make_domain("shelf");
+    let mut cluster = Cluster::start(&Topology::standard());
+    let domain_dir = cluster.make_domain("share");
     let sdm = cluster.sdm();
-    let stays = create(&sdm, "stays", "shelf");
+    let stays = create(&sdm, "stays", "share");
     // The audit's entries mark the orphan as garbage, assign its deletion and record the result.
     let cases =
         [(Victim::Initiator, 0), (Victim::Worker, 0), (Victim::Leader, 1), (Victim::Worker, 1), (Victim::Leader, 2)];
     for (number, (victim, after)) in cases.into_iter().enumerate() {
         eprintln!("---- {victim:?} killed after entry {after}");
-        let late = late_dir(&shelf.join("images"), &stays, 77 + number);
+        let late = late_dir(&domain_dir.join("images"), &stays, 77 + number);
         let cast = Cast::of(&cluster);
         let mut entries = Entries::of(&cluster, &cast.observer);
         let id = request_id(&sdm);
-        let line = ["gc", "audit", "shelf", "--grace", "200ms", "--apply", "--request-id", &id];
+        let line = ["gc", "audit", "share", "--grace", "200ms", "--apply", "--request-id", &id];
         let command = cast.operator(&cluster).start(&line);
         entries.await_entry(after);
         let victim = cast.victim(victim, "host-1");
@@ -153,13 +153,13 @@ fn killed_audit_records_each_orphan_as_garbage_once() {
         command.finish();
         cluster.await_members(3);
         cluster.await_worker("host-1");
-        cluster.await_reach("shelf", &["host-1"]);
+        cluster.await_reach("share", &["host-1"]);
         // Repeating the request reports its outcome, whether or not it had completed.
         let audit = sdm.done(&line);
         assert_eq!(audit["adopted"], 1, "{audit:#}");
         let again = sdm.done(&line);
         assert_eq!((&again["recorded"], &again["adopted"]), (&true.into(), &1.into()), "{again:#}");
-        collected(&sdm, &[&shelf]);
+        collected(&sdm, &[&domain_dir]);
         assert!(!late.exists() && stays.is_dir());
     }
 }
@@ -167,17 +167,17 @@ fn killed_audit_records_each_orphan_as_garbage_once() {
 #[test]
 fn scheduled_audits_report_orphans_once_per_interval_and_collect_nothing() {
     const INTERVAL_MS: u64 = 1_000;
-    let mut cluster = Cluster::start(&Shape::usual());
-    let shelf = cluster.make_domain("shelf");
+    let mut cluster = Cluster::start(&Topology::standard());
+    let domain_dir = cluster.make_domain("share");
     let sdm = cluster.sdm();
-    let (images, stays) = (shelf.join("images"), create(&sdm, "stays", "shelf"));
+    let (images, stays) = (domain_dir.join("images"), create(&sdm, "stays", "share"));
     let late = late_dir(&images, &stays, 77);
     let audit_of = |sdm: &Sdm| sdm.done(&["gc", "status"])["domains"][0]["last_audit"].clone();
     assert_eq!(audit_of(&sdm), Value::Null);
     sdm.done(&["settings", "set", "audit_interval", "1s"]);
     for member in cluster.member_names() {
         let sdm = cluster.sdm_at(&[&member]);
-        assert_eq!(await_check(&sdm, "ORPHANS_FOUND", true)["hint"], "sdm gc audit shelf --apply");
+        assert_eq!(await_check(&sdm, "ORPHANS_FOUND", true)["hint"], "sdm gc audit share --apply");
         assert_eq!(audit_of(&sdm)["orphans"], 1);
     }
     assert!(late.is_dir() && list(&sdm, "gc").is_empty(), "a scheduled audit only reports");
@@ -199,10 +199,10 @@ fn scheduled_audits_report_orphans_once_per_interval_and_collect_nothing() {
 
     // With no further audit due, only the hinted command can clear the warning.
     sdm.done(&["settings", "reset", "audit_interval"]);
-    assert_eq!(sdm.done(&["gc", "audit", "shelf", "--apply", "--grace", "200ms"])["adopted"], 1);
+    assert_eq!(sdm.done(&["gc", "audit", "share", "--apply", "--grace", "200ms"])["adopted"], 1);
     assert_eq!(audit_of(&sdm)["orphans"], 0);
     await_check(&sdm, "ORPHANS_FOUND", false);
     await_check(&sdm, "VOLUME_MISSING", false);
-    collected(&sdm, &[&shelf]);
+    collected(&sdm, &[&domain_dir]);
     assert!(!late.exists());
 }

@@ -3,7 +3,7 @@
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::list;
 use crate::cluster::names;
 use crate::cluster::text_of;
@@ -37,7 +37,7 @@ fn make_disks(sdm: &Sdm, made: &AtomicUsize, stop: &AtomicBool) {
         if stop.load(Ordering::Relaxed) {
             return;
         }
-        sdm.done(&["disk", "create", &format!("load-{number}"), "--domain", "shelf-1", "--size", "64K"]);
+        sdm.done(&["disk", "create", &format!("load-{number}"), "--domain", "share-1", "--size", "64K"]);
         made.fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -103,12 +103,12 @@ pub fn await_reach(sdm: &Sdm, domain: &str, reached: bool) {
 
 #[test]
 fn restore_after_losing_all_members_preserves_disks() {
-    let mut cluster = Cluster::start(&Shape::usual());
-    let dir = cluster.make_domain("shelf-1");
+    let mut cluster = Cluster::start(&Topology::standard());
+    let dir = cluster.make_domain("share-1");
     let (sdm, image) = (cluster.sdm(), image(&cluster));
-    sdm.done(&["disk", "import", text(&image), "--name", "web", "--domain", "shelf-1", "--format", "raw"]);
-    sdm.done(&["disk", "create", "gone", "--domain", "shelf-1", "--size", "1M"]);
-    sdm.done(&["disk", "create", "trash", "--domain", "shelf-1", "--size", "1M"]);
+    sdm.done(&["disk", "import", text(&image), "--name", "web", "--domain", "share-1", "--format", "raw"]);
+    sdm.done(&["disk", "create", "gone", "--domain", "share-1", "--size", "1M"]);
+    sdm.done(&["disk", "create", "trash", "--domain", "share-1", "--size", "1M"]);
     let file = cluster.path("state.backup");
     let file = text(&file);
     let first = backup_under_load(&cluster, file);
@@ -117,7 +117,7 @@ fn restore_after_losing_all_members_preserves_disks() {
     assert!(backup["index"].as_u64() > first["index"].as_u64(), "{backup}");
 
     // After the backup, create one disk and delete another.
-    let late = sdm.done(&["disk", "create", "late", "--domain", "shelf-1", "--size", "1M"]);
+    let late = sdm.done(&["disk", "create", "late", "--domain", "share-1", "--size", "1M"]);
     let late = PathBuf::from(text_of(&late["disk"], "path"));
     sdm.done(&["disk", "delete", "gone"]);
     sdm.done(&["gc", "run"]);
@@ -133,7 +133,7 @@ fn restore_after_losing_all_members_preserves_disks() {
     let status = sdm.done(&["status"]);
     let codes: Vec<_> = status["checks"].as_array().into_iter().flatten().map(|check| text_of(check, "code")).collect();
     assert!(codes.contains(&"SUSPENDED"), "{codes:?}");
-    sdm.refused(&["disk", "create", "new", "--domain", "shelf-1", "--size", "1M"]).says(5, "SUSPENDED", &["backup"]);
+    sdm.refused(&["disk", "create", "new", "--domain", "share-1", "--size", "1M"]).says(5, "SUSPENDED", &["backup"]);
     sdm.refused(&["gc", "run"]).says(5, "SUSPENDED", &["backup"]);
     sdm.refused(&["backup", "reconcile", "--release"]).says(5, "NOT_RECONCILED", &["1 of 1"]);
 
@@ -164,17 +164,17 @@ fn restore_after_losing_all_members_preserves_disks() {
     assert_eq!(sdm.done(&["backup", "reconcile"])["suspended"], true, "a repetition changes nothing");
     sdm.done(&["backup", "reconcile", "--release"]);
 
-    await_reach(&sdm, "shelf-1", true);
+    await_reach(&sdm, "share-1", true);
     let exported = cluster.path("exported.raw");
     sdm.done(&["disk", "export", "web", text(&exported)]);
     assert!(std::fs::read(&exported).expect("exported") == std::fs::read(&image).expect("the image"), "other bytes");
     sdm.refused(&["disk", "export", "gone", text(&cluster.path("x.raw"))]).says(5, "DISK_ILLEGAL", &["gone"]);
-    sdm.done(&["disk", "create", "new", "--domain", "shelf-1", "--size", "1M"]);
+    sdm.done(&["disk", "create", "new", "--domain", "share-1", "--size", "1M"]);
     sdm.done(&["disk", "delete", "gone"]);
     sdm.done(&["disk", "delete", "trash"]);
     sdm.done(&["gc", "run"]);
     // An audit with `--apply` must not delete the newer disk either.
-    sdm.done(&["gc", "audit", "shelf-1", "--apply"]);
+    sdm.done(&["gc", "audit", "share-1", "--apply"]);
     sdm.done(&["gc", "run"]);
     assert!(late.is_dir(), "what was made after the backup is never deleted");
     assert!(late.starts_with(&dir));
@@ -191,16 +191,16 @@ fn restore_after_losing_all_members_preserves_disks() {
         let count = status["members"].as_array().into_iter().flatten().filter(votes).count();
         if count == 2 && status["has_quorum"] == true { Ok(()) } else { Err(status.to_string()) }
     });
-    cluster.sdm_at(&["node-s"]).done(&["disk", "create", "newer", "--domain", "shelf-1", "--size", "1M"]);
+    cluster.sdm_at(&["node-s"]).done(&["disk", "create", "newer", "--domain", "share-1", "--size", "1M"]);
 }
 
 #[test]
 fn second_cluster_from_one_backup_cannot_adopt_the_storage() {
     let hosts: &[(&'static str, &'static [&'static str])] = &[("host-1", &[]), ("host-2", &[])];
-    let mut cluster = Cluster::start(&Shape::smallest().hosts(hosts));
-    cluster.make_domain("shelf-1");
+    let mut cluster = Cluster::start(&Topology::smallest().hosts(hosts));
+    cluster.make_domain("share-1");
     let sdm = cluster.sdm();
-    sdm.done(&["disk", "create", "web", "--domain", "shelf-1", "--size", "1M"]);
+    sdm.done(&["disk", "create", "web", "--domain", "share-1", "--size", "1M"]);
     let file = cluster.path("state.backup");
     let file = text(&file);
     sdm.done(&["backup", "create", file]);
@@ -226,8 +226,8 @@ fn second_cluster_from_one_backup_cannot_adopt_the_storage() {
     assert!(refused.hint().contains(&format!("--take-from {first}")), "{}", refused.hint());
     assert!(refused.blockers()[0].contains(&first), "{:?}", refused.blockers());
     two.refused(&["backup", "reconcile", "--release"]).says(5, "NOT_RECONCILED", &["1 of 1"]);
-    await_reach(&one, "shelf-1", true);
-    one.done(&["disk", "create", "mine", "--domain", "shelf-1", "--size", "1M"]);
+    await_reach(&one, "share-1", true);
+    one.done(&["disk", "create", "mine", "--domain", "share-1", "--size", "1M"]);
 
     // The operator declares the first cluster gone. The second takes over in a higher epoch, and the first is locked
     // out although it still runs.
@@ -236,17 +236,17 @@ fn second_cluster_from_one_backup_cannot_adopt_the_storage() {
     assert_eq!(taken["domains"][0]["unknown"].as_u64(), Some(1), "{taken}");
     two.done(&["backup", "reconcile", "--release"]);
     await_worker(&two, "host-2");
-    await_reach(&two, "shelf-1", true);
+    await_reach(&two, "share-1", true);
     assert_eq!(names(&list(&two, "disk")), ["mine", "web"], "the first cluster's disk is adopted");
-    two.done(&["disk", "create", "ours", "--domain", "shelf-1", "--size", "1M"]);
-    await_reach(&one, "shelf-1", false);
+    two.done(&["disk", "create", "ours", "--domain", "share-1", "--size", "1M"]);
+    await_reach(&one, "share-1", false);
 }
 
 #[test]
 fn cluster_can_be_released_without_an_unreachable_domain() {
-    let mut cluster = Cluster::start(&Shape::smallest());
-    cluster.make_domain("shelf-1");
-    let lost = cluster.make_domain("shelf-2");
+    let mut cluster = Cluster::start(&Topology::smallest());
+    cluster.make_domain("share-1");
+    let lost = cluster.make_domain("share-2");
     let sdm = cluster.sdm();
     let file = cluster.path("state.backup");
     let file = text(&file);
@@ -269,21 +269,21 @@ fn cluster_can_be_released_without_an_unreachable_domain() {
     assert_eq!((seen.code, reported["domains"].as_array().map(Vec::len)), (5, Some(2)), "{seen:?}");
     assert!(seen.stderr.contains("1 of 2 domains could not be read"), "{seen:?}");
     let refused = sdm.refused(&["backup", "reconcile", "--release"]);
-    assert!(refused.blockers()[0].contains("shelf-2"), "{:?}", refused.blockers());
-    sdm.done(&["backup", "reconcile", "--release", "--without", "shelf-2"]);
-    await_reach(&sdm, "shelf-1", true);
-    sdm.done(&["disk", "create", "web", "--domain", "shelf-1", "--size", "1M"]);
+    assert!(refused.blockers()[0].contains("share-2"), "{:?}", refused.blockers());
+    sdm.done(&["backup", "reconcile", "--release", "--without", "share-2"]);
+    await_reach(&sdm, "share-1", true);
+    sdm.done(&["disk", "create", "web", "--domain", "share-1", "--size", "1M"]);
 
     // Once the domain is back, the same command succeeds.
     std::fs::rename(&away, &lost).expect("renamed");
     sdm.done(&["backup", "reconcile"]);
-    await_reach(&sdm, "shelf-2", true);
-    sdm.done(&["disk", "create", "db", "--domain", "shelf-2", "--size", "1M"]);
+    await_reach(&sdm, "share-2", true);
+    sdm.done(&["disk", "create", "db", "--domain", "share-2", "--size", "1M"]);
 }
 
 #[test]
 fn invalid_backup_files_are_refused_by_kind() {
-    let cluster = Cluster::start(&Shape::smallest());
+    let cluster = Cluster::start(&Topology::smallest());
     let file = cluster.path("state.backup");
     cluster.sdm().done(&["backup", "create", text(&file)]);
     let (no_cluster, spoilt) = (Sdm::default(), cluster.path("spoilt"));

@@ -3,11 +3,11 @@
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::list;
 use crate::cluster::names;
-use crate::host::PATIENCE;
 use crate::host::Scratch;
+use crate::host::TIMEOUT;
 use crate::host::text;
 use crate::host::until;
 use sdm_proto::wire::internal::v1 as internal;
@@ -18,32 +18,32 @@ use serde_json::Value;
 
 #[test]
 fn duplicate_live_worker_name_is_refused() {
-    let mut cluster = Cluster::start(&Shape::smallest());
-    cluster.make_domain("shelf-1");
+    let mut cluster = Cluster::start(&Topology::smallest());
+    cluster.make_domain("share-1");
     let before = list(&cluster.sdm(), "worker");
-    cluster.add_worker_named("other-folder", "host-1", &[]);
-    cluster.start_node("other-folder");
-    let status = cluster.process("other-folder").expect("it was started").ended(PATIENCE);
-    assert_eq!(status.code(), Some(4), "{}", cluster.read_log("other-folder"));
-    let log = cluster.read_log("other-folder");
+    cluster.add_worker_named("other-directory", "host-1", &[]);
+    cluster.start_node("other-directory");
+    let status = cluster.process("other-directory").expect("it was started").ended(TIMEOUT);
+    assert_eq!(status.code(), Some(4), "{}", cluster.read_log("other-directory"));
+    let log = cluster.read_log("other-directory");
     for part in ["WORKER_NAME_IN_USE", "host-1", cluster.address_of("host-1"), "hint"] {
-        assert!(log.contains(part), "no word of {part:?} in {log}");
+        assert!(log.contains(part), "no mention of {part:?} in {log}");
     }
     let after = list(&cluster.sdm(), "worker");
     let identity = |workers: &[Value]| -> Vec<(String, String)> {
         workers.iter().map(|worker| (worker["id"].to_string(), worker["session_id"].to_string())).collect()
     };
     assert_eq!(identity(&before), identity(&after), "the first worker lost its session");
-    cluster.sdm().done(&["disk", "create", "web-01", "--domain", "shelf-1", "--size", "1M"]);
+    cluster.sdm().done(&["disk", "create", "web-01", "--domain", "share-1", "--size", "1M"]);
 
     // The name is only a label, and can be reused once its worker is gone.
     cluster.kill("host-1");
     cluster.await_worker_state("host-1", "lost");
-    cluster.kill("other-folder");
-    cluster.start_node("other-folder");
+    cluster.kill("other-directory");
+    cluster.start_node("other-directory");
     cluster.await_worker("host-1");
-    cluster.await_reach("shelf-1", &["host-1"]);
-    cluster.sdm().done(&["disk", "create", "web-02", "--domain", "shelf-1", "--size", "1M"]);
+    cluster.await_reach("share-1", &["host-1"]);
+    cluster.sdm().done(&["disk", "create", "web-02", "--domain", "share-1", "--size", "1M"]);
 }
 
 /// Calls the internal services without a secret: a worker's byte streams and the peer RPCs.
@@ -60,8 +60,8 @@ async fn call_inner_services(member: &str, worker: &str) -> Vec<tonic::Code> {
 
 #[test]
 fn wrong_secret_is_refused() {
-    let mut cluster = Cluster::start(&Shape::usual().secret());
-    cluster.make_domain("shelf-1");
+    let mut cluster = Cluster::start(&Topology::standard().secret());
+    cluster.make_domain("share-1");
     let scratch = Scratch::new("secrets");
     let wrong = scratch.join("wrong");
     std::fs::write(&wrong, "a secret that is another cluster's").unwrap();
@@ -73,7 +73,7 @@ fn wrong_secret_is_refused() {
             &["disk", "list"],
             &["request-id"],
             &["gc", "run"],
-            &["disk", "create", "x", "--domain", "shelf-1", "--size", "1M"],
+            &["disk", "create", "x", "--domain", "share-1", "--size", "1M"],
         ];
         for line in lines {
             stranger.refused(line).says(6, "BAD_SECRET", &["secret"]);
@@ -105,7 +105,7 @@ fn wrong_secret_is_refused() {
     }
     assert_eq!(names(&list(&cluster.sdm(), "worker")), ["host-1"]);
     assert_eq!(list(&cluster.sdm(), "member").len(), 3);
-    cluster.sdm().done(&["disk", "create", "x", "--domain", "shelf-1", "--size", "1M"]);
+    cluster.sdm().done(&["disk", "create", "x", "--domain", "share-1", "--size", "1M"]);
     for name in cluster.member_names() {
         assert!(!cluster.read_log(&name).contains("only for this test"), "{name} logs the secret");
     }
@@ -113,7 +113,7 @@ fn wrong_secret_is_refused() {
 
 #[test]
 fn member_with_secret_may_listen_beyond_loopback() {
-    let mut cluster = Cluster::prepare(&Shape::usual().hosts(&[]).secret());
+    let mut cluster = Cluster::prepare(&Topology::standard().hosts(&[]).secret());
     let advertised = cluster.address_of("node-a").to_owned();
     cluster.listen_everywhere("node-a");
     cluster.start_node("node-a");
@@ -132,7 +132,7 @@ fn member_with_secret_may_listen_beyond_loopback() {
 
 #[test]
 fn joining_at_a_worker_is_refused_and_leaves_no_member() {
-    let mut cluster = Cluster::start(&Shape::smallest());
+    let mut cluster = Cluster::start(&Topology::smallest());
     cluster.await_worker("host-1");
     cluster.add_joining("node-x", "host-1");
     cluster.start_node("node-x");
@@ -147,7 +147,7 @@ fn joining_at_a_worker_is_refused_and_leaves_no_member() {
 
 #[test]
 fn dead_or_uninitialized_endpoint_is_skipped() {
-    let mut cluster = Cluster::start(&Shape::usual().hosts(&[]));
+    let mut cluster = Cluster::start(&Topology::standard().hosts(&[]));
     cluster.add_learner("node-l");
     // The new member cannot join, because its contact member is dead.
     cluster.kill("node-a");

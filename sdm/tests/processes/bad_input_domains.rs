@@ -5,8 +5,8 @@ use crate::cluster;
 use crate::cluster::Cluster;
 use crate::cluster::Refused;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
 use crate::cluster::Shared;
+use crate::cluster::Topology;
 use crate::cluster::list;
 use crate::cluster::names;
 use crate::cluster::text_of;
@@ -37,7 +37,7 @@ fn nothing_came_of(sdm: &Sdm, name: &str, path: &Path, entries: usize) {
 fn path_must_be_an_existing_directory() {
     let cluster = Shared::cluster();
     let sdm = cluster.sdm();
-    let missing = cluster.path("no-such-folder");
+    let missing = cluster.path("no-such-directory");
     create(&sdm, "nowhere", &missing, &["--local"]).says(3, "PATH_MISSING", &[text(&missing)]);
     assert!(!missing.exists(), "a refused domain made its path");
     let file = cluster.path("a-plain-file");
@@ -54,7 +54,7 @@ fn path_must_be_an_existing_directory() {
 fn plain_directory_requires_the_local_flag() {
     let cluster = Shared::cluster();
     let sdm = cluster.sdm();
-    let dir = cluster.scratch().dir("plain-folder");
+    let dir = cluster.scratch().dir("plain-directory");
     create(&sdm, "not-mounted", &dir, &[]).says(5, "NOT_A_MOUNT_POINT", &[text(&dir)]);
     nothing_came_of(&sdm, "not-mounted", &dir, 0);
     sdm.done(&["domain", "create", "not-mounted", "--path", text(&dir), "--local"]);
@@ -95,7 +95,7 @@ fn a_path_holds_one_domain_of_one_pool() {
     symlink(&path, &link).unwrap();
     create(&sdm, "second", &link, &["--local"]).says(4, "DOMAIN_PATH_IN_USE", &[text(&link)]);
 
-    let other = Cluster::start(&Shape::smallest());
+    let other = Cluster::start(&Topology::smallest());
     let pool = text_of(&sdm.done(&["status"]), "pool_id").to_owned();
     let refused = create(&other.sdm(), "stolen", &path, &["--local"]);
     refused.says(5, "OTHER_POOLS_DOMAIN", &[text(&path), &pool]);
@@ -119,18 +119,18 @@ fn a_path_holds_one_domain_of_one_pool() {
 
 #[test]
 fn path_served_by_no_worker_is_refused_with_allowed_paths() {
-    let cluster = Cluster::start(&Shape::smallest().hosts(&[("host-1", &["shelf-1"])]));
+    let cluster = Cluster::start(&Topology::smallest().hosts(&[("host-1", &["share-1"])]));
     let sdm = cluster.sdm();
-    let path = cluster.path("shelf-2");
+    let path = cluster.path("share-2");
     let refused = create(&sdm, "out-of-reach", &path, &["--local"]);
     refused.says(5, "NO_WORKER_FOR_PATH", &[text(&path)]);
-    let reach = cluster.path("shelf-1");
+    let reach = cluster.path("share-1");
     assert!(
         refused.blockers().iter().any(|line| line.contains("host-1") && line.contains(text(&reach))),
         "{refused:?}"
     );
     // Path prefixes match whole components only.
-    let beside = cluster.scratch().dir("shelf-10");
+    let beside = cluster.scratch().dir("share-10");
     create(&sdm, "beside", &beside, &["--local"]).says(5, "NO_WORKER_FOR_PATH", &[text(&beside)]);
     nothing_came_of(&sdm, "out-of-reach", &path, 0);
 }
@@ -189,13 +189,13 @@ fn entry_planted_as_a_volume_is_not_followed_or_opened() {
 
 #[test]
 fn planted_entry_survives_disk_deletion_and_is_reported() {
-    let cluster = Cluster::start(&Shape::smallest());
+    let cluster = Cluster::start(&Topology::smallest());
     let sdm = cluster.sdm();
     let outside = Scratch::new("outside");
     let secret = outside.join("secret");
     std::fs::write(&secret, "not to be deleted").unwrap();
-    cluster.make_domain("shelf-1");
-    let made = sdm.done(&["disk", "create", "web-01", "--domain", "shelf-1", "--size", "1M"]);
+    cluster.make_domain("share-1");
+    let made = sdm.done(&["disk", "create", "web-01", "--domain", "share-1", "--size", "1M"]);
     let dir = Path::new(text_of(&made["disk"], "path")).to_owned();
     let planted = dir.join("planted");
     symlink(outside.path(), &planted).unwrap();
@@ -207,7 +207,7 @@ fn planted_entry_survives_disk_deletion_and_is_reported() {
     let garbage = list(&sdm, "gc");
     assert!(text_of(&garbage[0], "last_error").contains("symbolic link"), "{garbage:?}");
     // The deletion may have renamed the directory, but the link must still exist.
-    let held = walk(&cluster.path("shelf-1")).into_iter().find(|path| path.ends_with("planted")).expect("it is there");
+    let held = walk(&cluster.path("share-1")).into_iter().find(|path| path.ends_with("planted")).expect("it is there");
     std::fs::remove_file(held).unwrap();
     until("the rest is collected", || {
         let left = list(&sdm, "gc");

@@ -2,12 +2,12 @@
 //! becomes visible, and its temporary files are collected.
 
 use crate::cluster::Cluster;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::dot_names;
 use crate::cluster::list;
 use crate::cluster::nothing_is_open;
 use crate::cluster::request_id;
-use crate::cluster::story;
+use crate::cluster::txn_history;
 use crate::host::Need;
 use crate::host::Scratch;
 use crate::host::ready;
@@ -26,8 +26,8 @@ fn broken_image_or_external_reference_is_never_imported() {
     }
     let scratch = Scratch::new("spoilt");
     let spoilt = spoilt_images(scratch.path());
-    let cluster = Cluster::start(&Shape::usual());
-    let dir = cluster.make_domain("shelf-1");
+    let cluster = Cluster::start(&Topology::standard());
+    let dir = cluster.make_domain("share-1");
     let sdm = cluster.sdm();
     for Spoilt { name, file, reasons, mentions } in &spoilt {
         let id = request_id(&sdm);
@@ -38,7 +38,7 @@ fn broken_image_or_external_reference_is_never_imported() {
             "--name",
             name,
             "--domain",
-            "shelf-1",
+            "share-1",
             "--format",
             "qcow2",
             "--request-id",
@@ -48,7 +48,7 @@ fn broken_image_or_external_reference_is_never_imported() {
         assert!(reasons.contains(&refused.reason()), "{name}: {refused:?}");
         refused.says(refused.code, refused.reason(), &[mentions]);
         assert!([5, 8, 2, 21].contains(&refused.code), "{name}: {refused:?}");
-        let (txn, history_lines) = story(&sdm, &id);
+        let (txn, history_lines) = txn_history(&sdm, &id);
         assert_eq!(txn["phase"], "aborted", "{name}: {txn}");
         assert!(history_lines.iter().any(|line| line.contains(refused.reason())), "{name}: {history_lines:#?}");
         // A retry returns the recorded refusal without reading the file.
@@ -67,7 +67,7 @@ fn broken_image_or_external_reference_is_never_imported() {
 
     // The names are free again, and a raw import does not interpret the bytes.
     let absolute = &spoilt[0];
-    let import = ["disk", "import", text(&absolute.file), "--name", &absolute.name, "--domain", "shelf-1"];
+    let import = ["disk", "import", text(&absolute.file), "--name", &absolute.name, "--domain", "share-1"];
     sdm.done(&[&import[..], &["--format", "raw"]].concat());
     let exported = scratch.join("exported");
     sdm.done(&["disk", "export", &absolute.name, text(&exported)]);

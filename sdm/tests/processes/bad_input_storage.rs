@@ -5,9 +5,9 @@ use crate::cluster::Cluster;
 use crate::cluster::Held;
 use crate::cluster::Place;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
 use crate::cluster::Shared;
 use crate::cluster::Started;
+use crate::cluster::Topology;
 use crate::cluster::dot_names;
 use crate::cluster::has_bytes;
 use crate::cluster::hold_export;
@@ -18,13 +18,13 @@ use crate::cluster::items;
 use crate::cluster::list;
 use crate::cluster::names;
 use crate::cluster::nothing_is_open;
-use crate::cluster::story;
 use crate::cluster::text_of;
+use crate::cluster::txn_history;
 use crate::host::Mount;
 use crate::host::Need;
-use crate::host::PATIENCE;
 use crate::host::Scratch;
 use crate::host::Stopped;
+use crate::host::TIMEOUT;
 use crate::host::ready;
 use crate::host::text;
 use crate::host::until;
@@ -69,7 +69,7 @@ fn copy_out_of_space_keeps_the_source_and_reports_missing_bytes() {
     if !ready("copy_out_of_space_keeps_the_source_and_reports_missing_bytes", &needs) {
         return;
     }
-    let cluster = Cluster::start(&Shape::smallest());
+    let cluster = Cluster::start(&Topology::smallest());
     let sdm = cluster.sdm();
     let work = Scratch::new("files");
     cluster.make_domain("large");
@@ -93,15 +93,15 @@ fn copy_out_of_space_keeps_the_source_and_reports_missing_bytes() {
     let (id, held) = hold_move(&cluster, &sdm, "host-1", "web-01", "large", Place { domain: "small", dir: &dir });
     let filler = path.join("filler");
     fill_up(&filler);
-    let refused = held.go_on().finish().refusal();
+    let refused = held.resume().finish().refusal();
     refused.says(7, "NO_SPACE", &["bytes"]);
     assert!(refused.message().chars().any(|c| c.is_ascii_digit()), "how much is missing? {refused:?}");
-    let (txn, _) = story(&sdm, &id);
+    let (txn, _) = txn_history(&sdm, &id);
     assert_eq!(txn["phase"], "aborted", "{txn}");
     assert_eq!(sdm.done(&["disk", "show", "web-01"])["domain"], "large");
     holds(&sdm, "web-01", &file, &work);
     let (_, held) = hold_import_into_the_full(&cluster, &file, &filler, Place { domain: "small", dir: &dir });
-    held.go_on().finish().refusal().says(7, "NO_SPACE", &["bytes"]);
+    held.resume().finish().refusal().says(7, "NO_SPACE", &["bytes"]);
     assert_eq!(names(&list(&sdm, "disk")), ["web-01"]);
     // The export's destination can be full too.
     let exported = path.join("exported");
@@ -115,7 +115,7 @@ fn copy_out_of_space_keeps_the_source_and_reports_missing_bytes() {
 
     std::fs::remove_file(&filler).expect("it is there");
     // The move is refused until the worker reports the free space.
-    within(PATIENCE, "the move is done", || {
+    within(TIMEOUT, "the move is done", || {
         let moved = sdm.run(&["disk", "move", "web-01", "--to", "small"]);
         if moved.code == 0 { Ok(()) } else { Err(moved.stderr) }
     });
@@ -142,7 +142,7 @@ fn hung_storage_does_not_block_other_domains() {
     if !ready("hung_storage_does_not_block_other_domains", &needs) {
         return;
     }
-    let cluster = Cluster::start(&Shape::smallest());
+    let cluster = Cluster::start(&Topology::smallest());
     let sdm = cluster.sdm();
     let work = Scratch::new("files");
     let (behind, path) = (cluster.path("behind"), cluster.path("served"));
@@ -168,7 +168,7 @@ fn hung_storage_does_not_block_other_domains() {
     // The catalog deletion needs no storage and completes at once. The files are deleted when the domain is back.
     sdm.done(&["disk", "delete", "doomed"]);
 
-    stopped.go_on();
+    stopped.resume();
     until("the domain is back", || {
         let shown = sdm.done(&["domain", "show", "served"]);
         if shown["state"] == "reachable" { Ok(()) } else { Err(shown.to_string()) }
@@ -229,10 +229,10 @@ fn killed_import_is_taken_over_by_request_id() {
     let (id, held) = hold_import(&cluster, "host-1", &file, "taken-over", Place { domain: "taken-over", dir: &dir });
     let Held { command, stopped, .. } = held;
     command.kill();
-    stopped.go_on();
+    stopped.resume();
     let sdm = cluster.sdm();
     until("the worker misses the sender", || {
-        let (txn, history_lines) = story(&sdm, &id);
+        let (txn, history_lines) = txn_history(&sdm, &id);
         let missed = history_lines.iter().any(|line| line.contains("stream was disconnected"));
         if missed && txn["phase"] == "running" { Ok(()) } else { Err(txn.to_string()) }
     });
@@ -258,10 +258,10 @@ fn abandoned_import_is_aborted() {
     let (id, held) = hold_import(&cluster, "host-1", &file, "given-up", Place { domain: "given-up", dir: &dir });
     let Held { command, stopped, .. } = held;
     command.kill();
-    stopped.go_on();
+    stopped.resume();
     let sdm = cluster.sdm();
     let txn = within(Duration::from_secs(120), "it is given up", || {
-        let (txn, _) = story(&sdm, &id);
+        let (txn, _) = txn_history(&sdm, &id);
         if txn["phase"] == "aborted" { Ok(txn) } else { Err(txn.to_string()) }
     });
     assert_eq!(txn["refusal"]["reason"], "SOURCE_GONE", "{txn}");
@@ -311,7 +311,7 @@ fn second_command_on_a_disk_waits_or_names_the_holder() {
     });
     assert!(lock["blockers"].to_string().contains(&holder), "{lock}");
     assert!(delete.is_running());
-    stopped.go_on();
+    stopped.resume();
     export.finish().result();
     assert_eq!(differing_bytes(&file, &target), None);
     assert_eq!(delete.finish().result()["transaction"]["phase"], "committed");
@@ -334,9 +334,9 @@ fn change_during_a_wait_is_reported_and_refuses_the_command() {
         let waiting = waiting(&sdm, "move disk changing");
         waiting.first().map(|_| ()).ok_or_else(|| "no lock waits".to_owned())
     });
-    held.go_on().finish().result();
+    held.resume().finish().result();
     second.finish().refusal().says(5, "CHANGED_WHILE_WAITING", &["changing"]);
-    assert_eq!(story(&sdm, &id).0["phase"], "committed");
+    assert_eq!(txn_history(&sdm, &id).0["phase"], "committed");
     assert_eq!(sdm.done(&["disk", "show", "changing"])["domain"], "changing-2");
     holds(&sdm, "changing", &file, &work);
 }
@@ -357,7 +357,7 @@ fn name_is_reserved_when_creation_starts() {
         let waiting = waiting(&sdm, "create disk one-name");
         waiting.first().map(|_| ()).ok_or_else(|| "no lock waits".to_owned())
     });
-    held.go_on().finish().result();
+    held.resume().finish().result();
     second.finish().refusal().says(4, "DISK_EXISTS", &["one-name", "during the wait for locks"]);
     holds(&sdm, "one-name", &file, &work);
 }

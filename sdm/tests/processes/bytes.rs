@@ -3,7 +3,7 @@
 
 use crate::cluster;
 use crate::cluster::Cluster;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::nothing_is_open;
 use crate::cluster::text_of;
 use crate::host::Need;
@@ -88,8 +88,8 @@ fn qcow2_files(dir: &Path) -> Vec<(String, PathBuf)> {
 #[test]
 fn files_of_any_size_and_format_round_trip() {
     let has_qemu = ready("files_come_back_as_they_were (qcow2, and the domain as oVirt reads it)", &[QEMU]);
-    let cluster = Cluster::start(&Shape::two_shelves());
-    let (from, to) = (cluster.make_domain("shelf-1"), cluster.make_domain("shelf-2"));
+    let cluster = Cluster::start(&Topology::two_hosts());
+    let (from, to) = (cluster.make_domain("share-1"), cluster.make_domain("share-2"));
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let mut all: Vec<(&str, (String, PathBuf))> =
         raw_files(files.path()).into_iter().map(|case| ("raw", case)).collect();
@@ -97,7 +97,7 @@ fn files_of_any_size_and_format_round_trip() {
         all.extend(qcow2_files(files.path()).into_iter().map(|case| ("qcow2", case)));
     }
     for (format, (name, file)) in &all {
-        let line = ["disk", "import", text(file), "--name", name, "--domain", "shelf-1", "--format", format];
+        let line = ["disk", "import", text(file), "--name", name, "--domain", "share-1", "--format", format];
         let imported = sdm.done(&line);
         assert_eq!(imported["file_blake3"], blake3_of(file), "{name}: the file's own, whatever its padding");
         assert_eq!(imported["file_bytes"], std::fs::metadata(file).expect("it is there").len(), "{name}");
@@ -106,7 +106,7 @@ fn files_of_any_size_and_format_round_trip() {
         assert_eq!(ovirt::read_domain(&from).len(), all.len());
     }
     for (_, (name, file)) in &all {
-        let moved = sdm.done(&["disk", "move", name, "--to", "shelf-2"]);
+        let moved = sdm.done(&["disk", "move", name, "--to", "share-2"]);
         let size = std::fs::metadata(file).expect("it is there").len();
         let volume = &moved["disk"]["volumes"][0];
         assert!(volume["file_size"].as_u64() >= Some(size), "{name}: {volume}");
@@ -129,14 +129,14 @@ fn files_of_any_size_and_format_round_trip() {
 #[test]
 fn empty_disk_is_sparse_and_accepted_by_qemu_img() {
     let has_qemu = ready("empty_disk_is_sparse_and_accepted_by_qemu_img (by qemu-img)", &[QEMU]);
-    let cluster = Cluster::start(&Shape::smallest());
-    let dir = cluster.make_domain("shelf-1");
+    let cluster = Cluster::start(&Topology::smallest());
+    let dir = cluster.make_domain("share-1");
     let sdm = cluster.sdm();
     for (format, size, bytes) in
         [("raw", "10G", 10_u64 << 30), ("qcow2", "10G", 10 << 30), ("raw", "1", 4096), ("qcow2", "5000", 8192)]
     {
         let name = format!("{format}-{size}");
-        let made = sdm.done(&["disk", "create", &name, "--domain", "shelf-1", "--size", size, "--format", format]);
+        let made = sdm.done(&["disk", "create", &name, "--domain", "share-1", "--size", size, "--format", format]);
         let (disk, volume) = (&made["disk"], &made["disk"]["volumes"][0]);
         assert_eq!((&disk["format"], &disk["virtual_size"]), (&format.into(), &bytes.into()), "{disk}");
         let path = text_of(volume, "path");
@@ -157,9 +157,9 @@ fn domain_reader_detects_layouts_that_ovirt_rejects() {
     if !ready("domain_reader_detects_layouts_that_ovirt_rejects", &[QEMU]) {
         return;
     }
-    let cluster = Cluster::start(&Shape::smallest());
-    let dir = cluster.make_domain("shelf-1");
-    let made = cluster.sdm().done(&["disk", "create", "web-01", "--domain", "shelf-1", "--size", "1M"]);
+    let cluster = Cluster::start(&Topology::smallest());
+    let dir = cluster.make_domain("share-1");
+    let made = cluster.sdm().done(&["disk", "create", "web-01", "--domain", "share-1", "--size", "1M"]);
     let volume = PathBuf::from(text_of(&made["disk"]["volumes"][0], "path"));
     assert_eq!(ovirt::read_domain(&dir).len(), 1);
     let meta = volume.with_extension("meta");
@@ -191,14 +191,14 @@ fn domain_reader_detects_layouts_that_ovirt_rejects() {
 
 #[test]
 fn unaligned_import_reports_both_hashes_and_repeat_reports_file_not_read() {
-    let cluster = Cluster::start(&Shape::usual());
-    cluster.make_domain("shelf-1");
+    let cluster = Cluster::start(&Topology::standard());
+    cluster.make_domain("share-1");
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let (first, second) =
         (file(files.path(), "first", 5000, &[(0, 5000)]), file(files.path(), "second", 5000, &[(0, 5000)]));
     let id = cluster::request_id(&sdm);
     let line = |file| {
-        ["disk", "import", text(file), "--name", "odd", "--domain", "shelf-1", "--format", "raw", "--request-id", &id]
+        ["disk", "import", text(file), "--name", "odd", "--domain", "share-1", "--format", "raw", "--request-id", &id]
     };
     let response = sdm.run(&line(&first)).stdout;
     let mut padded = std::fs::read(&first).expect("it is there");

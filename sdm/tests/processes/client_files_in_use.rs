@@ -79,7 +79,7 @@ fn qemu_cannot_write_a_file_until_its_import_ends() {
     let (id, held) = hold_import(&cluster, "host-1", &file, "held", Place { domain: "held", dir: &directory });
     let write = try_run("qemu-io", &["-f", "raw", "-c", "write 0 512", text(&file)]);
     assert!(!write.status.success() && String::from_utf8_lossy(&write.stderr).contains("lock"), "{write:?}");
-    held.go_on().finish().result();
+    held.resume().finish().result();
 
     // Repeating a completed request does not need the file.
     let _qemu = open_in_qemu(&file, &["-f", "raw"]);

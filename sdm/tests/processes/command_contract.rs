@@ -76,7 +76,7 @@ fn results_are_snake_case_with_numbers_as_numbers_and_lists_with_items() {
         ("export".to_owned(), sdm.done(&["disk", "export", "formed", text(&file)])),
         ("show".to_owned(), sdm.done(&["disk", "show", "formed"])),
         ("domain".to_owned(), sdm.done(&["domain", "show", "formed"])),
-        ("story".to_owned(), sdm.done(&["txn", "show", &id])),
+        ("history".to_owned(), sdm.done(&["txn", "show", &id])),
         ("status".to_owned(), sdm.done(&["status"])),
         ("request-id".to_owned(), sdm.done(&["request-id"])),
         ("run".to_owned(), sdm.done(&["gc", "run"])),

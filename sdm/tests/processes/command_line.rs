@@ -106,7 +106,7 @@ fn early_interrupt_exits_with_130() {
 fn unusable_files_are_refused_before_any_request() {
     let scratch = Scratch::new("files");
     let (dir, empty, fifo, link) =
-        (scratch.dir("a-folder"), scratch.join("empty"), scratch.join("fifo"), scratch.join("dangling"));
+        (scratch.dir("a-directory"), scratch.join("empty"), scratch.join("fifo"), scratch.join("dangling"));
     std::fs::write(&empty, "").unwrap();
     rustix::fs::mknodat(rustix::fs::CWD, &fifo, rustix::fs::FileType::Fifo, rustix::fs::Mode::RUSR, 0).unwrap();
     symlink("nowhere", &link).unwrap();
@@ -129,7 +129,7 @@ fn unusable_files_are_refused_before_any_request() {
     }
     let export = |file: &std::path::Path| no_cluster().refused(&["disk", "export", "x", text(file)]);
     export(&empty).says(4, "FILE_EXISTS", &[text(&empty)]);
-    export(&scratch.join("no-folder/file")).says(3, "FOLDER_NOT_FOUND", &["no-folder"]);
+    export(&scratch.join("no-directory/file")).says(3, "FOLDER_NOT_FOUND", &["no-directory"]);
     for file in [&dir, &fifo] {
         assert!(export(file).says(4, "FILE_EXISTS", &[text(file)]).hint().contains("the name of a file"));
     }

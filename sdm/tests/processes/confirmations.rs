@@ -2,7 +2,7 @@
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::items;
 use crate::cluster::list;
 use crate::cluster::names;
@@ -80,7 +80,7 @@ fn does_not_ask(sdm: &Sdm, line: &str, code: i32) {
 
 fn start(disks: &[&str]) -> Option<Cluster> {
     ready("confirmations", &[Need::Tool("script")]).then(|| {
-        let cluster = Cluster::start(&Shape::smallest());
+        let cluster = Cluster::start(&Topology::smallest());
         cluster.make_domain("d");
         for disk in disks {
             done(&cluster.sdm(), &format!("disk create {disk} --domain d --size 1M"));

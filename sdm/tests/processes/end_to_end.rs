@@ -5,12 +5,12 @@ use crate::cluster::Cluster;
 use crate::cluster::Held;
 use crate::cluster::Place;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::hold_move;
 use crate::cluster::list;
 use crate::cluster::nothing_is_open;
-use crate::cluster::story;
 use crate::cluster::text_of;
+use crate::cluster::txn_history;
 use crate::host::ready;
 use crate::host::text;
 use crate::images::Form;
@@ -78,7 +78,7 @@ fn collect_and_look(sdm: &Sdm, imported: &[Imported], from: &Path, to: &Path) {
 
 #[track_caller]
 fn assert_mentions(history_lines: &[String], part: &str) {
-    assert!(history_lines.iter().any(|line| line.contains(part)), "no word of {part:?} in {history_lines:#?}");
+    assert!(history_lines.iter().any(|line| line.contains(part)), "no mention of {part:?} in {history_lines:#?}");
 }
 
 #[test]
@@ -86,9 +86,9 @@ fn disks_move_from_worker_to_worker_while_the_leader_is_killed() {
     if !ready("disks_move_from_worker_to_worker_while_the_leader_is_killed", TOOLS) {
         return;
     }
-    let mut cluster = Cluster::start(&Shape::two_shelves());
-    let (from, to) = (cluster.make_domain("shelf-1"), cluster.make_domain("shelf-2"));
-    let imported = import_all(&cluster.sdm(), "shelf-1");
+    let mut cluster = Cluster::start(&Topology::two_hosts());
+    let (from, to) = (cluster.make_domain("share-1"), cluster.make_domain("share-2"));
+    let imported = import_all(&cluster.sdm(), "share-1");
     assert_eq!(ovirt::read_domain(&from).len(), imported.len());
 
     let leader = cluster.leader();
@@ -96,24 +96,24 @@ fn disks_move_from_worker_to_worker_while_the_leader_is_killed() {
     // The waiting commands connect to the leader, which will be killed.
     members.sort_by_key(|name| *name != leader);
     let sdm = cluster.sdm_at(&members.iter().map(String::as_str).collect::<Vec<_>>());
-    let place = Place { domain: "shelf-2", dir: &to };
-    let hold = |disk: &Imported| hold_move(&cluster, &sdm, "host-2", disk.form.name, "shelf-1", place);
+    let place = Place { domain: "share-2", dir: &to };
+    let hold = |disk: &Imported| hold_move(&cluster, &sdm, "host-2", disk.form.name, "share-1", place);
     let held: Vec<(String, Held)> = imported.iter().map(hold).collect();
     assert_eq!(list(&sdm, "lock").len(), imported.len());
     cluster.kill(&leader);
     let successor = cluster.leader_other_than(&leader);
     for (id, _) in &held {
-        assert_eq!(story(&sdm, id).0["phase"], "running", "it was not in its middle when the leader died");
+        assert_eq!(txn_history(&sdm, id).0["phase"], "running", "it was not in its middle when the leader died");
     }
     let ids: Vec<String> = held.iter().map(|(id, _)| id.clone()).collect();
-    let commands: Vec<_> = held.into_iter().map(|(_, held)| held.go_on()).collect();
+    let commands: Vec<_> = held.into_iter().map(|(_, held)| held.resume()).collect();
     for command in commands {
         let moved = command.finish().result();
-        assert_eq!(moved["disk"]["domain"], "shelf-2", "{moved}");
+        assert_eq!(moved["disk"]["domain"], "share-2", "{moved}");
     }
 
     for id in &ids {
-        let (txn, history_lines) = story(&sdm, id);
+        let (txn, history_lines) = txn_history(&sdm, id);
         assert_eq!(txn["phase"], "committed", "{txn}");
         assert_mentions(&history_lines, "assigned to worker host-2, which pulls from worker host-1");
         assert!(
@@ -133,26 +133,26 @@ fn move_continues_on_another_worker_when_the_first_is_killed() {
     if !ready("move_continues_on_another_worker_when_the_first_is_killed", TOOLS) {
         return;
     }
-    let mut cluster = Cluster::start(&Shape::usual());
-    let (from, to) = (cluster.make_domain("shelf-1"), cluster.make_domain("shelf-2"));
+    let mut cluster = Cluster::start(&Topology::standard());
+    let (from, to) = (cluster.make_domain("share-1"), cluster.make_domain("share-2"));
     let sdm = cluster.sdm();
-    let imported = import_all(&sdm, "shelf-1");
-    let place = Place { domain: "shelf-2", dir: &to };
-    let hold = |disk: &Imported| hold_move(&cluster, &sdm, "host-1", disk.form.name, "shelf-1", place);
+    let imported = import_all(&sdm, "share-1");
+    let place = Place { domain: "share-2", dir: &to };
+    let hold = |disk: &Imported| hold_move(&cluster, &sdm, "host-1", disk.form.name, "share-1", place);
     let held: Vec<(String, Held)> = imported.iter().map(hold).collect();
     cluster.add_worker("host-2", &[]);
     cluster.start_node("host-2");
-    for domain in ["shelf-1", "shelf-2"] {
+    for domain in ["share-1", "share-2"] {
         cluster.await_reach(domain, &["host-2"]);
     }
     for (id, _) in &held {
-        assert_eq!(story(&sdm, id).0["phase"], "running", "it was not in its middle when its worker died");
+        assert_eq!(txn_history(&sdm, id).0["phase"], "running", "it was not in its middle when its worker died");
     }
     cluster.kill("host-1");
     for (id, held) in held {
         let moved = held.command.finish().result();
-        assert_eq!(moved["disk"]["domain"], "shelf-2", "{moved}");
-        let (txn, history_lines) = story(&sdm, &id);
+        assert_eq!(moved["disk"]["domain"], "share-2", "{moved}");
+        let (txn, history_lines) = txn_history(&sdm, &id);
         assert_eq!(txn["phase"], "committed", "{txn}");
         assert_mentions(&history_lines, "assigned to worker host-1");
         assert_mentions(&history_lines, "worker host-1 is lost");

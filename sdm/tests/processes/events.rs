@@ -3,8 +3,8 @@
 
 use crate::cluster;
 use crate::cluster::Cluster;
-use crate::cluster::Shape;
 use crate::cluster::Shared;
+use crate::cluster::Topology;
 use crate::cluster::text_of;
 use crate::host::until;
 use serde_json::Value;
@@ -38,9 +38,9 @@ fn follow(endpoints: &str, since: u64) -> (std::process::Child, ReceivedEvents) 
 
 #[test]
 fn events_arrive_once_and_in_order_across_member_failure() {
-    let mut cluster = Cluster::start(&Shape::usual());
+    let mut cluster = Cluster::start(&Topology::standard());
     let sdm = cluster.sdm();
-    cluster.make_domain("shelf-1");
+    cluster.make_domain("share-1");
     let names = cluster.member_names();
     let endpoints: Vec<String> = names.iter().map(|name| cluster.address_of(name).to_owned()).collect();
     let since = sdm.done(&["events"])["revision"].as_u64().expect("an index");
@@ -48,7 +48,7 @@ fn events_arrive_once_and_in_order_across_member_failure() {
     let (mut child, received) = follow(&endpoints.join(","), since);
     let make = |n: u32| {
         let others = cluster::Sdm { endpoints: endpoints[1..].to_vec(), ..cluster.sdm() };
-        others.done(&["disk", "create", &format!("disk-{n}"), "--domain", "shelf-1", "--size", "1MiB"]);
+        others.done(&["disk", "create", &format!("disk-{n}"), "--domain", "share-1", "--size", "1MiB"]);
     };
     (0..4).for_each(make);
     until("the first events arrive", || {
@@ -58,7 +58,7 @@ fn events_arrive_once_and_in_order_across_member_failure() {
     cluster.kill(&names[0]);
     let others = cluster::Sdm { endpoints: endpoints[1..].to_vec(), ..cluster.sdm() };
     for n in 4..8 {
-        others.done(&["disk", "create", &format!("disk-{n}"), "--domain", "shelf-1", "--size", "1MiB"]);
+        others.done(&["disk", "create", &format!("disk-{n}"), "--domain", "share-1", "--size", "1MiB"]);
     }
     until("all disk events arrive", || {
         let received = received.lock().expect("the mutex is not poisoned");

@@ -2,18 +2,18 @@
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::request_id;
 use crate::cluster::text_of;
 use serde_json::Value;
 
 #[test]
 fn every_named_object_can_be_explained() {
-    let cluster = Cluster::start(&Shape::smallest());
+    let cluster = Cluster::start(&Topology::smallest());
     let sdm = cluster.sdm();
-    cluster.make_domain("shelf-1");
+    cluster.make_domain("share-1");
     let id = request_id(&sdm);
-    sdm.done(&["disk", "create", "web-01", "--domain", "shelf-1", "--size", "1MiB", "--request-id", &id]);
+    sdm.done(&["disk", "create", "web-01", "--domain", "share-1", "--size", "1MiB", "--request-id", &id]);
     let disk = sdm.done(&["disk", "show", "web-01"]);
     let explain = |object: &str| sdm.done(&["explain", object]);
     let of = |object: &str, kind: &str| {
@@ -28,7 +28,7 @@ fn every_named_object_can_be_explained() {
     let explanation = of("web-01", "disk");
     assert_eq!(text_of(&explanation, "id"), text_of(&disk, "id"));
     assert!(explanation["events"].as_array().is_some_and(|events| !events.is_empty()), "{explanation}");
-    of("shelf-1", "domain");
+    of("share-1", "domain");
     of("worker/host-1", "worker");
     let explanation = of(&id, "transaction");
     assert_eq!(text_of(&explanation, "state"), "committed");
@@ -48,17 +48,17 @@ fn every_named_object_can_be_explained() {
 /// Runs the first suggested command.
 fn follow(sdm: &Sdm, explanation: &Value) {
     let command = text_of(&explanation["ways_out"][0], "command").to_owned();
-    let words: Vec<&str> = command.split(' ').skip(1).collect();
-    sdm.done(&words);
+    let argv: Vec<&str> = command.split(' ').skip(1).collect();
+    sdm.done(&argv);
 }
 
 #[test]
 fn blocker_is_listed_first_with_the_command_that_clears_it() {
-    let cluster = Cluster::start(&Shape::smallest());
+    let cluster = Cluster::start(&Topology::smallest());
     let sdm = cluster.sdm();
-    cluster.make_domain("shelf-1");
-    sdm.done(&["domain", "set", "shelf-1", "--retention", "1h"]);
-    sdm.done(&["disk", "create", "web-01", "--domain", "shelf-1", "--size", "1MiB"]);
+    cluster.make_domain("share-1");
+    sdm.done(&["domain", "set", "share-1", "--retention", "1h"]);
+    sdm.done(&["disk", "create", "web-01", "--domain", "share-1", "--size", "1MiB"]);
     let is = |object: &str, state: &str| {
         let explanation = sdm.done(&["explain", object]);
         assert_eq!(text_of(&explanation, "state"), state, "{object}: {explanation:#}");
@@ -70,11 +70,11 @@ fn blocker_is_listed_first_with_the_command_that_clears_it() {
     follow(&sdm, &explanation);
     let id = text_of(&is("web-01", "free"), "id").to_owned();
 
-    sdm.done(&["domain", "maintenance", "shelf-1", "--reason", "new switch"]);
-    let people = sdm.run_for_people(&["explain", "shelf-1"]).stdout;
-    assert!(people.starts_with("domain/shelf-1  maintenance  ") && people.contains("(new switch)"), "{people}");
-    follow(&sdm, &is("shelf-1", "maintenance"));
-    is("shelf-1", "reachable");
+    sdm.done(&["domain", "maintenance", "share-1", "--reason", "new switch"]);
+    let people = sdm.run_for_people(&["explain", "share-1"]).stdout;
+    assert!(people.starts_with("domain/share-1  maintenance  ") && people.contains("(new switch)"), "{people}");
+    follow(&sdm, &is("share-1", "maintenance"));
+    is("share-1", "reachable");
 
     sdm.done(&["disk", "delete", "web-01"]);
     let trash = text_of(&is("disk/web-01", "trash"), "id").to_owned();
@@ -96,7 +96,7 @@ fn session_in_explanation(worker: &Value) -> String {
 
 #[test]
 fn unknown_or_ambiguous_object_is_refused_with_a_hint() {
-    let cluster = Cluster::start(&Shape::smallest());
+    let cluster = Cluster::start(&Topology::smallest());
     let sdm = cluster.sdm();
     cluster.make_domain("same");
     sdm.done(&["disk", "create", "same", "--domain", "same", "--size", "1MiB"]);

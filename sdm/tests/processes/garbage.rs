@@ -3,7 +3,7 @@
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::items;
 use crate::cluster::list;
 use crate::cluster::nothing_is_open;
@@ -59,12 +59,12 @@ pub fn collected(sdm: &Sdm, dirs: &[&Path]) {
 
 #[test]
 fn trash_is_restorable_until_its_deletion_is_assigned() {
-    let cluster = Cluster::start(&Shape::smallest());
-    let shelf = cluster.make_domain("shelf");
+    let cluster = Cluster::start(&Topology::smallest());
+    let domain_dir = cluster.make_domain("share");
     let (sdm, files) = (cluster.sdm(), host::Scratch::new("files"));
     let file = noise(files.path(), "kept", 4);
-    sdm.done(&["domain", "set", "shelf", "--retention", "1h"]);
-    sdm.done(&["disk", "import", text(&file), "--name", "kept", "--domain", "shelf", "--format", "raw"]);
+    sdm.done(&["domain", "set", "share", "--retention", "1h"]);
+    sdm.done(&["disk", "import", text(&file), "--name", "kept", "--domain", "share", "--format", "raw"]);
     let before = sdm.done(&["disk", "show", "kept"]);
     let trash = to_trash(&sdm, "kept");
     let row = only_trash(&sdm);
@@ -89,7 +89,7 @@ fn trash_is_restorable_until_its_deletion_is_assigned() {
 
     // Another disk takes the name before the restore.
     let trash = to_trash(&sdm, "kept");
-    create(&sdm, "kept", "shelf");
+    create(&sdm, "kept", "share");
     sdm.refused(&["gc", "trash", "restore", &trash]).says(4, "DISK_EXISTS", &["kept"]);
     sdm.done(&["gc", "trash", "restore", &trash, "--name", "kept-before"]);
     assert_eq!(sdm.done(&["disk", "show", "kept-before"])["id"], before["id"]);
@@ -97,27 +97,27 @@ fn trash_is_restorable_until_its_deletion_is_assigned() {
     // Delete permanently.
     let trash = to_trash(&sdm, "kept-before");
     sdm.done(&["gc", "trash", "purge", &trash]);
-    collected(&sdm, &[&shelf]);
+    collected(&sdm, &[&domain_dir]);
     sdm.refused(&["gc", "trash", "restore", &trash]).says(3, "GARBAGE_NOT_FOUND", &[&trash]);
-    assert_eq!(ovirt::read_domain(&shelf).len(), 1);
+    assert_eq!(ovirt::read_domain(&domain_dir).len(), 1);
 }
 
 #[test]
 fn trash_is_selected_by_disk_name_if_unambiguous() {
-    let cluster = Cluster::start(&Shape::smallest());
-    let shelf = cluster.make_domain("shelf");
+    let cluster = Cluster::start(&Topology::smallest());
+    let domain_dir = cluster.make_domain("share");
     let sdm = cluster.sdm();
-    create(&sdm, "twice", "shelf");
+    create(&sdm, "twice", "share");
     let plan = sdm.done(&["disk", "delete", "twice", "--dry-run"]).to_string();
     assert!(plan.contains("deleted permanently and immediately") && plan.contains("--retention"), "{plan}");
-    sdm.done(&["domain", "set", "shelf", "--retention", "1h"]);
+    sdm.done(&["domain", "set", "share", "--retention", "1h"]);
     let plan = sdm.done(&["disk", "delete", "twice", "--dry-run"]).to_string();
     assert!(plan.contains("3600 s") && plan.contains("sdm gc trash restore twice"), "{plan}");
     let first = to_trash(&sdm, "twice");
     sdm.done(&["gc", "trash", "restore", "twice"]);
     let second = to_trash(&sdm, "twice");
     assert_ne!(first, second);
-    create(&sdm, "twice", "shelf");
+    create(&sdm, "twice", "share");
     sdm.done(&["disk", "delete", "twice"]);
     for verb in ["restore", "purge"] {
         let refused = sdm.refused(&["gc", "trash", verb, "twice"]);
@@ -126,19 +126,19 @@ fn trash_is_selected_by_disk_name_if_unambiguous() {
     }
     sdm.done(&["gc", "trash", "purge", &second]);
     sdm.done(&["gc", "trash", "purge", "twice"]);
-    collected(&sdm, &[&shelf]);
+    collected(&sdm, &[&domain_dir]);
 }
 
 #[test]
 fn plan_deletes_exactly_its_items_and_keeps_held_ones() {
-    let cluster = Cluster::start(&Shape::smallest());
-    let shelf = cluster.make_domain("shelf");
+    let cluster = Cluster::start(&Topology::smallest());
+    let domain_dir = cluster.make_domain("share");
     let sdm = cluster.sdm();
-    sdm.done(&["domain", "set", "shelf", "--retention", "1h"]);
-    let dir = create(&sdm, "planned", "shelf");
+    sdm.done(&["domain", "set", "share", "--retention", "1h"]);
+    let dir = create(&sdm, "planned", "share");
     let trash = to_trash(&sdm, "planned");
     assert_eq!(items(&sdm.done(&["gc", "plan"])), Vec::<Value>::new(), "nothing is due");
-    let plan = sdm.done(&["gc", "plan", "--trash", "--domain", "shelf"]);
+    let plan = sdm.done(&["gc", "plan", "--trash", "--domain", "share"]);
     assert_eq!(plan["items"][0]["id"], trash.as_str());
     let id = plan["plan"].to_string();
     sdm.refused(&["gc", "hold", &trash]).says(2, "REASON_MISSING", &["--reason"]);
@@ -159,7 +159,7 @@ fn plan_deletes_exactly_its_items_and_keeps_held_ones() {
     sdm.done(&["gc", "apply", &id, "--dry-run"]);
     assert!(dir.is_dir());
     sdm.done(&["gc", "apply", &id]);
-    collected(&sdm, &[&shelf]);
+    collected(&sdm, &[&domain_dir]);
     assert!(!dir.exists());
     assert_eq!(sdm.done(&["gc", "show-plan", &id])["items"][0]["gone"], true);
     sdm.refused(&["gc", "apply", &id]).says(5, "PLAN_APPLIED", &[]);
@@ -167,20 +167,20 @@ fn plan_deletes_exactly_its_items_and_keeps_held_ones() {
 
 #[test]
 fn deleting_a_clone_preserves_its_template() {
-    let cluster = Cluster::start(&Shape::smallest());
-    let shelf = cluster.make_domain("shelf");
+    let cluster = Cluster::start(&Topology::smallest());
+    let domain_dir = cluster.make_domain("share");
     let (sdm, files) = (cluster.sdm(), host::Scratch::new("files"));
     let file = noise(files.path(), "base", 4);
-    sdm.done(&["disk", "import", text(&file), "--name", "base", "--domain", "shelf", "--format", "raw"]);
+    sdm.done(&["disk", "import", text(&file), "--name", "base", "--domain", "share", "--format", "raw"]);
     sdm.done(&["template", "make", "base", "golden"]);
     sdm.done(&["disk", "clone", "golden", "web", "--linked"]);
     let clone = dir_of(&sdm, "web");
-    sdm.done(&["domain", "set", "shelf", "--retention", "1h"]);
+    sdm.done(&["domain", "set", "share", "--retention", "1h"]);
     let trash = to_trash(&sdm, "web");
     sdm.done(&["gc", "trash", "restore", &trash]);
     let trash = to_trash(&sdm, "web");
     sdm.done(&["gc", "trash", "purge", &trash]);
-    collected(&sdm, &[&shelf]);
+    collected(&sdm, &[&domain_dir]);
     assert!(!clone.exists());
     let exported = files.path().join("exported");
     sdm.done(&["disk", "export", "golden", text(&exported)]);
@@ -199,7 +199,7 @@ fn move_and_hold(cluster: &Cluster, sdm: &Sdm, disk: &str, to: &str) -> String {
         if txn.stdout.contains("host-1") { Ok(()) } else { Err(txn.stdout + &txn.stderr) }
     });
     sdm.done(&["worker", "drain", "host-1", "--reason", "nothing but this move"]);
-    worker.go_on();
+    worker.resume();
     moving.finish().result();
     let rows = list(sdm, "gc");
     let [row] = &rows[..] else { panic!("one row of garbage, not {rows:#?}") };
@@ -238,12 +238,12 @@ fn is_being_deleted(sdm: &Sdm, id: &str) {
 
 #[test]
 fn restored_disk_is_untouched_by_a_hung_deletion() {
-    let mut cluster = Cluster::start(&Shape::usual());
-    let (a, b) = (cluster.make_domain("shelf-1"), cluster.make_domain("shelf-2"));
+    let mut cluster = Cluster::start(&Topology::standard());
+    let (a, b) = (cluster.make_domain("share-1"), cluster.make_domain("share-2"));
     let (sdm, files) = (cluster.sdm(), host::Scratch::new("files"));
     let file = noise(files.path(), "there-and-back", 4);
-    sdm.done(&["disk", "import", text(&file), "--name", "web", "--domain", "shelf-1", "--format", "raw"]);
-    let garbage = move_and_hold(&cluster, &sdm, "web", "shelf-2");
+    sdm.done(&["disk", "import", text(&file), "--name", "web", "--domain", "share-1", "--format", "raw"]);
+    let garbage = move_and_hold(&cluster, &sdm, "web", "share-2");
     // Stop the worker's I/O processes, then let it receive the deletion.
     let host = cluster.pid("host-1");
     let hands = Stopped::new(children_of(host));
@@ -258,9 +258,9 @@ fn restored_disk_is_untouched_by_a_hung_deletion() {
     cluster.await_worker_state("host-1", "lost");
     cluster.add_worker("host-2", &[]);
     cluster.start_node("host-2");
-    cluster.await_reach("shelf-1", &["host-2"]);
-    cluster.await_reach("shelf-2", &["host-2"]);
-    sdm.done(&["disk", "move", "web", "--to", "shelf-1"]);
+    cluster.await_reach("share-1", &["host-2"]);
+    cluster.await_reach("share-2", &["host-2"]);
+    sdm.done(&["disk", "move", "web", "--to", "share-1"]);
     collected(&sdm, &[&a, &b]);
     let moved = sdm.done(&["disk", "show", "web"]);
 
@@ -270,11 +270,11 @@ fn restored_disk_is_untouched_by_a_hung_deletion() {
     let trace = a.join("images").join(format!(".sdm-{garbage}-{}", &cluster_id[..8]));
     std::fs::create_dir(&trace).expect("the other worker's deletion is over");
     // Keep the worker stopped, or it would kill its I/O processes before they act.
-    hands.go_on();
+    hands.resume();
     until("the late deletion has run", || if trace.exists() { Err(trace.display().to_string()) } else { Ok(()) });
-    worker.go_on();
+    worker.resume();
     cluster.await_worker("host-1");
-    cluster.await_reach("shelf-1", &["host-1", "host-2"]);
+    cluster.await_reach("share-1", &["host-1", "host-2"]);
     assert_eq!(sdm.done(&["disk", "show", "web"]), moved);
     let exported = files.path().join("exported");
     sdm.done(&["disk", "export", "web", text(&exported)]);
@@ -285,15 +285,15 @@ fn restored_disk_is_untouched_by_a_hung_deletion() {
 
 #[test]
 fn collection_survives_any_process_death_without_loss_or_leftovers() {
-    let mut cluster = Cluster::start(&Shape::usual());
-    let (a, b) = (cluster.make_domain("shelf-1"), cluster.make_domain("shelf-2"));
+    let mut cluster = Cluster::start(&Topology::standard());
+    let (a, b) = (cluster.make_domain("share-1"), cluster.make_domain("share-2"));
     let sdm = cluster.sdm();
-    create(&sdm, "stays", "shelf-1");
+    create(&sdm, "stays", "share-1");
     let stays = sdm.done(&["disk", "show", "stays"]);
     for round in 0..3 {
         let disk = format!("goes-{round}");
-        create(&sdm, &disk, "shelf-1");
-        let garbage = move_and_hold(&cluster, &sdm, &disk, "shelf-2");
+        create(&sdm, &disk, "share-1");
+        let garbage = move_and_hold(&cluster, &sdm, &disk, "share-2");
         let hands = Stopped::new(children_of(cluster.pid("host-1")));
         let proposed = |name: &str| cluster.read_log(name).matches("deleting garbage").count();
         let before: Vec<(String, usize)> =
@@ -309,20 +309,20 @@ fn collection_survives_any_process_death_without_loss_or_leftovers() {
         let follower = cluster.member_names().into_iter().find(|name| *name != leader).expect("three members");
         let victim = [proposer, follower, "host-1".to_owned()][round].clone();
         cluster.kill(&victim);
-        hands.go_on();
+        hands.resume();
         // Restart immediately, while the operation continues.
         cluster.start_node(&victim);
         cluster.await_members(3);
         cluster.await_worker("host-1");
-        cluster.await_reach("shelf-1", &["host-1"]);
-        cluster.await_reach("shelf-2", &["host-1"]);
+        cluster.await_reach("share-1", &["host-1"]);
+        cluster.await_reach("share-2", &["host-1"]);
         // Kill the leader right after the disk deletion is requested.
         sdm.done(&["disk", "delete", &disk]);
         let leader = cluster.leader();
         cluster.kill(&leader);
         cluster.start_node(&leader);
         cluster.await_members(3);
-        cluster.await_reach("shelf-2", &["host-1"]);
+        cluster.await_reach("share-2", &["host-1"]);
         until("the collectors have done it by themselves", || {
             let left = sdm.run(&["gc", "list"]);
             let rows = if left.code == 0 { items(&left.result()) } else { return Err(format!("{left:?}")) };

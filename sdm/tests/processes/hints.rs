@@ -2,8 +2,8 @@
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
 use crate::cluster::Shared;
+use crate::cluster::Topology;
 use crate::cluster::list;
 use crate::cluster::program;
 use crate::cluster::text_of;
@@ -45,7 +45,7 @@ fn lock_on(sdm: &Sdm, name: &str) -> String {
 
 #[test]
 fn member_add_leads_to_a_replacement() {
-    let mut cluster = Cluster::start(&Shape::usual().hosts(&[]).secret());
+    let mut cluster = Cluster::start(&Topology::standard().hosts(&[]).secret());
     cluster.add_learner("node-l");
     let sdm = cluster.sdm();
     assert!(text_of(&sdm.done(&["member", "add", "node-v"]), "hint").contains("to replace a member, add --learner"));
@@ -67,12 +67,12 @@ fn member_add_leads_to_a_replacement() {
 
 #[test]
 fn a_disk_of_a_lost_host_is_attached_elsewhere_and_the_worker_is_removed() {
-    let mut cluster = Cluster::start(&Shape::smallest().hosts(&[("host-1", &[]), ("host-2", &[])]));
-    cluster.make_domain("shelf-1");
-    cluster.await_reach("shelf-1", &["host-1", "host-2"]);
+    let mut cluster = Cluster::start(&Topology::smallest().hosts(&[("host-1", &[]), ("host-2", &[])]));
+    cluster.make_domain("share-1");
+    cluster.await_reach("share-1", &["host-1", "host-2"]);
     let sdm = cluster.sdm();
     for disk in ["web", "db"] {
-        create(&sdm, disk, "shelf-1");
+        create(&sdm, disk, "share-1");
         sdm.done(&["disk", "attach", disk, "--host", "host-1", "--durable"]);
     }
     cluster.kill("host-1");
@@ -110,10 +110,10 @@ fn lock_release_suggests_a_break_only_if_it_is_allowed() {
 
 #[test]
 fn countdowns_move_while_the_log_is_idle() {
-    let cluster = Cluster::start(&Shape::smallest());
-    cluster.make_domain("shelf-1");
+    let cluster = Cluster::start(&Topology::smallest());
+    cluster.make_domain("share-1");
     let sdm = cluster.sdm();
-    create(&sdm, "web", "shelf-1");
+    create(&sdm, "web", "share-1");
     let _holder = sdm.start(&["lock", "acquire", "disk/web", "--", "sleep", "90"]);
     lock_on(&sdm, "disk/web");
     let waiting = sdm.done(&["disk", "resize", "web", "2M", "--no-wait"]);
@@ -197,7 +197,7 @@ fn a_vmdk_that_was_declared_qcow2_is_imported_without_the_format() {
 
 #[test]
 fn a_chain_is_exported_in_the_format_of_its_file_name() {
-    let cluster = Cluster::start(&Shape::smallest());
+    let cluster = Cluster::start(&Topology::smallest());
     let sdm = cluster.sdm();
     cluster.make_domain("d1");
     create(&sdm, "web", "d1");
@@ -210,7 +210,7 @@ fn a_chain_is_exported_in_the_format_of_its_file_name() {
 
 #[test]
 fn a_deletion_is_found_with_its_reason_by_name_and_by_an_abbreviated_id() {
-    let cluster = Cluster::start(&Shape::smallest());
+    let cluster = Cluster::start(&Topology::smallest());
     let sdm = cluster.sdm();
     cluster.make_domain("d1");
     create(&sdm, "web", "d1");

@@ -3,14 +3,14 @@
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
 use crate::cluster::Shared;
 use crate::cluster::Started;
+use crate::cluster::Topology;
 use crate::cluster::list;
 use crate::cluster::nothing_is_open;
 use crate::cluster::request_id;
-use crate::cluster::story;
 use crate::cluster::text_of;
+use crate::cluster::txn_history;
 use crate::host::Need;
 use crate::host::Scratch;
 use crate::host::ready;
@@ -122,9 +122,9 @@ fn a_job_is_shown_controlled_and_cancelled_by_any_of_its_names() {
     sdm.done(&import_line(&file, "named", "named-1"));
     let (command, txn) = start_slowly(&sdm, &["disk", "move", "named", "--to", "named-2"]);
     let id = text_of(&sdm.done(&["job", "show", "named"]), "id").to_owned();
-    let says = |line: &[&str], words: &str| {
+    let says = |line: &[&str], expected: &str| {
         let shown = sdm.run_for_people(line);
-        assert!(shown.code == 0 && shown.stdout.contains(words), "no {words:?} in {shown:?}");
+        assert!(shown.code == 0 && shown.stdout.contains(expected), "no {expected:?} in {shown:?}");
     };
     says(&["job", "list"], "1.0 KiB/s");
     says(&["job", "show", &txn[..30]], "running, limited to 1.0 KiB/s");
@@ -138,7 +138,7 @@ fn a_job_is_shown_controlled_and_cancelled_by_any_of_its_names() {
     says(&pause, &format!("next: sdm job resume {id}"));
     says(&["txn", "show", &txn], "office hours");
     says(&["explain", &format!("job/{id}")], &format!("sdm job resume {id}"));
-    assert_eq!(story(&sdm, &txn).0["standing"]["state"], "paused");
+    assert_eq!(txn_history(&sdm, &txn).0["standing"]["state"], "paused");
     sdm.done(&["job", "resume", &id]);
     assert_eq!(sdm.done(&pause)["job"]["state"], "running");
 
@@ -159,33 +159,33 @@ fn a_job_is_shown_controlled_and_cancelled_by_any_of_its_names() {
 
 #[test]
 fn pauses_and_shared_limits_outlast_a_leader_and_a_worker() {
-    let mut cluster = Cluster::start(&Shape::two_shelves());
-    cluster.make_domain("shelf-1");
-    cluster.make_domain("shelf-2");
+    let mut cluster = Cluster::start(&Topology::two_hosts());
+    cluster.make_domain("share-1");
+    cluster.make_domain("share-2");
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let file = noise(files.path(), "pulled", 48);
-    sdm.done(&import_line(&file, "pulled", "shelf-1"));
-    sdm.done(&import_line(&file, "copied", "shelf-1"));
-    assert_eq!(sdm.done(&["domain", "limit", "shelf-1", "8k"])["domain"]["limit_bytes_per_second"], 8192);
+    sdm.done(&import_line(&file, "pulled", "share-1"));
+    sdm.done(&import_line(&file, "copied", "share-1"));
+    assert_eq!(sdm.done(&["domain", "limit", "share-1", "8k"])["domain"]["limit_bytes_per_second"], 8192);
     assert_eq!(sdm.done(&["worker", "limit", "host-2", "2k"])["worker"]["limit_bytes_per_second"], 2048);
-    sdm.done(&["disk", "move", "pulled", "--to", "shelf-2", "--no-wait"]);
+    sdm.done(&["disk", "move", "pulled", "--to", "share-2", "--no-wait"]);
     sdm.done(&["disk", "convert", "copied", "--format", "qcow2", "--no-wait"]);
     let share = |job: &str| {
         let throttle = sdm.done(&["job", "show", job])["throttle"].clone();
         json!([throttle["allowed_bytes_per_second"], throttle["limited_by"]])
     };
     assert_eq!(share("pulled"), json!([2048, "worker/host-2"]));
-    assert_eq!(share("copied"), json!([6144, "domain/shelf-1"]));
+    assert_eq!(share("copied"), json!([6144, "domain/share-1"]));
     let has_begun = |job: &Value| job["progress"]["phase"] == "pull";
     let id = text_of(&job_where(&sdm, "pulled", "it has begun", has_begun), "id").to_owned();
     sdm.done(&["job", "pause", &id]);
-    assert_eq!(share("copied"), json!([8192, "domain/shelf-1"]));
+    assert_eq!(share("copied"), json!([8192, "domain/share-1"]));
 
     let leader = cluster.leader();
     cluster.kill(&leader);
     cluster.leader_other_than(&leader);
-    assert_eq!(share("copied"), json!([8192, "domain/shelf-1"]));
-    sdm.done(&["domain", "limit", "shelf-1", "none"]);
+    assert_eq!(share("copied"), json!([8192, "domain/share-1"]));
+    sdm.done(&["domain", "limit", "share-1", "none"]);
     sdm.done(&["worker", "limit", "host-2", "none"]);
     until("the conversion has ended", || {
         let jobs = list(&sdm, "job");
@@ -195,7 +195,7 @@ fn pauses_and_shared_limits_outlast_a_leader_and_a_worker() {
 
     cluster.kill("host-2");
     cluster.start_node("host-2");
-    cluster.await_reach("shelf-2", &["host-2"]);
+    cluster.await_reach("share-2", &["host-2"]);
     job_where(&sdm, &id, "the new process has it", has_begun);
     sdm.done(&["disk", "convert", "copied", "--format", "raw"]);
     assert_eq!(sdm.done(&["job", "show", &id])["state"], "paused");

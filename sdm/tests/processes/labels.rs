@@ -3,21 +3,18 @@
 use crate::backup::restore;
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::items;
 use crate::cluster::names;
 use crate::cluster::request_id;
+use crate::cluster::split_arguments;
 use crate::host::text;
 use serde_json::Value;
 use serde_json::json;
 
-fn words(line: &str) -> Vec<&str> {
-    line.split(' ').collect()
-}
-
 #[track_caller]
 fn done(sdm: &Sdm, line: &str) -> Value {
-    sdm.done(&words(line))
+    sdm.done(&split_arguments(line))
 }
 
 #[track_caller]
@@ -27,7 +24,7 @@ fn labels(sdm: &Sdm, disk: &str) -> Value {
 
 #[test]
 fn commands_set_labels_and_lists_filter_by_them() {
-    let cluster = Cluster::start(&Shape::smallest());
+    let cluster = Cluster::start(&Topology::smallest());
     cluster.make_domain("d");
     let (sdm, file) = (cluster.sdm(), cluster.path("image.raw"));
     std::fs::write(&file, [7; 4096]).unwrap();
@@ -46,7 +43,7 @@ fn commands_set_labels_and_lists_filter_by_them() {
 
     let changed = sdm.done(&["disk", "label", "a", "team=Web shop, tier = 1", "empty-", "absent-"]);
     assert_eq!(changed["disk"]["labels"], json!({"env": "prod", "team": "Web shop", "tier": "1"}));
-    assert!(sdm.run_for_people(&words("disk show a")).stdout.contains("env=prod,team=Web shop,tier=1\n"));
+    assert!(sdm.run_for_people(&split_arguments("disk show a")).stdout.contains("env=prod,team=Web shop,tier=1\n"));
     done(&sdm, "disk label a env- --dry-run");
     for (list, expected) in [
         ("disk list --label env=prod", "a"),
@@ -68,18 +65,18 @@ fn commands_set_labels_and_lists_filter_by_them() {
         ("disk create x --domain d --size 1M --label env-", "no value"),
         ("disk list --label=", "key"),
     ] {
-        sdm.refused(&words(line)).says(2, "BAD_DISK_LABEL", &[mention]);
+        sdm.refused(&split_arguments(line)).says(2, "BAD_DISK_LABEL", &[mention]);
     }
 
     let create = format!("disk create once --domain d --size 1M --request-id {}", request_id(&sdm));
     let first = done(&sdm, &format!("{create} --label a=1,b=2"));
     assert_eq!(done(&sdm, &format!("{create} --label b=2,a=1"))["disk"]["id"], first["disk"]["id"]);
-    sdm.refused(&words(&format!("{create} --label a=2"))).says(4, "REQUEST_ID_REUSED", &[]);
+    sdm.refused(&split_arguments(&format!("{create} --label a=2"))).says(4, "REQUEST_ID_REUSED", &[]);
 }
 
 #[test]
 fn a_disk_keeps_its_labels_through_changes_the_trash_a_detach_and_a_backup() {
-    let mut cluster = Cluster::start(&Shape::smallest());
+    let mut cluster = Cluster::start(&Topology::smallest());
     cluster.make_domain("from");
     let (directory, backup) = (cluster.make_domain("to"), cluster.path("state.backup"));
     let sdm = cluster.sdm();
@@ -102,7 +99,7 @@ fn a_disk_keeps_its_labels_through_changes_the_trash_a_detach_and_a_backup() {
     }
     crate::host::until("the domain is detached", || {
         // The detach is refused while the metadata of the restored disk is being rewritten.
-        let detach = sdm.run(&words("domain detach to --yes"));
+        let detach = sdm.run(&split_arguments("domain detach to --yes"));
         if detach.code == 0 { Ok(()) } else { Err(detach.stderr) }
     });
     done(&sdm, &format!("domain attach {} --local", text(&directory)));

@@ -3,13 +3,13 @@
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
-use crate::cluster::story;
+use crate::cluster::Topology;
 use crate::cluster::text_of;
+use crate::cluster::txn_history;
 use crate::host::NEEDS_SANLOCK;
-use crate::host::PATIENCE;
 use crate::host::Sanlock;
 use crate::host::Stopped;
+use crate::host::TIMEOUT;
 use crate::host::children_of;
 use crate::host::ready;
 use crate::host::send;
@@ -34,7 +34,7 @@ struct World {
 
 impl World {
     fn new() -> Self {
-        let cluster = Cluster::start(&Shape::smallest().hosts(&[("host-1", &[]), ("host-2", &[])]));
+        let cluster = Cluster::start(&Topology::smallest().hosts(&[("host-1", &[]), ("host-2", &[])]));
         let (directory, sdm) = (cluster.make_domain("d1"), cluster.sdm());
         cluster.await_reach("d1", &HOSTS);
         let content = noise(cluster.scratch().path(), "content", 8);
@@ -119,14 +119,14 @@ impl World {
     #[track_caller]
     fn await_line(&self, txn: &str, part: &str) {
         until(&format!("the history says {part:?}"), || {
-            let (_, lines) = story(&self.sdm, txn);
+            let (_, lines) = txn_history(&self.sdm, txn);
             if lines.iter().any(|line| line.contains(part)) { Ok(()) } else { Err(lines.join("\n")) }
         });
     }
 
     #[track_caller]
     fn await_commit(&self, txn: &str) {
-        until("the transaction commits", || match story(&self.sdm, txn) {
+        until("the transaction commits", || match txn_history(&self.sdm, txn) {
             (shown, _) if shown["phase"] == "committed" => Ok(()),
             (_, lines) => Err(lines.join("\n")),
         });
@@ -143,7 +143,7 @@ impl World {
 
     fn stop(&mut self, host: &str) {
         send(self.cluster.pid(host), Signal::TERM);
-        assert!(self.cluster.process(host).expect("it runs").ended(PATIENCE).success());
+        assert!(self.cluster.process(host).expect("it runs").ended(TIMEOUT).success());
         self.cluster.kill(host);
     }
 }
@@ -264,7 +264,7 @@ fn a_missing_or_killed_daemon_stops_the_work_until_it_returns() {
     // The process may have left unsynced writes, so the merge stays with its host.
     let _other = world.daemon("host-2");
     world.host("host-2");
-    let (_, lines) = story(&world.sdm, &txn);
+    let (_, lines) = txn_history(&world.sdm, &txn);
     assert!(!lines.iter().any(|line| line.contains("assigned to worker host-2")), "{lines:#?}");
 
     let _daemon = world.daemon("host-1");
@@ -306,7 +306,7 @@ fn a_host_without_a_watchdog_is_not_fenced_automatically() {
     world.sdm.done(&["disk", "create", "later", "--domain", "d1", "--size", "1MiB"]);
     let worker = world.sdm.done(&["worker", "show", "host-1"]);
     assert_eq!(worker["leases"][0]["fencing"], "no_watchdog", "{worker}");
-    let (_, lines) = story(&world.sdm, &txn);
+    let (_, lines) = txn_history(&world.sdm, &txn);
     assert!(!lines.iter().any(|line| line.contains("assigned to worker host-2")), "{lines:#?}");
 
     let session = text_of(&worker, "session_id");

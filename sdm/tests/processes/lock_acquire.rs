@@ -3,9 +3,9 @@
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
 use crate::cluster::Shared;
 use crate::cluster::Started;
+use crate::cluster::Topology;
 use crate::cluster::list;
 use crate::cluster::program;
 use crate::cluster::text_of;
@@ -110,8 +110,8 @@ fn command_receives_its_token_and_its_exit_code_is_returned() {
     let script = "echo \"$SDM_LOCK_TOKEN $SDM_LOCK_RESOURCE $SDM_LOCK_SESSION\"; exit 42";
     let finished = sdm.run(&["lock", "acquire", "answer", "--", "sh", "-c", script]);
     assert_eq!(finished.code, 42, "{finished:?}");
-    let words: Vec<&str> = finished.stdout.split_whitespace().collect();
-    assert!(token(words[0]).is_some() && words[1] == "user/answer" && words[2].parse::<u64>().is_ok(), "{words:?}");
+    let fields: Vec<&str> = finished.stdout.split_whitespace().collect();
+    assert!(token(fields[0]).is_some() && fields[1] == "user/answer" && fields[2].parse::<u64>().is_ok(), "{fields:?}");
     let killed = sdm.run(&["lock", "acquire", "answer", "--", "sh", "-c", "kill -USR1 $$"]);
     assert_eq!(killed.code, 128 + 10, "{killed:?}");
     assert_eq!(sdm.run(&["lock", "acquire", "user/answer", "--", "true"]).code, 0);
@@ -369,7 +369,7 @@ fn holder_paused_past_its_lease_ends_its_command_and_reports_it() {
     let mut next = Holder::start(&sdm, &files, "next", "frozen", &["--wait", "1m"]);
     assert!(next.held() > token);
     assert!(!is_gone(command), "the command still runs, which is why the token is needed");
-    frozen.go_on();
+    frozen.resume();
     let refused = holder.started.finish().refusal();
     refused.says(12, "SESSION_LOST", &["the command was terminated"]);
     assert!(refused.hint().contains("SDM_LOCK_TOKEN"), "{refused:?}");
@@ -379,7 +379,7 @@ fn holder_paused_past_its_lease_ends_its_command_and_reports_it() {
 
 #[test]
 fn command_is_killed_before_lease_expiry_when_members_are_gone() {
-    let cluster = Cluster::start(&Shape::usual());
+    let cluster = Cluster::start(&Topology::standard());
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     // The script ignores SIGTERM, so only SIGKILL ends it.
     let script = "trap '' TERM; : > \"$1\"; while :; do sleep 0.05; done";
@@ -400,7 +400,7 @@ fn command_is_killed_before_lease_expiry_when_members_are_gone() {
     }
     // The 6 s leases were last renewed before the members stopped. The rest is slack for a slow machine.
     assert!(begun.elapsed() < std::time::Duration::from_secs(8), "they outlived their lease: {:?}", begun.elapsed());
-    members.go_on();
+    members.resume();
     for (holder, _) in holders {
         holder.finish().refusal().says(12, "SESSION_LOST", &["the command was terminated"]);
     }
@@ -431,7 +431,7 @@ fn other_resources_and_bad_options_are_refused_before_anything_runs() {
 
 #[test]
 fn locks_and_waits_survive_leader_failure() {
-    let mut cluster = Cluster::start(&Shape::usual());
+    let mut cluster = Cluster::start(&Topology::standard());
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let leader = cluster.leader();
     // Both talk to the leader first.

@@ -4,15 +4,15 @@
 use crate::cluster::Cluster;
 use crate::cluster::Place;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
 use crate::cluster::Shared;
 use crate::cluster::Started;
+use crate::cluster::Topology;
 use crate::cluster::hold_move;
 use crate::cluster::list;
 use crate::cluster::program;
 use crate::cluster::request_id;
-use crate::cluster::story;
 use crate::cluster::text_of;
+use crate::cluster::txn_history;
 use crate::host::Scratch;
 use crate::host::text;
 use crate::host::until;
@@ -74,19 +74,19 @@ fn inner<'a>(endpoints: &'a str, rest: &[&'a str]) -> Vec<&'a str> {
 
 #[test]
 fn script_holds_its_disk_lock_until_it_exits() {
-    let cluster = Cluster::start(&Shape::usual());
+    let cluster = Cluster::start(&Topology::standard());
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
-    for shelf in ["shelf-1", "shelf-2"] {
-        cluster.make_domain(shelf);
+    for domain in ["share-1", "share-2"] {
+        cluster.make_domain(domain);
     }
-    disk(&sdm, "a", "shelf-1");
+    disk(&sdm, "a", "share-1");
     let (script, session) = hold(&sdm, &files, "a", &["disk/a"]);
     let lock = lock_on(&sdm, "disk/a");
     let refused = sdm.refused(&["disk", "delete", "a", "--no-wait-lock"]);
     refused.says(5, "LOCKED", &[&lock]);
     assert!(refused.hint().contains(&format!("sdm lock explain {lock}")), "{}", refused.hint());
     // Other disks in the same domain are not blocked.
-    disk(&sdm, "b", "shelf-1");
+    disk(&sdm, "b", "share-1");
     let explained = sdm.done(&["lock", "explain", "disk/a"]);
     assert_eq!((text_of(&explained, "id"), text_of(&explained, "state")), (lock.as_str(), "held"));
     assert_eq!(roles(&explained), ["held by session"]);
@@ -118,25 +118,25 @@ fn script_holds_its_disk_lock_until_it_exits() {
 
 #[test]
 fn command_under_a_lock_acquires_none_and_needs_full_coverage() {
-    let cluster = Cluster::start(&Shape::usual());
+    let cluster = Cluster::start(&Topology::standard());
     let sdm = cluster.sdm();
-    for shelf in ["shelf-1", "shelf-2"] {
-        cluster.make_domain(shelf);
+    for domain in ["share-1", "share-2"] {
+        cluster.make_domain(domain);
     }
-    disk(&sdm, "a", "shelf-1");
+    disk(&sdm, "a", "share-1");
     let endpoints = cluster.member_names().iter().map(|name| cluster.address_of(name).to_owned()).collect::<Vec<_>>();
     let endpoints = endpoints.join(",");
     let id = request_id(&sdm);
-    let command = inner(&endpoints, &["disk", "move", "a", "--to", "shelf-2", "--request-id", &id]);
+    let command = inner(&endpoints, &["disk", "move", "a", "--to", "share-2", "--request-id", &id]);
     let short = sdm.run(&[&["lock", "acquire", "disk/a", "--"], command.as_slice()].concat());
     assert_eq!(short.code, 5, "{short:?}");
     assert!(short.stderr.contains("TOKEN_DOES_NOT_COVER"), "{short:?}");
-    assert!(short.stderr.contains("lacks domain/shelf-2:IX"), "{short:?}");
+    assert!(short.stderr.contains("lacks domain/share-2:IX"), "{short:?}");
     let id = request_id(&sdm);
-    let command = inner(&endpoints, &["disk", "move", "a", "--to", "shelf-2", "--request-id", &id]);
-    let whole = sdm.run(&[&["lock", "acquire", "disk/a", "domain/shelf-2:IX", "--"], command.as_slice()].concat());
+    let command = inner(&endpoints, &["disk", "move", "a", "--to", "share-2", "--request-id", &id]);
+    let whole = sdm.run(&[&["lock", "acquire", "disk/a", "domain/share-2:IX", "--"], command.as_slice()].concat());
     assert_eq!(whole.code, 0, "{whole:?}");
-    let (txn, _) = story(&sdm, &id);
+    let (txn, _) = txn_history(&sdm, &id);
     assert!(txn["under_token"].is_string() && txn["phase"] == "committed", "{txn}");
     // Under a user-named lock, an operation still takes its own locks.
     let command = inner(&endpoints, &["disk", "delete", "a"]);
@@ -193,10 +193,10 @@ fn lock_is_released_by_its_session() {
 
 #[test]
 fn a_disks_lock_is_not_broken_while_its_session_lives() {
-    let cluster = Cluster::start(&Shape::smallest());
+    let cluster = Cluster::start(&Topology::smallest());
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
-    cluster.make_domain("shelf-1");
-    disk(&sdm, "a", "shelf-1");
+    cluster.make_domain("share-1");
+    disk(&sdm, "a", "share-1");
     let (holder, session) = hold(&sdm, &files, "a", &["disk/a"]);
     let lock = lock_on(&sdm, "disk/a");
     let refused = sdm.refused(&["lock", "break", &lock, "--reason", "impatient"]);
@@ -211,14 +211,14 @@ fn a_disks_lock_is_not_broken_while_its_session_lives() {
 
 #[test]
 fn running_transaction_is_traced_from_lock_to_worker_session_and_aborted() {
-    let mut cluster = Cluster::start(&Shape::usual());
+    let mut cluster = Cluster::start(&Topology::standard());
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
-    cluster.make_domain("shelf-1");
-    let dir = cluster.make_domain("shelf-2");
+    cluster.make_domain("share-1");
+    let dir = cluster.make_domain("share-2");
     let file = noise(files.path(), "a", 96);
-    import(&sdm, &file, "a", "shelf-1");
-    let place = Place { domain: "shelf-2", dir: &dir };
-    let (id, held) = hold_move(&cluster, &sdm, "host-1", "a", "shelf-1", place);
+    import(&sdm, &file, "a", "share-1");
+    let place = Place { domain: "share-2", dir: &dir };
+    let (id, held) = hold_move(&cluster, &sdm, "host-1", "a", "share-1", place);
     let lock = lock_on(&sdm, "disk/a");
     let explained = sdm.done(&["lock", "explain", &lock]);
     assert_eq!(roles(&explained), ["held for transaction", "through job", "at worker", "lease session"]);
@@ -226,7 +226,7 @@ fn running_transaction_is_traced_from_lock_to_worker_session_and_aborted() {
     assert!(commands(&explained).contains(&format!("sdm txn abort {id}").as_str()), "{explained}");
     sdm.refused(&["lock", "break", &lock, "--reason", "now"]).says(5, "FENCE_REQUIRED", &["host-1"]);
     sdm.refused(&["txn", "retry", &id]).says(5, "TXN_RUNNING", &["host-1"]);
-    let (txn, _) = story(&sdm, &id);
+    let (txn, _) = txn_history(&sdm, &id);
     let standing = &txn["standing"];
     assert_eq!((text_of(standing, "state"), text_of(standing, "owner")), ("running", "host-1"), "{txn}");
     // Kill the worker. Its output becomes garbage, and the transaction reports what it is waiting for.
@@ -236,22 +236,22 @@ fn running_transaction_is_traced_from_lock_to_worker_session_and_aborted() {
         let explained = sdm.done(&["lock", "explain", &lock]);
         if text_of(&explained, "state") == "stale" { Ok(()) } else { Err(explained.to_string()) }
     });
-    let (txn, _) = story(&sdm, &id);
+    let (txn, _) = txn_history(&sdm, &id);
     assert!(["retrying", "unassigned"].contains(&text_of(&txn["standing"], "state")), "{txn}");
     let explained = sdm.done(&["lock", "explain", &lock]);
     assert!(commands(&explained).contains(&format!("sdm txn retry {id}").as_str()), "{explained}");
     sdm.done(&["txn", "retry", &id, "--dry-run"]);
     let planned = sdm.done(&["txn", "abort", &id, "--dry-run"]);
     assert!(planned["would"].as_array().is_some_and(|lines| lines.len() >= 2), "{planned}");
-    assert_eq!(story(&sdm, &id).0["phase"], "running", "a dry run does nothing");
+    assert_eq!(txn_history(&sdm, &id).0["phase"], "running", "a dry run does nothing");
     sdm.done(&["txn", "retry", &id]);
     sdm.done(&["txn", "abort", &id, "--reason", "enough"]);
     let refused = sdm.refused(&["txn", "retry", &id]);
     refused.says(5, "TXN_FINAL", &["aborted"]);
     let logged = sdm.done(&["txn", "log", "--object", "disk/a"]);
     let logged = logged["items"].as_array().expect("a list");
-    let story = logged.iter().find(|txn| text_of(txn, "id") == id).expect("it is in the log");
-    assert!(!story["history"].as_array().expect("a history").is_empty());
+    let entry = logged.iter().find(|txn| text_of(txn, "id") == id).expect("it is in the log");
+    assert!(!entry["history"].as_array().expect("a history").is_empty());
     let moves = sdm.done(&["txn", "list", "--kind", "disk-move", "--object", "a"]);
     assert!(moves["items"].as_array().is_some_and(|items| items.iter().all(|txn| txn["kind"] == "disk-move")));
     assert_eq!(held.command.finish().code, 8);

@@ -13,8 +13,8 @@ use crate::cluster::items;
 use crate::cluster::list;
 use crate::cluster::names;
 use crate::cluster::request_id;
-use crate::cluster::story;
 use crate::cluster::text_of;
+use crate::cluster::txn_history;
 use crate::host::Scratch;
 use crate::host::send;
 use crate::host::text;
@@ -27,7 +27,7 @@ use std::path::Path;
 use std::path::PathBuf;
 
 /// Two domains of a test's own, and a disk in the first that holds `file`.
-struct Stage {
+struct Fixture {
     sdm: Sdm,
     from: String,
     to: String,
@@ -36,7 +36,7 @@ struct Stage {
     work: Scratch,
 }
 
-fn stage(cluster: &Cluster, name: &str) -> Stage {
+fn fixture(cluster: &Cluster, name: &str) -> Fixture {
     let (from, to) = (format!("{name}-1"), format!("{name}-2"));
     cluster.make_domain(&from);
     let target = cluster.make_domain(&to);
@@ -44,10 +44,10 @@ fn stage(cluster: &Cluster, name: &str) -> Stage {
     let file = noise(work.path(), name, 64);
     let sdm = cluster.sdm();
     sdm.done(&["disk", "import", text(&file), "--name", name, "--domain", &from, "--format", "raw"]);
-    Stage { sdm, from, to, target, file, work }
+    Fixture { sdm, from, to, target, file, work }
 }
 
-impl Stage {
+impl Fixture {
     fn hold_move(&self, cluster: &Cluster, disk: &str) -> (String, Held) {
         let to = Place { domain: &self.to, dir: &self.target };
         hold_move(cluster, &self.sdm, "host-1", disk, &self.from, to)
@@ -64,7 +64,7 @@ impl Stage {
 
 fn ended(sdm: &Sdm, id: &str, phase: &str) -> Value {
     until(&format!("{id} is {phase}"), || {
-        let (txn, _) = story(sdm, id);
+        let (txn, _) = txn_history(sdm, id);
         if txn["phase"] == phase { Ok(txn) } else { Err(txn.to_string()) }
     })
 }
@@ -72,88 +72,88 @@ fn ended(sdm: &Sdm, id: &str, phase: &str) -> Value {
 #[test]
 fn ctrl_c_leaves_the_move_running() {
     let cluster = Shared::cluster();
-    let stage = stage(&cluster, "left-alone");
-    let (id, held) = stage.hold_move(&cluster, "left-alone");
+    let fixture = fixture(&cluster, "left-alone");
+    let (id, held) = fixture.hold_move(&cluster, "left-alone");
     let Held { command, stopped, .. } = held;
     send(command.pid(), Signal::INT);
     let refused = command.finish().refusal();
     refused.says(130, "INTERRUPTED", &[&id, "continues"]);
     assert!(refused.hint().contains(&format!("sdm txn show {id}")), "{refused:?}");
-    assert_eq!(story(&stage.sdm, &id).0["phase"], "running");
-    stopped.go_on();
-    ended(&stage.sdm, &id, "committed");
-    stage.disk_is("left-alone", "left-alone-2");
+    assert_eq!(txn_history(&fixture.sdm, &id).0["phase"], "running");
+    stopped.resume();
+    ended(&fixture.sdm, &id, "committed");
+    fixture.disk_is("left-alone", "left-alone-2");
 }
 
 #[test]
 fn ctrl_c_aborts_an_import_and_releases_its_resources() {
     let cluster = Shared::cluster();
-    let stage = stage(&cluster, "not-wanted");
-    let file = noise(stage.work.path(), "unwanted", 64);
-    let dir = Place { domain: &stage.to, dir: &stage.target };
+    let fixture = fixture(&cluster, "not-wanted");
+    let file = noise(fixture.work.path(), "unwanted", 64);
+    let dir = Place { domain: &fixture.to, dir: &fixture.target };
     let (id, held) = hold_import(&cluster, "host-1", &file, "unwanted", dir);
     let Held { command, stopped, .. } = held;
     send(command.pid(), Signal::INT);
     let refused = command.finish().refusal();
     refused.says(130, "INTERRUPTED", &[&id, "was aborted", "locks are released"]);
-    let (txn, _) = story(&stage.sdm, &id);
+    let (txn, _) = txn_history(&fixture.sdm, &id);
     assert_eq!(txn["phase"], "aborted", "{txn}");
     let held: Vec<_> =
-        list(&stage.sdm, "lock").into_iter().filter(|lock| text_of(lock, "why").contains("unwanted")).collect();
+        list(&fixture.sdm, "lock").into_iter().filter(|lock| text_of(lock, "why").contains("unwanted")).collect();
     assert!(held.is_empty(), "{held:?}");
-    stopped.go_on();
+    stopped.resume();
     // The name is free immediately.
     let line =
-        ["disk", "create", "unwanted", "--domain", &stage.to, "--size", "1MiB", "--format", "raw", "--no-wait-lock"];
-    stage.sdm.done(&line);
+        ["disk", "create", "unwanted", "--domain", &fixture.to, "--size", "1MiB", "--format", "raw", "--no-wait-lock"];
+    fixture.sdm.done(&line);
 }
 
 #[test]
 fn a_move_that_is_aborted_leaves_the_disk_where_it_was() {
     let cluster = Shared::cluster();
-    let stage = stage(&cluster, "aborted");
-    let (id, held) = stage.hold_move(&cluster, "aborted");
+    let fixture = fixture(&cluster, "aborted");
+    let (id, held) = fixture.hold_move(&cluster, "aborted");
     let Held { command, stopped, dot_name } = held;
-    let aborted = stage.sdm.done(&["txn", "abort", &id, "--reason", "second thoughts"]);
+    let aborted = fixture.sdm.done(&["txn", "abort", &id, "--reason", "second thoughts"]);
     assert_eq!(aborted["phase"], "aborted", "{aborted}");
     command.finish().refusal().says(8, "ABORTED", &["second thoughts"]);
-    stopped.go_on();
-    let (_, history_lines) = story(&stage.sdm, &id);
+    stopped.resume();
+    let (_, history_lines) = txn_history(&fixture.sdm, &id);
     assert!(history_lines.iter().any(|line| line.contains("second thoughts")), "{history_lines:#?}");
     // A repeated abort changes nothing, and a committed operation cannot be aborted.
-    assert_eq!(stage.sdm.done(&["txn", "abort", &id])["phase"], "aborted");
-    stage.disk_is("aborted", "aborted-1");
-    stage.sdm.done(&["gc", "run"]);
-    assert!(!dot_names(&stage.target).contains(&dot_name), "half a copy is there");
-    let done = request_id(&stage.sdm);
-    stage.sdm.done(&["disk", "move", "aborted", "--to", "aborted-2", "--request-id", &done]);
-    let refused = stage.sdm.refused(&["txn", "abort", &done]);
+    assert_eq!(fixture.sdm.done(&["txn", "abort", &id])["phase"], "aborted");
+    fixture.disk_is("aborted", "aborted-1");
+    fixture.sdm.done(&["gc", "run"]);
+    assert!(!dot_names(&fixture.target).contains(&dot_name), "half a copy is there");
+    let done = request_id(&fixture.sdm);
+    fixture.sdm.done(&["disk", "move", "aborted", "--to", "aborted-2", "--request-id", &done]);
+    let refused = fixture.sdm.refused(&["txn", "abort", &done]);
     refused.says(5, "TXN_COMMITTED", &[&done]);
-    stage.disk_is("aborted", "aborted-2");
+    fixture.disk_is("aborted", "aborted-2");
 }
 
 #[test]
 fn no_wait_returns_the_started_transaction() {
     let cluster = Shared::cluster();
-    let stage = stage(&cluster, "not-waited");
-    let id = request_id(&stage.sdm);
+    let fixture = fixture(&cluster, "not-waited");
+    let id = request_id(&fixture.sdm);
     let line = ["disk", "move", "not-waited", "--to", "not-waited-2", "--no-wait", "--request-id", &id];
-    let begun = stage.sdm.done(&line);
+    let begun = fixture.sdm.done(&line);
     assert_eq!(begun["transaction"]["id"], id.as_str(), "{begun}");
     assert!(["running", "committed"].contains(&text_of(&begun["transaction"], "phase")), "{begun}");
-    ended(&stage.sdm, &id, "committed");
-    assert_eq!(stage.sdm.done(&line)["transaction"]["phase"], "committed");
-    stage.disk_is("not-waited", "not-waited-2");
-    let left = stage.sdm.done(&["gc", "run", "--no-wait"]);
+    ended(&fixture.sdm, &id, "committed");
+    assert_eq!(fixture.sdm.done(&line)["transaction"]["phase"], "committed");
+    fixture.disk_is("not-waited", "not-waited-2");
+    let left = fixture.sdm.done(&["gc", "run", "--no-wait"]);
     assert!(left["items"].is_array(), "{left}");
 }
 
 #[test]
 fn running_operation_is_listed_as_transaction_job_and_lock() {
     let cluster = Shared::cluster();
-    let stage = stage(&cluster, "looked-at");
-    let (id, held) = stage.hold_move(&cluster, "looked-at");
-    let sdm = &stage.sdm;
+    let fixture = fixture(&cluster, "looked-at");
+    let (id, held) = fixture.hold_move(&cluster, "looked-at");
+    let sdm = &fixture.sdm;
     let open = items(&sdm.done(&["txn", "list", "--open"]));
     let txn = open.iter().find(|txn| txn["id"] == id.as_str()).expect("it is open");
     assert_eq!(text_of(txn, "summary"), "move disk looked-at from looked-at-1 to looked-at-2");
@@ -171,7 +171,7 @@ fn running_operation_is_listed_as_transaction_job_and_lock() {
     for part in ["looked-at", "running", "host-1", "attempt"] {
         assert!(shown.stdout.contains(part), "no {part} in {}", shown.stdout);
     }
-    held.go_on().finish().result();
+    held.resume().finish().result();
 }
 
 fn items_of<'a>(value: &'a Value, key: &str) -> &'a [Value] {
@@ -181,43 +181,43 @@ fn items_of<'a>(value: &'a Value, key: &str) -> &'a [Value] {
 #[test]
 fn waiting_command_shows_the_lock_holder() {
     let cluster = Shared::cluster();
-    let stage = stage(&cluster, "told");
-    let (id, held) = stage.hold_move(&cluster, "told");
-    let waiting = stage.sdm.start_for_people(&["disk", "delete", "told", "--wait-lock", "3s"]);
+    let fixture = fixture(&cluster, "told");
+    let (id, held) = fixture.hold_move(&cluster, "told");
+    let waiting = fixture.sdm.start_for_people(&["disk", "delete", "told", "--wait-lock", "3s"]);
     let over = waiting.finish();
     assert_eq!((over.code, over.stdout.as_str()), (5, ""), "{over:?}");
     assert!(over.stderr.lines().any(|line| !line.starts_with("error") && line.contains(&id)), "{over:?}");
-    held.go_on().finish().result();
-    stage.disk_is("told", "told-2");
+    held.resume().finish().result();
+    fixture.disk_is("told", "told-2");
 }
 
 #[test]
 fn interrupted_command_aborts_operations_that_depend_on_it() {
     let cluster = Shared::cluster();
-    let stage = stage(&cluster, "cut");
+    let fixture = fixture(&cluster, "cut");
     // The file changes during the upload, so the result would match neither version.
-    let file = noise(stage.work.path(), "changing", 64);
-    let target = cluster.path("cut-1").join(text_of(&stage.sdm.done(&["domain", "show", "cut-1"]), "id"));
+    let file = noise(fixture.work.path(), "changing", 64);
+    let target = cluster.path("cut-1").join(text_of(&fixture.sdm.done(&["domain", "show", "cut-1"]), "id"));
     let (id, held) = hold_import(&cluster, "host-1", &file, "changing", Place { domain: "cut-1", dir: &target });
     std::fs::File::options().write(true).open(&file).expect("it is there").set_len(1 << 20).expect("it is cut");
-    let refused = held.go_on().finish().refusal();
+    let refused = held.resume().finish().refusal();
     refused.states(5, "FILE_CHANGED", &[text(&file)]);
-    let txn = ended(&stage.sdm, &id, "aborted");
-    assert!(!names(&list(&stage.sdm, "disk")).contains(&"changing".to_owned()), "{txn}");
+    let txn = ended(&fixture.sdm, &id, "aborted");
+    assert!(!names(&list(&fixture.sdm, "disk")).contains(&"changing".to_owned()), "{txn}");
 
     // The export's destination directory is removed.
     let exports = Scratch::new("exports");
     let dir = exports.dir("gone");
-    let (command, stopped, _) = hold_export(&stage.sdm, "cut", &dir);
+    let (command, stopped, _) = hold_export(&fixture.sdm, "cut", &dir);
     std::fs::rename(&dir, exports.join("elsewhere")).expect("it is renamed");
-    stopped.go_on();
+    stopped.resume();
     let over = command.finish();
     assert!(over.code == 0 || !over.stderr.contains("panicked"), "{over:?}");
     assert!(!Path::new(&dir).exists());
     until("the disk is unlocked", || {
         let locks: Vec<_> =
-            list(&stage.sdm, "lock").into_iter().filter(|lock| text_of(lock, "why").contains("disk cut")).collect();
+            list(&fixture.sdm, "lock").into_iter().filter(|lock| text_of(lock, "why").contains("disk cut")).collect();
         if locks.is_empty() { Ok(()) } else { Err(format!("{locks:?}")) }
     });
-    stage.disk_is("cut", "cut-1");
+    fixture.disk_is("cut", "cut-1");
 }

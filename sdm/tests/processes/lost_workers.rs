@@ -4,15 +4,15 @@
 use crate::cluster::Cluster;
 use crate::cluster::Place;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::dot_names;
 use crate::cluster::hold_export;
 use crate::cluster::hold_import;
 use crate::cluster::hold_move;
 use crate::cluster::list;
 use crate::cluster::nothing_is_open;
-use crate::cluster::story;
 use crate::cluster::text_of;
+use crate::cluster::txn_history;
 use crate::cluster::writes_to;
 use crate::host::Scratch;
 use crate::host::Stopped;
@@ -41,23 +41,23 @@ fn holds(sdm: &Sdm, disk: &str, file: &Path, dir: &Path) {
 
 #[test]
 fn imports_and_exports_restart_on_another_worker() {
-    let mut cluster = Cluster::start(&Shape::usual());
-    let dir = cluster.make_domain("shelf-1");
+    let mut cluster = Cluster::start(&Topology::standard());
+    let dir = cluster.make_domain("share-1");
     let (sdm, files, exports) = (cluster.sdm(), Scratch::new("files"), Scratch::new("exports"));
     let (first, second) = (noise(files.path(), "first", MIB), noise(files.path(), "second", MIB));
-    import(&sdm, &first, "first", "shelf-1");
+    import(&sdm, &first, "first", "share-1");
     let (export, stopped, target) = hold_export(&sdm, "first", exports.path());
-    let place = Place { domain: "shelf-1", dir: &dir };
+    let place = Place { domain: "share-1", dir: &dir };
     let (_, held) = hold_import(&cluster, "host-1", &second, "second", place);
     cluster.add_worker("host-2", &[]);
     cluster.start_node("host-2");
-    cluster.await_reach("shelf-1", &["host-2"]);
+    cluster.await_reach("share-1", &["host-2"]);
     cluster.kill("host-1");
-    stopped.go_on();
+    stopped.resume();
     let imported = held.command.finish().result();
-    let (_, history_lines) = story(&sdm, text_of(&imported["transaction"], "id"));
+    let (_, history_lines) = txn_history(&sdm, text_of(&imported["transaction"], "id"));
     for part in ["worker host-1 is lost", "assigned to worker host-2"] {
-        assert!(history_lines.iter().any(|line| line.contains(part)), "no word of {part:?} in {history_lines:#?}");
+        assert!(history_lines.iter().any(|line| line.contains(part)), "no mention of {part:?} in {history_lines:#?}");
     }
     export.finish().result();
     assert_eq!(differing_bytes(&first, &target), None);
@@ -69,20 +69,20 @@ fn imports_and_exports_restart_on_another_worker() {
 
 #[test]
 fn pull_restarts_when_the_source_worker_dies_or_returns() {
-    let mut cluster = Cluster::start(&Shape::two_shelves());
-    let (from, to) = (cluster.make_domain("shelf-1"), cluster.make_domain("shelf-2"));
+    let mut cluster = Cluster::start(&Topology::two_hosts());
+    let (from, to) = (cluster.make_domain("share-1"), cluster.make_domain("share-2"));
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let file = noise(files.path(), "pulled", MIB);
-    import(&sdm, &file, "pulled", "shelf-1");
-    let (id, held) = hold_move(&cluster, &sdm, "host-2", "pulled", "shelf-1", Place { domain: "shelf-2", dir: &to });
+    import(&sdm, &file, "pulled", "share-1");
+    let (id, held) = hold_move(&cluster, &sdm, "host-2", "pulled", "share-1", Place { domain: "share-2", dir: &to });
     cluster.kill("host-1");
-    let command = held.go_on();
+    let command = held.resume();
     // No other worker reaches the source, so the move waits.
     cluster.await_worker_state("host-1", "lost");
-    assert_eq!(story(&sdm, &id).0["phase"], "running");
-    assert_eq!(sdm.done(&["disk", "show", "pulled"])["domain"], "shelf-1");
+    assert_eq!(txn_history(&sdm, &id).0["phase"], "running");
+    assert_eq!(sdm.done(&["disk", "show", "pulled"])["domain"], "share-1");
     cluster.start_node("host-1");
-    assert_eq!(command.finish().result()["disk"]["domain"], "shelf-2");
+    assert_eq!(command.finish().result()["disk"]["domain"], "share-2");
     holds(&sdm, "pulled", &file, files.path());
     sdm.done(&["gc", "run"]);
     ovirt::nothing_is_left_over(&from);
@@ -92,27 +92,27 @@ fn pull_restarts_when_the_source_worker_dies_or_returns() {
 
 #[test]
 fn late_worker_finds_its_work_done_and_changes_nothing() {
-    let mut cluster = Cluster::start(&Shape::usual());
-    let (from, to) = (cluster.make_domain("shelf-1"), cluster.make_domain("shelf-2"));
+    let mut cluster = Cluster::start(&Topology::standard());
+    let (from, to) = (cluster.make_domain("share-1"), cluster.make_domain("share-2"));
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let file = noise(files.path(), "late", MIB);
-    import(&sdm, &file, "late", "shelf-1");
-    let (id, held) = hold_move(&cluster, &sdm, "host-1", "late", "shelf-1", Place { domain: "shelf-2", dir: &to });
+    import(&sdm, &file, "late", "share-1");
+    let (id, held) = hold_move(&cluster, &sdm, "host-1", "late", "share-1", Place { domain: "share-2", dir: &to });
     let (dot_name, command) = (held.dot_name.clone(), held.command);
     // Stop the worker as well as its copy, so that its heartbeats stop too.
     let host = cluster.pid("host-1");
     let worker = Stopped::new([vec![host], children_of(host)].concat());
     cluster.add_worker("host-2", &[]);
     cluster.start_node("host-2");
-    assert_eq!(command.finish().result()["disk"]["domain"], "shelf-2");
-    let (_, history_lines) = story(&sdm, &id);
+    assert_eq!(command.finish().result()["disk"]["domain"], "share-2");
+    let (_, history_lines) = txn_history(&sdm, &id);
     assert!(history_lines.iter().any(|line| line.contains("worker host-1 is lost")), "{history_lines:#?}");
     let moved = sdm.done(&["disk", "show", "late"]);
     sdm.done(&["gc", "run"]);
     assert!(!dot_names(&to).contains(&dot_name), "the lost attempt's directory is there");
 
     drop(held.stopped);
-    worker.go_on();
+    worker.resume();
     until("the late worker is one of us again", || {
         let workers = list(&sdm, "worker");
         let live = workers.iter().filter(|worker| worker["state"] == "live").count();

@@ -2,7 +2,7 @@
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::list;
 use crate::cluster::request_id;
 use crate::host::Stopped;
@@ -28,7 +28,7 @@ fn with_role(status: &Value, role: &str) -> usize {
 
 #[test]
 fn stopped_leader_is_replaced_without_the_fallback_timer() {
-    let cluster = Cluster::start(&Shape::usual().hosts(&[]));
+    let cluster = Cluster::start(&Topology::standard().hosts(&[]));
     let silent = cluster.leader();
     let names = cluster.member_names();
     let others: Vec<&str> = names.iter().map(String::as_str).filter(|name| *name != silent).collect();
@@ -36,13 +36,13 @@ fn stopped_leader_is_replaced_without_the_fallback_timer() {
     assert_eq!(cluster.sdm_at(&others).run(&["lock", "acquire", "after", "--", "true"]).code, 0);
     let logs: String = others.iter().map(|name| cluster.read_log(name)).collect();
     assert!(logs.contains("the leader is silent, starting an election"), "{logs}");
-    stopped.go_on();
+    stopped.resume();
     cluster.await_members(3);
 }
 
 #[test]
 fn three_members_survive_leader_loss_and_it_rejoins() {
-    let mut cluster = Cluster::start(&Shape::usual().hosts(&[]));
+    let mut cluster = Cluster::start(&Topology::standard().hosts(&[]));
     let before = cluster.sdm().done(&["status", "--check"]);
     assert_eq!(reachable(&before), ["node-a", "node-b", "node-c"]);
     assert_eq!((with_role(&before, "leader"), with_role(&before, "follower")), (1, 2));
@@ -66,7 +66,7 @@ fn three_members_survive_leader_loss_and_it_rejoins() {
 
 #[test]
 fn sole_survivor_reports_each_endpoint_response() {
-    let mut cluster = Cluster::start(&Shape::usual().hosts(&[]));
+    let mut cluster = Cluster::start(&Topology::standard().hosts(&[]));
     cluster.kill("node-a");
     cluster.kill("node-b");
     let status = until("the survivor knows that it is alone", || {
@@ -112,7 +112,7 @@ fn sole_survivor_reports_each_endpoint_response() {
 
 #[test]
 fn late_member_waits_its_turn_and_learner_never_votes() {
-    let mut cluster = Cluster::prepare(&Shape::usual().hosts(&[]));
+    let mut cluster = Cluster::prepare(&Topology::standard().hosts(&[]));
     // Start the joining members before the member that they join.
     cluster.start_node("node-c");
     cluster.start_node("node-b");
@@ -137,8 +137,8 @@ fn late_member_waits_its_turn_and_learner_never_votes() {
 
 #[test]
 fn hung_leader_is_replaced_and_rejoins_as_follower() {
-    let cluster = Cluster::start(&Shape::usual());
-    cluster.make_domain("shelf-1");
+    let cluster = Cluster::start(&Topology::standard());
+    cluster.make_domain("share-1");
     let leader = cluster.leader();
     let stopped = Stopped::new(vec![cluster.pid(&leader)]);
     let successor = cluster.leader_other_than(&leader);
@@ -146,10 +146,10 @@ fn hung_leader_is_replaced_and_rejoins_as_follower() {
     assert_eq!(cluster.sdm_at(&[&leader, &successor]).run(&["disk", "list"]).code, 0, "a silent member is passed over");
     let next = cluster.sdm_at(&[&successor]);
     until("the worker is with the successor", || {
-        let made = next.run(&["disk", "create", "web-01", "--domain", "shelf-1", "--size", "1M"]);
+        let made = next.run(&["disk", "create", "web-01", "--domain", "share-1", "--size", "1M"]);
         if made.code == 0 || made.stderr.contains("DISK_EXISTS") { Ok(()) } else { Err(made.stderr) }
     });
-    stopped.go_on();
+    stopped.resume();
     // The restarted member's state is stale, but even its first response must be current.
     assert_eq!(cluster.sdm_at(&[&leader]).done(&["disk", "show", "web-01"])["name"], "web-01");
     cluster.await_members(3);
@@ -159,8 +159,8 @@ fn hung_leader_is_replaced_and_rejoins_as_follower() {
 
 #[test]
 fn members_shut_down_promptly_and_cleanly() {
-    let mut cluster = Cluster::start(&Shape::usual());
-    cluster.make_domain("shelf-1");
+    let mut cluster = Cluster::start(&Topology::standard());
+    cluster.make_domain("share-1");
     for name in ["host-1".to_owned(), cluster.leader()] {
         send(cluster.pid(&name), rustix::process::Signal::TERM);
         let status = cluster.process(&name).expect("it runs").ended(Duration::from_secs(30));
@@ -170,13 +170,13 @@ fn members_shut_down_promptly_and_cleanly() {
         cluster.start_node(&name);
     }
     cluster.await_members(3);
-    cluster.await_reach("shelf-1", &["host-1"]);
-    cluster.sdm().done(&["disk", "create", "web-01", "--domain", "shelf-1", "--size", "1M"]);
+    cluster.await_reach("share-1", &["host-1"]);
+    cluster.sdm().done(&["disk", "create", "web-01", "--domain", "share-1", "--size", "1M"]);
 }
 
 #[test]
 fn process_opens_only_its_port_and_accepts_lost_and_found() {
-    let mut cluster = Cluster::prepare(&Shape::smallest());
+    let mut cluster = Cluster::prepare(&Topology::smallest());
     for name in ["node-a", "host-1"] {
         // Operators often give a member a new, dedicated file system.
         cluster.scratch().dir(&format!("{name}/lost+found"));
@@ -184,7 +184,7 @@ fn process_opens_only_its_port_and_accepts_lost_and_found() {
     }
     cluster.await_members(1);
     cluster.await_worker("host-1");
-    cluster.make_domain("shelf-1");
+    cluster.make_domain("share-1");
     for name in ["node-a", "host-1"] {
         let address: SocketAddrV4 = cluster.address_of(name).parse().unwrap();
         let bytes = u32::from_ne_bytes(address.ip().octets());
@@ -195,7 +195,7 @@ fn process_opens_only_its_port_and_accepts_lost_and_found() {
 
 #[test]
 fn existing_data_directory_overrides_startup_options() {
-    let mut cluster = Cluster::start(&Shape::smallest().hosts(&[]));
+    let mut cluster = Cluster::start(&Topology::smallest().hosts(&[]));
     let before = cluster.sdm().done(&["status"]);
     cluster.kill("node-a");
     cluster.start_node("node-a");

@@ -7,7 +7,7 @@ use crate::cluster::Shared;
 use crate::cluster::list;
 use crate::cluster::names;
 use crate::cluster::request_id;
-use crate::cluster::story;
+use crate::cluster::txn_history;
 use crate::host::text;
 
 /// A user-generated id.
@@ -170,7 +170,7 @@ fn request_id_is_deduplicated_across_members() {
     let again = at(1).refused(&line);
     again.says(4, "DISK_EXISTS", &["in-the-way"]);
     assert!(again.hint().contains("request-id"), "{again:?}");
-    assert_eq!(story(&at(0), &refused).0["phase"], "refused");
+    assert_eq!(txn_history(&at(0), &refused).0["phase"], "refused");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::host::text;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -48,11 +48,11 @@ fn lines(stdout: &str) -> Vec<Value> {
 
 #[test]
 fn killed_members_replay_to_the_same_state_without_modifying_directories() {
-    let mut cluster = Cluster::start(&Shape::usual());
-    cluster.make_domain("shelf-1");
+    let mut cluster = Cluster::start(&Topology::standard());
+    cluster.make_domain("share-1");
     let sdm = cluster.sdm();
     for number in 0..5 {
-        sdm.done(&["disk", "create", &format!("disk-{number}"), "--domain", "shelf-1", "--size", "64K"]);
+        sdm.done(&["disk", "create", &format!("disk-{number}"), "--domain", "share-1", "--size", "64K"]);
     }
     let (no_cluster, dir) = (Sdm::default(), cluster.path("node-a"));
     let running = no_cluster.refused(&["offline", "dump", text(&dir)]);

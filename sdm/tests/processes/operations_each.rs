@@ -2,7 +2,7 @@
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::nothing_is_open;
 use crate::cluster::request_id;
 use crate::cluster::text_of;
@@ -25,7 +25,7 @@ const UNLOCKED: [&str; 4] = ["gc apply", "trash purge", "trash hold", "domain se
 /// Runs a test for every operation, on separate disks in the same two domains. The cluster is not shared, because some
 /// tests stop its worker and all check that nothing is left open.
 fn over_all(world: &str, test: impl Fn(&Cluster, &mut World, &Operation, &str)) {
-    let cluster = Cluster::start(&Shape::usual());
+    let cluster = Cluster::start(&Topology::standard());
     let name = world;
     let mut world = World::new(&cluster, name);
     for (number, operation) in OPERATIONS.iter().enumerate() {
@@ -122,7 +122,7 @@ fn each_operation_that_is_aborted_leaves_nothing() {
         let begun = world.sdm.done(&with(&line, &["--request-id", &id, "--no-wait"]));
         assert_eq!(begun["transaction"]["phase"], "running", "{begun}");
         let aborted = world.sdm.run(&["txn", "abort", &id, "--reason", "a test"]);
-        stopped.go_on();
+        stopped.resume();
         if operation.in_place {
             // An abort waits for an in-place writer, which may have completed the operation.
             let ended = host::until("the transaction has ended", || {
@@ -145,7 +145,7 @@ fn chain_or_snapshot_is_exported_as_one_flat_file() {
     if !ready("what_a_guest_sees_of_a_chain_or_a_snapshot_is_exported", TOOLS) {
         return;
     }
-    let cluster = Cluster::start(&Shape::usual());
+    let cluster = Cluster::start(&Topology::standard());
     let mut world = World::new(&cluster, "sent");
     let disk = "sent-a";
     world.written(disk, "raw");

@@ -6,7 +6,7 @@
 //! A case in which the kill never landed between the intended entries is reported and not counted.
 
 use crate::cluster::Cluster;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::host::Need;
 use crate::host::ready;
 use crate::operations::Kills;
@@ -26,7 +26,7 @@ fn operations_are_atomic_when_processes_are_killed() {
     if !ready("an_operation_whose_processes_are_killed", TOOLS) {
         return;
     }
-    let mut cluster = Cluster::start(&Shape::usual());
+    let mut cluster = Cluster::start(&Topology::standard());
     let mut world = World::new(&cluster, "killed");
     let asked = std::env::var("SDM_KILLS").unwrap_or_default();
     let kills: Kills = match asked.as_str() {

@@ -4,8 +4,8 @@
 use crate::cluster::Cluster;
 use crate::cluster::Refused;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
 use crate::cluster::Shared;
+use crate::cluster::Topology;
 use crate::cluster::items;
 use crate::cluster::request_id;
 use crate::cluster::text_of;
@@ -173,7 +173,7 @@ fn conflicting_operation_is_named() {
     // Making a template only reads the disk, but must wait because the disk is about to change.
     let plan = sdm.done(&["template", "make", "busy-a", "busy-base", "--dry-run"]);
     assert!(plan["would_wait_for"].to_string().contains(&id), "{plan}");
-    stopped.go_on();
+    stopped.resume();
     nothing_is_open_soon(&sdm);
     world.has_snapshot("busy-a", "one");
     world.check();
@@ -229,7 +229,7 @@ fn delayed_request_deletes_nothing_after_the_client_was_refused() {
         return;
     }
     // Use a dedicated cluster, so that the paused member does not block other tests.
-    let cluster = Cluster::start(&Shape::usual());
+    let cluster = Cluster::start(&Topology::standard());
     let mut world = World::new(&cluster, "late");
     world.written("late-a", "raw");
     let leader = cluster.leader();
@@ -244,7 +244,7 @@ fn delayed_request_deletes_nothing_after_the_client_was_refused() {
     let refused = operator.refused(&delete);
     refused.says(5, "ATTACHED", &["late-a"]);
     operator.done(&["disk", "detach", "late-a"]);
-    stopped.go_on();
+    stopped.resume();
     let finished = late.finish();
     assert_ne!(finished.code, 0, "it was refused once and for all: {finished:?}");
     operator.refused(&delete).says(5, "ATTACHED", &["late-a"]);

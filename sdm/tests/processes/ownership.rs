@@ -3,7 +3,7 @@
 use crate::cluster::Cluster;
 use crate::cluster::Finished;
 use crate::cluster::Refused;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::program;
 use crate::host::Need;
 use crate::host::Process;
@@ -42,7 +42,7 @@ impl Site {
         }
         let directory = tempfile::tempdir().expect("a temporary directory");
         run("chmod", &["1777", text(directory.path())]);
-        let cluster = Cluster::start(&Shape::smallest().hosts(&[]));
+        let cluster = Cluster::start(&Topology::smallest().hosts(&[]));
         let mut site = Self { worker: None, started: 0, cluster, directory };
         site.switch_worker(user);
         Some(site)

@@ -1,7 +1,7 @@
 //! Runs the Python example of the API guide against a cluster with mutual TLS.
 
 use crate::cluster::Cluster;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::program;
 use crate::cluster::text_of;
 use crate::host::Need;
@@ -18,7 +18,7 @@ fn the_python_example_fails_over_creates_a_disk_and_locks_it() {
     if !ready("the_python_example_fails_over_creates_a_disk_and_locks_it", &needs) {
         return;
     }
-    let cluster = Cluster::prepare(&Shape::usual());
+    let cluster = Cluster::prepare(&Topology::standard());
     let (sdm, ca, admin) = (cluster.sdm(), cluster.path("ca"), cluster.path("tls-ann"));
     sdm.done(&["cert", "ca", text(&ca)]);
     let issue = |name: &str, role: &str| {
@@ -43,7 +43,7 @@ fn the_python_example_fails_over_creates_a_disk_and_locks_it() {
         let is_up = status.matches("\"follower\"").count() == 2 && status.contains("\"workers_live\": 1");
         if is_up { Ok(()) } else { Err(status) }
     });
-    run(&["domain", "create", "shelf-1", "--path", text(&cluster.path("shelf-1")), "--local"]).result();
+    run(&["domain", "create", "share-1", "--path", text(&cluster.path("share-1")), "--local"]).result();
 
     let (examples, stubs) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/python"), cluster.path("stubs"));
     assert!(python().arg(examples.join("generate_stubs.py")).arg(&stubs).status().unwrap().success());
@@ -51,7 +51,7 @@ fn the_python_example_fails_over_creates_a_disk_and_locks_it() {
         let mut command = python();
         command.arg(examples.join("create_disk.py")).env("PYTHONPATH", &stubs).arg("--tls-dir").arg(identity);
         let ended =
-            command.args(["web", "--domain", "shelf-1", "--endpoints", &endpoints, "--request-id", id]).output();
+            command.args(["web", "--domain", "share-1", "--endpoints", &endpoints, "--request-id", id]).output();
         let ended = ended.unwrap();
         (ended.status.success(), String::from_utf8_lossy(&[ended.stdout, ended.stderr].concat()).into_owned())
     };

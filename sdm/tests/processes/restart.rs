@@ -3,7 +3,7 @@
 use crate::cluster;
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::list;
 use crate::cluster::names;
 use crate::host;
@@ -25,7 +25,7 @@ fn make_disks(sdm: &Sdm, operator: usize, acknowledged: &Mutex<BTreeSet<String>>
             return;
         }
         let name = format!("disk-{operator}-{number}");
-        let made = sdm.run(&["disk", "create", &name, "--domain", "shelf-1", "--size", "64K", "--timeout", "20s"]);
+        let made = sdm.run(&["disk", "create", &name, "--domain", "share-1", "--size", "64K", "--timeout", "20s"]);
         if made.code == 0 {
             acknowledged.lock().expect("no thread panics").insert(name);
         } else {
@@ -36,8 +36,8 @@ fn make_disks(sdm: &Sdm, operator: usize, acknowledged: &Mutex<BTreeSet<String>>
 
 #[test]
 fn acknowledged_changes_survive_simultaneous_crash_of_all_members() {
-    let mut cluster = Cluster::start(&Shape::usual());
-    let dir = cluster.make_domain("shelf-1");
+    let mut cluster = Cluster::start(&Topology::standard());
+    let dir = cluster.make_domain("share-1");
     let sdm = cluster.sdm();
     let (acknowledged, stop) = (Mutex::new(BTreeSet::new()), AtomicBool::new(false));
     for round in 0..2 {
@@ -67,16 +67,16 @@ fn acknowledged_changes_survive_simultaneous_crash_of_all_members() {
             assert!(std::path::Path::new(&path).starts_with(&dir) && std::path::Path::new(&path).is_dir(), "{disk}");
         }
         cluster.await_worker("host-1");
-        sdm.done(&["disk", "create", &format!("after-{round}"), "--domain", "shelf-1", "--size", "64K"]);
+        sdm.done(&["disk", "create", &format!("after-{round}"), "--domain", "share-1", "--size", "64K"]);
     }
 }
 
 #[test]
 fn member_and_worker_restart_from_their_data_directories() {
-    let mut cluster = Cluster::start(&Shape::usual());
-    cluster.make_domain("shelf-1");
+    let mut cluster = Cluster::start(&Topology::standard());
+    cluster.make_domain("share-1");
     let sdm = cluster.sdm();
-    sdm.done(&["disk", "create", "before", "--domain", "shelf-1", "--size", "1M"]);
+    sdm.done(&["disk", "create", "before", "--domain", "share-1", "--size", "1M"]);
     let before = sdm.done(&["status"]);
     for name in cluster.member_names() {
         cluster.kill(&name);
@@ -93,13 +93,13 @@ fn member_and_worker_restart_from_their_data_directories() {
         if again && worker["state"] == "live" { Ok(()) } else { Err(worker.to_string()) }
     });
     assert_eq!(list(&sdm, "worker")[0]["id"], identity, "the worker has another identity");
-    cluster.await_reach("shelf-1", &["host-1"]);
+    cluster.await_reach("share-1", &["host-1"]);
     let after = sdm.done(&["status"]);
     assert_eq!((&before["cluster_id"], &before["pool_id"]), (&after["cluster_id"], &after["pool_id"]));
     let ids = |status: &serde_json::Value| -> BTreeSet<u64> {
         status["members"].as_array().into_iter().flatten().filter_map(|member| member["id"].as_u64()).collect()
     };
     assert_eq!(ids(&before), ids(&after), "members have other ids");
-    sdm.done(&["disk", "create", "after", "--domain", "shelf-1", "--size", "1M"]);
+    sdm.done(&["disk", "create", "after", "--domain", "share-1", "--size", "1M"]);
     assert_eq!(names(&list(&sdm, "disk")).len(), 2);
 }

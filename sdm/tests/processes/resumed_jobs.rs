@@ -2,13 +2,13 @@
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
 use crate::cluster::Started;
+use crate::cluster::Topology;
 use crate::cluster::dot_names;
 use crate::cluster::nothing_is_open;
 use crate::cluster::request_id;
-use crate::cluster::story;
 use crate::cluster::text_of;
+use crate::cluster::txn_history;
 use crate::cluster::writes_to;
 use crate::host::Need;
 use crate::host::children_of;
@@ -84,7 +84,7 @@ impl SlowJob {
     fn finish(self, sdm: &Sdm, disk: &str, image: &Path) {
         sdm.done(&["job", "limit", &self.id, "none"]);
         self.command.finish().result();
-        let (_, history) = story(sdm, &self.id);
+        let (_, history) = txn_history(sdm, &self.id);
         assert!(history.iter().any(|line| line.contains("with the checkpoint of attempt")), "{history:#?}");
         let volume = sdm.done(&["disk", "show", disk])["volumes"][0].clone();
         let (path, format) = (text_of(&volume, "path"), text_of(&volume, "format"));
@@ -100,7 +100,7 @@ impl SlowJob {
 }
 
 fn import_line(image: &Path, disk: &str) -> String {
-    format!("disk import {} --name {disk} --domain shelf-1 --format raw --no-blake3", text(image))
+    format!("disk import {} --name {disk} --domain share-1 --format raw --no-blake3", text(image))
 }
 
 #[test]
@@ -108,14 +108,14 @@ fn imports_moves_and_conversions_resume() {
     if !ready("imports_moves_and_conversions_resume", &[Need::Tool("qemu-img")]) {
         return;
     }
-    let mut cluster = Cluster::start(&Shape::smallest());
-    let (first, second) = (cluster.make_domain("shelf-1"), cluster.make_domain("shelf-2"));
+    let mut cluster = Cluster::start(&Topology::smallest());
+    let (first, second) = (cluster.make_domain("share-1"), cluster.make_domain("share-2"));
     let (sdm, image) = (cluster.sdm(), image(&cluster));
     let job = SlowJob::start(&sdm, &import_line(&image, "a"), &first);
     job.restart_worker(&mut cluster, "host-1").finish(&sdm, "a", &image);
     let job = SlowJob::start(&sdm, &import_line(&image, "b"), &first);
     job.restart_command(&sdm).finish(&sdm, "b", &image);
-    let job = SlowJob::start(&sdm, "disk move a --to shelf-2", &second);
+    let job = SlowJob::start(&sdm, "disk move a --to share-2", &second);
     job.kill_io_process(&cluster, "host-1").finish(&sdm, "a", &image);
     let job = SlowJob::start(&sdm, "disk copy a c --format qcow2", &second);
     job.restart_worker(&mut cluster, "host-1").finish(&sdm, "c", &image);
@@ -133,8 +133,8 @@ fn import_of_a_changed_file_starts_over() {
     if !ready("import_of_a_changed_file_starts_over", &[Need::Tool("qemu-img")]) {
         return;
     }
-    let cluster = Cluster::start(&Shape::smallest());
-    let (domain, sdm, image) = (cluster.make_domain("shelf-1"), cluster.sdm(), image(&cluster));
+    let cluster = Cluster::start(&Topology::smallest());
+    let (domain, sdm, image) = (cluster.make_domain("share-1"), cluster.sdm(), image(&cluster));
     let SlowJob { command, line, id, .. } = SlowJob::start(&sdm, &import_line(&image, "a"), &domain);
     command.kill();
     let file = File::options().write(true).open(&image).expect("the image");
@@ -152,13 +152,13 @@ fn pull_resumes_after_either_worker_restarts() {
     if !ready("pull_resumes_after_either_worker_restarts", &[Need::Tool("qemu-img")]) {
         return;
     }
-    let mut cluster = Cluster::start(&Shape { members: 1, ..Shape::two_shelves() });
-    let (first, second) = (cluster.make_domain("shelf-1"), cluster.make_domain("shelf-2"));
+    let mut cluster = Cluster::start(&Topology { members: 1, ..Topology::two_hosts() });
+    let (first, second) = (cluster.make_domain("share-1"), cluster.make_domain("share-2"));
     let (sdm, image) = (cluster.sdm(), image(&cluster));
     sdm.done(&import_line(&image, "a").split(' ').collect::<Vec<_>>());
-    let job = SlowJob::start(&sdm, "disk move a --to shelf-2", &second);
+    let job = SlowJob::start(&sdm, "disk move a --to share-2", &second);
     job.restart_worker(&mut cluster, "host-1").finish(&sdm, "a", &image);
-    let job = SlowJob::start(&sdm, "disk move a --to shelf-1", &first);
+    let job = SlowJob::start(&sdm, "disk move a --to share-1", &first);
     job.restart_worker(&mut cluster, "host-1").finish(&sdm, "a", &image);
     nothing_is_open(&sdm);
 }

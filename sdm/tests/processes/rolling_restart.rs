@@ -2,8 +2,8 @@
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
 use crate::cluster::Started;
+use crate::cluster::Topology;
 use crate::cluster::list;
 use crate::host;
 use crate::host::Stopped;
@@ -27,12 +27,12 @@ struct Load {
 impl Load {
     /// Runs commands until it is over, each with other members first.
     fn run(&self, sdm: &Sdm, command: impl Fn(usize) -> Vec<String>) {
-        let mut turn = 0;
+        let mut iteration = 0;
         while !self.over.load(Ordering::Relaxed) {
             let mut sdm = sdm.clone();
             let count = sdm.endpoints.len();
-            sdm.endpoints.rotate_left(turn % count);
-            let arguments = command(turn);
+            sdm.endpoints.rotate_left(iteration % count);
+            let arguments = command(iteration);
             let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
             let finished = sdm.run(&arguments);
             if finished.code == 0 {
@@ -40,7 +40,7 @@ impl Load {
             } else {
                 self.failed.lock().expect("no thread panicked").push(format!("{finished:?}"));
             }
-            turn += 1;
+            iteration += 1;
         }
     }
 
@@ -50,7 +50,7 @@ impl Load {
     }
 
     /// Waits until so many more were done: the members that run serve.
-    fn go_on(&self, count: usize) {
+    fn resume(&self, count: usize) {
         let begin = self.done.load(Ordering::Relaxed);
         host::until("the clients go on", || {
             let done = self.done.load(Ordering::Relaxed) - begin;
@@ -60,7 +60,7 @@ impl Load {
     }
 }
 
-/// Ends the load with the story, also where that fails.
+/// Ends the load with the test, also where that fails.
 struct Ends<'a>(&'a Load);
 
 impl Drop for Ends<'_> {
@@ -127,7 +127,7 @@ fn older_binary() -> Option<PathBuf> {
 #[test]
 fn upgrade_from_level_7_waits_for_the_lease_of_the_released_leader() {
     let Some(older) = older_binary() else { return };
-    let mut cluster = Cluster::start_with(&Shape::usual().hosts(&[]), Some(older));
+    let mut cluster = Cluster::start_with(&Topology::standard().hosts(&[]), Some(older));
     let upgraded = ["node-b", "node-c"];
     for name in upgraded {
         stop(&mut cluster, name);
@@ -140,15 +140,15 @@ fn upgrade_from_level_7_waits_for_the_lease_of_the_released_leader() {
     assert_eq!(cluster.sdm_at(&upgraded).run(&["lock", "acquire", "after", "--", "true"]).code, 0);
     let logs: String = upgraded.iter().map(|name| cluster.read_log(name)).collect();
     assert!(!logs.contains("the leader is silent"), "{logs}");
-    stopped.go_on();
+    stopped.resume();
     cluster.await_members(3);
 }
 
 #[test]
 fn upgrade_from_a_release_goes_member_by_member_and_no_command_fails() {
     let Some(older) = older_binary() else { return };
-    let mut cluster = Cluster::start_with(&Shape::usual(), Some(older.clone()));
-    cluster.make_domain("shelf-1");
+    let mut cluster = Cluster::start_with(&Topology::standard(), Some(older.clone()));
+    cluster.make_domain("share-1");
     let (load, sdm) = (Load::default(), cluster.sdm());
     let before = level(&sdm);
     let locks = sdm.start(&["bench", "locks", "--clients", "16", "--seconds", "3600"]);
@@ -156,9 +156,9 @@ fn upgrade_from_a_release_goes_member_by_member_and_no_command_fails() {
         let _ends = Ends(&load);
         let (load, sdm) = (&load, &sdm);
         scope.spawn(move || {
-            load.run(sdm, |turn| {
-                let name = format!("disk-{turn}");
-                ["disk", "create", &name, "--domain", "shelf-1", "--size", "1M"].map(str::to_owned).to_vec()
+            load.run(sdm, |iteration| {
+                let name = format!("disk-{iteration}");
+                ["disk", "create", &name, "--domain", "share-1", "--size", "1M"].map(str::to_owned).to_vec()
             });
         });
         scope.spawn(move || load.run(sdm, |_| ["domain", "list"].map(str::to_owned).to_vec()));
@@ -189,7 +189,7 @@ fn upgrade_from_a_release_goes_member_by_member_and_no_command_fails() {
             (now, known) => Err(format!("it is {now} of {known}")),
         });
         pass_hash_points(sdm, 3);
-        load.go_on(3);
+        load.resume(3);
     });
     finish_bench(locks);
     host::until("all members have the same state hash", || {
@@ -213,34 +213,34 @@ fn upgrade_from_a_release_goes_member_by_member_and_no_command_fails() {
 
 #[test]
 fn no_command_fails_while_every_member_is_restarted_and_one_is_killed() {
-    let mut cluster = Cluster::start(&Shape::usual());
-    cluster.make_domain("shelf-1");
+    let mut cluster = Cluster::start(&Topology::standard());
+    cluster.make_domain("share-1");
     let load = Load::default();
     let sdm = cluster.sdm();
     // Clients that stay: their sessions and their streams go from member to member.
     let locks = sdm.start(&["bench", "locks", "--clients", "4", "--seconds", "3600"]);
     std::thread::scope(|scope| {
         let _ends = Ends(&load);
-        let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<String>>();
+        let owned = |line: &[&str]| line.iter().map(|argument| (*argument).to_owned()).collect::<Vec<String>>();
         let (load, sdm) = (&load, &sdm);
         scope.spawn(move || {
-            load.run(sdm, |turn| {
-                words(&["disk", "create", &format!("disk-{turn}"), "--domain", "shelf-1", "--size", "1M"])
+            load.run(sdm, |iteration| {
+                owned(&["disk", "create", &format!("disk-{iteration}"), "--domain", "share-1", "--size", "1M"])
             });
         });
-        scope.spawn(move || load.run(sdm, |_| words(&["request-id"])));
-        scope.spawn(move || load.run(sdm, |_| words(&["disk", "list"])));
-        load.go_on(6);
+        scope.spawn(move || load.run(sdm, |_| owned(&["request-id"])));
+        scope.spawn(move || load.run(sdm, |_| owned(&["disk", "list"])));
+        load.resume(6);
         for name in ["node-a", "node-b", "node-c"] {
             stop(&mut cluster, name);
-            load.go_on(3);
+            load.resume(3);
             cluster.start_node(name);
             cluster.await_members(3);
-            load.go_on(3);
+            load.resume(3);
         }
         let leader = cluster.leader();
         cluster.kill(&leader);
-        load.go_on(6);
+        load.resume(6);
         cluster.start_node(&leader);
         cluster.await_members(3);
     });
@@ -250,8 +250,8 @@ fn no_command_fails_while_every_member_is_restarted_and_one_is_killed() {
 
 #[test]
 fn a_cluster_moves_from_a_secret_to_tls_and_no_command_fails() {
-    let mut cluster = Cluster::start(&Shape::usual().hosts(&[("host-1", &[]), ("host-2", &[])]).secret());
-    cluster.make_domain("shelf-1");
+    let mut cluster = Cluster::start(&Topology::standard().hosts(&[("host-1", &[]), ("host-2", &[])]).secret());
+    cluster.make_domain("share-1");
     let (load, plain) = (Load::default(), cluster.sdm());
     let sdm = Sdm { tls: Some(cluster.identity(Role::Admin, "root")), ..plain.clone() };
     let unfinished = || sdm.done(&["status"])["checks"].to_string().matches("PLAIN_TEXT_ACCEPTED").count();
@@ -260,17 +260,17 @@ fn a_cluster_moves_from_a_secret_to_tls_and_no_command_fails() {
         stop(cluster, name);
         start(cluster, name, None);
         if name.starts_with("host-") {
-            cluster.await_reach("shelf-1", &[name]);
+            cluster.await_reach("share-1", &[name]);
         }
-        load.go_on(2);
+        load.resume(2);
     };
     let locks = sdm.start(&["bench", "locks", "--clients", "3", "--seconds", "3600"]);
     std::thread::scope(|scope| {
         let _ends = Ends(&load);
         scope.spawn(|| {
-            load.run(&sdm, |turn| {
-                let name = format!("disk-{turn}");
-                ["disk", "create", &name, "--domain", "shelf-1", "--size", "1M"].map(str::to_owned).to_vec()
+            load.run(&sdm, |iteration| {
+                let name = format!("disk-{iteration}");
+                ["disk", "create", &name, "--domain", "share-1", "--size", "1M"].map(str::to_owned).to_vec()
             });
         });
         assert_eq!(unfinished(), 0);

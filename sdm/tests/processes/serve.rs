@@ -5,9 +5,9 @@ use crate::cluster::free_network;
 use crate::cluster::list;
 use crate::cluster::names;
 use crate::cluster::program;
-use crate::host::PATIENCE;
 use crate::host::Process;
 use crate::host::Scratch;
+use crate::host::TIMEOUT;
 use crate::host::send;
 use crate::host::text;
 use crate::host::until;
@@ -34,12 +34,12 @@ pub fn ready(mut process: Process) -> Process {
 #[track_caller]
 pub fn stop(mut process: Process) {
     send(process.pid(), Signal::TERM);
-    assert_eq!(process.ended(PATIENCE).code(), Some(0), "{}", process.read_log());
+    assert_eq!(process.ended(TIMEOUT).code(), Some(0), "{}", process.read_log());
 }
 
 #[track_caller]
 pub fn fails(mut process: Process, code: i32, mentions: &[&str]) {
-    let (status, log) = (process.ended(PATIENCE), process.read_log());
+    let (status, log) = (process.ended(TIMEOUT), process.read_log());
     assert_eq!(status.code(), Some(code), "{log}");
     assert!(mentions.iter().all(|mention| log.contains(mention)), "{mentions:?} in {log}");
 }

@@ -1,11 +1,11 @@
 //! Notifications for systemd, received on a real datagram socket.
 
 use crate::cluster::Cluster;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::program;
-use crate::host::PATIENCE;
 use crate::host::Process;
 use crate::host::Scratch;
+use crate::host::TIMEOUT;
 use crate::host::send;
 use crate::host::text;
 use crate::host::until;
@@ -26,7 +26,7 @@ impl Service {
         // The path of a socket is limited to 107 bytes, which the build directory may exceed.
         let scratch = tempfile::tempdir().unwrap();
         let socket = UnixDatagram::bind(scratch.path().join("socket")).unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         let mut command = program();
         command.args(line.split(' ')).args(["--data-dir", text(data_dir), "--die-with-parent"]);
         command.env("NOTIFY_SOCKET", scratch.path().join("socket")).env("WATCHDOG_USEC", "800000");
@@ -50,14 +50,14 @@ impl Service {
     fn stops(mut self) {
         send(self.process.pid(), Signal::TERM);
         assert_eq!(std::iter::repeat_with(|| self.next()).find(|next| next != "WATCHDOG=1").unwrap(), "STOPPING=1");
-        assert!(self.process.ended(PATIENCE).success(), "{}", self.process.read_log());
+        assert!(self.process.ended(TIMEOUT).success(), "{}", self.process.read_log());
         assert!(!self.process.read_log().contains("still in use"), "{}", self.process.read_log());
     }
 }
 
 #[test]
 fn processes_are_ready_and_alive_while_their_peers_are_down() {
-    let mut cluster = Cluster::start(&Shape::usual().hosts(&[]));
+    let mut cluster = Cluster::start(&Topology::standard().hosts(&[]));
     cluster.kill_members();
     let (own, peer) = (cluster.address_of("node-a"), cluster.address_of("node-b"));
     let services = [
@@ -77,7 +77,7 @@ fn a_process_that_cannot_start_is_never_ready() {
     let address = taken.local_addr().unwrap();
     for (role, option) in [("coordinator", "--bootstrap".to_owned()), ("worker", format!("--coordinators {address}"))] {
         let mut service = Service::start(&format!("{role} --name a --listen {address} {option}"), &scratch.join(role));
-        assert_eq!(service.process.ended(PATIENCE).code(), Some(5));
+        assert_eq!(service.process.ended(TIMEOUT).code(), Some(5));
         service.socket.set_nonblocking(true).unwrap();
         assert_eq!(service.socket.recv(&mut [0; 256]).unwrap_err().kind(), std::io::ErrorKind::WouldBlock);
     }
@@ -85,7 +85,7 @@ fn a_process_that_cannot_start_is_never_ready() {
 
 #[test]
 fn io_processes_do_not_inherit_the_socket() {
-    let cluster = Cluster::start(&Shape::smallest().hosts(&[]));
+    let cluster = Cluster::start(&Topology::smallest().hosts(&[]));
     let line = format!("worker --name w --listen 127.0.0.1:0 --coordinators {}", cluster.address_of("node-a"));
     let service = Service::start(&line, &cluster.path("w"));
     service.is_ready_and_alive();

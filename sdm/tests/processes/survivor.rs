@@ -7,7 +7,7 @@ use crate::backup::restore;
 use crate::cluster::Cluster;
 use crate::cluster::Finished;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::list;
 use crate::cluster::names;
 use crate::cluster::text_of;
@@ -34,9 +34,9 @@ fn lose_two(cluster: &mut Cluster, last: &[&str]) -> String {
 }
 
 #[track_caller]
-fn assert_warns(finished: &Finished, words: &str) {
-    let is_it = |line: &str| line.starts_with("{\"warning\"") && line.contains(words);
-    assert!(finished.stderr.lines().any(is_it), "no warning with {words:?}: {finished:?}");
+fn assert_warns(finished: &Finished, expected: &str) {
+    let is_it = |line: &str| line.starts_with("{\"warning\"") && line.contains(expected);
+    assert!(finished.stderr.lines().any(is_it), "no warning with {expected:?}: {finished:?}");
 }
 
 fn lock_token(sdm: &Sdm) -> Token {
@@ -46,13 +46,13 @@ fn lock_token(sdm: &Sdm) -> Token {
 
 #[test]
 fn backups_of_a_survivor_keep_acknowledged_changes_and_restore() {
-    let mut cluster = Cluster::start(&Shape::usual());
-    cluster.make_domain("shelf-1");
+    let mut cluster = Cluster::start(&Topology::standard());
+    cluster.make_domain("share-1");
     let (sdm, image) = (cluster.sdm(), image(&cluster));
-    sdm.done(&["disk", "import", text(&image), "--name", "web", "--domain", "shelf-1", "--format", "raw"]);
+    sdm.done(&["disk", "import", text(&image), "--name", "web", "--domain", "share-1", "--format", "raw"]);
     let old_token = lock_token(&sdm);
     // This change is a single entry. A member saves its commit index only with a later one.
-    let survivor = lose_two(&mut cluster, &["domain", "set", "shelf-1", "--retention", "7d"]);
+    let survivor = lose_two(&mut cluster, &["domain", "set", "share-1", "--retention", "7d"]);
     cluster.kill("host-1");
     let (dir, files) = (cluster.path(&survivor), ["running", "stopped", "restarted"].map(|name| cluster.path(name)));
     let [running, stopped, restarted] = [0, 1, 2].map(|at| text(&files[at]));
@@ -98,7 +98,7 @@ fn backups_of_a_survivor_keep_acknowledged_changes_and_restore() {
     await_worker(&sdm, "host-1");
     assert_eq!(sdm.done(&["backup", "reconcile"])["illegal_disks"], 0);
     sdm.done(&["backup", "reconcile", "--release"]);
-    await_reach(&sdm, "shelf-1", true);
+    await_reach(&sdm, "share-1", true);
     assert_eq!(sdm.done(&["gc", "status"])["domains"][0]["retention_ms"], 7 * 86_400_000, "the last change is lost");
     assert!(lock_token(&sdm) > old_token);
     let exported = cluster.path("exported.raw");
@@ -108,15 +108,15 @@ fn backups_of_a_survivor_keep_acknowledged_changes_and_restore() {
 
 #[test]
 fn stale_reads_need_no_quorum_and_are_labelled() {
-    let mut cluster = Cluster::start(&Shape::usual());
-    cluster.make_domain("shelf-1");
+    let mut cluster = Cluster::start(&Topology::standard());
+    cluster.make_domain("share-1");
     let sdm = cluster.sdm();
-    sdm.done(&["disk", "create", "web", "--domain", "shelf-1", "--size", "1M"]);
+    sdm.done(&["disk", "create", "web", "--domain", "share-1", "--size", "1M"]);
     let current = sdm.run(&["disk", "show", "web"]);
     assert_eq!(current.stderr, "");
     let current = current.result();
     assert!(current.get("stale").is_none(), "{current}");
-    for line in ["disk delete web", "gc run", "events --follow", "lock acquire x -- true", "gc audit shelf-1"] {
+    for line in ["disk delete web", "gc run", "events --follow", "lock acquire x -- true", "gc audit share-1"] {
         let line: Vec<&str> = ["--stale"].into_iter().chain(line.split(' ')).collect();
         sdm.refused(&line).says(2, "STALE_NOT_ALLOWED", &["--stale"]);
     }
@@ -125,7 +125,7 @@ fn stale_reads_need_no_quorum_and_are_labelled() {
 
     let survivor = lose_two(&mut cluster, &["snapshot", "create", "web", "before"]);
     let plain = sdm.start(&["disk", "show", "web", "--timeout", "3s"]);
-    let reads = "status, member list, worker list, worker show host-1, domain list, domain show shelf-1, disk list, \
+    let reads = "status, member list, worker list, worker show host-1, domain list, domain show share-1, disk list, \
         disk show web, disk tree web, disk attachments, snapshot list web, snapshot show web before, template list, \
         lock list, txn list, txn log, job list, gc status, gc list, gc trash list, events, explain web, backup list, \
         settings";

@@ -3,9 +3,10 @@
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
 use crate::cluster::Shared;
+use crate::cluster::Topology;
 use crate::cluster::list;
+use crate::cluster::split_arguments;
 use crate::cluster::text_of;
 use crate::host::Mount;
 use crate::host::Need;
@@ -13,10 +14,6 @@ use crate::host::ready;
 use crate::host::text;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-
-fn words(line: &str) -> Vec<&str> {
-    line.split(' ').collect()
-}
 
 #[test]
 fn sizes_and_durations_are_accepted_or_explained() {
@@ -35,7 +32,9 @@ fn sizes_and_durations_are_accepted_or_explained() {
         assert!(!created.stderr.contains("warning"), "{created:?}");
         assert_eq!(created.result()["disk"]["virtual_size"], bytes);
     }
-    for (ended, bytes) in [(create("unitless", "40"), 4096), (sdm.run(&words("disk resize unitless +20")), 8192)] {
+    for (ended, bytes) in
+        [(create("unitless", "40"), 4096), (sdm.run(&split_arguments("disk resize unitless +20")), 8192)]
+    {
         assert!(ended.stderr.contains("0 has no unit"), "{ended:?}");
         assert_eq!(ended.result()["disk"]["virtual_size"], bytes);
     }
@@ -43,7 +42,7 @@ fn sizes_and_durations_are_accepted_or_explained() {
         assert_eq!(sdm.done(&["domain", "set", "typed", "--retention", retention])["domain"]["retention_ms"], ms);
     }
     for line in ["status --wait 10s", "status --wait=10s", "status --wait --timeout 1min"] {
-        sdm.done(&words(line));
+        sdm.done(&split_arguments(line));
     }
 }
 
@@ -52,19 +51,20 @@ fn choices_are_accepted_in_any_letter_case() {
     let cluster = Shared::cluster();
     cluster.make_domain("cases");
     let sdm = cluster.sdm();
-    let create = sdm.run_for_people(&words("disk create cases --domain cases --size 1M --format QCOW2 -o JSON"));
+    let create =
+        sdm.run_for_people(&split_arguments("disk create cases --domain cases --size 1M --format QCOW2 -o JSON"));
     assert_eq!(create.result()["disk"]["format"], "qcow2");
-    sdm.run_for_people(&words("disk nonsense -o JSON")).refusal().says(2, "USAGE", &[]);
+    sdm.run_for_people(&split_arguments("disk nonsense -o JSON")).refusal().says(2, "USAGE", &[]);
     for line in [
         "lock acquire cases --mode x -- true",
         "lock acquire Disk/cases:s -- true",
         "gc list --kind ORPHAN --log-format Json",
         "domain set cases --retention DEFAULT",
     ] {
-        let ended = sdm.run_for_people(&words(line));
+        let ended = sdm.run_for_people(&split_arguments(line));
         assert_eq!(ended.code, 0, "{ended:?}");
     }
-    sdm.refused(&words("gc list --kind orfan")).says(2, "BAD_KIND", &["orfan"]);
+    sdm.refused(&split_arguments("gc list --kind orfan")).says(2, "BAD_KIND", &["orfan"]);
 }
 
 #[test]
@@ -79,7 +79,7 @@ fn endpoints_need_no_port() {
 
 #[test]
 fn secret_files_are_accepted_or_explained() {
-    let cluster = Cluster::start(&Shape::smallest().hosts(&[]).secret());
+    let cluster = Cluster::start(&Topology::smallest().hosts(&[]).secret());
     let (secret, file) = (std::fs::read(cluster.path("secret")).unwrap(), cluster.path("edited"));
     let status_with = |bytes: &[u8]| {
         std::fs::write(&file, bytes).unwrap();
@@ -121,7 +121,7 @@ fn huge_values_are_cut_short() {
         "@",
     ] {
         let line = line.replace('@', &huge);
-        for ended in [sdm.run(&words(&line)), sdm.run_for_people(&words(&line))] {
+        for ended in [sdm.run(&split_arguments(&line)), sdm.run_for_people(&split_arguments(&line))] {
             let (code, length) = (ended.code, ended.stderr.len());
             assert!(matches!(code, 2 | 3) && length < 2000, "{line:.50}: exit {code}, {length} bytes");
         }
@@ -131,8 +131,8 @@ fn huge_values_are_cut_short() {
 #[test]
 fn user_text_is_escaped_wherever_it_is_shown() {
     const TEXT: &str = "a\nFORGED\u{1b}[31m\u{9b}\u{202e}";
-    let cluster = Cluster::start(&Shape::smallest());
-    cluster.make_domain("shelf-1");
+    let cluster = Cluster::start(&Topology::smallest());
+    cluster.make_domain("share-1");
     let sdm = cluster.sdm();
     let check = |arguments: &[&str], is_shown: bool| {
         let ended = sdm.run_for_people(arguments);
@@ -142,35 +142,35 @@ fn user_text_is_escaped_wherever_it_is_shown() {
         ended
     };
     let change = |line: &str| {
-        let ended = check(&[&words(line)[..], &["--reason", TEXT]].concat(), false);
+        let ended = check(&[&split_arguments(line)[..], &["--reason", TEXT]].concat(), false);
         assert_eq!(ended.code, 0, "{ended:?}");
     };
-    change("disk create web --domain shelf-1 --size 1M --description left\u{202e}right");
+    change("disk create web --domain share-1 --size 1M --description left\u{202e}right");
     change("snapshot create web first --description left\u{202e}right");
     change("disk attach web --host host-1 --durable");
-    change("domain set shelf-1 --retention 1d");
-    change("disk create old --domain shelf-1 --size 1M");
+    change("domain set share-1 --retention 1d");
+    change("disk create old --domain share-1 --size 1M");
     change("disk delete old");
-    let garbage = text_of(&sdm.done(&words("gc trash list"))["items"][0], "id").to_owned();
-    let volume = text_of(&sdm.done(&words("disk show web"))["volumes"][0], "id").to_owned();
+    let garbage = text_of(&sdm.done(&split_arguments("gc trash list"))["items"][0], "id").to_owned();
+    let volume = text_of(&sdm.done(&split_arguments("disk show web"))["volumes"][0], "id").to_owned();
     change(&format!("gc hold {garbage}"));
-    change("domain maintenance shelf-1");
+    change("domain maintenance share-1");
     change("worker drain host-1");
     let drain = text_of(list(&sdm, "txn").iter().find(|txn| txn["kind"] == "worker-drain").unwrap(), "id").to_owned();
     let shown = format!(
-        "status,disk show web,snapshot show web first,worker show host-1,domain list,domain show shelf-1,\
+        "status,disk show web,snapshot show web first,worker show host-1,domain list,domain show share-1,\
          gc show {garbage},txn show {drain},explain {drain},explain host-1,explain {garbage},disk delete web"
     );
     let others = format!(
         "disk list,disk tree web,disk attachments,snapshot list web,volume show {volume},worker list,gc list,gc status,\
-         gc trash list,gc plan,txn list,txn log,events,explain web,explain shelf-1,domain detach shelf-1 --dry-run"
+         gc trash list,gc plan,txn list,txn log,events,explain web,explain share-1,domain detach share-1 --dry-run"
     );
     for (lines, is_shown) in [(shown, true), (others, false)] {
-        lines.split(',').for_each(|line| _ = check(&words(line), is_shown));
+        lines.split(',').for_each(|line| _ = check(&split_arguments(line), is_shown));
     }
     check(&["disk", "list", "-o", "\u{1b}[31m\u{202e}"], true);
-    check(&words("worker show host-1 -o json"), false);
-    assert_eq!(sdm.done(&words("worker show host-1"))["draining"]["reason"], TEXT);
+    check(&split_arguments("worker show host-1 -o json"), false);
+    assert_eq!(sdm.done(&split_arguments("worker show host-1"))["draining"]["reason"], TEXT);
     assert!(!cluster.read_log("node-a").contains(['\u{1b}', '\u{202e}']));
 }
 
@@ -192,7 +192,7 @@ fn a_domain_path_may_be_beneath_a_mount_point() {
     if !ready("a_domain_path_may_be_beneath_a_mount_point", &needs) {
         return;
     }
-    let cluster = Cluster::start(&Shape::smallest());
+    let cluster = Cluster::start(&Topology::smallest());
     let path = cluster.scratch().dir("mount").join("images");
     let create = ["domain", "create", "beneath", "--path", text(&path)];
     // The directory also exists while the mount is missing.

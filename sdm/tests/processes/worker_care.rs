@@ -3,13 +3,13 @@
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::items;
 use crate::cluster::list;
 use crate::cluster::nothing_is_open;
 use crate::cluster::request_id;
-use crate::cluster::story;
 use crate::cluster::text_of;
+use crate::cluster::txn_history;
 use crate::host::Stopped;
 use crate::host::children_of;
 use crate::host::until;
@@ -25,28 +25,28 @@ fn session_of(sdm: &Sdm, worker: &str) -> String {
 
 #[test]
 fn a_drained_worker_gets_nothing_new_until_it_is_undrained() {
-    let cluster = Cluster::start(&Shape::usual());
-    cluster.make_domain("shelf-1");
+    let cluster = Cluster::start(&Topology::standard());
+    cluster.make_domain("share-1");
     let sdm = cluster.sdm();
     let drained = sdm.done(&["worker", "drain", "host-1", "--reason", "new memory"]);
     assert_eq!(text_of(&drained["worker"], "state"), "draining");
-    sdm.refused(&create("a", "shelf-1")).says(5, "DOMAIN_UNREACHABLE", &["shelf-1"]);
+    sdm.refused(&create("a", "share-1")).says(5, "DOMAIN_UNREACHABLE", &["share-1"]);
     let checks = sdm.done(&["status"])["checks"].to_string();
     assert!(checks.contains("WORKER_DRAINING") && checks.contains("sdm worker undrain host-1"), "{checks}");
     sdm.refused(&["worker", "drain", "nobody"]).says(3, "WORKER_NOT_FOUND", &["nobody"]);
     sdm.done(&["worker", "undrain", "host-1"]);
-    sdm.done(&create("a", "shelf-1"));
+    sdm.done(&create("a", "share-1"));
 }
 
 #[test]
 fn worker_is_removed_only_when_unreferenced() {
-    let mut cluster = Cluster::start(&Shape::usual());
-    cluster.make_domain("shelf-1");
+    let mut cluster = Cluster::start(&Topology::standard());
+    cluster.make_domain("share-1");
     cluster.add_worker("host-2", &[]);
     cluster.start_node("host-2");
-    cluster.await_reach("shelf-1", &["host-1", "host-2"]);
+    cluster.await_reach("share-1", &["host-1", "host-2"]);
     let sdm = cluster.sdm();
-    sdm.done(&create("a", "shelf-1"));
+    sdm.done(&create("a", "share-1"));
     sdm.refused(&["worker", "remove", "host-2", "--yes"]).says(5, "WORKER_LIVE", &["host-2"]);
     sdm.done(&["disk", "attach", "a", "--host", "host-2"]);
     cluster.kill("host-2");
@@ -71,15 +71,15 @@ fn worker_is_removed_only_when_unreferenced() {
 /// A reinstalled host has a new id but the same name.
 #[test]
 fn ambiguous_host_name_resolves_to_the_host_with_the_disk() {
-    let mut cluster = Cluster::start(&Shape::usual());
-    cluster.make_domain("shelf-1");
+    let mut cluster = Cluster::start(&Topology::standard());
+    cluster.make_domain("share-1");
     cluster.add_worker("host-2", &[]);
     cluster.start_node("host-2");
-    cluster.await_reach("shelf-1", &["host-1", "host-2"]);
+    cluster.await_reach("share-1", &["host-1", "host-2"]);
     let sdm = cluster.sdm();
     let attach = |disk| ["disk", "attach", disk, "--host", "host-2", "--read-only"];
     for disk in ["a", "b"] {
-        sdm.done(&create(disk, "shelf-1"));
+        sdm.done(&create(disk, "share-1"));
         sdm.done(&attach(disk));
     }
     let old = text_of(&sdm.done(&["worker", "show", "host-2"]), "id").to_owned();
@@ -104,10 +104,10 @@ fn ambiguous_host_name_resolves_to_the_host_with_the_disk() {
 /// then the first one resumes.
 #[test]
 fn worker_wrongly_confirmed_down_truncates_nothing() {
-    let mut cluster = Cluster::start(&Shape::usual());
-    cluster.make_domain("shelf-1");
+    let mut cluster = Cluster::start(&Topology::standard());
+    cluster.make_domain("share-1");
     let sdm = cluster.sdm();
-    sdm.done(&create("a", "shelf-1"));
+    sdm.done(&create("a", "share-1"));
     let shown = sdm.done(&["disk", "show", "a"]);
     let file = Path::new(text_of(&shown["volumes"][0], "path")).to_owned();
     let length = || std::fs::metadata(&file).map_or(0, |metadata| metadata.len());
@@ -125,7 +125,7 @@ fn worker_wrongly_confirmed_down_truncates_nothing() {
         if txn.stdout.contains("host-1") { Ok(()) } else { Err(txn.stdout + &txn.stderr) }
     });
     cluster.await_worker_state("host-1", "lost");
-    assert_eq!(text_of(&story(&sdm, &id).0, "phase"), "fencing");
+    assert_eq!(text_of(&txn_history(&sdm, &id).0, "phase"), "fencing");
     let checks = sdm.done(&["status"])["checks"].to_string();
     assert!(checks.contains("TXN_FENCING") && checks.contains("sdm worker confirm-down host-1"), "{checks}");
     // `lock explain` reports the same, and the lock is not released without fencing.
@@ -141,7 +141,7 @@ fn worker_wrongly_confirmed_down_truncates_nothing() {
     let recorded = sdm.refused(&["txn", "abort", &id, "--reason", "no more"]);
     recorded.says(5, "ABORT_RECORDED", &[&id, "no more"]);
     assert!(recorded.hint().contains("sdm worker confirm-down host-1"), "{recorded:?}");
-    assert_eq!(text_of(&story(&sdm, &id).0, "phase"), "fencing", "an abort releases nothing");
+    assert_eq!(text_of(&txn_history(&sdm, &id).0, "phase"), "fencing", "an abort releases nothing");
     let refused = sdm.refused(&["disk", "delete", "a", "--no-wait-lock"]);
     refused.says(5, "LOCKED", &["resize"]);
     sdm.refused(&confirm).says(2, "REASON_NEEDED", &["reason"]);
@@ -153,38 +153,38 @@ fn worker_wrongly_confirmed_down_truncates_nothing() {
     assert_eq!(aborted.code, 8, "{}{}", aborted.stdout, aborted.stderr);
     cluster.add_worker("host-2", &[]);
     cluster.start_node("host-2");
-    cluster.await_reach("shelf-1", &["host-2"]);
+    cluster.await_reach("share-1", &["host-2"]);
     sdm.done(&["disk", "resize", "a", "40MiB"]);
     assert_eq!(length(), 40 << 20);
 
-    worker.go_on();
+    worker.resume();
     cluster.await_worker_state("host-1", "live");
-    cluster.await_reach("shelf-1", &["host-1", "host-2"]);
+    cluster.await_reach("share-1", &["host-1", "host-2"]);
     // Run a step on the resumed worker, to ensure that its pending work has finished.
     sdm.done(&["worker", "drain", "host-2"]);
-    sdm.done(&create("b", "shelf-1"));
+    sdm.done(&create("b", "share-1"));
     assert_eq!(length(), 40 << 20, "the woken worker cut the disk");
     assert_eq!(sdm.done(&["disk", "show", "a"])["virtual_size"], 40 << 20);
-    sdm.done(&["domain", "check", "shelf-1"]);
+    sdm.done(&["domain", "check", "share-1"]);
     nothing_is_open(&sdm);
 }
 
 #[test]
 fn returning_lost_worker_finishes_its_in_place_work() {
-    let cluster = Cluster::start(&Shape::usual());
-    cluster.make_domain("shelf-1");
+    let cluster = Cluster::start(&Topology::standard());
+    cluster.make_domain("share-1");
     let sdm = cluster.sdm();
-    sdm.done(&create("a", "shelf-1"));
+    sdm.done(&create("a", "share-1"));
     let host = cluster.pid("host-1");
     let worker = Stopped::new([vec![host], children_of(host)].concat());
     let id = request_id(&sdm);
     let growing = sdm.start(&["disk", "resize", "a", "24MiB", "--request-id", &id]);
     cluster.await_worker_state("host-1", "lost");
     until("it waits for a proof", || {
-        let phase = text_of(&story(&sdm, &id).0, "phase").to_owned();
+        let phase = text_of(&txn_history(&sdm, &id).0, "phase").to_owned();
         if phase == "fencing" { Ok(()) } else { Err(phase) }
     });
-    worker.go_on();
+    worker.resume();
     assert_eq!(growing.finish().result()["disk"]["virtual_size"], 24 << 20);
     nothing_is_open(&sdm);
 }

@@ -2,9 +2,9 @@
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
-use crate::cluster::story;
+use crate::cluster::Topology;
 use crate::cluster::text_of;
+use crate::cluster::txn_history;
 use crate::host::Need;
 use crate::host::Scratch;
 use crate::host::ready;
@@ -29,8 +29,8 @@ fn status(sdm: &Sdm) -> impl Fn() -> Value {
 
 #[test]
 fn transfers_leave_a_worker_whose_port_is_blocked_and_status_names_it() {
-    let mut cluster = Cluster::start(&Shape::smallest());
-    cluster.make_domain("shelf-1");
+    let mut cluster = Cluster::start(&Topology::smallest());
+    cluster.make_domain("share-1");
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     cluster.add_worker("host-2", &[]);
     // The address belongs to a worker that never starts.
@@ -38,9 +38,9 @@ fn transfers_leave_a_worker_whose_port_is_blocked_and_status_names_it() {
     let closed = cluster.address_of("unused").to_owned();
     cluster.add_options("host-2", &["--advertise", &closed]);
     cluster.start_node("host-2");
-    cluster.await_reach("shelf-1", &["host-2"]);
+    cluster.await_reach("share-1", &["host-2"]);
     let (file, exported) = (noise(files.path(), "image", 1), files.join("exported"));
-    let import = ["disk", "import", text(&file), "--name", "a", "--domain", "shelf-1", "--format", "raw"];
+    let import = ["disk", "import", text(&file), "--name", "a", "--domain", "share-1", "--format", "raw"];
     for line in [&import[..], &["disk", "export", "a", text(&exported)]] {
         sdm.done(&["worker", "drain", "host-1"]);
         let id = crate::cluster::request_id(&sdm);
@@ -51,7 +51,7 @@ fn transfers_leave_a_worker_whose_port_is_blocked_and_status_names_it() {
         });
         sdm.done(&["worker", "undrain", "host-1"]);
         command.finish().result();
-        let (history, cause) = (story(&sdm, &id).1, format!("cannot connect to worker host-2 at {closed}"));
+        let (history, cause) = (txn_history(&sdm, &id).1, format!("cannot connect to worker host-2 at {closed}"));
         assert!(history.iter().any(|line| line.contains(&cause)), "{history:#?}");
     }
     assert_eq!(differing_bytes(&file, &exported), None);
@@ -65,10 +65,10 @@ fn new_boot_at_a_new_address_waits_for_confirm_down() {
     if !ready("new_boot_at_a_new_address_waits_for_confirm_down", &[Need::Root]) {
         return;
     }
-    let mut cluster = Cluster::start(&Shape::smallest());
-    cluster.make_domain("shelf-1");
+    let mut cluster = Cluster::start(&Topology::smallest());
+    cluster.make_domain("share-1");
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
-    sdm.done(&["disk", "create", "a", "--size", "1M", "--domain", "shelf-1"]);
+    sdm.done(&["disk", "create", "a", "--size", "1M", "--domain", "share-1"]);
     sdm.done(&["disk", "attach", "a", "--host", "host-1"]);
     let before = sdm.done(&["worker", "show", "host-1"]);
     cluster.kill("host-1");
@@ -90,16 +90,16 @@ fn new_boot_at_a_new_address_waits_for_confirm_down() {
 
 #[test]
 fn space_that_a_running_move_has_allocated_is_not_reserved_too() {
-    let cluster = Cluster::start(&Shape::smallest());
+    let cluster = Cluster::start(&Topology::smallest());
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
-    for domain in ["shelf-1", "shelf-2"] {
+    for domain in ["share-1", "share-2"] {
         cluster.make_domain(domain);
     }
     let file = noise(files.path(), "image", 32);
-    sdm.done(&["disk", "import", text(&file), "--name", "a", "--domain", "shelf-1", "--format", "raw"]);
-    sdm.done(&["disk", "move", "a", "--to", "shelf-2", "--limit", "100K", "--no-wait"]);
+    sdm.done(&["disk", "import", text(&file), "--name", "a", "--domain", "share-1", "--format", "raw"]);
+    sdm.done(&["disk", "move", "a", "--to", "share-2", "--limit", "100K", "--no-wait"]);
     until("the reservation is gone", || {
-        let reserved = sdm.done(&["domain", "show", "shelf-2"])["reserved_bytes"].as_u64().unwrap();
+        let reserved = sdm.done(&["domain", "show", "share-2"])["reserved_bytes"].as_u64().unwrap();
         if reserved < 1 << 20 { Ok(()) } else { Err(reserved.to_string()) }
     });
     let job = sdm.done(&["job", "show", "a"]);

@@ -70,9 +70,9 @@ impl Lan {
         run("ip", &format!("link set {port} master {BRIDGE} up"))?;
         let address = address(number);
         for line in ["link set lo up", &format!("address add {address}/24 dev {own}"), &format!("link set {own} up")] {
-            let mut words: Vec<&OsStr> = vec![held.as_ref(), "ip".as_ref()];
-            words.extend(line.split(' ').map(OsStr::new));
-            tool("nsenter", &words)?;
+            let mut argv: Vec<&OsStr> = vec![held.as_ref(), "ip".as_ref()];
+            argv.extend(line.split(' ').map(OsStr::new));
+            tool("nsenter", &argv)?;
         }
         Ok(())
     }
@@ -161,6 +161,6 @@ fn address(number: usize) -> String {
 }
 
 fn run(program: &str, line: &str) -> Result<()> {
-    let words: Vec<&OsStr> = line.split(' ').map(OsStr::new).collect();
-    tool(program, &words)
+    let argv: Vec<&OsStr> = line.split(' ').map(OsStr::new).collect();
+    tool(program, &argv)
 }

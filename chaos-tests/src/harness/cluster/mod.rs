@@ -27,7 +27,7 @@ use anyhow::Result;
 const WORKER_NUMBER: usize = 100;
 
 #[derive(Clone, Debug)]
-pub struct Shape {
+pub struct ClusterConfig {
     pub members: usize,
     pub fs: FsKind,
     pub bytes: u64,
@@ -47,28 +47,28 @@ pub struct Cluster {
 impl Cluster {
     /// Creates the file systems and starts all members, without waiting for service. The calling thread must outlive
     /// the cluster.
-    pub fn start(run: &RunDir, label: &str, shape: &Shape) -> Result<Self> {
+    pub fn start(run: &RunDir, label: &str, config: &ClusterConfig) -> Result<Self> {
         let network = Network::free()?;
-        Self::start_at(run, label, shape, |number| network.place(number))
+        Self::start_at(run, label, config, |number| network.place(number))
     }
 
     /// Like `start`, with each process at `place(number)`. Members count from 0, and the worker is `WORKER_NUMBER`.
-    pub fn start_at(run: &RunDir, label: &str, shape: &Shape, place: impl Fn(usize) -> Place) -> Result<Self> {
+    pub fn start_at(run: &RunDir, label: &str, config: &ClusterConfig, place: impl Fn(usize) -> Place) -> Result<Self> {
         let dir = run.dir(label)?;
         let founder = place(0).address;
         let mut cluster = Self { nodes: Vec::new(), workers: Vec::new() };
-        for number in 0..shape.members {
+        for number in 0..config.members {
             let join = (number > 0).then(|| founder.clone());
             let name = format!("member-{}", number + 1);
-            cluster.nodes.push(Node::make(&dir, &name, place(number), join, shape)?);
+            cluster.nodes.push(Node::make(&dir, &name, place(number), join, config)?);
         }
         for node in &mut cluster.nodes {
             node.start()?;
         }
-        if shape.worker {
+        if config.worker {
             let (address, members) = (place(WORKER_NUMBER).address, cluster.addresses());
             let (name, own) = ("worker-1", dir.join("worker-1"));
-            cluster.workers.push(shape.program.start_worker(name, &address, &members, &dir, &[&own])?);
+            cluster.workers.push(config.program.start_worker(name, &address, &members, &dir, &[&own])?);
         }
         Ok(cluster)
     }

@@ -1,7 +1,7 @@
 //! One member, with its process and its file system.
 
+use super::ClusterConfig;
 use super::Place;
-use super::Shape;
 use crate::harness::loop_fs::LoopFs;
 use crate::harness::loop_fs::PowerSwitch;
 use crate::harness::member_process::CLOCK_JUMPED;
@@ -36,13 +36,13 @@ pub struct Node {
 }
 
 impl Node {
-    pub fn make(dir: &Path, name: &str, place: Place, join: Option<String>, shape: &Shape) -> Result<Self> {
-        let fs = LoopFs::make(dir, name, shape.fs, shape.bytes)?;
+    pub fn make(dir: &Path, name: &str, place: Place, join: Option<String>, config: &ClusterConfig) -> Result<Self> {
+        let fs = LoopFs::make(dir, name, config.fs, config.bytes)?;
         Ok(Self {
             name: name.to_owned(),
             address: place.address,
             join,
-            program: shape.program.at(place.host),
+            program: config.program.at(place.host),
             log: dir.join(format!("{name}.log")),
             process: None,
             fs,

@@ -2,8 +2,8 @@
 
 use super::Lab;
 use super::Output;
-use super::PATIENCE;
 use super::POLL;
+use super::TIMEOUT;
 use super::child::Child;
 use anyhow::Context;
 use anyhow::Result;
@@ -122,7 +122,7 @@ impl Lab {
         let begun = Instant::now();
         let may_wait = || {
             ensure!(self.is_running(guest), "the guest is not running; see {guest}.console");
-            ensure!(begun.elapsed() < PATIENCE, "no answer within {PATIENCE:?}");
+            ensure!(begun.elapsed() < TIMEOUT, "no answer within {TIMEOUT:?}");
             Ok(())
         };
         let address = SocketAddr::from(([10, 77, 2, guest as u8], AGENT_PORT));

@@ -46,7 +46,7 @@ const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/lab/lab.sh");
 
 /// The deadline of every command and wait. It only ends a run that hangs, so it is far above the slowest step: a soft
 /// mount of version 4.2 needs about three minutes to fail a write.
-const PATIENCE: Duration = Duration::from_secs(480);
+const TIMEOUT: Duration = Duration::from_secs(480);
 
 const POLL: Duration = Duration::from_millis(250);
 
@@ -168,14 +168,14 @@ impl Lab {
     /// Polls until `reached` returns a value. An error ends the wait.
     pub fn wait_for<T>(&self, what: &str, mut reached: impl FnMut() -> Result<Option<T>>) -> Result<T> {
         let begun = Instant::now();
-        while begun.elapsed() < PATIENCE {
+        while begun.elapsed() < TIMEOUT {
             if let Some(value) = reached().with_context(|| format!("waiting until {what}"))? {
                 return Ok(value);
             }
             // Long waits poll less often, which leaves the processor to the guests.
             std::thread::sleep((begun.elapsed() / 20).clamp(POLL, 4 * POLL));
         }
-        bail!("waited {PATIENCE:?} until {what}")
+        bail!("waited {TIMEOUT:?} until {what}")
     }
 
     pub fn wait_until(&self, what: &str, mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
@@ -192,12 +192,12 @@ impl Lab {
     /// Runs a program on this machine. The text is its standard output, or its standard error if it failed without any.
     fn execute(&self, command: &mut Command) -> Result<Output> {
         let (stdout, stderr) = (self.dir.join("stdout"), self.dir.join("stderr"));
-        let words: Vec<_> = command.get_args().map(|word| word.to_string_lossy().into_owned()).collect();
+        let argv: Vec<_> = command.get_args().map(|word| word.to_string_lossy().into_owned()).collect();
         let program = Path::new(command.get_program()).file_name().unwrap_or_default();
-        let line = format!("{} {}", program.display(), words.join(" "));
+        let line = format!("{} {}", program.display(), argv.join(" "));
         self.record(&format!("$ {line}"));
         let child = Child::start(command.stdout(File::create(&stdout)?).stderr(File::create(&stderr)?))?;
-        let code = child.wait(PATIENCE).with_context(|| format!("`{line}` did not end within {PATIENCE:?}"))?;
+        let code = child.wait(TIMEOUT).with_context(|| format!("`{line}` did not end within {TIMEOUT:?}"))?;
         let read = |path| std::fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         let (stdout, stderr) = (read(&stdout)?, read(&stderr)?);
         self.record(&format!("exit {code}: {stderr}{stdout}"));

@@ -106,8 +106,8 @@ impl LabRun {
                 Err(error) => {
                     println!("{name}: FAILED after {} s: {error:#}", at.elapsed().as_secs());
                     let (program, sdm) = (evidence::command_line(false), self.sdm.display());
-                    let story = format!("Reproduce: {program} lab --sdm {sdm} --scenario {name}\n\n{error:#}\n");
-                    std::fs::write(dir.join("story.txt"), story)?;
+                    let report = format!("Reproduce: {program} lab --sdm {sdm} --scenario {name}\n\n{error:#}\n");
+                    std::fs::write(dir.join("report.txt"), report)?;
                     let kept = evidence::directory(&run)?;
                     evidence::take(&dir, &kept)?;
                     println!("evidence in {}", kept.join(name).display());

@@ -5,7 +5,7 @@ use super::Victims;
 use super::cut_power;
 use super::summary::Summary;
 use crate::harness::cluster::Cluster;
-use crate::harness::cluster::Shape;
+use crate::harness::cluster::ClusterConfig;
 use crate::harness::loop_fs::FsKind;
 use crate::harness::run_dir::RunDir;
 use crate::history::Guarantee;
@@ -16,7 +16,7 @@ use crate::verify::Agreement;
 use crate::verify::evidence;
 use crate::verify::evidence::CRASH_IMAGES;
 use crate::workload::load::Load;
-use crate::workload::load::LoadShape;
+use crate::workload::load::LoadConfig;
 use anyhow::Result;
 use rand::RngExt;
 use rand::SeedableRng;
@@ -73,10 +73,15 @@ impl<'a> Campaign<'a> {
         kind: FsKind,
         seed: u64,
     ) -> Result<Campaign<'a>> {
-        let shape =
-            Shape { members: plan.members, fs: kind, bytes: FS_BYTES, worker: true, program: plan.program.clone() };
-        let mut cluster = Cluster::start(run, &kind.to_string(), &shape)?;
-        let load = LoadShape {
+        let config = ClusterConfig {
+            members: plan.members,
+            fs: kind,
+            bytes: FS_BYTES,
+            worker: true,
+            program: plan.program.clone(),
+        };
+        let mut cluster = Cluster::start(run, &kind.to_string(), &config)?;
+        let load = LoadConfig {
             lock_clients: plan.clients,
             txn_clients: TXN_CLIENTS,
             noop_clients: NOOP_CLIENTS,
@@ -152,8 +157,8 @@ impl<'a> Campaign<'a> {
         self.history.record().cuts += 1;
         cut_power(&mut self.cluster, victims, Duration::from_millis(linger), &self.crash_images)?;
         let mut order = victims.to_vec();
-        let turn = self.random.random_range(0..order.len().max(1));
-        order.rotate_left(turn);
+        let offset = self.random.random_range(0..order.len().max(1));
+        order.rotate_left(offset);
         for number in order {
             if let Some(node) = self.cluster.nodes.get_mut(number) {
                 node.start()?;
@@ -180,8 +185,8 @@ impl<'a> Campaign<'a> {
             self.runtime.block_on(verify::compare_archives(load.members(), &self.history));
         }
         for node in &mut self.cluster.nodes {
-            if let Some(words) = node.panicked() {
-                self.history.violated(Guarantee::Opens, words);
+            if let Some(output) = node.panicked() {
+                self.history.violated(Guarantee::Opens, output);
             }
         }
         Ok(agreement)

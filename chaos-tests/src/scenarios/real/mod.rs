@@ -119,8 +119,8 @@ impl Real {
 
     fn command(&self) -> String {
         let chosen = if self.faults == Fault::all_of(&self.program) { &[][..] } else { &self.faults };
-        let words = chosen.iter().filter_map(ValueEnum::to_possible_value);
-        let scenario: String = words.map(|word| format!(" --scenario {}", word.get_name())).collect();
+        let values = chosen.iter().filter_map(ValueEnum::to_possible_value);
+        let scenario: String = values.map(|value| format!(" --scenario {}", value.get_name())).collect();
         let (program, options) = (evidence::command_line(false), self.program.options());
         format!("{program} real --minutes {}{scenario} --seed {}{options}", self.time.as_secs() / 60, self.seed)
     }
@@ -131,8 +131,8 @@ impl Real {
         let mut shown = BTreeMap::new();
         let rounds = self.faults.iter().cycle().flat_map(|fault| [*fault; TRIES]);
         for (number, fault) in rounds.enumerate() {
-            let (turn, again) = (number / TRIES, number % TRIES > 0);
-            let over = turn >= self.faults.len() && begun.elapsed() >= self.time;
+            let (round, again) = (number / TRIES, number % TRIES > 0);
+            let over = round >= self.faults.len() && begun.elapsed() >= self.time;
             if over || !testbed.history.violations().is_empty() {
                 break;
             }

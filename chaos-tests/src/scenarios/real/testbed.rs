@@ -6,8 +6,8 @@ use super::moved_disk;
 use super::moved_disk::BYTES;
 use super::moved_disk::MovedDisk;
 use crate::harness::cluster::Cluster;
+use crate::harness::cluster::ClusterConfig;
 use crate::harness::cluster::Lan;
-use crate::harness::cluster::Shape;
 use crate::harness::loop_fs::FsKind;
 use crate::harness::loop_fs::LoopFs;
 use crate::harness::process::Process;
@@ -22,7 +22,7 @@ use crate::workload::Answer;
 use crate::workload::Endpoints;
 use crate::workload::follow;
 use crate::workload::load::Load;
-use crate::workload::load::LoadShape;
+use crate::workload::load::LoadConfig;
 use crate::workload::submit;
 use anyhow::Context;
 use anyhow::Result;
@@ -48,8 +48,8 @@ pub const DOMAINS: [&str; 2] = ["east", "west"];
 const FS_BYTES: u64 = 512 << 20;
 
 /// Light enough to leave time for the move on two processors.
-const LOAD: LoadShape =
-    LoadShape { lock_clients: 8, txn_clients: 2, noop_clients: 2, read_clients: 2, disk: Some(moved_disk::NAME) };
+const LOAD: LoadConfig =
+    LoadConfig { lock_clients: 8, txn_clients: 2, noop_clients: 2, read_clients: 2, disk: Some(moved_disk::NAME) };
 
 /// How long a worker may take to be live, at first or again.
 const LIVE_WITHIN: Duration = Duration::from_secs(60);
@@ -95,9 +95,14 @@ impl<'a> Testbed<'a> {
             // A move leaves garbage for a while, so a domain may hold the disk twice.
             shares.push(LoopFs::make(&dir, name, FsKind::Ext4, 3 * BYTES)?);
         }
-        let shape =
-            Shape { members: MEMBERS, fs: FsKind::Ext4, bytes: FS_BYTES, worker: false, program: program.clone() };
-        let mut cluster = Cluster::start_at(run, "hosts", &shape, |number| lan.place(number))?;
+        let config = ClusterConfig {
+            members: MEMBERS,
+            fs: FsKind::Ext4,
+            bytes: FS_BYTES,
+            worker: false,
+            program: program.clone(),
+        };
+        let mut cluster = Cluster::start_at(run, "hosts", &config, |number| lan.place(number))?;
         let own = WorkerHosts { program: program.clone(), dir, apart: false };
         for number in 0..WORKERS {
             let worker = own.start(number, &lan, &cluster.addresses(), &shares)?;
@@ -173,8 +178,8 @@ impl<'a> Testbed<'a> {
             self.runtime.block_on(verify::compare(&self.load));
             self.runtime.block_on(self.look_at_storage(&mut members, after));
         }
-        for words in self.cluster.nodes.iter_mut().filter_map(|node| node.panicked()) {
-            self.history.violated(Guarantee::Opens, words);
+        for output in self.cluster.nodes.iter_mut().filter_map(|node| node.panicked()) {
+            self.history.violated(Guarantee::Opens, output);
         }
         for worker in &mut self.cluster.workers {
             if worker.ended().is_some() || worker.output().contains("panicked at") {

@@ -273,24 +273,24 @@ impl DiskClient {
 
     fn choose(&mut self) -> Op {
         let own = self.own();
-        let dice = self.random.random_range(0..100);
+        let choice = self.random.random_range(0..100);
         let chosen = match own.len() {
             0 => None,
             count => own.get(self.random.random_range(0..count)).cloned(),
         };
         let domain = pick(&mut self.random, &self.domains).clone();
-        let Some((disk, known)) = chosen.filter(|_| own.len() >= DISKS_MAX || dice >= 35) else {
-            return Op::Create { name: self.new_name(), domain, qcow2: dice % 2 == 0 };
+        let Some((disk, known)) = chosen.filter(|_| own.len() >= DISKS_MAX || choice >= 35) else {
+            return Op::Create { name: self.new_name(), domain, qcow2: choice % 2 == 0 };
         };
         let snapshots = &known.snapshots;
         if self.shared.plan.stalls && self.random.random_ratio(1, IN_PLACE_ONE_OF) {
             return match snapshots.last() {
-                Some((name, _)) => Op::DeleteSnapshot { disk, name: name.clone(), in_place: dice % 4 > 0 },
-                None if dice % 2 == 0 => Op::Grow { disk },
+                Some((name, _)) => Op::DeleteSnapshot { disk, name: name.clone(), in_place: choice % 4 > 0 },
+                None if choice % 2 == 0 => Op::Grow { disk },
                 None => Op::Snapshot { disk, name: format!("s{}", self.random.random::<u16>()) },
             };
         }
-        match dice {
+        match choice {
             35..44 => Op::Delete { disk },
             44..49 => match self.deleted.pop() {
                 Some((disk, known, deleted)) => {
@@ -309,10 +309,10 @@ impl DiskClient {
             // A clone is in the domain of its source, which is unknown after an unanswered move.
             72..76 if !known.is_unsettled => Op::Clone { disk, name: self.new_name(), domain: known.domain },
             72..79 => Op::Flatten { disk },
-            79..82 => Op::Convert { disk, qcow2: dice % 2 == 0 },
+            79..82 => Op::Convert { disk, qcow2: choice % 2 == 0 },
             82..89 if snapshots.len() < 3 => Op::Snapshot { disk, name: format!("s{}", self.random.random::<u16>()) },
             _ => match snapshots.get(self.random.random_range(0..=snapshots.len())) {
-                Some((name, _)) if dice % 2 == 0 => Op::Revert { disk, name: name.clone() },
+                Some((name, _)) if choice % 2 == 0 => Op::Revert { disk, name: name.clone() },
                 Some((name, _)) => Op::DeleteSnapshot { disk, name: name.clone(), in_place: self.random.random() },
                 None => Op::Snapshot { disk, name: format!("s{}", self.random.random::<u16>()) },
             },

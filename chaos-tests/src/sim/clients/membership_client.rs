@@ -61,9 +61,9 @@ impl MembershipClient {
             let roster = self.shared.roster();
             (roster.members.clone(), roster.spare(&self.shared.plan))
         };
-        let dice = self.random.random_range(0..4);
+        let choice = self.random.random_range(0..4);
         match spare {
-            _ if dice == 0 => self.hand_over().await,
+            _ if choice == 0 => self.hand_over().await,
             Some(spare) => self.add(&spare).await,
             None if members.len() > MEMBERS_MIN => self.remove().await,
             None => self.hand_over().await,

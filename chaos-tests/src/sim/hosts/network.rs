@@ -111,14 +111,14 @@ impl Clock for JumpingClock {
         async move {
             // The clock may jump during the sleep.
             while JumpingClock.now_ms() < at_ms {
-                tokio::time::sleep(JUMP_LOOK).await;
+                tokio::time::sleep(JUMP_POLL_INTERVAL).await;
             }
         }
         .boxed()
     }
 }
 
-const JUMP_LOOK: Duration = Duration::from_millis(50);
+const JUMP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The monotonic clock of a simulated host, with that host's drift.
 #[derive(Clone, Copy, Debug, Default)]

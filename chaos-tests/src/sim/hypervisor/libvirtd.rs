@@ -170,30 +170,30 @@ impl Libvirtd {
     }
 
     /// Answers after all earlier calls on the VM.
-    async fn look_in_turn<T>(
+    async fn look_between_jobs<T>(
         &self,
         vm: Uuid,
         read: impl FnOnce(&mut Qemu) -> Result<T, CallError>,
     ) -> Result<T, HypervisorError> {
-        let turn = loop {
+        let job_lock = loop {
             // A start holds up every call.
-            if let Some(turn) = self.look(vm, |qemu| qemu.guest.is_some().then(|| qemu.turn.clone())).await? {
-                break turn;
+            if let Some(job_lock) = self.look(vm, |qemu| qemu.guest.is_some().then(|| qemu.job_lock.clone())).await? {
+                break job_lock;
             }
         };
-        drop(turn.lock().await);
+        drop(job_lock.lock().await);
         self.look(vm, read).await?.map_err(refused)
     }
 
     /// Sends a call, which then no longer depends on its caller.
     async fn send(&self, vm: Uuid, caller: Caller, call: Call) -> Result<(), HypervisorError> {
         let life = self.connect(Some(vm)).await?;
-        let process = self.host().qemus.get(&vm).map(|qemu| (qemu.pid, qemu.turn.clone()));
-        let ((pid, turn), runtime) =
+        let process = self.host().qemus.get(&vm).map(|qemu| (qemu.pid, qemu.job_lock.clone()));
+        let ((pid, job_lock), runtime) =
             process.zip(self.shared.hypervisors.runtime.get()).ok_or(HypervisorError::NotRunning)?;
         let (this, (reply, replied)) = (self.clone(), tokio::sync::oneshot::channel());
         runtime.spawn(async move {
-            let _turn = turn.lock().await;
+            let _job_lock = job_lock.lock().await;
             // A call that has reached QEMU also outlives libvirtd.
             let outcome = match this.require_life(life) {
                 Ok(()) => this.execute(vm, pid, caller, &call).await,
@@ -319,12 +319,12 @@ impl Hypervisor for Libvirtd {
     }
 
     fn block_job(&self, vm: Uuid, device: String) -> Answer<'_, Option<BlockJob>> {
-        in_time(self.look_in_turn(vm, move |qemu| Ok(qemu.drive(&device)?.job.as_ref().map(|job| job.describe()))))
+        in_time(self.look_between_jobs(vm, move |qemu| Ok(qemu.drive(&device)?.job.as_ref().map(|job| job.describe()))))
             .boxed()
     }
 
     fn capacity(&self, vm: Uuid, device: String) -> Answer<'_, u64> {
-        in_time(self.look_in_turn(vm, move |qemu| Ok(qemu.drive(&device)?.leaf().bytes))).boxed()
+        in_time(self.look_between_jobs(vm, move |qemu| Ok(qemu.drive(&device)?.leaf().bytes))).boxed()
     }
 
     fn call(&self, vm: Uuid, call: Call) -> Answer<'_, ()> {

@@ -158,8 +158,8 @@ impl Libvirtd {
     pub async fn migrate(&self, vm: Uuid, target: &Libvirtd) -> Result<(), String> {
         let life = self.host().deaths;
         self.require_life(life).map_err(|error| error.to_string())?;
-        let (pid, turn) = self.host().qemus.get(&vm).map(|qemu| (qemu.pid, qemu.turn.clone())).ok_or(ENDED)?;
-        drop(turn.lock().await);
+        let (pid, job_lock) = self.host().qemus.get(&vm).map(|qemu| (qemu.pid, qemu.job_lock.clone())).ok_or(ENDED)?;
+        drop(job_lock.lock().await);
         let begin = |qemu: &mut Qemu| {
             qemu.is_migrating = qemu.state == VmState::Running && qemu.drives.iter().all(|drive| drive.job.is_none());
             qemu.is_migrating.then(|| qemu.describe())

@@ -44,7 +44,7 @@ pub struct Qemu {
     /// Its disks count only while there is no guest.
     pub definition: Vm,
     /// Calls take it in turn.
-    pub turn: Arc<tokio::sync::Mutex<()>>,
+    pub job_lock: Arc<tokio::sync::Mutex<()>>,
     /// `None` before the start is complete, and after a migration has handed the guest over.
     pub guest: Option<Guest>,
     pub drives: Vec<Drive>,
@@ -75,7 +75,7 @@ impl Qemu {
         Self {
             pid: rand::random(),
             definition,
-            turn: Arc::default(),
+            job_lock: Arc::default(),
             guest: None,
             drives: Vec::new(),
             state: VmState::Paused,

@@ -39,13 +39,13 @@ impl Nemesis {
             _ if self.plan().uses_sanlock() => 162,
             _ => 152,
         };
-        let dice = self.random.random_range(0..kinds);
+        let choice = self.random.random_range(0..kinds);
         let time = match self.random.random_range(0..4) {
             0 => millis(&mut self.random, 100, 1_500),
             1 | 2 => millis(&mut self.random, 1_500, 8_000),
             _ => millis(&mut self.random, 8_000, 16_000),
         };
-        let fault = match dice {
+        let fault = match choice {
             0..10 => self.leader_in_minority()?,
             10..18 => self.split_members(),
             18..26 => self.one_way()?,

@@ -50,7 +50,7 @@ struct Active {
     fault: Fault,
     until: Duration,
     /// When a flapping link or a rolling restart next changes.
-    turn: Duration,
+    next_change: Duration,
     /// Whether a flapping link is currently cut.
     on: bool,
     /// Whether it continues after the other faults have healed. It does not count towards `ACTIVE_MAX`.
@@ -120,7 +120,7 @@ impl Nemesis {
         if !self.shared.works() {
             return;
         }
-        self.take_turns(sim, now);
+        self.advance_alternating(sim, now);
         self.strike_at_snapshots(sim, now);
         self.advance_targeted(sim, now);
         let has_vms = self.plan().workload == Workload::Vms;
@@ -153,12 +153,24 @@ impl Nemesis {
 
     fn start(&mut self, sim: &mut Sim<'_>, fault: Fault, now: Duration, time: Duration) {
         self.begin(sim, &fault);
-        self.active.push(Active { fault, until: now.saturating_add(time), turn: now, on: true, is_lasting: false });
+        self.active.push(Active {
+            fault,
+            until: now.saturating_add(time),
+            next_change: now,
+            on: true,
+            is_lasting: false,
+        });
     }
 
     fn start_lasting(&mut self, sim: &mut Sim<'_>, fault: Fault, now: Duration, time: Duration) {
         self.begin(sim, &fault);
-        self.active.push(Active { fault, until: now.saturating_add(time), turn: now, on: true, is_lasting: true });
+        self.active.push(Active {
+            fault,
+            until: now.saturating_add(time),
+            next_change: now,
+            on: true,
+            is_lasting: true,
+        });
     }
 
     /// Whether all faults have ended, and no watchdog is about to fire.
@@ -167,24 +179,24 @@ impl Nemesis {
     }
 
     /// Advances flapping links and rolling restarts.
-    fn take_turns(&mut self, sim: &mut Sim<'_>, now: Duration) {
+    fn advance_alternating(&mut self, sim: &mut Sim<'_>, now: Duration) {
         let mut flapped = false;
         let (mut up, mut down) = (None, None);
-        for active in self.active.iter_mut().filter(|active| active.turn <= now) {
+        for active in self.active.iter_mut().filter(|active| active.next_change <= now) {
             match &mut active.fault {
                 Fault::Flapping(_) => {
                     active.on = !active.on;
-                    active.turn = now + millis(&mut self.random, 50, 500);
+                    active.next_change = now + millis(&mut self.random, 50, 500);
                     flapped = true;
                 }
                 Fault::RollingRestart(host, left) => {
                     up = host.take();
                     *host = left.pop();
                     down.clone_from(host);
-                    active.turn = now + millis(&mut self.random, 300, 3_000);
+                    active.next_change = now + millis(&mut self.random, 300, 3_000);
                     active.until = if down.is_none() { now } else { Duration::MAX };
                 }
-                _ => active.turn = Duration::MAX,
+                _ => active.next_change = Duration::MAX,
             }
         }
         if flapped {
@@ -208,8 +220,8 @@ impl Nemesis {
         };
         let sender = self.shared.leader().filter(|name| *name != receiver);
         let away = self.away();
-        let (dice, time) = (self.random.random_range(0..8), millis(&mut self.random, 300, 4_000));
-        let fault = match (dice, sender) {
+        let (choice, time) = (self.random.random_range(0..8), millis(&mut self.random, 300, 4_000));
+        let fault = match (choice, sender) {
             (0, _) if !away.contains(&receiver) => Fault::Down("kill", vec![receiver]),
             (1, _) if !away.contains(&receiver) => Fault::Down("power-cut", vec![receiver]),
             (2, Some(sender)) if !away.contains(&sender) => Fault::Down("kill", vec![sender]),
@@ -283,7 +295,7 @@ impl Nemesis {
             Fault::FullStorage => self.shared.storage.files.set_capacity(0),
             Fault::WallClock(by_ms) => libc_overrides::jump_wall_clock(*by_ms),
             Fault::FailingDisk(how, host) => self.fail_disk(*how, host),
-            // `take_turns` drives the first, the storage has begun the second.
+            // `advance_alternating` drives the first, the storage has begun the second.
             Fault::RollingRestart(..) | Fault::Stalled(_) => {}
             Fault::DeadDaemon(worker) => self.shared.sanlock.kill_daemon(worker),
             Fault::DeadQemu(host, vm) => Libvirtd::of(&self.shared, host).kill_qemu(*vm),

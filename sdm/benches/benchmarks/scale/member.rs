@@ -17,7 +17,7 @@ use tonic::transport::Endpoint;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Timeout for every wait.
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A populated data directory.
 pub struct Filled {
@@ -96,7 +96,7 @@ impl Filled {
             if client.get_disk(v1::GetDiskRequest { disk }).await.is_ok() {
                 break;
             }
-            assert!(begun.elapsed() < PATIENCE, "the member does not serve: see {}", self.scratch.path().display());
+            assert!(begun.elapsed() < TIMEOUT, "the member does not serve: see {}", self.scratch.path().display());
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         Member { process, channel, http_address, serving_after: begun.elapsed().as_secs_f64() }
@@ -121,7 +121,7 @@ impl Filled {
             if let (Some(begun), Some((_, bytes))) = (begun, new) {
                 return Snapshot { begun, ended: Instant::now(), bytes: *bytes };
             }
-            assert!(waiting.elapsed() < PATIENCE, "no snapshot was taken");
+            assert!(waiting.elapsed() < TIMEOUT, "no snapshot was taken");
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }

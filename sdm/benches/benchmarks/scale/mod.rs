@@ -122,12 +122,12 @@ async fn locks(channel: &Channel) -> Times {
 }
 
 /// Prints the measurements that need no load.
-async fn quiet_figures(shape: &str, volumes: u64, waiting: u64) -> Filled {
+async fn quiet_figures(label: &str, volumes: u64, waiting: u64) -> Filled {
     let disks = (volumes / 10).max(1);
     let filled = Filled::make(volumes, disks, waiting);
     let member = filled.start().await;
     println!(
-        "{shape}: {} bytes of snapshot; serving {:.2} s after its start",
+        "{label}: {} bytes of snapshot; serving {:.2} s after its start",
         filled.snapshot_bytes(),
         member.serving_after
     );
@@ -230,10 +230,10 @@ pub fn run() {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("a runtime");
     let disks = (volumes / 10).max(1);
     runtime.block_on(async {
-        if std::env::var("SDM_BENCH_SHAPES").is_ok_and(|shapes| shapes == "restart") {
+        if std::env::var("SDM_BENCH_SHAPES").is_ok_and(|selected| selected == "restart") {
             return restart_figures(&Filled::make(volumes, disks, 0)).await;
         }
-        if std::env::var("SDM_BENCH_SHAPES").is_ok_and(|shapes| shapes == "page") {
+        if std::env::var("SDM_BENCH_SHAPES").is_ok_and(|selected| selected == "page") {
             let filled = Filled::make(volumes, disks, WAITING);
             println!("{disks} disks, {volumes} volumes, {WAITING} waiting requests");
             return web_page_figures(&filled.start().await, disks);

@@ -9,11 +9,11 @@ use super::ovirt_domain::assert_blocks;
 use super::ovirt_domain::name_of;
 use super::ovirt_domain::set_meta;
 use super::ovirt_domain::write_block;
-use super::words;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::items;
 use crate::cluster::list;
 use crate::cluster::names;
+use crate::cluster::split_arguments;
 use crate::cluster::text_of;
 use crate::host::run;
 use crate::host::text;
@@ -50,7 +50,7 @@ fn commit(volume: &Path) {
 
 #[test]
 fn disks_keep_their_identity_after_a_snapshot_a_resize_or_a_deletion() {
-    let Some(site) = Site::start(&Shape::smallest()) else { return };
+    let Some(site) = Site::start(&Topology::smallest()) else { return };
     let domain = domain_with(&site, &["deleted", "grown", "snapshot", "untouched"]);
     site.done("snapshot create snapshot ovirt-1");
     let [deleted, grown, snapshot] = ["deleted", "grown", "snapshot"].map(|disk| site.leaf(disk));
@@ -84,7 +84,7 @@ fn disks_keep_their_identity_after_a_snapshot_a_resize_or_a_deletion() {
 
 #[test]
 fn a_snapshot_follows_its_contents_through_a_cold_merge() {
-    let Some(site) = Site::start(&Shape::smallest()) else { return };
+    let Some(site) = Site::start(&Topology::smallest()) else { return };
     let domain = domain_with(&site, &["inner", "top"]);
     for line in ["inner first", "inner second", "top only"] {
         site.done(&format!("snapshot create {line}"));
@@ -116,7 +116,7 @@ fn a_snapshot_follows_its_contents_through_a_cold_merge() {
 
 #[test]
 fn the_advice_for_a_leaf_that_a_live_merge_left_is_a_revert() {
-    let Some(site) = Site::start(&Shape::smallest()) else { return };
+    let Some(site) = Site::start(&Topology::smallest()) else { return };
     let domain = site.ovirt_domain(1, "data", 5);
     let base = domain.qcow2(10, &alias("web"), "compat=1.1");
     let leaf = domain.snapshot(&base, 12, "compat=1.1", false);
@@ -131,7 +131,7 @@ fn the_advice_for_a_leaf_that_a_live_merge_left_is_a_revert() {
     assert!(site.refused("disk attach web --host host-1").hint().contains(revert));
     let set_legal = format!("volume set-legal {} --reason checked", name_of(&leaf));
     assert!(site.done(&format!("{set_legal} --dry-run"))["warnings"].to_string().contains(revert));
-    let made_legal = site.sdm.run(&words(&set_legal));
+    let made_legal = site.sdm.run(&split_arguments(&set_legal));
     assert!(made_legal.code == 0 && made_legal.stderr.contains(revert), "{made_legal:?}");
     site.done("snapshot revert web ovirt-1 --yes");
     assert_blocks(&site.leaf("web"), &[1]);

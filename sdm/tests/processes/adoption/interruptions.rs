@@ -7,12 +7,12 @@ use super::ovirt_domain::alias;
 use super::ovirt_domain::assert_blocks;
 use super::ovirt_domain::id;
 use super::ovirt_domain::write_block;
-use super::words;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::items;
 use crate::cluster::nothing_is_open;
 use crate::cluster::program;
 use crate::cluster::request_id;
+use crate::cluster::split_arguments;
 use crate::cluster::text_of;
 use crate::host::run;
 use crate::host::text;
@@ -40,7 +40,7 @@ fn marks(domain: &OvirtDomain) -> usize {
 #[test]
 fn adoption_of_several_pages_survives_kills_and_an_abort() {
     const DISKS: usize = 280;
-    let Some(mut site) = Site::start(&Shape::usual()) else { return };
+    let Some(mut site) = Site::start(&Topology::standard()) else { return };
     let domain = site.ovirt_domain(1, "data", 5);
     domain.fill(DISKS as u32, 2);
     // A detach may add lease files.
@@ -69,7 +69,7 @@ fn adoption_of_several_pages_survives_kills_and_an_abort() {
 
     let txn = request_id(&site.sdm);
     let leader = site.cluster.leader();
-    let client = site.sdm.start(&words(&attach_line(&domain, &format!("--request-id {txn}"))));
+    let client = site.sdm.start(&split_arguments(&attach_line(&domain, &format!("--request-id {txn}"))));
     await_marks(1);
     client.kill();
     site.cluster.kill(&leader);
@@ -88,7 +88,7 @@ fn adoption_of_several_pages_survives_kills_and_an_abort() {
 /// other attach is then aborted and repeated. `SDM_KILLS=all` tries each N.
 #[test]
 fn crash_at_any_sync_loses_no_guest_data() {
-    let Some(mut site) = Site::start(&Shape::smallest()) else { return };
+    let Some(mut site) = Site::start(&Topology::smallest()) else { return };
     let (plan, wrapper) = (site.cluster.path("failpoints"), site.cluster.path("sdm-with-failpoints"));
     let binary = program().get_program().to_string_lossy().into_owned();
     let script = format!("#!/bin/sh\nexport SDM_FAILPOINTS=$(cat '{}')\nexec '{binary}' \"$@\"\n", text(&plan));
@@ -117,7 +117,7 @@ fn crash_at_any_sync_loses_no_guest_data() {
         let (leaf, domain) = with_clone(&site, number);
         restart(&mut site, &format!("storage.fsync=abort@{call}"));
         until("the attach begins", || {
-            let begun = site.sdm.run(&words(&attach_line(&domain, &format!("--no-wait --request-id {txn}"))));
+            let begun = site.sdm.run(&split_arguments(&attach_line(&domain, &format!("--no-wait --request-id {txn}"))));
             if begun.code == 0 { Ok(()) } else { Err(format!("{begun:?}")) }
         });
         let has_crashed = until("the I/O process dies", || match site.done(&format!("txn show {txn}")) {

@@ -15,7 +15,8 @@ mod refusals;
 use crate::cluster::Cluster;
 use crate::cluster::Refused;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
+use crate::cluster::split_arguments;
 use crate::cluster::text_of;
 use crate::host::Need;
 use crate::host::ready;
@@ -31,20 +32,16 @@ struct Site {
     sdm: Sdm,
 }
 
-fn words(line: &str) -> Vec<&str> {
-    line.split_whitespace().collect()
-}
-
 fn attach_line(domain: &OvirtDomain, options: &str) -> String {
     format!("domain attach {} --local {options}", text(&domain.root))
 }
 
 impl Site {
     /// None if QEMU's tools are missing.
-    fn start(shape: &Shape) -> Option<Self> {
+    fn start(topology: &Topology) -> Option<Self> {
         let test = std::thread::current().name().unwrap_or_default().to_owned();
         ready(&test, &[Need::Tool("qemu-img"), Need::Tool("qemu-io")]).then(|| {
-            let cluster = Cluster::start(shape);
+            let cluster = Cluster::start(topology);
             Self { sdm: cluster.sdm(), cluster }
         })
     }
@@ -55,12 +52,12 @@ impl Site {
 
     #[track_caller]
     fn done(&self, line: &str) -> Value {
-        self.sdm.done(&words(line))
+        self.sdm.done(&split_arguments(line))
     }
 
     #[track_caller]
     fn refused(&self, line: &str) -> Refused {
-        self.sdm.refused(&words(line))
+        self.sdm.refused(&split_arguments(line))
     }
 
     #[track_caller]

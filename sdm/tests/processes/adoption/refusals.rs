@@ -7,9 +7,9 @@ use super::ovirt_domain::alias;
 use super::ovirt_domain::id;
 use super::ovirt_domain::keys_of;
 use super::ovirt_domain::set_meta;
-use super::words;
 use crate::cluster::Refused;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
+use crate::cluster::split_arguments;
 use crate::host::NEEDS_SANLOCK;
 use crate::host::Sanlock;
 use crate::host::open_in_qemu;
@@ -31,7 +31,7 @@ fn assert_refused(site: &Site, domain: &OvirtDomain, reason: &str, mention: &str
 
 #[test]
 fn unsupported_and_busy_domains_are_refused() {
-    let Some(site) = Site::start(&Shape::smallest()) else { return };
+    let Some(site) = Site::start(&Topology::smallest()) else { return };
     let domain = site.ovirt_domain(1, "data", 5);
     let volume = domain.qcow2(10, &alias("web"), "compat=1.1");
     for (key, wrong, right, mention) in [
@@ -83,7 +83,7 @@ fn renewing_host_is_refused_and_crashed_host_is_not() {
     if !ready("renewing_host_is_refused_and_crashed_host_is_not", NEEDS_SANLOCK) {
         return;
     }
-    let Some(site) = Site::start(&Shape::smallest()) else { return };
+    let Some(site) = Site::start(&Topology::smallest()) else { return };
     let domain = site.ovirt_domain(1, "data", 5);
     let ids = domain.root.join("dom_md/ids");
     std::fs::write(&ids, vec![0; 1 << 20]).expect("written");
@@ -97,7 +97,7 @@ fn renewing_host_is_refused_and_crashed_host_is_not() {
     domain.raw(10, &alias("web"));
     let _daemon = Sanlock::start(&site.cluster.sanlock_dir("host-1"));
     for options in ["--dry-run", "", "--sanlock --io-timeout 1s"] {
-        let mut attach = site.sdm.start(&words(&attach_line(&domain, options)));
+        let mut attach = site.sdm.start(&split_arguments(&attach_line(&domain, options)));
         until("the attach ends", || {
             sanlock("renew_id", 7);
             if attach.is_running() { Err("it runs".to_owned()) } else { Ok(()) }

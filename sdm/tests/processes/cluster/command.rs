@@ -16,10 +16,10 @@ use std::time::Duration;
 use std::time::Instant;
 
 /// Timeout for a command.
-const COMMAND_PATIENCE: Duration = Duration::from_secs(150);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Poll interval for a command's exit.
-const LOOK_INTERVAL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Runs commands with a list of endpoints and a secret.
 #[derive(Debug, Clone, Default)]
@@ -72,12 +72,17 @@ pub fn program() -> Command {
     launched(&[], None)
 }
 
+/// Splits a command line that has no quotes.
+pub fn split_arguments(line: &str) -> Vec<&str> {
+    line.split_whitespace().collect()
+}
+
 /// Like `program`, as the argument of a launcher, and optionally with another binary.
 pub(super) fn launched(launcher: &[String], binary: Option<&Path>) -> Command {
     let under_test = std::env::var_os(BINARY).unwrap_or_else(|| env!("CARGO_BIN_EXE_sdm").into());
-    let mut words = launcher.iter().map(OsString::from).chain([binary.map_or(under_test, OsString::from)]);
-    let mut command = Command::new(words.next().expect("there is the binary"));
-    command.args(words);
+    let mut argv = launcher.iter().map(OsString::from).chain([binary.map_or(under_test, OsString::from)]);
+    let mut command = Command::new(argv.next().expect("there is the binary"));
+    command.args(argv);
     for name in ["SDM_ENDPOINTS", "SDM_SECRET_FILE", "SDM_TLS_DIR", "SDM_FAILPOINTS", "RUST_LOG"] {
         command.env_remove(name);
     }
@@ -191,12 +196,12 @@ impl Started {
         let status = loop {
             match self.child.try_wait().expect("a child can be waited for") {
                 Some(status) => break status,
-                None if self.begun.elapsed() > COMMAND_PATIENCE => {
+                None if self.begun.elapsed() > COMMAND_TIMEOUT => {
                     _ = self.child.kill();
                     let (stdout, stderr) = self.read_output();
                     panic!("{}: hangs\n{stdout}{stderr}", self.line);
                 }
-                None => std::thread::sleep(LOOK_INTERVAL),
+                None => std::thread::sleep(POLL_INTERVAL),
             }
         };
         let took = self.begun.elapsed();

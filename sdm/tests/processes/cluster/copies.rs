@@ -7,9 +7,9 @@ use super::Cluster;
 use super::Sdm;
 use super::Started;
 use super::request_id;
-use super::story;
-use crate::host::PATIENCE;
+use super::txn_history;
 use crate::host::Stopped;
+use crate::host::TIMEOUT;
 use crate::host::children_of;
 use crate::host::text;
 use std::collections::BTreeSet;
@@ -23,7 +23,7 @@ use std::time::Instant;
 const TRIES: usize = 8;
 
 /// Poll interval, short enough to catch a copy of a few MiB.
-const LOOK_INTERVAL: Duration = Duration::from_micros(500);
+const POLL_INTERVAL: Duration = Duration::from_micros(500);
 
 /// A paused copy.
 pub struct Held {
@@ -37,9 +37,9 @@ pub struct Held {
 
 impl Held {
     /// Resumes the copy and returns the command.
-    pub fn go_on(self) -> Started {
+    pub fn resume(self) -> Started {
         let Self { command, stopped, .. } = self;
-        stopped.go_on();
+        stopped.resume();
         command
     }
 }
@@ -59,7 +59,7 @@ pub fn hold_move(cluster: &Cluster, sdm: &Sdm, worker: &str, disk: &str, from: &
         let id = request_id(sdm);
         let begin = || sdm.start(&["disk", "move", disk, "--to", to.domain, "--request-id", &id]);
         if let Some(held) = hold_in_the_middle(cluster, worker, to.dir, begin) {
-            let (txn, _) = story(sdm, &id);
+            let (txn, _) = txn_history(sdm, &id);
             assert_eq!((&txn["phase"], &txn["attempt"]["worker"]), (&"running".into(), &worker.into()), "{txn}");
             return (id, held);
         }
@@ -141,8 +141,8 @@ pub fn hold_in_the_middle(
             command.finish().result();
             return None;
         }
-        assert!(begun.elapsed() < PATIENCE, "the copy neither began nor ended");
-        std::thread::sleep(LOOK_INTERVAL);
+        assert!(begun.elapsed() < TIMEOUT, "the copy neither began nor ended");
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 

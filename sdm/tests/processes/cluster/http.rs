@@ -1,7 +1,7 @@
-//! Requests to the HTTP listeners of a cluster that was started with `Shape::http`.
+//! Requests to the HTTP listeners of a cluster that was started with `Topology::http`.
 
 use super::Cluster;
-use crate::host::PATIENCE;
+use crate::host::TIMEOUT;
 
 /// The HTTP port of every process, on the same loopback address as its gRPC port.
 const HTTP_PORT: u16 = 7480;
@@ -13,7 +13,7 @@ pub(super) fn http_address(address: &str) -> String {
 
 /// Sends a GET request, and returns the status and the body.
 pub fn http_get(url: &str) -> Result<(u16, String), String> {
-    let config = ureq::Agent::config_builder().proxy(None).http_status_as_error(false).timeout_global(Some(PATIENCE));
+    let config = ureq::Agent::config_builder().proxy(None).http_status_as_error(false).timeout_global(Some(TIMEOUT));
     let mut response = config.build().new_agent().get(url).call().map_err(|error| format!("{url}: {error}"))?;
     let body = response.body_mut().read_to_string().map_err(|error| format!("{url}: {error}"))?;
     Ok((response.status().as_u16(), body))

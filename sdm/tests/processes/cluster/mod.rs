@@ -1,7 +1,7 @@
 //! A test cluster of real member and worker processes on the loopback network, each with its own data directory and
 //! log.
 //!
-//! - `shape`, `network`, `nodes`: describe a cluster, and start and kill its processes.
+//! - `topology`, `network`, `nodes`: describe a cluster, and start and kill its processes.
 //! - `identities`: the CA and the TLS identities.
 //! - `shared`: shares one cluster between the tests of a module.
 //! - `command`, `views`: run `sdm` commands and read their output.
@@ -17,8 +17,8 @@ mod http;
 mod identities;
 mod network;
 mod nodes;
-mod shape;
 mod shared;
+mod topology;
 mod views;
 
 pub use command::Finished;
@@ -26,6 +26,7 @@ pub use command::Refused;
 pub use command::Sdm;
 pub use command::Started;
 pub use command::program;
+pub use command::split_arguments;
 pub use copies::Held;
 pub use copies::Place;
 pub use copies::dot_names;
@@ -38,13 +39,13 @@ pub use copies::writes_to;
 pub use http::http_get;
 pub use network::free_network;
 pub use nodes::Cluster;
-pub use shape::Host;
-pub use shape::Shape;
 pub use shared::Shared;
+pub use topology::Host;
+pub use topology::Topology;
 pub use views::items;
 pub use views::list;
 pub use views::names;
 pub use views::nothing_is_open;
 pub use views::request_id;
-pub use views::story;
 pub use views::text_of;
+pub use views::txn_history;

@@ -1,7 +1,7 @@
 //! Starts and kills the processes of a cluster, and restarts them on the same data directories.
 
 use super::Sdm;
-use super::Shape;
+use super::Topology;
 use super::command::launched;
 use super::command::program;
 use super::http::http_address;
@@ -31,7 +31,7 @@ const LINES_SHOWN: usize = 60;
 pub struct Cluster {
     // Declared before the directory, so that the processes exit before it is removed.
     nodes: BTreeMap<String, Node>,
-    shape: Shape,
+    topology: Topology,
     network: [u8; 2],
     secret: Option<PathBuf>,
     new_secret: Option<PathBuf>,
@@ -51,41 +51,41 @@ struct Node {
 
 impl Cluster {
     /// Starts a cluster and waits until all members vote and all workers are live.
-    pub fn start(shape: &Shape) -> Self {
-        Self::start_with(shape, None)
+    pub fn start(topology: &Topology) -> Self {
+        Self::start_with(topology, None)
     }
 
     /// Like `start`, with another binary.
-    pub fn start_with(shape: &Shape, binary: Option<PathBuf>) -> Self {
-        let mut cluster = Self::prepare(shape);
+    pub fn start_with(topology: &Topology, binary: Option<PathBuf>) -> Self {
+        let mut cluster = Self::prepare(topology);
         cluster.binary = binary;
         for name in cluster.member_names() {
             cluster.start_node(&name);
         }
-        cluster.await_members(shape.members);
-        for host in &shape.hosts {
+        cluster.await_members(topology.members);
+        for host in &topology.hosts {
             cluster.start_node(host.name);
         }
-        for host in &shape.hosts {
+        for host in &topology.hosts {
             cluster.await_worker(host.name);
         }
         cluster
     }
 
     /// Sets up a cluster without starting its processes.
-    pub fn prepare(shape: &Shape) -> Self {
+    pub fn prepare(topology: &Topology) -> Self {
         let scratch = Scratch::new("cluster");
-        for dir in ["logs", "shelf-1", "shelf-2"] {
+        for dir in ["logs", "share-1", "share-2"] {
             scratch.dir(dir);
         }
-        let secret = shape.secret.then(|| {
+        let secret = topology.secret.then(|| {
             let path = scratch.join("secret");
             std::fs::write(&path, "a secret that is only for this test").expect("the secret is written");
             path
         });
         let mut cluster = Self {
             nodes: BTreeMap::new(),
-            shape: shape.clone(),
+            topology: topology.clone(),
             network: free_network(),
             secret,
             new_secret: None,
@@ -101,7 +101,7 @@ impl Cluster {
             }
             cluster.add(&name, arguments);
         }
-        for host in &shape.hosts {
+        for host in &topology.hosts {
             cluster.add_worker(host.name, host.reach);
         }
         cluster
@@ -118,10 +118,10 @@ impl Cluster {
         let fixed = [role, "--name", name, "--listen", &self.address(), "--data-dir", text(&dir)];
         let mut arguments: Vec<String> = fixed.map(str::to_owned).to_vec();
         arguments.push("--die-with-parent".to_owned());
-        if self.shape.http {
+        if self.topology.http {
             arguments.extend(["--http-listen".to_owned(), http_address(&self.address())]);
         }
-        if self.shape.tls {
+        if self.topology.tls {
             let role = if role == "worker" { Role::Worker } else { Role::Member };
             let hosts = [self.address().replace(&format!(":{PORT}"), "")];
             let identity = self.identity_with(role, name, &hosts, LIFETIME_DEFAULT);
@@ -196,7 +196,7 @@ impl Cluster {
 
     /// Makes commands use TLS instead of the secret.
     pub fn switch_commands_to_tls(&mut self) {
-        (self.shape.tls, self.secret) = (true, None);
+        (self.topology.tls, self.secret) = (true, None);
     }
 
     /// Makes a node listen on all addresses and advertise its own.
@@ -246,7 +246,7 @@ impl Cluster {
 
     /// node-a, node-b …
     pub fn member_names(&self) -> Vec<String> {
-        ('a'..).take(self.shape.members).map(|letter| format!("node-{letter}")).collect()
+        ('a'..).take(self.topology.members).map(|letter| format!("node-{letter}")).collect()
     }
 
     /// Where a process listens.
@@ -326,7 +326,7 @@ impl Cluster {
     /// A command runner that uses these members as endpoints, in order.
     pub fn sdm_at(&self, members: &[&str]) -> Sdm {
         let endpoints = members.iter().map(|name| self.nodes[*name].address.clone()).collect();
-        let tls = self.shape.tls.then(|| self.identity(Role::Admin, "root"));
+        let tls = self.topology.tls.then(|| self.identity(Role::Admin, "root"));
         Sdm { endpoints, secret: self.secret.clone(), tls, launcher: Vec::new() }
     }
 
@@ -440,7 +440,7 @@ impl Cluster {
         for name in self.nodes.keys() {
             let log_text = self.read_log(name);
             if let Some(panicked) = log_text.lines().find(|line| line.contains("panicked at")) {
-                self.tell_logs();
+                self.print_logs();
                 panic!("{name} panicked: {panicked}");
             }
         }
@@ -455,7 +455,7 @@ impl Cluster {
     }
 
     /// Prints the end of every log to stderr.
-    pub fn tell_logs(&self) {
+    pub fn print_logs(&self) {
         for name in self.nodes.keys() {
             let log_text = self.read_log(name);
             let lines: Vec<&str> = log_text.lines().collect();
@@ -468,7 +468,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.tell_logs();
+            self.print_logs();
         } else {
             self.assert_no_panics();
             self.assert_no_crashes();

@@ -1,7 +1,7 @@
 //! Shares one cluster between the independent tests of a module, because startup is the slowest step.
 
 use super::Cluster;
-use super::Shape;
+use super::Topology;
 use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::panic::Location;
@@ -21,7 +21,7 @@ impl Shared {
     #[track_caller]
     pub fn cluster() -> Self {
         let shared = Self(of_module(Location::caller().file()));
-        shared.0.get_or_init(|| Cluster::start(&Shape::usual()));
+        shared.0.get_or_init(|| Cluster::start(&Topology::standard()));
         shared
     }
 }
@@ -55,7 +55,7 @@ impl Drop for Shared {
         // The cluster's startup may be what panicked.
         let Some(cluster) = self.0.get() else { return };
         if std::thread::panicking() {
-            cluster.tell_logs();
+            cluster.print_logs();
         } else {
             cluster.assert_no_panics();
         }

@@ -34,7 +34,7 @@ pub fn request_id(sdm: &Sdm) -> String {
 
 /// A transaction and its history.
 #[track_caller]
-pub fn story(sdm: &Sdm, id: &str) -> (Value, Vec<String>) {
+pub fn txn_history(sdm: &Sdm, id: &str) -> (Value, Vec<String>) {
     let txn = sdm.done(&["txn", "show", id]);
     let history = txn["history"].as_array().unwrap_or_else(|| panic!("no history in {txn}"));
     let history_lines = history.iter().map(|event| text_of(event, "text").to_owned()).collect();

@@ -1,8 +1,8 @@
 //! A volume that was changed outside sdm no longer matches its hash until an operator accepts it.
 
 use super::Site;
-use crate::cluster::story;
 use crate::cluster::text_of;
+use crate::cluster::txn_history;
 use crate::host::run;
 use crate::host::text;
 use serde_json::Value;
@@ -45,7 +45,7 @@ fn no_merge_or_conversion_replaces_a_mismatch_with_a_fresh_hash() {
 
     site.refused(&format!("volume accept {}", text_of(&recorded, "id"))).says(2, "REASON_MISSING", &[]);
     let accepted = accept(&site, &recorded);
-    let (txn, history) = story(&site.sdm, text_of(&accepted["transaction"], "id"));
+    let (txn, history) = txn_history(&site.sdm, text_of(&accepted["transaction"], "id"));
     let hashes = [text_of(&recorded, "digest").to_owned(), text_of(&site.volumes("vm")[0], "digest").to_owned()];
     assert!(history.iter().any(|line| hashes.iter().all(|hash| line.contains(hash))), "{history:?}");
     assert_eq!((text_of(&txn, "kind"), text_of(&txn, "reason")), ("volume-accept", "on-purpose"));

@@ -2,7 +2,7 @@
 
 use super::Site;
 use super::path_of;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::text_of;
 use crate::host::run;
 use crate::host::text;
@@ -77,8 +77,8 @@ fn every_operation_that_freezes_or_writes_a_dirty_image_repairs_it() {
 
 #[test]
 fn a_repair_does_not_leave_the_hash_that_a_move_recorded() {
-    let shape = Shape::smallest().hosts(&[("host-1", &["fast"]), ("host-2", &["bulk"])]);
-    let Some(site) = Site::of_shape(&shape) else { return };
+    let topology = Topology::smallest().hosts(&[("host-1", &["fast"]), ("host-2", &["bulk"])]);
+    let Some(site) = Site::with_topology(&topology) else { return };
     site.import("vm", "lazy_refcounts=on");
     crash(&site, "vm");
     site.done("disk move vm --to bulk");

@@ -2,7 +2,7 @@
 
 use super::Site;
 use super::path_of;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::text_of;
 use crate::host::open_in_qemu;
 use crate::host::run;
@@ -18,8 +18,8 @@ const HUGE_BYTES: u64 = 8 << 40;
 
 #[test]
 fn no_operation_reads_or_hashes_holes() {
-    let shape = Shape::smallest().hosts(&[("host-1", &["fast"]), ("host-2", &["bulk"])]);
-    let Some(site) = Site::of_shape(&shape) else { return };
+    let topology = Topology::smallest().hosts(&[("host-1", &["fast"]), ("host-2", &["bulk"])]);
+    let Some(site) = Site::with_topology(&topology) else { return };
     let (image, mut expected) = (site.cluster.path("image"), Digester::default());
     let file = File::create_new(&image).unwrap();
     file.set_len(HUGE_BYTES).unwrap();

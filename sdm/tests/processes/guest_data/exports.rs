@@ -4,8 +4,8 @@ use super::Site;
 use crate::cluster::Finished;
 use crate::cluster::nothing_is_open;
 use crate::cluster::request_id;
-use crate::cluster::story;
 use crate::cluster::text_of;
+use crate::cluster::txn_history;
 use crate::host::Need;
 use crate::host::open_in_qemu;
 use crate::host::qemu_name;
@@ -159,7 +159,7 @@ fn standard_output_fails_clearly_and_never_repeats_bytes() {
     let (mut export, _) = start(&site, &id);
     drop(export.stdout.take());
     finish(export).1.refusal().says(8, "PIPE_CLOSED", &["standard output"]);
-    assert_eq!(story(&site.sdm, &id).0["phase"], "aborted");
+    assert_eq!(txn_history(&site.sdm, &id).0["phase"], "aborted");
 
     let (export, first) = start(&site, &request_id(&site.sdm));
     site.cluster.kill("host-1");

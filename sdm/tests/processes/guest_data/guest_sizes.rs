@@ -89,7 +89,7 @@ fn a_detach_completes_without_a_measurement_and_the_next_operation_makes_up_for_
     let stopped = Stopped::new(vec![site.cluster.pid("host-1")]);
     site.done("disk detach vm --stopped --reason checked");
     assert_eq!(sizes(&site, "vm")[0].0, 64 * MIB);
-    stopped.go_on();
+    stopped.resume();
     until("the worker reaches the domain", || match site.sdm.run(&["snapshot", "create", "vm", "first"]) {
         finished if finished.code == 0 => Ok(()),
         finished => Err(finished.stderr),

@@ -26,7 +26,7 @@ mod storage_features;
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::text_of;
 use crate::host::Need;
 use crate::host::ready;
@@ -47,14 +47,14 @@ struct Site {
 impl Site {
     /// None if QEMU's tools are missing.
     fn start() -> Option<Self> {
-        Self::of_shape(&Shape::smallest())
+        Self::with_topology(&Topology::smallest())
     }
 
-    fn of_shape(shape: &Shape) -> Option<Self> {
+    fn with_topology(topology: &Topology) -> Option<Self> {
         let test = std::thread::current().name().unwrap_or_default().to_owned();
         ready(&test, &[Need::Tool("qemu-img"), Need::Tool("qemu-io"), Need::Tool("qemu-nbd"), Need::Tool("stdbuf")])
             .then(|| {
-                let cluster = Cluster::start(shape);
+                let cluster = Cluster::start(topology);
                 let fast = cluster.make_domain("fast");
                 cluster.make_domain("bulk");
                 Self { sdm: cluster.sdm(), cluster, fast }

@@ -76,7 +76,7 @@ fn new_member_and_damaged_archives_are_repaired_from_a_peer() {
     let hung = Stopped::new(children_of(cluster.pid("node-c")));
     assert_eq!(hung.pids().len(), 1);
     assert_eq!(column(&sdm, "txn list --object vm-7", "id"), ids([14, 15]));
-    hung.go_on();
+    hung.resume();
     let logged = cluster.read_log("node-c").len();
     std::fs::remove_dir_all(&dir).expect("the archive is deleted");
     answers_completely(&sdm);

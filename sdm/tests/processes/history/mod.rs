@@ -12,7 +12,7 @@ mod seed;
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::items;
 use crate::cluster::text_of;
 use crate::host::until;
@@ -25,7 +25,7 @@ const HISTORY: Synthetic = Synthetic { transactions: 1_200, days: 60 };
 
 /// Members without a worker, not started yet.
 fn members(members: usize) -> Cluster {
-    Cluster::prepare(&Shape { members, ..Shape::usual() }.hosts(&[]))
+    Cluster::prepare(&Topology { members, ..Topology::standard() }.hosts(&[]))
 }
 
 fn start_members(cluster: &mut Cluster) {

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::path::PathBuf;
 use std::process::Command;
 
-use super::PATIENCE;
 use super::Process;
+use super::TIMEOUT;
 use super::run;
 use super::text;
 use super::try_run;
@@ -50,7 +50,7 @@ impl Mount {
         command.args(["--pdeathsig", "KILL", "bindfs", "-f", text(source), text(path)]);
         let daemon = Process::start("bindfs", command, log);
         let mount = Self { path: path.to_owned(), daemon: Some(daemon) };
-        within(PATIENCE, "bindfs serves", || if is_mounted(path) { Ok(()) } else { Err("no mount yet".to_owned()) });
+        within(TIMEOUT, "bindfs serves", || if is_mounted(path) { Ok(()) } else { Err("no mount yet".to_owned()) });
         mount
     }
 

@@ -94,9 +94,9 @@ impl Process {
 
     /// Waits for the process to exit. Panics on timeout.
     #[track_caller]
-    pub fn ended(&mut self, patience: Duration) -> ExitStatus {
+    pub fn ended(&mut self, timeout: Duration) -> ExitStatus {
         let what = format!("{} ends by itself", self.name);
-        within(patience, &what, || self.child.try_wait().ok().flatten().ok_or_else(|| "it runs".to_owned()))
+        within(timeout, &what, || self.child.try_wait().ok().flatten().ok_or_else(|| "it runs".to_owned()))
     }
 
     /// The process's log output.
@@ -145,7 +145,7 @@ impl Stopped {
         }
         let stopped = Self { pids };
         for pid in &stopped.pids {
-            within(super::PATIENCE, "a process stands still", || match stat(*pid) {
+            within(super::TIMEOUT, "a process stands still", || match stat(*pid) {
                 // A process that just exited stays a zombie while its parent is stopped.
                 Some((state, _)) if !matches!(state, 'T' | 'Z') => Err(format!("{pid} is in state {state}")),
                 _ => Ok(()),
@@ -159,7 +159,7 @@ impl Stopped {
     }
 
     /// Resumes the processes.
-    pub fn go_on(self) {}
+    pub fn resume(self) {}
 }
 
 impl Drop for Stopped {

@@ -6,10 +6,10 @@ use super::server::chunked;
 use super::server::response;
 use super::server::serve;
 use crate::cluster::Cluster;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::dot_names;
-use crate::cluster::story;
 use crate::cluster::text_of;
+use crate::cluster::txn_history;
 use crate::cluster::writes_to;
 use crate::host::Need;
 use crate::host::children_of;
@@ -271,7 +271,7 @@ fn https_needs_a_trusted_certificate() {
 
 #[test]
 fn lost_attempt_restarts_a_download_and_fails_standard_input() {
-    let cluster = Cluster::start(&Shape::usual());
+    let cluster = Cluster::start(&Topology::standard());
     let site = Site::of(&cluster, "lost", cluster.make_domain("lost"));
     let file = noise(site.files.path(), "raw", 64);
     // More than the client keeps in memory and the buffers hold.
@@ -302,7 +302,7 @@ fn lost_attempt_restarts_a_download_and_fails_standard_input() {
         _ = out.write_all(&answer[first_part..]);
     });
     let imported = site.import(&format!("http://{server}/a"), "fetched", &[]).result();
-    let (_, history) = story(&site.sdm, text_of(&imported["transaction"], "id"));
+    let (_, history) = txn_history(&site.sdm, text_of(&imported["transaction"], "id"));
     assert!(history.iter().any(|line| line.contains("committed attempt 2")), "{history:#?}");
     site.assert_holds("fetched", &file);
     site.assert_only_disks(1);

@@ -3,7 +3,7 @@
 use super::Site;
 use super::read;
 use crate::cluster::Cluster;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::dot_names;
 use crate::cluster::request_id;
 use crate::host::Mount;
@@ -120,7 +120,7 @@ fn stream_stops_when_the_domain_is_full() {
     let scratch = Scratch::new("small");
     let path = scratch.join("mount");
     let _mount = Mount::small_ext4(&path, 32 << 20);
-    let cluster = Cluster::start(&Shape::usual());
+    let cluster = Cluster::start(&Topology::standard());
     let site = Site::of(&cluster, "small", cluster.make_domain_at("small", &path));
     let file = File::open(noise(site.files.path(), "raw", 48)).unwrap();
     let refused = site.start("-", "large", &[], |command| _ = command.stdin(file)).finish().refusal();

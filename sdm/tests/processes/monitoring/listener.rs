@@ -3,12 +3,12 @@
 use super::await_readyz;
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::http_get;
 use crate::cluster::program;
-use crate::host::PATIENCE;
 use crate::host::Process;
 use crate::host::Scratch;
+use crate::host::TIMEOUT;
 use crate::host::send;
 use crate::host::text;
 use crate::host::until;
@@ -20,7 +20,7 @@ use std::net::TcpStream;
 /// Connects, and sends the beginning of a request.
 fn begin_request(address: &str, lines: &str) -> TcpStream {
     let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     write!(stream, "GET /metrics HTTP/1.1\r\n{lines}").unwrap();
     stream
 }
@@ -33,7 +33,7 @@ fn answer_for_host(address: &str, host: &str) -> String {
 
 #[test]
 fn probes_answer_before_a_process_has_joined_and_name_the_cause() {
-    let mut cluster = Cluster::prepare(&Shape::usual().http());
+    let mut cluster = Cluster::prepare(&Topology::standard().http());
     cluster.start_node("node-b");
     cluster.start_node("host-1");
     await_readyz(&cluster, "node-b", 503, "the member is starting");
@@ -49,7 +49,7 @@ fn probes_answer_before_a_process_has_joined_and_name_the_cause() {
 
 #[test]
 fn loopback_listener_needs_no_secret_but_a_loopback_host_header() {
-    let cluster = Cluster::start(&Shape::smallest().http().secret());
+    let cluster = Cluster::start(&Topology::smallest().http().secret());
     for node in ["node-a", "host-1"] {
         let address = cluster.http_address_of(node);
         let served = answer_for_host(&address, "localhost:7480");
@@ -61,7 +61,7 @@ fn loopback_listener_needs_no_secret_but_a_loopback_host_header() {
 
 #[test]
 fn unfinished_requests_block_neither_probes_nor_shutdown() {
-    let mut cluster = Cluster::start(&Shape::smallest().http());
+    let mut cluster = Cluster::start(&Topology::smallest().http());
     for node in ["host-1", "node-a"] {
         let descriptors = || std::fs::read_dir(format!("/proc/{}/fd", cluster.pid(node))).unwrap().count();
         let before = descriptors();
@@ -69,7 +69,7 @@ fn unfinished_requests_block_neither_probes_nor_shutdown() {
         assert_eq!(cluster.get(node, "/healthz"), "ok\n");
         assert!(descriptors() < before + 80, "{node} had {before} descriptors, and has {}", descriptors());
         send(cluster.pid(node), Signal::TERM);
-        assert_eq!(cluster.process(node).unwrap().ended(PATIENCE).code(), Some(0));
+        assert_eq!(cluster.process(node).unwrap().ended(TIMEOUT).code(), Some(0));
         assert!(!cluster.read_log(node).contains("still in use"), "{}", cluster.read_log(node));
     }
 }

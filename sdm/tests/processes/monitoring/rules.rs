@@ -3,7 +3,7 @@
 
 use super::await_value;
 use crate::cluster::Cluster;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::host::Need;
 use crate::host::ready;
 use crate::host::run;
@@ -48,7 +48,7 @@ fn every_alert_has_a_hint_and_a_passing_unit_test() {
 #[test]
 fn live_metrics_pass_promtool_and_match_the_manual_and_the_rules() {
     // The loopback listeners stay plain with TLS.
-    let mut cluster = Cluster::prepare(&Shape { members: 2, ..Shape::usual() }.http().tls());
+    let mut cluster = Cluster::prepare(&Topology { members: 2, ..Topology::standard() }.http().tls());
     cluster.add_options("node-a", &["--backup-interval", "1s"]);
     for node in ["node-a", "node-b", "host-1"] {
         cluster.start_node(node);

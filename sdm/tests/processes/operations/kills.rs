@@ -32,7 +32,7 @@ pub const VICTIMS: [Victim; 3] = [Victim::Leader, Victim::Initiator, Victim::Wor
 const LANDINGS_TRIED: usize = 8;
 
 /// Timeout for an operation's next entry. Garbage collection can be slow.
-const ENTRY_PATIENCE: Duration = Duration::from_secs(20);
+const ENTRY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The role of each member in a test case.
 pub struct Cast {
@@ -157,8 +157,8 @@ fn kill_once(
     let cast = Cast::of(cluster);
     let victim = cast.victim(victim, world.host);
     let (line, id) = ((operation.line)(world, disk), request_id(&world.sdm));
-    let mut words: Vec<&str> = line.iter().map(String::as_str).collect();
-    words.extend(["--request-id", &id]);
+    let mut argv: Vec<&str> = line.iter().map(String::as_str).collect();
+    argv.extend(["--request-id", &id]);
     let mut entries = Entries::of(cluster, &cast.observer);
     let operator = cast.operator(cluster);
     if after == 0 {
@@ -166,7 +166,7 @@ fn kill_once(
     }
     let stop_worker = || Stopped::new(vec![cluster.pid(world.host)]);
     let mut stopped = (hold && after == 1).then(stop_worker);
-    let command = operator.start(&words);
+    let command = operator.start(&argv);
     if hold && after > 1 {
         entries.await_entry(after - 1);
         stopped = Some(stop_worker());
@@ -244,7 +244,7 @@ impl Entries {
 
     /// Waits for `number` entries. The operation may end earlier.
     pub fn await_entry(&mut self, number: usize) {
-        let deadline = Instant::now() + ENTRY_PATIENCE;
+        let deadline = Instant::now() + ENTRY_TIMEOUT;
         while self.seen.len() < number && self.next(deadline) {}
     }
 

@@ -12,12 +12,12 @@ pub fn check_image(name: &str, disk: &Value, image: &FoundImage) {
     let found: Vec<&str> = image.chain.iter().map(|volume| volume.name.as_str()).collect();
     assert_eq!(found, chain, "chain of {name} on the storage, and in the catalog");
     for (volume, found) in volumes.iter().zip(&image.chain) {
-        let word = |condition: bool, yes: &'static str, no: &'static str| if condition { yes } else { no };
+        let choose = |condition: bool, yes: &'static str, no: &'static str| if condition { yes } else { no };
         let expected = [
             ("CAP", volume["virtual_size"].to_string()),
-            ("FORMAT", word(volume["format"] == "qcow2", "COW", "RAW").to_owned()),
-            ("LEGALITY", word(volume["legal"] == true, "LEGAL", "ILLEGAL").to_owned()),
-            ("TYPE", word(volume["preallocated"] == true, "PREALLOCATED", "SPARSE").to_owned()),
+            ("FORMAT", choose(volume["format"] == "qcow2", "COW", "RAW").to_owned()),
+            ("LEGALITY", choose(volume["legal"] == true, "LEGAL", "ILLEGAL").to_owned()),
+            ("TYPE", choose(volume["preallocated"] == true, "PREALLOCATED", "SPARSE").to_owned()),
             ("VOLTYPE", text_of(volume, "role").to_ascii_uppercase()),
         ];
         for (key, value) in expected {

@@ -1,7 +1,7 @@
 //! Unpacks the recorded member, worker and domains into a test cluster.
 
 use crate::cluster::Cluster;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::program;
 use crate::cluster::text_of;
 use crate::host::run;
@@ -62,7 +62,7 @@ impl Fixture {
     }
 
     pub fn unpack_archive(release: &str, name: &str) -> Self {
-        let cluster = Cluster::prepare(&Shape::smallest());
+        let cluster = Cluster::prepare(&Topology::smallest());
         let directory = cluster.scratch().path();
         run("tar", &["-xzf", &file(release, name), "--no-same-owner", "-C", text(directory)]);
         // Some recorded commands run this path under a lock.

@@ -7,7 +7,7 @@ use super::fixture::RELEASE_0_2;
 use super::fixture::root;
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::items;
 use crate::cluster::list;
 use crate::cluster::names;
@@ -52,7 +52,7 @@ fn the_host_starts_with_its_identities_history_settings_and_run() {
 #[test]
 fn the_detached_domain_keeps_its_labels() {
     let fixture = Fixture::unpack_archive(RELEASE_0_2, ARCHIVE);
-    let cluster = Cluster::start(&Shape::smallest());
+    let cluster = Cluster::start(&Topology::smallest());
     let sdm = cluster.sdm();
     let mut entries = std::fs::read_dir(fixture.cluster.path("detached")).expect("the directory is recorded");
     let domain = entries.next().expect("it holds a domain").expect("the entry is readable").path();

@@ -1,9 +1,9 @@
 //! Drives headless Chromium through chromedriver, with the W3C WebDriver protocol.
 
 use crate::host::Need;
-use crate::host::PATIENCE;
 use crate::host::Process;
 use crate::host::Scratch;
+use crate::host::TIMEOUT;
 use crate::host::text;
 use crate::host::until;
 use serde_json::Value;
@@ -53,7 +53,7 @@ impl Browser {
             arguments.push("--no-sandbox");
         }
         let config = ureq::Agent::config_builder().proxy(None).http_status_as_error(false);
-        let agent = config.timeout_global(Some(PATIENCE)).build().new_agent();
+        let agent = config.timeout_global(Some(TIMEOUT)).build().new_agent();
         let mut browser =
             Self { agent, session: format!("http://127.0.0.1:{port}/session"), _driver: driver, _profile: profile };
         let wanted = json!({"goog:chromeOptions": {"args": arguments}, "goog:loggingPrefs": {"browser": "ALL"}});

@@ -5,7 +5,9 @@
 //! - `tokens`: enrollment.
 //! - `renewal`: new certificates without a restart, and an operator's own CA.
 //! - `transfers`: disk data and the audit log.
+//! - `principals`: what belongs to one client.
 
+mod principals;
 mod refusals;
 mod renewal;
 mod roles;

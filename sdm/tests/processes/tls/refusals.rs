@@ -9,10 +9,10 @@ use super::listed;
 use super::runtime;
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::items;
 use crate::cluster::text_of;
-use crate::host::PATIENCE;
+use crate::host::TIMEOUT;
 use crate::host::text;
 use crate::host::until;
 use sdm_proto::status::from_status;
@@ -27,14 +27,14 @@ use tonic_health::pb::health_client::HealthClient;
 
 #[test]
 fn plain_text_another_ca_and_an_expired_certificate_are_named() {
-    let cluster = Cluster::start(&Shape::smallest().tls());
+    let cluster = Cluster::start(&Topology::smallest().tls());
     let brief = cluster.identity_with(Role::Admin, "brief", &[], Duration::from_secs(1));
     // A client that never finishes its handshake does not delay other clients.
     let mut stuck = std::net::TcpStream::connect(cluster.address_of("node-a")).expect("a connection");
     std::io::Write::write_all(&mut stuck, &[0x16]).expect("one byte");
 
     Sdm { tls: None, ..cluster.sdm() }.refused(&["status"]).says(DENIED, "TLS_REQUIRED", &["only TLS"]);
-    let other = Cluster::start(&Shape::smallest().hosts(&[]));
+    let other = Cluster::start(&Topology::smallest().hosts(&[]));
     other.sdm_as(Role::Admin, "eve").refused(&["status"]).says(UNAVAILABLE, "TLS_NOT_ENABLED", &["does not use TLS"]);
     other.sdm().refused(&["cert", "token", "create"]).says(5, "TLS_NOT_ENABLED", &["without TLS"]);
 
@@ -51,7 +51,7 @@ fn plain_text_another_ca_and_an_expired_certificate_are_named() {
 
 #[test]
 fn unusable_files_are_named_and_nothing_is_overwritten() {
-    let cluster = Cluster::prepare(&Shape::smallest());
+    let cluster = Cluster::prepare(&Topology::smallest());
     let (sdm, ca, ann) = (cluster.sdm(), cluster.path("ca"), cluster.path("ann"));
     // `--tls-dir` may name the identity that is about to be created.
     let offline = cluster.sdm_with(ann.clone());
@@ -75,7 +75,7 @@ fn unusable_files_are_named_and_nothing_is_overwritten() {
 
 #[test]
 fn revocation_ends_open_streams_at_members_and_workers() {
-    let mut cluster = Cluster::start(&Shape::usual().tls());
+    let mut cluster = Cluster::start(&Topology::standard().tls());
     let (admin, dir) = (cluster.sdm(), cluster.path("olga"));
     admin.done(&["cert", "issue", "olga", "--role", "operator", "--dir", text(&dir)]);
     assert_eq!(listed(&admin, &dir)["issued_by"], "admin/root");
@@ -94,7 +94,7 @@ fn revocation_ends_open_streams_at_members_and_workers() {
     runtime.block_on(async {
         for mut stream in streams {
             let ending = async { while stream.message().await.is_ok_and(|message| message.is_some()) {} };
-            tokio::time::timeout(PATIENCE, ending).await.expect("the stream ends");
+            tokio::time::timeout(TIMEOUT, ending).await.expect("the stream ends");
         }
         let mut transfers = TransferServiceClient::new(channel(&cluster, "host-1", &dir));
         let refused = transfers.get_transfer_features(v1::GetTransferFeaturesRequest::default()).await;
@@ -116,7 +116,7 @@ fn revocation_ends_open_streams_at_members_and_workers() {
     admin.refused(&["cert", "revoke", "root"]).says(5, "REVOKES_ITSELF", &["admin/root"]);
     admin.refused(&["cert", "revoke", "node-c"]).says(5, "CERTIFICATE_IN_USE", &["member node-c"]);
     admin.done(&["cert", "revoke", "worker/host-1"]);
-    assert_eq!(cluster.process("host-1").expect("it runs").ended(PATIENCE).code(), Some(DENIED));
+    assert_eq!(cluster.process("host-1").expect("it runs").ended(TIMEOUT).code(), Some(DENIED));
     assert!(cluster.read_log("host-1").contains("the certificate of worker/host-1 was revoked"));
 
     cluster.sdm_at(&["node-a"]).done(&["cert", "revoke", "node-c", "--force"]);
@@ -130,7 +130,7 @@ fn revocation_ends_open_streams_at_members_and_workers() {
 
 #[test]
 fn revocations_survive_a_restart_and_a_restore_and_no_key_is_stored() {
-    let mut cluster = Cluster::start(&Shape::smallest().hosts(&[]).tls());
+    let mut cluster = Cluster::start(&Topology::smallest().hosts(&[]).tls());
     let (admin, identity) = (cluster.sdm(), cluster.identity(Role::Viewer, "vic"));
     let viewer = cluster.sdm_with(identity.clone());
     admin.done(&["cert", "revoke", "--file", text(&identity.join("cert.pem"))]);

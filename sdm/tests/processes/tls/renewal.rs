@@ -4,7 +4,7 @@ use super::certificate_in;
 use super::listed;
 use super::warnings;
 use crate::cluster::Cluster;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::list;
 use crate::host;
 use crate::host::Need;
@@ -36,7 +36,7 @@ fn await_expiry(certificate: &CertificateInfo) {
 
 #[test]
 fn members_and_workers_outlive_their_certificates() {
-    let mut cluster = Cluster::prepare(&Shape::usual().tls());
+    let mut cluster = Cluster::prepare(&Topology::standard().tls());
     let sdm = cluster.sdm();
     let nodes = [(Role::Member, "node-b"), (Role::Member, "node-c"), (Role::Worker, "host-1")];
     let identities = nodes.map(|(role, name)| cluster.identity(role, name));
@@ -48,7 +48,7 @@ fn members_and_workers_outlive_their_certificates() {
     }
     cluster.await_members(3);
     cluster.await_worker("host-1");
-    cluster.make_domain("shelf-1");
+    cluster.make_domain("share-1");
     let session = list(&sdm, "worker")[0]["session_id"].clone();
     for (old, identity) in first.iter().zip(&identities) {
         await_expiry(old);
@@ -57,13 +57,13 @@ fn members_and_workers_outlive_their_certificates() {
         assert_eq!(listed(&sdm, identity)["issued_by"], "renewal");
     }
     cluster.await_members(3);
-    sdm.done(&["disk", "create", "web-01", "--domain", "shelf-1", "--size", "1M"]);
+    sdm.done(&["disk", "create", "web-01", "--domain", "share-1", "--size", "1M"]);
     assert_eq!(list(&sdm, "worker")[0]["session_id"], session, "the worker kept its session");
 }
 
 #[test]
 fn a_member_that_was_down_at_expiry_starts_and_status_warns_of_other_certificates() {
-    let mut cluster = Cluster::prepare(&Shape::smallest().tls());
+    let mut cluster = Cluster::prepare(&Topology::smallest().tls());
     await_expiry(&shorten(&cluster, &cluster.identity(Role::Member, "node-a"), 1));
     // Its successor would last only a second too.
     let member = cluster.identity(Role::Member, "node-a");
@@ -89,7 +89,7 @@ fn an_operators_ca_works_and_replaced_files_are_reloaded() {
     if !host::ready("an_operators_ca_works_and_replaced_files_are_reloaded", &[Need::Tool("openssl")]) {
         return;
     }
-    let mut cluster = Cluster::prepare(&Shape::smallest().hosts(&[]).tls());
+    let mut cluster = Cluster::prepare(&Topology::smallest().hosts(&[]).tls());
     let [ca, ca_key] = ["own-ca.pem", "own-ca-key.pem"].map(|file| cluster.path(file));
     let openssl = |subject: &str, key: &Path, out: &Path, more: &[&str]| {
         let fixed = ["req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "90", "-subj", subject];
@@ -123,7 +123,7 @@ fn an_operators_ca_works_and_replaced_files_are_reloaded() {
 /// Follows the steps in docs/security.md.
 #[test]
 fn the_ca_is_replaced_without_a_restart() {
-    let cluster = Cluster::start(&Shape::smallest().tls());
+    let cluster = Cluster::start(&Topology::smallest().tls());
     let (sdm, new_ca, left_out) = (cluster.sdm(), cluster.path("new-ca"), cluster.identity(Role::Viewer, "vic"));
     let principals = [(Role::Member, "node-a"), (Role::Worker, "host-1"), (Role::Admin, "root")];
     let identities = principals.map(|(role, name)| cluster.identity(role, name));
@@ -151,8 +151,8 @@ fn the_ca_is_replaced_without_a_restart() {
     for dir in &identities {
         fs::write(dir.join("ca.pem"), &new).expect("ca.pem");
     }
-    cluster.make_domain("shelf-1");
-    sdm.done(&["disk", "create", "web-01", "--domain", "shelf-1", "--size", "1M"]);
+    cluster.make_domain("share-1");
+    sdm.done(&["disk", "create", "web-01", "--domain", "share-1", "--size", "1M"]);
     sdm.done(&["disk", "export", "web-01", text(&cluster.path("exported"))]);
     cluster.sdm_with(left_out).refused(&["status"]).says(6, "UNKNOWN_CA", &["viewer/vic"]);
 }

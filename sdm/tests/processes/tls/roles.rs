@@ -6,7 +6,7 @@ use super::channel;
 use super::runtime;
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::list;
 use crate::cluster::text_of;
 use crate::host;
@@ -89,7 +89,7 @@ fn the_table_of_roles_covers_every_rpc_and_follows_the_policy() {
 
 #[test]
 fn servers_enforce_the_table_for_every_rpc_and_role() {
-    let cluster = Cluster::start(&Shape::smallest().tls());
+    let cluster = Cluster::start(&Topology::smallest().tls());
     runtime().block_on(async {
         for role in Role::ALL {
             let identity = cluster.identity(role, "probe");
@@ -101,8 +101,8 @@ fn servers_enforce_the_table_for_every_rpc_and_role() {
             assert!(is_denied(member, "/sdm.v1.DiskService/NotInTheTable").await, "{role}");
         }
     });
-    cluster.make_domain("shelf-1");
-    let create = ["disk", "create", "web-01", "--domain", "shelf-1", "--size", "1M"];
+    cluster.make_domain("share-1");
+    let create = ["disk", "create", "web-01", "--domain", "share-1", "--size", "1M"];
     let (viewer, operator) = (cluster.sdm_as(Role::Viewer, "vic"), cluster.sdm_as(Role::Operator, "olga"));
     viewer.refused(&create).says(DENIED, "ROLE_DENIED", &["viewer/vic", "CreateDisk"]);
     assert!(list(&viewer, "disk").is_empty());
@@ -117,7 +117,7 @@ fn only_enrollment_works_without_a_certificate() {
     if !host::ready("only_enrollment_works_without_a_certificate", &[Need::Tool("curl")]) {
         return;
     }
-    let cluster = Cluster::start(&Shape::smallest().tls());
+    let cluster = Cluster::start(&Topology::smallest().tls());
     let (ca, rpcs) = (cluster.ca_dir().join("ca.pem"), all_rpcs());
     let urls: Vec<_> = rpcs.iter().map(|(path, node)| format!("https://{}{path}", cluster.address_of(node))).collect();
     let mut arguments = vec!["-sS", "--noproxy", "*", "--http2", "--cacert", text(&ca), "-X", "POST"];
@@ -133,7 +133,7 @@ fn only_enrollment_works_without_a_certificate() {
 
 #[test]
 fn a_certificate_cannot_act_as_another_principal() {
-    let cluster = Cluster::start(&Shape::smallest().tls());
+    let cluster = Cluster::start(&Topology::smallest().tls());
     let status = cluster.sdm().done(&["status"]);
     let victim = text_of(&list(&cluster.sdm(), "worker")[0], "id").to_owned();
     let (worker, member) = (cluster.identity(Role::Worker, "host-2"), cluster.identity(Role::Member, "node-z"));

@@ -1,4 +1,4 @@
-//! Tests the freeze around a live snapshot (story 6).
+//! Tests the freeze around a live snapshot.
 //!
 //! The writing guest has no operating system, so no real agent can run in it. The test plays the agent on the channel's
 //! socket, and the real libvirt talks to it.
@@ -8,7 +8,7 @@ use super::rig::Layout;
 use super::rig::Rig;
 use super::rig::Vm;
 use crate::cluster::request_id;
-use crate::cluster::story;
+use crate::cluster::txn_history;
 use crate::host::text;
 use crate::host::until;
 use serde_json::Value;
@@ -105,16 +105,16 @@ fn running_vm_with_agent(rig: &Rig) -> (Vm, Agent) {
 fn snapshot(rig: &Rig, name: &str) -> String {
     let id = request_id(&rig.sdm);
     rig.sdm.done(&["vm", "snapshot", "web", name, "--request-id", &id]);
-    story(&rig.sdm, &id).1.join("\n")
+    txn_history(&rig.sdm, &id).1.join("\n")
 }
 
 #[track_caller]
-fn assert_says(history: &str, words: &str) {
-    assert!(history.contains(words), "no {words:?} in:\n{history}");
+fn assert_says(history: &str, expected: &str) {
+    assert!(history.contains(expected), "no {expected:?} in:\n{history}");
 }
 
 #[test]
-fn story_6_a_snapshot_is_taken_whether_or_not_the_guest_can_be_frozen() {
+fn a_snapshot_is_taken_whether_or_not_the_guest_can_be_frozen() {
     let Some(rig) = Rig::start(Layout::default()) else { return };
     let ((vm, agent), host) = (running_vm_with_agent(&rig), rig.host(HOST_1));
 
@@ -153,7 +153,7 @@ fn story_6_a_snapshot_is_taken_whether_or_not_the_guest_can_be_frozen() {
 }
 
 #[test]
-fn story_6_a_guest_is_thawed_after_the_workers_death_and_after_a_failed_thaw() {
+fn a_guest_is_thawed_after_the_workers_death_and_after_a_failed_thaw() {
     let Some(mut rig) = Rig::start(Layout::default()) else { return };
     let (vm, agent) = running_vm_with_agent(&rig);
     let await_thaw =

@@ -48,8 +48,11 @@ pub(super) fn await_no_link(rig: &Rig, host: &str, disk: &str) {
 }
 
 #[track_caller]
-fn await_log(rig: &Rig, host: &str, words: &str) {
-    until(words, || if rig.cluster.read_log(host).contains(words) { Ok(()) } else { Err("not logged".to_owned()) });
+fn await_log(rig: &Rig, host: &str, expected: &str) {
+    until(
+        expected,
+        || if rig.cluster.read_log(host).contains(expected) { Ok(()) } else { Err("not logged".to_owned()) },
+    );
 }
 
 fn create(host: &LibvirtHost, vm: &Vm, xml: &str) -> Finished {
@@ -261,7 +264,7 @@ fn a_restore_works_after_a_failed_one_but_not_after_a_revert_or_another_boot() {
 }
 
 #[test]
-fn story_5_a_fenced_host_returns_and_only_one_guest_writes() {
+fn a_fenced_host_returns_and_only_one_guest_writes() {
     let Some(mut rig) = Rig::start(Layout::two_hosts()) else { return };
     let (vm, kept) = (rig.create_vm("web", &["root"]), rig.create_vm("kept", &["data"]));
     let xml = vm.virsh_xml(&rig.sdm);

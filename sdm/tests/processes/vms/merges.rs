@@ -11,8 +11,8 @@ use super::rig::guest::missing_writes;
 use crate::backup::restore;
 use crate::cluster::Started;
 use crate::cluster::request_id;
-use crate::cluster::story;
 use crate::cluster::text_of;
+use crate::cluster::txn_history;
 use crate::host::run;
 use crate::host::text;
 use crate::host::until;
@@ -194,7 +194,7 @@ fn the_backup_cycle_copies_only_the_changes_and_keeps_the_format() {
 }
 
 #[test]
-fn story_7_death_after_a_finished_merge_under_an_idle_guest_loses_nothing() {
+fn death_after_a_finished_merge_under_an_idle_guest_loses_nothing() {
     let Some(rig) = Rig::start(Layout { sanlock: true, ..Layout::default() }) else { return };
     let (host, vm) = (rig.host(HOST_1), rig.running_vm("web", &["root"]));
     snapshot(&rig, &vm, "root", "a");
@@ -254,7 +254,7 @@ fn a_cancelled_pull_keeps_the_snapshot_and_a_cancelled_commit_leaves_a_layer() {
 }
 
 #[test]
-fn story_1_merges_of_two_disks_outlast_their_commands_the_worker_and_libvirtd() {
+fn merges_of_two_disks_outlast_their_commands_the_worker_and_libvirtd() {
     let Some(mut rig) = Rig::start(Layout::default()) else { return };
     let vm = vm_with_data(&rig, &["root", "data"]);
     let lines = [&["snapshot", "delete", "root", "old"][..], &["snapshot", "delete", "data", "old", "--in-place"]];
@@ -273,7 +273,7 @@ fn story_1_merges_of_two_disks_outlast_their_commands_the_worker_and_libvirtd() 
     }
     rig.await_transactions();
     for (id, disk) in jobs.iter().zip(["root", "data"]) {
-        assert_eq!(story(&rig.sdm, id).0["phase"], "committed");
+        assert_eq!(txn_history(&rig.sdm, id).0["phase"], "committed");
         assert_eq!(ids(&rig, disk).len(), 1);
     }
     vm.await_writes(2);
@@ -282,7 +282,7 @@ fn story_1_merges_of_two_disks_outlast_their_commands_the_worker_and_libvirtd() 
 }
 
 #[test]
-fn story_2_a_failed_merge_leaves_a_legal_disk_on_which_the_vm_starts() {
+fn a_failed_merge_leaves_a_legal_disk_on_which_the_vm_starts() {
     let Some(rig) = Rig::start(Layout::default()) else { return };
     let (host, vm) = (rig.host(HOST_1), vm_with_data(&rig, &["root"]));
     let chain = ids(&rig, "root");
@@ -307,7 +307,7 @@ fn story_2_a_failed_merge_leaves_a_legal_disk_on_which_the_vm_starts() {
 }
 
 #[test]
-fn story_6_a_slow_backup_does_not_stall_the_guest_and_the_deletion_waits_for_it() {
+fn a_slow_backup_does_not_stall_the_guest_and_the_deletion_waits_for_it() {
     let Some(rig) = Rig::start(Layout::default()) else { return };
     create_disk(&rig, "root", &["--format", "raw"]);
     leaf_io(&rig, "root", "write");
@@ -359,7 +359,7 @@ fn a_merge_waits_for_a_paused_guest_and_does_not_resume_it() {
     let id = request_id(&rig.sdm);
     rig.sdm.done(&["snapshot", "delete", "root", "old", "--in-place", "--no-wait", "--request-id", &id]);
     until("the transaction says why it waits", || {
-        let (_, history) = story(&rig.sdm, &id);
+        let (_, history) = txn_history(&rig.sdm, &id);
         if history.iter().any(|line| line.contains("GUEST_PAUSED")) { Ok(()) } else { Err(history.join("\n")) }
     });
     assert_eq!((host.state(&vm).as_deref(), ids(&rig, "root").len()), (Some("paused (user)"), 2));

@@ -75,7 +75,7 @@ fn a_failed_or_cancelled_migration_leaves_exactly_one_holder() {
 }
 
 #[test]
-fn story_4_a_migration_that_succeeded_despite_an_error_allows_no_second_start_and_no_deletion() {
+fn a_migration_that_succeeded_despite_an_error_allows_no_second_start_and_no_deletion() {
     let Some(mut rig) = Rig::start(Layout::two_hosts()) else { return };
     let vm = rig.running_vm("web", &["root"]);
     let file = vm.virsh_xml_file(&rig.sdm);

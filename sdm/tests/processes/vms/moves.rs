@@ -10,8 +10,8 @@ use super::rig::Rig;
 use super::rig::Vm;
 use crate::cluster::Started;
 use crate::cluster::request_id;
-use crate::cluster::story;
 use crate::cluster::text_of;
+use crate::cluster::txn_history;
 use crate::host::run;
 use crate::host::text;
 use crate::host::until;
@@ -144,7 +144,7 @@ fn a_live_move_keeps_snapshots_sizes_and_allocation() {
 }
 
 #[test]
-fn story_3_a_target_that_fills_up_ends_the_move_and_leaves_nothing() {
+fn a_target_that_fills_up_ends_the_move_and_leaves_nothing() {
     let Some(rig) = Rig::start(Layout { small_second_domain: Some(96 << 20), ..Layout::default() }) else { return };
     let (vm, host) = (running_vm_with_data(&rig), rig.host(HOST_1));
     let (command, id) = start_move(&rig, "root", DOMAIN_2, &["--limit", SLOW]);
@@ -209,7 +209,7 @@ fn a_foreign_block_job_refuses_every_operation_and_is_not_touched() {
 }
 
 #[test]
-fn story_3_ten_disks_of_one_vm_move_at_once() {
+fn ten_disks_of_one_vm_move_at_once() {
     let Some(rig) = Rig::start(Layout::default()) else { return };
     let disks = ["d-0", "d-1", "d-2", "d-3", "d-4", "d-5", "d-6", "d-7", "d-8", "d-9"];
     let vm = rig.create_vm("web", &disks);
@@ -226,7 +226,7 @@ fn story_3_ten_disks_of_one_vm_move_at_once() {
 }
 
 #[test]
-fn story_3_the_mark_decides_when_qemu_dies_around_the_pivot() {
+fn the_mark_decides_when_qemu_dies_around_the_pivot() {
     let Some(rig) = Rig::start(Layout::default()) else { return };
     let (vm, host) = (rig.create_vm("web", &["root"]), rig.host(HOST_1));
     // A qcow2 target lacks writes until it is flushed.
@@ -253,7 +253,7 @@ fn story_3_the_mark_decides_when_qemu_dies_around_the_pivot() {
 }
 
 #[test]
-fn story_7_a_resume_by_hand_in_the_switch_loses_no_write() {
+fn a_resume_by_hand_in_the_switch_loses_no_write() {
     let Some(rig) = Rig::start(Layout::default()) else { return };
     let (vm, host) = (rig.running_vm("web", &["root"]), rig.host(HOST_1));
     let resume_after = |step: &str, to: &str| {
@@ -304,7 +304,7 @@ fn a_guest_is_not_resumed_after_a_pivot_that_libvirtd_did_not_record_before_it_d
     host.restart_libvirtd();
     pivoted.open();
     until("the transaction needs an operator", || {
-        let history = story(&rig.sdm, &id).1.join("\n");
+        let history = txn_history(&rig.sdm, &id).1.join("\n");
         if history.contains("that libvirt does not show") { Ok(()) } else { Err(history) }
     });
     assert_eq!(host.state(&vm).as_deref(), Some("paused (user)"));
@@ -344,14 +344,14 @@ fn a_worker_that_dies_in_the_switch_finishes_it_without_a_quorum() {
 }
 
 #[test]
-fn story_6_a_switch_waits_for_a_guest_that_somebody_else_paused() {
+fn a_switch_waits_for_a_guest_that_somebody_else_paused() {
     let Some(rig) = Rig::start(Layout::default()) else { return };
     let (vm, host) = (rig.running_vm("web", &["root"]), rig.host(HOST_1));
     host.virsh(&["suspend", vm.name()]);
     let (command, id) = start_move(&rig, "root", DOMAIN_2, &[]);
     until("the transaction says why it waits", || {
         let is_known = rig.sdm.run(&["txn", "show", &id]).code == 0;
-        let history = if is_known { story(&rig.sdm, &id).1.join("\n") } else { String::new() };
+        let history = if is_known { txn_history(&rig.sdm, &id).1.join("\n") } else { String::new() };
         if history.contains("VM web is paused") { Ok(()) } else { Err(history) }
     });
     assert_eq!(host.state(&vm).as_deref(), Some("paused (user)"));

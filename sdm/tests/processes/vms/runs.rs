@@ -14,7 +14,7 @@ use crate::host::until;
 use serde_json::Value;
 
 /// Makes the worker wait 3 s for a guest instead of minutes.
-const IMPATIENT: &str = "live.guest.patience=skip";
+const NO_GUEST_WAIT: &str = "live.guest.patience=skip";
 
 #[track_caller]
 fn attachments(rig: &Rig, disk: &str) -> Vec<Value> {
@@ -55,7 +55,7 @@ fn a_plugged_disk_is_protected_until_qemu_has_released_it() {
     assert!(rig.collect_garbage().is_empty());
 
     rig.cluster.kill(HOST_1);
-    rig.start_worker_with(HOST_1, IMPATIENT);
+    rig.start_worker_with(HOST_1, NO_GUEST_WAIT);
     rig.host(HOST_1).virsh(&["suspend", "web"]);
     sdm.refused(&["vm", "detach", "web", "data"]).says(5, "GUEST_UNRESPONSIVE", &["vdb", "stays attached"]);
     assert_eq!(attachments(&rig, "data").len(), 1);
@@ -122,7 +122,7 @@ fn a_stop_returns_when_the_disks_are_free_also_during_a_move() {
 fn a_guest_that_ignores_a_shutdown_keeps_running_with_its_disks() {
     let Some(mut rig) = Rig::start(Layout::default()) else { return };
     rig.cluster.kill(HOST_1);
-    rig.start_worker_with(HOST_1, IMPATIENT);
+    rig.start_worker_with(HOST_1, NO_GUEST_WAIT);
     let vm = rig.create_vm("web", &["root"]);
     rig.sdm.done(&["vm", "start", &vm.write_file("no-acpi.xml", &vm.xml().replace("<acpi/>", ""))]);
     let refused = rig.sdm.refused(&["vm", "stop", "web"]);
@@ -135,7 +135,7 @@ fn a_guest_that_ignores_a_shutdown_keeps_running_with_its_disks() {
 }
 
 #[test]
-fn story_5_a_vm_restarts_elsewhere_after_confirm_down_and_the_cluster_says_why_not_before() {
+fn a_vm_restarts_elsewhere_after_confirm_down_and_the_cluster_says_why_not_before() {
     let Some(mut rig) = Rig::start(Layout::two_hosts()) else { return };
     let vm = rig.running_vm("web", &["root", "data"]);
     let sdm = rig.cluster.sdm();

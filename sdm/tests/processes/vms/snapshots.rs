@@ -6,8 +6,8 @@ use super::rig::Rig;
 use crate::cluster::list;
 use crate::cluster::names;
 use crate::cluster::request_id;
-use crate::cluster::story;
 use crate::cluster::text_of;
+use crate::cluster::txn_history;
 use crate::host::send;
 use crate::host::until;
 use rustix::process::Signal;
@@ -26,7 +26,7 @@ fn a_snapshot_has_the_earlier_writes_and_two_disks_are_frozen_at_one_instant() {
     let (before, id) = (vm.acknowledged(), request_id(&rig.sdm));
     rig.sdm.done(&["snapshot", "create", "root", "one", "--request-id", &id]);
     vm.await_writes(3);
-    let history = story(&rig.sdm, &id).1.join("\n");
+    let history = txn_history(&rig.sdm, &id).1.join("\n");
     assert!(history.contains("without freezing the guest's file systems"), "{history}");
     assert_eq!(rig.missing_in_snapshot("root", "one", &before), []);
     assert_ne!(rig.missing_in_snapshot("root", "one", &vm.acknowledged()), []);
@@ -91,7 +91,7 @@ fn a_snapshot_that_libvirtd_did_not_record_before_it_died_is_not_rolled_back() {
     host.restart_libvirtd();
     gate.open();
     until("the transaction needs an operator", || {
-        let history = story(&rig.sdm, &id).1.join("\n");
+        let history = txn_history(&rig.sdm, &id).1.join("\n");
         if history.contains("that libvirt does not show") { Ok(()) } else { Err(history) }
     });
     vm.await_writes(3);
@@ -109,7 +109,7 @@ fn a_snapshot_that_loses_the_quorum_keeps_the_guest_running_and_is_committed_lat
     let gate = rig.host(HOST_1).gate("live.snapshot.taken");
     let create = rig.sdm.start(&["snapshot", "create", "root", "s", "--request-id", &id]);
     gate.await_reached();
-    assert!(text_of(&story(&rig.sdm, &id).0, "phase_reason").starts_with("switching VM web"));
+    assert!(text_of(&txn_history(&rig.sdm, &id).0, "phase_reason").starts_with("switching VM web"));
     create.kill();
     rig.cluster.kill_members();
     gate.open();
@@ -166,7 +166,7 @@ fn a_layer_that_another_program_adds_fails_a_snapshot_at_once_or_makes_it_wait_f
     add_layer("during.qcow2");
     gate.open();
     until("the transaction needs an operator", || {
-        let standing = story(&rig.sdm, &id).0["standing"].to_string();
+        let standing = txn_history(&rig.sdm, &id).0["standing"].to_string();
         if standing.contains("chain_unknown") && standing.contains("sdm vm stop web") { Ok(()) } else { Err(standing) }
     });
     let status = rig.sdm.run(&["status"]).stdout;

@@ -38,7 +38,7 @@ fn choose(disk: &v1::Disk) -> Op {
             let to = DOMAINS.iter().find(|(domain, _)| *domain != disk.domain).map_or("", |(domain, _)| domain);
             Op::Move { disk: name, to: to.to_owned() }
         }
-        (dice, Some(layer)) if dice < 8 || disk.volumes.len() >= LAYERS_MAX => {
+        (choice, Some(layer)) if choice < 8 || disk.volumes.len() >= LAYERS_MAX => {
             // An aborted commit leaves a layer without a name.
             let layer = if layer.snapshot.is_empty() { &layer.id } else { &layer.snapshot };
             // Beneath the leaf, `in_place` asks for a pull.
@@ -61,8 +61,8 @@ impl Operations {
             match (rand::random_range(0..12), self.vm.spare) {
                 (0, _) => self.snapshot_vm().await,
                 (1..5, Some(spare)) => self.plug_or_unplug(spare).await,
-                (dice, _) => {
-                    if dice % 2 == 0 {
+                (choice, _) => {
+                    if choice % 2 == 0 {
                         disks = vec![disks[rand::random_range(0..disks.len())]];
                     }
                     join_all(disks.iter().map(|disk| self.clone().change(disk))).await;
@@ -77,11 +77,11 @@ impl Operations {
     /// Follows a transaction, and sometimes aborts, pauses or limits it. Returns whether it has committed.
     async fn finish(&mut self, what: &str, id: Option<String>) -> bool {
         let Some(id) = id else { return false };
-        let (dice, shared) = (rand::random_range(0..DISTURB_ONE_OF), self.client.shared.clone());
-        if dice < 2 {
+        let (choice, shared) = (rand::random_range(0..DISTURB_ONE_OF), self.client.shared.clone());
+        if choice < 2 {
             pause(0..900).await;
         }
-        if dice == 0 {
+        if choice == 0 {
             let abort = |link| {
                 let reason = "aborted by the simulation".to_owned();
                 let request = v1::AbortTransactionRequest { id: id.clone(), reason, dry_run: false };
@@ -89,7 +89,7 @@ impl Operations {
             };
             let is_accepted = self.client.ask(abort).await.is_ok();
             shared.coverage().add("aborts-asked-for", is_accepted.into());
-        } else if dice == 1 {
+        } else if choice == 1 {
             let mut random = rand::SeedableRng::seed_from_u64(rand::random());
             job_control::disturb(&mut self.client.members, &shared, &mut random, &id, &job_control::RATES_UNDER_GUESTS)
                 .await;

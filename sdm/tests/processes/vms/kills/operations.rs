@@ -5,8 +5,8 @@ use super::Victim;
 use super::assert_runs;
 use super::restart;
 use crate::cluster::request_id;
-use crate::cluster::story;
 use crate::cluster::text_of;
+use crate::cluster::txn_history;
 use crate::host::until;
 use crate::vms::rig::DISK_BYTES;
 use crate::vms::rig::DOMAIN_2;
@@ -178,7 +178,7 @@ pub fn run(rig: &mut Rig, operation: &Operation, step: &str, case: &Case) -> (Vm
     case.victim.kill(rig, &vm, || gate.open());
 
     let (phase, history) = until("the transaction has ended", || {
-        let (txn, history) = story(&rig.sdm, &id);
+        let (txn, history) = txn_history(&rig.sdm, &id);
         let (phase, history) = (text_of(&txn, "phase").to_owned(), history.join("\n"));
         if phase == "committed" || phase == "aborted" { Ok((phase, history)) } else { Err(format!("{txn}\n{history}")) }
     });

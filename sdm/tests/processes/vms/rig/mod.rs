@@ -28,7 +28,7 @@ pub use vm::Vm;
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
-use crate::cluster::Shape;
+use crate::cluster::Topology;
 use crate::cluster::list;
 use crate::host::Mount;
 use crate::host::Need;
@@ -93,7 +93,8 @@ impl Rig {
     fn start_here(layout: Layout) -> Self {
         let names = &[HOST_1, HOST_2][..layout.hosts];
         let workers: Vec<(&str, &[&str])> = names.iter().map(|name| (*name, &[][..])).collect();
-        let mut cluster = Cluster::prepare(&Shape { members: layout.members, ..Shape::usual() }.hosts(&workers).http());
+        let mut cluster =
+            Cluster::prepare(&Topology { members: layout.members, ..Topology::standard() }.hosts(&workers).http());
         // A host sees only the mounts that are older than itself.
         let mount = layout.small_second_domain.map(|bytes| Mount::small_ext4(&cluster.path(DOMAIN_2), bytes));
         for name in cluster.member_names() {

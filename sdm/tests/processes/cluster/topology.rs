@@ -8,7 +8,7 @@ pub struct Host {
 }
 
 #[derive(Debug, Clone)]
-pub struct Shape {
+pub struct Topology {
     pub members: usize,
     pub hosts: Vec<Host>,
     /// Whether every process has an HTTP listener.
@@ -19,21 +19,21 @@ pub struct Shape {
     pub tls: bool,
 }
 
-impl Shape {
+impl Topology {
     /// Three members, and one worker that reaches everything.
-    pub fn usual() -> Self {
+    pub fn standard() -> Self {
         Self { members: 3, hosts: vec![Host { name: "host-1", reach: &[] }], http: false, secret: false, tls: false }
     }
 
-    /// Three members, and two workers, of which each reaches one shelf only.
-    pub fn two_shelves() -> Self {
-        let hosts = vec![Host { name: "host-1", reach: &["shelf-1"] }, Host { name: "host-2", reach: &["shelf-2"] }];
-        Self { hosts, ..Self::usual() }
+    /// Three members, and two workers, of which each reaches one directory only.
+    pub fn two_hosts() -> Self {
+        let hosts = vec![Host { name: "host-1", reach: &["share-1"] }, Host { name: "host-2", reach: &["share-2"] }];
+        Self { hosts, ..Self::standard() }
     }
 
     /// One member and one worker, for tests that only need a second cluster.
     pub fn smallest() -> Self {
-        Self { members: 1, ..Self::usual() }
+        Self { members: 1, ..Self::standard() }
     }
 
     /// Replaces the workers.
