@@ -1,9 +1,10 @@
 //! Checks that the cost of an entry that detaches, attaches or forgets a domain, or handles its garbage, does not grow
 //! with the number of disks.
 //!
-//! Each scenario is timed per entry in a small and a large catalog; a full scan would take hundreds of times as long.
+//! The CPU time of each entry is compared between a small and a large catalog, where a full scan would take far longer.
 //! Only the number of disks detached with a domain is limited.
 
+use crate::cpu_time::cpu_time;
 use crate::world;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DomainId;
@@ -34,7 +35,6 @@ use sdm_state::tables::work::Report;
 use sdm_state::tables::workers::DomainProbe;
 use sdm_state::tables::workers::DomainReport;
 use std::time::Duration;
-use std::time::Instant;
 use world::done;
 use world::identity;
 use world::member;
@@ -100,9 +100,8 @@ impl Filled {
     fn apply(&mut self, command: Command) -> Reply {
         let index = self.state.applied_index() + 1;
         let entry = Entry { stamp_ms: 0, unix_ms: 0, entropy: [7; 16], command };
-        let begun = Instant::now();
-        let reply = self.state.apply(index, &entry);
-        self.dearest = self.dearest.max(begun.elapsed());
+        let (reply, took) = cpu_time(|| self.state.apply(index, &entry));
+        self.dearest = self.dearest.max(took);
         self.entries += 1;
         reply
     }

@@ -1,8 +1,9 @@
 //! Checks that the cost of an entry does not grow with the number of sessions, locks and waiting requests.
 //!
-//! Each scenario is timed in a small and a large world. A full scan would take hundreds of times as long, while a
-//! deeper tree takes less than twice as long.
+//! Each scenario is measured in CPU time, in a small and a large world. A full scan would take hundreds of times as
+//! long, while a deeper tree takes less than twice as long.
 
+use crate::cpu_time::cpu_time;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::PoolId;
 use sdm_state::Command;
@@ -20,7 +21,6 @@ use sdm_state::tables::locks::Resource;
 use sdm_state::tables::members::FEATURE_LEVEL_MAX;
 use sdm_state::tables::settings::Settings;
 use std::time::Duration;
-use std::time::Instant;
 
 const SMALL: usize = 10;
 const LARGE: usize = 5_000;
@@ -86,14 +86,12 @@ impl Bare {
     }
 }
 
-/// Returns the fastest of several runs, each in a new world, because background load only adds time.
+/// Returns the fastest of several runs, each in a new world, because cold caches only add time.
 fn best(size: usize, prepare: fn(&mut Bare, usize), run: fn(&mut Bare)) -> Duration {
     let runs = (0..3).map(|_| {
         let mut bare = Bare::new();
         prepare(&mut bare, size);
-        let begun = Instant::now();
-        run(&mut bare);
-        begun.elapsed()
+        cpu_time(|| run(&mut bare)).1
     });
     runs.min().unwrap_or_default()
 }

@@ -8,6 +8,7 @@ mod attachments;
 mod chains;
 mod checkpoints;
 mod contents_model;
+mod cpu_time;
 mod crafted;
 mod domain_cost;
 mod domain_forget;

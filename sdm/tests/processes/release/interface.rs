@@ -4,6 +4,13 @@ use super::fixture::file;
 use prost_reflect::DescriptorPool;
 use sdm_proto::reason::Reason;
 use std::collections::BTreeSet;
+use std::path::Path;
+
+/// Released codes that this build never returns. They stay, because clients may match them.
+const RETIRED: [Reason; 1] = [Reason::InPlaceUnsupported];
+
+/// Directories of the repository that hold no code of the product.
+const NOT_PRODUCT: [&str; 5] = ["chaos-tests", "fuzz", "target", "test-support", "tests"];
 
 /// Describes each RPC, message, field and enum value of a descriptor set in one line.
 fn declarations(descriptor_set: &[u8]) -> BTreeSet<String> {
@@ -19,8 +26,8 @@ fn declarations(descriptor_set: &[u8]) -> BTreeSet<String> {
         for field in message.fields() {
             let proto = field.field_descriptor_proto();
             let oneof = field.containing_oneof().map(|oneof| oneof.name().to_owned());
-            let shape = (proto.label(), proto.r#type(), proto.type_name(), oneof);
-            lines.insert(format!("field {} = {} {shape:?}", field.full_name(), field.number()));
+            let signature = (proto.label(), proto.r#type(), proto.type_name(), oneof);
+            lines.insert(format!("field {} = {} {signature:?}", field.full_name(), field.number()));
         }
     }
     for kind in pool.all_enums() {
@@ -38,10 +45,33 @@ fn every_rpc_message_field_and_enum_value_still_exists(release: &str) {
     assert!(!recorded.is_empty() && missing.is_empty(), "removed or changed: {missing:#?}");
 }
 
-fn every_reason_code_still_exists(release: &str) {
-    let recorded = std::fs::read_to_string(file(release, "reason_codes.txt")).expect("the fixture exists");
-    let missing: Vec<_> = recorded.lines().filter(|code| code.parse::<Reason>().is_err()).collect();
-    assert!(!recorded.is_empty() && missing.is_empty(), "removed or renamed: {missing:?}");
+/// The identifiers that follow `Reason::` in the product's source below a directory, without its tests.
+fn reasons_in_source(dir: &Path, is_source: bool, found: &mut BTreeSet<String>) {
+    for entry in std::fs::read_dir(dir).expect("the directory is readable") {
+        let path = entry.expect("the directory is readable").path();
+        let name = path.file_name().expect("an entry has a name").to_string_lossy();
+        if name.starts_with('.') || name.ends_with("tests.rs") || NOT_PRODUCT.contains(&name.as_ref()) {
+            continue;
+        }
+        if path.is_dir() {
+            reasons_in_source(&path, is_source || name == "src", found);
+        } else if is_source && name.ends_with(".rs") {
+            let source = std::fs::read_to_string(&path).expect("the file is readable");
+            let product = source.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+            let identifier = |rest: &str| rest.chars().take_while(char::is_ascii_alphanumeric).collect();
+            found.extend(product.split("Reason::").skip(1).map(identifier));
+        }
+    }
 }
 
-for_each_release!(every_rpc_message_field_and_enum_value_still_exists, every_reason_code_still_exists);
+/// A variant alone would not show that a client can still get the code, so the product must also use it.
+fn every_reason_code_is_still_used(release: &str) {
+    let recorded = std::fs::read_to_string(file(release, "reason_codes.txt")).expect("the fixture exists");
+    let mut used = BTreeSet::new();
+    reasons_in_source(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), false, &mut used);
+    let is_kept = |reason: Reason| used.contains(&format!("{reason:?}")) != RETIRED.contains(&reason);
+    let wrong: Vec<_> = recorded.lines().filter(|code| !code.parse().is_ok_and(is_kept)).collect();
+    assert!(!recorded.is_empty() && wrong.is_empty(), "removed, unused, or retired but used: {wrong:?}");
+}
+
+for_each_release!(every_rpc_message_field_and_enum_value_still_exists, every_reason_code_is_still_used);
