@@ -82,7 +82,7 @@ fn copy_out_of_space_keeps_the_source_and_reports_missing_bytes() {
         let shown = sdm.done(&["domain", "show", "small"]);
         if shown["total_bytes"].as_u64() > Some(0) { Ok(()) } else { Err(shown.to_string()) }
     });
-    let (file, too_large) = (noise_with_holes(work.path(), "128M", 128), noise(work.path(), "256M", 256));
+    let (file, too_large) = (noise_with_holes(work.path(), "128M", 128), noise(work.path(), "144M", 144));
     import(&sdm, &file, "web-01", "large");
 
     // What cannot fit is refused before a byte is written.

@@ -70,7 +70,7 @@ fn running_move_finishes_during_maintenance_and_blocks_format() {
     let mut cluster = Cluster::start(&Topology::standard());
     let (from, to) = (cluster.make_domain("share-1"), cluster.make_domain("share-2"));
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
-    let file = noise(files.path(), "moved", 96);
+    let file = noise(files.path(), "moved", 32);
     import(&sdm, &file, "moved", "share-1");
     let place = Place { domain: "share-2", dir: &to };
     let (id, held) = hold_move(&cluster, &sdm, "host-1", "moved", "share-1", place);

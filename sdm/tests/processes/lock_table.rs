@@ -215,7 +215,7 @@ fn running_transaction_is_traced_from_lock_to_worker_session_and_aborted() {
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     cluster.make_domain("share-1");
     let dir = cluster.make_domain("share-2");
-    let file = noise(files.path(), "a", 96);
+    let file = noise(files.path(), "a", 32);
     import(&sdm, &file, "a", "share-1");
     let place = Place { domain: "share-2", dir: &dir };
     let (id, held) = hold_move(&cluster, &sdm, "host-1", "a", "share-1", place);

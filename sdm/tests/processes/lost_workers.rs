@@ -25,7 +25,7 @@ use crate::ovirt;
 use std::path::Path;
 
 /// Size of the files in MiB.
-const MIB: u64 = 96;
+const MIB: u64 = 48;
 
 fn import(sdm: &Sdm, file: &Path, name: &str, domain: &str) {
     sdm.done(&["disk", "import", text(file), "--name", name, "--domain", domain, "--format", "raw"]);
