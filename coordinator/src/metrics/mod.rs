@@ -15,13 +15,12 @@ mod raft;
 use crate::background::domain_totals;
 use crate::config::MemberConfig;
 use crate::consensus::core::Core;
-use crate::services::cluster::api::ClusterApi;
+use crate::services;
 use activity::Activity;
 use cluster::GarbageSums;
 use sdm_proto::metrics::GrpcMetrics;
 use sdm_proto::metrics::Scrape;
 use sdm_proto::wire::v1;
-use sdm_proto::wire::v1::cluster_service_server::ClusterService;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -54,8 +53,7 @@ impl MemberMetrics {
 
     /// Uses the answer of `sdm status`, so that both agree. Like that command, it waits a second for silent members.
     pub async fn scrape(self: Arc<Self>) -> Option<Scrape> {
-        let request = tonic::Request::new(v1::GetStatusRequest::default());
-        let status = ClusterApi::new(self.core.clone()).get_status(request).await.ok()?.into_inner();
+        let status = services::cluster::status(&self.core).await;
         tokio::task::spawn_blocking(move || self.collect(&status)).await.ok()
     }
 

@@ -5,7 +5,6 @@ use crate::consensus::core::Proposed;
 use crate::request::stale;
 use sdm_proto::limits;
 use sdm_proto::refusal::Refusal;
-use sdm_proto::status::to_status;
 use sdm_raft_store::StateView;
 use sdm_state::Command;
 use sdm_state::Reply;
@@ -13,13 +12,6 @@ use sdm_state::command::SessionRef;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-use tonic::Response;
-use tonic::Status;
-
-/// Converts a handler's result to a gRPC response.
-pub(crate) fn answer<T>(outcome: Result<T, Refusal>) -> Result<Response<T>, Status> {
-    outcome.map(Response::new).map_err(|refusal| to_status(&refusal))
-}
 
 /// Shorter than the default client timeout, so that the client gets a refusal with a cause instead of a bare timeout.
 const ANSWER_WITHIN: Duration = limits::LEADER_WAIT;

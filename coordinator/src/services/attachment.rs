@@ -3,7 +3,6 @@
 use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
-use crate::request::call::answer;
 use crate::request::measure;
 use crate::request::mutation::Mutation;
 use crate::request::mutation::MutationResult;
@@ -20,7 +19,6 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::tls;
 use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
-use sdm_proto::wire::v1::attachment_service_server::AttachmentService;
 use sdm_state::State;
 use sdm_state::command::SessionRef;
 use sdm_state::runs;
@@ -30,133 +28,127 @@ use sdm_state::tables::attachments::AttachmentChange;
 use sdm_state::tables::attachments::AttachmentOwner;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::workers::Worker;
-use tonic::Request;
-use tonic::Response;
-use tonic::Status;
 
-#[derive(Clone)]
-pub struct AttachmentApi {
-    core: Core,
+pub(crate) async fn attach_disk(
+    core: &Core,
+    request: v1::AttachDiskRequest,
+) -> Result<v1::AttachDiskResponse, Refusal> {
+    let access = access_of(request.access)?;
+    let session = session_of(&request.session_id, request.session_epoch)?;
+    let hash = RequestHash::of("disk-attach")
+        .text("disk", &request.disk)
+        .text("worker", &request.worker)
+        .text("access", access.as_str())
+        .text("session", &request.session_id);
+    let mutation = Mutation::parse(request.header, hash)?;
+    let meant = |state: &State| {
+        let disk = resolve::disk(state, &request.disk)?.id;
+        let worker = resolve::worker(state, &request.worker)?.identity.id;
+        let session = session.map(|session| current(state, session)).transpose()?;
+        if let Some(session) = session {
+            check_session(state, tls::caller().as_deref(), session.id)?;
+        }
+        Ok::<_, Refusal>(AttachmentChange::Attach { disk, worker, access, session })
+    };
+    let view = Call::begin(core).read().await?;
+    if let Ok(change @ AttachmentChange::Attach { disk, worker, .. }) = meant(&view.state)
+        && !mutation.is_known(&view.state)
+        && let spec = Spec::Attachment(change)
+        // A request that is refused anyway reports that refusal, not the result of this check.
+        && view.state.dry_run(&spec, None).is_ok()
+    {
+        check::require_attachable(core, &view.state, &spec, disk, worker).await?;
+    }
+    let begun = mutation.begin(core, |state| Ok(Spec::Attachment(meant(state)?)));
+    let MutationResult { transaction, plan } = begun.await?;
+    let view = core.view();
+    let token = transaction.as_ref().and_then(|txn| txn.outcome.as_ref()?.attachment);
+    let token = token.map(|at| Token { epoch: at.epoch, index: at.index, ordinal: at.ordinal });
+    let row = token.and_then(|token| view.state.attachments.get(&token));
+    let attachment = row.map(|row| present::attachment(&view.state, row));
+    Ok(v1::AttachDiskResponse { transaction, plan, attachment })
 }
 
-impl AttachmentApi {
-    #[must_use]
-    pub fn new(core: Core) -> Self {
-        Self { core }
+pub(crate) async fn detach_disk(
+    core: &Core,
+    request: v1::DetachDiskRequest,
+) -> Result<v1::DetachDiskResponse, Refusal> {
+    let stopped = request.stopped;
+    if stopped {
+        require_reason(request.header.as_ref(), "confirm that nothing on the host uses the disk")?;
     }
-
-    async fn attach(&self, request: v1::AttachDiskRequest) -> Result<v1::AttachDiskResponse, Refusal> {
-        let access = access_of(request.access)?;
-        let session = session_of(&request.session_id, request.session_epoch)?;
-        let hash = RequestHash::of("disk-attach")
-            .text("disk", &request.disk)
-            .text("worker", &request.worker)
-            .text("access", access.as_str())
-            .text("session", &request.session_id);
-        let mutation = Mutation::parse(request.header, hash)?;
-        let meant = |state: &State| {
-            let disk = resolve::disk(state, &request.disk)?.id;
-            let worker = resolve::worker(state, &request.worker)?.identity.id;
-            let session = session.map(|session| current(state, session)).transpose()?;
-            if let Some(session) = session {
-                check_session(state, tls::caller().as_deref(), session.id)?;
-            }
-            Ok::<_, Refusal>(AttachmentChange::Attach { disk, worker, access, session })
-        };
-        let view = Call::begin(&self.core).read().await?;
-        if let Ok(change @ AttachmentChange::Attach { disk, worker, .. }) = meant(&view.state)
-            && !mutation.is_known(&view.state)
-            && let spec = Spec::Attachment(change)
-            // A request that is refused anyway reports that refusal, not the result of this check.
-            && view.state.dry_run(&spec, None).is_ok()
-        {
-            check::require_attachable(&self.core, &view.state, &spec, disk, worker).await?;
-        }
-        let begun = mutation.begin(&self.core, |state| Ok(Spec::Attachment(meant(state)?)));
-        let MutationResult { transaction, plan } = begun.await?;
-        let view = self.core.view();
-        let token = transaction.as_ref().and_then(|txn| txn.outcome.as_ref()?.attachment);
-        let token = token.map(|at| Token { epoch: at.epoch, index: at.index, ordinal: at.ordinal });
-        let row = token.and_then(|token| view.state.attachments.get(&token));
-        let attachment = row.map(|row| present::attachment(&view.state, row));
-        Ok(v1::AttachDiskResponse { transaction, plan, attachment })
-    }
-
-    async fn detach(&self, request: v1::DetachDiskRequest) -> Result<v1::DetachDiskResponse, Refusal> {
-        let stopped = request.stopped;
-        if stopped {
-            require_reason(request.header.as_ref(), "confirm that nothing on the host uses the disk")?;
-        }
-        let hash = RequestHash::of("disk-detach")
-            .text("disk", &request.disk)
-            .text("worker", &request.worker)
-            .number("stopped", u64::from(stopped));
-        let mutation = Mutation::parse(request.header, hash)?;
-        let meant = |state: &State| {
-            let disk = resolve::disk(state, &request.disk)?.id;
-            let worker = match request.worker.as_str() {
-                "" => None,
-                text => Some(attached_host(state, disk, text)?),
-            };
-            for row in state.attachments_of(disk).filter(|row| worker.is_none_or(|worker| worker == row.worker)) {
-                if let AttachmentOwner::Session { id, .. } = &row.owner {
-                    check_session(state, tls::caller().as_deref(), *id)?;
-                }
-            }
-            Ok(Spec::Attachment(AttachmentChange::Detach { disk, worker, stopped }))
-        };
-        let view = Call::begin(&self.core).read().await?;
-        let mut warning = None;
-        if let Ok(spec @ Spec::Attachment(AttachmentChange::Detach { disk, worker, .. })) = meant(&view.state)
-            && !mutation.is_known(&view.state)
-        {
-            for writer in ending_writers(&view.state, disk, worker) {
-                let test = check::require_no_writer(&self.core, &view.state, &spec, writer.disk, Some(writer.worker));
-                let is_tested = test.await?;
-                warning = detach_warning(&view.state, writer, is_tested);
-                // A host that does not answer for one disk would delay the request for each of the others.
-                if !is_tested {
-                    break;
-                }
-            }
-        }
-        let begun = mutation.begin(&self.core, meant);
-        let MutationResult { transaction, plan } = begun.await?;
-        if transaction.is_some()
-            && let Ok(disk) = resolve::disk(&view.state, &request.disk)
-        {
-            measure::after_guest(&self.core, disk.id).await;
-        }
-        Ok(v1::DetachDiskResponse { transaction, plan, warning })
-    }
-
-    async fn list(&self, request: v1::ListAttachmentsRequest) -> Result<v1::ListAttachmentsResponse, Refusal> {
-        let page = Page::<Token>::parse("attachments", request.page.as_ref())?;
-        let view = Call::begin(&self.core).read().await?;
-        let state = &view.state;
-        let first = page.first_key();
-        let hosts = match request.worker.as_str() {
+    let hash = RequestHash::of("disk-detach")
+        .text("disk", &request.disk)
+        .text("worker", &request.worker)
+        .number("stopped", u64::from(stopped));
+    let mutation = Mutation::parse(request.header, hash)?;
+    let meant = |state: &State| {
+        let disk = resolve::disk(state, &request.disk)?.id;
+        let worker = match request.worker.as_str() {
             "" => None,
-            text => Some(workers_named(state, resolve::worker(state, text)?, text)),
+            text => Some(attached_host(state, disk, text)?),
         };
-        let row = |row| (Attachment::clone(row).token, row);
-        let rows: Box<dyn Iterator<Item = (Token, &Attachment)>> = match (request.disk.as_str(), hosts) {
-            ("", Some(hosts)) => {
-                let mut rows: Vec<_> = hosts.iter().flat_map(|host| state.attachments_at(*host)).map(row).collect();
-                rows.sort_unstable_by_key(|(token, _)| *token);
-                Box::new(rows.into_iter())
+        for row in state.attachments_of(disk).filter(|row| worker.is_none_or(|worker| worker == row.worker)) {
+            if let AttachmentOwner::Session { id, .. } = &row.owner {
+                check_session(state, tls::caller().as_deref(), *id)?;
             }
-            ("", None) => Box::new(state.attachments.from_key(&first).map(|(token, row)| (*token, row))),
-            (disk, hosts) => {
-                let disk = resolve::disk(state, disk)?.id;
-                let is_there = move |at: &&Attachment| hosts.as_ref().is_none_or(|hosts| hosts.contains(&at.worker));
-                Box::new(state.attachments_of(disk).filter(is_there).map(row))
+        }
+        Ok(Spec::Attachment(AttachmentChange::Detach { disk, worker, stopped }))
+    };
+    let view = Call::begin(core).read().await?;
+    let mut warning = None;
+    if let Ok(spec @ Spec::Attachment(AttachmentChange::Detach { disk, worker, .. })) = meant(&view.state)
+        && !mutation.is_known(&view.state)
+    {
+        for writer in ending_writers(&view.state, disk, worker) {
+            let test = check::require_no_writer(core, &view.state, &spec, writer.disk, Some(writer.worker));
+            let is_tested = test.await?;
+            warning = detach_warning(&view.state, writer, is_tested);
+            // A host that does not answer for one disk would delay the request for each of the others.
+            if !is_tested {
+                break;
             }
-        };
-        let (rows, next) = page.take(rows.filter(|(token, _)| *token >= first), state.applied_index());
-        let items = rows.into_iter().map(|row| present::attachment(state, row)).collect();
-        Ok(v1::ListAttachmentsResponse { items, page: Some(next) })
+        }
     }
+    let begun = mutation.begin(core, meant);
+    let MutationResult { transaction, plan } = begun.await?;
+    if transaction.is_some()
+        && let Ok(disk) = resolve::disk(&view.state, &request.disk)
+    {
+        measure::after_guest(core, disk.id).await;
+    }
+    Ok(v1::DetachDiskResponse { transaction, plan, warning })
+}
+
+pub(crate) async fn list_attachments(
+    core: &Core,
+    request: v1::ListAttachmentsRequest,
+) -> Result<v1::ListAttachmentsResponse, Refusal> {
+    let page = Page::<Token>::parse("attachments", request.page.as_ref())?;
+    let view = Call::begin(core).read().await?;
+    let state = &view.state;
+    let first = page.first_key();
+    let hosts = match request.worker.as_str() {
+        "" => None,
+        text => Some(workers_named(state, resolve::worker(state, text)?, text)),
+    };
+    let row = |row| (Attachment::clone(row).token, row);
+    let rows: Box<dyn Iterator<Item = (Token, &Attachment)>> = match (request.disk.as_str(), hosts) {
+        ("", Some(hosts)) => {
+            let mut rows: Vec<_> = hosts.iter().flat_map(|host| state.attachments_at(*host)).map(row).collect();
+            rows.sort_unstable_by_key(|(token, _)| *token);
+            Box::new(rows.into_iter())
+        }
+        ("", None) => Box::new(state.attachments.from_key(&first).map(|(token, row)| (*token, row))),
+        (disk, hosts) => {
+            let disk = resolve::disk(state, disk)?.id;
+            let is_there = move |at: &&Attachment| hosts.as_ref().is_none_or(|hosts| hosts.contains(&at.worker));
+            Box::new(state.attachments_of(disk).filter(is_there).map(row))
+        }
+    };
+    let (rows, next) = page.take(rows.filter(|(token, _)| *token >= first), state.applied_index());
+    let items = rows.into_iter().map(|row| present::attachment(state, row)).collect();
+    Ok(v1::ListAttachmentsResponse { items, page: Some(next) })
 }
 
 /// The write attachments that a detach ends. For a VM these are all of its disks, unless it migrates and its QEMU on the
@@ -250,30 +242,6 @@ fn current(state: &State, session: SessionRef) -> Result<SessionRef, Refusal> {
         Refusal::new(Class::Precondition, Reason::SessionExpired, format!("session {} has ended", session.id))
             .hint("open a new session, or make the attachment persistent: --durable")
     })
-}
-
-#[tonic::async_trait]
-impl AttachmentService for AttachmentApi {
-    async fn attach_disk(
-        &self,
-        request: Request<v1::AttachDiskRequest>,
-    ) -> Result<Response<v1::AttachDiskResponse>, Status> {
-        answer(self.attach(request.into_inner()).await)
-    }
-
-    async fn detach_disk(
-        &self,
-        request: Request<v1::DetachDiskRequest>,
-    ) -> Result<Response<v1::DetachDiskResponse>, Status> {
-        answer(self.detach(request.into_inner()).await)
-    }
-
-    async fn list_attachments(
-        &self,
-        request: Request<v1::ListAttachmentsRequest>,
-    ) -> Result<Response<v1::ListAttachmentsResponse>, Status> {
-        answer(self.list(request.into_inner()).await)
-    }
 }
 
 #[cfg(test)]

@@ -13,16 +13,12 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
 use sdm_proto::wire::v1;
-use sdm_proto::wire::v1::event_service_server::EventService;
 use sdm_raft_store::archive::Query;
 use sdm_raft_store::archive::Spans;
 use sdm_state::tables::events::Kind;
-use std::pin::Pin;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tonic::Request;
-use tonic::Response;
 use tonic::Status;
 
 /// The longest silence. After it, a linearizable read proves that this member still has a majority, and the current
@@ -32,67 +28,58 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// Events per response, unless a single entry has more. This stays far below the message size limit.
 const EVENTS_PER_ANSWER: u32 = 500;
 
-#[derive(Clone)]
-pub struct EventApi {
-    core: Core,
-}
-
-impl EventApi {
-    #[must_use]
-    pub fn new(core: Core) -> Self {
-        Self { core }
+pub(crate) async fn watch_events(
+    core: &Core,
+    asked: v1::WatchEventsRequest,
+) -> Result<impl Stream<Item = Result<v1::WatchEventsResponse, Status>> + use<>, Refusal> {
+    let kind_prefix = resolve::kind_prefix("event", &asked.kind, &Kind::ALL.map(Kind::as_str))?;
+    if stale::is_requested() && !asked.once {
+        return Err(stale::not_allowed("following events"));
     }
-
-    async fn watch(&self, asked: v1::WatchEventsRequest) -> Result<EventWatch, Refusal> {
-        let kind_prefix = resolve::kind_prefix("event", &asked.kind, &Kind::ALL.map(Kind::as_str))?;
-        if stale::is_requested() && !asked.once {
-            return Err(stale::not_allowed("following events"));
+    // Subscribe before the read, so that no change is missed.
+    let mut changes = core.watch();
+    changes.mark_unchanged();
+    let view = Call::begin(core).read().await?;
+    let state = &view.state;
+    let query = Query {
+        count: EVENTS_PER_ANSWER,
+        kind_prefix,
+        object: asked.object,
+        actor: asked.actor,
+        since_unix_ms: asked.since_unix_ms,
+        until_unix_ms: asked.until_unix_ms,
+        ..Query::default()
+    };
+    let since = match asked.since_index {
+        Some(since) => since,
+        None if !asked.once && asked.since_unix_ms == 0 && asked.limit == 0 => state.events_floor(),
+        None if asked.allow_gaps => 0,
+        None => {
+            let any = Query { count: 1, ..Query::default() };
+            search::page::<v1::ClusterEvent>(core, state, &any).await?.gaps.entries().last()
         }
-        // Subscribe before the read, so that no change is missed.
-        let mut changes = self.core.watch();
-        changes.mark_unchanged();
-        let view = Call::begin(&self.core).read().await?;
-        let state = &view.state;
-        let query = Query {
-            count: EVENTS_PER_ANSWER,
-            kind_prefix,
-            object: asked.object,
-            actor: asked.actor,
-            since_unix_ms: asked.since_unix_ms,
-            until_unix_ms: asked.until_unix_ms,
-            ..Query::default()
-        };
-        let since = match asked.since_index {
-            Some(since) => since,
-            None if !asked.once && asked.since_unix_ms == 0 && asked.limit == 0 => state.events_floor(),
-            None if asked.allow_gaps => 0,
-            None => {
-                let any = Query { count: 1, ..Query::default() };
-                search::page::<v1::ClusterEvent>(&self.core, state, &any).await?.gaps.entries().last()
-            }
-        };
-        if since > state.applied_index() {
-            let message =
-                format!("log index {since} does not exist yet: the cluster is at index {}", state.applied_index());
-            return Err(Refusal::new(Class::Invalid, Reason::IndexInFuture, message)
-                .hint("the index may be from another cluster; retry without --since"));
-        }
-        let mut watch = EventWatch {
-            core: self.core.clone(),
-            changes,
-            query: Query { after: since, ..query },
-            limit: asked.limit,
-            reported_gaps: asked.allow_gaps.then(Spans::default),
-            until: asked.once.then(|| state.applied_index()),
-            first: None,
-            has_responded: false,
-            heartbeat_at: Instant::now() + HEARTBEAT_INTERVAL,
-            ended: false,
-        };
-        // The call itself fails if the requested events are gone.
-        watch.first = watch.answer().await?;
-        Ok(watch)
+    };
+    if since > state.applied_index() {
+        let message =
+            format!("log index {since} does not exist yet: the cluster is at index {}", state.applied_index());
+        return Err(Refusal::new(Class::Invalid, Reason::IndexInFuture, message)
+            .hint("the index may be from another cluster; retry without --since"));
     }
+    let mut watch = EventWatch {
+        core: core.clone(),
+        changes,
+        query: Query { after: since, ..query },
+        limit: asked.limit,
+        reported_gaps: asked.allow_gaps.then(Spans::default),
+        until: asked.once.then(|| state.applied_index()),
+        first: None,
+        has_responded: false,
+        heartbeat_at: Instant::now() + HEARTBEAT_INTERVAL,
+        ended: false,
+    };
+    // The call itself fails if the requested events are gone.
+    watch.first = watch.answer().await?;
+    Ok(watch.into_stream())
 }
 
 /// The refusal for a watch that would miss events after `since`.
@@ -202,17 +189,4 @@ impl EventWatch {
 fn stopping() -> Refusal {
     Refusal::new(Class::Unavailable, Reason::MemberStops, "this member is shutting down")
         .hint("resume on another member from the index of the last response")
-}
-
-#[tonic::async_trait]
-impl EventService for EventApi {
-    type WatchEventsStream = Pin<Box<dyn Stream<Item = Result<v1::WatchEventsResponse, Status>> + Send>>;
-
-    async fn watch_events(
-        &self,
-        request: Request<v1::WatchEventsRequest>,
-    ) -> Result<Response<Self::WatchEventsStream>, Status> {
-        let watch = self.watch(request.into_inner()).await.map_err(|refusal| to_status(&refusal))?;
-        Ok(Response::new(Box::pin(watch.into_stream())))
-    }
 }

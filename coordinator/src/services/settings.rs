@@ -2,46 +2,29 @@
 
 use crate::consensus::core::Core;
 use crate::request::call::Call;
-use crate::request::call::answer;
 use crate::request::mutation::Mutation;
 use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
-use sdm_proto::wire::v1::settings_service_server::SettingsService;
 use sdm_state::State;
 use sdm_state::tables::setting_keys::SETTINGS;
 use sdm_state::tables::setting_keys::Setting;
 use sdm_state::tables::txn::Spec;
-use tonic::Request;
-use tonic::Response;
-use tonic::Status;
 
-#[derive(Clone)]
-pub struct SettingsApi {
-    core: Core,
-}
-
-impl SettingsApi {
-    #[must_use]
-    pub fn new(core: Core) -> Self {
-        Self { core }
-    }
-
-    async fn change(&self, request: v1::ChangeSettingRequest) -> Result<MutationResult, Refusal> {
-        let v1::ChangeSettingRequest { header, key, value } = request;
-        let hash = RequestHash::of("setting-change").text("key", &key);
-        let hash = match value {
-            Some(value) => hash.number("value", value),
-            None => hash,
-        };
-        let resolve = |_: &State| {
-            // The entry carries the default, because another build may have a different one.
-            let default = Setting::named(&key)?.default_value();
-            Ok(Spec::ChangeSetting { key: key.clone(), value: value.unwrap_or(default) })
-        };
-        Mutation::parse(header, hash)?.begin(&self.core, resolve).await
-    }
+pub(crate) async fn change_setting(core: &Core, request: v1::ChangeSettingRequest) -> Result<MutationResult, Refusal> {
+    let v1::ChangeSettingRequest { header, key, value } = request;
+    let hash = RequestHash::of("setting-change").text("key", &key);
+    let hash = match value {
+        Some(value) => hash.number("value", value),
+        None => hash,
+    };
+    let resolve = |_: &State| {
+        // The entry carries the default, because another build may have a different one.
+        let default = Setting::named(&key)?.default_value();
+        Ok(Spec::ChangeSetting { key: key.clone(), value: value.unwrap_or(default) })
+    };
+    Mutation::parse(header, hash)?.begin(core, resolve).await
 }
 
 fn list(state: &State) -> v1::ListSettingsResponse {
@@ -62,20 +45,9 @@ fn list(state: &State) -> v1::ListSettingsResponse {
     v1::ListSettingsResponse { items: SETTINGS.iter().map(row).collect(), revision: state.applied_index() }
 }
 
-#[tonic::async_trait]
-impl SettingsService for SettingsApi {
-    async fn list_settings(
-        &self,
-        _request: Request<v1::ListSettingsRequest>,
-    ) -> Result<Response<v1::ListSettingsResponse>, Status> {
-        answer(Call::begin(&self.core).read().await.map(|view| list(&view.state)))
-    }
-
-    async fn change_setting(
-        &self,
-        request: Request<v1::ChangeSettingRequest>,
-    ) -> Result<Response<v1::ChangeSettingResponse>, Status> {
-        let begun = self.change(request.into_inner()).await;
-        answer(begun.map(|MutationResult { transaction, plan }| v1::ChangeSettingResponse { transaction, plan }))
-    }
+pub(crate) async fn list_settings(
+    core: &Core,
+    _: v1::ListSettingsRequest,
+) -> Result<v1::ListSettingsResponse, Refusal> {
+    Call::begin(core).read().await.map(|view| list(&view.state))
 }

@@ -3,7 +3,6 @@
 use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
-use crate::request::call::answer;
 use crate::request::mutation::Mutation;
 use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
@@ -15,7 +14,6 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
-use sdm_proto::wire::v1::vm_service_server::VmService;
 use sdm_state::State;
 use sdm_state::runs::find_run;
 use sdm_state::tables::runs::RUN_DISKS_MAX;
@@ -24,115 +22,95 @@ use sdm_state::tables::runs::VmChange;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::live::FreezeOptions;
 use std::time::Duration;
-use tonic::Request;
-use tonic::Response;
-use tonic::Status;
 
-#[derive(Clone)]
-pub struct VmApi {
-    core: Core,
+pub(crate) async fn list_vms(core: &Core, request: v1::ListVmsRequest) -> Result<v1::ListVmsResponse, Refusal> {
+    let page = Page::<Uuid>::parse("vms", request.page.as_ref())?;
+    let view = Call::begin(core).read().await?;
+    let state = &view.state;
+    let host = match request.worker.as_str() {
+        "" => None,
+        text => Some(resolve::worker(state, text)?.identity.id),
+    };
+    let first = page.first_key();
+    let rows = state.runs.from_key(&first).filter(|(_, run)| host.is_none_or(|host| run.side_at(host).is_some()));
+    let (rows, next) = page.take(rows.map(|(id, run)| (*id, run)), state.applied_index());
+    Ok(v1::ListVmsResponse { items: rows.into_iter().map(|run| present::vm(state, run)).collect(), page: Some(next) })
 }
 
-impl VmApi {
-    #[must_use]
-    pub fn new(core: Core) -> Self {
-        Self { core }
-    }
+pub(crate) async fn get_vm(core: &Core, request: v1::GetVmRequest) -> Result<v1::GetVmResponse, Refusal> {
+    let view = Call::begin(core).read().await?;
+    let state = &view.state;
+    Ok(v1::GetVmResponse {
+        vm: Some(present::vm(state, find_run(state, &request.vm)?)),
+        revision: state.applied_index(),
+    })
+}
 
-    async fn list(&self, request: v1::ListVmsRequest) -> Result<v1::ListVmsResponse, Refusal> {
-        let page = Page::<Uuid>::parse("vms", request.page.as_ref())?;
-        let view = Call::begin(&self.core).read().await?;
-        let state = &view.state;
-        let host = match request.worker.as_str() {
-            "" => None,
-            text => Some(resolve::worker(state, text)?.identity.id),
-        };
-        let first = page.first_key();
-        let rows = state.runs.from_key(&first).filter(|(_, run)| host.is_none_or(|host| run.side_at(host).is_some()));
-        let (rows, next) = page.take(rows.map(|(id, run)| (*id, run)), state.applied_index());
-        Ok(v1::ListVmsResponse {
-            items: rows.into_iter().map(|run| present::vm(state, run)).collect(),
-            page: Some(next),
-        })
+pub(crate) async fn get_vm_disks(
+    core: &Core,
+    request: v1::GetVmDisksRequest,
+) -> Result<v1::GetVmDisksResponse, Refusal> {
+    if request.disks.len() > RUN_DISKS_MAX {
+        let message = format!("the VM has {} disks; the limit is {RUN_DISKS_MAX}", request.disks.len());
+        return Err(Refusal::new(Class::Invalid, Reason::BadVmDefinition, message).hint("use fewer, larger disks"));
     }
+    let view = Call::begin(core).read().await?;
+    let state = &view.state;
+    let disks = request.disks.iter().map(|text| Ok(present::vm_disk(state, resolve::disk(state, text)?)));
+    Ok(v1::GetVmDisksResponse { disks: disks.collect::<Result<_, Refusal>>()?, revision: state.applied_index() })
+}
 
-    async fn get(&self, request: v1::GetVmRequest) -> Result<v1::GetVmResponse, Refusal> {
-        let view = Call::begin(&self.core).read().await?;
-        let state = &view.state;
-        Ok(v1::GetVmResponse {
-            vm: Some(present::vm(state, find_run(state, &request.vm)?)),
-            revision: state.applied_index(),
-        })
-    }
+pub(crate) async fn stop_vm(core: &Core, request: v1::StopVmRequest) -> Result<MutationResult, Refusal> {
+    let v1::StopVmRequest { header, vm, force } = request;
+    let hash = RequestHash::of("vm-stop").text("vm", &vm).number("force", u64::from(force));
+    let spec = |state: &State| Ok(Spec::Vm(VmChange::Stop { vm: find_run(state, &vm)?.id, force }));
+    Mutation::parse(header, hash)?.begin(core, spec).await
+}
 
-    async fn disks(&self, request: v1::GetVmDisksRequest) -> Result<v1::GetVmDisksResponse, Refusal> {
-        if request.disks.len() > RUN_DISKS_MAX {
-            let message = format!("the VM has {} disks; the limit is {RUN_DISKS_MAX}", request.disks.len());
-            return Err(Refusal::new(Class::Invalid, Reason::BadVmDefinition, message).hint("use fewer, larger disks"));
-        }
-        let view = Call::begin(&self.core).read().await?;
-        let state = &view.state;
-        let disks = request.disks.iter().map(|text| Ok(present::vm_disk(state, resolve::disk(state, text)?)));
-        Ok(v1::GetVmDisksResponse { disks: disks.collect::<Result<_, Refusal>>()?, revision: state.applied_index() })
-    }
+pub(crate) async fn attach_vm_disk(core: &Core, request: v1::AttachVmDiskRequest) -> Result<MutationResult, Refusal> {
+    let v1::AttachVmDiskRequest { header, vm, disk, read_only, device, bus } = request;
+    let hash = RequestHash::of("vm-attach")
+        .text("vm", &vm)
+        .text("disk", &disk)
+        .number("read-only", u64::from(read_only))
+        .text("device", &device)
+        .text("bus", &bus);
+    let spec = |state: &State| {
+        let (vm, disk) = (find_run(state, &vm)?.id, resolve::disk(state, &disk)?.id);
+        Ok(Spec::Vm(VmChange::Plug { vm, disk, read_only, device, bus }))
+    };
+    Mutation::parse(header, hash)?.begin(core, spec).await
+}
 
-    async fn stop(&self, request: v1::StopVmRequest) -> Result<v1::StopVmResponse, Refusal> {
-        let v1::StopVmRequest { header, vm, force } = request;
-        let hash = RequestHash::of("vm-stop").text("vm", &vm).number("force", u64::from(force));
-        let spec = |state: &State| Ok(Spec::Vm(VmChange::Stop { vm: find_run(state, &vm)?.id, force }));
-        let MutationResult { transaction, plan } = Mutation::parse(header, hash)?.begin(&self.core, spec).await?;
-        Ok(v1::StopVmResponse { transaction, plan })
-    }
+pub(crate) async fn detach_vm_disk(core: &Core, request: v1::DetachVmDiskRequest) -> Result<MutationResult, Refusal> {
+    let v1::DetachVmDiskRequest { header, vm, disk } = request;
+    let hash = RequestHash::of("vm-detach").text("vm", &vm).text("disk", &disk);
+    let spec = |state: &State| {
+        Ok(Spec::Vm(VmChange::Unplug { vm: find_run(state, &vm)?.id, disk: resolve::disk(state, &disk)?.id }))
+    };
+    Mutation::parse(header, hash)?.begin(core, spec).await
+}
 
-    async fn attach(&self, request: v1::AttachVmDiskRequest) -> Result<v1::AttachVmDiskResponse, Refusal> {
-        let v1::AttachVmDiskRequest { header, vm, disk, read_only, device, bus } = request;
-        let hash = RequestHash::of("vm-attach")
-            .text("vm", &vm)
-            .text("disk", &disk)
-            .number("read-only", u64::from(read_only))
-            .text("device", &device)
-            .text("bus", &bus);
-        let spec = |state: &State| {
-            let (vm, disk) = (find_run(state, &vm)?.id, resolve::disk(state, &disk)?.id);
-            Ok(Spec::Vm(VmChange::Plug { vm, disk, read_only, device, bus }))
-        };
-        let MutationResult { transaction, plan } = Mutation::parse(header, hash)?.begin(&self.core, spec).await?;
-        Ok(v1::AttachVmDiskResponse { transaction, plan })
+pub(crate) async fn snapshot_vm(core: &Core, request: v1::SnapshotVmRequest) -> Result<MutationResult, Refusal> {
+    let (name, description) = (resolve::new_name(&request.name)?, description(request.description)?);
+    let freeze = !request.no_freeze;
+    let freeze_options = FreezeOptions { required: request.require_freeze, timeout_ms: request.freeze_timeout_ms };
+    check_freeze(freeze, freeze_options)?;
+    let mut hash = RequestHash::of("vm-snapshot")
+        .text("vm", &request.vm)
+        .text("name", name.as_str())
+        .text("description", &description)
+        .number("freeze", u64::from(freeze));
+    // A request without them keeps the hash that release 0.2 gave it.
+    if !freeze_options.is_default() {
+        hash = hash
+            .number("require-freeze", u64::from(freeze_options.required))
+            .number("freeze-timeout", freeze_options.timeout_ms);
     }
-
-    async fn detach(&self, request: v1::DetachVmDiskRequest) -> Result<v1::DetachVmDiskResponse, Refusal> {
-        let v1::DetachVmDiskRequest { header, vm, disk } = request;
-        let hash = RequestHash::of("vm-detach").text("vm", &vm).text("disk", &disk);
-        let spec = |state: &State| {
-            Ok(Spec::Vm(VmChange::Unplug { vm: find_run(state, &vm)?.id, disk: resolve::disk(state, &disk)?.id }))
-        };
-        let MutationResult { transaction, plan } = Mutation::parse(header, hash)?.begin(&self.core, spec).await?;
-        Ok(v1::DetachVmDiskResponse { transaction, plan })
-    }
-
-    async fn snapshot(&self, request: v1::SnapshotVmRequest) -> Result<v1::SnapshotVmResponse, Refusal> {
-        let (name, description) = (resolve::new_name(&request.name)?, description(request.description)?);
-        let freeze = !request.no_freeze;
-        let freeze_options = FreezeOptions { required: request.require_freeze, timeout_ms: request.freeze_timeout_ms };
-        check_freeze(freeze, freeze_options)?;
-        let mut hash = RequestHash::of("vm-snapshot")
-            .text("vm", &request.vm)
-            .text("name", name.as_str())
-            .text("description", &description)
-            .number("freeze", u64::from(freeze));
-        // A request without them keeps the hash that release 0.2 gave it.
-        if !freeze_options.is_default() {
-            hash = hash
-                .number("require-freeze", u64::from(freeze_options.required))
-                .number("freeze-timeout", freeze_options.timeout_ms);
-        }
-        let spec = |state: &State| {
-            Ok(Spec::SnapshotVm { vm: find_run(state, &request.vm)?.id, name, description, freeze, freeze_options })
-        };
-        let MutationResult { transaction, plan } =
-            Mutation::parse(request.header, hash)?.begin(&self.core, spec).await?;
-        Ok(v1::SnapshotVmResponse { transaction, plan })
-    }
+    let spec = |state: &State| {
+        Ok(Spec::SnapshotVm { vm: find_run(state, &request.vm)?.id, name, description, freeze, freeze_options })
+    };
+    Mutation::parse(request.header, hash)?.begin(core, spec).await
 }
 
 fn check_freeze(freeze: bool, options: FreezeOptions) -> Result<(), Refusal> {
@@ -145,47 +123,4 @@ fn check_freeze(freeze: bool, options: FreezeOptions) -> Result<(), Refusal> {
         return Ok(());
     };
     Err(Refusal::new(Class::Invalid, Reason::BadRequest, message).hint("sdm vm snapshot --help"))
-}
-
-#[tonic::async_trait]
-impl VmService for VmApi {
-    async fn list_vms(&self, request: Request<v1::ListVmsRequest>) -> Result<Response<v1::ListVmsResponse>, Status> {
-        answer(self.list(request.into_inner()).await)
-    }
-
-    async fn get_vm(&self, request: Request<v1::GetVmRequest>) -> Result<Response<v1::GetVmResponse>, Status> {
-        answer(self.get(request.into_inner()).await)
-    }
-
-    async fn get_vm_disks(
-        &self,
-        request: Request<v1::GetVmDisksRequest>,
-    ) -> Result<Response<v1::GetVmDisksResponse>, Status> {
-        answer(self.disks(request.into_inner()).await)
-    }
-
-    async fn stop_vm(&self, request: Request<v1::StopVmRequest>) -> Result<Response<v1::StopVmResponse>, Status> {
-        answer(self.stop(request.into_inner()).await)
-    }
-
-    async fn attach_vm_disk(
-        &self,
-        request: Request<v1::AttachVmDiskRequest>,
-    ) -> Result<Response<v1::AttachVmDiskResponse>, Status> {
-        answer(self.attach(request.into_inner()).await)
-    }
-
-    async fn detach_vm_disk(
-        &self,
-        request: Request<v1::DetachVmDiskRequest>,
-    ) -> Result<Response<v1::DetachVmDiskResponse>, Status> {
-        answer(self.detach(request.into_inner()).await)
-    }
-
-    async fn snapshot_vm(
-        &self,
-        request: Request<v1::SnapshotVmRequest>,
-    ) -> Result<Response<v1::SnapshotVmResponse>, Status> {
-        answer(self.snapshot(request.into_inner()).await)
-    }
 }

@@ -18,7 +18,7 @@ use super::parts::table;
 use super::report::Context;
 use super::storage;
 use crate::present;
-use crate::services::explain::explain;
+use crate::services::explain::explain_name;
 use maud::Markup;
 use maud::html;
 use sdm_proto::human::age_text;
@@ -34,7 +34,7 @@ use std::collections::BTreeMap;
 const SHARERS_SHOWN: usize = 4;
 
 pub(super) fn page(context: &Context, name: &str) -> Page {
-    let mut page = match explain(context.state, name, context.now_ms) {
+    let mut page = match explain_name(context.state, name, context.now_ms) {
         Ok(v1::ExplainResponse { explanation: Some(explanation), .. }) => one(context, name, &explanation),
         Ok(answer) => {
             let matches = links(context, "matches", "Several objects match", &answer.candidates);

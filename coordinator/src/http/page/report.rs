@@ -5,11 +5,11 @@ use super::throughput::Samples;
 use super::throughput::total_rate;
 use crate::background::domain_totals;
 use crate::consensus::core::Core;
-use crate::services::cluster::api::ClusterApi;
+use crate::request::progress::ProgressReader;
+use crate::services::cluster;
 use crate::services::gc;
-use crate::services::job::JobApi;
+use crate::services::job;
 use sdm_proto::wire::v1;
-use sdm_proto::wire::v1::cluster_service_server::ClusterService;
 use sdm_state::State;
 use sdm_state::job_control::job_work;
 use sdm_state::space::DomainTotals;
@@ -17,7 +17,6 @@ use sdm_state::tables::txn::Txn;
 use sdm_state::tables::work::Work;
 use std::sync::Arc;
 use tokio::sync::watch;
-use tonic::Request;
 use tonic::Status;
 
 /// The most garbage rows that are summed up for every report. Larger sums are reused for `GARBAGE_SUMS_KEPT_MS`.
@@ -49,7 +48,7 @@ pub(super) struct Report {
 #[derive(Clone)]
 pub(super) struct Reporter {
     core: Core,
-    jobs: JobApi,
+    progress: ProgressReader,
     samples: watch::Sender<Samples>,
 }
 
@@ -58,7 +57,7 @@ impl Reporter {
     pub(super) fn start(core: &Core) -> Self {
         let reporter = Self {
             core: core.clone(),
-            jobs: JobApi::new(core.clone()),
+            progress: ProgressReader::new(core.clone()),
             samples: watch::Sender::new(Samples::default()),
         };
         tokio::spawn(core.closing().clone().run_until_cancelled_owned(reporter.clone().sample()));
@@ -78,12 +77,11 @@ impl Reporter {
         let state = &view.state;
         let txns: Vec<&Txn> =
             state.open_txns_from(0).filter(|txn| job_work(state, txn).is_some_and(is_wanted)).collect();
-        self.jobs.with_progress(state, &txns).await
+        job::with_progress(&self.progress, state, &txns).await
     }
 
     pub(super) async fn report(&self, previous: Option<Report>) -> Result<Report, Status> {
-        let cluster = ClusterApi::new(self.core.clone());
-        let status = cluster.get_status(Request::new(v1::GetStatusRequest::default())).await?.into_inner();
+        let status = cluster::status(&self.core).await;
         let mut jobs = self.jobs(|_| true).await;
         jobs.sort_by_key(|job| job.state != "running");
         let (view, now_ms) = (self.core.view(), self.core.clock().now_ms());

@@ -3,9 +3,9 @@
 
 use crate::consensus::core::Core;
 use crate::request::call::Call;
-use crate::request::call::answer;
 use crate::request::resolve;
 use crate::request::stale;
+use crate::services::Context;
 use crate::services::backup::reconcile::Reconciliation;
 use bytes::Bytes;
 use sdm_proto::limits::PIECE_BYTES;
@@ -14,7 +14,6 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
 use sdm_proto::wire::v1;
-use sdm_proto::wire::v1::backup_service_server::BackupService;
 use sdm_proto::wire::v1::create_backup_response::Message;
 use sdm_raft_store::StateView;
 use sdm_raft_store::backup::BackupFacts;
@@ -26,18 +25,14 @@ use sdm_state::Command;
 use sdm_state::State;
 use sdm_state::tables::restore::Reconcile;
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::sync::Semaphore;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Request;
-use tonic::Response;
 use tonic::Status;
 
 /// The most backups that a member writes at once. Each one retains a view of the state and occupies a core.
-const BACKUPS_MAX: usize = 2;
+pub(in crate::services) const BACKUPS_MAX: usize = 2;
 
 /// How long a release waits for workers to reach the adopted domains. Workers probe their domains every two seconds.
 const REACHED_WITHIN: Duration = Duration::from_secs(6);
@@ -48,51 +43,45 @@ const PIECES_WAITING_MAX: usize = 4;
 /// Domain reports buffered for a slow client.
 const READINGS_WAITING_MAX: usize = 16;
 
-#[derive(Clone)]
-pub struct BackupApi {
-    core: Core,
-    slots: Arc<Semaphore>,
+pub(crate) async fn create_backup(
+    context: &Context,
+    _: v1::CreateBackupRequest,
+) -> Result<ReceiverStream<Outgoing>, Refusal> {
+    let core = &context.core;
+    let slot = context.backup_slots.clone().try_acquire_owned().map_err(|_| {
+        let message = format!("member {} is already writing {BACKUPS_MAX} backups", core.member_name());
+        Refusal::new(Class::Exhausted, Reason::TooManyBackups, message)
+            .hint("wait for one to finish, or use another member")
+    })?;
+    let view = Call::begin(core).read().await?;
+    let survivor = match stale::is_requested() {
+        true => Some(Survivor::read(StateView::clone(&view), core.inner.log.clone()).await),
+        false => None,
+    };
+    let survivor = survivor.transpose().map_err(|error| interrupted(&error))?;
+    let member = core.member_name().to_string();
+    let (pieces, stream) = mpsc::channel(PIECES_WAITING_MAX);
+    tokio::task::spawn_blocking(move || match survivor.map(Survivor::into_view) {
+        Some((view, unconfirmed)) => send(&view, BackupFacts::now(member, Some(unconfirmed)), &pieces, slot),
+        None => send(&view, BackupFacts::now(member, None), &pieces, slot),
+    });
+    Ok(ReceiverStream::new(stream))
 }
 
-impl BackupApi {
-    #[must_use]
-    pub fn new(core: Core) -> Self {
-        Self { core, slots: Arc::new(Semaphore::new(BACKUPS_MAX)) }
-    }
-
-    async fn create(&self) -> Result<ReceiverStream<Result<v1::CreateBackupResponse, Status>>, Refusal> {
-        let slot = self.slots.clone().try_acquire_owned().map_err(|_| {
-            let message = format!("member {} is already writing {BACKUPS_MAX} backups", self.core.member_name());
-            Refusal::new(Class::Exhausted, Reason::TooManyBackups, message)
-                .hint("wait for one to finish, or use another member")
-        })?;
-        let view = Call::begin(&self.core).read().await?;
-        let survivor = match stale::is_requested() {
-            true => Some(Survivor::read(StateView::clone(&view), self.core.inner.log.clone()).await),
-            false => None,
-        };
-        let survivor = survivor.transpose().map_err(|error| interrupted(&error))?;
-        let member = self.core.member_name().to_string();
-        let (pieces, stream) = mpsc::channel(PIECES_WAITING_MAX);
-        tokio::task::spawn_blocking(move || match survivor.map(Survivor::into_view) {
-            Some((view, unconfirmed)) => send(&view, BackupFacts::now(member, Some(unconfirmed)), &pieces, slot),
-            None => send(&view, BackupFacts::now(member, None), &pieces, slot),
-        });
-        Ok(ReceiverStream::new(stream))
-    }
-
-    async fn release(&self, request: v1::ReleaseSuspensionRequest) -> Result<v1::ReleaseSuspensionResponse, Refusal> {
-        let call = Call::begin(&self.core);
-        let view = call.read().await?;
-        let without = request.without.iter().map(|text| resolve::domain(&view.state, text).map(|domain| domain.id));
-        let without = without.collect::<Result<Vec<_>, _>>()?;
-        let answered = call.propose(Command::Reconcile(Reconcile::Release { without })).await?;
-        tracing::warn!(index = answered.index, "released the restored cluster from suspension");
-        // Wait, so that the next request does not fail because no worker reaches its domain yet.
-        _ = tokio::time::timeout(REACHED_WITHIN, reached(&self.core)).await;
-        let meta = &answered.view.state.meta;
-        Ok(v1::ReleaseSuspensionResponse { epoch: meta.epoch, revision: answered.index })
-    }
+pub(crate) async fn release_suspension(
+    core: &Core,
+    request: v1::ReleaseSuspensionRequest,
+) -> Result<v1::ReleaseSuspensionResponse, Refusal> {
+    let call = Call::begin(core);
+    let view = call.read().await?;
+    let without = request.without.iter().map(|text| resolve::domain(&view.state, text).map(|domain| domain.id));
+    let without = without.collect::<Result<Vec<_>, _>>()?;
+    let answered = call.propose(Command::Reconcile(Reconcile::Release { without })).await?;
+    tracing::warn!(index = answered.index, "released the restored cluster from suspension");
+    // Wait, so that the next request does not fail because no worker reaches its domain yet.
+    _ = tokio::time::timeout(REACHED_WITHIN, reached(core)).await;
+    let meta = &answered.view.state.meta;
+    Ok(v1::ReleaseSuspensionResponse { epoch: meta.epoch, revision: answered.index })
 }
 
 /// Waits until each domain that was adopted is reached by a worker.
@@ -181,34 +170,13 @@ impl Pieces {
     }
 }
 
-#[tonic::async_trait]
-impl BackupService for BackupApi {
-    type CreateBackupStream = ReceiverStream<Outgoing>;
-    type ReconcileStream = ReceiverStream<Result<v1::ReconcileResponse, Status>>;
-
-    async fn create_backup(
-        &self,
-        _request: Request<v1::CreateBackupRequest>,
-    ) -> Result<Response<Self::CreateBackupStream>, Status> {
-        answer(self.create().await)
-    }
-
-    async fn reconcile(
-        &self,
-        request: Request<v1::ReconcileRequest>,
-    ) -> Result<Response<Self::ReconcileStream>, Status> {
-        let begun = Reconciliation::begin(self.core.clone(), request.into_inner()).await;
-        let reconciliation = begun.map_err(|refusal| to_status(&refusal))?;
-        let (to, stream) = mpsc::channel(READINGS_WAITING_MAX);
-        let closing = self.core.closing().clone();
-        tokio::spawn(closing.run_until_cancelled_owned(reconciliation.run(to)));
-        Ok(Response::new(ReceiverStream::new(stream)))
-    }
-
-    async fn release_suspension(
-        &self,
-        request: Request<v1::ReleaseSuspensionRequest>,
-    ) -> Result<Response<v1::ReleaseSuspensionResponse>, Status> {
-        answer(self.release(request.into_inner()).await)
-    }
+pub(crate) async fn reconcile(
+    core: &Core,
+    request: v1::ReconcileRequest,
+) -> Result<ReceiverStream<Result<v1::ReconcileResponse, Status>>, Refusal> {
+    let reconciliation = Reconciliation::begin(core.clone(), request).await?;
+    let (to, stream) = mpsc::channel(READINGS_WAITING_MAX);
+    let closing = core.closing().clone();
+    tokio::spawn(closing.run_until_cancelled_owned(reconciliation.run(to)));
+    Ok(ReceiverStream::new(stream))
 }

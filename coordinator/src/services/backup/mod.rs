@@ -6,8 +6,10 @@
 //! - `recovery`: adopts disks that are newer than the backup.
 //! - `recovery_chain`: builds catalog rows from a placement on the storage.
 
-pub(crate) mod api;
+mod api;
 pub(crate) mod inventory;
 pub(crate) mod reconcile;
 pub(crate) mod recovery;
 pub(crate) mod recovery_chain;
+
+pub(crate) use api::*;

@@ -10,7 +10,9 @@ pub(crate) mod checks;
 mod revocation;
 mod tokens;
 
-pub(crate) use api::CertificateApi;
+pub(crate) use api::*;
+pub(crate) use revocation::*;
+pub(crate) use tokens::*;
 
 use crate::consensus::core::Core;
 use crate::request::call::Call;

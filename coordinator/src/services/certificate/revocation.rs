@@ -24,7 +24,7 @@ use sdm_state::tables::certificates::CertificateFacts;
 use sdm_state::tables::certificates::Revocation;
 use std::collections::BTreeSet;
 
-pub(super) async fn revoke(
+pub(crate) async fn revoke_certificate(
     core: &Core,
     asked: v1::RevokeCertificateRequest,
 ) -> Result<v1::RevokeCertificateResponse, Refusal> {

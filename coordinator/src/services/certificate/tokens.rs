@@ -8,10 +8,12 @@ use super::propose;
 use crate::consensus::core::Core;
 use crate::request::call::Call;
 use crate::request::page::Page;
+use sdm_proto::net::Peer;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::tls;
+use sdm_proto::tls::Credential;
 use sdm_proto::tls::JoinToken;
 use sdm_proto::tls::Principal;
 use sdm_proto::tls::Role;
@@ -23,13 +25,14 @@ use sdm_state::tables::certificates::CertificateChange;
 use sdm_state::tables::certificates::Grant;
 use sdm_state::tables::certificates::TokenUse;
 use sdm_state::tables::certificates::token_id;
+use tonic::Request;
 
 const TTL_DEFAULT_MS: u64 = 3_600_000;
 
 /// Tokens end up in shell histories and tickets, so they must not stay valid for long.
 const TTL_MAX_MS: u64 = 30 * 24 * 3_600_000;
 
-pub(super) async fn create(
+pub(crate) async fn create_join_token(
     core: &Core,
     asked: v1::CreateJoinTokenRequest,
 ) -> Result<v1::CreateJoinTokenResponse, Refusal> {
@@ -75,7 +78,10 @@ fn roles_of<'a>(words: impl Iterator<Item = &'a String>) -> Result<Vec<Role>, Re
     }
 }
 
-pub(super) async fn list(core: &Core, asked: v1::ListJoinTokensRequest) -> Result<v1::ListJoinTokensResponse, Refusal> {
+pub(crate) async fn list_join_tokens(
+    core: &Core,
+    asked: v1::ListJoinTokensRequest,
+) -> Result<v1::ListJoinTokensResponse, Refusal> {
     let page = Page::<String>::parse("tokens", asked.page.as_ref())?;
     let view = Call::begin(core).read().await?;
     let clock_ms = core.display_clock_ms(&view.state);
@@ -85,7 +91,7 @@ pub(super) async fn list(core: &Core, asked: v1::ListJoinTokensRequest) -> Resul
     Ok(v1::ListJoinTokensResponse { items, page: Some(page) })
 }
 
-pub(super) async fn revoke(
+pub(crate) async fn revoke_join_token(
     core: &Core,
     asked: v1::RevokeJoinTokenRequest,
 ) -> Result<v1::RevokeJoinTokenResponse, Refusal> {
@@ -97,7 +103,11 @@ pub(super) async fn revoke(
     Ok(v1::RevokeJoinTokenResponse { record: record(core, &view.state, &id) })
 }
 
-pub(super) async fn enroll(core: &Core, asked: v1::EnrollRequest) -> Result<v1::EnrollResponse, Refusal> {
+pub(crate) async fn enroll(core: &Core, asked: Request<v1::EnrollRequest>) -> Result<v1::EnrollResponse, Refusal> {
+    if asked.extensions().get::<Peer>().is_none_or(|peer| matches!(peer.credential, Credential::PlainText)) {
+        return Err(needs_tls("enrollment"));
+    }
+    let asked = asked.into_inner();
     let hash = asked.token.parse::<JoinToken>()?.hash();
     // The caller is anonymous, so nothing is signed before its token is known.
     let view = Call::begin(core).read().await?;

@@ -28,13 +28,12 @@ use openraft::async_runtime::WatchReceiver;
 use sdm_proto::human::hex;
 use sdm_proto::limits;
 use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Refusal;
 use sdm_proto::request_id;
 use sdm_proto::runtime::unix_ms;
-use sdm_proto::status::to_status;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::change_membership_request::Change;
 use sdm_proto::wire::v1;
-use sdm_proto::wire::v1::cluster_service_server::ClusterService;
 use sdm_raft_store::NodeId;
 use sdm_raft_store::StateView;
 use sdm_state::State;
@@ -42,166 +41,144 @@ use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::members::AnnouncedMember;
 use std::sync::Arc;
 use tokio::time::Instant;
-use tonic::Request;
-use tonic::Response;
-use tonic::Status;
 
-#[derive(Clone, Debug)]
-pub struct ClusterApi {
-    core: Core,
+pub(crate) async fn get_status(core: &Core, _: v1::GetStatusRequest) -> Result<v1::GetStatusResponse, Refusal> {
+    Ok(status(core).await)
 }
 
-impl ClusterApi {
-    #[must_use]
-    pub fn new(core: Core) -> Self {
-        Self { core }
-    }
-}
-
-#[tonic::async_trait]
-impl ClusterService for ClusterApi {
-    async fn get_status(
-        &self,
-        _request: Request<v1::GetStatusRequest>,
-    ) -> Result<Response<v1::GetStatusResponse>, Status> {
-        let core = &self.core;
-        let began_unix_ms = unix_ms();
-        let (read, pings) =
-            tokio::join!(core.read(Instant::now() + PING_TIME), reachability::ping_all(core, PING_TIME));
-        let has_quorum = read.is_ok();
-        let view = read.unwrap_or_else(|_| stale::own_view(core));
-        let leadership = core.inner.leadership.borrow().clone();
-        let members = members(core, &leadership, &view, &pings);
-        let mut checks = checks(&leadership, has_quorum, &members, &view.state, core.member_name().as_str());
-        let shown = core.display_state(&view.state);
-        state_checks(&view, &shown, &mut checks);
-        let others = pings.iter().filter_map(|ping| ping.answer.as_ref().ok()?.backups.clone());
-        let backups: Vec<_> = backups::report(core).into_iter().chain(others).collect();
-        backup_checks(&backups, &mut checks);
-        observed_checks(core, &pings, &mut checks);
-        tls_checks(core, &view.state, &pings, &mut checks);
-        host_checks(core, &view.state, &pings, began_unix_ms, &mut checks);
-        let mut notices = space_checks(&view.state, &domain_totals::recent(core, &view.state), &mut checks);
-        notices.extend(mount_notices(&view.state));
-        notices.extend(history::status::checks(core, &pings, &mut checks));
-        let meta = &view.state.meta;
-        Ok(Response::new(v1::GetStatusResponse {
-            cluster_id: meta.cluster_id.map(|id| id.to_string()).unwrap_or_default(),
-            pool_id: meta.pool_id.to_string(),
-            epoch: meta.epoch,
-            revision: view.applied_index().unwrap_or_default(),
-            feature_level: meta.feature_level,
-            clock_ms: core.display_clock_ms(&view.state),
-            has_quorum,
-            leader: leader_name(&members),
-            term: leadership.term,
-            answered_by: core.member_name().to_string(),
-            state_hash: hex(&view.state.hash()),
-            counts: Some(counts(&view.state)),
-            members,
-            checks,
-            notices,
-            backups,
-            lockspaces: present::leases::all_lockspaces(&shown),
-            leases: present::leases::leases(&shown, None),
-        }))
-    }
-
-    async fn list_members(
-        &self,
-        request: Request<v1::ListMembersRequest>,
-    ) -> Result<Response<v1::ListMembersResponse>, Status> {
-        let page = Page::parse("members", request.get_ref().page.as_ref()).map_err(|refusal| to_status(&refusal))?;
-        let core = &self.core;
-        let pings = reachability::ping_all(core, PING_TIME).await;
-        let leadership = core.inner.leadership.borrow().clone();
-        let view = stale::own_view(core);
-        let members = members(core, &leadership, &view, &pings);
-        // Announced members have no id yet, and sort last.
-        let place =
-            |(at, member): (usize, v1::Member)| (if member.id == 0 { u64::MAX - at as u64 } else { member.id }, member);
-        let mut rows: Vec<_> = members.into_iter().enumerate().map(place).collect();
-        rows.sort_by_key(|(place, _)| *place);
-        let (items, page) = page.take(rows.into_iter(), view.applied_index().unwrap_or_default());
-        Ok(Response::new(v1::ListMembersResponse { items, page: Some(page) }))
-    }
-
-    async fn add_member(
-        &self,
-        request: Request<v1::AddMemberRequest>,
-    ) -> Result<Response<v1::ChangeMembershipResponse>, Status> {
-        let v1::AddMemberRequest { name, address, learner } = request.into_inner();
-        self.change(Change::Add(wire::change_membership_request::Add { name, address, learner })).await
-    }
-
-    async fn promote_member(
-        &self,
-        request: Request<v1::PromoteMemberRequest>,
-    ) -> Result<Response<v1::ChangeMembershipResponse>, Status> {
-        self.change(Change::Promote(request.into_inner().member)).await
-    }
-
-    async fn remove_member(
-        &self,
-        request: Request<v1::RemoveMemberRequest>,
-    ) -> Result<Response<v1::ChangeMembershipResponse>, Status> {
-        self.change(Change::Remove(request.into_inner().member)).await
-    }
-
-    async fn replace_member(
-        &self,
-        request: Request<v1::ReplaceMemberRequest>,
-    ) -> Result<Response<v1::ChangeMembershipResponse>, Status> {
-        let v1::ReplaceMemberRequest { old, new, only_voter } = request.into_inner();
-        let only_voter = only_voter || membership::is_only_voter(&self.core, &old);
-        self.change(Change::Replace(wire::change_membership_request::Replace { old, new, only_voter })).await
-    }
-
-    async fn transfer_leader(
-        &self,
-        request: Request<v1::TransferLeaderRequest>,
-    ) -> Result<Response<v1::ChangeMembershipResponse>, Status> {
-        let v1::TransferLeaderRequest { to, mut from } = request.into_inner();
-        if from.is_empty() {
-            from = self.core.inner.leadership.borrow().leader_name().unwrap_or_default().to_owned();
-        }
-        self.change(Change::TransferLeader(wire::change_membership_request::TransferLeader { to, from })).await
-    }
-
-    async fn issue_request_id(
-        &self,
-        _request: Request<v1::IssueRequestIdRequest>,
-    ) -> Result<Response<v1::IssueRequestIdResponse>, Status> {
-        let view = self.core.read(Instant::now() + limits::LEADER_WAIT).await.map_err(|refusal| to_status(&refusal))?;
-        let meta = &view.state.meta;
-        Ok(Response::new(v1::IssueRequestIdResponse {
-            request_id: request_id::issue(meta.clock_ms, rand::random()).to_string(),
-            remembered_ms: meta.settings.request_window_ms,
-        }))
+pub(crate) async fn status(core: &Core) -> v1::GetStatusResponse {
+    let began_unix_ms = unix_ms();
+    let (read, pings) = tokio::join!(core.read(Instant::now() + PING_TIME), reachability::ping_all(core, PING_TIME));
+    let has_quorum = read.is_ok();
+    let view = read.unwrap_or_else(|_| stale::own_view(core));
+    let leadership = core.inner.leadership.borrow().clone();
+    let members = members(core, &leadership, &view, &pings);
+    let mut checks = checks(&leadership, has_quorum, &members, &view.state, core.member_name().as_str());
+    let shown = core.display_state(&view.state);
+    state_checks(&view, &shown, &mut checks);
+    let others = pings.iter().filter_map(|ping| ping.answer.as_ref().ok()?.backups.clone());
+    let backups: Vec<_> = backups::report(core).into_iter().chain(others).collect();
+    backup_checks(&backups, &mut checks);
+    observed_checks(core, &pings, &mut checks);
+    tls_checks(core, &view.state, &pings, &mut checks);
+    host_checks(core, &view.state, &pings, began_unix_ms, &mut checks);
+    let mut notices = space_checks(&view.state, &domain_totals::recent(core, &view.state), &mut checks);
+    notices.extend(mount_notices(&view.state));
+    notices.extend(history::status::checks(core, &pings, &mut checks));
+    let meta = &view.state.meta;
+    v1::GetStatusResponse {
+        cluster_id: meta.cluster_id.map(|id| id.to_string()).unwrap_or_default(),
+        pool_id: meta.pool_id.to_string(),
+        epoch: meta.epoch,
+        revision: view.applied_index().unwrap_or_default(),
+        feature_level: meta.feature_level,
+        clock_ms: core.display_clock_ms(&view.state),
+        has_quorum,
+        leader: leader_name(&members),
+        term: leadership.term,
+        answered_by: core.member_name().to_string(),
+        state_hash: hex(&view.state.hash()),
+        counts: Some(counts(&view.state)),
+        members,
+        checks,
+        notices,
+        backups,
+        lockspaces: present::leases::all_lockspaces(&shown),
+        leases: present::leases::leases(&shown, None),
     }
 }
 
-impl ClusterApi {
-    async fn change(&self, change: Change) -> Result<Response<v1::ChangeMembershipResponse>, Status> {
-        let changed = membership::change(&self.core, change).await.map_err(|refusal| to_status(&refusal))?;
-        let leadership = self.core.inner.leadership.borrow().clone();
-        let (mut voters, mut leader) = (changed.voters, changed.leader);
-        if voters.is_empty() {
-            let known = leadership.raft_members.values().filter(|seat| seat.voter);
-            voters = known.map(|seat| seat.node.name.clone()).collect();
-        }
-        if leader.is_empty() {
-            leader = leadership.leader_name().unwrap_or_default().to_owned();
-        }
-        Ok(Response::new(v1::ChangeMembershipResponse {
-            changed: changed.changed,
-            message: changed.message,
-            hint: changed.hint,
-            revision: self.core.view().applied_index().unwrap_or_default(),
-            voters,
-            leader,
-        }))
+pub(crate) async fn list_members(
+    core: &Core,
+    request: v1::ListMembersRequest,
+) -> Result<v1::ListMembersResponse, Refusal> {
+    let page = Page::parse("members", request.page.as_ref())?;
+    let pings = reachability::ping_all(core, PING_TIME).await;
+    let leadership = core.inner.leadership.borrow().clone();
+    let view = stale::own_view(core);
+    let members = members(core, &leadership, &view, &pings);
+    // Announced members have no id yet, and sort last.
+    let place =
+        |(at, member): (usize, v1::Member)| (if member.id == 0 { u64::MAX - at as u64 } else { member.id }, member);
+    let mut rows: Vec<_> = members.into_iter().enumerate().map(place).collect();
+    rows.sort_by_key(|(place, _)| *place);
+    let (items, page) = page.take(rows.into_iter(), view.applied_index().unwrap_or_default());
+    Ok(v1::ListMembersResponse { items, page: Some(page) })
+}
+
+pub(crate) async fn add_member(
+    core: &Core,
+    request: v1::AddMemberRequest,
+) -> Result<v1::ChangeMembershipResponse, Refusal> {
+    let v1::AddMemberRequest { name, address, learner } = request;
+    change(core, Change::Add(wire::change_membership_request::Add { name, address, learner })).await
+}
+
+pub(crate) async fn promote_member(
+    core: &Core,
+    request: v1::PromoteMemberRequest,
+) -> Result<v1::ChangeMembershipResponse, Refusal> {
+    change(core, Change::Promote(request.member)).await
+}
+
+pub(crate) async fn remove_member(
+    core: &Core,
+    request: v1::RemoveMemberRequest,
+) -> Result<v1::ChangeMembershipResponse, Refusal> {
+    change(core, Change::Remove(request.member)).await
+}
+
+pub(crate) async fn replace_member(
+    core: &Core,
+    request: v1::ReplaceMemberRequest,
+) -> Result<v1::ChangeMembershipResponse, Refusal> {
+    let v1::ReplaceMemberRequest { old, new, only_voter } = request;
+    let only_voter = only_voter || membership::is_only_voter(core, &old);
+    change(core, Change::Replace(wire::change_membership_request::Replace { old, new, only_voter })).await
+}
+
+pub(crate) async fn transfer_leader(
+    core: &Core,
+    request: v1::TransferLeaderRequest,
+) -> Result<v1::ChangeMembershipResponse, Refusal> {
+    let v1::TransferLeaderRequest { to, mut from } = request;
+    if from.is_empty() {
+        from = core.inner.leadership.borrow().leader_name().unwrap_or_default().to_owned();
     }
+    change(core, Change::TransferLeader(wire::change_membership_request::TransferLeader { to, from })).await
+}
+
+pub(crate) async fn issue_request_id(
+    core: &Core,
+    _: v1::IssueRequestIdRequest,
+) -> Result<v1::IssueRequestIdResponse, Refusal> {
+    let view = core.read(Instant::now() + limits::LEADER_WAIT).await?;
+    let meta = &view.state.meta;
+    Ok(v1::IssueRequestIdResponse {
+        request_id: request_id::issue(meta.clock_ms, rand::random()).to_string(),
+        remembered_ms: meta.settings.request_window_ms,
+    })
+}
+
+async fn change(core: &Core, change: Change) -> Result<v1::ChangeMembershipResponse, Refusal> {
+    let changed = membership::change(core, change).await?;
+    let leadership = core.inner.leadership.borrow().clone();
+    let (mut voters, mut leader) = (changed.voters, changed.leader);
+    if voters.is_empty() {
+        let known = leadership.raft_members.values().filter(|seat| seat.voter);
+        voters = known.map(|seat| seat.node.name.clone()).collect();
+    }
+    if leader.is_empty() {
+        leader = leadership.leader_name().unwrap_or_default().to_owned();
+    }
+    Ok(v1::ChangeMembershipResponse {
+        changed: changed.changed,
+        message: changed.message,
+        hint: changed.hint,
+        revision: core.view().applied_index().unwrap_or_default(),
+        voters,
+        leader,
+    })
 }
 
 const LEADER: &str = "leader";

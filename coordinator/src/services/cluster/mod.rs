@@ -9,7 +9,7 @@
 //! - `vm_checks`: health checks for the hosts of running VMs.
 //! - `worker_checks`: health checks for replaced, cloned and unreachable workers, and for calls from another cluster.
 
-pub(crate) mod api;
+mod api;
 mod backup_checks;
 pub(crate) mod host_checks;
 mod sanlock_checks;
@@ -17,3 +17,5 @@ pub(crate) mod space_checks;
 pub(crate) mod status_checks;
 mod vm_checks;
 mod worker_checks;
+
+pub(crate) use api::*;

@@ -1,10 +1,8 @@
 //! Copies, clones, converts and flattens disks. Templates are created as copies too.
 
-use super::api::DiskApi;
 use super::validate::description;
 use super::validate::format_if_any;
 use super::validate::format_of;
-use super::validate::format_word;
 use crate::consensus::core::Core;
 use crate::request::mutation::Mutation;
 use crate::request::mutation::MutationResult;
@@ -52,7 +50,7 @@ impl CopyRequest {
             .text("name", self.name.as_str())
             .text("description", &self.description)
             .text("to", &self.to_domain)
-            .text("format", format_word(self.format))
+            .text("format", self.format.map_or("", Format::as_str))
             .number("preallocate", u64::from(self.preallocated))
             .number("collapse", u64::from(self.collapse))
     }
@@ -86,76 +84,71 @@ pub(in crate::services) async fn begin_copy(
     mutation.begin(core, |state| copy.spec(state)).await
 }
 
-impl DiskApi {
-    pub(super) async fn copy(&self, request: v1::CopyDiskRequest) -> Result<v1::CopyDiskResponse, Refusal> {
-        let copy = CopyRequest {
-            kind: "disk-copy",
-            name: resolve::new_name(&request.name)?,
-            description: description(request.description)?,
-            format: format_if_any(request.format)?,
-            disk: request.disk,
-            snapshot: request.snapshot,
-            to_domain: request.to_domain,
-            preallocated: request.preallocate,
-            collapse: request.collapse,
-            template: false,
-            labels: request.labels,
-        };
-        let MutationResult { transaction, plan } = begin_copy(self.core(), request.header, copy).await?;
-        Ok(v1::CopyDiskResponse { transaction, plan })
-    }
+pub(crate) async fn copy_disk(core: &Core, request: v1::CopyDiskRequest) -> Result<MutationResult, Refusal> {
+    let copy = CopyRequest {
+        kind: "disk-copy",
+        name: resolve::new_name(&request.name)?,
+        description: description(request.description)?,
+        format: format_if_any(request.format)?,
+        disk: request.disk,
+        snapshot: request.snapshot,
+        to_domain: request.to_domain,
+        preallocated: request.preallocate,
+        collapse: request.collapse,
+        template: false,
+        labels: request.labels,
+    };
+    begin_copy(core, request.header, copy).await
+}
 
-    pub(super) async fn clone_of(&self, request: v1::CloneDiskRequest) -> Result<v1::CloneDiskResponse, Refusal> {
-        let name = resolve::new_name(&request.name)?;
-        let description = description(request.description)?;
-        let asked = clone_kind(request.kind)?;
-        let hash = RequestHash::of("disk-clone")
-            .text("disk", &request.disk)
-            .text("snapshot", &request.snapshot)
-            .text("name", name.as_str())
-            .text("description", &description)
-            .text("clone-kind", asked.as_str_name());
-        let mutation = Mutation::parse(request.header, hash)?.with_labels(request.labels)?;
-        let mut chosen = None;
-        let resolve = |state: &State| {
-            let disk = resolve::disk(state, &request.disk)?;
-            let snapshot = resolve::snapshot_if_any(state, disk, &request.snapshot)?;
-            let (kind, why) = choose_kind(asked, disk, snapshot.is_some());
-            chosen = Some((kind, format!("{why}{}", new_format(state, kind, disk, snapshot))));
-            if kind == v1::CloneKind::Linked {
-                return Ok(Spec::CloneLinked { disk: disk.id, snapshot, name, description });
-            }
-            let to = resolve::domain_of(state, disk)?.id;
-            let (format, preallocated, collapse, template) = (None, false, true, false);
-            let disk = disk.id;
-            Ok(Spec::CopyDisk { disk, snapshot, name, description, to, format, preallocated, collapse, template })
-        };
-        let MutationResult { transaction, plan } = mutation.begin(self.core(), resolve).await?;
-        let (kind, kind_reason) = chosen.unwrap_or_else(|| recorded_kind(transaction.as_ref()));
-        Ok(v1::CloneDiskResponse { transaction, plan, kind: kind.into(), kind_reason })
-    }
+pub(crate) async fn clone_disk(core: &Core, request: v1::CloneDiskRequest) -> Result<v1::CloneDiskResponse, Refusal> {
+    let name = resolve::new_name(&request.name)?;
+    let description = description(request.description)?;
+    let asked = clone_kind(request.kind)?;
+    let hash = RequestHash::of("disk-clone")
+        .text("disk", &request.disk)
+        .text("snapshot", &request.snapshot)
+        .text("name", name.as_str())
+        .text("description", &description)
+        .text("clone-kind", asked.as_str_name());
+    let mutation = Mutation::parse(request.header, hash)?.with_labels(request.labels)?;
+    let mut chosen = None;
+    let resolve = |state: &State| {
+        let disk = resolve::disk(state, &request.disk)?;
+        let snapshot = resolve::snapshot_if_any(state, disk, &request.snapshot)?;
+        let (kind, why) = choose_kind(asked, disk, snapshot.is_some());
+        chosen = Some((kind, format!("{why}{}", new_format(state, kind, disk, snapshot))));
+        if kind == v1::CloneKind::Linked {
+            return Ok(Spec::CloneLinked { disk: disk.id, snapshot, name, description });
+        }
+        let to = resolve::domain_of(state, disk)?.id;
+        let (format, preallocated, collapse, template) = (None, false, true, false);
+        let disk = disk.id;
+        Ok(Spec::CopyDisk { disk, snapshot, name, description, to, format, preallocated, collapse, template })
+    };
+    let MutationResult { transaction, plan } = mutation.begin(core, resolve).await?;
+    let (kind, kind_reason) = chosen.unwrap_or_else(|| recorded_kind(transaction.as_ref()));
+    Ok(v1::CloneDiskResponse { transaction, plan, kind: kind.into(), kind_reason })
+}
 
-    pub(super) async fn convert(&self, request: v1::ConvertDiskRequest) -> Result<v1::ConvertDiskResponse, Refusal> {
-        let format = format_of(request.format)?;
-        let preallocated = request.preallocate;
-        let hash = RequestHash::of("disk-convert")
-            .text("disk", &request.disk)
-            .text("format", format.as_str())
-            .number("preallocate", u64::from(preallocated));
-        let mutation = Mutation::parse(request.header, hash)?;
-        let resolve =
-            |state: &_| Ok(Spec::ConvertDisk { disk: resolve::disk(state, &request.disk)?.id, format, preallocated });
-        let MutationResult { transaction, plan } = mutation.begin(self.core(), resolve).await?;
-        Ok(v1::ConvertDiskResponse { transaction, plan })
-    }
+pub(crate) async fn convert_disk(core: &Core, request: v1::ConvertDiskRequest) -> Result<MutationResult, Refusal> {
+    let format = format_of(request.format)?;
+    let preallocated = request.preallocate;
+    let hash = RequestHash::of("disk-convert")
+        .text("disk", &request.disk)
+        .text("format", format.as_str())
+        .number("preallocate", u64::from(preallocated));
+    let mutation = Mutation::parse(request.header, hash)?;
+    let resolve =
+        |state: &_| Ok(Spec::ConvertDisk { disk: resolve::disk(state, &request.disk)?.id, format, preallocated });
+    mutation.begin(core, resolve).await
+}
 
-    pub(super) async fn flatten(&self, request: v1::FlattenDiskRequest) -> Result<v1::FlattenDiskResponse, Refusal> {
-        let hash = RequestHash::of("disk-flatten").text("disk", &request.disk);
-        let mutation = Mutation::parse(request.header, hash)?;
-        let resolve = |state: &_| Ok(Spec::FlattenDisk { disk: resolve::disk(state, &request.disk)?.id });
-        let MutationResult { transaction, plan } = mutation.begin(self.core(), resolve).await?;
-        Ok(v1::FlattenDiskResponse { transaction, plan })
-    }
+pub(crate) async fn flatten_disk(core: &Core, request: v1::FlattenDiskRequest) -> Result<MutationResult, Refusal> {
+    let hash = RequestHash::of("disk-flatten").text("disk", &request.disk);
+    let mutation = Mutation::parse(request.header, hash)?;
+    let resolve = |state: &_| Ok(Spec::FlattenDisk { disk: resolve::disk(state, &request.disk)?.id });
+    mutation.begin(core, resolve).await
 }
 
 fn clone_kind(kind: i32) -> Result<v1::CloneKind, Refusal> {

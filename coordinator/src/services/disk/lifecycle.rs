@@ -1,6 +1,5 @@
 //! Creates, imports, exports, moves and deletes disks.
 
-use super::api::DiskApi;
 use super::validate::SIZE_STEP;
 use super::validate::check_size;
 use super::validate::description;
@@ -19,98 +18,91 @@ use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::tables::txn::Spec;
 
-impl DiskApi {
-    pub(super) async fn create(&self, request: v1::CreateDiskRequest) -> Result<v1::CreateDiskResponse, Refusal> {
-        let name = resolve::new_name(&request.name)?;
-        let format = format_of(request.format)?;
-        let size = rounded(request.size)?;
-        let (preallocated, description) = (request.preallocate, description(request.description)?);
-        let mut hash = RequestHash::of("disk-create")
-            .text("name", name.as_str())
-            .text("domain", &request.domain)
-            .number("size", request.size)
-            .text("format", format.as_str());
-        // Default values are not hashed. Request hashes are stored, so the hash of a request must not change.
-        if preallocated {
-            hash = hash.number("preallocate", 1);
-        }
-        if !description.is_empty() {
-            hash = hash.text("description", &description);
-        }
-        let mutation = Mutation::parse(request.header, hash)?.with_labels(request.labels)?;
-        let resolve = |state: &_| {
-            let domain = resolve::domain(state, &request.domain)?.id;
-            Ok(Spec::CreateDisk { name, domain, size, format, preallocated, description })
-        };
-        let MutationResult { transaction, plan } = mutation.begin(self.core(), resolve).await?;
-        Ok(v1::CreateDiskResponse { transaction, plan })
+pub(crate) async fn create_disk(core: &Core, request: v1::CreateDiskRequest) -> Result<MutationResult, Refusal> {
+    let name = resolve::new_name(&request.name)?;
+    let format = format_of(request.format)?;
+    let size = rounded(request.size)?;
+    let (preallocated, description) = (request.preallocate, description(request.description)?);
+    let mut hash = RequestHash::of("disk-create")
+        .text("name", name.as_str())
+        .text("domain", &request.domain)
+        .number("size", request.size)
+        .text("format", format.as_str());
+    // Default values are not hashed. Request hashes are stored, so the hash of a request must not change.
+    if preallocated {
+        hash = hash.number("preallocate", 1);
     }
+    if !description.is_empty() {
+        hash = hash.text("description", &description);
+    }
+    let mutation = Mutation::parse(request.header, hash)?.with_labels(request.labels)?;
+    let resolve = |state: &_| {
+        let domain = resolve::domain(state, &request.domain)?.id;
+        Ok(Spec::CreateDisk { name, domain, size, format, preallocated, description })
+    };
+    mutation.begin(core, resolve).await
+}
 
-    pub(super) async fn import(&self, request: v1::ImportDiskRequest) -> Result<v1::ImportDiskResponse, Refusal> {
-        let name = resolve::new_name(&request.name)?;
-        let format = format_of(request.format)?;
-        let is_stream = request.size_unknown && request.file_size == 0;
-        let file_size = if is_stream { 0 } else { check_size(request.file_size)? };
-        // Blocks beyond the file's end are not sent, so no space is needed for them.
-        let allocated_bytes = request.allocated_bytes.min(file_size.saturating_add(SIZE_STEP - 1));
-        // The allocated size is not hashed: it depends on the sender's file system, and a copy of the file is the same
-        // request.
-        let hash = RequestHash::of("disk-import")
-            .text("name", name.as_str())
-            .text("domain", &request.domain)
-            .text("format", format.as_str())
-            .number("file-size", file_size);
-        let mutation = Mutation::parse(request.header, hash)?.with_labels(request.labels)?;
-        let resolve = |state: &_| {
-            let domain = resolve::domain(state, &request.domain)?.id;
-            Ok(Spec::ImportDisk { name, domain, format, file_size, allocated_bytes })
-        };
-        let MutationResult { transaction, plan } = mutation.begin(self.core(), resolve).await?;
-        Ok(v1::ImportDiskResponse { transaction, plan })
-    }
+pub(crate) async fn import_disk(core: &Core, request: v1::ImportDiskRequest) -> Result<MutationResult, Refusal> {
+    let name = resolve::new_name(&request.name)?;
+    let format = format_of(request.format)?;
+    let is_stream = request.size_unknown && request.file_size == 0;
+    let file_size = if is_stream { 0 } else { check_size(request.file_size)? };
+    // Blocks beyond the file's end are not sent, so no space is needed for them.
+    let allocated_bytes = request.allocated_bytes.min(file_size.saturating_add(SIZE_STEP - 1));
+    // The allocated size is not hashed: it depends on the sender's file system, and a copy of the file is the same
+    // request.
+    let hash = RequestHash::of("disk-import")
+        .text("name", name.as_str())
+        .text("domain", &request.domain)
+        .text("format", format.as_str())
+        .number("file-size", file_size);
+    let mutation = Mutation::parse(request.header, hash)?.with_labels(request.labels)?;
+    let resolve = |state: &_| {
+        let domain = resolve::domain(state, &request.domain)?.id;
+        Ok(Spec::ImportDisk { name, domain, format, file_size, allocated_bytes })
+    };
+    mutation.begin(core, resolve).await
+}
 
-    pub(super) async fn export(&self, request: v1::ExportDiskRequest) -> Result<v1::ExportDiskResponse, Refusal> {
-        let mut hash = RequestHash::of("disk-export").text("disk", &request.disk);
-        let format = format_if_any(request.format)?;
-        let collapse = request.collapse || format.is_some();
-        let plainly = request.snapshot.is_empty() && !collapse;
-        // Default values are not hashed, as in `create`.
-        if !plainly {
-            hash = hash.text("snapshot", &request.snapshot).number("collapse", u64::from(collapse));
+pub(crate) async fn export_disk(core: &Core, request: v1::ExportDiskRequest) -> Result<MutationResult, Refusal> {
+    let mut hash = RequestHash::of("disk-export").text("disk", &request.disk);
+    let format = format_if_any(request.format)?;
+    let collapse = request.collapse || format.is_some();
+    let plainly = request.snapshot.is_empty() && !collapse;
+    // Default values are not hashed, as in `create_disk`.
+    if !plainly {
+        hash = hash.text("snapshot", &request.snapshot).number("collapse", u64::from(collapse));
+    }
+    if let Some(format) = format {
+        hash = hash.text("format", format.as_str());
+    }
+    let mutation = Mutation::parse(request.header, hash)?;
+    let resolve = |state: &State| {
+        let disk = resolve::disk(state, &request.disk)?;
+        if plainly {
+            return Ok(Spec::ExportDisk { disk: disk.id });
         }
-        if let Some(format) = format {
-            hash = hash.text("format", format.as_str());
-        }
-        let mutation = Mutation::parse(request.header, hash)?;
-        let resolve = |state: &State| {
-            let disk = resolve::disk(state, &request.disk)?;
-            if plainly {
-                return Ok(Spec::ExportDisk { disk: disk.id });
-            }
-            let snapshot = resolve::snapshot_if_any(state, disk, &request.snapshot)?;
-            Ok(Spec::ExportChain { disk: disk.id, snapshot, collapse, format })
-        };
-        let MutationResult { transaction, plan } = mutation.begin(self.core(), resolve).await?;
-        Ok(v1::ExportDiskResponse { transaction, plan })
-    }
+        let snapshot = resolve::snapshot_if_any(state, disk, &request.snapshot)?;
+        Ok(Spec::ExportChain { disk: disk.id, snapshot, collapse, format })
+    };
+    mutation.begin(core, resolve).await
+}
 
-    pub(super) async fn r#move(&self, request: v1::MoveDiskRequest) -> Result<v1::MoveDiskResponse, Refusal> {
-        let hash = RequestHash::of("disk-move").text("disk", &request.disk).text("to", &request.to_domain);
-        let mutation = Mutation::parse(request.header, hash)?;
-        let resolve = |state: &_| {
-            let disk = resolve::disk(state, &request.disk)?.id;
-            Ok(Spec::MoveDisk { disk, to: resolve::domain(state, &request.to_domain)?.id })
-        };
-        let MutationResult { transaction, plan } = mutation.begin(self.core(), resolve).await?;
-        Ok(v1::MoveDiskResponse { transaction, plan })
-    }
+pub(crate) async fn move_disk(core: &Core, request: v1::MoveDiskRequest) -> Result<MutationResult, Refusal> {
+    let hash = RequestHash::of("disk-move").text("disk", &request.disk).text("to", &request.to_domain);
+    let mutation = Mutation::parse(request.header, hash)?;
+    let resolve = |state: &_| {
+        let disk = resolve::disk(state, &request.disk)?.id;
+        Ok(Spec::MoveDisk { disk, to: resolve::domain(state, &request.to_domain)?.id })
+    };
+    mutation.begin(core, resolve).await
+}
 
-    pub(super) async fn delete(&self, request: v1::DeleteDiskRequest) -> Result<v1::DeleteDiskResponse, Refusal> {
-        let hash = RequestHash::of("disk-delete").text("disk", &request.disk);
-        let resolve = |state: &State| Ok(resolve::disk(state, &request.disk)?.id);
-        let MutationResult { transaction, plan } = begin_deletion(self.core(), request.header, hash, resolve).await?;
-        Ok(v1::DeleteDiskResponse { transaction, plan })
-    }
+pub(crate) async fn delete_disk(core: &Core, request: v1::DeleteDiskRequest) -> Result<MutationResult, Refusal> {
+    let hash = RequestHash::of("disk-delete").text("disk", &request.disk);
+    let resolve = |state: &State| Ok(resolve::disk(state, &request.disk)?.id);
+    begin_deletion(core, request.header, hash, resolve).await
 }
 
 /// Starts deleting the disk that `which` resolves.

@@ -1,8 +1,8 @@
 //! Changes a disk's name, description, labels or size, and resolves its foreign chain.
 
-use super::api::DiskApi;
 use super::validate::description;
 use super::validate::rounded;
+use crate::consensus::core::Core;
 use crate::request::mutation::Mutation;
 use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
@@ -17,60 +17,51 @@ use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::labels::LabelChange;
 use sdm_state::tables::txn::Spec;
 
-impl DiskApi {
-    pub(super) async fn rename(&self, request: v1::RenameDiskRequest) -> Result<v1::RenameDiskResponse, Refusal> {
-        let name = resolve::new_name(&request.name)?;
-        let hash = RequestHash::of("disk-rename").text("disk", &request.disk).text("name", name.as_str());
-        let mutation = Mutation::parse(request.header, hash)?;
-        let resolve = |state: &_| Ok(Spec::RenameDisk { disk: resolve::disk(state, &request.disk)?.id, name });
-        let MutationResult { transaction, plan } = mutation.begin(self.core(), resolve).await?;
-        Ok(v1::RenameDiskResponse { transaction, plan })
-    }
+pub(crate) async fn rename_disk(core: &Core, request: v1::RenameDiskRequest) -> Result<MutationResult, Refusal> {
+    let name = resolve::new_name(&request.name)?;
+    let hash = RequestHash::of("disk-rename").text("disk", &request.disk).text("name", name.as_str());
+    let mutation = Mutation::parse(request.header, hash)?;
+    let resolve = |state: &_| Ok(Spec::RenameDisk { disk: resolve::disk(state, &request.disk)?.id, name });
+    mutation.begin(core, resolve).await
+}
 
-    pub(super) async fn describe(&self, request: v1::DescribeDiskRequest) -> Result<v1::DescribeDiskResponse, Refusal> {
-        let description = description(request.description)?;
-        let hash = RequestHash::of("disk-describe").text("disk", &request.disk).text("description", &description);
-        let mutation = Mutation::parse(request.header, hash)?;
-        let resolve = |state: &_| Ok(Spec::DescribeDisk { disk: resolve::disk(state, &request.disk)?.id, description });
-        let MutationResult { transaction, plan } = mutation.begin(self.core(), resolve).await?;
-        Ok(v1::DescribeDiskResponse { transaction, plan })
-    }
+pub(crate) async fn describe_disk(core: &Core, request: v1::DescribeDiskRequest) -> Result<MutationResult, Refusal> {
+    let description = description(request.description)?;
+    let hash = RequestHash::of("disk-describe").text("disk", &request.disk).text("description", &description);
+    let mutation = Mutation::parse(request.header, hash)?;
+    let resolve = |state: &_| Ok(Spec::DescribeDisk { disk: resolve::disk(state, &request.disk)?.id, description });
+    mutation.begin(core, resolve).await
+}
 
-    pub(super) async fn resolve(&self, request: v1::ResolveDiskRequest) -> Result<v1::ResolveDiskResponse, Refusal> {
-        let committed = request.committed;
-        let hash =
-            RequestHash::of("disk-resolve").text("disk", &request.disk).number("committed", u64::from(committed));
-        let mutation = Mutation::parse(request.header, hash)?;
-        let resolve = |state: &State| Ok(resolution(state, resolve::disk(state, &request.disk)?, committed));
-        let MutationResult { transaction, plan } = mutation.begin(self.core(), resolve).await?;
-        Ok(v1::ResolveDiskResponse { transaction, plan })
-    }
+pub(crate) async fn resolve_disk(core: &Core, request: v1::ResolveDiskRequest) -> Result<MutationResult, Refusal> {
+    let committed = request.committed;
+    let hash = RequestHash::of("disk-resolve").text("disk", &request.disk).number("committed", u64::from(committed));
+    let mutation = Mutation::parse(request.header, hash)?;
+    let resolve = |state: &State| Ok(resolution(state, resolve::disk(state, &request.disk)?, committed));
+    mutation.begin(core, resolve).await
+}
 
-    pub(super) async fn label(&self, request: v1::LabelDiskRequest) -> Result<v1::LabelDiskResponse, Refusal> {
-        let change =
-            LabelChange { set: request.set.into_iter().collect(), remove: request.remove.into_iter().collect() };
-        change.check()?;
-        let hash = RequestHash::of("disk-label").text("disk", &request.disk).text("change", &change.text());
-        let mutation = Mutation::parse(request.header, hash)?;
-        let resolve = |state: &_| Ok(Spec::LabelDisk { disk: resolve::disk(state, &request.disk)?.id, change });
-        let MutationResult { transaction, plan } = mutation.begin(self.core(), resolve).await?;
-        Ok(v1::LabelDiskResponse { transaction, plan })
-    }
+pub(crate) async fn label_disk(core: &Core, request: v1::LabelDiskRequest) -> Result<MutationResult, Refusal> {
+    let change = LabelChange { set: request.set.into_iter().collect(), remove: request.remove.into_iter().collect() };
+    change.check()?;
+    let hash = RequestHash::of("disk-label").text("disk", &request.disk).text("change", &change.text());
+    let mutation = Mutation::parse(request.header, hash)?;
+    let resolve = |state: &_| Ok(Spec::LabelDisk { disk: resolve::disk(state, &request.disk)?.id, change });
+    mutation.begin(core, resolve).await
+}
 
-    pub(super) async fn resize(&self, request: v1::ResizeDiskRequest) -> Result<v1::ResizeDiskResponse, Refusal> {
-        let wanted = RequestedSize::parse(request.size, request.grow_by)?;
-        let hash = RequestHash::of("disk-resize")
-            .text("disk", &request.disk)
-            .number("size", request.size)
-            .number("grow-by", request.grow_by);
-        let mutation = Mutation::parse(request.header, hash)?;
-        let resolve = |state: &State| {
-            let disk = resolve::disk(state, &request.disk)?;
-            Ok(Spec::ResizeDisk { disk: disk.id, size: wanted.size(virtual_size(state, disk))? })
-        };
-        let MutationResult { transaction, plan } = mutation.begin(self.core(), resolve).await?;
-        Ok(v1::ResizeDiskResponse { transaction, plan })
-    }
+pub(crate) async fn resize_disk(core: &Core, request: v1::ResizeDiskRequest) -> Result<MutationResult, Refusal> {
+    let wanted = RequestedSize::parse(request.size, request.grow_by)?;
+    let hash = RequestHash::of("disk-resize")
+        .text("disk", &request.disk)
+        .number("size", request.size)
+        .number("grow-by", request.grow_by);
+    let mutation = Mutation::parse(request.header, hash)?;
+    let resolve = |state: &State| {
+        let disk = resolve::disk(state, &request.disk)?;
+        Ok(Spec::ResizeDisk { disk: disk.id, size: wanted.size(virtual_size(state, disk))? })
+    };
+    mutation.begin(core, resolve).await
 }
 
 fn virtual_size(state: &State, disk: &Disk) -> u64 {

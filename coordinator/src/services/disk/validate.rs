@@ -33,11 +33,6 @@ pub(in crate::services) fn format_if_any(format: i32) -> Result<Option<Format>, 
     if format == 0 { Ok(None) } else { format_of(format).map(Some) }
 }
 
-/// The format as it appears in a request hash.
-pub(super) fn format_word(format: Option<Format>) -> &'static str {
-    format.map_or("", Format::as_str)
-}
-
 pub(super) fn check_size(bytes: u64) -> Result<u64, Refusal> {
     if bytes == 0 {
         return Err(Refusal::new(Class::Invalid, Reason::SizeZero, "a disk cannot have a size of 0 bytes")

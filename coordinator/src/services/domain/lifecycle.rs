@@ -49,7 +49,7 @@ pub(crate) async fn change(
 }
 
 /// Puts a domain into maintenance and lists what still uses it.
-pub(crate) async fn maintain(
+pub(crate) async fn maintain_domain(
     core: &Core,
     request: v1::MaintainDomainRequest,
 ) -> Result<v1::MaintainDomainResponse, Refusal> {
@@ -79,7 +79,7 @@ fn running_in(state: &State, domain: DomainId) -> Vec<v1::Blocker> {
     locks.chain(attached).collect()
 }
 
-pub(crate) async fn rename(core: &Core, request: v1::RenameDomainRequest) -> Result<MutationResult, Refusal> {
+pub(crate) async fn rename_domain(core: &Core, request: v1::RenameDomainRequest) -> Result<MutationResult, Refusal> {
     let name = resolve::new_name(&request.new_name)?;
     let hash = RequestHash::of("domain-rename").text("domain", &request.domain).text("name", name.as_str());
     let mutation = Mutation::parse(request.header, hash)?;
@@ -91,7 +91,7 @@ pub(crate) async fn rename(core: &Core, request: v1::RenameDomainRequest) -> Res
 }
 
 /// Removes a domain whose storage is lost from the catalog.
-pub(crate) async fn forget(core: &Core, request: v1::ForgetDomainRequest) -> Result<MutationResult, Refusal> {
+pub(crate) async fn forget_domain(core: &Core, request: v1::ForgetDomainRequest) -> Result<MutationResult, Refusal> {
     let reason = request.header.as_ref().map(|header| header.reason.as_str()).unwrap_or_default();
     if reason.is_empty() {
         let message = "a reason is required to forget a domain, to record why its disks are gone";
@@ -136,7 +136,7 @@ pub(super) fn parse_attach(
 }
 
 /// Attaches a detached domain.
-pub(crate) async fn attach(core: &Core, request: v1::AttachDomainRequest) -> Result<MutationResult, Refusal> {
+pub(crate) async fn attach_domain(core: &Core, request: v1::AttachDomainRequest) -> Result<MutationResult, Refusal> {
     let (id, name, from_pool) = parse_attach(&request)?;
     let hash = RequestHash::of("domain-attach")
         .text("path", &request.path)

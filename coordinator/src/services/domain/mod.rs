@@ -7,10 +7,15 @@
 //! - `check`: compares the catalog with the files in a domain; `checksums` interprets the result for each volume.
 //! - `probe`: tests the features of a domain's storage.
 
-pub(crate) mod api;
+mod api;
 pub(crate) mod check;
 mod checksums;
 pub(crate) mod lifecycle;
 mod probe;
 pub(crate) mod sanlock;
 mod survey;
+
+pub(crate) use api::*;
+pub(crate) use lifecycle::*;
+pub(crate) use sanlock::enable_sanlock;
+pub(crate) use survey::survey_domain;

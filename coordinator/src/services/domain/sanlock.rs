@@ -34,7 +34,7 @@ fn setting(io_timeout_s: u32, current: Option<Sanlock>) -> Sanlock {
     }
 }
 
-pub(crate) async fn enable(core: &Core, request: v1::EnableSanlockRequest) -> Result<MutationResult, Refusal> {
+pub(crate) async fn enable_sanlock(core: &Core, request: v1::EnableSanlockRequest) -> Result<MutationResult, Refusal> {
     let timeout = request.io_timeout_s;
     let hash = RequestHash::of("domain-sanlock-enable").text("domain", &request.domain).number("io", timeout.into());
     let begun = Mutation::parse(request.header, hash)?.begin(core, |state| {

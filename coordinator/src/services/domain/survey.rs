@@ -26,7 +26,8 @@ type Outgoing = mpsc::Sender<Result<v1::SurveyDomainResponse, Status>>;
 pub(crate) type SurveyStream = ReceiverStream<Result<v1::SurveyDomainResponse, Status>>;
 
 /// Runs the survey in the background until it ends or the client disconnects.
-pub(crate) async fn start(core: &Core, request: v1::AttachDomainRequest) -> Result<SurveyStream, Refusal> {
+pub(crate) async fn survey_domain(core: &Core, request: v1::SurveyDomainRequest) -> Result<SurveyStream, Refusal> {
+    let request = request.attach.unwrap_or_default();
     let (id, name, from_pool) = lifecycle::parse_attach(&request)?;
     let view = Call::begin(core).read().await?;
     let found = lifecycle::read_catalog(core, &view.state, &request, id).await?;

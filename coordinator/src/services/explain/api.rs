@@ -12,34 +12,17 @@ use super::transaction;
 use super::vm;
 use crate::consensus::core::Core;
 use crate::request::call::Call;
-use crate::request::call::answer;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
-use sdm_proto::wire::v1::explain_service_server::ExplainService;
 use sdm_state::State;
-use tonic::Request;
-use tonic::Response;
-use tonic::Status;
 
-#[derive(Clone)]
-pub struct ExplainApi {
-    core: Core,
+pub(crate) async fn explain(core: &Core, request: v1::ExplainRequest) -> Result<v1::ExplainResponse, Refusal> {
+    let view = Call::begin(core).read().await?;
+    let state = core.display_state(&view.state);
+    explain_name(&state, &request.object, state.meta.clock_ms)
 }
 
-impl ExplainApi {
-    #[must_use]
-    pub fn new(core: Core) -> Self {
-        Self { core }
-    }
-
-    async fn handle(&self, request: v1::ExplainRequest) -> Result<v1::ExplainResponse, Refusal> {
-        let view = Call::begin(&self.core).read().await?;
-        let state = self.core.display_state(&view.state);
-        explain(&state, &request.object, state.meta.clock_ms)
-    }
-}
-
-pub(crate) fn explain(state: &State, object: &str, clock_ms: u64) -> Result<v1::ExplainResponse, Refusal> {
+pub(crate) fn explain_name(state: &State, object: &str, clock_ms: u64) -> Result<v1::ExplainResponse, Refusal> {
     let mut found = lookup::find(state, object.trim())?;
     let one = if found.len() == 1 { found.pop() } else { None };
     let candidates = found.iter().map(|object| lookup::candidate(state, object)).collect();
@@ -66,12 +49,5 @@ fn explain_object(state: &State, object: &Object, now_ms: u64) -> v1::Explanatio
         Object::Plan(id) => garbage::of_plan(state, *id),
         Object::Attachment(id) => catalog::of_attachment(state, *id),
         Object::Vm(id) => vm::of_vm(state, *id),
-    }
-}
-
-#[tonic::async_trait]
-impl ExplainService for ExplainApi {
-    async fn explain(&self, request: Request<v1::ExplainRequest>) -> Result<Response<v1::ExplainResponse>, Status> {
-        answer(self.handle(request.into_inner()).await)
     }
 }

@@ -19,6 +19,6 @@ mod parts;
 mod transaction;
 mod vm;
 
-pub(crate) use api::ExplainApi;
 pub(crate) use api::explain;
+pub(crate) use api::explain_name;
 pub(crate) use lookup::exists;

@@ -91,7 +91,7 @@ pub(crate) fn domain_of(state: &State, text: &str) -> Result<Option<DomainId>, R
     if text.is_empty() { Ok(None) } else { resolve::domain(state, text).map(|domain| Some(domain.id)) }
 }
 
-pub(crate) async fn restore(core: &Core, request: v1::RestoreTrashRequest) -> Result<MutationResult, Refusal> {
+pub(crate) async fn restore_trash(core: &Core, request: v1::RestoreTrashRequest) -> Result<MutationResult, Refusal> {
     let name = Some(request.name.as_str()).filter(|name| !name.is_empty()).map(resolve::new_name).transpose()?;
     let hash = RequestHash::of("trash-restore").text("id", &request.id).text("name", &request.name);
     let mutation = Mutation::parse(request.header, hash)?;
@@ -102,8 +102,10 @@ pub(crate) async fn restore(core: &Core, request: v1::RestoreTrashRequest) -> Re
     mutation.begin(core, restore).await
 }
 
-/// Also returns whether more trash remains after a request with `all`.
-pub(crate) async fn purge(core: &Core, request: v1::PurgeTrashRequest) -> Result<(MutationResult, bool), Refusal> {
+pub(crate) async fn purge_trash(
+    core: &Core,
+    request: v1::PurgeTrashRequest,
+) -> Result<v1::PurgeTrashResponse, Refusal> {
     if request.all != request.ids.is_empty() {
         let refusal = Refusal::new(Class::Invalid, Reason::WhatToPurge, "specify either ids or --all, but not both");
         return Err(refusal.hint("sdm gc trash purge ID, or --all"));
@@ -131,7 +133,8 @@ pub(crate) async fn purge(core: &Core, request: v1::PurgeTrashRequest) -> Result
         }
         Ok(Spec::Garbage(GarbageOrder::PurgeTrash { garbage }))
     });
-    Ok((begun.await?, more))
+    let MutationResult { transaction, plan } = begun.await?;
+    Ok(v1::PurgeTrashResponse { transaction, plan, more })
 }
 
 /// Trash that is neither due nor held. Returns up to `NAMED_MAX + 1` ids, so the caller can tell whether more remains.
@@ -144,7 +147,7 @@ fn all_trash(state: &State, domain: Option<DomainId>) -> Vec<Token> {
     waits.map(|row| row.id).take(NAMED_MAX + 1).collect()
 }
 
-pub(crate) async fn hold(core: &Core, request: v1::HoldGarbageRequest) -> Result<MutationResult, Refusal> {
+pub(crate) async fn hold_garbage(core: &Core, request: v1::HoldGarbageRequest) -> Result<MutationResult, Refusal> {
     let garbage = garbage_id(&request.id)?;
     let reason = request.header.as_ref().map(|header| header.reason.clone()).unwrap_or_default();
     let hash = RequestHash::of("gc-hold").text("id", &request.id).text("reason", &reason);
@@ -152,13 +155,13 @@ pub(crate) async fn hold(core: &Core, request: v1::HoldGarbageRequest) -> Result
     mutation.begin(core, |_| Ok(Spec::Garbage(GarbageOrder::Hold { garbage, reason }))).await
 }
 
-pub(crate) async fn unhold(core: &Core, request: v1::UnholdGarbageRequest) -> Result<MutationResult, Refusal> {
+pub(crate) async fn unhold_garbage(core: &Core, request: v1::UnholdGarbageRequest) -> Result<MutationResult, Refusal> {
     let garbage = garbage_id(&request.id)?;
     let mutation = Mutation::parse(request.header, RequestHash::of("gc-unhold").text("id", &request.id))?;
     mutation.begin(core, |_| Ok(Spec::Garbage(GarbageOrder::Unhold { garbage }))).await
 }
 
-pub(crate) async fn plan(
+pub(crate) async fn plan_collection(
     core: &Core,
     request: v1::PlanCollectionRequest,
 ) -> Result<v1::PlanCollectionResponse, Refusal> {
@@ -181,7 +184,10 @@ pub(crate) async fn plan(
     Ok(v1::PlanCollectionResponse { transaction, plan, collection })
 }
 
-pub(crate) async fn apply(core: &Core, request: v1::ApplyCollectionPlanRequest) -> Result<MutationResult, Refusal> {
+pub(crate) async fn apply_collection_plan(
+    core: &Core,
+    request: v1::ApplyCollectionPlanRequest,
+) -> Result<MutationResult, Refusal> {
     let (plan, skip_changed) = (request.id, request.skip_changed);
     let hash = RequestHash::of("gc-apply").number("id", plan).number("skip-changed", u64::from(skip_changed));
     let mutation = Mutation::parse(request.header, hash)?;

@@ -3,19 +3,15 @@
 use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
-use crate::request::call::answer;
-use crate::request::mutation::MutationResult;
 use crate::request::page::Page;
 use crate::services::gc::admin;
 use crate::services::gc::audit::Audit;
 use crate::services::gc::status;
 use sdm_proto::ids::DomainId;
 use sdm_proto::refusal::Refusal;
-use sdm_proto::status::to_status;
 use sdm_proto::tls::with_caller;
 use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
-use sdm_proto::wire::v1::gc_service_server::GcService;
 use sdm_state::Command;
 use sdm_state::State;
 use sdm_state::tables::garbage::Garbage;
@@ -24,79 +20,77 @@ use sdm_state::tables::labels::LabelFilter;
 use sdm_state::tables::labels::Labels;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Request;
-use tonic::Response;
 use tonic::Status;
 
 /// Audit findings buffered for a slow client.
 const FINDINGS_WAITING_MAX: usize = 64;
 
-#[derive(Clone)]
-pub struct GcApi {
-    core: Core,
+pub(crate) async fn list_garbage(
+    core: &Core,
+    request: v1::ListGarbageRequest,
+) -> Result<v1::ListGarbageResponse, Refusal> {
+    let page = Page::<Token>::parse("garbage", request.page.as_ref())?;
+    let kind = admin::kind_of(&request.kind)?;
+    let (filter, no_labels) = (LabelFilter::parse(&request.label_filter)?, Labels::new());
+    let view = Call::begin(core).read().await?;
+    let state = &view.state;
+    let domain = admin::domain_of(state, &request.domain)?;
+    let wanted = |row: &Garbage| {
+        let here = domain.is_none_or(|domain| row.place.domain == domain && !row.place.whole_domain);
+        let labels = row.trash.as_ref().map_or(&no_labels, |trash| &trash.disk.labels);
+        here && kind.is_none_or(|kind| row.kind == kind)
+            && (!request.trash || row.trash.is_some())
+            && filter.matches(labels)
+    };
+    let rows = state.garbage.from_key(&page.first_key()).filter(|(_, row)| wanted(row));
+    let (rows, next) = page.take(rows.map(|(id, row)| (*id, row)), state.applied_index());
+    let items = rows.into_iter().map(|row| present::garbage(state, row)).collect();
+    Ok(v1::ListGarbageResponse { items, page: Some(next) })
 }
 
-impl GcApi {
-    #[must_use]
-    pub fn new(core: Core) -> Self {
-        Self { core }
-    }
+pub(crate) async fn get_garbage(
+    core: &Core,
+    request: v1::GetGarbageRequest,
+) -> Result<v1::GetGarbageResponse, Refusal> {
+    let id = admin::garbage_id(&request.id)?;
+    let view = Call::begin(core).read().await?;
+    let state = &core.display_state(&view.state);
+    let garbage = Some(present::garbage(state, state.known_garbage(id)?));
+    Ok(v1::GetGarbageResponse { garbage, clock_ms: state.meta.clock_ms, revision: state.applied_index() })
+}
 
-    async fn list(&self, request: v1::ListGarbageRequest) -> Result<v1::ListGarbageResponse, Refusal> {
-        let page = Page::<Token>::parse("garbage", request.page.as_ref())?;
-        let kind = admin::kind_of(&request.kind)?;
-        let (filter, no_labels) = (LabelFilter::parse(&request.label_filter)?, Labels::new());
-        let view = Call::begin(&self.core).read().await?;
-        let state = &view.state;
-        let domain = admin::domain_of(state, &request.domain)?;
-        let wanted = |row: &Garbage| {
-            let here = domain.is_none_or(|domain| row.place.domain == domain && !row.place.whole_domain);
-            let labels = row.trash.as_ref().map_or(&no_labels, |trash| &trash.disk.labels);
-            here && kind.is_none_or(|kind| row.kind == kind)
-                && (!request.trash || row.trash.is_some())
-                && filter.matches(labels)
-        };
-        let rows = state.garbage.from_key(&page.first_key()).filter(|(_, row)| wanted(row));
-        let (rows, next) = page.take(rows.map(|(id, row)| (*id, row)), state.applied_index());
-        let items = rows.into_iter().map(|row| present::garbage(state, row)).collect();
-        Ok(v1::ListGarbageResponse { items, page: Some(next) })
-    }
+pub(crate) async fn get_collection_plan(
+    core: &Core,
+    request: v1::GetCollectionPlanRequest,
+) -> Result<v1::GetCollectionPlanResponse, Refusal> {
+    let view = Call::begin(core).read().await?;
+    let state = &view.state;
+    let by_txn = |plan: &&GcPlan| plan.txn.to_string() == request.transaction_id;
+    let known = state.gc_plans.get(&request.id).or_else(|| state.gc_plans.values().find(by_txn));
+    let plan = match known {
+        Some(plan) => plan,
+        None => state.open_gc_plan(request.id)?,
+    };
+    let collection = Some(present::collection_plan(state, plan));
+    Ok(v1::GetCollectionPlanResponse { collection, revision: state.applied_index() })
+}
 
-    async fn get(&self, request: v1::GetGarbageRequest) -> Result<v1::GetGarbageResponse, Refusal> {
-        let id = admin::garbage_id(&request.id)?;
-        let view = Call::begin(&self.core).read().await?;
-        let state = &self.core.display_state(&view.state);
-        let garbage = Some(present::garbage(state, state.known_garbage(id)?));
-        Ok(v1::GetGarbageResponse { garbage, clock_ms: state.meta.clock_ms, revision: state.applied_index() })
+pub(crate) async fn run_collection(
+    core: &Core,
+    request: v1::RunCollectionRequest,
+) -> Result<v1::RunCollectionResponse, Refusal> {
+    let call = Call::begin(core);
+    let mut view = call.read().await?;
+    view.state.refuse_suspended()?;
+    let due = due(&view.state, admin::domain_of(&view.state, &request.domain)?);
+    let batches = batches(&view.state, &due);
+    for garbage in batches {
+        view = call.propose(Command::Collect { garbage }).await?.view;
     }
-
-    async fn get_plan(&self, request: v1::GetCollectionPlanRequest) -> Result<v1::GetCollectionPlanResponse, Refusal> {
-        let view = Call::begin(&self.core).read().await?;
-        let state = &view.state;
-        let by_txn = |plan: &&GcPlan| plan.txn.to_string() == request.transaction_id;
-        let known = state.gc_plans.get(&request.id).or_else(|| state.gc_plans.values().find(by_txn));
-        let plan = match known {
-            Some(plan) => plan,
-            None => state.open_gc_plan(request.id)?,
-        };
-        let collection = Some(present::collection_plan(state, plan));
-        Ok(v1::GetCollectionPlanResponse { collection, revision: state.applied_index() })
-    }
-
-    async fn run(&self, request: v1::RunCollectionRequest) -> Result<v1::RunCollectionResponse, Refusal> {
-        let call = Call::begin(&self.core);
-        let mut view = call.read().await?;
-        view.state.refuse_suspended()?;
-        let due = due(&view.state, admin::domain_of(&view.state, &request.domain)?);
-        let batches = batches(&view.state, &due);
-        for garbage in batches {
-            view = call.propose(Command::Collect { garbage }).await?.view;
-        }
-        tracing::info!(garbage = due.len(), "garbage collection requested");
-        // Omit garbage that is already deleted, so that the client does not wait for it.
-        let garbage_ids = due.iter().filter(|id| view.state.garbage.contains(id)).map(ToString::to_string).collect();
-        Ok(v1::RunCollectionResponse { garbage_ids, revision: view.state.applied_index() })
-    }
+    tracing::info!(garbage = due.len(), "garbage collection requested");
+    // Omit garbage that is already deleted, so that the client does not wait for it.
+    let garbage_ids = due.iter().filter(|id| view.state.garbage.contains(id)).map(ToString::to_string).collect();
+    Ok(v1::RunCollectionResponse { garbage_ids, revision: view.state.applied_index() })
 }
 
 /// All garbage that is due, including rows that are being deleted, in backoff or unreachable. A client waits for all of
@@ -118,107 +112,22 @@ fn batches(state: &State, due: &[Token]) -> Vec<Vec<Token>> {
     collectable.chunks(most).map(<[Token]>::to_vec).collect()
 }
 
-#[tonic::async_trait]
-impl GcService for GcApi {
-    async fn list_garbage(
-        &self,
-        request: Request<v1::ListGarbageRequest>,
-    ) -> Result<Response<v1::ListGarbageResponse>, Status> {
-        answer(self.list(request.into_inner()).await)
-    }
+pub(crate) async fn get_garbage_status(
+    core: &Core,
+    _: v1::GetGarbageStatusRequest,
+) -> Result<v1::GetGarbageStatusResponse, Refusal> {
+    Call::begin(core).read().await.map(|view| status::of(&view.state))
+}
 
-    async fn get_garbage(
-        &self,
-        request: Request<v1::GetGarbageRequest>,
-    ) -> Result<Response<v1::GetGarbageResponse>, Status> {
-        answer(self.get(request.into_inner()).await)
-    }
-
-    async fn get_garbage_status(
-        &self,
-        _request: Request<v1::GetGarbageStatusRequest>,
-    ) -> Result<Response<v1::GetGarbageStatusResponse>, Status> {
-        answer(Call::begin(&self.core).read().await.map(|view| status::of(&view.state)))
-    }
-
-    async fn run_collection(
-        &self,
-        request: Request<v1::RunCollectionRequest>,
-    ) -> Result<Response<v1::RunCollectionResponse>, Status> {
-        answer(self.run(request.into_inner()).await)
-    }
-
-    async fn restore_trash(
-        &self,
-        request: Request<v1::RestoreTrashRequest>,
-    ) -> Result<Response<v1::RestoreTrashResponse>, Status> {
-        let begun = admin::restore(&self.core, request.into_inner()).await;
-        answer(begun.map(|MutationResult { transaction, plan }| v1::RestoreTrashResponse { transaction, plan }))
-    }
-
-    async fn purge_trash(
-        &self,
-        request: Request<v1::PurgeTrashRequest>,
-    ) -> Result<Response<v1::PurgeTrashResponse>, Status> {
-        let begun = admin::purge(&self.core, request.into_inner()).await;
-        answer(begun.map(|(MutationResult { transaction, plan }, more)| v1::PurgeTrashResponse {
-            transaction,
-            plan,
-            more,
-        }))
-    }
-
-    async fn hold_garbage(
-        &self,
-        request: Request<v1::HoldGarbageRequest>,
-    ) -> Result<Response<v1::HoldGarbageResponse>, Status> {
-        let begun = admin::hold(&self.core, request.into_inner()).await;
-        answer(begun.map(|MutationResult { transaction, plan }| v1::HoldGarbageResponse { transaction, plan }))
-    }
-
-    async fn unhold_garbage(
-        &self,
-        request: Request<v1::UnholdGarbageRequest>,
-    ) -> Result<Response<v1::UnholdGarbageResponse>, Status> {
-        let begun = admin::unhold(&self.core, request.into_inner()).await;
-        answer(begun.map(|MutationResult { transaction, plan }| v1::UnholdGarbageResponse { transaction, plan }))
-    }
-
-    async fn plan_collection(
-        &self,
-        request: Request<v1::PlanCollectionRequest>,
-    ) -> Result<Response<v1::PlanCollectionResponse>, Status> {
-        answer(admin::plan(&self.core, request.into_inner()).await)
-    }
-
-    async fn get_collection_plan(
-        &self,
-        request: Request<v1::GetCollectionPlanRequest>,
-    ) -> Result<Response<v1::GetCollectionPlanResponse>, Status> {
-        answer(self.get_plan(request.into_inner()).await)
-    }
-
-    async fn apply_collection_plan(
-        &self,
-        request: Request<v1::ApplyCollectionPlanRequest>,
-    ) -> Result<Response<v1::ApplyCollectionPlanResponse>, Status> {
-        let begun = admin::apply(&self.core, request.into_inner()).await;
-        answer(begun.map(|MutationResult { transaction, plan }| v1::ApplyCollectionPlanResponse { transaction, plan }))
-    }
-
-    type AuditDomainStream = ReceiverStream<Result<v1::AuditDomainResponse, Status>>;
-
-    async fn audit_domain(
-        &self,
-        request: Request<v1::AuditDomainRequest>,
-    ) -> Result<Response<Self::AuditDomainStream>, Status> {
-        let audit =
-            Audit::begin(self.core.clone(), request.into_inner()).await.map_err(|refusal| to_status(&refusal))?;
-        let (to, stream) = mpsc::channel(FINDINGS_WAITING_MAX);
-        let closing = self.core.closing().clone();
-        tokio::spawn(closing.run_until_cancelled_owned(with_caller(audit.run(to))));
-        Ok(Response::new(ReceiverStream::new(stream)))
-    }
+pub(crate) async fn audit_domain(
+    core: &Core,
+    request: v1::AuditDomainRequest,
+) -> Result<ReceiverStream<Result<v1::AuditDomainResponse, Status>>, Refusal> {
+    let audit = Audit::begin(core.clone(), request).await?;
+    let (to, stream) = mpsc::channel(FINDINGS_WAITING_MAX);
+    let closing = core.closing().clone();
+    tokio::spawn(closing.run_until_cancelled_owned(with_caller(audit.run(to))));
+    Ok(ReceiverStream::new(stream))
 }
 
 #[cfg(test)]

@@ -8,8 +8,11 @@
 //! - `audit_schedule`: audits each domain once per interval.
 
 pub(crate) mod admin;
-pub(crate) mod api;
+mod api;
 pub(crate) mod audit;
 pub(crate) mod audit_findings;
 pub(crate) mod audit_schedule;
 pub(crate) mod status;
+
+pub(crate) use admin::*;
+pub(crate) use api::*;

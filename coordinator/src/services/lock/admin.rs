@@ -47,7 +47,7 @@ fn dry_run_effects(state: &State, lock: &LockSet, verb: &str) -> Vec<String> {
     lines
 }
 
-pub(super) async fn get(core: &Core, asked: v1::GetLockRequest) -> Result<v1::GetLockResponse, Refusal> {
+pub(crate) async fn get_lock(core: &Core, asked: v1::GetLockRequest) -> Result<v1::GetLockResponse, Refusal> {
     let id = request::lock_id(&asked.id)?;
     let view = Call::begin(core).read().await?;
     let state = &view.state;
@@ -63,7 +63,7 @@ fn ignore_not_found(answer: Result<(), Refusal>) -> Result<(), Refusal> {
     }
 }
 
-pub(super) async fn release_of(
+pub(crate) async fn release_lock_of(
     core: &Core,
     asked: v1::ReleaseLockOfRequest,
 ) -> Result<v1::ReleaseLockOfResponse, Refusal> {
@@ -88,7 +88,7 @@ pub(super) async fn release_of(
     Ok(v1::ReleaseLockOfResponse { lock, would: Vec::new() })
 }
 
-pub(super) async fn break_lock(core: &Core, asked: v1::BreakLockRequest) -> Result<v1::BreakLockResponse, Refusal> {
+pub(crate) async fn break_lock(core: &Core, asked: v1::BreakLockRequest) -> Result<v1::BreakLockResponse, Refusal> {
     let id = request::lock_id(&asked.id)?;
     let reason = request::why(asked.reason)?;
     if reason.trim().is_empty() {

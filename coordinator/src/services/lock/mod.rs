@@ -1,6 +1,6 @@
 //! `LockService`: client sessions, their locks, and lock administration.
 //!
-//! - `api`: the gRPC handlers.
+//! - `api`: the handlers of single calls that acquire, release and list locks.
 //! - `session`: opens, renews and closes sessions.
 //! - `acquire`: acquires and releases lock sets; `stream` does the same for many calls on one stream.
 //! - `request`: validates request fields; `catalog` resolves disk and domain names.
@@ -16,5 +16,9 @@ mod session;
 mod stream;
 mod watch;
 
-pub(crate) use api::LockApi;
+pub(crate) use admin::*;
+pub(crate) use api::*;
 pub(in crate::services) use catalog::resource;
+pub(crate) use session::*;
+pub(crate) use stream::lock;
+pub(crate) use watch::watch_lock;

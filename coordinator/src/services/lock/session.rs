@@ -34,7 +34,10 @@ fn refuse_worker_session(core: &Core, session: SessionRef, verb: &str) -> Result
     Err(Refusal::new(Class::Denied, Reason::NotAClient, message).hint("a worker's session lasts while the worker runs"))
 }
 
-pub(super) async fn open(core: &Core, asked: v1::OpenSessionRequest) -> Result<v1::OpenSessionResponse, Refusal> {
+pub(crate) async fn open_session(
+    core: &Core,
+    asked: v1::OpenSessionRequest,
+) -> Result<v1::OpenSessionResponse, Refusal> {
     let nonce = request::nonce(&asked.nonce)?;
     let owner = SessionOwner::Client(attributed(request::label(asked.label)?));
     let ttl_default = u64::try_from(SESSION_TTL.as_millis()).unwrap_or(u64::MAX);
@@ -55,7 +58,7 @@ pub(super) async fn open(core: &Core, asked: v1::OpenSessionRequest) -> Result<v
     Ok(v1::OpenSessionResponse { session: Some(key(session)), ttl_ms, cluster_id })
 }
 
-pub(super) async fn keep_alive(core: &Core, asked: v1::KeepAliveRequest) -> Result<v1::KeepAliveResponse, Refusal> {
+pub(crate) async fn keep_alive(core: &Core, asked: v1::KeepAliveRequest) -> Result<v1::KeepAliveResponse, Refusal> {
     let sessions = request::sessions(asked.sessions)?;
     check_sessions(core, tls::caller().as_deref(), &sessions).await?;
     sessions.iter().try_for_each(|session| refuse_worker_session(core, *session, "renew"))?;
@@ -71,7 +74,10 @@ pub(super) async fn keep_alive(core: &Core, asked: v1::KeepAliveRequest) -> Resu
     Ok(v1::KeepAliveResponse { acknowledged: renewed.into_iter().map(key).collect(), broken })
 }
 
-pub(super) async fn close(core: &Core, asked: v1::CloseSessionRequest) -> Result<v1::CloseSessionResponse, Refusal> {
+pub(crate) async fn close_session(
+    core: &Core,
+    asked: v1::CloseSessionRequest,
+) -> Result<v1::CloseSessionResponse, Refusal> {
     let session = request::session(asked.session)?;
     check_sessions(core, tls::caller().as_deref(), &[session]).await?;
     refuse_worker_session(core, session, "close")?;

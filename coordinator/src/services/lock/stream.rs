@@ -47,14 +47,20 @@ struct CallStream {
 }
 
 /// Answers the calls of a stream.
-pub(super) fn answers(core: Core, calls: Streaming<v1::LockCalls>) -> Answers {
-    let call_stream =
-        CallStream { core, caller: tls::caller(), calls, more: true, working: FuturesUnordered::new(), over: false };
+pub(crate) async fn lock(core: &Core, calls: Streaming<v1::LockCalls>) -> Result<Answers, Refusal> {
+    let call_stream = CallStream {
+        core: core.clone(),
+        caller: tls::caller(),
+        calls,
+        more: true,
+        working: FuturesUnordered::new(),
+        over: false,
+    };
     let answers = stream::unfold(call_stream, |mut call_stream| async move {
         let message = call_stream.next().await?;
         Some((message, call_stream))
     });
-    answers.boxed()
+    Ok(answers.boxed())
 }
 
 impl CallStream {

@@ -31,7 +31,7 @@ struct LockWatch {
     ended: bool,
 }
 
-pub(super) async fn watch(core: &Core, asked: v1::WatchLockRequest) -> Result<LockStream, Refusal> {
+pub(crate) async fn watch_lock(core: &Core, asked: v1::WatchLockRequest) -> Result<LockStream, Refusal> {
     let id = request::lock_id(&asked.id)?;
     let changes = core.watch_row(Touched::Lock(id));
     Call::begin(core).read().await?.state.known_lock(id)?;

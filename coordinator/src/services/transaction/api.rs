@@ -4,24 +4,19 @@ use crate::consensus::core::Core;
 use crate::history::search;
 use crate::present;
 use crate::request::call::Call;
-use crate::request::call::answer;
-use crate::request::mutation::MutationResult;
 use crate::request::ownership;
 use crate::request::page::Page;
-use crate::request::progress::ProgressReader;
 use crate::request::resolve;
-use crate::services::transaction::noop;
+use crate::services::Context;
 use crate::services::transaction::watch::TransactionWatch;
 use futures_util::Stream;
 use sdm_proto::ids::TxnId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-use sdm_proto::status::to_status;
 use sdm_proto::tls;
 use sdm_proto::tls::attributed;
 use sdm_proto::wire::v1;
-use sdm_proto::wire::v1::transaction_service_server::TransactionService;
 use sdm_raft_store::archive::Query;
 use sdm_state::Command;
 use sdm_state::State;
@@ -29,109 +24,99 @@ use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::Txn;
 use sdm_state::tables::txn::live::Stage;
-use std::pin::Pin;
 use std::time::Duration;
-use tonic::Request;
-use tonic::Response;
 use tonic::Status;
 
-#[derive(Clone)]
-pub struct TransactionApi {
-    core: Core,
-    progress: ProgressReader,
+pub(crate) async fn get_transaction(
+    core: &Core,
+    request: v1::GetTransactionRequest,
+) -> Result<v1::GetTransactionResponse, Refusal> {
+    let view = Call::begin(core).read().await?;
+    let state = &view.state;
+    let id = resolve::txn_id_or_prefix(state, &request.id)?;
+    let (transaction, archived) = match state.txns.get(&id) {
+        Some(txn) => (ownership::transaction_for_caller(&core.display_state(state), txn), false),
+        None => (archived(core, state, id).await?, true),
+    };
+    Ok(v1::GetTransactionResponse {
+        transaction: Some(transaction),
+        revision: state.applied_index(),
+        clock_ms: core.display_clock_ms(state),
+        archived,
+    })
 }
 
-impl TransactionApi {
-    #[must_use]
-    pub fn new(core: Core) -> Self {
-        Self { progress: ProgressReader::new(core.clone()), core }
-    }
-
-    async fn get(&self, request: v1::GetTransactionRequest) -> Result<v1::GetTransactionResponse, Refusal> {
-        let view = Call::begin(&self.core).read().await?;
-        let state = &view.state;
-        let id = resolve::txn_id_or_prefix(state, &request.id)?;
-        let (transaction, archived) = match state.txns.get(&id) {
-            Some(txn) => (ownership::transaction_for_caller(&self.core.display_state(state), txn), false),
-            None => (self.archived(state, id).await?, true),
-        };
-        Ok(v1::GetTransactionResponse {
-            transaction: Some(transaction),
-            revision: state.applied_index(),
-            clock_ms: self.core.display_clock_ms(state),
-            archived,
-        })
-    }
-
-    /// The newest transaction with this id in the history. An id can be used again once the state has pruned it.
-    async fn archived(&self, state: &State, id: TxnId) -> Result<v1::Transaction, Refusal> {
-        let query = Query { id: id.to_string(), newest_first: true, count: 1, with_history: true, ..Query::default() };
-        let mut found = search::page::<v1::Transaction>(&self.core, state, &query).await?;
-        found.records.pop().ok_or_else(|| {
-            let mut refusal = resolve::unknown_txn(state, id);
-            if self.core.inner.history.is_some() {
-                refusal = refusal.hint(
-                    "a request that was refused before it began (unknown name, invalid value) is not recorded and \
-                     changed nothing, and no-ops are not archived; see sdm txn list",
-                );
-            }
-            let cause = if found.gaps.may_exist() { "unavailable" } else { "no longer retained" };
-            if let Some(first) = found.gaps.entries().iter().next() {
-                let entries = format!("{}-{}", first.first, found.gaps.entries().last());
-                refusal = refusal.blocker("index", entries, format!("some history of these log entries is {cause}"));
-            }
-            refusal
-        })
-    }
-
-    async fn list(&self, request: v1::ListTransactionsRequest) -> Result<v1::ListTransactionsResponse, Refusal> {
-        let mut asked = request.page.clone().unwrap_or_default();
-        if request.with_history {
-            asked.page_size = asked.page_size.clamp(1, HISTORY_PAGE_SIZE_MAX);
+/// The newest transaction with this id in the history. An id can be used again once the state has pruned it.
+async fn archived(core: &Core, state: &State, id: TxnId) -> Result<v1::Transaction, Refusal> {
+    let query = Query { id: id.to_string(), newest_first: true, count: 1, with_history: true, ..Query::default() };
+    let mut found = search::page::<v1::Transaction>(core, state, &query).await?;
+    found.records.pop().ok_or_else(|| {
+        let mut refusal = resolve::unknown_txn(state, id);
+        if core.inner.history.is_some() {
+            refusal = refusal.hint(
+                "a request that was refused before it began (unknown name, invalid value) is not recorded and \
+                 changed nothing, and no-ops are not archived; see sdm txn list",
+            );
         }
-        let page = Page::<u64>::parse("transactions", Some(&asked))?;
-        let kind_prefix = resolve::kind_prefix("transaction", &request.kind, &Spec::KINDS)?;
-        let view = Call::begin(&self.core).read().await?;
-        let (core, state) = (&self.core, &view.state);
-        let query = Query {
-            after: page.first_key(),
-            count: page.size() as u32,
-            kind_prefix,
-            object: request.object,
-            actor: request.actor,
-            since_unix_ms: request.since_unix_ms,
-            until_unix_ms: request.until_unix_ms,
-            since_clock_ms: if request.within_ms == 0 {
-                0
-            } else {
-                state.meta.clock_ms.saturating_sub(request.within_ms)
-            },
-            with_history: request.with_history,
-            open_only: request.open_only,
-            ..Query::default()
-        };
-        let limit = if asked.page_token.is_empty() { request.limit } else { 0 };
-        let found = search::first_page::<v1::Transaction>(core, &core.display_state(state), &query, limit).await?;
-        let gaps = search::describe::<v1::Transaction>(core, state, &query, &found.gaps).await;
-        let last = found.records.last().filter(|_| found.has_more);
-        let next_page_token = last.map(|txn| page.token_after(txn.began_index)).unwrap_or_default();
-        let caller = tls::caller();
-        Ok(v1::ListTransactionsResponse {
-            items: found.records.into_iter().map(|txn| ownership::with_ticket(state, caller.as_deref(), txn)).collect(),
-            page: Some(v1::PageResponse { next_page_token, revision: state.applied_index() }),
-            clock_ms: core.display_clock_ms(state),
-            coverage: Some(v1::HistoryCoverage { gaps, truncated: found.truncated }),
-        })
-    }
-
-    async fn watch(&self, request: v1::WatchTransactionRequest) -> Result<TransactionWatch, Refusal> {
-        let id = resolve::txn_id(&request.id)?;
-        let view = Call::begin(&self.core).read().await?;
-        if !view.state.txns.contains(&id) {
-            return Err(resolve::unknown_txn(&view.state, id));
+        let cause = if found.gaps.may_exist() { "unavailable" } else { "no longer retained" };
+        if let Some(first) = found.gaps.entries().iter().next() {
+            let entries = format!("{}-{}", first.first, found.gaps.entries().last());
+            refusal = refusal.blocker("index", entries, format!("some history of these log entries is {cause}"));
         }
-        Ok(TransactionWatch::new(self.core.clone(), self.progress.clone(), id))
+        refusal
+    })
+}
+
+pub(crate) async fn list_transactions(
+    core: &Core,
+    request: v1::ListTransactionsRequest,
+) -> Result<v1::ListTransactionsResponse, Refusal> {
+    let mut asked = request.page.clone().unwrap_or_default();
+    if request.with_history {
+        asked.page_size = asked.page_size.clamp(1, HISTORY_PAGE_SIZE_MAX);
     }
+    let page = Page::<u64>::parse("transactions", Some(&asked))?;
+    let kind_prefix = resolve::kind_prefix("transaction", &request.kind, &Spec::KINDS)?;
+    let view = Call::begin(core).read().await?;
+    let state = &view.state;
+    let query = Query {
+        after: page.first_key(),
+        count: page.size() as u32,
+        kind_prefix,
+        object: request.object,
+        actor: request.actor,
+        since_unix_ms: request.since_unix_ms,
+        until_unix_ms: request.until_unix_ms,
+        since_clock_ms: if request.within_ms == 0 { 0 } else { state.meta.clock_ms.saturating_sub(request.within_ms) },
+        with_history: request.with_history,
+        open_only: request.open_only,
+        ..Query::default()
+    };
+    let limit = if asked.page_token.is_empty() { request.limit } else { 0 };
+    let found = search::first_page::<v1::Transaction>(core, &core.display_state(state), &query, limit).await?;
+    let gaps = search::describe::<v1::Transaction>(core, state, &query, &found.gaps).await;
+    let last = found.records.last().filter(|_| found.has_more);
+    let next_page_token = last.map(|txn| page.token_after(txn.began_index)).unwrap_or_default();
+    let caller = tls::caller();
+    Ok(v1::ListTransactionsResponse {
+        items: found.records.into_iter().map(|txn| ownership::with_ticket(state, caller.as_deref(), txn)).collect(),
+        page: Some(v1::PageResponse { next_page_token, revision: state.applied_index() }),
+        clock_ms: core.display_clock_ms(state),
+        coverage: Some(v1::HistoryCoverage { gaps, truncated: found.truncated }),
+    })
+}
+
+pub(crate) async fn watch_transaction(
+    context: &Context,
+    request: v1::WatchTransactionRequest,
+) -> Result<impl Stream<Item = Result<v1::WatchTransactionResponse, Status>> + use<>, Refusal> {
+    let core = &context.core;
+    let id = resolve::txn_id(&request.id)?;
+    let view = Call::begin(core).read().await?;
+    if !view.state.txns.contains(&id) {
+        return Err(resolve::unknown_txn(&view.state, id));
+    }
+    Ok(TransactionWatch::new(core.clone(), context.progress.clone(), id).into_stream())
 }
 
 /// The page size when histories are included, so that a page fits into one message.
@@ -149,105 +134,105 @@ fn is_being_cancelled(state: &State, id: TxnId) -> bool {
     state.txns.get(&id).is_some_and(|txn| is_ending(txn) && txn.fencing.is_none())
 }
 
-impl TransactionApi {
-    async fn abort(&self, request: v1::AbortTransactionRequest) -> Result<v1::AbortTransactionResponse, Refusal> {
-        let txn = resolve::txn_id(&request.id)?;
-        if request.reason.len() > REASON_BYTES_MAX {
-            let message =
-                format!("the reason is too long: {} bytes, and the limit is {REASON_BYTES_MAX}", request.reason.len());
-            return Err(Refusal::new(Class::Invalid, Reason::ReasonTooLong, message).hint("shorten the reason"));
-        }
-        if request.dry_run {
-            let view = Call::begin(&self.core).read().await?;
-            let state = &view.state;
-            let row = state.txns.get(&txn).ok_or_else(|| resolve::unknown_txn(state, txn))?;
-            let would = abort_effects(state, row);
-            return Ok(v1::AbortTransactionResponse {
-                transaction: Some(ownership::transaction_for_caller(state, row)),
-                would,
-            });
-        }
-        let (call, abort) = (Call::begin(&self.core), Command::Abort { txn, reason: attributed(request.reason) });
-        let mut view = call.propose(abort.clone()).await?.view;
-        if is_being_cancelled(&view.state, txn) {
-            let ended = async {
-                // The state's own index skips Raft's entries, such as the first one of a new leader.
-                while is_being_cancelled(&view.state, txn)
-                    && call.applied_here(view.applied_index().unwrap_or(0) + 1).await.is_ok()
-                {
-                    view = self.core.view();
-                }
-            };
-            _ = tokio::time::timeout(CANCEL_WAIT, ended).await;
-            if view.state.txns.get(&txn).is_some_and(|row| matches!(row.phase, Phase::Committed(_))) {
-                // QEMU finished first. The state has the refusal for that.
-                call.propose(abort).await?;
-            }
-        }
+pub(crate) async fn abort_transaction(
+    core: &Core,
+    request: v1::AbortTransactionRequest,
+) -> Result<v1::AbortTransactionResponse, Refusal> {
+    let txn = resolve::txn_id(&request.id)?;
+    if request.reason.len() > REASON_BYTES_MAX {
+        let message =
+            format!("the reason is too long: {} bytes, and the limit is {REASON_BYTES_MAX}", request.reason.len());
+        return Err(Refusal::new(Class::Invalid, Reason::ReasonTooLong, message).hint("shorten the reason"));
+    }
+    if request.dry_run {
+        let view = Call::begin(core).read().await?;
         let state = &view.state;
         let row = state.txns.get(&txn).ok_or_else(|| resolve::unknown_txn(state, txn))?;
-        let transaction = Some(ownership::transaction_for_caller(state, row));
-        Ok(v1::AbortTransactionResponse { transaction, would: Vec::new() })
-    }
-
-    async fn try_another_worker(
-        &self,
-        txn: TxnId,
-        request: &v1::RetryTransactionRequest,
-    ) -> Result<v1::RetryTransactionResponse, Refusal> {
-        let token = request.unreachable_token.parse().map_err(|_| {
-            Refusal::new(Class::Invalid, Reason::BadToken, "unreachable_token is not a token")
-                .hint("pass the token of the transaction's transfer")
-        })?;
-        let call = Call::begin(&self.core);
-        let (mut view, mut would) = (call.read().await?, Vec::new());
-        // The client repeats its request, so one that changes nothing must not reach the log.
-        if view.state.can_try_another_worker(txn, token) {
-            if request.dry_run {
-                would.push(format!("transaction {txn} would be assigned to another worker"));
-            } else {
-                view = call.propose(Command::ReportUnreachable { txn, token }).await?.view;
-            }
-        }
-        let row = view.state.txns.get(&txn).ok_or_else(|| resolve::unknown_txn(&view.state, txn))?;
-        Ok(v1::RetryTransactionResponse {
-            transaction: Some(ownership::transaction_for_caller(&view.state, row)),
+        let would = abort_effects(state, row);
+        return Ok(v1::AbortTransactionResponse {
+            transaction: Some(ownership::transaction_for_caller(state, row)),
             would,
-        })
+        });
     }
-
-    async fn retry(&self, request: v1::RetryTransactionRequest) -> Result<v1::RetryTransactionResponse, Refusal> {
-        let txn = resolve::txn_id(&request.id)?;
-        let by =
-            attributed(request.initiator.chars().filter(|c| !c.is_control()).take(REASON_BYTES_MAX / 16).collect());
-        if !request.unreachable_token.is_empty() {
-            return self.try_another_worker(txn, &request).await;
-        }
-        if request.dry_run {
-            let view = Call::begin(&self.core).read().await?;
-            let state = &view.state;
-            state.check_retry(txn)?;
-            let row = state.txns.get(&txn).ok_or_else(|| resolve::unknown_txn(state, txn))?;
-            let would = vec![format!("transaction {txn} would be retried now: {}", row.summary)];
-            return Ok(v1::RetryTransactionResponse {
-                transaction: Some(ownership::transaction_for_caller(state, row)),
-                would,
-            });
-        }
-        let call = Call::begin(&self.core);
-        call.read().await?.state.check_retry(txn)?;
-        let view = match call.propose(Command::RetryTxn { txn, by }).await {
-            Ok(answered) => answered.view,
-            // It was not running at the check above, so this call's proposal was applied and the reply was lost in a
-            // leader change.
-            Err(refusal) if refusal.reason == Reason::TxnRunning => call.read().await?,
-            Err(refusal) => return Err(refusal),
+    let (call, abort) = (Call::begin(core), Command::Abort { txn, reason: attributed(request.reason) });
+    let mut view = call.propose(abort.clone()).await?.view;
+    if is_being_cancelled(&view.state, txn) {
+        let ended = async {
+            // The state's own index skips Raft's entries, such as the first one of a new leader.
+            while is_being_cancelled(&view.state, txn)
+                && call.applied_here(view.applied_index().unwrap_or(0) + 1).await.is_ok()
+            {
+                view = core.view();
+            }
         };
-        let state = &view.state;
-        let row = state.txns.get(&txn).ok_or_else(|| resolve::unknown_txn(state, txn))?;
-        let transaction = Some(ownership::transaction_for_caller(state, row));
-        Ok(v1::RetryTransactionResponse { transaction, would: Vec::new() })
+        _ = tokio::time::timeout(CANCEL_WAIT, ended).await;
+        if view.state.txns.get(&txn).is_some_and(|row| matches!(row.phase, Phase::Committed(_))) {
+            // QEMU finished first. The state has the refusal for that.
+            call.propose(abort).await?;
+        }
     }
+    let state = &view.state;
+    let row = state.txns.get(&txn).ok_or_else(|| resolve::unknown_txn(state, txn))?;
+    let transaction = Some(ownership::transaction_for_caller(state, row));
+    Ok(v1::AbortTransactionResponse { transaction, would: Vec::new() })
+}
+
+async fn try_another_worker(
+    core: &Core,
+    txn: TxnId,
+    request: &v1::RetryTransactionRequest,
+) -> Result<v1::RetryTransactionResponse, Refusal> {
+    let token = request.unreachable_token.parse().map_err(|_| {
+        Refusal::new(Class::Invalid, Reason::BadToken, "unreachable_token is not a token")
+            .hint("pass the token of the transaction's transfer")
+    })?;
+    let call = Call::begin(core);
+    let (mut view, mut would) = (call.read().await?, Vec::new());
+    // The client repeats its request, so one that changes nothing must not reach the log.
+    if view.state.can_try_another_worker(txn, token) {
+        if request.dry_run {
+            would.push(format!("transaction {txn} would be assigned to another worker"));
+        } else {
+            view = call.propose(Command::ReportUnreachable { txn, token }).await?.view;
+        }
+    }
+    let row = view.state.txns.get(&txn).ok_or_else(|| resolve::unknown_txn(&view.state, txn))?;
+    Ok(v1::RetryTransactionResponse { transaction: Some(ownership::transaction_for_caller(&view.state, row)), would })
+}
+
+pub(crate) async fn retry_transaction(
+    core: &Core,
+    request: v1::RetryTransactionRequest,
+) -> Result<v1::RetryTransactionResponse, Refusal> {
+    let txn = resolve::txn_id(&request.id)?;
+    let by = attributed(request.initiator.chars().filter(|c| !c.is_control()).take(REASON_BYTES_MAX / 16).collect());
+    if !request.unreachable_token.is_empty() {
+        return try_another_worker(core, txn, &request).await;
+    }
+    if request.dry_run {
+        let view = Call::begin(core).read().await?;
+        let state = &view.state;
+        state.check_retry(txn)?;
+        let row = state.txns.get(&txn).ok_or_else(|| resolve::unknown_txn(state, txn))?;
+        let would = vec![format!("transaction {txn} would be retried now: {}", row.summary)];
+        return Ok(v1::RetryTransactionResponse {
+            transaction: Some(ownership::transaction_for_caller(state, row)),
+            would,
+        });
+    }
+    let call = Call::begin(core);
+    call.read().await?.state.check_retry(txn)?;
+    let view = match call.propose(Command::RetryTxn { txn, by }).await {
+        Ok(answered) => answered.view,
+        // It was not running at the check above, so this call's proposal was applied and the reply was lost in a
+        // leader change.
+        Err(refusal) if refusal.reason == Reason::TxnRunning => call.read().await?,
+        Err(refusal) => return Err(refusal),
+    };
+    let state = &view.state;
+    let row = state.txns.get(&txn).ok_or_else(|| resolve::unknown_txn(state, txn))?;
+    let transaction = Some(ownership::transaction_for_caller(state, row));
+    Ok(v1::RetryTransactionResponse { transaction, would: Vec::new() })
 }
 
 /// Describes what an abort would do.
@@ -274,54 +259,4 @@ fn abort_effects(state: &State, txn: &Txn) -> Vec<String> {
         lines.push(format!("its locks would be released: {}", state.describe_lock_resources(lock)));
     }
     lines
-}
-
-#[tonic::async_trait]
-impl TransactionService for TransactionApi {
-    type WatchTransactionStream = Pin<Box<dyn Stream<Item = Result<v1::WatchTransactionResponse, Status>> + Send>>;
-
-    async fn get_transaction(
-        &self,
-        request: Request<v1::GetTransactionRequest>,
-    ) -> Result<Response<v1::GetTransactionResponse>, Status> {
-        answer(self.get(request.into_inner()).await)
-    }
-
-    async fn list_transactions(
-        &self,
-        request: Request<v1::ListTransactionsRequest>,
-    ) -> Result<Response<v1::ListTransactionsResponse>, Status> {
-        answer(self.list(request.into_inner()).await)
-    }
-
-    async fn abort_transaction(
-        &self,
-        request: Request<v1::AbortTransactionRequest>,
-    ) -> Result<Response<v1::AbortTransactionResponse>, Status> {
-        answer(self.abort(request.into_inner()).await)
-    }
-
-    async fn retry_transaction(
-        &self,
-        request: Request<v1::RetryTransactionRequest>,
-    ) -> Result<Response<v1::RetryTransactionResponse>, Status> {
-        answer(self.retry(request.into_inner()).await)
-    }
-
-    async fn begin_noop(
-        &self,
-        request: Request<v1::BeginNoopRequest>,
-    ) -> Result<Response<v1::BeginNoopResponse>, Status> {
-        let begun = noop::begin(&self.core, request.into_inner()).await;
-        let answer = begun.map(|MutationResult { transaction, plan }| v1::BeginNoopResponse { transaction, plan });
-        answer.map(Response::new).map_err(|refusal| to_status(&refusal))
-    }
-
-    async fn watch_transaction(
-        &self,
-        request: Request<v1::WatchTransactionRequest>,
-    ) -> Result<Response<Self::WatchTransactionStream>, Status> {
-        let watch = self.watch(request.into_inner()).await.map_err(|refusal| to_status(&refusal))?;
-        Ok(Response::new(Box::pin(watch.into_stream())))
-    }
 }

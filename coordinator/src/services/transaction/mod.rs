@@ -4,6 +4,9 @@
 //! - `watch`: streams the changes and progress of one transaction.
 //! - `noop`: the empty transaction that benchmarks use.
 
-pub(crate) mod api;
+mod api;
 pub(crate) mod noop;
 pub(crate) mod watch;
+
+pub(crate) use api::*;
+pub(crate) use noop::begin_noop;

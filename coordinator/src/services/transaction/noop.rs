@@ -21,7 +21,7 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 /// The prefix of the names that a noop may lock.
 const PREFIX: &str = "bench/";
 
-pub(crate) async fn begin(core: &Core, asked: v1::BeginNoopRequest) -> Result<MutationResult, Refusal> {
+pub(crate) async fn begin_noop(core: &Core, asked: v1::BeginNoopRequest) -> Result<MutationResult, Refusal> {
     let resource = name(&asked.resource)?;
     let hash = RequestHash::of("noop").text("resource", &resource);
     let mutation = Mutation::parse(asked.header, hash)?;

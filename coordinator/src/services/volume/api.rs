@@ -4,7 +4,6 @@
 use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
-use crate::request::call::answer;
 use crate::request::mutation::Mutation;
 use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
@@ -15,84 +14,68 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
-use sdm_proto::wire::v1::volume_service_server::VolumeService;
 use sdm_state::State;
 use sdm_state::remedies::set_legal_warning;
 use sdm_state::tables::catalog::Volume;
 use sdm_state::tables::txn::Spec;
-use tonic::Request;
-use tonic::Response;
-use tonic::Status;
 
-#[derive(Clone)]
-pub struct VolumeApi {
-    core: Core,
+pub(crate) async fn get_volume(core: &Core, request: v1::GetVolumeRequest) -> Result<v1::GetVolumeResponse, Refusal> {
+    let view = Call::begin(core).read().await?;
+    let state = &view.state;
+    let volume = resolve::volume(state, &request.volume)?;
+    let (shown, places) = (present::volume(state, volume), present::places(state, volume));
+    Ok(v1::GetVolumeResponse { volume: Some(shown), places, revision: state.applied_index() })
 }
 
-impl VolumeApi {
-    #[must_use]
-    pub fn new(core: Core) -> Self {
-        Self { core }
-    }
-
-    async fn get(&self, request: v1::GetVolumeRequest) -> Result<v1::GetVolumeResponse, Refusal> {
-        let view = Call::begin(&self.core).read().await?;
-        let state = &view.state;
+pub(crate) async fn set_volume_legality(
+    core: &Core,
+    request: v1::SetVolumeLegalityRequest,
+) -> Result<v1::SetVolumeLegalityResponse, Refusal> {
+    let legal = request.legal;
+    require_reason(request.header.as_ref(), "a reason is required to change the legality of a volume")?;
+    let hash = RequestHash::of("volume-legality").text("volume", &request.volume).number("legal", u64::from(legal));
+    let mutation = Mutation::parse(request.header, hash)?;
+    let resolve = |state: &State| {
         let volume = resolve::volume(state, &request.volume)?;
-        let (shown, places) = (present::volume(state, volume), present::places(state, volume));
-        Ok(v1::GetVolumeResponse { volume: Some(shown), places, revision: state.applied_index() })
-    }
-
-    async fn set_legality(
-        &self,
-        request: v1::SetVolumeLegalityRequest,
-    ) -> Result<v1::SetVolumeLegalityResponse, Refusal> {
-        let legal = request.legal;
-        require_reason(request.header.as_ref(), "a reason is required to change the legality of a volume")?;
-        let hash = RequestHash::of("volume-legality").text("volume", &request.volume).number("legal", u64::from(legal));
-        let mutation = Mutation::parse(request.header, hash)?;
-        let resolve = |state: &State| {
-            let volume = resolve::volume(state, &request.volume)?;
-            Ok(Spec::SetVolumeLegality { disk: owner(state, volume)?, volume: volume.id, legal })
-        };
-        let view = Call::begin(&self.core).read().await?;
-        let mut warnings = Vec::new();
-        if legal
-            && !mutation.is_known(&view.state)
-            && let Ok(Spec::SetVolumeLegality { disk, volume, .. }) = resolve(&view.state)
-        {
-            warnings.extend(set_legal_warning(&view.state, volume));
-            let checked = check::require_volume(&self.core, &view.state, disk, volume).await;
-            // A shared volume is intact if another disk still has its link.
-            match view.state.users_of(volume).find(|other| *other != disk).filter(|_| checked.is_err()) {
-                Some(other) => check::require_volume(&self.core, &view.state, other, volume).await?,
-                None => checked?,
-            }
+        Ok(Spec::SetVolumeLegality { disk: owner(state, volume)?, volume: volume.id, legal })
+    };
+    let view = Call::begin(core).read().await?;
+    let mut warnings = Vec::new();
+    if legal
+        && !mutation.is_known(&view.state)
+        && let Ok(Spec::SetVolumeLegality { disk, volume, .. }) = resolve(&view.state)
+    {
+        warnings.extend(set_legal_warning(&view.state, volume));
+        let checked = check::require_volume(core, &view.state, disk, volume).await;
+        // A shared volume is intact if another disk still has its link.
+        match view.state.users_of(volume).find(|other| *other != disk).filter(|_| checked.is_err()) {
+            Some(other) => check::require_volume(core, &view.state, other, volume).await?,
+            None => checked?,
         }
-        let MutationResult { transaction, plan } = mutation.begin(&self.core, resolve).await?;
-        warnings.retain(|_| plan.is_none());
-        Ok(v1::SetVolumeLegalityResponse { transaction, plan, warnings })
     }
+    let MutationResult { transaction, plan } = mutation.begin(core, resolve).await?;
+    warnings.retain(|_| plan.is_none());
+    Ok(v1::SetVolumeLegalityResponse { transaction, plan, warnings })
+}
 
-    async fn accept(&self, request: v1::AcceptVolumeRequest) -> Result<v1::AcceptVolumeResponse, Refusal> {
-        require_reason(request.header.as_ref(), "a reason is required to accept a changed volume")?;
-        let mutation =
-            Mutation::parse(request.header, RequestHash::of("volume-accept").text("volume", &request.volume))?;
-        let resolve = |state: &State| {
-            let volume = resolve::volume(state, &request.volume)?;
-            Ok(Spec::AcceptVolume { disk: owner(state, volume)?, volume: volume.id })
-        };
-        let MutationResult { transaction, plan } = mutation.begin(&self.core, resolve).await?;
-        Ok(v1::AcceptVolumeResponse { transaction, plan })
-    }
+pub(crate) async fn accept_volume(core: &Core, request: v1::AcceptVolumeRequest) -> Result<MutationResult, Refusal> {
+    require_reason(request.header.as_ref(), "a reason is required to accept a changed volume")?;
+    let mutation = Mutation::parse(request.header, RequestHash::of("volume-accept").text("volume", &request.volume))?;
+    let resolve = |state: &State| {
+        let volume = resolve::volume(state, &request.volume)?;
+        Ok(Spec::AcceptVolume { disk: owner(state, volume)?, volume: volume.id })
+    };
+    mutation.begin(core, resolve).await
+}
 
-    async fn repair(&self, request: v1::RepairProjectionRequest) -> Result<v1::RepairProjectionResponse, Refusal> {
-        let hash = RequestHash::of("projection-repair").text("disk", &request.disk);
-        let mutation = Mutation::parse(request.header, hash)?;
-        let resolve = |state: &_| Ok(Spec::RepairProjection { disk: resolve::disk(state, &request.disk)?.id });
-        let MutationResult { transaction, plan } = mutation.begin(&self.core, resolve).await?;
-        Ok(v1::RepairProjectionResponse { transaction, plan })
-    }
+pub(crate) async fn repair_projection(
+    core: &Core,
+    request: v1::RepairProjectionRequest,
+) -> Result<MutationResult, Refusal> {
+    let hash = RequestHash::of("projection-repair").text("disk", &request.disk);
+    let mutation = Mutation::parse(request.header, hash)?;
+    let resolve = |state: &_| Ok(Spec::RepairProjection { disk: resolve::disk(state, &request.disk)?.id });
+    mutation.begin(core, resolve).await
 }
 
 fn require_reason(header: Option<&v1::MutationHeader>, message: &str) -> Result<(), Refusal> {
@@ -112,35 +95,4 @@ fn owner(state: &State, volume: &Volume) -> Result<DiskId, Refusal> {
         Refusal::new(Class::Precondition, Reason::VolumeUnused, message)
             .hint("the volume is removed when its deleted disk is collected: sdm gc list")
     })
-}
-
-#[tonic::async_trait]
-impl VolumeService for VolumeApi {
-    async fn get_volume(
-        &self,
-        request: Request<v1::GetVolumeRequest>,
-    ) -> Result<Response<v1::GetVolumeResponse>, Status> {
-        answer(self.get(request.into_inner()).await)
-    }
-
-    async fn set_volume_legality(
-        &self,
-        request: Request<v1::SetVolumeLegalityRequest>,
-    ) -> Result<Response<v1::SetVolumeLegalityResponse>, Status> {
-        answer(self.set_legality(request.into_inner()).await)
-    }
-
-    async fn accept_volume(
-        &self,
-        request: Request<v1::AcceptVolumeRequest>,
-    ) -> Result<Response<v1::AcceptVolumeResponse>, Status> {
-        answer(self.accept(request.into_inner()).await)
-    }
-
-    async fn repair_projection(
-        &self,
-        request: Request<v1::RepairProjectionRequest>,
-    ) -> Result<Response<v1::RepairProjectionResponse>, Status> {
-        answer(self.repair(request.into_inner()).await)
-    }
 }

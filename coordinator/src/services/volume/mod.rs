@@ -3,5 +3,7 @@
 //! - `api`: the gRPC handlers.
 //! - `check`: asks a worker whether a disk's files are intact and not in use.
 
-pub(crate) mod api;
+mod api;
 pub(crate) mod check;
+
+pub(crate) use api::*;

@@ -1,0 +1,193 @@
+//! Passes the calls of the public services to their handlers, along the routes that `build.rs` generates.
+//!
+//! Unary calls cross tonic as bytes and as a boxed reply, so that its generic code is compiled once instead of once per
+//! RPC. Streams keep their message types, which saves an allocation per message.
+
+use crate::request::mutation::MutationResult;
+use crate::services;
+use crate::services::Context;
+use bytes::Buf;
+use bytes::Bytes;
+use futures_util::Stream;
+use futures_util::future::BoxFuture;
+use prost::Message;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::status::to_status;
+use sdm_proto::wire::v1;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::task;
+use std::task::Poll;
+use tonic::Request;
+use tonic::Response;
+use tonic::Status;
+use tonic::Streaming;
+use tonic::body::Body;
+use tonic::codec::Codec;
+use tonic::codec::DecodeBuf;
+use tonic::codec::Decoder;
+use tonic::codec::EncodeBuf;
+use tonic::codec::Encoder;
+use tonic::server::Grpc;
+use tonic_prost::ProstCodec;
+use tower::Service;
+
+include!(concat!(env!("OUT_DIR"), "/routes.rs"));
+
+type ResponseFuture = BoxFuture<'static, Result<http::Response<Body>, Infallible>>;
+type HandlerFuture<Output> = BoxFuture<'static, Result<Response<Output>, Status>>;
+type Handler<Input, Output> = fn(Arc<Context>, Request<Input>) -> HandlerFuture<Output>;
+
+/// Serves any of the `SERVICES`.
+#[derive(Clone)]
+pub(super) struct PublicService {
+    pub context: Arc<Context>,
+    pub request_bytes_max: usize,
+    pub response_bytes_max: usize,
+}
+
+impl PublicService {
+    fn grpc<C: Codec>(&self, codec: C) -> Grpc<C> {
+        Grpc::new(codec)
+            .max_decoding_message_size(self.request_bytes_max)
+            .max_encoding_message_size(self.response_bytes_max)
+    }
+}
+
+impl Service<axum::extract::Request> for PublicService {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = ResponseFuture;
+
+    fn poll_ready(&mut self, _: &mut task::Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: axum::extract::Request) -> ResponseFuture {
+        route(IncomingCall { service: self.clone(), request: request.map(Body::new) })
+    }
+}
+
+struct IncomingCall {
+    service: PublicService,
+    request: http::Request<Body>,
+}
+
+impl IncomingCall {
+    fn unary(self, handler: Handler<Bytes, Reply>) -> ResponseFuture {
+        let mut grpc = self.service.grpc(UnaryCodec);
+        let method = Method { context: self.service.context, handler };
+        Box::pin(async move { Ok(grpc.unary(method, self.request).await) })
+    }
+
+    fn server_streaming<Input, Output, Outputs>(self, handler: Handler<Input, Outputs>) -> ResponseFuture
+    where
+        Input: Message + Default + 'static,
+        Output: Message + 'static,
+        Outputs: Stream<Item = Result<Output, Status>> + Send + 'static,
+    {
+        let mut grpc = self.service.grpc(ProstCodec::<Output, Input>::new());
+        let method = Method { context: self.service.context, handler };
+        Box::pin(async move { Ok(grpc.server_streaming(method, self.request).await) })
+    }
+
+    fn streaming<Input, Output, Outputs>(self, handler: Handler<Streaming<Input>, Outputs>) -> ResponseFuture
+    where
+        Input: Message + Default + 'static,
+        Output: Message + 'static,
+        Outputs: Stream<Item = Result<Output, Status>> + Send + 'static,
+    {
+        let mut grpc = self.service.grpc(ProstCodec::<Output, Input>::new());
+        let method = Method { context: self.service.context, handler };
+        Box::pin(async move { Ok(grpc.streaming(method, self.request).await) })
+    }
+}
+
+fn unknown_method() -> ResponseFuture {
+    Box::pin(std::future::ready(Ok(Status::unimplemented("").into_http())))
+}
+
+/// A handler with its context, in the form that tonic calls.
+struct Method<Input, Output> {
+    context: Arc<Context>,
+    handler: Handler<Input, Output>,
+}
+
+impl<Input, Output> Service<Request<Input>> for Method<Input, Output> {
+    type Response = Response<Output>;
+    type Error = Status;
+    type Future = HandlerFuture<Output>;
+
+    fn poll_ready(&mut self, _: &mut task::Context<'_>) -> Poll<Result<(), Status>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Input>) -> Self::Future {
+        (self.handler)(self.context.clone(), request)
+    }
+}
+
+/// A malformed message gets the same status as from `ProstCodec`.
+fn decode<Input: Message + Default>(request: Request<Bytes>) -> Result<Request<Input>, Status> {
+    let (metadata, extensions, bytes) = request.into_parts();
+    let message = Input::decode(bytes).map_err(|error| Status::internal(error.to_string()))?;
+    Ok(Request::from_parts(metadata, extensions, message))
+}
+
+fn reply<Output: Message + 'static>(result: Result<impl Into<Output>, Refusal>) -> Result<Response<Reply>, Status> {
+    respond(result.map(|message| Reply(Box::<Output>::new(message.into()))))
+}
+
+fn respond<Output>(result: Result<Output, Refusal>) -> Result<Response<Output>, Status> {
+    result.map(Response::new).map_err(|refusal| to_status(&refusal))
+}
+
+/// The response to any unary call. It is encoded straight into tonic's buffer.
+struct Reply(Box<dyn AnyMessage>);
+
+/// `Message::encode` is generic, so a `dyn Message` does not have it.
+trait AnyMessage: Send {
+    fn encode_into(&self, buffer: &mut EncodeBuf<'_>) -> Result<(), prost::EncodeError>;
+}
+
+impl<M: Message> AnyMessage for M {
+    fn encode_into(&self, buffer: &mut EncodeBuf<'_>) -> Result<(), prost::EncodeError> {
+        self.encode(buffer)
+    }
+}
+
+struct UnaryCodec;
+
+impl Codec for UnaryCodec {
+    type Encode = Reply;
+    type Decode = Bytes;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self
+    }
+}
+
+impl Encoder for UnaryCodec {
+    type Item = Reply;
+    type Error = Status;
+
+    fn encode(&mut self, reply: Reply, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        reply.0.encode_into(buffer).map_err(|error| Status::internal(error.to_string()))
+    }
+}
+
+impl Decoder for UnaryCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        // This splits tonic's buffer, and copies nothing.
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
+}
