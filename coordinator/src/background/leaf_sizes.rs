@@ -43,7 +43,7 @@ pub(crate) async fn run(core: Core) {
         let mut backoffs = Backoffs::new();
         for round in 0.. {
             tokio::time::sleep(PAUSE).await;
-            if core.inner.leadership.borrow().own.is_some() {
+            if core.leadership().borrow().own.is_some() {
                 run_round(&core, round, &mut backoffs).await;
             }
         }

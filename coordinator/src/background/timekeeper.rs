@@ -19,7 +19,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 
 /// Runs until the member closes.
 pub(crate) async fn run(core: Core) {
-    let mut leadership = core.inner.leadership.clone();
+    let mut leadership = core.leadership().clone();
     let keep_time = async {
         loop {
             let own = leadership.borrow_and_update().own;

@@ -48,7 +48,7 @@ fn next_level(state: &State, own_max: u32) -> Option<u32> {
 async fn raise(core: &Core) {
     let own_max = core.inner.feature_level_max;
     let mut applied = core.watch();
-    let mut leadership = core.inner.leadership.clone();
+    let mut leadership = core.leadership().clone();
     loop {
         applied.borrow_and_update();
         let leads = leadership.borrow_and_update().own.is_some();

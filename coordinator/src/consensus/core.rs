@@ -266,4 +266,12 @@ impl Core {
     pub fn closing(&self) -> &CancellationToken {
         &self.inner.closing
     }
+
+    pub(crate) fn raft(&self) -> &Raft {
+        &self.inner.raft
+    }
+
+    pub(crate) fn leadership(&self) -> &watch::Receiver<Leadership> {
+        &self.inner.leadership
+    }
 }

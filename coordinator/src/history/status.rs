@@ -3,6 +3,7 @@
 use super::recent::Recent;
 use crate::consensus::core::Core;
 use crate::consensus::reachability::Ping;
+use crate::present::check;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::internal::v1::ArchiveStatus;
 use sdm_proto::wire::v1;
@@ -48,12 +49,9 @@ pub(crate) fn checks(core: &Core, pings: &[Ping], checks: &mut Vec<v1::HealthChe
         checks.extend(status.and_then(|status| warning(name, status)));
     }
     let gaps: Vec<String> = own?.gaps.iter().map(|gap| format!("{} to {}", gap.first, gap.last)).collect();
-    (!gaps.is_empty()).then(|| v1::HealthCheck {
-        code: Reason::HistoryGap.into(),
-        severity: "info".to_owned(),
-        message: format!("no reachable member has the complete history of log entries {}", gaps.join(", ")),
-        hint: "`sdm txn list` and `sdm events` show the dates of the gaps".to_owned(),
-    })
+    let message = format!("no reachable member has the complete history of log entries {}", gaps.join(", "));
+    let hint = "`sdm txn list` and `sdm events` show the dates of the gaps";
+    (!gaps.is_empty()).then(|| check(Reason::HistoryGap, "info", message, hint))
 }
 
 fn warning(member: &str, status: &ArchiveStatus) -> Option<v1::HealthCheck> {
@@ -73,5 +71,5 @@ fn warning(member: &str, status: &ArchiveStatus) -> Option<v1::HealthCheck> {
         return None;
     };
     let message = format!("the history archive of member {member} {problem}");
-    Some(v1::HealthCheck { code: code.into(), severity: "warn".to_owned(), message, hint: hint.to_owned() })
+    Some(check(code, "warn", message, hint))
 }

@@ -117,7 +117,7 @@ pub(crate) async fn ask_for_admission(core: &Core, via: &str, stay_learner: bool
         let call = client.admit(within(request, ADMIT_TIME));
         answer(&core.inner.peers, ADMIT_TIME, &address, call).await
     });
-    let mut leadership = core.inner.leadership.clone();
+    let mut leadership = core.leadership().clone();
     let leads = async { leadership.wait_for(|now| now.own.is_some()).await.is_ok() };
     tokio::select! {
         response = asking => response.map(|response| response.role),
@@ -128,7 +128,7 @@ pub(crate) async fn ask_for_admission(core: &Core, via: &str, stay_learner: bool
 
 /// The leader if it is known, or else the member that this one joined through.
 fn admission_endpoint(core: &Core, via: &str) -> Result<(String, MemberServiceClient<PeerChannel>), Refusal> {
-    let leader = core.inner.leadership.borrow().remote_leader().map(|(id, node)| (id, node.address.clone()));
+    let leader = core.leadership().borrow().remote_leader().map(|(id, node)| (id, node.address.clone()));
     match leader {
         Some((id, address)) if id != core.node_id() => {
             let client = core.inner.peers.member(id, &address)?;

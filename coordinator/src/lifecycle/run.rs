@@ -373,7 +373,7 @@ async fn become_member(
 ) -> Result<(), MemberError> {
     match &pending {
         Some(SetupStep::Founding | SetupStep::FoundingWith { .. }) => {
-            bootstrap::initialize(&core.inner.raft, identity, address).await?
+            bootstrap::initialize(core.raft(), identity, address).await?
         }
         Some(SetupStep::Joining { via, stay_learner, .. }) => {
             let role = join::ask_for_admission(&core, via, *stay_learner).await?;
@@ -381,7 +381,7 @@ async fn become_member(
         }
         None => {}
     }
-    let mut leadership = core.inner.leadership.clone();
+    let mut leadership = core.leadership().clone();
     if leadership.wait_for(|now| now.raft_members.contains_key(&identity.node_id)).await.is_err() {
         return Err(MemberError::Raft("unexpected exit".to_owned()));
     }

@@ -184,7 +184,7 @@ impl Tasks {
 
     /// Waits until the member must stop.
     pub async fn failed(&mut self) -> MemberError {
-        let mut leadership = self.core.inner.leadership.clone();
+        let mut leadership = self.core.leadership().clone();
         let raft_ended = async { while leadership.changed().await.is_ok() {} };
         tokio::select! {
             fatal = self.fatal.wait() => MemberError::Disk(fatal),

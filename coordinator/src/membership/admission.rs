@@ -82,7 +82,7 @@ async fn admit_here(core: &Core, leader: LeaderId, id: NodeId, stay_learner: boo
         let membership = CurrentMembership::now(core);
         if !membership.nodes.contains_key(&id) {
             tracing::info!(member = id, name = node.name, address = node.address, "admitting a learner");
-            core.inner.raft.add_learner(id, node, false).await.map_err(|error| refusal_of(core, error))?;
+            core.raft().add_learner(id, node, false).await.map_err(|error| refusal_of(core, error))?;
         }
         if stay_learner && !membership.voters.contains(&id) {
             return Ok("learner");
@@ -104,7 +104,7 @@ async fn admit_here(core: &Core, leader: LeaderId, id: NodeId, stay_learner: boo
 
 /// A re-elected leader may not have applied the removals of the leader before it yet.
 fn refuse_lost_leadership(core: &Core, leader: LeaderId) -> Result<(), Refusal> {
-    if core.inner.leadership.borrow().own == Some(leader) { Ok(()) } else { Err(not_leader(core)) }
+    if core.leadership().borrow().own == Some(leader) { Ok(()) } else { Err(not_leader(core)) }
 }
 
 /// The row that a member got when it joined. A removal deletes it, so the result is valid only while no membership
@@ -122,7 +122,7 @@ fn joined(state: &State, id: NodeId) -> Result<&Member, Refusal> {
 /// # Errors
 /// NOT_CAUGHT_UP after this time; NOT_LEADER.
 pub(crate) async fn caught_up(core: &Core, id: NodeId, lag_max: u64, time: Duration) -> Result<(), Refusal> {
-    let wait = core.inner.raft.wait(None);
+    let wait = core.raft().wait(None);
     let near = wait.metrics(
         |metrics| {
             let matched = metrics.replication.as_ref().and_then(|all| all.get(&id).cloned().flatten());
@@ -132,9 +132,9 @@ pub(crate) async fn caught_up(core: &Core, id: NodeId, lag_max: u64, time: Durat
         "a member has caught up",
     );
     let Ok(near) = tokio::time::timeout(time, near).await else {
-        let seat = core.inner.leadership.borrow().raft_members.get(&id).cloned();
+        let seat = core.leadership().borrow().raft_members.get(&id).cloned();
         let (name, address) = seat.map_or_else(Default::default, |seat| (seat.node.name, seat.node.address));
-        let metrics = core.inner.raft.data_metrics();
+        let metrics = core.raft().data_metrics();
         let metrics = metrics.borrow_watched();
         let last = metrics.last_log.map_or(0, |id| id.index);
         let at = metrics.replication.as_ref().and_then(|all| all.get(&id).cloned().flatten()).map_or(0, |id| id.index);

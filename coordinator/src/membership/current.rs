@@ -49,7 +49,7 @@ impl From<&StoredMembership> for CurrentMembership {
 impl CurrentMembership {
     /// As this member sees it now.
     pub fn now(core: &Core) -> Self {
-        let metrics = core.inner.raft.server_metrics();
+        let metrics = core.raft().server_metrics();
         let metrics = metrics.borrow_watched();
         Self::from(metrics.membership_config.as_ref())
     }
@@ -69,7 +69,7 @@ impl CurrentMembership {
     /// MEMBERSHIP_CHANGING if the membership has changed, or NOT_LEADER. Both are retryable.
     pub async fn change(&self, core: &Core, change: ChangeMembers<NodeId, MemberNode>) -> Result<(), Refusal> {
         let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: self.log_id };
-        let changed = core.inner.raft.change_membership_if(change, false, [unchanged]).await;
+        let changed = core.raft().change_membership_if(change, false, [unchanged]).await;
         changed.map(|_| ()).map_err(|error| refusal_of(core, error))
     }
 

@@ -121,7 +121,7 @@ impl ChangeContext<'_> {
         let index = self.core.view().applied_index().unwrap_or_default();
         let now = CurrentMembership::now(self.core);
         let voters = now.voters.iter().map(|id| now.name(*id)).collect();
-        let leader = self.core.inner.leadership.borrow().leader_name().unwrap_or_default().to_owned();
+        let leader = self.core.leadership().borrow().leader_name().unwrap_or_default().to_owned();
         ChangeMembershipResponse { changed, message, hint: String::new(), index, voters, leader }
     }
 

@@ -99,6 +99,6 @@ pub(crate) async fn change(core: &Core, change: Change) -> Result<wire::ChangeMe
 
 /// Executes a forwarded change, without forwarding it again.
 pub(crate) async fn change_forwarded(core: &Core, change: &Change) -> Result<wire::ChangeMembershipResponse, Refusal> {
-    let Some(own) = core.inner.leadership.borrow().own else { return Err(not_leader(core)) };
+    let Some(own) = core.leadership().borrow().own else { return Err(not_leader(core)) };
     change_here(core, own, change).await
 }

@@ -79,7 +79,7 @@ async fn execute(core: &Core, own: LeaderId, membership: &CurrentMembership, rep
 
 /// Runs until the member closes; works while it leads.
 pub(crate) async fn run(core: Core) {
-    let mut leadership = core.inner.leadership.clone();
+    let mut leadership = core.leadership().clone();
     let keep = async {
         while leadership.wait_for(|now| now.own.is_some()).await.is_ok() {
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -95,7 +95,7 @@ pub(crate) async fn run(core: Core) {
 async fn reconcile(core: &Core) {
     // A change in progress finishes itself.
     let Ok(_alone) = core.inner.membership.try_lock() else { return };
-    let Some(own) = core.inner.leadership.borrow().own else { return };
+    let Some(own) = core.leadership().borrow().own else { return };
     let view = core.view();
     // Wait until the view has an entry of this leadership.
     if view.applied.is_none_or(|at| at.leader_id != own) {

@@ -19,8 +19,8 @@ pub(super) const LAG_ENTRIES_MAX: u64 = 1_000;
 
 /// The recently heard voter with the longest log, if this member is the leader. `None` if all are far behind.
 pub(crate) fn successor(core: &Core) -> Option<NodeId> {
-    core.inner.leadership.borrow().own?;
-    let metrics = core.inner.raft.metrics();
+    core.leadership().borrow().own?;
+    let metrics = core.raft().metrics();
     let metrics = metrics.borrow_watched();
     let voters: BTreeSet<NodeId> = metrics.membership_config.membership().voter_ids().collect();
     let heard = |id: &NodeId| {
@@ -39,8 +39,8 @@ pub(crate) fn successor(core: &Core) -> Option<NodeId> {
 /// time, the cluster waits for an election timeout.
 pub(crate) async fn transfer(core: &Core, to: NodeId) -> bool {
     tracing::info!(successor = to, "transferring leadership");
-    let mut leadership = core.inner.leadership.clone();
-    if core.inner.raft.trigger().transfer_leader(to).await.is_err() {
+    let mut leadership = core.leadership().clone();
+    if core.raft().trigger().transfer_leader(to).await.is_err() {
         return false;
     }
     let over = leadership.wait_for(|now| now.own.is_none() && now.leader == Some(to));

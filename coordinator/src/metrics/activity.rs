@@ -78,7 +78,7 @@ impl Activity {
 
     /// The first leader that this process sees is no change.
     async fn follow_leaders(&self, core: &Core) {
-        let mut leadership = core.inner.leadership.clone();
+        let mut leadership = core.leadership().clone();
         let mut known = None;
         loop {
             let Ok(now) = leadership.wait_for(|now| now.leader.is_some() && Some(now.term) != known).await else {

@@ -1,6 +1,6 @@
 //! Converts a disk to its API message, with its volume chain and the disks that share those volumes.
 
-use super::domain_word;
+use super::domain_label;
 use super::volume::reference;
 use super::volume::snapshots;
 use super::volume::volume_at;
@@ -23,7 +23,7 @@ pub(crate) fn disk(state: &State, disk: &Disk) -> v1::Disk {
         id: disk.id.to_string(),
         name: disk.name.to_string(),
         domain_id: domain.map(|id| id.to_string()).unwrap_or_default(),
-        domain: domain.map(|id| domain_word(state, id)).unwrap_or_default(),
+        domain: domain.map(|id| domain_label(state, id)).unwrap_or_default(),
         placement_id: disk.placement.to_string(),
         format: leaf.map(|leaf| leaf.format.as_str().to_owned()).unwrap_or_default(),
         virtual_size: leaf.map_or(0, |leaf| leaf.virtual_size),

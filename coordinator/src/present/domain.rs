@@ -22,7 +22,7 @@ pub(crate) fn domain(state: &State, domain: &Domain, totals: &DomainTotals, now_
         path: domain.path.clone(),
         local: domain.local,
         ownership: reaching().find_map(|worker| worker.domains.get(&domain.id)?.ownership).map(Into::into),
-        state: state_word(state, domain).to_owned(),
+        state: state_name(state, domain).to_owned(),
         state_reason: if reachable { String::new() } else { why_unreachable(state, domain) },
         total_bytes: space.map_or(0, |sight| sight.total_bytes),
         free_bytes: space.map_or(0, |sight| sight.free_bytes),
@@ -46,7 +46,7 @@ pub(crate) fn domain(state: &State, domain: &Domain, totals: &DomainTotals, now_
 }
 
 /// The domain's state. A state that blocks new work takes precedence over reachability.
-pub(crate) fn state_word(state: &State, domain: &Domain) -> &'static str {
+pub(crate) fn state_name(state: &State, domain: &Domain) -> &'static str {
     match domain.state {
         DomainState::Leaving(_) => "leaving",
         DomainState::Arriving { .. } => "arriving",

@@ -1,6 +1,6 @@
 //! Converts the plan of a dry run to its API message.
 
-use super::domain_word;
+use super::domain_label;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::dry_run::PlacementShown;
@@ -27,7 +27,7 @@ pub(crate) fn dry_run(state: &State, plan: PlanShown) -> v1::DryRun {
 
 fn lock(state: &State, resource: &Resource, mode: Mode) -> v1::PlannedLock {
     let name = match resource {
-        Resource::Domain(id) => format!("domain/{}", domain_word(state, *id)),
+        Resource::Domain(id) => format!("domain/{}", domain_label(state, *id)),
         Resource::Disk(id) => {
             let name = state.disks.get(id).map_or_else(|| id.to_string(), |disk| disk.name.to_string());
             format!("disk/{name}")
@@ -39,7 +39,7 @@ fn lock(state: &State, resource: &Resource, mode: Mode) -> v1::PlannedLock {
 
 fn of_placement(state: &State, placement: PlacementShown) -> v1::PlannedPlacement {
     let PlacementShown { domain, layers, reserved_bytes } = placement;
-    v1::PlannedPlacement { domain_id: domain.to_string(), domain: domain_word(state, domain), layers, reserved_bytes }
+    v1::PlannedPlacement { domain_id: domain.to_string(), domain: domain_label(state, domain), layers, reserved_bytes }
 }
 
 fn holder(state: &State, lock: &LockSet) -> v1::Blocker {

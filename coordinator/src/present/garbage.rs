@@ -1,6 +1,6 @@
 //! Converts garbage and collection plans to API messages, with the reason why a deletion is blocked.
 
-use super::domain_word;
+use super::domain_label;
 use super::seconds_until;
 use crate::background::collector::deleter_exists;
 use sdm_proto::wire::v1;
@@ -24,13 +24,13 @@ pub(crate) fn garbage(state: &State, garbage: &Garbage) -> v1::Garbage {
     v1::Garbage {
         id: garbage.id.to_string(),
         domain_id: garbage.place.domain.to_string(),
-        domain: if garbage.place.whole_domain { String::new() } else { domain_word(state, garbage.place.domain) },
+        domain: if garbage.place.whole_domain { String::new() } else { domain_label(state, garbage.place.domain) },
         kind: garbage.kind.as_str().to_owned(),
         names: names(state, garbage),
         transaction_id: garbage.txn.to_string(),
         evidence: garbage.evidence.to_string(),
         due_ms: garbage.due_ms,
-        state: state_word(state, garbage).to_owned(),
+        state: state_name(state, garbage).to_owned(),
         worker: work.attempt.as_ref().map(|attempt| state.worker_label(attempt.worker)).unwrap_or_default(),
         attempts: work.attempts,
         retry_at_ms: if work.attempt.is_some() { 0 } else { work.retry_at_ms },
@@ -54,7 +54,7 @@ pub(crate) fn garbage(state: &State, garbage: &Garbage) -> v1::Garbage {
     }
 }
 
-pub(crate) fn state_word(state: &State, garbage: &Garbage) -> &'static str {
+pub(crate) fn state_name(state: &State, garbage: &Garbage) -> &'static str {
     if garbage.work.attempt.is_some() {
         "deleting"
     } else if garbage.held.is_some() {
@@ -81,7 +81,7 @@ pub(crate) fn blocked_by(state: &State, garbage: &Garbage) -> String {
         return "the cluster was restored from a backup and is suspended (sdm backup reconcile)".to_owned();
     }
     if !garbage.place.whole_domain && state.is_domain_locked(garbage.place.domain) {
-        return format!("{} is locked exclusively by a transaction (sdm lock list)", place_word(state, garbage));
+        return format!("{} is locked exclusively by a transaction (sdm lock list)", place_label(state, garbage));
     }
     if is_unreached(state, garbage) {
         return unreachable_message(state, garbage);
@@ -100,7 +100,7 @@ fn is_unreached(state: &State, garbage: &Garbage) -> bool {
 }
 
 fn unreachable_message(state: &State, garbage: &Garbage) -> String {
-    format!("no live worker reaches {}", place_word(state, garbage))
+    format!("no live worker reaches {}", place_label(state, garbage))
 }
 
 fn names(state: &State, garbage: &Garbage) -> Vec<String> {
@@ -114,11 +114,11 @@ fn names(state: &State, garbage: &Garbage) -> Vec<String> {
     std::iter::once(dot_name).chain(published).collect()
 }
 
-fn place_word(state: &State, garbage: &Garbage) -> String {
+fn place_label(state: &State, garbage: &Garbage) -> String {
     if garbage.place.whole_domain {
         return garbage.place.path.clone();
     }
-    format!("domain {}", domain_word(state, garbage.place.domain))
+    format!("domain {}", domain_label(state, garbage.place.domain))
 }
 
 /// A collection plan, with the current state of each item.
@@ -144,7 +144,7 @@ pub(crate) fn collection_plan(state: &State, plan: &GcPlan) -> v1::CollectionPla
         transaction_id: plan.txn.to_string(),
         made_ms: plan.made_ms,
         expires_ms: plan.expires_ms,
-        domain: plan.domain.map(|domain| domain_word(state, domain)).unwrap_or_default(),
+        domain: plan.domain.map(|domain| domain_label(state, domain)).unwrap_or_default(),
         kind: plan.kind.map(|kind| kind.as_str().to_owned()).unwrap_or_default(),
         trash: plan.trash,
         bytes: bytes.fold(0, u64::saturating_add),

@@ -1,6 +1,6 @@
 //! Converts a job, and its pause or rate limit, to API messages.
 
-use super::domain_word;
+use super::domain_label;
 use super::live;
 use sdm_proto::wire::v1;
 use sdm_state::State;
@@ -38,7 +38,7 @@ pub(crate) fn job(state: &State, txn: &Txn, pace: Pace, progress: Option<v1::Job
         id: txn.job_id().unwrap_or_default().to_string(),
         transaction_id: txn.id.to_string(),
         kind: txn.spec.kind().to_owned(),
-        state: state_word(state, txn, pace).to_owned(),
+        state: state_name(state, txn, pace).to_owned(),
         worker: attempt.map(|attempt| state.worker_label(attempt.worker)).unwrap_or_default(),
         source_worker: attempt
             .and_then(|attempt| attempt.source_worker)
@@ -57,7 +57,7 @@ pub(crate) fn job(state: &State, txn: &Txn, pace: Pace, progress: Option<v1::Job
     }
 }
 
-pub(crate) fn state_word(state: &State, txn: &Txn, pace: Pace) -> &'static str {
+pub(crate) fn state_name(state: &State, txn: &Txn, pace: Pace) -> &'static str {
     let exports = matches!(txn.spec, Spec::ExportDisk { .. } | Spec::ExportChain { .. });
     match job_work(state, txn).map(|work| work.attempt.as_ref()) {
         _ if pace == Pace::Paused => "paused",
@@ -81,7 +81,7 @@ pub(super) fn throttle(state: &State, txn: &Txn, pace: Pace) -> Option<v1::Throt
             let (limited_by, by) = match scope {
                 Scope::Job(_) => ("job".to_owned(), String::new()),
                 Scope::Worker(id) => shared("worker", state.worker_label(id)),
-                Scope::Domain(id) => shared("domain", domain_word(state, id)),
+                Scope::Domain(id) => shared("domain", domain_label(state, id)),
             };
             let description = format!("limited to {rate}{by}");
             v1::Throttle { allowed_bytes_per_second: rate.0, limited_by, description, ..own }

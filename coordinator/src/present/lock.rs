@@ -25,7 +25,7 @@ pub(crate) fn lock(state: &State, lock: &LockSet, now_ms: u64) -> v1::Lock {
             .iter()
             .map(|(resource, mode)| v1::LockedResource { resource: resource.to_string(), mode: mode.to_string() })
             .collect(),
-        state: state_word(state, lock).to_owned(),
+        state: state_name(state, lock).to_owned(),
         owner_kind: owner_kind.to_owned(),
         owner_id,
         why: lock.why.to_string(),
@@ -47,7 +47,7 @@ fn session<'a>(state: &'a State, lock: &LockSet) -> Option<&'a Session> {
 }
 
 /// One of `held`, `waiting`, `stale` and `fencing`.
-pub(crate) fn state_word(state: &State, lock: &LockSet) -> &'static str {
+pub(crate) fn state_name(state: &State, lock: &LockSet) -> &'static str {
     let txn = match lock.owner {
         _ if lock.granted.is_none() => return "waiting",
         Owner::Session(_) => return "held",

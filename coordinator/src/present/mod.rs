@@ -30,20 +30,20 @@ mod worker;
 pub(crate) use attachment::attachment;
 pub(crate) use disk::disk;
 pub(crate) use domain::domain;
-pub(crate) use domain::state_word as domain_state;
+pub(crate) use domain::state_name as domain_state;
 pub(crate) use domain::why_unreachable as domain_unreachable_reason;
 pub(crate) use dry_run::dry_run;
 pub(crate) use event::event;
 pub(crate) use garbage::blocked_by as garbage_blocker;
 pub(crate) use garbage::collection_plan;
 pub(crate) use garbage::garbage;
-pub(crate) use garbage::state_word as garbage_state;
+pub(crate) use garbage::state_name as garbage_state;
 pub(crate) use job::job;
-pub(crate) use job::state_word as job_state;
+pub(crate) use job::state_name as job_state;
 pub(crate) use live::whole_progress;
 pub(crate) use lock::holder;
 pub(crate) use lock::lock;
-pub(crate) use lock::state_word as lock_state;
+pub(crate) use lock::state_name as lock_state;
 pub(crate) use next_action::abort_deferral;
 pub(crate) use next_action::next_action;
 pub(crate) use next_action::next_commands;
@@ -59,12 +59,18 @@ pub(crate) use volume::places;
 pub(crate) use volume::snapshot;
 pub(crate) use volume::snapshots;
 pub(crate) use volume::volume;
-pub(crate) use worker::state_word as worker_state;
+pub(crate) use worker::state_name as worker_state;
 pub(crate) use worker::worker;
 
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::wire::v1::HealthCheck;
 use sdm_state::State;
+
+/// A warning or notice of `sdm status`.
+pub(crate) fn check(code: impl Into<String>, severity: &str, message: String, hint: impl Into<String>) -> HealthCheck {
+    HealthCheck { code: code.into(), severity: severity.to_owned(), message, hint: hint.into() }
+}
 
 /// A hash in hex; empty when there is none.
 pub(crate) fn hex(hash: Option<[u8; 32]>) -> String {
@@ -77,7 +83,7 @@ fn created_unix_ms(state: &State, recorded: u64, txn: TxnId) -> u64 {
 }
 
 /// The domain's name, or its id if the catalog has no such domain.
-fn domain_word(state: &State, id: DomainId) -> String {
+fn domain_label(state: &State, id: DomainId) -> String {
     state.domains.get(&id).map_or_else(|| id.to_string(), |domain| domain.name.to_string())
 }
 

@@ -1,7 +1,7 @@
 //! Describes a transaction's phase in one sentence: what it is doing or waiting for, on which worker, and what comes
 //! next.
 
-use super::domain_word;
+use super::domain_label;
 use super::live;
 use super::seconds_until;
 use super::transaction::current_job;
@@ -69,8 +69,8 @@ fn waiting(state: &State, txn: &Txn, deadline_ms: u64) -> String {
     let mut words: Vec<String> = named
         .iter()
         .map(|lock| {
-            let state_word = if lock.granted.is_some() { "held" } else { "requested earlier" };
-            format!("lock {} {state_word} by {}", lock.id, state.describe_lock_owner(lock))
+            let state_name = if lock.granted.is_some() { "held" } else { "requested earlier" };
+            format!("lock {} {state_name} by {}", lock.id, state.describe_lock_owner(lock))
         })
         .collect();
     if blockers.len() > named.len() {
@@ -200,7 +200,7 @@ fn join_error(state: &State, txn: &Txn, worker: WorkerId) -> Option<Refusal> {
 /// The domain or path that the transaction needs and that no live worker reaches.
 fn missing(state: &State, txn: &Txn) -> Option<String> {
     let reached = |suits: &dyn Fn(&Worker) -> bool| state.workers.values().any(suits);
-    let domain = |id| (!reached(&|worker| worker.reaches(id))).then(|| format!("domain {}", domain_word(state, id)));
+    let domain = |id| (!reached(&|worker| worker.reaches(id))).then(|| format!("domain {}", domain_label(state, id)));
     match &txn.spec {
         Spec::CreateDomain { path, .. } => {
             (!reached(&|worker| worker.is_live() && worker.owns_path(path))).then(|| format!("the path {path}"))

@@ -71,7 +71,7 @@ const READ_ONLY: Rule = Rule {
 };
 
 fn notice(code: Reason, message: String, hint: &str) -> v1::HealthCheck {
-    v1::HealthCheck { code: code.into(), severity: "info".to_owned(), message, hint: hint.to_owned() }
+    super::check(code, "info", message, hint)
 }
 
 impl Rule {

@@ -1,7 +1,7 @@
 //! Converts volumes and snapshots to API messages, with their paths and the disks that use them.
 
 use super::disk::directory;
-use super::domain_word;
+use super::domain_label;
 use super::hex;
 use sdm_proto::ids::DiskId;
 use sdm_proto::wire::v1;
@@ -51,7 +51,7 @@ pub(crate) fn places(state: &State, volume: &Volume) -> Vec<v1::VolumePlace> {
         v1::VolumePlace {
             disk: Some(reference(state, disk.id)),
             domain_id: domain.map(|id| id.to_string()).unwrap_or_default(),
-            domain: domain.map(|id| domain_word(state, id)).unwrap_or_default(),
+            domain: domain.map(|id| domain_label(state, id)).unwrap_or_default(),
             placement_id: disk.placement.to_string(),
             path: format!("{}/{}", directory(state, disk), volume.id),
             projection_pending: state.projections.get(&disk.placement).is_some(),

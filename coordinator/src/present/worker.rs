@@ -1,7 +1,7 @@
 //! Converts a worker to its API message.
 
 use super::attachment;
-use super::domain_word;
+use super::domain_label;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::tables::throttle::Rate;
@@ -14,7 +14,7 @@ pub(crate) fn worker(state: &State, worker: &Worker) -> v1::Worker {
     let identity = &worker.identity;
     let domains = worker.domains.iter().map(|(id, sight)| v1::WorkerDomain {
         domain_id: id.to_string(),
-        domain: domain_word(state, *id),
+        domain: domain_label(state, *id),
         reachable: sight.error.is_none(),
         error: sight.error.clone().unwrap_or_default(),
         total_bytes: sight.total_bytes,
@@ -26,7 +26,7 @@ pub(crate) fn worker(state: &State, worker: &Worker) -> v1::Worker {
         id: identity.id.to_string(),
         name: identity.name.to_string(),
         address: identity.address.clone(),
-        state: state_word(worker).to_owned(),
+        state: state_name(worker).to_owned(),
         machine_id: identity.machine_id.clone(),
         boot_id: identity.boot_id.clone(),
         reach: identity.reach.clone(),
@@ -58,7 +58,7 @@ pub(crate) fn worker(state: &State, worker: &Worker) -> v1::Worker {
     }
 }
 
-pub(crate) fn state_word(worker: &Worker) -> &'static str {
+pub(crate) fn state_name(worker: &Worker) -> &'static str {
     match (worker.is_live(), &worker.draining) {
         (false, _) => "lost",
         (true, Some(_)) => "draining",

@@ -1,5 +1,6 @@
 //! Finds the job that a request names: by its id, its disk, or its transaction's id or a prefix of that.
 
+use crate::request::resolve;
 use sdm_proto::ids::TxnId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -23,7 +24,7 @@ pub(crate) fn job<'s>(state: &'s State, text: &str) -> Result<&'s Txn, Refusal> 
     if let Some(txn) = bare.parse().ok().filter(|_| may_be("job")).and_then(|id| txn_of_job(state, id)) {
         return Ok(txn);
     }
-    let shown: String = text.chars().take(64).collect();
+    let shown = resolve::short(text);
     let missing = |message: String| Refusal::new(Class::NotFound, Reason::JobNotFound, message);
     if let Some(txn) = bare.parse::<TxnId>().ok().and_then(|id| state.txns.get(&id)) {
         let message = format!("transaction {} has no job, because it moves no data: {}", txn.id, txn.summary);

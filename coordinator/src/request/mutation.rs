@@ -68,6 +68,10 @@ impl RequestHash {
         self.text(field, &value.to_string())
     }
 
+    pub(crate) fn flag(self, field: &str, value: bool) -> Self {
+        self.number(field, value.into())
+    }
+
     fn finish(self) -> [u8; 32] {
         *self.0.finalize().as_bytes()
     }
@@ -265,7 +269,7 @@ impl Mutation {
 /// Parses the client lock that the transaction runs under.
 fn under_of(under: v1::UnderToken) -> Result<Under, Refusal> {
     let token = under.token.parse().map_err(|_| {
-        let shown: String = under.token.chars().take(64).collect();
+        let shown = resolve::short(&under.token);
         Refusal::new(Class::Invalid, Reason::BadToken, format!("{shown:?} is not a fencing token")).hint(
             "a token has the form epoch-index-ordinal, as returned by Acquire; `sdm lock acquire` sets it in \
                  SDM_LOCK_TOKEN",
@@ -281,7 +285,7 @@ fn refuse_foreign_lock(state: &State, under: bool, granted_by: &str) -> Result<(
     if !under || granted_by == own || (granted_by.is_empty() && state.meta.restored.is_none()) {
         return Ok(());
     }
-    let shown: String = granted_by.chars().take(64).collect();
+    let shown = resolve::short(granted_by);
     let whose = if shown.is_empty() { "an unspecified cluster".to_owned() } else { format!("cluster {shown}") };
     let message = format!("the request's lock was granted by {whose}, but this is cluster {own}");
     Err(Refusal::new(Class::Precondition, Reason::WrongCluster, message)
@@ -309,7 +313,7 @@ fn not_after_ms(state: &State) -> u64 {
 
 fn request_id_of(text: &str) -> Result<TxnId, Refusal> {
     text.parse().map_err(|_| {
-        let shown: String = text.chars().take(64).collect();
+        let shown = resolve::short(text);
         Refusal::new(Class::Invalid, Reason::BadRequestId, format!("{shown:?} is not a request id"))
             .hint("a request id is a UUID; generate one with `sdm request-id`, or omit it")
     })

@@ -290,7 +290,8 @@ fn is_similar(name: &str, text: &str) -> bool {
     front + back + 1 >= name.len().max(text.len())
 }
 
-fn short(text: &str) -> String {
+/// The start of a request's text, for a refusal that repeats it.
+pub(crate) fn short(text: &str) -> String {
     text.chars().take(64).collect()
 }
 

@@ -28,7 +28,7 @@ async fn report(reporter: &HealthReporter, status: ServingStatus) {
 
 /// Updates the status until the member shuts down.
 pub(crate) async fn run(core: Core, reporter: HealthReporter) {
-    let mut leadership = core.inner.leadership.clone();
+    let mut leadership = core.leadership().clone();
     let mut served = false;
     let probing = async {
         loop {

@@ -80,7 +80,7 @@ pub(crate) async fn detach_disk(
     let hash = RequestHash::of("disk-detach")
         .text("disk", &request.disk)
         .text("worker", &request.worker)
-        .number("stopped", u64::from(stopped));
+        .flag("stopped", stopped);
     let mutation = Mutation::parse(request.header, hash)?;
     let meant = |state: &State| {
         let disk = resolve::disk(state, &request.disk)?.id;
@@ -226,7 +226,7 @@ fn session_of(id: &str, epoch: u64) -> Result<Option<SessionRef>, Refusal> {
         return Ok(None);
     }
     let id = id.parse().map_err(|_| {
-        let shown: String = id.chars().take(64).collect();
+        let shown = resolve::short(id);
         Refusal::new(Class::Invalid, Reason::BadSession, format!("{shown:?} is not a valid session id"))
     })?;
     Ok(Some(SessionRef { id, epoch }))

@@ -30,10 +30,10 @@ const EVENTS_PER_ANSWER: u32 = 500;
 
 pub(crate) async fn watch_events(
     core: &Core,
-    asked: v1::WatchEventsRequest,
+    request: v1::WatchEventsRequest,
 ) -> Result<impl Stream<Item = Result<v1::WatchEventsResponse, Status>> + use<>, Refusal> {
-    let kind_prefix = resolve::kind_prefix("event", &asked.kind, &Kind::ALL.map(Kind::as_str))?;
-    if stale::is_requested() && !asked.once {
+    let kind_prefix = resolve::kind_prefix("event", &request.kind, &Kind::ALL.map(Kind::as_str))?;
+    if stale::is_requested() && !request.once {
         return Err(stale::not_allowed("following events"));
     }
     // Subscribe before the read, so that no change is missed.
@@ -44,16 +44,16 @@ pub(crate) async fn watch_events(
     let query = Query {
         count: EVENTS_PER_ANSWER,
         kind_prefix,
-        object: asked.object,
-        actor: asked.actor,
-        since_unix_ms: asked.since_unix_ms,
-        until_unix_ms: asked.until_unix_ms,
+        object: request.object,
+        actor: request.actor,
+        since_unix_ms: request.since_unix_ms,
+        until_unix_ms: request.until_unix_ms,
         ..Query::default()
     };
-    let since = match asked.since_index {
+    let since = match request.since_index {
         Some(since) => since,
-        None if !asked.once && asked.since_unix_ms == 0 && asked.limit == 0 => state.events_floor(),
-        None if asked.allow_gaps => 0,
+        None if !request.once && request.since_unix_ms == 0 && request.limit == 0 => state.events_floor(),
+        None if request.allow_gaps => 0,
         None => {
             let any = Query { count: 1, ..Query::default() };
             search::page::<v1::ClusterEvent>(core, state, &any).await?.gaps.entries().last()
@@ -69,9 +69,9 @@ pub(crate) async fn watch_events(
         core: core.clone(),
         changes,
         query: Query { after: since, ..query },
-        limit: asked.limit,
-        reported_gaps: asked.allow_gaps.then(Spans::default),
-        until: asked.once.then(|| state.applied_index()),
+        limit: request.limit,
+        reported_gaps: request.allow_gaps.then(Spans::default),
+        until: request.once.then(|| state.applied_index()),
         first: None,
         has_responded: false,
         heartbeat_at: Instant::now() + HEARTBEAT_INTERVAL,

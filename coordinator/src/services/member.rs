@@ -76,20 +76,20 @@ const QUORUM_ACK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Whether this member is the leader and a majority has acknowledged it recently.
 fn leads(core: &Core) -> bool {
     let alone = {
-        let leadership = core.inner.leadership.borrow();
+        let leadership = core.leadership().borrow();
         if leadership.own.is_none() {
             return false;
         }
         leadership.raft_members.values().filter(|seat| seat.voter).count() <= 1
     };
-    let acked = core.inner.raft.data_metrics().borrow_watched().last_quorum_acked;
+    let acked = core.raft().data_metrics().borrow_watched().last_quorum_acked;
     alone || acked.is_some_and(|at| at.elapsed() < QUORUM_ACK_TIMEOUT)
 }
 
 /// The role that this member reports to others.
 pub(crate) fn role(core: &Core) -> &'static str {
     let leads = leads(core);
-    let leadership = core.inner.leadership.borrow();
+    let leadership = core.leadership().borrow();
     match leadership.raft_members.get(&core.node_id()) {
         _ if leads => "leader",
         Some(seat) if seat.voter => "follower",
@@ -101,8 +101,8 @@ pub(crate) fn role(core: &Core) -> &'static str {
 pub(crate) fn ping(core: &Core) -> wire::PingResponse {
     let view = core.view();
     let applied_index = view.applied_index().unwrap_or_default();
-    let committed = core.inner.raft.data_metrics().borrow_watched().cluster_committed;
-    let leadership = core.inner.leadership.borrow();
+    let committed = core.raft().data_metrics().borrow_watched().cluster_committed;
+    let leadership = core.leadership().borrow();
     wire::PingResponse {
         name: core.member_name().to_string(),
         node_id: core.node_id(),

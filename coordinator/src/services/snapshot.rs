@@ -23,12 +23,11 @@ pub(crate) async fn create_snapshot(
         .text("disk", &request.disk)
         .text("name", name.as_str())
         .text("description", &description);
-    let mutation = Mutation::parse(request.header, hash)?;
     let resolve = |state: &_| {
         let disk = resolve::disk(state, &request.disk)?.id;
         Ok(Spec::CreateSnapshot { disk, name, description })
     };
-    mutation.begin(core, resolve).await
+    Mutation::parse(request.header, hash)?.begin(core, resolve).await
 }
 
 pub(crate) async fn delete_snapshot(
@@ -39,14 +38,13 @@ pub(crate) async fn delete_snapshot(
     let hash = RequestHash::of("snapshot-delete")
         .text("disk", &request.disk)
         .text("snapshot", &request.snapshot)
-        .number("in-place", u64::from(in_place));
-    let mutation = Mutation::parse(request.header, hash)?;
+        .flag("in-place", in_place);
     let resolve = |state: &_| {
         let disk = resolve::disk(state, &request.disk)?;
         let volume = resolve::deletable_snapshot_id(state, disk, &request.snapshot)?;
         Ok(Spec::DeleteSnapshot { disk: disk.id, volume, in_place })
     };
-    mutation.begin(core, resolve).await
+    Mutation::parse(request.header, hash)?.begin(core, resolve).await
 }
 
 pub(crate) async fn revert_snapshot(
@@ -57,14 +55,13 @@ pub(crate) async fn revert_snapshot(
     let hash = RequestHash::of("snapshot-revert")
         .text("disk", &request.disk)
         .text("snapshot", &request.snapshot)
-        .number("discard-newer", u64::from(discard_newer));
-    let mutation = Mutation::parse(request.header, hash)?;
+        .flag("discard-newer", discard_newer);
     let resolve = |state: &_| {
         let disk = resolve::disk(state, &request.disk)?;
         let volume = resolve::snapshot_id(state, disk, &request.snapshot)?;
         Ok(Spec::RevertSnapshot { disk: disk.id, volume, discard_newer })
     };
-    mutation.begin(core, resolve).await
+    Mutation::parse(request.header, hash)?.begin(core, resolve).await
 }
 
 pub(crate) async fn get_snapshot(

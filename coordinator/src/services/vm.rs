@@ -62,7 +62,7 @@ pub(crate) async fn get_vm_disks(
 
 pub(crate) async fn stop_vm(core: &Core, request: v1::StopVmRequest) -> Result<MutationResult, Refusal> {
     let v1::StopVmRequest { header, vm, force } = request;
-    let hash = RequestHash::of("vm-stop").text("vm", &vm).number("force", u64::from(force));
+    let hash = RequestHash::of("vm-stop").text("vm", &vm).flag("force", force);
     let spec = |state: &State| Ok(Spec::Vm(VmChange::Stop { vm: find_run(state, &vm)?.id, force }));
     Mutation::parse(header, hash)?.begin(core, spec).await
 }
@@ -72,7 +72,7 @@ pub(crate) async fn attach_vm_disk(core: &Core, request: v1::AttachVmDiskRequest
     let hash = RequestHash::of("vm-attach")
         .text("vm", &vm)
         .text("disk", &disk)
-        .number("read-only", u64::from(read_only))
+        .flag("read-only", read_only)
         .text("device", &device)
         .text("bus", &bus);
     let spec = |state: &State| {
@@ -100,12 +100,10 @@ pub(crate) async fn snapshot_vm(core: &Core, request: v1::SnapshotVmRequest) -> 
         .text("vm", &request.vm)
         .text("name", name.as_str())
         .text("description", &description)
-        .number("freeze", u64::from(freeze));
+        .flag("freeze", freeze);
     // A request without them keeps the hash that release 0.2 gave it.
     if !freeze_options.is_default() {
-        hash = hash
-            .number("require-freeze", u64::from(freeze_options.required))
-            .number("freeze-timeout", freeze_options.timeout_ms);
+        hash = hash.flag("require-freeze", freeze_options.required).number("freeze-timeout", freeze_options.timeout_ms);
     }
     let spec = |state: &State| {
         Ok(Spec::SnapshotVm { vm: find_run(state, &request.vm)?.id, name, description, freeze, freeze_options })

@@ -78,7 +78,7 @@ pub(crate) async fn confirm_worker_down(
             Reason::BadSession,
             "a valid session id is required to confirm that a host is down",
         )
-        .hint(format!("`sdm worker show {}` shows the session id", request.worker.chars().take(64).collect::<String>()))
+        .hint(format!("`sdm worker show {}` shows the session id", resolve::short(&request.worker)))
     })?;
     let hash = RequestHash::of("worker-confirm-down").text("worker", &request.worker).number("session", session);
     let mutation = Mutation::parse(request.header, hash)?;

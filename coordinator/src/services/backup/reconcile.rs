@@ -4,6 +4,7 @@
 
 use crate::consensus::core::Core;
 use crate::request::call::Call;
+use crate::request::resolve;
 use crate::request::worker_call;
 use crate::request::worker_call::WorkerAddress;
 use crate::request::worker_call::target;
@@ -73,7 +74,7 @@ impl Reconciliation {
         let mut from = restored.ancestors.clone();
         for text in &request.take_from_cluster_ids {
             let id = text.parse().map_err(|_| {
-                let shown: String = text.chars().take(64).collect();
+                let shown = resolve::short(text);
                 Refusal::new(Class::Invalid, Reason::BadClusterId, format!("{shown:?} is not a valid cluster id"))
                     .hint("`sdm backup reconcile --dry-run` shows which cluster owns each domain")
             })?;

@@ -22,18 +22,18 @@ use std::time::Duration;
 
 pub(crate) async fn issue_certificate(
     core: &Core,
-    asked: v1::IssueCertificateRequest,
+    request: v1::IssueCertificateRequest,
 ) -> Result<v1::IssueCertificateResponse, Refusal> {
-    let principal = Principal::new(asked.role.parse()?, &asked.name)?;
+    let principal = Principal::new(request.role.parse()?, &request.name)?;
     let authority = authority(core)?;
     // Anyone who can read plain text has the secret, and must not turn it into access that outlasts the move to TLS.
     tls::caller().ok_or_else(|| needs_tls("issuing a certificate"))?;
-    let lifetime = match asked.lifetime_seconds {
+    let lifetime = match request.lifetime_seconds {
         0 => tls::LIFETIME_DEFAULT,
         seconds => Duration::from_secs(seconds),
     };
-    let key = tls::requested_key(&asked.request_pem)?;
-    let (certificate, identity) = authority.sign(&key, &principal, &asked.hosts, lifetime)?;
+    let key = tls::requested_key(&request.request_pem)?;
+    let (certificate, identity) = authority.sign(&key, &principal, &request.hosts, lifetime)?;
     let certificate = facts_of(&certificate, core.view().state.meta.feature_level);
     propose(core, CertificateChange::Issue { certificate, by: actor() }).await?;
     Ok(v1::IssueCertificateResponse { identity: Some(identity) })
@@ -41,7 +41,7 @@ pub(crate) async fn issue_certificate(
 
 pub(crate) async fn renew_certificate(
     core: &Core,
-    asked: v1::RenewCertificateRequest,
+    request: v1::RenewCertificateRequest,
 ) -> Result<v1::RenewCertificateResponse, Refusal> {
     let old = tls::caller().ok_or_else(|| needs_tls("renewal"))?;
     let authority = authority(core)?;
@@ -49,15 +49,15 @@ pub(crate) async fn renew_certificate(
     let (state, level) = (&view.state, view.state.meta.feature_level);
     // The holder cannot choose hosts: it gets only the one at which the cluster calls it.
     let addresses = addresses_of(state, &old.principal);
-    if !asked.address.is_empty() && !addresses.contains(&asked.address.as_str()) {
-        let message = format!("the cluster has not recorded the address {:.256} of {}", asked.address, old.principal);
+    if !request.address.is_empty() && !addresses.contains(&request.address.as_str()) {
+        let message = format!("the cluster has not recorded the address {:.256} of {}", request.address, old.principal);
         return Err(Refusal::new(Class::Unavailable, Reason::BadAddress, message).hint("retry once it has connected"));
     }
     let mut moved = CertificateInfo::clone(&old);
     moved.hosts.extend(addresses.iter().filter_map(|address| old.missing_host(address)));
     let (new, certificate_pem) = match authority.renew(&moved) {
         // A host that cannot be added must not let the certificate expire.
-        Err(_) if asked.address.is_empty() => authority.renew(&old),
+        Err(_) if request.address.is_empty() => authority.renew(&old),
         renewed => renewed,
     }?;
     let old = key_of(state, &facts_of(&old, level));
@@ -67,9 +67,9 @@ pub(crate) async fn renew_certificate(
 
 pub(crate) async fn list_certificates(
     core: &Core,
-    asked: v1::ListCertificatesRequest,
+    request: v1::ListCertificatesRequest,
 ) -> Result<v1::ListCertificatesResponse, Refusal> {
-    let page = Page::<String>::parse("certificates", asked.page.as_ref())?;
+    let page = Page::<String>::parse("certificates", request.page.as_ref())?;
     let view = Call::begin(core).read().await?;
     let rows = view.state.certificates.from_key(&page.first_key());
     let rows = rows.map(|(serial, row)| (serial.clone(), present(row)));

@@ -42,16 +42,9 @@ pub(crate) fn tls_checks(core: &Core, state: &State, pings: &[Ping], checks: &mu
     let Some(own) = core.transport().tls() else { return };
     let now = tls::unix_now();
     let (expired, expiring): (Vec<_>, Vec<_>) = due(state, now).partition(|facts| facts.expires_unix <= now);
-    push_warnings(
-        checks,
-        Reason::CertificateExpired,
-        expired.into_iter().map(|facts| warning(state, facts, now)).collect(),
-    );
-    push_warnings(
-        checks,
-        Reason::CertificateExpiring,
-        expiring.into_iter().map(|facts| warning(state, facts, now)).collect(),
-    );
+    for (reason, due) in [(Reason::CertificateExpired, expired), (Reason::CertificateExpiring, expiring)] {
+        push_warnings(checks, reason, due.into_iter().map(|facts| warning(state, facts, now)).collect());
+    }
     let ca_expires = own.ca_not_after();
     if ca_expires < now + CA_WARNING_S {
         let message = format!("the CA's certificate is valid only until {}", tls::date_text(ca_expires));

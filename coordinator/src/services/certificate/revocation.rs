@@ -26,15 +26,15 @@ use std::collections::BTreeSet;
 
 pub(crate) async fn revoke_certificate(
     core: &Core,
-    asked: v1::RevokeCertificateRequest,
+    request: v1::RevokeCertificateRequest,
 ) -> Result<v1::RevokeCertificateResponse, Refusal> {
-    check_length("reason", &asked.reason, REASON_BYTES_MAX, Reason::ReasonTooLong)?;
+    check_length("reason", &request.reason, REASON_BYTES_MAX, Reason::ReasonTooLong)?;
     let view = Call::begin(core).read().await?;
     let level = view.state.meta.feature_level;
-    let (principal, only) = if asked.certificate_pem.is_empty() {
-        find(&view.state, asked.target.trim())?
+    let (principal, only) = if request.certificate_pem.is_empty() {
+        find(&view.state, request.target.trim())?
     } else {
-        let facts = facts_of(&CertificateInfo::from_pem(&asked.certificate_pem)?, level);
+        let facts = facts_of(&CertificateInfo::from_pem(&request.certificate_pem)?, level);
         (facts.principal.clone(), Some(facts))
     };
     let is_selected = |facts: &CertificateFacts| only.as_ref().is_none_or(|only| only.is_same(facts));
@@ -46,10 +46,10 @@ pub(crate) async fn revoke_certificate(
             principal.name
         )));
     }
-    if !asked.force && principal.role.is_server() {
+    if !request.force && principal.role.is_server() {
         protect_member(&view.state, &principal, is_selected)?;
     }
-    let revocation = Revocation { by: actor(), reason: asked.reason };
+    let revocation = Revocation { by: actor(), reason: request.reason };
     let change = match only.clone() {
         Some(certificate) => CertificateChange::Revoke { certificate, revocation },
         None => CertificateChange::RevokePrincipal { principal: principal.clone(), revocation },

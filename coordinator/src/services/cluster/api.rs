@@ -15,6 +15,7 @@ use crate::consensus::reachability::Ping;
 use crate::history;
 use crate::membership;
 use crate::present;
+use crate::present::check;
 use crate::request::page::Page;
 use crate::request::stale;
 use crate::services::certificate::checks::tls_checks;
@@ -51,7 +52,7 @@ pub(crate) async fn status(core: &Core) -> v1::GetStatusResponse {
     let (read, pings) = tokio::join!(core.read(Instant::now() + PING_TIME), reachability::ping_all(core, PING_TIME));
     let has_quorum = read.is_ok();
     let view = read.unwrap_or_else(|_| stale::own_view(core));
-    let leadership = core.inner.leadership.borrow().clone();
+    let leadership = core.leadership().borrow().clone();
     let members = members(core, &leadership, &view, &pings);
     let mut checks = checks(&leadership, has_quorum, &members, &view.state, core.member_name().as_str());
     let shown = core.display_state(&view.state);
@@ -94,7 +95,7 @@ pub(crate) async fn list_members(
 ) -> Result<v1::ListMembersResponse, Refusal> {
     let page = Page::parse("members", request.page.as_ref())?;
     let pings = reachability::ping_all(core, PING_TIME).await;
-    let leadership = core.inner.leadership.borrow().clone();
+    let leadership = core.leadership().borrow().clone();
     let view = stale::own_view(core);
     let members = members(core, &leadership, &view, &pings);
     // Announced members have no id yet, and sort last.
@@ -143,7 +144,7 @@ pub(crate) async fn transfer_leader(
 ) -> Result<v1::ChangeMembershipResponse, Refusal> {
     let v1::TransferLeaderRequest { to, mut from } = request;
     if from.is_empty() {
-        from = core.inner.leadership.borrow().leader_name().unwrap_or_default().to_owned();
+        from = core.leadership().borrow().leader_name().unwrap_or_default().to_owned();
     }
     change(core, Change::TransferLeader(wire::change_membership_request::TransferLeader { to, from })).await
 }
@@ -162,7 +163,7 @@ pub(crate) async fn issue_request_id(
 
 async fn change(core: &Core, change: Change) -> Result<v1::ChangeMembershipResponse, Refusal> {
     let changed = membership::change(core, change).await?;
-    let leadership = core.inner.leadership.borrow().clone();
+    let leadership = core.leadership().borrow().clone();
     let (mut voters, mut leader) = (changed.voters, changed.leader);
     if voters.is_empty() {
         let known = leadership.raft_members.values().filter(|seat| seat.voter);
@@ -206,7 +207,7 @@ fn members(core: &Core, leadership: &Leadership, view: &Arc<StateView>, pings: &
     let answers = pings.iter().filter_map(|ping| ping.answer.as_ref().ok());
     let committed = answers.map(|answer| answer.committed_index).chain([own.committed_index]).max().unwrap_or_default();
     let leader = leader_of(core, leadership.term, pings);
-    let matched = core.inner.raft.data_metrics().borrow_watched().replication.clone().unwrap_or_default();
+    let matched = core.raft().data_metrics().borrow_watched().replication.clone().unwrap_or_default();
     let role = |id: NodeId| match leadership.raft_members.get(&id) {
         _ if leader == Some(id) => LEADER,
         Some(seat) if seat.voter => "follower",
@@ -283,10 +284,6 @@ fn last_hash(answer: &wire::PingResponse) -> (u64, String) {
     last.map(|point| (point.index, hex(&point.hash))).unwrap_or_default()
 }
 
-fn check(code: impl Into<String>, severity: &str, message: String, hint: impl Into<String>) -> v1::HealthCheck {
-    v1::HealthCheck { code: code.into(), severity: severity.to_owned(), message, hint: hint.into() }
-}
-
 /// Whether the member is announced or joining.
 fn is_pending(member: &v1::Member) -> bool {
     member.role == ANNOUNCED || member.role == JOINING
@@ -336,20 +333,12 @@ fn checks(
     }
     if voters == 1 {
         let message = "the cluster has only one voter: losing that member loses the cluster".to_owned();
-        checks.push(check(
-            Reason::SingleVoter,
-            "warn",
-            message,
-            "add two members with `sdm join` or `sdm coordinator --join`",
-        ));
+        let hint = "add two members with `sdm join` or `sdm coordinator --join`";
+        checks.push(check(Reason::SingleVoter, "warn", message, hint));
     } else if voters > 0 && voters % 2 == 0 && !members.iter().any(is_pending) {
         let message = format!("the cluster has {voters} voters, which tolerate no more failures than {}", voters - 1);
-        checks.push(check(
-            Reason::EvenVoters,
-            "warn",
-            message,
-            "add one member, or remove one: `sdm member remove NAME`",
-        ));
+        let hint = "add one member, or remove one: `sdm member remove NAME`";
+        checks.push(check(Reason::EvenVoters, "warn", message, hint));
     }
     worker_checks(state, &mut checks);
     illegal_check(state, &mut checks);
@@ -370,12 +359,8 @@ fn state_checks(view: &StateView, shown: &State, checks: &mut Vec<v1::HealthChec
             view.state.meta.feature_level,
             members.join(", ")
         );
-        checks.push(check(
-            Reason::FeatureLevel,
-            "warn",
-            message,
-            "upgrade these members; the level is then raised automatically",
-        ));
+        let hint = "upgrade these members; the level is then raised automatically";
+        checks.push(check(Reason::FeatureLevel, "warn", message, hint));
     }
 }
 
@@ -394,12 +379,8 @@ fn worker_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
     if live == 0 && !state.workers.is_empty() {
         let message =
             format!("all workers are lost ({} registered): no storage operation can run", state.workers.len());
-        checks.push(check(
-            Reason::NoWorker,
-            "error",
-            message,
-            "start `sdm worker` with its data directory on at least one host",
-        ));
+        let hint = "start `sdm worker` with its data directory on at least one host";
+        checks.push(check(Reason::NoWorker, "error", message, hint));
     }
     for worker in state.workers.values().filter(|worker| !worker.is_live()) {
         if state.fenced(worker.identity.id, worker.last_session().unwrap_or_default()) {

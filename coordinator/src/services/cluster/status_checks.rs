@@ -3,6 +3,7 @@
 
 use super::sanlock_checks::sanlock_checks;
 use super::vm_checks::vm_checks;
+use crate::present::check;
 use crate::present::plural;
 use crate::present::unsafe_mounts;
 use sdm_proto::reason::Reason;
@@ -39,16 +40,10 @@ pub(crate) fn operator_checks(state: &State) -> Vec<v1::HealthCheck> {
 
 pub(crate) fn push_warnings(checks: &mut Vec<v1::HealthCheck>, code: Reason, all: Vec<(String, String)>) {
     let more = all.len().saturating_sub(LISTED_MAX);
-    let check = |message: String, hint: String| v1::HealthCheck {
-        code: code.into(),
-        severity: "warn".to_owned(),
-        message,
-        hint,
-    };
     let next = all.first().map(|(_, hint)| hint.clone()).unwrap_or_default();
-    checks.extend(all.into_iter().take(LISTED_MAX).map(|(message, hint)| check(message, hint)));
+    checks.extend(all.into_iter().take(LISTED_MAX).map(|(message, hint)| check(code, "warn", message, hint)));
     if more > 0 {
-        checks.push(check(format!("and {more} more of these"), next));
+        checks.push(check(code, "warn", format!("and {more} more of these"), next));
     }
 }
 
@@ -95,7 +90,7 @@ pub(crate) fn confirmed_down(state: &State, worker: &Worker) -> v1::HealthCheck 
         None => format!("if the host will not return: sdm worker remove {}", state.host_to_name(worker.identity.id)),
     };
     let message = format!("worker {name} is lost, and its host is confirmed down");
-    v1::HealthCheck { code: Reason::WorkerLost.into(), severity: "warn".to_owned(), message, hint }
+    check(Reason::WorkerLost, "warn", message, hint)
 }
 
 fn unfenced(state: &State, checks: &mut Vec<v1::HealthCheck>) {

@@ -4,6 +4,7 @@
 use super::status_checks::push_warnings;
 use crate::consensus::core::Core;
 use crate::consensus::reachability::Ping;
+use crate::present::check;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::v1;
 use sdm_state::State;
@@ -30,13 +31,10 @@ pub(super) fn replaced(state: &State, lost: &Worker) -> Option<v1::HealthCheck> 
          {session} --reason TEXT; then: "
     );
     let confirm = if state.is_needed(lost) { confirm.as_str() } else { "" };
-    Some(v1::HealthCheck {
-        code: Reason::WorkerLost.into(),
-        severity: "warn".to_owned(),
-        message: format!("worker {name} ({id}) is lost, and a newer worker has its name ({successor})"),
-        hint: format!(
-            "{confirm}sdm worker remove {id}; with TLS, also find the old host's certificates with `sdm cert list`, and \
-             revoke each: sdm cert revoke SERIAL"
-        ),
-    })
+    let message = format!("worker {name} ({id}) is lost, and a newer worker has its name ({successor})");
+    let hint = format!(
+        "{confirm}sdm worker remove {id}; with TLS, also find the old host's certificates with `sdm cert list`, and \
+         revoke each: sdm cert revoke SERIAL"
+    );
+    Some(check(Reason::WorkerLost, "warn", message, hint))
 }

@@ -51,8 +51,8 @@ impl CopyRequest {
             .text("description", &self.description)
             .text("to", &self.to_domain)
             .text("format", self.format.map_or("", Format::as_str))
-            .number("preallocate", u64::from(self.preallocated))
-            .number("collapse", u64::from(self.collapse))
+            .flag("preallocate", self.preallocated)
+            .flag("collapse", self.collapse)
     }
 
     fn spec(self, state: &State) -> Result<Spec, Refusal> {
@@ -137,18 +137,16 @@ pub(crate) async fn convert_disk(core: &Core, request: v1::ConvertDiskRequest) -
     let hash = RequestHash::of("disk-convert")
         .text("disk", &request.disk)
         .text("format", format.as_str())
-        .number("preallocate", u64::from(preallocated));
-    let mutation = Mutation::parse(request.header, hash)?;
+        .flag("preallocate", preallocated);
     let resolve =
         |state: &_| Ok(Spec::ConvertDisk { disk: resolve::disk(state, &request.disk)?.id, format, preallocated });
-    mutation.begin(core, resolve).await
+    Mutation::parse(request.header, hash)?.begin(core, resolve).await
 }
 
 pub(crate) async fn flatten_disk(core: &Core, request: v1::FlattenDiskRequest) -> Result<MutationResult, Refusal> {
     let hash = RequestHash::of("disk-flatten").text("disk", &request.disk);
-    let mutation = Mutation::parse(request.header, hash)?;
     let resolve = |state: &_| Ok(Spec::FlattenDisk { disk: resolve::disk(state, &request.disk)?.id });
-    mutation.begin(core, resolve).await
+    Mutation::parse(request.header, hash)?.begin(core, resolve).await
 }
 
 fn clone_kind(kind: i32) -> Result<v1::CloneKind, Refusal> {

@@ -72,12 +72,11 @@ pub(crate) async fn export_disk(core: &Core, request: v1::ExportDiskRequest) -> 
     let plainly = request.snapshot.is_empty() && !collapse;
     // Default values are not hashed, as in `create_disk`.
     if !plainly {
-        hash = hash.text("snapshot", &request.snapshot).number("collapse", u64::from(collapse));
+        hash = hash.text("snapshot", &request.snapshot).flag("collapse", collapse);
     }
     if let Some(format) = format {
         hash = hash.text("format", format.as_str());
     }
-    let mutation = Mutation::parse(request.header, hash)?;
     let resolve = |state: &State| {
         let disk = resolve::disk(state, &request.disk)?;
         if plainly {
@@ -86,17 +85,16 @@ pub(crate) async fn export_disk(core: &Core, request: v1::ExportDiskRequest) -> 
         let snapshot = resolve::snapshot_if_any(state, disk, &request.snapshot)?;
         Ok(Spec::ExportChain { disk: disk.id, snapshot, collapse, format })
     };
-    mutation.begin(core, resolve).await
+    Mutation::parse(request.header, hash)?.begin(core, resolve).await
 }
 
 pub(crate) async fn move_disk(core: &Core, request: v1::MoveDiskRequest) -> Result<MutationResult, Refusal> {
     let hash = RequestHash::of("disk-move").text("disk", &request.disk).text("to", &request.to_domain);
-    let mutation = Mutation::parse(request.header, hash)?;
     let resolve = |state: &_| {
         let disk = resolve::disk(state, &request.disk)?.id;
         Ok(Spec::MoveDisk { disk, to: resolve::domain(state, &request.to_domain)?.id })
     };
-    mutation.begin(core, resolve).await
+    Mutation::parse(request.header, hash)?.begin(core, resolve).await
 }
 
 pub(crate) async fn delete_disk(core: &Core, request: v1::DeleteDiskRequest) -> Result<MutationResult, Refusal> {

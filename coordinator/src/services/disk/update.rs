@@ -20,34 +20,30 @@ use sdm_state::tables::txn::Spec;
 pub(crate) async fn rename_disk(core: &Core, request: v1::RenameDiskRequest) -> Result<MutationResult, Refusal> {
     let name = resolve::new_name(&request.name)?;
     let hash = RequestHash::of("disk-rename").text("disk", &request.disk).text("name", name.as_str());
-    let mutation = Mutation::parse(request.header, hash)?;
     let resolve = |state: &_| Ok(Spec::RenameDisk { disk: resolve::disk(state, &request.disk)?.id, name });
-    mutation.begin(core, resolve).await
+    Mutation::parse(request.header, hash)?.begin(core, resolve).await
 }
 
 pub(crate) async fn describe_disk(core: &Core, request: v1::DescribeDiskRequest) -> Result<MutationResult, Refusal> {
     let description = description(request.description)?;
     let hash = RequestHash::of("disk-describe").text("disk", &request.disk).text("description", &description);
-    let mutation = Mutation::parse(request.header, hash)?;
     let resolve = |state: &_| Ok(Spec::DescribeDisk { disk: resolve::disk(state, &request.disk)?.id, description });
-    mutation.begin(core, resolve).await
+    Mutation::parse(request.header, hash)?.begin(core, resolve).await
 }
 
 pub(crate) async fn resolve_disk(core: &Core, request: v1::ResolveDiskRequest) -> Result<MutationResult, Refusal> {
     let committed = request.committed;
-    let hash = RequestHash::of("disk-resolve").text("disk", &request.disk).number("committed", u64::from(committed));
-    let mutation = Mutation::parse(request.header, hash)?;
+    let hash = RequestHash::of("disk-resolve").text("disk", &request.disk).flag("committed", committed);
     let resolve = |state: &State| Ok(resolution(state, resolve::disk(state, &request.disk)?, committed));
-    mutation.begin(core, resolve).await
+    Mutation::parse(request.header, hash)?.begin(core, resolve).await
 }
 
 pub(crate) async fn label_disk(core: &Core, request: v1::LabelDiskRequest) -> Result<MutationResult, Refusal> {
     let change = LabelChange { set: request.set.into_iter().collect(), remove: request.remove.into_iter().collect() };
     change.check()?;
     let hash = RequestHash::of("disk-label").text("disk", &request.disk).text("change", &change.text());
-    let mutation = Mutation::parse(request.header, hash)?;
     let resolve = |state: &_| Ok(Spec::LabelDisk { disk: resolve::disk(state, &request.disk)?.id, change });
-    mutation.begin(core, resolve).await
+    Mutation::parse(request.header, hash)?.begin(core, resolve).await
 }
 
 pub(crate) async fn resize_disk(core: &Core, request: v1::ResizeDiskRequest) -> Result<MutationResult, Refusal> {
@@ -56,12 +52,11 @@ pub(crate) async fn resize_disk(core: &Core, request: v1::ResizeDiskRequest) -> 
         .text("disk", &request.disk)
         .number("size", request.size)
         .number("grow-by", request.grow_by);
-    let mutation = Mutation::parse(request.header, hash)?;
     let resolve = |state: &State| {
         let disk = resolve::disk(state, &request.disk)?;
         Ok(Spec::ResizeDisk { disk: disk.id, size: wanted.size(virtual_size(state, disk))? })
     };
-    mutation.begin(core, resolve).await
+    Mutation::parse(request.header, hash)?.begin(core, resolve).await
 }
 
 fn virtual_size(state: &State, disk: &Disk) -> u64 {

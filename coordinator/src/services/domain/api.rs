@@ -32,10 +32,8 @@ pub(crate) async fn create_domain(core: &Core, request: v1::CreateDomainRequest)
     check_domain_path(&request.path)?;
     let (path, local) = (request.path, request.local);
     let ownership = OwnershipRequest { user: request.owner, group: request.group, mode: request.mode }.checked()?;
-    let mut hash = RequestHash::of("domain-create")
-        .text("name", name.as_str())
-        .text("path", &path)
-        .number("local", u64::from(local));
+    let mut hash =
+        RequestHash::of("domain-create").text("name", name.as_str()).text("path", &path).flag("local", local);
     // A request without them keeps the hash that the first release gave it.
     if !ownership.is_default() {
         hash = hash

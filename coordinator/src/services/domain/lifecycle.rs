@@ -141,7 +141,7 @@ pub(crate) async fn attach_domain(core: &Core, request: v1::AttachDomainRequest)
     let hash = RequestHash::of("domain-attach")
         .text("path", &request.path)
         .text("id", &id.to_string())
-        .number("local", u64::from(request.local))
+        .flag("local", request.local)
         .text("name", &request.name)
         .text("prefix", &request.rename_prefix);
     // Request hashes are stored, so a request without this field must keep its hash.

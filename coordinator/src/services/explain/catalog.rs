@@ -4,11 +4,12 @@ use super::domain::activate_suggestion;
 use super::domain::domain_link;
 use super::lock::of_resource;
 use super::lock::session_link;
+use super::parts::ExplanationExt;
 use super::parts::NAMED_MAX;
-use super::parts::events;
 use super::parts::fact;
 use super::parts::link;
 use super::parts::lock_link;
+use super::parts::outline;
 use super::parts::seconds;
 use super::parts::suggestion;
 use super::parts::txn_link;
@@ -40,8 +41,6 @@ pub(super) fn of_disk(state: &State, id: DiskId, now_ms: u64) -> v1::Explanation
     let is_locked = held.state != "free";
     let size = disk.volumes.last().and_then(|leaf| state.volumes.get(leaf)).map_or(0, |leaf| leaf.virtual_size);
     let mut explanation = v1::Explanation {
-        kind: "disk".to_owned(),
-        id: id.to_string(),
         title: format!("a disk of {size} bytes, {}", present::plural(disk.volumes.len(), "volume")),
         state: if is_locked {
             "locked"
@@ -51,10 +50,9 @@ pub(super) fn of_disk(state: &State, id: DiskId, now_ms: u64) -> v1::Explanation
             state.attachments_of(id).next().map_or("free", |attachment| attachment.state.as_str())
         }
         .to_owned(),
-        events: events(state, std::slice::from_ref(&name), None),
         not_safe: held.not_safe,
         blocks: held.blocks,
-        ..Default::default()
+        ..outline(state, "disk", id, name)
     };
     if held.kind == "lock" {
         let lock = held.id.parse().ok().and_then(|id: u64| state.locks.get(&id));
@@ -70,7 +68,7 @@ pub(super) fn of_disk(state: &State, id: DiskId, now_ms: u64) -> v1::Explanation
         .extend(state.attachments_of(id).take(DETACH_SUGGESTIONS_MAX).flat_map(|one| detach_suggestions(state, one)));
     explanation.ways_out.extend(state.domain_of(disk).and_then(|domain| activate_suggestion(state, domain)));
     if !is_locked {
-        explanation.ways_out.push(suggestion("show the disk's details", format!("sdm disk show {}", disk.name)));
+        explanation.suggest("show the disk's details", format!("sdm disk show {}", disk.name));
     }
     if !state.is_legal(disk) {
         illegal(state, disk, &mut explanation);
@@ -81,7 +79,6 @@ pub(super) fn of_disk(state: &State, id: DiskId, now_ms: u64) -> v1::Explanation
     }
     explanation.chain.push(txn_link(state, "made by", disk.created_by));
     explanation.facts.extend(disk.volumes.iter().take(NAMED_MAX).map(|volume| fact("volume", volume.to_string())));
-    explanation.name = name;
     explanation
 }
 
@@ -90,8 +87,7 @@ fn illegal(state: &State, disk: &Disk, explanation: &mut v1::Explanation) {
     let volumes = disk.volumes.iter().filter_map(|id| state.volumes.get(id));
     for volume in volumes.filter(|volume| !volume.legal).take(NAMED_MAX) {
         explanation
-            .facts
-            .push(fact("illegal", format!("volume {} must not be used: {}", volume.id, illegal_reason(state, volume))));
+            .add_fact("illegal", format!("volume {} must not be used: {}", volume.id, illegal_reason(state, volume)));
         for remedy in legality_suggestions(state, Some(disk), volume) {
             explanation.ways_out.retain(|earlier| *earlier != remedy);
             explanation.ways_out.push(remedy);
@@ -162,11 +158,11 @@ pub(super) fn of_volume(state: &State, id: VolumeId) -> v1::Explanation {
     explanation.facts.extend(volume.parent.map(|parent| fact("parent", parent.to_string())));
     if let Some(snapshot) = snapshot {
         explanation.facts.extend(snapshot.id.map(|id| fact("snapshot id", id.to_string())));
-        explanation.facts.push(fact("description", snapshot.description.clone()));
+        explanation.add_fact("description", snapshot.description.clone());
         explanation.chain.push(txn_link(state, "made by", snapshot.txn));
     }
     if !volume.legal {
-        explanation.facts.push(fact("illegal", illegal_reason(state, volume)));
+        explanation.add_fact("illegal", illegal_reason(state, volume));
         explanation.ways_out.extend(legality_suggestions(state, None, volume));
     }
     explanation
@@ -178,10 +174,7 @@ pub(super) fn of_volume(state: &State, id: VolumeId) -> v1::Explanation {
 
 pub(super) fn of_placement(state: &State, id: PlacementId) -> v1::Explanation {
     let Some(placement) = state.placements.get(&id) else { return v1::Explanation::default() };
-    let name = format!("placement/{id}");
     v1::Explanation {
-        kind: "placement".to_owned(),
-        id: id.to_string(),
         title: format!("the directory of {}", state.disk_label(placement.disk)),
         state: "current".to_owned(),
         chain: vec![
@@ -190,9 +183,7 @@ pub(super) fn of_placement(state: &State, id: PlacementId) -> v1::Explanation {
             txn_link(state, "made by", placement.txn),
         ],
         facts: vec![fact("token", placement.token.to_string())],
-        events: events(state, std::slice::from_ref(&name), None),
-        name,
-        ..Default::default()
+        ..outline(state, "placement", id, format!("placement/{id}"))
     }
 }
 
@@ -200,10 +191,7 @@ pub(super) fn of_attachment(state: &State, id: Token) -> v1::Explanation {
     let Some(attachment) = state.attachments.get(&id) else { return v1::Explanation::default() };
     let disk = state.disk_label(attachment.disk);
     let worker = state.worker_label(attachment.worker);
-    let name = format!("attachment/{id}");
     let mut explanation = v1::Explanation {
-        kind: "attachment".to_owned(),
-        id: id.to_string(),
         title: format!("{} access to {disk} on worker {worker}", attachment.access.as_str()),
         state: attachment.state.as_str().to_owned(),
         chain: vec![
@@ -216,17 +204,15 @@ pub(super) fn of_attachment(state: &State, id: Token) -> v1::Explanation {
             fact("attached for", format!("{} s", seconds(state.meta.clock_ms, attachment.since_ms))),
         ],
         ways_out: detach_suggestions(state, attachment),
-        events: events(state, std::slice::from_ref(&name), None),
-        name,
-        ..Default::default()
+        ..outline(state, "attachment", id, format!("attachment/{id}"))
     };
     match (attachment.session(), runs::run_of_attachment(state, attachment)) {
         (Some(session), _) => explanation.chain.push(session_link(state, "as long as", session)),
         (None, Some(run)) => explanation.chain.push(vm_link(state, "as long as", run)),
-        (None, None) => explanation.facts.push(fact("lasts", "until it is detached")),
+        (None, None) => explanation.add_fact("lasts", "until it is detached"),
     }
     explanation.chain.extend(attachment.granted_by().map(|txn| txn_link(state, "given by", txn)));
-    explanation.ways_out.push(suggestion("see what uses the disk", format!("sdm explain {disk}")));
+    explanation.suggest("see what uses the disk", format!("sdm explain {disk}"));
     explanation
 }
 

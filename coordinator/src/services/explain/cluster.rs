@@ -1,14 +1,16 @@
 //! Explains members and workers.
 
 use super::domain::domain_link;
+use super::parts::ExplanationExt;
 use super::parts::NAMED_MAX;
-use super::parts::events;
 use super::parts::fact;
 use super::parts::lease_facts;
 use super::parts::link;
+use super::parts::outline;
 use super::parts::seconds;
 use super::parts::suggestion;
 use super::parts::txn_link;
+use crate::present;
 use crate::present::leases;
 use crate::present::plural;
 use crate::services::cluster::status_checks::confirmed_down;
@@ -19,10 +21,7 @@ use sdm_state::tables::work::Owner;
 
 pub(super) fn of_member(state: &State, id: u64) -> v1::Explanation {
     let Some(member) = state.members.get(&id) else { return v1::Explanation::default() };
-    let name = format!("member/{}", member.name);
     v1::Explanation {
-        kind: "member".to_owned(),
-        id: id.to_string(),
         title: format!("a coordinator at {}", member.address),
         state: if member.learner { "learner" } else { "member" }.to_owned(),
         facts: vec![
@@ -31,34 +30,22 @@ pub(super) fn of_member(state: &State, id: u64) -> v1::Explanation {
             fact("started", plural(member.starts, "time")),
         ],
         ways_out: vec![suggestion("list the members with their roles and lag", "sdm member list")],
-        events: events(state, std::slice::from_ref(&name), None),
-        name,
-        ..Default::default()
+        ..outline(state, "member", id, format!("member/{}", member.name))
     }
 }
 
 pub(super) fn of_worker(state: &State, id: WorkerId) -> v1::Explanation {
     let Some(worker) = state.workers.get(&id) else { return v1::Explanation::default() };
-    let name = format!("worker/{}", worker.identity.name);
     let draining = worker.draining.as_ref();
     let mut explanation = v1::Explanation {
-        kind: "worker".to_owned(),
-        id: id.to_string(),
         title: format!("the worker at {}", worker.identity.address),
-        state: match (worker.is_live(), draining) {
-            (true, None) => "live",
-            (true, Some(_)) => "draining",
-            (false, _) => "lost",
-        }
-        .to_owned(),
+        state: present::worker_state(worker).to_owned(),
         facts: vec![
             fact("machine", worker.identity.machine_id.clone()),
             fact("boot", worker.identity.boot_id.clone()),
             fact("version", worker.identity.version.clone()),
         ],
-        events: events(state, std::slice::from_ref(&name), None),
-        name,
-        ..Default::default()
+        ..outline(state, "worker", id, format!("worker/{}", worker.identity.name))
     };
     if let Some(session) = worker.last_session() {
         explanation.chain.push(v1::ExplainedLink {
@@ -69,15 +56,11 @@ pub(super) fn of_worker(state: &State, id: WorkerId) -> v1::Explanation {
     }
     if let Some(draining) = draining {
         let long = seconds(state.meta.clock_ms, draining.since_ms);
-        explanation.facts.push(fact("draining", format!("for {long} s, by {}: {}", draining.by, draining.reason)));
-        explanation
-            .ways_out
-            .push(suggestion("let the worker accept new work", format!("sdm worker undrain {}", worker.identity.name)));
+        explanation.add_fact("draining", format!("for {long} s, by {}: {}", draining.by, draining.reason));
+        explanation.suggest("let the worker accept new work", format!("sdm worker undrain {}", worker.identity.name));
     }
     if let Some(down) = &worker.confirmed_down {
-        explanation
-            .facts
-            .push(fact("confirmed down", format!("by {}: {} (session {})", down.by, down.reason, down.session)));
+        explanation.add_fact("confirmed down", format!("by {}: {} (session {})", down.by, down.reason, down.session));
     }
     for (token, owner) in state.attempts_of(id).take(NAMED_MAX) {
         let mut work = match owner {
@@ -94,35 +77,33 @@ pub(super) fn of_worker(state: &State, id: WorkerId) -> v1::Explanation {
     }
     for (domain, sight) in &worker.domains {
         let word = state.domains.get(domain).map_or_else(|| domain.to_string(), |row| row.name.to_string());
-        explanation.facts.push(fact(
+        explanation.add_fact(
             "reaches",
             match &sight.error {
                 None => word,
                 Some(error) => format!("not {word}: {error}"),
             },
-        ));
+        );
     }
     for host in leases::hosts_of(state, worker).into_iter().take(NAMED_MAX) {
-        explanation.facts.push(fact("lockspace", format!("{}, {}", host.domain, host.description)));
+        explanation.add_fact("lockspace", format!("{}, {}", host.domain, host.description));
     }
     explanation.facts.extend(leases::leases(state, Some(id)).iter().take(NAMED_MAX).flat_map(lease_facts));
     if worker.is_live() {
-        explanation.ways_out.push(suggestion("list the running jobs", "sdm job list"));
+        explanation.suggest("list the running jobs", "sdm job list");
     } else if state.fenced(worker.identity.id, worker.last_session().unwrap_or_default()) {
         let hint = confirmed_down(state, worker).hint;
         explanation.ways_out.extend(hint.split_once(": ").map(|(when, command)| suggestion(when, command)));
     } else {
-        explanation
-            .ways_out
-            .push(suggestion("restart the worker with its data directory: it resumes automatically", ""));
-        explanation.ways_out.push(suggestion(
+        explanation.suggest("restart the worker with its data directory: it resumes automatically", "");
+        explanation.suggest(
             "if the host is really down and an operation is waiting for fencing, confirm it",
             format!(
                 "sdm worker confirm-down {} --session {} --reason WHY",
                 worker.identity.name,
                 worker.last_session().unwrap_or_default()
             ),
-        ));
+        );
     }
     explanation
 }

@@ -1,11 +1,13 @@
 //! Explains storage domains, including forgotten ones: which workers reach a domain, and what blocks new work in it.
 
+use super::parts::ExplanationExt;
 use super::parts::NAMED_MAX;
 use super::parts::admin_request_link;
 use super::parts::events;
 use super::parts::fact;
 use super::parts::link;
 use super::parts::lock_link;
+use super::parts::outline;
 use super::parts::suggestion;
 use super::parts::txn_link;
 use crate::present;
@@ -29,17 +31,13 @@ pub(super) fn domain_link(state: &State, role: &str, id: DomainId) -> v1::Explai
 
 pub(super) fn of_domain(state: &State, id: DomainId) -> v1::Explanation {
     let Some(domain) = state.domains.get(&id) else { return of_forgotten(state, id) };
-    let name = state.resource_name(&Resource::Domain(id));
     let reached: Vec<String> =
         state.workers_reaching(id).take(NAMED_MAX).map(|worker| worker.identity.name.to_string()).collect();
     let mut explanation = v1::Explanation {
-        kind: "domain".to_owned(),
-        id: id.to_string(),
         title: format!("a storage domain at {}", domain.path),
         state: present::domain_state(state, domain).to_owned(),
         facts: vec![fact("disks", state.disks_in(id).to_string())],
-        events: events(state, std::slice::from_ref(&name), None),
-        ..Default::default()
+        ..outline(state, "domain", id, state.resource_name(&Resource::Domain(id)))
     };
     add_state_blocker(state, domain, &mut explanation);
     explanation.chain.push(txn_link(state, "made by", domain.created_by));
@@ -51,23 +49,18 @@ pub(super) fn of_domain(state: &State, id: DomainId) -> v1::Explanation {
     }
     if reached.is_empty() {
         let why = present::domain_unreachable_reason(state, domain);
-        explanation.facts.push(fact("reached by", format!("no live worker ({why})")));
-        explanation
-            .ways_out
-            .push(suggestion("list the workers, and see why they do not reach the domain", "sdm worker list"));
+        explanation.add_fact("reached by", format!("no live worker ({why})"));
+        explanation.suggest("list the workers, and see why they do not reach the domain", "sdm worker list");
     } else {
-        explanation.facts.push(fact("reached by", reached.join(", ")));
+        explanation.add_fact("reached by", reached.join(", "));
     }
     if let Some(lockspace) = leases::enabled(state, id) {
-        explanation.facts.push(fact("sanlock", present::leases::lockspace(state, lockspace).description));
+        explanation.add_fact("sanlock", present::leases::lockspace(state, lockspace).description);
         for host in present::leases::hosts_in(state, lockspace).into_iter().take(NAMED_MAX) {
-            explanation.facts.push(fact("sanlock host", format!("worker {}, {}", host.worker, host.description)));
+            explanation.add_fact("sanlock host", format!("worker {}, {}", host.worker, host.description));
         }
     }
-    explanation
-        .ways_out
-        .push(suggestion("show the domain's space and state", format!("sdm domain show {}", domain.name)));
-    explanation.name = name;
+    explanation.suggest("show the domain's space and state", format!("sdm domain show {}", domain.name));
     explanation
 }
 
@@ -86,9 +79,7 @@ fn add_state_blocker(state: &State, domain: &Domain, explanation: &mut v1::Expla
         }
         DomainState::Leaving(Leaving { txn, .. }) | DomainState::Arriving { txn } => {
             explanation.chain.push(txn_link(state, "changed by", *txn));
-            explanation
-                .ways_out
-                .push(suggestion("wait for that transaction to finish", format!("sdm txn watch {txn}")));
+            explanation.suggest("wait for that transaction to finish", format!("sdm txn watch {txn}"));
         }
     }
 }

@@ -1,9 +1,11 @@
 //! Explains garbage, trash and collection plans.
 
 use super::domain::domain_link;
+use super::parts::ExplanationExt;
 use super::parts::admin_request_link;
 use super::parts::events;
 use super::parts::fact;
+use super::parts::outline;
 use super::parts::suggestion;
 use super::parts::txn_link;
 use super::parts::worker_links;
@@ -16,16 +18,11 @@ use sdm_state::tables::garbage::Garbage;
 
 pub(super) fn of_garbage(state: &State, id: Token) -> v1::Explanation {
     let Some(garbage) = state.garbage.get(&id) else { return v1::Explanation::default() };
-    let name = format!("garbage/{id}");
     let mut explanation = v1::Explanation {
-        kind: "garbage".to_owned(),
-        id: id.to_string(),
         title: format!("{}: {}", garbage.kind.as_str(), garbage.evidence),
         state: present::garbage_state(state, garbage).to_owned(),
         facts: vec![fact("bytes", garbage.bytes.to_string()), fact("made by token", garbage.made_by.to_string())],
-        events: events(state, std::slice::from_ref(&name), None),
-        name,
-        ..Default::default()
+        ..outline(state, "garbage", id, format!("garbage/{id}"))
     };
     explanation.facts.extend(garbage.placement.map(|placement| fact("folder", placement.to_string())));
     add_deletion_blockers(state, garbage, &mut explanation);
@@ -36,13 +33,11 @@ pub(super) fn of_garbage(state: &State, id: Token) -> v1::Explanation {
     match &garbage.work.attempt {
         Some(attempt) => explanation.chain.extend(worker_links(state, attempt)),
         None if garbage.held.is_none() => {
-            explanation
-                .ways_out
-                .push(suggestion("hold the garbage to prevent its deletion", format!("sdm gc hold {id} --reason WHY")));
+            explanation.suggest("hold the garbage to prevent its deletion", format!("sdm gc hold {id} --reason WHY"));
         }
         None => {}
     }
-    explanation.ways_out.push(suggestion("list all garbage", "sdm gc list"));
+    explanation.suggest("list all garbage", "sdm gc list");
     explanation
 }
 
@@ -50,14 +45,14 @@ pub(super) fn of_garbage(state: &State, id: Token) -> v1::Explanation {
 fn add_restore_options(state: &State, garbage: &Garbage, explanation: &mut v1::Explanation) {
     let Some(kept) = &garbage.trash else { return };
     let (id, disk) = (garbage.id, &kept.disk);
-    explanation.facts.push(fact("disk", format!("{}, id {}", disk.name, disk.id)));
+    explanation.add_fact("disk", format!("{}, id {}", disk.name, disk.id));
     match state.restorable(garbage) {
-        Err(refusal) => explanation.facts.push(fact("no way back", refusal.message)),
-        Ok(_) if state.disk_named(&disk.name).is_some() => explanation.ways_out.push(suggestion(
+        Err(refusal) => explanation.add_fact("no way back", refusal.message),
+        Ok(_) if state.disk_named(&disk.name).is_some() => explanation.suggest(
             "restore the disk under a new name, because another disk now has its name",
             format!("sdm gc trash restore {id} --name NEW"),
-        )),
-        Ok(_) => explanation.ways_out.push(suggestion("restore the disk", format!("sdm gc trash restore {id}"))),
+        ),
+        Ok(_) => explanation.suggest("restore the disk", format!("sdm gc trash restore {id}")),
     }
 }
 
@@ -65,7 +60,7 @@ fn add_restore_options(state: &State, garbage: &Garbage, explanation: &mut v1::E
 fn add_deletion_blockers(state: &State, garbage: &Garbage, explanation: &mut v1::Explanation) {
     let (id, left_ms) = (garbage.id, garbage.due_ms.saturating_sub(state.meta.clock_ms));
     if left_ms > 0 {
-        explanation.facts.push(fact("kept for", format!("{} s more", left_ms.div_ceil(1000))));
+        explanation.add_fact("kept for", format!("{} s more", left_ms.div_ceil(1000)));
     }
     if let Some(hold) = &garbage.held {
         explanation.chain.push(admin_request_link(
@@ -74,15 +69,15 @@ fn add_deletion_blockers(state: &State, garbage: &Garbage, explanation: &mut v1:
             hold.since_ms,
             attribution(&hold.by, &hold.reason),
         ));
-        explanation.ways_out.push(suggestion(
+        explanation.suggest(
             "if it is no longer needed, release the hold so that it is deleted when due",
             format!("sdm gc unhold {id}"),
-        ));
+        );
         return;
     }
     let obstacle = present::garbage_blocker(state, garbage);
     if !obstacle.is_empty() {
-        explanation.facts.push(fact("in its way", obstacle));
+        explanation.add_fact("in its way", obstacle);
     }
 }
 
@@ -108,14 +103,14 @@ pub(super) fn of_plan(state: &State, id: u64) -> v1::Explanation {
         }
         None if left_ms == 0 => ("expired", again()),
         None => {
-            explanation.facts.push(fact("expires in", format!("{} s", left_ms.div_ceil(1000))));
+            explanation.add_fact("expires in", format!("{} s", left_ms.div_ceil(1000)));
             match state.changed_since(plan).count() {
                 0 => ("open", suggestion("delete exactly these items", format!("sdm gc apply {id}"))),
                 changed => {
-                    explanation.facts.push(fact(
+                    explanation.add_fact(
                         "changed",
                         format!("{} changed since the plan was created", present::plural(changed, "item")),
-                    ));
+                    );
                     (
                         "changed",
                         suggestion("delete only the unchanged items", format!("sdm gc apply {id} --skip-changed")),

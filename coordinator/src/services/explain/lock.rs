@@ -1,6 +1,7 @@
 //! Explains locks, resources and sessions: the chain from a lock to the process that acts under it, what the lock
 //! blocks, and which ways to release it are safe.
 
+use super::parts::ExplanationExt;
 use super::parts::NAMED_MAX;
 use super::parts::events;
 use super::parts::fact;
@@ -54,10 +55,8 @@ pub(super) fn of_lock(state: &State, id: u64, now_ms: u64) -> v1::Explanation {
             .map(|other| lock_link(state, "in front", other))
             .collect();
         let left = lock.deadline_ms.saturating_sub(now_ms).div_ceil(1000);
-        explanation.facts.push(fact("gives up in", format!("{left} s")));
-        explanation
-            .ways_out
-            .push(suggestion("wait: the lock is granted as soon as the locks ahead of it are released", ""));
+        explanation.add_fact("gives up in", format!("{left} s"));
+        explanation.suggest("wait: the lock is granted as soon as the locks ahead of it are released", "");
         explanation.ways_out.extend(
             in_front.first().map(|id| suggestion("see what blocks the lock", format!("sdm lock explain {id}"))),
         );
@@ -95,9 +94,7 @@ fn add_txn_owner(state: &State, lock: &LockSet, txn: Option<&Txn>, explanation: 
     explanation.chain = chain_of_txn(state, txn, if lock.granted.is_some() { "held for" } else { "asked for by" });
     let (id, abort) = (txn.id, format!("sdm txn abort {}", txn.id));
     if matches!(txn.phase, Phase::Waiting { .. }) {
-        return explanation
-            .ways_out
-            .push(suggestion("abort the waiting transaction; it has changed nothing yet", abort));
+        return explanation.suggest("abort the waiting transaction; it has changed nothing yet", abort);
     }
     if txn.needs_result() {
         explanation.ways_out = present::next_commands(state, txn).unwrap_or_default();
@@ -182,7 +179,7 @@ fn add_session_owner(state: &State, lock: &LockSet, id: u64, explanation: &mut v
     let lock_id = lock.id;
     let role = if lock.granted.is_some() { "held by" } else { "asked for by" };
     explanation.chain.push(session_link(state, role, id));
-    explanation.facts.push(fact("why", lock.why.clone()));
+    explanation.add_fact("why", lock.why.clone());
     if let Some(txn) = lock.txn.and_then(|txn| state.txns.get(&txn)) {
         explanation.chain.extend(chain_of_txn(state, txn, "runs under it"));
     }
@@ -190,32 +187,28 @@ fn add_session_owner(state: &State, lock: &LockSet, id: u64, explanation: &mut v
         return;
     }
     let ttl = state.sessions.get(&id).map_or(0, |session| lease_kept_ms(session.ttl_ms).div_ceil(1000));
-    explanation.ways_out.push(suggestion("wait: the lock is released when the holder's command exits", ""));
+    explanation.suggest("wait: the lock is released when the holder's command exits", "");
     if let Some(txn) = lock.txn {
-        explanation
-            .ways_out
-            .push(suggestion("first abort the transaction that runs under the lock", format!("sdm txn abort {txn}")));
+        explanation.suggest("first abort the transaction that runs under the lock", format!("sdm txn abort {txn}"));
     }
     let release = format!("sdm lock release {lock_id} --session {id}");
-    explanation.ways_out.push(suggestion(
+    explanation.suggest(
         "if the session is yours and its command no longer needs the lock, release it; the command keeps running",
         release,
-    ));
+    );
     if lock.resources.keys().all(|resource| matches!(resource, Resource::User(_))) {
-        explanation.ways_out.push(suggestion(
+        explanation.suggest(
             "break the lock; the holder finds out at its next lease renewal, and its command is terminated",
             format!("sdm lock break {lock_id} --reason WHY"),
-        ));
+        );
         explanation.not_safe.push(
             "the next holder may run at the same time as the old command until that exits: make the resource \
                  that they write to compare SDM_LOCK_TOKEN"
                 .to_owned(),
         );
     } else {
-        explanation.ways_out.push(suggestion(
-            format!("if the holder's host is unreachable or down, the lease expires within {ttl} s"),
-            "",
-        ));
+        explanation
+            .suggest(format!("if the holder's host is unreachable or down, the lease expires within {ttl} s"), "");
         explanation
             .not_safe
             .push("lock break: refused, because the session's command may still be running and writing".to_owned());
@@ -227,12 +220,12 @@ pub(super) fn session_link(state: &State, role: &str, id: u64) -> v1::ExplainedL
     v1::ExplainedLink {
         state: if row.is_some() { "live" } else { "ended" }.to_owned(),
         since_ms: row.map_or(0, |session| session.opened_ms),
-        text: row.map(|session| holder_words(state, &session.holder)).unwrap_or_default(),
+        text: row.map(|session| holder_label(state, &session.holder)).unwrap_or_default(),
         ..link(role, "session", id, format!("session/{id}"))
     }
 }
 
-fn holder_words(state: &State, holder: &Holder) -> String {
+fn holder_label(state: &State, holder: &Holder) -> String {
     match holder {
         Holder::Client(label) if label.is_empty() => "a client".to_owned(),
         Holder::Client(label) => label.clone(),
@@ -247,7 +240,7 @@ pub(super) fn of_session(state: &State, id: u64) -> v1::Explanation {
         kind: "session".to_owned(),
         id: id.to_string(),
         name: format!("session/{id}"),
-        title: format!("lease of {}, {} s", holder_words(state, &session.holder), session.ttl_ms / 1000),
+        title: format!("lease of {}, {} s", holder_label(state, &session.holder), session.ttl_ms / 1000),
         state: "live".to_owned(),
         facts: vec![fact("epoch", session.epoch.to_string()), fact("requests done", session.last_sequence.to_string())],
         events: events(state, &[format!("session/{id}")], None),
@@ -258,9 +251,7 @@ pub(super) fn of_session(state: &State, id: u64) -> v1::Explanation {
     }
     if let Holder::Worker(worker) = session.holder {
         explanation.chain.push(link("of", "worker", worker, format!("worker/{}", state.worker_label(worker))));
-        explanation
-            .ways_out
-            .push(suggestion("explain the worker", format!("sdm explain worker/{}", state.worker_label(worker))));
+        explanation.suggest("explain the worker", format!("sdm explain worker/{}", state.worker_label(worker)));
     }
     explanation.facts.extend(
         session
@@ -269,7 +260,7 @@ pub(super) fn of_session(state: &State, id: u64) -> v1::Explanation {
             .map(|broken| fact("broken", format!("lock {} by {}: {}", broken.lock, broken.by, broken.reason))),
     );
     if let Some(lock) = locks.first() {
-        explanation.ways_out.push(suggestion("explain the session's lock", format!("sdm lock explain {}", lock.id)));
+        explanation.suggest("explain the session's lock", format!("sdm lock explain {}", lock.id));
     }
     explanation
 }
@@ -294,7 +285,7 @@ pub(super) fn of_resource(state: &State, resource: &Resource, now_ms: u64) -> v1
         && let Some(disk) = name.parse().ok().and_then(|name| state.disk_named(&name))
     {
         let what = format!("this is a user-defined name, not the lock of disk {}", disk.name);
-        explanation.ways_out.push(suggestion(what, format!("sdm lock explain disk/{}", disk.name)));
+        explanation.suggest(what, format!("sdm lock explain disk/{}", disk.name));
     }
     if let Resource::Disk(id) = resource
         && holders.is_empty()
@@ -302,7 +293,7 @@ pub(super) fn of_resource(state: &State, resource: &Resource, now_ms: u64) -> v1
     {
         // An attachment blocks operations on the disk without holding a lock.
         let what = format!("the disk is {}", state.describe_attachment(attachment));
-        explanation.ways_out.push(suggestion(what, format!("sdm explain {word}")));
+        explanation.suggest(what, format!("sdm explain {word}"));
     }
     for lock in locks.iter().take(NAMED_MAX) {
         match lock.granted {

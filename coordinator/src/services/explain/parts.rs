@@ -14,6 +14,27 @@ const EVENTS_SHOWN: usize = 8;
 /// The longest list in an explanation.
 pub(super) const NAMED_MAX: usize = 32;
 
+/// The parts that most explanations start with. `name` selects the recent events.
+pub(super) fn outline(state: &State, kind: &str, id: impl ToString, name: String) -> v1::Explanation {
+    let events = events(state, std::slice::from_ref(&name), None);
+    v1::Explanation { kind: kind.to_owned(), id: id.to_string(), name, events, ..Default::default() }
+}
+
+pub(super) trait ExplanationExt {
+    fn add_fact(&mut self, name: &str, value: impl Into<String>);
+    fn suggest(&mut self, text: impl Into<String>, command: impl Into<String>);
+}
+
+impl ExplanationExt for v1::Explanation {
+    fn add_fact(&mut self, name: &str, value: impl Into<String>) {
+        self.facts.push(fact(name, value));
+    }
+
+    fn suggest(&mut self, text: impl Into<String>, command: impl Into<String>) {
+        self.ways_out.push(suggestion(text, command));
+    }
+}
+
 /// A link without state, time or text.
 pub(super) fn link(role: &str, kind: &str, id: impl ToString, name: impl ToString) -> v1::ExplainedLink {
     v1::ExplainedLink {

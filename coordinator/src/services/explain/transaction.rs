@@ -1,6 +1,7 @@
 //! Explains transactions, jobs, attempts, and the events of one log entry.
 
 use super::lock::chain_of_txn;
+use super::parts::ExplanationExt;
 use super::parts::NAMED_MAX;
 use super::parts::events;
 use super::parts::fact;
@@ -34,7 +35,7 @@ pub(super) fn of_txn(state: &State, id: TxnId) -> v1::Explanation {
     };
     let mut put = |name: &str, value: String| {
         if !value.is_empty() {
-            explanation.facts.push(fact(name, value));
+            explanation.add_fact(name, value);
         }
     };
     put("asked by", txn.initiator.clone());
@@ -70,9 +71,7 @@ pub(super) fn of_txn(state: &State, id: TxnId) -> v1::Explanation {
     explanation.chain.extend(chain_of_txn(state, txn, "").into_iter().skip(1));
     match present::next_commands(state, txn) {
         Some(commands) => explanation.ways_out = commands,
-        None => explanation
-            .ways_out
-            .push(suggestion("show the transaction's details and history", format!("sdm txn show {id}"))),
+        None => explanation.suggest("show the transaction's details and history", format!("sdm txn show {id}")),
     }
     explanation
 }

@@ -3,8 +3,8 @@
 use super::catalog::attachment_link;
 use super::catalog::suggestions;
 use super::parts::NAMED_MAX;
-use super::parts::events;
 use super::parts::link;
+use super::parts::outline;
 use super::parts::suggestion;
 use super::parts::txn_link;
 use crate::present::plural;
@@ -37,14 +37,10 @@ pub(super) fn of_vm(state: &State, id: Uuid) -> v1::Explanation {
     let mut ways_out = hint.as_deref().map(suggestions).unwrap_or_default();
     ways_out.push(suggestion("show the VM's details", format!("sdm vm show {}", runs::vm_word(state, run))));
     v1::Explanation {
-        kind: "vm".to_owned(),
-        id: id.to_string(),
         title: format!("the VM {}, with {}", runs::vm_label(&run.name), plural(run.disks.len(), "disk")),
         state: word.to_owned(),
         chain: hosts.chain(attachments).chain(txns).collect(),
         ways_out,
-        events: events(state, std::slice::from_ref(&name), None),
-        name,
-        ..Default::default()
+        ..outline(state, "vm", id, name)
     }
 }

@@ -22,7 +22,7 @@ use sdm_state::tables::txn::gc_spec::NAMED_MAX;
 
 pub(crate) fn garbage_id(text: &str) -> Result<Token, Refusal> {
     text.parse().map_err(|_| {
-        let shown: String = text.chars().take(64).collect();
+        let shown = resolve::short(text);
         Refusal::new(Class::Invalid, Reason::BadGarbageId, format!("{shown:?} is not a valid garbage id"))
             .hint("an id looks like 1-4711-0; see sdm gc list, sdm gc trash list")
     })
@@ -36,7 +36,7 @@ pub(crate) fn kind_of(text: &str) -> Result<Option<Kind>, Refusal> {
     let known = Kind::ALL.into_iter().find(|kind| kind.as_str().eq_ignore_ascii_case(text));
     known.map(Some).ok_or_else(|| {
         let words: Vec<_> = Kind::ALL.iter().map(|kind| kind.as_str()).collect();
-        let shown: String = text.chars().take(64).collect();
+        let shown = resolve::short(text);
         Refusal::new(Class::Invalid, Reason::BadKind, format!("unknown garbage kind {shown:?}"))
             .hint(format!("valid kinds: {}", words.join(", ")))
     })
@@ -52,7 +52,7 @@ pub(crate) fn trash_id(state: &State, text: &str) -> Result<Token, Refusal> {
     // After a purge the name refers to the remaining disk, however long the deletion takes.
     let (waiting, going): (Vec<_>, Vec<_>) = all.partition(|(row, _)| resolve::waits(state, row));
     let found = if waiting.is_empty() { going } else { waiting };
-    let shown: String = text.chars().take(64).collect();
+    let shown = resolve::short(text);
     // A disk's name may equal another row's id. Do not guess between them.
     match (id, found.as_slice()) {
         (Some(id), []) => return Ok(id),
@@ -110,7 +110,7 @@ pub(crate) async fn purge_trash(
         let refusal = Refusal::new(Class::Invalid, Reason::WhatToPurge, "specify either ids or --all, but not both");
         return Err(refusal.hint("sdm gc trash purge ID, or --all"));
     }
-    let mut hash = RequestHash::of("trash-purge").number("all", u64::from(request.all)).text("domain", &request.domain);
+    let mut hash = RequestHash::of("trash-purge").flag("all", request.all).text("domain", &request.domain);
     for id in &request.ids {
         hash = hash.text("id", id);
     }
@@ -169,7 +169,7 @@ pub(crate) async fn plan_collection(
     let hash = RequestHash::of("gc-plan")
         .text("domain", &request.domain)
         .text("kind", &request.kind)
-        .number("trash", u64::from(request.trash));
+        .flag("trash", request.trash);
     let mutation = Mutation::parse(request.header, hash)?;
     let trash = request.trash;
     let begun = mutation.begin(core, |state| {
@@ -189,7 +189,7 @@ pub(crate) async fn apply_collection_plan(
     request: v1::ApplyCollectionPlanRequest,
 ) -> Result<MutationResult, Refusal> {
     let (plan, skip_changed) = (request.id, request.skip_changed);
-    let hash = RequestHash::of("gc-apply").number("id", plan).number("skip-changed", u64::from(skip_changed));
+    let hash = RequestHash::of("gc-apply").number("id", plan).flag("skip-changed", skip_changed);
     let mutation = Mutation::parse(request.header, hash)?;
     mutation.begin(core, |_| Ok(Spec::Garbage(GarbageOrder::ApplyPlan { plan, skip_changed }))).await
 }

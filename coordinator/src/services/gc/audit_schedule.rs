@@ -20,7 +20,7 @@ const ERROR_CHARS_MAX: usize = 300;
 
 /// Runs until the member closes.
 pub(crate) async fn run(core: Core) {
-    let mut leadership = core.inner.leadership.clone();
+    let mut leadership = core.leadership().clone();
     let rounds = async {
         loop {
             let own = leadership.borrow_and_update().own;

@@ -46,7 +46,7 @@ fn lockable(state: &State, text: &str) -> Result<Resource, Refusal> {
         None => resource(state, text),
         Some(Some(("disk" | "domain", name))) if name.parse::<Name>().is_ok() => resource(state, text),
         Some(_) => {
-            let shown: String = text.chars().take(64).collect();
+            let shown = resolve::short(text);
             Err(Refusal::new(
                 Class::Invalid,
                 Reason::BadResource,

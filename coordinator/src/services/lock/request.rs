@@ -1,5 +1,6 @@
 //! Validates the fields of lock requests before they cost a log entry.
 
+use crate::request::resolve;
 use sdm_proto::names::LOCK_NAME_BYTES_MAX;
 use sdm_proto::names::is_lock_name;
 use sdm_proto::reason::Reason;
@@ -54,7 +55,7 @@ pub(super) fn sequence(sequence: u64) -> Result<u64, Refusal> {
 
 pub(super) fn lock_id(text: &str) -> Result<u64, Refusal> {
     text.parse().ok().filter(|id| *id > 0).ok_or_else(|| {
-        let shown: String = text.chars().take(64).collect();
+        let shown = resolve::short(text);
         Refusal::new(Class::Invalid, Reason::BadLockId, format!("{shown:?} is not a valid lock id"))
             .hint("use the lock_id that Acquire returned; see sdm lock list")
     })
@@ -77,7 +78,7 @@ pub(super) fn lock_set_size(resources: usize) -> Result<(), Refusal> {
 
 /// Parses a user-defined name.
 pub(super) fn resource(text: &str) -> Result<Resource, Refusal> {
-    let shown: String = text.chars().take(64).collect();
+    let shown = resolve::short(text);
     let Some(name) = text.strip_prefix("user/") else {
         let message = format!("cannot lock {shown:?}: the resource kind is missing or unknown");
         return Err(Refusal::new(Class::Invalid, Reason::BadResource, message).hint(

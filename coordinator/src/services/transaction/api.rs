@@ -4,6 +4,7 @@ use crate::consensus::core::Core;
 use crate::history::search;
 use crate::present;
 use crate::request::call::Call;
+use crate::request::mutation::REASON_BYTES_MAX;
 use crate::request::ownership;
 use crate::request::page::Page;
 use crate::request::resolve;
@@ -122,9 +123,6 @@ pub(crate) async fn watch_transaction(
 /// The page size when histories are included, so that a page fits into one message.
 const HISTORY_PAGE_SIZE_MAX: u32 = 100;
 
-/// Limits the reason of an abort, which is stored in the transaction's history.
-const REASON_BYTES_MAX: usize = 1024;
-
 /// How long an abort waits for a VM's host to cancel a stage, so that it usually returns the final outcome.
 const CANCEL_WAIT: Duration = Duration::from_secs(3);
 
@@ -149,10 +147,7 @@ pub(crate) async fn abort_transaction(
         let state = &view.state;
         let row = state.txns.get(&txn).ok_or_else(|| resolve::unknown_txn(state, txn))?;
         let would = abort_effects(state, row);
-        return Ok(v1::AbortTransactionResponse {
-            transaction: Some(ownership::transaction_for_caller(state, row)),
-            would,
-        });
+        return Ok(v1::AbortTransactionResponse { transaction: Some(shown(state, txn)?), would });
     }
     let (call, abort) = (Call::begin(core), Command::Abort { txn, reason: attributed(request.reason) });
     let mut view = call.propose(abort.clone()).await?.view;
@@ -171,10 +166,7 @@ pub(crate) async fn abort_transaction(
             call.propose(abort).await?;
         }
     }
-    let state = &view.state;
-    let row = state.txns.get(&txn).ok_or_else(|| resolve::unknown_txn(state, txn))?;
-    let transaction = Some(ownership::transaction_for_caller(state, row));
-    Ok(v1::AbortTransactionResponse { transaction, would: Vec::new() })
+    Ok(v1::AbortTransactionResponse { transaction: Some(shown(&view.state, txn)?), would: Vec::new() })
 }
 
 async fn try_another_worker(
@@ -196,8 +188,7 @@ async fn try_another_worker(
             view = call.propose(Command::ReportUnreachable { txn, token }).await?.view;
         }
     }
-    let row = view.state.txns.get(&txn).ok_or_else(|| resolve::unknown_txn(&view.state, txn))?;
-    Ok(v1::RetryTransactionResponse { transaction: Some(ownership::transaction_for_caller(&view.state, row)), would })
+    Ok(v1::RetryTransactionResponse { transaction: Some(shown(&view.state, txn)?), would })
 }
 
 pub(crate) async fn retry_transaction(
@@ -215,10 +206,7 @@ pub(crate) async fn retry_transaction(
         state.check_retry(txn)?;
         let row = state.txns.get(&txn).ok_or_else(|| resolve::unknown_txn(state, txn))?;
         let would = vec![format!("transaction {txn} would be retried now: {}", row.summary)];
-        return Ok(v1::RetryTransactionResponse {
-            transaction: Some(ownership::transaction_for_caller(state, row)),
-            would,
-        });
+        return Ok(v1::RetryTransactionResponse { transaction: Some(shown(state, txn)?), would });
     }
     let call = Call::begin(core);
     call.read().await?.state.check_retry(txn)?;
@@ -229,10 +217,12 @@ pub(crate) async fn retry_transaction(
         Err(refusal) if refusal.reason == Reason::TxnRunning => call.read().await?,
         Err(refusal) => return Err(refusal),
     };
-    let state = &view.state;
-    let row = state.txns.get(&txn).ok_or_else(|| resolve::unknown_txn(state, txn))?;
-    let transaction = Some(ownership::transaction_for_caller(state, row));
-    Ok(v1::RetryTransactionResponse { transaction, would: Vec::new() })
+    Ok(v1::RetryTransactionResponse { transaction: Some(shown(&view.state, txn)?), would: Vec::new() })
+}
+
+fn shown(state: &State, id: TxnId) -> Result<v1::Transaction, Refusal> {
+    let txn = state.txns.get(&id).ok_or_else(|| resolve::unknown_txn(state, id))?;
+    Ok(ownership::transaction_for_caller(state, txn))
 }
 
 /// Describes what an abort would do.

@@ -21,10 +21,10 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 /// The prefix of the names that a noop may lock.
 const PREFIX: &str = "bench/";
 
-pub(crate) async fn begin_noop(core: &Core, asked: v1::BeginNoopRequest) -> Result<MutationResult, Refusal> {
-    let resource = name(&asked.resource)?;
+pub(crate) async fn begin_noop(core: &Core, request: v1::BeginNoopRequest) -> Result<MutationResult, Refusal> {
+    let resource = name(&request.resource)?;
     let hash = RequestHash::of("noop").text("resource", &resource);
-    let mutation = Mutation::parse(asked.header, hash)?;
+    let mutation = Mutation::parse(request.header, hash)?;
     if mutation.is_dry_run() {
         return mutation.begin(core, |_| Ok(Spec::Noop { resource })).await;
     }
@@ -36,9 +36,9 @@ pub(crate) async fn begin_noop(core: &Core, asked: v1::BeginNoopRequest) -> Resu
             changes.changed().await;
         }
     };
-    if asked.wait_ms > 0 {
+    if request.wait_ms > 0 {
         tokio::select! {
-            () = tokio::time::sleep(Duration::from_millis(asked.wait_ms).min(WAIT_MAX)) => {}
+            () = tokio::time::sleep(Duration::from_millis(request.wait_ms).min(WAIT_MAX)) => {}
             () = ended => {}
             () = core.closing().cancelled() => {}
         }
@@ -53,7 +53,7 @@ fn name(resource: &str) -> Result<String, Refusal> {
     if name.len() > PREFIX.len() && name.starts_with(PREFIX) && is_lock_name(name) {
         return Ok(name.to_owned());
     }
-    let shown: String = resource.chars().take(64).collect();
+    let shown = resolve::short(resource);
     Err(Refusal::new(Class::Invalid, Reason::BadResource, format!("{shown:?} is not a name under user/bench/"))
         .hint("a noop locks user/bench/ followed by up to 194 letters, digits and ._:@+-/"))
 }

@@ -33,7 +33,7 @@ pub(crate) async fn set_volume_legality(
 ) -> Result<v1::SetVolumeLegalityResponse, Refusal> {
     let legal = request.legal;
     require_reason(request.header.as_ref(), "a reason is required to change the legality of a volume")?;
-    let hash = RequestHash::of("volume-legality").text("volume", &request.volume).number("legal", u64::from(legal));
+    let hash = RequestHash::of("volume-legality").text("volume", &request.volume).flag("legal", legal);
     let mutation = Mutation::parse(request.header, hash)?;
     let resolve = |state: &State| {
         let volume = resolve::volume(state, &request.volume)?;
@@ -73,9 +73,8 @@ pub(crate) async fn repair_projection(
     request: v1::RepairProjectionRequest,
 ) -> Result<MutationResult, Refusal> {
     let hash = RequestHash::of("projection-repair").text("disk", &request.disk);
-    let mutation = Mutation::parse(request.header, hash)?;
     let resolve = |state: &_| Ok(Spec::RepairProjection { disk: resolve::disk(state, &request.disk)?.id });
-    mutation.begin(core, resolve).await
+    Mutation::parse(request.header, hash)?.begin(core, resolve).await
 }
 
 fn require_reason(header: Option<&v1::MutationHeader>, message: &str) -> Result<(), Refusal> {
