@@ -15,7 +15,7 @@ use std::path::PathBuf;
 pub enum MemberError {
     /// The data directory cannot be opened.
     #[error(transparent)]
-    Folder(#[from] OpenDataDirError),
+    Directory(#[from] OpenDataDirError),
     /// The identity file cannot be read or written.
     #[error(transparent)]
     Identity(#[from] IdentityError),
@@ -87,12 +87,12 @@ impl MemberError {
     pub fn refusal(&self) -> Refusal {
         let (class, reason, hint) = match self {
             Self::Refused(refusal) | Self::Http(refusal) => return refusal.clone(),
-            Self::Folder(OpenDataDirError::InUse { .. }) => (Class::Precondition, Reason::FolderInUse, ""),
-            Self::Folder(OpenDataDirError::Foreign { .. }) => (Class::Precondition, Reason::FolderNotEmpty, ""),
-            Self::Folder(OpenDataDirError::Log { source, .. }) if source.kind() == io::ErrorKind::InvalidData => {
+            Self::Directory(OpenDataDirError::InUse { .. }) => (Class::Precondition, Reason::FolderInUse, ""),
+            Self::Directory(OpenDataDirError::Foreign { .. }) => (Class::Precondition, Reason::FolderNotEmpty, ""),
+            Self::Directory(OpenDataDirError::Log { source, .. }) if source.kind() == io::ErrorKind::InvalidData => {
                 (Class::Aborted, Reason::LogUnusable, DATA_DIR_HINT)
             }
-            Self::Folder(_) => (Class::Internal, Reason::FolderUnusable, ""),
+            Self::Directory(_) => (Class::Internal, Reason::FolderUnusable, ""),
             Self::Identity(IdentityError::Gone(_)) => (
                 Class::Aborted,
                 Reason::IdentityGone,

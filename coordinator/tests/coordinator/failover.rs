@@ -2,7 +2,7 @@
 
 use crate::cluster;
 use cluster::Cluster;
-use cluster::PATIENCE;
+use cluster::TIMEOUT;
 use cluster::open_session;
 use sdm_coordinator::Start;
 use sdm_proto::net::Transport;
@@ -35,7 +35,7 @@ async fn of_timers_that_never_end(failure: Option<ErrorKind>) -> Cluster {
 async fn propose(cluster: &Cluster, names: &[&str], what: &str) {
     for name in names {
         let core = cluster.core(name).await;
-        core.propose(open_session(&format!("{what}/{name}")), Instant::now() + PATIENCE).await.unwrap();
+        core.propose(open_session(&format!("{what}/{name}")), Instant::now() + TIMEOUT).await.unwrap();
     }
 }
 
@@ -54,7 +54,7 @@ async fn leader_exit_is_detected_on_stream_opened_by_command() {
     let mut cluster = of_timers_that_never_end(Some(ErrorKind::ConnectionRefused)).await;
     propose(&cluster, &["b", "c"], "before").await;
     cluster.network.cut("a", "c");
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while cluster.core("c").await.lost_alone() == 0 {
         assert!(Instant::now() < deadline, "c does not find out that the others have the leader");
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -77,9 +77,9 @@ async fn member_cut_off_from_leader_only_does_not_depose_it() {
         // A request through the third member shows that the leader is unchanged.
         let third = ["a", "b", "c"].into_iter().find(|name| *name != leader && *name != other).unwrap();
         let core = cluster.core(third).await;
-        core.propose(open_session(&format!("{term}")), Instant::now() + PATIENCE).await.unwrap();
+        core.propose(open_session(&format!("{term}")), Instant::now() + TIMEOUT).await.unwrap();
         cluster.network.heal();
-        cluster.core(other).await.read(Instant::now() + PATIENCE).await.unwrap();
+        cluster.core(other).await.read(Instant::now() + TIMEOUT).await.unwrap();
     }
     assert_eq!(cluster.status(&leader).await.term, term);
 }
@@ -92,7 +92,7 @@ async fn leader_that_is_silent_to_one_member_stays() {
     propose(&cluster, &others, "before").await;
     let term = cluster.status(&leader).await.term;
     let alone = cluster.core(others[0]).await;
-    let (before, deadline) = (alone.lost_alone(), Instant::now() + PATIENCE);
+    let (before, deadline) = (alone.lost_alone(), Instant::now() + TIMEOUT);
     cluster.network.cut(&leader, others[0]);
     while alone.lost_alone() == before {
         assert!(Instant::now() < deadline, "the member does not notice the silence");
@@ -128,12 +128,12 @@ async fn refused_connection_to_live_leader_does_not_depose_it() {
     // This opens both streams to the leader.
     for name in ["b", "c"] {
         let core = cluster.core(name).await;
-        core.propose(open_session(name), Instant::now() + PATIENCE).await.unwrap();
+        core.propose(open_session(name), Instant::now() + TIMEOUT).await.unwrap();
     }
     assert!(!has_lost(&cluster, "b", "a").await && !has_lost(&cluster, "c", "a").await);
 
     cluster.network.cut("a", "c");
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !has_lost(&cluster, "c", "a").await {
         assert!(Instant::now() < deadline, "c does not notice that its line broke");
         tokio::time::sleep(Duration::from_millis(10)).await;

@@ -1,9 +1,14 @@
 //! Tests workers and watches on a three-member cluster while members crash or are partitioned.
 
 use crate::cluster;
-use crate::stage;
+use crate::fixture;
 use cluster::Cluster;
 use cluster::secret;
+use fixture::Link;
+use fixture::TIMEOUT;
+use fixture::worker::FakeWorker;
+use fixture::worker::hello;
+use fixture::worker::success;
 use sdm_coordinator::Core;
 use sdm_proto::auth::CallCredentials;
 use sdm_proto::net;
@@ -15,20 +20,15 @@ use sdm_proto::wire::internal::v1::gateway_message::Message as Out;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::domain_service_client::DomainServiceClient;
 use sdm_proto::wire::v1::transaction_service_client::TransactionServiceClient;
-use stage::Link;
-use stage::PATIENCE;
-use stage::worker::Scripted;
-use stage::worker::hello;
-use stage::worker::success;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::service::interceptor::InterceptedService;
 
 const MEMBERS: [&str; 3] = ["a", "b", "c"];
 
-async fn worker_at(cluster: &Cluster, member: &str, hello: Hello) -> Scripted {
+async fn worker_at(cluster: &Cluster, member: &str, hello: Hello) -> FakeWorker {
     let address = format!("{member}:7400");
-    Scripted::connect_to(&cluster.network, &address, secret("the secret of this test"), hello).await.unwrap()
+    FakeWorker::connect_to(&cluster.network, &address, secret("the secret of this test"), hello).await.unwrap()
 }
 
 fn link(cluster: &Cluster, member: &str) -> Link {
@@ -58,11 +58,11 @@ async fn committed(core: &Core, id: &str) {
             applied.changed().await.unwrap();
         }
     };
-    tokio::time::timeout(PATIENCE, shown).await.expect("it commits");
+    tokio::time::timeout(TIMEOUT, shown).await.expect("it commits");
 }
 
 /// Pings until a pong comes.
-async fn acknowledged(worker: &mut Scripted) {
+async fn acknowledged(worker: &mut FakeWorker) {
     for sequence in 1_000.. {
         worker.ping(sequence).await;
         let answer = tokio::time::timeout(Duration::from_secs(1), async {
@@ -132,7 +132,7 @@ async fn partitioned_member_acknowledges_nothing_and_ends_watches() {
     acknowledged(&mut worker).await;
     cluster.isolate(member);
     worker.ping(9_000).await;
-    let status = tokio::time::timeout(PATIENCE, async {
+    let status = tokio::time::timeout(TIMEOUT, async {
         loop {
             match updates.message().await {
                 Ok(Some(_)) => {}

@@ -1,6 +1,10 @@
 //! Tests how worker sessions are opened, resumed and ended.
 
-use crate::stage;
+use crate::fixture;
+use fixture::Fixture;
+use fixture::until;
+use fixture::worker::FakeWorker;
+use fixture::worker::hello;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::internal::v1::Goodbye;
 use sdm_proto::wire::internal::v1::Hello;
@@ -8,15 +12,11 @@ use sdm_proto::wire::internal::v1::Report;
 use sdm_proto::wire::internal::v1::gateway_message::Message as Out;
 use sdm_proto::wire::internal::v1::worker_message::Message as In;
 use sdm_test_support::clock::SimulatedClock;
-use stage::Stage;
-use stage::until;
-use stage::worker::Scripted;
-use stage::worker::hello;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_gets_welcome_assignments_and_acknowledgements() {
-    let stage = Stage::open().await;
-    let mut worker = Scripted::connect(&stage, hello("a")).await.unwrap();
+    let fixture = Fixture::open().await;
+    let mut worker = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
     let welcome = worker.welcome.clone();
     assert_eq!((welcome.member.as_str(), welcome.epoch, welcome.ttl_ms), ("m1", 1, 10_000));
     let set = worker.set_where(|_| true).await;
@@ -33,46 +33,46 @@ async fn worker_gets_welcome_assignments_and_acknowledgements() {
     }
     answered.sort_unstable();
     assert_eq!(answered, [3, 7]);
-    stage.close().await;
+    fixture.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_resumes_session_on_new_stream() {
-    let stage = Stage::open().await;
-    let first = Scripted::connect(&stage, hello("a")).await.unwrap().welcome;
+    let fixture = Fixture::open().await;
+    let first = FakeWorker::connect(&fixture, hello("a")).await.unwrap().welcome;
     let resuming = Hello {
         session_id: first.session_id.clone(),
         session_epoch: first.session_epoch,
         cluster_id: first.cluster_id.clone(),
         ..hello("a")
     };
-    let second = Scripted::connect(&stage, resuming).await.unwrap().welcome;
+    let second = FakeWorker::connect(&fixture, resuming).await.unwrap().welcome;
     assert_eq!((&second.session_id, second.session_epoch), (&first.session_id, first.session_epoch));
     // A process that does not send its session id finds the session by its nonce.
-    let third = Scripted::connect(&stage, hello("a")).await.unwrap().welcome;
+    let third = FakeWorker::connect(&fixture, hello("a")).await.unwrap().welcome;
     assert_eq!(third.session_id, first.session_id);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn resuming_session_renews_lease() {
     let clock = SimulatedClock::default();
-    let stage = Stage::open_on(Some(clock.clone())).await;
-    let _silent = Scripted::connect(&stage, hello("silent")).await.unwrap();
-    let first = Scripted::connect(&stage, hello("a")).await.unwrap().welcome;
+    let fixture = Fixture::open_on(Some(clock.clone())).await;
+    let _silent = FakeWorker::connect(&fixture, hello("silent")).await.unwrap();
+    let first = FakeWorker::connect(&fixture, hello("a")).await.unwrap().welcome;
     clock.advance(9_000);
-    let again = Scripted::connect(&stage, hello("a")).await.unwrap();
+    let again = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
     assert_eq!(again.welcome.session_id, first.session_id);
     clock.advance(9_000);
     // Both opened at the same time: without the second hello's renewal they would end together.
-    until("the silent worker is lost", async || (stage.worker_state("silent").await == "lost").then_some(())).await;
-    assert_eq!(stage.worker_state("a").await, "live");
+    until("the silent worker is lost", async || (fixture.worker_state("silent").await == "lost").then_some(())).await;
+    assert_eq!(fixture.worker_state("a").await, "live");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn goodbye_ends_session_at_once_and_keeps_earlier_reports() {
     // The clock is stopped, so only the worker's goodbye can end the session.
-    let stage = Stage::open_on(Some(SimulatedClock::default())).await;
-    let mut worker = Scripted::connect(&stage, hello("a")).await.unwrap();
+    let fixture = Fixture::open_on(Some(SimulatedClock::default())).await;
+    let mut worker = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
     worker.send(In::Goodbye(Goodbye {})).await;
     loop {
         match worker.next().await.unwrap() {
@@ -84,23 +84,23 @@ async fn goodbye_ends_session_at_once_and_keeps_earlier_reports() {
         }
     }
     assert_eq!(worker.next().await, Ok(None));
-    assert_eq!(stage.worker_state("a").await, "lost");
+    assert_eq!(fixture.worker_state("a").await, "lost");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn goodbye_applies_even_if_worker_does_not_wait() {
-    let stage = Stage::open_on(Some(SimulatedClock::default())).await;
-    let mut worker = Scripted::connect(&stage, hello("a")).await.unwrap();
+    let fixture = Fixture::open_on(Some(SimulatedClock::default())).await;
+    let mut worker = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
     worker.send(In::Goodbye(Goodbye {})).await;
-    worker.say_no_more();
-    until("the worker is gone", async || (stage.worker_state("a").await == "lost").then_some(())).await;
+    worker.close_stream();
+    until("the worker is gone", async || (fixture.worker_state("a").await == "lost").then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replaced_process_is_notified() {
-    let stage = Stage::open().await;
-    let mut old = Scripted::connect(&stage, hello("a")).await.unwrap();
-    let new = Scripted::connect(&stage, Hello { process_nonce: "another".into(), ..hello("a") }).await.unwrap();
+    let fixture = Fixture::open().await;
+    let mut old = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
+    let new = FakeWorker::connect(&fixture, Hello { process_nonce: "another".into(), ..hello("a") }).await.unwrap();
     assert_ne!(new.welcome.session_id, old.welcome.session_id);
     loop {
         match old.next().await.unwrap() {
@@ -113,30 +113,30 @@ async fn replaced_process_is_notified() {
     // Its hello does not bring the old session back.
     let resuming =
         Hello { session_id: old.welcome.session_id.clone(), session_epoch: old.welcome.session_epoch, ..hello("a") };
-    let again = Scripted::connect(&stage, resuming).await.unwrap();
+    let again = FakeWorker::connect(&fixture, resuming).await.unwrap();
     assert_ne!(again.welcome.session_id, old.welcome.session_id);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_worker_under_a_live_name_and_one_of_another_cluster_are_refused() {
-    let stage = Stage::open().await;
-    let _first = Scripted::connect(&stage, hello("a")).await.unwrap();
+    let fixture = Fixture::open().await;
+    let _first = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
     let namesake = Hello { name: "a".into(), ..hello("b") };
-    let refusal = Scripted::connect(&stage, namesake).await.err().unwrap();
+    let refusal = FakeWorker::connect(&fixture, namesake).await.err().unwrap();
     assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Conflict, "WORKER_NAME_IN_USE"));
     assert!(refusal.hint.as_str().contains("--name"), "{}", refusal.hint);
     let stranger = Hello { cluster_id: "0f0f0f0f-1111-4222-8333-444444444444".into(), ..hello("c") };
-    let refusal = Scripted::connect(&stage, stranger).await.err().unwrap();
+    let refusal = FakeWorker::connect(&fixture, stranger).await.err().unwrap();
     assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Denied, "WRONG_CLUSTER"));
     let bad_id = Hello { worker_id: "c".into(), ..hello("c") };
-    assert_eq!(Scripted::connect(&stage, bad_id).await.err().unwrap().reason, "BAD_HELLO");
+    assert_eq!(FakeWorker::connect(&fixture, bad_id).await.err().unwrap().reason, "BAD_HELLO");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_message_ends_stream_with_reason() {
-    let stage = Stage::open().await;
+    let fixture = Fixture::open().await;
     for nonsense in [In::Report(Report { token: "x".into(), ..Report::default() }), In::Hello(hello("a"))] {
-        let mut worker = Scripted::connect(&stage, hello("a")).await.unwrap();
+        let mut worker = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
         worker.send(nonsense).await;
         let refusal = loop {
             match worker.next().await {
@@ -151,10 +151,10 @@ async fn invalid_message_ends_stream_with_reason() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn closing_member_ends_its_streams() {
-    let stage = Stage::open().await;
-    let mut worker = Scripted::connect(&stage, hello("a")).await.unwrap();
+    let fixture = Fixture::open().await;
+    let mut worker = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
     worker.set_where(|_| true).await;
-    stage.close().await;
+    fixture.close().await;
     while let Ok(Some(_)) = worker.next().await {}
 }
 
@@ -165,13 +165,13 @@ fn next_boot() -> Hello {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_boot_is_admitted_once_the_old_session_has_expired() {
     let clock = SimulatedClock::default();
-    let stage = Stage::open_on(Some(clock.clone())).await;
-    let _old = Scripted::connect(&stage, hello("a")).await.unwrap();
-    let early = Scripted::connect(&stage, next_boot()).await.err().unwrap();
+    let fixture = Fixture::open_on(Some(clock.clone())).await;
+    let _old = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
+    let early = FakeWorker::connect(&fixture, next_boot()).await.err().unwrap();
     assert_eq!((early.class, early.reason.as_str()), (Class::Unavailable, "WORKER_LIVE"));
     until("the new boot is admitted", async || {
         clock.advance(1_000);
-        Scripted::connect(&stage, next_boot()).await.ok()
+        FakeWorker::connect(&fixture, next_boot()).await.ok()
     })
     .await;
 }
@@ -179,14 +179,14 @@ async fn new_boot_is_admitted_once_the_old_session_has_expired() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clone_is_refused_while_the_original_renews_its_session() {
     let clock = SimulatedClock::default();
-    let stage = Stage::open_on(Some(clock.clone())).await;
-    let session = Scripted::connect(&stage, hello("a")).await.unwrap().welcome.session_id;
+    let fixture = Fixture::open_on(Some(clock.clone())).await;
+    let session = FakeWorker::connect(&fixture, hello("a")).await.unwrap().welcome.session_id;
     let same_boot = Hello { process_nonce: "copy".into(), address: "b:7401".into(), ..hello("a") };
     for clone in [next_boot(), same_boot] {
         let refusal = until("the clone is refused", async || {
             clock.advance(5_000);
-            assert_eq!(Scripted::connect(&stage, hello("a")).await.unwrap().welcome.session_id, session);
-            let refusal = Scripted::connect(&stage, clone.clone()).await.err().expect("it is never admitted");
+            assert_eq!(FakeWorker::connect(&fixture, hello("a")).await.unwrap().welcome.session_id, session);
+            let refusal = FakeWorker::connect(&fixture, clone.clone()).await.err().expect("it is never admitted");
             (refusal.class != Class::Unavailable).then_some(refusal)
         })
         .await;

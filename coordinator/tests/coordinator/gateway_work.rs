@@ -1,18 +1,18 @@
 //! Tests worker assignments and reports against a real member and its garbage collector.
 
-use crate::stage;
+use crate::fixture;
+use fixture::Fixture;
+use fixture::until;
+use fixture::worker::FakeWorker;
+use fixture::worker::hello;
+use fixture::worker::success;
 use sdm_proto::wire::internal::v1::Checkpoint;
 use sdm_proto::wire::internal::v1::Failed;
 use sdm_proto::wire::internal::v1::assignment::Order;
 use sdm_proto::wire::internal::v1::report::Outcome;
 use sdm_proto::wire::v1;
-use stage::Stage;
-use stage::until;
-use stage::worker::Scripted;
-use stage::worker::hello;
-use stage::worker::success;
 
-async fn ask_for_domain(stage: &Stage, name: &str) -> String {
+async fn ask_for_domain(fixture: &Fixture, name: &str) -> String {
     let request = v1::CreateDomainRequest {
         header: None,
         name: name.into(),
@@ -20,31 +20,31 @@ async fn ask_for_domain(stage: &Stage, name: &str) -> String {
         local: true,
         ..Default::default()
     };
-    stage.domains().create_domain(request).await.unwrap().into_inner().transaction.unwrap().id
+    fixture.domains().create_domain(request).await.unwrap().into_inner().transaction.unwrap().id
 }
 
 /// Creates two domains and a disk through this worker.
-async fn furnish(stage: &Stage, worker: &mut Scripted) {
+async fn set_up(fixture: &Fixture, worker: &mut FakeWorker) {
     for domain in ["nfs1", "nfs2"] {
-        ask_for_domain(stage, domain).await;
+        ask_for_domain(fixture, domain).await;
         let assignment = worker.only_assignment().await;
         worker.report(&assignment.token, success(&assignment)).await;
         let count = if domain == "nfs1" { 1 } else { 2 };
         let set = worker.set_where(|set| set.domains.len() == count && set.items.is_empty()).await;
         worker.reach_all(&set).await;
     }
-    let begun = stage.create_disk("web-01", None).await.unwrap();
+    let begun = fixture.create_disk("web-01", None).await.unwrap();
     let assignment = worker.only_assignment().await;
     worker.report(&assignment.token, success(&assignment)).await;
     worker.set_where(|set| set.items.is_empty()).await;
-    assert_eq!(stage.outcome(&begun.id).await.phase, "committed");
+    assert_eq!(fixture.outcome(&begun.id).await.phase, "committed");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn report_commits_and_removes_assignment() {
-    let stage = Stage::open().await;
-    let mut worker = Scripted::connect(&stage, hello("a")).await.unwrap();
-    let id = ask_for_domain(&stage, "nfs1").await;
+    let fixture = Fixture::open().await;
+    let mut worker = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
+    let id = ask_for_domain(&fixture, "nfs1").await;
     let assignment = worker.only_assignment().await;
     assert_eq!((assignment.transaction_id.as_str(), assignment.attempt), (id.as_str(), 1));
     let Some(Order::CreateDomain(order)) = &assignment.order else { panic!("a domain, not {assignment:?}") };
@@ -52,14 +52,14 @@ async fn report_commits_and_removes_assignment() {
     worker.report(&assignment.token, success(&assignment)).await;
     let set = worker.set_where(|set| set.items.is_empty()).await;
     assert_eq!(set.domains.len(), 1, "from now on it looks at the new domain");
-    assert_eq!(stage.outcome(&id).await.phase, "committed");
+    assert_eq!(fixture.outcome(&id).await.phase, "committed");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn late_report_is_answered_with_current_assignments() {
-    let stage = Stage::open().await;
-    let mut worker = Scripted::connect(&stage, hello("a")).await.unwrap();
-    ask_for_domain(&stage, "nfs1").await;
+    let fixture = Fixture::open().await;
+    let mut worker = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
+    ask_for_domain(&fixture, "nfs1").await;
     let assignment = worker.only_assignment().await;
     worker.report(&assignment.token, success(&assignment)).await;
     let first = worker.set_where(|set| set.items.is_empty()).await;
@@ -72,38 +72,38 @@ async fn late_report_is_answered_with_current_assignments() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn move_checkpoints_commits_and_source_is_collected() {
-    let stage = Stage::open().await;
-    let mut worker = Scripted::connect(&stage, hello("a")).await.unwrap();
-    furnish(&stage, &mut worker).await;
-    let before = stage.disk("web-01").await.unwrap();
-    let begun = stage.move_disk("web-01", "nfs2", None).await.unwrap();
+    let fixture = Fixture::open().await;
+    let mut worker = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
+    set_up(&fixture, &mut worker).await;
+    let before = fixture.disk("web-01").await.unwrap();
+    let begun = fixture.move_disk("web-01", "nfs2", None).await.unwrap();
     let assignment = worker.only_assignment().await;
     worker
         .report(&assignment.token, Outcome::Checkpoint(Checkpoint { durable_bytes: 1 << 19, ..Checkpoint::default() }))
         .await;
     until("the checkpoint is recorded", async || {
-        let txn = stage.transaction(&begun.id).await.unwrap();
+        let txn = fixture.transaction(&begun.id).await.unwrap();
         (txn.phase_reason == "copying on worker a, 50 % copied").then_some(())
     })
     .await;
     worker.report(&assignment.token, success(&assignment)).await;
-    assert_eq!(stage.outcome(&begun.id).await.phase, "committed");
-    let after = stage.disk("web-01").await.unwrap();
+    assert_eq!(fixture.outcome(&begun.id).await.phase, "committed");
+    let after = fixture.disk("web-01").await.unwrap();
     assert_eq!((after.domain.as_str(), &after.id), ("nfs2", &before.id));
 
     let deletion = worker.set_where(|set| matches!(set.items.as_slice(), [one] if one.token != assignment.token)).await;
     let Some(Order::Delete(order)) = &deletion.items[0].order else { panic!("a deletion, not {deletion:?}") };
     assert_eq!(order.placement_id, before.placement_id);
     worker.report(&deletion.items[0].token, success(&deletion.items[0])).await;
-    until("the garbage is gone", async || stage.garbage_now().await.is_empty().then_some(())).await;
+    until("the garbage is gone", async || fixture.list_garbage().await.is_empty().then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_attempt_is_retried_with_new_token_and_leaves_garbage() {
-    let stage = Stage::open().await;
-    let mut worker = Scripted::connect(&stage, hello("a")).await.unwrap();
-    furnish(&stage, &mut worker).await;
-    let begun = stage.move_disk("web-01", "nfs2", None).await.unwrap();
+    let fixture = Fixture::open().await;
+    let mut worker = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
+    set_up(&fixture, &mut worker).await;
+    let begun = fixture.move_disk("web-01", "nfs2", None).await.unwrap();
     let first = worker.only_assignment().await;
     let failed = Failed { reason: "EIO".into(), message: "read failed".into(), hint: String::new() };
     worker.report(&first.token, Outcome::Failed(failed)).await;
@@ -111,42 +111,43 @@ async fn failed_attempt_is_retried_with_new_token_and_leaves_garbage() {
     let set = worker.set_where(|set| set.items.iter().any(|item| is_copy(&item.order) && item.attempt == 2)).await;
     let second = set.items.into_iter().find(|item| is_copy(&item.order)).unwrap();
     assert_ne!(second.token, first.token);
-    let txn = stage.transaction(&begun.id).await.unwrap();
+    let txn = fixture.transaction(&begun.id).await.unwrap();
     assert!(txn.last_error.contains("read failed [EIO]"), "{}", txn.last_error);
-    let garbage = stage.garbage_now().await;
+    let garbage = fixture.list_garbage().await;
     assert!(garbage.iter().any(|row| row.kind == "closed-attempt" && row.transaction_id == begun.id), "{garbage:?}");
     worker.report(&second.token, success(&second)).await;
-    assert_eq!(stage.outcome(&begun.id).await.phase, "committed");
+    assert_eq!(fixture.outcome(&begun.id).await.phase, "committed");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_worker_gets_the_same_work_again_over_a_new_stream() {
-    let stage = Stage::open().await;
-    let mut worker = Scripted::connect(&stage, hello("a")).await.unwrap();
-    furnish(&stage, &mut worker).await;
-    stage.move_disk("web-01", "nfs2", None).await.unwrap();
+    let fixture = Fixture::open().await;
+    let mut worker = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
+    set_up(&fixture, &mut worker).await;
+    fixture.move_disk("web-01", "nfs2", None).await.unwrap();
     let before = worker.only_assignment().await;
     drop(worker);
-    let mut worker = Scripted::connect(&stage, hello("a")).await.unwrap();
+    let mut worker = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
     assert_eq!(worker.only_assignment().await, before);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_job_on_a_worker_of_the_first_release_cannot_be_paused() {
-    let stage = Stage::open().await;
+    let fixture = Fixture::open().await;
     let mut old = hello("a");
     old.obeys_limits = false;
-    let mut worker = Scripted::connect(&stage, old).await.unwrap();
-    furnish(&stage, &mut worker).await;
+    let mut worker = FakeWorker::connect(&fixture, old).await.unwrap();
+    set_up(&fixture, &mut worker).await;
     let request = v1::MoveDiskRequest { header: None, disk: "web-01".into(), to_domain: "nfs2".into() };
-    stage.disks().move_disk(request).await.unwrap();
+    fixture.disks().move_disk(request).await.unwrap();
     let pause = v1::PauseJobRequest { header: None, job: "web-01".into() };
-    let refusal = sdm_proto::status::from_status(&stage.jobs().pause_job(pause).await.unwrap_err());
+    let refusal = sdm_proto::status::from_status(&fixture.jobs().pause_job(pause).await.unwrap_err());
     assert_eq!(refusal.reason, "WORKER_TOO_OLD");
 
     let limit = v1::LimitDomainRequest { header: None, domain: "nfs2".into(), limit_bytes_per_second: 1 << 20 };
-    stage.domains().limit_domain(limit).await.unwrap();
-    let job = stage.jobs().get_job(v1::GetJobRequest { job: "web-01".into() }).await.unwrap().into_inner().job.unwrap();
+    fixture.domains().limit_domain(limit).await.unwrap();
+    let job =
+        fixture.jobs().get_job(v1::GetJobRequest { job: "web-01".into() }).await.unwrap().into_inner().job.unwrap();
     let throttle = job.throttle.unwrap();
     assert_eq!(
         (job.state.as_str(), throttle.ignored_by.as_str(), throttle.allowed_bytes_per_second),

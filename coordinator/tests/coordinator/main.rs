@@ -2,13 +2,14 @@
 //! coordinator services_lock`.
 //!
 //! - `cluster`: a fixture with several members on a network that can be partitioned.
-//! - `stage`: a fixture with one member and scripted workers.
+//! - `fixture`: a fixture with one member and fake workers.
 //! - `member_*`, `failover`: Raft, membership and time.
 //! - `gateway_*`: worker sessions and assignments.
 //! - `services_*`: the public API.
 
 mod cluster;
 mod failover;
+mod fixture;
 mod gateway_cluster;
 mod gateway_session;
 mod gateway_work;
@@ -20,8 +21,8 @@ mod member_states;
 mod member_time;
 mod services_attach;
 mod services_disk;
+mod services_dispatch;
 mod services_lock;
 mod services_lock_table;
 mod services_noop;
 mod services_progress;
-mod stage;

@@ -2,7 +2,7 @@
 
 use crate::cluster;
 use cluster::Cluster;
-use cluster::PATIENCE;
+use cluster::TIMEOUT;
 use cluster::open_session;
 use cluster::run;
 use sdm_coordinator::Start;
@@ -16,7 +16,7 @@ use tonic::Response;
 use tonic::Status;
 
 fn soon() -> Instant {
-    Instant::now() + PATIENCE
+    Instant::now() + TIMEOUT
 }
 
 fn join_a() -> Start {
@@ -94,7 +94,7 @@ async fn voters_are(cluster: &mut Cluster, seen_by: &str, voters: &[&str]) {
 }
 
 async fn ended_as(cluster: &mut Cluster, name: &str, reason: &str) -> Refusal {
-    let ended = tokio::time::timeout(PATIENCE, cluster.members.remove(name).unwrap().ended()).await;
+    let ended = tokio::time::timeout(TIMEOUT, cluster.members.remove(name).unwrap().ended()).await;
     let refusal = ended.expect("it ends by itself").unwrap_err().refusal();
     assert_eq!(refusal.reason, reason, "{refusal}");
     refusal

@@ -2,7 +2,7 @@
 
 use crate::cluster;
 use cluster::Cluster;
-use cluster::PATIENCE;
+use cluster::TIMEOUT;
 use cluster::open_session;
 use cluster::run;
 use futures_util::StreamExt;
@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 fn soon() -> Instant {
-    Instant::now() + PATIENCE
+    Instant::now() + TIMEOUT
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

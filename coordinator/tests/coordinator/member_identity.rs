@@ -3,7 +3,7 @@
 
 use crate::cluster;
 use cluster::Cluster;
-use cluster::PATIENCE;
+use cluster::TIMEOUT;
 use cluster::open_session;
 use cluster::open_session_for;
 use sdm_coordinator::Start;
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 const OUTLIVES_MS: u64 = 300_000;
 
 fn soon() -> Instant {
-    Instant::now() + PATIENCE
+    Instant::now() + TIMEOUT
 }
 
 fn copy(from: &Path, to: &Path) {
@@ -38,7 +38,7 @@ fn put_back(saved: &Path, dir: &Path) {
 }
 
 async fn ended_as(cluster: &mut Cluster, name: &str, reason: &str) -> Refusal {
-    let ended = tokio::time::timeout(PATIENCE, cluster.members.remove(name).unwrap().ended()).await;
+    let ended = tokio::time::timeout(TIMEOUT, cluster.members.remove(name).unwrap().ended()).await;
     let refusal = ended.expect("it ends by itself").unwrap_err().refusal();
     assert_eq!(refusal.reason, reason, "{refusal}");
     refusal
@@ -130,7 +130,7 @@ async fn member_without_its_log_does_not_vote() {
     cluster.stop("c");
     std::fs::remove_dir_all(cluster.data_dir("c").join("log")).unwrap();
     cluster.start("c", Start::Resume);
-    let ended = tokio::time::timeout(PATIENCE, cluster.members.remove("c").unwrap().ended()).await;
+    let ended = tokio::time::timeout(TIMEOUT, cluster.members.remove("c").unwrap().ended()).await;
     let refusal = ended.expect("it ends by itself").unwrap_err().refusal();
     assert!(["LOG_GONE", "LOG_UNUSABLE"].contains(&refusal.reason.as_str()), "{refusal}");
     assert!(refusal.to_string().contains("--join"), "{refusal}");
@@ -189,7 +189,7 @@ async fn member_waits_for_peers_before_participating() {
 }
 
 async fn until_tried(cluster: &Cluster, host: &str, times: u64) {
-    let deadline = tokio::time::Instant::now() + cluster::PATIENCE;
+    let deadline = tokio::time::Instant::now() + cluster::TIMEOUT;
     while cluster.network.tried_over_cuts(host) < times {
         assert!(tokio::time::Instant::now() < deadline, "{host} does not look for the others any more");
         tokio::time::sleep(Duration::from_millis(20)).await;

@@ -2,7 +2,7 @@
 
 use crate::cluster;
 use cluster::Cluster;
-use cluster::PATIENCE;
+use cluster::TIMEOUT;
 use cluster::open_session;
 use cluster::run;
 use cluster::secret;
@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 fn soon() -> Instant {
-    Instant::now() + PATIENCE
+    Instant::now() + TIMEOUT
 }
 
 fn join_a() -> Start {
@@ -170,7 +170,7 @@ async fn directory_of_another_cluster_is_refused_with_both_ids() {
     let ids = [cluster.core("a").await, cluster.core("x").await].map(|core| core.view().state.cluster_id().to_string());
     cluster.stop("b");
     cluster.start("b", Start::Join("x:7400".to_owned()));
-    let ended = tokio::time::timeout(PATIENCE, cluster.members.remove("b").unwrap().ended()).await;
+    let ended = tokio::time::timeout(TIMEOUT, cluster.members.remove("b").unwrap().ended()).await;
     let refusal = ended.expect("it does not wait in silence").unwrap_err().refusal();
     assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Precondition, "WRONG_CLUSTER"), "{refusal}");
     for part in ids.iter().map(String::as_str).chain(["x:7400"]) {

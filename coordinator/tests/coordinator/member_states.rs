@@ -2,7 +2,7 @@
 
 use crate::cluster;
 use cluster::Cluster;
-use cluster::PATIENCE;
+use cluster::TIMEOUT;
 use cluster::open_session;
 use sdm_coordinator::Core;
 use sdm_coordinator::Start;
@@ -25,7 +25,7 @@ const COMPARED_EVERY: u64 = 4_096;
 const BATCH: u64 = 512;
 
 fn soon() -> Instant {
-    Instant::now() + PATIENCE
+    Instant::now() + TIMEOUT
 }
 
 /// Three members at most, each on a simulated disk.
@@ -96,7 +96,7 @@ async fn members_report_same_hash_and_status_shows_it() {
             core.watch().changed().await.expect("it runs");
         }
     };
-    tokio::time::timeout(PATIENCE, all).await.expect("all three enter their hashes");
+    tokio::time::timeout(TIMEOUT, all).await.expect("all three enter their hashes");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -106,7 +106,7 @@ async fn diverged_member_stops_and_others_continue() {
     cluster.core("c").await;
     compare(&cluster.core("a").await).await;
     let ended = cluster.members.remove("c").unwrap().ended();
-    let refusal = tokio::time::timeout(PATIENCE, ended).await.expect("it stops").unwrap_err().refusal();
+    let refusal = tokio::time::timeout(TIMEOUT, ended).await.expect("it stops").unwrap_err().refusal();
     assert_eq!(refusal.reason, "STATE_DIVERGED", "{refusal}");
     for expected in ["member c", "a, b", "after entry", "sdm member remove c"] {
         assert!(refusal.to_string().contains(expected), "{refusal}");
@@ -117,7 +117,7 @@ async fn diverged_member_stops_and_others_continue() {
     // The log on its disk is still wrong.
     cluster.start("c", Start::Resume);
     let ended = cluster.members.remove("c").unwrap().ended();
-    let again = tokio::time::timeout(PATIENCE, ended).await.expect("it stops again").unwrap_err().refusal();
+    let again = tokio::time::timeout(TIMEOUT, ended).await.expect("it stops again").unwrap_err().refusal();
     assert_eq!(again.reason, "STATE_DIVERGED", "{again}");
 }
 
@@ -195,7 +195,7 @@ async fn entry_from_newer_version_stops_member() {
     };
     client.append(request).await.expect_err("it cannot be read");
     let ended = cluster.members.remove("b").unwrap().ended();
-    let refusal = tokio::time::timeout(PATIENCE, ended).await.expect("it stops").unwrap_err().refusal();
+    let refusal = tokio::time::timeout(TIMEOUT, ended).await.expect("it stops").unwrap_err().refusal();
     assert_eq!(refusal.reason, "NEWER_VERSION", "{refusal}");
     assert!(
         refusal.message.as_str().contains("entry 900") && refusal.message.as_str().contains("newer sdm"),

@@ -2,7 +2,7 @@
 
 use crate::cluster;
 use cluster::Cluster;
-use cluster::PATIENCE;
+use cluster::TIMEOUT;
 use cluster::TIMING;
 use cluster::open_session;
 use futures_util::FutureExt;
@@ -40,7 +40,7 @@ use tokio::time::Instant;
 const KEPT_MS: u64 = sdm_proto::limits::lease_kept_ms(10_000);
 
 fn soon() -> Instant {
-    Instant::now() + PATIENCE
+    Instant::now() + TIMEOUT
 }
 
 async fn session(core: &Core, nonce: &str) -> SessionRef {
@@ -58,7 +58,7 @@ async fn applied(core: &Core, wanted: impl Fn(&sdm_state::State) -> bool) {
             changes.changed().await.unwrap();
         }
     };
-    tokio::time::timeout(PATIENCE, waiting).await.expect("the state becomes as wanted");
+    tokio::time::timeout(TIMEOUT, waiting).await.expect("the state becomes as wanted");
 }
 
 /// Three members on one clock.

@@ -1,6 +1,12 @@
 //! Tests that a detached domain is attached only if its catalog has not changed since the member read it.
 
-use crate::stage;
+use crate::fixture;
+use fixture::Fixture;
+use fixture::begun;
+use fixture::secret;
+use fixture::worker::FakeWorker;
+use fixture::worker::hello;
+use fixture::worker::success;
 use sdm_proto::auth::Guard;
 use sdm_proto::auth::OwnIdentity;
 use sdm_proto::auth::PeerIdentity;
@@ -26,12 +32,6 @@ use sdm_proto::wire::internal::v1::report::Outcome;
 use sdm_proto::wire::internal::v1::worker_data_service_server::WorkerDataService;
 use sdm_proto::wire::internal::v1::worker_data_service_server::WorkerDataServiceServer;
 use sdm_proto::wire::v1;
-use stage::Stage;
-use stage::begun;
-use stage::secret;
-use stage::worker::Scripted;
-use stage::worker::hello;
-use stage::worker::success;
 use std::sync::Arc;
 use std::sync::Mutex;
 use tonic::Request;
@@ -46,11 +46,11 @@ impl WorkerDataService for Detached {
     type PullStream = tokio_stream::Empty<Result<PullResponse, Status>>;
 
     async fn pull(&self, _request: Request<PullRequest>) -> Result<Response<Self::PullStream>, Status> {
-        Err(Status::unimplemented("not on this stage"))
+        Err(Status::unimplemented("not needed by this test"))
     }
 
     async fn get_progress(&self, _: Request<GetProgressRequest>) -> Result<Response<GetProgressResponse>, Status> {
-        Err(Status::unimplemented("not on this stage"))
+        Err(Status::unimplemented("not needed by this test"))
     }
 
     async fn inspect_domain(
@@ -62,21 +62,21 @@ impl WorkerDataService for Detached {
     }
 
     async fn adopt_domain(&self, _: Request<AdoptDomainRequest>) -> Result<Response<AdoptDomainResponse>, Status> {
-        Err(Status::unimplemented("not on this stage"))
+        Err(Status::unimplemented("not needed by this test"))
     }
 
     async fn measure_leaves(
         &self,
         _: Request<MeasureLeavesRequest>,
     ) -> Result<Response<MeasureLeavesResponse>, Status> {
-        Err(Status::unimplemented("not on this stage"))
+        Err(Status::unimplemented("not needed by this test"))
     }
 
     async fn check_placements(
         &self,
         _request: Request<CheckPlacementsRequest>,
     ) -> Result<Response<CheckPlacementsResponse>, Status> {
-        Err(Status::unimplemented("not on this stage"))
+        Err(Status::unimplemented("not needed by this test"))
     }
 }
 
@@ -88,14 +88,14 @@ fn catalog(domain: DomainId, detached_at: u64) -> String {
     )
 }
 
-async fn attach(stage: &Stage, domain: DomainId) -> v1::Transaction {
+async fn attach(fixture: &Fixture, domain: DomainId) -> v1::Transaction {
     let request = v1::AttachDomainRequest {
         path: "/srv/carrier".into(),
         domain_id: domain.to_string(),
         local: true,
         ..Default::default()
     };
-    begun(stage.domains().attach_domain(request).await, |answer| answer.transaction).expect("it begins")
+    begun(fixture.domains().attach_domain(request).await, |answer| answer.transaction).expect("it begins")
 }
 
 fn named_hash(assignment: &Assignment) -> &str {
@@ -107,8 +107,8 @@ fn named_hash(assignment: &Assignment) -> &str {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn attach_requires_catalog_unchanged_since_read() {
-    let stage = Stage::open().await;
-    let mut worker = Scripted::connect(&stage, hello("a")).await.unwrap();
+    let fixture = Fixture::open().await;
+    let mut worker = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
     let domain = DomainId::derive("test", &[b"carrier"]);
     let text = Arc::new(Mutex::new(catalog(domain, 7)));
     let identity = OwnIdentity::default();
@@ -119,10 +119,10 @@ async fn attach_requires_catalog_unchanged_since_read() {
     });
     let data = Detached(Arc::clone(&text));
     let service = WorkerDataServiceServer::with_interceptor(data, Guard::internal(secret(), identity));
-    let (_, incoming) = stage.network.host("a").listen(hello("a").address).await.unwrap();
+    let (_, incoming) = fixture.network.host("a").listen(hello("a").address).await.unwrap();
     tokio::spawn(net::server().add_service(service).serve_with_incoming(incoming));
 
-    let first = attach(&stage, domain).await;
+    let first = attach(&fixture, domain).await;
     let order = worker.only_assignment().await;
     let read = blake3::hash(catalog(domain, 7).as_bytes()).to_hex().to_string();
     assert_eq!(named_hash(&order), read, "the order names what was read");
@@ -135,18 +135,18 @@ async fn attach_requires_catalog_unchanged_since_read() {
         ..Default::default()
     };
     worker.report(&order.token, Outcome::Refused(changed)).await;
-    let ended = stage.outcome(&first.id).await;
+    let ended = fixture.outcome(&first.id).await;
     let reason = ended.refusal.map(|refusal| refusal.reason);
     assert_eq!((ended.phase.as_str(), reason.as_deref()), ("aborted", Some("CATALOG_CHANGED")));
-    let domains = stage.domains().list_domains(v1::ListDomainsRequest::default()).await.unwrap().into_inner();
+    let domains = fixture.domains().list_domains(v1::ListDomainsRequest::default()).await.unwrap().into_inner();
     assert!(domains.items.is_empty(), "nothing of it is believed: {domains:?}");
 
     // Under a new id it is read again.
-    let second = attach(&stage, domain).await;
+    let second = attach(&fixture, domain).await;
     assert_ne!(second.id, first.id);
     let order = worker.only_assignment().await;
     assert_eq!(named_hash(&order), blake3::hash(catalog(domain, 9).as_bytes()).to_hex().to_string());
     worker.report(&order.token, success(&order)).await;
-    assert_eq!(stage.outcome(&second.id).await.phase, "committed");
-    assert_eq!(stage.domain("carrier").await.id, domain.to_string());
+    assert_eq!(fixture.outcome(&second.id).await.phase, "committed");
+    assert_eq!(fixture.domain("carrier").await.id, domain.to_string());
 }

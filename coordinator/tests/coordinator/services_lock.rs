@@ -91,7 +91,7 @@ impl Session {
     }
 
     async fn until_counted(&mut self, wanted: (usize, usize)) {
-        let deadline = tokio::time::Instant::now() + cluster::PATIENCE;
+        let deadline = tokio::time::Instant::now() + cluster::TIMEOUT;
         loop {
             let count = self.count().await;
             if count == wanted {
@@ -243,7 +243,7 @@ async fn wait_survives_leader_change() {
 async fn answers_of(stream: &mut tonic::Streaming<v1::LockAnswers>, count: usize) -> BTreeMap<u64, Outcome> {
     let mut answers = BTreeMap::new();
     while answers.len() < count {
-        let message = tokio::time::timeout(cluster::PATIENCE, stream.message()).await.unwrap().unwrap().unwrap();
+        let message = tokio::time::timeout(cluster::TIMEOUT, stream.message()).await.unwrap().unwrap().unwrap();
         answers.extend(message.items.into_iter().map(|answer| (answer.number, answer.outcome.unwrap())));
     }
     answers

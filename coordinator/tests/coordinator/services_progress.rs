@@ -1,6 +1,11 @@
 //! Tests that lists and watches show live progress, and still work when the worker does not answer.
 
-use crate::stage;
+use crate::fixture;
+use fixture::Fixture;
+use fixture::TIMEOUT;
+use fixture::secret;
+use fixture::worker::FakeWorker;
+use fixture::worker::hello;
 use sdm_proto::auth::Guard;
 use sdm_proto::auth::OwnIdentity;
 use sdm_proto::auth::PeerIdentity;
@@ -21,11 +26,6 @@ use sdm_proto::wire::internal::v1::PullResponse;
 use sdm_proto::wire::internal::v1::worker_data_service_server::WorkerDataService;
 use sdm_proto::wire::internal::v1::worker_data_service_server::WorkerDataServiceServer;
 use sdm_proto::wire::v1;
-use stage::PATIENCE;
-use stage::Stage;
-use stage::secret;
-use stage::worker::Scripted;
-use stage::worker::hello;
 use tokio::sync::watch;
 use tonic::Request;
 use tonic::Response;
@@ -39,7 +39,7 @@ impl WorkerDataService for HalfDone {
     type PullStream = tokio_stream::Empty<Result<PullResponse, Status>>;
 
     async fn pull(&self, _request: Request<PullRequest>) -> Result<Response<Self::PullStream>, Status> {
-        Err(Status::unimplemented("not on this stage"))
+        Err(Status::unimplemented("not needed by this test"))
     }
 
     async fn get_progress(
@@ -62,36 +62,36 @@ impl WorkerDataService for HalfDone {
         &self,
         _request: Request<InspectDomainRequest>,
     ) -> Result<Response<InspectDomainResponse>, Status> {
-        Err(Status::unimplemented("not on this stage"))
+        Err(Status::unimplemented("not needed by this test"))
     }
 
     async fn adopt_domain(
         &self,
         _request: Request<AdoptDomainRequest>,
     ) -> Result<Response<AdoptDomainResponse>, Status> {
-        Err(Status::unimplemented("not on this stage"))
+        Err(Status::unimplemented("not needed by this test"))
     }
 
     async fn measure_leaves(
         &self,
         _: Request<MeasureLeavesRequest>,
     ) -> Result<Response<MeasureLeavesResponse>, Status> {
-        Err(Status::unimplemented("not on this stage"))
+        Err(Status::unimplemented("not needed by this test"))
     }
 
     async fn check_placements(
         &self,
         _request: Request<CheckPlacementsRequest>,
     ) -> Result<Response<CheckPlacementsResponse>, Status> {
-        Err(Status::unimplemented("not on this stage"))
+        Err(Status::unimplemented("not needed by this test"))
     }
 }
 
 /// Starts a move on a fake worker. `serves` says whether the worker answers progress requests.
-async fn moving(serves: bool) -> (Stage, v1::Transaction) {
-    let stage = Stage::open().await;
+async fn moving(serves: bool) -> (Fixture, v1::Transaction) {
+    let fixture = Fixture::open().await;
     let (gate, jobs_end) = watch::channel(true);
-    let worker = Scripted::connect(&stage, hello("a")).await.unwrap();
+    let worker = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
     if serves {
         let identity = OwnIdentity::default();
         identity.set(PeerIdentity {
@@ -100,30 +100,30 @@ async fn moving(serves: bool) -> (Stage, v1::Transaction) {
             name: format!("worker/{}", hello("a").worker_id),
         });
         let service = WorkerDataServiceServer::with_interceptor(HalfDone, Guard::internal(secret(), identity));
-        let (_, incoming) = stage.network.host("a").listen(hello("a").address).await.unwrap();
+        let (_, incoming) = fixture.network.host("a").listen(hello("a").address).await.unwrap();
         tokio::spawn(net::server().add_service(service).serve_with_incoming(incoming));
     }
-    tokio::spawn(worker.obey(jobs_end));
+    tokio::spawn(worker.complete_all(jobs_end));
     for domain in ["nfs1", "nfs2"] {
-        stage.make_domain(domain).await;
+        fixture.make_domain(domain).await;
     }
-    stage.make_disk("web-01").await;
+    fixture.make_disk("web-01").await;
     gate.send_replace(false);
-    let moving = stage.move_disk("web-01", "nfs2", None).await.unwrap();
-    (stage, moving)
+    let moving = fixture.move_disk("web-01", "nfs2", None).await.unwrap();
+    (fixture, moving)
 }
 
-async fn jobs(stage: &Stage) -> Vec<v1::Job> {
-    stage.jobs().list_jobs(v1::ListJobsRequest::default()).await.unwrap().into_inner().items
+async fn jobs(fixture: &Fixture) -> Vec<v1::Job> {
+    fixture.jobs().list_jobs(v1::ListJobsRequest::default()).await.unwrap().into_inner().items
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn running_job_shows_worker_progress() {
-    let (stage, moving) = moving(true).await;
-    let listed = jobs(&stage).await;
+    let (fixture, moving) = moving(true).await;
+    let listed = jobs(&fixture).await;
     assert_eq!(listed[0].progress.as_ref().map(|progress| progress.done_bytes), Some(1 << 19));
     let request = v1::WatchTransactionRequest { id: moving.id };
-    let mut updates = stage.transactions().watch_transaction(request).await.unwrap().into_inner();
+    let mut updates = fixture.transactions().watch_transaction(request).await.unwrap().into_inner();
     let seen = async {
         loop {
             if let Some(progress) = updates.message().await.unwrap().unwrap().progress {
@@ -131,14 +131,14 @@ async fn running_job_shows_worker_progress() {
             }
         }
     };
-    let progress = tokio::time::timeout(PATIENCE, seen).await.expect("progress is reported");
+    let progress = tokio::time::timeout(TIMEOUT, seen).await.expect("progress is reported");
     assert_eq!((progress.done_bytes, progress.phase.as_str()), (1 << 19, "copy"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unresponsive_worker_has_no_progress_and_blocks_nothing() {
-    let (stage, moving) = moving(false).await;
-    let listed = jobs(&stage).await;
+    let (fixture, moving) = moving(false).await;
+    let listed = jobs(&fixture).await;
     assert_eq!((listed.len(), listed[0].state.as_str(), &listed[0].progress), (1, "running", &None));
     assert_eq!(listed[0].transaction_id, moving.id);
 }

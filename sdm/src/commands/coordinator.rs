@@ -120,7 +120,7 @@ fn failure_of(error: MemberError) -> Failure {
     if refusal.class == Class::Internal {
         refusal.class = match &error {
             MemberError::Open(OpenError::Writer(_)) => Class::Internal,
-            MemberError::Folder(_)
+            MemberError::Directory(_)
             | MemberError::SetupFile { .. }
             | MemberError::Identity(_)
             | MemberError::Open(_) => data_dir_error_class(&error),

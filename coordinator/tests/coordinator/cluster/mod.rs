@@ -39,7 +39,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 
 /// The timeout for anything that must happen.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Raft's timers in tests: shorter than real ones, far longer than an fsync.
 pub const TIMING: RaftTiming = RaftTiming { heartbeat_ms: 100, election_ms: 500 };
@@ -93,7 +93,7 @@ impl Running {
     /// The member's core, once it is a member.
     pub async fn core(&self) -> Core {
         let mut core = self.core.clone();
-        let found = tokio::time::timeout(PATIENCE, core.wait_for(Option::is_some)).await;
+        let found = tokio::time::timeout(TIMEOUT, core.wait_for(Option::is_some)).await;
         found.expect("the member is one in time").expect("the member runs").clone().expect("just seen")
     }
 
@@ -227,7 +227,7 @@ impl Cluster {
     /// Proposes until a snapshot is taken and the start of the log is purged.
     pub async fn outgrow_the_log(&mut self) {
         let core = self.core("a").await;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         let abort = |reason: String| Command::Abort { txn: sdm_proto::ids::TxnId::default(), reason };
         for _ in 0..24 {
             let many = (0..500).map(|_| core.propose(abort(String::new()), deadline));
@@ -267,13 +267,13 @@ impl Cluster {
 
     pub async fn status(&mut self, name: &str) -> GetStatusResponse {
         let mut client = self.client(name);
-        let status = tokio::time::timeout(PATIENCE, client.get_status(GetStatusRequest {})).await;
+        let status = tokio::time::timeout(TIMEOUT, client.get_status(GetStatusRequest {})).await;
         status.expect("status answers in time").expect("status answers").into_inner()
     }
 
     /// Waits until a member's status matches `wanted`.
     pub async fn status_until(&mut self, name: &str, wanted: impl Fn(&GetStatusResponse) -> bool) -> GetStatusResponse {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let status = self.status(name).await;
             if wanted(&status) {
@@ -334,7 +334,7 @@ pub fn run(config: MemberConfig) -> Running {
             }
         });
         // Drop all remaining tasks.
-        runtime.shutdown_timeout(PATIENCE);
+        runtime.shutdown_timeout(TIMEOUT);
         if let Some(Err(error)) = &outcome {
             eprintln!("a member ended: {error}");
         }
