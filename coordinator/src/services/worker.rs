@@ -60,11 +60,11 @@ async fn change(
 pub(crate) async fn limit_worker(core: &Core, request: v1::LimitWorkerRequest) -> Result<MutationResult, Refusal> {
     let rate = request.limit_bytes_per_second;
     let hash = RequestHash::of("worker-limit").text("worker", &request.worker).number("limit", rate);
-    let begun = Mutation::parse(request.header, hash)?.begin(core, |state| {
+    let resolve = |state: &_| {
         let worker = resolve::worker_where(state, &request.worker, Worker::is_live)?.identity.id;
         Ok(Spec::Throttle(ThrottleChange::LimitWorker { worker, limit: Rate::from_wire(rate) }))
-    });
-    begun.await
+    };
+    Mutation::parse(request.header, hash)?.begin(core, resolve).await
 }
 
 pub(crate) async fn confirm_worker_down(
@@ -81,14 +81,13 @@ pub(crate) async fn confirm_worker_down(
         .hint(format!("`sdm worker show {}` shows the session id", resolve::short(&request.worker)))
     })?;
     let hash = RequestHash::of("worker-confirm-down").text("worker", &request.worker).number("session", session);
-    let mutation = Mutation::parse(request.header, hash)?;
-    let begun = mutation.begin(core, |state| {
+    let resolve = |state: &_| {
         // Another worker may have the same name by now.
         let had = |worker: &Worker| worker.last_session() == Some(session);
         let worker = resolve::worker_where(state, &request.worker, had)?.identity.id;
         Ok(Spec::Worker(WorkerChange::ConfirmDown { worker, session }))
-    });
-    begun.await
+    };
+    Mutation::parse(request.header, hash)?.begin(core, resolve).await
 }
 
 pub(crate) async fn drain_worker(core: &Core, request: v1::DrainWorkerRequest) -> Result<MutationResult, Refusal> {

@@ -34,10 +34,10 @@ const TTL_MAX_MS: u64 = 30 * 24 * 3_600_000;
 
 pub(crate) async fn create_join_token(
     core: &Core,
-    asked: v1::CreateJoinTokenRequest,
+    request: v1::CreateJoinTokenRequest,
 ) -> Result<v1::CreateJoinTokenResponse, Refusal> {
-    let roles = roles_of(asked.roles.iter())?;
-    let name = Some(asked.name).filter(|name| !name.is_empty());
+    let roles = roles_of(request.roles.iter())?;
+    let name = Some(request.name).filter(|name| !name.is_empty());
     for role in &roles {
         match &name {
             Some(name) => _ = Principal::new(*role, name)?,
@@ -48,7 +48,7 @@ pub(crate) async fn create_join_token(
             }
         }
     }
-    let ttl_ms = if asked.ttl_ms == 0 { TTL_DEFAULT_MS } else { asked.ttl_ms };
+    let ttl_ms = if request.ttl_ms == 0 { TTL_DEFAULT_MS } else { request.ttl_ms };
     if ttl_ms > TTL_MAX_MS {
         return Err(Refusal::new(Class::Invalid, Reason::BadDuration, "a join token can be valid for at most 30 days"));
     }
@@ -80,9 +80,9 @@ fn roles_of<'a>(words: impl Iterator<Item = &'a String>) -> Result<Vec<Role>, Re
 
 pub(crate) async fn list_join_tokens(
     core: &Core,
-    asked: v1::ListJoinTokensRequest,
+    request: v1::ListJoinTokensRequest,
 ) -> Result<v1::ListJoinTokensResponse, Refusal> {
-    let page = Page::<String>::parse("tokens", asked.page.as_ref())?;
+    let page = Page::<String>::parse("tokens", request.page.as_ref())?;
     let view = Call::begin(core).read().await?;
     let clock_ms = core.display_clock_ms(&view.state);
     let rows = view.state.join_tokens.from_key(&page.first_key());
@@ -93,36 +93,36 @@ pub(crate) async fn list_join_tokens(
 
 pub(crate) async fn revoke_join_token(
     core: &Core,
-    asked: v1::RevokeJoinTokenRequest,
+    request: v1::RevokeJoinTokenRequest,
 ) -> Result<v1::RevokeJoinTokenResponse, Refusal> {
-    let id = match asked.id.parse::<JoinToken>() {
+    let id = match request.id.parse::<JoinToken>() {
         Ok(token) => token_id(&token.hash()),
-        Err(_) => asked.id.trim().trim_start_matches("token/").to_ascii_lowercase(),
+        Err(_) => request.id.trim().trim_start_matches("token/").to_ascii_lowercase(),
     };
     let view = propose(core, CertificateChange::RevokeToken { id: id.clone(), by: actor() }).await?;
     Ok(v1::RevokeJoinTokenResponse { record: record(core, &view.state, &id) })
 }
 
-pub(crate) async fn enroll(core: &Core, asked: Request<v1::EnrollRequest>) -> Result<v1::EnrollResponse, Refusal> {
-    if asked.extensions().get::<Peer>().is_none_or(|peer| matches!(peer.credential, Credential::PlainText)) {
+pub(crate) async fn enroll(core: &Core, request: Request<v1::EnrollRequest>) -> Result<v1::EnrollResponse, Refusal> {
+    if request.extensions().get::<Peer>().is_none_or(|peer| matches!(peer.credential, Credential::PlainText)) {
         return Err(needs_tls("enrollment"));
     }
-    let asked = asked.into_inner();
-    let hash = asked.token.parse::<JoinToken>()?.hash();
+    let request = request.into_inner();
+    let hash = request.token.parse::<JoinToken>()?.hash();
     // The caller is anonymous, so nothing is signed before its token is known.
     let view = Call::begin(core).read().await?;
     usable_token(&view.state, &hash)?;
     let authority = authority(core)?;
-    let roles = roles_of(asked.requests.iter().map(|request| &request.role))?;
+    let roles = roles_of(request.requests.iter().map(|signing| &signing.role))?;
     let (mut keys, mut certificates, mut identities) = (blake3::Hasher::new(), Vec::new(), Vec::new());
-    for (role, request) in roles.into_iter().zip(&asked.requests) {
-        let (principal, key) = (Principal::new(role, &asked.name)?, tls::requested_key(&request.request_pem)?);
+    for (role, signing) in roles.into_iter().zip(&request.requests) {
+        let (principal, key) = (Principal::new(role, &request.name)?, tls::requested_key(&signing.request_pem)?);
         keys.update(role.to_string().as_bytes()).update(&key);
-        let (certificate, identity) = authority.sign(&key, &principal, &asked.hosts, tls::LIFETIME_DEFAULT)?;
+        let (certificate, identity) = authority.sign(&key, &principal, &request.hosts, tls::LIFETIME_DEFAULT)?;
         certificates.push(facts_of(&certificate, view.state.meta.feature_level));
         identities.push(identity);
     }
-    let enrollment = TokenUse { name: asked.name, keys: *keys.finalize().as_bytes() };
+    let enrollment = TokenUse { name: request.name, keys: *keys.finalize().as_bytes() };
     propose(core, CertificateChange::Enroll { hash, enrollment, certificates }).await?;
     Ok(v1::EnrollResponse { identities })
 }

@@ -57,22 +57,21 @@ pub(crate) async fn set_domain(core: &Core, request: v1::SetDomainRequest) -> Re
     };
     let words = retention_ms.map_or_else(|| "default".to_owned(), |ms| ms.to_string());
     let hash = RequestHash::of("domain-set").text("domain", &request.domain).text("retention", &words);
-    let mutation = Mutation::parse(request.header, hash)?;
-    let begun = mutation.begin(core, |state| {
+    let resolve = |state: &_| {
         let domain = resolve::domain(state, &request.domain)?.id;
         Ok(Spec::Garbage(GarbageOrder::SetRetention { domain, retention_ms }))
-    });
-    begun.await
+    };
+    Mutation::parse(request.header, hash)?.begin(core, resolve).await
 }
 
 pub(crate) async fn limit_domain(core: &Core, request: v1::LimitDomainRequest) -> Result<MutationResult, Refusal> {
     let rate = request.limit_bytes_per_second;
     let hash = RequestHash::of("domain-limit").text("domain", &request.domain).number("limit", rate);
-    let begun = Mutation::parse(request.header, hash)?.begin(core, |state| {
+    let resolve = |state: &_| {
         let domain = resolve::domain(state, &request.domain)?.id;
         Ok(Spec::Throttle(ThrottleChange::LimitDomain { domain, limit: Rate::from_wire(rate) }))
-    });
-    begun.await
+    };
+    Mutation::parse(request.header, hash)?.begin(core, resolve).await
 }
 
 pub(crate) async fn get_domain(core: &Core, request: v1::GetDomainRequest) -> Result<v1::GetDomainResponse, Refusal> {

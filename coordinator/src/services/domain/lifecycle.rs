@@ -82,12 +82,11 @@ fn running_in(state: &State, domain: DomainId) -> Vec<v1::Blocker> {
 pub(crate) async fn rename_domain(core: &Core, request: v1::RenameDomainRequest) -> Result<MutationResult, Refusal> {
     let name = resolve::new_name(&request.new_name)?;
     let hash = RequestHash::of("domain-rename").text("domain", &request.domain).text("name", name.as_str());
-    let mutation = Mutation::parse(request.header, hash)?;
-    let begun = mutation.begin(core, |state| {
+    let resolve = |state: &_| {
         let domain = resolve::domain(state, &request.domain)?.id;
         Ok(Spec::Domain(DomainChange::Rename { domain, name }))
-    });
-    begun.await
+    };
+    Mutation::parse(request.header, hash)?.begin(core, resolve).await
 }
 
 /// Removes a domain whose storage is lost from the catalog.

@@ -37,11 +37,11 @@ fn setting(io_timeout_s: u32, current: Option<Sanlock>) -> Sanlock {
 pub(crate) async fn enable_sanlock(core: &Core, request: v1::EnableSanlockRequest) -> Result<MutationResult, Refusal> {
     let timeout = request.io_timeout_s;
     let hash = RequestHash::of("domain-sanlock-enable").text("domain", &request.domain).number("io", timeout.into());
-    let begun = Mutation::parse(request.header, hash)?.begin(core, |state| {
+    let resolve = |state: &_| {
         let row = resolve::domain(state, &request.domain)?;
         Ok(Spec::Domain(DomainChange::EnableSanlock { domain: row.id, sanlock: setting(timeout, row.sanlock) }))
-    });
-    begun.await
+    };
+    Mutation::parse(request.header, hash)?.begin(core, resolve).await
 }
 
 /// Adds an attach's SANLock choice to its hash. A request without one keeps the hash that a release recorded.

@@ -47,8 +47,8 @@ fn dry_run_effects(state: &State, lock: &LockSet, verb: &str) -> Vec<String> {
     lines
 }
 
-pub(crate) async fn get_lock(core: &Core, asked: v1::GetLockRequest) -> Result<v1::GetLockResponse, Refusal> {
-    let id = request::lock_id(&asked.id)?;
+pub(crate) async fn get_lock(core: &Core, request: v1::GetLockRequest) -> Result<v1::GetLockResponse, Refusal> {
+    let id = request::lock_id(&request.id)?;
     let view = Call::begin(core).read().await?;
     let state = &view.state;
     Ok(v1::GetLockResponse { lock: Some(shown(core, state, state.known_lock(id)?)), revision: state.applied_index() })
@@ -65,10 +65,10 @@ fn ignore_not_found(answer: Result<(), Refusal>) -> Result<(), Refusal> {
 
 pub(crate) async fn release_lock_of(
     core: &Core,
-    asked: v1::ReleaseLockOfRequest,
+    request: v1::ReleaseLockOfRequest,
 ) -> Result<v1::ReleaseLockOfResponse, Refusal> {
-    let id = request::lock_id(&asked.id)?;
-    let session = asked.session.map(|key| request::session(Some(key))).transpose()?;
+    let id = request::lock_id(&request.id)?;
+    let session = request.session.map(|key| request::session(Some(key))).transpose()?;
     if let Some(session) = session {
         check_sessions(core, tls::caller().as_deref(), &[session]).await?;
     }
@@ -78,31 +78,31 @@ pub(crate) async fn release_lock_of(
     state.check_release(id, session)?;
     let row = state.known_lock(id)?;
     let lock = Some(shown(core, state, row));
-    if asked.dry_run {
+    if request.dry_run {
         return Ok(v1::ReleaseLockOfResponse { lock, would: dry_run_effects(state, row, "released") });
     }
     // `check_release` has already refused a request without a session.
-    let session = request::session(asked.session)?;
+    let session = request::session(request.session)?;
     tracing::info!(lock = id, session = session.id, "releasing a lock at an operator's request");
     ignore_not_found(call.propose_answer(Command::ReleaseLockOf { session, lock: id }).await.map(drop))?;
     Ok(v1::ReleaseLockOfResponse { lock, would: Vec::new() })
 }
 
-pub(crate) async fn break_lock(core: &Core, asked: v1::BreakLockRequest) -> Result<v1::BreakLockResponse, Refusal> {
-    let id = request::lock_id(&asked.id)?;
-    let reason = request::why(asked.reason)?;
+pub(crate) async fn break_lock(core: &Core, request: v1::BreakLockRequest) -> Result<v1::BreakLockResponse, Refusal> {
+    let id = request::lock_id(&request.id)?;
+    let reason = request::why(request.reason)?;
     if reason.trim().is_empty() {
         return Err(Refusal::new(Class::Invalid, Reason::ReasonMissing, "a reason is required to break a lock")
             .hint("pass --reason TEXT; the reason is recorded in the events"));
     }
-    let by = attributed(asked.initiator.chars().filter(|c| !c.is_control()).take(BY_BYTES_MAX / 4).collect());
+    let by = attributed(request.initiator.chars().filter(|c| !c.is_control()).take(BY_BYTES_MAX / 4).collect());
     let call = Call::begin(core);
     let view = call.read().await?;
     let state = &view.state;
     state.check_break(id)?;
     let row = state.known_lock(id)?;
     let lock = Some(shown(core, state, row));
-    if asked.dry_run {
+    if request.dry_run {
         return Ok(v1::BreakLockResponse { lock, would: dry_run_effects(state, row, "broken") });
     }
     tracing::warn!(lock = id, by, reason, "breaking a lock at an operator's request");

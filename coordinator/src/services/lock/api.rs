@@ -1,6 +1,5 @@
 //! The handlers of single calls that acquire, release and list locks.
 
-use super::acquire;
 use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
@@ -21,9 +20,9 @@ pub(crate) async fn list_locks(core: &Core, request: v1::ListLocksRequest) -> Re
 }
 
 pub(crate) async fn acquire(core: &Core, request: v1::AcquireRequest) -> Result<v1::AcquireResponse, Refusal> {
-    acquire::acquire(core, tls::caller().as_deref(), request).await
+    super::acquire::acquire(core, tls::caller().as_deref(), request).await
 }
 
 pub(crate) async fn release(core: &Core, request: v1::ReleaseRequest) -> Result<v1::ReleaseResponse, Refusal> {
-    acquire::release(core, tls::caller().as_deref(), request).await
+    super::acquire::release(core, tls::caller().as_deref(), request).await
 }

@@ -36,12 +36,12 @@ fn refuse_worker_session(core: &Core, session: SessionRef, verb: &str) -> Result
 
 pub(crate) async fn open_session(
     core: &Core,
-    asked: v1::OpenSessionRequest,
+    request: v1::OpenSessionRequest,
 ) -> Result<v1::OpenSessionResponse, Refusal> {
-    let nonce = request::nonce(&asked.nonce)?;
-    let owner = SessionOwner::Client(attributed(request::label(asked.label)?));
+    let nonce = request::nonce(&request.nonce)?;
+    let owner = SessionOwner::Client(attributed(request::label(request.label)?));
     let ttl_default = u64::try_from(SESSION_TTL.as_millis()).unwrap_or(u64::MAX);
-    let ttl_ms = if asked.ttl_ms == 0 { ttl_default } else { asked.ttl_ms };
+    let ttl_ms = if request.ttl_ms == 0 { ttl_default } else { request.ttl_ms };
     let call = Call::begin(core);
     let answered = call.propose(Command::OpenSession(OpenSession { owner, ttl_ms, nonce })).await?;
     let Reply::Session { session, ttl_ms } = answered.reply else { return Err(unexpected(&answered.reply)) };
@@ -58,8 +58,8 @@ pub(crate) async fn open_session(
     Ok(v1::OpenSessionResponse { session: Some(key(session)), ttl_ms, cluster_id })
 }
 
-pub(crate) async fn keep_alive(core: &Core, asked: v1::KeepAliveRequest) -> Result<v1::KeepAliveResponse, Refusal> {
-    let sessions = request::sessions(asked.sessions)?;
+pub(crate) async fn keep_alive(core: &Core, request: v1::KeepAliveRequest) -> Result<v1::KeepAliveResponse, Refusal> {
+    let sessions = request::sessions(request.sessions)?;
     check_sessions(core, tls::caller().as_deref(), &sessions).await?;
     sessions.iter().try_for_each(|session| refuse_worker_session(core, *session, "renew"))?;
     let renewed = Call::begin(core).keep_all_alive(sessions).await?;
@@ -76,9 +76,9 @@ pub(crate) async fn keep_alive(core: &Core, asked: v1::KeepAliveRequest) -> Resu
 
 pub(crate) async fn close_session(
     core: &Core,
-    asked: v1::CloseSessionRequest,
+    request: v1::CloseSessionRequest,
 ) -> Result<v1::CloseSessionResponse, Refusal> {
-    let session = request::session(asked.session)?;
+    let session = request::session(request.session)?;
     check_sessions(core, tls::caller().as_deref(), &[session]).await?;
     refuse_worker_session(core, session, "close")?;
     Call::begin(core).propose_answer(Command::CloseSession(session)).await?;

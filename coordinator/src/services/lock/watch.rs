@@ -31,8 +31,8 @@ struct LockWatch {
     ended: bool,
 }
 
-pub(crate) async fn watch_lock(core: &Core, asked: v1::WatchLockRequest) -> Result<LockStream, Refusal> {
-    let id = request::lock_id(&asked.id)?;
+pub(crate) async fn watch_lock(core: &Core, request: v1::WatchLockRequest) -> Result<LockStream, Refusal> {
+    let id = request::lock_id(&request.id)?;
     let changes = core.watch_row(Touched::Lock(id));
     Call::begin(core).read().await?.state.known_lock(id)?;
     let watch = LockWatch { core: core.clone(), id, changes, has_responded: false, ended: false };
