@@ -1,5 +1,5 @@
 //! The reason codes of all refusals and failures. Programs match these codes, so a code is never renamed or removed.
-//! The error reference is generated from the doc comments.
+//! The error reference is generated from the doc comments. Codes with a similar meaning name each other.
 
 use serde::Deserialize;
 use serde::Serialize;
@@ -34,8 +34,9 @@ pub enum Reason {
     /// The abort was recorded, but takes effect only once the worker is known to have stopped writing.
     AbortRecorded,
     /// The member has no address that other members can use, so `--advertise` is required.
+    /// See also `ADVERTISE_REQUIRED`.
     AdvertiseNeeded,
-    /// `--listen` is a wildcard address, so `--advertise` is required.
+    /// `--listen` is a wildcard address, so `--advertise` is required. See also `ADVERTISE_NEEDED`.
     AdvertiseRequired,
     /// The disk already has an attachment that conflicts with the request.
     AlreadyAttached,
@@ -49,9 +50,9 @@ pub enum Reason {
     AlreadyThere,
     /// The replacement member is already a voter.
     AlreadyVotes,
-    /// The name matches several objects and needs a type prefix such as `disk/`.
+    /// The name matches several objects and needs a type prefix such as `disk/`. See also `AMBIGUOUS_NAME`.
     Ambiguous,
-    /// The name matches several items in the trash, so an id is required.
+    /// The name matches several items in the trash, so an id is required. See also `AMBIGUOUS`.
     AmbiguousName,
     /// The member tried to join from another address than the announced one.
     AnnouncedElsewhere,
@@ -197,7 +198,7 @@ pub enum Reason {
     BadSession,
     /// The setting is read-only, or does not allow this value.
     BadSetting,
-    /// The value is not a size such as 40GiB, or is too small.
+    /// The value is not a size such as 40GiB, or is too small. See also `SIZE_INVALID`.
     BadSize,
     /// A file of an identity or of the CA cannot be read, used or written.
     BadTlsDir,
@@ -221,7 +222,7 @@ pub enum Reason {
     CannotListen,
     /// The demo cannot start one of its processes.
     CannotStart,
-    /// The demo cannot write its sample image.
+    /// The demo cannot write its sample image. See also `FILE_NOT_WRITABLE` and `NOT_WRITABLE`.
     CannotWrite,
     /// The domain was detached again after its catalog was read.
     CatalogChanged,
@@ -258,6 +259,7 @@ pub enum Reason {
     /// The domain check ended before it was complete.
     CheckBrokeOff,
     /// The source of an import does not have the SHA-256 that `--checksum` gives.
+    /// See also `HASH_MISMATCH` and `HASH_WRONG`.
     ChecksumMismatch,
     /// The clocks of two hosts differ by more than 30 seconds.
     ClockSkew,
@@ -271,7 +273,7 @@ pub enum Reason {
     CommandTooLarge,
     /// The requested events are too old and have been discarded.
     Compacted,
-    /// The command needs confirmation, and none was given for this object.
+    /// The command needs confirmation, and none was given for this object. See also `NOT_CONFIRMED`.
     ConfirmationNeeded,
     /// The request id belongs to an import of a file with different contents.
     ContentDiffers,
@@ -279,7 +281,7 @@ pub enum Reason {
     ConversionFailed,
     /// The compressed source of an import, or its OVA, is damaged or truncated.
     DecompressionFailed,
-    /// An internal error occurred; report it as a bug.
+    /// An internal error occurred; report it as a bug. See also `INTERNAL`.
     Defect,
     /// Deletion of the garbage item has already been assigned to a worker.
     DeletionAssigned,
@@ -307,7 +309,7 @@ pub enum Reason {
     DomainForgotten,
     /// A host still renews its lease in the domain's lockspace, or holds the domain's local lock.
     DomainHasLiveHosts,
-    /// The domain is in maintenance and accepts no new operations.
+    /// The domain is in maintenance and accepts no new operations. See also `DOMAIN_MAINTENANCE`.
     DomainInMaintenance,
     /// Disks, attachments, locks or running work still use the domain.
     DomainInUse,
@@ -315,7 +317,7 @@ pub enum Reason {
     DomainLeftOut,
     /// The status check found less than 10 % of a domain's file system free.
     DomainLowSpace,
-    /// The status check found a domain in maintenance.
+    /// The status check found a domain in maintenance. See also `DOMAIN_IN_MAINTENANCE`.
     DomainMaintenance,
     /// The path exists, but the domain is not there.
     DomainMissing,
@@ -325,9 +327,9 @@ pub enum Reason {
     DomainNotFound,
     /// The status check found that guests can write more to a domain's disks than its file system has free.
     DomainOvercommitted,
-    /// The path already contains another domain of this pool.
+    /// The path already contains another domain of this pool. See also `DOMAIN_PATH_TAKEN`.
     DomainPathInUse,
-    /// Another domain in the catalog already has this path.
+    /// Another domain in the catalog already has this path. See also `DOMAIN_PATH_IN_USE`.
     DomainPathTaken,
     /// The domain cannot be forgotten because a worker can still reach it.
     DomainReached,
@@ -375,7 +377,7 @@ pub enum Reason {
     FileNotFound,
     /// The file cannot be read.
     FileNotReadable,
-    /// The file cannot be written.
+    /// The file cannot be written. See also `CANNOT_WRITE` and `NOT_WRITABLE`.
     FileNotWritable,
     /// Generating the benchmark catalog failed.
     FillFailed,
@@ -410,8 +412,10 @@ pub enum Reason {
     /// The guest did not shut down, or did not release a disk, in time.
     GuestUnresponsive,
     /// The data that was read or received does not have the expected hash.
+    /// See also `CHECKSUM_MISMATCH` and `HASH_WRONG`.
     HashMismatch,
     /// A check found that a volume's contents differ from its recorded hash.
+    /// See also `CHECKSUM_MISMATCH` and `HASH_MISMATCH`.
     HashWrong,
     /// The operation is not possible for a disk that has snapshots.
     HasSnapshots,
@@ -445,7 +449,7 @@ pub enum Reason {
     IndexInFuture,
     /// The initiator of the request is longer than the limit.
     InitiatorTooLong,
-    /// A worker hit an internal error; report it as a bug.
+    /// A worker hit an internal error; report it as a bug. See also `DEFECT`.
     Internal,
     /// The command was interrupted by a signal.
     Interrupted,
@@ -455,9 +459,9 @@ pub enum Reason {
     InPlaceUnsupported,
     /// A check found that another process has the volume open for writing.
     InUse,
-    /// Probing the domain failed with an I/O error.
+    /// Probing the domain failed with an I/O error. See also `IO_FAILED`.
     IoError,
-    /// A worker's operation failed with an I/O error.
+    /// A worker's operation failed with an I/O error. See also `IO_ERROR`.
     IoFailed,
     /// The job has ended, or its transaction has no data left to move.
     JobEnded,
@@ -509,9 +513,9 @@ pub enum Reason {
     LockOfAnother,
     /// The lock belongs to a transaction, not to a session.
     LockOfTransaction,
-    /// The transaction was aborted because it timed out waiting for its locks.
+    /// The transaction was aborted because it timed out waiting for its locks. See also `LOCK_WAIT_TIMEOUT`.
     LockWaitOver,
-    /// The session's lock request timed out and was not granted.
+    /// The session's lock request timed out and was not granted. See also `LOCK_WAIT_OVER`.
     LockWaitTimeout,
     /// A disk was detached, but its host could not test whether a process still writes it.
     LocksNotTested,
@@ -535,9 +539,9 @@ pub enum Reason {
     MemberNotFound,
     /// The data directory cannot be inspected while its member is running.
     MemberRunning,
-    /// The member is shutting down and cannot accept the request.
+    /// The member is shutting down and cannot accept the request. See also `MEMBER_STOPS`.
     MemberStopping,
-    /// The member is shutting down, and the watch or wait can continue at another member.
+    /// The member is shutting down, and the watch or wait can continue at another member. See also `MEMBER_STOPPING`.
     MemberStops,
     /// A member does not answer.
     MemberUnreachable,
@@ -597,7 +601,7 @@ pub enum Reason {
     NotCaughtUp,
     /// A qcow2 image was not closed cleanly, or closing a session timed out.
     NotClosed,
-    /// The name typed at the confirmation prompt does not match.
+    /// The name typed at the confirmation prompt does not match. See also `CONFIRMATION_NEEDED`.
     NotConfirmed,
     /// The cluster has not been bootstrapped yet.
     NotFounded,
@@ -621,7 +625,7 @@ pub enum Reason {
     NotRestored,
     /// The chosen member did not become the leader in time.
     NotTransferred,
-    /// The worker cannot write to the domain's path.
+    /// The worker cannot write to the domain's path. See also `CANNOT_WRITE` and `FILE_NOT_WRITABLE`.
     NotWritable,
     /// This version of sdm does not support the operation.
     NotYet,
@@ -641,7 +645,7 @@ pub enum Reason {
     NoHello,
     /// The probe found that the storage does not report holes, so copies read them.
     NoHoleMap,
-    /// The request needs a live worker, and there is none.
+    /// The request needs a live worker, and there is none. See also `NO_WORKER`.
     NoLiveWorker,
     /// The probe found that file locks do not work on the storage.
     NoLocks,
@@ -669,7 +673,7 @@ pub enum Reason {
     NoTrash,
     /// The status check found a host whose sanlock daemon runs without a watchdog, so it cannot be fenced automatically.
     NoWatchdog,
-    /// The status check found no live worker.
+    /// The status check found no live worker. See also `NO_LIVE_WORKER`.
     NoWorker,
     /// No live worker may access the path.
     NoWorkerForPath,
@@ -713,9 +717,9 @@ pub enum Reason {
     PlanExpired,
     /// The collection plan does not exist.
     PlanNotFound,
-    /// A worker's I/O process exited unexpectedly.
+    /// A worker's I/O process exited unexpectedly. See also `PROCESS_ENDED`.
     ProcessDied,
-    /// A process of the demo exited unexpectedly.
+    /// A process of the demo exited unexpectedly. See also `PROCESS_DIED`.
     ProcessEnded,
     /// The qcow2 image has a backing file that is not allowed.
     Qcow2BackingFile,
@@ -741,9 +745,9 @@ pub enum Reason {
     RaftFailed,
     /// The export was aborted because no client read its data in time.
     ReaderGone,
-    /// The operation requires a reason.
+    /// The operation requires a reason. See also `REASON_NEEDED`.
     ReasonMissing,
-    /// Confirming that a host is down or has stopped writing requires a reason.
+    /// Confirming that a host is down or has stopped writing requires a reason. See also `REASON_MISSING`.
     ReasonNeeded,
     /// The reason is too long.
     ReasonTooLong,
@@ -779,9 +783,9 @@ pub enum Reason {
     SavedStateStale,
     /// Another cluster expects one of its members at this member's address.
     SecondCluster,
-    /// A member without a secret can listen only on a loopback address.
+    /// A member without a secret can listen only on a loopback address. See also `SECRET_REQUIRED`.
     SecretNeeded,
-    /// `--listen` is not a loopback address, so a secret is required.
+    /// `--listen` is not a loopback address, so a secret is required. See also `SECRET_NEEDED`.
     SecretRequired,
     /// The worker's gRPC server could not start, or failed.
     ServerFailed,
@@ -795,13 +799,13 @@ pub enum Reason {
     SettingNotFound,
     /// The new value of a setting conflicts with another setting.
     SettingsConflict,
-    /// The operation would change a volume that other disks share.
+    /// The operation would change a volume that other disks share. See also `VOLUME_SHARED`.
     SharedVolume,
     /// The cluster has a single voter and tolerates no failure.
     SingleVoter,
-    /// The worker was asked for a size that is zero or too large.
+    /// The worker was asked for a size that is zero or too large. See also `BAD_SIZE`.
     SizeInvalid,
-    /// The size of the data differs from the announced or recorded size.
+    /// The size of the data differs from the announced or recorded size. See also `SIZE_WRONG` and `WRONG_SIZE`.
     SizeMismatch,
     /// The size exceeds the maximum disk size.
     SizeTooLarge,
@@ -809,7 +813,7 @@ pub enum Reason {
     SizeTwice,
     /// The size is not a multiple of the sector size.
     SizeUnaligned,
-    /// A check found that a volume's size differs from the catalog.
+    /// A check found that a volume's size differs from the catalog. See also `WRONG_SIZE` and `SIZE_MISMATCH`.
     SizeWrong,
     /// The size is zero or missing.
     SizeZero,
@@ -861,9 +865,9 @@ pub enum Reason {
     TemplateReadOnly,
     /// The worker has no running attempt with this transfer ticket.
     TicketUnknown,
-    /// The command timed out, and the operation may still complete.
+    /// The command timed out, and the operation may still complete. See also `TIMEOUT`.
     TimedOut,
-    /// A worker's probe of a storage domain did not finish in time.
+    /// A worker's probe of a storage domain did not finish in time. See also `TIMED_OUT`.
     Timeout,
     /// A TLS handshake or a cryptographic operation failed for a reason that has no code of its own.
     TlsFailed,
@@ -909,7 +913,7 @@ pub enum Reason {
     TooManyVolumes,
     /// The cluster has reached its limit of workers.
     TooManyWorkers,
-    /// The command line tool found no transaction with this id.
+    /// The command line tool found no transaction with this id. See also `TXN_NOT_FOUND`.
     TransactionNotFound,
     /// A transaction is still running under the lock.
     TransactionUnderLock,
@@ -935,7 +939,7 @@ pub enum Reason {
     TxnFinal,
     /// The merge in place has passed the point at which it can be aborted.
     TxnGoesForward,
-    /// The transaction does not exist, or finished too long ago.
+    /// The transaction does not exist, or finished too long ago. See also `TRANSACTION_NOT_FOUND`.
     TxnNotFound,
     /// The transaction is not waiting for a retry, or has not finished yet.
     TxnRunning,
@@ -979,7 +983,7 @@ pub enum Reason {
     VolumeMissing,
     /// The volume does not exist.
     VolumeNotFound,
-    /// The volume file has another hard link and must not be changed in place.
+    /// The volume file has another hard link and must not be changed in place. See also `SHARED_VOLUME`.
     VolumeShared,
     /// No disk uses the volume.
     VolumeUnused,
@@ -1019,7 +1023,7 @@ pub enum Reason {
     WrongRole,
     /// The session is not the worker's most recent one.
     WrongSession,
-    /// A worker reported a volume with a different size than requested.
+    /// A worker reported a volume with a different size than requested. See also `SIZE_WRONG` and `SIZE_MISMATCH`.
     WrongSize,
     /// A worker reported different volumes than requested.
     WrongVolumes,
