@@ -1,5 +1,8 @@
 //! Compiles the `.proto` files without `protoc`, and saves the descriptor set for gRPC reflection.
 
+#[path = "build/json.rs"]
+mod json;
+
 use prost::Message;
 use std::error::Error;
 use std::path::PathBuf;
@@ -40,6 +43,6 @@ fn main() -> Result<(), Box<dyn Error>> {
     let descriptors = protox::compile(FILES, ["."])?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?).join("sdm_descriptor.bin");
     std::fs::write(&out, descriptors.encode_to_vec())?;
-    tonic_prost_build::configure().bytes(".").compile_fds(descriptors)?;
+    json::with_serialize(tonic_prost_build::configure()).bytes(".").compile_fds(descriptors)?;
     Ok(())
 }

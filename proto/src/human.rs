@@ -1,4 +1,4 @@
-//! Formats sizes, durations and times for the CLI and the status page. JSON output does not use these functions.
+//! Formats sizes, durations and times for the CLI and the status page.
 
 /// Formats bytes with a binary unit and one decimal (`4.0 GiB`), or exactly below 1 KiB.
 #[must_use]
@@ -93,6 +93,12 @@ pub fn utc_text(unix_ms: u64) -> String {
     let (year, month, day) = date_of(seconds / 86_400);
     let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
+}
+
+/// Like [`utc_text`], but `None` for 0, which the API sends for an unknown time.
+#[must_use]
+pub fn known_utc_text(unix_ms: u64) -> Option<String> {
+    (unix_ms > 0).then(|| utc_text(unix_ms))
 }
 
 /// Converts days since 1970 to year, month and day. It counts in 400-year eras of equal length, with years that start

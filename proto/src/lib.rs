@@ -13,7 +13,7 @@
 //! - `failpoint`: fault injection for tests.
 //!
 //! With the feature `grpc`:
-//! - `wire`: the generated messages and services.
+//! - `wire`: the generated messages and services; `json` completes the JSON form of those that the CLI prints.
 //! - `reflection`: the services of members and of workers, for health checks and server reflection.
 //! - `summary`: conclusions from messages, which the CLI and the status page share.
 //! - `status`: conversion between refusals and gRPC statuses.
@@ -34,6 +34,8 @@ pub mod failpoint;
 mod host_status;
 pub mod human;
 pub mod ids;
+#[cfg(feature = "grpc")]
+mod json;
 pub mod limits;
 #[cfg(feature = "grpc")]
 pub mod metrics;

@@ -4,6 +4,53 @@ use crate::human::plural;
 use crate::wire::v1;
 use std::fmt;
 
+impl fmt::Display for v1::Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}-{}", self.epoch, self.index, self.ordinal)
+    }
+}
+
+impl v1::AttachmentAccess {
+    /// The name in tables and JSON.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Read => "read",
+            Self::Write => "write",
+            Self::Unspecified => "",
+        }
+    }
+}
+
+impl v1::volume_check::Status {
+    /// The name in JSON.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Verified => "verified",
+            Self::Damaged => "damaged",
+            Self::NoChecksum => "no_checksum",
+            Self::Skipped | Self::Unspecified => "skipped",
+        }
+    }
+}
+
+impl v1::Disk {
+    /// Whether all its volumes are legal.
+    #[must_use]
+    pub fn is_legal(&self) -> bool {
+        self.volumes.iter().all(|volume| volume.legal)
+    }
+}
+
+impl v1::Snapshot {
+    /// The volume that holds the snapshot now. A member of the first release has only one id.
+    #[must_use]
+    pub fn volume(&self) -> &str {
+        if self.volume_id.is_empty() { &self.id } else { &self.volume_id }
+    }
+}
+
 impl v1::StorageLease {
     /// The lease as the `sanlock` command prints and accepts it.
     #[must_use]

@@ -77,7 +77,7 @@ impl EventsCommand {
             is_empty &= batch.events.is_empty();
             coverage.add(batch.coverage, has_new_filters)?;
             for event in batch.events {
-                let event = ClusterEventView::new(event, batch.clock_ms);
+                let event = ClusterEventView { event, clock_ms: batch.clock_ms };
                 if !one_by_one {
                     list.items.push(event);
                 } else if !printer.print_next(&event)? {

@@ -33,7 +33,7 @@ pub async fn explain(context: &Context, object: &str) -> Result<ExitCode, Failur
         context.cluster.call(async |link| services::explain(link).explain(request.clone()).await).await?;
     let clock_ms = answer.clock_ms;
     if let Some(explanation) = answer.explanation {
-        return context.printer.print(&ExplanationView::new(explanation, clock_ms));
+        return context.printer.print(&ExplanationView { explanation, clock_ms });
     }
     let names: Vec<&str> = answer.candidates.iter().map(|link| link.name.as_str()).collect();
     let message = format!("{object} is ambiguous; it matches {}", names.join(", "));

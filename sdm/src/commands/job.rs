@@ -10,9 +10,10 @@ use crate::output::Failure;
 use crate::output::Report;
 use crate::output::one_line;
 use crate::values::parse_rate;
-use crate::views::JobView;
 use crate::views::Shown;
-use crate::views::TransactionView;
+use crate::views::TransactionText;
+use crate::views::job_state_text;
+use crate::views::next_job_command;
 use clap::Args;
 use clap::Subcommand;
 use sdm_client::MutationResponse;
@@ -89,15 +90,15 @@ impl RateArg {
 
 #[derive(Serialize)]
 struct JobResult {
-    transaction: TransactionView,
-    job: Option<JobView>,
+    transaction: v1::Transaction,
+    job: Option<v1::Job>,
 }
 
 impl Report for JobResult {
     fn text(&self) -> String {
-        let done = format!("done: {}{}\n", one_line(&self.transaction.summary), self.transaction.mark());
+        let done = self.transaction.done();
         let Some(job) = &self.job else { return done };
-        format!("{done}job {} is {}\nnext: {}\n", job.id, one_line(&job.state_text()), job.next_command())
+        format!("{done}job {} is {}\nnext: {}\n", job.id, one_line(&job_state_text(job)), next_job_command(job))
     }
 }
 
@@ -149,7 +150,7 @@ impl ChangeJob {
         let Some(txn) = self.change.carry_out(context, header, &label, ask).await? else { return Ok(ExitCode::Done) };
         // The user's name for the job may select another one by now.
         let job = job_of(context, txn.objects.first().unwrap_or(&self.name.job)).await.ok();
-        context.printer.print(&JobResult { transaction: txn.into(), job })
+        context.printer.print(&JobResult { transaction: txn, job })
     }
 }
 
@@ -159,17 +160,13 @@ pub(super) async fn require_job_control(context: &Context) -> Result<(), Failure
 }
 
 async fn list(context: &Context) -> Result<ExitCode, Failure> {
-    let list = list_all::<_, JobView, _>(async |page| {
-        let request = v1::ListJobsRequest { page: Some(page) };
-        let answer = context.cluster.call(async |link| services::jobs(link).list_jobs(request.clone()).await);
-        answer.await.map(|answer| (answer.items, answer.page))
-    });
+    let list = list_all(context, async |link, page| services::jobs(link).list_jobs(v1::ListJobsRequest { page }).await);
     context.printer.print(&list.await?)
 }
 
-async fn job_of(context: &Context, job: &str) -> Result<JobView, Failure> {
+async fn job_of(context: &Context, job: &str) -> Result<v1::Job, Failure> {
     let request = v1::GetJobRequest { job: job.to_owned() };
     let answer = context.cluster.call(async |link| services::jobs(link).get_job(request.clone()).await).await?;
     let missing = || Failure::new(Class::Internal, Reason::EmptyAnswer, "the member's response contains no job");
-    Ok(answer.job.ok_or_else(missing)?.into())
+    answer.job.ok_or_else(missing)
 }

@@ -8,14 +8,12 @@ use crate::output::Failure;
 use crate::output::Report;
 use crate::values::parse_member_address;
 use crate::values::parse_name;
-use crate::views::MemberView;
 use clap::Args;
 use clap::Subcommand;
 use sdm_client::services;
 use sdm_proto::summary::Votes;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::cluster_service_client::ClusterServiceClient;
-use serde::Serialize;
 
 #[derive(Subcommand, Debug)]
 pub enum MemberCommand {
@@ -73,28 +71,7 @@ pub struct TransferLeader {
     to: Option<String>,
 }
 
-#[derive(Serialize)]
-struct MembershipChange {
-    /// False if the membership was already as requested.
-    changed: bool,
-    message: String,
-    /// The remaining steps; may be empty.
-    hint: String,
-    voters: Vec<String>,
-    /// The leader; null when none is known.
-    leader: Option<String>,
-    revision: u64,
-}
-
-impl From<v1::ChangeMembershipResponse> for MembershipChange {
-    fn from(answer: v1::ChangeMembershipResponse) -> Self {
-        let v1::ChangeMembershipResponse { changed, message, hint, revision, mut voters, leader } = answer;
-        voters.sort_unstable();
-        Self { changed, message, hint, voters, leader: Some(leader).filter(|leader| !leader.is_empty()), revision }
-    }
-}
-
-impl Report for MembershipChange {
+impl Report for v1::ChangeMembershipResponse {
     fn text(&self) -> String {
         let already = if self.changed { "" } else { " (nothing was changed)" };
         let hint = if self.hint.is_empty() { String::new() } else { format!("  {}\n", self.hint) };
@@ -108,8 +85,9 @@ macro_rules! change {
         let request = $request;
         let ask = async |link| ClusterServiceClient::new(link).$method(request.clone()).await;
         $context.attachment.set(Begun::Change("sdm member list".to_owned()));
-        let answer = $context.cluster.call(ask).await?;
-        $context.printer.print(&MembershipChange::from(answer))
+        let mut answer = $context.cluster.call(ask).await?;
+        answer.voters.sort_unstable();
+        $context.printer.print(&answer)
     }};
 }
 
@@ -154,10 +132,8 @@ fn is_only_voter(members: &[v1::Member], who: &str) -> bool {
 }
 
 async fn list(context: &Context) -> Result<ExitCode, Failure> {
-    let list = list_all::<_, MemberView, _>(async |page| {
-        let request = v1::ListMembersRequest { page: Some(page) };
-        let answer = context.cluster.call(async |link| services::cluster(link).list_members(request.clone()).await);
-        answer.await.map(|answer| (answer.items, answer.page))
+    let list = list_all(context, async |link, page| {
+        services::cluster(link).list_members(v1::ListMembersRequest { page }).await
     });
     let list = list.await?.sorted_by(|member| &member.name);
     let votes = Votes::of(list.items.iter().map(|member| (member.role.as_str(), member.reachable)));

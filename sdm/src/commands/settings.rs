@@ -11,9 +11,9 @@ use crate::values::nearest;
 use crate::values::parse_duration;
 use crate::values::parse_size;
 use crate::views::List;
-use crate::views::SettingView;
 use crate::views::Shown;
-use crate::views::TransactionView;
+use crate::views::TransactionText;
+use crate::views::unit_of;
 use clap::Args;
 use clap::Subcommand;
 use sdm_client::services;
@@ -61,14 +61,14 @@ enum SettingsVerb {
 
 #[derive(Serialize)]
 struct SettingResult {
-    transaction: TransactionView,
-    setting: Option<SettingView>,
+    transaction: v1::Transaction,
+    setting: Option<v1::Setting>,
 }
 
 impl Report for SettingResult {
     fn text(&self) -> String {
         let txn = &self.transaction;
-        txn.unfinished().unwrap_or_else(|| format!("done: {}{}\n", txn.summary, txn.mark()))
+        txn.unfinished().unwrap_or_else(|| txn.done())
     }
 }
 
@@ -85,13 +85,13 @@ impl SettingsCommand {
     }
 }
 
-async fn list(context: &Context) -> Result<List<SettingView>, Failure> {
+async fn list(context: &Context) -> Result<List<v1::Setting>, Failure> {
     let list = async |link| services::settings(link).list_settings(v1::ListSettingsRequest {}).await;
     let answer = context.cluster.call(list).await?;
-    Ok(List { items: answer.items.into_iter().map(SettingView::from).collect(), revision: answer.revision })
+    Ok(List { items: answer.items, revision: answer.revision })
 }
 
-async fn find(context: &Context, text: &str) -> Result<SettingView, Failure> {
+async fn find(context: &Context, text: &str) -> Result<v1::Setting, Failure> {
     let key = text.trim().to_ascii_lowercase().replace('-', "_");
     let mut settings = list(context).await?.items;
     if let Some(at) = settings.iter().position(|setting| setting.key == key) {
@@ -106,12 +106,12 @@ async fn find(context: &Context, text: &str) -> Result<SettingView, Failure> {
 async fn set(context: &Context, key: &str, text: Option<&str>, change: &Change) -> Result<ExitCode, Failure> {
     let header = change.mutation.header()?;
     let setting = find(context, key).await?;
-    let value = text.map(|text| parse_value(&setting.key, setting.unit(), text)).transpose()?;
+    let value = text.map(|text| parse_value(&setting.key, unit_of(&setting), text)).transpose()?;
     let request = v1::ChangeSettingRequest { header: Some(header.clone()), key: setting.key, value };
     let send = async |link| services::settings(link).change_setting(request.clone()).await;
-    let (label, ask) = (format!("change {}", request.key), context.cluster.call(send));
-    let Some(txn) = change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-    context.printer.print(&SettingResult { transaction: txn.into(), setting: find(context, key).await.ok() })
+    let label = format!("change {}", request.key);
+    let Some(txn) = change.submit(context, &header, &label, send).await? else { return Ok(ExitCode::Done) };
+    context.printer.print(&SettingResult { transaction: txn, setting: find(context, key).await.ok() })
 }
 
 fn parse_value(key: &str, unit: Unit, text: &str) -> Result<u64, Refusal> {

@@ -11,12 +11,10 @@ use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
 use crate::output::bytes_text;
-use crate::output::one_line;
 use crate::values::parse_name;
 use crate::values::parse_reference;
 use crate::views::Shown;
-use crate::views::SnapshotView;
-use crate::views::TransactionView;
+use crate::views::TransactionText;
 use clap::Args;
 use clap::Subcommand;
 use sdm_client::services;
@@ -96,8 +94,8 @@ pub struct RevertSnapshot {
 
 #[derive(Serialize)]
 struct SnapshotResult {
-    transaction: TransactionView,
-    snapshot: Option<SnapshotView>,
+    transaction: v1::Transaction,
+    snapshot: Option<v1::Snapshot>,
 }
 
 impl Report for SnapshotResult {
@@ -115,7 +113,7 @@ impl Report for SnapshotResult {
                 snapshot.id,
                 txn.mark()
             ),
-            None => format!("done: {}{}\n", one_line(&txn.summary), txn.mark()),
+            None => txn.done(),
         }
     }
 }
@@ -151,14 +149,14 @@ impl CreateSnapshot {
             description: self.description.clone(),
         };
         let create = async |link| SnapshotServiceClient::new(link).create_snapshot(request.clone()).await;
-        let (label, ask) = (format!("snapshot {name} of {}", self.disk), context.cluster.call(create));
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
+        let label = format!("snapshot {name} of {}", self.disk);
+        let Some(txn) = self.change.submit(context, &header, &label, create).await? else { return Ok(ExitCode::Done) };
         warn_of_freeze(context, &txn);
         let snapshot = match txn.outcome.is_some() {
             true => snapshot_of(context, &disk, &name).await.ok(),
             false => None,
         };
-        context.printer.print(&SnapshotResult { transaction: txn.into(), snapshot })
+        context.printer.print(&SnapshotResult { transaction: txn, snapshot })
     }
 }
 
@@ -208,8 +206,8 @@ impl DeleteSnapshot {
         };
         self.confirmed.review(&header, &send).await?;
         let (label, ask) = (format!("delete snapshot {} of {}", self.snapshot, self.disk), send(header.clone()));
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        context.printer.print(&DiskResult::of(context, Verb::Change, txn).await)
+        let txn = self.change.carry_out(context, &header, &label, ask).await?;
+        DiskResult::print(context, Verb::Change, txn).await
     }
 }
 
@@ -231,27 +229,26 @@ impl RevertSnapshot {
         };
         self.confirmed.review(&header, &send).await?;
         let (label, ask) = (format!("revert {} to {}", self.disk, self.snapshot), send(header.clone()));
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        context.printer.print(&DiskResult::of(context, Verb::Change, txn).await)
+        let txn = self.change.carry_out(context, &header, &label, ask).await?;
+        DiskResult::print(context, Verb::Change, txn).await
     }
 }
 
 async fn list(context: &Context, disk: &str) -> Result<ExitCode, Failure> {
-    let list = list_all::<_, SnapshotView, _>(async |page| {
-        let request = v1::ListSnapshotsRequest { page: Some(page), disk: disk.to_owned() };
-        let answer = context.cluster.call(async |link| services::snapshots(link).list_snapshots(request.clone()).await);
-        answer.await.map(|answer| (answer.items, answer.page))
+    let list = list_all(context, async |link, page| {
+        let request = v1::ListSnapshotsRequest { page, disk: disk.to_owned() };
+        services::snapshots(link).list_snapshots(request).await
     });
     context.printer.print(&list.await?)
 }
 
-async fn snapshot_of(context: &Context, disk: &str, snapshot: &str) -> Result<SnapshotView, Failure> {
+async fn snapshot_of(context: &Context, disk: &str, snapshot: &str) -> Result<v1::Snapshot, Failure> {
     let request = v1::GetSnapshotRequest { disk: disk.to_owned(), snapshot: snapshot.to_owned() };
     let get = async |link| SnapshotServiceClient::new(link).get_snapshot(request.clone()).await;
     let answer = context.cluster.call(get).await?;
     let missing =
         || Failure::new(Class::NotFound, Reason::SnapshotNotFound, format!("disk {disk} has no snapshot {snapshot}"));
-    Ok(answer.snapshot.ok_or_else(missing)?.into())
+    answer.snapshot.ok_or_else(missing)
 }
 
 #[cfg(test)]

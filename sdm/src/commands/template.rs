@@ -13,8 +13,8 @@ use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::values::parse_name;
+use crate::values::parse_optional_reference;
 use crate::values::parse_reference;
-use crate::views::DiskView;
 use clap::Args;
 use clap::Subcommand;
 use sdm_client::services;
@@ -94,24 +94,20 @@ impl TemplateCommand {
 impl MakeTemplate {
     async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
-        let some = |option: &str, text: &Option<String>| match text {
-            Some(text) => parse_reference(option, text),
-            None => Ok(String::new()),
-        };
+
         let request = v1::MakeTemplateRequest {
             header: Some(header.clone()),
             disk: parse_reference("DISK", &self.disk)?,
             name: parse_name("NAME", &self.name)?.into(),
-            to_domain: some("--to", &self.to)?,
-            snapshot: some("--snapshot", &self.snapshot)?,
+            to_domain: parse_optional_reference("--to", self.to.as_deref())?,
+            snapshot: parse_optional_reference("--snapshot", self.snapshot.as_deref())?,
             description: self.description.clone(),
             labels: self.labels.resolve(context).await?,
             format: self.format.map_or(v1::DiskFormat::Unspecified, v1::DiskFormat::from).into(),
         };
         let make = async |link| TemplateServiceClient::new(link).make_template(request.clone()).await;
-        let (label, ask) = (format!("make template {}", self.name), context.cluster.call(make));
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        context.printer.print(&DiskResult::of(context, Verb::Change, txn).await)
+        let txn = self.change.submit(context, &header, &format!("make template {}", self.name), make).await?;
+        DiskResult::print(context, Verb::Change, txn).await
     }
 }
 
@@ -129,19 +125,17 @@ impl DeleteTemplate {
         };
         self.confirmed.review_deletion(context, &request.template, &header, &send).await?;
         let (label, ask) = (format!("delete template {}", self.template), send(header.clone()));
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        context.printer.print(&DiskResult::of(context, Verb::Delete, txn).await)
+        let txn = self.change.carry_out(context, &header, &label, ask).await?;
+        DiskResult::print(context, Verb::Delete, txn).await
     }
 }
 
 async fn list(context: &Context, domain: Option<&str>, labels: LabelConditions) -> Result<ExitCode, Failure> {
-    let domain = domain.map(|domain| parse_reference("--domain", domain)).transpose()?.unwrap_or_default();
+    let domain = parse_optional_reference("--domain", domain)?;
     let label_filter = labels.resolve(context).await?;
-    let list = list_all::<_, DiskView, _>(async |page| {
-        let request =
-            v1::ListTemplatesRequest { page: Some(page), domain: domain.clone(), label_filter: label_filter.clone() };
-        let answer = context.cluster.call(async |link| services::templates(link).list_templates(request.clone()).await);
-        answer.await.map(|answer| (answer.items, answer.page))
+    let list = list_all(context, async |link, page| {
+        let request = v1::ListTemplatesRequest { page, domain: domain.clone(), label_filter: label_filter.clone() };
+        services::templates(link).list_templates(request).await
     });
     context.printer.print(&list.await?.sorted_by(|disk| &disk.name))
 }
@@ -151,5 +145,5 @@ async fn show(context: &Context, template: &str) -> Result<ExitCode, Failure> {
     let get = async |link| services::templates(link).get_template(request.clone()).await;
     let answer = context.cluster.call(get).await?;
     let missing = || Failure::new(Class::NotFound, Reason::DiskNotFound, format!("there is no template {template}"));
-    context.printer.print(&DiskView::from(answer.template.ok_or_else(missing)?))
+    context.printer.print(&answer.template.ok_or_else(missing)?)
 }

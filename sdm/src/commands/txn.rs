@@ -11,7 +11,6 @@ use crate::output::Report;
 use crate::output::one_line;
 use crate::values::parse_request_id;
 use crate::views::TransactionDetail;
-use crate::views::TransactionView;
 use clap::Subcommand;
 use sdm_client::abort_transaction;
 use sdm_client::initiator;
@@ -107,7 +106,7 @@ impl Report for DryRunResult {
 
 #[derive(Serialize)]
 #[serde(transparent)]
-struct Retried(TransactionView);
+struct Retried(v1::Transaction);
 
 impl Report for Retried {
     fn text(&self) -> String {
@@ -117,7 +116,7 @@ impl Report for Retried {
 
 #[derive(Serialize)]
 #[serde(transparent)]
-struct Aborted(TransactionView);
+struct Aborted(v1::Transaction);
 
 impl Report for Aborted {
     fn text(&self) -> String {
@@ -154,7 +153,7 @@ pub(super) async fn abort(context: &Context, id: String, reason: String, dry_run
     context.attachment.set(Begun::Change(format!("sdm txn show {id}")));
     let txn = abort_transaction(&context.cluster, &id, &reason).await?;
     match txn.phase.as_str() {
-        "aborted" | "refused" => context.printer.print(&Aborted(txn.into())),
+        "aborted" | "refused" => context.printer.print(&Aborted(txn)),
         _ => Err(abort_recorded(txn)),
     }
 }
@@ -175,22 +174,16 @@ fn abort_recorded(txn: v1::Transaction) -> Failure {
 
 pub(super) async fn watch(context: &Context, id: &str) -> Result<ExitCode, Failure> {
     let answer = transaction_of(context, id).await?;
-    let Some(txn) = answer.transaction else {
-        return Err(Failure::new(
-            Class::NotFound,
-            Reason::TransactionNotFound,
-            format!("there is no transaction {id}"),
-        ));
-    };
+    let txn = answer.transaction.ok_or_else(|| not_found(id))?;
     context.attachment.set(Begun::Transaction(id.to_owned()));
     let label = txn.summary.clone();
     let ended = wait_for_outcome(&context.cluster, txn, &label, context.printer.format).await?;
-    context.printer.print(&Watched(ended.into()))
+    context.printer.print(&Watched(ended))
 }
 
 #[derive(Serialize)]
 #[serde(transparent)]
-struct Watched(TransactionView);
+struct Watched(v1::Transaction);
 
 impl Report for Watched {
     fn text(&self) -> String {
@@ -211,7 +204,7 @@ async fn retry(context: &Context, id: String, dry_run: bool) -> Result<ExitCode,
     };
     match answer.transaction {
         _ if dry_run => context.printer.print(&DryRunResult { dry_run, would: answer.would }),
-        Some(txn) => context.printer.print(&Retried(txn.into())),
+        Some(txn) => context.printer.print(&Retried(txn)),
         None => {
             Err(Failure::new(Class::Internal, Reason::EmptyAnswer, "the member's response contains no transaction"))
         }
@@ -233,14 +226,12 @@ async fn resolve_id(context: &Context, text: &str) -> Result<String, Failure> {
 
 async fn show(context: &Context, id: &str) -> Result<ExitCode, Failure> {
     let answer = transaction_of(context, id).await?;
-    let Some(txn) = answer.transaction else {
-        return Err(Failure::new(
-            Class::NotFound,
-            Reason::TransactionNotFound,
-            format!("there is no transaction {id}"),
-        ));
-    };
-    context.printer.print(&TransactionDetail { transaction: txn.into(), clock_ms: answer.clock_ms })
+    let txn = answer.transaction.ok_or_else(|| not_found(id))?;
+    context.printer.print(&TransactionDetail { transaction: txn, clock_ms: answer.clock_ms })
+}
+
+fn not_found(id: &str) -> Failure {
+    Failure::new(Class::NotFound, Reason::TransactionNotFound, format!("there is no transaction {id}"))
 }
 
 /// Gets a transaction with its history.

@@ -14,10 +14,10 @@ use crate::values::parse_time;
 use crate::views::List;
 use crate::views::Row;
 use crate::views::TransactionDetail;
-use crate::views::TransactionView;
 use sdm_client::services;
 use sdm_proto::limits::PAGE_SIZE_MAX;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::ListTransactionsRequest;
 use sdm_proto::wire::v1::PageRequest;
 use serde::Serialize;
@@ -56,7 +56,7 @@ impl TxnFilter {
 /// One item of a list that is printed as it arrives.
 #[derive(Serialize)]
 #[serde(transparent)]
-struct Line(TransactionView);
+struct Line(v1::Transaction);
 
 impl Report for Line {
     fn text(&self) -> String {
@@ -88,7 +88,7 @@ pub(super) async fn list(
             list.revision = page.revision;
         }
         is_empty &= answer.items.is_empty();
-        list.items.extend(answer.items.into_iter().map(TransactionView::from));
+        list.items.extend(answer.items);
         page_token = page.next_page_token;
         if limit > 0 && page_token.is_empty() {
             // New transactions can arrive between pages, and an old member ignores the limit.

@@ -8,7 +8,6 @@ use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::values::parse_reference;
-use crate::views::VolumeDetail;
 use clap::Args;
 use clap::Subcommand;
 use sdm_client::services;
@@ -100,8 +99,8 @@ impl SetLegality {
             response.warnings.iter().for_each(|warning| context.printer.warn(warning, ""));
             Ok::<_, sdm_client::Error>(response)
         };
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        context.printer.print(&DiskResult::of(context, Verb::Change, txn).await)
+        let txn = self.change.carry_out(context, &header, &label, ask).await?;
+        DiskResult::print(context, Verb::Change, txn).await
     }
 }
 
@@ -110,9 +109,8 @@ impl AcceptVolume {
         let header = self.change.mutation.header()?;
         let request = v1::AcceptVolumeRequest { header: Some(header.clone()), volume: parse_volume(&self.volume)? };
         let accept = async |link| VolumeServiceClient::new(link).accept_volume(request.clone()).await;
-        let (label, ask) = (format!("accept volume {}", self.volume), context.cluster.call(accept));
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        context.printer.print(&DiskResult::of(context, Verb::Change, txn).await)
+        let txn = self.change.submit(context, &header, &format!("accept volume {}", self.volume), accept).await?;
+        DiskResult::print(context, Verb::Change, txn).await
     }
 }
 
@@ -122,9 +120,8 @@ impl RepairProjection {
         let disk = parse_reference("DISK", &self.disk)?;
         let request = v1::RepairProjectionRequest { header: Some(header.clone()), disk };
         let repair = async |link| VolumeServiceClient::new(link).repair_projection(request.clone()).await;
-        let (label, ask) = (format!("repair {}", self.disk), context.cluster.call(repair));
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        context.printer.print(&DiskResult::of(context, Verb::Change, txn).await)
+        let txn = self.change.submit(context, &header, &format!("repair {}", self.disk), repair).await?;
+        DiskResult::print(context, Verb::Change, txn).await
     }
 }
 
@@ -133,6 +130,6 @@ async fn show(context: &Context, volume: &str) -> Result<ExitCode, Failure> {
     let get = async |link| services::volumes(link).get_volume(request.clone()).await;
     let answer = context.cluster.call(get).await?;
     let missing = || Failure::new(Class::NotFound, Reason::VolumeNotFound, format!("there is no volume {volume}"));
-    let (shown, places) = (answer.volume.ok_or_else(missing)?, answer.places);
-    context.printer.print(&VolumeDetail::of(shown, places, answer.revision))
+    answer.volume.as_ref().ok_or_else(missing)?;
+    context.printer.print(&answer)
 }

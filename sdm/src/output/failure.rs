@@ -128,27 +128,19 @@ struct ErrorView<'a> {
     reason: &'a str,
     message: &'a str,
     hint: &'a str,
-    blockers: Vec<BlockerView<'a>>,
+    blockers: &'a [Blocker],
     request_id: Option<&'a str>,
     exit_code: u8,
 }
 
-#[derive(Serialize)]
-struct BlockerView<'a> {
-    kind: &'a str,
-    id: &'a str,
-    description: &'a str,
-}
-
 impl<'a> From<&'a Failure> for ErrorView<'a> {
     fn from(failure: &'a Failure) -> Self {
-        let view = |b: &'a Blocker| BlockerView { kind: &b.kind, id: &b.id, description: b.description.as_str() };
         Self {
             class: word_of(failure.refusal.class),
             reason: &failure.refusal.reason,
             message: failure.refusal.message.as_str(),
             hint: failure.refusal.hint.as_str(),
-            blockers: failure.refusal.blockers.iter().map(view).collect(),
+            blockers: &failure.refusal.blockers,
             request_id: failure.request_id.as_deref(),
             exit_code: failure.exit_code.number(),
         }

@@ -45,13 +45,7 @@ impl Printer {
             Format::Jsonl => self.json_lines_of(report)?,
         };
         let written = if self.spares_stdout { io::stderr().write_all(text.as_bytes()) } else { write_all(&text) };
-        match written {
-            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-                let message = format!("the result cannot be written to stdout: {error}");
-                Err(Failure::new(Class::Internal, Reason::OutputFailed, message))
-            }
-            _ => Ok(ExitCode::Done),
-        }
+        is_read(written).map(|_| ExitCode::Done)
     }
 
     /// Prints the next result of a stream, as a single line in JSON. Returns false if the pipe was closed.
@@ -60,14 +54,7 @@ impl Printer {
             Format::Table => text_of(report),
             Format::Json | Format::Jsonl => line_of(&self.labelled(report))?,
         };
-        match write_all(&text) {
-            Ok(()) => Ok(true),
-            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
-            Err(error) => {
-                let message = format!("the result cannot be written to stdout: {error}");
-                Err(Failure::new(Class::Internal, Reason::OutputFailed, message))
-            }
-        }
+        is_read(write_all(&text))
     }
 
     /// Prints a warning to stderr, as a single line in JSON.
@@ -100,10 +87,7 @@ impl Printer {
 
     /// Returns one line per item of a list, or a single line for any other result.
     fn json_lines_of(self, report: &impl Report) -> Result<String, Failure> {
-        let value = serde_json::to_value(report).map_err(|error| {
-            let message = format!("the result cannot be written as JSON: {error}");
-            Failure::new(Class::Internal, Reason::OutputFailed, message)
-        })?;
+        let value = serde_json::to_value(report).map_err(not_json)?;
         match value.get("items").and_then(Value::as_array) {
             Some(items) => items.iter().map(|item| line_of(&self.labelled(item))).collect(),
             None => line_of(&self.labelled(&value)),
@@ -138,17 +122,29 @@ pub(super) fn terminal_safe(json: &str) -> String {
 }
 
 fn line_of(value: &impl Serialize) -> Result<String, Failure> {
-    let line = serde_json::to_string(value).map_err(|error| {
-        Failure::new(Class::Internal, Reason::OutputFailed, format!("the result cannot be written as JSON: {error}"))
-    })?;
+    let line = serde_json::to_string(value).map_err(not_json)?;
     Ok(terminal_safe(&line) + "\n")
 }
 
 fn json_of(report: &impl Serialize) -> Result<String, Failure> {
-    let text = serde_json::to_string_pretty(report).map_err(|error| {
-        Failure::new(Class::Internal, Reason::OutputFailed, format!("the result cannot be written as JSON: {error}"))
-    })?;
+    let text = serde_json::to_string_pretty(report).map_err(not_json)?;
     Ok(terminal_safe(&text) + "\n")
+}
+
+fn not_json(error: serde_json::Error) -> Failure {
+    Failure::new(Class::Internal, Reason::OutputFailed, format!("the result cannot be written as JSON: {error}"))
+}
+
+/// Returns false if the write found a closed pipe.
+fn is_read(written: io::Result<()>) -> Result<bool, Failure> {
+    match written {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
+        Err(error) => {
+            let message = format!("the result cannot be written to stdout: {error}");
+            Err(Failure::new(Class::Internal, Reason::OutputFailed, message))
+        }
+    }
 }
 
 fn write_all(text: &str) -> io::Result<()> {

@@ -7,12 +7,14 @@ use serde::Serialize;
 use std::io;
 use std::io::Write;
 use std::path::Path;
+use strum::IntoStaticStr;
 
 /// xz's default of 6 is several times slower and needs 94 MiB of memory.
 const XZ_LEVEL: u32 = 3;
 
 /// The values of `--compress`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 #[serde(rename_all = "lowercase")]
 pub enum Compression {
     #[value(alias = "gz")]
@@ -29,11 +31,7 @@ impl Compression {
     }
 
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Gzip => "gzip",
-            Self::Xz => "xz",
-            Self::Zstd => "zstd",
-        }
+        self.into()
     }
 }
 

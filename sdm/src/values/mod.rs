@@ -22,6 +22,7 @@ pub use endpoint::parse_member_address;
 pub use rate::parse_rate;
 pub use reference::parse_absolute_path;
 pub use reference::parse_name;
+pub use reference::parse_optional_reference;
 pub use reference::parse_reference;
 pub use request_id::parse_request_id;
 pub use resource::split as split_resource;

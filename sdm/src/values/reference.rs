@@ -23,6 +23,11 @@ pub fn parse_reference(option: &str, text: &str) -> Result<String, Refusal> {
     }
 }
 
+/// Returns an empty text for an absent reference, as the API expects.
+pub fn parse_optional_reference(option: &str, text: Option<&str>) -> Result<String, Refusal> {
+    text.map_or(Ok(String::new()), |text| parse_reference(option, text))
+}
+
 /// Parses a path on a worker's host. It must be absolute, because workers do not share this command's working
 /// directory.
 pub fn parse_absolute_path(option: &str, text: &str) -> Result<String, Refusal> {

@@ -1,4 +1,4 @@
-//! Text and JSON forms of a scheduled backup, and of a member's schedule.
+//! Text and JSON forms of a scheduled backup.
 
 use super::list::Row;
 use crate::output::age_text;
@@ -10,31 +10,6 @@ use sdm_state::feature_level::FEATURE_LEVEL_MIN;
 use serde::Serialize;
 use std::cmp::Reverse;
 use std::path::Path;
-
-#[derive(Serialize)]
-pub struct BackupScheduleView {
-    member: String,
-    directory: String,
-    interval_ms: u64,
-    /// The number of backups.
-    files: usize,
-    /// Why the last attempt failed.
-    error: Option<String>,
-    overdue: bool,
-}
-
-impl From<&v1::MemberBackups> for BackupScheduleView {
-    fn from(backups: &v1::MemberBackups) -> Self {
-        Self {
-            member: backups.member.clone(),
-            directory: backups.directory.clone(),
-            interval_ms: backups.interval_ms,
-            files: backups.files.len(),
-            error: Some(backups.error.clone()).filter(|error| !error.is_empty()),
-            overdue: backups.overdue,
-        }
-    }
-}
 
 #[derive(Serialize)]
 pub struct BackupView {

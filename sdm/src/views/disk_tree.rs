@@ -1,9 +1,10 @@
 //! Renders a disk's volume chain for `sdm disk tree`.
 
-use super::DiskView;
-use super::volume::VolumeView;
+use super::cells::reference_text;
 use crate::output::Report;
 use crate::output::bytes_text;
+use crate::output::plural;
+use sdm_proto::wire::v1;
 use serde::Serialize;
 use std::fmt::Write as _;
 
@@ -13,23 +14,13 @@ const NAMED_MAX: usize = 4;
 /// Prints as a tree in text, and as the disk in JSON.
 #[derive(Serialize)]
 #[serde(transparent)]
-pub struct DiskTree(DiskView);
-
-impl DiskTree {
-    #[must_use]
-    pub fn of(disk: DiskView) -> Self {
-        Self(disk)
-    }
-}
+pub struct DiskTree(pub v1::Disk);
 
 impl Report for DiskTree {
     fn text(&self) -> String {
         let Self(disk) = self;
         let kind = if disk.template { "template" } else { "disk" };
-        let layers = match disk.volumes.len() {
-            1 => "1 volume".to_owned(),
-            many => format!("{many} volumes"),
-        };
+        let layers = plural(disk.volumes.len() as u64, "volume");
         let mut text =
             format!("{kind} {} on {} ({}, {layers})\n", disk.name, disk.domain, bytes_text(disk.virtual_size));
         for (depth, volume) in disk.volumes.iter().enumerate() {
@@ -39,15 +30,13 @@ impl Report for DiskTree {
     }
 }
 
-fn layer(volume: &VolumeView, disk: &str) -> String {
+fn layer(volume: &v1::Volume, disk: &str) -> String {
     // A volume frozen by another disk is that disk's snapshot, not this one's.
-    let what = match (&volume.snapshot, &volume.made_by) {
-        (Some(name), Some(maker)) if maker.id != disk => match &maker.name {
-            Some(owner) => format!("snapshot {name} of {owner}"),
-            None => "layer of a deleted disk".to_owned(),
-        },
-        (Some(name), _) => format!("snapshot {name}"),
-        (None, _) => volume.role.clone(),
+    let what = match (volume.snapshot.as_str(), volume.made_by.as_ref().filter(|maker| maker.id != disk)) {
+        ("", _) => volume.role.clone(),
+        (name, None) => format!("snapshot {name}"),
+        (_, Some(maker)) if maker.name.is_empty() => "layer of a deleted disk".to_owned(),
+        (name, Some(maker)) => format!("snapshot {name} of {}", maker.name),
     };
     let mut line = format!(
         "{}  {}  {what}  virtual size {}, allocated {}",
@@ -64,7 +53,7 @@ fn layer(volume: &VolumeView, disk: &str) -> String {
     }
     let others: Vec<_> = volume.users.iter().filter(|user| user.id != disk).collect();
     if !others.is_empty() {
-        let named: Vec<_> = others.iter().take(NAMED_MAX).map(|user| user.label()).collect();
+        let named: Vec<_> = others.iter().take(NAMED_MAX).map(|user| reference_text(user)).collect();
         let all = usize::try_from(volume.users_count.saturating_sub(1)).unwrap_or(usize::MAX).max(others.len());
         let more = if all > named.len() { format!(" and {} more", all - named.len()) } else { String::new() };
         _ = write!(line, "  shared with {}{more}", named.join(", "));

@@ -1,6 +1,5 @@
 //! Text and JSON forms of the plan that `--dry-run` prints.
 
-use super::BlockerView;
 use super::list::fields_text;
 use crate::output::Report;
 use crate::output::bytes_text;
@@ -11,92 +10,45 @@ use std::fmt::Write as _;
 
 #[derive(Serialize)]
 pub struct DryRunView {
-    /// Always true, so that a script can add_field it from the result of a change.
-    pub dry_run: bool,
-    pub summary: String,
-    pub objects: Vec<String>,
-    pub locks: Vec<PlannedLockView>,
-    /// Storage operations, in order.
-    pub steps: Vec<String>,
-    /// Directories that would be created.
-    pub placements: Vec<PlannedPlacementView>,
-    pub reserved_bytes: u64,
-    /// Log entries needed if nothing fails.
-    pub log_entries: u32,
-    /// What currently blocks the request.
-    pub would_wait_for: Vec<BlockerView>,
-    pub warnings: Vec<String>,
-    /// Log index of the state that the plan is based on.
-    pub revision: u64,
-}
-
-#[derive(Serialize)]
-pub struct PlannedLockView {
-    resource: String,
-    name: String,
-    mode: String,
-}
-
-#[derive(Serialize)]
-pub struct PlannedPlacementView {
-    domain_id: String,
-    domain: String,
-    layers: Vec<String>,
-    reserved_bytes: u64,
+    /// Always true, so that a script can tell a plan from the result of a change.
+    dry_run: bool,
+    #[serde(flatten)]
+    plan: v1::DryRun,
 }
 
 impl From<v1::DryRun> for DryRunView {
     fn from(plan: v1::DryRun) -> Self {
-        let lock = |v1::PlannedLock { resource, name, mode }| PlannedLockView { resource, name, mode };
-        let placement = |v1::PlannedPlacement { domain_id, domain, layers, reserved_bytes }| PlannedPlacementView {
-            domain_id,
-            domain,
-            layers,
-            reserved_bytes,
-        };
-        Self {
-            dry_run: true,
-            summary: plan.summary,
-            objects: plan.objects,
-            locks: plan.locks.into_iter().map(lock).collect(),
-            steps: plan.steps,
-            placements: plan.placements.into_iter().map(placement).collect(),
-            reserved_bytes: plan.reserved_bytes,
-            log_entries: plan.log_entries,
-            would_wait_for: plan.would_wait_for.into_iter().map(BlockerView::from).collect(),
-            warnings: plan.warnings,
-            revision: plan.revision,
-        }
+        Self { dry_run: true, plan }
     }
 }
 
 impl Report for DryRunView {
     fn text(&self) -> String {
-        let mut fields = Vec::new();
+        let (plan, mut fields) = (&self.plan, Vec::new());
         let mut add_field = |name: &'static str, lines: Vec<String>, none: &str| {
             let lines = if lines.is_empty() && !none.is_empty() { vec![none.to_owned()] } else { lines };
             for (at, line) in lines.into_iter().enumerate() {
                 fields.push((if at == 0 { name } else { "" }, line));
             }
         };
-        let locks = self.locks.iter().map(|lock| format!("{} {}", lock.name, lock.mode)).collect();
+        let locks = plan.locks.iter().map(|lock| format!("{} {}", lock.name, lock.mode)).collect();
         add_field("locks", locks, "none");
-        let steps = self.steps.iter().enumerate().map(|(at, step)| format!("{}. {step}", at + 1)).collect();
+        let steps = plan.steps.iter().enumerate().map(|(at, step)| format!("{}. {step}", at + 1)).collect();
         add_field("steps", steps, "none (metadata only)");
-        for placement in &self.placements {
+        for placement in &plan.placements {
             let layers = placement.layers.iter().map(|layer| format!("in {}: {layer}", placement.domain)).collect();
             add_field("new", layers, "");
         }
-        add_field("space", vec![format!("{} reserved", bytes_text(self.reserved_bytes))], "");
+        add_field("space", vec![format!("{} reserved", bytes_text(plan.reserved_bytes))], "");
         add_field(
             "log",
-            vec![format!("{} {}", self.log_entries, if self.log_entries == 1 { "entry" } else { "entries" })],
+            vec![format!("{} {}", plan.log_entries, if plan.log_entries == 1 { "entry" } else { "entries" })],
             "",
         );
-        let blockers = self.would_wait_for.iter().map(|b| format!("{} {}: {}", b.kind, b.id, b.description)).collect();
+        let blockers = plan.would_wait_for.iter().map(|b| format!("{} {}: {}", b.kind, b.id, b.description)).collect();
         add_field("waits for", blockers, "nothing (would start immediately)");
-        add_field("warning", self.warnings.clone(), "");
-        let mut text = format!("plan: {}\n", one_line(&self.summary));
+        add_field("warning", plan.warnings.clone(), "");
+        let mut text = format!("plan: {}\n", one_line(&plan.summary));
         for line in fields_text(&fields).lines() {
             _ = writeln!(text, "  {line}");
         }

@@ -11,129 +11,66 @@ use std::fmt::Write as _;
 
 #[derive(Serialize)]
 pub struct ExplanationView {
-    kind: String,
-    id: String,
-    name: String,
-    title: String,
-    state: String,
-    chain: Vec<LinkView>,
-    waits_for: Vec<LinkView>,
-    blocks: Vec<LinkView>,
-    facts: Vec<FactView>,
-    ways_out: Vec<ActionView>,
-    not_safe: Vec<String>,
-    events: Vec<ClusterEventView>,
-    clock_ms: u64,
+    #[serde(flatten)]
+    pub explanation: v1::Explanation,
+    /// Ages are shown relative to this.
+    pub clock_ms: u64,
 }
 
-/// An object related to the one being explained.
-#[derive(Serialize)]
-struct LinkView {
-    role: String,
-    kind: String,
-    id: String,
-    name: String,
-    state: String,
-    since_ms: u64,
-    position: u32,
-    text: String,
-}
-
-#[derive(Serialize)]
-struct FactView {
-    name: String,
-    value: String,
-}
-
-#[derive(Serialize)]
-struct ActionView {
-    text: String,
-    command: Option<String>,
-}
-
-impl From<v1::ExplainedLink> for LinkView {
-    fn from(link: v1::ExplainedLink) -> Self {
-        let v1::ExplainedLink { role, kind, id, name, state, since_ms, position, text } = link;
-        Self { role, kind, id, name, state, since_ms, position, text }
+fn link_text(link: &v1::ExplainedLink, now_ms: u64) -> String {
+    let mut line = format!("{:<12}  {}", link.role, link.name);
+    if !link.state.is_empty() {
+        _ = write!(line, "  {}", link.state);
     }
-}
-
-impl LinkView {
-    fn line(&self, now_ms: u64) -> String {
-        let mut line = format!("{:<12}  {}", self.role, self.name);
-        if !self.state.is_empty() {
-            _ = write!(line, "  {}", self.state);
-        }
-        if self.since_ms > 0 {
-            _ = write!(line, " for {}", age_text(now_ms.saturating_sub(self.since_ms)));
-        }
-        if self.position > 0 {
-            _ = write!(line, ", position {}", self.position);
-        }
-        if !self.text.is_empty() {
-            _ = write!(line, "  {}", self.text);
-        }
-        one_line(&line)
+    if link.since_ms > 0 {
+        _ = write!(line, " for {}", age_text(now_ms.saturating_sub(link.since_ms)));
     }
-}
-
-impl ExplanationView {
-    /// Ages are shown relative to `clock_ms`.
-    #[must_use]
-    pub fn new(explanation: v1::Explanation, clock_ms: u64) -> Self {
-        let links = |links: Vec<v1::ExplainedLink>| links.into_iter().map(LinkView::from).collect();
-        Self {
-            kind: explanation.kind,
-            id: explanation.id,
-            name: explanation.name,
-            title: explanation.title,
-            state: explanation.state,
-            chain: links(explanation.chain),
-            waits_for: links(explanation.waits_for),
-            blocks: links(explanation.blocks),
-            facts: explanation.facts.into_iter().map(|fact| FactView { name: fact.name, value: fact.value }).collect(),
-            ways_out: explanation
-                .ways_out
-                .into_iter()
-                .map(|way| ActionView { text: way.text, command: Some(way.command).filter(|text| !text.is_empty()) })
-                .collect(),
-            not_safe: explanation.not_safe,
-            events: explanation.events.into_iter().map(|event| ClusterEventView::new(event, clock_ms)).collect(),
-            clock_ms,
-        }
+    if link.position > 0 {
+        _ = write!(line, ", position {}", link.position);
     }
+    if !link.text.is_empty() {
+        _ = write!(line, "  {}", link.text);
+    }
+    one_line(&line)
 }
 
 impl Report for ExplanationView {
     fn text(&self) -> String {
+        let Self { explanation, clock_ms } = self;
         let mut text = String::new();
-        _ = writeln!(text, "{}  {}  {}", one_line(&self.name), one_line(&self.state), one_line(&self.title));
-        for link in self.chain.iter().chain(&self.waits_for) {
-            _ = writeln!(text, " {}", link.line(self.clock_ms));
+        _ = writeln!(
+            text,
+            "{}  {}  {}",
+            one_line(&explanation.name),
+            one_line(&explanation.state),
+            one_line(&explanation.title)
+        );
+        for link in explanation.chain.iter().chain(&explanation.waits_for) {
+            _ = writeln!(text, " {}", link_text(link, *clock_ms));
         }
-        for fact in &self.facts {
+        for fact in &explanation.facts {
             _ = writeln!(text, " {:<12}  {}", one_line(&fact.name), one_line(&fact.value));
         }
-        for (at, link) in self.blocks.iter().enumerate() {
-            let line = link.line(self.clock_ms);
+        for (at, link) in explanation.blocks.iter().enumerate() {
+            let line = link_text(link, *clock_ms);
             let rest = line.strip_prefix("waits").map_or(line.as_str(), str::trim_start);
             _ = writeln!(text, " {:<12}  {rest}", if at == 0 { "blocks" } else { "" });
         }
-        if !self.ways_out.is_empty() {
+        if !explanation.ways_out.is_empty() {
             text.push_str(" safe actions\n");
         }
-        for (at, way) in self.ways_out.iter().enumerate() {
-            let command = way.command.as_ref().map(|command| format!("  -> {command}")).unwrap_or_default();
+        for (at, way) in explanation.ways_out.iter().enumerate() {
+            let command = if way.command.is_empty() { String::new() } else { format!("  -> {}", way.command) };
             _ = writeln!(text, "   {}. {}{command}", at + 1, one_line(&way.text));
         }
-        for not_safe in &self.not_safe {
+        for not_safe in &explanation.not_safe {
             _ = writeln!(text, "   not safe: {}", one_line(not_safe));
         }
-        if !self.events.is_empty() {
+        if !explanation.events.is_empty() {
             text.push_str(" recent events\n");
         }
-        for event in &self.events {
-            text.push_str(&event.text());
+        for event in &explanation.events {
+            text.push_str(&ClusterEventView { event: event.clone(), clock_ms: *clock_ms }.text());
         }
         text
     }
@@ -175,6 +112,6 @@ mod tests {
                         blocks        lock/815  waiting for 1m00s, position 1  move\n \
                         safe actions\n   1. it comes back\n   2. it is down  -> sdm worker confirm-down node-d\n   \
                         not safe: lock break before that\n";
-        assert_eq!(ExplanationView::new(explanation, 61_000).text(), expected);
+        assert_eq!(ExplanationView { explanation, clock_ms: 61_000 }.text(), expected);
     }
 }

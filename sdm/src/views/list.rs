@@ -35,12 +35,17 @@ impl<T: Row> Report for List<T> {
         if self.items.is_empty() {
             return format!("{}\n", T::EMPTY_TEXT);
         }
-        let mut table = Table::new(T::HEADINGS);
-        for item in &self.items {
-            table.row(item.cells());
-        }
-        table.render()
+        table_of(&self.items).render()
     }
+}
+
+/// A table with one row per item.
+pub fn table_of<T: Row>(items: &[T]) -> Table {
+    let mut table = Table::new(T::HEADINGS);
+    for item in items {
+        table.row(item.cells());
+    }
+    table
 }
 
 /// A single item, printed as one field per line.
@@ -58,6 +63,11 @@ impl<T: Fields> Report for Shown<T> {
 pub trait Fields: Serialize {
     /// Labels and values, in display order.
     fn fields(&self) -> Vec<(&'static str, String)>;
+}
+
+/// A field that is shown only if it has a value.
+pub fn unless_empty(label: &'static str, value: &str) -> Option<(&'static str, String)> {
+    (!value.is_empty()).then(|| (label, value.to_owned()))
 }
 
 /// Renders fields with their values aligned.

@@ -1,57 +1,10 @@
-//! Table and JSON forms of a cluster member.
+//! The text forms of a cluster member.
 
 use super::list::Row;
 use crate::output::or_dash;
 use sdm_proto::wire::v1;
-use serde::Serialize;
 
-/// One line of `sdm member list`, one object of `members` in `sdm status`.
-#[derive(Serialize)]
-pub struct MemberView {
-    pub name: String,
-    pub id: u64,
-    pub address: String,
-    /// leader, follower, learner, joining or announced.
-    pub role: String,
-    /// Whether the responding member can reach this member.
-    pub reachable: bool,
-    /// Log index that it has applied; 0 when unreachable.
-    pub applied_index: u64,
-    /// Entries behind.
-    pub lag: u64,
-    pub version: String,
-    /// Why it is unreachable; empty otherwise.
-    pub error: String,
-    /// Highest feature level that it supports; 0 when not known.
-    pub feature_level_max: u32,
-    /// Log index of the last state hash that members compare; 0 if there is none yet.
-    pub hash_index: u64,
-    /// Hash of its state after that entry, in hex.
-    pub state_hash: String,
-}
-
-impl From<v1::Member> for MemberView {
-    fn from(member: v1::Member) -> Self {
-        let v1::Member { name, id, address, role, reachable, applied_index, lag, version, error, .. } = member;
-        let v1::Member { feature_level_max, hash_index, state_hash, .. } = member;
-        Self {
-            name,
-            id,
-            address,
-            role,
-            reachable,
-            applied_index,
-            lag,
-            version,
-            error,
-            feature_level_max,
-            hash_index,
-            state_hash,
-        }
-    }
-}
-
-impl Row for MemberView {
+impl Row for v1::Member {
     const HEADINGS: &'static [&'static str] =
         &["NAME", ">ID", "ADDRESS", "ROLE", "STATE", ">APPLIED", ">LAG", "VERSION", ">LEVEL", "ERROR"];
 

@@ -1,10 +1,11 @@
 //! The printed forms of API objects, one file per object type; `list` has the generic table and field layouts.
 //!
-//! The views are separate structs so that the CLI's JSON stays stable independently of the wire format. Keys are
-//! snake_case, 64-bit values are numbers, bytes are hex, absent values are null, and no field is omitted.
+//! Most messages print as they are, with the JSON form that `proto/build/json.rs` derives. A struct here wraps a message
+//! only to add something to it. `cells` has the text of values that several objects show.
 
 mod attachment;
 mod backup;
+mod cells;
 mod certificate;
 mod disk;
 mod disk_tree;
@@ -29,36 +30,28 @@ mod vm;
 mod volume;
 mod worker;
 
-pub use attachment::AttachmentView;
 pub use backup::BackupView;
-pub use certificate::CertificateView;
 pub use certificate::IdentityView;
-pub use certificate::JoinTokenView;
-pub use disk::DiskView;
 pub use disk_tree::DiskTree;
-pub use domain::DomainView;
 pub use dry_run::DryRunView;
 pub use event::ClusterEventView;
 pub use explanation::ExplanationView;
-pub use garbage::GarbageView;
-pub use job::JobView;
+pub use garbage::GarbageDetail;
+pub use job::job_state_text;
+pub use job::next_job_command;
 pub use list::Fields;
 pub use list::List;
 pub use list::Row;
 pub use list::Shown;
 pub use list::fields_text;
-pub use lock::BlockerView;
-pub use lock::LockView;
-pub use member::MemberView;
-pub use setting::SettingView;
-pub use snapshot::SnapshotView;
+pub use list::table_of;
+pub use list::unless_empty;
+pub use setting::unit_of;
 pub use status::StatusView;
-pub use storage::StorageView;
+pub use storage::storage_fields;
 pub use survey::AttachPlanView;
-pub use transaction::TransactionView;
+pub use transaction::TransactionText;
 pub use transaction_detail::TransactionDetail;
-pub use vm::VmView;
-pub use volume::VolumeDetail;
 pub use worker::WorkerView;
 
 #[cfg(test)]

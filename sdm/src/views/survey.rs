@@ -15,46 +15,11 @@ pub struct AttachPlanView {
     #[serde(flatten)]
     plan: DryRunView,
     /// The entries of `images/` that sdm did not create, or that changed while the domain was detached.
-    images: Vec<ImageView>,
-}
-
-#[derive(Serialize)]
-struct ImageView {
-    /// The name in `images/`.
-    entry: String,
-    /// legal, illegal or skipped.
-    state: String,
-    problem: Option<String>,
-    disk_id: Option<String>,
-    name: Option<String>,
-    ovirt_alias: Option<String>,
-    ovirt_type: Option<String>,
-    template: bool,
-    format: Option<String>,
-    virtual_size: u64,
-    /// Base first.
-    volume_ids: Vec<String>,
-    notes: Vec<String>,
+    images: Vec<v1::SurveyedImage>,
 }
 
 impl AttachPlanView {
-    pub fn new(plan: v1::DryRun, images: Vec<v1::SurveyedImage>) -> Self {
-        let some = |text: String| Some(text).filter(|text| !text.is_empty());
-        let image = |image: v1::SurveyedImage| ImageView {
-            entry: image.entry,
-            state: image.state,
-            problem: some(image.problem),
-            disk_id: some(image.disk_id),
-            name: some(image.name),
-            ovirt_alias: some(image.alias),
-            ovirt_type: some(image.disk_type),
-            template: image.template,
-            format: some(image.format),
-            virtual_size: image.virtual_size,
-            volume_ids: image.volume_ids,
-            notes: image.notes,
-        };
-        let mut images: Vec<ImageView> = images.into_iter().map(image).collect();
+    pub fn new(plan: v1::DryRun, mut images: Vec<v1::SurveyedImage>) -> Self {
         images.sort_by(|a, b| a.name.cmp(&b.name));
         Self { plan: plan.into(), images }
     }
@@ -68,22 +33,21 @@ impl Report for AttachPlanView {
         let mut disks = Table::new(&["NAME", "KIND", "FORMAT", ">SIZE", ">VOLUMES", "STATE", "ID", "NAME IN OVIRT"]);
         let mut findings = String::new();
         for image in &self.images {
-            let text = |field: &Option<String>| or_dash(field.as_deref().unwrap_or_default());
-            if image.name.is_some() {
+            if !image.name.is_empty() {
                 disks.row([
-                    text(&image.name),
-                    disk_kind(image.template, &text(&image.ovirt_type)).to_owned(),
-                    text(&image.format),
+                    or_dash(&image.name),
+                    disk_kind(image.template, &image.disk_type).to_owned(),
+                    or_dash(&image.format),
                     bytes_text(image.virtual_size),
                     image.volume_ids.len().to_string(),
                     image.state.clone(),
-                    text(&image.disk_id),
-                    text(&image.ovirt_alias),
+                    or_dash(&image.disk_id),
+                    or_dash(&image.alias),
                 ]);
             }
-            let subject = image.name.clone().unwrap_or_else(|| format!("images/{}", image.entry));
-            let problems = image.problem.iter().map(|problem| (image.state.as_str(), problem));
-            for (kind, finding) in problems.chain(image.notes.iter().map(|note| ("note", note))) {
+            let subject = if image.name.is_empty() { format!("images/{}", image.entry) } else { image.name.clone() };
+            let problem = (!image.problem.is_empty()).then_some((image.state.as_str(), &image.problem));
+            for (kind, finding) in problem.into_iter().chain(image.notes.iter().map(|note| ("note", note))) {
                 findings += &format!("{}\n", one_line(&format!("{kind}: {subject}: {finding}")));
             }
         }

@@ -39,22 +39,22 @@ fn status_from_an_old_member_does_not_claim_that_backups_are_off() {
 
 #[test]
 fn empty_messages_keep_all_their_keys() {
-    holds_every_field("Member", &json(&MemberView::from(v1::Member::default())));
-    holds_every_field("Domain", &json(&DomainView::from(v1::Domain::default())));
-    holds_every_field("Disk", &json(&DiskView::from(v1::Disk::default())));
-    holds_every_field("Snapshot", &json(&SnapshotView::from(v1::Snapshot::default())));
-    holds_every_field("Setting", &json(&SettingView::from(v1::Setting::default())));
+    holds_every_field("Member", &json(&v1::Member::default()));
+    holds_every_field("Domain", &json(&v1::Domain::default()));
+    holds_every_field("Disk", &json(&v1::Disk::default()));
+    holds_every_field("Snapshot", &json(&v1::Snapshot::default()));
+    holds_every_field("Setting", &json(&v1::Setting::default()));
     holds_every_field("DryRun", &json(&DryRunView::from(v1::DryRun::default())));
-    holds_every_field("Lockspace", &json(&sanlock::LockspaceView::from(v1::Lockspace::default())));
-    holds_every_field("LockspaceHost", &json(&sanlock::LockspaceHostView::from(v1::LockspaceHost::default())));
-    holds_every_field("StorageLease", &json(&sanlock::StorageLeaseView::from(v1::StorageLease::default())));
-    holds_every_field("Vm", &json(&VmView::from(v1::Vm::default())));
-    holds_every_field("VmDisk", &json(&vm::VmDiskView::from(v1::VmDisk::default())));
-    holds_every_field("Lock", &json(&LockView::from(v1::Lock::default())));
-    holds_every_field("Job", &json(&JobView::from(v1::Job::default())));
+    holds_every_field("Lockspace", &json(&v1::Lockspace::default()));
+    holds_every_field("LockspaceHost", &json(&v1::LockspaceHost::default()));
+    holds_every_field("StorageLease", &json(&v1::StorageLease::default()));
+    holds_every_field("Vm", &json(&v1::Vm::default()));
+    holds_every_field("VmDisk", &json(&v1::VmDisk::default()));
+    holds_every_field("Lock", &json(&v1::Lock::default()));
+    holds_every_field("Job", &json(&v1::Job::default()));
     holds_every_field("Worker", &json(&WorkerView::from(v1::Worker::default())));
-    holds_every_field("Garbage", &json(&GarbageView::from(v1::Garbage::default())));
-    holds_every_field("Transaction", &json(&TransactionView::from(v1::Transaction::default())));
+    holds_every_field("Garbage", &json(&v1::Garbage::default()));
+    holds_every_field("Transaction", &json(&v1::Transaction::default()));
     holds_every_field("GetStatusResponse", &json(&StatusView::from(v1::GetStatusResponse::default())));
     holds_every_field("Counts", &json(&StatusView::from(v1::GetStatusResponse::default()))["counts"]);
 }
@@ -62,14 +62,14 @@ fn empty_messages_keep_all_their_keys() {
 #[test]
 fn nested_messages_keep_all_their_keys() {
     let refusal = v1::Refusal { blockers: vec![v1::Blocker::default()], ..Default::default() };
-    let txn = json(&TransactionView::from(v1::Transaction {
+    let txn = json(&v1::Transaction {
         attempt: Some(v1::Attempt::default()),
         refusal: Some(refusal),
         outcome: Some(v1::Outcome::default()),
         transfer: Some(v1::Transfer::default()),
         history: vec![v1::Event::default()],
         ..Default::default()
-    }));
+    });
     for (message, key) in
         [("Attempt", "attempt"), ("Refusal", "refusal"), ("Outcome", "outcome"), ("Transfer", "transfer")]
     {
@@ -79,13 +79,13 @@ fn nested_messages_keep_all_their_keys() {
     holds_every_field("Blocker", &txn["refusal"]["blockers"][0]);
 
     let disk = v1::Disk { volumes: vec![v1::Volume::default()], ..Default::default() };
-    holds_every_field("Volume", &json(&DiskView::from(disk))["volumes"][0]);
+    holds_every_field("Volume", &json(&disk)["volumes"][0]);
     let job = v1::Job { progress: Some(v1::JobProgress::default()), ..Default::default() };
-    holds_every_field("JobProgress", &json(&JobView::from(job))["progress"]);
+    holds_every_field("JobProgress", &json(&job)["progress"]);
     let job = v1::Job { throttle: Some(v1::Throttle::default()), ..Default::default() };
-    holds_every_field("Throttle", &json(&JobView::from(job))["throttle"]);
+    holds_every_field("Throttle", &json(&job)["throttle"]);
     let lock = v1::Lock { resources: vec![v1::LockedResource::default()], ..Default::default() };
-    holds_every_field("LockedResource", &json(&LockView::from(lock))["resources"][0]);
+    holds_every_field("LockedResource", &json(&lock)["resources"][0]);
     let worker = v1::Worker { domains: vec![v1::WorkerDomain::default()], ..Default::default() };
     holds_every_field("WorkerDomain", &json(&WorkerView::from(worker))["domains"][0]);
     let check = v1::GetStatusResponse { checks: vec![v1::HealthCheck::default()], ..Default::default() };
@@ -94,16 +94,28 @@ fn nested_messages_keep_all_their_keys() {
 
 #[test]
 fn large_numbers_are_numbers_and_bytes_are_hex() {
-    let disk = json(&DiskView::from(v1::Disk { virtual_size: u64::MAX, ..Default::default() }));
+    let disk = json(&v1::Disk { virtual_size: u64::MAX, ..Default::default() });
     assert_eq!(disk["virtual_size"], serde_json::json!(u64::MAX));
     let transfer = v1::Transfer { ticket: vec![0, 0xab].into(), ..Default::default() };
-    let txn = json(&TransactionView::from(v1::Transaction { transfer: Some(transfer), ..Default::default() }));
+    let txn = json(&v1::Transaction { transfer: Some(transfer), ..Default::default() });
     assert_eq!(txn["transfer"]["ticket"], "00ab");
 }
 
 #[test]
+fn empty_values_are_null_and_derived_keys_are_present() {
+    let snapshots = vec![v1::Snapshot { id: "s".into(), created_unix_ms: 1000, ..Default::default() }];
+    let attachments = vec![v1::Attachment { access: v1::AttachmentAccess::Write.into(), ..Default::default() }];
+    let disk = json(&v1::Disk { snapshots, attachments, volumes: vec![v1::Volume::default()], ..Default::default() });
+    assert_eq!((disk.get("ovirt_type"), disk.get("created_at")), (Some(&Value::Null), Some(&Value::Null)));
+    assert_eq!(disk["legal"], false);
+    assert_eq!(disk["snapshots"][0]["volume_id"], "s");
+    assert_eq!(disk["snapshots"][0]["created_at"], "1970-01-01T00:00:01Z");
+    assert_eq!(disk["attachments"][0]["access"], "write");
+}
+
+#[test]
 fn a_list_is_an_object_with_items_and_revision() {
-    let list = List { items: vec![MemberView::from(v1::Member::default())], revision: 7 };
+    let list = List { items: vec![v1::Member::default()], revision: 7 };
     let value = json(&list);
     assert_eq!(value["revision"], 7);
     assert_eq!(value["items"].as_array().map(Vec::len), Some(1));

@@ -1,20 +1,25 @@
 //! Renders a transaction's details and history for `sdm txn show`.
 
-use super::TransactionView;
 use super::list::fields_text;
+use super::list::unless_empty;
+use super::sanlock::lease_fields;
+use super::transaction::standing_text;
+use super::transaction::subject;
 use crate::output::Report;
 use crate::output::age_text;
 use crate::output::bytes_text;
 use crate::output::clock_text;
 use crate::output::one_line;
 use crate::output::or_dash;
+use sdm_proto::human::known_utc_text;
+use sdm_proto::wire::v1;
 use serde::Serialize;
 use std::fmt::Write as _;
 
 #[derive(Serialize)]
 pub struct TransactionDetail {
     #[serde(flatten)]
-    pub transaction: TransactionView,
+    pub transaction: v1::Transaction,
     /// The cluster's clock in milliseconds, for ages.
     pub clock_ms: u64,
 }
@@ -26,23 +31,19 @@ impl TransactionDetail {
         let txn = &self.transaction;
         let mut fields = vec![
             ("txn", txn.id.clone()),
-            ("summary", format!("{}   ({})", txn.what(), txn.kind)),
+            ("summary", format!("{}   ({})", subject(txn), txn.kind)),
             ("phase", format!("{}   {}", txn.phase, txn.phase_reason)),
             ("initiator", or_dash(&txn.initiator)),
             ("started", self.began()),
         ];
-        let mut put = |name, value: String| {
-            if !value.is_empty() {
-                fields.push((name, value));
-            }
-        };
+        let mut put = |name, value: String| fields.extend(unless_empty(name, &value));
         put("reason", txn.reason.clone());
         if txn.finished_ms > 0 {
             let took = age_text(txn.finished_ms.saturating_sub(txn.began_ms));
             put("ended", format!("{}   after {took}", clock_text(txn.finished_ms, self.clock_ms)));
         } else {
             if let Some(standing) = &txn.standing {
-                put("status", standing.summary());
+                put("status", standing_text(standing));
                 put("awaits", standing.awaits.clone());
             }
             if txn.deadline_ms > 0 {
@@ -54,16 +55,15 @@ impl TransactionDetail {
         }
         put("objects", txn.objects.join("  "));
         put("locks", txn.locks.join("  "));
-        for (name, value) in txn.lease.iter().flat_map(|lease| lease.fields()) {
+        for (name, value) in txn.lease.iter().flat_map(lease_fields) {
             put(name, value);
         }
-        put("job", txn.job_id.clone().unwrap_or_default());
+        put("job", txn.job_id.clone());
         put("attempt", self.attempt());
         put("last error", txn.last_error.clone());
-        put(
-            "runs under",
-            txn.under_token.as_ref().map(|token| format!("client lock with token {token}")).unwrap_or_default(),
-        );
+        if !txn.under_token.is_empty() {
+            put("runs under", format!("client lock with token {}", txn.under_token));
+        }
         put("next", txn.standing.as_ref().map(|standing| standing.next_commands.join("   ")).unwrap_or_default());
         put("result", self.outcome());
         fields
@@ -71,7 +71,7 @@ impl TransactionDetail {
 
     fn began(&self) -> String {
         let ago = clock_text(self.transaction.began_ms, self.clock_ms);
-        match &self.transaction.began_at {
+        match known_utc_text(self.transaction.began_unix_ms) {
             Some(at) => format!("{at}   {ago}"),
             None => ago,
         }
@@ -79,8 +79,11 @@ impl TransactionDetail {
 
     fn attempt(&self) -> String {
         let Some(attempt) = &self.transaction.attempt else { return String::new() };
-        let source =
-            attempt.source_worker.as_ref().map(|source| format!(", reading from {source}")).unwrap_or_default();
+        let source = if attempt.source_worker.is_empty() {
+            String::new()
+        } else {
+            format!(", reading from {}", attempt.source_worker)
+        };
         let durable = if attempt.total_bytes > 0 {
             format!(", {} of {} copied", bytes_text(attempt.checkpoint_bytes), bytes_text(attempt.total_bytes))
         } else {
@@ -97,11 +100,11 @@ impl TransactionDetail {
             ("placement", &outcome.placement_id),
             ("digest", &outcome.digest),
             ("BLAKE3", &outcome.blake3),
-            ("attachment", &outcome.attachment),
+            ("attachment", &outcome.attachment.map(|token| token.to_string()).unwrap_or_default()),
             ("worker", &outcome.worker_id),
         ];
         let mut text: Vec<String> =
-            parts.iter().filter_map(|(name, id)| id.as_ref().map(|id| format!("{name} {id}"))).collect();
+            parts.iter().filter(|(_, id)| !id.is_empty()).map(|(name, id)| format!("{name} {id}")).collect();
         if outcome.bytes > 0 {
             text.push(bytes_text(outcome.bytes));
         }

@@ -1,7 +1,9 @@
 //! `sdm backup reconcile`: compares the storage of a restored cluster with its catalog, takes over the domains, adopts
 //! disks that are newer than the backup, and ends the suspension on `--release`.
 
-use super::recovery_view::RecoveryView;
+use super::recovery_view::covers;
+use super::recovery_view::recovery_text;
+use super::recovery_view::refusal_of;
 use crate::context::Begun;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -41,71 +43,12 @@ pub struct ReconcileCluster {
 }
 
 #[derive(Serialize)]
-pub(super) struct ItemView {
-    kind: String,
-    pub(super) name: String,
-    pub(super) description: String,
-}
-
-#[derive(Serialize)]
-struct DomainView {
-    id: String,
-    name: String,
-    path: String,
-    /// adopted, read, failed, or left out.
-    state: String,
-    worker: String,
-    found_cluster_id: String,
-    found_epoch: u64,
-    known: u64,
-    missing: u64,
-    unknown: u64,
-    garbage: u64,
-    dot_names: u64,
-    others: u64,
-    items: Vec<ItemView>,
-    items_left_out: u64,
-    reason: String,
-    message: String,
-    hint: String,
-}
-
-impl From<v1::DomainReading> for DomainView {
-    fn from(reading: v1::DomainReading) -> Self {
-        let item = |item: v1::ReadingItem| ItemView { kind: item.kind, name: item.name, description: item.description };
-        Self {
-            id: reading.domain_id,
-            name: reading.name,
-            path: reading.path,
-            state: reading.state,
-            worker: reading.worker,
-            found_cluster_id: reading.found_cluster_id,
-            found_epoch: reading.found_epoch,
-            known: reading.known,
-            missing: reading.missing,
-            unknown: reading.unknown,
-            garbage: reading.garbage,
-            dot_names: reading.dot_names,
-            others: reading.others,
-            items: reading.items.into_iter().map(item).collect(),
-            items_left_out: reading.items_left_out,
-            reason: reading.reason,
-            message: reading.message,
-            hint: reading.hint,
-        }
-    }
-}
-
-#[derive(Serialize)]
 struct Reconciled {
     dry_run: bool,
-    suspended: bool,
-    epoch: u64,
-    backup_cluster_id: String,
-    illegal_disks: u64,
-    domains: Vec<DomainView>,
-    disks: Vec<RecoveryView>,
-    revision: u64,
+    #[serde(flatten)]
+    summary: v1::ReconcileSummary,
+    domains: Vec<v1::DomainReading>,
+    disks: Vec<v1::DiskRecovery>,
 }
 
 impl Report for Reconciled {
@@ -132,7 +75,7 @@ impl Report for Reconciled {
         }
         let mut text = table.render();
         for domain in &self.domains {
-            for item in domain.items.iter().filter(|item| !self.disks.iter().any(|disk| disk.covers(item))) {
+            for item in domain.items.iter().filter(|item| !self.disks.iter().any(|disk| covers(disk, item))) {
                 let line = format!("{}: {} {}: {}", domain.name, item.kind, item.name, item.description);
                 text.push_str(&(one_line(&line) + "\n"));
             }
@@ -146,15 +89,15 @@ impl Report for Reconciled {
                 ));
             }
         }
-        text.extend(self.disks.iter().map(RecoveryView::text));
-        let suspended = if self.suspended { "suspended" } else { "released" };
+        text.extend(self.disks.iter().map(recovery_text));
+        let suspended = if self.summary.suspended { "suspended" } else { "released" };
         text.push_str(&format!(
             "restored from cluster {}, epoch {}, {suspended}, {} illegal\n",
-            self.backup_cluster_id,
-            self.epoch,
-            plural(self.illegal_disks, "disk")
+            self.summary.backup_cluster_id,
+            self.summary.epoch,
+            plural(self.summary.illegal_disks, "disk")
         ));
-        if self.suspended
+        if self.summary.suspended
             && !self.dry_run
             && self.domains.iter().all(|domain| domain.state == "adopted" || domain.state == "left out")
         {
@@ -179,15 +122,16 @@ impl Report for Released {
 }
 
 /// Returns a refusal that lists the failed domains, if there are any.
-fn domain_failure(domains: &[DomainView], dry_run: bool) -> Option<Refusal> {
-    let failed: Vec<&DomainView> = domains.iter().filter(|domain| domain.state == "failed").collect();
+fn domain_failure(domains: &[v1::DomainReading], dry_run: bool) -> Option<Refusal> {
+    let failed: Vec<&v1::DomainReading> = domains.iter().filter(|domain| domain.state == "failed").collect();
     let first = failed.first()?;
     let could = if dry_run { "read" } else { "taken over" };
     let message = format!("{} of {} could not be {could}", failed.len(), plural(domains.len() as u64, "domain"));
     let refusal = Refusal::new(Class::Precondition, Reason::Aborted, message).hint(first.hint.clone());
     // The member's code is passed on unchanged, even if this release does not know it.
     let refusal = Refusal { reason: first.reason.clone(), ..refusal };
-    let blocked = |refusal: Refusal, domain: &&DomainView| refusal.blocker("domain", &domain.name, &domain.message);
+    let blocked =
+        |refusal: Refusal, domain: &&v1::DomainReading| refusal.blocker("domain", &domain.name, &domain.message);
     Some(failed.iter().fold(refusal, blocked))
 }
 
@@ -208,13 +152,13 @@ impl ReconcileCluster {
             context.attachment.set(Begun::Change("sdm backup reconcile --dry-run".to_owned()));
         }
         let mut stream = context.cluster.call(ask).await?;
-        let mut domains: Vec<DomainView> = Vec::new();
-        let mut disks: Vec<RecoveryView> = Vec::new();
+        let mut domains: Vec<v1::DomainReading> = Vec::new();
+        let mut disks: Vec<v1::DiskRecovery> = Vec::new();
         let summary = loop {
             match stream.message().await.map_err(|status| Failure::from(from_status(&status)))? {
-                Some(v1::ReconcileResponse { message: Some(Message::Domain(domain)) }) => domains.push(domain.into()),
+                Some(v1::ReconcileResponse { message: Some(Message::Domain(domain)) }) => domains.push(domain),
                 Some(v1::ReconcileResponse { message: Some(Message::Summary(summary)) }) => break summary,
-                Some(v1::ReconcileResponse { message: Some(Message::Disk(disk)) }) => disks.push(disk.into()),
+                Some(v1::ReconcileResponse { message: Some(Message::Disk(disk)) }) => disks.push(disk),
                 Some(v1::ReconcileResponse { message: None }) => {}
                 None => {
                     let message = "the member ended the reconciliation early";
@@ -227,14 +171,16 @@ impl ReconcileCluster {
         domains.sort_by(|a, b| a.name.cmp(&b.name));
         disks.sort_by(|a, b| a.name.cmp(&b.name));
         let failure = domain_failure(&domains, self.dry_run)
-            .or_else(|| disks.iter().find_map(|disk| disk.refusal_of(&self.adopt)));
+            .or_else(|| disks.iter().find_map(|disk| refusal_of(disk, &self.adopt)));
         // A dry run that read at least one domain prints its report with a warning. Any other failure is an error.
         let has_report = self.dry_run && domains.iter().any(|domain| domain.state != "failed");
         let exit = match failure {
             Some(refusal) if !has_report => {
                 // A later run does not list these again.
-                for disk in disks.iter().filter(|disk| disk.is_adopted()) {
-                    context.printer.warn(disk.text().trim_end(), "this stays in effect despite the error below");
+                for disk in disks.iter().filter(|disk| disk.state == "adopted") {
+                    context
+                        .printer
+                        .warn(recovery_text(disk).trim_end(), "this stays in effect despite the error below");
                 }
                 return Err(refusal.into());
             }
@@ -244,17 +190,7 @@ impl ReconcileCluster {
             }
             None => ExitCode::Done,
         };
-        let printed = context.printer.print(&Reconciled {
-            dry_run: self.dry_run,
-            suspended: summary.suspended,
-            epoch: summary.epoch,
-            backup_cluster_id: summary.backup_cluster_id,
-            illegal_disks: summary.illegal_disks,
-            domains,
-            disks,
-            revision: summary.revision,
-        });
-        printed.map(|_| exit)
+        context.printer.print(&Reconciled { dry_run: self.dry_run, summary, domains, disks }).map(|_| exit)
     }
 
     async fn release(&self, context: &Context) -> Result<ExitCode, Failure> {

@@ -11,7 +11,6 @@ use crate::output::Failure;
 use crate::output::Report;
 use crate::output::plural;
 use crate::values::parse_duration;
-use crate::views::CertificateView;
 use crate::views::IdentityView;
 use clap::Args;
 use clap::Subcommand;
@@ -168,10 +167,8 @@ impl Issue {
 }
 
 async fn list(context: &Context, all: bool) -> Result<ExitCode, Failure> {
-    let list = list_all::<_, CertificateView, _>(async |page| {
-        let request = v1::ListCertificatesRequest { page: Some(page) };
-        let ask = async |link| services::certificates(link).list_certificates(request.clone()).await;
-        context.cluster.call(ask).await.map(|answer| (answer.items, answer.page))
+    let list = list_all(context, async |link, page| {
+        services::certificates(link).list_certificates(v1::ListCertificatesRequest { page }).await
     });
     let mut list = list.await?;
     list.items.retain(|item| all || item.state == "valid");
@@ -189,18 +186,12 @@ async fn renew(context: &Context) -> Result<ExitCode, Failure> {
     context.printer.print(&IdentityView::new(identity.dir(), &certificate))
 }
 
-#[derive(Serialize)]
-struct Revoked {
-    revoked: Vec<CertificateView>,
-    /// The principal's other certificates that are still valid.
-    remaining: Vec<CertificateView>,
-}
-
-impl Report for Revoked {
+impl Report for v1::RevokeCertificateResponse {
     fn text(&self) -> String {
-        let line = |item: &CertificateView| format!("Revoked certificate {} of {}.\n", item.serial, item.principal());
+        let principal = |item: &v1::Certificate| format!("{}/{}", item.role, item.name);
+        let line = |item: &v1::Certificate| format!("Revoked certificate {} of {}.\n", item.serial, principal(item));
         let mut text: String = self.revoked.iter().map(line).collect();
-        if let Some(principal) = self.remaining.first().map(CertificateView::principal) {
+        if let Some(principal) = self.remaining.first().map(principal) {
             let left = plural(self.remaining.len() as u64, "valid certificate");
             text += &format!("{principal} still has {left}. To revoke all: sdm cert revoke {principal}\n");
         }
@@ -217,9 +208,7 @@ impl Revoke {
             force: self.force,
         };
         let ask = async |link| services::certificates(link).revoke_certificate(request.clone()).await;
-        let answer = context.cluster.call(ask).await?;
-        let views = |items: Vec<v1::Certificate>| items.into_iter().map(CertificateView::from).collect();
-        context.printer.print(&Revoked { revoked: views(answer.revoked), remaining: views(answer.remaining) })
+        context.printer.print(&context.cluster.call(ask).await?)
     }
 }
 

@@ -10,7 +10,6 @@ use crate::output::age_text;
 use crate::values::milliseconds;
 use crate::values::parse_duration;
 use crate::views::IdentityView;
-use crate::views::JoinTokenView;
 use crate::views::Shown;
 use clap::Args;
 use clap::Subcommand;
@@ -59,12 +58,12 @@ pub struct Create {
 struct NewToken {
     token: String,
     #[serde(flatten)]
-    record: JoinTokenView,
+    record: v1::JoinToken,
 }
 
 impl Report for NewToken {
     fn text(&self) -> String {
-        let (JoinTokenView { id, roles, remaining_ms, .. }, token) = (&self.record, &self.token);
+        let (v1::JoinToken { id, roles, remaining_ms, .. }, token) = (&self.record, &self.token);
         let is_host = roles.iter().all(|role| role.parse().is_ok_and(Role::is_server));
         let command = if is_host { format!("sdm join {token}") } else { format!("sdm cert enroll {token} --dir DIR") };
         format!(
@@ -84,13 +83,11 @@ impl TokenCommand {
                 let request = v1::CreateJoinTokenRequest { roles, name: name.unwrap_or_default(), ttl_ms };
                 let ask = async |link| services::certificates(link).create_join_token(request.clone()).await;
                 let v1::CreateJoinTokenResponse { token, record } = context.cluster.call(ask).await?;
-                context.printer.print(&NewToken { token, record: record.unwrap_or_default().into() })
+                context.printer.print(&NewToken { token, record: record.unwrap_or_default() })
             }
             Self::List => {
-                let list = list_all::<_, JoinTokenView, _>(async |page| {
-                    let request = v1::ListJoinTokensRequest { page: Some(page) };
-                    let ask = async |link| services::certificates(link).list_join_tokens(request.clone()).await;
-                    context.cluster.call(ask).await.map(|answer| (answer.items, answer.page))
+                let list = list_all(context, async |link, page| {
+                    services::certificates(link).list_join_tokens(v1::ListJoinTokensRequest { page }).await
                 });
                 context.printer.print(&list.await?)
             }
@@ -98,7 +95,7 @@ impl TokenCommand {
                 let request = v1::RevokeJoinTokenRequest { id };
                 let ask = async |link| services::certificates(link).revoke_join_token(request.clone()).await;
                 let record = context.cluster.call(ask).await?.record.unwrap_or_default();
-                context.printer.print(&Shown(JoinTokenView::from(record)))
+                context.printer.print(&Shown(record))
             }
         }
     }

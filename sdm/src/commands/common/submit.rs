@@ -8,6 +8,7 @@ use crate::context::Context;
 use crate::context::repeat_hint;
 use crate::output::Failure;
 use crate::views::DryRunView;
+use sdm_client::Link;
 use sdm_client::MutationResponse;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -15,6 +16,8 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_state::feature_level::LEVEL_8;
 use std::future::Future;
+use tonic::Response;
+use tonic::Status;
 
 /// Whether a command waits for the outcome.
 #[derive(clap::Args, Debug, Clone, Default)]
@@ -45,6 +48,20 @@ impl<M: clap::Args> Change<M> {
         let id = &header.request_id;
         let Some(txn) = begin(context, header, Begun::Transaction(id.clone()), ask).await? else { return Ok(None) };
         self.waiting.outcome(context, txn, label).await.map(Some)
+    }
+
+    /// Like `carry_out`, for a mutation that is one call.
+    pub async fn submit<A: MutationResponse + Send, F>(
+        &self,
+        context: &Context,
+        header: &v1::MutationHeader,
+        label: &str,
+        send: impl Fn(Link) -> F + Sync,
+    ) -> Result<Option<v1::Transaction>, Failure>
+    where
+        F: Future<Output = Result<Response<A>, Status>> + Send,
+    {
+        self.carry_out(context, header, label, context.cluster.call(send)).await
     }
 }
 

@@ -10,19 +10,17 @@ use super::image;
 use super::image::Image;
 use crate::commands::ExportDisk;
 use crate::commands::ImportDisk;
-use crate::commands::common::list_all;
 use crate::commands::common::wait_for_outcome;
 use crate::commands::disk_of;
 use crate::commands::garbage_of;
+use crate::commands::lock::list::all_locks;
 use crate::commands::status_of;
+use crate::commands::worker::all_workers;
 use crate::context::Context;
 use crate::output::Failure;
 use crate::output::Report;
 use crate::output::bytes_text;
-use crate::views::DiskView;
-use crate::views::LockView;
 use crate::views::StatusView;
-use crate::views::WorkerView;
 use sdm_client::new_request_id;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -30,8 +28,6 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::domain_service_client::DomainServiceClient;
 use sdm_proto::wire::v1::gc_service_client::GcServiceClient;
-use sdm_proto::wire::v1::lock_service_client::LockServiceClient;
-use sdm_proto::wire::v1::worker_service_client::WorkerServiceClient;
 use std::path::Path;
 
 pub const DISK: &str = "web-01";
@@ -98,7 +94,7 @@ pub async fn start_workers(
         arguments.extend(reach.iter().map(String::as_str).chain(options.iter().copied()));
         demo.processes.start(name, &address, &arguments)?;
     }
-    let live = async |context: &Context| match workers_of(context).await {
+    let live = async |context: &Context| match all_workers(context).await.map(|list| list.items) {
         Ok(workers) if workers.iter().filter(|worker| worker.state == "live").count() == hosts.len() => {
             Readiness::Ready(())
         }
@@ -106,15 +102,6 @@ pub async fn start_workers(
         Err(failure) => Readiness::Pending(failure.to_string()),
     };
     demo.wait_until("the workers", live).await
-}
-
-async fn workers_of(context: &Context) -> Result<Vec<WorkerView>, Failure> {
-    let list = list_all::<_, WorkerView, _>(async |page| {
-        let request = v1::ListWorkersRequest { page: Some(page) };
-        let ask = context.cluster.call(async |link| WorkerServiceClient::new(link).list_workers(request.clone()).await);
-        ask.await.map(|answer| (answer.items, answer.page))
-    });
-    Ok(list.await?.items)
 }
 
 pub async fn make_domains(demo: &mut DemoCluster) -> Result<(), Failure> {
@@ -163,7 +150,7 @@ pub async fn import(demo: &mut DemoCluster, image: &Image) -> Result<(), Failure
     expect("the import's hash", &hash, image.hash.to_hex().as_str())
 }
 
-async fn move_and_kill(demo: &mut DemoCluster) -> Result<(DiskView, v1::Transaction, Failover), Failure> {
+async fn move_and_kill(demo: &mut DemoCluster) -> Result<(v1::Disk, v1::Transaction, Failover), Failure> {
     demo.step("Move the disk from one worker to the other, and kill the leader during the copy.");
     for tries in 0..MOVES_MAX {
         let source = disk_of(&demo.context, DISK).await?;
@@ -210,7 +197,7 @@ async fn export(demo: &mut DemoCluster, image: &Image) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn collect(demo: &mut DemoCluster, source: &DiskView, killed: &Failover) -> Result<(), Failure> {
+async fn collect(demo: &mut DemoCluster, source: &v1::Disk, killed: &Failover) -> Result<(), Failure> {
     let mut others = MEMBERS.into_iter().filter(|name| *name != killed.victim && *name != killed.successor);
     let collector = others.next().unwrap_or("node-a");
     demo.step(&format!("Collect garbage through {collector}, which is not the leader."));
@@ -219,7 +206,7 @@ async fn collect(demo: &mut DemoCluster, source: &DiskView, killed: &Failover) -
     let run = async |link| GcServiceClient::new(link).run_collection(v1::RunCollectionRequest::default()).await;
     context.cluster.call(run).await?;
     let path = source.path.clone();
-    let gone = async |context: &Context| match garbage_of(context).await {
+    let gone = async |context: &Context| match garbage_of(context, &v1::ListGarbageRequest::default()).await {
         Ok(garbage) if garbage.items.is_empty() && !Path::new(&path).exists() => Readiness::Ready(()),
         Ok(garbage) => Readiness::Pending(format!("{} items are left", garbage.items.len())),
         Err(failure) => Readiness::Pending(failure.to_string()),
@@ -237,7 +224,7 @@ pub async fn restart_killed_member(demo: &mut DemoCluster, killed: &Failover) ->
 
 async fn final_status(demo: &mut DemoCluster) -> Result<(), Failure> {
     demo.step("Show the final status: no locks, no open transactions and no garbage.");
-    let locks = locks_of(&demo.context).await?;
+    let locks = all_locks(&demo.context).await?.items;
     let status = status_of(&demo.context).await?;
     let counts = status.counts.unwrap_or_default();
     demo.text(&StatusView::from(status).text());
@@ -255,15 +242,6 @@ async fn final_status(demo: &mut DemoCluster) -> Result<(), Failure> {
             format!("expected no {what} at the end, but found {count}"),
         )),
     }
-}
-
-async fn locks_of(context: &Context) -> Result<Vec<LockView>, Failure> {
-    let list = list_all::<_, LockView, _>(async |page| {
-        let request = v1::ListLocksRequest { page: Some(page) };
-        let ask = context.cluster.call(async |link| LockServiceClient::new(link).list_locks(request.clone()).await);
-        ask.await.map(|answer| (answer.items, answer.page))
-    });
-    Ok(list.await?.items)
 }
 
 fn expect(what: &str, found: &str, expected: &str) -> Result<(), Failure> {

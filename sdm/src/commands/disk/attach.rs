@@ -6,9 +6,9 @@ use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
+use crate::values::parse_optional_reference;
 use crate::values::parse_reference;
-use crate::views::AttachmentView;
-use crate::views::TransactionView;
+use crate::views::TransactionText;
 use clap::Args;
 use sdm_client::services;
 use sdm_proto::reason::Reason;
@@ -69,8 +69,8 @@ pub struct ListAttachments {
 
 #[derive(Serialize)]
 struct AttachmentResult {
-    transaction: TransactionView,
-    attachment: Option<AttachmentView>,
+    transaction: v1::Transaction,
+    attachment: Option<v1::Attachment>,
 }
 
 impl Report for AttachmentResult {
@@ -82,15 +82,15 @@ impl Report for AttachmentResult {
             Some(at) => format!(
                 "disk {} is attached {} to host {}   token {}{}\n{}   {}\n{}next: sdm disk detach {0} --host {2}\n",
                 at.disk,
-                if at.access == "write" { "read-write" } else { "read-only" },
+                if at.access() == v1::AttachmentAccess::Write { "read-write" } else { "read-only" },
                 at.worker,
-                at.token,
+                at.token.map(|token| token.to_string()).unwrap_or_default(),
                 self.transaction.mark(),
                 at.path,
                 at.format,
-                at.stable_path.as_ref().map(|path| format!("stable path: {path}\n")).unwrap_or_default()
+                if at.stable_path.is_empty() { String::new() } else { format!("stable path: {}\n", at.stable_path) }
             ),
-            None => format!("done: {}{}\n", self.transaction.summary, self.transaction.mark()),
+            None => self.transaction.done(),
         }
     }
 }
@@ -124,14 +124,14 @@ impl AttachDisk {
         };
         let label = format!("attach {}", self.disk);
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        let mut attachment = given.take().map(AttachmentView::from);
+        let mut attachment = given.take();
         if attachment.is_none() {
             // The request waited for its lock, so the first response did not contain the attachment.
-            let token = txn.outcome.as_ref().and_then(|outcome| outcome.attachment).map(AttachmentView::token_text);
+            let token = txn.outcome.as_ref().and_then(|outcome| outcome.attachment);
             let known = attachments(context, &request.disk, &request.worker).await.unwrap_or_default();
-            attachment = known.into_iter().find(|at| Some(&at.token) == token.as_ref());
+            attachment = known.into_iter().find(|at| token.is_some() && at.token == token);
         }
-        context.printer.print(&AttachmentResult { transaction: txn.into(), attachment })
+        context.printer.print(&AttachmentResult { transaction: txn, attachment })
     }
 }
 
@@ -146,7 +146,7 @@ impl DetachDisk {
         let request = v1::DetachDiskRequest {
             header: Some(header.clone()),
             disk: parse_reference("DISK", &self.disk)?,
-            worker: self.host.as_deref().map(|host| parse_reference("--host", host)).transpose()?.unwrap_or_default(),
+            worker: parse_optional_reference("--host", self.host.as_deref())?,
             stopped: self.stopped,
         };
         let detach = async |link| AttachmentServiceClient::new(link).detach_disk(request.clone()).await;
@@ -159,27 +159,24 @@ impl DetachDisk {
         };
         let label = format!("detach {}", self.disk);
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        context.printer.print(&AttachmentResult { transaction: txn.into(), attachment: None })
+        context.printer.print(&AttachmentResult { transaction: txn, attachment: None })
     }
 }
 
 impl ListAttachments {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let disk = self.disk.map(|disk| parse_reference("DISK", &disk)).transpose()?.unwrap_or_default();
-        let worker = self.host.map(|host| parse_reference("--host", &host)).transpose()?.unwrap_or_default();
-        let list = list_all::<_, AttachmentView, _>(async |page| {
-            let request = v1::ListAttachmentsRequest { page: Some(page), disk: disk.clone(), worker: worker.clone() };
-            let answer =
-                context.cluster.call(async |link| services::attachments(link).list_attachments(request.clone()).await);
-            answer.await.map(|answer| (answer.items, answer.page))
+        let disk = parse_optional_reference("DISK", self.disk.as_deref())?;
+        let worker = parse_optional_reference("--host", self.host.as_deref())?;
+        let list = list_all(context, async |link, page| {
+            let request = v1::ListAttachmentsRequest { page, disk: disk.clone(), worker: worker.clone() };
+            services::attachments(link).list_attachments(request).await
         });
         context.printer.print(&list.await?.sorted_by(|at| &at.disk))
     }
 }
 
-async fn attachments(context: &Context, disk: &str, worker: &str) -> Result<Vec<AttachmentView>, Failure> {
+async fn attachments(context: &Context, disk: &str, worker: &str) -> Result<Vec<v1::Attachment>, Failure> {
     let request = v1::ListAttachmentsRequest { page: None, disk: disk.to_owned(), worker: worker.to_owned() };
     let list = async |link| AttachmentServiceClient::new(link).list_attachments(request.clone()).await;
-    let answer = context.cluster.call(list).await?;
-    Ok(answer.items.into_iter().map(AttachmentView::from).collect())
+    Ok(context.cluster.call(list).await?.items)
 }

@@ -69,9 +69,8 @@ impl RenameDisk {
             name: parse_name("NAME", &self.name)?.into(),
         };
         let rename = async |link| DiskServiceClient::new(link).rename_disk(request.clone()).await;
-        let (label, ask) = (format!("rename {}", self.disk), context.cluster.call(rename));
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        context.printer.print(&DiskResult::of(context, Verb::Change, txn).await)
+        let txn = self.change.submit(context, &header, &format!("rename {}", self.disk), rename).await?;
+        DiskResult::print(context, Verb::Change, txn).await
     }
 }
 
@@ -84,9 +83,8 @@ impl DescribeDisk {
             description: self.text.clone(),
         };
         let describe = async |link| DiskServiceClient::new(link).describe_disk(request.clone()).await;
-        let (label, ask) = (format!("describe {}", self.disk), context.cluster.call(describe));
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        context.printer.print(&DiskResult::of(context, Verb::Change, txn).await)
+        let txn = self.change.submit(context, &header, &format!("describe {}", self.disk), describe).await?;
+        DiskResult::print(context, Verb::Change, txn).await
     }
 }
 
@@ -102,9 +100,8 @@ impl LabelDisk {
         };
         require_labels(context).await?;
         let send = async |link| DiskServiceClient::new(link).label_disk(request.clone()).await;
-        let (label, ask) = (format!("label {}", self.disk), context.cluster.call(send));
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        context.printer.print(&DiskResult::of(context, Verb::Change, txn).await)
+        let txn = self.change.submit(context, &header, &format!("label {}", self.disk), send).await?;
+        DiskResult::print(context, Verb::Change, txn).await
     }
 }
 
@@ -118,8 +115,7 @@ impl ResizeDisk {
         let disk = parse_reference("DISK", &self.disk)?;
         let request = v1::ResizeDiskRequest { header: Some(header.clone()), disk, size, grow_by };
         let resize = async |link| DiskServiceClient::new(link).resize_disk(request.clone()).await;
-        let (label, ask) = (format!("resize {}", self.disk), context.cluster.call(resize));
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        context.printer.print(&DiskResult::of(context, Verb::Change, txn).await)
+        let txn = self.change.submit(context, &header, &format!("resize {}", self.disk), resize).await?;
+        DiskResult::print(context, Verb::Change, txn).await
     }
 }

@@ -11,6 +11,7 @@ use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::values::parse_name;
+use crate::values::parse_optional_reference;
 use crate::values::parse_reference;
 use clap::Args;
 use sdm_proto::wire::v1;
@@ -108,10 +109,6 @@ pub struct FlattenDisk {
     change: Change<JobMutation>,
 }
 
-pub(super) fn reference_or_none(option: &str, text: Option<&str>) -> Result<String, Failure> {
-    Ok(text.map(|text| parse_reference(option, text)).transpose()?.unwrap_or_default())
-}
-
 impl CopyDisk {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
@@ -119,18 +116,17 @@ impl CopyDisk {
             header: Some(header.clone()),
             disk: parse_reference("DISK", &self.disk)?,
             name: parse_name("NAME", &self.name)?.into(),
-            to_domain: reference_or_none("--to", self.to.as_deref())?,
+            to_domain: parse_optional_reference("--to", self.to.as_deref())?,
             format: format_on_the_wire(self.format),
             preallocate: self.preallocate,
-            snapshot: reference_or_none("--snapshot", self.snapshot.as_deref())?,
+            snapshot: parse_optional_reference("--snapshot", self.snapshot.as_deref())?,
             description: self.description.clone(),
             labels: self.labels.resolve(context).await?,
             collapse: self.collapse,
         };
         let copy = async |link| DiskServiceClient::new(link).copy_disk(request.clone()).await;
-        let (label, ask) = (format!("copy {} to {}", self.disk, self.name), context.cluster.call(copy));
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        context.printer.print(&DiskResult::of(context, Verb::Import, txn).await)
+        let txn = self.change.submit(context, &header, &format!("copy {} to {}", self.disk, self.name), copy).await?;
+        DiskResult::print(context, Verb::Import, txn).await
     }
 }
 
@@ -147,7 +143,7 @@ impl CloneDisk {
             disk: parse_reference("DISK", &self.disk)?,
             name: parse_name("NAME", &self.name)?.into(),
             kind: kind.into(),
-            snapshot: reference_or_none("--snapshot", self.snapshot.as_deref())?,
+            snapshot: parse_optional_reference("--snapshot", self.snapshot.as_deref())?,
             description: self.description.clone(),
             labels: self.labels.resolve(context).await?,
         };
@@ -184,9 +180,8 @@ impl ConvertDisk {
             preallocate: self.preallocate,
         };
         let convert = async |link| DiskServiceClient::new(link).convert_disk(request.clone()).await;
-        let (label, ask) = (format!("convert {}", self.disk), context.cluster.call(convert));
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        context.printer.print(&DiskResult::of(context, Verb::Change, txn).await)
+        let txn = self.change.submit(context, &header, &format!("convert {}", self.disk), convert).await?;
+        DiskResult::print(context, Verb::Change, txn).await
     }
 }
 
@@ -196,8 +191,7 @@ impl FlattenDisk {
         let disk = parse_reference("DISK", &self.disk)?;
         let request = v1::FlattenDiskRequest { header: Some(header.clone()), disk };
         let flatten = async |link| DiskServiceClient::new(link).flatten_disk(request.clone()).await;
-        let (label, ask) = (format!("flatten {}", self.disk), context.cluster.call(flatten));
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        context.printer.print(&DiskResult::of(context, Verb::Change, txn).await)
+        let txn = self.change.submit(context, &header, &format!("flatten {}", self.disk), flatten).await?;
+        DiskResult::print(context, Verb::Change, txn).await
     }
 }

@@ -61,8 +61,7 @@ impl CreateDisk {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let (header, request) = self.resolve(context).await?;
         let create = async |link| DiskServiceClient::new(link).create_disk(request.clone()).await;
-        let (label, ask) = (format!("create {}", self.name), context.cluster.call(create));
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        context.printer.print(&DiskResult::of(context, Verb::Create, txn).await)
+        let txn = self.change.submit(context, &header, &format!("create {}", self.name), create).await?;
+        DiskResult::print(context, Verb::Create, txn).await
     }
 }

@@ -1,7 +1,6 @@
 //! `sdm disk export`: streams a disk from a worker into a file, a block device or standard output. A file gets its name
 //! only when it is complete, verified and synced.
 
-use super::copies::reference_or_none;
 use super::format::DiskFormat;
 use super::format::format_on_the_wire;
 use super::hashing::HashingArgs;
@@ -22,8 +21,8 @@ use crate::transfer::is_being_written;
 use crate::transfer::is_block_device;
 use crate::transfer::is_stdout;
 use crate::transfer::show_transfer;
+use crate::values::parse_optional_reference;
 use crate::values::parse_reference;
-use crate::views::TransactionView;
 use clap::Args;
 use clap::ValueEnum;
 use sdm_client::transfer::Checksums;
@@ -91,7 +90,7 @@ pub struct Exported {
 
 #[derive(Serialize)]
 struct ExportResult {
-    transaction: TransactionView,
+    transaction: v1::Transaction,
     file: String,
     /// Null only below feature level 8, if the disk is gone right after the export.
     format: Option<String>,
@@ -161,7 +160,7 @@ impl ExportDisk {
         };
         self.warn_of_name(context, format.as_deref());
         context.printer.print(&ExportResult {
-            transaction: exported.transaction.into(),
+            transaction: exported.transaction,
             file: self.file.display().to_string(),
             format,
             bytes: exported.bytes,
@@ -216,7 +215,7 @@ impl ExportDisk {
         let request = v1::GetDiskRequest { disk: parse_reference("DISK", &self.disk)? };
         let get = async |link| DiskServiceClient::new(link).get_disk(request.clone()).await;
         let v1::Disk { volumes, snapshots, .. } = context.cluster.call(get).await?.disk.unwrap_or_default();
-        let snapshot = reference_or_none("--snapshot", self.snapshot.as_deref())?;
+        let snapshot = parse_optional_reference("--snapshot", self.snapshot.as_deref())?;
         let is_base = |named: &v1::Snapshot| named.layers == 1 && [&named.id, &named.name].contains(&&snapshot);
         let is_single = volumes.len() == 1 || snapshots.iter().any(is_base);
         Ok(volumes.first().filter(|_| is_single).map_or(DiskFormat::Raw.as_str(), |base| &base.format).to_owned())
@@ -256,7 +255,7 @@ impl ExportDisk {
         if let (ExportTarget::File(file), false) = (&target, header.dry_run) {
             file.remove_leftovers();
         }
-        let snapshot = reference_or_none("--snapshot", self.snapshot.as_deref())?;
+        let snapshot = parse_optional_reference("--snapshot", self.snapshot.as_deref())?;
         let format = format_on_the_wire(self.requested_format(context).await?);
         let collapse = self.collapse || self.format.is_some();
         let request = v1::ExportDiskRequest { header: Some(header.clone()), disk, snapshot, collapse, format };

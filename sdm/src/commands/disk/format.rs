@@ -2,8 +2,10 @@
 
 use clap::ValueEnum;
 use sdm_proto::wire::v1;
+use strum::IntoStaticStr;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum DiskFormat {
     /// Raw image
     Raw,
@@ -15,10 +17,7 @@ impl DiskFormat {
     /// The name in the API's text fields and in JSON.
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Raw => "raw",
-            Self::Qcow2 => "qcow2",
-        }
+        self.into()
     }
 }
 

@@ -45,9 +45,8 @@ impl MoveDisk {
             to_domain: parse_reference("--to", &self.to)?,
         };
         let start = async |link| DiskServiceClient::new(link).move_disk(request.clone()).await;
-        let (label, ask) = (format!("move {} to {}", self.disk, self.to), context.cluster.call(start));
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        context.printer.print(&DiskResult::of(context, Verb::Move, txn).await)
+        let txn = self.change.submit(context, &header, &format!("move {} to {}", self.disk, self.to), start).await?;
+        DiskResult::print(context, Verb::Move, txn).await
     }
 }
 
@@ -62,7 +61,7 @@ impl DeleteDisk {
         };
         self.confirmed.review_deletion(context, &request.disk, &header, &send).await?;
         let (label, ask) = (format!("delete {}", self.disk), send(header.clone()));
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        context.printer.print(&DiskResult::of(context, Verb::Delete, txn).await)
+        let txn = self.change.carry_out(context, &header, &label, ask).await?;
+        DiskResult::print(context, Verb::Delete, txn).await
     }
 }

@@ -11,7 +11,6 @@ use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::values::parse_reference;
-use crate::views::DiskView;
 use clap::ArgGroup;
 use clap::Args;
 use sdm_proto::reason::Reason;
@@ -64,7 +63,7 @@ impl ResolveDisk {
 }
 
 /// Makes the catalog's chain, up to the last volume that the VM used, show what the guest saw.
-async fn commit(disk: &DiskView) -> Result<(), Refusal> {
+async fn commit(disk: &v1::Disk) -> Result<(), Refusal> {
     let Some(chain) = &disk.foreign_chain else { return Ok(()) };
     let Some(top) = disk.volumes.iter().find(|volume| Some(&volume.id) == chain.volumes.last()) else { return Ok(()) };
     let modified = |path: &String| {
@@ -126,7 +125,7 @@ async fn qemu_img(arguments: &[&str]) -> Result<(), Refusal> {
 }
 
 /// Removes the overlays in the disk's directory, which could otherwise never be collected. Others are their owner's.
-fn remove_overlays(context: &Context, disk: &DiskView) {
+fn remove_overlays(context: &Context, disk: &v1::Disk) {
     let overlays = disk.foreign_chain.iter().flat_map(|chain| &chain.overlays);
     for path in overlays.filter(|path| Path::new(path).parent() == Some(Path::new(&disk.path))) {
         let is_volume = disk.volumes.iter().any(|volume| volume.path == *path);

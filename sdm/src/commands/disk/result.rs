@@ -2,12 +2,12 @@
 
 use super::show::disk_of;
 use crate::context::Context;
+use crate::output::ExitCode;
+use crate::output::Failure;
 use crate::output::Report;
 use crate::output::age_text;
 use crate::output::bytes_text;
-use crate::output::one_line;
-use crate::views::DiskView;
-use crate::views::TransactionView;
+use crate::views::TransactionText;
 use sdm_client::transfer::ContentHash;
 use sdm_proto::wire::v1;
 use serde::Serialize;
@@ -28,9 +28,9 @@ pub enum Verb {
 pub struct DiskResult {
     #[serde(skip)]
     verb: Verb,
-    pub transaction: TransactionView,
+    pub transaction: v1::Transaction,
     /// Null while the transaction is open, and after a delete.
-    pub disk: Option<DiskView>,
+    pub disk: Option<v1::Disk>,
     /// linked or full; null unless the operation was a clone.
     clone_kind: Option<&'static str>,
     clone_reason: Option<String>,
@@ -52,7 +52,7 @@ impl DiskResult {
         };
         Self {
             verb,
-            transaction: txn.into(),
+            transaction: txn,
             disk,
             clone_kind: None,
             clone_reason: None,
@@ -60,6 +60,12 @@ impl DiskResult {
             file_digest: None,
             file_blake3: None,
         }
+    }
+
+    /// Prints the result, unless the request was a dry run.
+    pub async fn print(context: &Context, verb: Verb, txn: Option<v1::Transaction>) -> Result<ExitCode, Failure> {
+        let Some(txn) = txn else { return Ok(ExitCode::Done) };
+        context.printer.print(&Self::of(context, verb, txn).await)
     }
 
     /// Adds the kind of clone and why it was chosen.
@@ -81,9 +87,9 @@ impl DiskResult {
 
     /// Returns the text for the file's hash, and a note with the stored hash if the file was padded.
     fn imported(&self) -> (String, String) {
-        let stored = self.transaction.outcome.as_ref().and_then(|outcome| outcome.digest.as_deref());
+        let stored = self.transaction.outcome.as_ref().map(|outcome| outcome.digest.as_str());
         match (self.file_digest.as_deref(), stored) {
-            (Some(file), Some(stored)) if file != stored => {
+            (Some(file), Some(stored)) if !stored.is_empty() && file != stored => {
                 let bytes = self.file_bytes.unwrap_or_default();
                 let padded = format!(
                     "the file's {bytes} bytes were padded with zeros to a multiple of 4 KiB; the stored \
@@ -97,23 +103,22 @@ impl DiskResult {
 
     /// Says whether and how a deleted disk can be restored.
     fn restore_hint(&self) -> String {
-        let outcome = self.transaction.outcome.as_ref();
-        match outcome.and_then(|outcome| Some((outcome.trash_id.as_deref()?, outcome.kept_ms))) {
+        match self.transaction.outcome.as_ref().filter(|outcome| !outcome.trash_id.is_empty()) {
             None => "the disk cannot be restored: its domain does not retain deleted disks (sdm domain set DOMAIN \
                  --retention 7d)\n"
                 .to_owned(),
-            Some((id, kept_ms)) => {
-                format!("the disk can be restored for {}: sdm gc trash restore {id}\n", age_text(kept_ms))
+            Some(v1::Outcome { trash_id: id, kept_ms, .. }) => {
+                format!("the disk can be restored for {}: sdm gc trash restore {id}\n", age_text(*kept_ms))
             }
         }
     }
 
     fn verified(&self) -> String {
         let Some(outcome) = &self.transaction.outcome else { return String::new() };
-        match (&outcome.digest, &outcome.blake3) {
-            (Some(digest), _) => format!(", verified by digest {digest}"),
-            (None, Some(hash)) => format!(", verified by BLAKE3 {hash}"),
-            (None, None) => String::new(),
+        match (outcome.digest.as_str(), outcome.blake3.as_str()) {
+            ("", "") => String::new(),
+            ("", hash) => format!(", verified by BLAKE3 {hash}"),
+            (digest, _) => format!(", verified by digest {digest}"),
         }
     }
 }
@@ -127,7 +132,7 @@ impl Report for DiskResult {
         let mark = txn.mark();
         let Some(disk) = &self.disk else {
             let next = if self.verb == Verb::Delete { self.restore_hint() } else { String::new() };
-            return format!("done: {}{mark}\n{next}", one_line(&txn.summary));
+            return txn.done() + &next;
         };
         let (name, domain, format, id) = (&disk.name, &disk.domain, &disk.format, &disk.id);
         let size = bytes_text(disk.virtual_size);
@@ -145,9 +150,7 @@ impl Report for DiskResult {
                 let why = self.clone_reason.as_deref().unwrap_or_default();
                 format!("disk {name} is on {domain} ({format}, {size}), a {kind} clone: {why}   id {id}{mark}\n{start}")
             }
-            Verb::Change => {
-                format!("done: {}{mark}\ndisk {name} is on {domain} ({format}, {size})\n{show}", one_line(&txn.summary))
-            }
+            Verb::Change => format!("{}disk {name} is on {domain} ({format}, {size})\n{show}", txn.done()),
             Verb::Create | Verb::Delete => {
                 format!("disk {name} is on {domain} ({format}, {size})   id {id}{mark}\n{start}")
             }

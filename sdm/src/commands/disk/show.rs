@@ -5,9 +5,9 @@ use crate::commands::common::list_all;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
+use crate::values::parse_optional_reference;
 use crate::values::parse_reference;
 use crate::views::DiskTree;
-use crate::views::DiskView;
 use crate::views::List;
 use clap::Args;
 use sdm_client::services;
@@ -26,23 +26,22 @@ pub struct ListDisks {
 
 impl ListDisks {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let domain = self.domain.map(|domain| parse_reference("--domain", &domain)).transpose()?.unwrap_or_default();
+        let domain = parse_optional_reference("--domain", self.domain.as_deref())?;
         let label_filter = self.labels.resolve(context).await?;
         context.printer.print(&disks_in(context, &domain, &label_filter).await?)
     }
 }
 
 /// The disks of a domain, or of all domains if `domain` is empty, that match the filter, sorted by name.
-pub async fn disks_in(context: &Context, domain: &str, label_filter: &[String]) -> Result<List<DiskView>, Failure> {
-    let list = list_all::<_, DiskView, _>(async |page| {
+pub async fn disks_in(context: &Context, domain: &str, label_filter: &[String]) -> Result<List<v1::Disk>, Failure> {
+    let list = list_all(context, async |link, page| {
         let request = v1::ListDisksRequest {
-            page: Some(page),
+            page,
             domain: domain.to_owned(),
             templates_only: false,
             label_filter: label_filter.to_vec(),
         };
-        let answer = context.cluster.call(async |link| services::disks(link).list_disks(request.clone()).await);
-        answer.await.map(|answer| (answer.items, answer.page))
+        services::disks(link).list_disks(request).await
     });
     Ok(list.await?.sorted_by(|disk| &disk.name))
 }
@@ -52,14 +51,14 @@ pub(super) async fn show(context: &Context, disk: &str) -> Result<ExitCode, Fail
 }
 
 pub(super) async fn tree(context: &Context, disk: &str) -> Result<ExitCode, Failure> {
-    context.printer.print(&DiskTree::of(disk_of(context, &parse_reference("DISK", disk)?).await?))
+    context.printer.print(&DiskTree(disk_of(context, &parse_reference("DISK", disk)?).await?))
 }
 
 /// Gets a disk by name or id.
-pub async fn disk_of(context: &Context, reference: &str) -> Result<DiskView, Failure> {
+pub async fn disk_of(context: &Context, reference: &str) -> Result<v1::Disk, Failure> {
     let request = v1::GetDiskRequest { disk: reference.to_owned() };
     let get = async |link| services::disks(link).get_disk(request.clone()).await;
     let answer = context.cluster.call(get).await?;
     let missing = || Failure::new(Class::NotFound, Reason::DiskNotFound, format!("there is no disk {reference}"));
-    Ok(answer.disk.ok_or_else(missing)?.into())
+    answer.disk.ok_or_else(missing)
 }

@@ -1,20 +1,21 @@
 //! `sdm disk verify`: has a worker read a disk's volumes and compare them with their recorded checksums.
 
 use crate::commands::domain::check::CheckResult;
-use crate::commands::domain::check::FindingView;
-use crate::commands::domain::check::VolumeCheckView;
+use crate::commands::domain::check::finding_text;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Progress;
 use crate::output::Report;
 use crate::output::Table;
+use crate::output::or_dash;
 use crate::output::plural;
 use crate::values::parse_reference;
 use clap::Args;
 use sdm_client::services;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::v1;
+use sdm_proto::wire::v1::volume_check;
 use serde::Serialize;
 
 #[derive(Args, Debug)]
@@ -43,13 +44,13 @@ struct VerifyResult {
     worker: String,
     status: Status,
     /// Base first.
-    volumes: Vec<VolumeCheckView>,
-    findings: Vec<FindingView>,
+    volumes: Vec<v1::VolumeCheck>,
+    findings: Vec<v1::DomainFinding>,
     revision: u64,
 }
 
 /// A file that could not be read is not known to differ.
-fn differences(findings: &[FindingView]) -> usize {
+fn differences(findings: &[v1::DomainFinding]) -> usize {
     findings.iter().filter(|finding| finding.reason != Reason::Unreadable).count()
 }
 
@@ -57,20 +58,26 @@ impl Report for VerifyResult {
     fn text(&self) -> String {
         let mut table = Table::new(&["VOLUME", "SNAPSHOT", "STATUS", "DETAIL"]);
         for volume in &self.volumes {
-            let digest = || volume.digest.as_ref().map(|digest| format!("digest {digest}"));
-            let detail = volume.message.clone().or_else(digest).unwrap_or_default();
-            let snapshot = volume.snapshot.as_deref().unwrap_or("-");
-            table.row([volume.volume_id.as_str(), snapshot, &volume.status.replace('_', " "), &detail]);
+            let detail = match (volume.message.as_str(), volume.digest.as_str()) {
+                ("", digest) if !digest.is_empty() => format!("digest {digest}"),
+                (message, _) => message.to_owned(),
+            };
+            table.row([
+                &volume.volume_id,
+                &or_dash(&volume.snapshot),
+                &volume.status().name().replace('_', " "),
+                &detail,
+            ]);
         }
-        let findings: String = self.findings.iter().map(FindingView::text).collect();
-        let verified = self.volumes.iter().filter(|volume| volume.status == "verified").count();
+        let findings: String = self.findings.iter().map(finding_text).collect();
+        let verified = self.volumes.iter().filter(|volume| volume.status() == volume_check::Status::Verified).count();
         let differences = match differences(&self.findings) {
             0 if verified == 0 => "no data was verified".to_owned(),
             0 if verified < self.volumes.len() => "no differences in the verified volumes".to_owned(),
             0 => "no differences".to_owned(),
             count => plural(count as u64, "difference"),
         };
-        let hint = if self.volumes.iter().any(|volume| volume.status == "no_checksum") {
+        let hint = if self.volumes.iter().any(|volume| volume.status() == volume_check::Status::NoChecksum) {
             "to record a checksum while no guest writes the volume, run: sdm volume accept VOLUME --reason TEXT\n"
         } else {
             ""
@@ -96,12 +103,12 @@ impl VerifyDisk {
         // A disk that is deleted or moved as the check starts has no results.
         let (status, exit_code) = if differences(&check.findings) > 0 {
             (Status::Differs, ExitCode::Aborted)
-        } else if check.unverified > 0 || !check.findings.is_empty() || check.volumes.is_empty() {
+        } else if check.summary.unverified > 0 || !check.findings.is_empty() || check.summary.volumes.is_empty() {
             (Status::Unverified, ExitCode::HealthWarning)
         } else {
             (Status::Verified, ExitCode::Done)
         };
-        let CheckResult { domain, worker, volumes, findings, revision, .. } = check;
+        let CheckResult { summary: v1::DomainCheckSummary { domain, worker, volumes, revision, .. }, findings } = check;
         let disk = volumes.first().map_or(self.disk, |volume| volume.disk.clone());
         context.printer.print(&VerifyResult { disk, domain, worker, status, volumes, findings, revision })?;
         Ok(exit_code)

@@ -7,8 +7,9 @@ use crate::output::Report;
 use crate::output::one_line;
 use crate::output::plural;
 use crate::values::parse_reference;
-use crate::views::StorageView;
 use crate::views::fields_text;
+use crate::views::storage_fields;
+use crate::views::unless_empty;
 use clap::Args;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -37,102 +38,52 @@ pub struct CheckDomain {
 /// The result of checking a domain or one disk.
 #[derive(Serialize)]
 pub struct CheckResult {
-    pub domain: String,
-    domain_id: String,
-    pub worker: String,
-    placements: u64,
-    pub findings: Vec<FindingView>,
-    left_out: u64,
-    pub revision: u64,
-    /// For a domain, only the volumes that are not verified.
-    pub volumes: Vec<VolumeCheckView>,
-    verified: u64,
-    pub unverified: u64,
-    /// Null for a disk, and if the member is too old.
-    pub storage: Option<StorageView>,
-    /// Why the storage could not be probed. `storage` then has the previous probe.
-    pub probe_error: Option<String>,
-    /// Only `domain create` shows it, because an owner can be chosen on purpose.
-    #[serde(skip)]
-    pub owner_mismatch: String,
+    #[serde(flatten)]
+    pub summary: v1::DomainCheckSummary,
+    pub findings: Vec<v1::DomainFinding>,
 }
 
-#[derive(Serialize)]
-pub struct FindingView {
-    pub reason: String,
-    disk: String,
-    placement_id: String,
-    volume_id: String,
-    message: String,
-    hint: String,
-}
-
-#[derive(Serialize)]
-pub struct VolumeCheckView {
-    pub disk: String,
-    pub volume_id: String,
-    pub snapshot: Option<String>,
-    pub status: &'static str,
-    pub digest: Option<String>,
-    /// Why the volume is not verified.
-    pub message: Option<String>,
-}
-
-impl From<v1::VolumeCheck> for VolumeCheckView {
-    fn from(check: v1::VolumeCheck) -> Self {
-        let status = match check.status() {
-            Status::Verified => "verified",
-            Status::Damaged => "damaged",
-            Status::NoChecksum => "no_checksum",
-            Status::Skipped | Status::Unspecified => "skipped",
-        };
-        let [snapshot, digest, message] =
-            [check.snapshot, check.digest, check.message].map(|text| Some(text).filter(|text| !text.is_empty()));
-        Self { disk: check.disk, volume_id: check.volume_id, snapshot, status, digest, message }
+pub fn finding_text(finding: &v1::DomainFinding) -> String {
+    let v1::DomainFinding { reason, disk, placement_id, volume_id, message, hint } = finding;
+    if placement_id.is_empty() {
+        return format!("{} [{reason}]\n  -> {}\n", one_line(message), one_line(hint));
     }
-}
-
-impl FindingView {
-    pub fn text(&self) -> String {
-        let Self { reason, disk, placement_id, volume_id, message, hint } = self;
-        if placement_id.is_empty() {
-            return format!("{} [{reason}]\n  -> {}\n", one_line(message), one_line(hint));
-        }
-        let volume = if volume_id.is_empty() { String::new() } else { format!(" volume {volume_id}") };
-        format!("disk {disk}{volume}: {} [{reason}]\n  placement {placement_id}\n  -> {hint}\n", one_line(message))
-    }
+    let volume = if volume_id.is_empty() { String::new() } else { format!(" volume {volume_id}") };
+    format!("disk {disk}{volume}: {} [{reason}]\n  placement {placement_id}\n  -> {hint}\n", one_line(message))
 }
 
 impl Report for CheckResult {
     fn text(&self) -> String {
-        let mut fields = self.storage.as_ref().map(|storage| storage.fields(&self.domain)).unwrap_or_default();
-        fields.extend(self.probe_error.clone().map(|error| ("not probed", error)));
+        let summary = &self.summary;
+        let mut fields =
+            summary.storage.as_ref().map(|storage| storage_fields(storage, &summary.domain)).unwrap_or_default();
+        fields.extend(unless_empty("not probed", &summary.probe_error));
         let mut text = fields_text(&fields);
-        text.extend(self.findings.iter().map(FindingView::text));
-        if self.left_out > 0 {
-            text.push_str(&format!("and {} more\n", self.left_out));
+        text.extend(self.findings.iter().map(finding_text));
+        if summary.left_out > 0 {
+            text.push_str(&format!("and {} more\n", summary.left_out));
         }
         // Each damaged volume has a finding above.
-        for volume in self.volumes.iter().filter(|volume| volume.status != "damaged") {
-            let VolumeCheckView { disk, volume_id, status, message, .. } = volume;
-            let (status, why) = (status.replace('_', " "), one_line(message.as_deref().unwrap_or_default()));
+        for volume in summary.volumes.iter().filter(|volume| volume.status() != Status::Damaged) {
+            let v1::VolumeCheck { disk, volume_id, message, .. } = volume;
+            let (status, why) = (volume.status().name().replace('_', " "), one_line(message));
             text.push_str(&format!("disk {disk} volume {volume_id}: {status}: {why}\n"));
         }
-        if self.verified + self.unverified > 0 {
+        if summary.verified + summary.unverified > 0 {
             text.push_str(&format!(
                 "{} of {} verified\n",
-                self.verified,
-                plural(self.verified + self.unverified, "volume")
+                summary.verified,
+                plural(summary.verified + summary.unverified, "volume")
             ));
         }
-        let differences = self.findings.len() as u64 + self.left_out;
+        let differences = self.findings.len() as u64 + summary.left_out;
         let words = if differences == 0 { "no differences".to_owned() } else { plural(differences, "difference") };
         text + &format!(
             "domain {0}: {1} checked by worker {2}: {words}; nothing was changed\nto find files that are not \
                  in the catalog, run: sdm gc audit {0}\n",
-            self.domain,
-            plural(self.placements, "disk"),
-            self.worker
+            summary.domain,
+            plural(summary.placements, "disk"),
+            summary.worker
         )
     }
 }
@@ -158,15 +109,8 @@ impl CheckResult {
         loop {
             let message = stream.message().await.map_err(|status| Failure::from(from_status(&status)))?;
             match message.and_then(|message| message.message) {
-                Some(Message::Finding(found)) => findings.push(FindingView {
-                    reason: found.reason,
-                    disk: found.disk,
-                    placement_id: found.placement_id,
-                    volume_id: found.volume_id,
-                    message: found.message,
-                    hint: found.hint,
-                }),
-                Some(Message::Summary(summary)) => return Ok(Self::of(findings, summary)),
+                Some(Message::Finding(finding)) => findings.push(finding),
+                Some(Message::Summary(summary)) => return Ok(Self { summary, findings }),
                 None => {
                     let message = "the check was interrupted before it finished";
                     return Err(Refusal::new(Class::Unavailable, Reason::CheckBrokeOff, message)
@@ -174,24 +118,6 @@ impl CheckResult {
                         .into());
                 }
             }
-        }
-    }
-
-    fn of(findings: Vec<FindingView>, summary: v1::DomainCheckSummary) -> Self {
-        Self {
-            domain: summary.domain,
-            domain_id: summary.domain_id,
-            owner_mismatch: summary.owner_mismatch,
-            worker: summary.worker,
-            placements: summary.placements,
-            findings,
-            left_out: summary.left_out,
-            revision: summary.revision,
-            volumes: summary.volumes.into_iter().map(Into::into).collect(),
-            verified: summary.verified,
-            unverified: summary.unverified,
-            storage: summary.storage.map(Into::into),
-            probe_error: Some(summary.probe_error).filter(|error| !error.is_empty()),
         }
     }
 }

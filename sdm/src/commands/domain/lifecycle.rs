@@ -18,8 +18,7 @@ use crate::values::parse_absolute_path;
 use crate::values::parse_name;
 use crate::values::parse_reference;
 use crate::views::AttachPlanView;
-use crate::views::BlockerView;
-use crate::views::TransactionView;
+use crate::views::TransactionText;
 use clap::Args;
 use sdm_proto::ids::DomainId;
 use sdm_proto::reason::Reason;
@@ -111,10 +110,10 @@ pub struct AttachDomain {
 
 #[derive(Serialize)]
 struct MaintenanceResult {
-    transaction: TransactionView,
+    transaction: v1::Transaction,
     domain: String,
     /// Operations in the domain that are allowed to finish.
-    still_running: Vec<BlockerView>,
+    still_running: Vec<v1::Blocker>,
 }
 
 impl Report for MaintenanceResult {
@@ -141,7 +140,7 @@ impl Report for MaintenanceResult {
 
 #[derive(Serialize)]
 struct RemovalResult {
-    transaction: TransactionView,
+    transaction: v1::Transaction,
     domain: String,
     /// The domain's directory, PATH/ID.
     folder: String,
@@ -175,8 +174,8 @@ impl MaintainDomain {
         };
         let label = format!("put {} into maintenance", self.domain);
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        let still_running = running.take().into_iter().map(BlockerView::from).collect();
-        context.printer.print(&MaintenanceResult { transaction: txn.into(), domain: self.domain, still_running })
+        let still_running = running.take();
+        context.printer.print(&MaintenanceResult { transaction: txn, domain: self.domain, still_running })
     }
 }
 
@@ -186,10 +185,8 @@ impl ActivateDomain {
         let domain = parse_reference("DOMAIN", &self.domain)?;
         let request = v1::ActivateDomainRequest { header: Some(header.clone()), domain: domain.clone() };
         let activate = async |link| DomainServiceClient::new(link).activate_domain(request.clone()).await;
-        let (label, ask) = (format!("activate {}", self.domain), context.cluster.call(activate));
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        let domain = domain_of(context, &domain).await.ok();
-        context.printer.print(&DomainResult { transaction: txn.into(), domain })
+        let txn = self.change.submit(context, &header, &format!("activate {}", self.domain), activate).await?;
+        DomainResult::print(context, txn, &domain).await
     }
 }
 
@@ -203,10 +200,8 @@ impl RenameDomain {
             new_name: new_name.clone(),
         };
         let rename = async |link| DomainServiceClient::new(link).rename_domain(request.clone()).await;
-        let (label, ask) = (format!("rename {}", self.domain), context.cluster.call(rename));
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        let domain = domain_of(context, &new_name).await.ok();
-        context.printer.print(&DomainResult { transaction: txn.into(), domain })
+        let txn = self.change.submit(context, &header, &format!("rename {}", self.domain), rename).await?;
+        DomainResult::print(context, txn, &new_name).await
     }
 }
 
@@ -222,11 +217,11 @@ impl RemoveDomain {
         }
         let request = v1::DetachDomainRequest { header: Some(header.clone()), domain };
         let detach = async |link| DomainServiceClient::new(link).detach_domain(request.clone()).await;
-        let (label, ask) = (format!("detach {}", self.domain), context.cluster.call(detach));
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
+        let label = format!("detach {}", self.domain);
+        let Some(txn) = self.change.submit(context, &header, &label, detach).await? else { return Ok(ExitCode::Done) };
         let hint =
             format!("to attach it to this or another cluster, run: sdm domain attach {}{local}", shell_word(&folder));
-        context.printer.print(&RemovalResult { transaction: txn.into(), domain: self.domain, folder, hint })
+        context.printer.print(&RemovalResult { transaction: txn, domain: self.domain, folder, hint })
     }
 
     /// Shows the warnings of a dry run, which name the disks that oVirt could not use.
@@ -252,10 +247,10 @@ impl RemoveDomain {
         let (header, domain, folder, _) = self.begin(context, "delete").await?;
         let request = v1::DeleteDomainRequest { header: Some(header.clone()), domain };
         let delete = async |link| DomainServiceClient::new(link).delete_domain(request.clone()).await;
-        let (label, ask) = (format!("delete {}", self.domain), context.cluster.call(delete));
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
+        let label = format!("delete {}", self.domain);
+        let Some(txn) = self.change.submit(context, &header, &label, delete).await? else { return Ok(ExitCode::Done) };
         let hint = "garbage collection will delete the directory; to delete it now, run: sdm gc run".to_owned();
-        context.printer.print(&RemovalResult { transaction: txn.into(), domain: self.domain, folder, hint })
+        context.printer.print(&RemovalResult { transaction: txn, domain: self.domain, folder, hint })
     }
 
     /// Asks for confirmation. Returns the header, the domain reference, the domain's directory, and the `--local` flag
@@ -305,12 +300,12 @@ impl ForgetDomain {
         let folder = known.map(|row| format!("{}/{}", row.path.trim_end_matches('/'), row.id)).unwrap_or_default();
         let request = v1::ForgetDomainRequest { header: Some(header.clone()), domain };
         let forget = async |link| DomainServiceClient::new(link).forget_domain(request.clone()).await;
-        let (label, ask) = (format!("forget {name}"), context.cluster.call(forget));
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
+        let label = format!("forget {name}");
+        let Some(txn) = self.change.submit(context, &header, &label, forget).await? else { return Ok(ExitCode::Done) };
         let hint = "the storage was not touched; if it comes back, this cluster ignores it, so remove the directory \
                  manually"
             .to_owned();
-        context.printer.print(&RemovalResult { transaction: txn.into(), domain: self.domain, folder, hint })
+        context.printer.print(&RemovalResult { transaction: txn, domain: self.domain, folder, hint })
     }
 }
 
@@ -360,7 +355,7 @@ impl AttachDomain {
         if let Some(domain) = &domain {
             warn_of_illegal_disks(context, &domain.id).await;
         }
-        context.printer.print(&DomainResult { transaction: txn.into(), domain })
+        context.printer.print(&DomainResult { transaction: txn, domain })
     }
 }
 
@@ -377,7 +372,7 @@ async fn survey(context: &Context, attach: &v1::AttachDomainRequest) -> Result<V
 /// An attach marks each disk illegal that oVirt left incomplete, or whose change it cannot adopt.
 async fn warn_of_illegal_disks(context: &Context, domain: &str) {
     let Ok(disks) = disks_in(context, domain, &[]).await else { return };
-    let illegal: Vec<_> = disks.items.iter().filter(|disk| !disk.legal).collect();
+    let illegal: Vec<_> = disks.items.iter().filter(|disk| !disk.is_legal()).collect();
     if let Some(first) = illegal.first() {
         let what = format!("the domain has {} that cannot be used", plural(illegal.len() as u64, "illegal disk"));
         let hint = format!("`sdm disk list --domain {domain}` lists them, and `sdm explain {}` says why", first.id);

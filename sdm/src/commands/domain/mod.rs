@@ -27,16 +27,15 @@ use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
-use crate::output::one_line;
 use crate::values::milliseconds;
 use crate::values::parse_absolute_path;
 use crate::values::parse_duration;
 use crate::values::parse_name;
 use crate::values::parse_reference;
-use crate::views::DomainView;
 use crate::views::Shown;
-use crate::views::TransactionView;
+use crate::views::TransactionText;
 use crate::views::fields_text;
+use crate::views::storage_fields;
 use clap::Args;
 use clap::Subcommand;
 use sdm_client::services;
@@ -135,8 +134,8 @@ pub struct LimitDomain {
 
 #[derive(Serialize)]
 pub(super) struct DomainResult {
-    pub(super) transaction: TransactionView,
-    pub(super) domain: Option<DomainView>,
+    pub(super) transaction: v1::Transaction,
+    pub(super) domain: Option<v1::Domain>,
 }
 
 impl Report for DomainResult {
@@ -144,18 +143,17 @@ impl Report for DomainResult {
         if let Some(unfinished) = self.transaction.unfinished() {
             return unfinished;
         }
-        match &self.domain {
-            Some(domain) => format!(
-                "done: {}{}\ndomain {} is {}: {}   id {}\nnext: sdm domain show {2}\n",
-                one_line(&self.transaction.summary),
-                self.transaction.mark(),
-                domain.name,
-                domain.state,
-                domain.path,
-                domain.id
-            ),
-            None => format!("done: {}{}\n", one_line(&self.transaction.summary), self.transaction.mark()),
-        }
+        let done = self.transaction.done();
+        let Some(v1::Domain { name, state, path, id, .. }) = &self.domain else { return done };
+        format!("{done}domain {name} is {state}: {path}   id {id}\nnext: sdm domain show {name}\n")
+    }
+}
+
+impl DomainResult {
+    /// Prints the result with the new state of `domain`, unless the request was a dry run.
+    async fn print(context: &Context, txn: Option<v1::Transaction>, domain: &str) -> Result<ExitCode, Failure> {
+        let Some(transaction) = txn else { return Ok(ExitCode::Done) };
+        context.printer.print(&Self { transaction, domain: domain_of(context, domain).await.ok() })
     }
 }
 
@@ -166,7 +164,8 @@ struct Created(DomainResult);
 impl Report for Created {
     fn text(&self) -> String {
         let text = self.0.text();
-        let storage = self.0.domain.as_ref().and_then(|domain| Some(domain.storage.as_ref()?.fields(&domain.name)));
+        let storage =
+            self.0.domain.as_ref().and_then(|domain| Some(storage_fields(domain.storage.as_ref()?, &domain.name)));
         match (storage, text.rsplit_once("next: ")) {
             (Some(fields), Some((done, next))) => format!("{done}{}next: {next}", fields_text(&fields)),
             _ => text,
@@ -235,23 +234,23 @@ impl CreateDomain {
             Some(id) => probed_domain(context, id, self.owner.is_none()).await,
             None => None,
         };
-        context.printer.print(&Created(DomainResult { transaction: txn.into(), domain }))
+        context.printer.print(&Created(DomainResult { transaction: txn, domain }))
     }
 }
 
 /// Probes the storage of a new domain. The domain exists even if that fails.
-async fn probed_domain(context: &Context, id: String, wants_owner_of_path: bool) -> Option<DomainView> {
+async fn probed_domain(context: &Context, id: String, wants_owner_of_path: bool) -> Option<v1::Domain> {
     let request = v1::CheckDomainRequest { domain: id.clone(), hash: false, probe: true, skip_disks: true };
     let (storage, error) = match CheckResult::request(context, request).await {
-        Ok(result) => {
-            if wants_owner_of_path && !result.owner_mismatch.is_empty() {
+        Ok(CheckResult { summary, .. }) => {
+            if wants_owner_of_path && !summary.owner_mismatch.is_empty() {
                 let message =
-                    format!("{}, because the worker could not give files to that owner", result.owner_mismatch);
+                    format!("{}, because the worker could not give files to that owner", summary.owner_mismatch);
                 let hint = "make sure that QEMU can open the files; or delete the domain, add the worker's user to the \
                             path's group, restart the worker, and create the domain again";
                 context.printer.warn(&message, hint);
             }
-            (result.storage, result.probe_error)
+            (summary.storage, Some(summary.probe_error).filter(|error| !error.is_empty()))
         }
         Err(failure) => (None, Some(failure.refusal.message.into())),
     };
@@ -278,10 +277,8 @@ impl SetDomain {
             retention: Some(retention),
         };
         let set = async |link| DomainServiceClient::new(link).set_domain(request.clone()).await;
-        let (label, ask) = (format!("set domain {}", self.domain), context.cluster.call(set));
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        let domain = domain_of(context, &request.domain).await.ok();
-        context.printer.print(&DomainResult { transaction: txn.into(), domain })
+        let txn = self.change.submit(context, &header, &format!("set domain {}", self.domain), set).await?;
+        DomainResult::print(context, txn, &request.domain).await
     }
 }
 
@@ -295,26 +292,22 @@ impl LimitDomain {
         };
         require_job_control(context).await?;
         let limit = async |link| DomainServiceClient::new(link).limit_domain(request.clone()).await;
-        let (label, ask) = (format!("limit domain {}", self.domain), context.cluster.call(limit));
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        let domain = domain_of(context, &request.domain).await.ok();
-        context.printer.print(&DomainResult { transaction: txn.into(), domain })
+        let txn = self.change.submit(context, &header, &format!("limit domain {}", self.domain), limit).await?;
+        DomainResult::print(context, txn, &request.domain).await
     }
 }
 
 async fn list(context: &Context) -> Result<ExitCode, Failure> {
-    let list = list_all::<_, DomainView, _>(async |page| {
-        let request = v1::ListDomainsRequest { page: Some(page) };
-        let answer = context.cluster.call(async |link| services::domains(link).list_domains(request.clone()).await);
-        answer.await.map(|answer| (answer.items, answer.page))
+    let list = list_all(context, async |link, page| {
+        services::domains(link).list_domains(v1::ListDomainsRequest { page }).await
     });
     context.printer.print(&list.await?.sorted_by(|domain| &domain.name))
 }
 
-pub async fn domain_of(context: &Context, reference: &str) -> Result<DomainView, Failure> {
+pub async fn domain_of(context: &Context, reference: &str) -> Result<v1::Domain, Failure> {
     let request = v1::GetDomainRequest { domain: reference.to_owned() };
     let get = async |link| DomainServiceClient::new(link).get_domain(request.clone()).await;
     let answer = context.cluster.call(get).await?;
     let missing = || Failure::new(Class::NotFound, Reason::DomainNotFound, format!("there is no domain {reference}"));
-    Ok(answer.domain.ok_or_else(missing)?.into())
+    answer.domain.ok_or_else(missing)
 }

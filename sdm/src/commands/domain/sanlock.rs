@@ -1,7 +1,6 @@
 //! `sdm domain sanlock enable` and `disable`, and the SANLock options of `create` and `attach`.
 
 use super::DomainResult;
-use super::domain_of;
 use crate::commands::common::submit::Change;
 use crate::commands::common::submit::require_level;
 use crate::context::Context;
@@ -123,8 +122,6 @@ impl SanlockCommand {
                 change.carry_out(context, &header, &label, context.cluster.call(disable)).await?
             }
         };
-        let Some(txn) = txn else { return Ok(ExitCode::Done) };
-        let domain = domain_of(context, &domain).await.ok();
-        context.printer.print(&DomainResult { transaction: txn.into(), domain })
+        DomainResult::print(context, txn, &domain).await
     }
 }

@@ -44,86 +44,19 @@ pub struct AuditDomain {
 }
 
 #[derive(Serialize)]
-struct FindingView {
-    /// orphan, unknown, later or lost.
-    kind: String,
-    name: String,
-    evidence: String,
-    token: String,
-    transaction_id: String,
-    disk_id: String,
-    disk: String,
-    hint: String,
-}
-
-impl From<v1::AuditFinding> for FindingView {
-    fn from(finding: v1::AuditFinding) -> Self {
-        Self {
-            kind: finding.kind,
-            name: finding.name,
-            evidence: finding.evidence,
-            token: finding.token,
-            transaction_id: finding.transaction_id,
-            disk_id: finding.disk_id,
-            disk: finding.disk,
-            hint: finding.hint,
-        }
-    }
-}
-
-#[derive(Serialize)]
 struct Audited {
-    domain_id: String,
-    domain: String,
-    worker: String,
-    names: u64,
-    known: u64,
-    garbage: u64,
-    orphans: u64,
-    unknown: u64,
-    later: u64,
-    lost: u64,
-    adopted: u64,
+    #[serde(flatten)]
+    summary: v1::AuditSummary,
     applied: bool,
-    transaction_ids: Vec<String>,
-    findings: Vec<FindingView>,
-    findings_left_out: u64,
-    grace_ms: u64,
-    revision: u64,
-    /// The request is a repetition: no audit ran, and the counts are from the first run.
-    recorded: bool,
-}
-
-impl Audited {
-    fn of(summary: v1::AuditSummary, findings: Vec<FindingView>, applied: bool) -> Self {
-        Self {
-            domain_id: summary.domain_id,
-            domain: summary.domain,
-            worker: summary.worker,
-            names: summary.names,
-            known: summary.known,
-            garbage: summary.garbage,
-            orphans: summary.orphans,
-            unknown: summary.unknown,
-            later: summary.later,
-            lost: summary.lost,
-            adopted: summary.adopted,
-            applied,
-            transaction_ids: summary.transaction_ids,
-            findings,
-            findings_left_out: summary.findings_left_out,
-            grace_ms: summary.grace_ms,
-            revision: summary.revision,
-            recorded: summary.recorded,
-        }
-    }
+    findings: Vec<v1::AuditFinding>,
 }
 
 impl Report for Audited {
     fn text(&self) -> String {
-        if self.recorded {
-            let adopted = plural(self.adopted, "orphan");
-            return format!("{}: this request had already completed; it marked {adopted} as garbage\n", self.domain);
+        let summary = &self.summary;
+        if summary.recorded {
+            let adopted = plural(summary.adopted, "orphan");
+            return format!("{}: this request had already completed; it marked {adopted} as garbage\n", summary.domain);
         }
         let mut table = Table::new(&["FINDING", "NAME", "DISK", "EVIDENCE", "ACTION"]);
         for finding in &self.findings {
@@ -136,29 +69,31 @@ impl Report for Audited {
             ]);
         }
         let mut text = if self.findings.is_empty() { String::new() } else { table.render() };
-        if self.findings_left_out > 0 {
-            text.push_str(&format!("and {} more\n", self.findings_left_out));
+        if summary.findings_left_out > 0 {
+            text.push_str(&format!("and {} more\n", summary.findings_left_out));
         }
         text.push_str(&format!(
             "{}: {}, {} known, {} garbage, {}, {} unknown, {} for later, {} lost (worker {})\n",
-            self.domain,
-            plural(self.names, "name"),
-            self.known,
-            self.garbage,
-            plural(self.orphans, "orphan"),
-            self.unknown,
-            self.later,
-            self.lost,
-            self.worker
+            summary.domain,
+            plural(summary.names, "name"),
+            summary.known,
+            summary.garbage,
+            plural(summary.orphans, "orphan"),
+            summary.unknown,
+            summary.later,
+            summary.lost,
+            summary.worker
         ));
-        match (self.applied, self.orphans) {
+        match (self.applied, summary.orphans) {
             (true, 0) => {}
             (true, _) => {
-                let adopted = plural(self.adopted, "orphan");
-                text.push_str(&format!("marked {adopted} as garbage; next: sdm gc run --domain {}\n", self.domain));
+                let adopted = plural(summary.adopted, "orphan");
+                text.push_str(&format!("marked {adopted} as garbage; next: sdm gc run --domain {}\n", summary.domain));
             }
             (false, 0) => {}
-            (false, _) => text.push_str(&format!("nothing was changed; next: sdm gc audit {} --apply\n", self.domain)),
+            (false, _) => {
+                text.push_str(&format!("nothing was changed; next: sdm gc audit {} --apply\n", summary.domain))
+            }
         }
         text
     }
@@ -188,10 +123,10 @@ impl AuditDomain {
             let message = stream.message().await.map_err(|status| Failure::from(from_status(&status)))?;
             match message.and_then(|answer| answer.message) {
                 Some(Message::Progress(text)) => progress.state(&text),
-                Some(Message::Finding(finding)) => findings.push(FindingView::from(finding)),
+                Some(Message::Finding(finding)) => findings.push(finding),
                 Some(Message::Summary(summary)) => {
                     progress.end();
-                    return context.printer.print(&Audited::of(summary, findings, apply));
+                    return context.printer.print(&Audited { summary, applied: apply, findings });
                 }
                 None => {
                     let message = "the member ended the audit early";

@@ -6,7 +6,7 @@ use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
-use crate::views::TransactionView;
+use crate::views::TransactionText;
 use clap::Args;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -36,7 +36,7 @@ pub struct UnholdGarbage {
 /// The result of a change to garbage items.
 #[derive(Serialize)]
 struct GarbageResult {
-    transaction: TransactionView,
+    transaction: v1::Transaction,
     #[serde(skip)]
     done: String,
 }
@@ -50,7 +50,7 @@ impl Report for GarbageResult {
 
 /// Prints the result of a change to garbage items.
 pub(super) fn print_done(context: &Context, txn: v1::Transaction, done: String) -> Result<ExitCode, Failure> {
-    context.printer.print(&GarbageResult { transaction: txn.into(), done })
+    context.printer.print(&GarbageResult { transaction: txn, done })
 }
 
 impl HoldGarbage {

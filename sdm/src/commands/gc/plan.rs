@@ -14,7 +14,6 @@ use crate::output::clock_text;
 use crate::output::one_line;
 use crate::output::plural;
 use crate::values::parse_reference;
-use crate::views::GarbageView;
 use clap::Args;
 use sdm_client::services;
 use sdm_proto::reason::Reason;
@@ -22,7 +21,6 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::gc_service_client::GcServiceClient;
-use serde::Serialize;
 
 #[derive(Args, Debug)]
 pub struct MakePlan {
@@ -52,71 +50,25 @@ pub struct ApplyPlan {
     change: Change,
 }
 
-#[derive(Serialize)]
-struct ItemView {
-    #[serde(flatten)]
-    garbage: GarbageView,
-    /// What changed since the plan was created; empty if nothing did.
-    changed: String,
-    /// The item no longer exists.
-    gone: bool,
-}
-
-#[derive(Serialize)]
-struct PlanView {
-    plan: u64,
-    transaction_id: String,
-    domain: String,
-    kind: String,
-    trash: bool,
-    items: Vec<ItemView>,
-    left_out: u64,
-    cut: bool,
-    bytes: u64,
-    made_ms: u64,
-    expires_ms: u64,
-    clock_ms: u64,
-    applied_by: Option<String>,
-}
-
-impl From<v1::CollectionPlan> for PlanView {
-    fn from(plan: v1::CollectionPlan) -> Self {
-        let item = |item: v1::CollectionItem| ItemView {
-            garbage: item.garbage.unwrap_or_default().into(),
-            changed: item.changed,
-            gone: item.gone,
-        };
-        Self {
-            plan: plan.id,
-            transaction_id: plan.transaction_id,
-            domain: plan.domain,
-            kind: plan.kind,
-            trash: plan.trash,
-            items: plan.items.into_iter().map(item).collect(),
-            left_out: plan.left_out,
-            cut: plan.cut,
-            bytes: plan.bytes,
-            made_ms: plan.made_ms,
-            expires_ms: plan.expires_ms,
-            clock_ms: plan.clock_ms,
-            applied_by: Some(plan.applied_by).filter(|txn| !txn.is_empty()),
-        }
-    }
-}
-
-impl Report for PlanView {
+impl Report for v1::CollectionPlan {
     fn text(&self) -> String {
         let mut table = Table::new(&["GARBAGE", "KIND", "DOMAIN", ">BYTES", "NAMES", "EVIDENCE", "CHANGED"]);
         for item in &self.items {
-            let (row, changed) = (&item.garbage, if item.gone { "no longer exists" } else { &item.changed });
-            let names = row.names.join(" ");
-            let cells = [&row.id, &row.kind, &row.domain].map(Clone::clone).into_iter();
-            let cells = cells.chain([bytes_text(row.bytes), names, row.evidence.clone(), one_line(changed)]);
-            table.row(cells);
+            let (row, changed) =
+                (item.garbage.clone().unwrap_or_default(), if item.gone { "no longer exists" } else { &item.changed });
+            table.row([
+                row.id,
+                row.kind,
+                row.domain,
+                bytes_text(row.bytes),
+                row.names.join(" "),
+                row.evidence,
+                one_line(changed),
+            ]);
         }
         let mut text = table.render();
         let count = plural(self.items.len() as u64, "item");
-        text.push_str(&format!("plan {}: {count}, {}", self.plan, bytes_text(self.bytes)));
+        text.push_str(&format!("plan {}: {count}, {}", self.id, bytes_text(self.bytes)));
         if self.left_out > 0 {
             let least = if self.cut { "at least " } else { "" };
             text.push_str(&format!("; {least}{} more left for another plan", self.left_out));
@@ -125,13 +77,13 @@ impl Report for PlanView {
                 "; the scan was incomplete: apply this plan or narrow it (--domain, --kind), then plan again",
             );
         }
-        match &self.applied_by {
-            Some(txn) => text.push_str(&format!("; applied in transaction {txn}\n")),
-            None => text.push_str(&format!(
+        match self.applied_by.as_str() {
+            "" => text.push_str(&format!(
                 "; NOTHING WAS DELETED\nthe plan expires {}; to apply it, run: sdm gc apply {}\n",
                 clock_text(self.expires_ms, self.clock_ms),
-                self.plan
+                self.id
             )),
+            txn => text.push_str(&format!("; applied in transaction {txn}\n")),
         }
         text
     }
@@ -148,14 +100,13 @@ impl MakePlan {
             trash: self.trash,
         };
         let ask = async |link| services::garbage(link).plan_collection(request.clone()).await;
-        let asked = async {
-            let answer = context.cluster.call(ask).await?;
-            Ok(answer)
-        };
+
         let begun = crate::context::Begun::Transaction(header.request_id.clone());
-        let Some(txn) = submit::begin(context, &header, begun, asked).await? else { return Ok(ExitCode::Done) };
+        let Some(txn) = submit::begin(context, &header, begun, context.cluster.call(ask)).await? else {
+            return Ok(ExitCode::Done);
+        };
         let made = plan_of_transaction(context, &txn).await?;
-        context.printer.print(&PlanView::from(made))
+        context.printer.print(&made)
     }
 }
 
@@ -180,7 +131,7 @@ async fn collection(context: &Context, request: v1::GetCollectionPlanRequest) ->
 
 pub(super) async fn show(context: &Context, id: u64) -> Result<ExitCode, Failure> {
     let made = collection(context, v1::GetCollectionPlanRequest { id, ..Default::default() }).await?;
-    context.printer.print(&PlanView::from(made))
+    context.printer.print(&made)
 }
 
 impl ApplyPlan {
@@ -197,8 +148,8 @@ impl ApplyPlan {
         }
         let request = v1::ApplyCollectionPlanRequest { header: Some(header.clone()), id, skip_changed };
         let ask = async |link| GcServiceClient::new(link).apply_collection_plan(request.clone()).await;
-        let (label, ask) = (format!("apply plan {id}"), context.cluster.call(ask));
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
+        let label = format!("apply plan {id}");
+        let Some(txn) = self.change.submit(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
         let bytes = txn.outcome.as_ref().map_or(0, |outcome| outcome.bytes);
         let done = format!("applied plan {id}: deleting {} (for progress: sdm gc show-plan {id})", bytes_text(bytes));
         print_done(context, txn, done)

@@ -1,19 +1,17 @@
 //! `sdm gc run`: deletes all garbage that is due and waits for the deletions.
 
-use super::show::listed;
+use super::show::garbage_of;
 use crate::context::Begun;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Progress;
 use crate::output::Report;
-use crate::output::Table;
 use crate::output::bytes_text;
 use crate::output::plural;
 use crate::values::parse_reference;
-use crate::views::GarbageView;
 use crate::views::List;
-use crate::views::Row;
+use crate::views::table_of;
 use clap::Args;
 use sdm_client::services;
 use sdm_proto::reason::Reason;
@@ -51,7 +49,7 @@ const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Serialize)]
 struct CollectionResult {
     /// The deleted items; with `--no-wait`, the items being deleted.
-    items: Vec<GarbageView>,
+    items: Vec<v1::Garbage>,
     waited: bool,
     /// Bytes that the items occupied.
     bytes: u64,
@@ -73,7 +71,7 @@ impl CollectionResult {
 }
 
 /// Such a directory often holds only hard links, so the name of its kind would wrongly suggest that data is lost.
-fn is_old_directory(item: &GarbageView) -> bool {
+fn is_old_directory(item: &v1::Garbage) -> bool {
     item.kind == "superseded"
 }
 
@@ -99,17 +97,14 @@ impl Report for CollectionResult {
 #[derive(Serialize)]
 struct DueGarbage {
     dry_run: bool,
-    items: Vec<GarbageView>,
+    items: Vec<v1::Garbage>,
     bytes: u64,
     revision: u64,
 }
 
 impl Report for DueGarbage {
     fn text(&self) -> String {
-        let mut table = Table::new(GarbageView::HEADINGS);
-        for item in &self.items {
-            table.row(item.cells());
-        }
+        let table = table_of(&self.items);
         let count = plural(self.items.len() as u64, "item");
         let end = "nothing was deleted; to delete exactly these items, create a plan: sdm gc plan";
         format!("{}{count} due, {}; {end}\n", table.render(), bytes_text(self.bytes))
@@ -122,8 +117,8 @@ impl RunCollection {
         Ok(named.unwrap_or_default())
     }
 
-    async fn listed(&self, context: &Context) -> Result<List<GarbageView>, Failure> {
-        listed(context, &v1::ListGarbageRequest { domain: self.domain()?, ..Default::default() }).await
+    async fn listed(&self, context: &Context) -> Result<List<v1::Garbage>, Failure> {
+        garbage_of(context, &v1::ListGarbageRequest { domain: self.domain()?, ..Default::default() }).await
     }
 
     async fn show(&self, context: &Context) -> Result<ExitCode, Failure> {
@@ -137,7 +132,7 @@ impl RunCollection {
         if self.dry_run {
             return self.show(context).await;
         }
-        let mut seen: BTreeMap<String, GarbageView> = BTreeMap::new();
+        let mut seen: BTreeMap<String, v1::Garbage> = BTreeMap::new();
         let mut progress = Progress::begin("collect", context.printer.format);
         let (mut revision, mut held);
         loop {
@@ -167,7 +162,7 @@ impl RunCollection {
         let begun = Instant::now();
         loop {
             // An item that was put on hold in the meantime will not be deleted.
-            let is_awaited = |item: &GarbageView| ids.contains(&item.id) && item.state != "held";
+            let is_awaited = |item: &v1::Garbage| ids.contains(&item.id) && item.state != "held";
             let left: Vec<_> = self.listed(context).await?.items.into_iter().filter(is_awaited).collect();
             if left.is_empty() {
                 return Ok(());
@@ -183,13 +178,13 @@ impl RunCollection {
 }
 
 /// Whether to stop waiting for a deletion, because it keeps failing or no worker can run it.
-fn is_stuck(item: &GarbageView, timed_out: bool) -> bool {
+fn is_stuck(item: &v1::Garbage, timed_out: bool) -> bool {
     let fails = item.attempts >= FAILED_TRIES_MAX;
-    let unassigned = item.worker.is_none() && timed_out;
+    let unassigned = item.worker.is_empty() && timed_out;
     !item.last_error.is_empty() && (fails || unassigned)
 }
 
-fn failing(left: &[GarbageView]) -> Failure {
+fn failing(left: &[v1::Garbage]) -> Failure {
     let message = format!("{} cannot be deleted", plural(left.len() as u64, "item"));
     let refusal = Refusal::new(Class::Aborted, Reason::CollectionFailed, message).hint(
         "each error is from the last attempt, and the collector retries after a pause of up to a minute; `sdm gc \
@@ -208,10 +203,8 @@ fn failing(left: &[GarbageView]) -> Failure {
 mod tests {
     use super::*;
 
-    fn item(attempts: u32, worker: &str, last_error: &str) -> GarbageView {
-        let garbage =
-            v1::Garbage { attempts, worker: worker.into(), last_error: last_error.into(), ..Default::default() };
-        garbage.into()
+    fn item(attempts: u32, worker: &str, last_error: &str) -> v1::Garbage {
+        v1::Garbage { attempts, worker: worker.into(), last_error: last_error.into(), ..Default::default() }
     }
 
     #[test]

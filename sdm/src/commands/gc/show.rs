@@ -5,7 +5,7 @@ use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::values::parse_reference;
-use crate::views::GarbageView;
+use crate::views::GarbageDetail;
 use crate::views::List;
 use crate::views::Shown;
 use clap::Args;
@@ -30,7 +30,7 @@ impl ListGarbage {
         let domain = self.domain.map(|domain| parse_reference("--domain", &domain)).transpose()?;
         let (domain, kind) = (domain.unwrap_or_default(), self.kind.unwrap_or_default());
         let wanted = v1::ListGarbageRequest { domain, kind, ..Default::default() };
-        context.printer.print(&listed(context, &wanted).await?)
+        context.printer.print(&garbage_of(context, &wanted).await?)
     }
 }
 
@@ -39,20 +39,15 @@ pub(super) async fn show(context: &Context, id: &str) -> Result<ExitCode, Failur
     let answer =
         context.cluster.call(async |link| GcServiceClient::new(link).get_garbage(request.clone()).await).await?;
     let missing = || Failure::new(Class::NotFound, Reason::GarbageNotFound, format!("there is no garbage {id}"));
-    let view = GarbageView::from(answer.garbage.ok_or_else(missing)?);
-    context.printer.print(&Shown(view.at(answer.clock_ms)))
+    let garbage = answer.garbage.ok_or_else(missing)?;
+    context.printer.print(&Shown(GarbageDetail { garbage, clock_ms: answer.clock_ms }))
 }
 
 /// Lists the garbage that matches `wanted`.
-pub(super) async fn listed(context: &Context, wanted: &v1::ListGarbageRequest) -> Result<List<GarbageView>, Failure> {
-    let list = list_all::<_, GarbageView, _>(async |page| {
-        let request = v1::ListGarbageRequest { page: Some(page), ..wanted.clone() };
-        let answer = context.cluster.call(async |link| services::garbage(link).list_garbage(request.clone()).await);
-        answer.await.map(|answer| (answer.items, answer.page))
-    });
-    list.await
-}
-
-pub async fn garbage_of(context: &Context) -> Result<List<GarbageView>, Failure> {
-    listed(context, &v1::ListGarbageRequest::default()).await
+pub async fn garbage_of(context: &Context, wanted: &v1::ListGarbageRequest) -> Result<List<v1::Garbage>, Failure> {
+    list_all(context, async |link, page| {
+        let request = v1::ListGarbageRequest { page, ..wanted.clone() };
+        services::garbage(link).list_garbage(request).await
+    })
+    .await
 }

@@ -13,8 +13,8 @@ use crate::output::Table;
 use crate::output::bytes_text;
 use crate::output::clock_text;
 use crate::values::parse_name;
+use crate::values::parse_optional_reference;
 use crate::values::parse_reference;
-use crate::views::GarbageView;
 use crate::views::List;
 use clap::Args;
 use clap::Subcommand;
@@ -74,7 +74,7 @@ pub struct PurgeTrash {
 #[derive(Serialize)]
 #[serde(transparent)]
 struct Trash {
-    list: List<GarbageView>,
+    list: List<v1::Garbage>,
     #[serde(skip)]
     clock_ms: u64,
 }
@@ -85,7 +85,7 @@ impl Report for Trash {
         for item in &self.list.items {
             table.row([
                 item.id.clone(),
-                item.disk.clone().unwrap_or_default(),
+                item.disk.clone(),
                 item.domain.clone(),
                 bytes_text(item.bytes),
                 clock_text(item.since_ms, self.clock_ms),
@@ -102,10 +102,10 @@ impl TrashCommand {
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         match self {
             Self::List { domain, labels } => {
-                let domain = domain.map(|domain| parse_reference("--domain", &domain)).transpose()?.unwrap_or_default();
+                let domain = parse_optional_reference("--domain", domain.as_deref())?;
                 let label_filter = labels.resolve(context).await?;
                 let wanted = v1::ListGarbageRequest { domain, trash: true, label_filter, ..Default::default() };
-                let list = show::listed(context, &wanted).await?;
+                let list = show::garbage_of(context, &wanted).await?;
                 let clock_ms = clock_of(context).await?;
                 context.printer.print(&Trash { list, clock_ms })
             }

@@ -6,7 +6,6 @@ use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
 use crate::output::one_line;
-use crate::views::LockView;
 use crate::views::Shown;
 use clap::Args;
 use sdm_client::initiator;
@@ -25,7 +24,7 @@ pub struct LockResult {
     next: &'static str,
     dry_run: bool,
     would: Vec<String>,
-    lock: Option<LockView>,
+    lock: Option<v1::Lock>,
 }
 
 impl Report for LockResult {
@@ -54,7 +53,7 @@ pub async fn show_lock(context: &Context, id: &str) -> Result<ExitCode, Failure>
     let request = v1::GetLockRequest { id: id.to_owned() };
     let answer = context.cluster.call(async |link| LockServiceClient::new(link).get_lock(request.clone()).await);
     let lock = answer.await?.lock.ok_or_else(empty)?;
-    context.printer.print(&Shown(LockView::from(lock)))
+    context.printer.print(&Shown(lock))
 }
 
 #[derive(Args, Debug)]
@@ -100,7 +99,7 @@ impl ReleaseLock {
         let answer = context.cluster.call_without_id(GONE, self.dry_run, release).await?;
         let done = if answer.is_some() { "released" } else { GONE_ALREADY };
         let v1::ReleaseLockOfResponse { lock, would } = answer.unwrap_or_default();
-        let (next, lock) = ("sdm lock list", lock.map(LockView::from));
+        let next = "sdm lock list";
         context.printer.print(&LockResult { done, next, dry_run: self.dry_run, would, lock })
     }
 }
@@ -118,7 +117,7 @@ impl BreakLock {
         let answer = context.cluster.call_without_id(GONE, self.dry_run, break_it).await?;
         let done = if answer.is_some() { "broken" } else { GONE_ALREADY };
         let v1::BreakLockResponse { lock, would } = answer.unwrap_or_default();
-        let (next, lock) = ("sdm events --kind lock", lock.map(LockView::from));
+        let next = "sdm events --kind lock";
         context.printer.print(&LockResult { done, next, dry_run: self.dry_run, would, lock })
     }
 }

@@ -7,12 +7,12 @@ use crate::output::Failure;
 use crate::output::Report;
 use crate::views::Fields;
 use crate::views::List;
-use crate::views::LockView;
 use crate::views::fields_text;
 use sdm_client::services;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::ListLocksRequest;
 use serde::Serialize;
 
@@ -23,7 +23,7 @@ pub async fn list_locks(context: &Context) -> Result<ExitCode, Failure> {
 /// Prints the details of every held or waiting lock on a resource.
 pub async fn show_locks_on(context: &Context, resource: &str) -> Result<ExitCode, Failure> {
     let List { items, revision } = all_locks(context).await?;
-    let items: Vec<LockView> = items.into_iter().filter(|lock| lock.is_on(resource)).collect();
+    let items: Vec<v1::Lock> = items.into_iter().filter(|lock| is_on(lock, resource)).collect();
     if items.is_empty() {
         let message = format!("no lock on {resource} is held or requested");
         return Err(Refusal::new(Class::NotFound, Reason::LockNotFound, message)
@@ -33,10 +33,15 @@ pub async fn show_locks_on(context: &Context, resource: &str) -> Result<ExitCode
     context.printer.print(&LocksShown { items, revision })
 }
 
+/// Whether the lock covers `resource`, given by name or by id.
+fn is_on(lock: &v1::Lock, resource: &str) -> bool {
+    lock.names.iter().chain(lock.resources.iter().map(|locked| &locked.resource)).any(|own| own == resource)
+}
+
 /// Locks on one resource.
 #[derive(Serialize)]
 struct LocksShown {
-    items: Vec<LockView>,
+    items: Vec<v1::Lock>,
     revision: u64,
 }
 
@@ -46,11 +51,6 @@ impl Report for LocksShown {
     }
 }
 
-async fn all_locks(context: &Context) -> Result<List<LockView>, Failure> {
-    list_all::<_, LockView, _>(async |page| {
-        let request = ListLocksRequest { page: Some(page) };
-        let answer = context.cluster.call(async |link| services::locks(link).list_locks(request.clone()).await);
-        answer.await.map(|answer| (answer.items, answer.page))
-    })
-    .await
+pub async fn all_locks(context: &Context) -> Result<List<v1::Lock>, Failure> {
+    list_all(context, async |link, page| services::locks(link).list_locks(ListLocksRequest { page }).await).await
 }

@@ -13,7 +13,7 @@ use crate::values::milliseconds;
 use crate::values::parse_duration;
 use crate::values::parse_name;
 use crate::values::parse_reference;
-use crate::views::TransactionView;
+use crate::views::TransactionText;
 use clap::Args;
 use sdm_client::MutationResponse;
 use sdm_client::services;
@@ -88,7 +88,7 @@ pub struct SnapshotVm {
 
 #[derive(Serialize)]
 struct VmResult {
-    transaction: TransactionView,
+    transaction: v1::Transaction,
     /// The name of the new snapshots; null for other commands.
     snapshot: Option<String>,
 }
@@ -96,7 +96,7 @@ struct VmResult {
 impl Report for VmResult {
     fn text(&self) -> String {
         let txn = &self.transaction;
-        txn.unfinished().unwrap_or_else(|| format!("done: {}{}\n", one_line(&txn.summary), txn.mark()))
+        txn.unfinished().unwrap_or_else(|| txn.done())
     }
 }
 
@@ -167,7 +167,7 @@ impl SnapshotVm {
             return Err(Refusal::new(Class::Precondition, Reason::FreezeFailed, message).hint(hint).into());
         }
         warn_of_freeze(context, &txn);
-        context.printer.print(&VmResult { transaction: txn.into(), snapshot: Some(name) })
+        context.printer.print(&VmResult { transaction: txn, snapshot: Some(name) })
     }
 }
 
@@ -179,5 +179,5 @@ async fn carry_out<A: MutationResponse>(
     ask: impl Future<Output = Result<A, sdm_client::Error>>,
 ) -> Result<ExitCode, Failure> {
     let Some(txn) = change.carry_out(context, header, &one_line(label), ask).await? else { return Ok(ExitCode::Done) };
-    context.printer.print(&VmResult { transaction: txn.into(), snapshot: None })
+    context.printer.print(&VmResult { transaction: txn, snapshot: None })
 }

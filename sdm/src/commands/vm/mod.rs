@@ -14,9 +14,8 @@ use crate::commands::common::list_all;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
-use crate::values::parse_reference;
+use crate::values::parse_optional_reference;
 use crate::views::Shown;
-use crate::views::VmView;
 use clap::Subcommand;
 use sdm_client::services;
 use sdm_proto::wire::v1;
@@ -61,11 +60,10 @@ impl VmCommand {
 }
 
 async fn list(context: &Context, host: Option<String>) -> Result<ExitCode, Failure> {
-    let worker = host.map(|host| parse_reference("--host", &host)).transpose()?.unwrap_or_default();
-    let list = list_all::<_, VmView, _>(async |page| {
-        let request = v1::ListVmsRequest { page: Some(page), worker: worker.clone() };
-        let answer = context.cluster.call(async |link| services::vms(link).list_vms(request.clone()).await);
-        answer.await.map(|answer| (answer.items, answer.page))
+    let worker = parse_optional_reference("--host", host.as_deref())?;
+    let list = list_all(context, async |link, page| {
+        let request = v1::ListVmsRequest { page, worker: worker.clone() };
+        services::vms(link).list_vms(request).await
     });
     context.printer.print(&list.await?.sorted_by(|vm| &vm.name))
 }
@@ -73,5 +71,5 @@ async fn list(context: &Context, host: Option<String>) -> Result<ExitCode, Failu
 async fn show(context: &Context, vm: String) -> Result<ExitCode, Failure> {
     let request = v1::GetVmRequest { vm };
     let answer = context.cluster.call(async |link| services::vms(link).get_vm(request.clone()).await).await?;
-    context.printer.print(&Shown(VmView::from(answer.vm.unwrap_or_default())))
+    context.printer.print(&Shown(answer.vm.unwrap_or_default()))
 }

@@ -11,7 +11,7 @@ use crate::output::Report;
 use crate::output::one_line;
 use crate::values::parse_reference;
 use crate::views::Shown;
-use crate::views::TransactionView;
+use crate::views::TransactionText;
 use crate::views::WorkerView;
 use clap::Args;
 use sdm_client::MutationResponse;
@@ -67,7 +67,7 @@ pub struct ConfirmDown {
 
 #[derive(Serialize)]
 struct WorkerResult {
-    transaction: TransactionView,
+    transaction: v1::Transaction,
     worker: Option<WorkerView>,
 }
 
@@ -76,21 +76,10 @@ impl Report for WorkerResult {
         if let Some(unfinished) = self.transaction.unfinished() {
             return unfinished;
         }
-        match &self.worker {
-            Some(worker) => {
-                let mark = self.transaction.mark();
-                format!(
-                    "worker {} is {}{mark}\nnext: sdm worker show {}\n",
-                    worker.label(),
-                    one_line(&worker.state_text()),
-                    if worker.has_namesake { &worker.id } else { &worker.name }
-                )
-            }
-            None => {
-                let (summary, mark) = (&self.transaction.summary, self.transaction.mark());
-                format!("done: {summary}{mark}\nnext: sdm worker list\n")
-            }
-        }
+        let Some(view) = &self.worker else { return self.transaction.done() + "next: sdm worker list\n" };
+        let (state, mark) = (one_line(&view.state_text()), self.transaction.mark());
+        let reference = if view.has_namesake { &view.worker.id } else { &view.worker.name };
+        format!("worker {} is {state}{mark}\nnext: sdm worker show {reference}\n", view.label())
     }
 }
 
@@ -118,10 +107,10 @@ async fn finish<A: MutationResponse>(
         Some(worker) => worker_of(context, changed.unwrap_or(worker)).await.ok(),
         None => None,
     };
-    if let Some(worker) = &mut worker {
-        worker.has_namesake = worker_of(context, &worker.name).await.is_ok_and(|named| named.id != worker.id);
+    if let Some(WorkerView { worker, has_namesake }) = &mut worker {
+        *has_namesake = worker_of(context, &worker.name).await.is_ok_and(|named| named.worker.id != worker.id);
     }
-    context.printer.print(&WorkerResult { transaction: txn.into(), worker })
+    context.printer.print(&WorkerResult { transaction: txn, worker })
 }
 
 impl ChangeWorker {

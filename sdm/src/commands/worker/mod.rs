@@ -35,6 +35,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::runtime::BlockingPool;
 use sdm_proto::runtime::BootClock;
+use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::ListWorkersRequest;
 use sdm_storage_worker::WorkerConfig;
 use sdm_storage_worker::WorkerError;
@@ -221,7 +222,7 @@ async fn list(context: &Context, wait: Option<usize>) -> Result<ExitCode, Failur
     let begun = Instant::now();
     loop {
         let workers = workers_of(context).await?;
-        let live = workers.items.iter().filter(|worker| worker.state == "live").count();
+        let live = workers.items.iter().filter(|view| view.worker.state == "live").count();
         let wanted = wait.unwrap_or(0);
         if live >= wanted {
             return context.printer.print(&workers);
@@ -236,15 +237,15 @@ async fn list(context: &Context, wait: Option<usize>) -> Result<ExitCode, Failur
     }
 }
 
+pub async fn all_workers(context: &Context) -> Result<List<v1::Worker>, Failure> {
+    list_all(context, async |link, page| services::workers(link).list_workers(ListWorkersRequest { page }).await).await
+}
+
 async fn workers_of(context: &Context) -> Result<List<WorkerView>, Failure> {
-    let list = list_all::<_, WorkerView, _>(async |page| {
-        let request = ListWorkersRequest { page: Some(page) };
-        let answer = context.cluster.call(async |link| services::workers(link).list_workers(request.clone()).await);
-        answer.await.map(|answer| (answer.items, answer.page))
-    });
-    let mut list = list.await?.sorted_by(|worker| &worker.name);
-    for namesakes in list.items.chunk_by_mut(|a, b| a.name == b.name).filter(|namesakes| namesakes.len() > 1) {
-        namesakes.iter_mut().for_each(|worker| worker.has_namesake = true);
+    let List { items, revision } = all_workers(context).await?.sorted_by(|worker| &worker.name);
+    let mut items: Vec<_> = items.into_iter().map(WorkerView::from).collect();
+    for namesakes in items.chunk_by_mut(|a, b| a.worker.name == b.worker.name).filter(|namesakes| namesakes.len() > 1) {
+        namesakes.iter_mut().for_each(|view| view.has_namesake = true);
     }
-    Ok(list)
+    Ok(List { items, revision })
 }

@@ -9,13 +9,15 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::io;
 use std::io::BufReader;
+use strum::IntoStaticStr;
 
 const BUFFER_BYTES: usize = 256 << 10;
 
 /// The window of `zstd --long=31`, the largest that the tool writes.
 const ZSTD_WINDOW_LOG_MAX: u32 = 31;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Compression {
     Gzip,
     Xz,
@@ -35,11 +37,7 @@ impl Compression {
     }
 
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Gzip => "gzip",
-            Self::Xz => "xz",
-            Self::Zstd => "zstd",
-        }
+        self.into()
     }
 
     /// Returns a reader of the decompressed bytes. It reads `reader` to its end, so a checksum there is verified.

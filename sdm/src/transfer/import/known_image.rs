@@ -2,6 +2,7 @@
 
 use clap::ValueEnum;
 use std::fmt;
+use strum::IntoStaticStr;
 
 /// Enough bytes to contain every magic number.
 pub const HEAD_BYTES: usize = 512;
@@ -24,7 +25,8 @@ pub const TEXT: &str = "text";
 pub const TAR_ARCHIVE: &str = "a tar archive";
 
 /// A format that can be imported.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum ImageFormat {
     /// Raw image
     Raw,
@@ -44,14 +46,7 @@ pub enum ImageFormat {
 impl ImageFormat {
     /// The value of `--format`.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Raw => "raw",
-            Self::Qcow2 => "qcow2",
-            Self::Vmdk => "vmdk",
-            Self::Vhd => "vhd",
-            Self::Vhdx => "vhdx",
-            Self::Vdi => "vdi",
-        }
+        self.into()
     }
 
     /// QEMU's name of the format.

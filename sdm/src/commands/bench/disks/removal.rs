@@ -5,17 +5,15 @@
 use super::made::RequestedDisks;
 use super::no_transaction;
 use super::outcome;
-use crate::commands::common::list_all;
+use crate::commands::garbage_of;
 use crate::context::Context;
 use crate::output::Failure;
 use crate::output::Progress;
-use crate::views::GarbageView;
 use futures_util::StreamExt;
 use futures_util::stream;
 use sdm_client::abort_transaction;
 use sdm_client::initiator;
 use sdm_client::new_request_id;
-use sdm_client::services;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::disk_service_client::DiskServiceClient;
@@ -137,16 +135,12 @@ impl<'a> Removal<'a> {
     }
 
     /// This load's garbage.
-    async fn garbage(&self) -> Result<Vec<GarbageView>, Failure> {
+    async fn garbage(&self) -> Result<Vec<v1::Garbage>, Failure> {
         let mut ours = Vec::new();
         let domains: BTreeSet<&String> = self.domains.iter().collect();
         for domain in domains {
-            let list = list_all::<_, GarbageView, _>(async |page| {
-                let request = v1::ListGarbageRequest { page: Some(page), domain: domain.clone(), ..Default::default() };
-                let answer =
-                    self.context.cluster.call(async |link| services::garbage(link).list_garbage(request.clone()).await);
-                answer.await.map(|answer| (answer.items, answer.page))
-            });
+            let wanted = v1::ListGarbageRequest { domain: domain.clone(), ..Default::default() };
+            let list = garbage_of(self.context, &wanted);
             ours.extend(list.await?.items.into_iter().filter(|row| self.ours.contains(&row.transaction_id)));
         }
         Ok(ours)
