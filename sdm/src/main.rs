@@ -1,35 +1,13 @@
-//! The `sdm` binary: the coordinator, the worker, the demo and the operator commands. It contains no cluster logic.
-//!
-//! - `cli`, `options`, `examples`: argument parsing, global options and help.
-//! - `configuration`: the configuration file and its overrides.
-//! - `commands`: one module per subcommand; `context` is what a client command runs with.
-//! - `values`, `views`, `output`: argument parsers, printed forms of API objects, and printing.
-//! - `transfer`: local files for import, export and backup.
-//! - `shutdown`, `service_manager`, `logging`: signals, notifications for systemd, and logs.
+//! The `sdm` binary. It compiles last and alone, so it has only the commands that need the coordinator. The parser and
+//! all other commands are in the library `sdm-cli`.
 
 #![forbid(unsafe_code)]
 
-mod cli;
 mod commands;
-mod configuration;
-mod context;
-mod examples;
-#[cfg(test)]
-mod hint_tests;
-mod logging;
-mod options;
-mod output;
-#[cfg(test)]
-mod reference_tests;
-#[cfg(test)]
-mod release_tests;
-mod service_manager;
-mod shutdown;
-mod transfer;
-mod values;
-mod views;
 
-use output::ExitCode;
+use sdm_cli::commands::HookCommand;
+use sdm_cli::logging;
+use sdm_cli::output::ExitCode;
 use sdm_raft_store::archive;
 
 /// A loaded member spends an eighth of its CPU time on allocation; mimalloc halves that.
@@ -47,9 +25,9 @@ fn main() -> std::process::ExitCode {
         let served = archive::process_main(std::env::args_os().nth(2).unwrap_or_default().as_ref());
         return std::process::ExitCode::from(u8::from(served.is_err()));
     }
-    if let Some(hook) = commands::HookCommand::of_process() {
+    if let Some(hook) = HookCommand::of_process() {
         return std::process::ExitCode::from(hook.run().number());
     }
-    _ = sdm_proto::metrics::COMMIT.set(commands::version::COMMIT);
-    std::process::ExitCode::from(cli::run().number())
+    _ = sdm_proto::metrics::COMMIT.set(env!("SDM_COMMIT"));
+    std::process::ExitCode::from(sdm_cli::cli::run(commands::run).number())
 }

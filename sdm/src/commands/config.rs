@@ -4,36 +4,27 @@ use super::serve::configured_sections;
 use super::serve::host::Host;
 use super::serve::host::add_defaults;
 use super::serve::is_unconfigured;
-use super::serve::standalone::Standalone;
-use crate::configuration::Configuration;
-use crate::configuration::KEYS;
-use crate::configuration::Key;
-use crate::configuration::Origin;
-use crate::configuration::Overrides;
-use crate::configuration::Section;
-use crate::configuration::Value;
-use crate::configuration::places;
-use crate::options::GlobalOptions;
-use crate::output::ExitCode;
-use crate::output::Failure;
-use crate::output::Printer;
-use crate::output::Report;
-use crate::output::Table;
-use crate::shutdown::Shutdown;
-use clap::Subcommand;
+use sdm_cli::commands::server::args::ConfigCommand;
+use sdm_cli::commands::server::standalone::Standalone;
+use sdm_cli::configuration::Configuration;
+use sdm_cli::configuration::KEYS;
+use sdm_cli::configuration::Key;
+use sdm_cli::configuration::Origin;
+use sdm_cli::configuration::Section;
+use sdm_cli::configuration::Value;
+use sdm_cli::configuration::places;
+use sdm_cli::options::GlobalOptions;
+use sdm_cli::output::ExitCode;
+use sdm_cli::output::Failure;
+use sdm_cli::output::Printer;
+use sdm_cli::output::Report;
+use sdm_cli::output::Table;
+use sdm_cli::shutdown::Shutdown;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use serde::Serialize;
 use std::path::PathBuf;
-
-#[derive(Subcommand, Debug)]
-pub enum ConfigCommand {
-    /// Validate the configuration as `sdm serve` would, and name the file, line and key of a mistake
-    Check(Overrides),
-    /// List every key with its value and the origin of that value
-    Show(Overrides),
-}
 
 #[derive(Serialize)]
 struct Checked {
@@ -75,13 +66,11 @@ impl Report for Listing {
     }
 }
 
-impl ConfigCommand {
-    pub async fn run(self, global: &GlobalOptions) -> Result<ExitCode, Failure> {
-        let (printer, configuration) = (Printer::new(global.output), global.configuration.clone());
-        match self {
-            Self::Check(overrides) => printer.print(&check(global, configuration.with(&overrides)?).await?),
-            Self::Show(overrides) => printer.print(&show(configuration.with(&overrides)?)?),
-        }
+pub async fn run(command: ConfigCommand, global: &GlobalOptions) -> Result<ExitCode, Failure> {
+    let (printer, configuration) = (Printer::new(global.output), global.configuration.clone());
+    match command {
+        ConfigCommand::Check(overrides) => printer.print(&check(global, configuration.with(&overrides)?).await?),
+        ConfigCommand::Show(overrides) => printer.print(&show(configuration.with(&overrides)?)?),
     }
 }
 

@@ -1,234 +1,31 @@
-//! The subcommands of `sdm`, one file or directory per noun, each with its options and its API calls.
+//! The commands that need the coordinator. `sdm_cli::commands::server` has their options.
 //!
-//! - `serve`, `coordinator`, `worker`, `demo`: long-running processes.
-//! - `setup`, `config`, `host`: create and check this host's configuration.
-//! - `domain`, `disk`, `snapshot`, `template`, `volume`, `gc`: storage objects.
-//! - `vm`: running virtual machines.
-//! - `status`, `member`, `cert`, `settings`, `lock`, `txn`, `job`, `events`, `explain`: cluster state.
-//! - `backup`, `offline`, `bench`, `hook`, `generate`, `request_id`, `version`, `exit_codes`: tools.
-//! - `common`: code that several commands share.
+//! - `serve`, `coordinator`: run a member; `backup_schedule` validates its options for backups.
+//! - `setup`, `config`: create and check this host's configuration.
 
-mod backup;
-mod bench;
-mod cert;
-pub(crate) mod common;
+mod backup_schedule;
 mod config;
 mod coordinator;
-pub(crate) mod demo;
-mod disk;
-mod domain;
-mod events;
-mod exit_codes;
-mod explain;
-mod gc;
-mod generate;
-mod hook;
-mod host;
-mod job;
-mod lock;
-mod member;
-mod offline;
-mod request_id;
 mod serve;
-mod settings;
 mod setup;
-mod snapshot;
-mod status;
-mod template;
-mod txn;
-mod txn_list;
-pub(crate) mod version;
-mod vm;
-mod volume;
-mod worker;
 
-pub use disk::ExportDisk;
-pub use disk::ImportDisk;
-pub use disk::disk_of;
-pub use gc::garbage_of;
-pub use hook::HookCommand;
-pub use lock::LockCommand;
-pub use lock::child::become_command;
-pub use status::status_of;
-
-use crate::context::Context;
-use crate::output::ExitCode;
-use crate::output::Failure;
-use clap::Subcommand;
 use futures_util::future::LocalBoxFuture;
-use std::future::ready;
+use sdm_cli::commands::server::ServerCommand;
+use sdm_cli::options::GlobalOptions;
+use sdm_cli::output::ExitCode;
+use sdm_cli::output::Failure;
+use sdm_cli::shutdown::Shutdown;
 
-#[derive(Subcommand, Debug)]
-pub enum Command {
-    /// Set up the first host of a new cluster, and print join tokens for the others
-    ///
-    /// This creates a CA, the identities of the member, the worker and an admin, and the configuration file. It starts
-    /// nothing, and never overwrites an existing setup.
-    Init(setup::init::InitCommand),
-    /// Set up this host as part of an existing cluster
-    ///
-    /// This exchanges the token for certificates and writes the configuration file. The host joins when it first starts.
-    /// After a failure, repeat the command with the same token.
-    Join(setup::join::JoinCommand),
-    /// Run this host's member and worker from its configuration
-    ///
-    /// Without a configuration file, this runs a single-node cluster on 127.0.0.1 with a local storage domain, and keeps
-    /// its data in ~/.local/share/sdm/standalone.
-    Serve(serve::ServeCommand),
-    /// Check and show this host's configuration
-    #[command(subcommand)]
-    Config(config::ConfigCommand),
-    /// Prepare this host for VMs and SANLock, or check it
-    #[command(subcommand)]
-    Host(host::HostCommand),
-    /// Run a cluster member from flags alone
-    Coordinator(coordinator::CoordinatorCommand),
-    /// Run a storage worker, or manage workers
-    Worker(worker::WorkerCommand),
-    /// Run a local demo cluster that moves a disk while its leader is killed
-    ///
-    /// The demo prints each step as text and does not support -o json.
-    Demo(demo::args::DemoCommand),
-    /// Show the cluster's health, members and object counts
-    Status(status::StatusCommand),
-    /// Manage cluster members
-    #[command(subcommand)]
-    Member(member::MemberCommand),
-    /// Show and change the cluster's limits and timeouts
-    ///
-    /// Without a subcommand, this lists all settings.
-    Settings(settings::SettingsCommand),
-    /// Manage TLS certificates and join tokens
-    ///
-    /// To move a cluster from a shared secret to TLS, create a CA, and issue an identity for each member, worker and
-    /// user with --ca-dir. Restart the members and workers one by one with --tls-dir added, and then once more without
-    /// --secret-file.
-    #[command(subcommand)]
-    Cert(cert::CertCommand),
-    /// Manage storage domains
-    #[command(subcommand)]
-    Domain(domain::DomainCommand),
-    /// Manage virtual machine disks
-    #[command(subcommand)]
-    Disk(disk::DiskCommand),
-    /// Start, list, snapshot and stop virtual machines
-    #[command(subcommand)]
-    Vm(vm::VmCommand),
-    /// Manage disk snapshots
-    #[command(subcommand)]
-    Snapshot(snapshot::SnapshotCommand),
-    /// Manage templates (read-only disks shared by linked clones)
-    #[command(subcommand)]
-    Template(template::TemplateCommand),
-    /// Inspect and repair single volumes of a disk (advanced)
-    #[command(subcommand)]
-    Volume(volume::VolumeCommand),
-    /// Inspect, acquire and break locks
-    #[command(subcommand)]
-    Lock(lock::LockCommand),
-    /// Inspect, retry and abort transactions
-    #[command(subcommand)]
-    Txn(txn::TxnCommand),
-    /// Monitor, pause, limit and cancel jobs (the data-moving part of transactions)
-    #[command(subcommand)]
-    Job(job::JobCommand),
-    /// Manage garbage collection and deleted disks
-    #[command(subcommand)]
-    Gc(gc::GcCommand),
-    /// List or follow cluster events
-    ///
-    /// Each event carries the index of its log entry. --since INDEX resumes after that index at any member, without
-    /// duplicates or gaps. If some of those events are no longer retained, the command fails with COMPACTED and names
-    /// the oldest usable index. Other searches warn about each period that no member has. A time without an offset is
-    /// local time. With -o jsonl, or with --follow -o json, each event is one line of JSON.
-    Events(events::EventsCommand),
-    /// Explain any object: its state, holders, blockers, recent events and next commands
-    Explain(explain::ExplainCommand),
-    /// Back up and restore the cluster's state
-    #[command(subcommand)]
-    Backup(backup::BackupCommand),
-    /// Inspect the data directory of a stopped member (read-only)
-    #[command(subcommand)]
-    Offline(offline::OfflineCommand),
-    /// Benchmark the cluster
-    #[command(subcommand)]
-    Bench(bench::BenchCommand),
-    /// Register the start or end of a VM; libvirt calls this
-    ///
-    /// The package installs it as /etc/libvirt/hooks/qemu.d/sdm. It reads the VM's XML from standard input, and asks
-    /// this host's worker. It ignores VMs without sdm disks. It prints a refusal on standard error, as one line with
-    /// the reason code, the message and a hint. The operations release, reconnect and attach never fail.
-    Hook(HookCommand),
-    /// Generate a timestamped id for --request-id
-    ///
-    /// The cluster remembers results for 24 hours of its clock, up to 10000 finished transactions. Within that window,
-    /// repeating a request with the same id returns the recorded result and changes nothing. After it, an id from this
-    /// command is refused (REQUEST_TOO_OLD), so a late retry never runs twice. A plain UUID also works, but repeating
-    /// it after the window runs the operation again.
-    RequestId(request_id::RequestIdCommand),
-    /// Print the completion script for a shell
-    Completions(generate::CompletionsCommand),
-    /// Write the manual pages or the API's descriptor set
-    #[command(subcommand)]
-    Generate(generate::GenerateCommand),
-    /// Print the version and the commit
-    Version(version::VersionCommand),
-    /// List the exit codes and their meanings
-    #[command(after_help = crate::options::exit_codes_text())]
-    ExitCodes(exit_codes::ExitCodesCommand),
-}
-
-impl Command {
-    /// Whether the command handles signals and `--timeout` itself.
-    #[must_use]
-    pub fn ends_itself(&self) -> bool {
-        matches!(self, Self::Bench(_))
-    }
-
-    #[must_use]
-    pub fn writes_data_to_stdout(&self) -> bool {
-        matches!(self, Self::Disk(disk::DiskCommand::Export(export)) if export.is_to_stdout())
-    }
-
-    /// Runs a client command.
-    pub async fn operate(self, context: &Context) -> Result<ExitCode, Failure> {
-        // Boxing keeps this future from being as large as the largest command.
-        let running: LocalBoxFuture<'_, _> = match self {
-            Self::Worker(command) => Box::pin(command.operate(context)),
-            Self::Status(command) => Box::pin(command.run(context)),
-            Self::Member(command) => Box::pin(command.run(context)),
-            Self::Settings(command) => Box::pin(command.run(context)),
-            Self::Cert(command) => Box::pin(command.run(context)),
-            Self::Domain(command) => Box::pin(command.run(context)),
-            Self::Disk(command) => Box::pin(command.run(context)),
-            Self::Vm(command) => Box::pin(command.run(context)),
-            Self::Snapshot(command) => Box::pin(command.run(context)),
-            Self::Template(command) => Box::pin(command.run(context)),
-            Self::Volume(command) => Box::pin(command.run(context)),
-            Self::Lock(command) => Box::pin(command.operate(context)),
-            Self::Txn(command) => Box::pin(command.run(context)),
-            Self::Job(command) => Box::pin(command.run(context)),
-            Self::Gc(command) => Box::pin(command.run(context)),
-            Self::Events(command) => Box::pin(command.run(context)),
-            Self::Explain(command) => Box::pin(command.run(context)),
-            Self::Backup(command) => Box::pin(command.run(context)),
-            Self::Offline(command) => Box::pin(command.run(context)),
-            Self::Bench(command) => Box::pin(command.run(context)),
-            Self::RequestId(command) => Box::pin(command.run(context)),
-            Self::Version(command) => Box::pin(ready(command.run(context))),
-            Self::ExitCodes(command) => Box::pin(ready(command.run(context))),
-            // `cli` runs these directly.
-            Self::Completions(_)
-            | Self::Coordinator(_)
-            | Self::Demo(_)
-            | Self::Generate(_)
-            | Self::Hook(_)
-            | Self::Host(_)
-            | Self::Config(_)
-            | Self::Init(_)
-            | Self::Join(_)
-            | Self::Serve(_) => Box::pin(ready(Ok(ExitCode::Internal))),
-        };
-        running.await
+pub fn run(
+    command: ServerCommand,
+    global: &GlobalOptions,
+    shutdown: Shutdown,
+) -> LocalBoxFuture<'_, Result<ExitCode, Failure>> {
+    match command {
+        ServerCommand::Init(command) => Box::pin(setup::init::run(command, global)),
+        ServerCommand::Join(command) => Box::pin(setup::join::run(command, global, shutdown)),
+        ServerCommand::Serve(command) => Box::pin(serve::run(command, global, shutdown)),
+        ServerCommand::Config(command) => Box::pin(config::run(command, global)),
+        ServerCommand::Coordinator(command) => Box::pin(coordinator::run(command, global, shutdown)),
     }
 }

@@ -1,7 +1,7 @@
 //! A running VM with its disk on NFS. Every write that its guest saw acknowledged must be in the catalog's chain.
 
 #[allow(dead_code, reason = "the demo and the process tests use the rest")]
-#[path = "../../../../sdm/src/commands/demo/guest.rs"]
+#[path = "../../../../sdm/cli/src/commands/demo/guest.rs"]
 mod guest;
 
 use super::DOMAINS;

@@ -1,16 +1,19 @@
 //! The member and the worker of one host: builds them from the configuration, and runs them in one process.
 
-use crate::cli::Cli;
-use crate::commands::Command;
-use crate::commands::coordinator::CoordinatorCommand;
-use crate::commands::worker::WorkerCommand;
-use crate::configuration::Configuration;
-use crate::configuration::Section;
-use crate::options::GlobalOptions;
-use crate::output::Failure;
-use crate::service_manager::ServiceManager;
-use crate::shutdown::Shutdown;
+use crate::commands::coordinator;
 use clap::Parser;
+use sdm_cli::cli::Cli;
+use sdm_cli::commands::Command;
+use sdm_cli::commands::server::ServerCommand;
+use sdm_cli::commands::server::args::CoordinatorCommand;
+use sdm_cli::commands::server::member_address;
+use sdm_cli::commands::worker::WorkerCommand;
+use sdm_cli::configuration::Configuration;
+use sdm_cli::configuration::Section;
+use sdm_cli::options::GlobalOptions;
+use sdm_cli::output::Failure;
+use sdm_cli::service_manager::ServiceManager;
+use sdm_cli::shutdown::Shutdown;
 use sdm_proto::net::Transport;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -18,9 +21,7 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::tls::Role;
 use sdm_proto::tls::Tls;
 use sdm_proto::tls::date_text;
-use std::convert::Infallible;
 use std::net::SocketAddr;
-use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 const NO_MEMBER_HINT: &str = "check that the data directory is mounted. If its data is lost, run `sdm member remove NAME` \
@@ -57,11 +58,6 @@ impl Identity {
     }
 }
 
-/// The address at which this host's own processes reach its member.
-pub fn member_address(configuration: &Configuration) -> Option<String> {
-    configuration.get("member.advertise").or(configuration.get("member.listen")).map(|value| value.text())
-}
-
 /// Adds the defaults that depend on other keys.
 pub fn add_defaults(configuration: &mut Configuration) {
     if let Some(address) = member_address(configuration).filter(|_| configuration.has(Section::Worker)) {
@@ -81,8 +77,8 @@ impl Host {
                 .map_err(|error| configuration.rejected(section, &error))?;
             let located = |failure| configuration.locate(section, failure);
             match command {
-                Command::Coordinator(command) => {
-                    let config = command.resolve(&global).await.map_err(located)?;
+                Command::Server(ServerCommand::Coordinator(command)) => {
+                    let config = coordinator::resolve(&command, &global).await.map_err(located)?;
                     let address = config.advertise.as_ref().unwrap_or(&config.listen);
                     let identity =
                         Identity::check(&*config.transport, Role::Member, config.name.as_str(), address, None);
@@ -147,10 +143,10 @@ impl Host {
             };
             let _stops_worker = stop_worker.drop_guard_ref();
             let started = |core| {
-                heartbeat.watch_member(core);
+                coordinator::watch_member(heartbeat, core);
                 member_ready.cancel();
             };
-            command.serve(&global, stop_member.cancelled(), started).await.map_err(|failure| {
+            coordinator::serve(command, &global, stop_member.cancelled(), started).await.map_err(|failure| {
                 let mut failure = configuration.locate(Section::Member, failure);
                 if failure.refusal.reason == Reason::NoMemberHere {
                     failure.refusal.hint = NO_MEMBER_HINT.into();
@@ -171,7 +167,7 @@ impl Host {
                 started.cancel();
                 heartbeat.beat().await
             };
-            let ended = run_worker(command, global, stop_worker.clone(), heartbeat).await;
+            let ended = command.serve_on_own_threads(global, stop_worker.clone(), Box::pin(heartbeat)).await;
             ended.map_err(|failure| configuration.locate(Section::Worker, failure))
         };
         let control = async {
@@ -224,24 +220,4 @@ fn check_http(transport: &dyn Transport, address: Option<&str>) -> Result<(), Fa
         }
         _ => Ok(()),
     }
-}
-
-/// Runs the worker on threads of its own, so that its transfers never delay the member's Raft messages.
-async fn run_worker(
-    command: WorkerCommand,
-    global: GlobalOptions,
-    stop: CancellationToken,
-    heartbeat: impl Future<Output = Infallible> + Send + 'static,
-) -> Result<(), Failure> {
-    let failed = |error| Failure::new(Class::Internal, Reason::NoRuntime, format!("the worker cannot start: {error}"));
-    let (sender, ended) = oneshot::channel();
-    let work = move || {
-        let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(failed)?;
-        let ended = runtime.block_on(command.serve(&global, stop.cancelled(), heartbeat));
-        // A call to a hung file system must not delay the exit.
-        runtime.shutdown_background();
-        ended
-    };
-    std::thread::Builder::new().name("worker".to_owned()).spawn(move || _ = sender.send(work())).map_err(failed)?;
-    ended.await.unwrap_or_else(|_| Err(Failure::new(Class::Internal, Reason::ServerFailed, "the worker panicked")))
 }

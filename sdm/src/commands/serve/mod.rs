@@ -1,97 +1,82 @@
 //! `sdm serve`: runs this host's member and worker in the foreground until SIGINT or SIGTERM.
 //!
-//! - `host`: builds and runs both from the configuration.
-//! - `standalone`: the single-node cluster of a host without a configuration.
+//! `host` builds and runs both from the configuration.
 
 pub(super) mod host;
-pub(super) mod standalone;
-
-use crate::configuration::Configuration;
-use crate::configuration::Overrides;
-use crate::configuration::Section;
-use crate::configuration::Value;
-use crate::configuration::places;
-use crate::logging;
-use crate::options::GlobalOptions;
-use crate::output::ExitCode;
-use crate::output::Failure;
-use crate::service_manager::prevent_useless_restart;
-use crate::shutdown::Shutdown;
-use crate::shutdown::die_with_parent;
-use clap::Args;
+use super::coordinator::prepare_first_start;
 use host::Host;
+use sdm_cli::commands::server::args::ServeCommand;
+use sdm_cli::commands::server::standalone::Standalone;
+use sdm_cli::configuration::Configuration;
+use sdm_cli::configuration::Section;
+use sdm_cli::configuration::Value;
+use sdm_cli::configuration::places;
+use sdm_cli::logging;
+use sdm_cli::options::GlobalOptions;
+use sdm_cli::output::ExitCode;
+use sdm_cli::output::Failure;
+use sdm_cli::service_manager::prevent_useless_restart;
+use sdm_cli::shutdown::Shutdown;
+use sdm_cli::shutdown::die_with_parent;
+use sdm_coordinator::FirstStart;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-use standalone::Standalone;
 use std::os::unix::fs::MetadataExt;
 
-#[derive(Args, Debug)]
-pub struct ServeCommand {
-    /// Run only the member or only the worker
-    #[arg(long, value_enum, value_name = "PART")]
-    only: Option<Section>,
-    /// Create a new cluster if the member's data directory is empty; not needed after `sdm init`
-    #[arg(long)]
-    bootstrap: bool,
-    #[command(flatten)]
-    overrides: Overrides,
-    /// Exit when the parent thread exits, or at once if the parent process is not PID
-    #[arg(long, hide = true, value_name = "PID", num_args = 0..=1, require_equals = true)]
-    die_with_parent: Option<Option<u32>>,
+pub async fn run(command: ServeCommand, global: &GlobalOptions, shutdown: Shutdown) -> Result<ExitCode, Failure> {
+    logging::begin(global.log_format);
+    if let Some(parent) = command.die_with_parent {
+        die_with_parent(parent)?;
+    }
+    let mut configuration = global.configuration.clone().with(&command.overrides)?;
+    let is_standalone = command.only.is_none() && is_unconfigured(&configuration);
+    if is_standalone && global.config.is_none() {
+        refuse_unconfigured_data()?;
+    }
+    let standalone = is_standalone.then(|| Standalone::configure(&mut configuration)).transpose()?;
+    if command.bootstrap {
+        configuration.assign("member.bootstrap=true")?;
+    }
+    let sections = sections(&command, &configuration)?;
+    if let Some(file) = &configuration.file {
+        tracing::info!(file = %file.display(), "read the configuration");
+    }
+    sections.iter().try_for_each(|section| refuse_root(&configuration, *section))?;
+    let host = Host::check(configuration, &sections).await?;
+    if let Some(standalone) = &standalone {
+        standalone
+            .create_once(async |dir| {
+                prepare_first_start(dir, FirstStart::Bootstrap { certificates: Vec::new(), join_tokens: Vec::new() })
+                    .await
+            })
+            .await?;
+    }
+    let ready = async {
+        if let Some(standalone) = &standalone
+            && let Err(failure) = standalone.announce(global).await
+        {
+            tracing::warn!("the single-node cluster runs, but has no usable domain: {failure}");
+        }
+        tracing::info!("this host is ready");
+    };
+    host.run(shutdown, ready).await.map_err(prevent_useless_restart)?;
+    Ok(ExitCode::Done)
 }
 
-impl ServeCommand {
-    pub async fn run(self, global: &GlobalOptions, shutdown: Shutdown) -> Result<ExitCode, Failure> {
-        logging::begin(global.log_format);
-        if let Some(parent) = self.die_with_parent {
-            die_with_parent(parent)?;
-        }
-        let mut configuration = global.configuration.clone().with(&self.overrides)?;
-        let is_standalone = self.only.is_none() && is_unconfigured(&configuration);
-        if is_standalone && global.config.is_none() {
-            refuse_unconfigured_data()?;
-        }
-        let standalone = is_standalone.then(|| Standalone::configure(&mut configuration)).transpose()?;
-        if self.bootstrap {
-            configuration.assign("member.bootstrap=true")?;
-        }
-        let sections = self.sections(&configuration)?;
-        if let Some(file) = &configuration.file {
-            tracing::info!(file = %file.display(), "read the configuration");
-        }
-        sections.iter().try_for_each(|section| refuse_root(&configuration, *section))?;
-        let host = Host::check(configuration, &sections).await?;
-        if let Some(standalone) = &standalone {
-            standalone.create_once().await?;
-        }
-        let ready = async {
-            if let Some(standalone) = &standalone
-                && let Err(failure) = standalone.announce(global).await
-            {
-                tracing::warn!("the single-node cluster runs, but has no usable domain: {failure}");
-            }
-            tracing::info!("this host is ready");
-        };
-        host.run(shutdown, ready).await.map_err(prevent_useless_restart)?;
-        Ok(ExitCode::Done)
+fn sections(command: &ServeCommand, configuration: &Configuration) -> Result<Vec<Section>, Failure> {
+    let mut sections = configured_sections(configuration);
+    sections.retain(|section| command.only.is_none_or(|only| only == *section));
+    if !sections.is_empty() {
+        return Ok(sections);
     }
-
-    fn sections(&self, configuration: &Configuration) -> Result<Vec<Section>, Failure> {
-        let mut sections = configured_sections(configuration);
-        sections.retain(|section| self.only.is_none_or(|only| only == *section));
-        if !sections.is_empty() {
-            return Ok(sections);
-        }
-        let wanted = self.only.map_or("[member] or [worker]".to_owned(), |only| format!("[{}]", only.name()));
-        let message = match &configuration.file {
-            Some(file) => format!("{} has no keys in {wanted}, so there is nothing to run", file.display()),
-            None => format!("--only needs a configuration file with {wanted}"),
-        };
-        let hint =
-            "`sdm init` and `sdm join` write a configuration; `sdm serve --config none` runs a single-node cluster";
-        Err(Refusal::new(Class::Invalid, Reason::BadConfiguration, message).hint(hint).into())
-    }
+    let wanted = command.only.map_or("[member] or [worker]".to_owned(), |only| format!("[{}]", only.name()));
+    let message = match &configuration.file {
+        Some(file) => format!("{} has no keys in {wanted}, so there is nothing to run", file.display()),
+        None => format!("--only needs a configuration file with {wanted}"),
+    };
+    let hint = "`sdm init` and `sdm join` write a configuration; `sdm serve --config none` runs a single-node cluster";
+    Err(Refusal::new(Class::Invalid, Reason::BadConfiguration, message).hint(hint).into())
 }
 
 /// A host that has lost its configuration, or that runs from flags, must not come up as a new, empty cluster.

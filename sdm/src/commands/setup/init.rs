@@ -1,16 +1,15 @@
 //! `sdm init`: sets up the first host of a new cluster, and prints join tokens for the others.
 
-use super::address;
-use super::new_host::HostOptions;
-use super::new_host::HostView;
-use super::new_host::NewHost;
 use crate::commands::coordinator::prepare_first_start;
-use crate::options::GlobalOptions;
-use crate::output::ExitCode;
-use crate::output::Failure;
-use crate::output::Printer;
-use crate::output::Report;
-use clap::Args;
+use sdm_cli::commands::server::address;
+use sdm_cli::commands::server::args::InitCommand;
+use sdm_cli::commands::server::new_host::HostView;
+use sdm_cli::commands::server::new_host::NewHost;
+use sdm_cli::options::GlobalOptions;
+use sdm_cli::output::ExitCode;
+use sdm_cli::output::Failure;
+use sdm_cli::output::Printer;
+use sdm_cli::output::Report;
 use sdm_coordinator::FirstStart;
 use sdm_proto::tls::Authority;
 use sdm_proto::tls::JoinToken;
@@ -22,15 +21,6 @@ use serde::Serialize;
 use std::path::PathBuf;
 
 const IDENTITIES: [Role; 3] = [Role::Member, Role::Worker, Role::Admin];
-
-#[derive(Args, Debug)]
-pub struct InitCommand {
-    /// Number of join tokens to print, one for each further host with a member and a worker
-    #[arg(long, value_name = "N", default_value = "2", value_parser = clap::value_parser!(u8).range(..=8))]
-    tokens: u8,
-    #[command(flatten)]
-    host: HostOptions,
-}
 
 #[derive(Serialize)]
 struct Initialized {
@@ -57,22 +47,20 @@ impl Report for Initialized {
     }
 }
 
-impl InitCommand {
-    pub async fn run(self, global: &GlobalOptions) -> Result<ExitCode, Failure> {
-        let host = self.host.resolve(global, vec![Role::Member, Role::Worker], None, address::primary)?;
-        let identities = IDENTITIES.map(|role| host.layout.identity(role));
-        // A key alone is the remainder of a failed join.
-        let files = identities.iter().flat_map(|dir| ["ca.pem", "ca-key.pem", "cert.pem"].map(|file| dir.join(file)));
-        let files: Vec<PathBuf> = files.collect();
-        host.layout.refuse_existing(&files)?;
-        // No other host knows the CA yet, and it would block the next try.
-        let initialized = create(&host, self.tokens)
-            .await
-            .inspect_err(|_| files.iter().for_each(|file| _ = std::fs::remove_file(file)))?;
-        let printer = Printer::new(global.output);
-        host.warn_of_standalone(printer);
-        printer.print(&initialized)
-    }
+pub async fn run(command: InitCommand, global: &GlobalOptions) -> Result<ExitCode, Failure> {
+    let host = command.host.resolve(global, vec![Role::Member, Role::Worker], None, address::primary)?;
+    let identities = IDENTITIES.map(|role| host.layout.identity(role));
+    // A key alone is the remainder of a failed join.
+    let files = identities.iter().flat_map(|dir| ["ca.pem", "ca-key.pem", "cert.pem"].map(|file| dir.join(file)));
+    let files: Vec<PathBuf> = files.collect();
+    host.layout.refuse_existing(&files)?;
+    // No other host knows the CA yet, and it would block the next try.
+    let initialized = create(&host, command.tokens)
+        .await
+        .inspect_err(|_| files.iter().for_each(|file| _ = std::fs::remove_file(file)))?;
+    let printer = Printer::new(global.output);
+    host.warn_of_standalone(printer);
+    printer.print(&initialized)
 }
 
 async fn create(host: &NewHost, tokens: u8) -> Result<Initialized, Failure> {

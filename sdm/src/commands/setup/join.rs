@@ -1,19 +1,18 @@
 //! `sdm join`: exchanges a join token for this host's identities, and configures the host.
 
-use super::address;
-use super::new_host::HostOptions;
-use super::new_host::HostView;
-use super::new_host::shell_word;
-use crate::commands::cert::read_token;
 use crate::commands::coordinator::prepare_first_start;
-use crate::context::InFlight;
-use crate::options::GlobalOptions;
-use crate::output::ExitCode;
-use crate::output::Failure;
-use crate::output::Printer;
-use crate::output::Report;
-use crate::shutdown::Shutdown;
-use clap::Args;
+use sdm_cli::commands::cert::read_token;
+use sdm_cli::commands::server::address;
+use sdm_cli::commands::server::args::JoinCommand;
+use sdm_cli::commands::server::new_host::HostView;
+use sdm_cli::commands::server::new_host::shell_word;
+use sdm_cli::context::InFlight;
+use sdm_cli::options::GlobalOptions;
+use sdm_cli::output::ExitCode;
+use sdm_cli::output::Failure;
+use sdm_cli::output::Printer;
+use sdm_cli::output::Report;
+use sdm_cli::shutdown::Shutdown;
 use sdm_coordinator::FirstStart;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -22,17 +21,6 @@ use sdm_proto::tls;
 use sdm_proto::tls::Role;
 use serde::Serialize;
 use std::path::PathBuf;
-
-#[derive(Args, Debug)]
-pub struct JoinCommand {
-    /// Token from `sdm init` or `sdm cert token create`, or - to read it from stdin
-    token: String,
-    /// Keep the member a learner, which replicates the state and serves requests but does not vote
-    #[arg(long)]
-    learner: bool,
-    #[command(flatten)]
-    host: HostOptions,
-}
 
 #[derive(Serialize)]
 struct Joined {
@@ -67,41 +55,39 @@ impl Report for Joined {
     }
 }
 
-impl JoinCommand {
-    pub async fn run(self, global: &GlobalOptions, shutdown: Shutdown) -> Result<ExitCode, Failure> {
-        tokio::select! {
-            result = self.join(global) => result,
-            () = shutdown.requested() => Err(InFlight::default().interrupted()),
-        }
+pub async fn run(command: JoinCommand, global: &GlobalOptions, shutdown: Shutdown) -> Result<ExitCode, Failure> {
+    tokio::select! {
+        result = join(command, global) => result,
+        () = shutdown.requested() => Err(InFlight::default().interrupted()),
     }
+}
 
-    async fn join(self, global: &GlobalOptions) -> Result<ExitCode, Failure> {
-        let token = read_token(self.token).await?;
-        if let Some(role) = token.roles.iter().find(|role| !role.is_server()) {
-            let message = format!("this token is for a user with the role {role}, not for a host");
-            let hint = "use it with `sdm cert enroll TOKEN --dir DIR`";
-            return Err(Refusal::new(Class::Invalid, Reason::BadJoinToken, message).hint(hint).into());
-        }
-        let detect = || address::facing(&token.endpoints);
-        let host = self.host.resolve(global, token.roles.clone(), token.name.clone(), detect)?;
-        let (layout, has_member) = (&host.layout, host.roles.contains(&Role::Member));
-        // Do the local steps first, so that a failure does not use up the token. They can all be repeated.
-        layout.create_directories(&host.roles)?;
-        if let Some(via) = token.endpoints.first().filter(|_| has_member) {
-            let first_start = FirstStart::Join { via: via.clone(), stay_learner: self.learner };
-            prepare_first_start(&layout.data_dir(Role::Member), first_start).await?;
-        }
-        let identities: Vec<_> = host.roles.iter().map(|role| (*role, layout.identity(*role))).collect();
-        let hosts = std::slice::from_ref(&host.host);
-        tls::enroll(&token, host.name.as_str(), hosts, &identities).await.map_err(with_start_hint)?;
-        // The keys are kept, and with the same keys the token can be used again.
-        let completed = host.complete(has_member.then_some(Role::Member), &token.endpoints, self.learner);
-        let undo = |_: &Failure| identities.iter().for_each(|(_, dir)| _ = std::fs::remove_file(dir.join("cert.pem")));
-        let view = completed.inspect_err(undo)?;
-        let (printer, admin_identity) = (Printer::new(global.output), layout.identity(Role::Admin));
-        host.warn_of_standalone(printer);
-        printer.print(&Joined { host: view, endpoints: token.endpoints, can_read: has_member, admin_identity })
+async fn join(command: JoinCommand, global: &GlobalOptions) -> Result<ExitCode, Failure> {
+    let token = read_token(command.token).await?;
+    if let Some(role) = token.roles.iter().find(|role| !role.is_server()) {
+        let message = format!("this token is for a user with the role {role}, not for a host");
+        let hint = "use it with `sdm cert enroll TOKEN --dir DIR`";
+        return Err(Refusal::new(Class::Invalid, Reason::BadJoinToken, message).hint(hint).into());
     }
+    let detect = || address::facing(&token.endpoints);
+    let host = command.host.resolve(global, token.roles.clone(), token.name.clone(), detect)?;
+    let (layout, has_member) = (&host.layout, host.roles.contains(&Role::Member));
+    // Do the local steps first, so that a failure does not use up the token. They can all be repeated.
+    layout.create_directories(&host.roles)?;
+    if let Some(via) = token.endpoints.first().filter(|_| has_member) {
+        let first_start = FirstStart::Join { via: via.clone(), stay_learner: command.learner };
+        prepare_first_start(&layout.data_dir(Role::Member), first_start).await?;
+    }
+    let identities: Vec<_> = host.roles.iter().map(|role| (*role, layout.identity(*role))).collect();
+    let hosts = std::slice::from_ref(&host.host);
+    tls::enroll(&token, host.name.as_str(), hosts, &identities).await.map_err(with_start_hint)?;
+    // The keys are kept, and with the same keys the token can be used again.
+    let completed = host.complete(has_member.then_some(Role::Member), &token.endpoints, command.learner);
+    let undo = |_: &Failure| identities.iter().for_each(|(_, dir)| _ = std::fs::remove_file(dir.join("cert.pem")));
+    let view = completed.inspect_err(undo)?;
+    let (printer, admin_identity) = (Printer::new(global.output), layout.identity(Role::Admin));
+    host.warn_of_standalone(printer);
+    printer.print(&Joined { host: view, endpoints: token.endpoints, can_read: has_member, admin_identity })
 }
 
 fn with_start_hint(refusal: Refusal) -> Refusal {

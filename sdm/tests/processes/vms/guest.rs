@@ -20,7 +20,7 @@ fn the_boot_sector_is_the_assembled_source() {
     if !ready("the_boot_sector_is_the_assembled_source", &[Need::Tool("as"), Need::Tool("ld")]) {
         return;
     }
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/src/commands/demo/guest");
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/cli/src/commands/demo/guest");
     let scratch = Scratch::new("guest");
     let (object, sector) = (scratch.join("guest.o"), scratch.join("guest.bin"));
     run("as", &["--32", "--fatal-warnings", &format!("{source}.S"), "-o", text(&object)]);

@@ -15,7 +15,7 @@
 // The benchmarks use only a part of it.
 #![allow(dead_code, unused_imports)]
 
-#[path = "../../../../src/commands/demo/guest.rs"]
+#[path = "../../../../cli/src/commands/demo/guest.rs"]
 pub mod guest;
 mod host;
 mod verify;

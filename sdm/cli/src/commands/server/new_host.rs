@@ -2,7 +2,7 @@
 
 use super::address;
 use super::layout::Layout;
-use crate::commands::serve::standalone;
+use crate::commands::server::standalone;
 use crate::configuration::places;
 use crate::options::GlobalOptions;
 use crate::output::Failure;

@@ -2,7 +2,7 @@
 
 mod token;
 
-pub(super) use token::read_token;
+pub use token::read_token;
 
 use crate::commands::common::list_all;
 use crate::context::Context;

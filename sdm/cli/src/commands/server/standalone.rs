@@ -1,7 +1,6 @@
 //! The single-node cluster that `sdm serve` runs on a host without a configuration.
 
-use super::host::member_address;
-use crate::commands::coordinator::prepare_first_start;
+use super::member_address;
 use crate::configuration::Configuration;
 use crate::configuration::places;
 use crate::context::Context;
@@ -10,14 +9,15 @@ use crate::options::GlobalOptions;
 use crate::output::Failure;
 use crate::output::Report;
 use crate::shutdown::Shutdown;
+use futures_util::future::LocalBoxFuture;
 use sdm_client::services;
-use sdm_coordinator::FirstStart;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use serde::Serialize;
 use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -68,7 +68,10 @@ impl Standalone {
 
     /// Prepares the first start. The storage directory records that this was done, so a member directory that is lost
     /// later does not lead to a new cluster on the old storage.
-    pub async fn create_once(&self) -> Result<(), Failure> {
+    pub async fn create_once(
+        &self,
+        prepare_member: impl AsyncFnOnce(&Path) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
         if !self.created {
             return Ok(());
         }
@@ -78,24 +81,22 @@ impl Standalone {
                 .hint("set XDG_DATA_HOME to a directory that you can write")
         };
         std::fs::DirBuilder::new().recursive(true).mode(0o755).create(&self.directory).map_err(unusable)?;
-        prepare_first_start(
-            &self.directory.join("member"),
-            FirstStart::Bootstrap { certificates: Vec::new(), join_tokens: Vec::new() },
-        )
-        .await?;
+        prepare_member(&self.directory.join("member")).await?;
         Ok(std::fs::create_dir_all(self.directory.join("storage")).map_err(unusable)?)
     }
 
     /// Creates the local domain if there is none, waits until disks can be created, and says so.
-    pub async fn announce(&self, global: &GlobalOptions) -> Result<(), Failure> {
-        let global = GlobalOptions { endpoints: vec![self.endpoint.clone()], ..global.clone() };
-        let context = global.context(Shutdown::never())?;
-        let late = |_| {
-            let message = format!("domain {DOMAIN} is not usable after {} s", START_TIMEOUT.as_secs());
-            Refusal::new(Class::Timeout, Reason::TimedOut, message).hint("sdm status")
-        };
-        tokio::time::timeout(START_TIMEOUT, self.await_domain(&context)).await.map_err(late)??;
-        context.printer.print(self).map(drop)
+    pub fn announce<'a>(&'a self, global: &'a GlobalOptions) -> LocalBoxFuture<'a, Result<(), Failure>> {
+        Box::pin(async move {
+            let global = GlobalOptions { endpoints: vec![self.endpoint.clone()], ..global.clone() };
+            let context = global.context(Shutdown::never())?;
+            let late = |_| {
+                let message = format!("domain {DOMAIN} is not usable after {} s", START_TIMEOUT.as_secs());
+                Refusal::new(Class::Timeout, Reason::TimedOut, message).hint("sdm status")
+            };
+            tokio::time::timeout(START_TIMEOUT, self.await_domain(&context)).await.map_err(late)??;
+            context.printer.print(self).map(drop)
+        })
     }
 
     async fn await_domain(&self, context: &Context) -> Result<(), Failure> {

@@ -8,7 +8,6 @@ use crate::output::Failure;
 use crate::shutdown::Shutdown;
 use futures_util::FutureExt;
 use sd_notify::NotifyState;
-use sdm_coordinator::Core;
 use sdm_proto::reason::Reason;
 use std::convert::Infallible;
 use std::future::pending;
@@ -115,24 +114,14 @@ impl Heartbeat {
     /// Beats while the task that polls this future makes progress.
     pub async fn beat(self) -> Infallible {
         loop {
-            self.0.send_replace(true);
-            pause().await;
+            self.beat_once().await;
         }
     }
 
-    /// Beats while the member's Raft task answers.
-    pub fn watch_member(self, core: Core) {
-        tokio::spawn(async move {
-            let beats = async {
-                loop {
-                    self.0.send_replace(true);
-                    pause().await;
-                    core.ping().await;
-                }
-            };
-            // The core keeps the data directory locked, so release it when the member stops.
-            core.closing().run_until_cancelled(beats).await;
-        });
+    /// Beats, and waits until the next beat is due.
+    pub async fn beat_once(&self) {
+        self.0.send_replace(true);
+        pause().await;
     }
 }
 

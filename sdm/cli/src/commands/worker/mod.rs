@@ -29,6 +29,7 @@ use crate::views::List;
 use crate::views::WorkerView;
 use clap::Args;
 use clap::Subcommand;
+use futures_util::future::BoxFuture;
 use sdm_client::services;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -45,6 +46,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use std::time::Instant;
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
 
 /// The options of the worker process. A subcommand needs none of them.
 #[derive(Args, Debug)]
@@ -134,7 +137,7 @@ impl WorkerCommand {
     }
 
     /// Validates the options.
-    pub(super) async fn resolve(&self, global: &GlobalOptions) -> Result<WorkerConfig, Failure> {
+    pub async fn resolve(&self, global: &GlobalOptions) -> Result<WorkerConfig, Failure> {
         let (Some(name), Some(listen), Some(data_dir)) = (&self.name, &self.listen, &self.data_dir) else {
             return Err(Failure::new(Class::Invalid, Reason::Usage, "--name, --listen and --data-dir are required"));
         };
@@ -182,17 +185,45 @@ impl WorkerCommand {
             die_with_parent(parent)?;
         }
         let mut manager = ServiceManager::default();
-        let worker = self.serve(global, shutdown.clone().requested(), manager.heartbeat().beat());
+        let worker = self.serve(global, Box::pin(shutdown.clone().requested()), Box::pin(manager.heartbeat().beat()));
         manager.supervise(shutdown, worker).await?;
         Ok(ExitCode::Done)
     }
 
+    /// Runs the worker on threads of its own, so that its transfers never delay the member's Raft messages.
+    pub fn serve_on_own_threads(
+        self,
+        global: GlobalOptions,
+        stop: CancellationToken,
+        heartbeat: BoxFuture<'static, Infallible>,
+    ) -> BoxFuture<'static, Result<(), Failure>> {
+        Box::pin(async move {
+            let failed =
+                |error| Failure::new(Class::Internal, Reason::NoRuntime, format!("the worker cannot start: {error}"));
+            let (sender, ended) = oneshot::channel();
+            let work = move || {
+                let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(failed)?;
+                let ended = runtime.block_on(self.serve(&global, Box::pin(stop.cancelled()), heartbeat));
+                // A call to a hung file system must not delay the exit.
+                runtime.shutdown_background();
+                ended
+            };
+            std::thread::Builder::new()
+                .name("worker".to_owned())
+                .spawn(move || _ = sender.send(work()))
+                .map_err(failed)?;
+            ended
+                .await
+                .unwrap_or_else(|_| Err(Failure::new(Class::Internal, Reason::ServerFailed, "the worker panicked")))
+        })
+    }
+
     /// Runs the worker until `stop` completes. Polls `heartbeat` once it has started.
-    pub(super) async fn serve(
+    async fn serve(
         self,
         global: &GlobalOptions,
-        stop: impl Future<Output = ()> + Send,
-        heartbeat: impl Future<Output = Infallible> + Send + 'static,
+        stop: BoxFuture<'_, ()>,
+        heartbeat: BoxFuture<'static, Infallible>,
     ) -> Result<(), Failure> {
         let config = self.resolve(global).await?;
         global.log_secret_warning();

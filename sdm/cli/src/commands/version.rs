@@ -5,10 +5,8 @@ use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
 use clap::Args;
+use sdm_proto::metrics::COMMIT;
 use serde::Serialize;
-
-/// The git commit that this binary was built from, or "unknown".
-pub const COMMIT: &str = env!("SDM_COMMIT");
 
 #[derive(Args, Debug)]
 pub struct VersionCommand {}
@@ -27,6 +25,8 @@ impl Report for Version {
 
 impl VersionCommand {
     pub fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        context.printer.print(&Version { version: env!("CARGO_PKG_VERSION"), commit: COMMIT })
+        // The binary sets it, so that a new commit does not rebuild this library.
+        let commit = COMMIT.get().copied().unwrap_or("unknown");
+        context.printer.print(&Version { version: env!("CARGO_PKG_VERSION"), commit })
     }
 }

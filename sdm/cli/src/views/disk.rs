@@ -26,6 +26,10 @@ pub(super) fn disk_kind(template: bool, disk_type: &str) -> &'static str {
     }
 }
 
+pub fn allocated_bytes(disk: &v1::Disk) -> u64 {
+    disk.volumes.iter().map(|volume| volume.allocated_bytes).fold(0, u64::saturating_add)
+}
+
 impl Row for v1::Disk {
     const HEADINGS: &'static [&'static str] =
         &["NAME", "KIND", "DOMAIN", "FORMAT", ">SIZE", ">ALLOCATED", ">VOLUMES", "STATE", "CREATED", "ID"];
@@ -39,7 +43,7 @@ impl Row for v1::Disk {
             self.domain.clone(),
             self.format.clone(),
             bytes_text(self.virtual_size),
-            bytes_text(self.volumes.iter().map(|volume| volume.allocated_bytes).fold(0, u64::saturating_add)),
+            bytes_text(allocated_bytes(self)),
             self.volumes.len().to_string(),
             if self.is_legal() && self.foreign_chain.is_some() {
                 "foreign-chain".to_owned()

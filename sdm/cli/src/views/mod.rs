@@ -32,6 +32,7 @@ mod worker;
 
 pub use backup::BackupView;
 pub use certificate::IdentityView;
+pub use disk::allocated_bytes;
 pub use disk_tree::DiskTree;
 pub use dry_run::DryRunView;
 pub use event::ClusterEventView;

@@ -3,6 +3,7 @@
 use crate::commands::Command;
 use crate::commands::LockCommand;
 use crate::commands::become_command;
+use crate::commands::server::ServerRunner;
 use crate::configuration::Configuration;
 use crate::configuration::Section;
 use crate::context::StaleUse;
@@ -40,14 +41,14 @@ pub struct Cli {
 }
 
 /// Parses the arguments of this process and runs the command.
-pub fn run() -> ExitCode {
+pub fn run(run_server: ServerRunner) -> ExitCode {
     let matches = match command_line().try_get_matches() {
         Ok(matches) => matches,
         Err(error) => return usage(without_global_options(error), requested_format(std::env::args_os())),
     };
     match Cli::from_arg_matches(&matches) {
         Ok(cli) => match configure(cli, &matches) {
-            Ok(cli) => execute(cli, &StaleUse::of(&matches)),
+            Ok(cli) => execute(cli, &StaleUse::of(&matches), run_server),
             Err(failure) => Printer::new(requested_format(std::env::args_os())).fail(&failure),
         },
         Err(error) => usage(without_global_options(error), requested_format(std::env::args_os())),
@@ -81,7 +82,7 @@ fn all_ignoring_case(command: clap::Command) -> clap::Command {
     command.mut_args(ignoring_case).mut_subcommands(all_ignoring_case)
 }
 
-fn execute(cli: Cli, stale_use: &StaleUse) -> ExitCode {
+fn execute(cli: Cli, stale_use: &StaleUse, run_server: ServerRunner) -> ExitCode {
     let Cli { global, command } = cli;
     let printer = Printer::new(global.output);
     if global.stale
@@ -101,7 +102,7 @@ fn execute(cli: Cli, stale_use: &StaleUse) -> ExitCode {
             return printer.fail(&Failure::new(Class::Internal, Reason::NoRuntime, message));
         }
     };
-    let result = runtime.block_on(dispatch(command, &global, shutdown));
+    let result = runtime.block_on(dispatch(command, &global, shutdown, run_server));
     // A read from a hung file system must not delay the exit.
     runtime.shutdown_background();
     match result {
@@ -125,14 +126,15 @@ fn runtime_of(command: &Command) -> tokio::runtime::Builder {
     runtime
 }
 
-async fn dispatch(command: Command, global: &GlobalOptions, shutdown: Shutdown) -> Result<ExitCode, Failure> {
+async fn dispatch(
+    command: Command,
+    global: &GlobalOptions,
+    shutdown: Shutdown,
+    run_server: ServerRunner,
+) -> Result<ExitCode, Failure> {
     match command {
-        Command::Init(command) => command.run(global).await,
-        Command::Join(command) => command.run(global, shutdown).await,
-        Command::Serve(command) => command.run(global, shutdown).await,
-        Command::Config(command) => command.run(global).await,
+        Command::Server(command) => run_server(command, global, shutdown).await,
         Command::Host(command) => command.run(global, shutdown).await,
-        Command::Coordinator(command) => command.run(global, shutdown).await,
         Command::Worker(command) if command.is_process() => command.run(global, shutdown).await,
         Command::Demo(command) => command.run(global, shutdown).await,
         Command::Completions(command) => command.run(),

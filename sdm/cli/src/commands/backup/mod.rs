@@ -2,16 +2,12 @@
 //!
 //! - `create` writes a backup; `file` verifies or restores one offline; `list` shows the scheduled ones.
 //! - `reconcile` takes over the storage after a restore; `recovery_view` prints its per-disk results.
-//! - `schedule`: the options of `sdm coordinator` for scheduled backups.
 
 mod create;
 mod file;
 mod list;
 mod reconcile;
 mod recovery_view;
-mod schedule;
-
-pub(super) use schedule::BackupOptions;
 
 use crate::context::Context;
 use crate::output::ExitCode;

@@ -5,16 +5,16 @@
 //! - `listening` and `data_dir` check the addresses and classify the directory errors of members and workers.
 //! - `timers` has the options for Raft's timers, and `archive_options` those of the history archive.
 
-pub(crate) mod archive_options;
+pub mod archive_options;
 pub(crate) mod confirm;
-pub(crate) mod data_dir;
+pub mod data_dir;
 pub(crate) mod history;
 pub(crate) mod labels;
 pub(crate) mod list;
-pub(crate) mod listening;
+pub mod listening;
 pub(crate) mod mutation_args;
 pub(crate) mod submit;
-pub(crate) mod timers;
+pub mod timers;
 pub(crate) mod wait;
 
 pub use list::list_all;

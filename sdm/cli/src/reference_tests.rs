@@ -11,14 +11,14 @@ use std::path::Path;
 use strum::EnumMessage;
 use strum::IntoEnumIterator;
 
-const BLESS: &str = "SDM_BLESS=1 cargo test -p sdm --bin sdm reference_tests";
+const BLESS: &str = "SDM_BLESS=1 cargo test --workspace --lib reference_tests";
 
 /// An option that at least this many commands share is described only once.
 const SHARED_MIN: usize = 20;
 
 fn check_page(name: &str, body: &str) {
     let page = format!("<!-- Generated; do not edit. To update: {BLESS} -->\n{body}");
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(name);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs").join(name);
     if std::env::var_os("SDM_BLESS").is_some_and(|value| value == "1") {
         std::fs::write(&path, &page).unwrap();
     }

@@ -21,6 +21,7 @@ use crate::output::Failure;
 use crate::output::Report;
 use crate::output::bytes_text;
 use crate::views::StatusView;
+use crate::views::allocated_bytes;
 use sdm_client::new_request_id;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -160,7 +161,7 @@ async fn move_and_kill(demo: &mut DemoCluster) -> Result<(v1::Disk, v1::Transact
         }
         let to = if source.domain == "shelf-1" { "shelf-2" } else { "shelf-1" };
         // Fast storage can finish between two progress reports, so a repeated move is limited to take about 3 s.
-        let limit = if tries == 0 { 0 } else { source.allocated_bytes() / 3 };
+        let limit = if tries == 0 { 0 } else { allocated_bytes(&source) / 3 };
         let moved = failover::move_and_kill(demo, to, limit).await?;
         if let Some(killed) = moved.killed {
             return Ok((source, moved.transaction, killed));

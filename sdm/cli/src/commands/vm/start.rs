@@ -13,6 +13,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::quoted;
+use sdm_storage_worker::hypervisor::Hypervisor;
 use sdm_storage_worker::hypervisor::HypervisorError;
 use sdm_storage_worker::hypervisor::Libvirt;
 use sdm_storage_worker::hypervisor::paths;

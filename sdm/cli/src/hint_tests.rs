@@ -10,13 +10,14 @@ use std::path::Path;
 use std::path::PathBuf;
 
 /// Source directories whose messages reach users, relative to the workspace root.
-const SOURCE_DIRS: [&str; 7] = [
+const SOURCE_DIRS: [&str; 8] = [
     "proto/src",
     "client/src",
     "raft-store/src",
     "raft-store/state/src",
     "coordinator/src",
     "storage-worker/src",
+    "sdm/cli/src",
     "sdm/src",
 ];
 
@@ -33,7 +34,7 @@ struct Mention {
 }
 
 fn workspace() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
 /// Collects all Rust files under a directory.

@@ -35,7 +35,8 @@ fn rate_text(job: &v1::Job) -> String {
 
 fn worker_text(job: &v1::Job) -> String {
     match (job.worker.as_str(), job.source_worker.as_str()) {
-        (worker @ "", _) | (worker, "") => or_dash(worker),
+        ("", _) => "-".to_owned(),
+        (worker, "") => worker.to_owned(),
         (worker, source) => format!("{worker} from {source}"),
     }
 }
