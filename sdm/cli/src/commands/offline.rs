@@ -41,7 +41,7 @@ pub enum OfflineCommand {
 pub struct DataDirArgs {
     /// Data directory of a stopped member
     #[arg(value_name = "DIR")]
-    folder: PathBuf,
+    directory: PathBuf,
     /// Directory for a temporary copy of the log
     #[arg(long, value_name = "DIR", default_value = "/tmp")]
     scratch: PathBuf,
@@ -73,7 +73,8 @@ pub struct Replay {
 
 #[derive(Serialize)]
 struct DumpView {
-    folder: String,
+    #[serde(rename = "folder")]
+    directory: String,
     #[serde(flatten)]
     survey: Survey,
 }
@@ -120,7 +121,8 @@ impl Report for DumpView {
 
 #[derive(Serialize)]
 struct VerdictView {
-    folder: String,
+    #[serde(rename = "folder")]
+    directory: String,
     whole: bool,
     /// The last index of each valid snapshot.
     snapshots: Vec<u64>,
@@ -134,7 +136,7 @@ impl Report for VerdictView {
         let last = self.last.map_or("-".to_owned(), |last| last.to_string());
         format!(
             "{} is valid: {}, {} read, last index {last}\n",
-            self.folder,
+            self.directory,
             plural(self.snapshots.len() as u64, "snapshot"),
             entries_text(self.entries)
         )
@@ -143,7 +145,8 @@ impl Report for VerdictView {
 
 #[derive(Serialize)]
 struct ReplayView {
-    folder: String,
+    #[serde(rename = "folder")]
+    directory: String,
     index: u64,
     state_hash: String,
     clock_ms: u64,
@@ -192,11 +195,11 @@ impl OfflineCommand {
 
 impl DataDirArgs {
     async fn open(&self) -> Result<StoppedDataDir, Failure> {
-        StoppedDataDir::open(&self.folder, &self.scratch).await.map_err(|error| not_opened(&error))
+        StoppedDataDir::open(&self.directory, &self.scratch).await.map_err(|error| not_opened(&error))
     }
 
     fn shown(&self) -> String {
-        self.folder.display().to_string()
+        self.directory.display().to_string()
     }
 
     async fn verify(&self, context: &Context) -> Result<ExitCode, Failure> {
@@ -222,7 +225,7 @@ impl DataDirArgs {
         problems: Vec<String>,
     ) -> Result<ExitCode, Failure> {
         if problems.is_empty() {
-            let view = VerdictView { folder: self.shown(), whole: true, snapshots, entries, last, problems };
+            let view = VerdictView { directory: self.shown(), whole: true, snapshots, entries, last, problems };
             return context.printer.print(&view);
         }
         let count = plural(problems.len() as u64, "problem");
@@ -257,7 +260,7 @@ impl Dump {
             }
         } else {
             match stopped_dir.survey().await {
-                Ok(survey) => context.printer.print(&DumpView { folder: self.source.shown(), survey }),
+                Ok(survey) => context.printer.print(&DumpView { directory: self.source.shown(), survey }),
                 Err(error) => Err(not_opened(&error)),
             }
         };
@@ -284,7 +287,7 @@ impl Replay {
             return Ok(ExitCode::Done);
         }
         let view = ReplayView {
-            folder: self.source.shown(),
+            directory: self.source.shown(),
             index: replayed.index,
             state_hash: hex(&state.hash()),
             clock_ms: state.meta.clock_ms,

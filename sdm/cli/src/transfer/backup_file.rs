@@ -135,10 +135,10 @@ mod tests {
         std::fs::write(at("file"), "old").unwrap();
         symlink(at("file"), at("link")).unwrap();
         symlink("nowhere", at("dangling")).unwrap();
-        std::fs::create_dir(at("folder")).unwrap();
+        std::fs::create_dir(at("directory")).unwrap();
         let _socket = UnixListener::bind(at("socket")).unwrap();
         let parts = Arc::new(PartFiles::default());
-        for name in ["link", "dangling", "folder", "socket"] {
+        for name in ["link", "dangling", "directory", "socket"] {
             for force in [false, true] {
                 let refused = BackupFile::create(&at(name), force, &parts).map(|_| ()).unwrap_err().refusal;
                 assert_eq!((refused.reason.as_str(), refused.hint.is_empty()), ("NOT_A_FILE", false), "{name}");

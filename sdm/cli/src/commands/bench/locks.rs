@@ -118,13 +118,13 @@ struct LockClient {
     calls: bool,
     /// The sequence number of the last request.
     sequence: u64,
-    turn: u64,
+    name_index: u64,
 }
 
 impl LockClient {
     async fn open(cluster: Cluster, leases: Leases, calls: bool) -> Result<Self, Failure> {
         let session = open_session(&cluster, &leases).await?;
-        Ok(Self { cluster, leases, session, calls, sequence: 0, turn: 0 })
+        Ok(Self { cluster, leases, session, calls, sequence: 0, name_index: 0 })
     }
 
     fn next_sequence(&mut self) -> u64 {
@@ -133,8 +133,8 @@ impl LockClient {
     }
 
     async fn acquire(&mut self) -> Result<String, Failure> {
-        self.turn = (self.turn + 1) % NAMES;
-        let resource = format!("user/bench/{}/{}", self.session.id, self.turn);
+        self.name_index = (self.name_index + 1) % NAMES;
+        let resource = format!("user/bench/{}/{}", self.session.id, self.name_index);
         let request = v1::AcquireRequest {
             session: Some(self.session),
             sequence: self.next_sequence(),

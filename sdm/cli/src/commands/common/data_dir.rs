@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[derive(Debug, thiserror::Error)]
-    #[error("cannot open the folder: {source}")]
+    #[error("cannot open the directory: {source}")]
     struct Wrapped {
         source: io::Error,
     }

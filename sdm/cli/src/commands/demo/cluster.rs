@@ -22,7 +22,7 @@ use std::time::Instant;
 pub const MEMBERS: [&str; 3] = ["node-a", "node-b", "node-c"];
 
 /// Each worker's name and the storage directory that it can access.
-pub const WORKERS: [(&str, &str); 2] = [("host-1", "shelf-1"), ("host-2", "shelf-2")];
+pub const WORKERS: [(&str, &str); 2] = [("host-1", "domain-1"), ("host-2", "domain-2")];
 
 /// Conditions normally hold within a second or two; the margin is for loaded machines.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);

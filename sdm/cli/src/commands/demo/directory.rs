@@ -41,7 +41,7 @@ impl DemoDirectory {
         }
         let path = std::fs::canonicalize(&path).map_err(to_failure)?;
         let directory = Self { path, temporary: given.is_none() };
-        for part in ["logs", "shelf-1", "shelf-2"] {
+        for part in ["logs", "domain-1", "domain-2"] {
             std::fs::create_dir(directory.path.join(part)).map_err(to_failure)?;
         }
         Ok(directory)

@@ -40,7 +40,7 @@ pub async fn run(demo: &mut DemoCluster, size: u64) -> Result<(), Failure> {
     demo.steps = 11;
     start_members(demo).await?;
     demo.step("Start two workers. Each can access only its own storage directory.");
-    start_workers(demo, &WORKERS.map(|(name, shelf)| (name, vec![shelf])), &[]).await?;
+    start_workers(demo, &WORKERS.map(|(name, domain)| (name, vec![domain])), &[]).await?;
     make_domains(demo).await?;
     let image = make_image(demo, size).await?;
     import(demo, &image).await?;
@@ -87,9 +87,9 @@ pub async fn start_workers(
     options: &[&str],
 ) -> Result<(), Failure> {
     let coordinators = demo.members.join(",");
-    for ((name, shelves), address) in hosts.iter().zip(demo.workers.clone()) {
+    for ((name, domains), address) in hosts.iter().zip(demo.workers.clone()) {
         let directory = demo.path(name).display().to_string();
-        let reach: Vec<_> = shelves.iter().map(|shelf| format!("--reach={}", demo.path(shelf).display())).collect();
+        let reach: Vec<_> = domains.iter().map(|domain| format!("--reach={}", demo.path(domain).display())).collect();
         let mut arguments = vec!["worker", "--name", name, "--listen", &address, "--data-dir", &directory];
         arguments.extend(["--coordinators", &coordinators]);
         arguments.extend(reach.iter().map(String::as_str).chain(options.iter().copied()));
@@ -107,12 +107,12 @@ pub async fn start_workers(
 
 pub async fn make_domains(demo: &mut DemoCluster) -> Result<(), Failure> {
     demo.step("Create two storage domains.");
-    for (_, shelf) in WORKERS {
-        let path = demo.path(shelf).display().to_string();
-        demo.command(&format!("domain create {shelf} --path {path} --local"));
+    for (_, domain) in WORKERS {
+        let path = demo.path(domain).display().to_string();
+        demo.command(&format!("domain create {domain} --path {path} --local"));
         let request = v1::CreateDomainRequest {
             header: Some(header()),
-            name: shelf.to_owned(),
+            name: domain.to_owned(),
             path,
             local: true,
             ..Default::default()
@@ -145,8 +145,8 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, Failure> +
 pub async fn import(demo: &mut DemoCluster, image: &Image) -> Result<(), Failure> {
     demo.step("Import the image. The client streams it to a worker, which verifies and publishes it.");
     let path = demo.path("image.raw");
-    demo.command(&format!("disk import {} --name {DISK} --domain shelf-1 --format raw", path.display()));
-    let imported = ImportDisk::raw(path, DISK, "shelf-1").import(&demo.context).await?.unwrap_or_default();
+    demo.command(&format!("disk import {} --name {DISK} --domain domain-1 --format raw", path.display()));
+    let imported = ImportDisk::raw(path, DISK, "domain-1").import(&demo.context).await?.unwrap_or_default();
     let hash = imported.transaction.outcome.map(|outcome| outcome.digest).unwrap_or_default();
     expect("the import's hash", &hash, image.hash.to_hex().as_str())
 }
@@ -159,7 +159,7 @@ async fn move_and_kill(demo: &mut DemoCluster) -> Result<(v1::Disk, v1::Transact
             let message = format!("the directory {} of disk {DISK} does not exist", source.path);
             return Err(Failure::new(Class::Internal, Reason::DemoFailed, message));
         }
-        let to = if source.domain == "shelf-1" { "shelf-2" } else { "shelf-1" };
+        let to = if source.domain == "domain-1" { "domain-2" } else { "domain-1" };
         // Fast storage can finish between two progress reports, so a repeated move is limited to take about 3 s.
         let limit = if tries == 0 { 0 } else { allocated_bytes(&source) / 3 };
         let moved = failover::move_and_kill(demo, to, limit).await?;

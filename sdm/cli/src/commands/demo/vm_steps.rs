@@ -25,7 +25,7 @@ pub async fn run(demo: &mut DemoCluster, size: u64) -> Result<(), Failure> {
     demo.steps = 11;
     steps::start_members(demo).await?;
     demo.step("Start a worker that drives this host's libvirt.");
-    steps::start_workers(demo, &[("host-1", vec!["shelf-1", "shelf-2"])], &["--vms"]).await?;
+    steps::start_workers(demo, &[("host-1", vec!["domain-1", "domain-2"])], &["--vms"]).await?;
     steps::make_domains(demo).await?;
     let image = steps::make_image(demo, size).await?;
     steps::import(demo, &image).await?;
@@ -41,7 +41,7 @@ pub async fn run(demo: &mut DemoCluster, size: u64) -> Result<(), Failure> {
     more_writes(demo, &guest).await?;
 
     demo.step("Move the disk to the other domain under the guest, and kill the leader during the copy.");
-    let moved = failover::move_and_kill(demo, "shelf-2", image.data_bytes / MOVE_SECONDS).await?;
+    let moved = failover::move_and_kill(demo, "domain-2", image.data_bytes / MOVE_SECONDS).await?;
     let killed = moved.killed.ok_or_else(|| failed("the move finished before the leader could be killed"))?;
     more_writes(demo, &guest).await?;
     steps::restart_killed_member(demo, &killed).await?;

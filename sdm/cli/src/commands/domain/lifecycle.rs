@@ -86,7 +86,7 @@ pub struct ForgetDomain {
 pub struct AttachDomain {
     /// The domain's directory, PATH/ID, or a PATH that holds only one domain
     #[arg(value_name = "DIR")]
-    folder: String,
+    directory: String,
     /// Allow a path that is not at or beneath a mount point
     #[arg(long)]
     local: bool,
@@ -143,7 +143,8 @@ struct RemovalResult {
     transaction: v1::Transaction,
     domain: String,
     /// The domain's directory, PATH/ID.
-    folder: String,
+    #[serde(rename = "folder")]
+    directory: String,
     hint: String,
 }
 
@@ -155,7 +156,7 @@ impl Report for RemovalResult {
         let mark = self.transaction.mark();
         format!(
             "domain {} was removed from this cluster; its directory is {}{mark}\n{}\n",
-            self.domain, self.folder, self.hint
+            self.domain, self.directory, self.hint
         )
     }
 }
@@ -211,7 +212,7 @@ impl RemoveDomain {
         if self.confirmed.prompts() {
             self.warn_about_ovirt(context).await?;
         }
-        let (header, domain, folder, local) = self.begin(context, "detach").await?;
+        let (header, domain, directory, local) = self.begin(context, "detach").await?;
         if !self.confirmed.prompts() {
             self.warn_about_ovirt(context).await?;
         }
@@ -219,9 +220,11 @@ impl RemoveDomain {
         let detach = async |link| DomainServiceClient::new(link).detach_domain(request.clone()).await;
         let label = format!("detach {}", self.domain);
         let Some(txn) = self.change.submit(context, &header, &label, detach).await? else { return Ok(ExitCode::Done) };
-        let hint =
-            format!("to attach it to this or another cluster, run: sdm domain attach {}{local}", shell_word(&folder));
-        context.printer.print(&RemovalResult { transaction: txn, domain: self.domain, folder, hint })
+        let hint = format!(
+            "to attach it to this or another cluster, run: sdm domain attach {}{local}",
+            shell_word(&directory)
+        );
+        context.printer.print(&RemovalResult { transaction: txn, domain: self.domain, directory, hint })
     }
 
     /// Shows the warnings of a dry run, which name the disks that oVirt could not use.
@@ -244,13 +247,13 @@ impl RemoveDomain {
     }
 
     pub(crate) async fn delete(self, context: &Context) -> Result<ExitCode, Failure> {
-        let (header, domain, folder, _) = self.begin(context, "delete").await?;
+        let (header, domain, directory, _) = self.begin(context, "delete").await?;
         let request = v1::DeleteDomainRequest { header: Some(header.clone()), domain };
         let delete = async |link| DomainServiceClient::new(link).delete_domain(request.clone()).await;
         let label = format!("delete {}", self.domain);
         let Some(txn) = self.change.submit(context, &header, &label, delete).await? else { return Ok(ExitCode::Done) };
         let hint = "garbage collection will delete the directory; to delete it now, run: sdm gc run".to_owned();
-        context.printer.print(&RemovalResult { transaction: txn, domain: self.domain, folder, hint })
+        context.printer.print(&RemovalResult { transaction: txn, domain: self.domain, directory, hint })
     }
 
     /// Asks for confirmation. Returns the header, the domain reference, the domain's directory, and the `--local` flag
@@ -268,9 +271,9 @@ impl RemoveDomain {
         }
         // The lookup fails for a repeated request that already removed the domain; it gets the recorded result.
         let known = domain_of(context, &reference).await.ok();
-        let folder = known.as_ref().map(|row| format!("{}/{}", row.path.trim_end_matches('/'), row.id));
+        let directory = known.as_ref().map(|row| format!("{}/{}", row.path.trim_end_matches('/'), row.id));
         let local = if known.as_ref().is_some_and(|row| row.local) { " --local" } else { "" };
-        Ok((header, reference, folder.unwrap_or_default(), local))
+        Ok((header, reference, directory.unwrap_or_default(), local))
     }
 }
 
@@ -297,7 +300,7 @@ impl ForgetDomain {
         }
         // The lookup fails for a repeated request that already removed the domain; it gets the recorded result.
         let known = domain_of(context, &domain).await.ok();
-        let folder = known.map(|row| format!("{}/{}", row.path.trim_end_matches('/'), row.id)).unwrap_or_default();
+        let directory = known.map(|row| format!("{}/{}", row.path.trim_end_matches('/'), row.id)).unwrap_or_default();
         let request = v1::ForgetDomainRequest { header: Some(header.clone()), domain };
         let forget = async |link| DomainServiceClient::new(link).forget_domain(request.clone()).await;
         let label = format!("forget {name}");
@@ -305,16 +308,16 @@ impl ForgetDomain {
         let hint = "the storage was not touched; if it comes back, this cluster ignores it, so remove the directory \
                  manually"
             .to_owned();
-        context.printer.print(&RemovalResult { transaction: txn, domain: self.domain, folder, hint })
+        context.printer.print(&RemovalResult { transaction: txn, domain: self.domain, directory, hint })
     }
 }
 
 impl AttachDomain {
     fn resolve(&self, header: &v1::MutationHeader) -> Result<v1::AttachDomainRequest, Failure> {
-        let folder = parse_absolute_path("DIR", &self.folder)?;
-        let (path, id) = match folder.rsplit_once('/').map(|(path, id)| (path, id.parse::<DomainId>())) {
+        let directory = parse_absolute_path("DIR", &self.directory)?;
+        let (path, id) = match directory.rsplit_once('/').map(|(path, id)| (path, id.parse::<DomainId>())) {
             Some((path, Ok(id))) => (path, id.to_string()),
-            _ => (folder.as_str(), String::new()),
+            _ => (directory.as_str(), String::new()),
         };
         let io_timeout_s = self.sanlock.resolve()?;
         Ok(v1::AttachDomainRequest {
@@ -342,7 +345,7 @@ impl AttachDomain {
             require_sanlock_level(context).await?;
         }
         let attach = async |link| DomainServiceClient::new(link).attach_domain(request.clone()).await;
-        let (label, ask) = (format!("attach {}", self.folder), context.cluster.call(attach));
+        let (label, ask) = (format!("attach {}", self.directory), context.cluster.call(attach));
         if header.dry_run && status_of(context).await?.feature_level >= LEVEL_8 {
             let plan = plan_of(ask.await?)?;
             // The plan for a request id that was already used has no steps.

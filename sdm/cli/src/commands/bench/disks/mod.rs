@@ -88,7 +88,7 @@ impl DisksBench {
             size,
             prefix: format!("bench-{run:016x}-{number}"),
             number,
-            turn: 0,
+            created: 0,
             made: made.clone(),
         };
         let clients: Vec<DiskClient> = (0..).zip(clusters).map(client).collect();
@@ -108,16 +108,16 @@ struct DiskClient {
     size: u64,
     prefix: String,
     number: usize,
-    turn: usize,
+    created: usize,
     made: RequestedDisks,
 }
 
 impl Client for DiskClient {
     async fn operate(&mut self) -> Result<(), Failure> {
-        let name = format!("{}-{}", self.prefix, self.turn);
+        let name = format!("{}-{}", self.prefix, self.created);
         let request_id = new_request_id();
-        let domain = self.domains.get((self.number + self.turn) % self.domains.len().max(1));
-        self.turn += 1;
+        let domain = self.domains.get((self.number + self.created) % self.domains.len().max(1));
+        self.created += 1;
         let header = v1::MutationHeader {
             request_id: request_id.clone(),
             initiator: initiator(),

@@ -32,7 +32,7 @@ const PURGED_AT_ONCE: usize = 256;
 const ASK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long to wait without progress. Covers the retry of a failed deletion and the restart of a worker.
-const PATIENCE: Duration = Duration::from_secs(20);
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The result of the cleanup.
 #[derive(Debug, Default, Serialize)]
@@ -115,14 +115,14 @@ impl<'a> Removal<'a> {
     /// Purges the trash and waits until this run's garbage is gone or stops shrinking.
     async fn collect(&mut self, progress: &mut Progress) -> Result<(), Failure> {
         let mut fewest = usize::MAX;
-        let mut less_since = Instant::now();
+        let mut shrunk_at = Instant::now();
         loop {
             let left = self.garbage().await?;
             self.removed.garbage_left = left.len() as u64;
             if left.len() < fewest {
-                (fewest, less_since) = (left.len(), Instant::now());
+                (fewest, shrunk_at) = (left.len(), Instant::now());
             }
-            if left.is_empty() || less_since.elapsed() >= PATIENCE {
+            if left.is_empty() || shrunk_at.elapsed() >= STALL_TIMEOUT {
                 return Ok(());
             }
             progress.state(&format!("directories left: {}", left.len()));
