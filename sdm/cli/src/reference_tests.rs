@@ -113,7 +113,8 @@ fn the_error_reference_is_current() {
                     release.\n\n## Exit codes\n\n| Code | Meaning |\n|---|---|\n"
             .to_owned();
     page.extend(EXIT_CODES.iter().map(|(_, number, meaning)| format!("| {number} | {meaning} |\n")));
-    page += "\n## Reason codes\n\n| Reason | Meaning |\n|---|---|\n";
+    page += "\n## Reason codes\n\nA reason has no fixed exit code. For example, `FILE_NOT_READABLE` exits with 6 if \
+             access is denied, and with 5 after an I/O error.\n\n| Reason | Meaning |\n|---|---|\n";
     let mut reasons: Vec<_> = Reason::iter().collect();
     reasons.sort_by_key(ToString::to_string);
     for reason in reasons {
