@@ -4,7 +4,7 @@
 //!
 //! - [`hypervisor`]: stable paths, libvirt's XML, and the client of its daemon.
 //! - [`runs`]: `/run/sdm`, with the links of attached disks and the socket for libvirt's hook.
-//! - [`order`], [`driver`]: orders and outcomes as plain types; file system calls, real and simulated.
+//! - [`order`], [`driver`]: orders and outcomes as plain types; file system calls.
 //! - [`lease`], [`volume`], [`copy`]: sanlock's files and daemon; the raw and qcow2 formats; the copy engine.
 //! - [`domain`], [`flatten`], [`merge`]: oVirt file domains; chain rewriting.
 //! - [`execute`]: runs one order inside an I/O process.

@@ -5,6 +5,7 @@ pub mod clock;
 pub mod member_disk;
 pub mod network;
 pub mod skip;
+pub mod worker;
 
 use std::time::Duration;
 

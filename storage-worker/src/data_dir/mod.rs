@@ -1,18 +1,16 @@
 //! The worker's data directory: it stores the worker's identity and cluster, excludes a second worker process, and
 //! shows whether children of an earlier process still exist. It holds no domain data.
 //!
-//! - `disk`, `simulated`: the real and the in-memory implementation.
+//! - `disk`: the implementation on a local file system.
 //! - `host`: the machine id and boot id.
 //! - `error`: [`DataDirError`].
 
 mod disk;
 mod error;
 mod host;
-mod simulated;
 
 pub use disk::DiskDataDir;
 pub use error::DataDirError;
-pub use simulated::SimulatedDataDir;
 
 use crate::lease::Lockspace;
 use sdm_proto::ids::WorkerId;

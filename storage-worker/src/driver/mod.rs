@@ -7,7 +7,6 @@
 //!   `mount` and `shared_sync`.
 //! - `ownership`, `access`, `user`: the owner, group and mode of new entries; the user that accesses the storage.
 //! - `image_lock`, `lock_holders`: QEMU's image locks.
-//! - `simulated`, `simulated_tree`: [`SimulatedStorage`], which loses unsynced data in a crash.
 //! - `throttled`: pauses and limits the I/O of another driver.
 //! - `entry_path`, `error`: shared types.
 //!
@@ -37,8 +36,6 @@ mod mount;
 mod mount_check;
 mod ownership;
 mod shared_sync;
-mod simulated;
-mod simulated_tree;
 mod throttled;
 mod user;
 
@@ -65,9 +62,6 @@ pub use lock_holders::holders_text;
 pub use ownership::DomainOwnership;
 pub use ownership::RepairSite;
 pub use sdm_proto::storage::Mount;
-pub use simulated::SimulatedDriver;
-pub use simulated::SimulatedFile;
-pub use simulated::SimulatedStorage;
 pub use throttled::Throttled;
 pub use throttled::Waiting;
 pub use user::group_id;

@@ -2,7 +2,6 @@
 //!
 //! - `daemon`: the interface to a host's sanlock daemon, which the simulation replaces.
 //! - `sanlock`, `connection`, `protocol`: the client of the real daemon.
-//! - `simulated`: the daemons and watchdogs of simulated hosts.
 //! - `verdict`, `failure`: what the daemon's view proves about a host; messages for its errors.
 //! - [`format`](mod@format): the content of lease files.
 
@@ -12,10 +11,7 @@ mod failure;
 pub mod format;
 mod protocol;
 mod sanlock;
-mod simulated;
 mod verdict;
 
 pub use daemon::*;
 pub use sanlock::Sanlock;
-pub use simulated::HostConditions;
-pub use simulated::SimulatedSanlock;

@@ -8,7 +8,7 @@
 //!  kill + exit       ── SIGKILL, reaped by a waiter
 //! ```
 //!
-//! - `spawned`, `in_process`: start real child processes, or tokio tasks for tests.
+//! - `spawned`: starts child processes.
 //! - `io_process`: the supervisor's side of a child.
 //! - `entry`, `child_loop`, `lease_holder`: the child's side.
 //! - `frame`: the protocol between the two. It is public for its fuzz target.
@@ -16,7 +16,6 @@
 mod child_loop;
 mod entry;
 pub mod frame;
-mod in_process;
 mod io_process;
 mod lease_holder;
 mod spawned;
@@ -29,7 +28,6 @@ pub use child_loop::serve;
 pub use entry::io_process_main;
 pub use frame::LeaseClaim;
 pub use frame::OrderState;
-pub use in_process::InProcess;
 pub use io_process::ExitWatch;
 pub(crate) use io_process::IoCounters;
 pub use io_process::IoProcess;

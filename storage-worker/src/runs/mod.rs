@@ -1,6 +1,6 @@
 //! The host's directory for running VMs, and the way from libvirt's hook to the worker. The supervisor answers the hook.
 //!
-//! - `run_dir`: the interface to `/run/sdm`; `disk` and `simulated` implement it.
+//! - `run_dir`: the interface to `/run/sdm`; `disk` implements it.
 //! - `hook`: the calls of libvirt's hook; `socket` carries them from `sdm hook` to the worker.
 //! - `apparmor`: the rules with which a confined QEMU opens its volumes.
 
@@ -8,7 +8,6 @@ pub mod apparmor;
 mod disk;
 mod hook;
 mod run_dir;
-mod simulated;
 mod socket;
 
 pub use disk::DiskRunDir;
@@ -17,6 +16,5 @@ pub use hook::HookHandle;
 pub use hook::HookOperation;
 pub use hook::HookRequest;
 pub use run_dir::*;
-pub use simulated::SimulatedRunDir;
 pub use socket::ask_worker;
 pub use socket::is_worker_listening;

@@ -24,7 +24,6 @@ use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::driver::EntryPath;
 use sdm_storage_worker::driver::FileStorage;
 use sdm_storage_worker::driver::OpenHow;
-use sdm_storage_worker::driver::SimulatedStorage;
 use sdm_storage_worker::driver::Storage;
 use sdm_storage_worker::execute::run_on;
 use sdm_storage_worker::order::BuildChain;
@@ -44,6 +43,7 @@ use sdm_storage_worker::order::VolumeFormat;
 use sdm_storage_worker::order::VolumeSpec;
 use sdm_storage_worker::volume::qcow2::Backing;
 use sdm_storage_worker::volume::qcow2::check_layer;
+use sdm_test_support::worker::SimulatedStorage;
 use uuid::Uuid;
 
 /// A layer of a test's chain: its number and its format, base first.

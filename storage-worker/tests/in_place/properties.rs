@@ -20,13 +20,13 @@ use crate::resize::resize;
 use crate::resize::resized;
 use sdm_storage_worker::domain::Domain;
 use sdm_storage_worker::driver::DomainFile;
-use sdm_storage_worker::driver::SimulatedStorage;
 use sdm_storage_worker::execute::run_on;
 use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::Ports;
 use sdm_storage_worker::order::ResizeVolume;
 use sdm_storage_worker::order::VolumeFormat;
+use sdm_test_support::worker::SimulatedStorage;
 use uuid::Uuid;
 
 const MIB: u64 = 1 << 20;

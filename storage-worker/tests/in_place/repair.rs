@@ -19,8 +19,6 @@ use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::driver::EntryPath;
 use sdm_storage_worker::driver::FileStorage;
 use sdm_storage_worker::driver::OpenHow;
-use sdm_storage_worker::driver::SimulatedFile;
-use sdm_storage_worker::driver::SimulatedStorage;
 use sdm_storage_worker::driver::Storage;
 use sdm_storage_worker::flatten::ChainBuilder;
 use sdm_storage_worker::flatten::LayerFormat;
@@ -32,6 +30,8 @@ use sdm_storage_worker::volume::qcow2::Header;
 use sdm_storage_worker::volume::qcow2::Qcow2Error;
 use sdm_storage_worker::volume::qcow2::is_dirty;
 use sdm_storage_worker::volume::qcow2::rebuild_refcounts;
+use sdm_test_support::worker::SimulatedFile;
+use sdm_test_support::worker::SimulatedStorage;
 
 const VIRTUAL_BYTES: u64 = 8 << 20;
 const FEATURES_BYTE: usize = 79;

@@ -29,7 +29,6 @@ use sdm_storage_worker::driver::DomainDriver;
 use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::driver::EntryPath;
 use sdm_storage_worker::driver::OpenHow;
-use sdm_storage_worker::driver::SimulatedStorage;
 use sdm_storage_worker::driver::Storage;
 use sdm_storage_worker::execute::run;
 use sdm_storage_worker::execute::run_on;
@@ -39,6 +38,7 @@ use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::order::Ports;
 use sdm_storage_worker::order::VolumeFormat;
+use sdm_test_support::worker::SimulatedStorage;
 
 const MIB: u64 = 1 << 20;
 

@@ -10,7 +10,6 @@ use crate::fixture::refusal;
 use crate::fixture::root;
 use sdm_proto::reason::Reason;
 use sdm_storage_worker::domain::DomainMetadata;
-use sdm_storage_worker::driver::SimulatedStorage;
 use sdm_storage_worker::execute::run;
 use sdm_storage_worker::execute::run_on;
 use sdm_storage_worker::order::CreateDomain;
@@ -21,6 +20,7 @@ use sdm_storage_worker::order::Mounting;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::order::Ports;
+use sdm_test_support::worker::SimulatedStorage;
 use uuid::Uuid;
 
 async fn create(order: &CreateDomain) -> Outcome {

@@ -13,7 +13,6 @@ use sdm_storage_worker::driver::DomainDriver;
 use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::driver::EntryPath;
 use sdm_storage_worker::driver::OpenHow;
-use sdm_storage_worker::driver::SimulatedStorage;
 use sdm_storage_worker::driver::Storage;
 use sdm_storage_worker::execute::run_on;
 use sdm_storage_worker::order::AdoptDomain;
@@ -27,6 +26,7 @@ use sdm_storage_worker::order::Mounting;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::order::Ports;
+use sdm_test_support::worker::SimulatedStorage;
 use uuid::Uuid;
 
 const CATALOG: &str = r#"{"version":1}"#;

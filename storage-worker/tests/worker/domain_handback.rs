@@ -15,7 +15,6 @@ use sdm_storage_worker::driver::DomainDriver;
 use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::driver::EntryPath;
 use sdm_storage_worker::driver::OpenHow;
-use sdm_storage_worker::driver::SimulatedStorage;
 use sdm_storage_worker::driver::Storage;
 use sdm_storage_worker::execute::run_on;
 use sdm_storage_worker::order::AttachDomain;
@@ -26,6 +25,7 @@ use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::order::Ports;
 use sdm_storage_worker::order::VolumeFormat;
+use sdm_test_support::worker::SimulatedStorage;
 use serde_json::json;
 use uuid::Uuid;
 

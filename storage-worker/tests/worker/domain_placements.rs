@@ -20,7 +20,6 @@ use sdm_proto::ids::ClusterId;
 use sdm_proto::reason::Reason;
 use sdm_proto::token::Token;
 use sdm_storage_worker::domain::VolumeMetadata;
-use sdm_storage_worker::driver::SimulatedStorage;
 use sdm_storage_worker::execute::run;
 use sdm_storage_worker::execute::run_on;
 use sdm_storage_worker::order::CreateDisk;
@@ -33,6 +32,7 @@ use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::order::Ports;
 use sdm_storage_worker::order::Source;
 use sdm_storage_worker::order::VolumeFormat;
+use sdm_test_support::worker::SimulatedStorage;
 use uuid::Uuid;
 
 const SIZE: u64 = 1 << 20;

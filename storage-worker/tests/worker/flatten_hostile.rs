@@ -20,7 +20,6 @@ use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::driver::EntryPath;
 use sdm_storage_worker::driver::FileStorage;
 use sdm_storage_worker::driver::OpenHow;
-use sdm_storage_worker::driver::SimulatedStorage;
 use sdm_storage_worker::driver::Storage;
 use sdm_storage_worker::flatten::ChainBuilder;
 use sdm_storage_worker::flatten::FlattenError;
@@ -31,6 +30,7 @@ use sdm_storage_worker::flatten::flatten_to_raw;
 use sdm_storage_worker::order::CancelFlag;
 use sdm_storage_worker::order::Checksums;
 use sdm_storage_worker::order::Verification;
+use sdm_test_support::worker::SimulatedStorage;
 
 const MODE: u32 = 0o660;
 

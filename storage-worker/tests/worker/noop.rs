@@ -6,7 +6,7 @@ use crate::worker_cluster::assignment;
 use sdm_proto::runtime::BootClock;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::assignment::Order;
-use sdm_storage_worker::process::InProcess;
+use sdm_test_support::worker::InProcess;
 use std::path::Path;
 use std::sync::Arc;
 

@@ -15,7 +15,6 @@ use sdm_storage_worker::driver::DomainDriver;
 use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::driver::EntryPath;
 use sdm_storage_worker::driver::OpenHow;
-use sdm_storage_worker::driver::SimulatedStorage;
 use sdm_storage_worker::execute::run_on;
 use sdm_storage_worker::order::BuildChain;
 use sdm_storage_worker::order::CancelFlag;
@@ -32,6 +31,7 @@ use sdm_storage_worker::order::VolumeFormat;
 use sdm_storage_worker::order::VolumeRole;
 use sdm_storage_worker::volume::qcow2::Backing;
 use sdm_storage_worker::volume::qcow2::check_layer;
+use sdm_test_support::worker::SimulatedStorage;
 use uuid::Uuid;
 
 const MIB: u64 = 1 << 20;

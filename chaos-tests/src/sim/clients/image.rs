@@ -7,9 +7,9 @@ use sdm_storage_worker::driver::DomainDriver;
 use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::driver::EntryPath;
 use sdm_storage_worker::driver::OpenHow;
-use sdm_storage_worker::driver::SimulatedFile;
-use sdm_storage_worker::driver::SimulatedStorage;
 use sdm_storage_worker::driver::Storage;
+use sdm_test_support::worker::SimulatedFile;
+use sdm_test_support::worker::SimulatedStorage;
 use std::path::Path;
 
 /// "QFI" and 0xfb.

@@ -22,7 +22,7 @@ use super::plan::Plan;
 use super::shared::Shared;
 use crate::history::Guarantee;
 use sdm_storage_worker::hypervisor::Vm;
-use sdm_storage_worker::runs::SimulatedRunDir;
+use sdm_test_support::worker::SimulatedRunDir;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::sync::Arc;

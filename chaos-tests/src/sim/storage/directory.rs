@@ -17,10 +17,10 @@ use sdm_storage_worker::driver::EntryPath;
 use sdm_storage_worker::driver::EntryStat;
 use sdm_storage_worker::driver::Mount;
 use sdm_storage_worker::driver::OpenHow;
-use sdm_storage_worker::driver::SimulatedDriver;
 use sdm_storage_worker::driver::Space;
 use sdm_storage_worker::driver::StorageError;
 use sdm_storage_worker::driver::StorageErrorKind;
+use sdm_test_support::worker::SimulatedDriver;
 use std::path::Path;
 use std::time::Duration;
 

@@ -7,7 +7,6 @@
 use std::sync::Arc;
 
 use sdm_storage_worker::copy::CopyPorts;
-use sdm_storage_worker::driver::SimulatedFile;
 use sdm_storage_worker::flatten::ChainBuilder;
 use sdm_storage_worker::flatten::LayerFormat;
 use sdm_storage_worker::flatten::flatten_to_raw;
@@ -17,6 +16,7 @@ use sdm_storage_worker::volume::qcow2::Backing;
 use sdm_storage_worker::volume::qcow2::Header;
 use sdm_storage_worker::volume::qcow2::Map;
 use sdm_storage_worker::volume::qcow2::Mapped;
+use sdm_test_support::worker::SimulatedFile;
 
 use super::block_on;
 use super::content;

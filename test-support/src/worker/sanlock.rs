@@ -3,23 +3,23 @@
 //! The model has sanlock's timing rules, but keeps host records and lease owners in memory. It only checks that their
 //! files exist. It has no clock: the caller advances it one second at a time, and so decides how long a second is.
 
-use super::FAIL_IO_TIMEOUTS;
-use super::HeldLease;
-use super::HostView;
-use super::Lease;
-use super::LeaseDaemon;
-use super::LeaseError;
-use super::Lockspace;
-use super::LockspaceView;
-use super::Membership;
-use super::Resource;
-use super::WATCHDOG_S;
-use crate::driver::DomainDriver;
-use crate::driver::EntryPath;
-use crate::driver::SimulatedStorage;
-use crate::driver::Storage;
+use super::SimulatedStorage;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use sdm_storage_worker::driver::DomainDriver;
+use sdm_storage_worker::driver::EntryPath;
+use sdm_storage_worker::driver::Storage;
+use sdm_storage_worker::lease::FAIL_IO_TIMEOUTS;
+use sdm_storage_worker::lease::HeldLease;
+use sdm_storage_worker::lease::HostView;
+use sdm_storage_worker::lease::Lease;
+use sdm_storage_worker::lease::LeaseDaemon;
+use sdm_storage_worker::lease::LeaseError;
+use sdm_storage_worker::lease::Lockspace;
+use sdm_storage_worker::lease::LockspaceView;
+use sdm_storage_worker::lease::Membership;
+use sdm_storage_worker::lease::Resource;
+use sdm_storage_worker::lease::WATCHDOG_S;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;

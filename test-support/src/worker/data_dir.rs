@@ -1,14 +1,13 @@
 //! An in-memory data directory whose contents outlive the worker that opened it.
 
-use super::ChildrenLock;
-use super::DataDir;
-use super::DataDirError;
-use super::Identity;
-use super::LeftoverProcesses;
-use super::Membership;
-use super::host;
-use crate::lease::Lockspace;
 use sdm_proto::ids::WorkerId;
+use sdm_storage_worker::data_dir::ChildrenLock;
+use sdm_storage_worker::data_dir::DataDir;
+use sdm_storage_worker::data_dir::DataDirError;
+use sdm_storage_worker::data_dir::Identity;
+use sdm_storage_worker::data_dir::LeftoverProcesses;
+use sdm_storage_worker::data_dir::Membership;
+use sdm_storage_worker::lease::Lockspace;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -16,6 +15,7 @@ use std::sync::PoisonError;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering;
+use uuid::Uuid;
 
 #[derive(Debug, Default)]
 struct Disk {
@@ -42,7 +42,7 @@ struct OpenDataDir {
 impl SimulatedDataDir {
     #[must_use]
     pub fn new(machine_id: &str) -> Self {
-        let worker = WorkerId::from_uuid(host::random_uuid());
+        let worker = WorkerId::from_uuid(random_uuid());
         Self { worker, machine_id: machine_id.to_owned(), disk: Arc::default() }
     }
 
@@ -59,7 +59,7 @@ impl SimulatedDataDir {
             worker: self.worker,
             machine_id: self.machine_id.clone(),
             boot_id: format!("{} {}", self.machine_id, self.disk.boots.load(Ordering::Acquire)),
-            process_nonce: host::random_uuid().to_string(),
+            process_nonce: random_uuid().to_string(),
         };
         Ok(Arc::new(OpenDataDir { identity, disk: Arc::clone(&self.disk) }))
     }
@@ -101,4 +101,8 @@ impl DataDir for OpenDataDir {
     fn earlier_processes(&self) -> LeftoverProcesses {
         LeftoverProcesses::default()
     }
+}
+
+fn random_uuid() -> Uuid {
+    uuid::Builder::from_random_bytes(rand::random()).into_uuid()
 }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use rustix::io::Errno;
 
-use super::EntryKind;
-use super::EntryStat;
+use sdm_storage_worker::driver::EntryKind;
+use sdm_storage_worker::driver::EntryStat;
 
 /// Granularity of holes.
 pub(super) const PAGE_BYTES: usize = 4096;

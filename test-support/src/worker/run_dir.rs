@@ -1,19 +1,19 @@
 //! A `/run/sdm` in memory. Its clones are one host's directory.
 
-use super::Claim;
-use super::HookHandle;
-use super::HookRequest;
-use super::LinkName;
-use super::LinkTarget;
-use super::Links;
-use super::NoteKind;
-use super::RunDir;
-use super::VmLock;
-use super::apparmor::VolumeAccess;
-use super::hook::QUEUED_CALLS_MAX;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_storage_worker::runs::Claim;
+use sdm_storage_worker::runs::HookHandle;
+use sdm_storage_worker::runs::HookRequest;
+use sdm_storage_worker::runs::LinkName;
+use sdm_storage_worker::runs::LinkTarget;
+use sdm_storage_worker::runs::Links;
+use sdm_storage_worker::runs::NoteKind;
+use sdm_storage_worker::runs::QUEUED_CALLS_MAX;
+use sdm_storage_worker::runs::RunDir;
+use sdm_storage_worker::runs::VmLock;
+use sdm_storage_worker::runs::apparmor::VolumeAccess;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;

@@ -1,22 +1,22 @@
 //! Simulated I/O processes, which run the real child loop as tokio tasks. A test can hang a domain's storage, and
 //! freeze processes so that a kill does not end them, like a call stuck in the kernel.
 
-use super::Child;
-use super::Exit;
-use super::IoProcesses;
-use super::OrderRunner;
-use super::Threads;
-use super::child_loop;
-use crate::data_dir::ChildrenLock;
-use crate::hypervisor::Hypervisor;
-use crate::lease::LeaseDaemon;
-use crate::lease::Sanlock;
-use crate::order::Order;
-use crate::order::Outcome;
-use crate::order::Ports;
-use crate::runs::RunDir;
-use crate::runs::SimulatedRunDir;
+use super::SimulatedRunDir;
 use futures_util::future::BoxFuture;
+use sdm_storage_worker::data_dir::ChildrenLock;
+use sdm_storage_worker::hypervisor::Hypervisor;
+use sdm_storage_worker::lease::LeaseDaemon;
+use sdm_storage_worker::lease::Sanlock;
+use sdm_storage_worker::order::Order;
+use sdm_storage_worker::order::Outcome;
+use sdm_storage_worker::order::Ports;
+use sdm_storage_worker::process::Child;
+use sdm_storage_worker::process::Exit;
+use sdm_storage_worker::process::IoProcesses;
+use sdm_storage_worker::process::OrderRunner;
+use sdm_storage_worker::process::Threads;
+use sdm_storage_worker::process::serve;
+use sdm_storage_worker::runs::RunDir;
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
@@ -195,7 +195,7 @@ impl IoProcesses for InProcess {
         let (daemon, vms) = (self.lease_daemon(), self.hypervisor().map(|hypervisor| (hypervisor, self.run_dir())));
         Box::pin(async move {
             tokio::spawn(async move {
-                let mut serving = tokio::spawn(child_loop::serve(theirs, Arc::new(runner), daemon, vms));
+                let mut serving = tokio::spawn(serve(theirs, Arc::new(runner), daemon, vms));
                 let how = tokio::select! {
                     _ = &mut serving => "exit status: 0",
                     () = killed.cancelled() => "signal: 9 (SIGKILL)",

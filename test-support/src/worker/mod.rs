@@ -1,0 +1,22 @@
+//! Simulations of what a storage worker needs from its host.
+//!
+//! - `storage`, `tree`: a file system that loses unsynced data in a crash.
+//! - `sanlock`: the lease daemons and watchdogs of several hosts.
+//! - `data_dir`, `run_dir`: the worker's own directory and `/run/sdm`, in memory.
+//! - `in_process`: I/O processes as tokio tasks.
+
+mod data_dir;
+mod in_process;
+mod run_dir;
+mod sanlock;
+mod storage;
+mod tree;
+
+pub use data_dir::SimulatedDataDir;
+pub use in_process::InProcess;
+pub use run_dir::SimulatedRunDir;
+pub use sanlock::HostConditions;
+pub use sanlock::SimulatedSanlock;
+pub use storage::SimulatedDriver;
+pub use storage::SimulatedFile;
+pub use storage::SimulatedStorage;
