@@ -19,7 +19,7 @@ use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::LayerSource;
 use sdm_storage_worker::order::LocalPlacement;
 use sdm_storage_worker::order::Order;
-use sdm_storage_worker::order::Ports;
+use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::ResizeVolume;
 use sdm_storage_worker::order::SourceChain;
 use sdm_storage_worker::order::SourceVolume;
@@ -32,7 +32,7 @@ use std::process::Command;
 use uuid::Uuid;
 
 /// Set in the child that dies, to its working directory.
-const CHILD: &str = "SDM_TEST_CHILD_FOLDER";
+const CHILD: &str = "SDM_TEST_CHILD_DIRECTORY";
 const SIGABRT: i32 = 6;
 const BYTES: u64 = 128 << 10;
 
@@ -60,7 +60,7 @@ fn last_words(test: &str, directory: &Path, plan: &str) -> Option<String> {
 
 async fn carry_out(orders: impl IntoIterator<Item = Order>) {
     for order in orders {
-        done(run(order, Ports::silent()).await);
+        done(run(order, OrderContext::silent()).await);
     }
 }
 
@@ -188,7 +188,7 @@ fn worker_identity_survives_a_crash_at_any_write() {
     let _alone = STARTS_CHILDREN.blocking_lock();
     for point in ["write", "rename"] {
         for (call, has_printed) in [(1, false), (2, true)] {
-            let plan = format!("worker.folder.{point}=abort@{call}");
+            let plan = format!("worker.directory.{point}=abort@{call}");
             let directory = tempfile::tempdir().expect("a temporary directory");
             let output = last_words("child_joins_until_its_failpoint", directory.path(), &plan).expect("it dies");
             let again = DiskDataDir::open(directory.path()).expect("it opens again");

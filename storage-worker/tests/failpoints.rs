@@ -29,8 +29,8 @@ use sdm_storage_worker::order::Done;
 use sdm_storage_worker::order::ExpectedPlacement;
 use sdm_storage_worker::order::FindingReason;
 use sdm_storage_worker::order::Order;
+use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
-use sdm_storage_worker::order::Ports;
 use sdm_storage_worker::order::ProjectPlacement;
 use sdm_storage_worker::order::ResizeVolume;
 use sdm_storage_worker::order::VolumeFormat;
@@ -49,7 +49,7 @@ const SIGABRT: i32 = 6;
 
 async fn new_domain(path: &Path) -> DomainRoot {
     let domain = root(path, 1);
-    done(run(Order::CreateDomain(create_domain(domain.clone())), Ports::silent()).await);
+    done(run(Order::CreateDomain(create_domain(domain.clone())), OrderContext::silent()).await);
     domain
 }
 
@@ -75,13 +75,13 @@ async fn failed_call_fails_the_attempt_and_publishes_nothing() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let domain = new_domain(directory.path()).await;
         assert!(failpoint::arm(&format!("{point}={action}")), "{point}={action}");
-        let outcome = run(create(&domain), Ports::silent()).await;
+        let outcome = run(create(&domain), OrderContext::silent()).await;
         failpoint::disarm(point);
         assert!(matches!(outcome, Outcome::Failed(_)), "{point}={action}: {outcome:?}");
         assert!(!placement_path(&domain, 1).exists(), "{point}={action}");
         assert!(names(&domain).iter().all(|name| name.starts_with(".sdm-")), "{point}={action}");
         // A retry of the same attempt does not trust what the failed run left.
-        placed(run(create(&domain), Ports::silent()).await);
+        placed(run(create(&domain), OrderContext::silent()).await);
     }
 }
 
@@ -91,7 +91,7 @@ async fn a_full_file_system_is_refused_and_leaves_nothing() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path()).await;
     assert!(failpoint::arm("storage.write=enospc"));
-    let outcome = run(create(&domain), Ports::silent()).await;
+    let outcome = run(create(&domain), OrderContext::silent()).await;
     failpoint::disarm("storage.write");
     assert_eq!(fixture::refusal(outcome).code.as_ref(), "NO_SPACE");
     assert!(names(&domain).is_empty());
@@ -128,7 +128,7 @@ async fn a_check_calls_a_file_unreadable_whichever_read_fails() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path()).await;
     let Order::CreateDisk(made) = create(&domain) else { unreachable!() };
-    placed(run(create(&domain), Ports::silent()).await);
+    placed(run(create(&domain), OrderContext::silent()).await);
     let made = made.placement;
     let expected = ExpectedPlacement {
         placement: made.placement,
@@ -140,7 +140,7 @@ async fn a_check_calls_a_file_unreadable_whichever_read_fails() {
     let mut unreadable = 0;
     for call in 1.. {
         assert!(failpoint::arm(&format!("storage.read=eio@{call}")));
-        let outcome = run(Order::CheckPlacements(order.clone()), Ports::silent()).await;
+        let outcome = run(Order::CheckPlacements(order.clone()), OrderContext::silent()).await;
         failpoint::disarm("storage.read");
         match outcome {
             Outcome::Done(Done::Checked(report)) if report.findings.is_empty() => break,
@@ -158,7 +158,7 @@ async fn a_check_calls_a_file_unreadable_whichever_read_fails() {
 #[tokio::test]
 async fn child_creates_a_disk_until_its_failpoint() {
     let Some(path) = std::env::var_os(DOMAIN) else { return };
-    let outcome = run(create(&root(Path::new(&path), 1)), Ports::silent()).await;
+    let outcome = run(create(&root(Path::new(&path), 1)), OrderContext::silent()).await;
     panic!("the failpoint did not end it: {outcome:?}");
 }
 
@@ -177,7 +177,7 @@ async fn crash_leaves_a_dot_directory_that_deletion_removes() {
             .expect("it starts");
         assert_eq!(child.status.signal(), Some(SIGABRT), "{plan}: {child:?}");
         assert_eq!(names(&domain), [".sdm-1-1-0"], "{plan}");
-        done(run(Order::DeletePlacement(delete_order(&domain, 1)), Ports::silent()).await);
+        done(run(Order::DeletePlacement(delete_order(&domain, 1)), OrderContext::silent()).await);
         assert!(names(&domain).is_empty(), "{plan}");
     }
 }
@@ -206,7 +206,7 @@ async fn crash_after_rename_leaves_a_complete_placement() {
     }
     assert!(ended_after_rename, "no sync follows the rename");
     // The same attempt finds its work done.
-    assert_eq!(placed(run(create(&domain), Ports::silent()).await).volumes.len(), 1);
+    assert_eq!(placed(run(create(&domain), OrderContext::silent()).await).volumes.len(), 1);
     assert_eq!(names(&domain).len(), 1);
 }
 
@@ -214,14 +214,14 @@ async fn crash_after_rename_leaves_a_complete_placement() {
 fn on_a_thread(order: Order) -> std::thread::JoinHandle<Outcome> {
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
-        runtime.block_on(run(order, Ports::silent()))
+        runtime.block_on(run(order, OrderContext::silent()))
     })
 }
 
 fn until(what: &str, holds: impl Fn() -> bool) {
-    let patience = std::time::Instant::now() + std::time::Duration::from_secs(60);
+    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
     while !holds() {
-        assert!(std::time::Instant::now() < patience, "it never came to pass that {what}");
+        assert!(std::time::Instant::now() < deadline, "it never came to pass that {what}");
         std::thread::yield_now();
     }
 }
@@ -232,7 +232,7 @@ async fn paused_resize_does_not_truncate_newer_data() {
     const MIB: u64 = 1 << 20;
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path()).await;
-    placed(run(fixture::create_disk(&domain, 1, VolumeFormat::Raw, MIB), Ports::silent()).await);
+    placed(run(fixture::create_disk(&domain, 1, VolumeFormat::Raw, MIB), OrderContext::silent()).await);
     let resize = ResizeVolume {
         domain: domain.clone(),
         placement: uuid::Uuid::from_u128(0xF000_0001),
@@ -266,7 +266,7 @@ async fn late_qcow2_resize_keeps_the_larger_image() {
     let domain = new_domain(directory.path()).await;
     // Two identical disks: growing one shows what another host would write to the other.
     for number in [1, 2] {
-        placed(run(fixture::create_disk(&domain, number, VolumeFormat::Qcow2, GIB), Ports::silent()).await);
+        placed(run(fixture::create_disk(&domain, number, VolumeFormat::Qcow2, GIB), OrderContext::silent()).await);
     }
     let resize = |number: u128, gib: u64| {
         Order::ResizeVolume(ResizeVolume {
@@ -286,7 +286,7 @@ async fn late_qcow2_resize_keeps_the_larger_image() {
     assert!(failpoint::arm("storage.fsync=pause@3"));
     let late = on_a_thread(resize(1, 20));
     until("it is in the middle of its growth", || failpoint::is_paused("storage.fsync"));
-    done(run(resize(2, 40), Ports::silent()).await);
+    done(run(resize(2, 40), OrderContext::silent()).await);
     let larger = std::fs::read(file(2)).expect("read");
     std::fs::write(file(1), &larger).expect("written");
     failpoint::disarm("storage.fsync");
@@ -307,7 +307,7 @@ async fn late_attempt_does_not_affect_its_successor() {
         assert!(failpoint::arm(&format!("{point}=pause")));
         let late = on_a_thread(fixture::create_disk(&domain, 1, VolumeFormat::Raw, MIB));
         until("it stands still", || failpoint::is_paused(point));
-        placed(run(fixture::create_disk(&domain, 2, VolumeFormat::Raw, MIB), Ports::silent()).await);
+        placed(run(fixture::create_disk(&domain, 2, VolumeFormat::Raw, MIB), OrderContext::silent()).await);
         let file = placement_path(&domain, 2).join(fixture::VOLUME.to_string());
         let written = fixture::noise(1 << 20, 7);
         std::fs::write(&file, &written).expect("a guest writes");
@@ -315,7 +315,7 @@ async fn late_attempt_does_not_affect_its_successor() {
         // The late attempt publishes its own placement, and deleting that affects nothing else.
         placed(late.join().expect("it ends"));
         assert_eq!(names(&domain).len(), 2, "{point}");
-        done(run(Order::DeletePlacement(delete_order(&domain, 1)), Ports::silent()).await);
+        done(run(Order::DeletePlacement(delete_order(&domain, 1)), OrderContext::silent()).await);
         assert_eq!(names(&domain), [uuid::Uuid::from_u128(0xF000_0002).to_string()], "{point}");
         assert!(std::fs::read(&file).expect("read") == written, "{point}: other bytes");
     }
@@ -342,7 +342,7 @@ async fn domain_is_not_created_under_a_vanished_mount() {
     drop(late.join().expect("it ends"));
     assert!(unmounted.success());
     assert_eq!(std::fs::read_dir(&path).expect("the directory beneath").count(), 0);
-    let refusal = fixture::refusal(run(create(&domain), Ports::silent()).await);
+    let refusal = fixture::refusal(run(create(&domain), OrderContext::silent()).await);
     assert_eq!(refusal.code.as_ref(), "DOMAIN_MISSING", "{refusal}");
     assert_eq!(std::fs::read_dir(&path).expect("the directory beneath").count(), 0);
 }
@@ -371,12 +371,12 @@ async fn late_projection_renames_only_its_own_file_and_is_repaired_by_the_next()
     let _turn = TURN.lock().await;
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path()).await;
-    placed(run(create(&domain), Ports::silent()).await);
+    placed(run(create(&domain), OrderContext::silent()).await);
     // The attempt is abandoned before it writes. It writes under its own staging name, and its rename comes last.
     assert!(failpoint::arm("storage.write=pause"));
     let late = on_a_thread(projection(&domain, "1-5-0", "older"));
     until("it is about to write", || failpoint::is_paused("storage.write"));
-    done(run(projection(&domain, "1-6-0", "newer"), Ports::silent()).await);
+    done(run(projection(&domain, "1-6-0", "newer"), OrderContext::silent()).await);
     assert_eq!(written_name(&domain), "newer");
     failpoint::disarm("storage.write");
     // Its staging file was removed, so it either finds nothing to rename or restores its own complete text.
@@ -390,7 +390,7 @@ async fn late_projection_renames_only_its_own_file_and_is_repaired_by_the_next()
     failpoint::disarm("storage.rename");
     done(late.join().expect("it ends"));
     assert_eq!(written_name(&domain), "older");
-    done(run(projection(&domain, "1-8-0", "newer"), Ports::silent()).await);
+    done(run(projection(&domain, "1-8-0", "newer"), OrderContext::silent()).await);
     assert_eq!(written_name(&domain), "newer");
     let left: Vec<_> = std::fs::read_dir(placement_path(&domain, 1))
         .expect("a directory")
@@ -405,14 +405,14 @@ async fn late_projection_does_not_write_to_a_released_domain() {
     let _turn = TURN.lock().await;
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path()).await;
-    placed(run(create(&domain), Ports::silent()).await);
+    placed(run(create(&domain), OrderContext::silent()).await);
     let before = written_name(&domain);
     // The first file's sync is the last call before the attempt checks the domain's owner again.
     assert!(failpoint::arm("storage.fsync=pause"));
     let late = on_a_thread(projection(&domain, "1-5-0", "older"));
     until("it has written its file aside", || failpoint::is_paused("storage.fsync"));
     let detach = DetachDomain { domain: domain.clone(), catalog: String::new(), attempt: "1-6-0".to_owned() };
-    done(run(Order::DetachDomain(detach), Ports::silent()).await);
+    done(run(Order::DetachDomain(detach), OrderContext::silent()).await);
     failpoint::disarm("storage.fsync");
     assert_eq!(fixture::refusal(late.join().expect("it ends")).code.as_ref(), "DOMAIN_RELEASED");
     assert_eq!(written_name(&domain), before);

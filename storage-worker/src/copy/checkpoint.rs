@@ -5,8 +5,8 @@ use sdm_proto::failpoint;
 use crate::driver::DomainFile;
 use crate::order::Prefix;
 
+use super::CopyContext;
 use super::CopyError;
-use super::CopyPorts;
 
 /// A resumed copy repeats at most about this many bytes of data.
 const CHECKPOINT_BYTES: u64 = 1 << 30;
@@ -18,23 +18,23 @@ const INTERVAL_MAX_MS: u64 = 30_000;
 
 /// Counts towards the next checkpoint.
 pub(crate) struct Checkpoints<'p> {
-    ports: CopyPorts<'p>,
+    context: CopyContext<'p>,
     start_ms: u64,
     last_bytes: u64,
     last_ms: u64,
 }
 
 impl<'p> Checkpoints<'p> {
-    pub fn new(ports: CopyPorts<'p>, data_bytes: u64) -> Self {
-        let start_ms = (ports.now_ms)();
-        Self { ports, start_ms, last_bytes: data_bytes, last_ms: start_ms }
+    pub fn new(context: CopyContext<'p>, data_bytes: u64) -> Self {
+        let start_ms = (context.now_ms)();
+        Self { context, start_ms, last_bytes: data_bytes, last_ms: start_ms }
     }
 
     /// `data_bytes` counts what is written and not a hole.
     pub fn is_due(&self, data_bytes: u64) -> bool {
         let interval_ms = ((self.last_ms - self.start_ms) / INTERVAL_DIVISOR).clamp(INTERVAL_MIN_MS, INTERVAL_MAX_MS);
         data_bytes.saturating_sub(self.last_bytes) >= CHECKPOINT_BYTES
-            || (self.ports.now_ms)().saturating_sub(self.last_ms) >= interval_ms
+            || (self.context.now_ms)().saturating_sub(self.last_ms) >= interval_ms
     }
 
     /// Syncs and reports a prefix that is written.
@@ -43,9 +43,9 @@ impl<'p> Checkpoints<'p> {
             target.sync().map_err(|error| CopyError::target(error, 0))?;
         }
         self.last_bytes = prefix.data_bytes;
-        (self.ports.checkpoint)(prefix);
+        (self.context.checkpoint)(prefix);
         // Read the clock after the sync, which may have been slow.
-        self.last_ms = (self.ports.now_ms)().max(self.last_ms);
+        self.last_ms = (self.context.now_ms)().max(self.last_ms);
         Ok(())
     }
 }

@@ -10,8 +10,8 @@ use crate::driver::DomainFile;
 use crate::order::Checksums;
 use crate::order::Verification;
 
+use super::CopyContext;
 use super::CopyError;
-use super::CopyPorts;
 use super::FileHasher;
 use super::Hashing;
 use super::UNIT_BYTES;
@@ -47,7 +47,7 @@ pub struct Copied {
     pub checksums: Checksums,
 }
 
-/// Copies `source` to `target`, which is new and empty or holds the prefix `ports.done`. Holes stay holes, and zeros may
+/// Copies `source` to `target`, which is new and empty or holds the prefix `context.done`. Holes stay holes, and zeros may
 /// become holes.
 ///
 /// # Errors
@@ -56,32 +56,32 @@ pub async fn copy_file<F: DomainFile>(
     source: Arc<F>,
     target: Arc<F>,
     options: CopyOptions,
-    ports: CopyPorts<'_>,
+    context: CopyContext<'_>,
 ) -> Result<Copied, CopyError> {
     let CopyOptions { verification, may_share_blocks, threads } = options;
     // The hole map is only accurate for synced data.
     source.sync().map_err(CopyError::Source)?;
     let stat = source.stat().map_err(CopyError::Source)?;
     let bytes = stat.bytes;
-    let data_total = data_bytes(source.as_ref(), || (ports.progress)(0, bytes)).map_err(CopyError::Source)?;
+    let data_total = data_bytes(source.as_ref(), || (context.progress)(0, bytes)).map_err(CopyError::Source)?;
     // Without a hole map the whole file counts as data, and reserving that would fill the target's holes.
     let reserves_runs = data_total <= stat.allocated_bytes.saturating_add(UNIT_BYTES as u64);
     // Writes that extend a file are serialized, so set the size first.
     target.extend_to(bytes).map_err(|error| CopyError::target(error, data_total))?;
-    if may_share_blocks && ports.done.is_none() && share_blocks(source.as_ref(), target.as_ref(), bytes, ports)? {
+    if may_share_blocks && context.done.is_none() && share_blocks(source.as_ref(), target.as_ref(), bytes, context)? {
         target.sync().map_err(|error| CopyError::target(error, 0))?;
         // No byte was moved, so reading the file serves only to verify a recorded checksum.
         let checksums = match verification.recorded.is_known() || verification.needs_blake3() {
-            true => verify_file(&target, verification, threads, ports.cancel, ports.progress).await?,
+            true => verify_file(&target, verification, threads, context.cancel, context.progress).await?,
             false => Checksums::default(),
         };
         return Ok(Copied { bytes, checksums });
     }
-    let done = ports.done.cloned().unwrap_or_default();
+    let done = context.done.cloned().unwrap_or_default();
     let hashing = Hashing::of_file(bytes, verification.needs_blake3());
     let mut hasher = FileHasher::resume(hashing, &done)?;
     let mut units = Units::new(source.clone(), bytes, done.offset..bytes, hashing.blake3)?;
-    let mut checkpoints = Checkpoints::new(ports, done.data_bytes);
+    let mut checkpoints = Checkpoints::new(context, done.data_bytes);
     let (mut data_done, mut allocated_bytes) = (done.data_bytes, done.data_bytes);
     let mut pipeline = Pipeline::new(threads);
     // A server that copies halves the traffic: the data is still read for its hash, but not sent back.
@@ -97,14 +97,14 @@ pub async fn copy_file<F: DomainFile>(
     loop {
         let missing = data_total.saturating_sub(data_done);
         while !pipeline.is_full() {
-            if ports.cancel.is_set() {
+            if context.cancel.is_set() {
                 return Err(CopyError::Cancelled);
             }
             let unit = units.next(|run| {
                 if reserves_runs {
                     target.allocate(run.clone()).map_err(|error| CopyError::target(error, missing))?;
                     allocated_bytes = allocated_bytes.saturating_add(run.end - run.start).min(data_total);
-                    (ports.allocated)(ports.volume, allocated_bytes);
+                    (context.allocated)(context.volume, allocated_bytes);
                 }
                 Ok(())
             });
@@ -124,7 +124,7 @@ pub async fn copy_file<F: DomainFile>(
         }
         data_done = data_done.saturating_add(unit.data.iter().map(|run| run.len() as u64).sum());
         let end = unit.start + unit.length as u64;
-        (ports.progress)(end, bytes);
+        (context.progress)(end, bytes);
         if end < bytes && checkpoints.is_due(data_done) {
             copy_range(std::mem::replace(&mut uncopied, end..end))?;
             checkpoints.take(target.as_ref(), hasher.prefix(end, data_done))?;
@@ -132,7 +132,7 @@ pub async fn copy_file<F: DomainFile>(
     }
     drop(pipeline);
     copy_range(uncopied)?;
-    (ports.progress)(bytes, bytes);
+    (context.progress)(bytes, bytes);
     target.sync().map_err(|error| CopyError::target(error, 0))?;
     Ok(Copied { bytes, checksums: hasher.finish()?.1.verify(verification.recorded)? })
 }
@@ -148,10 +148,15 @@ fn server_copies<F: DomainFile>(source: &F, target: &F) -> Result<bool, CopyErro
 }
 
 /// Reflinks all data. Returns `false` if the file system refuses; the target then holds only bytes of the source.
-fn share_blocks<F: DomainFile>(source: &F, target: &F, bytes: u64, ports: CopyPorts<'_>) -> Result<bool, CopyError> {
+fn share_blocks<F: DomainFile>(
+    source: &F,
+    target: &F,
+    bytes: u64,
+    context: CopyContext<'_>,
+) -> Result<bool, CopyError> {
     let mut at = 0;
     while let Some(run) = source.next_data(at).map_err(CopyError::Source)? {
-        if ports.cancel.is_set() {
+        if context.cancel.is_set() {
             return Err(CopyError::Cancelled);
         }
         let start = run.start - run.start % UNIT_BYTES as u64;
@@ -161,7 +166,7 @@ fn share_blocks<F: DomainFile>(source: &F, target: &F, bytes: u64, ports: CopyPo
         {
             return Ok(false);
         }
-        (ports.progress)(0, bytes);
+        (context.progress)(0, bytes);
     }
     Ok(at > 0)
 }

@@ -62,7 +62,7 @@ pub const UNIT_BYTES: usize = sdm_proto::runtime::BUFFER_BYTES;
 
 /// The callbacks of a running copy, and the point at which it starts.
 #[derive(Clone, Copy)]
-pub struct CopyPorts<'p> {
+pub struct CopyContext<'p> {
     /// Bytes done and in total, after each unit.
     pub progress: &'p (dyn Fn(u64, u64) + Send + Sync),
     /// Reports the durable part of the target.
@@ -79,8 +79,8 @@ pub struct CopyPorts<'p> {
     pub now_ms: &'p (dyn Fn() -> u64 + Send + Sync),
 }
 
-impl<'p> CopyPorts<'p> {
-    /// Ports for a copy that starts at the beginning and takes no checkpoints.
+impl<'p> CopyContext<'p> {
+    /// OrderContext for a copy that starts at the beginning and takes no checkpoints.
     pub fn plain(progress: &'p (dyn Fn(u64, u64) + Send + Sync), cancel: &'p CancelFlag) -> Self {
         Self {
             progress,

@@ -17,8 +17,8 @@ use crate::order::PIECE_BYTES_MAX;
 use crate::order::Piece;
 use crate::order::Verification;
 
+use super::CopyContext;
 use super::CopyError;
-use super::CopyPorts;
 use super::FileHasher;
 use super::Hashing;
 use super::UNIT_BYTES;
@@ -104,7 +104,7 @@ pub struct Received {
     pub checksums: Checksums,
 }
 
-/// Writes the next volume of a stream to `target`, which is new and empty or holds the prefix `ports.done`.
+/// Writes the next volume of a stream to `target`, which is new and empty or holds the prefix `context.done`.
 ///
 /// # Errors
 /// See [`CopyError`]. No thread touches the file after it returned.
@@ -112,9 +112,9 @@ pub async fn receive_file<T: DomainFile>(
     target: Arc<T>,
     receiving: ReceiveOptions<'_>,
     incoming: &mut mpsc::Receiver<Piece>,
-    ports: CopyPorts<'_>,
+    context: CopyContext<'_>,
 ) -> Result<Received, CopyError> {
-    let (announced, digest_only) = open(receiving, incoming, ports).await?;
+    let (announced, digest_only) = open(receiving, incoming, context).await?;
     let rounded = |bytes: u64| bytes.next_multiple_of(receiving.round_to.max(1));
     target.extend_to(rounded(announced)).map_err(|error| CopyError::target(error, announced))?;
     // A stream of unknown size counts as the largest volume until it ends.
@@ -122,10 +122,10 @@ pub async fn receive_file<T: DomainFile>(
     let file_bytes = rounded(bytes);
     let blake3 = !digest_only || receiving.verification.needs_blake3();
     let hashing = Hashing { file_bytes, stream_bytes: bytes, blake3 };
-    let done = ports.done.cloned().unwrap_or_default();
+    let done = context.done.cloned().unwrap_or_default();
     let mut writing = UnitWriter {
         target,
-        ports,
+        context,
         bytes,
         announced,
         hashing,
@@ -135,15 +135,15 @@ pub async fn receive_file<T: DomainFile>(
         filling: None,
         pipeline: Pipeline::new(receiving.threads),
         hasher: FileHasher::resume(hashing, &done)?,
-        checkpoints: Checkpoints::new(ports, done.data_bytes),
+        checkpoints: Checkpoints::new(context, done.data_bytes),
         has_marks: false,
-        head: receiving.head.filter(|_| ports.done.is_none()).map(|gate| Head::new(gate, bytes)),
+        head: receiving.head.filter(|_| context.done.is_none()).map(|gate| Head::new(gate, bytes)),
     };
     let stated = loop {
-        if ports.cancel.is_set() {
+        if context.cancel.is_set() {
             return Err(CopyError::Cancelled);
         }
-        let piece = incoming.recv().await.ok_or_else(|| gone(ports, writing.received, announced))?;
+        let piece = incoming.recv().await.ok_or_else(|| gone(context, writing.received, announced))?;
         match piece {
             Piece::Data { offset, bytes } => {
                 writing.data(offset, &bytes).await?;
@@ -179,18 +179,18 @@ pub async fn receive_file<T: DomainFile>(
 }
 
 /// A closed channel means a lost sender, unless the order was cancelled.
-fn gone(ports: CopyPorts<'_>, at: u64, bytes: u64) -> CopyError {
-    if ports.cancel.is_set() { CopyError::Cancelled } else { CopyError::SenderGone { at, bytes } }
+fn gone(context: CopyContext<'_>, at: u64, bytes: u64) -> CopyError {
+    if context.cancel.is_set() { CopyError::Cancelled } else { CopyError::SenderGone { at, bytes } }
 }
 
 /// Returns the size that the stream announces, and whether it is `digest_only`.
 async fn open(
     receiving: ReceiveOptions<'_>,
     incoming: &mut mpsc::Receiver<Piece>,
-    ports: CopyPorts<'_>,
+    context: CopyContext<'_>,
 ) -> Result<(u64, bool), CopyError> {
     match incoming.recv().await {
-        None => Err(gone(ports, 0, 0)),
+        None => Err(gone(context, 0, 0)),
         Some(Piece::Open { ordinal, .. }) if ordinal != receiving.ordinal => {
             Err(CopyError::Stream(format!("received volume {ordinal}, but expected volume {}", receiving.ordinal)))
         }
@@ -215,7 +215,7 @@ enum UnitBuffer {
 
 struct UnitWriter<'p, T> {
     target: Arc<T>,
-    ports: CopyPorts<'p>,
+    context: CopyContext<'p>,
     bytes: u64,
     /// 0 if the size was unknown at the start.
     announced: u64,
@@ -353,7 +353,7 @@ impl<T: DomainFile> UnitWriter<'_, T> {
     }
 
     async fn submit_unit(&mut self) -> Result<(), CopyError> {
-        if self.ports.cancel.is_set() {
+        if self.context.cancel.is_set() {
             return Err(CopyError::Cancelled);
         }
         while self.pipeline.is_full() {
@@ -373,7 +373,7 @@ impl<T: DomainFile> UnitWriter<'_, T> {
         let written = result.map_err(|failed| failed.into_error(missing))?;
         self.hasher.add(written);
         let done = ((written.index + 1) * UNIT_BYTES as u64).min(self.bytes);
-        (self.ports.progress)(done, self.announced);
+        (self.context.progress)(done, self.announced);
         if !self.has_marks && done < self.bytes && self.checkpoints.is_due(self.data_bytes) {
             self.checkpoints.take(self.target.as_ref(), self.hasher.prefix(done, self.data_bytes))?;
         }
@@ -384,7 +384,7 @@ impl<T: DomainFile> UnitWriter<'_, T> {
         let (bytes, file_bytes) = (self.bytes, self.hashing.file_bytes);
         self.advance_to(super::tree_hash::unit_count(file_bytes)).await?;
         while self.take_result().await? {}
-        (self.ports.progress)(bytes, bytes);
+        (self.context.progress)(bytes, bytes);
         let Self { target, pipeline, hasher, .. } = self;
         drop(pipeline);
         let (stream, file) = hasher.finish()?;

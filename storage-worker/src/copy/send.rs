@@ -15,8 +15,8 @@ use crate::order::Mark;
 use crate::order::Piece;
 use crate::order::Verification;
 
+use super::CopyContext;
 use super::CopyError;
-use super::CopyPorts;
 use super::FileHasher;
 use super::Hashing;
 use super::UNIT_BYTES;
@@ -56,7 +56,7 @@ pub struct Sent {
     pub checksums: Checksums,
 }
 
-/// Sends a file, without the prefix `ports.done`, through a bounded channel, so that a slow receiver throttles the reads.
+/// Sends a file, without the prefix `context.done`, through a bounded channel, so that a slow receiver throttles the reads.
 ///
 /// # Errors
 /// See [`CopyError`]. A hash mismatch is returned before `End` is sent, so the receiver never accepts the file.
@@ -64,7 +64,7 @@ pub async fn send_file<S: DomainFile>(
     source: Arc<S>,
     sending: SendOptions,
     outgoing: &mpsc::Sender<Piece>,
-    ports: CopyPorts<'_>,
+    context: CopyContext<'_>,
 ) -> Result<Sent, CopyError> {
     source.sync().map_err(CopyError::Source)?;
     let file_bytes = source.stat().map_err(CopyError::Source)?.bytes;
@@ -75,18 +75,18 @@ pub async fn send_file<S: DomainFile>(
     // A guest sees the whole file, and may have written up to its end.
     let bytes = if is_rounding(source.as_ref(), bytes..file_bytes)? { bytes } else { file_bytes };
     let hashing = Hashing { file_bytes, stream_bytes: bytes, blake3: sending.verification.needs_blake3() };
-    let done = ports.done.cloned().unwrap_or_default();
+    let done = context.done.cloned().unwrap_or_default();
     let hasher = FileHasher::resume(hashing, &done)?;
     let mut units = Units::new(source.clone(), file_bytes, done.offset..file_bytes, hashing.blake3)?;
     let mut pipeline = Pipeline::new(sending.threads);
     let digest_only = sending.verification.digest_only;
-    let mut stream = PieceStream::open(outgoing, ports.cancel, sending.ordinal, hashing, digest_only).await?;
+    let mut stream = PieceStream::open(outgoing, context.cancel, sending.ordinal, hashing, digest_only).await?;
     (stream.hasher, stream.position) = (hasher, done.offset);
     stream.put_mark(done.offset, sending.stamp).await?;
     let mut sent_units = 0;
     loop {
         while !pipeline.is_full() {
-            if ports.cancel.is_set() {
+            if context.cancel.is_set() {
                 return Err(CopyError::Cancelled);
             }
             let Some(unit) = units.next(|_| Ok(()))? else { break };
@@ -95,13 +95,13 @@ pub async fn send_file<S: DomainFile>(
         }
         let Some(read) = pipeline.next().await? else { break };
         let end = stream.send_unit(read?).await?;
-        (ports.progress)(end, bytes);
+        (context.progress)(end, bytes);
         sent_units += 1;
         if sent_units < MARK_UNITS || sent_units % MARK_UNITS == 0 {
             stream.put_mark(end, sending.stamp).await?;
         }
     }
-    (ports.progress)(bytes, bytes);
+    (context.progress)(bytes, bytes);
     stream.finish(sending.verification.recorded).await
 }
 

@@ -125,11 +125,11 @@ fn read_identity(path: &Path) -> Result<Option<IdentityFile>, DataDirError> {
 fn write_identity(directory: &Path, content: &IdentityFile) -> Result<(), DataDirError> {
     let (new, path) = (directory.join(IDENTITY_NEW), directory.join(IDENTITY));
     let bytes = serde_json::to_vec_pretty(content).map_err(|error| failed("encode", &path)(io::Error::other(error)))?;
-    failpoint::hit("worker.folder.write").map_err(failed("write", &new))?;
+    failpoint::hit("worker.directory.write").map_err(failed("write", &new))?;
     let mut file = File::create(&new).map_err(failed("create", &new))?;
     file.write_all(&bytes).map_err(failed("write", &new))?;
     file.sync_all().map_err(failed("fsync", &new))?;
-    failpoint::hit("worker.folder.rename").map_err(failed("rename", &path))?;
+    failpoint::hit("worker.directory.rename").map_err(failed("rename", &path))?;
     std::fs::rename(&new, &path).map_err(failed("rename", &path))?;
     sync(directory)
 }

@@ -16,7 +16,7 @@ use crate::order::CheckReport;
 use crate::order::ExpectedPlacement;
 use crate::order::Finding;
 use crate::order::FindingReason;
-use crate::order::Ports;
+use crate::order::OrderContext;
 use crate::order::Progress;
 use crate::order::Verification;
 use crate::order::VolumeFormat;
@@ -45,9 +45,9 @@ const FINDINGS_MAX: usize = 1000;
 pub async fn check_placements<D: DomainDriver>(
     domain: &Domain<D>,
     order: &CheckPlacements,
-    ports: &Ports,
+    context: &OrderContext,
 ) -> Result<Option<CheckReport>, DomainError> {
-    let cancel = &ports.cancel;
+    let cancel = &context.cancel;
     let mut report = CheckReport::default();
     let mut hashed = 0;
     for expected in &order.placements {
@@ -57,7 +57,7 @@ pub async fn check_placements<D: DomainDriver>(
         if report.findings.len() >= FINDINGS_MAX {
             break;
         }
-        let mut check = Check { domain, expected, order, ports, hashed: &mut hashed, report: &mut report };
+        let mut check = Check { domain, expected, order, context, hashed: &mut hashed, report: &mut report };
         match check.run().await {
             Ok(()) => {}
             Err(DomainError::Storage(error)) if error.is(StorageErrorKind::Stale) => return Err(error.into()),
@@ -74,7 +74,7 @@ struct Check<'c, D> {
     domain: &'c Domain<D>,
     expected: &'c ExpectedPlacement,
     order: &'c CheckPlacements,
-    ports: &'c Ports,
+    context: &'c OrderContext,
     /// Bytes hashed so far, for progress reports.
     hashed: &'c mut u64,
     report: &'c mut CheckReport,
@@ -183,12 +183,12 @@ impl<D: DomainDriver> Check<'_, D> {
         if !self.order.hashes || !recorded.is_known() {
             return Ok(());
         }
-        let (ports, before) = (self.ports, *self.hashed);
+        let (context, before) = (self.context, *self.hashed);
         let progress =
-            |done: u64, _| (ports.progress)(Progress { done_bytes: before.saturating_add(done), total_bytes: 0 });
+            |done: u64, _| (context.progress)(Progress { done_bytes: before.saturating_add(done), total_bytes: 0 });
         let (verification, threads) = (Verification { recorded, digest_only: true }, self.domain.driver().io_threads());
         *self.hashed = before.saturating_add(bytes);
-        match verify_file(&Arc::new(file), verification, threads, &ports.cancel, progress).await {
+        match verify_file(&Arc::new(file), verification, threads, &context.cancel, progress).await {
             Ok(found) => self.report.digests.extend(found.digest.map(|digest| (spec.volume, digest))),
             Err(CopyError::Cancelled) => {}
             Err(CopyError::HashMismatch { expected, found }) => {
@@ -209,7 +209,7 @@ impl<D: DomainDriver> Check<'_, D> {
         let is_written =
             || file.require_unused(ImageUsers::Writers).is_err_and(|error| error.is(StorageErrorKind::InUse));
         if self.order.hashes && !is_written() {
-            return qcow2::check_layer_for_reading(&image, backing, &self.ports.cancel).map(|(header, _)| header);
+            return qcow2::check_layer_for_reading(&image, backing, &self.context.cancel).map(|(header, _)| header);
         }
         qcow2::Header::read_layer(&image, backing)
     }

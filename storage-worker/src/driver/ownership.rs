@@ -48,7 +48,7 @@ impl RepairSite {
     }
 
     /// The entry's path in that command.
-    fn word(&self, entry: &EntryPath) -> String {
+    fn shell_path(&self, entry: &EntryPath) -> String {
         shell_word(&beneath(self.remote.as_ref().map_or(&self.root, |(_, path)| path), entry))
     }
 
@@ -82,7 +82,7 @@ impl DomainOwnership {
 
     /// A hint with the command that gives this ownership to an entry and everything in it.
     pub fn repair_hint(self, site: &RepairSite, entry: &EntryPath) -> String {
-        let (Ownership { uid, gid, mode }, path) = (self.files, site.word(entry));
+        let (Ownership { uid, gid, mode }, path) = (self.files, site.shell_path(entry));
         format!(
             "{}: chown -R {uid}:{gid} {path} && find {path} -type d -exec chmod {:04o} {{}} + -o -type f -exec \
              chmod {mode:04o} {{}} +",
@@ -163,7 +163,8 @@ pub(super) fn explain(
     requested: Option<Ownership>,
 ) -> StorageError {
     let is_directory = rustix::fs::FileType::from_raw_mode(found.st_mode).is_dir();
-    let (worker, found, path, as_root) = (User::process(), ownership_of(found), site.word(entry), site.instruction());
+    let (worker, found, path, as_root) =
+        (User::process(), ownership_of(found), site.shell_path(entry), site.instruction());
     let squash = if worker.uid == 0 { ", which has no rights on an NFS export with root_squash" } else { "" };
     let subject = if site.name(entry) == error.entry { "it".to_owned() } else { format!("`{}`", site.name(entry)) };
     let message = format!("permission was denied to {}{squash}; {subject} has {found}", worker_text());
@@ -173,7 +174,7 @@ pub(super) fn explain(
             || wanted.mode & !found.mode != 0
     };
     let group_write = match domain {
-        Some(_) => format!("{as_root}: chmod -R g+w {}", site.word(&EntryPath::root())),
+        Some(_) => format!("{as_root}: chmod -R g+w {}", site.shell_path(&EntryPath::root())),
         None => format!("{as_root}: chmod g+rwx {path}"),
     };
     let hint = if let Some(domain) = domain.filter(deviates) {

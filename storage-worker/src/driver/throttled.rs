@@ -15,7 +15,7 @@ use super::Storage;
 use super::StorageError;
 use crate::order::CancelFlag;
 use crate::order::Direction;
-use crate::order::Ports;
+use crate::order::OrderContext;
 use crate::order::Throttle;
 use std::ops::Range;
 use std::path::Path;
@@ -68,8 +68,8 @@ impl Gate {
 }
 
 impl<T> Throttled<T> {
-    pub fn new(inner: T, ports: &Ports, waiting: Waiting) -> Self {
-        let (throttle, cancel) = (ports.throttle.clone(), ports.cancel.clone());
+    pub fn new(inner: T, context: &OrderContext, waiting: Waiting) -> Self {
+        let (throttle, cancel) = (context.throttle.clone(), context.cancel.clone());
         Self { inner, gate: Arc::new(Gate { throttle, cancel, waiting, turns: Default::default() }) }
     }
 

@@ -23,7 +23,7 @@ use crate::driver::DomainFile;
 use crate::driver::Storage;
 use crate::order::BuildPlacement;
 use crate::order::Checksums;
-use crate::order::Ports;
+use crate::order::OrderContext;
 use crate::order::Progress;
 use crate::order::Qcow2Facts;
 use crate::order::Source;
@@ -46,8 +46,8 @@ pub(crate) struct ProgressTracker {
 }
 
 impl ProgressTracker {
-    pub fn new(ports: &Ports, total_bytes: u64) -> Self {
-        Self { sink: ports.progress.clone(), done_bytes: 0, total_bytes }
+    pub fn new(context: &OrderContext, total_bytes: u64) -> Self {
+        Self { sink: context.progress.clone(), done_bytes: 0, total_bytes }
     }
 
     /// The progress callback for one volume. For a stream, the total grows with each volume.
@@ -67,7 +67,7 @@ impl ProgressTracker {
 pub(crate) async fn build_placement<S: Storage>(
     storage: &S,
     order: &BuildPlacement,
-    ports: &mut Ports,
+    context: &mut OrderContext,
 ) -> Result<Vec<VolumeReport>, OrderError> {
     let placement = &order.placement;
     validate_placement(placement)?;
@@ -76,10 +76,10 @@ pub(crate) async fn build_placement<S: Storage>(
         return Ok(volumes);
     }
     match &order.source {
-        Source::Local(from) => copy_placement(storage, &domain, order, from, ports).await,
+        Source::Local(from) => copy_placement(storage, &domain, order, from, context).await,
         Source::Pull | Source::PullCopy | Source::Import => {
             let attempt = Attempt::begin(&domain, placement).await?;
-            let received = receive_volumes(&domain, &attempt, order, ports).await;
+            let received = receive_volumes(&domain, &attempt, order, context).await;
             finish(attempt, received.map(BuiltVolumes::durable)).await
         }
     }
@@ -89,23 +89,23 @@ async fn receive_volumes<D: DomainDriver>(
     domain: &Domain<D>,
     attempt: &Attempt<'_, D>,
     order: &BuildPlacement,
-    ports: &mut Ports,
+    context: &mut OrderContext,
 ) -> Result<Vec<VolumeReport>, OrderError> {
-    let Some(mut incoming) = ports.incoming.take() else {
+    let Some(mut incoming) = context.incoming.take() else {
         return Err(refused(Reason::InvalidOrder, "the order has no incoming stream", ""));
     };
     let is_import = order.source == Source::Import;
-    let mut advance = ProgressTracker::new(ports, 0);
+    let mut tracker = ProgressTracker::new(context, 0);
     let mut reports = Vec::new();
     // The sender supplies the stamp.
-    let mut journal = Journal::begin(attempt, &order.placement, order.resume.as_ref(), None, ports).await?;
+    let mut journal = Journal::begin(attempt, &order.placement, order.resume.as_ref(), None, context).await?;
     for (ordinal, spec) in (0_u32..).zip(&order.placement.volumes) {
         if let Some(made) = journal.finished(spec) {
-            advance.add(made.file_bytes);
+            tracker.add(made.file_bytes);
             reports.push(made);
             continue;
         }
-        let progress = advance.progress();
+        let progress = tracker.progress();
         let target = journal.open(spec, &progress).await?;
         let is_rounded = is_import && spec.format == VolumeFormat::Raw;
         let is_judged = is_import && spec.format == VolumeFormat::Qcow2;
@@ -136,22 +136,22 @@ async fn receive_volumes<D: DomainDriver>(
         };
         let received = {
             let checkpoint = journal.checkpoints(spec, (order.source == Source::PullCopy).then_some(&target));
-            let copy_ports = journal.ports(spec, &watched_progress, &checkpoint);
+            let copy_context = journal.context(spec, &watched_progress, &checkpoint);
             tokio::select! {
                 biased;
                 error = keep_free(domain.driver(), watched) => return Err(error),
-                received = receive_file(target.clone(), receiving, &mut incoming, copy_ports) => received,
+                received = receive_file(target.clone(), receiving, &mut incoming, copy_context) => received,
             }
         };
         if let Some(error) = refused_head.into_inner() {
             return Err(error.into());
         }
         let received = received?;
-        advance.add(received.bytes);
-        reserve_qcow2(target.as_ref(), spec, 0, ports, |_| progress(received.bytes, received.bytes))?;
+        tracker.add(received.bytes);
+        reserve_qcow2(target.as_ref(), spec, 0, context, |_| progress(received.bytes, received.bytes))?;
         // An imported image is fully checked before it is published.
         let facts = match spec.format {
-            VolumeFormat::Qcow2 if is_judged => Some(qcow2::check(&FileImage::new(target.as_ref())?, &ports.cancel)?),
+            VolumeFormat::Qcow2 if is_judged => Some(qcow2::check(&FileImage::new(target.as_ref())?, &context.cancel)?),
             _ => None,
         };
         let true_bytes = if is_rounded {
@@ -162,8 +162,8 @@ async fn receive_volumes<D: DomainDriver>(
         let mut made = report(spec, target.as_ref(), true_bytes, received.checksums, facts)?;
         if order.source == Source::PullCopy {
             let heartbeat = || progress(received.bytes, received.bytes);
-            made =
-                prepare_template(attempt, spec, spec.verification.recorded.is_known(), made, ports, heartbeat).await?;
+            made = prepare_template(attempt, spec, spec.verification.recorded.is_known(), made, context, heartbeat)
+                .await?;
         }
         // A resumed attempt must have something left to receive, or it would not learn that the source has changed.
         let is_last = reports.len() + 1 == order.placement.volumes.len();

@@ -11,13 +11,13 @@ use super::classify_error::OrderError;
 use super::classify_error::refused;
 use super::classify_error::require_size;
 use super::free_space::require_room;
-use super::fresh_volume::fresh_volume;
-use super::fresh_volume::mirror_target;
 use super::journal::Journal;
 use super::journal::stamp_of;
 use super::merge::format_name;
 use super::merge::rebase_in_attempt;
 use super::merge::refused_to_rebase;
+use super::new_volume::mirror_target;
+use super::new_volume::new_volume;
 use super::properties::reserve_qcow2;
 use super::properties::reserved_file_bytes;
 use super::repair::prepare_template;
@@ -39,7 +39,7 @@ use crate::flatten::flatten_to_qcow2;
 use crate::flatten::flatten_to_raw;
 use crate::order::BuildChain;
 use crate::order::LayerSource;
-use crate::order::Ports;
+use crate::order::OrderContext;
 use crate::order::Verification;
 use crate::order::VolumeFormat;
 use crate::order::VolumeReport;
@@ -66,9 +66,9 @@ impl<F> BuiltVolumes<F> {
 pub(crate) async fn build_chain<S: Storage>(
     storage: &S,
     order: &BuildChain,
-    ports: &Ports,
+    context: &OrderContext,
 ) -> Result<Vec<VolumeReport>, OrderError> {
-    match (order.rebase, build(storage, order, ports).await) {
+    match (order.rebase, build(storage, order, context).await) {
         (Some(volume), Err(OrderError::Refused(refusal))) => {
             Err(refused_to_rebase(storage, order, volume, refusal).await)
         }
@@ -76,7 +76,11 @@ pub(crate) async fn build_chain<S: Storage>(
     }
 }
 
-async fn build<S: Storage>(storage: &S, order: &BuildChain, ports: &Ports) -> Result<Vec<VolumeReport>, OrderError> {
+async fn build<S: Storage>(
+    storage: &S,
+    order: &BuildChain,
+    context: &OrderContext,
+) -> Result<Vec<VolumeReport>, OrderError> {
     validate_placement(&order.placement)?;
     require_chain(order)?;
     let domain = Domain::open(storage, &order.placement.domain).await?;
@@ -84,14 +88,14 @@ async fn build<S: Storage>(storage: &S, order: &BuildChain, ports: &Ports) -> Re
         return Ok(volumes);
     }
     if let (Some(volume), Some(source)) = (order.repair, &order.source) {
-        repair_source(&domain, source, volume, ports).await?;
+        repair_source(&domain, source, volume, context).await?;
     }
     let sources = match &order.source {
-        Some(source) => Some(Sources::open(storage, source, order, ports).await?),
+        Some(source) => Some(Sources::open(storage, source, order, context).await?),
         None => None,
     };
     let attempt = Attempt::begin(&domain, &order.placement).await?;
-    let made = ChainBuild { domain: &domain, attempt: &attempt, order, sources: sources.as_ref(), ports }.all().await;
+    let made = ChainBuild { domain: &domain, attempt: &attempt, order, sources: sources.as_ref(), context }.all().await;
     if let Some(volume) = order.rebase {
         // The sources' read locks would block the rebase.
         drop(sources);
@@ -169,34 +173,35 @@ struct ChainBuild<'b, D: DomainDriver> {
     attempt: &'b Attempt<'b, D>,
     order: &'b BuildChain,
     sources: Option<&'b Sources<'b, D::File>>,
-    ports: &'b Ports,
+    context: &'b OrderContext,
 }
 
 impl<D: DomainDriver> ChainBuild<'_, D> {
     async fn all(&self) -> Result<BuiltVolumes<D::File>, OrderError> {
-        let mut advance = ProgressTracker::new(self.ports, self.total_bytes());
+        let mut tracker = ProgressTracker::new(self.context, self.total_bytes());
         let mut made = BuiltVolumes::durable(Vec::new());
         let resumed = self.order.resume.as_ref();
         let stamp = stamp_of(self.sources.into_iter().flat_map(Sources::stats), resumed)?;
         if let Some(sources) = self.sources.filter(|_| resumed.is_none_or(|point| point.volumes().next().is_none())) {
             require_room(self.domain.driver(), sources.copied_bytes(self.order)).await?;
         }
-        let mut journal = Journal::begin(self.attempt, &self.order.placement, resumed, Some(stamp), self.ports).await?;
+        let mut journal =
+            Journal::begin(self.attempt, &self.order.placement, resumed, Some(stamp), self.context).await?;
         for (index, (spec, layer)) in self.order.placement.volumes.iter().zip(&self.order.layers).enumerate() {
             if let Some(report) = journal.finished(spec) {
-                advance.add(self.bytes_of(spec, layer));
+                tracker.add(self.bytes_of(spec, layer));
                 made.reports.push(report);
                 continue;
             }
             let report = match layer {
-                LayerSource::Fresh => self.fresh(index, spec, &mut made, &advance).await?,
-                LayerSource::Link => self.link(spec, &mut journal, &mut advance).await?,
+                LayerSource::Fresh => self.fresh(index, spec, &mut made, &tracker).await?,
+                LayerSource::Link => self.link(spec, &mut journal, &mut tracker).await?,
                 LayerSource::Bytes { volume } => {
-                    let report = self.bytes(spec, *volume, &journal, &mut advance).await?;
+                    let report = self.bytes(spec, *volume, &journal, &mut tracker).await?;
                     journal.finish(report)
                 }
                 LayerSource::Flatten { volumes } => {
-                    let report = self.flatten(index, spec, volumes, &journal, &mut advance).await?;
+                    let report = self.flatten(index, spec, volumes, &journal, &mut tracker).await?;
                     journal.finish(report)
                 }
             };
@@ -237,7 +242,7 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         index: usize,
         spec: &VolumeSpec,
         made: &mut BuiltVolumes<D::File>,
-        advance: &ProgressTracker,
+        tracker: &ProgressTracker,
     ) -> Result<VolumeReport, OrderError> {
         let file = self.attempt.create_empty_volume(spec.volume).await?;
         let backing = self.backing(index);
@@ -245,18 +250,18 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         let report = match mirrored {
             Some(bytes) => {
                 self.attempt.set_mirror_target();
-                mirror_target(&file, spec, bytes, backing.as_ref(), self.ports, advance)?
+                mirror_target(&file, spec, bytes, backing.as_ref(), self.context, tracker)?
             }
             None => {
                 let seen = self.backing_virtual_bytes(index)?;
                 let spec =
                     VolumeSpec { virtual_bytes: spec.virtual_bytes.map(|asked| asked.max(seen)), ..spec.clone() };
-                fresh_volume(&file, &spec, backing.as_ref(), self.ports, advance)?
+                format_empty_volume(&file, &spec, backing.as_ref(), self.context, tracker)?
             }
         };
         // Under a guest libvirt passes the bitmaps on, because only QEMU has their content.
         if let Some(sources) = self.sources.filter(|_| !self.order.under_guest) {
-            sources.pass_on_bitmaps(spec, &file, self.ports)?;
+            sources.pass_on_bitmaps(spec, &file, self.context)?;
         }
         let stat = file.stat()?;
         made.unsynced.push(file);
@@ -281,7 +286,7 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         &self,
         spec: &VolumeSpec,
         journal: &mut Journal<'_, D>,
-        advance: &mut ProgressTracker,
+        tracker: &mut ProgressTracker,
     ) -> Result<VolumeReport, OrderError> {
         let sources = self.sources()?;
         let (known, open) = sources.get(spec.volume)?;
@@ -296,7 +301,7 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
                 let hint = "stop the VM for this operation, or move the disk to storage that has hard links";
                 return Err(refused(Reason::StorageUnsupported, message, hint));
             }
-            let report = self.bytes(spec, spec.volume, journal, advance).await?;
+            let report = self.bytes(spec, spec.volume, journal, tracker).await?;
             return Ok(journal.finish(report));
         }
         Ok(VolumeReport {
@@ -317,13 +322,13 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         spec: &VolumeSpec,
         volume: Uuid,
         journal: &Journal<'_, D>,
-        advance: &mut ProgressTracker,
+        tracker: &mut ProgressTracker,
     ) -> Result<VolumeReport, OrderError> {
         let (known, open) = self.sources()?.get(volume)?;
         if known.format != spec.format {
             return Err(invalid(format!("cannot change the format of volume {volume} with a byte copy")));
         }
-        let progress = advance.progress();
+        let progress = tracker.progress();
         let target = journal.open(spec, &progress).await?;
         let checkpoint = journal.checkpoints(spec, (spec.volume != volume).then_some(&target));
         let options = CopyOptions {
@@ -332,16 +337,17 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
             threads: self.domain.driver().io_threads(),
         };
         let copied =
-            copy_file(open.file.clone(), target.clone(), options, journal.ports(spec, &progress, &checkpoint)).await?;
-        advance.add(copied.bytes);
-        reserve_qcow2(target.as_ref(), spec, 0, self.ports, |_| progress(copied.bytes, copied.bytes))?;
+            copy_file(open.file.clone(), target.clone(), options, journal.context(spec, &progress, &checkpoint))
+                .await?;
+        tracker.add(copied.bytes);
+        reserve_qcow2(target.as_ref(), spec, 0, self.context, |_| progress(copied.bytes, copied.bytes))?;
         let report = report(spec, target.as_ref(), spec.true_bytes, copied.checksums, None)?;
         // A copy under the same id stands in for a hard link and must keep its bytes.
         if spec.volume == volume {
             return Ok(report);
         }
         let heartbeat = || progress(copied.bytes, copied.bytes);
-        prepare_template(self.attempt, spec, known.recorded.is_known(), report, self.ports, heartbeat).await
+        prepare_template(self.attempt, spec, known.recorded.is_known(), report, self.context, heartbeat).await
     }
 
     async fn flatten(
@@ -350,7 +356,7 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         spec: &VolumeSpec,
         volumes: &[Uuid],
         journal: &Journal<'_, D>,
-        advance: &mut ProgressTracker,
+        tracker: &mut ProgressTracker,
     ) -> Result<VolumeReport, OrderError> {
         let sources = self.sources()?;
         let beneath = self.beneath(index, volumes, sources)?;
@@ -363,7 +369,7 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
                 VolumeFormat::Raw => LayerFormat::Raw,
                 VolumeFormat::Qcow2 => LayerFormat::Qcow2 { backing: below.as_deref() },
             };
-            let (file, cancel) = (open.file.clone(), &self.ports.cancel);
+            let (file, cancel) = (open.file.clone(), &self.context.cancel);
             if position < beneath || !sources.is_superseded || sources.chain.foreign.contains(&known.volume) {
                 builder.beneath(file, format, cancel)?;
             } else {
@@ -393,35 +399,35 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         }
         let is_reserved_qcow2 = spec.preallocated && spec.format == VolumeFormat::Qcow2;
         let reserved = if is_reserved_qcow2 { reserved_file_bytes(virtual_bytes)? } else { 0 };
-        let (progress, threads) = (advance.progress(), self.domain.driver().io_threads());
+        let (progress, threads) = (tracker.progress(), self.domain.driver().io_threads());
         for volume in volumes {
             let (known, open) = sources.get(*volume)?;
             // The flatten verifies digests while it reads, but BLAKE3 needs a pass of its own.
             if known.recorded.digest.is_none() && journal.done(spec).is_none() {
-                verify_source(&open.file, known, threads, self.ports, || progress(0, virtual_bytes)).await?;
+                verify_source(&open.file, known, threads, self.context, || progress(0, virtual_bytes)).await?;
             }
         }
         let target = journal.open(spec, &progress).await?;
         let checkpoint = journal.checkpoints(spec, None);
-        let ports = journal.ports(spec, &progress, &checkpoint);
+        let context = journal.context(spec, &progress, &checkpoint);
         let written = match spec.format {
-            VolumeFormat::Raw => flatten_to_raw(chain, target.clone(), virtual_bytes, threads, ports).await?,
+            VolumeFormat::Raw => flatten_to_raw(chain, target.clone(), virtual_bytes, threads, context).await?,
             VolumeFormat::Qcow2 => {
                 let backing = self.backing(index);
-                flatten_to_qcow2(chain, target.clone(), virtual_bytes, backing.as_ref(), threads, ports).await?
+                flatten_to_qcow2(chain, target.clone(), virtual_bytes, backing.as_ref(), threads, context).await?
             }
         };
-        advance.add(virtual_bytes);
+        tracker.add(virtual_bytes);
         let mut checksums = written.checksums;
         if is_reserved_qcow2 || !bitmaps.is_empty() {
             let heartbeat = || progress(virtual_bytes, virtual_bytes);
             let parent = spec.parent.map(|parent| parent.to_string());
             let file = self.attempt.change_volume(spec.volume).await?;
-            bitmaps.store(&file, parent.as_deref().map_or(Backing::None, Backing::Named), &self.ports.cancel)?;
-            reserve_qcow2(&file, spec, reserved, self.ports, |_| heartbeat())?;
+            bitmaps.store(&file, parent.as_deref().map_or(Backing::None, Backing::Named), &self.context.cancel)?;
+            reserve_qcow2(&file, spec, reserved, self.context, |_| heartbeat())?;
             let verification = Verification { recorded: Default::default(), ..spec.verification };
             checksums =
-                verify_file(&Arc::new(file), verification, threads, &self.ports.cancel, |_, _| heartbeat()).await?;
+                verify_file(&Arc::new(file), verification, threads, &self.context.cancel, |_, _| heartbeat()).await?;
         }
         let true_bytes = spec.true_bytes.or(Some(asked).filter(|asked| *asked != virtual_bytes));
         let spec = VolumeSpec { virtual_bytes: Some(virtual_bytes), ..spec.clone() };

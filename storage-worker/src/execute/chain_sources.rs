@@ -17,7 +17,7 @@ use crate::driver::EntryStat;
 use crate::driver::Storage;
 use crate::order::BuildChain;
 use crate::order::LayerSource;
-use crate::order::Ports;
+use crate::order::OrderContext;
 use crate::order::SourceChain;
 use crate::order::SourceVolume;
 use crate::order::VolumeFormat;
@@ -54,7 +54,7 @@ impl<'o, F: DomainFile> Sources<'o, F> {
         storage: &S,
         chain: &'o SourceChain,
         order: &BuildChain,
-        ports: &Ports,
+        context: &OrderContext,
     ) -> Result<Self, OrderError>
     where
         S: Storage<Driver = D>,
@@ -88,26 +88,26 @@ impl<'o, F: DomainFile> Sources<'o, F> {
         let sources = Self { chain, files, is_superseded };
         // QEMU leaves a layer clean when it freezes it.
         if is_superseded && !order.under_guest {
-            sources.check_frozen_leaf(order, ports)?;
+            sources.check_frozen_leaf(order, context)?;
         }
         Ok(sources)
     }
 
     /// Refuses to freeze a leaf that is dirty or damaged: no guest opens a frozen volume for writing and repairs it.
-    fn check_frozen_leaf(&self, order: &BuildChain, ports: &Ports) -> Result<(), OrderError> {
+    fn check_frozen_leaf(&self, order: &BuildChain, context: &OrderContext) -> Result<(), OrderError> {
         let Some((leaf, beneath)) = self.chain.volumes.split_last() else { return Ok(()) };
         let is_frozen = order.placement.volumes.last().is_some_and(|top| top.parent == Some(leaf.volume));
         if is_frozen && leaf.format == VolumeFormat::Qcow2 {
             let parent = beneath.last().map(|known| known.volume.to_string());
             let backing = parent.as_deref().map_or(Backing::None, Backing::Named);
-            check_layer(&FileImage::new(self.get(leaf.volume)?.1.file.as_ref())?, backing, &ports.cancel)?;
+            check_layer(&FileImage::new(self.get(leaf.volume)?.1.file.as_ref())?, backing, &context.cancel)?;
         }
         Ok(())
     }
 
     /// Gives a new volume the bitmaps of its parent, if that was the disk's leaf until now. A clone is another disk,
     /// and a revert undoes writes without a record, so both need a full backup.
-    pub fn pass_on_bitmaps(&self, spec: &VolumeSpec, file: &F, ports: &Ports) -> Result<(), OrderError> {
+    pub fn pass_on_bitmaps(&self, spec: &VolumeSpec, file: &F, context: &OrderContext) -> Result<(), OrderError> {
         let Some((leaf, beneath)) = self.chain.volumes.split_last() else { return Ok(()) };
         if !self.is_superseded || spec.parent != Some(leaf.volume) || leaf.format != VolumeFormat::Qcow2 {
             return Ok(());
@@ -115,7 +115,7 @@ impl<'o, F: DomainFile> Sources<'o, F> {
         let below = beneath.last().map(|known| known.volume.to_string());
         let backing = below.as_deref().map_or(Backing::None, Backing::Named);
         let frozen = LayerBitmaps::read(self.get(leaf.volume)?.1.file.as_ref(), backing)?;
-        Ok(BitmapSet::inherited(&frozen).store(file, Backing::Named(&leaf.volume.to_string()), &ports.cancel)?)
+        Ok(BitmapSet::inherited(&frozen).store(file, Backing::Named(&leaf.volume.to_string()), &context.cancel)?)
     }
 
     /// The bitmaps of the volume that replaces these layers. A copy is another disk, which has no backups yet.

@@ -8,13 +8,13 @@ use uuid::Uuid;
 
 use super::classify_error::OrderError;
 use super::classify_error::not_resumed;
-use crate::copy::CopyPorts;
+use crate::copy::CopyContext;
 use crate::domain::Attempt;
 use crate::driver::DomainDriver;
 use crate::driver::EntryStat;
 use crate::order::Checkpoint;
 use crate::order::NewPlacement;
-use crate::order::Ports;
+use crate::order::OrderContext;
 use crate::order::Prefix;
 use crate::order::ResumePoint;
 use crate::order::VolumeFormat;
@@ -46,7 +46,7 @@ pub(crate) fn stamp_of<'s>(
 
 pub(crate) struct Journal<'j, D> {
     attempt: &'j Attempt<'j, D>,
-    ports: &'j Ports,
+    context: &'j OrderContext,
     /// What this attempt and earlier ones have made durable.
     point: ResumePoint,
     /// The stamp of the sources. Without one, the attempt cannot be resumed.
@@ -62,12 +62,12 @@ impl<'j, D: DomainDriver> Journal<'j, D> {
         placement: &NewPlacement,
         resumed: Option<&ResumePoint>,
         stamp: Option<u64>,
-        ports: &'j Ports,
+        context: &'j OrderContext,
     ) -> Result<Self, OrderError> {
         let (dot_name, inherited) = (placement.dot_name.clone(), resumed.cloned().unwrap_or_default());
         let point = ResumePoint { dot_name, placement: placement.placement, ..inherited };
         let stamp = stamp.or(resumed.map(|point| point.stamp)).map(OnceLock::from).unwrap_or_default();
-        let journal = Self { attempt, ports, point, stamp, unreported_bytes: 0 };
+        let journal = Self { attempt, context, point, stamp, unreported_bytes: 0 };
         let Some((resumed, last)) = resumed.and_then(|point| Some((point, point.volumes().last()?))) else {
             return Ok(journal);
         };
@@ -77,14 +77,18 @@ impl<'j, D: DomainDriver> Journal<'j, D> {
         }
         let durable_bytes = resumed.partial.as_ref().map_or(0, |(_, prefix)| prefix.durable_bytes());
         journal.report(last, durable_bytes, Some(resumed.partial.clone()));
-        resumed.finished.iter().for_each(|report| (ports.allocated)(report.volume, report.allocated_bytes));
+        resumed.finished.iter().for_each(|report| (context.allocated)(report.volume, report.allocated_bytes));
         Ok(journal)
     }
 
     /// Reports a checkpoint, which can be resumed if `partial` is set.
     fn report(&self, volume: Uuid, durable_bytes: u64, partial: Option<Option<(Uuid, Prefix)>>) {
         let point = |(partial, stamp): (_, &u64)| ResumePoint { partial, stamp: *stamp, ..self.point.clone() };
-        (self.ports.checkpoint)(Checkpoint { volume, durable_bytes, resume: partial.zip(self.stamp.get()).map(point) });
+        (self.context.checkpoint)(Checkpoint {
+            volume,
+            durable_bytes,
+            resume: partial.zip(self.stamp.get()).map(point),
+        });
     }
 
     /// The report of a volume that an earlier attempt completed.
@@ -104,7 +108,7 @@ impl<'j, D: DomainDriver> Journal<'j, D> {
         spec: &VolumeSpec,
         progress: &(impl Fn(u64, u64) + Send + Sync),
     ) -> Result<Arc<D::File>, OrderError> {
-        let allocated = |bytes| (self.ports.allocated)(spec.volume, bytes);
+        let allocated = |bytes| (self.context.allocated)(spec.volume, bytes);
         if let Some(prefix) = self.done(spec) {
             let target = self.attempt.resume_volume(spec.volume).await?;
             allocated(if spec.preallocated { target.stat()?.allocated_bytes } else { prefix.data_bytes });
@@ -117,7 +121,7 @@ impl<'j, D: DomainDriver> Journal<'j, D> {
                 progress(0, bytes);
             };
             allocated(
-                create_raw_preallocated(&target, bytes, &self.ports.cancel, written)?.ok_or(OrderError::Stopped)?,
+                create_raw_preallocated(&target, bytes, &self.context.cancel, written)?.ok_or(OrderError::Stopped)?,
             );
         }
         Ok(Arc::new(target))
@@ -132,7 +136,7 @@ impl<'j, D: DomainDriver> Journal<'j, D> {
         move |prefix| {
             let is_clean = |file| FileImage::new(file).is_ok_and(|image| Header::read(&image).is_ok());
             let durable_bytes = prefix.durable_bytes();
-            (self.ports.allocated)(spec.volume, prefix.data_bytes);
+            (self.context.allocated)(spec.volume, prefix.data_bytes);
             self.report(
                 spec.volume,
                 durable_bytes,
@@ -141,21 +145,21 @@ impl<'j, D: DomainDriver> Journal<'j, D> {
         }
     }
 
-    /// The ports for the copy of one volume.
-    pub fn ports<'p>(
+    /// The context for the copy of one volume.
+    pub fn context<'p>(
         &'p self,
         spec: &VolumeSpec,
         progress: &'p (dyn Fn(u64, u64) + Send + Sync),
         checkpoint: &'p (dyn Fn(Prefix) + Send + Sync),
-    ) -> CopyPorts<'p> {
-        let (cancel, now_ms) = (&self.ports.cancel, self.ports.now_ms.as_ref());
-        let (allocated, volume) = (self.ports.allocated.as_ref(), spec.volume);
-        CopyPorts { progress, checkpoint, allocated, volume, done: self.done(spec), cancel, now_ms }
+    ) -> CopyContext<'p> {
+        let (cancel, now_ms) = (&self.context.cancel, self.context.now_ms.as_ref());
+        let (allocated, volume) = (self.context.allocated.as_ref(), spec.volume);
+        CopyContext { progress, checkpoint, allocated, volume, done: self.done(spec), cancel, now_ms }
     }
 
     /// Records a volume that is complete and durable.
     pub fn finish(&mut self, report: VolumeReport) -> VolumeReport {
-        (self.ports.allocated)(report.volume, report.allocated_bytes);
+        (self.context.allocated)(report.volume, report.allocated_bytes);
         self.point.finished.push(report.clone());
         self.unreported_bytes += report.allocated_bytes;
         if self.unreported_bytes >= FINISHED_BYTES {

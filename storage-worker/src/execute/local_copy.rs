@@ -19,7 +19,7 @@ use crate::driver::DomainFile;
 use crate::driver::Storage;
 use crate::order::BuildPlacement;
 use crate::order::LocalPlacement;
-use crate::order::Ports;
+use crate::order::OrderContext;
 use crate::order::VolumeReport;
 
 pub(crate) async fn copy_placement<S: Storage>(
@@ -27,7 +27,7 @@ pub(crate) async fn copy_placement<S: Storage>(
     domain: &Domain<S::Driver>,
     order: &BuildPlacement,
     from: &LocalPlacement,
-    ports: &Ports,
+    context: &OrderContext,
 ) -> Result<Vec<VolumeReport>, OrderError> {
     let (placement, resumed) = (&order.placement, order.resume.as_ref());
     let source_domain = Domain::open(storage, &from.domain).await?;
@@ -45,27 +45,28 @@ pub(crate) async fn copy_placement<S: Storage>(
     }
     let attempt = Attempt::begin(domain, placement).await?;
     let copied = async {
-        let mut journal = Journal::begin(&attempt, placement, resumed, Some(stamp), ports).await?;
-        let mut advance = ProgressTracker::new(ports, stats.iter().map(|stat| stat.bytes).fold(0, u64::saturating_add));
+        let mut journal = Journal::begin(&attempt, placement, resumed, Some(stamp), context).await?;
+        let mut tracker =
+            ProgressTracker::new(context, stats.iter().map(|stat| stat.bytes).fold(0, u64::saturating_add));
         let mut reports = Vec::new();
         for (spec, source) in placement.volumes.iter().zip(&sources) {
             let made = match journal.finished(spec) {
                 Some(made) => made,
                 None => {
-                    let (progress, threads) = (advance.progress(), domain.driver().io_threads());
+                    let (progress, threads) = (tracker.progress(), domain.driver().io_threads());
                     let target = journal.open(spec, &progress).await?;
                     let options =
                         CopyOptions { verification: spec.verification, may_share_blocks: !spec.preallocated, threads };
                     let copied = {
                         let checkpoint = journal.checkpoints(spec, None);
-                        let copy_ports = journal.ports(spec, &progress, &checkpoint);
-                        copy_file(source.clone(), target.clone(), options, copy_ports).await?
+                        let copy_context = journal.context(spec, &progress, &checkpoint);
+                        copy_file(source.clone(), target.clone(), options, copy_context).await?
                     };
-                    reserve_qcow2(target.as_ref(), spec, 0, ports, |_| progress(copied.bytes, copied.bytes))?;
+                    reserve_qcow2(target.as_ref(), spec, 0, context, |_| progress(copied.bytes, copied.bytes))?;
                     journal.finish(report(spec, target.as_ref(), spec.true_bytes, copied.checksums, None)?)
                 }
             };
-            advance.add(made.file_bytes);
+            tracker.add(made.file_bytes);
             reports.push(made);
         }
         Ok(BuiltVolumes::durable(reports))

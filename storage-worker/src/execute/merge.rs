@@ -23,12 +23,12 @@ use crate::driver::DomainFile;
 use crate::driver::Storage;
 use crate::flatten::ChainBuilder;
 use crate::flatten::LayerFormat;
-use crate::merge::MergePorts;
+use crate::merge::MergeContext;
 use crate::merge::pull;
 use crate::order::BuildChain;
 use crate::order::MergeInPlace;
+use crate::order::OrderContext;
 use crate::order::PlacementReport;
-use crate::order::Ports;
 use crate::order::Refusal;
 use crate::order::SourceVolume;
 use crate::order::VolumeFormat;
@@ -55,7 +55,7 @@ pub(crate) fn format_name(format: VolumeFormat) -> &'static str {
 pub(crate) async fn merge_in_place<S: Storage>(
     storage: &S,
     order: &MergeInPlace,
-    ports: &Ports,
+    context: &OrderContext,
 ) -> Result<PlacementReport, OrderError> {
     let [beneath @ .., gone, child] = &order.volumes[..] else {
         return Err(invalid("a merge needs at least two volumes"));
@@ -75,7 +75,7 @@ pub(crate) async fn merge_in_place<S: Storage>(
     if has_backing(&file, beneath.last())? {
         match open_volume(&domain, order.placement, gone.volume).await {
             Err(OrderError::Refused(refusal)) if refusal.code == Reason::VolumeMissing => {
-                repair_if_dirty(&file, beneath.last().map(|known| known.volume), ports)?;
+                repair_if_dirty(&file, beneath.last().map(|known| known.volume), context)?;
                 return report(&file, child.volume);
             }
             opened => drop(opened?),
@@ -84,10 +84,10 @@ pub(crate) async fn merge_in_place<S: Storage>(
             &file,
             beneath.last().map(|known| known.volume),
             &backing_file(gone.volume, gone.format),
-            ports,
+            context,
         )?;
     }
-    repair_if_dirty(&file, Some(gone.volume), ports)?;
+    repair_if_dirty(&file, Some(gone.volume), context)?;
     // The rebase cannot be undone, so check that it will succeed before writing anything.
     let below = beneath.last().map(|known| backing_file(known.volume, known.format));
     qcow2::check_rebase(&file, Backing::Named(&gone.volume.to_string()), below.as_ref())?;
@@ -96,7 +96,7 @@ pub(crate) async fn merge_in_place<S: Storage>(
     let above: Vec<_> = above
         .map(|volume| SourceVolume { volume, format: VolumeFormat::Qcow2, recorded: Default::default() })
         .collect();
-    let merged = merge_into(&domain, order.placement, (beneath, gone), (child, &file), &above, ports).await;
+    let merged = merge_into(&domain, order.placement, (beneath, gone), (child, &file), &above, context).await;
     if merged.is_err() {
         // No write may reach the storage after the error has been reported.
         settle(&file)?;
@@ -111,12 +111,12 @@ pub(super) fn restore_backing<F: DomainFile>(
     file: &F,
     new: Option<Uuid>,
     old: &BackingFile,
-    ports: &Ports,
+    context: &OrderContext,
 ) -> Result<(), OrderError> {
     if qcow2::names_backing(file, Some(&old.name))? {
         return Ok(());
     }
-    repair_if_dirty(file, new, ports)?;
+    repair_if_dirty(file, new, context)?;
     let new = new.as_ref().map(Uuid::to_string);
     match qcow2::rebase(file, new.as_deref().map_or(Backing::None, Backing::Named), Some(old)) {
         // The state on the storage is unknown.
@@ -142,7 +142,7 @@ async fn merge_into<D: DomainDriver>(
     (beneath, gone): (&[SourceVolume], &SourceVolume),
     (known_child, child): (&SourceVolume, &D::File),
     above: &[SourceVolume],
-    ports: &Ports,
+    context: &OrderContext,
 ) -> Result<(), OrderError> {
     let mut builder = ChainBuilder::default();
     let (mut below, mut files) = (None::<String>, Vec::new());
@@ -154,11 +154,11 @@ async fn merge_into<D: DomainDriver>(
             VolumeFormat::Qcow2 => LayerFormat::Qcow2 { backing: below.as_deref() },
         };
         if builder.len() < beneath.len() {
-            builder.beneath(file, format, &ports.cancel)?;
+            builder.beneath(file, format, &context.cancel)?;
         } else {
-            builder.flattened(file.clone(), format, &ports.cancel)?;
-            let progress = ProgressTracker::new(ports, 0).progress();
-            verify_source(&file, known, domain.driver().io_threads(), ports, || progress(0, 0)).await?;
+            builder.flattened(file.clone(), format, &context.cancel)?;
+            let progress = ProgressTracker::new(context, 0).progress();
+            verify_source(&file, known, domain.driver().io_threads(), context, || progress(0, 0)).await?;
         }
         below = Some(known.volume.to_string());
     }
@@ -170,14 +170,14 @@ async fn merge_into<D: DomainDriver>(
     let bitmaps = merged_bitmaps(&layers, beneath.len()..beneath.len() + 2)?;
     let reader = domain.open_volume(placement, known_child.volume).await?;
     let chain = builder.finish(beneath.len());
-    let advance = ProgressTracker::new(ports, chain.virtual_bytes());
-    let progress = advance.progress();
+    let tracker = ProgressTracker::new(context, chain.virtual_bytes());
+    let progress = tracker.progress();
     let free_bytes = domain.driver().space().await.map_err(DomainError::Storage)?.free_bytes;
-    let ports = MergePorts { progress: &progress, cancel: &ports.cancel, free_bytes };
+    let context = MergeContext { progress: &progress, cancel: &context.cancel, free_bytes };
     let backing = gone.volume.to_string();
-    pull(chain, child, &reader, &backing, ports)?;
+    pull(chain, child, &reader, &backing, context)?;
     // The united bitmaps are also right while the parent is still there, so the merge can be aborted or repeated.
-    bitmaps.store(child, Backing::Named(&backing), ports.cancel).map_err(in_place_error)
+    bitmaps.store(child, Backing::Named(&backing), context.cancel).map_err(in_place_error)
 }
 
 fn report<F: DomainFile>(file: &F, volume: Uuid) -> Result<PlacementReport, OrderError> {

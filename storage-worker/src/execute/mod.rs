@@ -2,7 +2,7 @@
 //!
 //! - `run`: dispatches on the order type; creates empty disks and sends placements.
 //! - `build`, `local_copy`, `chain`: build a placement from a stream, from a local placement, or layer by layer.
-//! - `chain_sources`, `fresh_volume`: the volumes that a chain is built from, and its empty ones.
+//! - `chain_sources`, `new_volume`: the volumes that a chain is built from, and its empty ones.
 //! - `journal`: reports checkpoints, and resumes from those of an earlier attempt.
 //! - `resize`, `merge`, `repair`: change published volumes in place.
 //! - `live`: changes the disks of a running VM.
@@ -18,12 +18,12 @@ mod chain_sources;
 mod classify_error;
 mod empty_volume;
 mod free_space;
-mod fresh_volume;
 mod init_leases;
 mod journal;
 mod live;
 mod local_copy;
 mod merge;
+mod new_volume;
 mod properties;
 mod repair;
 mod resize;

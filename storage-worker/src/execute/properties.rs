@@ -5,7 +5,7 @@ use std::ops::Range;
 use super::classify_error::OrderError;
 use super::classify_error::refused;
 use crate::driver::DomainFile;
-use crate::order::Ports;
+use crate::order::OrderContext;
 use crate::order::SourceVolume;
 use crate::order::VolumeFormat;
 use crate::order::VolumeSpec;
@@ -53,17 +53,17 @@ pub(crate) fn reserve_qcow2<F: DomainFile>(
     file: &F,
     spec: &VolumeSpec,
     bytes: u64,
-    ports: &Ports,
+    context: &OrderContext,
     progress: impl Fn(u64),
 ) -> Result<(), OrderError> {
     if !spec.preallocated || spec.format != VolumeFormat::Qcow2 {
         return Ok(());
     }
     let written = |done| {
-        (ports.allocated)(spec.volume, done);
+        (context.allocated)(spec.volume, done);
         progress(done);
     };
-    if !reserve_all(file, bytes, &ports.cancel, written)? {
+    if !reserve_all(file, bytes, &context.cancel, written)? {
         return Err(OrderError::Stopped);
     }
     Ok(file.sync()?)

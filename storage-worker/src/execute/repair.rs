@@ -14,7 +14,7 @@ use crate::domain::Domain;
 use crate::driver::DomainDriver;
 use crate::driver::DomainFile;
 use crate::order::Checksums;
-use crate::order::Ports;
+use crate::order::OrderContext;
 use crate::order::SourceChain;
 use crate::order::VolumeFormat;
 use crate::order::VolumeReport;
@@ -29,11 +29,11 @@ use crate::volume::qcow2::Qcow2Error;
 pub(crate) fn repair_if_dirty<F: DomainFile>(
     file: &F,
     parent: Option<Uuid>,
-    ports: &Ports,
+    context: &OrderContext,
 ) -> Result<bool, OrderError> {
     let parent = parent.as_ref().map(Uuid::to_string);
     let backing = parent.as_deref().map_or(Backing::None, Backing::Named);
-    match qcow2::rebuild_refcounts(file, backing, &ports.cancel) {
+    match qcow2::rebuild_refcounts(file, backing, &context.cancel) {
         Ok(was_dirty) => Ok(was_dirty),
         Err(Qcow2Error::Storage(error)) if error.operation == "fsync" => Err(sync_failed(&error)),
         Err(error) => {
@@ -49,12 +49,12 @@ pub(crate) async fn repair_source<D: DomainDriver>(
     domain: &Domain<D>,
     source: &SourceChain,
     volume: Uuid,
-    ports: &Ports,
+    context: &OrderContext,
 ) -> Result<(), OrderError> {
     domain.require_placement(source.at.placement, &source.at.token).await?;
     let file = open_to_change(domain, source.at.placement, volume).await?;
     let parent = source.volumes.iter().map(|known| known.volume).take_while(|id| *id != volume).last();
-    repair_if_dirty(&file, parent, ports).map(drop)
+    repair_if_dirty(&file, parent, context).map(drop)
 }
 
 /// Makes a freshly copied volume fit to be a template, which no guest will ever open for writing and repair. Other
@@ -64,22 +64,22 @@ pub(crate) async fn prepare_template<D: DomainDriver>(
     spec: &VolumeSpec,
     source_has_hash: bool,
     report: VolumeReport,
-    ports: &Ports,
+    context: &OrderContext,
     heartbeat: impl Fn(),
 ) -> Result<VolumeReport, OrderError> {
     if spec.role != VolumeRole::Shared || spec.format != VolumeFormat::Qcow2 {
         return Ok(report);
     }
     let file = Arc::new(attempt.change_volume(spec.volume).await?);
-    let was_dirty = repair_if_dirty(file.as_ref(), None, ports)?;
-    qcow2::check(&FileImage::new(file.as_ref())?, &ports.cancel)?;
+    let was_dirty = repair_if_dirty(file.as_ref(), None, context)?;
+    qcow2::check(&FileImage::new(file.as_ref())?, &context.cancel)?;
     if !was_dirty {
         return Ok(report);
     }
     // The copy verified the source. The repaired file's own hash would look like a mismatch to the cluster.
     let Checksums { blake3: hash, digest } = match source_has_hash {
         true => Checksums::default(),
-        false => verify_file(&file, spec.verification, 1, &ports.cancel, |_, _| heartbeat()).await?,
+        false => verify_file(&file, spec.verification, 1, &context.cancel, |_, _| heartbeat()).await?,
     };
     let stat = file.stat()?;
     Ok(VolumeReport { file_bytes: stat.bytes, allocated_bytes: stat.allocated_bytes, hash, digest, ..report })

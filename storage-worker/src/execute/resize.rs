@@ -18,8 +18,8 @@ use crate::driver::StorageError;
 use crate::driver::StorageErrorKind;
 use crate::driver::chain;
 use crate::order::Failure;
+use crate::order::OrderContext;
 use crate::order::PlacementReport;
-use crate::order::Ports;
 use crate::order::ResizeVolume;
 use crate::order::VolumeFormat;
 use crate::order::VolumeReport;
@@ -34,7 +34,7 @@ use sdm_proto::reason::Reason;
 pub(crate) async fn resize_volume<S: Storage>(
     storage: &S,
     order: &ResizeVolume,
-    ports: &Ports,
+    context: &OrderContext,
 ) -> Result<PlacementReport, OrderError> {
     let domain = Domain::open(storage, &order.domain).await?;
     domain.require_placement(order.placement, &order.token).await?;
@@ -49,8 +49,8 @@ pub(crate) async fn resize_volume<S: Storage>(
         return Err(shared);
     }
     let grown = match order.format {
-        VolumeFormat::Raw => grow_raw(&file, order, ports),
-        VolumeFormat::Qcow2 => grow_qcow2(&file, order, ports),
+        VolumeFormat::Raw => grow_raw(&file, order, context),
+        VolumeFormat::Qcow2 => grow_qcow2(&file, order, context),
     };
     if grown.is_err() {
         // No write may reach the storage after the error has been reported.
@@ -84,18 +84,18 @@ pub(crate) async fn resize_volume<S: Storage>(
     })
 }
 
-fn grow_qcow2<F: DomainFile>(file: &F, order: &ResizeVolume, ports: &Ports) -> Result<u64, OrderError> {
+fn grow_qcow2<F: DomainFile>(file: &F, order: &ResizeVolume, context: &OrderContext) -> Result<u64, OrderError> {
     // An attempt that only reads the size is not fenced, so it must not write.
     if !is_large_enough(file, order)? {
-        repair_if_dirty(file, order.parent, ports)?;
+        repair_if_dirty(file, order.parent, context)?;
         // Reserve first, so that a full file system leaves the virtual size unchanged.
-        if order.preallocated && !reserve(file, reserved_file_bytes(wanted_bytes(order))?, ports)? {
+        if order.preallocated && !reserve(file, reserved_file_bytes(wanted_bytes(order))?, context)? {
             return Err(OrderError::Stopped);
         }
     }
     let parent = order.parent.map(|parent| parent.to_string());
     let backing = parent.as_deref().map_or(Backing::None, Backing::Named);
-    qcow2::grow(file, backing, wanted_bytes(order), &ports.cancel).map_err(in_place_error)
+    qcow2::grow(file, backing, wanted_bytes(order), &context.cancel).map_err(in_place_error)
 }
 
 /// Classifies the error of a change in place. After a failed sync the state on the storage is unknown.
@@ -187,20 +187,20 @@ fn classify_grow_error<F: DomainFile>(file: &F, before: u64, error: StorageError
 }
 
 /// Extends the file and reserves its new blocks, by writing zeros if necessary.
-fn reserve<F: DomainFile>(file: &F, bytes: u64, ports: &Ports) -> Result<bool, StorageError> {
-    let progress = ProgressTracker::new(ports, bytes).progress();
-    extend_reserved(file, bytes, &ports.cancel, |done| progress(done, bytes))
+fn reserve<F: DomainFile>(file: &F, bytes: u64, context: &OrderContext) -> Result<bool, StorageError> {
+    let progress = ProgressTracker::new(context, bytes).progress();
+    extend_reserved(file, bytes, &context.cancel, |done| progress(done, bytes))
 }
 
 /// Extends a raw file with calls that cannot truncate, because a hung call may take effect after a later resize.
-fn grow_raw<F: DomainFile>(file: &F, order: &ResizeVolume, ports: &Ports) -> Result<u64, OrderError> {
+fn grow_raw<F: DomainFile>(file: &F, order: &ResizeVolume, context: &OrderContext) -> Result<u64, OrderError> {
     let wanted = wanted_bytes(order);
     let present = file.stat()?.bytes;
     if present < wanted {
         let failed = |error| classify_grow_error(file, present, error);
         if !order.preallocated {
             extend_sparse(file, wanted).map_err(failed)?;
-        } else if !reserve(file, wanted, ports).map_err(failed)? {
+        } else if !reserve(file, wanted, context).map_err(failed)? {
             return Err(OrderError::Stopped);
         }
     }

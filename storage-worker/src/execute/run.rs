@@ -10,15 +10,15 @@ use super::classify_error::OrderError;
 use super::classify_error::refused;
 use super::classify_error::require_size;
 use super::empty_volume::skip_if_empty;
-use super::fresh_volume::fresh_volume;
 use super::init_leases::init_leases;
 use super::journal::stamp_of;
 use super::live::run_live;
 use super::merge::merge_in_place;
+use super::new_volume::new_volume;
 use super::resize::resize_volume;
 use super::verify::hash_volume;
 use super::verify::verify_source;
-use crate::copy::CopyPorts;
+use crate::copy::CopyContext;
 use crate::copy::SendOptions;
 use crate::copy::send_file;
 use crate::domain::Attempt;
@@ -49,7 +49,7 @@ use crate::driver::StorageErrorKind;
 use crate::driver::Throttled;
 use crate::driver::Waiting;
 use crate::flatten::ChainBuilder;
-use crate::flatten::FlattenPorts;
+use crate::flatten::FlattenContext;
 use crate::flatten::LayerFormat;
 use crate::flatten::send_as_qcow2;
 use crate::flatten::send_flattened;
@@ -58,10 +58,10 @@ use crate::order::CreateDisk;
 use crate::order::Done;
 use crate::order::NewPlacement;
 use crate::order::Order;
+use crate::order::OrderContext;
 use crate::order::Outcome;
 use crate::order::Piece;
 use crate::order::PlacementReport;
-use crate::order::Ports;
 use crate::order::SendPlacement;
 use crate::order::VolumeFormat;
 use crate::order::VolumeReport;
@@ -72,12 +72,12 @@ use sdm_proto::reason::Reason;
 const VOLUMES_MAX: usize = 64;
 
 /// Runs an order on this host's file systems. It blocks the calling thread, so call it only in an I/O process.
-pub async fn run(order: Order, ports: Ports) -> Outcome {
-    run_on(&Throttled::new(FileStorage, &ports, Waiting::BeforeIo), order, ports).await
+pub async fn run(order: Order, context: OrderContext) -> Outcome {
+    run_on(&Throttled::new(FileStorage, &context, Waiting::BeforeIo), order, context).await
 }
 
 /// Executes an order on the storage given.
-pub async fn run_on<S: Storage>(storage: &S, order: Order, mut ports: Ports) -> Outcome {
+pub async fn run_on<S: Storage>(storage: &S, order: Order, mut context: OrderContext) -> Outcome {
     let done = match &order {
         Order::ProbeDomain(root) => probe_domain(storage, root).await,
         Order::ProbeStorage(root) => probe_storage(storage, root)
@@ -85,17 +85,17 @@ pub async fn run_on<S: Storage>(storage: &S, order: Order, mut ports: Ports) -> 
             .map(|(probe, owner_mismatch)| Done::StorageProbed { probe, owner_mismatch })
             .map_err(Into::into),
         Order::CreateDomain(order) => create_domain(storage, order).await.map(Done::DomainCreated).map_err(Into::into),
-        Order::CreateDisk(order) => create_disk(storage, order, &ports).await.map(placed),
-        Order::BuildPlacement(order) => build_placement(storage, order, &mut ports).await.map(placed),
-        Order::BuildChain(order) => build_chain(storage, order, &ports).await.map(placed),
-        Order::ResizeVolume(order) => resize_volume(storage, order, &ports).await.map(Done::Resized),
-        Order::MergeInPlace(order) => merge_in_place(storage, order, &ports).await.map(Done::Merged),
-        Order::HashVolume(order) => hash_volume(storage, order, &ports).await.map(Done::Hashed),
+        Order::CreateDisk(order) => create_disk(storage, order, &context).await.map(placed),
+        Order::BuildPlacement(order) => build_placement(storage, order, &mut context).await.map(placed),
+        Order::BuildChain(order) => build_chain(storage, order, &context).await.map(placed),
+        Order::ResizeVolume(order) => resize_volume(storage, order, &context).await.map(Done::Resized),
+        Order::MergeInPlace(order) => merge_in_place(storage, order, &context).await.map(Done::Merged),
+        Order::HashVolume(order) => hash_volume(storage, order, &context).await.map(Done::Hashed),
         Order::ProjectPlacement(order) => match Domain::open(storage, &order.domain).await {
             Ok(domain) => project_placement(&domain, order).await.map(|()| Done::Projected).map_err(Into::into),
             Err(error) => Err(error.into()),
         },
-        Order::SendPlacement(order) => send_placement(storage, order, &mut ports).await.map(Done::Sent),
+        Order::SendPlacement(order) => send_placement(storage, order, &mut context).await.map(Done::Sent),
         Order::DeletePlacement(order) => match Domain::open(storage, &order.domain).await {
             Ok(domain) => delete_placement(&domain, order).await.map(Done::Deleted).map_err(Into::into),
             Err(error) => Err(error.into()),
@@ -117,10 +117,10 @@ pub async fn run_on<S: Storage>(storage: &S, order: Order, mut ports: Ports) -> 
         Order::RequireNoWriter(order) => {
             require_no_writer(storage, order).await.map(|()| Done::NoWriter).map_err(Into::into)
         }
-        Order::CheckPlacements(order) => check_expected(storage, order, &ports).await,
+        Order::CheckPlacements(order) => check_expected(storage, order, &context).await,
         Order::MeasureLeaves(order) => measure_leaves(storage, order).await.map(Done::Measured).map_err(Into::into),
         // Boxed, so that the future of every other order stays small.
-        Order::Live(order) => Box::pin(run_live(storage, order, &ports)).await.map(Done::Live),
+        Order::Live(order) => Box::pin(run_live(storage, order, &context)).await.map(Done::Live),
     };
     match done {
         Ok(done) => Outcome::Done(done),
@@ -136,9 +136,13 @@ fn changed(answer: Result<(), DomainError>) -> Result<Done, OrderError> {
     answer.map(|()| Done::DomainChanged).map_err(Into::into)
 }
 
-async fn check_expected<S: Storage>(storage: &S, order: &CheckPlacements, ports: &Ports) -> Result<Done, OrderError> {
+async fn check_expected<S: Storage>(
+    storage: &S,
+    order: &CheckPlacements,
+    context: &OrderContext,
+) -> Result<Done, OrderError> {
     let domain = Domain::open(storage, &order.domain).await?;
-    check_placements(&domain, order, ports).await?.map(Done::Checked).ok_or(OrderError::Stopped)
+    check_placements(&domain, order, context).await?.map(Done::Checked).ok_or(OrderError::Stopped)
 }
 
 async fn probe_domain<S: Storage>(storage: &S, root: &crate::order::DomainRoot) -> Result<Done, OrderError> {
@@ -164,7 +168,7 @@ pub(crate) fn validate_placement(placement: &NewPlacement) -> Result<(), OrderEr
 async fn create_disk<S: Storage>(
     storage: &S,
     order: &CreateDisk,
-    ports: &Ports,
+    context: &OrderContext,
 ) -> Result<Vec<VolumeReport>, OrderError> {
     let placement = &order.placement;
     validate_placement(placement)?;
@@ -179,21 +183,21 @@ async fn create_disk<S: Storage>(
         return Ok(volumes);
     }
     let attempt = Attempt::begin(&domain, placement).await?;
-    let created = create_volumes(&attempt, &placement.volumes, ports).await;
+    let created = create_volumes(&attempt, &placement.volumes, context).await;
     finish(attempt, created).await
 }
 
 async fn create_volumes<D: DomainDriver>(
     attempt: &Attempt<'_, D>,
     specs: &[VolumeSpec],
-    ports: &Ports,
+    context: &OrderContext,
 ) -> Result<BuiltVolumes<D::File>, OrderError> {
     let total = specs.iter().filter_map(|spec| spec.virtual_bytes).fold(0, u64::saturating_add);
-    let advance = ProgressTracker::new(ports, total);
+    let tracker = ProgressTracker::new(context, total);
     let mut made = BuiltVolumes::durable(Vec::new());
     for spec in specs {
         let file = attempt.create_empty_volume(spec.volume).await?;
-        made.reports.push(fresh_volume(&file, spec, None, ports, &advance)?);
+        made.reports.push(format_empty_volume(&file, spec, None, context, &tracker)?);
         made.unsynced.push(file);
     }
     Ok(made)
@@ -251,15 +255,15 @@ pub(crate) async fn open_volume<D: DomainDriver>(
 async fn send_placement<S: Storage>(
     storage: &S,
     order: &SendPlacement,
-    ports: &mut Ports,
+    context: &mut OrderContext,
 ) -> Result<PlacementReport, OrderError> {
-    let Some(outgoing) = ports.outgoing.take() else {
+    let Some(outgoing) = context.outgoing.take() else {
         return Err(refused(Reason::InvalidOrder, "the order has no outgoing stream", ""));
     };
     let domain = Domain::open(storage, &order.domain).await?;
     let mark = domain.require_placement(order.placement, &order.token).await?;
     if !order.flattened.is_empty() {
-        return send_chain(&domain, order, &outgoing, ports).await;
+        return send_chain(&domain, order, &outgoing, context).await;
     }
     let mut files = Vec::new();
     let mut total = 0_u64;
@@ -271,12 +275,12 @@ async fn send_placement<S: Storage>(
     }
     let resumed = order.resume.as_ref();
     let stamp = stamp_of(files.iter().map(|(_, _, stat)| stat), resumed)?;
-    let mut advance = ProgressTracker::new(ports, total);
+    let mut tracker = ProgressTracker::new(context, total);
     let mut volumes = Vec::new();
     // The receiver's volumes may have other ids, but they have the same order.
     let finished = resumed.map_or(0, |point| point.finished.len());
     let mut done = resumed.and_then(|point| point.partial.as_ref()).map(|(_, prefix)| prefix);
-    files.iter().take(finished).for_each(|(_, _, stat)| advance.add(stat.bytes));
+    files.iter().take(finished).for_each(|(_, _, stat)| tracker.add(stat.bytes));
     for (ordinal, (sent, file, stat)) in (0_u32..).zip(files).skip(finished) {
         let sending = SendOptions {
             ordinal,
@@ -285,10 +289,10 @@ async fn send_placement<S: Storage>(
             stamp: resumed.map(|_| stamp),
             threads: domain.driver().io_threads(),
         };
-        let progress = advance.progress();
-        let copy_ports = CopyPorts { done: done.take(), ..CopyPorts::plain(&progress, &ports.cancel) };
-        let answer = send_file(file, sending, &outgoing, copy_ports).await?;
-        advance.add(answer.file_bytes);
+        let progress = tracker.progress();
+        let copy_context = CopyContext { done: done.take(), ..CopyContext::plain(&progress, &context.cancel) };
+        let answer = send_file(file, sending, &outgoing, copy_context).await?;
+        tracker.add(answer.file_bytes);
         let known = mark.volumes.iter().find(|known| known.volume == sent.volume);
         volumes.push(VolumeReport {
             volume: sent.volume,
@@ -309,7 +313,7 @@ async fn send_chain<D: DomainDriver>(
     domain: &Domain<D>,
     order: &SendPlacement,
     outgoing: &tokio::sync::mpsc::Sender<Piece>,
-    ports: &Ports,
+    context: &OrderContext,
 ) -> Result<PlacementReport, OrderError> {
     let [sent] = &order.volumes[..] else {
         return Err(refused(Reason::InvalidOrder, "a flattened chain must be sent as exactly one image", ""));
@@ -319,27 +323,27 @@ async fn send_chain<D: DomainDriver>(
     for known in &order.flattened {
         let file = open_volume(domain, order.placement, known.volume).await?;
         if known.recorded.digest.is_none() {
-            verify_source(&file, known, domain.driver().io_threads(), ports, || {}).await?;
+            verify_source(&file, known, domain.driver().io_threads(), context, || {}).await?;
         }
         let format = match known.format {
             VolumeFormat::Raw => LayerFormat::Raw,
             VolumeFormat::Qcow2 => LayerFormat::Qcow2 { backing: below.as_deref() },
         };
         // The source stays, so its bitmaps and internal snapshots are not lost and need no refusal.
-        builder.beneath(file, format, &ports.cancel)?;
+        builder.beneath(file, format, &context.cancel)?;
         builder.expect_digest(known.recorded.digest);
         below = Some(known.volume.to_string());
     }
     let mut chain = builder.finish(0);
     chain.blake3 = !sent.verification.digest_only;
     let (virtual_bytes, threads) = (chain.virtual_bytes(), domain.driver().io_threads());
-    let advance = ProgressTracker::new(ports, virtual_bytes);
-    let progress = advance.progress();
-    let flatten_ports = FlattenPorts { progress: &progress, cancel: &ports.cancel };
+    let tracker = ProgressTracker::new(context, virtual_bytes);
+    let progress = tracker.progress();
+    let flatten_context = FlattenContext { progress: &progress, cancel: &context.cancel };
     let answer = if order.qcow2 {
-        send_as_qcow2(chain, outgoing, threads, flatten_ports).await?
+        send_as_qcow2(chain, outgoing, threads, flatten_context).await?
     } else {
-        send_flattened(chain, 0, outgoing, threads, flatten_ports).await?
+        send_flattened(chain, 0, outgoing, threads, flatten_context).await?
     };
     Ok(PlacementReport {
         volumes: vec![VolumeReport {

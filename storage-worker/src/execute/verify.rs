@@ -17,8 +17,8 @@ use crate::driver::DomainFile;
 use crate::driver::Storage;
 use crate::order::Checksums;
 use crate::order::HashVolume;
+use crate::order::OrderContext;
 use crate::order::PlacementReport;
-use crate::order::Ports;
 use crate::order::SourceVolume;
 use crate::order::Verification;
 use crate::order::VolumeFormat;
@@ -33,10 +33,10 @@ async fn verify_volume<F: DomainFile>(
     known: &SourceVolume,
     digest_only: bool,
     threads: usize,
-    ports: &Ports,
+    context: &OrderContext,
     progress: impl Fn(u64, u64),
 ) -> Result<Checksums, OrderError> {
-    match verify_file(file, Verification { recorded: known.recorded, digest_only }, threads, &ports.cancel, progress)
+    match verify_file(file, Verification { recorded: known.recorded, digest_only }, threads, &context.cancel, progress)
         .await
     {
         Err(CopyError::HashMismatch { expected, found }) => {
@@ -53,11 +53,11 @@ pub(crate) async fn verify_source<F: DomainFile>(
     file: &Arc<F>,
     known: &SourceVolume,
     threads: usize,
-    ports: &Ports,
+    context: &OrderContext,
     heartbeat: impl Fn(),
 ) -> Result<(), OrderError> {
     if known.recorded.is_known() {
-        verify_volume(file, known, true, threads, ports, |_, _| heartbeat()).await?;
+        verify_volume(file, known, true, threads, context, |_, _| heartbeat()).await?;
     }
     Ok(())
 }
@@ -65,7 +65,7 @@ pub(crate) async fn verify_source<F: DomainFile>(
 pub(crate) async fn hash_volume<S: Storage>(
     storage: &S,
     order: &HashVolume,
-    ports: &Ports,
+    context: &OrderContext,
 ) -> Result<PlacementReport, OrderError> {
     let HashVolume { at, volume: known, parent, digest_only } = order;
     let domain = Domain::open(storage, &at.domain).await?;
@@ -78,11 +78,11 @@ pub(crate) async fn hash_volume<S: Storage>(
             let parent = parent.as_ref().map(Uuid::to_string);
             let (image, backing) =
                 (FileImage::new(file.as_ref())?, parent.as_deref().map_or(Backing::None, Backing::Named));
-            qcow2::check_layer_for_reading(&image, backing, &ports.cancel)?.0.virtual_bytes
+            qcow2::check_layer_for_reading(&image, backing, &context.cancel)?.0.virtual_bytes
         }
     };
-    let progress = ProgressTracker::new(ports, stat.bytes).progress();
-    let checksums = verify_volume(&file, known, *digest_only, domain.driver().io_threads(), ports, progress).await?;
+    let progress = ProgressTracker::new(context, stat.bytes).progress();
+    let checksums = verify_volume(&file, known, *digest_only, domain.driver().io_threads(), context, progress).await?;
     Ok(PlacementReport {
         volumes: vec![VolumeReport {
             volume: known.volume,

@@ -201,7 +201,7 @@ impl<F: DomainFile> Chain<F> {
     }
 
     /// Whether any layer stays below the target.
-    pub(super) fn has_beneath(&self) -> bool {
+    pub(super) fn has_backing(&self) -> bool {
         self.beneath > 0
     }
 

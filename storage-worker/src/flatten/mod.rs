@@ -30,7 +30,7 @@ pub use chain::Chain;
 pub use chain::ChainBuilder;
 pub use chain::LayerFormat;
 pub use error::FlattenError;
-pub(crate) use plan::Grain;
+pub(crate) use plan::ClusterKind;
 pub use qcow2_sender::send_as_qcow2;
 pub use qcow2_target::flatten_to_qcow2;
 pub use raw_target::flatten_to_raw;
@@ -41,7 +41,7 @@ use crate::order::Checksums;
 
 /// The callbacks of a running flatten.
 #[derive(Clone, Copy)]
-pub struct FlattenPorts<'p> {
+pub struct FlattenContext<'p> {
     /// Bytes of the guest's address space that are done, and all of them.
     pub progress: &'p (dyn Fn(u64, u64) + Send + Sync),
     /// Checked before each unit.

@@ -9,16 +9,16 @@ use super::Chain;
 use super::FlattenError;
 use super::chain::Piece;
 
-/// Granularity of the target: its clusters, and the least that becomes a hole in a raw one. It equals the block of the
-/// digest, so a grain has one hash in the source and in the target.
-pub(super) const GRAIN_BYTES: usize = sdm_proto::digest::BLOCK_BYTES;
+/// The cluster size of a qcow2 target, and the least that becomes a hole in a raw one. It equals the block of the
+/// digest, so a cluster has one hash in the source and in the target.
+pub(super) const TARGET_CLUSTER_BYTES: usize = sdm_proto::digest::BLOCK_BYTES;
 
-/// Grains of a unit.
-pub(super) const GRAINS: usize = UNIT_BYTES / GRAIN_BYTES;
+/// Clusters of a unit.
+pub(super) const UNIT_CLUSTERS: usize = UNIT_BYTES / TARGET_CLUSTER_BYTES;
 
-/// What a grain of the target becomes.
+/// What a cluster of the target becomes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Grain {
+pub(crate) enum ClusterKind {
     /// The backing file shows through, or zeros if there is none.
     Unallocated,
     /// Zeros that hide the backing file.
@@ -34,8 +34,8 @@ pub(super) struct UnitPlan {
     pub start: u64,
     /// Its length; shorter only at the end.
     pub length: usize,
-    pub grains: [Grain; GRAINS],
-    /// The ranges to read, relative to `start`, ascending and disjoint. The rest of the data grains is zeros.
+    pub clusters: [ClusterKind; UNIT_CLUSTERS],
+    /// The ranges to read, relative to `start`, ascending and disjoint. The rest of the data clusters is zeros.
     pub reads: Vec<(Range<usize>, Piece)>,
 }
 
@@ -74,7 +74,7 @@ impl<F: DomainFile> Planner<F> {
             }
             self.next = start + UNIT_BYTES as u64;
             let plan = self.unit(start)?;
-            if plan.grains.iter().any(|grain| *grain != Grain::Unallocated) {
+            if plan.clusters.iter().any(|cluster| *cluster != ClusterKind::Unallocated) {
                 return Ok(Some(plan));
             }
         }
@@ -94,31 +94,32 @@ impl<F: DomainFile> Planner<F> {
     /// Plans the unit at `start`, even if it is empty.
     pub fn unit(&mut self, start: u64) -> Result<UnitPlan, FlattenError> {
         let length = usize::try_from(self.virtual_bytes - start).unwrap_or(UNIT_BYTES).min(UNIT_BYTES);
-        let mut plan = UnitPlan { start, length, grains: [Grain::Unallocated; GRAINS], reads: Vec::new() };
+        let mut plan =
+            UnitPlan { start, length, clusters: [ClusterKind::Unallocated; UNIT_CLUSTERS], reads: Vec::new() };
         let mut at = 0;
         while at < length {
-            let end = (at - at % GRAIN_BYTES + GRAIN_BYTES).min(length);
-            let grain = self.grain(start, at..end)?;
-            if grain == Grain::Data {
+            let end = (at - at % TARGET_CLUSTER_BYTES + TARGET_CLUSTER_BYTES).min(length);
+            let cluster = self.cluster(start, at..end)?;
+            if cluster == ClusterKind::Data {
                 self.read(&mut plan, at..end)?;
             }
-            if let Some(place) = plan.grains.get_mut(at / GRAIN_BYTES) {
-                *place = grain;
+            if let Some(place) = plan.clusters.get_mut(at / TARGET_CLUSTER_BYTES) {
+                *place = cluster;
             }
             at = end;
         }
         Ok(plan)
     }
 
-    fn grain(&mut self, start: u64, grain: Range<usize>) -> Result<Grain, FlattenError> {
-        self.chain.grain(start + grain.start as u64..start + grain.end as u64)
+    fn cluster(&mut self, start: u64, cluster: Range<usize>) -> Result<ClusterKind, FlattenError> {
+        self.chain.cluster(start + cluster.start as u64..start + cluster.end as u64)
     }
 
-    fn read(&mut self, plan: &mut UnitPlan, grain: Range<usize>) -> Result<(), FlattenError> {
-        let mut at = grain.start;
-        while at < grain.end {
-            let (piece, length) = self.chain.view_at(plan.start + at as u64, (grain.end - at) as u64)?;
-            let length = usize::try_from(length).unwrap_or(UNIT_BYTES).clamp(1, grain.end - at);
+    fn read(&mut self, plan: &mut UnitPlan, cluster: Range<usize>) -> Result<(), FlattenError> {
+        let mut at = cluster.start;
+        while at < cluster.end {
+            let (piece, length) = self.chain.view_at(plan.start + at as u64, (cluster.end - at) as u64)?;
+            let length = usize::try_from(length).unwrap_or(UNIT_BYTES).clamp(1, cluster.end - at);
             match (piece, plan.reads.last_mut()) {
                 (Piece::Unallocated | Piece::Zero, _) => {}
                 (piece, Some((range, last))) if range.end == at && is_contiguous(*last, piece, range.len()) => {

@@ -27,29 +27,29 @@ use crate::order::Piece;
 use crate::volume::qcow2::NewImage;
 
 use super::Chain;
+use super::FlattenContext;
 use super::FlattenError;
-use super::FlattenPorts;
-use super::plan::GRAIN_BYTES;
-use super::plan::GRAINS;
-use super::plan::Grain;
+use super::plan::ClusterKind;
 use super::plan::Planner;
+use super::plan::TARGET_CLUSTER_BYTES;
+use super::plan::UNIT_CLUSTERS;
 use super::sender::runs_of;
 use super::source_check::SourceCheck;
 use super::units::Zeros;
 use super::units::read_pipeline;
 use super::units::read_unit;
 
-const CLUSTER_BYTES: u64 = GRAIN_BYTES as u64;
+const CLUSTER_BYTES: u64 = TARGET_CLUSTER_BYTES as u64;
 
 /// Units that one L2 table maps.
-const TABLE_UNITS: usize = GRAIN_BYTES / 8 / GRAINS;
+const TABLE_UNITS: usize = TARGET_CLUSTER_BYTES / 8 / UNIT_CLUSTERS;
 
 /// Guest bytes that one L2 table maps.
 const TABLE_SPAN: u64 = (TABLE_UNITS * UNIT_BYTES) as u64;
 
-/// One bit per grain of a unit, set if the grain gets a cluster.
+/// One bit per cluster of a unit, set if the cluster is allocated.
 type UnitMap = u16;
-const _: () = assert!(UnitMap::BITS as usize == GRAINS);
+const _: () = assert!(UnitMap::BITS as usize == UNIT_CLUSTERS);
 
 /// The units of each L2 table, by the table's index. A full disk of 16 TiB needs 32 MiB.
 type Allocation = BTreeMap<u64, Vec<UnitMap>>;
@@ -62,14 +62,14 @@ pub async fn send_as_qcow2<F: DomainFile>(
     chain: Chain<F>,
     outgoing: &mpsc::Sender<Piece>,
     threads: usize,
-    ports: FlattenPorts<'_>,
+    context: FlattenContext<'_>,
 ) -> Result<Sent, FlattenError> {
-    if chain.has_beneath() {
+    if chain.has_backing() {
         return Err(FlattenError::Order("only a complete chain can be sent as an image".to_owned()));
     }
     let (virtual_bytes, layers, blake3) = (chain.virtual_bytes(), chain.bytes(), chain.blake3);
     let mut planner = Planner::new(chain, virtual_bytes);
-    let allocation = allocation_of(&mut planner, virtual_bytes, ports)?;
+    let allocation = allocation_of(&mut planner, virtual_bytes, context)?;
 
     let mut layout = NewImage::new(virtual_bytes);
     let mut end = CLUSTER_BYTES + (layout.l1().len() as u64 * 8).next_multiple_of(CLUSTER_BYTES);
@@ -81,17 +81,17 @@ pub async fn send_as_qcow2<F: DomainFile>(
     let table_offset = end + refcounts.table().len() as u64 * CLUSTER_BYTES;
     let hashing = Hashing::of_file(table_offset + refcounts.table_clusters() * CLUSTER_BYTES, blake3);
 
-    let mut file = Clusters::new(PieceStream::open(outgoing, ports.cancel, 0, hashing, !blake3).await?, hashing);
+    let mut file = Clusters::new(PieceStream::open(outgoing, context.cancel, 0, hashing, !blake3).await?, hashing);
     file.append(&layout.header(CLUSTER_BYTES, table_offset, refcounts.table_clusters(), None)).await?;
     file.append_table(&layout.l1()).await?;
-    let mut sources = SourceCheck::new(layers.clone(), virtual_bytes, threads, ports);
+    let mut sources = SourceCheck::new(layers.clone(), virtual_bytes, threads, context);
     let mut reading = read_pipeline(&layers, threads);
     for (index, maps) in &allocation {
         file.append_table(&l2_table(&mut layout, *index, maps, file.position + CLUSTER_BYTES)).await?;
         let mut units = units_of(*index, maps);
         loop {
             while !reading.is_full() {
-                if ports.cancel.is_set() {
+                if context.cancel.is_set() {
                     return Err(CopyError::Cancelled.into());
                 }
                 let Some((start, map)) = units.next() else { break };
@@ -102,10 +102,10 @@ pub async fn send_as_qcow2<F: DomainFile>(
             let (read, map) = read?;
             sources.add(&read).await?;
             // The first map decides, because a file system may report cached zeros as data by now.
-            for number in grains_of(map) {
-                file.append_hashed(read.grain(number), read.blocks.get(number).copied().flatten()).await?;
+            for number in clusters_of(map) {
+                file.append_hashed(read.cluster(number), read.blocks.get(number).copied().flatten()).await?;
             }
-            (ports.progress)(read.plan.start + read.plan.length as u64, virtual_bytes);
+            (context.progress)(read.plan.start + read.plan.length as u64, virtual_bytes);
         }
     }
     sources.finish().await?;
@@ -113,27 +113,31 @@ pub async fn send_as_qcow2<F: DomainFile>(
         file.append(&block).await?;
     }
     file.append_table(refcounts.table()).await?;
-    (ports.progress)(virtual_bytes, virtual_bytes);
+    (context.progress)(virtual_bytes, virtual_bytes);
     Ok(file.stream.finish(Checksums::default()).await?)
 }
 
 fn allocation_of<F: DomainFile>(
     planner: &mut Planner<F>,
     virtual_bytes: u64,
-    ports: FlattenPorts<'_>,
+    context: FlattenContext<'_>,
 ) -> Result<Allocation, FlattenError> {
     let mut allocation = Allocation::new();
     while let Some(plan) = planner.next()? {
-        if ports.cancel.is_set() {
+        if context.cancel.is_set() {
             return Err(CopyError::Cancelled.into());
         }
         let maps = allocation.entry(plan.start / TABLE_SPAN).or_insert_with(|| {
             // A heartbeat, so that the attempt does not look stalled.
-            (ports.progress)(0, virtual_bytes);
+            (context.progress)(0, virtual_bytes);
             vec![0; TABLE_UNITS]
         });
         if let Some(map) = maps.get_mut((plan.start % TABLE_SPAN) as usize / UNIT_BYTES) {
-            *map = plan.grains.iter().rev().fold(0, |map, grain| map << 1 | UnitMap::from(*grain == Grain::Data));
+            *map = plan
+                .clusters
+                .iter()
+                .rev()
+                .fold(0, |map, cluster| map << 1 | UnitMap::from(*cluster == ClusterKind::Data));
         }
     }
     Ok(allocation)
@@ -144,15 +148,15 @@ fn units_of(table: u64, maps: &[UnitMap]) -> impl Iterator<Item = (u64, UnitMap)
     (table * TABLE_SPAN..).step_by(UNIT_BYTES).zip(maps.iter().copied()).filter(|(_, map)| *map != 0)
 }
 
-fn grains_of(map: UnitMap) -> impl Iterator<Item = usize> {
-    (0..GRAINS).filter(move |number| map >> number & 1 == 1)
+fn clusters_of(map: UnitMap) -> impl Iterator<Item = usize> {
+    (0..UNIT_CLUSTERS).filter(move |number| map >> number & 1 == 1)
 }
 
 /// The L2 table whose data clusters follow each other from `offset` on.
 fn l2_table(layout: &mut NewImage, index: u64, maps: &[UnitMap], mut offset: u64) -> Vec<u64> {
     layout.enter(index * TABLE_SPAN);
     for (start, map) in units_of(index, maps) {
-        for number in grains_of(map) {
+        for number in clusters_of(map) {
             layout.data(start + number as u64 * CLUSTER_BYTES, offset);
             offset += CLUSTER_BYTES;
         }
@@ -182,7 +186,7 @@ impl<'s> Clusters<'s> {
 
     /// Appends numbers, big-endian, as whole clusters.
     async fn append_table(&mut self, table: &[u64]) -> Result<(), CopyError> {
-        for part in table.chunks(GRAIN_BYTES / 8) {
+        for part in table.chunks(TARGET_CLUSTER_BYTES / 8) {
             let bytes: Vec<u8> = part.iter().flat_map(|number| number.to_be_bytes()).collect();
             self.append(&bytes).await?;
         }
@@ -192,11 +196,11 @@ impl<'s> Clusters<'s> {
     /// Like `append`, with the cluster's hash. Sends the unit if it is full or ends the file.
     async fn append_hashed(&mut self, bytes: &[u8], hash: Option<NodeHash>) -> Result<(), CopyError> {
         let (index, at) = (self.position / UNIT_BYTES as u64, (self.position % UNIT_BYTES as u64) as usize);
-        let filled = at + GRAIN_BYTES;
+        let filled = at + TARGET_CLUSTER_BYTES;
         let (head, tail) = self.buffer.bytes_mut()[at..filled].split_at_mut(bytes.len());
         head.copy_from_slice(bytes);
         tail.fill(0);
-        self.blocks[at / GRAIN_BYTES] = hash;
+        self.blocks[at / TARGET_CLUSTER_BYTES] = hash;
         self.position += CLUSTER_BYTES;
         if filled < UNIT_BYTES && self.position < self.hashing.file_bytes {
             return Ok(());

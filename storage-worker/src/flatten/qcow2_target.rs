@@ -7,8 +7,8 @@
 use std::sync::Arc;
 
 use crate::copy::Checkpoints;
+use crate::copy::CopyContext;
 use crate::copy::CopyError;
-use crate::copy::CopyPorts;
 use crate::copy::Pipeline;
 use crate::driver::DomainFile;
 use crate::order::Prefix;
@@ -18,9 +18,9 @@ use crate::volume::qcow2::NewImage;
 use super::Chain;
 use super::FlattenError;
 use super::Flattened;
-use super::plan::GRAIN_BYTES;
-use super::plan::Grain;
+use super::plan::ClusterKind;
 use super::plan::Planner;
+use super::plan::TARGET_CLUSTER_BYTES;
 use super::source_check::SourceCheck;
 use super::stream::Stream;
 use super::units::UnitRead;
@@ -29,7 +29,7 @@ use super::units::read_pipeline;
 use super::units::read_unit;
 
 /// Writes what the flattened layers hold to `target` as an image over `backing`. The file is new and empty, or holds
-/// the prefix `ports.done`.
+/// the prefix `context.done`.
 ///
 /// # Errors
 /// See [`FlattenError`]. No thread touches any of the files after it returned.
@@ -39,25 +39,25 @@ pub async fn flatten_to_qcow2<F: DomainFile>(
     virtual_bytes: u64,
     backing: Option<&BackingFile>,
     threads: usize,
-    ports: CopyPorts<'_>,
+    context: CopyContext<'_>,
 ) -> Result<Flattened, FlattenError> {
-    if chain.has_beneath() != backing.is_some() {
+    if chain.has_backing() != backing.is_some() {
         return Err(FlattenError::Order(
             "the target's backing chain differs from that of the flattened layers".to_owned(),
         ));
     }
     let layers = chain.bytes();
     let zeros = if backing.is_some() { Zeros::Zero } else { Zeros::Unallocated };
-    let mut sources = SourceCheck::resume(layers.clone(), virtual_bytes, threads, ports)?;
+    let mut sources = SourceCheck::resume(layers.clone(), virtual_bytes, threads, context)?;
     let stream = Stream::new(target.clone(), &chain, threads);
-    let mut planner = Planner::new(chain, virtual_bytes).starting_at(ports.done.map_or(0, |done| done.offset));
+    let mut planner = Planner::new(chain, virtual_bytes).starting_at(context.done.map_or(0, |done| done.offset));
     let mut reading: Pipeline<Result<UnitRead, FlattenError>> = read_pipeline(&layers, threads);
-    let mut image = Image::new(stream, virtual_bytes, ports.done).await?;
-    let mut checkpoints = Checkpoints::new(ports, image.stream.position());
+    let mut image = Image::new(stream, virtual_bytes, context.done).await?;
+    let mut checkpoints = Checkpoints::new(context, image.stream.position());
     let mut is_planned = false;
     loop {
         while !is_planned && !reading.is_full() {
-            if ports.cancel.is_set() {
+            if context.cancel.is_set() {
                 return Err(CopyError::Cancelled.into());
             }
             let Some(plan) = planner.next()? else {
@@ -75,11 +75,11 @@ pub async fn flatten_to_qcow2<F: DomainFile>(
         }
         image.take(&read).await?;
         sources.add(&read).await?;
-        (ports.progress)(read.plan.start + read.plan.length as u64, virtual_bytes);
+        (context.progress)(read.plan.start + read.plan.length as u64, virtual_bytes);
     }
     drop(reading);
     sources.finish().await?;
-    (ports.progress)(planner.position(), virtual_bytes);
+    (context.progress)(planner.position(), virtual_bytes);
     image.finish(backing).await
 }
 
@@ -116,22 +116,22 @@ impl<F: DomainFile> Image<F> {
 
     /// Appends a unit. Units must arrive in ascending guest order.
     async fn take(&mut self, read: &UnitRead) -> Result<(), FlattenError> {
-        for (number, grain) in read.plan.grains.iter().enumerate() {
-            let at = number * GRAIN_BYTES;
+        for (number, cluster) in read.plan.clusters.iter().enumerate() {
+            let at = number * TARGET_CLUSTER_BYTES;
             let guest = read.plan.start + at as u64;
-            if *grain == Grain::Unallocated || at >= read.plan.length {
+            if *cluster == ClusterKind::Unallocated || at >= read.plan.length {
                 continue;
             }
             if let Some((l2_index, table)) = self.layout.enter(guest) {
                 let offset = self.stream.append_table(&table).await?;
                 self.layout.place_l2(l2_index, offset);
             }
-            if *grain == Grain::Zero {
+            if *cluster == ClusterKind::Zero {
                 self.layout.zero(guest);
                 continue;
             }
             let hash = read.blocks.get(number).copied().flatten();
-            let offset = self.stream.append_hashed(read.grain(number), hash, read.origin_of(number)).await?;
+            let offset = self.stream.append_hashed(read.cluster(number), hash, read.origin_of(number)).await?;
             self.layout.data(guest, offset);
         }
         Ok(())

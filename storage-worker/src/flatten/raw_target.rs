@@ -1,10 +1,11 @@
-//! Writes flattened layers as a sparse raw volume.
+//! Writes flattened layers as a sparse raw volume. The work is divided into units of `UNIT_BYTES`, which threads read
+//! and write. A cluster of a unit that holds no data stays a hole.
 
 use std::sync::Arc;
 
 use crate::copy::Checkpoints;
+use crate::copy::CopyContext;
 use crate::copy::CopyError;
-use crate::copy::CopyPorts;
 use crate::copy::FileHasher;
 use crate::copy::Hashing;
 use crate::driver::DomainFile;
@@ -13,9 +14,9 @@ use super::Chain;
 use super::FlattenError;
 use super::Flattened;
 use super::chain::LayerBytes;
-use super::plan::GRAIN_BYTES;
-use super::plan::Grain;
+use super::plan::ClusterKind;
 use super::plan::Planner;
+use super::plan::TARGET_CLUSTER_BYTES;
 use super::source_check::SourceCheck;
 use super::stream::Sharing;
 use super::stream::write_run;
@@ -25,7 +26,7 @@ use super::units::Zeros;
 use super::units::read_pipeline;
 use super::units::read_unit;
 
-/// Writes the guest data of all layers to `target`, which is new and empty or holds the prefix `ports.done`.
+/// Writes the guest data of all layers to `target`, which is new and empty or holds the prefix `context.done`.
 ///
 /// # Errors
 /// See [`FlattenError`]. No thread touches any of the files after it returned.
@@ -34,23 +35,23 @@ pub async fn flatten_to_raw<F: DomainFile>(
     target: Arc<F>,
     bytes: u64,
     threads: usize,
-    ports: CopyPorts<'_>,
+    context: CopyContext<'_>,
 ) -> Result<Flattened, FlattenError> {
-    if chain.has_beneath() {
+    if chain.has_backing() {
         return Err(FlattenError::Order("a raw volume cannot have a backing file".to_owned()));
     }
     target.extend_to(bytes).map_err(|error| FlattenError::target(error, bytes))?;
     let (layers, sharing) = (chain.bytes(), Sharing::new(chain.may_share_blocks));
     let hashing = Hashing::of_file(bytes, chain.blake3);
-    let done = ports.done.cloned().unwrap_or_default();
-    let mut sources = SourceCheck::resume(layers.clone(), bytes, threads, ports)?;
+    let done = context.done.cloned().unwrap_or_default();
+    let mut sources = SourceCheck::resume(layers.clone(), bytes, threads, context)?;
     let mut hasher = FileHasher::resume(hashing, &done)?;
     let mut planner = Planner::new(chain, bytes).starting_at(done.offset);
-    let (mut checkpoints, mut data_bytes) = (Checkpoints::new(ports, done.data_bytes), done.data_bytes);
+    let (mut checkpoints, mut data_bytes) = (Checkpoints::new(context, done.data_bytes), done.data_bytes);
     let mut pipeline = read_pipeline(&layers, threads);
     loop {
         while !pipeline.is_full() {
-            if ports.cancel.is_set() {
+            if context.cancel.is_set() {
                 return Err(CopyError::Cancelled.into());
             }
             let Some(plan) = planner.next_of_raw()? else { break };
@@ -67,20 +68,20 @@ pub async fn flatten_to_raw<F: DomainFile>(
         hasher.add(hashes);
         sources.add(&read).await?;
         let end = read.plan.start + read.plan.length as u64;
-        (ports.progress)(end, bytes);
-        data_bytes += (read.blocks.iter().flatten().count() * GRAIN_BYTES) as u64;
+        (context.progress)(end, bytes);
+        data_bytes += (read.blocks.iter().flatten().count() * TARGET_CLUSTER_BYTES) as u64;
         if end < bytes && checkpoints.is_due(data_bytes) {
             checkpoints.take(target.as_ref(), sources.saved_in(hasher.prefix(end, data_bytes)))?;
         }
     }
     drop(pipeline);
     sources.finish().await?;
-    (ports.progress)(bytes, bytes);
+    (context.progress)(bytes, bytes);
     target.sync().map_err(|error| FlattenError::target(error, 0))?;
     Ok(Flattened { file_bytes: bytes, checksums: hasher.finish()?.1 })
 }
 
-/// Writes or reflinks the grains that hold data.
+/// Writes or reflinks the clusters that hold data.
 fn write_unit<F: DomainFile>(
     target: &F,
     layers: &[LayerBytes<F>],
@@ -90,8 +91,10 @@ fn write_unit<F: DomainFile>(
     let origins: Vec<Origin> = read.origins().collect();
     let bytes = read.buffer.bytes().get(..read.plan.length).unwrap_or_default();
     let mut start = None;
-    for (number, at) in (0..=read.plan.length.div_ceil(GRAIN_BYTES)).map(|number| (number, number * GRAIN_BYTES)) {
-        let is_data = at < read.plan.length && read.plan.grains.get(number) == Some(&Grain::Data);
+    for (number, at) in
+        (0..=read.plan.length.div_ceil(TARGET_CLUSTER_BYTES)).map(|number| (number, number * TARGET_CLUSTER_BYTES))
+    {
+        let is_data = at < read.plan.length && read.plan.clusters.get(number) == Some(&ClusterKind::Data);
         match (is_data, start) {
             (true, None) => start = Some(at),
             (false, Some(from)) => {

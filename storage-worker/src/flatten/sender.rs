@@ -16,10 +16,10 @@ use crate::order::Checksums;
 use crate::order::Piece;
 
 use super::Chain;
+use super::FlattenContext;
 use super::FlattenError;
-use super::FlattenPorts;
-use super::plan::GRAIN_BYTES;
 use super::plan::Planner;
+use super::plan::TARGET_CLUSTER_BYTES;
 use super::source_check::SourceCheck;
 use super::units::Zeros;
 use super::units::read_pipeline;
@@ -34,19 +34,19 @@ pub async fn send_flattened<F: DomainFile>(
     ordinal: u32,
     outgoing: &mpsc::Sender<Piece>,
     threads: usize,
-    ports: FlattenPorts<'_>,
+    context: FlattenContext<'_>,
 ) -> Result<Sent, FlattenError> {
-    if chain.has_beneath() {
+    if chain.has_backing() {
         return Err(FlattenError::Order("only a complete chain can be sent as an image".to_owned()));
     }
     let (bytes, layers) = (chain.virtual_bytes(), chain.bytes());
     let hashing = Hashing::of_file(bytes, chain.blake3);
-    let mut sources = SourceCheck::new(layers.clone(), bytes, threads, ports);
+    let mut sources = SourceCheck::new(layers.clone(), bytes, threads, context);
     let (mut planner, mut pipeline) = (Planner::new(chain, bytes), read_pipeline(&layers, threads));
-    let mut stream = PieceStream::open(outgoing, ports.cancel, ordinal, hashing, !hashing.blake3).await?;
+    let mut stream = PieceStream::open(outgoing, context.cancel, ordinal, hashing, !hashing.blake3).await?;
     loop {
         while !pipeline.is_full() {
-            if ports.cancel.is_set() {
+            if context.cancel.is_set() {
                 return Err(CopyError::Cancelled.into());
             }
             let Some(plan) = planner.next_of_raw()? else { break };
@@ -59,18 +59,18 @@ pub async fn send_flattened<F: DomainFile>(
         sources.add(&read).await?;
         let unit =
             ReadUnit { data: runs_of(&read.blocks, read.plan.length), bytes: Bytes::from_owner(read.buffer), hashes };
-        (ports.progress)(stream.send_unit(unit).await?, bytes);
+        (context.progress)(stream.send_unit(unit).await?, bytes);
     }
     sources.finish().await?;
-    (ports.progress)(bytes, bytes);
+    (context.progress)(bytes, bytes);
     Ok(stream.finish(Checksums::default()).await?)
 }
 
-/// The ranges of a unit of `length` bytes whose grains are not all zeros.
+/// The ranges of a unit of `length` bytes whose clusters are not all zeros.
 pub(super) fn runs_of(blocks: &BlockHashes, length: usize) -> Vec<Range<usize>> {
     let mut data: Vec<Range<usize>> = Vec::new();
     for (number, hash) in blocks.iter().enumerate() {
-        let (start, end) = (number * GRAIN_BYTES, ((number + 1) * GRAIN_BYTES).min(length));
+        let (start, end) = (number * TARGET_CLUSTER_BYTES, ((number + 1) * TARGET_CLUSTER_BYTES).min(length));
         if hash.is_none() || start >= end {
             continue;
         }

@@ -1,6 +1,6 @@
 //! Verifies the digests of the source layers in the pass that flattens them.
 //!
-//! A grain that is stored verbatim is a block of its layer's file, and is hashed for the target anyway. Compressed clusters
+//! A cluster that is stored verbatim is a block of its layer's file, and is hashed for the target anyway. Compressed clusters
 //! are hashed where they are read. Only the rest of the file is read here: its tables, hidden clusters, and clusters that
 //! are stored out of guest order.
 
@@ -9,12 +9,12 @@ use std::sync::Arc;
 use sdm_proto::digest::BLOCK_BYTES;
 use sdm_proto::digest::DigestTree;
 
+use super::FlattenContext;
 use super::FlattenError;
-use super::FlattenPorts;
 use super::chain::LayerBytes;
 use super::units::UnitRead;
+use crate::copy::CopyContext;
 use crate::copy::CopyError;
-use crate::copy::CopyPorts;
 use crate::copy::Hashing;
 use crate::copy::UNIT_BYTES;
 use crate::copy::UnitHashes;
@@ -30,26 +30,31 @@ pub(super) struct SourceCheck<'p, F> {
     /// For each layer: the offset below which its file is hashed, and the hashes.
     hashed: Vec<(u64, DigestTree)>,
     threads: usize,
-    ports: FlattenPorts<'p>,
+    context: FlattenContext<'p>,
     /// The flatten's progress, which is repeated as a heartbeat.
     progress: (u64, u64),
 }
 
 impl<'p, F: DomainFile> SourceCheck<'p, F> {
-    pub fn new(layers: Arc<Vec<LayerBytes<F>>>, virtual_bytes: u64, threads: usize, ports: FlattenPorts<'p>) -> Self {
+    pub fn new(
+        layers: Arc<Vec<LayerBytes<F>>>,
+        virtual_bytes: u64,
+        threads: usize,
+        context: FlattenContext<'p>,
+    ) -> Self {
         let hashed = vec![Default::default(); layers.len()];
-        Self { layers, hashed, threads, ports, progress: (0, virtual_bytes) }
+        Self { layers, hashed, threads, context, progress: (0, virtual_bytes) }
     }
 
-    /// Like `new`, for a flatten that continues at `ports.done`.
+    /// Like `new`, for a flatten that continues at `context.done`.
     pub fn resume(
         layers: Arc<Vec<LayerBytes<F>>>,
         virtual_bytes: u64,
         threads: usize,
-        ports: CopyPorts<'p>,
+        context: CopyContext<'p>,
     ) -> Result<Self, CopyError> {
-        let CopyPorts { progress, cancel, done, .. } = ports;
-        let check = Self::new(layers, virtual_bytes, threads, FlattenPorts { progress, cancel });
+        let CopyContext { progress, cancel, done, .. } = context;
+        let check = Self::new(layers, virtual_bytes, threads, FlattenContext { progress, cancel });
         match done {
             None => Ok(check),
             Some(done) if done.sources.len() == check.hashed.len() => {
@@ -91,13 +96,13 @@ impl<'p, F: DomainFile> SourceCheck<'p, F> {
         let range = std::mem::replace(&mut hashed.0, end)..end;
         if !range.is_empty() {
             let threads = if range.end - range.start < THREADED_BYTES_MIN { 1 } else { self.threads };
-            let (ports, (done, total)) = (self.ports, self.progress);
+            let (context, (done, total)) = (self.context, self.progress);
             let take = |unit: UnitHashes| {
                 unit.add_blocks_to(&mut hashed.1);
-                (ports.progress)(done, total);
+                (context.progress)(done, total);
             };
             let hashing = Hashing::of_file(layer.file_bytes, false);
-            hash_range(&layer.file, hashing, range, threads, ports.cancel, take).await?;
+            hash_range(&layer.file, hashing, range, threads, context.cancel, take).await?;
         }
         Ok(Some(hashed))
     }

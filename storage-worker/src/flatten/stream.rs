@@ -26,7 +26,7 @@ use super::Chain;
 use super::FlattenError;
 use super::Flattened;
 use super::chain::LayerBytes;
-use super::plan::GRAIN_BYTES;
+use super::plan::TARGET_CLUSTER_BYTES;
 use super::units::Origin;
 
 /// A placeholder for the unknown file size, used to hash units that are not the last.
@@ -88,7 +88,7 @@ fn shareable(origin: &Origin, run: Range<usize>, base: u64) -> Option<Range<usiz
     let offset = origin.offset.checked_add(start.checked_sub(origin.range.start)? as u64)?;
     let is_aligned = offset.is_multiple_of(block as u64) && base.is_multiple_of(block as u64);
     // Smaller pieces cost more calls than they save writes.
-    (is_aligned && end >= start + GRAIN_BYTES).then_some(start..end)
+    (is_aligned && end >= start + TARGET_CLUSTER_BYTES).then_some(start..end)
 }
 
 fn write_plain<F: DomainFile>(target: &F, unit: &[u8], run: Range<usize>, base: u64) -> Result<(), StorageError> {
@@ -157,7 +157,7 @@ impl<F: DomainFile> Stream<F> {
         if self.target.read_at(unit, start).map_err(CopyError::Target)? < filled {
             return Err(CopyError::OtherCheckpoint);
         }
-        unit.get_mut(..GRAIN_BYTES).filter(|_| index == 0).unwrap_or_default().fill(0);
+        unit.get_mut(..TARGET_CLUSTER_BYTES).filter(|_| index == 0).unwrap_or_default().fill(0);
         Ok(UnitBuffer { buffer, filled, origins: Vec::new() })
     }
 
@@ -165,7 +165,7 @@ impl<F: DomainFile> Stream<F> {
     pub async fn flush(&mut self) -> Result<Prefix, FlattenError> {
         while self.take_result().await? {}
         for (index, unit) in self.first.iter().map(|first| (0, first)).chain([(self.index, &self.filling)]) {
-            let run = if index == 0 { GRAIN_BYTES } else { 0 }..unit.filled;
+            let run = if index == 0 { TARGET_CLUSTER_BYTES } else { 0 }..unit.filled;
             write_plain(self.target.as_ref(), unit.buffer.bytes(), run, index * UNIT_BYTES as u64)
                 .map_err(|error| FlattenError::target(error, UNIT_BYTES as u64))?;
         }
@@ -177,12 +177,12 @@ impl<F: DomainFile> Stream<F> {
         self.index * UNIT_BYTES as u64 + self.filling.filled as u64
     }
 
-    /// Appends one grain, padded with zeros, and returns its offset.
+    /// Appends one cluster, padded with zeros, and returns its offset.
     pub async fn append(&mut self, bytes: &[u8]) -> Result<u64, FlattenError> {
         self.append_hashed(bytes, hash_block(bytes), None).await
     }
 
-    /// Like `append`, with the grain's hash. `from` is the layer and offset that store these bytes verbatim.
+    /// Like `append`, with the cluster's hash. `from` is the layer and offset that store these bytes verbatim.
     pub async fn append_hashed(
         &mut self,
         bytes: &[u8],
@@ -193,13 +193,13 @@ impl<F: DomainFile> Stream<F> {
             self.submit_unit().await?;
         }
         let offset = self.position();
-        self.digest.add(offset / GRAIN_BYTES as u64, hash);
+        self.digest.add(offset / TARGET_CLUSTER_BYTES as u64, hash);
         let start = self.filling.filled;
-        let place = self.filling.buffer.bytes_mut().get_mut(start..start + GRAIN_BYTES).unwrap_or_default();
+        let place = self.filling.buffer.bytes_mut().get_mut(start..start + TARGET_CLUSTER_BYTES).unwrap_or_default();
         let (head, tail) = place.split_at_mut(bytes.len().min(place.len()));
         head.copy_from_slice(bytes.get(..head.len()).unwrap_or_default());
         tail.fill(0);
-        if let Some((layer, offset)) = from.filter(|_| bytes.len() == GRAIN_BYTES) {
+        if let Some((layer, offset)) = from.filter(|_| bytes.len() == TARGET_CLUSTER_BYTES) {
             let origins = &mut self.filling.origins;
             match origins.last_mut() {
                 Some(last)
@@ -207,19 +207,19 @@ impl<F: DomainFile> Stream<F> {
                         && last.layer == layer
                         && last.offset + last.range.len() as u64 == offset =>
                 {
-                    last.range.end += GRAIN_BYTES;
+                    last.range.end += TARGET_CLUSTER_BYTES;
                 }
-                _ => origins.push(Origin { range: start..start + GRAIN_BYTES, layer, offset }),
+                _ => origins.push(Origin { range: start..start + TARGET_CLUSTER_BYTES, layer, offset }),
             }
         }
-        self.filling.filled += GRAIN_BYTES;
+        self.filling.filled += TARGET_CLUSTER_BYTES;
         Ok(offset)
     }
 
-    /// Appends numbers, big-endian, as whole grains.
+    /// Appends numbers, big-endian, as whole clusters.
     pub async fn append_table(&mut self, table: &[u64]) -> Result<u64, FlattenError> {
         let mut first = None;
-        for part in table.chunks(GRAIN_BYTES / 8) {
+        for part in table.chunks(TARGET_CLUSTER_BYTES / 8) {
             let bytes: Vec<u8> = part.iter().flat_map(|number| number.to_be_bytes()).collect();
             let offset = self.append(&bytes).await?;
             first.get_or_insert(offset);
@@ -285,10 +285,10 @@ impl<F: DomainFile> Stream<F> {
         drop(pipeline);
         let failed = |error| FlattenError::target(error, 0);
         let unit = first.buffer.bytes().get(..first.filled).unwrap_or_default();
-        write_run(target.as_ref(), &layers, unit, GRAIN_BYTES..first.filled, 0, &first.origins, &sharing)
+        write_run(target.as_ref(), &layers, unit, TARGET_CLUSTER_BYTES..first.filled, 0, &first.origins, &sharing)
             .map_err(failed)?;
         target.sync().map_err(failed)?;
-        target.write_at(unit.get(..GRAIN_BYTES).unwrap_or_default(), 0).map_err(failed)?;
+        target.write_at(unit.get(..TARGET_CLUSTER_BYTES).unwrap_or_default(), 0).map_err(failed)?;
         target.sync().map_err(failed)?;
         debug_assert!(index == 0 || file_bytes > UNIT_BYTES as u64);
         digest.add(0, hash_block(header));

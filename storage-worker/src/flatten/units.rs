@@ -1,4 +1,4 @@
-//! Reads, decompresses and hashes a planned unit, and finds the grains that hold only zeros.
+//! Reads, decompresses and hashes a planned unit, and finds the clusters that hold only zeros.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,15 +20,15 @@ use super::FlattenError;
 use super::chain::CompressedRun;
 use super::chain::LayerBytes;
 use super::chain::Piece;
-use super::plan::GRAIN_BYTES;
-use super::plan::Grain;
+use super::plan::ClusterKind;
+use super::plan::TARGET_CLUSTER_BYTES;
 use super::plan::UnitPlan;
 
 /// `qemu-img convert -W` writes up to this many clusters in any order.
 const REORDERED_CLUSTERS_MAX: u64 = 16;
 
 /// The most that one read of compressed clusters covers. Rounded to blocks, it fits a buffer.
-const SPAN_BYTES_MAX: u64 = (UNIT_BYTES - 2 * GRAIN_BYTES) as u64;
+const SPAN_BYTES_MAX: u64 = (UNIT_BYTES - 2 * TARGET_CLUSTER_BYTES) as u64;
 
 /// A block of a layer's file: the layer, the offset and the hash.
 pub(super) type StoredBlock = (usize, u64, Option<NodeHash>);
@@ -46,17 +46,17 @@ pub(super) struct Origin {
 pub(super) struct UnitRead {
     pub plan: UnitPlan,
     pub buffer: Buffer,
-    /// The hash of each grain.
+    /// The hash of each cluster.
     pub blocks: BlockHashes,
     /// The blocks that were read for their compressed clusters, if their layer is verified.
     pub compressed_blocks: Vec<StoredBlock>,
 }
 
 impl UnitRead {
-    /// The bytes of one grain; the last one of the guest's address space may be shorter.
-    pub fn grain(&self, number: usize) -> &[u8] {
-        let end = ((number + 1) * GRAIN_BYTES).min(self.plan.length);
-        self.buffer.bytes().get(number * GRAIN_BYTES..end).unwrap_or_default()
+    /// The bytes of one cluster; the last one of the guest's address space may be shorter.
+    pub fn cluster(&self, number: usize) -> &[u8] {
+        let end = ((number + 1) * TARGET_CLUSTER_BYTES).min(self.plan.length);
+        self.buffer.bytes().get(number * TARGET_CLUSTER_BYTES..end).unwrap_or_default()
     }
 
     pub fn index(&self) -> u64 {
@@ -71,10 +71,11 @@ impl UnitRead {
         )
     }
 
-    /// The layer and the offset that store a whole grain verbatim.
+    /// The layer and the offset that store a whole cluster verbatim.
     pub fn origin_of(&self, number: usize) -> Option<(usize, u64)> {
-        let at = number * GRAIN_BYTES;
-        let origin = self.origins().find(|origin| origin.range.start <= at && at + GRAIN_BYTES <= origin.range.end)?;
+        let at = number * TARGET_CLUSTER_BYTES;
+        let origin =
+            self.origins().find(|origin| origin.range.start <= at && at + TARGET_CLUSTER_BYTES <= origin.range.end)?;
         Some((origin.layer, origin.offset + (at - origin.range.start) as u64))
     }
 
@@ -87,10 +88,10 @@ impl UnitRead {
     }
 }
 
-/// What grains that hold only zeros become.
+/// What clusters that hold only zeros become.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Zeros {
-    /// Without a backing file, unallocated grains read as zeros.
+    /// Without a backing file, unallocated clusters read as zeros.
     Unallocated,
     Zero,
 }
@@ -137,9 +138,9 @@ pub(super) fn read_unit<F: DomainFile>(
     }
     bytes.get_mut(filled..).unwrap_or_default().fill(0);
     let blocks = hash_blocks(bytes.get(..plan.length).unwrap_or_default());
-    for (grain, hash) in plan.grains.iter_mut().zip(blocks) {
-        if *grain == Grain::Data && hash.is_none() {
-            *grain = if zeros == Zeros::Zero { Grain::Zero } else { Grain::Unallocated };
+    for (cluster, hash) in plan.clusters.iter_mut().zip(blocks) {
+        if *cluster == ClusterKind::Data && hash.is_none() {
+            *cluster = if zeros == Zeros::Zero { ClusterKind::Zero } else { ClusterKind::Unallocated };
         }
     }
     Ok(UnitRead { plan, buffer, blocks, compressed_blocks })

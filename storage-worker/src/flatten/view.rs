@@ -5,8 +5,8 @@ use std::ops::Range;
 use crate::driver::DomainFile;
 
 use super::Chain;
+use super::ClusterKind;
 use super::FlattenError;
-use super::Grain;
 use super::chain::Piece;
 use super::units::read_layer;
 
@@ -19,23 +19,23 @@ impl<F: DomainFile> Chain<F> {
 
     /// Classifies a range that is written as one. If layers with smaller clusters hold only part of it, the entire
     /// range is written, filled from the lower layers.
-    pub(crate) fn grain(&mut self, range: Range<u64>) -> Result<Grain, FlattenError> {
+    pub(crate) fn cluster(&mut self, range: Range<u64>) -> Result<ClusterKind, FlattenError> {
         let (mut at, mut has_zero, mut has_nothing) = (range.start, false, false);
         while at < range.end {
             let (piece, length) = self.content_at(at, range.end - at)?;
             match piece {
                 Piece::Unallocated => has_nothing = true,
                 Piece::Zero => has_zero = true,
-                Piece::Data { .. } | Piece::Compressed { .. } => return Ok(Grain::Data),
+                Piece::Data { .. } | Piece::Compressed { .. } => return Ok(ClusterKind::Data),
             }
             at += length.max(1);
         }
         Ok(match (has_zero, has_nothing) {
             // Without lower layers, unallocated ranges read as zeros.
-            (true, _) if !self.has_beneath() => Grain::Unallocated,
-            (true, true) => Grain::Data,
-            (true, false) => Grain::Zero,
-            (false, _) => Grain::Unallocated,
+            (true, _) if !self.has_backing() => ClusterKind::Unallocated,
+            (true, true) => ClusterKind::Data,
+            (true, false) => ClusterKind::Zero,
+            (false, _) => ClusterKind::Unallocated,
         })
     }
 

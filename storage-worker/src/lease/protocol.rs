@@ -77,7 +77,7 @@ fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     bytes.get(at..).and_then(|rest| rest.first_chunk().copied()).unwrap_or([0; N])
 }
 
-fn word(bytes: &[u8], at: usize) -> u32 {
+fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_ne_bytes(field(bytes, at))
 }
 
@@ -97,13 +97,13 @@ pub(super) struct Reply {
 
 impl Reply {
     pub(super) fn decode(header: &[u8; HEADER_BYTES]) -> io::Result<Self> {
-        if word(header, 0) != MAGIC {
+        if u32_at(header, 0) != MAGIC {
             return Err(invalid("the reply is not a sanlock message"));
         }
         Ok(Self {
             error: i32::from_ne_bytes(field(header, 24)).min(0).saturating_neg(),
-            body_bytes: (word(header, 16) as usize).saturating_sub(HEADER_BYTES),
-            is_compatible: word(header, 4) >> 16 == PROTOCOL >> 16,
+            body_bytes: (u32_at(header, 16) as usize).saturating_sub(HEADER_BYTES),
+            is_compatible: u32_at(header, 4) >> 16 == PROTOCOL >> 16,
         })
     }
 }
@@ -146,7 +146,7 @@ pub(super) fn owner(body: &[u8]) -> Option<u32> {
 
 /// The hosts in the reply to `GetHosts` that the daemon has not seen renewing.
 pub(super) fn unknown_hosts(body: &[u8]) -> Vec<u32> {
-    body.chunks(HOST_BYTES).filter(|host| word(host, 28) & 0xf == HOST_UNKNOWN).map(host_id).collect()
+    body.chunks(HOST_BYTES).filter(|host| u32_at(host, 28) & 0xf == HOST_UNKNOWN).map(host_id).collect()
 }
 
 /// One record of the reply to `Status` or `HostStatus`.
@@ -165,14 +165,14 @@ impl State {
         while !body.is_empty() {
             let mut take = |bytes: usize| body.split_off(..bytes).ok_or_else(|| invalid("the reply is incomplete"));
             let head = take(STATE_BYTES)?;
-            let values = text(take(word(head, 72) as usize)?);
-            let (kind, name) = (word(head, 0), text(&field::<NAME_BYTES>(head, 24)));
-            let mut id = word(head, 8);
+            let values = text(take(u32_at(head, 72) as usize)?);
+            let (kind, name) = (u32_at(head, 0), text(&field::<NAME_BYTES>(head, 24)));
+            let mut id = u32_at(head, 8);
             if kind == LOCKSPACE_STATE {
                 take(LOCKSPACE_BYTES)?;
                 id = host_id(&field::<8>(head, 16));
             } else if kind == RESOURCE_STATE {
-                let disks = word(take(RESOURCE_BYTES)?, RESOURCE_BYTES - 4);
+                let disks = u32_at(take(RESOURCE_BYTES)?, RESOURCE_BYTES - 4);
                 take(disks as usize * DISK_BYTES)?;
             }
             states.push(Self { kind, name, host_id: id, values });

@@ -192,7 +192,7 @@ impl Sanlock {
         self.promptly(connection.register()).await?;
         let body = [&resource[..], &[0; protocol::OPTIONS_BYTES]].concat();
         // If the daemon did the waiting, that would occupy one of its eight threads and could not be cancelled.
-        let give_up = Instant::now() + self.patience(lease.lockspace.domain).await?;
+        let give_up = Instant::now() + self.acquire_timeout(lease.lockspace.domain).await?;
         loop {
             let reply = connection.call(Command::Acquire, flag::ACQUIRE_WITHOUT_WAITING, [1, u32::MAX], &body).await;
             match reply.map_err(|error| self.unavailable(&error))?.error {
@@ -214,7 +214,7 @@ impl Sanlock {
     }
 
     /// Twice the time after which every silent host of the lockspace is dead.
-    async fn patience(&self, domain: Uuid) -> Result<Duration, LeaseError> {
+    async fn acquire_timeout(&self, domain: Uuid) -> Result<Duration, LeaseError> {
         let Membership::Joined(view) = self.membership(domain).await? else { return Err(LeaseError::NotJoined) };
         let io_timeout_s = view.hosts.iter().map(|host| host.io_timeout_s).fold(view.io_timeout_s, u64::max);
         Ok(Duration::from_secs(2 * (FAIL_IO_TIMEOUTS * io_timeout_s + WATCHDOG_S)))

@@ -10,5 +10,5 @@
 
 mod pull;
 
-pub use pull::MergePorts;
+pub use pull::MergeContext;
 pub use pull::pull;

@@ -6,8 +6,8 @@ use crate::copy::is_zero;
 use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::DomainFile;
 use crate::flatten::Chain;
+use crate::flatten::ClusterKind;
 use crate::flatten::FlattenError;
-use crate::flatten::Grain;
 use crate::order::CancelFlag;
 use crate::volume::qcow2::Backing;
 use crate::volume::qcow2::ClusterAllocator;
@@ -23,7 +23,7 @@ const BATCH_ENTRIES: u64 = 1 << 15;
 
 /// The callbacks of a running merge.
 #[derive(Clone, Copy)]
-pub struct MergePorts<'p> {
+pub struct MergeContext<'p> {
     /// Bytes of the guest's address space that are done, and all of them.
     pub progress: &'p (dyn Fn(u64, u64) + Send + Sync),
     /// Checked before each cluster.
@@ -43,7 +43,7 @@ struct Pull<'m, 'f, F> {
     allocator: ClusterAllocator<'f, F>,
     /// The same file, read past the page cache where that is possible.
     reader: &'m F,
-    ports: MergePorts<'m>,
+    context: MergeContext<'m>,
     written: Vec<Written>,
     /// Data bytes in the current batch.
     batch_bytes: u64,
@@ -62,10 +62,10 @@ pub fn pull<F: DomainFile>(
     child: &F,
     reader: &F,
     backing: &str,
-    ports: MergePorts<'_>,
+    context: MergeContext<'_>,
 ) -> Result<(), FlattenError> {
     let open = || {
-        ClusterAllocator::new(child, Backing::Named(backing), ports.cancel)
+        ClusterAllocator::new(child, Backing::Named(backing), context.cancel)
             .map_err(|error| FlattenError::of_layer(child.entry(), error))
     };
     let allocator = open()?;
@@ -73,7 +73,7 @@ pub fn pull<F: DomainFile>(
         let text = format!("the layer `{}` is smaller than its backing file", child.entry());
         return Err(FlattenError::Order(text));
     }
-    let mut pull = Pull { chain, allocator, reader, ports, written: Vec::new(), batch_bytes: 0, batch_entries: 0 };
+    let mut pull = Pull { chain, allocator, reader, context, written: Vec::new(), batch_bytes: 0, batch_entries: 0 };
     let mut clusters = pull.count_missing(Zeros::Taken)?;
     if clusters > 0 && pull.require_free(clusters).is_err() {
         // If the file system reports no holes, zeros count as data until they are read.
@@ -88,7 +88,7 @@ pub fn pull<F: DomainFile>(
     allocator.finish().map_err(|error| FlattenError::of_layer(child.entry(), error))?;
     // Check the tables again from the start. No cluster may be missing now.
     let allocator = open()?;
-    let mut again = Pull { chain, allocator, reader, ports, written: Vec::new(), batch_bytes: 0, batch_entries: 0 };
+    let mut again = Pull { chain, allocator, reader, context, written: Vec::new(), batch_bytes: 0, batch_entries: 0 };
     match again.next_missing(0)? {
         None => Ok(()),
         Some((at, _)) => Err(FlattenError::Order(format!("byte {at} is still missing after the merge"))),
@@ -113,10 +113,10 @@ impl<F: DomainFile> Pull<'_, '_, F> {
     }
 
     /// Returns the next cluster that the child lacks, and its kind. `at` must be cluster-aligned.
-    fn next_missing(&mut self, mut at: u64) -> Result<Option<(u64, Grain)>, FlattenError> {
+    fn next_missing(&mut self, mut at: u64) -> Result<Option<(u64, ClusterKind)>, FlattenError> {
         let (bytes, cluster) = (self.allocator.virtual_bytes(), self.allocator.cluster_bytes());
         while at < bytes {
-            if self.ports.cancel.is_set() {
+            if self.context.cancel.is_set() {
                 return Err(CopyError::Cancelled.into());
             }
             let end = at + self.chain.unheld(at, bytes - at)?;
@@ -127,9 +127,9 @@ impl<F: DomainFile> Pull<'_, '_, F> {
             }
             let end = (at + cluster).min(bytes);
             if !self.allocator.holds(at).map_err(|error| self.failed(error))? {
-                let grain = self.chain.grain(at..end)?;
-                if grain != Grain::Unallocated {
-                    return Ok(Some((at, grain)));
+                let cluster = self.chain.cluster(at..end)?;
+                if cluster != ClusterKind::Unallocated {
+                    return Ok(Some((at, cluster)));
                 }
             }
             at = end;
@@ -141,14 +141,15 @@ impl<F: DomainFile> Pull<'_, '_, F> {
     fn count_missing(&mut self, zeros: Zeros) -> Result<u64, FlattenError> {
         let (mut clusters, mut counted, mut at) = (0_u64, None, 0);
         let mut buffer = vec![0; usize::try_from(self.allocator.cluster_bytes()).unwrap_or(0)];
-        while let Some((guest, grain)) = self.next_missing(at)? {
+        while let Some((guest, cluster)) = self.next_missing(at)? {
             let table = self.allocator.table_of(guest);
             if counted != Some(table) && !self.allocator.has_table(table) {
                 clusters += 1;
                 counted = Some(table);
             }
             clusters += u64::from(
-                grain == Grain::Data && (zeros == Zeros::Taken || !is_zero(self.read_cluster(guest, &mut buffer)?)),
+                cluster == ClusterKind::Data
+                    && (zeros == Zeros::Taken || !is_zero(self.read_cluster(guest, &mut buffer)?)),
             );
             at = guest + self.allocator.cluster_bytes();
         }
@@ -170,7 +171,7 @@ impl<F: DomainFile> Pull<'_, '_, F> {
         let needed = self.allocator.bytes_for(clusters);
         let stat = self.reader.stat().map_err(CopyError::Target)?;
         let left_over = stat.allocated_bytes.saturating_sub(self.allocator.bytes_in_use());
-        let free = self.ports.free_bytes.saturating_add(left_over);
+        let free = self.context.free_bytes.saturating_add(left_over);
         if needed > free { Err(FlattenError::NoRoom { needed, free }) } else { Ok(()) }
     }
 
@@ -178,10 +179,10 @@ impl<F: DomainFile> Pull<'_, '_, F> {
         let (bytes, cluster) = (self.allocator.virtual_bytes(), self.allocator.cluster_bytes());
         let mut buffer = vec![0; usize::try_from(cluster).unwrap_or(0)];
         let mut at = 0;
-        while let Some((guest, grain)) = self.next_missing(at)? {
+        while let Some((guest, cluster)) = self.next_missing(at)? {
             at = guest + cluster;
             buffer.fill(0);
-            if grain == Grain::Data {
+            if cluster == ClusterKind::Data {
                 self.read_cluster(guest, &mut buffer)?;
             }
             self.batch_entries += 1;
@@ -195,11 +196,11 @@ impl<F: DomainFile> Pull<'_, '_, F> {
             let is_full = self.batch_bytes >= BATCH_BYTES.min(BATCH_CLUSTERS * cluster);
             if is_full || self.batch_entries >= BATCH_ENTRIES {
                 self.enter_batch()?;
-                (self.ports.progress)(at.min(bytes), bytes);
+                (self.context.progress)(at.min(bytes), bytes);
             }
         }
         self.enter_batch()?;
-        (self.ports.progress)(bytes, bytes);
+        (self.context.progress)(bytes, bytes);
         Ok(())
     }
 

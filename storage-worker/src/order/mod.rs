@@ -4,21 +4,22 @@
 //! - `domain`, `placement`: the parameters of orders on a whole domain and on one placement.
 //! - `live`: orders that change a running VM.
 //! - `outcome`: results, refusals and failures.
-//! - `ports`: progress, checkpoints and cancellation of a running order.
+//! - `context`: progress, checkpoints and cancellation of a running order.
 //! - `resume_point`: what a later attempt needs to resume a copy.
 //! - `throttle`: its pause and rate limit.
 //! - `piece`, `hash`: the elements of a volume stream, and file hashes.
 
+mod context;
 mod domain;
 mod hash;
 mod live;
 mod outcome;
 mod piece;
 mod placement;
-mod ports;
 mod resume_point;
 mod throttle;
 
+pub use context::*;
 pub use domain::*;
 pub use hash::Checksums;
 pub use hash::FileHash;
@@ -30,7 +31,6 @@ pub use piece::Mark;
 pub use piece::PIECE_BYTES_MAX;
 pub use piece::Piece;
 pub use placement::*;
-pub use ports::*;
 pub use resume_point::*;
 pub use throttle::Direction;
 pub use throttle::Pace;

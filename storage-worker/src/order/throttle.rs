@@ -29,11 +29,11 @@ pub struct Pace {
     pub bytes_per_second: u64,
 }
 
-/// Completes when an order has been silent for `patience`, plus the time that its pace explains. It never completes
+/// Completes when an order has been silent for `timeout`, plus the time that its pace explains. It never completes
 /// during a pause, and a new pace restarts it.
 pub(crate) async fn silence<F: Future<Output = ()>>(
     mut pace: watch::Receiver<Pace>,
-    patience: Duration,
+    timeout: Duration,
     sleep: impl Fn(Duration) -> F,
 ) {
     loop {
@@ -42,7 +42,7 @@ pub(crate) async fn silence<F: Future<Output = ()>>(
         tokio::select! {
             biased;
             Ok(()) = pace.changed() => {}
-            () = sleep(patience + explained), if !paused => return,
+            () = sleep(timeout + explained), if !paused => return,
             else => return std::future::pending().await,
         }
     }

@@ -14,10 +14,10 @@ use crate::lease::LeaseDaemon;
 use crate::order::CancelFlag;
 use crate::order::Failure;
 use crate::order::Order;
+use crate::order::OrderContext;
 use crate::order::Outcome;
 use crate::order::PIECES_IN_FLIGHT;
 use crate::order::Piece;
-use crate::order::Ports;
 use crate::order::Throttle;
 use crate::runs::RunDir;
 use bytes::Bytes;
@@ -51,7 +51,7 @@ const STACK_BYTES: usize = 2 << 20;
 /// Runs one order to its end.
 pub trait OrderRunner: Send + Sync + 'static {
     /// Dropping the future need not stop the order; its cancel flag does.
-    fn run(&self, order: Order, ports: Ports) -> BoxFuture<'static, Outcome>;
+    fn run(&self, order: Order, context: OrderContext) -> BoxFuture<'static, Outcome>;
 }
 
 /// Runs each order on its own thread, because storage calls block. Idle threads are reused.
@@ -65,7 +65,7 @@ struct OrderThread(std::sync::mpsc::Sender<Job>);
 /// An order for a thread, with the handle that returns the thread to the pool afterwards.
 struct Job {
     order: Order,
-    ports: Ports,
+    context: OrderContext,
     end: oneshot::Sender<Outcome>,
     thread: OrderThread,
 }
@@ -88,9 +88,9 @@ impl Threads {
         let idle = Arc::downgrade(&self.0);
         std::thread::Builder::new().name("order".into()).stack_size(STACK_BYTES).spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            for Job { order, ports, end, thread } in jobs {
+            for Job { order, context, end, thread } in jobs {
                 let outcome = match &runtime {
-                    Ok(runtime) => runtime.block_on(execute::run(order, ports)),
+                    Ok(runtime) => runtime.block_on(execute::run(order, context)),
                     Err(error) => failure(format!("cannot start the order's runtime: {error}")),
                 };
                 if let Some(idle) = idle.upgrade() {
@@ -104,11 +104,11 @@ impl Threads {
 }
 
 impl OrderRunner for Threads {
-    fn run(&self, order: Order, ports: Ports) -> BoxFuture<'static, Outcome> {
+    fn run(&self, order: Order, context: OrderContext) -> BoxFuture<'static, Outcome> {
         let (end, ended) = oneshot::channel();
         let given = self.thread().and_then(|thread| {
             let to = thread.0.clone();
-            to.send(Job { order, ports, end, thread }).map_err(|_| io::Error::other("the thread exited"))
+            to.send(Job { order, context, end, thread }).map_err(|_| io::Error::other("the thread exited"))
         });
         Box::pin(async move {
             if let Err(error) = given {
@@ -175,11 +175,11 @@ where
                 }
                 let (pieces, arrived) = mpsc::unbounded_channel();
                 let (to_order, incoming) = mpsc::channel(PIECES_IN_FLIGHT);
-                let ports = prepare(incoming, vms.clone());
-                let (cancel, throttle) = (ports.ports.cancel.clone(), ports.ports.throttle.clone());
+                let context = prepare(incoming, vms.clone());
+                let (cancel, throttle) = (context.context.cancel.clone(), context.context.throttle.clone());
                 throttle.set(pace);
                 tokio::spawn(deliver(id, arrived, to_order, frames.clone()));
-                let task = tasks.spawn(run(id, *order, claim, ports, holder.clone(), frames.clone()));
+                let task = tasks.spawn(run(id, *order, claim, context, holder.clone(), frames.clone()));
                 orders.insert(id, Running { cancel, throttle, pieces: Some(pieces), task });
             }
             ToChild::Pace { id, pace } => {
@@ -214,18 +214,18 @@ where
     Ok(())
 }
 
-/// An order's ports and the other ends of their channels.
-struct OrderPorts {
-    ports: Ports,
+/// An order's context and the other ends of their channels.
+struct OrderChannels {
+    context: OrderContext,
     state: watch::Sender<OrderState>,
     outgoing: mpsc::Receiver<Piece>,
 }
 
-fn prepare(incoming: mpsc::Receiver<Piece>, vms: Option<VmAccess>) -> OrderPorts {
+fn prepare(incoming: mpsc::Receiver<Piece>, vms: Option<VmAccess>) -> OrderChannels {
     let (hypervisor, run_dir) = vms.unzip();
     let (outgoing, outgoing_seen) = mpsc::channel(PIECES_IN_FLIGHT);
     let state = watch::Sender::new(OrderState::default());
-    let ports = Ports {
+    let context = OrderContext {
         progress: {
             let state = state.clone();
             Arc::new(move |progress| state.send_modify(|state| state.advance(progress)))
@@ -246,7 +246,7 @@ fn prepare(incoming: mpsc::Receiver<Piece>, vms: Option<VmAccess>) -> OrderPorts
         hypervisor,
         run_dir,
     };
-    OrderPorts { ports, state, outgoing: outgoing_seen }
+    OrderChannels { context, state, outgoing: outgoing_seen }
 }
 
 /// Passes pieces to an order as it takes them, and acknowledges each.
@@ -263,12 +263,12 @@ async fn run(
     id: OrderId,
     order: Order,
     claim: Option<Box<LeaseClaim>>,
-    ports: OrderPorts,
+    context: OrderChannels,
     holder: LeaseHolder,
     frames: Frames,
 ) {
-    let OrderPorts { ports, state, mut outgoing } = ports;
-    let throttle = ports.throttle.clone();
+    let OrderChannels { context, state, mut outgoing } = context;
+    let throttle = context.throttle.clone();
     let telling = tokio::spawn(send_state(id, state.subscribe(), throttle.clone(), frames.clone()));
     let pieces = async {
         while let Some(piece) = outgoing.recv().await {
@@ -280,8 +280,8 @@ async fn run(
     };
     let waiting = |awaits_lease: bool| state.send_modify(|state| state.awaits_lease = awaits_lease);
     let running: BoxFuture<'_, Outcome> = match claim {
-        Some(claim) => Box::pin(holder.run(*claim, order, ports, waiting)),
-        None => holder.runner.run(order, ports),
+        Some(claim) => Box::pin(holder.run(*claim, order, context, waiting)),
+        None => holder.runner.run(order, context),
     };
     let (outcome, ()) = tokio::join!(running, pieces);
     telling.abort();

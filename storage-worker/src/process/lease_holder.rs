@@ -11,8 +11,8 @@ use crate::order::DomainRoot;
 use crate::order::InitLeases;
 use crate::order::LeaseFiles;
 use crate::order::Order;
+use crate::order::OrderContext;
 use crate::order::Outcome;
-use crate::order::Ports;
 use sdm_proto::failpoint;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,14 +31,20 @@ pub(super) struct LeaseHolder {
 
 impl LeaseHolder {
     /// Calls `waiting` with true every second until the lease is held, and then with false.
-    pub(super) async fn run(self, claim: LeaseClaim, order: Order, ports: Ports, waiting: impl Fn(bool)) -> Outcome {
+    pub(super) async fn run(
+        self,
+        claim: LeaseClaim,
+        order: Order,
+        context: OrderContext,
+        waiting: impl Fn(bool),
+    ) -> Outcome {
         let LeaseClaim { lease, attempt } = claim;
         if let Resource::Volume { placement, volume } = lease.resource {
             // The volume may be older than the domain's lockspace.
             let (path, domain) = (lease.lockspace.path.clone(), lease.lockspace.domain);
             let domain = DomainRoot { path, domain, ..order.domain().clone() };
             let init = InitLeases { domain, files: LeaseFiles::Volume { placement, volume }, attempt };
-            match self.runner.run(Order::InitLeases(init), Ports::silent()).await {
+            match self.runner.run(Order::InitLeases(init), OrderContext::silent()).await {
                 Outcome::Done(_) => {}
                 other => return other,
             }
@@ -50,9 +56,9 @@ impl LeaseHolder {
         waiting(false);
         if failpoint::skips("plant.lease-released-early") {
             _ = held.release().await;
-            return self.runner.run(order, ports).await;
+            return self.runner.run(order, context).await;
         }
-        let mut running = self.runner.run(order, ports);
+        let mut running = self.runner.run(order, context);
         // A task of its own keeps the lease until the order has ended, even if this future is dropped.
         let holding = tokio::spawn(async move {
             let outcome = tokio::select! {

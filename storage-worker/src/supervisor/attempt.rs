@@ -37,7 +37,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// How long a live order may take to resume its guest when it is stopped. A stopping worker waits longer than this.
-const LIVE_STOP_PATIENCE_MS: u64 = 2_000;
+const LIVE_STOP_TIMEOUT_MS: u64 = 2_000;
 
 /// What all attempts share.
 #[derive(Clone)]
@@ -272,7 +272,7 @@ impl Attempt {
         tokio::select! {
             biased;
             end = async { running.cancel().await; running.ended().await } => Some(end),
-            () = clock.sleep_until(clock.now_ms().saturating_add(LIVE_STOP_PATIENCE_MS)) => None,
+            () = clock.sleep_until(clock.now_ms().saturating_add(LIVE_STOP_TIMEOUT_MS)) => None,
         }
     }
 

@@ -7,7 +7,7 @@ use super::write_queue::WriteTarget;
 use crate::order::ResumePoint;
 
 /// How long to wait for the earlier attempt's processes. Only those stuck in the kernel take longer.
-const EXIT_PATIENCE_MS: u64 = 10_000;
+const EXIT_TIMEOUT_MS: u64 = 10_000;
 
 impl Attempt {
     /// Keeps later attempts from this attempt's files. Hold the permit until the last process has been reaped.
@@ -27,7 +27,7 @@ impl Attempt {
                 tracing::info!(token, directory = point.dot_name, "resuming the copy of an earlier attempt");
                 Some(point.clone())
             }
-            () = clock.sleep_until(clock.now_ms().saturating_add(EXIT_PATIENCE_MS)) => {
+            () = clock.sleep_until(clock.now_ms().saturating_add(EXIT_TIMEOUT_MS)) => {
                 tracing::warn!(token, "the copy starts over, because an earlier I/O process has not exited");
                 None
             }

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 const SILENCE_MAX_MS: u64 = 10 * 60_000;
 
 /// How long to wait for a killed process to exit before its attempt is reported anyway.
-const REAP_PATIENCE_MS: u64 = 10_000;
+const REAP_TIMEOUT_MS: u64 = 10_000;
 
 pub(super) fn stalled(message: &str, hint: &str) -> Answer {
     Answer::Failed(wire::Failed {
@@ -67,7 +67,7 @@ impl Attempt {
         }
     }
 
-    /// Kills a stalled attempt's process and reports the failure, at the latest after `REAP_PATIENCE_MS`.
+    /// Kills a stalled attempt's process and reports the failure, at the latest after `REAP_TIMEOUT_MS`.
     pub(super) async fn give_up(&self, process: &IoProcess) {
         let minutes = SILENCE_MAX_MS / 60_000;
         tracing::warn!(token = self.task.token, pid = process.pid(), minutes, "abandoning a stalled attempt");
@@ -75,7 +75,7 @@ impl Attempt {
         let mut ending = std::pin::pin!(self.end(process));
         let has_ended = tokio::select! {
             () = &mut ending => true,
-            () = clock.sleep_until(clock.now_ms().saturating_add(REAP_PATIENCE_MS)) => false,
+            () = clock.sleep_until(clock.now_ms().saturating_add(REAP_TIMEOUT_MS)) => false,
         };
         let message = format!("nothing was read or written for {minutes} min");
         let hint = "a file or the network path to it may hang; check the storage's log and the kernel log";

@@ -51,7 +51,7 @@ const READ_AT_ONCE: usize = 2;
 const TURN_WITHIN: Duration = Duration::from_secs(10);
 
 /// The longest time without progress. One page may need thousands of small reads over a slow network file system.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Clusters that a domain may be taken from, in one request.
 const FROM_MAX: usize = 256;
@@ -242,9 +242,9 @@ impl Inspector {
             tokio::select! {
                 end = running.ended() => break end,
                 Ok(()) = progress.changed() => {}
-                () = tokio::time::sleep(PATIENCE) => {
+                () = tokio::time::sleep(TIMEOUT) => {
                     process.kill();
-                    let message = format!("the domain's I/O hangs: no progress for {} s", PATIENCE.as_secs());
+                    let message = format!("the domain's I/O hangs: no progress for {} s", TIMEOUT.as_secs());
                     let refusal = Refusal::new(Class::Timeout, Reason::StorageHangs, message);
                     return Err(refusal.hint("check the storage on that host"));
                 }

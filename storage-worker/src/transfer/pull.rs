@@ -31,7 +31,7 @@ use tonic::Streaming;
 
 /// How long the source may be unreachable or not know the ticket. The two workers receive their assignments at
 /// different times.
-const OPEN_PATIENCE_MS: u64 = 15_000;
+const OPEN_TIMEOUT_MS: u64 = 15_000;
 
 /// Time between two tries.
 const OPEN_RETRY_MS: u64 = 250;
@@ -75,7 +75,7 @@ impl PullClient {
         let credentials = CallCredentials::internal(self.secret.clone(), self.identity.clone(), String::new());
         let mut client = WorkerDataServiceClient::with_interceptor(channel, credentials)
             .max_decoding_message_size(limits::MESSAGE_BYTES_MAX);
-        let give_up_ms = self.clock.now_ms() + OPEN_PATIENCE_MS;
+        let give_up_ms = self.clock.now_ms() + OPEN_TIMEOUT_MS;
         let request = PullRequest {
             token: token.to_owned(),
             ticket: ticket.to_vec().into(),

@@ -35,8 +35,8 @@ use sdm_storage_worker::order::LocalPlacement;
 use sdm_storage_worker::order::MergeInPlace;
 use sdm_storage_worker::order::NewPlacement;
 use sdm_storage_worker::order::Order;
+use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
-use sdm_storage_worker::order::Ports;
 use sdm_storage_worker::order::SourceChain;
 use sdm_storage_worker::order::SourceVolume;
 use sdm_storage_worker::order::VolumeFormat;
@@ -129,9 +129,9 @@ fn left_out(domain: &DomainRoot, layers: &[Layer], bytes: u64) -> Order {
 }
 
 /// A deterministic random number generator.
-struct Dice(u64);
+struct Random(u64);
 
-impl Dice {
+impl Random {
     fn below(&mut self, limit: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % limit
@@ -143,8 +143,8 @@ impl Dice {
 }
 
 /// A chain that QEMU makes in a directory, with random content, under the volumes' names.
-fn plant(directory: &Path, layers: &[Layer], dice: &mut Dice) {
-    let mut bytes = SIZE - dice.below(3) * 4096 * 37;
+fn plant(directory: &Path, layers: &[Layer], random: &mut Random) {
+    let mut bytes = SIZE - random.below(3) * 4096 * 37;
     let mut backing: Option<Layer> = None;
     for (at, (number, format)) in layers.iter().enumerate() {
         let image = directory.join(volume(*number).to_string());
@@ -154,7 +154,7 @@ fn plant(directory: &Path, layers: &[Layer], dice: &mut Dice) {
             bytes = SIZE;
         }
         let size = bytes.to_string();
-        let cluster = dice.of(if is_last { &[65536, 65536, 4096, 512] } else { &[65536, 4096, 512, 1 << 20] });
+        let cluster = random.of(if is_last { &[65536, 65536, 4096, 512] } else { &[65536, 4096, 512, 1 << 20] });
         match (format, backing) {
             (VolumeFormat::Raw, _) => _ = qemu_img(&["create", "-q", "-f", "raw", text(&image), &size]),
             (VolumeFormat::Qcow2, None) => {
@@ -167,26 +167,27 @@ fn plant(directory: &Path, layers: &[Layer], dice: &mut Dice) {
                 qemu_img(&["create", "-q", "-u", "-f", "qcow2", "-o", &options, text(&image), &size]);
             }
         }
-        scribble(&image, *format, bytes, cluster, dice);
+        scribble(&image, *format, bytes, cluster, random);
         backing = Some((*number, *format));
-        bytes += dice.below(2) * 4096;
+        bytes += random.below(2) * 4096;
         bytes = bytes.min(SIZE);
     }
 }
 
-fn scribble(image: &Path, format: VolumeFormat, bytes: u64, cluster: u64, dice: &mut Dice) {
+fn scribble(image: &Path, format: VolumeFormat, bytes: u64, cluster: u64, random: &mut Random) {
     let mut commands = Vec::new();
     // Write compressed clusters first and only once, because QEMU cannot write them over existing data.
-    let compressed: std::collections::BTreeSet<u64> = (0..dice.below(4)).map(|_| dice.below(bytes / cluster)).collect();
+    let compressed: std::collections::BTreeSet<u64> =
+        (0..random.below(4)).map(|_| random.below(bytes / cluster)).collect();
     if format == VolumeFormat::Qcow2 {
         let write = |at: u64| format!("write -c -P {} {} {cluster}", 1 + at % 250, at * cluster);
         commands.extend(compressed.into_iter().map(write));
     }
-    for _ in 0..3 + dice.below(8) {
-        let (from, value) = (dice.below(bytes / 512) * 512, 1 + dice.below(250));
-        let length = (1 + dice.below(400)) * 512;
+    for _ in 0..3 + random.below(8) {
+        let (from, value) = (random.below(bytes / 512) * 512, 1 + random.below(250));
+        let length = (1 + random.below(400)) * 512;
         let length = length.min(bytes - from);
-        commands.push(match dice.below(4) {
+        commands.push(match random.below(4) {
             0 if format == VolumeFormat::Qcow2 => format!("write -z {from} {length}"),
             _ => format!("write -P {value} {from} {length}"),
         });
@@ -213,12 +214,12 @@ fn image(directory: &Path, number: u128) -> PathBuf {
 
 pub async fn new_domain<S: Storage>(storage: &S, path: &Path) -> DomainRoot {
     let domain = root(path, 1);
-    done(run_on(storage, Order::CreateDomain(create_domain(domain.clone())), Ports::silent()).await);
+    done(run_on(storage, Order::CreateDomain(create_domain(domain.clone())), OrderContext::silent()).await);
     domain
 }
 
 async fn execute(order: Order) -> Outcome {
-    run_on(&FileStorage, order, Ports::silent()).await
+    run_on(&FileStorage, order, OrderContext::silent()).await
 }
 
 const QCOW2: VolumeFormat = VolumeFormat::Qcow2;
@@ -237,13 +238,13 @@ async fn merge_preserves_guest_content_for_any_layers() {
     }
     let rounds = std::env::var("SDM_MERGE_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(24_u64);
     for round in 0..rounds {
-        let mut dice = Dice(round + 1);
-        let layers = dice.of(&CHAINS);
+        let mut random = Random(round + 1);
+        let layers = random.of(&CHAINS);
         let directory = tempfile::tempdir().expect("a temporary directory");
         let domain = new_domain(&FileStorage, directory.path()).await;
         placed(execute(fresh(&domain, layers, SIZE)).await);
         let first = placement_path(&domain, 1);
-        plant(&first, layers, &mut dice);
+        plant(&first, layers, &mut random);
         let before = seen(&first, 3);
         for _ in 0..2 {
             let Done::Merged(report) = done(execute(Order::MergeInPlace(merge(&domain, layers))).await) else {
@@ -373,7 +374,7 @@ pub async fn stage(files: &[(u128, Vec<u8>)], layers: &[Layer]) -> (SimulatedSto
     let storage = SimulatedStorage::new();
     storage.mount(Path::new("/srv")).expect("a mount");
     let domain = new_domain(&storage, Path::new("/srv")).await;
-    placed(run_on(&storage, fresh(&domain, layers, SIZE), Ports::silent()).await);
+    placed(run_on(&storage, fresh(&domain, layers, SIZE), OrderContext::silent()).await);
     let opened = Domain::open(&storage, &domain).await.expect("it opens");
     for (number, bytes) in files {
         let file = opened.change_volume(Uuid::from_u128(0xF000_0001), volume(*number)).await.expect("a volume");
@@ -410,7 +411,7 @@ async fn flattened(storage: &SimulatedStorage, domain: &DomainRoot, from: u128, 
         under_guest: false,
         resume: None,
     });
-    placed(run_on(storage, order, Ports::silent()).await);
+    placed(run_on(storage, order, OrderContext::silent()).await);
     file_of(storage, domain, to, 99).await
 }
 
@@ -450,7 +451,7 @@ async fn power_cut_in_first_phase_preserves_content_and_resumes() {
     assert!(whole.chunks(512).any(|sector| sector[0] == 4), "the compressed cluster shows");
     let order = || Order::MergeInPlace(merge(&domain, layers));
     let before = storage.calls();
-    done(run_on(&storage, order(), Ports::silent()).await);
+    done(run_on(&storage, order(), OrderContext::silent()).await);
     let calls = storage.calls() - before;
     assert!(calls > 600, "{calls}");
     let table_moved = file_of(&storage, &domain, 1, 3).await[48..56] != files[2].1[48..56];
@@ -461,12 +462,12 @@ async fn power_cut_in_first_phase_preserves_content_and_resumes() {
         let torn = [None, Some(call * 7919)][usize::try_from(call % 2).expect("a bit")];
         let (storage, domain) = stage(&files, layers).await;
         storage.cut_power_at(call, torn);
-        let outcome = run_on(&storage, order(), Ports::silent()).await;
+        let outcome = run_on(&storage, order(), OrderContext::silent()).await;
         assert!(!matches!(outcome, Outcome::Done(_)), "call {call}");
         storage.crash();
         assert!(sound_over(&file_of(&storage, &domain, 1, 3).await, 2), "not sound after the cut at call {call}");
         assert!(flattened(&storage, &domain, 1, layers, 8).await == whole, "another content after call {call}");
-        done(run_on(&storage, order(), Ports::silent()).await);
+        done(run_on(&storage, order(), OrderContext::silent()).await);
         gone_on += 1;
         let image = file_of(&storage, &domain, 1, 3).await;
         assert!(sound_over(&image, 2) && flattened(&storage, &domain, 1, layers, 9).await == whole, "call {call}");
@@ -481,11 +482,11 @@ async fn power_cut_in_second_phase_leaves_old_or_new_chain() {
     }
     let (files, layers) = (small_clusters(), CHAINS[0]);
     let (storage, domain) = stage(&files, layers).await;
-    done(run_on(&storage, Order::MergeInPlace(merge(&domain, layers)), Ports::silent()).await);
+    done(run_on(&storage, Order::MergeInPlace(merge(&domain, layers)), OrderContext::silent()).await);
     let whole = flattened(&storage, &domain, 1, layers, 8).await;
     let merged = vec![files[0].clone(), files[1].clone(), (3, file_of(&storage, &domain, 1, 3).await)];
     let before = storage.calls();
-    placed(run_on(&storage, left_out(&domain, layers, SIZE), Ports::silent()).await);
+    placed(run_on(&storage, left_out(&domain, layers, SIZE), OrderContext::silent()).await);
     let calls = storage.calls() - before;
     let left = [layers[0], layers[2]];
     let (mut old, mut new) = (0, 0);
@@ -493,7 +494,7 @@ async fn power_cut_in_second_phase_leaves_old_or_new_chain() {
         for torn in [None, Some(call * 7919)] {
             let (storage, domain) = stage(&merged, layers).await;
             storage.cut_power_at(call, torn);
-            let outcome = run_on(&storage, left_out(&domain, layers, SIZE), Ports::silent()).await;
+            let outcome = run_on(&storage, left_out(&domain, layers, SIZE), OrderContext::silent()).await;
             assert!(!matches!(outcome, Outcome::Done(_)), "call {call}");
             storage.crash();
             let leaf = file_of(&storage, &domain, 1, 3).await;
@@ -509,7 +510,7 @@ async fn power_cut_in_second_phase_leaves_old_or_new_chain() {
                 other => panic!("{other:?} after the cut at call {call}"),
             };
             assert!(content == whole, "another content after call {call}");
-            placed(run_on(&storage, left_out(&domain, layers, SIZE), Ports::silent()).await);
+            placed(run_on(&storage, left_out(&domain, layers, SIZE), OrderContext::silent()).await);
             assert!(flattened(&storage, &domain, 2, &left, 9).await == whole, "call {call}");
         }
     }
@@ -534,11 +535,11 @@ async fn full_storage_aborts_merge_and_preserves_content() {
     let (storage, domain) = stage(&files, layers).await;
     let whole = flattened(&storage, &domain, 1, layers, 8).await;
     storage.fail("write", 6, 28);
-    let refused = refusal(run_on(&storage, Order::MergeInPlace(merge(&domain, layers)), Ports::silent()).await);
+    let refused = refusal(run_on(&storage, Order::MergeInPlace(merge(&domain, layers)), OrderContext::silent()).await);
     assert_eq!(refused.code, Reason::NoSpace, "{refused}");
     storage.heal();
     assert!(flattened(&storage, &domain, 1, layers, 9).await == whole);
-    done(run_on(&storage, Order::MergeInPlace(merge(&domain, layers)), Ports::silent()).await);
+    done(run_on(&storage, Order::MergeInPlace(merge(&domain, layers)), OrderContext::silent()).await);
     assert!(flattened(&storage, &domain, 1, layers, 10).await == whole);
 }
 
@@ -554,13 +555,13 @@ async fn insufficient_space_is_refused_before_writing() {
     let used = space.total_bytes - space.free_bytes;
     storage.set_capacity(used + (4 << 10));
     let before = file_of(&storage, &domain, 1, 3).await;
-    let refused = refusal(run_on(&storage, Order::MergeInPlace(merge(&domain, layers)), Ports::silent()).await);
+    let refused = refusal(run_on(&storage, Order::MergeInPlace(merge(&domain, layers)), OrderContext::silent()).await);
     assert_eq!(refused.code, Reason::NoSpace, "{refused}");
     let missing = refused.missing_bytes.expect("how much is missing");
     assert!(file_of(&storage, &domain, 1, 3).await == before, "it was written into");
     // Space is given in pages.
     storage.set_capacity(used + (8 << 10) + missing);
-    done(run_on(&storage, Order::MergeInPlace(merge(&domain, layers)), Ports::silent()).await);
+    done(run_on(&storage, Order::MergeInPlace(merge(&domain, layers)), OrderContext::silent()).await);
 }
 
 #[tokio::test]
@@ -585,8 +586,8 @@ async fn zero_clusters_are_batched() {
     let steps = std::sync::Arc::new(std::sync::atomic::AtomicU64::new(0));
     let counted = steps.clone();
     let progress = std::sync::Arc::new(move |_| _ = counted.fetch_add(1, std::sync::atomic::Ordering::Relaxed));
-    let ports = Ports { progress, ..Ports::silent() };
-    done(run_on(&storage, Order::MergeInPlace(merge(&domain, layers)), ports).await);
+    let context = OrderContext { progress, ..OrderContext::silent() };
+    done(run_on(&storage, Order::MergeInPlace(merge(&domain, layers)), context).await);
     let steps = steps.load(std::sync::atomic::Ordering::Relaxed);
     assert!(steps >= 3, "81,918 entries of zeros in {steps} steps");
     assert!(sound_over(&file_of(&storage, &domain, 1, 3).await, 2));
@@ -599,10 +600,10 @@ async fn second_phase_refusal_precedes_header_change_and_reports_it() {
     }
     let (files, layers) = (small_clusters(), CHAINS[0]);
     let (storage, domain) = stage(&files, layers).await;
-    done(run_on(&storage, Order::MergeInPlace(merge(&domain, layers)), Ports::silent()).await);
+    done(run_on(&storage, Order::MergeInPlace(merge(&domain, layers)), OrderContext::silent()).await);
     let leaf = file_of(&storage, &domain, 1, 3).await;
     use_leaf(&storage, &domain);
-    let refused = refusal(run_on(&storage, left_out(&domain, layers, SIZE), Ports::silent()).await);
+    let refused = refusal(run_on(&storage, left_out(&domain, layers, SIZE), OrderContext::silent()).await);
     assert_eq!(refused.code, Reason::NotRebased, "{refused}");
     assert!(refused.message.contains("VOLUME_IN_USE"), "{refused}");
     assert!(file_of(&storage, &domain, 1, 3).await == leaf, "it lies over what it lay over");
@@ -615,19 +616,19 @@ async fn second_phase_refusal_precedes_header_change_and_reports_it() {
     let space = driver.space().await.expect("its space");
     // Links need no space, but their metadata files do.
     storage.set_capacity(space.total_bytes - space.free_bytes);
-    let refused = refusal(run_on(&storage, left_out(&domain, layers, SIZE), Ports::silent()).await);
+    let refused = refusal(run_on(&storage, left_out(&domain, layers, SIZE), OrderContext::silent()).await);
     assert_eq!(refused.code, Reason::NotRebased, "{refused}");
     assert!(refused.message.contains("NO_SPACE"), "{refused}");
     assert!(file_of(&storage, &domain, 1, 3).await == leaf);
     // Without links, everything is copied first. If that runs out of space, the header is unchanged too.
     storage.fail("link", 0, 18);
     storage.set_capacity(space.total_bytes - space.free_bytes + (64 << 10));
-    let refused = refusal(run_on(&storage, left_out(&domain, layers, SIZE), Ports::silent()).await);
+    let refused = refusal(run_on(&storage, left_out(&domain, layers, SIZE), OrderContext::silent()).await);
     assert_eq!(refused.code, Reason::NotRebased, "{refused}");
     assert!(refused.message.contains("NO_SPACE"), "{refused}");
     assert!(file_of(&storage, &domain, 1, 3).await == leaf);
     storage.set_capacity(space.total_bytes);
-    placed(run_on(&storage, left_out(&domain, layers, SIZE), Ports::silent()).await);
+    placed(run_on(&storage, left_out(&domain, layers, SIZE), OrderContext::silent()).await);
     assert!(sound_over(&file_of(&storage, &domain, 2, 3).await, 1), "the copy lies over what it is to");
     assert!(sound_over(&file_of(&storage, &domain, 1, 3).await, 2), "the source of a copy is left as it is");
     assert!(flattened(&storage, &domain, 2, &left, 10).await == whole);
@@ -641,13 +642,13 @@ async fn refusal_after_header_change_does_not_report_unchanged() {
     }
     let (files, layers) = (small_clusters(), CHAINS[0]);
     let (storage, domain) = stage(&files, layers).await;
-    done(run_on(&storage, Order::MergeInPlace(merge(&domain, layers)), Ports::silent()).await);
-    placed(run_on(&storage, left_out(&domain, layers, SIZE), Ports::silent()).await);
+    done(run_on(&storage, Order::MergeInPlace(merge(&domain, layers)), OrderContext::silent()).await);
+    placed(run_on(&storage, left_out(&domain, layers, SIZE), OrderContext::silent()).await);
     // The report was lost, and the next attempt finds the leaf open in another process.
     use_leaf(&storage, &domain);
     let Order::BuildChain(mut again) = left_out(&domain, layers, SIZE) else { panic!("a chain") };
     again.placement =
         NewPlacement { volumes: again.placement.volumes, ..placement(&domain, 3, VolumeFormat::Raw, None) };
-    let refused = refusal(run_on(&storage, Order::BuildChain(again), Ports::silent()).await);
+    let refused = refusal(run_on(&storage, Order::BuildChain(again), OrderContext::silent()).await);
     assert_eq!(refused.code, Reason::VolumeInUse, "{refused}");
 }

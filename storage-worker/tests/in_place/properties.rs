@@ -23,7 +23,7 @@ use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::execute::run_on;
 use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::Order;
-use sdm_storage_worker::order::Ports;
+use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::ResizeVolume;
 use sdm_storage_worker::order::VolumeFormat;
 use sdm_test_support::worker::SimulatedStorage;
@@ -49,16 +49,16 @@ async fn cut_at_each_call(order: impl Fn(&DomainRoot) -> Order) {
     let layers = [(1, VolumeFormat::Qcow2), (2, VolumeFormat::Qcow2)];
     let (storage, domain) = stage(&files, &layers).await;
     let before = storage.calls();
-    done(run_on(&storage, order(&domain), Ports::silent()).await);
+    done(run_on(&storage, order(&domain), OrderContext::silent()).await);
     let calls = storage.calls() - before;
     let mut checked = Vec::new();
     for call in 1..=calls {
         let (storage, domain) = stage(&files, &layers).await;
         storage.cut_power_at(call, Some(call * 7919));
-        run_on(&storage, order(&domain), Ports::silent()).await;
+        run_on(&storage, order(&domain), OrderContext::silent()).await;
         storage.crash();
         let cut = file_of(&storage, &domain, 1, 2).await;
-        done(run_on(&storage, order(&domain), Ports::silent()).await);
+        done(run_on(&storage, order(&domain), OrderContext::silent()).await);
         for image in [cut, file_of(&storage, &domain, 1, 2).await] {
             if !checked.contains(&image) {
                 std::fs::write(&top, &image).expect("written");
@@ -97,10 +97,10 @@ async fn volumes_grow_and_never_shrink_without_fallocate() {
         let domain = new_domain(&storage, Path::new("/srv")).await;
         let Order::CreateDisk(mut order) = create_disk(&domain, 1, format, MIB) else { unreachable!() };
         order.placement.volumes[0].preallocated = preallocated;
-        placed(run_on(&storage, Order::CreateDisk(order), Ports::silent()).await);
+        placed(run_on(&storage, Order::CreateDisk(order), OrderContext::silent()).await);
         let to = async |bytes| {
             let order = ResizeVolume { preallocated, ..resize(&domain, format, bytes) };
-            resized(run_on(&storage, Order::ResizeVolume(order), Ports::silent()).await).volumes.remove(0)
+            resized(run_on(&storage, Order::ResizeVolume(order), OrderContext::silent()).await).volumes.remove(0)
         };
         let grown = to(10 * MIB).await;
         assert_eq!((grown.virtual_bytes, grown.allocated_bytes >= 10 * MIB), (10 * MIB, preallocated), "{grown:?}");

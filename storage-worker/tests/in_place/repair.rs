@@ -13,7 +13,7 @@ use crate::fixture::qemu_img;
 use crate::fixture::text;
 use crate::fixture::tool;
 use sdm_proto::reason::Reason;
-use sdm_storage_worker::copy::CopyPorts;
+use sdm_storage_worker::copy::CopyContext;
 use sdm_storage_worker::driver::DomainDriver;
 use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::driver::EntryPath;
@@ -349,8 +349,8 @@ async fn a_dirty_image_is_read_but_not_imported_or_changed() {
         builder.flattened(file, LayerFormat::Qcow2 { backing }, &cancel).expect("the layer is accepted");
     }
     let target = Arc::new(open(&FileStorage, root, "raw", OpenHow::create_volume(0o660)).await);
-    let ports = CopyPorts::plain(&|_, _| {}, &cancel);
-    flatten_to_raw(builder.finish(0), target, VIRTUAL_BYTES, 1, ports).await.expect("the chain is read");
+    let context = CopyContext::plain(&|_, _| {}, &cancel);
+    flatten_to_raw(builder.finish(0), target, VIRTUAL_BYTES, 1, context).await.expect("the chain is read");
     qemu_img(&["compare", "-q", "-f", "qcow2", "-F", "raw", text(&image.path("dirty")), text(&image.path("raw"))]);
     assert!(std::fs::read(image.path("dirty")).expect("the image") == image.bytes, "reading changed the image");
 

@@ -25,9 +25,9 @@ use sdm_storage_worker::order::CancelFlag;
 use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::Done;
 use sdm_storage_worker::order::Order;
+use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::order::PlacementReport;
-use sdm_storage_worker::order::Ports;
 use sdm_storage_worker::order::ProjectPlacement;
 use sdm_storage_worker::order::ResizeVolume;
 use sdm_storage_worker::order::VolumeFormat;
@@ -37,7 +37,7 @@ use uuid::Uuid;
 const MIB: u64 = 1 << 20;
 
 async fn execute(order: Order) -> Outcome {
-    run(order, Ports::silent()).await
+    run(order, OrderContext::silent()).await
 }
 
 async fn disk(path: &Path, format: VolumeFormat, bytes: u64) -> DomainRoot {

@@ -25,8 +25,8 @@ use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::LayerSource;
 use sdm_storage_worker::order::LocalPlacement;
 use sdm_storage_worker::order::Order;
+use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
-use sdm_storage_worker::order::Ports;
 use sdm_storage_worker::order::SourceChain;
 use sdm_storage_worker::order::SourceVolume;
 use sdm_storage_worker::order::VolumeFormat;
@@ -97,12 +97,12 @@ fn order(domain: &DomainRoot, to: u128, layers: &[Layer], source: Option<(u128, 
 }
 
 async fn execute(order: BuildChain) -> Outcome {
-    run(Order::BuildChain(order), Ports::silent()).await
+    run(Order::BuildChain(order), OrderContext::silent()).await
 }
 
 async fn new_domain(path: &Path) -> DomainRoot {
     let domain = root(path, 1);
-    done(run(Order::CreateDomain(create_domain(domain.clone())), Ports::silent()).await);
+    done(run(Order::CreateDomain(create_domain(domain.clone())), OrderContext::silent()).await);
     domain
 }
 
@@ -137,9 +137,9 @@ fn sound(image: &Path) {
 }
 
 /// Random numbers that a seed determines.
-struct Dice(u64);
+struct Random(u64);
 
-impl Dice {
+impl Random {
     fn next(&mut self, below: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % below
@@ -169,14 +169,14 @@ impl Dice {
 
 /// A disk with a raw or qcow2 base and four snapshots, written to at random between them, growing on its way. Each
 /// snapshot is a new placement with links of all before and a new leaf.
-async fn snapshots(domain: &DomainRoot, base: VolumeFormat, dice: &mut Dice) -> Vec<Layer> {
+async fn snapshots(domain: &DomainRoot, base: VolumeFormat, random: &mut Random) -> Vec<Layer> {
     let size = |n: u128| 5 * MIB + u64::try_from(n).expect("small") * MIB + if n > 2 { 512 } else { 0 };
     let mut chain: Vec<Layer> = vec![(1, base, size(1), LayerSource::Fresh)];
     placed(execute(order(domain, 1, &chain, None)).await);
     if base == VolumeFormat::Raw {
         qemu_io(&file(domain, 1, 1), "raw", &["write -P 9 64k 3M", "write -P 8 4100k 100k"]);
     } else {
-        dice.write(&file(domain, 1, 1), size(1), 12);
+        random.write(&file(domain, 1, 1), size(1), 12);
     }
     for number in 2..=5 {
         let source: Vec<Layer> = chain.clone();
@@ -184,7 +184,7 @@ async fn snapshots(domain: &DomainRoot, base: VolumeFormat, dice: &mut Dice) -> 
         chain.push((number, VolumeFormat::Qcow2, size(number), LayerSource::Fresh));
         let report = placed(execute(order(domain, number, &chain, Some((number - 1, &source)))).await);
         assert_eq!(report.volumes.len(), chain.len());
-        dice.write(&file(domain, number, number), size(number), 10);
+        random.write(&file(domain, number, number), size(number), 10);
     }
     chain
 }
@@ -196,7 +196,7 @@ async fn snapshot_links_frozen_volumes_and_adds_a_leaf_that_qemu_opens() {
     }
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path()).await;
-    let chain = snapshots(&domain, VolumeFormat::Raw, &mut Dice(1)).await;
+    let chain = snapshots(&domain, VolumeFormat::Raw, &mut Random(1)).await;
     let leaf = file(&domain, 5, 5);
     let info = qemu_img(&["info", "--backing-chain", "--output=json", text(&leaf)]);
     assert_eq!(info.matches("\"full-backing-filename\"").count(), 4, "{info}");
@@ -263,7 +263,7 @@ async fn merging_any_snapshot_preserves_guest_content() {
     for (seed, base) in [(2, VolumeFormat::Raw), (3, VolumeFormat::Qcow2), (4, VolumeFormat::Qcow2)] {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let domain = new_domain(directory.path()).await;
-        let chain = snapshots(&domain, base, &mut Dice(seed)).await;
+        let chain = snapshots(&domain, base, &mut Random(seed)).await;
         // The guest data at each layer before the merge.
         let views: Vec<PathBuf> = (1..=5_u128)
             .map(|n| {
@@ -327,7 +327,7 @@ async fn several_ranges_of_a_chain_merge_at_once() {
     for (seed, base) in [(31, VolumeFormat::Raw), (32, VolumeFormat::Qcow2)] {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let domain = new_domain(directory.path()).await;
-        let chain = snapshots(&domain, base, &mut Dice(seed)).await;
+        let chain = snapshots(&domain, base, &mut Random(seed)).await;
         let format_of = |n: u128| if n == 1 { base } else { VolumeFormat::Qcow2 };
         let word = |format| if format == VolumeFormat::Raw { "raw" } else { "qcow2" };
         let view = |n: u128| directory.path().join(format!("view-{n}"));
@@ -415,9 +415,9 @@ async fn layers_with_different_cluster_sizes_merge_with_backing_data() {
         let layers: Vec<(u128, u64, &[&str])> =
             layers.iter().map(|(number, bytes, options)| (*number, *bytes, options.as_slice())).collect();
         let chain = planted(&domain, 1, &layers);
-        let mut dice = Dice(seed);
+        let mut random = Random(seed);
         for (number, bytes, ..) in &layers {
-            dice.write(&file(&domain, 1, *number), *bytes, 14);
+            random.write(&file(&domain, 1, *number), *bytes, 14);
         }
         let view = seen(&file(&domain, 1, 4), "qcow2", &directory.path().join("view"));
         for number in 1..=3_u128 {

@@ -35,8 +35,8 @@ use sdm_storage_worker::execute::run_on;
 use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::FileHash;
 use sdm_storage_worker::order::Order;
+use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
-use sdm_storage_worker::order::Ports;
 use sdm_storage_worker::order::VolumeFormat;
 use sdm_test_support::worker::SimulatedStorage;
 
@@ -49,10 +49,10 @@ async fn two_domains(directory: &Path, bytes: u64) -> (DomainRoot, DomainRoot) {
         let path = directory.join(format!("domain-{number}"));
         std::fs::create_dir(&path).expect("a directory");
         let domain = root(&path, number);
-        done(run(Order::CreateDomain(create_domain(domain.clone())), Ports::silent()).await);
+        done(run(Order::CreateDomain(create_domain(domain.clone())), OrderContext::silent()).await);
         domains.push(domain);
     }
-    placed(run(create_disk(&domains[0], 1, VolumeFormat::Raw, bytes), Ports::silent()).await);
+    placed(run(create_disk(&domains[0], 1, VolumeFormat::Raw, bytes), OrderContext::silent()).await);
     (domains[0].clone(), domains[1].clone())
 }
 
@@ -72,7 +72,7 @@ fn hash_of(path: &Path) -> FileHash {
 }
 
 async fn copy(source: &DomainRoot, target: &DomainRoot) -> Outcome {
-    run(Order::BuildPlacement(copy_order(source, 1, target, 2)), Ports::silent()).await
+    run(Order::BuildPlacement(copy_order(source, 1, target, 2)), OrderContext::silent()).await
 }
 
 #[tokio::test]
@@ -128,13 +128,13 @@ async fn progress_is_monotonic_and_checkpoints_are_durable() {
     let (source, target) = two_domains(directory.path(), bytes).await;
     write(&volume(&source, 1), &[(5 * MIB, 100_000)]);
     let (seen, durable) = (Arc::new(Mutex::new(Vec::new())), Arc::new(Mutex::new(Vec::new())));
-    let mut ports = Ports::silent();
+    let mut context = OrderContext::silent();
     let (progress, checkpoints) = (seen.clone(), durable.clone());
-    ports.progress = Arc::new(move |step| progress.lock().expect("a lock").push(step));
-    ports.checkpoint = Arc::new(move |step| checkpoints.lock().expect("a lock").push(step));
+    context.progress = Arc::new(move |step| progress.lock().expect("a lock").push(step));
+    context.checkpoint = Arc::new(move |step| checkpoints.lock().expect("a lock").push(step));
     let clock = AtomicU64::new(0);
-    ports.now_ms = Arc::new(move || clock.fetch_add(20_000, Ordering::Relaxed));
-    placed(run(Order::BuildPlacement(copy_order(&source, 1, &target, 2)), ports).await);
+    context.now_ms = Arc::new(move || clock.fetch_add(20_000, Ordering::Relaxed));
+    placed(run(Order::BuildPlacement(copy_order(&source, 1, &target, 2)), context).await);
     let seen = seen.lock().expect("a lock");
     assert!(seen.windows(2).all(|pair| pair[0].done_bytes <= pair[1].done_bytes));
     assert!(seen.iter().all(|step| step.total_bytes == bytes));
@@ -149,14 +149,14 @@ async fn stopped_copy_is_restarted_by_the_same_attempt() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (source, target) = two_domains(directory.path(), 64 * MIB).await;
     write(&volume(&source, 1), &[(0, 40 << 20)]);
-    let mut ports = Ports::silent();
-    let cancel = ports.cancel.clone();
-    ports.progress = Arc::new(move |_| cancel.set());
+    let mut context = OrderContext::silent();
+    let cancel = context.cancel.clone();
+    context.progress = Arc::new(move |_| cancel.set());
     let order = Order::BuildPlacement(copy_order(&source, 1, &target, 2));
-    assert_eq!(run(order.clone(), ports).await, Outcome::Stopped);
+    assert_eq!(run(order.clone(), context).await, Outcome::Stopped);
     assert!(!placement_path(&target, 2).exists(), "half a copy was published");
     assert!(images(&target).join(".sdm-1-2-0").exists());
-    placed(run(order, Ports::silent()).await);
+    placed(run(order, OrderContext::silent()).await);
     assert_eq!(hash_of(&volume(&target, 2)), hash_of(&volume(&source, 1)));
 }
 
@@ -166,7 +166,7 @@ async fn hash_mismatch_is_refused_and_cleaned_up() {
     let (source, target) = two_domains(directory.path(), 2 * MIB).await;
     let mut order = copy_order(&source, 1, &target, 2);
     order.placement.volumes[0].verification.recorded = blake3::hash(b"other").into();
-    let refused = refusal(run(Order::BuildPlacement(order), Ports::silent()).await);
+    let refused = refusal(run(Order::BuildPlacement(order), OrderContext::silent()).await);
     assert_eq!(refused.code, Reason::HashMismatch);
     assert_eq!(std::fs::read_dir(images(&target)).expect("a directory").count(), 0);
 }
@@ -176,7 +176,7 @@ async fn a_missing_source_is_refused_before_the_target_is_touched() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (source, target) = two_domains(directory.path(), MIB).await;
     let missing = copy_order(&source, 9, &target, 2);
-    let refused = refusal(run(Order::BuildPlacement(missing), Ports::silent()).await);
+    let refused = refusal(run(Order::BuildPlacement(missing), OrderContext::silent()).await);
     assert_eq!(refused.code, Reason::PlacementMissing);
     std::fs::remove_file(volume(&source, 1)).expect("the volume goes");
     assert_eq!(refusal(copy(&source, &target).await).code, Reason::VolumeMissing);
@@ -219,19 +219,19 @@ async fn simulated(data: usize) -> (SimulatedStorage, DomainRoot, DomainRoot) {
         let path = PathBuf::from(format!("/mnt/{number}"));
         storage.mount(&path).expect("a mount point");
         let domain = root(&path, number);
-        done(run_on(&storage, Order::CreateDomain(create_domain(domain.clone())), Ports::silent()).await);
+        done(run_on(&storage, Order::CreateDomain(create_domain(domain.clone())), OrderContext::silent()).await);
         domains.push(domain);
     }
     let (source, target) = (domains.remove(0), domains.remove(0));
-    let mut ports = Ports::silent();
+    let mut context = OrderContext::silent();
     let (sender, receiver) = tokio::sync::mpsc::channel(64);
-    ports.incoming = Some(receiver);
+    context.incoming = Some(receiver);
     let bytes = noise(data, 4);
     send_pieces(&sender, &bytes).await;
     drop(sender);
     let mut order = copy_order(&source, 0, &source, 1);
     order.source = sdm_storage_worker::order::Source::Import;
-    placed(run_on(&storage, Order::BuildPlacement(order), ports).await);
+    placed(run_on(&storage, Order::BuildPlacement(order), context).await);
     (storage, source, target)
 }
 
@@ -261,14 +261,14 @@ async fn full_target_reports_missing_space_and_keeps_the_source() {
     let (storage, source, target) = simulated(8 << 20).await;
     storage.set_capacity(11 << 20);
     let order = Order::BuildPlacement(copy_order(&source, 1, &target, 2));
-    let refused = refusal(run_on(&storage, order.clone(), Ports::silent()).await);
+    let refused = refusal(run_on(&storage, order.clone(), OrderContext::silent()).await);
     assert_eq!(refused.code, Reason::NoSpace);
     let missing = refused.missing_bytes.expect("how much was missing");
     assert!((5 * MIB..=8 * MIB).contains(&missing), "{missing}");
     assert!(refused.message.contains(&missing.to_string()), "{}", refused.message);
     assert_eq!(simulated_bytes(&storage, &source, 1).await, noise(8 << 20, 4));
     storage.set_capacity(1 << 30);
-    placed(run_on(&storage, order, Ports::silent()).await);
+    placed(run_on(&storage, order, OrderContext::silent()).await);
     storage.crash();
     assert_eq!(simulated_bytes(&storage, &target, 2).await, noise(8 << 20, 4), "the copy was not durable");
 }
@@ -280,13 +280,13 @@ async fn storage_error_fails_the_copy_and_a_retry_succeeds() {
             let (storage, source, target) = simulated(6 << 20).await;
             storage.fail(operation, calls, 5);
             let order = Order::BuildPlacement(copy_order(&source, 1, &target, 2));
-            match run_on(&storage, order.clone(), Ports::silent()).await {
+            match run_on(&storage, order.clone(), OrderContext::silent()).await {
                 Outcome::Failed(failure) => assert!(failure.message.contains("input/output"), "{failure}"),
                 other => panic!("{operation} {calls}: {other:?}"),
             }
             storage.crash();
             storage.heal();
-            placed(run_on(&storage, order, Ports::silent()).await);
+            placed(run_on(&storage, order, OrderContext::silent()).await);
             assert_eq!(simulated_bytes(&storage, &target, 2).await, noise(6 << 20, 4), "{operation} {calls}");
         }
     }
@@ -319,7 +319,7 @@ async fn full_real_file_system_refuses_the_copy_and_space_is_freed() {
         mounting: sdm_storage_worker::order::Mounting::Required,
         ..create_domain(target.clone())
     };
-    done(run(Order::CreateDomain(order), Ports::silent()).await);
+    done(run(Order::CreateDomain(order), OrderContext::silent()).await);
     let before = hash_of(&volume(&source, 1));
     let refused = refusal(copy(&source, &target).await);
     assert_eq!(refused.code, Reason::NoSpace, "{refused}");
@@ -327,5 +327,5 @@ async fn full_real_file_system_refuses_the_copy_and_space_is_freed() {
     assert!((4 * MIB..=12 * MIB).contains(&missing), "{missing}");
     assert_eq!(std::fs::read_dir(images(&target)).expect("a directory").count(), 0);
     assert_eq!(hash_of(&volume(&source, 1)), before);
-    placed(run(create_disk(&target, 7, VolumeFormat::Qcow2, MIB), Ports::silent()).await);
+    placed(run(create_disk(&target, 7, VolumeFormat::Qcow2, MIB), OrderContext::silent()).await);
 }

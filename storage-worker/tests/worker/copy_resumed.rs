@@ -34,10 +34,10 @@ use sdm_storage_worker::order::LayerSource;
 use sdm_storage_worker::order::LocalPlacement;
 use sdm_storage_worker::order::Mark;
 use sdm_storage_worker::order::Order;
+use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::order::PIECES_IN_FLIGHT;
 use sdm_storage_worker::order::Piece;
-use sdm_storage_worker::order::Ports;
 use sdm_storage_worker::order::ResumePoint;
 use sdm_storage_worker::order::SendPlacement;
 use sdm_storage_worker::order::SentVolume;
@@ -73,7 +73,7 @@ impl Stage {
     async fn new(kind: Kind, digest_only: bool) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         let domain = root(dir.path(), 1);
-        done(run(Order::CreateDomain(create_domain(domain.clone())), Ports::silent()).await);
+        done(run(Order::CreateDomain(create_domain(domain.clone())), OrderContext::silent()).await);
         // A qcow2 image has a checkpoint per L2 table. The second of these holds nothing.
         let is_qcow2 = kind == Kind::Convert(VolumeFormat::Qcow2);
         let (bytes, middle) = if is_qcow2 { (2048 * MIB + 8192, 1100 * MIB) } else { (5 * MIB + 8192, MIB) };
@@ -82,7 +82,7 @@ impl Stage {
             placement.volumes.push(VolumeSpec { volume: Uuid::from_u128(0x5002), ..placement.volumes[0].clone() });
         }
         let mut stage = Self { dir, domain, volumes: placement.volumes.clone(), kind, digest_only };
-        placed(run(Order::CreateDisk(CreateDisk { placement }), Ports::silent()).await);
+        placed(run(Order::CreateDisk(CreateDisk { placement }), OrderContext::silent()).await);
         for volume in 0..stage.volumes.len() {
             for (at, length) in [(0, MIB / 8), (middle, 3 * MIB / 2), (bytes - MIB, MIB)] {
                 stage.write(volume, &noise(length as usize, at + volume as u64), at);
@@ -115,7 +115,7 @@ impl Stage {
         order.placement.volumes = self.volumes.iter().map(unverified).collect();
         let mut order = Order::BuildPlacement(order);
         order.set_digest_only(true);
-        placed(run(order, Ports::silent()).await).volumes
+        placed(run(order, OrderContext::silent()).await).volumes
     }
 
     fn order(&self, number: u128, resume: Option<ResumePoint>) -> Order {
@@ -152,12 +152,12 @@ impl Stage {
         &self,
         number: u128,
         resume: Option<ResumePoint>,
-        mut ports: Ports,
+        mut context: OrderContext,
         network: fn(Piece) -> Piece,
     ) -> Outcome {
         let order = self.order(number, resume.clone());
         if self.kind != Kind::Pull {
-            return run(order, ports).await;
+            return run(order, context).await;
         }
         let sent =
             |spec: &VolumeSpec| SentVolume { volume: spec.volume, true_bytes: None, verification: spec.verification };
@@ -175,13 +175,17 @@ impl Stage {
         send.set_digest_only(self.digest_only);
         let ((outgoing, mut sent), (delivered, incoming)) =
             (mpsc::channel(PIECES_IN_FLIGHT), mpsc::channel(PIECES_IN_FLIGHT));
-        ports.incoming = Some(incoming);
+        context.incoming = Some(incoming);
         let carry = async move {
             while let Some(piece) = sent.recv().await
                 && delivered.send(network(piece)).await.is_ok()
             {}
         };
-        match tokio::join!(run(send, Ports { outgoing: Some(outgoing), ..Ports::silent() }), run(order, ports), carry) {
+        match tokio::join!(
+            run(send, OrderContext { outgoing: Some(outgoing), ..OrderContext::silent() }),
+            run(order, context),
+            carry
+        ) {
             (refused @ Outcome::Refused(_), ..) => refused,
             (_, received, ()) => received,
         }
@@ -189,14 +193,14 @@ impl Stage {
 
     /// Runs attempt 2 to its end, and saves its directory at each checkpoint.
     async fn checkpoints(&self) -> (Vec<VolumeReport>, Vec<ResumePoint>) {
-        let (mut ports, points) = (hurried(), Arc::new(Mutex::new(Vec::new())));
+        let (mut context, points) = (hurried(), Arc::new(Mutex::new(Vec::new())));
         let (sink, directory, saved) = (points.clone(), self.dot_directory(), self.dir.path().to_owned());
-        ports.checkpoint = Arc::new(move |checkpoint| {
+        context.checkpoint = Arc::new(move |checkpoint| {
             let mut points = sink.lock().expect("a lock");
             tool("cp", &["-r", text(&directory), text(&saved.join(format!("saved-{}", points.len())))]);
             points.push(checkpoint.resume.expect("it can be resumed"));
         });
-        let reports = placed(self.run(2, None, ports, |piece| piece).await).volumes;
+        let reports = placed(self.run(2, None, context, |piece| piece).await).volumes;
         let points = points.lock().expect("a lock").clone();
         (reports, points)
     }
@@ -212,10 +216,10 @@ impl Stage {
     }
 }
 
-/// Ports with which a checkpoint is always due.
-fn hurried() -> Ports {
+/// OrderContext with which a checkpoint is always due.
+fn hurried() -> OrderContext {
     let clock = AtomicU64::new(0);
-    Ports { now_ms: Arc::new(move || clock.fetch_add(60_000, Ordering::Relaxed)), ..Ports::silent() }
+    OrderContext { now_ms: Arc::new(move || clock.fetch_add(60_000, Ordering::Relaxed)), ..OrderContext::silent() }
 }
 
 const KINDS: [Kind; 4] = [Kind::Move, Kind::Pull, Kind::Convert(VolumeFormat::Raw), Kind::Convert(VolumeFormat::Qcow2)];
@@ -229,7 +233,7 @@ async fn resume_from_any_checkpoint_gives_same_result_without_rereading() {
         for ((checkpoint, point), number) in points.into_iter().enumerate().zip((10..).step_by(2)) {
             stage.rewind(checkpoint);
             (0..=point.finished.len()).for_each(|volume| stage.write(volume, b"this must not be read again", 0));
-            let reports = placed(stage.run(number, Some(point), Ports::silent(), |piece| piece).await).volumes;
+            let reports = placed(stage.run(number, Some(point), OrderContext::silent(), |piece| piece).await).volumes;
             let files = stage.hashed(number, number + 1).await;
             assert_eq!(reports.len(), wanted.len());
             for ((report, file), wanted) in reports.iter().zip(&files).zip(&wanted) {
@@ -257,7 +261,7 @@ async fn copy_is_not_resumed_if_its_files_are_gone_or_its_source_changed() {
         let point = stage.checkpoints().await.1.remove(1);
         stage.rewind(1);
         change(&stage).expect("changed");
-        let refused = refusal(stage.run(3, Some(point), Ports::silent(), |piece| piece).await);
+        let refused = refusal(stage.run(3, Some(point), OrderContext::silent(), |piece| piece).await);
         assert!(refused.code == Reason::ResumeFailed && refused.message.contains(expected_text), "{refused:?}");
         assert!(!placement_path(&stage.domain, 3).exists());
     }
@@ -268,18 +272,21 @@ async fn only_one_attempt_gets_the_files_of_a_checkpoint() {
     let stage = Stage::new(Kind::Move, true).await;
     let point = stage.checkpoints().await.1.remove(1);
     stage.rewind(1);
-    placed(stage.run(3, Some(point.clone()), Ports::silent(), |piece| piece).await);
-    assert_eq!(refusal(stage.run(4, Some(point), Ports::silent(), |piece| piece).await).code, Reason::ResumeFailed);
+    placed(stage.run(3, Some(point.clone()), OrderContext::silent(), |piece| piece).await);
+    assert_eq!(
+        refusal(stage.run(4, Some(point), OrderContext::silent(), |piece| piece).await).code,
+        Reason::ResumeFailed
+    );
 }
 
 /// A resumed sender continues from the receiver's hashes, so they must be verified before they are stored.
 #[tokio::test]
 async fn pull_takes_no_checkpoint_that_differs_from_the_source() {
     let stage = Stage::new(Kind::Pull, true).await;
-    let ports = Ports { checkpoint: Arc::new(|checkpoint| panic!("{checkpoint:?}")), ..hurried() };
+    let context = OrderContext { checkpoint: Arc::new(|checkpoint| panic!("{checkpoint:?}")), ..hurried() };
     let damage = |piece| match piece {
         Piece::Mark(mark) => Piece::Mark(Mark { digest: FileHash([0; 32]), ..mark }),
         piece => piece,
     };
-    assert_eq!(refusal(stage.run(2, None, ports, damage).await).code, Reason::HashMismatch);
+    assert_eq!(refusal(stage.run(2, None, context, damage).await).code, Reason::HashMismatch);
 }

@@ -21,11 +21,11 @@ use sdm_storage_worker::order::Checksums;
 use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::FileHash;
 use sdm_storage_worker::order::Order;
+use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::order::PIECES_IN_FLIGHT;
 use sdm_storage_worker::order::Piece;
 use sdm_storage_worker::order::PlacementReport;
-use sdm_storage_worker::order::Ports;
 use sdm_storage_worker::order::SendPlacement;
 use sdm_storage_worker::order::SentVolume;
 use sdm_storage_worker::order::Source;
@@ -35,7 +35,7 @@ use uuid::Uuid;
 
 async fn new_domain(path: &Path, number: u128) -> DomainRoot {
     let domain = root(path, number);
-    done(run(Order::CreateDomain(create_domain(domain.clone())), Ports::silent()).await);
+    done(run(Order::CreateDomain(create_domain(domain.clone())), OrderContext::silent()).await);
     domain
 }
 
@@ -61,9 +61,9 @@ async fn import_order(order: Order, pieces: Vec<Piece>) -> Outcome {
             }
         }
     });
-    let mut ports = Ports::silent();
-    ports.incoming = Some(receiver);
-    let outcome = run(order, ports).await;
+    let mut context = OrderContext::silent();
+    context.incoming = Some(receiver);
+    let outcome = run(order, context).await;
     feeder.await.expect("the feeder ends");
     outcome
 }
@@ -102,9 +102,9 @@ fn send_order(domain: &DomainRoot, number: u128, true_bytes: Option<u64>, blake3
 /// Sends a placement and puts the pieces together again.
 async fn export(order: Order) -> (PlacementReport, Vec<u8>) {
     let (sender, mut receiver) = mpsc::channel(PIECES_IN_FLIGHT);
-    let mut ports = Ports::silent();
-    ports.outgoing = Some(sender);
-    let running = tokio::spawn(run(order, ports));
+    let mut context = OrderContext::silent();
+    context.outgoing = Some(sender);
+    let running = tokio::spawn(run(order, context));
     let mut bytes = Vec::new();
     let mut ends = Vec::new();
     while let Some(piece) = receiver.recv().await {
@@ -179,11 +179,11 @@ async fn a_pull_makes_the_same_file_in_another_domain() {
     }
     placed(import(&domains[0], VolumeFormat::Raw, pieces(&odd_disk())).await);
     let (sender, receiver) = mpsc::channel(PIECES_IN_FLIGHT);
-    let (mut source_ports, mut target_ports) = (Ports::silent(), Ports::silent());
-    source_ports.outgoing = Some(sender);
-    target_ports.incoming = Some(receiver);
-    let sending = tokio::spawn(run(send_order(&domains[0], 1, None, None), source_ports));
-    let built = run(build(&domains[1], 2, VolumeFormat::Raw, Source::Pull), target_ports).await;
+    let (mut source_context, mut target_context) = (OrderContext::silent(), OrderContext::silent());
+    source_context.outgoing = Some(sender);
+    target_context.incoming = Some(receiver);
+    let sending = tokio::spawn(run(send_order(&domains[0], 1, None, None), source_context));
+    let built = run(build(&domains[1], 2, VolumeFormat::Raw, Source::Pull), target_context).await;
     let (sent, built) = (placed(sending.await.expect("it ends")), placed(built));
     assert_eq!(sent.volumes[0].hash, built.volumes[0].hash);
     assert!(built.volumes[0].allocated_bytes < 3_000_000, "holes were filled");
@@ -197,9 +197,9 @@ async fn changed_source_is_detected_before_the_stream_ends() {
     let domain = new_domain(directory.path(), 1).await;
     placed(import(&domain, VolumeFormat::Raw, pieces(&odd_disk())).await);
     let (sender, mut receiver) = mpsc::channel(PIECES_IN_FLIGHT);
-    let mut ports = Ports::silent();
-    ports.outgoing = Some(sender);
-    let running = tokio::spawn(run(send_order(&domain, 1, None, Some(FileHash([1; 32]))), ports));
+    let mut context = OrderContext::silent();
+    context.outgoing = Some(sender);
+    let running = tokio::spawn(run(send_order(&domain, 1, None, Some(FileHash([1; 32]))), context));
     while let Some(piece) = receiver.recv().await {
         assert!(!matches!(piece, Piece::End { .. }), "a bad stream ended well");
     }
@@ -212,10 +212,10 @@ async fn receiver_disconnect_stops_the_sender() {
     let domain = new_domain(directory.path(), 1).await;
     placed(import(&domain, VolumeFormat::Raw, pieces(&odd_disk())).await);
     let (sender, receiver) = mpsc::channel(1);
-    let mut ports = Ports::silent();
-    ports.outgoing = Some(sender);
+    let mut context = OrderContext::silent();
+    context.outgoing = Some(sender);
     drop(receiver);
-    assert!(matches!(run(send_order(&domain, 1, None, None), ports).await, Outcome::Failed(_)));
+    assert!(matches!(run(send_order(&domain, 1, None, None), context).await, Outcome::Failed(_)));
 }
 
 #[tokio::test]
@@ -324,9 +324,9 @@ async fn qcow2_header_is_validated_as_soon_as_it_arrives() {
     ];
     for (head, code, expected_text) in cases {
         let (sender, receiver) = mpsc::channel(PIECES_IN_FLIGHT);
-        let mut ports = Ports::silent();
-        ports.incoming = Some(receiver);
-        let running = tokio::spawn(run(build(&domain, 1, VolumeFormat::Qcow2, Source::Import), ports));
+        let mut context = OrderContext::silent();
+        context.incoming = Some(receiver);
+        let running = tokio::spawn(run(build(&domain, 1, VolumeFormat::Qcow2, Source::Import), context));
         sender.send(Piece::Open { ordinal: 0, bytes: 1 << 40, digest_only: false }).await.expect("it is taken");
         for (index, part) in head.chunks(1 << 19).enumerate() {
             let offset = (index as u64) << 19;
@@ -339,9 +339,9 @@ async fn qcow2_header_is_validated_as_soon_as_it_arrives() {
     }
     // A valid image continues past its header.
     let (sender, receiver) = mpsc::channel(PIECES_IN_FLIGHT);
-    let mut ports = Ports::silent();
-    ports.incoming = Some(receiver);
-    let running = tokio::spawn(run(build(&domain, 1, VolumeFormat::Qcow2, Source::Import), ports));
+    let mut context = OrderContext::silent();
+    context.incoming = Some(receiver);
+    let running = tokio::spawn(run(build(&domain, 1, VolumeFormat::Qcow2, Source::Import), context));
     sender.send(Piece::Open { ordinal: 0, bytes: 1 << 40, digest_only: false }).await.expect("it is taken");
     for (index, part) in header(&[]).chunks(1 << 19).enumerate() {
         let offset = (index as u64) << 19;

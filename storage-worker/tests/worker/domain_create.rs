@@ -18,17 +18,17 @@ use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::Done;
 use sdm_storage_worker::order::Mounting;
 use sdm_storage_worker::order::Order;
+use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
-use sdm_storage_worker::order::Ports;
 use sdm_test_support::worker::SimulatedStorage;
 use uuid::Uuid;
 
 async fn create(order: &CreateDomain) -> Outcome {
-    run(Order::CreateDomain(order.clone()), Ports::silent()).await
+    run(Order::CreateDomain(order.clone()), OrderContext::silent()).await
 }
 
 async fn probe(domain: &DomainRoot) -> Outcome {
-    run(Order::ProbeDomain(domain.clone()), Ports::silent()).await
+    run(Order::ProbeDomain(domain.clone()), OrderContext::silent()).await
 }
 
 #[tokio::test]
@@ -141,19 +141,19 @@ async fn creation_succeeds_after_any_failure_and_power_cut() {
             storage.fail(operation, calls, EIO);
             let mut order = create_domain(root(path, 1));
             order.mounting = Mounting::Required;
-            let first = run_on(&storage, Order::CreateDomain(order.clone()), Ports::silent()).await;
+            let first = run_on(&storage, Order::CreateDomain(order.clone()), OrderContext::silent()).await;
             storage.crash();
             storage.heal();
             if let Outcome::Done(_) = first {
                 // An acknowledged creation must survive the power failure.
-                let probe = run_on(&storage, Order::ProbeDomain(order.domain.clone()), Ports::silent()).await;
+                let probe = run_on(&storage, Order::ProbeDomain(order.domain.clone()), OrderContext::silent()).await;
                 assert!(matches!(probe, Outcome::Done(_)), "{operation} {calls}: {probe:?}");
                 break;
             }
             interrupted += 1;
-            let second = run_on(&storage, Order::CreateDomain(order.clone()), Ports::silent()).await;
+            let second = run_on(&storage, Order::CreateDomain(order.clone()), OrderContext::silent()).await;
             assert!(matches!(second, Outcome::Done(_)), "{operation} {calls}: {second:?}");
-            let probe = run_on(&storage, Order::ProbeDomain(order.domain.clone()), Ports::silent()).await;
+            let probe = run_on(&storage, Order::ProbeDomain(order.domain.clone()), OrderContext::silent()).await;
             assert!(matches!(probe, Outcome::Done(_)), "{operation} {calls}: {probe:?}");
         }
     }
@@ -170,15 +170,16 @@ async fn leftovers_of_failed_creation_do_not_block_the_next() {
             let storage = SimulatedStorage::new();
             storage.mount(path).expect("a mount point");
             storage.fail(operation, calls, EIO);
-            run_on(&storage, Order::CreateDomain(create_domain(root(path, 1))), Ports::silent()).await;
+            run_on(&storage, Order::CreateDomain(create_domain(root(path, 1))), OrderContext::silent()).await;
             storage.heal();
-            if let Outcome::Done(_) = run_on(&storage, Order::ProbeDomain(root(path, 1)), Ports::silent()).await {
+            if let Outcome::Done(_) = run_on(&storage, Order::ProbeDomain(root(path, 1)), OrderContext::silent()).await
+            {
                 break;
             }
             interrupted += 1;
             let (token, dot_name) = ("1-8-0".to_owned(), ".sdm-1-8-0".to_owned());
             let next = CreateDomain { token, dot_name, ..create_domain(root(path, 2)) };
-            let next = run_on(&storage, Order::CreateDomain(next), Ports::silent()).await;
+            let next = run_on(&storage, Order::CreateDomain(next), OrderContext::silent()).await;
             assert!(matches!(next, Outcome::Done(_)), "{operation} {calls}: {next:?}");
         }
     }
@@ -198,7 +199,7 @@ async fn losing_creation_is_removed_only_by_its_token() {
             deletion_dot_name: ".sdm-1-9-0".to_owned(),
             mounting: Mounting::Local,
         };
-        run(Order::DeleteDomain(order), Ports::silent())
+        run(Order::DeleteDomain(order), OrderContext::silent())
     };
     assert_eq!(refusal(delete("1-8-0").await).code, Reason::EvidenceMismatch);
     let placement = directory.path().join(domain.domain.to_string()).join("images/somebodys-work");
@@ -225,6 +226,6 @@ async fn losing_creation_is_not_reported_deleted_while_unmounted() {
         deletion_dot_name: ".sdm-1-9-0".to_owned(),
         mounting: Mounting::Required,
     };
-    let refused = refusal(run(Order::DeleteDomain(order), Ports::silent()).await);
+    let refused = refusal(run(Order::DeleteDomain(order), OrderContext::silent()).await);
     assert_eq!(refused.code, Reason::NotAMountPoint, "{refused}");
 }

@@ -24,15 +24,15 @@ use sdm_storage_worker::order::Done;
 use sdm_storage_worker::order::InspectDomain;
 use sdm_storage_worker::order::Mounting;
 use sdm_storage_worker::order::Order;
+use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
-use sdm_storage_worker::order::Ports;
 use sdm_test_support::worker::SimulatedStorage;
 use uuid::Uuid;
 
 const CATALOG: &str = r#"{"version":1}"#;
 
 async fn execute(storage: &SimulatedStorage, order: Order) -> Outcome {
-    run_on(storage, order, Ports::silent()).await
+    run_on(storage, order, OrderContext::silent()).await
 }
 
 fn domain() -> DomainRoot {

@@ -22,15 +22,15 @@ use sdm_storage_worker::order::DetachDomain;
 use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::Mounting;
 use sdm_storage_worker::order::Order;
+use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
-use sdm_storage_worker::order::Ports;
 use sdm_storage_worker::order::VolumeFormat;
 use sdm_test_support::worker::SimulatedStorage;
 use serde_json::json;
 use uuid::Uuid;
 
 async fn execute(storage: &SimulatedStorage, order: Order) -> Outcome {
-    run_on(storage, order, Ports::silent()).await
+    run_on(storage, order, OrderContext::silent()).await
 }
 
 fn domain() -> DomainRoot {

@@ -35,8 +35,8 @@ use sdm_storage_worker::order::InspectionPage;
 use sdm_storage_worker::order::Mounting;
 use sdm_storage_worker::order::NewPlacement;
 use sdm_storage_worker::order::Order;
+use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
-use sdm_storage_worker::order::Ports;
 use sdm_storage_worker::order::RenameDomain;
 use sdm_storage_worker::order::VolumeFormat;
 use uuid::Uuid;
@@ -47,7 +47,7 @@ const MIB: u64 = 1 << 20;
 const CATALOG: &str = "{\"disks\":1}";
 
 async fn execute(order: Order) -> Outcome {
-    run(order, Ports::silent()).await
+    run(order, OrderContext::silent()).await
 }
 
 /// A disk whose placement derives its name, as the cluster's do.
@@ -254,7 +254,7 @@ async fn format_deletes_the_domain_but_nothing_published() {
     let (domain, disk) = domain_with_disk(directory.path()).await;
     let format = |unknown_names_too| format(&domain, unknown_names_too, false);
     let strange = images(&domain).join(Uuid::from_u128(5).to_string());
-    std::fs::create_dir(&strange).expect("somebody's folder");
+    std::fs::create_dir(&strange).expect("somebody's directory");
     std::fs::write(strange.join("notes"), "mine").expect("somebody's file");
     let refused = refusal(execute(format(false)).await);
     assert_eq!(refused.code, Reason::UnexpectedEntry);

@@ -28,8 +28,8 @@ use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::Done;
 use sdm_storage_worker::order::LocalPlacement;
 use sdm_storage_worker::order::Order;
+use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
-use sdm_storage_worker::order::Ports;
 use sdm_storage_worker::order::Source;
 use sdm_storage_worker::order::VolumeFormat;
 use sdm_test_support::worker::SimulatedStorage;
@@ -38,7 +38,7 @@ use uuid::Uuid;
 const SIZE: u64 = 1 << 20;
 
 async fn execute(order: Order) -> Outcome {
-    run(order, Ports::silent()).await
+    run(order, OrderContext::silent()).await
 }
 
 async fn delete(order: &DeletePlacement) -> Outcome {
@@ -159,7 +159,7 @@ async fn deletion_touches_nothing_if_an_entry_is_unknown() {
     type Plant<'p> = (&'p str, &'p dyn Fn(&Path));
     let plant: [Plant<'_>; 4] = [
         ("notes.txt", &|path| std::fs::write(path, "x").expect("a file")),
-        ("folder", &|path| std::fs::create_dir(path).expect("a directory")),
+        ("directory", &|path| std::fs::create_dir(path).expect("a directory")),
         ("00000000-0000-0000-0000-000000000001", &|path| {
             std::os::unix::fs::symlink(&victim, path).expect("a link");
         }),
@@ -252,7 +252,7 @@ async fn attempt_succeeds_after_any_failure_and_power_cut() {
         for calls in 0.. {
             let storage = SimulatedStorage::new();
             storage.mount(path).expect("a mount point");
-            let silent = Ports::silent;
+            let silent = OrderContext::silent;
             done(run_on(&storage, Order::CreateDomain(create_domain(domain.clone())), silent()).await);
             storage.fail(operation, calls, EIO);
             let order = create_disk(&domain, 1, VolumeFormat::Qcow2, SIZE);
@@ -286,16 +286,16 @@ async fn interrupted_deletion_is_finished_by_a_retry() {
         for calls in 0.. {
             let storage = SimulatedStorage::new();
             storage.mount(path).expect("a mount point");
-            done(run_on(&storage, Order::CreateDomain(create_domain(domain.clone())), Ports::silent()).await);
-            placed(run_on(&storage, create_disk(&domain, 1, VolumeFormat::Raw, SIZE), Ports::silent()).await);
+            done(run_on(&storage, Order::CreateDomain(create_domain(domain.clone())), OrderContext::silent()).await);
+            placed(run_on(&storage, create_disk(&domain, 1, VolumeFormat::Raw, SIZE), OrderContext::silent()).await);
             storage.fail(operation, calls, EIO);
             let order = Order::DeletePlacement(delete_order(&domain, 1));
-            let first = run_on(&storage, order.clone(), Ports::silent()).await;
+            let first = run_on(&storage, order.clone(), OrderContext::silent()).await;
             storage.crash();
             storage.heal();
-            done(run_on(&storage, order, Ports::silent()).await);
+            done(run_on(&storage, order, OrderContext::silent()).await);
             let copy = Order::BuildPlacement(copy_order(&domain, 1, &domain, 2));
-            let gone = refusal(run_on(&storage, copy, Ports::silent()).await);
+            let gone = refusal(run_on(&storage, copy, OrderContext::silent()).await);
             assert_eq!(gone.code, Reason::PlacementMissing, "{operation} {calls}");
             if matches!(first, Outcome::Done(_)) {
                 break;

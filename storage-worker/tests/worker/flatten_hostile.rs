@@ -11,9 +11,9 @@ use crate::fixture::noise;
 use crate::fixture::qemu_img;
 use crate::fixture::text;
 use crate::fixture::tool;
+use sdm_storage_worker::copy::CopyContext;
 use sdm_storage_worker::copy::CopyError;
 use sdm_storage_worker::copy::CopyOptions;
-use sdm_storage_worker::copy::CopyPorts;
 use sdm_storage_worker::copy::copy_file;
 use sdm_storage_worker::driver::DomainDriver;
 use sdm_storage_worker::driver::DomainFile;
@@ -80,11 +80,11 @@ async fn flatten_file<S: Storage>(
     builder.flattened(source, format, &cancel)?;
     let chain = builder.finish(0);
     let bytes = chain.virtual_bytes().next_multiple_of(4096);
-    let ports = CopyPorts::plain(&|_, _| {}, &cancel);
+    let context = CopyContext::plain(&|_, _| {}, &cancel);
     if to_raw {
-        flatten_to_raw(chain, target, bytes, driver.io_threads(), ports).await
+        flatten_to_raw(chain, target, bytes, driver.io_threads(), context).await
     } else {
-        flatten_to_qcow2(chain, target, bytes, None, driver.io_threads(), ports).await
+        flatten_to_qcow2(chain, target, bytes, None, driver.io_threads(), context).await
     }
 }
 
@@ -100,8 +100,8 @@ async fn corrupt_layer_is_refused_or_read_without_panic() {
     for round in 0..600_u64 {
         let which = usize::try_from(round).expect("small") % samples.len();
         let mut bytes = samples[which].clone();
-        let dice = noise(64, round);
-        let number = |at: usize| u64::from_le_bytes(dice[at * 8..at * 8 + 8].try_into().expect("eight bytes"));
+        let random = noise(64, round);
+        let number = |at: usize| u64::from_le_bytes(random[at * 8..at * 8 + 8].try_into().expect("eight bytes"));
         for n in 0..1 + number(0) as usize % 3 {
             let place = match number(1 + n) % 3 {
                 0 => number(2 + n) % 128,
@@ -239,8 +239,8 @@ async fn copy_shares_blocks_unless_preallocated_and_still_verifies() {
         let options =
             CopyOptions { verification: Verification { recorded, digest_only: true }, may_share_blocks, threads: 2 };
         let (before, cancel) = (free(), CancelFlag::new());
-        let ports = CopyPorts::plain(&|_, _| {}, &cancel);
-        let copied = copy_file(source, target, options, ports).await?;
+        let context = CopyContext::plain(&|_, _| {}, &cancel);
+        let copied = copy_file(source, target, options, context).await?;
         assert!(std::fs::read(path.join(name)).expect("read") == bytes, "{name}");
         Ok::<_, CopyError>((copied.checksums, before.saturating_sub(free()) < 1 << 20))
     };

@@ -7,8 +7,8 @@ use sdm_storage_worker::execute::run;
 use sdm_storage_worker::lease::Sanlock;
 use sdm_storage_worker::order::InspectDomain;
 use sdm_storage_worker::order::Order;
+use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
-use sdm_storage_worker::order::Ports;
 use sdm_storage_worker::process::Threads;
 use sdm_storage_worker::process::frame;
 use sdm_storage_worker::process::frame::FromChild;
@@ -69,7 +69,7 @@ fn a_rename_keeps_metadata_with_unusual_lines_readable() {
 async fn a_catalog_too_large_for_a_frame_fails_only_its_own_order() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = fixture::root(directory.path(), 1);
-    fixture::done(run(Order::CreateDomain(fixture::create_domain(domain.clone())), Ports::silent()).await);
+    fixture::done(run(Order::CreateDomain(fixture::create_domain(domain.clone())), OrderContext::silent()).await);
     std::fs::write(fixture::images(&domain).with_file_name("dom_md/.sdm-catalog"), [b' '; 300_000]).expect("written");
     // An inspection reads only a catalog that the domain's mark names.
     let path = fixture::images(&domain).with_file_name("dom_md/.sdm");

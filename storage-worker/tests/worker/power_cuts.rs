@@ -22,8 +22,8 @@ use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::LayerSource;
 use sdm_storage_worker::order::LocalPlacement;
 use sdm_storage_worker::order::Order;
+use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
-use sdm_storage_worker::order::Ports;
 use sdm_storage_worker::order::ResizeVolume;
 use sdm_storage_worker::order::SourceChain;
 use sdm_storage_worker::order::SourceVolume;
@@ -38,7 +38,7 @@ const MIB: u64 = 1 << 20;
 const LEAF: Uuid = Uuid::from_u128(0x5002);
 
 async fn execute(storage: &SimulatedStorage, order: Order) -> Outcome {
-    run_on(storage, order, Ports::silent()).await
+    run_on(storage, order, OrderContext::silent()).await
 }
 
 /// A storage with a domain and a qcow2 disk of two layers in placement 1.

@@ -13,7 +13,7 @@ use crate::fixture::tool;
 use sdm_storage_worker::execute::run;
 use sdm_storage_worker::order::CancelFlag;
 use sdm_storage_worker::order::Order;
-use sdm_storage_worker::order::Ports;
+use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::VolumeFormat;
 use sdm_storage_worker::volume::qcow2::check;
 
@@ -21,9 +21,9 @@ use sdm_storage_worker::volume::qcow2::check;
 async fn an_empty_image_is_what_qemu_expects() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = root(directory.path(), 1);
-    fixture::done(run(Order::CreateDomain(create_domain(domain.clone())), Ports::silent()).await);
+    fixture::done(run(Order::CreateDomain(create_domain(domain.clone())), OrderContext::silent()).await);
     for (number, size) in [(1, 512), (2, 1 << 20), (3, (5 << 30) + 1), (4, 16 << 40)] {
-        let report = placed(run(create_disk(&domain, number, VolumeFormat::Qcow2, size), Ports::silent()).await);
+        let report = placed(run(create_disk(&domain, number, VolumeFormat::Qcow2, size), OrderContext::silent()).await);
         let image = placement_path(&domain, number).join(fixture::VOLUME.to_string());
         let bytes = std::fs::read(&image).expect("the image is read");
         let facts = check(bytes.as_slice(), &CancelFlag::new()).expect("our own image passes our own check");

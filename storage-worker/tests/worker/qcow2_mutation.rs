@@ -119,8 +119,8 @@ fn image_accepted_after_bit_flip_is_not_corrupt_for_qemu() {
     let mut judged = 0;
     for (which, good) in IMAGES.iter().enumerate() {
         for round in 0..60_u64 {
-            let dice = noise(16, round * 7919 + which as u64);
-            let number = |at: usize| u64::from_le_bytes(dice[at..at + 8].try_into().expect("eight bytes"));
+            let random = noise(16, round * 7919 + which as u64);
+            let number = |at: usize| u64::from_le_bytes(random[at..at + 8].try_into().expect("eight bytes"));
             let mut bytes = good.clone();
             // Where tables are, for these images: in front.
             let at = (number(0) % (bytes.len() as u64 / 2)) as usize;

@@ -1,4 +1,4 @@
-//! Measures the steps per second of one domain's process. Set `SDM_STEP_RATE_FOLDER` to a directory on the storage to
+//! Measures the steps per second of one domain's process. Set `SDM_STEP_RATE_DIRECTORY` to a directory on the storage to
 //! measure, and run `cargo test --release -p sdm-storage-worker --test worker step_rate -- --ignored --nocapture`.
 
 use std::path::PathBuf;
@@ -14,8 +14,8 @@ use sdm_storage_worker::data_dir::ChildrenLock;
 use sdm_storage_worker::execute::run;
 use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::Order;
+use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
-use sdm_storage_worker::order::Ports;
 use sdm_storage_worker::order::VolumeFormat;
 use sdm_storage_worker::process::IoProcess;
 use sdm_storage_worker::process::IoProcesses;
@@ -41,10 +41,10 @@ async fn steps(process: IoProcess, domain: DomainRoot, from: u128, until: Instan
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "a measurement"]
 async fn empty_disks_per_second() {
-    let base = std::env::var_os("SDM_STEP_RATE_FOLDER").map_or_else(std::env::temp_dir, PathBuf::from);
+    let base = std::env::var_os("SDM_STEP_RATE_DIRECTORY").map_or_else(std::env::temp_dir, PathBuf::from);
     let directory = tempfile::tempdir_in(base).expect("a directory");
     let domain = root(directory.path(), 1);
-    done(run(Order::CreateDomain(create_domain(domain.clone())), Ports::silent()).await);
+    done(run(Order::CreateDomain(create_domain(domain.clone())), OrderContext::silent()).await);
     // The child dies with the spawner's thread, so keep this alive.
     let processes = processes();
     let child = processes.start(ChildrenLock::default()).await.expect("a process");

@@ -37,7 +37,11 @@ struct Stuck {
 }
 
 impl OrderRunner for Stuck {
-    fn run(&self, order: WorkOrder, ports: order::Ports) -> futures_util::future::BoxFuture<'static, order::Outcome> {
+    fn run(
+        &self,
+        order: WorkOrder,
+        context: order::OrderContext,
+    ) -> futures_util::future::BoxFuture<'static, order::Outcome> {
         let Self { running, released } = self.clone();
         Box::pin(async move {
             if let WorkOrder::ProbeDomain(_) = order {
@@ -54,7 +58,7 @@ impl OrderRunner for Stuck {
             running.send_modify(|running| *running += 1);
             let mut released = released.subscribe();
             let stopped = async {
-                while !ports.cancel.is_set() {
+                while !context.cancel.is_set() {
                     tokio::task::yield_now().await;
                 }
             };

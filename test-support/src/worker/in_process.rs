@@ -8,8 +8,8 @@ use sdm_storage_worker::hypervisor::Hypervisor;
 use sdm_storage_worker::lease::LeaseDaemon;
 use sdm_storage_worker::lease::Sanlock;
 use sdm_storage_worker::order::Order;
+use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
-use sdm_storage_worker::order::Ports;
 use sdm_storage_worker::process::Child;
 use sdm_storage_worker::process::Exit;
 use sdm_storage_worker::process::IoProcesses;
@@ -151,18 +151,18 @@ struct FaultyRunner {
 }
 
 impl OrderRunner for FaultyRunner {
-    fn run(&self, order: Order, ports: Ports) -> BoxFuture<'static, Outcome> {
+    fn run(&self, order: Order, context: OrderContext) -> BoxFuture<'static, Outcome> {
         let domain = order.domain().domain;
         let mut faults = self.faults.clone();
         let killed = self.killed.clone();
         let inner = Arc::clone(&self.inner);
-        let cancel = ports.cancel.clone();
+        let cancel = context.cancel.clone();
         let running = self.orders.spawn(async move {
             tokio::select! {
                 _ = faults.wait_for(|faults| !faults.hung.contains(&domain)) => {}
                 () = killed.cancelled() => return Outcome::Stopped,
             }
-            let mut running = inner.run(order, ports);
+            let mut running = inner.run(order, context);
             tokio::select! {
                 outcome = &mut running => outcome,
                 () = killed.cancelled() => {

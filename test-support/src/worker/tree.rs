@@ -374,11 +374,11 @@ mod tests {
         for (is_removal_synced, links) in [(false, 2), (true, 1)] {
             let mut tree = Tree::new();
             let file = tree.add(ROOT, "file", Node::File(Content::default()))?;
-            let directory = tree.add(ROOT, "folder", Node::Directory(BTreeMap::new()))?;
+            let directory = tree.add(ROOT, "directory", Node::Directory(BTreeMap::new()))?;
             tree.link(file, directory, "link")?;
             tree.write_out_names();
             tree.remove(directory, "link", EntryKind::File)?;
-            tree.remove(ROOT, "folder", EntryKind::Directory)?;
+            tree.remove(ROOT, "directory", EntryKind::Directory)?;
             if is_removal_synced {
                 tree.sync(ROOT)?;
             }

@@ -9,8 +9,8 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use sdm_storage_worker::order::CancelFlag;
 use sdm_storage_worker::order::Order;
+use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
-use sdm_storage_worker::order::Ports;
 use sdm_storage_worker::process::OrderRunner;
 use sdm_test_support::worker::InProcess;
 use serde_json::json;
@@ -53,16 +53,16 @@ struct KillingRunner {
 }
 
 impl OrderRunner for KillingRunner {
-    fn run(&self, order: Order, ports: Ports) -> BoxFuture<'static, Outcome> {
+    fn run(&self, order: Order, context: OrderContext) -> BoxFuture<'static, Outcome> {
         if order.resumable_placement().is_none() {
-            return self.runner.run(order, ports);
+            return self.runner.run(order, context);
         }
         let is_resumed = order.resume_point().is_some();
         let this = self.clone();
         async move {
             let outcome = match this.shared.works() && rand::random_ratio(1, KILLED_ONE_OF) {
-                true => this.strike(order, ports).await,
-                false => this.runner.run(order, ports).await,
+                true => this.strike(order, context).await,
+                false => this.runner.run(order, context).await,
             };
             if is_resumed && matches!(outcome, Outcome::Done(_)) {
                 this.shared.coverage().count("copies-resumed");
@@ -76,12 +76,12 @@ impl OrderRunner for KillingRunner {
 impl KillingRunner {
     /// Runs the copy to one of its first checkpoints, then kills all I/O processes of the worker. A short copy may
     /// finish.
-    async fn strike(&self, order: Order, mut ports: Ports) -> Outcome {
+    async fn strike(&self, order: Order, mut context: OrderContext) -> Outcome {
         let dead = CancelFlag::new();
-        let (killed, tell, dies) = (ports.cancel.clone(), ports.checkpoint.clone(), dead.clone());
+        let (killed, tell, dies) = (context.cancel.clone(), context.checkpoint.clone(), dead.clone());
         let clock = AtomicU64::new(0);
-        ports.now_ms = Arc::new(move || clock.fetch_add(PIECE_MS, Ordering::Relaxed));
-        ports.checkpoint = Arc::new(move |checkpoint| {
+        context.now_ms = Arc::new(move || clock.fetch_add(PIECE_MS, Ordering::Relaxed));
+        context.checkpoint = Arc::new(move |checkpoint| {
             if !dies.is_set() {
                 tell(checkpoint);
             }
@@ -89,7 +89,7 @@ impl KillingRunner {
                 dies.set();
             }
         });
-        let outcome = self.runner.run_until(order, ports, Some(dead.clone())).await;
+        let outcome = self.runner.run_until(order, context, Some(dead.clone())).await;
         if !dead.is_set() {
             return outcome;
         }

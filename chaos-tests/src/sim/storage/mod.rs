@@ -40,8 +40,8 @@ use sdm_storage_worker::execute;
 use sdm_storage_worker::order::CancelFlag;
 use sdm_storage_worker::order::Failure;
 use sdm_storage_worker::order::Order;
+use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
-use sdm_storage_worker::order::Ports;
 use sdm_storage_worker::process::OrderRunner;
 use sdm_test_support::worker::HostConditions;
 use sdm_test_support::worker::SimulatedFile;
@@ -243,15 +243,20 @@ pub struct Runner {
 }
 
 impl OrderRunner for Runner {
-    fn run(&self, order: Order, ports: Ports) -> BoxFuture<'static, Outcome> {
-        self.run_until(order, ports, None)
+    fn run(&self, order: Order, context: OrderContext) -> BoxFuture<'static, Outcome> {
+        self.run_until(order, context, None)
     }
 }
 
 impl Runner {
     /// Runs an order. With `dead`, its process will be killed: once the flag is set no call reaches the storage, and
     /// unsynced writes never do.
-    pub fn run_until(&self, order: Order, ports: Ports, dead: Option<CancelFlag>) -> BoxFuture<'static, Outcome> {
+    pub fn run_until(
+        &self,
+        order: Order,
+        context: OrderContext,
+        dead: Option<CancelFlag>,
+    ) -> BoxFuture<'static, Outcome> {
         let label = Arc::new(OrderLabel::of(&self.worker, &order));
         self.storage.journal.begins(&label);
         if matches!(&order, Order::BuildChain(order) if order.repair.is_some()) {
@@ -261,9 +266,9 @@ impl Runner {
             self.storage.journal.sends();
         }
         let watched = WatchedStorage { storage: self.storage.clone(), label, dead, failed: CancelFlag::new() };
-        let storage = Throttled::new(watched.clone(), &ports, Waiting::BeforeNames);
+        let storage = Throttled::new(watched.clone(), &context, Waiting::BeforeNames);
         async move {
-            let outcome = execute::run_on(&storage, order, ports).await;
+            let outcome = execute::run_on(&storage, order, context).await;
             match watched.catch_up("write", "a volume").await {
                 Ok(()) => outcome,
                 Err(error) => Outcome::Failed(Failure { message: error.to_string(), hint: String::new() }),

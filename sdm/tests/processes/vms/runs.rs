@@ -14,7 +14,7 @@ use crate::host::until;
 use serde_json::Value;
 
 /// Makes the worker wait 3 s for a guest instead of minutes.
-const NO_GUEST_WAIT: &str = "live.guest.patience=skip";
+const NO_GUEST_WAIT: &str = "live.guest.timeout=skip";
 
 #[track_caller]
 fn attachments(rig: &Rig, disk: &str) -> Vec<Value> {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use sdm_storage_worker::copy::CopyPorts;
+use sdm_storage_worker::copy::CopyContext;
 use sdm_storage_worker::copy::HeadGate;
 use sdm_storage_worker::copy::ReceiveOptions;
 use sdm_storage_worker::copy::receive_file;
@@ -131,7 +131,7 @@ pub async fn run(input: &[u8]) -> bool {
     };
     let progress = |done, total| assert!(done <= total);
     let cancel = CancelFlag::new();
-    let received = receive_file(target.clone(), options, &mut incoming, CopyPorts::plain(&progress, &cancel)).await;
+    let received = receive_file(target.clone(), options, &mut incoming, CopyContext::plain(&progress, &cancel)).await;
     assert_eq!(received.is_ok(), is_valid, "{received:?}");
     let Ok(received) = received else { return false };
     volume.resize(volume.len().next_multiple_of(ROUND_TO), 0);

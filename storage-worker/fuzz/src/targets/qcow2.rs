@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use sdm_storage_worker::copy::CopyPorts;
+use sdm_storage_worker::copy::CopyContext;
 use sdm_storage_worker::flatten::ChainBuilder;
 use sdm_storage_worker::flatten::LayerFormat;
 use sdm_storage_worker::flatten::flatten_to_raw;
@@ -144,7 +144,7 @@ fn converted(file: &Arc<SimulatedFile>, backing: Option<&str>, raw: &Arc<Simulat
     let (mut builder, cancel) = (ChainBuilder::default(), CancelFlag::new());
     builder.beneath(file.clone(), LayerFormat::Qcow2 { backing }, &cancel).expect("a checked image opens");
     let chain = builder.finish(0);
-    let (bytes, ports) = (chain.virtual_bytes(), CopyPorts::plain(&|_, _| {}, &cancel));
-    block_on(flatten_to_raw(chain, raw.clone(), bytes.next_multiple_of(4096), 1, ports)).ok()?;
+    let (bytes, context) = (chain.virtual_bytes(), CopyContext::plain(&|_, _| {}, &cancel));
+    block_on(flatten_to_raw(chain, raw.clone(), bytes.next_multiple_of(4096), 1, context)).ok()?;
     Some(content(raw)[..bytes as usize].to_vec())
 }

@@ -40,10 +40,10 @@ pub(super) const ENDING_MAX: Duration = Duration::from_secs(10);
 impl<S: Storage> Live<'_, S> {
     /// Waits until the order is not paused, and returns the speed for a new job.
     pub(super) async fn starting_speed(&self) -> Result<u64, OrderError> {
-        while self.ports.throttle.pace().paused {
+        while self.context.throttle.pace().paused {
             self.wait(POLL_MAX).await?;
         }
-        Ok(self.ports.throttle.pace().bytes_per_second)
+        Ok(self.context.throttle.pace().bytes_per_second)
     }
 
     /// Follows the disk's block job, which must be ours, and returns the first view in which it is ready or gone.
@@ -63,8 +63,8 @@ impl<S: Storage> Live<'_, S> {
                 return self.cancel_job(disk, view).await;
             }
             self.copied_bytes.store(job.done_bytes, Ordering::Relaxed);
-            (self.ports.progress)(Progress { done_bytes: job.done_bytes, total_bytes: job.total_bytes });
-            let pace = self.ports.throttle.pace();
+            (self.context.progress)(Progress { done_bytes: job.done_bytes, total_bytes: job.total_bytes });
+            let pace = self.context.throttle.pace();
             if view.is_ready() && !pace.paused {
                 return Ok(view);
             }
@@ -82,7 +82,7 @@ impl<S: Storage> Live<'_, S> {
         loop {
             if let Some(size) = self.measure(chain).await.iter().find(|size| size.volume == volume) {
                 let before = *first.get_or_insert(size.allocated_bytes);
-                (self.ports.allocated)(volume, size.allocated_bytes.saturating_sub(before));
+                (self.context.allocated)(volume, size.allocated_bytes.saturating_sub(before));
             }
             tokio::time::sleep(GROWTH_INTERVAL).await;
         }

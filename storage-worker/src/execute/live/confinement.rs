@@ -10,7 +10,7 @@ use crate::runs::apparmor::VolumeAccess;
 impl<S: Storage> Live<'_, S> {
     /// Call it before libvirt, which then loads the rules.
     pub(super) fn allow_volumes(&self) {
-        let Some(run_dir) = self.ports.run_dir.as_deref() else { return };
+        let Some(run_dir) = self.context.run_dir.as_deref() else { return };
         for disk in &self.order.disks {
             // A VM that is not confined needs no rules, and any other reports the denial.
             if let Some(volumes) = allowed(self.order, disk)

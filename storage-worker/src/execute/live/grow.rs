@@ -97,16 +97,16 @@ impl<S: Storage> Live<'_, S> {
         let present = file.stat()?.bytes;
         let bytes = if leaf.qcow2 { reserved_file_bytes(virtual_bytes)? } else { virtual_bytes };
         require_room(domain.driver(), bytes.saturating_sub(present)).await?;
-        let progress = ProgressTracker::new(self.ports, bytes).progress();
+        let progress = ProgressTracker::new(self.context, bytes).progress();
         if leaf.qcow2 {
             // Writing zeros is no alternative here, because QEMU may append a cluster at any time.
             if !file.grow(present..bytes)? {
                 tracing::warn!(volume = %leaf.volume, "the storage cannot reserve blocks for a qcow2 volume in use");
             }
-        } else if !extend_reserved(&file, bytes, &self.ports.cancel, |done| progress(done, bytes))? {
+        } else if !extend_reserved(&file, bytes, &self.context.cancel, |done| progress(done, bytes))? {
             return Err(OrderError::Stopped);
         }
-        (self.ports.allocated)(leaf.volume, file.stat()?.bytes.saturating_sub(present));
+        (self.context.allocated)(leaf.volume, file.stat()?.bytes.saturating_sub(present));
         Ok(file.sync()?)
     }
 }

@@ -29,7 +29,7 @@ use crate::runs::NoteKind;
 use crate::runs::VmLock;
 
 /// How long an attempt waits for a paused guest. It then fails, so that the transaction shows why it waits.
-const PAUSED_GUEST_PATIENCE: Duration = Duration::from_secs(3);
+const PAUSED_GUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 const PAUSED_GUEST_POLL: Duration = Duration::from_millis(100);
 
@@ -131,7 +131,7 @@ impl<S: Storage> Live<'_, S> {
 
     /// Sleeps briefly for a paused guest, which a suspend would not flush. The caller must not hold the VM's lock.
     pub(super) async fn wait_for_guest(&self, since: Instant) -> Result<(), OrderError> {
-        if since.elapsed() < PAUSED_GUEST_PATIENCE {
+        if since.elapsed() < PAUSED_GUEST_TIMEOUT {
             return self.wait(PAUSED_GUEST_POLL).await;
         }
         let name = &self.order.vm_name;

@@ -186,10 +186,10 @@ impl<S: Storage> Live<'_, S> {
         let (source, target) = if merge.kind == JobKind::Pull { (lower, upper) } else { (upper, lower) };
         if !disk.preallocated {
             // The cluster's reservation can miss what the guest has written lately.
-            let most = upper.virtual_bytes.saturating_sub(target.allocated_bytes);
-            require_room(domain.driver(), source.allocated_bytes.min(most)).await?;
+            let limit = upper.virtual_bytes.saturating_sub(target.allocated_bytes);
+            require_room(domain.driver(), source.allocated_bytes.min(limit)).await?;
             let zeros = self.zero_bytes(disk, merge).await?;
-            return match require_room(domain.driver(), source.allocated_bytes.saturating_add(zeros).min(most)).await {
+            return match require_room(domain.driver(), source.allocated_bytes.saturating_add(zeros).min(limit)).await {
                 Err(OrderError::Refused(refusal)) if zeros > 0 => {
                     let message = format!("{}, because QEMU writes {zeros} trimmed bytes as data", refusal.message);
                     let hint = "free some space for the time of the merge, or stop the VM first".to_owned();
@@ -210,6 +210,6 @@ impl<S: Storage> Live<'_, S> {
         let domain = Domain::open(self.storage, &disk.old.domain).await?;
         domain.require_placement(disk.old.placement, "").await?;
         let file = open_to_change(&domain, disk.old.placement, layer.volume).await?;
-        restore_backing(&file, new.map(|layer| layer.volume), &backing(old), self.ports)
+        restore_backing(&file, new.map(|layer| layer.volume), &backing(old), self.context)
     }
 }

@@ -41,7 +41,7 @@ impl<S: Storage> Live<'_, S> {
             let format = if layer.qcow2 { VolumeFormat::Qcow2 } else { VolumeFormat::Raw };
             let (file, known) =
                 (open_volume(&domain, placement, volume).await?, SourceVolume { volume, format, recorded });
-            verify_source(&file, &known, domain.driver().io_threads(), self.ports, || self.heartbeat()).await?;
+            verify_source(&file, &known, domain.driver().io_threads(), self.context, || self.heartbeat()).await?;
         }
         Ok(())
     }
@@ -49,7 +49,7 @@ impl<S: Storage> Live<'_, S> {
     /// Shows that the attempt has not stalled, while QEMU has no job.
     pub(super) fn heartbeat(&self) {
         let bytes = self.copied_bytes.load(std::sync::atomic::Ordering::Relaxed);
-        (self.ports.progress)(Progress { done_bytes: bytes, total_bytes: bytes });
+        (self.context.progress)(Progress { done_bytes: bytes, total_bytes: bytes });
     }
 }
 

@@ -56,7 +56,7 @@ use crate::order::LiveOrder;
 use crate::order::LiveOutcome;
 use crate::order::LiveReport;
 use crate::order::MeasureLeaves;
-use crate::order::Ports;
+use crate::order::OrderContext;
 use crate::order::Refusal;
 use crate::order::VolumeFormat;
 use crate::order::VolumeReport;
@@ -102,7 +102,7 @@ const NO_VMS_HINT: &str = "restart that worker with the option `vms`";
 struct Live<'l, S> {
     storage: &'l S,
     order: &'l LiveOrder,
-    ports: &'l Ports,
+    context: &'l OrderContext,
     /// Whether this attempt has sent a call that changes the VM.
     has_called: AtomicBool,
     /// The last progress of the block job that it follows.
@@ -113,13 +113,13 @@ struct Live<'l, S> {
 pub(super) async fn run_live<S: Storage>(
     storage: &S,
     order: &LiveOrder,
-    ports: &Ports,
+    context: &OrderContext,
 ) -> Result<LiveReport, OrderError> {
     // QEMU moves the data. A pause must not block the few calls here, because a suspended guest may wait for them.
     if order.action != LiveAction::Grow {
-        ports.throttle.exempt_storage();
+        context.throttle.exempt_storage();
     }
-    let live = Live { storage, order, ports, has_called: AtomicBool::new(false), copied_bytes: AtomicU64::new(0) };
+    let live = Live { storage, order, context, has_called: AtomicBool::new(false), copied_bytes: AtomicU64::new(0) };
     let mut report = match live.act().await {
         Err(OrderError::Refused(cause))
             if matches!(cause.code, Reason::LibvirtUnavailable | Reason::LibvirtTooOld) && live.is_untouched() =>
@@ -180,14 +180,14 @@ impl<S: Storage> Live<'_, S> {
 
     /// A worker without `--vms` has none, and can only settle a run that has ended.
     fn hypervisor(&self) -> Result<&dyn Hypervisor, HypervisorError> {
-        self.ports
+        self.context
             .hypervisor
             .as_deref()
             .ok_or_else(|| HypervisorError::Unavailable { message: NO_VMS.to_owned(), hint: NO_VMS_HINT.to_owned() })
     }
 
     fn run_dir(&self) -> Result<&dyn RunDir, OrderError> {
-        self.ports.run_dir.as_deref().ok_or_else(|| refused(Reason::VmsDisabled, NO_VMS, NO_VMS_HINT))
+        self.context.run_dir.as_deref().ok_or_else(|| refused(Reason::VmsDisabled, NO_VMS, NO_VMS_HINT))
     }
 
     /// Sends a call that changes the VM.
@@ -216,7 +216,7 @@ impl<S: Storage> Live<'_, S> {
     /// Sleeps, and fails if the attempt is being stopped. Never call it while the guest is suspended or frozen.
     async fn wait(&self, time: Duration) -> Result<(), OrderError> {
         tokio::time::sleep(time).await;
-        if self.ports.cancel.is_set() { Err(OrderError::Stopped) } else { Ok(()) }
+        if self.context.cancel.is_set() { Err(OrderError::Stopped) } else { Ok(()) }
     }
 
     /// Makes what QEMU has written to the chain's leaf durable. It does not reach QEMU's own cache of qcow2 tables.

@@ -143,7 +143,7 @@ impl<S: Storage> Live<'_, S> {
         let Some((leaf, beneath)) = disk.old.layers.split_last().filter(|(leaf, _)| leaf.qcow2) else { return Ok(()) };
         let domain = Domain::open(self.storage, &disk.old.domain).await?;
         let repaired = match open_to_change(&domain, disk.old.placement, leaf.volume).await {
-            Ok(file) => repair_if_dirty(&file, beneath.last().map(|parent| parent.volume), self.ports).map(drop),
+            Ok(file) => repair_if_dirty(&file, beneath.last().map(|parent| parent.volume), self.context).map(drop),
             Err(error) => Err(error),
         };
         match repaired {

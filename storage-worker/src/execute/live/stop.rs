@@ -19,7 +19,7 @@ use crate::order::LiveOutcome;
 pub(super) const POLL: Duration = Duration::from_millis(250);
 
 /// Longer than the 90 s that systemd gives a service to stop, and shorter than the cluster's time limit for a step.
-const PATIENCE: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A guest that is still booting misses the power button, so it is pressed again.
 const PRESS_EVERY: Duration = Duration::from_secs(10);
@@ -32,7 +32,7 @@ const END_WITHIN: Duration = Duration::from_secs(10);
 
 /// How many polls take this long. A test can make the wait short.
 pub(super) fn polls_within(time: Duration) -> u32 {
-    let time = if failpoint::skips("live.guest.patience") { time.min(PAUSE_MAX) } else { time };
+    let time = if failpoint::skips("live.guest.timeout") { time.min(PAUSE_MAX) } else { time };
     u32::try_from(time.as_millis() / POLL.as_millis()).unwrap_or(u32::MAX)
 }
 
@@ -59,7 +59,7 @@ impl<S: Storage> Live<'_, S> {
         let (name, id) = (shell_word(&self.order.vm_name), self.order.vm);
         let force = format!("power it off, which loses what the guest has not written: sdm vm stop {id} --force");
         let (mut running, mut paused) = (0, 0);
-        for _ in 0..polls_within(PATIENCE) {
+        for _ in 0..polls_within(TIMEOUT) {
             if self.hypervisor()?.state(id).await? == VmState::Running {
                 if running % polls_within(PRESS_EVERY) == 0 {
                     self.press_power_button(running == 0).await?;
@@ -74,7 +74,7 @@ impl<S: Storage> Live<'_, S> {
             }
             self.wait(POLL).await?;
         }
-        let seconds = PATIENCE.as_secs();
+        let seconds = TIMEOUT.as_secs();
         let message =
             format!("the guest of VM {name} did not shut down within {seconds} s; it keeps its disks while it runs");
         Ok(LiveOutcome::Unchanged(cause(Reason::GuestUnresponsive, message, format!("repeat the command, or {force}"))))

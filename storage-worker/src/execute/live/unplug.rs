@@ -23,7 +23,7 @@ use crate::order::LiveDisk;
 use crate::order::LiveOutcome;
 
 /// A guest that supports hot-unplugging needs a few seconds, also with PCIe's five seconds for an operator to cancel.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 impl<S: Storage> Live<'_, S> {
     pub(super) async fn unplug(&self) -> Result<LiveOutcome, OrderError> {
@@ -52,7 +52,7 @@ impl<S: Storage> Live<'_, S> {
                 return Ok(LiveOutcome::Unchanged(refusal));
             }
         }
-        for _ in 0..polls_within(PATIENCE) {
+        for _ in 0..polls_within(TIMEOUT) {
             if view.device.is_empty() {
                 self.require_closed(disk).await?;
                 self.settle_leases().await?;
@@ -62,7 +62,7 @@ impl<S: Storage> Live<'_, S> {
             self.wait(POLL).await?;
             view = self.view_if_present(disk).await?;
         }
-        let (name, seconds) = (shell_word(&self.order.vm_name), PATIENCE.as_secs());
+        let (name, seconds) = (shell_word(&self.order.vm_name), TIMEOUT.as_secs());
         Ok(LiveOutcome::Unchanged(cause(
             Reason::GuestUnresponsive,
             format!(

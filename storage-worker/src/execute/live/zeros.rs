@@ -66,7 +66,7 @@ impl<S: Storage> Live<'_, S> {
         if writes_zeros(disk, merge) {
             let (domain, (source, backing)) = (Domain::open(self.storage, &disk.old.domain).await?, merge.source());
             let file = open_volume(&domain, disk.old.placement, source.volume).await?;
-            Layer::open(file.as_ref(), backing.as_deref(), &self.ports.cancel)?.each_run(
+            Layer::open(file.as_ref(), backing.as_deref(), &self.context.cancel)?.each_run(
                 0..u64::MAX,
                 |mapped, run| {
                     bytes += if mapped == Mapped::Zero { run.end - run.start } else { 0 };
@@ -82,7 +82,7 @@ impl<S: Storage> Live<'_, S> {
         if writes_zeros(disk, merge)
             && let Err(error) = self.punch_holes(disk, merge).await
         {
-            if self.ports.cancel.is_set() {
+            if self.context.cancel.is_set() {
                 return Err(OrderError::Stopped);
             }
             tracing::warn!(volume = %merge.lower.volume, ?error, "cannot free the zeros that a commit has written");
@@ -95,7 +95,7 @@ impl<S: Storage> Live<'_, S> {
             return Ok(());
         }
         let (domain, placement) = (Domain::open(self.storage, &disk.old.domain).await?, disk.old.placement);
-        let ((source, backing), cancel) = (merge.source(), &self.ports.cancel);
+        let ((source, backing), cancel) = (merge.source(), &self.context.cancel);
         let source = open_volume(&domain, placement, source.volume).await?;
         // Its lock keeps writers out between a read and the hole.
         let reader = open_volume(&domain, placement, merge.lower.volume).await?;

@@ -57,7 +57,7 @@ impl CancelFlag {
 }
 
 /// The callbacks and channels of a running order.
-pub struct Ports {
+pub struct OrderContext {
     /// Called with the order's progress, from any thread; must not block for long.
     pub progress: Arc<dyn Fn(Progress) + Send + Sync>,
     /// Called after each checkpoint, from any thread.
@@ -79,8 +79,8 @@ pub struct Ports {
     pub run_dir: Option<Arc<dyn RunDir>>,
 }
 
-impl Ports {
-    /// Ports that discard everything, for orders without streams. Their clock does not advance.
+impl OrderContext {
+    /// A context that discards everything, for orders without streams. Its clock does not advance.
     pub fn silent() -> Self {
         Self {
             progress: Arc::new(|_| {}),
