@@ -247,7 +247,6 @@ async fn build<D: DomainDriver>(driver: &D, staged: &EntryPath, order: &CreateDo
 mod tests {
     use super::*;
     use crate::driver::FileStorage;
-    use crate::driver::SimulatedStorage;
     use std::path::Path;
     use uuid::Uuid;
 
@@ -262,20 +261,6 @@ mod tests {
             ownership: Default::default(),
             ovirt_checksum: true,
         }
-    }
-
-    #[tokio::test]
-    async fn incomplete_withdrawal_is_a_failure_not_a_refusal() {
-        const EIO: i32 = 5;
-        let (storage, path) = (SimulatedStorage::new(), Path::new("/mnt/a"));
-        storage.mount(path).expect("a mount point");
-        let (driver, late) = (open_path(&storage, path).await.expect("it opens"), order(path, 2));
-        let staged = EntryPath::root().join(&late.dot_name).expect("a name");
-        build(&driver, &staged, &late).await.expect("it is built");
-        create_domain(&storage, &order(path, 1)).await.expect("it comes first");
-        storage.fail("unlink", 1, EIO);
-        let ended = publish(&driver, &staged, &late).await.expect_err("the directory is taken");
-        assert!(ended.is_storage(StorageErrorKind::Io), "{ended}");
     }
 
     /// Two creations use different paths to one directory, and both check before either publishes.

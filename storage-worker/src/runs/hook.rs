@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio::sync::oneshot;
 
 /// The calls that wait for the worker to take them. libvirt starts few VMs at once, and further calls wait for room.
-pub(super) const QUEUED_CALLS_MAX: usize = 64;
+pub const QUEUED_CALLS_MAX: usize = 64;
 
 /// The operations that concern sdm. libvirt lists the VM as active from before `Prepare` until `Release`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,7 +54,7 @@ pub struct HookRequest {
 
 /// Calls a worker's side of the hook within one process.
 #[derive(Debug, Clone)]
-pub struct HookHandle(pub(super) Option<mpsc::Sender<HookRequest>>);
+pub struct HookHandle(pub Option<mpsc::Sender<HookRequest>>);
 
 impl HookHandle {
     /// Has the result of `sdm hook`. After a refusal of `Prepare` or `Start`, libvirt calls a release.

@@ -15,6 +15,7 @@ pub use hook::HookCall;
 pub use hook::HookHandle;
 pub use hook::HookOperation;
 pub use hook::HookRequest;
+pub use hook::QUEUED_CALLS_MAX;
 pub use run_dir::*;
 pub use socket::ask_worker;
 pub use socket::is_worker_listening;

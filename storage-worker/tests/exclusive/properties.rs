@@ -90,6 +90,7 @@ async fn bitmaps_survive_a_power_cut_in_a_merge() {
 
 #[tokio::test]
 async fn volumes_grow_and_never_shrink_without_fallocate() {
+    let _alone = ALONE.lock().await;
     for (format, preallocated) in [(VolumeFormat::Raw, false), (VolumeFormat::Raw, true), (VolumeFormat::Qcow2, true)] {
         let storage = SimulatedStorage::new();
         storage.mount(Path::new("/srv")).expect("a mount");

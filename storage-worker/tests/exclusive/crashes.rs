@@ -1,15 +1,13 @@
 //! Kills a process at each failpoint, on real files. Published data must be complete, and a retry must reach the same
-//! result as an undisturbed run. It needs a debug build, and is a separate binary because it runs itself as the dying
-//! process.
+//! result as an undisturbed run. It needs a debug build.
 
 #![cfg(debug_assertions)]
 
-#[path = "worker/fixture/mod.rs"]
-mod fixture;
-
-use fixture::VOLUME;
-use fixture::done;
-use fixture::placement_path;
+use crate::ALONE;
+use crate::fixture;
+use crate::fixture::VOLUME;
+use crate::fixture::done;
+use crate::fixture::placement_path;
 use sdm_storage_worker::data_dir::DataDir;
 use sdm_storage_worker::data_dir::DiskDataDir;
 use sdm_storage_worker::data_dir::Membership;
@@ -141,12 +139,9 @@ async fn child_carries_out_orders_until_its_failpoint() {
     }
 }
 
-/// Held by each test that starts children. A child inherits the other tests' image locks until it executes.
-static STARTS_CHILDREN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-
 #[tokio::test]
 async fn orders_have_the_same_result_after_a_crash_at_any_call() {
-    let _alone = STARTS_CHILDREN.lock().await;
+    let _alone = ALONE.lock().await;
     let (_dir, undisturbed) = stage().await;
     carry_out(life(&undisturbed)).await;
     let whole = contents(&undisturbed);
@@ -156,7 +151,8 @@ async fn orders_have_the_same_result_after_a_crash_at_any_call() {
         for call in std::iter::successors(Some(1), next) {
             let plan = format!("storage.{point}=abort@{call}");
             let (directory, domain) = stage().await;
-            let Some(output) = last_words("child_carries_out_orders_until_its_failpoint", directory.path(), &plan)
+            let Some(output) =
+                last_words("crashes::child_carries_out_orders_until_its_failpoint", directory.path(), &plan)
             else {
                 assert!(call > 1, "no order comes to {plan}");
                 break;
@@ -185,12 +181,13 @@ fn child_joins_until_its_failpoint() {
 
 #[test]
 fn worker_identity_survives_a_crash_at_any_write() {
-    let _alone = STARTS_CHILDREN.blocking_lock();
+    let _alone = ALONE.blocking_lock();
     for point in ["write", "rename"] {
         for (call, has_printed) in [(1, false), (2, true)] {
             let plan = format!("worker.directory.{point}=abort@{call}");
             let directory = tempfile::tempdir().expect("a temporary directory");
-            let output = last_words("child_joins_until_its_failpoint", directory.path(), &plan).expect("it dies");
+            let output =
+                last_words("crashes::child_joins_until_its_failpoint", directory.path(), &plan).expect("it dies");
             let again = DiskDataDir::open(directory.path()).expect("it opens again");
             assert_eq!(output.contains(&format!("I am {}", again.identity().worker)), has_printed, "{plan}");
             assert_eq!(again.membership(), None, "{plan}");

@@ -442,6 +442,7 @@ fn sound_over(bytes: &[u8], beneath: u128) -> bool {
 
 #[tokio::test]
 async fn power_cut_in_first_phase_preserves_content_and_resumes() {
+    let _alone = ALONE.lock().await;
     if !has_qemu_img("a_power_cut_at_any_call_of_the_first_half") {
         return;
     }
@@ -477,6 +478,7 @@ async fn power_cut_in_first_phase_preserves_content_and_resumes() {
 
 #[tokio::test]
 async fn power_cut_in_second_phase_leaves_old_or_new_chain() {
+    let _alone = ALONE.lock().await;
     if !has_qemu_img("a_power_cut_at_any_call_of_the_second_half") {
         return;
     }
@@ -519,6 +521,7 @@ async fn power_cut_in_second_phase_leaves_old_or_new_chain() {
 
 #[tokio::test]
 async fn full_storage_aborts_merge_and_preserves_content() {
+    let _alone = ALONE.lock().await;
     let layers = CHAINS[3];
     let directory = tempfile::tempdir().expect("a temporary directory");
     if !has_qemu_img("a_full_storage_breaks_it_off") {
@@ -545,6 +548,7 @@ async fn full_storage_aborts_merge_and_preserves_content() {
 
 #[tokio::test]
 async fn insufficient_space_is_refused_before_writing() {
+    let _alone = ALONE.lock().await;
     if !has_qemu_img("insufficient_space_is_refused_before_writing") {
         return;
     }
@@ -566,6 +570,7 @@ async fn insufficient_space_is_refused_before_writing() {
 
 #[tokio::test]
 async fn zero_clusters_are_batched() {
+    let _alone = ALONE.lock().await;
     if !has_qemu_img("zero_clusters_are_batched") {
         return;
     }
@@ -595,6 +600,7 @@ async fn zero_clusters_are_batched() {
 
 #[tokio::test]
 async fn second_phase_refusal_precedes_header_change_and_reports_it() {
+    let _alone = ALONE.lock().await;
     if !has_qemu_img("what_refuses_the_second_half_comes_before_the_header_is_changed") {
         return;
     }
@@ -637,6 +643,7 @@ async fn second_phase_refusal_precedes_header_change_and_reports_it() {
 
 #[tokio::test]
 async fn refusal_after_header_change_does_not_report_unchanged() {
+    let _alone = ALONE.lock().await;
     if !has_qemu_img("a_refusal_after_the_header_was_changed") {
         return;
     }

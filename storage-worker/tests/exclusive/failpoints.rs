@@ -1,18 +1,17 @@
 //! Injects storage errors and crashes at chosen calls, and checks that no partial placement is left. It needs a debug
-//! build, and is a separate binary because failpoints are process-wide.
+//! build.
 
 #![cfg(debug_assertions)]
 
-#[path = "worker/fixture/mod.rs"]
-mod fixture;
-
-use fixture::create_domain;
-use fixture::delete_order;
-use fixture::done;
-use fixture::images;
-use fixture::placed;
-use fixture::placement_path;
-use fixture::root;
+use crate::ALONE;
+use crate::fixture;
+use crate::fixture::create_domain;
+use crate::fixture::delete_order;
+use crate::fixture::done;
+use crate::fixture::images;
+use crate::fixture::placed;
+use crate::fixture::placement_path;
+use crate::fixture::root;
 use sdm_proto::failpoint;
 use sdm_storage_worker::domain::VolumeMetadata;
 use sdm_storage_worker::driver::DomainDriver;
@@ -37,10 +36,6 @@ use sdm_storage_worker::order::VolumeFormat;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::Command;
-use tokio::sync::Mutex;
-
-/// Failpoint plans are global to the process, so tests that arm them run one at a time.
-static TURN: Mutex<()> = Mutex::const_new(());
 
 /// Where the process under test finds its domain.
 const DOMAIN: &str = "SDM_TEST_DOMAIN";
@@ -64,7 +59,7 @@ fn names(domain: &DomainRoot) -> Vec<String> {
 
 #[tokio::test]
 async fn failed_call_fails_the_attempt_and_publishes_nothing() {
-    let _turn = TURN.lock().await;
+    let _alone = ALONE.lock().await;
     for (point, action) in [
         ("storage.fsync", "eio"),
         ("storage.fsync", "eio@3"),
@@ -87,7 +82,7 @@ async fn failed_call_fails_the_attempt_and_publishes_nothing() {
 
 #[tokio::test]
 async fn a_full_file_system_is_refused_and_leaves_nothing() {
-    let _turn = TURN.lock().await;
+    let _alone = ALONE.lock().await;
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path()).await;
     assert!(failpoint::arm("storage.write=enospc"));
@@ -100,7 +95,7 @@ async fn a_full_file_system_is_refused_and_leaves_nothing() {
 /// On NFS, the first lookup of an open can find a file that another host has replaced.
 #[tokio::test]
 async fn an_open_finds_the_file_that_replaced_the_one_it_looked_up() {
-    let _turn = TURN.lock().await;
+    let _alone = ALONE.lock().await;
     // The second and third calls are the opens with and without the page cache.
     for call in [2, 3] {
         let directory = tempfile::tempdir().expect("a temporary directory");
@@ -124,7 +119,7 @@ async fn an_open_finds_the_file_that_replaced_the_one_it_looked_up() {
 
 #[tokio::test]
 async fn a_check_calls_a_file_unreadable_whichever_read_fails() {
-    let _turn = TURN.lock().await;
+    let _alone = ALONE.lock().await;
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path()).await;
     let Order::CreateDisk(made) = create(&domain) else { unreachable!() };
@@ -164,13 +159,13 @@ async fn child_creates_a_disk_until_its_failpoint() {
 
 #[tokio::test]
 async fn crash_leaves_a_dot_directory_that_deletion_removes() {
-    let _turn = TURN.lock().await;
+    let _alone = ALONE.lock().await;
     // The directory's own sync is the last call before the rename.
     for plan in ["storage.rename=abort", "storage.fsync=abort", "storage.write=abort", "storage.chmod=abort"] {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let domain = new_domain(directory.path()).await;
         let child = Command::new(std::env::current_exe().expect("this program"))
-            .args(["--exact", "child_creates_a_disk_until_its_failpoint", "--nocapture"])
+            .args(["--exact", "failpoints::child_creates_a_disk_until_its_failpoint", "--nocapture"])
             .env("SDM_FAILPOINTS", plan)
             .env(DOMAIN, directory.path())
             .output()
@@ -184,14 +179,14 @@ async fn crash_leaves_a_dot_directory_that_deletion_removes() {
 
 #[tokio::test]
 async fn crash_after_rename_leaves_a_complete_placement() {
-    let _turn = TURN.lock().await;
+    let _alone = ALONE.lock().await;
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path()).await;
     // The sync of the directory above is the one call after the rename: count the calls of a whole run.
     let mut ended_after_rename = false;
     for call in 1..100 {
         let child = Command::new(std::env::current_exe().expect("this program"))
-            .args(["--exact", "child_creates_a_disk_until_its_failpoint", "--nocapture"])
+            .args(["--exact", "failpoints::child_creates_a_disk_until_its_failpoint", "--nocapture"])
             .env("SDM_FAILPOINTS", format!("storage.fsync=abort@{call}"))
             .env(DOMAIN, directory.path())
             .output()
@@ -228,7 +223,7 @@ fn until(what: &str, holds: impl Fn() -> bool) {
 
 #[tokio::test]
 async fn paused_resize_does_not_truncate_newer_data() {
-    let _turn = TURN.lock().await;
+    let _alone = ALONE.lock().await;
     const MIB: u64 = 1 << 20;
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path()).await;
@@ -260,7 +255,7 @@ async fn paused_resize_does_not_truncate_newer_data() {
 
 #[tokio::test]
 async fn late_qcow2_resize_keeps_the_larger_image() {
-    let _turn = TURN.lock().await;
+    let _alone = ALONE.lock().await;
     const GIB: u64 = 1 << 30;
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path()).await;
@@ -299,7 +294,7 @@ async fn late_qcow2_resize_keeps_the_larger_image() {
 /// finished and a guest has written.
 #[tokio::test]
 async fn late_attempt_does_not_affect_its_successor() {
-    let _turn = TURN.lock().await;
+    let _alone = ALONE.lock().await;
     const MIB: u64 = 1 << 20;
     for point in ["storage.truncate", "storage.rename"] {
         let directory = tempfile::tempdir().expect("a temporary directory");
@@ -323,7 +318,7 @@ async fn late_attempt_does_not_affect_its_successor() {
 
 #[tokio::test]
 async fn domain_is_not_created_under_a_vanished_mount() {
-    let _turn = TURN.lock().await;
+    let _alone = ALONE.lock().await;
     let directory = tempfile::tempdir().expect("a temporary directory");
     let path = directory.path().join("mount");
     std::fs::create_dir(&path).expect("a directory");
@@ -368,7 +363,7 @@ fn written_name(domain: &DomainRoot) -> String {
 
 #[tokio::test]
 async fn late_projection_renames_only_its_own_file_and_is_repaired_by_the_next() {
-    let _turn = TURN.lock().await;
+    let _alone = ALONE.lock().await;
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path()).await;
     placed(run(create(&domain), OrderContext::silent()).await);
@@ -402,7 +397,7 @@ async fn late_projection_renames_only_its_own_file_and_is_repaired_by_the_next()
 
 #[tokio::test]
 async fn late_projection_does_not_write_to_a_released_domain() {
-    let _turn = TURN.lock().await;
+    let _alone = ALONE.lock().await;
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path()).await;
     placed(run(create(&domain), OrderContext::silent()).await);
@@ -416,4 +411,21 @@ async fn late_projection_does_not_write_to_a_released_domain() {
     failpoint::disarm("storage.fsync");
     assert_eq!(fixture::refusal(late.join().expect("it ends")).code.as_ref(), "DOMAIN_RELEASED");
     assert_eq!(written_name(&domain), before);
+}
+
+#[tokio::test]
+async fn incomplete_withdrawal_is_a_failure_not_a_refusal() {
+    let _alone = ALONE.lock().await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let mut order = create_domain(root(directory.path(), 2));
+    (order.token, order.dot_name) = ("1-8-0".to_owned(), ".sdm-1-8-0".to_owned());
+    assert!(failpoint::arm("storage.mkdir=pause"));
+    let late = on_a_thread(Order::CreateDomain(order));
+    until("it has found the path empty", || failpoint::is_paused("storage.mkdir"));
+    new_domain(directory.path()).await;
+    assert!(failpoint::arm("storage.unlink=eio"));
+    failpoint::disarm("storage.mkdir");
+    let outcome = late.join().expect("it ends");
+    failpoint::disarm("storage.unlink");
+    assert!(matches!(outcome, Outcome::Failed(_)), "{outcome:?}");
 }

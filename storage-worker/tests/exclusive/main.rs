@@ -1,0 +1,17 @@
+//! The worker's tests that must run one at a time: see [`ALONE`].
+//!
+//! - `merge`, `properties`, `repair`, `resize`: changes in place, verified with QEMU's tools.
+//! - `crashes`, `failpoints`: crashes and storage errors at chosen calls.
+
+mod crashes;
+mod failpoints;
+#[path = "../worker/fixture/mod.rs"]
+mod fixture;
+mod merge;
+mod properties;
+mod repair;
+mod resize;
+
+/// Held by each test, for two reasons. Failpoints are global to the process. And between fork and exec, a program that
+/// another test starts holds every open file, and so keeps the lock on an image that was just closed.
+static ALONE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
