@@ -9,7 +9,7 @@ use crate::driver::InvalidEntryPath;
 use crate::driver::StorageError;
 use crate::driver::StorageErrorKind;
 
-use super::InvalidDotName;
+use super::file::InvalidDotName;
 
 #[derive(Debug, thiserror::Error)]
 pub enum DomainError {

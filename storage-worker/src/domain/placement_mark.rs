@@ -37,18 +37,18 @@ pub struct PlacementMark {
 
 impl PlacementMark {
     /// Whether the token belongs to a directory with this name.
-    pub(super) fn matches(&self, name: Uuid) -> bool {
+    pub(crate) fn matches(&self, name: Uuid) -> bool {
         let (cluster, name) = (ClusterId::from_uuid(self.cluster), PlacementId::from_uuid(name));
         self.token.parse::<Token>().is_ok_and(|token| token.matches(cluster, name))
     }
 
     /// Whether oVirt created the directory.
-    pub(super) fn is_adopted(&self) -> bool {
+    pub(crate) fn is_adopted(&self) -> bool {
         self.token == adopted_token(self.placement)
     }
 }
 
 /// The token in the mark of a directory that oVirt created.
-pub(super) fn adopted_token(placement: Uuid) -> String {
+pub(crate) fn adopted_token(placement: Uuid) -> String {
     Token::adopted(PlacementId::from_uuid(placement)).to_string()
 }

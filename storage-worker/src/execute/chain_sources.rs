@@ -10,7 +10,7 @@ use super::classify_error::OrderError;
 use super::properties::merged_bitmaps;
 use super::run::open_unlocked;
 use super::run::open_volume;
-use crate::domain::Domain;
+use crate::domain::file::Domain;
 use crate::driver::DomainDriver;
 use crate::driver::DomainFile;
 use crate::driver::EntryStat;

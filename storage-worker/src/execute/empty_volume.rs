@@ -6,8 +6,8 @@
 use uuid::Uuid;
 
 use crate::copy::is_zero;
-use crate::domain::Domain;
 use crate::domain::DomainError;
+use crate::domain::file::Domain;
 use crate::driver::DomainDriver;
 use crate::driver::DomainFile;
 

@@ -2,10 +2,10 @@
 
 use super::classify_error::OrderError;
 use super::classify_error::failed;
-use crate::domain::Domain;
 use crate::domain::DomainError;
-use crate::domain::ensure_domain_leases;
-use crate::domain::ensure_volume_lease;
+use crate::domain::file::Domain;
+use crate::domain::file::ensure_domain_leases;
+use crate::domain::file::ensure_volume_lease;
 use crate::driver::DomainDriver;
 use crate::driver::Storage;
 use crate::order::InitLeases;

@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::classify_error::OrderError;
 use super::classify_error::not_resumed;
 use crate::copy::CopyContext;
-use crate::domain::Attempt;
+use crate::domain::file::Attempt;
 use crate::driver::DomainDriver;
 use crate::driver::EntryStat;
 use crate::order::Checkpoint;

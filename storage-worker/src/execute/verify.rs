@@ -11,7 +11,7 @@ use super::classify_error::refused;
 use super::run::open_volume;
 use crate::copy::CopyError;
 use crate::copy::verify_file;
-use crate::domain::Domain;
+use crate::domain::file::Domain;
 use crate::driver::DomainDriver;
 use crate::driver::DomainFile;
 use crate::driver::Storage;

@@ -13,7 +13,7 @@ use crate::fixture::placed;
 use crate::fixture::placement_path;
 use crate::fixture::root;
 use sdm_proto::failpoint;
-use sdm_storage_worker::domain::VolumeMetadata;
+use sdm_storage_worker::domain::file::VolumeMetadata;
 use sdm_storage_worker::driver::DomainDriver;
 use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::driver::EntryPath;

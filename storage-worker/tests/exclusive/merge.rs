@@ -18,7 +18,7 @@ use crate::fixture::root;
 use crate::fixture::text;
 use crate::fixture::tool;
 use sdm_proto::reason::Reason;
-use sdm_storage_worker::domain::Domain;
+use sdm_storage_worker::domain::file::Domain;
 use sdm_storage_worker::driver::DomainDriver;
 use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::driver::EntryPath;

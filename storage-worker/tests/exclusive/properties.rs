@@ -18,7 +18,7 @@ use crate::merge::stage;
 use crate::merge::volume;
 use crate::resize::resize;
 use crate::resize::resized;
-use sdm_storage_worker::domain::Domain;
+use sdm_storage_worker::domain::file::Domain;
 use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::execute::run_on;
 use sdm_storage_worker::order::DomainRoot;

@@ -18,7 +18,7 @@ use crate::fixture::root;
 use crate::fixture::text;
 use crate::fixture::tool;
 use sdm_proto::reason::Reason;
-use sdm_storage_worker::domain::VolumeMetadata;
+use sdm_storage_worker::domain::file::VolumeMetadata;
 use sdm_storage_worker::execute::run;
 use sdm_storage_worker::order::BuildChain;
 use sdm_storage_worker::order::DomainRoot;

@@ -9,7 +9,7 @@ use crate::fixture::done;
 use crate::fixture::refusal;
 use crate::fixture::root;
 use sdm_proto::reason::Reason;
-use sdm_storage_worker::domain::DomainMetadata;
+use sdm_storage_worker::domain::file::DomainMetadata;
 use sdm_storage_worker::execute::run;
 use sdm_storage_worker::execute::run_on;
 use sdm_storage_worker::order::CreateDomain;

@@ -8,7 +8,7 @@ use crate::fixture::create_domain;
 use crate::fixture::done;
 use crate::fixture::refusal;
 use crate::fixture::root;
-use sdm_storage_worker::domain::DomainIdentity;
+use sdm_storage_worker::domain::file::DomainIdentity;
 use sdm_storage_worker::driver::DomainDriver;
 use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::driver::EntryPath;

@@ -15,7 +15,7 @@ use crate::fixture::root;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::reason::Reason;
 use sdm_proto::token::Token;
-use sdm_storage_worker::domain::DomainMetadata;
+use sdm_storage_worker::domain::file::DomainMetadata;
 use sdm_storage_worker::execute::run;
 use sdm_storage_worker::order::AttachDomain;
 use sdm_storage_worker::order::CheckPlacements;

@@ -19,7 +19,7 @@ use crate::fixture::root;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::reason::Reason;
 use sdm_proto::token::Token;
-use sdm_storage_worker::domain::VolumeMetadata;
+use sdm_storage_worker::domain::file::VolumeMetadata;
 use sdm_storage_worker::execute::run;
 use sdm_storage_worker::execute::run_on;
 use sdm_storage_worker::order::CreateDisk;

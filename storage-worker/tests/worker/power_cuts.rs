@@ -10,7 +10,7 @@ use crate::fixture::done;
 use crate::fixture::placed;
 use crate::fixture::placement;
 use crate::fixture::root;
-use sdm_storage_worker::domain::Domain;
+use sdm_storage_worker::domain::file::Domain;
 use sdm_storage_worker::driver::DomainDriver;
 use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::driver::EntryPath;

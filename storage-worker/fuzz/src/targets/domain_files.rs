@@ -5,11 +5,11 @@ use std::path::Path;
 
 use sdm_proto::ids::ClusterId;
 use sdm_proto::token::Token;
-use sdm_storage_worker::domain::Checksum;
-use sdm_storage_worker::domain::DomainMetadata;
-use sdm_storage_worker::domain::create_domain;
-use sdm_storage_worker::domain::inspect_domain;
-use sdm_storage_worker::domain::rename_domain;
+use sdm_storage_worker::domain::file::Checksum;
+use sdm_storage_worker::domain::file::DomainMetadata;
+use sdm_storage_worker::domain::file::create_domain;
+use sdm_storage_worker::domain::file::inspect_domain;
+use sdm_storage_worker::domain::file::rename_domain;
 use sdm_storage_worker::driver::DomainDriver;
 use sdm_storage_worker::driver::EntryPath;
 use sdm_storage_worker::driver::Storage;

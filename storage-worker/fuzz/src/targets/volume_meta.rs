@@ -1,6 +1,6 @@
 //! Fuzzes a volume's `.meta` file: what sdm reads, it can write again within vdsm's limits.
 
-use sdm_storage_worker::domain::VolumeMetadata;
+use sdm_storage_worker::domain::file::VolumeMetadata;
 
 pub fn seeds() -> Vec<Vec<u8>> {
     let id = "5b1c7e0a-93d4-4f6e-8a21-0c9d3e7f4b65";

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::Live;
 use super::cause;
 use super::view::View;
-use crate::domain::Domain;
+use crate::domain::file::Domain;
 use crate::driver::DomainDriver;
 use crate::driver::Storage;
 use crate::execute::classify_error::OrderError;

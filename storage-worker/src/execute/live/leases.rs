@@ -11,8 +11,8 @@ use tokio::time::Instant;
 
 use super::Live;
 use super::cause;
-use crate::domain::Domain;
-use crate::domain::ensure_volume_lease;
+use crate::domain::file::Domain;
+use crate::domain::file::ensure_volume_lease;
 use crate::driver::Storage;
 use crate::execute::classify_error::OrderError;
 use crate::hypervisor::Call;

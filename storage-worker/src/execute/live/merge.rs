@@ -13,7 +13,7 @@ use super::new_chain;
 use super::step;
 use super::view::Side;
 use super::view::View;
-use crate::domain::Domain;
+use crate::domain::file::Domain;
 use crate::driver::Storage;
 use crate::execute::chain::invalid;
 use crate::execute::classify_error::OrderError;

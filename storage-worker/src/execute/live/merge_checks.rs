@@ -3,7 +3,7 @@
 
 use super::Live;
 use super::merge::Merge;
-use crate::domain::Domain;
+use crate::domain::file::Domain;
 use crate::driver::DomainDriver;
 use crate::driver::DomainFile;
 use crate::driver::Storage;

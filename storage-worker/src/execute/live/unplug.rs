@@ -12,7 +12,7 @@ use super::step;
 use super::stop::POLL;
 use super::stop::polls_within;
 use super::view::View;
-use crate::domain::Domain;
+use crate::domain::file::Domain;
 use crate::driver::DomainFile;
 use crate::driver::ImageUsers;
 use crate::driver::Storage;

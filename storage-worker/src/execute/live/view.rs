@@ -5,7 +5,7 @@ use sdm_proto::text::shell_word;
 
 use super::Live;
 use super::cause;
-use crate::domain::Domain;
+use crate::domain::file::Domain;
 use crate::driver::DomainFile;
 use crate::driver::ImageUsers;
 use crate::driver::Storage;

@@ -8,7 +8,7 @@ use std::ops::Range;
 use super::Live;
 use super::merge::Merge;
 use crate::copy::is_zero;
-use crate::domain::Domain;
+use crate::domain::file::Domain;
 use crate::driver::DomainFile;
 use crate::driver::Storage;
 use crate::execute::classify_error::OrderError;

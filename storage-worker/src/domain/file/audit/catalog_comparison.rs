@@ -1,0 +1,235 @@
+//! Compares the catalog that a detach left in a domain with the storage. Another program, such as oVirt, may have used
+//! the domain since, and it does not update that catalog.
+
+use std::collections::BTreeSet;
+
+use sdm_proto::ovirt::ImageChange;
+use sdm_proto::ovirt::OvirtImage;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use uuid::Uuid;
+
+use crate::driver::DomainDriver;
+use crate::driver::EntryPath;
+use crate::driver::StorageErrorKind;
+use crate::order::Finding;
+use crate::order::FindingReason;
+use crate::order::FoundVolume;
+use crate::order::VolumeFormat;
+use crate::volume::RAW_ALIGNMENT;
+
+use super::inspect::CATALOG_BYTES_MAX;
+use super::inspect::Details;
+use super::inspect::volumes_of;
+use crate::domain::DomainError;
+use crate::domain::file::formats::names::CATALOG;
+use crate::domain::file::formats::names::catalog_piece;
+use crate::domain::file::open::Domain;
+use crate::domain::file::ovirt::image::ImageReader;
+use crate::domain::file::small_files::whole_file::read_text_up_to;
+
+/// Limits the text of a finding, because the findings travel in one frame with the catalog.
+const WORDS_MAX: usize = 200;
+
+/// The parts of catalog version 1 that describe files.
+#[derive(Deserialize)]
+struct Catalog {
+    contents: Contents,
+    /// In the head, the number of further pieces.
+    #[serde(default)]
+    pieces: u32,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct Contents {
+    disks: Vec<CatalogDisk>,
+    /// A shared volume is listed in one piece of the catalog only.
+    volumes: Vec<CatalogVolume>,
+}
+
+#[derive(Deserialize)]
+struct CatalogDisk {
+    placement: Uuid,
+    volumes: Vec<Uuid>,
+}
+
+#[derive(Deserialize)]
+struct CatalogVolume {
+    id: Uuid,
+    parent: Option<Uuid>,
+    format: CatalogFormat,
+    virtual_size: u64,
+    file_size: u64,
+    legal: bool,
+    blake3: Option<IgnoredAny>,
+    #[serde(default)]
+    digest: Option<IgnoredAny>,
+}
+
+#[derive(Deserialize)]
+enum CatalogFormat {
+    Raw,
+    Qcow2,
+}
+
+/// A disk of the catalog, with the volumes of its piece.
+pub(crate) struct ListedDisk<'c> {
+    disk: &'c CatalogDisk,
+    rows: &'c [CatalogVolume],
+}
+
+impl Contents {
+    /// Each disk, after the name of its directory.
+    pub fn disks(&self) -> impl Iterator<Item = (String, ListedDisk<'_>)> {
+        self.disks.iter().map(|disk| (disk.placement.to_string(), ListedDisk { disk, rows: &self.volumes }))
+    }
+}
+
+impl ListedDisk<'_> {
+    /// Reads the directory again if it differs from the catalog. `None` also if it is not this disk's directory any
+    /// more, or cannot be compared; the disk then stays illegal.
+    pub async fn read_if_changed<D: DomainDriver>(
+        &self,
+        domain: &Domain<D>,
+        reader: &mut ImageReader<'_, D>,
+    ) -> Result<Option<OvirtImage>, DomainError> {
+        let name = self.disk.placement.to_string();
+        if domain.driver().stat(&domain.image(&name)?).await?.is_none() {
+            return Ok(Some(OvirtImage { name, change: Some(ImageChange::Deleted), ..OvirtImage::default() }));
+        }
+        match compare_disk(domain, self.disk, self.rows).await {
+            Err(error) if error.is_unreadable() => return Err(error),
+            Err(_) | Ok(None | Some((FindingReason::PlacementMissing, _))) => return Ok(None),
+            Ok(Some(_)) => {}
+        }
+        let read = reader.read(self.disk.placement).await?;
+        let mut image = OvirtImage { change: Some(ImageChange::Modified), ..read.image };
+        if let Some((volume, _)) = read.old_backing_names.first() {
+            image.problem.get_or_insert(format!("the backing file name of volume {volume} has a directory"));
+        }
+        // The padding of a raw file is not a resize.
+        for volume in image.chain.iter_mut().filter(|volume| !volume.qcow2) {
+            let recorded = self.rows.iter().find(|row| row.id == volume.id).map(|row| row.virtual_size);
+            let is_padded = |size: &u64| size.checked_next_multiple_of(RAW_ALIGNMENT) == Some(volume.virtual_size);
+            volume.virtual_size = recorded.filter(is_padded).unwrap_or(volume.virtual_size);
+        }
+        Ok(Some(image))
+    }
+}
+
+type Difference = (FindingReason, String);
+
+/// The number of pieces after a catalog's head; `None` if it does not parse.
+pub(crate) fn further_pieces(head: &str) -> Option<u32> {
+    serde_json::from_str::<Catalog>(head).ok().map(|catalog| catalog.pieces)
+}
+
+/// The directory names in all pieces of the catalog.
+pub(crate) async fn catalog_placements<D: DomainDriver>(domain: &Domain<D>) -> Result<BTreeSet<String>, DomainError> {
+    Ok(read_pieces(domain).await?.iter().flat_map(Contents::disks).map(|(name, _)| name).collect())
+}
+
+/// Reads all pieces of the catalog.
+pub(crate) async fn read_pieces<D: DomainDriver>(domain: &Domain<D>) -> Result<Vec<Contents>, DomainError> {
+    let (mut pieces, mut piece, mut last) = (Vec::new(), 0, 0);
+    while piece <= last {
+        let name = if piece == 0 { CATALOG.to_owned() } else { catalog_piece(piece) };
+        let path = EntryPath::parse("dom_md")?.join(&name)?;
+        let corrupt = |reason: String| DomainError::Corrupt { entry: path.to_string(), reason };
+        let text = match read_text_up_to(domain.driver(), &path, CATALOG_BYTES_MAX).await {
+            Err(error) if error.is_storage(StorageErrorKind::NotFound) => {
+                Err(corrupt("the file is missing".to_owned()))
+            }
+            text => text,
+        };
+        let catalog: Catalog = serde_json::from_str(&text?).map_err(|error| corrupt(error.to_string()))?;
+        pieces.push(catalog.contents);
+        (piece, last) = (piece + 1, if piece == 0 { catalog.pieces } else { last });
+    }
+    Ok(pieces)
+}
+
+/// Returns the first difference of each placement that has one.
+pub(crate) async fn compare_catalog<D: DomainDriver>(
+    domain: &Domain<D>,
+    catalog: &str,
+) -> Result<Vec<Finding>, DomainError> {
+    // The member parses the catalog too, and refuses one that does not parse.
+    let Ok(Catalog { contents, .. }) = serde_json::from_str(catalog) else { return Ok(Vec::new()) };
+    let mut findings = Vec::new();
+    for disk in &contents.disks {
+        let difference = match compare_disk(domain, disk, &contents.volumes).await {
+            Ok(difference) => difference,
+            // A finding would make the disk illegal.
+            Err(error) if error.is_unreadable() => return Err(error),
+            Err(error) => Some((FindingReason::Unreadable, error.to_string())),
+        };
+        findings.extend(difference.map(|(reason, words)| Finding {
+            placement: disk.placement,
+            volume: None,
+            reason,
+            words: words.chars().take(WORDS_MAX).collect(),
+        }));
+    }
+    Ok(findings)
+}
+
+async fn compare_disk<D: DomainDriver>(
+    domain: &Domain<D>,
+    disk: &CatalogDisk,
+    rows: &[CatalogVolume],
+) -> Result<Option<Difference>, DomainError> {
+    let is_there = match domain.placement_mark(disk.placement).await {
+        // The detach removed the mark.
+        Err(error) if error.is_storage(StorageErrorKind::NotFound) => true,
+        mark => mark?.is_some_and(|mark| mark.placement == disk.placement),
+    };
+    if !is_there {
+        return Ok(Some((FindingReason::PlacementMissing, "its directory is missing or was replaced".to_owned())));
+    }
+    let (names, files) = volumes_of(domain, &domain.image(&disk.placement.to_string())?, Details::Yes).await?;
+    if let Some(added) = names.iter().find(|id| !disk.volumes.contains(id)) {
+        return Ok(Some((FindingReason::UnknownVolume, format!("volume {added} was added to its directory"))));
+    }
+    if let Some(missing) = disk.volumes.iter().find(|id| !names.contains(id)) {
+        return Ok(Some((FindingReason::VolumeMissing, format!("volume {missing} is missing"))));
+    }
+    Ok(files.iter().find_map(|file| {
+        let row = rows.iter().find(|row| row.id == file.volume)?;
+        let (reason, words) = compare_volume(row, file, disk.volumes.last() == Some(&row.id))?;
+        Some((reason, format!("volume {} {words}", row.id)))
+    }))
+}
+
+fn compare_volume(row: &CatalogVolume, file: &FoundVolume, is_leaf: bool) -> Option<Difference> {
+    let (format, size, recorded) = match row.format {
+        // oVirt does not pad raw files.
+        CatalogFormat::Raw if file.file_bytes == row.virtual_size => {
+            (VolumeFormat::Raw, file.file_bytes, row.virtual_size)
+        }
+        CatalogFormat::Raw => {
+            (VolumeFormat::Raw, file.file_bytes, row.virtual_size.checked_next_multiple_of(RAW_ALIGNMENT)?)
+        }
+        CatalogFormat::Qcow2 => (VolumeFormat::Qcow2, file.image_bytes, row.virtual_size),
+    };
+    // A missing `.meta` file says nothing about the data, and `sdm volume repair` rewrites it.
+    if let Ok(metadata) = &file.metadata {
+        if (metadata.format, metadata.parent) != (format, row.parent) {
+            return Some((FindingReason::MetadataWrong, "has another format or parent in its .meta file".to_owned()));
+        }
+        if metadata.illegal && row.legal {
+            return Some((FindingReason::MetadataWrong, "is ILLEGAL in its .meta file".to_owned()));
+        }
+    }
+    // An interrupted resize can leave a frozen volume larger than its row.
+    if size < recorded || (size > recorded && is_leaf) {
+        return Some((FindingReason::SizeWrong, format!("has a virtual size of {size} bytes, not {recorded}")));
+    }
+    // Only a volume with a recorded hash has an exact file size in the catalog.
+    ((row.blake3.is_some() || row.digest.is_some()) && file.file_bytes != row.file_size).then(|| {
+        (
+            FindingReason::HashWrong,
+            format!("was written: its file has {} bytes, not {}", file.file_bytes, row.file_size),
+        )
+    })
+}

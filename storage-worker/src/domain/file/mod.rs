@@ -1,0 +1,63 @@
+//! File domains in oVirt's version 5 file layout, and the placements in them.
+//!
+//! ```text
+//! <path>/<domain>/dom_md/{metadata,ids,leases,xleases,inbox,outbox,.sdm}
+//!                /images/.sdm-<token>/                      being built, or being deleted
+//!                /images/<placement>/{<volume>,<volume>.meta,<volume>.lease,.sdm,.sdm.switch}
+//! ```
+//!
+//! This module owns the names, the small files, and the call sequences that keep them consistent after a power failure.
+//! It derives no names or tokens. A mark that does not match an order is an error.
+//!
+//! - `open`: finds a domain and verifies its owner.
+//! - `lifecycle`, `ovirt`: what only file domains do, from their creation to their return to oVirt.
+//! - `placement`, `audit`: the directories of placements; listings and checks.
+//! - `formats`, `small_files`: names and file formats; atomic writes.
+
+mod audit;
+mod formats;
+mod lifecycle;
+mod open;
+mod ovirt;
+mod placement;
+mod small_files;
+
+pub use audit::check::check_placements;
+pub use audit::inspect::inspect_domain;
+pub use formats::identity::DomainIdentity;
+pub use formats::location::Location;
+pub use formats::metadata::Checksum;
+pub use formats::metadata::DomainMetadata;
+pub use formats::metadata::InvalidMetadata;
+pub use formats::names::DotName;
+pub use formats::names::InvalidDotName;
+pub use formats::volume_metadata::InvalidVolumeMetadata;
+pub use formats::volume_metadata::Legality;
+pub use formats::volume_metadata::VolumeMetadata;
+pub use lifecycle::adopt::adopt_domain;
+pub use lifecycle::attach::attach_domain;
+pub use lifecycle::create::create_domain;
+pub use lifecycle::delete::delete_domain;
+pub use lifecycle::detach::detach_domain;
+pub use lifecycle::detach::read_catalog_piece;
+pub use lifecycle::detach::write_catalog_piece;
+pub use lifecycle::format::format_domain;
+pub use lifecycle::probe::probe_storage;
+pub use lifecycle::rename::rename_domain;
+pub use open::Domain;
+pub use ovirt::survey::adopt_images;
+pub use placement::attempt::Attempt;
+pub use placement::delete::delete_placement;
+pub use placement::measure::measure_leaves;
+pub use placement::switch_mark::SwitchMark;
+pub use placement::switch_mark::Winner;
+pub use placement::write_meta::MetaTarget;
+pub use placement::write_meta::project_placement;
+pub use placement::writers::require_no_writer;
+pub use small_files::lease_files::ensure_domain_leases;
+pub use small_files::lease_files::ensure_volume_lease;
+
+/// The default mode of files, as vdsm makes them. The driver applies the domain's own mode instead.
+pub const FILE_MODE: u32 = 0o660;
+/// The default mode of directories.
+pub const DIRECTORY_MODE: u32 = 0o755;

@@ -1,0 +1,9 @@
+//! Builds, describes, measures and deletes the directories of placements.
+
+pub(super) mod attempt;
+pub(super) mod delete;
+pub(super) mod measure;
+pub(super) mod switch_mark;
+pub(super) mod template;
+pub(super) mod write_meta;
+pub(super) mod writers;

@@ -1,0 +1,109 @@
+//! The switch mark `.sdm.switch`, which records whether a guest has switched to the placement that holds it.
+//!
+//! The first link to its name decides, and the file is never replaced or removed before the placement is. So a host that
+//! switches and a worker that settles the VM's death always agree, and no cached lookup can mislead either.
+
+use uuid::Uuid;
+
+use crate::driver::DomainDriver;
+use crate::driver::EntryPath;
+use crate::driver::StorageErrorKind;
+
+use crate::domain::DomainError;
+use crate::domain::file::formats::names::MARK;
+use crate::domain::file::formats::names::SWITCH_MARK;
+use crate::domain::file::open::Domain;
+use crate::domain::file::small_files::atomic_replace::clear;
+use crate::domain::file::small_files::atomic_replace::is_staging_name;
+use crate::domain::file::small_files::atomic_replace::staging_name;
+use crate::domain::file::small_files::whole_file::read_text;
+use crate::domain::file::small_files::whole_file::remove;
+use crate::domain::file::small_files::whole_file::write_new;
+
+const NEW: &str = "new\n";
+const OLD: &str = "old\n";
+
+/// The chain that has every write that the guest saw acknowledged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Winner {
+    Old,
+    New,
+}
+
+/// Whether the mark says that the guest has switched. `None` if the placement has no mark.
+pub(crate) async fn has_switched<D: DomainDriver>(
+    driver: &D,
+    directory: &EntryPath,
+) -> Result<Option<bool>, DomainError> {
+    match read_text(driver, &directory.join(SWITCH_MARK)?).await {
+        Err(error) if error.is_storage(StorageErrorKind::NotFound) => Ok(None),
+        text => Ok(Some(text? == NEW)),
+    }
+}
+
+/// A claim that is ready to be made with one link.
+#[derive(Debug)]
+pub struct SwitchMark<D> {
+    domain: Domain<D>,
+    directory: EntryPath,
+    wanted: Winner,
+    /// The durable file to link. `None` if the mark exists already.
+    staged: Option<EntryPath>,
+}
+
+impl<D: DomainDriver> SwitchMark<D> {
+    /// Does all the work that needs space, so that a guest need not wait for it.
+    pub async fn stage(domain: Domain<D>, placement: Uuid, wanted: Winner, attempt: &str) -> Result<Self, DomainError> {
+        domain.require_placement(placement, "").await?;
+        let (driver, directory) = (domain.driver(), domain.image(&placement.to_string())?);
+        if driver.stat(&directory.join(SWITCH_MARK)?).await?.is_some() {
+            return Ok(Self { domain, directory, wanted, staged: None });
+        }
+        let path = directory.join(&staging_name(SWITCH_MARK, attempt)?)?;
+        if driver.stat(&path).await?.is_some() {
+            remove(driver, &path).await?;
+        }
+        let text = if wanted == Winner::New { NEW } else { OLD };
+        let staged = match write_new(driver, &path, text.as_bytes()).await {
+            Ok(()) => path,
+            // A full target must not keep the VM from starting again. Any file that does not say "new" will do.
+            Err(error)
+                if wanted == Winner::Old
+                    && matches!(error.kind, StorageErrorKind::NoSpace | StorageErrorKind::Quota) =>
+            {
+                directory.join(MARK)?
+            }
+            Err(error) => return Err(error.into()),
+        };
+        Ok(Self { domain, directory, wanted, staged: Some(staged) })
+    }
+
+    /// Creates the mark unless it exists, and returns what it durably says.
+    pub async fn claim(&self) -> Result<Winner, DomainError> {
+        let (driver, mark) = (self.domain.driver(), self.directory.join(SWITCH_MARK)?);
+        let linked = match &self.staged {
+            Some(staged) => driver.link(staged, &mark).await.map_err(Some),
+            None => Err(None),
+        };
+        let winner = match linked {
+            Ok(()) => self.wanted,
+            // Whatever the link's error was, an existing mark decides.
+            Err(cause) => match read_text(driver, &mark).await {
+                Ok(text) if text == NEW => Winner::New,
+                Ok(_) => Winner::Old,
+                Err(error) => return Err(cause.map_or(error, Into::into)),
+            },
+        };
+        driver.sync_directory(&self.directory).await?;
+        Ok(winner)
+    }
+
+    /// Removes the staging files of all attempts. Call it after a claim.
+    pub async fn remove_staged(&self) {
+        if let Err(error) =
+            clear(self.domain.driver(), &self.directory, |name| is_staging_name(name, SWITCH_MARK)).await
+        {
+            tracing::debug!(%error, "leaving a staging file until its placement is deleted");
+        }
+    }
+}
