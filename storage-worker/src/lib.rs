@@ -6,7 +6,7 @@
 //! - [`runs`]: `/run/sdm`, with the links of attached disks and the socket for libvirt's hook.
 //! - [`order`], [`driver`]: orders and outcomes as plain types; file system calls.
 //! - [`lease`], [`volume`], [`copy`]: sanlock's files and daemon; the raw and qcow2 formats; the copy engine.
-//! - [`domain`], [`flatten`], [`merge`]: oVirt file domains; chain rewriting.
+//! - [`domain`], [`flatten`], [`merge`]: domains and their file layout; chain rewriting.
 //! - [`execute`]: runs one order inside an I/O process.
 //! - [`data_dir`], [`process`], `gateway`: the worker's data directory; I/O processes; the connection to a member.
 //! - `convert`: wire assignments to orders, and outcomes to wire reports.

@@ -38,7 +38,7 @@ impl<'p> Checkpoints<'p> {
     }
 
     /// Syncs and reports a prefix that is written.
-    pub fn take<F: DomainFile>(&mut self, target: &F, prefix: Prefix) -> Result<(), CopyError> {
+    pub fn take(&mut self, target: &dyn DomainFile, prefix: Prefix) -> Result<(), CopyError> {
         if !failpoint::skips("plant.checkpoint-sync") {
             target.sync().map_err(|error| CopyError::target(error, 0))?;
         }

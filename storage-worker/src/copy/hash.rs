@@ -22,8 +22,8 @@ use crate::order::Verification;
 ///
 /// # Errors
 /// The file cannot be read or does not match, or `cancel` was set.
-pub async fn verify_file<F: DomainFile>(
-    file: &Arc<F>,
+pub async fn verify_file(
+    file: &Arc<dyn DomainFile>,
     verification: Verification,
     threads: usize,
     cancel: &CancelFlag,
@@ -43,8 +43,8 @@ pub async fn verify_file<F: DomainFile>(
 }
 
 /// Passes the hashes of the units in `range` to `take`, in order. The rest of the file counts as zeros.
-pub(crate) async fn hash_range<F: DomainFile>(
-    file: &Arc<F>,
+pub(crate) async fn hash_range(
+    file: &Arc<dyn DomainFile>,
     hashing: Hashing,
     range: Range<u64>,
     threads: usize,

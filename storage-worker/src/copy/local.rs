@@ -52,9 +52,9 @@ pub struct Copied {
 ///
 /// # Errors
 /// See [`CopyError`]. No thread touches either file after it returned.
-pub async fn copy_file<F: DomainFile>(
-    source: Arc<F>,
-    target: Arc<F>,
+pub async fn copy_file(
+    source: Arc<dyn DomainFile>,
+    target: Arc<dyn DomainFile>,
     options: CopyOptions,
     context: CopyContext<'_>,
 ) -> Result<Copied, CopyError> {
@@ -138,7 +138,7 @@ pub async fn copy_file<F: DomainFile>(
 }
 
 /// Tests with the first block of data whether the files' server copies between them.
-fn server_copies<F: DomainFile>(source: &F, target: &F) -> Result<bool, CopyError> {
+fn server_copies(source: &dyn DomainFile, target: &dyn DomainFile) -> Result<bool, CopyError> {
     let copy = |range| target.copy_on_server(source, range).map_err(|error| CopyError::target(error, 0));
     if !copy(0..0)? {
         return Ok(false);
@@ -148,9 +148,9 @@ fn server_copies<F: DomainFile>(source: &F, target: &F) -> Result<bool, CopyErro
 }
 
 /// Reflinks all data. Returns `false` if the file system refuses; the target then holds only bytes of the source.
-fn share_blocks<F: DomainFile>(
-    source: &F,
-    target: &F,
+fn share_blocks(
+    source: &dyn DomainFile,
+    target: &dyn DomainFile,
     bytes: u64,
     context: CopyContext<'_>,
 ) -> Result<bool, CopyError> {
@@ -188,9 +188,9 @@ impl UnitFailed {
 }
 
 /// Without a target, the unit is only hashed.
-fn copy_unit<S: DomainFile, T: DomainFile>(
-    source: &S,
-    target: Option<&T>,
+fn copy_unit(
+    source: &dyn DomainFile,
+    target: Option<&dyn DomainFile>,
     unit: Unit,
     hashing: Hashing,
 ) -> Result<(Unit, UnitHashes), UnitFailed> {
@@ -213,7 +213,7 @@ fn copy_unit<S: DomainFile, T: DomainFile>(
 }
 
 /// Reads a unit into a buffer and zeroes its holes.
-pub(super) fn read_unit<S: DomainFile>(source: &S, buffer: &mut [u8], unit: &Unit) -> Result<(), CopyError> {
+pub(super) fn read_unit(source: &dyn DomainFile, buffer: &mut [u8], unit: &Unit) -> Result<(), CopyError> {
     let mut filled = 0;
     for run in &unit.data {
         buffer.get_mut(filled..run.start).unwrap_or_default().fill(0);

@@ -108,8 +108,8 @@ pub struct Received {
 ///
 /// # Errors
 /// See [`CopyError`]. No thread touches the file after it returned.
-pub async fn receive_file<T: DomainFile>(
-    target: Arc<T>,
+pub async fn receive_file(
+    target: Arc<dyn DomainFile>,
     receiving: ReceiveOptions<'_>,
     incoming: &mut mpsc::Receiver<Piece>,
     context: CopyContext<'_>,
@@ -213,8 +213,8 @@ enum UnitBuffer {
     Parts { buffer: Buffer, data: Vec<Range<usize>> },
 }
 
-struct UnitWriter<'p, T> {
-    target: Arc<T>,
+struct UnitWriter<'p> {
+    target: Arc<dyn DomainFile>,
     context: CopyContext<'p>,
     bytes: u64,
     /// 0 if the size was unknown at the start.
@@ -236,7 +236,7 @@ struct UnitWriter<'p, T> {
     head: Option<Head<'p>>,
 }
 
-impl<T: DomainFile> UnitWriter<'_, T> {
+impl UnitWriter<'_> {
     /// Passes the stream's first bytes to the gate, if there is one.
     fn look_at_head(&mut self, offset: u64, part: &[u8]) -> Result<(), CopyError> {
         let Some(head) = &mut self.head else { return Ok(()) };
@@ -395,8 +395,8 @@ impl<T: DomainFile> UnitWriter<'_, T> {
     }
 }
 
-fn hash_and_write<T: DomainFile>(
-    target: &T,
+fn hash_and_write(
+    target: &dyn DomainFile,
     filling: Option<UnitBuffer>,
     index: u64,
     hashing: Hashing,

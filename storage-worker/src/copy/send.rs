@@ -60,8 +60,8 @@ pub struct Sent {
 ///
 /// # Errors
 /// See [`CopyError`]. A hash mismatch is returned before `End` is sent, so the receiver never accepts the file.
-pub async fn send_file<S: DomainFile>(
-    source: Arc<S>,
+pub async fn send_file(
+    source: Arc<dyn DomainFile>,
     sending: SendOptions,
     outgoing: &mpsc::Sender<Piece>,
     context: CopyContext<'_>,
@@ -106,7 +106,7 @@ pub async fn send_file<S: DomainFile>(
 }
 
 /// Whether the padding that rounding added is still all zeros.
-fn is_rounding<S: DomainFile>(source: &S, added: Range<u64>) -> Result<bool, CopyError> {
+fn is_rounding(source: &dyn DomainFile, added: Range<u64>) -> Result<bool, CopyError> {
     let mut bytes = vec![0; usize::try_from(added.end - added.start).unwrap_or_default()];
     source.read_at(&mut bytes, added.start).map_err(CopyError::Source)?;
     Ok(is_zero(&bytes))
@@ -126,7 +126,7 @@ impl ReadUnit {
     }
 }
 
-fn read_piece<S: DomainFile>(source: &S, unit: Unit, hashing: Hashing) -> Result<ReadUnit, CopyError> {
+fn read_piece(source: &dyn DomainFile, unit: Unit, hashing: Hashing) -> Result<ReadUnit, CopyError> {
     if unit.data.is_empty() {
         return Ok(ReadUnit::hole(unit.index, hashing));
     }

@@ -23,8 +23,8 @@ pub(super) struct Unit {
 
 /// Walks a file unit by unit. Sync the file first: some file systems do not map what is still in the cache.
 #[derive(Debug)]
-pub(super) struct Units<F> {
-    file: Arc<F>,
+pub(super) struct Units {
+    file: Arc<dyn DomainFile>,
     bytes: u64,
     /// Data at and after this offset is ignored.
     end: u64,
@@ -35,7 +35,7 @@ pub(super) struct Units<F> {
 }
 
 /// Counts the data bytes in a file's hole map. Calls `at_each` for every run, because there may be millions.
-pub(super) fn data_bytes<F: DomainFile>(file: &F, at_each: impl Fn()) -> Result<u64, StorageError> {
+pub(super) fn data_bytes(file: &dyn DomainFile, at_each: impl Fn()) -> Result<u64, StorageError> {
     let (mut at, mut total) = (0, 0_u64);
     while let Some(run) = file.next_data(at)? {
         total = total.saturating_add(run.end - run.start);
@@ -45,9 +45,14 @@ pub(super) fn data_bytes<F: DomainFile>(file: &F, at_each: impl Fn()) -> Result<
     Ok(total)
 }
 
-impl<F: DomainFile> Units<F> {
+impl Units {
     /// Walks the data in `range` of a file of `bytes` bytes. Units without data are skipped unless `visits_holes`.
-    pub fn new(file: Arc<F>, bytes: u64, range: Range<u64>, visits_holes: bool) -> Result<Self, CopyError> {
+    pub fn new(
+        file: Arc<dyn DomainFile>,
+        bytes: u64,
+        range: Range<u64>,
+        visits_holes: bool,
+    ) -> Result<Self, CopyError> {
         let (end, next) = (range.end.min(bytes), range.start / UNIT_BYTES as u64);
         let mut units = Self { file, bytes, end, next, visits_holes, run: None };
         units.run = units.run_from(range.start).map_err(CopyError::Source)?;

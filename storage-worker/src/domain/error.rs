@@ -142,6 +142,10 @@ pub enum DomainError {
 }
 
 impl DomainError {
+    pub(super) fn corrupt(entry: impl ToString, reason: impl ToString) -> Self {
+        Self::Corrupt { entry: entry.to_string(), reason: reason.to_string() }
+    }
+
     /// Whether the storage could not be read, so that nothing may be concluded about its contents.
     pub fn is_unreadable(&self) -> bool {
         matches!(self, Self::Storage(error) if error.is_unreadable())
@@ -149,5 +153,19 @@ impl DomainError {
 
     pub fn is_storage(&self, kind: StorageErrorKind) -> bool {
         matches!(self, Self::Storage(error) if error.is(kind))
+    }
+}
+
+/// Turns the error for a missing entry into `None`.
+pub(super) trait Optional<T> {
+    fn optional(self) -> Result<Option<T>, DomainError>;
+}
+
+impl<T, E: Into<DomainError>> Optional<T> for Result<T, E> {
+    fn optional(self) -> Result<Option<T>, DomainError> {
+        match self.map_err(Into::into) {
+            Err(error) if error.is_storage(StorageErrorKind::NotFound) => Ok(None),
+            result => result.map(Some),
+        }
     }
 }

@@ -1,11 +1,19 @@
 //! Storage domains, and the placements in them.
 //!
+//! - `interface`: the traits through which orders work on disks.
 //! - [`file`](mod@file): domains in a directory, in oVirt's layout.
 //! - `placement_mark`, `error`: what all kinds share.
 
 mod error;
 pub mod file;
+mod interface;
 mod placement_mark;
 
 pub use error::DomainError;
+pub use interface::Attempt;
+pub use interface::Domain;
+pub use interface::DomainKind;
+pub use interface::MetaTarget;
+pub use interface::SwitchMark;
+pub use interface::Winner;
 pub use placement_mark::PlacementMark;

@@ -229,7 +229,8 @@ impl DomainFile for FileHandle {
         }
     }
 
-    fn clone_from(&self, source: &Self, from: u64, length: u64, to: u64) -> Result<bool, StorageError> {
+    fn clone_from(&self, source: &dyn DomainFile, from: u64, length: u64, to: u64) -> Result<bool, StorageError> {
+        let Some(source) = source.downcast::<Self>() else { return Ok(false) };
         let cloned = self.call("storage.clone", || {
             clone_range::clone_range(self.buffered.as_fd(), source.buffered.as_fd(), from, length, to)
         });
@@ -240,7 +241,8 @@ impl DomainFile for FileHandle {
         }
     }
 
-    fn copy_on_server(&self, source: &Self, range: Range<u64>) -> Result<bool, StorageError> {
+    fn copy_on_server(&self, source: &dyn DomainFile, range: Range<u64>) -> Result<bool, StorageError> {
+        let Some(source) = source.downcast::<Self>() else { return Ok(false) };
         // One call has one user, who may not be able to access both files.
         if self.user != source.user {
             return Ok(false);

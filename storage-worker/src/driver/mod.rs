@@ -39,6 +39,7 @@ mod shared_sync;
 mod throttled;
 mod user;
 
+use std::any::Any;
 use std::future::Future;
 use std::ops::Range;
 use std::path::Path;
@@ -147,7 +148,7 @@ pub trait DomainDriver: Send + Sync + 'static {
 }
 
 /// An open regular file, used by several threads at once, by position.
-pub trait DomainFile: Send + Sync + 'static {
+pub trait DomainFile: Any + Send + Sync {
     fn entry(&self) -> &str;
 
     fn stat(&self) -> Result<EntryStat, StorageError>;
@@ -178,11 +179,11 @@ pub trait DomainFile: Send + Sync + 'static {
 
     /// Reflinks `length` bytes from `from` in `source` to `to` in this file. Returns `false`, having done nothing, if
     /// the file system cannot share that range.
-    fn clone_from(&self, source: &Self, from: u64, length: u64, to: u64) -> Result<bool, StorageError>;
+    fn clone_from(&self, source: &dyn DomainFile, from: u64, length: u64, to: u64) -> Result<bool, StorageError>;
 
     /// Has an NFS 4.2 server copy a range of `source` to the same range of this file. Returns `false` if the files are
     /// not on one such server, or if it refuses. An empty range only tests the former.
-    fn copy_on_server(&self, _source: &Self, _range: Range<u64>) -> Result<bool, StorageError> {
+    fn copy_on_server(&self, _source: &dyn DomainFile, _range: Range<u64>) -> Result<bool, StorageError> {
         Ok(false)
     }
 
@@ -225,6 +226,19 @@ pub trait DomainFile: Send + Sync + 'static {
     /// Whether another process holds an exclusive `flock` on the file. False where the file system has no locks.
     fn is_flocked(&self) -> bool {
         false
+    }
+}
+
+impl dyn DomainFile {
+    /// The file as the type that its driver opened. Files of different types share no blocks.
+    pub fn downcast<F: DomainFile>(&self) -> Option<&F> {
+        (self as &dyn Any).downcast_ref()
+    }
+}
+
+impl std::fmt::Debug for dyn DomainFile {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(self.entry())
     }
 }
 

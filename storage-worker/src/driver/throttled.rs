@@ -178,13 +178,15 @@ impl<F: DomainFile> DomainFile for Throttled<F> {
         Ok(())
     }
 
-    fn copy_on_server(&self, source: &Self, range: Range<u64>) -> Result<bool, StorageError> {
+    fn copy_on_server(&self, source: &dyn DomainFile, range: Range<u64>) -> Result<bool, StorageError> {
+        let Some(source) = source.downcast::<Self>() else { return Ok(false) };
         // The reads of the same range have set the pace already.
         self.gate.start(Direction::Write, 0);
         self.inner.copy_on_server(&source.inner, range)
     }
 
-    fn clone_from(&self, source: &Self, from: u64, length: u64, to: u64) -> Result<bool, StorageError> {
+    fn clone_from(&self, source: &dyn DomainFile, from: u64, length: u64, to: u64) -> Result<bool, StorageError> {
+        let Some(source) = source.downcast::<Self>() else { return Ok(false) };
         // Sharing blocks moves no data, but a pause stops it too.
         self.gate.start(Direction::Write, 0);
         self.inner.clone_from(&source.inner, from, length, to)

@@ -5,7 +5,8 @@ use std::sync::OnceLock;
 
 use super::chain::BuiltVolumes;
 use super::classify_error::OrderError;
-use super::classify_error::refused;
+use super::classify_error::invalid;
+use super::domains::Domains;
 use super::free_space::keep_free;
 use super::journal::Journal;
 use super::local_copy::copy_placement;
@@ -16,11 +17,9 @@ use super::run::validate_placement;
 use crate::copy::HeadGate;
 use crate::copy::ReceiveOptions;
 use crate::copy::receive_file;
-use crate::domain::file::Attempt;
-use crate::domain::file::Domain;
-use crate::driver::DomainDriver;
+use crate::domain::Attempt;
+use crate::domain::Domain;
 use crate::driver::DomainFile;
-use crate::driver::Storage;
 use crate::order::BuildPlacement;
 use crate::order::Checksums;
 use crate::order::OrderContext;
@@ -35,7 +34,6 @@ use crate::volume::VOLUME_BYTES_MAX;
 use crate::volume::qcow2;
 use crate::volume::qcow2::FileImage;
 use crate::volume::qcow2::HeadImage;
-use sdm_proto::reason::Reason;
 use tokio::sync::watch;
 
 /// Progress of an order over all its volumes.
@@ -64,35 +62,35 @@ impl ProgressTracker {
     }
 }
 
-pub(crate) async fn build_placement<S: Storage>(
-    storage: &S,
+pub(crate) async fn build_placement(
+    domains: Domains<'_>,
     order: &BuildPlacement,
     context: &mut OrderContext,
 ) -> Result<Vec<VolumeReport>, OrderError> {
     let placement = &order.placement;
     validate_placement(placement)?;
-    let domain = Domain::open(storage, &placement.domain).await?;
-    if let Some(volumes) = Attempt::published_already(&domain, placement).await? {
+    let domain = domains.open(&placement.domain).await?;
+    if let Some(volumes) = domain.published(placement).await? {
         return Ok(volumes);
     }
     match &order.source {
-        Source::Local(from) => copy_placement(storage, &domain, order, from, context).await,
+        Source::Local(from) => copy_placement(domains, &*domain, order, from, context).await,
         Source::Pull | Source::PullCopy | Source::Import => {
-            let attempt = Attempt::begin(&domain, placement).await?;
-            let received = receive_volumes(&domain, &attempt, order, context).await;
+            let attempt = domain.begin(placement).await?;
+            let received = receive_volumes(&*domain, &*attempt, order, context).await;
             finish(attempt, received.map(BuiltVolumes::durable)).await
         }
     }
 }
 
-async fn receive_volumes<D: DomainDriver>(
-    domain: &Domain<D>,
-    attempt: &Attempt<'_, D>,
+async fn receive_volumes(
+    domain: &dyn Domain,
+    attempt: &dyn Attempt,
     order: &BuildPlacement,
     context: &mut OrderContext,
 ) -> Result<Vec<VolumeReport>, OrderError> {
     let Some(mut incoming) = context.incoming.take() else {
-        return Err(refused(Reason::InvalidOrder, "the order has no incoming stream", ""));
+        return Err(invalid("the order has no incoming stream"));
     };
     let is_import = order.source == Source::Import;
     let mut tracker = ProgressTracker::new(context, 0);
@@ -124,7 +122,7 @@ async fn receive_volumes<D: DomainDriver>(
             head: is_judged.then_some(HeadGate { bytes: qcow2::HEAD_BYTES, is_wanted: &is_wanted }),
             verification: spec.verification,
             stamp: &journal.stamp,
-            threads: domain.driver().io_threads(),
+            threads: domain.io_threads(),
         };
         let (written, watched) = watch::channel(0);
         let watched_progress = |done, bytes| {
@@ -135,11 +133,11 @@ async fn receive_volumes<D: DomainDriver>(
             }
         };
         let received = {
-            let checkpoint = journal.checkpoints(spec, (order.source == Source::PullCopy).then_some(&target));
+            let checkpoint = journal.checkpoints(spec, (order.source == Source::PullCopy).then_some(&*target));
             let copy_context = journal.context(spec, &watched_progress, &checkpoint);
             tokio::select! {
                 biased;
-                error = keep_free(domain.driver(), watched) => return Err(error),
+                error = keep_free(domain, watched) => return Err(error),
                 received = receive_file(target.clone(), receiving, &mut incoming, copy_context) => received,
             }
         };
@@ -172,9 +170,9 @@ async fn receive_volumes<D: DomainDriver>(
     Ok(reports)
 }
 
-pub(crate) fn report<F: DomainFile>(
+pub(crate) fn report(
     spec: &VolumeSpec,
-    file: &F,
+    file: &dyn DomainFile,
     true_bytes: Option<u64>,
     checksums: Checksums,
     qcow2: Option<Qcow2Facts>,

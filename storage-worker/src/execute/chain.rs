@@ -8,16 +8,18 @@ use super::build::ProgressTracker;
 use super::build::report;
 use super::chain_sources::Sources;
 use super::classify_error::OrderError;
+use super::classify_error::invalid;
 use super::classify_error::refused;
 use super::classify_error::require_size;
+use super::domains::Domains;
 use super::free_space::require_room;
 use super::journal::Journal;
 use super::journal::stamp_of;
-use super::merge::format_name;
+use super::merge::backing_file;
 use super::merge::rebase_in_attempt;
 use super::merge::refused_to_rebase;
+use super::new_volume::format_empty_volume;
 use super::new_volume::mirror_target;
-use super::new_volume::new_volume;
 use super::properties::reserve_qcow2;
 use super::properties::reserved_file_bytes;
 use super::repair::prepare_template;
@@ -25,16 +27,14 @@ use super::repair::repair_source;
 use super::run::finish;
 use super::run::validate_placement;
 use super::verify::verify_source;
+use super::volumes::layer_format;
 use crate::copy::CopyOptions;
 use crate::copy::copy_file;
 use crate::copy::verify_file;
-use crate::domain::file::Attempt;
-use crate::domain::file::Domain;
-use crate::driver::DomainDriver;
+use crate::domain::Attempt;
+use crate::domain::Domain;
 use crate::driver::DomainFile;
-use crate::driver::Storage;
 use crate::flatten::ChainBuilder;
-use crate::flatten::LayerFormat;
 use crate::flatten::flatten_to_qcow2;
 use crate::flatten::flatten_to_raw;
 use crate::order::BuildChain;
@@ -52,50 +52,51 @@ use crate::volume::qcow2::Header;
 use sdm_proto::reason::Reason;
 
 /// The reports of the built volumes, and the files that still need a sync.
-pub(crate) struct BuiltVolumes<F> {
+pub(crate) struct BuiltVolumes {
     pub reports: Vec<VolumeReport>,
-    pub unsynced: Vec<F>,
+    pub unsynced: Vec<Arc<dyn DomainFile>>,
 }
 
-impl<F> BuiltVolumes<F> {
+impl BuiltVolumes {
     pub fn durable(reports: Vec<VolumeReport>) -> Self {
         Self { reports, unsynced: Vec::new() }
     }
 }
 
-pub(crate) async fn build_chain<S: Storage>(
-    storage: &S,
+pub(crate) async fn build_chain(
+    domains: Domains<'_>,
     order: &BuildChain,
     context: &OrderContext,
 ) -> Result<Vec<VolumeReport>, OrderError> {
-    match (order.rebase, build(storage, order, context).await) {
+    match (order.rebase, build(domains, order, context).await) {
         (Some(volume), Err(OrderError::Refused(refusal))) => {
-            Err(refused_to_rebase(storage, order, volume, refusal).await)
+            Err(refused_to_rebase(domains, order, volume, refusal).await)
         }
         (_, built) => built,
     }
 }
 
-async fn build<S: Storage>(
-    storage: &S,
+async fn build(
+    domains: Domains<'_>,
     order: &BuildChain,
     context: &OrderContext,
 ) -> Result<Vec<VolumeReport>, OrderError> {
     validate_placement(&order.placement)?;
     require_chain(order)?;
-    let domain = Domain::open(storage, &order.placement.domain).await?;
-    if let Some(volumes) = Attempt::published_already(&domain, &order.placement).await? {
+    let domain = domains.open(&order.placement.domain).await?;
+    if let Some(volumes) = domain.published(&order.placement).await? {
         return Ok(volumes);
     }
     if let (Some(volume), Some(source)) = (order.repair, &order.source) {
-        repair_source(&domain, source, volume, context).await?;
+        repair_source(&*domain, source, volume, context).await?;
     }
     let sources = match &order.source {
-        Some(source) => Some(Sources::open(storage, source, order, context).await?),
+        Some(source) => Some(Sources::open(domains, source, order, context).await?),
         None => None,
     };
-    let attempt = Attempt::begin(&domain, &order.placement).await?;
-    let made = ChainBuild { domain: &domain, attempt: &attempt, order, sources: sources.as_ref(), context }.all().await;
+    let attempt = domain.begin(&order.placement).await?;
+    let made =
+        ChainBuild { domain: &*domain, attempt: &*attempt, order, sources: sources.as_ref(), context }.all().await;
     if let Some(volume) = order.rebase {
         // The sources' read locks would block the rebase.
         drop(sources);
@@ -107,9 +108,9 @@ async fn build<S: Storage>(
 
 /// Publishes a chain in which one volume gets a new backing file. The header change cannot be undone, so it comes after
 /// every write that needs space.
-async fn finish_rebased<D: DomainDriver>(
-    attempt: Attempt<'_, D>,
-    made: Result<BuiltVolumes<D::File>, OrderError>,
+async fn finish_rebased(
+    attempt: Box<dyn Attempt + '_>,
+    made: Result<BuiltVolumes, OrderError>,
     order: &BuildChain,
     volume: Uuid,
 ) -> Result<Vec<VolumeReport>, OrderError> {
@@ -119,7 +120,7 @@ async fn finish_rebased<D: DomainDriver>(
             (report.hash, report.digest) = (None, None);
         }
         attempt.complete(&reports, unsynced).await?;
-        rebase_in_attempt(&attempt, order, volume).await?;
+        rebase_in_attempt(&*attempt, order, volume).await?;
         Ok(reports)
     };
     match rebased.await {
@@ -129,10 +130,6 @@ async fn finish_rebased<D: DomainDriver>(
         }
         Err(error) => finish(attempt, Err(error)).await,
     }
-}
-
-pub(super) fn invalid(message: impl Into<String>) -> OrderError {
-    refused(Reason::InvalidOrder, message, "")
 }
 
 /// Verifies that each volume's parent is the previous volume, and that each volume has a source.
@@ -168,22 +165,22 @@ fn require_chain(order: &BuildChain) -> Result<(), OrderError> {
     Ok(())
 }
 
-struct ChainBuild<'b, D: DomainDriver> {
-    domain: &'b Domain<D>,
-    attempt: &'b Attempt<'b, D>,
+struct ChainBuild<'b> {
+    domain: &'b dyn Domain,
+    attempt: &'b dyn Attempt,
     order: &'b BuildChain,
-    sources: Option<&'b Sources<'b, D::File>>,
+    sources: Option<&'b Sources<'b>>,
     context: &'b OrderContext,
 }
 
-impl<D: DomainDriver> ChainBuild<'_, D> {
-    async fn all(&self) -> Result<BuiltVolumes<D::File>, OrderError> {
+impl ChainBuild<'_> {
+    async fn all(&self) -> Result<BuiltVolumes, OrderError> {
         let mut tracker = ProgressTracker::new(self.context, self.total_bytes());
         let mut made = BuiltVolumes::durable(Vec::new());
         let resumed = self.order.resume.as_ref();
         let stamp = stamp_of(self.sources.into_iter().flat_map(Sources::stats), resumed)?;
         if let Some(sources) = self.sources.filter(|_| resumed.is_none_or(|point| point.volumes().next().is_none())) {
-            require_room(self.domain.driver(), sources.copied_bytes(self.order)).await?;
+            require_room(self.domain, sources.copied_bytes(self.order)).await?;
         }
         let mut journal =
             Journal::begin(self.attempt, &self.order.placement, resumed, Some(stamp), self.context).await?;
@@ -227,21 +224,21 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         layers.map(|(spec, layer)| self.bytes_of(spec, layer)).fold(0, u64::saturating_add)
     }
 
-    fn sources(&self) -> Result<&Sources<'_, D::File>, OrderError> {
+    fn sources(&self) -> Result<&Sources<'_>, OrderError> {
         self.sources.ok_or_else(|| invalid("the order has no source"))
     }
 
     /// The backing file for the layer's header.
     fn backing(&self, index: usize) -> Option<BackingFile> {
         let beneath = index.checked_sub(1).and_then(|index| self.order.placement.volumes.get(index))?;
-        Some(BackingFile { name: beneath.volume.to_string(), format: format_name(beneath.format) })
+        Some(backing_file(beneath.volume, beneath.format))
     }
 
     async fn fresh(
         &self,
         index: usize,
         spec: &VolumeSpec,
-        made: &mut BuiltVolumes<D::File>,
+        made: &mut BuiltVolumes,
         tracker: &ProgressTracker,
     ) -> Result<VolumeReport, OrderError> {
         let file = self.attempt.create_empty_volume(spec.volume).await?;
@@ -250,18 +247,18 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         let report = match mirrored {
             Some(bytes) => {
                 self.attempt.set_mirror_target();
-                mirror_target(&file, spec, bytes, backing.as_ref(), self.context, tracker)?
+                mirror_target(&*file, spec, bytes, backing.as_ref(), self.context, tracker)?
             }
             None => {
                 let seen = self.backing_virtual_bytes(index)?;
                 let spec =
                     VolumeSpec { virtual_bytes: spec.virtual_bytes.map(|asked| asked.max(seen)), ..spec.clone() };
-                format_empty_volume(&file, &spec, backing.as_ref(), self.context, tracker)?
+                format_empty_volume(&*file, &spec, backing.as_ref(), self.context, tracker)?
             }
         };
         // Under a guest libvirt passes the bitmaps on, because only QEMU has their content.
         if let Some(sources) = self.sources.filter(|_| !self.order.under_guest) {
-            sources.pass_on_bitmaps(spec, &file, self.context)?;
+            sources.pass_on_bitmaps(spec, &*file, self.context)?;
         }
         let stat = file.stat()?;
         made.unsynced.push(file);
@@ -278,14 +275,14 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
             return self.sources()?.virtual_bytes_in_use(known.volume);
         }
         let below = layer(2).map(|spec| spec.volume.to_string());
-        let backing = below.as_deref().map_or(Backing::None, Backing::Named);
+        let backing = Backing::of(below.as_deref());
         Ok(Header::read_layer(&FileImage::new(open.file.as_ref())?, backing)?.virtual_bytes)
     }
 
     async fn link(
         &self,
         spec: &VolumeSpec,
-        journal: &mut Journal<'_, D>,
+        journal: &mut Journal<'_>,
         tracker: &mut ProgressTracker,
     ) -> Result<VolumeReport, OrderError> {
         let sources = self.sources()?;
@@ -293,9 +290,9 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         if known.format != spec.format {
             return Err(invalid(format!("cannot change the format of volume {} with a hard link", spec.volume)));
         }
-        let same_domain = sources.chain.at.domain.domain == self.domain.root().domain;
+        let same_domain = sources.chain.at.domain.domain == self.order.placement.domain.domain;
         let may_link = same_domain && journal.done(spec).is_none();
-        if !may_link || !self.attempt.link_volume(sources.chain.at.placement, spec.volume).await? {
+        if !may_link || !self.attempt.share_volume(sources.chain.at.placement, spec.volume).await? {
             if !open.is_locked {
                 let message = format!("cannot link volume {}, and a copy cannot replace a file in use", spec.volume);
                 let hint = "stop the VM for this operation, or move the disk to storage that has hard links";
@@ -321,7 +318,7 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         &self,
         spec: &VolumeSpec,
         volume: Uuid,
-        journal: &Journal<'_, D>,
+        journal: &Journal<'_>,
         tracker: &mut ProgressTracker,
     ) -> Result<VolumeReport, OrderError> {
         let (known, open) = self.sources()?.get(volume)?;
@@ -330,11 +327,11 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         }
         let progress = tracker.progress();
         let target = journal.open(spec, &progress).await?;
-        let checkpoint = journal.checkpoints(spec, (spec.volume != volume).then_some(&target));
+        let checkpoint = journal.checkpoints(spec, (spec.volume != volume).then_some(&*target));
         let options = CopyOptions {
             verification: Verification { recorded: known.recorded, ..spec.verification },
             may_share_blocks: !spec.preallocated,
-            threads: self.domain.driver().io_threads(),
+            threads: self.domain.io_threads(),
         };
         let copied =
             copy_file(open.file.clone(), target.clone(), options, journal.context(spec, &progress, &checkpoint))
@@ -355,7 +352,7 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         index: usize,
         spec: &VolumeSpec,
         volumes: &[Uuid],
-        journal: &Journal<'_, D>,
+        journal: &Journal<'_>,
         tracker: &mut ProgressTracker,
     ) -> Result<VolumeReport, OrderError> {
         let sources = self.sources()?;
@@ -365,10 +362,7 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         let mut below = None::<String>;
         for (position, known) in taken {
             let (_, open) = sources.get(known.volume)?;
-            let format = match known.format {
-                VolumeFormat::Raw => LayerFormat::Raw,
-                VolumeFormat::Qcow2 => LayerFormat::Qcow2 { backing: below.as_deref() },
-            };
+            let format = layer_format(known.format, below.as_deref());
             let (file, cancel) = (open.file.clone(), &self.context.cancel);
             if position < beneath || !sources.is_superseded || sources.chain.foreign.contains(&known.volume) {
                 builder.beneath(file, format, cancel)?;
@@ -399,7 +393,7 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         }
         let is_reserved_qcow2 = spec.preallocated && spec.format == VolumeFormat::Qcow2;
         let reserved = if is_reserved_qcow2 { reserved_file_bytes(virtual_bytes)? } else { 0 };
-        let (progress, threads) = (tracker.progress(), self.domain.driver().io_threads());
+        let (progress, threads) = (tracker.progress(), self.domain.io_threads());
         for volume in volumes {
             let (known, open) = sources.get(*volume)?;
             // The flatten verifies digests while it reads, but BLAKE3 needs a pass of its own.
@@ -423,11 +417,10 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
             let heartbeat = || progress(virtual_bytes, virtual_bytes);
             let parent = spec.parent.map(|parent| parent.to_string());
             let file = self.attempt.change_volume(spec.volume).await?;
-            bitmaps.store(&file, parent.as_deref().map_or(Backing::None, Backing::Named), &self.context.cancel)?;
-            reserve_qcow2(&file, spec, reserved, self.context, |_| heartbeat())?;
+            bitmaps.store(&*file, Backing::of(parent.as_deref()), &self.context.cancel)?;
+            reserve_qcow2(&*file, spec, reserved, self.context, |_| heartbeat())?;
             let verification = Verification { recorded: Default::default(), ..spec.verification };
-            checksums =
-                verify_file(&Arc::new(file), verification, threads, &self.context.cancel, |_, _| heartbeat()).await?;
+            checksums = verify_file(&file, verification, threads, &self.context.cancel, |_, _| heartbeat()).await?;
         }
         let true_bytes = spec.true_bytes.or(Some(asked).filter(|asked| *asked != virtual_bytes));
         let spec = VolumeSpec { virtual_bytes: Some(virtual_bytes), ..spec.clone() };
@@ -436,7 +429,7 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
 
     /// Returns how many source layers are below the flattened ones, and verifies that the target has the same lower
     /// layers.
-    fn beneath(&self, index: usize, volumes: &[Uuid], sources: &Sources<'_, D::File>) -> Result<usize, OrderError> {
+    fn beneath(&self, index: usize, volumes: &[Uuid], sources: &Sources<'_>) -> Result<usize, OrderError> {
         let first = volumes.first().ok_or_else(|| invalid("a flatten needs at least one volume"))?;
         let start = sources.position(*first)?;
         let found = sources.chain.volumes.iter().skip(start).map(|known| known.volume);

@@ -5,16 +5,14 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
-use super::chain::invalid;
 use super::classify_error::OrderError;
+use super::classify_error::invalid;
+use super::domains::Domains;
 use super::properties::merged_bitmaps;
-use super::run::open_unlocked;
-use super::run::open_volume;
-use crate::domain::file::Domain;
-use crate::driver::DomainDriver;
+use super::volumes::open_unlocked;
+use super::volumes::open_volume;
 use crate::driver::DomainFile;
 use crate::driver::EntryStat;
-use crate::driver::Storage;
 use crate::order::BuildChain;
 use crate::order::LayerSource;
 use crate::order::OrderContext;
@@ -33,34 +31,30 @@ use crate::volume::qcow2::virtual_bytes_in;
 use sdm_proto::reason::Reason;
 
 /// An open source volume.
-pub(super) struct OpenVolume<F> {
-    pub file: Arc<F>,
+pub(super) struct OpenVolume {
+    pub file: Arc<dyn DomainFile>,
     pub stat: EntryStat,
     /// Whether writers are locked out. False only for a volume that a guest uses and that is not copied.
     pub is_locked: bool,
 }
 
 /// The chain that is built from.
-pub(super) struct Sources<'o, F> {
+pub(super) struct Sources<'o> {
     pub chain: &'o SourceChain,
     /// In the chain's order. A volume that no layer needs is opened only if the new placement supersedes it.
-    files: Vec<Option<OpenVolume<F>>>,
+    files: Vec<Option<OpenVolume>>,
     /// Whether the new placement replaces this one, so that whatever it does not take over is lost.
     pub is_superseded: bool,
 }
 
-impl<'o, F: DomainFile> Sources<'o, F> {
-    pub async fn open<S, D>(
-        storage: &S,
+impl<'o> Sources<'o> {
+    pub async fn open(
+        domains: Domains<'_>,
         chain: &'o SourceChain,
         order: &BuildChain,
         context: &OrderContext,
-    ) -> Result<Self, OrderError>
-    where
-        S: Storage<Driver = D>,
-        D: DomainDriver<File = F>,
-    {
-        let domain = Domain::open(storage, &chain.at.domain).await?;
+    ) -> Result<Self, OrderError> {
+        let domain = domains.open(&chain.at.domain).await?;
         let mark = domain.require_placement(chain.at.placement, &chain.at.token).await?;
         let is_superseded = mark.disk.is_some() && mark.disk == order.placement.disk;
         let mut files = Vec::new();
@@ -71,8 +65,8 @@ impl<'o, F: DomainFile> Sources<'o, F> {
             }
             let is_locked = !order.under_guest || is_copied(chain, order, volume.volume);
             let opened = match is_locked {
-                true => open_volume(&domain, chain.at.placement, volume.volume).await,
-                false => open_unlocked(&domain, chain.at.placement, volume.volume).await.map(Arc::new),
+                true => open_volume(&*domain, chain.at.placement, volume.volume).await,
+                false => open_unlocked(&*domain, chain.at.placement, volume.volume).await,
             };
             match opened {
                 // A revert is how an operator recovers from a lost leaf.
@@ -99,7 +93,7 @@ impl<'o, F: DomainFile> Sources<'o, F> {
         let is_frozen = order.placement.volumes.last().is_some_and(|top| top.parent == Some(leaf.volume));
         if is_frozen && leaf.format == VolumeFormat::Qcow2 {
             let parent = beneath.last().map(|known| known.volume.to_string());
-            let backing = parent.as_deref().map_or(Backing::None, Backing::Named);
+            let backing = Backing::of(parent.as_deref());
             check_layer(&FileImage::new(self.get(leaf.volume)?.1.file.as_ref())?, backing, &context.cancel)?;
         }
         Ok(())
@@ -107,19 +101,24 @@ impl<'o, F: DomainFile> Sources<'o, F> {
 
     /// Gives a new volume the bitmaps of its parent, if that was the disk's leaf until now. A clone is another disk,
     /// and a revert undoes writes without a record, so both need a full backup.
-    pub fn pass_on_bitmaps(&self, spec: &VolumeSpec, file: &F, context: &OrderContext) -> Result<(), OrderError> {
+    pub fn pass_on_bitmaps(
+        &self,
+        spec: &VolumeSpec,
+        file: &dyn DomainFile,
+        context: &OrderContext,
+    ) -> Result<(), OrderError> {
         let Some((leaf, beneath)) = self.chain.volumes.split_last() else { return Ok(()) };
         if !self.is_superseded || spec.parent != Some(leaf.volume) || leaf.format != VolumeFormat::Qcow2 {
             return Ok(());
         }
         let below = beneath.last().map(|known| known.volume.to_string());
-        let backing = below.as_deref().map_or(Backing::None, Backing::Named);
+        let backing = Backing::of(below.as_deref());
         let frozen = LayerBitmaps::read(self.get(leaf.volume)?.1.file.as_ref(), backing)?;
         Ok(BitmapSet::inherited(&frozen).store(file, Backing::Named(&leaf.volume.to_string()), &context.cancel)?)
     }
 
     /// The bitmaps of the volume that replaces these layers. A copy is another disk, which has no backups yet.
-    pub fn merged_bitmaps(&self, replaced: Range<usize>) -> Result<BitmapSet<'_, F>, OrderError> {
+    pub fn merged_bitmaps(&self, replaced: Range<usize>) -> Result<BitmapSet<'_>, OrderError> {
         let layers = self.chain.volumes.iter().zip(&self.files).filter(|_| self.is_superseded);
         let layers: Vec<_> = layers.map_while(|(known, open)| Some((known, open.as_ref()?.file.as_ref()))).collect();
         merged_bitmaps(&layers, replaced)
@@ -142,7 +141,7 @@ impl<'o, F: DomainFile> Sources<'o, F> {
             return Err(Qcow2Error::WouldBeLost { what: "internal snapshots".to_owned(), hint }.into());
         }
         let parent = self.chain.volumes.iter().rev().nth(1).map(|known| known.volume.to_string());
-        let backing = parent.as_deref().map_or(Backing::None, Backing::Named);
+        let backing = Backing::of(parent.as_deref());
         // QEMU can change the leaf while it is read.
         if leaf.format == VolumeFormat::Qcow2
             && let Ok(bitmaps) = LayerBitmaps::read(self.get(volume)?.1.file.as_ref(), backing)
@@ -176,7 +175,7 @@ impl<'o, F: DomainFile> Sources<'o, F> {
         position(self.chain, volume)
     }
 
-    pub fn get(&self, volume: Uuid) -> Result<(&'o SourceVolume, &OpenVolume<F>), OrderError> {
+    pub fn get(&self, volume: Uuid) -> Result<(&'o SourceVolume, &OpenVolume), OrderError> {
         let position = self.position(volume)?;
         match (self.chain.volumes.get(position), self.files.get(position)) {
             (Some(known), Some(Some(open))) => Ok((known, open)),
@@ -186,7 +185,7 @@ impl<'o, F: DomainFile> Sources<'o, F> {
 }
 
 /// The fields that both versions of a qcow2 header have.
-fn head_of<F: DomainFile>(open: &OpenVolume<F>) -> Result<[u8; 72], OrderError> {
+fn head_of(open: &OpenVolume) -> Result<[u8; 72], OrderError> {
     let mut head = [0; 72];
     open.file.read_at(&mut head, 0)?;
     Ok(head)

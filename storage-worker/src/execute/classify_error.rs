@@ -202,12 +202,9 @@ impl From<CopyError> for OrderError {
         let message = chain(&error);
         match error {
             CopyError::Cancelled => Self::Stopped,
-            CopyError::NoSpace { missing_bytes, .. } => Self::Refused(Refusal {
-                code: Reason::NoSpace,
-                message,
-                hint: "free some space on the target, or choose another domain".to_owned(),
-                missing_bytes: Some(missing_bytes),
-            }),
+            CopyError::NoSpace { missing_bytes, .. } => {
+                no_space(message, "free some space on the target, or choose another domain", missing_bytes)
+            }
             CopyError::Source(ref source) | CopyError::Target(ref source) => match storage_refusal(source) {
                 Some((code, hint)) => refused(code, message, hint),
                 None => failed(&error, storage_hint(source.kind)),
@@ -248,12 +245,11 @@ impl From<FlattenError> for OrderError {
                 Some(code) => refused(code, message, source.hint()),
                 None => failed(&source, source.hint()),
             },
-            FlattenError::NoRoom { needed, free } => Self::Refused(Refusal {
-                code: Reason::NoSpace,
+            FlattenError::NoRoom { needed, free } => no_space(
                 message,
-                hint: "free some space there (`sdm gc run`); nothing was written".to_owned(),
-                missing_bytes: Some(needed.saturating_sub(free)),
-            }),
+                "free some space there (`sdm gc run`); nothing was written",
+                needed.saturating_sub(free),
+            ),
             FlattenError::Changed { .. } => refused(Reason::HashMismatch, message, VOLUME_CHANGED),
             FlattenError::Order(_) => refused(Reason::InvalidOrder, message, ""),
         }
@@ -283,4 +279,13 @@ pub(crate) fn require_size(bytes: u64) -> Result<(), OrderError> {
             Err(refused(Reason::SizeInvalid, message, ""))
         }
     }
+}
+
+pub(super) fn invalid(message: impl Into<String>) -> OrderError {
+    refused(Reason::InvalidOrder, message, "")
+}
+
+pub(super) fn no_space(message: String, hint: &str, missing_bytes: u64) -> OrderError {
+    let (hint, missing_bytes) = (hint.to_owned(), Some(missing_bytes));
+    OrderError::Refused(Refusal { code: Reason::NoSpace, message, hint, missing_bytes })
 }

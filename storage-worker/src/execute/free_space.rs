@@ -2,9 +2,9 @@
 //! not enough: an import may have none, and the catalog can miss what a guest wrote.
 
 use super::classify_error::OrderError;
+use super::classify_error::no_space;
 use super::classify_error::refused;
-use crate::driver::DomainDriver;
-use crate::order::Refusal;
+use crate::domain::Domain;
 use sdm_proto::reason::Reason;
 use tokio::sync::watch;
 
@@ -22,28 +22,27 @@ pub(crate) fn floor_bytes(total_bytes: u64) -> u64 {
 }
 
 /// Refuses a copy whose sources take more space than is free now.
-pub(super) async fn require_room(driver: &impl DomainDriver, needed: u64) -> Result<(), OrderError> {
+pub(super) async fn require_room(domain: &dyn Domain, needed: u64) -> Result<(), OrderError> {
     if needed == 0 {
         return Ok(());
     }
     // If the storage fails, the writes report it.
-    let Ok(space) = driver.space().await else { return Ok(()) };
+    let Ok(space) = domain.space().await else { return Ok(()) };
     if space.total_bytes == 0 || needed <= space.free_bytes {
         return Ok(());
     }
     let (free, missing) = (space.free_bytes, needed - space.free_bytes);
     let message = format!("the target lacks {missing} bytes: {needed} bytes are needed and {free} bytes are free");
-    let (hint, missing_bytes) = (HINT.to_owned(), Some(missing));
-    Err(OrderError::Refused(Refusal { code: Reason::NoSpace, message, hint, missing_bytes }))
+    Err(no_space(message, HINT, missing))
 }
 
 /// Checks the free space as `written` advances, and completes when too little is left.
-pub(super) async fn keep_free(driver: &impl DomainDriver, mut written: watch::Receiver<u64>) -> OrderError {
+pub(super) async fn keep_free(domain: &dyn Domain, mut written: watch::Receiver<u64>) -> OrderError {
     let mut next = CHECK_BYTES;
     while let Ok(done) = written.wait_for(|done| *done >= next).await.map(|done| *done) {
         next = done + CHECK_BYTES;
         // If the storage fails, the writes report it.
-        let Ok(space) = driver.space().await else { continue };
+        let Ok(space) = domain.space().await else { continue };
         let floor = floor_bytes(space.total_bytes);
         if space.free_bytes < floor {
             let message = format!(

@@ -9,8 +9,7 @@ use uuid::Uuid;
 use super::classify_error::OrderError;
 use super::classify_error::not_resumed;
 use crate::copy::CopyContext;
-use crate::domain::file::Attempt;
-use crate::driver::DomainDriver;
+use crate::domain::Attempt;
 use crate::driver::EntryStat;
 use crate::order::Checkpoint;
 use crate::order::NewPlacement;
@@ -44,8 +43,8 @@ pub(crate) fn stamp_of<'s>(
     }
 }
 
-pub(crate) struct Journal<'j, D> {
-    attempt: &'j Attempt<'j, D>,
+pub(crate) struct Journal<'j> {
+    attempt: &'j dyn Attempt,
     context: &'j OrderContext,
     /// What this attempt and earlier ones have made durable.
     point: ResumePoint,
@@ -55,17 +54,16 @@ pub(crate) struct Journal<'j, D> {
     unreported_bytes: u64,
 }
 
-impl<'j, D: DomainDriver> Journal<'j, D> {
+impl<'j> Journal<'j> {
     /// Takes over the files of `resumed`, and reports them as this attempt's first checkpoint.
     pub async fn begin(
-        attempt: &'j Attempt<'j, D>,
+        attempt: &'j dyn Attempt,
         placement: &NewPlacement,
         resumed: Option<&ResumePoint>,
         stamp: Option<u64>,
         context: &'j OrderContext,
     ) -> Result<Self, OrderError> {
-        let (dot_name, inherited) = (placement.dot_name.clone(), resumed.cloned().unwrap_or_default());
-        let point = ResumePoint { dot_name, placement: placement.placement, ..inherited };
+        let point = attempt.own_checkpoint(resumed.cloned().unwrap_or_default());
         let stamp = stamp.or(resumed.map(|point| point.stamp)).map(OnceLock::from).unwrap_or_default();
         let journal = Self { attempt, context, point, stamp, unreported_bytes: 0 };
         let Some((resumed, last)) = resumed.and_then(|point| Some((point, point.volumes().last()?))) else {
@@ -107,12 +105,12 @@ impl<'j, D: DomainDriver> Journal<'j, D> {
         &self,
         spec: &VolumeSpec,
         progress: &(impl Fn(u64, u64) + Send + Sync),
-    ) -> Result<Arc<D::File>, OrderError> {
+    ) -> Result<Arc<dyn DomainFile>, OrderError> {
         let allocated = |bytes| (self.context.allocated)(spec.volume, bytes);
         if let Some(prefix) = self.done(spec) {
             let target = self.attempt.resume_volume(spec.volume).await?;
             allocated(if spec.preallocated { target.stat()?.allocated_bytes } else { prefix.data_bytes });
-            return Ok(Arc::new(target));
+            return Ok(target);
         }
         let target = self.attempt.create_volume(spec.volume).await?;
         if let Some(bytes) = spec.virtual_bytes.filter(|_| spec.preallocated && spec.format == VolumeFormat::Raw) {
@@ -121,14 +119,14 @@ impl<'j, D: DomainDriver> Journal<'j, D> {
                 progress(0, bytes);
             };
             allocated(
-                create_raw_preallocated(&target, bytes, &self.context.cancel, written)?.ok_or(OrderError::Stopped)?,
+                create_raw_preallocated(&*target, bytes, &self.context.cancel, written)?.ok_or(OrderError::Stopped)?,
             );
         }
-        Ok(Arc::new(target))
+        Ok(target)
     }
 
     /// The checkpoint callback for one volume. `copied` is the target of a byte copy.
-    pub fn checkpoints(&self, spec: &VolumeSpec, copied: Option<&D::File>) -> impl Fn(Prefix) + Send + Sync {
+    pub fn checkpoints(&self, spec: &VolumeSpec, copied: Option<&dyn DomainFile>) -> impl Fn(Prefix) + Send + Sync {
         // A dirty template is repaired after its copy. The repair changes the prefix, so the copy cannot be resumed.
         let is_template =
             spec.role == VolumeRole::Shared && spec.format == VolumeFormat::Qcow2 && spec.parent.is_none();

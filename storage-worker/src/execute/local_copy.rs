@@ -4,48 +4,43 @@ use super::build::ProgressTracker;
 use super::build::report;
 use super::chain::BuiltVolumes;
 use super::classify_error::OrderError;
+use super::domains::Domains;
 use super::free_space::require_room;
 use super::journal::Journal;
 use super::journal::stamp_of;
 use super::properties::reserve_qcow2;
 use super::run::finish;
-use super::run::open_volume;
+use super::volumes::open_volume;
 use crate::copy::CopyOptions;
 use crate::copy::copy_file;
-use crate::domain::file::Attempt;
-use crate::domain::file::Domain;
-use crate::driver::DomainDriver;
-use crate::driver::DomainFile;
-use crate::driver::Storage;
+use crate::domain::Domain;
 use crate::order::BuildPlacement;
 use crate::order::LocalPlacement;
 use crate::order::OrderContext;
 use crate::order::VolumeReport;
 
-pub(crate) async fn copy_placement<S: Storage>(
-    storage: &S,
-    domain: &Domain<S::Driver>,
+pub(crate) async fn copy_placement(
+    domains: Domains<'_>,
+    domain: &dyn Domain,
     order: &BuildPlacement,
     from: &LocalPlacement,
     context: &OrderContext,
 ) -> Result<Vec<VolumeReport>, OrderError> {
     let (placement, resumed) = (&order.placement, order.resume.as_ref());
-    let source_domain = Domain::open(storage, &from.domain).await?;
-    source_domain.require_placement(from.placement, &from.token).await?;
+    let source_domain = domains.open_with(&from.domain, from.placement, &from.token).await?;
     // They stay locked until the copy is published.
     let mut sources = Vec::new();
     for spec in &placement.volumes {
-        sources.push(open_volume(&source_domain, from.placement, spec.volume).await?);
+        sources.push(open_volume(&*source_domain, from.placement, spec.volume).await?);
     }
     let stats = sources.iter().map(|file| file.stat()).collect::<Result<Vec<_>, _>>()?;
     let stamp = stamp_of(&stats, resumed)?;
     if resumed.is_none_or(|point| point.volumes().next().is_none()) {
-        require_room(domain.driver(), stats.iter().map(|stat| stat.allocated_bytes).fold(0, u64::saturating_add))
-            .await?;
+        require_room(domain, stats.iter().map(|stat| stat.allocated_bytes).fold(0, u64::saturating_add)).await?;
     }
-    let attempt = Attempt::begin(domain, placement).await?;
+    let attempt = domain.begin(placement).await?;
     let copied = async {
-        let mut journal = Journal::begin(&attempt, placement, resumed, Some(stamp), context).await?;
+        let mut journal = Journal::begin(&*attempt, placement, resumed, Some(stamp), context).await?;
         let mut tracker =
             ProgressTracker::new(context, stats.iter().map(|stat| stat.bytes).fold(0, u64::saturating_add));
         let mut reports = Vec::new();
@@ -53,7 +48,7 @@ pub(crate) async fn copy_placement<S: Storage>(
             let made = match journal.finished(spec) {
                 Some(made) => made,
                 None => {
-                    let (progress, threads) = (tracker.progress(), domain.driver().io_threads());
+                    let (progress, threads) = (tracker.progress(), domain.io_threads());
                     let target = journal.open(spec, &progress).await?;
                     let options =
                         CopyOptions { verification: spec.verification, may_share_blocks: !spec.preallocated, threads };

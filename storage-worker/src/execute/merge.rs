@@ -5,24 +5,24 @@ use uuid::Uuid;
 
 use super::build::ProgressTracker;
 use super::classify_error::OrderError;
-use super::classify_error::refused;
+use super::classify_error::invalid;
+use super::domains::Domains;
 use super::properties::merged_bitmaps;
 use super::repair::repair_if_dirty;
 use super::resize::in_place_error;
-use super::resize::open_to_change;
-use super::resize::require_single_link;
+use super::resize::require_single_user;
 use super::resize::settle;
 use super::resize::sync_failed;
-use super::run::open_volume;
 use super::verify::verify_source;
+use super::volumes::layer_format;
+use super::volumes::open_to_change;
+use super::volumes::open_volume;
+use super::volumes::sizes_report;
+use crate::domain::Attempt;
+use crate::domain::Domain;
 use crate::domain::DomainError;
-use crate::domain::file::Attempt;
-use crate::domain::file::Domain;
-use crate::driver::DomainDriver;
 use crate::driver::DomainFile;
-use crate::driver::Storage;
 use crate::flatten::ChainBuilder;
-use crate::flatten::LayerFormat;
 use crate::merge::MergeContext;
 use crate::merge::pull;
 use crate::order::BuildChain;
@@ -32,7 +32,6 @@ use crate::order::PlacementReport;
 use crate::order::Refusal;
 use crate::order::SourceVolume;
 use crate::order::VolumeFormat;
-use crate::order::VolumeReport;
 use crate::order::VolumeSpec;
 use crate::volume::qcow2;
 use crate::volume::qcow2::Backing;
@@ -41,10 +40,6 @@ use crate::volume::qcow2::FileImage;
 use crate::volume::qcow2::Header;
 use sdm_proto::reason::Reason;
 
-fn invalid(message: impl Into<String>) -> OrderError {
-    refused(Reason::InvalidOrder, message, "")
-}
-
 pub(crate) fn format_name(format: VolumeFormat) -> &'static str {
     match format {
         VolumeFormat::Raw => "raw",
@@ -52,8 +47,8 @@ pub(crate) fn format_name(format: VolumeFormat) -> &'static str {
     }
 }
 
-pub(crate) async fn merge_in_place<S: Storage>(
-    storage: &S,
+pub(crate) async fn merge_in_place(
+    domains: Domains<'_>,
     order: &MergeInPlace,
     context: &OrderContext,
 ) -> Result<PlacementReport, OrderError> {
@@ -63,52 +58,51 @@ pub(crate) async fn merge_in_place<S: Storage>(
     if child.format != VolumeFormat::Qcow2 {
         return Err(invalid(format!("raw volume {} cannot have a backing file", child.volume)));
     }
-    let domain = Domain::open(storage, &order.domain).await?;
+    let domain = domains.open(&order.domain).await?;
     let mark = domain.require_placement(order.placement, &order.token).await?;
+    let file = open_to_change(&*domain, order.placement, child.volume).await?;
     if order.settle_only {
-        let file = open_to_change(&domain, order.placement, child.volume).await?;
-        return report(&file, child.volume);
+        return report(&*file, child.volume);
     }
-    let file = open_to_change(&domain, order.placement, child.volume).await?;
-    require_single_link(&file, child.volume, "delete the snapshot without --in-place")?;
+    require_single_user(&*domain, &*file, child.volume, "delete the snapshot without --in-place")?;
     // A header that names the new parent does not prove a merge: QEMU writes it before it flushes the data.
-    if has_backing(&file, beneath.last())? {
-        match open_volume(&domain, order.placement, gone.volume).await {
+    if has_backing(&*file, beneath.last())? {
+        match open_volume(&*domain, order.placement, gone.volume).await {
             Err(OrderError::Refused(refusal)) if refusal.code == Reason::VolumeMissing => {
-                repair_if_dirty(&file, beneath.last().map(|known| known.volume), context)?;
-                return report(&file, child.volume);
+                repair_if_dirty(&*file, beneath.last().map(|known| known.volume), context)?;
+                return report(&*file, child.volume);
             }
             opened => drop(opened?),
         }
         restore_backing(
-            &file,
+            &*file,
             beneath.last().map(|known| known.volume),
             &backing_file(gone.volume, gone.format),
             context,
         )?;
     }
-    repair_if_dirty(&file, Some(gone.volume), context)?;
+    repair_if_dirty(&*file, Some(gone.volume), context)?;
     // The rebase cannot be undone, so check that it will succeed before writing anything.
     let below = beneath.last().map(|known| backing_file(known.volume, known.format));
-    qcow2::check_rebase(&file, Backing::Named(&gone.volume.to_string()), below.as_ref())?;
+    qcow2::check_rebase(&*file, Backing::Named(&gone.volume.to_string()), below.as_ref())?;
     // The order's chain ends with the child. Every volume that has a parent is qcow2.
     let above = mark.volumes.iter().map(|report| report.volume).skip_while(|id| *id != child.volume).skip(1);
     let above: Vec<_> = above
         .map(|volume| SourceVolume { volume, format: VolumeFormat::Qcow2, recorded: Default::default() })
         .collect();
-    let merged = merge_into(&domain, order.placement, (beneath, gone), (child, &file), &above, context).await;
+    let merged = merge_into(&*domain, order.placement, (beneath, gone), (child, &*file), &above, context).await;
     if merged.is_err() {
         // No write may reach the storage after the error has been reported.
-        settle(&file)?;
+        settle(&*file)?;
     }
     merged?;
-    report(&file, child.volume)
+    report(&*file, child.volume)
 }
 
 /// Durably gives a layer its old parent again, if its header names `new`. That is always right while the old parent
 /// exists, because a merge only adds data that the old chain shows too. The file must be locked for writing.
-pub(super) fn restore_backing<F: DomainFile>(
-    file: &F,
+pub(super) fn restore_backing(
+    file: &dyn DomainFile,
     new: Option<Uuid>,
     old: &BackingFile,
     context: &OrderContext,
@@ -118,7 +112,11 @@ pub(super) fn restore_backing<F: DomainFile>(
     }
     repair_if_dirty(file, new, context)?;
     let new = new.as_ref().map(Uuid::to_string);
-    match qcow2::rebase(file, new.as_deref().map_or(Backing::None, Backing::Named), Some(old)) {
+    rebase(file, Backing::of(new.as_deref()), Some(old))
+}
+
+fn rebase(file: &dyn DomainFile, from: Backing<'_>, to: Option<&BackingFile>) -> Result<(), OrderError> {
+    match qcow2::rebase(file, from, to) {
         // The state on the storage is unknown.
         Err(qcow2::Qcow2Error::Storage(error)) => Err(sync_failed(&error)),
         answer => Ok(answer.map(drop)?),
@@ -126,9 +124,9 @@ pub(super) fn restore_backing<F: DomainFile>(
 }
 
 /// Whether the image's backing file is `beneath`.
-fn has_backing<F: DomainFile>(file: &F, beneath: Option<&SourceVolume>) -> Result<bool, OrderError> {
+fn has_backing(file: &dyn DomainFile, beneath: Option<&SourceVolume>) -> Result<bool, OrderError> {
     let name = beneath.map(|beneath| beneath.volume.to_string());
-    let backing = name.as_deref().map_or(Backing::None, Backing::Named);
+    let backing = Backing::of(name.as_deref());
     match Header::read_layer(&FileImage::new(file)?, backing) {
         Ok(_) => Ok(true),
         Err(qcow2::Qcow2Error::Storage(error)) => Err(error.into()),
@@ -136,11 +134,11 @@ fn has_backing<F: DomainFile>(file: &F, beneath: Option<&SourceVolume>) -> Resul
     }
 }
 
-async fn merge_into<D: DomainDriver>(
-    domain: &Domain<D>,
+async fn merge_into(
+    domain: &dyn Domain,
     placement: Uuid,
     (beneath, gone): (&[SourceVolume], &SourceVolume),
-    (known_child, child): (&SourceVolume, &D::File),
+    (known_child, child): (&SourceVolume, &dyn DomainFile),
     above: &[SourceVolume],
     context: &OrderContext,
 ) -> Result<(), OrderError> {
@@ -149,16 +147,13 @@ async fn merge_into<D: DomainDriver>(
     for known in beneath.iter().chain([gone]) {
         let file = open_volume(domain, placement, known.volume).await?;
         files.push((known, file.clone()));
-        let format = match known.format {
-            VolumeFormat::Raw => LayerFormat::Raw,
-            VolumeFormat::Qcow2 => LayerFormat::Qcow2 { backing: below.as_deref() },
-        };
+        let format = layer_format(known.format, below.as_deref());
         if builder.len() < beneath.len() {
             builder.beneath(file, format, &context.cancel)?;
         } else {
             builder.flattened(file.clone(), format, &context.cancel)?;
             let progress = ProgressTracker::new(context, 0).progress();
-            verify_source(&file, known, domain.driver().io_threads(), context, || progress(0, 0)).await?;
+            verify_source(&file, known, domain.io_threads(), context, || progress(0, 0)).await?;
         }
         below = Some(known.volume.to_string());
     }
@@ -172,31 +167,20 @@ async fn merge_into<D: DomainDriver>(
     let chain = builder.finish(beneath.len());
     let tracker = ProgressTracker::new(context, chain.virtual_bytes());
     let progress = tracker.progress();
-    let free_bytes = domain.driver().space().await.map_err(DomainError::Storage)?.free_bytes;
+    let free_bytes = domain.space().await.map_err(DomainError::Storage)?.free_bytes;
     let context = MergeContext { progress: &progress, cancel: &context.cancel, free_bytes };
     let backing = gone.volume.to_string();
-    pull(chain, child, &reader, &backing, context)?;
+    pull(chain, child, &*reader, &backing, context)?;
     // The united bitmaps are also right while the parent is still there, so the merge can be aborted or repeated.
     bitmaps.store(child, Backing::Named(&backing), context.cancel).map_err(in_place_error)
 }
 
-fn report<F: DomainFile>(file: &F, volume: Uuid) -> Result<PlacementReport, OrderError> {
+fn report(file: &dyn DomainFile, volume: Uuid) -> Result<PlacementReport, OrderError> {
     let stat = file.stat()?;
     let mut head = vec![0; 32];
     file.read_at(&mut head, 0)?;
     let virtual_bytes = head.get(24..32).and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_be_bytes);
-    Ok(PlacementReport {
-        volumes: vec![VolumeReport {
-            volume,
-            file_bytes: stat.bytes,
-            allocated_bytes: stat.allocated_bytes,
-            virtual_bytes,
-            true_bytes: None,
-            hash: None,
-            digest: None,
-            qcow2: None,
-        }],
-    })
+    Ok(PlacementReport { volumes: vec![sizes_report(volume, stat.bytes, stat.allocated_bytes, virtual_bytes)] })
 }
 
 /// Returns a volume's parent in the source and its parent in the new placement.
@@ -213,33 +197,29 @@ fn layers_beneath(order: &BuildChain, volume: Uuid) -> Result<(&SourceVolume, Op
 
 /// Sets a volume's backing file to its parent in the new placement. The volume is a hard link, so this changes the
 /// source too and cannot be undone. Idempotent.
-pub(crate) async fn rebase_in_attempt<D: DomainDriver>(
-    attempt: &Attempt<'_, D>,
+pub(crate) async fn rebase_in_attempt(
+    attempt: &dyn Attempt,
     order: &BuildChain,
     volume: Uuid,
 ) -> Result<(), OrderError> {
     let (from, to) = layers_beneath(order, volume)?;
     let to = to.map(|spec| backing_file(spec.volume, spec.format));
     let file = attempt.change_volume(volume).await?;
-    settle(&file)?;
+    settle(&*file)?;
     file.lock_as_writer()?;
     let name = from.volume.to_string();
-    match qcow2::rebase(&file, Backing::Named(&name), to.as_ref()) {
-        // The state on the storage is unknown.
-        Err(qcow2::Qcow2Error::Storage(error)) => Err(sync_failed(&error)),
-        answer => Ok(answer.map(drop)?),
-    }
+    rebase(&*file, Backing::Named(&name), to.as_ref())
 }
 
 /// Turns the refusal into `NOT_REBASED` if the volume still has its old backing file, which proves that no attempt
 /// changed the chain. The original code stays in the message, where older members search for it.
-pub(crate) async fn refused_to_rebase<S: Storage>(
-    storage: &S,
+pub(crate) async fn refused_to_rebase(
+    domains: Domains<'_>,
     order: &BuildChain,
     volume: Uuid,
     refusal: Refusal,
 ) -> OrderError {
-    match is_rebased(storage, order, volume).await {
+    match is_rebased(domains, order, volume).await {
         Ok(false) => OrderError::Refused(Refusal {
             code: Reason::NotRebased,
             message: format!(
@@ -257,16 +237,15 @@ pub(crate) async fn refused_to_rebase<S: Storage>(
     }
 }
 
-async fn is_rebased<S: Storage>(storage: &S, order: &BuildChain, volume: Uuid) -> Result<bool, OrderError> {
+async fn is_rebased(domains: Domains<'_>, order: &BuildChain, volume: Uuid) -> Result<bool, OrderError> {
     let (_, to) = layers_beneath(order, volume)?;
     let source = order.source.as_ref().ok_or_else(|| invalid("the order has no source"))?;
-    let domain = Domain::open(storage, &source.at.domain).await?;
-    domain.require_placement(source.at.placement, &source.at.token).await?;
+    let domain = domains.open_with(&source.at.domain, source.at.placement, &source.at.token).await?;
     let file = domain.change_volume(source.at.placement, volume).await?;
     // An earlier attempt's writes on this host may not be durable yet.
-    settle(&file)?;
+    settle(&*file)?;
     let name = to.map(|spec| spec.volume.to_string());
-    Ok(qcow2::names_backing(&file, name.as_deref())?)
+    Ok(qcow2::names_backing(&*file, name.as_deref())?)
 }
 
 pub(super) fn backing_file(volume: Uuid, format: VolumeFormat) -> BackingFile {

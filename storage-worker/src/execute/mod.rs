@@ -1,6 +1,7 @@
 //! Runs one order inside an I/O process.
 //!
 //! - `run`: dispatches on the order type; creates empty disks and sends placements.
+//! - `domains`, `volumes`: open a domain of any kind, and the volumes in it.
 //! - `build`, `local_copy`, `chain`: build a placement from a stream, from a local placement, or layer by layer.
 //! - `chain_sources`, `new_volume`: the volumes that a chain is built from, and its empty ones.
 //! - `journal`: reports checkpoints, and resumes from those of an earlier attempt.
@@ -9,14 +10,13 @@
 //! - `properties`: dirty bitmaps and preallocation of new volumes.
 //! - `verify`: checks volumes against their recorded hashes.
 //! - `free_space`: stops a copy before its domain is full.
-//! - `empty_volume`: recognizes an unwritten volume without a hole map.
 //! - `classify_error`: maps errors to refusals and failures.
 
 mod build;
 mod chain;
 mod chain_sources;
 mod classify_error;
-mod empty_volume;
+mod domains;
 mod free_space;
 mod init_leases;
 mod journal;
@@ -29,6 +29,7 @@ mod repair;
 mod resize;
 mod run;
 mod verify;
+mod volumes;
 
 pub(crate) use free_space::floor_bytes;
 pub use live::LIVE_STEPS;

@@ -5,6 +5,7 @@ use super::classify_error::OrderError;
 use super::classify_error::require_size;
 use super::properties::reserve_qcow2;
 use super::properties::reserved_file_bytes;
+use super::volumes::sizes_report;
 use crate::driver::DomainFile;
 use crate::order::OrderContext;
 use crate::order::VolumeFormat;
@@ -17,8 +18,8 @@ use crate::volume::qcow2::BackingFile;
 use crate::volume::qcow2::create_empty;
 
 /// Makes a new file an empty volume; the caller syncs it.
-pub(crate) fn format_empty_volume<F: DomainFile>(
-    file: &F,
+pub(crate) fn format_empty_volume(
+    file: &dyn DomainFile,
     spec: &VolumeSpec,
     backing: Option<&BackingFile>,
     context: &OrderContext,
@@ -50,21 +51,14 @@ pub(crate) fn format_empty_volume<F: DomainFile>(
     if spec.preallocated {
         (context.allocated)(spec.volume, stat.allocated_bytes);
     }
-    Ok(VolumeReport {
-        volume: spec.volume,
-        file_bytes: stat.bytes,
-        allocated_bytes: stat.allocated_bytes,
-        virtual_bytes,
-        true_bytes: Some(requested_bytes).filter(|requested_bytes| *requested_bytes != virtual_bytes),
-        hash: None,
-        digest: None,
-        qcow2: None,
-    })
+    // The size before rounding.
+    let true_bytes = (requested_bytes != virtual_bytes).then_some(requested_bytes);
+    Ok(VolumeReport { true_bytes, ..sizes_report(spec.volume, stat.bytes, stat.allocated_bytes, virtual_bytes) })
 }
 
 /// Like `format_empty_volume`, but the virtual size is not rounded, because QEMU mirrors only between equal sizes.
-pub(crate) fn mirror_target<F: DomainFile>(
-    file: &F,
+pub(crate) fn mirror_target(
+    file: &dyn DomainFile,
     spec: &VolumeSpec,
     virtual_bytes: u64,
     backing: Option<&BackingFile>,

@@ -18,14 +18,14 @@ use crate::volume::reserve_all;
 use sdm_proto::reason::Reason;
 
 /// The bitmaps of the layer that replaces those of a chain's `layers` that are in `replaced`.
-pub(crate) fn merged_bitmaps<'f, F: DomainFile>(
-    layers: &[(&SourceVolume, &'f F)],
+pub(crate) fn merged_bitmaps<'f>(
+    layers: &[(&SourceVolume, &'f dyn DomainFile)],
     replaced: Range<usize>,
-) -> Result<BitmapSet<'f, F>, OrderError> {
+) -> Result<BitmapSet<'f>, OrderError> {
     let (mut beneath, mut merged, mut above, mut below) = (Vec::new(), Vec::new(), Vec::new(), None::<String>);
     for (position, (known, file)) in layers.iter().enumerate() {
         if known.format == VolumeFormat::Qcow2 {
-            let found = LayerBitmaps::read(*file, below.as_deref().map_or(Backing::None, Backing::Named))?;
+            let found = LayerBitmaps::read(*file, Backing::of(below.as_deref()))?;
             match position {
                 _ if position < replaced.start => beneath.push(found),
                 _ if position < replaced.end => merged.push(found),
@@ -49,8 +49,8 @@ pub(crate) fn reserved_file_bytes(virtual_bytes: u64) -> Result<u64, OrderError>
 
 /// Reserves the blocks of a new volume if it is preallocated qcow2, and extends its file to at least `bytes`. A byte
 /// copy passes 0, because it must keep its length. Raw volumes are reserved before they are written.
-pub(crate) fn reserve_qcow2<F: DomainFile>(
-    file: &F,
+pub(crate) fn reserve_qcow2(
+    file: &dyn DomainFile,
     spec: &VolumeSpec,
     bytes: u64,
     context: &OrderContext,

@@ -1,17 +1,14 @@
 //! Rebuilds the refcounts of a qcow2 volume whose guest crashed, before an operation writes or freezes that volume.
 
-use std::sync::Arc;
-
 use uuid::Uuid;
 
 use super::classify_error::OrderError;
-use super::resize::open_to_change;
 use super::resize::settle;
 use super::resize::sync_failed;
+use super::volumes::open_to_change;
 use crate::copy::verify_file;
-use crate::domain::file::Attempt;
-use crate::domain::file::Domain;
-use crate::driver::DomainDriver;
+use crate::domain::Attempt;
+use crate::domain::Domain;
 use crate::driver::DomainFile;
 use crate::order::Checksums;
 use crate::order::OrderContext;
@@ -26,13 +23,13 @@ use crate::volume::qcow2::FileImage;
 use crate::volume::qcow2::Qcow2Error;
 
 /// Repairs a file that is open for writing, if it is dirty. Returns whether it was.
-pub(crate) fn repair_if_dirty<F: DomainFile>(
-    file: &F,
+pub(crate) fn repair_if_dirty(
+    file: &dyn DomainFile,
     parent: Option<Uuid>,
     context: &OrderContext,
 ) -> Result<bool, OrderError> {
     let parent = parent.as_ref().map(Uuid::to_string);
-    let backing = parent.as_deref().map_or(Backing::None, Backing::Named);
+    let backing = Backing::of(parent.as_deref());
     match qcow2::rebuild_refcounts(file, backing, &context.cancel) {
         Ok(was_dirty) => Ok(was_dirty),
         Err(Qcow2Error::Storage(error)) if error.operation == "fsync" => Err(sync_failed(&error)),
@@ -45,8 +42,8 @@ pub(crate) fn repair_if_dirty<F: DomainFile>(
 }
 
 /// Repairs a volume of the published placement that a chain is built from.
-pub(crate) async fn repair_source<D: DomainDriver>(
-    domain: &Domain<D>,
+pub(crate) async fn repair_source(
+    domain: &dyn Domain,
     source: &SourceChain,
     volume: Uuid,
     context: &OrderContext,
@@ -54,13 +51,13 @@ pub(crate) async fn repair_source<D: DomainDriver>(
     domain.require_placement(source.at.placement, &source.at.token).await?;
     let file = open_to_change(domain, source.at.placement, volume).await?;
     let parent = source.volumes.iter().map(|known| known.volume).take_while(|id| *id != volume).last();
-    repair_if_dirty(&file, parent, context).map(drop)
+    repair_if_dirty(&*file, parent, context).map(drop)
 }
 
 /// Makes a freshly copied volume fit to be a template, which no guest will ever open for writing and repair. Other
 /// copies keep their source's bytes. `source_has_hash` tells whether the cluster compares the reported hash.
-pub(crate) async fn prepare_template<D: DomainDriver>(
-    attempt: &Attempt<'_, D>,
+pub(crate) async fn prepare_template(
+    attempt: &dyn Attempt,
     spec: &VolumeSpec,
     source_has_hash: bool,
     report: VolumeReport,
@@ -70,7 +67,7 @@ pub(crate) async fn prepare_template<D: DomainDriver>(
     if spec.role != VolumeRole::Shared || spec.format != VolumeFormat::Qcow2 {
         return Ok(report);
     }
-    let file = Arc::new(attempt.change_volume(spec.volume).await?);
+    let file = attempt.change_volume(spec.volume).await?;
     let was_dirty = repair_if_dirty(file.as_ref(), None, context)?;
     qcow2::check(&FileImage::new(file.as_ref())?, &context.cancel)?;
     if !was_dirty {

@@ -4,16 +4,18 @@ use uuid::Uuid;
 
 use super::build::ProgressTracker;
 use super::classify_error::OrderError;
+use super::classify_error::failed;
 use super::classify_error::refused;
 use super::classify_error::require_size;
+use super::domains::Domains;
 use super::properties::reserved_file_bytes;
 use super::repair::repair_if_dirty;
+use super::volumes::open_to_change;
+use super::volumes::sizes_report;
+use crate::domain::Domain;
 use crate::domain::DomainError;
-use crate::domain::file::Domain;
-use crate::domain::file::MetaTarget;
-use crate::driver::DomainDriver;
+use crate::domain::MetaTarget;
 use crate::driver::DomainFile;
-use crate::driver::Storage;
 use crate::driver::StorageError;
 use crate::driver::StorageErrorKind;
 use crate::driver::chain;
@@ -31,30 +33,32 @@ use crate::volume::qcow2::Backing;
 use crate::volume::qcow2::Qcow2Error;
 use sdm_proto::reason::Reason;
 
-pub(crate) async fn resize_volume<S: Storage>(
-    storage: &S,
+pub(crate) async fn resize_volume(
+    domains: Domains<'_>,
     order: &ResizeVolume,
     context: &OrderContext,
 ) -> Result<PlacementReport, OrderError> {
-    let domain = Domain::open(storage, &order.domain).await?;
-    domain.require_placement(order.placement, &order.token).await?;
-    let file = open_to_change(&domain, order.placement, order.volume).await?;
+    let domain = domains.open_with(&order.domain, order.placement, &order.token).await?;
+    let file = open_to_change(&*domain, order.placement, order.volume).await?;
     require_size(order.virtual_bytes)?;
     // A volume that is already large enough is not written. An earlier attempt may have grown it, and the catalog must
     // record that.
-    if let Err(shared) =
-        require_single_link(&file, order.volume, "create a snapshot first, which gives the disk a volume of its own")
-        && !is_large_enough(&file, order)?
+    if let Err(shared) = require_single_user(
+        &*domain,
+        &*file,
+        order.volume,
+        "create a snapshot first, which gives the disk a volume of its own",
+    ) && !is_large_enough(&*file, order)?
     {
         return Err(shared);
     }
     let grown = match order.format {
-        VolumeFormat::Raw => grow_raw(&file, order, context),
-        VolumeFormat::Qcow2 => grow_qcow2(&file, order, context),
+        VolumeFormat::Raw => grow_raw(&*file, order, context),
+        VolumeFormat::Qcow2 => grow_qcow2(&*file, order, context),
     };
     if grown.is_err() {
         // No write may reach the storage after the error has been reported.
-        settle(&file)?;
+        settle(&*file)?;
     }
     let virtual_bytes = grown?;
     let stat = file.stat()?;
@@ -70,21 +74,13 @@ pub(crate) async fn resize_volume<S: Storage>(
     // A volume that is larger than requested was so before, and its size before rounding is unknown here.
     let is_as_asked = virtual_bytes == order.virtual_bytes.next_multiple_of(RAW_ALIGNMENT);
     let is_rounded = order.format == VolumeFormat::Raw && is_as_asked && virtual_bytes != order.virtual_bytes;
+    let sizes = sizes_report(order.volume, stat.bytes, stat.allocated_bytes, virtual_bytes);
     Ok(PlacementReport {
-        volumes: vec![VolumeReport {
-            volume: order.volume,
-            file_bytes: stat.bytes,
-            allocated_bytes: stat.allocated_bytes,
-            virtual_bytes,
-            true_bytes: is_rounded.then_some(order.virtual_bytes),
-            hash: None,
-            digest: None,
-            qcow2: None,
-        }],
+        volumes: vec![VolumeReport { true_bytes: is_rounded.then_some(order.virtual_bytes), ..sizes }],
     })
 }
 
-fn grow_qcow2<F: DomainFile>(file: &F, order: &ResizeVolume, context: &OrderContext) -> Result<u64, OrderError> {
+fn grow_qcow2(file: &dyn DomainFile, order: &ResizeVolume, context: &OrderContext) -> Result<u64, OrderError> {
     // An attempt that only reads the size is not fenced, so it must not write.
     if !is_large_enough(file, order)? {
         repair_if_dirty(file, order.parent, context)?;
@@ -94,7 +90,7 @@ fn grow_qcow2<F: DomainFile>(file: &F, order: &ResizeVolume, context: &OrderCont
         }
     }
     let parent = order.parent.map(|parent| parent.to_string());
-    let backing = parent.as_deref().map_or(Backing::None, Backing::Named);
+    let backing = Backing::of(parent.as_deref());
     qcow2::grow(file, backing, wanted_bytes(order), &context.cancel).map_err(in_place_error)
 }
 
@@ -114,14 +110,10 @@ fn wanted_bytes(order: &ResizeVolume) -> u64 {
     })
 }
 
-fn is_large_enough<F: DomainFile>(file: &F, order: &ResizeVolume) -> Result<bool, StorageError> {
+fn is_large_enough(file: &dyn DomainFile, order: &ResizeVolume) -> Result<bool, StorageError> {
     let present = match order.format {
         VolumeFormat::Raw => Some(file.stat()?.bytes),
-        VolumeFormat::Qcow2 => {
-            let mut head = [0; 32];
-            let read = file.read_at(&mut head, 0)?;
-            head.get(..read).and_then(qcow2::virtual_bytes_in)
-        }
+        VolumeFormat::Qcow2 => qcow2::read_virtual_bytes(file)?,
     };
     Ok(present.is_some_and(|bytes| bytes >= wanted_bytes(order)))
 }
@@ -130,9 +122,14 @@ fn is_full(kind: StorageErrorKind) -> bool {
     matches!(kind, StorageErrorKind::NoSpace | StorageErrorKind::Quota)
 }
 
-/// Refuses a volume that has another hard link.
-pub(crate) fn require_single_link<F: DomainFile>(file: &F, volume: Uuid, instead: &str) -> Result<(), OrderError> {
-    let links = file.stat()?.links;
+/// Refuses a volume that another placement shares.
+pub(crate) fn require_single_user(
+    domain: &dyn Domain,
+    file: &dyn DomainFile,
+    volume: Uuid,
+    instead: &str,
+) -> Result<(), OrderError> {
+    let links = domain.count_users(file)?;
     if links != 1 {
         let message = format!("volume {volume} has {links} hard links: another placement also uses it");
         let hint = format!(
@@ -146,37 +143,16 @@ pub(crate) fn require_single_link<F: DomainFile>(file: &F, volume: Uuid, instead
 
 /// Syncs the file. An error is always a failure, never a refusal: the state on the storage is unknown, so the next
 /// attempt must run on this host and read it again.
-pub(crate) fn settle<F: DomainFile>(file: &F) -> Result<(), OrderError> {
+pub(crate) fn settle(file: &dyn DomainFile) -> Result<(), OrderError> {
     file.sync().map_err(|error| sync_failed(&error))
 }
 
 pub(crate) fn sync_failed(error: &StorageError) -> OrderError {
-    let hint = "check the storage; the next attempt verifies the file and writes what is missing";
-    OrderError::Failed(Failure { message: chain(error), hint: hint.to_owned() })
-}
-
-/// Opens a volume for exclusive writing, after syncing what earlier attempts wrote.
-pub(crate) async fn open_to_change<D: DomainDriver>(
-    domain: &Domain<D>,
-    placement: Uuid,
-    volume: Uuid,
-) -> Result<D::File, OrderError> {
-    let file = match domain.change_volume(placement, volume).await {
-        Err(error @ DomainError::Storage(_)) if error.is_storage(StorageErrorKind::NotFound) => {
-            let message = format!("volume {volume} is missing from placement {placement}");
-            return Err(refused(Reason::VolumeMissing, message, super::classify_error::FILE_GONE));
-        }
-        answer => answer?,
-    };
-    // An earlier attempt on this host may have died before its sync. Sync before any refusal, because a refusal tells
-    // the cluster that no earlier write can still arrive.
-    settle(&file)?;
-    file.lock_as_writer()?;
-    Ok(file)
+    failed(error, "check the storage; the next attempt verifies the file and writes what is missing")
 }
 
 /// A refusal promises that the file is unchanged, so this returns a failure unless the size proves that.
-fn classify_grow_error<F: DomainFile>(file: &F, before: u64, error: StorageError) -> OrderError {
+fn classify_grow_error(file: &dyn DomainFile, before: u64, error: StorageError) -> OrderError {
     match file.stat() {
         Ok(stat) if stat.bytes <= before => error.into(),
         _ => OrderError::Failed(Failure {
@@ -187,13 +163,13 @@ fn classify_grow_error<F: DomainFile>(file: &F, before: u64, error: StorageError
 }
 
 /// Extends the file and reserves its new blocks, by writing zeros if necessary.
-fn reserve<F: DomainFile>(file: &F, bytes: u64, context: &OrderContext) -> Result<bool, StorageError> {
+fn reserve(file: &dyn DomainFile, bytes: u64, context: &OrderContext) -> Result<bool, StorageError> {
     let progress = ProgressTracker::new(context, bytes).progress();
     extend_reserved(file, bytes, &context.cancel, |done| progress(done, bytes))
 }
 
 /// Extends a raw file with calls that cannot truncate, because a hung call may take effect after a later resize.
-fn grow_raw<F: DomainFile>(file: &F, order: &ResizeVolume, context: &OrderContext) -> Result<u64, OrderError> {
+fn grow_raw(file: &dyn DomainFile, order: &ResizeVolume, context: &OrderContext) -> Result<u64, OrderError> {
     let wanted = wanted_bytes(order);
     let present = file.stat()?.bytes;
     if present < wanted {

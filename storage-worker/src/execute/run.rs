@@ -1,59 +1,49 @@
 //! Dispatches an order to its implementation, and implements disk creation and sending.
 
-use std::sync::Arc;
-
 use super::build::ProgressTracker;
 use super::build::build_placement;
 use super::chain::BuiltVolumes;
 use super::chain::build_chain;
 use super::classify_error::OrderError;
-use super::classify_error::refused;
+use super::classify_error::invalid;
 use super::classify_error::require_size;
-use super::empty_volume::skip_if_empty;
+use super::domains::Domains;
 use super::init_leases::init_leases;
 use super::journal::stamp_of;
 use super::live::run_live;
 use super::merge::merge_in_place;
-use super::new_volume::new_volume;
+use super::new_volume::format_empty_volume;
 use super::resize::resize_volume;
 use super::verify::hash_volume;
 use super::verify::verify_source;
+use super::volumes::layer_format;
+use super::volumes::measure_leaves;
+use super::volumes::open_volume;
+use super::volumes::sizes_report;
 use crate::copy::CopyContext;
 use crate::copy::SendOptions;
 use crate::copy::send_file;
-use crate::domain::DomainError;
-use crate::domain::file::Attempt;
-use crate::domain::file::Domain;
+use crate::domain::Attempt;
+use crate::domain::Domain;
 use crate::domain::file::adopt_domain;
 use crate::domain::file::adopt_images;
 use crate::domain::file::attach_domain;
-use crate::domain::file::check_placements;
 use crate::domain::file::create_domain;
 use crate::domain::file::delete_domain;
-use crate::domain::file::delete_placement;
 use crate::domain::file::detach_domain;
 use crate::domain::file::format_domain;
-use crate::domain::file::inspect_domain;
-use crate::domain::file::measure_leaves;
 use crate::domain::file::probe_storage;
-use crate::domain::file::project_placement;
 use crate::domain::file::read_catalog_piece;
 use crate::domain::file::rename_domain;
-use crate::domain::file::require_no_writer;
 use crate::domain::file::write_catalog_piece;
-use crate::driver::DomainDriver;
-use crate::driver::DomainFile;
 use crate::driver::FileStorage;
 use crate::driver::Storage;
-use crate::driver::StorageErrorKind;
 use crate::driver::Throttled;
 use crate::driver::Waiting;
 use crate::flatten::ChainBuilder;
 use crate::flatten::FlattenContext;
-use crate::flatten::LayerFormat;
 use crate::flatten::send_as_qcow2;
 use crate::flatten::send_flattened;
-use crate::order::CheckPlacements;
 use crate::order::CreateDisk;
 use crate::order::Done;
 use crate::order::NewPlacement;
@@ -63,110 +53,101 @@ use crate::order::Outcome;
 use crate::order::Piece;
 use crate::order::PlacementReport;
 use crate::order::SendPlacement;
-use crate::order::VolumeFormat;
 use crate::order::VolumeReport;
 use crate::order::VolumeSpec;
-use sdm_proto::reason::Reason;
+use futures_util::future::BoxFuture;
 
 /// The longest chain that a placement may hold.
 const VOLUMES_MAX: usize = 64;
 
 /// Runs an order on this host's file systems. It blocks the calling thread, so call it only in an I/O process.
-pub async fn run(order: Order, context: OrderContext) -> Outcome {
-    run_on(&Throttled::new(FileStorage, &context, Waiting::BeforeIo), order, context).await
+///
+/// The future is boxed, so that its code is generated once and not for each caller.
+pub fn run(order: Order, context: OrderContext) -> BoxFuture<'static, Outcome> {
+    Box::pin(async move { run_on(&Throttled::new(FileStorage, &context, Waiting::BeforeIo), order, context).await })
 }
 
 /// Executes an order on the storage given.
 pub async fn run_on<S: Storage>(storage: &S, order: Order, mut context: OrderContext) -> Outcome {
-    let done = match &order {
-        Order::ProbeDomain(root) => probe_domain(storage, root).await,
-        Order::ProbeStorage(root) => probe_storage(storage, root)
-            .await
-            .map(|(probe, owner_mismatch)| Done::StorageProbed { probe, owner_mismatch })
-            .map_err(Into::into),
-        Order::CreateDomain(order) => create_domain(storage, order).await.map(Done::DomainCreated).map_err(Into::into),
-        Order::CreateDisk(order) => create_disk(storage, order, &context).await.map(placed),
-        Order::BuildPlacement(order) => build_placement(storage, order, &mut context).await.map(placed),
-        Order::BuildChain(order) => build_chain(storage, order, &context).await.map(placed),
-        Order::ResizeVolume(order) => resize_volume(storage, order, &context).await.map(Done::Resized),
-        Order::MergeInPlace(order) => merge_in_place(storage, order, &context).await.map(Done::Merged),
-        Order::HashVolume(order) => hash_volume(storage, order, &context).await.map(Done::Hashed),
-        Order::ProjectPlacement(order) => match Domain::open(storage, &order.domain).await {
-            Ok(domain) => project_placement(&domain, order).await.map(|()| Done::Projected).map_err(Into::into),
-            Err(error) => Err(error.into()),
-        },
-        Order::SendPlacement(order) => send_placement(storage, order, &mut context).await.map(Done::Sent),
-        Order::DeletePlacement(order) => match Domain::open(storage, &order.domain).await {
-            Ok(domain) => delete_placement(&domain, order).await.map(Done::Deleted).map_err(Into::into),
-            Err(error) => Err(error.into()),
-        },
-        Order::DeleteDomain(order) => delete_domain(storage, order).await.map(Done::Deleted).map_err(Into::into),
-        Order::InspectDomain(order) => inspect_domain(storage, order).await.map(Done::Inspected).map_err(Into::into),
-        Order::AdoptDomain(order) => adopt_domain(storage, order).await.map(|()| Done::Adopted).map_err(Into::into),
-        Order::RenameDomain(order) => changed(rename_domain(storage, order).await),
-        Order::InitLeases(order) => init_leases(storage, order).await.map(|()| Done::DomainChanged),
-        Order::DetachDomain(order) => changed(detach_domain(storage, order).await),
-        Order::WriteCatalog(order) => changed(write_catalog_piece(storage, order).await),
-        Order::ReadCatalog(order) => {
-            let read = read_catalog_piece(storage, order).await;
-            read.map(|(catalog, findings)| Done::CatalogRead(catalog, findings)).map_err(Into::into)
+    dispatch(storage, &order, &mut context).await.map_or_else(Outcome::from, Outcome::Done)
+}
+
+async fn dispatch<S: Storage>(storage: &S, order: &Order, context: &mut OrderContext) -> Result<Done, OrderError> {
+    let domains = Domains::new(storage);
+    Ok(match order {
+        // Orders for a domain of any kind.
+        Order::ProbeDomain(root) => Done::DomainProbed(domains.open(root).await?.report().await?),
+        Order::InspectDomain(order) => Done::Inspected(domains.list(order).await?),
+        Order::CreateDisk(order) => placed(create_disk(domains, order, context).await?),
+        Order::BuildPlacement(order) => placed(build_placement(domains, order, context).await?),
+        Order::BuildChain(order) => placed(build_chain(domains, order, context).await?),
+        Order::ResizeVolume(order) => Done::Resized(resize_volume(domains, order, context).await?),
+        Order::MergeInPlace(order) => Done::Merged(merge_in_place(domains, order, context).await?),
+        Order::HashVolume(order) => Done::Hashed(hash_volume(domains, order, context).await?),
+        Order::SendPlacement(order) => Done::Sent(send_placement(domains, order, context).await?),
+        Order::MeasureLeaves(order) => Done::Measured(measure_leaves(domains, order).await?),
+        Order::DeletePlacement(order) => Done::Deleted(domains.open(&order.domain).await?.delete(order).await?),
+        Order::ProjectPlacement(order) => {
+            domains.open(&order.domain).await?.write_metadata(order).await?;
+            Done::Projected
         }
-        Order::AttachDomain(order) => changed(attach_domain(storage, order).await),
-        Order::AdoptImages(order) => adopt_images(storage, order).await.map(Done::ImagesAdopted).map_err(Into::into),
-        Order::FormatDomain(order) => format_domain(storage, order).await.map(Done::Deleted).map_err(Into::into),
         Order::RequireNoWriter(order) => {
-            require_no_writer(storage, order).await.map(|()| Done::NoWriter).map_err(Into::into)
+            let domain = domains.open(&order.domain).await?;
+            for placement in &order.placements {
+                domain.require_no_writer(*placement).await?;
+            }
+            Done::NoWriter
         }
-        Order::CheckPlacements(order) => check_expected(storage, order, &context).await,
-        Order::MeasureLeaves(order) => measure_leaves(storage, order).await.map(Done::Measured).map_err(Into::into),
+        Order::CheckPlacements(order) => {
+            let report = domains.open(&order.domain).await?.check(order, context).await?;
+            Done::Checked(report.ok_or(OrderError::Stopped)?)
+        }
         // Boxed, so that the future of every other order stays small.
-        Order::Live(order) => Box::pin(run_live(storage, order, &context)).await.map(Done::Live),
-    };
-    match done {
-        Ok(done) => Outcome::Done(done),
-        Err(unfinished) => unfinished.into(),
-    }
+        Order::Live(order) => Done::Live(Box::pin(run_live(domains, order, context)).await?),
+
+        // Orders that create, hand over or delete a file domain.
+        Order::ProbeStorage(root) => {
+            let (probe, owner_mismatch) = probe_storage(storage, root).await?;
+            Done::StorageProbed { probe, owner_mismatch }
+        }
+        Order::CreateDomain(order) => Done::DomainCreated(create_domain(storage, order).await?),
+        Order::DeleteDomain(order) => Done::Deleted(delete_domain(storage, order).await?),
+        Order::FormatDomain(order) => Done::Deleted(format_domain(storage, order).await?),
+        Order::AdoptDomain(order) => adopt_domain(storage, order).await.map(|()| Done::Adopted)?,
+        Order::AdoptImages(order) => Done::ImagesAdopted(adopt_images(storage, order).await?),
+        Order::RenameDomain(order) => rename_domain(storage, order).await.map(|()| Done::DomainChanged)?,
+        Order::InitLeases(order) => init_leases(storage, order).await.map(|()| Done::DomainChanged)?,
+        Order::AttachDomain(order) => attach_domain(storage, order).await.map(|()| Done::DomainChanged)?,
+        Order::DetachDomain(order) => detach_domain(storage, order).await.map(|()| Done::DomainChanged)?,
+        Order::WriteCatalog(order) => write_catalog_piece(storage, order).await.map(|()| Done::DomainChanged)?,
+        Order::ReadCatalog(order) => {
+            let (catalog, findings) = read_catalog_piece(storage, order).await?;
+            Done::CatalogRead(catalog, findings)
+        }
+    })
 }
 
 fn placed(volumes: Vec<VolumeReport>) -> Done {
     Done::Placed(PlacementReport { volumes })
 }
 
-fn changed(answer: Result<(), DomainError>) -> Result<Done, OrderError> {
-    answer.map(|()| Done::DomainChanged).map_err(Into::into)
-}
-
-async fn check_expected<S: Storage>(
-    storage: &S,
-    order: &CheckPlacements,
-    context: &OrderContext,
-) -> Result<Done, OrderError> {
-    let domain = Domain::open(storage, &order.domain).await?;
-    check_placements(&domain, order, context).await?.map(Done::Checked).ok_or(OrderError::Stopped)
-}
-
-async fn probe_domain<S: Storage>(storage: &S, root: &crate::order::DomainRoot) -> Result<Done, OrderError> {
-    let domain = Domain::open(storage, root).await?;
-    Ok(Done::DomainProbed(domain.report().await?))
-}
-
 pub(crate) fn validate_placement(placement: &NewPlacement) -> Result<(), OrderError> {
     let volumes = &placement.volumes;
-    let invalid = |message: &str| Err(refused(Reason::InvalidOrder, message, ""));
+
     if volumes.is_empty() || volumes.len() > VOLUMES_MAX {
-        return invalid(&format!("a placement cannot have {} volumes", volumes.len()));
+        return Err(invalid(format!("a placement cannot have {} volumes", volumes.len())));
     }
     let mut ids: Vec<_> = volumes.iter().map(|spec| spec.volume).collect();
     ids.sort_unstable();
     ids.dedup();
     if ids.len() != volumes.len() {
-        return invalid("two volumes of the placement have the same id");
+        return Err(invalid("two volumes of the placement have the same id"));
     }
     Ok(())
 }
 
-async fn create_disk<S: Storage>(
-    storage: &S,
+async fn create_disk(
+    domains: Domains<'_>,
     order: &CreateDisk,
     context: &OrderContext,
 ) -> Result<Vec<VolumeReport>, OrderError> {
@@ -174,39 +155,39 @@ async fn create_disk<S: Storage>(
     validate_placement(placement)?;
     for spec in &placement.volumes {
         if spec.parent.is_some() {
-            return Err(refused(Reason::InvalidOrder, "a new empty disk cannot have a parent volume", ""));
+            return Err(invalid("a new empty disk cannot have a parent volume"));
         }
         require_size(spec.virtual_bytes.unwrap_or(0))?;
     }
-    let domain = Domain::open(storage, &placement.domain).await?;
-    if let Some(volumes) = Attempt::published_already(&domain, placement).await? {
+    let domain = domains.open(&placement.domain).await?;
+    if let Some(volumes) = domain.published(placement).await? {
         return Ok(volumes);
     }
-    let attempt = Attempt::begin(&domain, placement).await?;
-    let created = create_volumes(&attempt, &placement.volumes, context).await;
+    let attempt = domain.begin(placement).await?;
+    let created = create_volumes(&*attempt, &placement.volumes, context).await;
     finish(attempt, created).await
 }
 
-async fn create_volumes<D: DomainDriver>(
-    attempt: &Attempt<'_, D>,
+async fn create_volumes(
+    attempt: &dyn Attempt,
     specs: &[VolumeSpec],
     context: &OrderContext,
-) -> Result<BuiltVolumes<D::File>, OrderError> {
+) -> Result<BuiltVolumes, OrderError> {
     let total = specs.iter().filter_map(|spec| spec.virtual_bytes).fold(0, u64::saturating_add);
     let tracker = ProgressTracker::new(context, total);
     let mut made = BuiltVolumes::durable(Vec::new());
     for spec in specs {
         let file = attempt.create_empty_volume(spec.volume).await?;
-        made.reports.push(format_empty_volume(&file, spec, None, context, &tracker)?);
+        made.reports.push(format_empty_volume(&*file, spec, None, context, &tracker)?);
         made.unsynced.push(file);
     }
     Ok(made)
 }
 
 /// Publishes the built volumes, or discards them if the order was refused.
-pub(crate) async fn finish<D: DomainDriver>(
-    attempt: Attempt<'_, D>,
-    made: Result<BuiltVolumes<D::File>, OrderError>,
+pub(crate) async fn finish(
+    attempt: Box<dyn Attempt + '_>,
+    made: Result<BuiltVolumes, OrderError>,
 ) -> Result<Vec<VolumeReport>, OrderError> {
     match made {
         Ok(BuiltVolumes { reports, unsynced }) => {
@@ -225,50 +206,23 @@ pub(crate) async fn finish<D: DomainDriver>(
     }
 }
 
-/// Opens a volume for reading. A missing volume is a refusal, because a retry cannot help.
-pub(crate) async fn open_unlocked<D: DomainDriver>(
-    domain: &Domain<D>,
-    placement: uuid::Uuid,
-    volume: uuid::Uuid,
-) -> Result<D::File, OrderError> {
-    match domain.open_volume(placement, volume).await {
-        Err(error @ DomainError::Storage(_)) if error.is_storage(StorageErrorKind::NotFound) => {
-            let message = format!("volume {volume} is missing from placement {placement}");
-            Err(refused(Reason::VolumeMissing, message, super::classify_error::FILE_GONE))
-        }
-        answer => Ok(answer?),
-    }
-}
-
-/// Opens a volume for reading and locks out writers.
-pub(crate) async fn open_volume<D: DomainDriver>(
-    domain: &Domain<D>,
-    placement: uuid::Uuid,
-    volume: uuid::Uuid,
-) -> Result<Arc<D::File>, OrderError> {
-    let file = open_unlocked(domain, placement, volume).await?;
-    file.lock_against_writers()?;
-    skip_if_empty(domain, placement, volume, &file).await?;
-    Ok(Arc::new(file))
-}
-
-async fn send_placement<S: Storage>(
-    storage: &S,
+async fn send_placement(
+    domains: Domains<'_>,
     order: &SendPlacement,
     context: &mut OrderContext,
 ) -> Result<PlacementReport, OrderError> {
     let Some(outgoing) = context.outgoing.take() else {
-        return Err(refused(Reason::InvalidOrder, "the order has no outgoing stream", ""));
+        return Err(invalid("the order has no outgoing stream"));
     };
-    let domain = Domain::open(storage, &order.domain).await?;
+    let domain = domains.open(&order.domain).await?;
     let mark = domain.require_placement(order.placement, &order.token).await?;
     if !order.flattened.is_empty() {
-        return send_chain(&domain, order, &outgoing, context).await;
+        return send_chain(&*domain, order, &outgoing, context).await;
     }
     let mut files = Vec::new();
     let mut total = 0_u64;
     for sent in &order.volumes {
-        let file = open_volume(&domain, order.placement, sent.volume).await?;
+        let file = open_volume(&*domain, order.placement, sent.volume).await?;
         let stat = file.stat()?;
         total = total.saturating_add(stat.bytes);
         files.push((sent, file, stat));
@@ -287,7 +241,7 @@ async fn send_placement<S: Storage>(
             true_bytes: sent.true_bytes,
             verification: sent.verification,
             stamp: resumed.map(|_| stamp),
-            threads: domain.driver().io_threads(),
+            threads: domain.io_threads(),
         };
         let progress = tracker.progress();
         let copy_context = CopyContext { done: done.take(), ..CopyContext::plain(&progress, &context.cancel) };
@@ -309,26 +263,23 @@ async fn send_placement<S: Storage>(
 }
 
 /// Sends the guest data of a chain as one image.
-async fn send_chain<D: DomainDriver>(
-    domain: &Domain<D>,
+async fn send_chain(
+    domain: &dyn Domain,
     order: &SendPlacement,
     outgoing: &tokio::sync::mpsc::Sender<Piece>,
     context: &OrderContext,
 ) -> Result<PlacementReport, OrderError> {
     let [sent] = &order.volumes[..] else {
-        return Err(refused(Reason::InvalidOrder, "a flattened chain must be sent as exactly one image", ""));
+        return Err(invalid("a flattened chain must be sent as exactly one image"));
     };
     let mut builder = ChainBuilder::default();
     let mut below: Option<String> = None;
     for known in &order.flattened {
         let file = open_volume(domain, order.placement, known.volume).await?;
         if known.recorded.digest.is_none() {
-            verify_source(&file, known, domain.driver().io_threads(), context, || {}).await?;
+            verify_source(&file, known, domain.io_threads(), context, || {}).await?;
         }
-        let format = match known.format {
-            VolumeFormat::Raw => LayerFormat::Raw,
-            VolumeFormat::Qcow2 => LayerFormat::Qcow2 { backing: below.as_deref() },
-        };
+        let format = layer_format(known.format, below.as_deref());
         // The source stays, so its bitmaps and internal snapshots are not lost and need no refusal.
         builder.beneath(file, format, &context.cancel)?;
         builder.expect_digest(known.recorded.digest);
@@ -336,7 +287,7 @@ async fn send_chain<D: DomainDriver>(
     }
     let mut chain = builder.finish(0);
     chain.blake3 = !sent.verification.digest_only;
-    let (virtual_bytes, threads) = (chain.virtual_bytes(), domain.driver().io_threads());
+    let (virtual_bytes, threads) = (chain.virtual_bytes(), domain.io_threads());
     let tracker = ProgressTracker::new(context, virtual_bytes);
     let progress = tracker.progress();
     let flatten_context = FlattenContext { progress: &progress, cancel: &context.cancel };
@@ -345,16 +296,7 @@ async fn send_chain<D: DomainDriver>(
     } else {
         send_flattened(chain, 0, outgoing, threads, flatten_context).await?
     };
-    Ok(PlacementReport {
-        volumes: vec![VolumeReport {
-            volume: sent.volume,
-            file_bytes: answer.file_bytes,
-            allocated_bytes: 0,
-            virtual_bytes,
-            true_bytes: None,
-            hash: answer.checksums.blake3,
-            digest: answer.checksums.digest,
-            qcow2: None,
-        }],
-    })
+    let (hash, digest) = (answer.checksums.blake3, answer.checksums.digest);
+    let sizes = sizes_report(sent.volume, answer.file_bytes, 0, virtual_bytes);
+    Ok(PlacementReport { volumes: vec![VolumeReport { hash, digest, ..sizes }] })
 }

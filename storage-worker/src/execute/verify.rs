@@ -8,13 +8,12 @@ use super::build::ProgressTracker;
 use super::classify_error::OrderError;
 use super::classify_error::VOLUME_CHANGED;
 use super::classify_error::refused;
-use super::run::open_volume;
+use super::domains::Domains;
+use super::volumes::open_volume;
+use super::volumes::sizes_report;
 use crate::copy::CopyError;
 use crate::copy::verify_file;
-use crate::domain::file::Domain;
-use crate::driver::DomainDriver;
 use crate::driver::DomainFile;
-use crate::driver::Storage;
 use crate::order::Checksums;
 use crate::order::HashVolume;
 use crate::order::OrderContext;
@@ -28,8 +27,8 @@ use crate::volume::qcow2::Backing;
 use crate::volume::qcow2::FileImage;
 use sdm_proto::reason::Reason;
 
-async fn verify_volume<F: DomainFile>(
-    file: &Arc<F>,
+async fn verify_volume(
+    file: &Arc<dyn DomainFile>,
     known: &SourceVolume,
     digest_only: bool,
     threads: usize,
@@ -49,8 +48,8 @@ async fn verify_volume<F: DomainFile>(
 
 /// Verifies a volume whose data is about to be rewritten into another file, which would hide a mismatch for good.
 /// `heartbeat` is called regularly, so that the attempt does not look stalled.
-pub(crate) async fn verify_source<F: DomainFile>(
-    file: &Arc<F>,
+pub(crate) async fn verify_source(
+    file: &Arc<dyn DomainFile>,
     known: &SourceVolume,
     threads: usize,
     context: &OrderContext,
@@ -62,37 +61,25 @@ pub(crate) async fn verify_source<F: DomainFile>(
     Ok(())
 }
 
-pub(crate) async fn hash_volume<S: Storage>(
-    storage: &S,
+pub(crate) async fn hash_volume(
+    domains: Domains<'_>,
     order: &HashVolume,
     context: &OrderContext,
 ) -> Result<PlacementReport, OrderError> {
     let HashVolume { at, volume: known, parent, digest_only } = order;
-    let domain = Domain::open(storage, &at.domain).await?;
-    domain.require_placement(at.placement, &at.token).await?;
-    let file = open_volume(&domain, at.placement, known.volume).await?;
+    let domain = domains.open_with(&at.domain, at.placement, &at.token).await?;
+    let file = open_volume(&*domain, at.placement, known.volume).await?;
     let stat = file.stat()?;
     let virtual_bytes = match known.format {
         VolumeFormat::Raw => stat.bytes,
         VolumeFormat::Qcow2 => {
             let parent = parent.as_ref().map(Uuid::to_string);
-            let (image, backing) =
-                (FileImage::new(file.as_ref())?, parent.as_deref().map_or(Backing::None, Backing::Named));
+            let (image, backing) = (FileImage::new(file.as_ref())?, Backing::of(parent.as_deref()));
             qcow2::check_layer_for_reading(&image, backing, &context.cancel)?.0.virtual_bytes
         }
     };
     let progress = ProgressTracker::new(context, stat.bytes).progress();
-    let checksums = verify_volume(&file, known, *digest_only, domain.driver().io_threads(), context, progress).await?;
-    Ok(PlacementReport {
-        volumes: vec![VolumeReport {
-            volume: known.volume,
-            file_bytes: stat.bytes,
-            allocated_bytes: stat.allocated_bytes,
-            virtual_bytes,
-            true_bytes: None,
-            hash: checksums.blake3,
-            digest: checksums.digest,
-            qcow2: None,
-        }],
-    })
+    let checksums = verify_volume(&file, known, *digest_only, domain.io_threads(), context, progress).await?;
+    let sizes = sizes_report(known.volume, stat.bytes, stat.allocated_bytes, virtual_bytes);
+    Ok(PlacementReport { volumes: vec![VolumeReport { hash: checksums.blake3, digest: checksums.digest, ..sizes }] })
 }

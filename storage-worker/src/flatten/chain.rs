@@ -46,8 +46,8 @@ pub(super) enum Piece {
 
 /// Reads a layer's bytes from any thread.
 #[derive(Debug)]
-pub(super) struct LayerBytes<F> {
-    pub file: Arc<F>,
+pub(super) struct LayerBytes {
+    pub file: Arc<dyn DomainFile>,
     pub file_bytes: u64,
     /// The digest that the flatten verifies.
     pub digest: Option<FileHash>,
@@ -68,24 +68,18 @@ enum Mapping {
 }
 
 #[derive(Debug)]
-struct Layer<F> {
-    file: Arc<F>,
+struct Layer {
+    file: Arc<dyn DomainFile>,
     file_bytes: u64,
     virtual_bytes: u64,
     mapping: Mapping,
 }
 
 /// Layers that are being opened, base first.
-#[derive(Debug)]
-pub struct ChainBuilder<F> {
-    layers: Vec<Layer<F>>,
-    bytes: Vec<LayerBytes<F>>,
-}
-
-impl<F: DomainFile> Default for ChainBuilder<F> {
-    fn default() -> Self {
-        Self { layers: Vec::new(), bytes: Vec::new() }
-    }
+#[derive(Debug, Default)]
+pub struct ChainBuilder {
+    layers: Vec<Layer>,
+    bytes: Vec<LayerBytes>,
 }
 
 /// Whether a layer is to be flattened, or is beneath those that are.
@@ -95,9 +89,14 @@ enum Part {
     Flattened,
 }
 
-impl<F: DomainFile> ChainBuilder<F> {
+impl ChainBuilder {
     /// Adds a layer whose file is kept: it stays beneath the target, or another disk goes on using it.
-    pub fn beneath(&mut self, file: Arc<F>, format: LayerFormat<'_>, cancel: &CancelFlag) -> Result<(), FlattenError> {
+    pub fn beneath(
+        &mut self,
+        file: Arc<dyn DomainFile>,
+        format: LayerFormat<'_>,
+        cancel: &CancelFlag,
+    ) -> Result<(), FlattenError> {
         self.add(file, format, Part::Beneath, cancel)
     }
 
@@ -105,7 +104,7 @@ impl<F: DomainFile> ChainBuilder<F> {
     /// lose.
     pub fn flattened(
         &mut self,
-        file: Arc<F>,
+        file: Arc<dyn DomainFile>,
         format: LayerFormat<'_>,
         cancel: &CancelFlag,
     ) -> Result<(), FlattenError> {
@@ -114,7 +113,7 @@ impl<F: DomainFile> ChainBuilder<F> {
 
     fn add(
         &mut self,
-        file: Arc<F>,
+        file: Arc<dyn DomainFile>,
         format: LayerFormat<'_>,
         part: Part,
         cancel: &CancelFlag,
@@ -157,19 +156,19 @@ impl<F: DomainFile> ChainBuilder<F> {
 
     /// The chain; its first `beneath` layers stay.
     #[must_use]
-    pub fn finish(self, beneath: usize) -> Chain<F> {
+    pub fn finish(self, beneath: usize) -> Chain {
         Chain { layers: self.layers, bytes: Arc::new(self.bytes), beneath, blake3: true, may_share_blocks: true }
     }
 }
 
 /// Checks the header and all tables of a layer. The layer may be dirty, since it is only read.
-fn checked_header<F: DomainFile>(
-    file: &F,
+fn checked_header(
+    file: &dyn DomainFile,
     backing: Option<&str>,
     part: Part,
     cancel: &CancelFlag,
 ) -> Result<qcow2::Header, FlattenError> {
-    let backing = backing.map_or(Backing::None, Backing::Named);
+    let backing = Backing::of(backing);
     let layer = |error| FlattenError::of_layer(file.entry(), error);
     let image = FileImage::new(file).map_err(CopyError::Source)?;
     let (header, facts) = qcow2::check_layer_for_reading(&image, backing, cancel).map_err(layer)?;
@@ -184,9 +183,9 @@ fn checked_header<F: DomainFile>(
 
 /// Layers, base first, of which the upper ones are flattened.
 #[derive(Debug)]
-pub struct Chain<F> {
-    layers: Vec<Layer<F>>,
-    bytes: Arc<Vec<LayerBytes<F>>>,
+pub struct Chain {
+    layers: Vec<Layer>,
+    bytes: Arc<Vec<LayerBytes>>,
     /// How many of them stay beneath the target.
     beneath: usize,
     /// Whether the BLAKE3 of the result is computed, in addition to its digest.
@@ -195,8 +194,8 @@ pub struct Chain<F> {
     pub may_share_blocks: bool,
 }
 
-impl<F: DomainFile> Chain<F> {
-    pub(super) fn bytes(&self) -> Arc<Vec<LayerBytes<F>>> {
+impl Chain {
+    pub(super) fn bytes(&self) -> Arc<Vec<LayerBytes>> {
         self.bytes.clone()
     }
 
@@ -241,7 +240,7 @@ impl<F: DomainFile> Chain<F> {
     }
 }
 
-impl<F: DomainFile> Layer<F> {
+impl Layer {
     fn run_at(&mut self, number: usize, offset: u64, limit: u64) -> Result<(Piece, u64), FlattenError> {
         match &mut self.mapping {
             Mapping::Raw { known_from, run } => {
@@ -277,7 +276,7 @@ impl<F: DomainFile> Layer<F> {
     }
 }
 
-impl<F: DomainFile> LayerBytes<F> {
+impl LayerBytes {
     /// Fills `buffer` from an offset of the file.
     pub fn read(&self, buffer: &mut [u8], offset: u64) -> Result<(), FlattenError> {
         let wanted = buffer.len();

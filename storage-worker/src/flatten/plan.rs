@@ -3,7 +3,6 @@
 use std::ops::Range;
 
 use crate::copy::UNIT_BYTES;
-use crate::driver::DomainFile;
 
 use super::Chain;
 use super::FlattenError;
@@ -41,14 +40,14 @@ pub(super) struct UnitPlan {
 
 /// Walks the guest's address space.
 #[derive(Debug)]
-pub(super) struct Planner<F> {
-    chain: Chain<F>,
+pub(super) struct Planner {
+    chain: Chain,
     virtual_bytes: u64,
     next: u64,
 }
 
-impl<F: DomainFile> Planner<F> {
-    pub fn new(chain: Chain<F>, virtual_bytes: u64) -> Self {
+impl Planner {
+    pub fn new(chain: Chain, virtual_bytes: u64) -> Self {
         Self { chain, virtual_bytes, next: 0 }
     }
 

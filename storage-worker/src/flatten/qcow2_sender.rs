@@ -21,7 +21,6 @@ use crate::copy::PieceStream;
 use crate::copy::ReadUnit;
 use crate::copy::Sent;
 use crate::copy::UNIT_BYTES;
-use crate::driver::DomainFile;
 use crate::order::Checksums;
 use crate::order::Piece;
 use crate::volume::qcow2::NewImage;
@@ -58,8 +57,8 @@ type Allocation = BTreeMap<u64, Vec<UnitMap>>;
 ///
 /// # Errors
 /// See [`FlattenError`]. No thread touches any of the files after it returned.
-pub async fn send_as_qcow2<F: DomainFile>(
-    chain: Chain<F>,
+pub async fn send_as_qcow2(
+    chain: Chain,
     outgoing: &mpsc::Sender<Piece>,
     threads: usize,
     context: FlattenContext<'_>,
@@ -117,8 +116,8 @@ pub async fn send_as_qcow2<F: DomainFile>(
     Ok(file.stream.finish(Checksums::default()).await?)
 }
 
-fn allocation_of<F: DomainFile>(
-    planner: &mut Planner<F>,
+fn allocation_of(
+    planner: &mut Planner,
     virtual_bytes: u64,
     context: FlattenContext<'_>,
 ) -> Result<Allocation, FlattenError> {

@@ -33,9 +33,9 @@ use super::units::read_unit;
 ///
 /// # Errors
 /// See [`FlattenError`]. No thread touches any of the files after it returned.
-pub async fn flatten_to_qcow2<F: DomainFile>(
-    chain: Chain<F>,
-    target: Arc<F>,
+pub async fn flatten_to_qcow2(
+    chain: Chain,
+    target: Arc<dyn DomainFile>,
     virtual_bytes: u64,
     backing: Option<&BackingFile>,
     threads: usize,
@@ -83,13 +83,13 @@ pub async fn flatten_to_qcow2<F: DomainFile>(
     image.finish(backing).await
 }
 
-struct Image<F> {
-    stream: Stream<F>,
+struct Image {
+    stream: Stream,
     layout: NewImage,
 }
 
-impl<F: DomainFile> Image<F> {
-    async fn new(mut stream: Stream<F>, virtual_bytes: u64, done: Option<&Prefix>) -> Result<Self, FlattenError> {
+impl Image {
+    async fn new(mut stream: Stream, virtual_bytes: u64, done: Option<&Prefix>) -> Result<Self, FlattenError> {
         let mut layout = NewImage::new(virtual_bytes);
         match done {
             Some(done) => stream.resume(layout.restore(&done.clusters), done)?,

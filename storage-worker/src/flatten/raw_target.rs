@@ -30,9 +30,9 @@ use super::units::read_unit;
 ///
 /// # Errors
 /// See [`FlattenError`]. No thread touches any of the files after it returned.
-pub async fn flatten_to_raw<F: DomainFile>(
-    chain: Chain<F>,
-    target: Arc<F>,
+pub async fn flatten_to_raw(
+    chain: Chain,
+    target: Arc<dyn DomainFile>,
     bytes: u64,
     threads: usize,
     context: CopyContext<'_>,
@@ -82,9 +82,9 @@ pub async fn flatten_to_raw<F: DomainFile>(
 }
 
 /// Writes or reflinks the clusters that hold data.
-fn write_unit<F: DomainFile>(
-    target: &F,
-    layers: &[LayerBytes<F>],
+fn write_unit(
+    target: &dyn DomainFile,
+    layers: &[LayerBytes],
     read: &UnitRead,
     sharing: &Sharing,
 ) -> Result<(), crate::driver::StorageError> {

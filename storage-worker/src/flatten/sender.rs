@@ -11,7 +11,6 @@ use crate::copy::Hashing;
 use crate::copy::PieceStream;
 use crate::copy::ReadUnit;
 use crate::copy::Sent;
-use crate::driver::DomainFile;
 use crate::order::Checksums;
 use crate::order::Piece;
 
@@ -29,8 +28,8 @@ use super::units::read_unit;
 ///
 /// # Errors
 /// See [`FlattenError`]. No thread touches any of the files after it returned.
-pub async fn send_flattened<F: DomainFile>(
-    chain: Chain<F>,
+pub async fn send_flattened(
+    chain: Chain,
     ordinal: u32,
     outgoing: &mpsc::Sender<Piece>,
     threads: usize,

@@ -19,14 +19,13 @@ use crate::copy::Hashing;
 use crate::copy::UNIT_BYTES;
 use crate::copy::UnitHashes;
 use crate::copy::hash_range;
-use crate::driver::DomainFile;
 use crate::order::Prefix;
 
 /// Shorter ranges are read without starting threads.
 const THREADED_BYTES_MIN: u64 = 4 * UNIT_BYTES as u64;
 
-pub(super) struct SourceCheck<'p, F> {
-    layers: Arc<Vec<LayerBytes<F>>>,
+pub(super) struct SourceCheck<'p> {
+    layers: Arc<Vec<LayerBytes>>,
     /// For each layer: the offset below which its file is hashed, and the hashes.
     hashed: Vec<(u64, DigestTree)>,
     threads: usize,
@@ -35,20 +34,15 @@ pub(super) struct SourceCheck<'p, F> {
     progress: (u64, u64),
 }
 
-impl<'p, F: DomainFile> SourceCheck<'p, F> {
-    pub fn new(
-        layers: Arc<Vec<LayerBytes<F>>>,
-        virtual_bytes: u64,
-        threads: usize,
-        context: FlattenContext<'p>,
-    ) -> Self {
+impl<'p> SourceCheck<'p> {
+    pub fn new(layers: Arc<Vec<LayerBytes>>, virtual_bytes: u64, threads: usize, context: FlattenContext<'p>) -> Self {
         let hashed = vec![Default::default(); layers.len()];
         Self { layers, hashed, threads, context, progress: (0, virtual_bytes) }
     }
 
     /// Like `new`, for a flatten that continues at `context.done`.
     pub fn resume(
-        layers: Arc<Vec<LayerBytes<F>>>,
+        layers: Arc<Vec<LayerBytes>>,
         virtual_bytes: u64,
         threads: usize,
         context: CopyContext<'p>,

@@ -52,9 +52,9 @@ impl Sharing {
 
 /// Writes part of the unit at `base` of the target. Ranges that are stored verbatim in a layer are reflinked if
 /// possible.
-pub(super) fn write_run<F: DomainFile>(
-    target: &F,
-    layers: &[LayerBytes<F>],
+pub(super) fn write_run(
+    target: &dyn DomainFile,
+    layers: &[LayerBytes],
     unit: &[u8],
     run: Range<usize>,
     base: u64,
@@ -69,7 +69,7 @@ pub(super) fn write_run<F: DomainFile>(
         let Some(shared) = shareable(origin, at..run.end, base) else { continue };
         let offset = origin.offset + (shared.start - origin.range.start) as u64;
         let Some(layer) = layers.get(origin.layer) else { continue };
-        if !target.clone_from(&layer.file, offset, shared.len() as u64, base + shared.start as u64)? {
+        if !target.clone_from(&*layer.file, offset, shared.len() as u64, base + shared.start as u64)? {
             sharing.refuse();
             break;
         }
@@ -91,7 +91,7 @@ fn shareable(origin: &Origin, run: Range<usize>, base: u64) -> Option<Range<usiz
     (is_aligned && end >= start + TARGET_CLUSTER_BYTES).then_some(start..end)
 }
 
-fn write_plain<F: DomainFile>(target: &F, unit: &[u8], run: Range<usize>, base: u64) -> Result<(), StorageError> {
+fn write_plain(target: &dyn DomainFile, unit: &[u8], run: Range<usize>, base: u64) -> Result<(), StorageError> {
     if run.is_empty() {
         return Ok(());
     }
@@ -105,9 +105,9 @@ struct UnitBuffer {
 }
 
 /// A new file, written from its beginning on.
-pub(super) struct Stream<F> {
-    target: Arc<F>,
-    layers: Arc<Vec<LayerBytes<F>>>,
+pub(super) struct Stream {
+    target: Arc<dyn DomainFile>,
+    layers: Arc<Vec<LayerBytes>>,
     sharing: Sharing,
     pipeline: Pipeline<Result<(u64, Option<UnitHash>), StorageError>>,
     digest: DigestTree,
@@ -119,8 +119,8 @@ pub(super) struct Stream<F> {
     first: Option<UnitBuffer>,
 }
 
-impl<F: DomainFile> Stream<F> {
-    pub fn new(target: Arc<F>, chain: &Chain<F>, threads: usize) -> Self {
+impl Stream {
+    pub fn new(target: Arc<dyn DomainFile>, chain: &Chain, threads: usize) -> Self {
         let filling = UnitBuffer { buffer: Buffer::take(), filled: 0, origins: Vec::new() };
         Self {
             target,

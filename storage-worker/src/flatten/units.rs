@@ -14,7 +14,6 @@ use crate::copy::UNIT_BYTES;
 use crate::copy::UnitHashes;
 use crate::copy::hash_blocks;
 use crate::driver::DIRECT_ALIGNMENT;
-use crate::driver::DomainFile;
 
 use super::FlattenError;
 use super::chain::CompressedRun;
@@ -97,7 +96,7 @@ pub(super) enum Zeros {
 }
 
 /// The pipeline for `read_unit`. It adds a thread per core to those that wait for I/O, unless `threads` is 1.
-pub(super) fn read_pipeline<F, R: Send + 'static>(layers: &[LayerBytes<F>], threads: usize) -> Pipeline<R> {
+pub(super) fn read_pipeline<R: Send + 'static>(layers: &[LayerBytes], threads: usize) -> Pipeline<R> {
     // These limits keep a job within 128 MiB. A thread takes about 2 MiB, and three times that with large clusters.
     let most = if layers.iter().any(|layer| layer.cluster_bytes > UNIT_BYTES / 4) { 10 } else { 24 };
     let cores = || std::thread::available_parallelism().map_or(1, usize::from);
@@ -105,8 +104,8 @@ pub(super) fn read_pipeline<F, R: Send + 'static>(layers: &[LayerBytes<F>], thre
 }
 
 /// Reads a unit. Runs on any thread.
-pub(super) fn read_unit<F: DomainFile>(
-    layers: &Arc<Vec<LayerBytes<F>>>,
+pub(super) fn read_unit(
+    layers: &Arc<Vec<LayerBytes>>,
     mut plan: UnitPlan,
     zeros: Zeros,
 ) -> Result<UnitRead, FlattenError> {
@@ -162,25 +161,16 @@ fn compressed_span(layer: usize, start: u64, reads: &[(Range<usize>, Piece)]) ->
     (span, count)
 }
 
-fn layer_of<F>(layers: &Arc<Vec<LayerBytes<F>>>, number: usize) -> Result<&LayerBytes<F>, FlattenError> {
+fn layer_of(layers: &Arc<Vec<LayerBytes>>, number: usize) -> Result<&LayerBytes, FlattenError> {
     layers.get(number).ok_or_else(|| FlattenError::Order(format!("there is no layer {number}")))
 }
 
-fn read_data<F: DomainFile>(
-    layers: &Arc<Vec<LayerBytes<F>>>,
-    layer: usize,
-    part: &mut [u8],
-    offset: u64,
-) -> Result<(), FlattenError> {
+fn read_data(layers: &Arc<Vec<LayerBytes>>, layer: usize, part: &mut [u8], offset: u64) -> Result<(), FlattenError> {
     read_layer(layer_of(layers, layer)?, part, offset)
 }
 
 /// Reads the aligned part and the tail separately, because a raw file's end may be unaligned.
-pub(super) fn read_layer<F: DomainFile>(
-    layer: &LayerBytes<F>,
-    part: &mut [u8],
-    offset: u64,
-) -> Result<(), FlattenError> {
+pub(super) fn read_layer(layer: &LayerBytes, part: &mut [u8], offset: u64) -> Result<(), FlattenError> {
     let aligned = part.len() - part.len() % DIRECT_ALIGNMENT;
     let (head, tail) = part.split_at_mut(aligned);
     layer.read(head, offset)?;

@@ -2,15 +2,13 @@
 
 use std::ops::Range;
 
-use crate::driver::DomainFile;
-
 use super::Chain;
 use super::ClusterKind;
 use super::FlattenError;
 use super::chain::Piece;
 use super::units::read_layer;
 
-impl<F: DomainFile> Chain<F> {
+impl Chain {
     /// The length of the range from `offset` that no flattened layer holds, up to `limit`.
     pub(crate) fn unheld(&mut self, offset: u64, limit: u64) -> Result<u64, FlattenError> {
         let (piece, length) = self.content_at(offset, limit)?;

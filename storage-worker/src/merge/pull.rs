@@ -38,11 +38,11 @@ struct Written {
     hash: blake3::Hash,
 }
 
-struct Pull<'m, 'f, F> {
-    chain: Chain<F>,
-    allocator: ClusterAllocator<'f, F>,
+struct Pull<'m, 'f> {
+    chain: Chain,
+    allocator: ClusterAllocator<'f>,
     /// The same file, read past the page cache where that is possible.
-    reader: &'m F,
+    reader: &'m dyn DomainFile,
     context: MergeContext<'m>,
     written: Vec<Written>,
     /// Data bytes in the current batch.
@@ -57,10 +57,10 @@ struct Pull<'m, 'f, F> {
 /// # Errors
 /// An image is invalid or was not created by sdm, the read-back differs, the merge is cancelled, or the storage fails.
 /// The guest data is unchanged in every case.
-pub fn pull<F: DomainFile>(
-    chain: Chain<F>,
-    child: &F,
-    reader: &F,
+pub fn pull(
+    chain: Chain,
+    child: &dyn DomainFile,
+    reader: &dyn DomainFile,
     backing: &str,
     context: MergeContext<'_>,
 ) -> Result<(), FlattenError> {
@@ -104,7 +104,7 @@ enum Zeros {
     LeftOut,
 }
 
-impl<F: DomainFile> Pull<'_, '_, F> {
+impl Pull<'_, '_> {
     fn failed(&self, error: Qcow2Error) -> FlattenError {
         match error {
             Qcow2Error::Storage(error) => FlattenError::Copy(CopyError::target(error, self.allocator.cluster_bytes())),
@@ -127,9 +127,9 @@ impl<F: DomainFile> Pull<'_, '_, F> {
             }
             let end = (at + cluster).min(bytes);
             if !self.allocator.holds(at).map_err(|error| self.failed(error))? {
-                let cluster = self.chain.cluster(at..end)?;
-                if cluster != ClusterKind::Unallocated {
-                    return Ok(Some((at, cluster)));
+                let kind = self.chain.cluster(at..end)?;
+                if kind != ClusterKind::Unallocated {
+                    return Ok(Some((at, kind)));
                 }
             }
             at = end;
@@ -141,14 +141,14 @@ impl<F: DomainFile> Pull<'_, '_, F> {
     fn count_missing(&mut self, zeros: Zeros) -> Result<u64, FlattenError> {
         let (mut clusters, mut counted, mut at) = (0_u64, None, 0);
         let mut buffer = vec![0; usize::try_from(self.allocator.cluster_bytes()).unwrap_or(0)];
-        while let Some((guest, cluster)) = self.next_missing(at)? {
+        while let Some((guest, kind)) = self.next_missing(at)? {
             let table = self.allocator.table_of(guest);
             if counted != Some(table) && !self.allocator.has_table(table) {
                 clusters += 1;
                 counted = Some(table);
             }
             clusters += u64::from(
-                cluster == ClusterKind::Data
+                kind == ClusterKind::Data
                     && (zeros == Zeros::Taken || !is_zero(self.read_cluster(guest, &mut buffer)?)),
             );
             at = guest + self.allocator.cluster_bytes();
@@ -179,10 +179,10 @@ impl<F: DomainFile> Pull<'_, '_, F> {
         let (bytes, cluster) = (self.allocator.virtual_bytes(), self.allocator.cluster_bytes());
         let mut buffer = vec![0; usize::try_from(cluster).unwrap_or(0)];
         let mut at = 0;
-        while let Some((guest, cluster)) = self.next_missing(at)? {
+        while let Some((guest, kind)) = self.next_missing(at)? {
             at = guest + cluster;
             buffer.fill(0);
-            if cluster == ClusterKind::Data {
+            if kind == ClusterKind::Data {
                 self.read_cluster(guest, &mut buffer)?;
             }
             self.batch_entries += 1;

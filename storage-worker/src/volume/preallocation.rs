@@ -23,7 +23,7 @@ fn piece(from: u64, end: u64) -> Vec<u8> {
 }
 
 /// Extends a file to at least `bytes`, and allocates only its last block. Never truncates, however late it takes effect.
-pub fn extend_sparse<F: DomainFile>(file: &F, bytes: u64) -> Result<(), StorageError> {
+pub fn extend_sparse(file: &dyn DomainFile, bytes: u64) -> Result<(), StorageError> {
     let present = file.stat()?.bytes;
     let last = bytes.saturating_sub(DIRECT_ALIGNMENT as u64).max(present);
     if present >= bytes || file.grow(last..bytes)? || file.stat()?.bytes >= bytes {
@@ -34,8 +34,8 @@ pub fn extend_sparse<F: DomainFile>(file: &F, bytes: u64) -> Result<(), StorageE
 }
 
 /// Extends a file to at least `bytes` and reserves the new blocks. Never truncates. Returns `false` if cancelled.
-pub fn extend_reserved<F: DomainFile>(
-    file: &F,
+pub fn extend_reserved(
+    file: &dyn DomainFile,
     bytes: u64,
     cancel: &CancelFlag,
     progress: impl Fn(u64),
@@ -59,8 +59,8 @@ pub fn extend_reserved<F: DomainFile>(
 
 /// Reserves every block of an unpublished file and extends it to at least `bytes`, without changing its content.
 /// Returns `false` if cancelled.
-pub fn reserve_all<F: DomainFile>(
-    file: &F,
+pub fn reserve_all(
+    file: &dyn DomainFile,
     bytes: u64,
     cancel: &CancelFlag,
     progress: impl Fn(u64),

@@ -11,7 +11,7 @@ const PIECE_BYTES: usize = 1 << 20;
 
 /// Makes a new file an empty raw volume. Returns its size: `virtual_bytes` rounded up to 4 KiB. It is durable when the
 /// caller has synced it.
-pub fn create_raw<F: DomainFile>(file: &F, virtual_bytes: u64) -> Result<u64, StorageError> {
+pub fn create_raw(file: &dyn DomainFile, virtual_bytes: u64) -> Result<u64, StorageError> {
     let bytes = virtual_bytes.next_multiple_of(RAW_ALIGNMENT);
     file.extend_to(bytes)?;
     Ok(bytes)
@@ -19,8 +19,8 @@ pub fn create_raw<F: DomainFile>(file: &F, virtual_bytes: u64) -> Result<u64, St
 
 /// Like `create_raw`, but reserves all blocks, so that a full file system fails immediately. If blocks cannot be
 /// reserved (NFS before 4.2), it writes zeros, and returns `None` if cancelled.
-pub fn create_raw_preallocated<F: DomainFile>(
-    file: &F,
+pub fn create_raw_preallocated(
+    file: &dyn DomainFile,
     virtual_bytes: u64,
     cancel: &CancelFlag,
     progress: impl Fn(u64),

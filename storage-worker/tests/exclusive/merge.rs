@@ -18,7 +18,8 @@ use crate::fixture::root;
 use crate::fixture::text;
 use crate::fixture::tool;
 use sdm_proto::reason::Reason;
-use sdm_storage_worker::domain::file::Domain;
+use sdm_storage_worker::domain::Domain;
+use sdm_storage_worker::domain::file::FileDomain;
 use sdm_storage_worker::driver::DomainDriver;
 use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::driver::EntryPath;
@@ -375,7 +376,7 @@ pub async fn stage(files: &[(u128, Vec<u8>)], layers: &[Layer]) -> (SimulatedSto
     storage.mount(Path::new("/srv")).expect("a mount");
     let domain = new_domain(&storage, Path::new("/srv")).await;
     placed(run_on(&storage, fresh(&domain, layers, SIZE), OrderContext::silent()).await);
-    let opened = Domain::open(&storage, &domain).await.expect("it opens");
+    let opened = FileDomain::open(&storage, &domain).await.expect("it opens");
     for (number, bytes) in files {
         let file = opened.change_volume(Uuid::from_u128(0xF000_0001), volume(*number)).await.expect("a volume");
         let present = usize::try_from(file.stat().expect("a size").bytes).expect("small");
@@ -389,7 +390,7 @@ pub async fn stage(files: &[(u128, Vec<u8>)], layers: &[Layer]) -> (SimulatedSto
 }
 
 pub async fn file_of(storage: &SimulatedStorage, domain: &DomainRoot, from: u128, number: u128) -> Vec<u8> {
-    let driver = Domain::open(storage, domain).await.expect("the domain").driver().clone();
+    let driver = FileDomain::open(storage, domain).await.expect("the domain").driver().clone();
     let path = format!("images/{}/{}", Uuid::from_u128(0xF000_0000 + from), volume(number));
     let file = driver.open(&EntryPath::parse(&path).expect("a path"), OpenHow::READ).await.expect("a file");
     let mut bytes = vec![0; usize::try_from(file.stat().expect("a size").bytes).expect("small")];
@@ -554,7 +555,7 @@ async fn insufficient_space_is_refused_before_writing() {
     }
     let (files, layers) = (small_clusters(), CHAINS[0]);
     let (storage, domain) = stage(&files, layers).await;
-    let driver = Domain::open(&storage, &domain).await.expect("the domain").driver().clone();
+    let driver = FileDomain::open(&storage, &domain).await.expect("the domain").driver().clone();
     let space = driver.space().await.expect("its space");
     let used = space.total_bytes - space.free_bytes;
     storage.set_capacity(used + (4 << 10));
@@ -618,7 +619,7 @@ async fn second_phase_refusal_precedes_header_change_and_reports_it() {
     let leaf = file_of(&storage, &domain, 1, 3).await;
     let whole = flattened(&storage, &domain, 1, layers, 8).await;
     let left = [layers[0], layers[2]];
-    let driver = Domain::open(&storage, &domain).await.expect("the domain").driver().clone();
+    let driver = FileDomain::open(&storage, &domain).await.expect("the domain").driver().clone();
     let space = driver.space().await.expect("its space");
     // Links need no space, but their metadata files do.
     storage.set_capacity(space.total_bytes - space.free_bytes);

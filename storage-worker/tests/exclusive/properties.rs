@@ -18,8 +18,8 @@ use crate::merge::stage;
 use crate::merge::volume;
 use crate::resize::resize;
 use crate::resize::resized;
-use sdm_storage_worker::domain::file::Domain;
-use sdm_storage_worker::driver::DomainFile;
+use sdm_storage_worker::domain::Domain;
+use sdm_storage_worker::domain::file::FileDomain;
 use sdm_storage_worker::execute::run_on;
 use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::Order;
@@ -106,7 +106,7 @@ async fn volumes_grow_and_never_shrink_without_fallocate() {
         let grown = to(10 * MIB).await;
         assert_eq!((grown.virtual_bytes, grown.allocated_bytes >= 10 * MIB), (10 * MIB, preallocated), "{grown:?}");
 
-        let opened = Domain::open(&storage, &domain).await.expect("it opens");
+        let opened = FileDomain::open(&storage, &domain).await.expect("it opens");
         let file = opened.change_volume(Uuid::from_u128(0xF000_0001), VOLUME).await.expect("a volume");
         file.write_at(&[7], 5 * MIB - 1).expect("written");
         assert_eq!(to(5 * MIB).await.file_bytes, grown.file_bytes);

@@ -9,7 +9,8 @@ use crate::fixture::create_domain;
 use crate::fixture::done;
 use crate::fixture::placement;
 use crate::fixture::root;
-use sdm_storage_worker::domain::file::Domain;
+use sdm_storage_worker::domain::Domain;
+use sdm_storage_worker::domain::file::FileDomain;
 use sdm_storage_worker::domain::file::ensure_domain_leases;
 use sdm_storage_worker::driver::DomainDriver;
 use sdm_storage_worker::driver::DomainFile;
@@ -71,7 +72,7 @@ async fn stage(is_detached: bool) -> SimulatedStorage {
     storage.mount(&domain().path).expect("a mount");
     done(execute(&storage, Order::CreateDomain(create_domain(domain()))).await);
     done(execute(&storage, create_disk(&domain(), 1, VolumeFormat::Raw, 4096)).await);
-    let opened = Domain::open(&storage, &domain()).await.expect("it opens");
+    let opened = FileDomain::open(&storage, &domain()).await.expect("it opens");
     ensure_domain_leases(&opened, 10, "1-5-0").await.expect("they are initialized");
     if is_detached {
         done(execute(&storage, detach(7)).await);
@@ -86,7 +87,7 @@ async fn names(storage: &SimulatedStorage) -> Vec<String> {
 }
 
 async fn has_mark(storage: &SimulatedStorage) -> bool {
-    let Ok(opened) = Domain::open(storage, &domain()).await else { return false };
+    let Ok(opened) = FileDomain::open(storage, &domain()).await else { return false };
     opened.require_placement(image(), "1-1-0").await.is_ok()
 }
 
@@ -101,7 +102,7 @@ async fn detach_and_attach_can_finish_after_a_power_cut_at_any_call() {
             let outcome = execute(&storage, order(8)).await;
             let was_cut = storage.boots() > 0;
             storage.crash();
-            if !is_attach && Domain::open(&storage, &domain()).await.is_ok() {
+            if !is_attach && FileDomain::open(&storage, &domain()).await.is_ok() {
                 assert!(has_mark(&storage).await, "cut at call {call}: the detach could still be aborted");
             }
             if !matches!(outcome, Outcome::Done(_)) {
@@ -130,7 +131,7 @@ async fn same_cluster_can_attach_after_a_detach_that_never_finished() {
         }
         assert!(storage.boots() > 0, "the detach failed before call {call}");
         storage.crash();
-        if Domain::open(&storage, &domain()).await.is_err() {
+        if FileDomain::open(&storage, &domain()).await.is_err() {
             done(execute(&storage, attach(9)).await);
         }
         assert!(has_mark(&storage).await, "cut at call {call}");
@@ -140,7 +141,7 @@ async fn same_cluster_can_attach_after_a_detach_that_never_finished() {
 #[tokio::test]
 async fn initialized_lease_files_are_never_written_again() {
     let storage = stage(false).await;
-    let opened = Domain::open(&storage, &domain()).await.expect("it opens");
+    let opened = FileDomain::open(&storage, &domain()).await.expect("it opens");
     let ids = EntryPath::parse("dom_md/ids").expect("a path");
     opened.driver().open(&ids, OpenHow::CHANGE_VOLUME).await.expect("it opens").write_at(b"host", 0).expect("written");
     ensure_domain_leases(&opened, 3, "1-6-0").await.expect("a repetition succeeds");

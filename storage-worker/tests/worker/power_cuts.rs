@@ -10,7 +10,8 @@ use crate::fixture::done;
 use crate::fixture::placed;
 use crate::fixture::placement;
 use crate::fixture::root;
-use sdm_storage_worker::domain::file::Domain;
+use sdm_storage_worker::domain::Domain;
+use sdm_storage_worker::domain::file::FileDomain;
 use sdm_storage_worker::driver::DomainDriver;
 use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::driver::EntryPath;
@@ -48,17 +49,17 @@ async fn stage() -> (SimulatedStorage, DomainRoot) {
     storage.mount(&domain.path).expect("a mount");
     done(execute(&storage, Order::CreateDomain(create_domain(domain.clone()))).await);
     placed(execute(&storage, build(&domain, 1, [LayerSource::Fresh, LayerSource::Fresh], None)).await);
-    let opened = Domain::open(&storage, &domain).await.expect("it opens");
+    let opened = FileDomain::open(&storage, &domain).await.expect("it opens");
     for volume in [VOLUME, LEAF] {
         let file = opened.change_volume(Uuid::from_u128(0xF000_0001), volume).await.expect("a volume");
-        let layer = write_clusters(&file, u8::try_from(volume.as_u128() & 0xF).unwrap_or(1));
+        let layer = write_clusters(&*file, u8::try_from(volume.as_u128() & 0xF).unwrap_or(1));
         layer.expect("written");
     }
     (storage, domain)
 }
 
 /// Adds two data clusters to an empty image as QEMU would, by appending an L2 table and the clusters.
-fn write_clusters<F: DomainFile>(file: &F, value: u8) -> Result<(), sdm_storage_worker::driver::StorageError> {
+fn write_clusters(file: &dyn DomainFile, value: u8) -> Result<(), sdm_storage_worker::driver::StorageError> {
     let cluster = 65536;
     let end = file.stat()?.bytes;
     let (l2, first, second) = (end, end + cluster, end + 2 * cluster);
@@ -135,7 +136,7 @@ fn snapshot(domain: &DomainRoot, to: u128) -> Order {
 
 /// What a published placement holds: each file's name and bytes, without the mark. `None`: it is not published.
 async fn content(storage: &SimulatedStorage, domain: &DomainRoot, number: u128) -> Option<Vec<(String, Vec<u8>)>> {
-    let driver = Domain::open(storage, domain).await.expect("the domain").driver().clone();
+    let driver = FileDomain::open(storage, domain).await.expect("the domain").driver().clone();
     let directory = EntryPath::parse(&format!("images/{}", Uuid::from_u128(0xF000_0000 + number))).expect("a path");
     driver.stat(&directory).await.expect("a look")?;
     let mut files = Vec::new();
@@ -264,7 +265,7 @@ async fn resize_succeeds_without_space_for_metadata() {
 async fn earlier_attempt_is_synced_before_an_in_use_refusal() {
     let (storage, domain) = stage().await;
     // As if its process had died before it synced.
-    let opened = Domain::open(&storage, &domain).await.expect("it opens");
+    let opened = FileDomain::open(&storage, &domain).await.expect("it opens");
     let file = opened.change_volume(Uuid::from_u128(0xF000_0001), LEAF).await.expect("a volume");
     file.write_at(&(3 * MIB).to_be_bytes(), 24).expect("written");
     storage.use_image(Path::new(file.entry())).expect("it is there");

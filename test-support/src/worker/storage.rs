@@ -504,7 +504,8 @@ impl DomainFile for SimulatedFile {
         })
     }
 
-    fn clone_from(&self, source: &Self, from: u64, length: u64, to: u64) -> Result<bool, StorageError> {
+    fn clone_from(&self, source: &dyn DomainFile, from: u64, length: u64, to: u64) -> Result<bool, StorageError> {
+        let Some(source) = source.downcast::<Self>() else { return Ok(false) };
         self.call("clone", |state| {
             let page = PAGE_BYTES as u64;
             if !state.shares_blocks || [from, length, to].iter().any(|value| !value.is_multiple_of(page)) {

@@ -156,7 +156,8 @@ impl DomainFile for WatchedFile {
         if self.is_nfs_3() { Ok(false) } else { self.change(FileCall::Grow(range)) }
     }
 
-    fn clone_from(&self, source: &Self, from: u64, length: u64, to: u64) -> Result<bool, StorageError> {
+    fn clone_from(&self, source: &dyn DomainFile, from: u64, length: u64, to: u64) -> Result<bool, StorageError> {
+        let Some(source) = source.downcast::<Self>() else { return Ok(false) };
         self.asks("clone")?;
         let cloned = self.inner.clone_from(&source.inner, from, length, to)?;
         self.storage.note(Change::Write(self.name.clone()));

@@ -10,11 +10,13 @@
 //! It derives no names or tokens. A mark that does not match an order is an error.
 //!
 //! - `open`: finds a domain and verifies its owner.
+//! - `disks`: implements the traits through which orders work on disks.
 //! - `lifecycle`, `ovirt`: what only file domains do, from their creation to their return to oVirt.
 //! - `placement`, `audit`: the directories of placements; listings and checks.
 //! - `formats`, `small_files`: names and file formats; atomic writes.
 
 mod audit;
+mod disks;
 mod formats;
 mod lifecycle;
 mod open;
@@ -22,7 +24,6 @@ mod ovirt;
 mod placement;
 mod small_files;
 
-pub use audit::check::check_placements;
 pub use audit::inspect::inspect_domain;
 pub use formats::identity::DomainIdentity;
 pub use formats::location::Location;
@@ -44,18 +45,9 @@ pub use lifecycle::detach::write_catalog_piece;
 pub use lifecycle::format::format_domain;
 pub use lifecycle::probe::probe_storage;
 pub use lifecycle::rename::rename_domain;
-pub use open::Domain;
+pub use open::FileDomain;
 pub use ovirt::survey::adopt_images;
-pub use placement::attempt::Attempt;
-pub use placement::delete::delete_placement;
-pub use placement::measure::measure_leaves;
-pub use placement::switch_mark::SwitchMark;
-pub use placement::switch_mark::Winner;
-pub use placement::write_meta::MetaTarget;
-pub use placement::write_meta::project_placement;
-pub use placement::writers::require_no_writer;
 pub use small_files::lease_files::ensure_domain_leases;
-pub use small_files::lease_files::ensure_volume_lease;
 
 /// The default mode of files, as vdsm makes them. The driver applies the domain's own mode instead.
 pub const FILE_MODE: u32 = 0o660;

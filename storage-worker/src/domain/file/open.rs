@@ -1,12 +1,16 @@
 //! Opens an existing domain: resolves its path once, and verifies its identity through that descriptor.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use uuid::Uuid;
 
+use crate::domain::error::Optional;
 use crate::driver::DomainDriver;
+use crate::driver::DomainFile;
 use crate::driver::EntryPath;
 use crate::driver::Mount;
+use crate::driver::OpenHow;
 use crate::driver::Storage;
 use crate::driver::StorageError;
 use crate::driver::StorageErrorKind;
@@ -31,7 +35,7 @@ const OWNERSHIP_MODEL: &str = "dom_md/inbox";
 
 /// A domain whose identity has been verified. All access is relative to its directory.
 #[derive(Debug)]
-pub struct Domain<D> {
+pub struct FileDomain<D> {
     driver: D,
     root: DomainRoot,
     former_pools: Vec<Uuid>,
@@ -39,7 +43,7 @@ pub struct Domain<D> {
     version: u32,
 }
 
-impl<D: DomainDriver> Domain<D> {
+impl<D: DomainDriver> FileDomain<D> {
     /// Opens the domain's directory, and verifies its pool, cluster and epoch.
     pub async fn open<S>(storage: &S, root: &DomainRoot) -> Result<Self, DomainError>
     where
@@ -77,10 +81,7 @@ impl<D: DomainDriver> Domain<D> {
         let path = open_path(storage, &root.path).await?;
         let missing = || DomainError::DomainMissing { path: root.path.clone(), domain: root.domain };
         let directory = EntryPath::root().join(&root.domain.to_string())?;
-        let mut driver = match path.beneath(&directory).await {
-            Err(error) if error.is(StorageErrorKind::NotFound) => return Err(missing()),
-            answer => answer?,
-        };
+        let Some(mut driver) = path.beneath(&directory).await.optional()? else { return Err(missing()) };
         driver.read_ownership(&EntryPath::parse(OWNERSHIP_MODEL)?, FILE_MODE)?;
         let owner = read_owner(&driver, &EntryPath::root()).await?.ok_or_else(missing)?;
         let former_pools = owner.identity.as_ref().map(|identity| identity.former_pools.clone()).unwrap_or_default();
@@ -99,9 +100,11 @@ impl<D: DomainDriver> Domain<D> {
 
     /// The sector size and alignment of the domain's lease files.
     pub fn geometry(&self) -> Result<Geometry, DomainError> {
-        self.geometry.ok_or_else(|| DomainError::Corrupt {
-            entry: "dom_md/metadata".to_owned(),
-            reason: "sanlock does not support this combination of BLOCK_SIZE and ALIGNMENT".to_owned(),
+        self.geometry.ok_or_else(|| {
+            DomainError::corrupt(
+                "dom_md/metadata",
+                "sanlock does not support this combination of BLOCK_SIZE and ALIGNMENT",
+            )
         })
     }
 
@@ -126,10 +129,6 @@ impl<D: DomainDriver> Domain<D> {
         pool == self.root.pool || self.former_pools.contains(&pool)
     }
 
-    pub async fn report(&self) -> Result<DomainReport, DomainError> {
-        Ok(DomainReport { mount: self.mount().await.ok(), ..report(&self.driver).await? })
-    }
-
     /// The mount of the domain's path.
     pub(crate) async fn mount(&self) -> Result<Mount, StorageError> {
         let mut mount = self.driver.mount().await?;
@@ -139,6 +138,20 @@ impl<D: DomainDriver> Domain<D> {
             parent.strip_suffix('/').filter(|parent| !parent.ends_with(':')).unwrap_or(parent).to_owned()
         });
         Ok(mount)
+    }
+
+    pub(crate) async fn open_in(
+        &self,
+        directory: &EntryPath,
+        volume: Uuid,
+        how: OpenHow,
+    ) -> Result<Arc<dyn DomainFile>, DomainError> {
+        Ok(Arc::new(self.driver.open(&directory.join(&volume.to_string())?, how).await?))
+    }
+
+    /// The directory of a published placement.
+    pub(crate) fn placement(&self, placement: Uuid) -> Result<EntryPath, DomainError> {
+        Ok(images().join(&placement.to_string())?)
     }
 
     pub(crate) fn image(&self, name: &str) -> Result<EntryPath, DomainError> {
@@ -205,11 +218,11 @@ pub(crate) async fn read_owner<D: DomainDriver>(
         Err(error) if is_absent(&error) => return Ok(None),
         answer => answer?,
     };
-    let corrupt = |entry: &EntryPath, reason: String| DomainError::Corrupt { entry: entry.to_string(), reason };
-    let metadata = DomainMetadata::decode(&text).map_err(|error| corrupt(&file, error.to_string()))?;
+
+    let metadata = DomainMetadata::decode(&text).map_err(|error| DomainError::corrupt(&file, error))?;
     let mark = dom_md.join(MARK)?;
     let identity = match read_text(driver, &mark).await {
-        Ok(text) => Some(serde_json::from_str(&text).map_err(|error| corrupt(&mark, error.to_string()))?),
+        Ok(text) => Some(serde_json::from_str(&text).map_err(|error| DomainError::corrupt(&mark, error))?),
         Err(error) if is_absent(&error) => None,
         Err(error) => return Err(error),
     };
@@ -277,10 +290,10 @@ impl Owner {
             || self.metadata.domain != root.domain
             || identity.domain != root.domain
         {
-            return Err(DomainError::Corrupt {
-                entry: format!("{}/{}/dom_md", path.display(), root.domain),
-                reason: "the domain or pool id in its files does not match the directory".to_owned(),
-            });
+            return Err(DomainError::corrupt(
+                format!("{}/{}/dom_md", path.display(), root.domain),
+                "the domain or pool id in its files does not match the directory",
+            ));
         }
         Ok(identity)
     }

@@ -12,9 +12,6 @@ use tokio::time::Instant;
 use super::Live;
 use super::cause;
 use super::view::View;
-use crate::domain::file::Domain;
-use crate::driver::DomainDriver;
-use crate::driver::Storage;
 use crate::execute::classify_error::OrderError;
 use crate::execute::free_space::floor_bytes;
 use crate::hypervisor::Call;
@@ -37,7 +34,7 @@ const POLL_MAX: Duration = Duration::from_millis(200);
 /// How long QEMU may take to end a job after a cancel or a pivot was refused because the job is ending already.
 pub(super) const ENDING_MAX: Duration = Duration::from_secs(10);
 
-impl<S: Storage> Live<'_, S> {
+impl Live<'_> {
     /// Waits until the order is not paused, and returns the speed for a new job.
     pub(super) async fn starting_speed(&self) -> Result<u64, OrderError> {
         while self.context.throttle.pace().paused {
@@ -131,7 +128,7 @@ impl<S: Storage> Live<'_, S> {
     /// A refusal if the domain of the new chain has less free space than must stay free for its guests.
     pub(super) async fn full_target(&self, disk: &LiveDisk) -> Option<Refusal> {
         let root = &disk.new.as_ref()?.domain;
-        let space = Domain::open(self.storage, root).await.ok()?.driver().space().await.ok()?;
+        let space = self.domains.open(root).await.ok()?.space().await.ok()?;
         let message = format!("the target {} is full: {} bytes are free", root.path.display(), space.free_bytes);
         let hint = "the guest still uses the old chain; free some space on the target, or choose another domain";
         (space.free_bytes < floor_bytes(space.total_bytes)).then(|| cause(Reason::NoSpace, message, hint))

@@ -1,13 +1,12 @@
 //! Decides which volumes a confined QEMU may open during and after an order.
 
 use super::Live;
-use crate::driver::Storage;
 use crate::order::LiveAction;
 use crate::order::LiveDisk;
 use crate::order::LiveOrder;
 use crate::runs::apparmor::VolumeAccess;
 
-impl<S: Storage> Live<'_, S> {
+impl Live<'_> {
     /// Call it before libvirt, which then loads the rules.
     pub(super) fn allow_volumes(&self) {
         let Some(run_dir) = self.context.run_dir.as_deref() else { return };

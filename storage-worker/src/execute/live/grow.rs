@@ -4,13 +4,10 @@ use super::Live;
 use super::step;
 use super::view::Side;
 use super::view::View;
-use crate::domain::file::Domain;
-use crate::domain::file::MetaTarget;
-use crate::driver::DomainFile;
-use crate::driver::Storage;
+use crate::domain::MetaTarget;
 use crate::execute::build::ProgressTracker;
-use crate::execute::chain::invalid;
 use crate::execute::classify_error::OrderError;
+use crate::execute::classify_error::invalid;
 use crate::execute::classify_error::require_size;
 use crate::execute::free_space::require_room;
 use crate::execute::properties::reserved_file_bytes;
@@ -24,7 +21,7 @@ use crate::order::Refusal;
 use crate::volume::RAW_ALIGNMENT;
 use crate::volume::extend_reserved;
 
-impl<S: Storage> Live<'_, S> {
+impl Live<'_> {
     pub(super) async fn grow(&self) -> Result<LiveReport, OrderError> {
         let (disk, asked) = (self.disk()?, self.order.size);
         if self.order.run_ended {
@@ -49,7 +46,7 @@ impl<S: Storage> Live<'_, S> {
         }
         // QEMU does not sync the new size of a raw file.
         self.sync_leaf(chain).await?;
-        let domain = Domain::open(self.storage, &chain.domain).await?;
+        let domain = self.domains.open(&chain.domain).await?;
         let placed = MetaTarget { placement: chain.placement, made_by: "", attempt: &self.order.attempt };
         if let Err(error) = domain.record_growth(placed, leaf.volume, capacity).await {
             // The projection that follows every resize writes the file again.
@@ -91,19 +88,18 @@ impl<S: Storage> Live<'_, S> {
         leaf: StableVolume,
         virtual_bytes: u64,
     ) -> Result<(), OrderError> {
-        let domain = Domain::open(self.storage, &chain.domain).await?;
-        domain.require_placement(chain.placement, "").await?;
+        let domain = self.domains.open_with(&chain.domain, chain.placement, "").await?;
         let file = domain.change_volume(chain.placement, leaf.volume).await?;
         let present = file.stat()?.bytes;
         let bytes = if leaf.qcow2 { reserved_file_bytes(virtual_bytes)? } else { virtual_bytes };
-        require_room(domain.driver(), bytes.saturating_sub(present)).await?;
+        require_room(&*domain, bytes.saturating_sub(present)).await?;
         let progress = ProgressTracker::new(self.context, bytes).progress();
         if leaf.qcow2 {
             // Writing zeros is no alternative here, because QEMU may append a cluster at any time.
             if !file.grow(present..bytes)? {
                 tracing::warn!(volume = %leaf.volume, "the storage cannot reserve blocks for a qcow2 volume in use");
             }
-        } else if !extend_reserved(&file, bytes, &self.context.cancel, |done| progress(done, bytes))? {
+        } else if !extend_reserved(&*file, bytes, &self.context.cancel, |done| progress(done, bytes))? {
             return Err(OrderError::Stopped);
         }
         (self.context.allocated)(leaf.volume, file.stat()?.bytes.saturating_sub(present));

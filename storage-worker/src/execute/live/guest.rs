@@ -18,7 +18,6 @@ use super::Live;
 use super::block_job::POLL_MIN;
 use super::cause;
 use super::step;
-use crate::driver::Storage;
 use crate::execute::classify_error::OrderError;
 use crate::execute::classify_error::failed;
 use crate::hypervisor::Call;
@@ -57,7 +56,7 @@ fn note_failed(error: io::Error) -> OrderError {
     failed(&error, "check that /run/sdm on the VM's host is writable and not full")
 }
 
-impl<S: Storage> Live<'_, S> {
+impl Live<'_> {
     /// Waits for the right to suspend or freeze the guest, and finishes what an earlier holder has left.
     pub(super) async fn lock_guest(&self) -> Result<VmLock, OrderError> {
         let lock = self.take_lock().await?;

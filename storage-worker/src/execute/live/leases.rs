@@ -11,9 +11,6 @@ use tokio::time::Instant;
 
 use super::Live;
 use super::cause;
-use crate::domain::file::Domain;
-use crate::domain::file::ensure_volume_lease;
-use crate::driver::Storage;
 use crate::execute::classify_error::OrderError;
 use crate::hypervisor::Call;
 use crate::hypervisor::StableVolume;
@@ -24,7 +21,7 @@ use crate::order::Refusal;
 /// A VM's own leases, and that of one new leaf.
 const DEVICES_MAX: usize = VM_LEASES_MAX + 1;
 
-impl<S: Storage> Live<'_, S> {
+impl Live<'_> {
     /// Gives QEMU the leases of the leaves that the order is about to activate. The caller holds the VM's lock until it
     /// has activated them. Returns why it must not.
     pub(super) async fn hold_leases(&self) -> Result<Option<Refusal>, OrderError> {
@@ -58,8 +55,8 @@ impl<S: Storage> Live<'_, S> {
     pub(super) async fn create_lease_files(&self) -> Result<(), OrderError> {
         for chain in self.leased_chains() {
             // The volume may be older than the domain's lockspace.
-            let domain = Domain::open(self.storage, &chain.domain).await?;
-            ensure_volume_lease(&domain, chain.placement, chain.leaf().volume, &self.order.attempt).await?;
+            let domain = self.domains.open(&chain.domain).await?;
+            domain.ensure_lease(chain.placement, chain.leaf().volume, &self.order.attempt).await?;
         }
         Ok(())
     }

@@ -13,14 +13,12 @@ use super::new_chain;
 use super::step;
 use super::view::Side;
 use super::view::View;
-use crate::domain::file::Domain;
-use crate::driver::Storage;
-use crate::execute::chain::invalid;
 use crate::execute::classify_error::OrderError;
+use crate::execute::classify_error::invalid;
 use crate::execute::free_space::require_room;
 use crate::execute::merge::backing_file;
 use crate::execute::merge::restore_backing;
-use crate::execute::resize::open_to_change;
+use crate::execute::volumes::open_to_change;
 use crate::hypervisor::Call;
 use crate::hypervisor::JobKind;
 use crate::hypervisor::StableVolume;
@@ -106,7 +104,7 @@ fn backing(layer: StableVolume) -> BackingFile {
     backing_file(layer.volume, if layer.qcow2 { VolumeFormat::Qcow2 } else { VolumeFormat::Raw })
 }
 
-impl<S: Storage> Live<'_, S> {
+impl Live<'_> {
     pub(super) async fn merge(&self) -> Result<LiveOutcome, OrderError> {
         let disk = self.disk()?;
         new_chain(disk)?;
@@ -165,11 +163,11 @@ impl<S: Storage> Live<'_, S> {
     /// Refuses a merge that would lose something, could not be undone or does not fit. Reserves the blocks by which a
     /// preallocated volume grows.
     async fn prepare_merge(&self, disk: &LiveDisk, merge: &Merge) -> Result<(), OrderError> {
-        let domain = Domain::open(self.storage, &disk.old.domain).await?;
+        let domain = self.domains.open(&disk.old.domain).await?;
         if let Some(Rebase { layer, old, new }) = merge.rebase() {
             let file = domain.open_volume(disk.old.placement, layer.volume).await?;
             let checked =
-                qcow2::check_rebase(&file, Backing::Named(&old.volume.to_string()), new.map(backing).as_ref());
+                qcow2::check_rebase(&*file, Backing::Named(&old.volume.to_string()), new.map(backing).as_ref());
             match checked.map_err(OrderError::from) {
                 Err(OrderError::Refused(refusal)) if refusal.code == Reason::Qcow2Unsupported => {
                     let hint = "stop the VM, and then delete the snapshot".to_owned();
@@ -187,9 +185,9 @@ impl<S: Storage> Live<'_, S> {
         if !disk.preallocated {
             // The cluster's reservation can miss what the guest has written lately.
             let limit = upper.virtual_bytes.saturating_sub(target.allocated_bytes);
-            require_room(domain.driver(), source.allocated_bytes.min(limit)).await?;
+            require_room(&*domain, source.allocated_bytes.min(limit)).await?;
             let zeros = self.zero_bytes(disk, merge).await?;
-            return match require_room(domain.driver(), source.allocated_bytes.saturating_add(zeros).min(limit)).await {
+            return match require_room(&*domain, source.allocated_bytes.saturating_add(zeros).min(limit)).await {
                 Err(OrderError::Refused(refusal)) if zeros > 0 => {
                     let message = format!("{}, because QEMU writes {zeros} trimmed bytes as data", refusal.message);
                     let hint = "free some space for the time of the merge, or stop the VM first".to_owned();
@@ -207,9 +205,8 @@ impl<S: Storage> Live<'_, S> {
     /// Undoes QEMU's change of a backing name. The supervisor holds the layer's lease, if the domain has leases.
     async fn restore_old_chain(&self, disk: &LiveDisk, merge: &Merge) -> Result<(), OrderError> {
         let Some(Rebase { layer, old, new }) = merge.rebase() else { return Ok(()) };
-        let domain = Domain::open(self.storage, &disk.old.domain).await?;
-        domain.require_placement(disk.old.placement, "").await?;
-        let file = open_to_change(&domain, disk.old.placement, layer.volume).await?;
-        restore_backing(&file, new.map(|layer| layer.volume), &backing(old), self.context)
+        let domain = self.domains.open_with(&disk.old.domain, disk.old.placement, "").await?;
+        let file = open_to_change(&*domain, disk.old.placement, layer.volume).await?;
+        restore_backing(&*file, new.map(|layer| layer.volume), &backing(old), self.context)
     }
 }

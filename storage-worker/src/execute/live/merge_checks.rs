@@ -3,14 +3,11 @@
 
 use super::Live;
 use super::merge::Merge;
-use crate::domain::file::Domain;
-use crate::driver::DomainDriver;
 use crate::driver::DomainFile;
-use crate::driver::Storage;
 use crate::execute::classify_error::OrderError;
-use crate::execute::run::open_unlocked;
-use crate::execute::run::open_volume;
 use crate::execute::verify::verify_source;
+use crate::execute::volumes::open_unlocked;
+use crate::execute::volumes::open_volume;
 use crate::hypervisor::JobKind;
 use crate::order::LiveDisk;
 use crate::order::Progress;
@@ -21,13 +18,13 @@ use crate::volume::qcow2::Backing;
 use crate::volume::qcow2::LayerBitmaps;
 use crate::volume::qcow2::Qcow2Error;
 
-impl<S: Storage> Live<'_, S> {
+impl Live<'_> {
     pub(super) async fn check_merge(&self, disk: &LiveDisk, merge: &Merge) -> Result<(), OrderError> {
-        let (domain, placement) = (Domain::open(self.storage, &disk.old.domain).await?, disk.old.placement);
+        let (domain, placement) = (self.domains.open(&disk.old.domain).await?, disk.old.placement);
         let (source, backing) = merge.source();
         if source.qcow2 && !self.order.foreign_volume {
-            let file = open_unlocked(&domain, placement, source.volume).await?;
-            match require_nothing_lost(&file, backing.as_deref().map_or(Backing::None, Backing::Named), merge) {
+            let file = open_unlocked(&*domain, placement, source.volume).await?;
+            match require_nothing_lost(&*file, Backing::of(backing.as_deref()), merge) {
                 Err(lost @ Qcow2Error::WouldBeLost { .. }) => return Err(lost.into()),
                 // QEMU can change the leaf while it is read.
                 Err(_) if source == disk.old.leaf() => {}
@@ -40,8 +37,8 @@ impl<S: Storage> Live<'_, S> {
             };
             let format = if layer.qcow2 { VolumeFormat::Qcow2 } else { VolumeFormat::Raw };
             let (file, known) =
-                (open_volume(&domain, placement, volume).await?, SourceVolume { volume, format, recorded });
-            verify_source(&file, &known, domain.driver().io_threads(), self.context, || self.heartbeat()).await?;
+                (open_volume(&*domain, placement, volume).await?, SourceVolume { volume, format, recorded });
+            verify_source(&file, &known, domain.io_threads(), self.context, || self.heartbeat()).await?;
         }
         Ok(())
     }
@@ -55,7 +52,7 @@ impl<S: Storage> Live<'_, S> {
 
 /// Checks the volume that leaves the chain. libvirt carries over only the enabled bitmaps, and only in a commit into
 /// qcow2. A bitmap of the same name in a later layer would still look valid, without the lost bits.
-fn require_nothing_lost<F: DomainFile>(file: &F, backing: Backing<'_>, merge: &Merge) -> Result<(), Qcow2Error> {
+fn require_nothing_lost(file: &dyn DomainFile, backing: Backing<'_>, merge: &Merge) -> Result<(), Qcow2Error> {
     let mut head = [0; 72];
     file.read_at(&mut head, 0)?;
     if qcow2::has_snapshots_in(&head) {

@@ -7,7 +7,6 @@ use super::new_chain;
 use super::step;
 use super::view::Side;
 use super::view::View;
-use crate::driver::Storage;
 use crate::execute::classify_error::OrderError;
 use crate::hypervisor::Call;
 use crate::order::LiveDisk;
@@ -17,7 +16,7 @@ use crate::order::Refusal;
 /// How often the target's free space is checked. On NFS, each check takes several round trips.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-impl<S: Storage> Live<'_, S> {
+impl Live<'_> {
     pub(super) async fn mirror(&self) -> Result<LiveOutcome, OrderError> {
         let disk = self.disk()?;
         let target = new_chain(disk)?;

@@ -35,20 +35,20 @@ use std::time::Duration;
 use sdm_proto::failpoint;
 use sdm_proto::reason::Reason;
 
-use super::chain::invalid;
 use super::classify_error::OrderError;
 use super::classify_error::failed;
 use super::classify_error::refused;
-use crate::domain::file::Domain;
-use crate::domain::file::measure_leaves;
-use crate::driver::DomainFile;
-use crate::driver::Storage;
+use crate::execute::classify_error::invalid;
+use crate::execute::domains::Domains;
+use crate::execute::volumes::measure_leaves;
+use crate::execute::volumes::sizes_report;
 use crate::hypervisor::Call;
 use crate::hypervisor::Hypervisor;
 use crate::hypervisor::HypervisorError;
 use crate::hypervisor::StableVolume;
 use crate::order::Failure;
 use crate::order::LeafFile;
+use crate::order::LeafSizes;
 use crate::order::LiveAction;
 use crate::order::LiveChain;
 use crate::order::LiveDisk;
@@ -99,8 +99,8 @@ const NO_VMS: &str = "the worker on the VM's host does not run VMs";
 const NO_VMS_HINT: &str = "restart that worker with the option `vms`";
 
 /// A running order, and what it works with.
-struct Live<'l, S> {
-    storage: &'l S,
+struct Live<'l> {
+    domains: Domains<'l>,
     order: &'l LiveOrder,
     context: &'l OrderContext,
     /// Whether this attempt has sent a call that changes the VM.
@@ -110,8 +110,8 @@ struct Live<'l, S> {
 }
 
 /// Runs the order. Unless the action has measured already, the report gets the sizes of the chains that apply.
-pub(super) async fn run_live<S: Storage>(
-    storage: &S,
+pub(super) async fn run_live(
+    domains: Domains<'_>,
     order: &LiveOrder,
     context: &OrderContext,
 ) -> Result<LiveReport, OrderError> {
@@ -119,7 +119,7 @@ pub(super) async fn run_live<S: Storage>(
     if order.action != LiveAction::Grow {
         context.throttle.exempt_storage();
     }
-    let live = Live { storage, order, context, has_called: AtomicBool::new(false), copied_bytes: AtomicU64::new(0) };
+    let live = Live { domains, order, context, has_called: AtomicBool::new(false), copied_bytes: AtomicU64::new(0) };
     let mut report = match live.act().await {
         Err(OrderError::Refused(cause))
             if matches!(cause.code, Reason::LibvirtUnavailable | Reason::LibvirtTooOld) && live.is_untouched() =>
@@ -153,7 +153,7 @@ pub(super) async fn run_live<S: Storage>(
     Ok(report)
 }
 
-impl<S: Storage> Live<'_, S> {
+impl Live<'_> {
     async fn act(&self) -> Result<LiveReport, OrderError> {
         step("live.begun")?;
         self.allow_volumes();
@@ -221,7 +221,7 @@ impl<S: Storage> Live<'_, S> {
 
     /// Makes what QEMU has written to the chain's leaf durable. It does not reach QEMU's own cache of qcow2 tables.
     async fn sync_leaf(&self, chain: &LiveChain) -> Result<(), OrderError> {
-        let domain = Domain::open(self.storage, &chain.domain).await?;
+        let domain = self.domains.open(&chain.domain).await?;
         Ok(domain.open_volume(chain.placement, chain.leaf().volume).await?.sync()?)
     }
 
@@ -233,18 +233,10 @@ impl<S: Storage> Live<'_, S> {
             format: if layer.qcow2 { VolumeFormat::Qcow2 } else { VolumeFormat::Raw },
         };
         let order = MeasureLeaves { domain: chain.domain.clone(), leaves: chain.layers.iter().map(file).collect() };
-        let measured = measure_leaves(self.storage, &order).await.unwrap_or_default();
-        let reports = measured.into_iter().filter(|sizes| sizes.virtual_bytes > 0).map(|sizes| VolumeReport {
-            volume: sizes.volume,
-            file_bytes: sizes.file_bytes,
-            allocated_bytes: sizes.allocated_bytes,
-            virtual_bytes: sizes.virtual_bytes,
-            true_bytes: None,
-            hash: None,
-            digest: None,
-            qcow2: None,
-        });
-        reports.collect()
+        let measured = measure_leaves(self.domains, &order).await.unwrap_or_default();
+        let report =
+            |sizes: LeafSizes| sizes_report(sizes.volume, sizes.file_bytes, sizes.allocated_bytes, sizes.virtual_bytes);
+        measured.into_iter().filter(|sizes| sizes.virtual_bytes > 0).map(report).collect()
     }
 
     /// The cause of an outcome that follows an abort.

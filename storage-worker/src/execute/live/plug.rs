@@ -6,7 +6,6 @@ use super::Live;
 use super::cause;
 use super::step;
 use super::view::Side;
-use crate::driver::Storage;
 use crate::execute::classify_error::OrderError;
 use crate::hypervisor::Call;
 use crate::hypervisor::HypervisorError;
@@ -17,7 +16,7 @@ use crate::order::LiveDisk;
 use crate::order::LiveOutcome;
 use crate::order::Refusal;
 
-impl<S: Storage> Live<'_, S> {
+impl Live<'_> {
     pub(super) async fn plug(&self) -> Result<LiveOutcome, OrderError> {
         let disk = self.disk()?;
         self.await_earlier_calls().await?;

@@ -15,12 +15,10 @@ use super::new_chain;
 use super::step;
 use super::view::Side;
 use super::view::View;
-use crate::domain::file::Domain;
-use crate::driver::Storage;
-use crate::execute::chain::invalid;
 use crate::execute::classify_error::OrderError;
+use crate::execute::classify_error::invalid;
 use crate::execute::repair::repair_if_dirty;
-use crate::execute::resize::open_to_change;
+use crate::execute::volumes::open_to_change;
 use crate::hypervisor::Call;
 use crate::order::LiveDisk;
 use crate::order::LiveOutcome;
@@ -33,7 +31,7 @@ const SLOW_FREEZE: Duration = Duration::from_secs(10);
 const FREEZE_HINT: &str = "no snapshot was taken; check that qemu-guest-agent runs in the guest, or allow it more time \
                            with --freeze-timeout";
 
-impl<S: Storage> Live<'_, S> {
+impl Live<'_> {
     pub(super) async fn snapshot(&self) -> Result<LiveReport, OrderError> {
         let disks = &self.order.disks;
         if self.order.run_ended {
@@ -141,9 +139,9 @@ impl<S: Storage> Live<'_, S> {
     /// QEMU may have died before it closed the old leaf, and no guest opens a frozen layer for writing again.
     async fn clean_frozen_layer(&self, disk: &LiveDisk) -> Result<(), OrderError> {
         let Some((leaf, beneath)) = disk.old.layers.split_last().filter(|(leaf, _)| leaf.qcow2) else { return Ok(()) };
-        let domain = Domain::open(self.storage, &disk.old.domain).await?;
-        let repaired = match open_to_change(&domain, disk.old.placement, leaf.volume).await {
-            Ok(file) => repair_if_dirty(&file, beneath.last().map(|parent| parent.volume), self.context).map(drop),
+        let domain = self.domains.open(&disk.old.domain).await?;
+        let repaired = match open_to_change(&*domain, disk.old.placement, leaf.volume).await {
+            Ok(file) => repair_if_dirty(&*file, beneath.last().map(|parent| parent.volume), self.context).map(drop),
             Err(error) => Err(error),
         };
         match repaired {

@@ -9,7 +9,6 @@ use sdm_proto::text::shell_word;
 use super::Live;
 use super::cause;
 use super::step;
-use crate::driver::Storage;
 use crate::execute::classify_error::OrderError;
 use crate::hypervisor::Call;
 use crate::hypervisor::HypervisorError;
@@ -36,7 +35,7 @@ pub(super) fn polls_within(time: Duration) -> u32 {
     u32::try_from(time.as_millis() / POLL.as_millis()).unwrap_or(u32::MAX)
 }
 
-impl<S: Storage> Live<'_, S> {
+impl Live<'_> {
     pub(super) async fn stop(&self) -> Result<LiveOutcome, OrderError> {
         let asked = if self.order.force { self.destroy().await } else { self.shut_down().await };
         match asked {

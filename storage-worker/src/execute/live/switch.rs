@@ -23,11 +23,8 @@ use super::new_chain;
 use super::step;
 use super::view::Side;
 use super::view::View;
-use crate::domain::file::Domain;
-use crate::domain::file::SwitchMark;
-use crate::domain::file::Winner;
-use crate::driver::DomainFile;
-use crate::driver::Storage;
+use crate::domain::SwitchMark;
+use crate::domain::Winner;
 use crate::execute::classify_error::OrderError;
 use crate::hypervisor::Call;
 use crate::hypervisor::VmState;
@@ -45,9 +42,7 @@ const BACKLOG_BYTES: u64 = 1 << 20;
 /// Plants oVirt's rule, which believes that a ready mirror is complete.
 const TRUST_READY_MIRROR: &str = "live.trust-ready-mirror";
 
-type Mark<S> = SwitchMark<<S as Storage>::Driver>;
-
-impl<S: Storage> Live<'_, S> {
+impl Live<'_> {
     /// An abort has no effect here, because an earlier attempt may have pivoted.
     pub(super) async fn switch(&self) -> Result<LiveOutcome, OrderError> {
         let disk = self.disk()?;
@@ -122,9 +117,14 @@ impl<S: Storage> Live<'_, S> {
         Ok(winner)
     }
 
-    async fn stage_mark(&self, disk: &LiveDisk, wanted: Winner, attempt: &str) -> Result<Mark<S>, OrderError> {
+    async fn stage_mark(
+        &self,
+        disk: &LiveDisk,
+        wanted: Winner,
+        attempt: &str,
+    ) -> Result<Box<dyn SwitchMark>, OrderError> {
         let new = new_chain(disk)?;
-        Ok(SwitchMark::stage(Domain::open(self.storage, &new.domain).await?, new.placement, wanted, attempt).await?)
+        Ok(self.domains.open(&new.domain).await?.stage_switch(new.placement, wanted, attempt).await?)
     }
 
     /// Does the slow work while the guest still runs, and then switches. Returns why the job was ended instead.
@@ -187,7 +187,7 @@ impl<S: Storage> Live<'_, S> {
     async fn switch_noted(
         &self,
         disk: &LiveDisk,
-        mark: Result<Mark<S>, OrderError>,
+        mark: Result<Box<dyn SwitchMark>, OrderError>,
     ) -> Result<Option<Refusal>, OrderError> {
         let (mut view, mut refusal) = (self.view(disk).await?, None);
         if view.side == Side::Old && view.mirrors_to_new(disk) && view.is_ready() && mark.is_ok() {
@@ -221,7 +221,7 @@ impl<S: Storage> Live<'_, S> {
     async fn reserve_again(&self, disk: &LiveDisk) -> Result<(), OrderError> {
         let new = new_chain(disk)?;
         if disk.preallocated {
-            let domain = Domain::open(self.storage, &new.domain).await?;
+            let domain = self.domains.open(&new.domain).await?;
             let file = domain.change_volume(new.placement, new.leaf().volume).await?;
             file.grow(0..file.stat()?.bytes)?;
         }

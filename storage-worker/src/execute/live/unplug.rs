@@ -12,10 +12,7 @@ use super::step;
 use super::stop::POLL;
 use super::stop::polls_within;
 use super::view::View;
-use crate::domain::file::Domain;
-use crate::driver::DomainFile;
 use crate::driver::ImageUsers;
-use crate::driver::Storage;
 use crate::driver::StorageErrorKind;
 use crate::execute::classify_error::OrderError;
 use crate::hypervisor::Call;
@@ -25,7 +22,7 @@ use crate::order::LiveOutcome;
 /// A guest that supports hot-unplugging needs a few seconds, also with PCIe's five seconds for an operator to cancel.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-impl<S: Storage> Live<'_, S> {
+impl Live<'_> {
     pub(super) async fn unplug(&self) -> Result<LiveOutcome, OrderError> {
         match self.ask_to_unplug().await {
             Err(OrderError::Refused(cause)) if cause.code == Reason::VmNotRunning => {
@@ -84,7 +81,7 @@ impl<S: Storage> Live<'_, S> {
     /// libvirt removes a disk from its XML even if QEMU has failed to close it. Unreachable storage must not prevent an
     /// unplug, so only a lock counts.
     async fn require_closed(&self, disk: &LiveDisk) -> Result<(), OrderError> {
-        let Ok(domain) = Domain::open(self.storage, &disk.old.domain).await else { return Ok(()) };
+        let Ok(domain) = self.domains.open(&disk.old.domain).await else { return Ok(()) };
         let Ok(leaf) = domain.open_volume(disk.old.placement, disk.old.leaf().volume).await else { return Ok(()) };
         match leaf.require_unused(ImageUsers::Writers) {
             Err(error) if error.is(StorageErrorKind::InUse) => Err(error.into()),

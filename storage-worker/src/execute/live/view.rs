@@ -5,10 +5,7 @@ use sdm_proto::text::shell_word;
 
 use super::Live;
 use super::cause;
-use crate::domain::file::Domain;
-use crate::driver::DomainFile;
 use crate::driver::ImageUsers;
-use crate::driver::Storage;
 use crate::driver::StorageErrorKind;
 use crate::execute::classify_error::OrderError;
 use crate::hypervisor::BlockJob;
@@ -54,7 +51,7 @@ fn find<'v>(vm: &'v Vm, disk: &LiveDisk) -> Option<&'v VmDisk> {
     vm.disks.iter().find(|found| found.chain.iter().any(|layer| layer.disk == disk.disk))
 }
 
-impl<S: Storage> Live<'_, S> {
+impl Live<'_> {
     pub(super) async fn view(&self, disk: &LiveDisk) -> Result<View, OrderError> {
         let vm = self.hypervisor()?.describe(self.order.vm).await?;
         match find(&vm, disk) {
@@ -81,7 +78,7 @@ impl<S: Storage> Live<'_, S> {
     /// Whether QEMU has the chain's leaf open for writing. libvirt never asks QEMU for a chain, so it shows the wrong
     /// one for good if its daemon dies between a command to QEMU and its own record of that command.
     pub(super) async fn has_writer(&self, chain: &LiveChain) -> Result<bool, OrderError> {
-        let domain = Domain::open(self.storage, &chain.domain).await?;
+        let domain = self.domains.open(&chain.domain).await?;
         let file = match domain.open_volume(chain.placement, chain.leaf().volume).await {
             Err(error) if error.is_storage(StorageErrorKind::NotFound) => return Ok(false),
             opened => opened?,

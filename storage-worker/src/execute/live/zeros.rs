@@ -8,11 +8,9 @@ use std::ops::Range;
 use super::Live;
 use super::merge::Merge;
 use crate::copy::is_zero;
-use crate::domain::file::Domain;
 use crate::driver::DomainFile;
-use crate::driver::Storage;
 use crate::execute::classify_error::OrderError;
-use crate::execute::run::open_volume;
+use crate::execute::volumes::open_volume;
 use crate::hypervisor::JobKind;
 use crate::order::CancelFlag;
 use crate::order::LiveDisk;
@@ -26,16 +24,15 @@ use crate::volume::qcow2::Mapped;
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// Looks up guest addresses in a frozen qcow2 layer.
-struct Layer<'f, F> {
-    image: FileImage<'f, F>,
+struct Layer<'f> {
+    image: FileImage<'f>,
     map: Map,
 }
 
-impl<'f, F: DomainFile> Layer<'f, F> {
-    fn open(file: &'f F, backing: Option<&str>, cancel: &CancelFlag) -> Result<Self, OrderError> {
+impl<'f> Layer<'f> {
+    fn open(file: &'f dyn DomainFile, backing: Option<&str>, cancel: &CancelFlag) -> Result<Self, OrderError> {
         let image = FileImage::new(file)?;
-        let (header, _) =
-            qcow2::check_layer_for_reading(&image, backing.map_or(Backing::None, Backing::Named), cancel)?;
+        let (header, _) = qcow2::check_layer_for_reading(&image, Backing::of(backing), cancel)?;
         Ok(Self { image, map: Map::new(header) })
     }
 
@@ -59,13 +56,13 @@ fn writes_zeros(disk: &LiveDisk, merge: &Merge) -> bool {
     merge.kind == JobKind::Commit && !disk.preallocated
 }
 
-impl<S: Storage> Live<'_, S> {
+impl Live<'_> {
     /// The bytes that the job writes although they take no space in its source.
     pub(super) async fn zero_bytes(&self, disk: &LiveDisk, merge: &Merge) -> Result<u64, OrderError> {
         let mut bytes = 0;
         if writes_zeros(disk, merge) {
-            let (domain, (source, backing)) = (Domain::open(self.storage, &disk.old.domain).await?, merge.source());
-            let file = open_volume(&domain, disk.old.placement, source.volume).await?;
+            let (domain, (source, backing)) = (self.domains.open(&disk.old.domain).await?, merge.source());
+            let file = open_volume(&*domain, disk.old.placement, source.volume).await?;
             Layer::open(file.as_ref(), backing.as_deref(), &self.context.cancel)?.each_run(
                 0..u64::MAX,
                 |mapped, run| {
@@ -94,11 +91,11 @@ impl<S: Storage> Live<'_, S> {
         if self.zero_bytes(disk, merge).await? == 0 {
             return Ok(());
         }
-        let (domain, placement) = (Domain::open(self.storage, &disk.old.domain).await?, disk.old.placement);
+        let (domain, placement) = (self.domains.open(&disk.old.domain).await?, disk.old.placement);
         let ((source, backing), cancel) = (merge.source(), &self.context.cancel);
-        let source = open_volume(&domain, placement, source.volume).await?;
+        let source = open_volume(&*domain, placement, source.volume).await?;
         // Its lock keeps writers out between a read and the hole.
-        let reader = open_volume(&domain, placement, merge.lower.volume).await?;
+        let reader = open_volume(&*domain, placement, merge.lower.volume).await?;
         let writer = domain.change_volume(placement, merge.lower.volume).await?;
         let mut target = match merge.lower.qcow2 {
             true => Some(Layer::open(reader.as_ref(), merge.lower_backing().as_deref(), cancel)?),

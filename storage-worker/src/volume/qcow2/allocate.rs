@@ -38,8 +38,8 @@ struct TableChange {
 
 /// Adds clusters at ascending guest addresses. The caller must hold the image's write lock.
 #[derive(Debug)]
-pub struct ClusterAllocator<'f, F> {
-    file: &'f F,
+pub struct ClusterAllocator<'f> {
+    file: &'f dyn DomainFile,
     refcounts: RefcountGrowth,
     l1: Vec<u64>,
     /// The index and contents of the L2 table that was read last.
@@ -51,9 +51,9 @@ pub struct ClusterAllocator<'f, F> {
     changes: BTreeMap<u64, TableChange>,
 }
 
-impl<'f, F: DomainFile> ClusterAllocator<'f, F> {
+impl<'f> ClusterAllocator<'f> {
     /// Requires a valid image that sdm created.
-    pub fn new(file: &'f F, backing: Backing<'_>, cancel: &CancelFlag) -> Result<Self, Qcow2Error> {
+    pub fn new(file: &'f dyn DomainFile, backing: Backing<'_>, cancel: &CancelFlag) -> Result<Self, Qcow2Error> {
         let image = FileImage::new(file)?;
         let (header, _, usage) = count_layer(&image, backing, cancel)?;
         refuse(&header)?;

@@ -23,7 +23,7 @@ const HEADER_LENGTH_AT: usize = 100;
 const FORMAT_EXTENSION: u32 = 0xE279_2ACA;
 
 /// Reads and validates a header, whichever backing file it names. The name is untrusted.
-pub fn read_foreign_header<F: DomainFile>(file: &F) -> Result<Header, Qcow2Error> {
+pub fn read_foreign_header(file: &dyn DomainFile) -> Result<Header, Qcow2Error> {
     let image = FileImage::new(file)?;
     let sector = read_bytes(&image, 0, SECTOR_BYTES)?;
     let length = u32_at(&sector, LENGTH_AT).unwrap_or(0).min(BACKING_NAME_BYTES_MAX);
@@ -37,7 +37,7 @@ pub fn read_foreign_header<F: DomainFile>(file: &F) -> Result<Header, Qcow2Error
 }
 
 /// The format in which QEMU opens the backing file of a validated header. QEMU probes the file if there is none.
-pub fn read_backing_format<F: DomainFile>(file: &F, header: &Header) -> Result<Option<String>, Qcow2Error> {
+pub fn read_backing_format(file: &dyn DomainFile, header: &Header) -> Result<Option<String>, Qcow2Error> {
     let image = FileImage::new(file)?;
     let bytes = header.cluster_bytes().min(super::Image::bytes(&image));
     let cluster = read_bytes(&image, 0, usize::try_from(bytes).unwrap_or(0))?;
@@ -56,7 +56,7 @@ pub fn read_backing_format<F: DomainFile>(file: &F, header: &Header) -> Result<O
 
 /// Durably changes the backing file name, and nothing else. The caller holds the write lock, and ensures that both
 /// names lead to the same data. A sector write is atomic, so a power failure leaves the old name or the new one.
-pub fn rename_backing<F: DomainFile>(file: &F, to: &str) -> Result<(), Qcow2Error> {
+pub fn rename_backing(file: &dyn DomainFile, to: &str) -> Result<(), Qcow2Error> {
     let header = read_foreign_header(file)?;
     let Some(old) = header.backing.as_deref().filter(|old| *old != to) else { return Ok(file.sync()?) };
     let mut sector = read_bytes(&FileImage::new(file)?, 0, SECTOR_BYTES)?;

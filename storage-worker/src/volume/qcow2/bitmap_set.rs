@@ -16,14 +16,14 @@ use crate::driver::DomainFile;
 
 /// The bitmaps that one image holds.
 #[derive(Debug)]
-pub struct LayerBitmaps<'f, F> {
-    file: &'f F,
+pub struct LayerBitmaps<'f> {
+    file: &'f dyn DomainFile,
     header: Header,
     by_name: BTreeMap<Vec<u8>, Bitmap>,
 }
 
-impl<'f, F: DomainFile> LayerBitmaps<'f, F> {
-    pub fn read(file: &'f F, backing: Backing<'_>) -> Result<Self, Qcow2Error> {
+impl<'f> LayerBitmaps<'f> {
+    pub fn read(file: &'f dyn DomainFile, backing: Backing<'_>) -> Result<Self, Qcow2Error> {
         let image = FileImage::new(file)?;
         let header = Header::read_layer(&image, backing)?;
         let by_name = read_directory(&image, &header)?.into_iter().map(|found| (found.name.clone(), found)).collect();
@@ -44,8 +44,8 @@ impl<'f, F: DomainFile> LayerBitmaps<'f, F> {
 
 /// A stored bitmap whose bits go into a planned one.
 #[derive(Debug)]
-pub(super) struct BitSource<'f, F> {
-    pub file: &'f F,
+pub(super) struct BitSource<'f> {
+    pub file: &'f dyn DomainFile,
     pub header: Header,
     pub table_offset: u64,
     pub granularity_bits: u8,
@@ -53,15 +53,15 @@ pub(super) struct BitSource<'f, F> {
 
 /// A bitmap to write. Its bits are the union of its sources.
 #[derive(Debug)]
-pub(super) struct PlannedBitmap<'f, F> {
+pub(super) struct PlannedBitmap<'f> {
     pub name: Vec<u8>,
     pub is_enabled: bool,
     pub is_consistent: bool,
     pub granularity_bits: u8,
-    pub sources: Vec<BitSource<'f, F>>,
+    pub sources: Vec<BitSource<'f>>,
 }
 
-impl<F> PlannedBitmap<'_, F> {
+impl PlannedBitmap<'_> {
     fn empty_like(bitmap: &Bitmap) -> Self {
         Self {
             name: bitmap.name.clone(),
@@ -75,25 +75,21 @@ impl<F> PlannedBitmap<'_, F> {
 
 /// The bitmaps that an image is to get.
 #[derive(Debug)]
-pub struct BitmapSet<'f, F> {
-    pub(super) planned: Vec<PlannedBitmap<'f, F>>,
+pub struct BitmapSet<'f> {
+    pub(super) planned: Vec<PlannedBitmap<'f>>,
 }
 
-impl<'f, F: DomainFile> BitmapSet<'f, F> {
+impl<'f> BitmapSet<'f> {
     /// The bitmaps of a new leaf: an empty one for each bitmap that records the writes to its parent.
     #[must_use]
-    pub fn inherited(parent: &LayerBitmaps<'f, F>) -> Self {
+    pub fn inherited(parent: &LayerBitmaps<'f>) -> Self {
         let recording = parent.by_name.values().filter(|bitmap| bitmap.is_enabled && bitmap.is_consistent);
         Self { planned: recording.map(PlannedBitmap::empty_like).collect() }
     }
 
     /// The bitmaps of the layer that replaces `merged`, between `beneath` and `above`. Each list is base first.
     #[must_use]
-    pub fn merged(
-        beneath: &[LayerBitmaps<'f, F>],
-        merged: &[LayerBitmaps<'f, F>],
-        above: &[LayerBitmaps<'f, F>],
-    ) -> Self {
+    pub fn merged(beneath: &[LayerBitmaps<'f>], merged: &[LayerBitmaps<'f>], above: &[LayerBitmaps<'f>]) -> Self {
         let names: BTreeSet<&Vec<u8>> = merged.iter().flat_map(|layer| layer.by_name.keys()).collect();
         Self { planned: names.into_iter().filter_map(|name| merge(name, beneath, merged, above)).collect() }
     }
@@ -115,13 +111,13 @@ impl<'f, F: DomainFile> BitmapSet<'f, F> {
     }
 }
 
-fn merge<'f, F>(
+fn merge<'f>(
     name: &[u8],
-    beneath: &[LayerBitmaps<'f, F>],
-    merged: &[LayerBitmaps<'f, F>],
-    above: &[LayerBitmaps<'f, F>],
-) -> Option<PlannedBitmap<'f, F>> {
-    let has = |layer: &LayerBitmaps<'f, F>| layer.by_name.contains_key(name);
+    beneath: &[LayerBitmaps<'f>],
+    merged: &[LayerBitmaps<'f>],
+    above: &[LayerBitmaps<'f>],
+) -> Option<PlannedBitmap<'f>> {
+    let has = |layer: &LayerBitmaps<'f>| layer.by_name.contains_key(name);
     let (below, holders) = merged.split_at_checked(merged.iter().position(has)?)?;
     let top = holders.iter().rev().find_map(|layer| layer.by_name.get(name))?;
     // A disabled bitmap has a fixed content. Any other that the top layer lacks was removed there, or missed writes.

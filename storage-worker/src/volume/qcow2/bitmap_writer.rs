@@ -30,10 +30,10 @@ use crate::order::CancelFlag;
 /// QEMU's limit for the bits of one bitmap.
 const BITS_BYTES_MAX: u64 = 512 << 20;
 
-impl<F: DomainFile> BitmapSet<'_, F> {
+impl BitmapSet<'_> {
     /// Makes these the bitmaps of `file`, durably. An empty set changes nothing. The file may be one of the sources,
     /// and no other process may use it.
-    pub fn store(&self, file: &F, backing: Backing<'_>, cancel: &CancelFlag) -> Result<(), Qcow2Error> {
+    pub fn store(&self, file: &dyn DomainFile, backing: Backing<'_>, cancel: &CancelFlag) -> Result<(), Qcow2Error> {
         if self.is_empty() {
             return Ok(());
         }
@@ -52,7 +52,7 @@ impl<F: DomainFile> BitmapSet<'_, F> {
     /// follows the refcount table if that has to move.
     pub(super) fn append(
         &self,
-        file: &F,
+        file: &dyn DomainFile,
         header: &mut Header,
         first: u64,
         virtual_bytes: u64,
@@ -128,7 +128,7 @@ impl<F: DomainFile> BitmapSet<'_, F> {
 }
 
 /// Frees the clusters of the bitmaps that `old` named. `new` is the header on the storage.
-pub(super) fn free_bitmaps<F: DomainFile>(file: &F, old: &Header, new: &Header) -> Result<(), Qcow2Error> {
+pub(super) fn free_bitmaps(file: &dyn DomainFile, old: &Header, new: &Header) -> Result<(), Qcow2Error> {
     let (refcounts, cluster_bytes) = (RefcountGrowth::of(file, new.clone())?, new.cluster_bytes());
     bitmaps::each_structure(&FileImage::new(file)?, old, &mut |_, offset, length| {
         refcounts.set(file, offset / cluster_bytes..(offset + length).div_ceil(cluster_bytes), 0)
@@ -140,7 +140,7 @@ fn index(number: u64) -> usize {
 }
 
 /// A bitmap's bits for a range of guest addresses, up to the last byte that is not zero.
-fn united_bits<F: DomainFile>(bitmap: &PlannedBitmap<'_, F>, guest: Range<u64>) -> Result<Vec<u8>, Qcow2Error> {
+fn united_bits(bitmap: &PlannedBitmap<'_>, guest: Range<u64>) -> Result<Vec<u8>, Qcow2Error> {
     let (mut bits, grain) = (Vec::new(), 1_u64 << bitmap.granularity_bits);
     for source in &bitmap.sources {
         let end = guest.end.min(source.header.virtual_bytes);
@@ -162,8 +162,8 @@ fn united_bits<F: DomainFile>(bitmap: &PlannedBitmap<'_, F>, guest: Range<u64>) 
 }
 
 /// Reports the dirty ranges that overlap a range of guest addresses.
-fn each_dirty_range<F: DomainFile>(
-    source: &BitSource<'_, F>,
+fn each_dirty_range(
+    source: &BitSource<'_>,
     guest: Range<u64>,
     mut each: impl FnMut(Range<u64>),
 ) -> Result<(), Qcow2Error> {

@@ -15,8 +15,8 @@ const L1_TABLE: u64 = 3 * CLUSTER_BYTES;
 
 /// Writes an empty image over `backing` to a new file. One refcount block is enough, because the L1 table has only a
 /// few clusters. The caller must sync the file before publishing it.
-pub fn create_empty<F: DomainFile>(
-    file: &F,
+pub fn create_empty(
+    file: &dyn DomainFile,
     virtual_bytes: u64,
     backing: Option<&BackingFile>,
 ) -> Result<(), StorageError> {

@@ -43,8 +43,8 @@ const REFCOUNT_TABLE_CLUSTERS_AT: usize = 56;
 const PIECE_BYTES: u64 = 1 << 20;
 
 /// Grows the image to at least `virtual_bytes` and returns its virtual size. The caller must hold the write lock.
-pub fn grow<F: DomainFile>(
-    file: &F,
+pub fn grow(
+    file: &dyn DomainFile,
     backing: Backing<'_>,
     virtual_bytes: u64,
     cancel: &CancelFlag,
@@ -134,7 +134,7 @@ struct Plan {
 }
 
 impl Plan {
-    fn new<F: DomainFile>(file: &F, header: &Header, l1_entries: u64) -> Result<Self, Qcow2Error> {
+    fn new(file: &dyn DomainFile, header: &Header, l1_entries: u64) -> Result<Self, Qcow2Error> {
         let cluster_bytes = header.cluster_bytes();
         let image = FileImage::new(file)?;
         let table_bytes = u64::from(header.refcount_table_clusters) << header.cluster_bits;
@@ -193,7 +193,7 @@ impl Plan {
     }
 
     /// Writes the new tables and their refcounts. Nothing refers to them yet.
-    fn write_new<F: DomainFile>(&self, file: &F, header: &Header) -> Result<(), Qcow2Error> {
+    fn write_new(&self, file: &dyn DomainFile, header: &Header) -> Result<(), Qcow2Error> {
         let cluster_bytes = header.cluster_bytes();
         extend_sparse(file, self.end * cluster_bytes)?;
         let image = FileImage::new(file)?;
@@ -227,7 +227,7 @@ impl Plan {
     }
 
     /// Links the new blocks into the existing refcount table.
-    fn link_new_blocks<F: DomainFile>(&self, file: &F, header: &Header) -> Result<(), Qcow2Error> {
+    fn link_new_blocks(&self, file: &dyn DomainFile, header: &Header) -> Result<(), Qcow2Error> {
         if self.table.is_none() {
             for (index, offset) in &self.blocks {
                 file.write_at(&offset.to_be_bytes(), header.refcount_table_offset + index * 8)?;
@@ -247,8 +247,8 @@ impl Plan {
 }
 
 /// Sets refcounts within one block, reading and writing only the bytes that hold them.
-pub(super) fn set_refcounts<F: DomainFile>(
-    file: &F,
+pub(super) fn set_refcounts(
+    file: &dyn DomainFile,
     header: &Header,
     block: u64,
     range: std::ops::Range<u64>,
@@ -270,7 +270,7 @@ pub(super) fn set_refcounts<F: DomainFile>(
 }
 
 /// Replaces the header in a single sector write, which is atomic, and only if the old header is unchanged.
-pub(super) fn write_header<F: DomainFile>(file: &F, old: &Header, new: &Header) -> Result<(), Qcow2Error> {
+pub(super) fn write_header(file: &dyn DomainFile, old: &Header, new: &Header) -> Result<(), Qcow2Error> {
     let mut sector = require_unchanged(file, old)?;
     put_sizes(&mut sector, new);
     Ok(file.write_at(&sector, 0)?)
@@ -278,7 +278,7 @@ pub(super) fn write_header<F: DomainFile>(file: &F, old: &Header, new: &Header) 
 
 /// Returns the header's first sector if it is unchanged. A process that was paused and wrongly declared dead notices
 /// here that another host has changed the image. Only fencing protects the gap between this check and the write.
-pub(super) fn require_unchanged<F: DomainFile>(file: &F, known: &Header) -> Result<Vec<u8>, Qcow2Error> {
+pub(super) fn require_unchanged(file: &dyn DomainFile, known: &Header) -> Result<Vec<u8>, Qcow2Error> {
     let sector = read_bytes(&FileImage::new(file)?, 0, SECTOR_BYTES)?;
     let mut expected = sector.clone();
     put_sizes(&mut expected, known);
@@ -300,7 +300,7 @@ pub(super) fn put_sizes(sector: &mut [u8], header: &Header) {
 }
 
 /// Frees the tables that the new header no longer refers to.
-pub(super) fn free_replaced<F: DomainFile>(file: &F, old: &Header, new: &Header) -> Result<(), Qcow2Error> {
+pub(super) fn free_replaced(file: &dyn DomainFile, old: &Header, new: &Header) -> Result<(), Qcow2Error> {
     let cluster_bytes = old.cluster_bytes();
     let mut replaced = Vec::new();
     if old.l1_offset != new.l1_offset {

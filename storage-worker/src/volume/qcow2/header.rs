@@ -7,6 +7,8 @@ use super::extensions::BitmapsExtension;
 use super::extensions::read_extensions;
 use super::image::Image;
 use super::image::read_bytes;
+use crate::driver::DomainFile;
+use crate::driver::StorageError;
 use crate::volume::VOLUME_BYTES_MAX;
 
 /// How much of an image's start the header check may read: the largest cluster, which holds the header, its extensions
@@ -59,6 +61,12 @@ pub enum Backing<'n> {
     Named(&'n str),
 }
 
+impl<'n> Backing<'n> {
+    pub fn of(name: Option<&'n str>) -> Self {
+        name.map_or(Self::None, Self::Named)
+    }
+}
+
 /// A validated header: every number is within its limits, and every table is inside the file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Header {
@@ -94,6 +102,13 @@ pub struct Header {
 #[must_use]
 pub fn virtual_bytes_in(head: &[u8]) -> Option<u64> {
     u64_at(head, 24).filter(|_| u32_at(head, 0) == Some(MAGIC))
+}
+
+/// Reads the virtual size from a file's header; `None` if it is not qcow2. Nothing else is validated.
+pub fn read_virtual_bytes(file: &dyn DomainFile) -> Result<Option<u64>, StorageError> {
+    let mut head = [0; 32];
+    let read = file.read_at(&mut head, 0)?;
+    Ok(head.get(..read).and_then(virtual_bytes_in))
 }
 
 /// Whether the header in an image's first bytes counts internal snapshots. Nothing is validated.

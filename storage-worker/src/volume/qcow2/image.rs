@@ -19,23 +19,23 @@ pub trait Image {
 
 /// A domain's file as an image.
 #[derive(Debug)]
-pub struct FileImage<'f, F> {
-    file: &'f F,
+pub struct FileImage<'f> {
+    file: &'f dyn DomainFile,
     bytes: u64,
 }
 
-impl<'f, F: DomainFile> FileImage<'f, F> {
+impl<'f> FileImage<'f> {
     /// Asks for the file's size once.
-    pub fn new(file: &'f F) -> Result<Self, StorageError> {
+    pub fn new(file: &'f dyn DomainFile) -> Result<Self, StorageError> {
         Ok(Self { file, bytes: file.stat()?.bytes })
     }
 
-    pub fn of_size(file: &'f F, bytes: u64) -> Self {
+    pub fn of_size(file: &'f dyn DomainFile, bytes: u64) -> Self {
         Self { file, bytes }
     }
 }
 
-impl<F: DomainFile> Image for FileImage<'_, F> {
+impl Image for FileImage<'_> {
     fn bytes(&self) -> u64 {
         self.bytes
     }

@@ -61,6 +61,7 @@ pub use header::Compression;
 pub use header::HEAD_BYTES;
 pub use header::Header;
 pub use header::has_snapshots_in;
+pub use header::read_virtual_bytes;
 pub use header::virtual_bytes_in;
 pub use image::FileImage;
 pub use image::HeadImage;

@@ -31,7 +31,7 @@ const FEATURE_NAMES: u32 = 0x6803_F857;
 ///
 /// # Errors
 /// The header names another backing file or does not fit in one sector, or the storage fails.
-pub fn rebase<F: DomainFile>(file: &F, from: Backing<'_>, to: Option<&BackingFile>) -> Result<bool, Qcow2Error> {
+pub fn rebase(file: &dyn DomainFile, from: Backing<'_>, to: Option<&BackingFile>) -> Result<bool, Qcow2Error> {
     // The merged data must be durable before the header changes.
     file.sync()?;
     let Some(sector) = new_sector(file, from, to)? else { return Ok(false) };
@@ -41,12 +41,12 @@ pub fn rebase<F: DomainFile>(file: &F, from: Backing<'_>, to: Option<&BackingFil
 }
 
 /// Refuses whatever `rebase` would refuse, and writes nothing.
-pub fn check_rebase<F: DomainFile>(file: &F, from: Backing<'_>, to: Option<&BackingFile>) -> Result<(), Qcow2Error> {
+pub fn check_rebase(file: &dyn DomainFile, from: Backing<'_>, to: Option<&BackingFile>) -> Result<(), Qcow2Error> {
     new_sector(file, from, to).map(drop)
 }
 
 /// Whether the header names `to` as the backing file, even if the image is otherwise invalid.
-pub fn names_backing<F: DomainFile>(file: &F, to: Option<&str>) -> Result<bool, Qcow2Error> {
+pub fn names_backing(file: &dyn DomainFile, to: Option<&str>) -> Result<bool, Qcow2Error> {
     let image = FileImage::new(file)?;
     let sector = read_bytes(&image, 0, SECTOR_BYTES)?;
     let offset = u64_at(&sector, BACKING_OFFSET_AT).unwrap_or(0);
@@ -59,8 +59,8 @@ pub fn names_backing<F: DomainFile>(file: &F, to: Option<&str>) -> Result<bool, 
 }
 
 /// The new header sector; `None` if the change was already made.
-fn new_sector<F: DomainFile>(
-    file: &F,
+fn new_sector(
+    file: &dyn DomainFile,
     from: Backing<'_>,
     to: Option<&BackingFile>,
 ) -> Result<Option<Vec<u8>>, Qcow2Error> {
@@ -79,23 +79,19 @@ fn new_sector<F: DomainFile>(
 }
 
 /// Replaces the header's sizes, tables and bitmap directory at once, if the old header is unchanged.
-pub(super) fn replace_header<F: DomainFile>(file: &F, old: &Header, new: &Header) -> Result<(), Qcow2Error> {
+pub(super) fn replace_header(file: &dyn DomainFile, old: &Header, new: &Header) -> Result<(), Qcow2Error> {
     let sector = sector(&FileImage::new(file)?, new, None)?;
     require_unchanged(file, old)?;
     Ok(file.write_at(&sector, 0)?)
 }
 
 /// Refuses a header that `replace_header` cannot rewrite, and writes nothing.
-pub(super) fn check_replace_header<F: DomainFile>(file: &F, header: &Header) -> Result<(), Qcow2Error> {
+pub(super) fn check_replace_header(file: &dyn DomainFile, header: &Header) -> Result<(), Qcow2Error> {
     sector(&FileImage::new(file)?, header, None).map(drop)
 }
 
 /// Encodes `header` over the stored one. The backing file's format is kept unless `format` gives a new one.
-fn sector<F: DomainFile>(
-    image: &FileImage<'_, F>,
-    header: &Header,
-    format: Option<&str>,
-) -> Result<Vec<u8>, Qcow2Error> {
+fn sector(image: &FileImage<'_>, header: &Header, format: Option<&str>) -> Result<Vec<u8>, Qcow2Error> {
     let too_long = || Qcow2Error::Unsupported("a header that does not fit into one sector".to_owned());
     let old = read_bytes(image, 0, usize::try_from(header.cluster_bytes()).unwrap_or(0))?;
     let length = u32_at(&old, HEADER_LENGTH_AT).and_then(|length| usize::try_from(length).ok()).unwrap_or(usize::MAX);

@@ -42,7 +42,7 @@ struct Plan {
 }
 
 impl RefcountGrowth {
-    pub fn of<F: DomainFile>(file: &F, header: Header) -> Result<Self, Qcow2Error> {
+    pub fn of(file: &dyn DomainFile, header: Header) -> Result<Self, Qcow2Error> {
         let bytes = u64::from(header.refcount_table_clusters) << header.cluster_bits;
         let table =
             read_bytes(&FileImage::new(file)?, header.refcount_table_offset, usize::try_from(bytes).unwrap_or(0))?;
@@ -101,13 +101,13 @@ impl RefcountGrowth {
 
     /// Adds refcount capacity for `clusters` clusters after `first`, the first unused cluster. Returns the first
     /// cluster after the added structures.
-    pub fn make<F: DomainFile>(&mut self, file: &F, first: u64, clusters: u64) -> Result<u64, Qcow2Error> {
+    pub fn make(&mut self, file: &dyn DomainFile, first: u64, clusters: u64) -> Result<u64, Qcow2Error> {
         self.apply(file, &self.plan(first, first, clusters)?, first)
     }
 
     /// Adds the blocks that are missing for the clusters before `first`, the first one that nothing uses. Returns
     /// whether any was missing. The caller must write the refcounts of those clusters.
-    pub fn add_missing_blocks<F: DomainFile>(&mut self, file: &F, first: u64) -> Result<bool, Qcow2Error> {
+    pub fn add_missing_blocks(&mut self, file: &dyn DomainFile, first: u64) -> Result<bool, Qcow2Error> {
         let plan = self.plan(0, first, 0)?;
         if plan.missing.is_empty() {
             return Ok(false);
@@ -115,7 +115,7 @@ impl RefcountGrowth {
         self.apply(file, &plan, first).map(|_| true)
     }
 
-    fn apply<F: DomainFile>(&mut self, file: &F, plan: &Plan, first: u64) -> Result<u64, Qcow2Error> {
+    fn apply(&mut self, file: &dyn DomainFile, plan: &Plan, first: u64) -> Result<u64, Qcow2Error> {
         extend_sparse(file, plan.end * self.header.cluster_bytes())?;
         let added = first..first + plan.table_clusters + plan.missing.len() as u64;
         if !added.is_empty() {
@@ -125,7 +125,7 @@ impl RefcountGrowth {
         Ok(added.end)
     }
 
-    fn add<F: DomainFile>(&mut self, file: &F, plan: &Plan, added: &Range<u64>) -> Result<(), Qcow2Error> {
+    fn add(&mut self, file: &dyn DomainFile, plan: &Plan, added: &Range<u64>) -> Result<(), Qcow2Error> {
         let (cluster_bytes, per_block) = (self.header.cluster_bytes(), self.per_block());
         let old = self.header.clone();
         let table_entries = (plan.table_clusters * cluster_bytes / 8).max(self.blocks.len() as u64);
@@ -163,7 +163,7 @@ impl RefcountGrowth {
     }
 
     /// Sets refcounts where there are blocks for them.
-    pub fn set<F: DomainFile>(&self, file: &F, clusters: Range<u64>, value: u64) -> Result<(), Qcow2Error> {
+    pub fn set(&self, file: &dyn DomainFile, clusters: Range<u64>, value: u64) -> Result<(), Qcow2Error> {
         let per_block = self.per_block();
         let mut at = clusters.start;
         while at < clusters.end {

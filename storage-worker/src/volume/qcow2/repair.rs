@@ -42,7 +42,7 @@ const AUTOCLEAR_AT: usize = 88;
 ///
 /// # Errors
 /// The file cannot be read.
-pub fn is_dirty<F: DomainFile>(file: &F) -> Result<bool, StorageError> {
+pub fn is_dirty(file: &dyn DomainFile) -> Result<bool, StorageError> {
     let mut head = [0; INCOMPATIBLE_AT + 8];
     let read = file.read_at(&mut head, 0)?;
     let head = head.get(..read).unwrap_or_default();
@@ -57,11 +57,7 @@ pub fn is_dirty<F: DomainFile>(file: &F) -> Result<bool, StorageError> {
 /// # Errors
 /// The image is damaged in other ways than stale refcounts, in which case nothing was written; or the storage failed
 /// or the call was cancelled, in which case writes may be unsynced.
-pub fn rebuild_refcounts<F: DomainFile>(
-    file: &F,
-    backing: Backing<'_>,
-    cancel: &CancelFlag,
-) -> Result<bool, Qcow2Error> {
+pub fn rebuild_refcounts(file: &dyn DomainFile, backing: Backing<'_>, cancel: &CancelFlag) -> Result<bool, Qcow2Error> {
     if !is_dirty(file)? {
         return Ok(false);
     }
@@ -105,7 +101,7 @@ fn require_representable(header: &Header, usage: &ClusterUsage) -> Result<(), Qc
 
 /// Removes the refcount blocks that count only clusters past the end of the file, which the check refuses in a clean
 /// image. Returns whether there were any.
-fn remove_excess_blocks<F: DomainFile>(file: &F, header: &Header, references: &References) -> Result<bool, Qcow2Error> {
+fn remove_excess_blocks(file: &dyn DomainFile, header: &Header, references: &References) -> Result<bool, Qcow2Error> {
     let needed = file.stat()?.bytes.div_ceil(header.cluster_bytes()).div_ceil(refcounts_per_block(header) as u64);
     let mut removed = false;
     for block in references.blocks.iter().filter(|block| block.index >= needed) {
@@ -115,8 +111,8 @@ fn remove_excess_blocks<F: DomainFile>(file: &F, header: &Header, references: &R
     Ok(removed)
 }
 
-fn write_refcounts<F: DomainFile>(
-    file: &F,
+fn write_refcounts(
+    file: &dyn DomainFile,
     header: &Header,
     references: &References,
     cancel: &CancelFlag,
@@ -135,8 +131,8 @@ fn write_refcounts<F: DomainFile>(
 }
 
 /// Sets the COPIED flag in the active tables exactly where the refcount is 1. The flags of snapshots have no meaning.
-fn write_copied_flags<F: DomainFile>(
-    file: &F,
+fn write_copied_flags(
+    file: &dyn DomainFile,
     header: &Header,
     usage: &ClusterUsage,
     cancel: &CancelFlag,
@@ -161,8 +157,8 @@ fn write_copied_flags<F: DomainFile>(
 }
 
 /// Reads a table, applies `change`, and writes the table only if it differs.
-fn update<F: DomainFile>(
-    file: &F,
+fn update(
+    file: &dyn DomainFile,
     offset: u64,
     length: u64,
     cancel: &CancelFlag,
@@ -182,7 +178,7 @@ fn update<F: DomainFile>(
 }
 
 /// Clears the dirty bit. Also clears unknown autoclear bits, as the format requires: their clusters were not counted.
-fn mark_clean<F: DomainFile>(file: &F, header: &Header) -> Result<(), Qcow2Error> {
+fn mark_clean(file: &dyn DomainFile, header: &Header) -> Result<(), Qcow2Error> {
     let mut sector = require_unchanged(file, header)?;
     for (at, kept) in [(INCOMPATIBLE_AT, !INCOMPATIBLE_DIRTY), (AUTOCLEAR_AT, AUTOCLEAR_BITMAPS)] {
         if let Some(place) = sector.get_mut(at..).and_then(<[u8]>::first_chunk_mut::<8>) {

@@ -24,7 +24,7 @@ use super::inspect::volumes_of;
 use crate::domain::DomainError;
 use crate::domain::file::formats::names::CATALOG;
 use crate::domain::file::formats::names::catalog_piece;
-use crate::domain::file::open::Domain;
+use crate::domain::file::open::FileDomain;
 use crate::domain::file::ovirt::image::ImageReader;
 use crate::domain::file::small_files::whole_file::read_text_up_to;
 
@@ -90,7 +90,7 @@ impl ListedDisk<'_> {
     /// more, or cannot be compared; the disk then stays illegal.
     pub async fn read_if_changed<D: DomainDriver>(
         &self,
-        domain: &Domain<D>,
+        domain: &FileDomain<D>,
         reader: &mut ImageReader<'_, D>,
     ) -> Result<Option<OvirtImage>, DomainError> {
         let name = self.disk.placement.to_string();
@@ -125,17 +125,19 @@ pub(crate) fn further_pieces(head: &str) -> Option<u32> {
 }
 
 /// The directory names in all pieces of the catalog.
-pub(crate) async fn catalog_placements<D: DomainDriver>(domain: &Domain<D>) -> Result<BTreeSet<String>, DomainError> {
+pub(crate) async fn catalog_placements<D: DomainDriver>(
+    domain: &FileDomain<D>,
+) -> Result<BTreeSet<String>, DomainError> {
     Ok(read_pieces(domain).await?.iter().flat_map(Contents::disks).map(|(name, _)| name).collect())
 }
 
 /// Reads all pieces of the catalog.
-pub(crate) async fn read_pieces<D: DomainDriver>(domain: &Domain<D>) -> Result<Vec<Contents>, DomainError> {
+pub(crate) async fn read_pieces<D: DomainDriver>(domain: &FileDomain<D>) -> Result<Vec<Contents>, DomainError> {
     let (mut pieces, mut piece, mut last) = (Vec::new(), 0, 0);
     while piece <= last {
         let name = if piece == 0 { CATALOG.to_owned() } else { catalog_piece(piece) };
         let path = EntryPath::parse("dom_md")?.join(&name)?;
-        let corrupt = |reason: String| DomainError::Corrupt { entry: path.to_string(), reason };
+        let corrupt = |reason: String| DomainError::corrupt(&path, reason);
         let text = match read_text_up_to(domain.driver(), &path, CATALOG_BYTES_MAX).await {
             Err(error) if error.is_storage(StorageErrorKind::NotFound) => {
                 Err(corrupt("the file is missing".to_owned()))
@@ -151,7 +153,7 @@ pub(crate) async fn read_pieces<D: DomainDriver>(domain: &Domain<D>) -> Result<V
 
 /// Returns the first difference of each placement that has one.
 pub(crate) async fn compare_catalog<D: DomainDriver>(
-    domain: &Domain<D>,
+    domain: &FileDomain<D>,
     catalog: &str,
 ) -> Result<Vec<Finding>, DomainError> {
     // The member parses the catalog too, and refuses one that does not parse.
@@ -175,7 +177,7 @@ pub(crate) async fn compare_catalog<D: DomainDriver>(
 }
 
 async fn compare_disk<D: DomainDriver>(
-    domain: &Domain<D>,
+    domain: &FileDomain<D>,
     disk: &CatalogDisk,
     rows: &[CatalogVolume],
 ) -> Result<Option<Difference>, DomainError> {
@@ -187,7 +189,7 @@ async fn compare_disk<D: DomainDriver>(
     if !is_there {
         return Ok(Some((FindingReason::PlacementMissing, "its directory is missing or was replaced".to_owned())));
     }
-    let (names, files) = volumes_of(domain, &domain.image(&disk.placement.to_string())?, Details::Yes).await?;
+    let (names, files) = volumes_of(domain, &domain.placement(disk.placement)?, Details::Yes).await?;
     if let Some(added) = names.iter().find(|id| !disk.volumes.contains(id)) {
         return Ok(Some((FindingReason::UnknownVolume, format!("volume {added} was added to its directory"))));
     }

@@ -6,6 +6,7 @@ use uuid::Uuid;
 
 use crate::copy::CopyError;
 use crate::copy::verify_file;
+use crate::domain::Domain;
 use crate::driver::DomainDriver;
 use crate::driver::DomainFile;
 use crate::driver::EntryKind;
@@ -28,14 +29,14 @@ use crate::volume::qcow2::FileImage;
 
 use super::ownership::check_ownership;
 use crate::domain::DomainError;
-use crate::domain::adopted_token;
 use crate::domain::file::formats::names::PlacementFile;
 use crate::domain::file::formats::names::volume_of;
 use crate::domain::file::formats::volume_metadata::Legality;
-use crate::domain::file::open::Domain;
+use crate::domain::file::open::FileDomain;
 use crate::domain::file::placement::template::template_of;
 use crate::domain::file::placement::write_meta::has_other_chain;
 use crate::domain::file::placement::write_meta::read_metadata;
+use crate::domain::placement_mark::adopted_token;
 
 /// The limit for findings in one answer.
 const FINDINGS_MAX: usize = 1000;
@@ -43,7 +44,7 @@ const FINDINGS_MAX: usize = 1000;
 /// Returns the differences, or `None` if the check was cancelled. An error that affects only one placement becomes a
 /// finding.
 pub async fn check_placements<D: DomainDriver>(
-    domain: &Domain<D>,
+    domain: &FileDomain<D>,
     order: &CheckPlacements,
     context: &OrderContext,
 ) -> Result<Option<CheckReport>, DomainError> {
@@ -71,7 +72,7 @@ pub async fn check_placements<D: DomainDriver>(
 }
 
 struct Check<'c, D> {
-    domain: &'c Domain<D>,
+    domain: &'c FileDomain<D>,
     expected: &'c ExpectedPlacement,
     order: &'c CheckPlacements,
     context: &'c OrderContext,
@@ -102,7 +103,7 @@ impl<D: DomainDriver> Check<'_, D> {
             Err(error) => return Err(error),
         }
         self.names().await?;
-        let directory = self.domain.image(&expected.placement.to_string())?;
+        let directory = self.domain.placement(expected.placement)?;
         let keeps_metadata = has_other_chain(self.domain.driver(), &directory, &expected.volumes).await?;
         let mut beneath = None;
         for spec in &expected.volumes {
@@ -116,7 +117,7 @@ impl<D: DomainDriver> Check<'_, D> {
     }
 
     async fn names(&mut self) -> Result<(), DomainError> {
-        let directory = self.domain.image(&self.expected.placement.to_string())?;
+        let directory = self.domain.placement(self.expected.placement)?;
         for entry in self.domain.driver().list(&directory).await? {
             let file = PlacementFile::of(&entry.name).filter(|_| entry.kind == EntryKind::File);
             let is_known = |id| self.expected.volumes.iter().any(|spec| spec.volume == id);
@@ -159,7 +160,7 @@ impl<D: DomainDriver> Check<'_, D> {
         let wanted = spec.virtual_bytes.unwrap_or(0);
         let seen = match spec.format {
             VolumeFormat::Raw => bytes,
-            VolumeFormat::Qcow2 => match self.qcow2(&file, beneath) {
+            VolumeFormat::Qcow2 => match self.qcow2(&*file, beneath) {
                 Ok(header) => {
                     if header.dirty {
                         self.find(Some(spec.volume), FindingReason::NotClosed, qcow2::Qcow2Error::Dirty.to_string());
@@ -202,9 +203,9 @@ impl<D: DomainDriver> Check<'_, D> {
 
     /// Checks all tables if the files are being hashed, and otherwise only the header. The tables of an image that a
     /// guest is writing change while they are read.
-    fn qcow2<F: DomainFile>(&self, file: &F, beneath: Option<Uuid>) -> Result<qcow2::Header, qcow2::Qcow2Error> {
+    fn qcow2(&self, file: &dyn DomainFile, beneath: Option<Uuid>) -> Result<qcow2::Header, qcow2::Qcow2Error> {
         let name = beneath.map(|beneath| beneath.to_string());
-        let backing = name.as_deref().map_or(Backing::None, Backing::Named);
+        let backing = Backing::of(name.as_deref());
         let image = FileImage::new(file)?;
         let is_written =
             || file.require_unused(ImageUsers::Writers).is_err_and(|error| error.is(StorageErrorKind::InUse));
@@ -215,7 +216,7 @@ impl<D: DomainDriver> Check<'_, D> {
     }
 
     async fn metadata(&mut self, spec: &VolumeSpec) -> Result<(), DomainError> {
-        let directory = self.domain.image(&self.expected.placement.to_string())?;
+        let directory = self.domain.placement(self.expected.placement)?;
         let found = match read_metadata(self.domain.driver(), &directory, spec.volume).await {
             Ok(found) => found,
             Err(error @ DomainError::Corrupt { .. }) => {

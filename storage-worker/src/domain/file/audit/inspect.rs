@@ -4,8 +4,8 @@ use std::path::Path;
 
 use uuid::Uuid;
 
+use crate::domain::error::Optional;
 use crate::driver::DomainDriver;
-use crate::driver::DomainFile;
 use crate::driver::Entry;
 use crate::driver::EntryKind;
 use crate::driver::EntryPath;
@@ -30,7 +30,7 @@ use crate::domain::file::formats::names::DotName;
 use crate::domain::file::formats::names::PlacementFile;
 use crate::domain::file::formats::names::is_plain_uuid;
 use crate::domain::file::formats::volume_metadata::Legality;
-use crate::domain::file::open::Domain;
+use crate::domain::file::open::FileDomain;
 use crate::domain::file::open::Owner;
 use crate::domain::file::open::images;
 use crate::domain::file::open::open_path;
@@ -70,7 +70,7 @@ pub async fn inspect_domain<S: Storage>(storage: &S, order: &InspectDomain) -> R
         order.domain.domain = only_domain(storage, &order.domain.path).await?;
     }
     let (order, path) = (&order, &order.domain.path);
-    let (domain, mut owner) = Domain::find(storage, &order.domain).await?;
+    let (domain, mut owner) = FileDomain::find(storage, &order.domain).await?;
     let in_pool = owner.disregard_pool(order.from_pool);
     if order.compare_catalog && owner.identity.as_ref().is_none_or(|identity| identity.released) {
         require_supported(&domain).await?;
@@ -172,7 +172,7 @@ fn state_of(owner: &Owner, order: &InspectDomain) -> Result<DomainState, DomainE
 }
 
 /// Reads the catalog of the last detach. It is stale but harmless if the domain is in use again.
-pub(crate) async fn read_catalog<D: DomainDriver>(domain: &Domain<D>) -> Result<String, DomainError> {
+pub(crate) async fn read_catalog<D: DomainDriver>(domain: &FileDomain<D>) -> Result<String, DomainError> {
     let path = EntryPath::root().join("dom_md")?.join(CATALOG)?;
     match read_text_up_to(domain.driver(), &path, CATALOG_BYTES_MAX).await {
         Err(error) if error.is_storage(StorageErrorKind::NotFound) => Ok(String::new()),
@@ -190,7 +190,7 @@ pub(crate) enum Details {
 }
 
 async fn kind_of<D: DomainDriver>(
-    domain: &Domain<D>,
+    domain: &FileDomain<D>,
     entry: &Entry,
     order: &InspectDomain,
     state: DomainState,
@@ -221,7 +221,7 @@ async fn kind_of<D: DomainDriver>(
 }
 
 async fn placement<D: DomainDriver>(
-    domain: &Domain<D>,
+    domain: &FileDomain<D>,
     name: &str,
     details: Details,
 ) -> Result<FoundKind, DomainError> {
@@ -251,7 +251,7 @@ async fn placement<D: DomainDriver>(
 
 /// The volumes in a directory, and, where asked for, their files and `.meta`, base first.
 pub(crate) async fn volumes_of<D: DomainDriver>(
-    domain: &Domain<D>,
+    domain: &FileDomain<D>,
     directory: &EntryPath,
     details: Details,
 ) -> Result<(Vec<Uuid>, Vec<FoundVolume>), DomainError> {
@@ -284,17 +284,12 @@ pub(crate) async fn volumes_of<D: DomainDriver>(
 
 /// The virtual size in a qcow2 header; 0 if the file has no such header or is being deleted.
 async fn image_bytes<D: DomainDriver>(driver: &D, path: &EntryPath) -> Result<u64, DomainError> {
-    let file = match driver.open(path, OpenHow::READ).await {
-        Err(error) if error.is(StorageErrorKind::NotFound) => return Ok(0),
-        file => file?,
-    };
-    let mut head = [0; 32];
-    let read = file.read_at(&mut head, 0)?;
-    Ok(qcow2::virtual_bytes_in(head.get(..read).unwrap_or_default()).unwrap_or_default())
+    let Some(file) = driver.open(path, OpenHow::READ).await.optional()? else { return Ok(0) };
+    Ok(qcow2::read_virtual_bytes(&file)?.unwrap_or_default())
 }
 
 async fn found_metadata<D: DomainDriver>(
-    domain: &Domain<D>,
+    domain: &FileDomain<D>,
     directory: &EntryPath,
     volume: Uuid,
 ) -> Result<Result<FoundMetadata, String>, DomainError> {

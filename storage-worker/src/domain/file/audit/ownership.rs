@@ -14,7 +14,7 @@ use crate::order::OwnershipFinding;
 use crate::order::VolumeRole;
 
 use crate::domain::DomainError;
-use crate::domain::file::open::Domain;
+use crate::domain::file::open::FileDomain;
 use crate::domain::file::open::images;
 
 /// The files of `dom_md` that sanlock writes in place.
@@ -22,7 +22,7 @@ const LEASE_FILES: [&str; 3] = ["ids", "leases", "xleases"];
 
 /// Checks the placements, or the domain's own directories if there are none. Returns at most one finding for each.
 pub(crate) async fn check_ownership<D: DomainDriver>(
-    domain: &Domain<D>,
+    domain: &FileDomain<D>,
     placements: &[ExpectedPlacement],
 ) -> Result<Vec<OwnershipFinding>, DomainError> {
     let mut findings = Vec::new();
@@ -32,7 +32,7 @@ pub(crate) async fn check_ownership<D: DomainDriver>(
         findings.extend(first_wrong(domain, &entries, &EntryPath::root()).await?);
     }
     for expected in placements {
-        let directory = domain.image(&expected.placement.to_string())?;
+        let directory = domain.placement(expected.placement)?;
         // oVirt makes the other volumes read-only.
         let leaf = expected.volumes.last().filter(|spec| spec.role == VolumeRole::Leaf);
         let leaf = leaf.map(|spec| spec.volume.to_string());
@@ -46,7 +46,7 @@ pub(crate) async fn check_ownership<D: DomainDriver>(
 
 /// A directory and its files, each with the access that it needs. Files that are replaced by a rename are only read.
 async fn contents<D: DomainDriver>(
-    domain: &Domain<D>,
+    domain: &FileDomain<D>,
     directory: EntryPath,
     is_written: impl Fn(&str) -> bool,
 ) -> Result<Vec<(EntryPath, u32)>, DomainError> {
@@ -61,7 +61,7 @@ async fn contents<D: DomainDriver>(
 
 /// Describes the first wrong entry. The hint repairs everything in `directory`.
 async fn first_wrong<D: DomainDriver>(
-    domain: &Domain<D>,
+    domain: &FileDomain<D>,
     entries: &[(EntryPath, u32)],
     directory: &EntryPath,
 ) -> Result<Option<OwnershipFinding>, DomainError> {

@@ -6,7 +6,7 @@ use crate::driver::DomainDriver;
 use crate::driver::Mount;
 
 use crate::domain::DomainError;
-use crate::domain::file::open::Domain;
+use crate::domain::file::open::FileDomain;
 
 pub(crate) const LOCAL: &str = "LOCALFS";
 const NFS: &str = "NFS";
@@ -34,7 +34,7 @@ impl Location {
     }
 
     /// The recorded location, corrected if this host sees that the storage has moved.
-    pub(crate) async fn corrected<D: DomainDriver>(&self, domain: &Domain<D>) -> Result<Self, DomainError> {
+    pub(crate) async fn corrected<D: DomainDriver>(&self, domain: &FileDomain<D>) -> Result<Self, DomainError> {
         let mut mount = domain.driver().mount().await?;
         // The driver's root is the domain's own directory.
         mount.remote_path = mount.remote_path.and_then(|own| {

@@ -17,7 +17,7 @@ use crate::domain::DomainError;
 use crate::domain::file::formats::identity::DomainIdentity;
 use crate::domain::file::formats::names::MARK;
 use crate::domain::file::formats::names::NEXT_MARK;
-use crate::domain::file::open::Domain;
+use crate::domain::file::open::FileDomain;
 use crate::domain::file::open::Owner;
 use crate::domain::file::open::read_owner;
 use crate::domain::file::small_files::atomic_replace::StagedFile;
@@ -32,7 +32,7 @@ use crate::domain::file::small_files::whole_file::remove;
 /// Changes nothing if the order does not allow the current owner, or another cluster is adopting the domain. Also fails
 /// if the domain is missing or the storage fails.
 pub async fn adopt_domain<S: Storage>(storage: &S, order: &AdoptDomain) -> Result<(), DomainError> {
-    let (domain, owner) = Domain::find(storage, &order.domain).await?;
+    let (domain, owner) = FileDomain::find(storage, &order.domain).await?;
     let driver = domain.driver();
     let dom_md = EntryPath::root().join("dom_md")?;
     let taken = is_taken(owner.require_pool(&order.domain)?, order);
@@ -81,8 +81,7 @@ fn is_taken(identity: &DomainIdentity, order: &AdoptDomain) -> Result<bool, Doma
 fn adopted(identity: &DomainIdentity, order: &AdoptDomain) -> Result<Vec<u8>, DomainError> {
     let (cluster, epoch) = (order.domain.cluster, order.domain.epoch);
     let identity = DomainIdentity { cluster, epoch, ..identity.clone() };
-    serde_json::to_vec(&identity)
-        .map_err(|error| DomainError::Corrupt { entry: NEXT_MARK.to_owned(), reason: error.to_string() })
+    serde_json::to_vec(&identity).map_err(|error| DomainError::corrupt(NEXT_MARK, error))
 }
 
 /// Creates the next mark exclusively. A leftover mark is replaced if `is_replaceable` accepts its cluster.
@@ -217,9 +216,9 @@ mod tests {
         }
         assert_eq!(owner(&directory).await, (1, 2));
         // The old cluster's worker can no longer open the domain.
-        let opened = Domain::open(&FileStorage, &root(directory.path(), OLD, 1)).await;
+        let opened = FileDomain::open(&FileStorage, &root(directory.path(), OLD, 1)).await;
         assert!(matches!(opened, Err(DomainError::OtherCluster { .. })));
-        assert!(Domain::open(&FileStorage, &root(directory.path(), 1, 2)).await.is_ok());
+        assert!(FileDomain::open(&FileStorage, &root(directory.path(), 1, 2)).await.is_ok());
         // If the operator names the twin, the domain can be taken from it, but only with a higher epoch.
         assert!(adopt(&directory, 2, 2, &[OLD, 1]).await.is_err());
         adopt(&directory, 2, 3, &[OLD, 1]).await.expect("taken from the twin");

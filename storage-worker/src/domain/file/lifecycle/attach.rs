@@ -16,7 +16,7 @@ use crate::domain::DomainError;
 use crate::domain::file::audit::inspect::read_catalog;
 use crate::domain::file::formats::identity::DomainIdentity;
 use crate::domain::file::formats::metadata::Checksum;
-use crate::domain::file::open::Domain;
+use crate::domain::file::open::FileDomain;
 use crate::domain::file::open::Owner;
 use crate::domain::file::open::open_path;
 use crate::domain::file::open::require_mounting;
@@ -31,7 +31,7 @@ use crate::domain::file::small_files::lease_files::ensure_domain_leases;
 /// The domain belongs to a pool, is in use or has an unsupported type, a required mount is missing, or the storage fails.
 pub async fn attach_domain<S: Storage>(storage: &S, order: &AttachDomain) -> Result<(), DomainError> {
     let root = &order.domain;
-    let (domain, mut owner) = Domain::find(storage, root).await?;
+    let (domain, mut owner) = FileDomain::find(storage, root).await?;
     owner.disregard_pool(order.from_pool);
     if owner.metadata.domain != root.domain {
         return Err(corrupt(root, "the domain id in the metadata does not match the directory name".to_owned()));
@@ -88,7 +88,7 @@ pub async fn attach_domain<S: Storage>(storage: &S, order: &AttachDomain) -> Res
         give_catalog_marks(&domain, &catalog, &order.token).await?;
     }
     // Another writer may have replaced the mark meanwhile.
-    Domain::open(storage, root).await.map(|_| ())
+    FileDomain::open(storage, root).await.map(|_| ())
 }
 
 /// Whether an earlier attempt of this cluster has already attached the domain.
@@ -122,5 +122,5 @@ fn takeable(owner: &Owner, order: &AttachDomain) -> Result<Vec<uuid::Uuid>, Doma
 }
 
 fn corrupt(root: &DomainRoot, reason: String) -> DomainError {
-    DomainError::Corrupt { entry: format!("{}/{}/dom_md/metadata", root.path.display(), root.domain), reason }
+    DomainError::corrupt(format!("{}/{}/dom_md/metadata", root.path.display(), root.domain), reason)
 }

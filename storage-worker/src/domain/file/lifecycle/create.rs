@@ -234,8 +234,7 @@ async fn build<D: DomainDriver>(driver: &D, staged: &EntryPath, order: &CreateDo
         former_pools: Vec::new(),
         catalog_blake3: String::new(),
     };
-    let identity = serde_json::to_vec(&identity)
-        .map_err(|error| DomainError::Corrupt { entry: MARK.to_owned(), reason: error.to_string() })?;
+    let identity = serde_json::to_vec(&identity).map_err(|error| DomainError::corrupt(MARK, error))?;
     write_new(driver, &dom_md.join(MARK)?, &identity).await?;
     for directory in [staged.join("images")?, dom_md, staged.clone()] {
         driver.sync_directory(&directory).await?;

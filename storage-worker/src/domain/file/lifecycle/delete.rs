@@ -1,10 +1,11 @@
 //! Deletes the directory of a domain whose creation failed. The mark must match, and the domain must hold no placement.
 
+use crate::domain::error::Optional;
+use crate::domain::file::placement::delete::Evidence;
 use crate::driver::DomainDriver;
 use crate::driver::EntryKind;
 use crate::driver::EntryPath;
 use crate::driver::Storage;
-use crate::driver::StorageErrorKind;
 use crate::order::DeleteDomain;
 use crate::order::DeletionReport;
 
@@ -45,25 +46,13 @@ pub async fn delete_domain<S: Storage>(storage: &S, order: &DeleteDomain) -> Res
         }
         require_origin(&driver, &directory, evidence, order).await?;
         refuse_unknown(&driver, &directory).await?;
-        match driver.rename(&directory, &staged).await {
-            // Published in the meantime, or done by a retransmission of this very call.
-            Err(error) if error.is(StorageErrorKind::NotFound) => {}
-            answer => answer?,
-        }
+        // If it is missing, it was published in the meantime, or renamed by a retransmission of this very call.
+        driver.rename(&directory, &staged).await.optional()?;
         driver.sync_directory(&EntryPath::root()).await?;
         files = files.saturating_add(remove_domain_directory(&driver, &staged).await?);
     }
     driver.sync_directory(&EntryPath::root()).await?;
     Ok(DeletionReport { files, freed_bytes: 0 })
-}
-
-/// The proof that a directory belongs to the token.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Evidence {
-    /// A dot name is derived from its token. The directory may be incomplete.
-    TheName,
-    /// A published directory's mark names its token.
-    TheMark,
 }
 
 async fn require_origin<D: DomainDriver>(

@@ -28,7 +28,7 @@ use crate::domain::file::formats::names::MARK;
 use crate::domain::file::formats::names::NEXT_MARK;
 use crate::domain::file::formats::names::catalog_piece;
 use crate::domain::file::formats::stored_catalog::StoredCatalog;
-use crate::domain::file::open::Domain;
+use crate::domain::file::open::FileDomain;
 use crate::domain::file::open::Owner;
 use crate::domain::file::open::read_owner;
 use crate::domain::file::ovirt::handback::complete_leases;
@@ -49,7 +49,7 @@ pub(crate) const UNFINISHED: &str = "unfinished";
 
 /// Detaches the domain. Idempotent; it also completes an interrupted detach of this cluster, with this order's catalog.
 pub async fn detach_domain<S: Storage>(storage: &S, order: &DetachDomain) -> Result<(), DomainError> {
-    let (domain, owner) = Domain::find(storage, &order.domain).await?;
+    let (domain, owner) = FileDomain::find(storage, &order.domain).await?;
     let (driver, attempt) = (domain.driver(), order.attempt.as_str());
     let identity = ours(&owner, &order.domain)?;
     let released = |catalog_blake3| DomainIdentity { released: true, catalog_blake3, ..identity.clone() };
@@ -81,7 +81,7 @@ pub async fn detach_domain<S: Storage>(storage: &S, order: &DetachDomain) -> Res
 /// Writes one piece of a catalog, and the lease files that its volumes lack. The piece has no effect until the detach
 /// writes the head.
 pub async fn write_catalog_piece<S: Storage>(storage: &S, order: &WriteCatalog) -> Result<(), DomainError> {
-    let (domain, owner) = Domain::find(storage, &order.domain).await?;
+    let (domain, owner) = FileDomain::find(storage, &order.domain).await?;
     ours(&owner, &order.domain)?;
     if let Some(catalog) = StoredCatalog::parse(&order.catalog).filter(StoredCatalog::hands_back) {
         complete_leases(&domain, &owner.metadata.location.corrected(&domain).await?, &catalog, &order.attempt).await?;
@@ -94,13 +94,12 @@ pub async fn read_catalog_piece<S: Storage>(
     storage: &S,
     order: &ReadCatalog,
 ) -> Result<(String, Vec<Finding>), DomainError> {
-    let domain = Domain::open(storage, &order.domain).await?;
+    let domain = FileDomain::open(storage, &order.domain).await?;
     let path = EntryPath::root().join("dom_md")?.join(&catalog_piece(order.piece))?;
     match read_text_up_to(domain.driver(), &path, PIECE_BYTES_MAX).await {
-        Err(error) if error.is_storage(StorageErrorKind::NotFound) => Err(DomainError::Corrupt {
-            entry: path.to_string(),
-            reason: "the catalog refers to this file, but it is missing".into(),
-        }),
+        Err(error) if error.is_storage(StorageErrorKind::NotFound) => {
+            Err(DomainError::corrupt(&path, "the catalog refers to this file, but it is missing"))
+        }
         text => {
             let text = text?;
             give_catalog_marks(&domain, &text, &order.attempt).await?;
@@ -151,8 +150,7 @@ pub(crate) async fn write_mark<D: DomainDriver>(
 ) -> Result<(), DomainError> {
     let dom_md = EntryPath::root().join("dom_md")?;
     let next = dom_md.join(NEXT_MARK)?;
-    let bytes = serde_json::to_vec(identity)
-        .map_err(|error| DomainError::Corrupt { entry: NEXT_MARK.to_owned(), reason: error.to_string() })?;
+    let bytes = serde_json::to_vec(identity).map_err(|error| DomainError::corrupt(NEXT_MARK, error))?;
     create_next(driver, attempt, &bytes, |cluster| cluster == identity.cluster).await?;
     // From here on, no other writer can replace the mark, but one may have done so already.
     let now = read_owner(driver, &EntryPath::root()).await;
@@ -202,7 +200,7 @@ mod tests {
             ovirt_checksum: true,
         };
         create_domain(&FileStorage, &order).await.expect("made");
-        let (opened, owner) = Domain::find(&FileStorage, &domain).await.expect("found");
+        let (opened, owner) = FileDomain::find(&FileStorage, &domain).await.expect("found");
         let (driver, read) = (opened.driver(), owner.identity);
         let taken_by = |pool| DomainIdentity { pool: id(pool), cluster: id(pool), ..read.clone().expect("a mark") };
         write_mark(driver, read.as_ref(), &taken_by(1), "1-8-0").await.expect("the first one gets it");

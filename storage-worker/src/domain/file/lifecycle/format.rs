@@ -4,6 +4,8 @@
 //! domain's mark must match, or the deletion's dot name must show that an earlier run saw the domain. That empty dot
 //! directory stays until the cluster has recorded the deletion; a second order then removes it.
 
+use crate::domain::error::Optional;
+use crate::domain::file::placement::delete::unlink_counted;
 use crate::driver::DomainDriver;
 use crate::driver::Entry;
 use crate::driver::EntryKind;
@@ -15,7 +17,7 @@ use crate::order::FormatDomain;
 
 use crate::domain::DomainError;
 use crate::domain::file::formats::names::DotName;
-use crate::domain::file::open::Domain;
+use crate::domain::file::open::FileDomain;
 use crate::domain::file::open::images;
 use crate::domain::file::open::open_path;
 use crate::domain::file::open::require_mounting;
@@ -42,15 +44,12 @@ pub async fn format_domain<S: Storage>(storage: &S, order: &FormatDomain) -> Res
     let begun = path.stat(&staged).await?.is_some();
     empty_tree(&path, &staged, &mut report).await?;
     if path.stat(&published).await?.is_some() {
-        let domain = Domain::open(storage, &order.domain).await?;
+        let domain = FileDomain::open(storage, &order.domain).await?;
         if !order.unknown_names_too {
             refuse_unknown(&domain).await?;
         }
-        match path.rename(&published, &staged).await {
-            // Done by a retransmission of this very call.
-            Err(error) if error.is(StorageErrorKind::NotFound) => {}
-            answer => answer?,
-        }
+        // If it is missing, it was renamed by a retransmission of this very call.
+        path.rename(&published, &staged).await.optional()?;
         path.sync_directory(&EntryPath::root()).await?;
         empty_tree(&path, &staged, &mut report).await?;
     } else if !begun && !order.emptied {
@@ -66,7 +65,7 @@ pub async fn format_domain<S: Storage>(storage: &S, order: &FormatDomain) -> Res
 
 /// The catalog has no disk in a domain that is being deleted, so any published name belongs to another owner. Only dot
 /// names may be deleted.
-async fn refuse_unknown<D: DomainDriver>(domain: &Domain<D>) -> Result<(), DomainError> {
+async fn refuse_unknown<D: DomainDriver>(domain: &FileDomain<D>) -> Result<(), DomainError> {
     let is_rest = |entry: &Entry| entry.kind == EntryKind::Directory && entry.name.parse::<DotName>().is_ok();
     let names = domain.driver().list(&images()).await?;
     let unknown: Vec<String> = names.into_iter().filter(|entry| !is_rest(entry)).map(|entry| entry.name).collect();
@@ -105,15 +104,7 @@ async fn empty_tree<D: DomainDriver>(
                 directories.push((path, Seen::No));
                 continue;
             }
-            let found = driver.stat(&path).await?;
-            match driver.unlink(&path).await {
-                Err(error) if error.is(StorageErrorKind::NotFound) => continue,
-                answer => answer?,
-            }
-            report.files = report.files.saturating_add(1);
-            if let Some(only) = found.filter(|found| found.links == 1) {
-                report.freed_bytes = report.freed_bytes.saturating_add(only.allocated_bytes);
-            }
+            unlink_counted(driver, &path, report).await?;
         }
     }
     Ok(())

@@ -19,7 +19,7 @@ use crate::order::DomainRoot;
 use crate::domain::DomainError;
 use crate::domain::file::FILE_MODE;
 use crate::domain::file::formats::names::DOMAIN_METADATA;
-use crate::domain::file::open::Domain;
+use crate::domain::file::open::FileDomain;
 use crate::domain::file::open::open_path;
 
 const PREFIX: &str = ".sdm-probe-";
@@ -39,7 +39,7 @@ pub async fn probe_storage<S: Storage>(
     storage: &S,
     root: &DomainRoot,
 ) -> Result<(StorageProbe, Option<String>), DomainError> {
-    let domain = Domain::open(storage, root).await?;
+    let domain = FileDomain::open(storage, root).await?;
     let mut probe = StorageProbe { mount: domain.mount().await?, ..StorageProbe::default() };
     let (driver, dom_md) = (domain.driver(), EntryPath::root().join("dom_md")?);
     if let Err(error) = test_new_file(driver, &dom_md, &mut probe).await {
@@ -52,7 +52,7 @@ pub async fn probe_storage<S: Storage>(
 }
 
 /// Describes a domain that does not have the owner of its path, as after a worker could not give files to that owner.
-async fn owner_mismatch<S: Storage, D: DomainDriver>(storage: &S, domain: &Domain<D>) -> Option<String> {
+async fn owner_mismatch<S: Storage, D: DomainDriver>(storage: &S, domain: &FileDomain<D>) -> Option<String> {
     let path = &domain.root().path;
     let wanted = open_path(storage, path).await.ok()?.stat(&EntryPath::root()).await.ok()??.ownership;
     let found = domain.driver().ownership()?.files;

@@ -9,7 +9,7 @@ use crate::domain::DomainError;
 use crate::domain::file::formats::metadata::Checksum;
 use crate::domain::file::formats::metadata::edited;
 use crate::domain::file::formats::names::DOMAIN_METADATA;
-use crate::domain::file::open::Domain;
+use crate::domain::file::open::FileDomain;
 use crate::domain::file::small_files::atomic_replace::StagedFile;
 use crate::domain::file::small_files::atomic_replace::clear;
 use crate::domain::file::small_files::atomic_replace::is_staging_name;
@@ -17,7 +17,7 @@ use crate::domain::file::small_files::whole_file::read_text;
 
 /// Writes a domain's name. Idempotent.
 pub async fn rename_domain<S: Storage>(storage: &S, order: &RenameDomain) -> Result<(), DomainError> {
-    let domain = Domain::open(storage, &order.domain).await?;
+    let domain = FileDomain::open(storage, &order.domain).await?;
     let changes = [("DESCRIPTION", order.description.clone())];
     let Some(staged) =
         stage_metadata(domain.driver(), &changes, Checksum::of(order.ovirt_checksum), &order.attempt).await?
@@ -53,8 +53,7 @@ async fn stage_metadata<D: DomainDriver>(
     let path = dom_md.join(DOMAIN_METADATA)?;
     clear(driver, &dom_md, |name| is_staging_name(name, DOMAIN_METADATA)).await?;
     let text = read_text(driver, &path).await?;
-    let changed = edited(&text, changes, form)
-        .map_err(|error| DomainError::Corrupt { entry: path.to_string(), reason: error.to_string() })?;
+    let changed = edited(&text, changes, form).map_err(|error| DomainError::corrupt(&path, error))?;
     if changed == text {
         return Ok(None);
     }

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
+use crate::domain::error::Optional;
 use crate::driver::DomainDriver;
 use crate::driver::DomainFile;
 use crate::driver::EntryPath;
 use crate::driver::OpenHow;
-use crate::driver::StorageErrorKind;
 use crate::lease::format::DEFAULT_IO_TIMEOUT_S;
 use crate::lease::format::HostRecord;
 use crate::lease::format::hosts;
@@ -16,7 +16,7 @@ use crate::lease::format::hosts;
 use super::survey::survey;
 use crate::domain::DomainError;
 use crate::domain::file::formats::metadata::value;
-use crate::domain::file::open::Domain;
+use crate::domain::file::open::FileDomain;
 use crate::domain::file::small_files::whole_file::read_text;
 
 /// How long the lockspace is watched, in I/O timeouts. A host renews every two, and one write may take another.
@@ -33,7 +33,7 @@ const HOSTS_NAMED_MAX: usize = 4;
 
 /// Makes all checks that must pass before an attach changes anything. The domain may still name `from_pool`.
 pub(crate) async fn require_attachable<D: DomainDriver>(
-    domain: &Domain<D>,
+    domain: &FileDomain<D>,
     from_pool: Option<Uuid>,
 ) -> Result<(), DomainError> {
     let mut owner = domain.owner().await?;
@@ -56,7 +56,7 @@ pub(crate) async fn require_attachable<D: DomainDriver>(
 }
 
 /// Accepts data domains of version 4 and 5 on a file system, without a hosted engine.
-pub(crate) async fn require_supported<D: DomainDriver>(domain: &Domain<D>) -> Result<(), DomainError> {
+pub(crate) async fn require_supported<D: DomainDriver>(domain: &FileDomain<D>) -> Result<(), DomainError> {
     let text = read_text(domain.driver(), &EntryPath::parse("dom_md/metadata")?).await?;
     let [class, version, kind] = ["CLASS", "VERSION", "TYPE"].map(|key| value(&text, key));
     let why = match class.as_str() {
@@ -79,11 +79,15 @@ pub(crate) async fn require_supported<D: DomainDriver>(domain: &Domain<D>) -> Re
 ///
 /// A host that crashed leaves a record that looks like that of a live one. Only a change tells them apart, so such a
 /// record costs a wait.
-pub(crate) async fn require_no_hosts<D: DomainDriver>(domain: &Domain<D>, in_pool: bool) -> Result<(), DomainError> {
+pub(crate) async fn require_no_hosts<D: DomainDriver>(
+    domain: &FileDomain<D>,
+    in_pool: bool,
+) -> Result<(), DomainError> {
     let used = |who: String| Err(DomainError::LiveHosts { domain: domain.root().domain, who });
-    let file = match domain.driver().open(&EntryPath::parse("dom_md/ids")?, OpenHow::READ_LIVE_VOLUME).await {
-        Err(error) if error.is(StorageErrorKind::NotFound) => return Ok(()),
-        file => file?,
+    let Some(file) =
+        domain.driver().open(&EntryPath::parse("dom_md/ids")?, OpenHow::READ_LIVE_VOLUME).await.optional()?
+    else {
+        return Ok(());
     };
     if file.is_flocked() {
         return used("a process holds the lock on dom_md/ids".to_owned());

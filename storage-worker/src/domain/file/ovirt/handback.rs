@@ -23,7 +23,7 @@ use crate::domain::file::formats::names::PlacementFile;
 use crate::domain::file::formats::names::is_plain_uuid;
 use crate::domain::file::formats::names::volume_of;
 use crate::domain::file::formats::stored_catalog::StoredCatalog;
-use crate::domain::file::open::Domain;
+use crate::domain::file::open::FileDomain;
 use crate::domain::file::open::images;
 use crate::domain::file::placement::template::read_template;
 use crate::domain::file::small_files::atomic_replace::clear;
@@ -39,16 +39,15 @@ use crate::domain::file::small_files::whole_file::write_new;
 /// Writes each mark into its directory, unless the directory has a mark or is missing. Every attach gives directories
 /// their marks through this function.
 pub(crate) async fn give_marks<D: DomainDriver>(
-    domain: &Domain<D>,
+    domain: &FileDomain<D>,
     marks: &[PlacementMark],
     attempt: &str,
 ) -> Result<(), DomainError> {
     let mut files = Vec::new();
     for mark in marks {
-        let directory = domain.image(&mark.placement.to_string())?;
+        let directory = domain.placement(mark.placement)?;
         if domain.driver().stat(&directory).await?.is_some_and(|found| found.kind == EntryKind::Directory) {
-            let data = serde_json::to_vec(mark)
-                .map_err(|error| DomainError::Corrupt { entry: MARK.to_owned(), reason: error.to_string() })?;
+            let data = serde_json::to_vec(mark).map_err(|error| DomainError::corrupt(MARK, error))?;
             files.push(NewFile { directory, name: MARK.to_owned(), offset: 0, file_bytes: data.len() as u64, data });
         }
     }
@@ -57,7 +56,7 @@ pub(crate) async fn give_marks<D: DomainDriver>(
 
 /// Gives marks to the placements of one piece of a catalog.
 pub(crate) async fn give_catalog_marks<D: DomainDriver>(
-    domain: &Domain<D>,
+    domain: &FileDomain<D>,
     catalog: &str,
     attempt: &str,
 ) -> Result<(), DomainError> {
@@ -71,7 +70,7 @@ const ORPHAN: &str = ".sdm-orphan.";
 /// Moves the directories that sdm created and that are not in the catalog to `dom_md`, and returns the others. oVirt
 /// would offer an orphan as a disk, and an audit after the next attach would then collect what a guest wrote to it.
 pub(crate) async fn set_orphans_aside<D: DomainDriver>(
-    domain: &Domain<D>,
+    domain: &FileDomain<D>,
     found: Vec<Image>,
 ) -> Result<Vec<Image>, DomainError> {
     let listed = match catalog_placements(domain).await {
@@ -125,7 +124,7 @@ async fn move_dot_directories<D: DomainDriver>(
 
 /// Creates the lease files that the domain and the volumes of one catalog piece lack.
 pub(crate) async fn complete_leases<D: DomainDriver>(
-    domain: &Domain<D>,
+    domain: &FileDomain<D>,
     location: &Location,
     catalog: &StoredCatalog,
     attempt: &str,
@@ -136,7 +135,7 @@ pub(crate) async fn complete_leases<D: DomainDriver>(
     ensure_domain_leases(domain, DEFAULT_IO_TIMEOUT_S, attempt).await?;
     let mut files = Vec::new();
     for (placement, volume) in catalog.volumes() {
-        let directory = domain.image(&placement.to_string())?;
+        let directory = domain.placement(placement)?;
         if domain.driver().stat(&directory.join(&volume.to_string())?).await?.is_some() {
             files.push(domain.volume_lease(&directory, volume)?);
         }
@@ -155,7 +154,7 @@ pub(crate) struct Image {
 }
 
 /// Lists all image directories, including those that the catalog does not know.
-pub(crate) async fn list_images<D: DomainDriver>(domain: &Domain<D>) -> Result<Vec<Image>, DomainError> {
+pub(crate) async fn list_images<D: DomainDriver>(domain: &FileDomain<D>) -> Result<Vec<Image>, DomainError> {
     let mut found = Vec::new();
     for entry in domain.driver().list(&images()).await? {
         let is_image = entry.kind == EntryKind::Directory && is_plain_uuid(&entry.name);
@@ -178,7 +177,7 @@ pub(crate) async fn list_images<D: DomainDriver>(domain: &Domain<D>) -> Result<V
 /// Makes the `.meta` and `.lease` of a template in each clone's directory hard links of the template's own. Clones of
 /// the first release have separate files, and each rewrite of a `.meta` file ends its sharing.
 pub(crate) async fn link_templates<D: DomainDriver>(
-    domain: &Domain<D>,
+    domain: &FileDomain<D>,
     found: &[Image],
     attempt: &str,
 ) -> Result<(), DomainError> {

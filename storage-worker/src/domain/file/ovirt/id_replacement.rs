@@ -11,6 +11,7 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ovirt::replacement_id;
 use uuid::Uuid;
 
+use crate::domain::Domain;
 use crate::driver::DomainDriver;
 use crate::driver::DomainFile;
 use crate::driver::EntryKind;
@@ -26,7 +27,7 @@ use super::image::parse_backing;
 use crate::domain::DomainError;
 use crate::domain::file::formats::names::MARK;
 use crate::domain::file::formats::volume_metadata::VolumeMetadata;
-use crate::domain::file::open::Domain;
+use crate::domain::file::open::FileDomain;
 use crate::domain::file::open::images;
 use crate::domain::file::placement::write_meta::known_metadata;
 use crate::domain::file::small_files::atomic_replace::StagedFile;
@@ -36,7 +37,7 @@ use crate::domain::file::small_files::whole_file::read_text;
 use crate::domain::file::small_files::whole_file::remove;
 
 pub(crate) struct IdReplacement<'d, D> {
-    domain: &'d Domain<D>,
+    domain: &'d FileDomain<D>,
     attempt: &'d str,
     /// The new id for each old one.
     ids: BTreeMap<Uuid, Uuid>,
@@ -44,12 +45,12 @@ pub(crate) struct IdReplacement<'d, D> {
     originals: BTreeMap<String, String>,
 }
 
-fn new_id<D: DomainDriver>(domain: &Domain<D>, old: Uuid) -> Uuid {
+fn new_id<D: DomainDriver>(domain: &FileDomain<D>, old: Uuid) -> Uuid {
     replacement_id(DomainId::from_uuid(domain.root().domain), old)
 }
 
 impl<'d, D: DomainDriver> IdReplacement<'d, D> {
-    pub fn new(domain: &'d Domain<D>, order: &'d AdoptImages) -> Self {
+    pub fn new(domain: &'d FileDomain<D>, order: &'d AdoptImages) -> Self {
         let ids: BTreeMap<_, _> = order.replaced_ids.iter().map(|old| (*old, new_id(domain, *old))).collect();
         let originals = ids.iter().map(|(old, new)| (new.to_string(), old.to_string())).collect();
         Self { domain, attempt: &order.attempt, ids, originals }
@@ -62,10 +63,10 @@ impl<'d, D: DomainDriver> IdReplacement<'d, D> {
 
     /// Replaces the ids in one image directory, and returns its name afterwards. The caller syncs `images/`.
     pub async fn apply(&self, image: Uuid) -> Result<Uuid, DomainError> {
-        let (driver, directory) = (self.domain.driver(), self.domain.image(&image.to_string())?);
+        let (driver, directory) = (self.domain.driver(), self.domain.placement(image)?);
         // oVirt can copy a template into the domain again after its ids were replaced. The state skips that copy.
         if let Some(new) = self.ids.get(&image)
-            && driver.stat(&self.domain.image(&new.to_string())?).await?.is_some()
+            && driver.stat(&self.domain.placement(*new)?).await?.is_some()
         {
             return Ok(image);
         }
@@ -151,7 +152,7 @@ impl<'d, D: DomainDriver> IdReplacement<'d, D> {
     }
 
     async fn rewrite_header(&self, image: Uuid, volume: Uuid, ids: &BTreeMap<Uuid, Uuid>) -> Result<(), DomainError> {
-        let directory = self.domain.image(&image.to_string())?;
+        let directory = self.domain.placement(image)?;
         let file = self.domain.driver().open(&directory.join(&volume.to_string())?, OpenHow::READ).await?;
         // An earlier attempt may have changed the name without a sync, and the old parent is about to be removed.
         file.sync()?;
@@ -170,15 +171,15 @@ impl<'d, D: DomainDriver> IdReplacement<'d, D> {
 
 /// Makes a volume's header name its parent by this id alone.
 pub(crate) async fn rename_backing<D: DomainDriver>(
-    domain: &Domain<D>,
+    domain: &FileDomain<D>,
     image: Uuid,
     volume: Uuid,
     parent: Uuid,
 ) -> Result<(), DomainError> {
     let file = domain.change_volume(image, volume).await?;
     file.lock_as_writer()?;
-    qcow2::rename_backing(&file, &parent.to_string()).map_err(|error| match error {
+    qcow2::rename_backing(&*file, &parent.to_string()).map_err(|error| match error {
         Qcow2Error::Storage(error) => error.into(),
-        error => DomainError::Corrupt { entry: file.entry().to_owned(), reason: error.to_string() },
+        error => DomainError::corrupt(file.entry(), error),
     })
 }

@@ -29,7 +29,7 @@ use crate::domain::file::formats::names::is_plain_uuid;
 use crate::domain::file::formats::names::volume_of;
 use crate::domain::file::formats::volume_metadata::Legality;
 use crate::domain::file::formats::volume_metadata::VolumeMetadata;
-use crate::domain::file::open::Domain;
+use crate::domain::file::open::FileDomain;
 use crate::domain::file::open::images;
 use crate::domain::file::placement::write_meta::read_metadata;
 
@@ -85,13 +85,13 @@ struct Layer {
 
 /// Reads the image directories of one domain.
 pub(crate) struct ImageReader<'d, D> {
-    domain: &'d Domain<D>,
+    domain: &'d FileDomain<D>,
     /// How many directories have each volume. It is read only if a `.meta` file and a link count disagree.
     directories: Option<BTreeMap<Uuid, u32>>,
 }
 
 impl<'d, D: DomainDriver> ImageReader<'d, D> {
-    pub fn new(domain: &'d Domain<D>) -> Self {
+    pub fn new(domain: &'d FileDomain<D>) -> Self {
         Self { domain, directories: None }
     }
 
@@ -136,7 +136,7 @@ impl<'d, D: DomainDriver> ImageReader<'d, D> {
             top.metadata.role == VolumeRole::Shared || (top.stat.links > 1 && self.is_linked(top.id).await?);
         let template = is_shared && chain.len() == 1;
         if template && top.metadata.image != image {
-            let original = self.domain.image(&top.metadata.image.to_string())?.join(&top.id.to_string())?;
+            let original = self.domain.placement(top.metadata.image)?.join(&top.id.to_string())?;
             if self.domain.driver().stat(&original).await?.is_some() {
                 return Ok(skipped(&name, &format!("it is a half-made clone of template {}", top.metadata.image)));
             }

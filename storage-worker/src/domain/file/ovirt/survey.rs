@@ -27,16 +27,16 @@ use super::image::ReadImage;
 use super::image::skipped;
 use crate::domain::DomainError;
 use crate::domain::PlacementMark;
-use crate::domain::adopted_token;
 use crate::domain::file::audit::catalog_comparison::Contents;
 use crate::domain::file::audit::catalog_comparison::ListedDisk;
 use crate::domain::file::audit::catalog_comparison::read_pieces;
 use crate::domain::file::formats::names::DotName;
 use crate::domain::file::formats::names::is_plain_uuid;
-use crate::domain::file::open::Domain;
+use crate::domain::file::open::FileDomain;
 use crate::domain::file::open::Owner;
 use crate::domain::file::open::images;
 use crate::domain::file::placement::attempt::read_mark;
+use crate::domain::placement_mark::adopted_token;
 
 /// The approximate limit for the JSON of a page, which must fit in one frame and in one log entry.
 const PAGE_BYTES: usize = 96 << 10;
@@ -62,13 +62,13 @@ enum Candidate<'c> {
     Listed(ListedDisk<'c>),
 }
 
-async fn catalog_of<D: DomainDriver>(domain: &Domain<D>, owner: &Owner) -> Result<Vec<Contents>, DomainError> {
+async fn catalog_of<D: DomainDriver>(domain: &FileDomain<D>, owner: &Owner) -> Result<Vec<Contents>, DomainError> {
     if owner.has_catalog() { read_pieces(domain).await } else { Ok(Vec::new()) }
 }
 
 /// What a page may have to report, by name.
 async fn candidates<'c, D: DomainDriver>(
-    domain: &Domain<D>,
+    domain: &FileDomain<D>,
     catalog: &'c [Contents],
     include_listed: bool,
 ) -> Result<BTreeMap<String, Candidate<'c>>, DomainError> {
@@ -86,7 +86,7 @@ async fn candidates<'c, D: DomainDriver>(
 }
 
 /// The image id of a directory that oVirt created, or why the entry is something else.
-async fn image_id<D: DomainDriver>(domain: &Domain<D>, entry: &Entry) -> Result<Result<Uuid, String>, DomainError> {
+async fn image_id<D: DomainDriver>(domain: &FileDomain<D>, entry: &Entry) -> Result<Result<Uuid, String>, DomainError> {
     if let Some(why) = not_an_image(entry) {
         return Ok(Err(why));
     }
@@ -101,7 +101,7 @@ async fn image_id<D: DomainDriver>(domain: &Domain<D>, entry: &Entry) -> Result<
 }
 
 /// Whether the domain has a directory that an attach would adopt.
-pub(crate) async fn has_images<D: DomainDriver>(domain: &Domain<D>, owner: &Owner) -> Result<bool, DomainError> {
+pub(crate) async fn has_images<D: DomainDriver>(domain: &FileDomain<D>, owner: &Owner) -> Result<bool, DomainError> {
     let catalog = catalog_of(domain, owner).await?;
     for candidate in candidates(domain, &catalog, false).await?.into_values() {
         if let Candidate::Unlisted(entry) = candidate
@@ -118,7 +118,7 @@ pub(crate) async fn has_images<D: DomainDriver>(domain: &Domain<D>, owner: &Owne
 /// # Errors
 /// A disk belongs to a hosted engine, a process writes a volume, or the storage fails.
 pub(crate) async fn survey<D: DomainDriver>(
-    domain: &Domain<D>,
+    domain: &FileDomain<D>,
     owner: &Owner,
     after: &str,
     include_changed: bool,
@@ -177,7 +177,7 @@ fn cost(image: &OvirtImage) -> usize {
 
 /// Adopts one page of an attached domain. Idempotent.
 pub async fn adopt_images<S: Storage>(storage: &S, order: &AdoptImages) -> Result<ImagePage, DomainError> {
-    let (domain, owner) = Domain::find(storage, &order.domain).await?;
+    let (domain, owner) = FileDomain::find(storage, &order.domain).await?;
     owner.require(&order.domain)?;
     let replacement = IdReplacement::new(&domain, order);
     // A directory keeps its position if an earlier attempt has renamed it, so that the page stays the same.

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 
 use uuid::Uuid;
 
+use crate::domain::error::Optional;
 use crate::driver::DomainDriver;
 use crate::driver::DomainFile;
 use crate::driver::EntryKind;
@@ -28,7 +29,7 @@ use crate::domain::file::formats::names::DotName;
 use crate::domain::file::formats::names::MARK;
 use crate::domain::file::formats::names::PlacementFile;
 use crate::domain::file::formats::names::volume_of;
-use crate::domain::file::open::Domain;
+use crate::domain::file::open::FileDomain;
 use crate::domain::file::open::images;
 
 /// How many unknown volumes a refusal names.
@@ -40,12 +41,12 @@ const VOLUMES_NAMED_MAX: usize = 4;
 /// A directory's mark names another token, or the directory holds an unknown file or a volume in use (nothing is
 /// deleted then); a deleted file is still open on an NFS client; or the storage fails.
 pub async fn delete_placement<D: DomainDriver>(
-    domain: &Domain<D>,
+    domain: &FileDomain<D>,
     order: &DeletePlacement,
 ) -> Result<DeletionReport, DomainError> {
     let dot = domain.image(order.dot_name.parse::<DotName>()?.as_str())?;
     let staged = domain.image(order.deletion_dot_name.parse::<DotName>()?.as_str())?;
-    let published = order.placement.map(|placement| domain.image(&placement.to_string())).transpose()?;
+    let published = order.placement.map(|placement| domain.placement(placement)).transpose()?;
     let mut report = DeletionReport::default();
     // Remove what an interrupted run of this deletion already renamed.
     remove_directory(domain, &staged, order, &mut report).await?;
@@ -61,7 +62,7 @@ pub async fn delete_placement<D: DomainDriver>(
 
 /// The proof that a directory belongs to the token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Evidence {
+pub(crate) enum Evidence {
     /// A dot name is derived from its token; a mark, if one is there yet, must agree.
     TheName,
     /// A published directory always has a mark.
@@ -70,7 +71,7 @@ enum Evidence {
 
 /// Verifies a directory and renames it to the deletion's dot name. Returns `false` if it does not exist.
 async fn move_for_deletion<D: DomainDriver>(
-    domain: &Domain<D>,
+    domain: &FileDomain<D>,
     directory: &EntryPath,
     evidence: Evidence,
     order: &DeletePlacement,
@@ -100,11 +101,8 @@ async fn move_for_deletion<D: DomainDriver>(
     }
     // Before the rename, so that a running guest keeps its paths.
     refuse_in_use(driver, directory, &names, order).await?;
-    match driver.rename(directory, staged).await {
-        // Published or removed in the meantime, or done by a retransmission of this very call.
-        Err(error) if error.is(StorageErrorKind::NotFound) => {}
-        answer => answer?,
-    }
+    // If it is missing, it was published or removed in the meantime, or renamed by a retransmission of this very call.
+    driver.rename(directory, staged).await.optional()?;
     driver.sync_directory(&images()).await?;
     Ok(true)
 }
@@ -131,10 +129,7 @@ async fn refuse_in_use<D: DomainDriver>(
     order: &DeletePlacement,
 ) -> Result<(), DomainError> {
     for name in names.iter().filter(|name| PlacementFile::of(name) == Some(PlacementFile::Volume)) {
-        let file = match driver.open(&directory.join(name)?, OpenHow::READ).await {
-            Err(error) if error.is(StorageErrorKind::NotFound) => continue,
-            opened => opened?,
-        };
+        let Some(file) = driver.open(&directory.join(name)?, OpenHow::READ).await.optional()? else { continue };
         let is_live = order.volumes.is_empty() || volume_of(name).is_some_and(|id| order.live_volumes.contains(&id));
         if !is_live || file.stat()?.links < 2 {
             file.require_unused(ImageUsers::All)?;
@@ -149,7 +144,7 @@ fn mismatch(directory: &EntryPath, token: &str, found: String) -> DomainError {
 
 /// Removes a verified directory and its files, if it exists.
 async fn remove_directory<D: DomainDriver>(
-    domain: &Domain<D>,
+    domain: &FileDomain<D>,
     directory: &EntryPath,
     order: &DeletePlacement,
     report: &mut DeletionReport,
@@ -195,16 +190,22 @@ pub(crate) async fn remove_contents<D: DomainDriver>(
 ) -> Result<DeletionReport, DomainError> {
     let mut report = DeletionReport::default();
     for name in refuse_unknown(driver, directory).await? {
-        let path = directory.join(&name)?;
-        let found = driver.stat(&path).await?;
-        match driver.unlink(&path).await {
-            Err(error) if error.is(StorageErrorKind::NotFound) => continue,
-            answer => answer?,
-        }
-        report.files = report.files.saturating_add(1);
-        if let Some(only) = found.filter(|found| found.links == 1) {
-            report.freed_bytes = report.freed_bytes.saturating_add(only.allocated_bytes);
-        }
+        unlink_counted(driver, &directory.join(&name)?, &mut report).await?;
     }
     Ok(report)
+}
+
+/// Unlinks a file if it exists, and adds it to the report.
+pub(crate) async fn unlink_counted<D: DomainDriver>(
+    driver: &D,
+    path: &EntryPath,
+    report: &mut DeletionReport,
+) -> Result<(), DomainError> {
+    let found = driver.stat(path).await?;
+    if driver.unlink(path).await.optional()?.is_some() {
+        let freed_bytes = found.filter(|found| found.links == 1).map_or(0, |only| only.allocated_bytes);
+        report.files = report.files.saturating_add(1);
+        report.freed_bytes = report.freed_bytes.saturating_add(freed_bytes);
+    }
+    Ok(())
 }

@@ -2,6 +2,7 @@
 
 pub(super) mod attempt;
 pub(super) mod delete;
+pub(super) mod empty_volume;
 pub(super) mod measure;
 pub(super) mod switch_mark;
 pub(super) mod template;

@@ -3,8 +3,13 @@
 //! The first link to its name decides, and the file is never replaced or removed before the placement is. So a host that
 //! switches and a worker that settles the VM's death always agree, and no cached lookup can mislead either.
 
+use tonic::async_trait;
 use uuid::Uuid;
 
+use crate::domain::Domain;
+use crate::domain::SwitchMark;
+use crate::domain::Winner;
+use crate::domain::error::Optional;
 use crate::driver::DomainDriver;
 use crate::driver::EntryPath;
 use crate::driver::StorageErrorKind;
@@ -12,7 +17,7 @@ use crate::driver::StorageErrorKind;
 use crate::domain::DomainError;
 use crate::domain::file::formats::names::MARK;
 use crate::domain::file::formats::names::SWITCH_MARK;
-use crate::domain::file::open::Domain;
+use crate::domain::file::open::FileDomain;
 use crate::domain::file::small_files::atomic_replace::clear;
 use crate::domain::file::small_files::atomic_replace::is_staging_name;
 use crate::domain::file::small_files::atomic_replace::staging_name;
@@ -23,39 +28,33 @@ use crate::domain::file::small_files::whole_file::write_new;
 const NEW: &str = "new\n";
 const OLD: &str = "old\n";
 
-/// The chain that has every write that the guest saw acknowledged.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Winner {
-    Old,
-    New,
-}
-
 /// Whether the mark says that the guest has switched. `None` if the placement has no mark.
 pub(crate) async fn has_switched<D: DomainDriver>(
     driver: &D,
     directory: &EntryPath,
 ) -> Result<Option<bool>, DomainError> {
-    match read_text(driver, &directory.join(SWITCH_MARK)?).await {
-        Err(error) if error.is_storage(StorageErrorKind::NotFound) => Ok(None),
-        text => Ok(Some(text? == NEW)),
-    }
+    Ok(read_text(driver, &directory.join(SWITCH_MARK)?).await.optional()?.map(|text| text == NEW))
 }
 
 /// A claim that is ready to be made with one link.
 #[derive(Debug)]
-pub struct SwitchMark<D> {
-    domain: Domain<D>,
+pub struct FileSwitchMark<D> {
+    domain: FileDomain<D>,
     directory: EntryPath,
     wanted: Winner,
     /// The durable file to link. `None` if the mark exists already.
     staged: Option<EntryPath>,
 }
 
-impl<D: DomainDriver> SwitchMark<D> {
-    /// Does all the work that needs space, so that a guest need not wait for it.
-    pub async fn stage(domain: Domain<D>, placement: Uuid, wanted: Winner, attempt: &str) -> Result<Self, DomainError> {
+impl<D: DomainDriver> FileSwitchMark<D> {
+    pub async fn stage(
+        domain: FileDomain<D>,
+        placement: Uuid,
+        wanted: Winner,
+        attempt: &str,
+    ) -> Result<Self, DomainError> {
         domain.require_placement(placement, "").await?;
-        let (driver, directory) = (domain.driver(), domain.image(&placement.to_string())?);
+        let (driver, directory) = (domain.driver(), domain.placement(placement)?);
         if driver.stat(&directory.join(SWITCH_MARK)?).await?.is_some() {
             return Ok(Self { domain, directory, wanted, staged: None });
         }
@@ -77,9 +76,11 @@ impl<D: DomainDriver> SwitchMark<D> {
         };
         Ok(Self { domain, directory, wanted, staged: Some(staged) })
     }
+}
 
-    /// Creates the mark unless it exists, and returns what it durably says.
-    pub async fn claim(&self) -> Result<Winner, DomainError> {
+#[async_trait]
+impl<D: DomainDriver> SwitchMark for FileSwitchMark<D> {
+    async fn claim(&self) -> Result<Winner, DomainError> {
         let (driver, mark) = (self.domain.driver(), self.directory.join(SWITCH_MARK)?);
         let linked = match &self.staged {
             Some(staged) => driver.link(staged, &mark).await.map_err(Some),
@@ -98,8 +99,7 @@ impl<D: DomainDriver> SwitchMark<D> {
         Ok(winner)
     }
 
-    /// Removes the staging files of all attempts. Call it after a claim.
-    pub async fn remove_staged(&self) {
+    async fn remove_staged(&self) {
         if let Err(error) =
             clear(self.domain.driver(), &self.directory, |name| is_staging_name(name, SWITCH_MARK)).await
         {

@@ -5,8 +5,8 @@
 
 use uuid::Uuid;
 
+use crate::domain::error::Optional;
 use crate::driver::DomainDriver;
-use crate::driver::StorageErrorKind;
 use crate::order::VolumeRole;
 use crate::order::VolumeSpec;
 
@@ -14,11 +14,11 @@ use super::write_meta::known_metadata;
 use crate::domain::DomainError;
 use crate::domain::file::formats::names::volume_of;
 use crate::domain::file::formats::volume_metadata::VolumeMetadata;
-use crate::domain::file::open::Domain;
+use crate::domain::file::open::FileDomain;
 
 /// The current `.meta` of the template that `known` names, if `spec` is the shared base of the clone `chain`.
 pub(crate) async fn template_of<D: DomainDriver>(
-    domain: &Domain<D>,
+    domain: &FileDomain<D>,
     chain: &[VolumeSpec],
     spec: &VolumeSpec,
     known: Option<&VolumeMetadata>,
@@ -31,15 +31,12 @@ pub(crate) async fn template_of<D: DomainDriver>(
 
 /// The `.meta` of `volume` in `image`, if that image is a template by oVirt's rule: one volume, which is SHARED.
 pub(crate) async fn read_template<D: DomainDriver>(
-    domain: &Domain<D>,
+    domain: &FileDomain<D>,
     image: Uuid,
     volume: Uuid,
 ) -> Result<Option<VolumeMetadata>, DomainError> {
-    let directory = domain.image(&image.to_string())?;
-    let entries = match domain.driver().list(&directory).await {
-        Err(error) if error.is(StorageErrorKind::NotFound) => return Ok(None),
-        entries => entries?,
-    };
+    let directory = domain.placement(image)?;
+    let Some(entries) = domain.driver().list(&directory).await.optional()? else { return Ok(None) };
     if entries.iter().filter_map(|entry| volume_of(&entry.name)).any(|other| other != volume) {
         return Ok(None);
     }

@@ -3,9 +3,11 @@
 use sdm_proto::ovirt::DiskType;
 use uuid::Uuid;
 
+use crate::domain::Domain;
+use crate::domain::MetaTarget;
+use crate::domain::error::Optional;
 use crate::driver::DomainDriver;
 use crate::driver::EntryPath;
-use crate::driver::StorageErrorKind;
 use crate::order::ProjectPlacement;
 use crate::order::VolumeSpec;
 
@@ -16,18 +18,18 @@ use crate::domain::file::formats::names::volume_of;
 use crate::domain::file::formats::volume_metadata::DATA_DISK;
 use crate::domain::file::formats::volume_metadata::Legality;
 use crate::domain::file::formats::volume_metadata::VolumeMetadata;
-use crate::domain::file::open::Domain;
+use crate::domain::file::open::FileDomain;
 use crate::domain::file::small_files::atomic_replace::StagedFile;
 use crate::domain::file::small_files::atomic_replace::clear;
 use crate::domain::file::small_files::whole_file::read_text;
 
 /// Atomically replaces each `.meta` file that differs from the order. Idempotent.
 pub async fn project_placement<D: DomainDriver>(
-    domain: &Domain<D>,
+    domain: &FileDomain<D>,
     order: &ProjectPlacement,
 ) -> Result<(), DomainError> {
     domain.require_placement(order.placement, &order.token).await?;
-    let directory = domain.image(&order.placement.to_string())?;
+    let directory = domain.placement(order.placement)?;
     if has_other_chain(domain.driver(), &directory, &order.volumes).await? {
         tracing::warn!(placement = %order.placement, "another program changed the chain; its .meta files are kept");
         return Ok(());
@@ -37,13 +39,17 @@ pub async fn project_placement<D: DomainDriver>(
     for spec in &order.volumes {
         // Only the existing file records the creation time, vdsm's operation counter and unknown keys.
         let known = known_metadata(domain.driver(), &directory, spec.volume).await?;
-        let mut metadata = metadata(domain, order, spec, known.as_ref());
+        let mut metadata = VolumeMetadata {
+            disk_name: order.disk_name.clone(),
+            disk_description: order.disk_description.clone(),
+            ..volume_metadata(domain, order.placement, spec, known.as_ref())
+        };
         if let Some(template) = template_of(domain, &order.volumes, spec, known.as_ref()).await? {
             metadata = VolumeMetadata { legality: metadata.legality, ..template };
         }
         // The DESCRIPTION of an OVF_STORE disk has keys that oVirt needs and sdm does not know.
         if known.as_ref() != Some(&metadata) && metadata.disk_type != DiskType::OvfStore.code() {
-            domain.write_metadata(&placed, spec.volume, &metadata).await?;
+            domain.replace_metadata(&placed, spec.volume, &metadata).await?;
         }
     }
     // Sync even if nothing was written: an earlier call may have died between its rename and its sync.
@@ -63,21 +69,23 @@ pub(crate) async fn has_other_chain<D: DomainDriver>(
     Ok(found.iter().any(is_foreign) || chain.last().is_some_and(|leaf| !found.contains(&leaf.volume)))
 }
 
-fn metadata<D: DomainDriver>(
-    domain: &Domain<D>,
-    order: &ProjectPlacement,
+/// The `.meta` of a volume, without the name and description of its disk. `known` is its existing one, which has the
+/// values that the catalog does not record.
+pub(super) fn volume_metadata<D: DomainDriver>(
+    domain: &FileDomain<D>,
+    placement: Uuid,
     spec: &VolumeSpec,
     known: Option<&VolumeMetadata>,
 ) -> VolumeMetadata {
     VolumeMetadata {
         virtual_bytes: spec.virtual_bytes.or(known.map(|known| known.virtual_bytes)).unwrap_or(0),
         created_at_s: known.map_or(0, |known| known.created_at_s),
-        disk_name: order.disk_name.clone(),
-        disk_description: order.disk_description.clone(),
+        disk_name: String::new(),
+        disk_description: String::new(),
         domain: domain.root().domain,
         format: spec.format,
         generation: known.map_or(0, |known| known.generation),
-        image: order.placement,
+        image: placement,
         legality: if spec.illegal { Legality::Illegal } else { Legality::Legal },
         parent: spec.parent,
         preallocated: spec.preallocated,
@@ -89,19 +97,14 @@ fn metadata<D: DomainDriver>(
     }
 }
 
-fn path(directory: &EntryPath, volume: Uuid, suffix: &str) -> Result<EntryPath, DomainError> {
-    Ok(directory.join(&format!("{volume}{suffix}"))?)
-}
-
 pub(crate) async fn read_metadata<D: DomainDriver>(
     driver: &D,
     directory: &EntryPath,
     volume: Uuid,
 ) -> Result<VolumeMetadata, DomainError> {
-    let path = path(directory, volume, ".meta")?;
+    let path = directory.join(&format!("{volume}.meta"))?;
     let text = read_text(driver, &path).await?;
-    VolumeMetadata::decode(&text)
-        .map_err(|error| DomainError::Corrupt { entry: path.to_string(), reason: error.to_string() })
+    VolumeMetadata::decode(&text).map_err(|error| DomainError::corrupt(&path, error))
 }
 
 /// `None` if the `.meta` file is missing or corrupt.
@@ -112,55 +115,19 @@ pub(crate) async fn known_metadata<D: DomainDriver>(
 ) -> Result<Option<VolumeMetadata>, DomainError> {
     match read_metadata(driver, directory, volume).await {
         Err(DomainError::Corrupt { .. }) => Ok(None),
-        Err(error) if error.is_storage(StorageErrorKind::NotFound) => Ok(None),
-        known => known.map(Some),
+        known => known.optional(),
     }
 }
 
-/// A published placement, and the attempt that writes to it.
-#[derive(Debug, Clone, Copy)]
-pub struct MetaTarget<'o> {
-    /// The directory's name under `images/`.
-    pub placement: Uuid,
-    /// The token that its `.sdm` must carry.
-    pub made_by: &'o str,
-    /// The token of the attempt that writes.
-    pub attempt: &'o str,
-}
-
-impl<D: DomainDriver> Domain<D> {
-    /// Records a grown volume's size in its `.meta` file. A corrupt file is left for the projection to rewrite.
-    pub async fn record_growth(
-        &self,
-        placed: MetaTarget<'_>,
-        volume: Uuid,
-        virtual_bytes: u64,
-    ) -> Result<(), DomainError> {
-        let directory = self.image(&placed.placement.to_string())?;
-        let mut metadata = match read_metadata(self.driver(), &directory, volume).await {
-            Ok(metadata) => metadata,
-            Err(DomainError::Corrupt { entry, reason }) => {
-                tracing::warn!(entry, reason, "a volume's .meta file is corrupt and will be rewritten");
-                return Ok(());
-            }
-            Err(error) => return Err(error),
-        };
-        if metadata.virtual_bytes < virtual_bytes {
-            metadata.virtual_bytes = virtual_bytes;
-            metadata.count_operation();
-            self.write_metadata(&placed, volume, &metadata).await?;
-        }
-        Ok(self.driver().sync_directory(&directory).await?)
-    }
-
+impl<D: DomainDriver> FileDomain<D> {
     /// Replaces a volume's `.meta` file. The caller syncs the directory.
-    async fn write_metadata(
+    pub(crate) async fn replace_metadata(
         &self,
         placed: &MetaTarget<'_>,
         volume: Uuid,
         metadata: &VolumeMetadata,
     ) -> Result<(), DomainError> {
-        let directory = self.image(&placed.placement.to_string())?;
+        let directory = self.placement(placed.placement)?;
         let staged = StagedFile::of(&directory, &format!("{volume}.meta"), placed.attempt)?;
         staged.write(self.driver(), metadata.encode().as_bytes()).await?;
         // The placement or the domain may have changed owner meanwhile.

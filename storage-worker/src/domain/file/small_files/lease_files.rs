@@ -13,7 +13,7 @@ use crate::lease::format::LeaseFile;
 use super::new_files::NewFile;
 use super::new_files::create_missing;
 use crate::domain::DomainError;
-use crate::domain::file::open::Domain;
+use crate::domain::file::open::FileDomain;
 
 /// The lease files in `dom_md`. `ids` is last, because its content shows that all are initialized.
 pub(crate) const LEASE_FILES: [&str; 3] = ["leases", "xleases", IDS];
@@ -36,7 +36,7 @@ pub(crate) fn domain_leases(dom_md: &EntryPath, geometry: Geometry, domain: Uuid
 
 /// Durably initializes each of `ids`, `leases` and `xleases` that is missing or empty. Idempotent.
 pub async fn ensure_domain_leases<D: DomainDriver>(
-    domain: &Domain<D>,
+    domain: &FileDomain<D>,
     io_timeout_s: u16,
     attempt: &str,
 ) -> Result<(), DomainError> {
@@ -48,12 +48,12 @@ pub async fn ensure_domain_leases<D: DomainDriver>(
 
 /// Durably initializes a volume's `.lease` in a published placement, if it is missing or empty. Idempotent.
 pub async fn ensure_volume_lease<D: DomainDriver>(
-    domain: &Domain<D>,
+    domain: &FileDomain<D>,
     placement: Uuid,
     volume: Uuid,
     attempt: &str,
 ) -> Result<(), DomainError> {
-    let file = domain.volume_lease(&domain.image(&placement.to_string())?, volume)?;
+    let file = domain.volume_lease(&domain.placement(placement)?, volume)?;
     create_missing(domain.driver(), &[file], attempt).await
 }
 
@@ -61,7 +61,7 @@ pub(crate) fn lease_name(volume: Uuid) -> String {
     format!("{volume}.lease")
 }
 
-impl<D: DomainDriver> Domain<D> {
+impl<D: DomainDriver> FileDomain<D> {
     /// Whether the lockspace is initialized. Each new volume then gets a `.lease`.
     pub async fn has_leases(&self) -> Result<bool, DomainError> {
         Ok(self.driver().stat(&EntryPath::parse("dom_md")?.join(IDS)?).await?.is_some_and(|ids| ids.bytes > 0))

@@ -82,7 +82,7 @@ pub(crate) async fn read_text_up_to<D: DomainDriver>(
 }
 
 fn read_whole<F: DomainFile>(file: &F, bytes_max: u64) -> Result<String, DomainError> {
-    let corrupt = |reason: &str| DomainError::Corrupt { entry: file.entry().to_owned(), reason: reason.to_owned() };
+    let corrupt = |reason: &str| DomainError::corrupt(file.entry(), reason);
     let bytes = file.stat()?.bytes;
     if bytes > bytes_max {
         return Err(corrupt("the file exceeds the size limit"));

@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use crate::copy::is_zero;
 use crate::domain::DomainError;
-use crate::domain::file::Domain;
+use crate::domain::file::FileDomain;
 use crate::driver::DomainDriver;
 use crate::driver::DomainFile;
 
@@ -18,18 +18,18 @@ const EDGE_BYTES: u64 = 128 << 10;
 const EXAMINED_BYTES_MIN: u64 = 4 << 20;
 
 /// Makes the hole map of `file` empty if the file holds no data. The caller must have locked out writers.
-pub(super) async fn skip_if_empty<D: DomainDriver>(
-    domain: &Domain<D>,
+pub(crate) async fn skip_if_empty<D: DomainDriver>(
+    domain: &FileDomain<D>,
     placement: Uuid,
     volume: Uuid,
-    file: &D::File,
+    file: &dyn DomainFile,
 ) -> Result<(), DomainError> {
     let stat = file.stat()?;
     // Storage without a hole map reports the whole file as data. A real hole map is better evidence than a block count.
     if stat.allocated_bytes > 0 || stat.bytes < EXAMINED_BYTES_MIN || file.next_data(0)? != Some(0..stat.bytes) {
         return Ok(());
     }
-    let metadata = domain.image(&placement.to_string())?.join(&format!("{volume}.meta"))?;
+    let metadata = domain.placement(placement)?.join(&format!("{volume}.meta"))?;
     let counts_blocks = domain.driver().stat(&metadata).await?.is_some_and(|found| found.allocated_bytes > 0);
     if !counts_blocks {
         return Ok(());

@@ -1,0 +1,173 @@
+//! Implements the operations on disks for a file domain, in which a placement is a directory.
+
+use std::sync::Arc;
+use tonic::async_trait;
+use uuid::Uuid;
+
+use super::FileDomain;
+use super::audit::check::check_placements;
+use super::inspect_domain;
+use super::open::images;
+use super::open::report;
+use super::placement::attempt::FileAttempt;
+use super::placement::attempt::read_mark;
+use super::placement::attempt::require_origin;
+use super::placement::delete::delete_placement;
+use super::placement::empty_volume::skip_if_empty;
+use super::placement::measure::measure;
+use super::placement::switch_mark::FileSwitchMark;
+use super::placement::write_meta::project_placement;
+use super::placement::write_meta::read_metadata;
+use super::placement::writers::require_no_writer;
+use super::small_files::lease_files::ensure_volume_lease;
+use crate::domain::Attempt;
+use crate::domain::Domain;
+use crate::domain::DomainError;
+use crate::domain::DomainKind;
+use crate::domain::MetaTarget;
+use crate::domain::PlacementMark;
+use crate::domain::SwitchMark;
+use crate::domain::Winner;
+use crate::driver::DomainDriver;
+use crate::driver::DomainFile;
+use crate::driver::OpenHow;
+use crate::driver::Space;
+use crate::driver::Storage;
+use crate::driver::StorageError;
+use crate::order::CheckPlacements;
+use crate::order::CheckReport;
+use crate::order::DeletePlacement;
+use crate::order::DeletionReport;
+use crate::order::DomainReport;
+use crate::order::DomainRoot;
+use crate::order::InspectDomain;
+use crate::order::InspectionPage;
+use crate::order::LeafFile;
+use crate::order::LeafSizes;
+use crate::order::NewPlacement;
+use crate::order::OrderContext;
+use crate::order::ProjectPlacement;
+use crate::order::VolumeReport;
+
+#[async_trait]
+impl<S: Storage> DomainKind for S {
+    async fn open(&self, root: &DomainRoot) -> Result<Box<dyn Domain>, DomainError> {
+        Ok(Box::new(FileDomain::open(self, root).await?))
+    }
+
+    async fn list(&self, order: &InspectDomain) -> Result<InspectionPage, DomainError> {
+        inspect_domain(self, order).await
+    }
+}
+
+#[async_trait]
+impl<D: DomainDriver> Domain for FileDomain<D> {
+    fn io_threads(&self) -> usize {
+        self.driver().io_threads()
+    }
+
+    async fn space(&self) -> Result<Space, StorageError> {
+        self.driver().space().await
+    }
+
+    async fn report(&self) -> Result<DomainReport, DomainError> {
+        Ok(DomainReport { mount: self.mount().await.ok(), ..report(self.driver()).await? })
+    }
+
+    async fn published(&self, order: &NewPlacement) -> Result<Option<Vec<VolumeReport>>, DomainError> {
+        let Some(mark) = self.placement_mark(order.placement).await? else { return Ok(None) };
+        require_origin(&self.placement(order.placement)?, &mark, order.placement, &order.token)?;
+        // The rename may be visible but not yet durable.
+        self.driver().sync_directory(&images()).await?;
+        Ok(Some(mark.volumes))
+    }
+
+    async fn begin<'a>(&'a self, order: &'a NewPlacement) -> Result<Box<dyn Attempt + 'a>, DomainError> {
+        Ok(Box::new(FileAttempt::begin(self, order).await?))
+    }
+
+    async fn require_present(&self, placement: Uuid) -> Result<(), DomainError> {
+        let directory = self.placement(placement)?;
+        let found = self.driver().stat(&directory).await?;
+        found.map(drop).ok_or_else(|| DomainError::PlacementMissing(directory.to_string()))
+    }
+
+    async fn require_placement(&self, placement: Uuid, token: &str) -> Result<PlacementMark, DomainError> {
+        let directory = self.placement(placement)?;
+        let mark = read_mark(self, &directory).await?;
+        let mark = mark.ok_or_else(|| DomainError::PlacementMissing(directory.to_string()))?;
+        if token.is_empty() {
+            self.require_derived(&directory, &mark, placement)?;
+        } else {
+            require_origin(&directory, &mark, placement, token)?;
+        }
+        Ok(mark)
+    }
+
+    async fn open_volume(&self, placement: Uuid, volume: Uuid) -> Result<Arc<dyn DomainFile>, DomainError> {
+        self.open_in(&self.placement(placement)?, volume, OpenHow::READ_VOLUME).await
+    }
+
+    async fn change_volume(&self, placement: Uuid, volume: Uuid) -> Result<Arc<dyn DomainFile>, DomainError> {
+        self.open_in(&self.placement(placement)?, volume, OpenHow::CHANGE_VOLUME).await
+    }
+
+    async fn skip_if_empty(&self, placement: Uuid, volume: Uuid, file: &dyn DomainFile) -> Result<(), DomainError> {
+        skip_if_empty(self, placement, volume, file).await
+    }
+
+    fn count_users(&self, file: &dyn DomainFile) -> Result<u64, StorageError> {
+        Ok(file.stat()?.links)
+    }
+
+    async fn measure(&self, leaf: &LeafFile) -> Result<LeafSizes, DomainError> {
+        measure(self, leaf).await
+    }
+
+    async fn require_no_writer(&self, placement: Uuid) -> Result<(), DomainError> {
+        require_no_writer(self, placement).await
+    }
+
+    async fn ensure_lease(&self, placement: Uuid, volume: Uuid, attempt: &str) -> Result<(), DomainError> {
+        ensure_volume_lease(self, placement, volume, attempt).await
+    }
+
+    async fn write_metadata(&self, order: &ProjectPlacement) -> Result<(), DomainError> {
+        project_placement(self, order).await
+    }
+
+    async fn record_growth(&self, target: MetaTarget<'_>, volume: Uuid, bytes: u64) -> Result<(), DomainError> {
+        let directory = self.placement(target.placement)?;
+        let mut metadata = match read_metadata(self.driver(), &directory, volume).await {
+            Ok(metadata) => metadata,
+            Err(DomainError::Corrupt { entry, reason }) => {
+                tracing::warn!(entry, reason, "a volume's .meta file is corrupt and will be rewritten");
+                return Ok(());
+            }
+            Err(error) => return Err(error),
+        };
+        if metadata.virtual_bytes < bytes {
+            metadata.virtual_bytes = bytes;
+            metadata.count_operation();
+            self.replace_metadata(&target, volume, &metadata).await?;
+        }
+        Ok(self.driver().sync_directory(&directory).await?)
+    }
+
+    async fn stage_switch(
+        self: Box<Self>,
+        placement: Uuid,
+        wanted: Winner,
+        attempt: &str,
+    ) -> Result<Box<dyn SwitchMark>, DomainError> {
+        Ok(Box::new(FileSwitchMark::stage(*self, placement, wanted, attempt).await?))
+    }
+
+    async fn check(&self, order: &CheckPlacements, context: &OrderContext) -> Result<Option<CheckReport>, DomainError> {
+        check_placements(self, order, context).await
+    }
+
+    async fn delete(&self, order: &DeletePlacement) -> Result<DeletionReport, DomainError> {
+        delete_placement(self, order).await
+    }
+}

@@ -1,0 +1,172 @@
+//! What operations on disks need from a domain, whatever its kind.
+//!
+//! A *placement* is a chain of volumes under one id. An *attempt* builds one, which nobody sees until it is published.
+//! A missing volume is a storage error of the kind `NotFound`.
+
+use std::sync::Arc;
+
+use tonic::async_trait;
+use uuid::Uuid;
+
+use super::DomainError;
+use super::PlacementMark;
+use crate::driver::DomainFile;
+use crate::driver::Space;
+use crate::driver::StorageError;
+use crate::order::CheckPlacements;
+use crate::order::CheckReport;
+use crate::order::DeletePlacement;
+use crate::order::DeletionReport;
+use crate::order::DomainReport;
+use crate::order::DomainRoot;
+use crate::order::InspectDomain;
+use crate::order::InspectionPage;
+use crate::order::LeafFile;
+use crate::order::LeafSizes;
+use crate::order::NewPlacement;
+use crate::order::OrderContext;
+use crate::order::ProjectPlacement;
+use crate::order::ResumePoint;
+use crate::order::VolumeReport;
+
+/// The way to the domains of one kind.
+#[async_trait]
+pub trait DomainKind: Sync {
+    /// Opens a domain, and verifies its pool, cluster and epoch.
+    async fn open(&self, root: &DomainRoot) -> Result<Box<dyn Domain>, DomainError>;
+
+    /// Reads a domain's owner and one page of its placements. The domain need not belong to this cluster.
+    async fn list(&self, order: &InspectDomain) -> Result<InspectionPage, DomainError>;
+}
+
+/// An open domain that belongs to this cluster.
+#[async_trait]
+pub trait Domain: Send + Sync {
+    /// How many threads the copy engine may use on its volumes.
+    fn io_threads(&self) -> usize;
+
+    async fn space(&self) -> Result<Space, StorageError>;
+
+    async fn report(&self) -> Result<DomainReport, DomainError>;
+
+    /// The recorded result, if this attempt has published its placement already. That is then durable.
+    async fn published(&self, order: &NewPlacement) -> Result<Option<Vec<VolumeReport>>, DomainError>;
+
+    /// Begins an attempt, and drops what an earlier run of the same attempt left.
+    async fn begin<'a>(&'a self, order: &'a NewPlacement) -> Result<Box<dyn Attempt + 'a>, DomainError>;
+
+    /// Verifies that a placement exists, whoever created it.
+    async fn require_present(&self, placement: Uuid) -> Result<(), DomainError>;
+
+    /// Verifies that a published placement was created under `token`. If `token` is empty, the mark must belong to this
+    /// pool and derive the placement's id.
+    async fn require_placement(&self, placement: Uuid, token: &str) -> Result<PlacementMark, DomainError>;
+
+    /// Opens a volume of a published placement for reading.
+    async fn open_volume(&self, placement: Uuid, volume: Uuid) -> Result<Arc<dyn DomainFile>, DomainError>;
+
+    /// Opens a volume of a published placement for small changes in place.
+    async fn change_volume(&self, placement: Uuid, volume: Uuid) -> Result<Arc<dyn DomainFile>, DomainError>;
+
+    /// Makes the hole map of an open volume empty if it holds no data. The caller must have locked out writers.
+    async fn skip_if_empty(&self, placement: Uuid, volume: Uuid, file: &dyn DomainFile) -> Result<(), DomainError>;
+
+    /// How many placements share an open volume.
+    fn count_users(&self, file: &dyn DomainFile) -> Result<u64, StorageError>;
+
+    /// Reads the sizes of a volume that a guest may be writing.
+    async fn measure(&self, leaf: &LeafFile) -> Result<LeafSizes, DomainError>;
+
+    /// Fails if a QEMU writes a volume of the placement. A placement that does not exist has no writer.
+    async fn require_no_writer(&self, placement: Uuid) -> Result<(), DomainError>;
+
+    /// Durably initializes a volume's lease, unless that is done.
+    async fn ensure_lease(&self, placement: Uuid, volume: Uuid, attempt: &str) -> Result<(), DomainError>;
+
+    /// Makes the metadata of a placement's volumes agree with the order. Idempotent.
+    async fn write_metadata(&self, order: &ProjectPlacement) -> Result<(), DomainError>;
+
+    /// Records a grown volume's size in its metadata. Corrupt metadata is left for `write_metadata`.
+    async fn record_growth(&self, target: MetaTarget<'_>, volume: Uuid, bytes: u64) -> Result<(), DomainError>;
+
+    /// Prepares a claim of the placement's switch mark. Does all the work that needs space, so that a guest need not
+    /// wait for it.
+    async fn stage_switch(
+        self: Box<Self>,
+        placement: Uuid,
+        wanted: Winner,
+        attempt: &str,
+    ) -> Result<Box<dyn SwitchMark>, DomainError>;
+
+    /// Compares placements with the catalog. `None` if the check was cancelled.
+    async fn check(&self, order: &CheckPlacements, context: &OrderContext) -> Result<Option<CheckReport>, DomainError>;
+
+    /// Deletes what one token created, published or not. Shared volumes stay for their other users. Idempotent.
+    async fn delete(&self, order: &DeletePlacement) -> Result<DeletionReport, DomainError>;
+}
+
+/// A placement that is being built. No other attempt writes its volumes.
+#[async_trait]
+pub trait Attempt: Send + Sync {
+    /// Creates a volume for a copy.
+    async fn create_volume(&self, volume: Uuid) -> Result<Arc<dyn DomainFile>, DomainError>;
+
+    /// Creates a volume that gets only a few small writes.
+    async fn create_empty_volume(&self, volume: Uuid) -> Result<Arc<dyn DomainFile>, DomainError>;
+
+    /// Makes a volume of a published placement a part of this one too. Returns `false` if the storage cannot.
+    async fn share_volume(&self, from: Uuid, volume: Uuid) -> Result<bool, DomainError>;
+
+    /// Opens a volume for small changes in place. They affect every placement that shares it.
+    async fn change_volume(&self, volume: Uuid) -> Result<Arc<dyn DomainFile>, DomainError>;
+
+    /// Makes this attempt the one that a checkpoint leads to.
+    fn own_checkpoint(&self, point: ResumePoint) -> ResumePoint;
+
+    /// Takes the volumes of an earlier attempt, so that no other attempt can get them. Returns `false` if one is gone:
+    /// that attempt published it, or the collector or another attempt took it.
+    async fn take_over(&self, point: &ResumePoint) -> Result<bool, DomainError>;
+
+    /// Opens the volume that an earlier attempt was writing, after all writes of its process have completed.
+    async fn resume_volume(&self, volume: Uuid) -> Result<Arc<dyn DomainFile>, DomainError>;
+
+    /// Has the mark record that QEMU fills the leaf after the placement is published.
+    fn set_mirror_target(&self);
+
+    /// Writes each volume's metadata and lease and the mark, and makes them durable together with `unsynced`.
+    async fn complete(&self, volumes: &[VolumeReport], unsynced: Vec<Arc<dyn DomainFile>>) -> Result<(), DomainError>;
+
+    /// Publishes the completed placement in one step. After a storage error it may be published but not durable.
+    /// Running the same attempt again resolves that.
+    async fn publish(self: Box<Self>) -> Result<(), DomainError>;
+
+    /// Frees the space of a refused order.
+    async fn discard(self: Box<Self>) -> Result<(), DomainError>;
+}
+
+/// A prepared claim of the mark that records whether a guest has switched to a placement. The first claim decides.
+#[async_trait]
+pub trait SwitchMark: Send + Sync {
+    /// Sets the mark unless it is set, and returns what it durably says.
+    async fn claim(&self) -> Result<Winner, DomainError>;
+
+    /// Removes what any attempt has prepared. Call it after a claim.
+    async fn remove_staged(&self);
+}
+
+/// The chain that has every write that the guest saw acknowledged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Winner {
+    Old,
+    New,
+}
+
+/// A published placement, and the attempt that writes to it.
+#[derive(Debug, Clone, Copy)]
+pub struct MetaTarget<'o> {
+    pub placement: Uuid,
+    /// The token that its mark must carry.
+    pub made_by: &'o str,
+    /// The token of the attempt that writes.
+    pub attempt: &'o str,
+}

@@ -1,0 +1,46 @@
+//! Opens the domains that an order names. This is the only place that chooses a kind of domain.
+
+use uuid::Uuid;
+
+use crate::domain::Domain;
+use crate::domain::DomainError;
+use crate::domain::DomainKind;
+use crate::order::DomainRoot;
+use crate::order::InspectDomain;
+use crate::order::InspectionPage;
+
+#[derive(Clone, Copy)]
+pub(super) struct Domains<'s> {
+    files: &'s dyn DomainKind,
+}
+
+impl<'s> Domains<'s> {
+    pub fn new(files: &'s dyn DomainKind) -> Self {
+        Self { files }
+    }
+
+    /// Every domain is a file domain.
+    fn kind_of(self, _root: &DomainRoot) -> &'s dyn DomainKind {
+        self.files
+    }
+
+    pub async fn open(self, root: &DomainRoot) -> Result<Box<dyn Domain>, DomainError> {
+        self.kind_of(root).open(root).await
+    }
+
+    pub async fn list(self, order: &InspectDomain) -> Result<InspectionPage, DomainError> {
+        self.kind_of(&order.domain).list(order).await
+    }
+
+    /// Opens a domain, and verifies a placement in it as [`Domain::require_placement`] does.
+    pub async fn open_with(
+        self,
+        root: &DomainRoot,
+        placement: Uuid,
+        token: &str,
+    ) -> Result<Box<dyn Domain>, DomainError> {
+        let domain = self.open(root).await?;
+        domain.require_placement(placement, token).await?;
+        Ok(domain)
+    }
+}

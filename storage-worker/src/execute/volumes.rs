@@ -1,0 +1,98 @@
+//! Opens, locks and measures the volumes of published placements.
+
+use sdm_proto::reason::Reason;
+use std::sync::Arc;
+use uuid::Uuid;
+
+use super::classify_error::FILE_GONE;
+use super::classify_error::OrderError;
+use super::classify_error::refused;
+use super::domains::Domains;
+use super::resize::settle;
+use crate::domain::Domain;
+use crate::domain::DomainError;
+use crate::driver::DomainFile;
+use crate::driver::StorageErrorKind;
+use crate::flatten::LayerFormat;
+use crate::order::LeafSizes;
+use crate::order::MeasureLeaves;
+use crate::order::VolumeFormat;
+use crate::order::VolumeReport;
+
+/// Opens a volume for reading.
+pub(super) async fn open_unlocked(
+    domain: &dyn Domain,
+    placement: Uuid,
+    volume: Uuid,
+) -> Result<Arc<dyn DomainFile>, OrderError> {
+    domain.open_volume(placement, volume).await.map_err(|error| open_error(error, placement, volume))
+}
+
+/// Opens a volume for reading and locks out writers.
+pub(super) async fn open_volume(
+    domain: &dyn Domain,
+    placement: Uuid,
+    volume: Uuid,
+) -> Result<Arc<dyn DomainFile>, OrderError> {
+    let file = open_unlocked(domain, placement, volume).await?;
+    file.lock_against_writers()?;
+    domain.skip_if_empty(placement, volume, &*file).await?;
+    Ok(file)
+}
+
+/// Opens a volume for exclusive writing, after syncing what earlier attempts wrote.
+pub(super) async fn open_to_change(
+    domain: &dyn Domain,
+    placement: Uuid,
+    volume: Uuid,
+) -> Result<Arc<dyn DomainFile>, OrderError> {
+    let file = domain.change_volume(placement, volume).await.map_err(|error| open_error(error, placement, volume))?;
+    // An earlier attempt on this host may have died before its sync. Sync before any refusal, because a refusal tells
+    // the cluster that no earlier write can still arrive.
+    settle(&*file)?;
+    file.lock_as_writer()?;
+    Ok(file)
+}
+
+/// A missing volume is a refusal, because a retry cannot help.
+fn open_error(error: DomainError, placement: Uuid, volume: Uuid) -> OrderError {
+    if !error.is_storage(StorageErrorKind::NotFound) {
+        return error.into();
+    }
+    refused(Reason::VolumeMissing, format!("volume {volume} is missing from placement {placement}"), FILE_GONE)
+}
+
+/// Omits a leaf that cannot be read, so that it does not hold up the others. A domain check reports it.
+pub(super) async fn measure_leaves(domains: Domains<'_>, order: &MeasureLeaves) -> Result<Vec<LeafSizes>, DomainError> {
+    let domain = domains.open(&order.domain).await?;
+    let mut found = Vec::new();
+    for leaf in &order.leaves {
+        match domain.measure(leaf).await {
+            Ok(sizes) => found.push(sizes),
+            Err(error) => tracing::debug!(volume = %leaf.volume, %error, "cannot measure a volume"),
+        }
+    }
+    Ok(found)
+}
+
+/// A report with only the sizes of a volume.
+pub(super) fn sizes_report(volume: Uuid, file_bytes: u64, allocated_bytes: u64, virtual_bytes: u64) -> VolumeReport {
+    VolumeReport {
+        volume,
+        file_bytes,
+        allocated_bytes,
+        virtual_bytes,
+        true_bytes: None,
+        hash: None,
+        digest: None,
+        qcow2: None,
+    }
+}
+
+/// How a flatten reads a volume whose parent is named `backing`.
+pub(super) fn layer_format(format: VolumeFormat, backing: Option<&str>) -> LayerFormat<'_> {
+    match format {
+        VolumeFormat::Raw => LayerFormat::Raw,
+        VolumeFormat::Qcow2 => LayerFormat::Qcow2 { backing },
+    }
+}
