@@ -74,7 +74,7 @@ pub(super) fn idle_text(state: &State, live: &Live, work: &Work) -> String {
 
 /// Corrects the next action of a stage that needs a result: it has no deadline, and other commands end it.
 pub(super) fn adjust(state: &State, txn: &Txn, (standing, commands): &mut NextAction) {
-    let (Some(live), Some(work)) = (txn.live.as_ref().filter(|_| txn.needs_result()), current_work(state, txn)) else {
+    let (Some(live), Some(work)) = (txn.live().filter(|_| txn.needs_result()), current_work(state, txn)) else {
         return;
     };
     (standing.deadline_ms, standing.at_deadline) = (0, String::new());
@@ -135,13 +135,13 @@ pub(super) fn abort_effect(txn: &Txn) -> Option<&'static str> {
 
 /// The bytes that the earlier job of a live move has copied.
 pub(super) fn copied_bytes(txn: &Txn) -> u64 {
-    txn.live.as_ref().map_or(0, |live| live.done_bytes)
+    txn.live().map_or(0, |live| live.done_bytes)
 }
 
 /// Returns a function that extends the current attempt's progress to the whole of a live move, which copies the frozen
 /// volumes and then mirrors the leaf.
 pub(crate) fn whole_progress(state: &State, txn: &Txn) -> impl Fn(v1::JobProgress) -> v1::JobProgress + use<> {
-    let is_move = txn.live.as_ref().is_some_and(|live| live.operation == Operation::Move);
+    let is_move = txn.live().is_some_and(|live| live.operation == Operation::Move);
     let job = current_job(state, txn).filter(|_| is_move);
     let (copied, estimate) = job.map_or((0, 0), |job| (copied_bytes(txn), job.total_bytes));
     let is_mirror = txn.live_stage() == Some(Stage::Mirror);

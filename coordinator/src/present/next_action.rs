@@ -129,7 +129,7 @@ pub(crate) fn abort_deferral(state: &State, txn: &Txn) -> Option<String> {
     if let Some(effect) = live::abort_effect(txn) {
         return Some(effect.to_owned());
     }
-    if txn.measures && !txn.phase.is_final() {
+    if txn.is_measuring() && !txn.phase.is_final() {
         return Some(
             "an abort is already recorded, and takes effect when a worker has read the disk's size".to_owned(),
         );

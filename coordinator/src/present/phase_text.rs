@@ -32,7 +32,7 @@ pub(super) fn of(state: &State, txn: &Txn) -> String {
         Phase::Running if txn.fencing.is_some() => fencing(state, txn),
         Phase::Running => match current_work(state, txn) {
             Some(Work { attempt: Some(attempt), .. }) => attempted(state, txn, attempt),
-            Some(work) => match txn.live.as_ref().filter(|_| txn.needs_result()) {
+            Some(work) => match txn.live().filter(|_| txn.needs_result()) {
                 Some(live) => live::idle_text(state, live, work),
                 None => unassigned(state, txn, work),
             },
@@ -50,8 +50,11 @@ fn fencing(state: &State, txn: &Txn) -> String {
     let Some(fencing) = &txn.fencing else { return String::new() };
     let worker = state.worker_label(fencing.worker);
     let seconds = state.meta.clock_ms.saturating_sub(fencing.since_ms) / 1000;
-    let ending =
-        if txn.ending.is_some() && txn.live.is_none() { "; the transaction is then aborted as requested" } else { "" };
+    let ending = if txn.ending.is_some() && txn.live().is_none() {
+        "; the transaction is then aborted as requested"
+    } else {
+        ""
+    };
     let outlook = super::leases::outlook_suffix(state, txn);
     format!(
         "worker {worker} was lost {seconds} s ago and may still be writing in place: waiting until it \
@@ -85,7 +88,7 @@ fn waiting(state: &State, txn: &Txn, deadline_ms: u64) -> String {
 fn attempted(state: &State, txn: &Txn, attempt: &Attempt) -> String {
     let worker = state.worker_label(attempt.worker);
     let again = if attempt.number > 1 { format!(" (attempt {})", attempt.number) } else { String::new() };
-    if let Some(live) = txn.live.as_ref().filter(|_| !attempt.queued) {
+    if let Some(live) = txn.live().filter(|_| !attempt.queued) {
         return format!("{}{again}", live::activity(state, txn, live, attempt));
     }
     let durable = current_job(state, txn).map(|job| durable(job, attempt)).unwrap_or_default();
@@ -99,11 +102,13 @@ fn attempted(state: &State, txn: &Txn, attempt: &Attempt) -> String {
             };
             format!("waiting up to {left} s for {other} worker {worker}")
         }
-        _ if txn.preparation == Some(Preparation::RepairRefcounts) => {
+        _ if txn.preparation() == Some(Preparation::RepairRefcounts) => {
             format!("rebuilding refcounts on worker {worker}")
         }
-        _ if txn.preparation == Some(Preparation::VerifyHash) => format!("verifying a hash on worker {worker}"),
-        _ if txn.preparation == Some(Preparation::InitLeases) => format!("initializing lease files on worker {worker}"),
+        _ if txn.preparation() == Some(Preparation::VerifyHash) => format!("verifying a hash on worker {worker}"),
+        _ if txn.preparation() == Some(Preparation::InitLeases) => {
+            format!("initializing lease files on worker {worker}")
+        }
         Spec::Domain(DomainChange::EnableSanlock { .. }) => format!("worker {worker} has joined the lockspace"),
         Spec::AcceptVolume { .. } => format!("hashing the volume on worker {worker}"),
         Spec::CreateDomain { .. } => format!("creating the domain on worker {worker}"),
@@ -126,7 +131,9 @@ fn attempted(state: &State, txn: &Txn, attempt: &Attempt) -> String {
         Spec::CopyDisk { .. } => format!("copying on worker {worker}{durable}"),
         Spec::ConvertDisk { .. } => format!("converting on worker {worker}{durable}"),
         Spec::FlattenDisk { .. } => format!("flattening on worker {worker}{durable}"),
-        Spec::DeleteSnapshot { in_place: true, .. } if txn.stage > 0 => format!("linking the chain on worker {worker}"),
+        Spec::DeleteSnapshot { in_place: true, .. } if txn.stage() > 0 => {
+            format!("linking the chain on worker {worker}")
+        }
         Spec::DeleteSnapshot { .. } => format!("merging on worker {worker}{durable}"),
         _ => format!("{} on worker {worker}{durable}", txn.summary),
     };
@@ -181,9 +188,7 @@ fn unassigned(state: &State, txn: &Txn, work: &Work) -> String {
     if let Err(refusal) = check_worker_release(state, txn) {
         return format!("{}; {next}", refusal.message);
     }
-    if let Some(host) =
-        txn.live.as_ref().and_then(|live| state.workers.get(&live.worker)).filter(|host| !host.is_live())
-    {
+    if let Some(host) = txn.live().and_then(|live| state.workers.get(&live.worker)).filter(|host| !host.is_live()) {
         return format!("waiting for the lost worker of the VM's host {}; {next}", host.identity.name);
     }
     match missing(state, txn) {

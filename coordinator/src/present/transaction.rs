@@ -90,7 +90,7 @@ fn event(event: &Event) -> v1::Event {
 }
 
 fn present_outcome(txn: &Txn, outcome: &Outcome) -> v1::Outcome {
-    let snapshot = txn.live.as_ref().filter(|live| live.operation == Operation::Snapshot);
+    let snapshot = txn.live().filter(|live| live.operation == Operation::Snapshot);
     v1::Outcome {
         frozen: snapshot.map(|live| live.frozen),
         warning: snapshot.and_then(|live| live.warning.clone()).unwrap_or_default().into(),

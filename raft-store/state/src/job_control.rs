@@ -66,7 +66,7 @@ impl Txn {
 /// The work that moves the transaction's data now: its job, or the step that merges in place.
 #[must_use]
 pub fn job_work<'s>(state: &'s State, txn: &'s Txn) -> Option<&'s Work> {
-    let merges = txn.is_merge_in_place() && txn.stage == 0 && txn.ending.is_none() && txn.phase == Phase::Running;
+    let merges = txn.is_merge_in_place() && txn.stage() == 0 && txn.ending.is_none() && txn.phase == Phase::Running;
     match txn.job {
         Some(id) => state.jobs.get(&id).map(|job| &job.work),
         None => txn.step.as_ref().filter(|_| merges),
@@ -126,7 +126,7 @@ impl<'s> Paces<'s> {
     #[must_use]
     pub fn of(&self, txn: &Txn) -> Pace {
         // A pause must not delay a cancellation, or the recovery that a VM's next start waits for.
-        let is_settling = txn.is_cancelling() || txn.live.as_ref().is_some_and(|live| live.run_ended.is_some());
+        let is_settling = txn.is_cancelling() || txn.live().is_some_and(|live| live.run_ended.is_some());
         if !has_open_job(self.state, txn) || is_settling {
             return Pace::Full;
         }

@@ -200,9 +200,9 @@ pub fn needed_lockspace(state: &State, owner: Owner) -> Option<Lockspace<'_>> {
         Owner::Step(id) => {
             let txn = state.txns.get(&id)?;
             match &txn.spec {
-                _ if txn.preparation == Some(Preparation::InitLeases) || txn.reads_catalog() => None,
+                _ if txn.preparation() == Some(Preparation::InitLeases) || txn.reads_catalog() => None,
                 // Reading a size needs the lease only as proof that an earlier writer has stopped.
-                _ if txn.measures && !txn.step.as_ref()?.must_take_lease => None,
+                _ if txn.is_measuring() && !txn.step.as_ref()?.must_take_lease => None,
                 Spec::Domain(change) => new_lockspace(state, txn).or_else(|| enabled(state, change.domain())),
                 _ => enabled(state, state.placements.get(&written_volume(state, txn)?.0)?.domain),
             }
@@ -216,11 +216,11 @@ fn written_volume(state: &State, txn: &Txn) -> Option<(PlacementId, VolumeId)> {
     let (disk, volume) = match txn.spec {
         // Once QEMU is gone, a worker restores the backing name that a merge may have changed.
         Spec::DeleteSnapshot { disk, .. } if matches!(txn.live_stage(), Some(Stage::Pull | Stage::Commit)) => {
-            txn.live.as_ref()?.run_ended?;
+            txn.live()?.run_ended?;
             (disk, Merge::of(state, txn)?.rebased()?)
         }
         // QEMU holds the lease.
-        _ if txn.live.is_some() => return None,
+        _ if txn.live().is_some() => return None,
         Spec::ResizeDisk { disk, .. } => (disk, state.chain(disk).last()?),
         Spec::DeleteSnapshot { disk, volume, in_place: true } => (disk, state.child_in_chain(disk, volume)?),
         Spec::CreateSnapshot { disk, .. } | Spec::CloneLinked { disk, .. } => (disk, repaired_volume(state, txn)?),

@@ -46,7 +46,7 @@ pub fn linked_placements(state: &State, disk: &Disk) -> Vec<(DomainId, Placement
 /// How an operator ends a stage that gets no usable result. `None` unless the transaction needs a result.
 #[must_use]
 pub fn exit_hint(state: &State, txn: &Txn) -> Option<String> {
-    let live = txn.live.as_ref().filter(|_| txn.needs_result())?;
+    let live = txn.live().filter(|_| txn.needs_result())?;
     let retry = format!("fix the cause, then run `sdm txn retry {}`", txn.id);
     Some(match state.runs.get(&live.vm).filter(|_| live.run_ended.is_none()) {
         Some(run) => runs::lost_hint(state, run).unwrap_or_else(|| {

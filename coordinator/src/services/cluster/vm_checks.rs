@@ -32,7 +32,7 @@ pub(super) fn vm_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
     });
     push_warnings(checks, Reason::VmsDisabled, disabled.collect());
     let unknown = state.open_txns_from(0).filter_map(|txn| {
-        let cause = &txn.live.as_ref()?.unknown.as_ref()?.message;
+        let cause = &txn.live()?.unknown.as_ref()?.message;
         Some((
             format!("transaction {} ({}) needs an operator: {cause}", txn.id, txn.summary),
             live::exit_hint(state, txn)?,

@@ -41,7 +41,7 @@ pub(super) fn of_txn(state: &State, id: TxnId) -> v1::Explanation {
     put("asked by", txn.initiator.clone());
     put("reason", txn.reason.clone());
     put("objects", txn.objects.join(", "));
-    if let Some(live) = &txn.live {
+    if let Some(live) = txn.live() {
         put("running VM", format!("{} on host {}", live.label(), state.worker_label(live.worker)));
     }
     if let Some(standing) = &shown.standing {

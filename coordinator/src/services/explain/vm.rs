@@ -32,7 +32,7 @@ pub(super) fn of_vm(state: &State, id: Uuid) -> v1::Explanation {
     let attachments = attachments.take(NAMED_MAX).flat_map(|attachment| {
         [link("uses", "disk", attachment.disk, state.disk_label(attachment.disk)), attachment_link(state, attachment)]
     });
-    let txns = state.open_txns_from(0).filter(|txn| txn.live.as_ref().is_some_and(|live| live.vm == id));
+    let txns = state.open_txns_from(0).filter(|txn| txn.live().is_some_and(|live| live.vm == id));
     let txns = txns.take(NAMED_MAX).map(|txn| txn_link(state, "changed by", txn.id));
     let mut ways_out = hint.as_deref().map(suggestions).unwrap_or_default();
     ways_out.push(suggestion("show the VM's details", format!("sdm vm show {}", runs::vm_word(state, run))));

@@ -259,10 +259,10 @@ impl State {
         } else {
             self.index.fencing_txns.remove(&txn.id);
         }
-        for disk in self.txns.get(&txn.id).and_then(|old| old.live.as_ref()).into_iter().flat_map(|live| &live.disks) {
+        for disk in self.txns.get(&txn.id).and_then(|old| old.live()).into_iter().flat_map(|live| &live.disks) {
             self.index.live_txns.remove(&(*disk, txn.id));
         }
-        for disk in txn.live.iter().filter(|_| !txn.phase.is_final()).flat_map(|live| &live.disks) {
+        for disk in txn.live().into_iter().filter(|_| !txn.phase.is_final()).flat_map(|live| &live.disks) {
             self.index.live_txns.insert((*disk, txn.id));
         }
         if txn.has_lockspace() {

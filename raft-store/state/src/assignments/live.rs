@@ -62,7 +62,7 @@ pub struct LiveChain {
 
 impl State {
     pub(super) fn live_order(&self, txn: &Txn, attempt: &Attempt) -> Option<Order> {
-        let live = txn.live.as_ref()?;
+        let live = txn.live()?;
         if live.stage == Stage::Build {
             return self.build_order(attempt.worker, txn, attempt);
         }
@@ -108,7 +108,7 @@ impl State {
             let volumes = layers.into_iter().map(|layer| layer.volume).collect();
             Some(LiveChain { target: self.target(built.domain)?, placement: built.placement, volumes })
         });
-        let run = self.runs.get(&txn.live.as_ref()?.vm);
+        let run = self.runs.get(&txn.live()?.vm);
         let read_only = run.is_some_and(|run| run.disks.get(&id) == Some(&Access::Read));
         let has_leases = leases::enabled(self, new.as_ref().unwrap_or(&old).target.domain).is_some();
         let leased = has_leases && run.is_some_and(|run| run.is_leased(id));

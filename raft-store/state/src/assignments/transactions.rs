@@ -41,8 +41,8 @@ impl State {
         let cluster = self.cluster_id();
         let txn = self.txns.get(&txn)?;
         match &txn.spec {
-            _ if txn.live.is_some() => self.live_order(txn, attempt),
-            Spec::Domain(change) if txn.preparation == Some(Preparation::InitLeases) => {
+            _ if txn.live().is_some() => self.live_order(txn, attempt),
+            Spec::Domain(change) if txn.preparation() == Some(Preparation::InitLeases) => {
                 let target = match change {
                     DomainChange::Attach(at) => Target { domain: at.domain, path: at.path.clone(), local: at.local },
                     _ => self.target(change.domain())?,
@@ -79,15 +79,15 @@ impl State {
                     placement: placement.id,
                     made_by: placement.token,
                     // Resizing to the current size changes nothing and reports the size.
-                    new_size: if txn.measures { leaf.virtual_size } else { *size },
+                    new_size: if txn.is_measuring() { leaf.virtual_size } else { *size },
                     volume: leaf.clone(),
                 })
             }
-            Spec::DeleteSnapshot { disk, volume, in_place: true } if txn.stage == 0 => {
+            Spec::DeleteSnapshot { disk, volume, in_place: true } if txn.stage() == 0 => {
                 self.merge_order(attempt, *disk, *volume)
             }
             Spec::Domain(DomainChange::Detach { domain }) => {
-                let handover = txn.handover.as_ref();
+                let handover = txn.handover();
                 let target = self.target(*domain)?;
                 let catalog = Box::new(self.domain_catalog(*domain, txn.began_index, handover)?);
                 Some(match catalog.piece {
@@ -111,7 +111,7 @@ impl State {
             }
             Spec::Domain(DomainChange::Attach(attach)) if txn.reads_catalog() => Some(Order::ReadCatalog {
                 target: Target { domain: attach.domain, path: attach.path.clone(), local: attach.local },
-                piece: txn.handover.as_ref()?.piece,
+                piece: txn.handover()?.piece,
             }),
             Spec::Domain(DomainChange::Attach(attach)) => Some(Order::AttachDomain {
                 target: Target { domain: attach.domain, path: attach.path.clone(), local: attach.local },
@@ -137,7 +137,7 @@ impl State {
             });
         }
         match &txn.spec {
-            _ if txn.live.is_some() => self.live_order(txn, attempt),
+            _ if txn.live().is_some() => self.live_order(txn, attempt),
             Spec::ImportDisk { name, domain, format, file_size, allocated_bytes } => {
                 let marker = txn.marker.as_ref()?;
                 let disk = marker.disk?;
@@ -253,7 +253,7 @@ impl State {
             shared,
             rebase,
             repair,
-            under_guest: txn.live.is_some(),
+            under_guest: txn.live().is_some(),
         })
     }
 }

@@ -4,6 +4,7 @@
 
 mod live;
 
+use crate::tables::txn::Progress;
 use crate::assignments::From;
 use crate::assignments::Layer;
 use crate::command::Begin;
@@ -214,8 +215,8 @@ impl State {
             limit: None,
             labels: Default::default(),
         };
-        let live = live_of(self, spec).map(Box::new);
-        Txn { stage, marker: self.marker(begin.id, spec, stage), live, ..self.new_txn(&begin) }
+        let progress = live_of(self, spec).map_or(Progress::Stage(stage), |live| Progress::Live(Box::new(live)));
+        Txn { progress, marker: self.marker(begin.id, spec, stage), ..self.new_txn(&begin) }
     }
 
     fn shown_warnings(&self, spec: &Spec, placements: &[PlacementShown]) -> Vec<String> {

@@ -100,14 +100,14 @@ fn stages_commit_together(state: &State, violations: &mut Vec<String>) {
     for txn in state.txns.values() {
         let open = matches!(txn.phase, Phase::Running);
         // The first stage of a merge in place builds nothing.
-        let builds = if txn.is_merge_in_place() { 0 } else { txn.stage };
+        let builds = if txn.is_merge_in_place() { 0 } else { txn.stage() };
         let fine = if open {
-            txn.live.is_some() || u32::try_from(txn.built.len()) == Ok(builds)
+            txn.live().is_some() || u32::try_from(txn.built.len()) == Ok(builds)
         } else {
             txn.built.is_empty()
         };
         if !fine {
-            let (id, word, stage) = (txn.id, txn.phase.as_str(), txn.stage);
+            let (id, word, stage) = (txn.id, txn.phase.as_str(), txn.stage());
             violations.push(format!("transaction {id} is {word} at stage {stage} with {} built", txn.built.len()));
         }
         for built in &txn.built {

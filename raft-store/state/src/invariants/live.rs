@@ -7,7 +7,7 @@ use crate::tables::txn::live::Stage;
 
 pub(super) fn check(state: &State, violations: &mut Vec<String>) {
     for txn in state.open_txns_from(0) {
-        let Some(live) = &txn.live else { continue };
+        let Some(live) = txn.live() else { continue };
         let broken = rules(state, txn, live).into_iter().filter(|(holds, _)| !holds);
         violations
             .extend(broken.map(|(_, what)| format!("live transaction {} in stage {:?} {what}", txn.id, live.stage)));

@@ -271,7 +271,7 @@ impl State {
     /// The placement that the current stage builds layer by layer, if any.
     pub(crate) fn blueprint(&self, txn: &Txn) -> Option<Blueprint> {
         let marker = txn.marker.as_ref()?;
-        if txn.live.is_some() {
+        if txn.live().is_some() {
             return super::live::blueprint(self, txn, marker);
         }
         let new_volume = *marker.volumes.last()?;
@@ -291,7 +291,7 @@ impl State {
             Spec::CopyDisk { .. } => self.blueprint_of_copy(txn, marker.disk?, new_volume),
             Spec::CloneLinked { disk, snapshot, name, description } => {
                 let source = self.disks.get(disk)?;
-                if txn.stage + 1 < self.stages(&txn.spec) {
+                if txn.stage() + 1 < self.stages(&txn.spec) {
                     return self.with_new_leaf(txn, source, None, new_volume);
                 }
                 let clone = Disk {
@@ -332,7 +332,7 @@ impl State {
                 let layers = merged(txn, &source.volumes, *volume)?;
                 Some(of_disk(disk, source, layers))
             }
-            Spec::DeleteSnapshot { disk, volume, in_place: true } if txn.stage > 0 => {
+            Spec::DeleteSnapshot { disk, volume, in_place: true } if txn.stage() > 0 => {
                 let disk = self.disks.get(disk)?;
                 let source = self.source_of(disk)?;
                 let layers = left_out(&source.volumes, *volume)?;
@@ -361,7 +361,7 @@ impl State {
             created_ms: self.meta.clock_ms,
             created_unix_ms: txn.began_unix_ms,
             txn: txn.id,
-            frozen: txn.live.as_ref().filter(|_| self.meta.feature_level >= LEVEL_9).map(|live| live.frozen),
+            frozen: txn.live().filter(|_| self.meta.feature_level >= LEVEL_9).map(|live| live.frozen),
         };
         self.with_new_leaf(txn, disk, Some(snapshot), leaf)
     }

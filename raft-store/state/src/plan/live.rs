@@ -32,7 +32,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
-/// The value of `Txn::live` for a transaction that gets its locks now.
+/// The live progress of a transaction that gets its locks now.
 pub(crate) fn live_of(state: &State, spec: &Spec) -> Option<Live> {
     let of_disk = |disk: &DiskId, operation| Some((runs::run_of_disk(state, *disk)?, operation, vec![*disk]));
     let (run, operation, disks) = match spec {

@@ -59,7 +59,7 @@ impl<'s> Merge<'s> {
 
     /// The merge that the transaction does, if it is a live deletion.
     pub fn of(state: &'s State, txn: &Txn) -> Option<Self> {
-        let (Spec::DeleteSnapshot { disk, volume, .. }, Some(live)) = (&txn.spec, &txn.live) else { return None };
+        let (Spec::DeleteSnapshot { disk, volume, .. }, Some(live)) = (&txn.spec, txn.live()) else { return None };
         Self::new(state, state.disks.get(disk)?, *volume, live.operation == Operation::MergeByCommit)
     }
 

@@ -80,7 +80,7 @@ impl State {
         let is_throttled = || job_of(self, owner).is_some_and(|txn| txn.paused || txn.limit.is_some());
         let initializes = || {
             let txn = self.txn_of(owner).and_then(|id| self.txns.get(&id));
-            txn.is_some_and(|txn| txn.preparation == Some(Preparation::InitLeases))
+            txn.is_some_and(|txn| txn.preparation() == Some(Preparation::InitLeases))
         };
         let lockspace = needed_lockspace(self, owner);
         let is_joined = |id: &WorkerId| {
@@ -101,7 +101,7 @@ impl State {
             self.least_busy(work, written, owners).map(alone)
         };
         if let Some(txn) = self.txn_of(owner).and_then(|id| self.txns.get(&id))
-            && let Some(live) = &txn.live
+            && let Some(live) = txn.live()
         {
             let only = self.pin_of(work).or(live.run_ended.is_none().then_some(live.worker));
             let is_allowed = |row: &&Worker| only.map_or(row.takes_work(), |only| only == row.identity.id);

@@ -90,7 +90,7 @@ pub(crate) fn check_limit(state: &State, txn: &Txn) -> Result<(), Refusal> {
     check_rate(txn.limit)?;
     let domain = match state.shape(txn) {
         Shape::Job(job) => job.target.or(job.source),
-        Shape::InPlace { domain, .. } if txn.is_merge_in_place() && txn.stage == 0 => Some(domain),
+        Shape::InPlace { domain, .. } if txn.is_merge_in_place() && txn.stage() == 0 => Some(domain),
         _ => None,
     };
     let workers = domain.into_iter().flat_map(|id| state.workers_reaching(id)).filter(|row| row.takes_work());

@@ -95,7 +95,7 @@ impl Blueprint {
 impl State {
     /// The kind of work that the transaction's current stage is.
     pub(crate) fn shape(&self, txn: &Txn) -> Shape {
-        if let Some(live) = &txn.live {
+        if let Some(live) = txn.live() {
             return super::live::shape(self, txn, live);
         }
         if let Some((disk, volume)) = hashed_volume(self, txn) {

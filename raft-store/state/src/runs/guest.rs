@@ -110,10 +110,10 @@ pub fn condition(state: &State, run: &Run) -> Option<Condition> {
 
 /// What the loss of the VM's worker may leave behind.
 pub(crate) fn interrupted(state: &State, run: &Run) -> Option<Condition> {
-    let is_own = |txn: &&Txn| txn.live.as_ref().is_some_and(|live| live.vm == run.id && live.run_ended.is_none());
+    let is_own = |txn: &&Txn| txn.live().is_some_and(|live| live.vm == run.id && live.run_ended.is_none());
     state.open_txns_from(0).filter(is_own).find_map(|txn| {
         let has_begun = state.work_of(State::work_owner(txn)).is_none_or(|work| work.attempts > 0);
-        let stage = txn.live.as_ref().filter(|_| has_begun)?.stage;
+        let stage = txn.live().filter(|_| has_begun)?.stage;
         let in_snapshot = (stage == Stage::Snapshot && txn.spec.asks_for_freeze()).then_some(Condition::LostInSnapshot);
         in_snapshot.or((stage == Stage::Switch).then_some(Condition::LostInSwitch))
     })

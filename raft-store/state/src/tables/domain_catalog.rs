@@ -101,7 +101,7 @@ impl Txn {
 
     #[must_use]
     pub fn adoption_progress(&self) -> Option<&AdoptionProgress> {
-        self.handover.as_ref()?.adopting.as_ref()
+        self.handover()?.adopting.as_ref()
     }
 
     /// Whether the transaction is rolling back a partial attach by releasing the domain's mark.
@@ -111,7 +111,7 @@ impl Txn {
     }
 
     fn hands_over_to_us(&self, gives_back: bool) -> bool {
-        let handover = self.handover.as_ref().filter(|handover| handover.gives_back == gives_back);
+        let handover = self.handover().filter(|handover| handover.gives_back == gives_back);
         handover.is_some() && matches!(self.spec, Spec::Domain(DomainChange::Attach(_)))
     }
 }

@@ -96,7 +96,7 @@ fn clone_stages_commit_atomically_despite_worker_loss() {
     world.pass(2_000);
     // Another worker builds the first stage, and is lost in the second one.
     world.work("w2", s2);
-    assert_eq!(world.state.txns.get(&id).unwrap().stage, 1);
+    assert_eq!(world.state.txns.get(&id).unwrap().stage(), 1);
     assert_eq!(row(&world, "a"), before, "nothing is visible yet");
     let second = world.assignments("w2").remove(0);
     world.apply(Command::ExpireSessions { sessions: vec![s2] });

@@ -809,3 +809,28 @@ fn state_round_trips_through_rows_and_each_row_affects_hash() {
     let all: BTreeSet<String> = tables(&State::default()).into_keys().collect();
     assert_eq!(seen, all, "a table stays empty in the story: add what fills it");
 }
+
+#[test]
+fn each_kind_of_progress_keeps_its_stored_field() {
+    use sdm_state::tables::txn::Preparation;
+    use sdm_state::tables::txn::Progress;
+    use sdm_state::tables::txn::Txn;
+    let state = recorded(FEATURE_LEVEL_MAX);
+    let live = state.txns.values().find(|txn| txn.live().is_some()).expect("a live transaction");
+    let kinds = [
+        ("stage", Progress::Stage(1)),
+        ("measures", Progress::Measuring),
+        ("handover", Progress::Handover(Default::default())),
+        ("preparation", Progress::Preparing(Preparation::VerifyHash)),
+        ("live", live.progress.clone()),
+    ];
+    for (field, progress) in kinds.clone() {
+        let txn = Txn { progress, ..live.clone() };
+        let bytes = rmp_serde::to_vec_named(&txn).unwrap();
+        assert_eq!(rmp_serde::from_slice::<Txn>(&bytes).unwrap(), txn);
+        let mut stored = serde_json::to_value(&txn).unwrap();
+        assert!(kinds.iter().all(|(name, _)| stored.get(name).is_some() == (*name == field)), "{stored}");
+        stored["stage"] = 1.into();
+        assert_eq!(serde_json::from_value::<Txn>(stored).is_ok(), field == "stage", "{field} in a later stage");
+    }
+}

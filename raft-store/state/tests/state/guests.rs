@@ -65,13 +65,13 @@ fn a_snapshot_records_whether_the_guest_was_frozen() {
     let txn = scene.begin(snapshot_vm_with("frozen", options));
     assert_eq!(scene.order(txn).freeze_options, options);
     scene.answer(txn, Applied);
-    assert!(scene.txn(txn).live.as_ref().unwrap().warning.is_none());
+    assert!(scene.txn(txn).live().unwrap().warning.is_none());
 
     let txn = scene.begin(snapshot_vm("busy"));
     let Report::Live(mut failed) = result(&scene.order(txn), Applied) else { panic!("not a live result") };
     (failed.frozen, failed.note) = (false, "the freeze failed".into());
     scene.report(txn, Report::Live(failed));
-    assert!(scene.txn(txn).live.as_ref().unwrap().warning.is_some());
+    assert!(scene.txn(txn).live().unwrap().warning.is_some());
 
     let volumes = scene.root().volumes;
     let snapshots = volumes.iter().filter_map(|id| scene.world.state.volumes.get(id)?.snapshot.as_ref());

@@ -204,7 +204,7 @@ impl History {
             (0..=20, _) if self.is_running => self.begin(),
             (21, Some(txn)) => _ = self.scene.world.apply(Command::Abort { txn, reason: "enough".into() }),
             // After the run, a break gives up on purpose.
-            (22, Some(txn)) if self.scene.txn(txn).live.as_ref().is_some_and(|live| live.run_ended.is_none()) => {
+            (22, Some(txn)) if self.scene.txn(txn).live().is_some_and(|live| live.run_ended.is_none()) => {
                 let lock = self.scene.txn(txn).lock.unwrap();
                 self.scene.world.apply(Command::BreakLock(BreakLock { lock, reason: "why".into(), by: String::new() }));
             }

@@ -19,6 +19,7 @@ use crate::tables::txn::Built;
 use crate::tables::txn::Inheritance;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
+use crate::tables::txn::Progress;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::work::Attempt;
@@ -51,15 +52,15 @@ impl State {
         }
         let built = Built { domain: blueprint.target, placement, token: attempt.token, marker, volumes };
         txn.built.push(built);
-        txn.stage += 1;
-        txn.preparation = None;
+        txn.progress = Progress::Stage(txn.stage() + 1);
+
         txn.earlier_placement = (!self.is_level_7()).then_some(placement);
         self.note(&mut txn, format!("attempt {} ({}) built {placement}{NEXT_STAGE}", attempt.number, attempt.token));
         if let Some(job) = txn.job.take() {
             self.remove_job(job);
         }
         txn.step = None;
-        txn.marker = self.marker(txn.id, &txn.spec, txn.stage);
+        txn.marker = self.marker(txn.id, &txn.spec, txn.stage());
         self.start_stage(turn, txn);
     }
 
@@ -161,7 +162,7 @@ impl State {
     ) -> Outcome {
         let mut all: Vec<(Blueprint, Token, Vec<VolumeResult>)> = Vec::new();
         for (stage, built) in (0..).zip(std::mem::take(&mut txn.built)) {
-            let earlier = Txn { stage, marker: Some(built.marker), ..txn.clone() };
+            let earlier = Txn { progress: Progress::Stage(stage), marker: Some(built.marker), ..txn.clone() };
             all.extend(self.blueprint(&earlier).map(|blueprint| (blueprint, built.token, built.volumes)));
         }
         all.extend(self.blueprint(txn).map(|blueprint| (blueprint, attempt.token, volumes.to_vec())));

@@ -20,6 +20,7 @@ use crate::tables::catalog::Volume;
 use crate::tables::locks::Owner as LockOwner;
 use crate::tables::locks::Resource;
 use crate::tables::txn::Phase;
+use crate::tables::txn::Progress;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::work::Attempt;
@@ -44,13 +45,13 @@ const LARGEST_CLUSTERS_BYTES: u64 = 16 << 20;
 impl Txn {
     #[must_use]
     pub fn is_merge_in_place(&self) -> bool {
-        matches!(self.spec, Spec::DeleteSnapshot { in_place: true, .. }) && self.live.is_none()
+        matches!(self.spec, Spec::DeleteSnapshot { in_place: true, .. }) && self.live().is_none()
     }
 
     /// Whether the rebase has been assigned, after which the merge cannot be rolled back.
     pub(crate) fn is_irreversible(&self) -> bool {
         let has_begun = self.step.as_ref().is_some_and(|step| step.attempts > 0);
-        self.is_merge_in_place() && self.stage > 0 && has_begun && matches!(self.phase, Phase::Running)
+        self.is_merge_in_place() && self.stage() > 0 && has_begun && matches!(self.phase, Phase::Running)
     }
 }
 
@@ -107,7 +108,7 @@ impl State {
 
     /// Whether forgetting the domain ends the transaction. This applies only if an abort cannot end it.
     fn ends_with_domain(&self, txn: &Txn, id: DomainId) -> bool {
-        if let Some(live) = txn.live.as_ref().filter(|_| txn.needs_result()) {
+        if let Some(live) = txn.live().filter(|_| txn.needs_result()) {
             let is_idle = self.work_of(Self::work_owner(txn)).is_some_and(|work| work.attempt.is_none());
             return live.run_ended.is_some() && is_idle && self.index.contents.reaching(id).next().is_none();
         }
@@ -156,7 +157,7 @@ impl State {
 
     pub(crate) fn shape_of_merge(&self, txn: &Txn, disk: DiskId, volume: VolumeId) -> Shape {
         let Some(domain) = self.disks.get(&disk).and_then(|row| self.domain_of(row)) else { return Shape::Instant };
-        let builds = txn.stage > 0;
+        let builds = txn.stage() > 0;
         let more_bytes = if builds { 0 } else { self.merged_bytes(disk, volume).0 };
         Shape::InPlace { domain: domain.id, more_bytes, builds }
     }
@@ -192,7 +193,7 @@ impl State {
     pub(crate) fn is_to_settle(&self, owner: Owner) -> bool {
         let txn = self.txn_of(owner).and_then(|id| self.txns.get(&id));
         txn.is_some_and(|txn| {
-            txn.is_cancelling() || (txn.is_merge_in_place() && txn.stage == 0 && txn.ending.is_some())
+            txn.is_cancelling() || (txn.is_merge_in_place() && txn.stage() == 0 && txn.ending.is_some())
         })
     }
 
@@ -259,10 +260,10 @@ impl State {
         if let Some(ending) = txn.ending.take() {
             return self.abort(turn, txn.id, ending, false);
         }
-        txn.stage += 1;
+        txn.progress = Progress::Stage(txn.stage() + 1);
         self.note(&mut txn, format!("attempt {} ({}) merged the data in place", attempt.number, attempt.token));
         txn.step = None;
-        txn.marker = self.marker(txn.id, &txn.spec, txn.stage);
+        txn.marker = self.marker(txn.id, &txn.spec, txn.stage());
         self.start_stage(turn, txn);
     }
 

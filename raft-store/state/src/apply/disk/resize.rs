@@ -10,6 +10,7 @@ use crate::tables::garbage::Kind;
 use crate::tables::locks::BLOCKERS_SHOWN;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
+use crate::tables::txn::Progress;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::work::Owner;
@@ -27,7 +28,7 @@ impl State {
     /// abort does not wait: the next resize finds the real size.
     #[must_use]
     pub fn is_to_be_measured(&self, txn: &Txn) -> bool {
-        if txn.measures || txn.phase != Phase::Running {
+        if txn.is_measuring() || txn.phase != Phase::Running {
             return false;
         }
         let Spec::ResizeDisk { disk, .. } = txn.spec else { return false };
@@ -52,7 +53,7 @@ impl State {
             &mut txn,
             format!("abort deferred: {refusal}; an attempt may have grown the file, so the disk's size is read first"),
         );
-        (txn.ending, txn.measures) = (Some(refusal), true);
+        (txn.ending, txn.progress) = (Some(refusal), Progress::Measuring);
         self.put_txn(txn);
         if let Some(work) = self.work_of(owner).cloned() {
             self.put_work(owner, Work { retry_at_ms: 0, unassigned_since_ms: self.meta.clock_ms, ..work });
@@ -63,7 +64,7 @@ impl State {
     /// The deferred refusal, if the measured disk has not reached the requested size.
     pub(in crate::apply) fn refusal_if_not_grown(&self, txn: &Txn, volumes: &[VolumeResult]) -> Option<Refusal> {
         let Spec::ResizeDisk { size, .. } = txn.spec else { return None };
-        txn.ending.clone().filter(|_| txn.measures && volumes.iter().any(|volume| volume.virtual_size < size))
+        txn.ending.clone().filter(|_| txn.is_measuring() && volumes.iter().any(|volume| volume.virtual_size < size))
     }
 
     /// Records partial growth: some file systems extend a file as far as space allows. The next snapshot takes its size

@@ -10,6 +10,7 @@ use crate::tables::domain_catalog::AdoptionProgress;
 use crate::tables::domain_catalog::Handover;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
+use crate::tables::txn::Progress;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::domain_spec::AttachDomain;
@@ -50,7 +51,7 @@ impl State {
         change: &DomainChange,
     ) {
         match change {
-            DomainChange::Detach { domain } => match txn.handover.clone() {
+            DomainChange::Detach { domain } => match txn.handover().cloned() {
                 Some(Handover { piece, from: Some(first), .. }) => {
                     // Pieces are ignored without their header, so an abort is still safe.
                     if let Some(ending) = txn.ending.clone() {
@@ -61,7 +62,7 @@ impl State {
                         return self.abort(turn, txn.id, refusal, false);
                     }
                     let piece = if next.is_some() { piece.saturating_add(1) } else { piece };
-                    txn.handover = Some(Handover { piece, from: next, ..Handover::default() });
+                    txn.progress = Progress::Handover(Handover { piece, from: next, ..Handover::default() });
                     self.next_piece(turn, txn, true);
                 }
                 _ => {
@@ -78,7 +79,7 @@ impl State {
                 if attach.more.is_none() {
                     return self.arrived(turn, txn, attach.domain);
                 }
-                txn.handover = Some(Handover { piece: 1, ..Handover::default() });
+                txn.progress = Progress::Handover(Handover { piece: 1, ..Handover::default() });
                 if let Some(ending) = txn.ending.clone() {
                     let id = txn.id;
                     self.put_txn(txn);
@@ -115,7 +116,7 @@ impl State {
             self.put_domain(Domain { state: DomainState::Active, ..domain });
         }
         txn.step = None;
-        txn.handover = None;
+        txn.progress = Progress::START;
         self.note(&mut txn, format!("committed: the domain was attached; disks added: {}", self.disks_in(id)));
         self.end(turn, txn, Phase::Committed(Outcome { domain: Some(id), ..Outcome::default() }));
     }
@@ -143,14 +144,14 @@ impl State {
         }
         self.note(&mut txn, format!("abort deferred until the domain is released: {refusal}"));
         txn.ending = Some(refusal);
-        txn.handover = Some(Handover { gives_back: true, ..Handover::default() });
+        txn.progress = Progress::Handover(Handover { gives_back: true, ..Handover::default() });
         self.next_piece(turn, txn, true);
     }
 
     /// Adds recovery advice if an aborted attach may already have written the ownership marker.
     pub(in crate::apply) fn with_ownership_hint(&self, txn: &Txn, mut refusal: Refusal) -> Refusal {
         let Spec::Domain(DomainChange::Attach(attach)) = &txn.spec else { return refusal };
-        let tried = txn.step.as_ref().filter(|step| step.attempts > 0 && txn.preparation.is_none());
+        let tried = txn.step.as_ref().filter(|step| step.attempts > 0 && txn.preparation().is_none());
         let may_be_taken = tried.is_some_and(|step| !step.failed_at.is_empty() || may_follow_claim(&refusal));
         let is_anothers = refusal.is_any(&OWNED_BY_OTHER_CLUSTER);
         if !may_be_taken || is_anothers {
@@ -184,7 +185,7 @@ impl State {
     ) {
         let Some(mut txn) = self.txn_of(owner).and_then(|id| self.txns.get(&id)).cloned() else { return };
         let Spec::Domain(DomainChange::Attach(attach)) = txn.spec.clone() else { return };
-        let (Some(more), Some(handover)) = (&attach.more, txn.handover.clone()) else { return };
+        let (Some(more), Some(handover)) = (&attach.more, txn.handover().cloned()) else { return };
         if let Some(ending) = txn.ending.clone() {
             return self.abort(turn, txn.id, ending, false);
         }
@@ -211,7 +212,8 @@ impl State {
                 if handover.piece >= more.pieces {
                     return self.arrived(turn, txn, attach.domain);
                 }
-                txn.handover = Some(Handover { piece: handover.piece.saturating_add(1), ..Handover::default() });
+                txn.progress =
+                    Progress::Handover(Handover { piece: handover.piece.saturating_add(1), ..Handover::default() });
                 self.next_piece(turn, txn, false);
             }
         }

@@ -12,6 +12,7 @@ use crate::tables::garbage::Place;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Preparation;
+use crate::tables::txn::Progress;
 use crate::tables::txn::Txn;
 use crate::tables::txn::domain_spec::AttachDomain;
 use crate::tables::txn::domain_spec::DomainChange;
@@ -35,11 +36,14 @@ impl State {
         let is_enabled = matches!(change, DomainChange::EnableSanlock { domain, .. }
             if self.domains.get(domain).is_some_and(|row| row.sanlock.is_some()));
         if change.has_step() && !is_enabled {
-            txn.preparation = txn.enables_sanlock().map(|_| Preparation::InitLeases);
+            txn.progress = match txn.enables_sanlock() {
+                Some(_) => Progress::Preparing(Preparation::InitLeases),
+                None => self.first_handover(change).map_or(Progress::START, Progress::Handover),
+            };
             let owner = Owner::Step(txn.id);
             let unassigned_since_ms = self.meta.clock_ms;
-            txn.step = Some(Work { unassigned_since_ms, in_place: txn.preparation.is_none(), ..Work::default() });
-            txn.handover = self.first_handover(change);
+            txn.step = Some(Work { unassigned_since_ms, in_place: txn.preparation().is_none(), ..Work::default() });
+
             self.put_txn(txn);
             self.assign(turn, owner);
             return;

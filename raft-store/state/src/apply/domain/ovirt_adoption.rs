@@ -19,6 +19,7 @@ use crate::tables::catalog::Snapshot;
 use crate::tables::catalog::Volume;
 use crate::tables::domain_catalog::AdoptionProgress;
 use crate::tables::domain_catalog::Handover;
+use crate::tables::txn::Progress;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::domain_spec::Adoption;
@@ -212,7 +213,7 @@ pub(super) fn volume_rows(state: &State, txn: TxnId, disk: DiskId, image: &Ovirt
 impl State {
     /// Assigns the next step. It changes headers in place, so a lost worker must be fenced.
     pub(super) fn adopt_next_page(&mut self, turn: &mut ApplyContext, mut txn: Txn, progress: AdoptionProgress) {
-        txn.handover = Some(Handover { adopting: Some(progress), ..Handover::default() });
+        txn.progress = Progress::Handover(Handover { adopting: Some(progress), ..Handover::default() });
         self.next_piece(turn, txn, true);
     }
 

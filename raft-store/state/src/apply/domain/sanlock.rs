@@ -17,6 +17,7 @@ use crate::tables::leases::Membership;
 use crate::tables::leases::Sanlock;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
+use crate::tables::txn::Progress;
 use crate::tables::txn::Txn;
 use crate::tables::work::Owner;
 use crate::tables::workers::Worker;
@@ -57,7 +58,7 @@ pub(in crate::apply) fn leases_initialized(state: &mut State, turn: &mut ApplyCo
     if let Some(ending) = txn.ending.clone() {
         return state.abort(turn, txn.id, ending, false);
     }
-    txn.preparation = None;
+    txn.progress = Progress::START;
     if let Some(domain) = leases::new_lockspace(state, &txn).map(|lockspace| lockspace.domain) {
         forget_join_failures(state, domain);
     }

@@ -85,7 +85,7 @@ impl State {
 
     /// Whether a stage before the last one built this placement, or `None` if that is not recorded.
     fn made_by_stage(&self, txn: &Txn, placement: PlacementId) -> Option<bool> {
-        if txn.stage == 0 {
+        if txn.stage() == 0 {
             return Some(false);
         }
         let earlier = if self.is_level_7() { level7::earlier_placement(txn) } else { txn.earlier_placement };

@@ -57,7 +57,7 @@ pub(super) fn undo(state: &mut State, turn: &mut ApplyContext, txn: &Txn, refusa
 
 /// Records the sizes of the old chains, which an unfinished growth or block job may have changed.
 pub(super) fn follow_sizes(state: &mut State, turn: &mut ApplyContext, txn: &Txn, results: &[VolumeResult]) {
-    for disk in txn.live.iter().flat_map(|live| &live.disks) {
+    for disk in txn.live().into_iter().flat_map(|live| &live.disks) {
         let Some(disk) = state.disks.get(disk).cloned() else { continue };
         for result in results.iter().filter(|result| disk.volumes.contains(&result.volume)) {
             let Some(row) = state.volumes.get(&result.volume).cloned() else { continue };
@@ -80,7 +80,7 @@ pub(super) fn follow_sizes(state: &mut State, turn: &mut ApplyContext, txn: &Txn
 
 /// Holds the garbage that these attempts built, if it lost without a living QEMU.
 pub(super) fn hold_losers(state: &mut State, txn: &mut Txn, makers: &[Token]) {
-    if !txn.live.as_ref().is_some_and(|live| live.holds_loser) {
+    if !txn.live().is_some_and(|live| live.holds_loser) {
         return;
     }
     for maker in makers {
@@ -112,7 +112,7 @@ pub(super) fn bar_doubtful_disks(state: &mut State, turn: &mut ApplyContext, txn
 /// The legal leaves of the disks for which the catalog's chain may no longer be the guest's.
 fn doubtful_leaves(state: &State, txn: &Txn) -> Vec<Volume> {
     let changes_chain = |stage| matches!(stage, Stage::Snapshot | Stage::Pull | Stage::Commit | Stage::Switch);
-    let live = txn.live.iter().filter(|live| changes_chain(live.stage) || live.unknown.is_some());
+    let live = txn.live().into_iter().filter(|live| changes_chain(live.stage) || live.unknown.is_some());
     let leaves = live.flat_map(|live| &live.disks).filter_map(|disk| state.chain(*disk).last());
     leaves.filter(|leaf| leaf.legal).cloned().collect()
 }

@@ -7,6 +7,7 @@ use super::merge;
 use super::stages;
 use crate::apply::ApplyContext;
 use crate::state::State;
+use crate::tables::txn::Progress;
 use crate::tables::txn::Txn;
 use crate::tables::txn::live::Stage;
 use crate::tables::work::Work;
@@ -80,7 +81,7 @@ pub(in crate::apply) fn repeat(
     error: &str,
 ) {
     let (id, owner, now) = (txn.id, State::work_owner(&txn), state.meta.clock_ms);
-    let (Some(live), Some(mut work)) = (txn.live.clone(), state.work_of(owner).cloned()) else { return };
+    let (Some(live), Some(mut work)) = (txn.live().cloned(), state.work_of(owner).cloned()) else { return };
     if !live.stage.needs_result() {
         state.put_txn(txn);
         return state.attempt_failed_with(turn, owner, reason, error, true);
@@ -124,13 +125,13 @@ pub(in crate::apply) fn repeat(
 fn proceed(state: &mut State, turn: &mut ApplyContext, id: TxnId) {
     let Some(mut txn) = state.txns.get(&id).cloned() else { return };
     let owner = State::work_owner(&txn);
-    let ended = txn.live.as_ref().filter(|live| live.run_ended.is_some());
+    let ended = txn.live().filter(|live| live.run_ended.is_some());
     match ended.map(|live| (live.stage, stages::vm_stopped(&live.label()))) {
         Some((Stage::Rollback | Stage::Plug, stopped)) => stages::abort_now(state, turn, txn, stopped),
         Some((Stage::Relink, _)) => stages::commit(state, turn, txn, &[]),
         Some((Stage::Pull | Stage::Commit, _)) => merge::settle_without_guest(state, turn, txn),
         Some((Stage::Grow, _)) => {
-            txn.live = None;
+            txn.progress = Progress::START;
             state.note(&mut txn, "continuing as the resize of a detached disk");
             let ending = txn.ending.take();
             state.put_txn(txn);
@@ -145,11 +146,11 @@ fn proceed(state: &mut State, turn: &mut ApplyContext, id: TxnId) {
 
 /// Settles the transactions of a VM whose QEMU is gone. Call it after the run and its attachments are removed.
 pub(crate) fn run_ended(state: &mut State, turn: &mut ApplyContext, vm: Uuid) {
-    let is_of_run = |txn: &&Txn| txn.live.as_ref().is_some_and(|live| live.vm == vm && live.run_ended.is_none());
+    let is_of_run = |txn: &&Txn| txn.live().is_some_and(|live| live.vm == vm && live.run_ended.is_none());
     let ids: Vec<TxnId> = state.open_txns_from(0).filter(is_of_run).map(|txn| txn.id).collect();
     for id in ids {
         let Some(mut txn) = state.txns.get(&id).cloned() else { continue };
-        let Some(live) = &mut txn.live else { continue };
+        let Some(live) = txn.progress.live_mut() else { continue };
         live.run_ended = Some(state.meta.applied_index);
         let (live, owner) = (live.clone(), State::work_owner(&txn));
         state.note(&mut txn, format!("VM {} no longer runs", live.label()));
@@ -183,7 +184,7 @@ pub(crate) fn run_ended(state: &mut State, turn: &mut ApplyContext, vm: Uuid) {
 
 /// Ends a transaction whose run has ended and for which no worker can report a result. All its files are kept.
 pub(in crate::apply) fn give_up(state: &mut State, turn: &mut ApplyContext, mut txn: Txn, refusal: Refusal) {
-    let Some(live) = &mut txn.live else { return };
+    let Some(live) = txn.progress.live_mut() else { return };
     live.holds_loser = true;
     effects::bar_doubtful_disks(state, turn, &mut txn);
     txn.ending = None;

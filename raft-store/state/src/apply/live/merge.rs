@@ -18,7 +18,7 @@ pub(super) fn before_job(state: &mut State, txn: &mut Txn) {
     let rebased = merge.rebased().map(|row| row.clone().without_checksums());
     let overwritten = Volume { snapshot: None, overwritten: true, ..merge.lower.clone().without_checksums() };
     if state.meta.feature_level >= LEVEL_9
-        && let Some(live) = &mut txn.live
+        && let Some(live) = txn.progress.live_mut()
     {
         live.before_job = merge.rebased().into_iter().chain(merge.commits.then_some(merge.lower)).cloned().collect();
     }
@@ -33,7 +33,7 @@ pub(super) fn before_job(state: &mut State, txn: &mut Txn) {
 
 /// Undoes `before_job`. Call it only if it is certain that QEMU was not asked to start the job.
 pub(super) fn job_not_started(state: &mut State, txn: &mut Txn) {
-    let live = txn.live.as_mut().filter(|live| live.stage.is_block_job());
+    let live = txn.progress.live_mut().filter(|live| live.stage.is_block_job());
     for old in live.map(|live| std::mem::take(&mut live.before_job)).unwrap_or_default() {
         let Some(row) = state.volumes.get(&old.id).cloned() else { continue };
         if row.snapshot.is_none() && old.snapshot.is_some() {
@@ -51,7 +51,7 @@ pub(super) fn change_method(state: &mut State, turn: &mut ApplyContext, txn: &mu
     let applies =
         state.meta.feature_level >= LEVEL_9 && cause.reason == Reason::Qcow2Unsupported && txn.ending.is_none();
     let other = Merge::of(state, txn).filter(|_| applies).and_then(|merge| merge.alternative(state, in_place));
-    let (Some(other), Some(live)) = (other, txn.live.as_mut().filter(|live| live.run_ended.is_none())) else {
+    let (Some(other), Some(live)) = (other, txn.progress.live_mut().filter(|live| live.run_ended.is_none())) else {
         return false;
     };
     live.operation = other.operation();

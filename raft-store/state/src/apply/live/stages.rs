@@ -24,7 +24,7 @@ use sdm_proto::refusal::Refusal;
 
 /// Starts the first stage.
 pub(in crate::apply) fn begin(state: &mut State, turn: &mut ApplyContext, mut txn: Txn) {
-    let Some(live) = txn.live.clone() else { return };
+    let Some(live) = txn.live().cloned() else { return };
     state.note(&mut txn, format!("VM {} runs on host {}", live.label(), state.worker_label(live.worker)));
     hotplug::begin(state, turn, &txn);
     enter(state, turn, txn, live.stage);
@@ -35,7 +35,7 @@ fn enter(state: &mut State, turn: &mut ApplyContext, mut txn: Txn, stage: Stage)
         state.remove_job(job);
     }
     txn.step = None;
-    let Some(live) = &mut txn.live else { return };
+    let Some(live) = txn.progress.live_mut() else { return };
     live.stage = stage;
     let live = live.clone();
     txn.marker = plan::live::marker(state, &txn, &live);
@@ -53,7 +53,9 @@ pub(in crate::apply) fn built(
     attempt: &Attempt,
     results: &[VolumeResult],
 ) {
-    let (Some(blueprint), Some(marker), Some(live)) = (state.blueprint(&txn), txn.marker.take(), &mut txn.live) else {
+    let (Some(blueprint), Some(marker), Some(live)) =
+        (state.blueprint(&txn), txn.marker.take(), txn.progress.live_mut())
+    else {
         return;
     };
     // QEMU writes the other volumes, so their checksums would be wrong.
@@ -87,7 +89,7 @@ pub(in crate::apply) fn reported(
     attempt: &Attempt,
     result: &LiveResult,
 ) {
-    let Some(live) = &mut txn.live else { return };
+    let Some(live) = txn.progress.live_mut() else { return };
     let (stage, operation, is_after_run) = (live.stage, live.operation, live.is_after_run(attempt));
     let outcome = match &result.outcome {
         LiveOutcome::Ready if is_after_run || !matches!(stage, Stage::Mirror | Stage::Commit) => unexpected(stage),
@@ -148,7 +150,7 @@ pub(in crate::apply) fn reported(
                 let text = snapshot_text(is_after_run, result.frozen);
                 state.note(&mut txn, text);
             }
-            let has_run = txn.live.as_ref().is_some_and(|live| live.run_ended.is_none());
+            let has_run = txn.live().is_some_and(|live| live.run_ended.is_none());
             if operation.is_merge() && stage != Stage::Relink && has_run {
                 state.note(&mut txn, "QEMU has merged the volumes");
                 return enter(state, turn, txn, Stage::Relink);
@@ -189,7 +191,7 @@ fn keep_sizes(txn: &mut Txn, results: &[VolumeResult]) {
 
 /// The old chains apply. The transaction is aborted, once no link leads to a built placement instead of an old one.
 pub(super) fn unchanged(state: &mut State, turn: &mut ApplyContext, mut txn: Txn, cause: Refusal) {
-    let Some(live) = txn.live.as_ref().filter(|live| live.stage == Stage::Snapshot && live.run_ended.is_none()) else {
+    let Some(live) = txn.live().filter(|live| live.stage == Stage::Snapshot && live.run_ended.is_none()) else {
         return abort_now(state, turn, txn, cause);
     };
     let text = format!("VM {} still uses its old chains; moving the links back", live.label());
@@ -214,7 +216,7 @@ pub(super) fn abort_now(state: &mut State, turn: &mut ApplyContext, mut txn: Txn
 
 /// The catalog follows QEMU, so nothing is checked that could refuse the commit.
 pub(super) fn commit(state: &mut State, turn: &mut ApplyContext, mut txn: Txn, results: &[VolumeResult]) {
-    let Some(live) = txn.live.clone() else { return };
+    let Some(live) = txn.live().cloned() else { return };
     let placements = live.disks.iter().filter_map(|disk| state.placements.get(&state.disks.get(disk)?.placement));
     let old: Vec<_> = placements.map(|placement| placement.token).collect();
     let mut outcome = effects::commit(state, turn, &mut txn, results);

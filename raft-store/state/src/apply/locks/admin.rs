@@ -135,7 +135,7 @@ impl State {
             return Err(precondition(Reason::LockNotHeld, message).hint(format!("to cancel the wait: {abort}")));
         }
         self.check_abortable(txn)?;
-        if let Some(live) = txn.live.as_ref().filter(|live| txn.needs_result() && live.run_ended.is_none()) {
+        if let Some(live) = txn.live().filter(|live| txn.needs_result() && live.run_ended.is_none()) {
             let message = format!(
                 "refusing to break lock {id}: VM {} may be using the transaction's files ({})",
                 live.label(),

@@ -26,6 +26,7 @@ use crate::tables::locks::Owner as LockOwner;
 use crate::tables::runs::forget_saves;
 use crate::tables::sessions::Holder;
 use crate::tables::txn::Phase;
+use crate::tables::txn::Progress;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::domain_spec::DomainChange;
@@ -136,18 +137,15 @@ impl State {
             history: Vec::new(),
             under: None,
             vouched_by: None,
-            stage: 0,
+            progress: Progress::START,
             built: Vec::new(),
             fencing: None,
             ending: None,
-            measures: false,
-            handover: None,
-            preparation: None,
+
             inheritance: inheritance(self, &begin.spec),
             paused: false,
             limit: begin.limit,
             labels: begin.labels.clone(),
-            live: None,
         }
     }
 
@@ -273,10 +271,10 @@ impl State {
         if let Ok(Some(spec)) = with_snapshot_volume(self, &txn.spec) {
             txn.spec = spec;
         }
-        txn.marker = self.marker(txn.id, &txn.spec, txn.stage);
-        txn.live = live::live_of(self, &txn.spec).map(Box::new);
+        txn.marker = self.marker(txn.id, &txn.spec, txn.stage());
+        txn.progress = live::live_of(self, &txn.spec).map_or(Progress::START, |live| Progress::Live(Box::new(live)));
         if let Err(refusal) = self.check_start(&txn) {
-            (txn.marker, txn.live) = (None, None);
+            (txn.marker, txn.progress) = (None, Progress::START);
             self.note(&mut txn, format!("refused: {refusal}"));
             return self.end(turn, txn, Phase::Refused(refusal));
         }
@@ -286,7 +284,7 @@ impl State {
             forget_saves(self, disk);
         }
         match txn.spec.clone() {
-            _ if txn.live.is_some() => stages::begin(self, turn, txn),
+            _ if txn.live().is_some() => stages::begin(self, turn, txn),
             Spec::DeleteDisk { disk } => self.commit_delete(turn, txn, disk),
             Spec::Garbage(order) => self.commit_garbage_order(turn, txn, order),
             Spec::Domain(change) => self.start_domain_change(turn, txn, &change),
@@ -302,7 +300,7 @@ impl State {
             | Spec::RepairProjection { .. } => self.commit_metadata_change(turn, txn),
             Spec::FlattenDisk { disk } if self.flattens_nothing(&txn) => self.commit_unchanged(turn, txn, disk),
             _ => {
-                txn.preparation = first_preparation(self, &txn);
+                txn.progress = first_preparation(self, &txn).map_or(Progress::START, Progress::Preparing);
                 self.start_stage(turn, txn);
             }
         }
@@ -312,7 +310,7 @@ impl State {
     pub(in crate::apply) fn start_stage(&mut self, turn: &mut ApplyContext, txn: Txn) {
         match self.shape(&txn) {
             Shape::Job(shape) => self.start_job(turn, txn, shape),
-            Shape::InPlace { .. } if txn.live.is_some() => self.start_step(turn, txn),
+            Shape::InPlace { .. } if txn.live().is_some() => self.start_step(turn, txn),
             Shape::InPlace { .. } => {
                 self.forget_hash_of_written(&txn);
                 self.start_step(turn, txn);
@@ -329,7 +327,7 @@ impl State {
     pub(crate) fn check_start(&self, txn: &Txn) -> Result<(), Refusal> {
         check_limit(self, txn)?;
         check_labels(&txn.labels)?;
-        if let Some(live) = &txn.live {
+        if let Some(live) = txn.live() {
             return live::check_start(self, txn, live);
         }
         leases::check_start(self, txn)?;

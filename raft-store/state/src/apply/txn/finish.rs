@@ -24,6 +24,7 @@ use crate::tables::garbage::Place;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Preparation;
+use crate::tables::txn::Progress;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::work::Attempt;
@@ -52,7 +53,9 @@ impl State {
         txn.job = None;
         txn.fencing = None;
         txn.ending = None;
-        txn.preparation = None;
+        if txn.preparation().is_some() {
+            txn.progress = Progress::START;
+        }
         txn.paused = false;
         self.put_txn(txn);
     }
@@ -106,7 +109,7 @@ impl State {
             return self.defer_abort(id, refusal);
         }
         // If reading the size failed, keep the original reason for the abort.
-        let refusal = txn.ending.clone().filter(|_| txn.measures).unwrap_or(refusal);
+        let refusal = txn.ending.clone().filter(|_| txn.is_measuring()).unwrap_or(refusal);
         self.close_attempt(turn, owner, &format!("transaction {id} was aborted: {}", refusal.message), leaves_names);
         let Some(mut txn) = self.txns.get(&id).cloned() else { return };
         if let Some(domain) = self.arriving_for(&txn) {
@@ -145,7 +148,7 @@ impl State {
                 Refusal::new(Class::Precondition, Reason::TxnEnding, message).hint(format!("sdm txn watch {id}"))
             );
         }
-        if txn.measures {
+        if txn.is_measuring() {
             // The client may repeat a request whose outcome it did not learn.
             return Ok(Reply::Txn(id));
         }
@@ -176,25 +179,25 @@ impl State {
             return self.abort(turn, id, refusal, false);
         }
         // A repair changes nothing that a guest sees, so an abort that waited for the worker's report still applies.
-        if let (Some(Preparation::RepairRefcounts), Some(ending)) = (txn.preparation, txn.ending.clone()) {
+        if let (Some(Preparation::RepairRefcounts), Some(ending)) = (txn.preparation(), txn.ending.clone()) {
             return self.abort(turn, id, ending, true);
         }
         if let Err(refusal) = self.check_commit(&txn, volumes) {
             return self.abort(turn, id, refusal, true);
         }
-        if txn.live.is_some() {
+        if txn.live().is_some() {
             return stages::built(self, turn, txn, attempt, volumes);
         }
-        if txn.preparation == Some(Preparation::VerifyHash) {
+        if txn.preparation() == Some(Preparation::VerifyHash) {
             return self.finish_verification(turn, txn);
         }
-        if txn.preparation == Some(Preparation::InitLeases) {
+        if txn.preparation() == Some(Preparation::InitLeases) {
             return leases_initialized(self, turn, txn);
         }
-        if txn.is_merge_in_place() && txn.stage == 0 {
+        if txn.is_merge_in_place() && txn.stage() == 0 {
             return self.merged_in_place(turn, txn, attempt, volumes);
         }
-        if txn.stage + 1 < self.stages(&txn.spec) {
+        if txn.stage() + 1 < self.stages(&txn.spec) {
             return self.next_stage(turn, txn, attempt, volumes);
         }
         if let Spec::Domain(change) = txn.spec.clone() {
@@ -204,7 +207,7 @@ impl State {
         let outcome = match txn.spec.clone() {
             Spec::CreateDomain { name, path, local, .. } => self.commit_domain(id, attempt, name, path, local),
             Spec::ResizeDisk { disk, size } => {
-                let wanted = Some(size).filter(|_| txn.measures);
+                let wanted = Some(size).filter(|_| txn.is_measuring());
                 self.commit_resize(turn, disk, wanted, volumes)
             }
             Spec::AcceptVolume { disk, .. } => self.commit_acceptance(turn, &mut txn, disk, volumes),
@@ -258,7 +261,7 @@ impl State {
         }
         // Writes to a published file or to domain metadata cannot be undone, so the catalog must follow.
         let stands = matches!(txn.spec, Spec::Domain(_)) || matches!(self.shape(txn), Shape::InPlace { .. });
-        if !stands || txn.preparation.is_some() {
+        if !stands || txn.preparation().is_some() {
             self.check_token_valid(txn)?;
         }
         // Only a bug can change the catalog under our locks; detect that before anything becomes visible. An

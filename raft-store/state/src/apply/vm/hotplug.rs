@@ -35,7 +35,7 @@ fn has_lockspace(state: &State, disk: DiskId) -> bool {
 pub(in crate::apply) fn commit(state: &mut State, txn: &Txn, change: &VmChange) -> Outcome {
     let (vm, disk) = (change.vm(), change.disk());
     let own = disk.and_then(|disk| state.attachments_of(disk).find(|attachment| attachment.vm() == Some(vm)));
-    let (attachment, worker) = (own.map(|attachment| attachment.token), txn.live.as_ref().map(|live| live.worker));
+    let (attachment, worker) = (own.map(|attachment| attachment.token), txn.live().map(|live| live.worker));
     if let VmChange::Unplug { disk, .. } = change {
         remove_disk(state, vm, *disk);
     }

@@ -54,10 +54,10 @@ impl State {
         self.txn_of(owner)
             .and_then(|id| self.txns.get(&id))
             // Reading a size changes nothing, so it needs no fencing.
-            .is_some_and(|txn| match txn.preparation {
+            .is_some_and(|txn| match txn.preparation() {
                 Some(preparation) => preparation == Preparation::RepairRefcounts,
-                None if txn.live.is_some() => txn.needs_result(),
-                None => txn.spec.is_in_place() && !txn.reads_catalog() && !txn.measures,
+                None if txn.live().is_some() => txn.needs_result(),
+                None => txn.spec.is_in_place() && !txn.reads_catalog() && !txn.is_measuring(),
             })
     }
 

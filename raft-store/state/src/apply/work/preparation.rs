@@ -6,6 +6,7 @@ use crate::feature_level::LEVEL_8;
 use crate::state::State;
 use crate::tables::catalog::Volume;
 use crate::tables::txn::Preparation;
+use crate::tables::txn::Progress;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::work::Owner;
@@ -25,7 +26,7 @@ pub(in crate::apply) fn first_preparation(state: &State, txn: &Txn) -> Option<Pr
 pub(crate) fn hashed_volume<'s>(state: &'s State, txn: &Txn) -> Option<(DiskId, &'s Volume)> {
     match txn.spec {
         Spec::AcceptVolume { disk, volume } => Some((disk, state.volumes.get(&volume)?)),
-        Spec::DeleteSnapshot { disk, volume, .. } if txn.preparation == Some(Preparation::VerifyHash) => {
+        Spec::DeleteSnapshot { disk, volume, .. } if txn.preparation() == Some(Preparation::VerifyHash) => {
             Some((disk, state.child_in_chain(disk, volume)?))
         }
         _ => None,
@@ -36,15 +37,15 @@ pub(crate) fn hashed_volume<'s>(state: &'s State, txn: &Txn) -> Option<(DiskId, 
 fn frozen_leaf<'s>(state: &'s State, txn: &Txn) -> Option<&'s Volume> {
     match txn.spec {
         // QEMU keeps the refcounts of a leaf that it has open.
-        Spec::CreateSnapshot { disk, .. } if txn.live.is_none() => state.chain(disk).last(),
-        Spec::CloneLinked { disk, .. } if txn.stage + 1 < state.stages(&txn.spec) => state.chain(disk).last(),
+        Spec::CreateSnapshot { disk, .. } if txn.live().is_none() => state.chain(disk).last(),
+        Spec::CloneLinked { disk, .. } if txn.stage() + 1 < state.stages(&txn.spec) => state.chain(disk).last(),
         _ => None,
     }
 }
 
 /// The leaf whose refcounts the transaction's current step rebuilds.
 pub(crate) fn repaired_volume<'s>(state: &'s State, txn: &Txn) -> Option<&'s Volume> {
-    frozen_leaf(state, txn).filter(|_| txn.preparation == Some(Preparation::RepairRefcounts))
+    frozen_leaf(state, txn).filter(|_| txn.preparation() == Some(Preparation::RepairRefcounts))
 }
 
 impl State {
@@ -53,11 +54,11 @@ impl State {
         if refusal.reason != Reason::Qcow2Dirty || self.meta.feature_level < LEVEL_8 {
             return false;
         }
-        let txn = self.txns.get(&id).filter(|txn| txn.preparation.is_none());
+        let txn = self.txns.get(&id).filter(|txn| txn.preparation().is_none());
         let Some(leaf) = txn.and_then(|txn| frozen_leaf(self, txn)).cloned() else { return false };
         self.close_attempt(turn, Owner::Step(id), &refusal.message.to_string(), true);
         let Some(mut txn) = self.txns.get(&id).cloned() else { return false };
-        txn.preparation = Some(Preparation::RepairRefcounts);
+        txn.progress = Progress::Preparing(Preparation::RepairRefcounts);
         self.note(&mut txn, format!("volume {} was not closed properly; rebuilding its refcounts first", leaf.id));
         self.put_volume(leaf.without_checksums());
         self.put_txn(txn);
@@ -70,7 +71,7 @@ impl State {
         if let Some(job) = txn.job.take() {
             self.remove_job(job);
         }
-        txn.preparation = None;
+        txn.progress = Progress::START;
         self.note(&mut txn, "the volume to merge into matches its recorded hash");
         self.start_stage(turn, txn);
     }

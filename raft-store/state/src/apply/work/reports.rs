@@ -365,7 +365,7 @@ impl State {
         // Writes of an earlier attempt may still reach storage.
         let is_unsettled = self.work_of(owner).is_some_and(|work| work.is_unsettled());
         let is_in_use = refusal.reason == Reason::VolumeInUse;
-        let measures = self.txns.get(&txn).is_some_and(|txn| txn.measures);
+        let measures = self.txns.get(&txn).is_some_and(|txn| txn.is_measuring());
         let is_stale = is_in_use && self.may_meet_stale_locks(owner, worker);
         if is_unsettled || is_stale || refusal.reason == Reason::VolumeShared || (is_in_use && measures) {
             let who = self.worker_label(worker);
@@ -477,7 +477,7 @@ impl State {
         self.put_work(owner, work);
         let Some(txn) = self.txn_of(owner) else { return };
         // Releasing a domain is retried, because the release is itself the abort.
-        let measures = self.txns.get(&txn).is_some_and(|txn| txn.measures);
+        let measures = self.txns.get(&txn).is_some_and(|txn| txn.is_measuring());
         let ends = |txn: &&Txn| !txn.gives_back() && (!measures || measure_attempts_exhausted);
         let ending = self.txns.get(&txn).filter(ends).and_then(|txn| txn.ending.clone());
         if let Some(ending) = ending {

@@ -190,7 +190,7 @@ impl Txn {
     /// The current stage, if the transaction is live and running.
     #[must_use]
     pub fn live_stage(&self) -> Option<Stage> {
-        self.live.as_ref().filter(|_| matches!(self.phase, Phase::Running)).map(|live| live.stage)
+        self.live().filter(|_| matches!(self.phase, Phase::Running)).map(|live| live.stage)
     }
 
     /// Whether the transaction is in a live stage that only a worker's result ends.

@@ -1,6 +1,7 @@
 //! Transactions: the specification, phase and history of each metadata operation. Finished ones are kept so that a
 //! retried request id gets the same result. `spec` lists the operations, `domain_spec` and `gc_spec` hold those on
-//! domains and garbage, and `live` the stages on a running VM.
+//! domains and garbage, and `live` the stages on a running VM. `description` states the facts of each operation,
+//! `progress` how far a transaction has come, and `stored` the encoding of its row.
 //!
 //! ```text
 //!            locks free                 report of the winning attempt
@@ -13,15 +14,16 @@
 pub mod domain_spec;
 pub mod gc_spec;
 pub mod live;
+mod progress;
 mod spec;
+mod stored;
 
+pub use progress::Progress;
 pub use spec::Spec;
 
 use crate::tables::catalog::Format;
-use crate::tables::domain_catalog::Handover;
 use crate::tables::labels::Labels;
 use crate::tables::throttle::Rate;
-use crate::tables::txn::live::Live;
 use crate::tables::work::VolumeResult;
 use crate::tables::work::Work;
 use sdm_proto::ids::DiskId;
@@ -179,8 +181,8 @@ pub struct Event {
 ///    └──────────┴──▶ Refused             Aborted
 /// ```
 ///
-/// A running transaction does its `stage`s in order. Each stage has one [`Work`] (`step` or `job`), and a
-/// `preparation` can come before the first. The work goes through these states:
+/// A running transaction does its stages in order. Each stage has one [`Work`] (`step` or `job`), and a
+/// preparation can come before the first; [`Progress`] says which. The work goes through these states:
 ///
 /// ```text
 ///     ┌──────────── failed or stopped; retry after a pause ─────────────┐
@@ -199,12 +201,13 @@ pub struct Event {
 /// |---|---|
 /// | an attempt writes in place, or the work is pinned | It is saved in `ending` and applied after the worker reports or is fenced. Work that has finished by then commits. |
 /// | an earlier attempt may still hold the storage lease | It is saved in `ending` and applied after a later attempt has held the lease. |
-/// | a resize attempt ended without a result | It is saved in `ending`, and `measures` is set: one more attempt reads the size. The resize commits if the disk grew. |
+/// | a resize attempt ended without a result | It is saved in `ending`, and one more attempt reads the size. The resize commits if the disk grew. |
 /// | the second stage of a merge in place has started | The stage is retried. It ends early only if the header is unchanged, a volume is missing, or the domain is forgotten. |
 /// | a [live](live) stage needs a result | It is saved in `ending`, and the worker cancels the stage if it still can. Its result decides. |
 /// | a domain attach has taken the domain | It is saved in `ending`, and the transaction first returns the domain. |
 /// | a domain is already leaving the catalog | It is refused. |
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+#[serde(try_from = "stored::StoredTxn")]
 pub struct Txn {
     /// The request's id.
     pub id: TxnId,
@@ -223,7 +226,6 @@ pub struct Txn {
     /// In which entry it began.
     pub began_index: u64,
     /// Wall clock of the member that took the request, milliseconds since 1970; shown, never compared.
-    #[serde(default)]
     pub began_unix_ms: u64,
     /// When it got its outcome; 0 before.
     pub finished_ms: u64,
@@ -239,69 +241,38 @@ pub struct Txn {
     /// Its job, if it has one.
     pub job: Option<u64>,
     /// Attempts that its step or job took; set when it finishes.
-    #[serde(default)]
     pub attempts: u32,
     /// The error of the last failed attempt.
-    #[serde(default)]
     pub last_error: Option<Text>,
     /// What happened, oldest first.
     pub history: Vec<Event>,
     /// The token of the client lock under which the transaction began. The transaction uses that session's locks,
     /// unless it takes its own and the token only vouches for them.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub under: Option<Token>,
     /// The client's lock set, if the transaction also takes its own locks. It must still be held when those are granted
     /// and at commit.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vouched_by: Option<u64>,
-    /// The current stage, from 0. Each stage builds one placement.
-    #[serde(default, skip_serializing_if = "is_first_stage")]
-    pub stage: u32,
-    /// What the stages before it built.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub progress: Progress,
+    /// What the earlier stages built.
     pub built: Vec<Built>,
     /// Set while a lost worker may still write in place.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fencing: Option<Fencing>,
     /// A pending abort, applied once no worker can write in place.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ending: Option<Refusal>,
-    /// Set while the only remaining work is to read the disk's size.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub measures: bool,
-    /// How far the catalog of a domain that is detached or attached has been written or read.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub handover: Option<Handover>,
-    /// Set while the current step or job is a preparation.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub preparation: Option<Preparation>,
     /// The placement that the stage before the last one built. Recorded from level 8 on.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub earlier_placement: Option<PlacementId>,
     /// How many orphans an audit turned into garbage. Recorded from level 8 on.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adopted_orphans: Option<u64>,
     /// Set from level 8 on, if the transaction builds on existing volumes.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inheritance: Option<Inheritance>,
     /// Whether its job is paused. Like the limit, it is kept here because the job may not exist yet.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
     /// The rate limit of its job.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<Rate>,
     /// The labels of the disk that it creates.
-    #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
-    /// Set if it acts on a running VM. `stage` then stays 0.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub live: Option<Box<Live>>,
 }
 
-#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde asks for a reference")]
-fn is_first_stage(stage: &u32) -> bool {
-    *stage == 0
-}
 
 impl Txn {
     /// The user-visible phase name.

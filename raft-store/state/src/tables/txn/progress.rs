@@ -1,0 +1,57 @@
+//! How far a transaction has come.
+
+use crate::tables::domain_catalog::Handover;
+use crate::tables::txn::Preparation;
+use crate::tables::txn::Txn;
+use crate::tables::txn::live::Live;
+
+/// What a transaction's current work is for. A finished transaction keeps its last value, except for a preparation.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Progress {
+    /// A stage of the operation, from 0. Each stage builds at most one placement.
+    Stage(u32),
+    /// Extra work for the first stage.
+    Preparing(Preparation),
+    /// An aborted resize only has to read the disk's size.
+    Measuring,
+    /// The catalog of a domain that is detached or attached is written or read in pieces.
+    Handover(Handover),
+    /// The transaction acts on a running VM, and has the stages of that form.
+    Live(Box<Live>),
+}
+
+impl Progress {
+    pub(crate) const START: Self = Self::Stage(0);
+
+    pub(crate) fn live_mut(&mut self) -> Option<&mut Live> {
+        if let Self::Live(live) = self { Some(live) } else { None }
+    }
+}
+
+impl Txn {
+    /// The number of the current stage. It is 0 for all other kinds of progress.
+    #[must_use]
+    pub fn stage(&self) -> u32 {
+        if let Progress::Stage(stage) = self.progress { stage } else { 0 }
+    }
+
+    #[must_use]
+    pub fn preparation(&self) -> Option<Preparation> {
+        if let Progress::Preparing(preparation) = self.progress { Some(preparation) } else { None }
+    }
+
+    #[must_use]
+    pub fn is_measuring(&self) -> bool {
+        matches!(self.progress, Progress::Measuring)
+    }
+
+    #[must_use]
+    pub fn handover(&self) -> Option<&Handover> {
+        if let Progress::Handover(handover) = &self.progress { Some(handover) } else { None }
+    }
+
+    #[must_use]
+    pub fn live(&self) -> Option<&Live> {
+        if let Progress::Live(live) = &self.progress { Some(live) } else { None }
+    }
+}
