@@ -12,6 +12,7 @@ use sdm_state::tables::throttle::Rate;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::Txn;
+use sdm_state::tables::txn::description::Transfer;
 
 /// The job of a transaction in any phase. `progress` is the live progress that the worker reported, if any.
 pub(crate) fn job(state: &State, txn: &Txn, pace: Pace, progress: Option<v1::JobProgress>) -> v1::Job {
@@ -58,7 +59,7 @@ pub(crate) fn job(state: &State, txn: &Txn, pace: Pace, progress: Option<v1::Job
 }
 
 pub(crate) fn state_name(state: &State, txn: &Txn, pace: Pace) -> &'static str {
-    let exports = matches!(txn.spec, Spec::ExportDisk { .. } | Spec::ExportChain { .. });
+    let exports = txn.spec.describe().transfer == Some(Transfer::Export);
     match job_work(state, txn).map(|work| work.attempt.as_ref()) {
         _ if pace == Pace::Paused => "paused",
         None if matches!(txn.phase, Phase::Waiting { .. }) => "waiting for locks",

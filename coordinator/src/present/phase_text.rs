@@ -10,6 +10,7 @@ use sdm_proto::ids::WorkerId;
 use sdm_proto::refusal::Refusal;
 use sdm_state::State;
 use sdm_state::handback::check_worker_release;
+use sdm_state::immediate_operations;
 use sdm_state::leases;
 use sdm_state::tables::jobs::Job;
 use sdm_state::tables::locks::LockSet;
@@ -17,6 +18,8 @@ use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Preparation;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::Txn;
+use sdm_state::tables::txn::description::Creation;
+use sdm_state::tables::txn::description::Transfer;
 use sdm_state::tables::txn::domain_spec::DomainChange;
 use sdm_state::tables::work::Attempt;
 use sdm_state::tables::work::Owner;
@@ -96,9 +99,9 @@ fn attempted(state: &State, txn: &Txn, attempt: &Attempt) -> String {
         _ if attempt.queued => format!("queued behind other work for worker {worker}"),
         _ if attempt.peer_deadline_ms > 0 => {
             let left = seconds_until(state, attempt.peer_deadline_ms);
-            let other = match &txn.spec {
-                Spec::ExportDisk { .. } | Spec::ExportChain { .. } => "a client to read the data from",
-                _ => "a client to send the file to",
+            let other = match txn.spec.describe().transfer {
+                Some(Transfer::Export) => "a client to read the data from",
+                Some(Transfer::Import) | None => "a client to send the file to",
             };
             format!("waiting up to {left} s for {other} worker {worker}")
         }
@@ -121,7 +124,7 @@ fn attempted(state: &State, txn: &Txn, attempt: &Attempt) -> String {
             }
             None => format!("copying on worker {worker}{durable}"),
         },
-        Spec::DeleteDisk { .. } => format!("deleting on worker {worker}"),
+
         Spec::Noop { .. } => format!("waiting for a report from worker {worker}"),
         Spec::ResizeDisk { .. } => format!("resizing on worker {worker}"),
         Spec::CreateSnapshot { .. } | Spec::RevertSnapshot { .. } => {
@@ -135,7 +138,9 @@ fn attempted(state: &State, txn: &Txn, attempt: &Attempt) -> String {
             format!("linking the chain on worker {worker}")
         }
         Spec::DeleteSnapshot { .. } => format!("merging on worker {worker}{durable}"),
-        _ => format!("{} on worker {worker}{durable}", txn.summary),
+        Spec::SnapshotVm { .. } | Spec::Domain(_) | Spec::Vm(_) | immediate_operations!() => {
+            format!("{} on worker {worker}{durable}", txn.summary)
+        }
     };
     format!("{what}{again}")
 }
@@ -206,13 +211,12 @@ fn join_error(state: &State, txn: &Txn, worker: WorkerId) -> Option<Refusal> {
 fn missing(state: &State, txn: &Txn) -> Option<String> {
     let reached = |suits: &dyn Fn(&Worker) -> bool| state.workers.values().any(suits);
     let domain = |id| (!reached(&|worker| worker.reaches(id))).then(|| format!("domain {}", domain_label(state, id)));
-    match &txn.spec {
-        Spec::CreateDomain { path, .. } => {
+    match txn.spec.describe().creates {
+        Some(Creation::DomainAt(path)) => {
             (!reached(&|worker| worker.is_live() && worker.owns_path(path))).then(|| format!("the path {path}"))
         }
-        Spec::CreateDisk { domain: id, .. } => domain(*id),
-        Spec::Noop { .. } => None,
-        _ => {
+        Some(Creation::DiskIn(id)) => domain(id),
+        None => {
             let job = current_job(state, txn)?;
             job.target.and_then(domain).or_else(|| job.source.and_then(domain))
         }

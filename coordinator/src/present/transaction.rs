@@ -11,8 +11,8 @@ use sdm_state::tables::jobs::Job;
 use sdm_state::tables::txn::Event;
 use sdm_state::tables::txn::Outcome;
 use sdm_state::tables::txn::Phase;
-use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::Txn;
+use sdm_state::tables::txn::description::Transfer;
 use sdm_state::tables::txn::live::Operation;
 use sdm_state::tables::work::Attempt;
 use sdm_state::tables::work::Work;
@@ -143,10 +143,9 @@ fn deadline_ms(state: &State, txn: &Txn, work: Option<&Work>) -> u64 {
 /// The endpoint to which a client connects to send or read the data. `request::ownership` adds the ticket.
 fn transfer(state: &State, txn: &Txn, attempt: &Attempt) -> Option<v1::Transfer> {
     let volumes = &txn.marker.as_ref()?.volumes;
-    let volume = match &txn.spec {
-        Spec::ImportDisk { .. } => volumes.first()?,
-        Spec::ExportDisk { .. } | Spec::ExportChain { .. } => volumes.last()?,
-        _ => return None,
+    let volume = match txn.spec.describe().transfer? {
+        Transfer::Import => volumes.first()?,
+        Transfer::Export => volumes.last()?,
     };
     Some(v1::Transfer {
         address: state.workers.get(&attempt.worker)?.identity.address.clone(),

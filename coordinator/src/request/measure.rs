@@ -94,10 +94,9 @@ async fn measure_now(core: &Core, disk: DiskId, under_guest: bool) {
 
 /// Measures the leaves that a guest writes or has written, before a transaction plans with their sizes.
 pub(crate) async fn before_transaction(core: &Core, state: &State, spec: &Spec, under: Option<Under>) {
-    // These need no sizes, and some already wait for a lock test while the storage hangs.
-    let needs_sizes = !matches!(spec, Spec::Attachment(_) | Spec::DeleteDisk { .. } | Spec::Vm(_));
+    // Some operations that need no sizes already wait for a lock test while the storage hangs.
     let is_live = live::is_live(state, spec);
-    if !needs_sizes || !(is_live || has_unmeasured_disks(state)) {
+    if spec.describe().ignores_sizes || !(is_live || has_unmeasured_disks(state)) {
         return;
     }
     let Ok(plan) = state.dry_run(spec, under) else { return };

@@ -8,8 +8,6 @@ use crate::state::State;
 use crate::tables::members::FEATURE_LEVEL_MAX;
 use crate::tables::restore::Reconcile;
 use crate::tables::runs::RunRequest;
-use crate::tables::txn::Spec;
-use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::work::Report;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -24,37 +22,19 @@ pub const LEVEL_8: u32 = 8;
 /// The level of release 0.3.
 pub const LEVEL_9: u32 = 9;
 
-/// Whether an operation, apart from the options of its request, came with level 8.
-fn is_level_8(spec: &Spec) -> bool {
-    match spec {
-        Spec::AcceptVolume { .. }
-        | Spec::ImportDisk { file_size: 0, .. }
-        | Spec::ExportChain { format: Some(_), .. }
-        | Spec::Throttle(_)
-        | Spec::LabelDisk { .. }
-        | Spec::ChangeSetting { .. }
-        | Spec::SnapshotVm { .. }
-        | Spec::Vm(_)
-        | Spec::Domain(DomainChange::EnableSanlock { .. } | DomainChange::DisableSanlock { .. }) => true,
-        Spec::Domain(DomainChange::Attach(attach)) if attach.contents.sanlock.is_some() => true,
-        Spec::CreateDomain { ownership, .. } => !ownership.is_default(),
-        _ => spec.adoption().is_some(),
-    }
-}
-
 impl Command {
     /// The lowest feature level that accepts this command.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
         match self {
             Self::Run { request: RunRequest::ReportGuest { .. }, .. } => LEVEL_9,
-            Self::Begin(begin) if !begin.spec.freeze_options().is_default() => LEVEL_9,
-            Self::Begin(begin) if matches!(begin.spec, Spec::ResolveDisk { .. }) => LEVEL_9,
+
             Self::Run { request: RunRequest::ReportChain(_), .. } => LEVEL_9,
             Self::Certificates(change) if change.has_issuer() => LEVEL_9,
-            Self::Begin(begin) if begin.limit.is_some() || !begin.labels.is_empty() || is_level_8(&begin.spec) => {
-                LEVEL_8
+            Self::Begin(begin) if begin.limit.is_some() || !begin.labels.is_empty() => {
+                begin.spec.describe().level.max(LEVEL_8)
             }
+            Self::Begin(begin) => begin.spec.describe().level,
             Self::ReportUnreachable { .. } => LEVEL_9,
             Self::Reconcile(Reconcile::AdoptDisk(_))
             | Self::ReportAttempt { report: Report::Images(_) | Report::Live(_), .. }

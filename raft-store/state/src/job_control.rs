@@ -4,7 +4,6 @@
 use crate::state::State;
 use crate::tables::throttle::Rate;
 use crate::tables::txn::Phase;
-use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::live::Stage;
 use crate::tables::work::Owner;
@@ -45,21 +44,8 @@ impl Txn {
     /// The id of the job that the transaction has, will have or had.
     #[must_use]
     pub fn job_id(&self) -> Option<u64> {
-        let moves_data = matches!(
-            self.spec,
-            Spec::CreateDisk { preallocated: true, .. }
-                | Spec::ImportDisk { .. }
-                | Spec::ExportDisk { .. }
-                | Spec::ExportChain { .. }
-                | Spec::MoveDisk { .. }
-                | Spec::CopyDisk { .. }
-                | Spec::ConvertDisk { .. }
-                | Spec::FlattenDisk { .. }
-                | Spec::DeleteSnapshot { .. }
-                | Spec::AcceptVolume { .. }
-        );
         // A job takes the id of its transaction's lock set, which is the index of the same entry.
-        self.job.or(moves_data.then_some(self.began_index))
+        self.job.or(self.spec.describe().moves_data.then_some(self.began_index))
     }
 }
 

@@ -1,8 +1,9 @@
 //! Derives from the state which lockspaces a worker joins, which storage lease a piece of work needs, and whether
 //! sanlock can fence a lost worker.
 
-use crate::apply::repaired_volume;
 use crate::plan::live_merge::Merge;
+use crate::plan::volumes::in_place_volume;
+use crate::plan::volumes::repaired_volume;
 use crate::runs;
 use crate::runs::fencing::covering_leases;
 use crate::state::State;
@@ -102,11 +103,7 @@ impl Txn {
     /// The setting with which this transaction turns SANLock on.
     #[must_use]
     pub fn enables_sanlock(&self) -> Option<Sanlock> {
-        match &self.spec {
-            Spec::Domain(DomainChange::EnableSanlock { sanlock, .. }) => Some(*sanlock),
-            Spec::Domain(DomainChange::Attach(attach)) => attach.contents.sanlock,
-            _ => None,
-        }
+        self.spec.describe().sanlock
     }
 
     /// Whether the transaction has initialized a lockspace that the workers are to join.
@@ -199,13 +196,15 @@ pub fn needed_lockspace(state: &State, owner: Owner) -> Option<Lockspace<'_>> {
         Owner::Describe(domain) => enabled(state, domain),
         Owner::Step(id) => {
             let txn = state.txns.get(&id)?;
-            match &txn.spec {
-                _ if txn.preparation() == Some(Preparation::InitLeases) || txn.reads_catalog() => None,
-                // Reading a size needs the lease only as proof that an earlier writer has stopped.
-                _ if txn.is_measuring() && !txn.step.as_ref()?.must_take_lease => None,
-                Spec::Domain(change) => new_lockspace(state, txn).or_else(|| enabled(state, change.domain())),
-                _ => enabled(state, state.placements.get(&written_volume(state, txn)?.0)?.domain),
+            // Reading a size needs the lease only as proof that an earlier writer has stopped.
+            let only_measures = txn.is_measuring() && !txn.step.as_ref()?.must_take_lease;
+            if txn.preparation() == Some(Preparation::InitLeases) || txn.reads_catalog() || only_measures {
+                return None;
             }
+            if let Spec::Domain(change) = &txn.spec {
+                return new_lockspace(state, txn).or_else(|| enabled(state, change.domain()));
+            }
+            enabled(state, state.placements.get(&written_volume(state, txn)?.0)?.domain)
         }
         Owner::Job(_) | Owner::Deletion(_) | Owner::Projection(_) => None,
     }
@@ -213,20 +212,16 @@ pub fn needed_lockspace(state: &State, owner: Owner) -> Option<Lockspace<'_>> {
 
 /// The volume that the transaction changes in place.
 fn written_volume(state: &State, txn: &Txn) -> Option<(PlacementId, VolumeId)> {
-    let (disk, volume) = match txn.spec {
+    let volume = match txn.live() {
         // Once QEMU is gone, a worker restores the backing name that a merge may have changed.
-        Spec::DeleteSnapshot { disk, .. } if matches!(txn.live_stage(), Some(Stage::Pull | Stage::Commit)) => {
-            txn.live()?.run_ended?;
-            (disk, Merge::of(state, txn)?.rebased()?)
+        Some(live) if live.run_ended.is_some() && matches!(txn.live_stage(), Some(Stage::Pull | Stage::Commit)) => {
+            Merge::of(state, txn)?.rebased()?
         }
         // QEMU holds the lease.
-        _ if txn.live().is_some() => return None,
-        Spec::ResizeDisk { disk, .. } => (disk, state.chain(disk).last()?),
-        Spec::DeleteSnapshot { disk, volume, in_place: true } => (disk, state.child_in_chain(disk, volume)?),
-        Spec::CreateSnapshot { disk, .. } | Spec::CloneLinked { disk, .. } => (disk, repaired_volume(state, txn)?),
-        _ => return None,
+        Some(_) => return None,
+        None => in_place_volume(state, &txn.spec).or_else(|| repaired_volume(state, txn))?,
     };
-    Some((state.disks.get(&disk)?.placement, volume.id))
+    Some((state.disks.get(&txn.spec.describe().disk?)?.placement, volume.id))
 }
 
 /// The lease of an attempt that is assigned to this worker now.
@@ -342,10 +337,8 @@ pub fn check_joinable(state: &State, lockspace: Lockspace<'_>) -> Result<(), Ref
 
 /// Refuses a transaction that needs a lease which no worker can take.
 pub(crate) fn check_start(state: &State, txn: &Txn) -> Result<(), Refusal> {
-    let domain = match &txn.spec {
-        Spec::Domain(DomainChange::Rename { domain, .. } | DomainChange::Detach { domain }) => Some(*domain),
-        _ => written_volume(state, txn).and_then(|(placement, _)| state.domain_of_placement(placement)),
-    };
+    let written = || state.domain_of_placement(written_volume(state, txn)?.0);
+    let domain = txn.spec.describe().leased_domain.or_else(written);
     let needed = new_lockspace(state, txn).or_else(|| enabled(state, domain?));
     // A failure to join a lockspace that is off is left over from an earlier try.
     let may_try = |off| joiners(state, off).any(|worker| worker.takes_work() && !worker.ignores_limits);

@@ -23,7 +23,6 @@ use sdm_state::runs::run_of_disk;
 use sdm_state::tables::attachments::AttachmentChange;
 use sdm_state::tables::locks::LockSet;
 use sdm_state::tables::locks::Owner;
-use sdm_state::tables::runs::VmChange;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::workers::Worker;
 use std::time::Duration;
@@ -123,22 +122,8 @@ fn may_hide_locks(worker: &Worker, domain: DomainId) -> bool {
 /// # Errors
 /// VOLUME_IN_USE.
 pub(crate) async fn require_no_hidden_writer(core: &Core, state: &State, spec: &Spec) -> Result<(), Refusal> {
-    let disk = match spec {
-        Spec::Attachment(AttachmentChange::Attach { disk, .. })
-        | Spec::Vm(VmChange::Plug { disk, .. })
-        | Spec::CloneLinked { disk, snapshot: None, .. }
-        | Spec::ConvertDisk { disk, .. }
-        | Spec::CopyDisk { disk, snapshot: None, .. }
-        | Spec::CreateSnapshot { disk, .. }
-        | Spec::DeleteSnapshot { disk, .. }
-        | Spec::ExportChain { disk, snapshot: None, .. }
-        | Spec::ExportDisk { disk }
-        | Spec::FlattenDisk { disk }
-        | Spec::MoveDisk { disk, .. }
-        | Spec::ResizeDisk { disk, .. }
-        | Spec::RevertSnapshot { disk, .. } => *disk,
-        _ => return Ok(()),
-    };
+    let description = spec.describe();
+    let Some(disk) = description.leaf_use.and(description.disk) else { return Ok(()) };
     // No guest writes a template, and the writer of a run's disk is known.
     let row = state.disks.get(&disk).filter(|row| !row.template && run_of_disk(state, disk).is_none());
     let Some(domain) = row.and_then(|row| state.domain_of(row)).map(|domain| domain.id) else { return Ok(()) };

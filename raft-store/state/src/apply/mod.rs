@@ -26,8 +26,6 @@ pub(crate) mod writes;
 pub use cluster::restore::RestoreAs;
 pub use domain::ovirt_adoption::AdoptionPreview;
 pub use domain::ovirt_adoption::ImageFate;
-pub(crate) use work::preparation::hashed_volume;
-pub(crate) use work::preparation::repaired_volume;
 
 use crate::apply::cluster::certificates::change_certificates;
 use crate::apply::disk::digests::record_digests;

@@ -7,7 +7,7 @@ use crate::job_control::job_of;
 use crate::leases;
 use crate::state::State;
 use crate::tables::locks::Owner as LockOwner;
-use crate::tables::txn::Spec;
+use crate::tables::txn::description::Transfer;
 use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
 use crate::tables::work::Work;
@@ -138,7 +138,7 @@ impl State {
         let exports = self
             .txn_of(owner)
             .and_then(|id| self.txns.get(&id))
-            .is_some_and(|txn| matches!(txn.spec, Spec::ExportDisk { .. } | Spec::ExportChain { .. }));
+            .is_some_and(|txn| txn.spec.describe().transfer == Some(Transfer::Export));
         if exports {
             let message = format!("no client read the disk's data for {seconds} s");
             return Refusal::new(Class::Aborted, Reason::ReaderGone, message)

@@ -9,8 +9,8 @@ use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::catalog::Volume;
 use crate::tables::runs::VmChange;
-use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
+use crate::tables::txn::description::LiveForm;
 use crate::tables::txn::live::FreezeOptions;
 use crate::tables::txn::live::Stage;
 use crate::tables::work::Attempt;
@@ -77,24 +77,27 @@ impl State {
             volume: None,
             recorded: Vec::new(),
             size: 0,
-            freeze: txn.spec.asks_for_freeze(),
-            freeze_options: txn.spec.freeze_options(),
+            freeze: false,
+            freeze_options: FreezeOptions::default(),
             force: false,
             device: String::new(),
             bus: String::new(),
         };
-        match &txn.spec {
-            Spec::ResizeDisk { size, .. } => order.size = *size,
-            Spec::DeleteSnapshot { volume, .. } => {
-                order.volume = Some(*volume);
+        match txn.spec.describe().live? {
+            LiveForm::Snapshot { freeze, options, .. } => (order.freeze, order.freeze_options) = (freeze, options),
+            LiveForm::Growth { size, .. } => order.size = size,
+            LiveForm::Merge { volume, .. } => {
+                order.volume = Some(volume);
                 // An earlier attempt's job may have changed all but the source.
                 let written = live.before_job.iter().filter(|_| !order.repeated);
                 let source = Merge::of(self, txn).map(|merge| merge.source_and_target().0);
                 order.recorded = written.chain(source).filter(|row| row.has_checksum()).cloned().collect();
             }
-            Spec::Vm(VmChange::Stop { force, .. }) => order.force = *force,
-            Spec::Vm(VmChange::Plug { device, bus, .. }) => (order.device, order.bus) = (device.clone(), bus.clone()),
-            _ => {}
+            LiveForm::Vm(VmChange::Stop { force, .. }) => order.force = *force,
+            LiveForm::Vm(VmChange::Plug { device, bus, .. }) => {
+                (order.device, order.bus) = (device.clone(), bus.clone())
+            }
+            LiveForm::Move { .. } | LiveForm::Vm(VmChange::Unplug { .. }) => {}
         }
         Some(Order::Live(Box::new(order)))
     }

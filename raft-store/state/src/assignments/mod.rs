@@ -79,8 +79,8 @@ impl State {
     fn assignment(&self, worker: WorkerId, owner: Owner, paces: &Paces<'_>) -> Option<Assignment> {
         let attempt = self.work_of(owner)?.sent_attempt()?;
         let (txn, order) = match owner {
-            Owner::Step(txn) => (txn, self.step_order(txn, attempt)?),
-            Owner::Job(job) => (self.jobs.get(&job)?.txn, self.job_order(worker, job, attempt)?),
+            Owner::Step(txn) => (txn, self.txn_order(worker, txn, attempt)?),
+            Owner::Job(job) => { let txn = self.jobs.get(&job)?.txn; (txn, self.txn_order(worker, txn, attempt)?) }
             Owner::Deletion(garbage) => (self.garbage.get(&garbage)?.txn, self.deletion_order(garbage)?),
             Owner::Describe(domain) => (TxnId::default(), self.describe_order(domain)?),
             Owner::Projection(placement) => self.project_order(placement)?,

@@ -6,8 +6,10 @@ use super::From;
 use super::NewPlacement;
 use super::Order;
 use super::Target;
-use crate::apply::hashed_volume;
-use crate::apply::repaired_volume;
+use crate::blueprint_operations;
+use crate::immediate_operations;
+use crate::plan::volumes::hashed_volume;
+use crate::plan::volumes::repaired_volume;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Format;
@@ -37,11 +39,23 @@ impl State {
         })
     }
 
-    pub(super) fn step_order(&self, txn: TxnId, attempt: &Attempt) -> Option<Order> {
+    pub(super) fn txn_order(&self, worker: WorkerId, txn: TxnId, attempt: &Attempt) -> Option<Order> {
         let cluster = self.cluster_id();
         let txn = self.txns.get(&txn)?;
+        if let Some((disk, volume)) = hashed_volume(self, txn) {
+            let placement = self.placements.get(&self.disks.get(&disk)?.placement)?;
+            let is_accepted = matches!(txn.spec, Spec::AcceptVolume { .. });
+            return Some(Order::Hash {
+                target: self.target(placement.domain)?,
+                placement: placement.id,
+                made_by: placement.token,
+                volume: if is_accepted { volume.clone().without_checksums() } else { volume.clone() },
+            });
+        }
+        if txn.live().is_some() {
+            return self.live_order(txn, attempt);
+        }
         match &txn.spec {
-            _ if txn.live().is_some() => self.live_order(txn, attempt),
             Spec::Domain(change) if txn.preparation() == Some(Preparation::InitLeases) => {
                 let target = match change {
                     DomainChange::Attach(at) => Target { domain: at.domain, path: at.path.clone(), local: at.local },
@@ -50,7 +64,7 @@ impl State {
                 Some(Order::InitLeases {
                     target,
                     io_timeout_s: txn.enables_sanlock()?.io_timeout_s,
-                    adoption: txn.spec.adoption(),
+                    adoption: txn.spec.describe().adoption,
                 })
             }
             Spec::CreateDomain { name, path, local, ownership } => Some(Order::CreateDomain {
@@ -59,7 +73,7 @@ impl State {
                 name: name.to_string(),
                 dot_name: attempt.token.dot_name(cluster),
             }),
-            Spec::CreateDisk { domain, description, .. } => {
+            Spec::CreateDisk { domain, description, preallocated: false, .. } => {
                 let blueprint = self.blueprint(txn)?;
                 let new = NewPlacement {
                     disk_description: description.clone(),
@@ -120,24 +134,6 @@ impl State {
                 adoption: attach.adoption,
             }),
             Spec::Noop { .. } | Spec::Domain(DomainChange::EnableSanlock { .. }) => Some(Order::Noop),
-            _ => self.build_order(attempt.worker, txn, attempt),
-        }
-    }
-
-    pub(super) fn job_order(&self, worker: WorkerId, job: u64, attempt: &Attempt) -> Option<Order> {
-        let txn = self.txns.get(&self.jobs.get(&job)?.txn)?;
-        if let Some((disk, volume)) = hashed_volume(self, txn) {
-            let placement = self.placements.get(&self.disks.get(&disk)?.placement)?;
-            let is_accepted = matches!(txn.spec, Spec::AcceptVolume { .. });
-            return Some(Order::Hash {
-                target: self.target(placement.domain)?,
-                placement: placement.id,
-                made_by: placement.token,
-                volume: if is_accepted { volume.clone().without_checksums() } else { volume.clone() },
-            });
-        }
-        match &txn.spec {
-            _ if txn.live().is_some() => self.live_order(txn, attempt),
             Spec::ImportDisk { name, domain, format, file_size, allocated_bytes } => {
                 let marker = txn.marker.as_ref()?;
                 let disk = marker.disk?;
@@ -189,7 +185,8 @@ impl State {
                 })
             }
             Spec::MoveDisk { disk, to } => self.move_order(worker, attempt, *disk, *to),
-            _ => self.build_order(worker, txn, attempt),
+            Spec::AcceptVolume { .. } | Spec::Domain(_) | Spec::Vm(_) | immediate_operations!() => None,
+            blueprint_operations!() => self.build_order(worker, txn, attempt),
         }
     }
 

@@ -9,6 +9,7 @@ use crate::plan::work_kind::Shape;
 use crate::state::State;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
+use crate::tables::txn::description::LiveForm;
 use crate::tables::txn::live::Live;
 use crate::tables::txn::live::Operation;
 
@@ -41,9 +42,11 @@ fn actions(state: &State, spec: &Spec, live: &Live) -> (Vec<String>, usize) {
     let vm = format!("VM {} on host {}", live.label(), state.worker_label(live.worker));
     match (live.operation, spec) {
         (Operation::Snapshot, _) => {
-            let freeze = match spec {
-                Spec::SnapshotVm { freeze: false, .. } => "without freezing its file systems",
-                _ if spec.freeze_options().required => "but only if its guest agent freezes its file systems",
+            let freeze = match spec.describe().live {
+                Some(LiveForm::Snapshot { freeze: false, .. }) => "without freezing its file systems",
+                Some(LiveForm::Snapshot { options, .. }) if options.required => {
+                    "but only if its guest agent freezes its file systems"
+                }
                 _ => "with its file systems frozen if its guest agent answers",
             };
             (vec![format!("switch {vm} to the new leaf volumes at one instant, {freeze}")], 1)

@@ -4,6 +4,9 @@
 
 mod live;
 
+use crate::special_operations;
+use crate::blueprint_operations;
+use crate::immediate_operations;
 use crate::tables::txn::Progress;
 use crate::assignments::From;
 use crate::assignments::Layer;
@@ -189,10 +192,9 @@ impl State {
             Spec::Garbage(_) | Spec::Attachment(_) | Spec::Worker(_) | Spec::Throttle(_) => (Vec::new(), Vec::new(), 1),
             Spec::ChangeSetting { .. } => (step("commit immediately; all members use the new value"), Vec::new(), 1),
             Spec::Domain(DomainChange::Forget { domain }) => (self.describe_forget(*domain), Vec::new(), 1),
-            Spec::Domain(change) if spec.adoption().is_some() => (domain_steps(change), Vec::new(), 3),
+            Spec::Domain(change) if spec.describe().adoption.is_some() => (domain_steps(change), Vec::new(), 3),
             Spec::Domain(change) => (domain_steps(change), Vec::new(), if change.has_step() { 2 } else { 1 }),
-            _ => {
-                let built: Vec<Blueprint> = drafts.iter().filter_map(|draft| self.blueprint(draft)).collect();
+            Spec::Vm(_) | blueprint_operations!() => { let built: Vec<Blueprint> = drafts.iter().filter_map(|draft| self.blueprint(draft)).collect();
                 let entries = u32::try_from(built.len()).unwrap_or(u32::MAX).saturating_add(1);
                 (built.iter().map(build_words).collect(), built.iter().map(placement_shown).collect(), entries)
             }
@@ -236,9 +238,8 @@ impl State {
             }
             Spec::CloneLinked { disk, snapshot, .. } => self.clone_warnings(*disk, *snapshot, self.stages(spec)),
             Spec::CreateSnapshot { disk, .. } => self.leaf_warnings(*disk),
-            _ => Vec::new(),
-        };
-        if placements.iter().any(|placement| placement.reserved_bytes > 0) {
+            blueprint_operations!() | special_operations!() | immediate_operations!() => Vec::new(), };
+if placements.iter().any(|placement| placement.reserved_bytes > 0) {
             warnings.push("the space is reserved during the copy; the final usage may be lower".to_owned());
         }
         warnings

@@ -4,7 +4,9 @@
 use crate::assignments::From;
 use crate::assignments::Layer;
 use crate::feature_level::LEVEL_9;
+use crate::immediate_operations;
 use crate::plan::flatten::flattened;
+use crate::special_operations;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Format;
@@ -15,6 +17,7 @@ use crate::tables::txn::Inheritance;
 use crate::tables::txn::Marker;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
+use crate::tables::txn::description::Stages;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -112,18 +115,7 @@ pub(crate) fn derived_volume(txn: &Txn, id: VolumeId, disk: DiskId, format: Form
 
 /// How a transaction that begins now derives its volumes.
 pub(crate) fn inheritance(state: &State, spec: &Spec) -> Option<Inheritance> {
-    let derives = matches!(
-        spec,
-        Spec::CopyDisk { .. }
-            | Spec::CloneLinked { .. }
-            | Spec::ConvertDisk { .. }
-            | Spec::FlattenDisk { .. }
-            | Spec::CreateSnapshot { .. }
-            | Spec::SnapshotVm { .. }
-            | Spec::DeleteSnapshot { .. }
-            | Spec::RevertSnapshot { .. }
-    );
-    (derives && !state.is_level_7()).then_some(Inheritance::Full)
+    (spec.describe().derives_volumes && !state.is_level_7()).then_some(Inheritance::Full)
 }
 
 /// A layer that hard-links the volume's existing file.
@@ -216,14 +208,12 @@ impl State {
 
     /// Stages of an operation; each builds one placement.
     pub(crate) fn stages(&self, spec: &Spec) -> u32 {
-        match spec {
-            // The source's leaf is frozen first, so that both disks can use it as their base.
-            Spec::CloneLinked { disk, snapshot: None, .. } => {
-                if self.disks.get(disk).is_some_and(|disk| disk.template) { 1 } else { 2 }
-            }
-            // First copy the data, which can be aborted; then change the chain, which cannot.
-            Spec::DeleteSnapshot { in_place: true, .. } => 2,
-            _ => 1,
+        let description = spec.describe();
+        let is_template = || description.disk.and_then(|disk| self.disks.get(&disk)).is_some_and(|disk| disk.template);
+        match description.stages {
+            Stages::One => 1,
+            Stages::FreezeThenClone if is_template() => 1,
+            Stages::FreezeThenClone | Stages::MergeThenRelink => 2,
         }
     }
 
@@ -263,7 +253,12 @@ impl State {
             Spec::RevertSnapshot { disk, volume, .. } => (*disk, with_leaf(chain(disk), Some(volume))),
             Spec::CloneLinked { disk, .. } if stage + 1 < self.stages(spec) => (*disk, with_leaf(chain(disk), None)),
             Spec::CloneLinked { disk, snapshot, .. } => (new_disk, with_leaf(chain(disk), snapshot.as_ref())),
-            _ => return None,
+            Spec::CreateDomain { .. }
+            | Spec::Domain(_)
+            | Spec::Vm(_)
+            | Spec::SnapshotVm { .. }
+            | Spec::Noop { .. }
+            | immediate_operations!() => return None,
         };
         Some(Marker { disk: Some(disk), volumes })
     }
@@ -342,7 +337,11 @@ impl State {
                 let disk = self.disks.get(disk)?;
                 self.built_over(txn, disk, self.source_of(disk)?, Some(*volume), new_volume)
             }
-            _ => None,
+            Spec::FlattenDisk { .. }
+            | Spec::DeleteSnapshot { .. }
+            | Spec::SnapshotVm { .. }
+            | special_operations!()
+            | immediate_operations!() => None,
         }
     }
 

@@ -55,21 +55,20 @@ impl State {
     /// running transaction uses `plan` alone, so that it can finish.
     pub(crate) fn plan_admitted(&self, spec: &Spec, own_lock: Option<u64>) -> Result<Plan, Refusal> {
         let plan = self.plan(with_snapshot_volume(self, spec)?.as_ref().unwrap_or(spec))?;
-        match spec {
-            Spec::Domain(DomainChange::Detach { domain } | DomainChange::Delete { domain }) => {
+        if let Spec::Domain(change) = spec {
+            if let DomainChange::Detach { domain } | DomainChange::Delete { domain } = change {
                 self.refuse_domain_in_use(*domain, spec, own_lock)?;
+            } else if let DomainChange::Forget { domain } = change {
+                self.refuse_forget(*domain, own_lock)?;
             }
-            Spec::Domain(DomainChange::Forget { domain }) => self.refuse_forget(*domain, own_lock)?,
-            Spec::Domain(_) => {}
-            _ => {
-                for (resource, mode) in &plan.locks {
-                    if let Resource::Domain(id) = resource
-                        && matches!(mode, Mode::IntentExclusive | Mode::Exclusive)
-                        && let Some(domain) = self.domains.get(id)
-                    {
-                        self.refuse_maintenance(domain)?;
-                    }
-                }
+            return Ok(plan);
+        }
+        for (resource, mode) in &plan.locks {
+            if let Resource::Domain(id) = resource
+                && matches!(mode, Mode::IntentExclusive | Mode::Exclusive)
+                && let Some(domain) = self.domains.get(id)
+            {
+                self.refuse_maintenance(domain)?;
             }
         }
         Ok(plan)

@@ -4,9 +4,8 @@ use crate::plan::work_kind::Shape;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::locks::BLOCKERS_SHOWN;
-use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
-use crate::tables::txn::domain_spec::DomainChange;
+use crate::tables::txn::description::InPlace;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::reason::Reason;
@@ -18,7 +17,7 @@ const DISKS_NAMED_MAX: usize = 20;
 
 /// Whether the transaction removes or restores the marks of image directories. A worker of the first release does not.
 pub(crate) fn moves_marks(state: &State, txn: &Txn) -> bool {
-    !state.is_level_7() && matches!(txn.spec, Spec::Domain(DomainChange::Detach { .. } | DomainChange::Attach(_)))
+    !state.is_level_7() && txn.spec.describe().in_place == Some(InPlace::DomainMarks)
 }
 
 /// Refuses a detach or an attach if only workers of the first release own the path.

@@ -20,6 +20,7 @@ use crate::tables::runs::VmChange;
 use crate::tables::txn::Marker;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
+use crate::tables::txn::description::LiveForm;
 use crate::tables::txn::live::Live;
 use crate::tables::txn::live::Operation;
 use crate::tables::txn::live::Stage;
@@ -34,19 +35,20 @@ use sdm_proto::refusal::Refusal;
 
 /// The live progress of a transaction that gets its locks now.
 pub(crate) fn live_of(state: &State, spec: &Spec) -> Option<Live> {
-    let of_disk = |disk: &DiskId, operation| Some((runs::run_of_disk(state, *disk)?, operation, vec![*disk]));
-    let (run, operation, disks) = match spec {
-        Spec::CreateSnapshot { disk, .. } => of_disk(disk, Operation::Snapshot)?,
-        Spec::ResizeDisk { disk, .. } => of_disk(disk, Operation::Growth)?,
-        Spec::MoveDisk { disk, .. } => of_disk(disk, Operation::Move)?,
-        Spec::DeleteSnapshot { disk, volume, in_place } => {
-            of_disk(disk, Merge::choose(state, state.disks.get(disk)?, *volume, *in_place)?.operation())?
-        }
-        Spec::SnapshotVm { vm, .. } => {
-            let run = state.runs.get(vm)?;
+    let of_disk = |disk: DiskId, operation| Some((runs::run_of_disk(state, disk)?, operation, vec![disk]));
+    let description = spec.describe();
+    let (run, operation, disks) = match description.live? {
+        LiveForm::Snapshot { vm: None, .. } => of_disk(description.disk?, Operation::Snapshot)?,
+        LiveForm::Snapshot { vm: Some(vm), .. } => {
+            let run = state.runs.get(&vm)?;
             (run, Operation::Snapshot, run.writable_disks().collect())
         }
-        Spec::Vm(change) => {
+        LiveForm::Growth { disk, .. } => of_disk(disk, Operation::Growth)?,
+        LiveForm::Move { disk, .. } => of_disk(disk, Operation::Move)?,
+        LiveForm::Merge { disk, volume, in_place } => {
+            of_disk(disk, Merge::choose(state, state.disks.get(&disk)?, volume, in_place)?.operation())?
+        }
+        LiveForm::Vm(change) => {
             let operation = match change {
                 VmChange::Stop { .. } => Operation::Stop,
                 VmChange::Plug { .. } => Operation::Plug,
@@ -54,7 +56,6 @@ pub(crate) fn live_of(state: &State, spec: &Spec) -> Option<Live> {
             };
             (state.runs.get(&change.vm())?, operation, change.disk().into_iter().collect())
         }
-        _ => return None,
     };
     Some(Live::new(run.id, run.name.clone(), run.worker(), operation, disks))
 }
@@ -90,37 +91,35 @@ pub(super) fn plan_snapshot_vm(state: &State, vm: Uuid, name: &Name, description
 /// The marker of the current stage, with new ids.
 pub(crate) fn marker(state: &State, txn: &Txn, live: &Live) -> Option<Marker> {
     let disk = *live.disks.get(txn.built.len()).filter(|_| matches!(live.stage, Stage::Build | Stage::Grow))?;
-    match &txn.spec {
-        Spec::SnapshotVm { name, .. } => {
+    match txn.spec.describe().live? {
+        LiveForm::Snapshot { name, .. } => {
             state.marker(txn.id, &Spec::CreateSnapshot { disk, name: name.clone(), description: String::new() }, 0)
         }
-        Spec::DeleteSnapshot { .. } => {
+        LiveForm::Merge { .. } => {
             let volumes = Merge::of(state, txn)?.layers(state).iter().map(|layer| layer.volume.id).collect();
             Some(Marker { disk: Some(disk), volumes })
         }
-        spec => state.marker(txn.id, spec, 0),
+        LiveForm::Growth { .. } | LiveForm::Move { .. } | LiveForm::Vm(_) => state.marker(txn.id, &txn.spec, 0),
     }
 }
 
 /// The placement that the transaction builds for the marker's disk.
 pub(crate) fn blueprint(state: &State, txn: &Txn, marker: &Marker) -> Option<Blueprint> {
     let disk = state.disks.get(&marker.disk?)?;
-    match &txn.spec {
-        Spec::CreateSnapshot { name, description, .. } | Spec::SnapshotVm { name, description, .. } => {
+    match txn.spec.describe().live? {
+        LiveForm::Snapshot { name, description, .. } => {
             state.blueprint_of_snapshot(txn, disk, name, description, *marker.volumes.last()?)
         }
-        Spec::DeleteSnapshot { .. } => {
-            Some(of_disk(disk, state.source_of(disk)?, Merge::of(state, txn)?.layers(state)))
-        }
-        Spec::MoveDisk { to, .. } => {
+        LiveForm::Merge { .. } => Some(of_disk(disk, state.source_of(disk)?, Merge::of(state, txn)?.layers(state))),
+        LiveForm::Move { to, .. } => {
             let source = state.source_of(disk)?;
             let (leaf, frozen) = source.volumes.split_last()?;
             let copied = frozen.iter().map(|row| Layer { volume: row.clone(), from: From::Bytes(row.id) });
             let empty = Volume { file_size: 0, allocated_bytes: 0, ..leaf.clone().without_checksums() };
             let layers = copied.chain([Layer { volume: empty, from: From::Fresh }]).collect();
-            Some(Blueprint { target: *to, ..of_disk(disk, source, layers) })
+            Some(Blueprint { target: to, ..of_disk(disk, source, layers) })
         }
-        _ => None,
+        LiveForm::Growth { .. } | LiveForm::Vm(_) => None,
     }
 }
 
@@ -130,22 +129,22 @@ pub(crate) fn shape(state: &State, txn: &Txn, live: &Live) -> Shape {
     let Some((disk, domain)) = disk.and_then(|disk| Some((disk.id, state.domain_of(disk)?.id))) else {
         return Shape::Anywhere;
     };
-    match (live.stage, &txn.spec) {
-        (Stage::Build | Stage::Mirror, Spec::MoveDisk { to, .. }) => {
+    match (live.stage, txn.spec.describe().live) {
+        (Stage::Build | Stage::Mirror, Some(LiveForm::Move { to, .. })) => {
             // Both jobs have the same total, so that the progress covers the whole move.
             let total_bytes = state.chain(disk).map(|row| row.file_size).fold(0, u64::saturating_add);
             let is_missing = |row: &&Volume| live.stage == Stage::Build || !row.preallocated;
             let done = if live.stage == Stage::Build { 0 } else { state.chain(disk).count().saturating_sub(1) };
             let missing = state.chain(disk).skip(done).filter(is_missing);
             let reserved_bytes = missing.map(|row| row.allocated_bytes).fold(0, u64::saturating_add);
-            let (source, target) = (Some(domain), Some(*to));
+            let (source, target) = (Some(domain), Some(to));
             Shape::Job(JobShape { source, target, total_bytes, reserved_bytes, ..JobShape::default() })
         }
         (Stage::Build, _) => Shape::Step { domain, builds: true },
         (Stage::Pull | Stage::Commit, _) if live.run_ended.is_none() => {
             Merge::of(state, txn).map_or(Shape::Anywhere, |merge| merge.shape(domain))
         }
-        (Stage::Grow, Spec::ResizeDisk { size, .. }) => state.shape_of_resize(disk, *size),
+        (Stage::Grow, Some(LiveForm::Growth { size, .. })) => state.shape_of_resize(disk, size),
         (Stage::Stop | Stage::Unplug, _) => Shape::Anywhere,
         _ => Shape::InPlace { domain, more_bytes: 0, builds: false },
     }
@@ -154,7 +153,7 @@ pub(crate) fn shape(state: &State, txn: &Txn, live: &Live) -> Shape {
 /// The domains of the old and the new placements.
 pub(crate) fn domains<'s>(state: &'s State, txn: &Txn, live: &'s Live) -> impl Iterator<Item = DomainId> + use<'s> {
     let old = live.disks.iter().filter_map(|disk| Some(state.domain_of(state.disks.get(disk)?)?.id));
-    old.chain(if let Spec::MoveDisk { to, .. } = txn.spec { Some(to) } else { None })
+    old.chain(if let Some(LiveForm::Move { to, .. }) = txn.spec.describe().live { Some(to) } else { None })
 }
 
 /// Whether the worker can run the current stage. While the run lasts, only its host is asked, even if it is drained.

@@ -10,6 +10,7 @@
 //! - `live`: transactions on running VMs.
 //! - `ovf_store`: protects the disks in which oVirt keeps its VM definitions.
 //! - `blueprint`, `flatten`: the layers that a stage builds.
+//! - `volumes`: the existing volume that a stage hashes, repairs or writes in place.
 //! - `certificates`: checks of changes to certificates and join tokens.
 //! - `work_kind`, `scheduler`: the kind of work in a stage, and the worker that runs it.
 
@@ -34,6 +35,7 @@ pub(crate) mod snapshot_ids;
 mod snapshots;
 pub(crate) mod throttle;
 mod vms;
+pub(crate) mod volumes;
 pub(crate) mod work_kind;
 mod workers;
 

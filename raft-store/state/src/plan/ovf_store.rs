@@ -1,8 +1,6 @@
 //! Protects OVF_STORE disks. oVirt imports a domain's VMs and templates from them, so they must stay as they are.
 
 use crate::state::State;
-use crate::tables::attachments::AttachmentChange;
-use crate::tables::runs::VmChange;
 use crate::tables::txn::Spec;
 use sdm_proto::ovirt::DiskType;
 use sdm_proto::reason::Reason;
@@ -11,21 +9,11 @@ use sdm_proto::refusal::Refusal;
 
 /// Refuses to give such a disk to a guest or to change it. An operator can delete it after marking it illegal.
 pub(crate) fn refuse_use(state: &State, spec: &Spec) -> Result<(), Refusal> {
-    let (Spec::Attachment(AttachmentChange::Attach { disk, .. })
-    | Spec::Vm(VmChange::Plug { disk, .. })
-    | Spec::DeleteDisk { disk }
-    | Spec::MoveDisk { disk, .. }
-    | Spec::RenameDisk { disk, .. }
-    | Spec::DescribeDisk { disk, .. }
-    | Spec::ResizeDisk { disk, .. }
-    | Spec::CloneLinked { disk, .. }
-    | Spec::ConvertDisk { disk, .. }
-    | Spec::FlattenDisk { disk }
-    | Spec::CreateSnapshot { disk, .. }) = spec
-    else {
+    let description = spec.describe();
+    let Some(disk) = description.disk.filter(|_| !description.allows_ovf_store) else { return Ok(()) };
+    let Some(disk) = state.disks.get(&disk).filter(|disk| disk.disk_type() == DiskType::OvfStore) else {
         return Ok(());
     };
-    let Some(disk) = state.disks.get(disk).filter(|disk| disk.disk_type() == DiskType::OvfStore) else { return Ok(()) };
     let is_deletion = matches!(spec, Spec::DeleteDisk { .. });
     if is_deletion && !state.is_legal(disk) {
         return Ok(());

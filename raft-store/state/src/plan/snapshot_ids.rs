@@ -12,22 +12,13 @@ use sdm_proto::refusal::Refusal;
 /// # Errors
 /// The snapshot is deleted, and its volume holds other data by now.
 pub(crate) fn with_snapshot_volume(state: &State, spec: &Spec) -> Result<Option<Spec>, Refusal> {
-    let (Spec::DeleteSnapshot { disk, volume: id, .. }
-    | Spec::RevertSnapshot { disk, volume: id, .. }
-    | Spec::ExportChain { disk, snapshot: Some(id), .. }
-    | Spec::CopyDisk { disk, snapshot: Some(id), .. }
-    | Spec::CloneLinked { disk, snapshot: Some(id), .. }) = spec
-    else {
+    let description = spec.describe();
+    let (Some(disk), Some(id)) = (&description.disk, &description.snapshot) else {
         return Ok(None);
     };
     if let Some(row) = state.chain(*disk).find(|row| row.snapshot_id() == Some(*id)) {
         let mut spec = spec.clone();
-        if let Spec::DeleteSnapshot { volume, .. }
-        | Spec::RevertSnapshot { volume, .. }
-        | Spec::ExportChain { snapshot: Some(volume), .. }
-        | Spec::CopyDisk { snapshot: Some(volume), .. }
-        | Spec::CloneLinked { snapshot: Some(volume), .. } = &mut spec
-        {
+        if let Some(volume) = spec.snapshot_mut() {
             *volume = row.id;
         }
         return Ok(Some(spec));

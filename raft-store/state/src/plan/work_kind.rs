@@ -1,10 +1,12 @@
 //! Classifies a transaction's current stage as instant, a step or a job. Scheduling, assignment, monitoring and
 //! completion all use this classification.
 
-use crate::apply::hashed_volume;
-use crate::apply::repaired_volume;
 use crate::assignments::From;
+use crate::blueprint_operations;
+use crate::immediate_operations;
 use crate::plan::blueprint::Blueprint;
+use crate::plan::volumes::hashed_volume;
+use crate::plan::volumes::repaired_volume;
 use crate::state::State;
 use crate::tables::catalog::Volume;
 use crate::tables::txn::Spec;
@@ -159,31 +161,12 @@ impl State {
             }
             Spec::Domain(DomainChange::EnableSanlock { domain, .. }) => Shape::Step { domain: *domain, builds: false },
             Spec::Domain(_)
-            | Spec::Attachment(_)
-            | Spec::Vm(_)
-            | Spec::ChangeSetting { .. }
-            | Spec::Worker(_)
-            | Spec::Throttle(_)
-            | Spec::Garbage(_)
-            | Spec::DeleteDisk { .. }
-            | Spec::RenameDisk { .. }
-            | Spec::DescribeDisk { .. }
-            | Spec::LabelDisk { .. }
-            | Spec::SetVolumeLegality { .. }
+            | immediate_operations!()
             // Reached only if the volume no longer exists; otherwise the job above applies.
             | Spec::AcceptVolume { .. }
             // Always live once it has started.
-            | Spec::SnapshotVm { .. }
-            | Spec::ResolveDisk { .. }
-            | Spec::RepairProjection { .. } => Shape::Instant,
-            Spec::CreateDisk { .. }
-            | Spec::CopyDisk { .. }
-            | Spec::CloneLinked { .. }
-            | Spec::ConvertDisk { .. }
-            | Spec::FlattenDisk { .. }
-            | Spec::CreateSnapshot { .. }
-            | Spec::DeleteSnapshot { .. }
-            | Spec::RevertSnapshot { .. } => self.blueprint(txn).map_or(Shape::Instant, |blueprint| blueprint.shape()),
+            | Spec::Vm(_) => Shape::Instant,
+            blueprint_operations!() => self.blueprint(txn).map_or(Shape::Instant, |blueprint| blueprint.shape()),
         }
     }
 }

@@ -31,6 +31,7 @@ use crate::tables::runs::RunDisk;
 use crate::tables::runs::Uuid;
 use crate::tables::runs::VM_NAME_BYTES_MAX;
 use crate::tables::txn::Spec;
+use crate::tables::txn::description::LeafUse;
 use crate::tables::workers::Worker;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::WorkerId;
@@ -228,13 +229,8 @@ fn refuse_locked(state: &State, begin: &BeginRun) -> Result<(), Refusal> {
 fn tolerates(state: &State, lock: &LockSet, id: DiskId, access: Access) -> bool {
     let Owner::Txn(txn) = lock.owner else { return false };
     let reads_leaf = state.txns.get(&txn).is_none_or(|txn| {
-        matches!(
-            txn.spec,
-            Spec::ExportDisk { disk }
-            | Spec::ExportChain { disk, snapshot: None, .. }
-            | Spec::CopyDisk { disk, snapshot: None, .. }
-            | Spec::CloneLinked { disk, snapshot: None, .. } if disk == id
-        )
+        let description = txn.spec.describe();
+        description.disk == Some(id) && description.leaf_use == Some(LeafUse::Source)
     });
     lock.resources.get(&Resource::Disk(id)) == Some(&Mode::Shared) && (access == Access::Read || !reads_leaf)
 }

@@ -10,7 +10,7 @@ use crate::tables::locks::Owner;
 use crate::tables::locks::Resource;
 use crate::tables::runs::Run;
 use crate::tables::runs::RunSide;
-use crate::tables::txn::Spec;
+use crate::tables::txn::description::LiveForm;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use std::collections::BTreeSet;
@@ -23,8 +23,8 @@ pub(crate) fn written_domains(state: &State, disk: DiskId) -> impl Iterator<Item
         Owner::Txn(id) => state.txns.get(&id),
         Owner::Session(_) => state.txns.get(&lock.txn?),
     });
-    own.into_iter().chain(txns.filter_map(move |txn| match txn.spec {
-        Spec::MoveDisk { disk: moved, to } if moved == disk => Some(to),
+    own.into_iter().chain(txns.filter_map(move |txn| match txn.spec.describe().live {
+        Some(LiveForm::Move { disk: moved, to }) if moved == disk => Some(to),
         _ => None,
     }))
 }

@@ -233,7 +233,8 @@ impl State {
             }
         }
         if let Some(old) = old {
-            let id = self.discard(turn, &old, txn.id, Kind::Superseded, superseded_by(&txn.spec), 0);
+            let evidence = txn.spec.describe().supersedes.unwrap_or("a newer placement replaced it");
+            let id = self.discard(turn, &old, txn.id, Kind::Superseded, evidence, 0);
             // `discard` saw the disk's new chain, but the garbage holds the old one.
             if let Some(row) = id.and_then(|id| self.garbage.get(&id)).cloned() {
                 self.put_garbage(Garbage { bytes: freed, volumes: old_files, ..row });
@@ -289,18 +290,5 @@ impl State {
         };
         let own = self.chain(placement.disk).filter(|row| !linked(&row.id) && !elsewhere(row.id));
         own.map(|row| row.allocated_bytes).fold(0, u64::saturating_add)
-    }
-}
-
-/// The evidence text for a superseded placement.
-fn superseded_by(spec: &Spec) -> &'static str {
-    match spec {
-        Spec::CreateSnapshot { .. } | Spec::SnapshotVm { .. } => "a snapshot was created",
-        Spec::DeleteSnapshot { .. } => "a snapshot was deleted",
-        Spec::RevertSnapshot { .. } => "the disk was reverted to a snapshot",
-        Spec::ConvertDisk { .. } => "the disk was converted",
-        Spec::FlattenDisk { .. } => "the disk was flattened",
-        Spec::CloneLinked { .. } => "the disk's contents were frozen for a clone",
-        _ => "a newer placement replaced it",
     }
 }

@@ -14,6 +14,7 @@ use crate::apply::live::interruptions;
 use crate::assignments::Order;
 use crate::plan::blueprint::QCOW2_FIXED_BYTES;
 use crate::plan::blueprint::QCOW2_SHARE;
+use crate::plan::volumes::in_place_volume;
 use crate::plan::work_kind::Shape;
 use crate::state::State;
 use crate::tables::catalog::Volume;
@@ -181,12 +182,7 @@ impl State {
 
     /// The volume whose backing file this stage changes.
     pub(crate) fn rebased(&self, txn: &Txn) -> Option<VolumeId> {
-        match txn.spec {
-            Spec::DeleteSnapshot { disk, volume, .. } if txn.is_merge_in_place() => {
-                Some(self.child_in_chain(disk, volume)?.id)
-            }
-            _ => None,
-        }
+        txn.is_merge_in_place().then(|| in_place_volume(self, &txn.spec))?.map(|volume| volume.id)
     }
 
     /// Whether the next attempt only syncs the writes of earlier attempts, or cancels a live stage.

@@ -3,6 +3,8 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::vm::foreign_chain;
+use crate::blueprint_operations;
+use crate::special_operations;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::IllegalMark;
@@ -13,6 +15,7 @@ use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
+use crate::tables::txn::description::InPlace;
 use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
 use crate::tables::work::Work;
@@ -59,7 +62,14 @@ impl State {
                 self.change_disk(turn, disk, |_| {});
                 (disk, "a metadata rewrite was requested".to_owned())
             }
-            _ => return,
+            Spec::DeleteDisk { .. }
+            | Spec::Attachment(_)
+            | Spec::Worker(_)
+            | Spec::ChangeSetting { .. }
+            | Spec::Garbage(_)
+            | Spec::Throttle(_)
+            | blueprint_operations!()
+            | special_operations!() => return,
         };
         let row = self.disks.get(&disk);
         let outcome = Outcome {
@@ -111,10 +121,7 @@ impl State {
         if refusal.is_any(&TARGET_MISSING) {
             return;
         }
-        let disk = match txn.spec {
-            Spec::ResizeDisk { disk, .. } | Spec::DeleteSnapshot { disk, in_place: true, .. } => disk,
-            _ => return,
-        };
+        let Some(disk) = txn.spec.describe().in_place.and_then(InPlace::disk) else { return };
         let began = self.work_of(Owner::Step(txn.id)).is_some_and(|work| work.attempts > 0);
         if let Some(placement) = self.disks.get(&disk).map(|row| row.placement).filter(|_| began) {
             self.project(turn, placement);

@@ -2,6 +2,7 @@
 //! size is read before an abort, and a disk that has already grown is committed instead.
 
 use crate::apply::ApplyContext;
+use crate::plan::volumes::in_place_volume;
 use crate::plan::work_kind::Shape;
 use crate::state::State;
 use crate::tables::catalog::Format;
@@ -98,21 +99,15 @@ impl State {
 
     /// Clears the recorded hash, which is invalid from the first in-place attempt on.
     pub(in crate::apply) fn forget_hash_of_written(&mut self, txn: &Txn) {
-        let written = match txn.spec {
-            Spec::ResizeDisk { disk, .. } => self.chain(disk).last(),
-            Spec::DeleteSnapshot { disk, volume, in_place: true } => self.child_in_chain(disk, volume),
-            _ => None,
-        };
-        if let Some(row) = written.filter(|row| row.has_checksum()).cloned() {
+        if let Some(row) = in_place_volume(self, &txn.spec).filter(|row| row.has_checksum()).cloned() {
             self.put_volume(row.without_checksums());
         }
     }
 
     /// Adds held garbage to the refusal: a held, superseded directory keeps the volume hard-linked indefinitely.
     pub(in crate::apply) fn with_held_garbage(&self, txn: TxnId, refusal: Refusal) -> Refusal {
-        let disk = match self.txns.get(&txn).map(|txn| &txn.spec) {
-            Some(Spec::ResizeDisk { disk, .. } | Spec::DeleteSnapshot { disk, in_place: true, .. }) => disk,
-            _ => return refusal,
+        let Some(disk) = &self.txns.get(&txn).and_then(|txn| txn.spec.describe().in_place?.disk()) else {
+            return refusal;
         };
         let Some(domain) = self.disks.get(disk).and_then(|row| self.domain_of(row)) else { return refusal };
         let held: Vec<_> = self

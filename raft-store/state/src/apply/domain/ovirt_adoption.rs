@@ -22,7 +22,6 @@ use crate::tables::domain_catalog::Handover;
 use crate::tables::txn::Progress;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
-use crate::tables::txn::domain_spec::Adoption;
 use crate::tables::txn::domain_spec::AttachDomain;
 use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::txn::domain_spec::DomainContents;
@@ -56,13 +55,6 @@ const DESCRIPTION_BYTES_MAX: usize = 200;
 const SKIP_NOTES_MAX: u64 = 4;
 
 const TOO_OLD: &str = "the worker is too old for a domain with disks from oVirt; upgrade it";
-
-impl Spec {
-    pub(crate) fn adoption(&self) -> Option<Adoption> {
-        let Self::Domain(DomainChange::Attach(attach)) = self else { return None };
-        attach.adoption
-    }
-}
 
 /// What an attach does with an entry of `images/`.
 #[derive(Clone, Debug, PartialEq)]

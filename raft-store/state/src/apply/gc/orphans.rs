@@ -10,8 +10,9 @@ use crate::tables::garbage::Kind;
 use crate::tables::garbage::Place;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
-use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
+use crate::tables::txn::description::LiveForm;
+use crate::tables::txn::description::Stages;
 use crate::tables::txn::gc_spec::Orphan;
 use crate::tables::work::Work;
 use sdm_proto::ids::DomainId;
@@ -74,8 +75,9 @@ impl State {
             ));
         }
         // The outcome names only the last stage's placement.
-        let has_others = matches!(txn.spec, Spec::CloneLinked { snapshot: None, .. }) && by_stage.is_none();
-        if has_others || matches!(txn.spec, Spec::SnapshotVm { .. }) {
+        let description = txn.spec.describe();
+        let has_others = description.stages == Stages::FreezeThenClone && by_stage.is_none();
+        if has_others || matches!(description.live, Some(LiveForm::Snapshot { vm: Some(_), .. })) {
             return Err(format!(
                 "transaction {id} was committed, and an earlier stage may have created this placement"
             ));

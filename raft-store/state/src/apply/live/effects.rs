@@ -10,8 +10,8 @@ use crate::tables::catalog::Volume;
 use crate::tables::garbage::Garbage;
 use crate::tables::garbage::Hold;
 use crate::tables::txn::Outcome;
-use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
+use crate::tables::txn::description::LiveForm;
 use crate::tables::txn::live::Stage;
 use crate::tables::work::VolumeResult;
 use sdm_proto::refusal::Refusal;
@@ -26,20 +26,21 @@ const HELD_BY: &str = "sdm";
 pub(super) fn commit(state: &mut State, turn: &mut ApplyContext, txn: &mut Txn, results: &[VolumeResult]) -> Outcome {
     let mut outcome = Outcome::default();
     let built = std::mem::take(&mut txn.built);
-    match txn.spec {
-        Spec::Vm(ref change) => outcome = hotplug::commit(state, txn, change),
-        Spec::ResizeDisk { disk, size } => {
+    let Some(form) = txn.spec.describe().live else { return outcome };
+    match form {
+        LiveForm::Vm(change) => outcome = hotplug::commit(state, txn, change),
+        LiveForm::Growth { disk, size } => {
             let leaf = state.chain(disk).last().map(|leaf| leaf.id);
             let grown: Vec<_> = results.iter().filter(|result| Some(result.volume) == leaf).cloned().collect();
             outcome = state.commit_resize(turn, disk, Some(size), &grown);
         }
-        Spec::MoveDisk { disk, to } => {
+        LiveForm::Move { disk, to } => {
             for built in built {
                 outcome = state.commit_move(turn, txn.id, built.token, disk, to, &built.volumes);
                 outcome.bytes = built.volumes.iter().map(|row| row.file_size).fold(0, u64::saturating_add);
             }
         }
-        _ => {
+        LiveForm::Snapshot { .. } | LiveForm::Merge { .. } => {
             for built in built {
                 let Some(blueprint) = plan::live::blueprint(state, txn, &built.marker) else { continue };
                 outcome = state.put_built(turn, txn, &blueprint, built.token, &built.volumes);

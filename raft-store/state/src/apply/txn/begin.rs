@@ -4,6 +4,7 @@
 use crate::apply::ApplyContext;
 use crate::apply::live::stages;
 use crate::apply::work::preparation::first_preparation;
+use crate::blueprint_operations;
 use crate::command::Begin;
 use crate::feature_level::LEVEL_9;
 use crate::leases;
@@ -16,6 +17,7 @@ use crate::plan::throttle::check_limit;
 use crate::plan::work_kind::JobShape;
 use crate::plan::work_kind::Shape;
 use crate::reply::Reply;
+use crate::special_operations;
 use crate::state::State;
 use crate::tables::jobs::Job;
 use crate::tables::labels::check_labels;
@@ -280,11 +282,14 @@ impl State {
         }
         self.note(&mut txn, "locks granted");
         // Other changes of a disk replace its placement.
-        if let Spec::ResizeDisk { disk, .. } | Spec::AcceptVolume { disk, .. } = txn.spec {
+        let description = txn.spec.describe();
+        if let Some(disk) = description.disk.filter(|_| description.keeps_placement) {
             forget_saves(self, disk);
         }
+        if txn.live().is_some() {
+            return stages::begin(self, turn, txn);
+        }
         match txn.spec.clone() {
-            _ if txn.live().is_some() => stages::begin(self, turn, txn),
             Spec::DeleteDisk { disk } => self.commit_delete(turn, txn, disk),
             Spec::Garbage(order) => self.commit_garbage_order(turn, txn, order),
             Spec::Domain(change) => self.start_domain_change(turn, txn, &change),
@@ -299,7 +304,7 @@ impl State {
             | Spec::ResolveDisk { .. }
             | Spec::RepairProjection { .. } => self.commit_metadata_change(turn, txn),
             Spec::FlattenDisk { disk } if self.flattens_nothing(&txn) => self.commit_unchanged(turn, txn, disk),
-            _ => {
+            blueprint_operations!() | special_operations!() => {
                 txn.progress = first_preparation(self, &txn).map_or(Progress::START, Progress::Preparing);
                 self.start_stage(turn, txn);
             }

@@ -7,8 +7,10 @@ use crate::apply::disk::digests::record_digest;
 use crate::apply::domain::sanlock::leases_initialized;
 use crate::apply::live::interruptions;
 use crate::apply::live::stages;
+use crate::blueprint_operations;
 use crate::command::VerifiedVolume;
 use crate::feature_level::LEVEL_8;
+use crate::immediate_operations;
 use crate::plan::work_kind::Shape;
 use crate::reply::Reply;
 use crate::state::State;
@@ -211,7 +213,9 @@ impl State {
                 self.commit_resize(turn, disk, wanted, volumes)
             }
             Spec::AcceptVolume { disk, .. } => self.commit_acceptance(turn, &mut txn, disk, volumes),
-            _ if self.blueprint(&txn).is_some() => self.commit_built(turn, &mut txn, attempt, volumes),
+            blueprint_operations!() if self.blueprint(&txn).is_some() => {
+                self.commit_built(turn, &mut txn, attempt, volumes)
+            }
             Spec::ImportDisk { name, domain, format, .. } => {
                 self.commit_new_disk(&txn, attempt, name, domain, format, volumes)
             }
@@ -219,7 +223,7 @@ impl State {
             Spec::ExportDisk { disk } => self.commit_export(disk, None, None, volumes),
             Spec::ExportChain { disk, snapshot, format, .. } => self.commit_export(disk, snapshot, format, volumes),
             Spec::Noop { .. } => Outcome::default(),
-            _ => return,
+            Spec::Domain(_) | Spec::Vm(_) | blueprint_operations!() | immediate_operations!() => return,
         };
         let blake3 = volumes.last().and_then(|volume| volume.blake3);
         let digest = volumes.last().and_then(|volume| volume.digest).filter(|_| self.meta.feature_level >= LEVEL_8);

@@ -6,7 +6,6 @@ use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::work::Owner;
-use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::WorkerId;
@@ -14,28 +13,9 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
-/// The disk whose files the transaction reads or changes.
-fn disk_of(txn: &Txn) -> Option<DiskId> {
-    match &txn.spec {
-        Spec::MoveDisk { disk, .. }
-        | Spec::ResizeDisk { disk, .. }
-        | Spec::ExportDisk { disk }
-        | Spec::ExportChain { disk, .. }
-        | Spec::ConvertDisk { disk, .. }
-        | Spec::FlattenDisk { disk }
-        | Spec::CopyDisk { disk, .. }
-        | Spec::CloneLinked { disk, .. }
-        | Spec::AcceptVolume { disk, .. }
-        | Spec::CreateSnapshot { disk, .. }
-        | Spec::DeleteSnapshot { disk, .. }
-        | Spec::RevertSnapshot { disk, .. } => Some(*disk),
-        _ => None,
-    }
-}
-
 /// Adds the next step for a volume whose file was changed, or has to be changed, outside sdm.
 fn with_volume_hint(state: &State, txn: &Txn, refusal: Refusal) -> Refusal {
-    let disk = disk_of(txn);
+    let disk = txn.spec.describe().disk;
     let Some((disk, domain)) = disk.and_then(|id| state.known_disk(id).ok()) else { return refusal };
     let (disk, domain) = (&disk.name, &domain.name);
     let accept = "sdm volume accept VOLUME --reason TEXT";
@@ -76,7 +56,7 @@ impl State {
 
     /// The hint for a disk with a missing file.
     fn missing_volume_hint(&self, txn: &Txn) -> Option<String> {
-        let disk = self.disks.get(&disk_of(txn)?)?;
+        let disk = self.disks.get(&txn.spec.describe().disk?)?;
         let domain = self.domain_of(disk)?;
         Some(format!(
             "check whether the file was renamed: sdm domain check {}; move it back or restore it from a \

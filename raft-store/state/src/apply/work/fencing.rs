@@ -16,9 +16,7 @@ use crate::runs::runs_at;
 use crate::state::State;
 use crate::tables::txn::Fencing;
 use crate::tables::txn::Preparation;
-use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
-use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::work::Owner;
 use crate::tables::work::Pin;
 use crate::tables::work::Work;
@@ -29,19 +27,6 @@ use sdm_proto::ids::WorkerId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-
-impl Spec {
-    /// Whether its attempts modify existing files.
-    #[must_use]
-    pub fn is_in_place(&self) -> bool {
-        matches!(
-            self,
-            Self::ResizeDisk { .. }
-                | Self::DeleteSnapshot { in_place: true, .. }
-                | Self::Domain(DomainChange::Detach { .. } | DomainChange::Attach(_))
-        )
-    }
-}
 
 impl State {
     /// Transactions for which a lost worker may still write in place.
@@ -57,7 +42,7 @@ impl State {
             .is_some_and(|txn| match txn.preparation() {
                 Some(preparation) => preparation == Preparation::RepairRefcounts,
                 None if txn.live().is_some() => txn.needs_result(),
-                None => txn.spec.is_in_place() && !txn.reads_catalog() && !txn.is_measuring(),
+                None => txn.spec.describe().in_place.is_some() && !txn.reads_catalog() && !txn.is_measuring(),
             })
     }
 

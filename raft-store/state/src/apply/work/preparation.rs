@@ -3,49 +3,22 @@
 
 use crate::apply::ApplyContext;
 use crate::feature_level::LEVEL_8;
+use crate::plan::volumes::frozen_leaf;
 use crate::state::State;
-use crate::tables::catalog::Volume;
 use crate::tables::txn::Preparation;
 use crate::tables::txn::Progress;
-use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
+use crate::tables::txn::description::InPlace;
 use crate::tables::work::Owner;
-use sdm_proto::ids::DiskId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Refusal;
 
 /// The preparation with which a transaction starts.
 pub(in crate::apply) fn first_preparation(state: &State, txn: &Txn) -> Option<Preparation> {
-    let Spec::DeleteSnapshot { disk, volume, in_place: true } = txn.spec else { return None };
+    let Some(InPlace::ChildOf(disk, volume)) = txn.spec.describe().in_place else { return None };
     let has_hash = state.child_in_chain(disk, volume)?.has_checksum();
     (has_hash && state.meta.feature_level >= LEVEL_8).then_some(Preparation::VerifyHash)
-}
-
-/// The volume that the transaction's current job hashes, and its disk.
-pub(crate) fn hashed_volume<'s>(state: &'s State, txn: &Txn) -> Option<(DiskId, &'s Volume)> {
-    match txn.spec {
-        Spec::AcceptVolume { disk, volume } => Some((disk, state.volumes.get(&volume)?)),
-        Spec::DeleteSnapshot { disk, volume, .. } if txn.preparation() == Some(Preparation::VerifyHash) => {
-            Some((disk, state.child_in_chain(disk, volume)?))
-        }
-        _ => None,
-    }
-}
-
-/// The leaf that the transaction's current stage freezes.
-fn frozen_leaf<'s>(state: &'s State, txn: &Txn) -> Option<&'s Volume> {
-    match txn.spec {
-        // QEMU keeps the refcounts of a leaf that it has open.
-        Spec::CreateSnapshot { disk, .. } if txn.live().is_none() => state.chain(disk).last(),
-        Spec::CloneLinked { disk, .. } if txn.stage() + 1 < state.stages(&txn.spec) => state.chain(disk).last(),
-        _ => None,
-    }
-}
-
-/// The leaf whose refcounts the transaction's current step rebuilds.
-pub(crate) fn repaired_volume<'s>(state: &'s State, txn: &Txn) -> Option<&'s Volume> {
-    frozen_leaf(state, txn).filter(|_| txn.preparation() == Some(Preparation::RepairRefcounts))
 }
 
 impl State {

@@ -1,6 +1,6 @@
 //! Transactions: the specification, phase and history of each metadata operation. Finished ones are kept so that a
 //! retried request id gets the same result. `spec` lists the operations, `domain_spec` and `gc_spec` hold those on
-//! domains and garbage, and `live` the stages on a running VM. `description` states the facts of each operation,
+//! domains and garbage, and `live` the stages on a running VM. `description` states the facts of each operation, `groups` divides them,
 //! `progress` how far a transaction has come, and `stored` the encoding of its row.
 //!
 //! ```text
@@ -11,8 +11,10 @@
 //!   └────────┴─ not allowed, wait over, changed meanwhile ────────────▶ Refused
 //! ```
 
+pub mod description;
 pub mod domain_spec;
 pub mod gc_spec;
+mod groups;
 pub mod live;
 mod progress;
 mod spec;

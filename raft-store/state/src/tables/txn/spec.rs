@@ -1,5 +1,6 @@
 //! The operations that a transaction can carry out.
 
+use crate::immediate_operations;
 use crate::tables::attachments::AttachmentChange;
 use crate::tables::catalog::Format;
 use crate::tables::labels::LabelChange;
@@ -234,17 +235,6 @@ pub enum Spec {
 }
 
 impl Spec {
-    /// Whether a running guest is asked to freeze its file systems.
-    #[must_use]
-    pub fn asks_for_freeze(&self) -> bool {
-        matches!(self, Self::CreateSnapshot { .. } | Self::SnapshotVm { freeze: true, .. })
-    }
-
-    #[must_use]
-    pub fn freeze_options(&self) -> FreezeOptions {
-        if let Self::SnapshotVm { freeze_options, .. } = self { *freeze_options } else { FreezeOptions::default() }
-    }
-
     /// All user-visible transaction kinds.
     pub const KINDS: [&str; 56] = [
         "domain-create",
@@ -308,38 +298,31 @@ impl Spec {
     /// The user-visible transaction kind.
     #[must_use]
     pub fn kind(&self) -> &'static str {
+        self.describe().kind
+    }
+
+    /// The field that `Description::snapshot` reads.
+    pub(crate) fn snapshot_mut(&mut self) -> Option<&mut VolumeId> {
         match self {
-            Self::CreateDomain { .. } => "domain-create",
-            Self::CreateDisk { .. } => "disk-create",
-            Self::ImportDisk { .. } => "disk-import",
-            Self::ExportDisk { .. } | Self::ExportChain { .. } => "disk-export",
-            Self::MoveDisk { .. } => "disk-move",
-            Self::DeleteDisk { .. } => "disk-delete",
-            Self::RenameDisk { .. } => "disk-rename",
-            Self::DescribeDisk { .. } => "disk-describe",
-            Self::LabelDisk { .. } => "disk-label",
-            Self::ResizeDisk { .. } => "disk-resize",
-            Self::CopyDisk { template: true, .. } => "template-make",
-            Self::CopyDisk { .. } => "disk-copy",
-            Self::CloneLinked { .. } => "disk-clone",
-            Self::ConvertDisk { .. } => "disk-convert",
-            Self::FlattenDisk { .. } => "disk-flatten",
-            Self::ResolveDisk { .. } => "disk-resolve",
-            Self::CreateSnapshot { .. } => "snapshot-create",
-            Self::SnapshotVm { .. } => "vm-snapshot",
-            Self::DeleteSnapshot { .. } => "snapshot-delete",
-            Self::RevertSnapshot { .. } => "snapshot-revert",
-            Self::SetVolumeLegality { .. } => "volume-legality",
-            Self::AcceptVolume { .. } => "volume-accept",
-            Self::RepairProjection { .. } => "projection-repair",
-            Self::Domain(change) => change.kind(),
-            Self::Attachment(change) => change.kind(),
-            Self::Vm(change) => change.kind(),
-            Self::Worker(change) => change.kind(),
-            Self::ChangeSetting { .. } => "setting-change",
-            Self::Garbage(order) => order.kind(),
-            Self::Throttle(change) => change.kind(),
-            Self::Noop { .. } => "noop",
+            Self::DeleteSnapshot { volume, .. } | Self::RevertSnapshot { volume, .. } => Some(volume),
+            Self::ExportChain { snapshot, .. }
+            | Self::CopyDisk { snapshot, .. }
+            | Self::CloneLinked { snapshot, .. } => snapshot.as_mut(),
+            Self::CreateDisk { .. }
+            | Self::ConvertDisk { .. }
+            | Self::FlattenDisk { .. }
+            | Self::CreateSnapshot { .. }
+            | Self::SnapshotVm { .. }
+            | Self::CreateDomain { .. }
+            | Self::ImportDisk { .. }
+            | Self::ExportDisk { .. }
+            | Self::MoveDisk { .. }
+            | Self::ResizeDisk { .. }
+            | Self::AcceptVolume { .. }
+            | Self::Domain(_)
+            | Self::Vm(_)
+            | Self::Noop { .. }
+            | immediate_operations!() => None,
         }
     }
 }

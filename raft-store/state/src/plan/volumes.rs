@@ -1,0 +1,43 @@
+//! Finds the existing volume that a transaction's current work hashes, repairs or writes in place.
+
+use crate::state::State;
+use crate::tables::catalog::Volume;
+use crate::tables::txn::Preparation;
+use crate::tables::txn::Spec;
+use crate::tables::txn::Txn;
+use crate::tables::txn::description::InPlace;
+use sdm_proto::ids::DiskId;
+
+/// The volume that the operation writes in place.
+pub(crate) fn in_place_volume<'s>(state: &'s State, spec: &Spec) -> Option<&'s Volume> {
+    match spec.describe().in_place? {
+        InPlace::Leaf(disk) => state.chain(disk).last(),
+        InPlace::ChildOf(disk, volume) => state.child_in_chain(disk, volume),
+        InPlace::DomainMarks => None,
+    }
+}
+
+/// The volume that the transaction's current job hashes, and its disk.
+pub(crate) fn hashed_volume<'s>(state: &'s State, txn: &Txn) -> Option<(DiskId, &'s Volume)> {
+    let volume = if let Spec::AcceptVolume { volume, .. } = txn.spec {
+        state.volumes.get(&volume)
+    } else {
+        txn.preparation()
+            .filter(|preparation| *preparation == Preparation::VerifyHash)
+            .and_then(|_| in_place_volume(state, &txn.spec))
+    }?;
+    Some((txn.spec.describe().disk?, volume))
+}
+
+/// The leaf that the transaction's current stage freezes.
+pub(crate) fn frozen_leaf<'s>(state: &'s State, txn: &Txn) -> Option<&'s Volume> {
+    let description = txn.spec.describe();
+    let disk = state.disks.get(&description.disk?).filter(|disk| description.freezes_leaf && !disk.template)?;
+    // QEMU keeps the refcounts of a leaf that it has open.
+    state.chain(disk.id).last().filter(|_| txn.live().is_none() && txn.stage() == 0)
+}
+
+/// The leaf whose refcounts the transaction's current step rebuilds.
+pub(crate) fn repaired_volume<'s>(state: &'s State, txn: &Txn) -> Option<&'s Volume> {
+    frozen_leaf(state, txn).filter(|_| txn.preparation() == Some(Preparation::RepairRefcounts))
+}

@@ -1,0 +1,55 @@
+//! Patterns that divide the operations by how they are carried out. Each operation is in exactly one. A `match` that
+//! has an arm for each operation of one group names the other groups instead of a wildcard, so the compiler asks for a
+//! new operation only where its group needs code.
+
+/// The operations that commit in the entry that grants their locks.
+#[macro_export]
+macro_rules! immediate_operations {
+    () => {
+        $crate::tables::txn::Spec::DeleteDisk { .. }
+            | $crate::tables::txn::Spec::RenameDisk { .. }
+            | $crate::tables::txn::Spec::DescribeDisk { .. }
+            | $crate::tables::txn::Spec::LabelDisk { .. }
+            | $crate::tables::txn::Spec::SetVolumeLegality { .. }
+            | $crate::tables::txn::Spec::ResolveDisk { .. }
+            | $crate::tables::txn::Spec::RepairProjection { .. }
+            | $crate::tables::txn::Spec::Attachment(_)
+            | $crate::tables::txn::Spec::Worker(_)
+            | $crate::tables::txn::Spec::ChangeSetting { .. }
+            | $crate::tables::txn::Spec::Garbage(_)
+            | $crate::tables::txn::Spec::Throttle(_)
+    };
+}
+
+/// The operations that build a placement from a blueprint.
+#[macro_export]
+macro_rules! blueprint_operations {
+    () => {
+        $crate::tables::txn::Spec::CreateDisk { .. }
+            | $crate::tables::txn::Spec::CopyDisk { .. }
+            | $crate::tables::txn::Spec::CloneLinked { .. }
+            | $crate::tables::txn::Spec::ConvertDisk { .. }
+            | $crate::tables::txn::Spec::FlattenDisk { .. }
+            | $crate::tables::txn::Spec::CreateSnapshot { .. }
+            | $crate::tables::txn::Spec::SnapshotVm { .. }
+            | $crate::tables::txn::Spec::DeleteSnapshot { .. }
+            | $crate::tables::txn::Spec::RevertSnapshot { .. }
+    };
+}
+
+/// The operations that have their own kind of work and their own commit.
+#[macro_export]
+macro_rules! special_operations {
+    () => {
+        $crate::tables::txn::Spec::CreateDomain { .. }
+            | $crate::tables::txn::Spec::ImportDisk { .. }
+            | $crate::tables::txn::Spec::ExportDisk { .. }
+            | $crate::tables::txn::Spec::ExportChain { .. }
+            | $crate::tables::txn::Spec::MoveDisk { .. }
+            | $crate::tables::txn::Spec::ResizeDisk { .. }
+            | $crate::tables::txn::Spec::AcceptVolume { .. }
+            | $crate::tables::txn::Spec::Domain(_)
+            | $crate::tables::txn::Spec::Vm(_)
+            | $crate::tables::txn::Spec::Noop { .. }
+    };
+}
