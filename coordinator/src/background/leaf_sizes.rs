@@ -9,7 +9,7 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::refusal::Refusal;
 use sdm_state::State;
-use sdm_state::measurement::Leaf;
+use sdm_state::command::Leaf;
 use sdm_state::measurement::leaves_to_measure;
 use std::collections::BTreeMap;
 use std::time::Duration;

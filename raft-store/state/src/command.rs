@@ -1,7 +1,12 @@
 //! Log entries and their commands. A command is a request; `apply` decides whether it takes effect.
 
-use crate::measurement::Measurement;
+pub use crate::tables::sessions::SessionRef;
+
+use crate::feature_level::FEATURE_LEVEL_MIN;
+use crate::feature_level::LEVEL_8;
+use crate::feature_level::LEVEL_9;
 use crate::tables::audits::AuditOutcome;
+use crate::tables::catalog::Format;
 use crate::tables::certificates::CertificateChange;
 use crate::tables::labels::Labels;
 use crate::tables::leases::LockspaceReports;
@@ -19,6 +24,7 @@ use crate::tables::workers::WorkerIdentity;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
+use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::PoolId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
@@ -36,7 +42,7 @@ pub struct Entry {
     /// The cluster's clock when the leader proposed the entry.
     pub stamp_ms: u64,
     /// The leader's wall clock in milliseconds since 1970, or 0. It dates the entry's events, and no decision reads it.
-    #[serde(default, skip_serializing_if = "crate::state::is_zero")]
+    #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
     pub unix_ms: u64,
     /// Random bytes of the proposer: the only source of secrets.
     pub entropy: [u8; 16],
@@ -173,15 +179,6 @@ pub struct AddMember {
     pub feature_level_max: u32,
 }
 
-/// Identifies a session and one of its epochs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct SessionRef {
-    /// Id: index of the entry that first opened it.
-    pub id: u64,
-    /// Index of the entry that opened or resumed it last.
-    pub epoch: u64,
-}
-
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct OpenSession {
     pub owner: SessionOwner,
@@ -304,4 +301,69 @@ impl fmt::Display for Entry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} at {} ms", self.command.kind(), self.stamp_ms)
     }
+}
+
+impl Command {
+    /// Whether the command is allowed during a split: it may end the split and does not depend on suspect rows. `Tick`
+    /// is not allowed.
+    #[must_use]
+    pub fn is_allowed_during_split(&self) -> bool {
+        matches!(
+            self,
+            Self::Found(_) | Self::ReportMember { .. } | Self::ReportStateHash { .. } | Self::RemoveMember { .. }
+        )
+    }
+
+    /// The lowest feature level that accepts this command.
+    #[must_use]
+    pub fn feature_level(&self) -> u32 {
+        match self {
+            Self::Run { request: RunRequest::ReportGuest { .. }, .. } => LEVEL_9,
+
+            Self::Run { request: RunRequest::ReportChain(_), .. } => LEVEL_9,
+            Self::Certificates(change) if change.has_issuer() => LEVEL_9,
+            Self::Begin(begin) if begin.limit.is_some() || !begin.labels.is_empty() => {
+                begin.spec.describe().level.max(LEVEL_8)
+            }
+            Self::Begin(begin) => begin.spec.describe().level,
+            Self::ReportUnreachable { .. } => LEVEL_9,
+            Self::Reconcile(Reconcile::AdoptDisk(_))
+            | Self::ReportAttempt { report: Report::Images(_) | Report::Live(_), .. }
+            | Self::RecordMeasurements { .. }
+            | Self::RecordAudit { .. }
+            | Self::RecordProbe { .. }
+            | Self::RecordDigests { .. }
+            | Self::ReportLockspaces { .. }
+            | Self::ReportOldWorker { .. }
+            | Self::ReportVmHost { .. }
+            | Self::Certificates(_)
+            | Self::Run { .. } => LEVEL_8,
+            _ => FEATURE_LEVEL_MIN,
+        }
+    }
+}
+
+/// A leaf that needs measuring, as the catalog has it. Its measurement is void once any of these fields has changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Leaf {
+    pub disk: DiskId,
+    pub domain: DomainId,
+    pub placement: PlacementId,
+    pub volume: VolumeId,
+    pub format: Format,
+    pub virtual_size: u64,
+    /// The host that has the disk attached for writing, or `None` if that attachment has ended.
+    pub writer: Option<WorkerId>,
+    /// The entry in which the attachment began, or ended if it has.
+    pub since_index: u64,
+}
+
+/// The sizes that a worker found for a leaf.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Measurement {
+    pub leaf: Leaf,
+    /// The size that a guest sees, or 0 if the file does not state one.
+    pub virtual_size: u64,
+    pub file_size: u64,
+    pub allocated_bytes: u64,
 }

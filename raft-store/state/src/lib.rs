@@ -1,17 +1,20 @@
 //! The replicated state of sdm. `State::apply` makes every cluster decision as a pure function of the state and one log
 //! entry: no clock, randomness, I/O, async, hash order or panic. A refusal is a value.
 //!
-//! - `state`, `tables`, `index`: the rows and the indexes derived from them.
-//! - `command`, `reply`, `apply`: the input, the output and the state machine.
-//! - `plan`, `assignments`: planned work, and the orders for workers.
-//! - `job_control`: which jobs are paused, and how limits are divided among the others.
-//! - `leases`: lockspaces, the storage lease that work needs, and the outlook for fencing through sanlock.
-//! - `runs`: running VMs, whether one may start, and the stable paths of a host.
-//! - `live`: the links and the exits of transactions on running VMs.
-//! - `measurement`, `space`: the leaves whose sizes guests may have changed, and the sums of sizes per domain.
-//! - `dry_run`, `remedies`: previews of commands, and suggested fixes.
-//! - `encoding`, `feature_level`: the stored format and version compatibility.
-//! - `invariants`, `fill`: consistency checks, and large states for benchmarks.
+//! The modules form layers, one per item. A module imports only from its own layer and from those listed before it.
+//! The test `layers` reads this list.
+//!
+//! - `feature_level`: the levels that select the behaviour of `apply`.
+//! - `tables`, `reply`: the rows, and the result of an entry, which a session's row keeps.
+//! - `command`: the input.
+//! - `state`, `index`: the tables together, their queries, and the indexes derived from them.
+//! - `encoding`: the stored format.
+//! - `job_control`, `measurement`, `space`, `remedies`: the pace of jobs, the leaves whose sizes guests may have
+//!   changed, the sums of sizes per domain, and suggested fixes for illegal volumes.
+//! - `plan`, `leases`, `runs`, `live`: read-only decisions about requests, storage leases, running VMs and their
+//!   transactions.
+//! - `assignments`, `apply`: the orders for workers, and the state machine.
+//! - `dry_run`, `invariants`, `fill`: previews of commands, consistency checks, and large states for benchmarks.
 
 #![forbid(unsafe_code)]
 
@@ -51,4 +54,5 @@ pub use plan::handback;
 pub use reply::Reply;
 pub use state::Meta;
 pub use state::State;
+pub use state::audits::audit_due_ms;
 pub use tables::table::Table;

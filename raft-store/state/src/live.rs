@@ -1,7 +1,6 @@
 //! Queries about transactions on running VMs: where a host's links must lead, and what an operator can do about a stage
 //! that waits.
 
-pub(crate) use crate::apply::live::run_ended;
 use crate::runs;
 use crate::state::State;
 use crate::tables::catalog::Disk;

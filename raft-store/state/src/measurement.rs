@@ -3,6 +3,8 @@
 //!
 //! A measurement changes nothing on the storage, so it needs no attempt: any member asks a worker and proposes the result.
 
+use crate::command::Leaf;
+use crate::command::Measurement;
 use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::catalog::Format;
@@ -12,40 +14,10 @@ use crate::tables::locks::Owner;
 use crate::tables::locks::Resource;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
-use sdm_proto::ids::PlacementId;
-use sdm_proto::ids::VolumeId;
-use sdm_proto::ids::WorkerId;
-use serde::Deserialize;
-use serde::Serialize;
 use std::collections::BTreeSet;
 
 /// The smallest change of allocation that is worth a log entry while the guest runs.
 pub(crate) const CHANGE_BYTES_MIN: u64 = 16 << 20;
-
-/// A leaf that needs measuring, as the catalog has it. Its measurement is void once any of these fields has changed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Leaf {
-    pub disk: DiskId,
-    pub domain: DomainId,
-    pub placement: PlacementId,
-    pub volume: VolumeId,
-    pub format: Format,
-    pub virtual_size: u64,
-    /// The host that has the disk attached for writing, or `None` if that attachment has ended.
-    pub writer: Option<WorkerId>,
-    /// The entry in which the attachment began, or ended if it has.
-    pub since_index: u64,
-}
-
-/// The sizes that a worker found for a leaf.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Measurement {
-    pub leaf: Leaf,
-    /// The size that a guest sees, or 0 if the file does not state one.
-    pub virtual_size: u64,
-    pub file_size: u64,
-    pub allocated_bytes: u64,
-}
 
 /// The disk's leaf, if it needs measuring and its sizes may be changed now.
 #[must_use]

@@ -1,6 +1,6 @@
 //! The result that `apply` returns to the proposer of an entry.
 
-use crate::command::SessionRef;
+use crate::tables::sessions::SessionRef;
 use sdm_proto::ids::TxnId;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;

@@ -4,7 +4,7 @@ use crate::present;
 use sdm_proto::ids::DomainId;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::tables::audits::audit_due_ms;
+use sdm_state::audit_due_ms;
 use sdm_state::tables::garbage::Garbage;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;

@@ -1,6 +1,7 @@
 //! The orders that a worker can be given.
 
 use super::live::LiveOrder;
+use crate::plan::blueprint::Layer;
 use crate::tables::catalog::Volume;
 use crate::tables::domain_catalog::DomainCatalog;
 use crate::tables::txn::domain_spec::Adoption;
@@ -217,27 +218,6 @@ pub struct BuildSource {
     /// The volumes of the chain that another disk made, such as a clone's template.
     pub foreign: Vec<VolumeId>,
     pub source: CopySource,
-}
-
-/// A volume of a placement that is to be built.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Layer {
-    /// The planned row. Unknown sizes are 0.
-    pub volume: Volume,
-    pub from: From,
-}
-
-/// Where a layer's bytes come from.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum From {
-    /// A hard link of the same volume in the source placement.
-    Link,
-    /// A new, empty layer on top of the previous one.
-    Fresh,
-    /// The bytes of this volume's file in the source placement.
-    Bytes(VolumeId),
-    /// The merged guest data of these source volumes, base first, on top of the previous layer.
-    Flatten(Vec<VolumeId>),
 }
 
 /// Where a copy reads from.

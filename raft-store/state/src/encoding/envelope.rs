@@ -153,3 +153,17 @@ pub fn encode_row<T: Serialize>(level: u32, row: &T) -> Vec<u8> {
 pub(crate) fn decode_row<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, EnvelopeError> {
     open(ROW, bytes)
 }
+
+impl Command {
+    /// The envelope version of this command: the level that a reader must support. An entry that sets the cluster's
+    /// level needs that level, because it governs all later entries.
+    #[must_use]
+    pub fn reader_level(&self) -> u32 {
+        match self {
+            Self::Found(found) => found.member.feature_level_max.min(FEATURE_LEVEL_MAX),
+            Self::RaiseFeatureLevel { level } => (*level).min(FEATURE_LEVEL_MAX),
+            _ if self.feature_level() > FEATURE_LEVEL_MIN => self.feature_level(),
+            _ => VERSION_BASE,
+        }
+    }
+}

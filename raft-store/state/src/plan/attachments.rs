@@ -242,3 +242,61 @@ impl State {
         Ok(attachment)
     }
 }
+
+impl State {
+    /// Returns `ATTACHED` if an attachment conflicts with `wanted`. Only two reads do not conflict.
+    pub fn refuse_attached(&self, disk: &Disk, wanted: Access) -> Result<(), Refusal> {
+        let in_the_way = |at: &&Attachment| wanted == Access::Write || at.access == Access::Write;
+        let mut found = self.attachments_of(disk.id).filter(in_the_way).peekable();
+        let Some(first) = found.peek() else { return Ok(()) };
+        if let Some(run) = runs::run_of_attachment(self, first) {
+            runs::refuse_migrating(self, run)?;
+        }
+        let message = format!("disk {} is {}", disk.name, self.describe_attachment(first));
+        let hint = self.detach_hint(first, disk.name.as_str());
+        let mut refusal = Refusal::new(Class::Precondition, Reason::Attached, message).hint(hint);
+        for attachment in found.take(BLOCKERS_SHOWN) {
+            let words = self.describe_attachment(attachment);
+            refusal = refusal.blocker("attachment", attachment.token.to_string(), words);
+        }
+        Err(refusal)
+    }
+
+    /// Returns the hint for ending an attachment. Callers split it: "condition: command; condition: command".
+    #[must_use]
+    pub fn detach_hint(&self, attachment: &Attachment, disk: &str) -> String {
+        if let Some(run) = runs::run_of_attachment(self, attachment) {
+            return runs::detach_hint(self, run, disk);
+        }
+        let host = self.host_to_name(attachment.worker);
+        let detach = format!("sdm disk detach {disk} --host {host}");
+        let looked = format!("{detach} --stopped --reason TEXT");
+        if !attachment.is_unfenced() && !self.may_write_lost(attachment) {
+            return format!("when the host no longer uses the disk: {detach}");
+        }
+        match self.workers.get(&attachment.worker) {
+            Some(worker) if !worker.is_live() => {
+                let session = worker.last_session().unwrap_or_default();
+                let down = format!(
+                    "when you have verified that the host is down: sdm worker confirm-down {host} --session \
+                         {session} --reason TEXT"
+                );
+                if attachment.is_unfenced() {
+                    return down;
+                }
+                format!(
+                    "{down}; after that: {detach}; when the host is running and you have verified that it does not use the disk: {looked}"
+                )
+            }
+            _ => format!("when you have verified that the host no longer uses the disk: {looked}"),
+        }
+    }
+
+    /// Whether the attachment is read-write and its host is lost but not fenced, so a guest may still be writing.
+    pub(crate) fn may_write_lost(&self, attachment: &Attachment) -> bool {
+        attachment.access == Access::Write
+            && self.workers.get(&attachment.worker).is_some_and(|host| {
+                !host.is_live() && !self.fenced(attachment.worker, host.last_session().unwrap_or_default())
+            })
+    }
+}

@@ -1,8 +1,6 @@
 //! A blueprint describes, layer by layer, the placement that a transaction stage builds. The dry run, the work order
 //! and the commit each derive it from the catalog under the transaction's locks, so it is never stored.
 
-use crate::assignments::From;
-use crate::assignments::Layer;
 use crate::feature_level::LEVEL_9;
 use crate::immediate_operations;
 use crate::plan::flatten::flattened;
@@ -469,4 +467,25 @@ fn left_out(chain: &[Volume], gone: VolumeId) -> Option<Vec<Layer>> {
     let beneath = chain.iter().take(at).map(linked);
     let above = chain.iter().skip(at + 2).map(linked);
     Some(beneath.chain(std::iter::once(linked(&child))).chain(above).collect())
+}
+
+/// A volume of a placement that is to be built.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Layer {
+    /// The planned row. Unknown sizes are 0.
+    pub volume: Volume,
+    pub from: From,
+}
+
+/// Where a layer's bytes come from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum From {
+    /// A hard link of the same volume in the source placement.
+    Link,
+    /// A new, empty layer on top of the previous one.
+    Fresh,
+    /// The bytes of this volume's file in the source placement.
+    Bytes(VolumeId),
+    /// The merged guest data of these source volumes, base first, on top of the previous layer.
+    Flatten(Vec<VolumeId>),
 }

@@ -8,6 +8,7 @@ use super::snapshots::check_description;
 use super::snapshots::own_locks;
 use crate::index::volume_users::VolumeUser;
 use crate::plan::blueprint::SECTOR_BYTES;
+use crate::remedies::remedies;
 use crate::runs::foreign_chain;
 use crate::state::State;
 use crate::tables::attachments::Access;
@@ -186,4 +187,16 @@ pub(super) fn plan_resolve(state: &State, disk: DiskId, committed: bool) -> Resu
     }
     let summary = format!("{} the foreign chain of disk {}", if committed { "commit" } else { "discard" }, disk.name);
     Ok(plan(own_locks(disk, domain), summary, &[disk_label(disk)]))
+}
+
+impl State {
+    /// Refuses to read a disk that has an illegal volume.
+    pub(crate) fn refuse_illegal(&self, disk: &Disk) -> Result<(), Refusal> {
+        crate::runs::foreign_chain::refuse_use(self, disk)?;
+        let Some(row) = self.chain(disk.id).find(|row| !row.legal) else { return Ok(()) };
+        let why = self.why_illegal(row).unwrap_or_else(|| "no reason is recorded".to_owned());
+        let message = format!("disk {} is illegal: its volume {} must not be used ({why})", disk.name, row.id);
+        let steps = remedies(self, Some(disk), row).into_iter().map(|(when, command)| format!("{when}: {command}"));
+        Err(Refusal::new(Class::Precondition, Reason::DiskIllegal, message).hint(steps.collect::<Vec<_>>().join("; ")))
+    }
 }

@@ -8,9 +8,9 @@
 //! The ids are chosen when the transaction begins and are stored in its marker. While it runs, other disks can stop
 //! sharing but cannot start. Everything else follows from the marker and the locked chain.
 
-use crate::assignments::From;
-use crate::assignments::Layer;
 use crate::index::volume_users::VolumeUser;
+use crate::plan::blueprint::From;
+use crate::plan::blueprint::Layer;
 use crate::plan::blueprint::derived_volume;
 use crate::plan::blueprint::linked;
 use crate::state::State;

@@ -3,9 +3,9 @@
 use super::Plan;
 use super::disk_label;
 use super::plan;
-use crate::assignments::From;
-use crate::assignments::Layer;
 use crate::plan::blueprint::Blueprint;
+use crate::plan::blueprint::From;
+use crate::plan::blueprint::Layer;
 use crate::plan::blueprint::of_disk;
 use crate::plan::live_merge::Merge;
 use crate::plan::work_kind::JobShape;

@@ -6,8 +6,8 @@
 //!  active commit   P ◄─ S ◄─ U        becomes  P ◄─ S        S gets the data of the leaf, and replaces it
 //! ```
 
-use crate::assignments::Layer;
 use crate::measurement::CHANGE_BYTES_MIN;
+use crate::plan::blueprint::Layer;
 use crate::plan::blueprint::QCOW2_FIXED_BYTES;
 use crate::plan::blueprint::QCOW2_SHARE;
 use crate::plan::blueprint::linked;

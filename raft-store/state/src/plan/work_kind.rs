@@ -1,10 +1,10 @@
 //! Classifies a transaction's current stage as instant, a step or a job. Scheduling, assignment, monitoring and
 //! completion all use this classification.
 
-use crate::assignments::From;
 use crate::blueprint_operations;
 use crate::immediate_operations;
 use crate::plan::blueprint::Blueprint;
+use crate::plan::blueprint::From;
 use crate::plan::volumes::hashed_volume;
 use crate::plan::volumes::repaired_volume;
 use crate::state::State;

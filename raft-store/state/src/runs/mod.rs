@@ -32,6 +32,9 @@ pub use host::keeps_links;
 pub use host::links;
 pub(crate) use restore::is_from_backup;
 
+use crate::tables::runs::is_plain;
+pub use crate::tables::runs::vm_label;
+
 use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::attachments::Attachment;
@@ -47,7 +50,6 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::quoted;
-use sdm_proto::text::shell_word;
 
 /// The run that writes the disk.
 #[must_use]
@@ -126,16 +128,7 @@ pub fn refuse_migrating(state: &State, run: &Run) -> Result<(), Refusal> {
         .hint(lost_hint(state, run).unwrap_or_else(wait)))
 }
 
-/// Whether the name is safe in a shell and cannot be mistaken for an option.
-fn is_plain(name: &str) -> bool {
-    shell_word(name) == name && !name.starts_with('-')
-}
 
-/// A VM's name within a sentence. It is quoted unless it is a plain word.
-#[must_use]
-pub fn vm_label(name: &str) -> String {
-    if is_plain(name) { name.to_owned() } else { quoted(name) }
-}
 
 /// The argument that selects this VM in a suggested command: its name if that is plain and unique, otherwise its UUID.
 #[must_use]

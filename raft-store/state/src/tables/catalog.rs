@@ -149,7 +149,7 @@ pub struct Disk {
     /// When, on the cluster's clock.
     pub created_ms: u64,
     /// The wall-clock start of that transaction in milliseconds since 1970, or 0. Set from level 8 on.
-    #[serde(default, skip_serializing_if = "crate::state::is_zero")]
+    #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
     pub created_unix_ms: u64,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub description: String,
@@ -369,7 +369,7 @@ pub struct Snapshot {
     /// The transaction that made it.
     pub txn: TxnId,
     /// The wall-clock start of that transaction in milliseconds since 1970, or 0. Set from level 8 on.
-    #[serde(default, skip_serializing_if = "crate::state::is_zero")]
+    #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
     pub created_unix_ms: u64,
     /// Whether the guest's file systems were frozen. `None` if no VM wrote the disk, and below level 9.
     #[serde(default, skip_serializing_if = "Option::is_none")]

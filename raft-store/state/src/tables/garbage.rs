@@ -1,7 +1,6 @@
 //! Garbage: directories on the storage that the catalog no longer references, with the evidence. Garbage cannot be
 //! restored once its deletion has been assigned.
 
-use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
@@ -128,21 +127,6 @@ pub struct DeletionStart {
     /// When, on the cluster's clock.
     pub at_ms: u64,
     pub worker: WorkerId,
-}
-
-impl State {
-    /// Garbage in a domain, and of a domain's own directory, by rising id.
-    pub fn garbage_in(&self, domain: DomainId) -> impl Iterator<Item = &Garbage> + '_ {
-        let from = (domain, Token::default());
-        let own = self.index.garbage_in.range(from..).take_while(move |(of, _)| *of == domain);
-        own.filter_map(|(_, id)| self.garbage.get(id))
-    }
-
-    /// Whether a garbage row exists for this attempt's files.
-    pub(crate) fn has_garbage_of(&self, maker: Token) -> bool {
-        let mut own = self.index.garbage_by_maker.range((maker, Token::default())..);
-        own.next().is_some_and(|(of, _)| *of == maker)
-    }
 }
 
 impl Garbage {

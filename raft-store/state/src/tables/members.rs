@@ -22,10 +22,10 @@ pub struct Member {
     /// Highest feature level it supports.
     pub feature_level_max: u32,
     /// The last reported start count; 0 before the first report. A data directory with a lower count is a stale copy.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
     pub starts: u64,
     /// Whether it was announced as a non-voting member.
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub learner: bool,
 }
 
@@ -52,13 +52,3 @@ pub struct RemovedMember {
 
 /// How many removed members are remembered by name, so that repeating a removal is not an error.
 pub const REMOVED_MEMBERS_KEPT: usize = 64;
-
-#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde asks for a reference")]
-fn is_zero(value: &u64) -> bool {
-    *value == 0
-}
-
-#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde asks for a reference")]
-fn is_false(value: &bool) -> bool {
-    !*value
-}

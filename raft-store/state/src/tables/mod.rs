@@ -31,3 +31,7 @@ pub mod throttle;
 pub mod txn;
 pub mod work;
 pub mod workers;
+
+pub(crate) fn is_zero<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}

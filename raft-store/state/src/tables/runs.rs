@@ -9,7 +9,6 @@
 //!       a side ends when its worker reports that, or when its host is fenced
 //! ```
 
-use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::catalog::Format;
 use crate::tables::leases::Host;
@@ -19,6 +18,8 @@ use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
 pub use sdm_proto::ovirt::Uuid;
+use sdm_proto::text::quoted;
+use sdm_proto::text::shell_word;
 use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
@@ -250,29 +251,13 @@ impl VmChange {
     }
 }
 
-/// Stores a run, but not its attachments.
-pub(crate) fn put_run(state: &mut State, run: Run) {
-    remove_run(state, run.id);
-    state.index.runs_by_name.insert((run.name.clone(), run.id));
-    for side in &run.sides {
-        state.index.runs_by_worker.insert((side.worker, run.id));
-    }
-    state.runs.put(run.id, run);
+/// Whether the name is safe in a shell and cannot be mistaken for an option.
+pub(crate) fn is_plain(name: &str) -> bool {
+    shell_word(name) == name && !name.starts_with('-')
 }
 
-pub(crate) fn remove_run(state: &mut State, id: Uuid) {
-    let Some(run) = state.runs.get(&id) else { return };
-    state.index.runs_by_name.remove(&(run.name.clone(), id));
-    for side in &run.sides {
-        state.index.runs_by_worker.remove(&(side.worker, id));
-    }
-    state.runs.remove(&id);
-}
-
-/// Records that the disk changes, so that no saved memory fits it any more.
-pub(crate) fn forget_saves(state: &mut State, disk: DiskId) {
-    let own = state.saved_disks.from_key(&(disk, Uuid::nil())).map(|(key, _)| *key).take_while(|(of, _)| *of == disk);
-    for key in own.collect::<Vec<_>>() {
-        state.saved_disks.remove(&key);
-    }
+/// A VM's name within a sentence. It is quoted unless it is a plain word.
+#[must_use]
+pub fn vm_label(name: &str) -> String {
+    if is_plain(name) { name.to_owned() } else { quoted(name) }
 }

@@ -1,7 +1,6 @@
 //! Sessions: the leases of clients and workers. Keepalives stay in the leader's memory; only open, close and expiry are
 //! logged.
 
-use crate::command::SessionRef;
 use crate::reply::Reply;
 use sdm_proto::ids::WorkerId;
 use serde::Deserialize;
@@ -56,4 +55,13 @@ impl Session {
     pub fn reference(&self) -> SessionRef {
         SessionRef { id: self.id, epoch: self.epoch }
     }
+}
+
+/// Identifies a session and one of its epochs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SessionRef {
+    /// Id: index of the entry that first opened it.
+    pub id: u64,
+    /// Index of the entry that opened or resumed it last.
+    pub epoch: u64,
 }

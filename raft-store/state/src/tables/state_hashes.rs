@@ -3,8 +3,6 @@
 //!
 //! Each hash covers the earlier hash rows, so a divergence stays visible after the wrong row is gone.
 
-use crate::command::Command;
-use crate::state::State;
 use serde::Deserialize;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -59,7 +57,7 @@ pub struct Split {
 }
 
 impl HashPoint {
-    fn judge(&self, voters: &BTreeSet<u64>) -> Verdict {
+    pub(crate) fn judge(&self, voters: &BTreeSet<u64>) -> Verdict {
         let mut hashes: BTreeMap<Hash, Vec<u64>> = BTreeMap::new();
         for (member, hash) in self.reports.iter().filter(|(member, _)| voters.contains(member)) {
             hashes.entry(*hash).or_default().push(*member);
@@ -75,55 +73,13 @@ impl HashPoint {
     }
 
     /// Whether a majority of `voters` reported the local hash.
-    fn has_majority(&self, voters: &BTreeSet<u64>) -> bool {
+    pub(crate) fn has_majority(&self, voters: &BTreeSet<u64>) -> bool {
         let same = self.reports.iter().filter(|(member, hash)| voters.contains(member) && **hash == self.own);
         same.count() > voters.len() / 2
     }
 
     /// Whether every report matches the local hash.
-    fn is_unanimous(&self) -> bool {
+    pub(crate) fn is_unanimous(&self) -> bool {
         self.reports.values().all(|hash| *hash == self.own)
-    }
-}
-
-impl Command {
-    /// Whether the command is allowed during a split: it may end the split and does not depend on suspect rows. `Tick`
-    /// is not allowed.
-    #[must_use]
-    pub fn is_allowed_during_split(&self) -> bool {
-        matches!(
-            self,
-            Self::Found(_) | Self::ReportMember { .. } | Self::ReportStateHash { .. } | Self::RemoveMember { .. }
-        )
-    }
-}
-
-impl State {
-    /// Compares this state with the hashes reported by `voters`. Cheap while all reports agree.
-    #[must_use]
-    pub fn hash_verdict(&self, voters: impl FnOnce() -> BTreeSet<u64>) -> Verdict {
-        if self.hashes.values().all(HashPoint::is_unanimous) {
-            return Verdict::Agrees;
-        }
-        let voters = voters();
-        let mut split = None;
-        for point in self.hashes.values().rev() {
-            match point.judge(&voters) {
-                // A divergence shows in every later hash, so agreement here overrides older reports.
-                Verdict::Agrees if point.has_majority(&voters) => break,
-                Verdict::Agrees => {}
-                Verdict::Split(found) => {
-                    split.get_or_insert(found);
-                }
-                Verdict::Parted(parted) => return Verdict::Parted(parted),
-            }
-        }
-        split.map_or(Verdict::Agrees, Verdict::Split)
-    }
-
-    /// The last hash that members compare, if there is one yet.
-    #[must_use]
-    pub fn last_hash_point(&self) -> Option<&HashPoint> {
-        self.hashes.values().next_back()
     }
 }

@@ -67,17 +67,17 @@ pub struct Work {
     pub late: Vec<Pin>,
     /// Only an attempt assigned in this entry or later completes the work, because an abandoned attempt may have
     /// written until then.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
     pub again_from: u64,
     /// The last checkpoint that a later attempt can resume from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkpoint: Option<Box<Checkpoint>>,
     /// The most bytes that a failed attempt left to resume from.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
     pub furthest_bytes: u64,
     /// The failed attempts that got further than all earlier ones, or waited for another host's lease or locks.
     /// They do not count towards the limit.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
     pub advances: u64,
 }
 
@@ -139,10 +139,6 @@ impl Work {
     pub fn sent_attempt(&self) -> Option<&Attempt> {
         self.attempt.as_ref().filter(|attempt| !attempt.queued)
     }
-}
-
-fn is_zero(index: &u64) -> bool {
-    *index == 0
 }
 
 /// The only host, and boot, that may continue work in place.

@@ -60,7 +60,7 @@ pub struct Worker {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub runs_vms: bool,
     /// Its host id in every sanlock lockspace; 0 until the cluster has one.
-    #[serde(default, skip_serializing_if = "crate::state::is_zero")]
+    #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
     pub host_id: u32,
     /// Empty while it is lost.
     #[serde(default, skip_serializing_if = "LockspaceReports::is_unset")]
@@ -146,16 +146,11 @@ pub struct DomainProbe {
     #[serde(default)]
     pub sequence: u64,
     /// When the report arrived, on the cluster's clock; 0 if not recorded.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
     pub seen_ms: u64,
     /// How the host has mounted the domain. Set from level 8 on, if the worker reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mount: Option<Box<Mount>>,
-}
-
-#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde asks by reference")]
-fn is_zero(number: &u64) -> bool {
-    *number == 0
 }
 
 /// A changed probe result.

@@ -3,10 +3,10 @@
 use crate::world;
 use sdm_state::Command;
 use sdm_state::Reply;
+use sdm_state::command::Measurement;
 use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
 use sdm_state::command::SessionRef;
-use sdm_state::measurement::Measurement;
 use sdm_state::measurement::is_worth_recording;
 use sdm_state::measurement::leaf_to_measure;
 use sdm_state::measurement::leaves_to_measure;

@@ -29,6 +29,7 @@ mod hashes;
 mod job_control;
 mod labels;
 mod late_writers;
+mod layers;
 mod lease_histories;
 mod leases;
 mod levels;

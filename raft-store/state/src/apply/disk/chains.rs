@@ -4,9 +4,9 @@
 use crate::apply::ApplyContext;
 use crate::apply::cluster::level7::NEXT_STAGE;
 use crate::apply::vm::foreign_chain;
-use crate::assignments::From;
 use crate::index::volume_users::VolumeUser;
 use crate::plan::blueprint::Blueprint;
+use crate::plan::blueprint::From;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Format;

@@ -1,7 +1,7 @@
 //! Records the measured sizes of leaves that guests write or have written.
 
 use crate::apply::ApplyContext;
-use crate::measurement::Measurement;
+use crate::command::Measurement;
 use crate::measurement::measured_volume;
 use crate::reply::Reply;
 use crate::state::State;
@@ -26,7 +26,7 @@ pub(in crate::apply) fn record_measurements(
         }
         if size != leaf.virtual_size {
             let text = format!("grown on its host from {} to {size} bytes", leaf.virtual_size);
-            state.emit_event(Kind::DiskChanged, state.disk_object(leaf.disk), None, text);
+            state.emit_event(Kind::DiskChanged, state.disk_label(leaf.disk), None, text);
             state.project(turn, leaf.placement);
         }
     }

@@ -9,12 +9,12 @@ use crate::runs;
 use crate::runs::fencing::covering_leases;
 use crate::runs::fencing::leased_domains;
 use crate::state::State;
+use crate::state::runs::put_run;
 use crate::tables::catalog::Placement;
 use crate::tables::events::Kind;
 use crate::tables::runs::Run;
 use crate::tables::runs::RunSide;
 use crate::tables::runs::Uuid;
-use crate::tables::runs::put_run;
 use crate::tables::table::Table;
 use sdm_proto::ids::WorkerId;
 

@@ -6,13 +6,13 @@ use crate::reply::Reply;
 use crate::runs;
 use crate::runs::foreign_chain;
 use crate::state::State;
+use crate::state::runs::forget_saves;
 use crate::tables::attachments::Access;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Volume;
 use crate::tables::events::Kind;
 use crate::tables::runs::ChainReport;
 use crate::tables::runs::ForeignChain;
-use crate::tables::runs::forget_saves;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::reason::Reason;
@@ -47,7 +47,7 @@ pub(super) fn report(state: &mut State, worker: WorkerId, report: &ChainReport) 
     };
     state.put_disk(Disk { foreign_chain: found.map(Box::new), ..disk });
     if let Some(text) = text {
-        state.emit_event(Kind::DiskChanged, state.disk_object(report.disk), None, text);
+        state.emit_event(Kind::DiskChanged, state.disk_label(report.disk), None, text);
     }
     Ok(Reply::Done)
 }
@@ -76,5 +76,5 @@ pub(in crate::apply) fn resolve(state: &mut State, turn: &mut ApplyContext, id: 
     forget_saves(state, id);
     state.project(turn, disk.placement);
     state.put_disk(Disk { foreign_chain: None, unmeasured_since: Some(state.meta.applied_index), ..disk });
-    state.emit_event(Kind::DiskChanged, state.disk_object(id), None, "its foreign chain was resolved".to_owned());
+    state.emit_event(Kind::DiskChanged, state.disk_label(id), None, "its foreign chain was resolved".to_owned());
 }

@@ -1,13 +1,15 @@
 //! Begins and ends runs, and keeps their attachments in step with them.
 
 use crate::apply::ApplyContext;
+use crate::apply::live;
 use crate::command::SessionRef;
 use crate::leases;
-use crate::live;
 use crate::reply::Reply;
 use crate::runs;
 use crate::runs::Condition;
 use crate::state::State;
+use crate::state::runs::put_run;
+use crate::state::runs::remove_run;
 use crate::tables::attachments::Access;
 use crate::tables::attachments::Attachment;
 use crate::tables::attachments::AttachmentOwner;
@@ -23,8 +25,6 @@ use crate::tables::runs::RunRequest;
 use crate::tables::runs::RunSide;
 use crate::tables::runs::SavedDisk;
 use crate::tables::runs::Uuid;
-use crate::tables::runs::put_run;
-use crate::tables::runs::remove_run;
 use crate::tables::txn::Txn;
 use crate::tables::workers::Worker;
 use sdm_proto::ids::DiskId;

@@ -9,6 +9,7 @@
 //! ```
 
 use crate::tables::catalog::Volume;
+use crate::tables::runs::vm_label;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Txn;
 use crate::tables::work::Attempt;
@@ -45,7 +46,7 @@ pub struct Live {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub frozen: bool,
     /// The bytes that the jobs of earlier stages have copied.
-    #[serde(default, skip_serializing_if = "crate::state::is_zero")]
+    #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
     pub done_bytes: u64,
     /// What went wrong with the freeze or the thaw. Set from level 9 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -176,7 +177,7 @@ impl Live {
     /// The VM's name within a sentence.
     #[must_use]
     pub fn label(&self) -> String {
-        crate::runs::vm_label(&self.vm_name)
+        vm_label(&self.vm_name)
     }
 
     /// Whether the attempt was assigned after the run had ended, so that it decides from the storage alone.

@@ -56,7 +56,7 @@ pub(super) struct StoredTxn<'t> {
     under: Option<Token>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     vouched_by: Option<u64>,
-    #[serde(default, skip_serializing_if = "crate::state::is_zero")]
+    #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
     stage: u32,
     #[serde(default, skip_serializing_if = "<[_]>::is_empty")]
     built: Cow<'t, [Built]>,

@@ -3,9 +3,9 @@
 use super::Script;
 use sdm_state::Command;
 use sdm_state::Reply;
+use sdm_state::audit_due_ms;
 use sdm_state::tables::audits::AuditCounts;
 use sdm_state::tables::audits::AuditOutcome;
-use sdm_state::tables::audits::audit_due_ms;
 use std::fmt::Write as _;
 
 impl Script {

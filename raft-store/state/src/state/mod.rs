@@ -1,4 +1,17 @@
 //! The tables of the replicated state, the state hash and read-only queries.
+//!
+//! Each child module has the queries and writes of the table of the same name.
+
+mod attachments;
+pub(crate) mod audits;
+mod domain_catalog;
+mod events;
+mod feature_level;
+mod forgotten_domains;
+mod garbage;
+mod restore;
+pub(crate) mod runs;
+mod state_hashes;
 
 use crate::index::Index;
 use crate::index::deadlines;
@@ -82,16 +95,13 @@ pub struct Meta {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unsettled: Vec<Unsettled>,
     /// Index of the newest pruned event.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
     pub events_floor: u64,
     /// The sanlock host id that was given out last.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
     pub last_host_id: u32,
 }
 
-pub(crate) fn is_zero<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
-}
 
 /// The replicated state. A clone is O(1).
 #[derive(Clone, Debug, Default)]

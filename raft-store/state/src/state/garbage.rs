@@ -1,0 +1,21 @@
+//! Finds garbage by its domain or by the attempt that made it.
+
+use crate::state::State;
+use crate::tables::garbage::Garbage;
+use sdm_proto::ids::DomainId;
+use sdm_proto::token::Token;
+
+impl State {
+    /// Garbage in a domain, and of a domain's own directory, by rising id.
+    pub fn garbage_in(&self, domain: DomainId) -> impl Iterator<Item = &Garbage> + '_ {
+        let from = (domain, Token::default());
+        let own = self.index.garbage_in.range(from..).take_while(move |(of, _)| *of == domain);
+        own.filter_map(|(_, id)| self.garbage.get(id))
+    }
+
+    /// Whether a garbage row exists for this attempt's files.
+    pub(crate) fn has_garbage_of(&self, maker: Token) -> bool {
+        let mut own = self.index.garbage_by_maker.range((maker, Token::default())..);
+        own.next().is_some_and(|(of, _)| *of == maker)
+    }
+}
