@@ -6,7 +6,6 @@ use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Domain;
-use crate::tables::catalog::DomainState;
 use crate::tables::catalog::Format;
 use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
@@ -119,23 +118,7 @@ fn put_domain(state: &mut State, number: u64) -> Result<DomainId, FillError> {
     let path = format!("/srv/sdm-fill/{number}");
     let created_by = made_by(state, "domain", number);
     let created_ms = state.meta.clock_ms;
-    state.put_domain(Domain {
-        id,
-        name,
-        path,
-        local: false,
-        created_by,
-        created_ms,
-        adopted_epoch: None,
-        last_audit: None,
-        from_ovirt: false,
-        last_probe: None,
-        state: DomainState::Active,
-        describing: None,
-        retention_ms: None,
-        sanlock: None,
-        limit: None,
-    });
+    state.put_domain(Domain::new(id, name, path, false, created_by, created_ms));
     Ok(id)
 }
 
@@ -150,40 +133,17 @@ fn put_disk(state: &mut State, number: u64, domain: DomainId, volumes: u64) -> R
     for layer in 0..volumes {
         let volume = VolumeId::derive("volume", &[id.bytes(), &layer.to_be_bytes()]);
         state.put_volume(Volume {
-            id: volume,
-            disk: id,
             parent: chain.last().copied(),
-            format: if layer == 0 { Format::Raw } else { Format::Qcow2 },
-            virtual_size: VOLUME_BYTES,
             file_size: VOLUME_BYTES,
             allocated_bytes: ALLOCATED_BYTES,
-            legal: true,
             blake3: Some(*blake3::hash(volume.bytes()).as_bytes()),
-            digest: None,
-            preallocated: false,
-            snapshot: None,
-            barred: None,
-            overwritten: false,
+            ..Volume::new(volume, id, if layer == 0 { Format::Raw } else { Format::Qcow2 }, VOLUME_BYTES)
         });
         chain.push(volume);
     }
     state.put_placement(Placement { id: placement, domain, disk: id, token, txn: created_by, cluster: None });
     let name = disk_name(number).parse()?;
-    state.put_disk(Disk {
-        id,
-        name,
-        placement,
-        volumes: chain,
-        created_by,
-        created_ms: state.meta.clock_ms,
-        created_unix_ms: 0,
-        description: String::new(),
-        template: false,
-        unmeasured_since: None,
-        foreign_chain: None,
-        ovirt: None,
-        labels: Default::default(),
-    });
+    state.put_disk(Disk::new(id, name, placement, chain, created_by, state.meta.clock_ms));
     Ok(())
 }
 

@@ -227,7 +227,7 @@ fn written_volume(state: &State, txn: &Txn) -> Option<(PlacementId, VolumeId)> {
 /// The lease of an attempt that is assigned to this worker now.
 pub(crate) fn lease_for(state: &State, owner: Owner, worker: WorkerId) -> Option<Lease> {
     let domain = needed_lockspace(state, owner)?.domain;
-    let txn = state.txn_of(owner).and_then(|id| state.txns.get(&id));
+    let txn = state.owning_txn(owner);
     // The last step of enabling only waits for a joined worker, and writes nothing.
     if txn.is_some_and(|txn| matches!(txn.spec, Spec::Domain(DomainChange::EnableSanlock { .. }))) {
         return None;
@@ -239,7 +239,7 @@ pub(crate) fn lease_for(state: &State, owner: Owner, worker: WorkerId) -> Option
 #[must_use]
 pub fn named(state: &State, owner: Owner, lease: Lease) -> Option<NamedLease> {
     let path = lockspace(state, lease.domain)?.path.to_owned();
-    let txn = state.txn_of(owner).and_then(|id| state.txns.get(&id));
+    let txn = state.owning_txn(owner);
     Some(NamedLease {
         domain: lease.domain,
         path,

@@ -135,10 +135,7 @@ impl State {
 
     fn peer_gone(&self, owner: Owner) -> Refusal {
         let seconds = self.meta.settings.peer_absence_max_ms / 1000;
-        let exports = self
-            .txn_of(owner)
-            .and_then(|id| self.txns.get(&id))
-            .is_some_and(|txn| txn.spec.describe().transfer == Some(Transfer::Export));
+        let exports = self.owning_txn(owner).is_some_and(|txn| txn.spec.describe().transfer == Some(Transfer::Export));
         if exports {
             let message = format!("no client read the disk's data for {seconds} s");
             return Refusal::new(Class::Aborted, Reason::ReaderGone, message)

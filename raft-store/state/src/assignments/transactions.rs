@@ -138,20 +138,9 @@ impl State {
                 let marker = txn.marker.as_ref()?;
                 let disk = marker.disk?;
                 let volume = Volume {
-                    id: *marker.volumes.first()?,
-                    disk,
-                    parent: None,
-                    format: *format,
-                    virtual_size: 0,
                     file_size: *file_size,
                     allocated_bytes: *allocated_bytes,
-                    legal: true,
-                    blake3: None,
-                    digest: None,
-                    preallocated: false,
-                    snapshot: None,
-                    barred: None,
-                    overwritten: false,
+                    ..Volume::new(*marker.volumes.first()?, disk, *format, 0)
                 };
                 let new = self.new_placement(*domain, attempt, disk, name.as_str())?;
                 Some(Order::Receive { new, volume, ticket: attempt.ticket.clone() })

@@ -67,7 +67,7 @@ fn leaves_are_not_shared(state: &State, violations: &mut Vec<String>) {
 /// A shared volume is a hard link, and hard links cannot cross domains.
 fn shared_volumes_are_in_one_domain(state: &State, violations: &mut Vec<String>) {
     let domain_of = |user: VolumeUser| match user {
-        VolumeUser::Disk(disk) => state.disks.get(&disk).and_then(|disk| state.domain_of(disk)).map(|domain| domain.id),
+        VolumeUser::Disk(disk) => state.domain_of_disk(disk),
         VolumeUser::Trash(garbage) => state.garbage.get(&garbage).map(|row| row.place.domain),
     };
     for volume in state.volumes.values() {

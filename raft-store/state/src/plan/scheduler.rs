@@ -79,7 +79,7 @@ impl State {
         let written = self.written_domain(owner);
         let is_throttled = || job_of(self, owner).is_some_and(|txn| txn.paused || txn.limit.is_some());
         let initializes = || {
-            let txn = self.txn_of(owner).and_then(|id| self.txns.get(&id));
+            let txn = self.owning_txn(owner);
             txn.is_some_and(|txn| txn.preparation() == Some(Preparation::InitLeases))
         };
         let lockspace = needed_lockspace(self, owner);
@@ -94,13 +94,13 @@ impl State {
         let alone = |worker| Choice { worker, source_worker: None };
         let at_domain = |id: DomainId| self.least_busy(work, written, contents.reaching(id).filter(fresh)).map(alone);
         let at_path = |path: &str| {
-            let needs_new = self.sets_ownership(owner)
-                || self.txn_of(owner).and_then(|id| self.txns.get(&id)).is_some_and(|txn| moves_marks(self, txn));
+            let needs_new =
+                self.sets_ownership(owner) || self.owning_txn(owner).is_some_and(|txn| moves_marks(self, txn));
             let owners =
                 contents.live().filter(|id| owns(id, path) && fresh(id) && !(needs_new && ignores_limits(self, *id)));
             self.least_busy(work, written, owners).map(alone)
         };
-        if let Some(txn) = self.txn_of(owner).and_then(|id| self.txns.get(&id))
+        if let Some(txn) = self.owning_txn(owner)
             && let Some(live) = txn.live()
         {
             let only = self.pin_of(work).or(live.run_ended.is_none().then_some(live.worker));

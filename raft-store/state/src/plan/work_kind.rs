@@ -101,7 +101,7 @@ impl State {
             return super::live::shape(self, txn, live);
         }
         if let Some((disk, volume)) = hashed_volume(self, txn) {
-            let source = self.disks.get(&disk).and_then(|disk| self.domain_of(disk)).map(|domain| domain.id);
+            let source = self.domain_of_disk(disk);
             return Shape::Job(JobShape { source, total_bytes: volume.file_size, ..JobShape::default() });
         }
         if let Some(blueprint) = repaired_volume(self, txn).and_then(|_| self.blueprint(txn)) {
@@ -118,13 +118,13 @@ impl State {
                 ..JobShape::default()
             }),
             Spec::ExportDisk { disk } => Shape::Job(JobShape {
-                source: self.disks.get(disk).and_then(|disk| self.domain_of(disk)).map(|domain| domain.id),
+                source: self.domain_of_disk(*disk),
                 peer: true,
                 total_bytes: total(self.chain(*disk).map(|volume| volume.file_size)),
                 ..JobShape::default()
             }),
             Spec::ExportChain { disk, snapshot, format, .. } => Shape::Job(JobShape {
-                source: self.disks.get(disk).and_then(|disk| self.domain_of(disk)).map(|domain| domain.id),
+                source: self.domain_of_disk(*disk),
                 peer: true,
                 total_bytes: self.exported_bytes(*disk, *snapshot, *format),
                 ..JobShape::default()
@@ -136,7 +136,7 @@ impl State {
                 };
                 let (total_bytes, reserved_bytes) = self.chain(*disk).fold((0, 0), both);
                 Shape::Job(JobShape {
-                    source: self.disks.get(disk).and_then(|disk| self.domain_of(disk)).map(|domain| domain.id),
+                    source: self.domain_of_disk(*disk),
                     target: Some(*to),
                     pull: true,
                     total_bytes,

@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 
 /// The domains in which a VM may be writing the disk: its own, and the target of a running move.
 pub(crate) fn written_domains(state: &State, disk: DiskId) -> impl Iterator<Item = DomainId> {
-    let own = state.disks.get(&disk).and_then(|row| state.domain_of(row)).map(|domain| domain.id);
+    let own = state.domain_of_disk(disk);
     let held = state.locks_at(&Resource::Disk(disk)).into_iter().filter(|lock| lock.granted.is_some());
     let txns = held.filter_map(|lock| match lock.owner {
         Owner::Txn(id) => state.txns.get(&id),

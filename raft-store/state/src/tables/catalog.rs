@@ -94,6 +94,29 @@ pub enum DomainState {
     Arriving { txn: TxnId },
 }
 
+impl Domain {
+    /// An active domain with the default settings.
+    pub(crate) fn new(id: DomainId, name: Name, path: String, local: bool, created_by: TxnId, created_ms: u64) -> Self {
+        Self {
+            id,
+            name,
+            path,
+            local,
+            created_by,
+            created_ms,
+            adopted_epoch: None,
+            last_audit: None,
+            from_ovirt: false,
+            last_probe: None,
+            state: DomainState::Active,
+            describing: None,
+            retention_ms: None,
+            sanlock: None,
+            limit: None,
+        }
+    }
+}
+
 impl DomainState {
     /// Whether new work may begin.
     #[must_use]
@@ -179,6 +202,31 @@ pub struct OvirtDisk {
 }
 
 impl Disk {
+    pub(crate) fn new(
+        id: DiskId,
+        name: Name,
+        placement: PlacementId,
+        volumes: Vec<VolumeId>,
+        created_by: TxnId,
+        created_ms: u64,
+    ) -> Self {
+        Self {
+            id,
+            name,
+            placement,
+            volumes,
+            created_by,
+            created_ms,
+            created_unix_ms: 0,
+            description: String::new(),
+            template: false,
+            unmeasured_since: None,
+            foreign_chain: None,
+            ovirt: None,
+            labels: Default::default(),
+        }
+    }
+
     #[must_use]
     pub fn disk_type(&self) -> DiskType {
         self.ovirt.as_ref().map(|ovirt| ovirt.disk_type).unwrap_or_default()
@@ -256,6 +304,27 @@ pub struct Volume {
 }
 
 impl Volume {
+    /// A legal volume without a parent, a file size or a hash.
+    #[must_use]
+    pub fn new(id: VolumeId, disk: DiskId, format: Format, virtual_size: u64) -> Self {
+        Self {
+            id,
+            disk,
+            parent: None,
+            format,
+            virtual_size,
+            file_size: 0,
+            allocated_bytes: 0,
+            legal: true,
+            blake3: None,
+            digest: None,
+            preallocated: false,
+            snapshot: None,
+            barred: None,
+            overwritten: false,
+        }
+    }
+
     /// The id of the snapshot that the volume holds.
     #[must_use]
     pub fn snapshot_id(&self) -> Option<VolumeId> {

@@ -7,8 +7,11 @@ use sdm_proto::ids::TxnId;
 use sdm_proto::text::Text;
 use serde::Deserialize;
 use serde::Serialize;
+use strum::IntoStaticStr;
+use strum::VariantArray;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Kind {
     /// A transaction began.
     TxnBegun,
@@ -35,8 +38,10 @@ pub enum Kind {
     /// A placement was removed.
     PlacementGone,
     /// A host may use a disk.
+    #[strum(serialize = "attachment-made")]
     Attached,
     /// An attachment was removed or became unfenced.
+    #[strum(serialize = "attachment-ended")]
     Detached,
     /// Garbage was recorded.
     GarbageMade,
@@ -63,12 +68,15 @@ pub enum Kind {
     /// A member was removed.
     MemberRemoved,
     /// The cluster's feature level rose.
+    #[strum(serialize = "cluster-feature-level")]
     FeatureLevel,
     /// An audit of a domain completed or failed.
     DomainAudited,
     /// A certificate was issued, or first seen.
+    #[strum(serialize = "cert-added")]
     CertificateAdded,
     /// A certificate was revoked.
+    #[strum(serialize = "cert-revoked")]
     CertificateRevoked,
     /// A join token was created.
     TokenMade,
@@ -91,92 +99,12 @@ pub enum Kind {
 }
 
 impl Kind {
-    pub const ALL: [Self; 39] = [
-        Self::TxnBegun,
-        Self::TxnFinished,
-        Self::AttemptAssigned,
-        Self::AttemptFailed,
-        Self::DomainMade,
-        Self::DomainChanged,
-        Self::DomainGone,
-        Self::DiskMade,
-        Self::DiskChanged,
-        Self::DiskGone,
-        Self::PlacementMade,
-        Self::PlacementGone,
-        Self::Attached,
-        Self::Detached,
-        Self::GarbageMade,
-        Self::GarbageChanged,
-        Self::GarbageCollected,
-        Self::WorkerLive,
-        Self::WorkerLost,
-        Self::WorkerChanged,
-        Self::WorkerFenced,
-        Self::SessionLost,
-        Self::LockBroken,
-        Self::SettingChanged,
-        Self::MemberAdded,
-        Self::MemberRemoved,
-        Self::FeatureLevel,
-        Self::DomainAudited,
-        Self::CertificateAdded,
-        Self::CertificateRevoked,
-        Self::TokenMade,
-        Self::TokenRevoked,
-        Self::VmStarted,
-        Self::VmChanged,
-        Self::VmEnded,
-        Self::VmPaused,
-        Self::VmFrozen,
-        Self::VmResumed,
-        Self::MemberChanged,
-    ];
+    pub const ALL: [Self; Self::VARIANTS.len()] = *Self::VARIANTS.first_chunk().unwrap();
 
     /// The user-visible name, in the form `noun-verb`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::TxnBegun => "txn-begun",
-            Self::TxnFinished => "txn-finished",
-            Self::AttemptAssigned => "attempt-assigned",
-            Self::AttemptFailed => "attempt-failed",
-            Self::DomainMade => "domain-made",
-            Self::DomainChanged => "domain-changed",
-            Self::DomainGone => "domain-gone",
-            Self::DomainAudited => "domain-audited",
-            Self::DiskMade => "disk-made",
-            Self::DiskChanged => "disk-changed",
-            Self::DiskGone => "disk-gone",
-            Self::PlacementMade => "placement-made",
-            Self::PlacementGone => "placement-gone",
-            Self::Attached => "attachment-made",
-            Self::Detached => "attachment-ended",
-            Self::GarbageMade => "garbage-made",
-            Self::GarbageChanged => "garbage-changed",
-            Self::GarbageCollected => "garbage-collected",
-            Self::WorkerLive => "worker-live",
-            Self::WorkerLost => "worker-lost",
-            Self::WorkerChanged => "worker-changed",
-            Self::WorkerFenced => "worker-fenced",
-            Self::SessionLost => "session-lost",
-            Self::LockBroken => "lock-broken",
-            Self::SettingChanged => "setting-changed",
-            Self::MemberAdded => "member-added",
-            Self::MemberChanged => "member-changed",
-            Self::MemberRemoved => "member-removed",
-            Self::FeatureLevel => "cluster-feature-level",
-            Self::CertificateAdded => "cert-added",
-            Self::CertificateRevoked => "cert-revoked",
-            Self::TokenMade => "token-made",
-            Self::TokenRevoked => "token-revoked",
-            Self::VmStarted => "vm-started",
-            Self::VmChanged => "vm-changed",
-            Self::VmEnded => "vm-ended",
-            Self::VmPaused => "vm-paused",
-            Self::VmFrozen => "vm-frozen",
-            Self::VmResumed => "vm-resumed",
-        }
+        self.into()
     }
 }
 

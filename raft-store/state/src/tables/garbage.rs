@@ -2,6 +2,7 @@
 //! restored once its deletion has been assigned.
 
 use crate::tables::catalog::Disk;
+use crate::tables::catalog::Domain;
 use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
 use crate::tables::work::Work;
@@ -16,9 +17,12 @@ use sdm_proto::text::Text;
 use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
+use strum::IntoStaticStr;
+use strum::VariantArray;
 
 /// Why something is garbage.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Kind {
     /// Left by an attempt that did not commit.
     ClosedAttempt,
@@ -33,15 +37,10 @@ pub enum Kind {
 impl Kind {
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::ClosedAttempt => "closed-attempt",
-            Self::Superseded => "superseded",
-            Self::Deleted => "deleted",
-            Self::Orphan => "orphan",
-        }
+        self.into()
     }
 
-    pub const ALL: [Self; 4] = [Self::ClosedAttempt, Self::Superseded, Self::Deleted, Self::Orphan];
+    pub const ALL: [Self; Self::VARIANTS.len()] = *Self::VARIANTS.first_chunk().unwrap();
 }
 
 /// The location of garbage.
@@ -129,7 +128,45 @@ pub struct DeletionStart {
     pub worker: WorkerId,
 }
 
+impl Place {
+    /// A directory within the domain.
+    pub(crate) fn within(domain: &Domain) -> Self {
+        Self { domain: domain.id, path: domain.path.clone(), local: domain.local, whole_domain: false }
+    }
+}
+
 impl Garbage {
+    /// Garbage without a published name or a known size, which is due at once.
+    pub(crate) fn new(
+        id: Token,
+        kind: Kind,
+        place: Place,
+        made_by: Token,
+        txn: TxnId,
+        evidence: Text,
+        now_ms: u64,
+    ) -> Self {
+        Self {
+            id,
+            kind,
+            place,
+            placement: None,
+            made_by,
+            cluster: None,
+            txn,
+            evidence,
+            bytes: 0,
+            since_ms: now_ms,
+            due_ms: now_ms,
+            work: Work::default(),
+            trash: None,
+            held: None,
+            doomed: None,
+            emptied: false,
+            volumes: Vec::new(),
+        }
+    }
+
     /// Whether this is a deleted domain's directory, which is removed in two attempts.
     #[must_use]
     pub fn is_deleted_domain(&self) -> bool {

@@ -25,7 +25,6 @@ use crate::tables::txn::Txn;
 use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
 use crate::tables::work::VolumeResult;
-use crate::tables::work::Work;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
@@ -86,26 +85,18 @@ impl State {
     pub(in crate::apply) fn discard_built(&mut self, turn: &mut ApplyContext, txn: &mut Txn, evidence: &str) {
         for built in std::mem::take(&mut txn.built) {
             let Some(domain) = self.domains.get(&built.domain) else { continue };
-            let place =
-                Place { domain: domain.id, path: domain.path.clone(), local: domain.local, whole_domain: false };
+            let place = Place::within(domain);
             self.put_garbage(Garbage {
-                id: turn.next_token(self),
-                kind: Kind::ClosedAttempt,
-                place,
                 placement: Some(built.placement),
-                made_by: built.token,
-                cluster: None,
-                txn: txn.id,
-                evidence: evidence.into(),
-                bytes: 0,
-                since_ms: self.meta.clock_ms,
-                due_ms: self.meta.clock_ms,
-                work: Work::default(),
-                trash: None,
-                held: None,
-                doomed: None,
-                emptied: false,
-                volumes: Vec::new(),
+                ..Garbage::new(
+                    turn.next_token(self),
+                    Kind::ClosedAttempt,
+                    place,
+                    built.token,
+                    txn.id,
+                    evidence.into(),
+                    self.meta.clock_ms,
+                )
             });
         }
     }
@@ -206,19 +197,11 @@ impl State {
         let row = match known {
             Some(known) => Disk { placement, volumes: volumes.clone(), ..known },
             None => Disk {
-                id: disk,
-                name: blueprint.name.clone(),
-                placement,
-                volumes: volumes.clone(),
-                created_by: txn.id,
-                created_ms: self.meta.clock_ms,
                 created_unix_ms: txn.began_unix_ms,
                 description: blueprint.description.clone(),
                 template: blueprint.template,
-                unmeasured_since: None,
-                foreign_chain: None,
-                ovirt: None,
                 labels: txn.labels.clone(),
+                ..Disk::new(disk, blueprint.name.clone(), placement, volumes.clone(), txn.id, self.meta.clock_ms)
             },
         };
         let is_new = !self.disks.contains(&disk);

@@ -187,7 +187,7 @@ impl State {
 
     /// Whether the next attempt only syncs the writes of earlier attempts, or cancels a live stage.
     pub(crate) fn is_to_settle(&self, owner: Owner) -> bool {
-        let txn = self.txn_of(owner).and_then(|id| self.txns.get(&id));
+        let txn = self.owning_txn(owner);
         txn.is_some_and(|txn| {
             txn.is_cancelling() || (txn.is_merge_in_place() && txn.stage() == 0 && txn.ending.is_some())
         })

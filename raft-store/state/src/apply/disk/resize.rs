@@ -33,7 +33,7 @@ impl State {
             return false;
         }
         let Spec::ResizeDisk { disk, .. } = txn.spec else { return false };
-        let Some(domain) = self.disks.get(&disk).and_then(|row| self.domain_of(row)).map(|domain| domain.id) else {
+        let Some(domain) = self.domain_of_disk(disk) else {
             return false;
         };
         let Some(work) = txn.step.as_ref().filter(|work| work.attempts > 0 && work.last_error.is_some()) else {

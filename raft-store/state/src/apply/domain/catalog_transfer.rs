@@ -183,7 +183,7 @@ impl State {
         says: (u64, u32),
         contents: &DomainContents,
     ) {
-        let Some(mut txn) = self.txn_of(owner).and_then(|id| self.txns.get(&id)).cloned() else { return };
+        let Some(mut txn) = self.owning_txn(owner).cloned() else { return };
         let Spec::Domain(DomainChange::Attach(attach)) = txn.spec.clone() else { return };
         let (Some(more), Some(handover)) = (&attach.more, txn.handover().cloned()) else { return };
         if let Some(ending) = txn.ending.clone() {

@@ -115,26 +115,16 @@ impl State {
         self.remove_domain(domain.id);
         let (path, local) = (domain.path.clone(), domain.local);
         let id = turn.next_token(self);
-        self.put_garbage(Garbage {
+        // The directory is named after the domain's id.
+        self.put_garbage(Garbage::new(
             id,
-            kind: Kind::Deleted,
-            place: Place { domain: domain.id, path, local, whole_domain: true },
-            placement: None,
-            // The directory is named after the domain's id.
-            made_by: id,
-            cluster: None,
-            txn: txn.id,
-            evidence: format!("the domain was deleted (transaction {})", txn.id).into(),
-            bytes: 0,
-            since_ms: self.meta.clock_ms,
-            due_ms: self.meta.clock_ms,
-            work: Work::default(),
-            trash: None,
-            held: None,
-            doomed: None,
-            emptied: false,
-            volumes: Vec::new(),
-        });
+            Kind::Deleted,
+            Place { domain: domain.id, path, local, whole_domain: true },
+            id,
+            txn.id,
+            format!("the domain was deleted (transaction {})", txn.id).into(),
+            self.meta.clock_ms,
+        ));
         self.remove_domain_reports(domain.id);
     }
 
@@ -158,21 +148,10 @@ impl State {
     pub(super) fn put_arriving_domain(&mut self, txn: TxnId, attach: &AttachDomain) {
         let AttachDomain { domain, name, path, local, contents, .. } = attach.clone();
         self.put_domain(Domain {
-            id: domain,
-            name,
-            path,
-            local,
-            created_by: txn,
-            created_ms: self.meta.clock_ms,
-            adopted_epoch: None,
-            last_audit: None,
-            from_ovirt: false,
-            last_probe: None,
             state: DomainState::Arriving { txn },
-            describing: None,
             retention_ms: contents.retention_ms,
             sanlock: contents.sanlock,
-            limit: None,
+            ..Domain::new(domain, name, path, local, txn, self.meta.clock_ms)
         });
     }
 

@@ -180,23 +180,22 @@ pub(super) fn volume_rows(state: &State, txn: TxnId, disk: DiskId, image: &Ovirt
             })
         });
         rows.push(Volume {
-            id: VolumeId::from_uuid(found.id),
-            disk: DiskId::from_uuid(found.owner),
             parent: rows.last().map(|parent| parent.id),
-            format: if found.qcow2 { Format::Qcow2 } else { Format::Raw },
-            virtual_size: found.virtual_size,
             file_size: found.file_size,
             allocated_bytes: found.allocated_bytes,
             legal: reason.is_none(),
-            blake3: None,
-            digest: None,
             preallocated: found.preallocated,
             snapshot,
-            overwritten: false,
             barred: reason.map(|reason| {
                 let (since_ms, by) = (state.meta.clock_ms, BARRED_BY_ATTACH.to_owned());
                 Box::new(IllegalMark { since_ms, by, reason: reason.into() })
             }),
+            ..Volume::new(
+                VolumeId::from_uuid(found.id),
+                DiskId::from_uuid(found.owner),
+                if found.qcow2 { Format::Qcow2 } else { Format::Raw },
+                found.virtual_size,
+            )
         });
     }
     rows
@@ -211,7 +210,7 @@ impl State {
 
     /// Adds the disks of a page that a worker reported. The page is untrusted.
     pub(in crate::apply) fn adopt_page(&mut self, turn: &mut ApplyContext, owner: Owner, page: &ImagePage) {
-        let Some(mut txn) = self.txn_of(owner).and_then(|id| self.txns.get(&id)).cloned() else { return };
+        let Some(mut txn) = self.owning_txn(owner).cloned() else { return };
         let Spec::Domain(DomainChange::Attach(attach)) = txn.spec.clone() else { return };
         let Some(mut progress) = txn.adoption_progress().cloned() else { return };
         if let Some(ending) = txn.ending.clone() {
@@ -283,19 +282,18 @@ impl State {
         let rows = volume_rows(self, txn, id, image);
         let first_own = image.chain.iter().find(|volume| volume.owner == id.uuid());
         let disk = Disk {
-            id,
-            name: free_name(self, prefix, id, image)?,
-            placement,
-            volumes: rows.iter().map(|row| row.id).collect(),
-            created_by: txn,
-            created_ms: self.meta.clock_ms,
             created_unix_ms: first_own.map_or(0, |volume| volume.created_unix_s.saturating_mul(1000)),
             description: one_line(&image.description),
             template: image.template,
-            unmeasured_since: None,
-            foreign_chain: None,
-            labels: Default::default(),
             ovirt: Some(Box::new(OvirtDisk { disk_type: image.disk_type, alias: Some(image.alias.clone()) })),
+            ..Disk::new(
+                id,
+                free_name(self, prefix, id, image)?,
+                placement,
+                rows.iter().map(|row| row.id).collect(),
+                txn,
+                self.meta.clock_ms,
+            )
         };
         // A template's volume arrives with the first disk that uses it.
         let (known, volumes): (Vec<_>, Vec<_>) = rows.into_iter().partition(|row| self.volumes.contains(&row.id));

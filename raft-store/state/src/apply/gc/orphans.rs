@@ -14,7 +14,6 @@ use crate::tables::txn::Txn;
 use crate::tables::txn::description::LiveForm;
 use crate::tables::txn::description::Stages;
 use crate::tables::txn::gc_spec::Orphan;
-use crate::tables::work::Work;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
@@ -114,26 +113,20 @@ impl State {
             }
             adopted += 1;
             bytes = bytes.saturating_add(orphan.bytes);
-            let place = Place { domain: id, path: domain.path.clone(), local: domain.local, whole_domain: false };
+            let place = Place::within(&domain);
             self.put_garbage(Garbage {
-                id: turn.next_token(self),
-                kind: Kind::Orphan,
-                place,
                 // A temporary (dot) name does not imply a published directory.
                 placement: orphan.txn.map(|_| orphan.token.placement(self.cluster_id())),
-                made_by: orphan.token,
-                cluster: None,
-                txn: orphan.txn.unwrap_or(txn.id),
-                evidence: format!("{} (audit, transaction {})", orphan.evidence, txn.id).into(),
                 bytes: orphan.bytes,
-                since_ms: self.meta.clock_ms,
-                due_ms: self.meta.clock_ms,
-                work: Work::default(),
-                trash: None,
-                held: None,
-                doomed: None,
-                emptied: false,
-                volumes: Vec::new(),
+                ..Garbage::new(
+                    turn.next_token(self),
+                    Kind::Orphan,
+                    place,
+                    orphan.token,
+                    orphan.txn.unwrap_or(txn.id),
+                    format!("{} (audit, transaction {})", orphan.evidence, txn.id).into(),
+                    self.meta.clock_ms,
+                )
             });
         }
         txn.adopted_orphans = (!self.is_level_7()).then_some(adopted);

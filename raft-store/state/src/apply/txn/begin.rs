@@ -65,8 +65,7 @@ impl State {
         match self.plan_admitted(&begin.spec, own_lock) {
             Ok(plan) => self.ask_for_locks(turn, txn, plan, begin),
             Err(refusal) => {
-                self.note(&mut txn, format!("refused: {refusal}"));
-                self.finish(txn, Phase::Refused(refusal));
+                self.refuse(turn, txn, refusal);
             }
         }
         Ok(Reply::Txn(begin.id))
@@ -169,8 +168,7 @@ impl State {
                 return self.start(turn, txn);
             }
             Some((_, Err(refusal))) => {
-                self.note(&mut txn, format!("refused: {refusal}"));
-                return self.finish(txn, Phase::Refused(refusal));
+                return self.refuse(turn, txn, refusal);
             }
         }
         let asked = LockSet {
@@ -197,8 +195,7 @@ impl State {
             self.start(turn, txn);
         } else if begin.lock_wait_ms == 0 {
             let refusal = self.locked_refusal(&txn.summary.to_string(), &blockers);
-            self.note(&mut txn, format!("refused: {refusal}"));
-            self.finish(txn, Phase::Refused(refusal));
+            self.refuse(turn, txn, refusal);
         } else {
             let text = format!("waits for {}", self.describe_locks(&blockers));
             self.note(&mut txn, text);
@@ -277,8 +274,7 @@ impl State {
         txn.progress = live::live_of(self, &txn.spec).map_or(Progress::START, |live| Progress::Live(Box::new(live)));
         if let Err(refusal) = self.check_start(&txn) {
             (txn.marker, txn.progress) = (None, Progress::START);
-            self.note(&mut txn, format!("refused: {refusal}"));
-            return self.end(turn, txn, Phase::Refused(refusal));
+            return self.refuse(turn, txn, refusal);
         }
         self.note(&mut txn, "locks granted");
         // Other changes of a disk replace its placement.
@@ -433,8 +429,7 @@ impl State {
             .hint(format!("check the current state, then {NEW_ID}"))
         };
         if let Err(refusal) = self.check_token_valid(&txn) {
-            self.note(&mut txn, format!("refused: {refusal}"));
-            return self.end(turn, txn, Phase::Refused(refusal));
+            return self.refuse(turn, txn, refusal);
         }
         match self.plan_admitted(&txn.spec, Some(lock)) {
             Ok(plan) if plan.locks == locks => self.start(turn, txn),
@@ -442,8 +437,7 @@ impl State {
             // code whether or not it waited.
             Err(mut refusal) if refusal.class != Class::Precondition => {
                 refusal.message = format!("the state changed during the wait for locks: {}", refusal.message).into();
-                self.note(&mut txn, format!("refused: {refusal}"));
-                self.end(turn, txn, Phase::Refused(refusal));
+                self.refuse(turn, txn, refusal);
             }
             other => {
                 let cause = other.err();
@@ -459,8 +453,7 @@ impl State {
                     refusal.hint = format!("{}{again}", cause.hint).into();
                     refusal.blockers = cause.blockers;
                 }
-                self.note(&mut txn, format!("refused: {refusal}"));
-                self.end(turn, txn, Phase::Refused(refusal));
+                self.refuse(turn, txn, refusal);
             }
         }
     }

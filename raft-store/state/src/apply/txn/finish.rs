@@ -16,7 +16,6 @@ use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Domain;
-use crate::tables::catalog::DomainState;
 use crate::tables::catalog::Format;
 use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
@@ -32,7 +31,6 @@ use crate::tables::txn::Txn;
 use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
 use crate::tables::work::VolumeResult;
-use crate::tables::work::Work;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
@@ -75,6 +73,12 @@ impl State {
             self.give_back(turn, lock);
         }
         self.finish(txn, phase);
+    }
+
+    /// Ends a transaction that has not started its work.
+    pub(in crate::apply) fn refuse(&mut self, turn: &mut ApplyContext, mut txn: Txn, refusal: Refusal) {
+        self.note(&mut txn, format!("refused: {refusal}"));
+        self.end(turn, txn, Phase::Refused(refusal));
     }
 
     /// The owner of the transaction's current step or job.
@@ -331,23 +335,7 @@ impl State {
 
     fn commit_domain(&mut self, txn: TxnId, attempt: &Attempt, name: Name, path: String, local: bool) -> Outcome {
         let id = attempt.token.domain(self.cluster_id());
-        self.put_domain(Domain {
-            id,
-            name,
-            path,
-            local,
-            created_by: txn,
-            created_ms: self.meta.clock_ms,
-            adopted_epoch: None,
-            last_audit: None,
-            from_ovirt: false,
-            last_probe: None,
-            state: DomainState::Active,
-            describing: None,
-            retention_ms: None,
-            sanlock: None,
-            limit: None,
-        });
+        self.put_domain(Domain::new(id, name, path, local, txn, self.meta.clock_ms));
         self.see_new_domain(attempt.worker, id);
         Outcome { domain: Some(id), ..Outcome::default() }
     }
@@ -366,39 +354,21 @@ impl State {
         let mut parent = None;
         for result in volumes {
             self.put_volume(Volume {
-                id: result.volume,
-                disk,
                 parent,
-                format,
-                virtual_size: result.virtual_size,
                 file_size: result.file_size,
                 allocated_bytes: result.allocated_bytes,
-                legal: true,
                 blake3: result.blake3,
                 digest: result.digest,
-                preallocated: false,
-                snapshot: None,
-                barred: None,
-                overwritten: false,
+                ..Volume::new(result.volume, disk, format, result.virtual_size)
             });
             parent = Some(result.volume);
         }
         let chain: Vec<_> = volumes.iter().map(|result| result.volume).collect();
         self.put_placement(Placement { id: placement, domain, disk, token: attempt.token, txn: txn.id, cluster: None });
         self.put_disk(Disk {
-            id: disk,
-            name,
-            placement,
-            volumes: chain.clone(),
-            created_by: txn.id,
-            created_ms: self.meta.clock_ms,
             created_unix_ms: txn.began_unix_ms,
-            description: String::new(),
-            template: false,
-            unmeasured_since: None,
-            foreign_chain: None,
-            ovirt: None,
             labels: txn.labels.clone(),
+            ..Disk::new(disk, name, placement, chain.clone(), txn.id, self.meta.clock_ms)
         });
         Outcome {
             domain: Some(domain),
@@ -504,30 +474,27 @@ impl State {
         retention_ms: u64,
     ) -> Option<Token> {
         let domain = self.domains.get(&placement.domain)?;
-        let place = Place { domain: domain.id, path: domain.path.clone(), local: domain.local, whole_domain: false };
+        let place = Place::within(domain);
         let bytes = self.own_bytes(placement, |_| false);
         self.remove_projection(placement.id);
         self.remove_placement(placement.id);
         let id = turn.next_token(self);
         self.put_garbage(Garbage {
-            id,
-            kind,
-            place,
             placement: Some(placement.id),
-            made_by: placement.token,
             // A directory name derives from both the token and the cluster that created it.
             cluster: self.maker_of(placement),
-            txn,
-            evidence: format!("{why} (transaction {txn})").into(),
             bytes,
-            since_ms: self.meta.clock_ms,
             due_ms: self.meta.clock_ms.saturating_add(retention_ms),
-            work: Work::default(),
-            trash: None,
-            held: None,
-            doomed: None,
-            emptied: false,
             volumes: self.garbage_volumes(self.disks.get(&placement.disk)),
+            ..Garbage::new(
+                id,
+                kind,
+                place,
+                placement.token,
+                txn,
+                format!("{why} (transaction {txn})").into(),
+                self.meta.clock_ms,
+            )
         });
         Some(id)
     }

@@ -66,7 +66,7 @@ impl State {
 
     /// Whether the work is a live stage that only a worker's result ends.
     pub(crate) fn needs_result(&self, owner: Owner) -> bool {
-        self.txn_of(owner).and_then(|id| self.txns.get(&id)).is_some_and(Txn::needs_result)
+        self.owning_txn(owner).is_some_and(Txn::needs_result)
     }
 
     /// An open attempt and its owner.
@@ -203,7 +203,7 @@ impl State {
     fn place_of(&self, owner: Owner) -> Option<(Place, TxnId)> {
         let in_domain = |id: DomainId| {
             let domain = self.domains.get(&id)?;
-            Some(Place { domain: id, path: domain.path.clone(), local: domain.local, whole_domain: false })
+            Some(Place::within(domain))
         };
         match owner {
             Owner::Step(id) => match self.shape(self.txns.get(&id)?) {
@@ -252,23 +252,17 @@ impl State {
     ) {
         let placement = Some(attempt.token.placement(self.cluster_id())).filter(|_| !place.whole_domain);
         self.put_garbage(Garbage {
-            id: turn.next_token(self),
-            kind: Kind::ClosedAttempt,
-            place,
             placement,
-            made_by: attempt.token,
-            cluster: None,
-            txn,
-            evidence: evidence.into(),
             bytes: attempt.checkpoint_bytes,
-            since_ms: self.meta.clock_ms,
-            due_ms: self.meta.clock_ms,
-            work: Work::default(),
-            trash: None,
-            held: None,
-            doomed: None,
-            emptied: false,
-            volumes: Vec::new(),
+            ..Garbage::new(
+                turn.next_token(self),
+                Kind::ClosedAttempt,
+                place,
+                attempt.token,
+                txn,
+                evidence.into(),
+                self.meta.clock_ms,
+            )
         });
     }
 

@@ -60,7 +60,7 @@ impl State {
             work.advances += u64::from(failed.checkpoint_bytes > work.furthest_bytes);
             work.furthest_bytes = work.furthest_bytes.max(failed.checkpoint_bytes);
         }
-        let began_ms = self.txn_of(owner).and_then(|id| self.txns.get(&id)).map_or(now, |txn| txn.began_ms);
+        let began_ms = self.owning_txn(owner).map_or(now, |txn| txn.began_ms);
         let wait_ms = checkpoint.taken_ms.saturating_sub(began_ms).clamp(WAIT_MIN_MS, WAIT_MAX_MS);
         let waits = reason != Some(Reason::Stalled) && work.counted_attempts() < FRUITLESS_ATTEMPTS_MAX;
         // The job must have time left to find another worker.

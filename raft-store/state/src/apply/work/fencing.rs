@@ -36,8 +36,7 @@ impl State {
 
     /// Whether the next attempt of this work modifies existing files.
     pub(crate) fn will_write_in_place(&self, owner: Owner) -> bool {
-        self.txn_of(owner)
-            .and_then(|id| self.txns.get(&id))
+        self.owning_txn(owner)
             // Reading a size changes nothing, so it needs no fencing.
             .is_some_and(|txn| match txn.preparation() {
                 Some(preparation) => preparation == Preparation::RepairRefcounts,
@@ -53,7 +52,7 @@ impl State {
 
     /// Keeps the attempt of a lost worker open: a lost session does not prove that writes have stopped.
     pub(crate) fn leave_in_place(&mut self, owner: Owner, worker: WorkerId, session: u64, why: &str) {
-        let Some(mut txn) = self.txn_of(owner).and_then(|id| self.txns.get(&id)).cloned() else { return };
+        let Some(mut txn) = self.owning_txn(owner).cloned() else { return };
         let name = self.worker_label(worker);
         let since_ms = self.meta.clock_ms;
         txn.fencing = Some(Fencing { worker, session, since_ms, why: why.into() });
@@ -172,7 +171,7 @@ impl State {
     }
 
     fn end_fencing(&mut self, owner: Owner) {
-        if let Some(mut txn) = self.txn_of(owner).and_then(|id| self.txns.get(&id)).cloned()
+        if let Some(mut txn) = self.owning_txn(owner).cloned()
             && txn.fencing.take().is_some()
         {
             self.put_txn(txn);

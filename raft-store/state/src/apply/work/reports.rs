@@ -188,7 +188,7 @@ impl State {
             }
             self.settle_in_place(owner);
         }
-        let acting = self.txn_of(owner).and_then(|id| self.txns.get(&id));
+        let acting = self.owning_txn(owner);
         let acting = acting.filter(|txn| txn.live_stage().is_some_and(|stage| stage != Stage::Build)).cloned();
         match (report, acting) {
             (Report::Live(result), Some(txn)) => stages::reported(self, turn, txn, &attempt, result),
@@ -284,7 +284,7 @@ impl State {
 
     /// Whether this report proves that the writes of earlier attempts on the host are synced.
     fn settles(&self, owner: Owner, report: &Report) -> bool {
-        let txn = self.txn_of(owner).and_then(|id| self.txns.get(&id));
+        let txn = self.owning_txn(owner);
         match report {
             Report::Live(_) => true,
             _ if txn.is_some_and(Txn::needs_result) => false,
@@ -430,12 +430,10 @@ impl State {
         error: &str,
         leaves_names: bool,
     ) {
-        if let Some(txn) =
-            self.txn_of(owner).and_then(|id| self.txns.get(&id)).filter(|txn| txn.needs_result()).cloned()
-        {
+        if let Some(txn) = self.owning_txn(owner).filter(|txn| txn.needs_result()).cloned() {
             return interruptions::repeat(self, turn, txn, reason, error);
         }
-        let is_merge = self.txn_of(owner).and_then(|id| self.txns.get(&id)).is_some_and(|txn| txn.is_merge_in_place());
+        let is_merge = self.owning_txn(owner).is_some_and(|txn| txn.is_merge_in_place());
         let volumes_missing =
             is_merge && !self.is_level_7() && reason.is_some_and(|reason| VOLUMES_MISSING.contains(&reason));
         let tried = self.work_of(owner).and_then(|work| work.attempt.clone());
