@@ -169,7 +169,7 @@ impl Sample {
 
     /// A worker reports on a domain.
     pub(crate) fn see(&mut self, label: &str, domain: &str, error: Option<&str>) {
-        let sight = DomainProbe {
+        let probe = DomainProbe {
             error: error.map(str::to_owned),
             total_bytes: 100 << 30,
             free_bytes: 50 << 30,
@@ -179,7 +179,7 @@ impl Sample {
             ownership: None,
             mount: None,
         };
-        let items = vec![DomainReport { domain: self.domain(domain).id, sight }];
+        let items = vec![DomainReport { domain: self.domain(domain).id, probe }];
         self.apply(Command::ReportDomains { session: self.session(label), items });
     }
 

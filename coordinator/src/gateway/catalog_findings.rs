@@ -2,7 +2,7 @@
 
 use sdm_proto::names::Name;
 use sdm_proto::wire::internal::v1::PlacementFinding;
-use sdm_state::remedies::BARRED_BY_ATTACH;
+use sdm_state::remedies::MARKED_BY_ATTACH;
 use sdm_state::tables::catalog::IllegalMark;
 use sdm_state::tables::txn::domain_spec::DomainContents;
 
@@ -28,8 +28,8 @@ pub(crate) fn mark_changed_disks_illegal(
         let reason = format!("the disk changed while its domain was detached: {what}");
         changed.push((disk.name.clone(), reason.clone()));
         leaf.legal = false;
-        leaf.barred =
-            Some(Box::new(IllegalMark { since_ms: clock_ms, by: BARRED_BY_ATTACH.to_owned(), reason: reason.into() }));
+        leaf.illegal_mark =
+            Some(Box::new(IllegalMark { since_ms: clock_ms, by: MARKED_BY_ATTACH.to_owned(), reason: reason.into() }));
     }
     changed
 }

@@ -23,11 +23,11 @@ pub(super) struct DomainQueue {
 }
 
 impl DomainQueue {
-    pub(super) fn push(&mut self, worker: WorkerId, DomainReport { domain, sight }: DomainReport) {
+    pub(super) fn push(&mut self, worker: WorkerId, DomainReport { domain, probe }: DomainReport) {
         if self.waiting.len() >= DOMAINS_MAX && !self.waiting.contains_key(&domain) {
             tracing::error!(%worker, %domain, "too many domains; dropping the report for this domain");
         } else {
-            self.waiting.insert(domain, sight);
+            self.waiting.insert(domain, probe);
         }
     }
 
@@ -44,12 +44,12 @@ impl DomainQueue {
         reports::defer_mounts(state.meta.feature_level >= LEVEL_8, &mut self.waiting, &mut self.deferred);
         let known = state.workers.get(&worker).map(|worker| &worker.domains);
         // The state sets `seen_ms` itself.
-        let is_known = |known: &DomainProbe, sight: &DomainProbe| {
-            *known == DomainProbe { seen_ms: known.seen_ms, ..sight.clone() }
+        let is_known = |known: &DomainProbe, probe: &DomainProbe| {
+            *known == DomainProbe { seen_ms: known.seen_ms, ..probe.clone() }
         };
         let shown = |domain: &DomainId| known.and_then(|known| known.get(domain));
-        self.waiting.retain(|domain, sight| !shown(domain).is_some_and(|known| is_known(known, sight)));
+        self.waiting.retain(|domain, probe| !shown(domain).is_some_and(|known| is_known(known, probe)));
         let next = std::iter::from_fn(|| self.waiting.pop_first()).take(DOMAINS_PER_ENTRY);
-        next.map(|(domain, sight)| DomainReport { domain, sight }).collect()
+        next.map(|(domain, probe)| DomainReport { domain, probe }).collect()
     }
 }

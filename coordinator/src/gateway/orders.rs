@@ -11,8 +11,8 @@ use sdm_state::State;
 use sdm_state::assignments::Assignment;
 use sdm_state::assignments::BuildSource;
 use sdm_state::assignments::CopySource;
-use sdm_state::assignments::From;
 use sdm_state::assignments::Layer;
+use sdm_state::assignments::LayerSource;
 use sdm_state::assignments::NewPlacement;
 use sdm_state::assignments::Order;
 use sdm_state::assignments::Target;
@@ -260,10 +260,10 @@ pub(crate) fn placed_chain(template: bool, volumes: &[Volume], shared: &[VolumeI
 
 fn layer(template: bool, chain: usize, at: usize, row: &Layer, shared: &[VolumeId]) -> v1::Layer {
     let from = match &row.from {
-        From::Link => WireFrom::Link(v1::LinkLayer {}),
-        From::Fresh => WireFrom::Fresh(v1::FreshLayer {}),
-        From::Bytes(volume) => WireFrom::Bytes(v1::BytesLayer { volume_id: volume.to_string() }),
-        From::Flatten(volumes) => {
+        LayerSource::Link => WireFrom::Link(v1::LinkLayer {}),
+        LayerSource::Fresh => WireFrom::Fresh(v1::FreshLayer {}),
+        LayerSource::Bytes(volume) => WireFrom::Bytes(v1::BytesLayer { volume_id: volume.to_string() }),
+        LayerSource::Flatten(volumes) => {
             WireFrom::Flatten(v1::FlattenLayer { volume_ids: volumes.iter().map(ToString::to_string).collect() })
         }
     };

@@ -156,7 +156,7 @@ pub(super) fn domain(message: v1::DomainReport) -> Result<DomainReport, BadRepor
         (words, "") => cut_to(ITEM_BYTES_MAX, words.to_owned()),
         (words, reason) => cut_to(ITEM_BYTES_MAX, format!("{words} [{reason}]")),
     });
-    let sight = DomainProbe {
+    let probe = DomainProbe {
         error,
         ownership: message.ownership.map(|found| Ownership { uid: found.uid, gid: found.gid, mode: found.mode }),
         total_bytes: message.total_bytes,
@@ -166,7 +166,7 @@ pub(super) fn domain(message: v1::DomainReport) -> Result<DomainReport, BadRepor
         seen_ms: 0,
         mount: message.mount.filter(|_| message.reachable).map(|mount| Box::new(mount.into())),
     };
-    Ok(DomainReport { domain, sight })
+    Ok(DomainReport { domain, probe })
 }
 
 /// While the state stores no mounts, takes them out of the `pending` probes and keeps the whole probes in `deferred`.
@@ -177,17 +177,17 @@ pub(super) fn defer_mounts(
     deferred: &mut BTreeMap<DomainId, DomainProbe>,
 ) {
     if stores_mounts {
-        for (domain, sight) in std::mem::take(deferred) {
-            if pending.get(&domain).is_none_or(|later| later.sequence <= sight.sequence) {
-                pending.insert(domain, sight);
+        for (domain, probe) in std::mem::take(deferred) {
+            if pending.get(&domain).is_none_or(|later| later.sequence <= probe.sequence) {
+                pending.insert(domain, probe);
             }
         }
         return;
     }
     // The state ignores a deferred probe that a later one has replaced.
-    for (domain, sight) in pending.iter_mut().filter(|(_, sight)| sight.mount.is_some()) {
-        deferred.insert(*domain, sight.clone());
-        sight.mount = None;
+    for (domain, probe) in pending.iter_mut().filter(|(_, probe)| probe.mount.is_some()) {
+        deferred.insert(*domain, probe.clone());
+        probe.mount = None;
     }
 }
 
@@ -382,7 +382,7 @@ mod tests {
                 sequence: 3,
                 ..Default::default()
             };
-            domain(report).unwrap().sight.error
+            domain(report).unwrap().probe.error
         };
         assert_eq!(seen(true, "", ""), None);
         assert_eq!(seen(false, "HUNG", "no answer for 30 s").as_deref(), Some("no answer for 30 s [HUNG]"));

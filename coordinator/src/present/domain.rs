@@ -13,7 +13,7 @@ pub(crate) fn domain(state: &State, domain: &Domain, totals: &DomainTotals, now_
     let reaching = || state.workers_reaching(domain.id);
     let workers: Vec<String> = reaching().map(|worker| worker.identity.name.to_string()).collect();
     // Any worker's figures will do: workers on one file system differ only by writes in progress.
-    let space = reaching().filter_map(|worker| worker.domains.get(&domain.id)).find(|sight| sight.total_bytes > 0);
+    let space = reaching().filter_map(|worker| worker.domains.get(&domain.id)).find(|probe| probe.total_bytes > 0);
     let reachable = !workers.is_empty();
     v1::Domain {
         id: domain.id.to_string(),
@@ -24,11 +24,11 @@ pub(crate) fn domain(state: &State, domain: &Domain, totals: &DomainTotals, now_
         ownership: reaching().find_map(|worker| worker.domains.get(&domain.id)?.ownership).map(Into::into),
         state: state_name(state, domain).to_owned(),
         state_reason: if reachable { String::new() } else { why_unreachable(state, domain) },
-        total_bytes: space.map_or(0, |sight| sight.total_bytes),
-        free_bytes: space.map_or(0, |sight| sight.free_bytes),
+        total_bytes: space.map_or(0, |probe| probe.total_bytes),
+        free_bytes: space.map_or(0, |probe| probe.free_bytes),
         space_age_ms: space
-            .filter(|sight| sight.seen_ms > 0)
-            .map_or(0, |sight| now_ms.saturating_sub(sight.seen_ms).max(1)),
+            .filter(|probe| probe.seen_ms > 0)
+            .map_or(0, |probe| now_ms.saturating_sub(probe.seen_ms).max(1)),
         reserved_bytes: state.promised_bytes(domain.id),
         provisioned_bytes: totals.provisioned_bytes,
         allocated_bytes: totals.allocated_bytes,
@@ -73,7 +73,7 @@ pub(crate) fn why_unreachable(state: &State, domain: &Domain) -> String {
         .map(|worker| {
             let cause = match worker.domains.get(&domain.id) {
                 _ if !worker.is_live() => "worker is lost",
-                Some(sight) => sight.error.as_deref().unwrap_or("domain is reachable"),
+                Some(probe) => probe.error.as_deref().unwrap_or("domain is reachable"),
                 None => "domain not checked yet",
             };
             format!("{}: {cause}", worker.identity.name)

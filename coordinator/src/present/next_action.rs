@@ -100,7 +100,7 @@ fn describe(state: &State, txn: &Txn) -> Option<NextAction> {
         standing.attempts_max = work.attempts_allowed(settings.attempts_max);
         standing.last_error = work.last_error.clone().unwrap_or_default().into();
     }
-    if let Some(ending) = &txn.ending {
+    if let Some(ending) = &txn.pending_abort {
         // An abort is already recorded, so another one is not suggested.
         let end = if txn.gives_back() {
             "after ownership of the domain is released"
@@ -134,7 +134,7 @@ pub(crate) fn abort_deferral(state: &State, txn: &Txn) -> Option<String> {
             "an abort is already recorded, and takes effect when a worker has read the disk's size".to_owned(),
         );
     }
-    if state.is_to_be_measured(txn) && state.abort_awaits(txn).is_none() {
+    if state.must_measure_before_abort(txn) && state.abort_awaits(txn).is_none() {
         return Some(
             "the result of the last attempt is unknown; the abort would be recorded, and take effect when a \
                  worker has read the disk's size: if the disk has grown, the resize is committed"

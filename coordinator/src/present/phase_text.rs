@@ -53,7 +53,7 @@ fn fencing(state: &State, txn: &Txn) -> String {
     let Some(fencing) = &txn.fencing else { return String::new() };
     let worker = state.worker_label(fencing.worker);
     let seconds = state.meta.clock_ms.saturating_sub(fencing.since_ms) / 1000;
-    let ending = if txn.ending.is_some() && txn.live().is_none() {
+    let ending = if txn.pending_abort.is_some() && txn.live().is_none() {
         "; the transaction is then aborted as requested"
     } else {
         ""

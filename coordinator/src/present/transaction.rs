@@ -67,7 +67,7 @@ pub(crate) fn without_history(state: &State, txn: &Txn) -> v1::Transaction {
         job_id: job_work(state, txn).and(txn.job_id()).map(|id| id.to_string()).unwrap_or_default(),
         standing: super::next_action(state, txn),
         lease: super::leases::lease_of(state, txn),
-        under_token: txn.under.map(|token| token.to_string()).unwrap_or_default(),
+        under_token: txn.client_lock.map(|token| token.to_string()).unwrap_or_default(),
         throttle,
     }
 }

@@ -12,13 +12,13 @@ const SHOWN_MAX: usize = 100;
 
 pub(crate) fn worker(state: &State, worker: &Worker) -> v1::Worker {
     let identity = &worker.identity;
-    let domains = worker.domains.iter().map(|(id, sight)| v1::WorkerDomain {
+    let domains = worker.domains.iter().map(|(id, probe)| v1::WorkerDomain {
         domain_id: id.to_string(),
         domain: domain_label(state, *id),
-        reachable: sight.error.is_none(),
-        error: sight.error.clone().unwrap_or_default(),
-        total_bytes: sight.total_bytes,
-        free_bytes: sight.free_bytes,
+        reachable: probe.error.is_none(),
+        error: probe.error.clone().unwrap_or_default(),
+        total_bytes: probe.total_bytes,
+        free_bytes: probe.free_bytes,
     });
     let fencing = state.fencing_txns().filter(|txn| txn.fencing.as_ref().is_some_and(|at| at.worker == identity.id));
     let fencing = fencing.take(SHOWN_MAX).map(|txn| txn.id.to_string());

@@ -52,7 +52,8 @@ impl Txn {
 /// The work that moves the transaction's data now: its job, or the step that merges in place.
 #[must_use]
 pub fn job_work<'s>(state: &'s State, txn: &'s Txn) -> Option<&'s Work> {
-    let merges = txn.is_merge_in_place() && txn.stage() == 0 && txn.ending.is_none() && txn.phase == Phase::Running;
+    let merges =
+        txn.is_merge_in_place() && txn.stage() == 0 && txn.pending_abort.is_none() && txn.phase == Phase::Running;
     match txn.job {
         Some(id) => state.jobs.get(&id).map(|job| &job.work),
         None => txn.step.as_ref().filter(|_| merges),

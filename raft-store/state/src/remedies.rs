@@ -8,19 +8,19 @@ use crate::tables::catalog::Volume;
 use sdm_proto::ids::VolumeId;
 
 /// Recorded as the author when an attach finds that a disk differs from its domain's catalog.
-pub const BARRED_BY_ATTACH: &str = "sdm domain attach";
+pub const MARKED_BY_ATTACH: &str = "sdm domain attach";
 
 /// The remedies for an illegal volume of `disk`, in order, each as a purpose and a command.
 #[must_use]
 pub fn remedies(state: &State, disk: Option<&Disk>, volume: &Volume) -> Vec<(&'static str, String)> {
     let set_legal = format!("sdm volume set-legal {} --reason TEXT", volume.id);
-    let barred = volume.barred.as_deref().map(|bar| (bar.by.as_str(), &bar.reason));
-    match barred {
+    let illegal_mark = volume.illegal_mark.as_deref().map(|bar| (bar.by.as_str(), &bar.reason));
+    match illegal_mark {
         Some(("", IllegalReason::Superseded)) => vec![
             ("this copy may be stale, so list the disk's placements", "sdm backup reconcile --dry-run".to_owned()),
             ("choose one", "sdm backup reconcile --adopt PLACEMENT".to_owned()),
         ],
-        Some((BARRED_BY_ATTACH, _)) => {
+        Some((MARKED_BY_ATTACH, _)) => {
             let domain = disk.and_then(|disk| state.domain_of(disk)).map_or("DOMAIN", |domain| domain.name.as_str());
             let check = ("see what differs and how to fix it", format!("sdm domain check {domain} --hash"));
             match revert_past_leaf(state, volume) {
@@ -33,7 +33,7 @@ pub fn remedies(state: &State, disk: Option<&Disk>, volume: &Volume) -> Vec<(&'s
             }
         }
         _ => {
-            let restored = matches!(barred, Some(("", _)) | None) && state.meta.restored.is_some();
+            let restored = matches!(illegal_mark, Some(("", _)) | None) && state.meta.restored.is_some();
             let reconcile = restored.then(|| ("when its files are back", "sdm backup reconcile".to_owned()));
             let delete = disk.map(|disk| ("delete the disk", format!("sdm disk delete {}", disk.name)));
             reconcile.into_iter().chain([("when the volume is intact", set_legal)]).chain(delete).collect()
@@ -54,7 +54,7 @@ pub fn set_legal_warning(state: &State, volume: VolumeId) -> Option<String> {
 /// The command that discards a leaf which an attach made illegal, if a guest can have written to its parent. oVirt marks
 /// the leaf as illegal just before a live merge switches the guest to the parent.
 fn revert_past_leaf(state: &State, leaf: &Volume) -> Option<String> {
-    leaf.barred.as_ref().filter(|mark| mark.by == BARRED_BY_ATTACH)?;
+    leaf.illegal_mark.as_ref().filter(|mark| mark.by == MARKED_BY_ATTACH)?;
     let disk = state.disks.get(&leaf.disk).filter(|disk| disk.volumes.last() == Some(&leaf.id))?;
     let parent = state.snapshots_of(disk).last().filter(|row| Some(row.id) == leaf.parent)?;
     let snapshot = &parent.snapshot.as_ref()?.name;

@@ -203,8 +203,9 @@ impl DomainInventory {
         let chains = self.looked_for.iter().filter_map(|(at, disk)| Some((*at, state.disks.get(disk)?)));
         let read = chains.flat_map(|(placement, disk)| {
             disk.volumes.iter().map(move |volume| {
-                let sight = if self.volumes.contains(volume) { VolumePresence::There } else { VolumePresence::Missing };
-                ReadVolume { placement, volume: *volume, sight }
+                let presence =
+                    if self.volumes.contains(volume) { VolumePresence::There } else { VolumePresence::Missing };
+                ReadVolume { placement, volume: *volume, presence }
             })
         });
         let later = self.later.iter().filter_map(|disk| {
@@ -212,11 +213,11 @@ impl DomainInventory {
             Some(ReadVolume {
                 placement: disk.placement,
                 volume: *disk.volumes.last()?,
-                sight: VolumePresence::Superseded,
+                presence: VolumePresence::Superseded,
             })
         });
         let differs = |read: &ReadVolume| {
-            state.volumes.get(&read.volume).is_some_and(|row| row.legal != (read.sight == VolumePresence::There))
+            state.volumes.get(&read.volume).is_some_and(|row| row.legal != (read.presence == VolumePresence::There))
         };
         read.chain(later).filter(differs).collect()
     }
@@ -320,7 +321,7 @@ mod tests {
             let page = wire::InspectDomainResponse { cluster_id, epoch: 1, images, ..Default::default() };
             reading.add_page(&sample.state, page).unwrap();
             let changed = reading.finish(&sample.state).changed_volumes(&sample.state);
-            changed.into_iter().map(|read| (read.placement, read.sight)).collect::<Vec<_>>()
+            changed.into_iter().map(|read| (read.placement, read.presence)).collect::<Vec<_>>()
         };
         assert_eq!(changed(vec![placement(&sample, true)]), []);
         assert_eq!(changed(Vec::new()), [(disk.placement, VolumePresence::Missing)]);

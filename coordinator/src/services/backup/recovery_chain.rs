@@ -99,8 +99,8 @@ pub(crate) fn disk_rows(
     }
     if let Some(leaf) = volumes.last_mut().filter(|_| top.illegal) {
         let reason = "its .meta file says ILLEGAL: the disk was in the trash or out of use".to_owned();
-        let barred = IllegalMark { since_ms: state.meta.clock_ms, by: String::new(), reason: reason.into() };
-        (leaf.legal, leaf.barred) = (false, Some(Box::new(barred)));
+        let illegal_mark = IllegalMark { since_ms: state.meta.clock_ms, by: String::new(), reason: reason.into() };
+        (leaf.legal, leaf.illegal_mark) = (false, Some(Box::new(illegal_mark)));
     }
     let ids = volumes.iter().map(|row| row.id).collect();
     let disk = match state.disks.get(&placement.disk) {
@@ -163,7 +163,7 @@ fn volume_row(state: &State, disk: DiskId, found: &wire::FoundVolume) -> Result<
         digest: None,
         preallocated: found.preallocated,
         snapshot: known.and_then(|row| row.snapshot.clone()),
-        barred: None,
+        illegal_mark: None,
         overwritten: known.is_some_and(|row| row.overwritten),
     })
 }

@@ -91,10 +91,10 @@ mod tests {
         for (name, file_system) in ["nfs1", "nfs2"].into_iter().zip(file_systems) {
             let domain = sample.domain(name).id;
             let seen = sample.worker("a").domains[&domain].clone();
-            let sight = DomainProbe { free_bytes: free_gib << 30, file_system: file_system.to_owned(), ..seen };
+            let probe = DomainProbe { free_bytes: free_gib << 30, file_system: file_system.to_owned(), ..seen };
             sample.apply(Command::ReportDomains {
                 session: sample.session("a"),
-                items: vec![DomainReport { domain, sight }],
+                items: vec![DomainReport { domain, probe }],
             });
             totals.insert(domain, DiskTotals { unallocated_bytes: 6 << 30, ..DiskTotals::default() });
         }

@@ -75,11 +75,11 @@ pub(super) fn of_worker(state: &State, id: WorkerId) -> v1::Explanation {
         work.text = format!("{} (token {token})", work.text);
         explanation.chain.push(work);
     }
-    for (domain, sight) in &worker.domains {
+    for (domain, probe) in &worker.domains {
         let word = state.domains.get(domain).map_or_else(|| domain.to_string(), |row| row.name.to_string());
         explanation.add_fact(
             "reaches",
-            match &sight.error {
+            match &probe.error {
                 None => word,
                 Some(error) => format!("not {word}: {error}"),
             },

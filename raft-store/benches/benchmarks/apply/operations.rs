@@ -113,7 +113,7 @@ impl Operations {
             version: "bench".to_owned(),
         };
         self.worker = self.open("hello", SessionOwner::Worker(identity));
-        let sight = |domain: &DomainId| DomainProbe {
+        let probe = |domain: &DomainId| DomainProbe {
             error: None,
             total_bytes: 1 << 50,
             free_bytes: 1 << 50,
@@ -123,7 +123,7 @@ impl Operations {
             ownership: None,
             mount: None,
         };
-        let items = self.domains.iter().map(|domain| DomainReport { domain: *domain, sight: sight(domain) }).collect();
+        let items = self.domains.iter().map(|domain| DomainReport { domain: *domain, probe: probe(domain) }).collect();
         self.timed("domains", Command::ReportDomains { session: self.worker, items });
     }
 

@@ -70,7 +70,7 @@ impl State {
     /// `index` is the entry's log index; entries come in rising order.
     pub fn apply(&mut self, index: u64, entry: &Entry) -> Reply {
         self.index.touched.clear();
-        let mut turn =
+        let mut context =
             ApplyContext { entropy: entry.entropy, ordinal: 0, released: Vec::new(), workers_changed: false };
         let previous_index = std::mem::replace(&mut self.meta.applied_index, index);
         if self.meta.cluster_id.is_none() && !matches!(entry.command, Command::Found(_)) {
@@ -83,15 +83,15 @@ impl State {
         self.meta.clock_ms = entry.stamp_ms.clamp(self.meta.clock_ms, self.meta.clock_ms.saturating_add(step));
         let level = self.meta.feature_level;
         self.begin_events(entry.unix_ms);
-        self.run_timers(&mut turn);
-        let reply = self.dispatch(&mut turn, &entry.command);
-        if turn.workers_changed {
-            fence_gone_hosts(self, &mut turn);
-            vm::fencing::fence_gone_sides(self, &mut turn);
+        self.run_timers(&mut context);
+        let reply = self.dispatch(&mut context, &entry.command);
+        if context.workers_changed {
+            fence_gone_hosts(self, &mut context);
+            vm::fencing::fence_gone_sides(self, &mut context);
         }
-        self.settle_locks(&mut turn);
-        if turn.workers_changed {
-            self.assign_pending(&mut turn);
+        self.settle_locks(&mut context);
+        if context.workers_changed {
+            self.assign_pending(&mut context);
         }
         self.send_queued();
         self.emit_level_event(level);
@@ -100,7 +100,7 @@ impl State {
         reply
     }
 
-    fn dispatch(&mut self, turn: &mut ApplyContext, command: &Command) -> Reply {
+    fn dispatch(&mut self, context: &mut ApplyContext, command: &Command) -> Reply {
         if let Err(refusal) = self.check_feature_level(command) {
             return Reply::Refused(refusal);
         }
@@ -118,30 +118,30 @@ impl State {
             Command::ReportStateHash { member, index, hash } => self.report_state_hash(*member, *index, *hash),
             Command::RaiseFeatureLevel { level } => self.raise_feature_level(*level),
             Command::Certificates(change) => change_certificates(self, change),
-            Command::OpenSession(open) => self.open_session(turn, open),
-            Command::CloseSession(session) => self.close_session(turn, *session),
-            Command::ExpireSessions { sessions } => self.expire_sessions(turn, sessions),
-            Command::AcquireLocks(acquire) => self.acquire_locks(turn, acquire),
-            Command::ReleaseLocks { session, sequence, lock } => self.release_locks(turn, *session, *sequence, *lock),
-            Command::ReportDomains { session, items } => self.report_domains(turn, *session, items),
-            Command::ReportLockspaces { session, reports } => report_lockspaces(self, turn, *session, reports),
+            Command::OpenSession(open) => self.open_session(context, open),
+            Command::CloseSession(session) => self.close_session(context, *session),
+            Command::ExpireSessions { sessions } => self.expire_sessions(context, sessions),
+            Command::AcquireLocks(acquire) => self.acquire_locks(context, acquire),
+            Command::ReleaseLocks { session, sequence, lock } => self.release_locks(context, *session, *sequence, *lock),
+            Command::ReportDomains { session, items } => self.report_domains(context, *session, items),
+            Command::ReportLockspaces { session, reports } => report_lockspaces(self, context, *session, reports),
             Command::ReportOldWorker { session } => self.report_old_worker(*session),
-            Command::ReportAttempt { session, token, report } => self.report_attempt(turn, *session, *token, report),
-            Command::ReleaseLockOf { session, lock } => self.release_lock_of(turn, *session, *lock),
-            Command::BreakLock(order) => self.break_lock(turn, order),
-            Command::Begin(begin) => self.begin(turn, begin),
-            Command::Abort { txn, reason } => self.request_abort(turn, *txn, reason),
-            Command::RetryTxn { txn, by } => self.request_retry(turn, *txn, by),
-            Command::ReportUnreachable { txn, token } => Ok(self.report_unreachable(turn, *txn, *token)),
-            Command::Collect { garbage } => self.collect(turn, garbage),
+            Command::ReportAttempt { session, token, report } => self.report_attempt(context, *session, *token, report),
+            Command::ReleaseLockOf { session, lock } => self.release_lock_of(context, *session, *lock),
+            Command::BreakLock(order) => self.break_lock(context, order),
+            Command::Begin(begin) => self.begin(context, begin),
+            Command::Abort { txn, reason } => self.request_abort(context, *txn, reason),
+            Command::RetryTxn { txn, by } => self.request_retry(context, *txn, by),
+            Command::ReportUnreachable { txn, token } => Ok(self.report_unreachable(context, *txn, *token)),
+            Command::Collect { garbage } => self.collect(context, garbage),
             Command::RecordAudit { domain, outcome } => record_audit(self, *domain, outcome),
             Command::RecordProbe { domain, worker, probe } => record_probe(self, *domain, *worker, probe),
-            Command::Reconcile(step) => self.reconcile(turn, step),
-            Command::RecordMeasurements { measurements } => record_measurements(self, turn, measurements),
+            Command::Reconcile(step) => self.reconcile(context, step),
+            Command::RecordMeasurements { measurements } => record_measurements(self, context, measurements),
             Command::RecordDigests { disk, volumes } => record_digests(self, *disk, volumes),
             Command::ReportVmHost { session } => vm::runs::report_vm_host(self, *session),
             Command::Run { session, sequence, request } => {
-                vm::runs::request(self, turn, (*session, *sequence), request)
+                vm::runs::request(self, context, (*session, *sequence), request)
             }
         };
         outcome.unwrap_or_else(Reply::Refused)

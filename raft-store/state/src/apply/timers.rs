@@ -16,7 +16,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
 impl State {
-    pub(super) fn run_timers(&mut self, turn: &mut ApplyContext) {
+    pub(super) fn run_timers(&mut self, context: &mut ApplyContext) {
         let most = usize::try_from(self.meta.settings.work_per_entry).unwrap_or(usize::MAX);
         let now = self.meta.clock_ms;
         if self.is_suspended() {
@@ -26,46 +26,46 @@ impl State {
             self.index.due.iter().take_while(|(at, _)| *at <= now).take(most).map(|(_, due)| *due).collect();
         for due in due {
             match due {
-                Due::LockWait(lock) => self.expire_lock_wait(turn, lock),
-                Due::Work(owner) => self.work_due(turn, owner),
-                Due::Leaving(domain) => self.leave(turn, domain),
+                Due::LockWait(lock) => self.expire_lock_wait(context, lock),
+                Due::Work(owner) => self.work_due(context, owner),
+                Due::Leaving(domain) => self.leave(context, domain),
             }
         }
         self.forget_finished(most);
     }
 
-    fn expire_lock_wait(&mut self, turn: &mut ApplyContext, id: u64) {
+    fn expire_lock_wait(&mut self, context: &mut ApplyContext, id: u64) {
         let Some(lock) = self.locks.get(&id).filter(|lock| lock.granted.is_none()).cloned() else { return };
         if !self.is_blocked(&lock) {
             // The lock is free, but no entry has granted it yet.
-            return self.grant_waiting(turn, lock);
+            return self.grant_waiting(context, lock);
         }
         let blockers = self.lock_blockers(&lock);
         match lock.owner {
-            LockOwner::Session(_) => self.release(turn, id),
+            LockOwner::Session(_) => self.release(context, id),
             LockOwner::Txn(txn) => {
                 let mut refusal = self.locked_refusal(&lock.why.to_string(), &blockers);
                 refusal.class = Class::Timeout;
                 refusal.reason = Reason::LockWaitOver.into();
-                self.abort(turn, txn, refusal, false);
+                self.abort(context, txn, refusal, false);
             }
         }
     }
 
-    fn work_due(&mut self, turn: &mut ApplyContext, owner: Owner) {
+    fn work_due(&mut self, context: &mut ApplyContext, owner: Owner) {
         let now = self.meta.clock_ms;
         let Some(mut work) = self.work_of(owner).cloned() else { return };
         let hung = |attempt: &&Attempt| !work.in_place && self.is_hung(owner, attempt);
         if let Some(attempt) = work.attempt.as_ref().filter(hung) {
             let error = self.hang_message(attempt);
             self.leave_late_writer(owner);
-            return self.attempt_failed(turn, owner, &error, true);
+            return self.attempt_failed(context, owner, &error, true);
         }
-        let Some(txn) = self.txn_of(owner) else { return self.retry_without_txn(turn, owner, work) };
+        let Some(txn) = self.txn_of(owner) else { return self.retry_without_txn(context, owner, work) };
         if let Some(attempt) = &work.attempt {
             if attempt.peer_deadline_ms > 0 && attempt.peer_deadline_ms <= now {
                 let refusal = self.peer_gone(owner);
-                self.abort(turn, txn, refusal, true);
+                self.abort(context, txn, refusal, true);
             }
             return;
         }
@@ -90,25 +90,25 @@ impl State {
                 },
                 None => refusal,
             };
-            return self.abort(turn, txn, refusal, true);
+            return self.abort(context, txn, refusal, true);
         }
         if work.checkpoint.as_ref().is_some_and(|checkpoint| (1..=now).contains(&checkpoint.awaited_until_ms)) {
-            return self.end_wait_for_worker(turn, owner);
+            return self.end_wait_for_worker(context, owner);
         }
         if work.retry_at_ms > 0 && work.retry_at_ms <= now {
             work.retry_at_ms = 0;
             self.put_work(owner, work);
-            self.assign(turn, owner);
+            self.assign(context, owner);
         }
     }
 
     /// Work that syncs the storage with the catalog is retried until it succeeds.
-    fn retry_without_txn(&mut self, turn: &mut ApplyContext, owner: Owner, mut work: Work) {
+    fn retry_without_txn(&mut self, context: &mut ApplyContext, owner: Owner, mut work: Work) {
         let due = work.attempt.is_none() && work.retry_at_ms > 0 && work.retry_at_ms <= self.meta.clock_ms;
         if due && !matches!(owner, Owner::Deletion(_)) {
             work.retry_at_ms = 0;
             self.put_work(owner, work);
-            self.assign(turn, owner);
+            self.assign(context, owner);
         }
     }
 

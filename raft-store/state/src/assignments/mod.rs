@@ -15,7 +15,7 @@ pub use live::LiveDisk;
 pub use live::LiveOrder;
 pub use orders::BuildSource;
 pub use orders::CopySource;
-pub use crate::plan::blueprint::From;
+pub use crate::plan::blueprint::LayerSource;
 pub use crate::plan::blueprint::Layer;
 pub use orders::NewPlacement;
 pub use orders::Order;

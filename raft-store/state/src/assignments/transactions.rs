@@ -213,7 +213,7 @@ impl State {
         if let Some(from) = blueprint.source {
             let target = self.target(from.domain)?;
             let pulls = attempt.source_worker.is_some();
-            let wanted = |row: &Volume| blueprint.layers.iter().any(|layer| layer.from == From::Bytes(row.id));
+            let wanted = |row: &Volume| blueprint.layers.iter().any(|layer| layer.from == LayerSource::Bytes(row.id));
             let foreign = from.volumes.iter().filter(|row| row.disk != blueprint.disk).map(|row| row.id).collect();
             let volumes = from.volumes.into_iter().filter(|row| !pulls || wanted(row)).collect();
             if worker != attempt.worker {
@@ -228,7 +228,7 @@ impl State {
             template: blueprint.template,
             ..self.new_placement(blueprint.target, attempt, blueprint.disk, blueprint.name.as_str())?
         };
-        let linked = blueprint.layers.iter().filter(|layer| matches!(layer.from, From::Link));
+        let linked = blueprint.layers.iter().filter(|layer| matches!(layer.from, LayerSource::Link));
         let shared = self.shared_in(blueprint.target, blueprint.disk, linked.map(|layer| layer.volume.id));
         let rebase = self.rebased(txn);
         let repair = repaired_volume(self, txn).map(|volume| volume.id);

@@ -5,7 +5,7 @@ use super::build_words;
 use super::placement_shown;
 use crate::plan;
 use crate::plan::live_merge::Merge;
-use crate::plan::work_kind::Shape;
+use crate::plan::work_kind::WorkKind;
 use crate::state::State;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
@@ -25,7 +25,7 @@ pub(super) fn shown_work(state: &State, draft: &Txn, live: &Live) -> (Vec<String
     });
     let (mut steps, mut placements): (Vec<_>, Vec<_>) =
         built.map(|blueprint| (build_words(&blueprint), placement_shown(&blueprint))).unzip();
-    if let (Shape::Job(job), [placement]) = (state.shape(draft), &mut placements[..]) {
+    if let (WorkKind::Job(job), [placement]) = (state.work_kind(draft), &mut placements[..]) {
         placement.reserved_bytes = job.reserved_bytes;
     }
     if let (Some(merge), [placement]) = (Merge::of(state, draft), &mut placements[..]) {

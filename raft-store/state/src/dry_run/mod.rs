@@ -8,7 +8,7 @@ use crate::special_operations;
 use crate::blueprint_operations;
 use crate::immediate_operations;
 use crate::tables::txn::Progress;
-use crate::plan::blueprint::From;
+use crate::plan::blueprint::LayerSource;
 use crate::plan::blueprint::Layer;
 use crate::command::Begin;
 use crate::command::Under;
@@ -265,10 +265,10 @@ fn layer_words(layer: &Layer) -> String {
     let (format, size) = (row.format.as_str(), row.virtual_size);
     let kind = if row.preallocated { "preallocated " } else { "" };
     match &layer.from {
-        From::Link => format!("link of {format} volume {}", row.id),
-        From::Fresh => format!("new empty {kind}{format} volume of {size} bytes"),
-        From::Bytes(id) => format!("new {format} volume of {size} bytes: a copy of volume {id}"),
-        From::Flatten(ids) => {
+        LayerSource::Link => format!("link of {format} volume {}", row.id),
+        LayerSource::Fresh => format!("new empty {kind}{format} volume of {size} bytes"),
+        LayerSource::Bytes(id) => format!("new {format} volume of {size} bytes: a copy of volume {id}"),
+        LayerSource::Flatten(ids) => {
             let ids: Vec<String> = ids.iter().map(ToString::to_string).collect();
             format!("new {kind}{format} volume of {size} bytes: the merged contents of {}", ids.join(", "))
         }

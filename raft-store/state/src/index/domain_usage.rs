@@ -34,7 +34,7 @@ fn promise(job: &Job) -> Option<(DomainId, u64)> {
 
 fn reached(worker: &Worker) -> impl Iterator<Item = DomainId> + '_ {
     let live = worker.is_live();
-    worker.domains.iter().filter(move |(_, sight)| live && sight.error.is_none()).map(|(id, _)| *id)
+    worker.domains.iter().filter(move |(_, probe)| live && probe.error.is_none()).map(|(id, _)| *id)
 }
 
 impl UsageIndex {

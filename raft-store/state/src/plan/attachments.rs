@@ -163,7 +163,7 @@ impl State {
                 .hint(format!("sdm worker undrain {name}, or choose another host")));
         }
         if !host.reaches(domain.id) {
-            let why = host.domains.get(&domain.id).and_then(|sight| sight.error.clone());
+            let why = host.domains.get(&domain.id).and_then(|probe| probe.error.clone());
             let message = format!(
                 "host {name} cannot reach domain {}{}",
                 domain.name,

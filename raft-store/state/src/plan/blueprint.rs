@@ -75,13 +75,13 @@ impl Blueprint {
         let row = &layer.volume;
         let source = |id: &VolumeId| self.source.as_ref().and_then(|source| source.volume(*id));
         let data = match &layer.from {
-            From::Link => return 0,
-            From::Fresh if row.preallocated => row.virtual_size,
-            From::Fresh => return 0,
-            From::Bytes(id) => {
+            LayerSource::Link => return 0,
+            LayerSource::Fresh if row.preallocated => row.virtual_size,
+            LayerSource::Fresh => return 0,
+            LayerSource::Bytes(id) => {
                 return source(id).map_or(0, |v| if reserve { v.allocated_bytes } else { v.file_size });
             }
-            From::Flatten(ids) => {
+            LayerSource::Flatten(ids) => {
                 let allocated = ids.iter().filter_map(source).map(|volume| volume.allocated_bytes);
                 allocated.fold(0, u64::saturating_add).min(row.virtual_size)
             }
@@ -118,7 +118,7 @@ pub(crate) fn inheritance(state: &State, spec: &Spec) -> Option<Inheritance> {
 
 /// A layer that hard-links the volume's existing file.
 pub(crate) fn linked(volume: &Volume) -> Layer {
-    Layer { volume: volume.clone(), from: From::Link }
+    Layer { volume: volume.clone(), from: LayerSource::Link }
 }
 
 /// A volume that is still to be made.
@@ -136,7 +136,7 @@ fn planned_volume(id: VolumeId, disk: DiskId, format: Format, virtual_size: u64)
         digest: None,
         preallocated: false,
         snapshot: None,
-        barred: None,
+        illegal_mark: None,
         overwritten: false,
     }
 }
@@ -145,7 +145,7 @@ fn planned_volume(id: VolumeId, disk: DiskId, format: Format, virtual_size: u64)
 fn leaf_over(txn: &Txn, chain: &[Volume], id: VolumeId, disk: DiskId) -> Option<Layer> {
     let parent = chain.last()?;
     let row = derived_volume(txn, id, disk, Format::Qcow2, parent);
-    Some(Layer { volume: Volume { parent: Some(parent.id), ..row }, from: From::Fresh })
+    Some(Layer { volume: Volume { parent: Some(parent.id), ..row }, from: LayerSource::Fresh })
 }
 
 /// The chain up to and including `volume`, or the full chain if `volume` is `None`.
@@ -278,7 +278,10 @@ impl State {
                     template: false,
                     target: *domain,
                     source: None,
-                    layers: vec![Layer { volume: Volume { preallocated: *preallocated, ..row }, from: From::Fresh }],
+                    layers: vec![Layer {
+                        volume: Volume { preallocated: *preallocated, ..row },
+                        from: LayerSource::Fresh,
+                    }],
                 })
             }
             Spec::CopyDisk { .. } => self.blueprint_of_copy(txn, marker.disk?, new_volume),
@@ -306,7 +309,7 @@ impl State {
                     snapshot: old.snapshot.clone(),
                     ..derived_volume(txn, old.id, old.disk, *format, old)
                 };
-                let layers = vec![Layer { volume, from: From::Flatten(vec![old.id]) }];
+                let layers = vec![Layer { volume, from: LayerSource::Flatten(vec![old.id]) }];
                 Some(of_disk(disk, source, layers))
             }
             // A disk that is already flat needs no build.
@@ -399,8 +402,11 @@ impl State {
         let format = format.unwrap_or(seen.format);
         // A single volume in the requested form is copied byte for byte, which preserves format-specific data.
         let as_it_is = chain.len() == 1 && seen.format == format && (seen.preallocated || !*preallocated);
-        let from =
-            if as_it_is { From::Bytes(seen.id) } else { From::Flatten(chain.iter().map(|row| row.id).collect()) };
+        let from = if as_it_is {
+            LayerSource::Bytes(seen.id)
+        } else {
+            LayerSource::Flatten(chain.iter().map(|row| row.id).collect())
+        };
         let row = derived_volume(txn, new_volume, new_disk, format, seen);
         Some(Blueprint {
             disk: new_disk,
@@ -439,7 +445,7 @@ fn merged(txn: &Txn, chain: &[Volume], gone: VolumeId) -> Option<Vec<Layer>> {
     let rewritten = |row: &Volume, format| Volume {
         parent: row.parent,
         legal: row.legal,
-        barred: row.barred.clone(),
+        illegal_mark: row.illegal_mark.clone(),
         snapshot: row.snapshot.clone(),
         ..derived_volume(txn, row.id, row.disk, format, row)
     };
@@ -449,11 +455,11 @@ fn merged(txn: &Txn, chain: &[Volume], gone: VolumeId) -> Option<Vec<Layer>> {
         ..rewritten(child, if is_raw { Format::Raw } else { child.format })
     };
     let mut layers: Vec<Layer> = chain.iter().take(at).map(linked).collect();
-    layers.push(Layer { volume, from: From::Flatten(vec![base.id, child.id]) });
+    layers.push(Layer { volume, from: LayerSource::Flatten(vec![base.id, child.id]) });
     let mut above = chain.iter().skip(at + 2);
     // A header records its backing file's format, and the old placement still needs the old header.
     if is_raw && let Some(next) = above.next() {
-        layers.push(Layer { volume: rewritten(next, next.format), from: From::Flatten(vec![next.id]) });
+        layers.push(Layer { volume: rewritten(next, next.format), from: LayerSource::Flatten(vec![next.id]) });
     }
     layers.extend(above.map(linked));
     Some(layers)
@@ -474,12 +480,12 @@ fn left_out(chain: &[Volume], gone: VolumeId) -> Option<Vec<Layer>> {
 pub struct Layer {
     /// The planned row. Unknown sizes are 0.
     pub volume: Volume,
-    pub from: From,
+    pub from: LayerSource,
 }
 
 /// Where a layer's bytes come from.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum From {
+pub enum LayerSource {
     /// A hard link of the same volume in the source placement.
     Link,
     /// A new, empty layer on top of the previous one.

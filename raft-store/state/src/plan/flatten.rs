@@ -9,8 +9,8 @@
 //! sharing but cannot start. Everything else follows from the marker and the locked chain.
 
 use crate::index::volume_users::VolumeUser;
-use crate::plan::blueprint::From;
 use crate::plan::blueprint::Layer;
+use crate::plan::blueprint::LayerSource;
 use crate::plan::blueprint::derived_volume;
 use crate::plan::blueprint::linked;
 use crate::state::State;
@@ -95,9 +95,12 @@ fn kept_layer(txn: &Txn, group: &[&Volume], top: &Volume, id: VolumeId, parent: 
         return linked(top);
     }
     let row = derived_volume(txn, id, top.disk, top.format, top);
-    let (snapshot, barred) = (top.snapshot.clone(), top.barred.clone());
-    let volume = Volume { parent, legal: top.legal, snapshot, barred, ..row };
-    let from =
-        if as_it_is { From::Bytes(top.id) } else { From::Flatten(group.iter().map(|volume| volume.id).collect()) };
+    let (snapshot, illegal_mark) = (top.snapshot.clone(), top.illegal_mark.clone());
+    let volume = Volume { parent, legal: top.legal, snapshot, illegal_mark, ..row };
+    let from = if as_it_is {
+        LayerSource::Bytes(top.id)
+    } else {
+        LayerSource::Flatten(group.iter().map(|volume| volume.id).collect())
+    };
     Layer { volume, from }
 }

@@ -1,6 +1,6 @@
 //! Plans the parts of a detach and an attach that let oVirt use the domain in between.
 
-use crate::plan::work_kind::Shape;
+use crate::plan::work_kind::WorkKind;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::locks::BLOCKERS_SHOWN;
@@ -22,7 +22,9 @@ pub(crate) fn moves_marks(state: &State, txn: &Txn) -> bool {
 
 /// Refuses a detach or an attach if only workers of the first release own the path.
 pub fn check_worker_release(state: &State, txn: &Txn) -> Result<(), Refusal> {
-    let Some(Shape::AtPath { path, .. }) = moves_marks(state, txn).then(|| state.shape(txn)) else { return Ok(()) };
+    let Some(WorkKind::AtPath { path, .. }) = moves_marks(state, txn).then(|| state.work_kind(txn)) else {
+        return Ok(());
+    };
     let owners = || state.workers.values().filter(|worker| worker.takes_work() && worker.owns_path(&path));
     if owners().next().is_none() || owners().any(|worker| !worker.ignores_limits) {
         return Ok(());

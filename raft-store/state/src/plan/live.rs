@@ -4,12 +4,12 @@ use super::Plan;
 use super::disk_label;
 use super::plan;
 use crate::plan::blueprint::Blueprint;
-use crate::plan::blueprint::From;
 use crate::plan::blueprint::Layer;
+use crate::plan::blueprint::LayerSource;
 use crate::plan::blueprint::of_disk;
 use crate::plan::live_merge::Merge;
-use crate::plan::work_kind::JobShape;
-use crate::plan::work_kind::Shape;
+use crate::plan::work_kind::JobPlan;
+use crate::plan::work_kind::WorkKind;
 use crate::runs;
 use crate::state::State;
 use crate::tables::attachments::Access;
@@ -114,9 +114,9 @@ pub(crate) fn blueprint(state: &State, txn: &Txn, marker: &Marker) -> Option<Blu
         LiveForm::Move { to, .. } => {
             let source = state.source_of(disk)?;
             let (leaf, frozen) = source.volumes.split_last()?;
-            let copied = frozen.iter().map(|row| Layer { volume: row.clone(), from: From::Bytes(row.id) });
+            let copied = frozen.iter().map(|row| Layer { volume: row.clone(), from: LayerSource::Bytes(row.id) });
             let empty = Volume { file_size: 0, allocated_bytes: 0, ..leaf.clone().without_checksums() };
-            let layers = copied.chain([Layer { volume: empty, from: From::Fresh }]).collect();
+            let layers = copied.chain([Layer { volume: empty, from: LayerSource::Fresh }]).collect();
             Some(Blueprint { target: to, ..of_disk(disk, source, layers) })
         }
         LiveForm::Growth { .. } | LiveForm::Vm(_) => None,
@@ -124,10 +124,10 @@ pub(crate) fn blueprint(state: &State, txn: &Txn, marker: &Marker) -> Option<Blu
 }
 
 /// The kind of work that the current stage is.
-pub(crate) fn shape(state: &State, txn: &Txn, live: &Live) -> Shape {
+pub(crate) fn work_kind(state: &State, txn: &Txn, live: &Live) -> WorkKind {
     let disk = live.disks.get(txn.built.len()).or(live.disks.first()).and_then(|disk| state.disks.get(disk));
     let Some((disk, domain)) = disk.and_then(|disk| Some((disk.id, state.domain_of(disk)?.id))) else {
-        return Shape::Anywhere;
+        return WorkKind::Anywhere;
     };
     match (live.stage, txn.spec.describe().live) {
         (Stage::Build | Stage::Mirror, Some(LiveForm::Move { to, .. })) => {
@@ -138,15 +138,15 @@ pub(crate) fn shape(state: &State, txn: &Txn, live: &Live) -> Shape {
             let missing = state.chain(disk).skip(done).filter(is_missing);
             let reserved_bytes = missing.map(|row| row.allocated_bytes).fold(0, u64::saturating_add);
             let (source, target) = (Some(domain), Some(to));
-            Shape::Job(JobShape { source, target, total_bytes, reserved_bytes, ..JobShape::default() })
+            WorkKind::Job(JobPlan { source, target, total_bytes, reserved_bytes, ..JobPlan::default() })
         }
-        (Stage::Build, _) => Shape::Step { domain, builds: true },
+        (Stage::Build, _) => WorkKind::Step { domain, builds: true },
         (Stage::Pull | Stage::Commit, _) if live.run_ended.is_none() => {
-            Merge::of(state, txn).map_or(Shape::Anywhere, |merge| merge.shape(domain))
+            Merge::of(state, txn).map_or(WorkKind::Anywhere, |merge| merge.work_kind(domain))
         }
-        (Stage::Grow, Some(LiveForm::Growth { size, .. })) => state.shape_of_resize(disk, size),
-        (Stage::Stop | Stage::Unplug, _) => Shape::Anywhere,
-        _ => Shape::InPlace { domain, more_bytes: 0, builds: false },
+        (Stage::Grow, Some(LiveForm::Growth { size, .. })) => state.work_kind_of_resize(disk, size),
+        (Stage::Stop | Stage::Unplug, _) => WorkKind::Anywhere,
+        _ => WorkKind::InPlace { domain, more_bytes: 0, builds: false },
     }
 }
 
@@ -197,9 +197,9 @@ pub(crate) fn check_start(state: &State, txn: &Txn, live: &Live) -> Result<(), R
     }
     let first_action = Live { stage: live.operation.action(), ..live.clone() };
     for live in [live, &first_action] {
-        match shape(state, txn, live) {
-            Shape::Job(JobShape { target: Some(domain), reserved_bytes: bytes, .. })
-            | Shape::InPlace { domain, more_bytes: bytes, .. } => state.check_space(domain, bytes)?,
+        match work_kind(state, txn, live) {
+            WorkKind::Job(JobPlan { target: Some(domain), reserved_bytes: bytes, .. })
+            | WorkKind::InPlace { domain, more_bytes: bytes, .. } => state.check_space(domain, bytes)?,
             _ => {}
         }
     }

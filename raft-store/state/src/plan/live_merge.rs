@@ -11,8 +11,8 @@ use crate::plan::blueprint::Layer;
 use crate::plan::blueprint::QCOW2_FIXED_BYTES;
 use crate::plan::blueprint::QCOW2_SHARE;
 use crate::plan::blueprint::linked;
-use crate::plan::work_kind::JobShape;
-use crate::plan::work_kind::Shape;
+use crate::plan::work_kind::JobPlan;
+use crate::plan::work_kind::WorkKind;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Format;
@@ -139,13 +139,13 @@ impl<'s> Merge<'s> {
     }
 
     /// The block job.
-    pub fn shape(&self, domain: DomainId) -> Shape {
-        Shape::Job(JobShape {
+    pub fn work_kind(&self, domain: DomainId) -> WorkKind {
+        WorkKind::Job(JobPlan {
             source: Some(domain),
             target: Some(domain),
             total_bytes: self.source_and_target().0.allocated_bytes,
             reserved_bytes: self.reserved_bytes(),
-            ..JobShape::default()
+            ..JobPlan::default()
         })
     }
 

@@ -4,8 +4,8 @@ use crate::job_control::ignores_limits;
 use crate::job_control::job_of;
 use crate::leases::needed_lockspace;
 use crate::plan::handback::moves_marks;
-use crate::plan::work_kind::JobShape;
-use crate::plan::work_kind::Shape;
+use crate::plan::work_kind::JobPlan;
+use crate::plan::work_kind::WorkKind;
 use crate::runs;
 use crate::state::State;
 use crate::tables::jobs::Job;
@@ -113,18 +113,18 @@ impl State {
             Owner::Step(txn) if self.pin_of(work).is_some() => {
                 // The pinned worker is used even when drained, because no other worker may continue.
                 let pinned = self.pin_of(work)?;
-                let fits = match self.shape(self.txns.get(&txn)?) {
-                    Shape::AtPath { path, .. } => owns(&pinned, &path) && contents.live().any(|id| id == pinned),
-                    Shape::Step { domain, .. } | Shape::InPlace { domain, .. } => reaches(&pinned, domain),
-                    Shape::Anywhere | Shape::Instant | Shape::Job(_) => false,
+                let fits = match self.work_kind(self.txns.get(&txn)?) {
+                    WorkKind::AtPath { path, .. } => owns(&pinned, &path) && contents.live().any(|id| id == pinned),
+                    WorkKind::Step { domain, .. } | WorkKind::InPlace { domain, .. } => reaches(&pinned, domain),
+                    WorkKind::Anywhere | WorkKind::Instant | WorkKind::Job(_) => false,
                 };
                 (fits && is_joined(&pinned)).then(|| alone(pinned))
             }
-            Owner::Step(txn) => match self.shape(self.txns.get(&txn)?) {
-                Shape::AtPath { path, .. } => at_path(&path),
-                Shape::Step { domain, .. } | Shape::InPlace { domain, .. } => at_domain(domain),
-                Shape::Anywhere => self.least_busy(work, written, contents.live().filter(fresh)).map(alone),
-                Shape::Instant | Shape::Job(_) => None,
+            Owner::Step(txn) => match self.work_kind(self.txns.get(&txn)?) {
+                WorkKind::AtPath { path, .. } => at_path(&path),
+                WorkKind::Step { domain, .. } | WorkKind::InPlace { domain, .. } => at_domain(domain),
+                WorkKind::Anywhere => self.least_busy(work, written, contents.live().filter(fresh)).map(alone),
+                WorkKind::Instant | WorkKind::Job(_) => None,
             },
             Owner::Deletion(id) => {
                 let garbage = self.garbage.get(&id)?;
@@ -190,7 +190,7 @@ impl State {
 
     /// Whether the job's source and target may be on different workers.
     fn may_pull(&self, txn: TxnId) -> bool {
-        self.txns.get(&txn).is_some_and(|txn| matches!(self.shape(txn), Shape::Job(JobShape { pull: true, .. })))
+        self.txns.get(&txn).is_some_and(|txn| matches!(self.work_kind(txn), WorkKind::Job(JobPlan { pull: true, .. })))
     }
 
     /// Refuses if no live worker reaches both domains: one worker must both read and write a collapsed chain.
@@ -296,7 +296,7 @@ impl State {
         for worker in live.chain(lost).take(BLOCKERS_SHOWN) {
             let why = match worker.domains.get(&id) {
                 _ if !worker.is_live() => format!("is lost{}", self.since(worker.since_ms)),
-                Some(sight) => sight.error.clone().unwrap_or_else(|| self.drained_words(worker)),
+                Some(probe) => probe.error.clone().unwrap_or_else(|| self.drained_words(worker)),
                 None => {
                     "does not have the domain's path under its --reach prefixes, or has not probed it yet".to_owned()
                 }
@@ -310,13 +310,13 @@ impl State {
     /// passes.
     pub(crate) fn check_space(&self, id: DomainId, need: u64) -> Result<(), Refusal> {
         let seen = self.workers_reaching(id).find_map(|w| Some((w, w.domains.get(&id)?)));
-        let Some((worker, sight)) = seen.filter(|(_, sight)| sight.total_bytes > 0) else { return Ok(()) };
+        let Some((worker, probe)) = seen.filter(|(_, probe)| probe.total_bytes > 0) else { return Ok(()) };
         // All domains on the same file system, including this one.
-        let sharing = worker.domains.iter().filter(|(_, other)| other.file_system == sight.file_system);
+        let sharing = worker.domains.iter().filter(|(_, other)| other.file_system == probe.file_system);
         let sharing: BTreeSet<DomainId> = sharing.map(|(other, _)| *other).collect();
         let promised = sharing.iter().map(|other| self.promised_bytes(*other)).fold(0, u64::wrapping_add);
-        let floor = sight.total_bytes / 1000 * self.meta.settings.space_floor_permille;
-        let usable = sight.free_bytes.saturating_sub(promised).saturating_sub(floor);
+        let floor = probe.total_bytes / 1000 * self.meta.settings.space_floor_permille;
+        let usable = probe.free_bytes.saturating_sub(promised).saturating_sub(floor);
         if need <= usable {
             return Ok(());
         }
@@ -325,7 +325,7 @@ impl State {
             "domain {name} lacks {} bytes: {need} are needed and {} are free, of which {promised} are \
                  reserved for running jobs and {floor} must stay free",
             need - usable,
-            sight.free_bytes
+            probe.free_bytes
         );
         let refusal = Refusal::new(Class::Exhausted, Reason::NoSpace, message).hint(
             "free space in the domain (`sdm gc run`), or choose another domain; then retry with a new request id",

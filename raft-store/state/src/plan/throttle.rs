@@ -3,7 +3,7 @@
 use super::Plan;
 use super::domain_word;
 use super::plan;
-use super::work_kind::Shape;
+use super::work_kind::WorkKind;
 use crate::job_control::Paces;
 use crate::job_control::has_open_job;
 use crate::state::State;
@@ -88,9 +88,9 @@ pub(crate) fn check_limit(state: &State, txn: &Txn) -> Result<(), Refusal> {
         return Ok(());
     }
     check_rate(txn.limit)?;
-    let domain = match state.shape(txn) {
-        Shape::Job(job) => job.target.or(job.source),
-        Shape::InPlace { domain, .. } if txn.is_merge_in_place() && txn.stage() == 0 => Some(domain),
+    let domain = match state.work_kind(txn) {
+        WorkKind::Job(job) => job.target.or(job.source),
+        WorkKind::InPlace { domain, .. } if txn.is_merge_in_place() && txn.stage() == 0 => Some(domain),
         _ => None,
     };
     let workers = domain.into_iter().flat_map(|id| state.workers_reaching(id)).filter(|row| row.takes_work());

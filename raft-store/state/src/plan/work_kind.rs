@@ -4,7 +4,7 @@
 use crate::blueprint_operations;
 use crate::immediate_operations;
 use crate::plan::blueprint::Blueprint;
-use crate::plan::blueprint::From;
+use crate::plan::blueprint::LayerSource;
 use crate::plan::volumes::hashed_volume;
 use crate::plan::volumes::repaired_volume;
 use crate::state::State;
@@ -16,7 +16,7 @@ use sdm_proto::ids::DomainId;
 
 /// The kind of work that one stage is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Shape {
+pub(crate) enum WorkKind {
     /// No work: the stage finishes in the entry that begins it.
     Instant,
     /// A step that any live worker may do.
@@ -44,12 +44,12 @@ pub(crate) enum Shape {
         builds: bool,
     },
     /// A job.
-    Job(JobShape),
+    Job(JobPlan),
 }
 
 /// What a job moves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct JobShape {
+pub(crate) struct JobPlan {
     /// The domain that is read.
     pub source: Option<DomainId>,
     /// The domain in which a placement is made.
@@ -72,22 +72,22 @@ impl Blueprint {
     /// Whether the build copies or preallocates data. Links and empty files are fast enough for a step.
     pub(crate) fn is_job(&self) -> bool {
         self.layers.iter().any(|layer| match layer.from {
-            From::Link => false,
-            From::Fresh => layer.volume.preallocated,
-            From::Bytes(_) | From::Flatten(_) => true,
+            LayerSource::Link => false,
+            LayerSource::Fresh => layer.volume.preallocated,
+            LayerSource::Bytes(_) | LayerSource::Flatten(_) => true,
         })
     }
 
-    pub(crate) fn shape(&self) -> Shape {
+    pub(crate) fn work_kind(&self) -> WorkKind {
         if !self.is_job() {
-            return Shape::Step { domain: self.target, builds: true };
+            return WorkKind::Step { domain: self.target, builds: true };
         }
         let reserved_bytes = self.reserved_bytes();
-        Shape::Job(JobShape {
+        WorkKind::Job(JobPlan {
             source: self.source.as_ref().map(|source| source.domain),
             target: Some(self.target),
             peer: false,
-            pull: self.layers.iter().all(|layer| matches!(layer.from, From::Bytes(_))),
+            pull: self.layers.iter().all(|layer| matches!(layer.from, LayerSource::Bytes(_))),
             total_bytes: self.total_bytes(),
             reserved_bytes,
         })
@@ -96,38 +96,38 @@ impl Blueprint {
 
 impl State {
     /// The kind of work that the transaction's current stage is.
-    pub(crate) fn shape(&self, txn: &Txn) -> Shape {
+    pub(crate) fn work_kind(&self, txn: &Txn) -> WorkKind {
         if let Some(live) = txn.live() {
-            return super::live::shape(self, txn, live);
+            return super::live::work_kind(self, txn, live);
         }
         if let Some((disk, volume)) = hashed_volume(self, txn) {
             let source = self.domain_of_disk(disk);
-            return Shape::Job(JobShape { source, total_bytes: volume.file_size, ..JobShape::default() });
+            return WorkKind::Job(JobPlan { source, total_bytes: volume.file_size, ..JobPlan::default() });
         }
         if let Some(blueprint) = repaired_volume(self, txn).and_then(|_| self.blueprint(txn)) {
-            return Shape::InPlace { domain: blueprint.target, more_bytes: 0, builds: true };
+            return WorkKind::InPlace { domain: blueprint.target, more_bytes: 0, builds: true };
         }
         match &txn.spec {
-            Spec::CreateDomain { path, local, .. } => Shape::AtPath { path: path.clone(), local: *local, makes: true },
-            Spec::CreateDisk { domain, preallocated: false, .. } => Shape::Step { domain: *domain, builds: true },
-            Spec::ImportDisk { domain, file_size, allocated_bytes, .. } => Shape::Job(JobShape {
+            Spec::CreateDomain { path, local, .. } => WorkKind::AtPath { path: path.clone(), local: *local, makes: true },
+            Spec::CreateDisk { domain, preallocated: false, .. } => WorkKind::Step { domain: *domain, builds: true },
+            Spec::ImportDisk { domain, file_size, allocated_bytes, .. } => WorkKind::Job(JobPlan {
                 target: Some(*domain),
                 peer: true,
                 total_bytes: *file_size,
                 reserved_bytes: *allocated_bytes,
-                ..JobShape::default()
+                ..JobPlan::default()
             }),
-            Spec::ExportDisk { disk } => Shape::Job(JobShape {
+            Spec::ExportDisk { disk } => WorkKind::Job(JobPlan {
                 source: self.domain_of_disk(*disk),
                 peer: true,
                 total_bytes: total(self.chain(*disk).map(|volume| volume.file_size)),
-                ..JobShape::default()
+                ..JobPlan::default()
             }),
-            Spec::ExportChain { disk, snapshot, format, .. } => Shape::Job(JobShape {
+            Spec::ExportChain { disk, snapshot, format, .. } => WorkKind::Job(JobPlan {
                 source: self.domain_of_disk(*disk),
                 peer: true,
                 total_bytes: self.exported_bytes(*disk, *snapshot, *format),
-                ..JobShape::default()
+                ..JobPlan::default()
             }),
             Spec::MoveDisk { disk, to } => {
                 // Walk the chain only once, because this runs several times per entry.
@@ -135,38 +135,38 @@ impl State {
                     (all.saturating_add(volume.file_size), allocated.saturating_add(volume.allocated_bytes))
                 };
                 let (total_bytes, reserved_bytes) = self.chain(*disk).fold((0, 0), both);
-                Shape::Job(JobShape {
+                WorkKind::Job(JobPlan {
                     source: self.domain_of_disk(*disk),
                     target: Some(*to),
                     pull: true,
                     total_bytes,
                     reserved_bytes,
-                    ..JobShape::default()
+                    ..JobPlan::default()
                 })
             }
-            Spec::ResizeDisk { disk, size } => self.shape_of_resize(*disk, *size),
-            Spec::DeleteSnapshot { disk, volume, in_place: true } => self.shape_of_merge(txn, *disk, *volume),
-            Spec::Noop { .. } => Shape::Anywhere,
+            Spec::ResizeDisk { disk, size } => self.work_kind_of_resize(*disk, *size),
+            Spec::DeleteSnapshot { disk, volume, in_place: true } => self.work_kind_of_merge(txn, *disk, *volume),
+            Spec::Noop { .. } => WorkKind::Anywhere,
             Spec::Domain(DomainChange::Attach(attach)) => {
-                Shape::AtPath { path: attach.path.clone(), local: attach.local, makes: false }
+                WorkKind::AtPath { path: attach.path.clone(), local: attach.local, makes: false }
             }
             // Run by any worker that owns the path: after a partial detach, probes report the domain as released, so no
             // worker reaches it until this detach finishes.
             Spec::Domain(DomainChange::Detach { domain }) => {
-                self.domains.get(domain).map_or(Shape::Instant, |domain| Shape::AtPath {
+                self.domains.get(domain).map_or(WorkKind::Instant, |domain| WorkKind::AtPath {
                     path: domain.path.clone(),
                     local: domain.local,
                     makes: false,
                 })
             }
-            Spec::Domain(DomainChange::EnableSanlock { domain, .. }) => Shape::Step { domain: *domain, builds: false },
+            Spec::Domain(DomainChange::EnableSanlock { domain, .. }) => WorkKind::Step { domain: *domain, builds: false },
             Spec::Domain(_)
             | immediate_operations!()
             // Reached only if the volume no longer exists; otherwise the job above applies.
             | Spec::AcceptVolume { .. }
             // Always live once it has started.
-            | Spec::Vm(_) => Shape::Instant,
-            blueprint_operations!() => self.blueprint(txn).map_or(Shape::Instant, |blueprint| blueprint.shape()),
+            | Spec::Vm(_) => WorkKind::Instant,
+            blueprint_operations!() => self.blueprint(txn).map_or(WorkKind::Instant, |blueprint| blueprint.work_kind()),
         }
     }
 }

@@ -86,7 +86,7 @@ impl State {
             placement.cluster = self.maker_of(&placement).or(Some(self.cluster_id()));
             contents.placements.push(placement);
             // The details of an illegal volume use this cluster's clock, so they are not exported.
-            contents.volumes.extend(volumes.into_iter().map(|volume| Volume { barred: None, ..volume.clone() }));
+            contents.volumes.extend(volumes.into_iter().map(|volume| Volume { illegal_mark: None, ..volume.clone() }));
             // A log index means nothing to another cluster, which may also be at level 7.
             contents.disks.push(Disk { unmeasured_since: None, ..disk.clone() });
         }

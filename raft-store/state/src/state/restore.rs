@@ -60,10 +60,10 @@ impl State {
     /// Describes who marked the volume illegal, when and why, if known.
     #[must_use]
     pub fn why_illegal(&self, volume: &Volume) -> Option<String> {
-        let barred = volume.barred.as_deref()?;
-        let seconds = self.meta.clock_ms.saturating_sub(barred.since_ms) / 1000;
-        let who = if barred.by.is_empty() { "marked" } else { &format!("marked by {}", barred.by) };
-        Some(format!("{who} {seconds} s ago: {}", barred.reason))
+        let illegal_mark = volume.illegal_mark.as_deref()?;
+        let seconds = self.meta.clock_ms.saturating_sub(illegal_mark.since_ms) / 1000;
+        let who = if illegal_mark.by.is_empty() { "marked" } else { &format!("marked by {}", illegal_mark.by) };
+        Some(format!("{who} {seconds} s ago: {}", illegal_mark.reason))
     }
 
     pub(crate) fn not_adopted(&self, without: &[DomainId]) -> Option<Refusal> {

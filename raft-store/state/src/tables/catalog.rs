@@ -295,8 +295,8 @@ pub struct Volume {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<Snapshot>,
     /// Who marked the volume illegal, and why. `None` if it is legal or was marked below feature level 6.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub barred: Option<Box<IllegalMark>>,
+    #[serde(default, skip_serializing_if = "Option::is_none", rename = "barred")]
+    pub illegal_mark: Option<Box<IllegalMark>>,
     /// Whether a live deletion has begun to write into it while it was a snapshot. Its id then no longer stands for
     /// that snapshot, nor for a later one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -320,7 +320,7 @@ impl Volume {
             digest: None,
             preallocated: false,
             snapshot: None,
-            barred: None,
+            illegal_mark: None,
             overwritten: false,
         }
     }

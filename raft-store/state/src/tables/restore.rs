@@ -62,7 +62,8 @@ pub struct ReadVolume {
     /// The disk's placement during the scan. The result is ignored if the placement has changed.
     pub placement: PlacementId,
     pub volume: VolumeId,
-    pub sight: VolumePresence,
+    #[serde(rename = "sight")]
+    pub presence: VolumePresence,
 }
 
 /// A disk as the storage has it after a restore: changed or created since the backup.

@@ -157,7 +157,8 @@ pub struct DomainProbe {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct DomainReport {
     pub domain: DomainId,
-    pub sight: DomainProbe,
+    #[serde(rename = "sight")]
+    pub probe: DomainProbe,
 }
 
 impl Worker {
@@ -182,7 +183,7 @@ impl Worker {
     /// Whether it is live and reaches the domain.
     #[must_use]
     pub fn reaches(&self, domain: DomainId) -> bool {
-        self.is_live() && self.domains.get(&domain).is_some_and(|sight| sight.error.is_none())
+        self.is_live() && self.domains.get(&domain).is_some_and(|probe| probe.error.is_none())
     }
 
     /// How its host has mounted the domain, if known.

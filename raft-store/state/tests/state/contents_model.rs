@@ -24,8 +24,8 @@ const COVERING: u64 = 1000;
 /// Steps of a history, before it is healed.
 const STEPS: usize = 60;
 
-/// Longest line of a failed history's story.
-const STORY_LINE_MAX: usize = 600;
+/// Longest line of a failed history's trace.
+const TRACE_LINE_MAX: usize = 600;
 
 /// Cases that the histories must reach for the test to be meaningful.
 const COVERED: &[&str] = &[
@@ -68,7 +68,7 @@ const COVERED: &[&str] = &[
     "gc-apply committed",
     "gc-audit committed",
     "domain-set committed",
-    "late hands",
+    "late execution",
     "guest writes",
 ];
 
@@ -86,12 +86,12 @@ fn disk_contents_are_preserved_in_random_histories() {
         let mut history = History::new(&base);
         let steps = steps_of(seed, STEPS);
         if history.take_all(&steps).is_err() {
-            let (left, story, wrong) = shrunk(&base, steps);
-            let trace = story.iter().map(|line| line.chars().take(STORY_LINE_MAX).collect::<String>());
+            let (left, trace, wrong) = shrunk(&base, steps);
+            let trace = trace.iter().map(|line| line.chars().take(TRACE_LINE_MAX).collect::<String>());
             let trace = trace.collect::<Vec<_>>().join("\n");
             panic!("seed {seed}, {left} of its {STEPS} steps:\n{trace}\n\n{wrong}");
         }
-        entries += history.story.len();
+        entries += history.trace.len();
         for (what, times) in history.coverage {
             *coverage.entry(what).or_default() += times;
         }

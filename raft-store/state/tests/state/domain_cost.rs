@@ -83,7 +83,7 @@ impl Filled {
     }
 
     fn reach(&mut self) {
-        let sight = DomainProbe {
+        let probe = DomainProbe {
             error: None,
             total_bytes: 1 << 50,
             free_bytes: 1 << 50,
@@ -94,7 +94,7 @@ impl Filled {
             mount: None,
         };
         let (session, domain) = (self.session, self.domain);
-        self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, sight }] });
+        self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, probe }] });
     }
 
     fn apply(&mut self, command: Command) -> Reply {
@@ -157,11 +157,11 @@ impl Filled {
     }
 }
 
-fn same_cost(what: &str, story: fn(&mut Filled)) {
+fn same_cost(what: &str, scenario: fn(&mut Filled)) {
     let best = |disks| {
         let runs = (0..2).map(|_| {
             let mut filled = Filled::with(disks);
-            (filled.timed(story), filled.entries)
+            (filled.timed(scenario), filled.entries)
         });
         runs.min().expect("two runs")
     };

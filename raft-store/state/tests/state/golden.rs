@@ -101,7 +101,7 @@ fn unhex(text: &str) -> Vec<u8> {
 }
 
 /// One of every command, and of every phase that a transaction can end in.
-fn story() -> World {
+fn scenario() -> World {
     let mut world = World::founded_with(Settings { state_hash_every: 8, ..Settings::default() });
     world.apply(Command::AddMember(world::member("m2")));
     world.apply(Command::ReportMember { id: 1, version: "0.1.0".into(), feature_level_max: 1 });
@@ -190,7 +190,7 @@ fn story() -> World {
     sanlock(&mut world, s1, d1);
     throttles(&mut world, s1, d1);
     certificates(&mut world);
-    crate::golden_vms::story(&mut world, s1, d1);
+    crate::golden_vms::scenario(&mut world, s1, d1);
     // This comes last because it leaves every kind of unfinished work and a lost worker.
     unfinished(&mut world, s1, d1);
     world
@@ -673,7 +673,7 @@ fn bless() {
             SETTLED.iter().all(|(level, ..)| *level < FEATURE_LEVEL_MAX),
             "a settled recording is not written again"
         );
-        let world = story();
+        let world = scenario();
         let log: Vec<String> = world.entries.iter().map(|entry| hex(&encode_entry(entry))).collect();
         let rows: Vec<String> = world.state.to_rows().map(|row| hex(&row)).collect();
         std::fs::create_dir_all(file(FEATURE_LEVEL_MAX, "")).unwrap();
@@ -766,7 +766,7 @@ fn every_kind_of_event_is_listed() {
 
 #[test]
 fn recording_covers_every_command_spec_and_report() {
-    let entries = story().entries;
+    let entries = scenario().entries;
     let (mut covered, mut kinds) = (BTreeSet::new(), BTreeSet::new());
     for entry in &entries {
         covered.insert(variant(&entry.command));
@@ -780,14 +780,14 @@ fn recording_covers_every_command_spec_and_report() {
         };
     }
     for name in [variants::<Command>(), variants::<Spec>(), variants::<Report>()].concat() {
-        assert!(covered.contains(name), "{name} is in no entry of the story: add one at its end");
+        assert!(covered.contains(name), "{name} is in no entry of the scenario: add one at its end");
     }
     assert_eq!(kinds, Spec::KINDS.into(), "kinds that users may ask for");
 }
 
 #[test]
 fn state_round_trips_through_rows_and_each_row_affects_hash() {
-    let entries = story().entries;
+    let entries = scenario().entries;
     let mut state = State::default();
     let mut seen = BTreeSet::new();
     // Check each row only once: its effect on the hash does not depend on other rows.
@@ -807,7 +807,7 @@ fn state_round_trips_through_rows_and_each_row_affects_hash() {
         }
     }
     let all: BTreeSet<String> = tables(&State::default()).into_keys().collect();
-    assert_eq!(seen, all, "a table stays empty in the story: add what fills it");
+    assert_eq!(seen, all, "a table stays empty in the scenario: add what fills it");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The part of the golden story that has a running VM.
+//! The part of the golden scenario that has a running VM.
 
 use crate::live_scene::VM;
 use crate::live_scene::answer;
@@ -33,7 +33,7 @@ fn operate(world: &mut World, spec: Spec, outcomes: &[LiveOutcome], phase: &str)
 }
 
 /// Covers each live operation and outcome, and saved memory. It leaves a move whose chain is unknown.
-pub fn story(world: &mut World, session: SessionRef, domain: DomainId) {
+pub fn scenario(world: &mut World, session: SessionRef, domain: DomainId) {
     let to = world.add_domain("w1", session, "vm-target");
     let [disk, extra] = ["vm-root", "vm-extra"].map(|disk| world.add_disk("w1", session, disk, domain));
     let start = |world: &mut World, kind| assert!(matches!(begin_run(world, "w1", &[disk], kind), Reply::Run(_)));

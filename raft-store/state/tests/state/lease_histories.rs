@@ -25,6 +25,38 @@ use world::World;
 
 const WORKERS: [&str; 3] = ["w1", "w2", "w3"];
 
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Action {
+    Begin,
+    Work,
+    /// Like `Work`, but a running attempt stops without finishing.
+    StopWork,
+    PassTime,
+    /// The host is cut off from the members.
+    Disconnect,
+    PowerOff,
+    Restart,
+    /// sanlock kills the holder, and the host joins again.
+    LoseLockspace,
+    /// Another worker reports a view of the host, which may be old.
+    Observe,
+    AbortOrReload,
+}
+
+/// Each action, and how often it is chosen.
+const WEIGHTS: [(Action, usize); 10] = [
+    (Action::Begin, 3),
+    (Action::Work, 3),
+    (Action::StopWork, 1),
+    (Action::PassTime, 1),
+    (Action::Disconnect, 1),
+    (Action::PowerOff, 1),
+    (Action::Restart, 1),
+    (Action::LoseLockspace, 1),
+    (Action::Observe, 4),
+    (Action::AbortOrReload, 1),
+];
+
 #[derive(Default)]
 struct Host {
     is_off: bool,
@@ -123,43 +155,43 @@ impl History {
         }
     }
 
-    fn take(&mut self, (what, at, pick): (u8, usize, usize)) {
+    fn take(&mut self, (action, at, pick): (Action, usize, usize)) {
         let other = pick % WORKERS.len();
-        match what {
-            0..=2 => self.begin(pick),
-            3..=6 if self.is_live(at) => self.work(at, what == 6),
-            7 => self.world.pass(20_000),
-            // The host is cut off from the members, and with 9 it also loses power.
-            8 | 9 => {
+        match action {
+            Action::Begin => self.begin(pick),
+            Action::Work | Action::StopWork if self.is_live(at) => self.work(at, action == Action::StopWork),
+            Action::PassTime => self.world.pass(20_000),
+            Action::Disconnect | Action::PowerOff => {
                 if self.world.worker(WORKERS[at]).is_live() {
                     self.world.lose(WORKERS[at]);
                 }
-                if what == 9 {
+                if action == Action::PowerOff {
                     (self.hosts[at].is_off, self.hosts[at].writes) = (true, None);
                     self.hosts[at].show(HostState::Silent);
                     self.hosts[at].show(HostState::Dead);
                 }
             }
-            10 if !self.is_live(at) => self.restart(at),
-            // sanlock kills the holder, and the host joins again.
-            11 if !self.hosts[at].is_off => {
+            Action::Restart if !self.is_live(at) => self.restart(at),
+            Action::LoseLockspace if !self.hosts[at].is_off => {
                 self.hosts[at].writes = None;
                 self.hosts[at].next_generation();
                 if self.is_live(at) {
                     self.join(at);
                 }
             }
-            12..=15 if self.is_live(other) && other != at => {
+            Action::Observe if self.is_live(other) && other != at => {
                 let views = &self.hosts[at].views;
                 let view = views[views.len() - 1 - (pick / 3 % 3).min(views.len() - 1)];
                 self.world.see(WORKERS[other], self.domain, WORKERS[at], view);
             }
-            16 if pick.is_multiple_of(2) => {
+            Action::AbortOrReload if pick.is_multiple_of(2) => {
                 let open = self.world.state.open_txns_from(0).next().map(|txn| txn.id);
                 open.into_iter().for_each(|txn| _ = self.world.apply(Command::Abort { txn, reason: "no".into() }));
             }
-            16 => self.world.state = State::from_rows(self.world.state.to_rows()).expect("rows decode"),
-            _ => {}
+            Action::AbortOrReload => {
+                self.world.state = State::from_rows(self.world.state.to_rows()).expect("rows decode")
+            }
+            Action::Work | Action::StopWork | Action::Restart | Action::LoseLockspace | Action::Observe => {}
         }
         for (name, host) in WORKERS.iter().zip(&self.hosts) {
             let is_open = host.writes.is_none_or(|token| self.world.state.attempt(token).is_some());
@@ -193,7 +225,10 @@ impl History {
 fn no_attempt_is_fenced_while_it_can_write() {
     let cases = std::env::var("SDM_HISTORIES").ok().and_then(|text| text.parse().ok()).unwrap_or(48);
     let mut runner = proptest::test_runner::TestRunner::deterministic();
-    let steps = prop::collection::vec((0u8..17, 0..WORKERS.len(), 0usize..18), 100..140);
+    let actions: Vec<_> =
+        WEIGHTS.into_iter().flat_map(|(action, weight)| std::iter::repeat_n(action, weight)).collect();
+    let action = (0u8..17).prop_map(move |index| actions[usize::from(index)]);
+    let steps = prop::collection::vec((action, 0..WORKERS.len(), 0usize..18), 100..140);
     let (mut fences, mut merges) = (0, 0);
     for _ in 0..cases {
         let mut history = History::new();

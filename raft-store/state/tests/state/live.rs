@@ -18,7 +18,7 @@ use sdm_proto::reason::Reason;
 use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::RestoreAs;
-use sdm_state::assignments::From;
+use sdm_state::assignments::LayerSource;
 use sdm_state::assignments::Order;
 use sdm_state::command::BreakLock;
 use sdm_state::job_control::Pace;
@@ -189,7 +189,10 @@ fn a_move_is_one_job_that_reserves_space_and_obeys_limits() {
     let txn = scene.world.begin_limited(scene.move_root(), Some(Rate(5 << 20)));
     let Order::Build { layers, .. } = scene.assignment(txn).order else { panic!("no build") };
     let sources: Vec<_> = layers.iter().map(|layer| (layer.volume.id, layer.from.clone())).collect();
-    assert_eq!(sources, [(before.volumes[0], From::Bytes(before.volumes[0])), (before.volumes[1], From::Fresh)]);
+    assert_eq!(
+        sources,
+        [(before.volumes[0], LayerSource::Bytes(before.volumes[0])), (before.volumes[1], LayerSource::Fresh)]
+    );
     let copy = scene.world.state.jobs.values().next().unwrap().clone();
     assert_eq!(copy.reserved_bytes, (1 << 19) + 4096);
 

@@ -10,7 +10,7 @@ use crate::live_scene::failure;
 use crate::live_scene::refusal;
 use crate::live_scene::result;
 use crate::live_scene::snapshot_vm;
-use crate::plane::Dice;
+use crate::plane::Rng;
 use crate::world;
 use crate::world::name;
 use sdm_proto::ids::DiskId;
@@ -34,7 +34,7 @@ const WORKERS: [&str; 2] = ["w1", "w2"];
 
 struct History {
     scene: LiveScene,
-    dice: Dice,
+    rng: Rng,
     /// Whether QEMU runs. The cluster learns of its death later.
     is_running: bool,
     /// For each disk whose guest has left its old chain, the only placement that has all writes.
@@ -52,7 +52,7 @@ impl History {
         let mut scene = LiveScene::new();
         scene.world.checks_each_entry = false;
         let (switched, sizes, seen) = Default::default();
-        Self { scene, dice: Dice(seed), is_running: true, switched, sizes, late_call: None, seen }
+        Self { scene, rng: Rng(seed), is_running: true, switched, sizes, late_call: None, seen }
     }
 
     fn open_txns(&self) -> Vec<TxnId> {
@@ -69,17 +69,17 @@ impl History {
     }
 
     fn begin(&mut self) {
-        let (state, disk) = (&self.scene.world.state, self.dice.pick(&self.scene.disks).unwrap());
+        let (state, disk) = (&self.scene.world.state, self.rng.pick(&self.scene.disks).unwrap());
         let (row, label) = (state.disks.get(&disk).unwrap(), format!("s{}", self.scene.world.index));
         let size = state.volumes.get(row.volumes.last().unwrap()).unwrap().virtual_size + (1 << 20);
-        let spec = match self.dice.below(6) {
+        let spec = match self.rng.below(6) {
             0 => snapshot_vm(&label),
             1 => Spec::CreateSnapshot { disk, name: name(&label), description: String::new() },
             2 => Spec::ResizeDisk { disk, size },
             3 => Spec::DeleteSnapshot {
                 disk,
-                volume: self.dice.pick(&row.volumes).unwrap(),
-                in_place: self.dice.chance(30),
+                volume: self.rng.pick(&row.volumes).unwrap(),
+                in_place: self.rng.chance(30),
             },
             _ => Spec::MoveDisk {
                 disk,
@@ -130,9 +130,9 @@ impl History {
         if !self.is_running {
             return failure(Reason::VmNotRunning);
         }
-        let is_cut = faults && self.dice.chance(35);
-        let calls = !(order.cancel || (faults && self.dice.chance(15)));
-        if calls && is_cut && self.dice.chance(50) {
+        let is_cut = faults && self.rng.chance(35);
+        let calls = !(order.cancel || (faults && self.rng.chance(15)));
+        if calls && is_cut && self.rng.chance(50) {
             self.late_call = Some(order.clone());
         } else if calls {
             self.call(order);
@@ -145,7 +145,7 @@ impl History {
                 Report::Stopped,
                 result(order, LiveOutcome::Unknown(refusal(Reason::ChainUnknown))),
             ];
-            return self.dice.pick(&reports).unwrap();
+            return self.rng.pick(&reports).unwrap();
         }
         let disk = &order.disks[0];
         let has_new_leaf = disk
@@ -170,7 +170,7 @@ impl History {
         let report = match &at.order {
             _ if at.stop => Report::Stopped,
             Order::Live(order) => self.run(order, faults),
-            _ if faults && self.dice.chance(15) => failure(Reason::IoFailed),
+            _ if faults && self.rng.chance(15) => failure(Reason::IoFailed),
             // A resize that reads the size finds what QEMU has left.
             Order::Resize { volume, new_size, .. } => {
                 let mut order = at.order.clone();
@@ -197,9 +197,9 @@ impl History {
     }
 
     fn step(&mut self) {
-        let (worker, open) = (self.dice.pick(&WORKERS).unwrap(), self.open_txns());
-        let txn = self.dice.pick(&open);
-        match (self.dice.below(40), txn) {
+        let (worker, open) = (self.rng.pick(&WORKERS).unwrap(), self.open_txns());
+        let txn = self.rng.pick(&open);
+        match (self.rng.below(40), txn) {
             (0..=19, Some(txn)) => self.work(txn, true),
             (0..=20, _) if self.is_running => self.begin(),
             (21, Some(txn)) => _ = self.scene.world.apply(Command::Abort { txn, reason: "enough".into() }),
@@ -217,7 +217,7 @@ impl History {
             (26..=29, _) if !self.is_live(worker) => self.scene.connect(worker),
             (30, _) => self.barrier(),
             (31, _) => self.scene.collect(),
-            (32..=35, _) => self.scene.world.pass(self.dice.pick(&[2_000, 60_000, 60_000, 660_000]).unwrap()),
+            (32..=35, _) => self.scene.world.pass(self.rng.pick(&[2_000, 60_000, 60_000, 660_000]).unwrap()),
             _ => self.follow_vm(worker),
         }
     }

@@ -168,7 +168,7 @@ fn transaction_under_token_uses_sessions_lock_set() {
         .hold(vec![(Resource::Disk(scene.disk), Mode::Exclusive), (Resource::Domain(scene.to), Mode::IntentExclusive)]);
     let id = scene.begin_under(50, Spec::MoveDisk { disk: scene.disk, to: scene.to }, token);
     let row = scene.world.state.txns.get(&id).unwrap();
-    assert_eq!((row.lock, row.under, scene.world.state.locks.len()), (Some(lock), Some(token), 1));
+    assert_eq!((row.lock, row.client_lock, scene.world.state.locks.len()), (Some(lock), Some(token), 1));
     let second = scene.begin_under(51, Spec::ExportDisk { disk: scene.disk }, token);
     assert_eq!(scene.world.refusal_of(second).reason, "TOKEN_IN_USE");
     scene.world.work("w1", scene.worker);
@@ -197,7 +197,7 @@ fn transaction_under_valid_user_lock_takes_its_own_locks() {
     let (lock, token) = scene.hold(users("backup"));
     let id = scene.begin_under(50, Spec::ExportDisk { disk: scene.disk }, token);
     let row = scene.world.state.txns.get(&id).unwrap();
-    assert!(row.under == Some(token) && row.vouched_by == Some(lock) && row.lock.is_some_and(|own| own != lock));
+    assert!(row.client_lock == Some(token) && row.vouched_by == Some(lock) && row.lock.is_some_and(|own| own != lock));
     scene.world.apply(Command::ExpireSessions { sessions: vec![scene.client] });
     let late = scene.begin_under(51, Spec::DeleteDisk { disk: scene.disk }, token);
     assert_eq!(scene.world.refusal_of(late).reason, "TOKEN_STALE");

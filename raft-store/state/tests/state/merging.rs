@@ -12,7 +12,7 @@ use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::assignments::Assignment;
-use sdm_state::assignments::From;
+use sdm_state::assignments::LayerSource;
 use sdm_state::assignments::Order;
 use sdm_state::command::BreakLock;
 use sdm_state::command::SessionRef;
@@ -95,7 +95,7 @@ fn merge_copies_data_up_then_relinks_chain() {
     assert_eq!(word(&at), "running");
     let assignment = at.world.assignments("w1").into_iter().chain(at.world.assignments("w2")).next().unwrap();
     let Order::Build { layers, rebase, source, .. } = assignment.order else { panic!("a chain of links") };
-    assert!(layers.iter().all(|layer| layer.from == From::Link));
+    assert!(layers.iter().all(|layer| layer.from == LayerSource::Link));
     assert_eq!(rebase, Some(at.chain[2]));
     assert_eq!(source.unwrap().volumes.len(), 3);
     assert_eq!(layers[1].volume.parent, Some(at.chain[0]));

@@ -11,7 +11,7 @@ use sdm_state::tables::workers::DomainProbe;
 use sdm_state::tables::workers::DomainReport;
 
 fn report_read_only(scene: &mut Scene, session: SessionRef, domain: DomainId) {
-    let sight = DomainProbe {
+    let probe = DomainProbe {
         error: None,
         total_bytes: 1 << 40,
         free_bytes: 1 << 39,
@@ -21,7 +21,7 @@ fn report_read_only(scene: &mut Scene, session: SessionRef, domain: DomainId) {
         ownership: None,
         mount: Some(Box::new(Mount { read_only: true, ..Mount::default() })),
     };
-    scene.world.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, sight }] });
+    scene.world.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, probe }] });
 }
 
 #[test]

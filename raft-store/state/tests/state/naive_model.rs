@@ -41,8 +41,8 @@ use world::request;
 /// Histories of the quick form.
 const HISTORIES: u64 = 300;
 
-/// Longest line of a failed history's story.
-const STORY_LINE_MAX: usize = 400;
+/// Longest line of a failed history's trace.
+const TRACE_LINE_MAX: usize = 400;
 
 /// Steps of a history.
 const STEPS: u64 = 45;
@@ -50,9 +50,9 @@ const STEPS: u64 = 45;
 const WORKERS: [&str; 3] = ["w1", "w2", "w3"];
 
 /// SplitMix64: a few lines, the same on every machine.
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -78,7 +78,7 @@ impl Dice {
 struct History {
     world: World,
     model: Naive,
-    dice: Dice,
+    rng: Rng,
     domains: Vec<DomainId>,
     processes: u32,
     requests: u8,
@@ -87,7 +87,7 @@ struct History {
     /// Past assignments.
     past_assignments: Vec<(SessionRef, Assignment)>,
     /// A readable log of the steps.
-    story: Vec<String>,
+    trace: Vec<String>,
 }
 
 /// Returns a new cluster with three domains and no live workers.
@@ -130,19 +130,19 @@ impl History {
         Self {
             world,
             model,
-            dice: Dice(seed),
+            rng: Rng(seed),
             domains: domains.clone(),
             processes: 0,
             requests: 50,
             sent: Vec::new(),
             past_assignments: Vec::new(),
-            story: Vec::new(),
+            trace: Vec::new(),
         }
     }
 
     /// Applies one entry to the state and the model. An error describes the difference.
     fn apply(&mut self, command: Command) -> Result<Reply, String> {
-        self.story.push(format!("{:>7} ms  {command:?}", self.world.now_ms));
+        self.trace.push(format!("{:>7} ms  {command:?}", self.world.now_ms));
         self.world.index += 1;
         let entry = Entry { stamp_ms: self.world.now_ms, unix_ms: 0, entropy: [7; 16], command };
         let reply = self.world.state.apply(self.world.index, &entry);
@@ -174,7 +174,7 @@ impl History {
 
     fn begin(&mut self, spec: Spec) -> Result<(), String> {
         self.requests = self.requests.wrapping_add(1);
-        let wait = [0, 5_000, 60_000][usize::try_from(self.dice.below(3)).unwrap_or(0)];
+        let wait = [0, 5_000, 60_000][usize::try_from(self.rng.below(3)).unwrap_or(0)];
         let begin = Begin {
             id: request(self.requests),
             request_hash: *world::blake3_of(&spec),
@@ -196,31 +196,31 @@ impl History {
     fn disk(&mut self) -> DiskId {
         let ids: Vec<DiskId> = self.model.disks.iter().map(|disk| disk.id).collect();
         let gone = DiskId::derive("no such disk", &[]);
-        if self.dice.chance(4) { gone } else { self.dice.pick(&ids).unwrap_or(gone) }
+        if self.rng.chance(4) { gone } else { self.rng.pick(&ids).unwrap_or(gone) }
     }
 
     fn garbage(&mut self) -> Token {
         let ids: Vec<Token> = self.model.garbage.iter().map(|row| row.id).collect();
-        self.dice.pick(&ids).unwrap_or(Token { epoch: 9, index: 9, ordinal: 9 })
+        self.rng.pick(&ids).unwrap_or(Token { epoch: 9, index: 9, ordinal: 9 })
     }
 
     /// Picks a garbage id, preferring trash.
     fn trash(&mut self) -> Token {
         let trash = self.model.garbage.iter().filter(|row| row.trash.is_some());
         let ids: Vec<Token> = trash.map(|row| row.id).collect();
-        if self.dice.chance(15) { self.garbage() } else { self.dice.pick(&ids).unwrap_or_default() }
+        if self.rng.chance(15) { self.garbage() } else { self.rng.pick(&ids).unwrap_or_default() }
     }
 
     fn new_name(&mut self) -> sdm_proto::names::Name {
-        name(&format!("disk{}", self.dice.below(5)))
+        name(&format!("disk{}", self.rng.below(5)))
     }
 
     fn domain(&mut self) -> DomainId {
-        self.dice.pick(&self.domains.clone()).unwrap_or_default()
+        self.rng.pick(&self.domains.clone()).unwrap_or_default()
     }
 
     fn spec(&mut self) -> Spec {
-        match self.dice.below(24) {
+        match self.rng.below(24) {
             0..=5 => Spec::CreateDisk {
                 name: self.new_name(),
                 domain: self.domain(),
@@ -232,36 +232,36 @@ impl History {
             6..=8 => Spec::MoveDisk { disk: self.disk(), to: self.domain() },
             9..=12 => Spec::DeleteDisk { disk: self.disk() },
             13 => Spec::RenameDisk { disk: self.disk(), name: self.new_name() },
-            14 => Spec::Noop { resource: format!("bench/{}", self.dice.below(2)) },
+            14 => Spec::Noop { resource: format!("bench/{}", self.rng.below(2)) },
             _ => Spec::Garbage(self.order()),
         }
     }
 
     fn order(&mut self) -> GarbageOrder {
-        match self.dice.below(14) {
+        match self.rng.below(14) {
             0..=3 => {
-                let name = self.dice.chance(40).then(|| self.new_name());
+                let name = self.rng.chance(40).then(|| self.new_name());
                 GarbageOrder::RestoreDisk { garbage: self.trash(), name }
             }
             4 => GarbageOrder::PurgeTrash { garbage: vec![self.trash()] },
             5..=6 => {
-                let reason = if self.dice.chance(5) { "" } else { "look at it" };
+                let reason = if self.rng.chance(5) { "" } else { "look at it" };
                 GarbageOrder::Hold { garbage: self.garbage(), reason: reason.to_owned() }
             }
             7 => GarbageOrder::Unhold { garbage: self.garbage() },
             8..=9 => {
-                let domain = self.dice.chance(30).then(|| self.domain());
-                let kind = self.dice.chance(20).then_some(Kind::Deleted);
-                GarbageOrder::PlanCollection { domain, kind, trash: self.dice.chance(70) }
+                let domain = self.rng.chance(30).then(|| self.domain());
+                let kind = self.rng.chance(20).then_some(Kind::Deleted);
+                GarbageOrder::PlanCollection { domain, kind, trash: self.rng.chance(70) }
             }
             10..=11 => {
                 let plans: Vec<u64> = self.model.plans.iter().map(|plan| plan.id).collect();
-                let plan = self.dice.pick(&plans).unwrap_or(1);
-                GarbageOrder::ApplyPlan { plan, skip_changed: self.dice.chance(30) }
+                let plan = self.rng.pick(&plans).unwrap_or(1);
+                GarbageOrder::ApplyPlan { plan, skip_changed: self.rng.chance(30) }
             }
             _ => {
                 let retention_ms =
-                    [None, Some(0), Some(20_000), Some(200_000)][usize::try_from(self.dice.below(4)).unwrap_or(0)];
+                    [None, Some(0), Some(20_000), Some(200_000)][usize::try_from(self.rng.below(4)).unwrap_or(0)];
                 GarbageOrder::SetRetention { domain: self.domain(), retention_ms }
             }
         }
@@ -269,7 +269,7 @@ impl History {
 
     /// Sets up a worker and some disks, one of them deleted. These entries are checked like all later ones.
     fn prelude(&mut self) -> Result<(), String> {
-        if self.dice.chance(10) {
+        if self.rng.chance(10) {
             return Ok(());
         }
         self.arrive()?;
@@ -292,50 +292,50 @@ impl History {
 
     fn take(&mut self) -> Result<(), String> {
         // Time advances in a separate entry, so that its assignments are seen before the next command.
-        if self.dice.chance(30) {
-            let ms = [50, 900, 4_000, 30_000, 110_000][usize::try_from(self.dice.below(5)).unwrap_or(0)];
-            self.world.now_ms += self.dice.below(ms);
+        if self.rng.chance(30) {
+            let ms = [50, 900, 4_000, 30_000, 110_000][usize::try_from(self.rng.below(5)).unwrap_or(0)];
+            self.world.now_ms += self.rng.below(ms);
             self.apply(Command::Tick)?;
         }
-        match self.dice.below(100) {
+        match self.rng.below(100) {
             0..=29 => {
                 let spec = self.spec();
                 self.begin(spec)
             }
             30..=34 => {
-                let Some(mut begin) = self.dice.pick(&self.sent.clone()) else { return Ok(()) };
-                if self.dice.chance(10) {
+                let Some(mut begin) = self.rng.pick(&self.sent.clone()) else { return Ok(()) };
+                if self.rng.chance(10) {
                     begin.request_hash = [3; 32];
                 }
                 self.apply(Command::Begin(begin)).map(drop)
             }
             35..=37 => {
-                let txn = self.dice.pick(&self.sent.clone()).map_or_else(|| request(1), |begin| begin.id);
+                let txn = self.rng.pick(&self.sent.clone()).map_or_else(|| request(1), |begin| begin.id);
                 self.apply(Command::Abort { txn, reason: "changed my mind".into() }).map(drop)
             }
             38..=69 => self.report(),
             70..=73 => {
-                let Some((session, assignment)) = self.dice.pick(&self.past_assignments.clone()) else { return Ok(()) };
+                let Some((session, assignment)) = self.rng.pick(&self.past_assignments.clone()) else { return Ok(()) };
                 let Some(report) = done(&assignment.order) else { return Ok(()) };
                 self.apply(Command::ReportAttempt { session, token: assignment.token, report }).map(drop)
             }
             74..=83 => {
                 let mut garbage: Vec<Token> = self.model.garbage.iter().map(|row| row.id).collect();
-                garbage.truncate(usize::try_from(self.dice.below(6)).unwrap_or(0) + 1);
+                garbage.truncate(usize::try_from(self.rng.below(6)).unwrap_or(0) + 1);
                 self.apply(Command::Collect { garbage }).map(drop)
             }
             84..=93 => self.arrive(),
             94..=96 => {
                 let live: Vec<SessionRef> = self.model.workers.iter().filter_map(|worker| worker.session).collect();
-                let Some(session) = self.dice.pick(&live) else { return Ok(()) };
-                let closed = self.dice.chance(50);
+                let Some(session) = self.rng.pick(&live) else { return Ok(()) };
+                let closed = self.rng.chance(50);
                 let command = if closed { Command::CloseSession(session) } else { expire(session) };
                 self.apply(command).map(drop)
             }
             _ => {
                 let live: Vec<SessionRef> = self.model.workers.iter().filter_map(|worker| worker.session).collect();
-                let (Some(session), domain) = (self.dice.pick(&live), self.domain()) else { return Ok(()) };
-                let well = self.dice.chance(50);
+                let (Some(session), domain) = (self.rng.pick(&live), self.domain()) else { return Ok(()) };
+                let well = self.rng.chance(50);
                 self.see(session, domain, well)
             }
         }
@@ -343,7 +343,7 @@ impl History {
 
     /// A worker's process starts, or is replaced, and reaches two of the three domains.
     fn arrive(&mut self) -> Result<(), String> {
-        let worker = WORKERS[usize::try_from(self.dice.below(3)).unwrap_or(0)];
+        let worker = WORKERS[usize::try_from(self.rng.below(3)).unwrap_or(0)];
         self.processes += 1;
         let process = format!("p{}", self.processes);
         let open = OpenSession {
@@ -354,7 +354,7 @@ impl History {
         let Reply::Session { session, .. } = self.apply(Command::OpenSession(open))? else {
             return Err("a worker got no session".to_owned());
         };
-        let beyond = self.dice.below(6);
+        let beyond = self.rng.below(6);
         for (at, domain) in self.domains.clone().into_iter().enumerate() {
             if at as u64 != beyond {
                 self.see(session, domain, true)?;
@@ -364,7 +364,7 @@ impl History {
     }
 
     fn see(&mut self, session: SessionRef, domain: DomainId, well: bool) -> Result<(), String> {
-        let sight = DomainProbe {
+        let probe = DomainProbe {
             error: (!well).then(|| "the mount hangs".to_owned()),
             total_bytes: 1 << 40,
             free_bytes: 1 << 39,
@@ -374,19 +374,19 @@ impl History {
             ownership: None,
             mount: None,
         };
-        self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, sight }] }).map(drop)
+        self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, probe }] }).map(drop)
     }
 
     fn report(&mut self) -> Result<(), String> {
-        let worker = WORKERS[usize::try_from(self.dice.below(3)).unwrap_or(0)];
+        let worker = WORKERS[usize::try_from(self.rng.below(3)).unwrap_or(0)];
         let Some(session) = self.model.worker(worker).and_then(|worker| worker.session) else { return Ok(()) };
         let assignments = self.world.assignments(worker);
-        let Some(assignment) = self.dice.pick(&assignments) else { return Ok(()) };
+        let Some(assignment) = self.rng.pick(&assignments) else { return Ok(()) };
         self.past_assignments.push((session, assignment.clone()));
         if matches!(assignment.order, Order::Project { .. }) {
             self.model.projections.insert(assignment.token);
         }
-        let report = match self.dice.below(12) {
+        let report = match self.rng.below(12) {
             0 => Report::Failed { reason: "IO".into(), message: "no".into(), hint: String::new() },
             1 => Report::Refused(Refusal::new(Class::Invalid, Reason::InvalidOrder, "no")),
             2 => Report::Stopped,
@@ -428,7 +428,7 @@ fn step(model: &mut Naive, entry: &Entry, reply: &Reply, state: &sdm_state::Stat
             Ok(())
         }
         Command::ReportDomains { session, items } => {
-            items.iter().try_for_each(|item| model.see(*session, item.domain, item.sight.error.is_none()))
+            items.iter().try_for_each(|item| model.see(*session, item.domain, item.probe.error.is_none()))
         }
         Command::OpenSession(open) => {
             let SessionOwner::Worker(identity) = &open.owner else { panic!("the model has workers only") };
@@ -462,12 +462,12 @@ fn apply_matches_naive_model() {
         let mut history = History::new(&base, seed);
         for step in 0..=STEPS {
             if let Err(wrong) = if step == 0 { history.prelude() } else { history.take() } {
-                let trace = history.story.iter().map(|line| line.chars().take(STORY_LINE_MAX).collect::<String>());
+                let trace = history.trace.iter().map(|line| line.chars().take(TRACE_LINE_MAX).collect::<String>());
                 panic!("seed {seed}:\n{}\n\n{wrong}", trace.collect::<Vec<_>>().join("\n"));
             }
         }
         invariants::check(&history.world.state).expect("the invariants at the end");
-        entries += history.story.len();
+        entries += history.trace.len();
         let of = |txn: &naive::Txn, restores: bool| {
             matches!(&txn.spec, Spec::Garbage(GarbageOrder::RestoreDisk { .. })) == restores
         };

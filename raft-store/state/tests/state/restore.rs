@@ -284,16 +284,16 @@ fn inventory_affects_only_observed_volumes() {
     restore(&mut world, 1);
     let row = world.state.disks.get(&disk).unwrap().clone();
     let (placement, volume) = (row.placement, row.volumes[0]);
-    let read = |sight| Reconcile::MarkVolumes { volumes: vec![ReadVolume { placement, volume, sight }] };
+    let read = |presence| Reconcile::MarkVolumes { volumes: vec![ReadVolume { placement, volume, presence }] };
     let is_legal = |world: &World| world.state.volumes.get(&volume).unwrap().legal;
-    for (sight, legal) in [
+    for (presence, legal) in [
         (VolumePresence::Missing, false),
         (VolumePresence::There, true),
         (VolumePresence::Superseded, false),
         (VolumePresence::There, false),
     ] {
-        step(&mut world, read(sight));
-        assert_eq!(is_legal(&world), legal, "after {sight:?}");
+        step(&mut world, read(presence));
+        assert_eq!(is_legal(&world), legal, "after {presence:?}");
     }
     adopt_all(&mut world);
     release(&mut world);
@@ -307,7 +307,7 @@ fn inventory_affects_only_observed_volumes() {
     assert!(!is_legal(&world), "the operator's decision is kept");
     world.begin(set(true));
     // A reading of a directory that no longer belongs to the disk is ignored.
-    let old = ReadVolume { placement: PlacementId::default(), volume, sight: VolumePresence::Missing };
+    let old = ReadVolume { placement: PlacementId::default(), volume, presence: VolumePresence::Missing };
     step(&mut world, Reconcile::MarkVolumes { volumes: vec![old] });
     assert!(is_legal(&world));
 }

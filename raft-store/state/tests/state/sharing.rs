@@ -9,7 +9,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
 use sdm_state::State;
-use sdm_state::assignments::From;
+use sdm_state::assignments::LayerSource;
 use sdm_state::assignments::Order;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::attachments::AttachmentChange;
@@ -75,7 +75,7 @@ fn flatten_keeps_its_plan_when_sharing_ends_meanwhile() {
     let id = scene.world.begin(Spec::FlattenDisk { disk: scene.disk });
     let assignment = scene.world.assignments("w1").remove(0);
     let Order::Build { layers, .. } = &assignment.order else { panic!("{assignment:?}") };
-    assert_eq!(layers[0].from, From::Bytes(before.volumes[0]));
+    assert_eq!(layers[0].from, LayerSource::Bytes(before.volumes[0]));
     let clone = scene.row("b").id;
     scene.world.begin(Spec::DeleteDisk { disk: clone });
     let again = scene.world.assignments("w1").into_iter().find(|one| one.token == assignment.token);

@@ -456,11 +456,11 @@ fn request_with_evicted_result_never_runs_twice() {
 fn delayed_domain_report_does_not_override_newer_one() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
-    let sight = world.state.workers.get(&world::worker_id("w1")).unwrap().domains[&domain].clone();
+    let probe = world.state.workers.get(&world::worker_id("w1")).unwrap().domains[&domain].clone();
     let report = |sequence, error: Option<&str>| {
-        let sight =
-            sdm_state::tables::workers::DomainProbe { sequence, error: error.map(str::to_owned), ..sight.clone() };
-        Command::ReportDomains { session, items: vec![sdm_state::tables::workers::DomainReport { domain, sight }] }
+        let probe =
+            sdm_state::tables::workers::DomainProbe { sequence, error: error.map(str::to_owned), ..probe.clone() };
+        Command::ReportDomains { session, items: vec![sdm_state::tables::workers::DomainReport { domain, probe }] }
     };
     world.apply(report(50, None));
     world.apply(report(49, Some("the domain's I/O hangs")));

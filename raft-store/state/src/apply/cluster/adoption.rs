@@ -70,12 +70,13 @@ fn disk_of(state: &State, user: VolumeUser) -> Option<(&Disk, DomainId)> {
 fn volume_row(state: &State, adoption: &DiskAdoption, found: &Volume) -> Result<Volume, Refusal> {
     let Some(known) = state.volumes.get(&found.id) else { return Ok(found.clone()) };
     // An operator's `set-illegal` stays. A bar that an earlier reading of the storage set does not.
-    let operator_bar = known.barred.clone().filter(|bar| !bar.by.is_empty());
-    let (legal, barred) = (found.legal && operator_bar.is_none(), operator_bar.or_else(|| found.barred.clone()));
+    let operator_bar = known.illegal_mark.clone().filter(|bar| !bar.by.is_empty());
+    let (legal, illegal_mark) =
+        (found.legal && operator_bar.is_none(), operator_bar.or_else(|| found.illegal_mark.clone()));
     // All users of a volume are in one domain, and a leaf has one user, so the first other user decides.
     let user = state.volume_users(found.id).find(|user| *user != VolumeUser::Disk(adoption.disk.id));
     let Some((other, domain)) = user.and_then(|user| disk_of(state, user)) else {
-        return Ok(Volume { legal, barred, ..found.clone() });
+        return Ok(Volume { legal, illegal_mark, ..found.clone() });
     };
     let is_written_by = |disk: &Disk| !disk.template && disk.volumes.last() == Some(&found.id);
     let fits = domain == adoption.placement.domain && (known.parent, known.format) == (found.parent, found.format);
@@ -89,7 +90,7 @@ fn volume_row(state: &State, adoption: &DiskAdoption, found: &Volume) -> Result<
         return Err(refusal(message, hint));
     }
     let snapshot = if known.disk == adoption.disk.id { &found.snapshot } else { &known.snapshot };
-    Ok(Volume { legal, barred, snapshot: snapshot.clone(), ..known.clone() })
+    Ok(Volume { legal, illegal_mark, snapshot: snapshot.clone(), ..known.clone() })
 }
 
 /// The volume rows of an adoption that keeps every rule of the catalog.
@@ -115,7 +116,7 @@ fn checked_volumes(state: &State, adoption: &DiskAdoption) -> Result<Vec<Volume>
 impl State {
     pub(in crate::apply) fn adopt_disk(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         adoption: &DiskAdoption,
     ) -> Result<Reply, Refusal> {
         let DiskAdoption { disk, placement, replaces, rejected, .. } = adoption;
@@ -136,7 +137,7 @@ impl State {
         let dropped: Vec<VolumeId> = old_chain.into_iter().filter(|id| !disk.volumes.contains(id)).collect();
         self.drop_volumes(disk.id, &dropped);
         for (other, bytes) in rejected {
-            self.hold_rejected(turn, other, *bytes, disk);
+            self.hold_rejected(context, other, *bytes, disk);
         }
         self.want_projection(placement.id);
         for sharer in self.only_sharers(placement.domain, disk.id, &disk.volumes) {
@@ -146,12 +147,12 @@ impl State {
     }
 
     /// Records a placement that was not chosen as held garbage, so that later readings do not offer it again.
-    fn hold_rejected(&mut self, turn: &mut ApplyContext, placement: &Placement, bytes: u64, disk: &Disk) {
+    fn hold_rejected(&mut self, context: &mut ApplyContext, placement: &Placement, bytes: u64, disk: &Disk) {
         if self.domain_of_placement(placement.id).is_some() || self.has_garbage_of(placement.token) {
             return;
         }
         let why = format!("another placement of disk {} was adopted after a restore", disk.name);
-        let id = self.discard(turn, placement, placement.txn, Kind::Superseded, &why, 0);
+        let id = self.discard(context, placement, placement.txn, Kind::Superseded, &why, 0);
         let Some(row) = id.and_then(|id| self.garbage.get(&id)).cloned() else { return };
         let held = Some(Hold {
             reason: "it was not chosen, and may hold data that the adopted placement lacks".to_owned(),

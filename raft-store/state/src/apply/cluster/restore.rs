@@ -191,7 +191,7 @@ impl State {
         }
         txn.built.clear();
         if let Spec::Domain(change) = &txn.spec
-            && txn.ending.is_none()
+            && txn.pending_abort.is_none()
             && self.is_leaving_for(&txn)
         {
             // Decided before the backup: the last rows leave after the release.
@@ -209,7 +209,11 @@ impl State {
         self.finish(txn, Phase::Aborted(refusal));
     }
 
-    pub(in crate::apply) fn reconcile(&mut self, turn: &mut ApplyContext, step: &Reconcile) -> Result<Reply, Refusal> {
+    pub(in crate::apply) fn reconcile(
+        &mut self,
+        context: &mut ApplyContext,
+        step: &Reconcile,
+    ) -> Result<Reply, Refusal> {
         if self.meta.restored.is_none() {
             return Err(Refusal::new(
                 Class::Precondition,
@@ -218,24 +222,24 @@ impl State {
             ));
         }
         match step {
-            Reconcile::RaiseEpoch { epoch } => self.raise_epoch(turn, *epoch),
+            Reconcile::RaiseEpoch { epoch } => self.raise_epoch(context, *epoch),
             Reconcile::Adopted { domain, epoch } => self.adopted(*domain, *epoch),
             Reconcile::MarkDisks { missing, found } => self.mark_disks(missing, found),
             Reconcile::MarkVolumes { volumes } => self.mark_volumes(volumes),
             Reconcile::GrownVolumes { volumes } => self.record_grown_sizes(volumes),
-            Reconcile::AdoptDisk(adoption) => self.adopt_disk(turn, adoption),
-            Reconcile::Release { without } => self.release_suspension(turn, without),
+            Reconcile::AdoptDisk(adoption) => self.adopt_disk(context, adoption),
+            Reconcile::Release { without } => self.release_suspension(context, without),
         }
     }
 
     /// Workers learn the epoch when they open a session, so their sessions are ended.
-    fn raise_epoch(&mut self, turn: &mut ApplyContext, epoch: u64) -> Result<Reply, Refusal> {
+    fn raise_epoch(&mut self, context: &mut ApplyContext, epoch: u64) -> Result<Reply, Refusal> {
         if epoch <= self.meta.epoch {
             return Ok(Reply::Done);
         }
         let live: Vec<u64> = self.workers.values().filter_map(|worker| worker.session).collect();
         for session in live {
-            self.end_session(turn, session, "the cluster's epoch was raised");
+            self.end_session(context, session, "the cluster's epoch was raised");
         }
         self.meta.epoch = epoch;
         Ok(Reply::Done)
@@ -286,8 +290,8 @@ impl State {
             let Some(row) = self.volumes.get(&read.volume).cloned() else { continue };
             // A scan never overrides an operator's decision.
             let was_missing =
-                row.barred.as_ref().is_some_and(|bar| bar.by.is_empty() && bar.reason == IllegalReason::Missing);
-            match read.sight {
+                row.illegal_mark.as_ref().is_some_and(|bar| bar.by.is_empty() && bar.reason == IllegalReason::Missing);
+            match read.presence {
                 VolumePresence::Missing if row.legal => self.put_legality(row, false, "", IllegalReason::Missing),
                 // After the release, this cluster may have created the directory, or the operator has decided.
                 VolumePresence::Superseded if row.legal && self.is_suspended() => {
@@ -321,7 +325,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    fn release_suspension(&mut self, turn: &mut ApplyContext, without: &[DomainId]) -> Result<Reply, Refusal> {
+    fn release_suspension(&mut self, context: &mut ApplyContext, without: &[DomainId]) -> Result<Reply, Refusal> {
         if !self.is_suspended() {
             return Ok(Reply::Done);
         }
@@ -334,7 +338,7 @@ impl State {
         if let Some(restored) = &mut self.meta.restored {
             restored.suspended = false;
         }
-        turn.workers_changed = true;
+        context.workers_changed = true;
         Ok(Reply::Done)
     }
 }

@@ -12,14 +12,14 @@ use crate::tables::txn::Txn;
 
 impl State {
     /// The plan has validated the key and the value.
-    pub(in crate::apply) fn commit_setting(&mut self, turn: &mut ApplyContext, txn: Txn, key: &str, value: u64) {
+    pub(in crate::apply) fn commit_setting(&mut self, context: &mut ApplyContext, txn: Txn, key: &str, value: u64) {
         if let Ok(setting) = Setting::named(key) {
             (setting.set)(&mut self.meta.settings, value);
         }
         self.recompute_work_deadlines();
         self.remove_gc_plans_over_limits();
         self.emit_event(Kind::SettingChanged, "cluster".to_owned(), Some(txn.id), txn.summary.clone());
-        self.end(turn, txn, Phase::Committed(Outcome::default()));
+        self.end(context, txn, Phase::Committed(Outcome::default()));
     }
 
     /// Timeouts are part of the deadline index, which must equal the one that a member builds from a snapshot. Only

@@ -34,7 +34,7 @@ pub(in crate::apply) fn check_not_shrunk(state: &State, results: &[VolumeResult]
 impl State {
     pub(in crate::apply) fn commit_acceptance(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         txn: &mut Txn,
         id: DiskId,
         results: &[VolumeResult],
@@ -52,7 +52,7 @@ impl State {
             self.put_volume(Volume { virtual_size, file_size, allocated_bytes, blake3, digest, ..row });
             if has_grown {
                 self.note(txn, format!("the disk has grown to {virtual_size} bytes"));
-                self.project(turn, disk.placement);
+                self.project(context, disk.placement);
             }
         }
         let domain = self.domain_of(&disk).map(|domain| domain.id);

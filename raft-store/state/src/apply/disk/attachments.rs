@@ -23,15 +23,15 @@ impl State {
     /// Commits in this entry; no worker is involved.
     pub(in crate::apply) fn commit_attachment(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         mut txn: Txn,
         change: &AttachmentChange,
     ) {
         let outcome = match change {
             AttachmentChange::Attach { disk, worker, access, session } => {
-                self.attach(turn, &txn, *disk, (*worker, *access, *session))
+                self.attach(context, &txn, *disk, (*worker, *access, *session))
             }
-            AttachmentChange::Detach { disk, worker, stopped } => self.detach(turn, *disk, *worker, *stopped),
+            AttachmentChange::Detach { disk, worker, stopped } => self.detach(context, *disk, *worker, *stopped),
         };
         let phase = match outcome {
             Ok(outcome) => Phase::Committed(outcome),
@@ -40,12 +40,12 @@ impl State {
                 Phase::Refused(refusal)
             }
         };
-        self.end(turn, txn, phase);
+        self.end(context, txn, phase);
     }
 
     fn attach(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         txn: &Txn,
         disk: DiskId,
         (worker, access, session): (WorkerId, Access, Option<SessionRef>),
@@ -58,7 +58,7 @@ impl State {
             None => AttachmentOwner::Durable,
         };
         let domain = Some(self.known_disk(disk)?.1.id);
-        let token = turn.next_token(self);
+        let token = context.next_token(self);
         self.grant_attachment(Attachment {
             token,
             disk,
@@ -89,7 +89,7 @@ impl State {
 
     fn detach(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         disk: DiskId,
         worker: Option<WorkerId>,
         stopped: bool,
@@ -97,7 +97,7 @@ impl State {
         let attachment = self.attachment_meant(disk, worker, stopped)?;
         let (token, worker) = (attachment.token, attachment.worker);
         match attachment.vm() {
-            Some(vm) => end_side(self, turn, vm, worker, "an operator verified that it has stopped"),
+            Some(vm) => end_side(self, context, vm, worker, "an operator verified that it has stopped"),
             None => self.remove_attachment(token),
         }
         Ok(Outcome { disk: Some(disk), attachment: Some(token), worker: Some(worker), ..Outcome::default() })

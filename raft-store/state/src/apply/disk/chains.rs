@@ -6,7 +6,7 @@ use crate::apply::cluster::level7::NEXT_STAGE;
 use crate::apply::vm::foreign_chain;
 use crate::index::volume_users::VolumeUser;
 use crate::plan::blueprint::Blueprint;
-use crate::plan::blueprint::From;
+use crate::plan::blueprint::LayerSource;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Format;
@@ -37,7 +37,7 @@ impl State {
     /// Records the output of an intermediate stage and starts the next stage.
     pub(in crate::apply) fn next_stage(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         mut txn: Txn,
         attempt: &Attempt,
         volumes: &[VolumeResult],
@@ -60,36 +60,41 @@ impl State {
         }
         txn.step = None;
         txn.marker = self.marker(txn.id, &txn.spec, txn.stage());
-        self.start_stage(turn, txn);
+        self.start_stage(context, txn);
     }
 
     /// Repeats a snapshot's deletion with a qcow2 result if the worker refused the raw one. Only a worker can see that
     /// a layer has dirty bitmaps. Returns whether it did.
-    pub(in crate::apply) fn retry_as_qcow2(&mut self, turn: &mut ApplyContext, id: TxnId, refusal: &Refusal) -> bool {
+    pub(in crate::apply) fn retry_as_qcow2(
+        &mut self,
+        context: &mut ApplyContext,
+        id: TxnId,
+        refusal: &Refusal,
+    ) -> bool {
         let Some(txn) = self.txns.get(&id).filter(|_| refusal.reason == Reason::Qcow2Unsupported) else { return false };
         let (Spec::DeleteSnapshot { in_place: false, .. }, Some(job)) = (&txn.spec, txn.job) else { return false };
         let layers = self.blueprint(txn).map(|blueprint| blueprint.layers).unwrap_or_default();
-        if !layers.iter().any(|layer| layer.volume.format == Format::Raw && layer.from != From::Link) {
+        if !layers.iter().any(|layer| layer.volume.format == Format::Raw && layer.from != LayerSource::Link) {
             return false;
         }
-        self.close_attempt(turn, Owner::Job(job), &refusal.message.to_string(), true);
+        self.close_attempt(context, Owner::Job(job), &refusal.message.to_string(), true);
         let Some(mut txn) = self.txns.get(&id).cloned() else { return false };
         self.remove_job(job);
         (txn.job, txn.inheritance) = (None, Some(Inheritance::Qcow2Only));
         self.note(&mut txn, format!("the merged volume will be qcow2 instead of raw: {}", refusal.message));
-        self.start_stage(turn, txn);
+        self.start_stage(context, txn);
         true
     }
 
     /// Turns the output of an aborted transaction's earlier stages into garbage.
-    pub(in crate::apply) fn discard_built(&mut self, turn: &mut ApplyContext, txn: &mut Txn, evidence: &str) {
+    pub(in crate::apply) fn discard_built(&mut self, context: &mut ApplyContext, txn: &mut Txn, evidence: &str) {
         for built in std::mem::take(&mut txn.built) {
             let Some(domain) = self.domains.get(&built.domain) else { continue };
             let place = Place::within(domain);
             self.put_garbage(Garbage {
                 placement: Some(built.placement),
                 ..Garbage::new(
-                    turn.next_token(self),
+                    context.next_token(self),
                     Kind::ClosedAttempt,
                     place,
                     built.token,
@@ -109,16 +114,16 @@ impl State {
     ) -> Result<(), Refusal> {
         for (layer, result) in blueprint.layers.iter().zip(volumes) {
             let source = match layer.from {
-                From::Link => Some(result.volume),
-                From::Bytes(volume) => Some(volume),
-                From::Fresh | From::Flatten(_) => None,
+                LayerSource::Link => Some(result.volume),
+                LayerSource::Bytes(volume) => Some(volume),
+                LayerSource::Fresh | LayerSource::Flatten(_) => None,
             };
             if let Some(id) = source.filter(|id| self.volumes.get(id).is_some_and(|row| row.differs_from(result))) {
                 let message = format!("volume {id} does not match its recorded hash");
                 return Err(Refusal::new(Class::Internal, Reason::HashMismatch, message)
                     .hint("the volume's data changed on storage; the source was not modified"));
             }
-            let flattened = if let From::Flatten(volumes) = &layer.from { volumes.as_slice() } else { &[] };
+            let flattened = if let LayerSource::Flatten(volumes) = &layer.from { volumes.as_slice() } else { &[] };
             source
                 .iter()
                 .chain(flattened)
@@ -146,7 +151,7 @@ impl State {
     /// Commits the output of all stages atomically.
     pub(in crate::apply) fn commit_built(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         txn: &mut Txn,
         attempt: &Attempt,
         volumes: &[VolumeResult],
@@ -159,14 +164,14 @@ impl State {
         all.extend(self.blueprint(txn).map(|blueprint| (blueprint, attempt.token, volumes.to_vec())));
         let mut outcome = Outcome::default();
         for (blueprint, token, results) in all {
-            outcome = self.put_built(turn, txn, &blueprint, token, &results);
+            outcome = self.put_built(context, txn, &blueprint, token, &results);
         }
         outcome
     }
 
     pub(in crate::apply) fn put_built(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         txn: &Txn,
         blueprint: &Blueprint,
         token: Token,
@@ -176,14 +181,14 @@ impl State {
         let known = self.disks.get(&blueprint.disk).cloned();
         let old = known.as_ref().and_then(|disk| self.placements.get(&disk.placement)).cloned();
         let linked = |id: &VolumeId| {
-            blueprint.layers.iter().any(|layer| layer.volume.id == *id && matches!(layer.from, From::Link))
+            blueprint.layers.iter().any(|layer| layer.volume.id == *id && matches!(layer.from, LayerSource::Link))
         };
         let freed = old.as_ref().map_or(0, |old| self.own_bytes(old, linked));
         for (layer, result) in blueprint.layers.iter().zip(results) {
             let mut row = layer.volume.clone();
             row.file_size = result.file_size;
             row.allocated_bytes = result.allocated_bytes;
-            if !matches!(layer.from, From::Link) {
+            if !matches!(layer.from, LayerSource::Link) {
                 row.virtual_size = result.virtual_size;
             }
             row.record_checksums(result);
@@ -207,17 +212,17 @@ impl State {
         let is_new = !self.disks.contains(&disk);
         self.put_disk(row);
         if matches!(txn.spec, Spec::RevertSnapshot { .. }) {
-            foreign_chain::resolve(self, turn, disk);
+            foreign_chain::resolve(self, context, disk);
         }
         if is_new {
             // The linked volumes are now shared, so the other placement's metadata needs an update.
             for placement in self.only_sharers(domain, disk, &volumes) {
-                self.project(turn, placement);
+                self.project(context, placement);
             }
         }
         if let Some(old) = old {
             let evidence = txn.spec.describe().supersedes.unwrap_or("a newer placement replaced it");
-            let id = self.discard(turn, &old, txn.id, Kind::Superseded, evidence, 0);
+            let id = self.discard(context, &old, txn.id, Kind::Superseded, evidence, 0);
             // `discard` saw the disk's new chain, but the garbage holds the old one.
             if let Some(row) = id.and_then(|id| self.garbage.get(&id)).cloned() {
                 self.put_garbage(Garbage { bytes: freed, volumes: old_files, ..row });
@@ -225,14 +230,14 @@ impl State {
         }
         let dropped: Vec<VolumeId> = before.into_iter().filter(|id| !volumes.contains(id)).collect();
         for placement in self.only_sharers(domain, disk, &dropped) {
-            self.project(turn, placement);
+            self.project(context, placement);
         }
         self.drop_volumes(disk, &dropped);
         Outcome { domain: Some(domain), disk: Some(disk), placement: Some(placement), volumes, ..Outcome::default() }
     }
 
     /// Commits a transaction that found nothing to do.
-    pub(in crate::apply) fn commit_unchanged(&mut self, turn: &mut ApplyContext, mut txn: Txn, disk: DiskId) {
+    pub(in crate::apply) fn commit_unchanged(&mut self, context: &mut ApplyContext, mut txn: Txn, disk: DiskId) {
         let row = self.disks.get(&disk);
         let outcome = Outcome {
             domain: row.and_then(|row| self.domain_of(row)).map(|domain| domain.id),
@@ -242,7 +247,7 @@ impl State {
             ..Outcome::default()
         };
         self.note(&mut txn, "committed: no change was needed");
-        self.end(turn, txn, Phase::Committed(outcome));
+        self.end(context, txn, Phase::Committed(outcome));
     }
 
     /// Removes unused volumes that left a disk's chain. The others stop being snapshots of that disk.

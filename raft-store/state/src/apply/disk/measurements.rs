@@ -12,7 +12,7 @@ use sdm_proto::refusal::Refusal;
 /// Skips measurements that are void, and those beyond the work of one entry. Their leaves are measured again later.
 pub(in crate::apply) fn record_measurements(
     state: &mut State,
-    turn: &mut ApplyContext,
+    context: &mut ApplyContext,
     measurements: &[Measurement],
 ) -> Result<Reply, Refusal> {
     state.refuse_suspended()?;
@@ -27,7 +27,7 @@ pub(in crate::apply) fn record_measurements(
         if size != leaf.virtual_size {
             let text = format!("grown on its host from {} to {size} bytes", leaf.virtual_size);
             state.emit_event(Kind::DiskChanged, state.disk_label(leaf.disk), None, text);
-            state.project(turn, leaf.placement);
+            state.project(context, leaf.placement);
         }
     }
     Ok(Reply::Done)

@@ -15,7 +15,7 @@ use crate::assignments::Order;
 use crate::plan::blueprint::QCOW2_FIXED_BYTES;
 use crate::plan::blueprint::QCOW2_SHARE;
 use crate::plan::volumes::in_place_volume;
-use crate::plan::work_kind::Shape;
+use crate::plan::work_kind::WorkKind;
 use crate::state::State;
 use crate::tables::catalog::Volume;
 use crate::tables::locks::Owner as LockOwner;
@@ -101,8 +101,8 @@ impl State {
 
     /// The domain whose published files the transaction merges in place, if any.
     fn merges_in(&self, txn: &Txn) -> Option<DomainId> {
-        match self.shape(txn) {
-            Shape::InPlace { domain, .. } => Some(domain),
+        match self.work_kind(txn) {
+            WorkKind::InPlace { domain, .. } => Some(domain),
             _ => None,
         }
     }
@@ -113,7 +113,7 @@ impl State {
             let is_idle = self.work_of(Self::work_owner(txn)).is_some_and(|work| work.attempt.is_none());
             return live.run_ended.is_some() && is_idle && self.index.contents.reaching(id).next().is_none();
         }
-        let has_no_other_end = txn.is_irreversible() || txn.ending.is_some();
+        let has_no_other_end = txn.is_irreversible() || txn.pending_abort.is_some();
         if !matches!(txn.phase, Phase::Running) || !has_no_other_end || self.merges_in(txn) != Some(id) {
             return false;
         }
@@ -134,33 +134,33 @@ impl State {
     }
 
     /// Aborts those transactions. Late writes are harmless, because the domain is no longer used.
-    pub(in crate::apply) fn end_with_domain(&mut self, turn: &mut ApplyContext, id: DomainId) {
+    pub(in crate::apply) fn end_with_domain(&mut self, context: &mut ApplyContext, id: DomainId) {
         let name = self.domains.get(&id).map_or_else(|| id.to_string(), |domain| domain.name.to_string());
         for (_, txn) in self.ending_with_domain(id) {
             let message = format!("domain {name}, which this transaction was modifying, was forgotten");
-            self.abort_without_fencing(turn, txn, Refusal::new(Class::Aborted, Reason::DomainForgotten, message));
+            self.abort_without_fencing(context, txn, Refusal::new(Class::Aborted, Reason::DomainForgotten, message));
         }
     }
 
     /// Aborts without waiting for fencing. Safe only if nothing was changed or the domain is forgotten.
-    pub(in crate::apply) fn abort_without_fencing(&mut self, turn: &mut ApplyContext, id: TxnId, refusal: Refusal) {
+    pub(in crate::apply) fn abort_without_fencing(&mut self, context: &mut ApplyContext, id: TxnId, refusal: Refusal) {
         if let Some(txn) = self.txns.get(&id).filter(|txn| txn.needs_result()).cloned() {
-            return interruptions::give_up(self, turn, txn, refusal);
+            return interruptions::give_up(self, context, txn, refusal);
         }
         let owner = Owner::Step(id);
         self.settle_in_place(owner);
         self.settle_earlier_attempts(owner);
-        self.close_attempt(turn, owner, &format!("transaction {id} was aborted: {}", refusal.message), true);
+        self.close_attempt(context, owner, &format!("transaction {id} was aborted: {}", refusal.message), true);
         let Some(mut txn) = self.txns.get(&id).filter(|txn| !txn.phase.is_final()).cloned() else { return };
         self.note(&mut txn, format!("aborted: {refusal}"));
-        self.end(turn, txn, Phase::Aborted(refusal));
+        self.end(context, txn, Phase::Aborted(refusal));
     }
 
-    pub(crate) fn shape_of_merge(&self, txn: &Txn, disk: DiskId, volume: VolumeId) -> Shape {
-        let Some(domain) = self.disks.get(&disk).and_then(|row| self.domain_of(row)) else { return Shape::Instant };
+    pub(crate) fn work_kind_of_merge(&self, txn: &Txn, disk: DiskId, volume: VolumeId) -> WorkKind {
+        let Some(domain) = self.disks.get(&disk).and_then(|row| self.domain_of(row)) else { return WorkKind::Instant };
         let builds = txn.stage() > 0;
         let more_bytes = if builds { 0 } else { self.merged_bytes(disk, volume).0 };
-        Shape::InPlace { domain: domain.id, more_bytes, builds }
+        WorkKind::InPlace { domain: domain.id, more_bytes, builds }
     }
 
     /// The order for stage 0. If an abort is pending, the worker only syncs earlier writes.
@@ -189,7 +189,7 @@ impl State {
     pub(crate) fn is_to_settle(&self, owner: Owner) -> bool {
         let txn = self.owning_txn(owner);
         txn.is_some_and(|txn| {
-            txn.is_cancelling() || (txn.is_merge_in_place() && txn.stage() == 0 && txn.ending.is_some())
+            txn.is_cancelling() || (txn.is_merge_in_place() && txn.stage() == 0 && txn.pending_abort.is_some())
         })
     }
 
@@ -241,7 +241,7 @@ impl State {
     /// Finishes stage 0 and starts the rebase, unless an abort is pending.
     pub(in crate::apply) fn merged_in_place(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         mut txn: Txn,
         attempt: &Attempt,
         results: &[VolumeResult],
@@ -253,20 +253,20 @@ impl State {
             row = row.without_checksums();
             self.put_volume(row);
         }
-        if let Some(ending) = txn.ending.take() {
-            return self.abort(turn, txn.id, ending, false);
+        if let Some(pending_abort) = txn.pending_abort.take() {
+            return self.abort(context, txn.id, pending_abort, false);
         }
         txn.progress = Progress::Stage(txn.stage() + 1);
         self.note(&mut txn, format!("attempt {} ({}) merged the data in place", attempt.number, attempt.token));
         txn.step = None;
         txn.marker = self.marker(txn.id, &txn.spec, txn.stage());
-        self.start_stage(turn, txn);
+        self.start_stage(context, txn);
     }
 
     /// Retries a transaction that cannot be rolled back, instead of aborting it.
     pub(in crate::apply) fn retry_irreversible(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         id: TxnId,
         owner: Owner,
         refusal: &Refusal,
@@ -275,7 +275,7 @@ impl State {
             return;
         }
         if self.work_of(owner).is_some_and(|work| work.attempt.is_some()) {
-            return self.attempt_failed_with(turn, owner, refusal.reason.parse().ok(), &refusal.to_string(), true);
+            return self.attempt_failed_with(context, owner, refusal.reason.parse().ok(), &refusal.to_string(), true);
         }
         if let Some(mut work) = self.work_of(owner).cloned() {
             work.unassigned_since_ms = self.meta.clock_ms;

@@ -31,16 +31,16 @@ const TARGET_MISSING: [Reason; 3] = [Reason::DomainMissing, Reason::PlacementMis
 
 impl State {
     /// Commits a metadata-only transaction in the entry that begins it.
-    pub(in crate::apply) fn commit_metadata_change(&mut self, turn: &mut ApplyContext, mut txn: Txn) {
+    pub(in crate::apply) fn commit_metadata_change(&mut self, context: &mut ApplyContext, mut txn: Txn) {
         let mut storage = "a worker updates the metadata on storage in the background";
         let (disk, summary) = match txn.spec.clone() {
             Spec::RenameDisk { disk, name } => {
                 let summary = format!("the disk was renamed to {name}");
-                self.change_disk(turn, disk, |row| row.rename(name));
+                self.change_disk(context, disk, |row| row.rename(name));
                 (disk, summary)
             }
             Spec::DescribeDisk { disk, description } => {
-                self.change_disk(turn, disk, |row| row.description = description);
+                self.change_disk(context, disk, |row| row.description = description);
                 (disk, "the description was set".to_owned())
             }
             Spec::LabelDisk { disk, change } => {
@@ -51,15 +51,15 @@ impl State {
                 (disk, "the labels were changed".to_owned())
             }
             Spec::SetVolumeLegality { disk, volume, legal } => {
-                self.set_legality(turn, volume, legal, &txn);
+                self.set_legality(context, volume, legal, &txn);
                 (disk, format!("volume {volume} is {}", if legal { "legal" } else { "illegal" }))
             }
             Spec::ResolveDisk { disk, committed } => {
-                foreign_chain::resolve(self, turn, disk);
+                foreign_chain::resolve(self, context, disk);
                 (disk, format!("the foreign chain was {}", if committed { "committed" } else { "discarded" }))
             }
             Spec::RepairProjection { disk } => {
-                self.change_disk(turn, disk, |_| {});
+                self.change_disk(context, disk, |_| {});
                 (disk, "a metadata rewrite was requested".to_owned())
             }
             Spec::DeleteDisk { .. }
@@ -80,43 +80,43 @@ impl State {
             ..Outcome::default()
         };
         self.note(&mut txn, format!("committed: {summary}; {storage}"));
-        self.end(turn, txn, Phase::Committed(outcome));
+        self.end(context, txn, Phase::Committed(outcome));
     }
 
-    fn change_disk(&mut self, turn: &mut ApplyContext, id: DiskId, change: impl FnOnce(&mut Disk)) {
+    fn change_disk(&mut self, context: &mut ApplyContext, id: DiskId, change: impl FnOnce(&mut Disk)) {
         let Some(mut disk) = self.disks.get(&id).cloned() else { return };
         change(&mut disk);
         let placement = disk.placement;
         self.put_disk(disk);
-        self.project(turn, placement);
+        self.project(context, placement);
     }
 
-    fn set_legality(&mut self, turn: &mut ApplyContext, id: VolumeId, legal: bool, request: &Txn) {
+    fn set_legality(&mut self, context: &mut ApplyContext, id: VolumeId, legal: bool, request: &Txn) {
         let Some(row) = self.volumes.get(&id).cloned() else { return };
         let by = if request.initiator.is_empty() { "an operator" } else { &request.initiator };
         self.put_legality(row, legal, by, IllegalReason::from(request.reason.clone()));
         let users: Vec<PlacementId> =
             self.users_of(id).filter_map(|disk| self.disks.get(&disk)).map(|disk| disk.placement).collect();
         for placement in users {
-            self.project(turn, placement);
+            self.project(context, placement);
         }
     }
 
     /// Records a volume's legality and, if it is illegal, why and by whom (`by` is empty if read from storage).
     pub(in crate::apply) fn put_legality(&mut self, row: Volume, legal: bool, by: &str, reason: IllegalReason) {
         let (since_ms, by) = (self.meta.clock_ms, by.to_owned());
-        let barred = (!legal).then(|| Box::new(IllegalMark { since_ms, by, reason }));
-        self.put_volume(Volume { legal, barred, ..row });
+        let illegal_mark = (!legal).then(|| Box::new(IllegalMark { since_ms, by, reason }));
+        self.put_volume(Volume { legal, illegal_mark, ..row });
     }
 
     /// Requests and assigns a rewrite of the placement's metadata.
-    pub(crate) fn project(&mut self, turn: &mut ApplyContext, placement: PlacementId) {
+    pub(crate) fn project(&mut self, context: &mut ApplyContext, placement: PlacementId) {
         self.want_projection(placement);
-        self.assign(turn, Owner::Projection(placement));
+        self.assign(context, Owner::Projection(placement));
     }
 
     /// Rewrites the metadata after an aborted in-place change: an attempt may have updated `.meta` before it failed.
-    pub(in crate::apply) fn project_after_abort(&mut self, turn: &mut ApplyContext, txn: &Txn, refusal: &Refusal) {
+    pub(in crate::apply) fn project_after_abort(&mut self, context: &mut ApplyContext, txn: &Txn, refusal: &Refusal) {
         // There is no `.meta` to rewrite, so the order would fail forever.
         if refusal.is_any(&TARGET_MISSING) {
             return;
@@ -124,7 +124,7 @@ impl State {
         let Some(disk) = txn.spec.describe().in_place.and_then(InPlace::disk) else { return };
         let began = self.work_of(Owner::Step(txn.id)).is_some_and(|work| work.attempts > 0);
         if let Some(placement) = self.disks.get(&disk).map(|row| row.placement).filter(|_| began) {
-            self.project(turn, placement);
+            self.project(context, placement);
         }
     }
 
@@ -148,24 +148,24 @@ impl State {
     }
 
     /// Handles a finished metadata write.
-    pub(in crate::apply) fn projected(&mut self, turn: &mut ApplyContext, id: PlacementId, attempt: &Attempt) {
+    pub(in crate::apply) fn projected(&mut self, context: &mut ApplyContext, id: PlacementId, attempt: &Attempt) {
         let Some(wanted_index) = self.projections.get(&id).map(|row| row.wanted_index) else { return };
         let (owner, domain) = (Owner::Projection(id), self.domain_of_placement(id));
         if self.finish_metadata_write(owner, attempt, wanted_index) {
             self.remove_projection(id);
         } else if self.work_of(owner).is_some_and(|work| work.retry_at_ms <= self.meta.clock_ms) {
             // The metadata changed again, or a stale writer must rewrite it.
-            self.assign(turn, owner);
+            self.assign(context, owner);
             return;
         }
-        self.assign_next_projection(turn, domain);
+        self.assign_next_projection(context, domain);
     }
 
-    fn assign_next_projection(&mut self, turn: &mut ApplyContext, domain: Option<DomainId>) {
+    fn assign_next_projection(&mut self, context: &mut ApplyContext, domain: Option<DomainId>) {
         let Some(domain) = domain else { return };
         let next = self.waiting_projections(domain).next();
         if let Some(next) = next {
-            self.assign(turn, Owner::Projection(next));
+            self.assign(context, Owner::Projection(next));
         }
     }
 
@@ -178,7 +178,7 @@ impl State {
     }
 
     /// Assigns at most `most` projections. Each finished projection assigns the next one of its domain.
-    pub(crate) fn assign_projections(&mut self, turn: &mut ApplyContext, most: usize) {
+    pub(crate) fn assign_projections(&mut self, context: &mut ApplyContext, most: usize) {
         let mut left = most;
         if self.index.waiting_projections.is_empty() {
             return;
@@ -190,7 +190,7 @@ impl State {
                 continue;
             }
             for id in waiting {
-                left -= usize::from(self.assign(turn, Owner::Projection(id)));
+                left -= usize::from(self.assign(context, Owner::Projection(id)));
             }
         }
     }

@@ -3,7 +3,7 @@
 
 use crate::apply::ApplyContext;
 use crate::plan::volumes::in_place_volume;
-use crate::plan::work_kind::Shape;
+use crate::plan::work_kind::WorkKind;
 use crate::state::State;
 use crate::tables::catalog::Format;
 use crate::tables::catalog::RAW_BLOCK_BYTES;
@@ -28,7 +28,7 @@ impl State {
     /// Whether an attempt may have grown the disk without reporting, and a worker can check. Without such a worker the
     /// abort does not wait: the next resize finds the real size.
     #[must_use]
-    pub fn is_to_be_measured(&self, txn: &Txn) -> bool {
+    pub fn must_measure_before_abort(&self, txn: &Txn) -> bool {
         if txn.is_measuring() || txn.phase != Phase::Running {
             return false;
         }
@@ -46,33 +46,35 @@ impl State {
     }
 
     /// Starts a read-only attempt that reports the disk's size, which decides between abort and commit.
-    pub(in crate::apply) fn measure_first(&mut self, turn: &mut ApplyContext, id: TxnId, refusal: Refusal) {
+    pub(in crate::apply) fn measure_first(&mut self, context: &mut ApplyContext, id: TxnId, refusal: Refusal) {
         let owner = Owner::Step(id);
-        self.close_attempt(turn, owner, &refusal.message.to_string(), false);
+        self.close_attempt(context, owner, &refusal.message.to_string(), false);
         let Some(mut txn) = self.txns.get(&id).cloned() else { return };
         self.note(
             &mut txn,
             format!("abort deferred: {refusal}; an attempt may have grown the file, so the disk's size is read first"),
         );
-        (txn.ending, txn.progress) = (Some(refusal), Progress::Measuring);
+        (txn.pending_abort, txn.progress) = (Some(refusal), Progress::Measuring);
         self.put_txn(txn);
         if let Some(work) = self.work_of(owner).cloned() {
             self.put_work(owner, Work { retry_at_ms: 0, unassigned_since_ms: self.meta.clock_ms, ..work });
         }
-        self.assign(turn, owner);
+        self.assign(context, owner);
     }
 
     /// The deferred refusal, if the measured disk has not reached the requested size.
     pub(in crate::apply) fn refusal_if_not_grown(&self, txn: &Txn, volumes: &[VolumeResult]) -> Option<Refusal> {
         let Spec::ResizeDisk { size, .. } = txn.spec else { return None };
-        txn.ending.clone().filter(|_| txn.is_measuring() && volumes.iter().any(|volume| volume.virtual_size < size))
+        txn.pending_abort
+            .clone()
+            .filter(|_| txn.is_measuring() && volumes.iter().any(|volume| volume.virtual_size < size))
     }
 
     /// Records partial growth: some file systems extend a file as far as space allows. The next snapshot takes its size
     /// from the catalog, so the catalog must match.
     pub(in crate::apply) fn follow_partly_grown(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         txn: &Txn,
         volumes: &[VolumeResult],
     ) {
@@ -83,18 +85,18 @@ impl State {
         };
         if let Some(larger) = volumes.iter().find(|result| is_larger(result)) {
             self.note_txn(txn.id, format!("the disk has grown to {} bytes and keeps that size", larger.virtual_size));
-            self.commit_resize(turn, disk, None, volumes);
+            self.commit_resize(context, disk, None, volumes);
         }
     }
 
-    pub(crate) fn shape_of_resize(&self, disk: DiskId, size: u64) -> Shape {
+    pub(crate) fn work_kind_of_resize(&self, disk: DiskId, size: u64) -> WorkKind {
         let row = self.disks.get(&disk);
-        let Some(domain) = row.and_then(|row| self.domain_of(row)) else { return Shape::Instant };
+        let Some(domain) = row.and_then(|row| self.domain_of(row)) else { return WorkKind::Instant };
         let leaf = self.chain(disk).last();
         // Only a preallocated file needs space now; others grow when a guest writes.
         let preallocated = leaf.filter(|leaf| leaf.preallocated && (leaf.format == Format::Raw || !self.is_level_7()));
         let more_bytes = preallocated.map_or(0, |leaf| size.saturating_sub(leaf.virtual_size));
-        Shape::InPlace { domain: domain.id, more_bytes, builds: false }
+        WorkKind::InPlace { domain: domain.id, more_bytes, builds: false }
     }
 
     /// Clears the recorded hash, which is invalid from the first in-place attempt on.
@@ -150,7 +152,7 @@ impl State {
     /// `wanted` is the requested size, if the worker's order had a different one.
     pub(in crate::apply) fn commit_resize(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         id: DiskId,
         wanted: Option<u64>,
         volumes: &[VolumeResult],
@@ -173,7 +175,7 @@ impl State {
         let Some(disk) = self.disks.get(&id) else { return Outcome::default() };
         let (placement, chain) = (disk.placement, disk.volumes.clone());
         let domain = self.domain_of(disk).map(|domain| domain.id);
-        self.project(turn, placement);
+        self.project(context, placement);
         Outcome { domain, disk: Some(id), placement: Some(placement), volumes: chain, ..Outcome::default() }
     }
 }

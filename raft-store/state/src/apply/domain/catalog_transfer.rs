@@ -45,7 +45,7 @@ impl State {
     /// Handles a finished step: starts the next piece, or completes the detach or attach.
     pub(in crate::apply) fn handed_over(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         mut txn: Txn,
         attempt: &Attempt,
         change: &DomainChange,
@@ -54,52 +54,52 @@ impl State {
             DomainChange::Detach { domain } => match txn.handover().cloned() {
                 Some(Handover { piece, from: Some(first), .. }) => {
                     // Pieces are ignored without their header, so an abort is still safe.
-                    if let Some(ending) = txn.ending.clone() {
-                        return self.abort(turn, txn.id, ending, false);
+                    if let Some(pending_abort) = txn.pending_abort.clone() {
+                        return self.abort(context, txn.id, pending_abort, false);
                     }
                     let (contents, next) = self.contents_from(*domain, first);
                     if let Err(refusal) = self.refuse_sharers(*domain, &contents) {
-                        return self.abort(turn, txn.id, refusal, false);
+                        return self.abort(context, txn.id, refusal, false);
                     }
                     let piece = if next.is_some() { piece.saturating_add(1) } else { piece };
                     txn.progress = Progress::Handover(Handover { piece, from: next, ..Handover::default() });
-                    self.next_piece(turn, txn, true);
+                    self.next_piece(context, txn, true);
                 }
                 _ => {
                     let Some(domain) = self.domains.get(domain).cloned() else { return };
                     // It is too late for a pending abort.
-                    txn.ending = None;
+                    txn.pending_abort = None;
                     self.note(&mut txn, format!("attempt {} ({}) released the domain", attempt.number, attempt.token));
-                    self.begin_leaving(turn, txn, domain);
+                    self.begin_leaving(context, txn, domain);
                 }
             },
             DomainChange::Attach(attach) => {
                 self.commit_domain_attach(&txn, attempt, attach);
                 self.note(&mut txn, format!("attempt {} ({}) claimed the domain", attempt.number, attempt.token));
                 if attach.more.is_none() {
-                    return self.arrived(turn, txn, attach.domain);
+                    return self.arrived(context, txn, attach.domain);
                 }
                 txn.progress = Progress::Handover(Handover { piece: 1, ..Handover::default() });
-                if let Some(ending) = txn.ending.clone() {
+                if let Some(pending_abort) = txn.pending_abort.clone() {
                     let id = txn.id;
                     self.put_txn(txn);
-                    return self.abort(turn, id, ending, false);
+                    return self.abort(context, id, pending_abort, false);
                 }
                 if attach.adoption.is_some() && attach.more.as_ref().is_some_and(|more| more.pieces == 0) {
-                    return self.adopt_next_page(turn, txn, AdoptionProgress::default());
+                    return self.adopt_next_page(context, txn, AdoptionProgress::default());
                 }
-                self.next_piece(turn, txn, false);
+                self.next_piece(context, txn, false);
             }
-            DomainChange::EnableSanlock { domain, sanlock } => commit_enable(self, turn, txn, *domain, *sanlock),
+            DomainChange::EnableSanlock { domain, sanlock } => commit_enable(self, context, txn, *domain, *sanlock),
             _ => {}
         }
     }
 
-    pub(super) fn next_piece(&mut self, turn: &mut ApplyContext, mut txn: Txn, in_place: bool) {
+    pub(super) fn next_piece(&mut self, context: &mut ApplyContext, mut txn: Txn, in_place: bool) {
         let owner = Owner::Step(txn.id);
         txn.step = Some(Work { unassigned_since_ms: self.meta.clock_ms, in_place, ..Work::default() });
         self.put_txn(txn);
-        self.assign(turn, owner);
+        self.assign(context, owner);
     }
 
     fn refuse_sharers(&self, domain: DomainId, contents: &DomainContents) -> Result<(), Refusal> {
@@ -111,14 +111,14 @@ impl State {
     }
 
     /// Makes the domain visible after its last disk was imported.
-    pub(super) fn arrived(&mut self, turn: &mut ApplyContext, mut txn: Txn, id: DomainId) {
+    pub(super) fn arrived(&mut self, context: &mut ApplyContext, mut txn: Txn, id: DomainId) {
         if let Some(domain) = self.domains.get(&id).cloned() {
             self.put_domain(Domain { state: DomainState::Active, ..domain });
         }
         txn.step = None;
         txn.progress = Progress::START;
         self.note(&mut txn, format!("committed: the domain was attached; disks added: {}", self.disks_in(id)));
-        self.end(turn, txn, Phase::Committed(Outcome { domain: Some(id), ..Outcome::default() }));
+        self.end(context, txn, Phase::Committed(Outcome { domain: Some(id), ..Outcome::default() }));
     }
 
     /// The domain that the transaction has claimed but not yet fully imported.
@@ -132,20 +132,20 @@ impl State {
     /// could attach the domain. If the release is impossible or fails, the refusal says so.
     pub(in crate::apply) fn return_domain(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         mut txn: Txn,
         domain: Domain,
         refusal: Refusal,
     ) {
         if txn.gives_back() || self.index.contents.reaching(domain.id).next().is_none() {
-            let refusal = txn.ending.take().unwrap_or(refusal);
-            txn.ending = Some(still_taken(refusal, &domain));
-            return self.begin_leaving(turn, txn, domain);
+            let refusal = txn.pending_abort.take().unwrap_or(refusal);
+            txn.pending_abort = Some(still_taken(refusal, &domain));
+            return self.begin_leaving(context, txn, domain);
         }
         self.note(&mut txn, format!("abort deferred until the domain is released: {refusal}"));
-        txn.ending = Some(refusal);
+        txn.pending_abort = Some(refusal);
         txn.progress = Progress::Handover(Handover { gives_back: true, ..Handover::default() });
-        self.next_piece(turn, txn, true);
+        self.next_piece(context, txn, true);
     }
 
     /// Adds recovery advice if an aborted attach may already have written the ownership marker.
@@ -166,19 +166,19 @@ impl State {
     /// Removes the domain after its ownership marker was released.
     pub(in crate::apply) fn domain_released(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         mut txn: Txn,
         attempt: &Attempt,
         domain: Domain,
     ) {
         self.note(&mut txn, format!("attempt {} ({}) released the domain again", attempt.number, attempt.token));
-        self.begin_leaving(turn, txn, domain);
+        self.begin_leaving(context, txn, domain);
     }
 
     /// Imports a catalog piece that a worker read. Its contents are untrusted and are validated first.
     pub(in crate::apply) fn import_catalog_piece(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         owner: Owner,
         says: (u64, u32),
         contents: &DomainContents,
@@ -186,8 +186,8 @@ impl State {
         let Some(mut txn) = self.owning_txn(owner).cloned() else { return };
         let Spec::Domain(DomainChange::Attach(attach)) = txn.spec.clone() else { return };
         let (Some(more), Some(handover)) = (&attach.more, txn.handover().cloned()) else { return };
-        if let Some(ending) = txn.ending.clone() {
-            return self.abort(turn, txn.id, ending, false);
+        if let Some(pending_abort) = txn.pending_abort.clone() {
+            return self.abort(context, txn.id, pending_abort, false);
         }
         let checked = if says == (more.detached_at, handover.piece) {
             with_prefix(contents, &more.prefix).and_then(|contents| {
@@ -203,18 +203,18 @@ impl State {
                 .hint("the domain was not modified"))
         };
         match checked {
-            Err(refusal) => self.abort(turn, txn.id, refusal, false),
+            Err(refusal) => self.abort(context, txn.id, refusal, false),
             Ok(contents) => {
                 self.put_contents(&attach, contents);
                 if handover.piece >= more.pieces && attach.adoption.is_some() {
-                    return self.adopt_next_page(turn, txn, AdoptionProgress::default());
+                    return self.adopt_next_page(context, txn, AdoptionProgress::default());
                 }
                 if handover.piece >= more.pieces {
-                    return self.arrived(turn, txn, attach.domain);
+                    return self.arrived(context, txn, attach.domain);
                 }
                 txn.progress =
                     Progress::Handover(Handover { piece: handover.piece.saturating_add(1), ..Handover::default() });
-                self.next_piece(turn, txn, false);
+                self.next_piece(context, txn, false);
             }
         }
     }

@@ -29,7 +29,7 @@ impl State {
     /// Commits a locked and validated change, or assigns it to a worker.
     pub(in crate::apply) fn start_domain_change(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         mut txn: Txn,
         change: &DomainChange,
     ) {
@@ -45,20 +45,20 @@ impl State {
             txn.step = Some(Work { unassigned_since_ms, in_place: txn.preparation().is_none(), ..Work::default() });
 
             self.put_txn(txn);
-            self.assign(turn, owner);
+            self.assign(context, owner);
             return;
         }
         if let DomainChange::Forget { domain } = change {
-            return self.forget_domain(turn, txn, *domain);
+            return self.forget_domain(context, txn, *domain);
         }
         let id = change.domain();
         if let Some(domain) = self.domains.get(&id).cloned() {
             match change {
                 DomainChange::Maintenance { .. } => self.maintain(&txn, domain),
                 DomainChange::Activate { .. } => self.put_domain(Domain { state: DomainState::Active, ..domain }),
-                DomainChange::Rename { name, .. } => self.rename_domain(turn, domain, name),
-                DomainChange::Delete { .. } => self.delete_domain(turn, &txn, &domain),
-                DomainChange::DisableSanlock { .. } => sanlock::disable(self, turn, domain),
+                DomainChange::Rename { name, .. } => self.rename_domain(context, domain, name),
+                DomainChange::Delete { .. } => self.delete_domain(context, &txn, &domain),
+                DomainChange::DisableSanlock { .. } => sanlock::disable(self, context, domain),
                 DomainChange::Detach { .. }
                 | DomainChange::Attach(_)
                 | DomainChange::Forget { .. }
@@ -66,7 +66,7 @@ impl State {
             }
         }
         let outcome = Outcome { domain: Some(id), ..Outcome::default() };
-        self.end(turn, txn, Phase::Committed(outcome));
+        self.end(context, txn, Phase::Committed(outcome));
     }
 
     fn maintain(&mut self, txn: &Txn, mut domain: Domain) {
@@ -79,7 +79,7 @@ impl State {
     }
 
     /// Renames the domain in the catalog. Storage is updated in the background.
-    fn rename_domain(&mut self, turn: &mut ApplyContext, mut domain: Domain, name: &Name) {
+    fn rename_domain(&mut self, context: &mut ApplyContext, mut domain: Domain, name: &Name) {
         if domain.name == *name {
             return;
         }
@@ -91,15 +91,15 @@ impl State {
         let late = self.work_of(owner).map(|work| work.late.clone()).unwrap_or_default();
         domain.describing = Some(Box::new(Work { unassigned_since_ms, late, ..Work::default() }));
         self.put_domain(domain);
-        self.assign(turn, owner);
+        self.assign(context, owner);
     }
 
     /// A worker wrote the domain's name.
-    pub(in crate::apply) fn described(&mut self, turn: &mut ApplyContext, id: DomainId, attempt: &Attempt) {
+    pub(in crate::apply) fn described(&mut self, context: &mut ApplyContext, id: DomainId, attempt: &Attempt) {
         let owner = Owner::Describe(id);
         if !self.finish_metadata_write(owner, attempt, 0) {
             if self.work_of(owner).is_some_and(|work| work.retry_at_ms <= self.meta.clock_ms) {
-                self.assign(turn, owner);
+                self.assign(context, owner);
             }
             return;
         }
@@ -111,10 +111,10 @@ impl State {
 
     /// Removes the domain and records its empty directory as garbage. The id is never reused, so a late deletion is
     /// harmless.
-    fn delete_domain(&mut self, turn: &mut ApplyContext, txn: &Txn, domain: &Domain) {
+    fn delete_domain(&mut self, context: &mut ApplyContext, txn: &Txn, domain: &Domain) {
         self.remove_domain(domain.id);
         let (path, local) = (domain.path.clone(), domain.local);
-        let id = turn.next_token(self);
+        let id = context.next_token(self);
         // The directory is named after the domain's id.
         self.put_garbage(Garbage::new(
             id,
@@ -158,7 +158,7 @@ impl State {
     /// Records that the worker reaches a domain that it created or claimed. The first probe supplies the space.
     pub(in crate::apply) fn see_new_domain(&mut self, worker: WorkerId, domain: DomainId) {
         if let Some(mut worker) = self.workers.get(&worker).cloned() {
-            let sight = DomainProbe {
+            let probe = DomainProbe {
                 error: None,
                 total_bytes: 0,
                 free_bytes: 0,
@@ -168,7 +168,7 @@ impl State {
                 ownership: None,
                 mount: None,
             };
-            worker.domains.insert(domain, sight);
+            worker.domains.insert(domain, probe);
             self.put_worker(worker);
         }
     }

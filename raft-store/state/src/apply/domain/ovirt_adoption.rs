@@ -7,7 +7,7 @@ use super::ovirt_changes::adopt_change;
 use crate::apply::ApplyContext;
 use crate::feature_level::LEVEL_9;
 use crate::index::volume_users::VolumeUser;
-use crate::remedies::BARRED_BY_ATTACH;
+use crate::remedies::MARKED_BY_ATTACH;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Domain;
@@ -105,9 +105,9 @@ impl AdoptionPreview {
     }
 
     fn fate(&self, disk: Result<Disk, String>, replaced_ids: Vec<Uuid>) -> ImageFate {
-        let barred =
-            disk.iter().flat_map(|disk| self.state.chain(disk.id)).filter_map(|row| row.barred.as_ref()).last();
-        ImageFate { illegal: barred.map(|mark| mark.reason.to_string()), disk, replaced_ids }
+        let illegal_mark =
+            disk.iter().flat_map(|disk| self.state.chain(disk.id)).filter_map(|row| row.illegal_mark.as_ref()).last();
+        ImageFate { illegal: illegal_mark.map(|mark| mark.reason.to_string()), disk, replaced_ids }
     }
 }
 
@@ -186,8 +186,8 @@ pub(super) fn volume_rows(state: &State, txn: TxnId, disk: DiskId, image: &Ovirt
             legal: reason.is_none(),
             preallocated: found.preallocated,
             snapshot,
-            barred: reason.map(|reason| {
-                let (since_ms, by) = (state.meta.clock_ms, BARRED_BY_ATTACH.to_owned());
+            illegal_mark: reason.map(|reason| {
+                let (since_ms, by) = (state.meta.clock_ms, MARKED_BY_ATTACH.to_owned());
                 Box::new(IllegalMark { since_ms, by, reason: reason.into() })
             }),
             ..Volume::new(
@@ -203,18 +203,18 @@ pub(super) fn volume_rows(state: &State, txn: TxnId, disk: DiskId, image: &Ovirt
 
 impl State {
     /// Assigns the next step. It changes headers in place, so a lost worker must be fenced.
-    pub(super) fn adopt_next_page(&mut self, turn: &mut ApplyContext, mut txn: Txn, progress: AdoptionProgress) {
+    pub(super) fn adopt_next_page(&mut self, context: &mut ApplyContext, mut txn: Txn, progress: AdoptionProgress) {
         txn.progress = Progress::Handover(Handover { adopting: Some(progress), ..Handover::default() });
-        self.next_piece(turn, txn, true);
+        self.next_piece(context, txn, true);
     }
 
     /// Adds the disks of a page that a worker reported. The page is untrusted.
-    pub(in crate::apply) fn adopt_page(&mut self, turn: &mut ApplyContext, owner: Owner, page: &ImagePage) {
+    pub(in crate::apply) fn adopt_page(&mut self, context: &mut ApplyContext, owner: Owner, page: &ImagePage) {
         let Some(mut txn) = self.owning_txn(owner).cloned() else { return };
         let Spec::Domain(DomainChange::Attach(attach)) = txn.spec.clone() else { return };
         let Some(mut progress) = txn.adoption_progress().cloned() else { return };
-        if let Some(ending) = txn.ending.clone() {
-            return self.abort(turn, txn.id, ending, false);
+        if let Some(pending_abort) = txn.pending_abort.clone() {
+            return self.abort(context, txn.id, pending_abort, false);
         }
         let (changed, added): (Vec<_>, Vec<_>) =
             page.images.iter().partition(|image| image.change.is_some() && self.adopts_changed_disks());
@@ -222,7 +222,7 @@ impl State {
         if (self.disks.len() + added.iter().filter(|image| !image.chain.is_empty()).count()) as u64 > most {
             let message = format!("adopting the domain's disks would exceed the limit of {}", plural(most, "disk"));
             let refusal = Refusal::new(Class::Exhausted, Reason::TooManyDisks, message);
-            return self.abort(turn, txn.id, refusal.hint("delete unused disks: sdm disk list"), false);
+            return self.abort(context, txn.id, refusal.hint("delete unused disks: sdm disk list"), false);
         }
         // Each page is repeated at most once. An id that is still taken then makes its disk invalid.
         if progress.replaced_ids.is_empty() {
@@ -230,7 +230,7 @@ impl State {
             progress.replaced_ids = taken.collect::<BTreeSet<_>>().into_iter().collect();
             if !progress.replaced_ids.is_empty() {
                 progress.has_replaced_ids = true;
-                return self.adopt_next_page(turn, txn, progress);
+                return self.adopt_next_page(context, txn, progress);
             }
         }
         for image in changed {
@@ -256,7 +256,11 @@ impl State {
             }
         }
         if let Some(after) = page.next_after.clone().filter(|after| *after > progress.after) {
-            return self.adopt_next_page(turn, txn, AdoptionProgress { after, replaced_ids: Vec::new(), ..progress });
+            return self.adopt_next_page(
+                context,
+                txn,
+                AdoptionProgress { after, replaced_ids: Vec::new(), ..progress },
+            );
         }
         let (name, disks) = (&attach.name, self.disks_in(attach.domain));
         let mut summary = format!("attach domain {name} at {} with {}", attach.path, plural(disks, "disk"));
@@ -270,7 +274,7 @@ impl State {
             summary += &format!("; skipped entries of images/: {} (sdm gc audit {name})", progress.skipped);
         }
         txn.summary = summary.into();
-        self.arrived(turn, txn, attach.domain);
+        self.arrived(context, txn, attach.domain);
     }
 
     /// Adds one disk, or says why it cannot be added.
@@ -308,7 +312,7 @@ impl State {
         self.put_contents(attach, contents);
         for found in known.into_iter().filter(|row| !row.legal) {
             if let Some(row) = self.volumes.get(&found.id).cloned() {
-                self.put_volume(Volume { legal: false, barred: found.barred, ..row });
+                self.put_volume(Volume { legal: false, illegal_mark: found.illegal_mark, ..row });
             }
         }
         // The `.meta` files of an illegal disk are evidence of what oVirt was doing, so they stay.

@@ -52,7 +52,7 @@ fn replace_chain(state: &mut State, disk: &Disk, chain: Vec<Volume>) {
 
 fn extend_reason(state: &mut State, disk: &Disk, why: &str) {
     let Some(mut leaf) = state.chain(disk.id).last().cloned() else { return };
-    let Some(mark) = leaf.barred.as_mut() else { return };
+    let Some(mark) = leaf.illegal_mark.as_mut() else { return };
     mark.reason = format!("{}; the change cannot be adopted: {why}", mark.reason).into();
     state.put_volume(leaf);
 }
@@ -120,7 +120,11 @@ fn unchanged(known: &Volume, found: &Volume) -> Result<Volume, String> {
     if known.parent != found.parent || (known.has_checksum() && known.file_size != found.file_size) {
         return Err(format!("the read-only volume {} was written", known.id));
     }
-    Ok(if found.legal { known.clone() } else { Volume { legal: false, barred: found.barred.clone(), ..known.clone() } })
+    Ok(if found.legal {
+        known.clone()
+    } else {
+        Volume { legal: false, illegal_mark: found.illegal_mark.clone(), ..known.clone() }
+    })
 }
 
 fn with_free_name(snapshot: Snapshot, names: &mut BTreeSet<Name>) -> Option<Snapshot> {

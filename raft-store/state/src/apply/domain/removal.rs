@@ -38,13 +38,13 @@ impl State {
     }
 
     /// Forgets a domain whose storage is permanently lost.
-    pub(in crate::apply) fn forget_domain(&mut self, turn: &mut ApplyContext, mut txn: Txn, id: DomainId) {
+    pub(in crate::apply) fn forget_domain(&mut self, context: &mut ApplyContext, mut txn: Txn, id: DomainId) {
         let Some(domain) = self.domains.get(&id).cloned() else {
             // Only the directory of a deleted or never created domain remains.
             let most = usize::try_from(self.meta.settings.work_per_entry).unwrap_or(usize::MAX);
             let given_up = self.abandon_garbage(id, txn.id, most);
             self.note(&mut txn, format!("garbage items abandoned: {given_up}"));
-            return self.end(turn, txn, Phase::Committed(Outcome { domain: Some(id), ..Outcome::default() }));
+            return self.end(context, txn, Phase::Committed(Outcome { domain: Some(id), ..Outcome::default() }));
         };
         self.put_forgotten(Forgotten {
             domain: id,
@@ -55,22 +55,22 @@ impl State {
             reason: txn.reason.clone(),
             txn: txn.id,
         });
-        self.begin_leaving(turn, txn, domain);
+        self.begin_leaving(context, txn, domain);
     }
 
     /// Hides the domain and starts removing its rows.
-    pub(in crate::apply) fn begin_leaving(&mut self, turn: &mut ApplyContext, mut txn: Txn, domain: Domain) {
+    pub(in crate::apply) fn begin_leaving(&mut self, context: &mut ApplyContext, mut txn: Txn, domain: Domain) {
         let (id, since_ms) = (domain.id, self.meta.clock_ms);
         let state = DomainState::Leaving(Leaving { since_ms, txn: txn.id, disks: 0, garbage: 0 });
         self.put_domain(Domain { state, describing: None, sanlock: None, ..domain });
         txn.step = None;
         self.note(&mut txn, "removing the domain from the catalog");
         self.put_txn(txn);
-        self.leave(turn, id);
+        self.leave(context, id);
     }
 
     /// Removes one batch of rows, and the domain with the last batch.
-    pub(in crate::apply) fn leave(&mut self, turn: &mut ApplyContext, id: DomainId) {
+    pub(in crate::apply) fn leave(&mut self, context: &mut ApplyContext, id: DomainId) {
         let Some(mut domain) = self.domains.get(&id).cloned() else { return };
         let DomainState::Leaving(leaving) = &mut domain.state else { return };
         let most = usize::try_from(self.meta.settings.work_per_entry).unwrap_or(usize::MAX).max(1);
@@ -95,15 +95,15 @@ impl State {
             count => format!(", garbage items abandoned: {count}"),
         };
         // An aborted attach removes its imported rows the same way.
-        if let Some(refusal) = txn.ending.take() {
+        if let Some(refusal) = txn.pending_abort.take() {
             self.note(&mut txn, format!("aborted: {refusal}"));
-            return self.end(turn, txn, Phase::Aborted(refusal));
+            return self.end(context, txn, Phase::Aborted(refusal));
         }
         self.note(
             &mut txn,
             format!("committed: the domain was removed from the catalog; disks removed: {}{garbage}", leaving.disks),
         );
-        self.end(turn, txn, Phase::Committed(Outcome { domain: Some(id), ..Outcome::default() }));
+        self.end(context, txn, Phase::Committed(Outcome { domain: Some(id), ..Outcome::default() }));
     }
 
     /// Drops garbage rows without deleting their files, with one event each. Returns the count.

@@ -54,16 +54,16 @@ pub(in crate::apply) fn skip_host_ids(state: &mut State) {
 }
 
 /// Starts the step that follows the initialization. It waits for a joined worker.
-pub(in crate::apply) fn leases_initialized(state: &mut State, turn: &mut ApplyContext, mut txn: Txn) {
-    if let Some(ending) = txn.ending.clone() {
-        return state.abort(turn, txn.id, ending, false);
+pub(in crate::apply) fn leases_initialized(state: &mut State, context: &mut ApplyContext, mut txn: Txn) {
+    if let Some(pending_abort) = txn.pending_abort.clone() {
+        return state.abort(context, txn.id, pending_abort, false);
     }
     txn.progress = Progress::START;
     if let Some(domain) = leases::new_lockspace(state, &txn).map(|lockspace| lockspace.domain) {
         forget_join_failures(state, domain);
     }
     state.note(&mut txn, "the lease files are initialized; waiting for a worker to join the lockspace");
-    state.start_step(turn, txn);
+    state.start_step(context, txn);
     give_host_ids(state);
 }
 
@@ -81,13 +81,13 @@ fn forget_join_failures(state: &mut State, domain: DomainId) {
 }
 
 /// Aborts the transactions that wait for a lockspace which no worker can join.
-pub(in crate::apply) fn abort_unjoinable(state: &mut State, turn: &mut ApplyContext) {
+pub(in crate::apply) fn abort_unjoinable(state: &mut State, context: &mut ApplyContext) {
     for id in state.index.lockspace_txns.clone() {
         let owner = Owner::Step(id);
         let is_waiting = state.work_of(owner).is_some_and(|work| work.attempts == 0);
         let needed = leases::needed_lockspace(state, owner).filter(|_| is_waiting);
         if let Some(Err(refusal)) = needed.map(|lockspace| leases::check_joinable(state, lockspace)) {
-            state.abort(turn, id, refusal, false);
+            state.abort(context, id, refusal, false);
         }
     }
 }
@@ -95,7 +95,7 @@ pub(in crate::apply) fn abort_unjoinable(state: &mut State, turn: &mut ApplyCont
 /// Work that is already assigned has no lease in its row, so it is never fenced through one.
 pub(in crate::apply) fn commit_enable(
     state: &mut State,
-    turn: &mut ApplyContext,
+    context: &mut ApplyContext,
     mut txn: Txn,
     id: DomainId,
     sanlock: Sanlock,
@@ -105,11 +105,11 @@ pub(in crate::apply) fn commit_enable(
     }
     txn.step = None;
     state.note(&mut txn, "committed: a worker has joined the lockspace");
-    state.end(turn, txn, Phase::Committed(Outcome { domain: Some(id), ..Outcome::default() }));
+    state.end(context, txn, Phase::Committed(Outcome { domain: Some(id), ..Outcome::default() }));
 }
 
 /// Hosts will leave the lockspace, which then proves nothing about their earlier writes. So pins lose their leases.
-pub(in crate::apply) fn disable(state: &mut State, turn: &mut ApplyContext, domain: Domain) {
+pub(in crate::apply) fn disable(state: &mut State, context: &mut ApplyContext, domain: Domain) {
     for owner in state.index.leased.clone() {
         let is_here = leases::needed_lockspace(state, owner).is_some_and(|lockspace| lockspace.domain == domain.id);
         let Some(mut work) = state.work_of(owner).filter(|_| is_here).cloned() else { continue };
@@ -119,5 +119,5 @@ pub(in crate::apply) fn disable(state: &mut State, turn: &mut ApplyContext, doma
         state.put_work(owner, work);
     }
     state.put_domain(Domain { sanlock: None, ..domain });
-    turn.workers_changed = true;
+    context.workers_changed = true;
 }

@@ -29,22 +29,22 @@ impl State {
     /// Commits a request that was validated in this same entry.
     pub(in crate::apply) fn commit_garbage_order(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         mut txn: Txn,
         order: GarbageOrder,
     ) {
         let outcome = match order {
             GarbageOrder::RestoreDisk { garbage, name } => self.restore_trash(garbage, name),
-            GarbageOrder::PurgeTrash { garbage } => self.purge_trash(turn, &mut txn, &garbage),
+            GarbageOrder::PurgeTrash { garbage } => self.purge_trash(context, &mut txn, &garbage),
             GarbageOrder::Hold { garbage, reason } => self.hold_garbage(&txn, garbage, Some(reason)),
             GarbageOrder::Unhold { garbage } => self.hold_garbage(&txn, garbage, None),
             GarbageOrder::PlanCollection { domain, kind, trash } => self.make_gc_plan(&mut txn, domain, kind, trash),
-            GarbageOrder::ApplyPlan { plan, .. } => self.apply_gc_plan(turn, &mut txn, plan),
-            GarbageOrder::AdoptOrphans { domain, orphans } => self.adopt_orphans(turn, &mut txn, domain, &orphans),
+            GarbageOrder::ApplyPlan { plan, .. } => self.apply_gc_plan(context, &mut txn, plan),
+            GarbageOrder::AdoptOrphans { domain, orphans } => self.adopt_orphans(context, &mut txn, domain, &orphans),
             GarbageOrder::SetRetention { domain, retention_ms } => self.set_retention(domain, retention_ms),
         };
         self.note(&mut txn, "committed");
-        self.end(turn, txn, Phase::Committed(outcome));
+        self.end(context, txn, Phase::Committed(outcome));
     }
 
     fn hold_garbage(&mut self, txn: &Txn, id: Token, reason: Option<String>) -> Outcome {
@@ -125,12 +125,12 @@ impl State {
         PlannedRows { rows: found, left_out, cut: rows.next().is_some() }
     }
 
-    fn apply_gc_plan(&mut self, turn: &mut ApplyContext, txn: &mut Txn, id: u64) -> Outcome {
+    fn apply_gc_plan(&mut self, context: &mut ApplyContext, txn: &mut Txn, id: u64) -> Outcome {
         let Some(mut plan) = self.gc_plans.get(&id).cloned() else { return Outcome::default() };
         let changed: Vec<Token> = self.changed_since(&plan).map(|(id, _)| id).collect();
         let ids: Vec<Token> = plan.items.iter().map(|item| item.garbage).filter(|id| !changed.contains(id)).collect();
         let bytes = ids.iter().filter_map(|id| self.garbage.get(id)).map(|row| row.bytes).fold(0, u64::saturating_add);
-        let (assigned, left) = self.make_due(turn, &ids);
+        let (assigned, left) = self.make_due(context, &ids);
         let gone = ids.len().saturating_sub(assigned).saturating_sub(left);
         self.note(
             txn,
@@ -148,7 +148,7 @@ impl State {
 
     /// Makes rows due and assigns as many deletions as one entry allows. Returns the number assigned and the number
     /// left to the collectors.
-    pub(in crate::apply) fn make_due(&mut self, turn: &mut ApplyContext, ids: &[Token]) -> (usize, usize) {
+    pub(in crate::apply) fn make_due(&mut self, context: &mut ApplyContext, ids: &[Token]) -> (usize, usize) {
         let most = usize::try_from(self.meta.settings.work_per_entry).unwrap_or(usize::MAX);
         let (mut assigned, mut left) = (0, 0);
         for id in ids {
@@ -159,7 +159,7 @@ impl State {
                 row.due_ms = self.meta.clock_ms;
                 self.put_garbage(row);
             }
-            if assigned < most && self.collect_one(turn, *id) {
+            if assigned < most && self.collect_one(context, *id) {
                 assigned += 1;
             } else {
                 left += 1;
@@ -170,7 +170,7 @@ impl State {
 
     /// Whether a retry must wait because space is short and earlier attempts of this job left garbage. Starts the
     /// deletion of that garbage.
-    pub(crate) fn frees_own_space(&mut self, turn: &mut ApplyContext, owner: Owner) -> bool {
+    pub(crate) fn frees_own_space(&mut self, context: &mut ApplyContext, owner: Owner) -> bool {
         let Owner::Job(id) = owner else { return false };
         let Some((txn, Some(target))) = self.jobs.get(&id).map(|job| (job.txn, job.target)) else { return false };
         if self.check_space(target, 1).is_ok() {
@@ -182,7 +182,7 @@ impl State {
         let own: Vec<Token> = own.map(|(_, id)| *id).filter(|id| !is_kept(id)).collect();
         let mut waits = false;
         for id in own {
-            self.collect_one(turn, id);
+            self.collect_one(context, id);
             let tried = self.garbage.get(&id).filter(|row| row.held.is_none()).map(|row| row.work.attempts);
             // Garbage that cannot be deleted must not block the work forever.
             waits |= tried.is_some_and(|tried| tried <= OWN_GARBAGE_TRIES_MAX);

@@ -31,7 +31,11 @@ impl State {
         self.index.lock_queues.is_held_exclusively(&Resource::Domain(domain))
     }
 
-    pub(in crate::apply) fn collect(&mut self, turn: &mut ApplyContext, garbage: &[Token]) -> Result<Reply, Refusal> {
+    pub(in crate::apply) fn collect(
+        &mut self,
+        context: &mut ApplyContext,
+        garbage: &[Token],
+    ) -> Result<Reply, Refusal> {
         if self.is_suspended() {
             return Ok(Reply::Collected(Vec::new()));
         }
@@ -39,7 +43,7 @@ impl State {
         let mut assigned = Vec::new();
         for id in garbage.iter().take(most) {
             // Members propose from views of different age, so skip items that are already assigned or not due.
-            if self.collect_one(turn, *id) {
+            if self.collect_one(context, *id) {
                 assigned.push(*id);
             }
         }
@@ -47,9 +51,9 @@ impl State {
     }
 
     /// Assigns the deletion if it is allowed and a worker is available.
-    pub(in crate::apply) fn collect_one(&mut self, turn: &mut ApplyContext, id: Token) -> bool {
+    pub(in crate::apply) fn collect_one(&mut self, context: &mut ApplyContext, id: Token) -> bool {
         let collectable = self.garbage.get(&id).is_some_and(|row| self.is_collectable(row));
-        if !collectable || !self.assign(turn, Owner::Deletion(id)) {
+        if !collectable || !self.assign(context, Owner::Deletion(id)) {
             return false;
         }
         self.mark_doomed(id);
@@ -58,13 +62,13 @@ impl State {
 
     /// A deleted domain's directory is removed in two attempts, so that storage always holds proof of its existence
     /// between the last file's deletion and the report. Returns true after the first attempt.
-    pub(in crate::apply) fn was_emptied(&mut self, turn: &mut ApplyContext, id: Token) -> bool {
+    pub(in crate::apply) fn was_emptied(&mut self, context: &mut ApplyContext, id: Token) -> bool {
         let emptied = |row: &&Garbage| row.is_deleted_domain() && !row.emptied;
         let Some(mut row) = self.garbage.get(&id).filter(emptied).cloned() else { return false };
         row.emptied = true;
         row.work.attempt = None;
         self.put_garbage(row);
-        self.collect_one(turn, id);
+        self.collect_one(context, id);
         true
     }
 

@@ -95,7 +95,7 @@ impl State {
 
     pub(in crate::apply) fn adopt_orphans(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         txn: &mut Txn,
         id: DomainId,
         orphans: &[Orphan],
@@ -119,7 +119,7 @@ impl State {
                 placement: orphan.txn.map(|_| orphan.token.placement(self.cluster_id())),
                 bytes: orphan.bytes,
                 ..Garbage::new(
-                    turn.next_token(self),
+                    context.next_token(self),
                     Kind::Orphan,
                     place,
                     orphan.token,

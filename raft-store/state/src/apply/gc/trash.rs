@@ -58,9 +58,14 @@ impl State {
     }
 
     /// Makes trash due; what a worker can delete now is assigned in this entry, the collectors take the rest.
-    pub(in crate::apply) fn purge_trash(&mut self, turn: &mut ApplyContext, txn: &mut Txn, ids: &[Token]) -> Outcome {
+    pub(in crate::apply) fn purge_trash(
+        &mut self,
+        context: &mut ApplyContext,
+        txn: &mut Txn,
+        ids: &[Token],
+    ) -> Outcome {
         let bytes = ids.iter().filter_map(|id| self.garbage.get(id)).map(|row| row.bytes).fold(0, u64::saturating_add);
-        let (assigned, _) = self.make_due(turn, ids);
+        let (assigned, _) = self.make_due(context, ids);
         self.note(
             txn,
             format!("deletions assigned: {assigned} of {}; those disks can no longer be restored", ids.len()),

@@ -23,7 +23,12 @@ const HOLD_REASON: &str =
 const HELD_BY: &str = "sdm";
 
 /// Makes the catalog follow a finished operation. `results` are those of the last stage.
-pub(super) fn commit(state: &mut State, turn: &mut ApplyContext, txn: &mut Txn, results: &[VolumeResult]) -> Outcome {
+pub(super) fn commit(
+    state: &mut State,
+    context: &mut ApplyContext,
+    txn: &mut Txn,
+    results: &[VolumeResult],
+) -> Outcome {
     let mut outcome = Outcome::default();
     let built = std::mem::take(&mut txn.built);
     let Some(form) = txn.spec.describe().live else { return outcome };
@@ -32,18 +37,18 @@ pub(super) fn commit(state: &mut State, turn: &mut ApplyContext, txn: &mut Txn, 
         LiveForm::Growth { disk, size } => {
             let leaf = state.chain(disk).last().map(|leaf| leaf.id);
             let grown: Vec<_> = results.iter().filter(|result| Some(result.volume) == leaf).cloned().collect();
-            outcome = state.commit_resize(turn, disk, Some(size), &grown);
+            outcome = state.commit_resize(context, disk, Some(size), &grown);
         }
         LiveForm::Move { disk, to } => {
             for built in built {
-                outcome = state.commit_move(turn, txn.id, built.token, disk, to, &built.volumes);
+                outcome = state.commit_move(context, txn.id, built.token, disk, to, &built.volumes);
                 outcome.bytes = built.volumes.iter().map(|row| row.file_size).fold(0, u64::saturating_add);
             }
         }
         LiveForm::Snapshot { .. } | LiveForm::Merge { .. } => {
             for built in built {
                 let Some(blueprint) = plan::live::blueprint(state, txn, &built.marker) else { continue };
-                outcome = state.put_built(turn, txn, &blueprint, built.token, &built.volumes);
+                outcome = state.put_built(context, txn, &blueprint, built.token, &built.volumes);
             }
         }
     }
@@ -51,13 +56,13 @@ pub(super) fn commit(state: &mut State, turn: &mut ApplyContext, txn: &mut Txn, 
 }
 
 /// Runs when a transaction is aborted in a stage after its builds.
-pub(super) fn undo(state: &mut State, turn: &mut ApplyContext, txn: &Txn, refusal: &Refusal) {
+pub(super) fn undo(state: &mut State, context: &mut ApplyContext, txn: &Txn, refusal: &Refusal) {
     hotplug::undo(state, txn);
-    state.project_after_abort(turn, txn, refusal);
+    state.project_after_abort(context, txn, refusal);
 }
 
 /// Records the sizes of the old chains, which an unfinished growth or block job may have changed.
-pub(super) fn follow_sizes(state: &mut State, turn: &mut ApplyContext, txn: &Txn, results: &[VolumeResult]) {
+pub(super) fn follow_sizes(state: &mut State, context: &mut ApplyContext, txn: &Txn, results: &[VolumeResult]) {
     for disk in txn.live().into_iter().flat_map(|live| &live.disks) {
         let Some(disk) = state.disks.get(disk).cloned() else { continue };
         for result in results.iter().filter(|result| disk.volumes.contains(&result.volume)) {
@@ -73,7 +78,7 @@ pub(super) fn follow_sizes(state: &mut State, turn: &mut ApplyContext, txn: &Txn
                 ..row
             });
             if grown.is_some() {
-                state.project(turn, disk.placement);
+                state.project(context, disk.placement);
             }
         }
     }
@@ -96,7 +101,7 @@ pub(super) fn hold_losers(state: &mut State, txn: &mut Txn, makers: &[Token]) {
 }
 
 /// Marks the leaves illegal if the transaction ends without a result although QEMU may have changed their chains.
-pub(super) fn bar_doubtful_disks(state: &mut State, turn: &mut ApplyContext, txn: &mut Txn) {
+pub(super) fn mark_doubtful_disks_illegal(state: &mut State, context: &mut ApplyContext, txn: &mut Txn) {
     for leaf in doubtful_leaves(state, txn) {
         let reason =
             format!("transaction {} ended without a result, so the chain may lack the guest's last writes", txn.id);
@@ -106,7 +111,7 @@ pub(super) fn bar_doubtful_disks(state: &mut State, turn: &mut ApplyContext, txn
         let placement =
             state.users_of(leaf.id).next().and_then(|disk| state.disks.get(&disk)).map(|disk| disk.placement);
         state.put_legality(leaf, false, HELD_BY, IllegalReason::Other(reason.into()));
-        placement.into_iter().for_each(|placement| state.project(turn, placement));
+        placement.into_iter().for_each(|placement| state.project(context, placement));
     }
 }
 

@@ -26,19 +26,19 @@ const REFUSALS_BEFORE_ANY_CALL: [Reason; 4] =
     [Reason::VmsDisabled, Reason::LibvirtTooOld, Reason::BlockJobActive, Reason::InvalidOrder];
 
 /// Records an abort. The worker cancels the stage if it still can, and its result decides.
-pub(in crate::apply) fn abort(state: &mut State, turn: &mut ApplyContext, mut txn: Txn, refusal: Refusal) {
+pub(in crate::apply) fn abort(state: &mut State, context: &mut ApplyContext, mut txn: Txn, refusal: Refusal) {
     let owner = State::work_owner(&txn);
     let (Some(stage), Some(mut work)) = (txn.live_stage(), state.work_of(owner).cloned()) else { return };
     let sent = work.attempts - u32::from(work.attempt.as_ref().is_some_and(|attempt| attempt.queued));
     if sent == 0 && stage.can_cancel() {
         merge::job_not_started(state, &mut txn);
-        return stages::unchanged(state, turn, txn, refusal);
+        return stages::unchanged(state, context, txn, refusal);
     }
-    if txn.ending.is_none() {
+    if txn.pending_abort.is_none() {
         let effect =
             if stage.can_cancel() { "the worker cancels the stage" } else { "the switch is complete or undone" };
         state.note(&mut txn, format!("abort deferred until {effect}: {refusal}"));
-        txn.ending = Some(refusal);
+        txn.pending_abort = Some(refusal);
         state.put_txn(txn);
         work.retry_at_ms = 0;
     }
@@ -46,24 +46,24 @@ pub(in crate::apply) fn abort(state: &mut State, turn: &mut ApplyContext, mut tx
         let is_due = work.retry_at_ms == 0;
         state.put_work(owner, Work { unassigned_since_ms: state.meta.clock_ms, ..work });
         if is_due {
-            state.assign(turn, owner);
+            state.assign(context, owner);
         }
     }
 }
 
 /// Handles a worker's refusal. Unless it shows that QEMU was never asked, another attempt must find out what happened.
-pub(in crate::apply) fn refused(state: &mut State, turn: &mut ApplyContext, mut txn: Txn, refusal: &Refusal) {
+pub(in crate::apply) fn refused(state: &mut State, context: &mut ApplyContext, mut txn: Txn, refusal: &Refusal) {
     let Some(stage) = txn.live_stage() else { return };
     let is_first = state.work_of(State::work_owner(&txn)).is_some_and(|work| !work.is_repeated());
     if stage.can_cancel() && is_first && refusal.is_any(&REFUSALS_BEFORE_ANY_CALL) {
         merge::job_not_started(state, &mut txn);
-        return stages::unchanged(state, turn, txn, refusal.clone());
+        return stages::unchanged(state, context, txn, refusal.clone());
     }
     let reason = refusal.reason.parse().ok();
     if stage.can_cancel() && !is_wait(stage, reason) {
-        txn.ending.get_or_insert_with(|| refusal.clone());
+        txn.pending_abort.get_or_insert_with(|| refusal.clone());
     }
-    repeat(state, turn, txn, reason, &refusal.to_string());
+    repeat(state, context, txn, reason, &refusal.to_string());
 }
 
 /// Whether a failure only means that the stage has to wait. A block job outlives libvirtd.
@@ -75,7 +75,7 @@ fn is_wait(stage: Stage, reason: Option<Reason>) -> bool {
 /// Closes the open attempt and schedules the next one. When the attempts are used up, the next one cancels the stage.
 pub(in crate::apply) fn repeat(
     state: &mut State,
-    turn: &mut ApplyContext,
+    context: &mut ApplyContext,
     mut txn: Txn,
     reason: Option<Reason>,
     error: &str,
@@ -84,7 +84,7 @@ pub(in crate::apply) fn repeat(
     let (Some(live), Some(mut work)) = (txn.live().cloned(), state.work_of(owner).cloned()) else { return };
     if !live.stage.needs_result() {
         state.put_txn(txn);
-        return state.attempt_failed_with(turn, owner, reason, error, true);
+        return state.attempt_failed_with(context, owner, reason, error, true);
     }
     let Some(failed) = work.attempt.take() else { return };
     let waits = is_wait(live.stage, reason);
@@ -96,7 +96,8 @@ pub(in crate::apply) fn repeat(
     {
         let message = format!("{} failed; last error: {error}", plural(work.attempts.into(), "attempt"));
         let hint = "fix the cause, then retry with a new request id";
-        txn.ending.get_or_insert_with(|| Refusal::new(Class::Aborted, Reason::AttemptsUsedUp, message).hint(hint));
+        txn.pending_abort
+            .get_or_insert_with(|| Refusal::new(Class::Aborted, Reason::AttemptsUsedUp, message).hint(hint));
     }
     let has_new_order = failed.settles != txn.is_cancelling() || live.is_after_run(&failed) != live.run_ended.is_some();
     let pause = match (has_new_order, waits) {
@@ -117,35 +118,35 @@ pub(in crate::apply) fn repeat(
     state.put_txn(txn);
     state.put_work(owner, work);
     if pause == 0 {
-        proceed(state, turn, id);
+        proceed(state, context, id);
     }
 }
 
 /// Continues a stage that has no open attempt.
-fn proceed(state: &mut State, turn: &mut ApplyContext, id: TxnId) {
+fn proceed(state: &mut State, context: &mut ApplyContext, id: TxnId) {
     let Some(mut txn) = state.txns.get(&id).cloned() else { return };
     let owner = State::work_owner(&txn);
     let ended = txn.live().filter(|live| live.run_ended.is_some());
     match ended.map(|live| (live.stage, stages::vm_stopped(&live.label()))) {
-        Some((Stage::Rollback | Stage::Plug, stopped)) => stages::abort_now(state, turn, txn, stopped),
-        Some((Stage::Relink, _)) => stages::commit(state, turn, txn, &[]),
-        Some((Stage::Pull | Stage::Commit, _)) => merge::settle_without_guest(state, turn, txn),
+        Some((Stage::Rollback | Stage::Plug, stopped)) => stages::abort_now(state, context, txn, stopped),
+        Some((Stage::Relink, _)) => stages::commit(state, context, txn, &[]),
+        Some((Stage::Pull | Stage::Commit, _)) => merge::settle_without_guest(state, context, txn),
         Some((Stage::Grow, _)) => {
             txn.progress = Progress::START;
             state.note(&mut txn, "continuing as the resize of a detached disk");
-            let ending = txn.ending.take();
+            let pending_abort = txn.pending_abort.take();
             state.put_txn(txn);
-            match ending {
-                Some(refusal) => state.abort(turn, id, refusal, false),
-                None => _ = state.assign(turn, owner),
+            match pending_abort {
+                Some(refusal) => state.abort(context, id, refusal, false),
+                None => _ = state.assign(context, owner),
             }
         }
-        _ => _ = state.assign(turn, owner),
+        _ => _ = state.assign(context, owner),
     }
 }
 
 /// Settles the transactions of a VM whose QEMU is gone. Call it after the run and its attachments are removed.
-pub(crate) fn run_ended(state: &mut State, turn: &mut ApplyContext, vm: Uuid) {
+pub(crate) fn run_ended(state: &mut State, context: &mut ApplyContext, vm: Uuid) {
     let is_of_run = |txn: &&Txn| txn.live().is_some_and(|live| live.vm == vm && live.run_ended.is_none());
     let ids: Vec<TxnId> = state.open_txns_from(0).filter(is_of_run).map(|txn| txn.id).collect();
     for id in ids {
@@ -162,31 +163,31 @@ pub(crate) fn run_ended(state: &mut State, turn: &mut ApplyContext, vm: Uuid) {
         }
         let is_host_live = state.workers.get(&live.worker).is_some_and(|host| host.is_live());
         match (live.stage, &work.attempt) {
-            (Stage::Build, _) => state.abort(turn, id, stages::vm_stopped(&live.label()), true),
-            (Stage::Stop | Stage::Unplug, _) => stages::commit(state, turn, txn, &[]),
+            (Stage::Build, _) => state.abort(context, id, stages::vm_stopped(&live.label()), true),
+            (Stage::Stop | Stage::Unplug, _) => stages::commit(state, context, txn, &[]),
             // Its result may still arrive.
             (_, Some(attempt)) if is_host_live && !attempt.queued => {}
             // The attempt acts only through QEMU, so the proof that QEMU is gone also fences it.
             (_, Some(attempt)) => {
                 let error = format!("attempt {} ended with the run", attempt.token);
-                repeat(state, turn, txn, Some(Reason::VmNotRunning), &error);
+                repeat(state, context, txn, Some(Reason::VmNotRunning), &error);
             }
             (_, None) => {
                 state.put_work(
                     owner,
                     Work { pinned: None, retry_at_ms: 0, unassigned_since_ms: state.meta.clock_ms, ..work },
                 );
-                proceed(state, turn, id);
+                proceed(state, context, id);
             }
         }
     }
 }
 
 /// Ends a transaction whose run has ended and for which no worker can report a result. All its files are kept.
-pub(in crate::apply) fn give_up(state: &mut State, turn: &mut ApplyContext, mut txn: Txn, refusal: Refusal) {
+pub(in crate::apply) fn give_up(state: &mut State, context: &mut ApplyContext, mut txn: Txn, refusal: Refusal) {
     let Some(live) = txn.progress.live_mut() else { return };
     live.holds_loser = true;
-    effects::bar_doubtful_disks(state, turn, &mut txn);
-    txn.ending = None;
-    stages::abort_now(state, turn, txn, refusal);
+    effects::mark_doubtful_disks_illegal(state, context, &mut txn);
+    txn.pending_abort = None;
+    stages::abort_now(state, context, txn, refusal);
 }

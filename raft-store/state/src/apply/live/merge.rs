@@ -46,17 +46,17 @@ pub(super) fn job_not_started(state: &mut State, txn: &mut Txn) {
 
 /// Changes to the other way of merging if the worker has refused this one for what it would lose. Returns whether it
 /// did; the transaction must then build again. Only a worker can see bitmaps and internal snapshots.
-pub(super) fn change_method(state: &mut State, turn: &mut ApplyContext, txn: &mut Txn, cause: &Refusal) -> bool {
+pub(super) fn change_method(state: &mut State, context: &mut ApplyContext, txn: &mut Txn, cause: &Refusal) -> bool {
     let Spec::DeleteSnapshot { in_place, .. } = txn.spec else { return false };
     let applies =
-        state.meta.feature_level >= LEVEL_9 && cause.reason == Reason::Qcow2Unsupported && txn.ending.is_none();
+        state.meta.feature_level >= LEVEL_9 && cause.reason == Reason::Qcow2Unsupported && txn.pending_abort.is_none();
     let other = Merge::of(state, txn).filter(|_| applies).and_then(|merge| merge.alternative(state, in_place));
     let (Some(other), Some(live)) = (other, txn.progress.live_mut().filter(|live| live.run_ended.is_none())) else {
         return false;
     };
     live.operation = other.operation();
     let text = format!("merging by a {} instead: {}", if other.commits { "commit" } else { "pull" }, cause.message);
-    state.discard_built(turn, txn, &text);
+    state.discard_built(context, txn, &text);
     state.note(txn, text);
     true
 }
@@ -76,7 +76,7 @@ pub(super) fn with_remnant_hint(state: &State, txn: &Txn, refusal: Refusal) -> R
 
 /// Continues the block job of a run that has ended as a step, in which a worker restores the old backing name. Only a
 /// step can hold the volume's lease.
-pub(super) fn settle_without_guest(state: &mut State, turn: &mut ApplyContext, mut txn: Txn) {
+pub(super) fn settle_without_guest(state: &mut State, context: &mut ApplyContext, mut txn: Txn) {
     let owner = Owner::Step(txn.id);
     if let Some(job) = txn.job.take() {
         // The step inherits the count of attempts, which says that QEMU may have been asked.
@@ -84,5 +84,5 @@ pub(super) fn settle_without_guest(state: &mut State, turn: &mut ApplyContext, m
         state.remove_job(job);
         state.put_txn(txn);
     }
-    state.assign(turn, owner);
+    state.assign(context, owner);
 }

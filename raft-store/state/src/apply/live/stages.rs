@@ -7,7 +7,7 @@ use crate::apply::ApplyContext;
 use crate::apply::vm::hotplug;
 use crate::feature_level::LEVEL_9;
 use crate::plan;
-use crate::plan::blueprint::From;
+use crate::plan::blueprint::LayerSource;
 use crate::state::State;
 use crate::tables::txn::Built;
 use crate::tables::txn::Phase;
@@ -23,14 +23,14 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
 /// Starts the first stage.
-pub(in crate::apply) fn begin(state: &mut State, turn: &mut ApplyContext, mut txn: Txn) {
+pub(in crate::apply) fn begin(state: &mut State, context: &mut ApplyContext, mut txn: Txn) {
     let Some(live) = txn.live().cloned() else { return };
     state.note(&mut txn, format!("VM {} runs on host {}", live.label(), state.worker_label(live.worker)));
-    hotplug::begin(state, turn, &txn);
-    enter(state, turn, txn, live.stage);
+    hotplug::begin(state, context, &txn);
+    enter(state, context, txn, live.stage);
 }
 
-fn enter(state: &mut State, turn: &mut ApplyContext, mut txn: Txn, stage: Stage) {
+fn enter(state: &mut State, context: &mut ApplyContext, mut txn: Txn, stage: Stage) {
     if let Some(job) = txn.job.take() {
         state.remove_job(job);
     }
@@ -42,13 +42,13 @@ fn enter(state: &mut State, turn: &mut ApplyContext, mut txn: Txn, stage: Stage)
     if stage == live.operation.action() {
         merge::before_job(state, &mut txn);
     }
-    state.start_stage(turn, txn);
+    state.start_stage(context, txn);
 }
 
 /// Records a finished build, and starts the next one or the action.
 pub(in crate::apply) fn built(
     state: &mut State,
-    turn: &mut ApplyContext,
+    context: &mut ApplyContext,
     mut txn: Txn,
     attempt: &Attempt,
     results: &[VolumeResult],
@@ -60,7 +60,7 @@ pub(in crate::apply) fn built(
     };
     // QEMU writes the other volumes, so their checksums would be wrong.
     let kept = blueprint.layers.iter().zip(results).map(|(layer, result)| match layer.from {
-        From::Bytes(_) => result.clone(),
+        LayerSource::Bytes(_) => result.clone(),
         _ => VolumeResult { blake3: None, digest: None, ..result.clone() },
     });
     let placement = attempt.token.placement(state.cluster_id());
@@ -71,20 +71,20 @@ pub(in crate::apply) fn built(
         marker,
         volumes: kept.collect(),
     });
-    let copied = blueprint.layers.iter().filter(|layer| matches!(layer.from, From::Bytes(_)));
+    let copied = blueprint.layers.iter().filter(|layer| matches!(layer.from, LayerSource::Bytes(_)));
     live.done_bytes = copied.map(|layer| layer.volume.file_size).fold(0, u64::saturating_add);
     let next = if txn.built.len() < live.disks.len() { Stage::Build } else { live.operation.action() };
     state.note(
         &mut txn,
         format!("attempt {} ({}) built {placement}; next stage: {next:?}", attempt.number, attempt.token),
     );
-    enter(state, turn, txn, next);
+    enter(state, context, txn, next);
 }
 
 /// Applies a worker's result.
 pub(in crate::apply) fn reported(
     state: &mut State,
-    turn: &mut ApplyContext,
+    context: &mut ApplyContext,
     mut txn: Txn,
     attempt: &Attempt,
     result: &LiveResult,
@@ -113,37 +113,37 @@ pub(in crate::apply) fn reported(
     }
     match outcome {
         LiveOutcome::Unknown(cause) => {
-            interruptions::repeat(state, turn, txn, cause.reason.parse().ok(), &cause.to_string())
+            interruptions::repeat(state, context, txn, cause.reason.parse().ok(), &cause.to_string())
         }
         LiveOutcome::Unchanged(cause) => {
-            effects::follow_sizes(state, turn, &txn, &result.volumes);
+            effects::follow_sizes(state, context, &txn, &result.volumes);
             if result.untouched {
                 merge::job_not_started(state, &mut txn);
-                if merge::change_method(state, turn, &mut txn, &cause) {
-                    return enter(state, turn, txn, Stage::Build);
+                if merge::change_method(state, context, &mut txn, &cause) {
+                    return enter(state, context, txn, Stage::Build);
                 }
             }
-            unchanged(state, turn, txn, cause);
+            unchanged(state, context, txn, cause);
         }
         // An attempt that was told to cancel reports this only if QEMU has switched already.
-        LiveOutcome::Ready if txn.ending.is_some() && !attempt.settles => {
-            interruptions::repeat(state, turn, txn, None, "the block job is ready, but an abort is pending");
+        LiveOutcome::Ready if txn.pending_abort.is_some() && !attempt.settles => {
+            interruptions::repeat(state, context, txn, None, "the block job is ready, but an abort is pending");
         }
         LiveOutcome::Ready => {
             state.note(&mut txn, "the block job is ready; an abort can no longer prevent the switch");
-            enter(state, turn, txn, Stage::Switch);
+            enter(state, context, txn, Stage::Switch);
         }
         // The command returns only when the VM's disks are free again.
         LiveOutcome::Applied if stage == Stage::Stop => {
             interruptions::repeat(
                 state,
-                turn,
+                context,
                 txn,
                 None,
                 "the VM has stopped, but its host has not yet reported the end of the run",
             );
         }
-        LiveOutcome::Applied if stage == Stage::Rollback => abort_now(state, turn, txn, vm_stopped("")),
+        LiveOutcome::Applied if stage == Stage::Rollback => abort_now(state, context, txn, vm_stopped("")),
         LiveOutcome::Applied => {
             keep_sizes(&mut txn, &result.volumes);
             if stage == Stage::Snapshot {
@@ -153,9 +153,9 @@ pub(in crate::apply) fn reported(
             let has_run = txn.live().is_some_and(|live| live.run_ended.is_none());
             if operation.is_merge() && stage != Stage::Relink && has_run {
                 state.note(&mut txn, "QEMU has merged the volumes");
-                return enter(state, turn, txn, Stage::Relink);
+                return enter(state, context, txn, Stage::Relink);
             }
-            commit(state, turn, txn, &result.volumes);
+            commit(state, context, txn, &result.volumes);
         }
     }
 }
@@ -190,47 +190,47 @@ fn keep_sizes(txn: &mut Txn, results: &[VolumeResult]) {
 }
 
 /// The old chains apply. The transaction is aborted, once no link leads to a built placement instead of an old one.
-pub(super) fn unchanged(state: &mut State, turn: &mut ApplyContext, mut txn: Txn, cause: Refusal) {
+pub(super) fn unchanged(state: &mut State, context: &mut ApplyContext, mut txn: Txn, cause: Refusal) {
     let Some(live) = txn.live().filter(|live| live.stage == Stage::Snapshot && live.run_ended.is_none()) else {
-        return abort_now(state, turn, txn, cause);
+        return abort_now(state, context, txn, cause);
     };
     let text = format!("VM {} still uses its old chains; moving the links back", live.label());
     state.note(&mut txn, text);
-    txn.ending.get_or_insert(cause);
-    enter(state, turn, txn, Stage::Rollback);
+    txn.pending_abort.get_or_insert(cause);
+    enter(state, context, txn, Stage::Rollback);
 }
 
 /// Ends the transaction with its pending abort, or else with `cause`. QEMU must not use a built placement, unless
 /// `holds_loser` is set.
-pub(super) fn abort_now(state: &mut State, turn: &mut ApplyContext, mut txn: Txn, cause: Refusal) {
-    let refusal = txn.ending.take().unwrap_or(cause);
+pub(super) fn abort_now(state: &mut State, context: &mut ApplyContext, mut txn: Txn, cause: Refusal) {
+    let refusal = txn.pending_abort.take().unwrap_or(cause);
     let refusal = merge::with_remnant_hint(state, &txn, refusal);
     state.note(&mut txn, format!("aborted: {refusal}"));
     let built: Vec<_> = txn.built.iter().map(|built| built.token).collect();
     let evidence = format!("transaction {} was aborted: {}", txn.id, refusal.message);
-    state.discard_built(turn, &mut txn, &evidence);
+    state.discard_built(context, &mut txn, &evidence);
     effects::hold_losers(state, &mut txn, &built);
-    effects::undo(state, turn, &txn, &refusal);
-    end(state, turn, txn, Phase::Aborted(refusal));
+    effects::undo(state, context, &txn, &refusal);
+    end(state, context, txn, Phase::Aborted(refusal));
 }
 
 /// The catalog follows QEMU, so nothing is checked that could refuse the commit.
-pub(super) fn commit(state: &mut State, turn: &mut ApplyContext, mut txn: Txn, results: &[VolumeResult]) {
+pub(super) fn commit(state: &mut State, context: &mut ApplyContext, mut txn: Txn, results: &[VolumeResult]) {
     let Some(live) = txn.live().cloned() else { return };
     let placements = live.disks.iter().filter_map(|disk| state.placements.get(&state.disks.get(disk)?.placement));
     let old: Vec<_> = placements.map(|placement| placement.token).collect();
-    let mut outcome = effects::commit(state, turn, &mut txn, results);
+    let mut outcome = effects::commit(state, context, &mut txn, results);
     outcome.bytes = outcome.bytes.max(live.done_bytes);
     effects::hold_losers(state, &mut txn, &old);
-    let late = txn.ending.as_ref().filter(|_| live.operation != Operation::Stop);
+    let late = txn.pending_abort.as_ref().filter(|_| live.operation != Operation::Stop);
     let late = late.map(|refusal| format!("; the abort came too late ({})", refusal.message)).unwrap_or_default();
     state.note(&mut txn, format!("committed{late}"));
-    end(state, turn, txn, Phase::Committed(outcome));
+    end(state, context, txn, Phase::Committed(outcome));
 }
 
-fn end(state: &mut State, turn: &mut ApplyContext, mut txn: Txn, phase: Phase) {
+fn end(state: &mut State, context: &mut ApplyContext, mut txn: Txn, phase: Phase) {
     if let Some(step) = &mut txn.step {
         step.attempt = None;
     }
-    state.end(turn, txn, phase);
+    state.end(context, txn, phase);
 }

@@ -73,12 +73,12 @@ impl State {
 
     pub(in crate::apply) fn release_lock_of(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         session: SessionRef,
         lock: u64,
     ) -> Result<Reply, Refusal> {
         self.check_release(lock, Some(session))?;
-        self.release_or_transfer(turn, lock);
+        self.release_or_transfer(context, lock);
         Ok(Reply::Done)
     }
 
@@ -207,7 +207,7 @@ impl State {
 
     pub(in crate::apply) fn break_lock(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         order: &BreakLock,
     ) -> Result<Reply, Refusal> {
         if order.reason.trim().is_empty() {
@@ -233,7 +233,7 @@ impl State {
                     session.broken.drain(..excess);
                     self.put_session(session);
                 }
-                self.release(turn, lock.id);
+                self.release(context, lock.id);
             }
             LockOwner::Txn(id) => {
                 let message = format!("its lock {} was broken by {by}: {}", lock.id, order.reason);
@@ -243,9 +243,9 @@ impl State {
                     self.put_work(Owner::Step(id), Work { must_take_lease: false, ..work });
                 }
                 if self.txns.get(&id).is_some_and(|txn| txn.is_irreversible() || txn.needs_result()) {
-                    self.abort_without_fencing(turn, id, refusal);
+                    self.abort_without_fencing(context, id, refusal);
                 } else {
-                    self.abort(turn, id, refusal, true);
+                    self.abort(context, id, refusal, true);
                 }
             }
         }
@@ -253,10 +253,10 @@ impl State {
     }
 
     /// Releases a session's lock set. If a transaction runs under it, that transaction inherits it instead.
-    pub(in crate::apply) fn release_or_transfer(&mut self, turn: &mut ApplyContext, id: u64) {
+    pub(in crate::apply) fn release_or_transfer(&mut self, context: &mut ApplyContext, id: u64) {
         let Some(lock) = self.locks.get(&id) else { return };
         let Some(txn) = lock.txn.and_then(|txn| self.txns.get(&txn)).cloned() else {
-            return self.release(turn, id);
+            return self.release(context, id);
         };
         let passed = LockSet { owner: LockOwner::Txn(txn.id), txn: None, why: txn.summary.clone(), ..lock.clone() };
         self.put_lock(passed);
@@ -264,10 +264,10 @@ impl State {
     }
 
     /// Releases a finished transaction's own lock set. A session's lock set stays held.
-    pub(crate) fn give_back(&mut self, turn: &mut ApplyContext, lock: u64) {
+    pub(crate) fn give_back(&mut self, context: &mut ApplyContext, lock: u64) {
         match self.locks.get(&lock).cloned() {
             Some(held) if matches!(held.owner, LockOwner::Session(_)) => self.put_lock(LockSet { txn: None, ..held }),
-            _ => self.release(turn, lock),
+            _ => self.release(context, lock),
         }
     }
 }

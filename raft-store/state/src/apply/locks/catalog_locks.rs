@@ -86,7 +86,7 @@ impl State {
     }
 
     /// Completes a session's wait. The request is refused if its resources changed in the meantime.
-    pub(in crate::apply) fn granted_to_session(&mut self, turn: &mut ApplyContext, lock: u64, session: u64) {
+    pub(in crate::apply) fn granted_to_session(&mut self, context: &mut ApplyContext, lock: u64, session: u64) {
         let Some(held) = self.locks.get(&lock) else { return };
         let Err(cause) = self.check_session_set(held) else { return };
         let message = format!("the state changed during the wait for locks: {}", cause.message);
@@ -98,7 +98,7 @@ impl State {
             row.last_reply = Some(Reply::Refused(refusal));
             self.put_session(row);
         }
-        self.release(turn, lock);
+        self.release(context, lock);
     }
 
     /// The session's lock set under which a transaction that needs `locks` runs. `None` if the transaction takes its
@@ -164,7 +164,7 @@ impl State {
     /// Checks that the transaction's token is still valid. The client may have lost its lock to another while the
     /// transaction waited. A lock that passed to a transaction stays valid, because no other client has taken it.
     pub(in crate::apply) fn check_token_valid(&self, txn: &Txn) -> Result<(), Refusal> {
-        let (Some(token), Some(id)) = (txn.under, txn.vouched_by) else { return Ok(()) };
+        let (Some(token), Some(id)) = (txn.client_lock, txn.vouched_by) else { return Ok(()) };
         let lock = self.locks.get(&id);
         if lock.and_then(|lock| lock.granted).is_some_and(|granted| granted.token == token) {
             return Ok(());

@@ -44,7 +44,7 @@ impl State {
 
     pub(in crate::apply) fn open_session(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         open: &OpenSession,
     ) -> Result<Reply, Refusal> {
         let known = self.index.nonces.get(open.nonce.as_str()).and_then(|id| self.sessions.get(id));
@@ -60,7 +60,7 @@ impl State {
         let holder = match &open.owner {
             SessionOwner::Client(label) => Holder::Client(label.clone()),
             SessionOwner::Worker(identity) => {
-                self.admit_worker(turn, identity)?;
+                self.admit_worker(context, identity)?;
                 Holder::Worker(identity.id)
             }
         };
@@ -84,7 +84,7 @@ impl State {
 
     /// Marks the worker live. An earlier session from the same data directory ends, because the directory's lock proves
     /// that its process has exited.
-    fn admit_worker(&mut self, turn: &mut ApplyContext, identity: &WorkerIdentity) -> Result<(), Refusal> {
+    fn admit_worker(&mut self, context: &mut ApplyContext, identity: &WorkerIdentity) -> Result<(), Refusal> {
         let clash = self.workers.values().filter(|other| other.is_live()).find(|other| {
             let same_name = other.identity.name == identity.name && other.identity.id != identity.id;
             let copied_dir = other.identity.id == identity.id && other.identity.machine_id != identity.machine_id;
@@ -108,9 +108,9 @@ impl State {
             Some(old) => self.refuse_moved(old, identity)?,
         }
         if let Some(session) = known.as_ref().and_then(|worker| worker.session) {
-            self.end_session(turn, session, "its process was replaced");
+            self.end_session(context, session, "its process was replaced");
         }
-        self.welcome(turn, identity, known.as_ref());
+        self.welcome(context, identity, known.as_ref());
         Ok(())
     }
 
@@ -134,30 +134,30 @@ impl State {
 
     pub(in crate::apply) fn close_session(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         session: SessionRef,
     ) -> Result<Reply, Refusal> {
         // Closing is idempotent.
         if self.live_session(session).is_ok() {
-            self.end_session(turn, session.id, CLOSED);
+            self.end_session(context, session.id, CLOSED);
         }
         Ok(Reply::Done)
     }
 
     pub(in crate::apply) fn expire_sessions(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         sessions: &[SessionRef],
     ) -> Result<Reply, Refusal> {
         for session in sessions {
             if self.live_session(*session).is_ok() {
-                self.end_session(turn, session.id, "its session expired");
+                self.end_session(context, session.id, "its session expired");
             }
         }
         Ok(Reply::Done)
     }
 
-    pub(in crate::apply) fn end_session(&mut self, turn: &mut ApplyContext, id: u64, why: &str) {
+    pub(in crate::apply) fn end_session(&mut self, context: &mut ApplyContext, id: u64, why: &str) {
         let Some(session) = self.sessions.get(&id).cloned() else { return };
         self.remove_session(id);
         let owned = self.index.session_locks.get(&id).cloned().unwrap_or_default();
@@ -167,11 +167,11 @@ impl State {
             self.tell_session_lost(id, label, why);
         }
         for lock in owned.iter() {
-            self.release_or_transfer(turn, lock);
+            self.release_or_transfer(context, lock);
         }
         self.leave_attachments(id);
         if let Holder::Worker(worker) = session.holder {
-            self.lose_worker(turn, worker, why);
+            self.lose_worker(context, worker, why);
         }
     }
 
@@ -189,7 +189,7 @@ impl State {
         }
     }
 
-    fn lose_worker(&mut self, turn: &mut ApplyContext, id: WorkerId, why: &str) {
+    fn lose_worker(&mut self, context: &mut ApplyContext, id: WorkerId, why: &str) {
         let Some(mut worker) = self.workers.get(&id).cloned() else { return };
         let name = worker.identity.name.clone();
         let session = worker.session.unwrap_or_default();
@@ -201,7 +201,7 @@ impl State {
         record_leases(self, id);
         report_interrupted(self, id);
         self.put_worker(worker);
-        turn.workers_changed = true;
+        context.workers_changed = true;
         let attempts: Vec<_> = self.attempts_of(id).collect();
         for (token, owner) in attempts {
             if self.writes_in_place(owner) && !failpoint::skips("plant.reassign-unfenced") {
@@ -209,25 +209,25 @@ impl State {
                 continue;
             }
             self.leave_late_writer(owner);
-            self.attempt_failed(turn, owner, &format!("worker {name} is lost: {why} (attempt {token})"), true);
+            self.attempt_failed(context, owner, &format!("worker {name} is lost: {why} (attempt {token})"), true);
         }
     }
 
     pub(in crate::apply) fn acquire_locks(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         acquire: &AcquireLocks,
     ) -> Result<Reply, Refusal> {
         if let Some(reply) = self.repeated(acquire.session, acquire.sequence)? {
             return Ok(reply);
         }
         self.client_of(acquire.session)?;
-        let reply = self.acquire_new(turn, acquire).unwrap_or_else(Reply::Refused);
+        let reply = self.acquire_new(context, acquire).unwrap_or_else(Reply::Refused);
         self.remember(acquire.session, acquire.sequence, &reply);
         Ok(reply)
     }
 
-    fn acquire_new(&mut self, turn: &mut ApplyContext, acquire: &AcquireLocks) -> Result<Reply, Refusal> {
+    fn acquire_new(&mut self, context: &mut ApplyContext, acquire: &AcquireLocks) -> Result<Reply, Refusal> {
         // The token's epoch is not final until the storage has been reconciled.
         self.refuse_suspended()?;
         let settings = &self.meta.settings;
@@ -261,7 +261,7 @@ impl State {
         };
         let blockers = self.lock_blockers(&asked);
         if blockers.is_empty() {
-            let token = turn.next_token(self);
+            let token = context.next_token(self);
             let granted = Some(Granted { token, at_ms: self.meta.clock_ms });
             let id = asked.id;
             self.put_lock(LockSet { granted, ..asked });
@@ -284,7 +284,7 @@ impl State {
 
     pub(in crate::apply) fn release_locks(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         session: SessionRef,
         sequence: u64,
         lock: u64,
@@ -296,7 +296,7 @@ impl State {
         let own = self.locks.get(&lock).is_some_and(|held| held.owner == LockOwner::Session(session.id));
         let broken = self.sessions.get(&session.id).and_then(|row| row.broken.iter().find(|gone| gone.lock == lock));
         let reply = if own {
-            self.release_or_transfer(turn, lock);
+            self.release_or_transfer(context, lock);
             Reply::Done
         } else if let Some(broken) = broken {
             let message = format!("lock {lock} was broken by {}: {}", broken.by, broken.reason);

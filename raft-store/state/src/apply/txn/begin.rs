@@ -14,8 +14,8 @@ use crate::plan::handback::check_worker_release;
 use crate::plan::live;
 use crate::plan::snapshot_ids::with_snapshot_volume;
 use crate::plan::throttle::check_limit;
-use crate::plan::work_kind::JobShape;
-use crate::plan::work_kind::Shape;
+use crate::plan::work_kind::JobPlan;
+use crate::plan::work_kind::WorkKind;
 use crate::reply::Reply;
 use crate::special_operations;
 use crate::state::State;
@@ -43,7 +43,7 @@ use sdm_proto::request_id::issued_at_ms;
 const NEW_ID: &str = "repeat it under a new request id (sdm request-id)";
 
 impl State {
-    pub(in crate::apply) fn begin(&mut self, turn: &mut ApplyContext, begin: &Begin) -> Result<Reply, Refusal> {
+    pub(in crate::apply) fn begin(&mut self, context: &mut ApplyContext, begin: &Begin) -> Result<Reply, Refusal> {
         if let Some(known) = self.txns.get(&begin.id) {
             return if known.request_hash == begin.request_hash {
                 Ok(Reply::Txn(begin.id))
@@ -63,9 +63,9 @@ impl State {
         // The lock that the transaction runs under does not block it.
         let own_lock = begin.under.and_then(|under| self.lock_of_token(&under).ok()).map(|lock| lock.id);
         match self.plan_admitted(&begin.spec, own_lock) {
-            Ok(plan) => self.ask_for_locks(turn, txn, plan, begin),
+            Ok(plan) => self.ask_for_locks(context, txn, plan, begin),
             Err(refusal) => {
-                self.refuse(turn, txn, refusal);
+                self.refuse(context, txn, refusal);
             }
         }
         Ok(Reply::Txn(begin.id))
@@ -136,12 +136,12 @@ impl State {
             earlier_placement: None,
             adopted_orphans: None,
             history: Vec::new(),
-            under: None,
+            client_lock: None,
             vouched_by: None,
             progress: Progress::START,
             built: Vec::new(),
             fencing: None,
-            ending: None,
+            pending_abort: None,
 
             inheritance: inheritance(self, &begin.spec),
             paused: false,
@@ -150,13 +150,13 @@ impl State {
         }
     }
 
-    fn ask_for_locks(&mut self, turn: &mut ApplyContext, mut txn: Txn, plan: Plan, begin: &Begin) {
+    fn ask_for_locks(&mut self, context: &mut ApplyContext, mut txn: Txn, plan: Plan, begin: &Begin) {
         txn.summary = plan.summary.into();
         txn.objects = plan.objects;
         match begin.under.map(|under| (under.token, self.lock_under(&under, &plan.locks))) {
             None => {}
             Some((token, Ok(None))) => {
-                txn.under = Some(token);
+                txn.client_lock = Some(token);
                 txn.vouched_by = begin.under.and_then(|under| self.lock_of_token(&under).ok()).map(|lock| lock.id);
             }
             Some((token, Ok(Some(lock)))) => {
@@ -164,11 +164,11 @@ impl State {
                     self.put_lock(LockSet { txn: Some(txn.id), ..held });
                 }
                 txn.lock = Some(lock);
-                txn.under = Some(token);
-                return self.start(turn, txn);
+                txn.client_lock = Some(token);
+                return self.start(context, txn);
             }
             Some((_, Err(refusal))) => {
-                return self.refuse(turn, txn, refusal);
+                return self.refuse(context, txn, refusal);
             }
         }
         let asked = LockSet {
@@ -185,17 +185,17 @@ impl State {
         if let Spec::Domain(DomainChange::Forget { domain }) = txn.spec {
             blockers = self.lock_blockers_except(&asked, &self.ending_with_domain(domain));
             if blockers.is_empty() {
-                self.end_with_domain(turn, domain);
+                self.end_with_domain(context, domain);
             }
         }
         if blockers.is_empty() {
-            let granted = Some(Granted { token: turn.next_token(self), at_ms: self.meta.clock_ms });
+            let granted = Some(Granted { token: context.next_token(self), at_ms: self.meta.clock_ms });
             txn.lock = Some(asked.id);
             self.put_lock(LockSet { granted, ..asked });
-            self.start(turn, txn);
+            self.start(context, txn);
         } else if begin.lock_wait_ms == 0 {
             let refusal = self.locked_refusal(&txn.summary.to_string(), &blockers);
-            self.refuse(turn, txn, refusal);
+            self.refuse(context, txn, refusal);
         } else {
             let text = format!("waits for {}", self.describe_locks(&blockers));
             self.note(&mut txn, text);
@@ -265,7 +265,7 @@ impl State {
 
     /// Creates the marker, the reservation and the work once the locks are held. The checks run again, because the
     /// state may have changed during the wait.
-    fn start(&mut self, turn: &mut ApplyContext, mut txn: Txn) {
+    fn start(&mut self, context: &mut ApplyContext, mut txn: Txn) {
         txn.phase = Phase::Running;
         if let Ok(Some(spec)) = with_snapshot_volume(self, &txn.spec) {
             txn.spec = spec;
@@ -274,7 +274,7 @@ impl State {
         txn.progress = live::live_of(self, &txn.spec).map_or(Progress::START, |live| Progress::Live(Box::new(live)));
         if let Err(refusal) = self.check_start(&txn) {
             (txn.marker, txn.progress) = (None, Progress::START);
-            return self.refuse(turn, txn, refusal);
+            return self.refuse(context, txn, refusal);
         }
         self.note(&mut txn, "locks granted");
         // Other changes of a disk replace its placement.
@@ -283,44 +283,44 @@ impl State {
             forget_saves(self, disk);
         }
         if txn.live().is_some() {
-            return stages::begin(self, turn, txn);
+            return stages::begin(self, context, txn);
         }
         match txn.spec.clone() {
-            Spec::DeleteDisk { disk } => self.commit_delete(turn, txn, disk),
-            Spec::Garbage(order) => self.commit_garbage_order(turn, txn, order),
-            Spec::Domain(change) => self.start_domain_change(turn, txn, &change),
-            Spec::Attachment(change) => self.commit_attachment(turn, txn, &change),
-            Spec::ChangeSetting { key, value } => self.commit_setting(turn, txn, &key, value),
-            Spec::Worker(change) => self.commit_worker_change(turn, txn, &change),
-            Spec::Throttle(change) => self.commit_throttle(turn, txn, &change),
+            Spec::DeleteDisk { disk } => self.commit_delete(context, txn, disk),
+            Spec::Garbage(order) => self.commit_garbage_order(context, txn, order),
+            Spec::Domain(change) => self.start_domain_change(context, txn, &change),
+            Spec::Attachment(change) => self.commit_attachment(context, txn, &change),
+            Spec::ChangeSetting { key, value } => self.commit_setting(context, txn, &key, value),
+            Spec::Worker(change) => self.commit_worker_change(context, txn, &change),
+            Spec::Throttle(change) => self.commit_throttle(context, txn, &change),
             Spec::RenameDisk { .. }
             | Spec::DescribeDisk { .. }
             | Spec::LabelDisk { .. }
             | Spec::SetVolumeLegality { .. }
             | Spec::ResolveDisk { .. }
-            | Spec::RepairProjection { .. } => self.commit_metadata_change(turn, txn),
-            Spec::FlattenDisk { disk } if self.flattens_nothing(&txn) => self.commit_unchanged(turn, txn, disk),
+            | Spec::RepairProjection { .. } => self.commit_metadata_change(context, txn),
+            Spec::FlattenDisk { disk } if self.flattens_nothing(&txn) => self.commit_unchanged(context, txn, disk),
             blueprint_operations!() | special_operations!() => {
                 txn.progress = first_preparation(self, &txn).map_or(Progress::START, Progress::Preparing);
-                self.start_stage(turn, txn);
+                self.start_stage(context, txn);
             }
         }
     }
 
     /// Starts the work of the transaction's current stage. The marker must already be set.
-    pub(in crate::apply) fn start_stage(&mut self, turn: &mut ApplyContext, txn: Txn) {
-        match self.shape(&txn) {
-            Shape::Job(shape) => self.start_job(turn, txn, shape),
-            Shape::InPlace { .. } if txn.live().is_some() => self.start_step(turn, txn),
-            Shape::InPlace { .. } => {
+    pub(in crate::apply) fn start_stage(&mut self, context: &mut ApplyContext, txn: Txn) {
+        match self.work_kind(&txn) {
+            WorkKind::Job(job_plan) => self.start_job(context, txn, job_plan),
+            WorkKind::InPlace { .. } if txn.live().is_some() => self.start_step(context, txn),
+            WorkKind::InPlace { .. } => {
                 self.forget_hash_of_written(&txn);
-                self.start_step(turn, txn);
+                self.start_step(context, txn);
             }
-            Shape::Anywhere | Shape::AtPath { .. } | Shape::Step { .. } => self.start_step(turn, txn),
-            Shape::Instant => {
+            WorkKind::Anywhere | WorkKind::AtPath { .. } | WorkKind::Step { .. } => self.start_step(context, txn),
+            WorkKind::Instant => {
                 let message = format!("{} has no work for a worker", txn.spec.kind());
                 let refusal = Refusal::new(Class::Internal, Reason::NoShape, message);
-                self.end(turn, txn, Phase::Aborted(refusal));
+                self.end(context, txn, Phase::Aborted(refusal));
             }
         }
     }
@@ -332,19 +332,19 @@ impl State {
             return live::check_start(self, txn, live);
         }
         leases::check_start(self, txn)?;
-        match (self.shape(txn), &txn.spec) {
+        match (self.work_kind(txn), &txn.spec) {
             (_, Spec::Domain(DomainChange::Activate { domain })) => self.check_reachable(*domain),
-            (Shape::Instant, _) => Ok(()),
-            (Shape::Anywhere, _) => self.check_any_worker(),
-            (Shape::AtPath { path, .. }, _) => {
+            (WorkKind::Instant, _) => Ok(()),
+            (WorkKind::Anywhere, _) => self.check_any_worker(),
+            (WorkKind::AtPath { path, .. }, _) => {
                 self.check_path_owner(&path).and_then(|()| check_worker_release(self, txn))
             }
-            (Shape::Step { domain, .. }, _) => self.check_reachable(domain),
-            (Shape::InPlace { domain, more_bytes, .. }, _) => {
+            (WorkKind::Step { domain, .. }, _) => self.check_reachable(domain),
+            (WorkKind::InPlace { domain, more_bytes, .. }, _) => {
                 self.check_reachable(domain)?;
                 self.check_space(domain, more_bytes)
             }
-            (Shape::Job(job), _) => {
+            (WorkKind::Job(job), _) => {
                 for domain in [job.source, job.target].into_iter().flatten() {
                     self.check_reachable(domain)?;
                 }
@@ -382,42 +382,42 @@ impl State {
         Err(refusal)
     }
 
-    pub(in crate::apply) fn start_step(&mut self, turn: &mut ApplyContext, mut txn: Txn) {
+    pub(in crate::apply) fn start_step(&mut self, context: &mut ApplyContext, mut txn: Txn) {
         let owner = Owner::Step(txn.id);
         txn.step = Some(Work { unassigned_since_ms: self.meta.clock_ms, ..Work::default() });
         self.put_txn(txn);
-        self.assign(turn, owner);
+        self.assign(context, owner);
     }
 
-    fn start_job(&mut self, turn: &mut ApplyContext, mut txn: Txn, shape: JobShape) {
+    fn start_job(&mut self, context: &mut ApplyContext, mut txn: Txn, job_plan: JobPlan) {
         let work = Work { unassigned_since_ms: self.meta.clock_ms, ..Work::default() };
         // The job id is the lock set's id, which is unique per transaction. Several transactions can run in turn under
         // one client lock set, so those use the index of the entry that began them.
-        let id = txn.lock.filter(|_| txn.under.is_none()).unwrap_or(txn.began_index);
-        let JobShape { source, target, total_bytes, reserved_bytes, .. } = shape;
+        let id = txn.lock.filter(|_| txn.client_lock.is_none()).unwrap_or(txn.began_index);
+        let JobPlan { source, target, total_bytes, reserved_bytes, .. } = job_plan;
         txn.job = Some(id);
         let job = Job { id, txn: txn.id, target, source, total_bytes, reserved_bytes, work };
         self.put_txn(txn);
         self.put_job(job);
-        self.assign(turn, Owner::Job(id));
+        self.assign(context, Owner::Job(id));
     }
 
     /// Removes a lock set. Its waiters are checked before the entry ends.
-    pub(crate) fn release(&mut self, turn: &mut ApplyContext, lock: u64) {
+    pub(crate) fn release(&mut self, context: &mut ApplyContext, lock: u64) {
         if let Some(lock) = self.remove_lock(lock) {
-            turn.released.push(lock);
+            context.released.push(lock);
         }
     }
 
     /// Grants a waiting lock set that is no longer blocked.
-    pub(in crate::apply) fn grant_waiting(&mut self, turn: &mut ApplyContext, asked: LockSet) {
-        let granted = Some(Granted { token: turn.next_token(self), at_ms: self.meta.clock_ms });
+    pub(in crate::apply) fn grant_waiting(&mut self, context: &mut ApplyContext, asked: LockSet) {
+        let granted = Some(Granted { token: context.next_token(self), at_ms: self.meta.clock_ms });
         let (owner, lock) = (asked.owner, asked.id);
         let locks = asked.resources.clone();
         self.put_lock(LockSet { granted, ..asked });
         let id = match owner {
             LockOwner::Txn(id) => id,
-            LockOwner::Session(session) => return self.granted_to_session(turn, lock, session),
+            LockOwner::Session(session) => return self.granted_to_session(context, lock, session),
         };
         let Some(mut txn) = self.txns.get(&id).cloned() else { return };
         let changed = |cause: String| {
@@ -429,15 +429,15 @@ impl State {
             .hint(format!("check the current state, then {NEW_ID}"))
         };
         if let Err(refusal) = self.check_token_valid(&txn) {
-            return self.refuse(turn, txn, refusal);
+            return self.refuse(context, txn, refusal);
         }
         match self.plan_admitted(&txn.spec, Some(lock)) {
-            Ok(plan) if plan.locks == locks => self.start(turn, txn),
+            Ok(plan) if plan.locks == locks => self.start(context, txn),
             // Keep the reason code of a name conflict or a missing object, so that the loser of a race gets the same
             // code whether or not it waited.
             Err(mut refusal) if refusal.class != Class::Precondition => {
                 refusal.message = format!("the state changed during the wait for locks: {}", refusal.message).into();
-                self.refuse(turn, txn, refusal);
+                self.refuse(context, txn, refusal);
             }
             other => {
                 let cause = other.err();
@@ -453,7 +453,7 @@ impl State {
                     refusal.hint = format!("{}{again}", cause.hint).into();
                     refusal.blockers = cause.blockers;
                 }
-                self.refuse(turn, txn, refusal);
+                self.refuse(context, txn, refusal);
             }
         }
     }

@@ -11,7 +11,7 @@ use crate::blueprint_operations;
 use crate::command::VerifiedVolume;
 use crate::feature_level::LEVEL_8;
 use crate::immediate_operations;
-use crate::plan::work_kind::Shape;
+use crate::plan::work_kind::WorkKind;
 use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::catalog::Disk;
@@ -52,7 +52,7 @@ impl State {
         txn.lock = None;
         txn.job = None;
         txn.fencing = None;
-        txn.ending = None;
+        txn.pending_abort = None;
         if txn.preparation().is_some() {
             txn.progress = Progress::START;
         }
@@ -61,7 +61,7 @@ impl State {
     }
 
     /// Ends a transaction, removes its job and releases its locks.
-    pub(crate) fn end(&mut self, turn: &mut ApplyContext, mut txn: Txn, phase: Phase) {
+    pub(crate) fn end(&mut self, context: &mut ApplyContext, mut txn: Txn, phase: Phase) {
         if let Some(work) = self.work_of(Self::work_owner(&txn)) {
             txn.attempts = work.attempts;
             txn.last_error = work.last_error.clone();
@@ -70,15 +70,15 @@ impl State {
             self.remove_job(job);
         }
         if let Some(lock) = txn.lock {
-            self.give_back(turn, lock);
+            self.give_back(context, lock);
         }
         self.finish(txn, phase);
     }
 
     /// Ends a transaction that has not started its work.
-    pub(in crate::apply) fn refuse(&mut self, turn: &mut ApplyContext, mut txn: Txn, refusal: Refusal) {
+    pub(in crate::apply) fn refuse(&mut self, context: &mut ApplyContext, mut txn: Txn, refusal: Refusal) {
         self.note(&mut txn, format!("refused: {refusal}"));
-        self.end(turn, txn, Phase::Refused(refusal));
+        self.end(context, txn, Phase::Refused(refusal));
     }
 
     /// The owner of the transaction's current step or job.
@@ -88,51 +88,51 @@ impl State {
 
     /// Aborts a running or waiting transaction; the source of a move or an export was never
     /// touched. `leaves_names` is false when the refusal proves that nothing was made.
-    pub(crate) fn abort(&mut self, turn: &mut ApplyContext, id: TxnId, refusal: Refusal, leaves_names: bool) {
+    pub(crate) fn abort(&mut self, context: &mut ApplyContext, id: TxnId, refusal: Refusal, leaves_names: bool) {
         let Some(txn) = self.txns.get(&id).filter(|txn| !txn.phase.is_final()) else { return };
         if self.is_leaving_for(txn) {
             return;
         }
         if txn.needs_result() {
-            return interruptions::abort(self, turn, txn.clone(), refusal);
+            return interruptions::abort(self, context, txn.clone(), refusal);
         }
         let owner = Self::work_owner(txn);
         if txn.is_irreversible() {
-            return self.retry_irreversible(turn, id, owner, &refusal);
+            return self.retry_irreversible(context, id, owner, &refusal);
         }
         if self.writes_in_place(owner) {
             return self.defer_abort(id, refusal);
         }
         if self.work_of(owner).is_some_and(|work| work.pinned.is_some()) {
-            self.close_attempt(turn, owner, &refusal.message.to_string(), leaves_names);
+            self.close_attempt(context, owner, &refusal.message.to_string(), leaves_names);
             return self.defer_abort(id, refusal);
         }
-        if self.is_to_be_measured(txn) && !refusal.is_any(&IMMEDIATE_ABORTS) {
-            return self.measure_first(turn, id, refusal);
+        if self.must_measure_before_abort(txn) && !refusal.is_any(&IMMEDIATE_ABORTS) {
+            return self.measure_first(context, id, refusal);
         }
         if self.work_of(owner).is_some_and(|work| work.must_take_lease) {
-            self.close_attempt(turn, owner, &refusal.message.to_string(), leaves_names);
+            self.close_attempt(context, owner, &refusal.message.to_string(), leaves_names);
             return self.defer_abort(id, refusal);
         }
         // If reading the size failed, keep the original reason for the abort.
-        let refusal = txn.ending.clone().filter(|_| txn.is_measuring()).unwrap_or(refusal);
-        self.close_attempt(turn, owner, &format!("transaction {id} was aborted: {}", refusal.message), leaves_names);
+        let refusal = txn.pending_abort.clone().filter(|_| txn.is_measuring()).unwrap_or(refusal);
+        self.close_attempt(context, owner, &format!("transaction {id} was aborted: {}", refusal.message), leaves_names);
         let Some(mut txn) = self.txns.get(&id).cloned() else { return };
         if let Some(domain) = self.arriving_for(&txn) {
-            return self.return_domain(turn, txn, domain, refusal);
+            return self.return_domain(context, txn, domain, refusal);
         }
         let refusal = self.with_ownership_hint(&txn, refusal);
         let waiting = matches!(txn.phase, Phase::Waiting { .. });
         self.note(&mut txn, format!("{}: {refusal}", if waiting { "refused" } else { "aborted" }));
-        self.discard_built(turn, &mut txn, &format!("transaction {id} was aborted: {}", refusal.message));
-        self.project_after_abort(turn, &txn, &refusal);
+        self.discard_built(context, &mut txn, &format!("transaction {id} was aborted: {}", refusal.message));
+        self.project_after_abort(context, &txn, &refusal);
         let phase = if waiting { Phase::Refused(refusal) } else { Phase::Aborted(refusal) };
-        self.end(turn, txn, phase);
+        self.end(context, txn, phase);
     }
 
     pub(in crate::apply) fn request_abort(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         id: TxnId,
         reason: &str,
     ) -> Result<Reply, Refusal> {
@@ -160,9 +160,9 @@ impl State {
         }
         let refusal = Refusal::new(Class::Aborted, Reason::Aborted, format!("aborted on request: {reason}"));
         if txn.is_irreversible() {
-            self.abort_without_fencing(turn, id, refusal);
+            self.abort_without_fencing(context, id, refusal);
         } else {
-            self.abort(turn, id, refusal, true);
+            self.abort(context, id, refusal, true);
         }
         Ok(Reply::Txn(id))
     }
@@ -170,7 +170,7 @@ impl State {
     /// Commits a successful attempt after checking its preconditions again.
     pub(in crate::apply) fn commit(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         id: TxnId,
         attempt: &Attempt,
         volumes: &[VolumeResult],
@@ -178,52 +178,54 @@ impl State {
     ) {
         let Some(txn) = self.txns.get(&id).cloned() else { return };
         if let Some(domain) = self.arriving_for(&txn).filter(|_| txn.gives_back()) {
-            return self.domain_released(turn, txn, attempt, domain);
+            return self.domain_released(context, txn, attempt, domain);
         }
         if let Some(refusal) = self.refusal_if_not_grown(&txn, volumes) {
-            self.follow_partly_grown(turn, &txn, volumes);
-            return self.abort(turn, id, refusal, false);
+            self.follow_partly_grown(context, &txn, volumes);
+            return self.abort(context, id, refusal, false);
         }
         // A repair changes nothing that a guest sees, so an abort that waited for the worker's report still applies.
-        if let (Some(Preparation::RepairRefcounts), Some(ending)) = (txn.preparation(), txn.ending.clone()) {
-            return self.abort(turn, id, ending, true);
+        if let (Some(Preparation::RepairRefcounts), Some(pending_abort)) =
+            (txn.preparation(), txn.pending_abort.clone())
+        {
+            return self.abort(context, id, pending_abort, true);
         }
         if let Err(refusal) = self.check_commit(&txn, volumes) {
-            return self.abort(turn, id, refusal, true);
+            return self.abort(context, id, refusal, true);
         }
         if txn.live().is_some() {
-            return stages::built(self, turn, txn, attempt, volumes);
+            return stages::built(self, context, txn, attempt, volumes);
         }
         if txn.preparation() == Some(Preparation::VerifyHash) {
-            return self.finish_verification(turn, txn);
+            return self.finish_verification(context, txn);
         }
         if txn.preparation() == Some(Preparation::InitLeases) {
-            return leases_initialized(self, turn, txn);
+            return leases_initialized(self, context, txn);
         }
         if txn.is_merge_in_place() && txn.stage() == 0 {
-            return self.merged_in_place(turn, txn, attempt, volumes);
+            return self.merged_in_place(context, txn, attempt, volumes);
         }
         if txn.stage() + 1 < self.stages(&txn.spec) {
-            return self.next_stage(turn, txn, attempt, volumes);
+            return self.next_stage(context, txn, attempt, volumes);
         }
         if let Spec::Domain(change) = txn.spec.clone() {
-            return self.handed_over(turn, txn, attempt, &change);
+            return self.handed_over(context, txn, attempt, &change);
         }
         let mut txn = txn;
         let outcome = match txn.spec.clone() {
             Spec::CreateDomain { name, path, local, .. } => self.commit_domain(id, attempt, name, path, local),
             Spec::ResizeDisk { disk, size } => {
                 let wanted = Some(size).filter(|_| txn.is_measuring());
-                self.commit_resize(turn, disk, wanted, volumes)
+                self.commit_resize(context, disk, wanted, volumes)
             }
-            Spec::AcceptVolume { disk, .. } => self.commit_acceptance(turn, &mut txn, disk, volumes),
+            Spec::AcceptVolume { disk, .. } => self.commit_acceptance(context, &mut txn, disk, volumes),
             blueprint_operations!() if self.blueprint(&txn).is_some() => {
-                self.commit_built(turn, &mut txn, attempt, volumes)
+                self.commit_built(context, &mut txn, attempt, volumes)
             }
             Spec::ImportDisk { name, domain, format, .. } => {
                 self.commit_new_disk(&txn, attempt, name, domain, format, volumes)
             }
-            Spec::MoveDisk { disk, to } => self.commit_move(turn, id, attempt.token, disk, to, volumes),
+            Spec::MoveDisk { disk, to } => self.commit_move(context, id, attempt.token, disk, to, volumes),
             Spec::ExportDisk { disk } => self.commit_export(disk, None, None, volumes),
             Spec::ExportChain { disk, snapshot, format, .. } => self.commit_export(disk, snapshot, format, volumes),
             Spec::Noop { .. } => Outcome::default(),
@@ -235,7 +237,7 @@ impl State {
         // The committed attempt is no longer assigned, and its output must not become garbage.
         self.clear_attempt(&mut txn);
         self.note(&mut txn, format!("committed attempt {} ({})", attempt.number, attempt.token));
-        self.end(turn, txn, Phase::Committed(outcome));
+        self.end(context, txn, Phase::Committed(outcome));
     }
 
     fn commit_export(
@@ -268,7 +270,7 @@ impl State {
             return Err(Refusal::new(Class::Internal, Reason::LocksLost, "the transaction no longer holds its locks"));
         }
         // Writes to a published file or to domain metadata cannot be undone, so the catalog must follow.
-        let stands = matches!(txn.spec, Spec::Domain(_)) || matches!(self.shape(txn), Shape::InPlace { .. });
+        let stands = matches!(txn.spec, Spec::Domain(_)) || matches!(self.work_kind(txn), WorkKind::InPlace { .. });
         if !stands || txn.preparation().is_some() {
             self.check_token_valid(txn)?;
         }
@@ -381,7 +383,7 @@ impl State {
 
     pub(in crate::apply) fn commit_move(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         txn: TxnId,
         token: Token,
         id: DiskId,
@@ -403,9 +405,9 @@ impl State {
         self.put_placement(Placement { id: placement, domain: to, disk: id, token, txn, cluster: None });
         self.put_disk(disk);
         if let Some(old) = old {
-            self.discard(turn, &old, txn, Kind::Superseded, "the disk was moved", 0);
+            self.discard(context, &old, txn, Kind::Superseded, "the disk was moved", 0);
             for placement in self.only_sharers(old.domain, id, &chain) {
-                self.project(turn, placement);
+                self.project(context, placement);
             }
         }
         Outcome { domain: Some(to), disk: Some(id), placement: Some(placement), volumes: chain, ..Outcome::default() }
@@ -413,7 +415,7 @@ impl State {
 
     /// Commits a delete without a worker. The disk is removed in this entry, and its placement becomes garbage that is
     /// collected after the retention period.
-    pub(in crate::apply) fn commit_delete(&mut self, turn: &mut ApplyContext, mut txn: Txn, id: DiskId) {
+    pub(in crate::apply) fn commit_delete(&mut self, context: &mut ApplyContext, mut txn: Txn, id: DiskId) {
         let Some(disk) = self.disks.get(&id).cloned() else { return };
         let domain = self.domain_of(&disk).map(|domain| domain.id);
         let retention = domain.map_or(0, |domain| self.retention_ms(domain));
@@ -425,7 +427,7 @@ impl State {
                 .get(&placement.id)
                 .filter(|row| row.work.attempt.is_some() || !row.work.late.is_empty())
                 .cloned();
-            let id = self.discard(turn, &placement, txn.id, Kind::Deleted, "the disk was deleted", retention);
+            let id = self.discard(context, &placement, txn.id, Kind::Deleted, "the disk was deleted", retention);
             if let Some(mut row) = id.and_then(|id| self.garbage.get(&id)).filter(|_| trash.is_some()).cloned() {
                 row.trash = trash;
                 (outcome.trash, outcome.kept_ms) = (Some(row.id), Some(retention));
@@ -440,7 +442,7 @@ impl State {
         }
         self.remove_disk(id, &txn.reason);
         for placement in domain.map(|domain| self.only_sharers(domain, id, &disk.volumes)).unwrap_or_default() {
-            self.project(turn, placement);
+            self.project(context, placement);
         }
         self.forget_unused(&disk.volumes);
         self.note(
@@ -454,7 +456,7 @@ impl State {
                 ),
             },
         );
-        self.end(turn, txn, Phase::Committed(outcome));
+        self.end(context, txn, Phase::Committed(outcome));
     }
 
     /// The value of [`Garbage::volumes`] for the placement of this disk.
@@ -466,7 +468,7 @@ impl State {
     /// Removes a placement from the catalog and records it as garbage.
     pub(in crate::apply) fn discard(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         placement: &Placement,
         txn: TxnId,
         kind: Kind,
@@ -478,7 +480,7 @@ impl State {
         let bytes = self.own_bytes(placement, |_| false);
         self.remove_projection(placement.id);
         self.remove_placement(placement.id);
-        let id = turn.next_token(self);
+        let id = context.next_token(self);
         self.put_garbage(Garbage {
             placement: Some(placement.id),
             // A directory name derives from both the token and the cluster that created it.

@@ -98,20 +98,25 @@ impl State {
     }
 
     /// Fails the attempt, so that the next one prefers another worker. Otherwise the client keeps trying this one.
-    pub(in crate::apply) fn report_unreachable(&mut self, turn: &mut ApplyContext, txn: TxnId, token: Token) -> Reply {
+    pub(in crate::apply) fn report_unreachable(
+        &mut self,
+        context: &mut ApplyContext,
+        txn: TxnId,
+        token: Token,
+    ) -> Reply {
         if let Some((owner, attempt)) = self.attempt(token).filter(|_| self.can_try_another_worker(txn, token))
             && let Some(worker) = self.workers.get(&attempt.worker)
         {
             let (name, address) = (&worker.identity.name, &worker.identity.address);
             let error = format!("the client cannot connect to worker {name} at {address}; {WORKER_PORT_HINT}");
-            self.attempt_failed(turn, owner, &error, true);
+            self.attempt_failed(context, owner, &error, true);
         }
         Reply::Txn(txn)
     }
 
     pub(in crate::apply) fn request_retry(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         id: TxnId,
         by: &str,
     ) -> Result<Reply, Refusal> {
@@ -127,7 +132,7 @@ impl State {
         self.await_worker_until(owner, 0);
         let by = if by.is_empty() { String::new() } else { format!(" by {by}") };
         self.note_txn(id, format!("immediate retry requested{by}"));
-        self.assign(turn, owner);
+        self.assign(context, owner);
         Ok(Reply::Txn(id))
     }
 }

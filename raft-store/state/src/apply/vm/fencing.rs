@@ -19,9 +19,9 @@ use crate::tables::table::Table;
 use sdm_proto::ids::WorkerId;
 
 /// Ends all sides of a host that was rebooted or confirmed down.
-pub(crate) fn fence_host(state: &mut State, turn: &mut ApplyContext, worker: WorkerId, evidence: &str) {
+pub(crate) fn fence_host(state: &mut State, context: &mut ApplyContext, worker: WorkerId, evidence: &str) {
     for vm in runs::runs_at(state, worker).map(|(run, _)| run.id).collect::<Vec<_>>() {
-        end_side(state, turn, vm, worker, evidence);
+        end_side(state, context, vm, worker, evidence);
     }
 }
 
@@ -73,7 +73,7 @@ pub(crate) fn follow_placement(state: &mut State, placement: &Placement) {
 }
 
 /// Ends the sides whose host sanlock shows to be gone from the lockspaces of all their leases.
-pub(in crate::apply) fn fence_gone_sides(state: &mut State, turn: &mut ApplyContext) {
+pub(in crate::apply) fn fence_gone_sides(state: &mut State, context: &mut ApplyContext) {
     let proven = |(run, side): (&Run, &RunSide)| {
         let leases = covering_leases(state, run, side)?;
         let evidence = leases.into_iter().map(|lease| lease_fencing::evidence(state, side.worker, lease));
@@ -82,6 +82,6 @@ pub(in crate::apply) fn fence_gone_sides(state: &mut State, turn: &mut ApplyCont
     let gone: Vec<(Uuid, WorkerId, String)> = runs::lost_sides(state).filter_map(proven).collect();
     for (vm, worker, evidence) in gone {
         state.emit_event(Kind::WorkerFenced, format!("worker/{}", state.worker_label(worker)), None, evidence.clone());
-        end_side(state, turn, vm, worker, &evidence);
+        end_side(state, context, vm, worker, &evidence);
     }
 }

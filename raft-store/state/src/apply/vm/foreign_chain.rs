@@ -63,7 +63,7 @@ fn lasting_path(state: &State, disk: &Disk, path: &str) -> String {
 }
 
 /// Forgets the disk's foreign chain, if it has one, and what the catalog knew about the volumes that were written.
-pub(in crate::apply) fn resolve(state: &mut State, turn: &mut ApplyContext, id: DiskId) {
+pub(in crate::apply) fn resolve(state: &mut State, context: &mut ApplyContext, id: DiskId) {
     let Some(disk) = state.disks.get(&id).filter(|disk| disk.foreign_chain.is_some()).cloned() else { return };
     let top = foreign_chain::overwritten_volume(state, &disk).filter(|row| row.disk == id);
     let written: Vec<Volume> = foreign_chain::merged_into(state, &disk).chain(top).cloned().collect();
@@ -74,7 +74,7 @@ pub(in crate::apply) fn resolve(state: &mut State, turn: &mut ApplyContext, id: 
         state.put_volume(leaf.without_checksums());
     }
     forget_saves(state, id);
-    state.project(turn, disk.placement);
+    state.project(context, disk.placement);
     state.put_disk(Disk { foreign_chain: None, unmeasured_since: Some(state.meta.applied_index), ..disk });
     state.emit_event(Kind::DiskChanged, state.disk_label(id), None, "its foreign chain was resolved".to_owned());
 }

@@ -14,7 +14,7 @@ use crate::tables::txn::Txn;
 use sdm_proto::ids::DiskId;
 use sdm_proto::limits::VM_LEASES_MAX;
 
-pub(in crate::apply) fn begin(state: &mut State, turn: &mut ApplyContext, txn: &Txn) {
+pub(in crate::apply) fn begin(state: &mut State, context: &mut ApplyContext, txn: &Txn) {
     let Spec::Vm(VmChange::Plug { vm, disk, read_only, .. }) = txn.spec else { return };
     let Some(mut run) = state.runs.get(&vm).cloned() else { return };
     let (worker, access) = (run.worker(), if read_only { Access::Read } else { Access::Write });
@@ -25,7 +25,7 @@ pub(in crate::apply) fn begin(state: &mut State, turn: &mut ApplyContext, txn: &
         side.leased.insert(disk);
     }
     put_run(state, run);
-    attach(state, turn, (vm, worker), disk, access, Some(txn));
+    attach(state, context, (vm, worker), disk, access, Some(txn));
 }
 
 fn has_lockspace(state: &State, disk: DiskId) -> bool {

@@ -45,14 +45,14 @@ pub(in crate::apply) fn report_vm_host(state: &mut State, session: SessionRef) -
 
 pub(in crate::apply) fn request(
     state: &mut State,
-    turn: &mut ApplyContext,
+    context: &mut ApplyContext,
     (session, sequence): (SessionRef, u64),
     request: &RunRequest,
 ) -> Result<Reply, Refusal> {
     let worker = state.worker_of(session)?;
     match request {
         // A token is used once, so an end needs no sequence number.
-        RunRequest::End(request) => end(state, turn, worker, request),
+        RunRequest::End(request) => end(state, context, worker, request),
         RunRequest::ReportChain(report) => super::foreign_chain::report(state, worker, report),
         RunRequest::ConfirmLeases(token) => {
             let own = runs::runs_at(state, worker).find(|(_, side)| side.token == *token);
@@ -71,7 +71,7 @@ pub(in crate::apply) fn request(
             if let Some(reply) = state.repeated(session, sequence)? {
                 return Ok(reply);
             }
-            let reply = begin(state, turn, worker, request).map_or_else(Reply::Refused, Reply::Run);
+            let reply = begin(state, context, worker, request).map_or_else(Reply::Refused, Reply::Run);
             state.remember(session, sequence, &reply);
             Ok(reply)
         }
@@ -91,7 +91,7 @@ fn record_halt(state: &mut State, worker: WorkerId, token: Token, halt: Option<H
     put_run(state, run);
 }
 
-fn begin(state: &mut State, turn: &mut ApplyContext, worker: WorkerId, begin: &BeginRun) -> Result<Token, Refusal> {
+fn begin(state: &mut State, context: &mut ApplyContext, worker: WorkerId, begin: &BeginRun) -> Result<Token, Refusal> {
     let disks: BTreeMap<DiskId, Access> = begin.disks.iter().map(|used| (used.disk, used.access)).collect();
     let known = state.runs.get(&begin.vm).filter(|run| begin.kind == BeginKind::Found && run.disks == disks);
     if let Some(side) =
@@ -105,11 +105,11 @@ fn begin(state: &mut State, turn: &mut ApplyContext, worker: WorkerId, begin: &B
         if begin.kind == BeginKind::Found { "it is registered again" } else { "libvirt has a new instance of it" };
     // Unless the VM migrates here, the check has allowed only a side on this machine, which is replaced.
     let replaced = state.runs.get(&begin.vm).filter(|_| begin.kind != BeginKind::Incoming).map_or(worker, Run::worker);
-    end_side(state, turn, begin.vm, replaced, why);
+    end_side(state, context, begin.vm, replaced, why);
     let is_leased =
         |used: &&RunDisk| used.leased && used.access == Access::Write && leases::enabled(state, used.domain).is_some();
     let leased = begin.disks.iter().filter(is_leased).map(|used| used.disk).collect();
-    let token = turn.next_token(state);
+    let token = context.next_token(state);
     let new =
         || Run { id: begin.vm, name: begin.name.clone(), since_ms: state.meta.clock_ms, disks, sides: Vec::new() };
     let mut run = state.runs.get(&begin.vm).cloned().unwrap_or_else(new);
@@ -135,7 +135,7 @@ fn begin(state: &mut State, turn: &mut ApplyContext, worker: WorkerId, begin: &B
     state.emit_event(kind, runs::vm_object(state, &run), None, text);
     for used in &begin.disks {
         state.saved_disks.remove(&(used.disk, run.id));
-        attach(state, turn, (run.id, worker), used.disk, used.access, None);
+        attach(state, context, (run.id, worker), used.disk, used.access, None);
     }
     Ok(token)
 }
@@ -143,14 +143,14 @@ fn begin(state: &mut State, turn: &mut ApplyContext, worker: WorkerId, begin: &B
 /// Gives one side its attachment of a disk. `txn` is the transaction that plugs the disk, if any.
 pub(super) fn attach(
     state: &mut State,
-    turn: &mut ApplyContext,
+    context: &mut ApplyContext,
     (vm, worker): (Uuid, WorkerId),
     disk: DiskId,
     access: Access,
     txn: Option<&Txn>,
 ) {
     state.grant_attachment(Attachment {
-        token: turn.next_token(state),
+        token: context.next_token(state),
         disk,
         worker,
         access,
@@ -163,7 +163,7 @@ pub(super) fn attach(
     });
 }
 
-fn end(state: &mut State, turn: &mut ApplyContext, worker: WorkerId, end: &EndRun) -> Result<Reply, Refusal> {
+fn end(state: &mut State, context: &mut ApplyContext, worker: WorkerId, end: &EndRun) -> Result<Reply, Refusal> {
     let own = runs::runs_at(state, worker).find(|(_, side)| side.token == end.token);
     let Some(run) = own.map(|(run, _)| run.clone()) else { return Ok(Reply::Done) };
     // During a migration, the other host's QEMU may hold the locks.
@@ -176,7 +176,13 @@ fn end(state: &mut State, turn: &mut ApplyContext, worker: WorkerId, end: &EndRu
     if end.saved && !run.is_migrating() {
         record_save(state, &run);
     }
-    end_side(state, turn, run.id, worker, if end.saved { "its memory was saved" } else { "it no longer runs there" });
+    end_side(
+        state,
+        context,
+        run.id,
+        worker,
+        if end.saved { "its memory was saved" } else { "it no longer runs there" },
+    );
     Ok(Reply::Done)
 }
 
@@ -195,7 +201,7 @@ fn record_save(state: &mut State, run: &Run) {
 }
 
 /// Removes a host's side with its attachments. The run ends with its last side.
-pub(crate) fn end_side(state: &mut State, turn: &mut ApplyContext, vm: Uuid, worker: WorkerId, why: &str) {
+pub(crate) fn end_side(state: &mut State, context: &mut ApplyContext, vm: Uuid, worker: WorkerId, why: &str) {
     let Some(mut run) = state.runs.get(&vm).filter(|run| run.side_at(worker).is_some()).cloned() else { return };
     let (object, host) = (runs::vm_object(state, &run), state.worker_label(worker));
     let own = state.attachments_at(worker).filter(|attachment| attachment.vm() == Some(vm));
@@ -206,7 +212,7 @@ pub(crate) fn end_side(state: &mut State, turn: &mut ApplyContext, vm: Uuid, wor
     if run.sides.is_empty() {
         remove_run(state, vm);
         state.emit_event(Kind::VmEnded, object, None, format!("ended on host {host}: {why}"));
-        live::run_ended(state, turn, vm);
+        live::run_ended(state, context, vm);
     } else {
         let text = format!("left host {host}: {why}; host {} has its disks", state.worker_label(run.worker()));
         put_run(state, run);

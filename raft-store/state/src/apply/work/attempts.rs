@@ -3,8 +3,8 @@
 
 use crate::apply::ApplyContext;
 use crate::leases::lease_for;
-use crate::plan::work_kind::JobShape;
-use crate::plan::work_kind::Shape;
+use crate::plan::work_kind::JobPlan;
+use crate::plan::work_kind::WorkKind;
 use crate::state::State;
 use crate::tables::garbage::Garbage;
 use crate::tables::garbage::Kind;
@@ -100,13 +100,13 @@ impl State {
     }
 
     /// Assigns the work to a suitable worker. Returns false if it stays pending.
-    pub(crate) fn assign(&mut self, turn: &mut ApplyContext, owner: Owner) -> bool {
+    pub(crate) fn assign(&mut self, context: &mut ApplyContext, owner: Owner) -> bool {
         if self.is_suspended() {
             return false;
         }
         self.drop_unusable_checkpoint(owner);
         let Some(mut work) = self.work_of(owner).cloned().filter(|work| work.attempt.is_none()) else { return false };
-        if work.attempts > 0 && !self.needs_result(owner) && self.frees_own_space(turn, owner) {
+        if work.attempts > 0 && !self.needs_result(owner) && self.frees_own_space(context, owner) {
             // Check again when that garbage is deleted, or after a delay.
             work.retry_at_ms = self.meta.clock_ms.saturating_add(self.meta.settings.retry_first_ms);
             self.put_work(owner, work);
@@ -125,7 +125,7 @@ impl State {
             // A placement that is being deleted needs no metadata update.
             self.remove_projection(placement);
         }
-        let mut token = turn.next_token(self);
+        let mut token = context.next_token(self);
         if failpoint::skips("plant.names-again") {
             let txn = self.txn_of(owner);
             let before =
@@ -143,7 +143,7 @@ impl State {
             worker: choice.worker,
             source_worker: choice.source_worker,
             assigned_ms: self.meta.clock_ms,
-            ticket: token.ticket(&turn.entropy, "stream"),
+            ticket: token.ticket(&context.entropy, "stream"),
             checkpoint_bytes: 0,
             allocated_bytes: None,
             unreachable_since_ms: 0,
@@ -165,7 +165,7 @@ impl State {
         if failpoint::skips("plant.collect-running")
             && let (Some((place, txn)), Some(attempt)) = (self.place_of(owner), attempt)
         {
-            self.record_attempt_garbage(turn, place, txn, &attempt, "planted");
+            self.record_attempt_garbage(context, place, txn, &attempt, "planted");
         }
         true
     }
@@ -196,7 +196,7 @@ impl State {
     pub(super) fn needs_peer(&self, owner: Owner) -> bool {
         let Owner::Job(id) = owner else { return false };
         let txn = self.jobs.get(&id).and_then(|job| self.txns.get(&job.txn));
-        txn.is_some_and(|txn| matches!(self.shape(txn), Shape::Job(JobShape { peer: true, .. })))
+        txn.is_some_and(|txn| matches!(self.work_kind(txn), WorkKind::Job(JobPlan { peer: true, .. })))
     }
 
     /// Where this owner's attempts create files; `None` if they cannot leave any behind.
@@ -206,11 +206,11 @@ impl State {
             Some(Place::within(domain))
         };
         match owner {
-            Owner::Step(id) => match self.shape(self.txns.get(&id)?) {
-                Shape::Step { domain, builds: true } | Shape::InPlace { domain, builds: true, .. } => {
+            Owner::Step(id) => match self.work_kind(self.txns.get(&id)?) {
+                WorkKind::Step { domain, builds: true } | WorkKind::InPlace { domain, builds: true, .. } => {
                     Some((in_domain(domain)?, id))
                 }
-                Shape::AtPath { path, local, makes: true } => {
+                WorkKind::AtPath { path, local, makes: true } => {
                     let domain = self.work_of(owner)?.attempt.as_ref()?.token.domain(self.cluster_id());
                     Some((Place { domain, path, local, whole_domain: true }, id))
                 }
@@ -229,7 +229,13 @@ impl State {
     }
 
     /// Closes the current attempt. Its later reports are refused, and its files become garbage.
-    pub(crate) fn close_attempt(&mut self, turn: &mut ApplyContext, owner: Owner, evidence: &str, leaves_names: bool) {
+    pub(crate) fn close_attempt(
+        &mut self,
+        context: &mut ApplyContext,
+        owner: Owner,
+        evidence: &str,
+        leaves_names: bool,
+    ) {
         let place = self.place_of(owner).filter(|_| leaves_names);
         let Some(mut work) = self.work_of(owner).cloned() else { return };
         let Some(attempt) = work.attempt.take() else { return };
@@ -237,14 +243,14 @@ impl State {
         self.put_work(owner, work);
         let Some((place, txn)) = place else { return };
         if !failpoint::skips("plant.forget-garbage") {
-            self.record_attempt_garbage(turn, place, txn, &attempt, evidence);
+            self.record_attempt_garbage(context, place, txn, &attempt, evidence);
         }
     }
 
     /// Records every path that the attempt could have created as garbage.
     fn record_attempt_garbage(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         place: Place,
         txn: TxnId,
         attempt: &Attempt,
@@ -255,7 +261,7 @@ impl State {
             placement,
             bytes: attempt.checkpoint_bytes,
             ..Garbage::new(
-                turn.next_token(self),
+                context.next_token(self),
                 Kind::ClosedAttempt,
                 place,
                 attempt.token,
@@ -267,20 +273,20 @@ impl State {
     }
 
     /// Assigns pending work, up to the limit per entry.
-    pub(crate) fn assign_pending(&mut self, turn: &mut ApplyContext) {
+    pub(crate) fn assign_pending(&mut self, context: &mut ApplyContext) {
         let most = usize::try_from(self.meta.settings.work_per_entry).unwrap_or(usize::MAX);
         let now = self.meta.clock_ms;
         let mut assigned = 0;
         for owner in self.index.pending.clone() {
             let Some(mut work) = self.work_of(owner).filter(|work| work.retry_at_ms <= now).cloned() else { continue };
             if assigned < most {
-                assigned += usize::from(self.assign(turn, owner));
+                assigned += usize::from(self.assign(context, owner));
             } else {
                 // Due at once, so the next Tick assigns it.
                 work.retry_at_ms = now.max(1);
                 self.put_work(owner, work);
             }
         }
-        self.assign_projections(turn, most.saturating_sub(assigned));
+        self.assign_projections(context, most.saturating_sub(assigned));
     }
 }

@@ -77,9 +77,9 @@ impl State {
     }
 
     /// Gives the job to another worker. The wait goes on if none can take it, or if the job is paused.
-    pub(in crate::apply) fn end_wait_for_worker(&mut self, turn: &mut ApplyContext, owner: Owner) {
+    pub(in crate::apply) fn end_wait_for_worker(&mut self, context: &mut ApplyContext, owner: Owner) {
         self.await_worker_until(owner, 0);
-        if job_of(self, owner).is_some_and(|txn| txn.paused) || !self.assign(turn, owner) {
+        if job_of(self, owner).is_some_and(|txn| txn.paused) || !self.assign(context, owner) {
             self.await_worker_until(owner, self.meta.clock_ms.saturating_add(WAIT_MIN_MS));
         }
     }

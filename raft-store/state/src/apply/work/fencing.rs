@@ -69,9 +69,9 @@ impl State {
     /// Defers an abort until in-place writes have stopped. Work that completes first is still committed, because an
     /// in-place change cannot be rolled back.
     pub(crate) fn defer_abort(&mut self, id: TxnId, refusal: Refusal) {
-        let Some(mut txn) = self.txns.get(&id).filter(|txn| txn.ending.is_none()).cloned() else { return };
+        let Some(mut txn) = self.txns.get(&id).filter(|txn| txn.pending_abort.is_none()).cloned() else { return };
         self.note(&mut txn, format!("abort deferred until the worker reports or is fenced: {refusal}"));
-        txn.ending = Some(refusal);
+        txn.pending_abort = Some(refusal);
         self.put_txn(txn);
     }
 
@@ -193,36 +193,36 @@ impl State {
     }
 
     /// Fences a worker: reassigns or ends its in-place work, and ends its unfenced attachments and its runs.
-    pub(crate) fn fence(&mut self, turn: &mut ApplyContext, worker: WorkerId, evidence: &str) {
+    pub(crate) fn fence(&mut self, context: &mut ApplyContext, worker: WorkerId, evidence: &str) {
         for owner in self.in_place_at(worker) {
-            self.fence_attempt(turn, owner, evidence);
+            self.fence_attempt(context, owner, evidence);
         }
-        self.release_pinned(turn, worker, evidence);
-        self.settle_late_writer(turn, worker);
+        self.release_pinned(context, worker, evidence);
+        self.settle_late_writer(context, worker);
         self.free_unfenced_attachments(worker);
-        fence_host(self, turn, worker, evidence);
+        fence_host(self, context, worker, evidence);
     }
 
     /// Closes an attempt that can no longer write.
-    pub(super) fn fence_attempt(&mut self, turn: &mut ApplyContext, owner: Owner, evidence: &str) {
+    pub(super) fn fence_attempt(&mut self, context: &mut ApplyContext, owner: Owner, evidence: &str) {
         self.settle_in_place(owner);
         self.unpin(owner);
-        self.attempt_failed(turn, owner, evidence, true);
+        self.attempt_failed(context, owner, evidence, true);
     }
 
     /// Reassigns the work pinned to this host, or completes its deferred abort.
-    fn release_pinned(&mut self, turn: &mut ApplyContext, worker: WorkerId, evidence: &str) {
+    fn release_pinned(&mut self, context: &mut ApplyContext, worker: WorkerId, evidence: &str) {
         let is_pinned = |owner: &&Owner| {
             let pin = self.work_of(**owner).and_then(|work| work.pinned.as_ref());
             pin.is_some_and(|pin| pin.worker == worker)
         };
         let pinned: Vec<Owner> = self.index.pending.iter().filter(is_pinned).copied().collect();
         for owner in pinned {
-            self.release_pin(turn, owner, evidence);
+            self.release_pin(context, owner, evidence);
         }
     }
 
-    pub(super) fn release_pin(&mut self, turn: &mut ApplyContext, owner: Owner, evidence: &str) {
+    pub(super) fn release_pin(&mut self, context: &mut ApplyContext, owner: Owner, evidence: &str) {
         self.unpin(owner);
         let Some(mut work) = self.work_of(owner).cloned() else { return };
         // The assignment timeout starts now.
@@ -230,8 +230,8 @@ impl State {
         self.put_work(owner, work);
         let Some(id) = self.txn_of(owner) else { return };
         self.note_txn(id, format!("the work is no longer pinned to its worker: {evidence}"));
-        if let Some(ending) = self.txns.get(&id).and_then(|txn| txn.ending.clone()) {
-            self.abort(turn, id, ending, true);
+        if let Some(pending_abort) = self.txns.get(&id).and_then(|txn| txn.pending_abort.clone()) {
+            self.abort(context, id, pending_abort, true);
         }
     }
 

@@ -31,7 +31,7 @@ const LEASE_RETRIES_MAX: u64 = 200;
 
 pub(in crate::apply) fn report_lockspaces(
     state: &mut State,
-    turn: &mut ApplyContext,
+    context: &mut ApplyContext,
     session: SessionRef,
     reports: &LockspaceReports,
 ) -> Result<Reply, Refusal> {
@@ -53,8 +53,8 @@ pub(in crate::apply) fn report_lockspaces(
     let worker = Worker { lockspaces, ..worker };
     follow_generation(state, &worker);
     state.put_worker(worker);
-    abort_unjoinable(state, turn);
-    turn.workers_changed = true;
+    abort_unjoinable(state, context);
+    context.workers_changed = true;
     Ok(Reply::Done)
 }
 
@@ -97,20 +97,20 @@ pub(in crate::apply) fn evidence(state: &State, worker: WorkerId, lease: Lease) 
 }
 
 /// Ends the leased work of hosts that are gone. Their attachments and their other work stay as they are.
-pub(in crate::apply) fn fence_gone_hosts(state: &mut State, turn: &mut ApplyContext) {
+pub(in crate::apply) fn fence_gone_hosts(state: &mut State, context: &mut ApplyContext) {
     let proven = |(owner, worker, lease)| Some((owner, worker, evidence(state, worker, lease)?));
     let gone: Vec<(Owner, WorkerId, String)> = leases::lost_holders(state).filter_map(proven).collect();
     for (owner, worker, evidence) in gone {
         let object = format!("worker/{}", state.worker_label(worker));
         state.emit_event(Kind::WorkerFenced, object, state.txn_of(owner), evidence.clone());
         if state.txn_of(owner).is_none() {
-            state.settle_late_work(turn, owner, worker);
+            state.settle_late_work(context, owner, worker);
             continue;
         }
         if state.writes_in_place(owner) {
-            state.fence_attempt(turn, owner, &evidence);
+            state.fence_attempt(context, owner, &evidence);
         } else {
-            state.release_pin(turn, owner, &evidence);
+            state.release_pin(context, owner, &evidence);
         }
         // The work has waited long enough, so it is assigned in this entry.
         if let Some(work) = state.work_of(owner).filter(|_| state.index.pending.contains(&owner)).cloned() {

@@ -23,29 +23,29 @@ pub(in crate::apply) fn first_preparation(state: &State, txn: &Txn) -> Option<Pr
 
 impl State {
     /// Repeats the step as work in place if the worker refused to freeze a dirty leaf. Returns whether it did.
-    pub(in crate::apply) fn start_repair(&mut self, turn: &mut ApplyContext, id: TxnId, refusal: &Refusal) -> bool {
+    pub(in crate::apply) fn start_repair(&mut self, context: &mut ApplyContext, id: TxnId, refusal: &Refusal) -> bool {
         if refusal.reason != Reason::Qcow2Dirty || self.meta.feature_level < LEVEL_8 {
             return false;
         }
         let txn = self.txns.get(&id).filter(|txn| txn.preparation().is_none());
         let Some(leaf) = txn.and_then(|txn| frozen_leaf(self, txn)).cloned() else { return false };
-        self.close_attempt(turn, Owner::Step(id), &refusal.message.to_string(), true);
+        self.close_attempt(context, Owner::Step(id), &refusal.message.to_string(), true);
         let Some(mut txn) = self.txns.get(&id).cloned() else { return false };
         txn.progress = Progress::Preparing(Preparation::RepairRefcounts);
         self.note(&mut txn, format!("volume {} was not closed properly; rebuilding its refcounts first", leaf.id));
         self.put_volume(leaf.without_checksums());
         self.put_txn(txn);
-        self.assign(turn, Owner::Step(id));
+        self.assign(context, Owner::Step(id));
         true
     }
 
     /// The hash is verified: the merge itself starts.
-    pub(in crate::apply) fn finish_verification(&mut self, turn: &mut ApplyContext, mut txn: Txn) {
+    pub(in crate::apply) fn finish_verification(&mut self, context: &mut ApplyContext, mut txn: Txn) {
         if let Some(job) = txn.job.take() {
             self.remove_job(job);
         }
         txn.progress = Progress::START;
         self.note(&mut txn, "the volume to merge into matches its recorded hash");
-        self.start_stage(turn, txn);
+        self.start_stage(context, txn);
     }
 }

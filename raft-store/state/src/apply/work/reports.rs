@@ -7,7 +7,7 @@ use crate::apply::work::lease_fencing::wait_for_lease;
 use crate::command::SessionRef;
 use crate::feature_level::LEVEL_8;
 use crate::feature_level::LEVEL_9;
-use crate::plan::work_kind::Shape;
+use crate::plan::work_kind::WorkKind;
 use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::events::Kind;
@@ -88,7 +88,7 @@ impl State {
 
     pub(in crate::apply) fn report_domains(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         session: SessionRef,
         items: &[DomainReport],
     ) -> Result<Reply, Refusal> {
@@ -96,18 +96,18 @@ impl State {
         let Some(mut worker) = self.workers.get(&id).cloned() else { return Ok(Reply::Done) };
         let seen_ms = self.meta.clock_ms;
         for item in items {
-            let newest = worker.domains.get(&item.domain).map_or(0, |sight| sight.sequence);
-            if self.domains.contains(&item.domain) && item.sight.sequence >= newest {
-                let ownership = item.sight.ownership.filter(|_| self.meta.feature_level >= LEVEL_8);
-                let error = self.too_old_for(&worker, item.domain).or_else(|| item.sight.error.clone());
-                let mount = item.sight.mount.clone().filter(|_| !self.is_level_7());
+            let newest = worker.domains.get(&item.domain).map_or(0, |probe| probe.sequence);
+            if self.domains.contains(&item.domain) && item.probe.sequence >= newest {
+                let ownership = item.probe.ownership.filter(|_| self.meta.feature_level >= LEVEL_8);
+                let error = self.too_old_for(&worker, item.domain).or_else(|| item.probe.error.clone());
+                let mount = item.probe.mount.clone().filter(|_| !self.is_level_7());
                 worker
                     .domains
-                    .insert(item.domain, DomainProbe { seen_ms, error, ownership, mount, ..item.sight.clone() });
+                    .insert(item.domain, DomainProbe { seen_ms, error, ownership, mount, ..item.probe.clone() });
             }
         }
         self.put_worker(worker);
-        turn.workers_changed = true;
+        context.workers_changed = true;
         self.wake_late_writer(id);
         let attempts: Vec<_> = self.attempts_of(id).collect();
         for (_, owner) in attempts {
@@ -140,8 +140,8 @@ impl State {
     /// The domains that the work reads and writes, excluding a domain that is being created.
     pub(crate) fn domains_of(&self, owner: Owner) -> (Option<DomainId>, Option<DomainId>) {
         match owner {
-            Owner::Step(txn) => match self.txns.get(&txn).map(|txn| self.shape(txn)) {
-                Some(Shape::Step { domain, .. } | Shape::InPlace { domain, .. }) => (None, Some(domain)),
+            Owner::Step(txn) => match self.txns.get(&txn).map(|txn| self.work_kind(txn)) {
+                Some(WorkKind::Step { domain, .. } | WorkKind::InPlace { domain, .. }) => (None, Some(domain)),
                 _ => (None, None),
             },
             Owner::Job(id) => self.jobs.get(&id).map_or((None, None), |job| (job.source, job.target)),
@@ -156,7 +156,7 @@ impl State {
 
     pub(in crate::apply) fn report_attempt(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         session: SessionRef,
         token: Token,
         report: &Report,
@@ -191,26 +191,26 @@ impl State {
         let acting = self.owning_txn(owner);
         let acting = acting.filter(|txn| txn.live_stage().is_some_and(|stage| stage != Stage::Build)).cloned();
         match (report, acting) {
-            (Report::Live(result), Some(txn)) => stages::reported(self, turn, txn, &attempt, result),
+            (Report::Live(result), Some(txn)) => stages::reported(self, context, txn, &attempt, result),
             (Report::Refused(refusal), Some(txn)) if txn.needs_result() => {
-                interruptions::refused(self, turn, txn, refusal)
+                interruptions::refused(self, context, txn, refusal)
             }
             (Report::Live(_), None) | (Report::Done { .. }, Some(_)) => {
                 self.attempt_failed(
-                    turn,
+                    context,
                     owner,
                     &format!("the result of attempt {token} does not fit its order"),
                     true,
                 );
             }
-            _ => self.apply_report(turn, owner, worker, attempt, report),
+            _ => self.apply_report(context, owner, worker, attempt, report),
         }
         Ok(Reply::Done)
     }
 
     fn apply_report(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         owner: Owner,
         worker: WorkerId,
         attempt: Attempt,
@@ -221,12 +221,12 @@ impl State {
             Report::Failed { reason, message, hint } if self.is_denied_to_all(owner, worker, reason) => {
                 let refusal =
                     Refusal::new(Class::Denied, Reason::StorageAccessDenied, message.as_str()).hint(hint.as_str());
-                self.attempt_refused(turn, owner, worker, &refusal);
+                self.attempt_refused(context, owner, worker, &refusal);
             }
             Report::Failed { reason, message, hint } => {
                 let lost = self.lost_before_detach(owner, worker, reason, message);
                 if let (Some(refusal), Some(txn)) = (lost, self.txn_of(owner)) {
-                    return self.abort(turn, txn, refusal, true);
+                    return self.abort(context, txn, refusal, true);
                 }
                 let text = format!("{message} [{reason}]{}{hint}", if hint.is_empty() { "" } else { "; " });
                 let who = self.worker_label(worker);
@@ -234,13 +234,13 @@ impl State {
                 let source = source.map(|id| format!(", which pulls from worker {}", self.worker_label(id)));
                 let error = format!("attempt {token} failed at worker {who}{}: {text}", source.unwrap_or_default());
                 let wrote_nothing = attempt.lease.is_some() && *reason == Reason::LeaseHeld;
-                self.attempt_failed_with(turn, owner, reason.parse().ok(), &error, !wrote_nothing);
+                self.attempt_failed_with(context, owner, reason.parse().ok(), &error, !wrote_nothing);
             }
             Report::Stopped => {
                 let who = self.worker_label(worker);
-                self.attempt_failed(turn, owner, &format!("attempt {token} was stopped at worker {who}"), true);
+                self.attempt_failed(context, owner, &format!("attempt {token} was stopped at worker {who}"), true);
             }
-            Report::Refused(refusal) => self.attempt_refused(turn, owner, worker, refusal),
+            Report::Refused(refusal) => self.attempt_refused(context, owner, worker, refusal),
             // The source of a pull reports only failures. The pulling worker reports the rest.
             _ if serves_source => {}
             Report::Checkpoint { durable_bytes, resume_point, allocated_bytes } => {
@@ -250,11 +250,11 @@ impl State {
                 self.put_attempt(owner, attempt);
             }
             Report::Peer { connected } => self.peer_changed(owner, attempt, *connected),
-            Report::Done { volumes, bytes } => self.attempt_done(turn, owner, &attempt, volumes, *bytes),
+            Report::Done { volumes, bytes } => self.attempt_done(context, owner, &attempt, volumes, *bytes),
             Report::Catalog { detached_at, piece, contents } => {
-                self.import_catalog_piece(turn, owner, (*detached_at, *piece), contents);
+                self.import_catalog_piece(context, owner, (*detached_at, *piece), contents);
             }
-            Report::Images(page) => self.adopt_page(turn, owner, page),
+            Report::Images(page) => self.adopt_page(context, owner, page),
             Report::Live(_) => {}
         }
     }
@@ -325,23 +325,23 @@ impl State {
 
     fn attempt_done(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         owner: Owner,
         attempt: &Attempt,
         volumes: &[VolumeResult],
         bytes: u64,
     ) {
         match self.txn_of(owner) {
-            Some(txn) => self.commit(turn, txn, attempt, volumes, bytes),
+            Some(txn) => self.commit(context, txn, attempt, volumes, bytes),
             None => {
                 if let Owner::Projection(id) = owner {
-                    self.projected(turn, id, attempt);
+                    self.projected(context, id, attempt);
                 }
                 if let Owner::Describe(id) = owner {
-                    self.described(turn, id, attempt);
+                    self.described(context, id, attempt);
                 }
                 if let Owner::Deletion(id) = owner {
-                    if self.was_emptied(turn, id) {
+                    if self.was_emptied(context, id) {
                         return;
                     }
                     let gone = self.garbage.get(&id).map(|garbage| garbage.txn);
@@ -349,34 +349,34 @@ impl State {
                     let row = self.garbage.get(&id).filter(|row| row.kind == GarbageKind::ClosedAttempt);
                     let txn = row.and_then(|row| self.txns.get(&row.txn));
                     // Its transaction may wait for the space.
-                    turn.workers_changed |= txn.is_some_and(|txn| !txn.phase.is_final());
+                    context.workers_changed |= txn.is_some_and(|txn| !txn.phase.is_final());
                     self.remove_garbage(id);
                 }
             }
         }
     }
 
-    fn attempt_refused(&mut self, turn: &mut ApplyContext, owner: Owner, worker: WorkerId, refusal: &Refusal) {
+    fn attempt_refused(&mut self, context: &mut ApplyContext, owner: Owner, worker: WorkerId, refusal: &Refusal) {
         let Some(txn) = self.txn_of(owner) else {
             let who = self.worker_label(worker);
             let error = format!("refused at worker {who}: {refusal}");
-            return self.attempt_failed_with(turn, owner, refusal.reason.parse().ok(), &error, false);
+            return self.attempt_failed_with(context, owner, refusal.reason.parse().ok(), &error, false);
         };
         // Writes of an earlier attempt may still reach storage.
         let is_unsettled = self.work_of(owner).is_some_and(|work| work.is_unsettled());
         let is_in_use = refusal.reason == Reason::VolumeInUse;
-        let measures = self.txns.get(&txn).is_some_and(|txn| txn.is_measuring());
+        let is_measuring = self.txns.get(&txn).is_some_and(|txn| txn.is_measuring());
         let is_stale = is_in_use && self.may_meet_stale_locks(owner, worker);
-        if is_unsettled || is_stale || refusal.reason == Reason::VolumeShared || (is_in_use && measures) {
+        if is_unsettled || is_stale || refusal.reason == Reason::VolumeShared || (is_in_use && is_measuring) {
             let who = self.worker_label(worker);
             let cause = if is_stale { "; an NFS server may still hold the locks of an earlier attempt" } else { "" };
             let error = format!("refused at worker {who}: {refusal}{cause}");
-            return self.attempt_failed_with(turn, owner, refusal.reason.parse().ok(), &error, false);
+            return self.attempt_failed_with(context, owner, refusal.reason.parse().ok(), &error, false);
         }
         if refusal.reason == Reason::NotRebased {
-            return self.abort_without_fencing(turn, txn, refusal.clone());
+            return self.abort_without_fencing(context, txn, refusal.clone());
         }
-        if self.start_repair(turn, txn, refusal) || self.retry_as_qcow2(turn, txn, refusal) {
+        if self.start_repair(context, txn, refusal) || self.retry_as_qcow2(context, txn, refusal) {
             return;
         }
         let domain_path = self.txns.get(&txn).is_some_and(|txn| matches!(txn.spec, Spec::CreateDomain { .. }));
@@ -385,10 +385,10 @@ impl State {
         let leaves_names = !domain_path || refusal.class == Class::Exhausted;
         let depends_on_host = refusal.reason == Reason::PathMissing
             || (self.meta.feature_level >= LEVEL_8 && refusal.is_any(&[Reason::NotWritable, Reason::BadOwnership]));
-        if domain_path && depends_on_host && self.try_another_worker(turn, owner, worker, refusal) {
+        if domain_path && depends_on_host && self.try_another_worker(context, owner, worker, refusal) {
             return;
         }
-        self.abort(turn, txn, self.with_catalog_hint(txn, refusal.clone()), leaves_names);
+        self.abort(context, txn, self.with_catalog_hint(txn, refusal.clone()), leaves_names);
     }
 
     /// Whether the image locks that this worker found may be those of an earlier attempt on another host. An NFS server
@@ -403,41 +403,41 @@ impl State {
     /// Another host may have the path, or a user that may write it, so each worker that owns the path is tried once.
     fn try_another_worker(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         owner: Owner,
         worker: WorkerId,
         refusal: &Refusal,
     ) -> bool {
-        self.close_attempt(turn, owner, &refusal.message.to_string(), false);
+        self.close_attempt(context, owner, &refusal.message.to_string(), false);
         let Some(mut work) = self.work_of(owner).cloned() else { return false };
         work.excluded.push(worker);
         work.last_error = Some(refusal.to_string().into());
         self.put_work(owner, work);
-        self.assign(turn, owner)
+        self.assign(context, owner)
     }
 
     /// Closes a failed attempt and schedules a retry with capped exponential backoff.
-    pub(crate) fn attempt_failed(&mut self, turn: &mut ApplyContext, owner: Owner, error: &str, leaves_names: bool) {
-        self.attempt_failed_with(turn, owner, None, error, leaves_names);
+    pub(crate) fn attempt_failed(&mut self, context: &mut ApplyContext, owner: Owner, error: &str, leaves_names: bool) {
+        self.attempt_failed_with(context, owner, None, error, leaves_names);
     }
 
     /// [`Self::attempt_failed`] for a failure that has a reason code.
     pub(crate) fn attempt_failed_with(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         owner: Owner,
         reason: Option<Reason>,
         error: &str,
         leaves_names: bool,
     ) {
         if let Some(txn) = self.owning_txn(owner).filter(|txn| txn.needs_result()).cloned() {
-            return interruptions::repeat(self, turn, txn, reason, error);
+            return interruptions::repeat(self, context, txn, reason, error);
         }
         let is_merge = self.owning_txn(owner).is_some_and(|txn| txn.is_merge_in_place());
         let volumes_missing =
             is_merge && !self.is_level_7() && reason.is_some_and(|reason| VOLUMES_MISSING.contains(&reason));
         let tried = self.work_of(owner).and_then(|work| work.attempt.clone());
-        self.close_attempt(turn, owner, error, leaves_names);
+        self.close_attempt(context, owner, error, leaves_names);
         if let Some(failed) = &tried {
             self.keep_checkpoint(owner, failed, reason);
         }
@@ -475,19 +475,19 @@ impl State {
         self.put_work(owner, work);
         let Some(txn) = self.txn_of(owner) else { return };
         // Releasing a domain is retried, because the release is itself the abort.
-        let measures = self.txns.get(&txn).is_some_and(|txn| txn.is_measuring());
-        let ends = |txn: &&Txn| !txn.gives_back() && (!measures || measure_attempts_exhausted);
-        let ending = self.txns.get(&txn).filter(ends).and_then(|txn| txn.ending.clone());
-        if let Some(ending) = ending {
-            return self.abort(turn, txn, ending, true);
+        let is_measuring = self.txns.get(&txn).is_some_and(|txn| txn.is_measuring());
+        let ends = |txn: &&Txn| !txn.gives_back() && (!is_measuring || measure_attempts_exhausted);
+        let pending_abort = self.txns.get(&txn).filter(ends).and_then(|txn| txn.pending_abort.clone());
+        if let Some(pending_abort) = pending_abort {
+            return self.abort(context, txn, pending_abort, true);
         }
-        if used_up && !measures {
+        if used_up && !is_measuring {
             let message = format!("{} failed; last error: {error}", plural(attempts.into(), "attempt"));
             let refusal = Refusal::new(Class::Aborted, Reason::AttemptsUsedUp, message)
                 .hint("fix the cause, then retry with a new request id");
             let refusal =
                 if reason == Some(Reason::VolumeShared) { self.with_held_garbage(txn, refusal) } else { refusal };
-            return self.abort(turn, txn, refusal, true);
+            return self.abort(context, txn, refusal, true);
         }
         self.note_txn(
             txn,

@@ -113,19 +113,19 @@ impl State {
     }
 
     /// Schedules one more rewrite after the host stopped writing: its last write may have replaced a newer one.
-    pub(crate) fn settle_late_writer(&mut self, turn: &mut ApplyContext, worker: WorkerId) {
+    pub(crate) fn settle_late_writer(&mut self, context: &mut ApplyContext, worker: WorkerId) {
         for owner in self.late_at(worker) {
-            self.settle_late_work(turn, owner, worker);
+            self.settle_late_work(context, owner, worker);
         }
     }
 
-    pub(super) fn settle_late_work(&mut self, turn: &mut ApplyContext, owner: Owner, worker: WorkerId) {
+    pub(super) fn settle_late_work(&mut self, context: &mut ApplyContext, owner: Owner, worker: WorkerId) {
         let Some(mut work) = self.work_of(owner).cloned() else { return };
         work.late.retain(|late| late.worker != worker);
         work.again_from = self.meta.applied_index;
         if work.attempt.is_none() {
             work.retry_at_ms = self.meta.clock_ms;
-            turn.workers_changed = true;
+            context.workers_changed = true;
         }
         self.put_work(owner, work);
     }

@@ -18,16 +18,18 @@ use sdm_proto::refusal::Refusal;
 
 impl State {
     /// Commits in this entry; no worker is involved.
-    pub(in crate::apply) fn commit_throttle(&mut self, turn: &mut ApplyContext, txn: Txn, change: &ThrottleChange) {
+    pub(in crate::apply) fn commit_throttle(&mut self, context: &mut ApplyContext, txn: Txn, change: &ThrottleChange) {
         let mut outcome = Outcome::default();
         match *change {
-            ThrottleChange::PauseJob { txn: id } => self.change_job(turn, &txn, id, "paused", |job| job.paused = true),
+            ThrottleChange::PauseJob { txn: id } => {
+                self.change_job(context, &txn, id, "paused", |job| job.paused = true)
+            }
             ThrottleChange::ResumeJob { txn: id } => {
-                self.change_job(turn, &txn, id, "resumed", |job| job.paused = false);
+                self.change_job(context, &txn, id, "resumed", |job| job.paused = false);
             }
             ThrottleChange::LimitJob { txn: id, limit } => {
                 let what = limit.map_or_else(|| "rate limit removed".to_owned(), |rate| format!("limited to {rate}"));
-                self.change_job(turn, &txn, id, &what, |job| job.limit = limit);
+                self.change_job(context, &txn, id, &what, |job| job.limit = limit);
             }
             ThrottleChange::LimitWorker { worker, limit } => {
                 if let Some(row) = self.workers.get(&worker).cloned() {
@@ -44,10 +46,10 @@ impl State {
                 outcome.domain = Some(domain);
             }
         }
-        self.end(turn, txn, Phase::Committed(outcome));
+        self.end(context, txn, Phase::Committed(outcome));
     }
 
-    fn change_job(&mut self, turn: &mut ApplyContext, request: &Txn, id: TxnId, what: &str, set: impl Fn(&mut Txn)) {
+    fn change_job(&mut self, context: &mut ApplyContext, request: &Txn, id: TxnId, what: &str, set: impl Fn(&mut Txn)) {
         let Some(mut txn) = self.txns.get(&id).cloned() else { return };
         let (was_paused, old_limit) = (txn.paused, txn.limit);
         set(&mut txn);
@@ -64,7 +66,7 @@ impl State {
                 self.put_work(owner, Work { unassigned_since_ms: self.meta.clock_ms, ..work });
             }
             // An old worker may suit the job now.
-            turn.workers_changed = true;
+            context.workers_changed = true;
         }
     }
 

@@ -20,20 +20,25 @@ use std::collections::BTreeMap;
 
 impl State {
     /// Commits in this entry; no worker is involved.
-    pub(in crate::apply) fn commit_worker_change(&mut self, turn: &mut ApplyContext, txn: Txn, change: &WorkerChange) {
+    pub(in crate::apply) fn commit_worker_change(
+        &mut self,
+        context: &mut ApplyContext,
+        txn: Txn,
+        change: &WorkerChange,
+    ) {
         let id = change.worker();
         if let Some(row) = self.workers.get(&id).cloned() {
             match change {
                 WorkerChange::Drain { .. } => self.drain(&txn, row),
-                WorkerChange::Undrain { .. } => self.undrain(turn, row),
-                WorkerChange::Remove { .. } => self.remove_worker(turn, &row),
-                WorkerChange::ConfirmDown { session, .. } => self.confirm_down(turn, &txn, row, *session),
+                WorkerChange::Undrain { .. } => self.undrain(context, row),
+                WorkerChange::Remove { .. } => self.remove_worker(context, &row),
+                WorkerChange::ConfirmDown { session, .. } => self.confirm_down(context, &txn, row, *session),
             }
         }
         let object = format!("worker/{}", self.worker_label(id));
         self.emit_event(Kind::WorkerChanged, object, Some(txn.id), txn.summary.clone());
         let outcome = Outcome { worker: Some(id), ..Outcome::default() };
-        self.end(turn, txn, Phase::Committed(outcome));
+        self.end(context, txn, Phase::Committed(outcome));
     }
 
     fn drain(&mut self, txn: &Txn, mut worker: Worker) {
@@ -47,18 +52,18 @@ impl State {
         self.put_worker(worker);
     }
 
-    fn undrain(&mut self, turn: &mut ApplyContext, mut worker: Worker) {
+    fn undrain(&mut self, context: &mut ApplyContext, mut worker: Worker) {
         if worker.draining.take().is_some() {
             self.put_worker(worker);
-            turn.workers_changed = true;
+            context.workers_changed = true;
         }
     }
 
-    fn remove_worker(&mut self, turn: &mut ApplyContext, worker: &Worker) {
+    fn remove_worker(&mut self, context: &mut ApplyContext, worker: &Worker) {
         if let Some(session) = worker.session {
-            self.end_session(turn, session, "the worker was removed");
+            self.end_session(context, session, "the worker was removed");
         }
-        self.settle_late_writer(turn, worker.identity.id);
+        self.settle_late_writer(context, worker.identity.id);
         self.forget_worker(worker.identity.id);
     }
 
@@ -67,22 +72,22 @@ impl State {
         self.workers.remove(&id);
     }
 
-    fn confirm_down(&mut self, turn: &mut ApplyContext, txn: &Txn, mut worker: Worker, session: u64) {
+    fn confirm_down(&mut self, context: &mut ApplyContext, txn: &Txn, mut worker: Worker, session: u64) {
         let (id, name) = (worker.identity.id, worker.identity.name.clone());
         let (by, reason) = (txn.initiator.clone(), txn.reason.clone());
         let evidence = format!("worker {name} (session {session}) was confirmed down by {by}: {reason}");
         worker.confirmed_down = Some(ConfirmedDown { session, at_ms: self.meta.clock_ms, by, reason });
         self.put_worker(worker);
         require_leases_of(self, id);
-        self.fence(turn, id, &evidence);
-        turn.workers_changed = true;
+        self.fence(context, id, &evidence);
+        context.workers_changed = true;
     }
 
     /// Registers a worker. A new boot id on the same machine fences its earlier processes. The gateway has made sure
     /// that it is not the boot id of a clone.
     pub(in crate::apply) fn welcome(
         &mut self,
-        turn: &mut ApplyContext,
+        context: &mut ApplyContext,
         identity: &WorkerIdentity,
         known: Option<&Worker>,
     ) {
@@ -106,11 +111,11 @@ impl State {
             lockspaces: LockspaceReports::default(),
         });
         give_host_ids(self);
-        turn.workers_changed = true;
+        context.workers_changed = true;
         match same_machine {
             Some(old) if old.boot_id != identity.boot_id => {
                 let evidence = format!("the host of worker {} was rebooted", identity.name);
-                self.fence(turn, identity.id, &evidence);
+                self.fence(context, identity.id, &evidence);
             }
             Some(_) => self.rejoin_in_place(identity.id),
             // The worker is new, or left no work on its previous machine.

@@ -110,7 +110,7 @@ impl DomainContents {
 
     /// Drops the details of illegal volumes: they use another cluster's clock, and older builds would not store them.
     pub fn clear_illegal_marks(&mut self) {
-        self.volumes.iter_mut().for_each(|volume| volume.barred = None);
+        self.volumes.iter_mut().for_each(|volume| volume.illegal_mark = None);
     }
 
     /// Drops the fields that a member at level 7 does not store.

@@ -203,7 +203,7 @@ impl Txn {
     /// Whether an abort is pending that the next attempt of a live stage is told of.
     #[must_use]
     pub fn is_cancelling(&self) -> bool {
-        self.ending.is_some() && self.live_stage().is_some_and(Stage::can_cancel)
+        self.pending_abort.is_some() && self.live_stage().is_some_and(Stage::can_cancel)
     }
 }
 

@@ -201,12 +201,12 @@ pub struct Event {
 ///
 /// | situation | effect of the abort |
 /// |---|---|
-/// | an attempt writes in place, or the work is pinned | It is saved in `ending` and applied after the worker reports or is fenced. Work that has finished by then commits. |
-/// | an earlier attempt may still hold the storage lease | It is saved in `ending` and applied after a later attempt has held the lease. |
-/// | a resize attempt ended without a result | It is saved in `ending`, and one more attempt reads the size. The resize commits if the disk grew. |
+/// | an attempt writes in place, or the work is pinned | It is saved in `pending_abort` and applied after the worker reports or is fenced. Work that has finished by then commits. |
+/// | an earlier attempt may still hold the storage lease | It is saved in `pending_abort` and applied after a later attempt has held the lease. |
+/// | a resize attempt ended without a result | It is saved in `pending_abort`, and one more attempt reads the size. The resize commits if the disk grew. |
 /// | the second stage of a merge in place has started | The stage is retried. It ends early only if the header is unchanged, a volume is missing, or the domain is forgotten. |
-/// | a [live](live) stage needs a result | It is saved in `ending`, and the worker cancels the stage if it still can. Its result decides. |
-/// | a domain attach has taken the domain | It is saved in `ending`, and the transaction first returns the domain. |
+/// | a [live](live) stage needs a result | It is saved in `pending_abort`, and the worker cancels the stage if it still can. Its result decides. |
+/// | a domain attach has taken the domain | It is saved in `pending_abort`, and the transaction first returns the domain. |
 /// | a domain is already leaving the catalog | It is refused. |
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(try_from = "stored::StoredTxn")]
@@ -250,7 +250,7 @@ pub struct Txn {
     pub history: Vec<Event>,
     /// The token of the client lock under which the transaction began. The transaction uses that session's locks,
     /// unless it takes its own and the token only vouches for them.
-    pub under: Option<Token>,
+    pub client_lock: Option<Token>,
     /// The client's lock set, if the transaction also takes its own locks. It must still be held when those are granted
     /// and at commit.
     pub vouched_by: Option<u64>,
@@ -260,7 +260,7 @@ pub struct Txn {
     /// Set while a lost worker may still write in place.
     pub fencing: Option<Fencing>,
     /// A pending abort, applied once no worker can write in place.
-    pub ending: Option<Refusal>,
+    pub pending_abort: Option<Refusal>,
     /// The placement that the stage before the last one built. Recorded from level 8 on.
     pub earlier_placement: Option<PlacementId>,
     /// How many orphans an audit turned into garbage. Recorded from level 8 on.

@@ -52,8 +52,8 @@ pub(super) struct StoredTxn<'t> {
     #[serde(default)]
     last_error: Option<Cow<'t, Text>>,
     history: Cow<'t, [Event]>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    under: Option<Token>,
+    #[serde(default, skip_serializing_if = "Option::is_none", rename = "under")]
+    client_lock: Option<Token>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     vouched_by: Option<u64>,
     #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
@@ -62,10 +62,10 @@ pub(super) struct StoredTxn<'t> {
     built: Cow<'t, [Built]>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     fencing: Option<Cow<'t, Fencing>>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    ending: Option<Cow<'t, Refusal>>,
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    measures: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none", rename = "ending")]
+    pending_abort: Option<Cow<'t, Refusal>>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not", rename = "measures")]
+    is_measuring: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     handover: Option<Cow<'t, Handover>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -109,13 +109,13 @@ impl Serialize for Txn {
             attempts: self.attempts,
             last_error: self.last_error.as_ref().map(Cow::Borrowed),
             history: Cow::Borrowed(&self.history),
-            under: self.under,
+            client_lock: self.client_lock,
             vouched_by: self.vouched_by,
             stage: self.stage(),
             built: Cow::Borrowed(&self.built),
             fencing: self.fencing.as_ref().map(Cow::Borrowed),
-            ending: self.ending.as_ref().map(Cow::Borrowed),
-            measures: self.is_measuring(),
+            pending_abort: self.pending_abort.as_ref().map(Cow::Borrowed),
+            is_measuring: self.is_measuring(),
             handover: self.handover().map(Cow::Borrowed),
             preparation: self.preparation(),
             earlier_placement: self.earlier_placement,
@@ -134,7 +134,7 @@ impl TryFrom<StoredTxn<'_>> for Txn {
     type Error = String;
 
     fn try_from(row: StoredTxn<'_>) -> Result<Self, String> {
-        let progress = match (row.stage, row.preparation, row.measures, row.handover, row.live) {
+        let progress = match (row.stage, row.preparation, row.is_measuring, row.handover, row.live) {
             (stage, None, false, None, None) => Progress::Stage(stage),
             (0, Some(preparation), false, None, None) => Progress::Preparing(preparation),
             (0, None, true, None, None) => Progress::Measuring,
@@ -164,11 +164,11 @@ impl TryFrom<StoredTxn<'_>> for Txn {
             attempts: row.attempts,
             last_error: row.last_error.map(Cow::into_owned),
             history: row.history.into_owned(),
-            under: row.under,
+            client_lock: row.client_lock,
             vouched_by: row.vouched_by,
             built: row.built.into_owned(),
             fencing: row.fencing.map(Cow::into_owned),
-            ending: row.ending.map(Cow::into_owned),
+            pending_abort: row.pending_abort.map(Cow::into_owned),
             earlier_placement: row.earlier_placement,
             adopted_orphans: row.adopted_orphans,
             inheritance: row.inheritance,

@@ -1,9 +1,9 @@
-//! Compares the book with the state and the storage after each entry.
+//! Compares the model with the state and the storage after each entry.
 
 use super::WORKERS;
-use super::book::Attached;
-use super::book::Book;
-use super::book::BookDisk;
+use super::model::Attached;
+use super::model::Model;
+use super::model::ModelDisk;
 use super::storage::BLOCK;
 use super::storage::Blocks;
 use super::storage::Storage;
@@ -20,8 +20,8 @@ use std::collections::BTreeSet;
 
 type Checked = Result<(), String>;
 
-fn same<T: PartialEq + std::fmt::Debug>(what: &str, book: &T, state: &T) -> Checked {
-    if book == state { Ok(()) } else { Err(format!("{what}: the book has {book:?}, the state {state:?}")) }
+fn same<T: PartialEq + std::fmt::Debug>(what: &str, model: &T, state: &T) -> Checked {
+    if model == state { Ok(()) } else { Err(format!("{what}: the model has {model:?}, the state {state:?}")) }
 }
 
 /// Whether an in-place merge has copied all of the parent into this volume and was interrupted after updating the
@@ -33,14 +33,14 @@ fn is_rebased_early(state: &State, disk: &Disk, volume: &Volume, backing: Option
         && state.txns.values().any(|txn| !txn.phase.is_final() && merges(&txn.spec))
 }
 
-impl Book {
+impl Model {
     /// Checks everything that users can see.
     pub fn check(&mut self, state: &State, storage: &Storage) -> Checked {
         let ids: BTreeSet<DiskId> = state.disks.values().map(|disk| disk.id).collect();
         same("disks", &self.disks.keys().copied().collect(), &ids)?;
         for disk in state.disks.values() {
             let placement = state.placements.get(&disk.placement).ok_or("a disk lies nowhere")?;
-            let row = self.disks.get(&disk.id).ok_or("a disk is not in the book")?;
+            let row = self.disks.get(&disk.id).ok_or("a disk is not in the model")?;
             self.check_disk(state, storage, (disk, placement), row)?;
         }
         self.check_domains(state)?;
@@ -53,7 +53,7 @@ impl Book {
         state: &State,
         storage: &Storage,
         (disk, placement): (&Disk, &Placement),
-        row: &BookDisk,
+        row: &ModelDisk,
     ) -> Checked {
         let what = |word: &str| format!("{word} of disk {}", row.name);
         same(&what("name"), &row.name.as_str(), &disk.name.as_str())?;
@@ -81,11 +81,11 @@ impl Book {
         same(&what("size"), &row.size, &leaf.virtual_size)?;
         same(&what("content"), &row.blocks, &seen(storage, placement, leaf.id, row.size)?)?;
         let names = |names: Vec<(String, u64)>| names;
-        let book = names(row.shots.iter().map(|shot| (shot.name.clone(), shot.size)).collect());
+        let model = names(row.shots.iter().map(|shot| (shot.name.clone(), shot.size)).collect());
         let actual = state
             .snapshots_of(disk)
             .filter_map(|volume| Some((volume.snapshot.as_ref()?.name.to_string(), volume.virtual_size)));
-        same(&what("snapshots"), &book, &names(actual.collect()))?;
+        same(&what("snapshots"), &model, &names(actual.collect()))?;
         for shot in &row.shots {
             let seen = seen(storage, placement, shot.volume, shot.size)?;
             same(&what(&format!("snapshot {}", shot.name)), &shot.blocks, &seen)?;
@@ -94,9 +94,9 @@ impl Book {
     }
 
     fn check_domains(&self, state: &State) -> Checked {
-        let book: BTreeSet<_> = self.domains.iter().map(|(id, row)| (*id, row.name.clone(), row.active)).collect();
+        let model: BTreeSet<_> = self.domains.iter().map(|(id, row)| (*id, row.name.clone(), row.active)).collect();
         let actual = state.domains.values().map(|row| (row.id, row.name.to_string(), row.state.is_active())).collect();
-        same("domains", &book, &actual)
+        same("domains", &model, &actual)
     }
 
     fn check_hosts(&self, state: &State) -> Checked {

@@ -1,13 +1,13 @@
-//! Applies the user-visible effect of each committed operation to the book.
+//! Applies the user-visible effect of each committed operation to the model.
 
 use super::WORKERS;
-use super::book::Attached;
-use super::book::Away;
-use super::book::Book;
-use super::book::BookDisk;
-use super::book::BookDomain;
-use super::book::Shot;
-use super::book::Trash;
+use super::model::Attached;
+use super::model::Away;
+use super::model::Model;
+use super::model::ModelDisk;
+use super::model::ModelDomain;
+use super::model::Shot;
+use super::model::Trash;
 use super::storage::Blocks;
 use super::storage::Storage;
 use crate::world;
@@ -58,8 +58,8 @@ impl Moment<'_> {
     }
 }
 
-impl Book {
-    fn disk_mut(&mut self, id: DiskId) -> Result<&mut BookDisk, String> {
+impl Model {
+    fn disk_mut(&mut self, id: DiskId) -> Result<&mut ModelDisk, String> {
         self.disks.get_mut(&id).ok_or_else(|| format!("disk {id} was worked on, and there is none"))
     }
 
@@ -69,7 +69,7 @@ impl Book {
             Spec::CreateDomain { name, path, .. } => {
                 let id = outcome.domain.ok_or("no domain was made")?;
                 let (name, path) = (name.to_string(), path.clone());
-                self.domains.insert(id, BookDomain { name, path, active: true, retention_ms: None });
+                self.domains.insert(id, ModelDomain { name, path, active: true, retention_ms: None });
             }
             Spec::CreateDisk { name, domain, size, description, .. } => {
                 let disk = new_disk(name.as_str(), description, *domain, (Blocks::new(), *size));
@@ -95,13 +95,13 @@ impl Book {
                 let copied = moment.size_of(outcome).filter(|copied| (size..=most).contains(copied));
                 let seen = (blocks, copied.ok_or("the copy has another size than its source")?);
                 let copy = new_disk(name.as_str(), description, *to, seen);
-                self.put_new(outcome, BookDisk { template: *template, size_most: most, ..copy })?;
+                self.put_new(outcome, ModelDisk { template: *template, size_most: most, ..copy })?;
             }
             Spec::CloneLinked { disk, snapshot, name, description } => {
                 let seen = self.content(*disk, *snapshot, moment)?;
                 let (domain, most) = self.disk_mut(*disk).map(|row| (row.domain, row.size_most))?;
                 let clone = new_disk(name.as_str(), description, domain, seen);
-                self.put_new(outcome, BookDisk { size_most: most, ..clone })?;
+                self.put_new(outcome, ModelDisk { size_most: most, ..clone })?;
             }
             Spec::CreateSnapshot { disk, name, .. } => {
                 // What was the leaf is frozen; the disk may be gone again with the same entry.
@@ -136,7 +136,7 @@ impl Book {
         Ok(())
     }
 
-    fn put_new(&mut self, outcome: &Outcome, disk: BookDisk) -> Checked {
+    fn put_new(&mut self, outcome: &Outcome, disk: ModelDisk) -> Checked {
         let id = outcome.disk.ok_or("no disk was made")?;
         let known = self.disks.contains_key(&id) || self.trash.values().any(|trash| trash.id == id);
         if known {
@@ -203,7 +203,7 @@ impl Book {
                 let row = self.domains.remove(&id).ok_or("no domain")?;
                 let catalog = moment.storage.domains.get(&id).and_then(|place| place.given_up.clone());
                 let catalog = catalog.ok_or("the domain was not given up on the storage")?;
-                let here = |disk: &BookDisk| disk.domain == id;
+                let here = |disk: &ModelDisk| disk.domain == id;
                 let disks = self.disks.iter().filter(|(_, disk)| here(disk)).map(|(id, disk)| (*id, disk.clone()));
                 let away = Away {
                     path: row.path,
@@ -230,11 +230,11 @@ impl Book {
         let away = self.away.remove(&attach.domain).ok_or("it was not away")?;
         self.stale.push((attach.domain, away.clone()));
         let (name, path) = (attach.name.to_string(), attach.path.clone());
-        self.domains.insert(attach.domain, BookDomain { name, path, active: true, retention_ms: away.retention_ms });
+        self.domains.insert(attach.domain, ModelDomain { name, path, active: true, retention_ms: away.retention_ms });
         for (id, disk) in away.disks {
             let named = attach.contents.disks.iter().find(|row| row.id == id);
             let name = named.map(|row| row.name.to_string()).ok_or_else(|| format!("{} did not come", disk.name))?;
-            self.disks.insert(id, BookDisk { name, ..disk });
+            self.disks.insert(id, ModelDisk { name, ..disk });
         }
         Ok(())
     }
@@ -268,7 +268,7 @@ impl Book {
         match change {
             WorkerChange::Drain { .. } => host.drained = true,
             WorkerChange::Undrain { .. } => host.drained = false,
-            WorkerChange::Remove { .. } => *host = super::book::Host::default(),
+            WorkerChange::Remove { .. } => *host = super::model::Host::default(),
             WorkerChange::ConfirmDown { session, .. } => {
                 host.down = *session;
                 self.fenced(at);
@@ -284,7 +284,7 @@ impl Book {
                     return Err(format!("disk {} was restored while it is being deleted", trash.disk.name));
                 }
                 let name = name.as_ref().map_or(trash.disk.name.clone(), ToString::to_string);
-                self.disks.insert(trash.id, BookDisk { name, ..trash.disk });
+                self.disks.insert(trash.id, ModelDisk { name, ..trash.disk });
                 self.held.remove(garbage);
             }
             GarbageOrder::PurgeTrash { garbage } => self.purged.extend(garbage.iter().copied()),
@@ -303,7 +303,7 @@ impl Book {
     }
 }
 
-fn new_disk(name: &str, about: &str, domain: DomainId, (blocks, size): (Blocks, u64)) -> BookDisk {
+fn new_disk(name: &str, about: &str, domain: DomainId, (blocks, size): (Blocks, u64)) -> ModelDisk {
     let (name, about, shots) = (name.to_owned(), about.to_owned(), Vec::new());
-    BookDisk { name, about, domain, template: false, blocks, size, size_most: size, shots }
+    ModelDisk { name, about, domain, template: false, blocks, size, size_most: size, shots }
 }

@@ -1,20 +1,20 @@
-//! Runs the metadata plane against a simulated storage and a book of user expectations. Work orders run fully, partly,
-//! twice, late or never. After each entry, the catalog and the storage together must match the book.
+//! Runs the metadata plane against a simulated storage and a model of user expectations. Work orders run fully, partly,
+//! twice, late or never. After each entry, the catalog and the storage together must match the model.
 
-pub mod book;
+pub mod model;
 mod compare;
 mod effects;
-mod hands;
+mod executor;
 mod rules;
 mod steps;
 mod storage;
 
-use book::Asked;
-use book::Book;
-use book::BookDomain;
+use model::Asked;
+use model::Model;
+use model::ModelDomain;
 use effects::Moment;
 use effects::host_of;
-use hands::Reach;
+use executor::Reach;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::token::Token;
@@ -44,9 +44,9 @@ use storage::Storage;
 pub const WORKERS: [&str; 3] = ["w1", "w2", "w3"];
 
 /// SplitMix64: a few lines, the same on every machine.
-pub struct Dice(pub u64);
+pub struct Rng(pub u64);
 
-impl Dice {
+impl Rng {
     pub fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -96,7 +96,7 @@ pub struct Founded {
     index: u64,
     now_ms: u64,
     storage: Storage,
-    book: Book,
+    model: Model,
 }
 
 impl Founded {
@@ -114,15 +114,15 @@ impl Founded {
         };
         let mut world = crate::world::World::founded_with(settings);
         let session = world.open_worker("w0", "p0");
-        let (mut storage, mut book) = (Storage::default(), Book::default());
+        let (mut storage, mut model) = (Storage::default(), Model::default());
         for name in ["d0", "d1"] {
             let id = world.add_domain("w0", session, name);
             storage.domains.entry(id).or_default().name = name.to_owned();
             let (name, path) = (name.to_owned(), format!("/srv/{name}"));
-            book.domains.insert(id, BookDomain { name, path, active: true, retention_ms: None });
+            model.domains.insert(id, ModelDomain { name, path, active: true, retention_ms: None });
         }
         world.apply(Command::CloseSession(session));
-        Self { state: world.state, index: world.index, now_ms: world.now_ms, storage, book }
+        Self { state: world.state, index: world.index, now_ms: world.now_ms, storage, model }
     }
 }
 
@@ -134,7 +134,7 @@ pub struct History {
     index: u64,
     now_ms: u64,
     storage: Storage,
-    book: Book,
+    model: Model,
     machines: [Machine; 3],
     hanging: Vec<Hanging>,
     reported: Vec<(SessionRef, Token, Report)>,
@@ -143,8 +143,8 @@ pub struct History {
     clients: Vec<SessionRef>,
     writes: u64,
     drawn: u64,
-    dice: Dice,
-    pub story: Vec<String>,
+    rng: Rng,
+    pub trace: Vec<String>,
     pub coverage: Coverage,
 }
 
@@ -157,7 +157,7 @@ impl History {
             index: base.index,
             now_ms: base.now_ms,
             storage: base.storage.clone(),
-            book: base.book.clone(),
+            model: base.model.clone(),
             machines: Default::default(),
             hanging: Vec::new(),
             reported: Vec::new(),
@@ -165,18 +165,18 @@ impl History {
             clients: Vec::new(),
             writes: 0,
             drawn: 0,
-            dice: Dice(0),
-            story: Vec::new(),
+            rng: Rng(0),
+            trace: Vec::new(),
             coverage: Coverage::new(),
         }
     }
 
     /// Runs the steps, each seeded by its own number, and then heals everything.
     pub fn take_all(&mut self, steps: &[u64]) -> Checked {
-        self.dice = Dice(steps.first().copied().unwrap_or_default());
+        self.rng = Rng(steps.first().copied().unwrap_or_default());
         self.prelude()?;
         for step in steps {
-            self.dice = Dice(*step);
+            self.rng = Rng(*step);
             self.take()?;
         }
         self.heal()
@@ -188,7 +188,7 @@ impl History {
 
     /// Applies one entry and checks the result.
     fn apply(&mut self, command: Command) -> Checked<Reply> {
-        self.story.push(format!("{:>7} ms  {command:?}", self.now_ms));
+        self.trace.push(format!("{:>7} ms  {command:?}", self.now_ms));
         self.index += 1;
         let entropy = [u8::try_from(self.index % 251).unwrap_or_default(); 16];
         let entry = Entry { stamp_ms: self.now_ms, unix_ms: 0, entropy, command };
@@ -198,7 +198,7 @@ impl History {
         self.sessions_changed(&before, &entry.command, &reply);
         self.outcomes(&before)?;
         self.guests_follow();
-        self.book.check(&self.state, &self.storage)?;
+        self.model.check(&self.state, &self.storage)?;
         Ok(reply)
     }
 
@@ -210,8 +210,8 @@ impl History {
         };
         for session in ended.iter().filter(|session| before.sessions.get(&session.id).is_some()) {
             self.clients.retain(|client| client != session);
-            self.book.client_ended(session.id);
-            for (machine, host) in self.machines.iter_mut().zip(&mut self.book.hosts) {
+            self.model.client_ended(session.id);
+            for (machine, host) in self.machines.iter_mut().zip(&mut self.model.hosts) {
                 if machine.session == Some(*session) {
                     machine.session = None;
                     host.live = false;
@@ -223,7 +223,7 @@ impl History {
                 SessionOwner::Client(_) => {
                     if !self.clients.contains(session) {
                         self.clients.push(*session);
-                        self.book.client_opened(session.id, &open.nonce);
+                        self.model.client_opened(session.id, &open.nonce);
                     }
                 }
                 SessionOwner::Worker(identity) => self.worker_opened(before, identity, *session),
@@ -233,12 +233,12 @@ impl History {
 
     fn worker_opened(&mut self, before: &State, identity: &WorkerIdentity, session: SessionRef) {
         let at = host_of(identity.id);
-        let host = &mut self.book.hosts[at];
+        let host = &mut self.model.hosts[at];
         (host.known, host.live, host.last_session) = (true, true, session.id);
         self.machines[at].session = Some(session);
         let known = before.workers.get(&identity.id);
         if known.is_some_and(|worker| worker.identity.boot_id != identity.boot_id) {
-            self.book.fenced(at);
+            self.model.fenced(at);
         }
     }
 
@@ -248,7 +248,7 @@ impl History {
         let mut rows: Vec<_> = after.txns.values().collect();
         rows.sort_by_key(|txn| txn.began_index);
         for row in rows {
-            let Some(asked) = self.book.asked.get(&row.id).cloned() else { continue };
+            let Some(asked) = self.model.asked.get(&row.id).cloned() else { continue };
             if asked.ended.is_some() && !before.txns.contains(&row.id) {
                 return Err(format!("{} was done before, and is begun once more", row.id));
             }
@@ -259,20 +259,20 @@ impl History {
             if asked.ended.is_some() {
                 return Err(format!("{} was {:?} and is {ended:?} now", row.id, asked.ended));
             }
-            if let Some(asked) = self.book.asked.get_mut(&row.id) {
+            if let Some(asked) = self.model.asked.get_mut(&row.id) {
                 asked.ended = ended;
             }
             self.count(format!("{} {}", asked.begin.spec.kind(), row.phase.as_str()));
             match &row.phase {
                 Phase::Committed(outcome) => {
                     let moment = Moment { before, after: &after, storage: &self.storage, sent: asked.sent };
-                    let done = self.book.done(&asked.begin.spec, outcome, &moment);
+                    let done = self.model.done(&asked.begin.spec, outcome, &moment);
                     done.map_err(|wrong| format!("{}: {wrong}", row.summary))?;
                 }
                 _ => self.not_done(&asked.begin.spec, &row.phase)?,
             }
         }
-        let lost = self.book.asked.iter().find(|(id, asked)| asked.ended.is_none() && !after.txns.contains(id));
+        let lost = self.model.asked.iter().find(|(id, asked)| asked.ended.is_none() && !after.txns.contains(id));
         match lost {
             Some((id, _)) => Err(format!("transaction {id} is forgotten before it ended")),
             None => Ok(()),
@@ -283,7 +283,7 @@ impl History {
     /// must report if it marked the domain on storage.
     fn not_done(&mut self, spec: &Spec, phase: &Phase) -> Checked {
         if let (Spec::Domain(DomainChange::Attach(attach)), Phase::Aborted(refusal)) = (spec, phase)
-            && let Some(away) = self.book.away.get_mut(&attach.domain)
+            && let Some(away) = self.model.away.get_mut(&attach.domain)
         {
             let taken = self.storage.domains.get(&attach.domain).is_some_and(|place| place.given_up.is_none());
             away.warned_of_mark |= refusal.message.as_str().contains("may still name this cluster");
@@ -292,7 +292,7 @@ impl History {
             }
         }
         if let Spec::ResizeDisk { disk, size } = spec
-            && let Some(row) = self.book.disks.get_mut(disk)
+            && let Some(row) = self.model.disks.get_mut(disk)
         {
             row.size_most = row.size_most.max(*size);
         }
@@ -302,7 +302,7 @@ impl History {
     /// Guests run where their disks are attached, with the file open that was there when they started.
     fn guests_follow(&mut self) {
         let writing: Vec<(DiskId, usize)> =
-            self.book.attached.iter().filter(|at| at.write).map(|at| (at.disk, at.host)).collect();
+            self.model.attached.iter().filter(|at| at.write).map(|at| (at.disk, at.host)).collect();
         self.guests.retain(|guest, _| writing.contains(guest));
         for guest in writing {
             if self.guests.contains_key(&guest) {
@@ -317,7 +317,7 @@ impl History {
                 self.guests.insert(guest, file);
             }
         }
-        for (machine, host) in self.machines.iter_mut().zip(&self.book.hosts) {
+        for (machine, host) in self.machines.iter_mut().zip(&self.model.hosts) {
             if !host.live {
                 machine.session = None;
             }
@@ -331,7 +331,7 @@ impl History {
         self.now_ms += u64::from(ended_now * 2 >= FINISHED_TXNS_MAX);
         self.drawn += 1;
         let id = TxnId::derive("plane request", &[&self.drawn.to_be_bytes()]);
-        let wait = [0, 5_000, 60_000][usize::try_from(self.dice.below(3)).unwrap_or(0)];
+        let wait = [0, 5_000, 60_000][usize::try_from(self.rng.below(3)).unwrap_or(0)];
         let begin = Begin {
             id,
             request_hash: *crate::world::blake3_of(&spec),
@@ -353,13 +353,13 @@ impl History {
                 sent.insert(block, self.writes);
             }
         }
-        let reasons = self.book.reasons(&spec);
-        self.book.asked.insert(id, Asked { begin: begin.clone(), ended: None, sent });
+        let reasons = self.model.reasons(&spec);
+        self.model.asked.insert(id, Asked { begin: begin.clone(), ended: None, sent });
         let known_reason = |reason: &str| rules::KNOWN.contains(&reason);
         match self.apply(Command::Begin(begin))? {
             Reply::Txn(_) => {}
             Reply::Refused(_) => {
-                self.book.asked.remove(&id);
+                self.model.asked.remove(&id);
                 return Ok(id);
             }
             other => return Err(format!("a request was answered with {other}")),
@@ -368,7 +368,7 @@ impl History {
             Some(Phase::Refused(refusal)) => {
                 let reason = refusal.reason.as_str();
                 if known_reason(reason) && !reasons.must.contains(reason) && !reasons.may.contains(reason) {
-                    return Err(format!("it was refused, and by the book that is not so: {refusal}"));
+                    return Err(format!("it was refused, and by the model that is not so: {refusal}"));
                 }
             }
             _ if reasons.must.is_empty() => {}
@@ -398,8 +398,8 @@ impl History {
     /// Executes an assignment and returns its report. The assignment no longer counts as hanging.
     fn carry_out(&mut self, at: usize, assignment: &Assignment, reach: Reach) -> Option<Report> {
         self.hanging.retain(|hanging| hanging.assignment.token != assignment.token || hanging.host != at);
-        let sent = self.book.asked.get(&assignment.txn).map(|asked| asked.sent.clone());
-        hands::do_order(&mut self.storage, assignment, reach, sent.as_ref())
+        let sent = self.model.asked.get(&assignment.txn).map(|asked| asked.sent.clone());
+        executor::do_order(&mut self.storage, assignment, reach, sent.as_ref())
     }
 
     /// Reboots all hosts, completes all orders and runs all collectors. Everything must end, and the storage must match
@@ -414,14 +414,14 @@ impl History {
             let worker = crate::world::worker_id(name);
             self.begin(Spec::Worker(WorkerChange::Undrain { worker }))?;
         }
-        let domains: Vec<_> = self.book.domains.keys().copied().collect();
-        for id in self.book.held.clone() {
+        let domains: Vec<_> = self.model.domains.keys().copied().collect();
+        for id in self.model.held.clone() {
             self.begin(Spec::Garbage(GarbageOrder::Unhold { garbage: id }))?;
         }
         let mut audited = false;
         for round in 0..200 {
             for domain in domains.clone() {
-                if self.book.domains.get(&domain).is_some_and(|row| !row.active) {
+                if self.model.domains.get(&domain).is_some_and(|row| !row.active) {
                     self.begin(Spec::Domain(DomainChange::Activate { domain }))?;
                 }
             }
@@ -438,7 +438,7 @@ impl History {
                 }
                 // Audits find what late attempts left behind.
                 audited = true;
-                for domain in self.book.domains.keys().copied().collect::<Vec<_>>() {
+                for domain in self.model.domains.keys().copied().collect::<Vec<_>>() {
                     self.audit_of(domain, true)?;
                 }
             }
@@ -475,7 +475,7 @@ impl History {
             return Err(format!("locks or jobs are left: {:?}", state.locks));
         }
         for (id, place) in &self.storage.domains {
-            if let Some(away) = self.book.away.get(id) {
+            if let Some(away) = self.model.away.get(id) {
                 // Late attempts may have left files behind; the next cluster to attach the domain audits it.
                 let kept =
                     away.catalog.contents.placements.iter().all(|row| place.dirs.contains_key(&row.id.to_string()));
@@ -500,7 +500,7 @@ impl History {
                     return Err(format!("unknown directory {name} made by {} is on the storage", dir.made_by));
                 };
                 let volumes: Vec<_> = disk.volumes.iter().filter_map(|id| state.volumes.get(id)).cloned().collect();
-                let words = hands::words_of(disk.name.as_str(), &disk.description, &volumes);
+                let words = executor::words_of(disk.name.as_str(), &disk.description, &volumes);
                 if dir.words != words {
                     return Err(format!("beside disk {} stands: {}; it should be: {words}", disk.name, dir.words));
                 }
@@ -512,15 +512,15 @@ impl History {
 
 /// The steps of a history.
 pub fn steps_of(seed: u64, steps: usize) -> Vec<u64> {
-    let mut dice = Dice(seed);
-    (0..steps).map(|_| dice.next()).collect()
+    let mut rng = Rng(seed);
+    (0..steps).map(|_| rng.next()).collect()
 }
 
 /// Shrinks a failing history. Returns its length, its log and the failure.
 pub fn shrunk(base: &Founded, mut steps: Vec<u64>) -> (usize, Vec<String>, String) {
     let fails = |steps: &[u64]| {
         let mut history = History::new(base);
-        history.take_all(steps).err().map(|wrong| (history.story, wrong))
+        history.take_all(steps).err().map(|wrong| (history.trace, wrong))
     };
     let mut last = fails(&steps).unwrap_or_default();
     let mut size = steps.len() / 2;

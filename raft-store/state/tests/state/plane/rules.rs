@@ -1,10 +1,10 @@
-//! Derives the allowed refusals from the book alone. A request that must be refused gets one of the applicable reasons,
+//! Derives the allowed refusals from the model alone. A request that must be refused gets one of the applicable reasons,
 //! and no request is refused for a reason that does not apply. Reasons that depend on storage, workers, locks, limits
 //! or sharing are not modelled.
 
-use super::book::Book;
-use super::book::BookDisk;
 use super::effects::host_of;
+use super::model::Model;
+use super::model::ModelDisk;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_state::tables::attachments::Access;
@@ -15,7 +15,7 @@ use sdm_state::tables::txn::gc_spec::GarbageOrder;
 use sdm_state::tables::workers::WorkerChange;
 use std::collections::BTreeSet;
 
-/// Reasons that the book models. Each may be given only when it applies.
+/// Reasons that the model models. Each may be given only when it applies.
 pub const KNOWN: &[&str] = &[
     "DISK_EXISTS",
     "DISK_NOT_FOUND",
@@ -66,7 +66,7 @@ impl Reasons {
     }
 }
 
-impl Book {
+impl Model {
     /// Why it must be refused now; nothing when it may be done.
     pub fn reasons(&self, spec: &Spec) -> Reasons {
         let mut why = Reasons::default();
@@ -131,12 +131,12 @@ impl Book {
             }
             Spec::CreateSnapshot { disk, name, .. } => {
                 let row = self.changed(to, *disk, true);
-                let taken = |row: &BookDisk| row.shots.iter().any(|shot| shot.name == name.as_str());
+                let taken = |row: &ModelDisk| row.shots.iter().any(|shot| shot.name == name.as_str());
                 to.when(row.is_some_and(taken), "SNAPSHOT_EXISTS");
             }
             Spec::RevertSnapshot { disk, volume, discard_newer } => {
                 let row = self.changed(to, *disk, true);
-                let place = |row: &BookDisk| row.shots.iter().position(|shot| shot.volume == *volume);
+                let place = |row: &ModelDisk| row.shots.iter().position(|shot| shot.volume == *volume);
                 let newer = row.is_some_and(|row| place(row).is_some_and(|at| at + 1 < row.shots.len()));
                 to.when(newer && !discard_newer, "NEWER_SNAPSHOTS");
                 // An unnamed layer may be below or above the snapshots.
@@ -166,7 +166,7 @@ impl Book {
         }
     }
 
-    fn known(&self, why: &mut Reasons, disk: DiskId) -> Option<&BookDisk> {
+    fn known(&self, why: &mut Reasons, disk: DiskId) -> Option<&ModelDisk> {
         let row = self.disks.get(&disk);
         why.when(row.is_none(), "DISK_NOT_FOUND");
         row
@@ -179,14 +179,14 @@ impl Book {
     }
 
     /// A disk whose bytes are only read: a domain in maintenance and readers are no obstacle.
-    fn read(&self, why: &mut Reasons, disk: DiskId) -> Option<&BookDisk> {
+    fn read(&self, why: &mut Reasons, disk: DiskId) -> Option<&ModelDisk> {
         let row = self.known(why, disk);
         why.when(self.has_writer(disk), "ATTACHED");
         row
     }
 
     /// A disk whose bytes change, or their place.
-    fn changed(&self, why: &mut Reasons, disk: DiskId, writes: bool) -> Option<&BookDisk> {
+    fn changed(&self, why: &mut Reasons, disk: DiskId, writes: bool) -> Option<&ModelDisk> {
         let row = self.known(why, disk);
         why.when(self.attached_to(disk).next().is_some(), "ATTACHED");
         why.when(writes && row.is_some_and(|row| row.template), "TEMPLATE_READ_ONLY");

@@ -24,7 +24,7 @@ use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::assignments::Assignment;
-use sdm_state::assignments::From;
+use sdm_state::assignments::LayerSource;
 use sdm_state::assignments::Layer;
 use sdm_state::assignments::Order;
 use sdm_state::tables::catalog::Disk;
@@ -293,10 +293,10 @@ impl Script {
         let kind = if row.preallocated { "preallocated " } else { "" };
         let new = format!("{kind}{} {label} of {}", row.format.as_str(), size_word(row.virtual_size));
         match &layer.from {
-            From::Link => format!("link {label}"),
-            From::Fresh => format!("new {new}"),
-            From::Bytes(id) => format!("{new} from the file of {}", self.label(*id)),
-            From::Flatten(ids) => {
+            LayerSource::Link => format!("link {label}"),
+            LayerSource::Fresh => format!("new {new}"),
+            LayerSource::Bytes(id) => format!("{new} from the file of {}", self.label(*id)),
+            LayerSource::Flatten(ids) => {
                 let ids: Vec<String> = ids.iter().map(|id| self.label(*id)).collect();
                 format!("{new} from what is seen through {}", ids.join("+"))
             }

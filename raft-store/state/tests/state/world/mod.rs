@@ -22,7 +22,7 @@ use sdm_state::Reply;
 use sdm_state::State;
 use sdm_state::assignments::Assignment;
 use sdm_state::assignments::BuildSource;
-use sdm_state::assignments::From;
+use sdm_state::assignments::LayerSource;
 use sdm_state::assignments::Layer;
 use sdm_state::assignments::Order;
 use sdm_state::command::AddMember;
@@ -166,7 +166,7 @@ impl World {
     }
 
     pub fn reach(&mut self, session: SessionRef, domain: DomainId, free_bytes: u64) {
-        let sight = DomainProbe {
+        let probe = DomainProbe {
             error: None,
             total_bytes: 1 << 40,
             free_bytes,
@@ -176,11 +176,11 @@ impl World {
             ownership: None,
             mount: None,
         };
-        self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, sight }] });
+        self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, probe }] });
     }
 
     pub fn unreach(&mut self, session: SessionRef, domain: DomainId) {
-        let sight = DomainProbe {
+        let probe = DomainProbe {
             error: Some("the domain's I/O hangs".into()),
             total_bytes: 0,
             free_bytes: 0,
@@ -190,7 +190,7 @@ impl World {
             ownership: None,
             mount: None,
         };
-        self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, sight }] });
+        self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, probe }] });
     }
 
     pub fn begin_as(&mut self, id: TxnId, spec: Spec, lock_wait_ms: u64) -> Reply {
@@ -348,12 +348,12 @@ fn built(layer: &Layer, source: Option<&BuildSource>) -> VolumeResult {
     let hash_of =
         |id| source.and_then(|source| source.volumes.iter().find(|row| row.id == id)).and_then(|row| row.blake3);
     let (allocated_bytes, blake3) = match &layer.from {
-        From::Link => (row.allocated_bytes, None),
-        From::Fresh => (4096, None),
-        From::Bytes(id) => (1 << 19, hash_of(*id).or(Some([7; 32]))),
-        From::Flatten(_) => (1 << 20, Some([8; 32])),
+        LayerSource::Link => (row.allocated_bytes, None),
+        LayerSource::Fresh => (4096, None),
+        LayerSource::Bytes(id) => (1 << 19, hash_of(*id).or(Some([7; 32]))),
+        LayerSource::Flatten(_) => (1 << 20, Some([8; 32])),
     };
-    let file_size = if layer.from == From::Link { row.file_size } else { row.virtual_size };
+    let file_size = if layer.from == LayerSource::Link { row.file_size } else { row.virtual_size };
     VolumeResult {
         volume: row.id,
         virtual_size: row.virtual_size,

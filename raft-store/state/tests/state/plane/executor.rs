@@ -17,8 +17,8 @@ use sdm_proto::token::Token;
 use sdm_state::assignments::Assignment;
 use sdm_state::assignments::BuildSource;
 use sdm_state::assignments::CopySource;
-use sdm_state::assignments::From;
 use sdm_state::assignments::Layer;
+use sdm_state::assignments::LayerSource;
 use sdm_state::assignments::NewPlacement;
 use sdm_state::assignments::Order;
 use sdm_state::tables::catalog::Volume;
@@ -71,7 +71,7 @@ pub fn do_order(storage: &mut Storage, assignment: &Assignment, reach: Reach, se
         }
         Order::CreateDisk { new, volumes } => {
             let fresh: Vec<Layer> =
-                volumes.iter().map(|volume| Layer { volume: volume.clone(), from: From::Fresh }).collect();
+                volumes.iter().map(|volume| Layer { volume: volume.clone(), from: LayerSource::Fresh }).collect();
             build(storage, own, new, None, &fresh)
         }
         Order::Build { new, source, layers, .. } => build(storage, own, new, source.as_ref(), layers),
@@ -182,18 +182,18 @@ fn build(
         let row = &layer.volume;
         let empty = File { format: row.format, size: row.virtual_size, backing: row.parent, blocks: BTreeMap::new() };
         let file = match &layer.from {
-            From::Link => {
+            LayerSource::Link => {
                 // After an in-place merge, the header names the backing file of the merged layer.
                 let file = number(&row.id)?;
                 storage.files[file].backing = row.parent;
                 file
             }
-            From::Fresh => storage.add(empty),
-            From::Bytes(id) => {
+            LayerSource::Fresh => storage.add(empty),
+            LayerSource::Bytes(id) => {
                 let copied = storage.files[number(id)?].clone();
                 storage.add(copied)
             }
-            From::Flatten(ids) => {
+            LayerSource::Flatten(ids) => {
                 let numbers = ids.iter().map(number).collect::<Result<Vec<_>, _>>()?;
                 let read: Vec<&File> = numbers.iter().map(|number| &storage.files[*number]).collect();
                 let blocks = storage.flattened(&read);
@@ -206,7 +206,7 @@ fn build(
     let mut results = publish(storage, own, new, &rows, files)?;
     for (layer, result) in layers.iter().zip(&mut results) {
         // Linked layers are not read.
-        if matches!(layer.from, From::Link | From::Fresh) {
+        if matches!(layer.from, LayerSource::Link | LayerSource::Fresh) {
             result.blake3 = None;
         }
     }

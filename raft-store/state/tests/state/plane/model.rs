@@ -1,4 +1,4 @@
-//! The book records what users may expect of their disks, snapshots, domains and hosts, based on their requests and the
+//! The model records what users may expect of their disks, snapshots, domains and hosts, based on their requests and the
 //! replies. It knows volumes, placements, locks and attempts only by their user-visible names.
 
 use super::storage::Blocks;
@@ -23,7 +23,7 @@ pub struct Shot {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct BookDisk {
+pub struct ModelDisk {
     pub name: String,
     pub about: String,
     pub domain: DomainId,
@@ -41,14 +41,14 @@ pub struct BookDisk {
 #[derive(Clone, Debug)]
 pub struct Trash {
     pub id: DiskId,
-    pub disk: BookDisk,
+    pub disk: ModelDisk,
     /// The disk is not deleted automatically before this time.
     pub until_ms: u64,
     pub doomed: bool,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct BookDomain {
+pub struct ModelDomain {
     pub name: String,
     pub path: String,
     pub active: bool,
@@ -60,7 +60,7 @@ pub struct BookDomain {
 pub struct Away {
     pub path: String,
     pub catalog: DomainCatalog,
-    pub disks: BTreeMap<DiskId, BookDisk>,
+    pub disks: BTreeMap<DiskId, ModelDisk>,
     pub retention_ms: Option<u64>,
     /// A failed attach reported that the domain's mark may name this cluster.
     pub warned_of_mark: bool,
@@ -99,10 +99,10 @@ pub struct Asked {
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct Book {
-    pub disks: BTreeMap<DiskId, BookDisk>,
+pub struct Model {
+    pub disks: BTreeMap<DiskId, ModelDisk>,
     pub trash: BTreeMap<Token, Trash>,
-    pub domains: BTreeMap<DomainId, BookDomain>,
+    pub domains: BTreeMap<DomainId, ModelDomain>,
     pub away: BTreeMap<DomainId, Away>,
     /// Catalogs of earlier detaches.
     pub stale: Vec<(DomainId, Away)>,
@@ -117,7 +117,7 @@ pub struct Book {
     pub asked: BTreeMap<TxnId, Asked>,
 }
 
-impl Book {
+impl Model {
     pub fn disk_named(&self, name: &str) -> Option<DiskId> {
         self.disks.iter().find(|(_, disk)| disk.name == name).map(|(id, _)| *id)
     }
