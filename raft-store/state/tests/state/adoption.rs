@@ -128,7 +128,7 @@ fn adoption_violating_catalog_rules_is_refused() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 64, rng_seed: proptest::test_runner::RngSeed::Fixed(22), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: crate::histories::count(16, 64), rng_seed: proptest::test_runner::RngSeed::Fixed(22), ..ProptestConfig::default() })]
 
     /// `World::apply` checks every invariant after each adoption.
     #[test]

@@ -15,9 +15,6 @@ use plane::History;
 use plane::shrunk;
 use plane::steps_of;
 
-/// Histories of the quick form.
-const HISTORIES: u64 = 25;
-
 /// The number of histories needed to reach every case in `COVERED`.
 const COVERING: u64 = 1000;
 
@@ -79,7 +76,7 @@ fn number(variable: &str) -> Option<u64> {
 #[test]
 fn disk_contents_are_preserved_in_random_histories() {
     let base = Founded::new();
-    let histories = number("SDM_HISTORIES").unwrap_or(HISTORIES);
+    let histories = u64::from(crate::histories::count(6, 25));
     let first = number("SDM_SEED").unwrap_or(1);
     let (mut entries, mut coverage) = (0, Coverage::new());
     for seed in first..first + histories {

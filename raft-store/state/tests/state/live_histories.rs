@@ -267,7 +267,7 @@ impl History {
 
 #[test]
 fn the_catalog_names_a_chain_with_all_writes_whatever_dies() {
-    let cases = std::env::var("SDM_HISTORIES").ok().and_then(|text| text.parse().ok()).unwrap_or(60);
+    let cases = crate::histories::count(12, 60);
     let mut seen = BTreeSet::new();
     for seed in 0..cases {
         println!("seed {seed}");

@@ -32,9 +32,6 @@ use std::collections::BTreeMap;
 use world::World;
 use world::worker_id;
 
-/// Histories of the quick form.
-const HISTORIES: u32 = 400;
-
 const MODES: [Mode; 4] = [Mode::IntentShared, Mode::IntentExclusive, Mode::Shared, Mode::Exclusive];
 
 #[derive(Clone, Debug)]
@@ -389,7 +386,7 @@ fn join(a: Mode, b: Mode) -> Mode {
 }
 
 fn histories() -> u32 {
-    std::env::var("SDM_HISTORIES").ok().and_then(|text| text.parse().ok()).unwrap_or(HISTORIES)
+    crate::histories::count(80, 400)
 }
 
 #[test]

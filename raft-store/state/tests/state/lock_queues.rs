@@ -82,7 +82,7 @@ fn resources() -> impl Strategy<Value = Vec<(&'static str, Mode)>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 512, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: crate::histories::count(128, 512), ..ProptestConfig::default() })]
 
     #[test]
     fn queues_match_full_table_scan(

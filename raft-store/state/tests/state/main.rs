@@ -26,6 +26,7 @@ mod guest_data;
 mod guest_sizes;
 mod guests;
 mod hashes;
+mod histories;
 mod job_control;
 mod labels;
 mod late_writers;

@@ -38,8 +38,8 @@ use world::done;
 use world::name;
 use world::request;
 
-/// Histories of the quick form.
-const HISTORIES: u64 = 300;
+/// The number of histories that reaches every case of interest.
+const FULL: u32 = 300;
 
 /// Longest line of a failed history's trace.
 const TRACE_LINE_MAX: usize = 400;
@@ -455,7 +455,7 @@ fn number(variable: &str) -> Option<u64> {
 #[test]
 fn apply_matches_naive_model() {
     let base = founded();
-    let histories = number("SDM_HISTORIES").unwrap_or(HISTORIES);
+    let histories = u64::from(crate::histories::count(50, FULL));
     let first = number("SDM_SEED").unwrap_or(1);
     let (mut entries, mut restored, mut aborted, mut forgotten) = (0, 0, 0, 0);
     for seed in first..first + histories {
@@ -483,7 +483,7 @@ fn apply_matches_naive_model() {
     );
     // Histories in which nothing of interest happens would prove nothing.
     assert!(
-        restored > 0 && aborted > 0 && forgotten > 0,
+        histories < FULL.into() || (restored > 0 && aborted > 0 && forgotten > 0),
         "{restored} restores, {aborted} used up, {forgotten} forgetful histories"
     );
 }

@@ -485,10 +485,11 @@ impl History {
 
 /// Histories of each kind: a quick form, or as many as are asked for (`SDM_HISTORIES=100000`).
 fn cases() -> u32 {
-    std::env::var("SDM_HISTORIES").ok().and_then(|text| text.parse().ok()).unwrap_or(48)
+    crate::histories::count(10, 48)
 }
 
 #[test]
+#[ignore = "slow; .ci/long runs it"]
 fn histories_cover_every_operation() {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let mut committed = std::collections::BTreeSet::new();
