@@ -10,7 +10,6 @@ use sdm_state::job_control::Share;
 use sdm_state::job_control::job_work;
 use sdm_state::tables::throttle::Rate;
 use sdm_state::tables::txn::Phase;
-use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::Txn;
 use sdm_state::tables::txn::description::Transfer;
 
@@ -104,6 +103,7 @@ mod tests {
     use sdm_state::command::SessionRef;
     use sdm_state::job_control::Paces;
     use sdm_state::tables::throttle::ThrottleChange;
+    use sdm_state::tables::txn::Spec;
 
     fn only(sample: &Sample) -> v1::Job {
         let txn = sample.state.txns.get(&sample.only_job().txn).unwrap();

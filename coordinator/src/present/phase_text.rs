@@ -124,7 +124,6 @@ fn attempted(state: &State, txn: &Txn, attempt: &Attempt) -> String {
             }
             None => format!("copying on worker {worker}{durable}"),
         },
-
         Spec::Noop { .. } => format!("waiting for a report from worker {worker}"),
         Spec::ResizeDisk { .. } => format!("resizing on worker {worker}"),
         Spec::CreateSnapshot { .. } | Spec::RevertSnapshot { .. } => {

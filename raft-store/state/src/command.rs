@@ -35,6 +35,7 @@ use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
 use std::fmt;
+use strum::IntoStaticStr;
 
 /// One log entry's payload.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -50,7 +51,8 @@ pub struct Entry {
 }
 
 /// A request to change the state. Commands are stored, so variants and fields may only be added, with a default.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Command {
     /// The first entry of a cluster.
     Found(Found),
@@ -85,6 +87,7 @@ pub enum Command {
     /// Raises the feature level, when every member supports it.
     RaiseFeatureLevel { level: u32 },
     /// Records or revokes certificates or join tokens.
+    #[strum(serialize = "change-certificates")]
     Certificates(CertificateChange),
     /// Opens a session of a client or a worker.
     OpenSession(OpenSession),
@@ -139,6 +142,7 @@ pub enum Command {
     /// A member reports that this session's worker keeps stable paths and drives libvirt.
     ReportVmHost { session: SessionRef },
     /// A worker begins or ends a VM's run on its host. `sequence` rises with each new request of the session.
+    #[strum(serialize = "vm-run")]
     Run { session: SessionRef, sequence: u64, request: RunRequest },
     /// The client of an import or export cannot connect to the worker of this attempt.
     ReportUnreachable { txn: TxnId, token: Token },
@@ -258,42 +262,7 @@ impl Command {
     /// The command's name in logs.
     #[must_use]
     pub fn kind(&self) -> &'static str {
-        match self {
-            Self::Found(_) => "found",
-            Self::Tick => "tick",
-            Self::AddMember(_) => "add-member",
-            Self::ReportMember { .. } => "report-member",
-            Self::ReportStart { .. } => "report-start",
-            Self::AnnounceMember(_) => "announce-member",
-            Self::RemoveMember { .. } => "remove-member",
-            Self::WithdrawMember { .. } => "withdraw-member",
-            Self::ReportStateHash { .. } => "report-state-hash",
-            Self::RaiseFeatureLevel { .. } => "raise-feature-level",
-            Self::Certificates(_) => "change-certificates",
-            Self::OpenSession(_) => "open-session",
-            Self::CloseSession(_) => "close-session",
-            Self::ExpireSessions { .. } => "expire-sessions",
-            Self::AcquireLocks(_) => "acquire-locks",
-            Self::ReleaseLocks { .. } => "release-locks",
-            Self::ReportDomains { .. } => "report-domains",
-            Self::ReportLockspaces { .. } => "report-lockspaces",
-            Self::ReportAttempt { .. } => "report-attempt",
-            Self::ReleaseLockOf { .. } => "release-lock-of",
-            Self::BreakLock(_) => "break-lock",
-            Self::Begin(_) => "begin",
-            Self::Abort { .. } => "abort",
-            Self::RetryTxn { .. } => "retry-txn",
-            Self::ReportUnreachable { .. } => "report-unreachable",
-            Self::Collect { .. } => "collect",
-            Self::RecordAudit { .. } => "record-audit",
-            Self::RecordProbe { .. } => "record-probe",
-            Self::Reconcile(_) => "reconcile",
-            Self::RecordMeasurements { .. } => "record-measurements",
-            Self::ReportOldWorker { .. } => "report-old-worker",
-            Self::RecordDigests { .. } => "record-digests",
-            Self::ReportVmHost { .. } => "report-vm-host",
-            Self::Run { .. } => "vm-run",
-        }
+        self.into()
     }
 }
 
@@ -319,7 +288,6 @@ impl Command {
     pub fn feature_level(&self) -> u32 {
         match self {
             Self::Run { request: RunRequest::ReportGuest { .. }, .. } => LEVEL_9,
-
             Self::Run { request: RunRequest::ReportChain(_), .. } => LEVEL_9,
             Self::Certificates(change) if change.has_issuer() => LEVEL_9,
             Self::Begin(begin) if begin.limit.is_some() || !begin.labels.is_empty() => {
@@ -338,7 +306,29 @@ impl Command {
             | Self::ReportVmHost { .. }
             | Self::Certificates(_)
             | Self::Run { .. } => LEVEL_8,
-            _ => FEATURE_LEVEL_MIN,
+            Self::Found(_)
+            | Self::Tick
+            | Self::AddMember(_)
+            | Self::ReportMember { .. }
+            | Self::ReportStart { .. }
+            | Self::AnnounceMember(_)
+            | Self::RemoveMember { .. }
+            | Self::WithdrawMember { .. }
+            | Self::ReportStateHash { .. }
+            | Self::RaiseFeatureLevel { .. }
+            | Self::OpenSession(_)
+            | Self::CloseSession(_)
+            | Self::ExpireSessions { .. }
+            | Self::AcquireLocks(_)
+            | Self::ReleaseLocks { .. }
+            | Self::ReportDomains { .. }
+            | Self::ReportAttempt { .. }
+            | Self::ReleaseLockOf { .. }
+            | Self::BreakLock(_)
+            | Self::Abort { .. }
+            | Self::RetryTxn { .. }
+            | Self::Collect { .. }
+            | Self::Reconcile(_) => FEATURE_LEVEL_MIN,
         }
     }
 }

@@ -40,7 +40,7 @@ pub struct Fill {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FillError {
     #[error("{volumes} volumes in {disks} disks in {domains} domains: every disk needs a volume and a domain")]
-    WorkKind { volumes: u64, disks: u64, domains: u64 },
+    Shape { volumes: u64, disks: u64, domains: u64 },
     #[error("too many {what}: {asked} requested, but the settings allow {most}")]
     TooMany { what: &'static str, asked: u64, most: u64 },
     /// The first entry was refused.
@@ -90,7 +90,7 @@ impl Fill {
     fn check(self, found: &Found) -> Result<(), FillError> {
         let Self { volumes, disks, domains, waiting } = self;
         if disks == 0 || domains == 0 || volumes < disks {
-            return Err(FillError::WorkKind { volumes, disks, domains });
+            return Err(FillError::Shape { volumes, disks, domains });
         }
         let settings = &found.settings;
         let bounds = [

@@ -108,7 +108,7 @@ impl Txn {
 
     /// Whether the transaction has initialized a lockspace that the workers are to join.
     pub(crate) fn has_lockspace(&self) -> bool {
-        self.enables_sanlock().is_some() && self.phase == Phase::Running && self.preparation.is_none()
+        self.enables_sanlock().is_some() && self.phase == Phase::Running && self.preparation().is_none()
     }
 }
 
@@ -150,9 +150,10 @@ impl Worker {
 pub fn new_lockspace<'s>(state: &'s State, txn: &'s Txn) -> Option<Lockspace<'s>> {
     let sanlock = txn.enables_sanlock()?;
     let Spec::Domain(change) = &txn.spec else { return None };
-    let (name, path) = match change {
-        DomainChange::Attach(attach) => (&attach.name, &attach.path),
-        _ => state.domains.get(&change.domain()).map(|row| (&row.name, &row.path))?,
+    let (name, path) = if let DomainChange::Attach(attach) = change {
+        (&attach.name, &attach.path)
+    } else {
+        state.domains.get(&change.domain()).map(|row| (&row.name, &row.path))?
     };
     Some(Lockspace { domain: change.domain(), name, path, sanlock })
 }

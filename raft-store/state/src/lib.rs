@@ -17,11 +17,13 @@
 //! - `dry_run`, `invariants`, `fill`: previews of commands, consistency checks, and large states for benchmarks.
 
 #![forbid(unsafe_code)]
+#![deny(clippy::wildcard_enum_match_arm)]
 
 mod apply;
 pub mod assignments;
 pub mod command;
 pub mod dry_run;
+#[expect(clippy::wildcard_enum_match_arm, reason = "all but a few rows and commands are encoded alike")]
 pub mod encoding;
 pub mod feature_level;
 pub mod fill;

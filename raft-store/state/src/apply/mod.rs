@@ -122,7 +122,9 @@ impl State {
             Command::CloseSession(session) => self.close_session(context, *session),
             Command::ExpireSessions { sessions } => self.expire_sessions(context, sessions),
             Command::AcquireLocks(acquire) => self.acquire_locks(context, acquire),
-            Command::ReleaseLocks { session, sequence, lock } => self.release_locks(context, *session, *sequence, *lock),
+            Command::ReleaseLocks { session, sequence, lock } => {
+                self.release_locks(context, *session, *sequence, *lock)
+            }
             Command::ReportDomains { session, items } => self.report_domains(context, *session, items),
             Command::ReportLockspaces { session, reports } => report_lockspaces(self, context, *session, reports),
             Command::ReportOldWorker { session } => self.report_old_worker(*session),

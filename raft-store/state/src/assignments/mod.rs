@@ -10,13 +10,13 @@ mod orders;
 mod transactions;
 mod upkeep;
 
+pub use crate::plan::blueprint::Layer;
+pub use crate::plan::blueprint::LayerSource;
 pub use live::LiveChain;
 pub use live::LiveDisk;
 pub use live::LiveOrder;
 pub use orders::BuildSource;
 pub use orders::CopySource;
-pub use crate::plan::blueprint::LayerSource;
-pub use crate::plan::blueprint::Layer;
 pub use orders::NewPlacement;
 pub use orders::Order;
 pub use orders::Target;
@@ -80,7 +80,10 @@ impl State {
         let attempt = self.work_of(owner)?.sent_attempt()?;
         let (txn, order) = match owner {
             Owner::Step(txn) => (txn, self.txn_order(worker, txn, attempt)?),
-            Owner::Job(job) => { let txn = self.jobs.get(&job)?.txn; (txn, self.txn_order(worker, txn, attempt)?) }
+            Owner::Job(job) => {
+                let txn = self.jobs.get(&job)?.txn;
+                (txn, self.txn_order(worker, txn, attempt)?)
+            }
             Owner::Deletion(garbage) => (self.garbage.get(&garbage)?.txn, self.deletion_order(garbage)?),
             Owner::Describe(domain) => (TxnId::default(), self.describe_order(domain)?),
             Owner::Projection(placement) => self.project_order(placement)?,

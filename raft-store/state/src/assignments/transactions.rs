@@ -2,7 +2,7 @@
 
 use super::BuildSource;
 use super::CopySource;
-use super::From;
+use super::LayerSource;
 use super::NewPlacement;
 use super::Order;
 use super::Target;
@@ -57,9 +57,10 @@ impl State {
         }
         match &txn.spec {
             Spec::Domain(change) if txn.preparation() == Some(Preparation::InitLeases) => {
-                let target = match change {
-                    DomainChange::Attach(at) => Target { domain: at.domain, path: at.path.clone(), local: at.local },
-                    _ => self.target(change.domain())?,
+                let target = if let DomainChange::Attach(at) = change {
+                    Target { domain: at.domain, path: at.path.clone(), local: at.local }
+                } else {
+                    self.target(change.domain())?
                 };
                 Some(Order::InitLeases {
                     target,

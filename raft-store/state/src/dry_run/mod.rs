@@ -4,26 +4,26 @@
 
 mod live;
 
-use crate::special_operations;
 use crate::blueprint_operations;
-use crate::immediate_operations;
-use crate::tables::txn::Progress;
-use crate::plan::blueprint::LayerSource;
-use crate::plan::blueprint::Layer;
 use crate::command::Begin;
 use crate::command::Under;
+use crate::immediate_operations;
 use crate::plan::blueprint::Blueprint;
+use crate::plan::blueprint::Layer;
+use crate::plan::blueprint::LayerSource;
 use crate::plan::handback::ovirt_warnings;
 use crate::plan::live::live_of;
 use crate::plan::live_merge::Merge;
 use crate::plan::snapshot_ids::with_snapshot_volume;
 use crate::remedies::set_legal_warning;
+use crate::special_operations;
 use crate::state::State;
 use crate::tables::locks::LockSet;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Owner;
 use crate::tables::locks::Resource;
 use crate::tables::throttle::Rate;
+use crate::tables::txn::Progress;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::domain_spec::DomainChange;
@@ -119,7 +119,7 @@ impl State {
         let placement = |domain: &DomainId, layer: String, reserved_bytes| {
             vec![PlacementShown { domain: *domain, layers: vec![layer], reserved_bytes }]
         };
-        if let Some((draft, live)) = drafts.first().and_then(|draft| Some((draft, draft.live.as_ref()?))) {
+        if let Some((draft, live)) = drafts.first().and_then(|draft| Some((draft, draft.live()?))) {
             return live::shown_work(self, draft, live);
         }
         match spec {
@@ -194,7 +194,8 @@ impl State {
             Spec::Domain(DomainChange::Forget { domain }) => (self.describe_forget(*domain), Vec::new(), 1),
             Spec::Domain(change) if spec.describe().adoption.is_some() => (domain_steps(change), Vec::new(), 3),
             Spec::Domain(change) => (domain_steps(change), Vec::new(), if change.has_step() { 2 } else { 1 }),
-            Spec::Vm(_) | blueprint_operations!() => { let built: Vec<Blueprint> = drafts.iter().filter_map(|draft| self.blueprint(draft)).collect();
+            Spec::Vm(_) | blueprint_operations!() => {
+                let built: Vec<Blueprint> = drafts.iter().filter_map(|draft| self.blueprint(draft)).collect();
                 let entries = u32::try_from(built.len()).unwrap_or(u32::MAX).saturating_add(1);
                 (built.iter().map(build_words).collect(), built.iter().map(placement_shown).collect(), entries)
             }
@@ -238,8 +239,10 @@ impl State {
             }
             Spec::CloneLinked { disk, snapshot, .. } => self.clone_warnings(*disk, *snapshot, self.stages(spec)),
             Spec::CreateSnapshot { disk, .. } => self.leaf_warnings(*disk),
-            blueprint_operations!() | special_operations!() | immediate_operations!() => Vec::new(), };
-if placements.iter().any(|placement| placement.reserved_bytes > 0) {
+            #[expect(unreachable_patterns, reason = "the groups include the operations above")]
+            blueprint_operations!() | special_operations!() | immediate_operations!() => Vec::new(),
+        };
+        if placements.iter().any(|placement| placement.reserved_bytes > 0) {
             warnings.push("the space is reserved during the copy; the final usage may be lower".to_owned());
         }
         warnings

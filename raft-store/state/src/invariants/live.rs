@@ -20,7 +20,17 @@ fn rules(state: &State, txn: &Txn, live: &Live) -> [(bool, &'static str); 6] {
     let attempt = work.and_then(|work| work.attempt.as_ref());
     let has_its_builds = match live.stage {
         Stage::Build => txn.built.len() < live.disks.len(),
-        _ => txn.built.len() == if live.operation.builds() { live.disks.len() } else { 0 },
+        Stage::Snapshot
+        | Stage::Grow
+        | Stage::Mirror
+        | Stage::Pull
+        | Stage::Commit
+        | Stage::Switch
+        | Stage::Relink
+        | Stage::Rollback
+        | Stage::Plug
+        | Stage::Unplug
+        | Stage::Stop => txn.built.len() == if live.operation.builds() { live.disks.len() } else { 0 },
     };
     let in_place = work.is_some_and(|work| work.in_place);
     [

@@ -110,8 +110,10 @@ fn open_txns_hold_their_locks(state: &State, violations: &mut Vec<String>) {
             LockOwner::Txn(id) => state.txns.get(&id).is_some_and(|txn| txn.lock == Some(lock.id)),
             LockOwner::Session(id) => state.sessions.contains(&id),
         };
-        let under =
-            lock.txn.and_then(|id| state.txns.get(&id)).map(|txn| txn.lock == Some(lock.id) && txn.client_lock.is_some());
+        let under = lock
+            .txn
+            .and_then(|id| state.txns.get(&id))
+            .map(|txn| txn.lock == Some(lock.id) && txn.client_lock.is_some());
         if lock.txn.is_some() && (under != Some(true) || !matches!(lock.owner, LockOwner::Session(_))) {
             violations.push(format!("lock {} names a transaction that does not run under it", lock.id));
         }

@@ -123,22 +123,7 @@ pub(crate) fn linked(volume: &Volume) -> Layer {
 
 /// A volume that is still to be made.
 fn planned_volume(id: VolumeId, disk: DiskId, format: Format, virtual_size: u64) -> Volume {
-    Volume {
-        id,
-        disk,
-        parent: None,
-        format,
-        virtual_size: size_for(format, virtual_size),
-        file_size: 0,
-        allocated_bytes: 0,
-        legal: true,
-        blake3: None,
-        digest: None,
-        preallocated: false,
-        snapshot: None,
-        illegal_mark: None,
-        overwritten: false,
-    }
+    Volume::new(id, disk, format, size_for(format, virtual_size))
 }
 
 /// The new leaf over a chain.

@@ -200,7 +200,11 @@ pub(crate) fn check_start(state: &State, txn: &Txn, live: &Live) -> Result<(), R
         match work_kind(state, txn, live) {
             WorkKind::Job(JobPlan { target: Some(domain), reserved_bytes: bytes, .. })
             | WorkKind::InPlace { domain, more_bytes: bytes, .. } => state.check_space(domain, bytes)?,
-            _ => {}
+            WorkKind::Instant
+            | WorkKind::Anywhere
+            | WorkKind::AtPath { .. }
+            | WorkKind::Step { .. }
+            | WorkKind::Job(_) => {}
         }
     }
     Ok(())

@@ -134,7 +134,7 @@ impl<'s> Merge<'s> {
         };
         match target.format {
             Format::Qcow2 if data > 0 => data.saturating_add(data / QCOW2_SHARE).saturating_add(QCOW2_FIXED_BYTES),
-            _ => data,
+            Format::Raw | Format::Qcow2 => data,
         }
     }
 

@@ -47,9 +47,11 @@ use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
 use crate::tables::locks::joined;
 use crate::tables::txn::Spec;
+use crate::tables::txn::Txn;
 use sdm_proto::human::plural;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
+use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
 use sdm_proto::names::check_domain_path;
@@ -166,6 +168,13 @@ impl State {
             Spec::ResolveDisk { disk, committed } => disks::plan_resolve(self, *disk, *committed),
             Spec::RepairProjection { disk } => self.plan_repair(*disk),
         }
+    }
+
+    pub(crate) fn known_txn(&self, id: TxnId) -> Result<&Txn, Refusal> {
+        self.txns.get(&id).ok_or_else(|| {
+            Refusal::new(Class::NotFound, Reason::TxnNotFound, format!("transaction {id} does not exist"))
+                .hint("sdm txn list")
+        })
     }
 
     pub(crate) fn known_domain(&self, id: DomainId) -> Result<&Domain, Refusal> {

@@ -91,7 +91,11 @@ pub(crate) fn check_limit(state: &State, txn: &Txn) -> Result<(), Refusal> {
     let domain = match state.work_kind(txn) {
         WorkKind::Job(job) => job.target.or(job.source),
         WorkKind::InPlace { domain, .. } if txn.is_merge_in_place() && txn.stage() == 0 => Some(domain),
-        _ => None,
+        WorkKind::Instant
+        | WorkKind::Anywhere
+        | WorkKind::AtPath { .. }
+        | WorkKind::Step { .. }
+        | WorkKind::InPlace { .. } => None,
     };
     let workers = domain.into_iter().flat_map(|id| state.workers_reaching(id)).filter(|row| row.takes_work());
     // A worker that obeys limits sorts first.

@@ -52,7 +52,7 @@ pub fn check_begin(state: &State, worker: WorkerId, begin: &BeginRun) -> Result<
     check_definition(begin)?;
     check_disks(state, worker, begin).map_err(|refusal| match begin.kind {
         BeginKind::Found => doubt_after_restore(state, begin, refusal),
-        _ => refusal,
+        BeginKind::Start | BeginKind::Incoming | BeginKind::Restore => refusal,
     })
 }
 

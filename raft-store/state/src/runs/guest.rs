@@ -6,6 +6,7 @@ use crate::tables::events::Kind;
 use crate::tables::runs::Halt;
 use crate::tables::runs::Run;
 use crate::tables::txn::Txn;
+use crate::tables::txn::description::LiveForm;
 use crate::tables::txn::live::Stage;
 
 /// What users are told about such a guest.
@@ -114,7 +115,9 @@ pub(crate) fn interrupted(state: &State, run: &Run) -> Option<Condition> {
     state.open_txns_from(0).filter(is_own).find_map(|txn| {
         let has_begun = state.work_of(State::work_owner(txn)).is_none_or(|work| work.attempts > 0);
         let stage = txn.live().filter(|_| has_begun)?.stage;
-        let in_snapshot = (stage == Stage::Snapshot && txn.spec.asks_for_freeze()).then_some(Condition::LostInSnapshot);
+        let in_snapshot = (stage == Stage::Snapshot
+            && matches!(txn.spec.describe().live, Some(LiveForm::Snapshot { freeze: true, .. })))
+        .then_some(Condition::LostInSnapshot);
         in_snapshot.or((stage == Stage::Switch).then_some(Condition::LostInSwitch))
     })
 }

@@ -128,8 +128,6 @@ pub fn refuse_migrating(state: &State, run: &Run) -> Result<(), Refusal> {
         .hint(lost_hint(state, run).unwrap_or_else(wait)))
 }
 
-
-
 /// The argument that selects this VM in a suggested command: its name if that is plain and unique, otherwise its UUID.
 #[must_use]
 pub fn vm_word(state: &State, run: &Run) -> String {

@@ -102,7 +102,6 @@ pub struct Meta {
     pub last_host_id: u32,
 }
 
-
 /// The replicated state. A clone is O(1).
 #[derive(Clone, Debug, Default)]
 pub struct State {
@@ -242,12 +241,16 @@ impl State {
         self.domains.get(&self.placements.get(&disk.placement)?.domain)
     }
 
-    pub(crate) fn domain_of_disk(&self, id: DiskId) -> Option<DomainId> { Some(self.domain_of(self.disks.get(&id)?)?.id) }
+    pub(crate) fn domain_of_disk(&self, id: DiskId) -> Option<DomainId> {
+        Some(self.domain_of(self.disks.get(&id)?)?.id)
+    }
 
-/// The transaction that the work belongs to.
-pub(crate) fn owning_txn(&self, owner: Owner) -> Option<&Txn> { self.txns.get(&self.txn_of(owner)?) }
+    /// The transaction that the work belongs to.
+    pub(crate) fn owning_txn(&self, owner: Owner) -> Option<&Txn> {
+        self.txns.get(&self.txn_of(owner)?)
+    }
 
-/// Transactions that began at or after `began_index`, oldest first.
+    /// Transactions that began at or after `began_index`, oldest first.
     pub fn txns_from(&self, began_index: u64) -> impl DoubleEndedIterator<Item = &Txn> + '_ {
         self.index.txns_by_age.range(began_index..).filter_map(|(_, id)| self.txns.get(id))
     }

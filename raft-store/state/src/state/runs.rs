@@ -2,6 +2,7 @@
 
 use crate::state::State;
 use crate::tables::runs::Run;
+use crate::tables::runs::Uuid;
 use sdm_proto::ids::DiskId;
 
 /// Stores a run, but not its attachments.

@@ -271,7 +271,7 @@ fn the_catalog_names_a_chain_with_all_writes_whatever_dies() {
     let mut seen = BTreeSet::new();
     for seed in 0..cases {
         println!("seed {seed}");
-        let mut history = History::new(seed);
+        let mut history = History::new(seed.into());
         for _ in 0..150 {
             history.step();
             history.check();

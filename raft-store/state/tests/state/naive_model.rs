@@ -6,6 +6,7 @@
 //! A failure prints its seed; `SDM_SEED=… SDM_HISTORIES=1` reproduces it.
 
 use crate::naive;
+use crate::plane::Rng;
 use crate::world;
 use naive::Naive;
 use naive::Phase;
@@ -48,32 +49,6 @@ const TRACE_LINE_MAX: usize = 400;
 const STEPS: u64 = 45;
 
 const WORKERS: [&str; 3] = ["w1", "w2", "w3"];
-
-/// SplitMix64: a few lines, the same on every machine.
-struct Rng(u64);
-
-impl Rng {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    fn below(&mut self, n: u64) -> u64 {
-        self.next() % n.max(1)
-    }
-
-    fn chance(&mut self, percent: u64) -> bool {
-        self.below(100) < percent
-    }
-
-    fn pick<T: Clone>(&mut self, from: &[T]) -> Option<T> {
-        let at = usize::try_from(self.below(from.len() as u64)).ok()?;
-        from.get(at).cloned()
-    }
-}
 
 struct History {
     world: World,

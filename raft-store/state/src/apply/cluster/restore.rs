@@ -281,11 +281,7 @@ impl State {
     }
 
     fn mark_volumes(&mut self, volumes: &[ReadVolume]) -> Result<Reply, Refusal> {
-        if volumes.len() > MARKED_DISKS_MAX {
-            let message =
-                format!("too many volumes in one request: {} (the limit is {MARKED_DISKS_MAX})", volumes.len());
-            return Err(Refusal::new(Class::Invalid, Reason::TooManyVolumes, message));
-        }
+        check_volume_count(volumes.len())?;
         for read in volumes.iter().filter(|read| self.placements.contains(&read.placement)).collect::<Vec<_>>() {
             let Some(row) = self.volumes.get(&read.volume).cloned() else { continue };
             // A scan never overrides an operator's decision.
@@ -298,7 +294,7 @@ impl State {
                     self.put_legality(row, false, "", IllegalReason::Superseded);
                 }
                 VolumePresence::There if was_missing => self.put_legality(row, true, "", IllegalReason::Missing),
-                _ => {}
+                VolumePresence::There | VolumePresence::Missing | VolumePresence::Superseded => {}
             }
         }
         Ok(Reply::Done)
@@ -310,11 +306,7 @@ impl State {
     }
 
     fn record_grown_sizes(&mut self, volumes: &[GrownVolume]) -> Result<Reply, Refusal> {
-        if volumes.len() > MARKED_DISKS_MAX {
-            let message =
-                format!("too many volumes in one request: {} (the limit is {MARKED_DISKS_MAX})", volumes.len());
-            return Err(Refusal::new(Class::Invalid, Reason::TooManyVolumes, message));
-        }
+        check_volume_count(volumes.len())?;
         for grown in volumes {
             let known = self.volumes.get(&grown.volume).filter(|row| row.virtual_size < grown.virtual_size);
             if let Some(row) = known.filter(|row| self.is_leaf_everywhere(row.id)).cloned() {
@@ -341,4 +333,12 @@ impl State {
         context.workers_changed = true;
         Ok(Reply::Done)
     }
+}
+
+fn check_volume_count(count: usize) -> Result<(), Refusal> {
+    if count > MARKED_DISKS_MAX {
+        let message = format!("too many volumes in one request: {count} (the limit is {MARKED_DISKS_MAX})");
+        return Err(Refusal::new(Class::Invalid, Reason::TooManyVolumes, message));
+    }
+    Ok(())
 }

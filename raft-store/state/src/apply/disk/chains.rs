@@ -52,7 +52,6 @@ impl State {
         let built = Built { domain: blueprint.target, placement, token: attempt.token, marker, volumes };
         txn.built.push(built);
         txn.progress = Progress::Stage(txn.stage() + 1);
-
         txn.earlier_placement = (!self.is_level_7()).then_some(placement);
         self.note(&mut txn, format!("attempt {} ({}) built {placement}{NEXT_STAGE}", attempt.number, attempt.token));
         if let Some(job) = txn.job.take() {
@@ -236,16 +235,21 @@ impl State {
         Outcome { domain: Some(domain), disk: Some(disk), placement: Some(placement), volumes, ..Outcome::default() }
     }
 
-    /// Commits a transaction that found nothing to do.
-    pub(in crate::apply) fn commit_unchanged(&mut self, context: &mut ApplyContext, mut txn: Txn, disk: DiskId) {
+    /// The outcome that names a disk as the catalog has it.
+    pub(super) fn outcome_of_disk(&self, disk: DiskId) -> Outcome {
         let row = self.disks.get(&disk);
-        let outcome = Outcome {
-            domain: row.and_then(|row| self.domain_of(row)).map(|domain| domain.id),
+        Outcome {
+            domain: self.domain_of_disk(disk),
             disk: Some(disk),
             placement: row.map(|row| row.placement),
             volumes: row.map(|row| row.volumes.clone()).unwrap_or_default(),
             ..Outcome::default()
-        };
+        }
+    }
+
+    /// Commits a transaction that found nothing to do.
+    pub(in crate::apply) fn commit_unchanged(&mut self, context: &mut ApplyContext, mut txn: Txn, disk: DiskId) {
+        let outcome = self.outcome_of_disk(disk);
         self.note(&mut txn, "committed: no change was needed");
         self.end(context, txn, Phase::Committed(outcome));
     }

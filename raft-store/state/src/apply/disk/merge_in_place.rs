@@ -103,7 +103,11 @@ impl State {
     fn merges_in(&self, txn: &Txn) -> Option<DomainId> {
         match self.work_kind(txn) {
             WorkKind::InPlace { domain, .. } => Some(domain),
-            _ => None,
+            WorkKind::Instant
+            | WorkKind::Anywhere
+            | WorkKind::AtPath { .. }
+            | WorkKind::Step { .. }
+            | WorkKind::Job(_) => None,
         }
     }
 

@@ -11,7 +11,6 @@ use crate::tables::catalog::IllegalMark;
 use crate::tables::catalog::IllegalReason;
 use crate::tables::catalog::Volume;
 use crate::tables::projections::Projection;
-use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
@@ -71,14 +70,7 @@ impl State {
             | blueprint_operations!()
             | special_operations!() => return,
         };
-        let row = self.disks.get(&disk);
-        let outcome = Outcome {
-            domain: row.and_then(|row| self.domain_of(row)).map(|domain| domain.id),
-            disk: Some(disk),
-            placement: row.map(|row| row.placement),
-            volumes: row.map(|row| row.volumes.clone()).unwrap_or_default(),
-            ..Outcome::default()
-        };
+        let outcome = self.outcome_of_disk(disk);
         self.note(&mut txn, format!("committed: {summary}; {storage}"));
         self.end(context, txn, Phase::Committed(outcome));
     }

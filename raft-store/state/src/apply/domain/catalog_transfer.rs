@@ -91,7 +91,12 @@ impl State {
                 self.next_piece(context, txn, false);
             }
             DomainChange::EnableSanlock { domain, sanlock } => commit_enable(self, context, txn, *domain, *sanlock),
-            _ => {}
+            DomainChange::Maintenance { .. }
+            | DomainChange::Activate { .. }
+            | DomainChange::Rename { .. }
+            | DomainChange::Delete { .. }
+            | DomainChange::Forget { .. }
+            | DomainChange::DisableSanlock { .. } => {}
         }
     }
 

@@ -43,7 +43,6 @@ impl State {
             let owner = Owner::Step(txn.id);
             let unassigned_since_ms = self.meta.clock_ms;
             txn.step = Some(Work { unassigned_since_ms, in_place: txn.preparation().is_none(), ..Work::default() });
-
             self.put_txn(txn);
             self.assign(context, owner);
             return;

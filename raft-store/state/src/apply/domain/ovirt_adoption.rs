@@ -142,7 +142,15 @@ fn free_name(state: &State, prefix: &str, id: DiskId, image: &OvirtImage) -> Res
     };
     let stem = match image.disk_type {
         DiskType::OvfStore => Some("OVF_STORE".to_owned()),
-        _ => {
+        DiskType::Data
+        | DiskType::Iso
+        | DiskType::MemoryDump
+        | DiskType::MemoryMetadata
+        | DiskType::Scratch
+        | DiskType::EngineDisk
+        | DiskType::EngineLockspace
+        | DiskType::EngineMetadata
+        | DiskType::EngineConfiguration => {
             let transliterated = words(&image.ascii_name).filter(|_| state.meta.feature_level >= LEVEL_9);
             transliterated.or_else(|| words(&image.alias)).or_else(|| words(&image.description))
         }

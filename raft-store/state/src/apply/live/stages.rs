@@ -61,7 +61,9 @@ pub(in crate::apply) fn built(
     // QEMU writes the other volumes, so their checksums would be wrong.
     let kept = blueprint.layers.iter().zip(results).map(|(layer, result)| match layer.from {
         LayerSource::Bytes(_) => result.clone(),
-        _ => VolumeResult { blake3: None, digest: None, ..result.clone() },
+        LayerSource::Link | LayerSource::Fresh | LayerSource::Flatten(_) => {
+            VolumeResult { blake3: None, digest: None, ..result.clone() }
+        }
     });
     let placement = attempt.token.placement(state.cluster_id());
     txn.built.push(Built {
@@ -95,7 +97,9 @@ pub(in crate::apply) fn reported(
         LiveOutcome::Ready if is_after_run || !matches!(stage, Stage::Mirror | Stage::Commit) => unexpected(stage),
         LiveOutcome::Applied if matches!(stage, Stage::Build | Stage::Mirror) => unexpected(stage),
         LiveOutcome::Unchanged(_) if stage == Stage::Relink => unexpected(stage),
-        outcome => outcome.clone(),
+        outcome @ (LiveOutcome::Applied | LiveOutcome::Ready | LiveOutcome::Unchanged(_) | LiveOutcome::Unknown(_)) => {
+            outcome.clone()
+        }
     };
     // After the run, the storage cannot show whether a chain that QEMU used earlier has writes.
     live.holds_loser |= is_after_run && (live.unknown.is_some() || matches!(stage, Stage::Mirror | Stage::Switch));

@@ -59,7 +59,7 @@ impl State {
             return Err(Refusal::new(Class::Exhausted, Reason::TooManyTransactions, message)
                 .hint("wait until some of them end (sdm txn list)"));
         }
-        let mut txn = self.new_txn(begin);
+        let txn = self.new_txn(begin);
         // The lock that the transaction runs under does not block it.
         let own_lock = begin.under.and_then(|under| self.lock_of_token(&under).ok()).map(|lock| lock.id);
         match self.plan_admitted(&begin.spec, own_lock) {
@@ -142,7 +142,6 @@ impl State {
             built: Vec::new(),
             fencing: None,
             pending_abort: None,
-
             inheritance: inheritance(self, &begin.spec),
             paused: false,
             limit: begin.limit,
@@ -288,7 +287,6 @@ impl State {
         match txn.spec.clone() {
             Spec::DeleteDisk { disk } => self.commit_delete(context, txn, disk),
             Spec::Garbage(order) => self.commit_garbage_order(context, txn, order),
-            Spec::Domain(change) => self.start_domain_change(context, txn, &change),
             Spec::Attachment(change) => self.commit_attachment(context, txn, &change),
             Spec::ChangeSetting { key, value } => self.commit_setting(context, txn, &key, value),
             Spec::Worker(change) => self.commit_worker_change(context, txn, &change),
@@ -301,6 +299,9 @@ impl State {
             | Spec::RepairProjection { .. } => self.commit_metadata_change(context, txn),
             Spec::FlattenDisk { disk } if self.flattens_nothing(&txn) => self.commit_unchanged(context, txn, disk),
             blueprint_operations!() | special_operations!() => {
+                if let Spec::Domain(change) = txn.spec.clone() {
+                    return self.start_domain_change(context, txn, &change);
+                }
                 txn.progress = first_preparation(self, &txn).map_or(Progress::START, Progress::Preparing);
                 self.start_stage(context, txn);
             }
@@ -419,7 +420,7 @@ impl State {
             LockOwner::Txn(id) => id,
             LockOwner::Session(session) => return self.granted_to_session(context, lock, session),
         };
-        let Some(mut txn) = self.txns.get(&id).cloned() else { return };
+        let Some(txn) = self.txns.get(&id).cloned() else { return };
         let changed = |cause: String| {
             Refusal::new(
                 Class::Precondition,

@@ -136,11 +136,7 @@ impl State {
         id: TxnId,
         reason: &str,
     ) -> Result<Reply, Refusal> {
-        let unknown = || {
-            Refusal::new(Class::NotFound, Reason::TxnNotFound, format!("transaction {id} does not exist"))
-                .hint("sdm txn list")
-        };
-        let txn = self.txns.get(&id).ok_or_else(unknown)?;
+        let txn = self.known_txn(id)?;
         if let Phase::Committed(_) = txn.phase {
             let message = format!("transaction {id} is already committed: {}", txn.summary);
             return Err(Refusal::new(Class::Precondition, Reason::TxnCommitted, message)

@@ -25,10 +25,7 @@ fn precondition(reason: Reason, message: String, hint: String) -> Refusal {
 impl State {
     /// The work that a retry would assign now. A refusal says what the transaction is waiting for instead.
     pub fn check_retry(&self, id: TxnId) -> Result<Owner, Refusal> {
-        let txn = self.txns.get(&id).ok_or_else(|| {
-            Refusal::new(Class::NotFound, Reason::TxnNotFound, format!("transaction {id} does not exist"))
-                .hint("sdm txn list")
-        })?;
+        let txn = self.known_txn(id)?;
         match &txn.phase {
             Phase::Committed(_) => {
                 let message = format!("transaction {id} is already committed: {}", txn.summary);

@@ -214,7 +214,12 @@ impl State {
                     let domain = self.work_of(owner)?.attempt.as_ref()?.token.domain(self.cluster_id());
                     Some((Place { domain, path, local, whole_domain: true }, id))
                 }
-                _ => None,
+                WorkKind::Instant
+                | WorkKind::Anywhere
+                | WorkKind::AtPath { .. }
+                | WorkKind::Step { .. }
+                | WorkKind::InPlace { .. }
+                | WorkKind::Job(_) => None,
             },
             Owner::Job(id) => {
                 // A block job writes into a placement that the transaction already has.

@@ -84,7 +84,7 @@ pub(in crate::apply) fn evidence(state: &State, worker: WorkerId, lease: Lease) 
     let seen = match view.state {
         _ if view.generation > host.generation => format!("replaced by generation {}", view.generation),
         HostState::Free => "free".to_owned(),
-        _ => "dead".to_owned(),
+        HostState::Unknown | HostState::Live | HostState::Silent | HostState::Dead => "dead".to_owned(),
     };
     Some(format!(
         "sanlock fenced worker {} in domain {}: worker {} sees host {} generation {} {seen}",

@@ -71,7 +71,13 @@ fn may_have_unsynced_writes(report: &Report) -> bool {
     match report {
         Report::Stopped => true,
         Report::Failed { reason, .. } => *reason == Reason::ProcessDied || *reason == Reason::IoFailed,
-        _ => false,
+        Report::Checkpoint { .. }
+        | Report::Peer { .. }
+        | Report::Done { .. }
+        | Report::Catalog { .. }
+        | Report::Images(_)
+        | Report::Live(_)
+        | Report::Refused(_) => false,
     }
 }
 
@@ -293,7 +299,11 @@ impl State {
             // Domain metadata consists of small files, each synced before it is renamed into place.
             Report::Refused(_) if txn.is_some_and(|txn| matches!(txn.spec, Spec::Domain(_))) => true,
             Report::Refused(refusal) => refusal.is_any(&REFUSALS_AFTER_SYNC),
-            _ => false,
+            Report::Checkpoint { .. }
+            | Report::Peer { .. }
+            | Report::Catalog { .. }
+            | Report::Failed { .. }
+            | Report::Stopped => false,
         }
     }
 

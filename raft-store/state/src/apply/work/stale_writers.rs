@@ -75,11 +75,7 @@ impl State {
         work.unassigned_since_ms = now;
         work.last_error = None;
         work.failed_at.clear();
-        let domain = match owner {
-            Owner::Projection(id) => self.domain_of_placement(id),
-            Owner::Describe(id) => Some(id),
-            _ => None,
-        };
+        let domain = rewritten_domain(self, owner);
         let is_available = domain.and_then(|domain| self.late_writer_reaching(&work, domain)).is_some();
         let pause = if is_newest && !is_available { self.meta.settings.late_writers_look_ms } else { 0 };
         work.retry_at_ms = now.saturating_add(pause);
@@ -100,11 +96,7 @@ impl State {
     pub(crate) fn wake_late_writer(&mut self, worker: WorkerId) {
         for owner in self.late_at(worker) {
             let Some(mut work) = self.work_of(owner).filter(|work| self.rests(work)).cloned() else { continue };
-            let domain = match owner {
-                Owner::Projection(id) => self.domain_of_placement(id),
-                Owner::Describe(id) => Some(id),
-                _ => None,
-            };
+            let domain = rewritten_domain(self, owner);
             if domain.and_then(|domain| self.late_writer_reaching(&work, domain)) == Some(worker) {
                 work.retry_at_ms = self.meta.clock_ms;
                 self.put_work(owner, work);
@@ -148,5 +140,14 @@ impl State {
             "an abandoned attempt on worker {name} may still write: restart the worker, or, if you are \
                  certain that its host is down: sdm worker confirm-down {name} --session {session} --reason WHY"
         ))
+    }
+}
+
+/// The domain in which this work rewrites metadata.
+fn rewritten_domain(state: &State, owner: Owner) -> Option<DomainId> {
+    match owner {
+        Owner::Projection(id) => state.domain_of_placement(id),
+        Owner::Describe(id) => Some(id),
+        Owner::Step(_) | Owner::Job(_) | Owner::Deletion(_) => None,
     }
 }

@@ -275,7 +275,6 @@ pub struct Txn {
     pub labels: Labels,
 }
 
-
 impl Txn {
     /// The user-visible phase name.
     #[must_use]

@@ -131,7 +131,18 @@ impl Model {
             Spec::Worker(change) => self.worker_changed(change),
             Spec::Garbage(order) => self.garbage_ordered(order, moment)?,
             // Exports, conversions, metadata rewrites and the rest do not change guest data.
-            _ => {}
+            Spec::ExportDisk { .. }
+            | Spec::ExportChain { .. }
+            | Spec::LabelDisk { .. }
+            | Spec::ConvertDisk { .. }
+            | Spec::SnapshotVm { .. }
+            | Spec::AcceptVolume { .. }
+            | Spec::RepairProjection { .. }
+            | Spec::ResolveDisk { .. }
+            | Spec::ChangeSetting { .. }
+            | Spec::Noop { .. }
+            | Spec::Vm(_)
+            | Spec::Throttle(_) => {}
         }
         Ok(())
     }

@@ -1,20 +1,20 @@
 //! Runs the metadata plane against a simulated storage and a model of user expectations. Work orders run fully, partly,
 //! twice, late or never. After each entry, the catalog and the storage together must match the model.
 
-pub mod model;
 mod compare;
 mod effects;
 mod executor;
+pub mod model;
 mod rules;
 mod steps;
 mod storage;
 
-use model::Asked;
-use model::Model;
-use model::ModelDomain;
 use effects::Moment;
 use effects::host_of;
 use executor::Reach;
+use model::Asked;
+use model::Model;
+use model::ModelDomain;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::token::Token;

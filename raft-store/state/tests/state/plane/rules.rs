@@ -146,7 +146,11 @@ impl Model {
             Spec::Attachment(change) => self.attachment_reasons(to, change),
             Spec::Worker(change) => self.worker_reasons(to, change),
             Spec::Garbage(order) => self.garbage_reasons(to, order),
-            _ => {}
+            Spec::SnapshotVm { .. }
+            | Spec::Vm(_)
+            | Spec::ChangeSetting { .. }
+            | Spec::Throttle(_)
+            | Spec::Noop { .. } => {}
         }
         why
     }
