@@ -9,6 +9,7 @@
 //! - `limits`: sizes and timeouts that several crates must agree on.
 //! - `digest`: the checksum of volumes.
 //! - `ovirt`: disk types, and the images that an attach adopts.
+//! - `location`: where a domain is, and so its kind.
 //! - `storage`: mounts, and the features of storage.
 //! - `failpoint`: fault injection for tests.
 //!
@@ -37,6 +38,7 @@ pub mod ids;
 #[cfg(feature = "grpc")]
 mod json;
 pub mod limits;
+pub mod location;
 #[cfg(feature = "grpc")]
 pub mod metrics;
 pub mod names;

@@ -2,6 +2,7 @@
 
 use super::reports::bounded;
 use super::reports::cut;
+use sdm_proto::location::Location;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -75,10 +76,11 @@ fn disk(order: &LiveOrder, disk: &LiveDisk) -> v1::LiveDisk {
 
 fn chain(chain: &LiveChain) -> v1::LiveChain {
     let layer = |row: &Volume| v1::ChainLayer { volume_id: row.id.to_string(), qcow2: row.format == Format::Qcow2 };
+    let Location::File { path, local } = chain.target.location.clone();
     v1::LiveChain {
         domain_id: chain.target.domain.to_string(),
-        path: chain.target.path.clone(),
-        local: chain.target.local,
+        path,
+        local,
         placement_id: chain.placement.to_string(),
         layers: chain.volumes.iter().map(layer).collect(),
     }

@@ -3,6 +3,7 @@
 use super::live;
 use super::lockspaces;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::location::Location;
 use sdm_proto::principal::Principal;
 use sdm_proto::wire::internal::v1;
 use sdm_proto::wire::internal::v1::assignment::Order as WireOrder;
@@ -38,27 +39,29 @@ pub(super) fn assignment(state: &State, assignment: &Assignment, ovirt_checksum:
         lease: assignment.lease.as_ref().map(lockspaces::lease),
         ovirt_checksum,
         owner: state.txns.get(&assignment.txn).and_then(owner).unwrap_or_default(),
-        order: Some(order(&assignment.order)),
+        order: Some(order(&assignment.order, &assignment.token.dot_name(state.cluster_id()))),
     }
 }
 
 /// A domain that a worker works in or probes.
 pub(super) fn domain(target: &Target) -> v1::DomainTarget {
-    v1::DomainTarget { domain_id: target.domain.to_string(), path: target.path.clone(), local: target.local }
+    let Location::File { path, local } = target.location.clone();
+    v1::DomainTarget { domain_id: target.domain.to_string(), path, local }
 }
 
-fn order(order: &Order) -> WireOrder {
+/// `dot_name` is the name under which the attempt builds a directory.
+fn order(order: &Order, dot_name: &str) -> WireOrder {
     match order {
-        Order::CreateDomain { target, ownership, name, dot_name } => WireOrder::CreateDomain(v1::CreateDomainOrder {
+        Order::CreateDomain { target, ownership, name } => WireOrder::CreateDomain(v1::CreateDomainOrder {
             owner: ownership.user.clone(),
             group: ownership.group.clone(),
             mode: ownership.mode,
             domain: Some(domain(target)),
             name: name.clone(),
-            dot_name: dot_name.clone(),
+            dot_name: dot_name.to_owned(),
         }),
         Order::CreateDisk { new, volumes } => WireOrder::CreateDisk(v1::CreateDiskOrder {
-            target: Some(placement(new)),
+            target: Some(placement(new, dot_name)),
             volumes: volumes.iter().map(volume).collect(),
         }),
         Order::Copy { new, volumes, source_placement, source } => {
@@ -69,7 +72,7 @@ fn order(order: &Order) -> WireOrder {
                 }
             };
             WireOrder::Copy(v1::CopyOrder {
-                target: Some(placement(new)),
+                target: Some(placement(new, dot_name)),
                 volumes: volumes.iter().map(volume).collect(),
                 source_placement_id: source_placement.to_string(),
                 source_domain,
@@ -77,7 +80,7 @@ fn order(order: &Order) -> WireOrder {
             })
         }
         Order::Receive { new, volume: row, ticket } => WireOrder::Receive(v1::ReceiveOrder {
-            target: Some(placement(new)),
+            target: Some(placement(new, dot_name)),
             volume: Some(volume(row)),
             ticket: ticket.clone().into(),
         }),
@@ -100,25 +103,18 @@ fn order(order: &Order) -> WireOrder {
             volumes: volumes.iter().map(volume).collect(),
             ticket: ticket.clone().into(),
         }),
-        Order::Delete {
-            target,
-            dot_name,
-            placement,
-            made_by,
-            deletion_dot_name,
-            whole_domain,
-            volumes,
-            live_volumes,
-        } => WireOrder::Delete(v1::DeleteOrder {
-            domain: Some(domain(target)),
-            dot_name: dot_name.clone(),
-            placement_id: placement.map(|placement| placement.to_string()).unwrap_or_default(),
-            made_by_token: made_by.to_string(),
-            deletion_dot_name: deletion_dot_name.clone(),
-            whole_domain: *whole_domain,
-            volume_ids: volumes.iter().map(ToString::to_string).collect(),
-            live_volume_ids: live_volumes.iter().map(ToString::to_string).collect(),
-        }),
+        Order::Delete { target, garbage, cluster, placement, made_by, whole_domain, volumes, live_volumes } => {
+            WireOrder::Delete(v1::DeleteOrder {
+                domain: Some(domain(target)),
+                dot_name: made_by.dot_name(*cluster),
+                placement_id: placement.map(|placement| placement.to_string()).unwrap_or_default(),
+                made_by_token: made_by.to_string(),
+                deletion_dot_name: garbage.dot_name(*cluster),
+                whole_domain: *whole_domain,
+                volume_ids: volumes.iter().map(ToString::to_string).collect(),
+                live_volume_ids: live_volumes.iter().map(ToString::to_string).collect(),
+            })
+        }
         Order::Hash { target, placement, made_by, volume: row } => WireOrder::HashVolume(v1::HashVolumeOrder {
             domain: Some(domain(target)),
             placement_id: placement.to_string(),
@@ -127,7 +123,7 @@ fn order(order: &Order) -> WireOrder {
         }),
         Order::Build { new, source, layers, shared, rebase, repair, under_guest } => {
             let build = v1::BuildOrder {
-                target: Some(placement(new)),
+                target: Some(placement(new, dot_name)),
                 source: source.as_ref().map(build_source),
                 layers: (0..).zip(layers).map(|(at, row)| layer(new.template, layers.len(), at, row, shared)).collect(),
                 repair_volume_id: repair.map(|volume| volume.to_string()).unwrap_or_default(),
@@ -214,9 +210,9 @@ fn order(order: &Order) -> WireOrder {
                 replaced_ids: replaced_ids.iter().map(ToString::to_string).collect(),
             })
         }
-        Order::FormatDomain { target, dot_name, emptied } => WireOrder::FormatDomain(v1::FormatDomainOrder {
+        Order::FormatDomain { target, garbage, cluster, emptied } => WireOrder::FormatDomain(v1::FormatDomainOrder {
             domain: Some(domain(target)),
-            dot_name: dot_name.clone(),
+            dot_name: garbage.dot_name(*cluster),
             unknown_names_too: false,
             emptied: *emptied,
         }),
@@ -270,10 +266,10 @@ fn layer(template: bool, chain: usize, at: usize, row: &Layer, shared: &[VolumeI
     v1::Layer { from: Some(from), ..place(template, chain, at, &row.volume, shared) }
 }
 
-fn placement(new: &NewPlacement) -> v1::PlacementTarget {
+fn placement(new: &NewPlacement, dot_name: &str) -> v1::PlacementTarget {
     v1::PlacementTarget {
         domain: Some(domain(&new.target)),
-        dot_name: new.dot_name.clone(),
+        dot_name: dot_name.to_owned(),
         placement_id: new.placement.to_string(),
         disk_id: new.disk.to_string(),
         description: new.description.clone(),

@@ -54,9 +54,7 @@ pub(crate) fn disk(state: &State, disk: &Disk) -> v1::Disk {
 
 /// The directory that holds the disk's files.
 pub(super) fn directory(state: &State, disk: &Disk) -> String {
-    state.domain_of(disk).map_or_else(String::new, |domain| {
-        format!("{}/{}/images/{}", domain.path.trim_end_matches('/'), domain.id, disk.placement)
-    })
+    state.domain_of(disk).map_or_else(String::new, |domain| domain.location.placement_path(domain.id, disk.placement))
 }
 
 /// Other disks that use volumes of its chain.

@@ -1,5 +1,6 @@
 //! Converts a storage domain to its API message: state, workers, disk count and space.
 
+use sdm_proto::location::Location;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::leases;
@@ -15,12 +16,13 @@ pub(crate) fn domain(state: &State, domain: &Domain, totals: &DomainTotals, now_
     // Any worker's figures will do: workers on one file system differ only by writes in progress.
     let space = reaching().filter_map(|worker| worker.domains.get(&domain.id)).find(|probe| probe.total_bytes > 0);
     let reachable = !workers.is_empty();
+    let Location::File { path, local } = domain.location.clone();
     v1::Domain {
         id: domain.id.to_string(),
         name: domain.name.to_string(),
         r#type: "file".to_owned(),
-        path: domain.path.clone(),
-        local: domain.local,
+        path,
+        local,
         ownership: reaching().find_map(|worker| worker.domains.get(&domain.id)?.ownership).map(Into::into),
         state: state_name(state, domain).to_owned(),
         state_reason: if reachable { String::new() } else { why_unreachable(state, domain) },
@@ -68,7 +70,7 @@ fn maintenance(domain: &Domain) -> Option<v1::DomainMaintenance> {
 
 /// Why each worker that owns the domain's path does not reach the domain.
 pub(crate) fn why_unreachable(state: &State, domain: &Domain) -> String {
-    let concerned = state.workers.values().filter(|worker| worker.owns_path(&domain.path));
+    let concerned = state.workers.values().filter(|worker| worker.owns(&domain.location));
     let causes: Vec<String> = concerned
         .map(|worker| {
             let cause = match worker.domains.get(&domain.id) {
@@ -80,7 +82,7 @@ pub(crate) fn why_unreachable(state: &State, domain: &Domain) -> String {
         })
         .collect();
     if causes.is_empty() {
-        return format!("no worker has {} under its --reach prefixes", domain.path);
+        return format!("no worker has {} under its --reach prefixes", domain.location);
     }
     causes.join("; ")
 }

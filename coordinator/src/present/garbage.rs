@@ -116,7 +116,7 @@ fn names(state: &State, garbage: &Garbage) -> Vec<String> {
 
 fn place_label(state: &State, garbage: &Garbage) -> String {
     if garbage.place.whole_domain {
-        return garbage.place.path.clone();
+        return garbage.place.location.to_string();
     }
     format!("domain {}", domain_label(state, garbage.place.domain))
 }

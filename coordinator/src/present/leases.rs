@@ -183,7 +183,7 @@ mod tests {
             sample.apply(Command::ReportLockspaces { session: sample.session("a"), reports });
             assert_eq!(domain_lease_offset(&sample.state, domain.id), offset);
             let sanlock = Sanlock { io_timeout_s: 10 };
-            let lockspace = Lockspace { domain: domain.id, name: &domain.name, path: &domain.path, sanlock };
+            let lockspace = Lockspace { domain: domain.id, name: &domain.name, path: "/srv/nfs1", sanlock };
             let description = host(sample.worker("a"), lockspace).description;
             assert!(description.contains(watchdog), "{description}");
         }

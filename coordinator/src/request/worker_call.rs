@@ -4,6 +4,7 @@ use crate::consensus::core::Core;
 use sdm_proto::auth::CallCredentials;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::limits;
+use sdm_proto::location::Location;
 use sdm_proto::net;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -38,7 +39,8 @@ pub(crate) type WorkerAddress = (WorkerId, String);
 
 /// Converts a domain to its wire form for workers.
 pub(crate) fn target(domain: &Domain) -> wire::DomainTarget {
-    wire::DomainTarget { domain_id: domain.id.to_string(), path: domain.path.clone(), local: domain.local }
+    let Location::File { path, local } = domain.location.clone();
+    wire::DomainTarget { domain_id: domain.id.to_string(), path, local }
 }
 
 /// The first few of these workers.
@@ -49,7 +51,7 @@ pub(crate) fn addresses<'a>(workers: impl Iterator<Item = &'a Worker>) -> Vec<Wo
 
 /// Live workers whose paths cover the domain, whether or not they reach it.
 pub(crate) fn owners(state: &State, domain: &Domain) -> Vec<WorkerAddress> {
-    addresses(state.workers.values().filter(|worker| worker.is_live() && worker.owns_path(&domain.path)))
+    addresses(state.workers.values().filter(|worker| worker.is_live() && worker.owns(&domain.location)))
 }
 
 /// Asks one worker once.

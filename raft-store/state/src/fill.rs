@@ -20,6 +20,7 @@ use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::location::Location;
 use sdm_proto::names::BadName;
 use sdm_proto::names::Name;
 use sdm_proto::token::Token;
@@ -115,10 +116,10 @@ fn put_domain(state: &mut State, number: u64) -> Result<DomainId, FillError> {
     let token = Token { epoch: state.meta.epoch, index: state.meta.applied_index, ordinal: 0 };
     let id = token.domain(state.cluster_id());
     let name: Name = format!("fill-{number}").parse()?;
-    let path = format!("/srv/sdm-fill/{number}");
+    let location = Location::File { path: format!("/srv/sdm-fill/{number}"), local: false };
     let created_by = made_by(state, "domain", number);
     let created_ms = state.meta.clock_ms;
-    state.put_domain(Domain::new(id, name, path, false, created_by, created_ms));
+    state.put_domain(Domain::new(id, name, location, created_by, created_ms));
     Ok(id)
 }
 

@@ -27,6 +27,7 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::location::Location;
 use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -153,7 +154,9 @@ pub fn new_lockspace<'s>(state: &'s State, txn: &'s Txn) -> Option<Lockspace<'s>
     let (name, path) = if let DomainChange::Attach(attach) = change {
         (&attach.name, &attach.path)
     } else {
-        state.domains.get(&change.domain()).map(|row| (&row.name, &row.path))?
+        let row = state.domains.get(&change.domain())?;
+        let Location::File { path, .. } = &row.location;
+        (&row.name, path)
     };
     Some(Lockspace { domain: change.domain(), name, path, sanlock })
 }
@@ -168,7 +171,8 @@ pub fn new_lockspaces(state: &State) -> impl Iterator<Item = Lockspace<'_>> {
 #[must_use]
 pub fn enabled(state: &State, domain: DomainId) -> Option<Lockspace<'_>> {
     let row = state.domains.get(&domain)?;
-    Some(Lockspace { domain, name: &row.name, path: &row.path, sanlock: row.sanlock? })
+    let Location::File { path, .. } = &row.location;
+    Some(Lockspace { domain, name: &row.name, path, sanlock: row.sanlock? })
 }
 
 /// Like [`enabled`], or a lockspace that a transaction is turning on.

@@ -37,6 +37,7 @@ use crate::order::SentVolume;
 use crate::order::Source;
 use crate::order::SourceVolume;
 use crate::order::WriteCatalog;
+use sdm_proto::location::LocationKind;
 use sdm_proto::ovirt::DiskType;
 use sdm_proto::ownership::OwnershipRequest;
 use sdm_proto::wire::internal::v1 as wire;
@@ -67,6 +68,7 @@ pub(crate) struct AssignmentReader<'a> {
 impl AssignmentReader<'_> {
     pub(crate) fn root(&self, target: &wire::DomainTarget) -> Result<DomainRoot, InvalidAssignment> {
         Ok(DomainRoot {
+            kind: LocationKind::File,
             path: PathBuf::from(&target.path),
             domain: id(&target.domain_id, "domain")?,
             pool: self.facts.pool.uuid(),

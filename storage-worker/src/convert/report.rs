@@ -284,10 +284,18 @@ mod tests {
     use super::*;
     use crate::order::DomainRoot;
     use crate::process::Exit;
+    use sdm_proto::location::LocationKind;
 
     fn order() -> Order {
         let nil = uuid::Uuid::nil();
-        Order::ProbeDomain(DomainRoot { path: "/".into(), domain: nil, pool: nil, cluster: nil, epoch: 1 })
+        Order::ProbeDomain(DomainRoot {
+            kind: LocationKind::File,
+            path: "/".into(),
+            domain: nil,
+            pool: nil,
+            cluster: nil,
+            epoch: 1,
+        })
     }
 
     #[test]

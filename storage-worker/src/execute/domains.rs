@@ -1,5 +1,6 @@
 //! Opens the domains that an order names. This is the only place that chooses a kind of domain.
 
+use sdm_proto::location::LocationKind;
 use uuid::Uuid;
 
 use crate::domain::Domain;
@@ -19,9 +20,10 @@ impl<'s> Domains<'s> {
         Self { files }
     }
 
-    /// Every domain is a file domain.
-    fn kind_of(self, _root: &DomainRoot) -> &'s dyn DomainKind {
-        self.files
+    fn kind_of(self, root: &DomainRoot) -> &'s dyn DomainKind {
+        match root.kind {
+            LocationKind::File => self.files,
+        }
     }
 
     pub async fn open(self, root: &DomainRoot) -> Result<Box<dyn Domain>, DomainError> {

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use sdm_proto::location::LocationKind;
 use sdm_proto::ownership::OwnershipRequest;
 use serde::Deserialize;
 use serde::Serialize;
@@ -10,6 +11,7 @@ use uuid::Uuid;
 /// A domain's location, and the identity that must be found there before anything is read or changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DomainRoot {
+    pub kind: LocationKind,
     /// The directory that holds the domain's directory: `<path>/<domain>/{dom_md,images}`.
     pub path: PathBuf,
     /// SDUUID.

@@ -1,6 +1,7 @@
 //! The parameters and the result of an order that changes a running VM.
 
 use super::Checksums;
+use sdm_proto::location::LocationKind;
 use std::path::PathBuf;
 
 use serde::Deserialize;
@@ -102,8 +103,14 @@ impl LiveChain {
 }
 
 /// Stands in for the domain of an order that has no disk.
-static NO_DOMAIN: DomainRoot =
-    DomainRoot { path: PathBuf::new(), domain: Uuid::nil(), pool: Uuid::nil(), cluster: Uuid::nil(), epoch: 0 };
+static NO_DOMAIN: DomainRoot = DomainRoot {
+    kind: LocationKind::File,
+    path: PathBuf::new(),
+    domain: Uuid::nil(),
+    pool: Uuid::nil(),
+    cluster: Uuid::nil(),
+    epoch: 0,
+};
 
 impl LiveOrder {
     /// The domains of the old and new chains, with repetitions.

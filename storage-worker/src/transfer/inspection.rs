@@ -31,6 +31,7 @@ use crate::process::IoProcess;
 use crate::process::IoProcesses;
 use crate::process::LeaseClaim;
 use crate::process::OrderEnd;
+use sdm_proto::location::LocationKind;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -215,7 +216,14 @@ impl Inspector {
             return Err(Refusal::new(Class::Denied, Reason::NotReached, message)
                 .hint("use a worker whose --reach covers the path"));
         }
-        Ok(DomainRoot { path, domain: id(&target.domain_id, "domain")?, pool: id(pool, "pool")?, cluster, epoch })
+        Ok(DomainRoot {
+            kind: LocationKind::File,
+            path,
+            domain: id(&target.domain_id, "domain")?,
+            pool: id(pool, "pool")?,
+            cluster,
+            epoch,
+        })
     }
 
     async fn run(&self, order: Order) -> Result<Done, Refusal> {

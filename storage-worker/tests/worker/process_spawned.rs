@@ -6,6 +6,7 @@ use rustix::event::PollFlags;
 use rustix::process::Pid;
 use rustix::process::PidfdFlags;
 use rustix::process::Signal;
+use sdm_proto::location::LocationKind;
 use sdm_proto::reason::Reason;
 use sdm_storage_worker::data_dir::ChildrenLock;
 use sdm_storage_worker::data_dir::DataDir;
@@ -57,7 +58,14 @@ fn the_io_process_itself() {
 
 fn probe(path: &Path) -> Order {
     let id = Uuid::from_u128(7);
-    Order::ProbeDomain(DomainRoot { path: path.to_owned(), domain: id, pool: id, cluster: id, epoch: 1 })
+    Order::ProbeDomain(DomainRoot {
+        kind: LocationKind::File,
+        path: path.to_owned(),
+        domain: id,
+        pool: id,
+        cluster: id,
+        epoch: 1,
+    })
 }
 
 /// Stops a process with a signal, to simulate a call that is stuck in the kernel.

@@ -104,7 +104,7 @@ pub(crate) fn deleter_exists(state: &State, garbage: &Garbage) -> bool {
     let place = &garbage.place;
     state.workers.values().any(|worker| {
         worker.takes_work()
-            && if place.whole_domain { worker.owns_path(&place.path) } else { worker.reaches(place.domain) }
+            && if place.whole_domain { worker.owns(&place.location) } else { worker.reaches(place.domain) }
     })
 }
 

@@ -226,7 +226,7 @@ impl DomainInventory {
         v1::DomainReading {
             domain_id: domain.id.to_string(),
             name: domain.name.to_string(),
-            path: domain.path.clone(),
+            path: domain.location.to_string(),
             state: state.to_owned(),
             worker: self.worker.clone(),
             found_cluster_id: self.cluster.to_string(),

@@ -15,6 +15,7 @@ use futures_util::stream::StreamExt;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::location::Location;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -290,7 +291,7 @@ impl Reconciliation {
             }
         }
         Err(last.unwrap_or_else(|| {
-            let message = format!("no live worker owns the path {} of domain {}", domain.path, domain.name);
+            let message = format!("no live worker owns the path {} of domain {}", domain.location, domain.name);
             Refusal::new(Class::Precondition, Reason::NoWorkerForPath, message).hint(format!(
                 "readmit a worker by adding --readmit {} to its usual command; then run: sdm worker list --wait 1",
                 self.view.state.cluster_id()
@@ -303,7 +304,7 @@ fn unread(domain: &Domain) -> v1::DomainReading {
     v1::DomainReading {
         domain_id: domain.id.to_string(),
         name: domain.name.to_string(),
-        path: domain.path.clone(),
+        path: domain.location.to_string(),
         state: "failed".to_owned(),
         ..Default::default()
     }
@@ -311,8 +312,8 @@ fn unread(domain: &Domain) -> v1::DomainReading {
 
 /// Reports a domain that was entering or leaving the catalog when the backup was made.
 fn left_out(domain: &Domain) -> v1::DomainReading {
-    let (directory, local) =
-        (shell_word(&format!("{}/{}", domain.path, domain.id)), if domain.local { " --local" } else { "" });
+    let Location::File { path, local } = domain.location.clone();
+    let (directory, local) = (shell_word(&format!("{path}/{}", domain.id)), if local { " --local" } else { "" });
     let message = "the domain was being attached, detached or forgotten when the backup was made: it is removed from \
          the catalog after the release, and its storage is not changed";
     let hint = format!(

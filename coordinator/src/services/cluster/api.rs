@@ -404,7 +404,7 @@ fn worker_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
     let unreached: Vec<&Domain> = state.domains.values().filter(|domain| !reached(domain)).collect();
     let severity = if unreached.len() == state.domains.len() { "error" } else { "warn" };
     for domain in unreached {
-        let message = format!("no worker reaches domain {} ({})", domain.name, domain.path);
+        let message = format!("no worker reaches domain {} ({})", domain.name, domain.location);
         checks.push(check(Reason::DomainUnreachable, severity, message, format!("sdm domain show {}", domain.name)));
     }
 }

@@ -26,7 +26,11 @@ use sdm_state::tables::locks::Resource;
 pub(super) fn domain_link(state: &State, role: &str, id: DomainId) -> v1::ExplainedLink {
     let place = link(role, "domain", id, state.resource_name(&Resource::Domain(id)));
     let Some(domain) = state.domains.get(&id) else { return place };
-    v1::ExplainedLink { state: present::domain_state(state, domain).to_owned(), text: domain.path.clone(), ..place }
+    v1::ExplainedLink {
+        state: present::domain_state(state, domain).to_owned(),
+        text: domain.location.to_string(),
+        ..place
+    }
 }
 
 pub(super) fn of_domain(state: &State, id: DomainId) -> v1::Explanation {
@@ -34,7 +38,7 @@ pub(super) fn of_domain(state: &State, id: DomainId) -> v1::Explanation {
     let reached: Vec<String> =
         state.workers_reaching(id).take(NAMED_MAX).map(|worker| worker.identity.name.to_string()).collect();
     let mut explanation = v1::Explanation {
-        title: format!("a storage domain at {}", domain.path),
+        title: format!("a storage domain at {}", domain.location),
         state: present::domain_state(state, domain).to_owned(),
         facts: vec![fact("disks", state.disks_in(id).to_string())],
         ..outline(state, "domain", id, state.resource_name(&Resource::Domain(id)))

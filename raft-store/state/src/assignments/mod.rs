@@ -64,16 +64,12 @@ impl State {
     #[must_use]
     pub fn domains_to_probe(&self, worker: WorkerId) -> Vec<Target> {
         let Some(worker) = self.workers.get(&worker) else { return Vec::new() };
-        self.domains
-            .values()
-            .filter(|domain| worker.owns_path(&domain.path))
-            .filter_map(|d| self.target(d.id))
-            .collect()
+        self.domains.values().filter(|domain| worker.owns(&domain.location)).filter_map(|d| self.target(d.id)).collect()
     }
 
     pub(crate) fn target(&self, id: DomainId) -> Option<Target> {
         let domain = self.domains.get(&id)?;
-        Some(Target { domain: id, path: domain.path.clone(), local: domain.local })
+        Some(Target { domain: id, location: domain.location.clone() })
     }
 
     fn assignment(&self, worker: WorkerId, owner: Owner, paces: &Paces<'_>) -> Option<Assignment> {

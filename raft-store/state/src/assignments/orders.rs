@@ -5,10 +5,12 @@ use crate::plan::blueprint::Layer;
 use crate::tables::catalog::Volume;
 use crate::tables::domain_catalog::DomainCatalog;
 use crate::tables::txn::domain_spec::Adoption;
+use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::location::Location;
 use sdm_proto::ovirt::DiskType;
 use sdm_proto::ovirt::Uuid;
 use sdm_proto::ownership::OwnershipRequest;
@@ -19,18 +21,13 @@ use sdm_proto::token::Token;
 pub struct Target {
     /// Also the name of the domain's directory.
     pub domain: DomainId,
-    /// The parent of the domain's directory.
-    pub path: String,
-    /// Whether the path need not be a mount point.
-    pub local: bool,
+    pub location: Location,
 }
 
 /// A placement that is to be built.
 #[derive(Clone, Debug, PartialEq)]
 pub struct NewPlacement {
     pub target: Target,
-    /// The temporary directory name during the build.
-    pub dot_name: String,
     /// Also the final directory name.
     pub placement: PlacementId,
     pub disk: DiskId,
@@ -46,13 +43,7 @@ pub struct NewPlacement {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Order {
     /// Make a domain.
-    CreateDomain {
-        target: Target,
-        ownership: OwnershipRequest,
-        name: String,
-        /// The temporary directory name during the build.
-        dot_name: String,
-    },
+    CreateDomain { target: Target, ownership: OwnershipRequest, name: String },
     /// Make an empty disk.
     CreateDisk { new: NewPlacement, volumes: Vec<Volume> },
     /// Copy a placement.
@@ -88,14 +79,13 @@ pub enum Order {
     /// Delete garbage.
     Delete {
         target: Target,
-        /// The temporary name from the build; checked first.
-        dot_name: String,
-        /// The published name; checked second.
+        garbage: Token,
+        /// The cluster that created what is deleted. Names on the storage derive from it and from the tokens.
+        cluster: ClusterId,
+        /// The published name, if it can have one.
         placement: Option<PlacementId>,
         /// The token that the placement's mark must carry.
         made_by: Token,
-        /// The directory is renamed to this before its files are unlinked.
-        deletion_dot_name: String,
         /// The names refer to the domain's own directory.
         whole_domain: bool,
         /// The volumes that may be deleted; empty when the placement's mark has to list them.
@@ -200,8 +190,9 @@ pub enum Order {
     /// Delete the directory of an empty domain.
     FormatDomain {
         target: Target,
-        /// The directory is renamed to this before its files are unlinked.
-        dot_name: String,
+        garbage: Token,
+        /// The cluster that created what is deleted. Names on the storage derive from it and from the tokens.
+        cluster: ClusterId,
         /// An earlier attempt emptied the directory, so only the empty directory remains to be removed.
         emptied: bool,
     },

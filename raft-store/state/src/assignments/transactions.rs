@@ -23,13 +23,13 @@ use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::location::Location;
 
 impl State {
     fn new_placement(&self, domain: DomainId, attempt: &Attempt, disk: DiskId, name: &str) -> Option<NewPlacement> {
         let (cluster, known) = (self.cluster_id(), self.disks.get(&disk));
         Some(NewPlacement {
             target: self.target(domain)?,
-            dot_name: attempt.token.dot_name(cluster),
             placement: attempt.token.placement(cluster),
             disk,
             description: known.map_or(name, Disk::stored_name).to_owned(),
@@ -58,7 +58,7 @@ impl State {
         match &txn.spec {
             Spec::Domain(change) if txn.preparation() == Some(Preparation::InitLeases) => {
                 let target = if let DomainChange::Attach(at) = change {
-                    Target { domain: at.domain, path: at.path.clone(), local: at.local }
+                    Target { domain: at.domain, location: at.location() }
                 } else {
                     self.target(change.domain())?
                 };
@@ -70,9 +70,11 @@ impl State {
             }
             Spec::CreateDomain { name, path, local, ownership } => Some(Order::CreateDomain {
                 ownership: ownership.clone(),
-                target: Target { domain: attempt.token.domain(cluster), path: path.clone(), local: *local },
+                target: Target {
+                    domain: attempt.token.domain(cluster),
+                    location: Location::File { path: path.clone(), local: *local },
+                },
                 name: name.to_string(),
-                dot_name: attempt.token.dot_name(cluster),
             }),
             Spec::CreateDisk { domain, description, preallocated: false, .. } => {
                 let blueprint = self.blueprint(txn)?;
@@ -125,11 +127,11 @@ impl State {
                 })
             }
             Spec::Domain(DomainChange::Attach(attach)) if txn.reads_catalog() => Some(Order::ReadCatalog {
-                target: Target { domain: attach.domain, path: attach.path.clone(), local: attach.local },
+                target: Target { domain: attach.domain, location: attach.location() },
                 piece: txn.handover()?.piece,
             }),
             Spec::Domain(DomainChange::Attach(attach)) => Some(Order::AttachDomain {
-                target: Target { domain: attach.domain, path: attach.path.clone(), local: attach.local },
+                target: Target { domain: attach.domain, location: attach.location() },
                 name: attach.name.to_string(),
                 catalog: attach.catalog.clone(),
                 adoption: attach.adoption,

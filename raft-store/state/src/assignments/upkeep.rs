@@ -47,11 +47,10 @@ impl State {
     pub(super) fn deletion_order(&self, id: Token) -> Option<Order> {
         let garbage = self.garbage.get(&id)?;
         let cluster = garbage.cluster.unwrap_or_else(|| self.cluster_id());
-        let Place { domain, path, local, whole_domain } = garbage.place.clone();
+        let Place { domain, location, whole_domain } = garbage.place.clone();
         if garbage.is_deleted_domain() {
-            let target = Target { domain, path, local };
-            let (dot_name, emptied) = (garbage.id.dot_name(cluster), garbage.emptied);
-            return Some(Order::FormatDomain { target, dot_name, emptied });
+            let target = Target { domain, location };
+            return Some(Order::FormatDomain { target, garbage: id, cluster, emptied: garbage.emptied });
         }
         // All users of a volume are in one domain, so the first user decides.
         let is_live = |id: &VolumeId| {
@@ -61,11 +60,11 @@ impl State {
         Some(Order::Delete {
             volumes: garbage.volumes.clone(),
             live_volumes: garbage.volumes.iter().copied().filter(is_live).collect(),
-            target: Target { domain, path, local },
-            dot_name: garbage.made_by.dot_name(cluster),
+            target: Target { domain, location },
+            garbage: id,
+            cluster,
             placement: garbage.placement,
             made_by: garbage.made_by,
-            deletion_dot_name: garbage.id.dot_name(cluster),
             whole_domain,
         })
     }

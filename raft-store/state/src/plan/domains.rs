@@ -28,6 +28,7 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::location::Location;
 use sdm_proto::names::Name;
 use sdm_proto::names::check_domain_path;
 use sdm_proto::reason::Reason;
@@ -214,15 +215,16 @@ impl State {
     /// Refuses a path that another domain uses, or that is inside another domain's directory.
     pub(super) fn refuse_domain_path(&self, path: &str) -> Result<(), Refusal> {
         let taken = |domain: &&Domain| {
-            let own = format!("{}/{}", domain.path.trim_end_matches('/'), domain.id);
-            domain.path == path
+            let Location::File { path: parent, .. } = &domain.location;
+            let own = format!("{}/{}", parent.trim_end_matches('/'), domain.id);
+            parent == path
                 || path.strip_prefix(own.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
         };
         let Some(other) = self.domains.values().find(taken) else { return Ok(()) };
-        let message = format!("domain {} already uses the path {}", other.name, other.path);
+        let message = format!("domain {} already uses the path {}", other.name, other.location);
         Err(Refusal::new(Class::Conflict, Reason::DomainPathTaken, message)
             .hint("two domains cannot share a path; choose another directory")
-            .blocker("domain", other.name.as_str(), format!("at {}", other.path)))
+            .blocker("domain", other.name.as_str(), format!("at {}", other.location)))
     }
 
     fn plan_domain_attach(&self, attach: &AttachDomain) -> Result<Plan, Refusal> {

@@ -22,14 +22,14 @@ pub(crate) fn moves_marks(state: &State, txn: &Txn) -> bool {
 
 /// Refuses a detach or an attach if only workers of the first release own the path.
 pub fn check_worker_release(state: &State, txn: &Txn) -> Result<(), Refusal> {
-    let Some(WorkKind::AtPath { path, .. }) = moves_marks(state, txn).then(|| state.work_kind(txn)) else {
+    let Some(WorkKind::AtPath { location, .. }) = moves_marks(state, txn).then(|| state.work_kind(txn)) else {
         return Ok(());
     };
-    let owners = || state.workers.values().filter(|worker| worker.takes_work() && worker.owns_path(&path));
+    let owners = || state.workers.values().filter(|worker| worker.takes_work() && worker.owns(&location));
     if owners().next().is_none() || owners().any(|worker| !worker.ignores_limits) {
         return Ok(());
     }
-    let message = format!("the workers that own the path {path} are too old to detach or attach a domain");
+    let message = format!("the workers that own the path {location} are too old to detach or attach a domain");
     let refusal = Refusal::new(Class::Precondition, Reason::WorkerTooOld, message)
         .hint("upgrade one of these workers, then repeat under a new request id");
     Err(owners()

@@ -192,7 +192,7 @@ pub(crate) fn check_start(state: &State, txn: &Txn, live: &Live) -> Result<(), R
         return Err(Refusal::new(Class::Precondition, Reason::DomainUnreachable, message).hint(format!(
             "make {} available on that host and add it to the worker's --reach, or stop the VM first; see `sdm domain \
              show {}`",
-            domain.path, domain.name
+            domain.location, domain.name
         )));
     }
     let first_action = Live { stage: live.operation.action(), ..live.clone() };

@@ -19,6 +19,7 @@ use crate::tables::workers::Worker;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::location::Location;
 use sdm_proto::ownership::OwnershipRequest;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -89,15 +90,17 @@ impl State {
         let is_too_old = |id: &WorkerId| ignores_limits(self, *id) && (is_throttled() || initializes());
         let suits = |id: &WorkerId| self.may_write(work, *id) && !is_too_old(id) && is_joined(id);
         let fresh = |id: &WorkerId| !work.excluded.contains(id) && suits(id);
-        let owns = |id: &WorkerId, path: &str| self.workers.get(id).is_some_and(|worker| worker.owns_path(path));
+        let owns =
+            |id: &WorkerId, location: &Location| self.workers.get(id).is_some_and(|worker| worker.owns(location));
         let reaches = |id: &WorkerId, domain| self.workers.get(id).is_some_and(|worker| worker.reaches(domain));
         let alone = |worker| Choice { worker, source_worker: None };
         let at_domain = |id: DomainId| self.least_busy(work, written, contents.reaching(id).filter(fresh)).map(alone);
-        let at_path = |path: &str| {
+        let at_location = |location: &Location| {
             let needs_new =
                 self.sets_ownership(owner) || self.owning_txn(owner).is_some_and(|txn| moves_marks(self, txn));
-            let owners =
-                contents.live().filter(|id| owns(id, path) && fresh(id) && !(needs_new && ignores_limits(self, *id)));
+            let owners = contents
+                .live()
+                .filter(|id| owns(id, location) && fresh(id) && !(needs_new && ignores_limits(self, *id)));
             self.least_busy(work, written, owners).map(alone)
         };
         if let Some(txn) = self.owning_txn(owner)
@@ -114,14 +117,16 @@ impl State {
                 // The pinned worker is used even when drained, because no other worker may continue.
                 let pinned = self.pin_of(work)?;
                 let fits = match self.work_kind(self.txns.get(&txn)?) {
-                    WorkKind::AtPath { path, .. } => owns(&pinned, &path) && contents.live().any(|id| id == pinned),
+                    WorkKind::AtPath { location, .. } => {
+                        owns(&pinned, &location) && contents.live().any(|id| id == pinned)
+                    }
                     WorkKind::Step { domain, .. } | WorkKind::InPlace { domain, .. } => reaches(&pinned, domain),
                     WorkKind::Anywhere | WorkKind::Instant | WorkKind::Job(_) => false,
                 };
                 (fits && is_joined(&pinned)).then(|| alone(pinned))
             }
             Owner::Step(txn) => match self.work_kind(self.txns.get(&txn)?) {
-                WorkKind::AtPath { path, .. } => at_path(&path),
+                WorkKind::AtPath { location, .. } => at_location(&location),
                 WorkKind::Step { domain, .. } | WorkKind::InPlace { domain, .. } => at_domain(domain),
                 WorkKind::Anywhere => self.least_busy(work, written, contents.live().filter(fresh)).map(alone),
                 WorkKind::Instant | WorkKind::Job(_) => None,
@@ -130,7 +135,7 @@ impl State {
                 let garbage = self.garbage.get(&id)?;
                 let (place, avoided) = (&garbage.place, runs::hosts_using(self, garbage));
                 if place.whole_domain {
-                    return at_path(&place.path);
+                    return at_location(&place.location);
                 }
                 let is_able = |id: &WorkerId| {
                     let failures = work.failed_at.iter().filter(|failed| *failed == id).count();

@@ -13,6 +13,7 @@ use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::domain_spec::DomainChange;
 use sdm_proto::ids::DomainId;
+use sdm_proto::location::Location;
 
 /// The kind of work that one stage is.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,11 +22,9 @@ pub(crate) enum WorkKind {
     Instant,
     /// A step that any live worker may do.
     Anywhere,
-    /// A step on a domain's directory, run by a worker that owns the path.
+    /// A step on a whole domain, run by a worker that owns its location.
     AtPath {
-        path: String,
-        /// Whether the path need not be a mount point.
-        local: bool,
+        location: Location,
         /// Whether the directory is new. It becomes garbage if the attempt does not commit.
         makes: bool,
     },
@@ -108,7 +107,7 @@ impl State {
             return WorkKind::InPlace { domain: blueprint.target, more_bytes: 0, builds: true };
         }
         match &txn.spec {
-            Spec::CreateDomain { path, local, .. } => WorkKind::AtPath { path: path.clone(), local: *local, makes: true },
+            Spec::CreateDomain { path, local, .. } => WorkKind::AtPath { location: Location::File { path: path.clone(), local: *local }, makes: true },
             Spec::CreateDisk { domain, preallocated: false, .. } => WorkKind::Step { domain: *domain, builds: true },
             Spec::ImportDisk { domain, file_size, allocated_bytes, .. } => WorkKind::Job(JobPlan {
                 target: Some(*domain),
@@ -148,14 +147,13 @@ impl State {
             Spec::DeleteSnapshot { disk, volume, in_place: true } => self.work_kind_of_merge(txn, *disk, *volume),
             Spec::Noop { .. } => WorkKind::Anywhere,
             Spec::Domain(DomainChange::Attach(attach)) => {
-                WorkKind::AtPath { path: attach.path.clone(), local: attach.local, makes: false }
+                WorkKind::AtPath { location: attach.location(), makes: false }
             }
             // Run by any worker that owns the path: after a partial detach, probes report the domain as released, so no
             // worker reaches it until this detach finishes.
             Spec::Domain(DomainChange::Detach { domain }) => {
                 self.domains.get(domain).map_or(WorkKind::Instant, |domain| WorkKind::AtPath {
-                    path: domain.path.clone(),
-                    local: domain.local,
+                    location: domain.location.clone(),
                     makes: false,
                 })
             }

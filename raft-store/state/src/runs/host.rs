@@ -16,6 +16,7 @@ use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::location::Location;
 use sdm_proto::token::Token;
 use std::collections::BTreeSet;
 
@@ -65,8 +66,9 @@ pub fn links(state: &State, worker: WorkerId) -> Vec<Link> {
     let mut links = Vec::new();
     for disk in disks.iter().filter_map(|id| state.disks.get(id)) {
         for (domain, placement) in linked_placements(state, disk) {
-            let link = |path: &String| Link { domain, path: path.clone(), disk: disk.id, placement };
-            links.extend(state.domains.get(&domain).map(|row| link(&row.path)));
+            let Some(row) = state.domains.get(&domain) else { continue };
+            let Location::File { path, .. } = &row.location;
+            links.push(Link { domain, path: path.clone(), disk: disk.id, placement });
         }
     }
     links

@@ -157,7 +157,7 @@ impl State {
             return;
         }
         let (kind, text) = match self.domains.get(&domain.id) {
-            None => (Kind::DomainMade, format!("created at {}", domain.path)),
+            None => (Kind::DomainMade, format!("created at {}", domain.location)),
             // An audit has its own event.
             Some(old) if old == domain || old.last_audit != domain.last_audit => return,
             Some(old) if old.last_probe != domain.last_probe => return,

@@ -81,7 +81,7 @@ impl State {
         );
         open.truncate(NAMED_MAX);
         for domain in open {
-            refusal = refusal.blocker("domain", domain.name.as_str(), format!("at {}", domain.path));
+            refusal = refusal.blocker("domain", domain.name.as_str(), format!("at {}", domain.location));
         }
         Some(refusal)
     }

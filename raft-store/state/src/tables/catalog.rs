@@ -13,6 +13,7 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::location::Location;
 use sdm_proto::names::Name;
 use sdm_proto::ovirt::DiskType;
 use sdm_proto::reason::Reason;
@@ -28,17 +29,15 @@ use std::fmt;
 /// A raw file is padded to a multiple of this. A layer on top of it, or a copy of it, is as large as the padded file.
 pub const RAW_BLOCK_BYTES: u64 = 4096;
 
-/// A storage domain of type `file`.
+/// A storage domain.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Domain {
     /// Permanent; also the directory name.
     pub id: DomainId,
     /// Unique among domains.
     pub name: Name,
-    /// The parent of the domain's own directory.
-    pub path: String,
-    /// Whether the path need not be a mount point.
-    pub local: bool,
+    #[serde(flatten)]
+    pub location: Location,
     /// The transaction that made it.
     pub created_by: TxnId,
     /// When, on the cluster's clock.
@@ -96,12 +95,11 @@ pub enum DomainState {
 
 impl Domain {
     /// An active domain with the default settings.
-    pub(crate) fn new(id: DomainId, name: Name, path: String, local: bool, created_by: TxnId, created_ms: u64) -> Self {
+    pub(crate) fn new(id: DomainId, name: Name, location: Location, created_by: TxnId, created_ms: u64) -> Self {
         Self {
             id,
             name,
-            path,
-            local,
+            location,
             created_by,
             created_ms,
             adopted_epoch: None,

@@ -13,6 +13,7 @@ use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::location::Location;
 use sdm_proto::text::Text;
 use sdm_proto::token::Token;
 use serde::Deserialize;
@@ -48,11 +49,9 @@ impl Kind {
 pub struct Place {
     /// With `whole_domain`, a domain that is not in the catalog.
     pub domain: DomainId,
-    /// The domain's path.
-    pub path: String,
-    /// Whether the path need not be a mount point.
-    pub local: bool,
-    /// Whether the garbage is the domain's own directory under `path`.
+    #[serde(flatten)]
+    pub location: Location,
+    /// Whether the garbage is the domain's own directory.
     pub whole_domain: bool,
 }
 
@@ -131,7 +130,7 @@ pub struct DeletionStart {
 impl Place {
     /// A directory within the domain.
     pub(crate) fn within(domain: &Domain) -> Self {
-        Self { domain: domain.id, path: domain.path.clone(), local: domain.local, whole_domain: false }
+        Self { domain: domain.id, location: domain.location.clone(), whole_domain: false }
     }
 }
 

@@ -4,6 +4,7 @@ use crate::tables::leases::LockspaceReports;
 use crate::tables::throttle::Rate;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::location::Location;
 use sdm_proto::names::Name;
 use sdm_proto::ownership::Ownership;
 use sdm_proto::storage::Mount;
@@ -196,6 +197,14 @@ impl Worker {
     #[must_use]
     pub fn is_read_only(&self, domain: DomainId) -> bool {
         self.mount(domain).is_some_and(|mount| mount.read_only)
+    }
+
+    /// Whether the worker may use a domain at this location.
+    #[must_use]
+    pub fn owns(&self, location: &Location) -> bool {
+        match location {
+            Location::File { path, .. } => self.owns_path(path),
+        }
     }
 
     /// Whether the path is under one of the worker's prefixes, compared by path component.

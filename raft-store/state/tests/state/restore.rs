@@ -225,7 +225,9 @@ fn old_clusters_placements_are_deleted_under_its_names() {
     let dots: Vec<String> = world
         .assignments("w1")
         .into_iter()
-        .filter_map(|one| if let Order::Delete { dot_name, .. } = one.order { Some(dot_name) } else { None })
+        .filter_map(|one| {
+            if let Order::Delete { made_by, cluster, .. } = one.order { Some(made_by.dot_name(cluster)) } else { None }
+        })
         .collect();
     assert!(dots.len() == 2 && dots.contains(&made_by.dot_name(old)), "{dots:?}");
     assert!(dots.iter().all(|dot| dot.ends_with(&old.to_string()[..8])), "{dots:?}");

@@ -59,12 +59,14 @@ mod tests {
     use crate::hypervisor::StableVolume;
     use crate::order::DomainRoot;
     use crate::order::LiveChain;
+    use sdm_proto::location::LocationKind;
     use uuid::Uuid;
 
     fn chain(path: &str, volumes: &[u128]) -> LiveChain {
         let nil = Uuid::nil();
         let layer = |id: &u128| StableVolume { domain: nil, disk: nil, volume: Uuid::from_u128(*id), qcow2: true };
-        let domain = DomainRoot { path: path.into(), domain: nil, pool: nil, cluster: nil, epoch: 0 };
+        let domain =
+            DomainRoot { kind: LocationKind::File, path: path.into(), domain: nil, pool: nil, cluster: nil, epoch: 0 };
         LiveChain { domain, placement: nil, layers: volumes.iter().map(layer).collect() }
     }
 

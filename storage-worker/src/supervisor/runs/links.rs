@@ -8,6 +8,7 @@ use crate::runs::LinkName;
 use crate::runs::LinkTarget;
 use crate::runs::Links;
 use crate::supervisor::domain_process::DomainProcess;
+use sdm_proto::location::LocationKind;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -73,7 +74,14 @@ impl StablePaths {
             for (name, LinkTarget { path, .. }) in set.links.iter().filter_map(|link| self.parse(link).ok()) {
                 view.domains.entry(name.domain).or_insert_with(|| {
                     let (pool, cluster) = (facts.pool.uuid(), facts.cluster.uuid());
-                    let root = DomainRoot { path, domain: name.domain, pool, cluster, epoch: facts.epoch };
+                    let root = DomainRoot {
+                        kind: LocationKind::File,
+                        path,
+                        domain: name.domain,
+                        pool,
+                        cluster,
+                        epoch: facts.epoch,
+                    };
                     (root.clone(), process_of(root))
                 });
             }

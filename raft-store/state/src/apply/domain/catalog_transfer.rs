@@ -21,6 +21,7 @@ use crate::tables::work::Owner;
 use crate::tables::work::Work;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
+use sdm_proto::location::Location;
 use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -164,7 +165,7 @@ impl State {
         }
         refusal.message = format!("{}{STILL_TAKEN}", refusal.message).into();
         let separator = if refusal.hint.is_empty() { "" } else { "; " };
-        let hint = format!("{}{separator}{}", refusal.hint, reattach_hint(attach.domain, &attach.path, attach.local));
+        let hint = format!("{}{separator}{}", refusal.hint, reattach_hint(attach.domain, &attach.location()));
         refusal.hint(hint)
     }
 
@@ -254,7 +255,7 @@ impl State {
 /// Adds recovery advice for a domain that could not be released.
 fn still_taken(refusal: Refusal, domain: &Domain) -> Refusal {
     let message = format!("{}{STILL_TAKEN}", refusal.message);
-    Refusal { message: message.into(), ..refusal }.hint(reattach_hint(domain.id, &domain.path, domain.local))
+    Refusal { message: message.into(), ..refusal }.hint(reattach_hint(domain.id, &domain.location))
 }
 
 /// Whether this refusal can occur after the ownership marker was written.
@@ -264,8 +265,9 @@ fn may_follow_claim(refusal: &Refusal) -> bool {
 
 const STILL_TAKEN: &str = "; the domain's ownership marker on storage may still name this cluster";
 
-fn reattach_hint(domain: DomainId, path: &str, local: bool) -> String {
-    let local = if local { " --local" } else { "" };
+fn reattach_hint(domain: DomainId, location: &Location) -> String {
+    let Location::File { path, local } = location;
+    let local = if *local { " --local" } else { "" };
     let directory = shell_word(&format!("{path}/{domain}"));
     format!(
         "in that case only this cluster can attach the domain and then detach it: `sdm domain attach \

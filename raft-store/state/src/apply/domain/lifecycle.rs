@@ -112,13 +112,12 @@ impl State {
     /// harmless.
     fn delete_domain(&mut self, context: &mut ApplyContext, txn: &Txn, domain: &Domain) {
         self.remove_domain(domain.id);
-        let (path, local) = (domain.path.clone(), domain.local);
         let id = context.next_token(self);
         // The directory is named after the domain's id.
         self.put_garbage(Garbage::new(
             id,
             Kind::Deleted,
-            Place { domain: domain.id, path, local, whole_domain: true },
+            Place { whole_domain: true, ..Place::within(domain) },
             id,
             txn.id,
             format!("the domain was deleted (transaction {})", txn.id).into(),
@@ -145,12 +144,11 @@ impl State {
     }
 
     pub(super) fn put_arriving_domain(&mut self, txn: TxnId, attach: &AttachDomain) {
-        let AttachDomain { domain, name, path, local, contents, .. } = attach.clone();
         self.put_domain(Domain {
             state: DomainState::Arriving { txn },
-            retention_ms: contents.retention_ms,
-            sanlock: contents.sanlock,
-            ..Domain::new(domain, name, path, local, txn, self.meta.clock_ms)
+            retention_ms: attach.contents.retention_ms,
+            sanlock: attach.contents.sanlock,
+            ..Domain::new(attach.domain, attach.name.clone(), attach.location(), txn, self.meta.clock_ms)
         });
     }
 

@@ -49,7 +49,7 @@ impl State {
         self.put_forgotten(Forgotten {
             domain: id,
             name: domain.name.clone(),
-            path: domain.path.clone(),
+            path: domain.location.to_string(),
             at_ms: self.meta.clock_ms,
             by: txn.initiator.clone(),
             reason: txn.reason.clone(),

@@ -35,6 +35,7 @@ use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::work::Owner;
 use crate::tables::work::Work;
 use crate::tables::workers::Worker;
+use sdm_proto::location::Location;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -337,8 +338,8 @@ impl State {
             (_, Spec::Domain(DomainChange::Activate { domain })) => self.check_reachable(*domain),
             (WorkKind::Instant, _) => Ok(()),
             (WorkKind::Anywhere, _) => self.check_any_worker(),
-            (WorkKind::AtPath { path, .. }, _) => {
-                self.check_path_owner(&path).and_then(|()| check_worker_release(self, txn))
+            (WorkKind::AtPath { location, .. }, _) => {
+                self.check_owner(&location).and_then(|()| check_worker_release(self, txn))
             }
             (WorkKind::Step { domain, .. }, _) => self.check_reachable(domain),
             (WorkKind::InPlace { domain, more_bytes, .. }, _) => {
@@ -367,11 +368,11 @@ impl State {
             .hint("start a worker (sdm worker --help), then repeat under a new request id"))
     }
 
-    fn check_path_owner(&self, path: &str) -> Result<(), Refusal> {
-        if self.workers.values().any(|worker| worker.takes_work() && worker.owns_path(path)) {
+    fn check_owner(&self, location: &Location) -> Result<(), Refusal> {
+        if self.workers.values().any(|worker| worker.takes_work() && worker.owns(location)) {
             return Ok(());
         }
-        let message = format!("no live worker owns the path {path}");
+        let message = format!("no live worker owns the path {location}");
         let mut refusal = Refusal::new(Class::Precondition, Reason::NoWorkerForPath, message)
             .hint("start a worker whose --reach covers it (sdm worker list), then repeat under a new request id");
         for worker in self.workers.values().take(BLOCKERS_SHOWN) {

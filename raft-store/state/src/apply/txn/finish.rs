@@ -35,6 +35,7 @@ use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::location::Location;
 use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -209,7 +210,9 @@ impl State {
         }
         let mut txn = txn;
         let outcome = match txn.spec.clone() {
-            Spec::CreateDomain { name, path, local, .. } => self.commit_domain(id, attempt, name, path, local),
+            Spec::CreateDomain { name, path, local, .. } => {
+                self.commit_domain(id, attempt, name, Location::File { path, local })
+            }
             Spec::ResizeDisk { disk, size } => {
                 let wanted = Some(size).filter(|_| txn.is_measuring());
                 self.commit_resize(context, disk, wanted, volumes)
@@ -331,9 +334,9 @@ impl State {
         Ok(())
     }
 
-    fn commit_domain(&mut self, txn: TxnId, attempt: &Attempt, name: Name, path: String, local: bool) -> Outcome {
+    fn commit_domain(&mut self, txn: TxnId, attempt: &Attempt, name: Name, location: Location) -> Outcome {
         let id = attempt.token.domain(self.cluster_id());
-        self.put_domain(Domain::new(id, name, path, local, txn, self.meta.clock_ms));
+        self.put_domain(Domain::new(id, name, location, txn, self.meta.clock_ms));
         self.see_new_domain(attempt.worker, id);
         Outcome { domain: Some(id), ..Outcome::default() }
     }

@@ -210,9 +210,9 @@ impl State {
                 WorkKind::Step { domain, builds: true } | WorkKind::InPlace { domain, builds: true, .. } => {
                     Some((in_domain(domain)?, id))
                 }
-                WorkKind::AtPath { path, local, makes: true } => {
+                WorkKind::AtPath { location, makes: true } => {
                     let domain = self.work_of(owner)?.attempt.as_ref()?.token.domain(self.cluster_id());
-                    Some((Place { domain, path, local, whole_domain: true }, id))
+                    Some((Place { domain, location, whole_domain: true }, id))
                 }
                 WorkKind::Instant
                 | WorkKind::Anywhere

@@ -6,6 +6,7 @@ use crate::tables::catalog::Volume;
 use crate::tables::leases::Sanlock;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PoolId;
+use sdm_proto::location::Location;
 use sdm_proto::names::Name;
 use serde::Deserialize;
 use serde::Serialize;
@@ -64,6 +65,12 @@ pub struct AttachDomain {
     /// Set if image directories that the catalog does not list are adopted after its last piece. `more` is then set too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adoption: Option<Adoption>,
+}
+
+impl AttachDomain {
+    pub(crate) fn location(&self) -> Location {
+        Location::File { path: self.path.clone(), local: self.local }
+    }
 }
 
 /// The options for adopting oVirt's disks.

@@ -6,6 +6,7 @@ use super::storage::Blocks;
 use super::storage::Directory;
 use super::storage::File;
 use super::storage::Storage;
+use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
@@ -102,9 +103,8 @@ pub fn do_order(storage: &mut Storage, assignment: &Assignment, reach: Reach, se
             let words = words_of(description, disk_description, volumes);
             project(storage, target.domain, (*placement, *made_by), words)
         }
-        Order::Delete { target, dot_name, placement, made_by, whole_domain, .. } => {
-            let names = (dot_name.as_str(), *placement, *made_by);
-            delete(storage, target.domain, names, *whole_domain)
+        Order::Delete { target, placement, made_by, whole_domain, .. } => {
+            delete(storage, target.domain, (*placement, *made_by), *whole_domain)
         }
         Order::FormatDomain { target, .. } => {
             storage.domains.remove(&target.domain);
@@ -149,6 +149,10 @@ fn result(storage: &Storage, domain: DomainId, dir: &str, row: &Volume) -> Resul
     })
 }
 
+fn dot_name(token: Token) -> String {
+    token.dot_name(ClusterId::default())
+}
+
 /// Publishes what was built; what the same attempt published before is left as it is.
 fn publish(
     storage: &mut Storage,
@@ -159,8 +163,8 @@ fn publish(
 ) -> Result<Vec<VolumeResult>, &'static str> {
     let words = words_of(&new.description, &new.disk_description, rows);
     let place = storage.open(new.target.domain)?;
-    let name = if own.reach == Reach::End { new.placement.to_string() } else { new.dot_name.clone() };
-    place.dirs.remove(&new.dot_name);
+    let name = if own.reach == Reach::End { new.placement.to_string() } else { dot_name(own.token) };
+    place.dirs.remove(&dot_name(own.token));
     place.dirs.entry(name.clone()).or_insert(Directory { made_by: own.token, txn: own.txn, files, words });
     rows.iter().map(|row| result(storage, new.target.domain, &name, row)).collect()
 }
@@ -311,7 +315,7 @@ fn project(
 fn delete(
     storage: &mut Storage,
     domain: DomainId,
-    (dot_name, placement, made_by): (&str, Option<PlacementId>, Token),
+    (placement, made_by): (Option<PlacementId>, Token),
     whole_domain: bool,
 ) -> Result<Vec<VolumeResult>, &'static str> {
     if whole_domain {
@@ -319,7 +323,7 @@ fn delete(
         return Ok(Vec::new());
     }
     let place = storage.open(domain)?;
-    place.dirs.remove(dot_name);
+    place.dirs.remove(&dot_name(made_by));
     let name = placement.map(|id| id.to_string()).unwrap_or_default();
     if place.dirs.get(&name).is_some_and(|dir| dir.made_by == made_by) {
         place.dirs.remove(&name);

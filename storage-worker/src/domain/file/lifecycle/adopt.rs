@@ -156,13 +156,21 @@ mod tests {
     use crate::order::DomainRoot;
     use crate::order::InspectDomain;
     use crate::order::Mounting;
+    use sdm_proto::location::LocationKind;
     use std::path::Path;
 
     const OLD: u128 = 0xB;
 
     fn root(path: &Path, cluster: u128, epoch: u64) -> DomainRoot {
         let id = Uuid::from_u128;
-        DomainRoot { path: path.to_owned(), domain: id(7), pool: id(0xA), cluster: id(cluster), epoch }
+        DomainRoot {
+            kind: LocationKind::File,
+            path: path.to_owned(),
+            domain: id(7),
+            pool: id(0xA),
+            cluster: id(cluster),
+            epoch,
+        }
     }
 
     async fn made() -> tempfile::TempDir {

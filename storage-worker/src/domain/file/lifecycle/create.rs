@@ -246,13 +246,21 @@ async fn build<D: DomainDriver>(driver: &D, staged: &EntryPath, order: &CreateDo
 mod tests {
     use super::*;
     use crate::driver::FileStorage;
+    use sdm_proto::location::LocationKind;
     use std::path::Path;
     use uuid::Uuid;
 
     fn order(path: &Path, number: u128) -> CreateDomain {
         let id = Uuid::from_u128;
         CreateDomain {
-            domain: DomainRoot { path: path.to_owned(), domain: id(number), pool: id(0xA), cluster: id(0xB), epoch: 1 },
+            domain: DomainRoot {
+                kind: LocationKind::File,
+                path: path.to_owned(),
+                domain: id(number),
+                pool: id(0xA),
+                cluster: id(0xB),
+                epoch: 1,
+            },
             token: format!("1-{number}-0"),
             dot_name: format!(".sdm-1-{number}-0"),
             mounting: Mounting::Local,

@@ -182,14 +182,21 @@ mod tests {
     use crate::driver::FileStorage;
     use crate::order::CreateDomain;
     use crate::order::Mounting;
+    use sdm_proto::location::LocationKind;
     use uuid::Uuid;
 
     #[tokio::test]
     async fn only_one_concurrent_detach_replaces_the_mark() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let id = Uuid::from_u128;
-        let domain =
-            DomainRoot { path: directory.path().to_owned(), domain: id(7), pool: id(0xA), cluster: id(0xB), epoch: 1 };
+        let domain = DomainRoot {
+            kind: LocationKind::File,
+            path: directory.path().to_owned(),
+            domain: id(7),
+            pool: id(0xA),
+            cluster: id(0xB),
+            epoch: 1,
+        };
         let order = CreateDomain {
             domain: domain.clone(),
             token: "1-5-0".to_owned(),
