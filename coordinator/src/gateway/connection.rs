@@ -100,7 +100,7 @@ pub(super) struct Connection {
     reporting_domains: bool,
     lockspaces: LockspaceQueue,
     runs: RunQueue,
-    runs_vms: bool,
+    abilities: Abilities,
     /// What the cluster has yet to be told about the worker's process.
     introduction: Option<Command>,
     /// Replies to send. They precede a changed set.
@@ -156,7 +156,7 @@ impl Connection {
             reporting_domains: false,
             lockspaces: LockspaceQueue::default(),
             runs: RunQueue::default(),
-            runs_vms: abilities.runs_vms,
+            abilities,
             introduction: abilities.introduction(admitted.session),
             answers: VecDeque::from([Out::Welcome(admitted.welcome)]),
             look_at_set: true,
@@ -455,7 +455,7 @@ impl Connection {
             return;
         }
         self.look_at_set = false;
-        let set = FullSet::of(state, self.worker, self.runs_vms);
+        let set = FullSet::of(state, self.worker, self.abilities.runs_vms);
         let repeat = self.repeat_from.is_some_and(|index| state.applied_index() >= index);
         if !repeat && self.sent.as_ref() == Some(&set) {
             return;
@@ -463,7 +463,7 @@ impl Connection {
         if repeat {
             self.repeat_from = None;
         }
-        let message = set.message(state, self.worker);
+        let message = set.message(state, self.worker, self.abilities.order_version, self.sent.as_ref());
         tracing::debug!(worker = %self.worker, index = message.applied_index, items = message.items.len(), "sending assignments");
         self.sent = Some(set);
         permit.send(Ok(GatewayMessage { message: Some(Out::Assignments(message)) }));

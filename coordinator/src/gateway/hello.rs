@@ -39,6 +39,7 @@ pub(super) struct CheckedHello {
 pub(super) struct Abilities {
     obeys_limits: bool,
     pub runs_vms: bool,
+    pub order_version: u32,
 }
 
 impl Abilities {
@@ -115,7 +116,11 @@ fn check(hello: v1::Hello, caller: Option<&Caller>) -> Result<CheckedHello, Refu
         identity,
         cluster_id: hello.cluster_id,
         session,
-        abilities: Abilities { obeys_limits: hello.obeys_limits, runs_vms: hello.runs_vms },
+        abilities: Abilities {
+            obeys_limits: hello.obeys_limits,
+            runs_vms: hello.runs_vms,
+            order_version: hello.order_version,
+        },
         requires_tls: hello.requires_tls,
     })
 }
@@ -173,6 +178,7 @@ mod tests {
             obeys_limits: true,
             requires_tls: false,
             runs_vms: false,
+            order_version: 0,
             worker_id: identity.id.to_string(),
             name: identity.name.to_string(),
             address: identity.address,

@@ -23,6 +23,7 @@ use sdm_state::tables::catalog::Volume;
 use sdm_state::tables::txn::Txn;
 use sdm_state::tables::txn::domain_spec::Adoption;
 
+/// An assignment without its order.
 pub(super) fn assignment(state: &State, assignment: &Assignment, ovirt_checksum: bool) -> v1::Assignment {
     let feature_level = state.meta.feature_level;
     let owner = |txn: &Txn| Principal::of_actor(&txn.initiator).map(|owner| owner.to_string());
@@ -39,7 +40,8 @@ pub(super) fn assignment(state: &State, assignment: &Assignment, ovirt_checksum:
         lease: assignment.lease.as_ref().map(lockspaces::lease),
         ovirt_checksum,
         owner: state.txns.get(&assignment.txn).and_then(owner).unwrap_or_default(),
-        order: Some(order(&assignment.order, &assignment.token.dot_name(state.cluster_id()))),
+        order: None,
+        same_order: false,
     }
 }
 
@@ -49,9 +51,10 @@ pub(super) fn domain(target: &Target) -> v1::DomainTarget {
     v1::DomainTarget { domain_id: target.domain.to_string(), path, local }
 }
 
-/// `dot_name` is the name under which the attempt builds a directory.
-fn order(order: &Order, dot_name: &str) -> WireOrder {
-    match order {
+/// An assignment's order, for a worker that reads this version of orders.
+pub(super) fn order(state: &State, assignment: &Assignment, version: u32) -> WireOrder {
+    let dot_name = &assignment.token.dot_name(state.cluster_id());
+    match &assignment.order {
         Order::CreateDomain { target, ownership, name } => WireOrder::CreateDomain(v1::CreateDomainOrder {
             owner: ownership.user.clone(),
             group: ownership.group.clone(),
@@ -103,18 +106,30 @@ fn order(order: &Order, dot_name: &str) -> WireOrder {
             volumes: volumes.iter().map(volume).collect(),
             ticket: ticket.clone().into(),
         }),
-        Order::Delete { target, garbage, cluster, placement, made_by, whole_domain, volumes, live_volumes } => {
-            WireOrder::Delete(v1::DeleteOrder {
-                domain: Some(domain(target)),
-                dot_name: made_by.dot_name(*cluster),
-                placement_id: placement.map(|placement| placement.to_string()).unwrap_or_default(),
-                made_by_token: made_by.to_string(),
-                deletion_dot_name: garbage.dot_name(*cluster),
-                whole_domain: *whole_domain,
-                volume_ids: volumes.iter().map(ToString::to_string).collect(),
-                live_volume_ids: live_volumes.iter().map(ToString::to_string).collect(),
-            })
-        }
+        Order::Delete {
+            target,
+            garbage,
+            cluster,
+            placement,
+            made_by,
+            whole_domain,
+            volumes,
+            live_volumes,
+            released,
+        } => WireOrder::Delete(v1::DeleteOrder {
+            domain: Some(domain(target)),
+            dot_name: made_by.dot_name(*cluster),
+            placement_id: placement.map(|placement| placement.to_string()).unwrap_or_default(),
+            made_by_token: made_by.to_string(),
+            deletion_dot_name: garbage.dot_name(*cluster),
+            whole_domain: *whole_domain,
+            volume_ids: volumes.iter().map(ToString::to_string).collect(),
+            live_volume_ids: live_volumes.iter().map(ToString::to_string).collect(),
+            released: released
+                .as_ref()
+                .filter(|_| version >= 1)
+                .map(|ids| v1::VolumeIds { ids: ids.iter().map(ToString::to_string).collect() }),
+        }),
         Order::Hash { target, placement, made_by, volume: row } => WireOrder::HashVolume(v1::HashVolumeOrder {
             domain: Some(domain(target)),
             placement_id: placement.to_string(),
@@ -136,15 +151,18 @@ fn order(order: &Order, dot_name: &str) -> WireOrder {
                 }
             }
         }
-        Order::Resize { target, placement, made_by, volume: row, new_size } => WireOrder::Resize(v1::ResizeOrder {
-            domain: Some(domain(target)),
-            placement_id: placement.to_string(),
-            made_by_token: made_by.to_string(),
-            disk_id: row.disk.to_string(),
-            volume: Some(volume(row)),
-            new_size: *new_size,
-        }),
-        Order::Merge { target, placement, made_by, disk, volumes, settle_only } => {
+        Order::Resize { target, placement, made_by, volume: row, new_size, shared } => {
+            WireOrder::Resize(v1::ResizeOrder {
+                domain: Some(domain(target)),
+                placement_id: placement.to_string(),
+                made_by_token: made_by.to_string(),
+                disk_id: row.disk.to_string(),
+                volume: Some(volume(row)),
+                new_size: *new_size,
+                exclusive: version >= 1 && !shared,
+            })
+        }
+        Order::Merge { target, placement, made_by, disk, volumes, settle_only, shared } => {
             WireOrder::MergeInPlace(v1::MergeInPlaceOrder {
                 domain: Some(domain(target)),
                 placement_id: placement.to_string(),
@@ -152,6 +170,7 @@ fn order(order: &Order, dot_name: &str) -> WireOrder {
                 disk_id: disk.to_string(),
                 volumes: volumes.iter().map(volume).collect(),
                 settle_only: *settle_only,
+                exclusive: version >= 1 && !shared,
             })
         }
         Order::Project {
@@ -298,18 +317,12 @@ fn volume(volume: &Volume) -> v1::VolumeSpec {
 mod tests {
     use super::*;
     use crate::test_state::Sample;
-    use sdm_proto::ids::WorkerId;
     use sdm_state::tables::txn::Spec;
 
-    fn orders(sample: &Sample, worker: WorkerId) -> Vec<v1::Assignment> {
-        sample.state.assignments(worker, 10).iter().map(|item| assignment(&sample.state, item, true)).collect()
-    }
-
     fn only(sample: &Sample, label: &str) -> (v1::Assignment, WireOrder) {
-        let mut all = orders(sample, sample.worker(label).identity.id);
-        assert_eq!(all.len(), 1, "{all:?}");
-        let order = all[0].order.take().unwrap();
-        (all.remove(0), order)
+        let all = sample.state.assignments(sample.worker(label).identity.id, 10);
+        let [item] = &all[..] else { panic!("{all:?}") };
+        (assignment(&sample.state, item, true), order(&sample.state, item, 0))
     }
 
     #[test]
@@ -370,7 +383,7 @@ mod tests {
         assert_eq!((delete.placement_id, delete.made_by_token), (placement.to_string(), made_by.to_string()));
         assert_eq!(delete.dot_name, made_by.dot_name(sample.state.cluster_id()));
         assert!(delete.deletion_dot_name.starts_with(".sdm-") && delete.deletion_dot_name != delete.dot_name);
-        assert!(!delete.whole_domain);
+        assert!(!delete.whole_domain && delete.released.is_none());
     }
 
     #[test]

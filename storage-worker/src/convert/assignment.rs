@@ -252,14 +252,16 @@ impl AssignmentReader<'_> {
             "" => None,
             published => Some(id(published, "placement")?),
         };
+        let volumes = |ids: &[String]| ids.iter().map(|text| id(text, "volume")).collect::<Result<Vec<_>, _>>();
         Ok(Order::DeletePlacement(DeletePlacement {
             placement,
             domain,
             dot_name: order.dot_name.clone(),
             token: order.made_by_token.clone(),
             deletion_dot_name: order.deletion_dot_name.clone(),
-            volumes: order.volume_ids.iter().map(|text| id(text, "volume")).collect::<Result<_, _>>()?,
-            live_volumes: order.live_volume_ids.iter().map(|text| id(text, "volume")).collect::<Result<_, _>>()?,
+            volumes: volumes(&order.volume_ids)?,
+            live_volumes: volumes(&order.live_volume_ids)?,
+            released: order.released.as_ref().map(|released| volumes(&released.ids)).transpose()?,
         }))
     }
 
@@ -318,6 +320,7 @@ impl AssignmentReader<'_> {
             format: format(spec)?,
             parent: parent(spec)?,
             preallocated: spec.preallocated,
+            exclusive: order.exclusive,
             virtual_bytes: order.new_size,
             attempt: assignment.token.clone(),
         })

@@ -81,6 +81,7 @@ impl AssignmentReader<'_> {
             token: order.made_by_token.clone(),
             volumes: order.volumes.iter().map(source_volume).collect::<Result<_, _>>()?,
             settle_only: order.settle_only,
+            exclusive: order.exclusive,
             attempt: assignment.token.clone(),
         })
     }

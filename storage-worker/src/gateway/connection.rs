@@ -33,6 +33,7 @@ use sdm_proto::wire::internal::v1::Welcome;
 use sdm_proto::wire::internal::v1::WorkerMessage;
 use sdm_proto::wire::internal::v1::gateway_message;
 use sdm_proto::wire::internal::v1::worker_message::Message;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -89,6 +90,8 @@ pub(crate) struct Gateway {
     is_active: bool,
     newest_set: (u64, u64),
     set: Option<Arc<Assignments>>,
+    /// The last set that arrived, even if it was ignored. The next one on its stream omits the orders that are the same.
+    received: Arc<Assignments>,
     outbox: Outbox,
     desired: watch::Sender<DesiredState>,
 }
@@ -136,6 +139,7 @@ impl Gateway {
             is_active: false,
             newest_set: (0, 0),
             set: None,
+            received: Arc::default(),
             outbox,
             desired,
         };
@@ -300,6 +304,7 @@ impl Gateway {
             session_epoch,
             obeys_limits: true,
             runs_vms: self.settings.runs_vms,
+            order_version: 1,
             requires_tls: self.settings.transport.tls().is_some() && !self.settings.secret.is_set(),
         };
         let credentials =
@@ -417,7 +422,13 @@ impl Gateway {
         }
     }
 
-    fn on_set(&mut self, set: Assignments) {
+    fn on_set(&mut self, mut set: Assignments) {
+        let known: BTreeMap<_, _> = self.received.items.iter().map(|item| (&item.token, &item.order)).collect();
+        for item in set.items.iter_mut().filter(|item| item.same_order) {
+            item.order = known.get(&item.token).and_then(|order| Option::clone(order));
+        }
+        let set = Arc::new(set);
+        self.received = Arc::clone(&set);
         let Some(session) = &self.session else { return };
         let order = (set.epoch, set.applied_index);
         if order < self.newest_set || order < (session.facts.epoch, session.epoch) {
@@ -425,7 +436,7 @@ impl Gateway {
             return;
         }
         self.newest_set = order;
-        self.set = Some(Arc::new(set));
+        self.set = Some(set);
         self.publish(self.settings.clock.now_ms());
     }
 

@@ -180,6 +180,8 @@ pub struct ResizeVolume {
     pub parent: Option<Uuid>,
     /// Reserve the new blocks.
     pub preallocated: bool,
+    /// The state knows of no other placement that names the volume that is written.
+    pub exclusive: bool,
     /// The new virtual size.
     pub virtual_bytes: u64,
     /// The attempt's token, used in the names of staging files.
@@ -200,6 +202,8 @@ pub struct MergeInPlace {
     pub volumes: Vec<SourceVolume>,
     /// Writes nothing, and only syncs what earlier attempts on this host wrote.
     pub settle_only: bool,
+    /// The state knows of no other placement that names the volume that is written.
+    pub exclusive: bool,
     /// Token of the attempt. Tests that observe the storage use it to tell attempts apart.
     pub attempt: String,
 }
@@ -292,6 +296,8 @@ pub struct DeletePlacement {
     pub volumes: Vec<Uuid>,
     /// Those of `volumes` that a disk still uses through another hard link.
     pub live_volumes: Vec<Uuid>,
+    /// The volumes that no other placement names. `None` if the state cannot say yet.
+    pub released: Option<Vec<Uuid>>,
 }
 
 /// Compares placements on storage with the catalog. Read-only.

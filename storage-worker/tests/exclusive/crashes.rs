@@ -100,6 +100,7 @@ fn life(domain: &DomainRoot) -> [Order; 6] {
             parent: None,
             preallocated: false,
             virtual_bytes: 2 * BYTES,
+            exclusive: true,
             attempt: "1-9-0".to_owned(),
         }),
         Order::BuildPlacement(fixture::copy_order(domain, 1, domain, 2)),

@@ -237,6 +237,7 @@ async fn paused_resize_does_not_truncate_newer_data() {
         parent: None,
         preallocated: false,
         virtual_bytes: 20 * MIB,
+        exclusive: true,
         attempt: "1-2-0".to_owned(),
     };
     assert!(failpoint::arm("storage.fallocate=pause"));
@@ -273,6 +274,7 @@ async fn late_qcow2_resize_keeps_the_larger_image() {
             parent: None,
             preallocated: false,
             virtual_bytes: gib * GIB,
+            exclusive: true,
             attempt: format!("1-{gib}-0"),
         })
     };

@@ -108,6 +108,7 @@ pub fn merge(domain: &DomainRoot, layers: &[Layer]) -> MergeInPlace {
         token: "1-1-0".to_owned(),
         volumes: sources(layers),
         settle_only: false,
+        exclusive: true,
         attempt: "1-9-0".to_owned(),
     }
 }

@@ -57,6 +57,7 @@ pub fn resize(domain: &DomainRoot, format: VolumeFormat, bytes: u64) -> ResizeVo
         parent: None,
         preallocated: false,
         virtual_bytes: bytes,
+        exclusive: true,
         attempt: "1-9-0".to_owned(),
     }
 }

@@ -297,6 +297,7 @@ async fn missing_domain_is_not_reported_deleted() {
     let delete = Order::DeletePlacement(DeletePlacement {
         volumes: Vec::new(),
         live_volumes: Vec::new(),
+        released: None,
         domain: domain.clone(),
         dot_name: disk.dot_name.clone(),
         placement: Some(disk.placement),

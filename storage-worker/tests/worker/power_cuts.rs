@@ -194,6 +194,7 @@ fn resize(domain: &DomainRoot, bytes: u64) -> Order {
         parent: Some(VOLUME),
         preallocated: false,
         virtual_bytes: bytes,
+        exclusive: true,
         attempt: "1-9-0".to_owned(),
     })
 }

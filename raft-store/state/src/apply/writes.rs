@@ -364,8 +364,10 @@ impl State {
         let owner = Owner::Deletion(garbage.id);
         if let Some(old) = self.garbage.get(&garbage.id) {
             self.index.waiting_garbage.remove(old);
+            self.index.garbage_volumes.remove(old);
         }
         self.index.waiting_garbage.insert(&garbage);
+        self.index.garbage_volumes.insert(&garbage);
         // A garbage row's target, location and owner never change.
         self.index.garbage_in.insert((garbage.place.domain, garbage.id));
         self.index.garbage_by_maker.insert((garbage.made_by, garbage.id));
@@ -386,6 +388,7 @@ impl State {
         }
         let Some(garbage) = self.garbage.get(&id) else { return };
         self.index.waiting_garbage.remove(garbage);
+        self.index.garbage_volumes.remove(garbage);
         self.index.garbage_in.remove(&(garbage.place.domain, id));
         self.index.garbage_by_maker.remove(&(garbage.made_by, id));
         self.index.attempt_garbage.remove(&(garbage.txn, id));

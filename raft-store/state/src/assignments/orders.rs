@@ -92,6 +92,8 @@ pub enum Order {
         volumes: Vec<VolumeId>,
         /// Those of `volumes` that a disk in this domain still uses, so that a guest may have them open.
         live_volumes: Vec<VolumeId>,
+        /// The volumes that no other placement names. `None` if that is known only once other garbage is gone.
+        released: Option<Vec<VolumeId>>,
     },
     /// Check and hash one volume. The worker compares the hash if `volume` has one.
     Hash {
@@ -130,6 +132,8 @@ pub enum Order {
         volumes: Vec<Volume>,
         /// Write nothing; only flush what earlier attempts wrote.
         settle_only: bool,
+        /// Whether another placement may name the volume that is written.
+        shared: bool,
     },
     /// Grow the leaf in place.
     Resize {
@@ -141,6 +145,8 @@ pub enum Order {
         volume: Volume,
         /// Virtual size in bytes; it can never shrink.
         new_size: u64,
+        /// Whether another placement may name the volume that is written.
+        shared: bool,
     },
     /// Rewrite the `.meta` files of a published placement.
     Project {

@@ -8,6 +8,7 @@ use super::Order;
 use super::Target;
 use crate::blueprint_operations;
 use crate::immediate_operations;
+use crate::index::garbage_volumes::is_shared;
 use crate::plan::volumes::hashed_volume;
 use crate::plan::volumes::repaired_volume;
 use crate::state::State;
@@ -98,6 +99,7 @@ impl State {
                     // Resizing to the current size changes nothing and reports the size.
                     new_size: if txn.is_measuring() { leaf.virtual_size } else { *size },
                     volume: leaf.clone(),
+                    shared: is_shared(self, placement.domain, disk.id, leaf.id),
                 })
             }
             Spec::DeleteSnapshot { disk, volume, in_place: true } if txn.stage() == 0 => {

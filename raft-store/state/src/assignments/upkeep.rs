@@ -2,13 +2,14 @@
 
 use super::Order;
 use super::Target;
+use crate::index::garbage_volumes::is_live;
+use crate::index::garbage_volumes::released_volumes;
 use crate::state::State;
 use crate::tables::catalog::Volume;
 use crate::tables::garbage::Place;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
-use sdm_proto::ids::VolumeId;
 use sdm_proto::token::Token;
 
 impl State {
@@ -52,14 +53,10 @@ impl State {
             let target = Target { domain, location };
             return Some(Order::FormatDomain { target, garbage: id, cluster, emptied: garbage.emptied });
         }
-        // All users of a volume are in one domain, so the first user decides.
-        let is_live = |id: &VolumeId| {
-            let user = self.users_of(*id).next().and_then(|disk| self.disks.get(&disk));
-            user.and_then(|disk| self.domain_of(disk)).is_some_and(|found| found.id == domain)
-        };
         Some(Order::Delete {
             volumes: garbage.volumes.clone(),
-            live_volumes: garbage.volumes.iter().copied().filter(is_live).collect(),
+            live_volumes: garbage.volumes.iter().copied().filter(|id| is_live(self, domain, *id)).collect(),
+            released: released_volumes(self, garbage),
             target: Target { domain, location },
             garbage: id,
             cluster,

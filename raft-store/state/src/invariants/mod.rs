@@ -290,6 +290,7 @@ fn indexes_match(state: &State, violations: &mut Vec<String>) {
         && fresh.index.waiting_garbage == state.index.waiting_garbage
         && fresh.index.trashed_disks == state.index.trashed_disks
         && fresh.index.garbage_in == state.index.garbage_in
+        && fresh.index.garbage_volumes == state.index.garbage_volumes
         && fresh.index.garbage_by_maker == state.index.garbage_by_maker
         && fresh.index.projecting == state.index.projecting
         && fresh.index.open_by_age == state.index.open_by_age

@@ -31,7 +31,7 @@ impl Scene {
         self.world.report(self.worker, self.step(txn).token, Report::Refused(refusal));
     }
 
-    fn snapshot(&self, snapshot: &str) -> Spec {
+    pub fn snapshot(&self, snapshot: &str) -> Spec {
         Spec::CreateSnapshot { disk: self.disk, name: name(snapshot), description: String::new() }
     }
 }

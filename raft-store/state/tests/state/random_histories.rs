@@ -3,6 +3,7 @@
 //! Two members that apply the same entries must be equal, even if one restarts from a snapshot. After recovery, all
 //! work must end and leave nothing behind.
 
+use crate::releases;
 use crate::world;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
@@ -467,6 +468,7 @@ impl History {
             self.begin(Spec::Worker(WorkerChange::Undrain { worker: world::worker_id(name) }));
         }
         for _ in 0..400 {
+            releases::delete_without_links(&mut self.world, &self.sessions);
             for worker in WORKERS {
                 let session = self.sessions[worker];
                 self.world.work(worker, session);
@@ -561,6 +563,7 @@ proptest! {
         let mut history = History::new();
         for step in steps {
             history.take(step);
+            releases::assert_none_is_early(&history.world.state);
         }
         history.heal();
         let state = &history.world.state;

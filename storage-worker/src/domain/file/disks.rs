@@ -116,7 +116,8 @@ impl<D: DomainDriver> Domain for FileDomain<D> {
         skip_if_empty(self, placement, volume, file).await
     }
 
-    fn count_users(&self, file: &dyn DomainFile) -> Result<u64, StorageError> {
+    /// The link count is exact, whereas the state also counts a replaced file that has the same volume id.
+    fn count_users(&self, file: &dyn DomainFile, _exclusive: bool) -> Result<u64, StorageError> {
         Ok(file.stat()?.links)
     }
 

@@ -442,6 +442,7 @@ pub fn assignment(token: Token, order: wire::assignment::Order) -> wire::Assignm
         lease: None,
         ovirt_checksum: true,
         order: Some(order),
+        same_order: false,
     }
 }
 

@@ -12,6 +12,7 @@ use crate::apply::ApplyContext;
 use crate::apply::cluster::level7;
 use crate::apply::live::interruptions;
 use crate::assignments::Order;
+use crate::index::garbage_volumes::is_shared;
 use crate::plan::blueprint::QCOW2_FIXED_BYTES;
 use crate::plan::blueprint::QCOW2_SHARE;
 use crate::plan::volumes::in_place_volume;
@@ -181,6 +182,7 @@ impl State {
             disk,
             volumes,
             settle_only: attempt.settles,
+            shared: is_shared(self, placement.domain, disk, child),
         })
     }
 

@@ -86,7 +86,7 @@ pub fn do_order(storage: &mut Storage, assignment: &Assignment, reach: Reach, se
         Order::Hash { target, placement, volume, .. } => {
             result(storage, target.domain, &placement.to_string(), volume).map(|result| vec![result])
         }
-        Order::Resize { target, placement, made_by, volume, new_size } => {
+        Order::Resize { target, placement, made_by, volume, new_size, .. } => {
             match grow(storage, target.domain, (*placement, *made_by), volume, *new_size) {
                 Err("linked") => {
                     let refusal =
