@@ -10,11 +10,13 @@
 //! - `digest`: the checksum of volumes.
 //! - `ovirt`: disk types, and the images that an attach adopts.
 //! - `location`: where a domain is, and so its kind.
+//! - `order`, `report`: the work that a worker is given, and what it reports about it.
 //! - `storage`: mounts, and the features of storage.
 //! - `failpoint`: fault injection for tests.
 //!
 //! With the feature `grpc`:
 //! - `wire`: the generated messages and services; `json` completes the JSON form of those that the CLI prints.
+//! - `legacy`: orders and reports as the protobuf messages of releases 0.1 and 0.2.
 //! - `reflection`: the services of members and of workers, for health checks and server reflection.
 //! - `summary`: conclusions from messages, which the CLI and the status page share.
 //! - `status`: conversion between refusals and gRPC statuses.
@@ -37,6 +39,8 @@ pub mod human;
 pub mod ids;
 #[cfg(feature = "grpc")]
 mod json;
+#[cfg(feature = "grpc")]
+pub mod legacy;
 pub mod limits;
 pub mod location;
 #[cfg(feature = "grpc")]
@@ -44,6 +48,7 @@ pub mod metrics;
 pub mod names;
 #[cfg(feature = "grpc")]
 pub mod net;
+pub mod order;
 pub mod ovirt;
 pub mod ownership;
 pub mod principal;
@@ -51,6 +56,7 @@ pub mod reason;
 #[cfg(feature = "grpc")]
 pub mod reflection;
 pub mod refusal;
+pub mod report;
 pub mod request_id;
 #[cfg(feature = "grpc")]
 pub mod runtime;

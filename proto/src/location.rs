@@ -5,12 +5,10 @@ use crate::ids::DomainId;
 use serde::Deserialize;
 use serde::Serialize;
 use std::fmt;
-use strum::EnumDiscriminants;
 
 /// Rows flatten it into their own fields and store no tag, so each variant needs a field that no other one has.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, EnumDiscriminants)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
-#[strum_discriminants(name(LocationKind), derive(Serialize, Deserialize))]
 pub enum Location {
     /// A directory that is named after the domain's id.
     File {

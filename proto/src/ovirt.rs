@@ -3,6 +3,9 @@
 //! These values travel as JSON and are stored in the Raft log, so fields and variants must keep their names.
 
 use crate::ids::DomainId;
+use crate::reason::Reason;
+use crate::refusal::Class;
+use crate::refusal::Refusal;
 use serde::Deserialize;
 use serde::Serialize;
 pub use uuid::Uuid;
@@ -63,6 +66,12 @@ pub struct ImagePage {
     pub images: Vec<OvirtImage>,
     /// Where the next page starts; `None` on the last page.
     pub next_after: Option<String>,
+}
+
+/// The refusal for an [`ImagePage`] that cannot be parsed.
+pub fn unreadable_images(error: &impl std::fmt::Display) -> Refusal {
+    let message = format!("cannot parse a worker's list of images: {error}");
+    Refusal::new(Class::Internal, Reason::BadMessage, message).hint("use the same version of sdm on all hosts")
 }
 
 /// An entry of `images/`.

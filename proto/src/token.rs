@@ -8,6 +8,7 @@ use serde::Deserialize;
 use serde::Serialize;
 use std::fmt;
 use std::str::FromStr;
+use uuid::Uuid;
 
 /// The number that orders grants and assignments.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -33,8 +34,7 @@ impl Token {
     /// digits of the cluster id keep two clusters restored from one backup from using the same name.
     #[must_use]
     pub fn dot_name(self, cluster: ClusterId) -> String {
-        let digest = cluster.uuid().simple().to_string();
-        format!(".sdm-{self}-{}", &digest[..8])
+        dot_name(self, cluster.uuid())
     }
 
     /// The placement that an attempt with this token publishes.
@@ -72,6 +72,11 @@ impl Token {
         hasher.update(purpose.as_bytes());
         hasher.finalize().as_bytes()[..16].to_vec()
     }
+}
+
+/// [`Token::dot_name`] of a token in any form.
+pub(crate) fn dot_name(token: impl fmt::Display, cluster: Uuid) -> String {
+    format!(".sdm-{token}-{}", &cluster.simple().to_string()[..8])
 }
 
 impl fmt::Display for Token {

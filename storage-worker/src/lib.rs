@@ -4,17 +4,17 @@
 //!
 //! - [`hypervisor`]: stable paths, libvirt's XML, and the client of its daemon.
 //! - [`runs`]: `/run/sdm`, with the links of attached disks and the socket for libvirt's hook.
-//! - [`order`], [`driver`]: orders and outcomes as plain types; file system calls.
+//! - [`order`], [`driver`]: a running order's context and outcome; file system calls.
 //! - [`lease`], [`volume`], [`copy`]: sanlock's files and daemon; the raw and qcow2 formats; the copy engine.
 //! - [`domain`], [`flatten`], [`merge`]: domains and their file layout; chain rewriting.
 //! - [`execute`]: runs one order inside an I/O process.
 //! - [`data_dir`], [`process`], `gateway`: the worker's data directory; I/O processes; the connection to a member.
-//! - `convert`: wire assignments to orders, and outcomes to wire reports.
+//! - `assignment`: validates an assignment, and turns the outcome of its order into a report.
 //! - `transfer`: byte streams and the worker's gRPC port.
 //! - `metrics`, `http`: Prometheus metrics; the HTTP routes for them and for health probes.
 //! - `supervisor`: reconciles assigned work with running work.
 
-mod convert;
+mod assignment;
 pub mod copy;
 pub mod data_dir;
 pub mod domain;

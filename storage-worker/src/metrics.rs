@@ -8,7 +8,7 @@ use sdm_proto::metrics::GrpcMetrics;
 use sdm_proto::metrics::Scrape;
 use sdm_proto::net::Transport;
 use sdm_proto::reason::Reason;
-use sdm_proto::wire::internal::v1::report::Outcome as Answer;
+use sdm_proto::report::Report;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::MutexGuard;
@@ -44,14 +44,14 @@ impl WorkerMetrics {
         self.probes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn count_answer(&self, answer: &Answer) {
+    pub fn count_answer(&self, answer: &Report) {
         let [done, refused, failed, stalled] = &self.finished_attempts;
         match answer {
-            Answer::Done(_) => done.inc(),
-            Answer::Refused(_) => refused.inc(),
-            Answer::Failed(failure) if failure.reason == Reason::Stalled => stalled.inc(),
-            Answer::Failed(_) => failed.inc(),
-            Answer::Stopped(_) | Answer::Checkpoint(_) | Answer::Sender(_) => return,
+            Report::Refused(_) => refused.inc(),
+            Report::Failed { reason, .. } if *reason == Reason::Stalled => stalled.inc(),
+            Report::Failed { .. } => failed.inc(),
+            _ if answer.is_result() => done.inc(),
+            _ => return,
         };
     }
 

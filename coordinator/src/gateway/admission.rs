@@ -31,7 +31,7 @@ pub(super) async fn admit(core: &Core, newcomers: &Newcomers, hello: CheckedHell
     let call = Call::begin(core);
     let view = call.read().await?;
     check_cluster(&view.state, &hello.cluster_id, core.member_name().as_str())?;
-    let worker = hello.identity.id;
+    let (worker, encoded_orders) = (hello.identity.id, hello.abilities.encoded_orders);
     // The certificate must cover both the claimed name and the name that the claimed id already has.
     for identity in view.state.workers.get(&worker).map(|known| &known.identity).into_iter().chain([&hello.identity]) {
         check_name(Role::Worker, identity.name.as_str())?;
@@ -39,7 +39,7 @@ pub(super) async fn admit(core: &Core, newcomers: &Newcomers, hello: CheckedHell
     if let Some(session) = hello.session.filter(|session| is_live(&view.state, &hello, *session)) {
         renew(&call, session).await?;
         tracing::info!(%worker, session = session.id, "a worker resumed its session");
-        return Ok(admitted(core, &view.state, worker, session));
+        return Ok(admitted(core, &view.state, worker, session, encoded_orders));
     }
     newcomers.check(core, &view.state, &hello.identity).await?;
     let open = OpenSession {
@@ -65,7 +65,7 @@ pub(super) async fn admit(core: &Core, newcomers: &Newcomers, hello: CheckedHell
         renew(&call, session).await?;
     }
     tracing::info!(%worker, session = session.id, opened_now, "a worker opened a session");
-    Ok(admitted(core, &answered.view.state, worker, session))
+    Ok(admitted(core, &answered.view.state, worker, session, encoded_orders))
 }
 
 /// Restarts the lease at the leader. The worker counts its lease from its hello, and must never assume that it lasts
@@ -105,7 +105,7 @@ pub(super) fn owns(state: &State, worker: WorkerId, session: SessionRef) -> bool
     open && state.workers.get(&worker).is_some_and(|row| row.session == Some(session.id))
 }
 
-fn admitted(core: &Core, state: &State, worker: WorkerId, session: SessionRef) -> Admitted {
+fn admitted(core: &Core, state: &State, worker: WorkerId, session: SessionRef, encoded_orders: bool) -> Admitted {
     let ttl_ms = state.sessions.get(&session.id).map_or(0, |row| row.ttl_ms);
     let welcome = Welcome {
         cluster_id: state.cluster_id().to_string(),
@@ -117,6 +117,7 @@ fn admitted(core: &Core, state: &State, worker: WorkerId, session: SessionRef) -
         session_epoch: session.epoch,
         ttl_ms,
         member: core.member_name().to_string(),
+        encoded_orders,
     };
     Admitted { worker, session, welcome }
 }

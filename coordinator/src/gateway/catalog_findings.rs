@@ -1,7 +1,7 @@
 //! Applies a worker's comparison of a detached domain's catalog with its storage to the rows that are being attached.
 
 use sdm_proto::names::Name;
-use sdm_proto::wire::internal::v1::PlacementFinding;
+use sdm_proto::report::Finding;
 use sdm_state::remedies::MARKED_BY_ATTACH;
 use sdm_state::tables::catalog::IllegalMark;
 use sdm_state::tables::txn::domain_spec::DomainContents;
@@ -14,13 +14,13 @@ const REASON_CHARS_MAX: usize = 200;
 /// piece, and was then compared through that clone's link.
 pub(crate) fn mark_changed_disks_illegal(
     contents: &mut DomainContents,
-    findings: &[PlacementFinding],
+    findings: &[Finding],
     clock_ms: u64,
 ) -> Vec<(Name, String)> {
     contents.clear_illegal_marks();
     let mut changed = Vec::new();
     for finding in findings {
-        let Some(disk) = contents.disks.iter().find(|disk| disk.placement.to_string() == finding.placement_id) else {
+        let Some(disk) = contents.disks.iter().find(|disk| disk.placement.uuid() == finding.placement) else {
             continue;
         };
         let Some(leaf) = contents.volumes.iter_mut().find(|row| disk.volumes.last() == Some(&row.id)) else { continue };

@@ -463,7 +463,7 @@ impl Connection {
         if repeat {
             self.repeat_from = None;
         }
-        let message = set.message(state, self.worker, self.abilities.order_version, self.sent.as_ref());
+        let message = set.message(state, self.worker, self.abilities.encoded_orders, self.sent.as_ref());
         tracing::debug!(worker = %self.worker, index = message.applied_index, items = message.items.len(), "sending assignments");
         self.sent = Some(set);
         permit.send(Ok(GatewayMessage { message: Some(Out::Assignments(message)) }));

@@ -1,15 +1,15 @@
 //! Everything that a worker is told to do and to keep. The set is derived after each change and sent if it differs.
 
 use super::lockspaces::LockspaceInputs;
-use super::orders;
 use super::runs;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::legacy;
 use sdm_proto::limits;
-use sdm_proto::wire::internal::v1;
+use sdm_proto::order::Assignment;
+use sdm_proto::order::wire;
+use sdm_proto::token::Token;
 use sdm_proto::wire::internal::v1::Assignments;
 use sdm_state::State;
-use sdm_state::assignments::Assignment;
-use sdm_state::feature_level::LEVEL_8;
 use sdm_state::runs::HostRun;
 use sdm_state::runs::Link;
 use sdm_state::runs::host_runs;
@@ -46,23 +46,19 @@ impl FullSet {
         &self,
         state: &State,
         worker: WorkerId,
-        order_version: u32,
+        encoded_orders: bool,
         previous: Option<&Self>,
     ) -> Assignments {
-        let level = state.meta.feature_level;
-        // Below that level, the state does not know which workers are old.
-        let ovirt_checksum = level >= LEVEL_8 && state.workers.values().all(|row| !row.ignores_limits);
-        let previous = previous.filter(|_| order_version >= 1);
-        let item = |item: &Assignment| {
-            let same_order = previous.is_some_and(|previous| previous.has_order_of(item));
-            let order = (!same_order).then(|| orders::order(state, item, order_version));
-            v1::Assignment { order, same_order, ..orders::assignment(state, item, ovirt_checksum) }
+        let ovirt_checksum = !encoded_orders && state.uses_ovirt_checksum();
+        let item = |item: &Assignment| match encoded_orders {
+            true => wire::assignment(item, previous.and_then(|previous| previous.assignment(item.token))),
+            false => legacy::assignment(item, ovirt_checksum),
         };
         Assignments {
             epoch: state.meta.epoch,
             applied_index: state.applied_index(),
             items: self.assignments.iter().map(item).collect(),
-            domains: state.domains_to_probe(worker).iter().map(orders::domain).collect(),
+            domains: state.domains_to_probe(worker).iter().map(wire::domain).collect(),
             lockspaces: self.lockspaces.lockspaces(state, worker),
             links: self.links.iter().map(runs::link).collect(),
             keep_links: self.keep_links,
@@ -70,9 +66,8 @@ impl FullSet {
         }
     }
 
-    fn has_order_of(&self, item: &Assignment) -> bool {
-        let found = self.assignments.binary_search_by_key(&item.token, |own| own.token);
-        found.is_ok_and(|at| self.assignments[at].order == item.order)
+    fn assignment(&self, token: Token) -> Option<&Assignment> {
+        self.assignments.get(self.assignments.binary_search_by_key(&token, |own| own.token).ok()?)
     }
 }
 
@@ -80,6 +75,18 @@ impl FullSet {
 mod tests {
     use super::*;
     use crate::test_state::Sample;
+    use sdm_proto::wire::internal::v1;
+    use sdm_proto::wire::internal::v1::assignment::Order as WireOrder;
+    use sdm_proto::wire::internal::v1::layer::From as WireFrom;
+    use sdm_state::tables::txn::Spec;
+
+    /// The only assignment of a worker, as an old one gets it.
+    fn only(sample: &Sample, label: &str) -> (v1::Assignment, WireOrder) {
+        let worker = sample.worker(label).identity.id;
+        let all = FullSet::of(&sample.state, worker, false).message(&sample.state, worker, false, None).items;
+        let [item] = &all[..] else { panic!("{all:?}") };
+        (item.clone(), item.order.clone().unwrap())
+    }
 
     #[test]
     fn an_order_is_sent_once_per_stream_unless_the_worker_is_old() {
@@ -87,13 +94,125 @@ mod tests {
         sample.begin_disk("web-02");
         let worker = sample.worker("a").identity.id;
         let set = FullSet::of(&sample.state, worker, false);
-        let sent = |order_version, previous| {
-            let item = set.message(&sample.state, worker, order_version, previous).items.remove(0);
-            (item.order.is_some(), item.same_order)
+        let sent = |encoded_orders, previous| {
+            let item = set.message(&sample.state, worker, encoded_orders, previous).items.remove(0);
+            (!item.encoded.is_empty(), item.same_order, item.order.is_some())
         };
         assert_eq!(
-            [sent(1, None), sent(1, Some(&set)), sent(0, Some(&set))],
-            [(true, false), (false, true), (true, false)]
+            [sent(true, None), sent(true, Some(&set)), sent(false, Some(&set))],
+            [(true, false, false), (false, true, false), (false, false, true)]
         );
+    }
+
+    #[test]
+    fn a_move_within_one_worker_names_source_target_and_hash() {
+        let mut sample = Sample::with_disk();
+        let txn = sample.begin_move("web-01", "nfs2");
+        let (assignment, WireOrder::Copy(copy)) = only(&sample, "a") else { panic!("a copy") };
+        assert_eq!((assignment.transaction_id, assignment.attempt), (txn.to_string(), 1));
+        let target = copy.target.unwrap();
+        let token: Token = assignment.token.parse().unwrap();
+        let cluster = sample.state.cluster_id();
+        assert_eq!(target.dot_name, token.dot_name(cluster));
+        assert_eq!(target.placement_id, token.placement(cluster).to_string());
+        assert_eq!(target.domain.unwrap().domain_id, sample.domain("nfs2").id.to_string());
+        assert_eq!(copy.source_domain.unwrap().path, "/srv/nfs1");
+        assert_eq!(copy.source_placement_id, sample.disk("web-01").placement.to_string());
+        assert!(copy.pull.is_none());
+        assert_eq!(copy.volumes[0].blake3.as_ref(), [7; 32]);
+    }
+
+    #[test]
+    fn a_pull_is_two_orders_with_one_ticket() {
+        let mut sample = Sample::with_disk();
+        sample.arrive("b");
+        sample.see("b", "nfs2", None);
+        sample.see("a", "nfs2", Some("not mounted"));
+        sample.begin_move("web-01", "nfs2");
+        let (pulling, WireOrder::Copy(copy)) = only(&sample, "b") else { panic!("a copy") };
+        let (serving, WireOrder::ServeSource(serve)) = only(&sample, "a") else { panic!("a source") };
+        assert_eq!(pulling.token, serving.token);
+        let pull = copy.pull.unwrap();
+        assert_eq!((pull.address.as_str(), &pull.ticket), ("a.example:7401", &serve.ticket));
+        assert!(copy.source_domain.is_none() && !serve.ticket.is_empty());
+        assert_eq!(serve.placement_id, copy.source_placement_id);
+    }
+
+    #[test]
+    fn import_order_receives_and_export_order_sends() {
+        let mut sample = Sample::with_disk();
+        sample.begin_import("db-01", "nfs1");
+        let (_, WireOrder::Receive(receive)) = only(&sample, "a") else { panic!("to be received") };
+        assert_eq!((receive.volume.unwrap().file_size, receive.ticket.len()), (1 << 20, 16));
+        assert_eq!(receive.target.unwrap().description, "db-01");
+        let mut sample = Sample::with_disk();
+        sample.begin_export("web-01");
+        let (_, WireOrder::Send(send)) = only(&sample, "a") else { panic!("to be sent") };
+        assert_eq!(send.placement_id, sample.disk("web-01").placement.to_string());
+    }
+
+    #[test]
+    fn delete_order_names_placement_and_expected_mark() {
+        let mut sample = Sample::with_disk();
+        let placement = sample.disk("web-01").placement;
+        let made_by = sample.state.placements.get(&placement).unwrap().token;
+        sample.delete("web-01");
+        sample.collect();
+        let (_, WireOrder::Delete(delete)) = only(&sample, "a") else { panic!("a deletion") };
+        assert_eq!((delete.placement_id, delete.made_by_token), (placement.to_string(), made_by.to_string()));
+        assert_eq!(delete.dot_name, made_by.dot_name(sample.state.cluster_id()));
+        assert!(delete.deletion_dot_name.starts_with(".sdm-") && delete.deletion_dot_name != delete.dot_name);
+        assert!(!delete.whole_domain);
+    }
+
+    #[test]
+    fn snapshot_order_has_links_and_new_leaf_and_resize_order_has_size() {
+        let mut sample = Sample::with_disk();
+        let row = sample.disk("web-01").clone();
+        let (name, description) = ("s1".parse().unwrap(), "words".to_owned());
+        sample.begin(Spec::CreateSnapshot { disk: row.id, name, description });
+        let (_, WireOrder::Build(build)) = only(&sample, "a") else { panic!("a placement of layers") };
+        let source = build.source.unwrap();
+        assert_eq!(source.placement_id, row.placement.to_string());
+        assert_eq!((source.domain.unwrap().path.as_str(), source.pull), ("/srv/nfs1", None));
+        let [base, leaf] = &build.layers[..] else { panic!("{:?}", build.layers) };
+        assert_eq!((base.from.clone(), base.role(), base.sequence), layer_of(WireFrom::Link(v1::LinkLayer {}), 0, 1));
+        assert_eq!((leaf.from.clone(), leaf.role(), leaf.sequence), layer_of(WireFrom::Fresh(v1::FreshLayer {}), 1, 2));
+        let (base, leaf) = (base.volume.clone().unwrap(), leaf.volume.clone().unwrap());
+        assert_eq!((leaf.parent_id, leaf.format.as_str()), (base.volume_id, "qcow2"));
+
+        let mut sample = Sample::with_disk();
+        sample.begin(Spec::ResizeDisk { disk: row.id, size: 1 << 30 });
+        let (_, WireOrder::Resize(resize)) = only(&sample, "a") else { panic!("a leaf that grows") };
+        assert_eq!((resize.placement_id, resize.new_size), (row.placement.to_string(), 1 << 30));
+        assert_eq!(resize.volume.unwrap().volume_id, row.volumes[0].to_string());
+    }
+
+    fn layer_of(from: WireFrom, role: i32, sequence: u32) -> (Option<WireFrom>, v1::layer::Role, u32) {
+        (Some(from), v1::layer::Role::try_from(role).unwrap(), sequence)
+    }
+
+    #[test]
+    fn projection_order_carries_name_description_and_legality() {
+        let mut sample = Sample::with_disk();
+        let row = sample.disk("web-01").clone();
+        sample.begin(Spec::SetVolumeLegality { disk: row.id, volume: row.volumes[0], legal: false });
+        let (_, WireOrder::Project(project)) = only(&sample, "a") else { panic!("words") };
+        assert_eq!((project.placement_id, project.description.as_str()), (row.placement.to_string(), "web-01"));
+        let [leaf] = &project.layers[..] else { panic!("{:?}", project.layers) };
+        assert_eq!((leaf.role(), &leaf.from), (v1::layer::Role::Leaf, &None));
+        assert!(leaf.volume.clone().unwrap().illegal);
+    }
+
+    #[test]
+    fn create_orders_name_their_location() {
+        let mut sample = Sample::new();
+        sample.begin_domain("nfs3");
+        let (_, WireOrder::CreateDomain(create)) = only(&sample, "a") else { panic!("a domain") };
+        assert_eq!((create.name.as_str(), create.domain.unwrap().path.as_str()), ("nfs3", "/srv/nfs3"));
+        let mut sample = Sample::new();
+        sample.begin_disk("web-02");
+        let (_, WireOrder::CreateDisk(create)) = only(&sample, "a") else { panic!("a disk") };
+        assert_eq!((create.volumes.len(), create.volumes[0].format.as_str()), (1, "raw"));
     }
 }

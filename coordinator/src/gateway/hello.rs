@@ -39,7 +39,7 @@ pub(super) struct CheckedHello {
 pub(super) struct Abilities {
     obeys_limits: bool,
     pub runs_vms: bool,
-    pub order_version: u32,
+    pub encoded_orders: bool,
 }
 
 impl Abilities {
@@ -119,7 +119,7 @@ fn check(hello: v1::Hello, caller: Option<&Caller>) -> Result<CheckedHello, Refu
         abilities: Abilities {
             obeys_limits: hello.obeys_limits,
             runs_vms: hello.runs_vms,
-            order_version: hello.order_version,
+            encoded_orders: hello.encoded_orders,
         },
         requires_tls: hello.requires_tls,
     })
@@ -178,7 +178,7 @@ mod tests {
             obeys_limits: true,
             requires_tls: false,
             runs_vms: false,
-            order_version: 0,
+            encoded_orders: false,
             worker_id: identity.id.to_string(),
             name: identity.name.to_string(),
             address: identity.address,

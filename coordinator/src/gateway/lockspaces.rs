@@ -1,4 +1,4 @@
-//! Converts a worker's lockspaces and leases to wire messages, and proposes its lockspace reports.
+//! Converts a worker's lockspaces to wire messages, and proposes its lockspace reports.
 
 use super::delivery::deliver;
 use super::reports::BadReport;
@@ -16,7 +16,6 @@ use sdm_state::Command;
 use sdm_state::State;
 use sdm_state::command::SessionRef;
 use sdm_state::leases;
-use sdm_state::leases::NamedLease;
 use sdm_state::tables::leases::DaemonDetails;
 use sdm_state::tables::leases::Host;
 use sdm_state::tables::leases::HostState;
@@ -110,18 +109,6 @@ impl LockspaceQueue {
 
     pub(super) fn finished(&mut self) {
         self.is_proposing = false;
-    }
-}
-
-pub(crate) fn lease(lease: &NamedLease) -> v1::Lease {
-    let (placement, volume) = lease.volume.unzip();
-    v1::Lease {
-        domain_id: lease.domain.to_string(),
-        path: lease.path.clone(),
-        host_id: lease.host.id,
-        generation: lease.host.generation,
-        placement_id: placement.map(|id| id.to_string()).unwrap_or_default(),
-        volume_id: volume.map(|id| id.to_string()).unwrap_or_default(),
     }
 }
 

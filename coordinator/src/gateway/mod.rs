@@ -13,10 +13,9 @@
 //! - `hello`, `admission`: validate the first message, and open or resume the session.
 //! - `clones`: tells a rebooted host from a clone.
 //! - `connection`: the event loop of one stream.
-//! - `full_set`, `orders`: derive what a worker is sent, and convert it to wire messages.
-//! - `reports`, `catalog_findings`: convert wire reports to state values.
-//! - `live`: converts orders and results of stages on running VMs.
-//! - `lockspaces`: converts sanlock's lockspaces, leases and reports.
+//! - `full_set`: derives what a worker is sent, and encodes it.
+//! - `reports`, `catalog_findings`: decode and check reports.
+//! - `lockspaces`: converts sanlock's lockspaces and their reports.
 //! - `runs`: proposes the begin and the end of VMs' runs.
 //! - `report_queue`, `domain_queue`, `delivery`: queue and propose reports.
 
@@ -28,17 +27,12 @@ mod delivery;
 mod domain_queue;
 mod full_set;
 mod hello;
-mod live;
 mod lockspaces;
-mod orders;
 mod report_queue;
 mod reports;
 mod runs;
 
 pub(crate) use catalog_findings::mark_changed_disks_illegal;
-pub(crate) use lockspaces::lease as wire_lease;
-pub(crate) use orders::placed_chain;
-pub(crate) use reports::unreadable_images;
 
 use crate::consensus::core::Core;
 use clones::Newcomers;

@@ -1,22 +1,29 @@
-//! Converts a worker's wire reports to state values. Long texts are truncated instead of refused, because the worker
+//! Decodes a worker's reports, and checks them before they are proposed. Long texts are truncated instead of refused, because the worker
 //! would repeat a refused report forever.
 
 use super::catalog_findings::mark_changed_disks_illegal;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::legacy;
 use sdm_proto::limits;
+use sdm_proto::order::wire;
+use sdm_proto::order::wire::Malformed;
 use sdm_proto::ownership::Ownership;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::report::CatalogText;
+use sdm_proto::report::LiveOutcome;
+use sdm_proto::report::LiveResult;
+use sdm_proto::report::Report as SentReport;
 use sdm_proto::token::NotAToken;
 use sdm_proto::token::Token;
 use sdm_proto::wire::internal::v1;
-use sdm_proto::wire::internal::v1::report::Outcome;
 use sdm_state::State;
 use sdm_state::feature_level::LEVEL_9;
 use sdm_state::tables::domain_catalog::DOMAIN_CATALOG_VERSION;
 use sdm_state::tables::domain_catalog::DomainCatalog;
+use sdm_state::tables::work::CatalogPiece;
 use sdm_state::tables::work::Report;
 use sdm_state::tables::work::VolumeResult;
 use sdm_state::tables::workers::DomainProbe;
@@ -43,12 +50,10 @@ const BLOCKERS_MAX: usize = 32;
 pub(super) enum BadReport {
     #[error("invalid attempt token in a report: {0}")]
     Token(#[from] NotAToken),
-    #[error("the report for attempt {0} has no outcome that this member understands")]
-    Empty(Token),
+    #[error("the report for attempt {0} is unreadable: {1}")]
+    Unreadable(Token, Malformed),
     #[error("{what}: {source}")]
     Id { what: &'static str, source: sdm_proto::ids::NotAnId },
-    #[error("a checksum must be 32 bytes long, not {0}")]
-    Hash(usize),
     #[error("the report lists {0} volumes, which exceeds the limit")]
     TooManyVolumes(usize),
 }
@@ -64,61 +69,63 @@ pub(super) struct ParsedReport {
 /// A report on an attempt, received at `clock_ms` on the cluster's clock.
 pub(super) fn report(message: v1::Report, clock_ms: u64) -> Result<ParsedReport, BadReport> {
     let token = message.token.parse()?;
-    let report = match message.outcome.ok_or(BadReport::Empty(token))? {
-        Outcome::Checkpoint(v1::Checkpoint { durable_bytes, resume_point, allocated_bytes }) => {
-            let fits = resume_point.len() <= limits::RESUME_POINT_BYTES_MAX;
-            let resume_point = if fits { resume_point.into() } else { Vec::new() };
-            Report::Checkpoint { durable_bytes, resume_point, allocated_bytes }
-        }
-        Outcome::Sender(v1::SenderState { connected }) => Report::Peer { connected },
-        Outcome::Done(done) if !done.catalog.is_empty() => catalog_report(&done, clock_ms),
-        Outcome::Done(done) if !done.images.is_empty() => match serde_json::from_str(&done.images) {
-            Ok(page) => Report::Images(page),
-            Err(error) => Report::Refused(bounded(unreadable_images(&error))),
-        },
-        Outcome::Done(v1::Done { volumes, bytes, live: Some(result), .. }) => {
-            if volumes.len() > LIVE_VOLUMES_MAX {
-                return Err(BadReport::TooManyVolumes(volumes.len()));
-            }
-            let volumes = volumes.into_iter().map(volume).collect::<Result<_, _>>()?;
-            Report::Live(Box::new(super::live::result(result, volumes, bytes)))
-        }
-        Outcome::Done(v1::Done { volumes, bytes, .. }) => {
-            if volumes.len() > VOLUMES_MAX {
-                return Err(BadReport::TooManyVolumes(volumes.len()));
-            }
-            Report::Done { volumes: volumes.into_iter().map(volume).collect::<Result<_, _>>()?, bytes }
-        }
-        Outcome::Refused(refusal) => Report::Refused(bounded(Refusal::from(&refusal))),
-        Outcome::Failed(v1::Failed { reason, message, hint }) => {
-            Report::Failed { reason: cut(reason), message: cut(message), hint: cut(hint) }
-        }
-        Outcome::Stopped(v1::Stopped {}) => Report::Stopped,
+    let sent = if message.encoded.is_empty() {
+        legacy::read_report(message.outcome)
+    } else {
+        wire::read_report(&message.encoded)
     };
+    let report = checked(sent.map_err(|error| BadReport::Unreadable(token, error))?, clock_ms)?;
     Ok(ParsedReport { token, sequence: message.sequence, report })
 }
 
-pub(crate) fn unreadable_images(error: &serde_json::Error) -> Refusal {
-    let message = format!("cannot parse a worker's list of images: {error}");
-    Refusal::new(Class::Internal, Reason::BadMessage, message).hint("use the same version of sdm on all hosts")
+/// Bounds what every member will store.
+fn checked(sent: SentReport, clock_ms: u64) -> Result<Report, BadReport> {
+    let counted = |volumes: Vec<VolumeResult>, limit| match volumes.len() {
+        count if count > limit => Err(BadReport::TooManyVolumes(count)),
+        _ => Ok(volumes),
+    };
+    Ok(match sent {
+        SentReport::Checkpoint { durable_bytes, mut resume_point, allocated_bytes } => {
+            if resume_point.len() > limits::RESUME_POINT_BYTES_MAX {
+                resume_point.clear();
+            }
+            Report::Checkpoint { durable_bytes, resume_point, allocated_bytes }
+        }
+        SentReport::Peer { connected } => Report::Peer { connected },
+        SentReport::Done { volumes, bytes } => Report::Done { volumes: counted(volumes, VOLUMES_MAX)?, bytes },
+        SentReport::Catalog(text) => catalog_report(&text, clock_ms),
+        SentReport::Images(page) => Report::Images(page),
+        SentReport::Live(result) => Report::Live(Box::new(LiveResult {
+            outcome: match result.outcome {
+                LiveOutcome::Unchanged(cause) => LiveOutcome::Unchanged(bounded(cause)),
+                LiveOutcome::Unknown(cause) => LiveOutcome::Unknown(bounded(cause)),
+                outcome @ (LiveOutcome::Applied | LiveOutcome::Ready) => outcome,
+            },
+            volumes: counted(result.volumes, LIVE_VOLUMES_MAX)?,
+            note: cut(result.note.into()).into(),
+            ..*result
+        })),
+        SentReport::Refused(refusal) => Report::Refused(bounded(refusal)),
+        SentReport::Failed { reason, message, hint } => {
+            Report::Failed { reason: cut(reason), message: cut(message), hint: cut(hint) }
+        }
+        SentReport::Stopped => Report::Stopped,
+    })
 }
 
 /// Parses one part of a domain's catalog. A parse error becomes a refusal of the attempt.
-fn catalog_report(done: &v1::Done, clock_ms: u64) -> Report {
+fn catalog_report(text: &CatalogText, clock_ms: u64) -> Report {
     let bad = |why: String| {
         let message = format!("cannot parse a part of the domain's catalog: {}", cut(why));
         Report::Refused(
             Refusal::new(Class::Precondition, Reason::BadDomainCatalog, message).hint("the domain was not changed"),
         )
     };
-    match serde_json::from_str::<DomainCatalog>(&done.catalog) {
+    match serde_json::from_str::<DomainCatalog>(&text.json) {
         Ok(mut catalog) if (1..=DOMAIN_CATALOG_VERSION).contains(&catalog.version) => {
-            mark_changed_disks_illegal(&mut catalog.contents, &done.catalog_findings, clock_ms);
-            Report::Catalog {
-                detached_at: catalog.detached_at,
-                piece: catalog.piece,
-                contents: Box::new(catalog.contents),
-            }
+            mark_changed_disks_illegal(&mut catalog.contents, &text.findings, clock_ms);
+            let DomainCatalog { detached_at, piece, contents, .. } = catalog;
+            Report::Catalog(CatalogPiece { detached_at, piece, contents: Box::new(contents) })
         }
         Ok(catalog) => bad(format!("unsupported version {}", catalog.version)),
         Err(error) => bad(error.to_string()),
@@ -137,7 +144,7 @@ pub(super) fn is_recorded(state: &State, worker: WorkerId, token: Token, report:
         }
         Report::Peer { connected } => *connected == (attempt.peer_deadline_ms == 0),
         Report::Done { .. }
-        | Report::Catalog { .. }
+        | Report::Catalog(_)
         | Report::Images(_)
         | Report::Live(_)
         | Report::Refused(_)
@@ -191,19 +198,7 @@ pub(super) fn defer_mounts(
     }
 }
 
-fn volume(result: v1::VolumeResult) -> Result<VolumeResult, BadReport> {
-    let checksum = |bytes: &[u8]| match bytes {
-        [] => Ok(None),
-        bytes => <[u8; 32]>::try_from(bytes).map(Some).map_err(|_| BadReport::Hash(bytes.len())),
-    };
-    let (blake3, digest) = (checksum(&result.blake3)?, checksum(&result.digest)?);
-    let volume =
-        result.volume_id.parse().map_err(|source| BadReport::Id { what: "invalid volume id in a report", source })?;
-    let v1::VolumeResult { virtual_size, file_size, allocated_bytes, .. } = result;
-    Ok(VolumeResult { volume, virtual_size, file_size, allocated_bytes, blake3, digest })
-}
-
-pub(super) fn bounded(refusal: Refusal) -> Refusal {
+fn bounded(refusal: Refusal) -> Refusal {
     let mut blockers = refusal.blockers;
     blockers.truncate(BLOCKERS_MAX);
     for blocker in &mut blockers {
@@ -221,7 +216,7 @@ pub(super) fn bounded(refusal: Refusal) -> Refusal {
     }
 }
 
-pub(super) fn cut(text: String) -> String {
+fn cut(text: String) -> String {
     cut_to(TEXT_BYTES_MAX, text)
 }
 
@@ -241,89 +236,39 @@ mod tests {
     use sdm_proto::ids::DomainId;
     use sdm_proto::ids::VolumeId;
 
-    fn report(message: v1::Report) -> Result<ParsedReport, BadReport> {
-        super::report(message, 0)
-    }
-
-    /// Builds the message that a worker would send for this report.
-    fn to_outcome(report: &Report) -> Outcome {
-        match report.clone() {
-            Report::Checkpoint { durable_bytes, resume_point, allocated_bytes } => {
-                Outcome::Checkpoint(v1::Checkpoint {
-                    durable_bytes,
-                    resume_point: resume_point.into(),
-                    allocated_bytes,
-                })
-            }
-            Report::Peer { connected } => Outcome::Sender(v1::SenderState { connected }),
-            Report::Done { volumes, bytes } => {
-                let volumes = volumes.iter().map(|volume| v1::VolumeResult {
-                    volume_id: volume.volume.to_string(),
-                    virtual_size: volume.virtual_size,
-                    file_size: volume.file_size,
-                    allocated_bytes: volume.allocated_bytes,
-                    blake3: volume.blake3.map(|hash| hash.to_vec()).unwrap_or_default().into(),
-                    digest: volume.digest.map(|hash| hash.to_vec()).unwrap_or_default().into(),
-                });
-                Outcome::Done(v1::Done { volumes: volumes.collect(), bytes, ..v1::Done::default() })
-            }
-            Report::Catalog { .. } | Report::Images(_) | Report::Live(_) => unreachable!("no test says it"),
-            Report::Refused(refusal) => Outcome::Refused((&refusal).into()),
-            Report::Failed { reason, message, hint } => Outcome::Failed(v1::Failed { reason, message, hint }),
-            Report::Stopped => Outcome::Stopped(v1::Stopped {}),
-        }
-    }
-
-    fn message(outcome: Option<Outcome>) -> v1::Report {
-        v1::Report { token: "1-7-2".into(), sequence: 9, outcome }
+    /// Parses the report as a new and as an old worker sends it.
+    fn parsed(sent: &SentReport) -> Result<ParsedReport, BadReport> {
+        let empty = v1::Report { token: "1-7-2".into(), sequence: 9, ..Default::default() };
+        let new = report(v1::Report { encoded: wire::report(sent), ..empty.clone() }, 0);
+        assert_eq!(new, report(v1::Report { outcome: Some(legacy::report(sent)), ..empty }, 0));
+        new
     }
 
     #[test]
-    fn every_report_round_trips() {
-        let volume = |blake3| VolumeResult {
-            volume: VolumeId::derive("test", &[]),
-            virtual_size: 5000,
-            file_size: 8192,
-            allocated_bytes: 4096,
-            blake3,
-            digest: blake3.map(|_: [u8; 32]| [8; 32]),
-        };
-        let refusal = Refusal::new(Class::Exhausted, Reason::NoSpace, "4096 bytes are missing")
-            .hint("free some")
-            .blocker("domain", "nfs1", "is full");
-        for report_meant in [
-            Report::Checkpoint { durable_bytes: 1 << 40, resume_point: vec![1, 2, 3], allocated_bytes: Some(5) },
-            Report::Peer { connected: true },
-            Report::Peer { connected: false },
-            Report::Done { volumes: vec![volume(None), volume(Some([3; 32]))], bytes: 5 },
-            Report::Done { volumes: Vec::new(), bytes: 0 },
-            Report::Refused(refusal),
-            Report::Failed { reason: "EIO".into(), message: "read failed".into(), hint: "look at dmesg".into() },
-            Report::Stopped,
-        ] {
-            let heard = report(message(Some(to_outcome(&report_meant)))).unwrap();
-            assert_eq!((heard.token.to_string().as_str(), heard.sequence), ("1-7-2", 9));
-            assert_eq!(heard.report, report_meant);
-        }
+    fn a_report_keeps_its_token_and_sequence() {
+        let parsed = parsed(&SentReport::Peer { connected: true }).unwrap();
+        assert_eq!((parsed.token.to_string().as_str(), parsed.sequence), ("1-7-2", 9));
+        assert_eq!(parsed.report, Report::Peer { connected: true });
     }
 
     #[test]
     fn invalid_reports_are_distinguished() {
-        assert!(matches!(report(v1::Report { token: "x".into(), ..message(None) }), Err(BadReport::Token(_))));
-        assert!(matches!(report(message(None)), Err(BadReport::Empty(_))));
-        let done = |volume: v1::VolumeResult| {
-            report(message(Some(Outcome::Done(v1::Done { volumes: vec![volume], ..v1::Done::default() }))))
+        let message = |token: &str, encoded: &'static [u8]| {
+            report(v1::Report { token: token.into(), encoded: encoded.into(), ..Default::default() }, 0)
         };
-        assert!(matches!(done(v1::VolumeResult::default()), Err(BadReport::Id { .. })));
-        let short = v1::VolumeResult {
-            volume_id: VolumeId::default().to_string(),
-            blake3: vec![1; 31].into(),
-            digest: Default::default(),
-            ..Default::default()
+        assert!(matches!(message("x", b""), Err(BadReport::Token(_))));
+        assert!(matches!(message("1-7-2", b""), Err(BadReport::Unreadable(..))));
+        assert!(matches!(message("1-7-2", b"\xa5Later"), Err(BadReport::Unreadable(..))));
+        let volume = VolumeResult {
+            volume: VolumeId::default(),
+            virtual_size: 0,
+            file_size: 0,
+            allocated_bytes: 0,
+            blake3: None,
+            digest: None,
         };
-        assert_eq!(done(short), Err(BadReport::Hash(31)));
-        let many = v1::Done { volumes: vec![v1::VolumeResult::default(); VOLUMES_MAX + 1], ..v1::Done::default() };
-        assert_eq!(report(message(Some(Outcome::Done(many)))), Err(BadReport::TooManyVolumes(VOLUMES_MAX + 1)));
+        let many = SentReport::Done { volumes: vec![volume; VOLUMES_MAX + 1], bytes: 0 };
+        assert_eq!(parsed(&many), Err(BadReport::TooManyVolumes(VOLUMES_MAX + 1)));
     }
 
     #[test]
@@ -359,10 +304,9 @@ mod tests {
 
     #[test]
     fn long_text_is_truncated_at_character_boundary() {
-        let failed = v1::Failed { reason: "X".into(), message: "ä".repeat(TEXT_BYTES_MAX), hint: String::new() };
-        let Report::Failed { message, .. } = report(message(Some(Outcome::Failed(failed)))).unwrap().report else {
-            panic!("a failure")
-        };
+        let failed =
+            SentReport::Failed { reason: "X".into(), message: "ä".repeat(TEXT_BYTES_MAX), hint: String::new() };
+        let Report::Failed { message, .. } = parsed(&failed).unwrap().report else { panic!("a failure") };
         assert_eq!(message.len(), TEXT_BYTES_MAX + '…'.len_utf8());
     }
 

@@ -3,6 +3,7 @@
 
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::order::Resource;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::leases;
@@ -103,10 +104,16 @@ fn host(worker: &Worker, lockspace: Lockspace<'_>) -> v1::LockspaceHost {
 }
 
 fn lease(state: &State, (owner, worker, lease): (Owner, WorkerId, Lease)) -> Option<v1::StorageLease> {
-    let named = leases::named(state, owner, lease)?;
-    let (resource, name, offset) = match named.volume {
-        Some((placement, volume)) => (volume.to_string(), format!("images/{placement}/{volume}.lease"), 0),
-        None => ("SDM".to_owned(), "dom_md/leases".to_owned(), domain_lease_offset(state, lease.domain)),
+    let lockspace = leases::lockspace(state, lease.domain)?;
+    let (resource, path, offset) = match leases::named(state, owner, lease)?.resource {
+        Resource::Volume { placement, volume } => {
+            let directory = state.domains.get(&lease.domain)?.location.placement_path(lease.domain, placement);
+            (volume.to_string(), format!("{directory}/{volume}.lease"), 0)
+        }
+        Resource::Domain => {
+            let path = file(lockspace.path, lease.domain, "dom_md/leases");
+            ("SDM".to_owned(), path, domain_lease_offset(state, lease.domain))
+        }
     };
     let txn = if let Owner::Step(id) = owner { state.txns.get(&id) } else { None };
     let is_lost = state.workers.get(&worker).is_some_and(|row| !row.is_live());
@@ -116,10 +123,10 @@ fn lease(state: &State, (owner, worker, lease): (Owner, WorkerId, Lease)) -> Opt
     let (worker, host) = (state.worker_label(worker), lease.host);
     let fencing = outlook.map(|outlook| format!("; the worker is lost: {}", outlook.describe(now_ms)));
     Some(v1::StorageLease {
-        domain: leases::lockspace(state, lease.domain)?.name.to_string(),
+        domain: lockspace.name.to_string(),
         lockspace: lease.domain.to_string(),
         resource,
-        path: file(&named.path, lease.domain, &name),
+        path,
         offset,
         host_id: host.id,
         generation: host.generation,

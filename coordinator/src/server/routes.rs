@@ -10,6 +10,7 @@ use crate::raft::RaftServer;
 use crate::services::Context;
 use crate::services::member::MemberApi;
 use sdm_proto::auth::Guard;
+use sdm_proto::limits::ASSIGNMENTS_BYTES_MAX;
 use sdm_proto::limits::MESSAGE_BYTES_MAX;
 use sdm_proto::reflection;
 use sdm_proto::wire::internal::v1::member_service_server::MemberServiceServer;
@@ -27,10 +28,10 @@ const ANONYMOUS_BYTES_MAX: usize = 128 << 10;
 
 /// Wraps an internal service in a guard and message size limits.
 macro_rules! guarded {
-    ($server:ident, $service:expr, $guard:expr) => {{
+    ($server:ident, $service:expr, $guard:expr, $response_bytes_max:expr) => {{
         let server = $server::new($service)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+            .max_encoding_message_size($response_bytes_max);
         InterceptedService::new(server, $guard.clone())
     }};
 }
@@ -50,9 +51,14 @@ pub(crate) fn all(core: &Core, health: &HealthReporter) -> Routes {
     let members = PeerAuth::new(newcomers.clone(), core);
     let raft = RaftServer::new(core.clone());
     let routes = standard(health)
-        .add_service(guarded!(RaftServiceServer, raft, internal))
-        .add_service(guarded!(MemberServiceServer, MemberApi::new(core.clone()), members))
-        .add_service(guarded!(WorkerGatewayServiceServer, WorkerGateway::new(core.clone()), newcomers));
+        .add_service(guarded!(RaftServiceServer, raft, internal, MESSAGE_BYTES_MAX))
+        .add_service(guarded!(MemberServiceServer, MemberApi::new(core.clone()), members, MESSAGE_BYTES_MAX))
+        .add_service(guarded!(
+            WorkerGatewayServiceServer,
+            WorkerGateway::new(core.clone()),
+            newcomers,
+            ASSIGNMENTS_BYTES_MAX
+        ));
     let context = Arc::new(Context::new(core));
     let mut router = routes.into_axum_router();
     for name in dispatch::SERVICES {

@@ -11,6 +11,7 @@ use crate::tables::work::Work;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::order;
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
@@ -38,6 +39,13 @@ pub enum Pace {
     Limited(Share),
     /// A pause or a limit applies, but the job runs on this worker, which is too old to obey.
     IgnoredBy(WorkerId),
+}
+
+impl From<Pace> for order::Pace {
+    fn from(pace: Pace) -> Self {
+        let bytes_per_second = if let Pace::Limited(share) = pace { share.rate.0 } else { 0 };
+        Self { paused: pace == Pace::Paused, bytes_per_second }
+    }
 }
 
 impl Txn {

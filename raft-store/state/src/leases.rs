@@ -29,6 +29,7 @@ use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::location::Location;
 use sdm_proto::names::Name;
+use sdm_proto::order;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -45,15 +46,13 @@ pub struct Lockspace<'s> {
     pub sanlock: Sanlock,
 }
 
-/// A storage lease, with the host that is to hold it.
-#[derive(Clone, Debug, PartialEq)]
-pub struct NamedLease {
-    pub domain: DomainId,
-    /// The parent of the domain's directory.
-    pub path: String,
-    pub host: Host,
-    /// `None` for the domain lease.
-    pub volume: Option<(PlacementId, VolumeId)>,
+impl Lockspace<'_> {
+    /// A lease in it, with the host that is to hold it.
+    #[must_use]
+    pub fn lease(self, host: Host, resource: order::Resource) -> order::Lease {
+        let lockspace = order::Lockspace { domain: self.domain.uuid(), path: self.path.into(), host_id: host.id };
+        order::Lease { lockspace, generation: host.generation, resource }
+    }
 }
 
 /// Whether sanlock will fence the lost holder of a lease.
@@ -242,15 +241,12 @@ pub(crate) fn lease_for(state: &State, owner: Owner, worker: WorkerId) -> Option
 
 /// Adds the resource to a lease of this work.
 #[must_use]
-pub fn named(state: &State, owner: Owner, lease: Lease) -> Option<NamedLease> {
-    let path = lockspace(state, lease.domain)?.path.to_owned();
-    let txn = state.owning_txn(owner);
-    Some(NamedLease {
-        domain: lease.domain,
-        path,
-        host: lease.host,
-        volume: txn.and_then(|txn| written_volume(state, txn)),
-    })
+pub fn named(state: &State, owner: Owner, lease: Lease) -> Option<order::Lease> {
+    let resource = match state.owning_txn(owner).and_then(|txn| written_volume(state, txn)) {
+        Some((placement, volume)) => order::Resource::Volume { placement: placement.uuid(), volume: volume.uuid() },
+        None => order::Resource::Domain,
+    };
+    Some(lockspace(state, lease.domain)?.lease(lease.host, resource))
 }
 
 /// Each worker that may be writing under a lease, with the work and the lease.

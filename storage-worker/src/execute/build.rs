@@ -113,12 +113,13 @@ async fn receive_volumes(
             Ok(_) => true,
             Err(error) => refused_head.set(error).is_err(),
         };
+        let announced_bytes = Some(spec.file_bytes).filter(|bytes| is_import && *bytes > 0);
         let receiving = ReceiveOptions {
             ordinal,
             round_to: if is_rounded { RAW_ALIGNMENT } else { 1 },
             bytes_max: VOLUME_BYTES_MAX,
-            bytes: spec.announced_bytes,
-            open_ended: is_import && spec.announced_bytes.is_none(),
+            bytes: announced_bytes,
+            open_ended: is_import && announced_bytes.is_none(),
             head: is_judged.then_some(HeadGate { bytes: qcow2::HEAD_BYTES, is_wanted: &is_wanted }),
             verification: spec.verification,
             stamp: &journal.stamp,

@@ -14,10 +14,10 @@ use super::volumes::open_volume;
 use crate::driver::DomainFile;
 use crate::driver::EntryStat;
 use crate::order::BuildChain;
+use crate::order::CatalogVolume;
 use crate::order::LayerSource;
 use crate::order::OrderContext;
 use crate::order::SourceChain;
-use crate::order::SourceVolume;
 use crate::order::VolumeFormat;
 use crate::order::VolumeSpec;
 use crate::volume::qcow2::Backing;
@@ -175,7 +175,7 @@ impl<'o> Sources<'o> {
         position(self.chain, volume)
     }
 
-    pub fn get(&self, volume: Uuid) -> Result<(&'o SourceVolume, &OpenVolume), OrderError> {
+    pub fn get(&self, volume: Uuid) -> Result<(&'o CatalogVolume, &OpenVolume), OrderError> {
         let position = self.position(volume)?;
         match (self.chain.volumes.get(position), self.files.get(position)) {
             (Some(known), Some(Some(open))) => Ok((known, open)),

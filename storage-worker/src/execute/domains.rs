@@ -1,6 +1,6 @@
 //! Opens the domains that an order names. This is the only place that chooses a kind of domain.
 
-use sdm_proto::location::LocationKind;
+use sdm_proto::location::Location;
 use uuid::Uuid;
 
 use crate::domain::Domain;
@@ -21,8 +21,8 @@ impl<'s> Domains<'s> {
     }
 
     fn kind_of(self, root: &DomainRoot) -> &'s dyn DomainKind {
-        match root.kind {
-            LocationKind::File => self.files,
+        match root.location {
+            Location::File { .. } => self.files,
         }
     }
 

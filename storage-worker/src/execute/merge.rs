@@ -26,11 +26,11 @@ use crate::flatten::ChainBuilder;
 use crate::merge::MergeContext;
 use crate::merge::pull;
 use crate::order::BuildChain;
+use crate::order::CatalogVolume;
 use crate::order::MergeInPlace;
 use crate::order::OrderContext;
 use crate::order::PlacementReport;
 use crate::order::Refusal;
-use crate::order::SourceVolume;
 use crate::order::VolumeFormat;
 use crate::order::VolumeSpec;
 use crate::volume::qcow2;
@@ -87,9 +87,8 @@ pub(crate) async fn merge_in_place(
     qcow2::check_rebase(&*file, Backing::Named(&gone.volume.to_string()), below.as_ref())?;
     // The order's chain ends with the child. Every volume that has a parent is qcow2.
     let above = mark.volumes.iter().map(|report| report.volume).skip_while(|id| *id != child.volume).skip(1);
-    let above: Vec<_> = above
-        .map(|volume| SourceVolume { volume, format: VolumeFormat::Qcow2, recorded: Default::default() })
-        .collect();
+    let above: Vec<_> =
+        above.map(|volume| CatalogVolume { volume, format: VolumeFormat::Qcow2, ..Default::default() }).collect();
     let merged = merge_into(&*domain, order.placement, (beneath, gone), (child, &*file), &above, context).await;
     if merged.is_err() {
         // No write may reach the storage after the error has been reported.
@@ -124,7 +123,7 @@ fn rebase(file: &dyn DomainFile, from: Backing<'_>, to: Option<&BackingFile>) ->
 }
 
 /// Whether the image's backing file is `beneath`.
-fn has_backing(file: &dyn DomainFile, beneath: Option<&SourceVolume>) -> Result<bool, OrderError> {
+fn has_backing(file: &dyn DomainFile, beneath: Option<&CatalogVolume>) -> Result<bool, OrderError> {
     let name = beneath.map(|beneath| beneath.volume.to_string());
     let backing = Backing::of(name.as_deref());
     match Header::read_layer(&FileImage::new(file)?, backing) {
@@ -137,9 +136,9 @@ fn has_backing(file: &dyn DomainFile, beneath: Option<&SourceVolume>) -> Result<
 async fn merge_into(
     domain: &dyn Domain,
     placement: Uuid,
-    (beneath, gone): (&[SourceVolume], &SourceVolume),
-    (known_child, child): (&SourceVolume, &dyn DomainFile),
-    above: &[SourceVolume],
+    (beneath, gone): (&[CatalogVolume], &CatalogVolume),
+    (known_child, child): (&CatalogVolume, &dyn DomainFile),
+    above: &[CatalogVolume],
     context: &OrderContext,
 ) -> Result<(), OrderError> {
     let mut builder = ChainBuilder::default();
@@ -184,7 +183,7 @@ fn report(file: &dyn DomainFile, volume: Uuid) -> Result<PlacementReport, OrderE
 }
 
 /// Returns a volume's parent in the source and its parent in the new placement.
-fn layers_beneath(order: &BuildChain, volume: Uuid) -> Result<(&SourceVolume, Option<&VolumeSpec>), OrderError> {
+fn layers_beneath(order: &BuildChain, volume: Uuid) -> Result<(&CatalogVolume, Option<&VolumeSpec>), OrderError> {
     let source = order.source.as_ref().ok_or_else(|| invalid("the order has no source"))?;
     let at = source.volumes.iter().position(|known| known.volume == volume);
     let from = at.and_then(|at| source.volumes.get(at.checked_sub(1)?));

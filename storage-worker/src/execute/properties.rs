@@ -5,8 +5,8 @@ use std::ops::Range;
 use super::classify_error::OrderError;
 use super::classify_error::refused;
 use crate::driver::DomainFile;
+use crate::order::CatalogVolume;
 use crate::order::OrderContext;
-use crate::order::SourceVolume;
 use crate::order::VolumeFormat;
 use crate::order::VolumeSpec;
 use crate::volume::VOLUME_BYTES_MAX;
@@ -19,7 +19,7 @@ use sdm_proto::reason::Reason;
 
 /// The bitmaps of the layer that replaces those of a chain's `layers` that are in `replaced`.
 pub(crate) fn merged_bitmaps<'f>(
-    layers: &[(&SourceVolume, &'f dyn DomainFile)],
+    layers: &[(&CatalogVolume, &'f dyn DomainFile)],
     replaced: Range<usize>,
 ) -> Result<BitmapSet<'f>, OrderError> {
     let (mut beneath, mut merged, mut above, mut below) = (Vec::new(), Vec::new(), Vec::new(), None::<String>);

@@ -39,21 +39,21 @@ pub(crate) async fn resize_volume(
     context: &OrderContext,
 ) -> Result<PlacementReport, OrderError> {
     let domain = domains.open_with(&order.domain, order.placement, &order.token).await?;
-    let file = open_to_change(&*domain, order.placement, order.volume).await?;
+    let file = open_to_change(&*domain, order.placement, order.leaf.volume).await?;
     require_size(order.virtual_bytes)?;
     // A volume that is already large enough is not written. An earlier attempt may have grown it, and the catalog must
     // record that.
     if let Err(shared) = require_single_user(
         &*domain,
         &*file,
-        order.volume,
+        order.leaf.volume,
         order.exclusive,
         "create a snapshot first, which gives the disk a volume of its own",
     ) && !is_large_enough(&*file, order)?
     {
         return Err(shared);
     }
-    let grown = match order.format {
+    let grown = match order.leaf.format {
         VolumeFormat::Raw => grow_raw(&*file, order, context),
         VolumeFormat::Qcow2 => grow_qcow2(&*file, order, context),
     };
@@ -64,18 +64,18 @@ pub(crate) async fn resize_volume(
     let virtual_bytes = grown?;
     let stat = file.stat()?;
     let placed = MetaTarget { placement: order.placement, made_by: &order.token, attempt: &order.attempt };
-    match domain.record_growth(placed, order.volume, virtual_bytes).await {
+    match domain.record_growth(placed, order.leaf.volume, virtual_bytes).await {
         // The volume has grown, so a refusal would leave the old size in the catalog. The projection that follows every
         // resize writes the `.meta` file later.
         Err(DomainError::Storage(error)) if is_full(error.kind) => {
-            tracing::warn!(volume = %order.volume, error = chain(&error), "no space to update the .meta file of a resized volume; it will be rewritten later");
+            tracing::warn!(volume = %order.leaf.volume, error = chain(&error), "no space to update the .meta file of a resized volume; it will be rewritten later");
         }
         answer => answer?,
     }
     // A volume that is larger than requested was so before, and its size before rounding is unknown here.
     let is_as_asked = virtual_bytes == order.virtual_bytes.next_multiple_of(RAW_ALIGNMENT);
-    let is_rounded = order.format == VolumeFormat::Raw && is_as_asked && virtual_bytes != order.virtual_bytes;
-    let sizes = sizes_report(order.volume, stat.bytes, stat.allocated_bytes, virtual_bytes);
+    let is_rounded = order.leaf.format == VolumeFormat::Raw && is_as_asked && virtual_bytes != order.virtual_bytes;
+    let sizes = sizes_report(order.leaf.volume, stat.bytes, stat.allocated_bytes, virtual_bytes);
     Ok(PlacementReport {
         volumes: vec![VolumeReport { true_bytes: is_rounded.then_some(order.virtual_bytes), ..sizes }],
     })
@@ -84,13 +84,13 @@ pub(crate) async fn resize_volume(
 fn grow_qcow2(file: &dyn DomainFile, order: &ResizeVolume, context: &OrderContext) -> Result<u64, OrderError> {
     // An attempt that only reads the size is not fenced, so it must not write.
     if !is_large_enough(file, order)? {
-        repair_if_dirty(file, order.parent, context)?;
+        repair_if_dirty(file, order.leaf.parent, context)?;
         // Reserve first, so that a full file system leaves the virtual size unchanged.
-        if order.preallocated && !reserve(file, reserved_file_bytes(wanted_bytes(order))?, context)? {
+        if order.leaf.preallocated && !reserve(file, reserved_file_bytes(wanted_bytes(order))?, context)? {
             return Err(OrderError::Stopped);
         }
     }
-    let parent = order.parent.map(|parent| parent.to_string());
+    let parent = order.leaf.parent.map(|parent| parent.to_string());
     let backing = Backing::of(parent.as_deref());
     qcow2::grow(file, backing, wanted_bytes(order), &context.cancel).map_err(in_place_error)
 }
@@ -105,14 +105,14 @@ pub(crate) fn in_place_error(error: Qcow2Error) -> OrderError {
 
 /// The size that was asked for, rounded up as its format stores it.
 fn wanted_bytes(order: &ResizeVolume) -> u64 {
-    order.virtual_bytes.next_multiple_of(match order.format {
+    order.virtual_bytes.next_multiple_of(match order.leaf.format {
         VolumeFormat::Raw => RAW_ALIGNMENT,
         VolumeFormat::Qcow2 => 512,
     })
 }
 
 fn is_large_enough(file: &dyn DomainFile, order: &ResizeVolume) -> Result<bool, StorageError> {
-    let present = match order.format {
+    let present = match order.leaf.format {
         VolumeFormat::Raw => Some(file.stat()?.bytes),
         VolumeFormat::Qcow2 => qcow2::read_virtual_bytes(file)?,
     };
@@ -176,7 +176,7 @@ fn grow_raw(file: &dyn DomainFile, order: &ResizeVolume, context: &OrderContext)
     let present = file.stat()?.bytes;
     if present < wanted {
         let failed = |error| classify_grow_error(file, present, error);
-        if !order.preallocated {
+        if !order.leaf.preallocated {
             extend_sparse(file, wanted).map_err(failed)?;
         } else if !reserve(file, wanted, context).map_err(failed)? {
             return Err(OrderError::Stopped);

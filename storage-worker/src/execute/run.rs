@@ -53,6 +53,7 @@ use crate::order::Outcome;
 use crate::order::Piece;
 use crate::order::PlacementReport;
 use crate::order::SendPlacement;
+use crate::order::Verification;
 use crate::order::VolumeReport;
 use crate::order::VolumeSpec;
 use futures_util::future::BoxFuture;
@@ -104,6 +105,7 @@ async fn dispatch<S: Storage>(storage: &S, order: &Order, context: &mut OrderCon
         }
         // Boxed, so that the future of every other order stays small.
         Order::Live(order) => Done::Live(Box::pin(run_live(domains, order, context)).await?),
+        Order::Noop => return Err(invalid("a noop has nothing to run")),
 
         // Orders that create, hand over or delete a file domain.
         Order::ProbeStorage(root) => {
@@ -236,10 +238,11 @@ async fn send_placement(
     let mut done = resumed.and_then(|point| point.partial.as_ref()).map(|(_, prefix)| prefix);
     files.iter().take(finished).for_each(|(_, _, stat)| tracker.add(stat.bytes));
     for (ordinal, (sent, file, stat)) in (0_u32..).zip(files).skip(finished) {
+        let true_bytes = sent.true_bytes().filter(|_| order.is_export);
         let sending = SendOptions {
             ordinal,
-            true_bytes: sent.true_bytes,
-            verification: sent.verification,
+            true_bytes,
+            verification: Verification { recorded: sent.recorded, digest_only: order.digest_only },
             stamp: resumed.map(|_| stamp),
             threads: domain.io_threads(),
         };
@@ -253,7 +256,7 @@ async fn send_placement(
             file_bytes: answer.file_bytes,
             allocated_bytes: stat.allocated_bytes,
             virtual_bytes: known.map_or(answer.file_bytes, |known| known.virtual_bytes),
-            true_bytes: sent.true_bytes,
+            true_bytes,
             hash: answer.checksums.blake3,
             digest: answer.checksums.digest,
             qcow2: known.and_then(|known| known.qcow2.clone()),
@@ -286,7 +289,7 @@ async fn send_chain(
         below = Some(known.volume.to_string());
     }
     let mut chain = builder.finish(0);
-    chain.blake3 = !sent.verification.digest_only;
+    chain.blake3 = !order.digest_only;
     let (virtual_bytes, threads) = (chain.virtual_bytes(), domain.io_threads());
     let tracker = ProgressTracker::new(context, virtual_bytes);
     let progress = tracker.progress();

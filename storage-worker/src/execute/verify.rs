@@ -14,11 +14,11 @@ use super::volumes::sizes_report;
 use crate::copy::CopyError;
 use crate::copy::verify_file;
 use crate::driver::DomainFile;
+use crate::order::CatalogVolume;
 use crate::order::Checksums;
 use crate::order::HashVolume;
 use crate::order::OrderContext;
 use crate::order::PlacementReport;
-use crate::order::SourceVolume;
 use crate::order::Verification;
 use crate::order::VolumeFormat;
 use crate::order::VolumeReport;
@@ -29,7 +29,7 @@ use sdm_proto::reason::Reason;
 
 async fn verify_volume(
     file: &Arc<dyn DomainFile>,
-    known: &SourceVolume,
+    known: &CatalogVolume,
     digest_only: bool,
     threads: usize,
     context: &OrderContext,
@@ -50,7 +50,7 @@ async fn verify_volume(
 /// `heartbeat` is called regularly, so that the attempt does not look stalled.
 pub(crate) async fn verify_source(
     file: &Arc<dyn DomainFile>,
-    known: &SourceVolume,
+    known: &CatalogVolume,
     threads: usize,
     context: &OrderContext,
     heartbeat: impl Fn(),
@@ -66,14 +66,14 @@ pub(crate) async fn hash_volume(
     order: &HashVolume,
     context: &OrderContext,
 ) -> Result<PlacementReport, OrderError> {
-    let HashVolume { at, volume: known, parent, digest_only } = order;
+    let HashVolume { at, volume: known, digest_only } = order;
     let domain = domains.open_with(&at.domain, at.placement, &at.token).await?;
     let file = open_volume(&*domain, at.placement, known.volume).await?;
     let stat = file.stat()?;
     let virtual_bytes = match known.format {
         VolumeFormat::Raw => stat.bytes,
         VolumeFormat::Qcow2 => {
-            let parent = parent.as_ref().map(Uuid::to_string);
+            let parent = known.parent.as_ref().map(Uuid::to_string);
             let (image, backing) = (FileImage::new(file.as_ref())?, Backing::of(parent.as_deref()));
             qcow2::check_layer_for_reading(&image, backing, &context.cancel)?.0.virtual_bytes
         }

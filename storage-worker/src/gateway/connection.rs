@@ -3,7 +3,6 @@
 //! A set is valid only while the lease holds. A set older than the last one, or than the session, is ignored.
 
 use super::desired_state::DesiredState;
-use super::desired_state::SessionFacts;
 use super::endpoints::Endpoints;
 use super::lease::Lease;
 use super::link::Link;
@@ -12,6 +11,7 @@ use super::outbox::Outbox;
 use crate::data_dir::DataDir;
 use crate::data_dir::DataDirError;
 use crate::data_dir::Membership;
+use crate::order::PoolIdentity;
 use sdm_proto::auth::CallCredentials;
 use sdm_proto::auth::ClusterSecret;
 use sdm_proto::auth::OwnIdentity;
@@ -73,7 +73,7 @@ pub(crate) struct GatewaySettings {
 struct Session {
     id: String,
     epoch: u64,
-    facts: Arc<SessionFacts>,
+    identity: PoolIdentity,
 }
 
 pub(crate) struct Gateway {
@@ -172,7 +172,7 @@ impl Gateway {
     /// any more.
     pub(crate) async fn close_session(&mut self) {
         let Some(link) = self.link.take().filter(|link| link.welcomed) else { return };
-        for message in self.outbox.due(self.settings.clock.now_ms(), link.room()) {
+        for message in self.outbox.due(self.settings.clock.now_ms(), link.room(), link.encoded_orders) {
             link.send(message);
         }
         if link.send(WorkerMessage { message: Some(Message::Goodbye(Goodbye {})) })
@@ -277,7 +277,7 @@ impl Gateway {
             let host = Some(HostStatus::now(&*self.settings.transport));
             taken = link.send(WorkerMessage { message: Some(Message::KeepAlive(KeepAlivePing { sequence, host })) });
         }
-        for message in self.outbox.due(now_ms, link.room()) {
+        for message in self.outbox.due(now_ms, link.room(), link.encoded_orders) {
             taken &= link.send(message);
         }
         if !taken {
@@ -304,7 +304,7 @@ impl Gateway {
             session_epoch,
             obeys_limits: true,
             runs_vms: self.settings.runs_vms,
-            order_version: 1,
+            encoded_orders: true,
             requires_tls: self.settings.transport.tls().is_some() && !self.settings.secret.is_set(),
         };
         let credentials =
@@ -387,6 +387,7 @@ impl Gateway {
         let Some(link) = &mut self.link else { return };
         self.endpoints.set_foreign(&link.endpoint, false);
         link.welcomed = true;
+        link.encoded_orders = welcome.encoded_orders;
         link.heard_ms = now_ms;
         link.ping_at_ms = now_ms;
         let ttl_ms = welcome.ttl_ms.clamp(*TTL_MS.start(), *TTL_MS.end());
@@ -406,8 +407,8 @@ impl Gateway {
             }
             self.lease.begin(ttl_ms, hello_ms);
         }
-        let facts = Arc::new(SessionFacts { cluster, pool, epoch: welcome.storage_epoch.max(welcome.epoch) });
-        self.session = Some(Session { id: welcome.session_id.clone(), epoch: welcome.session_epoch, facts });
+        let identity = PoolIdentity { cluster, pool, epoch: welcome.storage_epoch.max(welcome.epoch) };
+        self.session = Some(Session { id: welcome.session_id.clone(), epoch: welcome.session_epoch, identity });
         self.endpoints.succeeded();
         self.outbox.rewind();
         self.publish(now_ms);
@@ -423,15 +424,15 @@ impl Gateway {
     }
 
     fn on_set(&mut self, mut set: Assignments) {
-        let known: BTreeMap<_, _> = self.received.items.iter().map(|item| (&item.token, &item.order)).collect();
+        let known: BTreeMap<_, _> = self.received.items.iter().map(|item| (&item.token, &item.encoded)).collect();
         for item in set.items.iter_mut().filter(|item| item.same_order) {
-            item.order = known.get(&item.token).and_then(|order| Option::clone(order));
+            item.encoded = known.get(&item.token).copied().cloned().unwrap_or_default();
         }
         let set = Arc::new(set);
         self.received = Arc::clone(&set);
         let Some(session) = &self.session else { return };
         let order = (set.epoch, set.applied_index);
-        if order < self.newest_set || order < (session.facts.epoch, session.epoch) {
+        if order < self.newest_set || order < (session.identity.epoch, session.epoch) {
             tracing::debug!(epoch = set.epoch, index = set.applied_index, "ignoring an outdated assignment set");
             return;
         }
@@ -447,17 +448,17 @@ impl Gateway {
             return;
         }
         self.is_active = true;
-        let (facts, set) = (Arc::clone(&session.facts), self.set.clone());
+        let (identity, set) = (session.identity, self.set.clone());
         self.desired.send_if_modified(|desired| {
             let same_set = match (&desired.assignments, &set) {
                 (Some(shown), Some(set)) => Arc::ptr_eq(shown, set),
                 (None, None) => true,
                 _ => false,
             };
-            if same_set && desired.session.as_ref() == Some(&facts) {
+            if same_set && desired.session == Some(identity) {
                 return false;
             }
-            desired.session = Some(facts);
+            desired.session = Some(identity);
             desired.assignments = set;
             true
         });

@@ -37,6 +37,8 @@ pub(super) struct Link {
     pub(super) heard_ms: u64,
     /// Whether the member answered the hello.
     pub(super) welcomed: bool,
+    /// Whether the member reads encoded reports.
+    pub(super) encoded_orders: bool,
     /// When the next ping goes out.
     pub(super) ping_at_ms: u64,
 }
@@ -57,7 +59,7 @@ impl Link {
         let opening = async move {
             let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
             let mut client = WorkerGatewayServiceClient::with_interceptor(channel, credentials)
-                .max_decoding_message_size(limits::MESSAGE_BYTES_MAX)
+                .max_decoding_message_size(limits::ASSIGNMENTS_BYTES_MAX)
                 .max_encoding_message_size(limits::MESSAGE_BYTES_MAX);
             let response = client.open_session(ReceiverStream::new(outgoing)).await?;
             Ok(response.into_inner())
@@ -69,6 +71,7 @@ impl Link {
             hello_ms: now_ms,
             heard_ms: now_ms,
             welcomed: false,
+            encoded_orders: false,
             ping_at_ms: now_ms,
         }
     }

@@ -23,5 +23,4 @@ pub(crate) use connection::Gateway;
 pub(crate) use connection::GatewayError;
 pub(crate) use connection::GatewaySettings;
 pub(crate) use desired_state::DesiredState;
-pub(crate) use desired_state::SessionFacts;
 pub(crate) use outbox::Outbox;

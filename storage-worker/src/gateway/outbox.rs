@@ -1,15 +1,17 @@
 //! The reports, domain states and lockspace states to send to the cluster. Only the newest of each kind is kept. A final report is
 //! repeated until an assignment set no longer names its token, and a request about a run until it has a reply.
 
+use sdm_proto::legacy;
+use sdm_proto::order::wire;
+use sdm_proto::report::Report;
+use sdm_proto::wire::internal::v1;
 use sdm_proto::wire::internal::v1::DomainReport;
 use sdm_proto::wire::internal::v1::DomainReports;
 use sdm_proto::wire::internal::v1::LockspaceReport;
 use sdm_proto::wire::internal::v1::LockspaceReports;
-use sdm_proto::wire::internal::v1::Report;
 use sdm_proto::wire::internal::v1::RunReply;
 use sdm_proto::wire::internal::v1::RunRequest;
 use sdm_proto::wire::internal::v1::WorkerMessage;
-use sdm_proto::wire::internal::v1::report::Outcome;
 use sdm_proto::wire::internal::v1::run_request::Request;
 use sdm_proto::wire::internal::v1::worker_message::Message;
 use std::collections::BTreeMap;
@@ -33,17 +35,18 @@ enum Slot {
     Final,
 }
 
-fn slot_of(outcome: &Outcome) -> Slot {
-    match outcome {
-        Outcome::Checkpoint(_) => Slot::Checkpoint,
-        Outcome::Sender(_) => Slot::Sender,
-        Outcome::Done(_) | Outcome::Refused(_) | Outcome::Failed(_) | Outcome::Stopped(_) => Slot::Final,
+fn slot_of(report: &Report) -> Slot {
+    match report {
+        _ if report.is_final() => Slot::Final,
+        Report::Peer { .. } => Slot::Sender,
+        _ => Slot::Checkpoint,
     }
 }
 
 #[derive(Debug)]
 struct Pending {
     report: Report,
+    sequence: u64,
     sent_ms: Option<u64>,
 }
 
@@ -51,6 +54,15 @@ impl Pending {
     fn due_ms(&self, slot: Slot) -> u64 {
         let repeat = if slot == Slot::Final { REPEAT_MS } else { REPEAT_STATE_MS };
         self.sent_ms.map_or(0, |sent| sent + repeat)
+    }
+
+    /// It is encoded only now, because the next member may be of another release.
+    fn message(&self, token: &str, encoded_orders: bool) -> v1::Report {
+        let empty = v1::Report { token: token.to_owned(), sequence: self.sequence, ..Default::default() };
+        match encoded_orders {
+            true => v1::Report { encoded: wire::report(&self.report), ..empty },
+            false => v1::Report { outcome: Some(legacy::report(&self.report)), ..empty },
+        }
     }
 }
 
@@ -95,15 +107,15 @@ impl Outbox {
     }
 
     /// Queues a report. A final report replaces all earlier ones for the token.
-    pub(crate) fn report(&self, token: &str, outcome: Outcome) {
+    pub(crate) fn report(&self, token: &str, report: Report) {
         let mut content = self.content();
         content.sequence += 1;
-        let slot = slot_of(&outcome);
+        let slot = slot_of(&report);
         if slot == Slot::Final {
             content.forget(token);
         }
-        let report = Report { token: token.to_owned(), sequence: content.sequence, outcome: Some(outcome) };
-        content.reports.insert((token.to_owned(), slot), Pending { report, sent_ms: None });
+        let pending = Pending { report, sequence: content.sequence, sent_ms: None };
+        content.reports.insert((token.to_owned(), slot), pending);
         drop(content);
         self.filled.notify_one();
     }
@@ -186,7 +198,7 @@ impl Outbox {
     }
 
     /// Returns up to `limit` messages that are due.
-    pub(super) fn due(&self, now_ms: u64, limit: usize) -> Vec<WorkerMessage> {
+    pub(super) fn due(&self, now_ms: u64, limit: usize, encoded_orders: bool) -> Vec<WorkerMessage> {
         let mut content = self.content();
         let mut messages = Vec::new();
         if limit > 0 && !content.domains_to_send.is_empty() {
@@ -207,13 +219,13 @@ impl Outbox {
             question.due_ms = now_ms + REPEAT_MS;
             messages.push(WorkerMessage { message: Some(Message::Run(question.request.clone())) });
         }
-        for ((_, slot), pending) in &mut content.reports {
+        for ((token, slot), pending) in &mut content.reports {
             if messages.len() >= limit {
                 break;
             }
             if pending.due_ms(*slot) <= now_ms {
                 pending.sent_ms = Some(now_ms);
-                messages.push(WorkerMessage { message: Some(Message::Report(pending.report.clone())) });
+                messages.push(WorkerMessage { message: Some(Message::Report(pending.message(token, encoded_orders))) });
             }
         }
         messages
@@ -235,11 +247,9 @@ impl Outbox {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use sdm_proto::wire::internal::v1::Checkpoint;
-    use sdm_proto::wire::internal::v1::Done;
 
     fn sequences(outbox: &Outbox, now_ms: u64) -> Vec<u64> {
-        let messages = outbox.due(now_ms, 100);
+        let messages = outbox.due(now_ms, 100, true);
         messages
             .into_iter()
             .filter_map(|message| match message.message {
@@ -252,8 +262,9 @@ mod tests {
     #[test]
     fn final_report_is_resent_with_same_sequence_until_forgotten() {
         let outbox = Outbox::default();
-        outbox.report("1-2-3", Outcome::Checkpoint(Checkpoint { durable_bytes: 7, ..Checkpoint::default() }));
-        outbox.report("1-2-3", Outcome::Done(Done::default()));
+        outbox
+            .report("1-2-3", Report::Checkpoint { durable_bytes: 7, resume_point: Vec::new(), allocated_bytes: None });
+        outbox.report("1-2-3", Report::Stopped);
         assert_eq!(sequences(&outbox, 100), [2]);
         assert!(sequences(&outbox, 101).is_empty());
         assert_eq!(outbox.next_due_ms(), Some(100 + REPEAT_MS));
@@ -266,13 +277,13 @@ mod tests {
     fn run_request_is_resent_until_it_is_answered_or_abandoned() {
         let outbox = Outbox::default();
         let abandoned = outbox.ask(Request::End(Default::default()));
-        assert_eq!([0, 1, REPEAT_MS].map(|now_ms| outbox.due(now_ms, 100).len()), [1, 0, 1]);
+        assert_eq!([0, 1, REPEAT_MS].map(|now_ms| outbox.due(now_ms, 100, true).len()), [1, 0, 1]);
         drop(abandoned);
-        assert!(outbox.due(2 * REPEAT_MS, 100).is_empty());
+        assert!(outbox.due(2 * REPEAT_MS, 100, true).is_empty());
         let mut asked = outbox.ask(Request::End(Default::default()));
-        let sent = outbox.due(0, 100);
+        let sent = outbox.due(0, 100, true);
         outbox.rewind();
-        assert_eq!(outbox.due(0, 100), sent);
+        assert_eq!(outbox.due(0, 100, true), sent);
         outbox.on_reply(RunReply { sequence: 1, ..RunReply::default() });
         assert!(asked.try_recv().is_err());
         outbox.on_reply(RunReply { sequence: 2, ..RunReply::default() });
@@ -282,11 +293,11 @@ mod tests {
     #[test]
     fn all_reports_are_resent_to_a_new_member() {
         let outbox = Outbox::default();
-        outbox.report("1-2-3", Outcome::Done(Done::default()));
+        outbox.report("1-2-3", Report::Stopped);
         outbox.domain(DomainReport { domain_id: "d".into(), ..DomainReport::default() });
-        assert_eq!(outbox.due(0, 100).len(), 2);
-        assert_eq!(outbox.due(0, 100).len(), 0);
+        assert_eq!(outbox.due(0, 100, true).len(), 2);
+        assert_eq!(outbox.due(0, 100, true).len(), 0);
         outbox.rewind();
-        assert_eq!(outbox.due(0, 100).len(), 2);
+        assert_eq!(outbox.due(0, 100, true).len(), 2);
     }
 }

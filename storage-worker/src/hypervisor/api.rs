@@ -8,14 +8,7 @@ use serde::Deserialize;
 use serde::Serialize;
 use uuid::Uuid;
 
-/// A volume under its stable path, `/run/sdm/<domain>/<disk>/<volume>`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StableVolume {
-    pub domain: Uuid,
-    pub disk: Uuid,
-    pub volume: Uuid,
-    pub qcow2: bool,
-}
+pub use sdm_proto::order::StableVolume;
 
 /// A VM, as its XML describes it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

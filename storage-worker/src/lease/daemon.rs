@@ -1,48 +1,17 @@
 //! The interface to a host's sanlock daemon. It reports what the daemon says; the supervisor draws the conclusions.
 
 use futures_util::future::BoxFuture;
-use serde::Deserialize;
-use serde::Serialize;
-use std::path::PathBuf;
 use uuid::Uuid;
+
+pub use sdm_proto::order::Lease;
+pub use sdm_proto::order::Lockspace;
+pub use sdm_proto::order::Resource;
 
 /// A host that has not renewed for this many I/O timeouts stops its lease holders.
 pub const FAIL_IO_TIMEOUTS: u64 = 8;
 
 /// The time from then until the watchdog has reset that host. sanlock 3.8 has no option for it.
 pub const WATCHDOG_S: u64 = 60;
-
-/// A domain's lockspace, as one host joins it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lockspace {
-    /// Also the name of the lockspace.
-    pub domain: Uuid,
-    /// The directory that contains the domain's directory.
-    pub path: PathBuf,
-    pub host_id: u32,
-}
-
-impl Lockspace {
-    pub fn file(&self) -> PathBuf {
-        self.path.join(format!("{}/dom_md/ids", self.domain))
-    }
-}
-
-/// A lease that an order must hold.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lease {
-    pub lockspace: Lockspace,
-    /// The generation of the host id that the cluster recorded with the work.
-    pub generation: u64,
-    pub resource: Resource,
-}
-
-/// What a lease protects.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Resource {
-    Domain,
-    Volume { placement: Uuid, volume: Uuid },
-}
 
 /// This host's place in a lockspace.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -9,59 +9,53 @@ use super::Resource;
 use crate::order::Refusal;
 use sdm_proto::reason::Reason;
 
-impl Lease {
-    /// Fails unless this host is in the lockspace with the lease's host id and generation. The cluster watches exactly
-    /// that generation, so it could fence work that ran under another one too early.
-    pub async fn check_generation(&self, daemon: &dyn LeaseDaemon) -> Result<(), LeaseError> {
-        match daemon.membership(self.lockspace.domain).await? {
-            Membership::Joined(view)
-                if (view.host_id, view.generation) == (self.lockspace.host_id, self.generation) =>
-            {
-                Ok(())
-            }
-            _ => Err(LeaseError::NotJoined),
+/// Fails unless this host is in the lockspace with the lease's host id and generation. The cluster watches exactly
+/// that generation, so it could fence work that ran under another one too early.
+pub async fn check_generation(lease: &Lease, daemon: &dyn LeaseDaemon) -> Result<(), LeaseError> {
+    match daemon.membership(lease.lockspace.domain).await? {
+        Membership::Joined(view) if (view.host_id, view.generation) == (lease.lockspace.host_id, lease.generation) => {
+            Ok(())
         }
-    }
-
-    pub fn refusal(&self, error: LeaseError) -> Refusal {
-        let lease = match self.resource {
-            Resource::Domain => format!("the lease of domain {}", self.lockspace.domain),
-            Resource::Volume { volume, .. } => format!("the lease of volume {volume}"),
-        };
-        let refusal = self.lockspace.refusal(error);
-        Refusal { message: format!("cannot hold {lease}: {}", refusal.message), ..refusal }
+        _ => Err(LeaseError::NotJoined),
     }
 }
 
-impl Lockspace {
-    pub fn refusal(&self, error: LeaseError) -> Refusal {
-        let own = self.host_id;
-        let (code, message, hint) = match error {
-            LeaseError::Daemon { message, hint } => (Reason::SanlockUnavailable, message, hint),
-            LeaseError::Storage { message, hint } => (Reason::LockspaceUnusable, message, hint),
-            LeaseError::HostIdInUse => (
-                Reason::HostIdInUse,
-                format!("another live host uses host id {own} in the lockspace"),
-                format!(
-                    "find its name with `sanlock direct dump {}`, and stop its use of the domain",
-                    self.file().display()
-                ),
+pub fn lease_refusal(lease: &Lease, error: LeaseError) -> Refusal {
+    let name = match lease.resource {
+        Resource::Domain => format!("the lease of domain {}", lease.lockspace.domain),
+        Resource::Volume { volume, .. } => format!("the lease of volume {volume}"),
+    };
+    let refusal = lockspace_refusal(&lease.lockspace, error);
+    Refusal { message: format!("cannot hold {name}: {}", refusal.message), ..refusal }
+}
+
+pub fn lockspace_refusal(lockspace: &Lockspace, error: LeaseError) -> Refusal {
+    let own = lockspace.host_id;
+    let (code, message, hint) = match error {
+        LeaseError::Daemon { message, hint } => (Reason::SanlockUnavailable, message, hint),
+        LeaseError::Storage { message, hint } => (Reason::LockspaceUnusable, message, hint),
+        LeaseError::HostIdInUse => (
+            Reason::HostIdInUse,
+            format!("another live host uses host id {own} in the lockspace"),
+            format!(
+                "find its name with `sanlock direct dump {}`, and stop its use of the domain",
+                lockspace.file().display()
             ),
-            LeaseError::Held { host_id } => (
-                Reason::LeaseHeld,
-                match host_id {
-                    Some(id) if id == own => format!("another process of host id {id} holds it"),
-                    Some(id) => format!("host id {id} is alive and holds it"),
-                    None => "another host holds it".to_owned(),
-                },
-                "wait for the holder, or stop it; `sanlock client status` on its host shows the process".to_owned(),
-            ),
-            LeaseError::NotJoined => (
-                Reason::LockspaceUnusable,
-                format!("sanlock dropped host id {own} from the lockspace"),
-                "check that host's access to the storage; the worker rejoins by itself".to_owned(),
-            ),
-        };
-        Refusal { code, message, hint, missing_bytes: None }
-    }
+        ),
+        LeaseError::Held { host_id } => (
+            Reason::LeaseHeld,
+            match host_id {
+                Some(id) if id == own => format!("another process of host id {id} holds it"),
+                Some(id) => format!("host id {id} is alive and holds it"),
+                None => "another host holds it".to_owned(),
+            },
+            "wait for the holder, or stop it; `sanlock client status` on its host shows the process".to_owned(),
+        ),
+        LeaseError::NotJoined => (
+            Reason::LockspaceUnusable,
+            format!("sanlock dropped host id {own} from the lockspace"),
+            "check that host's access to the storage; the worker rejoins by itself".to_owned(),
+        ),
+    };
+    Refusal { code, message, hint, missing_bytes: None }
 }

@@ -14,4 +14,5 @@ mod sanlock;
 mod verdict;
 
 pub use daemon::*;
+pub use failure::*;
 pub use sanlock::Sanlock;

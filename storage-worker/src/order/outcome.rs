@@ -12,8 +12,9 @@ use serde::Deserialize;
 use serde::Serialize;
 use uuid::Uuid;
 
-use super::Checksums;
 use super::FileHash;
+use super::Finding;
+use super::VolumeReport;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
@@ -60,7 +61,7 @@ pub enum Done {
     /// A piece of a domain's catalog, and its placements that differ from the storage.
     CatalogRead(String, Vec<Finding>),
     /// The disks of this page have their marks, durably.
-    ImagesAdopted(#[serde(with = "as_json")] ImagePage),
+    ImagesAdopted(ImagePage),
     /// No process writes the placements.
     NoWriter,
     /// The placements were compared with the catalog.
@@ -109,78 +110,6 @@ pub enum DomainState {
     Free,
 }
 
-/// Frames encode fields by position, so a value that omits fields travels in them as JSON.
-mod as_json {
-    use serde::Deserialize;
-    use serde::Deserializer;
-    use serde::Serialize;
-    use serde::Serializer;
-    use serde::de::DeserializeOwned;
-
-    pub fn serialize<T: Serialize, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&serde_json::to_string(value).map_err(serde::ser::Error::custom)?)
-    }
-
-    pub fn deserialize<'de, T: DeserializeOwned, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
-        serde_json::from_str(&String::deserialize(deserializer)?).map_err(serde::de::Error::custom)
-    }
-}
-
-/// One difference between the storage and the catalog.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Finding {
-    pub placement: Uuid,
-    pub volume: Option<Uuid>,
-    pub reason: FindingReason,
-    pub words: String,
-}
-
-/// Kinds of findings. Their texts are part of the interface.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum FindingReason {
-    PlacementMissing,
-    /// The directory's mark is missing or belongs to another placement.
-    MarkWrong,
-    VolumeMissing,
-    /// The file or its virtual size is smaller than in the catalog.
-    SizeWrong,
-    /// The `.meta` file is missing or differs from the catalog. A projection fixes it.
-    MetadataWrong,
-    /// The file is corrupt or has another format.
-    FormatWrong,
-    /// The image is dirty. QEMU repairs it on the next read-write open.
-    NotClosed,
-    /// The file does not match its recorded hash.
-    HashWrong,
-    /// The directory holds an unknown entry.
-    UnknownName,
-    /// A volume that the catalog does not know is in the directory. Users see it as `UNKNOWN_NAME`.
-    UnknownVolume,
-    /// A process holds QEMU's image locks on the volume.
-    InUse,
-    Unreadable,
-}
-
-impl FindingReason {
-    /// The code used in messages and JSON.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::PlacementMissing => "PLACEMENT_MISSING",
-            Self::MarkWrong => "MARK_WRONG",
-            Self::VolumeMissing => "VOLUME_MISSING",
-            Self::SizeWrong => "SIZE_WRONG",
-            Self::MetadataWrong => "METADATA_WRONG",
-            Self::FormatWrong => "FORMAT_WRONG",
-            Self::NotClosed => "NOT_CLOSED",
-            Self::HashWrong => "HASH_WRONG",
-            Self::UnknownName | Self::UnknownVolume => "UNKNOWN_NAME",
-            Self::InUse => "IN_USE",
-            Self::Unreadable => "UNREADABLE",
-        }
-    }
-}
-
 /// A domain's capacity and file system.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DomainReport {
@@ -220,7 +149,6 @@ pub struct InspectionPage {
     /// With that comparison: the domain may have disks that its catalog does not list.
     pub needs_adoption: bool,
     /// If requested: the entries that an attach would try to adopt.
-    #[serde(with = "as_json")]
     pub survey: Option<Box<ImagePage>>,
 }
 
@@ -307,53 +235,6 @@ pub struct FoundMetadata {
 pub struct PlacementReport {
     /// One per volume of the order.
     pub volumes: Vec<VolumeReport>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VolumeReport {
-    pub volume: Uuid,
-    /// Size of its file.
-    pub file_bytes: u64,
-    /// Bytes allocated on the file system, including the blocks of an open extent.
-    pub allocated_bytes: u64,
-    pub virtual_bytes: u64,
-    /// For a raw volume that was rounded up: its size before.
-    pub true_bytes: Option<u64>,
-    /// BLAKE3 of its file, if known.
-    pub hash: Option<FileHash>,
-    /// The block digest of its file, if known. Marks of the first release lack it.
-    #[serde(default)]
-    pub digest: Option<FileHash>,
-    /// What the check of a qcow2 file found. None for raw, and where the bytes were not checked.
-    pub qcow2: Option<Qcow2Facts>,
-}
-
-impl VolumeReport {
-    pub fn checksums(&self) -> Checksums {
-        Checksums { blake3: self.hash, digest: self.digest }
-    }
-}
-
-/// What the full check of a qcow2 file found.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Qcow2Facts {
-    /// 2 or 3.
-    pub version: u32,
-    /// The virtual size in bytes.
-    pub virtual_bytes: u64,
-    pub cluster_bytes: u64,
-    /// `zlib` or `zstd`: how compressed clusters, if any, are compressed.
-    pub compression: String,
-    /// Names of feature bits that are set, such as `extended-l2`, `lazy-refcounts`, `bitmaps`.
-    pub features: Vec<String>,
-    /// Internal snapshots.
-    pub snapshots: u32,
-    /// Persistent bitmaps.
-    pub bitmaps: u32,
-    /// Clusters that are counted as used but that nothing refers to. Harmless.
-    pub leaked_clusters: u64,
-    /// Clusters of guest data that are stored, compressed ones included.
-    pub data_clusters: u64,
 }
 
 /// The result of a deletion.

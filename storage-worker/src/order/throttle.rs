@@ -1,7 +1,6 @@
 //! The pace that the cluster sets for an order, and the token buckets that hold the order to it.
 
-use serde::Deserialize;
-use serde::Serialize;
+use super::Pace;
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::MutexGuard;
@@ -20,14 +19,6 @@ const RECHECK: Duration = Duration::from_millis(100);
 const SILENT_BYTES_MAX: u64 = 8 << 30;
 
 const NANOS_PER_SECOND: i128 = 1_000_000_000;
-
-/// How fast an order may run.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pace {
-    pub paused: bool,
-    /// The limit for reads and, separately, for writes. 0 means none.
-    pub bytes_per_second: u64,
-}
 
 /// Completes when an order has been silent for `timeout`, plus the time that its pace explains. It never completes
 /// during a pause, and a new pace restarts it.

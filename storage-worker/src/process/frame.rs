@@ -1,4 +1,4 @@
-//! The frames between a supervisor and its I/O process: two lengths, a MessagePack header, and a piece's raw bytes.
+//! The frames between a supervisor and its I/O process: two lengths, a MessagePack header with named fields, and a piece's raw bytes.
 //! Both ends are the same binary, so the format has no version.
 
 use crate::lease::Lease;
@@ -28,8 +28,8 @@ use tokio::io::AsyncWrite;
 use tokio::io::AsyncWriteExt;
 use uuid::Uuid;
 
-/// Largest header: an order with the longest chain takes some tens of kilobytes.
-const HEADER_BYTES_MAX: usize = 256 << 10;
+/// Largest header. The largest order is a check of 256 placements with their chains.
+const HEADER_BYTES_MAX: usize = 8 << 20;
 
 /// Two lengths of four bytes each.
 const PREFIX_BYTES: usize = 8;
@@ -200,7 +200,7 @@ where
     H: Serialize,
 {
     let mut head = vec![0; PREFIX_BYTES];
-    rmp_serde::encode::write(&mut head, header)
+    rmp_serde::encode::write_named(&mut head, header)
         .map_err(|error| broken(format!("a frame cannot be encoded: {error}")))?;
     let header_bytes = head.len() - PREFIX_BYTES;
     checked(header_bytes, payload.len())?;

@@ -7,13 +7,15 @@ use crate::lease::Lease;
 use crate::lease::LeaseDaemon;
 use crate::lease::LeaseError;
 use crate::lease::Resource;
-use crate::order::DomainRoot;
+use crate::lease::check_generation;
+use crate::lease::lease_refusal;
 use crate::order::InitLeases;
 use crate::order::LeaseFiles;
 use crate::order::Order;
 use crate::order::OrderContext;
 use crate::order::Outcome;
 use sdm_proto::failpoint;
+use sdm_proto::location::Location;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -41,8 +43,8 @@ impl LeaseHolder {
         let LeaseClaim { lease, attempt } = claim;
         if let Resource::Volume { placement, volume } = lease.resource {
             // The volume may be older than the domain's lockspace.
-            let (path, domain) = (lease.lockspace.path.clone(), lease.lockspace.domain);
-            let domain = DomainRoot { path, domain, ..order.domain().clone() };
+            let location = Location::File { path: lease.lockspace.path.display().to_string(), local: false };
+            let domain = order.domain().identity().root(lease.lockspace.domain, location);
             let init = InitLeases { domain, files: LeaseFiles::Volume { placement, volume }, attempt };
             match self.runner.run(Order::InitLeases(init), OrderContext::silent()).await {
                 Outcome::Done(_) => {}
@@ -51,7 +53,7 @@ impl LeaseHolder {
         }
         let mut held = match self.acquire(&lease, &waiting).await {
             Ok(held) => held,
-            Err(error) => return Outcome::Refused(lease.refusal(error)),
+            Err(error) => return Outcome::Refused(lease_refusal(&lease, error)),
         };
         waiting(false);
         if failpoint::skips("plant.lease-released-early") {
@@ -85,12 +87,12 @@ impl LeaseHolder {
     }
 
     async fn acquire(&self, lease: &Lease, waiting: &impl Fn(bool)) -> Result<Box<dyn HeldLease>, LeaseError> {
-        lease.check_generation(&*self.daemon).await?;
+        check_generation(lease, &*self.daemon).await?;
         let failure = async {
             loop {
                 tokio::time::sleep(CHECK_INTERVAL).await;
                 waiting(true);
-                if let Err(error) = lease.check_generation(&*self.daemon).await {
+                if let Err(error) = check_generation(lease, &*self.daemon).await {
                     return error;
                 }
             }
@@ -100,7 +102,7 @@ impl LeaseHolder {
             held = self.daemon.acquire(lease.clone()) => held?,
             error = failure => return Err(error),
         };
-        lease.check_generation(&*self.daemon).await?;
+        check_generation(lease, &*self.daemon).await?;
         Ok(held)
     }
 }

@@ -7,15 +7,18 @@ use super::unreaped::Unreaped;
 use super::write_queue::WritePermit;
 use super::write_queue::WriteQueue;
 use super::write_queue::WriteTarget;
-use crate::convert::report;
-use crate::convert::report::Stopped;
-use crate::convert::task::Stream;
-use crate::convert::task::Task;
+use crate::assignment::report;
+use crate::assignment::report::Stopped;
 use crate::data_dir::ChildrenLock;
+use crate::lease;
 use crate::metrics::WorkerMetrics;
+use crate::order::Assignment;
+use crate::order::BuildPlacement;
 use crate::order::Order;
 use crate::order::Pace;
 use crate::order::ResumePoint;
+use crate::order::Source;
+use crate::order::Stream;
 use crate::process::IoProcess;
 use crate::process::IoProcesses;
 use crate::process::LeaseClaim;
@@ -27,9 +30,8 @@ use crate::transfer::ProgressRow;
 use crate::transfer::PullClient;
 use crate::transfer::Tickets;
 use sdm_proto::reason::Reason;
+use sdm_proto::report::Report;
 use sdm_proto::runtime::Clock;
-use sdm_proto::wire::internal::v1 as wire;
-use sdm_proto::wire::internal::v1::report::Outcome as Answer;
 use std::sync::Arc;
 use tokio::sync::Notify;
 use tokio::sync::mpsc;
@@ -69,14 +71,16 @@ pub(super) struct AttemptMessage {
 #[derive(Debug)]
 pub(super) enum AttemptEvent {
     /// A report for the cluster. It is final unless it is a checkpoint or a sender's state.
-    Answer(Box<Answer>),
+    Answer(Box<Report>),
     /// The attempt has ended, and its process, if any, has been reaped.
     Over,
 }
 
 pub(super) struct Attempt {
     pub(super) context: AttemptContext,
-    pub(super) task: Task,
+    pub(super) assignment: Assignment,
+    /// The assignment's token, as messages and tickets have it.
+    pub(super) token: String,
     pub(super) incarnation: u64,
     pub(super) stop: CancellationToken,
     /// From the latest assignment. Every process of the attempt follows it.
@@ -115,7 +119,7 @@ pub(super) enum DriveEnd {
 impl Attempt {
     /// Runs the attempt to its end. Short orders run in `domain`.
     pub(super) async fn run(self, domain: DomainProcess) {
-        let Task { token, attempt, total_bytes, order, stream, .. } = &self.task;
+        let Assignment { attempt, order, stream, .. } = &self.assignment;
         let phase = match stream {
             None if order.is_short() => "step",
             None if matches!(order, Order::Live(live) if !live.action.is_block_job()) => "step",
@@ -125,20 +129,18 @@ impl Attempt {
             Some(Stream::Download { .. } | Stream::Serve { .. }) => "waiting for reader",
         };
         self.context.metrics.running_attempts.inc();
-        let row = self.context.progress.row(token, *attempt, *total_bytes, phase);
+        let row = self.context.progress.row(&self.token, *attempt, total_bytes(order), phase);
         let (own_files, resume) = (self.own_files().await, self.resume_point().await);
         let order = order.clone();
         match stream {
-            None if self.task.shares_process() => self.step(&domain, order, &row).await,
+            None if self.assignment.shares_process() => self.step(&domain, order, &row).await,
             None => self.build(order.resumed(resume), &row).await,
             Some(Stream::Pull(source)) => streams::pull(&self, order, resume, source, &row).await,
             Some(Stream::Upload { ticket }) => streams::receive(&self, order, resume, ticket, &row).await,
             Some(Stream::Download { ticket }) => streams::send(&self, order, ticket, &row).await,
-            Some(Stream::Serve { ticket, volumes }) => {
-                streams::serve(&self, order, ticket, volumes.clone(), &row).await
-            }
+            Some(Stream::Serve { ticket }) => streams::serve(&self, order, ticket, &row).await,
         }
-        if matches!(self.task.order, Order::Live(_)) {
+        if matches!(self.assignment.order, Order::Live(_)) {
             self.context.live_order_ended.notify_one();
         }
         // The same token may restart immediately and register its own row.
@@ -170,7 +172,7 @@ impl Attempt {
 
     async fn write_permit(&self, order: &Order) -> Option<WritePermit> {
         match WriteTarget::of(order) {
-            Some(place) => Some(self.context.write_queue.take(place, &self.task.paths()).await),
+            Some(place) => Some(self.context.write_queue.take(place, &self.assignment.paths()).await),
             None => None,
         }
     }
@@ -198,11 +200,11 @@ impl Attempt {
 
     /// Starts a process that runs `order`. Waits first while too many killed processes on the same paths have not
     /// exited.
-    pub(super) async fn start(&self, order: Order) -> Result<DedicatedProcess, Answer> {
-        let paths = self.task.paths();
+    pub(super) async fn start(&self, order: Order) -> Result<DedicatedProcess, Report> {
+        let paths = self.assignment.paths();
         tokio::select! {
             () = self.context.unreaped.wait_for_slot(&paths) => {}
-            () = self.stop.cancelled() => return Err(Answer::Stopped(wire::Stopped {})),
+            () = self.stop.cancelled() => return Err(Report::Stopped),
             () = self.start_timed_out() => {
                 let message = "too many killed I/O processes on these paths have not exited";
                 return Err(super::stall::stalled(message, "the storage hangs; check its log and the kernel log"));
@@ -213,8 +215,8 @@ impl Attempt {
             report::failed(Reason::NoProcess, message, "check the process and memory limits on the worker's host")
         })?;
         let process = IoProcess::counted(child, self.context.metrics.io.clone());
-        tracing::debug!(token = self.task.token, pid = process.pid(), "started an I/O process for the attempt");
-        let claim = self.task.lease.clone().map(|lease| LeaseClaim { lease, attempt: self.task.token.clone() });
+        tracing::debug!(token = self.token, pid = process.pid(), "started an I/O process for the attempt");
+        let claim = self.assignment.lease.clone().map(|lease| LeaseClaim { lease, attempt: self.token.clone() });
         let order = process.submit_paced(order, claim, self.pace.clone());
         Ok(DedicatedProcess { process, order })
     }
@@ -265,7 +267,7 @@ impl Attempt {
 
     /// Gives a live order a moment to end by itself, because a kill could leave its guest suspended.
     async fn wind_down(&self, running: &mut RunningOrder) -> Option<OrderEnd> {
-        if !matches!(self.task.order, Order::Live(_)) {
+        if !matches!(self.assignment.order, Order::Live(_)) {
             return None;
         }
         let clock = &self.context.clock;
@@ -279,13 +281,12 @@ impl Attempt {
     async fn report_checkpoint(&self, state: &OrderState, reported: &mut Reported) {
         let (durable_bytes, allocated_bytes) = (state.durable_bytes(), state.allocated_bytes());
         *reported = Reported { durable_bytes, allocated_bytes, last_ms: self.context.clock.now_ms(), ..*reported };
-        let point = state.resume.as_ref().filter(|_| self.task.keeps_checkpoints);
-        let resume_point = point.and_then(ResumePoint::encode).unwrap_or_default().into();
-        let checkpoint = wire::Checkpoint { durable_bytes, resume_point, allocated_bytes: Some(allocated_bytes) };
-        self.report(Answer::Checkpoint(checkpoint)).await;
+        let point = state.resume.as_ref().filter(|_| self.assignment.keeps_checkpoints);
+        let resume_point = point.and_then(ResumePoint::encode).unwrap_or_default();
+        self.report(Report::Checkpoint { durable_bytes, resume_point, allocated_bytes: Some(allocated_bytes) }).await;
     }
 
-    pub(super) fn answer_of(&self, order: &Order, end: OrderEnd) -> Answer {
+    pub(super) fn answer_of(&self, order: &Order, end: OrderEnd) -> Report {
         let stopped = if self.stop.is_cancelled() { Stopped::Yes } else { Stopped::No };
         let answer = report::at_worker(report::answer(order, end, stopped), &self.context.name);
         if report::is_host_specific(order, &answer) { report::as_failure(answer) } else { answer }
@@ -293,19 +294,19 @@ impl Attempt {
 
     /// Waits for a killed process to exit, however long that takes, and returns the order's answer. The caller must
     /// have released its streams and tickets.
-    pub(super) async fn reap_killed(&self, own: DedicatedProcess, order: &Order) -> Answer {
+    pub(super) async fn reap_killed(&self, own: DedicatedProcess, order: &Order) -> Report {
         let DedicatedProcess { process, order: mut running } = own;
         if !process.is_reaped() {
-            tracing::debug!(token = self.task.token, pid = process.pid(), "waiting for a killed process to exit");
+            tracing::debug!(token = self.token, pid = process.pid(), "waiting for a killed process to exit");
         }
-        let counted = self.context.unreaped.count(self.task.paths());
+        let counted = self.context.unreaped.count(self.assignment.paths());
         let end = running.ended().await;
         drop(counted);
         self.conclude(&process, order, end).await
     }
 
     /// Returns the order's answer after its process has been reaped.
-    pub(super) async fn conclude(&self, process: &IoProcess, order: &Order, end: OrderEnd) -> Answer {
+    pub(super) async fn conclude(&self, process: &IoProcess, order: &Order, end: OrderEnd) -> Report {
         let answer = self.with_lease_failure(self.answer_of(order, end)).await;
         self.end(process).await;
         answer
@@ -313,14 +314,14 @@ impl Attempt {
 
     /// Adds the cause to an unexpected exit, if the process lost its lease. The reason stays PROCESS_DIED, which tells
     /// the cluster that unsynced writes may remain on this host.
-    async fn with_lease_failure(&self, mut answer: Answer) -> Answer {
-        if let (Answer::Failed(failed), Some(lease)) = (&mut answer, &self.task.lease)
-            && failed.reason == Reason::ProcessDied
-            && let Err(error) = lease.check_generation(&*self.context.processes.lease_daemon()).await
+    async fn with_lease_failure(&self, mut answer: Report) -> Report {
+        if let (Report::Failed { reason, message, hint }, Some(lease)) = (&mut answer, &self.assignment.lease)
+            && *reason == Reason::ProcessDied
+            && let Err(error) = lease::check_generation(lease, &*self.context.processes.lease_daemon()).await
         {
-            let cause = lease.refusal(error);
-            failed.message = format!("the I/O process ended because it {}", cause.message);
-            failed.hint = cause.hint;
+            let cause = lease::lease_refusal(lease, error);
+            *message = format!("the I/O process ended because it {}", cause.message);
+            *hint = cause.hint;
         }
         answer
     }
@@ -328,22 +329,36 @@ impl Attempt {
     /// Kills a process and waits until it was reaped.
     pub(super) async fn end(&self, process: &IoProcess) {
         process.kill();
-        let counted = self.context.unreaped.count(self.task.paths());
+        let counted = self.context.unreaped.count(self.assignment.paths());
         process.reaped().await;
         drop(counted);
     }
 
-    pub(super) async fn report(&self, answer: Answer) {
+    pub(super) async fn report(&self, answer: Report) {
         self.notify(AttemptEvent::Answer(Box::new(answer))).await;
     }
 
     pub(super) async fn sender(&self, connected: bool) {
-        self.report(Answer::Sender(wire::SenderState { connected })).await;
+        self.report(Report::Peer { connected }).await;
     }
 
     async fn notify(&self, event: AttemptEvent) {
-        let message = AttemptMessage { token: self.task.token.clone(), incarnation: self.incarnation, event };
+        let message = AttemptMessage { token: self.token.clone(), incarnation: self.incarnation, event };
         // This fails only when the supervisor is gone.
         let _ = self.messages.send(message).await;
+    }
+}
+
+/// The bytes of all volumes, as far as the cluster knows. Otherwise the order's first progress report gives the total.
+fn total_bytes(order: &Order) -> u64 {
+    match order {
+        Order::BuildPlacement(BuildPlacement { placement, source, .. }) if *source != Source::PullCopy => {
+            placement.volumes.iter().map(|spec| spec.file_bytes).fold(0, u64::saturating_add)
+        }
+        Order::SendPlacement(order) => match order.flattened.last() {
+            Some(top) => top.virtual_size,
+            None => order.volumes.iter().map(|volume| volume.file_bytes).fold(0, u64::saturating_add),
+        },
+        _ => 0,
     }
 }

@@ -217,7 +217,7 @@ impl WatchedDomain {
         }
         self.process = None;
         let permit = Arc::clone(&self.children).try_acquire_owned().map_err(|_| NotStarted::Hung)?;
-        let lock = self.from.lock.serving(std::slice::from_ref(&self.root.path));
+        let lock = self.from.lock.serving(&[self.root.path().to_owned()]);
         let child = self.from.processes.start(lock).await.map_err(|error| NotStarted::NoProcess(error.to_string()))?;
         let process = IoProcess::counted(child, self.from.metrics.io.clone());
         tracing::debug!(domain = self.id, pid = process.pid(), "started an I/O process for the domain");
@@ -265,7 +265,7 @@ impl WatchedDomain {
         if !*self.probing.borrow() {
             return;
         }
-        let (path, is_good) = (self.root.path.display().to_string(), matches!(probe, Probe::Good(_)));
+        let (path, is_good) = (self.root.path().display().to_string(), matches!(probe, Probe::Good(_)));
         self.from.metrics.record_probe(&self.id, path, is_good, self.probe_begun.elapsed());
         let before = self.seen.shown_reachable();
         if let Some(report) = self.seen.observe(&self.id, probe, now_ms) {

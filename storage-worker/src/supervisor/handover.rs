@@ -12,20 +12,20 @@ const EXIT_TIMEOUT_MS: u64 = 10_000;
 impl Attempt {
     /// Keeps later attempts from this attempt's files. Hold the permit until the last process has been reaped.
     pub(super) async fn own_files(&self) -> Option<WritePermit> {
-        let placement = self.task.order.resumable_placement()?;
+        let placement = self.assignment.order.resumable_placement()?;
         let target = WriteTarget::placement(placement.domain.domain, placement.placement);
         Some(self.context.write_queue.take(target, &[]).await)
     }
 
     /// The point from which this attempt may continue.
     pub(super) async fn resume_point(&self) -> Option<ResumePoint> {
-        let point = self.task.resume.as_ref()?;
-        let target = WriteTarget::placement(self.task.order.domain().domain, point.placement);
-        let (clock, paths, token) = (&self.context.clock, self.task.paths(), &self.task.token);
+        let point = ResumePoint::decode(&self.assignment.resume_point)?;
+        let target = WriteTarget::placement(self.assignment.order.domain().domain, point.placement);
+        let (clock, paths, token) = (&self.context.clock, self.assignment.paths(), &self.token);
         tokio::select! {
             _ = self.context.write_queue.take(target, &paths) => {
                 tracing::info!(token, directory = point.dot_name, "resuming the copy of an earlier attempt");
-                Some(point.clone())
+                Some(point)
             }
             () = clock.sleep_until(clock.now_ms().saturating_add(EXIT_TIMEOUT_MS)) => {
                 tracing::warn!(token, "the copy starts over, because an earlier I/O process has not exited");

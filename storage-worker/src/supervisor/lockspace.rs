@@ -5,6 +5,7 @@ use crate::lease::LeaseDaemon;
 use crate::lease::LeaseError;
 use crate::lease::Lockspace;
 use crate::lease::Membership;
+use crate::lease::lockspace_refusal;
 use crate::order::Refusal;
 use futures_util::future::BoxFuture;
 use futures_util::future::OptionFuture;
@@ -113,7 +114,7 @@ impl LockspaceTask {
                     .to_owned(),
                 missing_bytes: None,
             }),
-            (Err(error), _) | (_, Some(error)) => failed(self.lockspace.refusal(error)),
+            (Err(error), _) | (_, Some(error)) => failed(lockspace_refusal(&self.lockspace, error)),
             (Ok(_), None) => joining.clone(),
         };
         if self.outbox.lockspace(report.clone()) {

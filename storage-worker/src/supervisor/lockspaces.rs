@@ -6,13 +6,13 @@
 
 use super::lockspace::LockspaceTask;
 use super::lockspace::Wanted;
-use crate::convert::AllowedPaths;
-use crate::convert::lease::lockspace;
+use crate::assignment::AllowedPaths;
 use crate::data_dir::DataDir;
 use crate::gateway::DesiredState;
 use crate::gateway::Outbox;
 use crate::lease::LeaseDaemon;
 use crate::lease::Lockspace;
+use sdm_proto::order::wire::read_lockspace;
 use sdm_proto::runtime::BlockingPool;
 use sdm_proto::runtime::Clock;
 use sdm_proto::wire::internal::v1 as wire;
@@ -108,7 +108,7 @@ impl Lockspaces {
     }
 
     fn parse(&self, assigned: &[wire::Lockspace]) -> BTreeMap<Uuid, (Lockspace, Wanted)> {
-        let parse = |item: &wire::Lockspace| match lockspace(&item.domain_id, &item.path, item.host_id) {
+        let parse = |item: &wire::Lockspace| match read_lockspace(&item.domain_id, &item.path, item.host_id) {
             Ok(lockspace) if self.reach.covers(&lockspace.path) => {
                 let wanted = Wanted { io_timeout_s: item.io_timeout_s, watched: item.watched_host_ids.clone() };
                 Some((lockspace.domain, (lockspace, wanted)))

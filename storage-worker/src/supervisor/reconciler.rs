@@ -20,23 +20,24 @@ use super::domain_process::DomainProcess;
 use super::domain_process::DomainProcesses;
 use super::guest_recovery::recover_guests;
 use super::runs::HostVms;
-use crate::convert::allowed_paths::AllowedPaths;
-use crate::convert::assignment::AssignmentReader;
-use crate::convert::report;
-use crate::convert::task::Task;
+use crate::assignment::allowed_paths::AllowedPaths;
+use crate::assignment::report;
+use crate::assignment::validation;
+use crate::assignment::validation::Rejection;
 use crate::gateway::DesiredState;
 use crate::gateway::Outbox;
-use crate::gateway::SessionFacts;
+use crate::order::Assignment;
 use crate::order::DomainRoot;
 use crate::order::Order;
 use crate::order::Pace;
+use crate::order::PoolIdentity;
 use crate::runs::Claim;
 use sdm_proto::limits;
+use sdm_proto::order::wire::read_domain;
+use sdm_proto::order::wire::read_pace;
 use sdm_proto::reason::Reason;
-use sdm_proto::refusal::Class;
-use sdm_proto::refusal::Refusal;
+use sdm_proto::report::Report;
 use sdm_proto::wire::internal::v1 as wire;
-use sdm_proto::wire::internal::v1::report::Outcome as Answer;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::collections::VecDeque;
@@ -199,15 +200,15 @@ impl Supervisor {
         }
         self.drop_absent(&items, wanted.tenure);
         self.apply_links(&wanted);
-        if let (Some(facts), Some(set)) = (&wanted.session, &wanted.assignments) {
-            self.reconcile_domains(facts, &set.domains);
+        if let (Some(identity), Some(set)) = (wanted.session, &wanted.assignments) {
+            self.reconcile_domains(identity, &set.domains);
             for assignment in items.into_values() {
-                let pace = Pace { paused: assignment.paused, bytes_per_second: assignment.bytes_per_second };
+                let pace = read_pace(assignment);
                 match self.entries.get(&assignment.token) {
                     // An attempt that is being stopped must not run on for a moment.
                     Some(entry) if entry.stop.is_cancelled() => {}
                     Some(entry) => _ = entry.pace.send_if_modified(|old| std::mem::replace(old, pace) != pace),
-                    None => self.start(facts, assignment, pace),
+                    None => self.start(identity, assignment),
                 }
             }
         }
@@ -217,8 +218,8 @@ impl Supervisor {
     /// Runs before any attempt of the same assignments starts.
     fn apply_links(&mut self, wanted: &DesiredState) {
         let Some(mut vms) = self.vms.take() else { return };
-        match (&wanted.session, &wanted.assignments) {
-            (Some(facts), Some(set)) => vms.paths.apply(facts, set, |root| self.domain(root)),
+        match (wanted.session, &wanted.assignments) {
+            (Some(identity), Some(set)) => vms.paths.apply(identity, set, |root| self.domain(root)),
             _ => vms.paths.go_offline(self.context.clock.now_ms()),
         }
         self.vms = Some(vms);
@@ -250,12 +251,11 @@ impl Supervisor {
     }
 
     /// Probes the domains that the set names, beneath this worker's prefixes.
-    fn reconcile_domains(&mut self, facts: &Arc<SessionFacts>, targets: &[wire::DomainTarget]) {
-        let reader = AssignmentReader { facts, now_s: 0 };
+    fn reconcile_domains(&mut self, identity: PoolIdentity, targets: &[wire::DomainTarget]) {
         let mut probed = BTreeSet::new();
         for target in targets {
-            match reader.root(target) {
-                Ok(root) if self.reach.covers(&root.path) => {
+            match read_domain(target, identity) {
+                Ok(root) if self.reach.covers(root.path()) => {
                     probed.insert(root.domain);
                     self.domain(root).probe(true);
                 }
@@ -274,7 +274,7 @@ impl Supervisor {
     /// Returns a domain's process, and creates it on first use.
     fn domain(&mut self, root: DomainRoot) -> DomainProcess {
         match self.domains.get(&root.domain) {
-            Some((of, process)) if *of == root => process.clone(),
+            Some((of, process)) if (of.path(), of.identity()) == (root.path(), root.identity()) => process.clone(),
             _ => {
                 let process = self.domains_from.of(root.clone());
                 self.domains.insert(root.domain, (root, process.clone()));
@@ -290,63 +290,74 @@ impl Supervisor {
         });
     }
 
-    fn start(&mut self, facts: &Arc<SessionFacts>, assignment: &wire::Assignment, pace: Pace) {
-        if assignment.stop || self.checkpointed.contains(&assignment.token) {
-            // The attempt does not run here: its process has ended, possibly with the previous supervisor.
-            return self.answer_immediately(&assignment.token, Answer::Stopped(wire::Stopped {}));
+    /// Decodes and validates an assignment, once for each start of its attempt.
+    fn start(&mut self, identity: PoolIdentity, message: &wire::Assignment) {
+        match self.accept(identity, message) {
+            Ok(assignment) => self.spawn(message.token.clone(), assignment),
+            Err(answer) => self.answer_immediately(&message.token, *answer),
         }
-        if let Some(wire::assignment::Order::Noop(_)) = &assignment.order {
-            // It touches no storage, so no process is needed.
-            return self.answer_immediately(&assignment.token, Answer::Done(wire::Done::default()));
-        }
-        if let Some(wire::assignment::Order::Live(order)) = &assignment.order
-            && let Some(failure) = self.vms.as_ref().and_then(|vms| vms.paths.failure_for(order))
-        {
-            return self.answer_immediately(&assignment.token, report::refused(failure));
-        }
-        let now_s = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs());
-        let read = AssignmentReader { facts, now_s }.task(assignment);
-        let task = match read {
-            Ok(task) => task,
-            Err(error) => {
-                tracing::error!(token = assignment.token, %error, "cannot parse an assignment");
-                // Report a failure, not a refusal: another worker may be newer, and the next attempt tries that one
-                // first.
-                let message = format!("worker {} ({}): {error}", self.context.name, env!("CARGO_PKG_VERSION"));
-                let hint = "upgrade this worker; upgrade workers before members";
-                let answer = report::failed(Reason::AssignmentUnreadable, message, hint);
-                return self.answer_immediately(&assignment.token, answer);
-            }
-        };
-        if let Some(path) = task.paths().into_iter().find(|path| !self.reach.covers(path)) {
-            let message = format!("{} is not under any of this worker's --reach prefixes", path.display());
-            let refusal =
-                Refusal::new(Class::Unavailable, Reason::OutOfReach, message).hint("check the worker's --reach option");
-            return self.answer_immediately(&assignment.token, report::refused(refusal));
-        }
-        tracing::info!(
-            token = task.token,
-            txn = assignment.transaction_id,
-            attempt = task.attempt,
-            domain = %task.order.domain().domain,
-            "starting an attempt"
-        );
-        self.spawn(task, pace);
     }
 
-    fn spawn(&mut self, task: Task, pace: Pace) {
-        let domain = self.domain(task.order.domain().clone());
+    /// The assignment to run, or the answer that it gets without running.
+    fn accept(&self, identity: PoolIdentity, message: &wire::Assignment) -> Result<Assignment, Box<Report>> {
+        if message.stop || self.checkpointed.contains(&message.token) {
+            // The attempt does not run here: its process has ended, possibly with the previous supervisor.
+            return Err(Report::Stopped.into());
+        }
+        let rejected = |rejection| self.rejected(&message.token, rejection);
+        let mut assignment = validation::decode(message, identity).map_err(rejected)?;
+        if assignment.order == Order::Noop {
+            // It touches no storage, so no process is needed.
+            return Err(Report::Done { volumes: Vec::new(), bytes: 0 }.into());
+        }
+        if let Order::Live(order) = &assignment.order
+            && let Some(failure) = self.vms.as_ref().and_then(|vms| vms.paths.failure_for(order))
+        {
+            return Err(report::refused(failure).into());
+        }
+        validation::validate(&assignment, identity, &self.reach).map_err(rejected)?;
+        let now_s = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs());
+        validation::complete(&mut assignment, now_s);
+        Ok(assignment)
+    }
+
+    /// A failure, not a refusal: another worker may be newer or reach the path, and the next attempt tries that one
+    /// first.
+    fn rejected(&self, token: &str, rejection: Rejection) -> Report {
+        match rejection {
+            Rejection::Invalid(error) => {
+                tracing::error!(token, %error, "cannot parse an assignment");
+                let (name, version) = (&self.context.name, env!("CARGO_PKG_VERSION"));
+                let message = format!("worker {name} ({version}): invalid assignment: {error}");
+                report::failed(
+                    Reason::AssignmentUnreadable,
+                    message,
+                    "upgrade this worker; upgrade workers before members",
+                )
+            }
+            Rejection::OutOfReach(path) => {
+                let message = format!("{} is not under any of this worker's --reach prefixes", path.display());
+                report::failed(Reason::OutOfReach, message, "check the worker's --reach option")
+            }
+        }
+    }
+
+    fn spawn(&mut self, token: String, assignment: Assignment) {
+        let root = assignment.order.domain();
+        let (txn, attempt) = (assignment.txn.to_string(), assignment.attempt);
+        tracing::info!(token, txn, attempt, domain = %root.domain, "starting an attempt");
+        let domain = self.domain(root.clone());
         self.incarnations += 1;
         let entry = Entry {
             incarnation: self.incarnations,
             tenure: self.wanted.tenure,
             phase: Phase::Running,
             alive: true,
-            may_restart: task.may_restart(),
-            is_live: matches!(task.order, Order::Live(_)),
-            domain: Some(task.order.domain().domain),
+            may_restart: assignment.may_restart(),
+            is_live: matches!(assignment.order, Order::Live(_)),
+            domain: Some(root.domain),
             stop: CancellationToken::new(),
-            pace: watch::Sender::new(pace),
+            pace: watch::Sender::new(assignment.pace),
         };
         let attempt = Attempt {
             context: self.context.clone(),
@@ -354,14 +365,15 @@ impl Supervisor {
             stop: entry.stop.clone(),
             pace: entry.pace.subscribe(),
             messages: self.message_sender.clone(),
-            task,
+            token: token.clone(),
+            assignment,
         };
-        self.entries.insert(attempt.task.token.clone(), entry);
+        self.entries.insert(token, entry);
         tokio::spawn(attempt.run(domain));
     }
 
     /// An answer without an attempt.
-    fn answer_immediately(&mut self, token: &str, answer: Answer) {
+    fn answer_immediately(&mut self, token: &str, answer: Report) {
         let entry = Entry {
             incarnation: 0,
             tenure: self.wanted.tenure,
@@ -383,9 +395,9 @@ impl Supervisor {
         let Some(entry) = self.entries.get_mut(&token).filter(|entry| entry.incarnation == incarnation) else { return };
         let AttemptEvent::Answer(answer) = event else { return self.on_over(&token) };
         match *answer {
-            answer @ (Answer::Checkpoint(_) | Answer::Sender(_)) => {
+            answer if !answer.is_final() => {
                 if entry.phase == Phase::Running {
-                    if matches!(&answer, Answer::Checkpoint(checkpoint) if !checkpoint.resume_point.is_empty()) {
+                    if matches!(&answer, Report::Checkpoint { resume_point, .. } if !resume_point.is_empty()) {
                         self.checkpointed.retain(|known| *known != token);
                         self.checkpointed.truncate(CHECKPOINTED_MAX - 1);
                         self.checkpointed.push_front(token.clone());
@@ -395,8 +407,8 @@ impl Supervisor {
             }
             answer => {
                 // A stopped attempt is answered only when it is over, so that the cluster never gets two different
-                // answers. `Done` is always reported.
-                if entry.phase == Phase::Running || matches!(answer, Answer::Done(_)) {
+                // answers. A result is always reported.
+                if entry.phase == Phase::Running || answer.is_result() {
                     tracing::info!(token, answer = ?summary(&answer), "attempt finished");
                     if entry.phase != Phase::Answered {
                         self.context.metrics.count_answer(&answer);
@@ -449,18 +461,19 @@ impl Entry {
             return false;
         }
         self.phase = Phase::Answered;
-        outbox.report(token, Answer::Stopped(wire::Stopped {}));
+        outbox.report(token, Report::Stopped);
         true
     }
 }
 
 /// A short form of an answer, for the log.
-fn summary(answer: &Answer) -> String {
+fn summary(answer: &Report) -> String {
     match answer {
-        Answer::Done(done) => format!("done, {} bytes", done.bytes),
-        Answer::Refused(refusal) => format!("refused: {}", refusal.message),
-        Answer::Failed(failed) => format!("failed: {}", failed.message),
-        Answer::Stopped(_) => "stopped".to_owned(),
-        Answer::Checkpoint(_) | Answer::Sender(_) => "running".to_owned(),
+        Report::Done { bytes, .. } => format!("done, {bytes} bytes"),
+        Report::Live(result) => format!("done, {} bytes", result.bytes),
+        Report::Refused(refusal) => format!("refused: {}", refusal.message),
+        Report::Failed { message, .. } => format!("failed: {message}"),
+        Report::Stopped => "stopped".to_owned(),
+        _ => "done".to_owned(),
     }
 }

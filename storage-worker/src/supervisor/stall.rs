@@ -3,15 +3,15 @@
 
 use super::attempt::Attempt;
 use super::write_queue::WriteTarget;
-use crate::convert::task::Stream;
-use crate::convert::task::Task;
+use crate::assignment::report;
+use crate::order::Assignment;
 use crate::order::Order;
+use crate::order::Stream;
 use crate::order::silence;
 use crate::process::IoProcess;
 use crate::process::OrderState;
 use sdm_proto::reason::Reason;
-use sdm_proto::wire::internal::v1 as wire;
-use sdm_proto::wire::internal::v1::report::Outcome as Answer;
+use sdm_proto::report::Report;
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -22,30 +22,25 @@ const SILENCE_MAX_MS: u64 = 10 * 60_000;
 /// How long to wait for a killed process to exit before its attempt is reported anyway.
 const REAP_TIMEOUT_MS: u64 = 10_000;
 
-pub(super) fn stalled(message: &str, hint: &str) -> Answer {
-    Answer::Failed(wire::Failed {
-        reason: Reason::Stalled.to_string(),
-        message: message.to_owned(),
-        hint: hint.to_owned(),
-    })
-}
-
-impl Task {
-    /// Whether silence means a hang, and another attempt may start while this one's process still exists. That holds if
-    /// the task waits for no client and writes only new files.
-    fn may_be_abandoned(&self) -> bool {
-        matches!(self.stream, None | Some(Stream::Pull(_)))
-            && !self.order.is_short()
-            && !matches!(self.order, Order::Live(_))
-            && self.lease.is_none()
-            && WriteTarget::of(&self.order).is_none()
-    }
+pub(super) fn stalled(message: &str, hint: &str) -> Report {
+    report::failed(Reason::Stalled, message, hint)
 }
 
 impl Attempt {
+    /// Whether silence means a hang, and another attempt may start while this one's process still exists. That holds if
+    /// it waits for no client and writes only new files.
+    fn may_be_abandoned(&self) -> bool {
+        let Assignment { order, stream, lease, .. } = &self.assignment;
+        matches!(stream, None | Some(Stream::Pull(_)))
+            && !order.is_short()
+            && !matches!(order, Order::Live(_))
+            && lease.is_none()
+            && WriteTarget::of(order).is_none()
+    }
+
     /// Completes when an attempt has waited too long to start.
     pub(super) async fn start_timed_out(&self) {
-        if !self.task.may_be_abandoned() {
+        if !self.may_be_abandoned() {
             return std::future::pending().await;
         }
         let clock = &self.context.clock;
@@ -54,7 +49,7 @@ impl Attempt {
 
     /// Completes when the order has made no progress for too long, and its pace does not explain that.
     pub(super) async fn stalled(&self, mut state: watch::Receiver<OrderState>) {
-        if !self.task.may_be_abandoned() {
+        if !self.may_be_abandoned() {
             return std::future::pending().await;
         }
         let clock = &self.context.clock;
@@ -70,7 +65,7 @@ impl Attempt {
     /// Kills a stalled attempt's process and reports the failure, at the latest after `REAP_TIMEOUT_MS`.
     pub(super) async fn give_up(&self, process: &IoProcess) {
         let minutes = SILENCE_MAX_MS / 60_000;
-        tracing::warn!(token = self.task.token, pid = process.pid(), minutes, "abandoning a stalled attempt");
+        tracing::warn!(token = self.token, pid = process.pid(), minutes, "abandoning a stalled attempt");
         let clock = &self.context.clock;
         let mut ending = std::pin::pin!(self.end(process));
         let has_ended = tokio::select! {

@@ -5,13 +5,15 @@
 use super::attempt::Attempt;
 use super::attempt::DedicatedProcess;
 use super::attempt::DriveEnd;
-use crate::convert::report;
-use crate::convert::task::PullSource;
+use crate::assignment::report;
 use crate::order;
+use crate::order::CatalogVolume;
 use crate::order::Checksums;
+use crate::order::FileHash;
 use crate::order::Order;
 use crate::order::Outcome;
 use crate::order::Piece;
+use crate::order::PullSource;
 use crate::order::ResumePoint;
 use crate::process::IoProcess;
 use crate::process::NotTaken;
@@ -25,7 +27,7 @@ use crate::transfer::Sender;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-use sdm_proto::wire::internal::v1::report::Outcome as Answer;
+use sdm_proto::report::Report;
 use tokio::sync::mpsc;
 
 /// Builds a placement from another worker's stream.
@@ -38,7 +40,7 @@ pub(super) async fn pull(
 ) {
     let client = &attempt.context.pull;
     row.phase("connecting to the source");
-    let opening = client.open(&source.address, &attempt.task.token, &source.ticket, resume);
+    let opening = client.open(&source.address, &attempt.token, &source.ticket, resume);
     let stream = tokio::select! {
         opened = opening => opened,
         () = attempt.stop.cancelled() => return,
@@ -55,8 +57,9 @@ pub(super) async fn pull(
         Err(answer) => return attempt.report(answer).await,
     };
     let pieces = own.order.incoming();
+    let volumes = ids(&source.volumes);
     let feeding = async {
-        let carried = client.carry(&source.address, stream, &source.volumes, complete, &pieces, &attempt.pace).await;
+        let carried = client.carry(&source.address, stream, &volumes, complete, &pieces, &attempt.pace).await;
         // While the last pieces are written and published, only the order's end counts.
         if let Err(refusal) = carried { refusal } else { std::future::pending().await }
     };
@@ -78,10 +81,14 @@ pub(super) async fn pull(
     attempt.report(answer).await;
 }
 
+fn ids(volumes: &[CatalogVolume]) -> Vec<String> {
+    volumes.iter().map(|known| known.volume.to_string()).collect()
+}
+
 /// How one connection ended.
 enum ConnectionEnd {
     /// The attempt has its answer.
-    Over(Answer),
+    Over(Report),
     /// The peer disconnected. The next one is served when this process has exited.
     Left(IoProcess),
     /// The attempt is to stop; its process was killed.
@@ -91,7 +98,7 @@ enum ConnectionEnd {
 /// Whether a killed process has ended before the attempt was asked to stop.
 async fn ended_in_time(attempt: &Attempt, process: &IoProcess) -> bool {
     process.kill();
-    let _counted = attempt.context.unreaped.count(attempt.task.paths());
+    let _counted = attempt.context.unreaped.count(attempt.assignment.paths());
     tokio::select! {
         _ = process.reaped() => true,
         () = attempt.stop.cancelled() => false,
@@ -107,7 +114,7 @@ pub(super) async fn receive(
     row: &ProgressRow,
 ) {
     let mut registration =
-        attempt.context.tickets.register_upload(&attempt.task.token, ticket, &attempt.task.owner, resume.as_ref());
+        attempt.context.tickets.register_upload(&attempt.token, ticket, &attempt.assignment.owner, resume.as_ref());
     let mut over: Option<Result<Checksums, Refusal>> = None;
     loop {
         let peer = tokio::select! {
@@ -166,10 +173,14 @@ pub(super) async fn receive(
 }
 
 /// The sender's result: the hash that it sent, now verified, or the volume's hash if an earlier sender completed it.
-fn sender_result(answer: &Answer, sent: Option<Checksums>) -> Result<Checksums, Refusal> {
+fn sender_result(answer: &Report, sent: Option<Checksums>) -> Result<Checksums, Refusal> {
     match answer {
-        Answer::Done(done) => {
-            let volume = || done.volumes.last().and_then(|volume| Checksums::from_wire(&volume.blake3, &volume.digest));
+        Report::Done { volumes, .. } => {
+            let volume = || {
+                volumes
+                    .last()
+                    .map(|last| Checksums { blake3: last.blake3.map(FileHash), digest: last.digest.map(FileHash) })
+            };
             Ok(sent.or_else(volume).unwrap_or_default())
         }
         answer => Err(report::as_refusal(answer)),
@@ -208,7 +219,7 @@ async fn receive_from_sender(
 /// Ends an attempt that has a checkpoint, so that the next one resumes from it. Any other attempt waits for a new sender.
 async fn sender_left(attempt: &Attempt, order: &Order, own: DedicatedProcess) -> ConnectionEnd {
     let has_checkpoint = order.resume_point().is_some() || own.order.state().borrow().resume.is_some();
-    if !(has_checkpoint && attempt.task.keeps_checkpoints) {
+    if !(has_checkpoint && attempt.assignment.keeps_checkpoints) {
         return ConnectionEnd::Left(own.process);
     }
     attempt.end(&own.process).await;
@@ -239,7 +250,7 @@ async fn feed(pieces: &mut mpsc::Receiver<Piece>, to: &PieceSender, sent: &mut O
 
 /// Sends a volume to a client. The attempt is done when the client has read all of it.
 pub(super) async fn send(attempt: &Attempt, order: Order, ticket: &[u8], row: &ProgressRow) {
-    let mut registration = attempt.context.tickets.register_download(&attempt.task.token, ticket, &attempt.task.owner);
+    let mut registration = attempt.context.tickets.register_download(&attempt.token, ticket, &attempt.assignment.owner);
     loop {
         let peer = tokio::select! {
             peer = registration.peers.recv() => peer,
@@ -270,8 +281,9 @@ pub(super) async fn send(attempt: &Attempt, order: Order, ticket: &[u8], row: &P
 }
 
 /// Sends a placement to another worker as often as it asks. The other worker owns the attempt and reports it.
-pub(super) async fn serve(attempt: &Attempt, order: Order, ticket: &[u8], volumes: Vec<String>, row: &ProgressRow) {
-    let mut registration = attempt.context.tickets.register_pull(&attempt.task.token, ticket, volumes);
+pub(super) async fn serve(attempt: &Attempt, order: Order, ticket: &[u8], row: &ProgressRow) {
+    let volumes = if let Order::SendPlacement(order) = &order { ids(&order.volumes) } else { Vec::new() };
+    let mut registration = attempt.context.tickets.register_pull(&attempt.token, ticket, volumes);
     loop {
         let peer = tokio::select! {
             peer = registration.peers.recv() => peer,
@@ -280,15 +292,15 @@ pub(super) async fn serve(attempt: &Attempt, order: Order, ticket: &[u8], volume
         let Some(Peer::Reader(reader)) = peer else { return };
         row.reset("serve");
         match send_to_reader(attempt, &order, reader, row).await {
-            ConnectionEnd::Over(Answer::Done(_)) => {
-                tracing::info!(token = attempt.task.token, "finished sending the source")
+            ConnectionEnd::Over(Report::Done { .. }) => {
+                tracing::info!(token = attempt.token, "finished sending the source")
             }
             ConnectionEnd::Over(answer) => {
                 let refusal = report::as_refusal(&answer);
-                tracing::warn!(token = attempt.task.token, %refusal, "cannot read the source");
+                tracing::warn!(token = attempt.token, %refusal, "cannot read the source");
             }
             ConnectionEnd::Left(process) => {
-                tracing::info!(token = attempt.task.token, "the worker that pulls the source disconnected");
+                tracing::info!(token = attempt.token, "the worker that pulls the source disconnected");
                 if !ended_in_time(attempt, &process).await {
                     drop(registration);
                     return attempt.end(&process).await;
@@ -336,7 +348,7 @@ async fn send_to_reader(attempt: &Attempt, order: &Order, reader: Reader, row: &
             result = to.send(Err(report::as_refusal(&answer))) => result,
             () = attempt.stop.cancelled() => Ok(()),
         };
-        return if result.is_err() && matches!(answer, Answer::Failed(_)) {
+        return if result.is_err() && matches!(answer, Report::Failed { .. }) {
             ConnectionEnd::Left(process)
         } else {
             ConnectionEnd::Over(answer)
@@ -346,7 +358,7 @@ async fn send_to_reader(attempt: &Attempt, order: &Order, reader: Reader, row: &
     // The reader may still disconnect while the last pieces are in flight.
     tokio::select! {
         finished = finished => if finished.is_ok() { ConnectionEnd::Over(answer) } else { ConnectionEnd::Left(process) },
-        () = attempt.stop.cancelled() => ConnectionEnd::Over(Answer::Stopped(Default::default())),
+        () = attempt.stop.cancelled() => ConnectionEnd::Over(Report::Stopped),
     }
 }
 

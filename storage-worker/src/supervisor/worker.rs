@@ -6,7 +6,7 @@ use super::lockspaces::Lockspaces;
 use super::reconciler::Supervisor;
 use super::unreaped::Unreaped;
 use super::write_queue::WriteQueue;
-use crate::convert::allowed_paths::AllowedPaths;
+use crate::assignment::allowed_paths::AllowedPaths;
 use crate::data_dir::DataDir;
 use crate::data_dir::DataDirError;
 use crate::data_dir::DiskDataDir;

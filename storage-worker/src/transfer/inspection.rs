@@ -2,19 +2,15 @@
 //! may hang. These calls need no session or token: reads change nothing, and the domain's mark refuses a late adoption
 //! by an earlier epoch.
 
-use crate::convert::AllowedPaths;
-use crate::convert::InvalidAssignment;
-use crate::convert::expected_placement;
-use crate::convert::finding;
-use crate::convert::lease::lease;
-use crate::convert::ownership_finding;
-use crate::convert::refusal_by_storage;
+use crate::assignment::AllowedPaths;
+use crate::assignment::refusal_by_storage;
 use crate::data_dir::ChildrenLock;
 use crate::order::AdoptDomain;
 use crate::order::CheckPlacements;
 use crate::order::DomainRoot;
 use crate::order::DomainState;
 use crate::order::Done;
+use crate::order::ExpectedPlacement;
 use crate::order::FoundImage;
 use crate::order::FoundKind;
 use crate::order::FoundVolume;
@@ -24,6 +20,7 @@ use crate::order::LeafSizes;
 use crate::order::MeasureLeaves;
 use crate::order::Order;
 use crate::order::Outcome;
+use crate::order::OwnershipFinding;
 use crate::order::VolumeFormat;
 use crate::order::VolumeRole;
 use crate::process::IoCounters;
@@ -31,12 +28,17 @@ use crate::process::IoProcess;
 use crate::process::IoProcesses;
 use crate::process::LeaseClaim;
 use crate::process::OrderEnd;
-use sdm_proto::location::LocationKind;
+use sdm_proto::location::Location;
+use sdm_proto::order::wire::Malformed;
+use sdm_proto::order::wire::finding;
+use sdm_proto::order::wire::read_id;
+use sdm_proto::order::wire::read_layers;
+use sdm_proto::order::wire::read_lease;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1 as wire;
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -115,7 +117,7 @@ impl Inspector {
                 },
                 description: page.description,
                 catalog: page.catalog,
-                catalog_findings: page.catalog_findings.into_iter().map(finding).collect(),
+                catalog_findings: page.catalog_findings.iter().map(finding).collect(),
                 needs_adoption: page.needs_adoption,
                 survey: page.survey.and_then(|survey| serde_json::to_string(&survey).ok()).unwrap_or_default(),
             }),
@@ -140,10 +142,7 @@ impl Inspector {
             };
         }
         check_count(request.placements.len())?;
-        let placements = request.placements.iter().map(expected_placement);
-        let placements = placements
-            .collect::<Result<_, _>>()
-            .map_err(|error: InvalidAssignment| Refusal::new(Class::Invalid, Reason::BadRequest, error.to_string()))?;
+        let placements = request.placements.iter().map(expected_placement).collect::<Result<_, _>>()?;
         let order = CheckPlacements {
             domain,
             placements,
@@ -155,7 +154,7 @@ impl Inspector {
             Done::Checked(report) => Ok(wire::CheckPlacementsResponse {
                 findings: report
                     .findings
-                    .into_iter()
+                    .iter()
                     .map(finding)
                     .chain(report.ownership.into_iter().map(ownership_finding))
                     .collect(),
@@ -190,9 +189,8 @@ impl Inspector {
             // An adoption has no attempt token, so use a random one.
             attempt: rand::random::<u64>().to_string(),
         };
-        let lease = request.lease.as_ref().map(lease).transpose();
-        let lease = lease.map_err(|error| Refusal::new(Class::Invalid, Reason::BadRequest, error.to_string()))?;
-        if lease.as_ref().is_some_and(|lease| lease.lockspace.path != order.domain.path) {
+        let lease = request.lease.as_ref().map(read_lease).transpose().map_err(bad_request)?;
+        if lease.as_ref().is_some_and(|lease| lease.lockspace.path != order.domain.path()) {
             return Err(Refusal::new(Class::Invalid, Reason::BadRequest, "the lease belongs to another path"));
         }
         let claim = lease.map(|lease| LeaseClaim { lease, attempt: order.attempt.clone() });
@@ -210,15 +208,13 @@ impl Inspector {
         epoch: u64,
     ) -> Result<DomainRoot, Refusal> {
         let target = target.ok_or_else(|| Refusal::new(Class::Invalid, Reason::BadRequest, "the domain is missing"))?;
-        let path = PathBuf::from(&target.path);
-        if !self.reach.covers(&path) {
+        if !self.reach.covers(Path::new(&target.path)) {
             let message = format!("the path {} is outside this worker's --reach prefixes", target.path);
             return Err(Refusal::new(Class::Denied, Reason::NotReached, message)
                 .hint("use a worker whose --reach covers the path"));
         }
         Ok(DomainRoot {
-            kind: LocationKind::File,
-            path,
+            location: Location::File { path: target.path.clone(), local: target.local },
             domain: id(&target.domain_id, "domain")?,
             pool: id(pool, "pool")?,
             cluster,
@@ -239,7 +235,7 @@ impl Inspector {
         let slot = tokio::time::timeout(TURN_WITHIN, slots.acquire()).await;
         // The semaphores are never closed.
         let _slot = slot.map_err(|_| busy())?.map_err(|_| busy())?;
-        let lock = self.lock.serving(std::slice::from_ref(&order.domain().path));
+        let lock = self.lock.serving(&[order.domain().path().to_owned()]);
         let child = self.processes.start(lock).await.map_err(|error| {
             Refusal::new(Class::Unavailable, Reason::NoProcess, format!("cannot start an I/O process: {error}"))
         })?;
@@ -299,8 +295,30 @@ fn leaf_sizes(sizes: &LeafSizes) -> wire::LeafSizes {
 }
 
 fn id(text: &str, what: &str) -> Result<Uuid, Refusal> {
-    Uuid::try_parse(text)
-        .map_err(|_| Refusal::new(Class::Invalid, Reason::BadRequest, format!("{what} {text:?} is not a UUID")))
+    read_id(text, what).map_err(bad_request)
+}
+
+fn bad_request(error: Malformed) -> Refusal {
+    Refusal::new(Class::Invalid, Reason::BadRequest, error.0)
+}
+
+fn expected_placement(expected: &wire::ExpectedPlacement) -> Result<ExpectedPlacement, Refusal> {
+    Ok(ExpectedPlacement {
+        placement: id(&expected.placement_id, "placement")?,
+        token: expected.made_by_token.clone(),
+        disk_name: expected.description.clone(),
+        volumes: read_layers(&expected.layers).map_err(bad_request)?,
+    })
+}
+
+fn ownership_finding(finding: OwnershipFinding) -> wire::PlacementFinding {
+    wire::PlacementFinding {
+        placement_id: finding.placement.map(|placement| placement.to_string()).unwrap_or_default(),
+        reason: Reason::OwnershipWrong.into(),
+        words: finding.words,
+        hint: finding.hint,
+        ..Default::default()
+    }
 }
 
 fn unexpected(done: &Done) -> Refusal {
@@ -357,12 +375,8 @@ fn volume(found: FoundVolume) -> wire::FoundVolume {
         VolumeRole::Internal => "INTERNAL",
         VolumeRole::Shared => "SHARED",
     };
-    let format = match metadata.format {
-        VolumeFormat::Raw => "raw",
-        VolumeFormat::Qcow2 => "qcow2",
-    };
     wire::FoundVolume {
-        format: format.to_owned(),
+        format: metadata.format.as_str().to_owned(),
         virtual_size: metadata.virtual_bytes,
         parent_id: metadata.parent.map(|parent| parent.to_string()).unwrap_or_default(),
         sequence: metadata.sequence,

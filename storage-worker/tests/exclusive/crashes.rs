@@ -13,6 +13,7 @@ use sdm_storage_worker::data_dir::DiskDataDir;
 use sdm_storage_worker::data_dir::Membership;
 use sdm_storage_worker::execute::run;
 use sdm_storage_worker::order::BuildChain;
+use sdm_storage_worker::order::CatalogVolume;
 use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::LayerSource;
 use sdm_storage_worker::order::LocalPlacement;
@@ -20,7 +21,6 @@ use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::ResizeVolume;
 use sdm_storage_worker::order::SourceChain;
-use sdm_storage_worker::order::SourceVolume;
 use sdm_storage_worker::order::VolumeFormat;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -78,7 +78,7 @@ fn life(domain: &DomainRoot) -> [Order; 6] {
     let format = VolumeFormat::Raw;
     let at = LocalPlacement { domain: domain.clone(), placement: Uuid::from_u128(0xF000_0001), token: "1-1-0".into() };
     let build = |to, layer| {
-        let volumes = vec![SourceVolume { volume: VOLUME, format, recorded: Default::default() }];
+        let volumes = vec![CatalogVolume { volume: VOLUME, format, ..Default::default() }];
         Order::BuildChain(BuildChain {
             placement: fixture::placement(domain, to, format, Some(2 * BYTES)),
             source: Some(SourceChain { at: at.clone(), volumes, foreign: Vec::new() }),
@@ -95,10 +95,8 @@ fn life(domain: &DomainRoot) -> [Order; 6] {
             domain: domain.clone(),
             placement: at.placement,
             token: at.token.clone(),
-            volume: VOLUME,
-            format,
-            parent: None,
-            preallocated: false,
+            disk: Uuid::nil(),
+            leaf: CatalogVolume { volume: VOLUME, format, ..Default::default() },
             virtual_bytes: 2 * BYTES,
             exclusive: true,
             attempt: "1-9-0".to_owned(),

@@ -21,6 +21,7 @@ use sdm_storage_worker::driver::FileStorage;
 use sdm_storage_worker::driver::OpenHow;
 use sdm_storage_worker::driver::Storage;
 use sdm_storage_worker::execute::run;
+use sdm_storage_worker::order::CatalogVolume;
 use sdm_storage_worker::order::CheckPlacements;
 use sdm_storage_worker::order::DetachDomain;
 use sdm_storage_worker::order::DomainRoot;
@@ -171,7 +172,7 @@ async fn crash_leaves_a_dot_directory_that_deletion_removes() {
             .output()
             .expect("it starts");
         assert_eq!(child.status.signal(), Some(SIGABRT), "{plan}: {child:?}");
-        assert_eq!(names(&domain), [".sdm-1-1-0"], "{plan}");
+        assert_eq!(names(&domain), [".sdm-1-1-0-00000000"], "{plan}");
         done(run(Order::DeletePlacement(delete_order(&domain, 1)), OrderContext::silent()).await);
         assert!(names(&domain).is_empty(), "{plan}");
     }
@@ -232,10 +233,8 @@ async fn paused_resize_does_not_truncate_newer_data() {
         domain: domain.clone(),
         placement: uuid::Uuid::from_u128(0xF000_0001),
         token: "1-1-0".to_owned(),
-        volume: fixture::VOLUME,
-        format: VolumeFormat::Raw,
-        parent: None,
-        preallocated: false,
+        disk: uuid::Uuid::nil(),
+        leaf: CatalogVolume { volume: fixture::VOLUME, format: VolumeFormat::Raw, ..Default::default() },
         virtual_bytes: 20 * MIB,
         exclusive: true,
         attempt: "1-2-0".to_owned(),
@@ -269,10 +268,8 @@ async fn late_qcow2_resize_keeps_the_larger_image() {
             domain: domain.clone(),
             placement: uuid::Uuid::from_u128(0xF000_0000 + number),
             token: format!("1-{number}-0"),
-            volume: fixture::VOLUME,
-            format: VolumeFormat::Qcow2,
-            parent: None,
-            preallocated: false,
+            disk: uuid::Uuid::nil(),
+            leaf: CatalogVolume { volume: fixture::VOLUME, format: VolumeFormat::Qcow2, ..Default::default() },
             virtual_bytes: gib * GIB,
             exclusive: true,
             attempt: format!("1-{gib}-0"),
@@ -351,6 +348,7 @@ fn projection(domain: &DomainRoot, attempt: &str, name: &str) -> Order {
         domain: domain.clone(),
         placement: order.placement.placement,
         token: order.placement.token,
+        disk: uuid::Uuid::nil(),
         disk_name: name.to_owned(),
         disk_description: String::new(),
         volumes: order.placement.volumes,
@@ -420,7 +418,7 @@ async fn incomplete_withdrawal_is_a_failure_not_a_refusal() {
     let _alone = ALONE.lock().await;
     let directory = tempfile::tempdir().expect("a temporary directory");
     let mut order = create_domain(root(directory.path(), 2));
-    (order.token, order.dot_name) = ("1-8-0".to_owned(), ".sdm-1-8-0".to_owned());
+    order.token = "1-8-0".to_owned();
     assert!(failpoint::arm("storage.mkdir=pause"));
     let late = on_a_thread(Order::CreateDomain(order));
     until("it has found the path empty", || failpoint::is_paused("storage.mkdir"));

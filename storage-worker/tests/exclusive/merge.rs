@@ -29,6 +29,7 @@ use sdm_storage_worker::driver::Storage;
 use sdm_storage_worker::execute::run_on;
 use sdm_storage_worker::order::BuildChain;
 use sdm_storage_worker::order::CancelFlag;
+use sdm_storage_worker::order::CatalogVolume;
 use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::Done;
 use sdm_storage_worker::order::LayerSource;
@@ -39,7 +40,6 @@ use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::order::SourceChain;
-use sdm_storage_worker::order::SourceVolume;
 use sdm_storage_worker::order::VolumeFormat;
 use sdm_storage_worker::order::VolumeSpec;
 use sdm_storage_worker::volume::qcow2::Backing;
@@ -68,12 +68,9 @@ fn specs(domain: &DomainRoot, layers: &[Layer], bytes: u64) -> Vec<VolumeSpec> {
     specs
 }
 
-fn sources(layers: &[Layer]) -> Vec<SourceVolume> {
-    let of = |(number, format): &Layer| SourceVolume {
-        volume: volume(*number),
-        format: *format,
-        recorded: Default::default(),
-    };
+fn sources(layers: &[Layer]) -> Vec<CatalogVolume> {
+    let of =
+        |(number, format): &Layer| CatalogVolume { volume: volume(*number), format: *format, ..Default::default() };
     layers.iter().map(of).collect()
 }
 
@@ -106,6 +103,7 @@ pub fn merge(domain: &DomainRoot, layers: &[Layer]) -> MergeInPlace {
         domain: domain.clone(),
         placement: Uuid::from_u128(0xF000_0001),
         token: "1-1-0".to_owned(),
+        disk: Uuid::nil(),
         volumes: sources(layers),
         settle_only: false,
         exclusive: true,

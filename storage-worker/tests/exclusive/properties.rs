@@ -24,7 +24,6 @@ use sdm_storage_worker::execute::run_on;
 use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::OrderContext;
-use sdm_storage_worker::order::ResizeVolume;
 use sdm_storage_worker::order::VolumeFormat;
 use sdm_test_support::worker::SimulatedStorage;
 use uuid::Uuid;
@@ -77,7 +76,9 @@ async fn cut_at_each_call(order: impl Fn(&DomainRoot) -> Order) {
 async fn bitmaps_survive_a_power_cut_in_a_resize() {
     let parent = Some(volume(1));
     cut_at_each_call(|domain| {
-        Order::ResizeVolume(ResizeVolume { volume: volume(2), parent, ..resize(domain, VolumeFormat::Qcow2, 70 << 30) })
+        let mut order = resize(domain, VolumeFormat::Qcow2, 70 << 30);
+        (order.leaf.volume, order.leaf.parent) = (volume(2), parent);
+        Order::ResizeVolume(order)
     })
     .await;
 }
@@ -100,7 +101,8 @@ async fn volumes_grow_and_never_shrink_without_fallocate() {
         order.placement.volumes[0].preallocated = preallocated;
         placed(run_on(&storage, Order::CreateDisk(order), OrderContext::silent()).await);
         let to = async |bytes| {
-            let order = ResizeVolume { preallocated, ..resize(&domain, format, bytes) };
+            let mut order = resize(&domain, format, bytes);
+            order.leaf.preallocated = preallocated;
             resized(run_on(&storage, Order::ResizeVolume(order), OrderContext::silent()).await).volumes.remove(0)
         };
         let grown = to(10 * MIB).await;

@@ -1,5 +1,6 @@
 //! Tests in-place resizes and `.meta` rewrites: only the intended file changes, and nothing shrinks.
 
+use sdm_storage_worker::order::CatalogVolume;
 use std::path::Path;
 use std::path::PathBuf;
 
@@ -52,10 +53,8 @@ pub fn resize(domain: &DomainRoot, format: VolumeFormat, bytes: u64) -> ResizeVo
         domain: domain.clone(),
         placement: Uuid::from_u128(0xF000_0001),
         token: "1-1-0".to_owned(),
-        volume: VOLUME,
-        format,
-        parent: None,
-        preallocated: false,
+        disk: Uuid::nil(),
+        leaf: CatalogVolume { volume: VOLUME, format, ..Default::default() },
         virtual_bytes: bytes,
         exclusive: true,
         attempt: "1-9-0".to_owned(),
@@ -109,7 +108,8 @@ async fn a_preallocated_volume_keeps_all_its_blocks_reserved() {
     let report = placed(execute(Order::CreateDisk(order)).await);
     assert!(report.volumes[0].allocated_bytes >= 3 * MIB, "{report:?}");
     assert!(metadata(&domain).preallocated);
-    let order = ResizeVolume { preallocated: true, ..resize(&domain, VolumeFormat::Raw, 9 * MIB) };
+    let mut order = resize(&domain, VolumeFormat::Raw, 9 * MIB);
+    order.leaf.preallocated = true;
     let report = resized(execute(Order::ResizeVolume(order)).await);
     assert!(report.volumes[0].allocated_bytes >= 9 * MIB, "{report:?}");
 }
@@ -126,7 +126,7 @@ async fn linked_foreign_or_open_volume_is_not_resized() {
     std::fs::remove_file(&second).expect("gone");
     let other = ResizeVolume { token: "1-2-0".to_owned(), ..order.clone() };
     assert_eq!(refusal(execute(Order::ResizeVolume(other)).await).code, Reason::EvidenceMismatch);
-    let missing = ResizeVolume { volume: Uuid::from_u128(9), ..order.clone() };
+    let missing = ResizeVolume { leaf: CatalogVolume { volume: Uuid::from_u128(9), ..order.leaf }, ..order.clone() };
     assert_eq!(refusal(execute(Order::ResizeVolume(missing)).await).code, Reason::VolumeMissing);
     let huge = ResizeVolume { virtual_bytes: u64::MAX, ..order };
     assert_eq!(refusal(execute(Order::ResizeVolume(huge)).await).code, Reason::SizeInvalid);
@@ -240,6 +240,7 @@ async fn projection_writes_given_values_and_keeps_creation_time() {
         domain: domain.clone(),
         placement: Uuid::from_u128(0xF000_0001),
         token: "1-1-0".to_owned(),
+        disk: Uuid::nil(),
         disk_name: "web-02".to_owned(),
         disk_description: "of the shop".to_owned(),
         volumes,

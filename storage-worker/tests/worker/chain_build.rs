@@ -21,6 +21,7 @@ use sdm_proto::reason::Reason;
 use sdm_storage_worker::domain::file::VolumeMetadata;
 use sdm_storage_worker::execute::run;
 use sdm_storage_worker::order::BuildChain;
+use sdm_storage_worker::order::CatalogVolume;
 use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::LayerSource;
 use sdm_storage_worker::order::LocalPlacement;
@@ -28,7 +29,6 @@ use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::order::SourceChain;
-use sdm_storage_worker::order::SourceVolume;
 use sdm_storage_worker::order::VolumeFormat;
 use sdm_storage_worker::order::VolumeRole;
 use sdm_storage_worker::order::VolumeSpec;
@@ -58,7 +58,8 @@ fn specs(layers: &[Layer]) -> Vec<VolumeSpec> {
             preallocated: false,
             illegal: false,
             verification: Default::default(),
-            announced_bytes: None,
+            file_bytes: 0,
+            allocated_bytes: 0,
         };
         parent = Some(volume(*number));
         spec
@@ -80,10 +81,10 @@ fn order(domain: &DomainRoot, to: u128, layers: &[Layer], source: Option<(u128, 
             },
             volumes: layers
                 .iter()
-                .map(|(number, format, ..)| SourceVolume {
+                .map(|(number, format, ..)| CatalogVolume {
                     volume: volume(*number),
                     format: *format,
-                    recorded: Default::default(),
+                    ..Default::default()
                 })
                 .collect(),
             foreign: Vec::new(),

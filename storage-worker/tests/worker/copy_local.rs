@@ -155,7 +155,7 @@ async fn stopped_copy_is_restarted_by_the_same_attempt() {
     let order = Order::BuildPlacement(copy_order(&source, 1, &target, 2));
     assert_eq!(run(order.clone(), context).await, Outcome::Stopped);
     assert!(!placement_path(&target, 2).exists(), "half a copy was published");
-    assert!(images(&target).join(".sdm-1-2-0").exists());
+    assert!(images(&target).join(".sdm-1-2-0-00000000").exists());
     placed(run(order, OrderContext::silent()).await);
     assert_eq!(hash_of(&volume(&target, 2)), hash_of(&volume(&source, 1)));
 }
@@ -315,10 +315,7 @@ async fn full_real_file_system_refuses_the_copy_and_space_is_freed() {
     }
     let _mounted = Mounted(path.clone());
     let target = root(&path, 3);
-    let order = sdm_storage_worker::order::CreateDomain {
-        mounting: sdm_storage_worker::order::Mounting::Required,
-        ..create_domain(target.clone())
-    };
+    let order = create_domain(crate::fixture::mounted(target.clone()));
     done(run(Order::CreateDomain(order), OrderContext::silent()).await);
     let before = hash_of(&volume(&source, 1));
     let refused = refusal(copy(&source, &target).await);

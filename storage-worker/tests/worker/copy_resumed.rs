@@ -27,6 +27,7 @@ use sdm_proto::reason::Reason;
 use sdm_storage_worker::execute::run;
 use sdm_storage_worker::order::BuildChain;
 use sdm_storage_worker::order::BuildPlacement;
+use sdm_storage_worker::order::CatalogVolume;
 use sdm_storage_worker::order::CreateDisk;
 use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::FileHash;
@@ -40,10 +41,8 @@ use sdm_storage_worker::order::PIECES_IN_FLIGHT;
 use sdm_storage_worker::order::Piece;
 use sdm_storage_worker::order::ResumePoint;
 use sdm_storage_worker::order::SendPlacement;
-use sdm_storage_worker::order::SentVolume;
 use sdm_storage_worker::order::Source;
 use sdm_storage_worker::order::SourceChain;
-use sdm_storage_worker::order::SourceVolume;
 use sdm_storage_worker::order::VolumeFormat;
 use sdm_storage_worker::order::VolumeReport;
 use sdm_storage_worker::order::VolumeSpec;
@@ -126,7 +125,12 @@ impl Stage {
             Kind::Pull => Order::BuildPlacement(BuildPlacement { source: Source::Pull, ..copy }),
             Kind::Convert(format) => {
                 let VolumeSpec { volume, verification, .. } = self.volumes[0];
-                let source = SourceVolume { volume, format: VolumeFormat::Raw, recorded: verification.recorded };
+                let source = CatalogVolume {
+                    volume,
+                    format: VolumeFormat::Raw,
+                    recorded: verification.recorded,
+                    ..Default::default()
+                };
                 copy.placement.volumes[0].format = format;
                 Order::BuildChain(BuildChain {
                     placement: copy.placement,
@@ -159,19 +163,9 @@ impl Stage {
         if self.kind != Kind::Pull {
             return run(order, context).await;
         }
-        let sent =
-            |spec: &VolumeSpec| SentVolume { volume: spec.volume, true_bytes: None, verification: spec.verification };
-        let LocalPlacement { domain, placement, token } = self.at();
-        let (volumes, resume) = (self.volumes.iter().map(sent).collect(), Some(resume.unwrap_or_default()));
-        let mut send = Order::SendPlacement(SendPlacement {
-            domain,
-            placement,
-            token,
-            volumes,
-            flattened: Vec::new(),
-            qcow2: false,
-            resume,
-        });
+        let volumes = self.volumes.iter().map(VolumeSpec::unplaced).collect();
+        let resume = Some(resume.unwrap_or_default());
+        let mut send = Order::SendPlacement(SendPlacement { resume, ..SendPlacement::of(self.at(), volumes) });
         send.set_digest_only(self.digest_only);
         let ((outgoing, mut sent), (delivered, incoming)) =
             (mpsc::channel(PIECES_IN_FLIGHT), mpsc::channel(PIECES_IN_FLIGHT));
@@ -206,7 +200,7 @@ impl Stage {
     }
 
     fn dot_directory(&self) -> PathBuf {
-        images(&self.domain).join(".sdm-1-2-0")
+        images(&self.domain).join(".sdm-1-2-0-00000000")
     }
 
     /// Restores the directory of attempt 2 as it was at a checkpoint.

@@ -1,5 +1,6 @@
 //! Tests volume streams: import, export, pull, and invalid streams.
 
+use sdm_storage_worker::order::CatalogVolume;
 use std::path::Path;
 use std::path::PathBuf;
 
@@ -27,7 +28,6 @@ use sdm_storage_worker::order::PIECES_IN_FLIGHT;
 use sdm_storage_worker::order::Piece;
 use sdm_storage_worker::order::PlacementReport;
 use sdm_storage_worker::order::SendPlacement;
-use sdm_storage_worker::order::SentVolume;
 use sdm_storage_worker::order::Source;
 use sdm_storage_worker::order::VolumeFormat;
 use tokio::sync::mpsc;
@@ -88,11 +88,14 @@ fn send_order(domain: &DomainRoot, number: u128, true_bytes: Option<u64>, blake3
         domain: domain.clone(),
         placement: Uuid::from_u128(0xF000_0000 + number),
         token: format!("1-{number}-0"),
-        volumes: vec![SentVolume {
+        volumes: vec![CatalogVolume {
             volume: fixture::VOLUME,
-            true_bytes,
-            verification: Checksums { blake3, digest: None }.into(),
+            virtual_size: true_bytes.unwrap_or(0),
+            recorded: Checksums { blake3, digest: None },
+            ..Default::default()
         }],
+        is_export: true,
+        digest_only: false,
         flattened: Vec::new(),
         resume: None,
         qcow2: false,
@@ -279,7 +282,7 @@ async fn stream_size_mismatch_is_refused_before_writing() {
     let domain = new_domain(directory.path(), 1).await;
     for agreed in [1 << 20, 7_000_122, 7_000_124] {
         let mut placement = placement(&domain, 1, VolumeFormat::Raw, None);
-        placement.volumes[0].announced_bytes = Some(agreed);
+        placement.volumes[0].file_bytes = agreed;
         let order = Order::BuildPlacement(BuildPlacement { placement, source: Source::Import, resume: None });
         let refused = refusal(import_order(order, pieces(&odd_disk())).await);
         assert_eq!(refused.code, Reason::SizeMismatch, "{refused}");
@@ -287,7 +290,7 @@ async fn stream_size_mismatch_is_refused_before_writing() {
         assert_eq!(std::fs::read_dir(images(&domain)).expect("a directory").count(), 0);
     }
     let mut placement = placement(&domain, 1, VolumeFormat::Raw, None);
-    placement.volumes[0].announced_bytes = Some(7_000_123);
+    placement.volumes[0].file_bytes = 7_000_123;
     let order = Order::BuildPlacement(BuildPlacement { placement, source: Source::Import, resume: None });
     placed(import_order(order, pieces(&odd_disk())).await);
 }

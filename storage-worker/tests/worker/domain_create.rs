@@ -16,7 +16,6 @@ use sdm_storage_worker::order::CreateDomain;
 use sdm_storage_worker::order::DeleteDomain;
 use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::Done;
-use sdm_storage_worker::order::Mounting;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
@@ -61,7 +60,7 @@ async fn repeated_creation_is_idempotent() {
     let order = create_domain(root(directory.path(), 1));
     done(create(&order).await);
     done(create(&order).await);
-    let other_step = CreateDomain { token: "1-8-0".to_owned(), dot_name: ".sdm-1-8-0".to_owned(), ..order };
+    let other_step = CreateDomain { token: "1-8-0".to_owned(), ..order };
     assert_eq!(refusal(create(&other_step).await).code, Reason::DomainPathInUse);
 }
 
@@ -79,13 +78,13 @@ async fn a_path_that_cannot_hold_a_domain_is_refused() {
         let refused = refusal(create(&create_domain(root(&path, 1))).await);
         assert_eq!(refused.code, code, "{}", path.display());
     }
-    let order = CreateDomain { mounting: Mounting::Required, ..create_domain(root(directory.path(), 1)) };
+    let order = create_domain(crate::fixture::mounted(root(directory.path(), 1)));
     let refused = refusal(create(&order).await);
     assert_eq!(refused.code, Reason::NotAMountPoint);
     assert!(refused.hint.contains("--local"), "{}", refused.hint);
-    for dot_name in ["", "x", ".sdm-../x", "../.sdm-1"] {
-        let order = CreateDomain { dot_name: dot_name.to_owned(), ..create_domain(root(directory.path(), 1)) };
-        assert_eq!(refusal(create(&order).await).code, Reason::InvalidOrder, "{dot_name}");
+    for token in ["../x", "1/2", "1 2"] {
+        let order = CreateDomain { token: token.to_owned(), ..create_domain(root(directory.path(), 1)) };
+        assert_eq!(refusal(create(&order).await).code, Reason::InvalidOrder, "{token}");
     }
 }
 
@@ -139,8 +138,7 @@ async fn creation_succeeds_after_any_failure_and_power_cut() {
             let storage = SimulatedStorage::new();
             storage.mount(path).expect("a mount point");
             storage.fail(operation, calls, EIO);
-            let mut order = create_domain(root(path, 1));
-            order.mounting = Mounting::Required;
+            let order = create_domain(crate::fixture::mounted(root(path, 1)));
             let first = run_on(&storage, Order::CreateDomain(order.clone()), OrderContext::silent()).await;
             storage.crash();
             storage.heal();
@@ -177,8 +175,7 @@ async fn leftovers_of_failed_creation_do_not_block_the_next() {
                 break;
             }
             interrupted += 1;
-            let (token, dot_name) = ("1-8-0".to_owned(), ".sdm-1-8-0".to_owned());
-            let next = CreateDomain { token, dot_name, ..create_domain(root(path, 2)) };
+            let next = CreateDomain { token: "1-8-0".to_owned(), ..create_domain(root(path, 2)) };
             let next = run_on(&storage, Order::CreateDomain(next), OrderContext::silent()).await;
             assert!(matches!(next, Outcome::Done(_)), "{operation} {calls}: {next:?}");
         }
@@ -197,7 +194,6 @@ async fn losing_creation_is_removed_only_by_its_token() {
             dot_name: ".sdm-1-7-0".to_owned(),
             token: token.to_owned(),
             deletion_dot_name: ".sdm-1-9-0".to_owned(),
-            mounting: Mounting::Local,
         };
         run(Order::DeleteDomain(order), OrderContext::silent())
     };
@@ -220,11 +216,10 @@ async fn losing_creation_is_removed_only_by_its_token() {
 async fn losing_creation_is_not_reported_deleted_while_unmounted() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let order = DeleteDomain {
-        domain: root(directory.path(), 1),
+        domain: crate::fixture::mounted(root(directory.path(), 1)),
         dot_name: ".sdm-1-7-0".to_owned(),
         token: "1-7-0".to_owned(),
         deletion_dot_name: ".sdm-1-9-0".to_owned(),
-        mounting: Mounting::Required,
     };
     let refused = refusal(run(Order::DeleteDomain(order), OrderContext::silent()).await);
     assert_eq!(refused.code, Reason::NotAMountPoint, "{refused}");

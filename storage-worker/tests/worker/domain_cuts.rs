@@ -22,7 +22,6 @@ use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::DomainState;
 use sdm_storage_worker::order::Done;
 use sdm_storage_worker::order::InspectDomain;
-use sdm_storage_worker::order::Mounting;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
@@ -57,7 +56,6 @@ fn attach(attempt: u64) -> Order {
         domain: domain(),
         token: format!("1-{attempt}-0"),
         description: "again".to_owned(),
-        mounting: Mounting::Local,
         foreign: false,
         holds_lease: false,
         from_pool: None,
@@ -86,7 +84,7 @@ struct Change {
 
 async fn stage(change: &Change) -> SimulatedStorage {
     let storage = SimulatedStorage::new();
-    storage.mount(&domain().path).expect("a mount");
+    storage.mount(domain().path()).expect("a mount");
     done(execute(&storage, Order::CreateDomain(create_domain(domain()))).await);
     if change.detached {
         done(execute(&storage, detach(7)).await);
@@ -96,7 +94,7 @@ async fn stage(change: &Change) -> SimulatedStorage {
 
 /// The names of the domain's metadata files.
 async fn names(storage: &SimulatedStorage) -> Vec<String> {
-    let driver = storage.open_root(&domain().path).await.expect("the path");
+    let driver = storage.open_root(domain().path()).await.expect("the path");
     let directory = EntryPath::parse(&format!("{}/dom_md", domain().domain)).expect("a path");
     driver.list(&directory).await.expect("a list").into_iter().map(|entry| entry.name).collect()
 }
@@ -166,7 +164,7 @@ async fn leave_claim(storage: &SimulatedStorage, of: &DomainRoot) {
         former_pools: Vec::new(),
         catalog_blake3: String::new(),
     };
-    let driver = storage.open_root(&of.path).await.expect("the path");
+    let driver = storage.open_root(of.path()).await.expect("the path");
     let path = EntryPath::parse(&format!("{}/dom_md/.sdm.next", of.domain)).expect("a path");
     let file = driver.open(&path, OpenHow::create(0o660)).await.expect("made");
     file.write_at(&serde_json::to_vec(&claim).expect("text"), 0).expect("written");

@@ -21,7 +21,6 @@ use sdm_storage_worker::execute::run_on;
 use sdm_storage_worker::order::AttachDomain;
 use sdm_storage_worker::order::DetachDomain;
 use sdm_storage_worker::order::DomainRoot;
-use sdm_storage_worker::order::Mounting;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
@@ -57,7 +56,6 @@ fn attach(attempt: u64) -> Order {
         domain: domain(),
         token: format!("1-{attempt}-0"),
         description: "again".to_owned(),
-        mounting: Mounting::Local,
         foreign: false,
         holds_lease: false,
         from_pool: None,
@@ -69,7 +67,7 @@ fn attach(attempt: u64) -> Order {
 /// A domain with leases, and with a disk from before it had them.
 async fn stage(is_detached: bool) -> SimulatedStorage {
     let storage = SimulatedStorage::new();
-    storage.mount(&domain().path).expect("a mount");
+    storage.mount(domain().path()).expect("a mount");
     done(execute(&storage, Order::CreateDomain(create_domain(domain()))).await);
     done(execute(&storage, create_disk(&domain(), 1, VolumeFormat::Raw, 4096)).await);
     let opened = FileDomain::open(&storage, &domain()).await.expect("it opens");
@@ -81,7 +79,7 @@ async fn stage(is_detached: bool) -> SimulatedStorage {
 }
 
 async fn names(storage: &SimulatedStorage) -> Vec<String> {
-    let driver = storage.open_root(&domain().path).await.expect("the path");
+    let driver = storage.open_root(domain().path()).await.expect("the path");
     let directory = EntryPath::parse(&format!("{}/images/{}", domain().domain, image())).expect("a path");
     driver.list(&directory).await.expect("a list").into_iter().map(|entry| entry.name).collect()
 }

@@ -32,7 +32,6 @@ use sdm_storage_worker::order::FormatDomain;
 use sdm_storage_worker::order::FoundKind;
 use sdm_storage_worker::order::InspectDomain;
 use sdm_storage_worker::order::InspectionPage;
-use sdm_storage_worker::order::Mounting;
 use sdm_storage_worker::order::NewPlacement;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::OrderContext;
@@ -56,7 +55,6 @@ fn derived(domain: &DomainRoot, index: u64) -> NewPlacement {
     let mut order = placement(domain, 1, VolumeFormat::Qcow2, Some(MIB));
     order.placement = token.placement(ClusterId::from_uuid(CLUSTER)).uuid();
     order.token = token.to_string();
-    order.dot_name = format!(".sdm-1-{index}-0");
     order.disk = Some(Uuid::from_u128(0xD15C));
     order.disk_description = "of the shop".to_owned();
     order
@@ -71,7 +69,7 @@ async fn domain_with_disk(path: &Path) -> (DomainRoot, NewPlacement) {
 }
 
 fn metadata(domain: &DomainRoot) -> DomainMetadata {
-    let path = domain.path.join(domain.domain.to_string()).join("dom_md/metadata");
+    let path = domain.path().join(domain.domain.to_string()).join("dom_md/metadata");
     DomainMetadata::decode(&std::fs::read_to_string(path).expect("metadata")).expect("its checksum is right")
 }
 
@@ -97,7 +95,6 @@ fn attach(domain: &DomainRoot, token: &str) -> Order {
         domain: domain.clone(),
         token: token.to_owned(),
         description: "again".to_owned(),
-        mounting: Mounting::Local,
         foreign: false,
         holds_lease: false,
         from_pool: None,
@@ -167,7 +164,7 @@ async fn a_domain_is_renamed_detached_and_attached_by_another_pool_with_its_disk
 async fn interrupted_detach_or_attach_is_finished_by_a_retry() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (domain, _) = domain_with_disk(directory.path()).await;
-    let text = domain.path.join(domain.domain.to_string()).join("dom_md/metadata");
+    let text = domain.path().join(domain.domain.to_string()).join("dom_md/metadata");
     let attached = std::fs::read(&text).expect("metadata");
     done(execute(detach(&domain)).await);
     let detached = std::fs::read(&text).expect("metadata");
@@ -184,7 +181,7 @@ async fn interrupted_detach_or_attach_is_finished_by_a_retry() {
 }
 
 fn mark(domain: &DomainRoot) -> String {
-    let path = domain.path.join(domain.domain.to_string()).join("dom_md/.sdm");
+    let path = domain.path().join(domain.domain.to_string()).join("dom_md/.sdm");
     std::fs::read_to_string(path).expect("its mark")
 }
 
@@ -240,7 +237,7 @@ async fn unowned_foreign_domain_is_attached_only_on_request() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (domain, _) = domain_with_disk(directory.path()).await;
     done(execute(detach(&domain)).await);
-    std::fs::remove_file(domain.path.join(domain.domain.to_string()).join("dom_md/.sdm")).expect("no mark");
+    std::fs::remove_file(domain.path().join(domain.domain.to_string()).join("dom_md/.sdm")).expect("no mark");
     assert_eq!(inspect(&domain).await.state, DomainState::Free);
     assert_eq!(refusal(execute(attach(&domain, "1-60-0")).await).code, Reason::ForeignDomain);
     let Order::AttachDomain(order) = attach(&domain, "1-60-0") else { unreachable!() };
@@ -275,14 +272,14 @@ async fn format_deletes_the_domain_but_nothing_published() {
         Done::Deleted(report) => assert!(report.files > 8, "{report:?}"),
         other => panic!("{other:?}"),
     }
-    assert!(!domain.path.join(domain.domain.to_string()).exists() && outside.exists());
+    assert!(!domain.path().join(domain.domain.to_string()).exists() && outside.exists());
     assert_eq!(std::fs::read_dir(&aside).expect("the proof that it was there").count(), 0);
     assert!(matches!(done(execute(format(false)).await), Done::Deleted(_)), "done already is done");
 }
 
 fn format(domain: &DomainRoot, unknown_names_too: bool, emptied: bool) -> Order {
-    let (domain, dot_name, mounting) = (domain.clone(), ".sdm-1-70-0".to_owned(), Mounting::Local);
-    Order::FormatDomain(FormatDomain { domain, dot_name, unknown_names_too, mounting, emptied })
+    let (domain, dot_name) = (domain.clone(), ".sdm-1-70-0".to_owned());
+    Order::FormatDomain(FormatDomain { domain, dot_name, unknown_names_too, emptied })
 }
 
 /// The storage may be unmounted or replaced, so an empty directory proves nothing.
@@ -299,7 +296,7 @@ async fn missing_domain_is_not_reported_deleted() {
         live_volumes: Vec::new(),
         released: None,
         domain: domain.clone(),
-        dot_name: disk.dot_name.clone(),
+        dot_name: disk.dot_name(),
         placement: Some(disk.placement),
         token: disk.token.clone(),
         deletion_dot_name: ".sdm-1-71-0".to_owned(),
@@ -314,10 +311,7 @@ async fn missing_domain_is_not_reported_deleted() {
     for order in [delete.clone(), format(&domain, false, false)] {
         assert_eq!(refusal(execute(order).await).code, Reason::DomainMissing);
     }
-    let mut required = format(&domain, false, false);
-    if let Order::FormatDomain(order) = &mut required {
-        order.mounting = Mounting::Required;
-    }
+    let required = format(&crate::fixture::mounted(domain.clone()), false, false);
     assert_eq!(refusal(execute(required).await).code, Reason::NotAMountPoint);
     std::fs::remove_dir_all(&own).expect("a mount point");
     std::fs::rename(&elsewhere, &own).expect("mounted again");

@@ -109,7 +109,7 @@ async fn invalid_disks_are_refused_before_anything_is_created() {
 async fn deletion_removes_both_names_and_is_idempotent() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = domain_with_disk(directory.path()).await;
-    std::fs::create_dir(images(&domain).join(".sdm-1-1-0")).expect("a second directory of the token");
+    std::fs::create_dir(images(&domain).join(".sdm-1-1-0-00000000")).expect("a second directory of the token");
     let order = delete_order(&domain, 1);
     match done(delete(&order).await) {
         Done::Deleted(report) => assert_eq!(report.files, 3),
@@ -127,7 +127,7 @@ async fn late_publish_races_with_deletion_in_either_order() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = domain_with_disk(directory.path()).await;
     // The worker hung before its rename; the deletion runs; then the worker wakes.
-    let (dot, published) = (images(&domain).join(".sdm-1-1-0"), placement_path(&domain, 1));
+    let (dot, published) = (images(&domain).join(".sdm-1-1-0-00000000"), placement_path(&domain, 1));
     std::fs::rename(&published, &dot).expect("as if not yet published");
     done(delete(&delete_order(&domain, 1)).await);
     assert!(std::fs::rename(&dot, &published).is_err(), "the late publish found its directory");

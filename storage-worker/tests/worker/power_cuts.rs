@@ -19,6 +19,7 @@ use sdm_storage_worker::driver::OpenHow;
 use sdm_storage_worker::execute::run_on;
 use sdm_storage_worker::order::BuildChain;
 use sdm_storage_worker::order::CancelFlag;
+use sdm_storage_worker::order::CatalogVolume;
 use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::LayerSource;
 use sdm_storage_worker::order::LocalPlacement;
@@ -27,7 +28,6 @@ use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::order::ResizeVolume;
 use sdm_storage_worker::order::SourceChain;
-use sdm_storage_worker::order::SourceVolume;
 use sdm_storage_worker::order::VolumeFormat;
 use sdm_storage_worker::order::VolumeRole;
 use sdm_storage_worker::volume::qcow2::Backing;
@@ -46,7 +46,7 @@ async fn execute(storage: &SimulatedStorage, order: Order) -> Outcome {
 async fn stage() -> (SimulatedStorage, DomainRoot) {
     let storage = SimulatedStorage::new();
     let domain = root(Path::new("/srv"), 1);
-    storage.mount(&domain.path).expect("a mount");
+    storage.mount(domain.path()).expect("a mount");
     done(execute(&storage, Order::CreateDomain(create_domain(domain.clone()))).await);
     placed(execute(&storage, build(&domain, 1, [LayerSource::Fresh, LayerSource::Fresh], None)).await);
     let opened = FileDomain::open(&storage, &domain).await.expect("it opens");
@@ -96,7 +96,7 @@ fn build(domain: &DomainRoot, to: u128, from: [LayerSource; 2], source: Option<u
 }
 
 fn source_chain(domain: &DomainRoot, from: u128) -> SourceChain {
-    let volume = |volume| SourceVolume { volume, format: VolumeFormat::Qcow2, recorded: Default::default() };
+    let volume = |volume| CatalogVolume { volume, format: VolumeFormat::Qcow2, ..Default::default() };
     SourceChain {
         foreign: Vec::new(),
         at: LocalPlacement {
@@ -189,10 +189,8 @@ fn resize(domain: &DomainRoot, bytes: u64) -> Order {
         domain: domain.clone(),
         placement: Uuid::from_u128(0xF000_0001),
         token: "1-1-0".to_owned(),
-        volume: LEAF,
-        format: VolumeFormat::Qcow2,
-        parent: Some(VOLUME),
-        preallocated: false,
+        disk: Uuid::nil(),
+        leaf: CatalogVolume { volume: LEAF, format: VolumeFormat::Qcow2, parent: Some(VOLUME), ..Default::default() },
         virtual_bytes: bytes,
         exclusive: true,
         attempt: "1-9-0".to_owned(),

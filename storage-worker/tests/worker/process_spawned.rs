@@ -6,7 +6,7 @@ use rustix::event::PollFlags;
 use rustix::process::Pid;
 use rustix::process::PidfdFlags;
 use rustix::process::Signal;
-use sdm_proto::location::LocationKind;
+use sdm_proto::location::Location;
 use sdm_proto::reason::Reason;
 use sdm_storage_worker::data_dir::ChildrenLock;
 use sdm_storage_worker::data_dir::DataDir;
@@ -59,8 +59,7 @@ fn the_io_process_itself() {
 fn probe(path: &Path) -> Order {
     let id = Uuid::from_u128(7);
     Order::ProbeDomain(DomainRoot {
-        kind: LocationKind::File,
-        path: path.to_owned(),
+        location: Location::File { path: path.display().to_string(), local: true },
         domain: id,
         pool: id,
         cluster: id,

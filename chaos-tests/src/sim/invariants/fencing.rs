@@ -60,7 +60,7 @@ impl OrderLabel {
         let base = Self { worker: worker.to_owned(), judged: true, ..Self::default() };
         let building = |kind, placement: &NewPlacement| Self {
             kind,
-            dots: vec![placement.dot_name.clone()],
+            dots: vec![placement.dot_name()],
             resumes: order.resume_point().map(|point| point.dot_name.clone()),
             publishes: Some(placement.placement.to_string()),
             attempt: placement.token.parse().ok(),
@@ -82,7 +82,7 @@ impl OrderLabel {
                 Self { kind: "project", projects: Some(order.placement.to_string()), ..base }
             }
             Order::ResizeVolume(order) => {
-                let in_place = Some((order.placement.to_string(), order.volume.to_string()));
+                let in_place = Some((order.placement.to_string(), order.leaf.volume.to_string()));
                 let attempt = order.attempt.parse().ok();
                 Self { kind: "resize", projects: Some(order.placement.to_string()), in_place, attempt, ..base }
             }

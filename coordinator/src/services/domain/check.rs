@@ -6,13 +6,13 @@ use super::checksums::new_digests;
 use super::checksums::volume_checks;
 use super::probe::probe;
 use crate::consensus::core::Core;
-use crate::gateway::placed_chain;
 use crate::request::call::Call;
 use crate::request::resolve;
 use crate::request::worker_call;
 use crate::request::worker_call::WorkerAddress;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::PlacementId;
+use sdm_proto::order::wire::layer;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -22,6 +22,7 @@ use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::check_domain_response::Message;
 use sdm_state::Command;
 use sdm_state::State;
+use sdm_state::assignments::placed_chain;
 use sdm_state::feature_level::LEVEL_8;
 use sdm_state::live::txn_of_disk;
 use sdm_state::tables::attachments::Access;
@@ -227,7 +228,7 @@ pub(crate) fn expected(state: &State, domain: &Domain, disk: DiskId) -> Option<w
     Some(wire::ExpectedPlacement {
         placement_id: placement.id.to_string(),
         made_by_token: placement.token.to_string(),
-        layers: placed_chain(disk.template, &volumes, &shared),
+        layers: placed_chain(volumes.iter(), disk.template, &shared).iter().map(layer).collect(),
         description: disk.stored_name().to_owned(),
     })
 }

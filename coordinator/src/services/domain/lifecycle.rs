@@ -16,6 +16,7 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PoolId;
 use sdm_proto::names::Name;
 use sdm_proto::names::check_domain_path;
+use sdm_proto::order::wire::read_findings;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -259,8 +260,8 @@ pub(super) async fn read_catalog(
                 let blake3 =
                     (!page.catalog.is_empty()).then(|| blake3::hash(page.catalog.as_bytes()).to_hex().to_string());
                 let mut catalog = parse_catalog(state, id, &page)?;
-                let changed =
-                    mark_changed_disks_illegal(&mut catalog.contents, &page.catalog_findings, state.meta.clock_ms);
+                let findings = read_findings(&page.catalog_findings);
+                let changed = mark_changed_disks_illegal(&mut catalog.contents, &findings, state.meta.clock_ms);
                 let rereads = state.adopts_changed_disks() && !changed.is_empty();
                 let effect = if rereads { "read again" } else { "illegal" };
                 let warnings =

@@ -1,7 +1,6 @@
 //! Turns SANLock on and off for a domain, and finds the worker that can take a domain lease outside a transaction.
 
 use crate::consensus::core::Core;
-use crate::gateway::wire_lease;
 use crate::request::mutation::Mutation;
 use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
@@ -10,6 +9,7 @@ use crate::request::worker_call;
 use crate::request::worker_call::WorkerAddress;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::order;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -17,7 +17,6 @@ use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::leases;
-use sdm_state::leases::NamedLease;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::leases::IO_TIMEOUT_DEFAULT_S;
 use sdm_state::tables::leases::Sanlock;
@@ -98,5 +97,5 @@ pub(crate) fn domain_lease(state: &State, domain: DomainId, worker: WorkerId) ->
             format!("worker {} is not in the lockspace of domain {}", state.worker_label(worker), lockspace.name);
         Refusal::new(Class::Precondition, Reason::LockspaceUnusable, message).hint("repeat the command")
     })?;
-    Ok(Some(wire_lease(&NamedLease { domain, path: lockspace.path.to_owned(), host, volume: None })))
+    Ok(Some(order::wire::lease(&lockspace.lease(host, order::Resource::Domain))))
 }

@@ -2,13 +2,13 @@
 //! own rules name and check them on a copy of the state.
 
 use crate::consensus::core::Core;
-use crate::gateway::unreadable_images;
 use crate::request::call::Call;
 use crate::request::worker_call;
 use crate::request::worker_call::WorkerAddress;
 use crate::services::domain::lifecycle;
 use sdm_proto::ovirt::ImagePage;
 use sdm_proto::ovirt::OvirtImage;
+use sdm_proto::ovirt::unreadable_images;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;

@@ -1,97 +1,70 @@
 //! Derives the order for the current stage of a transaction on a running VM.
 
-use super::Order;
-use super::Target;
+use super::OrderWithStream;
 use crate::leases;
 use crate::plan;
 use crate::plan::live_merge::Merge;
 use crate::state::State;
 use crate::tables::attachments::Access;
+use crate::tables::catalog::Format;
 use crate::tables::catalog::Volume;
 use crate::tables::runs::VmChange;
 use crate::tables::txn::Txn;
 use crate::tables::txn::description::LiveForm;
-use crate::tables::txn::live::FreezeOptions;
 use crate::tables::txn::live::Stage;
 use crate::tables::work::Attempt;
 use sdm_proto::ids::DiskId;
+use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
-use sdm_proto::ids::VolumeId;
-use sdm_proto::ovirt::Uuid;
-
-/// The fields are those of `LiveOrder` in live.proto.
-#[derive(Clone, Debug, PartialEq)]
-pub struct LiveOrder {
-    /// Never `Stage::Build`, which has an ordinary build order.
-    pub stage: Stage,
-    pub vm: Uuid,
-    pub vm_name: String,
-    pub disks: Vec<LiveDisk>,
-    pub run_ended: bool,
-    pub cancel: bool,
-    pub repeated: bool,
-    pub volume: Option<VolumeId>,
-    pub recorded: Vec<Volume>,
-    pub size: u64,
-    pub freeze: bool,
-    pub freeze_options: FreezeOptions,
-    pub force: bool,
-    pub device: String,
-    pub bus: String,
-}
-
-#[derive(Clone, Debug, PartialEq)]
-pub struct LiveDisk {
-    pub disk: DiskId,
-    /// Where the catalog has the disk.
-    pub old: LiveChain,
-    /// What the transaction has built.
-    pub new: Option<LiveChain>,
-    pub read_only: bool,
-    /// Whether QEMU holds the lease of the leaf, and the domain of a new leaf has leases too.
-    pub leased: bool,
-}
-
-#[derive(Clone, Debug, PartialEq)]
-pub struct LiveChain {
-    pub target: Target,
-    pub placement: PlacementId,
-    /// Root first.
-    pub volumes: Vec<Volume>,
-}
+use sdm_proto::order::CatalogVolume;
+use sdm_proto::order::LiveAction;
+use sdm_proto::order::LiveChain;
+use sdm_proto::order::LiveDisk;
+use sdm_proto::order::LiveOrder;
+use sdm_proto::order::Order;
+use sdm_proto::order::StableVolume;
 
 impl State {
-    pub(super) fn live_order(&self, txn: &Txn, attempt: &Attempt) -> Option<Order> {
+    pub(super) fn live_order(&self, txn: &Txn, attempt: &Attempt) -> Option<OrderWithStream> {
         let live = txn.live()?;
-        if live.stage == Stage::Build {
-            return self.build_order(attempt.worker, txn, attempt);
-        }
+        let action = match live.stage {
+            Stage::Build => return self.build_order(attempt.worker, txn, attempt),
+            Stage::Snapshot => LiveAction::Snapshot,
+            Stage::Grow => LiveAction::Grow,
+            Stage::Mirror => LiveAction::Mirror,
+            Stage::Pull => LiveAction::Pull,
+            Stage::Commit => LiveAction::Commit,
+            Stage::Switch => LiveAction::Switch,
+            Stage::Relink | Stage::Rollback => LiveAction::Relink,
+            Stage::Plug => LiveAction::Plug,
+            Stage::Unplug => LiveAction::Unplug,
+            Stage::Stop => LiveAction::Stop,
+        };
         let mut order = LiveOrder {
-            stage: live.stage,
+            action,
             vm: live.vm,
             vm_name: live.vm_name.clone(),
-            disks: live.disks.iter().map(|disk| self.live_disk(txn, *disk)).collect::<Option<_>>()?,
             run_ended: live.is_after_run(attempt),
             cancel: attempt.settles,
             repeated: self.work_of(Self::work_owner(txn))?.is_repeated(),
-            volume: None,
-            recorded: Vec::new(),
-            size: 0,
-            freeze: false,
-            freeze_options: FreezeOptions::default(),
-            force: false,
-            device: String::new(),
-            bus: String::new(),
+            attempt: attempt.token.to_string(),
+            ..LiveOrder::default()
         };
         match txn.spec.describe().live? {
-            LiveForm::Snapshot { freeze, options, .. } => (order.freeze, order.freeze_options) = (freeze, options),
+            LiveForm::Snapshot { freeze, options, .. } => {
+                (order.freeze, order.require_freeze, order.freeze_timeout_ms) =
+                    (freeze, options.required, options.timeout_ms)
+            }
             LiveForm::Growth { size, .. } => order.size = size,
             LiveForm::Merge { volume, .. } => {
-                order.volume = Some(volume);
+                order.volume = Some(volume.uuid());
+                let is_foreign_in = |disk: &DiskId| self.chain(*disk).any(|row| row.id == volume && row.disk != *disk);
+                order.foreign_volume = live.disks.iter().any(is_foreign_in);
                 // An earlier attempt's job may have changed all but the source.
                 let written = live.before_job.iter().filter(|_| !order.repeated);
                 let source = Merge::of(self, txn).map(|merge| merge.source_and_target().0);
-                order.recorded = written.chain(source).filter(|row| row.has_checksum()).cloned().collect();
+                let known = written.chain(source).filter(|row| row.has_checksum()).map(CatalogVolume::from);
+                order.recorded = known.map(|known| (known.volume, known.recorded)).collect();
             }
             LiveForm::Vm(VmChange::Stop { force, .. }) => order.force = *force,
             LiveForm::Vm(VmChange::Plug { device, bus, .. }) => {
@@ -99,22 +72,46 @@ impl State {
             }
             LiveForm::Move { .. } | LiveForm::Vm(VmChange::Unplug { .. }) => {}
         }
-        Some(Order::Live(Box::new(order)))
+        order.disks = live.disks.iter().map(|disk| self.live_disk(txn, &order, *disk)).collect::<Option<_>>()?;
+        Some((Order::Live(order), None))
     }
 
-    fn live_disk(&self, txn: &Txn, id: DiskId) -> Option<LiveDisk> {
+    fn live_disk(&self, txn: &Txn, order: &LiveOrder, id: DiskId) -> Option<LiveDisk> {
         let disk = self.disks.get(&id)?;
-        let target = self.target(self.domain_of(disk)?.id)?;
-        let old = LiveChain { target, placement: disk.placement, volumes: self.whole_chain(disk)? };
+        let rows = self.whole_chain(disk)?;
+        let old = self.live_chain(self.domain_of(disk)?.id, id, disk.placement, rows.iter())?;
         let new = txn.built.iter().find(|built| built.marker.disk == Some(id)).and_then(|built| {
             let layers = plan::live::blueprint(self, txn, &built.marker)?.layers;
-            let volumes = layers.into_iter().map(|layer| layer.volume).collect();
-            Some(LiveChain { target: self.target(built.domain)?, placement: built.placement, volumes })
+            self.live_chain(built.domain, id, built.placement, layers.iter().map(|layer| &layer.volume))
         });
-        let run = self.runs.get(&txn.live()?.vm);
-        let read_only = run.is_some_and(|run| run.disks.get(&id) == Some(&Access::Read));
-        let has_leases = leases::enabled(self, new.as_ref().unwrap_or(&old).target.domain).is_some();
-        let leased = has_leases && run.is_some_and(|run| run.is_leased(id));
-        Some(LiveDisk { disk: id, old, new, read_only, leased })
+        // QEMU writes into the leaf, except in a commit.
+        let committed = order.volume.filter(|_| order.action != LiveAction::Pull);
+        let written = rows.iter().find(|row| Some(row.id.uuid()) == committed).or(rows.last());
+        let run = self.runs.get(&order.vm);
+        let leaf_domain = DomainId::from_uuid(new.as_ref().unwrap_or(&old).domain.domain);
+        Some(LiveDisk {
+            disk: id.uuid(),
+            old,
+            new,
+            read_only: run.is_some_and(|run| run.disks.get(&id) == Some(&Access::Read)),
+            preallocated: written.is_some_and(|row| row.preallocated),
+            leased: leases::enabled(self, leaf_domain).is_some() && run.is_some_and(|run| run.is_leased(id)),
+        })
+    }
+
+    fn live_chain<'a>(
+        &self,
+        domain: DomainId,
+        disk: DiskId,
+        placement: PlacementId,
+        rows: impl Iterator<Item = &'a Volume>,
+    ) -> Option<LiveChain> {
+        let layer = |row: &Volume| StableVolume {
+            domain: domain.uuid(),
+            disk: disk.uuid(),
+            volume: row.id.uuid(),
+            qcow2: row.format == Format::Qcow2,
+        };
+        Some(LiveChain { domain: self.root(domain)?, placement: placement.uuid(), layers: rows.map(layer).collect() })
     }
 }

@@ -1,55 +1,39 @@
 //! Derives a worker's assignments from the state. Any member can do this, so a lost message never loses work. A worker
 //! always receives its full set, and stops any attempt that is not in it.
 //!
-//! - `orders`: the kinds of order.
-//! - `transactions`, `live`: the orders of transactions, on detached disks and on running VMs.
+//! - `volumes`: catalog rows as orders name them.
+//! - `transactions`, `domains`, `builds`, `live`: the orders of transactions: which one is due, and those that hand over
+//!   a domain, build or send a placement, and change a running VM.
 //! - `upkeep`: metadata rewrites and deletions.
 
+mod builds;
+mod domains;
 mod live;
-mod orders;
 mod transactions;
 mod upkeep;
+mod volumes;
 
-pub use crate::plan::blueprint::Layer;
-pub use crate::plan::blueprint::LayerSource;
-pub use live::LiveChain;
-pub use live::LiveDisk;
-pub use live::LiveOrder;
-pub use orders::BuildSource;
-pub use orders::CopySource;
-pub use orders::NewPlacement;
-pub use orders::Order;
-pub use orders::Target;
+pub use volumes::placed_chain;
 
-use crate::job_control::Pace;
+use crate::feature_level::LEVEL_8;
 use crate::job_control::Paces;
 use crate::job_control::job_of;
 use crate::leases;
-use crate::leases::NamedLease;
 use crate::state::State;
 use crate::tables::work::Owner;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::WorkerId;
-use sdm_proto::token::Token;
+use sdm_proto::location::Location;
+use sdm_proto::order::Assignment;
+use sdm_proto::order::DomainRoot;
+use sdm_proto::order::Order;
+use sdm_proto::order::PoolIdentity;
+use sdm_proto::order::Stream;
+use sdm_proto::principal::Principal;
 
-/// One attempt that a worker must run.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Assignment {
-    pub token: Token,
-    pub txn: TxnId,
-    /// The attempt number, starting at 1.
-    pub attempt: u32,
-    /// The worker must stop the attempt and report that.
-    pub stop: bool,
-    /// Where an earlier attempt stopped; empty if this attempt starts from the beginning.
-    pub resume_point: Vec<u8>,
-    /// It can change while the attempt runs.
-    pub pace: Pace,
-    /// The storage lease to hold while writing.
-    pub lease: Option<NamedLease>,
-    pub order: Order,
-}
+/// An order, and the peer that it exchanges volume data with.
+type OrderWithStream = (Order, Option<Stream>);
 
 impl State {
     /// Up to `most` assignments of the worker, in token order.
@@ -62,37 +46,59 @@ impl State {
 
     /// The domains whose path the worker owns, which it must probe.
     #[must_use]
-    pub fn domains_to_probe(&self, worker: WorkerId) -> Vec<Target> {
+    pub fn domains_to_probe(&self, worker: WorkerId) -> Vec<DomainRoot> {
         let Some(worker) = self.workers.get(&worker) else { return Vec::new() };
-        self.domains.values().filter(|domain| worker.owns(&domain.location)).filter_map(|d| self.target(d.id)).collect()
+        self.domains.values().filter(|domain| worker.owns(&domain.location)).filter_map(|d| self.root(d.id)).collect()
     }
 
-    pub(crate) fn target(&self, id: DomainId) -> Option<Target> {
-        let domain = self.domains.get(&id)?;
-        Some(Target { domain: id, location: domain.location.clone() })
+    /// Whether workers write oVirt's checksum of a domain's metadata, which one of the first release takes for corrupt.
+    #[must_use]
+    pub fn uses_ovirt_checksum(&self) -> bool {
+        // Below that level, the state does not know which workers are old.
+        self.meta.feature_level >= LEVEL_8 && self.workers.values().all(|row| !row.ignores_limits)
+    }
+
+    fn root(&self, id: DomainId) -> Option<DomainRoot> {
+        Some(self.root_at(id, self.domains.get(&id)?.location.clone()))
+    }
+
+    /// The root of a domain that need not be in the catalog.
+    fn root_at(&self, id: DomainId, location: Location) -> DomainRoot {
+        let identity = PoolIdentity { pool: self.meta.pool_id, cluster: self.cluster_id(), epoch: self.meta.epoch };
+        identity.root(id.uuid(), location)
     }
 
     fn assignment(&self, worker: WorkerId, owner: Owner, paces: &Paces<'_>) -> Option<Assignment> {
-        let attempt = self.work_of(owner)?.sent_attempt()?;
-        let (txn, order) = match owner {
+        let work = self.work_of(owner)?;
+        let attempt = work.sent_attempt()?;
+        let (txn, (mut order, stream)) = match owner {
             Owner::Step(txn) => (txn, self.txn_order(worker, txn, attempt)?),
             Owner::Job(job) => {
                 let txn = self.jobs.get(&job)?.txn;
                 (txn, self.txn_order(worker, txn, attempt)?)
             }
-            Owner::Deletion(garbage) => (self.garbage.get(&garbage)?.txn, self.deletion_order(garbage)?),
-            Owner::Describe(domain) => (TxnId::default(), self.describe_order(domain)?),
-            Owner::Projection(placement) => self.project_order(placement)?,
+            Owner::Deletion(garbage) => (self.garbage.get(&garbage)?.txn, (self.deletion_order(garbage)?, None)),
+            Owner::Describe(domain) => (TxnId::default(), (self.describe_order(domain, attempt)?, None)),
+            Owner::Projection(id) => self.project_order(id, attempt).map(|(txn, order)| (txn, (order, None)))?,
         };
-        let stop = self.is_to_stop(owner);
-        let earlier = self.work_of(owner)?.checkpoint.as_ref().filter(|checkpoint| checkpoint.token != attempt.token);
-        let resume_point = earlier.filter(|_| worker == attempt.worker).map(|from| from.resume_point.clone());
-        let resume_point = resume_point.unwrap_or_default();
-        let pace = job_of(self, owner).map(|txn| paces.of(txn)).unwrap_or_default();
-        let lease = match attempt.lease {
-            Some(lease) => Some(leases::named(self, owner, lease)?),
-            None => None,
-        };
-        Some(Assignment { token: attempt.token, txn, attempt: attempt.number, stop, pace, resume_point, lease, order })
+        order.set_digest_only(self.meta.feature_level >= LEVEL_8);
+        let earlier = work.checkpoint.as_ref().filter(|from| from.token != attempt.token && worker == attempt.worker);
+        let initiator = self.txns.get(&txn).and_then(|txn| Principal::of_actor(&txn.initiator));
+        Some(Assignment {
+            token: attempt.token,
+            stop: self.is_to_stop(owner),
+            pace: job_of(self, owner).map(|txn| paces.of(txn).into()).unwrap_or_default(),
+            txn,
+            attempt: attempt.number,
+            order,
+            stream,
+            lease: match attempt.lease {
+                Some(lease) => Some(leases::named(self, owner, lease)?),
+                None => None,
+            },
+            owner: initiator.map(|owner| owner.to_string()).unwrap_or_default(),
+            resume_point: earlier.map(|from| from.resume_point.clone()).unwrap_or_default(),
+            keeps_checkpoints: self.meta.feature_level >= LEVEL_8,
+        })
     }
 }

@@ -1,19 +1,25 @@
 //! Derives the orders that no transaction waits for: metadata rewrites and deletions.
 
-use super::Order;
-use super::Target;
+use super::volumes::placed_chain;
+use super::volumes::uuids;
 use crate::index::garbage_volumes::is_live;
 use crate::index::garbage_volumes::released_volumes;
 use crate::state::State;
 use crate::tables::catalog::Volume;
-use crate::tables::garbage::Place;
+use crate::tables::work::Attempt;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::order::DeleteDomain;
+use sdm_proto::order::DeletePlacement;
+use sdm_proto::order::FormatDomain;
+use sdm_proto::order::Order;
+use sdm_proto::order::ProjectPlacement;
+use sdm_proto::order::RenameDomain;
 use sdm_proto::token::Token;
 
 impl State {
-    pub(super) fn project_order(&self, id: PlacementId) -> Option<(TxnId, Order)> {
+    pub(super) fn project_order(&self, id: PlacementId, attempt: &Attempt) -> Option<(TxnId, Order)> {
         let (placement, disk, volumes) = match self.placements.get(&id) {
             Some(placement) => {
                 (placement, self.disks.get(&placement.disk)?, self.chain(placement.disk).cloned().collect())
@@ -26,43 +32,54 @@ impl State {
                 (&trash.placement, &trash.disk, volumes)
             }
         };
-        let order = Order::Project {
-            target: self.target(placement.domain)?,
-            placement: id,
-            made_by: placement.token,
-            disk: disk.id,
-            description: disk.stored_name().to_owned(),
+        let shared = self.shared_in(placement.domain, disk.id, volumes.iter().map(|row| row.id));
+        let order = ProjectPlacement {
+            domain: self.root(placement.domain)?,
+            placement: id.uuid(),
+            token: placement.token.to_string(),
+            disk: disk.id.uuid(),
+            disk_name: disk.stored_name().to_owned(),
             disk_description: disk.description.clone(),
-            template: disk.template,
-            shared: self.shared_in(placement.domain, disk.id, volumes.iter().map(|row| row.id)),
-            volumes,
+            volumes: placed_chain(volumes.iter(), disk.template, &shared),
+            attempt: attempt.token.to_string(),
         };
-        Some((placement.txn, order))
+        Some((placement.txn, Order::ProjectPlacement(order)))
     }
 
-    pub(super) fn describe_order(&self, domain: DomainId) -> Option<Order> {
-        let name = self.domains.get(&domain)?.name.to_string();
-        Some(Order::RenameDomain { target: self.target(domain)?, name })
+    pub(super) fn describe_order(&self, domain: DomainId, attempt: &Attempt) -> Option<Order> {
+        Some(Order::RenameDomain(RenameDomain {
+            domain: self.root(domain)?,
+            description: self.domains.get(&domain)?.name.to_string(),
+            attempt: attempt.token.to_string(),
+            ovirt_checksum: self.uses_ovirt_checksum(),
+        }))
     }
 
     pub(super) fn deletion_order(&self, id: Token) -> Option<Order> {
         let garbage = self.garbage.get(&id)?;
+        let place = &garbage.place;
+        let domain = self.root_at(place.domain, place.location.clone());
+        // The names derive from the cluster that created what is deleted.
         let cluster = garbage.cluster.unwrap_or_else(|| self.cluster_id());
-        let Place { domain, location, whole_domain } = garbage.place.clone();
         if garbage.is_deleted_domain() {
-            let target = Target { domain, location };
-            return Some(Order::FormatDomain { target, garbage: id, cluster, emptied: garbage.emptied });
+            let (dot_name, emptied) = (id.dot_name(cluster), garbage.emptied);
+            return Some(Order::FormatDomain(FormatDomain { domain, dot_name, unknown_names_too: false, emptied }));
         }
-        Some(Order::Delete {
-            volumes: garbage.volumes.clone(),
-            live_volumes: garbage.volumes.iter().copied().filter(|id| is_live(self, domain, *id)).collect(),
-            released: released_volumes(self, garbage),
-            target: Target { domain, location },
-            garbage: id,
-            cluster,
-            placement: garbage.placement,
-            made_by: garbage.made_by,
-            whole_domain,
-        })
+        let (dot_name, deletion_dot_name) = (garbage.made_by.dot_name(cluster), id.dot_name(cluster));
+        let token = garbage.made_by.to_string();
+        if place.whole_domain {
+            return Some(Order::DeleteDomain(DeleteDomain { domain, dot_name, token, deletion_dot_name }));
+        }
+        let live = garbage.volumes.iter().filter(|volume| is_live(self, place.domain, **volume));
+        Some(Order::DeletePlacement(DeletePlacement {
+            domain,
+            dot_name,
+            placement: garbage.placement.map(PlacementId::uuid),
+            token,
+            deletion_dot_name,
+            volumes: uuids(&garbage.volumes),
+            live_volumes: live.map(|volume| volume.uuid()).collect(),
+            released: released_volumes(self, garbage).as_deref().map(uuids),
+        }))
     }
 }

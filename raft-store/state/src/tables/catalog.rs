@@ -244,24 +244,7 @@ impl Disk {
     }
 }
 
-/// Format of a volume's file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Format {
-    /// The guest's bytes.
-    Raw,
-    /// QEMU's copy-on-write format.
-    Qcow2,
-}
-
-impl Format {
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Raw => "raw",
-            Self::Qcow2 => "qcow2",
-        }
-    }
-}
+pub use sdm_proto::order::VolumeFormat as Format;
 
 /// One layer of a disk.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

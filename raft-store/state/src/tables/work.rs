@@ -3,18 +3,16 @@
 
 use crate::tables::leases::Lease;
 use crate::tables::txn::domain_spec::DomainContents;
-use crate::tables::txn::live::LiveResult;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
-use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
-use sdm_proto::ovirt::ImagePage;
-use sdm_proto::refusal::Refusal;
 use sdm_proto::text::Text;
 use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
+
+pub use sdm_proto::report::VolumeResult;
 
 /// Length limit of `failed_at`: enough for both ends of a pull in every attempt of one transaction.
 const FAILED_AT_KEPT: usize = 12;
@@ -196,71 +194,16 @@ impl Attempt {
     }
 }
 
-/// What happened to an attempt.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Report {
-    /// Reports how many bytes are durable.
-    Checkpoint {
-        durable_bytes: u64,
-        /// See [`Checkpoint`]. Empty if the attempt cannot be resumed from here.
-        #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        resume_point: Vec<u8>,
-        /// The space that the attempt has taken on its target, if the worker reports it.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        allocated_bytes: Option<u64>,
-    },
-    /// The client of the data stream connected or disconnected.
-    Peer {
-        /// The new connection state.
-        connected: bool,
-    },
-    /// All is done, durable and published.
-    Done {
-        /// The resulting volumes; empty for a deletion or a domain.
-        volumes: Vec<VolumeResult>,
-        /// Bytes moved or freed.
-        bytes: u64,
-    },
-    /// A piece of a domain's catalog was read.
-    Catalog {
-        /// The detach that the piece names.
-        detached_at: u64,
-        /// The number recorded in the piece.
-        piece: u32,
-        /// The piece's rows.
-        contents: Box<DomainContents>,
-    },
-    /// A page of oVirt's image directories was read and marked.
-    Images(Box<ImagePage>),
-    /// A stage on a running VM has ended.
-    Live(Box<LiveResult>),
-    /// It cannot be done, and repeating it would not help.
-    Refused(Refusal),
-    /// It failed; another attempt may succeed.
-    Failed {
-        /// Stable code.
-        reason: String,
-        message: String,
-        /// A suggested fix.
-        hint: String,
-    },
-    /// Its process was reaped before it was done.
-    Stopped,
-}
+/// A report as the log stores it.
+pub type Report = sdm_proto::report::Report<CatalogPiece>;
 
-/// A volume as an attempt left it.
+/// A piece of a domain's catalog, which the member has parsed.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct VolumeResult {
-    pub volume: VolumeId,
-    /// What a guest sees, in bytes.
-    pub virtual_size: u64,
-    /// Length of the file.
-    pub file_size: u64,
-    /// Bytes allocated.
-    pub allocated_bytes: u64,
-    /// BLAKE3 of the file, if all of it was read.
-    pub blake3: Option<[u8; 32]>,
-    /// The block digest of the same bytes, from feature level 8 on.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub digest: Option<[u8; 32]>,
+pub struct CatalogPiece {
+    /// The detach that the piece names.
+    pub detached_at: u64,
+    /// The number recorded in the piece.
+    pub piece: u32,
+    /// The piece's rows.
+    pub contents: Box<DomainContents>,
 }

@@ -2,17 +2,20 @@
 //! and metadata that is not yet written to storage.
 
 use crate::world;
+use crate::world::done_with;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::order::BuildChain;
+use sdm_proto::order::Order;
+use sdm_proto::order::ProjectPlacement;
+use sdm_proto::order::Stream;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 use sdm_state::Command;
 use sdm_state::Reply;
-use sdm_state::assignments::CopySource;
-use sdm_state::assignments::Order;
 use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
 use sdm_state::command::SessionRef;
@@ -27,7 +30,6 @@ use sdm_state::tables::work::Report;
 use sdm_state::tables::work::VolumeResult;
 use sdm_state::tables::workers::WorkerIdentity;
 use world::World;
-use world::done;
 use world::identity;
 use world::name;
 
@@ -103,7 +105,7 @@ fn clone_stages_commit_atomically_despite_worker_loss() {
     let s1 = world.open_worker("w1", "p2");
     world.reach(s1, domain, 1 << 39);
     for late in [&first, &second] {
-        let reply = world.report(s1, late.token, done(&late.order).unwrap());
+        let reply = world.report(s1, late.token, done_with(&late.order, &late.stream).unwrap());
         assert!(matches!(reply, Reply::Refused(refusal) if refusal.reason == "ATTEMPT_CLOSED"));
     }
     world.pass(5_000);
@@ -166,10 +168,10 @@ fn resize_keeps_locks_until_lost_worker_is_fenced() {
     let s1 = reboot(&mut world, "w1", "boot 2");
     // The disk's size is measured first.
     let look = world.assignments("w2").remove(0);
-    world.report(s2, look.token, done(&look.order).unwrap());
+    world.report(s2, look.token, done_with(&look.order, &look.stream).unwrap());
     assert_eq!(world.refusal_of(first).reason, "ABORTED");
     assert!(matches!(
-        world.report(s1, hung.token, done(&hung.order).unwrap()),
+        world.report(s1, hung.token, done_with(&hung.order, &hung.stream).unwrap()),
         Reply::Refused(refusal) if refusal.reason == "ATTEMPT_CLOSED"
     ));
     assert!(matches!(world.phase(second), Phase::Running));
@@ -212,11 +214,13 @@ fn projection_is_rewritten_until_latest_version_is_confirmed() {
     let earlier = world.assignments("w1").remove(0);
     world.begin(Spec::DescribeDisk { disk, description: "words".into() });
     // The report covers the original order; the metadata changed later.
-    world.report(s1, earlier.token, done(&earlier.order).unwrap());
+    world.report(s1, earlier.token, done_with(&earlier.order, &earlier.stream).unwrap());
     let again = world.assignments("w1").remove(0);
     assert!(again.token > earlier.token);
-    let Order::Project { description, disk_description, .. } = &again.order else { panic!("{again:?}") };
-    assert_eq!((description.as_str(), disk_description.as_str()), ("b", "words"));
+    let Order::ProjectPlacement(ProjectPlacement { disk_name, disk_description, .. }) = &again.order else {
+        panic!("{again:?}")
+    };
+    assert_eq!((disk_name.as_str(), disk_description.as_str()), ("b", "words"));
     let failed = Report::Failed { reason: "EIO".into(), message: "no".into(), hint: String::new() };
     for _ in 0..20 {
         let [assignment] = &world.assignments("w1")[..] else { panic!("one") };
@@ -248,10 +252,14 @@ fn collapsing_a_chain_needs_one_worker_but_plain_copy_is_pulled() {
     assert!(!refusal.hint.is_empty());
     let copied = world.begin(copy_of(disk, to, None));
     let (serve, pull) = (world.assignments("w1"), world.assignments("w2"));
-    let Order::ServeSource { volumes, ticket: served, .. } = &serve[0].order else { panic!("{serve:?}") };
-    let Order::Build { source: Some(source), layers, .. } = &pull[0].order else { panic!("{pull:?}") };
-    let CopySource::Pull { ticket, .. } = &source.source else { panic!("{source:?}") };
-    assert_eq!((served, volumes), (ticket, &source.volumes));
+    let (Order::SendPlacement(sent), Some(Stream::Serve { ticket })) = (&serve[0].order, &serve[0].stream) else {
+        panic!("{serve:?}")
+    };
+    let (Order::BuildChain(BuildChain { layers, .. }), Some(Stream::Pull(source))) = (&pull[0].order, &pull[0].stream)
+    else {
+        panic!("{pull:?}")
+    };
+    assert_eq!((ticket, &sent.volumes), (&source.ticket, &source.volumes));
     assert_eq!(layers.len(), 1);
     world.work("w2", s2);
     assert!(matches!(world.phase(copied), Phase::Committed(_)));
@@ -322,8 +330,10 @@ fn trashed_disk_is_illegal_on_storage_until_restored() {
     world.pass(1_000);
     let legal = |world: &World| {
         let [assignment] = &world.assignments("w1")[..] else { panic!("one") };
-        let Order::Project { volumes, .. } = &assignment.order else { panic!("{assignment:?}") };
-        volumes.iter().all(|volume| volume.legal)
+        let Order::ProjectPlacement(ProjectPlacement { volumes, .. }) = &assignment.order else {
+            panic!("{assignment:?}")
+        };
+        volumes.iter().all(|volume| !volume.illegal)
     };
     assert!(!legal(&world));
     world.work("w1", s1);
@@ -353,7 +363,11 @@ fn chain_exports_as_one_image_and_single_volume_unchanged() {
             .assignments("w1")
             .into_iter()
             .find_map(|at| match at.order {
-                Order::Send { volume, chain, .. } => Some((at.token, volume.id, chain.len())),
+                Order::SendPlacement(order) => Some((
+                    at.token,
+                    sdm_proto::ids::VolumeId::from_uuid(order.volumes[0].volume),
+                    order.flattened.len(),
+                )),
                 _ => None,
             })
             .expect("it is sent");

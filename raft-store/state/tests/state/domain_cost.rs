@@ -6,15 +6,19 @@
 
 use crate::cpu_time::cpu_time;
 use crate::world;
+use crate::world::catalog_in;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PoolId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::order::DetachDomain;
+use sdm_proto::order::Order;
+use sdm_proto::order::ReadCatalog;
+use sdm_proto::order::WriteCatalog;
 use sdm_proto::token::Token;
 use sdm_state::Command;
 use sdm_state::Entry;
 use sdm_state::Reply;
-use sdm_state::assignments::Order;
 use sdm_state::command::Begin;
 use sdm_state::command::Found;
 use sdm_state::command::OpenSession;
@@ -31,6 +35,7 @@ use sdm_state::tables::txn::domain_spec::DomainChange;
 use sdm_state::tables::txn::domain_spec::MorePieces;
 use sdm_state::tables::txn::gc_spec::GarbageOrder;
 use sdm_state::tables::txn::gc_spec::Orphan;
+use sdm_state::tables::work::CatalogPiece;
 use sdm_state::tables::work::Report;
 use sdm_state::tables::workers::DomainProbe;
 use sdm_state::tables::workers::DomainReport;
@@ -180,8 +185,8 @@ fn detach_and_attach(filled: &mut Filled) {
     let mut written: Vec<DomainCatalog> = Vec::new();
     filled.finish(id, |order| {
         match order {
-            Order::WriteCatalog { catalog, .. } => written.push((**catalog).clone()),
-            Order::DetachDomain { catalog, .. } => written.insert(0, (**catalog).clone()),
+            Order::WriteCatalog(WriteCatalog { catalog, .. }) => written.push(catalog_in(catalog)),
+            Order::DetachDomain(DetachDomain { catalog, .. }) => written.insert(0, catalog_in(catalog)),
             other => panic!("{other:?}"),
         }
         done(order).expect("a report")
@@ -202,10 +207,10 @@ fn detach_and_attach(filled: &mut Filled) {
     };
     let id = filled.change(DomainChange::Attach(Box::new(attach)));
     filled.finish(id, |order| match order {
-        Order::ReadCatalog { piece, .. } => {
+        Order::ReadCatalog(ReadCatalog { piece, .. }) => {
             let catalog = &written[*piece as usize];
             let contents = Box::new(catalog.contents.clone());
-            Report::Catalog { detached_at: catalog.detached_at, piece: *piece, contents }
+            Report::Catalog(CatalogPiece { detached_at: catalog.detached_at, piece: *piece, contents })
         }
         other => done(other).expect("a report"),
     });

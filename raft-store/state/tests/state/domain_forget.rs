@@ -6,11 +6,12 @@ use crate::crafted::with_rows;
 use crate::world;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::order::FormatDomain;
+use sdm_proto::order::Order;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
 use sdm_state::Reply;
-use sdm_state::assignments::Order;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::attachments::AttachmentChange;
 use sdm_state::tables::catalog::Format;
@@ -220,7 +221,7 @@ fn domain_directory_is_deleted_in_two_attempts_with_mark_last() {
     let hash = world.state.garbage.values().next().map(|row| row.content_hash(true));
     world.apply(Command::Collect { garbage: vec![id] });
     let emptied = |world: &World| match &world.assignments("w1")[..] {
-        [only] => matches!(&only.order, Order::FormatDomain { emptied: true, .. }),
+        [only] => matches!(&only.order, Order::FormatDomain(FormatDomain { emptied: true, .. })),
         other => panic!("{other:?}"),
     };
     assert!(!emptied(&world));

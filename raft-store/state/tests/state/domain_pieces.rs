@@ -2,17 +2,22 @@
 //! visible atomically. Also covers hand-written catalogs.
 
 use crate::world;
+use crate::world::catalog_in;
+use crate::world::done_with;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::limits::COMMAND_BYTES_MAX;
+use sdm_proto::order::DetachDomain;
+use sdm_proto::order::Order;
+use sdm_proto::order::ReadCatalog;
+use sdm_proto::order::WriteCatalog;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 use sdm_state::Command;
-use sdm_state::assignments::Order;
 use sdm_state::command::SessionRef;
 use sdm_state::encoding::envelope::encode_entry;
 use sdm_state::tables::catalog::Format;
@@ -25,9 +30,9 @@ use sdm_state::tables::txn::domain_spec::DomainChange;
 use sdm_state::tables::txn::domain_spec::DomainContents;
 use sdm_state::tables::txn::domain_spec::MorePieces;
 use sdm_state::tables::txn::gc_spec::GarbageOrder;
+use sdm_state::tables::work::CatalogPiece;
 use sdm_state::tables::work::Report;
 use world::World;
-use world::done;
 use world::name;
 
 const DISKS: usize = 7;
@@ -60,17 +65,17 @@ fn detach(world: &mut World, session: SessionRef, id: TxnId) -> Vec<DomainCatalo
             continue;
         };
         match &assignment.order {
-            Order::WriteCatalog { catalog, .. } => {
-                assert_eq!(catalog.piece as usize, written.len() + 1);
-                written.push((**catalog).clone());
+            Order::WriteCatalog(WriteCatalog { catalog, .. }) => {
+                assert_eq!(catalog_in(catalog).piece as usize, written.len() + 1);
+                written.push(catalog_in(catalog));
             }
-            Order::DetachDomain { catalog, .. } => {
-                assert_eq!(catalog.pieces as usize, written.len(), "the head comes last");
-                written.insert(0, (**catalog).clone());
+            Order::DetachDomain(DetachDomain { catalog, .. }) => {
+                assert_eq!(catalog_in(catalog).pieces as usize, written.len(), "the head comes last");
+                written.insert(0, catalog_in(catalog));
             }
             other => panic!("{other:?}"),
         }
-        world.report(session, assignment.token, done(&assignment.order).expect("a report"));
+        world.report(session, assignment.token, done_with(&assignment.order, &assignment.stream).expect("a report"));
     }
     assert!(matches!(world.phase(id), Phase::Committed(_)), "{:?}", world.phase(id));
     written
@@ -97,7 +102,7 @@ fn attach(head: &DomainCatalog, prefix: &str) -> Spec {
 
 fn piece(catalog: &DomainCatalog) -> Report {
     let contents = Box::new(catalog.contents.clone());
-    Report::Catalog { detached_at: catalog.detached_at, piece: catalog.piece, contents }
+    Report::Catalog(CatalogPiece { detached_at: catalog.detached_at, piece: catalog.piece, contents })
 }
 
 fn visible(world: &World) -> usize {
@@ -121,7 +126,7 @@ fn large_domain_is_detached_and_attached_atomically_in_pieces() {
     while world.phase(id) == &Phase::Running {
         assert_eq!(visible(&world), 0, "nothing half-made is seen");
         let assignment = world.assignments("w1").remove(0);
-        let Order::ReadCatalog { piece: number, .. } = assignment.order else { panic!("{assignment:?}") };
+        let Order::ReadCatalog(ReadCatalog { piece: number, .. }) = assignment.order else { panic!("{assignment:?}") };
         read.push(number);
         world.report(session, assignment.token, piece(&written[number as usize]));
     }
@@ -138,21 +143,25 @@ fn worker_death_between_pieces_loses_nothing() {
     let (mut world, session, domain) = domain_with_disks(two_disks_a_piece());
     let id = begin_detach(&mut world, domain);
     let first = world.assignments("w1").remove(0);
-    world.report(session, first.token, done(&first.order).expect("a report"));
+    world.report(session, first.token, done_with(&first.order, &first.stream).expect("a report"));
     world.apply(Command::ExpireSessions { sessions: vec![session] });
     assert_eq!(world.state.txns.get(&id).expect("the transaction").phase_name(), "fencing");
     let session = world.open_worker("w1", "p2");
     let second = world.assignments("w1").remove(0);
-    let Order::WriteCatalog { catalog, .. } = &second.order else { panic!("{second:?}") };
-    assert_eq!(catalog.piece, 2, "it goes on where it was");
+    let Order::WriteCatalog(WriteCatalog { catalog, .. }) = &second.order else { panic!("{second:?}") };
+    assert_eq!(catalog_in(catalog).piece, 2, "it goes on where it was");
     let mut numbers = Vec::new();
     while world.phase(id) == &Phase::Running {
         match world.assignments("w1").into_iter().next() {
             Some(assignment) => {
-                if let Order::WriteCatalog { catalog, .. } = &assignment.order {
-                    numbers.push(catalog.piece);
+                if let Order::WriteCatalog(WriteCatalog { catalog, .. }) = &assignment.order {
+                    numbers.push(catalog_in(catalog).piece);
                 }
-                world.report(session, assignment.token, done(&assignment.order).expect("a report"));
+                world.report(
+                    session,
+                    assignment.token,
+                    done_with(&assignment.order, &assignment.stream).expect("a report"),
+                );
             }
             None => _ = world.apply(Command::Tick),
         }
@@ -168,7 +177,7 @@ fn detach_aborted_during_piece_keeps_domain() {
     let first = world.assignments("w1").remove(0);
     abort(&mut world, id);
     assert_eq!(world.phase(id), &Phase::Running, "its worker still writes");
-    world.report(session, first.token, done(&first.order).expect("a report"));
+    world.report(session, first.token, done_with(&first.order, &first.stream).expect("a report"));
     assert_eq!(world.refusal_of(id).reason, "ABORTED");
     assert!(world.assignments("w1").is_empty() && world.state.locks.is_empty());
     assert_eq!(visible(&world), DISKS);
@@ -181,7 +190,7 @@ fn detach_aborted_during_piece_keeps_domain() {
 fn detach_aborted_during_head_write_still_commits() {
     let (mut world, session, domain) = domain_with_disks(two_disks_a_piece());
     let id = begin_detach(&mut world, domain);
-    while !matches!(world.assignments("w1")[0].order, Order::DetachDomain { .. }) {
+    while !matches!(world.assignments("w1")[0].order, Order::DetachDomain(_)) {
         world.work("w1", session);
     }
     abort(&mut world, id);
@@ -204,7 +213,7 @@ fn half_attached(prefix: &str) -> (World, SessionRef, TxnId, Vec<DomainCatalog>)
     let id = world.begin(attach(&written[0], prefix));
     world.work("w1", session);
     let orders = world.assignments("w1");
-    let reading = orders.iter().find(|at| matches!(at.order, Order::ReadCatalog { .. })).expect("a piece to read");
+    let reading = orders.iter().find(|at| matches!(at.order, Order::ReadCatalog(_))).expect("a piece to read");
     world.report(session, reading.token, piece(&written[1]));
     assert!(world.state.disks.len() > 2 && visible(&world) == 0);
     (world, session, id, written)
@@ -213,7 +222,7 @@ fn half_attached(prefix: &str) -> (World, SessionRef, TxnId, Vec<DomainCatalog>)
 /// Returns the order that releases a domain whose attach did not complete.
 fn giving_back(world: &World) -> (Token, DomainCatalog) {
     let found = world.assignments("w1").into_iter().find_map(|at| match at.order {
-        Order::DetachDomain { catalog, .. } => Some((at.token, *catalog)),
+        Order::DetachDomain(DetachDomain { catalog, .. }) => Some((at.token, catalog_in(&catalog))),
         _ => None,
     });
     found.expect("its mark is to be released")
@@ -322,7 +331,7 @@ fn disks_of_all_pieces_get_prefix_and_new_projections() {
     world.work("w1", session);
     for catalog in &written[1..] {
         let orders = world.assignments("w1");
-        let reading = orders.iter().find(|at| matches!(at.order, Order::ReadCatalog { .. })).expect("a piece to read");
+        let reading = orders.iter().find(|at| matches!(at.order, Order::ReadCatalog(_))).expect("a piece to read");
         let token = reading.token;
         world.report(session, token, piece(catalog));
     }

@@ -1,15 +1,17 @@
 //! Tests for the domain lifecycle: maintenance, activation, rename, detach, attach and delete, with every refusal.
 
 use crate::world;
+use crate::world::catalog_in;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PoolId;
 use sdm_proto::limits::COMMAND_BYTES_MAX;
+use sdm_proto::order::DetachDomain;
+use sdm_proto::order::Order;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
 use sdm_state::Reply;
-use sdm_state::assignments::Order;
 use sdm_state::command::Found;
 use sdm_state::encoding::envelope::encode_entry;
 use sdm_state::tables::attachments::Access;
@@ -135,7 +137,7 @@ fn rename_commits_at_once_and_is_projected_until_confirmed() {
     assert!(world.state.domain_named(&name("d1")).is_none());
     assert_eq!(world.state.domain_named(&name("fast")).map(|row| row.id), Some(domain));
     let first = world.assignments("w1").remove(0);
-    assert!(matches!(&first.order, Order::RenameDomain { name, .. } if name == "fast"), "{first:?}");
+    assert!(matches!(&first.order, Order::RenameDomain(order) if order.description == "fast"), "{first:?}");
     let failed = Report::Failed { reason: "IO".into(), message: "input/output error".into(), hint: String::new() };
     world.report(session, first.token, failed);
     world.pass(120_000);
@@ -221,7 +223,9 @@ fn deleting_referenced_domain_is_refused_with_hint_per_blocker() {
     let [garbage] = &world.state.garbage.values().cloned().collect::<Vec<_>>()[..] else { panic!("its directory") };
     assert_eq!((garbage.kind, garbage.place.whole_domain), (Kind::Deleted, true));
     world.apply(Command::Collect { garbage: vec![garbage.id] });
-    assert!(matches!(&world.assignments("w1")[0].order, Order::FormatDomain { target, .. } if target.domain == domain));
+    assert!(
+        matches!(&world.assignments("w1")[0].order, Order::FormatDomain(order) if order.domain.domain == domain.uuid())
+    );
     world.work("w1", session);
     world.work("w1", session);
     assert!(world.state.garbage.is_empty());
@@ -248,12 +252,12 @@ fn detached(world: &mut World, session: sdm_state::command::SessionRef, domain: 
     maintain(world, domain);
     let id = change(world, DomainChange::Detach { domain });
     let assignment = world.assignments("w1").remove(0);
-    let Order::DetachDomain { catalog, .. } = assignment.order else { panic!("{assignment:?}") };
+    let Order::DetachDomain(DetachDomain { catalog, .. }) = assignment.order else { panic!("{assignment:?}") };
     assert!(world.state.domains.contains(&domain), "the rows stay until the storage holds them");
     world.work("w1", session);
     assert!(matches!(world.phase(id), Phase::Committed(_)), "{:?}", world.phase(id));
     assert!(!world.state.domains.contains(&domain));
-    *catalog
+    catalog_in(&catalog)
 }
 
 fn attach(catalog: &DomainCatalog, contents: DomainContents) -> DomainChange {
@@ -457,5 +461,7 @@ fn a_worker_of_the_first_release_gets_no_detach() {
     world.open_worker("w2", "p2");
     change(&mut world, DomainChange::Detach { domain });
     assert!(world.assignments("w1").is_empty());
-    assert!(matches!(&world.assignments("w2")[0].order, Order::DetachDomain { catalog, .. } if catalog.version == 2));
+    assert!(
+        matches!(&world.assignments("w2")[0].order, Order::DetachDomain(DetachDomain { catalog, .. }) if catalog_in(catalog).version == 2)
+    );
 }

@@ -1,9 +1,9 @@
 //! The formats of exports, and the digests that checks record.
 
 use crate::world;
+use sdm_proto::order::Order;
 use sdm_state::Command;
 use sdm_state::Reply;
-use sdm_state::assignments::Order;
 use sdm_state::command::VerifiedVolume;
 use sdm_state::tables::catalog::Format;
 use sdm_state::tables::members::FEATURE_LEVEL_MAX;
@@ -20,7 +20,7 @@ fn an_export_converts_only_if_it_must_and_records_its_format() {
     let export = |world: &mut World, format| {
         let id = world.begin(Spec::ExportChain { disk, snapshot: None, collapse: true, format });
         let sent = world.assignments("w1").into_iter().find_map(|at| match at.order {
-            Order::Send { chain, qcow2, .. } => Some((chain.len(), qcow2)),
+            Order::SendPlacement(order) => Some((order.flattened.len(), order.qcow2)),
             _ => None,
         });
         world.work("w1", session);

@@ -3,14 +3,16 @@
 
 use crate::measuring::measured;
 use crate::world;
+use crate::world::done_with;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::order::Assignment;
+use sdm_proto::order::Order;
+use sdm_proto::order::ProjectPlacement;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
 use sdm_state::Reply;
-use sdm_state::assignments::Assignment;
-use sdm_state::assignments::Order;
 use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
 use sdm_state::command::SessionRef;
@@ -23,7 +25,6 @@ use sdm_state::tables::work::Report;
 use sdm_state::tables::workers::WorkerChange;
 use sdm_state::tables::workers::WorkerIdentity;
 use world::World;
-use world::done;
 use world::identity;
 use world::name;
 use world::worker_id;
@@ -37,7 +38,7 @@ pub(crate) fn growing_in(mut world: World) -> (World, SessionRef, SessionRef, Di
     let (s1, d1) = world.with_domain("w1", "d1");
     let disk = world.add_disk("w1", s1, "a", d1);
     let id = world.begin(Spec::ResizeDisk { disk, size: 20 << 20 });
-    let [Assignment { order: Order::Resize { .. }, .. }] = &world.assignments("w1")[..] else {
+    let [Assignment { order: Order::ResizeVolume(_), .. }] = &world.assignments("w1")[..] else {
         panic!("{:?} {:?}", world.assignments("w1"), world.phase(id))
     };
     let s2 = world.open_worker("w2", "p1");
@@ -108,11 +109,13 @@ fn abort_of_started_in_place_work_rewrites_projection() {
     let assigned = world.assignments("w1").into_iter().chain(world.assignments("w2"));
     let projected: Vec<_> = assigned
         .filter_map(|assignment| match assignment.order {
-            Order::Project { placement, volumes, .. } => Some((placement, volumes[0].virtual_size)),
+            Order::ProjectPlacement(ProjectPlacement { placement, volumes, .. }) => {
+                Some((placement, volumes[0].unplaced().virtual_size))
+            }
             _ => None,
         })
         .collect();
-    assert_eq!(projected, [(placement, 1 << 20)]);
+    assert_eq!(projected, [(placement.uuid(), 1 << 20)]);
 }
 
 #[test]
@@ -272,7 +275,10 @@ fn rebooted_machine_is_fenced_and_another_worker_continues() {
     let Reply::Session { session: s1, .. } = world.apply(Command::OpenSession(open)) else { panic!("a session") };
     world.pass(2_000);
     assert_eq!(world.assignments("w2").len(), 1);
-    assert!(matches!(world.report(s1, old.token, done(&old.order).unwrap()), Reply::Refused(_)), "too late");
+    assert!(
+        matches!(world.report(s1, old.token, done_with(&old.order, &old.stream).unwrap()), Reply::Refused(_)),
+        "too late"
+    );
     world.work("w2", s2);
     assert!(matches!(world.phase(id), Phase::Committed(_)));
 }
@@ -313,7 +319,7 @@ fn falsely_confirmed_worker_is_refused_on_return() {
     world.work("w2", s2);
     assert!(matches!(world.phase(larger), Phase::Committed(_)), "{:?}", world.phase(larger));
     let s1 = world.open_worker("w1", "p1 again");
-    assert!(matches!(world.report(s1, old.token, done(&old.order).unwrap()), Reply::Refused(_)));
+    assert!(matches!(world.report(s1, old.token, done_with(&old.order, &old.stream).unwrap()), Reply::Refused(_)));
     let leaf = world.state.disks.get(&disk).unwrap().volumes[0];
     assert_eq!(world.state.volumes.get(&leaf).unwrap().virtual_size, 40 << 20);
 }

@@ -6,8 +6,11 @@
 
 use crate::script::certificate_change;
 use crate::world;
+use crate::world::catalog_in;
 use sdm_proto::human::hex;
 use sdm_proto::ids::DomainId;
+use sdm_proto::order::DetachDomain;
+use sdm_proto::order::Order;
 use sdm_proto::ovirt::DiskType;
 use sdm_proto::ovirt::ImagePage;
 use sdm_proto::ovirt::OvirtImage;
@@ -22,7 +25,6 @@ use sdm_proto::text::without_text;
 use sdm_proto::token::Token;
 use sdm_state::Command;
 use sdm_state::State;
-use sdm_state::assignments::Order;
 use sdm_state::command::AcquireLocks;
 use sdm_state::command::AddMember;
 use sdm_state::command::Begin;
@@ -64,6 +66,7 @@ use sdm_state::tables::txn::domain_spec::DomainContents;
 use sdm_state::tables::txn::domain_spec::MorePieces;
 use sdm_state::tables::txn::gc_spec::GarbageOrder;
 use sdm_state::tables::txn::gc_spec::Orphan;
+use sdm_state::tables::work::CatalogPiece;
 use sdm_state::tables::work::Report;
 use sdm_state::tables::workers::WorkerChange;
 use std::collections::BTreeMap;
@@ -389,7 +392,13 @@ fn care(world: &mut World, worker: SessionRef, domain: DomainId) {
     world.begin(Spec::Domain(DomainChange::Detach { domain: moving }));
     let order = world.assignments("w1").into_iter().map(|assignment| assignment.order);
     let catalog = order
-        .filter_map(|order| if let Order::DetachDomain { catalog, .. } = order { Some(catalog) } else { None })
+        .filter_map(|order| {
+            if let Order::DetachDomain(DetachDomain { catalog, .. }) = order {
+                Some(catalog_in(&catalog))
+            } else {
+                None
+            }
+        })
         .next();
     world.work("w1", worker);
     let attach = AttachDomain {
@@ -543,7 +552,7 @@ fn arriving(world: &mut World, worker: SessionRef) {
     world.report(worker, token, Report::Done { volumes: Vec::new(), bytes: 0 });
     let token = token_of(world);
     let contents = Box::default();
-    world.report(worker, token, Report::Catalog { detached_at: 7, piece: 1, contents });
+    world.report(worker, token, Report::Catalog(CatalogPiece { detached_at: 7, piece: 1, contents }));
     world.apply(Command::Abort { txn: id, reason: "another time".into() });
     assert!(world.state.txns.get(&id).is_some_and(sdm_state::tables::txn::Txn::gives_back));
 }

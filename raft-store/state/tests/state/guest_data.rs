@@ -2,12 +2,16 @@
 //! place, accepted volumes, and the volume lists of garbage.
 
 use crate::world;
+use crate::world::done_with;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::order::BuildChain;
+use sdm_proto::order::DeletePlacement;
+use sdm_proto::order::HashVolume;
+use sdm_proto::order::Order;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
-use sdm_state::assignments::Order;
 use sdm_state::tables::catalog::Volume;
 use sdm_state::tables::members::FEATURE_LEVEL_MAX;
 use sdm_state::tables::txn::Phase;
@@ -44,13 +48,15 @@ fn a_dirty_leaf_is_repaired_in_place_before_it_is_frozen() {
         let clone =
             Spec::CloneLinked { disk: scene.disk, snapshot: None, name: name("clone"), description: String::new() };
         let txn = scene.world.begin(if clones { clone } else { scene.snapshot("s1") });
-        assert!(matches!(scene.step(txn).order, Order::Build { repair: None, .. }));
+        assert!(matches!(scene.step(txn).order, Order::BuildChain(BuildChain { repair: None, .. })));
         scene.refuse(txn, "QCOW2_DIRTY");
-        assert!(matches!(scene.step(txn).order, Order::Build { repair, .. } if repair == Some(leaf)));
+        assert!(
+            matches!(scene.step(txn).order, Order::BuildChain(BuildChain { repair, .. }) if repair == Some(leaf.uuid()))
+        );
         assert_eq!(scene.volume(leaf).blake3, None, "the repair changes the file");
         scene.succeed(txn);
         if clones {
-            assert!(matches!(scene.step(txn).order, Order::Build { repair: None, .. }));
+            assert!(matches!(scene.step(txn).order, Order::BuildChain(BuildChain { repair: None, .. })));
             scene.succeed(txn);
         }
         assert!(matches!(scene.world.phase(txn), Phase::Committed(_)));
@@ -96,7 +102,7 @@ fn a_merge_in_place_keeps_the_hash_of_its_target_until_that_is_verified() {
 
     let txn = scene.world.begin(merge.clone());
     assert!(
-        matches!(scene.step(txn).order, Order::Hash { volume, .. } if volume.id == leaf && volume.blake3 == recorded)
+        matches!(scene.step(txn).order, Order::HashVolume(HashVolume { volume, .. }) if volume.volume == leaf.uuid() && volume.recorded.blake3.map(|hash| hash.0) == recorded)
     );
     scene.refuse(txn, "HASH_MISMATCH");
     assert!(scene.world.refusal_of(txn).hint.as_str().contains("sdm volume accept"));
@@ -104,7 +110,7 @@ fn a_merge_in_place_keeps_the_hash_of_its_target_until_that_is_verified() {
 
     let txn = scene.world.begin(merge);
     scene.succeed(txn);
-    assert!(matches!(scene.step(txn).order, Order::Merge { .. }));
+    assert!(matches!(scene.step(txn).order, Order::MergeInPlace(_)));
     assert_eq!(scene.volume(leaf).blake3, None);
 }
 
@@ -116,7 +122,7 @@ fn an_accepted_volume_takes_the_measured_hash_and_only_a_leaf_grows() {
     let mut accept = |volume: VolumeId, virtual_size: u64| {
         let txn = scene.world.begin(Spec::AcceptVolume { disk: scene.disk, volume });
         let step = scene.step(txn);
-        assert!(matches!(step.order, Order::Hash { volume, .. } if volume.blake3.is_none()));
+        assert!(matches!(step.order, Order::HashVolume(HashVolume { volume, .. }) if !volume.recorded.is_known()));
         let found = VolumeResult {
             volume,
             virtual_size,
@@ -177,9 +183,10 @@ fn a_deletion_names_the_volumes_of_its_placement_and_which_of_them_are_live() {
     let garbage = scene.world.state.garbage.values().map(|row| row.id).collect();
     scene.world.apply(Command::Collect { garbage });
     let lists = scene.world.assignments("w1").into_iter().filter_map(|assignment| match assignment.order {
-        Order::Delete { volumes, live_volumes, .. } => Some((volumes, live_volumes)),
+        Order::DeletePlacement(DeletePlacement { volumes, live_volumes, .. }) => Some((volumes, live_volumes)),
         _ => None,
     });
+    let (base, leaf) = (base.uuid(), leaf.uuid());
     assert_eq!(lists.collect::<Vec<_>>(), [(vec![base], vec![base]), (vec![base, leaf], vec![base])]);
 }
 
@@ -228,7 +235,9 @@ fn a_qcow2_disk_stays_preallocated_only_if_the_worker_reserved_its_growth() {
         scene.commit(Spec::ConvertDisk { disk, format, preallocated: true });
         let txn = scene.world.begin(Spec::ResizeDisk { disk, size: 8 << 20 });
         let step = scene.step(txn);
-        let Some(Report::Done { mut volumes, bytes }) = world::done(&step.order) else { panic!("no report") };
+        let Some(Report::Done { mut volumes, bytes }) = done_with(&step.order, &step.stream) else {
+            panic!("no report")
+        };
         volumes[0].file_size = file_size;
         scene.world.report(scene.worker, step.token, Report::Done { volumes, bytes });
         let leaf = scene.volume(scene.chain()[0]);

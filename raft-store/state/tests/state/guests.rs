@@ -63,12 +63,14 @@ fn a_snapshot_records_whether_the_guest_was_frozen() {
     let mut scene = LiveScene::new();
     let options = FreezeOptions { required: true, timeout_ms: 2_000 };
     let txn = scene.begin(snapshot_vm_with("frozen", options));
-    assert_eq!(scene.order(txn).freeze_options, options);
+    assert_eq!((scene.order(txn).require_freeze, scene.order(txn).freeze_timeout_ms), (true, 2_000));
     scene.answer(txn, Applied);
     assert!(scene.txn(txn).live().unwrap().warning.is_none());
 
     let txn = scene.begin(snapshot_vm("busy"));
-    let Report::Live(mut failed) = result(&scene.order(txn), Applied) else { panic!("not a live result") };
+    let Report::Live(mut failed) = result(&scene.world.state, &scene.order(txn), Applied) else {
+        panic!("not a live result")
+    };
     (failed.frozen, failed.note) = (false, "the freeze failed".into());
     scene.report(txn, Report::Live(failed));
     assert!(scene.txn(txn).live().unwrap().warning.is_some());

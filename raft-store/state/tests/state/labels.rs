@@ -1,10 +1,11 @@
 //! Disk labels: syntax, limits, filters, and clusters at feature level 7.
 
 use crate::world::Scene;
+use crate::world::catalog_in;
 use crate::world::name;
 use sdm_proto::ids::DomainId;
+use sdm_proto::order::Order;
 use sdm_state::Reply;
-use sdm_state::assignments::Order;
 use sdm_state::tables::catalog::Format;
 use sdm_state::tables::labels::LABELS_MAX;
 use sdm_state::tables::labels::LabelChange;
@@ -90,7 +91,8 @@ fn attached_labels(level: u32, stored: Labels) -> Option<Labels> {
     let domain = scene.domain;
     scene.commit(Spec::Domain(DomainChange::Maintenance { domain }));
     let detach = scene.world.begin(Spec::Domain(DomainChange::Detach { domain }));
-    let Order::DetachDomain { mut catalog, .. } = scene.step(detach).order else { panic!("not a detach") };
+    let Order::DetachDomain(order) = scene.step(detach).order else { panic!("not a detach") };
+    let mut catalog = catalog_in(&order.catalog);
     scene.succeed(detach);
     catalog.contents.disks[0].labels = stored;
     scene.world.begin(Spec::Domain(DomainChange::Attach(Box::new(AttachDomain {

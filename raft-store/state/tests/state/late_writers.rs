@@ -4,9 +4,9 @@
 use crate::world;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
+use sdm_proto::order::Order;
 use sdm_proto::token::Token;
 use sdm_state::Command;
-use sdm_state::assignments::Order;
 use sdm_state::command::SessionRef;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
@@ -46,7 +46,7 @@ fn done() -> Report {
 impl Scene {
     /// Returns the token of the worker's metadata write, if it has one.
     fn assigned_token(&self, worker: &str) -> Option<Token> {
-        let words = |order: &Order| matches!(order, Order::Project { .. } | Order::RenameDomain { .. });
+        let words = |order: &Order| matches!(order, Order::ProjectPlacement(_) | Order::RenameDomain(_));
         self.world.assignments(worker).iter().find(|item| words(&item.order)).map(|item| item.token)
     }
 

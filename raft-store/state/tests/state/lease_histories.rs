@@ -3,14 +3,15 @@
 //! while it can still write.
 
 use crate::world;
+use crate::world::done_with;
 use proptest::prelude::*;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
+use sdm_proto::order::Assignment;
+use sdm_proto::order::Order;
 use sdm_proto::token::Token;
 use sdm_state::Command;
 use sdm_state::State;
-use sdm_state::assignments::Assignment;
-use sdm_state::assignments::Order;
 use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
 use sdm_state::tables::events::Kind;
@@ -122,7 +123,7 @@ impl History {
     }
 
     fn end(&mut self, at: usize, assignment: &Assignment, report: Option<Report>) {
-        let report = report.or_else(|| world::done(&assignment.order)).expect("a report");
+        let report = report.or_else(|| done_with(&assignment.order, &assignment.stream)).expect("a report");
         self.hosts[at].writes = None;
         self.world.report(self.world.session_of(WORKERS[at]), assignment.token, report);
     }
@@ -134,7 +135,7 @@ impl History {
         };
         if self.hosts[at].writes == Some(assignment.token) {
             self.end(at, &assignment, stops.then_some(Report::Stopped));
-        } else if assignment.lease.as_ref().is_some_and(|lease| lease.host.generation == self.hosts[at].generation) {
+        } else if assignment.lease.as_ref().is_some_and(|lease| lease.generation == self.hosts[at].generation) {
             self.hosts[at].writes = Some(assignment.token);
         } else {
             let (reason, message) = ("LOCKSPACE_UNUSABLE".to_owned(), "another generation".to_owned());
@@ -236,7 +237,7 @@ fn no_attempt_is_fenced_while_it_can_write() {
             history.take(step);
             merges += (0..WORKERS.len())
                 .filter_map(|at| history.in_place(at))
-                .filter(|at| matches!(at.order, Order::Merge { .. }))
+                .filter(|at| matches!(at.order, Order::MergeInPlace(_)))
                 .count();
         }
         history.heal();

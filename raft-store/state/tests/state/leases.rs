@@ -1,18 +1,22 @@
 //! Tests for SANLock: host ids, which work holds which lease, and when sanlock's reports fence it.
 
 use crate::world;
+use crate::world::catalog_in;
+use crate::world::done_with;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::order;
+use sdm_proto::order::Assignment;
+use sdm_proto::order::DetachDomain;
+use sdm_proto::order::Order;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::RestoreAs;
-use sdm_state::assignments::Assignment;
-use sdm_state::assignments::Order;
 use sdm_state::command::BreakLock;
 use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
@@ -103,7 +107,10 @@ impl Site {
     fn assert_leaf_lease(&self, txn: TxnId) {
         let disk = self.world.state.disks.get(&self.disk).unwrap();
         let lease = self.attempt("w1", txn).and_then(|attempt| attempt.lease).expect("a lease");
-        assert_eq!(lease.volume, Some((disk.placement, *disk.volumes.last().unwrap())));
+        assert_eq!(
+            lease.resource,
+            order::Resource::Volume { placement: disk.placement.uuid(), volume: disk.volumes.last().unwrap().uuid() }
+        );
     }
 
     fn confirm_down(&mut self) {
@@ -124,11 +131,13 @@ impl Site {
         let domain = self.domain;
         self.commit(Spec::Domain(DomainChange::Maintenance { domain }));
         let txn = self.world.begin(Spec::Domain(DomainChange::Detach { domain }));
-        let Assignment { order: Order::DetachDomain { catalog, .. }, lease, .. } = self.attempt("w1", txn).unwrap()
+        let Assignment { order: Order::DetachDomain(DetachDomain { catalog, .. }), lease, .. } =
+            self.attempt("w1", txn).unwrap()
         else {
             panic!("not a detach")
         };
-        assert_eq!(lease.map(|lease| lease.volume), Some(None), "a detach holds the domain lease");
+        let catalog = catalog_in(&catalog);
+        assert_eq!(lease.map(|lease| lease.resource), Some(order::Resource::Domain), "a detach holds the domain lease");
         self.world.step_of(txn);
         let (name, path, contents) = (catalog.name, "/srv/d1".to_owned(), catalog.contents);
         let attach = AttachDomain {
@@ -213,7 +222,7 @@ fn every_kind_of_work_in_place_holds_the_lease_of_its_volume() {
     let mut site = Site::new();
     let merge = site.merge();
     while !site.world.phase(merge).is_final() {
-        if !matches!(site.attempt("w1", merge).unwrap().order, Order::Hash { .. }) {
+        if !matches!(site.attempt("w1", merge).unwrap().order, Order::HashVolume(_)) {
             site.assert_leaf_lease(merge);
         }
         site.world.step_of(merge);
@@ -238,7 +247,7 @@ fn leased_work_waits_for_a_worker_that_is_joining() {
     let resize = site.resize();
     assert_eq!((site.phase(resize), site.attempt("w1", resize)), ("running", None));
     site.world.join("w1", site.domain, 2, true);
-    assert_eq!(site.attempt("w1", resize).and_then(|attempt| attempt.lease).unwrap().host.generation, 2);
+    assert_eq!(site.attempt("w1", resize).and_then(|attempt| attempt.lease).unwrap().generation, 2);
 }
 
 #[test]
@@ -351,7 +360,7 @@ fn a_worker_that_returns_after_the_fence_has_lost_its_attempt() {
     site.world.lose("w1");
     site.see(1, HostState::Dead);
     let session = site.world.open_worker("w1", "p2");
-    let reply = site.world.report(session, old.token, world::done(&old.order).unwrap());
+    let reply = site.world.report(session, old.token, done_with(&old.order, &old.stream).unwrap());
     assert!(matches!(reply, Reply::Refused(refusal) if refusal.reason == "ATTEMPT_CLOSED"));
     assert!(site.attempt("w1", resize).is_none() && site.attempt("w2", resize).is_some());
 }
@@ -361,7 +370,7 @@ fn after_a_mistaken_confirm_down_nothing_ends_the_work_until_the_lease_is_taken(
     for is_merge in [false, true] {
         let mut site = Site::new();
         let txn = if is_merge { site.merge() } else { site.resize() };
-        if matches!(site.attempt("w1", txn).unwrap().order, Order::Hash { .. }) {
+        if matches!(site.attempt("w1", txn).unwrap().order, Order::HashVolume(_)) {
             site.world.step_of(txn);
         }
         site.add("w2");
@@ -450,7 +459,10 @@ fn breaking_the_lock_ends_a_detach_whose_lease_no_worker_can_take() {
 fn a_lost_writer_of_the_domains_name_is_fenced() {
     let mut site = Site::new();
     site.commit(Spec::Domain(DomainChange::Rename { domain: site.domain, name: name("d9") }));
-    assert_eq!(site.attempt("w1", TxnId::default()).and_then(|attempt| attempt.lease).unwrap().volume, None);
+    assert_eq!(
+        site.attempt("w1", TxnId::default()).and_then(|attempt| attempt.lease).unwrap().resource,
+        order::Resource::Domain
+    );
     site.add("w2");
     site.world.lose("w1");
     let is_written = |site: &mut Site| {
@@ -471,7 +483,7 @@ fn a_detached_domain_returns_with_sanlock_and_is_claimed_under_the_domain_lease(
     site.world.report_lockspace("w1", site.domain, Membership::Joining);
 
     let failed = site.world.begin(attach.clone());
-    assert!(matches!(site.attempt("w1", failed).unwrap().order, Order::InitLeases { .. }));
+    assert!(matches!(site.attempt("w1", failed).unwrap().order, Order::InitLeases(_)));
     site.world.step_of(failed);
     site.world.fail_to_join("w1", site.domain);
     let refusal = site.world.refusal_of(failed);
@@ -482,7 +494,7 @@ fn a_detached_domain_returns_with_sanlock_and_is_claimed_under_the_domain_lease(
     site.world.step_of(txn);
     assert_eq!(site.attempt("w1", txn), None);
     site.world.join("w1", site.domain, 2, true);
-    assert_eq!(site.attempt("w1", txn).and_then(|attempt| attempt.lease).unwrap().volume, None);
+    assert_eq!(site.attempt("w1", txn).and_then(|attempt| attempt.lease).unwrap().resource, order::Resource::Domain);
     site.world.step_of(txn);
     assert!(leases::enabled(&site.world.state, site.domain).is_some());
 }

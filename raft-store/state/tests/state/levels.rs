@@ -2,10 +2,11 @@
 //! members compare hashes.
 
 use crate::world;
+use crate::world::catalog_in;
+use sdm_proto::order::Order;
 use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::State;
-use sdm_state::assignments::Order;
 use sdm_state::command::AddMember;
 use sdm_state::tables::catalog::Snapshot;
 use sdm_state::tables::settings::Settings;
@@ -180,7 +181,8 @@ fn level_7_stores_an_attach_without_the_fields_of_level_8() {
         let domain = scene.domain;
         scene.commit(Spec::Domain(DomainChange::Maintenance { domain }));
         let detach = scene.world.begin(Spec::Domain(DomainChange::Detach { domain }));
-        let Order::DetachDomain { mut catalog, .. } = scene.step(detach).order else { panic!("not a detach") };
+        let Order::DetachDomain(order) = scene.step(detach).order else { panic!("not a detach") };
+        let mut catalog = catalog_in(&order.catalog);
         scene.succeed(detach);
         // A snapshot on the leaf makes the plan refuse the attach. A refused request is stored too.
         let (name, description) = (name("one"), String::new());

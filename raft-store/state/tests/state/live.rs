@@ -14,12 +14,15 @@ use crate::world::name;
 use crate::world::worker_id;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::order::BuildChain;
+use sdm_proto::order::LayerSource;
+use sdm_proto::order::LiveAction;
+use sdm_proto::order::Order;
+use sdm_proto::order::ResizeVolume;
 use sdm_proto::reason::Reason;
 use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::RestoreAs;
-use sdm_state::assignments::LayerSource;
-use sdm_state::assignments::Order;
 use sdm_state::command::BreakLock;
 use sdm_state::job_control::Pace;
 use sdm_state::tables::attachments::Access;
@@ -56,7 +59,7 @@ fn break_lock(scene: &mut LiveScene, txn: TxnId) -> Reply {
 fn switching_move(scene: &mut LiveScene) -> TxnId {
     let txn = scene.begin(scene.move_root());
     scene.answer(txn, Ready);
-    assert_eq!(scene.order(txn).stage, Stage::Switch);
+    assert_eq!(scene.order(txn).action, LiveAction::Switch);
     txn
 }
 
@@ -66,11 +69,11 @@ fn a_snapshot_of_all_disks_changes_the_catalog_at_once_and_waits_for_no_timer() 
     let (before, index) = (scene.root(), scene.world.index);
     let entries = scene.world.state.dry_run(&snapshot_vm("s"), None).unwrap().log_entries;
     let txn = scene.world.begin(snapshot_vm("s"));
-    assert!(matches!(scene.assignment(txn).order, Order::Build { under_guest: true, .. }));
+    assert!(matches!(scene.assignment(txn).order, Order::BuildChain(BuildChain { under_guest: true, .. })));
     assert_eq!(scene.links(), [before.placement]);
     crate::live_scene::build(&mut scene.world, txn);
     let order = scene.order(txn);
-    assert_eq!((order.stage, order.disks.len(), order.freeze, order.repeated), (Stage::Snapshot, 2, true, false));
+    assert_eq!((order.action, order.disks.len(), order.freeze, order.repeated), (LiveAction::Snapshot, 2, true, false));
     assert_eq!(scene.root(), before);
     let links = scene.links();
     assert_ne!(links, [before.placement]);
@@ -94,7 +97,7 @@ fn a_refused_snapshot_moves_the_links_back_before_its_files_become_garbage() {
     let txn = scene.begin(snapshot_vm("s"));
     let built = scene.links()[0];
     scene.answer(txn, Unchanged(refusal(Reason::LibvirtUnavailable)));
-    assert_eq!((scene.order(txn).stage, scene.links()), (Stage::Rollback, vec![before.placement]));
+    assert_eq!((scene.txn(txn).live().unwrap().stage, scene.links()), (Stage::Rollback, vec![before.placement]));
     assert_eq!(scene.is_held(built), None);
     scene.answer(txn, Applied);
     assert_eq!((reason(&scene, txn), scene.is_held(built), scene.root()), ("LIBVIRT_UNAVAILABLE", Some(false), before));
@@ -175,7 +178,9 @@ fn a_growth_continues_as_an_ordinary_resize_after_the_run() {
         end_run(&mut scene.world, false);
         assert!(!scene.order(txn).run_ended, "the order of an open attempt does not change");
         scene.report(txn, failure(Reason::VmNotRunning));
-        let Order::Resize { new_size, .. } = scene.assignment(txn).order else { panic!("no resize") };
+        let Order::ResizeVolume(ResizeVolume { virtual_bytes: new_size, .. }) = scene.assignment(txn).order else {
+            panic!("no resize")
+        };
         assert_eq!(new_size, if aborts { 1 << 20 } else { 2 << 20 }, "an abort only reads the size");
         scene.report(txn, world::done(&scene.assignment(txn).order).unwrap());
         assert_eq!(word(&scene, txn), if aborts { "aborted" } else { "committed" });
@@ -187,11 +192,16 @@ fn a_move_is_one_job_that_reserves_space_and_obeys_limits() {
     let mut scene = LiveScene::new();
     let (before, [from, to]) = (scene.root(), scene.domains);
     let txn = scene.world.begin_limited(scene.move_root(), Some(Rate(5 << 20)));
-    let Order::Build { layers, .. } = scene.assignment(txn).order else { panic!("no build") };
-    let sources: Vec<_> = layers.iter().map(|layer| (layer.volume.id, layer.from.clone())).collect();
+    let Order::BuildChain(BuildChain { placement, layers, .. }) = scene.assignment(txn).order else {
+        panic!("no build")
+    };
+    let sources: Vec<_> = placement.volumes.iter().map(|spec| spec.volume).zip(layers).collect();
     assert_eq!(
         sources,
-        [(before.volumes[0], LayerSource::Bytes(before.volumes[0])), (before.volumes[1], LayerSource::Fresh)]
+        [
+            (before.volumes[0].uuid(), LayerSource::Bytes { volume: before.volumes[0].uuid() }),
+            (before.volumes[1].uuid(), LayerSource::Fresh)
+        ]
     );
     let copy = scene.world.state.jobs.values().next().unwrap().clone();
     assert_eq!(copy.reserved_bytes, (1 << 19) + 4096);
@@ -199,10 +209,10 @@ fn a_move_is_one_job_that_reserves_space_and_obeys_limits() {
     crate::live_scene::build(&mut scene.world, txn);
     let mirror = scene.world.state.jobs.get(&copy.id).unwrap();
     assert_eq!((mirror.total_bytes, mirror.reserved_bytes), (copy.total_bytes, 4096));
-    assert_eq!((scene.order(txn).stage, scene.links().len()), (Stage::Mirror, 2));
-    assert!(matches!(scene.assignment(txn).pace, Pace::Limited(share) if share.rate == Rate(5 << 20)));
+    assert_eq!((scene.order(txn).action, scene.links().len()), (LiveAction::Mirror, 2));
+    assert_eq!(scene.assignment(txn).pace.bytes_per_second, 5 << 20);
     scene.world.begin(Spec::Throttle(ThrottleChange::PauseJob { txn }));
-    assert_eq!(scene.assignment(txn).pace, Pace::Paused);
+    assert_eq!(scene.assignment(txn).pace, Pace::Paused.into());
     scene.world.begin(Spec::Throttle(ThrottleChange::ResumeJob { txn }));
     for _ in 0..10 {
         scene.report(txn, failure(Reason::LibvirtUnavailable));
@@ -239,8 +249,8 @@ fn an_abort_cancels_a_paused_mirror_even_if_it_has_just_become_ready() {
         }
         let (assignment, order) = (scene.assignment(txn), scene.order(txn));
         assert_eq!(
-            (order.stage, order.cancel, assignment.stop, assignment.pace),
-            (Stage::Mirror, true, false, Pace::Full)
+            (order.action, order.cancel, assignment.stop, assignment.pace),
+            (LiveAction::Mirror, true, false, Pace::Full.into())
         );
         assert_eq!(scene.is_held(target), None);
         scene.answer(txn, Unchanged(refusal(Reason::Aborted)));

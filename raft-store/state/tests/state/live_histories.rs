@@ -14,18 +14,19 @@ use crate::plane::Rng;
 use crate::world;
 use crate::world::name;
 use sdm_proto::ids::DiskId;
+use sdm_proto::ids::Id;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::order::LiveAction;
+use sdm_proto::order::LiveOrder;
+use sdm_proto::order::Order;
 use sdm_proto::reason::Reason;
 use sdm_state::Command;
 use sdm_state::Reply;
-use sdm_state::assignments::LiveOrder;
-use sdm_state::assignments::Order;
 use sdm_state::command::BreakLock;
 use sdm_state::live;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::live::LiveOutcome;
-use sdm_state::tables::txn::live::Stage;
 use sdm_state::tables::work::Report;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -92,9 +93,11 @@ impl History {
     /// What QEMU does for the order, if it still runs.
     fn call(&mut self, order: &LiveOrder) {
         for disk in order.disks.iter().filter(|_| self.is_running) {
-            match (order.stage, &disk.new) {
-                (Stage::Snapshot | Stage::Switch, Some(new)) => _ = self.switched.insert(disk.disk, new.placement),
-                (Stage::Grow, _) => _ = self.sizes.insert(disk.disk, order.size),
+            match (order.action, &disk.new) {
+                (LiveAction::Snapshot | LiveAction::Switch, Some(new)) => {
+                    _ = self.switched.insert(Id::from_uuid(disk.disk), Id::from_uuid(new.placement))
+                }
+                (LiveAction::Grow, _) => _ = self.sizes.insert(Id::from_uuid(disk.disk), order.size),
                 _ => {}
             }
         }
@@ -108,24 +111,27 @@ impl History {
 
     fn has_happened(&self, order: &LiveOrder) -> bool {
         let disk = &order.disks[0];
-        match order.stage {
-            Stage::Grow => self.sizes.get(&disk.disk) == Some(&order.size),
-            _ => self.switched.get(&disk.disk) == disk.new.as_ref().map(|new| &new.placement),
+        match order.action {
+            LiveAction::Grow => self.sizes.get(&Id::from_uuid(disk.disk)) == Some(&order.size),
+            _ => {
+                self.switched.get(&Id::from_uuid(disk.disk)).map(|id| id.uuid())
+                    == disk.new.as_ref().map(|new| new.placement)
+            }
         }
     }
 
     /// Runs an order as a worker does. With `faults`, the attempt may fail before or after its call.
     fn run(&mut self, order: &LiveOrder, faults: bool) -> Report {
-        self.seen.insert(format!("{:?} {}", order.stage, order.run_ended));
         self.barrier();
         let unchanged = LiveOutcome::Unchanged(refusal(Reason::LibvirtRefused));
         if order.run_ended {
             assert!(!self.is_running, "{order:?}");
-            let is_new = order.stage == Stage::Snapshot || (order.stage == Stage::Switch && self.has_happened(order));
-            return result(order, if is_new { LiveOutcome::Applied } else { unchanged });
+            let is_new = order.action == LiveAction::Snapshot
+                || (order.action == LiveAction::Switch && self.has_happened(order));
+            return result(&self.scene.world.state, order, if is_new { LiveOutcome::Applied } else { unchanged });
         }
-        if matches!(order.stage, Stage::Relink | Stage::Rollback) {
-            return result(order, LiveOutcome::Applied);
+        if matches!(order.action, LiveAction::Relink) {
+            return result(&self.scene.world.state, order, LiveOutcome::Applied);
         }
         if !self.is_running {
             return failure(Reason::VmNotRunning);
@@ -143,23 +149,22 @@ impl History {
                 failure(Reason::ProcessDied),
                 Report::Refused(refusal(Reason::NoSpace)),
                 Report::Stopped,
-                result(order, LiveOutcome::Unknown(refusal(Reason::ChainUnknown))),
+                result(&self.scene.world.state, order, LiveOutcome::Unknown(refusal(Reason::ChainUnknown))),
             ];
             return self.rng.pick(&reports).unwrap();
         }
         let disk = &order.disks[0];
-        let has_new_leaf = disk
-            .new
-            .as_ref()
-            .is_some_and(|new| new.volumes.last().map(|row| row.id) != disk.old.volumes.last().map(|row| row.id));
-        let outcome = match order.stage {
-            Stage::Mirror if calls => LiveOutcome::Ready,
-            Stage::Commit if calls && has_new_leaf => LiveOutcome::Ready,
-            Stage::Pull | Stage::Commit if calls => LiveOutcome::Applied,
-            Stage::Snapshot | Stage::Switch | Stage::Grow if self.has_happened(order) => LiveOutcome::Applied,
+        let has_new_leaf = disk.new.as_ref().is_some_and(|new| new.leaf().volume != disk.old.leaf().volume);
+        let outcome = match order.action {
+            LiveAction::Mirror if calls => LiveOutcome::Ready,
+            LiveAction::Commit if calls && has_new_leaf => LiveOutcome::Ready,
+            LiveAction::Pull | LiveAction::Commit if calls => LiveOutcome::Applied,
+            LiveAction::Snapshot | LiveAction::Switch | LiveAction::Grow if self.has_happened(order) => {
+                LiveOutcome::Applied
+            }
             _ => unchanged,
         };
-        result(order, outcome)
+        result(&self.scene.world.state, order, outcome)
     }
 
     fn work(&mut self, txn: TxnId, faults: bool) {
@@ -169,15 +174,17 @@ impl History {
         };
         let report = match &at.order {
             _ if at.stop => Report::Stopped,
-            Order::Live(order) => self.run(order, faults),
+            Order::Live(order) => {
+                self.seen.insert(format!("{:?} {}", self.scene.txn(txn).live().unwrap().stage, order.run_ended));
+                self.run(order, faults)
+            }
             _ if faults && self.rng.chance(15) => failure(Reason::IoFailed),
             // A resize that reads the size finds what QEMU has left.
-            Order::Resize { volume, new_size, .. } => {
-                let mut order = at.order.clone();
-                if let Order::Resize { new_size: size, .. } = &mut order {
-                    *size = *new_size.max(self.sizes.get(&volume.disk).unwrap_or(&0));
-                }
-                world::done(&order).unwrap()
+            Order::ResizeVolume(order) => {
+                let mut order = order.clone();
+                order.virtual_bytes =
+                    order.virtual_bytes.max(*self.sizes.get(&Id::from_uuid(order.disk)).unwrap_or(&0));
+                world::done(&Order::ResizeVolume(order)).unwrap()
             }
             order => world::done(order).unwrap(),
         };

@@ -5,13 +5,13 @@ use crate::live_scene::end_run;
 use crate::world;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::order::LiveOrder;
+use sdm_proto::order::Order;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
 use sdm_state::Reply;
-use sdm_state::assignments::LiveOrder;
-use sdm_state::assignments::Order;
 use sdm_state::tables::catalog::Format;
 use sdm_state::tables::catalog::Volume;
 use sdm_state::tables::runs::BeginKind;
@@ -67,7 +67,7 @@ fn clone_of(scene: &Scene, snapshot: VolumeId) -> Spec {
 
 fn order(scene: &Scene, txn: TxnId) -> LiveOrder {
     match scene.step(txn).order {
-        Order::Live(order) => *order,
+        Order::Live(order) => order,
         other => panic!("not a live order: {other:?}"),
     }
 }
@@ -93,10 +93,11 @@ fn finish(scene: &mut Scene, txn: TxnId) -> Vec<Stage> {
     let mut stages = Vec::new();
     while !scene.world.phase(txn).is_final() {
         let order = order(scene, txn);
-        let is_active = order.volume.is_some() && ids(scene).iter().rev().nth(1) == order.volume.as_ref();
-        let outcome = if order.stage == Stage::Commit && is_active { LiveOutcome::Ready } else { LiveOutcome::Applied };
+        let is_active = order.volume.is_some() && ids(scene).iter().rev().nth(1).map(|id| id.uuid()) == order.volume;
+        let stage = scene.world.state.txns.get(&txn).unwrap().live().unwrap().stage;
+        let outcome = if stage == Stage::Commit && is_active { LiveOutcome::Ready } else { LiveOutcome::Applied };
         answer(scene, txn, outcome, Vec::new());
-        stages.push(order.stage);
+        stages.push(stage);
     }
     assert!(matches!(scene.world.phase(txn), Phase::Committed(_)), "{:?}", scene.world.phase(txn));
     stages
@@ -147,7 +148,7 @@ fn a_commit_moves_the_newer_snapshot_and_waiting_requests_follow_it() {
     for txn in [of_a, again] {
         assert_eq!(scene.world.refusal_of(txn).reason, Reason::SnapshotNotFound);
     }
-    assert!(matches!(scene.step(of_b).order, Order::Send { volume, .. } if volume.id == a.id));
+    assert!(matches!(scene.step(of_b).order, Order::SendPlacement(order) if order.volumes[0].volume == a.id.uuid()));
 }
 
 #[test]
@@ -251,12 +252,13 @@ fn after_the_run_a_worker_restores_the_backing_name_under_the_lease_even_if_an_a
     start_vm(&mut scene);
     let before = chain(&scene);
     let txn = begin(&mut scene, Spec::DeleteSnapshot { disk: before[0].disk, volume: before[0].id, in_place: true });
-    assert_eq!((order(&scene, txn).stage, order(&scene, txn).run_ended), (Stage::Pull, false));
+    assert_eq!((order(&scene, txn).action, order(&scene, txn).run_ended), (sdm_proto::order::LiveAction::Pull, false));
     end_run(&mut scene.world, false);
     let gone = Refusal::new(Class::Precondition, Reason::VmNotRunning, "the VM does not run");
     scene.world.report(scene.worker, scene.step(txn).token, Report::Refused(gone));
     assert!(order(&scene, txn).run_ended);
-    assert_eq!(scene.step(txn).lease.and_then(|lease| lease.volume).map(|(_, volume)| volume), Some(before[1].id));
+    let resource = scene.step(txn).lease.unwrap().resource;
+    assert!(matches!(resource, sdm_proto::order::Resource::Volume { volume, .. } if volume == before[1].id.uuid()));
     scene.world.apply(Command::Abort { txn, reason: "impatience".into() });
     assert_eq!(scene.world.phase(txn), &Phase::Running);
     answer(&mut scene, txn, unchanged(), Vec::new());
@@ -270,7 +272,10 @@ fn a_commit_that_is_refused_before_its_job_keeps_the_snapshot() {
     let (before, spec) = (chain(&scene), delete(&scene, ids(&scene)[0]));
     let txn = begin(&mut scene, spec);
     assert_eq!(chain(&scene)[0].snapshot, None);
-    let Report::Live(mut result) = crate::live_scene::result(&order(&scene, txn), unchanged()) else { panic!() };
+    let Report::Live(mut result) = crate::live_scene::result(&scene.world.state, &order(&scene, txn), unchanged())
+    else {
+        panic!()
+    };
     (result.untouched, result.volumes) = (true, Vec::new());
     scene.world.report(scene.worker, scene.step(txn).token, Report::Live(result));
     assert!(!scene.world.refusal_of(txn).hint.to_string().contains("no longer exists"));

@@ -1,7 +1,7 @@
 //! The setup that the tests of live transactions share: a VM that writes two disks, and the reports of its host.
 
-use crate::world;
 use crate::world::World;
+use crate::world::done_with;
 use crate::world::name;
 use crate::world::worker_id;
 use sdm_proto::ids::DiskId;
@@ -9,15 +9,17 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::order::Assignment;
+use sdm_proto::order::LiveOrder;
+use sdm_proto::order::Order;
+use sdm_proto::order::StableVolume;
 use sdm_proto::ovirt::Uuid;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
 use sdm_state::Reply;
-use sdm_state::assignments::Assignment;
-use sdm_state::assignments::LiveOrder;
-use sdm_state::assignments::Order;
+use sdm_state::State;
 use sdm_state::live;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::catalog::Disk;
@@ -87,47 +89,53 @@ pub fn report_chain(world: &mut World, disk: DiskId, volumes: &[VolumeId], overl
 pub fn assignment_of(world: &World, txn: TxnId) -> Option<(String, Assignment)> {
     world.state.workers.values().find_map(|row| {
         let worker = row.identity.name.to_string();
-        let is_own =
-            |at: &Assignment| at.txn == txn && !matches!(at.order, Order::Delete { .. } | Order::Project { .. });
+        let is_own = |at: &Assignment| {
+            at.txn == txn && !matches!(at.order, Order::DeletePlacement(_) | Order::ProjectPlacement(_))
+        };
         Some((worker.clone(), world.assignments(&worker).into_iter().find(is_own)?))
     })
 }
 
 /// A worker's result for the order, with the sizes of the chains that then apply.
-pub fn result(order: &LiveOrder, outcome: LiveOutcome) -> Report {
+pub fn result(state: &State, order: &LiveOrder, outcome: LiveOutcome) -> Report {
     let is_applied = outcome == LiveOutcome::Applied;
-    let chains = order.disks.iter().map(|disk| disk.new.as_ref().filter(|_| is_applied).unwrap_or(&disk.old));
-    let measured = |row: &Volume, is_leaf: bool| VolumeResult {
-        volume: row.id,
-        virtual_size: row.virtual_size.max(if is_applied && is_leaf { order.size } else { 0 }),
-        file_size: row.virtual_size,
-        allocated_bytes: MEASURED_BYTES,
-        blake3: None,
-        digest: None,
-    };
-    let volumes =
-        chains.flat_map(|chain| chain.volumes.iter().map(|row| measured(row, chain.volumes.last() == Some(row))));
+    let row = |layer: &StableVolume| state.volumes.get(&sdm_proto::ids::VolumeId::from_uuid(layer.volume));
+    let size = |layer: &StableVolume| row(layer).map_or(0, |row| row.virtual_size);
+    let mut volumes = Vec::new();
+    for disk in &order.disks {
+        let new = disk.new.as_ref().filter(|_| is_applied);
+        let chain = new.unwrap_or(&disk.old);
+        for layer in &chain.layers {
+            let is_leaf = *layer == chain.leaf();
+            // A merge gives a volume the size of its child.
+            let child = disk.old.layers.iter().skip_while(|old| old.volume != layer.volume).nth(1);
+            let merged = child.filter(|_| new.is_some() && order.volume == Some(layer.volume));
+            let file_size = if is_leaf { size(&disk.old.leaf()) } else { size(merged.unwrap_or(layer)) };
+            volumes.push(VolumeResult {
+                volume: sdm_proto::ids::VolumeId::from_uuid(layer.volume),
+                virtual_size: file_size.max(if is_applied && is_leaf { order.size } else { 0 }),
+                file_size,
+                allocated_bytes: MEASURED_BYTES,
+                blake3: None,
+                digest: None,
+            });
+        }
+    }
     let frozen = is_applied && order.freeze && !order.run_ended;
-    Report::Live(Box::new(LiveResult {
-        outcome,
-        untouched: false,
-        volumes: volumes.collect(),
-        bytes: 0,
-        frozen,
-        note: "".into(),
-    }))
+    Report::Live(Box::new(LiveResult { outcome, untouched: false, volumes, bytes: 0, frozen, note: "".into() }))
 }
 
 pub fn answer(world: &mut World, txn: TxnId, outcome: LiveOutcome) {
     let (worker, assignment) = assignment_of(world, txn).expect("an attempt");
     let Order::Live(order) = &assignment.order else { panic!("{assignment:?}") };
-    world.report(world.session_of(&worker), assignment.token, result(order, outcome));
+    world.report(world.session_of(&worker), assignment.token, result(&world.state, order, outcome));
 }
 
 /// Completes the transaction's builds.
 pub fn build(world: &mut World, txn: TxnId) {
-    while let Some((worker, at)) = assignment_of(world, txn).filter(|(_, at)| matches!(at.order, Order::Build { .. })) {
-        world.report(world.session_of(&worker), at.token, world::done(&at.order).unwrap());
+    while let Some((worker, at)) = assignment_of(world, txn).filter(|(_, at)| matches!(at.order, Order::BuildChain(_)))
+    {
+        world.report(world.session_of(&worker), at.token, done_with(&at.order, &at.stream).unwrap());
     }
 }
 
@@ -206,9 +214,9 @@ impl LiveScene {
         self.world.apply(Command::Collect { garbage });
         let live = self.world.state.workers.values().filter(|row| row.is_live());
         for worker in live.map(|row| row.identity.name.to_string()).collect::<Vec<_>>() {
-            let upkeep = |at: &Assignment| matches!(at.order, Order::Delete { .. } | Order::Project { .. });
+            let upkeep = |at: &Assignment| matches!(at.order, Order::DeletePlacement(_) | Order::ProjectPlacement(_));
             for at in self.world.assignments(&worker).into_iter().filter(upkeep) {
-                self.world.report(self.world.session_of(&worker), at.token, world::done(&at.order).unwrap());
+                self.world.report(self.world.session_of(&worker), at.token, done_with(&at.order, &at.stream).unwrap());
             }
         }
     }
@@ -246,7 +254,7 @@ impl LiveScene {
 
     pub fn order(&self, txn: TxnId) -> LiveOrder {
         match self.assignment(txn).order {
-            Order::Live(order) => *order,
+            Order::Live(order) => order,
             other => panic!("{other:?}"),
         }
     }

@@ -8,20 +8,21 @@ use crate::fencing::growing;
 use crate::fencing::growing_in;
 use crate::fencing::open_as;
 use crate::world;
+use crate::world::done_with;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::order::Order;
+use sdm_proto::order::ResizeVolume;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
 use sdm_state::Reply;
-use sdm_state::assignments::Order;
 use sdm_state::command::SessionRef;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::work::Report;
 use sdm_state::tables::workers::WorkerIdentity;
 use world::World;
-use world::done;
 use world::identity;
 
 /// Reports the disk's size from the assigned worker, which ends the aborted transaction.
@@ -31,9 +32,10 @@ pub(crate) fn measured(world: &mut World, id: TxnId, bytes: u64) {
         world.state.workers.values().filter_map(|row| Some((row.identity.name.to_string(), row.session?))).collect();
     for (worker, session) in workers {
         for assignment in world.assignments(&worker) {
-            let Order::Resize { volume, new_size, .. } = &assignment.order else { continue };
-            assert_eq!(*new_size, volume.virtual_size, "nothing is to be changed");
-            let Some(Report::Done { mut volumes, bytes: moved }) = done(&assignment.order) else {
+            let Order::ResizeVolume(ResizeVolume { leaf, virtual_bytes, .. }) = &assignment.order else { continue };
+            assert_eq!(*virtual_bytes, leaf.virtual_size, "nothing is to be changed");
+            let Some(Report::Done { mut volumes, bytes: moved }) = done_with(&assignment.order, &assignment.stream)
+            else {
                 panic!("{assignment:?}")
             };
             volumes[0].virtual_size = bytes;

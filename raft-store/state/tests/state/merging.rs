@@ -6,14 +6,16 @@ use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::order::Assignment;
+use sdm_proto::order::BuildChain;
+use sdm_proto::order::LayerSource;
+use sdm_proto::order::MergeInPlace;
+use sdm_proto::order::Order;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
 use sdm_state::Reply;
-use sdm_state::assignments::Assignment;
-use sdm_state::assignments::LayerSource;
-use sdm_state::assignments::Order;
 use sdm_state::command::BreakLock;
 use sdm_state::command::SessionRef;
 use sdm_state::tables::garbage::Kind;
@@ -88,17 +90,21 @@ fn is_as_before(at: &Merging) {
 #[test]
 fn merge_copies_data_up_then_relinks_chain() {
     let mut at = merging();
-    let Order::Merge { volumes, settle_only: false, .. } = only(&at.world, "w1").order else { panic!("a merge") };
-    assert_eq!(volumes.iter().map(|row| row.id).collect::<Vec<_>>(), at.chain);
+    let Order::MergeInPlace(MergeInPlace { volumes, settle_only: false, .. }) = only(&at.world, "w1").order else {
+        panic!("a merge")
+    };
+    assert_eq!(volumes.iter().map(|row| sdm_proto::ids::Id::from_uuid(row.volume)).collect::<Vec<_>>(), at.chain);
     let old = at.world.state.disks.get(&at.disk).unwrap().placement;
     at.world.work("w1", at.s1);
     assert_eq!(word(&at), "running");
     let assignment = at.world.assignments("w1").into_iter().chain(at.world.assignments("w2")).next().unwrap();
-    let Order::Build { layers, rebase, source, .. } = assignment.order else { panic!("a chain of links") };
-    assert!(layers.iter().all(|layer| layer.from == LayerSource::Link));
-    assert_eq!(rebase, Some(at.chain[2]));
+    let Order::BuildChain(BuildChain { placement, layers, rebase, source, .. }) = assignment.order else {
+        panic!("a chain of links")
+    };
+    assert!(layers.iter().all(|layer| *layer == LayerSource::Link));
+    assert_eq!(rebase, Some(at.chain[2].uuid()));
     assert_eq!(source.unwrap().volumes.len(), 3);
-    assert_eq!(layers[1].volume.parent, Some(at.chain[0]));
+    assert_eq!(placement.volumes[1].parent, Some(at.chain[0].uuid()));
     at.world.work("w1", at.s1);
     at.world.work("w2", at.s2);
     assert!(matches!(at.world.phase(at.id), Phase::Committed(_)), "{:?}", at.world.phase(at.id));
@@ -123,7 +129,10 @@ fn abort_of_first_stage_waits_until_writes_are_durable() {
     at.world.pass(2_000);
     assert!(at.world.assignments("w2").is_empty());
     let settling = only(&at.world, "w1");
-    assert!(matches!(settling.order, Order::Merge { settle_only: true, .. }) && !settling.stop, "{settling:?}");
+    assert!(
+        matches!(settling.order, Order::MergeInPlace(MergeInPlace { settle_only: true, .. })) && !settling.stop,
+        "{settling:?}"
+    );
     at.world.work("w1", at.s1);
     assert_eq!(at.world.refusal_of(at.id).reason, "ABORTED");
     is_as_before(&at);
@@ -272,11 +281,17 @@ fn abort_stops_later_attempt_too() {
     at.world.apply(Command::Abort { txn: at.id, reason: "no more".into() });
     let assignment = only(&at.world, "w1");
     assert!(assignment.stop, "its worker is asked to stop");
-    assert!(matches!(assignment.order, Order::Merge { settle_only: false, .. }), "what it does is what it was given");
+    assert!(
+        matches!(assignment.order, Order::MergeInPlace(MergeInPlace { settle_only: false, .. })),
+        "what it does is what it was given"
+    );
     at.world.report(at.s1, second.token, Report::Stopped);
     at.world.pass(10_000);
     let settling = only(&at.world, "w1");
-    assert!(matches!(settling.order, Order::Merge { settle_only: true, .. }) && !settling.stop, "{settling:?}");
+    assert!(
+        matches!(settling.order, Order::MergeInPlace(MergeInPlace { settle_only: true, .. })) && !settling.stop,
+        "{settling:?}"
+    );
     at.world.work("w1", at.s1);
     assert_eq!(at.world.refusal_of(at.id).reason, "ABORTED");
     is_as_before(&at);

@@ -8,10 +8,13 @@
 use crate::naive;
 use crate::plane::Rng;
 use crate::world;
+use crate::world::done_with;
 use naive::Naive;
 use naive::Phase;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
+use sdm_proto::order::Assignment;
+use sdm_proto::order::Order;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -19,8 +22,6 @@ use sdm_proto::token::Token;
 use sdm_state::Command;
 use sdm_state::Entry;
 use sdm_state::Reply;
-use sdm_state::assignments::Assignment;
-use sdm_state::assignments::Order;
 use sdm_state::command::Begin;
 use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
@@ -35,7 +36,6 @@ use sdm_state::tables::work::Report;
 use sdm_state::tables::workers::DomainProbe;
 use sdm_state::tables::workers::DomainReport;
 use world::World;
-use world::done;
 use world::name;
 use world::request;
 
@@ -256,7 +256,7 @@ impl History {
             for worker in WORKERS {
                 let Some(session) = self.model.worker(worker).and_then(|worker| worker.session) else { continue };
                 for assignment in self.world.assignments(worker) {
-                    let Some(report) = done(&assignment.order) else { continue };
+                    let Some(report) = done_with(&assignment.order, &assignment.stream) else { continue };
                     self.apply(Command::ReportAttempt { session, token: assignment.token, report })?;
                 }
             }
@@ -291,7 +291,7 @@ impl History {
             38..=69 => self.report(),
             70..=73 => {
                 let Some((session, assignment)) = self.rng.pick(&self.past_assignments.clone()) else { return Ok(()) };
-                let Some(report) = done(&assignment.order) else { return Ok(()) };
+                let Some(report) = done_with(&assignment.order, &assignment.stream) else { return Ok(()) };
                 self.apply(Command::ReportAttempt { session, token: assignment.token, report }).map(drop)
             }
             74..=83 => {
@@ -358,7 +358,7 @@ impl History {
         let assignments = self.world.assignments(worker);
         let Some(assignment) = self.rng.pick(&assignments) else { return Ok(()) };
         self.past_assignments.push((session, assignment.clone()));
-        if matches!(assignment.order, Order::Project { .. }) {
+        if matches!(assignment.order, Order::ProjectPlacement(_)) {
             self.model.projections.insert(assignment.token);
         }
         let report = match self.rng.below(12) {
@@ -366,7 +366,7 @@ impl History {
             1 => Report::Refused(Refusal::new(Class::Invalid, Reason::InvalidOrder, "no")),
             2 => Report::Stopped,
             3 => Report::Checkpoint { durable_bytes: 4096, resume_point: Vec::new(), allocated_bytes: None },
-            _ => match done(&assignment.order) {
+            _ => match done_with(&assignment.order, &assignment.stream) {
                 Some(report) => report,
                 None => return Ok(()),
             },

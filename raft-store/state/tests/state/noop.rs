@@ -1,11 +1,11 @@
 //! Tests for no-op transactions, which pass through every transaction phase with minimal work.
 
 use crate::world;
+use sdm_proto::order::Order;
 use sdm_proto::refusal::Class;
 use sdm_proto::token::Token;
 use sdm_state::Command;
 use sdm_state::Reply;
-use sdm_state::assignments::Order;
 use sdm_state::command::AcquireLocks;
 use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;

@@ -2,9 +2,9 @@
 
 use crate::world::World;
 use crate::world::name;
+use sdm_proto::order::Order;
 use sdm_proto::ownership::OwnershipRequest;
 use sdm_state::Command;
-use sdm_state::assignments::Order;
 use sdm_state::tables::catalog::Format;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::work::Report;
@@ -45,7 +45,7 @@ fn denied_work_is_tried_once_on_each_worker() {
         assert!(denied.len() < 2, "{denied:?}");
         world.pass(world.state.meta.settings.retry_first_ms);
         let building =
-            |worker| world.assignments(worker).into_iter().find(|at| matches!(at.order, Order::CreateDisk { .. }));
+            |worker| world.assignments(worker).into_iter().find(|at| matches!(at.order, Order::CreateDisk(_)));
         let mut assigned = [("w1", first), ("w2", second)]
             .into_iter()
             .filter_map(|(worker, session)| Some((worker, session, building(worker)?.token)));

@@ -5,10 +5,12 @@
 
 use crate::releases;
 use crate::world;
+use crate::world::done_with;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
+use sdm_proto::order::Assignment;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -17,7 +19,6 @@ use sdm_state::Command;
 use sdm_state::Entry;
 use sdm_state::Reply;
 use sdm_state::State;
-use sdm_state::assignments::Assignment;
 use sdm_state::command::AcquireLocks;
 use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
@@ -43,7 +44,6 @@ use sdm_state::tables::workers::WorkerChange;
 use sdm_state::tables::workers::WorkerIdentity;
 use std::collections::BTreeMap;
 use world::World;
-use world::done;
 use world::identity;
 use world::name;
 use world::request;
@@ -410,7 +410,7 @@ impl History {
             Step::Report { worker, which, outcome } => self.report(WORKERS[usize::from(worker)], which, outcome),
             Step::LateReport { which } => {
                 let Some((session, assignment)) = self.seen.get(usize::from(which)).cloned() else { return };
-                if let Some(report) = done(&assignment.order) {
+                if let Some(report) = done_with(&assignment.order, &assignment.stream) {
                     self.world.report(session, assignment.token, report);
                 }
             }
@@ -450,7 +450,7 @@ impl History {
             2 => Report::Stopped,
             3 => Report::Checkpoint { durable_bytes: 4096, resume_point: vec![7], allocated_bytes: None },
             4 => Report::Peer { connected: which.is_multiple_of(2) },
-            _ => match done(&assignment.order) {
+            _ => match done_with(&assignment.order, &assignment.stream) {
                 Some(report) => report,
                 None => return,
             },

@@ -1,16 +1,20 @@
 //! A cluster restored from a backup: suspended, then reconciled with its storage, then released.
 
 use crate::world;
+use crate::world::catalog_in;
+use crate::world::done_with;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::order::DetachDomain;
+use sdm_proto::order::Order;
+use sdm_proto::order::WriteCatalog;
 use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::RestoreAs;
 use sdm_state::State;
-use sdm_state::assignments::Order;
 use sdm_state::command::AcquireLocks;
 use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
@@ -225,9 +229,7 @@ fn old_clusters_placements_are_deleted_under_its_names() {
     let dots: Vec<String> = world
         .assignments("w1")
         .into_iter()
-        .filter_map(|one| {
-            if let Order::Delete { made_by, cluster, .. } = one.order { Some(made_by.dot_name(cluster)) } else { None }
-        })
+        .filter_map(|one| if let Order::DeletePlacement(order) = one.order { Some(order.dot_name) } else { None })
         .collect();
     assert!(dots.len() == 2 && dots.contains(&made_by.dot_name(old)), "{dots:?}");
     assert!(dots.iter().all(|dot| dot.ends_with(&old.to_string()[..8])), "{dots:?}");
@@ -362,11 +364,11 @@ fn written(world: &mut World, session: SessionRef, domain: DomainId) -> (TxnId, 
     let mut written = Vec::new();
     while let Some(at) = world.assignments("w1").into_iter().next() {
         match &at.order {
-            Order::WriteCatalog { catalog, .. } => written.push((**catalog).clone()),
-            Order::DetachDomain { catalog, .. } => written.insert(0, (**catalog).clone()),
+            Order::WriteCatalog(WriteCatalog { catalog, .. }) => written.push(catalog_in(catalog)),
+            Order::DetachDomain(DetachDomain { catalog, .. }) => written.insert(0, catalog_in(catalog)),
             other => panic!("{other:?}"),
         }
-        world.report(session, at.token, world::done(&at.order).expect("a report"));
+        world.report(session, at.token, done_with(&at.order, &at.stream).expect("a report"));
     }
     (id, written)
 }

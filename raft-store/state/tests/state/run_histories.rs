@@ -11,10 +11,11 @@ use crate::world;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use sdm_proto::ids::DiskId;
+use sdm_proto::order::LiveAction;
+use sdm_proto::order::Order;
 use sdm_proto::reason::Reason;
 use sdm_state::Command;
 use sdm_state::Reply;
-use sdm_state::assignments::Order;
 use sdm_state::tables::events::Kind;
 use sdm_state::tables::leases::HostState;
 use sdm_state::tables::runs::BeginKind;
@@ -22,7 +23,6 @@ use sdm_state::tables::runs::RunRequest;
 use sdm_state::tables::runs::VmChange;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::live::LiveOutcome;
-use sdm_state::tables::txn::live::Stage;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use world::worker_id;
@@ -131,18 +131,19 @@ impl History {
         for assignment in self.site.world.assignments(host) {
             let Order::Live(order) = &assignment.order else { continue };
             let key = (host, (0..VMS).find(|n| vm(*n) == order.vm).unwrap());
-            let disk = order.disks.first().map(|used| used.disk).unwrap_or_default();
-            let is_applied = match (order.stage, self.qemus.get_mut(&key)) {
-                (Stage::Plug, Some(opened)) => (pick > 0 && opened.insert(disk)) || opened.contains(&disk),
-                (Stage::Unplug, Some(opened)) => (pick > 0 && opened.remove(&disk)) || !opened.contains(&disk),
+            let disk = order.disks.first().map(|used| sdm_proto::ids::DiskId::from_uuid(used.disk)).unwrap_or_default();
+            let is_applied = match (order.action, self.qemus.get_mut(&key)) {
+                (LiveAction::Plug, Some(opened)) => (pick > 0 && opened.insert(disk)) || opened.contains(&disk),
+                (LiveAction::Unplug, Some(opened)) => (pick > 0 && opened.remove(&disk)) || !opened.contains(&disk),
                 (_, Some(_)) => pick > 0 && self.qemus.remove(&key).is_some(),
                 (_, None) => false,
             };
             if is_applied {
-                self.count(order.stage);
+                self.count(order.action);
             }
             let ignored = || LiveOutcome::Unchanged(refusal(Reason::GuestUnresponsive));
-            let report = result(order, if is_applied { LiveOutcome::Applied } else { ignored() });
+            let report =
+                result(&self.site.world.state, order, if is_applied { LiveOutcome::Applied } else { ignored() });
             if pick != 1 {
                 self.site.world.report(self.site.world.session_of(host), assignment.token, report);
             }

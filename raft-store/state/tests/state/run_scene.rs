@@ -5,11 +5,12 @@ use crate::live_scene::result;
 use crate::world;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
+use sdm_proto::order::LiveAction;
+use sdm_proto::order::Order;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 use sdm_state::Command;
 use sdm_state::Reply;
-use sdm_state::assignments::Order;
 use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
 use sdm_state::runs;
@@ -24,7 +25,6 @@ use sdm_state::tables::runs::RunRequest;
 use sdm_state::tables::runs::Uuid;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::live::LiveOutcome;
-use sdm_state::tables::txn::live::Stage;
 use sdm_state::tables::workers::WorkerChange;
 use sdm_state::tables::workers::WorkerIdentity;
 use world::World;
@@ -151,8 +151,10 @@ impl Site {
         while !self.world.phase(txn).is_final() {
             let (worker, assignment) = assignment_of(&self.world, txn).expect("an attempt");
             let report = match &assignment.order {
-                Order::Live(order) if order.stage == Stage::Mirror => result(order, LiveOutcome::Ready),
-                Order::Live(order) => result(order, LiveOutcome::Applied),
+                Order::Live(order) if order.action == LiveAction::Mirror => {
+                    result(&self.world.state, order, LiveOutcome::Ready)
+                }
+                Order::Live(order) => result(&self.world.state, order, LiveOutcome::Applied),
                 order => world::done(order).unwrap(),
             };
             self.world.report(self.world.session_of(&worker), assignment.token, report);

@@ -7,12 +7,13 @@ use crate::live_scene::refusal;
 use crate::run_scene::Site;
 use crate::run_scene::vm;
 use crate::world;
+use crate::world::done_with;
 use sdm_proto::ids::ClusterId;
+use sdm_proto::order::Order;
 use sdm_proto::reason::Reason;
 use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::RestoreAs;
-use sdm_state::assignments::Order;
 use sdm_state::command::AcquireLocks;
 use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
@@ -346,8 +347,12 @@ fn an_aborted_growth_ends_after_the_host_has_rebooted() {
     site.world.apply(Command::Abort { txn, reason: "the host is down".into() });
     site.connect("w1", "boot2");
     let (worker, assignment) = assignment_of(&site.world, txn).expect("an attempt");
-    assert!(matches!(assignment.order, Order::Resize { .. }), "{assignment:?}");
-    site.world.report(site.world.session_of(&worker), assignment.token, world::done(&assignment.order).unwrap());
+    assert!(matches!(assignment.order, Order::ResizeVolume(_)), "{assignment:?}");
+    site.world.report(
+        site.world.session_of(&worker),
+        assignment.token,
+        done_with(&assignment.order, &assignment.stream).unwrap(),
+    );
     site.start("w1", 1, &[0], Start);
 }
 

@@ -4,13 +4,15 @@
 use crate::crafted::Row;
 use crate::crafted::with_rows;
 use crate::world;
+use crate::world::done_with;
+use sdm_proto::order::BuildChain;
+use sdm_proto::order::LayerSource;
+use sdm_proto::order::Order;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
 use sdm_state::State;
-use sdm_state::assignments::LayerSource;
-use sdm_state::assignments::Order;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::attachments::AttachmentChange;
 use sdm_state::tables::catalog::Disk;
@@ -24,7 +26,6 @@ use sdm_state::tables::txn::gc_spec::GarbageOrder;
 use sdm_state::tables::work::Report;
 use world::Scene;
 use world::World;
-use world::done;
 use world::name;
 use world::worker_id;
 
@@ -74,13 +75,17 @@ fn flatten_keeps_its_plan_when_sharing_ends_meanwhile() {
     let before = scene.row("a");
     let id = scene.world.begin(Spec::FlattenDisk { disk: scene.disk });
     let assignment = scene.world.assignments("w1").remove(0);
-    let Order::Build { layers, .. } = &assignment.order else { panic!("{assignment:?}") };
-    assert_eq!(layers[0].from, LayerSource::Bytes(before.volumes[0]));
+    let Order::BuildChain(BuildChain { layers, .. }) = &assignment.order else { panic!("{assignment:?}") };
+    assert_eq!(layers[0], LayerSource::Bytes { volume: before.volumes[0].uuid() });
     let clone = scene.row("b").id;
     scene.world.begin(Spec::DeleteDisk { disk: clone });
     let again = scene.world.assignments("w1").into_iter().find(|one| one.token == assignment.token);
     assert_eq!(again.as_ref(), Some(&assignment), "the assignment is unchanged");
-    scene.world.report(scene.worker, assignment.token, done(&assignment.order).expect("a report"));
+    scene.world.report(
+        scene.worker,
+        assignment.token,
+        done_with(&assignment.order, &assignment.stream).expect("a report"),
+    );
     assert!(matches!(scene.world.phase(id), Phase::Committed(_)), "{:?}", scene.world.phase(id));
     let after = scene.row("a");
     assert_eq!(after.volumes.len(), 2);

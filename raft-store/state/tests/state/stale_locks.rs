@@ -4,11 +4,11 @@ use crate::fencing::confirm;
 use crate::fencing::growing;
 use crate::world::World;
 use sdm_proto::ids::TxnId;
+use sdm_proto::order::Order;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
-use sdm_state::assignments::Order;
 use sdm_state::command::SessionRef;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::work::Report;
@@ -25,7 +25,7 @@ fn taken_over() -> (World, SessionRef, TxnId) {
 fn stay_locked(world: &mut World, worker: &str, session: SessionRef, seconds: u64) {
     for _ in 0..seconds {
         for assignment in world.assignments(worker) {
-            if matches!(assignment.order, Order::Resize { .. }) {
+            if matches!(assignment.order, Order::ResizeVolume(_)) {
                 let refusal = Refusal::new(Class::Precondition, Reason::VolumeInUse, "the image is locked");
                 world.report(session, assignment.token, Report::Refused(refusal));
             }

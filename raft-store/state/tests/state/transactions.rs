@@ -1,20 +1,22 @@
 //! Transactions from begin to outcome, with workers that succeed, fail, lie or die.
 
 use crate::world;
+use crate::world::done_with;
+use sdm_proto::order::Order;
+use sdm_proto::order::PullSource;
+use sdm_proto::order::Source;
+use sdm_proto::order::Stream;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
 use sdm_state::Reply;
-use sdm_state::assignments::CopySource;
-use sdm_state::assignments::Order;
 use sdm_state::tables::catalog::Format;
 use sdm_state::tables::garbage::Kind;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::work::Report;
 use world::World;
-use world::done;
 use world::name;
 use world::request;
 
@@ -57,7 +59,7 @@ fn a_move_makes_the_target_visible_and_the_source_garbage_in_one_entry() {
     let old = world.state.disks.get(&disk).unwrap().placement;
     let id = world.begin(Spec::MoveDisk { disk, to });
     let [assignment] = &world.assignments("w1")[..] else { panic!("one assignment") };
-    assert!(matches!(&assignment.order, Order::Copy { source: CopySource::Local(_), .. }));
+    assert!(matches!(&assignment.order, Order::BuildPlacement(order) if matches!(order.source, Source::Local(_))));
     world.work("w1", session);
     assert!(matches!(world.phase(id), Phase::Committed(_)));
     let row = world.state.disks.get(&disk).unwrap();
@@ -91,8 +93,8 @@ fn without_a_worker_at_both_ends_the_target_pulls_from_the_source() {
     let disk = world.add_disk("w1", s1, "a", from);
     let id = world.begin(Spec::MoveDisk { disk, to });
     let (serve, pull) = (world.assignments("w1"), world.assignments("w2"));
-    let (Order::ServeSource { ticket: served, .. }, Order::Copy { source: CopySource::Pull { address, ticket }, .. }) =
-        (&serve[0].order, &pull[0].order)
+    let (Some(Stream::Serve { ticket: served }), Some(Stream::Pull(PullSource { address, ticket, .. }))) =
+        (&serve[0].stream, &pull[0].stream)
     else {
         panic!("not a pull: {serve:?} {pull:?}");
     };
@@ -126,7 +128,7 @@ fn a_lost_worker_loses_its_attempt_and_its_late_report_is_refused() {
     // The lost worker returns and finishes its old order.
     let s1 = world.open_worker("w1", "p1 again");
     assert!(
-        matches!(world.report(s1, old.token, done(&old.order).unwrap()), Reply::Refused(r) if r.reason == "ATTEMPT_CLOSED")
+        matches!(world.report(s1, old.token, done_with(&old.order, &old.stream).unwrap()), Reply::Refused(r) if r.reason == "ATTEMPT_CLOSED")
     );
     assert!(world.state.disks.is_empty());
     world.work("w2", s2);
@@ -147,7 +149,7 @@ fn a_report_under_an_ended_session_is_refused() {
     });
     let assignment = world.assignments("w1").remove(0);
     world.apply(Command::CloseSession(s1));
-    let late = world.report(s1, assignment.token, done(&assignment.order).unwrap());
+    let late = world.report(s1, assignment.token, done_with(&assignment.order, &assignment.stream).unwrap());
     assert!(matches!(late, Reply::Refused(r) if r.reason == "SESSION_EXPIRED"));
 }
 
@@ -248,7 +250,9 @@ fn import_of_unknown_size_takes_its_size_from_the_worker() {
         let spec = Spec::ImportDisk { name: name(disk), domain, format: Format::Raw, file_size: 0, allocated_bytes: 0 };
         let id = world.begin(spec);
         let assignment = world.assignments("w1").remove(0);
-        let Some(Report::Done { mut volumes, bytes }) = done(&assignment.order) else { panic!("a success") };
+        let Some(Report::Done { mut volumes, bytes }) = done_with(&assignment.order, &assignment.stream) else {
+            panic!("a success")
+        };
         (volumes[0].virtual_size, volumes[0].file_size) = (size, size.next_multiple_of(4096));
         world.report(session, assignment.token, Report::Done { volumes, bytes });
         if size > most {
@@ -304,7 +308,7 @@ fn commit_is_refused_on_hash_mismatch() {
     let disk = world.add_disk("w1", session, "a", from);
     let id = world.begin(Spec::MoveDisk { disk, to });
     let assignment = world.assignments("w1").remove(0);
-    let Some(Report::Done { mut volumes, bytes }) = done(&assignment.order) else { panic!() };
+    let Some(Report::Done { mut volumes, bytes }) = done_with(&assignment.order, &assignment.stream) else { panic!() };
     volumes[0].blake3 = Some([8; 32]);
     world.report(session, assignment.token, Report::Done { volumes, bytes });
     assert_eq!(world.refusal_of(id).reason, "HASH_MISMATCH");

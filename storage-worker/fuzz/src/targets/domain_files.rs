@@ -85,7 +85,7 @@ pub fn run(input: &[u8]) -> bool {
 async fn use_domain(sample: &Sample, which: usize, bytes: &[u8]) -> bool {
     let (storage, Sample { root, directory, files, meta }) = (super::storage(), sample);
     create_domain(&storage, &fixture::create_domain(root.clone())).await.expect("a domain");
-    let driver = storage.open_root(&root.path).await.expect("the mount");
+    let driver = storage.open_root(root.path()).await.expect("the mount");
     driver.create_directory(&EntryPath::parse(directory).expect("a path"), 0o755).await.expect("a directory");
     put(&storage, &format!("{directory}/{VOLUME}"), &[0; 4096]).await;
     put(&storage, &format!("{directory}/{VOLUME}.meta"), meta).await;

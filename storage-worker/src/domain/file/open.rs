@@ -17,7 +17,6 @@ use crate::driver::StorageErrorKind;
 use crate::lease::format::Geometry;
 use crate::order::DomainReport;
 use crate::order::DomainRoot;
-use crate::order::Mounting;
 
 use super::FILE_MODE;
 use super::formats::identity::DomainIdentity;
@@ -78,8 +77,8 @@ impl<D: DomainDriver> FileDomain<D> {
     where
         S: Storage<Driver = D>,
     {
-        let path = open_path(storage, &root.path).await?;
-        let missing = || DomainError::DomainMissing { path: root.path.clone(), domain: root.domain };
+        let path = open_path(storage, root.path()).await?;
+        let missing = || DomainError::DomainMissing { path: root.path().to_owned(), domain: root.domain };
         let directory = EntryPath::root().join(&root.domain.to_string())?;
         let Some(mut driver) = path.beneath(&directory).await.optional()? else { return Err(missing()) };
         driver.read_ownership(&EntryPath::parse(OWNERSHIP_MODEL)?, FILE_MODE)?;
@@ -115,7 +114,7 @@ impl<D: DomainDriver> FileDomain<D> {
 
     /// Reads the owner again.
     pub(crate) async fn owner(&self) -> Result<Owner, DomainError> {
-        let missing = || DomainError::DomainMissing { path: self.root.path.clone(), domain: self.root.domain };
+        let missing = || DomainError::DomainMissing { path: self.root.path().to_owned(), domain: self.root.domain };
         read_owner(&self.driver, &EntryPath::root()).await?.ok_or_else(missing)
     }
 
@@ -190,9 +189,9 @@ pub(crate) async fn open_path<S: Storage>(storage: &S, path: &Path) -> Result<S:
 pub(crate) async fn require_mounting<D: DomainDriver>(
     driver: &D,
     path: &Path,
-    mounting: Mounting,
+    is_required: bool,
 ) -> Result<(), DomainError> {
-    if mounting == Mounting::Required && !driver.is_mounted().await? {
+    if is_required && !driver.is_mounted().await? {
         return Err(DomainError::NotAMountPoint(path.to_owned()));
     }
     Ok(())
@@ -276,7 +275,7 @@ impl Owner {
     /// Verifies the domain's id and pool, but not its cluster.
     pub fn require_pool(&self, root: &DomainRoot) -> Result<&DomainIdentity, DomainError> {
         let domain = self.metadata.domain.to_string();
-        let path = root.path.clone();
+        let path = root.path().to_owned();
         let Some(identity) = &self.identity else {
             return Err(DomainError::Foreign { path, domain });
         };

@@ -129,7 +129,7 @@ impl Live<'_> {
     pub(super) async fn full_target(&self, disk: &LiveDisk) -> Option<Refusal> {
         let root = &disk.new.as_ref()?.domain;
         let space = self.domains.open(root).await.ok()?.space().await.ok()?;
-        let message = format!("the target {} is full: {} bytes are free", root.path.display(), space.free_bytes);
+        let message = format!("the target {} is full: {} bytes are free", root.path().display(), space.free_bytes);
         let hint = "the guest still uses the old chain; free some space on the target, or choose another domain";
         (space.free_bytes < floor_bytes(space.total_bytes)).then(|| cause(Reason::NoSpace, message, hint))
     }

@@ -43,7 +43,7 @@ fn allowed(order: &LiveOrder, disk: &LiveDisk) -> Option<Vec<VolumeAccess>> {
     for chain in std::iter::once(&disk.old).chain(&disk.new) {
         for volume in chain.layers.iter().map(|layer| layer.volume) {
             let is_written = volume == chain.leaf().volume || from_base().take(3).any(|id| id == volume);
-            let domain = chain.domain.path.join(chain.domain.domain.to_string());
+            let domain = chain.domain.path().join(chain.domain.domain.to_string());
             let access = VolumeAccess { domain, volume, writable: is_written && !disk.read_only };
             if !volumes.contains(&access) {
                 volumes.push(access);
@@ -59,14 +59,19 @@ mod tests {
     use crate::hypervisor::StableVolume;
     use crate::order::DomainRoot;
     use crate::order::LiveChain;
-    use sdm_proto::location::LocationKind;
+    use sdm_proto::location::Location;
     use uuid::Uuid;
 
     fn chain(path: &str, volumes: &[u128]) -> LiveChain {
         let nil = Uuid::nil();
         let layer = |id: &u128| StableVolume { domain: nil, disk: nil, volume: Uuid::from_u128(*id), qcow2: true };
-        let domain =
-            DomainRoot { kind: LocationKind::File, path: path.into(), domain: nil, pool: nil, cluster: nil, epoch: 0 };
+        let domain = DomainRoot {
+            location: Location::File { path: path.into(), local: true },
+            domain: nil,
+            pool: nil,
+            cluster: nil,
+            epoch: 0,
+        };
         LiveChain { domain, placement: nil, layers: volumes.iter().map(layer).collect() }
     }
 

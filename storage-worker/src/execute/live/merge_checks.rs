@@ -9,9 +9,9 @@ use crate::execute::verify::verify_source;
 use crate::execute::volumes::open_unlocked;
 use crate::execute::volumes::open_volume;
 use crate::hypervisor::JobKind;
+use crate::order::CatalogVolume;
 use crate::order::LiveDisk;
 use crate::order::Progress;
-use crate::order::SourceVolume;
 use crate::order::VolumeFormat;
 use crate::volume::qcow2;
 use crate::volume::qcow2::Backing;
@@ -36,8 +36,10 @@ impl Live<'_> {
                 continue;
             };
             let format = if layer.qcow2 { VolumeFormat::Qcow2 } else { VolumeFormat::Raw };
-            let (file, known) =
-                (open_volume(&*domain, placement, volume).await?, SourceVolume { volume, format, recorded });
+            let (file, known) = (
+                open_volume(&*domain, placement, volume).await?,
+                CatalogVolume { volume, format, recorded, ..Default::default() },
+            );
             verify_source(&file, &known, domain.io_threads(), self.context, || self.heartbeat()).await?;
         }
         Ok(())

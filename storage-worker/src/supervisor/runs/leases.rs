@@ -5,7 +5,7 @@
 
 use super::VmHost;
 use super::links::View;
-use crate::convert::refusal_by_storage;
+use crate::assignment::refusal_by_storage;
 use crate::hypervisor::VmState;
 use crate::lease::Membership;
 use crate::order::InitLeases;

@@ -1,14 +1,15 @@
 //! Makes the host's links match the assignments. The gateway passes on only sets that are newer than the session and
 //! than all earlier sets, so a link never moves back. Without a set, nothing changes.
 
-use crate::convert::AllowedPaths;
-use crate::gateway::SessionFacts;
+use crate::assignment::AllowedPaths;
 use crate::order::DomainRoot;
+use crate::order::LiveOrder;
+use crate::order::PoolIdentity;
 use crate::runs::LinkName;
 use crate::runs::LinkTarget;
 use crate::runs::Links;
 use crate::supervisor::domain_process::DomainProcess;
-use sdm_proto::location::LocationKind;
+use sdm_proto::location::Location;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -42,7 +43,7 @@ pub(in crate::supervisor) struct StablePaths {
     links: Box<dyn Links>,
     reach: AllowedPaths,
     /// The session under which the view's links were applied.
-    facts: Option<SessionFacts>,
+    identity: Option<PoolIdentity>,
     pub(super) view: watch::Sender<View>,
     pub(super) compare: Arc<Notify>,
 }
@@ -50,21 +51,21 @@ pub(in crate::supervisor) struct StablePaths {
 impl StablePaths {
     pub fn new(links: Box<dyn Links>, reach: AllowedPaths, now_ms: u64) -> Self {
         let view = watch::Sender::new(View { offline_since_ms: Some(now_ms), ..View::default() });
-        Self { links, reach, facts: None, view, compare: Arc::default() }
+        Self { links, reach, identity: None, view, compare: Arc::default() }
     }
 
     /// Applies a set. `process_of` returns a domain's I/O process.
     pub fn apply(
         &mut self,
-        facts: &SessionFacts,
+        identity: PoolIdentity,
         set: &Arc<wire::Assignments>,
         mut process_of: impl FnMut(DomainRoot) -> DomainProcess,
     ) {
         let mut view = self.view.borrow().clone();
         // A change of runs counts too, so that a start restores a link that somebody has removed.
-        let is_same = self.facts.as_ref() == Some(facts) && view.set.links == set.links && view.set.runs == set.runs;
+        let is_same = self.identity == Some(identity) && view.set.links == set.links && view.set.runs == set.runs;
         if !is_same || view.set.keep_links != set.keep_links || !view.link_failures.is_empty() {
-            self.facts = Some(facts.clone());
+            self.identity = Some(identity);
             let failures = self.update(set);
             for (disk, failure) in failures.iter().filter(|(disk, _)| !view.link_failures.contains_key(*disk)) {
                 tracing::error!(disk, %failure, "a stable path is missing or outdated");
@@ -73,15 +74,9 @@ impl StablePaths {
             view.domains.clear();
             for (name, LinkTarget { path, .. }) in set.links.iter().filter_map(|link| self.parse(link).ok()) {
                 view.domains.entry(name.domain).or_insert_with(|| {
-                    let (pool, cluster) = (facts.pool.uuid(), facts.cluster.uuid());
-                    let root = DomainRoot {
-                        kind: LocationKind::File,
-                        path,
-                        domain: name.domain,
-                        pool,
-                        cluster,
-                        epoch: facts.epoch,
-                    };
+                    // A link does not say whether its path is local. Only orders on a whole domain depend on that.
+                    let root =
+                        identity.root(name.domain, Location::File { path: path.display().to_string(), local: false });
                     (root.clone(), process_of(root))
                 });
             }
@@ -98,9 +93,9 @@ impl StablePaths {
     }
 
     /// Why the order must not run. Its result would tell the cluster that the links have moved.
-    pub fn failure_for(&self, order: &wire::LiveOrder) -> Option<Refusal> {
+    pub fn failure_for(&self, order: &LiveOrder) -> Option<Refusal> {
         let view = self.view.borrow();
-        order.disks.iter().find_map(|disk| view.link_failures.get(&disk.disk_id).cloned())
+        order.disks.iter().find_map(|disk| view.link_failures.get(&disk.disk.to_string()).cloned())
     }
 
     /// Compares the runs with libvirt's VMs now, instead of at the next interval.

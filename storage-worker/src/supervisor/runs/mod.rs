@@ -25,7 +25,7 @@ mod links;
 mod requests;
 
 use super::attempt::AttemptContext;
-use crate::convert::AllowedPaths;
+use crate::assignment::AllowedPaths;
 use crate::gateway::Outbox;
 use crate::runs::Claim;
 use host::VmHost;

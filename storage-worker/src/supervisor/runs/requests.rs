@@ -2,7 +2,7 @@
 
 use super::VmHost;
 use super::links::View;
-use crate::convert::refusal_by_storage;
+use crate::assignment::refusal_by_storage;
 use crate::hypervisor::Vm;
 use crate::hypervisor::VmDisk;
 use crate::order::Order;
@@ -126,7 +126,7 @@ impl VmHost {
             };
             let message = format!("cannot test QEMU's locks on the disks of VM {}: {cause}", run.vm_name);
             return Err(Refusal::new(Class::Unavailable, Reason::IoFailed, message)
-                .hint(format!("check the storage at {} on this host", domain.path.display())));
+                .hint(format!("check the storage at {} on this host", domain.path().display())));
         }
         Ok(())
     }

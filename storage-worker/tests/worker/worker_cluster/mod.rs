@@ -235,6 +235,7 @@ impl Cluster {
             ttl_ms: self.ttl_ms,
             member: member.to_owned(),
             storage_epoch: 0,
+            encoded_orders: false,
         }
     }
 
@@ -443,6 +444,7 @@ pub fn assignment(token: Token, order: wire::assignment::Order) -> wire::Assignm
         ovirt_checksum: true,
         order: Some(order),
         same_order: false,
+        encoded: Default::default(),
     }
 }
 

@@ -11,8 +11,6 @@
 use crate::apply::ApplyContext;
 use crate::apply::cluster::level7;
 use crate::apply::live::interruptions;
-use crate::assignments::Order;
-use crate::index::garbage_volumes::is_shared;
 use crate::plan::blueprint::QCOW2_FIXED_BYTES;
 use crate::plan::blueprint::QCOW2_SHARE;
 use crate::plan::volumes::in_place_volume;
@@ -166,24 +164,6 @@ impl State {
         let builds = txn.stage() > 0;
         let more_bytes = if builds { 0 } else { self.merged_bytes(disk, volume).0 };
         WorkKind::InPlace { domain: domain.id, more_bytes, builds }
-    }
-
-    /// The order for stage 0. If an abort is pending, the worker only syncs earlier writes.
-    pub(crate) fn merge_order(&self, attempt: &Attempt, disk: DiskId, volume: VolumeId) -> Option<Order> {
-        let row = self.disks.get(&disk)?;
-        let placement = self.placements.get(&row.placement)?;
-        let child = self.child_in_chain(disk, volume)?.id;
-        let mut volumes = self.whole_chain(row)?;
-        volumes.truncate(volumes.iter().position(|row| row.id == child)? + 1);
-        Some(Order::Merge {
-            target: self.target(placement.domain)?,
-            placement: placement.id,
-            made_by: placement.token,
-            disk,
-            volumes,
-            settle_only: attempt.settles,
-            shared: is_shared(self, placement.domain, disk, child),
-        })
     }
 
     /// The volume whose backing file this stage changes.

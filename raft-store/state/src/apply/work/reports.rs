@@ -17,6 +17,7 @@ use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::live::Stage;
 use crate::tables::work::Attempt;
+use crate::tables::work::CatalogPiece;
 use crate::tables::work::Owner;
 use crate::tables::work::Report;
 use crate::tables::work::VolumeResult;
@@ -74,7 +75,7 @@ fn may_have_unsynced_writes(report: &Report) -> bool {
         Report::Checkpoint { .. }
         | Report::Peer { .. }
         | Report::Done { .. }
-        | Report::Catalog { .. }
+        | Report::Catalog(_)
         | Report::Images(_)
         | Report::Live(_)
         | Report::Refused(_) => false,
@@ -257,7 +258,7 @@ impl State {
             }
             Report::Peer { connected } => self.peer_changed(owner, attempt, *connected),
             Report::Done { volumes, bytes } => self.attempt_done(context, owner, &attempt, volumes, *bytes),
-            Report::Catalog { detached_at, piece, contents } => {
+            Report::Catalog(CatalogPiece { detached_at, piece, contents }) => {
                 self.import_catalog_piece(context, owner, (*detached_at, *piece), contents);
             }
             Report::Images(page) => self.adopt_page(context, owner, page),
@@ -301,7 +302,7 @@ impl State {
             Report::Refused(refusal) => refusal.is_any(&REFUSALS_AFTER_SYNC),
             Report::Checkpoint { .. }
             | Report::Peer { .. }
-            | Report::Catalog { .. }
+            | Report::Catalog(_)
             | Report::Failed { .. }
             | Report::Stopped => false,
         }

@@ -1,4 +1,4 @@
-//! The stages of a transaction on a running VM (docs/adr/0028), and what a worker reports about them.
+//! The stages of a transaction on a running VM (docs/adr/0028).
 //!
 //! ```text
 //! snapshot   Build for each disk ─▶ Snapshot ─▶ commit          unchanged: Snapshot ─▶ Rollback ─▶ abort
@@ -13,7 +13,6 @@ use crate::tables::runs::vm_label;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Txn;
 use crate::tables::work::Attempt;
-use crate::tables::work::VolumeResult;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::ovirt::Uuid;
@@ -21,6 +20,9 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::text::Text;
 use serde::Deserialize;
 use serde::Serialize;
+
+pub use sdm_proto::report::LiveOutcome;
+pub use sdm_proto::report::LiveResult;
 
 /// What a transaction does to a running VM. It is fixed when the locks are granted.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -87,7 +89,7 @@ pub enum Operation {
     Unplug,
 }
 
-/// Except for `Build`, each stage is the action of the same name in live.proto.
+/// Except for `Build` and `Rollback`, each stage is the `LiveAction` of the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {
     /// Builds the new placement of the next disk. QEMU does not know it yet.
@@ -205,33 +207,4 @@ impl Txn {
     pub fn is_cancelling(&self) -> bool {
         self.pending_abort.is_some() && self.live_stage().is_some_and(Stage::can_cancel)
     }
-}
-
-/// What a worker found at the end of a live stage.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct LiveResult {
-    pub outcome: LiveOutcome,
-    /// No attempt of the stage has sent a call that changes the VM.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub untouched: bool,
-    /// The measured volumes of the chains that now apply.
-    pub volumes: Vec<VolumeResult>,
-    /// Bytes that a block job copied.
-    pub bytes: u64,
-    /// Whether the guest's file systems were frozen.
-    pub frozen: bool,
-    /// For the transaction's history.
-    pub note: Text,
-}
-
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum LiveOutcome {
-    /// The action took place and is durable.
-    Applied,
-    /// The block job is ready for the switch.
-    Ready,
-    /// The old chain applies, and nothing is left that could change that.
-    Unchanged(Refusal),
-    /// QEMU uses neither the old nor the new chain.
-    Unknown(Refusal),
 }

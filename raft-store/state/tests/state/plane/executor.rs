@@ -6,23 +6,27 @@ use super::storage::Blocks;
 use super::storage::Directory;
 use super::storage::File;
 use super::storage::Storage;
+use crate::world::catalog_in;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DomainId;
+use sdm_proto::ids::Id;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::order::Assignment;
+use sdm_proto::order::CatalogVolume;
+use sdm_proto::order::LayerSource;
+use sdm_proto::order::LocalPlacement;
+use sdm_proto::order::NewPlacement;
+use sdm_proto::order::Order;
+use sdm_proto::order::Source;
+use sdm_proto::order::Stream;
+use sdm_proto::order::VolumeSpec;
+use sdm_proto::ovirt::Uuid;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
-use sdm_state::assignments::Assignment;
-use sdm_state::assignments::BuildSource;
-use sdm_state::assignments::CopySource;
-use sdm_state::assignments::Layer;
-use sdm_state::assignments::LayerSource;
-use sdm_state::assignments::NewPlacement;
-use sdm_state::assignments::Order;
-use sdm_state::tables::catalog::Volume;
 use sdm_state::tables::domain_catalog::DomainCatalog;
 use sdm_state::tables::work::Report;
 use sdm_state::tables::work::VolumeResult;
@@ -45,16 +49,31 @@ struct Attempt {
     reach: Reach,
 }
 
+/// The domain, unless another worker serves it, and the placement that an order reads.
+type SourceDirectory = (Option<DomainId>, Uuid);
+
+fn id<K>(uuid: Uuid) -> Id<K> {
+    Id::from_uuid(uuid)
+}
+
+fn token(text: &str) -> Token {
+    text.parse().expect("a token")
+}
+
+fn rows_of(specs: &[VolumeSpec]) -> Vec<CatalogVolume> {
+    specs.iter().map(VolumeSpec::unplaced).collect()
+}
+
 /// Returns the hash by which a mark refers to a catalog.
 pub fn hash_of(catalog: &DomainCatalog) -> String {
     format!("detached at {}", catalog.detached_at)
 }
 
 /// Returns the metadata stored beside a placement's files.
-pub fn words_of(disk: &str, about: &str, volumes: &[Volume]) -> String {
+pub fn words_of(disk: &str, about: &str, volumes: &[CatalogVolume]) -> String {
     let rows: Vec<String> = volumes
         .iter()
-        .map(|row| format!("{} over {:?}, {} bytes, legal {}", row.id, row.parent, row.virtual_size, row.legal))
+        .map(|row| format!("{} over {:?}, {} bytes, legal {}", row.volume, row.parent, row.virtual_size, !row.illegal))
         .collect();
     format!("{disk} ({about}): {}", rows.join("; "))
 }
@@ -62,32 +81,37 @@ pub fn words_of(disk: &str, about: &str, volumes: &[Volume]) -> String {
 /// Executes the order and returns its report, or `None` if it only serves another worker.
 pub fn do_order(storage: &mut Storage, assignment: &Assignment, reach: Reach, sent: Option<&Blocks>) -> Option<Report> {
     let own = Attempt { token: assignment.token, txn: assignment.txn, reach };
+    let domain = id(assignment.order.domain().domain);
+    let local = |at: &LocalPlacement| (Some(id(at.domain.domain)), at.placement);
+    let pulled = if let Some(Stream::Pull(from)) = &assignment.stream { Some((None, from.placement)) } else { None };
     let done = match &assignment.order {
-        Order::ServeSource { .. } => return None,
-        Order::CreateDomain { target, name, .. } => {
+        Order::SendPlacement(order) if !order.is_export => return None,
+        Order::CreateDomain(order) => {
             if reach == Reach::End {
-                storage.domains.entry(target.domain).or_default().name.clone_from(name);
+                storage.domains.entry(domain).or_default().name.clone_from(&order.description);
             }
             Ok(Vec::new())
         }
-        Order::CreateDisk { new, volumes } => {
-            let fresh: Vec<Layer> =
-                volumes.iter().map(|volume| Layer { volume: volume.clone(), from: LayerSource::Fresh }).collect();
-            build(storage, own, new, None, &fresh)
+        Order::CreateDisk(order) => {
+            build(storage, own, &order.placement, None, &vec![LayerSource::Fresh; order.placement.volumes.len()])
         }
-        Order::Build { new, source, layers, .. } => build(storage, own, new, source.as_ref(), layers),
-        Order::Copy { new, volumes, source_placement, source } => {
-            copy(storage, own, new, volumes, (*source_placement, source))
+        Order::BuildChain(order) => {
+            let source = order.source.as_ref().map(|source| local(&source.at)).or(pulled);
+            build(storage, own, &order.placement, source, &order.layers)
         }
-        Order::Receive { new, volume, .. } => receive(storage, own, new, volume, sent),
-        Order::Send { source, placement, volume, .. } => {
-            result(storage, source.domain, &placement.to_string(), volume).map(|result| vec![result])
+        Order::BuildPlacement(order) => match (&order.source, pulled) {
+            (Source::Local(at), _) => copy(storage, own, &order.placement, local(at)),
+            (_, Some(source)) => copy(storage, own, &order.placement, source),
+            (_, None) => receive(storage, own, &order.placement, sent),
+        },
+        Order::SendPlacement(order) => {
+            result(storage, domain, &order.placement.to_string(), &order.volumes[0]).map(|result| vec![result])
         }
-        Order::Hash { target, placement, volume, .. } => {
-            result(storage, target.domain, &placement.to_string(), volume).map(|result| vec![result])
+        Order::HashVolume(order) => {
+            result(storage, domain, &order.at.placement.to_string(), &order.volume).map(|result| vec![result])
         }
-        Order::Resize { target, placement, made_by, volume, new_size, .. } => {
-            match grow(storage, target.domain, (*placement, *made_by), volume, *new_size) {
+        Order::ResizeVolume(order) => {
+            match grow(storage, domain, (id(order.placement), token(&order.token)), &order.leaf, order.virtual_bytes) {
                 Err("linked") => {
                     let refusal =
                         Refusal::new(Class::Precondition, Reason::VolumeShared, "an older directory links it");
@@ -96,32 +120,30 @@ pub fn do_order(storage: &mut Storage, assignment: &Assignment, reach: Reach, se
                 grown => grown,
             }
         }
-        Order::Merge { target, placement, made_by, volumes, settle_only, .. } => {
-            merge(storage, target.domain, (*placement, *made_by), volumes, *settle_only)
+        Order::MergeInPlace(order) => {
+            merge(storage, domain, (id(order.placement), token(&order.token)), &order.volumes, order.settle_only)
         }
-        Order::Project { target, placement, made_by, description, disk_description, volumes, .. } => {
-            let words = words_of(description, disk_description, volumes);
-            project(storage, target.domain, (*placement, *made_by), words)
+        Order::ProjectPlacement(order) => {
+            let words = words_of(&order.disk_name, &order.disk_description, &rows_of(&order.volumes));
+            project(storage, domain, (id(order.placement), token(&order.token)), words)
         }
-        Order::Delete { target, placement, made_by, whole_domain, .. } => {
-            delete(storage, target.domain, (*placement, *made_by), *whole_domain)
-        }
-        Order::FormatDomain { target, .. } => {
-            storage.domains.remove(&target.domain);
+        Order::DeletePlacement(order) => delete(storage, domain, (order.placement.map(id), token(&order.token))),
+        Order::DeleteDomain(_) | Order::FormatDomain(_) => {
+            storage.domains.remove(&domain);
             Ok(Vec::new())
         }
-        Order::RenameDomain { target, name } => {
-            storage.open(target.domain).map(|place| place.name.clone_from(name)).map(|()| Vec::new())
+        Order::RenameDomain(order) => {
+            storage.open(domain).map(|place| place.name.clone_from(&order.description)).map(|()| Vec::new())
         }
-        Order::DetachDomain { target, catalog } => detach(storage, target.domain, catalog),
-        Order::AttachDomain { target, name, catalog, .. } => {
-            let Some(place) = storage.domains.get_mut(&target.domain) else { return Some(failed("no such domain")) };
-            if place.given_up.as_ref().is_some_and(|left| hash_of(left) != *catalog) {
+        Order::DetachDomain(order) => detach(storage, domain, &catalog_in(&order.catalog)),
+        Order::AttachDomain(order) => {
+            let Some(place) = storage.domains.get_mut(&domain) else { return Some(failed("no such domain")) };
+            if place.given_up.as_ref().is_some_and(|left| hash_of(left) != order.catalog_blake3) {
                 let refusal = Refusal::new(Class::Precondition, Reason::CatalogChanged, "it was detached once more");
                 return Some(Report::Refused(refusal));
             }
             place.given_up = None;
-            place.name.clone_from(name);
+            place.name.clone_from(&order.description);
             Ok(Vec::new())
         }
         _ => Ok(Vec::new()),
@@ -137,10 +159,10 @@ pub fn failed(why: &str) -> Report {
     Report::Failed { reason: "IO_FAILED".into(), message: why.into(), hint: String::new() }
 }
 
-fn result(storage: &Storage, domain: DomainId, dir: &str, row: &Volume) -> Result<VolumeResult, &'static str> {
-    let file = storage.file(domain, dir, row.id).ok_or("a file is missing")?;
+fn result(storage: &Storage, domain: DomainId, dir: &str, row: &CatalogVolume) -> Result<VolumeResult, &'static str> {
+    let file = storage.file(domain, dir, id(row.volume)).ok_or("a file is missing")?;
     Ok(VolumeResult {
-        volume: row.id,
+        volume: id(row.volume),
         virtual_size: file.size,
         file_size: file.size,
         allocated_bytes: file.blocks.len() as u64 * BLOCK,
@@ -158,59 +180,59 @@ fn publish(
     storage: &mut Storage,
     own: Attempt,
     new: &NewPlacement,
-    rows: &[Volume],
+    rows: &[CatalogVolume],
     files: BTreeMap<VolumeId, usize>,
 ) -> Result<Vec<VolumeResult>, &'static str> {
-    let words = words_of(&new.description, &new.disk_description, rows);
-    let place = storage.open(new.target.domain)?;
+    let words = words_of(&new.disk_name, &new.disk_description, rows);
+    let place = storage.open(id(new.domain.domain))?;
     let name = if own.reach == Reach::End { new.placement.to_string() } else { dot_name(own.token) };
     place.dirs.remove(&dot_name(own.token));
     place.dirs.entry(name.clone()).or_insert(Directory { made_by: own.token, txn: own.txn, files, words });
-    rows.iter().map(|row| result(storage, new.target.domain, &name, row)).collect()
+    rows.iter().map(|row| result(storage, id(new.domain.domain), &name, row)).collect()
 }
 
 fn build(
     storage: &mut Storage,
     own: Attempt,
     new: &NewPlacement,
-    source: Option<&BuildSource>,
-    layers: &[Layer],
+    source: Option<SourceDirectory>,
+    layers: &[LayerSource],
 ) -> Result<Vec<VolumeResult>, &'static str> {
-    storage.open(new.target.domain)?;
-    let from = source.map(|source| source_of(storage, source.placement, &source.source)).transpose()?;
+    storage.open(id(new.domain.domain))?;
+    let from = source.map(|source| source_of(storage, source)).transpose()?;
     let number = |id: &VolumeId| {
         from.as_ref().and_then(|dir: &Directory| dir.files.get(id)).copied().ok_or("the source lacks a file")
     };
     let mut files = BTreeMap::new();
-    for layer in layers {
-        let row = &layer.volume;
-        let empty = File { format: row.format, size: row.virtual_size, backing: row.parent, blocks: BTreeMap::new() };
-        let file = match &layer.from {
+    let rows = rows_of(&new.volumes);
+    for (row, layer) in rows.iter().zip(layers) {
+        let empty =
+            File { format: row.format, size: row.virtual_size, backing: row.parent.map(id), blocks: BTreeMap::new() };
+        let file = match layer {
             LayerSource::Link => {
                 // After an in-place merge, the header names the backing file of the merged layer.
-                let file = number(&row.id)?;
-                storage.files[file].backing = row.parent;
+                let file = number(&id(row.volume))?;
+                storage.files[file].backing = row.parent.map(id);
                 file
             }
             LayerSource::Fresh => storage.add(empty),
-            LayerSource::Bytes(id) => {
-                let copied = storage.files[number(id)?].clone();
+            LayerSource::Bytes { volume } => {
+                let copied = storage.files[number(&id(*volume))?].clone();
                 storage.add(copied)
             }
-            LayerSource::Flatten(ids) => {
-                let numbers = ids.iter().map(number).collect::<Result<Vec<_>, _>>()?;
+            LayerSource::Flatten { volumes } => {
+                let numbers = volumes.iter().map(|volume| number(&id(*volume))).collect::<Result<Vec<_>, _>>()?;
                 let read: Vec<&File> = numbers.iter().map(|number| &storage.files[*number]).collect();
                 let blocks = storage.flattened(&read);
                 storage.add(File { blocks, ..empty })
             }
         };
-        files.insert(row.id, file);
+        files.insert(id(row.volume), file);
     }
-    let rows: Vec<Volume> = layers.iter().map(|layer| layer.volume.clone()).collect();
     let mut results = publish(storage, own, new, &rows, files)?;
     for (layer, result) in layers.iter().zip(&mut results) {
         // Linked layers are not read.
-        if matches!(layer.from, LayerSource::Link | LayerSource::Fresh) {
+        if matches!(layer, LayerSource::Link | LayerSource::Fresh) {
             result.blake3 = None;
         }
     }
@@ -218,12 +240,12 @@ fn build(
 }
 
 /// Returns the source directory. Its contents are the same whether it is read locally or served.
-fn source_of(storage: &mut Storage, placement: PlacementId, source: &CopySource) -> Result<Directory, &'static str> {
+fn source_of(storage: &mut Storage, (domain, placement): SourceDirectory) -> Result<Directory, &'static str> {
     let name = placement.to_string();
     let ours = |place: &&super::storage::Place| place.given_up.is_none() && place.dirs.contains_key(&name);
-    let place = match source {
-        CopySource::Local(target) => storage.domains.get(&target.domain).filter(ours),
-        CopySource::Pull { .. } => storage.domains.values().find(ours),
+    let place = match domain {
+        Some(domain) => storage.domains.get(&domain).filter(ours),
+        None => storage.domains.values().find(ours),
     };
     place.and_then(|place| place.dirs.get(&name)).cloned().ok_or("the source is not there")
 }
@@ -232,15 +254,15 @@ fn copy(
     storage: &mut Storage,
     own: Attempt,
     new: &NewPlacement,
-    rows: &[Volume],
-    (placement, source): (PlacementId, &CopySource),
+    source: SourceDirectory,
 ) -> Result<Vec<VolumeResult>, &'static str> {
-    storage.open(new.target.domain)?;
-    let from = source_of(storage, placement, source)?;
+    storage.open(id(new.domain.domain))?;
+    let from = source_of(storage, source)?;
+    let rows = &rows_of(&new.volumes);
     let mut files = BTreeMap::new();
     for row in rows {
-        let copied = storage.files[*from.files.get(&row.id).ok_or("the source lacks a file")?].clone();
-        files.insert(row.id, storage.add(copied));
+        let copied = storage.files[*from.files.get(&id(row.volume)).ok_or("the source lacks a file")?].clone();
+        files.insert(id(row.volume), storage.add(copied));
     }
     publish(storage, own, new, rows, files)
 }
@@ -249,28 +271,28 @@ fn receive(
     storage: &mut Storage,
     own: Attempt,
     new: &NewPlacement,
-    row: &Volume,
     sent: Option<&Blocks>,
 ) -> Result<Vec<VolumeResult>, &'static str> {
-    storage.open(new.target.domain)?;
+    storage.open(id(new.domain.domain))?;
+    let row = new.volumes[0].unplaced();
     let blocks = sent.cloned().ok_or("there is no sender")?;
-    let file = storage.add(File { format: row.format, size: row.file_size, backing: None, blocks });
+    let file = storage.add(File { format: row.format, size: row.file_bytes, backing: None, blocks });
     // The virtual size is known only after the data has arrived.
-    let row = Volume { virtual_size: row.file_size, ..row.clone() };
-    publish(storage, own, new, std::slice::from_ref(&row), BTreeMap::from([(row.id, file)]))
+    let row = CatalogVolume { virtual_size: row.file_bytes, ..row };
+    publish(storage, own, new, std::slice::from_ref(&row), BTreeMap::from([(id(row.volume), file)]))
 }
 
 fn grow(
     storage: &mut Storage,
     domain: DomainId,
     (placement, made_by): (PlacementId, Token),
-    row: &Volume,
+    row: &CatalogVolume,
     size: u64,
 ) -> Result<Vec<VolumeResult>, &'static str> {
     let name = placement.to_string();
     let place = storage.open(domain)?;
     let dir = place.dirs.get(&name).filter(|dir| dir.made_by == made_by).ok_or("another directory")?;
-    let number = *dir.files.get(&row.id).ok_or("the file is missing")?;
+    let number = *dir.files.get(&id(row.volume)).ok_or("the file is missing")?;
     if storage.links(number) > 1 {
         return Err("linked");
     }
@@ -284,14 +306,14 @@ fn merge(
     storage: &mut Storage,
     domain: DomainId,
     (placement, made_by): (PlacementId, Token),
-    volumes: &[Volume],
+    volumes: &[CatalogVolume],
     settle_only: bool,
 ) -> Result<Vec<VolumeResult>, &'static str> {
     let name = placement.to_string();
     let place = storage.open(domain)?;
     let dir = place.dirs.get(&name).filter(|dir| dir.made_by == made_by).ok_or("another directory")?;
     let [.., base, top] = volumes else { return Err("two volumes are merged") };
-    let number = |row: &Volume| dir.files.get(&row.id).copied().ok_or("the file is missing");
+    let number = |row: &CatalogVolume| dir.files.get(&id(row.volume)).copied().ok_or("the file is missing");
     let (base, child) = (number(base)?, number(top)?);
     if !settle_only {
         let blocks = storage.flattened(&[&storage.files[base], &storage.files[child]]);
@@ -316,12 +338,7 @@ fn delete(
     storage: &mut Storage,
     domain: DomainId,
     (placement, made_by): (Option<PlacementId>, Token),
-    whole_domain: bool,
 ) -> Result<Vec<VolumeResult>, &'static str> {
-    if whole_domain {
-        storage.domains.remove(&domain);
-        return Ok(Vec::new());
-    }
     let place = storage.open(domain)?;
     place.dirs.remove(&dot_name(made_by));
     let name = placement.map(|id| id.to_string()).unwrap_or_default();

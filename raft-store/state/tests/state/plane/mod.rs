@@ -17,12 +17,12 @@ use model::Model;
 use model::ModelDomain;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::order::Assignment;
 use sdm_proto::token::Token;
 use sdm_state::Command;
 use sdm_state::Entry;
 use sdm_state::Reply;
 use sdm_state::State;
-use sdm_state::assignments::Assignment;
 use sdm_state::command::Begin;
 use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
@@ -499,7 +499,8 @@ impl History {
                     }
                     return Err(format!("unknown directory {name} made by {} is on the storage", dir.made_by));
                 };
-                let volumes: Vec<_> = disk.volumes.iter().filter_map(|id| state.volumes.get(id)).cloned().collect();
+                let volumes: Vec<_> =
+                    disk.volumes.iter().filter_map(|id| state.volumes.get(id)).map(Into::into).collect();
                 let words = executor::words_of(disk.name.as_str(), &disk.description, &volumes);
                 if dir.words != words {
                     return Err(format!("beside disk {} stands: {}; it should be: {words}", disk.name, dir.words));

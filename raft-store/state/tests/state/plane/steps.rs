@@ -18,13 +18,13 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::names::Name;
+use sdm_proto::order::Assignment;
+use sdm_proto::order::Order;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 use sdm_state::Command;
-use sdm_state::assignments::Assignment;
-use sdm_state::assignments::Order;
 use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
 use sdm_state::command::SessionRef;
@@ -426,7 +426,7 @@ impl History {
         if machine.boot != late.boot || (late.in_place && machine.process != late.process) {
             return Ok(());
         }
-        if matches!(late.assignment.order, Order::Project { .. } | Order::RenameDomain { .. }) {
+        if matches!(late.assignment.order, Order::ProjectPlacement(_) | Order::RenameDomain(_)) {
             // Projections are not guest data and are not compared.
             return Ok(());
         }
@@ -535,8 +535,8 @@ impl History {
 
 fn writes_in_place(order: &Order) -> bool {
     match order {
-        Order::Resize { .. } | Order::Merge { .. } | Order::DetachDomain { .. } | Order::AttachDomain { .. } => true,
-        Order::Build { rebase, .. } => rebase.is_some(),
+        Order::ResizeVolume(_) | Order::MergeInPlace(_) | Order::DetachDomain(_) | Order::AttachDomain(_) => true,
+        Order::BuildChain(order) => order.rebase.is_some(),
         _ => false,
     }
 }

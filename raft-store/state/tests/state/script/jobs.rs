@@ -81,7 +81,7 @@ impl Script {
                 place = format!("attempt {} on {}", attempt.number, workers.join(" from "));
                 for worker in workers {
                     let sent = self.world.assignments(&worker).into_iter().find(|sent| sent.txn == txn.id);
-                    assert_eq!(sent.map(|sent| sent.pace), Some(paces.of(txn)), "what {worker} is sent");
+                    assert_eq!(sent.map(|sent| sent.pace), Some(paces.of(txn).into()), "what {worker} is sent");
                 }
             }
             _ = writeln!(out, "    {}: {pace}, {place}", txn.summary);

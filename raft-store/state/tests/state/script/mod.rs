@@ -12,7 +12,8 @@ mod sanlock;
 pub use certificates::certificate_change;
 
 use crate::world::World;
-use crate::world::done;
+use crate::world::catalog_in;
+use crate::world::done_with;
 use crate::world::name;
 use operators::Operators;
 use requests::settings_of;
@@ -20,13 +21,17 @@ use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::order::Assignment;
+use sdm_proto::order::CatalogVolume;
+use sdm_proto::order::DetachDomain;
+use sdm_proto::order::LayerSource;
+use sdm_proto::order::Order;
+use sdm_proto::order::ProjectPlacement;
+use sdm_proto::order::Source;
+use sdm_proto::order::VolumeRole;
 use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
 use sdm_state::Reply;
-use sdm_state::assignments::Assignment;
-use sdm_state::assignments::Layer;
-use sdm_state::assignments::LayerSource;
-use sdm_state::assignments::Order;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Format;
 use sdm_state::tables::catalog::Volume;
@@ -246,10 +251,11 @@ impl Script {
         let words = self.order_words(&assignment);
         let whose = if self.operators.workers.len() > 1 { format!(" to {worker}") } else { String::new() };
         _ = writeln!(out, "  order{whose}: {words}");
-        if let Order::DetachDomain { catalog, .. } = &assignment.order {
-            self.operators.detached.insert(catalog.name.to_string(), (**catalog).clone());
+        if let Order::DetachDomain(DetachDomain { catalog, .. }) = &assignment.order {
+            let catalog = catalog_in(catalog);
+            self.operators.detached.insert(catalog.name.to_string(), catalog);
         }
-        let Some(report) = done(&assignment.order) else { return false };
+        let Some(report) = done_with(&assignment.order, &assignment.stream) else { return false };
         self.world.report(session, assignment.token, report);
         true
     }
@@ -287,17 +293,20 @@ impl Script {
         }
     }
 
-    fn layer_words(&mut self, layer: &Layer) -> String {
-        let row = &layer.volume;
-        let label = self.label(row.id);
+    fn volume_label(&mut self, volume: sdm_proto::ovirt::Uuid) -> String {
+        self.label(VolumeId::from_uuid(volume))
+    }
+
+    fn layer_words(&mut self, row: CatalogVolume, from: &LayerSource) -> String {
+        let label = self.volume_label(row.volume);
         let kind = if row.preallocated { "preallocated " } else { "" };
         let new = format!("{kind}{} {label} of {}", row.format.as_str(), size_word(row.virtual_size));
-        match &layer.from {
+        match from {
             LayerSource::Link => format!("link {label}"),
             LayerSource::Fresh => format!("new {new}"),
-            LayerSource::Bytes(id) => format!("{new} from the file of {}", self.label(*id)),
-            LayerSource::Flatten(ids) => {
-                let ids: Vec<String> = ids.iter().map(|id| self.label(*id)).collect();
+            LayerSource::Bytes { volume } => format!("{new} from the file of {}", self.volume_label(*volume)),
+            LayerSource::Flatten { volumes } => {
+                let ids: Vec<String> = volumes.iter().map(|id| self.volume_label(*id)).collect();
                 format!("{new} from what is seen through {}", ids.join("+"))
             }
         }
@@ -305,34 +314,41 @@ impl Script {
 
     fn order_words(&mut self, assignment: &Assignment) -> String {
         match &assignment.order {
-            Order::CreateDisk { new, volumes } => {
-                let words =
-                    volumes.iter().map(|row| format!("{} {}", row.format.as_str(), size_word(row.virtual_size)));
-                format!("create {}: {}", new.description, words.collect::<Vec<_>>().join(", "))
+            Order::CreateDisk(order) => {
+                let rows = order.placement.volumes.iter().map(|spec| spec.unplaced());
+                let words = rows.map(|row| format!("{} {}", row.format.as_str(), size_word(row.virtual_size)));
+                format!("create {}: {}", order.placement.disk_name, words.collect::<Vec<_>>().join(", "))
             }
-            Order::Build { new, layers, .. } => {
-                let words: Vec<String> = layers.iter().map(|layer| self.layer_words(layer)).collect();
-                let kind = if new.template { " as a template" } else { "" };
-                format!("build {}{kind}: {}", new.description, words.join("; "))
+            Order::BuildChain(order) => {
+                let (new, layers) = (&order.placement, order.placement.volumes.iter().zip(&order.layers));
+                let words: Vec<String> = layers.map(|(spec, from)| self.layer_words(spec.unplaced(), from)).collect();
+                let is_template = new.volumes.last().is_some_and(|top| top.role == VolumeRole::Shared);
+                let kind = if is_template { " as a template" } else { "" };
+                format!("build {}{kind}: {}", new.disk_name, words.join("; "))
             }
-            Order::Copy { new, volumes, .. } => {
-                let words: Vec<String> = volumes.iter().map(|row| self.label(row.id)).collect();
-                format!("copy {}: {}", new.description, words.join(", "))
+            Order::BuildPlacement(order) if order.source == Source::Import => "receive".to_owned(),
+            Order::BuildPlacement(order) => {
+                let words: Vec<String> =
+                    order.placement.volumes.iter().map(|row| self.volume_label(row.volume)).collect();
+                format!("copy {}: {}", order.placement.disk_name, words.join(", "))
             }
-            Order::Resize { volume, new_size, .. } => {
-                format!("resize {} to {}", self.label(volume.id), size_word(*new_size))
+            Order::ResizeVolume(order) => {
+                format!("resize {} to {}", self.volume_label(order.leaf.volume), size_word(order.virtual_bytes))
             }
-            Order::Merge { volumes, .. } => {
-                let words: Vec<String> = volumes.iter().rev().take(2).map(|row| self.label(row.id)).collect();
+            Order::MergeInPlace(order) => {
+                let words: Vec<String> =
+                    order.volumes.iter().rev().take(2).map(|row| self.volume_label(row.volume)).collect();
                 format!("merge in place into {} what {} holds", words[0], words[1])
             }
-            Order::Project { description, disk_description, volumes, .. } => {
-                let words: Vec<String> = volumes.iter().map(|row| self.label(row.id)).collect();
+            Order::ProjectPlacement(ProjectPlacement { disk_name, disk_description, volumes, .. }) => {
+                let words: Vec<String> = volumes.iter().map(|row| self.volume_label(row.volume)).collect();
                 let about = if disk_description.is_empty() { String::new() } else { format!(" ({disk_description})") };
-                format!("say on the storage: {description}{about}, {}", words.join(", "))
+                format!("say on the storage: {disk_name}{about}, {}", words.join(", "))
             }
-            Order::Delete { .. } => "delete".to_owned(),
-            other => format!("{other:?}").split([' ', '{']).next().unwrap_or_default().to_lowercase(),
+            Order::DeletePlacement(_) | Order::DeleteDomain(_) => "delete".to_owned(),
+            Order::HashVolume(_) => "hash".to_owned(),
+            Order::SendPlacement(order) => if order.is_export { "send" } else { "servesource" }.to_owned(),
+            other => format!("{other:?}").split('(').next().unwrap_or_default().to_lowercase(),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use super::Script;
 use super::operators::seconds;
-use crate::world::done;
+use crate::world::done_with;
 use sdm_proto::ids::TxnId;
 use sdm_proto::request_id;
 use sdm_state::Command;
@@ -68,7 +68,9 @@ impl Script {
             .iter()
             .find_map(|(worker, session)| Some((*session, self.world.assignments(worker).into_iter().next()?)));
         let Some((session, assignment)) = assigned else { return };
-        let Some(Report::Done { mut volumes, bytes }) = done(&assignment.order) else { panic!("{assignment:?}") };
+        let Some(Report::Done { mut volumes, bytes }) = done_with(&assignment.order, &assignment.stream) else {
+            panic!("{assignment:?}")
+        };
         for volume in &mut volumes {
             match about {
                 "hash" => volume.blake3 = Some([9; 32]),

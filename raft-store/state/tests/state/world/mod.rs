@@ -12,19 +12,22 @@ use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PoolId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::names::Name;
+use sdm_proto::order::Assignment;
+use sdm_proto::order::BuildPlacement;
+use sdm_proto::order::CatalogVolume;
+use sdm_proto::order::CreateDisk;
+use sdm_proto::order::LayerSource;
+use sdm_proto::order::Order;
+use sdm_proto::order::Stream;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 use sdm_state::Command;
 use sdm_state::Entry;
 use sdm_state::Reply;
 use sdm_state::State;
-use sdm_state::assignments::Assignment;
-use sdm_state::assignments::BuildSource;
-use sdm_state::assignments::Layer;
-use sdm_state::assignments::LayerSource;
-use sdm_state::assignments::Order;
 use sdm_state::command::AddMember;
 use sdm_state::command::Begin;
 use sdm_state::command::Found;
@@ -33,6 +36,7 @@ use sdm_state::command::SessionOwner;
 use sdm_state::command::SessionRef;
 use sdm_state::invariants;
 use sdm_state::tables::catalog::Format;
+use sdm_state::tables::domain_catalog::DomainCatalog;
 use sdm_state::tables::labels::Labels;
 use sdm_state::tables::members::FEATURE_LEVEL_MAX;
 use sdm_state::tables::settings::Settings;
@@ -259,7 +263,7 @@ impl World {
     /// Does everything that the worker is assigned, successfully.
     pub fn work(&mut self, worker: &str, session: SessionRef) {
         for assignment in self.assignments(worker) {
-            if let Some(report) = done(&assignment.order) {
+            if let Some(report) = done_with(&assignment.order, &assignment.stream) {
                 self.report(session, assignment.token, report);
             }
         }
@@ -302,65 +306,79 @@ impl World {
     }
 }
 
+/// The catalog that an order writes.
+pub fn catalog_in(json: &str) -> DomainCatalog {
+    serde_json::from_str(json).expect("a catalog")
+}
+
 /// The report of an order that succeeded; None for the source of a pull, which reports nothing.
 pub fn done(order: &Order) -> Option<Report> {
-    let result = |volume: &sdm_state::tables::catalog::Volume| VolumeResult {
-        volume: volume.id,
-        virtual_size: volume.virtual_size.max(1 << 20),
+    done_with(order, &None)
+}
+
+/// Like `done`, for an order whose source may be a stream.
+pub fn done_with(order: &Order, stream: &Option<Stream>) -> Option<Report> {
+    let result = |known: &CatalogVolume| VolumeResult {
+        volume: VolumeId::from_uuid(known.volume),
+        virtual_size: known.virtual_size.max(1 << 20),
         file_size: 1 << 20,
         allocated_bytes: 1 << 19,
         blake3: Some([7; 32]),
         digest: None,
     };
     let volumes = match order {
-        Order::CreateDisk { volumes, .. } | Order::Copy { volumes, .. } => volumes.iter().map(result).collect(),
-        Order::Receive { volume, .. } | Order::Send { volume, .. } => vec![result(volume)],
-        Order::Build { layers, source, .. } => layers.iter().map(|layer| built(layer, source.as_ref())).collect(),
-        Order::Resize { volume, new_size, .. } => {
-            vec![VolumeResult { virtual_size: *new_size, file_size: *new_size, blake3: None, ..result(volume) }]
+        Order::CreateDisk(CreateDisk { placement }) | Order::BuildPlacement(BuildPlacement { placement, .. }) => {
+            placement.volumes.iter().map(|spec| result(&spec.unplaced())).collect()
         }
-        Order::Merge { volumes, .. } => {
-            volumes.last().map(|row| VolumeResult { blake3: None, ..result(row) }).into_iter().collect()
+        Order::SendPlacement(order) if order.is_export => order.volumes.iter().map(result).collect(),
+        Order::BuildChain(order) => {
+            let source: &[CatalogVolume] = match (&order.source, stream) {
+                (Some(source), _) => &source.volumes,
+                (_, Some(Stream::Pull(source))) => &source.volumes,
+                _ => &[],
+            };
+            order
+                .placement
+                .volumes
+                .iter()
+                .zip(&order.layers)
+                .map(|(spec, from)| built(spec.unplaced(), from, source))
+                .collect()
         }
-        Order::Hash { volume, .. } => {
-            vec![VolumeResult { blake3: volume.blake3.or(Some([9; 32])), ..result(volume) }]
+        Order::ResizeVolume(order) => {
+            let size = order.virtual_bytes;
+            vec![VolumeResult { virtual_size: size, file_size: size, blake3: None, ..result(&order.leaf) }]
         }
-        Order::CreateDomain { .. }
-        | Order::Delete { .. }
-        | Order::Project { .. }
-        | Order::RenameDomain { .. }
-        | Order::InitLeases { .. }
-        | Order::DetachDomain { .. }
-        | Order::WriteCatalog { .. }
-        | Order::AttachDomain { .. }
-        | Order::FormatDomain { .. }
-        | Order::Live(_)
-        | Order::Noop => Vec::new(),
+        Order::MergeInPlace(order) => {
+            order.volumes.last().map(|row| VolumeResult { blake3: None, ..result(row) }).into_iter().collect()
+        }
+        Order::HashVolume(order) => {
+            let blake3 = Some(order.volume.recorded.blake3.map_or([9; 32], |hash| hash.0));
+            vec![VolumeResult { blake3, ..result(&order.volume) }]
+        }
         // Tests that read a catalog piece build the report themselves.
-        Order::ServeSource { .. } | Order::ReadCatalog { .. } | Order::AdoptImages { .. } => return None,
+        Order::SendPlacement(_) | Order::ReadCatalog(_) | Order::AdoptImages(_) => return None,
+        _ => Vec::new(),
     };
     Some(Report::Done { volumes, bytes: 1 << 20 })
 }
 
 /// Returns a worker's result for a layer. Links are unchanged, byte copies keep their hash, and the rest is new.
-fn built(layer: &Layer, source: Option<&BuildSource>) -> VolumeResult {
-    let row = &layer.volume;
-    let hash_of =
-        |id| source.and_then(|source| source.volumes.iter().find(|row| row.id == id)).and_then(|row| row.blake3);
-    let (allocated_bytes, blake3) = match &layer.from {
+fn built(row: CatalogVolume, from: &LayerSource, source: &[CatalogVolume]) -> VolumeResult {
+    let hash_of = |id| source.iter().find(|row| row.volume == id).and_then(|row| row.recorded.blake3);
+    let (allocated_bytes, blake3) = match from {
         LayerSource::Link => (row.allocated_bytes, None),
         LayerSource::Fresh => (4096, None),
-        LayerSource::Bytes(id) => (1 << 19, hash_of(*id).or(Some([7; 32]))),
-        LayerSource::Flatten(_) => (1 << 20, Some([8; 32])),
+        LayerSource::Bytes { volume } => (1 << 19, Some(hash_of(*volume).map_or([7; 32], |hash| hash.0))),
+        LayerSource::Flatten { .. } => (1 << 20, Some([8; 32])),
     };
-    let file_size = if layer.from == LayerSource::Link { row.file_size } else { row.virtual_size };
     VolumeResult {
-        volume: row.id,
+        volume: VolumeId::from_uuid(row.volume),
         virtual_size: row.virtual_size,
-        file_size,
+        file_size: if *from == LayerSource::Link { row.file_bytes } else { row.virtual_size },
         allocated_bytes,
         blake3,
-        digest: row.digest,
+        digest: row.recorded.digest.map(|hash| hash.0),
     }
 }
 

@@ -4,7 +4,7 @@ use super::World;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
-use sdm_state::assignments::Assignment;
+use sdm_proto::order::Assignment;
 use sdm_state::command::SessionRef;
 use sdm_state::tables::members::FEATURE_LEVEL_MAX;
 use sdm_state::tables::txn::Phase;

@@ -19,7 +19,6 @@ use crate::order::FoundMetadata;
 use crate::order::FoundVolume;
 use crate::order::InspectDomain;
 use crate::order::InspectionPage;
-use crate::order::Mounting;
 use crate::volume::qcow2;
 
 use super::catalog_comparison::compare_catalog;
@@ -67,9 +66,9 @@ const WORDS_MAX: usize = 256;
 pub async fn inspect_domain<S: Storage>(storage: &S, order: &InspectDomain) -> Result<InspectionPage, DomainError> {
     let mut order = order.clone();
     if order.domain.domain.is_nil() {
-        order.domain.domain = only_domain(storage, &order.domain.path).await?;
+        order.domain.domain = only_domain(storage, order.domain.path()).await?;
     }
-    let (order, path) = (&order, &order.domain.path);
+    let (order, path) = (&order, order.domain.path());
     let (domain, mut owner) = FileDomain::find(storage, &order.domain).await?;
     let in_pool = owner.disregard_pool(order.from_pool);
     if order.compare_catalog && owner.identity.as_ref().is_none_or(|identity| identity.released) {
@@ -77,7 +76,7 @@ pub async fn inspect_domain<S: Storage>(storage: &S, order: &InspectDomain) -> R
     }
     let state = state_of(&owner, order)?;
     if order.requires_mount && state != DomainState::Ours {
-        require_mounting(&open_path(storage, path).await?, path, Mounting::Required).await?;
+        require_mounting(&open_path(storage, path).await?, path, true).await?;
     }
     let mut page = InspectionPage {
         domain: order.domain.domain,

@@ -41,7 +41,7 @@ impl Location {
             let (export, _) = own.rsplit_once('/')?;
             Some(if export.ends_with(':') { format!("{export}/") } else { export.to_owned() })
         });
-        Ok(self.or_moved_to(Self::of(&mount, &domain.root().path)))
+        Ok(self.or_moved_to(Self::of(&mount, domain.root().path())))
     }
 
     /// A local path does not show that shared storage has moved: an NFS server reaches its own export that way, and so

@@ -48,7 +48,7 @@ pub async fn adopt_domain<S: Storage>(storage: &S, order: &AdoptDomain) -> Resul
     create_next(driver, &order.attempt, &adopted, is_replaceable).await?;
     // From here on, no other writer can replace the mark.
     let now = read_owner(driver, &EntryPath::root()).await?;
-    let missing = || DomainError::DomainMissing { path: order.domain.path.clone(), domain: order.domain.domain };
+    let missing = || DomainError::DomainMissing { path: order.domain.path().to_owned(), domain: order.domain.domain };
     let taken = now.ok_or_else(missing).and_then(|now| is_taken(now.require_pool(&order.domain)?, order));
     match taken {
         Ok(false) => driver.rename(&next, &dom_md.join(MARK)?).await?,
@@ -155,8 +155,6 @@ mod tests {
     use crate::order::CreateDomain;
     use crate::order::DomainRoot;
     use crate::order::InspectDomain;
-    use crate::order::Mounting;
-    use sdm_proto::location::LocationKind;
     use std::path::Path;
 
     const OLD: u128 = 0xB;
@@ -164,8 +162,7 @@ mod tests {
     fn root(path: &Path, cluster: u128, epoch: u64) -> DomainRoot {
         let id = Uuid::from_u128;
         DomainRoot {
-            kind: LocationKind::File,
-            path: path.to_owned(),
+            location: sdm_proto::location::Location::File { path: path.display().to_string(), local: true },
             domain: id(7),
             pool: id(0xA),
             cluster: id(cluster),
@@ -178,8 +175,6 @@ mod tests {
         let order = CreateDomain {
             domain: root(directory.path(), OLD, 1),
             token: "1-5-0".to_owned(),
-            dot_name: ".sdm-1-5-0".to_owned(),
-            mounting: Mounting::Local,
             description: "fast".to_owned(),
             ownership: Default::default(),
             ovirt_checksum: true,

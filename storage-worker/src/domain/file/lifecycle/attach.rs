@@ -57,7 +57,7 @@ pub async fn attach_domain<S: Storage>(storage: &S, order: &AttachDomain) -> Res
     }
     if !ours {
         let former_pools = takeable(&owner, order)?;
-        require_mounting(&open_path(storage, &root.path).await?, &root.path, order.mounting).await?;
+        require_mounting(&open_path(storage, root.path()).await?, root.path(), order.domain.requires_mount()).await?;
         // With a lease, the step that initialized the lease files made these checks.
         if !order.holds_lease {
             require_attachable(&domain, order.from_pool).await?;
@@ -117,10 +117,10 @@ fn takeable(owner: &Owner, order: &AttachDomain) -> Result<Vec<uuid::Uuid>, Doma
             Err(DomainError::Taken { domain: root.domain, pool: identity.pool.to_string(), is_marked: true })
         }
         None if order.foreign => Ok(Vec::new()),
-        None => Err(DomainError::Foreign { path: root.path.clone(), domain: root.domain.to_string() }),
+        None => Err(DomainError::Foreign { path: root.path().to_owned(), domain: root.domain.to_string() }),
     }
 }
 
 fn corrupt(root: &DomainRoot, reason: String) -> DomainError {
-    DomainError::corrupt(format!("{}/{}/dom_md/metadata", root.path.display(), root.domain), reason)
+    DomainError::corrupt(format!("{}/{}/dom_md/metadata", root.path().display(), root.domain), reason)
 }

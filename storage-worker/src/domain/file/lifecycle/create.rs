@@ -14,7 +14,6 @@ use crate::lease::format::Geometry;
 use crate::order::CreateDomain;
 use crate::order::DomainReport;
 use crate::order::DomainRoot;
-use crate::order::Mounting;
 
 use super::delete::remove_domain_directory;
 use crate::domain::DomainError;
@@ -50,15 +49,15 @@ pub(crate) const MAILBOXES: [&str; 2] = ["inbox", "outbox"];
 /// domain.
 pub async fn create_domain<S: Storage>(storage: &S, order: &CreateDomain) -> Result<DomainReport, DomainError> {
     let root = &order.domain;
-    let dot: DotName = order.dot_name.parse()?;
-    if root.path.to_str().is_none_or(|path| path.chars().any(char::is_control)) {
-        return Err(DomainError::PathUnprintable(root.path.clone()));
+    let dot: DotName = order.dot_name().parse()?;
+    if root.path().to_str().is_none_or(|path| path.chars().any(char::is_control)) {
+        return Err(DomainError::PathUnprintable(root.path().to_owned()));
     }
     create(storage, order, &dot).await.map_err(|error| match error {
         DomainError::Storage(source)
             if source.is(StorageErrorKind::AccessDenied) || source.is(StorageErrorKind::ReadOnly) =>
         {
-            DomainError::NotWritable { path: root.path.clone(), source }
+            DomainError::NotWritable { path: root.path().to_owned(), source }
         }
         error => error,
     })
@@ -67,8 +66,8 @@ pub async fn create_domain<S: Storage>(storage: &S, order: &CreateDomain) -> Res
 async fn create<S: Storage>(storage: &S, order: &CreateDomain, dot: &DotName) -> Result<DomainReport, DomainError> {
     let (root, wanted) = (&order.domain, &order.ownership);
     let (uid, gid) = (resolve("user", &wanted.user, user_id)?, resolve("group", &wanted.group, group_id)?);
-    let mut driver = open_path(storage, &root.path).await?;
-    require_mounting(&driver, &root.path, order.mounting).await?;
+    let mut driver = open_path(storage, root.path()).await?;
+    require_mounting(&driver, root.path(), order.domain.requires_mount()).await?;
     let is_made = refuse_other_domains(&driver, order).await?;
     driver.request_ownership(uid, gid, if wanted.mode == 0 { FILE_MODE } else { wanted.mode });
     if !is_made {
@@ -102,7 +101,7 @@ async fn build_as_worker<D: DomainDriver>(
     match build(&*driver, staged, order).await {
         Ok(()) => {
             tracing::warn!(
-                path = %order.domain.path.display(),
+                path = %order.domain.path().display(),
                 cause = %denial,
                 "the new domain belongs to the worker's user, not to the owner of its path; make sure that QEMU can open it"
             );
@@ -138,7 +137,7 @@ async fn publish<D: DomainDriver>(driver: &D, staged: &EntryPath, order: &Create
 async fn refuse_other_domains<D: DomainDriver>(driver: &D, order: &CreateDomain) -> Result<bool, DomainError> {
     let mut is_made = false;
     for entry in driver.list(&EntryPath::root()).await? {
-        if entry.kind != EntryKind::Directory || entry.name == order.dot_name {
+        if entry.kind != EntryKind::Directory || entry.name == order.dot_name() {
             continue;
         }
         let Ok(directory) = EntryPath::root().join(&entry.name) else { continue };
@@ -152,7 +151,7 @@ async fn refuse_other_domains<D: DomainDriver>(driver: &D, order: &CreateDomain)
             Err(error) if error.is_storage(StorageErrorKind::AccessDenied) && !is_plain_uuid(&entry.name) => continue,
             Err(DomainError::Storage(error)) if matches!(error.kind, StorageErrorKind::UnexpectedEntry(_)) => continue,
             Err(DomainError::Corrupt { .. }) => {
-                return Err(DomainError::Foreign { path: order.domain.path.clone(), domain: entry.name });
+                return Err(DomainError::Foreign { path: order.domain.path().to_owned(), domain: entry.name });
             }
             Err(error) => return Err(error),
         };
@@ -175,8 +174,8 @@ fn is_of_pool(owner: &Owner, root: &DomainRoot) -> bool {
 }
 
 fn in_use(owner: &Owner, order: &CreateDomain) -> DomainError {
-    let (root, is_local) = (&order.domain, order.mounting == Mounting::Local);
-    let (path, domain) = (root.path.clone(), owner.metadata.domain.to_string());
+    let (root, is_local) = (&order.domain, !order.domain.requires_mount());
+    let (path, domain) = (root.path().to_owned(), owner.metadata.domain.to_string());
     match &owner.identity {
         None => DomainError::Foreign { path, domain },
         Some(identity) if identity.released => {
@@ -202,7 +201,7 @@ async fn build<D: DomainDriver>(driver: &D, staged: &EntryPath, order: &CreateDo
         block_bytes = file.probe_block_bytes()?.unwrap_or(block_bytes);
         file.sync()?;
     }
-    let location = Location::of(&driver.mount().await?, &root.path);
+    let location = Location::of(&driver.mount().await?, root.path());
     if let Some(geometry) = Geometry::new(block_bytes, DEFAULT_ALIGNMENT_BYTES).filter(|_| location.is_shared()) {
         for file in domain_leases(&dom_md, geometry, root.domain, DEFAULT_IO_TIMEOUT_S) {
             file.write_unsynced(driver).await?.sync()?;
@@ -246,7 +245,6 @@ async fn build<D: DomainDriver>(driver: &D, staged: &EntryPath, order: &CreateDo
 mod tests {
     use super::*;
     use crate::driver::FileStorage;
-    use sdm_proto::location::LocationKind;
     use std::path::Path;
     use uuid::Uuid;
 
@@ -254,16 +252,13 @@ mod tests {
         let id = Uuid::from_u128;
         CreateDomain {
             domain: DomainRoot {
-                kind: LocationKind::File,
-                path: path.to_owned(),
+                location: sdm_proto::location::Location::File { path: path.display().to_string(), local: true },
                 domain: id(number),
                 pool: id(0xA),
                 cluster: id(0xB),
                 epoch: 1,
             },
             token: format!("1-{number}-0"),
-            dot_name: format!(".sdm-1-{number}-0"),
-            mounting: Mounting::Local,
             description: "fast".to_owned(),
             ownership: Default::default(),
             ovirt_checksum: true,
@@ -281,9 +276,9 @@ mod tests {
             let (first, second) = (order(&path, first), order(&other, second));
             let mut prepared = Vec::new();
             for order in [&first, &second] {
-                let driver = open_path(&FileStorage, &order.domain.path).await.expect("it opens");
+                let driver = open_path(&FileStorage, order.domain.path()).await.expect("it opens");
                 assert!(!refuse_other_domains(&driver, order).await.expect("no domain exists yet"));
-                let staged = EntryPath::root().join(&order.dot_name).expect("a name");
+                let staged = EntryPath::root().join(&order.dot_name()).expect("a name");
                 build(&driver, &staged, order).await.expect("it is built");
                 prepared.push((driver, staged));
             }

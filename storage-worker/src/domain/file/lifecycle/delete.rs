@@ -34,8 +34,8 @@ const OWN_FILES: [&str; 4] = [MARK, NEXT_MARK, CATALOG, NEXT_CATALOG];
 /// Changes nothing if a required mount is missing, or if the directory has another token or holds a placement or an
 /// unknown entry. Also fails if the storage fails.
 pub async fn delete_domain<S: Storage>(storage: &S, order: &DeleteDomain) -> Result<DeletionReport, DomainError> {
-    let driver = open_path(storage, &order.domain.path).await?;
-    require_mounting(&driver, &order.domain.path, order.mounting).await?;
+    let driver = open_path(storage, order.domain.path()).await?;
+    require_mounting(&driver, order.domain.path(), order.domain.requires_mount()).await?;
     let dot = EntryPath::root().join(order.dot_name.parse::<DotName>()?.as_str())?;
     let staged = EntryPath::root().join(order.deletion_dot_name.parse::<DotName>()?.as_str())?;
     let published = EntryPath::root().join(&order.domain.domain.to_string())?;

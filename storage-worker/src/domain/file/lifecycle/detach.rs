@@ -181,8 +181,6 @@ mod tests {
     use crate::domain::file::create_domain;
     use crate::driver::FileStorage;
     use crate::order::CreateDomain;
-    use crate::order::Mounting;
-    use sdm_proto::location::LocationKind;
     use uuid::Uuid;
 
     #[tokio::test]
@@ -190,8 +188,7 @@ mod tests {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let id = Uuid::from_u128;
         let domain = DomainRoot {
-            kind: LocationKind::File,
-            path: directory.path().to_owned(),
+            location: sdm_proto::location::Location::File { path: directory.path().display().to_string(), local: true },
             domain: id(7),
             pool: id(0xA),
             cluster: id(0xB),
@@ -200,8 +197,6 @@ mod tests {
         let order = CreateDomain {
             domain: domain.clone(),
             token: "1-5-0".to_owned(),
-            dot_name: ".sdm-1-5-0".to_owned(),
-            mounting: Mounting::Local,
             description: "fast".to_owned(),
             ownership: Default::default(),
             ovirt_checksum: true,

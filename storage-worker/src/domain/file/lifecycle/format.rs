@@ -37,8 +37,8 @@ const EXAMPLES_MAX: usize = 4;
 pub async fn format_domain<S: Storage>(storage: &S, order: &FormatDomain) -> Result<DeletionReport, DomainError> {
     let staged = EntryPath::root().join(order.dot_name.parse::<DotName>()?.as_str())?;
     let published = EntryPath::root().join(&order.domain.domain.to_string())?;
-    let path = open_path(storage, &order.domain.path).await?;
-    require_mounting(&path, &order.domain.path, order.mounting).await?;
+    let path = open_path(storage, order.domain.path()).await?;
+    require_mounting(&path, order.domain.path(), order.domain.requires_mount()).await?;
     let mut report = DeletionReport::default();
     // An interrupted run may already have renamed the domain.
     let begun = path.stat(&staged).await?.is_some();
@@ -53,7 +53,7 @@ pub async fn format_domain<S: Storage>(storage: &S, order: &FormatDomain) -> Res
         path.sync_directory(&EntryPath::root()).await?;
         empty_tree(&path, &staged, &mut report).await?;
     } else if !begun && !order.emptied {
-        let (path, domain) = (order.domain.path.clone(), order.domain.domain);
+        let (path, domain) = (order.domain.path().to_owned(), order.domain.domain);
         return Err(DomainError::DomainMissing { path, domain });
     }
     if order.emptied {

@@ -53,7 +53,7 @@ pub async fn probe_storage<S: Storage>(
 
 /// Describes a domain that does not have the owner of its path, as after a worker could not give files to that owner.
 async fn owner_mismatch<S: Storage, D: DomainDriver>(storage: &S, domain: &FileDomain<D>) -> Option<String> {
-    let path = &domain.root().path;
+    let path = domain.root().path();
     let wanted = open_path(storage, path).await.ok()?.stat(&EntryPath::root()).await.ok()??.ownership;
     let found = domain.driver().ownership()?.files;
     // A shared group is enough for access, and root needs no permission.

@@ -118,7 +118,7 @@ impl<'d, D: DomainDriver> FileAttempt<'d, D> {
     /// Creates the dot directory, or empties what an earlier run of the same attempt left. Fails if the directory holds
     /// an unknown entry.
     pub async fn begin(domain: &'d FileDomain<D>, order: &'d NewPlacement) -> Result<Self, DomainError> {
-        let directory = domain.image(order.dot_name.parse::<DotName>()?.as_str())?;
+        let directory = domain.image(order.dot_name().parse::<DotName>()?.as_str())?;
         let published = domain.placement(order.placement)?;
         let attempt =
             Self { domain, order, directory, published, source: OnceLock::new(), mirror_target: OnceLock::new() };
@@ -239,7 +239,7 @@ impl<D: DomainDriver> Attempt for FileAttempt<'_, D> {
     }
 
     fn own_checkpoint(&self, point: ResumePoint) -> ResumePoint {
-        ResumePoint { dot_name: self.order.dot_name.clone(), placement: self.order.placement, ..point }
+        ResumePoint { dot_name: self.order.dot_name(), placement: self.order.placement, ..point }
     }
 
     async fn take_over(&self, point: &ResumePoint) -> Result<bool, DomainError> {

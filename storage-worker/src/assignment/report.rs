@@ -1,53 +1,50 @@
-//! Converts the end of an attempt to a wire report. An error is a failure if the order could succeed later or on
+//! Converts the end of an attempt to a report. An error is a failure if the order could succeed later or on
 //! another host, and a refusal if it would be the same everywhere.
 
-use super::live_order::live_result;
 use crate::order;
 use crate::order::Order;
 use crate::order::Outcome;
 use crate::order::VolumeFormat;
 use crate::process::OrderEnd;
+use sdm_proto::ids::VolumeId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-use sdm_proto::wire::internal::v1 as wire;
-use sdm_proto::wire::internal::v1::report::Outcome as Answer;
+use sdm_proto::report::CatalogText;
+use sdm_proto::report::LiveOutcome;
+use sdm_proto::report::LiveResult;
+use sdm_proto::report::Report;
+use sdm_proto::report::VolumeResult;
 
 /// A failure that may not occur on a retry.
-pub(crate) fn failed(reason: Reason, message: impl Into<String>, hint: impl Into<String>) -> Answer {
-    Answer::Failed(wire::Failed { reason: reason.into(), message: message.into(), hint: hint.into() })
+pub(crate) fn failed(reason: Reason, message: impl Into<String>, hint: impl Into<String>) -> Report {
+    Report::Failed { reason: reason.into(), message: message.into(), hint: hint.into() }
 }
 
 /// Converts a refusal to an answer. A transient refusal becomes a failure.
-pub(crate) fn refused(refusal: Refusal) -> Answer {
+pub(crate) fn refused(refusal: Refusal) -> Report {
     match refusal.class {
-        Class::Unavailable | Class::Timeout | Class::Internal | Class::Aborted => {
-            let Refusal { reason, message, hint, .. } = refusal;
-            Answer::Failed(wire::Failed { reason, message: message.into(), hint: hint.into() })
-        }
-        _ => Answer::Refused((&refusal).into()),
+        Class::Unavailable | Class::Timeout | Class::Internal | Class::Aborted => as_failure(Report::Refused(refusal)),
+        _ => Report::Refused(refusal),
     }
 }
 
 /// Converts an answer to the error for a client that is connected to the attempt.
-pub(crate) fn as_refusal(answer: &Answer) -> Refusal {
+pub(crate) fn as_refusal(answer: &Report) -> Refusal {
     match answer {
-        Answer::Refused(refusal) => Refusal::from(refusal),
-        Answer::Failed(failed) => {
-            let refusal = Refusal::new(Class::Unavailable, Reason::IoFailed, &failed.message).hint(&failed.hint);
-            Refusal { reason: failed.reason.clone(), ..refusal }
+        Report::Refused(refusal) => refusal.clone(),
+        Report::Failed { reason, message, hint } => {
+            Refusal { reason: reason.clone(), ..Refusal::new(Class::Unavailable, Reason::IoFailed, message).hint(hint) }
         }
-        Answer::Checkpoint(_) | Answer::Sender(_) | Answer::Done(_) | Answer::Stopped(_) => {
-            Refusal::new(Class::Unavailable, Reason::TransferInterrupted, "the attempt was stopped")
-                .hint("query the transaction for the worker to continue with")
-        }
+        _ => Refusal::new(Class::Unavailable, Reason::TransferInterrupted, "the attempt was stopped")
+            .hint("query the transaction for the worker to continue with"),
     }
 }
 
-pub(crate) fn answer(order: &Order, end: OrderEnd, stopped: Stopped) -> Answer {
+pub(crate) fn answer(order: &Order, end: OrderEnd, stopped: Stopped) -> Report {
     match (end, stopped) {
-        (OrderEnd::Outcome(Outcome::Done(done)), _) => Answer::Done(done_of(order, done)),
-        (OrderEnd::Outcome(Outcome::Refused(refusal)), _) => refused_by_storage(refusal),
+        (OrderEnd::Outcome(Outcome::Done(done)), _) => done_of(order, done),
+        (OrderEnd::Outcome(Outcome::Refused(refusal)), _) => Report::Refused(refusal_by_storage(refusal)),
         (OrderEnd::Outcome(Outcome::Failed(failure)), Stopped::No) => {
             failed(Reason::IoFailed, failure.message, failure.hint)
         }
@@ -56,7 +53,7 @@ pub(crate) fn answer(order: &Order, end: OrderEnd, stopped: Stopped) -> Answer {
             format!("the attempt's I/O process exited: {}", exit.0),
             "check the worker's log; the attempt will be retried",
         ),
-        (OrderEnd::Outcome(_) | OrderEnd::ProcessGone(_), _) => Answer::Stopped(wire::Stopped {}),
+        (OrderEnd::Outcome(_) | OrderEnd::ProcessGone(_), _) => Report::Stopped,
     }
 }
 
@@ -67,7 +64,8 @@ pub(crate) enum Stopped {
     No,
 }
 
-fn done_of(order: &Order, done: order::Done) -> wire::Done {
+fn done_of(order: &Order, done: order::Done) -> Report {
+    let results = |reports: &[order::VolumeReport]| reports.iter().map(|report| volume(order, report)).collect();
     match done {
         order::Done::Placed(report)
         | order::Done::Sent(report)
@@ -75,23 +73,23 @@ fn done_of(order: &Order, done: order::Done) -> wire::Done {
         | order::Done::Hashed(report)
         | order::Done::Merged(report) => {
             let bytes = report.volumes.iter().fold(0, |sum: u64, volume| sum.saturating_add(volume.file_bytes));
-            let volumes = report.volumes.into_iter().map(|report| volume(order, report)).collect();
-            wire::Done { volumes, bytes, ..wire::Done::default() }
+            Report::Done { volumes: results(&report.volumes), bytes }
         }
-        order::Done::Live(mut report) => {
-            let volumes = report.volumes.drain(..).map(|report| volume(order, report)).collect();
-            wire::Done { volumes, bytes: report.bytes, live: Some(live_result(report)), ..wire::Done::default() }
+        order::Done::Live(order::LiveReport { outcome, untouched, frozen, note, bytes, volumes }) => {
+            let outcome = match outcome {
+                order::LiveOutcome::Applied => LiveOutcome::Applied,
+                order::LiveOutcome::Ready => LiveOutcome::Ready,
+                order::LiveOutcome::Unchanged(cause) => LiveOutcome::Unchanged(refusal_by_storage(cause)),
+                order::LiveOutcome::Unknown(cause) => LiveOutcome::Unknown(refusal_by_storage(cause)),
+            };
+            let (volumes, note) = (results(&volumes), note.into());
+            Report::Live(Box::new(LiveResult { outcome, untouched, volumes, bytes, frozen, note }))
         }
-        order::Done::Deleted(report) => wire::Done { bytes: report.freed_bytes, ..wire::Done::default() },
-        order::Done::CatalogRead(catalog, findings) => {
-            let catalog_findings = findings.into_iter().map(finding).collect();
-            wire::Done { catalog, catalog_findings, ..wire::Done::default() }
-        }
-        order::Done::ImagesAdopted(page) => {
-            // The page holds plain values, so encoding cannot fail.
-            wire::Done { images: serde_json::to_string(&page).unwrap_or_default(), ..wire::Done::default() }
-        }
-        order::Done::DomainCreated(_)
+        order::Done::Deleted(report) => Report::Done { volumes: Vec::new(), bytes: report.freed_bytes },
+        order::Done::CatalogRead(json, findings) if !json.is_empty() => Report::Catalog(CatalogText { json, findings }),
+        order::Done::ImagesAdopted(page) => Report::Images(Box::new(page)),
+        order::Done::CatalogRead(..)
+        | order::Done::DomainCreated(_)
         | order::Done::DomainProbed(_)
         | order::Done::StorageProbed { .. }
         | order::Done::Inspected(_)
@@ -100,7 +98,7 @@ fn done_of(order: &Order, done: order::Done) -> wire::Done {
         | order::Done::Projected
         | order::Done::DomainChanged
         | order::Done::Measured(_)
-        | order::Done::Checked(_) => wire::Done::default(),
+        | order::Done::Checked(_) => Report::Done { volumes: Vec::new(), bytes: 0 },
     }
 }
 
@@ -110,7 +108,7 @@ fn is_raw(order: &Order, volume: uuid::Uuid) -> bool {
         Order::CreateDisk(order) => &order.placement,
         Order::BuildPlacement(order) => &order.placement,
         Order::BuildChain(order) => &order.placement,
-        Order::ResizeVolume(order) => return order.format == VolumeFormat::Raw && order.volume == volume,
+        Order::ResizeVolume(order) => return order.leaf.format == VolumeFormat::Raw && order.leaf.volume == volume,
         Order::Live(order) => {
             let mut layers = order.disks.iter().flat_map(|disk| &disk.old.layers);
             return layers.any(|layer| layer.volume == volume && !layer.qcow2);
@@ -120,44 +118,17 @@ fn is_raw(order: &Order, volume: uuid::Uuid) -> bool {
     placement.volumes.iter().any(|spec| spec.volume == volume && spec.format == VolumeFormat::Raw)
 }
 
-fn volume(order: &Order, report: order::VolumeReport) -> wire::VolumeResult {
+fn volume(order: &Order, report: &order::VolumeReport) -> VolumeResult {
     // The cluster keeps a raw volume's size before rounding; `file_size` is the rounded one.
     let true_bytes = report.true_bytes.filter(|_| is_raw(order, report.volume));
-    let [blake3, digest] = report.checksums().to_wire();
-    wire::VolumeResult {
-        volume_id: report.volume.to_string(),
+    VolumeResult {
+        volume: VolumeId::from_uuid(report.volume),
         virtual_size: true_bytes.unwrap_or(report.virtual_bytes),
         file_size: report.file_bytes,
         allocated_bytes: report.allocated_bytes,
-        blake3,
-        digest,
+        blake3: report.hash.map(|hash| hash.0),
+        digest: report.digest.map(|hash| hash.0),
     }
-}
-
-pub(crate) fn finding(finding: order::Finding) -> wire::PlacementFinding {
-    wire::PlacementFinding {
-        placement_id: finding.placement.to_string(),
-        volume_id: finding.volume.map(|volume| volume.to_string()).unwrap_or_default(),
-        reason: finding.reason.as_str().to_owned(),
-        words: finding.words,
-        projection_mends: finding.reason == order::FindingReason::MetadataWrong,
-        foreign_volume: finding.reason == order::FindingReason::UnknownVolume,
-        ..Default::default()
-    }
-}
-
-pub(crate) fn ownership_finding(finding: order::OwnershipFinding) -> wire::PlacementFinding {
-    wire::PlacementFinding {
-        placement_id: finding.placement.map(|placement| placement.to_string()).unwrap_or_default(),
-        reason: Reason::OwnershipWrong.into(),
-        words: finding.words,
-        hint: finding.hint,
-        ..Default::default()
-    }
-}
-
-fn refused_by_storage(refusal: order::Refusal) -> Answer {
-    Answer::Refused((&refusal_by_storage(refusal)).into())
 }
 
 pub(crate) fn refusal_by_storage(refusal: order::Refusal) -> Refusal {
@@ -182,13 +153,13 @@ const HOST_SPECIFIC: [Reason; 6] = [
 const LEASE_FAILURES: [Reason; 4] =
     [Reason::LeaseHeld, Reason::SanlockUnavailable, Reason::LockspaceUnusable, Reason::HostIdInUse];
 
-fn is_of_host(refusal: &sdm_proto::wire::v1::Refusal) -> bool {
+fn is_of_host(refusal: &Refusal) -> bool {
     HOST_SPECIFIC.iter().chain(&LEASE_FAILURES).any(|code| refusal.reason == *code)
 }
 
 /// Whether an answer describes this host's view of a domain. The mount may exist on another host, or come back.
-pub(crate) fn is_host_specific(order: &Order, answer: &Answer) -> bool {
-    let Answer::Refused(refusal) = answer else { return false };
+pub(crate) fn is_host_specific(order: &Order, answer: &Report) -> bool {
+    let Report::Refused(refusal) = answer else { return false };
     match order {
         Order::CreateDomain(_) => false,
         // A refusal would not say which chain QEMU has, so only a result ends such a stage.
@@ -202,24 +173,24 @@ pub(crate) fn is_host_specific(order: &Order, answer: &Answer) -> bool {
 }
 
 /// Adds the worker's name to a host-specific refusal, because the reader may be on another host.
-pub(crate) fn at_worker(answer: Answer, worker: &str) -> Answer {
+pub(crate) fn at_worker(answer: Report, worker: &str) -> Report {
     match answer {
-        Answer::Refused(mut refusal) if is_of_host(&refusal) => {
+        Report::Refused(mut refusal) if is_of_host(&refusal) => {
             refusal.message = match LEASE_FAILURES.iter().any(|code| refusal.reason == *code) {
-                true => format!("worker {worker} {}", refusal.message),
-                false => format!("{} at worker {worker}", refusal.message),
+                true => format!("worker {worker} {}", refusal.message).into(),
+                false => format!("{} at worker {worker}", refusal.message).into(),
             };
-            Answer::Refused(refusal)
+            Report::Refused(refusal)
         }
         answer => answer,
     }
 }
 
 /// Turns a host-specific refusal into a failure, so that the cluster retries.
-pub(crate) fn as_failure(answer: Answer) -> Answer {
+pub(crate) fn as_failure(answer: Report) -> Report {
     match answer {
-        Answer::Refused(sdm_proto::wire::v1::Refusal { reason, message, hint, .. }) => {
-            Answer::Failed(wire::Failed { reason, message, hint })
+        Report::Refused(Refusal { reason, message, hint, .. }) => {
+            Report::Failed { reason, message: message.into(), hint: hint.into() }
         }
         answer => answer,
     }
@@ -282,35 +253,25 @@ fn class(code: Reason) -> Class {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::order::DomainRoot;
     use crate::process::Exit;
-    use sdm_proto::location::LocationKind;
 
     fn order() -> Order {
-        let nil = uuid::Uuid::nil();
-        Order::ProbeDomain(DomainRoot {
-            kind: LocationKind::File,
-            path: "/".into(),
-            domain: nil,
-            pool: nil,
-            cluster: nil,
-            epoch: 1,
-        })
+        Order::Noop
     }
 
     #[test]
     fn a_dead_process_is_a_failure_unless_it_was_stopped() {
         let gone = || OrderEnd::ProcessGone(Exit("signal: 9 (SIGKILL)".into()));
         assert!(
-            matches!(answer(&order(), gone(), Stopped::No), Answer::Failed(failed) if failed.reason == "PROCESS_DIED")
+            matches!(answer(&order(), gone(), Stopped::No), Report::Failed { reason, .. } if reason == "PROCESS_DIED")
         );
-        assert!(matches!(answer(&order(), gone(), Stopped::Yes), Answer::Stopped(_)));
+        assert!(matches!(answer(&order(), gone(), Stopped::Yes), Report::Stopped));
     }
 
     #[test]
     fn completed_order_stays_done_despite_stop() {
         let done = OrderEnd::Outcome(Outcome::Done(order::Done::Deleted(order::DeletionReport::default())));
-        assert!(matches!(answer(&order(), done, Stopped::Yes), Answer::Done(_)));
+        assert!(matches!(answer(&order(), done, Stopped::Yes), Report::Done { .. }));
     }
 
     #[test]
@@ -323,8 +284,8 @@ mod tests {
         };
         let message = |code| {
             let answer = answer(&order(), OrderEnd::Outcome(Outcome::Refused(refused(code))), Stopped::No);
-            let Answer::Refused(refusal) = at_worker(answer, "h1") else { panic!("a refusal stays one") };
-            refusal.message
+            let Report::Refused(refusal) = at_worker(answer, "h1") else { panic!("a refusal stays one") };
+            refusal.message.to_string()
         };
         assert_eq!(message(Reason::PathMissing), "the path `/srv/a` does not exist at worker h1");
         assert_eq!(message(Reason::DomainPathInUse), "the path `/srv/a` does not exist");
@@ -338,11 +299,11 @@ mod tests {
             hint: String::new(),
             missing_bytes: Some(4711),
         };
-        let Answer::Refused(refusal) = answer(&order(), OrderEnd::Outcome(Outcome::Refused(refusal)), Stopped::No)
+        let Report::Refused(refusal) = answer(&order(), OrderEnd::Outcome(Outcome::Refused(refusal)), Stopped::No)
         else {
             panic!("a refusal stays one")
         };
-        assert_eq!(refusal.class, "exhausted");
-        assert!(refusal.blockers.iter().any(|blocker| blocker.description.contains("4711")));
+        assert_eq!(refusal.class, Class::Exhausted);
+        assert!(refusal.blockers.iter().any(|blocker| blocker.description.as_str().contains("4711")));
     }
 }

@@ -30,14 +30,15 @@ pub struct Mismatch {
 
 impl Checksums {
     /// Reads two wire fields, each empty or 32 bytes long.
-    pub(crate) fn from_wire(blake3: &[u8], digest: &[u8]) -> Option<Self> {
+    pub fn from_wire(blake3: &[u8], digest: &[u8]) -> Option<Self> {
         let read =
             |bytes: &[u8]| if bytes.is_empty() { Some(None) } else { Some(Some(FileHash(bytes.try_into().ok()?))) };
         Some(Self { blake3: read(blake3)?, digest: read(digest)? })
     }
 
     /// The wire fields `blake3` and `digest`.
-    pub(crate) fn to_wire(self) -> [bytes::Bytes; 2] {
+    #[cfg(feature = "grpc")]
+    pub fn to_wire(self) -> [bytes::Bytes; 2] {
         [self.blake3, self.digest].map(|hash| hash.map(|hash| hash.0.to_vec().into()).unwrap_or_default())
     }
 
@@ -46,7 +47,7 @@ impl Checksums {
     }
 
     /// Compares the kinds that both sides have, and returns everything that is then known about the file.
-    pub(crate) fn verify(self, expected: Self) -> Result<Self, Mismatch> {
+    pub fn verify(self, expected: Self) -> Result<Self, Mismatch> {
         let mut pairs = [expected.digest.zip(self.digest), expected.blake3.zip(self.blake3)].into_iter().flatten();
         match pairs.find(|(expected, found)| expected != found) {
             Some((expected, found)) => Err(Mismatch { expected, found }),
@@ -72,11 +73,11 @@ pub struct Verification {
 
 impl Verification {
     /// Whether BLAKE3 is the only recorded checksum, as in volumes that the first release wrote.
-    pub(crate) fn has_only_blake3(&self) -> bool {
+    fn has_only_blake3(&self) -> bool {
         self.recorded.blake3.is_some() && self.recorded.digest.is_none()
     }
 
-    pub(crate) fn needs_blake3(&self) -> bool {
+    pub fn needs_blake3(&self) -> bool {
         !self.digest_only || self.has_only_blake3()
     }
 }
@@ -100,7 +101,7 @@ impl From<blake3::Hash> for FileHash {
 
 impl fmt::Display for FileHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&sdm_proto::human::hex(&self.0))
+        f.write_str(&crate::human::hex(&self.0))
     }
 }
 
@@ -138,8 +139,9 @@ mod tests {
     fn a_hash_is_written_and_read_as_hex() {
         let hash = FileHash::from(blake3::hash(b"abc"));
         assert_eq!(hash.to_string().parse::<FileHash>(), Ok(hash));
-        let json = serde_json::to_string(&hash).expect("a hash serializes");
-        assert_eq!(serde_json::from_str::<FileHash>(&json).expect("and reads back"), hash);
+        let bytes = rmp_serde::to_vec(&hash).expect("a hash serializes");
+        assert_eq!(rmp_serde::from_slice::<String>(&bytes).expect("as text"), hash.to_string());
+        assert_eq!(rmp_serde::from_slice::<FileHash>(&bytes).expect("and reads back"), hash);
         assert!("xyz".parse::<FileHash>().is_err());
     }
 }

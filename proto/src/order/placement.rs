@@ -1,14 +1,16 @@
 //! The parameters of orders that create, change, read or delete placements.
 
-use sdm_proto::ovirt::DiskType;
+use crate::ovirt::DiskType;
 use serde::Deserialize;
 use serde::Serialize;
 use uuid::Uuid;
 
-use super::Checksums;
+use super::CatalogVolume;
 use super::DomainRoot;
 use super::ResumePoint;
-use super::Verification;
+use super::VolumeFormat;
+use super::VolumeSpec;
+use crate::token::dot_name;
 
 /// The names and volumes of a placement to create.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,8 +18,6 @@ pub struct NewPlacement {
     pub domain: DomainRoot,
     /// Its final directory name under `images/`.
     pub placement: Uuid,
-    /// The directory under `images/` in which it is built, `.sdm-<token>`.
-    pub dot_name: String,
     /// Token of the attempt or step, recorded in the placement's `.sdm`.
     pub token: String,
     /// The transaction, recorded in the placement's `.sdm`.
@@ -28,54 +28,17 @@ pub struct NewPlacement {
     pub disk_name: String,
     pub disk_description: String,
     pub disk_type: DiskType,
-    /// CTIME of the `.meta` files, in seconds since 1970. Display only.
+    /// CTIME of the `.meta` files, in seconds since 1970. Display only. The worker sets it when the attempt starts.
     pub created_at_s: u64,
     /// The chain's volumes, base first. At least one.
     pub volumes: Vec<VolumeSpec>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum VolumeFormat {
-    /// The guest's bytes as they are.
-    Raw,
-    /// QEMU's copy-on-write format, version 2 or 3.
-    Qcow2,
-}
-
-/// A volume's place in its chain (VOLTYPE).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum VolumeRole {
-    /// The writable end of the chain; exactly one per placement.
-    Leaf,
-    /// Has a child in this chain.
-    Internal,
-    Shared,
-}
-
-/// One volume of a placement to be made.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VolumeSpec {
-    pub volume: Uuid,
-    /// Its format. Never probed.
-    pub format: VolumeFormat,
-    /// Its parent in the chain (PUUID).
-    pub parent: Option<Uuid>,
-    pub role: VolumeRole,
-    /// SEQ: increases along the chain, from 1.
-    pub sequence: u32,
-    /// The virtual size in bytes. Required for a new volume; an import detects it.
-    pub virtual_bytes: Option<u64>,
-    /// For a raw volume whose size is not a multiple of 4 KiB: its size before rounding.
-    pub true_bytes: Option<u64>,
-    /// TYPE=PREALLOCATED.
-    pub preallocated: bool,
-    /// LEGALITY=ILLEGAL.
-    pub illegal: bool,
-    pub verification: Verification,
-    /// For an import: the size that the stream must announce, because space was reserved for exactly this size.
-    /// Without it, the stream may give its size at its end.
-    pub announced_bytes: Option<u64>,
+impl NewPlacement {
+    /// The directory under `images/` in which it is built.
+    pub fn dot_name(&self) -> String {
+        dot_name(&self.token, self.domain.cluster)
+    }
 }
 
 /// Creates a placement with empty volumes, none of which may have a parent.
@@ -98,7 +61,7 @@ pub struct BuildPlacement {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BuildChain {
     pub placement: NewPlacement,
-    /// `None` when every volume is new.
+    /// `None` when every volume is new, or when the source is a [`super::Stream::Pull`].
     pub source: Option<SourceChain>,
     /// The source of each volume of the placement, in the same order.
     pub layers: Vec<LayerSource>,
@@ -120,10 +83,8 @@ pub struct HashVolume {
     /// The placement that holds the volume.
     pub at: LocalPlacement,
     /// The volume. The order is refused if its hash differs from the expected one.
-    pub volume: SourceVolume,
-    /// The backing file that its header must name.
-    pub parent: Option<Uuid>,
-    /// See [`Verification`].
+    pub volume: CatalogVolume,
+    /// See [`super::Verification`].
     pub digest_only: bool,
 }
 
@@ -133,19 +94,9 @@ pub struct SourceChain {
     /// Hard links need the source and the new placement to be in the same domain.
     pub at: LocalPlacement,
     /// Its volumes, base first, as the catalog has them.
-    pub volumes: Vec<SourceVolume>,
+    pub volumes: Vec<CatalogVolume>,
     /// Those of its volumes that another disk made. Their internal snapshots are not this disk's to keep.
     pub foreign: Vec<Uuid>,
-}
-
-/// A volume of a source chain.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SourceVolume {
-    pub volume: Uuid,
-    /// Its format. Never probed.
-    pub format: VolumeFormat,
-    /// The checksums that its file must have.
-    pub recorded: Checksums,
 }
 
 /// The source of one volume of a new chain.
@@ -173,13 +124,10 @@ pub struct ResizeVolume {
     pub placement: Uuid,
     /// The token that its `.sdm` must carry.
     pub token: String,
-    pub volume: Uuid,
-    /// Its format. Never probed.
-    pub format: VolumeFormat,
-    /// The backing volume.
-    pub parent: Option<Uuid>,
-    /// Reserve the new blocks.
-    pub preallocated: bool,
+    /// The disk that made the leaf.
+    pub disk: Uuid,
+    /// The volume before the resize. If it is preallocated, the new blocks are reserved.
+    pub leaf: CatalogVolume,
     /// The state knows of no other placement that names the volume that is written.
     pub exclusive: bool,
     /// The new virtual size.
@@ -197,9 +145,10 @@ pub struct MergeInPlace {
     pub placement: Uuid,
     /// The token that its `.sdm` must carry.
     pub token: String,
+    pub disk: Uuid,
     /// The chain from its base to the volume that is written, the last one; at least two. Only the hash of the
     /// volume that is merged away is verified.
-    pub volumes: Vec<SourceVolume>,
+    pub volumes: Vec<CatalogVolume>,
     /// Writes nothing, and only syncs what earlier attempts on this host wrote.
     pub settle_only: bool,
     /// The state knows of no other placement that names the volume that is written.
@@ -216,6 +165,7 @@ pub struct ProjectPlacement {
     pub placement: Uuid,
     /// The token that its `.sdm` must carry.
     pub token: String,
+    pub disk: Uuid,
     pub disk_name: String,
     /// The disk's description.
     pub disk_description: String,
@@ -232,7 +182,7 @@ pub enum Source {
     Local(LocalPlacement),
     /// The incoming port, fed by another worker that reads the source placement.
     Pull,
-    /// Like `Pull`, but the volumes are new ones that start as copies.
+    /// Like `Pull`, but the volumes are new ones that start as copies. The worker runs a pulled [`BuildChain`] so.
     PullCopy,
     /// The incoming port, fed by a user's command: checked (format, tables) before anything is published.
     Import,
@@ -258,22 +208,36 @@ pub struct SendPlacement {
     /// As [`LocalPlacement::token`].
     pub token: String,
     /// What to send, base first.
-    pub volumes: Vec<SentVolume>,
+    pub volumes: Vec<CatalogVolume>,
+    /// An export returns a raw volume at its size before rounding. The checksums still apply to the whole file.
+    pub is_export: bool,
+    /// See [`super::Verification`].
+    pub digest_only: bool,
     /// If not empty, this chain (base first) is sent as one image instead of the volume's file.
-    pub flattened: Vec<SourceVolume>,
-    /// What the receiver has already, which may be nothing. Set if the receiver accepts [`super::Piece::Mark`].
+    pub flattened: Vec<CatalogVolume>,
+    /// What the receiver has already, which may be nothing. Set if the receiver accepts marks in its stream.
     pub resume: Option<ResumePoint>,
     /// Whether that image is qcow2 instead of raw.
     pub qcow2: bool,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SentVolume {
-    pub volume: Uuid,
-    /// Limits the bytes sent, so that an export returns a raw volume at its size before rounding.
-    pub true_bytes: Option<u64>,
-    /// Applies to the whole file.
-    pub verification: Verification,
+impl SendPlacement {
+    /// Sends these files as they are.
+    pub fn of(at: LocalPlacement, volumes: Vec<CatalogVolume>) -> Self {
+        let LocalPlacement { domain, placement, token } = at;
+        let (flattened, resume) = (Vec::new(), None);
+        Self {
+            domain,
+            placement,
+            token,
+            volumes,
+            is_export: false,
+            digest_only: false,
+            flattened,
+            resume,
+            qcow2: false,
+        }
+    }
 }
 
 /// Deletes what one token created: first the dot name, then the published name. Idempotent.
@@ -283,7 +247,7 @@ pub struct SentVolume {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeletePlacement {
     pub domain: DomainRoot,
-    /// The directory in which the placement was built, `.sdm-<token>`.
+    /// The directory in which the placement was built. The cluster that named it may be an earlier one.
     pub dot_name: String,
     /// The published directory's name. `None` leaves any published directory alone.
     pub placement: Option<Uuid>,

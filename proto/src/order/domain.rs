@@ -1,19 +1,19 @@
 //! The parameters of orders that act on a whole storage domain.
 
-use std::path::PathBuf;
-
-use sdm_proto::location::LocationKind;
-use sdm_proto::ownership::OwnershipRequest;
+use crate::ids::ClusterId;
+use crate::ids::PoolId;
+use crate::location::Location;
+use crate::ownership::OwnershipRequest;
+use crate::token::dot_name;
 use serde::Deserialize;
 use serde::Serialize;
+use std::path::Path;
 use uuid::Uuid;
 
 /// A domain's location, and the identity that must be found there before anything is read or changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DomainRoot {
-    pub kind: LocationKind,
-    /// The directory that holds the domain's directory: `<path>/<domain>/{dom_md,images}`.
-    pub path: PathBuf,
+    pub location: Location,
     /// SDUUID.
     pub domain: Uuid,
     /// POOL_UUID.
@@ -24,13 +24,42 @@ pub struct DomainRoot {
     pub epoch: u64,
 }
 
-/// Whether a domain's path has to be on mounted storage.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Mounting {
-    /// The path must be at or beneath a mount point: an unmounted NFS share must not fill the root disk.
-    Required,
-    /// The operator passed `--local`: the path is a plain directory.
-    Local,
+impl DomainRoot {
+    /// The directory that holds the domain's directory: `<path>/<domain>/{dom_md,images}`.
+    pub fn path(&self) -> &Path {
+        match &self.location {
+            Location::File { path, .. } => Path::new(path),
+        }
+    }
+
+    /// Whether the path must be at or beneath a mount point: an unmounted NFS share must not fill the root disk.
+    pub fn requires_mount(&self) -> bool {
+        match self.location {
+            Location::File { local, .. } => !local,
+        }
+    }
+
+    pub fn identity(&self) -> PoolIdentity {
+        PoolIdentity {
+            pool: PoolId::from_uuid(self.pool),
+            cluster: ClusterId::from_uuid(self.cluster),
+            epoch: self.epoch,
+        }
+    }
+}
+
+/// What all domains of a cluster carry. A worker's session ends when it changes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PoolIdentity {
+    pub pool: PoolId,
+    pub cluster: ClusterId,
+    pub epoch: u64,
+}
+
+impl PoolIdentity {
+    pub fn root(self, domain: Uuid, location: Location) -> DomainRoot {
+        DomainRoot { location, domain, pool: self.pool.uuid(), cluster: self.cluster.uuid(), epoch: self.epoch }
+    }
 }
 
 /// Builds a domain's directory under a temporary name and publishes it with one rename.
@@ -39,9 +68,6 @@ pub struct CreateDomain {
     pub domain: DomainRoot,
     /// Token of the step, recorded in `dom_md/.sdm`.
     pub token: String,
-    /// Directory under `path` in which the domain is built, `.sdm-<token>`.
-    pub dot_name: String,
-    pub mounting: Mounting,
     pub ownership: OwnershipRequest,
     /// The domain's name, written as DESCRIPTION (cut to 50 bytes).
     pub description: String,
@@ -49,19 +75,24 @@ pub struct CreateDomain {
     pub ovirt_checksum: bool,
 }
 
+impl CreateDomain {
+    /// The directory under the path in which the domain is built.
+    pub fn dot_name(&self) -> String {
+        dot_name(&self.token, self.domain.cluster)
+    }
+}
+
 /// Deletes what a failed domain creation left: first the dot name, then the domain's directory. Refused if the domain
 /// holds a placement. Idempotent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeleteDomain {
     pub domain: DomainRoot,
-    /// The directory under `path` in which it was built, `.sdm-<token>`.
+    /// The directory under `path` in which it was built. The cluster that named it may be an earlier one.
     pub dot_name: String,
     /// The token that `dom_md/.sdm` must carry. A domain with another token is refused and not changed.
     pub token: String,
     /// The dot name of this deletion's own token.
     pub deletion_dot_name: String,
-    /// The same as when the domain was created.
-    pub mounting: Mounting,
 }
 
 /// Lists a domain's contents, whichever cluster of the pool owns it. Read-only.
@@ -173,7 +204,6 @@ pub struct AttachDomain {
     pub token: String,
     /// The domain's new name.
     pub description: String,
-    pub mounting: Mounting,
     /// Also accepts a domain or disks that sdm did not create.
     pub foreign: bool,
     /// Whether the order runs under the domain lease.
@@ -212,7 +242,6 @@ pub struct FormatDomain {
     pub dot_name: String,
     /// Also deletes entries that the catalog does not know.
     pub unknown_names_too: bool,
-    pub mounting: Mounting,
     /// The cluster has recorded that the domain is empty, so the empty dot directory can be removed too.
     pub emptied: bool,
 }

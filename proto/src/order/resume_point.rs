@@ -1,7 +1,7 @@
 //! What a later attempt needs to resume a copy. The cluster stores it as opaque bytes (docs/adr/0024).
 
-use sdm_proto::digest::DigestTree;
-use sdm_proto::limits::RESUME_POINT_BYTES_MAX;
+use crate::digest::DigestTree;
+use crate::limits::RESUME_POINT_BYTES_MAX;
 use serde::Deserialize;
 use serde::Serialize;
 use uuid::Uuid;
@@ -30,38 +30,38 @@ pub struct ResumePoint {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Prefix {
     /// The number of bytes that are done. For a flatten, they are bytes of the guest's address space.
-    pub(crate) offset: u64,
+    pub offset: u64,
     /// How many of them are not holes.
-    pub(crate) data_bytes: u64,
-    pub(crate) digest: DigestTree,
+    pub data_bytes: u64,
+    pub digest: DigestTree,
     /// Empty unless BLAKE3 is computed.
-    pub(crate) subtrees: Vec<Subtree>,
+    pub subtrees: Vec<Subtree>,
     /// For each layer that is flattened: the offset below which its file is verified, and the hashes.
-    pub(crate) sources: Vec<(u64, DigestTree)>,
+    pub sources: Vec<(u64, DigestTree)>,
     /// For each L1 entry of a new qcow2 image: the clusters that its data and its L2 table take.
-    pub(crate) clusters: Vec<u16>,
+    pub clusters: Vec<u16>,
 }
 
 impl Prefix {
     /// The progress as the cluster counts it: with holes for a byte copy, and without for a flatten.
-    pub(crate) fn durable_bytes(&self) -> u64 {
+    pub fn durable_bytes(&self) -> u64 {
         if self.sources.is_empty() { self.offset } else { self.data_bytes }
     }
 }
 
 /// A complete BLAKE3 subtree: its level, its index within the level, and its hash.
-pub(crate) type Subtree = ((u32, u64), blake3::hazmat::ChainingValue);
+pub type Subtree = ((u32, u64), blake3::hazmat::ChainingValue);
 
 impl ResumePoint {
     /// Returns `None` if the point is too large for the cluster.
-    pub(crate) fn encode(&self) -> Option<Vec<u8>> {
+    pub fn encode(&self) -> Option<Vec<u8>> {
         let mut bytes = vec![VERSION];
         rmp_serde::encode::write(&mut bytes, self).ok()?;
         (bytes.len() <= RESUME_POINT_BYTES_MAX).then_some(bytes)
     }
 
     /// Returns `None` for empty input and for the point of another version.
-    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
         rmp_serde::from_slice(bytes.strip_prefix(&[VERSION])?).ok()
     }
 

@@ -1,0 +1,196 @@
+//! The work that a worker is given, as plain types. The state derives them, a member sends them as MessagePack with
+//! named fields, and the worker executes them. Names and tokens come from the log entry that assigned the work.
+//!
+//! Builds are mixed during an upgrade, so never rename a field or a variant, and give a new field `#[serde(default)]`.
+//!
+//! - `assignment`: one attempt, with its order, its stream and its pace.
+//! - `domain`, `placement`, `live`: the parameters of orders on a whole domain, on one placement and on a running VM.
+//! - `volume`, `hash`, `lease`: what orders say about volumes, their checksums and their leases.
+//! - `resume_point`: what a later attempt needs to resume a copy.
+//! - `wire`: assignments and reports in protobuf messages, and the parts of orders that direct calls to a worker carry.
+
+mod assignment;
+mod domain;
+mod hash;
+mod lease;
+mod live;
+mod placement;
+mod resume_point;
+mod volume;
+#[cfg(feature = "grpc")]
+pub mod wire;
+
+pub use assignment::*;
+pub use domain::*;
+pub use hash::*;
+pub use lease::*;
+pub use live::*;
+pub use placement::*;
+pub use resume_point::*;
+pub use volume::*;
+
+use crate::location::Location;
+use serde::Deserialize;
+use serde::Serialize;
+use uuid::Uuid;
+
+/// Stands in for the domain of an order that has none.
+static NO_DOMAIN: DomainRoot = DomainRoot {
+    location: Location::File { path: String::new(), local: false },
+    domain: Uuid::nil(),
+    pool: Uuid::nil(),
+    cluster: Uuid::nil(),
+    epoch: 0,
+};
+
+/// One order: a step of a transaction, an attempt of a job, or the source side of a pull or an export.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Order {
+    /// Verifies that the domain is present and owned by this cluster, and reads its free space. Read-only.
+    ProbeDomain(DomainRoot),
+    /// Tests the features of the domain's storage with a temporary file.
+    ProbeStorage(DomainRoot),
+    CreateDomain(CreateDomain),
+    /// Creates a placement with empty volumes.
+    CreateDisk(CreateDisk),
+    /// Creates a placement from existing files, byte for byte (import, move, pull).
+    BuildPlacement(BuildPlacement),
+    /// Creates a placement layer by layer (snapshot, merge, revert, clone, conversion).
+    BuildChain(BuildChain),
+    ResizeVolume(ResizeVolume),
+    MergeInPlace(MergeInPlace),
+    HashVolume(HashVolume),
+    ProjectPlacement(ProjectPlacement),
+    SendPlacement(SendPlacement),
+    DeletePlacement(DeletePlacement),
+    DeleteDomain(DeleteDomain),
+    InspectDomain(InspectDomain),
+    AdoptDomain(AdoptDomain),
+    RenameDomain(RenameDomain),
+    InitLeases(InitLeases),
+    DetachDomain(DetachDomain),
+    WriteCatalog(WriteCatalog),
+    ReadCatalog(ReadCatalog),
+    AttachDomain(AttachDomain),
+    AdoptImages(AdoptImages),
+    FormatDomain(FormatDomain),
+    RequireNoWriter(RequireNoWriter),
+    CheckPlacements(CheckPlacements),
+    MeasureLeaves(MeasureLeaves),
+    /// Changes a running VM through libvirt.
+    Live(LiveOrder),
+    /// Reports that there was nothing to do.
+    Noop,
+}
+
+impl Order {
+    /// The domain that the order changes or reads; for a copy, its target. For logs and for choosing a process.
+    pub fn domain(&self) -> &DomainRoot {
+        match self {
+            Self::ProbeDomain(domain) | Self::ProbeStorage(domain) => domain,
+            Self::CreateDomain(order) => &order.domain,
+            Self::CreateDisk(order) => &order.placement.domain,
+            Self::BuildPlacement(order) => &order.placement.domain,
+            Self::BuildChain(order) => &order.placement.domain,
+            Self::ResizeVolume(order) => &order.domain,
+            Self::MergeInPlace(order) => &order.domain,
+            Self::HashVolume(order) => &order.at.domain,
+            Self::ProjectPlacement(order) => &order.domain,
+            Self::SendPlacement(order) => &order.domain,
+            Self::DeletePlacement(order) => &order.domain,
+            Self::DeleteDomain(order) => &order.domain,
+            Self::InspectDomain(order) => &order.domain,
+            Self::AdoptDomain(order) => &order.domain,
+            Self::RenameDomain(order) => &order.domain,
+            Self::InitLeases(order) => &order.domain,
+            Self::DetachDomain(order) => &order.domain,
+            Self::WriteCatalog(order) => &order.domain,
+            Self::ReadCatalog(order) => &order.domain,
+            Self::AttachDomain(order) => &order.domain,
+            Self::AdoptImages(order) => &order.domain,
+            Self::FormatDomain(order) => &order.domain,
+            Self::RequireNoWriter(order) => &order.domain,
+            Self::CheckPlacements(order) => &order.domain,
+            Self::MeasureLeaves(order) => &order.domain,
+            Self::Live(order) => order.domains().next().unwrap_or(&NO_DOMAIN),
+            Self::Noop => &NO_DOMAIN,
+        }
+    }
+
+    /// Every domain that the order touches, with repetitions.
+    pub fn domains(&self) -> Vec<&DomainRoot> {
+        match self {
+            Self::Live(order) => order.domains().collect(),
+            Self::BuildPlacement(BuildPlacement { source: Source::Local(at), .. })
+            | Self::BuildChain(BuildChain { source: Some(SourceChain { at, .. }), .. }) => {
+                vec![self.domain(), &at.domain]
+            }
+            Self::Noop => Vec::new(),
+            _ => vec![self.domain()],
+        }
+    }
+
+    /// Sets whether the order may omit BLAKE3. See [`Verification`].
+    pub fn set_digest_only(&mut self, digest_only: bool) {
+        match self {
+            Self::BuildPlacement(BuildPlacement { placement, .. }) | Self::BuildChain(BuildChain { placement, .. }) => {
+                placement.volumes.iter_mut().for_each(|spec| spec.verification.digest_only = digest_only);
+            }
+            Self::SendPlacement(order) => order.digest_only = digest_only,
+            Self::HashVolume(order) => order.digest_only = digest_only,
+            _ => {}
+        }
+    }
+
+    /// The placement that the order copies data into, if a later attempt can resume that.
+    pub fn resumable_placement(&self) -> Option<&NewPlacement> {
+        match self {
+            Self::BuildPlacement(order) => Some(&order.placement),
+            Self::BuildChain(order) if !self.is_short() => Some(&order.placement),
+            _ => None,
+        }
+    }
+
+    /// The checkpoint whose files the order takes over.
+    pub fn resume_point(&self) -> Option<&ResumePoint> {
+        match self {
+            Self::BuildPlacement(BuildPlacement { resume, .. }) | Self::BuildChain(BuildChain { resume, .. }) => {
+                resume.as_ref().filter(|point| point.volumes().next().is_some())
+            }
+            _ => None,
+        }
+    }
+
+    /// Sets the point from which the order continues.
+    #[must_use]
+    pub fn resumed(mut self, point: Option<ResumePoint>) -> Self {
+        if let Self::BuildPlacement(BuildPlacement { resume, .. })
+        | Self::BuildChain(BuildChain { resume, .. })
+        | Self::SendPlacement(SendPlacement { resume, .. }) = &mut self
+        {
+            *resume = point;
+        }
+        self
+    }
+
+    /// Whether the order is quick enough to share the domain's I/O process. Other orders get a process of their own.
+    pub fn is_short(&self) -> bool {
+        match self {
+            // Preallocation may have to write every block.
+            Self::CreateDisk(order) => order.placement.volumes.iter().all(|spec| !spec.preallocated),
+            Self::ResizeVolume(order) => !order.leaf.preallocated,
+            Self::BuildChain(order) => {
+                let is_short = |(layer, spec): (&LayerSource, &VolumeSpec)| match layer {
+                    LayerSource::Link => true,
+                    LayerSource::Fresh => !spec.preallocated,
+                    LayerSource::Bytes { .. } | LayerSource::Flatten { .. } => false,
+                };
+                order.repair.is_none() && order.layers.iter().zip(&order.placement.volumes).all(is_short)
+            }
+            Self::BuildPlacement(_) | Self::MergeInPlace(_) | Self::HashVolume(_) | Self::SendPlacement(_) => false,
+            // It waits for libvirt, and a suspended guest must not depend on a domain's other work.
+            Self::Live(_) => false,
+            _ => true,
+        }
+    }
+}

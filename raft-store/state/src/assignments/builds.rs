@@ -1,0 +1,208 @@
+//! Derives the orders that build a placement, and those that send one to a client or to another worker.
+
+use super::OrderWithStream;
+use super::volumes::catalog_volumes;
+use super::volumes::placed_chain;
+use super::volumes::uuids;
+use crate::plan::blueprint;
+use crate::plan::blueprint::Layer;
+use crate::plan::volumes::repaired_volume;
+use crate::state::State;
+use crate::tables::catalog::Disk;
+use crate::tables::catalog::Format;
+use crate::tables::catalog::Volume;
+use crate::tables::txn::Txn;
+use crate::tables::work::Attempt;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::DomainId;
+use sdm_proto::ids::PlacementId;
+use sdm_proto::ids::VolumeId;
+use sdm_proto::ids::WorkerId;
+use sdm_proto::names::Name;
+use sdm_proto::order::BuildChain;
+use sdm_proto::order::BuildPlacement;
+use sdm_proto::order::CatalogVolume;
+use sdm_proto::order::CreateDisk;
+use sdm_proto::order::LayerSource;
+use sdm_proto::order::LocalPlacement;
+use sdm_proto::order::NewPlacement;
+use sdm_proto::order::Order;
+use sdm_proto::order::PullSource;
+use sdm_proto::order::SendPlacement;
+use sdm_proto::order::Source;
+use sdm_proto::order::SourceChain;
+use sdm_proto::order::Stream;
+
+impl State {
+    /// The placement that the attempt publishes, still without volumes.
+    fn new_placement(
+        &self,
+        txn: &Txn,
+        attempt: &Attempt,
+        domain: DomainId,
+        disk: DiskId,
+        name: &Name,
+    ) -> Option<NewPlacement> {
+        let known = self.disks.get(&disk);
+        Some(NewPlacement {
+            domain: self.root(domain)?,
+            placement: attempt.token.placement(self.cluster_id()).uuid(),
+            token: attempt.token.to_string(),
+            transaction: txn.id.to_string(),
+            disk: Some(disk.uuid()),
+            disk_name: known.map_or(name.as_str(), Disk::stored_name).to_owned(),
+            disk_description: String::new(),
+            disk_type: known.map(Disk::disk_type).unwrap_or_default(),
+            created_at_s: 0,
+            volumes: Vec::new(),
+        })
+    }
+
+    /// A placement that is only read, so that any mark will do which derives its name.
+    fn source_placement(&self, domain: DomainId, placement: PlacementId) -> Option<LocalPlacement> {
+        Some(LocalPlacement { domain: self.root(domain)?, placement: placement.uuid(), token: String::new() })
+    }
+
+    pub(super) fn create_order(
+        &self,
+        txn: &Txn,
+        attempt: &Attempt,
+        domain: DomainId,
+        description: &str,
+    ) -> Option<Order> {
+        let blueprint = self.blueprint(txn)?;
+        let placement = NewPlacement {
+            disk_description: description.to_owned(),
+            volumes: placed_chain(blueprint.layers.iter().map(|layer| &layer.volume), false, &[]),
+            ..self.new_placement(txn, attempt, domain, blueprint.disk, &blueprint.name)?
+        };
+        Some(Order::CreateDisk(CreateDisk { placement }))
+    }
+
+    pub(super) fn import_order(
+        &self,
+        txn: &Txn,
+        attempt: &Attempt,
+        domain: DomainId,
+        name: &Name,
+        volume: &Volume,
+    ) -> Option<OrderWithStream> {
+        let volumes = placed_chain([volume].into_iter(), false, &[]);
+        let placement = NewPlacement { volumes, ..self.new_placement(txn, attempt, domain, volume.disk, name)? };
+        let order = BuildPlacement { placement, source: Source::Import, resume: None };
+        Some((Order::BuildPlacement(order), Some(Stream::Upload { ticket: attempt.ticket.clone() })))
+    }
+
+    /// Sends the file of the chain's last volume, or with a `conversion` the chain's guest data as one image.
+    pub(super) fn export_order(
+        &self,
+        attempt: &Attempt,
+        disk: DiskId,
+        chain: Vec<CatalogVolume>,
+        conversion: Option<Format>,
+    ) -> Option<OrderWithStream> {
+        let disk = self.disks.get(&disk)?;
+        let send =
+            SendPlacement::of(self.source_placement(self.domain_of(disk)?.id, disk.placement)?, vec![*chain.last()?]);
+        let flattened = if conversion.is_some() { chain } else { Vec::new() };
+        let order = SendPlacement { is_export: true, flattened, qcow2: conversion == Some(Format::Qcow2), ..send };
+        Some((Order::SendPlacement(order), Some(Stream::Download { ticket: attempt.ticket.clone() })))
+    }
+
+    pub(super) fn move_order(
+        &self,
+        worker: WorkerId,
+        txn: &Txn,
+        attempt: &Attempt,
+        disk: DiskId,
+        to: DomainId,
+    ) -> Option<OrderWithStream> {
+        let disk = self.disks.get(&disk)?;
+        let rows = self.whole_chain(disk)?;
+        let at = self.source_placement(self.domain_of(disk)?.id, disk.placement)?;
+        let from = SourceChain { at, volumes: catalog_volumes(&rows), foreign: Vec::new() };
+        if worker != attempt.worker {
+            return Some(serve_order(attempt, from));
+        }
+        let (source, stream) = match attempt.source_worker {
+            None => (Source::Local(from.at), None),
+            Some(server) => (Source::Pull, Some(self.pull(attempt, server, from)?)),
+        };
+        let placement = NewPlacement {
+            disk_description: disk.description.clone(),
+            volumes: placed_chain(rows.iter(), disk.template, &[]),
+            ..self.new_placement(txn, attempt, to, disk.id, &disk.name)?
+        };
+        Some((Order::BuildPlacement(BuildPlacement { placement, source, resume: None }), stream))
+    }
+
+    /// The build order of the current stage, or the order to serve its source if `worker` is the source of a pull.
+    pub(super) fn build_order(&self, worker: WorkerId, txn: &Txn, attempt: &Attempt) -> Option<OrderWithStream> {
+        let blueprint = self.blueprint(txn)?;
+        let layers: Vec<_> = blueprint.layers.iter().map(layer_source).collect();
+        let (mut source, mut stream) = (None, None);
+        if let Some(from) = &blueprint.source {
+            let is_copied = |row: &Volume| layers.contains(&LayerSource::Bytes { volume: row.id.uuid() });
+            let from = SourceChain {
+                at: self.source_placement(from.domain, from.placement)?,
+                volumes: catalog_volumes(
+                    from.volumes.iter().filter(|row| attempt.source_worker.is_none() || is_copied(row)),
+                ),
+                foreign: from
+                    .volumes
+                    .iter()
+                    .filter(|row| row.disk != blueprint.disk)
+                    .map(|row| row.id.uuid())
+                    .collect(),
+            };
+            if worker != attempt.worker {
+                return Some(serve_order(attempt, from));
+            }
+            match attempt.source_worker {
+                None => source = Some(from),
+                Some(server) => stream = Some(self.pull(attempt, server, from)?),
+            }
+        }
+        let linked = blueprint.layers.iter().filter(|layer| layer.from == blueprint::LayerSource::Link);
+        let shared = self.shared_in(blueprint.target, blueprint.disk, linked.map(|layer| layer.volume.id));
+        let placement = NewPlacement {
+            volumes: placed_chain(blueprint.layers.iter().map(|layer| &layer.volume), blueprint.template, &shared),
+            disk_description: blueprint.description,
+            ..self.new_placement(txn, attempt, blueprint.target, blueprint.disk, &blueprint.name)?
+        };
+        let order = BuildChain {
+            placement,
+            source,
+            layers,
+            rebase: self.rebased(txn).map(VolumeId::uuid),
+            repair: repaired_volume(self, txn).map(|volume| volume.id.uuid()),
+            under_guest: txn.live().is_some(),
+            resume: None,
+        };
+        Some((Order::BuildChain(order), stream))
+    }
+
+    fn pull(&self, attempt: &Attempt, server: WorkerId, from: SourceChain) -> Option<Stream> {
+        Some(Stream::Pull(PullSource {
+            address: self.workers.get(&server)?.identity.address.clone(),
+            ticket: attempt.ticket.clone(),
+            placement: from.at.placement,
+            volumes: from.volumes,
+            foreign: from.foreign,
+        }))
+    }
+}
+
+fn serve_order(attempt: &Attempt, from: SourceChain) -> OrderWithStream {
+    let order = Order::SendPlacement(SendPlacement::of(from.at, from.volumes));
+    (order, Some(Stream::Serve { ticket: attempt.ticket.clone() }))
+}
+
+fn layer_source(layer: &Layer) -> LayerSource {
+    match &layer.from {
+        blueprint::LayerSource::Link => LayerSource::Link,
+        blueprint::LayerSource::Fresh => LayerSource::Fresh,
+        blueprint::LayerSource::Bytes(volume) => LayerSource::Bytes { volume: volume.uuid() },
+        blueprint::LayerSource::Flatten(volumes) => LayerSource::Flatten { volumes: uuids(volumes) },
+    }
+}

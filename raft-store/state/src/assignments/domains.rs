@@ -1,0 +1,88 @@
+//! Derives the orders that detach a domain, attach it, or give it a lockspace.
+
+use crate::state::State;
+use crate::tables::domain_catalog::DomainCatalog;
+use crate::tables::txn::Preparation;
+use crate::tables::txn::Txn;
+use crate::tables::txn::domain_spec;
+use crate::tables::txn::domain_spec::Adoption;
+use crate::tables::txn::domain_spec::DomainChange;
+use crate::tables::work::Attempt;
+use sdm_proto::order::AdoptImages;
+use sdm_proto::order::AttachDomain;
+use sdm_proto::order::DetachDomain;
+use sdm_proto::order::InitLeases;
+use sdm_proto::order::LeaseFiles;
+use sdm_proto::order::Order;
+use sdm_proto::order::ReadCatalog;
+use sdm_proto::order::WriteCatalog;
+use sdm_proto::ovirt::Uuid;
+
+impl State {
+    pub(super) fn domain_order(&self, txn: &Txn, attempt: &Attempt, change: &DomainChange) -> Option<Order> {
+        if txn.preparation() == Some(Preparation::InitLeases) {
+            let domain = if let DomainChange::Attach(attach) = change {
+                self.root_at(attach.domain, attach.location())
+            } else {
+                self.root(change.domain())?
+            };
+            let io_timeout_s = txn.enables_sanlock()?.io_timeout_s.try_into().ok()?;
+            let files = LeaseFiles::Domain { io_timeout_s, from_pool: from_pool(txn.spec.describe().adoption) };
+            return Some(Order::InitLeases(InitLeases { domain, files, attempt: attempt.token.to_string() }));
+        }
+        if let DomainChange::Attach(attach) = change {
+            return self.attach_order(txn, attempt, attach);
+        }
+        let DomainChange::Detach { domain } = *change else {
+            return matches!(change, DomainChange::EnableSanlock { .. }).then_some(Order::Noop);
+        };
+        let rows = self.domain_catalog(domain, txn.began_index, txn.handover())?;
+        let (domain, catalog, attempt) = (self.root(domain)?, json(&rows), attempt.token.to_string());
+        Some(match rows.piece {
+            0 => Order::DetachDomain(DetachDomain { domain, catalog, attempt }),
+            piece => Order::WriteCatalog(WriteCatalog { domain, piece, catalog, attempt }),
+        })
+    }
+
+    fn attach_order(&self, txn: &Txn, attempt: &Attempt, attach: &domain_spec::AttachDomain) -> Option<Order> {
+        let token = attempt.token.to_string();
+        if txn.gives_back() {
+            let (domain, catalog) = (self.root(attach.domain)?, json(&self.catalog_given_back(attach)?));
+            return Some(Order::DetachDomain(DetachDomain { domain, catalog, attempt: token }));
+        }
+        if let Some(progress) = txn.adoption_progress() {
+            return Some(Order::AdoptImages(AdoptImages {
+                domain: self.root(attach.domain)?,
+                after: progress.after.clone(),
+                replaced_ids: progress.replaced_ids.clone(),
+                include_changed: self.adopts_changed_disks(),
+                transaction: txn.id.to_string(),
+                attempt: token,
+                is_retry: attempt.number > 1,
+            }));
+        }
+        let domain = self.root_at(attach.domain, attach.location());
+        if txn.reads_catalog() {
+            return Some(Order::ReadCatalog(ReadCatalog { domain, piece: txn.handover()?.piece, attempt: token }));
+        }
+        Some(Order::AttachDomain(AttachDomain {
+            domain,
+            token,
+            description: attach.name.to_string(),
+            foreign: attach.adoption.is_some(),
+            holds_lease: attempt.lease.is_some(),
+            from_pool: from_pool(attach.adoption),
+            catalog_blake3: attach.catalog.clone(),
+            ovirt_checksum: self.uses_ovirt_checksum(),
+        }))
+    }
+}
+
+fn from_pool(adoption: Option<Adoption>) -> Option<Uuid> {
+    Some(adoption?.from_pool?.uuid())
+}
+
+/// The rows hold plain values, so encoding cannot fail. Every detach test covers this.
+fn json(catalog: &DomainCatalog) -> String {
+    serde_json::to_string(catalog).unwrap_or_default()
+}

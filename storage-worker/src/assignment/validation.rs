@@ -1,0 +1,210 @@
+//! Decodes an assignment in either encoding, validates it, and completes its order.
+
+use super::AllowedPaths;
+use crate::order::Assignment;
+use crate::order::BuildChain;
+use crate::order::BuildPlacement;
+use crate::order::CreateDisk;
+use crate::order::InitLeases;
+use crate::order::LayerSource;
+use crate::order::LeaseFiles;
+use crate::order::LiveAction;
+use crate::order::Order;
+use crate::order::PoolIdentity;
+use crate::order::PullSource;
+use crate::order::Source;
+use crate::order::Stream;
+use sdm_proto::legacy;
+use sdm_proto::order::wire;
+use sdm_proto::order::wire::Malformed;
+use sdm_proto::wire::internal::v1;
+use std::path::PathBuf;
+
+/// Why this worker does not run an assignment.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Rejection {
+    /// A bug, or a member of another version.
+    Invalid(Malformed),
+    OutOfReach(PathBuf),
+}
+
+pub(crate) fn decode(message: &v1::Assignment, identity: PoolIdentity) -> Result<Assignment, Rejection> {
+    let read = if message.encoded.is_empty() {
+        legacy::read_assignment(message, identity)
+    } else {
+        wire::read_assignment(message)
+    };
+    read.map_err(Rejection::Invalid)
+}
+
+/// `identity` is that of the session.
+pub(crate) fn validate(assignment: &Assignment, identity: PoolIdentity, reach: &AllowedPaths) -> Result<(), Rejection> {
+    if let Some(flaw) = flaw(assignment, identity) {
+        return Err(Rejection::Invalid(Malformed(flaw.to_owned())));
+    }
+    let outside = assignment.paths().into_iter().find(|path| !reach.covers(path));
+    outside.map_or(Ok(()), |path| Err(Rejection::OutOfReach(path)))
+}
+
+fn flaw(assignment: &Assignment, identity: PoolIdentity) -> Option<&'static str> {
+    const NEVER_ASSIGNED: Option<&str> = Some("its order cannot be assigned");
+    if assignment.order.domains().iter().any(|domain| domain.identity() != identity) {
+        return Some("a domain has another pool, cluster or epoch than the session");
+    }
+    let pull = if let Some(Stream::Pull(from)) = &assignment.stream { Some(from) } else { None };
+    match &assignment.order {
+        Order::BuildPlacement(BuildPlacement { source: Source::Pull | Source::PullCopy, .. }) if pull.is_none() => {
+            Some("the source is missing")
+        }
+        Order::BuildChain(order) if order.rebase.is_some() && (order.source.is_none() || pull.is_some()) => {
+            Some("a rebase needs a local source")
+        }
+        Order::BuildChain(order) => flaw_of_pull(order, pull?),
+        Order::Live(order) if order.action == LiveAction::Recover => NEVER_ASSIGNED,
+        Order::Live(order) => {
+            let mut chains = order.disks.iter().flat_map(|disk| std::iter::once(&disk.old).chain(&disk.new));
+            chains.any(|chain| chain.layers.is_empty()).then_some("the leaf of a chain is missing")
+        }
+        // The worker starts these itself, or on a direct call, which has checks of its own.
+        Order::ProbeDomain(_)
+        | Order::ProbeStorage(_)
+        | Order::InspectDomain(_)
+        | Order::AdoptDomain(_)
+        | Order::RequireNoWriter(_)
+        | Order::CheckPlacements(_)
+        | Order::MeasureLeaves(_)
+        | Order::InitLeases(InitLeases { files: LeaseFiles::Volume { .. }, .. }) => NEVER_ASSIGNED,
+        _ => None,
+    }
+}
+
+fn flaw_of_pull(order: &BuildChain, from: &PullSource) -> Option<&'static str> {
+    if order.layers.len() != from.volumes.len() {
+        return Some("a pull must include every volume of its source");
+    }
+    let copies = from.volumes.iter().map(|source| LayerSource::Bytes { volume: source.volume });
+    copies.ne(order.layers.iter().cloned()).then_some("every layer of a pull must be a byte copy of its source volume")
+}
+
+/// Adds the time, which new files record for display, and has a pulled chain received volume by volume.
+pub(crate) fn complete(assignment: &mut Assignment, now_s: u64) {
+    if let (Order::BuildChain(order), Some(Stream::Pull(from))) = (&assignment.order, &assignment.stream) {
+        let mut placement = order.placement.clone();
+        for (spec, source) in placement.volumes.iter_mut().zip(&from.volumes) {
+            spec.verification.recorded = source.recorded;
+        }
+        assignment.order = Order::BuildPlacement(BuildPlacement { placement, source: Source::PullCopy, resume: None });
+    }
+    if let Order::CreateDisk(CreateDisk { placement })
+    | Order::BuildPlacement(BuildPlacement { placement, .. })
+    | Order::BuildChain(BuildChain { placement, .. }) = &mut assignment.order
+    {
+        placement.created_at_s = now_s;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use sdm_proto::wire::internal::v1::assignment::Order as WireOrder;
+    use sdm_proto::wire::internal::v1::layer::From as WireFrom;
+
+    const ID: &str = "6f2f5b57-6b3c-4a5e-9a6e-111111111111";
+
+    fn domain(path: &str) -> Option<v1::DomainTarget> {
+        Some(v1::DomainTarget { domain_id: ID.into(), path: path.into(), local: true })
+    }
+
+    fn volume() -> v1::VolumeSpec {
+        v1::VolumeSpec { volume_id: ID.into(), format: "raw".into(), ..Default::default() }
+    }
+
+    fn bytes() -> WireFrom {
+        WireFrom::Bytes(v1::BytesLayer { volume_id: ID.into() })
+    }
+
+    fn link() -> WireFrom {
+        WireFrom::Link(v1::LinkLayer {})
+    }
+
+    /// A chain of one layer at `/b`, from `/a` or from another worker.
+    fn build(from: WireFrom, is_pulled: bool) -> v1::BuildOrder {
+        let source = v1::BuildSource {
+            placement_id: ID.into(),
+            volumes: vec![v1::VolumeSpec { digest: vec![8; 32].into(), ..volume() }],
+            domain: domain("/a").filter(|_| !is_pulled),
+            pull: is_pulled.then(v1::PullSource::default),
+            ..Default::default()
+        };
+        v1::BuildOrder {
+            target: Some(v1::PlacementTarget { domain: domain("/b"), placement_id: ID.into(), ..Default::default() }),
+            source: Some(source),
+            layers: vec![v1::Layer { volume: Some(volume()), from: Some(from), ..Default::default() }],
+            ..Default::default()
+        }
+    }
+
+    fn decoded(order: WireOrder) -> Assignment {
+        let (token, transaction_id) = ("3-7-0".into(), ID.into());
+        let message = v1::Assignment { token, transaction_id, order: Some(order), ..Default::default() };
+        let old = decode(&message, PoolIdentity::default()).unwrap();
+        assert_eq!(decode(&wire::assignment(&old, None), PoolIdentity::default()).as_ref(), Ok(&old));
+        old
+    }
+
+    fn flaw_of(order: WireOrder) -> Option<&'static str> {
+        flaw(&decoded(order), PoolIdentity::default())
+    }
+
+    #[test]
+    fn the_source_and_the_target_must_be_in_reach() {
+        let assignment = decoded(WireOrder::Build(build(bytes(), false)));
+        let within = |prefixes: &[&str]| {
+            let reach = AllowedPaths::new(prefixes.iter().map(PathBuf::from).collect());
+            validate(&assignment, PoolIdentity::default(), &reach)
+        };
+        assert_eq!(within(&["/a", "/b"]), Ok(()));
+        assert_eq!(within(&["/a"]), Err(Rejection::OutOfReach("/b".into())));
+        assert_eq!(within(&["/b"]), Err(Rejection::OutOfReach("/a".into())));
+    }
+
+    #[test]
+    fn an_order_must_be_of_the_session_and_assignable() {
+        let assignment = decoded(WireOrder::Build(build(link(), false)));
+        assert!(flaw(&assignment, PoolIdentity { epoch: 2, ..Default::default() }).is_some());
+        let order = Order::ProbeStorage(assignment.order.domain().clone());
+        assert!(flaw(&Assignment { order, ..assignment }, PoolIdentity::default()).is_some());
+    }
+
+    #[test]
+    fn only_links_and_sparse_files_make_a_step() {
+        let is_short = |order| decoded(WireOrder::Build(order)).order.is_short();
+        let mut fresh = build(WireFrom::Fresh(v1::FreshLayer {}), false);
+        assert!(is_short(build(link(), false)) && is_short(fresh.clone()) && !is_short(build(bytes(), false)));
+        fresh.layers[0].volume.as_mut().unwrap().preallocated = true;
+        assert!(!is_short(fresh));
+    }
+
+    #[test]
+    fn a_pulled_volume_cannot_be_rebased() {
+        let rebased =
+            |build| WireOrder::BuildRebased(v1::BuildRebasedOrder { build: Some(build), volume_id: ID.into() });
+        assert_eq!(flaw_of(rebased(build(link(), false))), None);
+        assert!(flaw_of(rebased(build(bytes(), true))).is_some());
+    }
+
+    #[test]
+    fn a_pulled_chain_transfers_and_verifies_every_volume() {
+        assert!(flaw_of(WireOrder::Build(build(link(), true))).is_some());
+        let mut short = build(bytes(), true);
+        short.source.as_mut().unwrap().volumes.clear();
+        assert!(flaw_of(WireOrder::Build(short)).is_some());
+
+        let mut assignment = decoded(WireOrder::Build(build(bytes(), true)));
+        assert_eq!(flaw(&assignment, PoolIdentity::default()), None);
+        complete(&mut assignment, 5);
+        let Order::BuildPlacement(order) = assignment.order else { panic!("{assignment:?}") };
+        assert_eq!((order.source, order.placement.created_at_s), (Source::PullCopy, 5));
+        assert!(order.placement.volumes[0].verification.recorded.is_known());
+    }
+}
