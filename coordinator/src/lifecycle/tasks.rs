@@ -89,7 +89,7 @@ impl Tasks {
         opened.replay().await.map_err(|error| not_started(&opened.fatal, &error))?;
         let begin = read_log_at_start(&mut opened).await.map_err(|error| not_started(&opened.fatal, &error))?;
         let local = LocalIdentity { begin, ..local };
-        let network = PeerNetwork::new(peers.clone());
+        let network = PeerNetwork::new(peers.clone(), opened.view.clone());
         let node_id = opened.identity.node_id;
         let log = opened.log_store.get_log_reader().await;
         let log_syncs = opened.log_store.sync_durations();

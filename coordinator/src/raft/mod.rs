@@ -1,11 +1,12 @@
 //! The Raft RPCs between members.
 //!
 //! - `network`: outgoing calls, for openraft.
-//! - `stream`: pipelined log replication.
+//! - `stream`, `commit_urgency`: pipelined log replication, and which commits it announces at once.
 //! - `snapshot`: snapshot transfer, both ends.
 //! - `service`: incoming calls.
 //! - `convert`: openraft types to and from wire messages.
 
+mod commit_urgency;
 mod convert;
 mod network;
 mod service;

@@ -1,6 +1,7 @@
 //! Outgoing Raft calls to one peer. Each peer has three channels, and each call has a deadline. Every transport failure
 //! becomes `Unreachable`, which makes openraft back off and retry.
 
+use super::commit_urgency::CommitUrgency;
 use super::convert;
 use super::convert::WireError;
 use super::snapshot;
@@ -39,6 +40,7 @@ use sdm_raft_store::NodeId;
 use sdm_raft_store::Snapshot;
 use sdm_raft_store::SnapshotFile;
 use sdm_raft_store::TypeConfig;
+use sdm_raft_store::ViewHandle;
 use sdm_raft_store::Vote;
 use std::future::Future;
 use std::sync::Arc;
@@ -55,16 +57,24 @@ const RETRY_MAX: Duration = Duration::from_millis(800);
 #[derive(Clone, Debug)]
 pub(crate) struct PeerNetwork {
     peers: Peers,
+    view: ViewHandle,
 }
 
 impl PeerNetwork {
-    pub fn new(peers: Peers) -> Self {
-        Self { peers }
+    pub fn new(peers: Peers, view: ViewHandle) -> Self {
+        Self { peers, view }
     }
 
     fn client(&self, target: NodeId, node: &MemberNode, purpose: Purpose) -> PeerClient {
         let client = self.peers.raft(target, &node.address, purpose).map_err(|error| error.to_string());
-        PeerClient { peers: self.peers.clone(), target, address: node.address.clone(), purpose, client }
+        PeerClient {
+            peers: self.peers.clone(),
+            view: self.view.clone(),
+            target,
+            address: node.address.clone(),
+            purpose,
+            client,
+        }
     }
 }
 
@@ -88,6 +98,7 @@ impl RaftNetworkFactory<TypeConfig> for PeerNetwork {
 #[derive(Clone, Debug)]
 pub(crate) struct PeerClient {
     peers: Peers,
+    view: ViewHandle,
     target: NodeId,
     address: String,
     purpose: Purpose,
@@ -168,7 +179,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             let vote = Arc::new(OnceLock::new());
             let of_requests = Arc::clone(&vote);
             let input = input.inspect(move |request| _ = of_requests.set(request.vote));
-            let output = stream::session(client, peer, input);
+            let (view, mut urgency) = (self.view.clone(), CommitUrgency::default());
+            let is_urgent = Box::new(move |request: &_| urgency.record(request, &view.load().state));
+            let output = stream::session(client, peer, input, is_urgent);
             Ok(output.map(move |(sent, answer)| known.on_stream(target, vote.get().copied(), sent, answer)).boxed())
         })
     }

@@ -33,13 +33,20 @@ const IN_FLIGHT_MAX: usize = 16;
 /// answer would wedge the session for good; an fsync on a busy disk may take a second.
 const ANSWER_TIME: Duration = Duration::from_secs(4);
 
+/// How long a commit index that is not urgent waits for entries.
+const COMMIT_DELAY: Duration = Duration::from_millis(2);
+
+/// Sees every request, and returns whether the peer needs its commit index at once.
+pub(crate) type IsUrgent = Box<dyn FnMut(&AppendEntriesRequest<TypeConfig>) -> bool + Send>;
+
 type Answer = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 /// A commit notification that waits for entries to be sent with.
 struct HeldCommit {
     news: wire::AppendRequest,
-    /// Completes after all ready tasks have run and the connections were polled.
-    turn: Pin<Box<dyn Future<Output = ()> + Send>>,
+    is_urgent: bool,
+    /// Completes when the notification must be sent by itself.
+    due: Pin<Box<dyn Future<Output = ()> + Send>>,
 }
 
 /// A request that is not answered yet.
@@ -52,6 +59,7 @@ struct Session<S> {
     client: RaftServiceClient<PeerChannel>,
     peer: String,
     input: S,
+    is_urgent: IsUrgent,
     /// Whether the input may have more.
     more: bool,
     /// None before the first request is there, and after the input ended.
@@ -76,6 +84,7 @@ pub(crate) fn session<'s, S>(
     client: RaftServiceClient<PeerChannel>,
     peer: String,
     input: S,
+    is_urgent: IsUrgent,
 ) -> BoxStream<'s, (Option<Instant>, Answer)>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
@@ -84,6 +93,7 @@ where
         client,
         peer,
         input,
+        is_urgent,
         more: true,
         requests: None,
         responses: None,
@@ -127,7 +137,7 @@ where
                         return Some((None, self.fail(reason)));
                     }
                 }
-                () = turn(self.held.as_mut()), if self.held.is_some() => {
+                () = due(self.held.as_mut()), if self.held.is_some() => {
                     if let Some(HeldCommit { news, .. }) = self.held.take()
                         && let Err(reason) = self.send(news)
                     {
@@ -168,12 +178,18 @@ where
         // Commit notifications are half of the traffic under light load. They need no response, because the peer
         // acknowledges the entries themselves.
         message.news = self.has_answered && request.entries.is_empty();
+        let is_urgent = (self.is_urgent)(&request);
         if message.news {
-            // Yield first, so that waiters run and new entries can carry the commit index.
-            match &mut self.held {
-                Some(held) => held.news = message,
-                None => self.held = Some(HeldCommit { news: message, turn: Box::pin(tokio::task::yield_now()) }),
-            }
+            let due: Pin<Box<dyn Future<Output = ()> + Send>> = match &mut self.held {
+                Some(held) if held.is_urgent || !is_urgent => {
+                    held.news = message;
+                    return Ok(());
+                }
+                // Yield first, so that waiters run and new entries can carry the commit index.
+                _ if is_urgent => Box::pin(tokio::task::yield_now()),
+                _ => Box::pin(tokio::time::sleep(COMMIT_DELAY)),
+            };
+            self.held = Some(HeldCommit { news: message, is_urgent, due });
             return Ok(());
         }
         self.held = None;
@@ -221,9 +237,9 @@ where
 }
 
 /// Waits until the held commit notification must be sent.
-async fn turn(held: Option<&mut HeldCommit>) {
+async fn due(held: Option<&mut HeldCommit>) {
     match held {
-        Some(held) => held.turn.as_mut().await,
+        Some(held) => held.due.as_mut().await,
         None => std::future::pending().await,
     }
 }
@@ -288,7 +304,7 @@ mod tests {
         let nowhere = Arc::new(Nowhere::default());
         let peers = Peers::new(nowhere.clone(), ClusterSecret::default(), OwnIdentity::default());
         let client = peers.raft(2, "nowhere:1", Purpose::Replication).unwrap();
-        (nowhere, session(client, "member 2".to_owned(), input).map(|(_, answer)| answer).boxed())
+        (nowhere, session(client, "member 2".to_owned(), input, Box::new(|_| true)).map(|(_, answer)| answer).boxed())
     }
 
     #[tokio::test]
