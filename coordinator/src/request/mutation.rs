@@ -17,8 +17,10 @@ use sdm_proto::runtime::unix_ms;
 use sdm_proto::tls;
 use sdm_proto::tls::attributed;
 use sdm_proto::wire::v1;
+use sdm_raft_store::StateView;
 use sdm_state::Command;
 use sdm_state::State;
+use sdm_state::Touched;
 use sdm_state::command::Begin;
 use sdm_state::command::SessionRef;
 use sdm_state::command::Under;
@@ -29,12 +31,18 @@ use sdm_state::tables::throttle::Rate;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
 use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// The default lock wait.
 const LOCK_WAIT_DEFAULT_MS: u64 = 5 * 60_000;
 
 /// The longest lock wait. The cluster does not remember a request id for longer.
 const LOCK_WAIT_MAX_MS: u64 = 24 * 3_600_000;
+
+/// The longest wait for an outcome within the call. Only a watch notices that its member has lost the majority.
+const OUTCOME_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// A copy of a request that reaches the log later than this is refused as too old. It is long enough for an idle
 /// cluster, whose clock is up to a minute stale and can jump by two minutes with the next entry. It is short enough
@@ -85,6 +93,8 @@ pub(crate) struct Mutation {
     initiator: String,
     reason: String,
     lock_wait_ms: u64,
+    /// Until when the response may wait for the outcome.
+    respond_by: Option<Instant>,
     dry_run: bool,
     under: Option<Under>,
     /// The cluster that granted the `under` lock, if the caller named it.
@@ -121,7 +131,9 @@ impl Mutation {
         let granted_by = header.under.as_ref().map(|under| under.cluster_id.clone()).unwrap_or_default();
         let under = header.under.map(under_of).transpose()?;
         let (request_hash, limit) = (hash.finish(), Rate::from_wire(header.limit_bytes_per_second));
+        let outcome_wait = Duration::from_millis(header.outcome_wait_ms.into()).min(OUTCOME_WAIT_MAX);
         Ok(Self {
+            respond_by: (!outcome_wait.is_zero()).then(|| Instant::now() + outcome_wait),
             id,
             request_hash,
             initiator,
@@ -175,9 +187,14 @@ impl Mutation {
         require_no_hidden_writer(core, state, &spec).await?;
         measure::before_transaction(core, state, &spec, self.under).await;
         tracing::info!(txn = %id, kind = spec.kind(), initiator = self.initiator, "proposing a transaction");
-        let begin = self.command(state, id, spec);
-        let answered = call.propose(Command::Begin(begin)).await?;
-        let state = &answered.view.state;
+        let (respond_by, begin) = (self.respond_by, self.command(state, id, spec));
+        drop(view);
+        let mut view = call.propose(Command::Begin(begin)).await?.view;
+        if let Some(deadline) = respond_by {
+            drop(view);
+            view = wait_for_outcome(core, id, deadline).await;
+        }
+        let state = &view.state;
         let txn = state.txns.get(&id).ok_or_else(|| resolve::unknown_txn(state, id))?;
         ownership::check_request_id(txn)?;
         match &txn.phase {
@@ -264,6 +281,18 @@ impl Mutation {
             _ => Ok(ownership::transaction_for_caller(state, known)),
         }))
     }
+}
+
+/// Returns the view in which the transaction has ended, or the one at the deadline.
+async fn wait_for_outcome(core: &Core, id: TxnId, deadline: Instant) -> Arc<StateView> {
+    let mut changes = core.watch_row(Touched::Txn(id));
+    let ended = async {
+        while core.view().state.txns.get(&id).is_some_and(|txn| !txn.phase.is_final()) {
+            changes.changed().await;
+        }
+    };
+    _ = tokio::time::timeout_at(deadline, ended).await;
+    core.view()
 }
 
 /// Parses the client lock that the transaction runs under.

@@ -242,3 +242,20 @@ async fn import_returns_worker_and_upload_ticket() {
     assert_eq!(fixture.outcome(REQUEST).await.phase, "committed");
     assert!(import().await.transfer.is_none());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn response_waits_for_the_outcome_only_as_long_as_requested() {
+    let (fixture, gate) = Fixture::with_domains(None).await;
+    let header = |outcome_wait_ms| Some(v1::MutationHeader { outcome_wait_ms, ..Default::default() });
+    // On a loaded machine, one creation can take longer than the longest wait.
+    let mut number = 0;
+    until("a response with the outcome", async || {
+        number += 1;
+        let created = fixture.create_disk(&format!("web-{number}"), header(u32::MAX)).await.unwrap();
+        (created.phase == "committed").then_some(())
+    })
+    .await;
+    gate.send_replace(false);
+    let moving = fixture.move_disk(&format!("web-{number}"), "nfs2", header(20)).await.unwrap();
+    assert_eq!(moving.phase, "running");
+}

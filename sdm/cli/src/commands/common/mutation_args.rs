@@ -105,7 +105,7 @@ impl Mutation {
             reason,
             dry_run: self.dry_run,
             under: under_token()?,
-            limit_bytes_per_second: 0,
+            ..Default::default()
         })
     }
 }

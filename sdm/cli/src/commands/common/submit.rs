@@ -19,6 +19,9 @@ use std::future::Future;
 use tonic::Response;
 use tonic::Status;
 
+/// How long a member may hold the response to a short operation. After twice this time, the client also asks another one.
+pub const OUTCOME_WAIT_MS: u32 = 250;
+
 /// Whether a command waits for the outcome.
 #[derive(clap::Args, Debug, Clone, Default)]
 pub struct Waiting {
@@ -37,6 +40,11 @@ pub struct Change<M: clap::Args = Mutation> {
 }
 
 impl<M: clap::Args> Change<M> {
+    /// The value of `MutationHeader.outcome_wait_ms` for an operation that is usually short.
+    pub fn outcome_wait_ms(&self) -> u32 {
+        if self.waiting.no_wait { 0 } else { OUTCOME_WAIT_MS }
+    }
+
     /// Submits the mutation and waits for its outcome, unless `--no-wait` is set. Returns `None` after a dry run.
     pub async fn carry_out<A: MutationResponse>(
         &self,

@@ -44,7 +44,8 @@ pub struct CreateDisk {
 
 impl CreateDisk {
     async fn resolve(&self, context: &Context) -> Result<(v1::MutationHeader, v1::CreateDiskRequest), Failure> {
-        let header = self.change.mutation.header()?;
+        let header =
+            v1::MutationHeader { outcome_wait_ms: self.change.outcome_wait_ms(), ..self.change.mutation.header()? };
         let request = v1::CreateDiskRequest {
             header: Some(header.clone()),
             name: parse_name("NAME", &self.name)?.into(),

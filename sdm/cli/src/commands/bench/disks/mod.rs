@@ -10,6 +10,7 @@ use super::load;
 use super::load::Client;
 use super::load::LoadOptions;
 use super::report::BenchReport;
+use crate::commands::common::submit::OUTCOME_WAIT_MS;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -122,6 +123,7 @@ impl Client for DiskClient {
             request_id: request_id.clone(),
             initiator: initiator(),
             reason: "sdm bench disks".to_owned(),
+            outcome_wait_ms: OUTCOME_WAIT_MS,
             ..Default::default()
         };
         let request = v1::CreateDiskRequest {
