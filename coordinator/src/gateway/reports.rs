@@ -70,11 +70,16 @@ pub(super) struct ParsedReport {
 pub(super) fn report(message: v1::Report, clock_ms: u64) -> Result<ParsedReport, BadReport> {
     let token = message.token.parse()?;
     let sent = if message.encoded.is_empty() {
-        legacy::read_report(message.outcome)
+        legacy::read_report(message.outcome).map_err(|error| BadReport::Unreadable(token, error))?
     } else {
-        wire::read_report(&message.encoded)
+        // A newer worker can send a value that this member does not know. Its other attempts must continue.
+        wire::read_report(&message.encoded).unwrap_or_else(|error| SentReport::Failed {
+            reason: Reason::BadReport.into(),
+            message: format!("the member cannot read the worker's report: {error}"),
+            hint: "upgrade the members to the worker's release".to_owned(),
+        })
     };
-    let report = checked(sent.map_err(|error| BadReport::Unreadable(token, error))?, clock_ms)?;
+    let report = checked(sent, clock_ms)?;
     Ok(ParsedReport { token, sequence: message.sequence, report })
 }
 
@@ -258,7 +263,8 @@ mod tests {
         };
         assert!(matches!(message("x", b""), Err(BadReport::Token(_))));
         assert!(matches!(message("1-7-2", b""), Err(BadReport::Unreadable(..))));
-        assert!(matches!(message("1-7-2", b"\xa5Later"), Err(BadReport::Unreadable(..))));
+        let unknown = message("1-7-2", b"\xa5Later").unwrap().report;
+        assert!(matches!(unknown, Report::Failed { reason, .. } if reason == "BAD_REPORT"));
         let volume = VolumeResult {
             volume: VolumeId::default(),
             virtual_size: 0,

@@ -258,10 +258,14 @@ fn assigned(mut order: Order, stream: Option<Stream>) -> Assignment {
 fn every_order_survives_both_encodings() {
     let plain = placement_orders().into_iter().chain(domain_orders()).chain(live_orders()).chain([Order::Noop]);
     let streamed = orders_with_streams().into_iter().map(|(order, stream)| assigned(order, Some(stream)));
+    let mut encodings = blake3::Hasher::new();
     for assignment in plain.map(|order| assigned(order, None)).chain(streamed) {
+        encodings.update(&wire::assignment(&assignment, None).encoded);
         assert_eq!(wire::read_assignment(&wire::assignment(&assignment, None)).as_ref(), Ok(&assignment));
         assert_eq!(super::read_assignment(&super::assignment(&assignment, true), identity()), Ok(assignment));
     }
+    let rule = "builds are mixed during an upgrade, so fields may be added with defaults, but never renamed or removed";
+    assert_eq!(&encodings.finalize().to_hex()[..16], "a20965c6d5b2b9b1", "the encoding changed: {rule}");
 }
 
 #[test]

@@ -103,8 +103,9 @@ pub trait Domain: Send + Sync {
 
     /// Deletes what one token created, published or not. Shared volumes stay for their other users. Idempotent.
     ///
-    /// A domain that keeps no count of users frees exactly `order.released`. If that is `None`, it must fail without a
-    /// change, so that a later attempt gets the answer.
+    /// A domain that keeps no count of users frees `order.released`, and the volumes of an attempt that never committed,
+    /// which nothing else names. If `released` is `None`, it must fail without a change, so that a later attempt gets the
+    /// answer.
     async fn delete(&self, order: &DeletePlacement) -> Result<DeletionReport, DomainError>;
 }
 
