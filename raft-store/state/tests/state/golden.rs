@@ -795,6 +795,7 @@ fn recording_covers_every_command_spec_and_report() {
 }
 
 #[test]
+#[ignore = "slow; .ci/long runs it"]
 fn state_round_trips_through_rows_and_each_row_affects_hash() {
     let entries = scenario().entries;
     let mut state = State::default();

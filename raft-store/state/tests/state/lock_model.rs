@@ -6,7 +6,6 @@
 
 use crate::world;
 use proptest::prelude::*;
-use proptest::test_runner::Config;
 use proptest::test_runner::TestRunner;
 use sdm_proto::ids::TxnId;
 use sdm_proto::token::Token;
@@ -391,7 +390,7 @@ fn histories() -> u32 {
 
 #[test]
 fn lock_table_matches_naive_model() {
-    let config = Config { cases: histories(), failure_persistence: None, ..Config::default() };
+    let config = crate::histories::config(histories());
     let outcome = TestRunner::new(config).run(&prop::collection::vec(step(), 1..60), |steps| {
         let mut run = Run::new();
         for step in steps {

@@ -82,7 +82,7 @@ fn resources() -> impl Strategy<Value = Vec<(&'static str, Mode)>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: crate::histories::count(128, 512), ..ProptestConfig::default() })]
+    #![proptest_config(crate::histories::config(crate::histories::count(128, 512)))]
 
     #[test]
     fn queues_match_full_table_scan(

@@ -556,7 +556,7 @@ fn histories_cover_every_operation() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: cases(), ..ProptestConfig::default() })]
+    #![proptest_config(crate::histories::config(cases()))]
 
     #[test]
     fn invariants_hold_after_every_entry_and_everything_ends_once_healed(steps in steps(90)) {
