@@ -60,6 +60,7 @@ fn each_operation_has_its_expected_result_and_is_idempotent() {
 }
 
 #[test]
+#[ignore = "slow; .ci/long runs it"]
 fn dry_run_of_each_operation_shows_its_plan_and_changes_nothing() {
     if !ready("a_dry_run_of_each_operation", TOOLS) {
         return;
@@ -89,6 +90,7 @@ fn items_of(plan: &Value, key: &str) -> Vec<Value> {
 }
 
 #[test]
+#[ignore = "slow; .ci/long runs it"]
 fn each_operation_sent_to_two_members_is_one_transaction() {
     if !ready("each_operation_asked_of_two_members_at_once", TOOLS) {
         return;
