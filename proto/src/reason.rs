@@ -673,7 +673,7 @@ pub enum Reason {
     NoTrash,
     /// The status check found a host whose sanlock daemon runs without a watchdog, so it cannot be fenced automatically.
     NoWatchdog,
-    /// The status check found no live worker. See also `NO_LIVE_WORKER`.
+    /// No worker is live, or none took a transaction in time. See also `NO_LIVE_WORKER`.
     NoWorker,
     /// No live worker may access the path.
     NoWorkerForPath,

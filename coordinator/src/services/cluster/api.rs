@@ -379,7 +379,7 @@ fn worker_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
     if live == 0 && !state.workers.is_empty() {
         let message =
             format!("all workers are lost ({} registered): no storage operation can run", state.workers.len());
-        let hint = "start `sdm worker` with its data directory on at least one host";
+        let hint = "start a worker on at least one host: `sdm serve`, or `systemctl start sdm` with the package";
         checks.push(check(Reason::NoWorker, "error", message, hint));
     }
     for worker in state.workers.values().filter(|worker| !worker.is_live()) {
