@@ -5,10 +5,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sdm_storage_worker::execute::run;
 use sdm_storage_worker::lease::Sanlock;
+use sdm_storage_worker::order::Done;
 use sdm_storage_worker::order::InspectDomain;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::OrderContext;
-use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::process::Threads;
 use sdm_storage_worker::process::frame;
 use sdm_storage_worker::process::frame::FromChild;
@@ -66,15 +66,16 @@ fn a_rename_keeps_metadata_with_unusual_lines_readable() {
 }
 
 #[tokio::test]
-async fn a_catalog_too_large_for_a_frame_fails_only_its_own_order() {
+async fn the_largest_catalog_fits_a_frame_and_its_process_continues() {
+    let catalog = vec![b' '; 1 << 20];
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = fixture::root(directory.path(), 1);
     fixture::done(run(Order::CreateDomain(fixture::create_domain(domain.clone())), OrderContext::silent()).await);
-    std::fs::write(fixture::images(&domain).with_file_name("dom_md/.sdm-catalog"), [b' '; 300_000]).expect("written");
+    std::fs::write(fixture::images(&domain).with_file_name("dom_md/.sdm-catalog"), &catalog).expect("written");
     // An inspection reads only a catalog that the domain's mark names.
     let path = fixture::images(&domain).with_file_name("dom_md/.sdm");
     let mut mark: serde_json::Value = serde_json::from_slice(&std::fs::read(&path).expect("read")).expect("JSON");
-    mark["catalog_blake3"] = blake3::hash(&[b' '; 300_000]).to_hex().as_str().into();
+    mark["catalog_blake3"] = blake3::hash(&catalog).to_hex().as_str().into();
     std::fs::write(&path, mark.to_string()).expect("written");
     let (mut ours, theirs) = tokio::io::duplex(1 << 16);
     tokio::spawn(serve(theirs, Arc::new(Threads::default()), Arc::new(Sanlock::default()), None));
@@ -107,9 +108,7 @@ async fn a_catalog_too_large_for_a_frame_fails_only_its_own_order() {
         from_pool: None,
     };
     let outcome = outcome_of(1, Order::InspectDomain(inspect)).await;
-    assert!(
-        matches!(&outcome, Outcome::Failed(failure) if failure.message.contains("exceeds the limit")),
-        "{outcome:?}"
-    );
+    let Done::Inspected(page) = fixture::done(outcome) else { panic!("not an inspection") };
+    assert_eq!(page.catalog.len(), catalog.len());
     fixture::done(outcome_of(2, Order::ProbeDomain(domain)).await);
 }
