@@ -1,6 +1,6 @@
 //! What operations on disks need from a domain, whatever its kind.
 //!
-//! A *placement* is a chain of volumes under one id. An *attempt* builds one, which nobody sees until it is published.
+//! A *placement* is a chain of volumes under one id. An *attempt* builds one, which is invisible until it is published.
 //! A missing volume is a storage error of the kind `NotFound`.
 
 use std::sync::Arc;
