@@ -277,7 +277,12 @@ impl Sample {
 
     /// Reports a checkpoint of the latest attempt.
     pub(crate) fn checkpoint(&mut self, durable_bytes: u64) {
-        self.report(Report::Checkpoint { durable_bytes, resume_point: Vec::new(), allocated_bytes: None });
+        self.report(Report::Checkpoint {
+            durable_bytes,
+            resume_point: Vec::new(),
+            allocated_bytes: None,
+            wanted: Vec::new(),
+        });
     }
 
     /// A command connected to the latest attempt.

@@ -31,6 +31,7 @@
 
 #[cfg(feature = "grpc")]
 pub mod auth;
+pub mod block;
 pub mod digest;
 pub mod failpoint;
 #[cfg(feature = "grpc")]

@@ -17,22 +17,42 @@ pub enum Location {
         /// Whether the path need not be a mount point.
         local: bool,
     },
+    /// A volume group on shared LUNs.
+    Block {
+        /// The first LUN, whose header names the others.
+        device: String,
+    },
 }
 
 impl Location {
-    /// Where hosts find the volumes of a placement.
+    /// What a worker opens first, and what its `--reach` must cover.
     #[must_use]
-    pub fn placement_path(&self, domain: DomainId, placement: impl fmt::Display) -> String {
+    pub fn path(&self) -> &str {
         match self {
-            Self::File { path, .. } => format!("{}/{domain}/images/{placement}", path.trim_end_matches('/')),
+            Self::File { path, .. } | Self::Block { device: path } => path,
+        }
+    }
+
+    #[must_use]
+    pub fn is_block(&self) -> bool {
+        match self {
+            Self::File { .. } => false,
+            Self::Block { .. } => true,
+        }
+    }
+
+    /// Where hosts find the volumes of a placement. Those of a block domain have no path.
+    #[must_use]
+    pub fn placement_path(&self, domain: DomainId, placement: impl fmt::Display) -> Option<String> {
+        match self {
+            Self::File { path, .. } => Some(format!("{}/{domain}/images/{placement}", path.trim_end_matches('/'))),
+            Self::Block { .. } => None,
         }
     }
 }
 
 impl fmt::Display for Location {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::File { path, .. } => formatter.write_str(path),
-        }
+        formatter.write_str(self.path())
     }
 }

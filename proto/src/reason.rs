@@ -162,6 +162,8 @@ pub enum Reason {
     BadNonce,
     /// The name or id to explain is empty or too long.
     BadObject,
+    /// The devices, the extent size or the number of volumes of a block domain are not valid.
+    BadLayout,
     /// An internal error caused the source file to be read out of order or incompletely.
     BadOrder,
     /// The owner or mode for a domain is not valid, or the worker's host does not know the user or group.

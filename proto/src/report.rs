@@ -1,6 +1,8 @@
 //! What a worker reports about an attempt. A member checks the report and proposes it, so these types are stored in the
 //! log: never rename a field or a variant.
 
+use crate::block::LayoutResult;
+use crate::block::WantedExtents;
 use crate::ids::VolumeId;
 use crate::ovirt::ImagePage;
 use crate::refusal::Refusal;
@@ -22,6 +24,9 @@ pub enum Report<Catalog = CatalogText> {
         /// The space that the attempt has taken on its target, if the worker reports it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         allocated_bytes: Option<u64>,
+        /// The volumes of a block domain that wait for more extents.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        wanted: Vec<WantedExtents>,
     },
     /// The client of the data stream connected or disconnected.
     Peer {
@@ -41,6 +46,8 @@ pub enum Report<Catalog = CatalogText> {
     Images(Box<ImagePage>),
     /// A stage on a running VM has ended.
     Live(Box<LiveResult>),
+    /// A block domain was created or extended.
+    Layout(Box<LayoutResult>),
     /// It cannot be done, and repeating it would not help.
     Refused(Refusal),
     /// It failed; another attempt may succeed.

@@ -61,6 +61,7 @@ impl LockspaceInputs {
         let wire = owned.map(|lockspace| {
             let watched = self.watched.range((lockspace.domain, 0)..=(lockspace.domain, u32::MAX));
             v1::Lockspace {
+                offset: lockspace.layout.map(|layout| layout.lockspace_offset),
                 domain_id: lockspace.domain.to_string(),
                 path: lockspace.path.to_owned(),
                 host_id: self.host_id,

@@ -117,7 +117,7 @@ mod tests {
     }
 
     fn checkpoint(durable_bytes: u64) -> Report {
-        Report::Checkpoint { durable_bytes, resume_point: Vec::new(), allocated_bytes: None }
+        Report::Checkpoint { durable_bytes, resume_point: Vec::new(), allocated_bytes: None, wanted: Vec::new() }
     }
 
     #[test]

@@ -90,12 +90,13 @@ fn checked(sent: SentReport, clock_ms: u64) -> Result<Report, BadReport> {
         _ => Ok(volumes),
     };
     Ok(match sent {
-        SentReport::Checkpoint { durable_bytes, mut resume_point, allocated_bytes } => {
+        SentReport::Checkpoint { durable_bytes, mut resume_point, allocated_bytes, wanted } => {
             if resume_point.len() > limits::RESUME_POINT_BYTES_MAX {
                 resume_point.clear();
             }
-            Report::Checkpoint { durable_bytes, resume_point, allocated_bytes }
+            Report::Checkpoint { durable_bytes, resume_point, allocated_bytes, wanted }
         }
+        SentReport::Layout(result) => Report::Layout(result),
         SentReport::Peer { connected } => Report::Peer { connected },
         SentReport::Done { volumes, bytes } => Report::Done { volumes: counted(volumes, VOLUMES_MAX)?, bytes },
         SentReport::Catalog(text) => catalog_report(&text, clock_ms),
@@ -292,11 +293,21 @@ mod tests {
         assert!(!known(&sample, Report::Peer { connected: false }));
         assert!(known(
             &sample,
-            Report::Checkpoint { durable_bytes: 4096, resume_point: Vec::new(), allocated_bytes: None }
+            Report::Checkpoint {
+                durable_bytes: 4096,
+                resume_point: Vec::new(),
+                allocated_bytes: None,
+                wanted: Vec::new()
+            }
         ));
         assert!(!known(
             &sample,
-            Report::Checkpoint { durable_bytes: 8192, resume_point: Vec::new(), allocated_bytes: None }
+            Report::Checkpoint {
+                durable_bytes: 8192,
+                resume_point: Vec::new(),
+                allocated_bytes: None,
+                wanted: Vec::new()
+            }
         ));
         assert!(!known(&sample, Report::Stopped));
         let another = Token { index: token.index + 1, ..token };
@@ -304,7 +315,12 @@ mod tests {
             &sample.state,
             worker,
             another,
-            &Report::Checkpoint { durable_bytes: 4096, resume_point: Vec::new(), allocated_bytes: None }
+            &Report::Checkpoint {
+                durable_bytes: 4096,
+                resume_point: Vec::new(),
+                allocated_bytes: None,
+                wanted: Vec::new()
+            }
         ));
     }
 

@@ -14,7 +14,7 @@ pub(crate) fn attachment(state: &State, attachment: &Attachment) -> v1::Attachme
     let domain = disk.and_then(|disk| state.domain_of(disk));
     let path = match (disk, domain, leaf) {
         (Some(disk), Some(domain), Some(leaf)) => {
-            format!("{}/{}", domain.location.placement_path(domain.id, disk.placement), leaf.id)
+            format!("{}/{}", domain.location.placement_path(domain.id, disk.placement).unwrap_or_default(), leaf.id)
         }
         _ => String::new(),
     };

@@ -54,7 +54,10 @@ pub(crate) fn disk(state: &State, disk: &Disk) -> v1::Disk {
 
 /// The directory that holds the disk's files.
 pub(super) fn directory(state: &State, disk: &Disk) -> String {
-    state.domain_of(disk).map_or_else(String::new, |domain| domain.location.placement_path(domain.id, disk.placement))
+    state
+        .domain_of(disk)
+        .and_then(|domain| domain.location.placement_path(domain.id, disk.placement))
+        .unwrap_or_default()
 }
 
 /// Other disks that use volumes of its chain.

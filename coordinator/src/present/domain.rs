@@ -16,7 +16,7 @@ pub(crate) fn domain(state: &State, domain: &Domain, totals: &DomainTotals, now_
     // Any worker's figures will do: workers on one file system differ only by writes in progress.
     let space = reaching().filter_map(|worker| worker.domains.get(&domain.id)).find(|probe| probe.total_bytes > 0);
     let reachable = !workers.is_empty();
-    let Location::File { path, local } = domain.location.clone();
+    let (path, local) = (domain.location.to_string(), matches!(domain.location, Location::File { local: true, .. }));
     v1::Domain {
         id: domain.id.to_string(),
         name: domain.name.to_string(),

@@ -107,7 +107,7 @@ fn lease(state: &State, (owner, worker, lease): (Owner, WorkerId, Lease)) -> Opt
     let lockspace = leases::lockspace(state, lease.domain)?;
     let (resource, path, offset) = match leases::named(state, owner, lease)?.resource {
         Resource::Volume { placement, volume } => {
-            let directory = state.domains.get(&lease.domain)?.location.placement_path(lease.domain, placement);
+            let directory = state.domains.get(&lease.domain)?.location.placement_path(lease.domain, placement)?;
             (volume.to_string(), format!("{directory}/{volume}.lease"), 0)
         }
         Resource::Domain => {
@@ -190,7 +190,8 @@ mod tests {
             sample.apply(Command::ReportLockspaces { session: sample.session("a"), reports });
             assert_eq!(domain_lease_offset(&sample.state, domain.id), offset);
             let sanlock = Sanlock { io_timeout_s: 10 };
-            let lockspace = Lockspace { domain: domain.id, name: &domain.name, path: "/srv/nfs1", sanlock };
+            let lockspace =
+                Lockspace { domain: domain.id, name: &domain.name, path: "/srv/nfs1", layout: None, sanlock };
             let description = host(sample.worker("a"), lockspace).description;
             assert!(description.contains(watchdog), "{description}");
         }

@@ -39,8 +39,14 @@ pub(crate) type WorkerAddress = (WorkerId, String);
 
 /// Converts a domain to its wire form for workers.
 pub(crate) fn target(domain: &Domain) -> wire::DomainTarget {
-    let Location::File { path, local } = domain.location.clone();
-    wire::DomainTarget { domain_id: domain.id.to_string(), path, local }
+    let (path, local) = (domain.location.to_string(), matches!(domain.location, Location::File { local: true, .. }));
+    wire::DomainTarget {
+        domain_id: domain.id.to_string(),
+        path,
+        local,
+        block: domain.location.is_block(),
+        ..Default::default()
+    }
 }
 
 /// The first few of these workers.

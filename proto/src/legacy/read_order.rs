@@ -129,7 +129,6 @@ impl Reader<'_> {
                 deletion_dot_name: order.deletion_dot_name.clone(),
                 volumes: ids(&order.volume_ids)?,
                 live_volumes: ids(&order.live_volume_ids)?,
-                released: None,
             }),
             WireOrder::Resize(order) => Order::ResizeVolume(ResizeVolume {
                 domain: self.root(&order.domain)?,
@@ -137,7 +136,6 @@ impl Reader<'_> {
                 token: order.made_by_token.clone(),
                 disk: order.disk_id.parse().unwrap_or_default(),
                 leaf: read_volume(order.volume.as_ref())?,
-                exclusive: false,
                 virtual_bytes: order.new_size,
                 attempt,
             }),
@@ -148,7 +146,6 @@ impl Reader<'_> {
                 disk: order.disk_id.parse().unwrap_or_default(),
                 volumes: volumes(&order.volumes)?,
                 settle_only: order.settle_only,
-                exclusive: false,
                 attempt,
             }),
             WireOrder::HashVolume(order) => Order::HashVolume(HashVolume {
@@ -358,8 +355,12 @@ impl Reader<'_> {
     }
 
     fn live_chain(&self, disk: Uuid, chain: &v1::LiveChain) -> Result<LiveChain, Malformed> {
-        let target =
-            v1::DomainTarget { domain_id: chain.domain_id.clone(), path: chain.path.clone(), local: chain.local };
+        let target = v1::DomainTarget {
+            domain_id: chain.domain_id.clone(),
+            path: chain.path.clone(),
+            local: chain.local,
+            ..Default::default()
+        };
         let root = wire::read_domain(&target, self.identity)?;
         let layer = |layer: &v1::ChainLayer| {
             Ok(StableVolume {

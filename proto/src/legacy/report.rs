@@ -19,7 +19,7 @@ use crate::wire::internal::v1::report::Outcome;
 
 pub fn report(report: &Report) -> Outcome {
     match report.clone() {
-        Report::Checkpoint { durable_bytes, resume_point, allocated_bytes } => {
+        Report::Checkpoint { durable_bytes, resume_point, allocated_bytes, .. } => {
             Outcome::Checkpoint(v1::Checkpoint { durable_bytes, resume_point: resume_point.into(), allocated_bytes })
         }
         Report::Peer { connected } => Outcome::Sender(v1::SenderState { connected }),
@@ -38,8 +38,7 @@ pub fn report(report: &Report) -> Outcome {
         Report::Refused(refusal) => Outcome::Refused((&refusal).into()),
         Report::Failed { reason, message, hint } => Outcome::Failed(v1::Failed { reason, message, hint }),
         Report::Stopped => Outcome::Stopped(v1::Stopped {}),
-        #[allow(unreachable_patterns, reason = "a new report needs no old form")]
-        _ => Outcome::Failed(v1::Failed {
+        Report::Layout(_) => Outcome::Failed(v1::Failed {
             reason: Reason::BadReport.into(),
             message: "the member is too old for the attempt's result".to_owned(),
             hint: "upgrade the member".to_owned(),
@@ -73,7 +72,7 @@ fn live(result: &LiveResult) -> v1::LiveResult {
 pub fn read_report(outcome: Option<Outcome>) -> Result<Report, Malformed> {
     Ok(match outcome.ok_or_else(|| missing("an outcome that this version supports"))? {
         Outcome::Checkpoint(v1::Checkpoint { durable_bytes, resume_point, allocated_bytes }) => {
-            Report::Checkpoint { durable_bytes, resume_point: resume_point.into(), allocated_bytes }
+            Report::Checkpoint { durable_bytes, resume_point: resume_point.into(), allocated_bytes, wanted: Vec::new() }
         }
         Outcome::Sender(v1::SenderState { connected }) => Report::Peer { connected },
         Outcome::Done(done) if !done.catalog.is_empty() => {

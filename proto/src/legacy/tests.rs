@@ -74,7 +74,7 @@ fn build() -> BuildChain {
 fn resize() -> ResizeVolume {
     let (token, attempt) = ("3-2-0".into(), TOKEN.into());
     let (domain, placement, disk, leaf) = (root(1), id(20), id(40), chain()[1]);
-    ResizeVolume { domain, placement, token, disk, leaf, exclusive: false, virtual_bytes: 9000, attempt }
+    ResizeVolume { domain, placement, token, disk, leaf, virtual_bytes: 9000, attempt }
 }
 
 fn orders_with_streams() -> Vec<(Order, Stream)> {
@@ -127,7 +127,6 @@ fn placement_orders() -> Vec<Order> {
             disk,
             volumes: chain(),
             settle_only: true,
-            exclusive: false,
             attempt: attempt.clone(),
         }),
         Order::ProjectPlacement(ProjectPlacement {
@@ -148,7 +147,6 @@ fn placement_orders() -> Vec<Order> {
             deletion_dot_name: ".sdm-deleted".into(),
             volumes: vec![id(10), id(11)],
             live_volumes: vec![id(10)],
-            released: None,
         }),
     ]
 }
@@ -234,7 +232,7 @@ fn live_orders() -> impl Iterator<Item = Order> {
 
 fn assigned(mut order: Order, stream: Option<Stream>) -> Assignment {
     order.set_digest_only(true);
-    let lockspace = Lockspace { domain: id(1), path: "/srv/1".into(), host_id: 4 };
+    let lockspace = Lockspace { domain: id(1), path: "/srv/1".into(), host_id: 4, offset: None };
     Assignment {
         token: TOKEN.parse().unwrap(),
         stop: true,
@@ -244,6 +242,7 @@ fn assigned(mut order: Order, stream: Option<Stream>) -> Assignment {
         order,
         stream,
         lease: Some(Lease {
+            offset: None,
             lockspace,
             generation: 5,
             resource: Resource::Volume { placement: id(20), volume: id(11) },
@@ -339,8 +338,13 @@ fn every_report_survives_both_encodings() {
         [FindingReason::MetadataWrong, FindingReason::UnknownName, FindingReason::UnknownVolume].map(finding);
     let images = vec![OvirtImage { name: "a".into(), ..Default::default() }];
     for report in [
-        Report::Checkpoint { durable_bytes: 1 << 40, resume_point: vec![1, 2, 3], allocated_bytes: Some(5) },
-        Report::Checkpoint { durable_bytes: 0, resume_point: Vec::new(), allocated_bytes: None },
+        Report::Checkpoint {
+            durable_bytes: 1 << 40,
+            resume_point: vec![1, 2, 3],
+            allocated_bytes: Some(5),
+            wanted: Vec::new(),
+        },
+        Report::Checkpoint { durable_bytes: 0, resume_point: Vec::new(), allocated_bytes: None, wanted: Vec::new() },
         Report::Peer { connected: true },
         Report::Done { volumes: volumes.clone(), bytes: 5 },
         Report::Done { volumes: Vec::new(), bytes: 0 },

@@ -48,6 +48,10 @@ pub fn assignment(assignment: &Assignment, ovirt_checksum: bool) -> v1::Assignme
 }
 
 fn order(order: &Order, stream: Option<&Stream>) -> Option<WireOrder> {
+    // An old worker would take a LUN for a directory.
+    if order.domains().iter().any(|root| root.location.is_block()) {
+        return None;
+    }
     let domain = target(order.domain());
     Some(match order {
         Order::CreateDomain(order) => WireOrder::CreateDomain(v1::CreateDomainOrder {
@@ -280,7 +284,7 @@ fn live(order: &LiveOrder) -> Option<v1::LiveOrder> {
 }
 
 fn live_chain(chain: &LiveChain) -> v1::LiveChain {
-    let v1::DomainTarget { domain_id, path, local } = wire::domain(&chain.domain);
+    let v1::DomainTarget { domain_id, path, local, .. } = wire::domain(&chain.domain);
     let layer = |layer: &StableVolume| v1::ChainLayer { volume_id: layer.volume.to_string(), qcow2: layer.qcow2 };
     let layers = chain.layers.iter().map(layer).collect();
     v1::LiveChain { domain_id, path, local, placement_id: chain.placement.to_string(), layers }

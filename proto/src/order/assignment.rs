@@ -8,6 +8,7 @@ use crate::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::path::PathBuf;
 use uuid::Uuid;
 
@@ -96,7 +97,13 @@ impl Assignment {
     pub fn paths(&self) -> Vec<PathBuf> {
         let domains = self.order.domains().into_iter().map(|domain| domain.path());
         let leased = self.lease.iter().map(|lease| lease.lockspace.path.as_path());
-        domains.chain(leased).collect::<BTreeSet<_>>().into_iter().map(PathBuf::from).collect()
+        let devices = match &self.order {
+            Order::CreateBlockDomain(order) => &order.options.devices[..],
+            Order::ExtendDomain(order) => &order.devices,
+            _ => &[],
+        };
+        let devices = devices.iter().map(Path::new);
+        domains.chain(leased).chain(devices).collect::<BTreeSet<_>>().into_iter().map(PathBuf::from).collect()
     }
 
     /// Whether the order runs in its domain's process. A lease holder cannot, because sanlock may kill it.

@@ -1,9 +1,12 @@
 //! The parameters of orders that act on a whole storage domain.
 
+use crate::block::BlockOptions;
+use crate::block::GrantedExtents;
 use crate::ids::ClusterId;
 use crate::ids::PoolId;
 use crate::location::Location;
 use crate::ownership::OwnershipRequest;
+use crate::token::Token;
 use crate::token::dot_name;
 use serde::Deserialize;
 use serde::Serialize;
@@ -22,20 +25,22 @@ pub struct DomainRoot {
     pub cluster: Uuid,
     /// The cluster's epoch, which a restore from a backup increases.
     pub epoch: u64,
+    /// Set for a block domain if the order works on volumes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub extents: Option<Box<GrantedExtents>>,
 }
 
 impl DomainRoot {
-    /// The directory that holds the domain's directory: `<path>/<domain>/{dom_md,images}`.
+    /// The directory that holds the domain's directory, or the first LUN.
     pub fn path(&self) -> &Path {
-        match &self.location {
-            Location::File { path, .. } => Path::new(path),
-        }
+        Path::new(self.location.path())
     }
 
     /// Whether the path must be at or beneath a mount point: an unmounted NFS share must not fill the root disk.
     pub fn requires_mount(&self) -> bool {
         match self.location {
             Location::File { local, .. } => !local,
+            Location::Block { .. } => false,
         }
     }
 
@@ -58,7 +63,14 @@ pub struct PoolIdentity {
 
 impl PoolIdentity {
     pub fn root(self, domain: Uuid, location: Location) -> DomainRoot {
-        DomainRoot { location, domain, pool: self.pool.uuid(), cluster: self.cluster.uuid(), epoch: self.epoch }
+        DomainRoot {
+            location,
+            domain,
+            pool: self.pool.uuid(),
+            cluster: self.cluster.uuid(),
+            epoch: self.epoch,
+            extents: None,
+        }
     }
 }
 
@@ -244,4 +256,38 @@ pub struct FormatDomain {
     pub unknown_names_too: bool,
     /// The cluster has recorded that the domain is empty, so the empty dot directory can be removed too.
     pub emptied: bool,
+}
+
+/// Makes a volume group of empty LUNs. The LUNs are written in place, so every attempt has the same domain id.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CreateBlockDomain {
+    pub domain: DomainRoot,
+    /// The domain's name.
+    pub description: String,
+    pub options: BlockOptions,
+}
+
+/// Adds empty LUNs to a block domain, and the space by which its LUNs have grown. Idempotent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExtendDomain {
+    pub domain: DomainRoot,
+    pub devices: Vec<String>,
+}
+
+/// Completes when this host can no longer read or write the extents of a closed attempt. It never fails.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReleaseExtents {
+    pub domain: DomainRoot,
+    pub attempt: Token,
+    /// Also waits until the LUNs answer, because a write that has failed may still be on its way until then. Unset if
+    /// the domain no longer exists.
+    pub probe: bool,
+}
+
+/// Reads one page of the marks and owner records of a block domain, whichever cluster of the pool owns it. Read-only.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScanRecords {
+    pub domain: DomainRoot,
+    /// Lists only placements after this one.
+    pub after: Option<Uuid>,
 }

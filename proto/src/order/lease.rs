@@ -10,14 +10,20 @@ use uuid::Uuid;
 pub struct Lockspace {
     /// Also the name of the lockspace.
     pub domain: Uuid,
-    /// The directory that contains the domain's directory.
+    /// The directory that contains the domain's directory, or the first LUN.
     pub path: PathBuf,
     pub host_id: u32,
+    /// Set for a block domain: the offset of the lockspace on the LUN.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub offset: Option<u64>,
 }
 
 impl Lockspace {
     pub fn file(&self) -> PathBuf {
-        self.path.join(format!("{}/dom_md/ids", self.domain))
+        match self.offset {
+            Some(_) => self.path.clone(),
+            None => self.path.join(format!("{}/dom_md/ids", self.domain)),
+        }
     }
 }
 
@@ -28,6 +34,9 @@ pub struct Lease {
     /// The generation of the host id that the cluster recorded with the work.
     pub generation: u64,
     pub resource: Resource,
+    /// Set for a block domain: the offset of the lease on the lockspace's LUN.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub offset: Option<u64>,
 }
 
 /// What a lease protects.

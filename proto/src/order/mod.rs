@@ -41,6 +41,7 @@ static NO_DOMAIN: DomainRoot = DomainRoot {
     pool: Uuid::nil(),
     cluster: Uuid::nil(),
     epoch: 0,
+    extents: None,
 };
 
 /// One order: a step of a transaction, an attempt of a job, or the source side of a pull or an export.
@@ -77,6 +78,10 @@ pub enum Order {
     RequireNoWriter(RequireNoWriter),
     CheckPlacements(CheckPlacements),
     MeasureLeaves(MeasureLeaves),
+    CreateBlockDomain(CreateBlockDomain),
+    ExtendDomain(ExtendDomain),
+    ReleaseExtents(ReleaseExtents),
+    ScanRecords(ScanRecords),
     /// Changes a running VM through libvirt.
     Live(LiveOrder),
     /// Reports that there was nothing to do.
@@ -112,6 +117,10 @@ impl Order {
             Self::RequireNoWriter(order) => &order.domain,
             Self::CheckPlacements(order) => &order.domain,
             Self::MeasureLeaves(order) => &order.domain,
+            Self::CreateBlockDomain(order) => &order.domain,
+            Self::ExtendDomain(order) => &order.domain,
+            Self::ReleaseExtents(order) => &order.domain,
+            Self::ScanRecords(order) => &order.domain,
             Self::Live(order) => order.domains().next().unwrap_or(&NO_DOMAIN),
             Self::Noop => &NO_DOMAIN,
         }
@@ -130,6 +139,57 @@ impl Order {
         }
     }
 
+    /// The placements whose volumes an assigned order reads or writes, with their domains. One that it writes is first.
+    pub fn placements_mut(&mut self) -> Vec<(&mut DomainRoot, Uuid)> {
+        fn new(placement: &mut NewPlacement) -> (&mut DomainRoot, Uuid) {
+            (&mut placement.domain, placement.placement)
+        }
+        fn local(at: &mut LocalPlacement) -> (&mut DomainRoot, Uuid) {
+            (&mut at.domain, at.placement)
+        }
+        match self {
+            Self::BuildPlacement(BuildPlacement { placement, source: Source::Local(at), .. })
+            | Self::BuildChain(BuildChain { placement, source: Some(SourceChain { at, .. }), .. }) => {
+                vec![new(placement), local(at)]
+            }
+            Self::CreateDisk(CreateDisk { placement })
+            | Self::BuildPlacement(BuildPlacement { placement, .. })
+            | Self::BuildChain(BuildChain { placement, .. }) => vec![new(placement)],
+            Self::HashVolume(order) => vec![local(&mut order.at)],
+            Self::ResizeVolume(ResizeVolume { domain, placement, .. })
+            | Self::MergeInPlace(MergeInPlace { domain, placement, .. })
+            | Self::ProjectPlacement(ProjectPlacement { domain, placement, .. })
+            | Self::SendPlacement(SendPlacement { domain, placement, .. })
+            | Self::DeletePlacement(DeletePlacement { domain, placement: Some(placement), .. }) => {
+                vec![(domain, *placement)]
+            }
+            // Guests do not run on block domains.
+            Self::Live(_) => Vec::new(),
+            // A member sends these with their extents, and assigns none of them.
+            Self::CheckPlacements(_) | Self::MeasureLeaves(_) | Self::RequireNoWriter(_) => Vec::new(),
+            Self::DeletePlacement(_)
+            | Self::ProbeDomain(_)
+            | Self::ProbeStorage(_)
+            | Self::CreateDomain(_)
+            | Self::DeleteDomain(_)
+            | Self::InspectDomain(_)
+            | Self::AdoptDomain(_)
+            | Self::RenameDomain(_)
+            | Self::InitLeases(_)
+            | Self::DetachDomain(_)
+            | Self::WriteCatalog(_)
+            | Self::ReadCatalog(_)
+            | Self::AttachDomain(_)
+            | Self::AdoptImages(_)
+            | Self::FormatDomain(_)
+            | Self::CreateBlockDomain(_)
+            | Self::ExtendDomain(_)
+            | Self::ReleaseExtents(_)
+            | Self::ScanRecords(_)
+            | Self::Noop => Vec::new(),
+        }
+    }
+
     /// Sets whether the order may omit BLAKE3. See [`Verification`].
     pub fn set_digest_only(&mut self, digest_only: bool) {
         match self {
@@ -139,6 +199,16 @@ impl Order {
             Self::SendPlacement(order) => order.digest_only = digest_only,
             Self::HashVolume(order) => order.digest_only = digest_only,
             _ => {}
+        }
+    }
+
+    /// The placement that the order creates.
+    pub fn new_placement(&self) -> Option<&NewPlacement> {
+        match self {
+            Self::CreateDisk(CreateDisk { placement })
+            | Self::BuildPlacement(BuildPlacement { placement, .. })
+            | Self::BuildChain(BuildChain { placement, .. }) => Some(placement),
+            _ => None,
         }
     }
 
@@ -175,14 +245,19 @@ impl Order {
 
     /// Whether the order is quick enough to share the domain's I/O process. Other orders get a process of their own.
     pub fn is_short(&self) -> bool {
+        // Preallocation may have to write every block, and a LUN has no holes.
+        let is_filled =
+            |format, preallocated| preallocated || (format == VolumeFormat::Raw && self.domain().location.is_block());
         match self {
-            // Preallocation may have to write every block.
-            Self::CreateDisk(order) => order.placement.volumes.iter().all(|spec| !spec.preallocated),
-            Self::ResizeVolume(order) => !order.leaf.preallocated,
+            Self::CreateDisk(order) => {
+                !order.placement.volumes.iter().any(|spec| is_filled(spec.format, spec.preallocated))
+            }
+            Self::ResizeVolume(order) => !is_filled(order.leaf.format, order.leaf.preallocated),
+            Self::CreateBlockDomain(_) | Self::ExtendDomain(_) => false,
             Self::BuildChain(order) => {
                 let is_short = |(layer, spec): (&LayerSource, &VolumeSpec)| match layer {
                     LayerSource::Link => true,
-                    LayerSource::Fresh => !spec.preallocated,
+                    LayerSource::Fresh => !is_filled(spec.format, spec.preallocated),
                     LayerSource::Bytes { .. } | LayerSource::Flatten { .. } => false,
                 };
                 order.repair.is_none() && order.layers.iter().zip(&order.placement.volumes).all(is_short)

@@ -128,8 +128,6 @@ pub struct ResizeVolume {
     pub disk: Uuid,
     /// The volume before the resize. If it is preallocated, the new blocks are reserved.
     pub leaf: CatalogVolume,
-    /// The state knows of no other placement that names the volume that is written.
-    pub exclusive: bool,
     /// The new virtual size.
     pub virtual_bytes: u64,
     /// The attempt's token, used in the names of staging files.
@@ -151,8 +149,6 @@ pub struct MergeInPlace {
     pub volumes: Vec<CatalogVolume>,
     /// Writes nothing, and only syncs what earlier attempts on this host wrote.
     pub settle_only: bool,
-    /// The state knows of no other placement that names the volume that is written.
-    pub exclusive: bool,
     /// Token of the attempt. Tests that observe the storage use it to tell attempts apart.
     pub attempt: String,
 }
@@ -260,8 +256,6 @@ pub struct DeletePlacement {
     pub volumes: Vec<Uuid>,
     /// Those of `volumes` that a disk still uses through another hard link.
     pub live_volumes: Vec<Uuid>,
-    /// The volumes that no other placement names. `None` if the state cannot say yet.
-    pub released: Option<Vec<Uuid>>,
 }
 
 /// Compares placements on storage with the catalog. Read-only.

@@ -20,6 +20,7 @@ use crate::report::Report;
 use crate::wire::internal::v1;
 use bytes::Bytes;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
 /// A message that cannot be read: a bug, or a peer of another version.
@@ -45,8 +46,12 @@ pub(crate) fn optional_id(id: Option<Uuid>) -> String {
 }
 
 /// Orders and reports are plain values, so encoding cannot fail.
-fn encoded(value: &impl Serialize) -> Bytes {
+pub fn encoded(value: &impl Serialize) -> Bytes {
     rmp_serde::to_vec_named(value).unwrap_or_default().into()
+}
+
+pub fn decoded<T: DeserializeOwned>(encoded: &[u8]) -> Result<T, Malformed> {
+    rmp_serde::from_slice(encoded).map_err(|error| Malformed(format!("this version cannot decode it: {error}")))
 }
 
 /// The fields of an assignment that every set repeats.
@@ -85,17 +90,24 @@ pub fn report(report: &Report) -> Bytes {
 }
 
 pub fn read_report(encoded: &[u8]) -> Result<Report, Malformed> {
-    rmp_serde::from_slice(encoded).map_err(|error| Malformed(format!("this version cannot decode it: {error}")))
+    decoded(encoded)
 }
 
 pub fn domain(root: &DomainRoot) -> v1::DomainTarget {
-    let Location::File { path, local } = root.location.clone();
-    v1::DomainTarget { domain_id: root.domain.to_string(), path, local }
+    v1::DomainTarget {
+        domain_id: root.domain.to_string(),
+        path: root.location.path().to_owned(),
+        local: matches!(root.location, Location::File { local: true, .. }),
+        block: root.location.is_block(),
+        extents: root.extents.as_ref().map(encoded).unwrap_or_default(),
+    }
 }
 
 pub fn read_domain(target: &v1::DomainTarget, identity: PoolIdentity) -> Result<DomainRoot, Malformed> {
-    let location = Location::File { path: target.path.clone(), local: target.local };
-    Ok(identity.root(read_id(&target.domain_id, "domain")?, location))
+    let (path, local) = (target.path.clone(), target.local);
+    let location = if target.block { Location::Block { device: path } } else { Location::File { path, local } };
+    let extents = (!target.extents.is_empty()).then(|| decoded(&target.extents)).transpose()?;
+    Ok(DomainRoot { extents, ..identity.root(read_id(&target.domain_id, "domain")?, location) })
 }
 
 pub fn lease(lease: &Lease) -> v1::Lease {
@@ -110,11 +122,13 @@ pub fn lease(lease: &Lease) -> v1::Lease {
         generation: lease.generation,
         placement_id,
         volume_id,
+        lockspace_offset: lease.lockspace.offset,
+        offset: lease.offset,
     }
 }
 
-pub fn read_lockspace(domain: &str, path: &str, host_id: u32) -> Result<Lockspace, Malformed> {
-    Ok(Lockspace { domain: read_id(domain, "domain")?, path: path.into(), host_id })
+pub fn read_lockspace(domain: &str, path: &str, host_id: u32, offset: Option<u64>) -> Result<Lockspace, Malformed> {
+    Ok(Lockspace { domain: read_id(domain, "domain")?, path: path.into(), host_id, offset })
 }
 
 pub fn read_lease(lease: &v1::Lease) -> Result<Lease, Malformed> {
@@ -122,8 +136,8 @@ pub fn read_lease(lease: &v1::Lease) -> Result<Lease, Malformed> {
         None => Resource::Domain,
         Some(volume) => Resource::Volume { placement: read_id(&lease.placement_id, "placement")?, volume },
     };
-    let lockspace = read_lockspace(&lease.domain_id, &lease.path, lease.host_id)?;
-    Ok(Lease { lockspace, generation: lease.generation, resource })
+    let lockspace = read_lockspace(&lease.domain_id, &lease.path, lease.host_id, lease.lockspace_offset)?;
+    Ok(Lease { lockspace, generation: lease.generation, resource, offset: lease.offset })
 }
 
 pub(crate) fn volume(volume: &CatalogVolume) -> v1::VolumeSpec {

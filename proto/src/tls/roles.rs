@@ -27,7 +27,7 @@ const TABLE: &[(&str, &[Role], &[&str])] = &[
     ("sdm.internal.v1.RaftService", MEMBERS, &["Append", "StreamAppend", "Vote", "PreVote"]),
     ("sdm.internal.v1.RaftService", MEMBERS, &["InstallSnapshot", "TransferLeader"]),
     ("sdm.internal.v1.WorkerDataService", MEMBERS, &["GetProgress", "InspectDomain", "AdoptDomain"]),
-    ("sdm.internal.v1.WorkerDataService", MEMBERS, &["CheckPlacements", "MeasureLeaves"]),
+    ("sdm.internal.v1.WorkerDataService", MEMBERS, &["CheckPlacements", "MeasureLeaves", "ScanRecords"]),
     ("sdm.internal.v1.WorkerDataService", WORKERS, &["Pull"]),
     ("sdm.internal.v1.WorkerGatewayService", WORKERS, &["OpenSession"]),
     ("sdm.v1.AttachmentService", VIEWERS, &["ListAttachments"]),

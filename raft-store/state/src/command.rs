@@ -294,7 +294,7 @@ impl Command {
                 begin.spec.describe().level.max(LEVEL_8)
             }
             Self::Begin(begin) => begin.spec.describe().level,
-            Self::ReportUnreachable { .. } => LEVEL_9,
+            Self::ReportUnreachable { .. } | Self::ReportAttempt { report: Report::Layout(_), .. } => LEVEL_9,
             Self::Reconcile(Reconcile::AdoptDisk(_))
             | Self::ReportAttempt { report: Report::Images(_) | Report::Live(_), .. }
             | Self::RecordMeasurements { .. }

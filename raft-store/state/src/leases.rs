@@ -1,6 +1,7 @@
 //! Derives from the state which lockspaces a worker joins, which storage lease a piece of work needs, and whether
 //! sanlock can fence a lost worker.
 
+use crate::block;
 use crate::plan::live_merge::Merge;
 use crate::plan::volumes::in_place_volume;
 use crate::plan::volumes::repaired_volume;
@@ -23,11 +24,11 @@ use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::txn::live::Stage;
 use crate::tables::work::Owner;
 use crate::tables::workers::Worker;
+use sdm_proto::block::BlockLayout;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
-use sdm_proto::location::Location;
 use sdm_proto::names::Name;
 use sdm_proto::order;
 use sdm_proto::reason::Reason;
@@ -41,17 +42,29 @@ use std::collections::BTreeSet;
 pub struct Lockspace<'s> {
     pub domain: DomainId,
     pub name: &'s Name,
-    /// The parent of the domain's directory.
+    /// The parent of the domain's directory, or the first LUN.
     pub path: &'s str,
+    /// Set for a block domain.
+    pub layout: Option<&'s BlockLayout>,
     pub sanlock: Sanlock,
 }
 
 impl Lockspace<'_> {
-    /// A lease in it, with the host that is to hold it.
+    /// A lease in it, with the host that is to hold it. In a block domain, the offset is that of the domain lease.
     #[must_use]
     pub fn lease(self, host: Host, resource: order::Resource) -> order::Lease {
-        let lockspace = order::Lockspace { domain: self.domain.uuid(), path: self.path.into(), host_id: host.id };
-        order::Lease { lockspace, generation: host.generation, resource }
+        let lockspace = order::Lockspace {
+            domain: self.domain.uuid(),
+            path: self.path.into(),
+            host_id: host.id,
+            offset: self.layout.map(|layout| layout.lockspace_offset),
+        };
+        order::Lease {
+            lockspace,
+            generation: host.generation,
+            resource,
+            offset: self.layout.map(|layout| layout.lease_offset(None)),
+        }
     }
 }
 
@@ -151,13 +164,12 @@ pub fn new_lockspace<'s>(state: &'s State, txn: &'s Txn) -> Option<Lockspace<'s>
     let sanlock = txn.enables_sanlock()?;
     let Spec::Domain(change) = &txn.spec else { return None };
     let (name, path) = if let DomainChange::Attach(attach) = change {
-        (&attach.name, &attach.path)
+        (&attach.name, attach.path.as_str())
     } else {
         let row = state.domains.get(&change.domain())?;
-        let Location::File { path, .. } = &row.location;
-        (&row.name, path)
+        (&row.name, row.location.path())
     };
-    Some(Lockspace { domain: change.domain(), name, path, sanlock })
+    Some(Lockspace { domain: change.domain(), name, path, layout: block::layout(state, change.domain()), sanlock })
 }
 
 /// The lockspaces of running transactions that turn SANLock on.
@@ -170,8 +182,13 @@ pub fn new_lockspaces(state: &State) -> impl Iterator<Item = Lockspace<'_>> {
 #[must_use]
 pub fn enabled(state: &State, domain: DomainId) -> Option<Lockspace<'_>> {
     let row = state.domains.get(&domain)?;
-    let Location::File { path, .. } = &row.location;
-    Some(Lockspace { domain, name: &row.name, path, sanlock: row.sanlock? })
+    Some(Lockspace {
+        domain,
+        name: &row.name,
+        path: row.location.path(),
+        layout: block::layout(state, domain),
+        sanlock: row.sanlock?,
+    })
 }
 
 /// Like [`enabled`], or a lockspace that a transaction is turning on.
@@ -242,11 +259,17 @@ pub(crate) fn lease_for(state: &State, owner: Owner, worker: WorkerId) -> Option
 /// Adds the resource to a lease of this work.
 #[must_use]
 pub fn named(state: &State, owner: Owner, lease: Lease) -> Option<order::Lease> {
-    let resource = match state.owning_txn(owner).and_then(|txn| written_volume(state, txn)) {
-        Some((placement, volume)) => order::Resource::Volume { placement: placement.uuid(), volume: volume.uuid() },
-        None => order::Resource::Domain,
+    let lockspace = lockspace(state, lease.domain)?;
+    let Some((placement, volume)) = state.owning_txn(owner).and_then(|txn| written_volume(state, txn)) else {
+        return Some(lockspace.lease(lease.host, order::Resource::Domain));
     };
-    Some(lockspace(state, lease.domain)?.lease(lease.host, resource))
+    let resource = order::Resource::Volume { placement: placement.uuid(), volume: volume.uuid() };
+    // Without an allocation, the order fails under the domain lease's offset before it writes.
+    let slot = block::allocation_of(state, placement, volume).map(|allocation| allocation.slot);
+    Some(order::Lease {
+        offset: lockspace.layout.map(|layout| layout.lease_offset(slot)),
+        ..lockspace.lease(lease.host, resource)
+    })
 }
 
 /// Each worker that may be writing under a lease, with the work and the lease.

@@ -9,8 +9,8 @@
 //! - `command`: the input.
 //! - `state`, `index`: the tables together, their queries, and the indexes derived from them.
 //! - `encoding`: the stored format.
-//! - `job_control`, `measurement`, `space`, `remedies`: the pace of jobs, the leaves whose sizes guests may have
-//!   changed, the sums of sizes per domain, and suggested fixes for illegal volumes.
+//! - `job_control`, `measurement`, `space`, `block`, `remedies`: the pace of jobs, the leaves whose sizes guests may
+//!   have changed, the sums of sizes per domain, the extents of block domains, and suggested fixes for illegal volumes.
 //! - `plan`, `leases`, `runs`, `live`: read-only decisions about requests, storage leases, running VMs and their
 //!   transactions.
 //! - `assignments`, `apply`: the orders for workers, and the state machine.
@@ -21,6 +21,7 @@
 
 mod apply;
 pub mod assignments;
+pub mod block;
 pub mod command;
 pub mod dry_run;
 #[expect(clippy::wildcard_enum_match_arm, reason = "all but a few rows and commands are encoded alike")]

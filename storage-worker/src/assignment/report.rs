@@ -88,7 +88,9 @@ fn done_of(order: &Order, done: order::Done) -> Report {
         order::Done::Deleted(report) => Report::Done { volumes: Vec::new(), bytes: report.freed_bytes },
         order::Done::CatalogRead(json, findings) if !json.is_empty() => Report::Catalog(CatalogText { json, findings }),
         order::Done::ImagesAdopted(page) => Report::Images(Box::new(page)),
+        order::Done::Layout(result) => Report::Layout(Box::new(result)),
         order::Done::CatalogRead(..)
+        | order::Done::Scanned(_)
         | order::Done::DomainCreated(_)
         | order::Done::DomainProbed(_)
         | order::Done::StorageProbed { .. }

@@ -112,7 +112,7 @@ mod tests {
     const ID: &str = "6f2f5b57-6b3c-4a5e-9a6e-111111111111";
 
     fn domain(path: &str) -> Option<v1::DomainTarget> {
-        Some(v1::DomainTarget { domain_id: ID.into(), path: path.into(), local: true })
+        Some(v1::DomainTarget { domain_id: ID.into(), path: path.into(), local: true, ..Default::default() })
     }
 
     fn volume() -> v1::VolumeSpec {

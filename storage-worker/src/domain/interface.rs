@@ -71,8 +71,8 @@ pub trait Domain: Send + Sync {
     /// Makes the hole map of an open volume empty if it holds no data. The caller must have locked out writers.
     async fn skip_if_empty(&self, placement: Uuid, volume: Uuid, file: &dyn DomainFile) -> Result<(), DomainError>;
 
-    /// How many placements share an open volume. A domain that keeps no count goes by `exclusive`, the state's answer.
-    fn count_users(&self, file: &dyn DomainFile, exclusive: bool) -> Result<u64, StorageError>;
+    /// How many placements share an open volume.
+    fn count_users(&self, file: &dyn DomainFile) -> Result<u64, StorageError>;
 
     /// Reads the sizes of a volume that a guest may be writing.
     async fn measure(&self, leaf: &LeafFile) -> Result<LeafSizes, DomainError>;
@@ -102,10 +102,6 @@ pub trait Domain: Send + Sync {
     async fn check(&self, order: &CheckPlacements, context: &OrderContext) -> Result<Option<CheckReport>, DomainError>;
 
     /// Deletes what one token created, published or not. Shared volumes stay for their other users. Idempotent.
-    ///
-    /// A domain that keeps no count of users frees `order.released`, and the volumes of an attempt that never committed,
-    /// which nothing else names. If `released` is `None`, it must fail without a change, so that a later attempt gets the
-    /// answer.
     async fn delete(&self, order: &DeletePlacement) -> Result<DeletionReport, DomainError>;
 }
 

@@ -22,7 +22,7 @@ impl<'s> Domains<'s> {
 
     fn kind_of(self, root: &DomainRoot) -> &'s dyn DomainKind {
         match root.location {
-            Location::File { .. } => self.files,
+            Location::File { .. } | Location::Block { .. } => self.files,
         }
     }
 

@@ -64,7 +64,7 @@ pub(crate) async fn merge_in_place(
     if order.settle_only {
         return report(&*file, child.volume);
     }
-    require_single_user(&*domain, &*file, child.volume, order.exclusive, "delete the snapshot without --in-place")?;
+    require_single_user(&*domain, &*file, child.volume, "delete the snapshot without --in-place")?;
     // A header that names the new parent does not prove a merge: QEMU writes it before it flushes the data.
     if has_backing(&*file, beneath.last())? {
         match open_volume(&*domain, order.placement, gone.volume).await {

@@ -47,7 +47,6 @@ pub(crate) async fn resize_volume(
         &*domain,
         &*file,
         order.leaf.volume,
-        order.exclusive,
         "create a snapshot first, which gives the disk a volume of its own",
     ) && !is_large_enough(&*file, order)?
     {
@@ -128,10 +127,9 @@ pub(crate) fn require_single_user(
     domain: &dyn Domain,
     file: &dyn DomainFile,
     volume: Uuid,
-    exclusive: bool,
     instead: &str,
 ) -> Result<(), OrderError> {
-    let links = domain.count_users(file, exclusive)?;
+    let links = domain.count_users(file)?;
     if links != 1 {
         let message = format!("volume {volume} has {links} hard links: another placement also uses it");
         let hint = format!(

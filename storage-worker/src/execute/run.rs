@@ -105,7 +105,11 @@ async fn dispatch<S: Storage>(storage: &S, order: &Order, context: &mut OrderCon
         }
         // Boxed, so that the future of every other order stays small.
         Order::Live(order) => Done::Live(Box::pin(run_live(domains, order, context)).await?),
-        Order::Noop => return Err(invalid("a noop has nothing to run")),
+        Order::CreateBlockDomain(_)
+        | Order::ExtendDomain(_)
+        | Order::ScanRecords(_)
+        | Order::ReleaseExtents(_)
+        | Order::Noop => return Err(invalid("a noop has nothing to run")),
 
         // Orders that create, hand over or delete a file domain.
         Order::ProbeStorage(root) => {

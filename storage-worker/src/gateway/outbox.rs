@@ -262,8 +262,15 @@ mod tests {
     #[test]
     fn final_report_is_resent_with_same_sequence_until_forgotten() {
         let outbox = Outbox::default();
-        outbox
-            .report("1-2-3", Report::Checkpoint { durable_bytes: 7, resume_point: Vec::new(), allocated_bytes: None });
+        outbox.report(
+            "1-2-3",
+            Report::Checkpoint {
+                durable_bytes: 7,
+                resume_point: Vec::new(),
+                allocated_bytes: None,
+                wanted: Vec::new(),
+            },
+        );
         outbox.report("1-2-3", Report::Stopped);
         assert_eq!(sequences(&outbox, 100), [2]);
         assert!(sequences(&outbox, 101).is_empty());

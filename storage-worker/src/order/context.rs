@@ -1,5 +1,8 @@
 //! The channels between a running order and its caller: progress, checkpoints, cancellation and streams.
 
+use sdm_proto::block::Allocation;
+use sdm_proto::block::Shortage;
+use sdm_proto::block::WantedExtents;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering;
@@ -56,6 +59,10 @@ impl CancelFlag {
     }
 }
 
+/// Asks the cluster for more extents, and blocks the calling thread until they are granted. Returns the whole
+/// allocation, which then holds at least the wanted bytes. The error is `None` if the order was cancelled meanwhile.
+pub type ExtentSupply = Arc<dyn Fn(WantedExtents) -> Result<Allocation, Option<Shortage>> + Send + Sync>;
+
 /// The callbacks and channels of a running order.
 pub struct OrderContext {
     /// Called with the order's progress, from any thread; must not block for long.
@@ -64,6 +71,8 @@ pub struct OrderContext {
     pub checkpoint: Arc<dyn Fn(Checkpoint) + Send + Sync>,
     /// Called with the space that the order has taken for a volume so far, which then no longer counts as reserved.
     pub allocated: Arc<dyn Fn(Uuid, u64) + Send + Sync>,
+    /// Called when a volume of a block domain outgrows its extents, from any thread.
+    pub extents: ExtentSupply,
     /// Monotonic time in milliseconds, used to schedule checkpoints.
     pub now_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
     pub cancel: CancelFlag,
@@ -86,6 +95,7 @@ impl OrderContext {
             progress: Arc::new(|_| {}),
             checkpoint: Arc::new(|_| {}),
             allocated: Arc::new(|_, _| {}),
+            extents: Arc::new(|_| Err(None)),
             now_ms: Arc::new(|| 0),
             cancel: CancelFlag::new(),
             throttle: Throttle::default(),

@@ -1,6 +1,8 @@
 //! The result of an order. [`Outcome::Refused`] is final: a retry gets the same answer. [`Outcome::Failed`] may succeed
 //! on a retry.
 
+use sdm_proto::block::LayoutResult;
+use sdm_proto::block::RecordPage;
 use std::fmt;
 
 use sdm_proto::ovirt::ImagePage;
@@ -69,6 +71,10 @@ pub enum Done {
     /// The sizes of the leaves that could be read.
     Measured(Vec<LeafSizes>),
     Live(super::LiveReport),
+    /// A block domain was created or extended, durably.
+    Layout(LayoutResult),
+    /// One page of a block domain's marks and owner records.
+    Scanned(RecordPage),
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -226,6 +226,7 @@ fn prepare(incoming: mpsc::Receiver<Piece>, vms: Option<VmAccess>) -> OrderChann
     let (outgoing, outgoing_seen) = mpsc::channel(PIECES_IN_FLIGHT);
     let state = watch::Sender::new(OrderState::default());
     let context = OrderContext {
+        extents: OrderContext::silent().extents,
         progress: {
             let state = state.clone();
             Arc::new(move |progress| state.send_modify(|state| state.advance(progress)))

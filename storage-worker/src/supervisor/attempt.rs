@@ -283,7 +283,13 @@ impl Attempt {
         *reported = Reported { durable_bytes, allocated_bytes, last_ms: self.context.clock.now_ms(), ..*reported };
         let point = state.resume.as_ref().filter(|_| self.assignment.keeps_checkpoints);
         let resume_point = point.and_then(ResumePoint::encode).unwrap_or_default();
-        self.report(Report::Checkpoint { durable_bytes, resume_point, allocated_bytes: Some(allocated_bytes) }).await;
+        self.report(Report::Checkpoint {
+            durable_bytes,
+            resume_point,
+            allocated_bytes: Some(allocated_bytes),
+            wanted: Vec::new(),
+        })
+        .await;
     }
 
     pub(super) fn answer_of(&self, order: &Order, end: OrderEnd) -> Report {

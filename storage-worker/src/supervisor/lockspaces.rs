@@ -108,17 +108,18 @@ impl Lockspaces {
     }
 
     fn parse(&self, assigned: &[wire::Lockspace]) -> BTreeMap<Uuid, (Lockspace, Wanted)> {
-        let parse = |item: &wire::Lockspace| match read_lockspace(&item.domain_id, &item.path, item.host_id) {
-            Ok(lockspace) if self.reach.covers(&lockspace.path) => {
-                let wanted = Wanted { io_timeout_s: item.io_timeout_s, watched: item.watched_host_ids.clone() };
-                Some((lockspace.domain, (lockspace, wanted)))
-            }
-            Ok(_) => None,
-            Err(error) => {
-                tracing::warn!(domain = item.domain_id, %error, "cannot join a lockspace");
-                None
-            }
-        };
+        let parse =
+            |item: &wire::Lockspace| match read_lockspace(&item.domain_id, &item.path, item.host_id, item.offset) {
+                Ok(lockspace) if self.reach.covers(&lockspace.path) => {
+                    let wanted = Wanted { io_timeout_s: item.io_timeout_s, watched: item.watched_host_ids.clone() };
+                    Some((lockspace.domain, (lockspace, wanted)))
+                }
+                Ok(_) => None,
+                Err(error) => {
+                    tracing::warn!(domain = item.domain_id, %error, "cannot join a lockspace");
+                    None
+                }
+            };
         assigned.iter().filter_map(parse).collect()
     }
 

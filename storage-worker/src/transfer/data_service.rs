@@ -28,6 +28,8 @@ use sdm_proto::wire::internal::v1::MeasureLeavesResponse;
 use sdm_proto::wire::internal::v1::PullRequest;
 use sdm_proto::wire::internal::v1::PullResponse;
 use sdm_proto::wire::internal::v1::PullVolume;
+use sdm_proto::wire::internal::v1::ScanRecordsRequest;
+use sdm_proto::wire::internal::v1::ScanRecordsResponse;
 use sdm_proto::wire::internal::v1::pull_response;
 use sdm_proto::wire::internal::v1::worker_data_service_server::WorkerDataService;
 use tokio::sync::mpsc;
@@ -96,6 +98,13 @@ impl WorkerDataService for WorkerData {
     ) -> Result<Response<MeasureLeavesResponse>, Status> {
         let answer = self.inspector.measure(request.into_inner()).await;
         answer.map(Response::new).map_err(|refusal| to_status(&refusal))
+    }
+
+    async fn scan_records(
+        &self,
+        _request: Request<ScanRecordsRequest>,
+    ) -> Result<Response<ScanRecordsResponse>, Status> {
+        Err(Status::unimplemented("this worker has no block domains"))
     }
 
     async fn check_placements(

@@ -214,6 +214,7 @@ impl Inspector {
                 .hint("use a worker whose --reach covers the path"));
         }
         Ok(DomainRoot {
+            extents: None,
             location: Location::File { path: target.path.clone(), local: target.local },
             domain: id(&target.domain_id, "domain")?,
             pool: id(pool, "pool")?,

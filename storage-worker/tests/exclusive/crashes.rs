@@ -98,7 +98,6 @@ fn life(domain: &DomainRoot) -> [Order; 6] {
             disk: Uuid::nil(),
             leaf: CatalogVolume { volume: VOLUME, format, ..Default::default() },
             virtual_bytes: 2 * BYTES,
-            exclusive: true,
             attempt: "1-9-0".to_owned(),
         }),
         Order::BuildPlacement(fixture::copy_order(domain, 1, domain, 2)),

@@ -236,7 +236,6 @@ async fn paused_resize_does_not_truncate_newer_data() {
         disk: uuid::Uuid::nil(),
         leaf: CatalogVolume { volume: fixture::VOLUME, format: VolumeFormat::Raw, ..Default::default() },
         virtual_bytes: 20 * MIB,
-        exclusive: true,
         attempt: "1-2-0".to_owned(),
     };
     assert!(failpoint::arm("storage.fallocate=pause"));
@@ -271,7 +270,6 @@ async fn late_qcow2_resize_keeps_the_larger_image() {
             disk: uuid::Uuid::nil(),
             leaf: CatalogVolume { volume: fixture::VOLUME, format: VolumeFormat::Qcow2, ..Default::default() },
             virtual_bytes: gib * GIB,
-            exclusive: true,
             attempt: format!("1-{gib}-0"),
         })
     };

@@ -106,7 +106,6 @@ pub fn merge(domain: &DomainRoot, layers: &[Layer]) -> MergeInPlace {
         disk: Uuid::nil(),
         volumes: sources(layers),
         settle_only: false,
-        exclusive: true,
         attempt: "1-9-0".to_owned(),
     }
 }

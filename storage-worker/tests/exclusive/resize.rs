@@ -56,7 +56,6 @@ pub fn resize(domain: &DomainRoot, format: VolumeFormat, bytes: u64) -> ResizeVo
         disk: Uuid::nil(),
         leaf: CatalogVolume { volume: VOLUME, format, ..Default::default() },
         virtual_bytes: bytes,
-        exclusive: true,
         attempt: "1-9-0".to_owned(),
     }
 }

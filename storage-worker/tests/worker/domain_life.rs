@@ -294,7 +294,6 @@ async fn missing_domain_is_not_reported_deleted() {
     let delete = Order::DeletePlacement(DeletePlacement {
         volumes: Vec::new(),
         live_volumes: Vec::new(),
-        released: None,
         domain: domain.clone(),
         dot_name: disk.dot_name(),
         placement: Some(disk.placement),

@@ -192,7 +192,6 @@ fn resize(domain: &DomainRoot, bytes: u64) -> Order {
         disk: Uuid::nil(),
         leaf: CatalogVolume { volume: LEAF, format: VolumeFormat::Qcow2, parent: Some(VOLUME), ..Default::default() },
         virtual_bytes: bytes,
-        exclusive: true,
         attempt: "1-9-0".to_owned(),
     })
 }

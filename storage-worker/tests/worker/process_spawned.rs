@@ -59,6 +59,7 @@ fn the_io_process_itself() {
 fn probe(path: &Path) -> Order {
     let id = Uuid::from_u128(7);
     Order::ProbeDomain(DomainRoot {
+        extents: None,
         location: Location::File { path: path.display().to_string(), local: true },
         domain: id,
         pool: id,

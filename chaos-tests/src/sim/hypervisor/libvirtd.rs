@@ -130,9 +130,9 @@ impl Libvirtd {
             async move {
                 let LinkTarget { path, placement } = link?;
                 // The daemon knows the host's id and generation.
-                let lockspace = Lockspace { domain: volume.domain, path, host_id: 0 };
+                let lockspace = Lockspace { domain: volume.domain, path, host_id: 0, offset: None };
                 let resource = Resource::Volume { placement, volume: volume.volume };
-                let held = daemon.acquire(Lease { lockspace, generation: 0, resource }).await;
+                let held = daemon.acquire(Lease { lockspace, generation: 0, resource, offset: None }).await;
                 Ok::<_, String>((volume, held.map_err(|error| format!("cannot acquire a lease: {error}"))?))
             }
         };

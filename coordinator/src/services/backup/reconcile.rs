@@ -312,7 +312,7 @@ fn unread(domain: &Domain) -> v1::DomainReading {
 
 /// Reports a domain that was entering or leaving the catalog when the backup was made.
 fn left_out(domain: &Domain) -> v1::DomainReading {
-    let Location::File { path, local } = domain.location.clone();
+    let (path, local) = (domain.location.to_string(), matches!(domain.location, Location::File { local: true, .. }));
     let (directory, local) = (shell_word(&format!("{path}/{}", domain.id)), if local { " --local" } else { "" });
     let message = "the domain was being attached, detached or forgotten when the backup was made: it is removed from \
          the catalog after the release, and its storage is not changed";

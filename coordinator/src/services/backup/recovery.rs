@@ -73,7 +73,7 @@ impl Recovery {
             let shown = v1::RecoveryCandidate {
                 placement_id: image.name.clone(),
                 domain: domain.name.to_string(),
-                path: domain.location.placement_path(domain.id, &image.name),
+                path: domain.location.placement_path(domain.id, &image.name).unwrap_or_default(),
                 in_catalog,
                 volumes: u32::try_from(image.volumes.len()).unwrap_or(u32::MAX),
                 virtual_size: top.map_or(0, |top| recovery_chain::virtual_size(top)),

@@ -218,7 +218,7 @@ pub(super) fn attached(
 pub(super) fn inspection(state: &State, request: &v1::AttachDomainRequest, id: DomainId) -> wire::InspectDomainRequest {
     let (domain_id, path, local) = (id.to_string(), request.path.clone(), request.local);
     wire::InspectDomainRequest {
-        domain: Some(wire::DomainTarget { domain_id, path, local }),
+        domain: Some(wire::DomainTarget { domain_id, path, local, ..Default::default() }),
         pool_id: state.meta.pool_id.to_string(),
         free_too: true,
         compare_catalog: true,

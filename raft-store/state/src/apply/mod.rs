@@ -1,5 +1,6 @@
 //! Applies one log entry: runs due timers, executes the command, then grants released locks and assigns work.
 //!
+//! - `block`: the extents of block domains, and the hosts that know of them.
 //! - `cluster`: bootstrap, members, feature levels, restore and state hashes.
 //! - `disk`, `domain`: changes to disks and storage domains.
 //! - `gc`: garbage, orphans and the trash.
@@ -11,6 +12,7 @@
 //! - `timers`: deadlines and retention.
 //! - `writes`: row updates that maintain the indexes.
 
+mod block;
 pub(crate) mod cluster;
 pub(crate) mod disk;
 pub(crate) mod domain;

@@ -133,6 +133,12 @@ impl State {
         if let Some(entry) = deadlines::of_domain(&domain) {
             self.index.due.insert(entry);
         }
+        if let Some(block) = &domain.block {
+            let pools = self.index.extents.pools.entry(domain.id).or_default();
+            pools.extents.grow_to(block.layout.extents);
+            pools.volume_slots.grow_to(block.layout.volume_slots);
+            pools.mark_slots.grow_to(block.layout.mark_slots);
+        }
         self.domains.put(domain.id, domain);
     }
 
@@ -145,6 +151,7 @@ impl State {
         if let Some(entry) = deadlines::of_domain(&domain) {
             self.index.due.remove(&entry);
         }
+        self.index.extents.pools.remove(&id);
         self.domains.remove(&id);
     }
 
@@ -364,10 +371,8 @@ impl State {
         let owner = Owner::Deletion(garbage.id);
         if let Some(old) = self.garbage.get(&garbage.id) {
             self.index.waiting_garbage.remove(old);
-            self.index.garbage_volumes.remove(old);
         }
         self.index.waiting_garbage.insert(&garbage);
-        self.index.garbage_volumes.insert(&garbage);
         // A garbage row's target, location and owner never change.
         self.index.garbage_in.insert((garbage.place.domain, garbage.id));
         self.index.garbage_by_maker.insert((garbage.made_by, garbage.id));
@@ -388,7 +393,6 @@ impl State {
         }
         let Some(garbage) = self.garbage.get(&id) else { return };
         self.index.waiting_garbage.remove(garbage);
-        self.index.garbage_volumes.remove(garbage);
         self.index.garbage_in.remove(&(garbage.place.domain, id));
         self.index.garbage_by_maker.remove(&(garbage.made_by, id));
         self.index.attempt_garbage.remove(&(garbage.txn, id));

@@ -1,4 +1,4 @@
-//! Derives the orders that detach a domain, attach it, or give it a lockspace.
+//! Derives the orders that create or extend a block domain, detach a domain, attach it, or give it a lockspace.
 
 use crate::state::State;
 use crate::tables::domain_catalog::DomainCatalog;
@@ -10,7 +10,9 @@ use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::work::Attempt;
 use sdm_proto::order::AdoptImages;
 use sdm_proto::order::AttachDomain;
+use sdm_proto::order::CreateBlockDomain;
 use sdm_proto::order::DetachDomain;
+use sdm_proto::order::ExtendDomain;
 use sdm_proto::order::InitLeases;
 use sdm_proto::order::LeaseFiles;
 use sdm_proto::order::Order;
@@ -32,6 +34,17 @@ impl State {
         }
         if let DomainChange::Attach(attach) = change {
             return self.attach_order(txn, attempt, attach);
+        }
+        if let DomainChange::CreateBlock(create) = change {
+            let (domain, options) = (self.root_at(create.domain, create.location()), create.options.clone());
+            return Some(Order::CreateBlockDomain(CreateBlockDomain {
+                domain,
+                description: create.name.to_string(),
+                options,
+            }));
+        }
+        if let DomainChange::Extend { domain, devices } = change {
+            return Some(Order::ExtendDomain(ExtendDomain { domain: self.root(*domain)?, devices: devices.clone() }));
         }
         let DomainChange::Detach { domain } = *change else {
             return matches!(change, DomainChange::EnableSanlock { .. }).then_some(Order::Noop);

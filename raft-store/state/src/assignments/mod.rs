@@ -5,9 +5,11 @@
 //! - `transactions`, `domains`, `builds`, `live`: the orders of transactions: which one is due, and those that hand over
 //!   a domain, build or send a placement, and change a running VM.
 //! - `upkeep`: metadata rewrites and deletions.
+//! - `extents`: what an order is told about a block domain, and the orders that release it.
 
 mod builds;
 mod domains;
+mod extents;
 mod live;
 mod transactions;
 mod upkeep;
@@ -15,11 +17,13 @@ mod volumes;
 
 pub use volumes::placed_chain;
 
+use crate::block;
 use crate::feature_level::LEVEL_8;
 use crate::job_control::Paces;
 use crate::job_control::job_of;
 use crate::leases;
 use crate::state::State;
+use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
@@ -36,12 +40,13 @@ use sdm_proto::principal::Principal;
 type OrderWithStream = (Order, Option<Stream>);
 
 impl State {
-    /// Up to `most` assignments of the worker, in token order.
+    /// Up to `most` assignments of the worker, in token order. Releases of extents follow, if there is room.
     #[must_use]
     pub fn assignments(&self, worker: WorkerId, most: usize) -> Vec<Assignment> {
         let paces = Paces::new(self);
         let sent = self.attempts_of(worker).filter_map(|(_, owner)| self.assignment(worker, owner, &paces));
-        sent.take(most.min(self.sent_to(worker))).collect()
+        let releases = block::closed_grants(self, worker).map(|grant| extents::release(self, grant));
+        sent.take(self.sent_to(worker)).chain(releases).take(most).collect()
     }
 
     /// The domains whose path the worker owns, which it must probe.
@@ -68,10 +73,14 @@ impl State {
         identity.root(id.uuid(), location)
     }
 
-    fn assignment(&self, worker: WorkerId, owner: Owner, paces: &Paces<'_>) -> Option<Assignment> {
-        let work = self.work_of(owner)?;
-        let attempt = work.sent_attempt()?;
-        let (txn, (mut order, stream)) = match owner {
+    /// The order that this worker of the attempt runs, and its transaction.
+    pub(crate) fn order_of(
+        &self,
+        worker: WorkerId,
+        owner: Owner,
+        attempt: &Attempt,
+    ) -> Option<(TxnId, OrderWithStream)> {
+        Some(match owner {
             Owner::Step(txn) => (txn, self.txn_order(worker, txn, attempt)?),
             Owner::Job(job) => {
                 let txn = self.jobs.get(&job)?.txn;
@@ -80,7 +89,14 @@ impl State {
             Owner::Deletion(garbage) => (self.garbage.get(&garbage)?.txn, (self.deletion_order(garbage)?, None)),
             Owner::Describe(domain) => (TxnId::default(), (self.describe_order(domain, attempt)?, None)),
             Owner::Projection(id) => self.project_order(id, attempt).map(|(txn, order)| (txn, (order, None)))?,
-        };
+        })
+    }
+
+    fn assignment(&self, worker: WorkerId, owner: Owner, paces: &Paces<'_>) -> Option<Assignment> {
+        let work = self.work_of(owner)?;
+        let attempt = work.sent_attempt()?;
+        let (txn, (mut order, stream)) = self.order_of(worker, owner, attempt)?;
+        extents::add_extents(self, &mut order, attempt.token, worker);
         order.set_digest_only(self.meta.feature_level >= LEVEL_8);
         let earlier = work.checkpoint.as_ref().filter(|from| from.token != attempt.token && worker == attempt.worker);
         let initiator = self.txns.get(&txn).and_then(|txn| Principal::of_actor(&txn.initiator));

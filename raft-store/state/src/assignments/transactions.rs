@@ -4,7 +4,6 @@ use super::OrderWithStream;
 use super::volumes::catalog_volumes;
 use crate::blueprint_operations;
 use crate::immediate_operations;
-use crate::index::garbage_volumes::is_shared;
 use crate::plan::volumes::hashed_volume;
 use crate::state::State;
 use crate::tables::catalog::Volume;
@@ -83,11 +82,6 @@ impl State {
         Some(LocalPlacement { domain: self.root(row.domain)?, placement: row.id.uuid(), token: row.token.to_string() })
     }
 
-    /// Whether no other placement can name the disk's volume.
-    fn is_exclusive(&self, disk: DiskId, volume: VolumeId) -> Option<bool> {
-        Some(!is_shared(self, self.domain_of(self.disks.get(&disk)?)?.id, disk, volume))
-    }
-
     fn hash_order(&self, txn: &Txn, disk: DiskId, volume: &Volume) -> Option<Order> {
         let mut volume = CatalogVolume::from(volume);
         if matches!(txn.spec, Spec::AcceptVolume { .. }) {
@@ -105,7 +99,6 @@ impl State {
             token,
             disk: leaf.disk.uuid(),
             leaf: leaf.into(),
-            exclusive: self.is_exclusive(disk, leaf.id)?,
             // Resizing to the current size changes nothing and reports the size.
             virtual_bytes: if txn.is_measuring() { leaf.virtual_size } else { size },
             attempt: attempt.token.to_string(),
@@ -125,7 +118,6 @@ impl State {
             disk: disk.uuid(),
             volumes: catalog_volumes(&rows),
             settle_only: attempt.settles,
-            exclusive: self.is_exclusive(disk, child)?,
             attempt: attempt.token.to_string(),
         }))
     }

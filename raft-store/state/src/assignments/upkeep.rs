@@ -2,8 +2,6 @@
 
 use super::volumes::placed_chain;
 use super::volumes::uuids;
-use crate::index::garbage_volumes::is_live;
-use crate::index::garbage_volumes::released_volumes;
 use crate::state::State;
 use crate::tables::catalog::Volume;
 use crate::tables::work::Attempt;
@@ -70,7 +68,9 @@ impl State {
         if place.whole_domain {
             return Some(Order::DeleteDomain(DeleteDomain { domain, dot_name, token, deletion_dot_name }));
         }
-        let live = garbage.volumes.iter().filter(|volume| is_live(self, place.domain, **volume));
+        // All disks that use a volume are in one domain, so the first one decides.
+        let domain_of = |volume| self.domain_of_disk(self.users_of(volume).next()?);
+        let live = garbage.volumes.iter().filter(|volume| domain_of(**volume) == Some(place.domain));
         Some(Order::DeletePlacement(DeletePlacement {
             domain,
             dot_name,
@@ -79,7 +79,6 @@ impl State {
             deletion_dot_name,
             volumes: uuids(&garbage.volumes),
             live_volumes: live.map(|volume| volume.uuid()).collect(),
-            released: released_volumes(self, garbage).as_deref().map(uuids),
         }))
     }
 }

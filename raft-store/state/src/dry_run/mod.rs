@@ -284,8 +284,14 @@ fn domain_steps(change: &DomainChange) -> Vec<String> {
         DomainChange::Maintenance { .. } | DomainChange::Activate { .. } => return Vec::new(),
         DomainChange::Rename { .. } => "write the name into the domain's metadata, after the transaction",
         DomainChange::Detach { .. } => "write the disk catalog into the domain, then release the domain",
-        DomainChange::Delete { .. } => "delete the domain's directory as garbage, after the transaction",
+        DomainChange::Delete { .. } => {
+            "delete the domain's directory or volume group as garbage, after the transaction"
+        }
         DomainChange::Forget { .. } => return Vec::new(),
+        DomainChange::CreateBlock(_) => "verify that the LUNs are empty and unused, then write a volume group to them",
+        DomainChange::Extend { .. } => {
+            "verify that new LUNs are empty and unused, then add the space to the volume group"
+        }
         DomainChange::EnableSanlock { .. } => {
             "initialize the lease files, then wait until a worker joins the lockspace"
         }

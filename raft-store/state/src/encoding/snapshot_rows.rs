@@ -7,6 +7,7 @@ use crate::encoding::envelope::encode_row;
 use crate::index::volume_users::VolumeUser;
 use crate::state::Meta;
 use crate::state::State;
+use crate::state::extents;
 use crate::state::runs::put_run;
 use crate::tables::attachments::Attachment;
 use crate::tables::catalog::Disk;
@@ -17,6 +18,9 @@ use crate::tables::certificates::Certificate;
 use crate::tables::certificates::JoinToken;
 use crate::tables::certificates::token_id;
 use crate::tables::events::Event;
+use crate::tables::extents::DomainAllocation;
+use crate::tables::extents::ExtentMap;
+use crate::tables::extents::Grant;
 use crate::tables::forgotten_domains::Forgotten;
 use crate::tables::garbage::Garbage;
 use crate::tables::gc_plans::GcPlan;
@@ -60,6 +64,9 @@ enum Row {
     JoinToken(JoinToken),
     Run(Run),
     SavedDisk(SavedDisk),
+    Allocation(DomainAllocation),
+    ExtentMap(ExtentMap),
+    Grant(Grant),
 }
 
 /// A decoded row. Decoding needs no state, so it can run on a separate thread.
@@ -106,6 +113,9 @@ enum RowRef<'a> {
     JoinToken(&'a JoinToken),
     Run(&'a Run),
     SavedDisk(&'a SavedDisk),
+    Allocation(&'a DomainAllocation),
+    ExtentMap(&'a ExtentMap),
+    Grant(&'a Grant),
 }
 
 impl RowRef<'_> {
@@ -148,6 +158,9 @@ impl State {
             .chain(self.join_tokens.values().map(RowRef::JoinToken))
             .chain(self.runs.values().map(RowRef::Run))
             .chain(self.saved_disks.values().map(RowRef::SavedDisk))
+            .chain(self.allocations.values().map(RowRef::Allocation))
+            .chain(self.extent_maps.values().map(RowRef::ExtentMap))
+            .chain(self.grants.values().map(RowRef::Grant))
             .map(|row| encode_row(row.reader_level(), &row))
     }
 
@@ -199,6 +212,9 @@ impl State {
             Row::JoinToken(row) => self.join_tokens.put(token_id(&row.grant.hash), row),
             Row::Run(run) => put_run(self, run),
             Row::SavedDisk(row) => self.saved_disks.put((row.disk, row.vm), row),
+            Row::Allocation(row) => extents::put_allocation(self, row),
+            Row::ExtentMap(map) => extents::put_map(self, map),
+            Row::Grant(grant) => extents::put_grant(self, grant),
         }
     }
 

@@ -4,7 +4,7 @@
 //! - `changed_rows`: rows that the last entry changed.
 //! - `deadlines`: due times and waiting garbage.
 //! - `domain_usage`: placements, reservations and workers per domain.
-//! - `garbage_volumes`: the garbage that names each volume.
+//! - `extents`, `free_runs`: the users and the free space of block domains.
 //! - `lock_queues`: holders and waiters per resource.
 //! - `volume_users`: the disks that use each volume.
 
@@ -12,7 +12,8 @@ pub(crate) mod attempt_queue;
 pub(crate) mod changed_rows;
 pub(crate) mod deadlines;
 pub(crate) mod domain_usage;
-pub(crate) mod garbage_volumes;
+pub(crate) mod extents;
+pub(crate) mod free_runs;
 pub mod lock_queues;
 pub(crate) mod volume_users;
 
@@ -20,7 +21,7 @@ use crate::index::attempt_queue::AttemptQueue;
 use crate::index::changed_rows::Touched;
 use crate::index::deadlines::Due;
 use crate::index::domain_usage::UsageIndex;
-use crate::index::garbage_volumes::GarbageVolumes;
+use crate::index::extents::ExtentIndex;
 use crate::index::lock_queues::Ids;
 use crate::index::lock_queues::LockQueues;
 use crate::index::volume_users::VolumeUsers;
@@ -71,7 +72,7 @@ pub(crate) struct Index {
     pub garbage_in: imbl::OrdSet<(DomainId, Token)>,
     /// Garbage by the attempt that created its files.
     pub garbage_by_maker: imbl::OrdSet<(Token, Token)>,
-    pub garbage_volumes: GarbageVolumes,
+    pub extents: ExtentIndex,
     /// Placements with a projection, assigned or not, by domain.
     pub projecting: imbl::OrdSet<(DomainId, PlacementId)>,
     /// Garbage that waits for its deletion.

@@ -8,6 +8,7 @@
 //! - `runs`: running VMs and their attachments.
 
 pub(crate) mod chains;
+mod extents;
 mod jobs;
 mod leases;
 mod live;
@@ -44,6 +45,7 @@ pub fn check_rules(state: &State) -> Result<(), Vec<String>> {
     attempts_are_unique_and_live(state, &mut violations);
     crate::invariants::chains::check(state, &mut violations);
     attachments_agree(state, &mut violations);
+    extents::check(state, &mut violations);
     jobs::check(state, &mut violations);
     leases::check(state, &mut violations);
     live::check(state, &mut violations);
@@ -290,7 +292,7 @@ fn indexes_match(state: &State, violations: &mut Vec<String>) {
         && fresh.index.waiting_garbage == state.index.waiting_garbage
         && fresh.index.trashed_disks == state.index.trashed_disks
         && fresh.index.garbage_in == state.index.garbage_in
-        && fresh.index.garbage_volumes == state.index.garbage_volumes
+        && fresh.index.extents == state.index.extents
         && fresh.index.garbage_by_maker == state.index.garbage_by_maker
         && fresh.index.projecting == state.index.projecting
         && fresh.index.open_by_age == state.index.open_by_age

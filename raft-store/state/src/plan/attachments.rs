@@ -137,6 +137,7 @@ impl State {
     }
 
     fn check_attachable(&self, disk: &Disk, domain: &Domain, access: Access) -> Result<(), Refusal> {
+        super::block_domains::refuse_guests(domain)?;
         self.refuse_illegal(disk)?;
         self.refuse_maintenance(domain)?;
         if disk.template && access == Access::Write {

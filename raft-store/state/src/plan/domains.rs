@@ -1,9 +1,11 @@
 //! Plans domain changes, and refuses requests immediately when a domain's state forbids them.
 
 use super::Plan;
+use super::block_domains;
 use super::domain_word;
 use super::plan;
 use super::sanlock;
+use crate::block;
 use crate::index::volume_users::VolumeUser;
 use crate::plan::snapshot_ids::with_snapshot_volume;
 use crate::state::State;
@@ -28,7 +30,6 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
-use sdm_proto::location::Location;
 use sdm_proto::names::Name;
 use sdm_proto::names::check_domain_path;
 use sdm_proto::reason::Reason;
@@ -107,7 +108,10 @@ impl State {
             DomainChange::Rename { domain, name } => self.plan_domain_rename(self.known_domain(*domain)?, name),
             DomainChange::Maintenance { domain } => self.plan_domain_state(*domain, "put domain", "into maintenance"),
             DomainChange::Activate { domain } => self.plan_domain_state(*domain, "activate domain", ""),
+            DomainChange::CreateBlock(create) => block_domains::plan_create(self, create),
+            DomainChange::Extend { domain, devices } => block_domains::plan_extend(self, *domain, devices),
             DomainChange::Detach { domain } => {
+                block_domains::refuse_detach(self.known_domain(*domain)?)?;
                 // oVirt and release 0.2 would attach such a disk without its block.
                 for disk in self.index.foreign_chains.iter().filter_map(|disk| self.disks.get(disk)) {
                     if self.domain_of(disk).is_some_and(|own| own.id == *domain) {
@@ -215,15 +219,22 @@ impl State {
     /// Refuses a path that another domain uses, or that is inside another domain's directory.
     pub(super) fn refuse_domain_path(&self, path: &str) -> Result<(), Refusal> {
         let taken = |domain: &&Domain| {
-            let Location::File { path: parent, .. } = &domain.location;
+            if let Some(block) = &domain.block {
+                return block.layout.luns.iter().any(|lun| lun.path == path);
+            }
+            let parent = domain.location.path();
             let own = format!("{}/{}", parent.trim_end_matches('/'), domain.id);
             parent == path
                 || path.strip_prefix(own.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
         };
         let Some(other) = self.domains.values().find(taken) else { return Ok(()) };
-        let message = format!("domain {} already uses the path {}", other.name, other.location);
+        let message = format!(
+            "domain {} already uses the path {}",
+            other.name,
+            if other.block.is_some() { path } else { other.location.path() }
+        );
         Err(Refusal::new(Class::Conflict, Reason::DomainPathTaken, message)
-            .hint("two domains cannot share a path; choose another directory")
+            .hint("two domains cannot share a path; choose another directory or device")
             .blocker("domain", other.name.as_str(), format!("at {}", other.location)))
     }
 
@@ -311,6 +322,15 @@ impl State {
                 );
                 found.push(blocker("disk", disk.name.to_string(), &words));
             }
+        }
+        if found.is_empty() {
+            found.extend(block::maps_in(self, id).take(BLOCKERS_SHOWN).map(|map| {
+                blocker(
+                    "placement",
+                    map.placement.to_string(),
+                    "holds extents, but is not in the catalog; sdm gc audit",
+                )
+            }));
         }
         if found.is_empty() {
             return Ok(());

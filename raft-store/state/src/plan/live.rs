@@ -184,6 +184,9 @@ pub(crate) fn check_start(state: &State, txn: &Txn, live: &Live) -> Result<(), R
         return Err(Refusal::new(Class::Precondition, Reason::NoLiveWorker, message)
             .hint(format!("sdm worker undrain {name}, then retry with a new request id")));
     }
+    domains(state, txn, live)
+        .filter_map(|id| state.domains.get(&id))
+        .try_for_each(super::block_domains::refuse_guests)?;
     if let Some(domain) = domains(state, txn, live).find(|domain| !host.reaches(*domain)) {
         let why = host.domains.get(&domain).and_then(|probe| probe.error.as_ref());
         let why = why.map(|error| format!(": {error}")).unwrap_or_default();

@@ -1,5 +1,6 @@
 //! Chooses the worker for a piece of work, and checks that domains are reachable and have enough space.
 
+use crate::block;
 use crate::job_control::ignores_limits;
 use crate::job_control::job_of;
 use crate::leases::needed_lockspace;
@@ -314,6 +315,10 @@ impl State {
     /// Refuses when free space, less job reservations and the floor, is below `need`. A domain with no space report
     /// passes.
     pub(crate) fn check_space(&self, id: DomainId, need: u64) -> Result<(), Refusal> {
+        if let Some((domain, capacity)) = self.domains.get(&id).zip(block::capacity(self, id)) {
+            // Running jobs have their extents already, and no other program writes to the domain.
+            return if need <= capacity.free_bytes { Ok(()) } else { Err(block::no_space(self, domain, need)) };
+        }
         let seen = self.workers_reaching(id).find_map(|w| Some((w, w.domains.get(&id)?)));
         let Some((worker, probe)) = seen.filter(|(_, probe)| probe.total_bytes > 0) else { return Ok(()) };
         // All domains on the same file system, including this one.

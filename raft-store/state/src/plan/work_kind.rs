@@ -157,7 +157,8 @@ impl State {
                     makes: false,
                 })
             }
-            Spec::Domain(DomainChange::EnableSanlock { domain, .. }) => WorkKind::Step { domain: *domain, builds: false },
+            Spec::Domain(DomainChange::CreateBlock(create)) => WorkKind::AtPath { location: create.location(), makes: false },
+            Spec::Domain(DomainChange::EnableSanlock { domain, .. } | DomainChange::Extend { domain, .. }) => WorkKind::Step { domain: *domain, builds: false },
             Spec::Domain(_)
             | immediate_operations!()
             // Reached only if the volume no longer exists; otherwise the job above applies.

@@ -2,6 +2,7 @@
 
 use super::Plan;
 use super::plan;
+use crate::block;
 use crate::runs;
 use crate::state::State;
 use crate::tables::locks::BLOCKERS_SHOWN;
@@ -60,6 +61,10 @@ impl State {
         for txn in self.txns_pinned_to(id).take(BLOCKERS_SHOWN) {
             let words = format!("only this worker can continue its in-place write; {}", self.release_hint(txn));
             refusal = refusal.blocker("transaction", txn.to_string(), words);
+        }
+        if let Some(grant) = block::closed_grants(self, id).next() {
+            let words = format!("the host may still write to {}; {}", grant.location, block::release_hint(self, id));
+            refusal = refusal.blocker("attempt", grant.attempt.to_string(), words);
         }
         for attachment in self.attachments_at(id).take(BLOCKERS_SHOWN) {
             let disk = self.disks.get(&attachment.disk).map_or_else(String::new, |disk| disk.name.to_string());

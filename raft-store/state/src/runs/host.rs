@@ -67,7 +67,7 @@ pub fn links(state: &State, worker: WorkerId) -> Vec<Link> {
     for disk in disks.iter().filter_map(|id| state.disks.get(id)) {
         for (domain, placement) in linked_placements(state, disk) {
             let Some(row) = state.domains.get(&domain) else { continue };
-            let Location::File { path, .. } = &row.location;
+            let Location::File { path, .. } = &row.location else { continue };
             links.push(Link { domain, path: path.clone(), disk: disk.id, placement });
         }
     }

@@ -6,6 +6,7 @@ mod attachments;
 pub(crate) mod audits;
 mod domain_catalog;
 mod events;
+pub(crate) mod extents;
 mod feature_level;
 mod forgotten_domains;
 mod garbage;
@@ -24,6 +25,9 @@ use crate::tables::certificates::Certificate;
 use crate::tables::certificates::JoinToken;
 use crate::tables::events::Event;
 use crate::tables::events::EventKey;
+use crate::tables::extents::DomainAllocation;
+use crate::tables::extents::ExtentMap;
+use crate::tables::extents::Grant;
 use crate::tables::forgotten_domains::Forgotten;
 use crate::tables::garbage::Garbage;
 use crate::tables::gc_plans::GcPlan;
@@ -115,6 +119,12 @@ pub struct State {
     pub disks: Table<DiskId, Disk>,
     pub volumes: Table<VolumeId, Volume>,
     pub placements: Table<PlacementId, Placement>,
+    /// The storage of the volumes in block domains.
+    pub allocations: Table<Token, DomainAllocation>,
+    /// The storage of the placements in block domains, including garbage and those that are being built.
+    pub extent_maps: Table<PlacementId, ExtentMap>,
+    /// What hosts were told about block domains.
+    pub grants: Table<Token, Grant>,
     /// Open transactions, and finished ones that are not pruned yet.
     pub txns: Table<TxnId, Txn>,
     /// Jobs of running transactions.
@@ -200,6 +210,9 @@ impl State {
             ("join tokens", self.join_tokens.len(), self.join_tokens.sum(with_text)),
             ("runs", self.runs.len(), self.runs.sum(with_text)),
             ("saved disks", self.saved_disks.len(), self.saved_disks.sum(with_text)),
+            ("allocations", self.allocations.len(), self.allocations.sum(with_text)),
+            ("extent maps", self.extent_maps.len(), self.extent_maps.sum(with_text)),
+            ("grants", self.grants.len(), self.grants.sum(with_text)),
         ];
         for (name, _, sum) in later.iter().filter(|(_, rows, _)| *rows > 0) {
             hasher.update(name.as_bytes());

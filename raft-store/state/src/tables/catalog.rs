@@ -1,6 +1,7 @@
 //! The catalog: domains, disks, volumes and placements. It is authoritative; the storage only holds the data.
 
 use crate::tables::audits::LastAudit;
+use crate::tables::extents::BlockDomain;
 use crate::tables::labels::Labels;
 use crate::tables::leases::Sanlock;
 use crate::tables::runs::ForeignChain;
@@ -69,6 +70,9 @@ pub struct Domain {
     /// Set from level 8 on, when the domain is created or checked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_probe: Option<Box<LastProbe>>,
+    /// Set if the location is a LUN.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub block: Option<Box<BlockDomain>>,
 }
 
 /// The latest test of a domain's storage.
@@ -106,6 +110,7 @@ impl Domain {
             last_audit: None,
             from_ovirt: false,
             last_probe: None,
+            block: None,
             state: DomainState::Active,
             describing: None,
             retention_ms: None,

@@ -1,6 +1,7 @@
 //! The row types of the replicated state, and the hashed `table` that stores them.
 //!
-//! - Storage: `catalog`, `labels`, `attachments`, `runs`, `projections`, `domain_catalog`, `forgotten_domains`, `restore`.
+//! - Storage: `catalog`, `extents`, `labels`, `attachments`, `runs`, `projections`, `domain_catalog`, `forgotten_domains`,
+//!   `restore`.
 //! - Operations: `txn`, `jobs`, `throttle`, `work`, `locks`, `leases`, `sessions`, `events`.
 //! - Garbage collection: `garbage`, `gc_plans`, `audits`.
 //! - Cluster: `members`, `workers`, `certificates`, `settings`, `setting_keys`, `state_hashes`.
@@ -11,6 +12,7 @@ pub mod catalog;
 pub mod certificates;
 pub mod domain_catalog;
 pub mod events;
+pub mod extents;
 pub mod forgotten_domains;
 pub mod garbage;
 pub mod gc_plans;

@@ -202,9 +202,7 @@ impl Worker {
     /// Whether the worker may use a domain at this location.
     #[must_use]
     pub fn owns(&self, location: &Location) -> bool {
-        match location {
-            Location::File { path, .. } => self.owns_path(path),
-        }
+        self.owns_path(location.path())
     }
 
     /// Whether the path is under one of the worker's prefixes, compared by path component.

@@ -51,6 +51,7 @@ impl Move {
             durable_bytes: u64::from(number) << 12,
             resume_point: vec![number],
             allocated_bytes: None,
+            wanted: Vec::new(),
         });
     }
 

@@ -440,7 +440,12 @@ fn closed_attempts_are_collected_before_retry_when_space_is_low() {
     kept.world.report(
         session,
         first,
-        Report::Checkpoint { durable_bytes: 1 << 38, resume_point: Vec::new(), allocated_bytes: None },
+        Report::Checkpoint {
+            durable_bytes: 1 << 38,
+            resume_point: Vec::new(),
+            allocated_bytes: None,
+            wanted: Vec::new(),
+        },
     );
     kept.world.reach(session, domain, 1 << 30);
     let failed = Report::Failed { reason: "IO".into(), message: "no".into(), hint: String::new() };

@@ -126,7 +126,12 @@ fn scenario() -> World {
     world.report(
         s2,
         token,
-        Report::Checkpoint { durable_bytes: 77, resume_point: Vec::new(), allocated_bytes: Some(4) },
+        Report::Checkpoint {
+            durable_bytes: 77,
+            resume_point: Vec::new(),
+            allocated_bytes: Some(4),
+            wanted: Vec::new(),
+        },
     );
     world.report(
         s2,

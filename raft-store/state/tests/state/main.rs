@@ -56,7 +56,6 @@ mod ownership;
 mod phases;
 mod plane;
 mod random_histories;
-mod releases;
 mod remembering;
 mod restore;
 mod run_histories;

@@ -365,7 +365,12 @@ impl History {
             0 => Report::Failed { reason: "IO".into(), message: "no".into(), hint: String::new() },
             1 => Report::Refused(Refusal::new(Class::Invalid, Reason::InvalidOrder, "no")),
             2 => Report::Stopped,
-            3 => Report::Checkpoint { durable_bytes: 4096, resume_point: Vec::new(), allocated_bytes: None },
+            3 => Report::Checkpoint {
+                durable_bytes: 4096,
+                resume_point: Vec::new(),
+                allocated_bytes: None,
+                wanted: Vec::new(),
+            },
             _ => match done_with(&assignment.order, &assignment.stream) {
                 Some(report) => report,
                 None => return Ok(()),

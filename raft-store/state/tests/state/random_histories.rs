@@ -448,7 +448,12 @@ impl History {
             0 => Report::Failed { reason: "IO".into(), message: "no".into(), hint: String::new() },
             1 => Report::Refused(Refusal::new(Class::Invalid, Reason::InvalidOrder, "no")),
             2 => Report::Stopped,
-            3 => Report::Checkpoint { durable_bytes: 4096, resume_point: vec![7], allocated_bytes: None },
+            3 => Report::Checkpoint {
+                durable_bytes: 4096,
+                resume_point: vec![7],
+                allocated_bytes: None,
+                wanted: Vec::new(),
+            },
             4 => Report::Peer { connected: which.is_multiple_of(2) },
             _ => match done_with(&assignment.order, &assignment.stream) {
                 Some(report) => report,

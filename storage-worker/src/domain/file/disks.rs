@@ -116,8 +116,7 @@ impl<D: DomainDriver> Domain for FileDomain<D> {
         skip_if_empty(self, placement, volume, file).await
     }
 
-    /// The link count is exact, whereas the state also counts a replaced file that has the same volume id.
-    fn count_users(&self, file: &dyn DomainFile, _exclusive: bool) -> Result<u64, StorageError> {
+    fn count_users(&self, file: &dyn DomainFile) -> Result<u64, StorageError> {
         Ok(file.stat()?.links)
     }
 

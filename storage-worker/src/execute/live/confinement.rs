@@ -66,6 +66,7 @@ mod tests {
         let nil = Uuid::nil();
         let layer = |id: &u128| StableVolume { domain: nil, disk: nil, volume: Uuid::from_u128(*id), qcow2: true };
         let domain = DomainRoot {
+            extents: None,
             location: Location::File { path: path.into(), local: true },
             domain: nil,
             pool: nil,

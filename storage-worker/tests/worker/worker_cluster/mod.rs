@@ -386,7 +386,12 @@ impl Domain {
     }
 
     pub fn target(&self) -> wire::DomainTarget {
-        wire::DomainTarget { domain_id: self.id(), path: self.path.to_string_lossy().into_owned(), local: true }
+        wire::DomainTarget {
+            domain_id: self.id(),
+            path: self.path.to_string_lossy().into_owned(),
+            local: true,
+            ..Default::default()
+        }
     }
 
     pub fn create(&self) -> wire::Assignment {

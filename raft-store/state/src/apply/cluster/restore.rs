@@ -2,6 +2,7 @@
 //! without creating garbage: the old cluster may have committed them, so their files may be the only copy of a disk.
 
 use crate::apply::ApplyContext;
+use crate::apply::block::lifecycle::forget_extents;
 use crate::apply::cluster::members::member;
 use crate::apply::domain::sanlock::skip_host_ids;
 use crate::apply::vm::fencing::forget_evidence;
@@ -68,6 +69,7 @@ impl State {
         self.forget_holders();
         skip_host_ids(&mut self);
         forget_evidence(&mut self);
+        forget_extents(&mut self);
         // A token may have been used or revoked after the backup. Certificates and their revocations stay.
         self.join_tokens = Table::default();
         for id in self.members.values().map(|member| member.id).collect::<Vec<_>>() {

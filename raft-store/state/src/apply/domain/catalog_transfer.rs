@@ -92,6 +92,9 @@ impl State {
                 self.next_piece(context, txn, false);
             }
             DomainChange::EnableSanlock { domain, sanlock } => commit_enable(self, context, txn, *domain, *sanlock),
+            DomainChange::CreateBlock(_) | DomainChange::Extend { .. } => {
+                self.attempt_failed(context, Owner::Step(txn.id), "the worker's result has no layout", true);
+            }
             DomainChange::Maintenance { .. }
             | DomainChange::Activate { .. }
             | DomainChange::Rename { .. }
@@ -266,9 +269,8 @@ fn may_follow_claim(refusal: &Refusal) -> bool {
 const STILL_TAKEN: &str = "; the domain's ownership marker on storage may still name this cluster";
 
 fn reattach_hint(domain: DomainId, location: &Location) -> String {
-    let Location::File { path, local } = location;
-    let local = if *local { " --local" } else { "" };
-    let directory = shell_word(&format!("{path}/{domain}"));
+    let local = if matches!(location, Location::File { local: true, .. }) { " --local" } else { "" };
+    let directory = shell_word(&format!("{location}/{domain}"));
     format!(
         "in that case only this cluster can attach the domain and then detach it: `sdm domain attach \
              {directory}{local}`, with --rename-prefix if its disk names are already in use here"

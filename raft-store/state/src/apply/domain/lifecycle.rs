@@ -1,6 +1,7 @@
 //! Applies domain changes. Most commit in a single entry; detach and attach first need a worker to update storage.
 
 use crate::apply::ApplyContext;
+use crate::apply::block::lifecycle::remove_maps;
 use crate::apply::domain::sanlock;
 use crate::state::State;
 use crate::tables::catalog::Domain;
@@ -60,6 +61,8 @@ impl State {
                 DomainChange::DisableSanlock { .. } => sanlock::disable(self, context, domain),
                 DomainChange::Detach { .. }
                 | DomainChange::Attach(_)
+                | DomainChange::CreateBlock(_)
+                | DomainChange::Extend { .. }
                 | DomainChange::Forget { .. }
                 | DomainChange::EnableSanlock { .. } => {}
             }
@@ -111,6 +114,7 @@ impl State {
     /// Removes the domain and records its empty directory as garbage. The id is never reused, so a late deletion is
     /// harmless.
     fn delete_domain(&mut self, context: &mut ApplyContext, txn: &Txn, domain: &Domain) {
+        remove_maps(self, domain.id, usize::MAX);
         self.remove_domain(domain.id);
         let id = context.next_token(self);
         // The directory is named after the domain's id.

@@ -2,6 +2,7 @@
 //! tokens and ids are never reused, and its attempts end.
 
 use crate::apply::ApplyContext;
+use crate::apply::block::lifecycle::remove_maps;
 use crate::apply::vm;
 use crate::state::State;
 use crate::tables::catalog::Disk;
@@ -82,7 +83,7 @@ impl State {
         let name = domain.name.clone();
         self.put_domain(domain);
         let rests = self.disks_in(id) > 0 || self.garbage_in(id).next().is_some();
-        if rests {
+        if rests || remove_maps(self, id, most) {
             return;
         }
         self.remove_domain(id);

@@ -2,6 +2,7 @@
 //! restored once its deletion is assigned.
 
 use crate::apply::ApplyContext;
+use crate::apply::block::grants;
 use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::garbage::DeletionStart;
@@ -13,7 +14,8 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 
 impl State {
-    /// Whether the item is due, not being deleted, not in backoff, not held, and not in an exclusively locked domain.
+    /// Whether the item is due, not being deleted, not in backoff, not held, not known to a host that may still use its
+    /// extents, and not in an exclusively locked domain.
     ///
     /// Maintenance does not prevent collection: a domain's garbage must be deleted before a detach or delete.
     #[must_use]
@@ -21,6 +23,7 @@ impl State {
         garbage.collectable_from_ms() <= self.meta.clock_ms
             && garbage.work.attempt.is_none()
             && garbage.held.is_none()
+            && !garbage.placement.is_some_and(|placement| grants::is_granted(self, placement))
             && (garbage.place.whole_domain || !self.is_domain_locked(garbage.place.domain))
     }
 
@@ -65,6 +68,10 @@ impl State {
     pub(in crate::apply) fn was_emptied(&mut self, context: &mut ApplyContext, id: Token) -> bool {
         let emptied = |row: &&Garbage| row.is_deleted_domain() && !row.emptied;
         let Some(mut row) = self.garbage.get(&id).filter(emptied).cloned() else { return false };
+        // A block domain has no directory to remove.
+        if row.place.location.is_block() {
+            return false;
+        }
         row.emptied = true;
         row.work.attempt = None;
         self.put_garbage(row);

@@ -56,7 +56,7 @@ pub(super) fn report(state: &mut State, worker: WorkerId, report: &ChainReport) 
 fn lasting_path(state: &State, disk: &Disk, path: &str) -> String {
     let placed = live::linked_placements(state, disk).into_iter().find_map(|(domain, placement)| {
         let name = path.strip_prefix(&stable_path(domain.uuid(), disk.id.uuid()))?.strip_prefix('/')?;
-        let directory = state.domains.get(&domain)?.location.placement_path(domain, placement);
+        let directory = state.domains.get(&domain)?.location.placement_path(domain, placement)?;
         Some(format!("{directory}/{name}"))
     });
     placed.unwrap_or_else(|| path.to_owned())

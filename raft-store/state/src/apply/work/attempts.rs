@@ -2,6 +2,8 @@
 //! created as garbage.
 
 use crate::apply::ApplyContext;
+use crate::apply::block::grants;
+use crate::block;
 use crate::leases::lease_for;
 use crate::plan::work_kind::JobPlan;
 use crate::plan::work_kind::WorkKind;
@@ -105,6 +107,8 @@ impl State {
             return false;
         }
         self.drop_unusable_checkpoint(owner);
+        let awaits_release =
+            self.work_of(owner).is_some_and(|work| work.attempt.is_none()) && grants::awaits_release(self, owner);
         let Some(mut work) = self.work_of(owner).cloned().filter(|work| work.attempt.is_none()) else { return false };
         if work.attempts > 0 && !self.needs_result(owner) && self.frees_own_space(context, owner) {
             // Check again when that garbage is deleted, or after a delay.
@@ -112,7 +116,7 @@ impl State {
             self.put_work(owner, work);
             return false;
         }
-        let Some(choice) = self.choose_worker(owner) else {
+        let Some(choice) = self.choose_worker(owner).filter(|_| !awaits_release) else {
             if work.unassigned_since_ms == 0 {
                 work.unassigned_since_ms = self.meta.clock_ms;
                 self.put_work(owner, work);
@@ -162,6 +166,7 @@ impl State {
         let text = format!("attempt {number} ({token}) assigned to worker {worker}{source}{resumes}");
         let attempt = work.attempt.clone();
         self.put_work_and_note(owner, work, text);
+        attempt.iter().for_each(|attempt| grants::grant(self, context, owner, attempt));
         if failpoint::skips("plant.collect-running")
             && let (Some((place, txn)), Some(attempt)) = (self.place_of(owner), attempt)
         {
@@ -241,9 +246,11 @@ impl State {
         evidence: &str,
         leaves_names: bool,
     ) {
-        let place = self.place_of(owner).filter(|_| leaves_names);
         let Some(mut work) = self.work_of(owner).cloned() else { return };
         let Some(attempt) = work.attempt.take() else { return };
+        // In a block domain, an attempt has its extents even if it wrote nothing.
+        let has_extents = || self.extent_maps.contains(&attempt.token.placement(self.cluster_id()));
+        let place = self.place_of(owner).filter(|_| leaves_names || has_extents());
         work.unassigned_since_ms = self.meta.clock_ms;
         self.put_work(owner, work);
         let Some((place, txn)) = place else { return };
@@ -264,7 +271,7 @@ impl State {
         let placement = Some(attempt.token.placement(self.cluster_id())).filter(|_| !place.whole_domain);
         self.put_garbage(Garbage {
             placement,
-            bytes: attempt.checkpoint_bytes,
+            bytes: placement.and_then(|id| block::own_bytes(self, id)).unwrap_or(attempt.checkpoint_bytes),
             ..Garbage::new(
                 context.next_token(self),
                 Kind::ClosedAttempt,

@@ -116,9 +116,13 @@ impl State {
         }
     }
 
-    fn set_files_due(&mut self, maker: Token, due_ms: u64) {
+    pub(in crate::apply) fn garbage_made_by(&self, maker: Token) -> Option<&Garbage> {
         let own = self.index.garbage_by_maker.range((maker, Token::default())..).next().filter(|(of, _)| *of == maker);
-        if let Some(garbage) = own.and_then(|(_, id)| self.garbage.get(id)) {
+        self.garbage.get(&own?.1)
+    }
+
+    fn set_files_due(&mut self, maker: Token, due_ms: u64) {
+        if let Some(garbage) = self.garbage_made_by(maker) {
             self.put_garbage(Garbage { due_ms, ..garbage.clone() });
         }
     }

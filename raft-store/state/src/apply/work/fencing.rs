@@ -10,7 +10,9 @@
 //! ```
 
 use crate::apply::ApplyContext;
+use crate::apply::block::grants;
 use crate::apply::vm::fencing::fence_host;
+use crate::block;
 use crate::leases::fencing_prefix;
 use crate::runs::runs_at;
 use crate::state::State;
@@ -154,6 +156,9 @@ impl State {
             (Some(txn), _) => format!("transaction {txn} wrote in place on the old machine"),
             (None, Some(attachment)) => format!("the old machine still has attachment {}", attachment.token),
             (None, None) if runs_at(self, id).next().is_some() => "the old machine still runs a VM".to_owned(),
+            (None, None) if block::closed_grants(self, id).next().is_some() => {
+                "the old machine may still write to a block domain".to_owned()
+            }
             (None, None) => return Ok(()),
         };
         let name = &old.identity.name;
@@ -201,6 +206,7 @@ impl State {
         self.settle_late_writer(context, worker);
         self.free_unfenced_attachments(worker);
         fence_host(self, context, worker, evidence);
+        grants::fence(self, worker, |_, _| true);
     }
 
     /// Closes an attempt that can no longer write.

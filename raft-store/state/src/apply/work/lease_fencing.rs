@@ -4,6 +4,7 @@
 //! dead or free, or sees a later generation. A generation never returns, so an old report cannot become wrong.
 
 use crate::apply::ApplyContext;
+use crate::apply::block::grants;
 use crate::apply::domain::sanlock::abort_unjoinable;
 use crate::command::SessionRef;
 use crate::feature_level::LEVEL_9;
@@ -105,15 +106,18 @@ pub(in crate::apply) fn fence_gone_hosts(state: &mut State, context: &mut ApplyC
         state.emit_event(Kind::WorkerFenced, object, state.txn_of(owner), evidence.clone());
         if state.txn_of(owner).is_none() {
             state.settle_late_work(context, owner, worker);
-            continue;
-        }
-        if state.writes_in_place(owner) {
+        } else if state.writes_in_place(owner) {
             state.fence_attempt(context, owner, &evidence);
         } else {
             state.release_pin(context, owner, &evidence);
         }
+        // The watchdog stops only a process that holds a lease.
+        grants::fence(state, worker, |state, grant| {
+            grant.lease.is_some_and(|lease| self::evidence(state, worker, lease).is_some())
+        });
         // The work has waited long enough, so it is assigned in this entry.
-        if let Some(work) = state.work_of(owner).filter(|_| state.index.pending.contains(&owner)).cloned() {
+        let waits = state.txn_of(owner).is_some() && state.index.pending.contains(&owner);
+        if let Some(work) = state.work_of(owner).filter(|_| waits).cloned() {
             state.put_work(owner, Work { retry_at_ms: 0, ..work });
         }
     }

@@ -1,6 +1,8 @@
 //! Applies worker reports about domains and attempts. Only the current attempt of a work item may report.
 
 use crate::apply::ApplyContext;
+use crate::apply::block::grants;
+use crate::apply::block::lifecycle::commit_layout;
 use crate::apply::live::interruptions;
 use crate::apply::live::stages;
 use crate::apply::work::lease_fencing::wait_for_lease;
@@ -15,6 +17,7 @@ use crate::tables::garbage::Kind as GarbageKind;
 use crate::tables::sessions::Holder;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
+use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::txn::live::Stage;
 use crate::tables::work::Attempt;
 use crate::tables::work::CatalogPiece;
@@ -78,6 +81,7 @@ fn may_have_unsynced_writes(report: &Report) -> bool {
         | Report::Catalog(_)
         | Report::Images(_)
         | Report::Live(_)
+        | Report::Layout(_)
         | Report::Refused(_) => false,
     }
 }
@@ -169,6 +173,9 @@ impl State {
         report: &Report,
     ) -> Result<Reply, Refusal> {
         let worker = self.worker_of(session)?;
+        if grants::released(self, context, worker, token, report) {
+            return Ok(Reply::Done);
+        }
         let closed = || {
             Refusal::new(
                 Class::Precondition,
@@ -187,6 +194,9 @@ impl State {
             return Err(closed());
         }
         let ends = !matches!(report, Report::Checkpoint { .. } | Report::Peer { .. });
+        if !serves_source {
+            grants::reported(self, &attempt, report);
+        }
         if ends && !serves_source {
             if may_have_unsynced_writes(report) {
                 self.pin_in_place(owner, worker, session.id);
@@ -250,7 +260,7 @@ impl State {
             Report::Refused(refusal) => self.attempt_refused(context, owner, worker, refusal),
             // The source of a pull reports only failures. The pulling worker reports the rest.
             _ if serves_source => {}
-            Report::Checkpoint { durable_bytes, resume_point, allocated_bytes } => {
+            Report::Checkpoint { durable_bytes, resume_point, allocated_bytes, .. } => {
                 let allocated_bytes = allocated_bytes.filter(|_| self.meta.feature_level >= LEVEL_9);
                 let attempt = Attempt { checkpoint_bytes: *durable_bytes, allocated_bytes, ..attempt };
                 self.record_checkpoint(owner, &attempt, resume_point);
@@ -262,6 +272,7 @@ impl State {
                 self.import_catalog_piece(context, owner, (*detached_at, *piece), contents);
             }
             Report::Images(page) => self.adopt_page(context, owner, page),
+            Report::Layout(result) => commit_layout(self, context, owner, &attempt, result),
             Report::Live(_) => {}
         }
     }
@@ -295,7 +306,7 @@ impl State {
         match report {
             Report::Live(_) => true,
             _ if txn.is_some_and(Txn::needs_result) => false,
-            Report::Done { .. } | Report::Images(_) => true,
+            Report::Done { .. } | Report::Images(_) | Report::Layout(_) => true,
             Report::Refused(refusal) if refusal.is_any(&LEASE_NOT_TAKEN) => false,
             // Domain metadata consists of small files, each synced before it is renamed into place.
             Report::Refused(_) if txn.is_some_and(|txn| matches!(txn.spec, Spec::Domain(_))) => true,
@@ -361,6 +372,9 @@ impl State {
                     let txn = row.and_then(|row| self.txns.get(&row.txn));
                     // Its transaction may wait for the space.
                     context.workers_changed |= txn.is_some_and(|txn| !txn.phase.is_final());
+                    if let Some(placement) = self.garbage.get(&id).and_then(|row| row.placement) {
+                        grants::collected(self, placement);
+                    }
                     self.remove_garbage(id);
                 }
             }
@@ -390,7 +404,9 @@ impl State {
         if self.start_repair(context, txn, refusal) || self.retry_as_qcow2(context, txn, refusal) {
             return;
         }
-        let domain_path = self.txns.get(&txn).is_some_and(|txn| matches!(txn.spec, Spec::CreateDomain { .. }));
+        let domain_path = self.txns.get(&txn).is_some_and(|txn| {
+            matches!(txn.spec, Spec::CreateDomain { .. } | Spec::Domain(DomainChange::CreateBlock(_)))
+        });
         // A domain's path is checked before anything is created there, so such a refusal leaves no files unless space
         // ran out later.
         let leaves_names = !domain_path || refusal.class == Class::Exhausted;

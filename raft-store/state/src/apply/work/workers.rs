@@ -3,6 +3,7 @@
 use crate::apply::ApplyContext;
 use crate::apply::domain::sanlock::give_host_ids;
 use crate::apply::work::lease_fencing::require_leases_of;
+use crate::block;
 use crate::runs::runs_at;
 use crate::state::State;
 use crate::tables::events::Kind;
@@ -132,5 +133,6 @@ impl State {
             || runs_at(self, id).next().is_some()
             || self.txns_pinned_to(id).next().is_some()
             || !self.late_at(id).is_empty()
+            || block::closed_grants(self, id).next().is_some()
     }
 }

@@ -74,7 +74,7 @@ pub enum InPlace {
     Leaf(DiskId),
     /// The child of this volume in the disk's chain.
     ChildOf(DiskId, VolumeId),
-    /// The marks of a domain and of its image directories.
+    /// The marks of a domain and of its image directories, or the headers of its LUNs.
     DomainMarks,
 }
 
@@ -308,5 +308,9 @@ fn describe_domain_change(change: &DomainChange) -> Description<'_> {
         }
         DomainChange::EnableSanlock { sanlock, .. } => Description { level: LEVEL_8, sanlock: Some(sanlock), ..base },
         DomainChange::DisableSanlock { .. } => Description { level: LEVEL_8, ..base },
+        DomainChange::CreateBlock(_) => Description { level: LEVEL_9, in_place, ..base },
+        DomainChange::Extend { domain, .. } => {
+            Description { level: LEVEL_9, in_place, leased_domain: Some(domain), ..base }
+        }
     }
 }

@@ -4,6 +4,7 @@ use crate::tables::catalog::Disk;
 use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
 use crate::tables::leases::Sanlock;
+use sdm_proto::block::BlockOptions;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PoolId;
 use sdm_proto::location::Location;
@@ -39,6 +40,26 @@ pub enum DomainChange {
     EnableSanlock { domain: DomainId, sanlock: Sanlock },
     /// Stops using leases. The lease files stay.
     DisableSanlock { domain: DomainId },
+    /// Makes a block domain of empty LUNs.
+    CreateBlock(Box<CreateBlockDomain>),
+    /// Adds these empty LUNs to a block domain, and the space by which its LUNs have grown.
+    Extend { domain: DomainId, devices: Vec<String> },
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct CreateBlockDomain {
+    /// Newly drawn by the member. Every attempt writes the same LUNs, and recognizes its predecessor's work by this id.
+    pub domain: DomainId,
+    pub name: Name,
+    pub options: BlockOptions,
+    /// Whether SANLock is turned on if the creating host runs it.
+    pub sanlock: bool,
+}
+
+impl CreateBlockDomain {
+    pub(crate) fn location(&self) -> Location {
+        Location::Block { device: self.options.devices.first().cloned().unwrap_or_default() }
+    }
 }
 
 /// The parameters for attaching a detached domain.
@@ -154,6 +175,8 @@ impl DomainChange {
             Self::Attach(_) => "domain-attach",
             Self::EnableSanlock { .. } => "domain-sanlock-enable",
             Self::DisableSanlock { .. } => "domain-sanlock-disable",
+            Self::CreateBlock(_) => "domain-create",
+            Self::Extend { .. } => "domain-extend",
         }
     }
 
@@ -167,7 +190,9 @@ impl DomainChange {
             | Self::Delete { domain }
             | Self::EnableSanlock { domain, .. }
             | Self::DisableSanlock { domain }
+            | Self::Extend { domain, .. }
             | Self::Forget { domain } => *domain,
+            Self::CreateBlock(create) => create.domain,
             Self::Attach(attach) => attach.domain,
         }
     }
@@ -175,6 +200,13 @@ impl DomainChange {
     /// Whether the change needs a worker.
     #[must_use]
     pub fn has_step(&self) -> bool {
-        matches!(self, Self::Detach { .. } | Self::Attach(_) | Self::EnableSanlock { .. })
+        matches!(
+            self,
+            Self::Detach { .. }
+                | Self::Attach(_)
+                | Self::EnableSanlock { .. }
+                | Self::CreateBlock(_)
+                | Self::Extend { .. }
+        )
     }
 }

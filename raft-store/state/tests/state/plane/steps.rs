@@ -388,7 +388,12 @@ impl History {
             2 => Some(Report::Stopped),
             3 if !in_place => Some(Report::Refused(Refusal::new(Class::Invalid, Reason::InvalidOrder, "no"))),
             4 => {
-                let report = Report::Checkpoint { durable_bytes: 4096, resume_point: vec![7], allocated_bytes: None };
+                let report = Report::Checkpoint {
+                    durable_bytes: 4096,
+                    resume_point: vec![7],
+                    allocated_bytes: None,
+                    wanted: Vec::new(),
+                };
                 return self.apply(Command::ReportAttempt { session, token, report }).map(drop);
             }
             5..=6 => {

@@ -162,6 +162,7 @@ mod tests {
     fn root(path: &Path, cluster: u128, epoch: u64) -> DomainRoot {
         let id = Uuid::from_u128;
         DomainRoot {
+            extents: None,
             location: sdm_proto::location::Location::File { path: path.display().to_string(), local: true },
             domain: id(7),
             pool: id(0xA),

@@ -252,6 +252,7 @@ mod tests {
         let id = Uuid::from_u128;
         CreateDomain {
             domain: DomainRoot {
+                extents: None,
                 location: sdm_proto::location::Location::File { path: path.display().to_string(), local: true },
                 domain: id(number),
                 pool: id(0xA),

@@ -188,6 +188,7 @@ mod tests {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let id = Uuid::from_u128;
         let domain = DomainRoot {
+            extents: None,
             location: sdm_proto::location::Location::File { path: directory.path().display().to_string(), local: true },
             domain: id(7),
             pool: id(0xA),

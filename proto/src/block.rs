@@ -1,0 +1,207 @@
+//! The extents of a block domain, as the state allocates them and as workers are told of them (docs/adr/0030).
+//!
+//! Extents are numbered from 0 across all LUNs of a domain. Only workers know where on which LUN an extent is. Rows
+//! store these types, so never rename a field.
+
+use crate::token::Token;
+use serde::Deserialize;
+use serde::Serialize;
+use std::ops::Range;
+use uuid::Uuid;
+
+/// The default size of an extent, which is that of oVirt.
+pub const EXTENT_BYTES: u64 = 128 << 20;
+
+/// The sizes that an extent may have, if they are powers of two. LVM and sanlock align their areas to 1 MiB.
+pub const EXTENT_BYTES_RANGE: std::ops::RangeInclusive<u64> = 1 << 20..=1 << 30;
+
+/// The most volumes of a domain. Each takes 1 MiB for its lease, and a scan reads the metadata of all of them.
+pub const VOLUMES_MAX: u32 = 50_000;
+
+/// The most LUNs of a domain, so that their list fits its header.
+pub const LUNS_MAX: usize = 32;
+
+/// The most runs of one volume. Every order on the volume carries them.
+pub const RUNS_MAX: usize = 2048;
+
+/// Adjacent extents.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Run {
+    pub first: u32,
+    pub count: u32,
+}
+
+impl Run {
+    pub fn one(first: u32) -> Self {
+        Self { first, count: 1 }
+    }
+
+    pub fn end(self) -> u32 {
+        self.first.saturating_add(self.count)
+    }
+
+    pub fn extents(self) -> Range<u32> {
+        self.first..self.end()
+    }
+}
+
+/// The storage of one volume. It is to a block domain what an inode is to a file domain.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Allocation {
+    /// Never reused. A merge by copying gives the same volume a new allocation.
+    pub id: Token,
+    pub volume: Uuid,
+    /// The position of its metadata and of its lease.
+    pub slot: u32,
+    /// In the order of the volume's bytes.
+    pub runs: Vec<Run>,
+}
+
+impl Allocation {
+    pub fn extents(&self) -> impl Iterator<Item = u32> + '_ {
+        self.runs.iter().flat_map(|run| run.extents())
+    }
+
+    pub fn extent_count(&self) -> u32 {
+        self.runs.iter().map(|run| run.count).fold(0, u32::saturating_add)
+    }
+
+    pub fn append(&mut self, run: Run) {
+        match self.runs.last_mut() {
+            Some(last) if last.end() == run.first => last.count += run.count,
+            _ => self.runs.push(run),
+        }
+    }
+
+    /// Keeps the first `count` extents.
+    pub fn truncate(&mut self, mut count: u32) {
+        self.runs.retain_mut(|run| {
+            run.count = run.count.min(count);
+            count -= run.count;
+            run.count > 0
+        });
+    }
+}
+
+/// The storage of one placement, published or not.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlacementMap {
+    pub placement: Uuid,
+    /// The position of its mark. `None` for extents that a scan found without a mark.
+    pub slot: Option<u32>,
+    /// Base first.
+    pub volumes: Vec<MappedVolume>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MappedVolume {
+    pub allocation: Allocation,
+    /// The number of placements that name the allocation, including this one.
+    pub users: u32,
+}
+
+/// All that an order may read and write of a block domain's volumes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GrantedExtents {
+    pub maps: Vec<PlacementMap>,
+    /// Why the order's new placement has no map, or why its volumes get no more extents.
+    pub shortage: Option<Shortage>,
+}
+
+/// The text of a `NO_SPACE` refusal. Only the cluster knows the cause.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Shortage {
+    pub message: String,
+    pub hint: String,
+}
+
+/// A running attempt's request for an allocation of at least this size.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WantedExtents {
+    pub allocation: Token,
+    pub bytes: u64,
+}
+
+/// What the cluster knows about the LUNs of a domain. The header on the first LUN has the whole layout.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlockLayout {
+    pub extent_bytes: u64,
+    /// The extents for volumes. Growth appends to them.
+    pub extents: u32,
+    pub volume_slots: u32,
+    pub mark_slots: u32,
+    /// The offsets on the first LUN of the logical volumes `ids` and `leases`.
+    pub lockspace_offset: u64,
+    pub leases_offset: u64,
+    pub luns: Vec<Lun>,
+}
+
+impl BlockLayout {
+    /// The offset on the first LUN of the lease of a volume's slot, or else of the domain lease. These are oVirt's.
+    pub fn lease_offset(&self, slot: Option<u32>) -> u64 {
+        self.leases_offset.saturating_add(slot.map_or(1, |slot| 100 + u64::from(slot)) << 20)
+    }
+
+    /// The number of extents that hold `bytes`.
+    pub fn extents_for(&self, bytes: u64) -> u32 {
+        u32::try_from(bytes.div_ceil(self.extent_bytes.max(1))).unwrap_or(u32::MAX)
+    }
+
+    pub fn bytes_of(&self, extents: u32) -> u64 {
+        self.extent_bytes.saturating_mul(extents.into())
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lun {
+    /// The same on every host.
+    pub path: String,
+    /// What distinguishes it from its clones.
+    pub wwid: String,
+    /// The size that the domain uses.
+    pub bytes: u64,
+}
+
+/// The choices for a new block domain.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlockOptions {
+    /// The first one gets the domain's metadata and leases.
+    pub devices: Vec<String>,
+    pub extent_bytes: u64,
+    /// The number of volume slots. `None` chooses it by the size of the first LUN.
+    pub volumes: Option<u32>,
+    /// The I/O timeout that is written to the lockspace.
+    pub io_timeout_s: u16,
+}
+
+/// The result of creating or extending a block domain.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LayoutResult {
+    pub layout: BlockLayout,
+    /// Whether the host's sanlock daemon answers.
+    pub has_sanlock: bool,
+}
+
+/// One page of what the marks and owner records of a domain say.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecordPage {
+    pub layout: BlockLayout,
+    /// By rising placement id. Allocations that no mark names are listed under the placement that their records name.
+    pub placements: Vec<RecordedPlacement>,
+    /// The extents whose owner record is neither empty nor valid. On the first page only.
+    pub damaged: Vec<Run>,
+    /// Where the next page starts; `None` on the last page.
+    pub next_after: Option<Uuid>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecordedPlacement {
+    /// It has only extents whose use has begun, so a volume can have fewer than the state granted.
+    pub map: PlacementMap,
+    /// The attempt that created it, and that attempt's cluster.
+    pub token: Token,
+    pub cluster: Uuid,
+    pub is_published: bool,
+    /// The allocations that lack a position or have two extents for one. Their runs hold every extent that names them.
+    pub broken: Vec<Token>,
+}

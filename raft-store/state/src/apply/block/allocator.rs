@@ -1,0 +1,128 @@
+//! Takes and returns the extents and slots of block domains.
+
+use crate::apply::ApplyContext;
+use crate::block;
+use crate::index::extents::Pools;
+use crate::state::State;
+use crate::state::extents::put_allocation;
+use crate::state::extents::put_map;
+use crate::state::extents::remove_map;
+use crate::tables::extents::DomainAllocation;
+use crate::tables::extents::ExtentMap;
+use crate::tables::extents::Reuse;
+use sdm_proto::block::Allocation;
+use sdm_proto::block::RUNS_MAX;
+use sdm_proto::ids::DomainId;
+use sdm_proto::ids::PlacementId;
+use sdm_proto::ovirt::Uuid;
+use sdm_proto::token::Token;
+
+/// A volume that asks for more also gets up to this much that it has not asked for, so that it asks rarely.
+const HEADROOM_BYTES: u64 = 4 << 30;
+
+/// Headroom takes at most one in this many of the free extents, so that it does not starve other work.
+const HEADROOM_SHARE: u32 = 8;
+
+/// The storage of one volume of a new placement.
+pub(super) enum Need {
+    Shared(Token),
+    New { volume: Uuid, extents: u32 },
+}
+
+/// Whether the domain has what `fits` asks for, after removing as many retired maps as that takes.
+fn make_room(state: &mut State, domain: DomainId, fits: impl Fn(&Pools) -> bool) -> bool {
+    while !state.index.extents.pools.get(&domain).is_some_and(&fits) {
+        let Some(retired) = state.index.extents.retired.get(domain).next() else { return false };
+        remove_map(state, retired);
+    }
+    true
+}
+
+/// The allocation with `count` more extents, which are taken from `pools`.
+fn extended(pools: &mut Pools, mut allocation: Allocation, mut count: u32) -> Option<Allocation> {
+    while count > 0 {
+        let run = pools.extents.choose(count, allocation.runs.last().map(|last| last.end()))?;
+        pools.extents.take(run);
+        allocation.append(run);
+        count -= run.count;
+        if allocation.runs.len() > RUNS_MAX {
+            return None;
+        }
+    }
+    Some(allocation)
+}
+
+/// Stores the map of a new placement. Returns the bytes that it needs if they cannot be granted.
+pub(super) fn allocate(
+    state: &mut State,
+    context: &mut ApplyContext,
+    (domain, placement): (DomainId, PlacementId),
+    needs: &[Need],
+) -> Result<(), u64> {
+    let sizes = needs.iter().filter_map(|need| match need {
+        Need::Shared(_) => None,
+        Need::New { extents, .. } => Some(*extents),
+    });
+    let (volumes, extents) = sizes.fold((0, 0), |(volumes, sum), extents| (volumes + 1, extents.saturating_add(sum)));
+    let bytes = block::layout(state, domain).map_or(0, |layout| layout.bytes_of(extents));
+    let fits = |pools: &Pools| {
+        pools.extents.free() >= extents && pools.volume_slots.free() >= volumes && pools.mark_slots.free() > 0
+    };
+    // A request that cannot succeed must not use up the retired maps.
+    if block::capacity(state, domain)
+        .is_none_or(|capacity| capacity.free_bytes < bytes || capacity.free_volume_slots < volumes)
+        || !make_room(state, domain, fits)
+    {
+        return Err(bytes);
+    }
+    // Everything is chosen from a copy first, so that a failure changes nothing.
+    let mut pools = state.index.extents.pools.get(&domain).cloned().ok_or(bytes)?;
+    let (mut allocations, mut new) = (Vec::new(), Vec::new());
+    for need in needs {
+        match *need {
+            Need::Shared(id) => allocations.push(id),
+            Need::New { volume, extents } => {
+                let slot = pools.volume_slots.choose(1, pools.volume_slots.lowest()).ok_or(bytes)?;
+                pools.volume_slots.take(slot);
+                let empty = Allocation { id: context.next_token(state), volume, slot: slot.first, runs: Vec::new() };
+                allocations.push(empty.id);
+                new.push(extended(&mut pools, empty, extents).ok_or(bytes)?);
+            }
+        }
+    }
+    new.into_iter().for_each(|allocation| put_allocation(state, DomainAllocation { domain, allocation }));
+    put_map(state, ExtentMap { placement, domain, slot: pools.mark_slots.lowest(), allocations, reuse: Reuse::AtOnce });
+    Ok(())
+}
+
+/// Makes an allocation hold at least `bytes`. Returns the bytes that it lacks if they cannot be granted.
+pub(super) fn grow(state: &mut State, id: Token, bytes: u64) -> Result<(), u64> {
+    let DomainAllocation { domain, allocation } = state.allocations.get(&id).cloned().ok_or(bytes)?;
+    let (layout, present) = (block::layout(state, domain).ok_or(bytes)?, allocation.extent_count());
+    let missing = layout.extents_for(bytes).saturating_sub(present);
+    let (bytes, headroom) = (layout.bytes_of(missing), present.min(layout.extents_for(HEADROOM_BYTES)));
+    if missing == 0 {
+        return Ok(());
+    }
+    if block::capacity(state, domain).is_none_or(|capacity| capacity.free_bytes < bytes) {
+        return Err(bytes);
+    }
+    make_room(state, domain, |pools| pools.extents.free() >= missing);
+    let mut pools = state.index.extents.pools.get(&domain).cloned().ok_or(bytes)?;
+    let headroom = headroom.min(pools.extents.free().saturating_sub(missing) / HEADROOM_SHARE);
+    let allocation = extended(&mut pools, allocation, missing + headroom).ok_or(bytes)?;
+    put_allocation(state, DomainAllocation { domain, allocation });
+    Ok(())
+}
+
+/// Frees the extents of an allocation beyond `bytes`, unless a host may know of them. They have no owner record,
+/// because a worker counts every extent that has one.
+pub(super) fn trim(state: &mut State, id: Token, bytes: u64) {
+    let Some(mut row) = state.allocations.get(&id).cloned() else { return };
+    let used = block::layout(state, row.domain).map_or(u32::MAX, |layout| layout.extents_for(bytes).max(1));
+    let is_known = || state.index.extents.users.get(id).any(|user| block::grants_on(state, user).next().is_some());
+    if used < row.allocation.extent_count() && !is_known() {
+        row.allocation.truncate(used);
+        put_allocation(state, row);
+    }
+}

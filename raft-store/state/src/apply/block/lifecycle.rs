@@ -1,0 +1,79 @@
+//! Commits the creation and the growth of a block domain, and removes its rows.
+
+use crate::apply::ApplyContext;
+use crate::apply::domain::sanlock::give_host_ids;
+use crate::state::State;
+use crate::state::extents::remove_grant;
+use crate::state::extents::remove_map;
+use crate::tables::catalog::Domain;
+use crate::tables::extents::BlockDomain;
+use crate::tables::leases::Sanlock;
+use crate::tables::txn::Outcome;
+use crate::tables::txn::Phase;
+use crate::tables::txn::Spec;
+use crate::tables::txn::domain_spec::DomainChange;
+use crate::tables::work::Attempt;
+use crate::tables::work::Owner;
+use sdm_proto::block::BlockLayout;
+use sdm_proto::block::LayoutResult;
+use sdm_proto::ids::DomainId;
+
+/// Commits the transaction that wrote this layout. The LUNs are changed, so it is too late for a pending abort.
+pub(in crate::apply) fn commit_layout(
+    state: &mut State,
+    context: &mut ApplyContext,
+    owner: Owner,
+    attempt: &Attempt,
+    result: &LayoutResult,
+) {
+    let txn = state.owning_txn(owner).cloned();
+    let changed = txn.as_ref().and_then(|txn| {
+        let block = Some(Box::new(BlockDomain { layout: result.layout.clone(), is_mapped: true }));
+        if let Spec::Domain(DomainChange::CreateBlock(create)) = &txn.spec {
+            let sanlock = Sanlock { io_timeout_s: create.options.io_timeout_s.into() };
+            let new = Domain::new(create.domain, create.name.clone(), create.location(), txn.id, state.meta.clock_ms);
+            return Some(Domain { block, sanlock: (create.sanlock && result.has_sanlock).then_some(sanlock), ..new });
+        }
+        let Spec::Domain(DomainChange::Extend { domain, .. }) = &txn.spec else { return None };
+        let known = state.domains.get(domain)?;
+        is_growth(&known.block.as_ref()?.layout, &result.layout).then(|| Domain { block, ..known.clone() })
+    });
+    let (Some(mut txn), Some(domain)) = (txn, changed) else {
+        let error = format!("the result of attempt {} does not fit its order", attempt.token);
+        return state.attempt_failed(context, owner, &error, true);
+    };
+    let (id, is_new) = (domain.id, !state.domains.contains(&domain.id));
+    state.put_domain(domain);
+    if is_new {
+        state.see_new_domain(attempt.worker, id);
+        give_host_ids(state);
+    }
+    txn.step.iter_mut().for_each(|step| step.attempt = None);
+    state.note(&mut txn, format!("committed attempt {} ({})", attempt.number, attempt.token));
+    state.end(context, txn, Phase::Committed(Outcome { domain: Some(id), ..Outcome::default() }));
+}
+
+/// Whether every extent and slot of `old` is the same in `new`.
+pub(in crate::apply) fn is_growth(old: &BlockLayout, new: &BlockLayout) -> bool {
+    new.extents >= old.extents && *old == BlockLayout { extents: old.extents, luns: old.luns.clone(), ..new.clone() }
+}
+
+/// Removes up to `most` maps of a domain that leaves the catalog. Returns whether any are left. Its grants stay, so that
+/// no new domain is created on LUNs that a lost host may still write.
+pub(in crate::apply) fn remove_maps(state: &mut State, domain: DomainId, most: usize) -> bool {
+    let index = &state.index.extents;
+    let maps: Vec<_> = index.maps.get(domain).chain(index.retired.get(domain)).take(most.saturating_add(1)).collect();
+    maps.iter().take(most).for_each(|placement| remove_map(state, *placement));
+    maps.len() > most
+}
+
+/// Drops what a backup knows about extents, because they may have had other owners since.
+pub(in crate::apply) fn forget_extents(state: &mut State) {
+    state.grants.clone().values().for_each(|grant| remove_grant(state, grant));
+    for mut domain in state.domains.values().cloned().collect::<Vec<_>>() {
+        let Some(block) = &mut domain.block else { continue };
+        block.is_mapped = false;
+        remove_maps(state, domain.id, usize::MAX);
+        state.put_domain(domain);
+    }
+}

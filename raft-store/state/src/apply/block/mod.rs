@@ -1,0 +1,9 @@
+//! Applies the changes of block domains.
+//!
+//! - `allocator`: takes and returns extents and slots.
+//! - `grants`: records what each attempt's hosts are told, until they let go or are fenced.
+//! - `lifecycle`: creates and extends a domain, and removes its rows.
+
+mod allocator;
+pub(in crate::apply) mod grants;
+pub(in crate::apply) mod lifecycle;

@@ -1,0 +1,195 @@
+//! Reads the rows of block domains: the maps that hosts are told, the free space, and the space that hosts block.
+
+use crate::state::State;
+use crate::tables::catalog::Domain;
+use crate::tables::extents::ExtentMap;
+use crate::tables::extents::Grant;
+use sdm_proto::block::Allocation;
+use sdm_proto::block::BlockLayout;
+use sdm_proto::block::MappedVolume;
+use sdm_proto::block::PlacementMap;
+use sdm_proto::human::plural;
+use sdm_proto::ids::DomainId;
+use sdm_proto::ids::PlacementId;
+use sdm_proto::ids::VolumeId;
+use sdm_proto::ids::WorkerId;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::token::Token;
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+
+/// `None` for a file domain.
+#[must_use]
+pub fn layout(state: &State, domain: DomainId) -> Option<&BlockLayout> {
+    Some(&state.domains.get(&domain)?.block.as_ref()?.layout)
+}
+
+/// The maps of a domain that are not retired, by rising id.
+pub fn maps_in(state: &State, domain: DomainId) -> impl Iterator<Item = &ExtentMap> {
+    state.index.extents.maps.get(domain).filter_map(|id| state.extent_maps.get(&id))
+}
+
+pub fn allocations<'s>(state: &'s State, map: &'s ExtentMap) -> impl Iterator<Item = &'s Allocation> {
+    map.allocations.iter().filter_map(|id| state.allocations.get(id)).map(|row| &row.allocation)
+}
+
+#[must_use]
+pub fn allocation_of(state: &State, placement: PlacementId, volume: VolumeId) -> Option<&Allocation> {
+    allocations(state, state.extent_maps.get(&placement)?).find(|allocation| allocation.volume == volume.uuid())
+}
+
+/// The number of maps that name the allocation.
+pub(crate) fn users(state: &State, allocation: Token) -> usize {
+    state.index.extents.users.count(allocation)
+}
+
+/// A map as a worker is told it.
+#[must_use]
+pub fn placement_map(state: &State, placement: PlacementId) -> Option<PlacementMap> {
+    let map = state.extent_maps.get(&placement)?;
+    let mapped = |allocation: &Allocation| MappedVolume {
+        allocation: allocation.clone(),
+        users: users(state, allocation.id).try_into().unwrap_or(u32::MAX),
+    };
+    Some(PlacementMap {
+        placement: placement.uuid(),
+        slot: map.slot,
+        volumes: allocations(state, map).map(mapped).collect(),
+    })
+}
+
+/// What a worker was told for an attempt: one grant for each block domain.
+pub(crate) fn grants_of(state: &State, attempt: Token, worker: WorkerId) -> impl Iterator<Item = &Grant> {
+    let grants = state.index.extents.grants_by_attempt.get(attempt).filter_map(|id| state.grants.get(&id));
+    grants.filter(move |grant| grant.worker == worker)
+}
+
+/// The grants that name a placement. It is not deleted while there is one.
+pub fn grants_on(state: &State, placement: PlacementId) -> impl Iterator<Item = &Grant> {
+    state.index.extents.grants_by_placement.get(placement).filter_map(|id| state.grants.get(&id))
+}
+
+/// Whether the attempt has ended, so that the grant waits only for its release.
+#[must_use]
+pub fn is_closed(state: &State, grant: &Grant) -> bool {
+    !state.index.attempts.contains_key(&grant.attempt)
+}
+
+pub fn closed_grants(state: &State, worker: WorkerId) -> impl Iterator<Item = &Grant> {
+    let grants = state.index.extents.grants_by_worker.get(worker).filter_map(|id| state.grants.get(&id));
+    grants.filter(|grant| is_closed(state, grant))
+}
+
+/// The extents that the deletion of this map alone would free.
+fn own_extents(state: &State, map: &ExtentMap) -> u32 {
+    let own = allocations(state, map).filter(|allocation| users(state, allocation.id) == 1);
+    own.map(Allocation::extent_count).fold(0, u32::saturating_add)
+}
+
+/// The bytes that the deletion of this placement alone would free. `None` in a file domain.
+#[must_use]
+pub fn own_bytes(state: &State, placement: PlacementId) -> Option<u64> {
+    let map = state.extent_maps.get(&placement)?;
+    Some(layout(state, map.domain)?.bytes_of(own_extents(state, map)))
+}
+
+/// The space of a block domain. The state allocates it, so the numbers are exact.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Capacity {
+    pub total_bytes: u64,
+    pub free_bytes: u64,
+    pub volume_slots: u32,
+    pub free_volume_slots: u32,
+}
+
+/// `None` for a file domain. Nothing is free in a domain whose maps are unknown.
+#[must_use]
+pub fn capacity(state: &State, domain: DomainId) -> Option<Capacity> {
+    let (block, pools) = (state.domains.get(&domain)?.block.as_ref()?, state.index.extents.pools.get(&domain)?);
+    let (mut extents, mut slots) = (pools.extents.free(), pools.volume_slots.free());
+    for map in state.index.extents.retired.get(domain).filter_map(|id| state.extent_maps.get(&id)) {
+        extents = extents.saturating_add(own_extents(state, map));
+        slots = slots.saturating_add(map.allocations.len().try_into().unwrap_or(0));
+    }
+    let (extents, free_volume_slots) = if block.is_mapped { (extents, slots) } else { (0, 0) };
+    Some(Capacity {
+        total_bytes: block.layout.bytes_of(block.layout.extents),
+        free_bytes: block.layout.bytes_of(extents),
+        volume_slots: block.layout.volume_slots,
+        free_volume_slots,
+    })
+}
+
+/// Garbage that cannot be deleted until one host has let go of it or is fenced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BlockedSpace {
+    pub worker: WorkerId,
+    pub placements: u64,
+    pub bytes: u64,
+    /// When the host was first told of it, on the cluster's clock.
+    pub since_ms: u64,
+}
+
+/// The blocked space of a domain, by host. A placement counts once. A live host normally lets go within milliseconds.
+#[must_use]
+pub fn blocked_space(state: &State, domain: DomainId) -> Vec<BlockedSpace> {
+    let (mut by_worker, mut counted) = (BTreeMap::new(), BTreeSet::new());
+    for grant in state.grants.values().filter(|grant| grant.domain == domain && is_closed(state, grant)) {
+        let Grant { worker, since_ms, .. } = *grant;
+        for placement in grant.placements.iter().filter(|id| !state.placements.contains(id) && counted.insert(**id)) {
+            let blocked = by_worker.entry(worker).or_insert(BlockedSpace { worker, placements: 0, bytes: 0, since_ms });
+            blocked.placements += 1;
+            blocked.bytes = blocked.bytes.saturating_add(own_bytes(state, *placement).unwrap_or(0));
+        }
+    }
+    by_worker.into_values().collect()
+}
+
+/// What ends the closed grants of a worker.
+#[must_use]
+pub fn release_hint(state: &State, worker: WorkerId) -> String {
+    let name = state.worker_label(worker);
+    match state.workers.get(&worker).filter(|row| !row.is_live()) {
+        Some(lost) => format!(
+            "start worker {name} again, or, if you are certain that its host is down: sdm worker confirm-down {name} \
+             --session {} --reason TEXT",
+            lost.last_session().unwrap_or_default()
+        ),
+        None => {
+            format!("wait until the I/O of worker {name} has ended; if it hangs, restore that host's paths to the LUN")
+        }
+    }
+}
+
+/// Says why a domain cannot supply `bytes` more, or a slot.
+pub(crate) fn no_space(state: &State, domain: &Domain, bytes: u64) -> Refusal {
+    let name = &domain.name;
+    let refusal = |message: String| Refusal::new(Class::Exhausted, Reason::NoSpace, message);
+    let is_mapped = domain.block.as_ref().is_some_and(|block| block.is_mapped);
+    let Some(Capacity { free_bytes, volume_slots, .. }) = capacity(state, domain.id).filter(|_| is_mapped) else {
+        return refusal(format!("the extents of domain {name} have not been read since the restore"))
+            .hint("sdm backup reconcile");
+    };
+    let (mut message, mut hint) = match bytes.checked_sub(free_bytes) {
+        Some(missing @ 1..) => (
+            format!("domain {name} lacks {missing} bytes: {bytes} are needed and {free_bytes} are free"),
+            format!("free space (`sdm gc run`), or add a LUN: sdm domain extend {name} --device PATH"),
+        ),
+        _ => (
+            format!(
+                "domain {name} has no room for another volume: it holds at most {}, and its free space may be in too \
+                 many pieces",
+                plural(volume_slots.into(), "volume")
+            ),
+            "delete snapshots or disks and run `sdm gc run`, or choose another domain".to_owned(),
+        ),
+    };
+    if let Some(blocked) = blocked_space(state, domain.id).into_iter().max_by_key(|blocked| blocked.bytes) {
+        let worker = state.worker_label(blocked.worker);
+        message += &format!("; {} bytes of garbage are blocked by worker {worker}", blocked.bytes);
+        hint += &format!("; to free the blocked space, {}", release_hint(state, blocked.worker));
+    }
+    refusal(message).hint(hint)
+}

@@ -1,0 +1,112 @@
+//! Plans the creation and the growth of block domains, and refuses what they cannot do.
+
+use super::Plan;
+use super::domain_word;
+use super::plan;
+use crate::block;
+use crate::state::State;
+use crate::tables::catalog::Domain;
+use crate::tables::leases::Sanlock;
+use crate::tables::locks::Mode;
+use crate::tables::locks::Resource;
+use crate::tables::txn::domain_spec::CreateBlockDomain;
+use sdm_proto::block::EXTENT_BYTES_RANGE;
+use sdm_proto::block::LUNS_MAX;
+use sdm_proto::block::VOLUMES_MAX;
+use sdm_proto::ids::DomainId;
+use sdm_proto::names::check_domain_path;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+
+/// A LUN has many paths, so no lock on a path keeps two transactions from taking the same LUN.
+fn empty_luns() -> (Resource, Mode) {
+    (Resource::Name("luns/empty".to_owned()), Mode::Exclusive)
+}
+
+fn invalid(message: String) -> Refusal {
+    Refusal::new(Class::Invalid, Reason::BadLayout, message)
+}
+
+pub(super) fn plan_create(state: &State, create: &CreateBlockDomain) -> Result<Plan, Refusal> {
+    let CreateBlockDomain { name, options, .. } = create;
+    let Some(first) = options.devices.first() else { return Err(invalid("a block domain needs a device".to_owned())) };
+    if !options.extent_bytes.is_power_of_two() || !EXTENT_BYTES_RANGE.contains(&options.extent_bytes) {
+        let bytes = options.extent_bytes;
+        return Err(invalid(format!("the extent size must be a power of two from 1 MiB to 1 GiB, not {bytes} bytes")));
+    }
+    if let Some(volumes) = options.volumes.filter(|volumes| !(1..=VOLUMES_MAX).contains(volumes)) {
+        return Err(invalid(format!("a block domain holds from 1 to {VOLUMES_MAX} volumes, not {volumes}")));
+    }
+    super::sanlock::check_setting(Sanlock { io_timeout_s: options.io_timeout_s.into() })?;
+    let mut locks = state.plan_create_domain(name, first, false)?.locks;
+    check_devices(state, create.domain, 0, &options.devices)?;
+    locks.extend([empty_luns()]);
+    let summary = format!("create block domain {name} on {}", options.devices.join(", "));
+    Ok(plan(locks.into_iter().collect(), summary, &[format!("domain/{name}")]))
+}
+
+/// Work in the domain goes on meanwhile, because no extent moves.
+pub(super) fn plan_extend(state: &State, id: DomainId, devices: &[String]) -> Result<Plan, Refusal> {
+    let domain = state.known_domain(id)?;
+    let name = &domain.name;
+    let Some(block) = &domain.block else {
+        let message = format!("domain {name} is a file domain, and has no LUNs");
+        return Err(Refusal::new(Class::Precondition, Reason::StorageUnsupported, message)
+            .hint("grow its file system instead; sdm notices that by itself"));
+    };
+    if !block.is_mapped {
+        return Err(block::no_space(state, domain, 0));
+    }
+    let luns = &block.layout.luns;
+    let new: Vec<_> = devices.iter().filter(|path| luns.iter().all(|lun| lun.path != **path)).cloned().collect();
+    check_devices(state, id, luns.len(), &new)?;
+    let what = if new.is_empty() { "to the size of its LUNs".to_owned() } else { format!("by {}", new.join(", ")) };
+    let locks = vec![(Resource::Domain(id), Mode::IntentExclusive), empty_luns()];
+    Ok(plan(locks, format!("extend domain {name} {what}"), &[domain_word(domain)]))
+}
+
+/// Checks the LUNs that a domain with `present` LUNs is to get.
+fn check_devices(state: &State, domain: DomainId, present: usize, devices: &[String]) -> Result<(), Refusal> {
+    if present + devices.len() > LUNS_MAX {
+        return Err(invalid(format!("a block domain has at most {LUNS_MAX} LUNs")));
+    }
+    for (index, path) in devices.iter().enumerate() {
+        check_domain_path(path)?;
+        state.refuse_domain_path(path)?;
+        if devices[..index].contains(path) {
+            return Err(invalid(format!("the device {path} is named twice")));
+        }
+    }
+    // The LUNs of a domain that was deleted, forgotten or never finished look empty once they are wiped.
+    let mut grants = state.grants.values().filter(|grant| grant.domain != domain && block::is_closed(state, grant));
+    match grants.find(|grant| !state.domains.contains(&grant.domain)).filter(|_| !devices.is_empty()) {
+        None => Ok(()),
+        Some(grant) => {
+            let (worker, device) = (state.worker_label(grant.worker), &grant.location);
+            let message = format!("worker {worker} may still write to {device}, the LUN of a former domain");
+            Err(Refusal::new(Class::Precondition, Reason::FenceRequired, message)
+                .hint(block::release_hint(state, grant.worker)))
+        }
+    }
+}
+
+/// Refuses to give a volume of a block domain to a host or a guest.
+pub(crate) fn refuse_guests(domain: &Domain) -> Result<(), Refusal> {
+    if domain.block.is_none() {
+        return Ok(());
+    }
+    let message =
+        format!("domain {} is a block domain, whose disks cannot be attached or used by running VMs", domain.name);
+    Err(Refusal::new(Class::Unsupported, Reason::NotYet, message)
+        .hint("keep the disk in a file domain while it is in use: sdm disk move DISK --to DOMAIN"))
+}
+
+pub(super) fn refuse_detach(domain: &Domain) -> Result<(), Refusal> {
+    if domain.block.is_none() {
+        return Ok(());
+    }
+    let message = format!("domain {} is a block domain, which cannot be detached", domain.name);
+    Err(Refusal::new(Class::Unsupported, Reason::NotYet, message)
+        .hint("move its disks to a file domain (sdm disk move DISK --to DOMAIN), and detach that one"))
+}

@@ -1,0 +1,79 @@
+//! The rows of block domains: which placement names which allocation, and which hosts know of them (docs/adr/0030).
+//!
+//! ```text
+//! grant ──▶ map ──▶ allocation ──▶ extents and a slot
+//! ```
+//!
+//! A row stays for as long as another one points to it, so no extent is free while a host may still use it.
+
+use crate::tables::leases::Lease;
+use sdm_proto::block::Allocation;
+use sdm_proto::block::BlockLayout;
+use sdm_proto::ids::DomainId;
+use sdm_proto::ids::PlacementId;
+use sdm_proto::ids::WorkerId;
+use sdm_proto::location::Location;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::token::Token;
+use serde::Deserialize;
+use serde::Serialize;
+
+/// What a block domain has besides the fields of every domain.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct BlockDomain {
+    pub layout: BlockLayout,
+    /// Unset from a restore until the maps have been read from the LUN. Nothing is granted meanwhile.
+    pub is_mapped: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct DomainAllocation {
+    pub domain: DomainId,
+    pub allocation: Allocation,
+}
+
+/// The storage of one placement, from the assignment of the attempt that builds it until its garbage is deleted.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ExtentMap {
+    pub placement: PlacementId,
+    pub domain: DomainId,
+    /// The position of its mark. `None` for extents that a restore found without a mark.
+    pub slot: Option<u32>,
+    /// Base first.
+    pub allocations: Vec<Token>,
+    #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
+    pub reuse: Reuse,
+}
+
+/// When the space of a deleted map is used again. Fencing stops a host, but not a write that is already on its way.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Reuse {
+    #[default]
+    AtOnce,
+    /// A host that knew of the map was fenced.
+    Last,
+    /// It is deleted, and its space counts as free. The row stays until no other space is left.
+    Retired,
+}
+
+/// What one host was told about one domain for one attempt. It outlives the attempt, until the host has let go or is
+/// fenced.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Grant {
+    /// Also the token of the order that releases it.
+    pub id: Token,
+    pub attempt: Token,
+    pub worker: WorkerId,
+    /// It may have left the catalog.
+    pub domain: DomainId,
+    pub location: Location,
+    pub placements: Vec<PlacementId>,
+    /// The one of them whose volumes may get more extents.
+    pub written: Option<PlacementId>,
+    /// Why the attempt lacks extents.
+    pub shortage: Option<Box<Refusal>>,
+    /// Set if the attempt holds a storage lease while it writes.
+    pub lease: Option<Lease>,
+    /// When, on the cluster's clock.
+    pub since_ms: u64,
+}
