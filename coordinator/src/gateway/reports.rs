@@ -153,6 +153,7 @@ pub(super) fn is_recorded(state: &State, worker: WorkerId, token: Token, report:
         | Report::Catalog(_)
         | Report::Images(_)
         | Report::Live(_)
+        | Report::Layout(_)
         | Report::Refused(_)
         | Report::Failed { .. }
         | Report::Stopped => false,

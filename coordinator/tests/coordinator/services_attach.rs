@@ -26,6 +26,8 @@ use sdm_proto::wire::internal::v1::MeasureLeavesRequest;
 use sdm_proto::wire::internal::v1::MeasureLeavesResponse;
 use sdm_proto::wire::internal::v1::PullRequest;
 use sdm_proto::wire::internal::v1::PullResponse;
+use sdm_proto::wire::internal::v1::ScanRecordsRequest;
+use sdm_proto::wire::internal::v1::ScanRecordsResponse;
 use sdm_proto::wire::internal::v1::assignment::Order;
 use sdm_proto::wire::internal::v1::inspect_domain_response::State as Found;
 use sdm_proto::wire::internal::v1::report::Outcome;
@@ -62,6 +64,10 @@ impl WorkerDataService for Detached {
     }
 
     async fn adopt_domain(&self, _: Request<AdoptDomainRequest>) -> Result<Response<AdoptDomainResponse>, Status> {
+        Err(Status::unimplemented("not needed by this test"))
+    }
+
+    async fn scan_records(&self, _: Request<ScanRecordsRequest>) -> Result<Response<ScanRecordsResponse>, Status> {
         Err(Status::unimplemented("not needed by this test"))
     }
 

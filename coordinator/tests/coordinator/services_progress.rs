@@ -23,6 +23,8 @@ use sdm_proto::wire::internal::v1::MeasureLeavesRequest;
 use sdm_proto::wire::internal::v1::MeasureLeavesResponse;
 use sdm_proto::wire::internal::v1::PullRequest;
 use sdm_proto::wire::internal::v1::PullResponse;
+use sdm_proto::wire::internal::v1::ScanRecordsRequest;
+use sdm_proto::wire::internal::v1::ScanRecordsResponse;
 use sdm_proto::wire::internal::v1::worker_data_service_server::WorkerDataService;
 use sdm_proto::wire::internal::v1::worker_data_service_server::WorkerDataServiceServer;
 use sdm_proto::wire::v1;
@@ -69,6 +71,10 @@ impl WorkerDataService for HalfDone {
         &self,
         _request: Request<AdoptDomainRequest>,
     ) -> Result<Response<AdoptDomainResponse>, Status> {
+        Err(Status::unimplemented("not needed by this test"))
+    }
+
+    async fn scan_records(&self, _: Request<ScanRecordsRequest>) -> Result<Response<ScanRecordsResponse>, Status> {
         Err(Status::unimplemented("not needed by this test"))
     }
 

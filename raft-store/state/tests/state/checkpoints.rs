@@ -149,7 +149,11 @@ fn reservation_shrinks_by_what_is_allocated_also_between_attempts() {
     // A hole is durable but takes no space, and preallocated space is not durable.
     for (durable_bytes, allocated, left) in [(500, 10, 90), (500, 70, 30)] {
         let allocated_bytes = Some(allocated);
-        world.report(session, token, Report::Checkpoint { durable_bytes, resume_point: vec![1], allocated_bytes });
+        world.report(
+            session,
+            token,
+            Report::Checkpoint { durable_bytes, resume_point: vec![1], allocated_bytes, wanted: Vec::new() },
+        );
         assert_eq!(world.state.promised_bytes(domain), left);
     }
     world.report(session, token, died());

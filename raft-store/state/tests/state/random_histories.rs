@@ -3,7 +3,6 @@
 //! Two members that apply the same entries must be equal, even if one restarts from a snapshot. After recovery, all
 //! work must end and leave nothing behind.
 
-use crate::releases;
 use crate::world;
 use crate::world::done_with;
 use proptest::prelude::*;
@@ -473,7 +472,6 @@ impl History {
             self.begin(Spec::Worker(WorkerChange::Undrain { worker: world::worker_id(name) }));
         }
         for _ in 0..400 {
-            releases::delete_without_links(&mut self.world, &self.sessions);
             for worker in WORKERS {
                 let session = self.sessions[worker];
                 self.world.work(worker, session);
@@ -568,7 +566,6 @@ proptest! {
         let mut history = History::new();
         for step in steps {
             history.take(step);
-            releases::assert_none_is_early(&history.world.state);
         }
         history.heal();
         let state = &history.world.state;

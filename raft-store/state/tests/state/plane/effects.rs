@@ -228,6 +228,9 @@ impl Model {
             }
             DomainChange::Attach(attach) => self.attached_domain(attach)?,
             DomainChange::EnableSanlock { .. } | DomainChange::DisableSanlock { .. } => {}
+            DomainChange::CreateBlock(_) | DomainChange::Extend { .. } => {
+                return Err("the model has no block domains".into());
+            }
             DomainChange::Forget { .. } => {
                 self.domains.remove(&id);
                 self.disks.retain(|_, disk| disk.domain != id);
