@@ -525,6 +525,20 @@ pub enum Reason {
     LogGone,
     /// The member's Raft log or snapshots are unreadable, corrupt or of an unsupported version.
     LogUnusable,
+    /// A path of a block domain leads to a copy of its LUN, which has another WWID.
+    LunCloned,
+    /// The device is mounted, has partitions, is one path of a multipath device, or is used otherwise.
+    LunInUse,
+    /// The host lacks one of a block domain's LUNs, or its path leads to another device.
+    LunMissing,
+    /// The device holds a signature or other data, so it was not written.
+    LunNotEmpty,
+    /// A LUN is smaller than the part of it that its block domain uses.
+    LunShrunk,
+    /// The path is not a block device or a file, or the LUN is too small, has no WWID or does not fit the other LUNs.
+    LunUnsuitable,
+    /// The worker's host lacks lvm2, or its `lvm` cannot use the LUNs.
+    LvmUnavailable,
     /// A placement's ownership mark is missing or does not match the catalog.
     MarkWrong,
     /// Another membership change is in progress.

@@ -9,6 +9,7 @@ use crate::driver::InvalidEntryPath;
 use crate::driver::StorageError;
 use crate::driver::StorageErrorKind;
 
+use super::block::LunError;
 use super::file::InvalidDotName;
 
 #[derive(Debug, thiserror::Error)]
@@ -16,6 +17,8 @@ pub enum DomainError {
     /// The storage failed, or holds an unexpected entry.
     #[error(transparent)]
     Storage(#[from] StorageError),
+    #[error(transparent)]
+    Lun(#[from] LunError),
     #[error(transparent)]
     DotName(#[from] InvalidDotName),
     #[error(transparent)]

@@ -2,8 +2,10 @@
 //!
 //! - `interface`: the traits through which orders work on disks.
 //! - [`file`](mod@file): domains in a directory, in oVirt's layout.
+//! - [`block`]: domains on shared LUNs.
 //! - `placement_mark`, `error`: what all kinds share.
 
+pub mod block;
 mod error;
 pub mod file;
 mod interface;

@@ -30,6 +30,8 @@ use super::EntryKind;
 use super::EntryPath;
 use super::EntryStat;
 use super::FileHandle;
+use super::Lun;
+use super::LunAccess;
 use super::Mount;
 use super::OpenHow;
 use super::Space;
@@ -37,6 +39,7 @@ use super::Storage;
 use super::StorageError;
 use super::StorageErrorKind;
 use super::access::locate;
+use super::lun_handle::LunHandle;
 use super::ownership;
 use super::ownership::ownership_of;
 use super::shared_sync;
@@ -54,7 +57,7 @@ const OPEN_TRIES: usize = 16;
 const ENTRIES_MAX: usize = 1_000_000;
 
 /// Threads for the copies of one order: with two the disk is already busy, four hide the hashing.
-const IO_THREADS: usize = 4;
+pub(super) const IO_THREADS: usize = 4;
 
 /// The host's mounted file systems.
 #[derive(Debug, Clone, Copy, Default)]
@@ -67,6 +70,10 @@ impl Storage for FileStorage {
         let display = path.display().to_string();
         let (root, stat) = locate(path)?;
         Ok(FileDriver::new(root, &stat, display))
+    }
+
+    async fn open_lun(&self, path: &Path, access: LunAccess) -> Result<Arc<dyn Lun>, StorageError> {
+        Ok(Arc::new(LunHandle::open(path, access)?))
     }
 }
 

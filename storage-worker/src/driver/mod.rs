@@ -7,6 +7,8 @@
 //!   `mount` and `shared_sync`.
 //! - `ownership`, `access`, `user`: the owner, group and mode of new entries; the user that accesses the storage.
 //! - `image_lock`, `lock_holders`: QEMU's image locks.
+//! - `lun`, `lun_handle`, `block_device`: the LUNs of block domains; the real ones; their WWIDs and users.
+//! - `program`: runs a program of the host.
 //! - `throttled`: pauses and limits the I/O of another driver.
 //! - `entry_path`, `error`: shared types.
 //!
@@ -25,6 +27,7 @@
 //! - Calls may block indefinitely, so they must run in a process that is allowed to hang.
 
 mod access;
+mod block_device;
 mod clone_range;
 mod entry_path;
 mod error;
@@ -32,9 +35,12 @@ mod file;
 mod file_handle;
 mod image_lock;
 mod lock_holders;
+mod lun;
+mod lun_handle;
 mod mount;
 mod mount_check;
 mod ownership;
+mod program;
 mod shared_sync;
 mod throttled;
 mod user;
@@ -43,6 +49,7 @@ use std::any::Any;
 use std::future::Future;
 use std::ops::Range;
 use std::path::Path;
+use std::sync::Arc;
 
 use sdm_proto::ownership::Ownership;
 
@@ -60,6 +67,10 @@ pub use image_lock::is_open_as_image;
 pub use image_lock::lock_against_writers;
 pub use lock_holders::holders;
 pub use lock_holders::holders_text;
+pub use lun::Lun;
+pub use lun::LunAccess;
+pub use lun::LunProperties;
+pub use lun::check_lun_range;
 pub use ownership::DomainOwnership;
 pub use ownership::RepairSite;
 pub use sdm_proto::storage::Mount;
@@ -81,6 +92,16 @@ pub trait Storage: Send + Sync + 'static {
     /// # Errors
     /// `NotFound`, `NotADirectory`, `AccessDenied` and whatever else the storage answers.
     fn open_root(&self, path: &Path) -> impl Future<Output = Result<Self::Driver, StorageError>> + Send;
+
+    /// Opens a block device or a plain file. Symbolic links are followed.
+    ///
+    /// # Errors
+    /// `NotFound`, `UnexpectedEntry` for anything else, `AccessDenied` and whatever else the storage answers.
+    fn open_lun(
+        &self,
+        path: &Path,
+        access: LunAccess,
+    ) -> impl Future<Output = Result<Arc<dyn Lun>, StorageError>> + Send;
 }
 
 /// Access to everything below a root directory. Every error names the call and the entry.

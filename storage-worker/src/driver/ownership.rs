@@ -96,7 +96,7 @@ impl DomainOwnership {
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 pub(super) struct Denial {
-    message: String,
+    pub message: String,
     pub hint: String,
 }
 

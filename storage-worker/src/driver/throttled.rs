@@ -8,6 +8,9 @@ use super::Entry;
 use super::EntryPath;
 use super::EntryStat;
 use super::ImageUsers;
+use super::Lun;
+use super::LunAccess;
+use super::LunProperties;
 use super::Mount;
 use super::OpenHow;
 use super::Space;
@@ -23,6 +26,9 @@ use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::PoisonError;
 
+/// How much of a LUN is zeroed between two waits.
+const ZERO_BYTES: u64 = 8 << 20;
+
 /// Where an order waits for its pace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Waiting {
@@ -32,7 +38,7 @@ pub enum Waiting {
     BeforeNames,
 }
 
-/// A storage, a driver or a file.
+/// A storage, a driver, a file or a LUN.
 #[derive(Debug)]
 pub struct Throttled<T> {
     inner: T,
@@ -83,6 +89,76 @@ impl<S: Storage> Storage for Throttled<S> {
 
     async fn open_root(&self, path: &Path) -> Result<Self::Driver, StorageError> {
         Ok(self.wrap(self.inner.open_root(path).await?))
+    }
+
+    async fn open_lun(&self, path: &Path, access: LunAccess) -> Result<Arc<dyn Lun>, StorageError> {
+        self.gate.settle().await;
+        Ok(Arc::new(self.wrap(self.inner.open_lun(path, access).await?)))
+    }
+}
+
+impl Throttled<Arc<dyn Lun>> {
+    fn paced(
+        &self,
+        direction: Direction,
+        bytes: usize,
+        call: impl FnOnce() -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
+        self.gate.start(direction, bytes);
+        call().inspect(|()| self.gate.throttle.count(direction, bytes))
+    }
+}
+
+impl Lun for Throttled<Arc<dyn Lun>> {
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<(), StorageError> {
+        self.paced(Direction::Read, buffer.len(), || self.inner.read_at(buffer, offset))
+    }
+
+    fn write_at(&self, bytes: &[u8], offset: u64) -> Result<(), StorageError> {
+        self.paced(Direction::Write, bytes.len(), || self.inner.write_at(bytes, offset))
+    }
+
+    fn zero(&self, range: Range<u64>) -> Result<(), StorageError> {
+        range.clone().step_by(ZERO_BYTES as usize).try_for_each(|start| {
+            let bytes = ZERO_BYTES.min(range.end - start);
+            self.paced(Direction::Write, bytes as usize, || self.inner.zero(start..start + bytes))
+        })
+    }
+
+    fn path(&self) -> &str {
+        self.inner.path()
+    }
+
+    fn bytes(&self) -> u64 {
+        self.inner.bytes()
+    }
+
+    fn wwid(&self) -> &str {
+        self.inner.wwid()
+    }
+
+    fn io_threads(&self) -> usize {
+        self.inner.io_threads()
+    }
+
+    fn flush(&self) -> Result<(), StorageError> {
+        self.inner.flush()
+    }
+
+    fn properties(&self) -> Result<LunProperties, StorageError> {
+        self.inner.properties()
+    }
+
+    fn claim(&self) -> Result<Box<dyn Send + Sync>, StorageError> {
+        self.inner.claim()
+    }
+
+    fn next_data(&self, offset: u64) -> Result<Option<Range<u64>>, StorageError> {
+        self.inner.next_data(offset)
+    }
+
+    fn signature(&self) -> Option<String> {
+        self.inner.signature()
     }
 }
 

@@ -96,6 +96,10 @@ impl From<DomainError> for OrderError {
     fn from(error: DomainError) -> Self {
         let (code, hint) = match error {
             DomainError::Storage(error) => return error.into(),
+            DomainError::Lun(ref lun) => {
+                let (code, hint) = lun.reason_and_hint();
+                return refused(code, chain(&error), hint);
+            }
             DomainError::StillOpen { .. } => return failed(&error, "the file disappears when that host closes it"),
             DomainError::DotName(_) | DomainError::Path(_) => (Reason::InvalidOrder, ""),
             DomainError::PathMissing(_) => {

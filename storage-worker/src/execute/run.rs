@@ -25,6 +25,7 @@ use crate::copy::SendOptions;
 use crate::copy::send_file;
 use crate::domain::Attempt;
 use crate::domain::Domain;
+use crate::domain::block;
 use crate::domain::file::adopt_domain;
 use crate::domain::file::adopt_images;
 use crate::domain::file::attach_domain;
@@ -57,6 +58,7 @@ use crate::order::Verification;
 use crate::order::VolumeReport;
 use crate::order::VolumeSpec;
 use futures_util::future::BoxFuture;
+use sdm_proto::block::LayoutResult;
 
 /// The longest chain that a placement may hold.
 const VOLUMES_MAX: usize = 64;
@@ -105,11 +107,12 @@ async fn dispatch<S: Storage>(storage: &S, order: &Order, context: &mut OrderCon
         }
         // Boxed, so that the future of every other order stays small.
         Order::Live(order) => Done::Live(Box::pin(run_live(domains, order, context)).await?),
-        Order::CreateBlockDomain(_)
-        | Order::ExtendDomain(_)
-        | Order::ScanRecords(_)
-        | Order::ReleaseExtents(_)
-        | Order::Noop => return Err(invalid("a noop has nothing to run")),
+        Order::CreateBlockDomain(order) => {
+            Done::Layout(LayoutResult { layout: block::create_domain(storage, order).await?, has_sanlock: false })
+        }
+        Order::ExtendDomain(_) | Order::ScanRecords(_) | Order::ReleaseExtents(_) | Order::Noop => {
+            return Err(invalid("a noop has nothing to run"));
+        }
 
         // Orders that create, hand over or delete a file domain.
         Order::ProbeStorage(root) => {

@@ -1,12 +1,13 @@
 //! Simulations of what a storage worker needs from its host.
 //!
-//! - `storage`, `tree`: a file system that loses unsynced data in a crash.
+//! - `storage`, `tree`, `lun`: a file system that loses unsynced data in a crash; LUNs in its files.
 //! - `sanlock`: the lease daemons and watchdogs of several hosts.
 //! - `data_dir`, `run_dir`: the worker's own directory and `/run/sdm`, in memory.
 //! - `in_process`: I/O processes as tokio tasks.
 
 mod data_dir;
 mod in_process;
+mod lun;
 mod run_dir;
 mod sanlock;
 mod storage;

@@ -16,6 +16,7 @@ use std::sync::PoisonError;
 
 use rustix::io::Errno;
 
+use super::lun::SimulatedLun;
 use super::tree::Content;
 use super::tree::Node;
 use super::tree::NodeId;
@@ -32,6 +33,8 @@ use sdm_storage_worker::driver::EntryKind;
 use sdm_storage_worker::driver::EntryPath;
 use sdm_storage_worker::driver::EntryStat;
 use sdm_storage_worker::driver::ImageUsers;
+use sdm_storage_worker::driver::Lun;
+use sdm_storage_worker::driver::LunAccess;
 use sdm_storage_worker::driver::Mount;
 use sdm_storage_worker::driver::OpenHow;
 use sdm_storage_worker::driver::Space;
@@ -99,19 +102,30 @@ impl SimulatedStorage {
     /// Makes a durable mount point, with the directories above it.
     pub fn mount(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state();
-        let mut at = ROOT;
-        for name in path.to_string_lossy().split('/').filter(|name| !name.is_empty()) {
-            let found = state.tree.directory(at)?.get(name).copied();
-            let next = match found {
-                Some(id) => id,
-                None => state.tree.add(at, name, Node::Directory(BTreeMap::new()))?,
-            };
-            state.tree.sync(at)?;
-            at = next;
-        }
-        state.tree.sync(at)?;
-        state.mounts.insert(at);
+        let directory = state.make_directories(&path.to_string_lossy())?;
+        state.mounts.insert(directory);
         Ok(())
+    }
+
+    /// Makes a durable LUN that is full of `marker`, with the directories above it. Only what is written takes memory.
+    pub fn add_lun(&self, path: &Path, bytes: u64, marker: u8) -> io::Result<()> {
+        let text = path.to_string_lossy();
+        let (directory, name) = text.rsplit_once('/').ok_or_else(|| errno(Errno::NOENT))?;
+        let mut state = self.state();
+        let directory = state.make_directories(directory)?;
+        let id = state.tree.add(directory, name, Node::File(Content::default()))?;
+        let content = state.tree.content_mut(id)?;
+        (content.bytes, content.marker) = (bytes, Some(marker));
+        state.tree.sync(id)?;
+        state.tree.sync(directory)
+    }
+
+    /// Durably changes the size of a LUN.
+    pub fn resize_lun(&self, path: &Path, bytes: u64) -> io::Result<()> {
+        let mut state = self.state();
+        let id = state.tree.walk(ROOT, &path.to_string_lossy())?;
+        state.tree.content_mut(id)?.bytes = bytes;
+        state.tree.sync(id)
     }
 
     /// Cuts the power: what was not synced is gone, and every open handle is stale.
@@ -205,6 +219,22 @@ impl SimulatedStorage {
 }
 
 impl State {
+    /// Makes the missing directories of a path, durably.
+    fn make_directories(&mut self, path: &str) -> io::Result<NodeId> {
+        let mut at = ROOT;
+        for name in path.split('/').filter(|name| !name.is_empty()) {
+            let found = self.tree.directory(at)?.get(name).copied();
+            let next = match found {
+                Some(id) => id,
+                None => self.tree.add(at, name, Node::Directory(BTreeMap::new()))?,
+            };
+            self.tree.sync(at)?;
+            at = next;
+        }
+        self.tree.sync(at)?;
+        Ok(at)
+    }
+
     fn sync_file(&mut self, id: NodeId, caching: Caching) -> io::Result<()> {
         match &mut self.loses_after {
             Some(0) => {
@@ -261,6 +291,21 @@ impl Storage for SimulatedStorage {
         });
         let root = found.map_err(|error| StorageError::new("open", &display, error))?;
         Ok(SimulatedDriver { storage: self.clone(), root, boot: state.boot, display })
+    }
+
+    async fn open_lun(&self, path: &Path, _access: LunAccess) -> Result<Arc<dyn Lun>, StorageError> {
+        let name = path.display().to_string();
+        let mut state = self.state();
+        let found = state.pass("open").and_then(|()| {
+            let node = state.tree.walk(ROOT, &name)?;
+            Ok((node, state.tree.stat(node)?))
+        });
+        let (node, stat) = found.map_err(|error| StorageError::new("open", &name, error))?;
+        if stat.kind != EntryKind::File {
+            return Err(StorageError::of_kind("open", name, StorageErrorKind::UnexpectedEntry(stat.kind)));
+        }
+        let (storage, caching) = (self.clone(), Caching::DirectIfPossible);
+        Ok(Arc::new(SimulatedLun::new(SimulatedFile { storage, node, boot: state.boot, name, caching }, stat.bytes)))
     }
 }
 
@@ -428,6 +473,19 @@ impl SimulatedFile {
     /// Identifies the file. Its hard links have the same number.
     pub fn inode(&self) -> u64 {
         self.node
+    }
+
+    /// A call on a LUN, which fails if the file has become shorter than `end`.
+    pub(super) fn call_within<T>(
+        &self,
+        operation: &'static str,
+        end: u64,
+        run: impl FnOnce(&mut Tree, NodeId) -> io::Result<T>,
+    ) -> Result<T, StorageError> {
+        self.call(operation, |state| match state.tree.content(self.node)?.bytes >= end {
+            true => run(&mut state.tree, self.node),
+            false => Err(errno(Errno::IO)),
+        })
     }
 
     fn call<T>(

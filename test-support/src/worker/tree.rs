@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use rustix::io::Errno;
@@ -24,6 +25,8 @@ pub(super) const ROOT: NodeId = 0;
 pub(super) struct Content {
     pub bytes: u64,
     pub pages: BTreeMap<u64, Page>,
+    /// Set for a LUN: what its holes read as.
+    pub marker: Option<u8>,
     /// In place of a time of modification.
     writes: u64,
 }
@@ -39,7 +42,7 @@ impl Content {
             let part = (PAGE_BYTES - within).min(length - done);
             match self.pages.get(&page) {
                 Some(bytes) => buffer[done..done + part].copy_from_slice(&bytes[within..within + part]),
-                None => buffer[done..done + part].fill(0),
+                None => buffer[done..done + part].fill(self.marker.unwrap_or(0)),
             }
             done += part;
         }
@@ -52,7 +55,8 @@ impl Content {
             let at = offset + done as u64;
             let (page, within) = (at / PAGE_BYTES as u64, (at % PAGE_BYTES as u64) as usize);
             let part = (PAGE_BYTES - within).min(bytes.len() - done);
-            let old = self.pages.get(&page).map_or_else(|| vec![0; PAGE_BYTES], |page| page.to_vec());
+            let old =
+                self.pages.get(&page).map_or_else(|| vec![self.marker.unwrap_or(0); PAGE_BYTES], |page| page.to_vec());
             let mut new = old;
             new[within..within + part].copy_from_slice(&bytes[done..done + part]);
             self.pages.insert(page, new.into());
@@ -177,6 +181,17 @@ impl Tree {
         self.content_mut(id)?.write(bytes, offset);
         if let (Some(lost), false) = (self.lost.get_mut(&id), bytes.is_empty()) {
             let pages = offset / PAGE_BYTES as u64..=(offset + bytes.len() as u64 - 1) / PAGE_BYTES as u64;
+            lost.retain(|page| !pages.contains(page));
+        }
+        Ok(())
+    }
+
+    /// Zeroes whole pages, which share their memory.
+    pub fn zero(&mut self, id: NodeId, range: Range<u64>) -> io::Result<()> {
+        let (zeros, pages) =
+            (Page::from([0; PAGE_BYTES]), range.start / PAGE_BYTES as u64..range.end / PAGE_BYTES as u64);
+        self.content_mut(id)?.pages.extend(pages.clone().map(|page| (page, Arc::clone(&zeros))));
+        if let Some(lost) = self.lost.get_mut(&id) {
             lost.retain(|page| !pages.contains(page));
         }
         Ok(())
@@ -355,10 +370,10 @@ impl Tree {
         })
     }
 
-    /// Bytes that files take.
+    /// Bytes that files take, without LUNs.
     pub fn used_bytes(&self) -> u64 {
         let pages = self.nodes.values().map(|node| match node {
-            Node::File(content) => content.pages.len() as u64,
+            Node::File(content) if content.marker.is_none() => content.pages.len() as u64,
             _ => 0,
         });
         pages.sum::<u64>() * PAGE_BYTES as u64

@@ -15,6 +15,8 @@ use sdm_storage_worker::driver::DomainDriver;
 use sdm_storage_worker::driver::Entry;
 use sdm_storage_worker::driver::EntryPath;
 use sdm_storage_worker::driver::EntryStat;
+use sdm_storage_worker::driver::Lun;
+use sdm_storage_worker::driver::LunAccess;
 use sdm_storage_worker::driver::Mount;
 use sdm_storage_worker::driver::OpenHow;
 use sdm_storage_worker::driver::Space;
@@ -22,6 +24,7 @@ use sdm_storage_worker::driver::StorageError;
 use sdm_storage_worker::driver::StorageErrorKind;
 use sdm_test_support::worker::SimulatedDriver;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a soft mount of NFS 3 waits for a silent server. The lab measured this with `timeo=20,retrans=2`.
@@ -57,6 +60,11 @@ impl driver::Storage for WatchedStorage {
         let inner = driver::Storage::open_root(&self.storage.files, path).await?;
         let root = path.to_string_lossy().trim_end_matches('/').to_owned();
         Ok(WatchedDriver { inner, storage: self.clone(), root })
+    }
+
+    async fn open_lun(&self, path: &Path, access: LunAccess) -> Result<Arc<dyn Lun>, StorageError> {
+        self.pass("open", &path.to_string_lossy()).await?;
+        driver::Storage::open_lun(&self.storage.files, path, access).await
     }
 }
 

@@ -1,0 +1,112 @@
+//! What can be wrong with the LUNs of a block domain, with the reason code and the hint of each case.
+
+use sdm_proto::human::or_dash;
+use sdm_proto::reason::Reason;
+use sdm_proto::text::shell_word;
+use uuid::Uuid;
+
+#[derive(Debug, thiserror::Error)]
+pub enum LunError {
+    #[error("the device `{path}` does not exist")]
+    PathMissing { path: String },
+    #[error("`{path}` is neither a block device nor a regular file")]
+    NotALun { path: String },
+    #[error("the LUN `{path}` is read-only")]
+    ReadOnly { path: String },
+    #[error("`{path}` cannot be used as a LUN: {why}")]
+    Unsuitable { path: String, why: String },
+    #[error("the device `{path}` has no WWID or serial number, so it could not be told from its clones")]
+    NoWwid { path: String },
+    #[error("the LUN `{path}` is too small: it has {bytes} bytes, and needs at least {needed} bytes")]
+    TooSmall { path: String, bytes: u64, needed: u64, is_first: bool },
+    #[error("`{path}` and `{other}` are the same LUN, with the WWID {wwid}")]
+    Twice { path: String, other: String, wwid: String },
+    #[error("the LUN `{path}` cannot be used: {why}")]
+    InUse { path: String, why: String },
+    #[error("the LUN `{path}` is not empty: it holds {content}")]
+    NotEmpty { path: String, content: String, is_device: bool, bytes: u64 },
+    #[error("{0}")]
+    BadLayout(String),
+    #[error("domain {domain} is not on `{path}`: its label was not found there")]
+    DomainMissing { path: String, domain: Uuid },
+    /// A LUN after the first one.
+    #[error("the domain's LUN `{path}` does not exist")]
+    Missing { path: String },
+    #[error("`{path}` does not have the label of the domain's LUN with the WWID {wwid}")]
+    Replaced { path: String, wwid: String },
+    #[error("`{path}` is a clone of the domain's LUN: its WWID is {}, and not {expected}", or_dash(found))]
+    Cloned { path: String, found: String, expected: String },
+    #[error("the LUN `{path}` has only {bytes} bytes, but the domain uses at least {needed} bytes of it")]
+    Shrunk { path: String, bytes: u64, needed: u64 },
+    #[error("the domain's {part} on `{path}` is damaged")]
+    Damaged { path: String, part: &'static str },
+    #[error("`{path}` is not a LUN of a block domain: it has no label")]
+    NoLabel { path: String },
+    #[error("the domain has another LUN, which was at `{path}` and had the WWID {wwid}")]
+    NotGiven { path: String, wwid: String },
+}
+
+const LOG_IN: &str = "log in to the target on that host, and check that the worker's service may use the device; see \
+                      docs/block-domains.md";
+
+impl LunError {
+    pub(super) fn unsuitable(path: &str, why: impl Into<String>) -> Self {
+        Self::Unsuitable { path: path.to_owned(), why: why.into() }
+    }
+
+    pub(super) fn damaged(path: &str, part: &'static str) -> Self {
+        Self::Damaged { path: path.to_owned(), part }
+    }
+
+    pub fn reason_and_hint(&self) -> (Reason, String) {
+        let (reason, hint) = match self {
+            Self::PathMissing { .. } => (Reason::PathMissing, LOG_IN),
+            Self::Missing { .. } => (Reason::LunMissing, LOG_IN),
+            Self::NotALun { .. } => (Reason::LunUnsuitable, "name a LUN by a path in /dev/mapper or /dev/disk/by-id"),
+            Self::ReadOnly { .. } => (Reason::NotWritable, "make the LUN writable for that host"),
+            Self::Unsuitable { .. } => (Reason::LunUnsuitable, "choose another LUN; nothing was changed"),
+            Self::NoWwid { .. } => {
+                (Reason::LunUnsuitable, "give a virtual disk a serial number, or choose a SCSI or NVMe LUN")
+            }
+            Self::TooSmall { is_first: true, .. } => {
+                (Reason::LunUnsuitable, "choose a larger LUN, a smaller extent size or fewer volumes")
+            }
+            Self::TooSmall { .. } => (Reason::LunUnsuitable, "choose a larger LUN"),
+            Self::Twice { .. } => (Reason::BadLayout, "name each LUN once, and always by the same path"),
+            Self::InUse { .. } => (
+                Reason::LunInUse,
+                "check that it is the right device, and name a LUN with several paths by its multipath device; nothing \
+                 was changed",
+            ),
+            Self::NotEmpty { path, is_device, bytes, .. } => {
+                let path = shell_word(path);
+                let command = match is_device {
+                    true => format!("wipefs --all {path} && blkdiscard --zeroout {path}"),
+                    false => format!("truncate --size 0 {path} && truncate --size {bytes} {path}"),
+                };
+                let hint = format!("nothing was changed; if no host needs any data on it, erase all of it: {command}");
+                return (Reason::LunNotEmpty, hint);
+            }
+            Self::BadLayout(_) => (Reason::BadLayout, ""),
+            Self::DomainMissing { .. } => (
+                Reason::DomainMissing,
+                "make that path lead to the domain's first LUN; if the LUN is permanently lost, run `sdm domain forget`",
+            ),
+            Self::Replaced { .. } => (Reason::LunMissing, "make that path lead to the LUN with that WWID"),
+            Self::Cloned { .. } => {
+                (Reason::LunCloned, "make that path lead to the original LUN; sdm does not write to a clone")
+            }
+            Self::Shrunk { .. } => (
+                Reason::LunShrunk,
+                "if the LUN was enlarged, rescan it on that host and resize its multipath device; otherwise restore its size",
+            ),
+            Self::Damaged { .. } => (
+                Reason::DomainCorrupt,
+                "find out what else writes to the LUN, and restore it from a snapshot or a copy",
+            ),
+            Self::NoLabel { .. } => (Reason::DomainMissing, "check the path"),
+            Self::NotGiven { .. } => (Reason::LunMissing, "name every LUN of the domain"),
+        };
+        (reason, hint.to_owned())
+    }
+}

@@ -1,0 +1,120 @@
+//! The header on a domain's first LUN: its owner, its name and its layout.
+//!
+//! Each has blocks of its own, so that a late write of one cannot damage another. Each has two copies, of which the later
+//! valid one counts. They are written one after the other, so a power cut leaves one intact.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use serde::Deserialize;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use uuid::Uuid;
+
+use super::Area;
+use super::LunError;
+use super::layout::Layout;
+use super::sealed::seal;
+use super::sealed::unseal;
+use crate::domain::DomainError;
+use crate::driver::Lun;
+use crate::driver::StorageError;
+use crate::order::DomainRoot;
+
+const KIB: usize = 1 << 10;
+const HEADER_BYTES: u64 = 64 << 10;
+
+/// The kind of a value, and where its copies are in the header.
+struct Field(&'static [u8; 8], &'static [Range<usize>]);
+
+const OWNER: Field = Field(b"SDM_POOL", &[0..4 * KIB, 4 * KIB..8 * KIB]);
+const NAME: Field = Field(b"SDM_NAME", &[8 * KIB..12 * KIB, 12 * KIB..16 * KIB]);
+const LAYOUT: Field = Field(b"SDM_AREA", &[16 * KIB..40 * KIB, 40 * KIB..64 * KIB]);
+
+/// The cluster that owns a domain. LUNs store this type, so never rename a field.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Owner {
+    pub pool: Uuid,
+    pub cluster: Uuid,
+    /// The cluster's epoch when it took the domain.
+    pub epoch: u64,
+}
+
+impl Owner {
+    pub(super) fn of(root: &DomainRoot) -> Self {
+        Self { pool: root.pool, cluster: root.cluster, epoch: root.epoch }
+    }
+}
+
+/// The header as it was read.
+pub(super) struct Header {
+    area: Area,
+    bytes: Vec<u8>,
+}
+
+impl Header {
+    pub fn area(lun: &Arc<dyn Lun>, offset: u64) -> Area {
+        Area::new(lun, offset, HEADER_BYTES)
+    }
+
+    pub fn read(area: Area) -> Result<Self, StorageError> {
+        Ok(Self { bytes: area.read()?, area })
+    }
+
+    pub fn owner(&self) -> Option<Owner> {
+        self.copies(&OWNER).flatten().max_by_key(|owner: &Owner| owner.epoch)
+    }
+
+    pub fn name(&self) -> Option<String> {
+        self.copies(&NAME).flatten().next()
+    }
+
+    pub fn layout(&self) -> Option<Layout> {
+        self.copies(&LAYOUT).flatten().max_by_key(|layout: &Layout| layout.generation)
+    }
+
+    /// Fails if the layout cannot be written.
+    pub fn check_size(layout: &Layout) -> Result<(), LunError> {
+        LAYOUT.seal(layout).map(|_| ())
+    }
+
+    pub fn write_owner(&self, owner: &Owner) -> Result<(), DomainError> {
+        self.write(&OWNER, owner, self.owner())
+    }
+
+    pub fn write_name(&self, name: &String) -> Result<(), DomainError> {
+        self.write(&NAME, name, self.name())
+    }
+
+    pub fn write_layout(&self, layout: &Layout) -> Result<(), DomainError> {
+        self.write(&LAYOUT, layout, self.layout())
+    }
+
+    fn copies<T: DeserializeOwned>(&self, field: &Field) -> impl Iterator<Item = Option<T>> {
+        field.1.iter().map(|place| unseal(field.0, &self.bytes[place.clone()]).valid())
+    }
+
+    /// Durably writes both copies. One that holds the current value is overwritten last.
+    fn write<T>(&self, field: &Field, value: &T, current: Option<T>) -> Result<(), DomainError>
+    where
+        T: Serialize + DeserializeOwned + PartialEq,
+    {
+        let sealed = field.seal(value)?;
+        let mut places: Vec<_> = self.copies(field).map(|copy| copy == current).zip(field.1).collect();
+        places.sort_by_key(|(is_current, _)| *is_current);
+        // The current value may be one that an earlier attempt did not flush.
+        self.area.lun.flush()?;
+        for (_, place) in places {
+            self.area.lun.write_at(&sealed, self.area.offset + place.start as u64)?;
+            self.area.lun.flush()?;
+        }
+        Ok(())
+    }
+}
+
+impl Field {
+    fn seal(&self, value: &impl Serialize) -> Result<Vec<u8>, LunError> {
+        let why = "the domain's header has no room for so many additions, or for such long paths";
+        seal(self.0, value, self.1[0].len()).ok_or_else(|| LunError::BadLayout(why.to_owned()))
+    }
+}

@@ -1,0 +1,66 @@
+//! The label that ties a LUN to its domain. It is in sector 4, after the sectors in which LVM looks for its own label and
+//! before LVM's metadata. LVM may write an older copy of it back, so it does not change while the domain exists.
+
+use std::sync::Arc;
+
+use serde::Deserialize;
+use serde::Serialize;
+use uuid::Uuid;
+
+use super::Area;
+use super::LunError;
+use super::sealed::Sealed;
+use super::sealed::seal;
+use super::sealed::unseal;
+use crate::domain::DomainError;
+use crate::driver::DIRECT_ALIGNMENT;
+use crate::driver::Lun;
+
+const KIND: &[u8; 8] = b"SDM_LUN\0";
+const OFFSET: usize = 2048;
+const BYTES: usize = 512;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Label {
+    pub domain: Uuid,
+    /// The LUN's index in the layout.
+    pub position: usize,
+    /// That of the LUN that was labeled. A clone has another one.
+    pub wwid: String,
+    /// Where the header is on the first LUN.
+    pub header_offset: u64,
+    /// The domain was found to be empty, and the LUN is being wiped.
+    pub is_deleted: bool,
+}
+
+/// The block that holds both labels.
+pub(super) fn label_block(lun: &Arc<dyn Lun>) -> Area {
+    Area::new(lun, 0, DIRECT_ALIGNMENT as u64)
+}
+
+impl Label {
+    /// `None` if the LUN has no label.
+    pub fn read(lun: &Arc<dyn Lun>) -> Result<Option<Self>, DomainError> {
+        if lun.bytes() == 0 {
+            return Ok(None);
+        }
+        let block = label_block(lun).read()?;
+        match unseal(KIND, &block[OFFSET..]) {
+            Sealed::Valid(label) => Ok(Some(label)),
+            Sealed::Damaged if block[OFFSET..].starts_with(KIND) => Err(LunError::damaged(lun.path(), "label").into()),
+            Sealed::Damaged | Sealed::Empty => Ok(None),
+        }
+    }
+
+    /// Durably writes the label, and then erases LVM's. The first write changes one sector, so it cannot be torn.
+    pub fn write(&self, lun: &Arc<dyn Lun>) -> Result<(), DomainError> {
+        let sealed = seal(KIND, self, BYTES).ok_or_else(|| LunError::unsuitable(lun.path(), "its WWID is too long"))?;
+        let area = label_block(lun);
+        for mut block in [area.read()?, vec![0; DIRECT_ALIGNMENT]] {
+            block[OFFSET..OFFSET + BYTES].copy_from_slice(&sealed[..BYTES]);
+            area.write(&block)?;
+            lun.flush()?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,132 @@
+//! Where the areas of a block domain are, and how a new or a larger LUN is divided. Each area begins at an extent of LVM.
+
+use sdm_proto::block;
+use sdm_proto::block::BlockLayout;
+use sdm_proto::block::BlockOptions;
+use serde::Deserialize;
+use serde::Serialize;
+use uuid::Uuid;
+
+use super::LunError;
+use crate::driver::Lun;
+
+pub(super) const MIB: u64 = 1 << 20;
+
+/// The space for an extent's owner record, for a volume's metadata, and for a placement's mark.
+pub const RECORD_BYTES: u64 = 4 << 10;
+pub const METADATA_BYTES: u64 = 8 << 10;
+pub const MARK_BYTES: u64 = 32 << 10;
+
+/// The room in LVM's metadata area for each volume, which becomes a logical volume when the domain is detached.
+const LVM_TEXT_BYTES: u64 = 8 << 10;
+
+/// The bounds of the default number of volume slots, whose leases take at most this share of the first LUN.
+const DEFAULT_VOLUMES_MIN: u64 = 32;
+const DEFAULT_VOLUMES_MAX: u64 = 10_000;
+const LEASES_SHARE: u64 = 20;
+
+/// LUNs store this type, so never rename a field. All offsets are in bytes, and those of single areas are on the first LUN.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Layout {
+    pub domain: Uuid,
+    /// Increases with each growth.
+    pub generation: u32,
+    /// The part that the cluster knows.
+    pub summary: BlockLayout,
+    /// The logical sector size of all LUNs.
+    pub sector_bytes: u32,
+    /// Where LVM's first extent begins on each LUN.
+    pub extents_offset: u64,
+    /// The logical volume `metadata`. Its slots begin after 1 MiB.
+    pub metadata_offset: u64,
+    /// The logical volume `sdm_state`. The header is at its start.
+    pub header_offset: u64,
+    pub marks_offset: u64,
+    /// In the order of their extents' numbers.
+    pub segments: Vec<Segment>,
+}
+
+/// Adjacent extents for volumes, with the table of their owner records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Segment {
+    /// An index into the layout's LUNs.
+    pub lun: usize,
+    pub records_offset: u64,
+    pub data_offset: u64,
+    pub extents: u32,
+}
+
+impl Layout {
+    /// The layout of a new domain on its first LUN.
+    pub fn new(domain: Uuid, options: &BlockOptions, first: &dyn Lun, sector_bytes: u32) -> Result<Self, LunError> {
+        let extent_bytes = options.extent_bytes;
+        let default = (first.bytes() / LEASES_SHARE / MIB).clamp(DEFAULT_VOLUMES_MIN, DEFAULT_VOLUMES_MAX);
+        let volume_slots = options.volumes.unwrap_or(default as u32);
+        let (slots, mark_slots) = (u64::from(volume_slots), 2 * volume_slots);
+        let after = |offset: u64, bytes: u64| offset + bytes.next_multiple_of(extent_bytes);
+        let metadata_offset = after(0, MIB + slots * LVM_TEXT_BYTES);
+        let lockspace_offset = after(metadata_offset, MIB + slots * METADATA_BYTES);
+        let leases_offset = after(lockspace_offset, MIB);
+        let (extents, luns) = (0, Vec::new());
+        let summary =
+            BlockLayout { extent_bytes, extents, volume_slots, mark_slots, lockspace_offset, leases_offset, luns };
+        let header_offset = after(0, summary.lease_offset(Some(volume_slots)));
+        let mut layout = Self {
+            domain,
+            generation: 1,
+            summary,
+            sector_bytes,
+            extents_offset: metadata_offset,
+            metadata_offset,
+            header_offset,
+            marks_offset: header_offset + MIB,
+            segments: Vec::new(),
+        };
+        layout.add_from(first, after(header_offset, MIB + u64::from(mark_slots) * MARK_BYTES))?;
+        Ok(layout)
+    }
+
+    pub fn add(&mut self, lun: &dyn Lun) -> Result<(), LunError> {
+        self.add_from(lun, self.extents_offset)
+    }
+
+    fn add_from(&mut self, lun: &dyn Lun, offset: u64) -> Result<(), LunError> {
+        // One extent for the owner records, and one for data.
+        let needed = offset + 2 * self.summary.extent_bytes;
+        let (path, position) = (lun.path().to_owned(), self.summary.luns.len());
+        if lun.bytes() < needed {
+            return Err(LunError::TooSmall { path, bytes: lun.bytes(), needed, is_first: position == 0 });
+        }
+        self.summary.luns.push(block::Lun { path, wwid: lun.wwid().to_owned(), bytes: offset });
+        self.grow(position, lun.bytes())
+    }
+
+    /// Adds a segment for the unused space of a LUN that has `bytes` now, if that holds at least one extent for data.
+    pub fn grow(&mut self, position: usize, bytes: u64) -> Result<(), LunError> {
+        let (extent_bytes, lun) = (self.summary.extent_bytes, &mut self.summary.luns[position]);
+        let unused = bytes.saturating_sub(lun.bytes) / extent_bytes;
+        let table = (unused * RECORD_BYTES).div_ceil(extent_bytes + RECORD_BYTES);
+        if unused == table {
+            return Ok(());
+        }
+        let total = u32::try_from(u64::from(self.summary.extents) + unused - table);
+        let total =
+            total.map_err(|_| LunError::BadLayout(format!("with {}, the domain has too many extents", lun.path)))?;
+        self.segments.push(Segment {
+            lun: position,
+            records_offset: lun.bytes,
+            data_offset: lun.bytes + table * extent_bytes,
+            extents: total - self.summary.extents,
+        });
+        lun.bytes += unused * extent_bytes;
+        self.summary.extents = total;
+        Ok(())
+    }
+
+    /// Each segment, with the number of its first extent.
+    pub fn numbered_segments(&self) -> impl Iterator<Item = (u32, &Segment)> {
+        self.segments.iter().scan(0, |next: &mut u32, segment| {
+            Some((std::mem::replace(next, next.saturating_add(segment.extents)), segment))
+        })
+    }
+}

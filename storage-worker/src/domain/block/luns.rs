@@ -1,0 +1,264 @@
+//! Opens the LUNs of a domain, verifies them against its header, and locates its areas.
+
+use std::path::Path;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use sdm_proto::block::BlockLayout;
+use sdm_proto::block::Run;
+use uuid::Uuid;
+
+use super::Area;
+use super::LunError;
+use super::header::Header;
+use super::header::Owner;
+use super::label::Label;
+use super::layout::Layout;
+use super::layout::MARK_BYTES;
+use super::layout::METADATA_BYTES;
+use super::layout::MIB;
+use super::layout::RECORD_BYTES;
+use crate::domain::DomainError;
+use crate::driver::Lun;
+use crate::driver::LunAccess;
+use crate::driver::Storage;
+use crate::driver::StorageError;
+use crate::driver::StorageErrorKind;
+use crate::lease::format::Geometry;
+use crate::order::DomainRoot;
+
+/// The verified LUNs of one domain. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Luns {
+    /// In the order of the layout.
+    pub(super) all: Arc<[Arc<dyn Lun>]>,
+    pub(super) layout: Arc<Layout>,
+    owner: Owner,
+    geometry: Geometry,
+}
+
+impl Luns {
+    /// Verifies the labels, WWIDs and sizes of the LUNs, and the domain's pool, cluster and epoch.
+    pub async fn open<S: Storage>(storage: &S, root: &DomainRoot) -> Result<Self, DomainError> {
+        let luns = Self::open_in_pool(storage, root).await?;
+        require_owner(root.domain, luns.owner, Owner::of(root))?;
+        Ok(luns)
+    }
+
+    /// Like `open`, but accepts any cluster of the pool.
+    pub async fn open_in_pool<S: Storage>(storage: &S, root: &DomainRoot) -> Result<Self, DomainError> {
+        let first = open_lun(storage, root.path(), LunAccess::Write).await?;
+        let (layout, owner) = read_in_pool(&first, root)?;
+        let mut all = vec![first];
+        for (position, known) in layout.summary.luns.iter().enumerate().skip(1) {
+            let lun = open_member(storage, &known.path).await?;
+            let label = Label::read(&lun)?.filter(|label| label.domain == root.domain && label.position == position);
+            if label.is_none_or(|label| label.is_deleted) {
+                return Err(LunError::Replaced { path: known.path.clone(), wwid: known.wwid.clone() }.into());
+            }
+            require_original(&*lun, &known.wwid)?;
+            all.push(lun);
+        }
+        Self::new(all, layout, owner)
+    }
+
+    /// Opens a domain of any pool for reading, also from clones of its LUNs. `devices` may be in any order, and must
+    /// include the first LUN. The others are also looked for at their recorded paths. A damaged owner is read as nil.
+    pub async fn open_unowned<S: Storage>(storage: &S, devices: &[PathBuf]) -> Result<Self, DomainError> {
+        let mut given = Vec::new();
+        for path in devices {
+            let lun = open_lun(storage, path, LunAccess::Read).await?;
+            let label = Label::read(&lun)?.ok_or_else(|| LunError::NoLabel { path: lun.path().to_owned() })?;
+            given.push((lun, label));
+        }
+        let Some((first, label)) = given.iter().find(|(_, label)| label.position == 0) else {
+            return Err(LunError::BadLayout("none of the devices is the first LUN of a domain".to_owned()).into());
+        };
+        for (index, (lun, other)) in given.iter().enumerate() {
+            if other.domain != label.domain || given[..index].iter().any(|(_, known)| known.position == other.position)
+            {
+                let why = format!("{} is a LUN of another domain, or a copy of another given LUN", lun.path());
+                return Err(LunError::BadLayout(why).into());
+            }
+        }
+        let (layout, owner) = read_header(first, label)?;
+        let mut all = Vec::new();
+        for (position, known) in layout.summary.luns.iter().enumerate() {
+            if let Some((lun, _)) = given.iter().find(|(_, label)| label.position == position) {
+                all.push(Arc::clone(lun));
+                continue;
+            }
+            let missing = || LunError::NotGiven { path: known.path.clone(), wwid: known.wwid.clone() };
+            // A clone of the first LUN must not be mixed with the original of another, which has changed since.
+            let is_original = first.wwid() == label.wwid;
+            let lun = storage.open_lun(Path::new(&known.path), LunAccess::Read).await.ok();
+            let lun = lun.filter(|lun| is_original && lun.wwid() == known.wwid).ok_or_else(missing)?;
+            Label::read(&lun)?.filter(|found| found.domain == label.domain).ok_or_else(missing)?;
+            all.push(lun);
+        }
+        Self::new(all, layout, owner.unwrap_or_default())
+    }
+
+    pub(super) fn new(all: Vec<Arc<dyn Lun>>, layout: Layout, owner: Owner) -> Result<Self, DomainError> {
+        for (lun, known) in all.iter().zip(&layout.summary.luns) {
+            require_size(&**lun, known.bytes)?;
+        }
+        let geometry = Geometry::new(layout.sector_bytes, MIB);
+        let geometry =
+            geometry.ok_or_else(|| LunError::unsuitable(all[0].path(), "its sector size is not 512 or 4096"))?;
+        Ok(Self { all: all.into(), layout: Arc::new(layout), owner, geometry })
+    }
+
+    pub fn domain(&self) -> Uuid {
+        self.layout.domain
+    }
+
+    /// As it was when the LUNs were opened.
+    pub fn owner(&self) -> &Owner {
+        &self.owner
+    }
+
+    /// Reads the domain's name. Empty if it is damaged.
+    pub fn name(&self) -> Result<String, StorageError> {
+        Ok(self.header()?.name().unwrap_or_default())
+    }
+
+    pub fn layout(&self) -> &BlockLayout {
+        &self.layout.summary
+    }
+
+    pub fn geometry(&self) -> Geometry {
+        self.geometry
+    }
+
+    pub fn io_threads(&self) -> usize {
+        self.all[0].io_threads()
+    }
+
+    /// Reads the owner again, and fails if it has changed.
+    pub fn verify_owner(&self) -> Result<(), DomainError> {
+        let owner = self.header()?.owner().ok_or_else(|| LunError::damaged(self.all[0].path(), "header"))?;
+        require_owner(self.domain(), owner, self.owner)
+    }
+
+    pub fn flush(&self) -> Result<(), StorageError> {
+        self.all.iter().try_for_each(|lun| lun.flush())
+    }
+
+    /// The data of an extent.
+    pub fn extent(&self, extent: u32) -> Option<Area> {
+        let mut segments = self.layout.numbered_segments();
+        let (first, segment) = segments.find(|(first, segment)| extent - first < segment.extents)?;
+        let bytes = self.layout().extent_bytes;
+        Some(Area::new(&self.all[segment.lun], segment.data_offset + u64::from(extent - first) * bytes, bytes))
+    }
+
+    /// The owner records of a run, split where the table changes. Extents that the domain lacks are left out.
+    pub fn records(&self, run: Run) -> Vec<(Run, Area)> {
+        let parts = self.layout.numbered_segments().filter_map(|(first, segment)| {
+            let start = run.first.max(first);
+            let count = run.end().min(first + segment.extents).checked_sub(start).filter(|count| *count > 0)?;
+            let offset = segment.records_offset + u64::from(start - first) * RECORD_BYTES;
+            let area = Area::new(&self.all[segment.lun], offset, u64::from(count) * RECORD_BYTES);
+            Some((Run { first: start, count }, area))
+        });
+        parts.collect()
+    }
+
+    /// A volume's slot in `metadata`. The slots are adjacent.
+    pub fn metadata(&self, slot: u32) -> Option<Area> {
+        let offset = self.layout.metadata_offset + MIB + u64::from(slot) * METADATA_BYTES;
+        (slot < self.layout().volume_slots).then(|| self.on_first(offset, METADATA_BYTES))
+    }
+
+    /// A volume's slot in `leases`.
+    pub fn lease(&self, slot: u32) -> Option<Area> {
+        (slot < self.layout().volume_slots).then(|| self.on_first(self.layout().lease_offset(Some(slot)), MIB))
+    }
+
+    /// A placement's slot in `sdm_state`. The slots are adjacent.
+    pub fn mark(&self, slot: u32) -> Option<Area> {
+        let offset = self.layout.marks_offset + u64::from(slot) * MARK_BYTES;
+        (slot < self.layout().mark_slots).then(|| self.on_first(offset, MARK_BYTES))
+    }
+
+    pub(super) fn on_first(&self, offset: u64, bytes: u64) -> Area {
+        Area::new(&self.all[0], offset, bytes)
+    }
+
+    pub(super) fn header(&self) -> Result<Header, StorageError> {
+        Header::read(Header::area(&self.all[0], self.layout.header_offset))
+    }
+}
+
+/// Opens a LUN, with a specific error for each common problem.
+pub(super) async fn open_lun<S: Storage>(
+    storage: &S,
+    path: &Path,
+    access: LunAccess,
+) -> Result<Arc<dyn Lun>, DomainError> {
+    storage.open_lun(path, access).await.map_err(|error| {
+        let path = path.display().to_string();
+        match error.kind {
+            StorageErrorKind::NotFound | StorageErrorKind::NotADirectory => LunError::PathMissing { path }.into(),
+            StorageErrorKind::UnexpectedEntry(_) => LunError::NotALun { path }.into(),
+            StorageErrorKind::ReadOnly => LunError::ReadOnly { path }.into(),
+            _ => error.into(),
+        }
+    })
+}
+
+/// Opens a LUN that the header names.
+pub(super) async fn open_member<S: Storage>(storage: &S, path: &str) -> Result<Arc<dyn Lun>, DomainError> {
+    open_lun(storage, Path::new(path), LunAccess::Write).await.map_err(|error| match error {
+        DomainError::Lun(LunError::PathMissing { path }) => LunError::Missing { path }.into(),
+        error => error,
+    })
+}
+
+/// Verifies the first LUN and the domain's pool.
+pub(super) fn read_in_pool(first: &Arc<dyn Lun>, root: &DomainRoot) -> Result<(Layout, Owner), DomainError> {
+    let (path, domain) = (first.path().to_owned(), root.domain);
+    let label = Label::read(first)?.filter(|label| label.domain == domain && label.position == 0 && !label.is_deleted);
+    let label = label.ok_or(LunError::DomainMissing { path, domain })?;
+    require_original(&**first, &label.wwid)?;
+    let (layout, owner) = read_header(first, &label)?;
+    let owner = owner.ok_or_else(|| LunError::damaged(first.path(), "header"))?;
+    if owner.pool != root.pool {
+        return Err(DomainError::OtherPool { path: root.path().into(), domain: domain.to_string(), pool: owner.pool });
+    }
+    Ok((layout, owner))
+}
+
+fn read_header(first: &Arc<dyn Lun>, label: &Label) -> Result<(Layout, Option<Owner>), DomainError> {
+    let area = Header::area(first, label.header_offset);
+    require_size(&**first, area.offset.saturating_add(area.bytes))?;
+    let header = Header::read(area)?;
+    let is_consistent = |layout: &Layout| {
+        let luns = layout.summary.luns.len();
+        layout.domain == label.domain && luns > 0 && layout.segments.iter().all(|segment| segment.lun < luns)
+    };
+    let layout = header.layout().filter(is_consistent).ok_or_else(|| LunError::damaged(first.path(), "header"))?;
+    Ok((layout, header.owner()))
+}
+
+pub(super) fn require_owner(domain: Uuid, found: Owner, expected: Owner) -> Result<(), DomainError> {
+    if found == expected {
+        return Ok(());
+    }
+    Err(DomainError::OtherCluster { domain, cluster: found.cluster, epoch: found.epoch })
+}
+
+pub(super) fn require_original(lun: &dyn Lun, wwid: &str) -> Result<(), LunError> {
+    if lun.wwid() == wwid {
+        return Ok(());
+    }
+    Err(LunError::Cloned { path: lun.path().to_owned(), found: lun.wwid().to_owned(), expected: wwid.to_owned() })
+}
+
+fn require_size(lun: &dyn Lun, needed: u64) -> Result<(), LunError> {
+    if lun.bytes() >= needed {
+        return Ok(());
+    }
+    Err(LunError::Shrunk { path: lun.path().to_owned(), bytes: lun.bytes(), needed })
+}

@@ -1,0 +1,33 @@
+//! Block domains: LVM volume groups on shared LUNs, whose extents the cluster allocates.
+//!
+//! ```text
+//! first LUN:  labels and LVM's text | metadata | ids | leases | sdm_state | sdm_owners | sdm_pool
+//! other LUNs: labels and LVM's text | sdm_owners | sdm_pool
+//! growth:     ... | sdm_owners | sdm_pool
+//! ```
+//!
+//! Each LUN's label locates the header in `sdm_state`, and the header locates everything else. LVM's text is never read.
+//!
+//! - `sealed`: the checksummed form of everything that sdm stores on a LUN.
+//! - `area`, `label`, `layout`, `header`: a range of a LUN; what identifies a LUN; where the areas are; owner and name.
+//! - `luns`: opens and verifies the LUNs of a domain.
+//! - `lifecycle`: creates, extends, renames, takes over and deletes a domain.
+//! - `error`: what can be wrong with a LUN.
+
+mod area;
+mod error;
+mod header;
+mod label;
+mod layout;
+mod lifecycle;
+mod luns;
+pub mod sealed;
+
+pub use area::Area;
+pub use error::LunError;
+pub use header::Owner;
+pub use layout::MARK_BYTES;
+pub use layout::METADATA_BYTES;
+pub use layout::RECORD_BYTES;
+pub use lifecycle::create::create_domain;
+pub use luns::Luns;

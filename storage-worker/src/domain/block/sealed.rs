@@ -1,0 +1,93 @@
+//! Encodes a value with a checksum, so that a torn write or another program's data is never taken for it.
+//!
+//! ```text
+//! kind (8 bytes) | version | length | CRC-32C of all other fields | MessagePack | zeros up to a multiple of 4 KiB
+//! ```
+//!
+//! The three numbers have 4 bytes and are little-endian.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::driver::DIRECT_ALIGNMENT;
+
+const VERSION: u32 = 1;
+
+const CHECKSUM_OFFSET: usize = 16;
+const BODY_OFFSET: usize = 20;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Sealed<T> {
+    /// All bytes are zero.
+    Empty,
+    Valid(T),
+    Damaged,
+}
+
+impl<T> Sealed<T> {
+    pub fn valid(self) -> Option<T> {
+        match self {
+            Self::Valid(value) => Some(value),
+            Self::Empty | Self::Damaged => None,
+        }
+    }
+}
+
+/// `None` if the result has more than `bytes_max` bytes before it is padded. Up to 512 bytes are written atomically.
+pub fn seal(kind: &[u8; 8], value: &impl Serialize, bytes_max: usize) -> Option<Vec<u8>> {
+    let body = rmp_serde::to_vec_named(value).ok().filter(|body| BODY_OFFSET + body.len() <= bytes_max)?;
+    let head = [&kind[..], &VERSION.to_le_bytes(), &u32::try_from(body.len()).ok()?.to_le_bytes()].concat();
+    let mut bytes = vec![0; (BODY_OFFSET + body.len()).next_multiple_of(DIRECT_ALIGNMENT)];
+    let fields = [&head[..], &checksum(&head, &body).to_le_bytes(), &body].concat();
+    bytes[..fields.len()].copy_from_slice(&fields);
+    Some(bytes)
+}
+
+/// Ignores what follows a valid value.
+pub fn unseal<T: DeserializeOwned>(kind: &[u8; 8], bytes: &[u8]) -> Sealed<T> {
+    match decode(kind, bytes) {
+        Some(value) => Sealed::Valid(value),
+        None if is_filled_with(bytes, 0) => Sealed::Empty,
+        None => Sealed::Damaged,
+    }
+}
+
+fn decode<T: DeserializeOwned>(kind: &[u8; 8], bytes: &[u8]) -> Option<T> {
+    let number = |offset: usize| Some(u32::from_le_bytes(*bytes.get(offset..)?.first_chunk()?));
+    if !bytes.starts_with(kind) || number(8)? != VERSION {
+        return None;
+    }
+    let body = bytes.get(BODY_OFFSET..)?.get(..number(12)? as usize)?;
+    if number(CHECKSUM_OFFSET)? != checksum(&bytes[..CHECKSUM_OFFSET], body) {
+        return None;
+    }
+    rmp_serde::from_slice(body).ok()
+}
+
+fn checksum(head: &[u8], body: &[u8]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(head), body)
+}
+
+/// Compares the bytes with themselves, which is quick also without optimization.
+pub(super) fn is_filled_with(bytes: &[u8], byte: u8) -> bool {
+    bytes.split_first().is_none_or(|(first, rest)| *first == byte && *rest == bytes[..rest.len()])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_changed_byte_damages_a_value() {
+        let bytes = seal(b"SDM_TEST", &"text", 25).expect("it fits");
+        assert_eq!((bytes.len(), seal(b"SDM_TEST", &"text", 24)), (4096, None));
+        assert_eq!(unseal(b"SDM_TEST", &bytes), Sealed::Valid("text".to_owned()));
+        assert_eq!(unseal::<String>(b"SDM_ELSE", &bytes), Sealed::Damaged);
+        assert_eq!(unseal::<String>(b"SDM_TEST", &[0; 4096]), Sealed::Empty);
+        for index in 0..25 {
+            let mut changed = bytes.clone();
+            changed[index] ^= 1;
+            assert_eq!(unseal::<String>(b"SDM_TEST", &changed), Sealed::Damaged, "byte {index}");
+        }
+    }
+}
