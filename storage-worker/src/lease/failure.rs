@@ -8,6 +8,7 @@ use super::Membership;
 use super::Resource;
 use crate::order::Refusal;
 use sdm_proto::reason::Reason;
+use sdm_proto::text::shell_word;
 
 /// Fails unless this host is in the lockspace with the lease's host id and generation. The cluster watches exactly
 /// that generation, so it could fence work that ran under another one too early.
@@ -39,7 +40,7 @@ pub fn lockspace_refusal(lockspace: &Lockspace, error: LeaseError) -> Refusal {
             format!("another live host uses host id {own} in the lockspace"),
             format!(
                 "find its name with `sanlock direct dump {}`, and stop its use of the domain",
-                lockspace.file().display()
+                dumped_area(lockspace)
             ),
         ),
         LeaseError::Held { host_id } => (
@@ -58,4 +59,26 @@ pub fn lockspace_refusal(lockspace: &Lockspace, error: LeaseError) -> Refusal {
         ),
     };
     Refusal { code, message, hint, missing_bytes: None }
+}
+
+/// The lockspace as an argument of `sanlock direct dump`, which splits it at colons. The paths of LUNs often have some.
+fn dumped_area(lockspace: &Lockspace) -> String {
+    let file = lockspace.file().display().to_string();
+    match lockspace.offset {
+        Some(offset) => shell_word(&format!("{}:{offset}:{}", file.replace(':', "\\:"), 1 << 20)),
+        None => file,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_hint_for_a_lun_has_the_offset_and_escapes_colons() {
+        let path = "/dev/disk/by-path/ip-10.0.0.1:3260-lun-0".into();
+        let lockspace = Lockspace { domain: Default::default(), path, host_id: 1, offset: Some(3 << 20) };
+        let hint = lockspace_refusal(&lockspace, LeaseError::HostIdInUse).hint;
+        assert!(hint.contains(r"dump '/dev/disk/by-path/ip-10.0.0.1\:3260-lun-0:3145728:1048576'`"), "{hint}");
+    }
 }

@@ -3,10 +3,19 @@
 //! A lease area has one alignment's worth of sectors. A lockspace has one record per host id. A resource has its
 //! record, a request record, and one ballot per host id; ballots start as zeros, so a resource's file stays sparse.
 
+use super::Resource;
 use uuid::Uuid;
 
 /// The resource name of the domain lease.
 pub const DOMAIN_LEASE: &str = "SDM";
+
+/// The name in a lease's record.
+pub fn resource_name(resource: Resource) -> String {
+    match resource {
+        Resource::Domain => DOMAIN_LEASE.to_owned(),
+        Resource::Volume { volume, .. } => volume.to_string(),
+    }
+}
 
 /// The I/O timeout in seconds that sanlock and oVirt use unless configured otherwise.
 pub const DEFAULT_IO_TIMEOUT_S: u16 = 10;

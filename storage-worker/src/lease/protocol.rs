@@ -123,12 +123,12 @@ pub(super) fn lockspace_name(domain: Uuid) -> Vec<u8> {
     padded(domain.to_string().as_bytes(), LOCKSPACE_BYTES)
 }
 
-pub(super) fn lockspace(domain: Uuid, host_id: u32, file: &Path) -> Option<Vec<u8>> {
+pub(super) fn lockspace(domain: Uuid, host_id: u32, file: &Path, offset: u64) -> Option<Vec<u8>> {
     let name = padded(domain.to_string().as_bytes(), NAME_BYTES);
-    Some([name, padded(&u64::from(host_id).to_ne_bytes(), 16), disk(file, 0)?].concat())
+    Some([name, padded(&u64::from(host_id).to_ne_bytes(), 16), disk(file, offset)?].concat())
 }
 
-/// An exclusive lease on one file.
+/// An exclusive lease on one file or LUN. As for a lockspace, the daemon reads the sector size from the record.
 pub(super) fn resource(domain: Uuid, name: &str, file: &Path, offset: u64) -> Option<Vec<u8>> {
     let lockspace = padded(domain.to_string().as_bytes(), NAME_BYTES);
     let name = padded(name.as_bytes(), RESOURCE_BYTES - NAME_BYTES - 4);

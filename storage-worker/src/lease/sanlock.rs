@@ -12,7 +12,7 @@ use super::Membership;
 use super::Resource;
 use super::WATCHDOG_S;
 use super::connection::Connection;
-use super::format::DOMAIN_LEASE;
+use super::format;
 use super::protocol;
 use super::protocol::Command;
 use super::protocol::State;
@@ -162,18 +162,19 @@ impl Sanlock {
     /// Encodes a lease, and returns its file.
     async fn resource(&self, lease: &Lease) -> Result<(Vec<u8>, PathBuf), LeaseError> {
         let Lockspace { domain, path, .. } = &lease.lockspace;
-        let (name, file, offset) = match lease.resource {
-            Resource::Domain => {
+        let name = format::resource_name(lease.resource);
+        let (file, offset) = match (lease.offset, lease.resource) {
+            (Some(offset), _) => (path.clone(), offset),
+            (None, Resource::Domain) => {
                 let status = self.status().await?;
                 let space = lockspace_state(&status, *domain).ok_or(LeaseError::NotJoined)?;
                 let second_area = space.number("align_size").map_err(|error| self.unavailable(&error))?;
-                (DOMAIN_LEASE.to_owned(), format!("{domain}/dom_md/leases"), second_area)
+                (path.join(format!("{domain}/dom_md/leases")), second_area)
             }
-            Resource::Volume { placement, volume } => {
-                (volume.to_string(), format!("{domain}/images/{placement}/{volume}.lease"), 0)
+            (None, Resource::Volume { placement, volume }) => {
+                (path.join(format!("{domain}/images/{placement}/{volume}.lease")), 0)
             }
         };
-        let file = path.join(file);
         Ok((protocol::resource(*domain, &name, &file, offset).ok_or_else(|| too_long(&file))?, file))
     }
 
@@ -208,7 +209,7 @@ impl Sanlock {
                     return Err(LeaseError::Held { host_id: self.owner(&resource).await });
                 }
                 libc::ENOSPC => return Err(LeaseError::NotJoined),
-                error => return Err(file_error(error, &file)),
+                error => return Err(file_error(error, &file, lease.offset)),
             }
         }
     }
@@ -252,7 +253,7 @@ impl LeaseDaemon for Sanlock {
                            first"
                         .to_owned(),
                 }),
-                error => Err(file_error(error, &lockspace.file())),
+                error => Err(file_error(error, &lockspace.file(), lockspace.offset)),
             }
         })
     }
@@ -270,7 +271,7 @@ impl LeaseDaemon for Sanlock {
                 libc::EBUSY => Err(LeaseError::Held { host_id: Some(lockspace.host_id) }),
                 libc::ENOENT => Err(LeaseError::NotJoined),
                 0 | libc::EINPROGRESS => Ok(()),
-                error => Err(file_error(error, &lockspace.file())),
+                error => Err(file_error(error, &lockspace.file(), lockspace.offset)),
             }
         })
     }
@@ -314,25 +315,39 @@ fn lockspace_state(status: &[State], domain: Uuid) -> Option<&State> {
 
 fn encode(lockspace: &Lockspace) -> Result<Vec<u8>, LeaseError> {
     let file = lockspace.file();
-    protocol::lockspace(lockspace.domain, lockspace.host_id, &file).ok_or_else(|| too_long(&file))
+    protocol::lockspace(lockspace.domain, lockspace.host_id, &file, lockspace.offset.unwrap_or(0))
+        .ok_or_else(|| too_long(&file))
 }
 
 fn too_long(file: &Path) -> LeaseError {
     LeaseError::Storage {
         message: format!("the path {} is too long for sanlock", file.display()),
-        hint: "mount the domain at a shorter path".to_owned(),
+        hint: "mount the domain at a shorter path, or use a shorter path to its LUN".to_owned(),
     }
 }
 
-fn file_error(error: i32, file: &Path) -> LeaseError {
+/// `offset` is set if the file is a LUN.
+fn file_error(error: i32, file: &Path, offset: Option<u64>) -> LeaseError {
+    // A join reports every failure to open as ENODEV.
+    let is_closed = [libc::ENODEV, libc::ENOENT, libc::EACCES, libc::EPERM, libc::EROFS].contains(&error);
+    let is_invalid = error == libc::EMSGSIZE || code::INVALID_RECORD.contains(&error);
     let (problem, hint) = match error {
-        // A join reports every failure to open as ENODEV.
-        libc::ENODEV | libc::ENOENT | libc::EACCES | libc::EPERM | libc::EROFS => (
+        _ if is_closed && offset.is_some() => (
+            "cannot open",
+            "check that the host has the LUN, and that the daemon's user may write the device: add it to the device's \
+             group, as in `usermod -aG disk sanlock`, and restart sanlock",
+        ),
+        _ if is_invalid && offset.is_some() => (
+            "finds no valid lease record for this domain in",
+            "check that the path leads to the domain's first LUN on that host; to work without leases, run `sdm domain \
+             sanlock disable DOMAIN`",
+        ),
+        _ if is_closed => (
             "cannot open",
             "check that the domain is mounted on that host, and that the daemon's user may write the file: add it to \
              the file's group, as in `usermod -aG GROUP sanlock`, and restart sanlock",
         ),
-        _ if error == libc::EMSGSIZE || code::INVALID_RECORD.contains(&error) => (
+        _ if is_invalid => (
             "finds no valid lease record for this domain in",
             "if no host uses the file, empty it with `truncate -s 0 FILE`, then disable and enable sanlock for the \
              domain, which initializes empty lease files",
@@ -349,6 +364,7 @@ fn file_error(error: i32, file: &Path) -> LeaseError {
         ),
         _ => ("cannot read or write", LOG_HINT),
     };
-    let message = format!("sanlock {problem} {} (error -{error})", file.display());
+    let at = offset.map(|offset| format!(" at offset {offset}")).unwrap_or_default();
+    let message = format!("sanlock {problem} {}{at} (error -{error})", file.display());
     LeaseError::Storage { message, hint: hint.to_owned() }
 }

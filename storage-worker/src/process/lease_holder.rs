@@ -41,8 +41,8 @@ impl LeaseHolder {
         waiting: impl Fn(bool),
     ) -> Outcome {
         let LeaseClaim { lease, attempt } = claim;
-        if let Resource::Volume { placement, volume } = lease.resource {
-            // The volume may be older than the domain's lockspace.
+        // A volume's file may be older than the domain's lockspace. On a LUN, each volume is created with its lease.
+        if let (Resource::Volume { placement, volume }, None) = (lease.resource, lease.offset) {
             let location = Location::File { path: lease.lockspace.path.display().to_string(), local: false };
             let domain = order.domain().identity().root(lease.lockspace.domain, location);
             let init = InitLeases { domain, files: LeaseFiles::Volume { placement, volume }, attempt };

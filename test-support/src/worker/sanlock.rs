@@ -1,13 +1,15 @@
 //! The sanlock daemons of several simulated hosts, with their watchdogs.
 //!
 //! The model has sanlock's timing rules, but keeps host records and lease owners in memory. It only checks that their
-//! files exist. It has no clock: the caller advances it one second at a time, and so decides how long a second is.
+//! files, or their records on a LUN, exist. It has no clock: the caller advances it one second at a time, and so decides
+//! how long a second is.
 
 use super::SimulatedStorage;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use sdm_storage_worker::driver::DomainDriver;
 use sdm_storage_worker::driver::EntryPath;
+use sdm_storage_worker::driver::LunAccess;
 use sdm_storage_worker::driver::Storage;
 use sdm_storage_worker::lease::FAIL_IO_TIMEOUTS;
 use sdm_storage_worker::lease::HeldLease;
@@ -20,6 +22,7 @@ use sdm_storage_worker::lease::LockspaceView;
 use sdm_storage_worker::lease::Membership;
 use sdm_storage_worker::lease::Resource;
 use sdm_storage_worker::lease::WATCHDOG_S;
+use sdm_storage_worker::lease::format::resource_name;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -269,6 +272,18 @@ impl SimulatedSanlock {
             _ => Err(storage_error("is missing or not initialized", &root.join(file))),
         }
     }
+
+    /// Checks that the record at this offset of the LUN names the lockspace and the resource.
+    async fn require_record(&self, lockspace: &Lockspace, offset: u64, resource: &str) -> Result<(), LeaseError> {
+        let (lun, mut sector) = (&lockspace.path, [0; 4096]);
+        let opened = self.files.open_lun(lun, LunAccess::Read).await;
+        let is_read = opened.and_then(|opened| opened.read_at(&mut sector, offset)).is_ok();
+        let record = String::from_utf8_lossy(&sector[..512]);
+        if is_read && record.contains(&lockspace.domain.to_string()) && record.contains(resource) {
+            return Ok(());
+        }
+        Err(storage_error(&format!("has no valid lease record at offset {offset}"), lun))
+    }
 }
 
 #[derive(Debug)]
@@ -401,7 +416,10 @@ impl LeaseDaemon for SimulatedDaemon {
 
     fn join(&self, lockspace: Lockspace, io_timeout_s: u32) -> BoxFuture<'_, Result<(), LeaseError>> {
         async move {
-            self.sanlock.require_initialized(&lockspace, "dom_md/ids").await?;
+            match lockspace.offset {
+                Some(offset) => self.sanlock.require_record(&lockspace, offset, "").await?,
+                None => self.sanlock.require_initialized(&lockspace, "dom_md/ids").await?,
+            }
             let mut first = None;
             self.sanlock.until(|state| self.claim_id(state, &lockspace, io_timeout_s.into(), &mut first)).await?;
             let joined = |state: &mut State| match state.running(&self.host)?.spaces.get(&lockspace.domain) {
@@ -434,7 +452,10 @@ impl LeaseDaemon for SimulatedDaemon {
                 Resource::Domain => ("dom_md/leases".to_owned(), None),
                 Resource::Volume { placement, volume } => (format!("images/{placement}/{volume}.lease"), Some(volume)),
             };
-            self.sanlock.require_initialized(&lease.lockspace, &file).await?;
+            match lease.offset {
+                Some(at) => self.sanlock.require_record(&lease.lockspace, at, &resource_name(lease.resource)).await?,
+                None => self.sanlock.require_initialized(&lease.lockspace, &file).await?,
+            }
             let (name, mut first) = ((lease.lockspace.domain, volume), None);
             let killed = self.sanlock.until(|state| self.claim_lease(state, name, &mut first)).await?;
             Ok(Box::new(SimulatedLease { sanlock: self.sanlock.clone(), killed }) as Box<dyn HeldLease>)
