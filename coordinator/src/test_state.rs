@@ -1,8 +1,13 @@
 //! A state fixture for unit tests, built only from commands: a cluster, worker `a`, the domains nfs1 and nfs2, and
 //! optionally the 1 MiB raw disk web-01 in nfs1. It panics if a command is refused.
 
+use sdm_proto::block::BlockLayout;
+use sdm_proto::block::BlockOptions;
+use sdm_proto::block::LayoutResult;
+use sdm_proto::block::Lun;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DiskId;
+use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PoolId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::WorkerId;
@@ -24,6 +29,8 @@ use sdm_state::tables::catalog::Format;
 use sdm_state::tables::garbage::Garbage;
 use sdm_state::tables::jobs::Job;
 use sdm_state::tables::txn::Spec;
+use sdm_state::tables::txn::domain_spec::CreateBlockDomain;
+use sdm_state::tables::txn::domain_spec::DomainChange;
 use sdm_state::tables::txn::gc_spec::GarbageOrder;
 use sdm_state::tables::work::Report;
 use sdm_state::tables::work::VolumeResult;
@@ -90,6 +97,28 @@ impl Sample {
     pub(crate) fn with_disk() -> Self {
         let mut sample = Self::new();
         sample.make_disk("web-01");
+        sample
+    }
+
+    /// Adds san1, which has 100 extents of 4 MiB and 20 volume slots.
+    pub(crate) fn with_block_domain() -> Self {
+        let mut sample = Self::new();
+        let (path, extent_bytes) = ("/dev/mapper/san1".to_owned(), 4 << 20);
+        let options = BlockOptions { devices: vec![path.clone()], extent_bytes, volumes: Some(20), io_timeout_s: 10 };
+        let create =
+            CreateBlockDomain { domain: DomainId::derive("sample", &[]), name: name("san1"), options, sanlock: false };
+        sample.begin(Spec::Domain(DomainChange::CreateBlock(Box::new(create))));
+        let layout = BlockLayout {
+            extent_bytes,
+            extents: 100,
+            volume_slots: 20,
+            mark_slots: 40,
+            lockspace_offset: 8 << 20,
+            leases_offset: 16 << 20,
+            luns: vec![Lun { path, wwid: "naa.6001".to_owned(), bytes: 1 << 30 }],
+        };
+        sample.report(Report::Layout(Box::new(LayoutResult { layout, has_sanlock: false })));
+        sample.see("a", "san1", None);
         sample
     }
 

@@ -30,7 +30,8 @@ pub const HISTORY_LIMIT_MAX: u32 = 100_000;
 /// Assignments that one worker is sent at once; the rest wait in the state.
 pub const ASSIGNMENTS_MAX: usize = 256;
 
-/// Largest set of assignments. Fits `ASSIGNMENTS_MAX` orders that name the longest chain twice.
+/// Largest set of assignments. Fits `ASSIGNMENTS_MAX` orders that name the longest chain twice. Orders with long extent
+/// maps are spread over several sets.
 pub const ASSIGNMENTS_BYTES_MAX: usize = 32 << 20;
 
 /// The state of a copy in a checkpoint, which is stored in the log. It is usually under 2 KiB, but a new qcow2 image adds

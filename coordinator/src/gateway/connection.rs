@@ -455,7 +455,7 @@ impl Connection {
             return;
         }
         self.look_at_set = false;
-        let set = FullSet::of(state, self.worker, self.abilities.runs_vms);
+        let mut set = FullSet::of(state, self.worker, self.abilities.runs_vms);
         let repeat = self.repeat_from.is_some_and(|index| state.applied_index() >= index);
         if !repeat && self.sent.as_ref() == Some(&set) {
             return;
@@ -465,6 +465,7 @@ impl Connection {
         }
         let message = set.message(state, self.worker, self.abilities.encoded_orders, self.sent.as_ref());
         tracing::debug!(worker = %self.worker, index = message.applied_index, items = message.items.len(), "sending assignments");
+        self.look_at_set = !set.is_complete;
         self.sent = Some(set);
         permit.send(Ok(GatewayMessage { message: Some(Out::Assignments(message)) }));
     }

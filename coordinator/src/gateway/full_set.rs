@@ -6,8 +6,10 @@ use sdm_proto::ids::WorkerId;
 use sdm_proto::legacy;
 use sdm_proto::limits;
 use sdm_proto::order::Assignment;
+use sdm_proto::order::Order;
 use sdm_proto::order::wire;
 use sdm_proto::token::Token;
+use sdm_proto::wire::internal::v1;
 use sdm_proto::wire::internal::v1::Assignments;
 use sdm_state::State;
 use sdm_state::runs::HostRun;
@@ -16,9 +18,16 @@ use sdm_state::runs::host_runs;
 use sdm_state::runs::keeps_links;
 use sdm_state::runs::links;
 
+/// A message that has this many bytes of orders takes no further one. That leaves room for the largest order, whose
+/// extent maps take 12 MiB, and for the rest of the set.
+const ORDERS_BYTES_MAX: usize = limits::ASSIGNMENTS_BYTES_MAX / 4;
+
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct FullSet {
+    /// In token order.
     assignments: Vec<Assignment>,
+    /// Unset if its message had no room for some orders, so that another one must follow.
+    pub is_complete: bool,
     /// The checksum of the domain table. Domains are scanned only when it changes, not after every entry.
     domains: [u64; 4],
     lockspaces: LockspaceInputs,
@@ -31,8 +40,11 @@ impl FullSet {
     /// `runs_vms` is the worker's own claim. The state learns of it later, and the first set must already have the links
     /// that running guests depend on.
     pub(super) fn of(state: &State, worker: WorkerId, runs_vms: bool) -> Self {
+        let mut assignments = state.assignments(worker, limits::ASSIGNMENTS_MAX);
+        assignments.sort_by_key(|assignment| assignment.token);
         Self {
-            assignments: state.assignments(worker, limits::ASSIGNMENTS_MAX),
+            assignments,
+            is_complete: true,
             domains: state.domains.sum(false),
             lockspaces: LockspaceInputs::of(state, worker),
             links: if runs_vms { links(state, worker) } else { Vec::new() },
@@ -41,23 +53,25 @@ impl FullSet {
         }
     }
 
-    /// `previous` is the last set that the same stream has carried.
+    /// `previous` is the last set that the same stream has carried. Afterwards this set has only the orders that the
+    /// worker knows.
     pub(super) fn message(
-        &self,
+        &mut self,
         state: &State,
         worker: WorkerId,
         encoded_orders: bool,
         previous: Option<&Self>,
     ) -> Assignments {
-        let ovirt_checksum = !encoded_orders && state.uses_ovirt_checksum();
-        let item = |item: &Assignment| match encoded_orders {
-            true => wire::assignment(item, previous.and_then(|previous| previous.assignment(item.token))),
-            false => legacy::assignment(item, ovirt_checksum),
+        let items = if encoded_orders {
+            self.encode(previous, ORDERS_BYTES_MAX)
+        } else {
+            let ovirt_checksum = state.uses_ovirt_checksum();
+            self.assignments.iter().filter_map(|item| for_old_worker(item, ovirt_checksum)).collect()
         };
         Assignments {
             epoch: state.meta.epoch,
             applied_index: state.applied_index(),
-            items: self.assignments.iter().map(item).collect(),
+            items,
             domains: state.domains_to_probe(worker).iter().map(wire::domain).collect(),
             lockspaces: self.lockspaces.lockspaces(state, worker),
             links: self.links.iter().map(runs::link).collect(),
@@ -66,19 +80,41 @@ impl FullSet {
         }
     }
 
+    /// Names every assignment, so that none is stopped, but defers the new and changed orders beyond `bytes_max`.
+    fn encode(&mut self, previous: Option<&Self>, bytes_max: usize) -> Vec<v1::Assignment> {
+        let (mut items, mut bytes) = (Vec::new(), 0);
+        self.assignments.retain(|item| {
+            let known = previous.and_then(|previous| previous.assignment(item.token));
+            let is_deferred = bytes >= bytes_max && !known.is_some_and(|known| known.has_same_work(item));
+            let message = wire::assignment(item, if is_deferred { Some(item) } else { known });
+            bytes += message.encoded.len();
+            items.push(message);
+            !is_deferred
+        });
+        self.is_complete = self.assignments.len() == items.len();
+        items
+    }
+
     fn assignment(&self, token: Token) -> Option<&Assignment> {
         self.assignments.get(self.assignments.binary_search_by_key(&token, |own| own.token).ok()?)
     }
+}
+
+/// An old worker would fail a release, and be sent it again at once. If the domain does not exist, the worker has failed
+/// to read the order that creates it, and so has nothing to let go of. Any other release waits for its upgrade.
+fn for_old_worker(item: &Assignment, ovirt_checksum: bool) -> Option<v1::Assignment> {
+    let Order::ReleaseExtents(release) = &item.order else { return Some(legacy::assignment(item, ovirt_checksum)) };
+    (!release.probe).then(|| legacy::assignment(&Assignment { order: Order::Noop, ..item.clone() }, ovirt_checksum))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::test_state::Sample;
-    use sdm_proto::wire::internal::v1;
     use sdm_proto::wire::internal::v1::assignment::Order as WireOrder;
     use sdm_proto::wire::internal::v1::layer::From as WireFrom;
     use sdm_state::tables::txn::Spec;
+    use sdm_state::tables::work::Report;
 
     /// The only assignment of a worker, as an old one gets it.
     fn only(sample: &Sample, label: &str) -> (v1::Assignment, WireOrder) {
@@ -95,13 +131,47 @@ mod tests {
         let worker = sample.worker("a").identity.id;
         let set = FullSet::of(&sample.state, worker, false);
         let sent = |encoded_orders, previous| {
-            let item = set.message(&sample.state, worker, encoded_orders, previous).items.remove(0);
+            let item = set.clone().message(&sample.state, worker, encoded_orders, previous).items.remove(0);
             (!item.encoded.is_empty(), item.same_order, item.order.is_some())
         };
         assert_eq!(
             [sent(true, None), sent(true, Some(&set)), sent(false, Some(&set))],
             [(true, false, false), (false, true, false), (false, false, true)]
         );
+    }
+
+    #[test]
+    fn orders_that_do_not_fit_are_named_and_follow_in_later_sets() {
+        let mut sample = Sample::new();
+        for disk in ["web-01", "web-02", "web-03"] {
+            sample.begin_disk(disk);
+        }
+        let (worker, mut previous) = (sample.worker("a").identity.id, None);
+        for round in 0..3 {
+            let mut set = FullSet::of(&sample.state, worker, false);
+            let items = set.encode(previous.as_ref(), 1);
+            let orders: Vec<bool> = items.iter().map(|item| !item.same_order && !item.encoded.is_empty()).collect();
+            assert_eq!(orders, [round == 0, round == 1, round == 2]);
+            assert_eq!(set.is_complete, round == 2);
+            previous = Some(set);
+        }
+        assert_eq!(previous, Some(FullSet::of(&sample.state, worker, false)));
+    }
+
+    #[test]
+    fn a_closed_attempt_on_a_lun_is_followed_by_its_release() {
+        let mut sample = Sample::with_block_domain();
+        sample.begin_import("web-01", "san1");
+        let worker = sample.worker("a").identity.id;
+        let items = |sample: &Sample, encoded_orders| {
+            FullSet::of(&sample.state, worker, false).message(&sample.state, worker, encoded_orders, None).items
+        };
+        let import = wire::read_assignment(&items(&sample, true)[0]).unwrap();
+        assert_eq!(import.extent_bytes, Some(4 << 20));
+        sample.report(Report::Stopped);
+        let release = wire::read_assignment(&items(&sample, true)[0]).unwrap();
+        assert!(matches!(release.order, Order::ReleaseExtents(order) if order.attempt == import.token && order.probe));
+        assert_eq!(items(&sample, false), []);
     }
 
     #[test]

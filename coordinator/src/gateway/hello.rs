@@ -147,8 +147,12 @@ fn check_reach(reach: &[String]) -> Result<(), Refusal> {
         None => Ok(()),
         Some(prefix) => {
             let shown: String = prefix.chars().take(256).collect();
-            Err(Refusal::new(Class::Invalid, Reason::BadPath, format!("{shown:?} is not an absolute directory path"))
-                .hint("pass absolute paths to --reach"))
+            Err(Refusal::new(
+                Class::Invalid,
+                Reason::BadPath,
+                format!("{shown:?} is not an absolute path of a directory or a LUN"),
+            )
+            .hint("pass absolute paths to --reach"))
         }
     }
 }

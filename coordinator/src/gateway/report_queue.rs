@@ -58,7 +58,7 @@ impl ReportQueue {
         }
         let queue = self.attempts.entry(token).or_default();
         let newer = Waiting { sequence, report };
-        // A later checkpoint supersedes the previous one.
+        // A later checkpoint supersedes the previous one, and repeats its requests for extents.
         match queue.waiting.back_mut() {
             Some(last) if is_checkpoint(&last.report) && is_checkpoint(&newer.report) => *last = newer,
             _ => {

@@ -2,10 +2,15 @@
 //! would repeat a refused report forever.
 
 use super::catalog_findings::mark_changed_disks_illegal;
+use sdm_proto::block::BlockLayout;
+use sdm_proto::block::EXTENT_BYTES_RANGE;
+use sdm_proto::block::LUNS_MAX;
+use sdm_proto::block::WantedExtents;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::legacy;
 use sdm_proto::limits;
+use sdm_proto::names::is_domain_path;
 use sdm_proto::order::wire;
 use sdm_proto::order::wire::Malformed;
 use sdm_proto::ownership::Ownership;
@@ -20,6 +25,7 @@ use sdm_proto::token::NotAToken;
 use sdm_proto::token::Token;
 use sdm_proto::wire::internal::v1;
 use sdm_state::State;
+use sdm_state::block;
 use sdm_state::feature_level::LEVEL_9;
 use sdm_state::tables::domain_catalog::DOMAIN_CATALOG_VERSION;
 use sdm_state::tables::domain_catalog::DomainCatalog;
@@ -90,13 +96,19 @@ fn checked(sent: SentReport, clock_ms: u64) -> Result<Report, BadReport> {
         _ => Ok(volumes),
     };
     Ok(match sent {
-        SentReport::Checkpoint { durable_bytes, mut resume_point, allocated_bytes, wanted } => {
+        SentReport::Checkpoint { durable_bytes, mut resume_point, allocated_bytes, mut wanted } => {
+            wanted.truncate(VOLUMES_MAX);
             if resume_point.len() > limits::RESUME_POINT_BYTES_MAX {
                 resume_point.clear();
             }
             Report::Checkpoint { durable_bytes, resume_point, allocated_bytes, wanted }
         }
-        SentReport::Layout(result) => Report::Layout(result),
+        SentReport::Layout(result) if is_bounded(&result.layout) => Report::Layout(result),
+        SentReport::Layout(_) => Report::Failed {
+            reason: Reason::BadReport.into(),
+            message: "the worker reported a layout that exceeds the limits of a block domain".to_owned(),
+            hint: "run the same sdm release on workers and members".to_owned(),
+        },
         SentReport::Peer { connected } => Report::Peer { connected },
         SentReport::Done { volumes, bytes } => Report::Done { volumes: counted(volumes, VOLUMES_MAX)?, bytes },
         SentReport::Catalog(text) => catalog_report(&text, clock_ms),
@@ -117,6 +129,13 @@ fn checked(sent: SentReport, clock_ms: u64) -> Result<Report, BadReport> {
         }
         SentReport::Stopped => Report::Stopped,
     })
+}
+
+/// A layout cannot be truncated, because its paths and ids are compared with the LUNs.
+fn is_bounded(BlockLayout { extent_bytes, luns, .. }: &BlockLayout) -> bool {
+    EXTENT_BYTES_RANGE.contains(extent_bytes)
+        && (1..=LUNS_MAX).contains(&luns.len())
+        && luns.iter().all(|lun| is_domain_path(&lun.path) && lun.wwid.len() <= TEXT_BYTES_MAX)
 }
 
 /// Parses one part of a domain's catalog. A parse error becomes a refusal of the attempt.
@@ -144,8 +163,9 @@ pub(super) fn is_recorded(state: &State, worker: WorkerId, token: Token, report:
     let work = state.attempts_of(worker).find(|(of, _)| *of == token).and_then(|(_, owner)| state.work_of(owner));
     let Some(attempt) = work.and_then(|work| work.attempt.as_ref()) else { return false };
     match report {
-        Report::Checkpoint { durable_bytes, allocated_bytes, .. } => {
+        Report::Checkpoint { durable_bytes, allocated_bytes, wanted, .. } => {
             attempt.checkpoint_bytes == *durable_bytes
+                && wanted.iter().all(|wanted| is_granted(state, wanted))
                 && (attempt.allocated_bytes == *allocated_bytes || state.meta.feature_level < LEVEL_9)
         }
         Report::Peer { connected } => *connected == (attempt.peer_deadline_ms == 0),
@@ -158,6 +178,13 @@ pub(super) fn is_recorded(state: &State, worker: WorkerId, token: Token, report:
         | Report::Failed { .. }
         | Report::Stopped => false,
     }
+}
+
+fn is_granted(state: &State, wanted: &WantedExtents) -> bool {
+    state.allocations.get(&wanted.allocation).is_some_and(|row| {
+        let layout = block::layout(state, row.domain);
+        layout.is_some_and(|layout| layout.bytes_of(row.allocation.extent_count()) >= wanted.bytes)
+    })
 }
 
 /// Parses a worker's probe of a domain.
@@ -323,6 +350,48 @@ mod tests {
                 wanted: Vec::new()
             }
         ));
+    }
+
+    #[test]
+    fn a_request_for_extents_is_proposed_until_it_is_granted() {
+        let mut sample = Sample::with_block_domain();
+        sample.begin_import("web-01", "san1");
+        sample.checkpoint(0);
+        let worker = sample.worker("a").identity.id;
+        let (token, _) = sample.state.attempts_of(worker).last().unwrap();
+        let allocation = sample.state.allocations.values().next().unwrap().allocation.id;
+        let wanted = vec![WantedExtents { allocation, bytes: 50 << 20 }; VOLUMES_MAX + 1];
+        let sent = SentReport::Checkpoint { durable_bytes: 0, resume_point: Vec::new(), allocated_bytes: None, wanted };
+        let request = checked(sent, 0).unwrap();
+        assert!(matches!(&request, Report::Checkpoint { wanted, .. } if wanted.len() == VOLUMES_MAX));
+        assert!(!is_recorded(&sample.state, worker, token, &request));
+        sample.report(request.clone());
+        assert!(is_recorded(&sample.state, worker, token, &request));
+    }
+
+    #[test]
+    fn the_answer_to_a_release_is_proposed_although_it_is_no_attempt() {
+        let mut sample = Sample::with_block_domain();
+        sample.begin_import("web-01", "san1");
+        sample.report(Report::Stopped);
+        let worker = sample.worker("a").identity.id;
+        let token = block::closed_grants(&sample.state, worker).next().unwrap().id;
+        let report = checked(SentReport::Done { volumes: Vec::new(), bytes: 0 }, 0).unwrap();
+        assert!(!is_recorded(&sample.state, worker, token, &report));
+        sample.apply(sdm_state::Command::ReportAttempt { session: sample.session("a"), token, report });
+        assert_eq!(block::closed_grants(&sample.state, worker).count(), 0);
+    }
+
+    #[test]
+    fn an_oversized_layout_fails_its_attempt() {
+        let sample = Sample::with_block_domain();
+        let layout = block::layout(&sample.state, sample.domain("san1").id).unwrap();
+        let with_luns = |count| {
+            let layout = BlockLayout { luns: vec![layout.luns[0].clone(); count], ..layout.clone() };
+            checked(SentReport::Layout(Box::new(sdm_proto::block::LayoutResult { layout, has_sanlock: false })), 0)
+        };
+        assert!(matches!(with_luns(LUNS_MAX), Ok(Report::Layout(_))));
+        assert!(matches!(with_luns(LUNS_MAX + 1), Ok(Report::Failed { reason, .. }) if reason == "BAD_REPORT"));
     }
 
     #[test]

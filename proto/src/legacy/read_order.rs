@@ -72,6 +72,7 @@ pub fn read_assignment(message: &v1::Assignment, identity: PoolIdentity) -> Resu
         owner: message.owner.clone(),
         resume_point: message.resume_point.to_vec(),
         keeps_checkpoints: message.keeps_checkpoints,
+        extent_bytes: None,
     })
 }
 

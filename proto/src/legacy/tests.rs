@@ -250,6 +250,7 @@ fn assigned(mut order: Order, stream: Option<Stream>) -> Assignment {
         owner: "operator/ann".into(),
         resume_point: vec![1, 2],
         keeps_checkpoints: true,
+        extent_bytes: None,
     }
 }
 

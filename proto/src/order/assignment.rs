@@ -38,6 +38,9 @@ pub struct Assignment {
     pub resume_point: Vec<u8>,
     /// Whether the cluster passes this attempt's checkpoints on to the next one.
     pub keeps_checkpoints: bool,
+    /// Set if the order's domain is a block domain. It shows whether a longer map meets a request for extents.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub extent_bytes: Option<u64>,
 }
 
 /// How fast an order may run.
@@ -88,9 +91,11 @@ impl Assignment {
             owner,
             resume_point,
             keeps_checkpoints,
+            extent_bytes,
         } = self;
         (txn, attempt, order, stream, lease) == (&other.txn, &other.attempt, &other.order, &other.stream, &other.lease)
             && (owner, resume_point, keeps_checkpoints) == (&other.owner, &other.resume_point, &other.keeps_checkpoints)
+            && *extent_bytes == other.extent_bytes
     }
 
     /// Every path that the attempt touches.
@@ -114,5 +119,11 @@ impl Assignment {
     /// Whether the same attempt may restart after its process was reaped: it only reads, or its sender starts over.
     pub fn may_restart(&self) -> bool {
         matches!(self.stream, Some(Stream::Upload { .. } | Stream::Download { .. } | Stream::Serve { .. }))
+            || self.is_release()
+    }
+
+    /// Whether it only lets go of another attempt's extents, and so is no attempt of a step or a job.
+    pub fn is_release(&self) -> bool {
+        matches!(self.order, Order::ReleaseExtents(_))
     }
 }

@@ -4,7 +4,10 @@ use super::AllowedPaths;
 use crate::order::Assignment;
 use crate::order::BuildChain;
 use crate::order::BuildPlacement;
+use crate::order::CreateBlockDomain;
 use crate::order::CreateDisk;
+use crate::order::DomainRoot;
+use crate::order::ExtendDomain;
 use crate::order::InitLeases;
 use crate::order::LayerSource;
 use crate::order::LeaseFiles;
@@ -14,6 +17,11 @@ use crate::order::PoolIdentity;
 use crate::order::PullSource;
 use crate::order::Source;
 use crate::order::Stream;
+use sdm_proto::block::BlockOptions;
+use sdm_proto::block::EXTENT_BYTES_RANGE;
+use sdm_proto::block::LUNS_MAX;
+use sdm_proto::block::RUNS_MAX;
+use sdm_proto::block::Run;
 use sdm_proto::legacy;
 use sdm_proto::order::wire;
 use sdm_proto::order::wire::Malformed;
@@ -37,6 +45,12 @@ pub(crate) fn decode(message: &v1::Assignment, identity: PoolIdentity) -> Result
     read.map_err(Rejection::Invalid)
 }
 
+/// Decodes a later version of a running attempt's assignment, of which only the extents are used.
+pub(crate) fn decode_update(message: &v1::Assignment) -> Result<Assignment, Malformed> {
+    let assignment = wire::read_assignment(message)?;
+    flaw_of_extents(assignment.order.domain()).map_or(Ok(assignment), |flaw| Err(Malformed(flaw.to_owned())))
+}
+
 /// `identity` is that of the session.
 pub(crate) fn validate(assignment: &Assignment, identity: PoolIdentity, reach: &AllowedPaths) -> Result<(), Rejection> {
     if let Some(flaw) = flaw(assignment, identity) {
@@ -50,6 +64,9 @@ fn flaw(assignment: &Assignment, identity: PoolIdentity) -> Option<&'static str>
     const NEVER_ASSIGNED: Option<&str> = Some("its order cannot be assigned");
     if assignment.order.domains().iter().any(|domain| domain.identity() != identity) {
         return Some("a domain has another pool, cluster or epoch than the session");
+    }
+    if let Some(flaw) = flaw_of_luns(assignment) {
+        return Some(flaw);
     }
     let pull = if let Some(Stream::Pull(from)) = &assignment.stream { Some(from) } else { None };
     match &assignment.order {
@@ -73,9 +90,61 @@ fn flaw(assignment: &Assignment, identity: PoolIdentity) -> Option<&'static str>
         | Order::RequireNoWriter(_)
         | Order::CheckPlacements(_)
         | Order::MeasureLeaves(_)
+        | Order::ScanRecords(_)
         | Order::InitLeases(InitLeases { files: LeaseFiles::Volume { .. }, .. }) => NEVER_ASSIGNED,
         _ => None,
     }
+}
+
+fn flaw_of_luns(Assignment { order, lease, extent_bytes, .. }: &Assignment) -> Option<&'static str> {
+    let (root, domains) = (order.domain(), order.domains());
+    if root.extents.is_some() && !extent_bytes.is_some_and(is_extent_size) {
+        return Some("its extents have no valid size");
+    }
+    if lease.as_ref().is_some_and(|lease| lease.offset.is_some() != lease.lockspace.offset.is_some()) {
+        return Some("only one of its lease and its lockspace is on a LUN");
+    }
+    match order {
+        Order::CreateBlockDomain(_) | Order::ExtendDomain(_) | Order::ReleaseExtents(_)
+            if !root.location.is_block() =>
+        {
+            Some("its order needs a block domain")
+        }
+        Order::CreateDomain(_) | Order::Live(_) if domains.iter().any(|root| root.location.is_block()) => {
+            Some("its order needs a file domain")
+        }
+        Order::CreateBlockDomain(CreateBlockDomain { options: BlockOptions { devices, .. }, .. })
+        | Order::ExtendDomain(ExtendDomain { devices, .. })
+            if devices.len() > LUNS_MAX =>
+        {
+            Some("it names too many devices")
+        }
+        Order::CreateBlockDomain(order)
+            if order.options.devices.first().map(String::as_str) != Some(root.location.path()) =>
+        {
+            Some("the domain is not on its first device")
+        }
+        Order::CreateBlockDomain(order) if !is_extent_size(order.options.extent_bytes) => {
+            Some("its extents have no valid size")
+        }
+        _ => domains.into_iter().find_map(flaw_of_extents),
+    }
+}
+
+fn is_extent_size(bytes: u64) -> bool {
+    bytes.is_power_of_two() && EXTENT_BYTES_RANGE.contains(&bytes)
+}
+
+/// Only the I/O process can check that the extents exist, because the layout is on the LUN.
+pub(crate) fn flaw_of_extents(root: &DomainRoot) -> Option<&'static str> {
+    let mut volumes = root.extents.as_ref()?.maps.iter().flat_map(|map| &map.volumes);
+    if !root.location.is_block() {
+        return Some("a file domain has no extents");
+    }
+    let is_valid = |run: &Run| run.count > 0 && run.first.checked_add(run.count).is_some();
+    let is_flawed =
+        volumes.any(|volume| volume.allocation.runs.len() > RUNS_MAX || !volume.allocation.runs.iter().all(is_valid));
+    is_flawed.then_some("a volume has too many runs of extents, or an invalid one")
 }
 
 fn flaw_of_pull(order: &BuildChain, from: &PullSource) -> Option<&'static str> {
@@ -106,6 +175,11 @@ pub(crate) fn complete(assignment: &mut Assignment, now_s: u64) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use sdm_proto::block::Allocation;
+    use sdm_proto::block::GrantedExtents;
+    use sdm_proto::block::MappedVolume;
+    use sdm_proto::block::PlacementMap;
+    use sdm_proto::location::Location;
     use sdm_proto::wire::internal::v1::assignment::Order as WireOrder;
     use sdm_proto::wire::internal::v1::layer::From as WireFrom;
 
@@ -174,6 +248,27 @@ mod tests {
         assert!(flaw(&assignment, PoolIdentity { epoch: 2, ..Default::default() }).is_some());
         let order = Order::ProbeStorage(assignment.order.domain().clone());
         assert!(flaw(&Assignment { order, ..assignment }, PoolIdentity::default()).is_some());
+    }
+
+    #[test]
+    fn every_new_lun_must_be_in_reach_and_every_run_valid() {
+        let (identity, base) = (PoolIdentity::default(), decoded(WireOrder::Build(build(link(), false))));
+        let root = identity.root(Default::default(), Location::Block { device: "/dev/a".into() });
+        let extend = |domain, device: &str| {
+            let order = Order::ExtendDomain(ExtendDomain { domain, devices: vec![device.to_owned()] });
+            let assignment = Assignment { order, extent_bytes: Some(1 << 20), ..base.clone() };
+            validate(&assignment, identity, &AllowedPaths::new(vec!["/dev".into()]))
+        };
+        assert_eq!(extend(root.clone(), "/srv/b"), Err(Rejection::OutOfReach("/srv/b".into())));
+        let accepts = |runs| {
+            let allocation = Allocation { id: Default::default(), volume: Default::default(), slot: 0, runs };
+            let volumes = vec![MappedVolume { allocation, users: 1 }];
+            let maps = vec![PlacementMap { placement: Default::default(), slot: None, volumes }];
+            let extents = Some(Box::new(GrantedExtents { maps, shortage: None }));
+            extend(DomainRoot { extents, ..root.clone() }, "/dev/b").is_ok()
+        };
+        assert!(accepts(vec![Run::one(7); RUNS_MAX]));
+        assert!(!accepts(vec![Run::one(7); RUNS_MAX + 1]) && !accepts(vec![Run::one(u32::MAX)]));
     }
 
     #[test]

@@ -25,7 +25,7 @@ use tokio::sync::oneshot;
 /// The repeat interval for reports, which can be lost when a member or the leader fails.
 const REPEAT_MS: u64 = 2_000;
 
-/// Intermediate states are repeated less often, because nothing waits for them.
+/// Intermediate states are repeated less often, because nothing waits for them, unless they ask for extents.
 const REPEAT_STATE_MS: u64 = 10_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,7 +52,8 @@ struct Pending {
 
 impl Pending {
     fn due_ms(&self, slot: Slot) -> u64 {
-        let repeat = if slot == Slot::Final { REPEAT_MS } else { REPEAT_STATE_MS };
+        let asks = matches!(&self.report, Report::Checkpoint { wanted, .. } if !wanted.is_empty());
+        let repeat = if slot == Slot::Final || asks { REPEAT_MS } else { REPEAT_STATE_MS };
         self.sent_ms.map_or(0, |sent| sent + repeat)
     }
 

@@ -1,6 +1,7 @@
 //! The main loop of an I/O process: reads orders from its stream, runs them concurrently, carries their pieces and
 //! reports their outcomes. When the stream ends, the process exits even if orders are still running.
 
+use super::extent_requests::ExtentRequests;
 use super::frame;
 use super::frame::FromChild;
 use super::frame::LeaseClaim;
@@ -52,6 +53,12 @@ const STACK_BYTES: usize = 2 << 20;
 pub trait OrderRunner: Send + Sync + 'static {
     /// Dropping the future need not stop the order; its cancel flag does.
     fn run(&self, order: Order, context: OrderContext) -> BoxFuture<'static, Outcome>;
+
+    /// Whether an order may block its thread. If not, it would block the loop that brings the answer to its request for
+    /// extents, so that request fails at once.
+    fn may_block(&self) -> bool {
+        false
+    }
 }
 
 /// Runs each order on its own thread, because storage calls block. Idle threads are reused.
@@ -117,11 +124,16 @@ impl OrderRunner for Threads {
             ended.await.unwrap_or_else(|_| failure("the order's thread panicked; this is a bug in sdm"))
         })
     }
+
+    fn may_block(&self) -> bool {
+        true
+    }
 }
 
 struct Running {
     cancel: CancelFlag,
     throttle: Throttle,
+    requests: Arc<ExtentRequests>,
     /// The supervisor bounds it. Waiting for room would keep a paused order from receiving the frame that resumes it.
     pieces: Option<mpsc::UnboundedSender<Piece>>,
     task: AbortHandle,
@@ -175,16 +187,21 @@ where
                 }
                 let (pieces, arrived) = mpsc::unbounded_channel();
                 let (to_order, incoming) = mpsc::channel(PIECES_IN_FLIGHT);
-                let context = prepare(incoming, vms.clone());
+                let (context, requests) = prepare(incoming, vms.clone(), holder.runner.may_block());
                 let (cancel, throttle) = (context.context.cancel.clone(), context.context.throttle.clone());
                 throttle.set(pace);
                 tokio::spawn(deliver(id, arrived, to_order, frames.clone()));
                 let task = tasks.spawn(run(id, *order, claim, context, holder.clone(), frames.clone()));
-                orders.insert(id, Running { cancel, throttle, pieces: Some(pieces), task });
+                orders.insert(id, Running { cancel, throttle, requests, pieces: Some(pieces), task });
             }
             ToChild::Pace { id, pace } => {
                 if let Some(order) = orders.get(&id) {
                     order.throttle.set(pace);
+                }
+            }
+            ToChild::Supply { id, supply } => {
+                if let Some(order) = orders.get(&id) {
+                    order.requests.answer(*supply);
                 }
             }
             ToChild::Piece { id, piece } => {
@@ -221,12 +238,21 @@ struct OrderChannels {
     outgoing: mpsc::Receiver<Piece>,
 }
 
-fn prepare(incoming: mpsc::Receiver<Piece>, vms: Option<VmAccess>) -> OrderChannels {
+fn prepare(
+    incoming: mpsc::Receiver<Piece>,
+    vms: Option<VmAccess>,
+    may_block: bool,
+) -> (OrderChannels, Arc<ExtentRequests>) {
     let (hypervisor, run_dir) = vms.unzip();
     let (outgoing, outgoing_seen) = mpsc::channel(PIECES_IN_FLIGHT);
     let state = watch::Sender::new(OrderState::default());
+    let cancel = CancelFlag::new();
+    let requests = Arc::new(ExtentRequests::new(state.clone(), cancel.clone(), may_block));
     let context = OrderContext {
-        extents: OrderContext::silent().extents,
+        extents: {
+            let requests = Arc::clone(&requests);
+            Arc::new(move |wanted| requests.ask(wanted))
+        },
         progress: {
             let state = state.clone();
             Arc::new(move |progress| state.send_modify(|state| state.advance(progress)))
@@ -240,14 +266,14 @@ fn prepare(incoming: mpsc::Receiver<Piece>, vms: Option<VmAccess>) -> OrderChann
             Arc::new(move |volume, bytes| state.send_modify(|state| state.allocate(volume, bytes)))
         },
         now_ms: Arc::new(|| BootClock.now_ms()),
-        cancel: CancelFlag::new(),
+        cancel,
         throttle: Throttle::default(),
         incoming: Some(incoming),
         outgoing: Some(outgoing),
         hypervisor,
         run_dir,
     };
-    OrderChannels { context, state, outgoing: outgoing_seen }
+    (OrderChannels { context, state, outgoing: outgoing_seen }, requests)
 }
 
 /// Passes pieces to an order as it takes them, and acknowledges each.
@@ -294,9 +320,12 @@ async fn run(
 async fn send_state(id: OrderId, mut state: watch::Receiver<OrderState>, throttle: Throttle, frames: Frames) {
     while state.changed().await.is_ok() {
         let now = OrderState { io_bytes: throttle.io_bytes(), ..state.borrow_and_update().clone() };
+        let wanted = now.wanted.clone();
         if frames.send((FromChild::State { id, state: Box::new(now) }, Bytes::new())).await.is_err() {
             return;
         }
-        tokio::time::sleep(STATE_INTERVAL).await;
+        // A writer waits for the answer to a request for extents, so that is sent at once.
+        let mut later = state.clone();
+        let _ = tokio::time::timeout(STATE_INTERVAL, later.wait_for(|later| later.wanted != wanted)).await;
     }
 }

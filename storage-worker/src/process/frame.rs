@@ -15,6 +15,10 @@ use crate::order::ResumePoint;
 use bytes::Buf;
 use bytes::Bytes;
 use bytes::BytesMut;
+use sdm_proto::block::Allocation;
+use sdm_proto::block::GrantedExtents;
+use sdm_proto::block::Shortage;
+use sdm_proto::block::WantedExtents;
 use sdm_proto::runtime::BUFFER_BYTES;
 use sdm_proto::runtime::Buffer;
 use serde::Deserialize;
@@ -28,8 +32,8 @@ use tokio::io::AsyncWrite;
 use tokio::io::AsyncWriteExt;
 use uuid::Uuid;
 
-/// Largest header. The largest order is a check of 256 placements with their chains.
-const HEADER_BYTES_MAX: usize = 8 << 20;
+/// Largest header. The largest order has four extent maps of the longest chain, each volume with the most runs.
+const HEADER_BYTES_MAX: usize = 16 << 20;
 
 /// Two lengths of four bytes each.
 const PREFIX_BYTES: usize = 8;
@@ -54,6 +58,9 @@ pub struct OrderState {
     /// The space that the order has taken for each volume.
     #[serde(default)]
     pub allocated: BTreeMap<Uuid, u64>,
+    /// The largest request so far for each allocation, so that any later state can replace this one.
+    #[serde(default)]
+    pub wanted: Vec<WantedExtents>,
 }
 
 impl OrderState {
@@ -77,6 +84,16 @@ impl OrderState {
     pub(super) fn allocate(&mut self, volume: Uuid, bytes: u64) {
         let allocated = self.allocated.entry(volume).or_default();
         *allocated = (*allocated).max(bytes);
+    }
+
+    /// Returns whether the request is new.
+    pub(super) fn want(&mut self, wanted: WantedExtents) -> bool {
+        match self.wanted.iter_mut().find(|known| known.allocation == wanted.allocation) {
+            Some(known) if known.bytes >= wanted.bytes => return false,
+            Some(known) => *known = wanted,
+            None => self.wanted.push(wanted),
+        }
+        true
     }
 
     /// The space taken for all volumes together.
@@ -110,6 +127,24 @@ pub struct LeaseClaim {
     pub attempt: String,
 }
 
+/// What the newest assignment grants an order in the block domain that it writes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Supply {
+    pub extent_bytes: u64,
+    pub granted: GrantedExtents,
+}
+
+impl Supply {
+    /// `None` if the cluster has not answered the request yet.
+    pub(super) fn answer(&self, wanted: WantedExtents) -> Option<Result<Allocation, Shortage>> {
+        let mut allocations = self.granted.maps.iter().flat_map(|map| &map.volumes).map(|volume| &volume.allocation);
+        let is_enough =
+            |found: &&Allocation| self.extent_bytes.saturating_mul(found.extent_count().into()) >= wanted.bytes;
+        let found = allocations.find(|allocation| allocation.id == wanted.allocation).filter(is_enough);
+        found.cloned().map(Ok).or_else(|| self.granted.shortage.clone().map(Err))
+    }
+}
+
 /// A frame from the supervisor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ToChild {
@@ -122,6 +157,11 @@ pub enum ToChild {
     Pace {
         id: OrderId,
         pace: Pace,
+    },
+    /// Sent only to an order that has asked for extents.
+    Supply {
+        id: OrderId,
+        supply: Box<Supply>,
     },
     Piece {
         id: OrderId,

@@ -8,6 +8,7 @@ use super::frame::FromChild;
 use super::frame::LeaseClaim;
 use super::frame::OrderId;
 use super::frame::OrderState;
+use super::frame::Supply;
 use super::frame::ToChild;
 use crate::order::Order;
 use crate::order::Outcome;
@@ -17,6 +18,7 @@ use crate::order::Piece;
 use bytes::Bytes;
 use prometheus_client::metrics::counter::Counter;
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::MutexGuard;
@@ -280,6 +282,23 @@ impl RunningOrder {
         self.state.clone()
     }
 
+    /// Passes the newest `supply` to the order, from its first request for extents on.
+    pub(crate) fn follow_supply(
+        &self,
+        mut supply: watch::Receiver<Supply>,
+    ) -> impl Future<Output = Infallible> + use<> {
+        let (id, frames, mut state) = (self.id, self.frames.clone(), self.state());
+        async move {
+            let has_asked = state.wait_for(|state| !state.wanted.is_empty()).await.is_ok();
+            supply.mark_changed();
+            while has_asked && supply.changed().await.is_ok() {
+                let frame = ToChild::Supply { id, supply: Box::new(supply.borrow_and_update().clone()) };
+                let _ = frames.send((frame, Bytes::new())).await;
+            }
+            std::future::pending().await
+        }
+    }
+
     /// Asks the order to stop. The future may be dropped and the call repeated.
     pub async fn cancel(&self) {
         let _ = self.frames.send((ToChild::Cancel { id: self.id }, Bytes::new())).await;
@@ -312,8 +331,8 @@ impl PieceSender {
 async fn write_frames(mut writer: impl tokio::io::AsyncWrite + Unpin, mut frames: mpsc::Receiver<Frame>) {
     while let Some((header, payload)) = frames.recv().await {
         if frame::write(&mut writer, &header, payload).await.is_err() {
-            // The child is gone. The reader task reports how it ended.
-            return;
+            // The child is gone, or must exit because it misses this frame. The reader task reports how it ended.
+            break;
         }
     }
     let _ = writer.shutdown().await;

@@ -4,17 +4,19 @@
 //!  supervisor                         I/O process
 //!  IoProcess::submit ── Order ──────► serve ──► one thread per order: execute::run
 //!  PieceSender       ── Piece, Pace ►   │
+//!  RunningOrder      ── Supply ─────►   │
 //!  RunningOrder      ◄─ State, Piece, Taken, Ended
 //!  kill + exit       ── SIGKILL, reaped by a waiter
 //! ```
 //!
 //! - `spawned`: starts child processes.
 //! - `io_process`: the supervisor's side of a child.
-//! - `entry`, `child_loop`, `lease_holder`: the child's side.
+//! - `entry`, `child_loop`, `extent_requests`, `lease_holder`: the child's side.
 //! - `frame`: the protocol between the two. It is public for its fuzz target.
 
 mod child_loop;
 mod entry;
+mod extent_requests;
 pub mod frame;
 mod io_process;
 mod lease_holder;
@@ -28,6 +30,7 @@ pub use child_loop::serve;
 pub use entry::io_process_main;
 pub use frame::LeaseClaim;
 pub use frame::OrderState;
+pub use frame::Supply;
 pub use io_process::ExitWatch;
 pub(crate) use io_process::IoCounters;
 pub use io_process::IoProcess;

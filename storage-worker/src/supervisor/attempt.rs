@@ -25,10 +25,12 @@ use crate::process::LeaseClaim;
 use crate::process::OrderEnd;
 use crate::process::OrderState;
 use crate::process::RunningOrder;
+use crate::process::Supply;
 use crate::transfer::ProgressBoard;
 use crate::transfer::ProgressRow;
 use crate::transfer::PullClient;
 use crate::transfer::Tickets;
+use sdm_proto::block::WantedExtents;
 use sdm_proto::reason::Reason;
 use sdm_proto::report::Report;
 use sdm_proto::runtime::Clock;
@@ -83,8 +85,9 @@ pub(super) struct Attempt {
     pub(super) token: String,
     pub(super) incarnation: u64,
     pub(super) stop: CancellationToken,
-    /// From the latest assignment. Every process of the attempt follows it.
+    /// From the latest assignment, as is `supply`. Every process of the attempt follows both.
     pub(super) pace: watch::Receiver<Pace>,
+    pub(super) supply: watch::Receiver<Supply>,
     pub(super) messages: mpsc::Sender<AttemptMessage>,
 }
 
@@ -98,6 +101,7 @@ pub(super) struct DedicatedProcess {
 struct Reported {
     durable_bytes: u64,
     allocated_bytes: u64,
+    wanted: Vec<WantedExtents>,
     start_ms: u64,
     last_ms: u64,
 }
@@ -119,6 +123,18 @@ pub(super) enum DriveEnd {
 impl Attempt {
     /// Runs the attempt to its end. Short orders run in `domain`.
     pub(super) async fn run(self, domain: DomainProcess) {
+        if let Order::ReleaseExtents(order) = &self.assignment.order {
+            self.release(order, &domain).await;
+        } else {
+            match self.own_extents().await {
+                Ok(_permit) => self.work(&domain).await,
+                Err(answer) => self.report(answer).await,
+            }
+        }
+        self.notify(AttemptEvent::Over).await;
+    }
+
+    async fn work(&self, domain: &DomainProcess) {
         let Assignment { attempt, order, stream, .. } = &self.assignment;
         let phase = match stream {
             None if order.is_short() => "step",
@@ -133,12 +149,12 @@ impl Attempt {
         let (own_files, resume) = (self.own_files().await, self.resume_point().await);
         let order = order.clone();
         match stream {
-            None if self.assignment.shares_process() => self.step(&domain, order, &row).await,
+            None if self.assignment.shares_process() => self.step(domain, order, &row).await,
             None => self.build(order.resumed(resume), &row).await,
-            Some(Stream::Pull(source)) => streams::pull(&self, order, resume, source, &row).await,
-            Some(Stream::Upload { ticket }) => streams::receive(&self, order, resume, ticket, &row).await,
-            Some(Stream::Download { ticket }) => streams::send(&self, order, ticket, &row).await,
-            Some(Stream::Serve { ticket }) => streams::serve(&self, order, ticket, &row).await,
+            Some(Stream::Pull(source)) => streams::pull(self, order, resume, source, &row).await,
+            Some(Stream::Upload { ticket }) => streams::receive(self, order, resume, ticket, &row).await,
+            Some(Stream::Download { ticket }) => streams::send(self, order, ticket, &row).await,
+            Some(Stream::Serve { ticket }) => streams::serve(self, order, ticket, &row).await,
         }
         if matches!(self.assignment.order, Order::Live(_)) {
             self.context.live_order_ended.notify_one();
@@ -146,7 +162,6 @@ impl Attempt {
         // The same token may restart immediately and register its own row.
         drop((row, own_files));
         self.context.metrics.running_attempts.dec();
-        self.notify(AttemptEvent::Over).await;
     }
 
     async fn step(&self, domain: &DomainProcess, order: Order, row: &ProgressRow) {
@@ -200,7 +215,8 @@ impl Attempt {
 
     /// Starts a process that runs `order`. Waits first while too many killed processes on the same paths have not
     /// exited.
-    pub(super) async fn start(&self, order: Order) -> Result<DedicatedProcess, Report> {
+    pub(super) async fn start(&self, mut order: Order) -> Result<DedicatedProcess, Report> {
+        self.check_resumption(&order)?;
         let paths = self.assignment.paths();
         tokio::select! {
             () = self.context.unreaped.wait_for_slot(&paths) => {}
@@ -217,6 +233,13 @@ impl Attempt {
         let process = IoProcess::counted(child, self.context.metrics.io.clone());
         tracing::debug!(token = self.token, pid = process.pid(), "started an I/O process for the attempt");
         let claim = self.assignment.lease.clone().map(|lease| LeaseClaim { lease, attempt: self.token.clone() });
+        // An earlier process of this attempt may have asked for more extents, and used them.
+        let written = order.domain().domain;
+        for (root, _) in order.placements_mut().into_iter().filter(|(root, _)| root.domain == written) {
+            if let Some(extents) = &mut root.extents {
+                **extents = self.supply.borrow().granted.clone();
+            }
+        }
         let order = process.submit_paced(order, claim, self.pace.clone());
         Ok(DedicatedProcess { process, order })
     }
@@ -232,15 +255,18 @@ impl Attempt {
         let mut state = running.state();
         let mut asked = false;
         let start_ms = self.context.clock.now_ms();
-        let mut reported = Reported { durable_bytes: 0, allocated_bytes: 0, start_ms, last_ms: start_ms };
+        let mut reported =
+            Reported { durable_bytes: 0, allocated_bytes: 0, wanted: Vec::new(), start_ms, last_ms: start_ms };
+        let mut supplying = std::pin::pin!(running.follow_supply(self.supply.clone()));
         loop {
             let has_grown = state.borrow().allocated_bytes() > reported.allocated_bytes;
             tokio::select! {
                 end = running.ended() => return DriveEnd::Ended(end),
+                never = &mut supplying => match never {},
                 Ok(()) = state.changed() => {
                     let now = state.borrow_and_update().clone();
                     row.advance(&now, self.context.clock.now_ms());
-                    if now.durable_bytes() > reported.durable_bytes {
+                    if now.durable_bytes() > reported.durable_bytes || now.wanted != reported.wanted {
                         self.report_checkpoint(&now, &mut reported).await;
                     }
                 }
@@ -278,18 +304,15 @@ impl Attempt {
         }
     }
 
+    /// Reports the whole state, because a checkpoint replaces the earlier ones, with their resume point and requests.
     async fn report_checkpoint(&self, state: &OrderState, reported: &mut Reported) {
         let (durable_bytes, allocated_bytes) = (state.durable_bytes(), state.allocated_bytes());
-        *reported = Reported { durable_bytes, allocated_bytes, last_ms: self.context.clock.now_ms(), ..*reported };
+        let (wanted, last_ms) = (state.wanted.clone(), self.context.clock.now_ms());
+        *reported = Reported { durable_bytes, allocated_bytes, wanted: wanted.clone(), last_ms, ..*reported };
         let point = state.resume.as_ref().filter(|_| self.assignment.keeps_checkpoints);
         let resume_point = point.and_then(ResumePoint::encode).unwrap_or_default();
-        self.report(Report::Checkpoint {
-            durable_bytes,
-            resume_point,
-            allocated_bytes: Some(allocated_bytes),
-            wanted: Vec::new(),
-        })
-        .await;
+        self.report(Report::Checkpoint { durable_bytes, resume_point, allocated_bytes: Some(allocated_bytes), wanted })
+            .await;
     }
 
     pub(super) fn answer_of(&self, order: &Order, end: OrderEnd) -> Report {

@@ -11,6 +11,7 @@
 //! - `worker`: startup and shutdown.
 //! - `reconciler`: the main loop.
 //! - `attempt`, `streams`, `stall`: run one attempt, its byte stream, and its hang detection.
+//! - `release`: tells the cluster when this host has let go of a closed attempt's extents.
 //! - `domain_process`, `reachability`: each domain's process and probes.
 //! - `lockspaces`, `lockspace`: the host's membership in sanlock lockspaces.
 //! - `guest_recovery`: resumes and thaws guests after an interrupted order.
@@ -25,6 +26,7 @@ mod lockspace;
 mod lockspaces;
 mod reachability;
 mod reconciler;
+mod release;
 mod runs;
 mod stall;
 mod streams;

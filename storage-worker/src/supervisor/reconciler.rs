@@ -31,7 +31,9 @@ use crate::order::DomainRoot;
 use crate::order::Order;
 use crate::order::Pace;
 use crate::order::PoolIdentity;
+use crate::process::Supply;
 use crate::runs::Claim;
+use bytes::Bytes;
 use sdm_proto::limits;
 use sdm_proto::order::wire::read_domain;
 use sdm_proto::order::wire::read_pace;
@@ -73,10 +75,14 @@ struct Entry {
     may_restart: bool,
     /// Whether it works on a running VM.
     is_live: bool,
+    is_release: bool,
     /// The domain whose process the attempt may use.
     domain: Option<Uuid>,
     stop: CancellationToken,
     pace: watch::Sender<Pace>,
+    supply: watch::Sender<Supply>,
+    /// The assignment that `supply` was read from. `None` if the attempt cannot get extents.
+    encoded: Option<Bytes>,
 }
 
 pub(crate) struct Supervisor {
@@ -203,11 +209,12 @@ impl Supervisor {
         if let (Some(identity), Some(set)) = (wanted.session, &wanted.assignments) {
             self.reconcile_domains(identity, &set.domains);
             for assignment in items.into_values() {
-                let pace = read_pace(assignment);
-                match self.entries.get(&assignment.token) {
+                match self.entries.get_mut(&assignment.token) {
                     // An attempt that is being stopped must not run on for a moment.
                     Some(entry) if entry.stop.is_cancelled() => {}
-                    Some(entry) => _ = entry.pace.send_if_modified(|old| std::mem::replace(old, pace) != pace),
+                    Some(entry) => entry.follow(assignment),
+                    // The set was full, and a later one has the order.
+                    None if assignment.same_order && assignment.encoded.is_empty() && !assignment.stop => {}
                     None => self.start(identity, assignment),
                 }
             }
@@ -276,6 +283,8 @@ impl Supervisor {
         match self.domains.get(&root.domain) {
             Some((of, process)) if (of.path(), of.identity()) == (root.path(), root.identity()) => process.clone(),
             _ => {
+                // The process serves every order of the domain, and its probes need no extents.
+                let root = DomainRoot { extents: None, ..root };
                 let process = self.domains_from.of(root.clone());
                 self.domains.insert(root.domain, (root, process.clone()));
                 process
@@ -293,29 +302,40 @@ impl Supervisor {
     /// Decodes and validates an assignment, once for each start of its attempt.
     fn start(&mut self, identity: PoolIdentity, message: &wire::Assignment) {
         match self.accept(identity, message) {
-            Ok(assignment) => self.spawn(message.token.clone(), assignment),
-            Err(answer) => self.answer_immediately(&message.token, *answer),
+            Ok(assignment) => self.spawn(message, assignment),
+            Err(answer) => self.answer_immediately(&message.token, answer.map(|answer| *answer)),
         }
     }
 
-    /// The assignment to run, or the answer that it gets without running.
-    fn accept(&self, identity: PoolIdentity, message: &wire::Assignment) -> Result<Assignment, Box<Report>> {
+    /// The assignment to run, or the answer that it gets without running, if any.
+    fn accept(&self, identity: PoolIdentity, message: &wire::Assignment) -> Result<Assignment, Option<Box<Report>>> {
         if message.stop || self.checkpointed.contains(&message.token) {
             // The attempt does not run here: its process has ended, possibly with the previous supervisor.
-            return Err(Report::Stopped.into());
+            return Err(Some(Report::Stopped.into()));
         }
-        let rejected = |rejection| self.rejected(&message.token, rejection);
+        let rejected = |rejection| Some(Box::new(self.rejected(&message.token, rejection)));
         let mut assignment = validation::decode(message, identity).map_err(rejected)?;
         if assignment.order == Order::Noop {
             // It touches no storage, so no process is needed.
-            return Err(Report::Done { volumes: Vec::new(), bytes: 0 }.into());
+            return Err(Some(Report::Done { volumes: Vec::new(), bytes: 0 }.into()));
         }
         if let Order::Live(order) = &assignment.order
             && let Some(failure) = self.vms.as_ref().and_then(|vms| vms.paths.failure_for(order))
         {
-            return Err(report::refused(failure).into());
+            return Err(Some(report::refused(failure).into()));
         }
-        validation::validate(&assignment, identity, &self.reach).map_err(rejected)?;
+        match validation::validate(&assignment, identity, &self.reach) {
+            // No other worker can run it, so after a failure the cluster would send it again at once.
+            Err(rejection) if assignment.is_release() => {
+                tracing::warn!(
+                    token = message.token,
+                    ?rejection,
+                    "extents stay blocked; check the worker's --reach option"
+                );
+                return Err(None);
+            }
+            validated => validated.map_err(rejected)?,
+        }
         let now_s = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs());
         validation::complete(&mut assignment, now_s);
         Ok(assignment)
@@ -342,10 +362,12 @@ impl Supervisor {
         }
     }
 
-    fn spawn(&mut self, token: String, assignment: Assignment) {
-        let root = assignment.order.domain();
-        let (txn, attempt) = (assignment.txn.to_string(), assignment.attempt);
-        tracing::info!(token, txn, attempt, domain = %root.domain, "starting an attempt");
+    fn spawn(&mut self, message: &wire::Assignment, assignment: Assignment) {
+        let (token, root, is_release) = (message.token.clone(), assignment.order.domain(), assignment.is_release());
+        if !is_release {
+            let (txn, attempt) = (assignment.txn.to_string(), assignment.attempt);
+            tracing::info!(token, txn, attempt, domain = %root.domain, "starting an attempt");
+        }
         let domain = self.domain(root.clone());
         self.incarnations += 1;
         let entry = Entry {
@@ -355,15 +377,19 @@ impl Supervisor {
             alive: true,
             may_restart: assignment.may_restart(),
             is_live: matches!(assignment.order, Order::Live(_)),
+            is_release,
             domain: Some(root.domain),
             stop: CancellationToken::new(),
             pace: watch::Sender::new(assignment.pace),
+            supply: watch::Sender::new(supply_of(&assignment)),
+            encoded: root.extents.is_some().then(|| message.encoded.clone()),
         };
         let attempt = Attempt {
             context: self.context.clone(),
             incarnation: entry.incarnation,
             stop: entry.stop.clone(),
             pace: entry.pace.subscribe(),
+            supply: entry.supply.subscribe(),
             messages: self.message_sender.clone(),
             token: token.clone(),
             assignment,
@@ -372,8 +398,8 @@ impl Supervisor {
         tokio::spawn(attempt.run(domain));
     }
 
-    /// An answer without an attempt.
-    fn answer_immediately(&mut self, token: &str, answer: Report) {
+    /// Settles an assignment without an attempt.
+    fn answer_immediately(&mut self, token: &str, answer: Option<Report>) {
         let entry = Entry {
             incarnation: 0,
             tenure: self.wanted.tenure,
@@ -381,13 +407,18 @@ impl Supervisor {
             alive: false,
             may_restart: false,
             is_live: false,
+            is_release: false,
             domain: None,
             stop: CancellationToken::new(),
             pace: watch::Sender::default(),
+            supply: watch::Sender::default(),
+            encoded: None,
         };
         self.entries.insert(token.to_owned(), entry);
-        self.context.metrics.count_answer(&answer);
-        self.outbox.report(token, answer);
+        if let Some(answer) = answer {
+            self.context.metrics.count_answer(&answer);
+            self.outbox.report(token, answer);
+        }
     }
 
     fn on_message(&mut self, message: AttemptMessage) {
@@ -409,9 +440,11 @@ impl Supervisor {
                 // A stopped attempt is answered only when it is over, so that the cluster never gets two different
                 // answers. A result is always reported.
                 if entry.phase == Phase::Running || answer.is_result() {
-                    tracing::info!(token, answer = ?summary(&answer), "attempt finished");
-                    if entry.phase != Phase::Answered {
-                        self.context.metrics.count_answer(&answer);
+                    if !entry.is_release {
+                        tracing::info!(token, answer = ?summary(&answer), "attempt finished");
+                        if entry.phase != Phase::Answered {
+                            self.context.metrics.count_answer(&answer);
+                        }
                     }
                     entry.phase = Phase::Answered;
                     self.outbox.report(&token, answer);
@@ -451,6 +484,18 @@ impl Drop for Entry {
 }
 
 impl Entry {
+    /// Passes on what can change while the attempt runs: its pace and its extents.
+    fn follow(&mut self, message: &wire::Assignment) {
+        let pace = read_pace(message);
+        self.pace.send_if_modified(|old| std::mem::replace(old, pace) != pace);
+        let Some(encoded) = self.encoded.as_mut().filter(|known| **known != message.encoded) else { return };
+        *encoded = message.encoded.clone();
+        match validation::decode_update(message) {
+            Ok(assignment) => _ = self.supply.send_replace(supply_of(&assignment)),
+            Err(error) => tracing::error!(token = message.token, %error, "ignoring an attempt's new extents"),
+        }
+    }
+
     /// Handles an ended attempt that is still assigned. Returns false if it may restart; otherwise makes sure that it
     /// has an answer.
     fn settle(&mut self, token: &str, outbox: &Outbox) -> bool {
@@ -464,6 +509,11 @@ impl Entry {
         outbox.report(token, Report::Stopped);
         true
     }
+}
+
+fn supply_of(assignment: &Assignment) -> Supply {
+    let granted = assignment.order.domain().extents.as_deref().cloned().unwrap_or_default();
+    Supply { extent_bytes: assignment.extent_bytes.unwrap_or_default(), granted }
 }
 
 /// A short form of an answer, for the log.

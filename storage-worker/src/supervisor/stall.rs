@@ -28,7 +28,7 @@ pub(super) fn stalled(message: &str, hint: &str) -> Report {
 
 impl Attempt {
     /// Whether silence means a hang, and another attempt may start while this one's process still exists. That holds if
-    /// it waits for no client and writes only new files.
+    /// it waits for no client and writes only new volumes.
     fn may_be_abandoned(&self) -> bool {
         let Assignment { order, stream, lease, .. } = &self.assignment;
         matches!(stream, None | Some(Stream::Pull(_)))
@@ -73,7 +73,7 @@ impl Attempt {
             () = clock.sleep_until(clock.now_ms().saturating_add(REAP_TIMEOUT_MS)) => false,
         };
         let message = format!("nothing was read or written for {minutes} min");
-        let hint = "a file or the network path to it may hang; check the storage's log and the kernel log";
+        let hint = "a file, a LUN or the network path to it may hang; check the storage's log and the kernel log";
         self.report(stalled(&message, hint)).await;
         if !has_ended {
             ending.await;

@@ -260,6 +260,11 @@ pub(super) async fn send(attempt: &Attempt, order: Order, ticket: &[u8], row: &P
         attempt.sender(true).await;
         row.reset("send");
         match send_to_reader(attempt, &order, reader, row).await {
+            // A result lets the cluster reuse the extents, so no further reader may get them.
+            ConnectionEnd::Over(answer) if answer.is_result() && order.domain().location.is_block() => {
+                drop(registration);
+                return attempt.report(answer).await;
+            }
             ConnectionEnd::Over(answer) => {
                 row.phase("done");
                 attempt.report(answer).await;

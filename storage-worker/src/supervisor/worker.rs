@@ -48,7 +48,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 /// How long a starting worker waits for its predecessor's I/O processes. Only those stuck in the kernel outlive it.
-/// They write to names that are never reused, and in-place changes wait for them.
+/// They write to names that are never reused, and in-place changes and all work on their LUNs wait for them.
 const EARLIER_PROCESSES_WAIT_MS: u64 = 2_000;
 
 /// The polling interval during that wait.

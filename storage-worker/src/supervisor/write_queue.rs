@@ -1,12 +1,15 @@
 //! Serializes the attempts on this host that change the same published files in place. A later attempt starts only when
 //! the earlier one can no longer write, so its success also proves that the earlier one is over.
 //!
+//! The release of an attempt's extents queues behind that attempt in the same way.
+//!
 //! This holds across a worker restart: an attempt first waits, without a timeout, for the predecessor's processes on
 //! the same paths.
 
 use crate::data_dir::LeftoverProcesses;
 use crate::order::LiveAction;
 use crate::order::Order;
+use sdm_proto::token::Token;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,18 +20,19 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::sync::watch;
 use uuid::Uuid;
 
-/// Files that one attempt at a time changes.
+/// What one attempt at a time changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct WriteTarget {
-    domain: Uuid,
-    /// None: the domain's own files.
-    placement: Option<Uuid>,
+pub(super) enum WriteTarget {
+    /// Without a placement: the domain's own files, or the metadata on its LUNs.
+    Files { domain: Uuid, placement: Option<Uuid> },
+    /// The extents that an attempt was told. It holds them for as long as it has a process or can start one.
+    Attempt(Token),
 }
 
 impl WriteTarget {
     /// The files of a placement, published or not.
     pub(super) fn placement(domain: Uuid, placement: Uuid) -> Self {
-        Self { domain, placement: Some(placement) }
+        Self::Files { domain, placement: Some(placement) }
     }
 
     /// The files that the order changes in place; `None` if it only creates, reads or deletes files.
@@ -51,10 +55,17 @@ impl WriteTarget {
             | Order::DetachDomain(_)
             | Order::WriteCatalog(_)
             | Order::AttachDomain(_)
-            | Order::AdoptImages(_) => None,
+            | Order::AdoptImages(_)
+            | Order::CreateBlockDomain(_)
+            | Order::ExtendDomain(_) => None,
+            Order::InitLeases(_) | Order::DeleteDomain(_) | Order::FormatDomain(_)
+                if order.domain().location.is_block() =>
+            {
+                None
+            }
             _ => return None,
         };
-        Some(Self { domain: order.domain().domain, placement })
+        Some(Self::Files { domain: order.domain().domain, placement })
     }
 }
 
@@ -112,7 +123,7 @@ mod tests {
     use super::*;
 
     fn place(placement: u128) -> WriteTarget {
-        WriteTarget { domain: Uuid::nil(), placement: Some(Uuid::from_u128(placement)) }
+        WriteTarget::placement(Uuid::nil(), Uuid::from_u128(placement))
     }
 
     #[tokio::test]

@@ -31,5 +31,6 @@ mod qcow2_mutation;
 mod step_rate;
 mod worker_cluster;
 mod worker_end_to_end;
+mod worker_extents;
 mod worker_hang;
 mod worker_session;

@@ -21,6 +21,7 @@ use uuid::Uuid;
 struct Disk {
     membership: Mutex<Option<Membership>>,
     lockspaces: Mutex<Vec<Lockspace>>,
+    leftovers: Mutex<LeftoverProcesses>,
     open: AtomicBool,
     boots: AtomicU32,
 }
@@ -49,6 +50,11 @@ impl SimulatedDataDir {
     /// Simulates a reboot of the host, which ends all earlier processes.
     pub fn reboot(&self) {
         self.disk.boots.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// Sets the processes of earlier workers that have not exited.
+    pub fn set_leftovers(&self, leftovers: LeftoverProcesses) {
+        *self.disk.leftovers.lock().unwrap_or_else(PoisonError::into_inner) = leftovers;
     }
 
     pub fn open(&self) -> Result<Arc<dyn DataDir>, DataDirError> {
@@ -99,7 +105,7 @@ impl DataDir for OpenDataDir {
     }
 
     fn earlier_processes(&self) -> LeftoverProcesses {
-        LeftoverProcesses::default()
+        self.disk.leftovers.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 

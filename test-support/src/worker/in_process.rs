@@ -174,6 +174,10 @@ impl OrderRunner for FaultyRunner {
         });
         Box::pin(async move { running.await.unwrap_or(Outcome::Stopped) })
     }
+
+    fn may_block(&self) -> bool {
+        self.inner.may_block()
+    }
 }
 
 impl IoProcesses for InProcess {

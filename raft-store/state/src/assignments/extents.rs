@@ -42,5 +42,6 @@ pub(super) fn release(state: &State, grant: &Grant) -> Assignment {
         owner: String::new(),
         resume_point: Vec::new(),
         keeps_checkpoints: false,
+        extent_bytes: None,
     }
 }

@@ -106,6 +106,7 @@ impl State {
             pace: job_of(self, owner).map(|txn| paces.of(txn).into()).unwrap_or_default(),
             txn,
             attempt: attempt.number,
+            extent_bytes: block::layout(self, DomainId::from_uuid(order.domain().domain)).map(|it| it.extent_bytes),
             order,
             stream,
             lease: match attempt.lease {

@@ -6,9 +6,12 @@ use sdm_proto::auth::Guard;
 use sdm_proto::auth::OwnIdentity;
 use sdm_proto::auth::PeerIdentity;
 use sdm_proto::ids::ClusterId;
+use sdm_proto::legacy;
 use sdm_proto::net::Transport;
 use sdm_proto::net::channel;
+use sdm_proto::order::wire::read_report;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::report::Report;
 use sdm_proto::runtime::BlockingPool;
 use sdm_proto::runtime::Clock;
 use sdm_proto::status::to_status;
@@ -64,6 +67,10 @@ pub struct Cluster {
     pub sets: watch::Sender<BTreeMap<String, wire::Assignments>>,
     /// The newest report of each (worker, token), and how often it came.
     pub reports: watch::Sender<BTreeMap<(String, String), (Outcome, u64)>>,
+    /// Whether members are of this release, so that workers encode their reports. Read at each welcome.
+    pub encoded_orders: bool,
+    /// The newest encoded report of each token. `reports` has its old form.
+    pub encoded_reports: watch::Sender<BTreeMap<String, Report>>,
     /// The newest state of each (worker, domain).
     pub domains: watch::Sender<BTreeMap<(String, String), wire::DomainReport>>,
     /// Hellos that members got: member, hello.
@@ -94,6 +101,8 @@ impl Cluster {
             ttl_ms,
             sets: watch::Sender::default(),
             reports: watch::Sender::default(),
+            encoded_orders: false,
+            encoded_reports: watch::Sender::default(),
             domains: watch::Sender::default(),
             hellos: watch::Sender::default(),
             goodbyes: watch::Sender::default(),
@@ -235,7 +244,7 @@ impl Cluster {
             ttl_ms: self.ttl_ms,
             member: member.to_owned(),
             storage_epoch: 0,
-            encoded_orders: false,
+            encoded_orders: self.encoded_orders,
         }
     }
 
@@ -289,7 +298,12 @@ impl Cluster {
                 return answering.then_some(wire::KeepAlivePong { sequence: ping.sequence });
             }
             worker_message::Message::Report(report) => {
-                let outcome = report.outcome.expect("a report says something");
+                let outcome = report.outcome.unwrap_or_else(|| {
+                    let decoded = read_report(&report.encoded).expect("a report says something");
+                    let outcome = legacy::report(&decoded);
+                    self.encoded_reports.send_modify(|reports| _ = reports.insert(report.token.clone(), decoded));
+                    outcome
+                });
                 self.reports.send_modify(|reports| {
                     let entry = reports.entry((worker.to_owned(), report.token)).or_insert((outcome.clone(), 0));
                     *entry = (outcome, entry.1 + 1);

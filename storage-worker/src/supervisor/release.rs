@@ -1,0 +1,37 @@
+//! Runs the order that releases a closed attempt's extents. Its result lets the cluster give them to another volume.
+
+use super::attempt::Attempt;
+use super::domain_process::DomainProcess;
+use super::write_queue::WriteTarget;
+use crate::order::Order;
+use crate::order::Outcome;
+use crate::order::ReleaseExtents;
+use crate::process::OrderEnd;
+use sdm_proto::report::Report;
+
+/// The pause after a failed probe.
+const PROBE_AGAIN_MS: u64 = 1_000;
+
+impl Attempt {
+    pub(super) async fn release(&self, order: &ReleaseExtents, domain: &DomainProcess) {
+        let (target, paths) = (WriteTarget::Attempt(order.attempt), self.assignment.paths());
+        if self.stop.run_until_cancelled(self.context.write_queue.take(target, &paths)).await.is_none() {
+            return;
+        }
+        let clock = &self.context.clock;
+        while order.probe && !self.probe(order, domain).await {
+            if self.stop.run_until_cancelled(clock.sleep_until(clock.now_ms() + PROBE_AGAIN_MS)).await.is_none() {
+                return;
+            }
+        }
+        tracing::info!(token = self.token, attempt = %order.attempt, "released the extents of a closed attempt");
+        self.report(Report::Done { volumes: Vec::new(), bytes: 0 }).await;
+    }
+
+    /// Whether the LUNs answer. If they hang, the domain's own probes time out and end this one with its process.
+    async fn probe(&self, order: &ReleaseExtents, domain: &DomainProcess) -> bool {
+        let Some(_slot) = self.stop.run_until_cancelled(domain.slot()).await else { return false };
+        let Ok(mut running) = domain.run(Order::ProbeDomain(order.domain.clone())).await else { return false };
+        matches!(running.ended().await, OrderEnd::Outcome(Outcome::Done(_)))
+    }
+}
