@@ -102,9 +102,10 @@ impl WorkerDataService for WorkerData {
 
     async fn scan_records(
         &self,
-        _request: Request<ScanRecordsRequest>,
+        request: Request<ScanRecordsRequest>,
     ) -> Result<Response<ScanRecordsResponse>, Status> {
-        Err(Status::unimplemented("this worker has no block domains"))
+        let answer = self.inspector.scan(request.into_inner()).await;
+        answer.map(Response::new).map_err(|refusal| to_status(&refusal))
     }
 
     async fn check_placements(

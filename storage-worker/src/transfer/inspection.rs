@@ -1,9 +1,10 @@
-//! Inspects, checks, measures and adopts domains on a member's request, each in its own I/O process because the storage
-//! may hang. These calls need no session or token: reads change nothing, and the domain's mark refuses a late adoption
-//! by an earlier epoch.
+//! Inspects, scans, checks, measures and adopts domains on a member's request, each in its own I/O process because the
+//! storage may hang. These calls need no session or token: reads change nothing, and the domain's mark refuses a late
+//! adoption by an earlier epoch.
 
 use crate::assignment::AllowedPaths;
 use crate::assignment::refusal_by_storage;
+use crate::assignment::validation::flaw_of_extents;
 use crate::data_dir::ChildrenLock;
 use crate::order::AdoptDomain;
 use crate::order::CheckPlacements;
@@ -21,6 +22,8 @@ use crate::order::MeasureLeaves;
 use crate::order::Order;
 use crate::order::Outcome;
 use crate::order::OwnershipFinding;
+use crate::order::PoolIdentity;
+use crate::order::ScanRecords;
 use crate::order::VolumeFormat;
 use crate::order::VolumeRole;
 use crate::process::IoCounters;
@@ -28,9 +31,12 @@ use crate::process::IoProcess;
 use crate::process::IoProcesses;
 use crate::process::LeaseClaim;
 use crate::process::OrderEnd;
-use sdm_proto::location::Location;
+use sdm_proto::ids::ClusterId;
+use sdm_proto::ids::PoolId;
 use sdm_proto::order::wire::Malformed;
+use sdm_proto::order::wire::encoded;
 use sdm_proto::order::wire::finding;
+use sdm_proto::order::wire::read_domain;
 use sdm_proto::order::wire::read_id;
 use sdm_proto::order::wire::read_layers;
 use sdm_proto::order::wire::read_lease;
@@ -88,7 +94,8 @@ impl Inspector {
         request: wire::InspectDomainRequest,
     ) -> Result<wire::InspectDomainResponse, Refusal> {
         let domain = self.root(request.domain.as_ref(), &request.pool_id, Uuid::nil(), 0)?;
-        let requires_mount = request.compare_catalog && request.domain.as_ref().is_some_and(|target| !target.local);
+        let requires_mount =
+            request.compare_catalog && request.domain.as_ref().is_some_and(|target| !target.local && !target.block);
         let from_pool = request.from_pool_id.parse().ok();
         let wire::InspectDomainRequest { after, free_too, volumes, compare_catalog, survey, include_changed, .. } =
             request;
@@ -121,6 +128,18 @@ impl Inspector {
                 needs_adoption: page.needs_adoption,
                 survey: page.survey.and_then(|survey| serde_json::to_string(&survey).ok()).unwrap_or_default(),
             }),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    pub(super) async fn scan(&self, request: wire::ScanRecordsRequest) -> Result<wire::ScanRecordsResponse, Refusal> {
+        let domain = self.root(request.domain.as_ref(), &request.pool_id, Uuid::nil(), 0)?;
+        if !domain.location.is_block() {
+            return Err(Refusal::new(Class::Invalid, Reason::BadRequest, "a file domain has no owner records"));
+        }
+        let after = (!request.after.is_empty()).then(|| id(&request.after, "placement")).transpose()?;
+        match self.run(Order::ScanRecords(ScanRecords { domain, after })).await? {
+            Done::Scanned(page) => Ok(wire::ScanRecordsResponse { page: encoded(&page) }),
             other => Err(unexpected(&other)),
         }
     }
@@ -213,14 +232,9 @@ impl Inspector {
             return Err(Refusal::new(Class::Denied, Reason::NotReached, message)
                 .hint("use a worker whose --reach covers the path"));
         }
-        Ok(DomainRoot {
-            extents: None,
-            location: Location::File { path: target.path.clone(), local: target.local },
-            domain: id(&target.domain_id, "domain")?,
-            pool: id(pool, "pool")?,
-            cluster,
-            epoch,
-        })
+        let (pool, cluster) = (PoolId::from_uuid(id(pool, "pool")?), ClusterId::from_uuid(cluster));
+        let root = read_domain(target, PoolIdentity { pool, cluster, epoch }).map_err(bad_request)?;
+        flaw_of_extents(&root).map_or(Ok(root), |flaw| Err(Refusal::new(Class::Invalid, Reason::BadRequest, flaw)))
     }
 
     async fn run(&self, order: Order) -> Result<Done, Refusal> {
