@@ -142,13 +142,18 @@ pub(crate) fn refusal_by_storage(refusal: order::Refusal) -> Refusal {
 }
 
 /// Refusals that say something about one host's view of a domain.
-const HOST_SPECIFIC: [Reason; 6] = [
+const HOST_SPECIFIC: [Reason; 11] = [
     Reason::PathMissing,
     Reason::StorageAccessDenied,
     Reason::NotADirectory,
     Reason::NotWritable,
     Reason::NotAMountPoint,
     Reason::DomainMissing,
+    Reason::LunCloned,
+    Reason::LunInUse,
+    Reason::LunMissing,
+    Reason::LunShrunk,
+    Reason::LvmUnavailable,
 ];
 
 /// Refusals to run an order without its lease. They also depend on the host and the moment.
@@ -163,7 +168,9 @@ fn is_of_host(refusal: &Refusal) -> bool {
 pub(crate) fn is_host_specific(order: &Order, answer: &Report) -> bool {
     let Report::Refused(refusal) = answer else { return false };
     match order {
-        Order::CreateDomain(_) => false,
+        Order::CreateDomain(_) | Order::CreateBlockDomain(_) => false,
+        // Every host needs the new LUN, so it must not be added through another one.
+        Order::ExtendDomain(_) => refusal.is_any(&LEASE_FAILURES),
         // A refusal would not say which chain QEMU has, so only a result ends such a stage.
         Order::Live(_) => true,
         // The domain was found, so no mount is missing: the operator omitted `--local`.
@@ -202,19 +209,24 @@ fn class(code: Reason) -> Class {
     match code {
         Reason::PathMissing | Reason::PlacementMissing => Class::NotFound,
         Reason::VmNotRunning => Class::NotFound,
-        Reason::DomainPathInUse | Reason::BlockJobActive => Class::Conflict,
+        Reason::DomainPathInUse | Reason::BlockJobActive | Reason::LunInUse => Class::Conflict,
         Reason::Aborted | Reason::BlockJobFailed => Class::Aborted,
         Reason::LibvirtUnavailable => Class::Unavailable,
         Reason::NotWritable | Reason::StorageAccessDenied => Class::Denied,
         Reason::NoSpace => Class::Exhausted,
         _ if LEASE_FAILURES.contains(&code) => Class::Unavailable,
-        Reason::Qcow2Unsupported | Reason::StorageUnsupported => Class::Unsupported,
+        Reason::Qcow2Unsupported | Reason::StorageUnsupported | Reason::NotYet => Class::Unsupported,
         Reason::NotADirectory
         | Reason::NotAMountPoint
         | Reason::OtherPoolsDomain
         | Reason::ForeignDomain
         | Reason::OtherClustersDomain
         | Reason::DomainMissing
+        | Reason::LunCloned
+        | Reason::LunMissing
+        | Reason::LunNotEmpty
+        | Reason::LunShrunk
+        | Reason::LvmUnavailable
         | Reason::VolumeMissing
         | Reason::DomainCorrupt
         | Reason::EvidenceMismatch
@@ -235,6 +247,8 @@ fn class(code: Reason) -> Class {
         | Reason::LibvirtTooOld
         | Reason::HashMismatch => Class::Precondition,
         Reason::BadPath
+        | Reason::BadLayout
+        | Reason::LunUnsuitable
         | Reason::BadOwnership
         | Reason::BadVmDefinition
         | Reason::StreamInvalid

@@ -6,6 +6,7 @@ use std::os::fd::AsFd;
 use std::os::fd::AsRawFd;
 use std::os::fd::OwnedFd;
 use std::path::Path;
+use std::time::Duration;
 
 use rustix::fs::FallocateFlags;
 use rustix::fs::FileType;
@@ -35,6 +36,10 @@ use super::program;
 
 /// The size limit of a temporary buffer.
 const COPY_BYTES: usize = 1 << 20;
+
+/// udev claims a device for a moment after a writer has closed it.
+const CLAIM_TRIES: u32 = 10;
+const CLAIM_INTERVAL: Duration = Duration::from_millis(50);
 
 const ALIGNMENT: u64 = DIRECT_ALIGNMENT as u64;
 
@@ -130,7 +135,7 @@ fn explain_denial(error: StorageError, is_device: bool) -> StorageError {
         return error;
     }
     let hint = match is_device {
-        true => "give the worker's user and its service read and write access to the device; see docs/block-domains.md",
+        true => "give the worker's user and its service read and write access to the device; see docs/install.md",
         false => "give the worker's user read and write access to the file",
     };
     let message = format!("the worker's user (uid {}) may not open it", rustix::process::geteuid().as_raw());
@@ -245,12 +250,13 @@ impl Lun for LunHandle {
         if let Some(user) = device.user() {
             return Err(in_use(&user));
         }
-        match reopen(&self.file, &self.path, OFlags::RDONLY | OFlags::EXCL) {
-            Err(error) if has_errno(&error, &[Errno::BUSY]) => {
-                Err(in_use("a mount, a swap area or a process that has opened it exclusively"))
+        for _ in 0..CLAIM_TRIES {
+            match reopen(&self.file, &self.path, OFlags::RDONLY | OFlags::EXCL) {
+                Err(error) if has_errno(&error, &[Errno::BUSY]) => std::thread::sleep(CLAIM_INTERVAL),
+                opened => return Ok(Box::new(opened?)),
             }
-            opened => Ok(Box::new(opened?)),
         }
+        Err(in_use("a mount, a swap area or a process that has opened it exclusively"))
     }
 
     fn next_data(&self, offset: u64) -> Result<Option<Range<u64>>, StorageError> {

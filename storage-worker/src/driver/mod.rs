@@ -8,7 +8,7 @@
 //! - `ownership`, `access`, `user`: the owner, group and mode of new entries; the user that accesses the storage.
 //! - `image_lock`, `lock_holders`: QEMU's image locks.
 //! - `lun`, `lun_handle`, `block_device`: the LUNs of block domains; the real ones; their WWIDs and users.
-//! - `program`: runs a program of the host.
+//! - `lvm`, `program`: writes a volume group; runs a program of the host.
 //! - `throttled`: pauses and limits the I/O of another driver.
 //! - `entry_path`, `error`: shared types.
 //!
@@ -37,6 +37,7 @@ mod image_lock;
 mod lock_holders;
 mod lun;
 mod lun_handle;
+mod lvm;
 mod mount;
 mod mount_check;
 mod ownership;
@@ -71,6 +72,8 @@ pub use lun::Lun;
 pub use lun::LunAccess;
 pub use lun::LunProperties;
 pub use lun::check_lun_range;
+pub use lvm::Lvm;
+pub use lvm::LvmError;
 pub use ownership::DomainOwnership;
 pub use ownership::RepairSite;
 pub use sdm_proto::storage::Mount;

@@ -20,8 +20,7 @@ pub(super) fn find(name: &str) -> Option<PathBuf> {
 /// A command that is killed when the calling thread ends, so that thread must wait for it.
 pub(super) fn command(program: &Path) -> Command {
     let mut command = Command::new(program);
-    // The standard output of an I/O process is the lock for which a restarted worker waits. The program holds it too.
-    command.env_clear().env("LC_ALL", "C").stdin(io::stdout());
+    command.env_clear().env("LC_ALL", "C");
     let parent = rustix::process::getpid();
     let die_with_parent = move || {
         rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;

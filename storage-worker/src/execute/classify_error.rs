@@ -98,7 +98,11 @@ impl From<DomainError> for OrderError {
             DomainError::Storage(error) => return error.into(),
             DomainError::Lun(ref lun) => {
                 let (code, hint) = lun.reason_and_hint();
-                return refused(code, chain(&error), hint);
+                return if code == Reason::IoFailed {
+                    failed(&error, &hint)
+                } else {
+                    refused(code, chain(&error), hint)
+                };
             }
             DomainError::StillOpen { .. } => return failed(&error, "the file disappears when that host closes it"),
             DomainError::DotName(_) | DomainError::Path(_) => (Reason::InvalidOrder, ""),

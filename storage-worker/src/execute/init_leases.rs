@@ -3,6 +3,7 @@
 use super::classify_error::OrderError;
 use super::classify_error::failed;
 use super::domains::Domains;
+use crate::domain::block;
 use crate::domain::file::FileDomain;
 use crate::domain::file::ensure_domain_leases;
 use crate::driver::Storage;
@@ -11,6 +12,9 @@ use crate::order::LeaseFiles;
 
 pub(crate) async fn init_leases<S: Storage>(storage: &S, order: &InitLeases) -> Result<(), OrderError> {
     match order.files {
+        LeaseFiles::Domain { io_timeout_s, .. } if order.domain.location.is_block() => {
+            Ok(block::ensure_domain_leases(storage, &order.domain, io_timeout_s).await?)
+        }
         LeaseFiles::Domain { io_timeout_s, from_pool } => {
             let domain = FileDomain::open_ours_or_free(storage, &order.domain, from_pool).await?;
             Ok(ensure_domain_leases(&domain, io_timeout_s, &order.attempt).await?)

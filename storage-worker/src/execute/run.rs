@@ -6,6 +6,7 @@ use super::chain::BuiltVolumes;
 use super::chain::build_chain;
 use super::classify_error::OrderError;
 use super::classify_error::invalid;
+use super::classify_error::refused;
 use super::classify_error::require_size;
 use super::domains::Domains;
 use super::init_leases::init_leases;
@@ -46,6 +47,7 @@ use crate::flatten::FlattenContext;
 use crate::flatten::send_as_qcow2;
 use crate::flatten::send_flattened;
 use crate::order::CreateDisk;
+use crate::order::DeletionReport;
 use crate::order::Done;
 use crate::order::NewPlacement;
 use crate::order::Order;
@@ -58,7 +60,9 @@ use crate::order::Verification;
 use crate::order::VolumeReport;
 use crate::order::VolumeSpec;
 use futures_util::future::BoxFuture;
+use sdm_proto::block::BlockLayout;
 use sdm_proto::block::LayoutResult;
+use sdm_proto::reason::Reason;
 
 /// The longest chain that a placement may hold.
 const VOLUMES_MAX: usize = 64;
@@ -77,6 +81,7 @@ pub async fn run_on<S: Storage>(storage: &S, order: Order, mut context: OrderCon
 
 async fn dispatch<S: Storage>(storage: &S, order: &Order, context: &mut OrderContext) -> Result<Done, OrderError> {
     let domains = Domains::new(storage);
+    let is_block = order.domain().location.is_block();
     Ok(match order {
         // Orders for a domain of any kind.
         Order::ProbeDomain(root) => Done::DomainProbed(domains.open(root).await?.report().await?),
@@ -107,11 +112,34 @@ async fn dispatch<S: Storage>(storage: &S, order: &Order, context: &mut OrderCon
         }
         // Boxed, so that the future of every other order stays small.
         Order::Live(order) => Done::Live(Box::pin(run_live(domains, order, context)).await?),
-        Order::CreateBlockDomain(order) => {
-            Done::Layout(LayoutResult { layout: block::create_domain(storage, order).await?, has_sanlock: false })
-        }
-        Order::ExtendDomain(_) | Order::ScanRecords(_) | Order::ReleaseExtents(_) | Order::Noop => {
+        Order::ScanRecords(_) | Order::ReleaseExtents(_) | Order::Noop => {
             return Err(invalid("a noop has nothing to run"));
+        }
+
+        // Orders that create, change or delete a block domain.
+        Order::CreateBlockDomain(order) => laid_out(block::create_domain(storage, order).await?),
+        Order::ExtendDomain(order) => laid_out(block::extend_domain(storage, order).await?),
+        Order::ProbeStorage(root) if is_block => {
+            Done::StorageProbed { probe: block::probe_storage(storage, root).await?, owner_mismatch: None }
+        }
+        Order::FormatDomain(order) if is_block => {
+            block::format_domain(storage, order).await.map(|()| Done::Deleted(DeletionReport::default()))?
+        }
+        Order::AdoptDomain(order) if is_block => block::adopt_domain(storage, order).await.map(|()| Done::Adopted)?,
+        Order::RenameDomain(order) if is_block => {
+            block::rename_domain(storage, order).await.map(|()| Done::DomainChanged)?
+        }
+        Order::CreateDomain(_) | Order::DeleteDomain(_) if is_block => {
+            return Err(invalid("the order is for a file domain, but names a LUN"));
+        }
+        Order::AttachDomain(_)
+        | Order::DetachDomain(_)
+        | Order::AdoptImages(_)
+        | Order::WriteCatalog(_)
+        | Order::ReadCatalog(_)
+            if is_block =>
+        {
+            return Err(refused(Reason::NotYet, "a block domain cannot be attached or detached", ""));
         }
 
         // Orders that create, hand over or delete a file domain.
@@ -134,6 +162,11 @@ async fn dispatch<S: Storage>(storage: &S, order: &Order, context: &mut OrderCon
             Done::CatalogRead(catalog, findings)
         }
     })
+}
+
+/// The process that runs the order knows the host's sanlock daemon, and corrects `has_sanlock`.
+fn laid_out(layout: BlockLayout) -> Done {
+    Done::Layout(LayoutResult { layout, has_sanlock: false })
 }
 
 fn placed(volumes: Vec<VolumeReport>) -> Done {

@@ -13,6 +13,7 @@ use crate::execute;
 use crate::hypervisor::Hypervisor;
 use crate::lease::LeaseDaemon;
 use crate::order::CancelFlag;
+use crate::order::Done;
 use crate::order::Failure;
 use crate::order::Order;
 use crate::order::OrderContext;
@@ -306,11 +307,15 @@ async fn run(
         }
     };
     let waiting = |awaits_lease: bool| state.send_modify(|state| state.awaits_lease = awaits_lease);
+    let (daemon, domain) = (Arc::clone(&holder.daemon), order.domain().domain);
     let running: BoxFuture<'_, Outcome> = match claim {
         Some(claim) => Box::pin(holder.run(*claim, order, context, waiting)),
         None => holder.runner.run(order, context),
     };
-    let (outcome, ()) = tokio::join!(running, pieces);
+    let (mut outcome, ()) = tokio::join!(running, pieces);
+    if let Outcome::Done(Done::Layout(result)) = &mut outcome {
+        result.has_sanlock = daemon.membership(domain).await.is_ok();
+    }
     telling.abort();
     let last = OrderState { io_bytes: throttle.io_bytes(), ..state.borrow().clone() };
     let _ = frames.send((FromChild::State { id, state: Box::new(last) }, Bytes::new())).await;

@@ -1,11 +1,14 @@
 //! The worker's main test binary. `cargo test -p sdm-storage-worker --test worker copy_local` runs one module.
 //!
 //! - `domain_*`, `power_cuts`: domains and placements.
+//! - `block_*`: block domains, on simulated LUNs, plain files and loop devices.
 //! - `copy_*`, `chain_build`, `flatten_hostile`, `qcow2_*`: copies and images.
 //! - `fuzz_*`: the fuzz targets, run on their seeds and on what they found.
 //! - `libvirt_*`: libvirt's XML and protocol.
 //! - `worker_*`, `process_spawned`, `noop`, `step_rate`: whole workers and I/O processes.
 
+mod block_devices;
+mod block_life;
 mod chain_build;
 mod copy_local;
 mod copy_resumed;

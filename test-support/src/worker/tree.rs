@@ -35,6 +35,7 @@ impl Content {
     pub fn read(&self, buffer: &mut [u8], offset: u64) -> usize {
         let left = usize::try_from(self.bytes.saturating_sub(offset)).unwrap_or(usize::MAX);
         let length = buffer.len().min(left);
+        let hole = [self.marker.unwrap_or(0); PAGE_BYTES];
         let mut done = 0;
         while done < length {
             let at = offset + done as u64;
@@ -42,7 +43,7 @@ impl Content {
             let part = (PAGE_BYTES - within).min(length - done);
             match self.pages.get(&page) {
                 Some(bytes) => buffer[done..done + part].copy_from_slice(&bytes[within..within + part]),
-                None => buffer[done..done + part].fill(self.marker.unwrap_or(0)),
+                None => buffer[done..done + part].copy_from_slice(&hole[..part]),
             }
             done += part;
         }

@@ -5,6 +5,8 @@ use sdm_proto::reason::Reason;
 use sdm_proto::text::shell_word;
 use uuid::Uuid;
 
+use crate::driver::LvmError;
+
 #[derive(Debug, thiserror::Error)]
 pub enum LunError {
     #[error("the device `{path}` does not exist")]
@@ -44,10 +46,19 @@ pub enum LunError {
     NoLabel { path: String },
     #[error("the domain has another LUN, which was at `{path}` and had the WWID {wwid}")]
     NotGiven { path: String, wwid: String },
+    #[error(
+        "the LUN `{path}` holds disks that the catalog does not know (owner records: {records}, marks: {marks}); nothing \
+         was changed"
+    )]
+    HoldsDisks { path: String, records: u64, marks: u64 },
+    #[error("the domain is still in use: {who}")]
+    LiveHosts { who: String },
+    #[error(transparent)]
+    Lvm(LvmError),
 }
 
 const LOG_IN: &str = "log in to the target on that host, and check that the worker's service may use the device; see \
-                      docs/block-domains.md";
+                      docs/install.md";
 
 impl LunError {
     pub(super) fn unsuitable(path: &str, why: impl Into<String>) -> Self {
@@ -98,7 +109,8 @@ impl LunError {
             }
             Self::Shrunk { .. } => (
                 Reason::LunShrunk,
-                "if the LUN was enlarged, rescan it on that host and resize its multipath device; otherwise restore its size",
+                "if the LUN was enlarged, rescan it on that host and resize its multipath device; otherwise \
+                 restore its size",
             ),
             Self::Damaged { .. } => (
                 Reason::DomainCorrupt,
@@ -106,6 +118,20 @@ impl LunError {
             ),
             Self::NoLabel { .. } => (Reason::DomainMissing, "check the path"),
             Self::NotGiven { .. } => (Reason::LunMissing, "name every LUN of the domain"),
+            Self::HoldsDisks { .. } => (
+                Reason::UnexpectedEntry,
+                "recover those disks as docs/block-domains.md describes, then erase each LUN with `wipefs --all` and \
+                 `blkdiscard --zeroout`; the deletion will be retried",
+            ),
+            Self::LiveHosts { .. } => {
+                (Reason::DomainHasLiveHosts, "the deletion will be retried, and succeeds when those hosts have left")
+            }
+            Self::Lvm(LvmError::Missing) => (Reason::LvmUnavailable, "install lvm2 on that host; nothing was changed"),
+            Self::Lvm(LvmError::Rejected(_)) => (
+                Reason::LvmUnavailable,
+                "lvm accepts no logical volume, and a multipath device only with privileges; see docs/install.md",
+            ),
+            Self::Lvm(LvmError::Failed { .. }) => (Reason::IoFailed, "check the LUN and the kernel log on that host"),
         };
         (reason, hint.to_owned())
     }

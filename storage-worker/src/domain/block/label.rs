@@ -34,7 +34,7 @@ pub(super) struct Label {
 }
 
 /// The block that holds both labels.
-pub(super) fn label_block(lun: &Arc<dyn Lun>) -> Area {
+fn label_block(lun: &Arc<dyn Lun>) -> Area {
     Area::new(lun, 0, DIRECT_ALIGNMENT as u64)
 }
 

@@ -103,9 +103,7 @@ impl Luns {
         for (lun, known) in all.iter().zip(&layout.summary.luns) {
             require_size(&**lun, known.bytes)?;
         }
-        let geometry = Geometry::new(layout.sector_bytes, MIB);
-        let geometry =
-            geometry.ok_or_else(|| LunError::unsuitable(all[0].path(), "its sector size is not 512 or 4096"))?;
+        let geometry = geometry_of(&layout)?;
         Ok(Self { all: all.into(), layout: Arc::new(layout), owner, geometry })
     }
 
@@ -242,6 +240,11 @@ fn read_header(first: &Arc<dyn Lun>, label: &Label) -> Result<(Layout, Option<Ow
     Ok((layout, header.owner()))
 }
 
+pub(super) fn geometry_of(layout: &Layout) -> Result<Geometry, LunError> {
+    let unsupported = || LunError::unsuitable(&layout.summary.luns[0].path, "its sector size is not 512 or 4096");
+    Geometry::new(layout.sector_bytes, MIB).ok_or_else(unsupported)
+}
+
 pub(super) fn require_owner(domain: Uuid, found: Owner, expected: Owner) -> Result<(), DomainError> {
     if found == expected {
         return Ok(());
@@ -256,7 +259,7 @@ pub(super) fn require_original(lun: &dyn Lun, wwid: &str) -> Result<(), LunError
     Err(LunError::Cloned { path: lun.path().to_owned(), found: lun.wwid().to_owned(), expected: wwid.to_owned() })
 }
 
-fn require_size(lun: &dyn Lun, needed: u64) -> Result<(), LunError> {
+pub(super) fn require_size(lun: &dyn Lun, needed: u64) -> Result<(), LunError> {
     if lun.bytes() >= needed {
         return Ok(());
     }

@@ -30,6 +30,7 @@ pub use formats::location::Location;
 pub use formats::metadata::Checksum;
 pub use formats::metadata::DomainMetadata;
 pub use formats::metadata::InvalidMetadata;
+pub(super) use formats::metadata::edited as edited_metadata;
 pub use formats::names::DotName;
 pub use formats::names::InvalidDotName;
 pub use formats::volume_metadata::InvalidVolumeMetadata;

@@ -412,7 +412,8 @@ impl State {
         let leaves_names = !domain_path || refusal.class == Class::Exhausted;
         let depends_on_host = refusal.reason == Reason::PathMissing
             || (self.meta.feature_level >= LEVEL_8 && refusal.is_any(&[Reason::NotWritable, Reason::BadOwnership]));
-        if domain_path && depends_on_host && self.try_another_worker(context, owner, worker, refusal) {
+        let lacks_lvm = refusal.reason == Reason::LvmUnavailable;
+        if ((domain_path && depends_on_host) || lacks_lvm) && self.try_another_worker(context, owner, worker, refusal) {
             return;
         }
         self.abort(context, txn, self.with_catalog_hint(txn, refusal.clone()), leaves_names);

@@ -11,6 +11,7 @@ use super::leases::lease_areas;
 use super::new_luns::claim_empty;
 use super::new_luns::open_new;
 use super::new_luns::write_labels;
+use super::volume_group::VolumeGroup;
 use crate::domain::DomainError;
 use crate::domain::block::LunError;
 use crate::domain::block::Luns;
@@ -54,6 +55,7 @@ pub async fn create_domain<S: Storage>(storage: &S, order: &CreateBlockDomain) -
     }
 
     let (layout, summary) = (&*luns.layout, luns.layout());
+    let group = VolumeGroup::prepare(&luns, description)?;
     write_labels(layout, &luns.all, 0)?;
     luns.on_first(layout.metadata_offset, MIB + u64::from(summary.volume_slots) * METADATA_BYTES).zero()?;
     luns.on_first(layout.header_offset, MIB + u64::from(summary.mark_slots) * MARK_BYTES).zero()?;
@@ -61,6 +63,7 @@ pub async fn create_domain<S: Storage>(storage: &S, order: &CreateBlockDomain) -
     lease_areas(&luns, options.io_timeout_s).iter().try_for_each(|(area, content)| initialize(area, content))?;
     luns.flush()?;
     drop(claims);
+    group.map_or(Ok(()), |group| group.write(0))?;
     let header = luns.header()?;
     header.write_owner(luns.owner())?;
     header.write_name(description)?;

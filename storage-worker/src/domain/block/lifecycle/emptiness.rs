@@ -7,6 +7,7 @@ use std::ops::Range;
 
 use crate::domain::block::layout::MIB;
 use crate::domain::block::sealed::is_filled_with;
+use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::Lun;
 use crate::driver::StorageError;
 
@@ -31,6 +32,17 @@ pub(super) fn find_data(lun: &dyn Lun) -> Result<Option<u64>, StorageError> {
         }
     }
     Ok(None)
+}
+
+/// Durably zeroes all that `find_data` reads. The first block comes last, because it has the label.
+pub(super) fn make_empty(lun: &dyn Lun) -> Result<(), StorageError> {
+    let label_end = DIRECT_ALIGNMENT as u64;
+    for range in checked_ranges(lun, u64::MAX)? {
+        lun.zero(range.start.max(label_end)..range.end)?;
+    }
+    lun.flush()?;
+    lun.zero(0..label_end)?;
+    lun.flush()
 }
 
 /// The ranges that must each be one repeated byte.

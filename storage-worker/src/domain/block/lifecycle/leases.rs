@@ -1,10 +1,32 @@
 //! Initializes a block domain's lockspace and its domain lease. This needs no sanlock daemon.
 
+use crate::domain::DomainError;
 use crate::domain::block::Area;
 use crate::domain::block::Luns;
 use crate::domain::block::layout::MIB;
+use crate::domain::block::sealed::is_filled_with;
+use crate::driver::DIRECT_ALIGNMENT;
+use crate::driver::Storage;
 use crate::driver::StorageError;
 use crate::lease::format;
+use crate::order::DomainRoot;
+
+const BLOCK_BYTES: u64 = DIRECT_ALIGNMENT as u64;
+
+/// Durably initializes each of the two that is empty. A host may hold a lease in any other. Idempotent.
+pub async fn ensure_domain_leases<S: Storage>(
+    storage: &S,
+    root: &DomainRoot,
+    io_timeout_s: u16,
+) -> Result<(), DomainError> {
+    let luns = Luns::open(storage, root).await?;
+    for (area, content) in lease_areas(&luns, io_timeout_s) {
+        if is_filled_with(&Area { bytes: BLOCK_BYTES, ..area.clone() }.read()?, 0) {
+            initialize(&area, &content)?;
+        }
+    }
+    Ok(luns.flush()?)
+}
 
 /// The domain lease and the lockspace, each with its initial content.
 pub(super) fn lease_areas(luns: &Luns, io_timeout_s: u16) -> [(Area, Vec<u8>); 2] {
@@ -15,7 +37,11 @@ pub(super) fn lease_areas(luns: &Luns, io_timeout_s: u16) -> [(Area, Vec<u8>); 2
     ]
 }
 
+/// Writes the first block last, so that it shows whether the area is complete.
 pub(super) fn initialize(area: &Area, content: &[u8]) -> Result<(), StorageError> {
+    let (first, rest) = content.split_at(content.len().min(DIRECT_ALIGNMENT));
     area.zero()?;
-    area.write(content)
+    Area::new(&area.lun, area.offset + BLOCK_BYTES, area.bytes - BLOCK_BYTES).write(rest)?;
+    area.lun.flush()?;
+    area.write(first)
 }

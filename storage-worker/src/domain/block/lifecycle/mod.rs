@@ -1,10 +1,16 @@
 //! The orders that act on a whole block domain.
 //!
-//! - `create`: makes a domain of empty LUNs.
+//! - `create`, `extend`, `format`: make a domain of empty LUNs, add space to it, and make its LUNs empty again.
 //! - `new_luns`, `emptiness`: the checks that keep a wrong path from destroying data.
-//! - `leases`: the lockspace and the domain lease.
+//! - `volume_group`: LVM's description of a layout.
+//! - `identity`, `leases`, `probe`: the name and the owner; the lockspace and the domain lease; the storage probe.
 
 pub(super) mod create;
 mod emptiness;
-mod leases;
+pub(super) mod extend;
+pub(super) mod format;
+pub(super) mod identity;
+pub(super) mod leases;
 mod new_luns;
+pub(super) mod probe;
+mod volume_group;

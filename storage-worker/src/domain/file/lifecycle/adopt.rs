@@ -25,6 +25,7 @@ use crate::domain::file::small_files::atomic_replace::clear;
 use crate::domain::file::small_files::atomic_replace::is_staging_name;
 use crate::domain::file::small_files::whole_file::read_text;
 use crate::domain::file::small_files::whole_file::remove;
+use crate::domain::takeover;
 
 /// Adopts the domain. Idempotent.
 ///
@@ -64,18 +65,8 @@ pub async fn adopt_domain<S: Storage>(storage: &S, order: &AdoptDomain) -> Resul
     }
 }
 
-/// Returns whether the domain already has the order's cluster and epoch, or an error if it may not be adopted.
 fn is_taken(identity: &DomainIdentity, order: &AdoptDomain) -> Result<bool, DomainError> {
-    let root = &order.domain;
-    let ours = identity.cluster == root.cluster;
-    if ours && identity.epoch == root.epoch {
-        return Ok(true);
-    }
-    if (ours || order.from.contains(&identity.cluster)) && identity.epoch < root.epoch {
-        return Ok(false);
-    }
-    let (cluster, epoch) = (identity.cluster, identity.epoch);
-    Err(DomainError::OtherCluster { domain: root.domain, cluster, epoch })
+    takeover::is_taken(identity.cluster, identity.epoch, order)
 }
 
 fn adopted(identity: &DomainIdentity, order: &AdoptDomain) -> Result<Vec<u8>, DomainError> {

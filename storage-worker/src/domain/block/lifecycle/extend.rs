@@ -1,0 +1,50 @@
+//! Adds new LUNs, and the space by which LUNs have grown. The new layout is written last: until then, nobody uses the
+//! added space, so a retry may clear its owner records again.
+
+use sdm_proto::block::BlockLayout;
+use sdm_proto::block::LUNS_MAX;
+
+use super::create::clear_records;
+use super::new_luns::claim_empty;
+use super::new_luns::open_new;
+use super::new_luns::write_labels;
+use super::volume_group::VolumeGroup;
+use crate::domain::DomainError;
+use crate::domain::block::LunError;
+use crate::domain::block::Luns;
+use crate::domain::block::header::Header;
+use crate::domain::block::layout::Layout;
+use crate::driver::Storage;
+use crate::order::ExtendDomain;
+
+/// Idempotent. A refusal of a LUN changes nothing.
+pub async fn extend_domain<S: Storage>(storage: &S, order: &ExtendDomain) -> Result<BlockLayout, DomainError> {
+    let old = Luns::open(storage, &order.domain).await?;
+    let (mut all, present) = (old.all.to_vec(), old.all.len());
+    let is_new = |path: &&String| old.layout().luns.iter().all(|lun| lun.path != **path);
+    let paths: Vec<_> = order.devices.iter().filter(is_new).cloned().collect();
+    if present + paths.len() > LUNS_MAX {
+        return Err(LunError::BadLayout(format!("a block domain has at most {LUNS_MAX} LUNs")).into());
+    }
+    open_new(storage, &paths, &mut all).await?;
+    let claims = claim_empty(old.domain(), &all, present)?;
+    let mut layout = Layout::clone(&old.layout);
+    for (position, lun) in all.iter().enumerate() {
+        if position < present { layout.grow(position, lun.bytes())? } else { layout.add(&**lun)? }
+    }
+    if layout != *old.layout {
+        layout.generation += 1;
+        Header::check_size(&layout)?;
+        let new = Luns::new(all, layout.clone(), *old.owner())?;
+        let group = VolumeGroup::prepare(&new, &old.name()?)?;
+        write_labels(&layout, &new.all, present)?;
+        clear_records(&new, old.layout().extents)?;
+        new.flush()?;
+        drop(claims);
+        group.map_or(Ok(()), |group| group.write(present))?;
+        old.verify_owner()?;
+    }
+    // Also without a change, because an earlier attempt may have written only one copy.
+    old.header()?.write_layout(&layout)?;
+    Ok(layout.summary)
+}

@@ -1,0 +1,24 @@
+//! Describes a block domain's storage. It has no file system, so none of those features applies, and nothing is written.
+
+use sdm_proto::storage::Mount;
+use sdm_proto::storage::StorageProbe;
+
+use crate::domain::DomainError;
+use crate::domain::block::Area;
+use crate::domain::block::Luns;
+use crate::driver::DIRECT_ALIGNMENT;
+use crate::driver::Storage;
+use crate::order::DomainRoot;
+
+/// Also reads the last block that the domain uses of each LUN, because a host can remember a size that is outdated.
+pub async fn probe_storage<S: Storage>(storage: &S, root: &DomainRoot) -> Result<StorageProbe, DomainError> {
+    let luns = Luns::open(storage, root).await?;
+    let mut mount = Mount { options: vec![format!("sector={}", luns.geometry().sector_bytes())], ..Mount::default() };
+    for (lun, known) in luns.all.iter().zip(&luns.layout().luns) {
+        let (properties, block_bytes) = (lun.properties()?, DIRECT_ALIGNMENT as u64);
+        Area::new(lun, known.bytes - block_bytes, block_bytes).read()?;
+        mount.file_system = if properties.is_device { "block" } else { "block-file" }.to_owned();
+        mount.read_only |= properties.is_read_only;
+    }
+    Ok(StorageProbe { mount, ..StorageProbe::default() })
+}
