@@ -56,7 +56,7 @@ mutation_responses! {
     ResolveDiskResponse
     RestoreTrashResponse RevertSnapshotResponse SetDomainResponse SetVolumeLegalityResponse UndrainWorkerResponse
     UnholdGarbageResponse
-    DisableSanlockResponse EnableSanlockResponse
+    CreateBlockDomainResponse DisableSanlockResponse EnableSanlockResponse ExtendDomainResponse
     AttachVmDiskResponse DetachVmDiskResponse SnapshotVmResponse StopVmResponse
     LabelDiskResponse LimitDomainResponse LimitJobResponse LimitWorkerResponse PauseJobResponse ResumeJobResponse
 }

@@ -1,5 +1,5 @@
 //! A state fixture for unit tests, built only from commands: a cluster, worker `a`, the domains nfs1 and nfs2, and
-//! optionally the 1 MiB raw disk web-01 in nfs1. It panics if a command is refused.
+//! optionally the 1 MiB raw disk web-01 in nfs1 or the block domain san1. It panics if a command is refused.
 
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::BlockOptions;
@@ -122,9 +122,32 @@ impl Sample {
         sample
     }
 
+    /// Aborts the creation of a disk in san1, so that worker `a` blocks one extent of garbage.
+    pub(crate) fn leave_blocked_garbage(&mut self) {
+        let txn = self.begin_disk_in("aborted", "san1");
+        self.abort(txn);
+    }
+
+    /// Worker `a` releases the extents of its closed attempts.
+    pub(crate) fn release_extents(&mut self) {
+        let grants = sdm_state::block::closed_grants(&self.state, self.worker("a").identity.id);
+        for token in grants.map(|grant| grant.id).collect::<Vec<_>>() {
+            let report = Report::Done { volumes: Vec::new(), bytes: 0 };
+            self.apply(Command::ReportAttempt { session: self.session("a"), token, report });
+        }
+    }
+
+    pub(crate) fn abort(&mut self, txn: TxnId) {
+        self.apply(Command::Abort { txn, reason: "not needed".to_owned() });
+    }
+
     /// Makes a raw disk of 1 MiB in nfs1.
     pub(crate) fn make_disk(&mut self, disk: &str) {
-        let id = self.begin_disk(disk);
+        self.make_disk_in(disk, "nfs1");
+    }
+
+    pub(crate) fn make_disk_in(&mut self, disk: &str, domain: &str) {
+        let id = self.begin_disk_in(disk, domain);
         let volume = self.state.txns.get(&id).unwrap().marker.as_ref().unwrap().volumes[0];
         self.done(vec![VolumeResult {
             volume,
@@ -261,7 +284,11 @@ impl Sample {
 
     /// Begins creating a 1 MiB raw disk in nfs1.
     pub(crate) fn begin_disk(&mut self, disk: &str) -> TxnId {
-        let domain = self.domain("nfs1").id;
+        self.begin_disk_in(disk, "nfs1")
+    }
+
+    pub(crate) fn begin_disk_in(&mut self, disk: &str, domain: &str) -> TxnId {
+        let domain = self.domain(domain).id;
         self.begin(Spec::CreateDisk {
             name: name(disk),
             domain,

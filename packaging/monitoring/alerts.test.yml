@@ -152,6 +152,20 @@ tests:
           - {labels: '{alertname="SdmDomainLowSpace"}', value: 1}
           - {labels: '{alertname="SdmDomainFull"}', value: 1}
 
+  - name: a host blocks space
+    interval: 1m
+    input_series:
+      - {series: 'sdm_domain_blocked_bytes{instance="a",domain="san1"}', values: '134217728x30'}
+      - {series: 'sdm_domain_blocked_bytes{instance="a",domain="san2"}', values: '134217728x2 0x27'}
+      - {series: 'sdm_health_check_active{instance="a",check="SPACE_BLOCKED",severity="warn"}', values: '1x30'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="SdmSpaceBlocked"}', value: 1}
+
   - name: work that does not end
     interval: 1m
     input_series:

@@ -136,8 +136,8 @@ groups:
         annotations: &space
           summary: "{{ $value | humanizePercentage }} of domain {{ $labels.domain }} is free."
           hint: &more_space >-
-            Enlarge the file system, move disks away with `sdm disk move DISK --to DOMAIN`, or look for trash with
-            `sdm gc status`.
+            Enlarge the file system or add a LUN with `sdm domain extend`, move disks away with
+            `sdm disk move DISK --to DOMAIN`, or look for trash with `sdm gc status`.
       - alert: SdmDomainFull
         expr: min without (instance) (sdm_domain_free_bytes / sdm_domain_size_bytes) < 0.05
         for: 1m
@@ -153,6 +153,13 @@ groups:
         annotations:
           summary: At the rate of the last six hours, domain {{ $labels.domain }} is full within a day.
           hint: *more_space
+      - alert: SdmSpaceBlocked
+        expr: max without (instance) (sdm_domain_blocked_bytes) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: A host blocks {{ $value | humanize1024 }}B of garbage in domain {{ $labels.domain }}.
+          hint: "`sdm domain show {{ $labels.domain }}` names the host, and the command that frees the space."
       - alert: SdmGarbageOverdue
         expr: max without (instance) (sdm_garbage_overdue_seconds) > 48 * 3600
         labels: {severity: warning}
@@ -187,7 +194,7 @@ groups:
       - alert: SdmHealthWarning
         expr: >-
           max without (instance, severity) (sdm_health_check_active{severity="warn",
-          check!~"MEMBER_UNREACHABLE|WORKER_LOST|WORKER_DRAINING|DOMAIN_(UNREACHABLE|LOW_SPACE|MAINTENANCE)"})
+          check!~"MEMBER_UNREACHABLE|WORKER_LOST|WORKER_DRAINING|SPACE_BLOCKED|DOMAIN_(UNREACHABLE|LOW_SPACE|MAINTENANCE)"})
         for: 15m
         labels: {severity: warning}
         annotations: *check

@@ -23,6 +23,12 @@ pub fn is_domain_path(path: &str) -> bool {
     plain && path.len() <= DOMAIN_PATH_BYTES_MAX
 }
 
+/// Whether `path` is among the devices under `/dev`. `/dev/shm` is an ordinary file system.
+#[must_use]
+pub fn is_device_path(path: &str) -> bool {
+    path.strip_prefix("/dev/").is_some_and(|rest| rest.split('/').next() != Some("shm"))
+}
+
 /// Refuses a path that fails [`is_domain_path`], and names the cause.
 pub fn check_domain_path(path: &str) -> Result<(), Refusal> {
     if is_domain_path(path) {

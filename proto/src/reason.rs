@@ -317,7 +317,9 @@ pub enum Reason {
     DomainInUse,
     /// Reconciliation skipped a domain that was being attached or removed when the backup was taken.
     DomainLeftOut,
-    /// The status check found less than 10 % of a domain's file system free.
+    /// The status check found less than 10 % of a block domain's volume slots free.
+    DomainLowSlots,
+    /// The status check found less than 10 % of a domain's file system or extents free.
     DomainLowSpace,
     /// The status check found a domain in maintenance. See also `DOMAIN_IN_MAINTENANCE`.
     DomainMaintenance,
@@ -327,7 +329,7 @@ pub enum Reason {
     DomainNotDetached,
     /// The domain does not exist.
     DomainNotFound,
-    /// The status check found that guests can write more to a domain's disks than its file system has free.
+    /// The status check found that guests can write more to a domain's disks than its storage has free.
     DomainOvercommitted,
     /// The path already contains another domain of this pool. See also `DOMAIN_PATH_TAKEN`.
     DomainPathInUse,
@@ -343,6 +345,8 @@ pub enum Reason {
     DomainNotSupported,
     /// The domain has too many disks to be detached.
     DomainTooLarge,
+    /// The status check found a block domain whose extent maps have not been read since a restore from a backup.
+    DomainUnmapped,
     /// No live worker can access the domain.
     DomainUnreachable,
     /// The server cannot be reached, refuses the request, or does not send the whole file.
@@ -849,6 +853,8 @@ pub enum Reason {
     SourceStopped,
     /// The worker cannot read from the source worker of a copy.
     SourceUnreachable,
+    /// The status check found garbage in a block domain that is kept because a host may still use its extents.
+    SpaceBlocked,
     /// The VM's definition names a volume, format or domain that is not the disk's current one.
     StaleDefinition,
     /// The request changes the cluster or waits for a change, so it cannot use a stale read.

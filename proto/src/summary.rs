@@ -1,5 +1,6 @@
 //! Conclusions from API messages. The CLI and the status page both use them, so that they cannot disagree.
 
+use crate::human::bytes_text;
 use crate::human::plural;
 use crate::wire::v1;
 use std::fmt;
@@ -40,6 +41,35 @@ impl v1::Disk {
     #[must_use]
     pub fn is_legal(&self) -> bool {
         self.volumes.iter().all(|volume| volume.legal)
+    }
+}
+
+impl v1::Domain {
+    /// Unknown until a worker has reported a file system, or while the extent maps of a block domain are unread.
+    #[must_use]
+    pub fn known_free_bytes(&self) -> Option<u64> {
+        (self.total_bytes > 0 && self.block.as_ref().is_none_or(|block| block.mapped)).then_some(self.free_bytes)
+    }
+}
+
+impl v1::BlockStorage {
+    /// Such as "12 of 1000 used".
+    #[must_use]
+    pub fn slots_text(&self) -> String {
+        match self.mapped {
+            true => {
+                format!("{} of {} used", self.volume_slots.saturating_sub(self.free_volume_slots), self.volume_slots)
+            }
+            false => format!("{} in total", self.volume_slots),
+        }
+    }
+}
+
+impl v1::BlockedSpace {
+    /// Such as "256.0 MiB in 2 garbage items".
+    #[must_use]
+    pub fn amount_text(&self) -> String {
+        format!("{} in {}", bytes_text(self.bytes), plural(self.items, "garbage item"))
     }
 }
 

@@ -122,16 +122,23 @@ fn domains(scrape: &mut Scrape, state: &State, totals: &DomainTotals, now_ms: u6
     };
     each("sdm_domain_workers", "Live workers that reach the domain", |row| Some(row.workers.len() as u64));
     each("sdm_domain_disks", "Disks and templates in the domain", |row| Some(row.disks));
-    // The space is unknown while no worker reaches the domain.
-    each("sdm_domain_size_bytes", "The size of its file system", |row| {
+    // The space of a file domain is unknown while no worker reaches the domain.
+    each("sdm_domain_size_bytes", "The size of its file system or of its extents", |row| {
         (row.total_bytes > 0).then_some(row.total_bytes)
     });
-    each("sdm_domain_free_bytes", "Free space on its file system", |row| {
-        (row.total_bytes > 0).then_some(row.free_bytes)
-    });
+    each("sdm_domain_free_bytes", "Free space on its file system or in its extents", v1::Domain::known_free_bytes);
     each("sdm_domain_reserved_bytes", "Space that jobs have reserved and not written", |row| Some(row.reserved_bytes));
     each("sdm_domain_provisioned_bytes", "The virtual sizes of its disks", |row| Some(row.provisioned_bytes));
     each("sdm_domain_allocated_bytes", "The space that its disks take", |row| Some(row.allocated_bytes));
+    each("sdm_domain_blocked_bytes", "Garbage in a block domain that a host may still use", |row| {
+        row.block.as_ref().map(|block| block.blocked_bytes)
+    });
+    each("sdm_domain_volume_slots", "The most volumes of a block domain", |row| {
+        row.block.as_ref().map(|block| block.volume_slots.into())
+    });
+    each("sdm_domain_free_volume_slots", "How many more volumes a block domain can hold", |row| {
+        row.block.as_ref().filter(|block| block.mapped).map(|block| block.free_volume_slots.into())
+    });
 }
 
 /// The most garbage rows that every scrape reads. The trash can hold as many rows as the catalog.
@@ -154,7 +161,8 @@ struct Sums {
 
 impl Sums {
     fn of(state: &State) -> Self {
-        let mut states = BTreeMap::from(["waiting", "trash", "held", "due", "deleting"].map(|word| (word, (0, 0_u64))));
+        let mut states =
+            BTreeMap::from(["waiting", "trash", "held", "due", "blocked", "deleting"].map(|word| (word, (0, 0_u64))));
         for row in state.garbage.values() {
             let (rows, bytes) = states.entry(present::garbage_state(state, row)).or_default();
             (*rows, *bytes) = (*rows + 1, bytes.saturating_add(row.bytes));
@@ -214,5 +222,16 @@ mod tests {
         sample.lose("a");
         assert_has(&sample, "sdm_garbage_bytes{state=\"due\"} 1048576");
         assert!(!lines(&sample).iter().any(|line| line.starts_with("sdm_domain_free_bytes")));
+    }
+
+    #[test]
+    fn block_domain_has_space_slots_and_blocked_bytes_without_a_worker() {
+        let mut sample = Sample::with_block_domain();
+        sample.leave_blocked_garbage();
+        sample.lose("a");
+        assert_has(&sample, "sdm_domain_free_bytes{domain=\"san1\"} 415236096");
+        assert_has(&sample, "sdm_domain_blocked_bytes{domain=\"san1\"} 4194304");
+        assert_has(&sample, "sdm_domain_free_volume_slots{domain=\"san1\"} 19");
+        assert_has(&sample, "sdm_garbage_bytes{state=\"blocked\"} 4194304");
     }
 }

@@ -52,7 +52,7 @@ pub(crate) fn disk(state: &State, disk: &Disk) -> v1::Disk {
     }
 }
 
-/// The directory that holds the disk's files.
+/// The directory that holds the disk's files. Empty in a block domain.
 pub(super) fn directory(state: &State, disk: &Disk) -> String {
     state
         .domain_of(disk)

@@ -13,25 +13,25 @@ pub(crate) fn domain(state: &State, domain: &Domain, totals: &DomainTotals, now_
     let totals = totals.get(&domain.id).copied().unwrap_or_default();
     let reaching = || state.workers_reaching(domain.id);
     let workers: Vec<String> = reaching().map(|worker| worker.identity.name.to_string()).collect();
-    // Any worker's figures will do: workers on one file system differ only by writes in progress.
-    let space = reaching().filter_map(|worker| worker.domains.get(&domain.id)).find(|probe| probe.total_bytes > 0);
+    let space = super::space(state, domain.id, reaching());
     let reachable = !workers.is_empty();
     let (path, local) = (domain.location.to_string(), matches!(domain.location, Location::File { local: true, .. }));
     v1::Domain {
         id: domain.id.to_string(),
         name: domain.name.to_string(),
-        r#type: "file".to_owned(),
+        r#type: super::domain_type(&domain.location).to_owned(),
         path,
         local,
         ownership: reaching().find_map(|worker| worker.domains.get(&domain.id)?.ownership).map(Into::into),
         state: state_name(state, domain).to_owned(),
         state_reason: if reachable { String::new() } else { why_unreachable(state, domain) },
-        total_bytes: space.map_or(0, |probe| probe.total_bytes),
-        free_bytes: space.map_or(0, |probe| probe.free_bytes),
+        total_bytes: space.total_bytes,
+        free_bytes: space.free_bytes,
         space_age_ms: space
-            .filter(|probe| probe.seen_ms > 0)
-            .map_or(0, |probe| now_ms.saturating_sub(probe.seen_ms).max(1)),
-        reserved_bytes: state.promised_bytes(domain.id),
+            .report
+            .filter(|(_, probe)| probe.seen_ms > 0)
+            .map_or(0, |(_, probe)| now_ms.saturating_sub(probe.seen_ms).max(1)),
+        reserved_bytes: space.reserved_bytes,
         provisioned_bytes: totals.provisioned_bytes,
         allocated_bytes: totals.allocated_bytes,
         disks: state.disks_in(domain.id),
@@ -44,6 +44,7 @@ pub(crate) fn domain(state: &State, domain: &Domain, totals: &DomainTotals, now_
         projection_pending: domain.describing.is_some(),
         sanlock: leases::enabled(state, domain.id).map(|lockspace| super::leases::lockspace(state, lockspace)),
         storage: None,
+        block: super::block::storage(state, domain, now_ms),
     }
 }
 
@@ -125,5 +126,20 @@ mod tests {
         sample.lose("a");
         let nfs1 = shown(&sample, "nfs1");
         assert_eq!((nfs1.state.as_str(), nfs1.state_reason.as_str()), ("unreachable", "a: worker is lost"));
+    }
+
+    #[test]
+    fn the_space_of_a_block_domain_comes_from_the_state_and_not_from_workers() {
+        let mut sample = Sample::with_block_domain();
+        sample.begin_import("db-01", "san1");
+        let san1 = shown(&sample, "san1");
+        assert_eq!((san1.r#type.as_str(), san1.path.as_str()), ("block", "/dev/mapper/san1"));
+        assert_eq!((san1.total_bytes, san1.free_bytes), (400 << 20, 396 << 20));
+        assert_eq!((san1.reserved_bytes, san1.space_age_ms), (0, 0));
+        let worker = crate::present::worker(&sample.state, sample.worker("a"));
+        let seen = worker.domains.iter().find(|seen| seen.domain == "san1").unwrap();
+        assert_eq!((seen.total_bytes, seen.free_bytes), (400 << 20, 396 << 20));
+        sample.lose("a");
+        assert_eq!(shown(&sample, "san1").total_bytes, 400 << 20);
     }
 }

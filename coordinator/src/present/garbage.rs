@@ -1,10 +1,14 @@
 //! Converts garbage and collection plans to API messages, with the reason why a deletion is blocked.
 
+use super::block::blocking_worker;
+use super::block::cause;
 use super::domain_label;
+use super::domain_type;
 use super::seconds_until;
 use crate::background::collector::deleter_exists;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::block::release_hint;
 use sdm_state::tables::garbage::Garbage;
 use sdm_state::tables::gc_plans::GcPlan;
 use std::collections::BTreeMap;
@@ -51,6 +55,7 @@ pub(crate) fn garbage(state: &State, garbage: &Garbage) -> v1::Garbage {
         doomed_ms: garbage.doomed.map_or(0, |doomed| doomed.at_ms),
         doomed_worker: garbage.doomed.map(|doomed| state.worker_label(doomed.worker)).unwrap_or_default(),
         blocked_by: blocked_by(state, garbage),
+        domain_type: domain_type(&garbage.place.location).to_owned(),
     }
 }
 
@@ -60,7 +65,7 @@ pub(crate) fn state_name(state: &State, garbage: &Garbage) -> &'static str {
     } else if garbage.held.is_some() {
         "held"
     } else if garbage.due_ms <= state.meta.clock_ms {
-        "due"
+        if state.is_garbage_blocked(garbage) { "blocked" } else { "due" }
     } else if garbage.trash.is_some() {
         "trash"
     } else {
@@ -79,6 +84,9 @@ pub(crate) fn blocked_by(state: &State, garbage: &Garbage) -> String {
     }
     if state.is_suspended() {
         return "the cluster was restored from a backup and is suspended (sdm backup reconcile)".to_owned();
+    }
+    if let Some(worker) = blocking_worker(state, garbage) {
+        return format!("{}; {}", cause(state, worker), release_hint(state, worker));
     }
     if !garbage.place.whole_domain && state.is_domain_locked(garbage.place.domain) {
         return format!("{} is locked exclusively by a transaction (sdm lock list)", place_label(state, garbage));
@@ -105,13 +113,13 @@ fn unreachable_message(state: &State, garbage: &Garbage) -> String {
 
 fn names(state: &State, garbage: &Garbage) -> Vec<String> {
     let cluster = garbage.cluster.unwrap_or_else(|| state.cluster_id());
-    let dot_name = garbage.made_by.dot_name(cluster);
+    let dot_name = (!garbage.place.location.is_block()).then(|| garbage.made_by.dot_name(cluster));
     let published = if garbage.place.whole_domain {
         Some(garbage.place.domain.to_string())
     } else {
         garbage.placement.map(|placement| placement.to_string())
     };
-    std::iter::once(dot_name).chain(published).collect()
+    dot_name.into_iter().chain(published).collect()
 }
 
 fn place_label(state: &State, garbage: &Garbage) -> String {
@@ -185,5 +193,19 @@ mod tests {
         let shown = garbage(&sample.state, sample.only_garbage());
         assert_eq!(shown.last_error, "no live worker reaches domain nfs1");
         assert_eq!(shown.blocked_by, shown.last_error);
+    }
+
+    #[test]
+    fn blocked_garbage_names_its_host_until_the_release() {
+        let mut sample = Sample::with_block_domain();
+        sample.leave_blocked_garbage();
+        let shown = garbage(&sample.state, sample.only_garbage());
+        assert_eq!((shown.state.as_str(), shown.domain_type.as_str(), shown.names.len()), ("blocked", "block", 1));
+        assert!(shown.blocked_by.starts_with("worker a has not yet confirmed"), "{shown:?}");
+        sample.release_extents();
+        let shown = garbage(&sample.state, sample.only_garbage());
+        assert_eq!((shown.state.as_str(), shown.blocked_by.as_str()), ("due", ""));
+        sample.collect();
+        assert_eq!(state_name(&sample.state, sample.only_garbage()), "deleting");
     }
 }

@@ -24,6 +24,14 @@ fn file(path: &str, domain: impl std::fmt::Display, name: &str) -> String {
     format!("{}/{domain}/{name}", path.trim_end_matches('/'))
 }
 
+/// The file or LUN that holds the lockspace, and the offset in it.
+fn ids(lockspace: Lockspace<'_>) -> (String, u64) {
+    match lockspace.layout {
+        Some(layout) => (lockspace.path.to_owned(), layout.lockspace_offset),
+        None => (file(lockspace.path, lockspace.domain, "dom_md/ids"), 0),
+    }
+}
+
 /// oVirt keeps the domain lease in the second lease area of `dom_md/leases`.
 fn domain_lease_offset(state: &State, domain: DomainId) -> u64 {
     let mut reported = state.workers.values().map(|worker| worker.daemon_details(domain).alignment_bytes);
@@ -41,10 +49,12 @@ pub(crate) fn lockspace(state: &State, lockspace: Lockspace<'_>) -> v1::Lockspac
         _ if armed == joined && joined > 0 => format!(", so a silent host is dead after {host_dead_s} s"),
         _ => format!(", so a silent host that has a watchdog is dead after {host_dead_s} s"),
     };
+    let (path, offset) = ids(lockspace);
     v1::Lockspace {
         domain: lockspace.name.to_string(),
         name: lockspace.domain.to_string(),
-        path: file(lockspace.path, lockspace.domain, "dom_md/ids"),
+        path,
+        offset,
         io_timeout_s,
         host_dead_s,
         workers,
@@ -89,11 +99,13 @@ fn host(worker: &Worker, lockspace: Lockspace<'_>) -> v1::LockspaceHost {
         (None, Some(error)) => ("failed", format!("cannot join: {} [{}]", error.message, error.reason)),
         (None, None) => ("joining", "joining".to_owned()),
     };
+    let (path, offset) = ids(lockspace);
     v1::LockspaceHost {
         worker: worker.identity.name.to_string(),
         domain: lockspace.name.to_string(),
         lockspace: lockspace.domain.to_string(),
-        path: file(lockspace.path, lockspace.domain, "dom_md/ids"),
+        path,
+        offset,
         host_id: worker.host_id,
         generation: joined.map_or(0, |host| host.generation),
         state: state.to_owned(),
@@ -105,14 +117,19 @@ fn host(worker: &Worker, lockspace: Lockspace<'_>) -> v1::LockspaceHost {
 
 fn lease(state: &State, (owner, worker, lease): (Owner, WorkerId, Lease)) -> Option<v1::StorageLease> {
     let lockspace = leases::lockspace(state, lease.domain)?;
-    let (resource, path, offset) = match leases::named(state, owner, lease)?.resource {
-        Resource::Volume { placement, volume } => {
+    let named = leases::named(state, owner, lease)?;
+    let resource = match named.resource {
+        Resource::Volume { volume, .. } => volume.to_string(),
+        Resource::Domain => "SDM".to_owned(),
+    };
+    let (path, offset) = match (named.offset, named.resource) {
+        (Some(offset), _) => (lockspace.path.to_owned(), offset),
+        (None, Resource::Volume { placement, volume }) => {
             let directory = state.domains.get(&lease.domain)?.location.placement_path(lease.domain, placement)?;
-            (volume.to_string(), format!("{directory}/{volume}.lease"), 0)
+            (format!("{directory}/{volume}.lease"), 0)
         }
-        Resource::Domain => {
-            let path = file(lockspace.path, lease.domain, "dom_md/leases");
-            ("SDM".to_owned(), path, domain_lease_offset(state, lease.domain))
+        (None, Resource::Domain) => {
+            (file(lockspace.path, lease.domain, "dom_md/leases"), domain_lease_offset(state, lease.domain))
         }
     };
     let txn = if let Owner::Step(id) = owner { state.txns.get(&id) } else { None };
@@ -195,5 +212,16 @@ mod tests {
             let description = host(sample.worker("a"), lockspace).description;
             assert!(description.contains(watchdog), "{description}");
         }
+    }
+
+    #[test]
+    fn the_lockspace_of_a_block_domain_is_at_an_offset_of_its_first_lun() {
+        let sample = Sample::with_block_domain();
+        let domain = sample.domain("san1");
+        let (layout, sanlock) = (sdm_state::block::layout(&sample.state, domain.id), Sanlock { io_timeout_s: 10 });
+        let lockspace =
+            Lockspace { domain: domain.id, name: &domain.name, path: domain.location.path(), layout, sanlock };
+        let shown = host(sample.worker("a"), lockspace);
+        assert_eq!((shown.path.as_str(), shown.offset), ("/dev/mapper/san1", 8 << 20));
     }
 }

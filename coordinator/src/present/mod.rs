@@ -2,6 +2,8 @@
 //! that an import or export needs.
 //!
 //! - `attachment`, `disk`, `domain`, `event`, `garbage`, `job`, `lock`, `transaction`, `vm`, `volume`, `worker`: one kind of row each.
+//! - `block`: the LUNs, volume slots and blocked space of block domains.
+//! - `space`: a domain's size and free space.
 //! - `leases`: sanlock's lockspaces and leases.
 //! - `live`: the stages of transactions on running VMs.
 //! - `storage`: a domain's probe and mounts, and the warnings about them.
@@ -10,6 +12,7 @@
 //! - `next_action`: who must act next on an open transaction, and the commands that help.
 
 mod attachment;
+pub(crate) mod block;
 mod disk;
 mod domain;
 mod dry_run;
@@ -21,6 +24,7 @@ mod live;
 mod lock;
 mod next_action;
 mod phase_text;
+mod space;
 mod storage;
 mod transaction;
 mod vm;
@@ -47,6 +51,7 @@ pub(crate) use lock::state_name as lock_state;
 pub(crate) use next_action::abort_deferral;
 pub(crate) use next_action::next_action;
 pub(crate) use next_action::next_commands;
+pub(crate) use space::space;
 pub(crate) use storage::detach_warning;
 pub(crate) use storage::storage;
 pub(crate) use storage::unsafe_mounts;
@@ -64,6 +69,7 @@ pub(crate) use worker::worker;
 
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::location::Location;
 use sdm_proto::wire::v1::HealthCheck;
 use sdm_state::State;
 
@@ -85,6 +91,14 @@ fn created_unix_ms(state: &State, recorded: u64, txn: TxnId) -> u64 {
 /// The domain's name, or its id if the catalog has no such domain.
 fn domain_label(state: &State, id: DomainId) -> String {
     state.domains.get(&id).map_or_else(|| id.to_string(), |domain| domain.name.to_string())
+}
+
+/// The value of `Domain.type`.
+fn domain_type(location: &Location) -> &'static str {
+    match location {
+        Location::File { .. } => "file",
+        Location::Block { .. } => "block",
+    }
 }
 
 /// Seconds until `at_ms`, rounded up and at least 1, because "in 0 s" reads as if it had already happened.

@@ -110,7 +110,7 @@ fn attempted(state: &State, txn: &Txn, attempt: &Attempt) -> String {
         }
         _ if txn.preparation() == Some(Preparation::VerifyHash) => format!("verifying a hash on worker {worker}"),
         _ if txn.preparation() == Some(Preparation::InitLeases) => {
-            format!("initializing lease files on worker {worker}")
+            format!("initializing leases on worker {worker}")
         }
         Spec::Domain(DomainChange::EnableSanlock { .. }) => format!("worker {worker} has joined the lockspace"),
         Spec::AcceptVolume { .. } => format!("hashing the volume on worker {worker}"),

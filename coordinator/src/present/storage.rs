@@ -108,6 +108,9 @@ fn known<'s>(hosts: &[(&'s str, Option<&'s Mount>)]) -> Vec<(&'s str, &'s Mount)
 
 /// The notices of `status`.
 pub(crate) fn unsafe_mounts(state: &State, domain: &Domain) -> Vec<v1::HealthCheck> {
+    if domain.location.is_block() {
+        return Vec::new();
+    }
     let mounts = known(&hosts(state, domain));
     UNSAFE_MOUNTS.iter().filter_map(|rule| rule.check(domain, &mounts)).collect()
 }

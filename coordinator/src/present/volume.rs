@@ -32,7 +32,7 @@ pub(super) fn volume_at(state: &State, volume: &Volume, directory: &str) -> v1::
         legal: volume.legal,
         blake3: hex(volume.blake3),
         digest: hex(volume.digest),
-        path: if directory.is_empty() { String::new() } else { format!("{directory}/{}", volume.id) },
+        path: path_in(directory, volume),
         preallocated: volume.preallocated,
         role: role(state, volume).to_owned(),
         snapshot: volume.snapshot.as_ref().map(|snapshot| snapshot.name.to_string()).unwrap_or_default(),
@@ -41,6 +41,11 @@ pub(super) fn volume_at(state: &State, volume: &Volume, directory: &str) -> v1::
         users_count: state.users_of(volume.id).count() as u64,
         illegal_because: state.why_illegal(volume).unwrap_or_default(),
     }
+}
+
+/// Empty without a directory, as in a block domain.
+fn path_in(directory: &str, volume: &Volume) -> String {
+    if directory.is_empty() { String::new() } else { format!("{directory}/{}", volume.id) }
 }
 
 /// The placements that contain the volume.
@@ -53,7 +58,7 @@ pub(crate) fn places(state: &State, volume: &Volume) -> Vec<v1::VolumePlace> {
             domain_id: domain.map(|id| id.to_string()).unwrap_or_default(),
             domain: domain.map(|id| domain_label(state, id)).unwrap_or_default(),
             placement_id: disk.placement.to_string(),
-            path: format!("{}/{}", directory(state, disk), volume.id),
+            path: path_in(&directory(state, disk), volume),
             projection_pending: state.projections.get(&disk.placement).is_some(),
         }
     };
@@ -89,7 +94,7 @@ pub(crate) fn snapshot(state: &State, disk: &Disk, volume: &Volume) -> Option<v1
         layers: u32::try_from(place + 1).unwrap_or(u32::MAX),
         shared_by: sharers().take(USERS_SHOWN).map(|id| reference(state, id)).collect(),
         shared_by_count: sharers().count() as u64,
-        path: format!("{}/{}", directory(state, disk), volume.id),
+        path: path_in(&directory(state, disk), volume),
     })
 }
 
@@ -131,5 +136,13 @@ mod tests {
         assert_eq!((places.len(), places[0].domain.as_str()), (1, "nfs1"));
         assert_eq!(places[0].path, shown.path);
         assert!(snapshot(&sample.state, disk, row).is_none());
+    }
+
+    #[test]
+    fn a_volume_of_a_block_domain_has_no_path() {
+        let mut sample = Sample::with_block_domain();
+        sample.make_disk_in("db-01", "san1");
+        let row = sample.state.volumes.get(&sample.disk("db-01").volumes[0]).unwrap();
+        assert_eq!([&volume(&sample.state, row).path, &places(&sample.state, row)[0].path], ["", ""]);
     }
 }

@@ -12,13 +12,16 @@ const SHOWN_MAX: usize = 100;
 
 pub(crate) fn worker(state: &State, worker: &Worker) -> v1::Worker {
     let identity = &worker.identity;
-    let domains = worker.domains.iter().map(|(id, probe)| v1::WorkerDomain {
-        domain_id: id.to_string(),
-        domain: domain_label(state, *id),
-        reachable: probe.error.is_none(),
-        error: probe.error.clone().unwrap_or_default(),
-        total_bytes: probe.total_bytes,
-        free_bytes: probe.free_bytes,
+    let domains = worker.domains.iter().map(|(id, probe)| {
+        let space = super::space(state, *id, [worker]);
+        v1::WorkerDomain {
+            domain_id: id.to_string(),
+            domain: domain_label(state, *id),
+            reachable: probe.error.is_none(),
+            error: probe.error.clone().unwrap_or_default(),
+            total_bytes: space.total_bytes,
+            free_bytes: space.free_bytes,
+        }
     });
     let fencing = state.fencing_txns().filter(|txn| txn.fencing.as_ref().is_some_and(|at| at.worker == identity.id));
     let fencing = fencing.take(SHOWN_MAX).map(|txn| txn.id.to_string());
@@ -53,6 +56,7 @@ pub(crate) fn worker(state: &State, worker: &Worker) -> v1::Worker {
         host_id: worker.host_id,
         lockspaces: Vec::new(),
         leases: super::leases::leases(state, Some(identity.id)),
+        blocked_space: super::block::blocked_by(state, identity.id),
         fencing_transactions: fencing.collect(),
         attachments: state.attachments_at(identity.id).take(SHOWN_MAX).map(|row| attachment(state, row)).collect(),
     }

@@ -81,13 +81,22 @@ pub(crate) async fn confirm_worker_down(
         .hint(format!("`sdm worker show {}` shows the session id", resolve::short(&request.worker)))
     })?;
     let hash = RequestHash::of("worker-confirm-down").text("worker", &request.worker).number("session", session);
+    let mut blocked = Vec::new();
     let resolve = |state: &_| {
         // Another worker may have the same name by now.
         let had = |worker: &Worker| worker.last_session() == Some(session);
         let worker = resolve::worker_where(state, &request.worker, had)?.identity.id;
+        blocked = present::block::blocked_by(state, worker);
         Ok(Spec::Worker(WorkerChange::ConfirmDown { worker, session }))
     };
-    Mutation::parse(request.header, hash)?.begin(core, resolve).await
+    let mut result = Mutation::parse(request.header, hash)?.begin(core, resolve).await?;
+    if let Some(plan) = &mut result.plan {
+        let step = |space: &v1::BlockedSpace| {
+            format!("unblock {} of domain {}, for collection and reuse", space.amount_text(), space.domain)
+        };
+        plan.steps.extend(blocked.iter().map(step));
+    }
+    Ok(result)
 }
 
 pub(crate) async fn drain_worker(core: &Core, request: v1::DrainWorkerRequest) -> Result<MutationResult, Refusal> {

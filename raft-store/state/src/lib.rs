@@ -52,6 +52,7 @@ pub use index::changed_rows::Touched;
 pub use index::deadlines::GarbagePlace;
 pub use index::deadlines::WaitingGarbage;
 pub use index::volume_users::VolumeUser;
+pub use plan::block_domains::refuse_guests;
 pub use plan::certificates;
 pub use plan::handback;
 pub use reply::Reply;

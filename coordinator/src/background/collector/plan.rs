@@ -75,6 +75,9 @@ pub fn plan(state: &State, clock_ms: u64) -> Plan {
             .map(|domain| !state.is_domain_locked(domain) && state.workers_reaching(domain).any(Worker::takes_work));
         let most_looked_at = place.map_or(usize::MAX, |_| SCAN_MAX);
         let due = waiting.at(place).take_while(|(from_ms, _)| *from_ms <= clock_ms);
+        // Blocked garbage does not count against the limit, or it could hide all that follows it. Its release
+        // changes the state, which wakes the collector.
+        let due = due.filter(|(_, id)| !state.garbage.get(id).is_some_and(|garbage| state.is_garbage_blocked(garbage)));
         for (_, id) in due.take(most_looked_at) {
             let deleted = || state.garbage.get(&id).is_some_and(|garbage| deleter_exists(state, garbage));
             if !reached.unwrap_or_else(deleted) {
@@ -179,5 +182,20 @@ mod tests {
         sample.state.meta.settings.work_per_entry = 1;
         let plan = now(&sample);
         assert_eq!((plan.collect.len(), plan.postponed), (1, 1));
+    }
+
+    #[test]
+    fn blocked_garbage_is_skipped_until_its_release_and_delays_no_other() {
+        let mut sample = Sample::with_block_domain();
+        sample.leave_blocked_garbage();
+        let blocked = sample.only_garbage().id;
+        assert_eq!(now(&sample), Plan::default());
+        sample.make_disk_in("db-01", "san1");
+        sample.delete("db-01");
+        sample.state.meta.settings.work_per_entry = 1;
+        let plan = now(&sample);
+        assert!(plan.collect.len() == 1 && plan.collect != [blocked] && plan.postponed == 0, "{plan:?}");
+        sample.release_extents();
+        assert_eq!(now(&sample).collect, [blocked]);
     }
 }

@@ -209,7 +209,7 @@ fn facts(explained: &v1::Explanation, disk: Option<&v1::Disk>) -> Markup {
                 dt { "domain" } dd { (named("domain", &disk.domain)) }
                 dt { "size" } dd { (bytes_text(disk.virtual_size)) }
                 dt { "format" } dd { (disk.format) @if disk.template { ", template" } }
-                dt { "path" } dd.id { (disk.path) }
+                @if !disk.path.is_empty() { dt { "path" } dd.id { (disk.path) } }
             }
             @for fact in facts {
                 @let bytes = fact.value.parse::<u64>().ok().filter(|_| fact.name.ends_with("bytes"));

@@ -113,7 +113,7 @@ pub(super) fn tone(state: &str) -> &'static str {
             "busy"
         }
         "warn" | "paused" | "frozen" | "draining" | "maintenance" | "stale" | "unassigned" | "low space"
-        | "unknown" => "warn",
+        | "unknown" | "blocked" | "unmapped" => "warn",
         "error" | "lost" | "unreachable" | "aborted" | "refused" | "fencing" | "illegal" | "unfenced" => "error",
         _ if state.starts_with("waiting") => "warn",
         _ => "plain",

@@ -40,24 +40,32 @@ pub(super) fn domains(context: &Context, window: Window) -> Markup {
         }
         (window.footer("domains", state.domains.len()))
     };
-    let legend = html! { span.key.used { "used" } " " span.key.reserved { "reserved for jobs" } };
+    let legend = html! {
+        span.key.used { "used" } " " span.key.reserved { "reserved for jobs" }
+        @if state.domains.values().any(|domain| domain.block.is_some()) { " " span.key.blocked { "blocked" } }
+    };
     card("domains", "Domains", legend, body)
 }
 
 /// A list item with the domain's space. The mark on the bar is where the warning for low space starts.
 pub(super) fn capacity(context: &Context, row: &Domain) -> Markup {
     let domain = present::domain(context.state, row, &context.report.totals, context.now_ms);
-    let (total, used) = (domain.total_bytes, domain.total_bytes.saturating_sub(domain.free_bytes));
-    let is_low = is_low(domain.free_bytes.saturating_sub(domain.reserved_bytes), total);
-    let segments = [(if is_low { "warn" } else { "used" }, used), ("reserved", domain.reserved_bytes)];
+    let (total, free) = (domain.total_bytes, domain.known_free_bytes());
+    let used = free.map_or(0, |free| total.saturating_sub(free));
+    let is_low = free.is_some_and(|free| is_low(free.saturating_sub(domain.reserved_bytes), total));
+    let blocked = domain.block.as_ref().map_or(0, |block| block.blocked_bytes).min(used);
+    let mut segments =
+        vec![(if is_low { "warn" } else { "used" }, used - blocked), ("reserved", domain.reserved_bytes)];
+    segments.extend((blocked > 0).then_some(("blocked", blocked)));
     html! {
         li data-key=(domain.id) {
             div.line {
                 span.name { (named("domain", &domain.name)) }
                 @if domain.state != "reachable" { (badge(&domain.state)) }
                 @if is_low { (badge("low space")) }
+                @if domain.block.as_ref().is_some_and(|block| !block.mapped) { (badge("unmapped")) }
                 span.amount {
-                    @if total == 0 { "size unknown" } @else {
+                    @if total == 0 { "size unknown" } @else if free.is_none() { (bytes_text(total)) } @else {
                         (bytes_text(used)) " of " (bytes_text(total)) " " strong { (percent_text(used, total)) }
                     }
                 }
@@ -69,10 +77,16 @@ pub(super) fn capacity(context: &Context, row: &Domain) -> Markup {
                 }
                 " · " (bytes_text(domain.provisioned_bytes)) " provisioned"
                 @if domain.reserved_bytes > 0 { " · " (bytes_text(domain.reserved_bytes)) " reserved" }
+                @if let Some(block) = &domain.block {
+                    " · " (present::plural(block.luns.len(), "LUN")) " · volume slots: " (block.slots_text())
+                }
                 @if let Some(limit) = row.limit { " · limited to " (limit) }
                 @if let Some(sanlock) = &domain.sanlock {
                     " · SANLock, " (sanlock.joined) " of " (sanlock.workers) " joined"
                 }
+            }
+            @for space in domain.block.iter().flat_map(|block| &block.blocked_space) {
+                (note(&format!("{} blocked: {}", space.amount_text(), space.cause)))
             }
             (note(&domain.state_reason))
         }

@@ -2,6 +2,7 @@
 //!
 //! - `api`: the gRPC handlers, and the health checks of members, workers and domains.
 //! - `backup_checks`: health checks for scheduled backups.
+//! - `block_checks`: health checks for the blocked space, slots and extent maps of block domains.
 //! - `host_checks`: health checks for clocks and CAs that differ among hosts.
 //! - `sanlock_checks`: health checks for lockspaces, watchdogs and leases.
 //! - `space_checks`: health checks for low space and overcommit.
@@ -11,6 +12,7 @@
 
 mod api;
 mod backup_checks;
+pub(crate) mod block_checks;
 pub(crate) mod host_checks;
 mod sanlock_checks;
 pub(crate) mod space_checks;

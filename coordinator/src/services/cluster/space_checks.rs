@@ -1,6 +1,7 @@
 //! The status warning for low space, and the notice of overcommit. Domains that share a file system are judged together.
 
 use super::status_checks::push_warnings;
+use crate::present;
 use sdm_proto::human::bytes_text;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::reason::Reason;
@@ -12,30 +13,51 @@ use std::collections::BTreeMap;
 /// oVirt's default threshold for its low space warning.
 pub(crate) const LOW_PERCENT: u64 = 10;
 
-const HINT: &str = "compare the domains with `sdm domain list`; then enlarge the file system, move disks away (`sdm disk \
-                    move DISK --to DOMAIN`), or look for trash and garbage (`sdm gc status`)";
-
+/// A file system with its domains, or one block domain.
 #[derive(Default)]
-struct FileSystem<'a> {
+struct Storage<'a> {
     domains: Vec<&'a str>,
+    is_block: bool,
     total_bytes: u64,
     free_bytes: u64,
     reserved_bytes: u64,
     unallocated_bytes: u64,
 }
 
-/// The file systems of the domains whose space a live worker has reported.
-fn file_systems<'a>(state: &'a State, totals: &DomainTotals) -> Vec<FileSystem<'a>> {
-    // The id of a file system is valid on one host only.
-    let mut found: BTreeMap<(WorkerId, &str), FileSystem<'a>> = BTreeMap::new();
+impl Storage<'_> {
+    /// What a message calls it, and the hint.
+    fn subject_and_hint(&self) -> (String, String) {
+        let names = self.domains.join(", ");
+        let (subject, growth) = if self.is_block {
+            (format!("domain {names}"), format!("add a LUN (`sdm domain extend {names} --device PATH`)"))
+        } else {
+            let noun = if self.domains.len() == 1 { "domain" } else { "domains" };
+            (format!("the file system of {noun} {names}"), "enlarge the file system".to_owned())
+        };
+        let hint = format!(
+            "compare the domains with `sdm domain list`; then {growth}, move disks away (`sdm disk move DISK --to \
+             DOMAIN`), or look for trash and garbage (`sdm gc status`)"
+        );
+        (subject, hint)
+    }
+}
+
+/// The storage of the domains whose free space is known.
+fn storages<'a>(state: &'a State, totals: &DomainTotals) -> Vec<Storage<'a>> {
+    // The id of a file system is valid on one host only. A block domain has no worker here, and goes by its name.
+    let mut found: BTreeMap<(Option<WorkerId>, &str), Storage<'a>> = BTreeMap::new();
     for domain in state.domains.values() {
-        let mut probes = state.workers_reaching(domain.id).filter_map(|by| Some((by, by.domains.get(&domain.id)?)));
-        let Some((worker, probe)) = probes.find(|(_, probe)| probe.total_bytes > 0) else { continue };
-        let sum = found.entry((worker.identity.id, &probe.file_system)).or_default();
+        let space = present::space(state, domain.id, state.workers_reaching(domain.id));
+        let key = match (space.report, &domain.block) {
+            (Some((worker, probe)), _) => (Some(worker), probe.file_system.as_str()),
+            (None, Some(block)) if block.is_mapped => (None, domain.name.as_str()),
+            (None, _) => continue,
+        };
+        let sum = found.entry(key).or_default();
         let unallocated = totals.get(&domain.id).map_or(0, |totals| totals.unallocated_bytes);
         sum.domains.push(domain.name.as_str());
-        (sum.total_bytes, sum.free_bytes) = (probe.total_bytes, probe.free_bytes);
-        sum.reserved_bytes = sum.reserved_bytes.saturating_add(state.promised_bytes(domain.id));
+        (sum.is_block, sum.total_bytes, sum.free_bytes) = (domain.block.is_some(), space.total_bytes, space.free_bytes);
+        sum.reserved_bytes = sum.reserved_bytes.saturating_add(space.reserved_bytes);
         sum.unallocated_bytes = sum.unallocated_bytes.saturating_add(unallocated);
     }
     found.into_values().collect()
@@ -53,20 +75,19 @@ pub(super) fn space_checks(
     checks: &mut Vec<v1::HealthCheck>,
 ) -> Vec<v1::HealthCheck> {
     let (mut low, mut overcommitted) = (Vec::new(), Vec::new());
-    for mut found in file_systems(state, totals) {
+    for mut found in storages(state, totals) {
         found.domains.sort_unstable();
-        let noun = if found.domains.len() == 1 { "domain" } else { "domains" };
-        let subject = format!("the file system of {noun} {}", found.domains.join(", "));
+        let (subject, hint) = found.subject_and_hint();
         let available = found.free_bytes.saturating_sub(found.reserved_bytes);
         let reserved = if found.reserved_bytes > 0 { " and not reserved for jobs" } else { "" };
         let free = format!("{} of {} are free{reserved}", bytes_text(available), bytes_text(found.total_bytes));
         if is_low(available, found.total_bytes) {
-            low.push((format!("{subject} is low on space: {free}"), HINT.to_owned()));
+            low.push((format!("{subject} is low on space: {free}"), hint.clone()));
         }
         if available < found.unallocated_bytes {
             let more = bytes_text(found.unallocated_bytes);
             let message = format!("{subject} is overcommitted: guests can write {more} more, but {free}");
-            overcommitted.push((message, HINT.to_owned()));
+            overcommitted.push((message, hint));
         }
     }
     push_warnings(checks, Reason::DomainLowSpace, low);
@@ -81,6 +102,8 @@ mod tests {
     use crate::test_state::Sample;
     use sdm_state::Command;
     use sdm_state::space::DiskTotals;
+    use sdm_state::tables::catalog::Format;
+    use sdm_state::tables::txn::Spec;
     use sdm_state::tables::workers::DomainProbe;
     use sdm_state::tables::workers::DomainReport;
 
@@ -114,5 +137,18 @@ mod tests {
             format!("DOMAIN_LOW_SPACE the file system of domain {name} is low on space: 9.0 GiB of 100.0 GiB are free")
         };
         assert_eq!(checks(9, ["one", "two"]), ["nfs1", "nfs2"].map(low));
+    }
+
+    #[test]
+    fn a_block_domain_is_judged_by_its_extents() {
+        let mut sample = Sample::with_block_domain();
+        let (name, domain, format) = ("db-01".parse().unwrap(), sample.domain("san1").id, Format::Raw);
+        let (size, description) = (380 << 20, String::new());
+        sample.begin(Spec::CreateDisk { name, domain, size, format, preallocated: true, description });
+        let mut checks = Vec::new();
+        space_checks(&sample.state, &DomainTotals::new(), &mut checks);
+        let [low] = &checks[..] else { panic!("one warning, not {checks:?}") };
+        assert_eq!(low.message, "domain san1 is low on space: 20.0 MiB of 400.0 MiB are free");
+        assert!(low.hint.contains("sdm domain extend san1 --device PATH"), "{low:?}");
     }
 }

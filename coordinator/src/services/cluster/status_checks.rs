@@ -1,6 +1,7 @@
 //! Status warnings that need an operator: domains in maintenance, drained workers, attachments and transactions
 //! that are not fenced yet, and the findings of audits.
 
+use super::block_checks::block_checks;
 use super::sanlock_checks::sanlock_checks;
 use super::vm_checks::vm_checks;
 use crate::present::check;
@@ -34,6 +35,7 @@ pub(crate) fn operator_checks(state: &State) -> Vec<v1::HealthCheck> {
     fencing(state, &mut checks);
     vm_checks(state, &mut checks);
     sanlock_checks(state, &mut checks);
+    block_checks(state, &mut checks);
     audits(state, &mut checks);
     checks
 }

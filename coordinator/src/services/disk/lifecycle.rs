@@ -16,6 +16,8 @@ use crate::services::volume::check;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::tables::catalog::Domain;
+use sdm_state::tables::catalog::Format;
 use sdm_state::tables::txn::Spec;
 
 pub(crate) async fn create_disk(core: &Core, request: v1::CreateDiskRequest) -> Result<MutationResult, Refusal> {
@@ -28,7 +30,8 @@ pub(crate) async fn create_disk(core: &Core, request: v1::CreateDiskRequest) -> 
         .text("domain", &request.domain)
         .number("size", request.size)
         .text("format", format.as_str());
-    // Default values are not hashed. Request hashes are stored, so the hash of a request must not change.
+    // Default values are not hashed. Request hashes are stored, so the hash of a request must not change. For
+    // that reason `format_is_default` is not hashed either: an older client sends the same command without it.
     if preallocated {
         hash = hash.number("preallocate", 1);
     }
@@ -37,10 +40,19 @@ pub(crate) async fn create_disk(core: &Core, request: v1::CreateDiskRequest) -> 
     }
     let mutation = Mutation::parse(request.header, hash)?.with_labels(request.labels)?;
     let resolve = |state: &_| {
-        let domain = resolve::domain(state, &request.domain)?.id;
-        Ok(Spec::CreateDisk { name, domain, size, format, preallocated, description })
+        let domain = resolve::domain(state, &request.domain)?;
+        let (format, preallocated) = new_volume(domain, format, request.format_is_default, preallocated);
+        Ok(Spec::CreateDisk { name, domain: domain.id, size, format, preallocated, description })
     };
     mutation.begin(core, resolve).await
+}
+
+/// The format of a new disk, and whether it is preallocated. A LUN has no holes, so there only qcow2 is thin, and
+/// all of a raw disk must be zeroed, which takes a job.
+fn new_volume(domain: &Domain, format: Format, is_default: bool, preallocated: bool) -> (Format, bool) {
+    let is_block = domain.location.is_block();
+    let format = if is_block && is_default { Format::Qcow2 } else { format };
+    (format, preallocated || (is_block && format == Format::Raw))
 }
 
 pub(crate) async fn import_disk(core: &Core, request: v1::ImportDiskRequest) -> Result<MutationResult, Refusal> {
@@ -118,4 +130,20 @@ pub(in crate::services) async fn begin_deletion(
         check::require_no_writer(core, &view.state, &Spec::DeleteDisk { disk }, disk, None).await?;
     }
     mutation.begin(core, |state| Ok(Spec::DeleteDisk { disk: which(state)? })).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_state::Sample;
+
+    #[test]
+    fn a_block_domain_defaults_to_qcow2_and_preallocates_raw() {
+        let sample = Sample::with_block_domain();
+        let (file, block) = (sample.domain("nfs1"), sample.domain("san1"));
+        assert_eq!(new_volume(file, Format::Raw, true, false), (Format::Raw, false));
+        assert_eq!(new_volume(block, Format::Raw, true, false), (Format::Qcow2, false));
+        assert_eq!(new_volume(block, Format::Raw, true, true), (Format::Qcow2, true));
+        assert_eq!(new_volume(block, Format::Raw, false, false), (Format::Raw, true));
+    }
 }

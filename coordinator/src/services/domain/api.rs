@@ -14,10 +14,12 @@ use crate::services::domain::check::DomainCheck;
 use crate::services::domain::lifecycle;
 use sdm_proto::ids::DomainId;
 use sdm_proto::names::check_domain_path;
+use sdm_proto::names::is_device_path;
 use sdm_proto::ownership::OwnershipRequest;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::text::shell_word;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::set_domain_request::Retention;
 use sdm_state::leases;
@@ -31,6 +33,11 @@ pub(crate) async fn create_domain(core: &Core, request: v1::CreateDomainRequest)
     let name = resolve::new_name(&request.name)?;
     check_domain_path(&request.path)?;
     let (path, local) = (request.path, request.local);
+    if is_device_path(&path) {
+        let message = format!("{path} is among the devices in /dev, but a file domain needs a directory");
+        let hint = format!("for a block domain on a LUN: sdm domain create {name} --device {}", shell_word(&path));
+        return Err(Refusal::new(Class::Invalid, Reason::BadPath, message).hint(hint));
+    }
     let ownership = OwnershipRequest { user: request.owner, group: request.group, mode: request.mode }.checked()?;
     let mut hash =
         RequestHash::of("domain-create").text("name", name.as_str()).text("path", &path).flag("local", local);
@@ -80,7 +87,9 @@ pub(crate) async fn get_domain(core: &Core, request: v1::GetDomainRequest) -> Re
     let totals = domain_totals::recent(core, &view.state);
     let now_ms = core.display_clock_ms(&view.state);
     let mut shown = present::domain(&view.state, domain, &totals, now_ms);
-    shown.storage = Some(present::storage(&view.state, domain, domain.last_probe.as_deref(), now_ms));
+    if !domain.location.is_block() {
+        shown.storage = Some(present::storage(&view.state, domain, domain.last_probe.as_deref(), now_ms));
+    }
     if let Some((sanlock, lockspace)) = shown.sanlock.as_mut().zip(leases::enabled(&view.state, domain.id)) {
         sanlock.hosts = present::leases::hosts_in(&view.state, lockspace);
     }

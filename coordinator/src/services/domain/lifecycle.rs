@@ -16,6 +16,7 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PoolId;
 use sdm_proto::names::Name;
 use sdm_proto::names::check_domain_path;
+use sdm_proto::names::is_device_path;
 use sdm_proto::order::wire::read_findings;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -118,6 +119,12 @@ pub(super) fn parse_attach(
     request: &v1::AttachDomainRequest,
 ) -> Result<(DomainId, Option<Name>, Option<PoolId>), Refusal> {
     check_domain_path(&request.path)?;
+    if is_device_path(&request.path) {
+        let message =
+            format!("{} is among the devices in /dev, and attaching a block domain is not supported yet", request.path);
+        return Err(Refusal::new(Class::Unsupported, Reason::NotYet, message)
+            .hint("only file domains can be attached; pass the domain's directory"));
+    }
     // The nil id asks the worker for the only domain under the path.
     let id = if request.domain_id.is_empty() { Ok(DomainId::default()) } else { request.domain_id.parse() };
     let id = id.map_err(|_| {
@@ -403,5 +410,12 @@ mod tests {
         // An attach that this cluster started and did not finish.
         assert_eq!(parse_catalog(&sample.state, id, &page(&sample, Found::Ours, &text)), Ok(catalog));
         assert_eq!(reason(&sample, known, &page(&sample, Found::Released, &text)), "BAD_DOMAIN_CATALOG");
+    }
+
+    #[test]
+    fn a_device_cannot_be_attached_but_a_directory_in_memory_can() {
+        let parsed = |path: &str| parse_attach(&v1::AttachDomainRequest { path: path.into(), ..Default::default() });
+        assert_eq!(parsed("/dev/mapper/san1").unwrap_err().reason, "NOT_YET");
+        assert!(["/dev/shm", "/dev/shm/images", "/devices"].into_iter().all(|path| parsed(path).is_ok()));
     }
 }

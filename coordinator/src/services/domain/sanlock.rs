@@ -26,7 +26,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The requested setting. Without a timeout, the domain keeps its `current` one.
-fn setting(io_timeout_s: u32, current: Option<Sanlock>) -> Sanlock {
+pub(super) fn setting(io_timeout_s: u32, current: Option<Sanlock>) -> Sanlock {
     match io_timeout_s {
         0 => current.unwrap_or(Sanlock { io_timeout_s: IO_TIMEOUT_DEFAULT_S }),
         _ => Sanlock { io_timeout_s },

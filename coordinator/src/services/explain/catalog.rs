@@ -174,8 +174,9 @@ pub(super) fn of_volume(state: &State, id: VolumeId) -> v1::Explanation {
 
 pub(super) fn of_placement(state: &State, id: PlacementId) -> v1::Explanation {
     let Some(placement) = state.placements.get(&id) else { return v1::Explanation::default() };
+    let noun = if state.extent_maps.contains(&id) { "extents" } else { "directory" };
     v1::Explanation {
-        title: format!("the directory of {}", state.disk_label(placement.disk)),
+        title: format!("the {noun} of {}", state.disk_label(placement.disk)),
         state: "current".to_owned(),
         chain: vec![
             link("of", "disk", placement.disk, state.disk_label(placement.disk)),

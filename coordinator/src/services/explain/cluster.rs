@@ -89,7 +89,13 @@ pub(super) fn of_worker(state: &State, id: WorkerId) -> v1::Explanation {
         explanation.add_fact("lockspace", format!("{}, {}", host.domain, host.description));
     }
     explanation.facts.extend(leases::leases(state, Some(id)).iter().take(NAMED_MAX).flat_map(lease_facts));
+    let blocked = present::block::blocked_by(state, id);
+    for space in blocked.iter().take(NAMED_MAX) {
+        explanation
+            .add_fact("blocked space", format!("{} of domain {}: {}", space.amount_text(), space.domain, space.cause));
+    }
     if worker.is_live() {
+        explanation.ways_out.extend(blocked.first().map(|space| suggestion(&space.hint, "")));
         explanation.suggest("list the running jobs", "sdm job list");
     } else if state.fenced(worker.identity.id, worker.last_session().unwrap_or_default()) {
         let hint = confirmed_down(state, worker).hint;
@@ -97,7 +103,10 @@ pub(super) fn of_worker(state: &State, id: WorkerId) -> v1::Explanation {
     } else {
         explanation.suggest("restart the worker with its data directory: it resumes automatically", "");
         explanation.suggest(
-            "if the host is really down and an operation is waiting for fencing, confirm it",
+            match blocked.is_empty() {
+                true => "if the host is really down and an operation is waiting for fencing, confirm it",
+                false => "if the host is really down, confirm it, which frees the blocked space",
+            },
             format!(
                 "sdm worker confirm-down {} --session {} --reason WHY",
                 worker.identity.name,

@@ -9,10 +9,16 @@ use super::parts::link;
 use super::parts::lock_link;
 use super::parts::outline;
 use super::parts::suggestion;
+use super::parts::suggestion_from;
 use super::parts::txn_link;
 use crate::present;
+use crate::services::cluster::block_checks::maps_warning;
+use crate::services::cluster::block_checks::slots_warning;
 use crate::services::cluster::status_checks::attribution;
+use sdm_proto::human::age_text;
+use sdm_proto::human::bytes_text;
 use sdm_proto::ids::DomainId;
+use sdm_proto::names::is_device_path;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::leases;
@@ -44,6 +50,7 @@ pub(super) fn of_domain(state: &State, id: DomainId) -> v1::Explanation {
         ..outline(state, "domain", id, state.resource_name(&Resource::Domain(id)))
     };
     add_state_blocker(state, domain, &mut explanation);
+    add_block_storage(state, domain, &mut explanation);
     explanation.chain.push(txn_link(state, "made by", domain.created_by));
     for lock in state.locks_at(&Resource::Domain(id)).into_iter().take(NAMED_MAX) {
         match lock.granted {
@@ -66,6 +73,30 @@ pub(super) fn of_domain(state: &State, id: DomainId) -> v1::Explanation {
     }
     explanation.suggest("show the domain's space and state", format!("sdm domain show {}", domain.name));
     explanation
+}
+
+/// Adds a block domain's LUNs and space, and what keeps that space from use.
+fn add_block_storage(state: &State, domain: &Domain, explanation: &mut v1::Explanation) {
+    let Some(storage) = present::block::storage(state, domain, state.meta.clock_ms) else { return };
+    explanation.title = format!("a block domain on {}", present::plural(storage.luns.len(), "LUN"));
+    for lun in &storage.luns {
+        explanation.add_fact("LUN", format!("{}, {}, WWID {}", lun.path, bytes_text(lun.bytes), lun.wwid));
+    }
+    if storage.mapped {
+        let space = present::space(state, domain.id, []);
+        explanation.add_fact("free", format!("{} of {}", bytes_text(space.free_bytes), bytes_text(space.total_bytes)));
+    }
+    explanation.add_fact("volume slots", storage.slots_text());
+    for space in storage.blocked_space.iter().take(NAMED_MAX) {
+        let (amount, age) = (space.amount_text(), age_text(space.age_ms));
+        explanation.add_fact("blocked space", format!("{amount}, for {age}: {}", space.cause));
+        explanation.ways_out.push(suggestion_from(&space.hint));
+    }
+    for (message, hint) in maps_warning(&domain.name, &storage).into_iter().chain(slots_warning(&domain.name, &storage))
+    {
+        explanation.add_fact("warning", message);
+        explanation.ways_out.push(suggestion_from(&hint));
+    }
 }
 
 /// Adds why the domain accepts no new work, and how to end that.
@@ -103,6 +134,16 @@ pub(super) fn activate_suggestion(state: &State, domain: &Domain) -> Option<v1::
 fn of_forgotten(state: &State, id: DomainId) -> v1::Explanation {
     let Some(row) = state.forgotten.get(&id) else { return v1::Explanation::default() };
     let ago = super::parts::seconds(state.meta.clock_ms, row.at_ms);
+    // The row has only the path.
+    let is_block = is_device_path(&row.path);
+    let cleanup = match is_block {
+        true => "save the disks that you need, then wipe its LUNs".to_owned(),
+        false => format!("save the files that you need, then remove the directory {id} there by hand"),
+    };
+    let mut ways_out =
+        vec![suggestion("show the transaction that forgot the domain", format!("sdm txn show {}", row.txn))];
+    ways_out
+        .extend((!is_block).then(|| suggestion(format!("to import a disk from the domain, {IMPORT_CHAIN_HINT}"), "")));
     v1::Explanation {
         kind: "domain".to_owned(),
         id: id.to_string(),
@@ -112,19 +153,10 @@ fn of_forgotten(state: &State, id: DomainId) -> v1::Explanation {
         facts: vec![
             fact("forgotten by", row.by.clone()),
             fact("reason", row.reason.clone()),
-            fact(
-                "should its storage come back",
-                format!(
-                    "this cluster never uses the domain again: save the files that you need, then remove the \
-                         directory {id} there by hand"
-                ),
-            ),
+            fact("should its storage come back", format!("this cluster never uses the domain again: {cleanup}")),
         ],
         chain: vec![txn_link(state, "forgotten by", row.txn)],
-        ways_out: vec![
-            suggestion("show the transaction that forgot the domain", format!("sdm txn show {}", row.txn)),
-            suggestion(format!("to import a disk from the domain, {IMPORT_CHAIN_HINT}"), ""),
-        ],
+        ways_out,
         events: events(state, &[format!("txn/{}", row.txn)], Some(row.txn)),
         ..Default::default()
     }
@@ -158,5 +190,24 @@ mod tests {
         let explanation = of_domain(&sample.state, domain);
         assert!(explanation.ways_out[0].text.contains("when a worker reaches"), "{explanation:?}");
         assert!(explanation.facts.iter().any(|fact| fact.value.contains("stale file handle")), "{explanation:?}");
+    }
+
+    #[test]
+    fn blocked_space_is_explained_for_the_domain_the_garbage_and_the_worker() {
+        let mut sample = Sample::with_block_domain();
+        sample.leave_blocked_garbage();
+        sample.lose("a");
+        for explanation in [
+            of_domain(&sample.state, sample.domain("san1").id),
+            super::super::garbage::of_garbage(&sample.state, sample.only_garbage().id),
+            super::super::cluster::of_worker(&sample.state, sample.worker("a").identity.id),
+        ] {
+            assert!(
+                explanation.facts.iter().any(|fact| fact.value.contains("is lost and not fenced")),
+                "{explanation:?}"
+            );
+            let frees = |way: &v1::WayOut| way.command.starts_with("sdm worker confirm-down a --session 2 ");
+            assert!(explanation.ways_out.iter().any(frees), "{explanation:?}");
+        }
     }
 }

@@ -7,6 +7,7 @@ use super::parts::events;
 use super::parts::fact;
 use super::parts::outline;
 use super::parts::suggestion;
+use super::parts::suggestion_from;
 use super::parts::txn_link;
 use super::parts::worker_links;
 use crate::present;
@@ -14,6 +15,7 @@ use crate::services::cluster::status_checks::attribution;
 use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::block::release_hint;
 use sdm_state::tables::garbage::Garbage;
 
 pub(super) fn of_garbage(state: &State, id: Token) -> v1::Explanation {
@@ -24,7 +26,8 @@ pub(super) fn of_garbage(state: &State, id: Token) -> v1::Explanation {
         facts: vec![fact("bytes", garbage.bytes.to_string()), fact("made by token", garbage.made_by.to_string())],
         ..outline(state, "garbage", id, format!("garbage/{id}"))
     };
-    explanation.facts.extend(garbage.placement.map(|placement| fact("folder", placement.to_string())));
+    let noun = if garbage.place.location.is_block() { "placement" } else { "folder" };
+    explanation.facts.extend(garbage.placement.map(|placement| fact(noun, placement.to_string())));
     add_deletion_blockers(state, garbage, &mut explanation);
     add_restore_options(state, garbage, &mut explanation);
     explanation.chain.push(txn_link(state, "left by", garbage.txn));
@@ -79,6 +82,8 @@ fn add_deletion_blockers(state: &State, garbage: &Garbage, explanation: &mut v1:
     if !obstacle.is_empty() {
         explanation.add_fact("in its way", obstacle);
     }
+    let blocker = present::block::blocking_worker(state, garbage);
+    explanation.ways_out.extend(blocker.map(|worker| suggestion_from(&release_hint(state, worker))));
 }
 
 pub(super) fn of_plan(state: &State, id: u64) -> v1::Explanation {

@@ -54,6 +54,14 @@ pub(super) fn suggestion(text: impl Into<String>, command: impl Into<String>) ->
     v1::WayOut { text: text.into(), command: command.into() }
 }
 
+/// The suggestion for a hint that may end with a command.
+pub(super) fn suggestion_from(hint: &str) -> v1::WayOut {
+    match hint.rsplit_once(": sdm ") {
+        Some((text, command)) => suggestion(text, format!("sdm {command}")),
+        None => suggestion(hint, ""),
+    }
+}
+
 pub(super) fn seconds(now_ms: u64, since_ms: u64) -> u64 {
     now_ms.saturating_sub(since_ms) / 1000
 }

@@ -82,7 +82,8 @@ pub(crate) async fn run_collection(
     let call = Call::begin(core);
     let mut view = call.read().await?;
     view.state.refuse_suspended()?;
-    let due = due(&view.state, admin::domain_of(&view.state, &request.domain)?);
+    let (due, awaiting_release) =
+        without_blocked(&view.state, due(&view.state, admin::domain_of(&view.state, &request.domain)?));
     let batches = batches(&view.state, &due);
     for garbage in batches {
         view = call.propose(Command::Collect { garbage }).await?.view;
@@ -90,7 +91,7 @@ pub(crate) async fn run_collection(
     tracing::info!(garbage = due.len(), "garbage collection requested");
     // Omit garbage that is already deleted, so that the client does not wait for it.
     let garbage_ids = due.iter().filter(|id| view.state.garbage.contains(id)).map(ToString::to_string).collect();
-    Ok(v1::RunCollectionResponse { garbage_ids, revision: view.state.applied_index() })
+    Ok(v1::RunCollectionResponse { garbage_ids, awaiting_release, revision: view.state.applied_index() })
 }
 
 /// All garbage that is due, including rows that are being deleted, in backoff or unreachable. A client waits for all of
@@ -102,6 +103,18 @@ fn due(state: &State, domain: Option<DomainId>) -> Vec<Token> {
         Some(domain) => state.garbage_in(domain).filter(|row| is_due(row)).map(|row| row.id).collect(),
         None => state.garbage.iter().filter(|(_, row)| is_due(row)).map(|(id, _)| *id).collect(),
     }
+}
+
+/// Removes blocked garbage, for which a client could wait forever. Also counts the part of it that live workers are
+/// about to release.
+fn without_blocked(state: &State, mut due: Vec<Token>) -> (Vec<Token>, u64) {
+    let mut awaiting_release = 0;
+    due.retain(|id| {
+        let worker = state.garbage.get(id).and_then(|row| present::block::blocking_worker(state, row));
+        awaiting_release += u64::from(worker.is_some_and(|worker| !present::block::is_lost(state, worker)));
+        worker.is_none()
+    });
+    (due, awaiting_release)
 }
 
 /// The garbage that can be assigned now, in batches that fit into one log entry.
@@ -164,5 +177,18 @@ mod tests {
         let batches = batches(&sample.state, &all);
         assert!(batches.iter().all(|batch| batch.len() <= 2));
         assert_eq!(batches.concat(), all);
+    }
+
+    #[test]
+    fn run_awaits_the_release_by_a_live_worker_but_not_by_a_lost_one() {
+        let mut sample = Sample::with_block_domain();
+        let run = |sample: &Sample| without_blocked(&sample.state, due(&sample.state, None));
+        sample.leave_blocked_garbage();
+        assert_eq!(run(&sample), (Vec::new(), 1));
+        sample.lose("a");
+        assert_eq!(run(&sample), (Vec::new(), 0));
+        sample.arrive("a");
+        sample.release_extents();
+        assert_eq!(run(&sample), (vec![sample.only_garbage().id], 0));
     }
 }

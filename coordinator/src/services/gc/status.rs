@@ -62,6 +62,7 @@ impl DomainTotals {
             deleting: of("deleting"),
             trash: of("trash"),
             held: of("held"),
+            blocked: of("blocked"),
             next_due_ms: self.next_due_ms,
             retention_ms: id.map_or(0, |id| state.retention_ms(id)),
             blocked_by: self.obstacles.into_iter().collect(),

@@ -92,7 +92,7 @@ fn check_devices(state: &State, domain: DomainId, present: usize, devices: &[Str
 }
 
 /// Refuses to give a volume of a block domain to a host or a guest.
-pub(crate) fn refuse_guests(domain: &Domain) -> Result<(), Refusal> {
+pub fn refuse_guests(domain: &Domain) -> Result<(), Refusal> {
     if domain.block.is_none() {
         return Ok(());
     }

@@ -23,8 +23,14 @@ impl State {
         garbage.collectable_from_ms() <= self.meta.clock_ms
             && garbage.work.attempt.is_none()
             && garbage.held.is_none()
-            && !garbage.placement.is_some_and(|placement| grants::is_granted(self, placement))
+            && !self.is_garbage_blocked(garbage)
             && (garbage.place.whole_domain || !self.is_domain_locked(garbage.place.domain))
+    }
+
+    /// Whether a host may still use the item's extents.
+    #[must_use]
+    pub fn is_garbage_blocked(&self, garbage: &Garbage) -> bool {
+        garbage.placement.is_some_and(|placement| grants::is_granted(self, placement))
     }
 
     /// Whether the domain is locked exclusively, as for a deletion or a detach.

@@ -27,10 +27,10 @@ pub struct CreateDisk {
     /// Virtual size, such as 40G, 40GiB, 1.5T or a number of bytes
     #[arg(long, value_name = "SIZE", allow_hyphen_values = true)]
     size: String,
-    /// Format of the new disk
-    #[arg(long, value_enum, default_value = "raw")]
-    format: DiskFormat,
-    /// Allocate all blocks
+    /// Format of the new disk [default: raw, or qcow2 in a block domain]
+    #[arg(long, value_enum)]
+    format: Option<DiskFormat>,
+    /// Allocate all blocks; a raw disk in a block domain always has them
     #[arg(long)]
     preallocate: bool,
     /// One-line description
@@ -51,7 +51,8 @@ impl CreateDisk {
             name: parse_name("NAME", &self.name)?.into(),
             size: parse_disk_size(context.printer, "--size", &self.size)?,
             domain: target_domain(context, self.domain.as_deref()).await?,
-            format: v1::DiskFormat::from(self.format).into(),
+            format: v1::DiskFormat::from(self.format.unwrap_or(DiskFormat::Raw)).into(),
+            format_is_default: self.format.is_none(),
             preallocate: self.preallocate,
             description: self.description.clone(),
             labels: self.labels.resolve(context).await?,

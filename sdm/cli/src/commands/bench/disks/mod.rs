@@ -41,7 +41,7 @@ pub struct DisksBench {
     /// Create the disks in these domains (names or ids), in rotation
     #[arg(long, required = true, value_delimiter = ',', value_name = "D[,D2…]")]
     domain: Vec<String>,
-    /// Set the size of each disk; the disks are sparse and take no space
+    /// Set the size of each disk; the disks are sparse, or take one extent in a block domain
     #[arg(long, value_name = "SIZE", default_value = "1GiB")]
     size: String,
     /// Share this many connections per member between the clients [default: one per client]
@@ -132,6 +132,7 @@ impl Client for DiskClient {
             domain: domain.cloned().unwrap_or_default(),
             size: self.size,
             format: v1::DiskFormat::Raw.into(),
+            format_is_default: true,
             ..Default::default()
         };
         // Record the disk first, so that it is cleaned up even if the response is lost.

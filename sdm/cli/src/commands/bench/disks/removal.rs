@@ -125,7 +125,7 @@ impl<'a> Removal<'a> {
             if left.is_empty() || shrunk_at.elapsed() >= STALL_TIMEOUT {
                 return Ok(());
             }
-            progress.state(&format!("directories left: {}", left.len()));
+            progress.state(&format!("garbage items left: {}", left.len()));
             let trash: Vec<String> = left.into_iter().filter(|row| row.state == "trash").map(|row| row.id).collect();
             for ids in trash.chunks(PURGED_AT_ONCE) {
                 self.purge(ids).await?;

@@ -1,0 +1,124 @@
+//! Converts what only block domains have to API messages: LUNs, volume slots, and the space that hosts block.
+
+use super::domain_label;
+use sdm_proto::ids::DomainId;
+use sdm_proto::ids::WorkerId;
+use sdm_proto::wire::v1;
+use sdm_state::State;
+use sdm_state::block;
+use sdm_state::block::BlockedSpace;
+use sdm_state::tables::catalog::Domain;
+use sdm_state::tables::garbage::Garbage;
+use sdm_state::tables::workers::Worker;
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+/// The longest list of blocked space, so that a message stays small in a large cluster.
+const SHOWN_MAX: usize = 100;
+
+/// `None` for a file domain.
+pub(crate) fn storage(state: &State, domain: &Domain, now_ms: u64) -> Option<v1::BlockStorage> {
+    let (row, capacity) = domain.block.as_ref().zip(block::capacity(state, domain.id))?;
+    let luns =
+        row.layout.luns.iter().map(|lun| v1::Lun { path: lun.path.clone(), wwid: lun.wwid.clone(), bytes: lun.bytes });
+    let mut blocked = block::blocked_space(state, domain.id);
+    blocked.sort_by_key(|blocked| Reverse(blocked.bytes));
+    Some(v1::BlockStorage {
+        luns: luns.collect(),
+        extent_bytes: row.layout.extent_bytes,
+        volume_slots: capacity.volume_slots,
+        free_volume_slots: capacity.free_volume_slots,
+        mapped: row.is_mapped,
+        blocked_bytes: blocked.iter().map(|blocked| blocked.bytes).fold(0, u64::saturating_add),
+        blocked_space: blocked
+            .iter()
+            .take(SHOWN_MAX)
+            .map(|blocked| blocked_space(state, domain.id, blocked, now_ms))
+            .collect(),
+    })
+}
+
+/// The space that one host blocks, by domain.
+pub(crate) fn blocked_by(state: &State, worker: WorkerId) -> Vec<v1::BlockedSpace> {
+    let domains: BTreeSet<DomainId> = block::closed_grants(state, worker).map(|grant| grant.domain).collect();
+    let own = domains.into_iter().filter_map(|domain| {
+        let blocked = block::blocked_space(state, domain).into_iter().find(|blocked| blocked.worker == worker)?;
+        Some(blocked_space(state, domain, &blocked, state.meta.clock_ms))
+    });
+    own.take(SHOWN_MAX).collect()
+}
+
+fn blocked_space(state: &State, domain: DomainId, blocked: &BlockedSpace, now_ms: u64) -> v1::BlockedSpace {
+    // A grant is as old as its attempt, which may have run for hours before its extents became garbage.
+    let since_ms = state.garbage_in(domain).filter_map(|garbage| {
+        let mut grants = block::grants_on(state, garbage.placement?);
+        let grant = grants.find(|grant| grant.worker == blocked.worker && block::is_closed(state, grant))?;
+        Some(grant.since_ms.max(garbage.since_ms))
+    });
+    v1::BlockedSpace {
+        domain: domain_label(state, domain),
+        worker: state.worker_label(blocked.worker),
+        worker_lost: is_lost(state, blocked.worker),
+        items: blocked.placements,
+        bytes: blocked.bytes,
+        age_ms: now_ms.saturating_sub(since_ms.min().unwrap_or(blocked.since_ms)),
+        cause: cause(state, blocked.worker),
+        hint: block::release_hint(state, blocked.worker),
+    }
+}
+
+/// The worker whose host keeps the garbage from being assigned for deletion. Of several, a lost one is chosen.
+pub(crate) fn blocking_worker(state: &State, garbage: &Garbage) -> Option<WorkerId> {
+    let placement =
+        garbage.placement.filter(|_| garbage.work.attempt.is_none() && state.is_garbage_blocked(garbage))?;
+    block::grants_on(state, placement).map(|grant| grant.worker).max_by_key(|worker| is_lost(state, *worker))
+}
+
+pub(crate) fn is_lost(state: &State, worker: WorkerId) -> bool {
+    !state.workers.get(&worker).is_some_and(Worker::is_live)
+}
+
+pub(super) fn cause(state: &State, worker: WorkerId) -> String {
+    let name = state.worker_label(worker);
+    if is_lost(state, worker) {
+        format!("worker {name} is lost and not fenced, so its host may still use the extents")
+    } else {
+        format!("worker {name} has not yet confirmed that its I/O on the extents has ended")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_state::Sample;
+
+    fn shown(sample: &Sample) -> v1::BlockStorage {
+        storage(&sample.state, sample.domain("san1"), sample.state.meta.clock_ms).unwrap()
+    }
+
+    #[test]
+    fn blocked_space_names_its_host_and_the_command_that_frees_it() {
+        let mut sample = Sample::with_block_domain();
+        sample.leave_blocked_garbage();
+        let storage = shown(&sample);
+        assert_eq!((storage.luns[0].wwid.as_str(), storage.slots_text().as_str()), ("naa.6001", "1 of 20 used"));
+        let [live] = &storage.blocked_space[..] else { panic!("one host, not {storage:?}") };
+        assert_eq!((live.worker.as_str(), live.worker_lost, live.items, live.bytes), ("a", false, 1, 4 << 20));
+        assert_eq!(blocked_by(&sample.state, sample.worker("a").identity.id), storage.blocked_space);
+        sample.lose("a");
+        let lost = shown(&sample).blocked_space.remove(0);
+        assert!(lost.worker_lost && lost.hint.contains("sdm worker confirm-down a --session 2"), "{lost:?}");
+    }
+
+    #[test]
+    fn the_age_of_blocked_space_does_not_include_its_attempt() {
+        let mut sample = Sample::with_block_domain();
+        let txn = sample.begin_disk_in("db-01", "san1");
+        sample.pass(8_000);
+        sample.abort(txn);
+        sample.pass(1_000);
+        assert_eq!(shown(&sample).blocked_space[0].age_ms / 1000, 1);
+        sample.release_extents();
+        assert_eq!((shown(&sample).blocked_bytes, shown(&sample).blocked_space.len()), (0, 0));
+    }
+}

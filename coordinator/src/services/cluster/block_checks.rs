@@ -1,0 +1,93 @@
+//! Status warnings about block domains: blocked space, few free volume slots, and unread extent maps.
+
+use super::space_checks::LOW_PERCENT;
+use super::status_checks::push_warnings;
+use crate::present;
+use sdm_proto::human::age_text;
+use sdm_proto::names::Name;
+use sdm_proto::reason::Reason;
+use sdm_proto::wire::v1;
+use sdm_state::State;
+
+/// A live worker normally releases extents within milliseconds. This outlasts a failover of paths.
+const RELEASE_MS_MAX: u64 = 60_000;
+
+pub(super) fn block_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
+    let (mut blocked, mut few_slots, mut unmapped) = (Vec::new(), Vec::new(), Vec::new());
+    for domain in state.domains.values().filter(|domain| !domain.state.is_hidden()) {
+        let Some(storage) = present::block::storage(state, domain, state.meta.clock_ms) else { continue };
+        let lasting = storage.blocked_space.iter().filter(|space| space.worker_lost || space.age_ms > RELEASE_MS_MAX);
+        blocked.extend(lasting.map(|space| {
+            let (amount, age) = (space.amount_text(), age_text(space.age_ms));
+            (format!("domain {} has had {amount} blocked for {age}: {}", domain.name, space.cause), space.hint.clone())
+        }));
+        few_slots.extend(slots_warning(&domain.name, &storage));
+        unmapped.extend(maps_warning(&domain.name, &storage));
+    }
+    push_warnings(checks, Reason::SpaceBlocked, blocked);
+    push_warnings(checks, Reason::DomainLowSlots, few_slots);
+    push_warnings(checks, Reason::DomainUnmapped, unmapped);
+}
+
+/// The message and the hint, if few slots are free.
+pub(crate) fn slots_warning(name: &Name, storage: &v1::BlockStorage) -> Option<(String, String)> {
+    let (free, total) = (u64::from(storage.free_volume_slots), u64::from(storage.volume_slots));
+    (storage.mapped && free * 100 < total * LOW_PERCENT).then(|| {
+        let message =
+            format!("domain {name} has {free} of {total} volume slots free; each disk and snapshot needs one");
+        let hint = format!(
+            "the number of slots is fixed, so delete snapshots or disks, or move disks away; trash and garbage hold \
+             slots too: sdm gc list --domain {name}"
+        );
+        (message, hint)
+    })
+}
+
+/// The message and the hint, if the extent maps are unread.
+pub(crate) fn maps_warning(name: &Name, storage: &v1::BlockStorage) -> Option<(String, String)> {
+    (!storage.mapped).then(|| {
+        let message = format!(
+            "the extent maps of domain {name} have not been read since the restore, so its disks cannot be used"
+        );
+        (message, "when a worker reaches the domain: sdm backup reconcile".to_owned())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_state::Sample;
+
+    /// The codes of the warnings after this time has passed on the clock for display.
+    fn codes(sample: &Sample, later_ms: u64) -> Vec<String> {
+        let (mut state, mut checks) = (sample.state.clone(), Vec::new());
+        state.meta.clock_ms += later_ms;
+        block_checks(&state, &mut checks);
+        checks.into_iter().map(|check| check.code).collect()
+    }
+
+    #[test]
+    fn blocked_space_is_reported_at_once_for_a_lost_worker_and_later_for_a_live_one() {
+        let mut sample = Sample::with_block_domain();
+        sample.leave_blocked_garbage();
+        assert_eq!(codes(&sample, RELEASE_MS_MAX), [""; 0]);
+        assert_eq!(codes(&sample, RELEASE_MS_MAX + 1), ["SPACE_BLOCKED"]);
+        sample.lose("a");
+        assert_eq!(codes(&sample, 0), ["SPACE_BLOCKED"]);
+    }
+
+    #[test]
+    fn less_than_a_tenth_of_the_slots_is_reported() {
+        let mut sample = Sample::with_block_domain();
+        (0..18).for_each(|number| sample.make_disk_in(&format!("db-{number}"), "san1"));
+        assert_eq!(codes(&sample, 0), [""; 0]);
+        sample.make_disk_in("db-18", "san1");
+        assert_eq!(codes(&sample, 0), ["DOMAIN_LOW_SLOTS"]);
+    }
+
+    #[test]
+    fn unread_maps_are_not_reported_as_a_lack_of_slots() {
+        let (name, storage) = ("san1".parse().unwrap(), v1::BlockStorage { volume_slots: 20, ..Default::default() });
+        assert!(maps_warning(&name, &storage).is_some() && slots_warning(&name, &storage).is_none());
+    }
+}

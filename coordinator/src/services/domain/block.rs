@@ -1,0 +1,93 @@
+//! Creates and extends block domains.
+
+use crate::consensus::core::Core;
+use crate::request::mutation::Mutation;
+use crate::request::mutation::MutationResult;
+use crate::request::mutation::RequestHash;
+use crate::request::resolve;
+use crate::services::domain::sanlock;
+use sdm_proto::block::BlockOptions;
+use sdm_proto::block::EXTENT_BYTES;
+use sdm_proto::block::LUNS_MAX;
+use sdm_proto::ids::DomainId;
+use sdm_proto::names::check_domain_path;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::wire::v1;
+use sdm_state::tables::txn::Spec;
+use sdm_state::tables::txn::domain_spec::CreateBlockDomain;
+use sdm_state::tables::txn::domain_spec::DomainChange;
+
+pub(crate) async fn create_block_domain(
+    core: &Core,
+    request: v1::CreateBlockDomainRequest,
+) -> Result<MutationResult, Refusal> {
+    let (create, hash) = parse_creation(&request)?;
+    let spec = Spec::Domain(DomainChange::CreateBlock(Box::new(create)));
+    Mutation::parse(request.header, hash)?.begin(core, |_| Ok(spec)).await
+}
+
+/// Each copy of a request draws another domain id, so the id is not hashed. The copy that is applied first wins.
+fn parse_creation(request: &v1::CreateBlockDomainRequest) -> Result<(CreateBlockDomain, RequestHash), Refusal> {
+    let name = resolve::new_name(&request.name)?;
+    let options = BlockOptions {
+        devices: request.devices.clone(),
+        extent_bytes: if request.extent_bytes == 0 { EXTENT_BYTES } else { request.extent_bytes },
+        volumes: request.volumes,
+        io_timeout_s: sanlock::setting(request.io_timeout_s, None).io_timeout_s.try_into().unwrap_or(u16::MAX),
+    };
+    let hash = RequestHash::of("domain-create-block")
+        .text("name", name.as_str())
+        .number("extent-bytes", request.extent_bytes)
+        .text("volumes", &request.volumes.map(|volumes| volumes.to_string()).unwrap_or_default())
+        .flag("no-sanlock", request.no_sanlock)
+        .number("io", request.io_timeout_s.into());
+    let hash = with_devices(hash, &request.devices)?;
+    let domain = DomainId::from_uuid(uuid::Builder::from_random_bytes(rand::random()).into_uuid());
+    Ok((CreateBlockDomain { domain, name, options, sanlock: !request.no_sanlock }, hash))
+}
+
+pub(crate) async fn extend_domain(core: &Core, request: v1::ExtendDomainRequest) -> Result<MutationResult, Refusal> {
+    let v1::ExtendDomainRequest { header, domain, devices } = request;
+    let hash = with_devices(RequestHash::of("domain-extend").text("domain", &domain), &devices)?;
+    let resolve = |state: &_| {
+        let domain = resolve::domain(state, &domain)?.id;
+        Ok(Spec::Domain(DomainChange::Extend { domain, devices }))
+    };
+    Mutation::parse(header, hash)?.begin(core, resolve).await
+}
+
+/// Adds the devices to a hash. It also bounds them, because the log stores a request that the state refuses.
+fn with_devices(hash: RequestHash, devices: &[String]) -> Result<RequestHash, Refusal> {
+    if devices.len() > LUNS_MAX {
+        let message = format!("a block domain has at most {LUNS_MAX} LUNs, and the request names {}", devices.len());
+        return Err(Refusal::new(Class::Invalid, Reason::BadLayout, message).hint("use fewer, larger LUNs"));
+    }
+    devices.iter().try_fold(hash, |hash, path| check_domain_path(path).map(|()| hash.text("device", path)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parsed(devices: &[&str]) -> Result<CreateBlockDomain, Refusal> {
+        let devices = devices.iter().map(ToString::to_string).collect();
+        let request = v1::CreateBlockDomainRequest { name: "san1".into(), devices, ..Default::default() };
+        parse_creation(&request).map(|(create, _)| create)
+    }
+
+    #[test]
+    fn a_creation_gets_the_defaults_and_a_new_id() {
+        let [first, second] = [(); 2].map(|()| parsed(&["/dev/mapper/a"]).unwrap());
+        let BlockOptions { extent_bytes, volumes, io_timeout_s, .. } = first.options;
+        assert_eq!((extent_bytes, volumes, io_timeout_s, first.sanlock), (128 << 20, None, 10, true));
+        assert_ne!(first.domain, second.domain);
+    }
+
+    #[test]
+    fn bad_devices_are_refused_before_they_reach_the_log() {
+        assert_eq!(parsed(&["/dev/mapper/a", "sdb"]).unwrap_err().reason, "BAD_PATH");
+        assert_eq!(parsed(&["/dev/mapper/a"; LUNS_MAX + 1]).unwrap_err().reason, "BAD_LAYOUT");
+    }
+}
