@@ -24,6 +24,11 @@ pub(super) fn labels_text(labels: &HashMap<String, String>) -> String {
     or_dash(&labels::labels_text(&labels.clone().into_iter().collect()))
 }
 
+/// The path of a disk, a snapshot or a volume.
+pub(super) fn path_text(path: &str) -> String {
+    if path.is_empty() { "none (block domain)" } else { path }.to_owned()
+}
+
 pub(super) fn reference_text(disk: &v1::DiskReference) -> String {
     if disk.name.is_empty() { format!("{} (deleted)", disk.id) } else { disk.name.clone() }
 }

@@ -2,6 +2,7 @@
 
 use super::cells::labels_text;
 use super::cells::legality;
+use super::cells::path_text;
 use super::cells::reference_text;
 use super::cells::time_text;
 use super::list::Row;
@@ -74,7 +75,7 @@ impl Report for v1::Disk {
             ("size", format!("{} ({} bytes)", bytes_text(self.virtual_size), self.virtual_size)),
             ("state", legality(self.is_legal())),
             ("placement", self.placement_id.clone()),
-            ("path", self.path.clone()),
+            ("path", path_text(&self.path)),
             ("image file", or_dash(leaf.map_or("", |leaf| &leaf.path))),
             ("kind", disk_kind(self.template, &self.ovirt_type).to_owned()),
             ("description", or_dash(&self.description)),

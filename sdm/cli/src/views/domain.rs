@@ -1,5 +1,7 @@
 //! The text forms of a storage domain.
 
+use super::block::blocked_fields;
+use super::block::layout_fields;
 use super::cells::limit_text;
 use super::list::Fields;
 use super::list::Row;
@@ -36,7 +38,29 @@ fn space_age_text(domain: &v1::Domain) -> String {
 }
 
 fn free_text(domain: &v1::Domain) -> String {
-    if domain.total_bytes == 0 { "-".to_owned() } else { bytes_text(domain.free_bytes) }
+    domain.known_free_bytes().map_or_else(|| "-".to_owned(), bytes_text)
+}
+
+fn free_field(domain: &v1::Domain) -> (&'static str, String) {
+    let note = match &domain.block {
+        Some(block) if !block.mapped => {
+            "   (the extent maps have not been read since the restore: sdm backup reconcile)".to_owned()
+        }
+        _ => space_age_text(domain),
+    };
+    ("free", format!("{} of {}{note}", free_text(domain), total_text(domain)))
+}
+
+fn sanlock_fields(domain: &v1::Domain) -> Vec<(&'static str, String)> {
+    domain.sanlock.as_ref().map_or_else(|| vec![("sanlock", "off".to_owned())], lockspace_fields)
+}
+
+/// What `sdm domain create` prints about the storage.
+pub fn new_domain_fields(domain: &v1::Domain) -> Vec<(&'static str, String)> {
+    match &domain.block {
+        Some(block) => [layout_fields(block), vec![free_field(domain)], sanlock_fields(domain)].concat(),
+        None => domain.storage.iter().flat_map(|storage| storage_fields(storage, &domain.name)).collect(),
+    }
 }
 
 impl Row for v1::Domain {
@@ -67,7 +91,10 @@ impl Row for v1::Domain {
             total_text(self),
             self.disks.to_string(),
             or_dash(&self.workers.join(",")),
-            self.path.clone(),
+            match self.block.as_ref().map_or(0, |block| block.luns.len().saturating_sub(1)) {
+                0 => self.path.clone(),
+                more => format!("{} (+{more})", self.path),
+            },
             limit_text(self.limit_bytes_per_second),
             why(self),
         ]
@@ -76,26 +103,36 @@ impl Row for v1::Domain {
 
 impl Fields for v1::Domain {
     fn fields(&self) -> Vec<(&'static str, String)> {
-        let mut fields = vec![
-            ("name", self.name.clone()),
-            ("id", self.id.clone()),
-            ("type", self.r#type.clone()),
-            ("path", format!("{}{}", self.path, if self.local { "   (local: no mount point needed)" } else { "" })),
-            ("state", format!("{}   {}", self.state, why(self))),
-            ("owner", or_dash(&self.ownership.map(|files| files.uid.to_string()).unwrap_or_default())),
-            ("group", or_dash(&self.ownership.map(|files| files.gid.to_string()).unwrap_or_default())),
-            ("mode", or_dash(&self.ownership.map(|files| format!("{:04o}", files.mode)).unwrap_or_default())),
+        let mut fields = vec![("name", self.name.clone()), ("id", self.id.clone()), ("type", self.r#type.clone())];
+        let state = ("state", format!("{}   {}", self.state, why(self)));
+        match &self.block {
+            Some(block) => fields.extend([state].into_iter().chain(layout_fields(block))),
+            None => fields.extend([
+                ("path", format!("{}{}", self.path, if self.local { "   (local: no mount point needed)" } else { "" })),
+                state,
+                ("owner", or_dash(&self.ownership.map(|files| files.uid.to_string()).unwrap_or_default())),
+                ("group", or_dash(&self.ownership.map(|files| files.gid.to_string()).unwrap_or_default())),
+                ("mode", or_dash(&self.ownership.map(|files| format!("{:04o}", files.mode)).unwrap_or_default())),
+            ]),
+        }
+        fields.extend([
             ("provisioned", bytes_text(self.provisioned_bytes)),
             ("allocated", bytes_text(self.allocated_bytes)),
-            ("free", format!("{} of {}{}", free_text(self), total_text(self), space_age_text(self))),
-            ("reserved", bytes_text(self.reserved_bytes)),
+            free_field(self),
+        ]);
+        match self.block.as_ref().map(|block| &block.blocked_space[..]) {
+            Some([]) => fields.push(("blocked", "none".to_owned())),
+            Some(blocked) => fields.extend(blocked.iter().flat_map(blocked_fields)),
+            None => fields.push(("reserved", bytes_text(self.reserved_bytes))),
+        }
+        fields.extend([
             ("disks", self.disks.to_string()),
             ("workers", or_dash(&self.workers.join(", "))),
             ("retention", retention_text(self)),
             ("rate limit", limit_text(self.limit_bytes_per_second)),
             ("created by", format!("txn {}", self.created_by)),
-        ];
-        fields.extend(self.sanlock.as_ref().map_or_else(|| vec![("sanlock", "off".to_owned())], lockspace_fields));
+        ]);
+        fields.extend(sanlock_fields(self));
         fields.extend(self.storage.iter().flat_map(|storage| storage_fields(storage, &self.name)));
         fields
     }

@@ -77,7 +77,7 @@ impl Row for v1::Garbage {
             or_dash(&self.worker),
             self.attempts.to_string(),
             self.evidence.clone(),
-            or_dash(&self.last_error),
+            or_dash(if self.state == "blocked" { &self.blocked_by } else { &self.last_error }),
         ]
     }
 }

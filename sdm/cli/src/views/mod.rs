@@ -5,6 +5,7 @@
 
 mod attachment;
 mod backup;
+mod block;
 mod cells;
 mod certificate;
 mod disk;
@@ -34,6 +35,7 @@ pub use backup::BackupView;
 pub use certificate::IdentityView;
 pub use disk::allocated_bytes;
 pub use disk_tree::DiskTree;
+pub use domain::new_domain_fields;
 pub use dry_run::DryRunView;
 pub use event::ClusterEventView;
 pub use explanation::ExplanationView;

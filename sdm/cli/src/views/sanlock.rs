@@ -5,8 +5,9 @@ use sdm_proto::wire::v1;
 type Field = (&'static str, String);
 
 pub(super) fn lockspace_fields(lockspace: &v1::Lockspace) -> Vec<Field> {
-    let mut fields =
-        vec![("sanlock", format!("on   {}", lockspace.description)), ("lockspace", lockspace.path.clone())];
+    let v1::Lockspace { path, offset, description, .. } = lockspace;
+    let place = if *offset == 0 { path.clone() } else { format!("{path} at offset {offset}") };
+    let mut fields = vec![("sanlock", format!("on   {description}")), ("lockspace", place)];
     fields.extend(lockspace.hosts.iter().map(|host| ("host", format!("{}   {}", host.worker, host_text(host)))));
     fields
 }
@@ -20,8 +21,11 @@ fn host_text(host: &v1::LockspaceHost) -> String {
 
 /// The second line is the lockspace as `sanlock client status` prints it.
 pub(super) fn host_fields(host: &v1::LockspaceHost) -> [Field; 2] {
-    let v1::LockspaceHost { lockspace, host_id, path, .. } = host;
-    [("lockspace", format!("{}   {}", host.domain, host_text(host))), ("", format!("{lockspace}:{host_id}:{path}:0"))]
+    let v1::LockspaceHost { lockspace, host_id, path, offset, .. } = host;
+    [
+        ("lockspace", format!("{}   {}", host.domain, host_text(host))),
+        ("", format!("{lockspace}:{host_id}:{path}:{offset}")),
+    ]
 }
 
 /// The second line is the resource as `sanlock client status` prints it.

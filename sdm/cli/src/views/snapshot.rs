@@ -1,6 +1,7 @@
 //! The text forms of a snapshot.
 
 use super::cells::legality;
+use super::cells::path_text;
 use super::cells::reference_text;
 use super::cells::time_text;
 use super::list::Fields;
@@ -61,7 +62,7 @@ impl Fields for v1::Snapshot {
             ("guest frozen", frozen.to_owned()),
             ("shared by", or_dash(&sharers.join(", "))),
             ("volume", self.volume().to_owned()),
-            ("path", self.path.clone()),
+            ("path", path_text(&self.path)),
         ]
     }
 }

@@ -41,6 +41,8 @@ fn status_from_an_old_member_does_not_claim_that_backups_are_off() {
 fn empty_messages_keep_all_their_keys() {
     holds_every_field("Member", &json(&v1::Member::default()));
     holds_every_field("Domain", &json(&v1::Domain::default()));
+    holds_every_field("BlockStorage", &json(&v1::BlockStorage::default()));
+    holds_every_field("BlockedSpace", &json(&v1::BlockedSpace::default()));
     holds_every_field("Disk", &json(&v1::Disk::default()));
     holds_every_field("Snapshot", &json(&v1::Snapshot::default()));
     holds_every_field("Setting", &json(&v1::Setting::default()));
@@ -90,6 +92,28 @@ fn nested_messages_keep_all_their_keys() {
     holds_every_field("WorkerDomain", &json(&WorkerView::from(worker))["domains"][0]);
     let check = v1::GetStatusResponse { checks: vec![v1::HealthCheck::default()], ..Default::default() };
     holds_every_field("HealthCheck", &json(&StatusView::from(check))["checks"][0]);
+}
+
+#[test]
+fn a_block_domain_shows_luns_and_blocked_space_instead_of_ownership() {
+    let (cause, hint) = ("worker b is lost".into(), "start it".into());
+    let blocked =
+        v1::BlockedSpace { domain: "san1".into(), items: 1, bytes: 4 << 20, cause, hint, ..Default::default() };
+    let block = v1::BlockStorage {
+        luns: vec![v1::Lun { path: "/dev/mapper/a".into(), wwid: "naa.6001".into(), bytes: 1 << 30 }],
+        volume_slots: 20,
+        free_volume_slots: 17,
+        mapped: true,
+        blocked_space: vec![blocked],
+        ..Default::default()
+    };
+    let text = Shown(v1::Domain { block: Some(block), ..Default::default() }).text();
+    for part in
+        ["/dev/mapper/a   1.0 GiB   WWID naa.6001", "3 of 20 used", "4.0 MiB in 1 garbage item of san1", "-> start it"]
+    {
+        assert!(text.contains(part), "{part} is not in {text}");
+    }
+    assert!(!text.contains("owner") && !text.contains("reserved"), "{text}");
 }
 
 #[test]

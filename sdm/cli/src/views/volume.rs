@@ -1,5 +1,6 @@
 //! The text form of a volume with all its locations.
 
+use super::cells::path_text;
 use super::cells::reference_text;
 use super::list::fields_text;
 use crate::output::Report;
@@ -40,7 +41,7 @@ impl Report for v1::GetVolumeResponse {
         for place in &self.places {
             let disk = place.disk.as_ref().map_or_else(|| "-".to_owned(), reference_text);
             let view = if place.projection_pending { "being written" } else { "up to date" };
-            table.row([disk, place.domain.clone(), view.to_owned(), place.path.clone()]);
+            table.row([disk, place.domain.clone(), view.to_owned(), path_text(&place.path)]);
         }
         fields_text(&fields) + &table.render()
     }

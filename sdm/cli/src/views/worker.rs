@@ -1,5 +1,6 @@
 //! Table and JSON forms of a worker.
 
+use super::block::blocked_fields;
 use super::cells::limit_text;
 use super::list::Fields;
 use super::list::Row;
@@ -71,6 +72,7 @@ impl Fields for WorkerView {
         }
         fields.extend(worker.lockspaces.iter().flat_map(host_fields));
         fields.extend(worker.leases.iter().flat_map(lease_fields));
+        fields.extend(worker.blocked_space.iter().flat_map(blocked_fields));
         for txn in &worker.fencing_transactions {
             fields.push(("unfenced", format!("transaction {txn}: the worker may still write in place")));
         }

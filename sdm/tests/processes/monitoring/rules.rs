@@ -58,6 +58,22 @@ fn live_metrics_pass_promtool_and_match_the_manual_and_the_rules() {
     await_value(&cluster, "node-a", "sdm_backup_newest_size_bytes", |bytes| bytes > 0.0);
     cluster.make_domain("one");
     cluster.await_reach("one", &["host-1"]);
+    // Some metrics exist only for block domains.
+    let lun = cluster.path("lun");
+    std::fs::File::create(&lun).unwrap().set_len(1 << 30).unwrap();
+    cluster.sdm().done(&[
+        "domain",
+        "create",
+        "two",
+        "--device",
+        text(&lun),
+        "--extent-size",
+        "4M",
+        "--volumes",
+        "8",
+        "--no-sanlock",
+    ]);
+    await_value(&cluster, "node-a", r#"sdm_domain_volume_slots{domain="two"}"#, |slots| slots > 0.0);
     let member =
         await_value(&cluster, "node-a", r#"sdm_transaction_duration_seconds_count{kind="domain-create"}"#, |_| true);
     let scrapes = [member, cluster.get("host-1", "/metrics")];

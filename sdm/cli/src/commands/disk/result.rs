@@ -137,8 +137,13 @@ impl Report for DiskResult {
         let (name, domain, format, id) = (&disk.name, &disk.domain, &disk.format, &disk.id);
         let size = bytes_text(disk.virtual_size);
         let show = format!("next: sdm disk show {name}\n");
-        let start =
-            format!("next: give a VM's definition a disk with <source sdm='{name}'/>, then: sdm vm start FILE\n");
+        // A disk without a path is in a block domain, where no VM can use it.
+        let start = match disk.path.is_empty() {
+            true => show.clone(),
+            false => {
+                format!("next: give a VM's definition a disk with <source sdm='{name}'/>, then: sdm vm start FILE\n")
+            }
+        };
         match self.verb {
             Verb::Move => format!("disk {name} is on {domain} ({size}{}){mark}\n{show}", self.verified()),
             Verb::Import => {

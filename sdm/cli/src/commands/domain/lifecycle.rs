@@ -31,6 +31,8 @@ use sdm_proto::wire::v1::domain_service_client::DomainServiceClient;
 use sdm_state::feature_level::LEVEL_8;
 use serde::Serialize;
 use std::cell::RefCell;
+use std::os::unix::fs::FileTypeExt;
+use std::path::Path;
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example: sdm domain maintenance nfs1 --reason \"new switch\"")]
@@ -84,7 +86,7 @@ pub struct ForgetDomain {
 #[derive(Args, Debug)]
 #[command(after_help = "Example: sdm domain attach /mnt/nfs1/6f1c2a0e-8f0b-5c53-9d0e-0d6a2d0f7a11 --name archive")]
 pub struct AttachDomain {
-    /// The domain's directory, PATH/ID, or a PATH that holds only one domain
+    /// The domain's directory, PATH/ID, or a PATH that holds only one domain; a LUN is not supported yet
     #[arg(value_name = "DIR")]
     directory: String,
     /// Allow a path that is not at or beneath a mount point
@@ -114,6 +116,8 @@ struct MaintenanceResult {
     domain: String,
     /// Operations in the domain that are allowed to finish.
     still_running: Vec<v1::Blocker>,
+    #[serde(skip)]
+    is_block: bool,
 }
 
 impl Report for MaintenanceResult {
@@ -123,8 +127,12 @@ impl Report for MaintenanceResult {
         }
         let (domain, mark) = (&self.domain, self.transaction.mark());
         let mut text = format!("domain {domain} is in maintenance and accepts no new operations{mark}\n");
+        let removal = match self.is_block {
+            true => format!("once it is empty: sdm domain delete {domain}"),
+            false => format!("sdm domain detach {domain}"),
+        };
         let next = format!(
-            "next: sdm domain detach {domain}; to resume: sdm domain activate {domain}; if the storage is \
+            "next: {removal}; to resume: sdm domain activate {domain}; if the storage is \
                  permanently lost: sdm domain forget {domain} --reason TEXT --confirm {domain}\n"
         );
         if self.still_running.is_empty() {
@@ -142,10 +150,38 @@ impl Report for MaintenanceResult {
 struct RemovalResult {
     transaction: v1::Transaction,
     domain: String,
-    /// The domain's directory, PATH/ID.
+    #[serde(flatten)]
+    storage: Storage,
+    hint: String,
+}
+
+/// Where a domain's data is. It is empty for a repeated request that has already removed the domain.
+#[derive(Default, Serialize)]
+struct Storage {
+    /// A file domain's directory, PATH/ID.
     #[serde(rename = "folder")]
     directory: String,
-    hint: String,
+    /// A block domain's LUNs.
+    devices: Vec<String>,
+    #[serde(skip)]
+    is_local: bool,
+}
+
+impl Storage {
+    async fn of(context: &Context, reference: &str) -> Self {
+        let Ok(domain) = domain_of(context, reference).await else { return Self::default() };
+        match domain.block {
+            Some(block) => Self { devices: block.luns.into_iter().map(|lun| lun.path).collect(), ..Self::default() },
+            None => {
+                let directory = format!("{}/{}", domain.path.trim_end_matches('/'), domain.id);
+                Self { directory, devices: Vec::new(), is_local: domain.local }
+            }
+        }
+    }
+
+    fn is_block(&self) -> bool {
+        !self.devices.is_empty()
+    }
 }
 
 impl Report for RemovalResult {
@@ -153,10 +189,16 @@ impl Report for RemovalResult {
         if let Some(unfinished) = self.transaction.unfinished() {
             return unfinished;
         }
-        let mark = self.transaction.mark();
+        let place = match (self.storage.directory.as_str(), self.storage.is_block()) {
+            (_, true) => format!("; it was on {}", self.storage.devices.join(", ")),
+            ("", false) => String::new(),
+            (directory, false) => format!("; its directory is {directory}"),
+        };
         format!(
-            "domain {} was removed from this cluster; its directory is {}{mark}\n{}\n",
-            self.domain, self.directory, self.hint
+            "domain {} was removed from this cluster{place}{}\n{}\n",
+            self.domain,
+            self.transaction.mark(),
+            self.hint
         )
     }
 }
@@ -176,7 +218,8 @@ impl MaintainDomain {
         let label = format!("put {} into maintenance", self.domain);
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
         let still_running = running.take();
-        context.printer.print(&MaintenanceResult { transaction: txn, domain: self.domain, still_running })
+        let is_block = Storage::of(context, &request.domain).await.is_block();
+        context.printer.print(&MaintenanceResult { transaction: txn, domain: self.domain, still_running, is_block })
     }
 }
 
@@ -212,7 +255,7 @@ impl RemoveDomain {
         if self.confirmed.prompts() {
             self.warn_about_ovirt(context).await?;
         }
-        let (header, domain, directory, local) = self.begin(context, "detach").await?;
+        let (header, domain, storage) = self.begin(context, "detach").await?;
         if !self.confirmed.prompts() {
             self.warn_about_ovirt(context).await?;
         }
@@ -220,11 +263,12 @@ impl RemoveDomain {
         let detach = async |link| DomainServiceClient::new(link).detach_domain(request.clone()).await;
         let label = format!("detach {}", self.domain);
         let Some(txn) = self.change.submit(context, &header, &label, detach).await? else { return Ok(ExitCode::Done) };
+        let local = if storage.is_local { " --local" } else { "" };
         let hint = format!(
             "to attach it to this or another cluster, run: sdm domain attach {}{local}",
-            shell_word(&directory)
+            shell_word(&storage.directory)
         );
-        context.printer.print(&RemovalResult { transaction: txn, domain: self.domain, directory, hint })
+        context.printer.print(&RemovalResult { transaction: txn, domain: self.domain, storage, hint })
     }
 
     /// Shows the warnings of a dry run, which name the disks that oVirt could not use.
@@ -247,33 +291,26 @@ impl RemoveDomain {
     }
 
     pub(crate) async fn delete(self, context: &Context) -> Result<ExitCode, Failure> {
-        let (header, domain, directory, _) = self.begin(context, "delete").await?;
+        let (header, domain, storage) = self.begin(context, "delete").await?;
         let request = v1::DeleteDomainRequest { header: Some(header.clone()), domain };
         let delete = async |link| DomainServiceClient::new(link).delete_domain(request.clone()).await;
         let label = format!("delete {}", self.domain);
         let Some(txn) = self.change.submit(context, &header, &label, delete).await? else { return Ok(ExitCode::Done) };
-        let hint = "garbage collection will delete the directory; to delete it now, run: sdm gc run".to_owned();
-        context.printer.print(&RemovalResult { transaction: txn, domain: self.domain, directory, hint })
+        let what = if storage.is_block() { "volume group" } else { "directory" };
+        let hint = format!("garbage collection will delete the {what}; to delete it now, run: sdm gc run");
+        context.printer.print(&RemovalResult { transaction: txn, domain: self.domain, storage, hint })
     }
 
-    /// Asks for confirmation. Returns the header, the domain reference, the domain's directory, and the `--local` flag
-    /// if attaching the domain again would need it.
-    async fn begin(
-        &self,
-        context: &Context,
-        verb: &str,
-    ) -> Result<(v1::MutationHeader, String, String, &'static str), Failure> {
+    /// Asks for confirmation. Returns the header, the domain reference, and the domain's storage.
+    async fn begin(&self, context: &Context, verb: &str) -> Result<(v1::MutationHeader, String, Storage), Failure> {
         let header = self.change.mutation.header()?;
         let reference = parse_reference("DOMAIN", &self.domain)?;
         // Prompt before connecting, because a member closes idle connections.
         if !header.dry_run && !self.change.mutation.is_repetition() {
             self.confirmed.require(&format!("{verb} domain {}", self.domain), &self.domain).await?;
         }
-        // The lookup fails for a repeated request that already removed the domain; it gets the recorded result.
-        let known = domain_of(context, &reference).await.ok();
-        let directory = known.as_ref().map(|row| format!("{}/{}", row.path.trim_end_matches('/'), row.id));
-        let local = if known.as_ref().is_some_and(|row| row.local) { " --local" } else { "" };
-        Ok((header, reference, directory.unwrap_or_default(), local))
+        let storage = Storage::of(context, &reference).await;
+        Ok((header, reference, storage))
     }
 }
 
@@ -298,17 +335,18 @@ impl ForgetDomain {
                 ))
                 .into());
         }
-        // The lookup fails for a repeated request that already removed the domain; it gets the recorded result.
-        let known = domain_of(context, &domain).await.ok();
-        let directory = known.map(|row| format!("{}/{}", row.path.trim_end_matches('/'), row.id)).unwrap_or_default();
+        let storage = Storage::of(context, &domain).await;
         let request = v1::ForgetDomainRequest { header: Some(header.clone()), domain };
         let forget = async |link| DomainServiceClient::new(link).forget_domain(request.clone()).await;
         let label = format!("forget {name}");
         let Some(txn) = self.change.submit(context, &header, &label, forget).await? else { return Ok(ExitCode::Done) };
-        let hint = "the storage was not touched; if it comes back, this cluster ignores it, so remove the directory \
-                 manually"
-            .to_owned();
-        context.printer.print(&RemovalResult { transaction: txn, domain: self.domain, directory, hint })
+        let cleanup = if storage.is_block() {
+            "wipe the LUNs before you use them again"
+        } else {
+            "remove the directory manually"
+        };
+        let hint = format!("the storage was not touched; if it comes back, this cluster ignores it, so {cleanup}");
+        context.printer.print(&RemovalResult { transaction: txn, domain: self.domain, storage, hint })
     }
 }
 
@@ -339,6 +377,19 @@ impl AttachDomain {
     }
 
     pub(crate) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+        self.attach(context).await.map_err(|mut failure| {
+            // The member recognizes a LUN only by a path under /dev.
+            let kind = Path::new(&self.directory).metadata().map(|metadata| metadata.file_type());
+            let is_about_path = failure.refusal.class != Class::Unavailable && failure.refusal.reason != Reason::NotYet;
+            if is_about_path && kind.is_ok_and(|kind| kind.is_file() || kind.is_block_device()) {
+                let hint = "on this host the path is a file or a device; attaching a block domain is not supported yet";
+                failure.refusal.hint = hint.into();
+            }
+            failure
+        })
+    }
+
+    async fn attach(&self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
         let request = self.resolve(&header)?;
         if request.sanlock == Some(true) {

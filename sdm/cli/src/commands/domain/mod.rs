@@ -1,17 +1,21 @@
-//! `sdm domain`: manages storage domains. This file has `create`, `set`, `limit`, `list` and `show`.
+//! `sdm domain`: manages storage domains. This file has `set`, `limit`, `list` and `show`.
 //!
+//! - `create`, `extend`: a new domain; more space for a block domain. `devices` parses the paths of LUNs.
 //! - `lifecycle`: maintenance, renaming, attaching and removal.
 //! - `check`: compares a domain's storage with the catalog.
 //! - `sanlock`: turns SANLock on and off.
 
 pub(crate) mod check;
+mod create;
+mod devices;
+mod extend;
 pub(crate) mod lifecycle;
 pub(crate) mod sanlock;
 
 use super::common::submit::Change;
-use super::common::submit::require_level;
 use super::domain::check::CheckDomain;
-use super::domain::check::CheckResult;
+use super::domain::create::CreateDomain;
+use super::domain::extend::ExtendDomain;
 use super::domain::lifecycle::ActivateDomain;
 use super::domain::lifecycle::AttachDomain;
 use super::domain::lifecycle::ForgetDomain;
@@ -19,7 +23,6 @@ use super::domain::lifecycle::MaintainDomain;
 use super::domain::lifecycle::RemoveDomain;
 use super::domain::lifecycle::RenameDomain;
 use super::domain::sanlock::SanlockCommand;
-use super::domain::sanlock::SanlockOptions;
 use crate::commands::common::list_all;
 use crate::commands::job::RateArg;
 use crate::commands::job::require_job_control;
@@ -28,30 +31,31 @@ use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
 use crate::values::milliseconds;
-use crate::values::parse_absolute_path;
 use crate::values::parse_duration;
-use crate::values::parse_name;
 use crate::values::parse_reference;
 use crate::views::Shown;
 use crate::views::TransactionText;
-use crate::views::fields_text;
-use crate::views::storage_fields;
 use clap::Args;
 use clap::Subcommand;
 use sdm_client::services;
-use sdm_proto::ownership::OwnershipRequest;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::domain_service_client::DomainServiceClient;
 use sdm_proto::wire::v1::set_domain_request::Retention;
-use sdm_state::feature_level::LEVEL_8;
 use serde::Serialize;
 
 #[derive(Subcommand, Debug)]
 pub enum DomainCommand {
-    /// Create an empty storage domain in a directory that a worker can access
+    /// Create an empty storage domain in a directory, or on LUNs, that a worker can access
+    ///
+    /// A LUN that is in use or holds any signature is refused, and nothing is written to it.
     Create(CreateDomain),
+    /// Add LUNs to a block domain, and the space by which its LUNs have grown
+    ///
+    /// Work in the domain continues. Every host that uses the domain must already see the new LUNs and sizes. A LUN
+    /// cannot be removed again.
+    Extend(ExtendDomain),
     /// Set how long a domain retains deleted disks
     Set(SetDomain),
     /// Set or remove the rate limit for the sum of the jobs that read or write a domain
@@ -65,11 +69,11 @@ pub enum DomainCommand {
     Activate(ActivateDomain),
     /// Rename a domain
     Rename(RenameDomain),
-    /// Detach a domain in maintenance, with its disks, so that any cluster can attach it
+    /// Detach a file domain in maintenance, with its disks, so that any cluster can attach it
     Detach(RemoveDomain),
-    /// Attach a detached domain with its disks
+    /// Attach a detached file domain with its disks
     Attach(AttachDomain),
-    /// Delete an empty domain in maintenance and its directory (oVirt: format)
+    /// Delete an empty domain in maintenance and its directory or volume group (oVirt: format)
     Delete(RemoveDomain),
     /// Remove a domain whose storage is permanently lost from the catalog (oVirt: destroy)
     ///
@@ -85,30 +89,6 @@ pub enum DomainCommand {
         /// Domain name or id
         domain: String,
     },
-}
-
-#[derive(Args, Debug)]
-#[command(mut_arg("sanlock", |arg| arg.conflicts_with("no_wait")))]
-pub struct CreateDomain {
-    /// Name of the new domain
-    name: String,
-    /// Directory on the worker hosts to create the domain in; must be at or beneath a mount point unless --local is given
-    #[arg(long, value_name = "PATH")]
-    path: String,
-    /// Owner and group of the domain's files, as numbers or as names on the worker's host, such as 36:36 or vdsm:kvm
-    /// [default: those of PATH]
-    #[arg(long, value_name = "USER[:GROUP]")]
-    owner: Option<String>,
-    /// Mode of the domain's files, in octal [default: 0660]
-    #[arg(long, value_name = "MODE")]
-    mode: Option<String>,
-    /// Allow a path that is not at or beneath a mount point
-    #[arg(long)]
-    local: bool,
-    #[command(flatten)]
-    sanlock: SanlockOptions,
-    #[command(flatten)]
-    change: Change,
 }
 
 #[derive(Args, Debug)]
@@ -157,26 +137,11 @@ impl DomainResult {
     }
 }
 
-/// A new domain, whose text also describes its storage.
-#[derive(Serialize)]
-struct Created(DomainResult);
-
-impl Report for Created {
-    fn text(&self) -> String {
-        let text = self.0.text();
-        let storage =
-            self.0.domain.as_ref().and_then(|domain| Some(storage_fields(domain.storage.as_ref()?, &domain.name)));
-        match (storage, text.rsplit_once("next: ")) {
-            (Some(fields), Some((done, next))) => format!("{done}{}next: {next}", fields_text(&fields)),
-            _ => text,
-        }
-    }
-}
-
 impl DomainCommand {
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         match self {
             Self::Create(create) => create.run(context).await,
+            Self::Extend(extend) => extend.run(context).await,
             Self::Set(set) => set.run(context).await,
             Self::Limit(limit) => limit.run(context).await,
             Self::Sanlock(command) => command.run(context).await,
@@ -195,73 +160,6 @@ impl DomainCommand {
             }
         }
     }
-}
-
-impl CreateDomain {
-    fn resolve(&self) -> Result<v1::CreateDomainRequest, Failure> {
-        let OwnershipRequest { user, group, mode } =
-            OwnershipRequest::parse(self.owner.as_deref(), self.mode.as_deref())?;
-        Ok(v1::CreateDomainRequest {
-            owner: user,
-            group,
-            mode,
-            header: Some(self.change.mutation.header()?),
-            name: parse_name("NAME", &self.name)?.into(),
-            path: parse_absolute_path("--path", &self.path)?,
-            local: self.local,
-        })
-    }
-
-    async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let request = self.resolve()?;
-        let io_timeout_s = self.sanlock.resolve()?;
-        if io_timeout_s.is_some() {
-            sanlock::require_sanlock_level(context).await?;
-        }
-        if self.owner.is_some() || self.mode.is_some() {
-            require_level(context, "the options --owner and --mode", LEVEL_8).await?;
-        }
-        let header = request.header.clone().unwrap_or_default();
-        let create = async |link| DomainServiceClient::new(link).create_domain(request.clone()).await;
-        let label = format!("create domain {}", self.name);
-        let ask = context.cluster.call(create);
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        if let Some(io_timeout_s) = io_timeout_s {
-            sanlock::enable_for_new_domain(context, &self.change, &request.name, io_timeout_s).await?;
-        }
-        let made = txn.outcome.as_ref().map(|outcome| outcome.domain_id.clone()).filter(|id| !id.is_empty());
-        let domain = match made {
-            Some(id) => probed_domain(context, id, self.owner.is_none()).await,
-            None => None,
-        };
-        context.printer.print(&Created(DomainResult { transaction: txn, domain }))
-    }
-}
-
-/// Probes the storage of a new domain. The domain exists even if that fails.
-async fn probed_domain(context: &Context, id: String, wants_owner_of_path: bool) -> Option<v1::Domain> {
-    let request = v1::CheckDomainRequest { domain: id.clone(), hash: false, probe: true, skip_disks: true };
-    let (storage, error) = match CheckResult::request(context, request).await {
-        Ok(CheckResult { summary, .. }) => {
-            if wants_owner_of_path && !summary.owner_mismatch.is_empty() {
-                let message =
-                    format!("{}, because the worker could not give files to that owner", summary.owner_mismatch);
-                let hint = "make sure that QEMU can open the files; or delete the domain, add the worker's user to the \
-                            path's group, restart the worker, and create the domain again";
-                context.printer.warn(&message, hint);
-            }
-            (summary.storage, Some(summary.probe_error).filter(|error| !error.is_empty()))
-        }
-        Err(failure) => (None, Some(failure.refusal.message.into())),
-    };
-    let mut domain = domain_of(context, &id).await.ok()?;
-    if let Some(error) = error {
-        let hint = format!("sdm domain check {}", domain.name);
-        context.printer.warn(&format!("the storage was not probed: {error}"), &hint);
-    }
-    // Below feature level 8, the cluster does not store the result.
-    domain.storage = storage.or(domain.storage.take());
-    Some(domain)
 }
 
 impl SetDomain {

@@ -1,4 +1,4 @@
-//! `sdm domain sanlock enable` and `disable`, and the SANLock options of `create` and `attach`.
+//! `sdm domain sanlock enable` and `disable`, and the SANLock parts of `create` and `attach`.
 
 use super::DomainResult;
 use crate::commands::common::submit::Change;
@@ -21,7 +21,7 @@ use sdm_state::tables::leases::IO_TIMEOUT_MAX_S;
 
 #[derive(Subcommand, Debug)]
 pub enum SanlockCommand {
-    /// Initialize a domain's lease files, and wait until a worker has joined its lockspace
+    /// Initialize a domain's leases, and wait until a worker has joined its lockspace
     ///
     /// From then on, work in place holds a sanlock lease, and a lost host that held one is fenced automatically. Each
     /// worker's host must run sanlock and wdmd.
@@ -34,7 +34,7 @@ pub enum SanlockCommand {
         #[command(flatten)]
         change: Change,
     },
-    /// Stop using sanlock leases in a domain; the lease files stay
+    /// Stop using sanlock leases in a domain; their files or volumes stay
     Disable {
         /// Domain name or id
         domain: String,
@@ -60,7 +60,8 @@ impl SanlockOptions {
     }
 }
 
-fn parse_io_timeout(text: Option<&str>) -> Result<u32, Failure> {
+/// The I/O timeout in seconds, 0 for the default.
+pub(super) fn parse_io_timeout(text: Option<&str>) -> Result<u32, Failure> {
     let Some(text) = text else { return Ok(0) };
     let timeout = parse_duration("--io-timeout", text)?;
     let seconds = u32::try_from(timeout.as_secs()).ok().filter(|_| timeout.subsec_nanos() == 0);

@@ -1,6 +1,7 @@
 //! `sdm gc plan`, `show-plan` and `apply`: record what would be deleted, then delete exactly that.
 
 use super::hold::print_done;
+use super::show::blocked_text;
 use crate::commands::common::confirm::Confirmation;
 use crate::commands::common::submit;
 use crate::commands::common::submit::Change;
@@ -66,7 +67,7 @@ impl Report for v1::CollectionPlan {
                 one_line(changed),
             ]);
         }
-        let mut text = table.render();
+        let mut text = table.render() + &blocked_text(self.items.iter().flat_map(|item| &item.garbage));
         let count = plural(self.items.len() as u64, "item");
         text.push_str(&format!("plan {}: {count}, {}", self.id, bytes_text(self.bytes)));
         if self.left_out > 0 {

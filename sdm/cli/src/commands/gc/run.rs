@@ -1,5 +1,6 @@
 //! `sdm gc run`: deletes all garbage that is due and waits for the deletions.
 
+use super::show::blocked_text;
 use super::show::garbage_of;
 use crate::context::Begun;
 use crate::context::Context;
@@ -46,6 +47,9 @@ const FAILED_TRIES_MAX: u32 = 3;
 /// How long to wait for a domain that no worker can access; enough for a worker to restart.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// How long to wait until live workers have released blocked garbage, which normally takes milliseconds.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
+
 #[derive(Serialize)]
 struct CollectionResult {
     /// The deleted items; with `--no-wait`, the items being deleted.
@@ -55,6 +59,8 @@ struct CollectionResult {
     bytes: u64,
     /// Ids of items that were kept because they are on hold.
     held: Vec<String>,
+    /// The items that were kept because a host may still use their extents.
+    blocked: Vec<v1::Garbage>,
     revision: u64,
 }
 
@@ -72,13 +78,14 @@ impl CollectionResult {
 
 /// Such a directory often holds only hard links, so the name of its kind would wrongly suggest that data is lost.
 fn is_old_directory(item: &v1::Garbage) -> bool {
-    item.kind == "superseded"
+    item.kind == "superseded" && item.domain_type != "block"
 }
 
 impl Report for CollectionResult {
     fn text(&self) -> String {
         if self.items.is_empty() {
-            return format!("nothing is due\n{}", self.held_text());
+            let nothing = if self.blocked.is_empty() { "nothing is due" } else { "nothing was deleted" };
+            return format!("{nothing}\n{}{}", self.held_text(), blocked_text(&self.blocked));
         }
         let verb = if self.waited { "deleted" } else { "deleting" };
         let count = plural(self.items.len() as u64, "item");
@@ -90,7 +97,7 @@ impl Report for CollectionResult {
         if self.items.iter().any(is_old_directory) {
             text.push_str("each disk keeps all of its current volumes in its new directory\n");
         }
-        text + &self.held_text()
+        text + &self.held_text() + &blocked_text(&self.blocked)
     }
 }
 
@@ -99,6 +106,7 @@ struct DueGarbage {
     dry_run: bool,
     items: Vec<v1::Garbage>,
     bytes: u64,
+    blocked: Vec<v1::Garbage>,
     revision: u64,
 }
 
@@ -107,7 +115,7 @@ impl Report for DueGarbage {
         let table = table_of(&self.items);
         let count = plural(self.items.len() as u64, "item");
         let end = "nothing was deleted; to delete exactly these items, create a plan: sdm gc plan";
-        format!("{}{count} due, {}; {end}\n", table.render(), bytes_text(self.bytes))
+        format!("{}{}{count} due, {}; {end}\n", table.render(), blocked_text(&self.blocked), bytes_text(self.bytes))
     }
 }
 
@@ -123,9 +131,10 @@ impl RunCollection {
 
     async fn show(&self, context: &Context) -> Result<ExitCode, Failure> {
         let List { mut items, revision } = self.listed(context).await?;
+        let blocked = blocked_of(&items);
         items.retain(|item| matches!(item.state.as_str(), "due" | "deleting"));
         let bytes = items.iter().map(|item| item.bytes).fold(0, u64::saturating_add);
-        context.printer.print(&DueGarbage { dry_run: true, items, bytes, revision })
+        context.printer.print(&DueGarbage { dry_run: true, items, bytes, blocked, revision })
     }
 
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
@@ -134,10 +143,12 @@ impl RunCollection {
         }
         let mut seen: BTreeMap<String, v1::Garbage> = BTreeMap::new();
         let mut progress = Progress::begin("collect", context.printer.format);
-        let (mut revision, mut held);
+        let (mut revision, mut held, mut blocked);
+        let mut release_deadline = None;
         loop {
             let listed = self.listed(context).await?;
             held = listed.items.iter().filter(|item| item.state == "held").map(|item| item.id.clone()).collect();
+            blocked = blocked_of(&listed.items);
             let request = v1::RunCollectionRequest { domain: self.domain()? };
             context.attachment.set(Begun::Collection);
             let ask = async |link| services::garbage(link).run_collection(request.clone()).await;
@@ -147,22 +158,37 @@ impl RunCollection {
             seen.extend(
                 listed.items.into_iter().filter(|item| ids.contains(&item.id)).map(|item| (item.id.clone(), item)),
             );
-            if ids.is_empty() || self.no_wait {
+            // An item may have been released since it was listed.
+            blocked.retain(|item| !ids.contains(&item.id));
+            if self.no_wait {
                 break;
             }
-            self.wait(context, &ids, &mut progress).await?;
+            if !ids.is_empty() {
+                self.wait(context, &ids, &mut progress).await?;
+                continue;
+            }
+            let deadline = *release_deadline.get_or_insert_with(|| Instant::now() + RELEASE_TIMEOUT);
+            if assigned.awaiting_release == 0 || Instant::now() >= deadline {
+                break;
+            }
+            progress.state(&format!("waiting for workers to release {}", plural(assigned.awaiting_release, "item")));
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         progress.end();
+        for item in &blocked {
+            seen.remove(&item.id);
+        }
         let items: Vec<_> = seen.into_values().collect();
         let bytes = items.iter().map(|item| item.bytes).fold(0, u64::saturating_add);
-        context.printer.print(&CollectionResult { items, waited: !self.no_wait, bytes, held, revision })
+        context.printer.print(&CollectionResult { items, waited: !self.no_wait, bytes, held, blocked, revision })
     }
 
     async fn wait(&self, context: &Context, ids: &BTreeSet<String>, progress: &mut Progress) -> Result<(), Failure> {
         let begun = Instant::now();
         loop {
-            // An item that was put on hold in the meantime will not be deleted.
-            let is_awaited = |item: &v1::Garbage| ids.contains(&item.id) && item.state != "held";
+            // An item that was put on hold in the meantime will not be deleted. The next round handles a blocked one.
+            let is_awaited =
+                |item: &v1::Garbage| ids.contains(&item.id) && !matches!(item.state.as_str(), "held" | "blocked");
             let left: Vec<_> = self.listed(context).await?.items.into_iter().filter(is_awaited).collect();
             if left.is_empty() {
                 return Ok(());
@@ -175,6 +201,10 @@ impl RunCollection {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
+}
+
+fn blocked_of(items: &[v1::Garbage]) -> Vec<v1::Garbage> {
+    items.iter().filter(|item| item.state == "blocked").cloned().collect()
 }
 
 /// Whether to stop waiting for a deletion, because it keeps failing or no worker can run it.
@@ -221,7 +251,14 @@ mod tests {
         let mut old = item(0, "a", "");
         (old.id, old.domain) = ("g1".into(), "nfs1".into());
         (old.kind, old.evidence) = ("superseded".into(), "a snapshot was created".into());
-        let result = CollectionResult { items: vec![old], waited: true, bytes: 0, held: Vec::new(), revision: 1 };
+        let result = CollectionResult {
+            items: vec![old],
+            waited: true,
+            bytes: 0,
+            held: Vec::new(),
+            blocked: Vec::new(),
+            revision: 1,
+        };
         let lines = "  old directory g1 on nfs1: a snapshot was created\n\
                      each disk keeps all of its current volumes in its new directory\n";
         assert!(result.text().ends_with(lines), "{}", result.text());
@@ -233,5 +270,15 @@ mod tests {
         let failure = failing(&[item(3, "a", "stale file handle")]);
         assert_eq!((failure.refusal.reason.as_str(), failure.exit_code.number()), ("COLLECTION_FAILED", 8));
         assert!(failure.refusal.blockers[0].description.as_str().contains("stale file handle"));
+    }
+
+    #[test]
+    fn blocked_items_are_summed_by_their_cause() {
+        let (state, blocked_by) = ("blocked".into(), "worker b is lost".into());
+        let item = v1::Garbage { state, blocked_by, bytes: 1 << 20, ..Default::default() };
+        let blocked = vec![item.clone(), item];
+        let result =
+            CollectionResult { items: Vec::new(), waited: true, bytes: 0, held: Vec::new(), blocked, revision: 1 };
+        assert_eq!(result.text(), "nothing was deleted\nblocked: 2 items, 2.0 MiB: worker b is lost\n");
     }
 }

@@ -4,6 +4,9 @@ use crate::commands::common::list_all;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
+use crate::output::bytes_text;
+use crate::output::one_line;
+use crate::output::plural;
 use crate::values::parse_reference;
 use crate::views::GarbageDetail;
 use crate::views::List;
@@ -14,6 +17,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::gc_service_client::GcServiceClient;
+use std::collections::BTreeMap;
 
 #[derive(Args, Debug, Default)]
 pub struct ListGarbage {
@@ -50,4 +54,17 @@ pub async fn garbage_of(context: &Context, wanted: &v1::ListGarbageRequest) -> R
         services::garbage(link).list_garbage(request).await
     })
     .await
+}
+
+/// One line for each host that blocks some of these items.
+pub(super) fn blocked_text<'a>(items: impl IntoIterator<Item = &'a v1::Garbage>) -> String {
+    let mut sums: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
+    for item in items.into_iter().filter(|item| item.state == "blocked") {
+        let (count, bytes) = sums.entry(&item.blocked_by).or_default();
+        (*count, *bytes) = (*count + 1, bytes.saturating_add(item.bytes));
+    }
+    let line = |(cause, (count, bytes))| {
+        format!("blocked: {}, {}: {}\n", plural(count, "item"), bytes_text(bytes), one_line(cause))
+    };
+    sums.into_iter().map(line).collect()
 }

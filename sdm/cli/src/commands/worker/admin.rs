@@ -53,7 +53,8 @@ pub struct RemoveWorker {
 
 #[derive(Args, Debug)]
 #[command(after_help = "Use this only if the host is powered off or cut off from the storage. Its unfinished writes \
-        resume on another host, and a host that is still running would overwrite them.\n\nExample: sdm worker \
+        resume on another host, and the space that it blocks in block domains goes to other disks. A host that is \
+        still running would overwrite both.\n\nExample: sdm worker \
         confirm-down kvm3 --session 4711 --reason \"powered off\"")]
 pub struct ConfirmDown {
     /// Worker name or id
@@ -69,6 +70,9 @@ pub struct ConfirmDown {
 struct WorkerResult {
     transaction: v1::Transaction,
     worker: Option<WorkerView>,
+    /// The space that the worker blocked until this change.
+    #[serde(skip)]
+    unblocked: Vec<v1::BlockedSpace>,
 }
 
 impl Report for WorkerResult {
@@ -79,7 +83,15 @@ impl Report for WorkerResult {
         let Some(view) = &self.worker else { return self.transaction.done() + "next: sdm worker list\n" };
         let (state, mark) = (one_line(&view.state_text()), self.transaction.mark());
         let reference = if view.has_namesake { &view.worker.id } else { &view.worker.name };
-        format!("worker {} is {state}{mark}\nnext: sdm worker show {reference}\n", view.label())
+        let line = |space: &v1::BlockedSpace| {
+            format!(
+                "it no longer blocks {} of domain {}; to free that now: sdm gc run\n",
+                space.amount_text(),
+                space.domain
+            )
+        };
+        let unblocked: String = self.unblocked.iter().map(line).collect();
+        format!("worker {} is {state}{mark}\n{unblocked}next: sdm worker show {reference}\n", view.label())
     }
 }
 
@@ -102,6 +114,10 @@ async fn finish<A: MutationResponse>(
     ask: impl Future<Output = Result<A, sdm_client::Error>>,
 ) -> Result<ExitCode, Failure> {
     let Some(txn) = change.carry_out(context, header, label, ask).await? else { return Ok(ExitCode::Done) };
+    context.printer.print(&result_of(context, txn, worker).await)
+}
+
+async fn result_of(context: &Context, txn: v1::Transaction, worker: Option<&str>) -> WorkerResult {
     let changed = txn.outcome.as_ref().map(|outcome| outcome.worker_id.as_str()).filter(|id| !id.is_empty());
     let mut worker = match worker {
         Some(worker) => worker_of(context, changed.unwrap_or(worker)).await.ok(),
@@ -110,7 +126,7 @@ async fn finish<A: MutationResponse>(
     if let Some(WorkerView { worker, has_namesake }) = &mut worker {
         *has_namesake = worker_of(context, &worker.name).await.is_ok_and(|named| named.worker.id != worker.id);
     }
-    context.printer.print(&WorkerResult { transaction: txn, worker })
+    WorkerResult { transaction: txn, worker, unblocked: Vec::new() }
 }
 
 impl ChangeWorker {
@@ -171,7 +187,12 @@ impl ConfirmDown {
         let session_id = self.session.clone();
         let request = v1::ConfirmWorkerDownRequest { header: Some(header.clone()), worker, session_id };
         let confirm = async |link| WorkerServiceClient::new(link).confirm_worker_down(request.clone()).await;
-        let (label, ask) = (format!("confirm {} down", self.worker), context.cluster.call(confirm));
-        finish(context, &self.change, (&header, &label, Some(&request.worker)), ask).await
+        // Another worker may have the same name by now.
+        let before =
+            worker_of(context, &request.worker).await.ok().filter(|view| view.worker.session_id == self.session);
+        let label = format!("confirm {} down", self.worker);
+        let Some(txn) = self.change.submit(context, &header, &label, confirm).await? else { return Ok(ExitCode::Done) };
+        let unblocked = before.map(|view| view.worker.blocked_space).unwrap_or_default();
+        context.printer.print(&WorkerResult { unblocked, ..result_of(context, txn, Some(&request.worker)).await })
     }
 }

@@ -1,0 +1,23 @@
+//! The text forms of a block domain's LUNs, slots and blocked space.
+
+use crate::output::age_text;
+use crate::output::bytes_text;
+use crate::output::or_dash;
+use sdm_proto::wire::v1;
+
+type Field = (&'static str, String);
+
+pub(super) fn layout_fields(block: &v1::BlockStorage) -> Vec<Field> {
+    let lun =
+        |lun: &v1::Lun| ("LUN", format!("{}   {}   WWID {}", lun.path, bytes_text(lun.bytes), or_dash(&lun.wwid)));
+    let mut fields: Vec<Field> = block.luns.iter().map(lun).collect();
+    fields.extend([("extent size", bytes_text(block.extent_bytes)), ("volume slots", block.slots_text())]);
+    fields
+}
+
+/// The second line says how to free the space.
+pub(super) fn blocked_fields(space: &v1::BlockedSpace) -> [Field; 2] {
+    let v1::BlockedSpace { domain, cause, hint, .. } = space;
+    let text = format!("{} of {domain}, for {}: {cause}", space.amount_text(), age_text(space.age_ms));
+    [("blocked", text), ("", format!("-> {hint}"))]
+}
