@@ -27,6 +27,9 @@ pub struct DemoCommand {
     /// Snapshot and move the disk under a running guest; needs root, libvirt and QEMU
     #[arg(long, conflicts_with = "keep")]
     vm: bool,
+    /// Move the disk to a block domain and take a snapshot there; a sparse file serves as the LUN, so it needs no root
+    #[arg(long, conflicts_with = "vm")]
+    block: bool,
     /// Set by the demo itself, once it runs beside its private libvirtd
     #[arg(long, hide = true, requires = "vm")]
     isolated: bool,
@@ -46,7 +49,7 @@ impl DemoCommand {
             let message = "--size: the demo needs at least 64 MiB, because a smaller disk moves too quickly";
             return Err(Refusal::new(Class::Invalid, Reason::BadSize, message).into());
         }
-        Ok(DemoConfig { dir: self.dir.clone(), size, keep: self.keep, vm: self.vm })
+        Ok(DemoConfig { dir: self.dir.clone(), size, keep: self.keep, vm: self.vm, block: self.block })
     }
 
     pub async fn run(self, global: &GlobalOptions, shutdown: Shutdown) -> Result<ExitCode, Failure> {

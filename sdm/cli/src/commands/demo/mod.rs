@@ -3,11 +3,13 @@
 //!
 //! - `args`: the command's options.
 //! - `steps`: the demo's steps, in order; `failover` is the step that kills the leader.
+//! - `block_steps`: the steps that `--block` adds or replaces.
 //! - `vm_steps`, `vm_host`, `guest`: the steps of `--vm`, its private libvirtd, and its guest.
 //! - `cluster`, `processes`, `ports`, `directory`: the local cluster and its resources.
 //! - `image`: the generated disk image.
 
 pub(crate) mod args;
+mod block_steps;
 mod cluster;
 mod directory;
 mod failover;
@@ -38,6 +40,8 @@ pub struct DemoConfig {
     pub keep: bool,
     /// Whether a guest writes to the disk.
     pub vm: bool,
+    /// Whether the second domain is a block domain.
+    pub block: bool,
 }
 
 /// Runs the demo. After a failure or an interrupt, the directory is kept for its logs.
@@ -49,7 +53,7 @@ pub async fn run(config: DemoConfig, shutdown: Shutdown) -> Result<ExitCode, Fai
         let mut demo = DemoCluster::new(directory, config.keep)?;
         match config.vm {
             true => vm_steps::run(&mut demo, config.size).await?,
-            false => steps::run(&mut demo, config.size).await?,
+            false => steps::run(&mut demo, config.size, config.block).await?,
         }
         demo.close(config.keep).await
     };

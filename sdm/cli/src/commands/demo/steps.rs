@@ -1,5 +1,6 @@
 //! The demo's steps, in order.
 
+use super::block_steps;
 use super::cluster::DemoCluster;
 use super::cluster::MEMBERS;
 use super::cluster::Readiness;
@@ -30,23 +31,31 @@ use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::domain_service_client::DomainServiceClient;
 use sdm_proto::wire::v1::gc_service_client::GcServiceClient;
 use std::path::Path;
+use tokio::process::Command;
 
 pub const DISK: &str = "web-01";
 
 /// How many moves to try if each one finishes before the leader can be killed.
 const MOVES_MAX: usize = 6;
 
-pub async fn run(demo: &mut DemoCluster, size: u64) -> Result<(), Failure> {
-    demo.steps = 11;
+pub async fn run(demo: &mut DemoCluster, size: u64, block: bool) -> Result<(), Failure> {
+    demo.steps = 11 + usize::from(block);
     start_members(demo).await?;
     demo.step("Start two workers. Each can access only its own storage directory.");
     start_workers(demo, &WORKERS.map(|(name, domain)| (name, vec![domain])), &[]).await?;
-    make_domains(demo).await?;
+    if block {
+        block_steps::make_domains(demo, size).await?
+    } else {
+        make_domains(demo).await?
+    }
     let image = make_image(demo, size).await?;
     import(demo, &image).await?;
-    let (source, moved, killed) = move_and_kill(demo).await?;
+    let (source, moved, killed) = move_and_kill(demo, block).await?;
     check_move(demo, &image, &moved)?;
     export(demo, &image).await?;
+    if block {
+        block_steps::snapshot(demo).await?;
+    }
     collect(demo, &source, &killed).await?;
     restart_killed_member(demo, &killed).await?;
     final_status(demo).await
@@ -108,24 +117,45 @@ pub async fn start_workers(
 pub async fn make_domains(demo: &mut DemoCluster) -> Result<(), Failure> {
     demo.step("Create two storage domains.");
     for (_, domain) in WORKERS {
-        let path = demo.path(domain).display().to_string();
-        demo.command(&format!("domain create {domain} --path {path} --local"));
-        let request = v1::CreateDomainRequest {
-            header: Some(header()),
-            name: domain.to_owned(),
-            path,
-            local: true,
-            ..Default::default()
-        };
-        let create = async |link| DomainServiceClient::new(link).create_domain(request.clone()).await;
-        let answer = demo.context.cluster.call(create).await?;
-        let txn = answer.transaction.unwrap_or_default();
-        wait_for_outcome(&demo.context.cluster, txn, "        create", demo.context.printer.format).await?;
+        make_file_domain(demo, domain).await?;
     }
     Ok(())
 }
 
-fn header() -> v1::MutationHeader {
+pub async fn make_file_domain(demo: &DemoCluster, domain: &str) -> Result<(), Failure> {
+    let path = demo.path(domain).display().to_string();
+    demo.command(&format!("domain create {domain} --path {path} --local"));
+    let request = v1::CreateDomainRequest {
+        header: Some(header()),
+        name: domain.to_owned(),
+        path,
+        local: true,
+        ..Default::default()
+    };
+    let create = async |link| DomainServiceClient::new(link).create_domain(request.clone()).await;
+    let answer = demo.context.cluster.call(create).await?;
+    let txn = answer.transaction.unwrap_or_default();
+    wait_for_outcome(&demo.context.cluster, txn, "        create", demo.context.printer.format).await.map(drop)
+}
+
+/// Prints a command, runs it in the demo's directory, and prints its result.
+pub async fn sdm(demo: &DemoCluster, line: &str) -> Result<(), Failure> {
+    demo.command(line);
+    let mut command = Command::new(std::env::current_exe().map_err(failed)?);
+    command.args(["--config", "none", "--endpoints", &demo.members.join(",")]).args(line.split(' '));
+    let output = command.env_clear().current_dir(demo.directory()).kill_on_drop(true).output().await.map_err(failed)?;
+    if !output.status.success() {
+        return Err(failed(format!("the command failed: {}", String::from_utf8_lossy(&output.stderr).trim())));
+    }
+    String::from_utf8_lossy(&output.stdout).lines().take(1).for_each(|line| demo.result(line));
+    Ok(())
+}
+
+pub fn failed(cause: impl ToString) -> Failure {
+    Failure::new(Class::Internal, Reason::DemoFailed, cause.to_string())
+}
+
+pub fn header() -> v1::MutationHeader {
     v1::MutationHeader { request_id: new_request_id(), initiator: "sdm demo".to_owned(), ..Default::default() }
 }
 
@@ -151,17 +181,18 @@ pub async fn import(demo: &mut DemoCluster, image: &Image) -> Result<(), Failure
     expect("the import's hash", &hash, image.hash.to_hex().as_str())
 }
 
-async fn move_and_kill(demo: &mut DemoCluster) -> Result<(v1::Disk, v1::Transaction, Failover), Failure> {
+async fn move_and_kill(demo: &mut DemoCluster, block: bool) -> Result<(v1::Disk, v1::Transaction, Failover), Failure> {
     demo.step("Move the disk from one worker to the other, and kill the leader during the copy.");
     for tries in 0..MOVES_MAX {
         let source = disk_of(&demo.context, DISK).await?;
-        if !Path::new(&source.path).is_dir() {
+        if !source.path.is_empty() && !Path::new(&source.path).is_dir() {
             let message = format!("the directory {} of disk {DISK} does not exist", source.path);
             return Err(Failure::new(Class::Internal, Reason::DemoFailed, message));
         }
         let to = if source.domain == "domain-1" { "domain-2" } else { "domain-1" };
-        // Fast storage can finish between two progress reports, so a repeated move is limited to take about 3 s.
-        let limit = if tries == 0 { 0 } else { allocated_bytes(&source) / 3 };
+        // Fast storage can finish between two progress reports, so a repeated move is limited to take about 3 s. So is
+        // the move to a LUN, which the disk should not leave again.
+        let limit = if tries == 0 && !block { 0 } else { allocated_bytes(&source) / 3 };
         let moved = failover::move_and_kill(demo, to, limit).await?;
         if let Some(killed) = moved.killed {
             return Ok((source, moved.transaction, killed));
@@ -213,7 +244,11 @@ async fn collect(demo: &mut DemoCluster, source: &v1::Disk, killed: &Failover) -
         Err(failure) => Readiness::Pending(failure.to_string()),
     };
     demo.wait_until("the source to be deleted", gone).await?;
-    demo.result(&format!("{path} was deleted"));
+    demo.result(&if path.is_empty() {
+        "the source's extents are free".to_owned()
+    } else {
+        format!("{path} was deleted")
+    });
     Ok(())
 }
 

@@ -8,10 +8,9 @@ use super::guest::Guest;
 use super::guest::Stamp;
 use super::steps;
 use super::steps::DISK;
+use super::steps::failed;
+use super::steps::sdm;
 use crate::output::Failure;
-use sdm_proto::reason::Reason;
-use sdm_proto::refusal::Class;
-use tokio::process::Command;
 
 const VM: &str = "web";
 
@@ -59,19 +58,6 @@ pub async fn run(demo: &mut DemoCluster, size: u64) -> Result<(), Failure> {
     verify(demo, "final.raw", &guest.acknowledged().map_err(failed)?)
 }
 
-/// Prints a command, runs it in the demo's directory, and prints its result.
-async fn sdm(demo: &DemoCluster, line: &str) -> Result<(), Failure> {
-    demo.command(line);
-    let mut command = Command::new(std::env::current_exe().map_err(failed)?);
-    command.args(["--config", "none", "--endpoints", &demo.members.join(",")]).args(line.split(' '));
-    let output = command.env_clear().current_dir(demo.directory()).kill_on_drop(true).output().await.map_err(failed)?;
-    if !output.status.success() {
-        return Err(failed(format!("the command failed: {}", String::from_utf8_lossy(&output.stderr).trim())));
-    }
-    String::from_utf8_lossy(&output.stdout).lines().take(1).for_each(|line| demo.result(line));
-    Ok(())
-}
-
 /// Waits until the guest has written more, and returns all of its writes.
 async fn more_writes(demo: &mut DemoCluster, guest: &Guest) -> Result<Vec<Stamp>, Failure> {
     let goal = guest.acknowledged().map_err(failed)?.len() + WRITES;
@@ -92,8 +78,4 @@ fn verify(demo: &DemoCluster, image: &str, writes: &[Stamp]) -> Result<(), Failu
     }
     demo.result(&format!("{image} has all {} acknowledged writes", writes.len()));
     Ok(())
-}
-
-fn failed(cause: impl ToString) -> Failure {
-    Failure::new(Class::Internal, Reason::DemoFailed, cause.to_string())
 }
