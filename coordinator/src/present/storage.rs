@@ -94,9 +94,10 @@ impl Rule {
     }
 }
 
-/// The live hosts that reach the domain, by name. A worker of the first release reports no mount.
+/// The live hosts that reach the domain, by name. A worker of the first release reports no mount, and no host
+/// mounts a block domain.
 fn hosts<'s>(state: &'s State, domain: &Domain) -> Vec<(&'s str, Option<&'s Mount>)> {
-    let workers = state.workers_reaching(domain.id);
+    let workers = state.workers_reaching(domain.id).filter(|_| !domain.location.is_block());
     let mut hosts: Vec<_> = workers.map(|worker| (worker.identity.name.as_str(), worker.mount(domain.id))).collect();
     hosts.sort_unstable_by_key(|(name, _)| *name);
     hosts
@@ -108,9 +109,6 @@ fn known<'s>(hosts: &[(&'s str, Option<&'s Mount>)]) -> Vec<(&'s str, &'s Mount)
 
 /// The notices of `status`.
 pub(crate) fn unsafe_mounts(state: &State, domain: &Domain) -> Vec<v1::HealthCheck> {
-    if domain.location.is_block() {
-        return Vec::new();
-    }
     let mounts = known(&hosts(state, domain));
     UNSAFE_MOUNTS.iter().filter_map(|rule| rule.check(domain, &mounts)).collect()
 }

@@ -87,9 +87,7 @@ pub(crate) async fn get_domain(core: &Core, request: v1::GetDomainRequest) -> Re
     let totals = domain_totals::recent(core, &view.state);
     let now_ms = core.display_clock_ms(&view.state);
     let mut shown = present::domain(&view.state, domain, &totals, now_ms);
-    if !domain.location.is_block() {
-        shown.storage = Some(present::storage(&view.state, domain, domain.last_probe.as_deref(), now_ms));
-    }
+    shown.storage = Some(present::storage(&view.state, domain, domain.last_probe.as_deref(), now_ms));
     if let Some((sanlock, lockspace)) = shown.sanlock.as_mut().zip(leases::enabled(&view.state, domain.id)) {
         sanlock.hosts = present::leases::hosts_in(&view.state, lockspace);
     }

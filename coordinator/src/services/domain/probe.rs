@@ -19,11 +19,8 @@ use std::time::Duration;
 /// A probe makes about twenty calls. A lock can hang while an NFS server's lock service is down.
 const PROBE_WITHIN: Duration = Duration::from_secs(20);
 
-/// Sets the summary's storage. A probe that fails does not fail the check. A LUN has none of the probed features.
+/// Sets the summary's storage. A probe that fails does not fail the check.
 pub(super) async fn probe(core: &Core, domain: &Domain, summary: &mut v1::DomainCheckSummary) {
-    if domain.location.is_block() {
-        return;
-    }
     let before = core.view();
     let last = match ask(core, &before.state, domain).await {
         Ok((worker, probe, owner_mismatch)) => {

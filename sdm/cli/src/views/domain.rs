@@ -57,10 +57,11 @@ fn sanlock_fields(domain: &v1::Domain) -> Vec<(&'static str, String)> {
 
 /// What `sdm domain create` prints about the storage.
 pub fn new_domain_fields(domain: &v1::Domain) -> Vec<(&'static str, String)> {
-    match &domain.block {
-        Some(block) => [layout_fields(block), vec![free_field(domain)], sanlock_fields(domain)].concat(),
-        None => domain.storage.iter().flat_map(|storage| storage_fields(storage, &domain.name)).collect(),
-    }
+    let block = domain
+        .block
+        .iter()
+        .flat_map(|block| [layout_fields(block), vec![free_field(domain)], sanlock_fields(domain)].concat());
+    block.chain(domain.storage.iter().flat_map(|storage| storage_fields(storage, &domain.name))).collect()
 }
 
 impl Row for v1::Domain {

@@ -11,6 +11,18 @@ fn type_text(mount: &v1::Mount) -> String {
     }
 }
 
+/// `None` unless the probe is that of a block domain, which has no file system.
+fn luns_text(mount: &v1::Mount) -> Option<String> {
+    let kind = match mount.file_system.as_str() {
+        "block" => "block devices",
+        "block-file" => "plain files as LUNs",
+        _ => return None,
+    };
+    let sectors = mount.options.iter().find_map(|option| option.strip_prefix("sector="));
+    let sectors = sectors.map(|bytes| format!(", sectors of {bytes} bytes")).unwrap_or_default();
+    Some(format!("{kind}{sectors}{}", if mount.read_only { ", read-only" } else { "" }))
+}
+
 fn features_text(probe: &v1::StorageProbe) -> String {
     let answer = |found: Option<bool>| found.map_or("unknown", |found| if found { "yes" } else { "no" });
     let locks = match (probe.locks, probe.mount.as_ref().and_then(|mount| mount.shares_locks)) {
@@ -29,9 +41,12 @@ pub fn storage_fields(storage: &v1::DomainStorage, domain: &str) -> Vec<(&'stati
     let mut fields = Vec::new();
     match &storage.probe {
         Some(probe) => {
-            let (mount, age) = (probe.mount.as_ref().map(type_text).unwrap_or_default(), age_text(probe.age_ms));
-            fields.push(("storage", format!("{mount}   (probed {age} ago by {})", probe.worker)));
-            fields.push(("features", features_text(probe)));
+            let mount = probe.mount.clone().unwrap_or_default();
+            let (luns, age) = (luns_text(&mount), age_text(probe.age_ms));
+            let features = luns.is_none().then(|| ("features", features_text(probe)));
+            let kind = luns.unwrap_or_else(|| type_text(&mount));
+            fields.push(("storage", format!("{kind}   (probed {age} ago by {})", probe.worker)));
+            fields.extend(features);
             fields.extend(unless_empty("not tested", &probe.incomplete));
         }
         None => fields.push(("storage", format!("unknown   (to probe it: sdm domain check {domain})"))),

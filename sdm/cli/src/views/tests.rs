@@ -107,7 +107,11 @@ fn a_block_domain_shows_luns_and_blocked_space_instead_of_ownership() {
         blocked_space: vec![blocked],
         ..Default::default()
     };
-    let text = Shown(v1::Domain { block: Some(block), ..Default::default() }).text();
+    let mount = v1::Mount { file_system: "block".into(), options: vec!["sector=512".into()], ..Default::default() };
+    let probe = Some(v1::StorageProbe { mount: Some(mount), ..Default::default() });
+    let storage = Some(v1::DomainStorage { probe, ..Default::default() });
+    let text = Shown(v1::Domain { block: Some(block), storage, ..Default::default() }).text();
+    assert!(text.contains("block devices, sectors of 512 bytes") && !text.contains("hard links"), "{text}");
     for part in
         ["/dev/mapper/a   1.0 GiB   WWID naa.6001", "3 of 20 used", "4.0 MiB in 1 garbage item of san1", "-> start it"]
     {

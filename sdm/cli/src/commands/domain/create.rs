@@ -153,12 +153,11 @@ impl CreateDomain {
         let create = async |link| DomainServiceClient::new(link).create_block_domain(request.clone()).await;
         let Some(txn) = self.change.submit(context, &header, &self.label(), create).await? else { return Ok(None) };
         let Some(id) = created_id(&txn) else { return Ok(Some(DomainResult { transaction: txn, domain: None })) };
-        let mut domain = domain_of(context, id).await.ok();
-        // The creating host runs no sanlock. Another one may, and otherwise this fails with the daemon's error.
-        if self.sanlock && domain.as_ref().is_none_or(|domain| domain.sanlock.is_none()) {
+        // If the creating host runs no sanlock, another one may. Otherwise this fails with the daemon's error.
+        if self.sanlock && !domain_of(context, id).await.is_ok_and(|domain| domain.sanlock.is_some()) {
             sanlock::enable_for_new_domain(context, &self.change, &request.name, request.io_timeout_s).await?;
-            domain = domain_of(context, id).await.ok();
         }
+        let domain = probed_domain(context, id, false).await;
         if !self.no_sanlock && domain.as_ref().is_some_and(|domain| domain.sanlock.is_none()) {
             let message = "SANLock is off, because no sanlock daemon answered on the host that created the domain; a \
                            lost host can block space until you confirm that it is down";
@@ -184,7 +183,7 @@ fn created_id(txn: &v1::Transaction) -> Option<&str> {
     txn.outcome.as_ref().map(|outcome| outcome.domain_id.as_str()).filter(|id| !id.is_empty())
 }
 
-/// Probes the storage of a new file domain. The domain exists even if that fails.
+/// Probes the storage of a new domain. The domain exists even if that fails.
 async fn probed_domain(context: &Context, id: &str, wants_owner_of_path: bool) -> Option<v1::Domain> {
     let request = v1::CheckDomainRequest { domain: id.to_owned(), hash: false, probe: true, skip_disks: true };
     let (storage, error) = match CheckResult::request(context, request).await {

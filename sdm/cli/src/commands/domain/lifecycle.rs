@@ -296,7 +296,7 @@ impl RemoveDomain {
         let delete = async |link| DomainServiceClient::new(link).delete_domain(request.clone()).await;
         let label = format!("delete {}", self.domain);
         let Some(txn) = self.change.submit(context, &header, &label, delete).await? else { return Ok(ExitCode::Done) };
-        let what = if storage.is_block() { "volume group" } else { "directory" };
+        let what = if storage.is_block() { "volume group, without erasing old data" } else { "directory" };
         let hint = format!("garbage collection will delete the {what}; to delete it now, run: sdm gc run");
         context.printer.print(&RemovalResult { transaction: txn, domain: self.domain, storage, hint })
     }
