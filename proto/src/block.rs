@@ -24,6 +24,10 @@ pub const LUNS_MAX: usize = 32;
 /// The most runs of one volume. Every order on the volume carries them.
 pub const RUNS_MAX: usize = 2048;
 
+/// The slot of an allocation that a scan found without a slot that it could keep. It has no metadata and no lease, so it
+/// can only be deleted. The records of its extents may be damaged, or name other allocations.
+pub const NO_SLOT: u32 = u32::MAX;
+
 /// Adjacent extents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Run {

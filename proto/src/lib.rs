@@ -6,7 +6,7 @@
 //! - `ownership`: the owner, group and mode of a domain's files.
 //! - `refusal`, `reason`, `text`: errors, their stable codes, and display text.
 //! - `human`: sizes, durations and times as people read them.
-//! - `limits`: sizes and timeouts that several crates must agree on.
+//! - `limits`, `batches`: sizes and timeouts that several crates must agree on, and batches that keep to a size.
 //! - `digest`: the checksum of volumes.
 //! - `ovirt`: disk types, and the images that an attach adopts.
 //! - `location`: where a domain is, and so its kind.
@@ -31,6 +31,7 @@
 
 #[cfg(feature = "grpc")]
 pub mod auth;
+pub mod batches;
 pub mod block;
 pub mod digest;
 pub mod failpoint;

@@ -41,6 +41,12 @@ impl Location {
         }
     }
 
+    /// What messages call the storage of a placement.
+    #[must_use]
+    pub fn placement_noun(&self) -> &'static str {
+        if self.is_block() { "placement" } else { "directory" }
+    }
+
     /// Where hosts find the volumes of a placement. Those of a block domain have no path.
     #[must_use]
     pub fn placement_path(&self, domain: DomainId, placement: impl fmt::Display) -> Option<String> {

@@ -487,6 +487,8 @@ pub enum Reason {
     LabelTooLong,
     /// The change would leave the cluster without a voter.
     LastVoter,
+    /// The layout on the LUNs of a block domain differs from the one that the cluster has.
+    LayoutWrong,
     /// The connection to the leader broke.
     LeaderLost,
     /// The leader did not answer in time.
@@ -773,6 +775,8 @@ pub enum Reason {
     ReasonTooLong,
     /// The member ended the reconciliation before it was complete.
     ReconciliationCut,
+    /// A check found owner records of a block domain that are missing, damaged, or on extents of another owner.
+    RecordWrong,
     /// The member was removed from the cluster.
     RemovedMember,
     /// A member cannot decode the leader's reply.

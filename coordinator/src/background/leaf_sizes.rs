@@ -4,6 +4,7 @@
 use crate::consensus::core::Core;
 use crate::request::measure::measure;
 use crate::request::measure::worker_for;
+use crate::request::worker_call::call_batches;
 use futures_util::StreamExt;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
@@ -86,13 +87,14 @@ async fn ask_worker(
 ) -> Vec<(WorkerId, DomainId, Result<(), Refusal>)> {
     let mut results = Vec::new();
     for (domain, leaves) in leaves {
-        let batches = async {
-            for batch in leaves.chunks(BATCH) {
-                measure(core, worker, batch).await?;
+        let batches = call_batches(&core.view().state, leaves, BATCH, |leaf| Some(leaf.placement));
+        let measured = async {
+            for batch in batches {
+                measure(core, worker, &batch).await?;
             }
             Ok(())
         };
-        results.push((worker, domain, batches.await));
+        results.push((worker, domain, measured.await));
     }
     results
 }

@@ -11,6 +11,7 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_state::Command;
 use sdm_state::State;
+use sdm_state::block;
 use sdm_state::command::Leaf;
 use sdm_state::command::Measurement;
 use sdm_state::command::Under;
@@ -38,7 +39,8 @@ pub(crate) fn worker_for(state: &State, leaf: &Leaf, round: usize) -> Option<Wor
 
 /// Measures leaves of one domain on one worker, and records what has changed in at most one log entry.
 pub(crate) async fn measure(core: &Core, worker: WorkerId, leaves: &[Leaf]) -> Result<(), Refusal> {
-    let Some((address, request)) = request(&core.view().state, worker, leaves) else { return Ok(()) };
+    let before = core.view();
+    let Some((address, request)) = request(&before.state, worker, leaves) else { return Ok(()) };
     let call = async |mut client: worker_call::WorkerClient| client.measure_leaves(request).await;
     let found = worker_call::ask(core, worker, &address, call).await?.leaves;
     let measurement = |leaf: &Leaf| {
@@ -49,7 +51,10 @@ pub(crate) async fn measure(core: &Core, worker: WorkerId, leaves: &[Leaf]) -> R
     };
     let mut measurements: Vec<Measurement> = leaves.iter().filter_map(measurement).collect();
     let view = core.view();
-    measurements.retain(|measurement| is_worth_recording(&view.state, measurement));
+    measurements.retain(|measurement| {
+        block::has_same_map(&before.state, &view.state, measurement.leaf.placement)
+            && is_worth_recording(&view.state, measurement)
+    });
     if !measurements.is_empty() {
         let count = measurements.len();
         Call::begin(core).propose(Command::RecordMeasurements { measurements }).await?;
@@ -66,7 +71,7 @@ fn request(state: &State, worker: WorkerId, leaves: &[Leaf]) -> Option<(String, 
         qcow2: leaf.format == Format::Qcow2,
     };
     let request = wire::MeasureLeavesRequest {
-        domain: Some(worker_call::target(domain)),
+        domain: Some(worker_call::target_with_maps(state, domain, leaves.iter().map(|leaf| leaf.placement))),
         pool_id: state.meta.pool_id.to_string(),
         cluster_id: state.cluster_id().to_string(),
         epoch: domain.adopted_epoch.unwrap_or(state.meta.epoch),

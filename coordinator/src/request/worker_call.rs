@@ -2,10 +2,15 @@
 
 use crate::consensus::core::Core;
 use sdm_proto::auth::CallCredentials;
+use sdm_proto::batches::batches;
+use sdm_proto::block::GrantedExtents;
+use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::limits;
-use sdm_proto::location::Location;
 use sdm_proto::net;
+use sdm_proto::order;
+use sdm_proto::order::DomainRoot;
+use sdm_proto::order::PoolIdentity;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -14,6 +19,8 @@ use sdm_proto::status::from_status;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::worker_data_service_client::WorkerDataServiceClient;
 use sdm_state::State;
+use sdm_state::block;
+use sdm_state::records::ROW_WEIGHT;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::workers::Worker;
 use std::future::Future;
@@ -26,6 +33,9 @@ use tonic::transport::Channel;
 /// Workers that are asked for one domain, one after another.
 const WORKERS_ASKED_MAX: usize = 4;
 
+/// The runs in the maps of one call. They take a tenth of a message, which leaves room for maps that grow meanwhile.
+const MAP_RUNS_MAX: usize = 32_768;
+
 /// How long a worker may take for one answer: longer than it waits for its storage.
 pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(130);
 
@@ -37,16 +47,42 @@ pub(crate) type WorkerClient = WorkerDataServiceClient<InterceptedService<Channe
 
 pub(crate) type WorkerAddress = (WorkerId, String);
 
+/// A target leaves out the identity, because each request has its own fields for that.
+fn root(domain: &Domain) -> DomainRoot {
+    PoolIdentity::default().root(domain.id.uuid(), domain.location.clone())
+}
+
 /// Converts a domain to its wire form for workers.
 pub(crate) fn target(domain: &Domain) -> wire::DomainTarget {
-    let (path, local) = (domain.location.to_string(), matches!(domain.location, Location::File { local: true, .. }));
-    wire::DomainTarget {
-        domain_id: domain.id.to_string(),
-        path,
-        local,
-        block: domain.location.is_block(),
-        ..Default::default()
-    }
+    order::wire::domain(&root(domain))
+}
+
+/// The target of a call that reads the volumes of these placements. Such a call holds no grant, so what it finds in a
+/// placement counts only if [`block::has_same_map`] afterwards.
+pub(crate) fn target_with_maps(
+    state: &State,
+    domain: &Domain,
+    placements: impl Iterator<Item = PlacementId>,
+) -> wire::DomainTarget {
+    let extents = domain.block.as_ref().map(|_| {
+        let maps = placements.filter_map(|placement| block::placement_map(state, placement)).collect();
+        Box::new(GrantedExtents { maps, shortage: None })
+    });
+    order::wire::domain(&DomainRoot { extents, ..root(domain) })
+}
+
+/// Splits the items of a call into batches of at most `most`, or of fewer if the maps of their placements are large.
+pub(crate) fn call_batches<T>(
+    state: &State,
+    items: impl IntoIterator<Item = T>,
+    most: usize,
+    placement: impl Fn(&T) -> Option<PlacementId>,
+) -> Vec<Vec<T>> {
+    batches(items, MAP_RUNS_MAX, |item| {
+        let map = placement(item).and_then(|id| state.extent_maps.get(&id));
+        let allocations = map.into_iter().flat_map(|map| block::allocations(state, map));
+        allocations.map(|own| ROW_WEIGHT + own.runs.len()).sum::<usize>().max(MAP_RUNS_MAX / most)
+    })
 }
 
 /// The first few of these workers.

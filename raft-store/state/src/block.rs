@@ -7,6 +7,7 @@ use crate::tables::extents::Grant;
 use sdm_proto::block::Allocation;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::MappedVolume;
+use sdm_proto::block::NO_SLOT;
 use sdm_proto::block::PlacementMap;
 use sdm_proto::human::plural;
 use sdm_proto::ids::DomainId;
@@ -24,6 +25,21 @@ use std::collections::BTreeSet;
 #[must_use]
 pub fn layout(state: &State, domain: DomainId) -> Option<&BlockLayout> {
     Some(&state.domains.get(&domain)?.block.as_ref()?.layout)
+}
+
+/// Whether it is a block domain whose maps have not been read since a restore. No worker counts as reaching it, so nothing
+/// is assigned there.
+#[must_use]
+pub fn is_unmapped(state: &State, domain: DomainId) -> bool {
+    state.domains.get(&domain).and_then(|row| row.block.as_ref()).is_some_and(|block| !block.is_mapped)
+}
+
+/// # Errors
+/// `DOMAIN_UNREACHABLE` if the domain [`is_unmapped`].
+pub fn refuse_unmapped(state: &State, domain: DomainId) -> Result<(), Refusal> {
+    let Some(row) = state.domains.get(&domain).filter(|_| is_unmapped(state, domain)) else { return Ok(()) };
+    let message = format!("the extents of domain {} have not been read since the restore", row.name);
+    Err(Refusal::new(Class::Precondition, Reason::DomainUnreachable, message).hint("sdm backup reconcile"))
 }
 
 /// The maps of a domain that are not retired, by rising id.
@@ -58,6 +74,15 @@ pub fn placement_map(state: &State, placement: PlacementId) -> Option<PlacementM
         slot: map.slot,
         volumes: allocations(state, map).map(mapped).collect(),
     })
+}
+
+/// Whether the placement has the same storage in both states. That is always so in a file domain.
+#[must_use]
+pub fn has_same_map(before: &State, after: &State, placement: PlacementId) -> bool {
+    match (before.extent_maps.get(&placement), after.extent_maps.get(&placement)) {
+        (Some(old), Some(new)) => old.slot == new.slot && allocations(before, old).eq(allocations(after, new)),
+        (old, new) => old == new,
+    }
 }
 
 /// What a worker was told for an attempt: one grant for each block domain.
@@ -111,7 +136,7 @@ pub fn capacity(state: &State, domain: DomainId) -> Option<Capacity> {
     let (mut extents, mut slots) = (pools.extents.free(), pools.volume_slots.free());
     for map in state.index.extents.retired.get(domain).filter_map(|id| state.extent_maps.get(&id)) {
         extents = extents.saturating_add(own_extents(state, map));
-        slots = slots.saturating_add(map.allocations.len().try_into().unwrap_or(0));
+        slots = allocations(state, map).fold(slots, |slots, own| slots.saturating_add((own.slot != NO_SLOT).into()));
     }
     let (extents, free_volume_slots) = if block.is_mapped { (extents, slots) } else { (0, 0) };
     Some(Capacity {

@@ -14,6 +14,7 @@ use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
 use crate::tables::members::AnnouncedMember;
 use crate::tables::restore::Reconcile;
+use crate::tables::restore::VolumePresence;
 use crate::tables::runs::RunRequest;
 use crate::tables::settings::Settings;
 use crate::tables::throttle::Rate;
@@ -295,6 +296,17 @@ impl Command {
             }
             Self::Begin(begin) => begin.spec.describe().level,
             Self::ReportUnreachable { .. } | Self::ReportAttempt { report: Report::Layout(_), .. } => LEVEL_9,
+            Self::Reconcile(
+                Reconcile::Discard { .. }
+                | Reconcile::Layout { .. }
+                | Reconcile::Maps { .. }
+                | Reconcile::Mapped { .. },
+            ) => LEVEL_9,
+            Self::Reconcile(Reconcile::MarkVolumes { volumes })
+                if volumes.iter().any(|read| read.presence == VolumePresence::Damaged) =>
+            {
+                LEVEL_9
+            }
             Self::Reconcile(Reconcile::AdoptDisk(_))
             | Self::ReportAttempt { report: Report::Images(_) | Report::Live(_), .. }
             | Self::RecordMeasurements { .. }

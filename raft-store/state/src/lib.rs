@@ -11,6 +11,7 @@
 //! - `encoding`: the stored format.
 //! - `job_control`, `measurement`, `space`, `block`, `remedies`: the pace of jobs, the leaves whose sizes guests may
 //!   have changed, the sums of sizes per domain, the extents of block domains, and suggested fixes for illegal volumes.
+//! - `records`: the comparison of a block domain's owner records with the state.
 //! - `plan`, `leases`, `runs`, `live`: read-only decisions about requests, storage leases, running VMs and their
 //!   transactions.
 //! - `assignments`, `apply`: the orders for workers, and the state machine.
@@ -35,6 +36,7 @@ pub mod leases;
 pub mod live;
 pub mod measurement;
 mod plan;
+pub mod records;
 pub mod remedies;
 pub mod reply;
 pub mod runs;

@@ -34,7 +34,13 @@ pub fn remedies(state: &State, disk: Option<&Disk>, volume: &Volume) -> Vec<(&'s
         }
         _ => {
             let restored = matches!(illegal_mark, Some(("", _)) | None) && state.meta.restored.is_some();
-            let reconcile = restored.then(|| ("when its files are back", "sdm backup reconcile".to_owned()));
+            let on_lun = disk.filter(|disk| state.domain_of(disk).is_some_and(|domain| domain.block.is_some()));
+            let reconcile = restored.then(|| match on_lun {
+                Some(disk) => {
+                    ("rewrite its damaged records, if that is possible", format!("sdm volume repair {}", disk.name))
+                }
+                None => ("when its files are back", "sdm backup reconcile".to_owned()),
+            });
             let delete = disk.map(|disk| ("delete the disk", format!("sdm disk delete {}", disk.name)));
             reconcile.into_iter().chain([("when the volume is intact", set_legal)]).chain(delete).collect()
         }

@@ -1,6 +1,9 @@
 //! Compares a worker's listing of a domain with the catalog: which placements are present, missing or unknown. The
 //! operator gets counts and the first few names, because a domain may hold a hundred thousand.
 
+use crate::services::backup::recovery_chain::allocated_bytes;
+use crate::services::backup::recovery_chain::placement_row;
+use crate::services::domain::records::layout_difference;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
@@ -10,12 +13,17 @@ use sdm_proto::ids::VolumeId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::token::Token;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::found_image::Kind;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::block;
+use sdm_state::records;
+use sdm_state::records::Differences;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::catalog::Format;
+use sdm_state::tables::catalog::Placement;
 use sdm_state::tables::catalog::RAW_BLOCK_BYTES;
 use sdm_state::tables::restore::GrownVolume;
 use sdm_state::tables::restore::ReadVolume;
@@ -38,6 +46,8 @@ pub(crate) struct DomainInventory {
     pub(crate) cluster: ClusterId,
     /// The epoch in which that cluster took the domain.
     pub(crate) epoch: u64,
+    domain: DomainId,
+    is_block: bool,
     worker: String,
     /// Placements of the catalog that were not seen yet, with their disks.
     expected: BTreeMap<PlacementId, DiskId>,
@@ -53,6 +63,10 @@ pub(crate) struct DomainInventory {
     pub(crate) grown: Vec<GrownVolume>,
     /// The placements that a disk may have now: those of the catalog, and those that may be newer than the backup.
     pub(crate) placements: Vec<wire::FoundImage>,
+    /// The placements of other clusters that the catalog does not know, with the bytes that they occupy.
+    pub(crate) unknown: Vec<(Placement, u64)>,
+    /// What the owner records of a block domain say and the state does not.
+    pub(crate) differences: Differences,
     garbage_names: BTreeSet<String>,
     counts: Counts,
     items: Vec<v1::ReadingItem>,
@@ -78,6 +92,8 @@ impl DomainInventory {
         });
         let expected: BTreeMap<_, _> = placements.map(|placement| (placement.id, placement.disk)).collect();
         Self {
+            domain,
+            is_block: block::layout(state, domain).is_some(),
             worker,
             looked_for: expected.iter().map(|(placement, disk)| (*placement, *disk)).collect(),
             expected,
@@ -112,6 +128,8 @@ impl DomainInventory {
         match image.kind() {
             Kind::Placement => {
                 self.counts.unknown += 1;
+                let row = placement_row(self.domain, image).filter(|row| row.cluster != Some(state.cluster_id()));
+                self.unknown.extend(row.map(|row| (row, allocated_bytes(image))));
                 if may_be_newer(state, image) {
                     self.later.extend(image.disk_id.parse::<DiskId>().ok().filter(|disk| state.disks.contains(disk)));
                     self.placements.push(image.clone());
@@ -128,10 +146,21 @@ impl DomainInventory {
             }
             Kind::DotName => {
                 self.counts.dot_names += 1;
-                self.add_item("dot-name", name, "temporary directory of an unfinished creation or deletion".to_owned());
+                let words = if self.is_block {
+                    "an unfinished creation or deletion; the takeover makes that of an old cluster held garbage (sdm gc list)"
+                } else {
+                    "temporary directory of an unfinished creation or deletion"
+                };
+                self.add_item("dot-name", name, words.to_owned());
             }
             Kind::Other => {
                 self.counts.others += 1;
+                // Its mark is damaged, and only a command can free its extents.
+                if let Some(id) = name.parse::<PlacementId>().ok().filter(|_| self.is_block) {
+                    let (token, cluster) = (Token::adopted(id), Some(ClusterId::default()));
+                    let (domain, disk, txn) = (self.domain, DiskId::default(), TxnId::default());
+                    self.unknown.push((Placement { id, domain, disk, token, txn, cluster }, 0));
+                }
                 self.add_item("other", name, image.words.clone());
             }
         }
@@ -180,13 +209,36 @@ impl DomainInventory {
     pub(crate) fn finish(mut self, state: &State) -> Self {
         for (placement, disk) in std::mem::take(&mut self.expected) {
             self.missing.push(disk);
-            self.add_item(
-                "missing",
-                &placement.to_string(),
-                format!("disk {}: its directory from the backup is gone", disk_label(state, disk)),
-            );
+            let noun = state.domains.get(&self.domain).map_or("placement", |row| row.location.placement_noun());
+            let words = format!("disk {}: its {noun} from the backup is gone", disk_label(state, disk));
+            self.add_item("missing", &placement.to_string(), words);
         }
         self
+    }
+
+    /// Adds the comparison of a block domain's owner records. A disk with damaged records counts as missing.
+    pub(crate) fn add_differences(&mut self, state: &State, domain: &Domain, differences: Differences) {
+        let mut damaged = BTreeSet::new();
+        for ((placement, volume), words) in &differences.damaged {
+            let disk = state.placements.get(placement).map(|row| row.disk);
+            damaged.extend(disk);
+            let owner = disk.map(|disk| format!("disk {}: ", disk_label(state, disk))).unwrap_or_default();
+            self.add_item("damaged", &placement.to_string(), format!("{owner}volume {volume}: {words}"));
+        }
+        self.missing.extend(self.found.extract_if(.., |disk| damaged.contains(disk)));
+        let is_unmapped = block::is_unmapped(state, domain.id);
+        let next = match is_unmapped {
+            true => "the takeover makes them held garbage (sdm gc list)".to_owned(),
+            false => format!("sdm gc audit {} --apply", domain.name),
+        };
+        for found in differences.unmapped.iter().filter(|found| records::is_unexplained(found)) {
+            self.add_item("damaged", &found.map.placement.to_string(), format!("{}; {next}", records::describe(found)));
+        }
+        if let Some((words, hint)) = differences.layout.as_ref().map(|layout| layout_difference(domain, layout)) {
+            let next = if is_unmapped { "the takeover uses the one on the LUNs" } else { &hint };
+            self.add_item("other", "layout", format!("{words}; {next}"));
+        }
+        self.differences = differences;
     }
 
     fn add_item(&mut self, kind: &str, name: &str, words: String) {
@@ -203,8 +255,13 @@ impl DomainInventory {
         let chains = self.looked_for.iter().filter_map(|(at, disk)| Some((*at, state.disks.get(disk)?)));
         let read = chains.flat_map(|(placement, disk)| {
             disk.volumes.iter().map(move |volume| {
-                let presence =
-                    if self.volumes.contains(volume) { VolumePresence::There } else { VolumePresence::Missing };
+                let presence = if self.differences.damaged.contains_key(&(placement, *volume)) {
+                    VolumePresence::Damaged
+                } else if self.volumes.contains(volume) {
+                    VolumePresence::There
+                } else {
+                    VolumePresence::Missing
+                };
                 ReadVolume { placement, volume: *volume, presence }
             })
         });

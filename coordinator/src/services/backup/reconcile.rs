@@ -1,6 +1,9 @@
 //! Reconciles a restored cluster with its storage. Workers read every domain, the epoch is raised above all epochs
 //! found, each domain is taken over, and then disks that are newer than the backup are adopted. Every step is
 //! idempotent, so an interrupted reconciliation can be restarted on any member.
+//!
+//! A block domain is read again after its takeover. Until then the old cluster can claim extents, and every extent that
+//! the reading does not show becomes free.
 
 use crate::consensus::core::Core;
 use crate::request::call::Call;
@@ -9,9 +12,12 @@ use crate::request::worker_call;
 use crate::request::worker_call::WorkerAddress;
 use crate::request::worker_call::target;
 use crate::services::backup::inventory::DomainInventory;
+use crate::services::backup::recovery::Choices;
 use crate::services::backup::recovery::Recovery;
+use crate::services::domain::records::differences;
 use crate::services::domain::sanlock;
 use futures_util::stream::StreamExt;
+use sdm_proto::batches::batches;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::WorkerId;
@@ -26,6 +32,9 @@ use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::reconcile_response::Message;
 use sdm_raft_store::StateView;
 use sdm_state::Command;
+use sdm_state::block;
+use sdm_state::records;
+use sdm_state::records::Differences;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::restore::MARKED_DISKS_MAX;
 use sdm_state::tables::restore::Reconcile;
@@ -48,8 +57,7 @@ pub(crate) struct Reconciliation {
     dry_run: bool,
     /// Clusters that domains may be taken from.
     from: Vec<ClusterId>,
-    /// Placements that the operator chose to adopt.
-    chosen: Vec<PlacementId>,
+    choices: Choices,
 }
 
 /// The result of reading one domain.
@@ -81,17 +89,11 @@ impl Reconciliation {
             })?;
             from.push(id);
         }
-        let chosen = request.adopt_placement_ids.iter().map(|text| {
-            text.parse().map_err(|_| {
-                Refusal::new(
-                    Class::Invalid,
-                    Reason::BadCandidate,
-                    format!("{:?} is not a valid placement id", format!("{text:.64}")),
-                )
-                .hint("`sdm backup reconcile --dry-run` lists the candidates of each disk")
-            })
-        });
-        Ok(Self { core, view, dry_run: request.dry_run, from, chosen: chosen.collect::<Result<_, _>>()? })
+        let (adopt, mut discard) =
+            (parse_ids(&request.adopt_placement_ids)?, parse_ids(&request.discard_placement_ids)?);
+        // The request may be a repetition.
+        discard.retain(|id| view.state.garbage.values().all(|row| row.placement != Some(*id)));
+        Ok(Self { core, view, dry_run: request.dry_run, from, choices: Choices { adopt, discard } })
     }
 
     /// Runs the reconciliation and streams the result for each domain.
@@ -107,35 +109,37 @@ impl Reconciliation {
     async fn all(&self, to: &Outgoing) -> Result<v1::ReconcileSummary, Refusal> {
         let (hidden, domains): (Vec<Domain>, Vec<Domain>) =
             self.view.state.domains.values().cloned().partition(|domain| domain.state.is_hidden());
-        let mut read: Vec<DomainResult> = futures_util::stream::iter(domains)
+        let read: Vec<DomainResult> = futures_util::stream::iter(domains)
             .map(|domain| async {
-                let outcome = self.read(&domain).await;
+                let is_final = self.dry_run || !block::is_unmapped(&self.view.state, domain.id);
+                let outcome = self.read(&domain, is_final).await;
                 DomainResult { domain, outcome }
             })
             .buffer_unordered(CONCURRENT_READS)
             .collect()
             .await;
-        let mut recovery = Recovery::default();
-        for DomainResult { domain, outcome } in &mut read {
-            if let Some((reading, _)) = outcome.as_mut().ok().filter(|(reading, _)| self.may_take(reading.cluster)) {
-                recovery.add(&self.view.state, domain, std::mem::take(&mut reading.placements));
-            }
+        if !self.choices.adopt.is_empty() || !self.choices.discard.is_empty() {
+            // A wrong choice must change nothing.
+            let mut preview = Recovery::default();
+            read.iter().for_each(|result| self.add_candidates(&mut preview, result));
+            preview.check_choices(&self.choices)?;
         }
-        recovery.check_choices(&self.chosen)?;
         if !self.dry_run {
             self.raise_epoch(&read).await?;
         }
-        let mut adopted = 0;
+        let (mut recovery, mut adopted) = (Recovery::default(), 0);
         let (domains, mut failed) = (read.len() as u64, 0);
-        for DomainResult { domain, outcome } in read {
-            let report = match outcome {
-                Ok((reading, _)) if self.dry_run => reading.report(&domain, "read"),
-                Ok((reading, worker)) => match self.adopt_domain(&domain, &reading, worker).await {
-                    Ok(()) => reading.report(&domain, "adopted"),
-                    Err(refusal) => with_refusal(reading.report(&domain, "failed"), refusal),
+        for mut result in read {
+            let domain = &result.domain;
+            let report = match &mut result.outcome {
+                Ok((reading, _)) if self.dry_run => reading.report(domain, "read"),
+                Ok((reading, worker)) => match self.adopt_domain(domain, reading, worker).await {
+                    Ok(()) => reading.report(domain, "adopted"),
+                    Err(refusal) => with_refusal(reading.report(domain, "failed"), refusal),
                 },
-                Err(refusal) => with_refusal(unread(&domain), refusal),
+                Err(refusal) => with_refusal(unread(domain), refusal.clone()),
             };
+            self.add_candidates(&mut recovery, &result);
             adopted += u64::from(report.state == "adopted");
             failed += u64::from(report.state == "failed");
             let message = v1::ReconcileResponse { message: Some(Message::Domain(report)) };
@@ -147,7 +151,8 @@ impl Reconciliation {
             let message = v1::ReconcileResponse { message: Some(Message::Domain(left_out(domain))) };
             let _ = to.send(Ok(message)).await;
         }
-        for disk in recovery.run(&self.core, &self.chosen, self.dry_run).await? {
+        recovery.check_choices(&self.choices)?;
+        for disk in recovery.run(&self.core, &self.choices, self.dry_run).await? {
             let _ = to.send(Ok(v1::ReconcileResponse { message: Some(Message::Disk(disk)) })).await;
         }
         let view = self.core.view();
@@ -162,6 +167,12 @@ impl Reconciliation {
             revision: state.applied_index(),
             backup_cluster_id: self.backup_cluster().map(|id| id.to_string()).unwrap_or_default(),
         })
+    }
+
+    fn add_candidates(&self, recovery: &mut Recovery, DomainResult { domain, outcome }: &DomainResult) {
+        if let Some((reading, _)) = outcome.as_ref().ok().filter(|(reading, _)| self.may_take(reading.cluster)) {
+            recovery.add(&self.view.state, domain, reading);
+        }
     }
 
     fn backup_cluster(&self) -> Option<ClusterId> {
@@ -187,8 +198,8 @@ impl Reconciliation {
         cluster == self.view.state.cluster_id() || self.from.contains(&cluster)
     }
 
-    /// Reads a domain, page by page, through the first worker that can.
-    async fn read(&self, domain: &Domain) -> Result<(DomainInventory, WorkerAddress), Refusal> {
+    /// Reads a domain, page by page, through the first worker that can. Only a final reading scans the owner records.
+    async fn read(&self, domain: &Domain, is_final: bool) -> Result<(DomainInventory, WorkerAddress), Refusal> {
         let workers = worker_call::owners(&self.view.state, domain);
         self.try_workers(domain, workers, |worker, address| async move {
             let name = self.view.state.worker_label(worker);
@@ -210,10 +221,16 @@ impl Reconciliation {
                 let next = page.next_after.clone();
                 reading.add_page(&self.view.state, page)?;
                 if next <= after {
-                    return Ok((reading.finish(&self.view.state), (worker, address)));
+                    break;
                 }
                 after = next;
             }
+            let (mut reading, worker) = (reading.finish(&self.view.state), (worker, address));
+            if is_final {
+                let differences = differences(&self.core, &self.view, domain, &worker).await?;
+                reading.add_differences(&self.view.state, domain, differences);
+            }
+            Ok((reading, worker))
         })
         .await
     }
@@ -222,9 +239,33 @@ impl Reconciliation {
     async fn adopt_domain(
         &self,
         domain: &Domain,
-        reading: &DomainInventory,
-        worker: WorkerAddress,
+        reading: &mut DomainInventory,
+        worker: &WorkerAddress,
     ) -> Result<(), Refusal> {
+        self.check_owner(domain, reading)?;
+        let epoch = if block::is_unmapped(&self.view.state, domain.id) {
+            let epoch = self.take_over(domain, worker).await?;
+            let (mut second, _) = self.read(domain, true).await?;
+            if second.cluster != self.view.state.cluster_id() {
+                let message = format!("cluster {} took domain {} over at the same time", second.cluster, domain.name);
+                return Err(Refusal::new(Class::Denied, Reason::OtherClustersDomain, message)
+                    .hint("two clusters were restored from one backup: keep only one of them"));
+            }
+            // The report names the owner that was found.
+            (second.cluster, second.epoch) = (reading.cluster, reading.epoch);
+            *reading = second;
+            self.record_maps(domain, &reading.differences).await?;
+            self.record_volumes(reading).await?;
+            self.propose(Reconcile::Mapped { domain: domain.id }).await?;
+            epoch
+        } else {
+            self.record_volumes(reading).await?;
+            self.take_over(domain, worker).await?
+        };
+        self.propose(Reconcile::Adopted { domain: domain.id, epoch }).await
+    }
+
+    fn check_owner(&self, domain: &Domain, reading: &DomainInventory) -> Result<(), Refusal> {
         if !self.may_take(reading.cluster) {
             let message = format!(
                 "cannot adopt domain {}: it belongs to cluster {} (epoch {}), which is not an ancestor of \
@@ -237,16 +278,48 @@ impl Reconciliation {
                 reading.cluster
             )));
         }
+        let state = &self.view.state;
+        let is_mapped = domain.block.as_ref().is_some_and(|block| block.is_mapped);
+        if reading.cluster != state.cluster_id() && (is_mapped || block::maps_in(state, domain.id).next().is_some()) {
+            let message = format!(
+                "cannot adopt domain {}: cluster {} has had it since this cluster read its extents",
+                domain.name, reading.cluster
+            );
+            return Err(Refusal::new(Class::Denied, Reason::OtherClustersDomain, message).hint(
+                "only a restore reads the extents again: make a backup of this cluster (sdm backup create FILE), \
+                 restore it, and reconcile that cluster",
+            ));
+        }
+        Ok(())
+    }
+
+    async fn record_maps(&self, domain: &Domain, differences: &Differences) -> Result<(), Refusal> {
+        if let Some(layout) = differences.layout.clone() {
+            self.propose(Reconcile::Layout { domain: domain.id, layout }).await?;
+        }
+        let pieces = differences.unmapped.iter().flat_map(records::pieces);
+        for placements in batches(pieces, records::ENTRY_WEIGHT_MAX, records::weight) {
+            self.propose(Reconcile::Maps { domain: domain.id, placements }).await?;
+        }
+        Ok(())
+    }
+
+    async fn record_volumes(&self, reading: &DomainInventory) -> Result<(), Refusal> {
         for volumes in reading.changed_volumes(&self.view.state).chunks(MARKED_DISKS_MAX) {
             self.propose(Reconcile::MarkVolumes { volumes: volumes.to_vec() }).await?;
         }
         for grown in reading.grown.chunks(MARKED_DISKS_MAX) {
             self.propose(Reconcile::GrownVolumes { volumes: grown.to_vec() }).await?;
         }
+        Ok(())
+    }
+
+    /// Returns the epoch that was written.
+    async fn take_over(&self, domain: &Domain, worker: &WorkerAddress) -> Result<u64, Refusal> {
         let view = self.core.view();
         let (cluster, epoch) = (view.state.cluster_id(), view.state.meta.epoch);
         // Try the worker that read the domain first. It is alive even if raising the epoch has ended its session.
-        let others = worker_call::owners(&view.state, domain).into_iter().filter(|other| *other != worker);
+        let others = worker_call::owners(&view.state, domain).into_iter().filter(|other| other != worker);
         let workers = match domain.sanlock {
             Some(setting) => sanlock::joined_workers(&self.core, domain, setting).await?,
             None => std::iter::once(worker.clone()).chain(others).collect(),
@@ -265,7 +338,7 @@ impl Reconciliation {
                 .map(drop)
         })
         .await?;
-        self.propose(Reconcile::Adopted { domain: domain.id, epoch }).await
+        Ok(epoch)
     }
 
     async fn propose(&self, step: Reconcile) -> Result<(), Refusal> {
@@ -298,6 +371,17 @@ impl Reconciliation {
             ))
         }))
     }
+}
+
+fn parse_ids(placements: &[String]) -> Result<Vec<PlacementId>, Refusal> {
+    let parse = |text: &String| {
+        text.parse().map_err(|_| {
+            let message = format!("{:?} is not a valid placement id", format!("{text:.64}"));
+            Refusal::new(Class::Invalid, Reason::BadCandidate, message)
+                .hint("`sdm backup reconcile --dry-run` lists the candidates of each disk")
+        })
+    };
+    placements.iter().map(parse).collect()
 }
 
 fn unread(domain: &Domain) -> v1::DomainReading {

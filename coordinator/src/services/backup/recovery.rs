@@ -6,10 +6,12 @@
 
 use crate::consensus::core::Core;
 use crate::request::call::Call;
+use crate::services::backup::inventory::DomainInventory;
 use crate::services::backup::recovery_chain;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
+use sdm_proto::ids::VolumeId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -18,6 +20,7 @@ use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::v1;
 use sdm_state::Command;
 use sdm_state::State;
+use sdm_state::block;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::catalog::Placement;
 use sdm_state::tables::restore::DiskAdoption;
@@ -29,6 +32,8 @@ use std::collections::BTreeSet;
 struct Candidate {
     placement: Placement,
     image: wire::FoundImage,
+    /// The volumes whose owner records are damaged.
+    damaged: Vec<VolumeId>,
     /// It may be adopted without a request if the disk has no other placement.
     is_automatic: bool,
     /// The guest never switched to it, or has switched to a later placement.
@@ -44,12 +49,22 @@ pub(crate) struct Recovery {
     disks: BTreeMap<DiskId, Vec<Candidate>>,
     /// The domains that were read.
     domains: BTreeSet<DomainId>,
+    /// What the operator may discard, with the bytes that it occupies. Not all of it is a candidate.
+    unknown: BTreeMap<PlacementId, (Placement, u64)>,
+}
+
+/// The placements that the operator named.
+pub(crate) struct Choices {
+    pub(crate) adopt: Vec<PlacementId>,
+    pub(crate) discard: Vec<PlacementId>,
 }
 
 impl Recovery {
     /// Adds the placements of a domain. `state` is the state against which the domain was read.
-    pub(crate) fn add(&mut self, state: &State, domain: &Domain, mut images: Vec<wire::FoundImage>) {
+    pub(crate) fn add(&mut self, state: &State, domain: &Domain, reading: &DomainInventory) {
         self.domains.insert(domain.id);
+        self.unknown.extend(reading.unknown.iter().map(|unknown| (unknown.0.id, unknown.clone())));
+        let mut images = reading.placements.clone();
         let token = |image: &wire::FoundImage| image.token.parse::<Token>().ok();
         // The newest placement that has a volume as a lower layer comes last, and stays in `frozen`.
         images.sort_by_cached_key(token);
@@ -85,24 +100,36 @@ impl Recovery {
             let is_automatic = is_first_reading && !predates_backup(state, &placement);
             let recorded =
                 state.disks.get(&placement.disk).and_then(|disk| state.placements.get(&disk.placement)).cloned();
+            let damaged = reading.differences.damaged_in(placement.id).map(|(volume, _)| volume).collect();
             let candidates = self.disks.entry(placement.disk).or_default();
-            candidates.push(Candidate { placement, image, is_automatic, is_ruled_out, recorded, shown });
+            candidates.push(Candidate { placement, image, damaged, is_automatic, is_ruled_out, recorded, shown });
         }
     }
 
-    /// Refuses a choice that names no candidate, or two candidates of one disk.
-    pub(crate) fn check_choices(&self, chosen: &[PlacementId]) -> Result<(), Refusal> {
+    /// Refuses a choice that names no candidate or two candidates of one disk, and a discard that would decide a disk.
+    pub(crate) fn check_choices(&self, choices: &Choices) -> Result<(), Refusal> {
         let bad = |message: String| {
             Refusal::new(Class::Invalid, Reason::BadCandidate, message)
                 .hint("`sdm backup reconcile --dry-run` lists the candidates of each disk")
         };
         let mut disks = BTreeMap::new();
-        for id in chosen {
+        for id in &choices.adopt {
             let found = self.disks.values().flatten().find(|candidate| candidate.placement.id == *id);
             let found =
                 found.ok_or_else(|| bad(format!("placement {id} is not a candidate in any domain that was read")))?;
             if let Some(other) = disks.insert(found.placement.disk, id).filter(|other| *other != id) {
                 return Err(bad(format!("placements {other} and {id} belong to the same disk: choose one")));
+            }
+        }
+        for id in &choices.discard {
+            let missing = || bad(format!("placement {id} is not an unknown placement in any domain that was read"));
+            let disk = self.unknown.get(id).ok_or_else(missing)?.0.disk;
+            let candidates = self.disks.get(&disk).map(Vec::as_slice).unwrap_or_default();
+            let recorded = candidates.iter().find(|found| found.shown.in_catalog).map(|found| &found.placement.id);
+            let is_candidate = candidates.iter().any(|found| found.placement.id == *id);
+            if let Some(other) = disks.get(&disk).copied().or(recorded).filter(|_| is_candidate) {
+                return Err(bad(format!("placement {id} is one of the candidates of a disk that must be decided"))
+                    .hint(format!("an adoption discards the other candidates: sdm backup reconcile --adopt {other}")));
             }
         }
         Ok(())
@@ -112,10 +139,16 @@ impl Recovery {
     pub(crate) async fn run(
         self,
         core: &Core,
-        chosen: &[PlacementId],
+        choices: &Choices,
         dry_run: bool,
     ) -> Result<Vec<v1::DiskRecovery>, Refusal> {
-        let Self { disks, domains } = self;
+        let (Self { mut disks, domains, unknown }, chosen) = (self, &choices.adopt);
+        let mut reports = Vec::new();
+        for (placement, bytes) in choices.discard.iter().filter_map(|id| unknown.get(id)) {
+            // The disk's other candidates were judged together with this one, so they wait for the next reading.
+            disks.retain(|_, candidates| candidates.iter().all(|found| found.placement.id != placement.id));
+            reports.push(discard(core, placement, *bytes, dry_run).await?);
+        }
         let has_unknown = |candidates: &Vec<Candidate>| candidates.iter().any(|found| !found.shown.in_catalog);
         let mut pending: Vec<Vec<Candidate>> = disks.into_values().filter(has_unknown).collect();
         for candidates in &mut pending {
@@ -129,7 +162,6 @@ impl Recovery {
             let is_known = |found: &Candidate| view.state.disks.contains(&found.placement.disk);
             candidates.first().map(|first| (!is_template(first), !is_known(first), first.placement.token))
         });
-        let mut reports = Vec::new();
         loop {
             let (count, mut failed) = (pending.len(), Vec::new());
             for candidates in std::mem::take(&mut pending) {
@@ -148,6 +180,33 @@ impl Recovery {
             }
         }
     }
+}
+
+async fn discard(core: &Core, placement: &Placement, bytes: u64, dry_run: bool) -> Result<v1::DiskRecovery, Refusal> {
+    let id = placement.id;
+    let (state, message, hint) = if dry_run {
+        (
+            "discardable",
+            format!("placement {id} would become held garbage"),
+            format!("sdm backup reconcile --discard {id}"),
+        )
+    } else {
+        let step = Reconcile::Discard { placement: placement.clone(), bytes };
+        let view = Call::begin(core).propose(Command::Reconcile(step)).await?.view;
+        let garbage = view.state.garbage_in(placement.domain).find(|row| row.placement == Some(id));
+        let garbage = garbage.map_or_else(|| "ID".to_owned(), |row| row.id.to_string());
+        ("discarded", format!("placement {id} is held garbage"), format!("to delete it: sdm gc unhold {garbage}"))
+    };
+    let known = core.view().state.disks.get(&placement.disk).map(|disk| disk.name.to_string());
+    Ok(v1::DiskRecovery {
+        disk_id: placement.disk.to_string(),
+        name: known.unwrap_or_else(|| placement.disk.to_string()),
+        state: state.to_owned(),
+        placement_id: id.to_string(),
+        candidates: Vec::new(),
+        message,
+        hint,
+    })
 }
 
 /// Rules out the placements before the last one to which a guest has switched. `candidates` are sorted by age.
@@ -175,21 +234,23 @@ fn adoption(
     choice: &Candidate,
     unread: Option<&Placement>,
 ) -> Result<DiskAdoption, Refusal> {
-    let Candidate { placement, image, recorded, shown, .. } = choice;
+    let Candidate { placement, image, damaged, recorded, shown, .. } = choice;
     let rows = if shown.problem.is_empty() {
-        recovery_chain::disk_rows(state, placement, image)
+        recovery_chain::disk_rows(state, placement, image, damaged)
     } else {
         Err(shown.problem.clone())
     };
     let (disk, volumes) = rows.map_err(|why| {
         let message = format!("placement {} cannot be adopted: {why}", placement.id);
+        let other = match block::layout(state, placement.domain) {
+            Some(_) => format!("give it up: sdm backup reconcile --discard {}", placement.id),
+            None => "restore the missing files and run `sdm backup reconcile` again".to_owned(),
+        };
         Refusal::new(Class::Precondition, Reason::NotAdoptable, message)
-            .hint("choose another candidate, or restore the missing files and run `sdm backup reconcile` again")
+            .hint(format!("choose another candidate, or {other}"))
     })?;
-    let others = candidates.iter().filter(|other| other.placement.id != placement.id).map(|other| {
-        let bytes = other.image.volumes.iter().map(|volume| volume.allocated_bytes).fold(0, u64::saturating_add);
-        (other.placement.clone(), bytes)
-    });
+    let others = candidates.iter().filter(|other| other.placement.id != placement.id);
+    let others = others.map(|other| (other.placement.clone(), recovery_chain::allocated_bytes(&other.image)));
     Ok(DiskAdoption {
         replaces: recorded.as_ref().map(|recorded| recorded.id),
         rejected: others.chain(unread.map(|unread| (unread.clone(), 0))).collect(),

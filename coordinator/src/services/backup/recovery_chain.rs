@@ -13,6 +13,7 @@ use sdm_state::tables::catalog::Placement;
 use sdm_state::tables::catalog::RAW_BLOCK_BYTES;
 use sdm_state::tables::catalog::Snapshot;
 use sdm_state::tables::catalog::Volume;
+use sdm_state::tables::restore::DAMAGED_RECORDS;
 
 /// How much of a name is kept when a suffix makes it unique.
 const STEM_CHARS_MAX: usize = 40;
@@ -30,6 +31,10 @@ pub(crate) fn placement_row(domain: DomainId, image: &wire::FoundImage) -> Optio
         txn: image.transaction_id.parse().ok()?,
         cluster: Some(image.cluster_id.parse().ok()?),
     })
+}
+
+pub(crate) fn allocated_bytes(image: &wire::FoundImage) -> u64 {
+    image.volumes.iter().map(|volume| volume.allocated_bytes).fold(0, u64::saturating_add)
 }
 
 /// The volumes of a placement, base first.
@@ -58,7 +63,7 @@ pub(crate) fn virtual_size(volume: &wire::FoundVolume) -> u64 {
 }
 
 /// The rows of the disk as this placement has it. What the storage does not record comes from the catalog, if the
-/// catalog knows the disk.
+/// catalog knows the disk. The `damaged` volumes are illegal.
 ///
 /// # Errors
 /// Why the placement is not a complete disk.
@@ -66,6 +71,7 @@ pub(crate) fn disk_rows(
     state: &State,
     placement: &Placement,
     image: &wire::FoundImage,
+    damaged: &[VolumeId],
 ) -> Result<(Disk, Vec<Volume>), String> {
     let chain = chain(image)?;
     let top = chain.last().ok_or("it has no volumes")?;
@@ -97,11 +103,15 @@ pub(crate) fn disk_rows(
         }
         volumes.push(row);
     }
+    let mark_illegal = |row: &mut Volume, reason: &str| {
+        let illegal_mark =
+            IllegalMark { since_ms: state.meta.clock_ms, by: String::new(), reason: reason.to_owned().into() };
+        (row.legal, row.illegal_mark) = (false, Some(Box::new(illegal_mark)));
+    };
     if let Some(leaf) = volumes.last_mut().filter(|_| top.illegal) {
-        let reason = "its .meta file says ILLEGAL: the disk was in the trash or out of use".to_owned();
-        let illegal_mark = IllegalMark { since_ms: state.meta.clock_ms, by: String::new(), reason: reason.into() };
-        (leaf.legal, leaf.illegal_mark) = (false, Some(Box::new(illegal_mark)));
+        mark_illegal(leaf, "its metadata says ILLEGAL: the disk was in the trash or out of use");
     }
+    volumes.iter_mut().filter(|row| damaged.contains(&row.id)).for_each(|row| mark_illegal(row, DAMAGED_RECORDS));
     let ids = volumes.iter().map(|row| row.id).collect();
     let disk = match state.disks.get(&placement.disk) {
         Some(known) => Disk { placement: placement.id, volumes: ids, ..known.clone() },

@@ -1,10 +1,13 @@
 //! Checks a domain or one disk: a worker compares each placement in the catalog with its files, and changes none.
-//! Directories that are not in the catalog are found by an audit instead.
+//! Directories that are not in the catalog are found by an audit instead. The check of a block domain also compares all
+//! owner records with the state.
 
+use super::checksums::is_damage;
 use super::checksums::keeps_checksums;
 use super::checksums::new_digests;
 use super::checksums::volume_checks;
 use super::probe::probe;
+use super::records;
 use crate::consensus::core::Core;
 use crate::request::call::Call;
 use crate::request::resolve;
@@ -12,6 +15,7 @@ use crate::request::worker_call;
 use crate::request::worker_call::WorkerAddress;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::PlacementId;
+use sdm_proto::ids::VolumeId;
 use sdm_proto::order::wire::layer;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -23,13 +27,16 @@ use sdm_proto::wire::v1::check_domain_response::Message;
 use sdm_state::Command;
 use sdm_state::State;
 use sdm_state::assignments::placed_chain;
+use sdm_state::block;
 use sdm_state::feature_level::LEVEL_8;
 use sdm_state::live::txn_of_disk;
+use sdm_state::records::describe;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::catalog::Volume;
 use sdm_state::tables::domain_catalog::IMPORT_CHAIN_HINT;
+use std::collections::BTreeSet;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -56,6 +63,8 @@ pub(crate) struct DomainCheck {
     disks: Vec<DiskId>,
     hash: bool,
     probe: bool,
+    /// Whether the owner records of a block domain are compared.
+    scans_records: bool,
     /// Whether the summary also lists the volumes that are verified.
     lists_verified: bool,
 }
@@ -65,9 +74,11 @@ impl DomainCheck {
         let view = Call::begin(&core).read().await?;
         let domain = resolve::domain(&view.state, &request.domain)?.clone();
         view.state.refuse_suspended()?;
+        block::refuse_unmapped(&view.state, domain.id)?;
         let disks = view.state.disks_in_from(domain.id, DiskId::default()).take_while(|_| !request.skip_disks);
         let disks = disks.map(|disk| disk.id).collect();
-        Ok(Self { core, domain, disks, hash: request.hash, probe: request.probe, lists_verified: false })
+        let scans_records = domain.block.is_some() && !request.skip_disks;
+        Ok(Self { core, domain, disks, hash: request.hash, probe: request.probe, scans_records, lists_verified: false })
     }
 
     /// Verifies the checksums of one disk.
@@ -77,7 +88,16 @@ impl DomainCheck {
         view.state.refuse_suspended()?;
         let missing = || Refusal::new(Class::Internal, Reason::DomainNotFound, "the disk is in no domain");
         let domain = view.state.domain_of(disk).ok_or_else(missing)?.clone();
-        Ok(Self { core, domain, disks: vec![disk.id], hash: true, probe: false, lists_verified: true })
+        block::refuse_unmapped(&view.state, domain.id)?;
+        Ok(Self {
+            core,
+            domain,
+            disks: vec![disk.id],
+            hash: true,
+            probe: false,
+            scans_records: false,
+            lists_verified: true,
+        })
     }
 
     /// Runs the check in the background until it ends or the client disconnects.
@@ -105,8 +125,9 @@ impl DomainCheck {
             ..Default::default()
         };
         // The empty batch checks the domain's own files.
-        let own_files = (!self.lists_verified).then_some(&self.disks[..0]);
-        for batch in own_files.into_iter().chain(self.disks.chunks(if self.hash { BATCH_HASHED } else { BATCH })) {
+        let own_files = (!self.lists_verified).then(Vec::new);
+        let (mut last_worker, mut reported) = (None, BTreeSet::new());
+        for batch in own_files.into_iter().chain(self.batches()) {
             // Use the current catalog for each batch, so that a long check does not compare stale rows with the
             // storage.
             let before = self.core.view();
@@ -115,7 +136,8 @@ impl DomainCheck {
             summary.placements += expected.len() as u64;
             let hashed = batch.first().filter(|_| self.hash && !expected.is_empty());
             let (answer, worker) = self.compare(&before.state, expected).await?;
-            summary.worker = before.state.worker_label(worker);
+            summary.worker = before.state.worker_label(worker.0);
+            last_worker = Some(worker);
             // Findings about disks that changed during the comparison are void.
             let after = Call::begin(&self.core).read().await?;
             let present = |finding| present_finding(&before.state, &after.state, finding);
@@ -126,23 +148,55 @@ impl DomainCheck {
                 }
                 self.record_digests(&before.state, disk, &answer).await;
             }
-            for finding in findings {
-                summary.findings += 1;
-                if summary.findings > FINDINGS_MAX {
-                    summary.left_out += 1;
-                    continue;
-                }
-                let message = v1::CheckDomainResponse { message: Some(Message::Finding(finding)) };
-                if to.send(Ok(message)).await.is_err() {
-                    return Err(Refusal::new(Class::Aborted, Reason::NobodyListens, "the client disconnected"));
-                }
-            }
+            let of_volumes = findings.iter().filter(|found| self.scans_records && !found.volume_id.is_empty());
+            reported.extend(of_volumes.map(|found| (found.placement_id.clone(), found.volume_id.clone())));
+            send(to, &mut summary, findings).await?;
             summary.revision = after.state.applied_index();
+        }
+        if let Some(worker) = last_worker.filter(|_| self.scans_records) {
+            let mut findings = self.record_findings(&worker).await?;
+            // The worker reads the records of each volume that it checks.
+            findings.retain(|found| !reported.contains(&(found.placement_id.clone(), found.volume_id.clone())));
+            send(to, &mut summary, findings).await?;
         }
         if self.probe {
             probe(&self.core, &self.domain, &mut summary).await;
         }
         Ok(summary)
+    }
+
+    fn batches(&self) -> Vec<Vec<DiskId>> {
+        let (view, most) = (self.core.view(), if self.hash { BATCH_HASHED } else { BATCH });
+        let placement = |disk: &DiskId| Some(view.state.disks.get(disk)?.placement);
+        worker_call::call_batches(&view.state, self.disks.iter().copied(), most, placement)
+    }
+
+    async fn record_findings(&self, worker: &WorkerAddress) -> Result<Vec<v1::DomainFinding>, Refusal> {
+        let before = self.core.view();
+        let differences = records::differences(&self.core, &before, &self.domain, worker).await?;
+        let after = self.core.view();
+        let of_domain = |reason: Reason, (message, hint)| v1::DomainFinding {
+            reason: reason.into(),
+            message,
+            hint,
+            ..Default::default()
+        };
+        let of_volume = |((placement, volume), words): ((PlacementId, VolumeId), String)| {
+            let (placement_id, volume_id, reason) =
+                (placement.to_string(), volume.to_string(), Reason::RecordWrong.into());
+            let finding = wire::PlacementFinding { placement_id, volume_id, reason, words, ..Default::default() };
+            present_finding(&before.state, &after.state, finding)
+        };
+        let layout = differences.layout.iter().map(|found| records::layout_difference(&self.domain, found));
+        let mut findings: Vec<_> = layout.map(|texts| of_domain(Reason::LayoutWrong, texts)).collect();
+        findings.extend(differences.damaged.into_iter().filter_map(of_volume));
+        findings.extend(differences.unmapped.iter().map(|found| {
+            let message = format!("space that the cluster has free holds {}", describe(found));
+            let hint =
+                format!("work that gets this space fails; make it garbage: sdm gc audit {} --apply", self.domain.name);
+            of_domain(Reason::RecordWrong, (message, hint))
+        }));
+        Ok(findings)
     }
 
     fn count(&self, summary: &mut v1::DomainCheckSummary, check: v1::VolumeCheck) {
@@ -170,18 +224,18 @@ impl DomainCheck {
         &self,
         state: &State,
         expected: Vec<wire::ExpectedPlacement>,
-    ) -> Result<(wire::CheckPlacementsResponse, sdm_proto::ids::WorkerId), Refusal> {
+    ) -> Result<(wire::CheckPlacementsResponse, WorkerAddress), Refusal> {
         let request = wire::CheckPlacementsRequest {
             hashes: self.hash,
             ownership: !self.lists_verified,
             ..check_request(state, &self.domain, expected)
         };
         let mut last = None;
-        for (worker, address) in worker_call::addresses(state.workers_reaching(self.domain.id)) {
-            match self.ask(&(worker, address), request.clone()).await {
+        for worker in worker_call::addresses(state.workers_reaching(self.domain.id)) {
+            match self.ask(&worker, request.clone()).await {
                 Ok(answer) => return Ok((answer, worker)),
                 Err(refusal) => {
-                    tracing::warn!(%worker, domain = %self.domain.name, %refusal, "a domain check failed");
+                    tracing::warn!(worker = %worker.0, domain = %self.domain.name, %refusal, "a domain check failed");
                     last = Some(refusal);
                 }
             }
@@ -203,14 +257,34 @@ impl DomainCheck {
     }
 }
 
+async fn send(
+    to: &Outgoing,
+    summary: &mut v1::DomainCheckSummary,
+    findings: Vec<v1::DomainFinding>,
+) -> Result<(), Refusal> {
+    for finding in findings {
+        summary.findings += 1;
+        if summary.findings > FINDINGS_MAX {
+            summary.left_out += 1;
+            continue;
+        }
+        let message = v1::CheckDomainResponse { message: Some(Message::Finding(finding)) };
+        if to.send(Ok(message)).await.is_err() {
+            return Err(Refusal::new(Class::Aborted, Reason::NobodyListens, "the client disconnected"));
+        }
+    }
+    Ok(())
+}
+
 /// A request to compare placements of a domain with the storage, without hashes or lock tests.
 pub(crate) fn check_request(
     state: &State,
     domain: &Domain,
     placements: Vec<wire::ExpectedPlacement>,
 ) -> wire::CheckPlacementsRequest {
+    let ids = placements.iter().filter_map(|expected| expected.placement_id.parse().ok());
     wire::CheckPlacementsRequest {
-        domain: Some(worker_call::target(domain)),
+        domain: Some(worker_call::target_with_maps(state, domain, ids)),
         pool_id: state.meta.pool_id.to_string(),
         cluster_id: state.cluster_id().to_string(),
         epoch: domain.adopted_epoch.unwrap_or(state.meta.epoch),
@@ -250,6 +324,10 @@ pub(crate) fn present_finding(
         (disk.placement == placement).then(|| disk.clone())
     };
     let disk = disk_at(after).filter(|disk| disk_at(before).as_ref() == Some(disk))?;
+    // The worker may have read extents that belong to another volume by now.
+    if !block::has_same_map(before, after, placement) {
+        return None;
+    }
     // A projection that only waits for a possible late writer counts as written.
     let follows = |state: &State| state.projections.get(&placement).is_some_and(|row| !state.rests(&row.work));
     if finding.projection_mends && (follows(before) || follows(after)) {
@@ -277,8 +355,19 @@ pub(crate) fn present_finding(
         return None;
     }
     let name = disk.name.as_str();
+    let is_block = after.domain_of(&disk).is_some_and(|domain| domain.block.is_some());
     let hint = match reason {
         _ if finding.projection_mends => format!("sdm volume repair {name}"),
+        Some(Reason::Unreadable) if is_block => {
+            "the data may be intact; check the paths to the LUN and the kernel log on the worker's host".to_owned()
+        }
+        Some(Reason::HashWrong) if is_block => format!(
+            "{}; or, if the volume was changed on purpose: sdm volume accept {} --reason TEXT",
+            records::damage_hint(name),
+            finding.volume_id
+        ),
+        Some(Reason::RecordWrong | Reason::MarkWrong) if is_block => records::repair_hint(name),
+        _ if is_block && is_damage(&finding.reason) => records::damage_hint(name),
         Some(Reason::VolumeMissing) if disk.volumes.len() > 1 => format!(
             "restore the file from a backup of the storage; if another program, such as oVirt, merged it into another \
              volume, import the disk again before you delete it: {IMPORT_CHAIN_HINT}"

@@ -11,14 +11,19 @@ use sdm_state::tables::attachments::Access;
 use sdm_state::tables::catalog::Volume;
 
 /// Findings that mean that a volume's data is wrong or could not be read.
-const DAMAGE: [Reason; 6] = [
+const DAMAGE: [Reason; 7] = [
     Reason::PlacementMissing,
     Reason::VolumeMissing,
     Reason::Unreadable,
     Reason::FormatWrong,
     Reason::SizeWrong,
     Reason::HashWrong,
+    Reason::RecordWrong,
 ];
+
+pub(super) fn is_damage(reason: &str) -> bool {
+    reason.parse().is_ok_and(|reason| DAMAGE.contains(&reason))
+}
 
 /// Whether the checksums that a check began with still apply. A digest may have been added to a BLAKE3.
 pub(super) fn keeps_checksums(row: &Volume, after: &State) -> bool {
@@ -54,9 +59,8 @@ pub(super) fn volume_checks(
     let check = |row: &Volume| {
         let (id, found) = (row.id.to_string(), found_digest(answer, row));
         // A finding without a volume ends the check of the placement, so it applies to those that were not read yet.
-        let damages = |volume: &str, reason: &String| {
-            (volume == id || volume.is_empty() && found.is_none()) && DAMAGE.iter().any(|damage| reason == damage)
-        };
+        let damages =
+            |volume: &str, reason: &String| (volume == id || volume.is_empty() && found.is_none()) && is_damage(reason);
         let damage = findings.iter().find(|finding| damages(&finding.volume_id, &finding.reason));
         let is_void = answer.findings.iter().any(|finding| damages(&finding.volume_id, &finding.reason));
         let (status, message) = if let Some(damage) = damage {

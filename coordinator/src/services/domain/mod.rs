@@ -6,6 +6,7 @@
 //! - `sanlock`: turning SANLock on and off.
 //! - `survey`: what an attach would do with the disks that oVirt created.
 //! - `check`: compares the catalog with the files in a domain; `checksums` interprets the result for each volume.
+//! - `records`: scans the owner records of a block domain, for a check, an audit or a reconcile.
 //! - `probe`: tests the features of a domain's storage.
 
 mod api;
@@ -14,6 +15,7 @@ pub(crate) mod check;
 mod checksums;
 pub(crate) mod lifecycle;
 mod probe;
+pub(crate) mod records;
 pub(crate) mod sanlock;
 mod survey;
 

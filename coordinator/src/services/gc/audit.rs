@@ -1,6 +1,6 @@
 //! Audits a domain. The storage is listed twice, a grace period apart, and then compared with a view of the catalog
 //! that is newer than both listings. So anything that was being created meanwhile is either in the catalog or missing
-//! from one listing.
+//! from one listing. The owner records of a block domain are compared too.
 
 use crate::consensus::core::Core;
 use crate::present::plural;
@@ -10,9 +10,11 @@ use crate::request::mutation::RequestHash;
 use crate::request::resolve;
 use crate::request::worker_call;
 use crate::request::worker_call::WorkerAddress;
+use crate::services::domain::records;
 use crate::services::gc::audit_findings::AuditFindings;
 use crate::services::gc::audit_findings::ListedEntry;
 use crate::services::gc::audit_findings::parse_page;
+use sdm_proto::batches::batches;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::reason::Reason;
@@ -25,6 +27,9 @@ use sdm_proto::wire::v1::audit_domain_response::Message;
 use sdm_raft_store::StateView;
 use sdm_state::Command;
 use sdm_state::State;
+use sdm_state::block;
+use sdm_state::records::ENTRY_WEIGHT_MAX;
+use sdm_state::records::weight;
 use sdm_state::tables::audits::AuditCounts;
 use sdm_state::tables::audits::AuditOutcome;
 use sdm_state::tables::catalog::Domain;
@@ -42,10 +47,6 @@ use tonic::Status;
 pub(super) const GRACE_DEFAULT_MS: u64 = 65_000;
 
 const GRACE_MAX_MS: u64 = 3_600_000;
-
-/// With more names or volumes, the comparison runs on a blocking thread, so that it cannot delay the leader's
-/// heartbeats. The simulation, which has no such threads, stays below this number.
-const INLINE_ITEMS_MAX: usize = 2_000;
 
 type Outgoing = mpsc::Sender<Result<v1::AuditDomainResponse, Status>>;
 type Listing = BTreeMap<String, ListedEntry>;
@@ -94,6 +95,7 @@ impl Audit {
         }
         before.state.refuse_suspended()?;
         let domain = resolve::domain(&before.state, &request.domain)?.clone();
+        block::refuse_unmapped(&before.state, domain.id)?;
         let grace = Duration::from_millis(grace_ms);
         Ok(Self::Scan(Box::new(Scan { core, before, domain, asked: request.domain, grace, apply, header })))
     }
@@ -139,19 +141,16 @@ impl Scan {
     async fn compare(&self, first: Listing) -> Result<(AuditFindings, Arc<StateView>), Refusal> {
         tokio::time::sleep(self.grace).await;
         let (second, worker) = self.list().await?;
+        let differences = records::differences(&self.core, &self.before, &self.domain, &worker).await?;
         // This view is newer than the second listing, so it knows every transaction that started before the listing.
         let view = Call::begin(&self.core).read().await?;
-        let (before, after, domain) = (Arc::clone(&self.before), Arc::clone(&view), self.domain.id);
-        let is_small = second.len().max(view.state.volumes.len()) <= INLINE_ITEMS_MAX;
-        let compare = move || AuditFindings::compare(&before.state, &after.state, domain, &first, &second);
-        let mut found = match is_small {
-            true => compare(),
-            false => tokio::task::spawn_blocking(compare).await.map_err(|error| {
-                Refusal::new(Class::Internal, Reason::Internal, format!("the audit failed: {error}"))
-            })?,
-        };
+        let (before, after, domain) = (Arc::clone(&self.before), Arc::clone(&view), self.domain.clone());
+        let items = second.len().max(view.state.volumes.len());
+        let compare =
+            move || AuditFindings::compare(&before.state, &after.state, &domain, &first, &second, &differences);
+        let mut found = records::compute(items, compare).await?;
         found.summary.domain = self.domain.name.to_string();
-        found.summary.worker = self.before.state.worker_label(worker);
+        found.summary.worker = self.before.state.worker_label(worker.0);
         found.summary.grace_ms = u64::try_from(self.grace.as_millis()).unwrap_or(u64::MAX);
         Ok((found, view))
     }
@@ -181,13 +180,13 @@ impl Scan {
     }
 
     /// Lists the domain, page by page, through the first worker that can.
-    async fn list(&self) -> Result<(Listing, sdm_proto::ids::WorkerId), Refusal> {
+    async fn list(&self) -> Result<(Listing, WorkerAddress), Refusal> {
         let view = self.core.view();
         let workers = worker_call::addresses(view.state.workers_reaching(self.domain.id));
         let mut last = None;
         for worker in workers {
             match self.list_through(&worker).await {
-                Ok(listing) => return Ok((listing, worker.0)),
+                Ok(listing) => return Ok((listing, worker)),
                 Err(refusal) => {
                     tracing::warn!(worker = %worker.0, domain = %self.domain.name, %refusal, "a listing failed");
                     last = Some(refusal);
@@ -236,12 +235,15 @@ impl Scan {
         let mut first = mutation(self.header.clone(), &self.asked)?.id();
         // The same request may have been made through another member meanwhile.
         let is_known = first.is_some_and(|id| state.txns.contains(&id));
-        for (at, orphans) in orphans.chunks(NAMED_MAX).enumerate().take_while(|_| !is_known) {
+        let batches = batches(orphans.iter().cloned(), ENTRY_WEIGHT_MAX, |orphan| {
+            orphan.records.as_deref().map_or(0, weight).max(ENTRY_WEIGHT_MAX / NAMED_MAX)
+        });
+        for (at, orphans) in batches.into_iter().enumerate().take_while(|_| !is_known) {
             let mut header = self.header.clone();
             if let Some(id) = first {
                 header.request_id = batch_txn_id(id, at).to_string();
             }
-            let order = GarbageOrder::AdoptOrphans { domain: self.domain.id, orphans: orphans.to_vec() };
+            let order = GarbageOrder::AdoptOrphans { domain: self.domain.id, orphans };
             let begun = mutation(header, &self.asked)?.begin(&self.core, |_| Ok(Spec::Garbage(order))).await?;
             first = first.or_else(|| begun.transaction?.id.parse().ok());
         }

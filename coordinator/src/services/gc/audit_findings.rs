@@ -1,6 +1,9 @@
 //! Compares two listings of a domain with the catalog, and classifies each difference as `orphan`, `unknown`, `later`
 //! (cannot be judged yet) or `lost`. The result is only a proposal: `apply` checks each orphan again.
 
+use crate::services::domain::records::layout_difference;
+use crate::services::domain::records::repair_hint;
+use sdm_proto::block::RecordedPlacement;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -10,7 +13,12 @@ use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::found_image::Kind;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::block;
+use sdm_state::records;
+use sdm_state::records::Differences;
+use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::catalog::Volume;
+use sdm_state::tables::extents::Reuse;
 use sdm_state::tables::txn::gc_spec::Orphan;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -87,14 +95,15 @@ impl AuditFindings {
     pub(crate) fn compare(
         before: &State,
         after: &State,
-        domain: DomainId,
+        domain: &Domain,
         first: &BTreeMap<String, ListedEntry>,
         second: &BTreeMap<String, ListedEntry>,
+        differences: &Differences,
     ) -> Self {
         let mut found = Self::default();
-        found.summary.domain_id = domain.to_string();
+        found.summary.domain_id = domain.id.to_string();
         found.summary.revision = after.applied_index();
-        let known = KnownNames::of(after, domain);
+        let known = KnownNames::of(after, domain.id);
         // An entry that differs between the listings is still changing.
         for (name, seen) in second.iter().filter(|(name, seen)| first.get(*name) == Some(*seen)) {
             found.summary.names += 1;
@@ -102,15 +111,82 @@ impl AuditFindings {
                 found.summary.known += 1;
             } else if known.garbage.contains(name.as_str()) {
                 found.summary.garbage += 1;
+            } else if domain.block.is_some() {
+                found.classify_on_lun(after, domain, name, seen);
             } else {
-                found.classify(after, name, seen);
+                found.classify(after, name, seen, domain.location.placement_noun());
             }
         }
-        found.find_lost(before, after, domain, first, second);
+        differences.unmapped.iter().for_each(|recorded| found.add_unmapped(after, domain, recorded, second));
+        if let Some((evidence, hint)) = differences.layout.as_ref().map(|layout| layout_difference(domain, layout)) {
+            found.record(v1::AuditFinding { hint, ..unknown("layout", evidence) });
+        }
+        found.find_lost(before, after, domain, first, second, differences);
         found
     }
 
-    fn classify(&mut self, state: &State, name: &str, seen: &ListedEntry) {
+    /// Leaves an entry without a map to `add_unmapped`, because only its records say which extents it has.
+    fn classify_on_lun(&mut self, state: &State, domain: &Domain, name: &str, seen: &ListedEntry) {
+        let has_map = |placement: Option<PlacementId>| {
+            placement.and_then(|id| state.extent_maps.get(&id)).is_some_and(|map| map.reuse != Reuse::Retired)
+        };
+        let (cluster, token) = match seen {
+            ListedEntry::Placement { cluster, token, .. } => (*cluster, *token),
+            ListedEntry::DotName(token) => (state.cluster_id(), *token),
+            ListedEntry::Other(words) if has_map(name.parse().ok()) => {
+                let hint = format!(
+                    "see whether a disk needs it (sdm domain check {}); if none does: sdm backup reconcile --discard {name}",
+                    domain.name
+                );
+                return self.record(v1::AuditFinding { hint, ..unknown(name, words.clone()) });
+            }
+            ListedEntry::Other(_) => return,
+        };
+        if !has_map(Some(token.placement(cluster))) {
+            return;
+        }
+        if cluster == state.cluster_id() {
+            return self.classify(state, name, seen, domain.location.placement_noun());
+        }
+        let hint = format!(
+            "it may hold a disk's newest data (sdm backup reconcile --dry-run); if you do not want it: sdm backup \
+             reconcile --discard {name}"
+        );
+        let evidence = format!("created by cluster {cluster}, and found after a restore");
+        self.record(v1::AuditFinding { hint, ..unknown(name, evidence) });
+    }
+
+    fn add_unmapped(
+        &mut self,
+        state: &State,
+        domain: &Domain,
+        found: &RecordedPlacement,
+        listing: &BTreeMap<String, ListedEntry>,
+    ) {
+        let name = found.map.placement.to_string();
+        let txn = match listing.get(&name) {
+            Some(ListedEntry::Placement { txn, .. }) => *txn,
+            Some(ListedEntry::DotName(_) | ListedEntry::Other(_)) | None => None,
+        };
+        let bytes = block::layout(state, domain.id).map_or(0, |layout| layout.bytes_of(records::extent_count(found)));
+        let evidence = format!("{}, on space that the cluster has free", records::describe(found));
+        // The next audit finds what does not fit one log entry.
+        let records = records::pieces(found).into_iter().next().map(Box::new);
+        let orphan = Orphan { token: found.token, txn, bytes, evidence, records };
+        let held = state.why_orphan_is_held(&orphan).map(|why| format!("; as garbage it is held, because {why}"));
+        self.record(v1::AuditFinding {
+            kind: "orphan".to_owned(),
+            evidence: orphan.evidence.clone() + &held.unwrap_or_default(),
+            token: found.token.to_string(),
+            transaction_id: txn.map(|txn| txn.to_string()).unwrap_or_default(),
+            bytes,
+            hint: format!("to mark it as garbage: sdm gc audit {} --apply", domain.name),
+            ..named(&name)
+        });
+        self.orphans.push(orphan);
+    }
+
+    fn classify(&mut self, state: &State, name: &str, seen: &ListedEntry, noun: &str) {
         let (token, txn, what) = match seen {
             ListedEntry::Placement { cluster, .. }
                 if state.meta.restored.as_ref().is_some_and(|restored| restored.ancestors.contains(cluster)) =>
@@ -124,9 +200,9 @@ impl AuditFindings {
                 return self.record(unknown(name, words));
             }
             ListedEntry::Placement { token, txn, .. } => {
-                (*token, *txn, "a published directory whose name matches its mark")
+                (*token, *txn, format!("a published {noun} whose name matches its mark"))
             }
-            ListedEntry::DotName(token) => (*token, None, "a temporary directory of this cluster"),
+            ListedEntry::DotName(token) => (*token, None, format!("a temporary {noun} of this cluster")),
             ListedEntry::Other(_) if name.starts_with(".nfs") => {
                 let evidence =
                     "an NFS client keeps this deleted file while it is open; it disappears automatically".to_owned();
@@ -156,7 +232,7 @@ impl AuditFindings {
                 finding.kind = "orphan".to_owned();
                 finding.evidence = format!("{what}; {whose}; found in both listings");
                 finding.hint = "to mark it as garbage: sdm gc audit DOMAIN --apply".to_owned();
-                self.orphans.push(Orphan { token, txn, bytes: 0, evidence: finding.evidence.clone() });
+                self.orphans.push(Orphan { token, txn, bytes: 0, evidence: finding.evidence.clone(), records: None });
             }
             Err(why) if is_known_later(state, token, txn) => {
                 finding.kind = "later".to_owned();
@@ -177,11 +253,21 @@ impl AuditFindings {
         &mut self,
         before: &State,
         after: &State,
-        domain: DomainId,
+        domain: &Domain,
         first: &BTreeMap<String, ListedEntry>,
         second: &BTreeMap<String, ListedEntry>,
+        differences: &Differences,
     ) {
-        for disk in after.disks_in_from(domain, sdm_proto::ids::DiskId::default()) {
+        let lost_parts = |placement, volumes: &[&Volume]| {
+            let mut lost = missing(placement, volumes, first, second, domain.location.placement_noun());
+            for (volume, words) in differences.damaged_in(placement) {
+                let name = format!("{placement}/{volume}");
+                lost.retain(|(other, _)| *other != name);
+                lost.push((name, words.to_owned()));
+            }
+            lost
+        };
+        for disk in after.disks_in_from(domain.id, sdm_proto::ids::DiskId::default()) {
             let steady = before
                 .disks
                 .get(&disk.id)
@@ -190,22 +276,27 @@ impl AuditFindings {
                 continue;
             }
             let volumes: Vec<&Volume> = disk.volumes.iter().filter_map(|id| after.volumes.get(id)).collect();
-            let lost = missing(disk.placement, &volumes, first, second);
-            for (name, evidence) in lost {
-                let hint = "restore it from a copy of the storage, or delete the disk; until then, keep the disk from \
-                     being used";
+            for (name, evidence) in lost_parts(disk.placement, &volumes) {
+                let hint = if domain.block.is_some() {
+                    repair_hint(disk.name.as_str())
+                } else {
+                    "restore it from a copy of the storage, or delete the disk; until then, keep the disk from being used"
+                        .to_owned()
+                };
                 let lost =
                     v1::AuditFinding { disk_id: disk.id.to_string(), disk: disk.name.to_string(), ..named(&name) };
-                self.record(v1::AuditFinding { kind: "lost".to_owned(), evidence, hint: hint.to_owned(), ..lost });
+                self.record(v1::AuditFinding { kind: "lost".to_owned(), evidence, hint, ..lost });
             }
         }
-        for row in after.garbage.values().filter(|row| row.place.domain == domain && before.garbage.contains(&row.id)) {
+        for row in
+            after.garbage.values().filter(|row| row.place.domain == domain.id && before.garbage.contains(&row.id))
+        {
             let Some(trash) = row.trash.as_deref().filter(|_| !row.is_deletion_assigned()) else { continue };
             let volumes: Vec<&Volume> = trash.volumes.iter().collect();
-            for (name, evidence) in missing(trash.placement.id, &volumes, first, second) {
+            for (name, evidence) in lost_parts(trash.placement.id, &volumes) {
                 let evidence = format!("{evidence}; the disk is in the trash ({})", row.id);
                 let (disk_id, disk) = (trash.disk.id.to_string(), trash.disk.name.to_string());
-                let hint = format!("to delete the remaining files: sdm gc trash purge {}", row.id);
+                let hint = format!("to delete what remains: sdm gc trash purge {}", row.id);
                 self.record(v1::AuditFinding {
                     kind: "lost".to_owned(),
                     evidence,
@@ -263,6 +354,7 @@ fn missing(
     volumes: &[&Volume],
     first: &BTreeMap<String, ListedEntry>,
     second: &BTreeMap<String, ListedEntry>,
+    noun: &str,
 ) -> Vec<(String, String)> {
     let name = placement.to_string();
     let there = |listing: &BTreeMap<String, ListedEntry>, volume: &str| match listing.get(&name) {
@@ -270,14 +362,14 @@ fn missing(
         _ => false,
     };
     match (first.get(&name), second.get(&name)) {
-        (None, None) => vec![(name, "the disk's directory is missing".to_owned())],
+        (None, None) => vec![(name, format!("the disk's {noun} is missing"))],
         (Some(ListedEntry::Other(words)), Some(ListedEntry::Other(_))) => {
-            vec![(name.clone(), format!("the disk's directory is corrupt: {words}"))]
+            vec![(name.clone(), format!("the disk's {noun} is corrupt: {words}"))]
         }
         (Some(_), Some(_)) => {
             let lacks = volumes.iter().map(|volume| volume.id.to_string());
             let lacks = lacks.filter(|volume| !there(first, volume) && !there(second, volume));
-            lacks.map(|volume| (format!("{name}/{volume}"), "the volume file is missing".to_owned())).collect()
+            lacks.map(|volume| (format!("{name}/{volume}"), "the volume is missing".to_owned())).collect()
         }
         // The directory appeared or disappeared between the listings.
         _ => Vec::new(),
@@ -307,6 +399,10 @@ impl KnownNames {
 mod tests {
     use super::*;
     use crate::test_state::Sample;
+    use sdm_proto::block::BlockLayout;
+    use sdm_proto::block::PlacementMap;
+    use sdm_proto::location::Location;
+    use sdm_state::tables::extents::BlockDomain;
 
     type Listing = BTreeMap<String, ListedEntry>;
 
@@ -325,7 +421,7 @@ mod tests {
     }
 
     fn compare(before: &State, sample: &Sample, first: &Listing, second: &Listing) -> AuditFindings {
-        AuditFindings::compare(before, &sample.state, sample.domain("nfs1").id, first, second)
+        AuditFindings::compare(before, &sample.state, sample.domain("nfs1"), first, second, &Differences::default())
     }
 
     /// Kinds of the findings, with their names.
@@ -379,6 +475,41 @@ mod tests {
         // An entry must be in both listings.
         let found = compare(&before, &sample, &Listing::from([known]), &listing);
         assert!(found.findings.is_empty(), "{:?}", kinds(&found));
+    }
+
+    #[test]
+    fn block_domain_has_orphans_only_by_their_records() {
+        let sample = Sample::with_disk();
+        let state = &sample.state;
+        let layout = BlockLayout {
+            extent_bytes: 1 << 20,
+            extents: 8,
+            volume_slots: 8,
+            mark_slots: 8,
+            lockspace_offset: 0,
+            leases_offset: 0,
+            luns: Vec::new(),
+        };
+        let block = Some(Box::new(BlockDomain { layout, is_mapped: true }));
+        let location = Location::Block { device: "/dev/mapper/a".to_owned() };
+        let domain = Domain { block, location, ..sample.domain("nfs1").clone() };
+        let (token, other) = (Token { epoch: 1, index: 1, ordinal: 9 }, ClusterId::derive("another", &[]));
+        let map = PlacementMap { placement: token.placement(other).uuid(), slot: Some(3), volumes: Vec::new() };
+        let stray = RecordedPlacement { map, token, cluster: other.uuid(), is_published: false, broken: Vec::new() };
+        let disk = sample.disk("web-01");
+        let damaged = BTreeMap::from([((disk.placement, disk.volumes[0]), "its owner records are missing".to_owned())]);
+        let differences = Differences { layout: None, damaged, unmapped: vec![stray.clone()] };
+        let listing = Listing::from([
+            web(&sample),
+            (token.dot_name(state.cluster_id()), ListedEntry::DotName(token)),
+            (token.dot_name(other), ListedEntry::Other("a temporary directory of another cluster".to_owned())),
+        ]);
+        let found = AuditFindings::compare(state, state, &domain, &listing, &listing, &differences);
+        let (orphan, lost) = (stray.map.placement.to_string(), format!("{}/{}", disk.placement, disk.volumes[0]));
+        assert_eq!(kinds(&found), [("orphan", orphan.as_str()), ("lost", lost.as_str())]);
+        assert_eq!(found.orphans[0].records.as_deref(), Some(&stray));
+        assert!(found.findings[0].evidence.contains("it is held"), "{:?}", found.findings);
+        assert!(!format!("{:?}", found.findings).contains("director"), "{:?}", found.findings);
     }
 
     #[test]

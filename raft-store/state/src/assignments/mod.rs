@@ -53,7 +53,9 @@ impl State {
     #[must_use]
     pub fn domains_to_probe(&self, worker: WorkerId) -> Vec<DomainRoot> {
         let Some(worker) = self.workers.get(&worker) else { return Vec::new() };
-        self.domains.values().filter(|domain| worker.owns(&domain.location)).filter_map(|d| self.root(d.id)).collect()
+        let owned = self.domains.values().filter(|domain| worker.owns(&domain.location));
+        // Workers report only changes, so the first probe must come when its result counts.
+        owned.filter(|domain| !block::is_unmapped(self, domain.id)).filter_map(|domain| self.root(domain.id)).collect()
     }
 
     /// Whether workers write oVirt's checksum of a domain's metadata, which one of the first release takes for corrupt.

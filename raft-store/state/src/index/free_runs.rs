@@ -31,6 +31,20 @@ impl FreeRuns {
         Some(Run { first, count }).filter(|free| run.end() <= free.end())
     }
 
+    pub(crate) fn contains(&self, number: u32) -> bool {
+        self.around(Run::one(number)).is_some()
+    }
+
+    /// The free parts of `run`, in order.
+    pub(crate) fn within(&self, run: Run) -> impl Iterator<Item = Run> + '_ {
+        let from = self.around(Run::one(run.first)).unwrap_or(run).first;
+        let free = self.by_first.range(from..).map(|(&first, &count)| Run { first, count });
+        free.take_while(move |free| free.first < run.end()).map(move |free| {
+            let first = free.first.max(run.first);
+            Run { first, count: free.end().min(run.end()).saturating_sub(first) }
+        })
+    }
+
     /// Marks a free run as used. Any other run is ignored here, and reported by the invariants.
     pub(crate) fn take(&mut self, run: Run) {
         let Some(free) = self.around(run) else { return };

@@ -3,6 +3,7 @@
 use crate::block;
 use crate::state::State;
 use crate::tables::extents::Reuse;
+use sdm_proto::block::NO_SLOT;
 use sdm_proto::block::Run;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -60,7 +61,8 @@ fn owners_are_unique(state: &State, violations: &mut Vec<String>) {
     let mut owned = BTreeMap::<_, Vec<Run>>::new();
     for row in state.allocations.values() {
         owned.entry((row.domain, "extent")).or_default().extend(&row.allocation.runs);
-        owned.entry((row.domain, "volume slot")).or_default().push(Run::one(row.allocation.slot));
+        let slot = Some(row.allocation.slot).filter(|slot| *slot != NO_SLOT);
+        owned.entry((row.domain, "volume slot")).or_default().extend(slot.map(Run::one));
     }
     for map in state.extent_maps.values() {
         owned.entry((map.domain, "mark slot")).or_default().extend(map.slot.map(Run::one));

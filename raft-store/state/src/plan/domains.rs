@@ -293,6 +293,7 @@ impl State {
 
     /// Refuses a detach or delete while the domain is in use. Each blocker names the command that clears it.
     fn refuse_domain_in_use(&self, id: DomainId, spec: &Spec, own_lock: Option<u64>) -> Result<(), Refusal> {
+        block::refuse_unmapped(self, id)?;
         let deleting = matches!(spec, Spec::Domain(DomainChange::Delete { .. }));
         let mut found: Vec<Blocker> = self.domain_locks(id, own_lock, &[]);
         found.extend(self.garbage_in(id).take(BLOCKERS_SHOWN).map(|row| self.garbage_blocker(row)));
@@ -328,7 +329,7 @@ impl State {
                 blocker(
                     "placement",
                     map.placement.to_string(),
-                    "holds extents, but is not in the catalog; sdm gc audit",
+                    "holds extents, but is not in the catalog; sdm backup reconcile --dry-run",
                 )
             }));
         }

@@ -275,6 +275,7 @@ impl State {
 
     /// Refuses when no live worker that takes work reaches the domain.
     pub(crate) fn check_reachable(&self, id: DomainId) -> Result<(), Refusal> {
+        block::refuse_unmapped(self, id)?;
         if self.index.contents.reaching(id).any(|worker| self.takes_work(worker)) {
             return Ok(());
         }

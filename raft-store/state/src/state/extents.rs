@@ -5,6 +5,7 @@ use crate::tables::extents::DomainAllocation;
 use crate::tables::extents::ExtentMap;
 use crate::tables::extents::Grant;
 use crate::tables::extents::Reuse;
+use sdm_proto::block::NO_SLOT;
 use sdm_proto::block::Run;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::token::Token;
@@ -22,7 +23,9 @@ pub(crate) fn remove_allocation(state: &mut State, id: Token) {
     let Some(row) = state.allocations.get(&id) else { return };
     if let Some(pools) = state.index.extents.pools.get_mut(&row.domain) {
         row.allocation.runs.iter().for_each(|run| pools.extents.give(*run));
-        pools.volume_slots.give(Run::one(row.allocation.slot));
+        if row.allocation.slot != NO_SLOT {
+            pools.volume_slots.give(Run::one(row.allocation.slot));
+        }
     }
     state.allocations.remove(&id);
 }

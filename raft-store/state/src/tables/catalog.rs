@@ -402,7 +402,7 @@ impl fmt::Display for IllegalReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Missing => f.write_str("the volume was not found on the storage"),
-            Self::Superseded => f.write_str("the storage has a directory of this disk that is newer than the backup"),
+            Self::Superseded => f.write_str("the storage has a placement of this disk that is newer than the backup"),
             Self::Other(text) if text.is_empty() => f.write_str("no reason was given"),
             Self::Other(text) => text.fmt(f),
         }

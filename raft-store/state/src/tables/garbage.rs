@@ -31,7 +31,7 @@ pub enum Kind {
     Superseded,
     /// The placement of a deleted disk.
     Deleted,
-    /// Left by an attempt that did not commit, and found by an audit.
+    /// Left by an attempt that did not commit, and found by an audit. In a block domain, a reconcile finds them too.
     Orphan,
 }
 

@@ -9,6 +9,8 @@
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
+use sdm_proto::block::BlockLayout;
+use sdm_proto::block::RecordedPlacement;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
@@ -19,6 +21,9 @@ use serde::Serialize;
 
 /// Disks that one command marks at most: it stays far below the largest command.
 pub const MARKED_DISKS_MAX: usize = 2048;
+
+/// Why a volume of a block domain is illegal.
+pub const DAMAGED_RECORDS: &str = "its owner records on the LUN are missing, damaged or contradictory";
 
 /// Where a restored cluster comes from.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -54,6 +59,8 @@ pub enum VolumePresence {
     Missing,
     /// The disk has a directory that was created after the backup.
     Superseded,
+    /// Its owner records in a block domain do not describe a whole volume.
+    Damaged,
 }
 
 /// The scan result for one volume of a disk.
@@ -117,6 +124,20 @@ pub enum Reconcile {
     },
     /// Puts a disk into the catalog as the storage has it.
     AdoptDisk(Box<DiskAdoption>),
+    /// Makes held garbage of another cluster's placement that the catalog does not know.
+    Discard {
+        placement: Placement,
+        /// The bytes that it occupies.
+        bytes: u64,
+    },
+    /// The layout that the LUNs of a block domain have after the takeover. This step and the next two change nothing
+    /// once the domain is mapped.
+    Layout { domain: DomainId, layout: BlockLayout },
+    /// Some of the placements that the LUNs have after the takeover, or pieces of them. Those that are neither published
+    /// nor in the catalog become held garbage.
+    Maps { domain: DomainId, placements: Vec<RecordedPlacement> },
+    /// All placements have their maps, so the rest of the domain is free.
+    Mapped { domain: DomainId },
     /// Ends the suspension.
     Release {
         /// Domains to skip. They stay unreachable until they are adopted.

@@ -271,6 +271,7 @@ fn garbage_commands_do_not_scan_all_garbage() {
                         token: Token { epoch: 1, index: 1, ordinal: 1_000 + ordinal },
                         txn: None,
                         evidence: "seen".into(),
+                        records: None,
                         bytes: 0,
                     })
                     .collect();

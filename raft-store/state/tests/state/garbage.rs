@@ -335,7 +335,7 @@ fn plans_expire_and_only_the_last_few_are_kept() {
 }
 
 fn orphan(token: Token, txn: Option<TxnId>) -> Orphan {
-    Orphan { token, txn, bytes: 7, evidence: "seen twice".into() }
+    Orphan { token, txn, bytes: 7, evidence: "seen twice".into(), records: None }
 }
 
 #[test]

@@ -490,7 +490,8 @@ fn garbage_orders(world: &mut World, worker: SessionRef, domain: DomainId) {
     let mount = Mount { file_system: "nfs".into(), options: vec!["vers=3".into()], ..Mount::default() };
     let probe = Box::new(StorageProbe { mount, hole_map: Some(false), ..StorageProbe::default() });
     assert_eq!(world.apply(Command::RecordProbe { domain, worker: world::worker_id("w1"), probe }), Reply::Done);
-    let orphan = Orphan { token: Token { epoch, index: 2, ordinal: 7 }, txn: None, bytes: 9, evidence: words() };
+    let orphan =
+        Orphan { token: Token { epoch, index: 2, ordinal: 7 }, txn: None, bytes: 9, evidence: words(), records: None };
     order(world, GarbageOrder::AdoptOrphans { domain, orphans: vec![orphan] });
     assert!(world.state.garbage.values().any(|row| row.kind == Kind::Orphan), "it has no owner");
     order(world, GarbageOrder::PlanCollection { domain: None, kind: None, trash: false });

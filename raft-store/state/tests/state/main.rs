@@ -56,6 +56,7 @@ mod ownership;
 mod phases;
 mod plane;
 mod random_histories;
+mod records;
 mod remembering;
 mod restore;
 mod run_histories;

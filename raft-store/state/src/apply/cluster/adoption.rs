@@ -1,6 +1,7 @@
 //! Adopts a disk that was changed or created after the backup from which the cluster was restored.
 
 use crate::apply::ApplyContext;
+use crate::block;
 use crate::index::volume_users::VolumeUser;
 use crate::reply::Reply;
 use crate::runs;
@@ -9,6 +10,7 @@ use crate::tables::attachments::Access;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
+use crate::tables::extents::Reuse;
 use crate::tables::garbage::Garbage;
 use crate::tables::garbage::Hold;
 use crate::tables::garbage::Kind;
@@ -25,16 +27,29 @@ fn refusal(message: String, hint: impl Into<String>) -> Refusal {
     Refusal::new(Class::Precondition, Reason::NotAdoptable, message).hint(hint)
 }
 
+/// Refuses unless this cluster controls the storage of the placement.
+fn check_storage(state: &State, placement: &Placement) -> Result<(), Refusal> {
+    let domain = state.known_domain(placement.domain)?;
+    // Until the takeover, another cluster may still change the domain.
+    if domain.adopted_epoch.is_none() {
+        let message = format!("domain {} has not been taken over yet", domain.name);
+        return Err(refusal(message, "run `sdm backup reconcile` again"));
+    }
+    let map = state.extent_maps.get(&placement.id).filter(|map| map.domain == domain.id && map.reuse != Reuse::Retired);
+    if domain.block.is_some() && map.is_none() {
+        let message =
+            format!("placement {} was not on the LUNs when domain {} was taken over", placement.id, domain.name);
+        return Err(refusal(message, format!("to make it held garbage: sdm gc audit {} --apply", domain.name)));
+    }
+    Ok(())
+}
+
 /// Refuses unless the catalog still is as the adoption expects, and nothing is working on the disk.
 fn check_catalog(state: &State, adoption: &DiskAdoption) -> Result<(), Refusal> {
     let DiskAdoption { disk, placement, .. } = adoption;
     let known = state.disks.get(&disk.id);
     let again = "run `sdm backup reconcile` again";
-    let domain = state.known_domain(placement.domain)?;
-    // Until the takeover, another cluster may still change the domain.
-    if domain.adopted_epoch.is_none() {
-        return Err(refusal(format!("domain {} has not been taken over yet", domain.name), again));
-    }
+    check_storage(state, placement)?;
     if let Some(trash) = state.index.trashed_disks.get(&disk.id) {
         let hint = format!("release the cluster, restore the disk (sdm gc trash restore {trash}), then {again}");
         return Err(refusal(format!("disk {} is in the trash", disk.name), hint));
@@ -108,7 +123,7 @@ fn checked_volumes(state: &State, adoption: &DiskAdoption) -> Result<Vec<Volume>
     let empty = State { meta: state.meta.clone(), ..State::default() };
     empty.find_wrong(adoption.placement.domain, &contents).map_err(|why| {
         let message = format!("placement {} is not a valid disk: {why}", adoption.placement.id);
-        refusal(message, "its files were not changed")
+        refusal(message, "its volumes were not changed")
     })?;
     Ok(contents.volumes)
 }
@@ -136,8 +151,9 @@ impl State {
         let old_chain = old.map(|old| old.volumes).unwrap_or_default();
         let dropped: Vec<VolumeId> = old_chain.into_iter().filter(|id| !disk.volumes.contains(id)).collect();
         self.drop_volumes(disk.id, &dropped);
+        let why = format!("another placement of disk {} was adopted after a restore", disk.name);
         for (other, bytes) in rejected {
-            self.hold_rejected(context, other, *bytes, disk);
+            self.hold_rejected(context, other, *bytes, &why);
         }
         self.want_projection(placement.id);
         for sharer in self.only_sharers(placement.domain, disk.id, &disk.volumes) {
@@ -146,13 +162,31 @@ impl State {
         Ok(Reply::Done)
     }
 
+    pub(in crate::apply) fn discard_unknown(
+        &mut self,
+        context: &mut ApplyContext,
+        placement: &Placement,
+        bytes: u64,
+    ) -> Result<Reply, Refusal> {
+        check_storage(self, placement)?;
+        // Without a readable mark, the member cannot tell which cluster created a placement.
+        let is_built = self.open_txns_from(0).flat_map(|txn| &txn.built).any(|built| built.placement == placement.id);
+        let is_in_use =
+            is_built || block::grants_on(self, placement.id).any(|grant| grant.written == Some(placement.id));
+        if is_in_use || self.placements.contains(&placement.id) || self.maker_of(placement).is_none() {
+            let message = format!("placement {} is in the catalog, or was created by this cluster", placement.id);
+            return Err(refusal(message, "`sdm backup reconcile --dry-run` lists the unknown placements"));
+        }
+        self.hold_rejected(context, placement, bytes, "an operator discarded it after a restore");
+        Ok(Reply::Done)
+    }
+
     /// Records a placement that was not chosen as held garbage, so that later readings do not offer it again.
-    fn hold_rejected(&mut self, context: &mut ApplyContext, placement: &Placement, bytes: u64, disk: &Disk) {
+    fn hold_rejected(&mut self, context: &mut ApplyContext, placement: &Placement, bytes: u64, why: &str) {
         if self.domain_of_placement(placement.id).is_some() || self.has_garbage_of(placement.token) {
             return;
         }
-        let why = format!("another placement of disk {} was adopted after a restore", disk.name);
-        let id = self.discard(context, placement, placement.txn, Kind::Superseded, &why, 0);
+        let id = self.discard(context, placement, placement.txn, Kind::Superseded, why, 0);
         let Some(row) = id.and_then(|id| self.garbage.get(&id)).cloned() else { return };
         let held = Some(Hold {
             reason: "it was not chosen, and may hold data that the adopted placement lacks".to_owned(),
@@ -160,6 +194,7 @@ impl State {
             txn: placement.txn,
             since_ms: self.meta.clock_ms,
         });
+        let bytes = block::own_bytes(self, placement.id).unwrap_or(bytes);
         // The catalog does not know this chain, so its mark lists its volumes.
         self.put_garbage(Garbage { held, bytes, volumes: Vec::new(), ..row });
     }

@@ -3,9 +3,13 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::block::lifecycle::forget_extents;
+use crate::apply::block::restore::finish_maps;
+use crate::apply::block::restore::restore_layout;
+use crate::apply::block::restore::restore_maps;
 use crate::apply::cluster::members::member;
 use crate::apply::domain::sanlock::skip_host_ids;
 use crate::apply::vm::fencing::forget_evidence;
+use crate::block;
 use crate::command::AddMember;
 use crate::reply::Reply;
 use crate::state::State;
@@ -16,6 +20,7 @@ use crate::tables::catalog::Leaving;
 use crate::tables::catalog::Volume;
 use crate::tables::garbage::Hold;
 use crate::tables::leases::LockspaceReports;
+use crate::tables::restore::DAMAGED_RECORDS;
 use crate::tables::restore::GrownVolume;
 use crate::tables::restore::MARKED_DISKS_MAX;
 use crate::tables::restore::ReadVolume;
@@ -230,6 +235,10 @@ impl State {
             Reconcile::MarkVolumes { volumes } => self.mark_volumes(volumes),
             Reconcile::GrownVolumes { volumes } => self.record_grown_sizes(volumes),
             Reconcile::AdoptDisk(adoption) => self.adopt_disk(context, adoption),
+            Reconcile::Discard { placement, bytes } => self.discard_unknown(context, placement, *bytes),
+            Reconcile::Layout { domain, layout } => restore_layout(self, *domain, layout),
+            Reconcile::Maps { domain, placements } => restore_maps(self, context, *domain, placements),
+            Reconcile::Mapped { domain } => finish_maps(self, *domain),
             Reconcile::Release { without } => self.release_suspension(context, without),
         }
     }
@@ -255,6 +264,7 @@ impl State {
                 Refusal::new(Class::Aborted, Reason::EpochChanged, message).hint("run `sdm backup reconcile` again")
             );
         }
+        block::refuse_unmapped(self, domain)?;
         let mut row = self.known_domain(domain)?.clone();
         row.adopted_epoch = Some(epoch);
         self.put_domain(row);
@@ -296,7 +306,13 @@ impl State {
                     self.put_legality(row, false, "", IllegalReason::Superseded);
                 }
                 VolumePresence::There if was_missing => self.put_legality(row, true, "", IllegalReason::Missing),
-                VolumePresence::There | VolumePresence::Missing | VolumePresence::Superseded => {}
+                VolumePresence::Damaged if row.legal => {
+                    self.put_legality(row, false, "", IllegalReason::Other(DAMAGED_RECORDS.into()));
+                }
+                VolumePresence::There
+                | VolumePresence::Missing
+                | VolumePresence::Superseded
+                | VolumePresence::Damaged => {}
             }
         }
         Ok(Reply::Done)

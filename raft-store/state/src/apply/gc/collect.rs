@@ -3,6 +3,7 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::block::grants;
+use crate::block;
 use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::garbage::DeletionStart;
@@ -15,7 +16,7 @@ use sdm_proto::token::Token;
 
 impl State {
     /// Whether the item is due, not being deleted, not in backoff, not held, not known to a host that may still use its
-    /// extents, and not in an exclusively locked domain.
+    /// extents, and not in a domain that is exclusively locked or whose maps are unknown.
     ///
     /// Maintenance does not prevent collection: a domain's garbage must be deleted before a detach or delete.
     #[must_use]
@@ -24,6 +25,7 @@ impl State {
             && garbage.work.attempt.is_none()
             && garbage.held.is_none()
             && !self.is_garbage_blocked(garbage)
+            && !block::is_unmapped(self, garbage.place.domain)
             && (garbage.place.whole_domain || !self.is_domain_locked(garbage.place.domain))
     }
 

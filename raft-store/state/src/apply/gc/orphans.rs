@@ -1,11 +1,19 @@
 //! Turns orphans that an audit found into garbage, after checking them against the state again. Tokens are never reused
 //! and closed attempts never resume, so an orphan stays an orphan however old the audit is.
+//!
+//! In a block domain, a record on free space fails the next attempt that gets that space. So every such record becomes
+//! garbage, which is held unless it meets the rules for orphans.
 
 use crate::apply::ApplyContext;
+use crate::apply::block::restore::maker;
+use crate::apply::block::restore::map_orphan;
 use crate::apply::cluster::level7;
 use crate::apply::cluster::level7::ADOPTED;
+use crate::block;
+use crate::records;
 use crate::state::State;
 use crate::tables::garbage::Garbage;
+use crate::tables::garbage::Hold;
 use crate::tables::garbage::Kind;
 use crate::tables::garbage::Place;
 use crate::tables::txn::Outcome;
@@ -63,6 +71,21 @@ impl State {
         }
     }
 
+    /// Why the garbage that an orphan with records becomes is held, if it is.
+    #[must_use]
+    pub fn why_orphan_is_held(&self, orphan: &Orphan) -> Option<String> {
+        let found = orphan.records.as_deref()?;
+        if records::is_unexplained(found) {
+            Some("the extents may hold data of a disk".to_owned())
+        } else if maker(self, found).is_some() {
+            Some("a host of that cluster may still write to it".to_owned())
+        } else if found.is_published && orphan.txn.is_none() {
+            Some("it is unknown whether this placement was committed".to_owned())
+        } else {
+            self.is_orphan(found.token, orphan.txn).err()
+        }
+    }
+
     /// Checks that an attempt of a finished transaction is known not to have committed.
     fn check_not_committed(&self, id: TxnId, txn: &Txn, token: Token) -> Result<(), String> {
         let Phase::Committed(outcome) = &txn.phase else { return Ok(()) };
@@ -104,7 +127,14 @@ impl State {
         let (mut adopted, mut left, mut bytes) = (0, 0, 0u64);
         // This transaction is open too, but it is newer than every token that it names.
         for orphan in orphans {
-            if let Err(why) = self.is_orphan(orphan.token, orphan.txn) {
+            let found = orphan.records.as_deref();
+            let (by, since_ms) = ("sdm gc audit".to_owned(), self.meta.clock_ms);
+            let held = self.why_orphan_is_held(orphan).map(|reason| Hold { reason, by, txn: txn.id, since_ms });
+            let checked = match found {
+                Some(found) => map_orphan(self, id, found),
+                None => self.is_orphan(orphan.token, orphan.txn),
+            };
+            if let Err(why) = checked {
                 left += 1;
                 if left <= SKIP_NOTES_MAX {
                     self.note(txn, format!("skipped {}: {why}", orphan.token));
@@ -112,17 +142,25 @@ impl State {
                 continue;
             }
             adopted += 1;
-            bytes = bytes.saturating_add(orphan.bytes);
+            // A temporary (dot) name does not imply a published directory. A map is always named by its placement.
+            let is_named = orphan.txn.is_some() || domain.block.is_some();
+            let placement = match found {
+                Some(found) => Some(PlacementId::from_uuid(found.map.placement)),
+                None => is_named.then(|| orphan.token.placement(self.cluster_id())),
+            };
+            let own_bytes = placement.and_then(|id| block::own_bytes(self, id)).unwrap_or(orphan.bytes);
+            bytes = bytes.saturating_add(own_bytes);
             let place = Place::within(&domain);
             self.put_garbage(Garbage {
-                // A temporary (dot) name does not imply a published directory.
-                placement: orphan.txn.map(|_| orphan.token.placement(self.cluster_id())),
-                bytes: orphan.bytes,
+                placement,
+                cluster: found.and_then(|found| maker(self, found)),
+                bytes: own_bytes,
+                held,
                 ..Garbage::new(
                     context.next_token(self),
                     Kind::Orphan,
                     place,
-                    orphan.token,
+                    found.map_or(orphan.token, |found| found.token),
                     orphan.txn.unwrap_or(txn.id),
                     format!("{} (audit, transaction {})", orphan.evidence, txn.id).into(),
                     self.meta.clock_ms,

@@ -6,6 +6,7 @@ use crate::apply::block::lifecycle::commit_layout;
 use crate::apply::live::interruptions;
 use crate::apply::live::stages;
 use crate::apply::work::lease_fencing::wait_for_lease;
+use crate::block;
 use crate::command::SessionRef;
 use crate::feature_level::LEVEL_8;
 use crate::feature_level::LEVEL_9;
@@ -108,7 +109,8 @@ impl State {
         let seen_ms = self.meta.clock_ms;
         for item in items {
             let newest = worker.domains.get(&item.domain).map_or(0, |probe| probe.sequence);
-            if self.domains.contains(&item.domain) && item.probe.sequence >= newest {
+            let is_usable = self.domains.contains(&item.domain) && !block::is_unmapped(self, item.domain);
+            if is_usable && item.probe.sequence >= newest {
                 let ownership = item.probe.ownership.filter(|_| self.meta.feature_level >= LEVEL_8);
                 let error = self.too_old_for(&worker, item.domain).or_else(|| item.probe.error.clone());
                 let mount = item.probe.mount.clone().filter(|_| !self.is_level_7());

@@ -1,6 +1,7 @@
 //! Specifications of trash and garbage collection transactions. They need no worker and finish in their first entry.
 
 use crate::tables::garbage::Kind;
+use sdm_proto::block::RecordedPlacement;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::names::Name;
@@ -76,6 +77,9 @@ pub struct Orphan {
     pub bytes: u64,
     /// What the audit found, for display.
     pub evidence: String,
+    /// In a block domain: its mark and owner records on space that the state has free.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub records: Option<Box<RecordedPlacement>>,
 }
 
 impl GarbageOrder {

@@ -529,6 +529,7 @@ impl History {
             txn: marked.then_some(dir.txn),
             bytes: BLOCK,
             evidence: "it lies there".into(),
+            records: None,
         };
         let orphans: Vec<Orphan> = place.dirs.values().map(orphan).collect();
         if orphans.is_empty() {

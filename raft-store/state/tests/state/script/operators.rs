@@ -178,8 +178,13 @@ impl Script {
                 let txn = self.last.filter(|_| has("last")).and_then(|id| self.world.state.txns.get(&id));
                 let index = txn.map_or(u64::MAX, |txn| txn.began_index);
                 let token = Token { epoch: 1, index, ordinal: 77 };
-                let orphan =
-                    Orphan { token, txn: txn.map(|txn| txn.id), bytes: 1 << 20, evidence: "seen twice".into() };
+                let orphan = Orphan {
+                    token,
+                    txn: txn.map(|txn| txn.id),
+                    bytes: 1 << 20,
+                    evidence: "seen twice".into(),
+                    records: None,
+                };
                 Spec::Garbage(GarbageOrder::AdoptOrphans { domain, orphans: vec![orphan] })
             }
             "retention" => {

@@ -40,6 +40,9 @@ pub struct ReconcileCluster {
     /// Adopt this placement for a disk that has several; the others become held garbage
     #[arg(long, value_name = "PLACEMENT", conflicts_with = "release", value_delimiter = ',')]
     adopt: Vec<String>,
+    /// Make this unknown placement held garbage instead of adopting it
+    #[arg(long, value_name = "PLACEMENT", conflicts_with = "release", value_delimiter = ',')]
+    discard: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -146,6 +149,7 @@ impl ReconcileCluster {
             dry_run: self.dry_run,
             take_from_cluster_ids: take_from,
             adopt_placement_ids: self.adopt.clone(),
+            discard_placement_ids: self.discard.clone(),
         };
         let ask = async |link| services::backups(link).reconcile(request.clone()).await;
         if !self.dry_run {

@@ -3,7 +3,7 @@
 use crate::output::bytes_text;
 use crate::output::one_line;
 use crate::output::plural;
-use crate::output::utc_text;
+use sdm_proto::human::known_utc_text;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -13,21 +13,25 @@ fn candidate_text(candidate: &v1::RecoveryCandidate) -> String {
     let origin = if candidate.in_catalog { "in the catalog" } else { "not in the catalog" };
     let problem =
         if candidate.problem.is_empty() { String::new() } else { format!("; {}", one_line(&candidate.problem)) };
+    // A placement in a block domain has no path, and may have no time.
+    let path = if candidate.path.is_empty() { String::new() } else { format!("    {}\n", candidate.path) };
+    let written = known_utc_text(candidate.modified_unix_s.saturating_mul(1000));
+    let written = written.map(|time| format!(", last written {time}")).unwrap_or_default();
     format!(
-        "  {} in {} ({origin}): {}, {}, last written {}{problem}\n    {}\n",
+        "  {} in {} ({origin}): {}, {}{written}{problem}\n{path}",
         candidate.placement_id,
         candidate.domain,
         plural(candidate.volumes.into(), "volume"),
         bytes_text(candidate.virtual_size),
-        utc_text(candidate.modified_unix_s.saturating_mul(1000)),
-        candidate.path
     )
 }
 
 /// Whether this disk's line makes a line about one of its placements redundant.
 pub(super) fn covers(disk: &v1::DiskRecovery, item: &v1::ReadingItem) -> bool {
     let is_replaced = disk.message.is_empty() && item.description.starts_with(&format!("disk {}:", disk.name));
-    is_replaced || disk.candidates.iter().any(|candidate| candidate.placement_id == item.name && !candidate.in_catalog)
+    let is_listed = disk.candidates.iter().any(|found| found.placement_id == item.name && !found.in_catalog);
+    let is_discarded = disk.candidates.is_empty() && disk.placement_id == item.name;
+    item.kind != "damaged" && (is_replaced || is_listed || is_discarded)
 }
 
 /// Returns a refusal if the operator chose this placement and it was not adopted.

@@ -24,7 +24,7 @@ use tonic::Streaming;
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Exits with code 8 if there are differences. To find files that are not in the catalog, run: sdm gc \
+    after_help = "Exits with code 8 if there are differences. To find data that is not in the catalog, run: sdm gc \
          audit DOMAIN"
 )]
 pub struct CheckDomain {
@@ -79,7 +79,7 @@ impl Report for CheckResult {
         let differences = self.findings.len() as u64 + summary.left_out;
         let words = if differences == 0 { "no differences".to_owned() } else { plural(differences, "difference") };
         text + &format!(
-            "domain {0}: {1} checked by worker {2}: {words}; nothing was changed\nto find files that are not \
+            "domain {0}: {1} checked by worker {2}: {words}; nothing was changed\nto find data that is not \
                  in the catalog, run: sdm gc audit {0}\n",
             summary.domain,
             plural(summary.placements, "disk"),

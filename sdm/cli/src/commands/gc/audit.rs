@@ -29,7 +29,7 @@ use serde::Serialize;
 pub struct AuditDomain {
     /// Domain name or id
     domain: String,
-    /// Time between the two directory listings; must exceed the storage's cache lifetime [default: 65s]. An audit takes
+    /// Time between the two listings; must exceed the storage's cache lifetime [default: 65s]. An audit takes
     /// at least this long, even with --dry-run, because one listing cannot distinguish an orphan from a file being
     /// created
     #[arg(long, value_name = "DURATION")]

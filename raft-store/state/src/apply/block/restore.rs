@@ -1,0 +1,214 @@
+//! Makes maps of what a scan found on the LUNs: all of them after a restore, and those of an audit's orphans.
+//!
+//! A map gets only the slots and extents that are free, so nothing gets two owners, whatever the records say. Nothing is
+//! taken from a map either, so an entry can be repeated, and two reconciles can run at the same time.
+
+use super::lifecycle::is_growth;
+use crate::apply::ApplyContext;
+use crate::block;
+use crate::records;
+use crate::reply::Reply;
+use crate::state::State;
+use crate::state::extents::put_allocation;
+use crate::state::extents::put_map;
+use crate::state::extents::remove_map;
+use crate::tables::catalog::Domain;
+use crate::tables::extents::BlockDomain;
+use crate::tables::extents::DomainAllocation;
+use crate::tables::extents::ExtentMap;
+use crate::tables::extents::Reuse;
+use crate::tables::garbage::Garbage;
+use crate::tables::garbage::Hold;
+use crate::tables::garbage::Kind;
+use crate::tables::garbage::Place;
+use sdm_proto::block::Allocation;
+use sdm_proto::block::BlockLayout;
+use sdm_proto::block::NO_SLOT;
+use sdm_proto::block::RecordedPlacement;
+use sdm_proto::block::Run;
+use sdm_proto::ids::ClusterId;
+use sdm_proto::ids::DomainId;
+use sdm_proto::ids::PlacementId;
+use sdm_proto::ids::TxnId;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::token::Token;
+
+/// `None` once the domain is mapped, because a scan is then older than the state.
+fn unmapped(state: &State, id: DomainId) -> Result<Option<Domain>, Refusal> {
+    Ok(Some(state.known_domain(id)?).filter(|_| block::is_unmapped(state, id)).cloned())
+}
+
+pub(in crate::apply) fn restore_layout(
+    state: &mut State,
+    id: DomainId,
+    layout: &BlockLayout,
+) -> Result<Reply, Refusal> {
+    let Some(domain) = unmapped(state, id)? else { return Ok(Reply::Done) };
+    if block::maps_in(state, id).next().is_none() {
+        // The LUNs can also be smaller than in the backup, if they were restored too.
+        state.index.extents.pools.remove(&id);
+    } else if !block::layout(state, id).is_some_and(|known| is_growth(known, layout)) {
+        let message = format!("the LUNs of domain {} have changed since a reconcile began to read them", domain.name);
+        return Err(Refusal::new(Class::Precondition, Reason::LayoutWrong, message).hint(
+            "present the same LUNs again, or restore the backup into a new directory and reconcile that cluster",
+        ));
+    }
+    let block = Some(Box::new(BlockDomain { layout: layout.clone(), is_mapped: false }));
+    state.put_domain(Domain { block, ..domain });
+    Ok(Reply::Done)
+}
+
+pub(in crate::apply) fn restore_maps(
+    state: &mut State,
+    context: &mut ApplyContext,
+    id: DomainId,
+    placements: &[RecordedPlacement],
+) -> Result<Reply, Refusal> {
+    let Some(domain) = unmapped(state, id)? else { return Ok(Reply::Done) };
+    for found in placements {
+        let found = &renamed_if_elsewhere(state, id, found);
+        let placement = PlacementId::from_uuid(found.map.placement);
+        let mut garbage = garbage_of(state, found).cloned();
+        if !found.is_published && state.domain_of_placement(placement).is_none() {
+            let reason = if records::is_unexplained(found) {
+                "the extents may belong to a disk that is illegal now"
+            } else {
+                "a host of the old cluster may still write to it"
+            };
+            let (since_ms, place, txn) = (state.meta.clock_ms, Place::within(&domain), TxnId::default());
+            let evidence = format!("{} (found after a restore)", records::describe(found)).into();
+            let row = garbage.get_or_insert_with(|| Garbage {
+                placement: Some(placement),
+                cluster: maker(state, found),
+                ..Garbage::new(context.next_token(state), Kind::Orphan, place, found.token, txn, evidence, since_ms)
+            });
+            let by = "sdm backup reconcile".to_owned();
+            row.held.get_or_insert(Hold { reason: reason.to_owned(), by, txn: row.txn, since_ms });
+        }
+        // A host of the old cluster may have been writing or deleting garbage.
+        extend_map(state, id, found, if garbage.is_some() { Reuse::Last } else { Reuse::AtOnce });
+        if let Some(row) = garbage.filter(|row| row.trash.is_none()) {
+            state.put_garbage(Garbage { bytes: block::own_bytes(state, placement).unwrap_or(0), ..row });
+        }
+    }
+    Ok(Reply::Done)
+}
+
+pub(in crate::apply) fn finish_maps(state: &mut State, id: DomainId) -> Result<Reply, Refusal> {
+    if let Some(mut domain) = unmapped(state, id)? {
+        domain.block.iter_mut().for_each(|block| block.is_mapped = true);
+        state.put_domain(domain);
+    }
+    Ok(Reply::Done)
+}
+
+/// Gives an orphan the part of its space that is still free. The error says why it gets no map.
+pub(in crate::apply) fn map_orphan(state: &mut State, id: DomainId, found: &RecordedPlacement) -> Result<(), String> {
+    let placement = PlacementId::from_uuid(found.map.placement);
+    if block::layout(state, id).is_none() || block::is_unmapped(state, id) {
+        return Err("the extents of the domain are not known".to_owned());
+    }
+    let is_mapped = state.extent_maps.get(&placement).is_some_and(|map| map.reuse != Reuse::Retired);
+    if is_mapped || state.domain_of_placement(placement).is_some() || garbage_of(state, found).is_some() {
+        return Err("it is already in the catalog, or recorded as garbage".to_owned());
+    }
+    if state.index.attempts.contains_key(&found.token)
+        || (maker(state, found).is_none() && is_future(state, found.token))
+    {
+        return Err("an attempt with its token may still create it".to_owned());
+    }
+    // A fenced host's late write lands exactly there.
+    let retired = state.index.extents.retired.get(id).filter_map(|retired| state.extent_maps.get(&retired));
+    let retired: Vec<_> = retired.filter(|map| overlaps(state, map, found)).map(|map| map.placement).collect();
+    retired.into_iter().for_each(|retired| remove_map(state, retired));
+    extend_map(state, id, found, Reuse::Last);
+    if state.extent_maps.get(&placement).is_some_and(|map| map.slot.is_none() && map.allocations.is_empty()) {
+        remove_map(state, placement);
+        return Err("its space has other owners by now".to_owned());
+    }
+    Ok(())
+}
+
+/// The value of [`Garbage::cluster`].
+pub(in crate::apply) fn maker(state: &State, found: &RecordedPlacement) -> Option<ClusterId> {
+    Some(ClusterId::from_uuid(found.cluster)).filter(|cluster| *cluster != state.cluster_id())
+}
+
+/// Two clusters that were restored from one backup issue the same tokens, so the placement must match too.
+fn garbage_of<'s>(state: &'s State, found: &RecordedPlacement) -> Option<&'s Garbage> {
+    let from = state.index.garbage_by_maker.range((found.token, Token::default())..);
+    let mut rows = from.take_while(|(maker, _)| *maker == found.token).filter_map(|(_, id)| state.garbage.get(id));
+    rows.find(|row| row.placement == Some(PlacementId::from_uuid(found.map.placement)))
+}
+
+fn is_future(state: &State, token: Token) -> bool {
+    (token.epoch, token.index) >= (state.meta.epoch, state.meta.applied_index)
+}
+
+fn overlaps(state: &State, map: &ExtentMap, found: &RecordedPlacement) -> bool {
+    let shares_extent = |own: &Allocation, other: &Allocation| {
+        own.runs.iter().any(|run| other.runs.iter().any(|other| run.first < other.end() && other.first < run.end()))
+    };
+    let shares = |own: &Allocation| {
+        found.map.volumes.iter().any(|other| own.id == other.allocation.id || shares_extent(own, &other.allocation))
+    };
+    map.placement.uuid() == found.map.placement
+        || (map.slot.is_some() && map.slot == found.map.slot)
+        || block::allocations(state, map).any(shares)
+}
+
+/// A placement of another domain must not get this domain's extents. They are kept as unfinished work instead.
+fn renamed_if_elsewhere(state: &State, domain: DomainId, found: &RecordedPlacement) -> RecordedPlacement {
+    let (id, mut found) = (PlacementId::from_uuid(found.map.placement), found.clone());
+    let mapped = state.extent_maps.get(&id).map(|map| map.domain);
+    let homes = [mapped, state.domain_of_placement(id), garbage_of(state, &found).map(|row| row.place.domain)];
+    if homes.into_iter().flatten().any(|home| home != domain) {
+        let id = PlacementId::derive("placement of another domain", &[domain.bytes(), id.bytes()]);
+        (found.map.placement, found.token, found.is_published) = (id.uuid(), Token::adopted(id), false);
+    }
+    found
+}
+
+/// Adds what is free of `found` to its map, which is created if necessary.
+fn extend_map(state: &mut State, domain: DomainId, found: &RecordedPlacement, reuse: Reuse) {
+    let placement = PlacementId::from_uuid(found.map.placement);
+    let empty = ExtentMap { placement, domain, slot: None, allocations: Vec::new(), reuse };
+    let mut map = state.extent_maps.get(&placement).cloned().unwrap_or(empty);
+    let pools = state.index.extents.pools.get(&domain);
+    map.slot = map.slot.or(found.map.slot.filter(|slot| pools.is_some_and(|pools| pools.mark_slots.contains(*slot))));
+    for volume in &found.map.volumes {
+        let id = extend_allocation(state, domain, &volume.allocation).filter(|id| !map.allocations.contains(id));
+        map.allocations.extend(id);
+    }
+    put_map(state, map);
+}
+
+/// Returns the id of the row, unless it would have no extent.
+fn extend_allocation(state: &mut State, domain: DomainId, found: &Allocation) -> Option<Token> {
+    let mut id = found.id;
+    // Another cluster's token can be one that this cluster has issued for another domain, or will issue.
+    if state.allocations.get(&id).map_or(is_future(state, id), |row| row.domain != domain) {
+        id = Token::adopted(PlacementId::derive("allocation", &[domain.bytes(), id.to_string().as_bytes()]));
+    }
+    let known = state.allocations.get(&id).map(|row| row.allocation.clone());
+    // Hosts may know an allocation of a mapped domain.
+    if known.is_some() && !block::is_unmapped(state, domain) {
+        return Some(id);
+    }
+    let mut pools = state.index.extents.pools.get(&domain)?.clone();
+    let slot = if pools.volume_slots.contains(found.slot) { found.slot } else { NO_SLOT };
+    let mut allocation = known.unwrap_or(Allocation { id, volume: found.volume, slot, runs: Vec::new() });
+    for run in &found.runs {
+        for free in pools.extents.within(*run).filter(|free| free.count > 0).collect::<Vec<Run>>() {
+            pools.extents.take(free);
+            allocation.append(free);
+        }
+    }
+    if allocation.runs.is_empty() {
+        return None;
+    }
+    put_allocation(state, DomainAllocation { domain, allocation });
+    Some(id)
+}
