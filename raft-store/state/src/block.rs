@@ -35,11 +35,11 @@ pub fn is_unmapped(state: &State, domain: DomainId) -> bool {
 }
 
 /// # Errors
-/// `DOMAIN_UNREACHABLE` if the domain [`is_unmapped`].
+/// `DOMAIN_UNMAPPED` if the domain [`is_unmapped`].
 pub fn refuse_unmapped(state: &State, domain: DomainId) -> Result<(), Refusal> {
     let Some(row) = state.domains.get(&domain).filter(|_| is_unmapped(state, domain)) else { return Ok(()) };
     let message = format!("the extents of domain {} have not been read since the restore", row.name);
-    Err(Refusal::new(Class::Precondition, Reason::DomainUnreachable, message).hint("sdm backup reconcile"))
+    Err(Refusal::new(Class::Precondition, Reason::DomainUnmapped, message).hint("sdm backup reconcile"))
 }
 
 /// The maps of a domain that are not retired, by rising id.
