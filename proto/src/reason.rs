@@ -1009,7 +1009,7 @@ pub enum Reason {
     VolumeMissing,
     /// The volume does not exist.
     VolumeNotFound,
-    /// The volume file has another hard link and must not be changed in place. See also `SHARED_VOLUME`.
+    /// Another placement also has the volume, so it must not be changed in place. See also `SHARED_VOLUME`.
     VolumeShared,
     /// No disk uses the volume.
     VolumeUnused,

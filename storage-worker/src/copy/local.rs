@@ -65,7 +65,7 @@ pub async fn copy_file(
     let bytes = stat.bytes;
     let data_total = data_bytes(source.as_ref(), || (context.progress)(0, bytes)).map_err(CopyError::Source)?;
     // Without a hole map the whole file counts as data, and reserving that would fill the target's holes.
-    let reserves_runs = data_total <= stat.allocated_bytes.saturating_add(UNIT_BYTES as u64);
+    let reserves_runs = source.has_holes() && data_total <= stat.allocated_bytes.saturating_add(UNIT_BYTES as u64);
     // Writes that extend a file are serialized, so set the size first.
     target.extend_to(bytes).map_err(|error| CopyError::target(error, data_total))?;
     if may_share_blocks && context.done.is_none() && share_blocks(source.as_ref(), target.as_ref(), bytes, context)? {

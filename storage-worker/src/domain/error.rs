@@ -1,5 +1,6 @@
 //! The errors of operations on domains and placements.
 
+use std::io;
 use std::path::PathBuf;
 
 use uuid::Uuid;
@@ -10,6 +11,7 @@ use crate::driver::StorageError;
 use crate::driver::StorageErrorKind;
 
 use super::block::LunError;
+use super::block::VolumeError;
 use super::file::InvalidDotName;
 
 #[derive(Debug, thiserror::Error)]
@@ -19,6 +21,8 @@ pub enum DomainError {
     Storage(#[from] StorageError),
     #[error(transparent)]
     Lun(#[from] LunError),
+    #[error(transparent)]
+    Volume(#[from] VolumeError),
     #[error(transparent)]
     DotName(#[from] InvalidDotName),
     #[error(transparent)]
@@ -147,6 +151,26 @@ pub enum DomainError {
 impl DomainError {
     pub(super) fn corrupt(entry: impl ToString, reason: impl ToString) -> Self {
         Self::Corrupt { entry: entry.to_string(), reason: reason.to_string() }
+    }
+
+    /// Wraps it for a call on a file, which can only return a storage error.
+    pub(super) fn into_storage(self, operation: &'static str, entry: &str) -> StorageError {
+        let kind = match self {
+            Self::Storage(error) => return error,
+            Self::Volume(VolumeError::NoExtents(_)) => StorageErrorKind::NoSpace,
+            _ => StorageErrorKind::Other,
+        };
+        StorageError { operation, entry: entry.to_owned(), kind, source: io::Error::other(self) }
+    }
+
+    /// The error that `into_storage` wrapped, if any.
+    pub fn wrapped_in(error: &StorageError) -> Option<&Self> {
+        error.source.get_ref()?.downcast_ref()
+    }
+
+    /// The inverse of `into_storage`.
+    pub fn unwrapped(StorageError { operation, entry, kind, source }: StorageError) -> Self {
+        source.downcast().unwrap_or_else(|source| Self::Storage(StorageError { operation, entry, kind, source }))
     }
 
     /// Whether the storage could not be read, so that nothing may be concluded about its contents.

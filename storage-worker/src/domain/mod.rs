@@ -3,13 +3,15 @@
 //! - `interface`: the traits through which orders work on disks.
 //! - [`file`](mod@file): domains in a directory, in oVirt's layout.
 //! - [`block`]: domains on shared LUNs.
-//! - `placement_mark`, `takeover`, `live_hosts`, `error`: what all kinds share.
+//! - `placement_mark`, `check`, `measure`, `takeover`, `live_hosts`, `error`: what all kinds share.
 
 pub mod block;
+mod check;
 mod error;
 pub mod file;
 mod interface;
 mod live_hosts;
+mod measure;
 mod placement_mark;
 mod takeover;
 

@@ -10,6 +10,7 @@ use serde::Deserialize;
 use serde::Serialize;
 use uuid::Uuid;
 
+use crate::order::NewPlacement;
 use crate::order::VolumeReport;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +37,21 @@ pub struct PlacementMark {
 }
 
 impl PlacementMark {
+    pub(crate) fn new(order: &NewPlacement, volumes: &[VolumeReport]) -> Self {
+        Self {
+            pool: order.domain.pool,
+            cluster: order.domain.cluster,
+            epoch: order.domain.epoch,
+            domain: order.domain.domain,
+            placement: order.placement,
+            token: order.token.clone(),
+            transaction: order.transaction.clone(),
+            disk: order.disk,
+            volumes: volumes.to_vec(),
+            mirror_target: false,
+        }
+    }
+
     /// Whether the token belongs to a directory with this name.
     pub(crate) fn matches(&self, name: Uuid) -> bool {
         let (cluster, name) = (ClusterId::from_uuid(self.cluster), PlacementId::from_uuid(name));

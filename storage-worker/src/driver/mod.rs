@@ -220,6 +220,11 @@ pub trait DomainFile: Any + Send + Sync {
     /// The first run of data at or after `offset`; `None` when only a hole follows. Sync the file before asking.
     fn next_data(&self, offset: u64) -> Result<Option<Range<u64>>, StorageError>;
 
+    /// False if the storage cannot leave ranges unallocated, so that an allocated range says nothing about its use.
+    fn has_holes(&self) -> bool {
+        true
+    }
+
     /// Makes `next_data` find no data if the storage now counts no blocks for the file. Only for a file that nobody writes.
     fn trust_block_count(&self) -> Result<(), StorageError> {
         Ok(())

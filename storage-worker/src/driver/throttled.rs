@@ -304,6 +304,10 @@ impl<F: DomainFile> DomainFile for Throttled<F> {
         self.inner.next_data(offset)
     }
 
+    fn has_holes(&self) -> bool {
+        self.inner.has_holes()
+    }
+
     fn trust_block_count(&self) -> Result<(), StorageError> {
         self.inner.trust_block_count()
     }

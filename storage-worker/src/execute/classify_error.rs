@@ -54,6 +54,10 @@ pub(super) fn failed(error: &dyn Error, hint: &str) -> OrderError {
 
 impl From<StorageError> for OrderError {
     fn from(error: StorageError) -> Self {
+        let error = match DomainError::unwrapped(error) {
+            DomainError::Storage(error) => error,
+            wrapped => return wrapped.into(),
+        };
         match storage_refusal(&error) {
             Some((code, hint)) => refused(code, chain(&error), hint),
             None => failed(&error, storage_hint(error.kind)),
@@ -103,6 +107,11 @@ impl From<DomainError> for OrderError {
                 } else {
                     refused(code, chain(&error), hint)
                 };
+            }
+            DomainError::Volume(ref volume) => {
+                return volume
+                    .reason_and_hint()
+                    .map_or(Self::Stopped, |(code, hint)| refused(code, chain(&error), hint));
             }
             DomainError::StillOpen { .. } => return failed(&error, "the file disappears when that host closes it"),
             DomainError::DotName(_) | DomainError::Path(_) => (Reason::InvalidOrder, ""),
@@ -210,6 +219,11 @@ impl From<CopyError> for OrderError {
         let message = chain(&error);
         match error {
             CopyError::Cancelled => Self::Stopped,
+            CopyError::NoSpace { source, .. } | CopyError::Source(source) | CopyError::Target(source)
+                if DomainError::wrapped_in(&source).is_some() =>
+            {
+                source.into()
+            }
             CopyError::NoSpace { missing_bytes, .. } => {
                 no_space(message, "free some space on the target, or choose another domain", missing_bytes)
             }

@@ -13,16 +13,18 @@ use crate::order::InspectionPage;
 #[derive(Clone, Copy)]
 pub(super) struct Domains<'s> {
     files: &'s dyn DomainKind,
+    blocks: &'s dyn DomainKind,
 }
 
 impl<'s> Domains<'s> {
-    pub fn new(files: &'s dyn DomainKind) -> Self {
-        Self { files }
+    pub fn new(files: &'s dyn DomainKind, blocks: &'s dyn DomainKind) -> Self {
+        Self { files, blocks }
     }
 
     fn kind_of(self, root: &DomainRoot) -> &'s dyn DomainKind {
         match root.location {
-            Location::File { .. } | Location::Block { .. } => self.files,
+            Location::File { .. } => self.files,
+            Location::Block { .. } => self.blocks,
         }
     }
 

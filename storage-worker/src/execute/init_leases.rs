@@ -10,7 +10,11 @@ use crate::driver::Storage;
 use crate::order::InitLeases;
 use crate::order::LeaseFiles;
 
-pub(crate) async fn init_leases<S: Storage>(storage: &S, order: &InitLeases) -> Result<(), OrderError> {
+pub(crate) async fn init_leases<S: Storage>(
+    storage: &S,
+    domains: Domains<'_>,
+    order: &InitLeases,
+) -> Result<(), OrderError> {
     match order.files {
         LeaseFiles::Domain { io_timeout_s, .. } if order.domain.location.is_block() => {
             Ok(block::ensure_domain_leases(storage, &order.domain, io_timeout_s).await?)
@@ -20,7 +24,7 @@ pub(crate) async fn init_leases<S: Storage>(storage: &S, order: &InitLeases) -> 
             Ok(ensure_domain_leases(&domain, io_timeout_s, &order.attempt).await?)
         }
         LeaseFiles::Volume { placement, volume } => {
-            let domain = Domains::new(storage).open(&order.domain).await?;
+            let domain = domains.open(&order.domain).await?;
             domain.require_present(placement).await?;
             // A refusal would tell the cluster that the writes of earlier attempts are synced.
             let ensured = domain.ensure_lease(placement, volume, &order.attempt).await;

@@ -15,6 +15,7 @@ use super::volumes::sizes_report;
 use crate::domain::Domain;
 use crate::domain::DomainError;
 use crate::domain::MetaTarget;
+use crate::domain::block::VolumeError;
 use crate::driver::DomainFile;
 use crate::driver::StorageError;
 use crate::driver::StorageErrorKind;
@@ -129,9 +130,9 @@ pub(crate) fn require_single_user(
     volume: Uuid,
     instead: &str,
 ) -> Result<(), OrderError> {
-    let links = domain.count_users(file)?;
-    if links != 1 {
-        let message = format!("volume {volume} has {links} hard links: another placement also uses it");
+    let users = domain.count_users(file)?;
+    if users != 1 {
+        let message = format!("volume {volume} is in {users} places: another placement also uses it");
         let hint = format!(
             "a superseded placement of the disk may be waiting for garbage collection (check `sdm gc \
                  status`); or {instead}"
@@ -148,6 +149,10 @@ pub(crate) fn settle(file: &dyn DomainFile) -> Result<(), OrderError> {
 }
 
 pub(crate) fn sync_failed(error: &StorageError) -> OrderError {
+    // Such a sync has flushed all writes, and left the volume at its old length.
+    if let Some(DomainError::Volume(VolumeError::Cancelled)) = DomainError::wrapped_in(error) {
+        return OrderError::Stopped;
+    }
     failed(error, "check the storage; the next attempt verifies the file and writes what is missing")
 }
 

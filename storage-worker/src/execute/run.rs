@@ -80,7 +80,8 @@ pub async fn run_on<S: Storage>(storage: &S, order: Order, mut context: OrderCon
 }
 
 async fn dispatch<S: Storage>(storage: &S, order: &Order, context: &mut OrderContext) -> Result<Done, OrderError> {
-    let domains = Domains::new(storage);
+    let blocks = block::BlockDomains::new(storage, context);
+    let domains = Domains::new(storage, &blocks);
     let is_block = order.domain().location.is_block();
     Ok(match order {
         // Orders for a domain of any kind.
@@ -112,7 +113,8 @@ async fn dispatch<S: Storage>(storage: &S, order: &Order, context: &mut OrderCon
         }
         // Boxed, so that the future of every other order stays small.
         Order::Live(order) => Done::Live(Box::pin(run_live(domains, order, context)).await?),
-        Order::ScanRecords(_) | Order::ReleaseExtents(_) | Order::Noop => {
+        Order::ScanRecords(order) => Done::Scanned(blocks.scan(order).await?),
+        Order::ReleaseExtents(_) | Order::Noop => {
             return Err(invalid("a noop has nothing to run"));
         }
 
@@ -153,7 +155,7 @@ async fn dispatch<S: Storage>(storage: &S, order: &Order, context: &mut OrderCon
         Order::AdoptDomain(order) => adopt_domain(storage, order).await.map(|()| Done::Adopted)?,
         Order::AdoptImages(order) => Done::ImagesAdopted(adopt_images(storage, order).await?),
         Order::RenameDomain(order) => rename_domain(storage, order).await.map(|()| Done::DomainChanged)?,
-        Order::InitLeases(order) => init_leases(storage, order).await.map(|()| Done::DomainChanged)?,
+        Order::InitLeases(order) => init_leases(storage, domains, order).await.map(|()| Done::DomainChanged)?,
         Order::AttachDomain(order) => attach_domain(storage, order).await.map(|()| Done::DomainChanged)?,
         Order::DetachDomain(order) => detach_domain(storage, order).await.map(|()| Done::DomainChanged)?,
         Order::WriteCatalog(order) => write_catalog_piece(storage, order).await.map(|()| Done::DomainChanged)?,

@@ -194,18 +194,29 @@ pub fn hosts(geometry: Geometry, ids: &[u8]) -> Result<Vec<HostRecord>, InvalidH
     Ok(hosts)
 }
 
-fn host_record(host_id: u32, sector: &[u8]) -> Option<HostRecord> {
-    fn get<const N: usize>(sector: &[u8], offset: usize) -> Option<[u8; N]> {
-        sector.get(offset..)?.first_chunk().copied()
-    }
+/// The name of the resource whose record is at the start of `area`. `None` if there is no valid record.
+pub fn stored_resource_name(area: &[u8]) -> Option<String> {
+    name_in(RESOURCE, area)
+}
+
+fn get<const N: usize>(sector: &[u8], offset: usize) -> Option<[u8; N]> {
+    sector.get(offset..)?.first_chunk().copied()
+}
+
+/// `None` if the sector is not a valid record of that kind.
+fn name_in([magic, _]: [u32; 2], sector: &[u8]) -> Option<String> {
     let stated = u32::from_le_bytes(get(sector, field::CHECKSUM)?);
-    if u32::from_le_bytes(get(sector, 0)?) != HOST[0] || stated != checksum(&sector[..field::CHECKSUM]) {
+    if u32::from_le_bytes(get(sector, 0)?) != magic || stated != checksum(&sector[..field::CHECKSUM]) {
         return None;
     }
     let name = get::<NAME_BYTES>(sector, field::NAME)?;
+    Some(String::from_utf8_lossy(name.split(|byte| *byte == 0).next()?).into_owned())
+}
+
+fn host_record(host_id: u32, sector: &[u8]) -> Option<HostRecord> {
     Some(HostRecord {
         host_id,
-        name: String::from_utf8_lossy(name.split(|byte| *byte == 0).next()?).into_owned(),
+        name: name_in(HOST, sector)?,
         generation: u64::from_le_bytes(get(sector, field::OWNER_GENERATION)?),
         timestamp: u64::from_le_bytes(get(sector, field::TIMESTAMP)?),
         io_timeout_s: u16::from_le_bytes(get(sector, field::IO_TIMEOUT)?),

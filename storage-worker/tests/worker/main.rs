@@ -8,6 +8,7 @@
 //! - `worker_*`, `process_spawned`, `noop`, `step_rate`: whole workers and I/O processes.
 
 mod block_devices;
+mod block_disks;
 mod block_life;
 mod chain_build;
 mod copy_local;

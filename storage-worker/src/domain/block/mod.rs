@@ -12,9 +12,11 @@
 //! - `area`, `label`, `layout`, `header`: a range of a LUN; what identifies a LUN; where the areas are; owner and name.
 //! - `luns`: opens and verifies the LUNs of a domain.
 //! - `lifecycle`: creates, extends, renames, takes over and deletes a domain.
+//! - `disks`: placements and volumes in the extents, and their recovery without a cluster.
 //! - `error`: what can be wrong with a LUN.
 
 mod area;
+mod disks;
 mod error;
 mod header;
 mod label;
@@ -24,6 +26,11 @@ mod luns;
 pub mod sealed;
 
 pub use area::Area;
+pub use disks::BlockDomains;
+pub use disks::OfflineDomain;
+pub use disks::RecoveryError;
+pub use disks::StoredDisk;
+pub use disks::VolumeError;
 pub use error::LunError;
 pub use header::Owner;
 pub use layout::MARK_BYTES;

@@ -5,7 +5,7 @@ use tonic::async_trait;
 use uuid::Uuid;
 
 use super::FileDomain;
-use super::audit::check::check_placements;
+use super::audit::ownership::check_ownership;
 use super::inspect_domain;
 use super::open::images;
 use super::open::report;
@@ -14,7 +14,6 @@ use super::placement::attempt::read_mark;
 use super::placement::attempt::require_origin;
 use super::placement::delete::delete_placement;
 use super::placement::empty_volume::skip_if_empty;
-use super::placement::measure::measure;
 use super::placement::switch_mark::FileSwitchMark;
 use super::placement::write_meta::project_placement;
 use super::placement::write_meta::read_metadata;
@@ -28,6 +27,8 @@ use crate::domain::MetaTarget;
 use crate::domain::PlacementMark;
 use crate::domain::SwitchMark;
 use crate::domain::Winner;
+use crate::domain::check::check_placements;
+use crate::domain::measure::leaf_sizes;
 use crate::driver::DomainDriver;
 use crate::driver::DomainFile;
 use crate::driver::OpenHow;
@@ -121,7 +122,8 @@ impl<D: DomainDriver> Domain for FileDomain<D> {
     }
 
     async fn measure(&self, leaf: &LeafFile) -> Result<LeafSizes, DomainError> {
-        measure(self, leaf).await
+        let file = self.open_in(&self.placement(leaf.placement)?, leaf.volume, OpenHow::READ_LIVE_VOLUME).await?;
+        Ok(leaf_sizes(leaf, &*file)?)
     }
 
     async fn require_no_writer(&self, placement: Uuid) -> Result<(), DomainError> {
@@ -164,7 +166,11 @@ impl<D: DomainDriver> Domain for FileDomain<D> {
     }
 
     async fn check(&self, order: &CheckPlacements, context: &OrderContext) -> Result<Option<CheckReport>, DomainError> {
-        check_placements(self, order, context).await
+        let mut report = check_placements(self, order, context).await?;
+        if order.ownership && !context.cancel.is_set() {
+            report.ownership = check_ownership(self, &order.placements).await?;
+        }
+        Ok((!context.cancel.is_set()).then_some(report))
     }
 
     async fn delete(&self, order: &DeletePlacement) -> Result<DeletionReport, DomainError> {

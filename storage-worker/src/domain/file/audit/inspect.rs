@@ -28,7 +28,6 @@ use crate::domain::file::formats::names::CATALOG;
 use crate::domain::file::formats::names::DotName;
 use crate::domain::file::formats::names::PlacementFile;
 use crate::domain::file::formats::names::is_plain_uuid;
-use crate::domain::file::formats::volume_metadata::Legality;
 use crate::domain::file::open::FileDomain;
 use crate::domain::file::open::Owner;
 use crate::domain::file::open::images;
@@ -293,17 +292,7 @@ async fn found_metadata<D: DomainDriver>(
     volume: Uuid,
 ) -> Result<Result<FoundMetadata, String>, DomainError> {
     match read_metadata(domain.driver(), directory, volume).await {
-        Ok(metadata) => Ok(Ok(FoundMetadata {
-            format: metadata.format,
-            virtual_bytes: metadata.virtual_bytes,
-            parent: metadata.parent,
-            sequence: metadata.sequence,
-            role: metadata.role,
-            illegal: metadata.legality == Legality::Illegal,
-            preallocated: metadata.preallocated,
-            disk_name: metadata.disk_name,
-            disk_description: metadata.disk_description,
-        })),
+        Ok(metadata) => Ok(Ok(metadata.into())),
         Err(DomainError::Corrupt { reason, .. }) => Ok(Err(reason)),
         Err(error) if error.is_storage(StorageErrorKind::NotFound) => Ok(Err("its .meta file is missing".to_owned())),
         Err(error) => Err(error),

@@ -7,8 +7,10 @@ use std::fmt::Write;
 
 use uuid::Uuid;
 
+use crate::order::FoundMetadata;
 use crate::order::VolumeFormat;
 use crate::order::VolumeRole;
+use crate::order::VolumeSpec;
 
 /// vdsm's limit for the whole file.
 const RECORD_BYTES_MAX: usize = 512;
@@ -102,7 +104,46 @@ pub enum InvalidVolumeMetadata {
     Cleared,
 }
 
+impl From<VolumeMetadata> for FoundMetadata {
+    fn from(metadata: VolumeMetadata) -> Self {
+        Self {
+            format: metadata.format,
+            virtual_bytes: metadata.virtual_bytes,
+            parent: metadata.parent,
+            sequence: metadata.sequence,
+            role: metadata.role,
+            illegal: metadata.legality == Legality::Illegal,
+            preallocated: metadata.preallocated,
+            disk_name: metadata.disk_name,
+            disk_description: metadata.disk_description,
+        }
+    }
+}
+
 impl VolumeMetadata {
+    /// The `.meta` of a volume, without the name and description of its disk. `known` is its existing one, which has the
+    /// values that the catalog does not record.
+    pub(crate) fn new(domain: Uuid, placement: Uuid, spec: &VolumeSpec, known: Option<&Self>) -> Self {
+        Self {
+            virtual_bytes: spec.virtual_bytes.or(known.map(|known| known.virtual_bytes)).unwrap_or(0),
+            created_at_s: known.map_or(0, |known| known.created_at_s),
+            disk_name: String::new(),
+            disk_description: String::new(),
+            domain,
+            format: spec.format,
+            generation: known.map_or(0, |known| known.generation),
+            image: placement,
+            legality: if spec.illegal { Legality::Illegal } else { Legality::Legal },
+            parent: spec.parent,
+            preallocated: spec.preallocated,
+            sequence: spec.sequence,
+            role: spec.role,
+            disk_type: known.map_or(DATA_DISK, |known| &known.disk_type).to_owned(),
+            states_sectors: false,
+            other_keys: known.map(|known| known.other_keys.clone()).unwrap_or_default(),
+        }
+    }
+
     pub fn encode(&self) -> String {
         let fixed = self.record("");
         let room = RECORD_BYTES_MAX.saturating_sub(fixed.len()).min(DESCRIPTION_BYTES_MAX);

@@ -275,7 +275,6 @@ impl<D: DomainDriver> Attempt for FileAttempt<'_, D> {
     ) -> Result<(), DomainError> {
         let driver = self.domain.driver();
         self.write_metadata(volumes, &mut unsynced).await?;
-        let root = self.domain.root();
         if self.domain.has_leases().await? {
             for spec in &self.order.volumes {
                 match self.domain.volume_lease(&self.directory, spec.volume)?.write_unsynced(driver).await {
@@ -286,16 +285,8 @@ impl<D: DomainDriver> Attempt for FileAttempt<'_, D> {
             }
         }
         let mark = PlacementMark {
-            pool: root.pool,
-            cluster: root.cluster,
-            epoch: root.epoch,
-            domain: root.domain,
-            placement: self.order.placement,
-            token: self.order.token.clone(),
-            transaction: self.order.transaction.clone(),
-            disk: self.order.disk,
-            volumes: volumes.to_vec(),
             mirror_target: self.mirror_target.get().is_some(),
+            ..PlacementMark::new(self.order, volumes)
         };
         let mark = serde_json::to_vec(&mark).map_err(|error| DomainError::corrupt(MARK, error))?;
         unsynced.push(Arc::new(write_unsynced(driver, &self.directory.join(MARK)?, &mark).await?));

@@ -1,9 +1,8 @@
-//! Builds, describes, measures and deletes the directories of placements.
+//! Builds, describes and deletes the directories of placements.
 
 pub(super) mod attempt;
 pub(super) mod delete;
 pub(super) mod empty_volume;
-pub(super) mod measure;
 pub(super) mod switch_mark;
 pub(super) mod template;
 pub(super) mod write_meta;

@@ -15,8 +15,6 @@ use super::template::template_of;
 use crate::domain::DomainError;
 use crate::domain::file::formats::names::PlacementFile;
 use crate::domain::file::formats::names::volume_of;
-use crate::domain::file::formats::volume_metadata::DATA_DISK;
-use crate::domain::file::formats::volume_metadata::Legality;
 use crate::domain::file::formats::volume_metadata::VolumeMetadata;
 use crate::domain::file::open::FileDomain;
 use crate::domain::file::small_files::atomic_replace::StagedFile;
@@ -69,8 +67,7 @@ pub(crate) async fn has_other_chain<D: DomainDriver>(
     Ok(found.iter().any(is_foreign) || chain.last().is_some_and(|leaf| !found.contains(&leaf.volume)))
 }
 
-/// The `.meta` of a volume, without the name and description of its disk. `known` is its existing one, which has the
-/// values that the catalog does not record.
+/// [`VolumeMetadata::new`], in the domain's version.
 pub(super) fn volume_metadata<D: DomainDriver>(
     domain: &FileDomain<D>,
     placement: Uuid,
@@ -78,22 +75,8 @@ pub(super) fn volume_metadata<D: DomainDriver>(
     known: Option<&VolumeMetadata>,
 ) -> VolumeMetadata {
     VolumeMetadata {
-        virtual_bytes: spec.virtual_bytes.or(known.map(|known| known.virtual_bytes)).unwrap_or(0),
-        created_at_s: known.map_or(0, |known| known.created_at_s),
-        disk_name: String::new(),
-        disk_description: String::new(),
-        domain: domain.root().domain,
-        format: spec.format,
-        generation: known.map_or(0, |known| known.generation),
-        image: placement,
-        legality: if spec.illegal { Legality::Illegal } else { Legality::Legal },
-        parent: spec.parent,
-        preallocated: spec.preallocated,
-        sequence: spec.sequence,
-        role: spec.role,
-        disk_type: known.map_or(DATA_DISK, |known| &known.disk_type).to_owned(),
         states_sectors: domain.states_sectors(),
-        other_keys: known.map(|known| known.other_keys.clone()).unwrap_or_default(),
+        ..VolumeMetadata::new(domain.root().domain, placement, spec, known)
     }
 }
 

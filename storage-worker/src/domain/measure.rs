@@ -1,26 +1,19 @@
 //! Reads the sizes of leaves while guests may be writing them. It takes no image lock, which could keep a guest from
 //! starting, and reads no qcow2 table, which a running QEMU keeps inconsistent on storage.
 
-use crate::driver::DomainDriver;
-use crate::driver::OpenHow;
+use crate::driver::DomainFile;
+use crate::driver::StorageError;
 use crate::order::LeafFile;
 use crate::order::LeafSizes;
 use crate::order::VolumeFormat;
 use crate::volume::qcow2;
 
-use crate::domain::DomainError;
-use crate::domain::file::open::FileDomain;
-
-pub(crate) async fn measure<D: DomainDriver>(
-    domain: &FileDomain<D>,
-    leaf: &LeafFile,
-) -> Result<LeafSizes, DomainError> {
-    let file = domain.open_in(&domain.placement(leaf.placement)?, leaf.volume, OpenHow::READ_LIVE_VOLUME).await?;
+pub(super) fn leaf_sizes(leaf: &LeafFile, file: &dyn DomainFile) -> Result<LeafSizes, StorageError> {
     let stat = file.stat()?;
     let virtual_bytes = match leaf.format {
         // A guest controls every byte of a raw volume, so none is read.
         VolumeFormat::Raw => stat.bytes,
-        VolumeFormat::Qcow2 => qcow2::read_virtual_bytes(&*file)?.unwrap_or_default(),
+        VolumeFormat::Qcow2 => qcow2::read_virtual_bytes(file)?.unwrap_or_default(),
     };
     Ok(LeafSizes { volume: leaf.volume, virtual_bytes, file_bytes: stat.bytes, allocated_bytes: stat.allocated_bytes })
 }

@@ -1,0 +1,276 @@
+//! Implements the operations on disks for a block domain, within the maps that the order carries.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::PoisonError;
+
+use sdm_proto::block::MappedVolume;
+use sdm_proto::block::PlacementMap;
+use sdm_proto::block::RecordPage;
+use sdm_proto::token::Token;
+use tonic::async_trait;
+use uuid::Uuid;
+
+use super::BLOCK_BYTES;
+use super::VolumeError;
+use super::attempt::BlockAttempt;
+use super::delete::delete_placement;
+use super::extent_file::Access;
+use super::extent_file::ExtentFile;
+use super::hooks::Hooks;
+use super::lease::ensure_lease;
+use super::listing::inspection_page;
+use super::listing::record_page;
+use super::mark::MarkSlot;
+use super::owner_record::Creator;
+use super::projection::project_placement;
+use super::scan::Scan;
+use super::slot::Slot;
+use super::slot::write_metadata;
+use crate::domain::Attempt;
+use crate::domain::Domain;
+use crate::domain::DomainError;
+use crate::domain::DomainKind;
+use crate::domain::MetaTarget;
+use crate::domain::PlacementMark;
+use crate::domain::SwitchMark;
+use crate::domain::Winner;
+use crate::domain::block::Area;
+use crate::domain::block::Luns;
+use crate::domain::block::sealed::Sealed;
+use crate::domain::check::check_placements;
+use crate::domain::measure::leaf_sizes;
+use crate::driver::DomainFile;
+use crate::driver::Space;
+use crate::driver::Storage;
+use crate::driver::StorageError;
+use crate::driver::StorageErrorKind;
+use crate::order::CheckPlacements;
+use crate::order::CheckReport;
+use crate::order::DeletePlacement;
+use crate::order::DeletionReport;
+use crate::order::DomainReport;
+use crate::order::DomainRoot;
+use crate::order::InspectDomain;
+use crate::order::InspectionPage;
+use crate::order::LeafFile;
+use crate::order::LeafSizes;
+use crate::order::NewPlacement;
+use crate::order::OrderContext;
+use crate::order::ProjectPlacement;
+use crate::order::ScanRecords;
+use crate::order::VolumeReport;
+
+/// By domain and allocation. A file's length and gaps are in memory until a sync, so all of its handles must be one.
+type OpenFiles = Arc<Mutex<BTreeMap<(Uuid, Token), Arc<ExtentFile>>>>;
+
+/// The block domains of one order.
+pub struct BlockDomains<'s, S> {
+    storage: &'s S,
+    hooks: Hooks,
+    files: OpenFiles,
+}
+
+impl<'s, S: Storage> BlockDomains<'s, S> {
+    pub fn new(storage: &'s S, context: &mut OrderContext) -> Self {
+        Self { storage, hooks: Hooks::new(context), files: OpenFiles::default() }
+    }
+
+    /// Reads one page of the marks and owner records. The domain need not belong to this cluster.
+    pub async fn scan(&self, order: &ScanRecords) -> Result<RecordPage, DomainError> {
+        let luns = Luns::open_in_pool(self.storage, &order.domain).await?;
+        Ok(record_page(&Scan::read(luns, &self.hooks)?, order.after))
+    }
+}
+
+#[async_trait]
+impl<S: Storage> DomainKind for BlockDomains<'_, S> {
+    async fn open(&self, root: &DomainRoot) -> Result<Box<dyn Domain>, DomainError> {
+        let luns = Luns::open(self.storage, root).await?;
+        Ok(Box::new(BlockDomain { luns, root: root.clone(), hooks: self.hooks.clone(), files: self.files.clone() }))
+    }
+
+    async fn list(&self, order: &InspectDomain) -> Result<InspectionPage, DomainError> {
+        let luns = Luns::open_in_pool(self.storage, &order.domain).await?;
+        inspection_page(&Scan::read(luns, &self.hooks)?, order)
+    }
+}
+
+pub(super) struct BlockDomain {
+    pub luns: Luns,
+    pub root: DomainRoot,
+    pub hooks: Hooks,
+    files: OpenFiles,
+}
+
+impl BlockDomain {
+    pub fn maps(&self) -> impl Iterator<Item = &PlacementMap> {
+        self.root.extents.iter().flat_map(|extents| &extents.maps)
+    }
+
+    pub fn map(&self, placement: Uuid) -> Result<&PlacementMap, DomainError> {
+        let map = self.maps().find(|map| map.placement == placement);
+        map.ok_or_else(|| DomainError::PlacementMissing(placement.to_string()))
+    }
+
+    pub fn mapped(&self, placement: Uuid, volume: Uuid) -> Result<&MappedVolume, DomainError> {
+        let mapped = self.map(placement)?.volumes.iter().find(|mapped| mapped.allocation.volume == volume);
+        mapped.ok_or_else(|| StorageError::of_kind("open", volume.to_string(), StorageErrorKind::NotFound).into())
+    }
+
+    pub fn file(&self, mapped: &MappedVolume) -> Result<Arc<ExtentFile>, DomainError> {
+        let mut files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
+        let key = (self.root.domain, mapped.allocation.id);
+        if let Some(file) = files.get(&key) {
+            return Ok(file.clone());
+        }
+        let file = Arc::new(ExtentFile::open(&self.luns, &self.hooks, mapped)?);
+        files.insert(key, file.clone());
+        Ok(file)
+    }
+
+    pub fn create_file(&self, mapped: &MappedVolume, creator: Creator) -> Result<Arc<ExtentFile>, DomainError> {
+        let file = Arc::new(ExtentFile::create(&self.luns, &self.hooks, mapped, creator)?);
+        let key = (self.root.domain, mapped.allocation.id);
+        self.files.lock().unwrap_or_else(PoisonError::into_inner).insert(key, file.clone());
+        Ok(file)
+    }
+}
+
+/// An empty token accepts any, because the map has led to the mark.
+pub(super) fn require_token(mark: &PlacementMark, token: &str) -> Result<(), DomainError> {
+    if token.is_empty() || mark.token == token {
+        return Ok(());
+    }
+    let (entry, expected, found) = (mark.placement.to_string(), token.to_owned(), mark.token.clone());
+    Err(DomainError::EvidenceMismatch { entry, expected, found })
+}
+
+#[async_trait]
+impl Domain for BlockDomain {
+    fn io_threads(&self) -> usize {
+        self.luns.io_threads()
+    }
+
+    /// Unlimited, because the cluster counts the extents and refuses a request for more.
+    async fn space(&self) -> Result<Space, StorageError> {
+        let file_system = self.root.domain.to_string();
+        Ok(Space { total_bytes: 0, free_bytes: u64::MAX, file_system, block_bytes: BLOCK_BYTES as u32 })
+    }
+
+    /// Reaches every LUN, because a release of extents takes that as proof that earlier writes have ended.
+    async fn report(&self) -> Result<DomainReport, DomainError> {
+        for lun in self.luns.all.iter() {
+            Area::new(lun, 0, BLOCK_BYTES as u64).read()?;
+        }
+        self.luns.flush()?;
+        let Space { file_system, block_bytes, .. } = self.space().await?;
+        // Only the cluster knows how much of it is in use.
+        let total_bytes = self.luns.layout().bytes_of(self.luns.layout().extents);
+        Ok(DomainReport {
+            total_bytes,
+            free_bytes: total_bytes,
+            file_system,
+            block_bytes,
+            ownership: None,
+            mount: None,
+        })
+    }
+
+    async fn published(&self, order: &NewPlacement) -> Result<Option<Vec<VolumeReport>>, DomainError> {
+        let Ok(map) = self.map(order.placement) else { return Ok(None) };
+        // A mark without the properties, or a damaged one, is an interrupted write.
+        let MarkSlot { mark: Sealed::Valid(mark), properties: Some(_) } = MarkSlot::read_own(&self.luns, map)? else {
+            return Ok(None);
+        };
+        require_token(&mark.origin, &order.token)?;
+        // The mark may be visible but not yet durable.
+        self.luns.flush()?;
+        Ok(Some(mark.origin.volumes))
+    }
+
+    async fn begin<'a>(&'a self, order: &'a NewPlacement) -> Result<Box<dyn Attempt + 'a>, DomainError> {
+        Ok(Box::new(BlockAttempt::begin(self, order)?))
+    }
+
+    async fn require_present(&self, placement: Uuid) -> Result<(), DomainError> {
+        self.require_placement(placement, "").await.map(drop)
+    }
+
+    async fn require_placement(&self, placement: Uuid, token: &str) -> Result<PlacementMark, DomainError> {
+        match MarkSlot::read_own(&self.luns, self.map(placement)?)?.mark {
+            Sealed::Valid(mark) => require_token(&mark.origin, token).map(|()| mark.origin),
+            Sealed::Damaged => Err(VolumeError::Damaged(format!("the mark of placement {placement}")).into()),
+            Sealed::Empty => Err(DomainError::PlacementMissing(placement.to_string())),
+        }
+    }
+
+    async fn open_volume(&self, placement: Uuid, volume: Uuid) -> Result<Arc<dyn DomainFile>, DomainError> {
+        Ok(self.file(self.mapped(placement, volume)?)?)
+    }
+
+    async fn change_volume(&self, placement: Uuid, volume: Uuid) -> Result<Arc<dyn DomainFile>, DomainError> {
+        let file = self.file(self.mapped(placement, volume)?)?;
+        file.allow(Access::Published)?;
+        Ok(file)
+    }
+
+    /// A LUN does not say which blocks are zero.
+    async fn skip_if_empty(&self, _placement: Uuid, _volume: Uuid, _file: &dyn DomainFile) -> Result<(), DomainError> {
+        Ok(())
+    }
+
+    fn count_users(&self, file: &dyn DomainFile) -> Result<u64, StorageError> {
+        Ok(file.stat()?.links)
+    }
+
+    async fn measure(&self, leaf: &LeafFile) -> Result<LeafSizes, DomainError> {
+        Ok(leaf_sizes(leaf, &*self.open_volume(leaf.placement, leaf.volume).await?)?)
+    }
+
+    /// No QEMU can open a volume, because no device maps its extents.
+    async fn require_no_writer(&self, _placement: Uuid) -> Result<(), DomainError> {
+        Ok(())
+    }
+
+    async fn ensure_lease(&self, placement: Uuid, volume: Uuid, _attempt: &str) -> Result<(), DomainError> {
+        ensure_lease(&self.luns, &self.mapped(placement, volume)?.allocation)
+    }
+
+    async fn write_metadata(&self, order: &ProjectPlacement) -> Result<(), DomainError> {
+        project_placement(self, order)
+    }
+
+    async fn record_growth(&self, target: MetaTarget<'_>, volume: Uuid, bytes: u64) -> Result<(), DomainError> {
+        let slot = self.mapped(target.placement, volume)?.allocation.slot;
+        if let Some(mut metadata) = Slot::read(&self.luns, slot)?.metadata.filter(|known| known.virtual_bytes < bytes) {
+            metadata.virtual_bytes = bytes;
+            metadata.count_operation();
+            self.luns.verify_owner()?;
+            write_metadata(&self.luns, slot, &metadata)?;
+        }
+        Ok(self.luns.flush()?)
+    }
+
+    async fn stage_switch(
+        self: Box<Self>,
+        _placement: Uuid,
+        _wanted: Winner,
+        _attempt: &str,
+    ) -> Result<Box<dyn SwitchMark>, DomainError> {
+        Err(VolumeError::BadOrder("guests cannot run on a block domain".to_owned()).into())
+    }
+
+    async fn check(&self, order: &CheckPlacements, context: &OrderContext) -> Result<Option<CheckReport>, DomainError> {
+        let report = check_placements(self, order, context).await?;
+        Ok((!context.cancel.is_set()).then_some(report))
+    }
+
+    async fn delete(&self, order: &DeletePlacement) -> Result<DeletionReport, DomainError> {
+        match order.placement.and_then(|placement| self.map(placement).ok()) {
+            Some(map) => delete_placement(&self.luns, map),
+            None => Ok(DeletionReport::default()),
+        }
+    }
+}

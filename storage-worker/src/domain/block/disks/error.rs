@@ -1,0 +1,43 @@
+//! What can be wrong with the volumes and marks of a block domain, with the reason code and the hint of each case.
+
+use sdm_proto::block::Shortage;
+use sdm_proto::reason::Reason;
+
+#[derive(Debug, thiserror::Error)]
+pub enum VolumeError {
+    #[error("{}", .0.message)]
+    NoExtents(Shortage),
+    #[error("the order was stopped")]
+    Cancelled,
+    /// A projection can rewrite it.
+    #[error("{0} is damaged")]
+    Damaged(String),
+    #[error("{what} belongs to {owner}, so it was not changed")]
+    Foreign { what: String, owner: String },
+    /// Too little is left for a projection.
+    #[error("{0}")]
+    Lost(String),
+    #[error("the order does not fit the domain: {0}")]
+    BadOrder(String),
+}
+
+impl VolumeError {
+    /// `None` if the order was cancelled.
+    pub fn reason_and_hint(&self) -> Option<(Reason, &str)> {
+        Some(match self {
+            Self::Cancelled => return None,
+            Self::NoExtents(shortage) => (Reason::NoSpace, &shortage.hint),
+            Self::Damaged(_) => (
+                Reason::DomainCorrupt,
+                "no data was changed; run `sdm volume repair DISK` if the record belongs to an existing disk, or else \
+                 `sdm gc run`, and then retry",
+            ),
+            Self::Foreign { .. } => (
+                Reason::EvidenceMismatch,
+                "another program or cluster wrote to the LUN; `sdm offline disks` shows what its records say",
+            ),
+            Self::Lost(_) => (Reason::VolumeMissing, "restore the disk from a backup, or revert it to a snapshot"),
+            Self::BadOrder(_) => (Reason::InvalidOrder, ""),
+        })
+    }
+}

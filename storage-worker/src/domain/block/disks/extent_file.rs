@@ -1,0 +1,479 @@
+//! A volume's extents as a file.
+//!
+//! Extents arrive with the data of their last owner. The file therefore knows which blocks it has written, reads all
+//! others as zeros, and zeroes them on the LUN before its record says that they are initialized:
+//!
+//! ```text
+//! extend:  more extents ──▶ owner records ──▶ verify the domain's owner
+//! sync:    zero the gaps ──▶ flush ──▶ volume record ──▶ flush
+//! ```
+
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::sync::RwLock;
+
+use sdm_proto::block::Allocation;
+use sdm_proto::block::MappedVolume;
+use sdm_proto::block::WantedExtents;
+use sdm_proto::failpoint;
+
+use super::BLOCK_BYTES;
+use super::VolumeError;
+use super::hooks::Hooks;
+use super::owner_record::Creator;
+use super::owner_record::runs_at;
+use super::owner_record::write_records;
+use super::range_set::RangeSet;
+use super::records::Records;
+use super::records::read_claims;
+use super::records::require_undamaged;
+use super::slot::VolumeRecord;
+use crate::copy::is_zero;
+use crate::domain::DomainError;
+use crate::domain::block::Area;
+use crate::domain::block::Luns;
+use crate::domain::block::sealed::Sealed;
+use crate::driver::DomainFile;
+use crate::driver::EntryKind;
+use crate::driver::EntryStat;
+use crate::driver::ImageUsers;
+use crate::driver::StorageError;
+use crate::driver::StorageErrorKind;
+use crate::order::Progress;
+use crate::volume::VOLUME_BYTES_MAX;
+
+const BLOCK: u64 = BLOCK_BYTES as u64;
+
+/// Zeroing reports progress and checks for cancellation after this many bytes.
+const ZERO_BYTES: u64 = 16 << 20;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Access {
+    Read,
+    /// A sync leaves the bytes after the highest write, because a copy is about to write most of them.
+    Unpublished,
+    /// A sync initializes every byte, because QEMU reads the extents without the record.
+    Published,
+}
+
+pub(super) struct ExtentFile {
+    entry: String,
+    luns: Luns,
+    hooks: Hooks,
+    users: u32,
+    /// Held exclusively to zero gaps and to change part of a block, and shared for all other I/O. Taken before `state`.
+    io: RwLock<()>,
+    state: Mutex<State>,
+}
+
+struct State {
+    allocation: Allocation,
+    access: Access,
+    /// What the next sync stores.
+    record: VolumeRecord,
+    /// What the slot holds.
+    stored: Option<VolumeRecord>,
+    /// The whole blocks that hold this volume's data or zeros.
+    initialized: RangeSet,
+    /// The positions below this have their owner records.
+    claimed: u32,
+    /// No position from here on has a record. An earlier attempt may have claimed more than this one.
+    recorded: u32,
+    is_changed: bool,
+    needs_flush: bool,
+    /// After a failed flush, it is unknown which writes the LUN has.
+    is_poisoned: bool,
+}
+
+/// Places on the LUNs, each with its offset in the file.
+type Parts = Vec<(u64, Area)>;
+
+impl ExtentFile {
+    /// A file for reading. The caller vouches for the map and the record.
+    pub fn new(luns: &Luns, hooks: &Hooks, mapped: &MappedVolume, record: VolumeRecord) -> Self {
+        let mut initialized = RangeSet::default();
+        initialized.insert(0..record.initialized_bytes);
+        let state = State {
+            allocation: mapped.allocation.clone(),
+            access: Access::Read,
+            record,
+            stored: Some(record),
+            initialized,
+            claimed: record.extents(luns),
+            recorded: record.extents(luns),
+            is_changed: false,
+            needs_flush: false,
+            is_poisoned: false,
+        };
+        let (entry, users) = (format!("{}/{}", luns.domain(), record.volume), mapped.users);
+        Self { entry, luns: luns.clone(), hooks: hooks.clone(), users, io: RwLock::new(()), state: Mutex::new(state) }
+    }
+
+    /// Opens a volume for reading, after verifying all of its records.
+    pub fn open(luns: &Luns, hooks: &Hooks, mapped: &MappedVolume) -> Result<Self, DomainError> {
+        let records = Records::read(luns, &mapped.allocation)?;
+        if records.is_empty() {
+            let volume = mapped.allocation.volume.to_string();
+            return Err(StorageError::of_kind("open", volume, StorageErrorKind::NotFound).into());
+        }
+        let file = Self::new(luns, hooks, mapped, records.verified()?);
+        file.state()?.recorded = records.recorded();
+        Ok(file)
+    }
+
+    /// Makes an allocation an empty file, whatever an earlier attempt wrote to it.
+    pub fn create(luns: &Luns, hooks: &Hooks, mapped: &MappedVolume, creator: Creator) -> Result<Self, DomainError> {
+        let records = Records::read(luns, &mapped.allocation)?;
+        require_undamaged(&mapped.allocation, 0, &records.claims)?;
+        let file = Self::new(luns, hooks, mapped, VolumeRecord::new(&mapped.allocation, 0, creator));
+        let mut state = file.state()?;
+        (state.access, state.stored) = (Access::Unpublished, None);
+        (state.claimed, state.recorded) = (0, records.recorded());
+        file.claim(&mut state, 1)?;
+        // A checkpoint or a mark of that attempt must not outlive the data that it describes.
+        if records.slot.record != Sealed::Empty {
+            file.store(&mut state)?;
+            file.flush(&mut state)?;
+        }
+        drop(state);
+        Ok(file)
+    }
+
+    pub fn allow(&self, access: Access) -> Result<(), StorageError> {
+        let mut state = self.state()?;
+        // The next sync also covers what an earlier attempt wrote.
+        (state.access, state.needs_flush) = (access, true);
+        Ok(())
+    }
+
+    pub fn creator(&self) -> Result<Creator, StorageError> {
+        Ok(self.state()?.record.creator)
+    }
+
+    /// Durable with the next sync.
+    pub fn take_over(&self, creator: Creator) -> Result<(), StorageError> {
+        self.state()?.record.creator = creator;
+        self.allow(Access::Unpublished)
+    }
+
+    /// Initializes every byte and writes the record. The caller flushes the LUNs.
+    pub fn complete(&self) -> Result<(), DomainError> {
+        let _io = self.io.write().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state()?;
+        state.access = Access::Published;
+        self.zero_gaps(&mut state)?;
+        // Only a checkpoint leads to a record without a mark, and a volume that was never synced has none.
+        if state.stored.is_some() {
+            self.flush(&mut state)?;
+        }
+        self.store(&mut state)
+    }
+
+    fn state(&self) -> Result<MutexGuard<'_, State>, StorageError> {
+        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        if state.is_poisoned {
+            let (entry, source) = (self.entry.clone(), io::Error::other("an earlier flush failed"));
+            return Err(StorageError { operation: "fsync", entry, kind: StorageErrorKind::Io, source });
+        }
+        Ok(state)
+    }
+
+    /// Gives the first `count` positions their owner records, and asks for the extents that are missing.
+    fn claim(&self, state: &mut State, count: u32) -> Result<(), DomainError> {
+        if count <= state.claimed {
+            return Ok(());
+        }
+        let present = state.allocation.extent_count();
+        if count > present {
+            let wanted = WantedExtents { allocation: state.allocation.id, bytes: self.luns.layout().bytes_of(count) };
+            let granted = (self.hooks.extents)(wanted);
+            let granted =
+                granted.map_err(|shortage| shortage.map_or(VolumeError::Cancelled, VolumeError::NoExtents))?;
+            if granted.id != wanted.allocation
+                || !granted.extents().take(present as usize).eq(state.allocation.extents())
+            {
+                return Err(VolumeError::BadOrder(format!("the extents of `{}` have moved", self.entry)).into());
+            }
+            state.allocation = granted;
+        }
+        let positions = state.claimed..count;
+        let claims = read_claims(&self.luns, &state.allocation, positions.clone())?;
+        require_undamaged(&state.allocation, positions.start, &claims)?;
+        // A restored cluster takes the domain over and then scans it. The first check keeps records out of the extents
+        // that it found free. The second one proves that its scan sees these records.
+        self.luns.verify_owner()?;
+        (state.recorded, state.needs_flush) = (state.recorded.max(count), true);
+        write_records(&self.luns, &state.allocation, positions, state.record.creator)?;
+        self.luns.verify_owner()?;
+        state.claimed = count;
+        Ok(())
+    }
+
+    /// Prepares a change that ends at `end`, and extends the file to there. The caller holds `io`.
+    fn begin_change(&self, end: u64) -> Result<MutexGuard<'_, State>, DomainError> {
+        let mut state = self.state()?;
+        if state.access == Access::Read {
+            return Err(VolumeError::BadOrder(format!("`{}` is open only for reading", self.entry)).into());
+        }
+        if end > VOLUME_BYTES_MAX {
+            return Err(StorageError::of_kind("write", &self.entry, StorageErrorKind::TooLarge).into());
+        }
+        self.claim(&mut state, self.luns.layout().extents_for(end))?;
+        let (length, used) = (state.record.bytes, (state.record.bytes % BLOCK) as usize);
+        if end > length && used > 0 {
+            // A power failure can have kept a write to the rest of the last block, and lost the length.
+            let (mut block, start) = (vec![0; BLOCK_BYTES], length - used as u64);
+            let parts = self.locate_data(&state, start..start + BLOCK)?;
+            read_parts(&parts, &mut block, start)?;
+            if !is_zero(&block[used..]) {
+                block[used..].fill(0);
+                write_parts(&parts, &block, start)?;
+            }
+        }
+        if !std::mem::replace(&mut state.is_changed, true) {
+            state.record.changes = state.record.changes.wrapping_add(1);
+        }
+        (state.record.bytes, state.needs_flush) = (length.max(end), true);
+        Ok(state)
+    }
+
+    fn locate(&self, state: &State, range: Range<u64>) -> Result<Parts, VolumeError> {
+        let (layout, mut parts, mut at) = (self.luns.layout(), Parts::new(), range.start);
+        let positions = (range.start / layout.extent_bytes) as u32..layout.extents_for(range.end);
+        let extents = runs_at(&state.allocation, positions).into_iter().flat_map(|run| run.extents());
+        for extent in extents.map_while(|extent| self.luns.extent(extent)) {
+            let within = at % layout.extent_bytes;
+            let area = Area::new(&extent.lun, extent.offset + within, (extent.bytes - within).min(range.end - at));
+            let start = at;
+            at += area.bytes;
+            match parts.last_mut() {
+                Some((_, last)) if Arc::ptr_eq(&last.lun, &area.lun) && last.offset + last.bytes == area.offset => {
+                    last.bytes += area.bytes;
+                }
+                _ => parts.push((start, area)),
+            }
+        }
+        if at < range.end {
+            return Err(VolumeError::BadOrder(format!("byte {at} of `{}` is in no extent", self.entry)));
+        }
+        Ok(parts)
+    }
+
+    /// Locates the initialized blocks of a range.
+    fn locate_data(&self, state: &State, mut range: Range<u64>) -> Result<Parts, VolumeError> {
+        let mut parts = Parts::new();
+        while let Some(data) = state.initialized.first_in(range.clone()) {
+            range.start = data.end;
+            parts.extend(self.locate(state, data)?);
+        }
+        Ok(parts)
+    }
+
+    fn read_blocks(&self, buffer: &mut [u8], offset: u64) -> Result<(), DomainError> {
+        let parts = self.locate_data(&*self.state()?, offset..offset + buffer.len() as u64)?;
+        Ok(read_parts(&parts, buffer, offset)?)
+    }
+
+    fn write_blocks(&self, bytes: &[u8], offset: u64) -> Result<(), DomainError> {
+        let range = offset..offset + bytes.len() as u64;
+        let parts = self.locate(&*self.state()?, range.clone())?;
+        write_parts(&parts, bytes, offset)?;
+        self.state()?.initialized.insert(range);
+        Ok(())
+    }
+
+    fn read(&self, buffer: &mut [u8], offset: u64) -> Result<usize, DomainError> {
+        let _io = self.io.read().unwrap_or_else(PoisonError::into_inner);
+        let length = self.state()?.record.bytes.saturating_sub(offset).min(buffer.len() as u64) as usize;
+        let (buffer, skipped) = (&mut buffer[..length], (offset % BLOCK) as usize);
+        if length == 0 || (skipped == 0 && length.is_multiple_of(BLOCK_BYTES)) {
+            self.read_blocks(buffer, offset)?;
+        } else {
+            let mut blocks = vec![0; (skipped + length).next_multiple_of(BLOCK_BYTES)];
+            self.read_blocks(&mut blocks, offset - skipped as u64)?;
+            buffer.copy_from_slice(&blocks[skipped..skipped + length]);
+        }
+        Ok(length)
+    }
+
+    fn write(&self, bytes: &[u8], offset: u64) -> Result<(), DomainError> {
+        if bytes.is_empty() {
+            return Ok(());
+        }
+        let (end, skipped) = (offset.saturating_add(bytes.len() as u64), (offset % BLOCK) as usize);
+        if skipped == 0 && end.is_multiple_of(BLOCK) {
+            let _io = self.io.read().unwrap_or_else(PoisonError::into_inner);
+            drop(self.begin_change(end)?);
+            return self.write_blocks(bytes, offset);
+        }
+        let _io = self.io.write().unwrap_or_else(PoisonError::into_inner);
+        drop(self.begin_change(end)?);
+        let mut blocks = vec![0; (skipped + bytes.len()).next_multiple_of(BLOCK_BYTES)];
+        let (start, last) = (offset - skipped as u64, blocks.len() - BLOCK_BYTES);
+        self.read_blocks(&mut blocks[..BLOCK_BYTES], start)?;
+        if last > 0 {
+            self.read_blocks(&mut blocks[last..], start + last as u64)?;
+        }
+        blocks[skipped..skipped + bytes.len()].copy_from_slice(bytes);
+        self.write_blocks(&blocks, start)
+    }
+
+    /// The caller holds `io` exclusively. A little zeroing is never cancelled, so that an order can sync before it stops.
+    fn zero_gaps(&self, state: &mut State) -> Result<(), DomainError> {
+        let end = match state.access {
+            Access::Published => state.record.bytes.next_multiple_of(BLOCK),
+            Access::Unpublished | Access::Read => state.initialized.end(),
+        };
+        let mut unreported = 0;
+        while let Some(gap) = state.initialized.first_gap(end) {
+            if unreported >= ZERO_BYTES {
+                (self.hooks.heartbeat)(Progress { done_bytes: gap.start, total_bytes: end });
+                unreported = 0;
+                if self.hooks.cancel.is_set() {
+                    return Err(VolumeError::Cancelled.into());
+                }
+            }
+            let piece = gap.start..gap.end.min(gap.start + ZERO_BYTES);
+            state.needs_flush = true;
+            if !failpoint::skips("plant.not-zeroed") {
+                self.locate(state, piece.clone())?.iter().try_for_each(|(_, area)| area.zero())?;
+            }
+            unreported += piece.end - piece.start;
+            state.initialized.insert(piece);
+        }
+        state.record.initialized_bytes = end;
+        Ok(())
+    }
+
+    fn flush(&self, state: &mut State) -> Result<(), StorageError> {
+        if std::mem::take(&mut state.needs_flush) {
+            self.luns.flush().inspect_err(|_| state.is_poisoned = true)?;
+        }
+        Ok(())
+    }
+
+    /// Writes the record if it has changed.
+    fn store(&self, state: &mut State) -> Result<(), DomainError> {
+        if state.stored != Some(state.record) {
+            state.needs_flush = true;
+            state.record.write(&self.luns, &state.allocation)?;
+            state.stored = Some(state.record);
+        }
+        Ok(())
+    }
+
+    fn make_durable(&self) -> Result<(), DomainError> {
+        let _io = self.io.write().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state()?;
+        let zeroed = self.zero_gaps(&mut state);
+        // Also after an error, because no write may be pending when the order ends.
+        self.flush(&mut state)?;
+        zeroed?;
+        self.store(&mut state)?;
+        Ok(self.flush(&mut state)?)
+    }
+}
+
+/// Fills the ranges between the parts with zeros.
+fn read_parts(parts: &Parts, buffer: &mut [u8], offset: u64) -> Result<(), StorageError> {
+    let mut filled = 0;
+    for (at, area) in parts {
+        let start = (at - offset) as usize;
+        buffer[filled..start].fill(0);
+        filled = start + area.bytes as usize;
+        area.lun.read_at(&mut buffer[start..filled], area.offset)?;
+    }
+    buffer[filled..].fill(0);
+    Ok(())
+}
+
+fn write_parts(parts: &Parts, bytes: &[u8], offset: u64) -> Result<(), StorageError> {
+    let write = |(at, area): &(u64, Area)| {
+        area.lun.write_at(&bytes[(at - offset) as usize..][..area.bytes as usize], area.offset)
+    };
+    parts.iter().try_for_each(write)
+}
+
+impl DomainFile for ExtentFile {
+    fn entry(&self) -> &str {
+        &self.entry
+    }
+
+    fn stat(&self) -> Result<EntryStat, StorageError> {
+        let state = self.state()?;
+        Ok(EntryStat {
+            kind: EntryKind::File,
+            bytes: state.record.bytes,
+            // The cluster frees the extents beyond this, so it must cover every record.
+            allocated_bytes: self.luns.layout().bytes_of(state.recorded),
+            links: self.users.into(),
+            modified: state.record.changes,
+            ownership: Default::default(),
+        })
+    }
+
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError> {
+        self.read(buffer, offset).map_err(|error| error.into_storage("read", &self.entry))
+    }
+
+    fn write_at(&self, bytes: &[u8], offset: u64) -> Result<(), StorageError> {
+        self.write(bytes, offset).map_err(|error| error.into_storage("write", &self.entry))
+    }
+
+    fn extend_to(&self, bytes: u64) -> Result<(), StorageError> {
+        let _io = self.io.read().unwrap_or_else(PoisonError::into_inner);
+        self.begin_change(bytes).map(drop).map_err(|error| error.into_storage("truncate", &self.entry))
+    }
+
+    /// Every byte below the length has its extent.
+    fn allocate(&self, _range: Range<u64>) -> Result<(), StorageError> {
+        Ok(())
+    }
+
+    fn grow(&self, range: Range<u64>) -> Result<bool, StorageError> {
+        self.extend_to(range.end).map(|()| true)
+    }
+
+    fn clone_from(&self, _source: &dyn DomainFile, _from: u64, _length: u64, _to: u64) -> Result<bool, StorageError> {
+        Ok(false)
+    }
+
+    fn begin_sync(&self) {}
+
+    fn sync(&self) -> Result<(), StorageError> {
+        // Callers recognize a failed sync by its operation.
+        let failed = |error: DomainError| StorageError { operation: "fsync", ..error.into_storage("", &self.entry) };
+        self.make_durable().map_err(failed)
+    }
+
+    fn next_data(&self, offset: u64) -> Result<Option<Range<u64>>, StorageError> {
+        let state = self.state()?;
+        Ok(state.initialized.first_in(offset..state.record.bytes))
+    }
+
+    fn has_holes(&self) -> bool {
+        false
+    }
+
+    fn probe_block_bytes(&self) -> Result<Option<u32>, StorageError> {
+        Ok(Some(self.luns.geometry().sector_bytes()))
+    }
+
+    // QEMU's image locks do not reach across hosts on a LUN. The cluster's locks and the leases exclude other users.
+
+    fn lock_against_writers(&self) -> Result<(), StorageError> {
+        Ok(())
+    }
+
+    fn lock_as_writer(&self) -> Result<(), StorageError> {
+        Ok(())
+    }
+
+    fn require_unused(&self, _users: ImageUsers) -> Result<(), StorageError> {
+        Ok(())
+    }
+}

@@ -1,0 +1,47 @@
+//! The placements and volumes of a block domain.
+//!
+//! ```text
+//! mark ──▶ slot (.meta, volume record) ──▶ extents
+//!                                          each has an owner record, which names its allocation and position
+//! ```
+//!
+//! An order is told which extents it may use. The records repeat that on the LUN, so that a wrong map is noticed before
+//! it does harm, and so that the disks can be found without the cluster.
+//!
+//! - `owner_record`, `slot`, `mark`: the stored formats.
+//! - `records`: what the LUN says about one allocation.
+//! - `extent_file`, `range_set`, `hooks`: a volume as a file; its written ranges; what it needs from its order.
+//! - `domain`, `attempt`: implement the traits through which orders work on disks.
+//! - `lease`, `projection`, `check`, `delete`: the longer ones of those operations.
+//! - `scan`, `listing`, `recovery`: read all records; report them in pages; copy disks out without a cluster.
+//! - `error`: what can be wrong with a volume.
+
+mod attempt;
+mod check;
+mod delete;
+mod domain;
+mod error;
+mod extent_file;
+mod hooks;
+mod lease;
+mod listing;
+mod mark;
+mod owner_record;
+mod projection;
+mod range_set;
+mod records;
+mod recovery;
+mod scan;
+mod slot;
+
+pub use domain::BlockDomains;
+pub use error::VolumeError;
+pub use recovery::OfflineDomain;
+pub use recovery::RecoveryError;
+pub use recovery::StoredDisk;
+
+/// The unit of direct I/O.
+const BLOCK_BYTES: usize = crate::driver::DIRECT_ALIGNMENT;
+
+/// The most that a LUN writes atomically. Whatever is rewritten in place fits one sector.
+const SECTOR_BYTES: usize = 512;

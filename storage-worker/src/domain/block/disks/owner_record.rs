@@ -1,0 +1,109 @@
+//! The owner record of an extent, and where the records of an allocation are.
+
+use std::ops::Range;
+
+use sdm_proto::block::Allocation;
+use sdm_proto::block::Run;
+use sdm_proto::token::Token;
+use serde::Deserialize;
+use serde::Serialize;
+use uuid::Uuid;
+
+use super::SECTOR_BYTES;
+use super::VolumeError;
+use crate::domain::DomainError;
+use crate::domain::block::Area;
+use crate::domain::block::Luns;
+use crate::domain::block::RECORD_BYTES;
+use crate::domain::block::sealed::Sealed;
+use crate::domain::block::sealed::seal;
+use crate::domain::block::sealed::unseal;
+
+const KIND: &[u8; 8] = b"SDM_EXTN";
+
+/// Tables are read and written in pieces of this size.
+const CHUNK_BYTES: u64 = 1 << 20;
+
+/// The attempt that wrote something, and the placement that it was to become.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Creator {
+    pub placement: Uuid,
+    pub token: Token,
+    pub cluster: Uuid,
+}
+
+/// LUNs store this type, so never rename a field.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct OwnerRecord {
+    pub domain: Uuid,
+    pub allocation: Token,
+    pub volume: Uuid,
+    pub slot: u32,
+    /// Counts the extents of the volume from 0.
+    pub position: u32,
+    pub creator: Creator,
+}
+
+impl OwnerRecord {
+    pub fn decode(block: &[u8]) -> Sealed<Self> {
+        unseal(KIND, &block[..SECTOR_BYTES])
+    }
+}
+
+/// Splits a table into areas that are small enough to read at once.
+pub(super) fn chunks(table: Area) -> impl Iterator<Item = Area> {
+    let starts = (0..table.bytes).step_by(CHUNK_BYTES as usize);
+    starts.map(move |start| Area::new(&table.lun, table.offset + start, CHUNK_BYTES.min(table.bytes - start)))
+}
+
+/// The extents at these positions of an allocation.
+pub(super) fn runs_at(allocation: &Allocation, positions: Range<u32>) -> Vec<Run> {
+    let (mut runs, mut next) = (Vec::new(), 0_u32);
+    for run in &allocation.runs {
+        let first = next;
+        next = next.saturating_add(run.count);
+        let (start, end) = (first.max(positions.start), next.min(positions.end));
+        if start < end {
+            runs.push(Run { first: run.first.saturating_add(start - first), count: end - start });
+        }
+    }
+    runs
+}
+
+/// The records at these positions of an allocation, in that order.
+pub(super) fn record_areas(
+    luns: &Luns,
+    allocation: &Allocation,
+    positions: Range<u32>,
+) -> Result<Vec<Area>, VolumeError> {
+    let tables = runs_at(allocation, positions.clone()).into_iter().flat_map(|run| luns.records(run));
+    let areas: Vec<Area> = tables.flat_map(|(_, table)| chunks(table)).collect();
+    if areas.iter().map(|area| area.bytes / RECORD_BYTES).sum::<u64>() != positions.len() as u64 {
+        return Err(VolumeError::BadOrder(format!("an extent of volume {} does not exist", allocation.volume)));
+    }
+    Ok(areas)
+}
+
+/// The caller has checked that these records are not foreign.
+pub(super) fn write_records(
+    luns: &Luns,
+    allocation: &Allocation,
+    mut positions: Range<u32>,
+    creator: Creator,
+) -> Result<(), DomainError> {
+    let (domain, &Allocation { id, volume, slot, .. }) = (luns.domain(), allocation);
+    for area in record_areas(luns, allocation, positions.clone())? {
+        let mut bytes = Vec::new();
+        for position in positions.by_ref().take((area.bytes / RECORD_BYTES) as usize) {
+            let record = OwnerRecord { domain, allocation: id, volume, slot, position, creator };
+            bytes.extend(seal_within(KIND, &record, SECTOR_BYTES)?);
+        }
+        area.write(&bytes)?;
+    }
+    Ok(())
+}
+
+pub(super) fn seal_within(kind: &[u8; 8], value: &impl Serialize, bytes_max: usize) -> Result<Vec<u8>, VolumeError> {
+    let too_large = || VolumeError::BadOrder(format!("a record needs more than {bytes_max} bytes"));
+    seal(kind, value, bytes_max).ok_or_else(too_large)
+}

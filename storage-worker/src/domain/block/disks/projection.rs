@@ -1,0 +1,176 @@
+//! Makes a placement's mark and `.meta` texts agree with the catalog, and rewrites damaged records and leases.
+
+use sdm_proto::block::MappedVolume;
+use sdm_proto::block::PlacementMap;
+use sdm_proto::ids::ClusterId;
+use sdm_proto::token::Token;
+use uuid::Uuid;
+
+use super::VolumeError;
+use super::domain::BlockDomain;
+use super::domain::require_token;
+use super::extent_file::ExtentFile;
+use super::lease::ensure_lease;
+use super::mark::DiskProperties;
+use super::mark::Mark;
+use super::mark::MarkSlot;
+use super::mark::mark_area;
+use super::owner_record::Creator;
+use super::owner_record::record_areas;
+use super::owner_record::write_records;
+use super::records::Claim;
+use super::records::Records;
+use super::slot::VolumeRecord;
+use super::slot::write_metadata;
+use crate::domain::DomainError;
+use crate::domain::PlacementMark;
+use crate::domain::block::Area;
+use crate::domain::block::sealed::Sealed;
+use crate::domain::file::VolumeMetadata;
+use crate::order::ProjectPlacement;
+use crate::order::VolumeFormat;
+use crate::order::VolumeReport;
+use crate::order::VolumeRole;
+use crate::order::VolumeSpec;
+use crate::volume::qcow2;
+use crate::volume::qcow2::Backing;
+use crate::volume::qcow2::FileImage;
+use crate::volume::qcow2::Qcow2Error;
+
+/// Idempotent. A volume that cannot be repaired is reported last, so that it can still be marked illegal.
+pub(super) fn project_placement(domain: &BlockDomain, order: &ProjectPlacement) -> Result<(), DomainError> {
+    let (luns, map) = (&domain.luns, domain.map(order.placement)?);
+    let found = MarkSlot::read_own(luns, map)?;
+    if let Sealed::Valid(mark) = &found.mark {
+        require_token(&mark.origin, &order.token)?;
+    }
+    let (mut failure, mut creators) = (None, Vec::new());
+    for spec in &order.volumes {
+        match project_volume(domain, order, spec) {
+            Ok(creator) => creators.push(creator),
+            Err(DomainError::Volume(error)) => failure = failure.or(Some(error)),
+            Err(error) => return Err(error),
+        }
+    }
+    let properties = DiskProperties::new(order.placement, &order.disk_name, &order.volumes);
+    let mark = match found.mark {
+        Sealed::Valid(mark) => Some(mark).filter(|_| found.properties.as_ref() != Some(&properties)),
+        Sealed::Empty if failure.is_some() || map.slot.is_none() => {
+            return Err(DomainError::PlacementMissing(order.placement.to_string()));
+        }
+        Sealed::Empty | Sealed::Damaged => Some(rebuilt_mark(domain, order, map, &creators)?),
+    };
+    if let Some(mark) = mark {
+        luns.verify_owner()?;
+        mark_area(luns, map)?.write(&mark.encode(&properties)?)?;
+    }
+    // Also if nothing was written: an earlier run may have died before its flush.
+    luns.flush()?;
+    failure.map_or(Ok(()), |error| Err(error.into()))
+}
+
+/// Returns the volume's creator.
+fn project_volume(domain: &BlockDomain, order: &ProjectPlacement, spec: &VolumeSpec) -> Result<Creator, DomainError> {
+    let lost = |_| VolumeError::Lost(format!("volume {} has no extents", spec.volume));
+    let (luns, mapped) = (&domain.luns, domain.mapped(order.placement, spec.volume).map_err(lost)?);
+    let (allocation, records) = (&mapped.allocation, Records::read(luns, &mapped.allocation)?);
+    let record = match records.slot.record {
+        Sealed::Valid(record) => record,
+        Sealed::Empty | Sealed::Damaged => rebuilt_record(domain, order.placement, spec, mapped, &records)?,
+    };
+    let used = records.claims_within(&record)?.len() as u32;
+    luns.verify_owner()?;
+    for (position, claim) in (0..).zip(&records.claims) {
+        let positions = position..position + 1;
+        match claim {
+            Claim::Empty | Claim::Damaged if position < used => {
+                write_records(luns, allocation, positions, record.creator)?;
+            }
+            // A new record there could outlive its extent, because a running order may report that it is unused.
+            Claim::Damaged => record_areas(luns, allocation, positions)?.iter().try_for_each(Area::zero)?,
+            Claim::Empty | Claim::Own(_) | Claim::Misplaced => {}
+        }
+    }
+    if records.slot.record != Sealed::Valid(record) {
+        record.write(luns, allocation)?;
+    }
+    let known = records.slot.metadata.as_ref();
+    let metadata = VolumeMetadata {
+        disk_name: order.disk_name.clone(),
+        disk_description: order.disk_description.clone(),
+        ..VolumeMetadata::new(luns.domain(), order.placement, spec, known)
+    };
+    // The text of a clone's base describes the disk that it was cloned from.
+    let is_borrowed = spec.role == VolumeRole::Shared && order.volumes.last().is_some_and(|leaf| leaf != spec);
+    if known.is_none_or(|known| !is_borrowed && known.encode() != metadata.encode()) {
+        write_metadata(luns, allocation.slot, &metadata)?;
+    }
+    ensure_lease(luns, allocation)?;
+    Ok(record.creator)
+}
+
+/// Takes the length from the catalog. That is never too long, but it is too short after an aborted merge in place, so an
+/// image must pass its check.
+fn rebuilt_record(
+    domain: &BlockDomain,
+    placement: Uuid,
+    spec: &VolumeSpec,
+    mapped: &MappedVolume,
+    records: &Records<'_>,
+) -> Result<VolumeRecord, DomainError> {
+    let lost = |why: &str| VolumeError::Lost(format!("the record of volume {} cannot be rebuilt: {why}", spec.volume));
+    // A scan takes a mark that is older than the creator of one of its volumes for that of a failed attempt.
+    let creator = match records.claims.first() {
+        Some(Claim::Own(creator)) => *creator,
+        _ => Creator { placement, token: Token::default(), cluster: domain.root.cluster },
+    };
+    let record = VolumeRecord::new(&mapped.allocation, spec.file_bytes, creator);
+    if spec.file_bytes == 0 || records.claims_within(&record)?.contains(&Claim::Empty) {
+        return Err(lost("its extents have no owner records, or its size is unknown").into());
+    }
+    if spec.format == VolumeFormat::Qcow2 {
+        let file = ExtentFile::new(&domain.luns, &domain.hooks, mapped, record);
+        let (image, parent) = (FileImage::new(&file)?, spec.parent.map(|parent| parent.to_string()));
+        match qcow2::check_layer_for_reading(&image, Backing::of(parent.as_deref()), &domain.hooks.cancel) {
+            Ok(_) => {}
+            Err(Qcow2Error::Storage(error)) => return Err(error.into()),
+            Err(Qcow2Error::Cancelled) => return Err(VolumeError::Cancelled.into()),
+            Err(error) => return Err(lost(&error.to_string()).into()),
+        }
+    }
+    Ok(record)
+}
+
+fn rebuilt_mark(
+    domain: &BlockDomain,
+    order: &ProjectPlacement,
+    map: &PlacementMap,
+    creators: &[Creator],
+) -> Result<Mark, VolumeError> {
+    let (root, token) = (&domain.root, order.token.parse::<Token>().unwrap_or_default());
+    // The placement may be older than a restore.
+    let derives = |cluster: &Uuid| token.placement(ClusterId::from_uuid(*cluster)).uuid() == order.placement;
+    let report = |spec: &VolumeSpec| VolumeReport {
+        volume: spec.volume,
+        file_bytes: spec.file_bytes,
+        allocated_bytes: spec.allocated_bytes,
+        virtual_bytes: spec.virtual_bytes.unwrap_or(spec.file_bytes),
+        true_bytes: spec.true_bytes,
+        hash: spec.verification.recorded.blake3,
+        digest: spec.verification.recorded.digest,
+        qcow2: None,
+    };
+    let origin = PlacementMark {
+        pool: root.pool,
+        cluster: creators.iter().map(|creator| creator.cluster).find(derives).unwrap_or(root.cluster),
+        epoch: token.epoch,
+        domain: root.domain,
+        placement: order.placement,
+        token: order.token.clone(),
+        transaction: String::new(),
+        disk: Some(order.disk),
+        volumes: order.volumes.iter().map(report).collect(),
+        mirror_target: false,
+    };
+    Mark::new(origin, map, &order.volumes)
+}

@@ -1,0 +1,117 @@
+//! Reads the slot and the owner records of one allocation, and compares them with its map.
+
+use std::ops::Range;
+
+use sdm_proto::block::Allocation;
+
+use super::VolumeError;
+use super::owner_record::Creator;
+use super::owner_record::OwnerRecord;
+use super::owner_record::record_areas;
+use super::slot::Slot;
+use super::slot::VolumeRecord;
+use crate::domain::DomainError;
+use crate::domain::block::Luns;
+use crate::domain::block::RECORD_BYTES;
+use crate::domain::block::sealed::Sealed;
+
+/// An owner record that names no other allocation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Claim {
+    Empty,
+    Own(Creator),
+    /// It names another position. Beyond the volume's length that is harmless: a power failure lost the record before
+    /// it, and a scan then closed the gap.
+    Misplaced,
+    Damaged,
+}
+
+/// Fails if a record names another allocation.
+pub(super) fn read_claims(
+    luns: &Luns,
+    allocation: &Allocation,
+    positions: Range<u32>,
+) -> Result<Vec<Claim>, DomainError> {
+    let (mut claims, own) = (Vec::new(), (luns.domain(), allocation.id, allocation.volume));
+    for area in record_areas(luns, allocation, positions.clone())? {
+        for block in area.read()?.chunks(RECORD_BYTES as usize) {
+            let position = positions.start + claims.len() as u32;
+            claims.push(match OwnerRecord::decode(block) {
+                Sealed::Empty => Claim::Empty,
+                Sealed::Damaged => Claim::Damaged,
+                Sealed::Valid(record) if (record.domain, record.allocation, record.volume) != own => {
+                    let owner = format!("volume {} of placement {}", record.volume, record.creator.placement);
+                    return Err(VolumeError::Foreign { what: record_name(allocation, position), owner }.into());
+                }
+                Sealed::Valid(record) if record.position != position => Claim::Misplaced,
+                Sealed::Valid(record) => Claim::Own(record.creator),
+            });
+        }
+    }
+    Ok(claims)
+}
+
+/// `claims` begin at the position `first`.
+pub(super) fn require_undamaged(allocation: &Allocation, first: u32, claims: &[Claim]) -> Result<(), VolumeError> {
+    match (first..).zip(claims).find(|(_, claim)| **claim == Claim::Damaged) {
+        Some((position, _)) => Err(VolumeError::Damaged(record_name(allocation, position))),
+        None => Ok(()),
+    }
+}
+
+fn record_name(allocation: &Allocation, position: u32) -> String {
+    let extent = allocation.extents().nth(position as usize).unwrap_or_default();
+    format!("the owner record of extent {extent} (position {position} of volume {})", allocation.volume)
+}
+
+/// What the LUN says about an allocation. None of it names another one.
+pub(super) struct Records<'a> {
+    luns: &'a Luns,
+    pub allocation: &'a Allocation,
+    pub slot: Slot,
+    /// By position.
+    pub claims: Vec<Claim>,
+}
+
+impl<'a> Records<'a> {
+    pub fn read(luns: &'a Luns, allocation: &'a Allocation) -> Result<Self, DomainError> {
+        let slot = Slot::read(luns, allocation.slot)?;
+        if let Sealed::Valid(record) = slot.record
+            && (record.allocation, record.volume) != (allocation.id, allocation.volume)
+        {
+            let what = format!("the slot {} of volume {}", allocation.slot, allocation.volume);
+            let owner = format!("volume {} of placement {}", record.volume, record.creator.placement);
+            return Err(VolumeError::Foreign { what, owner }.into());
+        }
+        Ok(Self { luns, allocation, slot, claims: read_claims(luns, allocation, 0..allocation.extent_count())? })
+    }
+
+    /// The highest position that has a record, plus one.
+    pub fn recorded(&self) -> u32 {
+        self.claims.iter().rposition(|claim| *claim != Claim::Empty).map_or(0, |position| position as u32 + 1)
+    }
+
+    /// Whether the volume was never written, or is deleted.
+    pub fn is_empty(&self) -> bool {
+        self.slot.record == Sealed::Empty && self.recorded() == 0
+    }
+
+    /// The claims of the extents that hold the volume's bytes. Fails if the map has other extents there.
+    pub fn claims_within(&self, record: &VolumeRecord) -> Result<&[Claim], VolumeError> {
+        let claims = self.claims.get(..record.extents(self.luns) as usize);
+        claims.filter(|claims| !claims.contains(&Claim::Misplaced)).ok_or_else(|| {
+            VolumeError::Lost(format!("extents of volume {} are missing or out of order", self.allocation.volume))
+        })
+    }
+
+    /// The volume record, if all records are as they should be.
+    pub fn verified(&self) -> Result<VolumeRecord, VolumeError> {
+        let Sealed::Valid(record) = self.slot.record else {
+            return Err(VolumeError::Damaged(format!("the record of volume {}", self.allocation.volume)));
+        };
+        if let Some(position) = self.claims_within(&record)?.iter().position(|claim| *claim == Claim::Empty) {
+            return Err(VolumeError::Damaged(record_name(self.allocation, position as u32)));
+        }
+        require_undamaged(self.allocation, 0, &self.claims).map(|()| record)
+    }
+}

@@ -1,0 +1,205 @@
+//! Lists the disks of a block domain and copies them to plain files, from the LUNs alone. It never writes to a LUN.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use sdm_proto::human::one_line;
+use uuid::Uuid;
+
+use super::hooks::Hooks;
+use super::scan::Publication;
+use super::scan::Scan;
+use super::scan::ScannedPlacement;
+use crate::copy::CopyContext;
+use crate::copy::CopyError;
+use crate::copy::CopyOptions;
+use crate::copy::copy_file;
+use crate::domain::DomainError;
+use crate::domain::block::Luns;
+use crate::driver::DomainDriver;
+use crate::driver::DomainFile;
+use crate::driver::EntryPath;
+use crate::driver::InvalidEntryPath;
+use crate::driver::OpenHow;
+use crate::driver::Storage;
+use crate::driver::StorageError;
+use crate::order::CancelFlag;
+use crate::order::OrderContext;
+use crate::order::Verification;
+use crate::order::VolumeFormat;
+use crate::order::VolumeRole;
+
+/// The file in each recovered directory that names the leaf and its format.
+const NOTE: &str = "disk.txt";
+
+/// The longest part of a directory's name that comes from the disk's name.
+const NAME_CHARS_MAX: usize = 128;
+
+/// Guest data is private.
+const DIRECTORY_MODE: u32 = 0o700;
+const FILE_MODE: u32 = 0o600;
+
+/// One published placement of a disk. Its texts come from the LUN and cannot be trusted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StoredDisk {
+    pub placement: Uuid,
+    pub disk: Option<Uuid>,
+    pub name: String,
+    /// Base first, so the last one is the leaf.
+    pub volumes: Vec<Uuid>,
+    /// Of the leaf.
+    pub format: Option<VolumeFormat>,
+    pub virtual_bytes: u64,
+    /// Of all volumes together.
+    pub file_bytes: u64,
+    pub is_template: bool,
+    /// The disk is in the trash, or one of its volumes was marked illegal.
+    pub is_illegal: bool,
+    /// The domain has a later placement of the same disk.
+    pub is_superseded: bool,
+    /// Why it cannot be recovered completely.
+    pub problems: Vec<String>,
+}
+
+impl StoredDisk {
+    /// A name that is unique, and safe in a path and in a shell.
+    pub fn directory_name(&self) -> String {
+        let safe = |c: char| if c.is_ascii_alphanumeric() || "-_.".contains(c) { c } else { '_' };
+        let name: String = self.name.chars().take(NAME_CHARS_MAX).map(safe).collect();
+        match name.trim_start_matches(['-', '.']) {
+            "" => self.placement.to_string(),
+            name => format!("{name}-{}", self.placement),
+        }
+    }
+
+    fn note(&self) -> String {
+        let leaf = self.volumes.last().map(Uuid::to_string).unwrap_or_default();
+        let format = self.format.map_or("unknown", VolumeFormat::as_str);
+        let problems: String = self.problems.iter().map(|problem| format!("problem: {problem}\n")).collect();
+        format!("name: {}\nleaf: {leaf}\nformat: {format}\n{problems}", one_line(&self.name))
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum RecoveryError {
+    #[error("`{0}` already exists")]
+    Exists(EntryPath),
+    #[error("{problems}; the intact volumes are in `{directory}`")]
+    Damaged { problems: String, directory: EntryPath },
+    #[error(transparent)]
+    Copy(#[from] CopyError),
+    /// The target directory cannot be written.
+    #[error(transparent)]
+    Target(#[from] StorageError),
+    #[error(transparent)]
+    Path(#[from] InvalidEntryPath),
+}
+
+/// A block domain that is read without a cluster.
+pub struct OfflineDomain {
+    scan: Scan,
+}
+
+impl OfflineDomain {
+    /// Reads all records. `devices` must include the domain's first LUN.
+    pub async fn open<S: Storage>(storage: &S, devices: &[PathBuf]) -> Result<Self, DomainError> {
+        let luns = Luns::open_unowned(storage, devices).await?;
+        Ok(Self { scan: Scan::read(luns, &Hooks::new(&mut OrderContext::silent()))? })
+    }
+
+    pub fn id(&self) -> Uuid {
+        self.scan.luns.domain()
+    }
+
+    /// Sorted by name.
+    pub fn disks(&self) -> Vec<StoredDisk> {
+        let mut found: Vec<_> = self.scan.placements.values().collect();
+        found.sort_by_key(|placement| std::cmp::Reverse(placement.creator.token));
+        let (mut disks, mut newest) = (Vec::new(), BTreeMap::new());
+        for disk in found.into_iter().filter_map(|placement| self.describe(placement)) {
+            let is_superseded =
+                disk.disk.is_some_and(|id| *newest.entry(id).or_insert(disk.placement) != disk.placement);
+            disks.push(StoredDisk { is_superseded, ..disk });
+        }
+        disks.sort_by(|disk, other| disk.name.cmp(&other.name));
+        disks
+    }
+
+    fn describe(&self, placement: &ScannedPlacement) -> Option<StoredDisk> {
+        let found: Vec<_> = self.scan.volumes_of(placement).collect();
+        let mut volumes: Vec<Uuid> = found.iter().map(|volume| volume.mapped.allocation.volume).collect();
+        let mut problems = Vec::new();
+        let disk = match &placement.publication {
+            Publication::Unpublished => return None,
+            Publication::Uncertain => {
+                problems.push("its mark is damaged, so other volumes of its chain may be listed separately".to_owned());
+                None
+            }
+            Publication::Published(mark, _) => {
+                let marked: Vec<Uuid> = mark.origin.volumes.iter().map(|report| report.volume).collect();
+                let missing = marked.iter().filter(|id| !volumes.contains(id));
+                problems.extend(missing.map(|id| format!("volume {id} is missing")));
+                volumes = marked;
+                mark.origin.disk
+            }
+        };
+        for volume in &found {
+            let id = volume.mapped.allocation.volume;
+            problems.extend(self.scan.file(volume).err().map(|why| format!("volume {id}: {why}")));
+        }
+        let chain: Vec<_> = found.iter().filter_map(|volume| self.scan.metadata(placement, volume)).collect();
+        let leaf = chain.last().filter(|_| chain.len() == volumes.len());
+        Some(StoredDisk {
+            placement: placement.creator.placement,
+            disk,
+            name: chain.last().map(|top| top.disk_name.clone()).unwrap_or_default(),
+            volumes,
+            format: leaf.map(|leaf| leaf.format),
+            virtual_bytes: leaf.map_or(0, |leaf| leaf.virtual_bytes),
+            file_bytes: found.iter().filter_map(|volume| volume.record).map(|record| record.bytes).sum(),
+            is_template: leaf.is_some_and(|leaf| leaf.role == VolumeRole::Shared),
+            is_illegal: chain.iter().any(|volume| volume.illegal),
+            is_superseded: false,
+            problems,
+        })
+    }
+
+    /// Copies a disk into a new directory of `target`, with the volume ids as names, which is how images name their
+    /// backing files. The directory's name ends in `.partial` unless it is complete and durable. Nothing is overwritten.
+    pub async fn recover<D: DomainDriver>(&self, disk: &StoredDisk, target: &D) -> Result<(), RecoveryError> {
+        let (root, name) = (EntryPath::root(), disk.directory_name());
+        let (complete, directory) = (root.join(&name)?, root.join(&format!("{name}.partial"))?);
+        for path in [&complete, &directory] {
+            if target.stat(path).await?.is_some() {
+                return Err(RecoveryError::Exists(path.clone()));
+            }
+        }
+        target.create_directory(&directory, DIRECTORY_MODE).await?;
+        let note = target.open(&directory.join(NOTE)?, OpenHow::create(FILE_MODE)).await?;
+        note.write_at(disk.note().as_bytes(), 0)?;
+        note.sync()?;
+        let volumes =
+            self.scan.placements.get(&disk.placement).into_iter().flat_map(|found| self.scan.volumes_of(found));
+        let volumes: Vec<_> = volumes.collect();
+        for volume in volumes {
+            let Ok(source) = self.scan.file(volume) else { continue };
+            let path = directory.join(&volume.mapped.allocation.volume.to_string())?;
+            let file = target.open(&path, OpenHow::create_volume(FILE_MODE)).await?;
+            // The checksums in the mark are outdated by every change in place.
+            let verification = Verification { digest_only: true, ..Verification::default() };
+            let options = CopyOptions { verification, may_share_blocks: false, threads: target.io_threads() };
+            let cancel = CancelFlag::new();
+            copy_file(Arc::new(source), Arc::new(file), options, CopyContext::plain(&|_, _| {}, &cancel)).await?;
+        }
+        target.sync_directory(&directory).await?;
+        if disk.problems.is_empty() {
+            target.rename(&directory, &complete).await?;
+        }
+        target.sync_directory(&root).await?;
+        match &disk.problems[..] {
+            [] => Ok(()),
+            problems => Err(RecoveryError::Damaged { problems: problems.join("; "), directory }),
+        }
+    }
+}

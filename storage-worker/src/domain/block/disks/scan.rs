@@ -1,0 +1,284 @@
+//! Reads all marks, slots and owner records of a domain, and derives the maps of its placements. Read-only.
+
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+
+use sdm_proto::block::Allocation;
+use sdm_proto::block::MappedVolume;
+use sdm_proto::block::Run;
+use sdm_proto::token::Token;
+use uuid::Uuid;
+
+use super::VolumeError;
+use super::extent_file::ExtentFile;
+use super::hooks::Hooks;
+use super::mark::DiskProperties;
+use super::mark::Mark;
+use super::mark::MarkSlot;
+use super::owner_record::Creator;
+use super::owner_record::OwnerRecord;
+use super::owner_record::chunks;
+use super::slot::Slot;
+use super::slot::VolumeRecord;
+use crate::domain::DomainError;
+use crate::domain::block::Area;
+use crate::domain::block::Luns;
+use crate::domain::block::MARK_BYTES;
+use crate::domain::block::METADATA_BYTES;
+use crate::domain::block::RECORD_BYTES;
+use crate::domain::block::sealed::Sealed;
+use crate::domain::file::VolumeMetadata;
+use crate::order::FoundMetadata;
+use crate::order::Progress;
+use crate::order::VolumeRole;
+
+pub(super) struct Scan {
+    pub luns: Luns,
+    hooks: Hooks,
+    pub placements: BTreeMap<Uuid, ScannedPlacement>,
+    volumes: BTreeMap<Token, ScannedVolume>,
+    /// The extents whose owner record is neither empty nor valid.
+    pub damaged: Vec<Run>,
+}
+
+pub(super) struct ScannedPlacement {
+    pub creator: Creator,
+    pub slot: Option<u32>,
+    pub publication: Publication,
+    /// Base first. An allocation that left no record is omitted, because its slot may have another owner by now.
+    allocations: Vec<Token>,
+}
+
+pub(super) enum Publication {
+    Published(Box<Mark>, Option<DiskProperties>),
+    /// Its volumes are complete and no mark names them, but a damaged mark may have. They must not become garbage.
+    Uncertain,
+    Unpublished,
+}
+
+pub(super) struct ScannedVolume {
+    pub mapped: MappedVolume,
+    pub record: Option<VolumeRecord>,
+    pub metadata: Option<VolumeMetadata>,
+    creator: Creator,
+    /// It lacks a position, or has two extents for one.
+    pub is_broken: bool,
+    /// Positions and their extents.
+    claims: Vec<(u32, u32)>,
+}
+
+impl ScannedVolume {
+    fn new(id: Token, volume: Uuid, slot: u32, creator: Creator) -> Self {
+        let mapped = MappedVolume { allocation: Allocation { id, volume, slot, runs: Vec::new() }, users: 0 };
+        Self { mapped, record: None, metadata: None, creator, is_broken: false, claims: Vec::new() }
+    }
+}
+
+impl Scan {
+    pub fn read(luns: Luns, hooks: &Hooks) -> Result<Self, DomainError> {
+        let (placements, volumes, damaged) = Default::default();
+        let mut scan = Self { luns, hooks: hooks.clone(), placements, volumes, damaged };
+        // Marks are written last, so the records of every mark that is read here are found below.
+        let damaged_marks = scan.read_marks()?;
+        let owned = scan.read_owner_records()?;
+        scan.read_slots(owned)?;
+        scan.order_extents();
+        scan.link_marks();
+        scan.link_unmarked(damaged_marks);
+        Ok(scan)
+    }
+
+    /// Reads `count` adjacent entries, of which the first is at the start of `first`.
+    fn read_table(
+        hooks: &Hooks,
+        first: Option<Area>,
+        (count, entry_bytes): (u32, u64),
+        mut each: impl FnMut(u32, &[u8]),
+    ) -> Result<(), DomainError> {
+        let mut indexes = 0..;
+        for chunk in first.into_iter().flat_map(|first| chunks(Area { bytes: u64::from(count) * entry_bytes, ..first }))
+        {
+            if hooks.cancel.is_set() {
+                return Err(VolumeError::Cancelled.into());
+            }
+            (hooks.heartbeat)(Progress { done_bytes: 0, total_bytes: 0 });
+            chunk.read()?.chunks(entry_bytes as usize).zip(&mut indexes).for_each(|(entry, index)| each(index, entry));
+        }
+        Ok(())
+    }
+
+    /// Returns the damaged marks, each with its placement if that is still readable.
+    fn read_marks(&mut self) -> Result<Vec<(u32, Option<Uuid>)>, DomainError> {
+        let mut damaged = Vec::new();
+        Self::read_table(
+            &self.hooks,
+            self.luns.mark(0),
+            (self.luns.layout().mark_slots, MARK_BYTES),
+            |slot, bytes| {
+                let MarkSlot { mark, properties } = MarkSlot::decode(bytes);
+                match mark {
+                    Sealed::Empty => {}
+                    Sealed::Damaged => damaged.push((slot, properties.map(|properties| properties.placement))),
+                    Sealed::Valid(mark) => {
+                        let (placement, cluster) = (mark.origin.placement, mark.origin.cluster);
+                        let creator =
+                            Creator { placement, token: mark.origin.token.parse().unwrap_or_default(), cluster };
+                        let allocations = mark.volumes.iter().map(|marked| marked.allocation).collect();
+                        let publication = Publication::Published(Box::new(mark), properties);
+                        let found = ScannedPlacement { creator, slot: Some(slot), publication, allocations };
+                        self.placements.insert(placement, found);
+                    }
+                }
+            },
+        )?;
+        Ok(damaged)
+    }
+
+    /// Returns for each extent whether it has a valid record.
+    fn read_owner_records(&mut self) -> Result<Vec<bool>, DomainError> {
+        let (mut owned, domain) = (Vec::new(), self.luns.domain());
+        for (run, table) in self.luns.records(Run { first: 0, count: self.luns.layout().extents }) {
+            Self::read_table(&self.hooks, Some(table), (run.count, RECORD_BYTES), |index, block| {
+                let (extent, record) = (run.first + index, OwnerRecord::decode(block));
+                owned.push(matches!(record, Sealed::Valid(record) if record.domain == domain));
+                match record {
+                    Sealed::Empty => {}
+                    Sealed::Valid(record) if record.domain == domain => {
+                        let new = || ScannedVolume::new(record.allocation, record.volume, record.slot, record.creator);
+                        self.volumes
+                            .entry(record.allocation)
+                            .or_insert_with(new)
+                            .claims
+                            .push((record.position, extent));
+                    }
+                    Sealed::Valid(_) | Sealed::Damaged => match self.damaged.last_mut() {
+                        Some(last) if last.end() == extent => last.count += 1,
+                        _ => self.damaged.push(Run::one(extent)),
+                    },
+                }
+            })?;
+        }
+        Ok(owned)
+    }
+
+    /// The runs in a slot stand in for the owner records that are damaged or missing.
+    fn read_slots(&mut self, mut owned: Vec<bool>) -> Result<(), DomainError> {
+        let mut unrecorded = BTreeMap::new();
+        let entries = (self.luns.layout().volume_slots, METADATA_BYTES);
+        Self::read_table(&self.hooks, self.luns.metadata(0), entries, |index, bytes| {
+            let Slot { metadata, record, runs } = Slot::decode(bytes);
+            let Sealed::Valid(record) = record else {
+                return unrecorded.extend(metadata.map(|metadata| (index, metadata)));
+            };
+            let new = || ScannedVolume::new(record.allocation, record.volume, index, record.creator);
+            let volume = self.volumes.entry(record.allocation).or_insert_with(new);
+            (volume.record, volume.metadata, volume.creator) = (Some(record), metadata, record.creator);
+            for (position, extent) in (0..record.extents(&self.luns)).zip(runs.iter().flat_map(|run| run.extents())) {
+                if owned.get_mut(extent as usize).is_some_and(|is_owned| !std::mem::replace(is_owned, true)) {
+                    volume.claims.push((position, extent));
+                }
+            }
+        })?;
+        for volume in self.volumes.values_mut().filter(|volume| volume.record.is_none()) {
+            volume.metadata = unrecorded.remove(&volume.mapped.allocation.slot);
+        }
+        Ok(())
+    }
+
+    fn order_extents(&mut self) {
+        for volume in self.volumes.values_mut() {
+            let mut claims = std::mem::take(&mut volume.claims);
+            claims.sort_unstable();
+            // Positions beyond the length hold no data, so a gap among them does no harm.
+            let used = volume.record.map_or(claims.len() as u32, |record| record.extents(&self.luns));
+            let positions = claims.iter().map(|(position, _)| *position);
+            volume.is_broken = !positions.filter(|position| *position < used).eq(0..used);
+            claims.iter().for_each(|(_, extent)| volume.mapped.allocation.append(Run::one(*extent)));
+        }
+    }
+
+    fn link_marks(&mut self) {
+        for placement in self.placements.values_mut() {
+            placement.allocations.retain(|id| self.volumes.contains_key(id));
+            for id in &placement.allocations {
+                let Some(volume) = self.volumes.get_mut(id) else { continue };
+                volume.mapped.users += 1;
+                // The attempt was not committed, and its successor has taken the volume and may be rewriting it.
+                if volume.record.is_some_and(|record| record.creator.token > placement.creator.token) {
+                    placement.publication = Publication::Unpublished;
+                }
+            }
+        }
+    }
+
+    /// Lists the allocations that no mark names under their creators.
+    fn link_unmarked(&mut self, mut damaged_marks: Vec<(u32, Option<Uuid>)>) {
+        let mut unmarked: Vec<_> = self.volumes.iter_mut().filter(|(_, volume)| volume.mapped.users == 0).collect();
+        unmarked.sort_by_key(|(_, volume)| volume.metadata.as_ref().map(|metadata| metadata.sequence));
+        let mut uncertain = BTreeSet::new();
+        for (id, volume) in unmarked {
+            let (creator, publication) = (volume.creator, Publication::Unpublished);
+            let new = ScannedPlacement { creator, slot: None, publication, allocations: Vec::new() };
+            self.placements.entry(creator.placement).or_insert(new).allocations.push(*id);
+            volume.mapped.users = 1;
+            if volume.metadata.is_some() && !damaged_marks.is_empty() {
+                uncertain.insert(creator.placement);
+            }
+        }
+        for (id, placement) in &mut self.placements {
+            if uncertain.contains(id) && placement.slot.is_none() {
+                // With a slot, a projection can write its mark again.
+                let position = |named| damaged_marks.iter().position(|(_, placement)| *placement == named);
+                let index = position(Some(*id)).or_else(|| position(None));
+                placement.slot = index.map(|index| damaged_marks.remove(index).0);
+                placement.publication = Publication::Uncertain;
+            }
+        }
+    }
+
+    /// Base first.
+    pub fn volumes_of<'s>(&'s self, placement: &'s ScannedPlacement) -> impl Iterator<Item = &'s ScannedVolume> {
+        placement.allocations.iter().filter_map(|id| self.volumes.get(id))
+    }
+
+    /// Opens a volume for reading. The error says what is wrong with it.
+    pub fn file(&self, volume: &ScannedVolume) -> Result<ExtentFile, &'static str> {
+        match volume.record {
+            None => Err("its volume record is damaged"),
+            Some(_) if volume.is_broken => Err("the owner records of its extents are incomplete"),
+            Some(record) => Ok(ExtentFile::new(&self.luns, &self.hooks, &volume.mapped, record)),
+        }
+    }
+
+    /// Describes a volume as a part of this placement. Its `.meta` may describe it as a part of another one.
+    pub fn metadata(&self, placement: &ScannedPlacement, volume: &ScannedVolume) -> Option<FoundMetadata> {
+        let stored = volume.metadata.as_ref();
+        let Publication::Published(mark, properties) = &placement.publication else {
+            return stored.cloned().map(FoundMetadata::from);
+        };
+        let index = mark.volumes.iter().position(|marked| marked.allocation == volume.mapped.allocation.id)?;
+        let (marked, report) = (mark.volumes.get(index)?, mark.origin.volumes.get(index)?);
+        let leaf = self.volumes_of(placement).last().and_then(|leaf| leaf.metadata.clone()).map(FoundMetadata::from);
+        let (name, disk_description, is_leaf_illegal) =
+            leaf.map(|leaf| (leaf.disk_name, leaf.disk_description, leaf.illegal)).unwrap_or_default();
+        let is_shared = match properties {
+            Some(properties) => properties.is_shared(index),
+            None => stored.is_some_and(|stored| stored.role == VolumeRole::Shared),
+        };
+        Some(FoundMetadata {
+            format: marked.format,
+            virtual_bytes: stored.map_or(report.virtual_bytes, |stored| stored.virtual_bytes),
+            parent: marked.parent,
+            sequence: index as u32 + 1,
+            role: match index + 1 == mark.volumes.len() {
+                _ if is_shared => VolumeRole::Shared,
+                true => VolumeRole::Leaf,
+                false => VolumeRole::Internal,
+            },
+            illegal: properties.as_ref().map_or(is_leaf_illegal, |properties| properties.is_illegal(index)),
+            preallocated: marked.preallocated,
+            disk_name: properties.as_ref().map_or(name, |properties| properties.name.clone()),
+            disk_description,
+        })
+    }
+}
