@@ -113,6 +113,8 @@ const EXAMPLES: &[&str] = &[
     "offline dump|/var/lib/sdm/member --from 800 --to 812",
     "offline verify|/var/lib/sdm/member",
     "offline replay|/var/lib/sdm/member --to 812 --dump disks",
+    "offline disks|--device /dev/mapper/san1",
+    "offline recover|--device /dev/mapper/san1 --to /mnt/rescue --disk web-01",
     "bench locks|--clients 16 --seconds 5",
     "bench txns|--clients 8 --seconds 5",
     "bench disks|--domain nfs1 --clients 16 --seconds 5",

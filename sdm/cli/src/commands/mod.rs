@@ -126,7 +126,7 @@ pub enum Command {
     /// Back up and restore the cluster's state
     #[command(subcommand)]
     Backup(backup::BackupCommand),
-    /// Inspect the data directory of a stopped member (read-only)
+    /// Read a stopped member's data directory or a block domain's LUNs, without a cluster
     #[command(subcommand)]
     Offline(offline::OfflineCommand),
     /// Benchmark the cluster

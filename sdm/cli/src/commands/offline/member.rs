@@ -1,6 +1,6 @@
-//! `sdm offline`: dumps, verifies and replays the data directory of a stopped member, without changing it.
+//! `sdm offline dump`, `verify` and `replay`: read the data directory of a stopped member, without changing it.
 
-use super::common::data_dir::data_dir_error_class;
+use crate::commands::common::data_dir::data_dir_error_class;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -8,7 +8,6 @@ use crate::output::Report;
 use crate::output::bytes_text;
 use crate::output::plural;
 use clap::Args;
-use clap::Subcommand;
 use sdm_proto::human::hex;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -26,16 +25,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::io::Write;
 use std::path::PathBuf;
-
-#[derive(Subcommand, Debug)]
-pub enum OfflineCommand {
-    /// Show a member's identity, log and snapshot
-    Dump(Dump),
-    /// Read and decode all data, and report any corruption
-    Verify(DataDirArgs),
-    /// Rebuild the state up to a log entry and print its hash
-    Replay(Replay),
-}
 
 #[derive(Args, Debug)]
 pub struct DataDirArgs {
@@ -183,16 +172,6 @@ impl Report for ReplayView {
     }
 }
 
-impl OfflineCommand {
-    pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        match self {
-            Self::Dump(dump) => dump.run(context).await,
-            Self::Verify(source) => source.verify(context).await,
-            Self::Replay(replay) => replay.run(context).await,
-        }
-    }
-}
-
 impl DataDirArgs {
     async fn open(&self) -> Result<StoppedDataDir, Failure> {
         StoppedDataDir::open(&self.directory, &self.scratch).await.map_err(|error| not_opened(&error))
@@ -202,7 +181,7 @@ impl DataDirArgs {
         self.directory.display().to_string()
     }
 
-    async fn verify(&self, context: &Context) -> Result<ExitCode, Failure> {
+    pub(super) async fn verify(&self, context: &Context) -> Result<ExitCode, Failure> {
         let stopped_dir = match self.open().await {
             Ok(stopped_dir) => stopped_dir,
             // A log that cannot be opened is a finding, not a failure of the check.
@@ -239,7 +218,7 @@ impl DataDirArgs {
 }
 
 impl Dump {
-    async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+    pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let stopped_dir = self.source.open().await?;
         let done = if self.from.is_some() || self.to.is_some() {
             let (from, to) = (self.from.unwrap_or(0), self.to.unwrap_or(u64::MAX));
@@ -270,7 +249,7 @@ impl Dump {
 }
 
 impl Replay {
-    async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+    pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let stopped_dir = self.source.open().await?;
         let replayed = stopped_dir.replay(self.to).await.map_err(|error| not_replayed(&error));
         stopped_dir.close().await;
@@ -316,7 +295,7 @@ fn damaged(message: String) -> Failure {
         .into()
 }
 
-pub(super) fn not_opened(error: &StoppedError) -> Failure {
+pub fn not_opened(error: &StoppedError) -> Failure {
     let message = error.to_string();
     let (class, reason, hint) = match error {
         StoppedError::NoMember { .. } => (Class::NotFound, Reason::NoMember, "pass the data directory of a member"),
