@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Prepares and boots the lab's guests: small Linux systems under QEMU's software emulation, with the kernel's NFS
-# client and server, a watchdog and sanlock. `chaos-tests lab` calls this script. It installs nothing on the machine,
-# and needs Debian 12 on amd64 and root.
+# and iSCSI clients and servers, a watchdog and sanlock. `chaos-tests lab` calls this script. It installs nothing on the
+# machine, and needs Debian 12 on amd64 and root.
 set -euo pipefail
 
 usage() {
@@ -28,7 +28,7 @@ NETWORKS=(0 1 2)
 AGENT_PORT=24000
 # Debian 12's qemu-system-x86 conflicts with the qemu-utils of the backports, so it must never be installed.
 QEMU_PACKAGES=(qemu-system-x86 qemu-system-common qemu-system-data seabios)
-GUEST_PACKAGES=(busybox-static kmod libtirpc-common netbase nfs-common nfs-kernel-server rpcbind sanlock)
+GUEST_PACKAGES=(busybox-static kmod libtirpc-common lvm2 netbase nfs-common nfs-kernel-server open-iscsi rpcbind sanlock)
 BOOT_MODULES=(virtio_pci 9pnet_virtio 9p overlay)
 # With erms and fsrm the guest copies memory with "rep movsb", which QEMU emulates byte by byte.
 CPU=max,-erms,-fsrm,-la57,-smap,-smep,-pku
@@ -71,7 +71,7 @@ make_initramfs() {
   for file in bin sbin lib lib64; do ln -s "usr/$file" "$root/$file"; done
   ln -s /run "$root/var/run"
   install "$SOURCES/guest/init" "$root/"
-  install "$guest/bin/busybox" "$SOURCES"/guest/{agent,nfsd} "$root/lab/"
+  install "$guest/bin/busybox" "$SOURCES"/guest/{agent,iscsi,nfsd} "$root/lab/"
   (exec -a modprobe "$guest/bin/kmod" -d "$guest" -S "$(ls "$guest/lib/modules")" --show-depends -a "${BOOT_MODULES[@]}") |
     awk '$1 == "insmod" && !seen[$2]++ { print $2 }' | while read -r file; do
     cp "$file" "$root/lab/" && echo "/lab/${file##*/}" >>"$root/lab/modules"

@@ -23,7 +23,7 @@ unpack() {
   for top in bin sbin lib; do mkdir "$into/usr/$top" && ln -s "usr/$top" "$into/$top"; done
   for deb in "$debs"/*.deb; do
     dpkg-deb --fsys-tarfile "$deb" | tar -x --keep-directory-symlink -C "$into" \
-      --exclude='*/kernel/sound' --exclude='*/kernel/drivers/'{gpu,media,net/ethernet,net/wireless,scsi,usb}
+      --exclude='*/kernel/sound' --exclude='*/kernel/drivers/'{gpu,media,net/ethernet,net/wireless,usb}
   done
   rm -r "$debs"
 }

@@ -7,6 +7,7 @@
 
 use crate::cluster::Cluster;
 use crate::cluster::Topology;
+use crate::cluster::items;
 use crate::cluster::text_of;
 use crate::host;
 use crate::host::children_of;
@@ -40,11 +41,11 @@ fn time(work: impl FnOnce()) -> f64 {
 
 /// A raw image with `run` bytes of data at every multiple of `step`. Only the bits in `mask` are random.
 #[derive(Clone, Copy)]
-struct Image {
-    bytes: u64,
-    run: u64,
-    step: u64,
-    mask: u8,
+pub struct Image {
+    pub bytes: u64,
+    pub run: u64,
+    pub step: u64,
+    pub mask: u8,
 }
 
 impl Image {
@@ -62,33 +63,34 @@ impl Image {
     }
 }
 
-/// One worker reaches the domains `left`, `right` and `xfs`, and another one reaches `far`.
-struct Bench {
-    cluster: Cluster,
+/// A cluster whose operations are timed.
+pub struct Bench {
+    pub cluster: Cluster,
 }
 
 impl Bench {
-    fn path(&self, name: &str) -> String {
+    pub fn path(&self, name: &str) -> String {
         text(&self.cluster.path(name)).to_owned()
     }
 
-    fn sdm(&self, line: &str) -> serde_json::Value {
+    pub fn sdm(&self, line: &str) -> serde_json::Value {
         self.cluster.sdm().done(&line.split(' ').collect::<Vec<_>>())
     }
 
-    fn delete(&self, disk: &str) {
+    pub fn delete(&self, disk: &str) {
         self.sdm(&format!("disk delete {disk}"));
         self.sdm("gc run");
     }
 
     /// The most MiB that an I/O process has resident while `work` runs.
     fn peak_memory(&self, work: impl FnOnce()) -> f64 {
-        let workers = ["host-1", "host-2"].map(|worker| self.cluster.pid(worker));
+        let workers = items(&self.sdm("worker list"));
+        let workers: Vec<_> = workers.iter().map(|worker| self.cluster.pid(text_of(worker, "name"))).collect();
         let (running, ended) = std::sync::mpsc::channel::<()>();
         let poller = std::thread::spawn(move || {
             let mut peak = 0.0;
             while ended.recv_timeout(Duration::from_millis(200)) == Err(RecvTimeoutError::Timeout) {
-                let processes = workers.into_iter().flat_map(children_of);
+                let processes = workers.iter().copied().flat_map(children_of);
                 peak = processes.map(|pid| memory_mib(pid, "VmHWM")).fold(peak, f64::max);
             }
             peak
@@ -99,7 +101,7 @@ impl Bench {
     }
 
     /// Makes the disk `d`, from the raw file `image` or from its conversion to qcow2 with these options.
-    fn make_disk(&self, image: Image, domain: &str, qcow2: Option<&[&str]>) {
+    pub fn make_disk(&self, image: Image, domain: &str, qcow2: Option<&[&str]>) {
         let (raw, converted) = (self.path("image"), self.path("image.qcow2"));
         image.write(raw.as_ref());
         if let Some(options) = qcow2 {
@@ -111,12 +113,13 @@ impl Bench {
     }
 
     /// Prints the row of `line`, which runs on the disk `d`. `undo` runs after each round, and `peer` gets the volume's
-    /// format and path, and the path to write.
-    fn compare(&self, row: &str, target: f64, line: &str, undo: impl Fn(), peer: impl Fn(&str, &str, &str)) {
+    /// format and path, and a file that it may write.
+    pub fn compare(&self, row: &str, target: f64, line: &str, undo: impl Fn(), peer: impl Fn(&str, &str, &str)) {
         let (mut ours, mut theirs, output) = (Vec::new(), Vec::new(), self.path("peer"));
         let mut memory = 0.0_f64;
         for _ in 0..setting("SDM_BENCH_ROUNDS", 7) {
             let volume = self.sdm("disk show d")["volumes"][0].clone();
+            File::create(&output).expect("the peer's file");
             theirs.push(time(|| {
                 peer(text_of(&volume, "format"), text_of(&volume, "path"), &output);
                 File::open(&output).and_then(|file| file.sync_all()).expect("a durable copy");

@@ -2,6 +2,7 @@
 //! `SDM_TEST_BINARY=FILE` measures another binary.
 
 mod adoption;
+mod block;
 mod data;
 mod etcd;
 mod failover;
@@ -35,6 +36,7 @@ use std::process::ExitCode;
 
 const BENCHMARKS: &[Benchmark] = &[
     Benchmark { name: "adoption", about: "attaching and detaching an oVirt domain", run: adoption::run },
+    Benchmark { name: "block", about: "a block domain, against LVM and qemu-img", run: block::run },
     Benchmark { name: "data", about: "copies, imports and moves, against qemu-img", run: data::run },
     Benchmark { name: "failover", about: "recovery from the leader's failure, against etcd", run: failover::run },
     Benchmark { name: "history", about: "queries of a large archive", run: history::run },

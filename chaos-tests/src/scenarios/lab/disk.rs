@@ -76,7 +76,7 @@ pub fn on_server(path: &str) -> String {
 }
 
 /// Collects all garbage, and requires that the storage then has exactly what the catalog lists.
-pub fn check_storage(lab: &Lab, domain: &str) -> Result<()> {
+pub fn check_domain(lab: &Lab, domain: &str) -> Result<()> {
     lab.wait_until(&format!("{domain} has no garbage"), || {
         // A deletion that fails is retried, and the list shows it until then.
         lab.try_sdm(&format!("gc run --domain {domain} --timeout 30s"))?;
@@ -84,7 +84,12 @@ pub fn check_storage(lab: &Lab, domain: &str) -> Result<()> {
     })?;
     let audit = lab.sdm(&format!("gc audit {domain} --grace 1s"))?;
     ensure!(audit["findings"] == Value::Array(Vec::new()), "the audit of {domain} has findings: {audit}");
-    lab.sdm(&format!("domain check {domain} --hash"))?;
+    lab.sdm(&format!("domain check {domain} --hash")).map(drop)
+}
+
+/// [`check_domain`] for a domain on NFS.
+pub fn check_storage(lab: &Lab, domain: &str) -> Result<()> {
+    check_domain(lab, domain)?;
     let leftovers = lab.run(Guest::Server, &format!("find /data/{domain} -name '.nfs*'"))?;
     ensure!(leftovers.is_empty(), "deleted files are still open: {leftovers}");
     Ok(())

@@ -58,7 +58,12 @@ impl Lockspace {
     /// Creates a domain with sanlock on the export of this name, and waits until both hosts have joined.
     pub fn create(lab: &Lab, name: &'static str) -> Result<Self> {
         let created = lab.create_domain(name, &format!("--sanlock --io-timeout {IO_TIMEOUT_S}s"))?;
-        let lockspace = Self { name, id: text(&created, "/domain/id")?.to_owned() };
+        Self::joined(lab, name, text(&created, "/domain/id")?)
+    }
+
+    /// Waits until both hosts have joined the lockspace of a domain.
+    pub fn joined(lab: &Lab, name: &'static str, id: &str) -> Result<Self> {
+        let lockspace = Self { name, id: id.to_owned() };
         lockspace.wait_for_hosts(lab)?;
         Ok(lockspace)
     }

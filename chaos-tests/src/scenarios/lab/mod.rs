@@ -5,12 +5,14 @@
 //! - `turns`: two hosts take turns at every operation
 //! - `faults`: the server, a host or a link fails during copies and in-place merges
 //! - `storage`: the probe, locks, space and missing features
+//! - `iscsi`: a block domain on an iSCSI LUN
 //! - `leases`, `leases_host`: faults on domains with sanlock; the hosts' daemons and their tools
 //! - `ownership`: workers of different users, with and without root squashing
 //! - `vms`: a running VM, with libvirt and QEMU nested in the hosts
 
 mod disk;
 mod faults;
+mod iscsi;
 mod job;
 mod leases;
 mod leases_host;
@@ -59,6 +61,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario { name: "leases-mistaken-confirmation", is_short: false, run: leases::mistaken_confirmation },
     Scenario { name: "leases-export-lost", is_short: false, run: leases::export_lost },
     Scenario { name: "leases-daemon-dies", is_short: false, run: leases::daemon_dies },
+    Scenario { name: "iscsi", is_short: false, run: iscsi::run },
     Scenario { name: "ownership", is_short: false, run: ownership::run },
     Scenario { name: "vm-backup-and-move", is_short: false, run: vms::backup_and_move },
     Scenario { name: "vm-host-loses-power", is_short: false, run: vms::host_loses_power },

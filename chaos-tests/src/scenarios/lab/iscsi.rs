@@ -1,0 +1,127 @@
+//! Two hosts share a block domain on an iSCSI LUN, and one loses its cable and then its power during a copy.
+
+use super::disk::Disk;
+use super::disk::check_domain;
+use super::job::Job;
+use super::leases_host::IO_TIMEOUT_S;
+use super::leases_host::Lockspace;
+use super::leases_host::start_sanlock;
+use crate::harness::lab::Export;
+use crate::harness::lab::Guest;
+use crate::harness::lab::Guest::A;
+use crate::harness::lab::Guest::B;
+use crate::harness::lab::Lab;
+use crate::harness::lab::Link;
+use crate::harness::lab::User;
+use crate::harness::lab::Version;
+use crate::harness::lab::text;
+use anyhow::Result;
+use anyhow::ensure;
+
+const LUN_MIB: u64 = 512;
+
+pub fn run(lab: &mut Lab) -> Result<()> {
+    let lockspace = start(lab)?;
+    let mut disks = vec![take_turns(lab)?];
+
+    let copy = start_move(lab, "cut")?;
+    lab.cut(A, Link::Storage)?;
+    finish_on_b(lab, &copy)?;
+    lab.reconnect(A, Link::Storage)?;
+    lab.wait_until("a has released its extents", || Ok(blocked_bytes(lab)? == 0))?;
+    lab.wait_for_domain("san")?;
+    lab.wait_for_domain("nfs")?;
+    lockspace.wait_for_hosts(lab)?;
+    disks.push(copy.disk);
+
+    let copy = start_move(lab, "unpowered")?;
+    lab.power_off(A);
+    finish_on_b(lab, &copy)?;
+    let worker = lab.sdm("worker show a")?;
+    lab.sdm(&format!("worker confirm-down a --session {} --reason power", text(&worker, "/session_id")?))?;
+    ensure!(blocked_bytes(lab)? == 0, "a fenced host still blocks space");
+    disks.push(copy.disk);
+
+    check_domain(lab, "san")?;
+    disks.push(Disk::import(lab, "reusing", "san", 8)?);
+    disks.iter().try_for_each(|disk| compare(lab, disk))?;
+    lab.step("the disks are recovered on the server, without the cluster");
+    lab.run(Guest::Server, "sdm offline recover --device /data/lun --to /data/recovered")?;
+    for Disk { name } in &disks {
+        // Only the leaf equals the model, and any other volume is its base.
+        let any = format!(
+            "for file in /data/recovered/{name}*/*-*; do qemu-img compare -F raw $file /share/{name}.model && exit; done"
+        );
+        lab.run(Guest::Server, &format!("({any}; false)"))?;
+    }
+    Ok(())
+}
+
+/// The workers are unprivileged, and the LUN starts full of a marker byte.
+fn start(lab: &mut Lab) -> Result<Lockspace> {
+    let fill = format!("truncate -s {LUN_MIB}M /data/lun; qemu-io -f raw -c 'write -P 0xa5 0 {LUN_MIB}M' /data/lun");
+    lab.run(Guest::Server, &format!("{fill}; /lab/iscsi serve"))?;
+    for host in Guest::HOSTS {
+        lab.run(host, "/lab/iscsi login")?;
+        start_sanlock(lab, host)?;
+    }
+    lab.add_export(Export::new("nfs", Version::V4_2))?;
+    lab.start_workers(User::Vdsm)?;
+    lab.create_domain("nfs", "")?;
+    lab.steer(Some(A))?;
+    let created =
+        lab.sdm(&format!("domain create san --device /dev/lun --extent-size 4M --io-timeout {IO_TIMEOUT_S}s"))?;
+    lab.wait_for_domain("san")?;
+    let id = text(&created, "/domain/id")?;
+    let lockspace = Lockspace::joined(lab, "san", id)?;
+    let volumes = lab.run(B, "lvm lvs --foreign --noheadings -o vg_name,lv_name")?;
+    ensure!(volumes.contains(&format!("{id} sdm_pool")), "LVM on b does not show the volume group: {volumes}");
+    lab.step("both hosts reach the LUN and are in its lockspace");
+    Ok(lockspace)
+}
+
+/// Each host works on what the other one has written. The resize and the merge hold the volume's lease.
+fn take_turns(lab: &Lab) -> Result<Disk> {
+    let disk = Disk::import(lab, "turns", "nfs", 8)?;
+    lab.sdm("snapshot create turns base")?;
+    disk.write(lab, A, 1)?;
+    lab.sdm("disk move turns --to san")?;
+    lab.steer(Some(B))?;
+    disk.resize(lab, 12)?;
+    compare(lab, &disk)?;
+    lab.steer(Some(A))?;
+    lab.sdm("snapshot delete turns base --in-place --yes")?;
+    lab.steer(Some(B))?;
+    lab.sdm("snapshot create turns merged")?;
+    compare(lab, &disk)?;
+    lab.step("the hosts have taken turns");
+    Ok(disk)
+}
+
+fn start_move(lab: &Lab, name: &str) -> Result<Job> {
+    lab.steer(Some(A))?;
+    let copy = Job::start_move(lab, name, "nfs", "san")?;
+    lab.steer(None)?;
+    Ok(copy)
+}
+
+/// Host a may still write the extents of its attempt, so they must stay blocked.
+fn finish_on_b(lab: &Lab, copy: &Job) -> Result<()> {
+    copy.release(lab)?;
+    copy.commits_on(lab, B)?;
+    let blocked = blocked_bytes(lab)?;
+    ensure!(blocked >= 8 << 20, "only {blocked} bytes are blocked");
+    lab.step(&format!("b has finished the move, and a blocks {blocked} bytes"));
+    Ok(())
+}
+
+fn blocked_bytes(lab: &Lab) -> Result<u64> {
+    let domain = lab.sdm("domain show san")?;
+    let blocked = domain["block"]["blocked"].as_array().into_iter().flatten();
+    Ok(blocked.filter_map(|host| host["bytes"].as_u64()).sum())
+}
+
+fn compare(lab: &Lab, Disk { name }: &Disk) -> Result<()> {
+    lab.sdm(&format!("disk export {name} {name}.exported --collapse"))?;
+    lab.run_here(&format!("cmp {name}.exported {name}.model; rm {name}.exported")).map(drop)
+}
