@@ -345,7 +345,7 @@ pub enum Reason {
     DomainNotSupported,
     /// The domain has too many disks to be detached.
     DomainTooLarge,
-    /// The status check found a block domain whose extent maps have not been read since a restore from a backup.
+    /// The extent maps of a block domain have not been read since a restore from a backup.
     DomainUnmapped,
     /// No live worker can access the domain.
     DomainUnreachable,

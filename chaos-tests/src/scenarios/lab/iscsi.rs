@@ -15,8 +15,10 @@ use crate::harness::lab::Link;
 use crate::harness::lab::User;
 use crate::harness::lab::Version;
 use crate::harness::lab::text;
+use anyhow::Context;
 use anyhow::Result;
 use anyhow::ensure;
+use serde_json::Value;
 
 const LUN_MIB: u64 = 512;
 
@@ -46,13 +48,16 @@ pub fn run(lab: &mut Lab) -> Result<()> {
     disks.push(Disk::import(lab, "reusing", "san", 8)?);
     disks.iter().try_for_each(|disk| compare(lab, disk))?;
     lab.step("the disks are recovered on the server, without the cluster");
-    lab.run(Guest::Server, "sdm offline recover --device /data/lun --to /data/recovered")?;
+    let recovered = lab.run(
+        Guest::Server,
+        "sdm -o json offline recover --device /data/lun --to /data/recovered 2>/share/recover.log",
+    )?;
+    let recovered: Value = serde_json::from_str(&recovered)?;
     for Disk { name } in &disks {
-        // Only the leaf equals the model, and any other volume is its base.
-        let any = format!(
-            "for file in /data/recovered/{name}*/*-*; do qemu-img compare -F raw $file /share/{name}.model && exit; done"
-        );
-        lab.run(Guest::Server, &format!("({any}; false)"))?;
+        let disk = recovered["items"].as_array().into_iter().flatten().find(|disk| disk["name"] == **name);
+        let disk = disk.with_context(|| format!("{name} was not recovered: {recovered}"))?;
+        let (format, leaf) = (text(disk, "/format")?, text(disk, "/leaf")?);
+        lab.run(Guest::Server, &format!("qemu-img compare -f {format} -F raw {leaf} /share/{name}.model"))?;
     }
     Ok(())
 }
@@ -116,9 +121,7 @@ fn finish_on_b(lab: &Lab, copy: &Job) -> Result<()> {
 }
 
 fn blocked_bytes(lab: &Lab) -> Result<u64> {
-    let domain = lab.sdm("domain show san")?;
-    let blocked = domain["block"]["blocked"].as_array().into_iter().flatten();
-    Ok(blocked.filter_map(|host| host["bytes"].as_u64()).sum())
+    lab.sdm("domain show san")?["block"]["blocked_bytes"].as_u64().context("the domain shows no blocked space")
 }
 
 fn compare(lab: &Lab, Disk { name }: &Disk) -> Result<()> {

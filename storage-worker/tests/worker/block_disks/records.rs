@@ -191,7 +191,6 @@ async fn a_wrong_map_changes_nothing_of_another_volume() {
         let order = create_disk(&fixture.root(&[2]), 2, VolumeFormat::Raw, 2 << 20);
         assert_eq!(refusal(fixture.run(order).await).code, Reason::EvidenceMismatch);
     }
-    assert_eq!(refusal(fixture.delete(2).await).code, Reason::EvidenceMismatch);
     refusal(fixture.project(2, "web-01", chain(1)).await);
     assert_eq!(
         fixture.findings(2).await,
@@ -200,6 +199,10 @@ async fn a_wrong_map_changes_nothing_of_another_volume() {
     let after = fixture.scan(None).await;
     assert_eq!(after.placements[0], before.placements[0]);
     assert!(!after.placements[1].is_published && fixture.read(1).await == sparse_image());
+    // A deletion goes by its map, and even then the other disk loses nothing.
+    assert!(matches!(fixture.delete(2).await, Outcome::Done(_)));
+    assert!(matches!(fixture.project(1, "web-01", chain(1)).await, Outcome::Done(_)));
+    assert!(fixture.read(1).await == sparse_image());
 }
 
 #[tokio::test]

@@ -2,10 +2,10 @@
 //!
 //! The data stays, because the next owner of an extent never reads it.
 
+use sdm_proto::block::NO_SLOT;
 use sdm_proto::block::PlacementMap;
 
 use super::lease::first_block;
-use super::mark::MarkSlot;
 use super::mark::mark_area;
 use super::owner_record::record_areas;
 use super::records::Records;
@@ -13,31 +13,27 @@ use super::slot::slot_area;
 use crate::domain::DomainError;
 use crate::domain::block::Area;
 use crate::domain::block::Luns;
-use crate::domain::block::sealed::Sealed;
 use crate::order::DeletionReport;
 
-/// Idempotent. Clears nothing if a record names another allocation.
+/// Idempotent. It also clears a record that names another allocation: the cluster gave the extent to this one, and a
+/// record that stayed would make the extent useless for its next owner. Such records come from a fenced host's late
+/// write, or from a conflict that a restore found.
 pub(super) fn delete_placement(luns: &Luns, map: &PlacementMap) -> Result<DeletionReport, DomainError> {
     let (mut report, mut areas) = (DeletionReport::default(), Vec::new());
     for allocation in map.volumes.iter().filter(|mapped| mapped.users <= 1).map(|mapped| &mapped.allocation) {
-        let records = Records::read(luns, allocation)?;
-        areas.extend([slot_area(luns, allocation.slot)?, first_block(luns, allocation)?]);
-        areas.extend(record_areas(luns, allocation, 0..records.recorded())?);
-        if !records.is_empty() {
+        if allocation.slot != NO_SLOT {
+            areas.extend([slot_area(luns, allocation.slot)?, first_block(luns, allocation)?]);
+        }
+        areas.extend(record_areas(luns, allocation, 0..allocation.extent_count())?);
+        if !Records::read(luns, allocation).is_ok_and(|records| records.is_empty()) {
             report.files += 1;
             report.freed_bytes += luns.layout().bytes_of(allocation.extent_count());
         }
     }
-    let is_own = match MarkSlot::read(luns, map)?.mark {
-        Sealed::Valid(mark) => mark.origin.placement == map.placement,
-        Sealed::Damaged => true,
-        Sealed::Empty => false,
-    };
     luns.verify_owner()?;
-    if is_own {
+    if map.slot.is_some() {
         mark_area(luns, map)?.zero()?;
     }
-    // Also if the mark looks empty: an earlier run may have died before its flush.
     luns.flush()?;
     areas.iter().try_for_each(Area::zero)?;
     luns.flush()?;
