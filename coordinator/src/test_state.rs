@@ -74,7 +74,7 @@ impl Sample {
             name: name("m1"),
             address: "m1.example:7400".to_owned(),
             incarnation: "1".to_owned(),
-            version: "0.1.0".to_owned(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
             feature_level_max,
         };
         let cluster_id = ClusterId::derive("sample", &[]);

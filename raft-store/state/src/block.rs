@@ -1,13 +1,14 @@
 //! Reads the rows of block domains: the maps that hosts are told, the free space, and the space that hosts block.
 
+use crate::index::extents::Room;
 use crate::state::State;
 use crate::tables::catalog::Domain;
 use crate::tables::extents::ExtentMap;
 use crate::tables::extents::Grant;
+use crate::tables::garbage::Garbage;
 use sdm_proto::block::Allocation;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::MappedVolume;
-use sdm_proto::block::NO_SLOT;
 use sdm_proto::block::PlacementMap;
 use sdm_proto::human::plural;
 use sdm_proto::ids::DomainId;
@@ -20,6 +21,11 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
+
+/// Whether the cluster has a block domain.
+pub(crate) fn has_domains(state: &State) -> bool {
+    !state.index.extents.pools.is_empty()
+}
 
 /// `None` for a file domain.
 #[must_use]
@@ -107,17 +113,18 @@ pub fn closed_grants(state: &State, worker: WorkerId) -> impl Iterator<Item = &G
     grants.filter(|grant| is_closed(state, grant))
 }
 
-/// The extents that the deletion of this map alone would free.
-fn own_extents(state: &State, map: &ExtentMap) -> u32 {
-    let own = allocations(state, map).filter(|allocation| users(state, allocation.id) == 1);
-    own.map(Allocation::extent_count).fold(0, u32::saturating_add)
+/// A closed grant that keeps this garbage from being deleted.
+#[must_use]
+pub fn blocking_grant<'s>(state: &'s State, garbage: &Garbage) -> Option<&'s Grant> {
+    grants_on(state, garbage.placement?).find(|grant| is_closed(state, grant))
 }
 
 /// The bytes that the deletion of this placement alone would free. `None` in a file domain.
 #[must_use]
 pub fn own_bytes(state: &State, placement: PlacementId) -> Option<u64> {
     let map = state.extent_maps.get(&placement)?;
-    Some(layout(state, map.domain)?.bytes_of(own_extents(state, map)))
+    let own = allocations(state, map).filter(|allocation| users(state, allocation.id) == 1);
+    Some(layout(state, map.domain)?.bytes_of(own.map(Allocation::extent_count).fold(0, u32::saturating_add)))
 }
 
 /// The space of a block domain. The state allocates it, so the numbers are exact.
@@ -129,21 +136,22 @@ pub struct Capacity {
     pub free_volume_slots: u32,
 }
 
-/// `None` for a file domain. Nothing is free in a domain whose maps are unknown.
+/// What can be granted. Nothing is free in a domain whose maps are unknown.
+pub(crate) fn free_room(state: &State, domain: DomainId) -> Room {
+    let is_mapped = state.domains.get(&domain).and_then(|row| row.block.as_ref()).is_some_and(|block| block.is_mapped);
+    let pools = state.index.extents.pools.get(&domain).filter(|_| is_mapped);
+    pools.map(|pools| pools.free().plus(pools.retired)).unwrap_or_default()
+}
+
+/// `None` for a file domain.
 #[must_use]
 pub fn capacity(state: &State, domain: DomainId) -> Option<Capacity> {
-    let (block, pools) = (state.domains.get(&domain)?.block.as_ref()?, state.index.extents.pools.get(&domain)?);
-    let (mut extents, mut slots) = (pools.extents.free(), pools.volume_slots.free());
-    for map in state.index.extents.retired.get(domain).filter_map(|id| state.extent_maps.get(&id)) {
-        extents = extents.saturating_add(own_extents(state, map));
-        slots = allocations(state, map).fold(slots, |slots, own| slots.saturating_add((own.slot != NO_SLOT).into()));
-    }
-    let (extents, free_volume_slots) = if block.is_mapped { (extents, slots) } else { (0, 0) };
+    let (layout, free) = (layout(state, domain)?, free_room(state, domain));
     Some(Capacity {
-        total_bytes: block.layout.bytes_of(block.layout.extents),
-        free_bytes: block.layout.bytes_of(extents),
-        volume_slots: block.layout.volume_slots,
-        free_volume_slots,
+        total_bytes: layout.bytes_of(layout.extents),
+        free_bytes: layout.bytes_of(free.extents),
+        volume_slots: layout.volume_slots,
+        free_volume_slots: free.volumes,
     })
 }
 
@@ -182,10 +190,20 @@ pub fn release_hint(state: &State, worker: WorkerId) -> String {
              --session {} --reason TEXT",
             lost.last_session().unwrap_or_default()
         ),
+        None if state.workers.get(&worker).is_some_and(|row| !row.supports_block_domains()) => {
+            format!("upgrade worker {name}")
+        }
         None => {
             format!("wait until the I/O of worker {name} has ended; if it hangs, restore that host's paths to the LUN")
         }
     }
+}
+
+/// Refuses if the domain cannot supply this much.
+pub(crate) fn check_room(state: &State, domain: DomainId, needed: Room) -> Result<(), Refusal> {
+    let short = state.domains.get(&domain).filter(|_| !free_room(state, domain).covers(needed));
+    let bytes = layout(state, domain).map_or(0, |layout| layout.bytes_of(needed.extents));
+    short.map_or(Ok(()), |domain| Err(no_space(state, domain, bytes)))
 }
 
 /// Says why a domain cannot supply `bytes` more, or a slot.

@@ -1,6 +1,7 @@
 //! Handles deadlines: lock timeouts, retries, missing workers and clients, and expiry of finished transactions.
 
 use crate::apply::ApplyContext;
+use crate::apply::block::grants;
 use crate::index::deadlines::Due;
 use crate::index::deadlines::hang_deadline_ms;
 use crate::job_control::job_of;
@@ -29,6 +30,7 @@ impl State {
                 Due::LockWait(lock) => self.expire_lock_wait(context, lock),
                 Due::Work(owner) => self.work_due(context, owner),
                 Due::Leaving(domain) => self.leave(context, domain),
+                Due::Release(grant) => grants::resend(self, grant),
             }
         }
         self.forget_finished(most);

@@ -45,7 +45,8 @@ impl State {
     pub fn assignments(&self, worker: WorkerId, most: usize) -> Vec<Assignment> {
         let paces = Paces::new(self);
         let sent = self.attempts_of(worker).filter_map(|(_, owner)| self.assignment(worker, owner, &paces));
-        let releases = block::closed_grants(self, worker).map(|grant| extents::release(self, grant));
+        let releases = block::closed_grants(self, worker).filter(|grant| grant.retry_at_ms == 0);
+        let releases = releases.map(|grant| extents::release(self, grant));
         sent.take(self.sent_to(worker)).chain(releases).take(most).collect()
     }
 

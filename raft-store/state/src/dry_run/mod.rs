@@ -4,10 +4,12 @@
 
 mod live;
 
+use crate::block;
 use crate::blueprint_operations;
 use crate::command::Begin;
 use crate::command::Under;
 use crate::immediate_operations;
+use crate::plan::block_space;
 use crate::plan::blueprint::Blueprint;
 use crate::plan::blueprint::Layer;
 use crate::plan::blueprint::LayerSource;
@@ -105,10 +107,15 @@ impl State {
         if let Spec::Domain(DomainChange::Forget { domain }) = spec {
             waits_for = self.lock_blockers_except(&asked, &self.ending_with_domain(*domain));
         }
-        let (mut steps, placements, log_entries) = self.shown_work(spec, &drafts);
+        let (mut steps, mut placements, log_entries) = self.shown_work(spec, &drafts);
         steps.extend(limit.map(|rate| format!("limit the job to {rate}")));
         let mut warnings = self.shown_warnings(spec, &placements);
         warnings.extend(drafts.first().and_then(|draft| Merge::of(self, draft)?.warning()).map(str::to_owned));
+        let built = drafts.iter().filter_map(|draft| block_space::needs(self, draft));
+        for (placement, (domain, needs)) in placements.iter_mut().zip(built) {
+            let extents = block_space::room_for(&needs).extents;
+            placement.reserved_bytes = block::layout(self, domain).map_or(0, |layout| layout.bytes_of(extents));
+        }
         let (summary, objects, locks) = (plan.summary, plan.objects, plan.locks);
         Ok(PlanShown { summary, objects, locks, steps, placements, log_entries, waits_for, warnings })
     }

@@ -3,6 +3,7 @@
 
 use crate::tables::catalog::Domain;
 use crate::tables::catalog::DomainState;
+use crate::tables::extents::Grant;
 use crate::tables::garbage::Garbage;
 use crate::tables::garbage::Kind;
 use crate::tables::locks::LockSet;
@@ -24,6 +25,12 @@ pub(crate) enum Due {
     Work(Owner),
     /// The next batch of a domain's rows must be removed.
     Leaving(DomainId),
+    /// The release of this grant is sent again.
+    Release(Token),
+}
+
+pub(crate) fn of_grant(grant: &Grant) -> Option<(u64, Due)> {
+    (grant.retry_at_ms > 0).then_some((grant.retry_at_ms, Due::Release(grant.id)))
 }
 
 /// When a domain is due: at once, as long as it is leaving.

@@ -24,6 +24,44 @@ pub(crate) struct Pools {
     pub extents: FreeRuns,
     pub volume_slots: FreeRuns,
     pub mark_slots: FreeRuns,
+    /// What the retired maps hold.
+    pub retired: Room,
+}
+
+impl Pools {
+    pub(crate) fn free(&self) -> Room {
+        Room { extents: self.extents.free(), volumes: self.volume_slots.free(), marks: self.mark_slots.free() }
+    }
+}
+
+/// An amount of each pool.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) struct Room {
+    pub extents: u32,
+    pub volumes: u32,
+    pub marks: u32,
+}
+
+impl Room {
+    pub(crate) fn covers(self, other: Self) -> bool {
+        self.extents >= other.extents && self.volumes >= other.volumes && self.marks >= other.marks
+    }
+
+    pub(crate) fn plus(self, other: Self) -> Self {
+        self.zip(other, u32::saturating_add)
+    }
+
+    pub(crate) fn minus(self, other: Self) -> Self {
+        self.zip(other, u32::saturating_sub)
+    }
+
+    fn zip(self, other: Self, combine: fn(u32, u32) -> u32) -> Self {
+        Self {
+            extents: combine(self.extents, other.extents),
+            volumes: combine(self.volumes, other.volumes),
+            marks: combine(self.marks, other.marks),
+        }
+    }
 }
 
 /// A set of values for each key, which counts them in constant time.

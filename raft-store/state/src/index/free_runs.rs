@@ -18,7 +18,7 @@ impl FreeRuns {
     }
 
     /// Makes the pool at least this large.
-    pub(crate) fn grow_to(&mut self, size: u32) {
+    pub fn grow_to(&mut self, size: u32) {
         if size > self.size {
             self.give(Run { first: self.size, count: size - self.size });
             self.size = size;
@@ -26,7 +26,7 @@ impl FreeRuns {
     }
 
     /// The free run that contains all of `run`.
-    pub(crate) fn around(&self, run: Run) -> Option<Run> {
+    fn around(&self, run: Run) -> Option<Run> {
         let (&first, &count) = self.by_first.get_prev(&run.first)?;
         Some(Run { first, count }).filter(|free| run.end() <= free.end())
     }
@@ -46,14 +46,14 @@ impl FreeRuns {
     }
 
     /// Marks a free run as used. Any other run is ignored here, and reported by the invariants.
-    pub(crate) fn take(&mut self, run: Run) {
+    pub fn take(&mut self, run: Run) {
         let Some(free) = self.around(run) else { return };
         self.remove(free);
         self.insert(Run { first: free.first, count: run.first - free.first });
         self.insert(Run { first: run.end(), count: free.end() - run.end() });
     }
 
-    pub(crate) fn give(&mut self, run: Run) {
+    pub fn give(&mut self, run: Run) {
         let before = run.first.checked_sub(1).and_then(|last| self.around(Run::one(last)));
         let after = self.around(Run::one(run.end()));
         before.into_iter().chain(after).for_each(|neighbor| self.remove(neighbor));
@@ -61,13 +61,13 @@ impl FreeRuns {
         self.insert(Run { first, count: after.unwrap_or(run).end().saturating_sub(first) });
     }
 
-    pub(crate) fn lowest(&self) -> Option<u32> {
+    pub fn lowest(&self) -> Option<u32> {
         self.by_first.get_min().map(|(first, _)| *first)
     }
 
     /// Up to `count` free numbers in one run. It starts at `next` if that is free. Otherwise it is part of the shortest
     /// run that is long enough, or else the longest run.
-    pub(crate) fn choose(&self, count: u32, next: Option<u32>) -> Option<Run> {
+    pub fn choose(&self, count: u32, next: Option<u32>) -> Option<Run> {
         let adjacent = next.and_then(|first| Some((*self.by_first.get(&first)?, first)));
         let fitting = || self.by_length.get_next(&(count, 0)).or(self.by_length.get_max()).copied();
         adjacent.or_else(fitting).map(|(length, first)| Run { first, count: count.min(length) })

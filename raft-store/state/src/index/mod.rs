@@ -13,7 +13,7 @@ pub(crate) mod changed_rows;
 pub(crate) mod deadlines;
 pub(crate) mod domain_usage;
 pub(crate) mod extents;
-pub(crate) mod free_runs;
+pub mod free_runs;
 pub mod lock_queues;
 pub(crate) mod volume_users;
 

@@ -12,6 +12,8 @@ pub(super) fn check(state: &State, violations: &mut Vec<String>) {
     owners_are_unique(state, violations);
     let attempts = state.index.attempts.keys().filter(|_| !state.extent_maps.is_empty());
     let mut named: BTreeSet<_> = attempts.map(|token| token.placement(state.cluster_id())).collect();
+    let open = state.index.open_txns.iter().filter_map(|id| state.txns.get(id));
+    named.extend(open.flat_map(|txn| &txn.built).map(|built| built.placement));
     named.extend(state.garbage.values().filter_map(|garbage| garbage.placement));
     for map in state.extent_maps.values() {
         let (id, domain) = (map.placement, state.domains.get(&map.domain));
@@ -23,6 +25,9 @@ pub(super) fn check(state: &State, violations: &mut Vec<String>) {
                 "map {id} is {:?}, and named by a placement, garbage or an attempt: {is_named}",
                 map.reuse
             ));
+        }
+        if map.reuse == Reuse::Retired && map.allocations.iter().any(|own| block::users(state, *own) > 1) {
+            violations.push(format!("map {id} is retired, but shares an allocation"));
         }
         if map.allocations.iter().any(|own| state.allocations.get(own).is_none_or(|row| row.domain != map.domain)) {
             violations.push(format!("map {id} names an allocation that its domain does not have"));

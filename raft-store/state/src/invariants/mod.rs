@@ -2,6 +2,7 @@
 //! bug in `apply`, never bad input.
 //!
 //! - `chains`: volume chains and shared volumes.
+//! - `extents`: the owners of the extents and slots of block domains.
 //! - `jobs`: pauses, rate limits and queued attempts.
 //! - `leases`: host ids and storage leases.
 //! - `live`: transactions on running VMs.

@@ -6,6 +6,7 @@ use super::plan;
 use crate::block;
 use crate::state::State;
 use crate::tables::catalog::Domain;
+use crate::tables::extents::Grant;
 use crate::tables::leases::Sanlock;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
@@ -78,9 +79,20 @@ fn check_devices(state: &State, domain: DomainId, present: usize, devices: &[Str
             return Err(invalid(format!("the device {path} is named twice")));
         }
     }
-    // The LUNs of a domain that was deleted, forgotten or never finished look empty once they are wiped.
-    let mut grants = state.grants.values().filter(|grant| grant.domain != domain && block::is_closed(state, grant));
-    match grants.find(|grant| !state.domains.contains(&grant.domain)).filter(|_| !devices.is_empty()) {
+    // A live worker lets go within moments, so the transaction waits for it instead.
+    let is_lost = |grant: &Grant| state.workers.get(&grant.worker).is_some_and(|row| !row.is_live());
+    refuse_former_writers(state, domain, |grant| !devices.is_empty() && is_lost(grant))
+}
+
+/// Refuses while a host may write the LUNs of a domain that was deleted, forgotten or never finished, because they look
+/// empty once they are wiped. Only the grants that `counts` selects are considered.
+pub(crate) fn refuse_former_writers(
+    state: &State,
+    domain: DomainId,
+    counts: impl Fn(&Grant) -> bool,
+) -> Result<(), Refusal> {
+    let is_former = |grant: &Grant| grant.domain != domain && !state.domains.contains(&grant.domain);
+    match state.grants.values().find(|grant| is_former(grant) && counts(grant)) {
         None => Ok(()),
         Some(grant) => {
             let (worker, device) = (state.worker_label(grant.worker), &grant.location);

@@ -55,7 +55,7 @@ pub(crate) struct Source {
 }
 
 impl Source {
-    fn volume(&self, id: VolumeId) -> Option<&Volume> {
+    pub(super) fn volume(&self, id: VolumeId) -> Option<&Volume> {
         self.volumes.iter().find(|volume| volume.id == id)
     }
 }

@@ -1,6 +1,7 @@
 //! Plans garbage and trash requests: restore, purge, hold, collection plans and retention.
 
 use super::Plan;
+use crate::block;
 use crate::state::State;
 use crate::tables::garbage::Garbage;
 use crate::tables::garbage::Trashed;
@@ -66,6 +67,8 @@ impl State {
             format!("sdm gc trash purge {id}")
         } else if garbage.due_ms > self.meta.clock_ms {
             format!("wait until it is due and deleted: sdm gc show {id}")
+        } else if let Some(grant) = block::blocking_grant(self, garbage) {
+            block::release_hint(self, grant.worker)
         } else {
             "wait for its deletion: sdm gc run".to_owned()
         }

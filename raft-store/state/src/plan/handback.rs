@@ -6,6 +6,7 @@ use crate::tables::catalog::Disk;
 use crate::tables::locks::BLOCKERS_SHOWN;
 use crate::tables::txn::Txn;
 use crate::tables::txn::description::InPlace;
+use crate::tables::workers::Worker;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::reason::Reason;
@@ -20,16 +21,18 @@ pub(crate) fn moves_marks(state: &State, txn: &Txn) -> bool {
     !state.is_level_7() && txn.spec.describe().in_place == Some(InPlace::DomainMarks)
 }
 
-/// Refuses a detach or an attach if only workers of the first release own the path.
+/// Refuses a detach, an attach or a new block domain if only workers of too old a release own the path.
 pub fn check_worker_release(state: &State, txn: &Txn) -> Result<(), Refusal> {
     let Some(WorkKind::AtPath { location, .. }) = moves_marks(state, txn).then(|| state.work_kind(txn)) else {
         return Ok(());
     };
     let owners = || state.workers.values().filter(|worker| worker.takes_work() && worker.owns(&location));
-    if owners().next().is_none() || owners().any(|worker| !worker.ignores_limits) {
+    let is_able = |worker: &Worker| !worker.ignores_limits && (!location.is_block() || worker.supports_block_domains());
+    if owners().next().is_none() || owners().any(is_able) {
         return Ok(());
     }
-    let message = format!("the workers that own the path {location} are too old to detach or attach a domain");
+    let what = if location.is_block() { "create a block domain" } else { "detach or attach a domain" };
+    let message = format!("the workers that own the path {location} are too old to {what}");
     let refusal = Refusal::new(Class::Precondition, Reason::WorkerTooOld, message)
         .hint("upgrade one of these workers, then repeat under a new request id");
     Err(owners()

@@ -3,7 +3,8 @@
 //!
 //! - `disks`, `snapshots`, `clones`, `attachments`, `domains`, `garbage`, `sanlock`, `settings`, `throttle`, `vms`,
 //!   `workers`: plans by kind of request.
-//! - `block_domains`: the creation and growth of block domains, and what they cannot do.
+//! - `block_domains`, `block_space`: the creation and growth of block domains, what they cannot do, and the extents
+//!   that work needs.
 //! - `sharing`, `attached_catalog`: checks for shared volumes and for the rows of an attached domain.
 //! - `live_merge`: how QEMU merges a snapshot that is deleted under a running VM.
 //! - `snapshot_ids`: the volume of the snapshot that a request names.
@@ -18,6 +19,7 @@
 pub(crate) mod attached_catalog;
 mod attachments;
 pub(crate) mod block_domains;
+pub(crate) mod block_space;
 pub(crate) mod blueprint;
 pub mod certificates;
 mod clones;

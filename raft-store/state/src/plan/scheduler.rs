@@ -91,8 +91,11 @@ impl State {
         let is_too_old = |id: &WorkerId| ignores_limits(self, *id) && (is_throttled() || initializes());
         let suits = |id: &WorkerId| self.may_write(work, *id) && !is_too_old(id) && is_joined(id);
         let fresh = |id: &WorkerId| !work.excluded.contains(id) && suits(id);
-        let owns =
-            |id: &WorkerId, location: &Location| self.workers.get(id).is_some_and(|worker| worker.owns(location));
+        let owns = |id: &WorkerId, location: &Location| {
+            self.workers.get(id).is_some_and(|worker| {
+                worker.owns(location) && (!location.is_block() || worker.supports_block_domains())
+            })
+        };
         let reaches = |id: &WorkerId, domain| self.workers.get(id).is_some_and(|worker| worker.reaches(domain));
         let alone = |worker| Choice { worker, source_worker: None };
         let at_domain = |id: DomainId| self.least_busy(work, written, contents.reaching(id).filter(fresh)).map(alone);
@@ -314,11 +317,10 @@ impl State {
     }
 
     /// Refuses when free space, less job reservations and the floor, is below `need`. A domain with no space report
-    /// passes.
+    /// passes, and so does a block domain, which `block::check_room` checks.
     pub(crate) fn check_space(&self, id: DomainId, need: u64) -> Result<(), Refusal> {
-        if let Some((domain, capacity)) = self.domains.get(&id).zip(block::capacity(self, id)) {
-            // Running jobs have their extents already, and no other program writes to the domain.
-            return if need <= capacity.free_bytes { Ok(()) } else { Err(block::no_space(self, domain, need)) };
+        if block::layout(self, id).is_some() {
+            return Ok(());
         }
         let seen = self.workers_reaching(id).find_map(|w| Some((w, w.domains.get(&id)?)));
         let Some((worker, probe)) = seen.filter(|(_, probe)| probe.total_bytes > 0) else { return Ok(()) };

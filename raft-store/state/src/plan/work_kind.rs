@@ -1,6 +1,7 @@
 //! Classifies a transaction's current stage as instant, a step or a job. Scheduling, assignment, monitoring and
 //! completion all use this classification.
 
+use crate::block;
 use crate::blueprint_operations;
 use crate::immediate_operations;
 use crate::plan::blueprint::Blueprint;
@@ -8,6 +9,7 @@ use crate::plan::blueprint::LayerSource;
 use crate::plan::volumes::hashed_volume;
 use crate::plan::volumes::repaired_volume;
 use crate::state::State;
+use crate::tables::catalog::Format;
 use crate::tables::catalog::Volume;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
@@ -34,7 +36,7 @@ pub(crate) enum WorkKind {
         /// Whether the step builds a placement, which becomes garbage unless the attempt commits.
         builds: bool,
     },
-    /// A step that writes into published files of a domain.
+    /// A step that writes into published files of a domain, or into the headers of its LUNs.
     InPlace {
         domain: DomainId,
         /// Additional space needed in the domain.
@@ -108,6 +110,10 @@ impl State {
         }
         match &txn.spec {
             Spec::CreateDomain { path, local, .. } => WorkKind::AtPath { location: Location::File { path: path.clone(), local: *local }, makes: true },
+            // All of a raw volume on a LUN is zeroed, which can take longer than a step may.
+            Spec::CreateDisk { domain, size, format: Format::Raw, .. } if block::layout(self, *domain).is_some() => {
+                WorkKind::Job(JobPlan { target: Some(*domain), total_bytes: *size, ..JobPlan::default() })
+            }
             Spec::CreateDisk { domain, preallocated: false, .. } => WorkKind::Step { domain: *domain, builds: true },
             Spec::ImportDisk { domain, file_size, allocated_bytes, .. } => WorkKind::Job(JobPlan {
                 target: Some(*domain),
@@ -158,7 +164,12 @@ impl State {
                 })
             }
             Spec::Domain(DomainChange::CreateBlock(create)) => WorkKind::AtPath { location: create.location(), makes: false },
-            Spec::Domain(DomainChange::EnableSanlock { domain, .. } | DomainChange::Extend { domain, .. }) => WorkKind::Step { domain: *domain, builds: false },
+            Spec::Domain(DomainChange::Extend { domain, .. }) => {
+                WorkKind::InPlace { domain: *domain, more_bytes: 0, builds: false }
+            }
+            Spec::Domain(DomainChange::EnableSanlock { domain, .. }) => {
+                WorkKind::Step { domain: *domain, builds: false }
+            }
             Spec::Domain(_)
             | immediate_operations!()
             // Reached only if the volume no longer exists; otherwise the job above applies.

@@ -156,6 +156,7 @@ impl State {
         if self.index.telling.is_none() {
             return;
         }
+        let size = |row: &Domain| row.block.as_ref().map_or(0, |block| block.layout.bytes_of(block.layout.extents));
         let (kind, text) = match self.domains.get(&domain.id) {
             None => (Kind::DomainMade, format!("created at {}", domain.location)),
             // An audit has its own event.
@@ -164,6 +165,9 @@ impl State {
             Some(old) if old.name != domain.name => (Kind::DomainChanged, format!("renamed from {}", old.name)),
             Some(old) if old.sanlock != domain.sanlock => {
                 (Kind::DomainChanged, format!("SANLock is {}", if domain.sanlock.is_some() { "on" } else { "off" }))
+            }
+            Some(old) if size(old) != size(domain) => {
+                (Kind::DomainChanged, format!("extended to {} bytes", size(domain)))
             }
             Some(_) => (Kind::DomainChanged, "changed".to_owned()),
         };

@@ -1,5 +1,7 @@
 //! Writes the rows of block domains and keeps their indexes. Callers validate the change.
 
+use crate::index::deadlines;
+use crate::index::extents::Room;
 use crate::state::State;
 use crate::tables::extents::DomainAllocation;
 use crate::tables::extents::ExtentMap;
@@ -56,15 +58,26 @@ fn index_map(state: &mut State, map: &ExtentMap, is_present: bool) {
     map.allocations.iter().for_each(|id| index.users.set(*id, map.placement, is_present));
     let maps = if map.reuse == Reuse::Retired { &mut index.retired } else { &mut index.maps };
     maps.set(map.domain, map.placement, is_present);
-    match (index.pools.get_mut(&map.domain), map.slot.map(Run::one)) {
-        (Some(pools), Some(slot)) if is_present => pools.mark_slots.take(slot),
-        (Some(pools), Some(slot)) => pools.mark_slots.give(slot),
-        _ => {}
+    let Some(pools) = index.pools.get_mut(&map.domain) else { return };
+    match map.slot.map(Run::one) {
+        Some(slot) if is_present => pools.mark_slots.take(slot),
+        Some(slot) => pools.mark_slots.give(slot),
+        None => {}
+    }
+    // No other map names the allocations of a retired one, and they no longer change.
+    if map.reuse == Reuse::Retired {
+        let volumes = map.allocations.iter().filter_map(|id| state.allocations.get(id)).map(|row| &row.allocation);
+        let volumes =
+            volumes.map(|own| Room { extents: own.extent_count(), volumes: (own.slot != NO_SLOT).into(), marks: 0 });
+        let room = volumes.fold(Room { marks: map.slot.is_some().into(), ..Room::default() }, Room::plus);
+        pools.retired = if is_present { pools.retired.plus(room) } else { pools.retired.minus(room) };
     }
 }
 
-/// The worker and the placements of a grant never change.
 pub(crate) fn put_grant(state: &mut State, grant: Grant) {
+    if let Some(old) = state.grants.get(&grant.id).cloned() {
+        index_grant(state, &old, false);
+    }
     index_grant(state, &grant, true);
     state.grants.put(grant.id, grant);
 }
@@ -75,6 +88,11 @@ pub(crate) fn remove_grant(state: &mut State, grant: &Grant) {
 }
 
 fn index_grant(state: &mut State, grant: &Grant, is_present: bool) {
+    match deadlines::of_grant(grant) {
+        Some(entry) if is_present => _ = state.index.due.insert(entry),
+        Some(entry) => _ = state.index.due.remove(&entry),
+        None => {}
+    }
     let index = &mut state.index.extents;
     index.grants_by_attempt.set(grant.attempt, grant.id, is_present);
     index.grants_by_worker.set(grant.worker, grant.id, is_present);

@@ -3,6 +3,7 @@
 use crate::state::State;
 use crate::tables::garbage::Garbage;
 use sdm_proto::ids::DomainId;
+use sdm_proto::ids::TxnId;
 use sdm_proto::token::Token;
 
 impl State {
@@ -10,6 +11,12 @@ impl State {
     pub fn garbage_in(&self, domain: DomainId) -> impl Iterator<Item = &Garbage> + '_ {
         let from = (domain, Token::default());
         let own = self.index.garbage_in.range(from..).take_while(move |(of, _)| *of == domain);
+        own.filter_map(|(_, id)| self.garbage.get(id))
+    }
+
+    /// What the closed attempts of a transaction left behind, oldest first.
+    pub(crate) fn attempt_garbage(&self, txn: TxnId) -> impl Iterator<Item = &Garbage> + '_ {
+        let own = self.index.attempt_garbage.range((txn, Token::default())..).take_while(move |(of, _)| *of == txn);
         own.filter_map(|(_, id)| self.garbage.get(id))
     }
 

@@ -76,4 +76,9 @@ pub struct Grant {
     pub lease: Option<Lease>,
     /// When, on the cluster's clock.
     pub since_ms: u64,
+    #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
+    pub failed_releases: u32,
+    /// No release is sent before this time; 0 if one may be.
+    #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
+    pub retry_at_ms: u64,
 }

@@ -28,7 +28,7 @@ pub struct WorkerIdentity {
     pub boot_id: String,
     /// Chosen randomly at every start.
     pub process_nonce: String,
-    /// Program version, for display.
+    /// The release of its program.
     pub version: String,
 }
 
@@ -197,6 +197,12 @@ impl Worker {
     #[must_use]
     pub fn is_read_only(&self, domain: DomainId) -> bool {
         self.mount(domain).is_some_and(|mount| mount.read_only)
+    }
+
+    /// An older release could never release a grant. Only the version shows that from the first entry of a session on.
+    #[must_use]
+    pub fn supports_block_domains(&self) -> bool {
+        !["0.1.", "0.2."].iter().any(|release| self.identity.version.starts_with(release))
     }
 
     /// Whether the worker may use a domain at this location.

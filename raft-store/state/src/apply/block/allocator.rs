@@ -3,6 +3,9 @@
 use crate::apply::ApplyContext;
 use crate::block;
 use crate::index::extents::Pools;
+use crate::index::extents::Room;
+use crate::plan::block_space::Need;
+use crate::plan::block_space::room_for;
 use crate::state::State;
 use crate::state::extents::put_allocation;
 use crate::state::extents::put_map;
@@ -14,7 +17,6 @@ use sdm_proto::block::Allocation;
 use sdm_proto::block::RUNS_MAX;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
-use sdm_proto::ovirt::Uuid;
 use sdm_proto::token::Token;
 
 /// A volume that asks for more also gets up to this much that it has not asked for, so that it asks rarely.
@@ -23,19 +25,16 @@ const HEADROOM_BYTES: u64 = 4 << 30;
 /// Headroom takes at most one in this many of the free extents, so that it does not starve other work.
 const HEADROOM_SHARE: u32 = 8;
 
-/// The storage of one volume of a new placement.
-pub(super) enum Need {
-    Shared(Token),
-    New { volume: Uuid, extents: u32 },
-}
-
-/// Whether the domain has what `fits` asks for, after removing as many retired maps as that takes.
-fn make_room(state: &mut State, domain: DomainId, fits: impl Fn(&Pools) -> bool) -> bool {
-    while !state.index.extents.pools.get(&domain).is_some_and(&fits) {
-        let Some(retired) = state.index.extents.retired.get(domain).next() else { return false };
+/// The domain's pools, after removing as many retired maps as it takes to have this much. Nothing is removed in vain.
+fn make_room(state: &mut State, domain: DomainId, needed: Room) -> Option<Pools> {
+    if !block::free_room(state, domain).covers(needed) {
+        return None;
+    }
+    while !state.index.extents.pools.get(&domain)?.free().covers(needed) {
+        let retired = state.index.extents.retired.get(domain).next()?;
         remove_map(state, retired);
     }
-    true
+    state.index.extents.pools.get(&domain).cloned()
 }
 
 /// The allocation with `count` more extents, which are taken from `pools`.
@@ -59,24 +58,10 @@ pub(super) fn allocate(
     (domain, placement): (DomainId, PlacementId),
     needs: &[Need],
 ) -> Result<(), u64> {
-    let sizes = needs.iter().filter_map(|need| match need {
-        Need::Shared(_) => None,
-        Need::New { extents, .. } => Some(*extents),
-    });
-    let (volumes, extents) = sizes.fold((0, 0), |(volumes, sum), extents| (volumes + 1, extents.saturating_add(sum)));
-    let bytes = block::layout(state, domain).map_or(0, |layout| layout.bytes_of(extents));
-    let fits = |pools: &Pools| {
-        pools.extents.free() >= extents && pools.volume_slots.free() >= volumes && pools.mark_slots.free() > 0
-    };
-    // A request that cannot succeed must not use up the retired maps.
-    if block::capacity(state, domain)
-        .is_none_or(|capacity| capacity.free_bytes < bytes || capacity.free_volume_slots < volumes)
-        || !make_room(state, domain, fits)
-    {
-        return Err(bytes);
-    }
+    let needed = room_for(needs);
+    let bytes = block::layout(state, domain).map_or(0, |layout| layout.bytes_of(needed.extents));
     // Everything is chosen from a copy first, so that a failure changes nothing.
-    let mut pools = state.index.extents.pools.get(&domain).cloned().ok_or(bytes)?;
+    let mut pools = make_room(state, domain, needed).ok_or(bytes)?;
     let (mut allocations, mut new) = (Vec::new(), Vec::new());
     for need in needs {
         match *need {
@@ -84,8 +69,9 @@ pub(super) fn allocate(
             Need::New { volume, extents } => {
                 let slot = pools.volume_slots.choose(1, pools.volume_slots.lowest()).ok_or(bytes)?;
                 pools.volume_slots.take(slot);
-                let empty = Allocation { id: context.next_token(state), volume, slot: slot.first, runs: Vec::new() };
-                allocations.push(empty.id);
+                let (id, volume) = (context.next_token(state), volume.uuid());
+                let empty = Allocation { id, volume, slot: slot.first, runs: Vec::new() };
+                allocations.push(id);
                 new.push(extended(&mut pools, empty, extents).ok_or(bytes)?);
             }
         }
@@ -104,11 +90,7 @@ pub(super) fn grow(state: &mut State, id: Token, bytes: u64) -> Result<(), u64> 
     if missing == 0 {
         return Ok(());
     }
-    if block::capacity(state, domain).is_none_or(|capacity| capacity.free_bytes < bytes) {
-        return Err(bytes);
-    }
-    make_room(state, domain, |pools| pools.extents.free() >= missing);
-    let mut pools = state.index.extents.pools.get(&domain).cloned().ok_or(bytes)?;
+    let mut pools = make_room(state, domain, Room { extents: missing, ..Room::default() }).ok_or(bytes)?;
     let headroom = headroom.min(pools.extents.free().saturating_sub(missing) / HEADROOM_SHARE);
     let allocation = extended(&mut pools, allocation, missing + headroom).ok_or(bytes)?;
     put_allocation(state, DomainAllocation { domain, allocation });

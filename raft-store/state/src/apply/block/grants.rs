@@ -9,11 +9,9 @@
 //! ```
 
 use super::allocator;
-use super::allocator::Need;
 use crate::apply::ApplyContext;
 use crate::block;
-use crate::plan::blueprint::QCOW2_FIXED_BYTES;
-use crate::plan::blueprint::QCOW2_SHARE;
+use crate::plan::block_space;
 use crate::state::State;
 use crate::state::extents::put_grant;
 use crate::state::extents::put_map;
@@ -22,38 +20,48 @@ use crate::state::extents::remove_map;
 use crate::tables::extents::ExtentMap;
 use crate::tables::extents::Grant;
 use crate::tables::extents::Reuse;
+use crate::tables::txn::Spec;
+use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
 use crate::tables::work::Report;
-use sdm_proto::block::BlockLayout;
+use crate::tables::work::VolumeResult;
 use sdm_proto::block::WantedExtents;
 use sdm_proto::failpoint;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
-use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
-use sdm_proto::order::LayerSource;
 use sdm_proto::order::Order;
-use sdm_proto::order::Stream;
-use sdm_proto::order::VolumeFormat;
-use sdm_proto::order::VolumeSpec;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 
+/// Work that a closed grant holds up waits this long for its release, which is enough for a worker's restart.
+pub(in crate::apply) const RELEASE_WAIT_MS: u64 = 30_000;
+
+/// Whether the work reads or writes a LUN. A new domain has no row yet, and a deleted one has none any more.
+fn uses_luns(state: &State, owner: Owner) -> bool {
+    if let Owner::Deletion(id) = owner {
+        return state.garbage.get(&id).is_some_and(|row| row.place.location.is_block());
+    }
+    let has_block_domain = || {
+        let (source, target) = state.domains_of(owner);
+        source.into_iter().chain(target).any(|domain| block::layout(state, domain).is_some())
+    };
+    state.owning_txn(owner).is_some_and(|txn| matches!(txn.spec, Spec::Domain(DomainChange::CreateBlock(_))))
+        || (block::has_domains(state) && has_block_domain())
+}
+
 /// Allocates for the attempt that was assigned just now, and records what its order will tell its workers.
 pub(in crate::apply) fn grant(state: &mut State, context: &mut ApplyContext, owner: Owner, attempt: &Attempt) {
-    // A deleted domain has no row, and a new one has none yet.
-    let (source, target) = state.domains_of(owner);
-    let is_file = |domain| block::layout(state, domain).is_none();
-    if source.or(target).is_some() && source.into_iter().chain(target).all(is_file) {
+    if !uses_luns(state, owner) {
         return;
     }
     if let Owner::Deletion(id) = owner {
         drop_shared(state, id);
     }
+    let shortage = allocate(state, context, owner, attempt.token);
     for worker in attempt.workers() {
-        let Some((_, (mut order, stream))) = state.order_of(worker, owner, attempt) else { continue };
-        let shortage = allocate(state, context, owner, &order, stream.as_ref());
+        let Some((_, (mut order, _))) = state.order_of(worker, owner, attempt) else { continue };
         let writes =
             order.new_placement().is_some() || matches!(order, Order::ResizeVolume(_) | Order::MergeInPlace(_));
         let named: Vec<_> =
@@ -72,79 +80,28 @@ pub(in crate::apply) fn grant(state: &mut State, context: &mut ApplyContext, own
                 location: root.location.clone(),
                 placements: own.clone().filter(|id| state.extent_maps.contains(id)).collect(),
                 written: own.take(1).next().filter(|_| writes && is_target),
-                shortage: shortage.clone().filter(|_| is_target),
+                shortage: shortage.clone().filter(|_| writes && is_target),
                 lease: attempt.lease,
                 since_ms: state.meta.clock_ms,
+                failed_releases: 0,
+                retry_at_ms: 0,
             };
             put_grant(state, grant);
         }
     }
 }
 
-/// Gives the placement that the order builds its map. A shortage goes to the worker, which refuses the order as it
+/// Gives the placement that the attempt builds its map. A shortage goes to the worker, which refuses the order as it
 /// does on a full file system.
-fn allocate(
-    state: &mut State,
-    context: &mut ApplyContext,
-    owner: Owner,
-    order: &Order,
-    stream: Option<&Stream>,
-) -> Option<Box<Refusal>> {
-    let new = order.new_placement()?;
-    let domain = DomainId::from_uuid(new.domain.domain);
-    let layout = block::layout(state, domain)?;
-    let checkpoint = state.work_of(owner).and_then(|work| work.checkpoint.as_ref());
-    let earlier = checkpoint.map(|checkpoint| checkpoint.token.placement(state.cluster_id()));
-    let need = |(index, spec): (usize, &VolumeSpec)| {
-        let (linked, bytes) = layer(order, stream, index, spec);
-        let from = linked.or(earlier);
-        match from.and_then(|from| block::allocation_of(state, from, VolumeId::from_uuid(spec.volume))) {
-            Some(allocation) => Need::Shared(allocation.id),
-            None => Need::New { volume: spec.volume, extents: estimate(layout, spec, bytes) },
-        }
-    };
-    let needs: Vec<Need> = new.volumes.iter().enumerate().map(need).collect();
-    let bytes = allocator::allocate(state, context, (domain, PlacementId::from_uuid(new.placement)), &needs).err()?;
+fn allocate(state: &mut State, context: &mut ApplyContext, owner: Owner, attempt: Token) -> Option<Box<Refusal>> {
+    let (domain, needs) = block_space::needs(state, state.owning_txn(owner)?)?;
+    let placement = attempt.placement(state.cluster_id());
+    let bytes = allocator::allocate(state, context, (domain, placement), &needs).err()?;
     shortage(state, domain, bytes)
 }
 
 fn shortage(state: &State, domain: DomainId, bytes: u64) -> Option<Box<Refusal>> {
     Some(Box::new(block::no_space(state, state.domains.get(&domain)?, bytes)))
-}
-
-/// The placement that shares this volume of the order's new placement, and otherwise the bytes that are copied into it.
-fn layer(order: &Order, stream: Option<&Stream>, index: usize, spec: &VolumeSpec) -> (Option<PlacementId>, u64) {
-    let Order::BuildChain(chain) = order else { return (None, spec.file_bytes) };
-    let pulled = if let Some(Stream::Pull(source)) = stream { &source.volumes[..] } else { &[] };
-    let mut sources = chain.source.iter().flat_map(|source| &source.volumes).chain(pulled);
-    match chain.layers.get(index) {
-        Some(LayerSource::Link) => {
-            let source =
-                chain.source.as_ref().filter(|source| source.at.domain.domain == chain.placement.domain.domain);
-            (source.map(|source| PlacementId::from_uuid(source.at.placement)), spec.file_bytes)
-        }
-        Some(LayerSource::Bytes { volume }) => {
-            (None, sources.find(|known| known.volume == *volume).map_or(0, |known| known.file_bytes))
-        }
-        Some(LayerSource::Flatten { volumes }) => {
-            let held = sources.filter(|known| volumes.contains(&known.volume)).map(|known| known.allocated_bytes);
-            (None, held.fold(0, u64::saturating_add).min(spec.virtual_bytes.unwrap_or(0)))
-        }
-        Some(LayerSource::Fresh) | None => (None, 0),
-    }
-}
-
-/// The extents that a new volume starts with. It asks for more if it needs them.
-fn estimate(layout: &BlockLayout, spec: &VolumeSpec, copied_bytes: u64) -> u32 {
-    let is_full = spec.preallocated || spec.format == VolumeFormat::Raw;
-    let held = copied_bytes.max(spec.virtual_bytes.filter(|_| is_full).unwrap_or(0));
-    // A byte copy of a qcow2 file has its tables already.
-    let tables = if spec.format == VolumeFormat::Qcow2 && held != spec.file_bytes {
-        held / QCOW2_SHARE + QCOW2_FIXED_BYTES
-    } else {
-        0
-    };
-    layout.extents_for(held.saturating_add(tables)).max(1)
 }
 
 /// Leaves the allocations of garbage that other maps name to those maps. Its deletion then clears exactly the rest, and
@@ -173,13 +130,19 @@ pub(in crate::apply) fn is_granted(state: &State, placement: PlacementId) -> boo
 /// Whether the next attempt must wait before it takes over the extents of a checkpoint, because an earlier attempt may
 /// still write them. Drops a checkpoint that cannot be used.
 pub(in crate::apply) fn awaits_release(state: &mut State, owner: Owner) -> bool {
-    let Some(checkpoint) = state.work_of(owner).and_then(|work| work.checkpoint.as_ref()) else { return false };
-    let Some(domain) = state.domains_of(owner).1.filter(|id| block::layout(state, *id).is_some()) else { return false };
+    let Owner::Job(id) = owner else { return false };
+    let Some(job) = state.jobs.get(&id).filter(|job| job.work.attempt.is_none()) else { return false };
+    let is_block = job.target.is_some_and(|target| block::layout(state, target).is_some());
+    let Some(checkpoint) = job.work.checkpoint.as_ref().filter(|_| is_block) else { return false };
     let is_kept = state.garbage_made_by(checkpoint.token).is_some_and(|garbage| !garbage.is_deletion_assigned());
-    // Every attempt that took over these extents ran on this worker.
-    let is_known = block::closed_grants(state, checkpoint.worker).any(|grant| grant.domain == domain);
-    if is_kept && (!is_known || checkpoint.awaited_until_ms > 0) {
-        return is_known;
+    // The attempts after the checkpoint's own have taken over its extents.
+    let later = state.attempt_garbage(job.txn).filter(|garbage| garbage.made_by >= checkpoint.token);
+    let is_written = later
+        .filter_map(|garbage| garbage.placement)
+        .any(|placement| block::grants_on(state, placement).any(|grant| grant.written == Some(placement)));
+    // When the wait has ended, the copy starts over, but only if a worker can take it.
+    if is_kept && (!is_written || checkpoint.awaited_until_ms > 0 || state.choose_worker(owner).is_none()) {
+        return is_written;
     }
     state.drop_checkpoint(owner);
     false
@@ -196,13 +159,20 @@ pub(in crate::apply) fn reported(state: &mut State, attempt: &Attempt, report: &
             remove_grant(state, &grant);
         }
         if let (Report::Done { volumes, .. }, Some(written)) = (report, grant.written) {
-            for result in volumes {
-                if let Some(id) = block::allocation_of(state, written, result.volume).map(|allocation| allocation.id) {
-                    allocator::trim(state, id, result.allocated_bytes.max(result.file_size));
-                }
-            }
+            volumes.iter().for_each(|result| trim(state, written, result));
         }
     }
+}
+
+fn trim(state: &mut State, written: PlacementId, result: &VolumeResult) {
+    let allocation_in = |placement| block::allocation_of(state, placement, result.volume).map(|found| found.id);
+    let Some(id) = allocation_in(written) else { return };
+    // A volume never shrinks, so a wrong result must not free what the catalog knows to be in use.
+    let published =
+        state.users_of(result.volume).next().and_then(|disk| allocation_in(state.disks.get(&disk)?.placement));
+    let known =
+        state.volumes.get(&result.volume).filter(|_| published == Some(id)).map_or(0, |row| row.allocated_bytes);
+    allocator::trim(state, id, known.max(result.allocated_bytes).max(result.file_size));
 }
 
 fn supply(state: &mut State, grant: Token, wanted: WantedExtents) {
@@ -226,16 +196,45 @@ pub(in crate::apply) fn released(
 ) -> bool {
     let grant = state.grants.get(&token).filter(|grant| grant.worker == worker && block::is_closed(state, grant));
     let Some(grant) = grant.cloned() else { return false };
-    if report.is_final() {
+    if report.is_result() {
         remove_grant(state, &grant);
         context.workers_changed = true;
-    }
-    // A worker answers a token once, so a release that was stopped is sent again under a new one.
-    if report.is_final() && !report.is_result() {
-        let id = context.next_token(state);
-        put_grant(state, Grant { id, ..grant });
+    } else if report.is_final() {
+        let failed_releases = grant.failed_releases.saturating_add(1);
+        let retry_at_ms = state.meta.clock_ms.saturating_add(state.backoff_after(failed_releases));
+        renew(state, context, Grant { failed_releases, retry_at_ms, ..grant });
     }
     true
+}
+
+/// Replaces the token of a grant's release, because a worker runs each token once.
+fn renew(state: &mut State, context: &mut ApplyContext, grant: Grant) {
+    if let Some(old) = state.grants.get(&grant.id).cloned() {
+        remove_grant(state, &old);
+    }
+    let id = context.next_token(state);
+    put_grant(state, Grant { id, ..grant });
+}
+
+/// Ends the pause after a failed release.
+pub(in crate::apply) fn resend(state: &mut State, id: Token) {
+    if let Some(grant) = state.grants.get(&id).cloned() {
+        put_grant(state, Grant { retry_at_ms: 0, ..grant });
+    }
+}
+
+fn grants_in(state: &State, domain: DomainId) -> Vec<Grant> {
+    state.grants.values().filter(|grant| grant.domain == domain).cloned().collect()
+}
+
+/// Replaces the releases in a domain that has left the catalog, because they wait for LUNs that may never answer.
+pub(in crate::apply) fn domain_removed(state: &mut State, context: &mut ApplyContext, domain: DomainId) {
+    grants_in(state, domain).into_iter().for_each(|grant| renew(state, context, grant));
+}
+
+/// Hosts leave a lockspace that is turned off, which then proves nothing about their earlier writes.
+pub(in crate::apply) fn drop_leases(state: &mut State, domain: DomainId) {
+    grants_in(state, domain).into_iter().for_each(|grant| put_grant(state, Grant { lease: None, ..grant }));
 }
 
 /// Ends the closed grants of a host that can no longer write under them.

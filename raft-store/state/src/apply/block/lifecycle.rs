@@ -1,7 +1,10 @@
 //! Commits the creation and the growth of a block domain, and removes its rows.
 
+use super::grants::RELEASE_WAIT_MS;
 use crate::apply::ApplyContext;
 use crate::apply::domain::sanlock::give_host_ids;
+use crate::block;
+use crate::plan::block_domains::refuse_former_writers;
 use crate::state::State;
 use crate::state::extents::remove_grant;
 use crate::state::extents::remove_map;
@@ -14,9 +17,40 @@ use crate::tables::txn::Spec;
 use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
+use crate::tables::work::Work;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::LayoutResult;
 use sdm_proto::ids::DomainId;
+
+/// Whether the creation or the growth of a domain gets no attempt now. It waits until no host writes the LUNs of a
+/// former domain, or it is aborted.
+pub(in crate::apply) fn is_held_back(state: &mut State, context: &mut ApplyContext, owner: Owner) -> bool {
+    let Some(txn) = state.owning_txn(owner) else { return false };
+    let Spec::Domain(change) = &txn.spec else { return false };
+    let Some((devices, work)) = change.devices().zip(txn.step.as_ref().filter(|work| work.attempt.is_none())) else {
+        return false;
+    };
+    let (id, domain, now, settings) = (txn.id, change.domain(), state.meta.clock_ms, &state.meta.settings);
+    if let Some(pin) = &work.pinned {
+        // Retries would finish the volume group. Unlike a file, it has no unsynced writes once the host has let go.
+        let is_given_up = txn.pending_abort.is_some()
+            && work.counted_attempts() >= settings.attempts_max
+            && block::closed_grants(state, pin.worker).all(|grant| grant.domain != domain);
+        if is_given_up {
+            state.release_pin(context, owner, "its host no longer writes to the LUNs");
+        }
+        return is_given_up;
+    }
+    let Err(refusal) = refuse_former_writers(state, domain, |_| !devices.is_empty() && !work.is_unsettled()) else {
+        return false;
+    };
+    if now < work.unassigned_since_ms.saturating_add(RELEASE_WAIT_MS) {
+        state.put_work(owner, Work { retry_at_ms: now.saturating_add(settings.retry_first_ms), ..work.clone() });
+    } else {
+        state.abort(context, id, refusal, false);
+    }
+    true
+}
 
 /// Commits the transaction that wrote this layout. The LUNs are changed, so it is too late for a pending abort.
 pub(in crate::apply) fn commit_layout(

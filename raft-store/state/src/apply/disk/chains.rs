@@ -4,6 +4,7 @@
 use crate::apply::ApplyContext;
 use crate::apply::cluster::level7::NEXT_STAGE;
 use crate::apply::vm::foreign_chain;
+use crate::block;
 use crate::index::volume_users::VolumeUser;
 use crate::plan::blueprint::Blueprint;
 use crate::plan::blueprint::LayerSource;
@@ -92,6 +93,7 @@ impl State {
             let place = Place::within(domain);
             self.put_garbage(Garbage {
                 placement: Some(built.placement),
+                bytes: block::own_bytes(self, built.placement).unwrap_or(0),
                 ..Garbage::new(
                     context.next_token(self),
                     Kind::ClosedAttempt,
@@ -281,6 +283,11 @@ impl State {
             })
         };
         let own = self.chain(placement.disk).filter(|row| !linked(&row.id) && !elsewhere(row.id));
-        own.map(|row| row.allocated_bytes).fold(0, u64::saturating_add)
+        // After a move, the rows have the sizes in the new domain.
+        let extent_bytes = |row: &Volume| {
+            let extents = block::allocation_of(self, placement.id, row.id)?.extent_count();
+            Some(block::layout(self, placement.domain)?.bytes_of(extents))
+        };
+        own.map(|row| extent_bytes(row).unwrap_or(row.allocated_bytes)).fold(0, u64::saturating_add)
     }
 }

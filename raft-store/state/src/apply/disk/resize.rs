@@ -2,6 +2,7 @@
 //! size is read before an abort, and a disk that has already grown is committed instead.
 
 use crate::apply::ApplyContext;
+use crate::block;
 use crate::plan::volumes::in_place_volume;
 use crate::plan::work_kind::WorkKind;
 use crate::state::State;
@@ -23,6 +24,22 @@ use sdm_proto::ids::TxnId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+
+/// Names the host that keeps an old placement of the volume from being deleted in a block domain.
+fn with_blocked_garbage(state: &State, txn: TxnId, refusal: Refusal) -> Refusal {
+    let volume = state.txns.get(&txn).and_then(|txn| in_place_volume(state, &txn.spec)).map(|row| row.id);
+    let names_volume = |placement: &_| volume.and_then(|id| block::allocation_of(state, *placement, id)).is_some();
+    let mut grants = state.grants.values().filter(|grant| block::is_closed(state, grant));
+    let Some(grant) =
+        grants.find(|grant| grant.placements.iter().any(|id| !state.placements.contains(id) && names_volume(id)))
+    else {
+        return refusal;
+    };
+    let (worker, release) = (state.worker_label(grant.worker), block::release_hint(state, grant.worker));
+    refusal.hint(format!(
+        "worker {worker} may still use an old placement of the volume: {release}; then retry with a new request id"
+    ))
+}
 
 impl State {
     /// Whether an attempt may have grown the disk without reporting, and a worker can check. Without such a worker the
@@ -119,7 +136,7 @@ impl State {
             })
             .take(BLOCKERS_SHOWN)
             .collect();
-        let Some(first) = held.first() else { return refusal };
+        let Some(first) = held.first() else { return with_blocked_garbage(self, txn, refusal) };
         let hint = format!(
             "an old directory that is on hold still has a hard link to the volume: sdm gc unhold {}; then retry \
                  with a new request id",

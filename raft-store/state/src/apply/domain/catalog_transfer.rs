@@ -159,6 +159,12 @@ impl State {
 
     /// Adds recovery advice if an aborted attach may already have written the ownership marker.
     pub(in crate::apply) fn with_ownership_hint(&self, txn: &Txn, mut refusal: Refusal) -> Refusal {
+        if let Spec::Domain(DomainChange::CreateBlock(create)) = &txn.spec
+            && txn.step.as_ref().is_some_and(|step| !step.failed_at.is_empty())
+        {
+            let (message, id) = (&refusal.message, create.domain);
+            refusal.message = format!("{message}; the LUNs may hold the unfinished volume group {id}").into();
+        }
         let Spec::Domain(DomainChange::Attach(attach)) = &txn.spec else { return refusal };
         let tried = txn.step.as_ref().filter(|step| step.attempts > 0 && txn.preparation().is_none());
         let may_be_taken = tried.is_some_and(|step| !step.failed_at.is_empty() || may_follow_claim(&refusal));

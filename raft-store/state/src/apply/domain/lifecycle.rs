@@ -1,6 +1,7 @@
 //! Applies domain changes. Most commit in a single entry; detach and attach first need a worker to update storage.
 
 use crate::apply::ApplyContext;
+use crate::apply::block::grants;
 use crate::apply::block::lifecycle::remove_maps;
 use crate::apply::domain::sanlock;
 use crate::state::State;
@@ -116,6 +117,7 @@ impl State {
     fn delete_domain(&mut self, context: &mut ApplyContext, txn: &Txn, domain: &Domain) {
         remove_maps(self, domain.id, usize::MAX);
         self.remove_domain(domain.id);
+        grants::domain_removed(self, context, domain.id);
         let id = context.next_token(self);
         // The directory is named after the domain's id.
         self.put_garbage(Garbage::new(

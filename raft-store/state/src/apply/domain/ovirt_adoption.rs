@@ -344,7 +344,10 @@ impl State {
 
     /// Why a worker does not count as reaching a domain, whatever its probe says.
     pub(in crate::apply) fn too_old_for(&self, worker: &Worker, id: DomainId) -> Option<String> {
-        let is_excluded = worker.ignores_limits && self.domains.get(&id).is_some_and(|domain| domain.from_ovirt);
-        is_excluded.then(|| TOO_OLD.to_owned())
+        let domain = self.domains.get(&id)?;
+        if domain.block.is_some() && !worker.supports_block_domains() {
+            return Some("its release has no block domains; upgrade the worker".to_owned());
+        }
+        (worker.ignores_limits && domain.from_ovirt).then(|| TOO_OLD.to_owned())
     }
 }

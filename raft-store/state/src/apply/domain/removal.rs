@@ -2,6 +2,7 @@
 //! tokens and ids are never reused, and its attempts end.
 
 use crate::apply::ApplyContext;
+use crate::apply::block::grants;
 use crate::apply::block::lifecycle::remove_maps;
 use crate::apply::vm;
 use crate::state::State;
@@ -87,6 +88,7 @@ impl State {
             return;
         }
         self.remove_domain(id);
+        grants::domain_removed(self, context, id);
         self.remove_domain_reports(id);
         let text = format!("removed from the catalog; disks removed: {}", leaving.disks);
         self.emit_event(Kind::DomainGone, format!("domain/{name}"), Some(leaving.txn), text);

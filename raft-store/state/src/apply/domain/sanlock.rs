@@ -7,6 +7,7 @@
 //! Both are aborted as soon as every worker has failed to join.
 
 use crate::apply::ApplyContext;
+use crate::apply::block::grants;
 use crate::feature_level::LEVEL_9;
 use crate::leases;
 use crate::state::State;
@@ -118,6 +119,7 @@ pub(in crate::apply) fn disable(state: &mut State, context: &mut ApplyContext, d
         work.unassigned_since_ms = state.meta.clock_ms;
         state.put_work(owner, work);
     }
+    grants::drop_leases(state, domain.id);
     state.put_domain(Domain { sanlock: None, ..domain });
     context.workers_changed = true;
 }

@@ -1,6 +1,9 @@
 //! Applies operator requests about garbage. Each transaction commits in the entry that begins it.
 
 use crate::apply::ApplyContext;
+use crate::apply::block::grants::RELEASE_WAIT_MS;
+use crate::block;
+use crate::plan::block_space;
 use crate::state::State;
 use crate::tables::garbage::Garbage;
 use crate::tables::garbage::Hold;
@@ -12,6 +15,7 @@ use crate::tables::txn::Phase;
 use crate::tables::txn::Txn;
 use crate::tables::txn::gc_spec::GarbageOrder;
 use crate::tables::work::Owner;
+use crate::tables::work::Work;
 use sdm_proto::ids::DomainId;
 use sdm_proto::token::Token;
 
@@ -168,26 +172,39 @@ impl State {
         (assigned, left)
     }
 
-    /// Whether a retry must wait because space is short and earlier attempts of this job left garbage. Starts the
-    /// deletion of that garbage.
-    pub(crate) fn frees_own_space(&mut self, context: &mut ApplyContext, owner: Owner) -> bool {
-        let Owner::Job(id) = owner else { return false };
-        let Some((txn, Some(target))) = self.jobs.get(&id).map(|job| (job.txn, job.target)) else { return false };
-        if self.check_space(target, 1).is_ok() {
+    /// Whether a retry must wait because space is short and earlier attempts of its transaction left garbage. Starts
+    /// the deletion of that garbage.
+    pub(crate) fn frees_own_space(&mut self, context: &mut ApplyContext, owner: Owner, work: &Work) -> bool {
+        let Some(txn) = self.txn_of(owner) else { return false };
+        let kept = work.checkpoint.as_ref().map(|checkpoint| checkpoint.token);
+        let own: Vec<Token> =
+            self.attempt_garbage(txn).filter(|row| Some(row.made_by) != kept).map(|row| row.id).collect();
+        if own.is_empty() || !self.lacks_space(owner, work) {
             return false;
         }
-        let own = self.index.attempt_garbage.range((txn, Token::default())..).take_while(|(of, _)| *of == txn);
-        let kept = self.work_of(owner).and_then(|work| work.checkpoint.as_ref()).map(|checkpoint| checkpoint.token);
-        let is_kept = |id: &Token| self.garbage.get(id).is_some_and(|row| Some(row.made_by) == kept);
-        let own: Vec<Token> = own.map(|(_, id)| *id).filter(|id| !is_kept(id)).collect();
+        let awaits_release = self.meta.clock_ms < work.unassigned_since_ms.saturating_add(RELEASE_WAIT_MS);
         let mut waits = false;
         for id in own {
             self.collect_one(context, id);
-            let tried = self.garbage.get(&id).filter(|row| row.held.is_none()).map(|row| row.work.attempts);
+            let may_go =
+                |row: &&Garbage| row.held.is_none() && (awaits_release || block::blocking_grant(self, row).is_none());
+            let tried = self.garbage.get(&id).filter(may_go).map(|row| row.work.attempts);
             // Garbage that cannot be deleted must not block the work forever.
             waits |= tried.is_some_and(|tried| tried <= OWN_GARBAGE_TRIES_MAX);
         }
         waits
+    }
+
+    /// A job in a file domain has a reservation. In a block domain, each attempt gets extents of its own.
+    fn lacks_space(&self, owner: Owner, work: &Work) -> bool {
+        if let Some((domain, needed)) = self.owning_txn(owner).and_then(|txn| block_space::demand(self, txn)) {
+            return !block::free_room(self, domain).covers(needed);
+        }
+        let Owner::Job(id) = owner else { return false };
+        let target = self.jobs.get(&id).and_then(|job| job.target);
+        work.attempts > 0
+            && !self.needs_result(owner)
+            && target.is_some_and(|target| self.check_space(target, 1).is_err())
     }
 }
 

@@ -4,11 +4,13 @@
 use crate::apply::ApplyContext;
 use crate::apply::live::stages;
 use crate::apply::work::preparation::first_preparation;
+use crate::block;
 use crate::blueprint_operations;
 use crate::command::Begin;
 use crate::feature_level::LEVEL_9;
 use crate::leases;
 use crate::plan::Plan;
+use crate::plan::block_space;
 use crate::plan::blueprint::inheritance;
 use crate::plan::handback::check_worker_release;
 use crate::plan::live;
@@ -334,6 +336,13 @@ impl State {
             return live::check_start(self, txn, live);
         }
         leases::check_start(self, txn)?;
+        self.check_work(txn)?;
+        let room = block_space::demand(self, txn).map(|(domain, needed)| block::check_room(self, domain, needed));
+        room.unwrap_or(Ok(())).map_err(|refusal| self.suggest_in_place(&txn.spec, refusal))
+    }
+
+    /// Refuses work that no worker can do, or for which a file domain has no space.
+    fn check_work(&self, txn: &Txn) -> Result<(), Refusal> {
         match (self.work_kind(txn), &txn.spec) {
             (_, Spec::Domain(DomainChange::Activate { domain })) => self.check_reachable(*domain),
             (WorkKind::Instant, _) => Ok(()),
@@ -397,6 +406,9 @@ impl State {
         // one client lock set, so those use the index of the entry that began them.
         let id = txn.lock.filter(|_| txn.client_lock.is_none()).unwrap_or(txn.began_index);
         let JobPlan { source, target, total_bytes, reserved_bytes, .. } = job_plan;
+        // In a block domain, the extents of the attempt take the place of a reservation.
+        let reserved_bytes =
+            if target.is_some_and(|id| block::layout(self, id).is_some()) { 0 } else { reserved_bytes };
         txn.job = Some(id);
         let job = Job { id, txn: txn.id, target, source, total_bytes, reserved_bytes, work };
         self.put_txn(txn);

@@ -3,6 +3,7 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::block::grants;
+use crate::apply::block::lifecycle::is_held_back;
 use crate::block;
 use crate::leases::lease_for;
 use crate::plan::work_kind::JobPlan;
@@ -103,14 +104,13 @@ impl State {
 
     /// Assigns the work to a suitable worker. Returns false if it stays pending.
     pub(crate) fn assign(&mut self, context: &mut ApplyContext, owner: Owner) -> bool {
-        if self.is_suspended() {
+        if self.is_suspended() || is_held_back(self, context, owner) {
             return false;
         }
         self.drop_unusable_checkpoint(owner);
-        let awaits_release =
-            self.work_of(owner).is_some_and(|work| work.attempt.is_none()) && grants::awaits_release(self, owner);
+        let awaits_release = grants::awaits_release(self, owner);
         let Some(mut work) = self.work_of(owner).cloned().filter(|work| work.attempt.is_none()) else { return false };
-        if work.attempts > 0 && !self.needs_result(owner) && self.frees_own_space(context, owner) {
+        if self.frees_own_space(context, owner, &work) {
             // Check again when that garbage is deleted, or after a delay.
             work.retry_at_ms = self.meta.clock_ms.saturating_add(self.meta.settings.retry_first_ms);
             self.put_work(owner, work);
@@ -193,7 +193,11 @@ impl State {
 
     /// The pause after the work's latest failure.
     pub(in crate::apply) fn backoff_ms(&self, work: &Work) -> u64 {
-        let (settings, doublings) = (&self.meta.settings, work.counted_attempts().saturating_sub(1).min(32));
+        self.backoff_after(work.counted_attempts())
+    }
+
+    pub(in crate::apply) fn backoff_after(&self, failures: u32) -> u64 {
+        let (settings, doublings) = (&self.meta.settings, failures.saturating_sub(1).min(32));
         settings.retry_first_ms.saturating_mul(1 << doublings).min(settings.retry_max_ms)
     }
 
@@ -248,9 +252,11 @@ impl State {
     ) {
         let Some(mut work) = self.work_of(owner).cloned() else { return };
         let Some(attempt) = work.attempt.take() else { return };
-        // In a block domain, an attempt has its extents even if it wrote nothing.
+        // In a block domain, an attempt has its extents even if it wrote nothing, and writes nothing without them.
         let has_extents = || self.extent_maps.contains(&attempt.token.placement(self.cluster_id()));
-        let place = self.place_of(owner).filter(|_| leaves_names || has_extents());
+        let place = self
+            .place_of(owner)
+            .filter(|(place, _)| if place.location.is_block() { has_extents() } else { leaves_names });
         work.unassigned_since_ms = self.meta.clock_ms;
         self.put_work(owner, work);
         let Some((place, txn)) = place else { return };

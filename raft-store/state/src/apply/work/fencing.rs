@@ -228,7 +228,7 @@ impl State {
         }
     }
 
-    pub(super) fn release_pin(&mut self, context: &mut ApplyContext, owner: Owner, evidence: &str) {
+    pub(in crate::apply) fn release_pin(&mut self, context: &mut ApplyContext, owner: Owner, evidence: &str) {
         self.unpin(owner);
         let Some(mut work) = self.work_of(owner).cloned() else { return };
         // The assignment timeout starts now.

@@ -197,6 +197,14 @@ impl DomainChange {
         }
     }
 
+    /// The LUNs that the change names, if it writes a volume group.
+    pub(crate) fn devices(&self) -> Option<&[String]> {
+        if let Self::CreateBlock(create) = self {
+            return Some(&create.options.devices);
+        }
+        if let Self::Extend { devices, .. } = self { Some(devices) } else { None }
+    }
+
     /// Whether the change needs a worker.
     #[must_use]
     pub fn has_step(&self) -> bool {

@@ -236,7 +236,7 @@ pub enum Spec {
 
 impl Spec {
     /// All user-visible transaction kinds.
-    pub const KINDS: [&str; 56] = [
+    pub const KINDS: [&str; 57] = [
         "domain-create",
         "domain-maintenance",
         "domain-activate",
@@ -245,6 +245,7 @@ impl Spec {
         "domain-delete",
         "domain-forget",
         "domain-attach",
+        "domain-extend",
         "domain-set",
         "domain-sanlock-enable",
         "domain-sanlock-disable",

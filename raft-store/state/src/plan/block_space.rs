@@ -1,0 +1,117 @@
+//! Estimates what the current stage of a transaction needs of a block domain. The early refusal, the dry run and the
+//! allocation all use these numbers. A LUN has no holes, so a volume needs extents for its whole length.
+
+use super::blueprint::Blueprint;
+use super::blueprint::Layer;
+use super::blueprint::LayerSource;
+use super::blueprint::QCOW2_FIXED_BYTES;
+use super::blueprint::QCOW2_SHARE;
+use super::volumes::in_place_volume;
+use crate::block;
+use crate::index::extents::Room;
+use crate::state::State;
+use crate::tables::catalog::Format;
+use crate::tables::catalog::Volume;
+use crate::tables::txn::Spec;
+use crate::tables::txn::Txn;
+use sdm_proto::ids::DomainId;
+use sdm_proto::ids::PlacementId;
+use sdm_proto::ids::VolumeId;
+use sdm_proto::token::Token;
+
+/// The storage of one volume of a new placement. A new volume asks for more extents if it needs them.
+pub(crate) enum Need {
+    Shared(Token),
+    New { volume: VolumeId, extents: u32 },
+}
+
+/// What the stage takes from a block domain, if it writes one.
+pub(crate) fn demand(state: &State, txn: &Txn) -> Option<(DomainId, Room)> {
+    match needs(state, txn) {
+        Some((domain, needs)) => Some((domain, room_for(&needs))),
+        None => growth(state, txn),
+    }
+}
+
+pub(crate) fn room_for(needs: &[Need]) -> Room {
+    needs.iter().fold(Room { marks: 1, ..Room::default() }, |room, need| match need {
+        Need::Shared(_) => room,
+        Need::New { extents, .. } => room.plus(Room { extents: *extents, volumes: 1, marks: 0 }),
+    })
+}
+
+/// The volumes of the placement that the stage builds in a block domain, base first.
+pub(crate) fn needs(state: &State, txn: &Txn) -> Option<(DomainId, Vec<Need>)> {
+    if !block::has_domains(state) {
+        return None;
+    }
+    let checkpoint = txn.job.and_then(|id| state.jobs.get(&id)?.work.checkpoint.as_ref());
+    let resumed = checkpoint.map(|checkpoint| checkpoint.token.placement(state.cluster_id()));
+    let (domain, volumes) = new_volumes(state, txn)?;
+    let layout = block::layout(state, domain)?;
+    let need = |(volume, linked, bytes): NewVolume| {
+        let shared = linked.or(resumed).and_then(|from| block::allocation_of(state, from, volume));
+        shared.map_or(Need::New { volume, extents: layout.extents_for(bytes).max(1) }, |shared| Need::Shared(shared.id))
+    };
+    Some((domain, volumes.into_iter().map(need).collect()))
+}
+
+/// A volume, the placement that has it already, and otherwise its estimated length.
+type NewVolume = (VolumeId, Option<PlacementId>, u64);
+
+fn new_volumes(state: &State, txn: &Txn) -> Option<(DomainId, Vec<NewVolume>)> {
+    if let Spec::ImportDisk { domain, file_size, .. } = txn.spec {
+        return Some((domain, vec![(*txn.marker.as_ref()?.volumes.first()?, None, file_size)]));
+    }
+    if let Spec::MoveDisk { disk, to } = txn.spec {
+        return Some((to, state.chain(disk).map(|row| (row.id, None, row.file_size)).collect()));
+    }
+    let blueprint = state.blueprint(txn)?;
+    let new_volume = |layer: &Layer| {
+        let linked = blueprint.source.as_ref().filter(|_| layer.from == LayerSource::Link);
+        (layer.volume.id, linked.map(|source| source.placement), length(&blueprint, layer))
+    };
+    Some((blueprint.target, blueprint.layers.iter().map(new_volume).collect()))
+}
+
+fn length(blueprint: &Blueprint, layer: &Layer) -> u64 {
+    let (row, source) = (&layer.volume, |id: &VolumeId| blueprint.source.as_ref()?.volume(*id));
+    match &layer.from {
+        LayerSource::Link => 0,
+        LayerSource::Bytes(id) => source(id).map_or(0, |source| source.file_size),
+        LayerSource::Fresh | LayerSource::Flatten(_) if row.format == Format::Raw => row.virtual_size,
+        LayerSource::Fresh | LayerSource::Flatten(_) if row.preallocated => with_tables(row.virtual_size),
+        LayerSource::Fresh => 0,
+        LayerSource::Flatten(ids) => with_tables(
+            ids.iter().filter_map(source).map(data_bytes).fold(0, u64::saturating_add).min(row.virtual_size),
+        ),
+    }
+}
+
+/// The extents that a resize or a merge in place adds to its volume.
+fn growth(state: &State, txn: &Txn) -> Option<(DomainId, Room)> {
+    let volume = in_place_volume(state, &txn.spec)?;
+    let map = state.extent_maps.get(&state.disks.get(&txn.spec.describe().disk?)?.placement)?;
+    let bytes = if let Spec::ResizeDisk { size, .. } = txn.spec {
+        match volume.format {
+            Format::Raw => size,
+            Format::Qcow2 if volume.preallocated => with_tables(size),
+            Format::Qcow2 => 0,
+        }
+    } else {
+        let merged = data_bytes(state.volumes.get(&volume.parent?)?);
+        volume.file_size.saturating_add(merged).min(with_tables(volume.virtual_size))
+    };
+    let present = block::allocation_of(state, map.placement, volume.id)?.extent_count();
+    let extents = block::layout(state, map.domain)?.extents_for(bytes).saturating_sub(present);
+    Some((map.domain, Room { extents, ..Room::default() }))
+}
+
+/// A file may have holes, and a volume of a block domain may end before its last extent does.
+fn data_bytes(volume: &Volume) -> u64 {
+    volume.allocated_bytes.min(volume.file_size)
+}
+
+fn with_tables(bytes: u64) -> u64 {
+    bytes.saturating_add(bytes / QCOW2_SHARE).saturating_add(QCOW2_FIXED_BYTES)
+}
