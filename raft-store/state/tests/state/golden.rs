@@ -6,6 +6,9 @@
 
 use crate::script::certificate_change;
 use crate::world;
+use crate::world::block::lun;
+use crate::world::block::maps;
+use crate::world::block::wanted;
 use crate::world::catalog_in;
 use sdm_proto::human::hex;
 use sdm_proto::ids::DomainId;
@@ -199,9 +202,37 @@ fn scenario() -> World {
     throttles(&mut world, s1, d1);
     certificates(&mut world);
     crate::golden_vms::scenario(&mut world, s1, d1);
+    block_domain(&mut world, s1);
     // This comes last because it leaves every kind of unfinished work and a lost worker.
     unfinished(&mut world, s1, d1);
     world
+}
+
+/// Covers creation and growth. It leaves a retired map, and a leased grant with a shortage whose release has failed.
+fn block_domain(world: &mut World, session: SessionRef) {
+    let domain = world.add_block_domain("w1", "san", 4, 8);
+    done_by_w1(world, session, Spec::Domain(DomainChange::Extend { domain, devices: vec![lun("second", 4)] }));
+    let [disk, read] = ["on-lun", "read-on-lun"].map(|disk| world.add_disk("w1", session, disk, domain));
+    world.with_sanlock(domain, &["w1"]);
+    let reader = world.open_worker("reader", "p1");
+    world.reach(reader, domain, 0);
+    world.unreach(session, domain);
+    let export = world.begin(Spec::ExportDisk { disk: read });
+    world.apply(Command::Abort { txn: export, reason: words() });
+    world.lose("reader");
+    world.begin(Spec::Worker(WorkerChange::ConfirmDown { worker: world::worker_id("reader"), session: reader.id }));
+    world.reach(session, domain, 0);
+    world.begin(Spec::DeleteDisk { disk: read });
+    world.apply(Command::Collect { garbage: world.state.garbage_in(domain).map(|row| row.id).collect() });
+    world.work("w1", session);
+    let resize = world.begin(Spec::ResizeDisk { disk, size: 2 << 20 });
+    let step = world.assignments("w1").into_iter().find(|at| at.txn == resize).expect("a step");
+    for bytes in [2 << 20, 1 << 30] {
+        world.report(session, step.token, wanted(maps(&step.order)[0].volumes[0].allocation.id, bytes));
+    }
+    world.step_of(resize);
+    let release = world.assignments("w1").pop().expect("a release");
+    world.report(session, release.token, Report::Stopped);
 }
 
 fn certificates(world: &mut World) {

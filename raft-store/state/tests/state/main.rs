@@ -5,6 +5,9 @@
 
 mod adoption;
 mod attachments;
+mod block_cost;
+mod block_domains;
+mod block_histories;
 mod chains;
 mod checkpoints;
 mod contents_model;
@@ -19,6 +22,7 @@ mod exports;
 mod fencing;
 mod fill;
 mod foreign_chains;
+mod free_runs;
 mod garbage;
 mod golden;
 mod golden_vms;

@@ -50,7 +50,7 @@ use world::request;
 const WORKERS: [&str; 3] = ["w1", "w2", "w3"];
 
 #[derive(Clone, Debug)]
-enum Step {
+pub enum Step {
     Pass(u16),
     Create { disk: u8, domain: u8, import: bool },
     Move { disk: u8, to: u8 },
@@ -155,12 +155,12 @@ fn steps(most: usize) -> impl Strategy<Value = Vec<Step>> {
     ]
 }
 
-struct History {
-    world: World,
+pub struct History {
+    pub world: World,
     sessions: BTreeMap<&'static str, SessionRef>,
     processes: u32,
     boots: u32,
-    domains: Vec<DomainId>,
+    pub domains: Vec<DomainId>,
     requests: Vec<(u8, Spec)>,
     seen: Vec<(SessionRef, Assignment)>,
     clients: BTreeMap<u8, (SessionRef, u64)>,
@@ -172,7 +172,12 @@ impl History {
         let mut world = World::founded_with(settings);
         let first = world.open_worker("w1", "p0");
         let domains = ["d0", "d1", "d2"].map(|domain| world.add_domain("w1", first, domain)).to_vec();
-        let sessions = BTreeMap::from([("w1", first)]);
+        Self::of(world, domains)
+    }
+
+    /// A history in a cluster that has worker w1 and three domains.
+    pub fn of(world: World, domains: Vec<DomainId>) -> Self {
+        let sessions = BTreeMap::from([("w1", world.session_of("w1"))]);
         Self {
             world,
             sessions,
@@ -190,7 +195,7 @@ impl History {
         known.unwrap_or_else(|| DiskId::derive("no such disk", &[]))
     }
 
-    fn begin(&mut self, spec: Spec) {
+    pub fn begin(&mut self, spec: Spec) {
         let Ok(n) = u8::try_from(100 + self.requests.len()) else { return };
         self.world.begin_as(request(n), spec.clone(), 30_000);
         self.requests.push((n, spec));
@@ -340,7 +345,7 @@ impl History {
         });
     }
 
-    fn take(&mut self, step: Step) {
+    pub fn take(&mut self, step: Step) {
         match step {
             Step::Member { member, what } => self.member(member, what),
             Step::Setting { which, reset } => {
@@ -463,7 +468,7 @@ impl History {
     }
 
     /// With all workers live, every order succeeding and the collector running, all work must end.
-    fn heal(&mut self) {
+    pub fn heal(&mut self) {
         for (_, (session, _)) in std::mem::take(&mut self.clients) {
             self.world.apply(Command::CloseSession(session));
         }
@@ -471,6 +476,10 @@ impl History {
             self.bring_back(worker, false);
             self.begin(Spec::Worker(WorkerChange::Undrain { worker: world::worker_id(name) }));
         }
+        self.finish_work();
+    }
+
+    pub fn finish_work(&mut self) {
         for _ in 0..400 {
             for worker in WORKERS {
                 let session = self.sessions[worker];
@@ -479,7 +488,11 @@ impl History {
             let garbage = self.world.state.garbage.values().map(|garbage| garbage.id).collect();
             self.world.apply(Command::Collect { garbage });
             let state = &self.world.state;
-            if state.open_txns() == 0 && state.garbage.is_empty() && state.projections.is_empty() {
+            if state.open_txns() == 0
+                && state.garbage.is_empty()
+                && state.projections.is_empty()
+                && state.grants.is_empty()
+            {
                 return;
             }
             self.world.pass(1_000);

@@ -45,6 +45,11 @@ fn sanlock_script() {
 }
 
 #[test]
+fn block_domains_script() {
+    check("block_domains");
+}
+
+#[test]
 fn clones_script() {
     check("clones");
 }

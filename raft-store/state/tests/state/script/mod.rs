@@ -3,6 +3,7 @@
 //! appearance.
 
 mod audits;
+mod block;
 mod certificates;
 mod jobs;
 mod operators;
@@ -13,7 +14,6 @@ pub use certificates::certificate_change;
 
 use crate::world::World;
 use crate::world::catalog_in;
-use crate::world::done_with;
 use crate::world::name;
 use operators::Operators;
 use requests::settings_of;
@@ -166,6 +166,7 @@ impl Script {
                 template: has("template"),
             },
             "convert" => Spec::ConvertDisk { disk: id, format: format_of(second), preallocated: has("preallocated") },
+            "block" | "extend" => self.block_spec(words),
             "flatten" => Spec::FlattenDisk { disk: id },
             "resize" => Spec::ResizeDisk { disk: id, size: size_of(second) },
             "rename" => Spec::RenameDisk { disk: id, name: name(second) },
@@ -222,6 +223,7 @@ impl Script {
                 self.world.apply(Command::Collect { garbage });
                 while self.work_once(&mut out) {}
             }
+            "extents" => return self.extents(words[1]),
             "plan" => return self.shown(&words[1..]),
             _ => {
                 let spec = self.spec(&words);
@@ -255,7 +257,7 @@ impl Script {
             let catalog = catalog_in(catalog);
             self.operators.detached.insert(catalog.name.to_string(), catalog);
         }
-        let Some(report) = done_with(&assignment.order, &assignment.stream) else { return false };
+        let Some(report) = self.world.answer(&assignment) else { return false };
         self.world.report(session, assignment.token, report);
         true
     }

@@ -1,5 +1,6 @@
 //! A test cluster that applies entries in order and checks every invariant after each one.
 
+pub mod block;
 mod sanlock;
 mod scene;
 
@@ -57,6 +58,7 @@ pub struct World {
     pub entries: Vec<Entry>,
     /// A test of a large state turns this off, and checks the invariants itself.
     pub checks_each_entry: bool,
+    hosts: block::Hosts,
     requests: u8,
 }
 
@@ -97,7 +99,15 @@ pub fn member(member: &str) -> AddMember {
 
 impl World {
     pub fn empty() -> Self {
-        Self { state: State::default(), index: 0, now_ms: 0, entries: Vec::new(), checks_each_entry: true, requests: 0 }
+        Self {
+            state: State::default(),
+            index: 0,
+            now_ms: 0,
+            entries: Vec::new(),
+            checks_each_entry: true,
+            hosts: Default::default(),
+            requests: 0,
+        }
     }
 
     /// Founded, with its first member.
@@ -137,6 +147,9 @@ impl World {
             && let Err(wrong) = invariants::check(&self.state)
         {
             panic!("after {entry} (index {}): {}", self.index, wrong.join("; "));
+        }
+        if self.checks_each_entry {
+            self.hosts.check(&self.state, &entry.command);
         }
         reply
     }
@@ -263,7 +276,7 @@ impl World {
     /// Does everything that the worker is assigned, successfully.
     pub fn work(&mut self, worker: &str, session: SessionRef) {
         for assignment in self.assignments(worker) {
-            if let Some(report) = done_with(&assignment.order, &assignment.stream) {
+            if let Some(report) = self.answer(&assignment) {
                 self.report(session, assignment.token, report);
             }
         }

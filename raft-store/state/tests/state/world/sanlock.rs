@@ -88,7 +88,7 @@ impl World {
             Some((self.assignments(&name).into_iter().find(|at| at.txn == txn)?, name))
         });
         let (assignment, worker) = found.expect("an attempt");
-        let report = report.or_else(|| super::done(&assignment.order)).expect("a report");
+        let report = report.or_else(|| self.answer(&assignment)).expect("a report");
         self.report(self.session_of(&worker), assignment.token, report);
     }
 
