@@ -70,7 +70,7 @@ fn meaning(operation: &Operation) -> Option<CatalogOp> {
     let text = |field: &str| operation.asked_str(field).unwrap_or_default();
     match (operation.f.as_str(), &operation.outcome) {
         (_, Outcome::Failed(_)) | ("show", Outcome::Unknown(_)) => None,
-        ("create" | "copy" | "clone", _) => Some(CatalogOp::Create { name, domain: text("domain") }),
+        ("create" | "import" | "copy" | "clone", _) => Some(CatalogOp::Create { name, domain: text("domain") }),
         ("delete", _) => Some(CatalogOp::Delete { name }),
         ("restore", _) => Some(CatalogOp::Restore { name }),
         ("move", _) => Some(CatalogOp::Move { name, to: text("to") }),

@@ -35,12 +35,14 @@ pub enum Fault {
     RollingRestart(Option<String>, Vec<String>),
     /// A worker that is partitioned and whose storage calls hang, like a stopped process.
     Paused(String, BTreeSet<(String, String)>),
-    /// A worker whose in-place work is stuck in one of its writes.
+    /// A worker whose in-place work, or work on a LUN, is stuck in one of its writes.
     Stalled(String),
     /// A worker whose sanlock daemon has died.
     DeadDaemon(String),
     /// A live worker that the operator confirms down as soon as the cluster has lost it.
     MistakenForDown(String),
+    /// A worker without power that the operator confirms down as soon as the cluster has lost it.
+    ConfirmedDown(String),
     /// The QEMU process of this VM on this host is killed.
     DeadQemu(String, Uuid),
     /// A host whose libvirtd is killed.
@@ -103,6 +105,7 @@ impl Fault {
             Fault::Stalled(_) => "stalled-in-place",
             Fault::DeadDaemon(_) => "dead-sanlock-daemon",
             Fault::MistakenForDown(_) => "mistaken-for-down",
+            Fault::ConfirmedDown(_) => "confirmed-down",
             Fault::DeadQemu(..) => "qemu-kill",
             Fault::DeadLibvirtd(_) => "libvirtd-kill",
         }

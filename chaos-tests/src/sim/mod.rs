@@ -1,4 +1,4 @@
-//! Deterministic simulation: the real members and workers run in one thread on simulated links, disks, storage, time
+//! Deterministic simulation: the real members and workers run one at a time on simulated links, disks, storage, time
 //! and randomness. A seed always produces the same run, byte for byte.
 //!
 //! In each run the cluster forms, clients work under faults, the faults end, and the final state is checked. Some runs

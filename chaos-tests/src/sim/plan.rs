@@ -2,6 +2,7 @@
 //! nemesis draws the faults during the run.
 
 use super::clients::operator::DOMAINS;
+use super::clients::operator::SECOND_BLOCK_DOMAIN;
 use super::clients::operator::SHARE;
 use super::storage::nfs::NfsVersion;
 use anyhow::Result;
@@ -26,6 +27,8 @@ pub enum Workload {
     Disks,
     /// Running VMs, whose guests write while their disks change
     Vms,
+    /// Like `disks`, with a file domain and one or two small block domains
+    Blocks,
 }
 
 /// A bug that the simulation must find. The first four are in the simulated environment. The others are in the product
@@ -90,6 +93,10 @@ pub enum Planted {
     RemovedVotes,
     /// A ready mirror is believed to be complete, as in oVirt
     TrustReadyMirror,
+    /// Extents are freed before a lost host has let go of them
+    EarlyReuse,
+    /// A range that a copy skips keeps the old bytes of its extent
+    NotZeroed,
 }
 
 impl Planted {
@@ -126,6 +133,8 @@ impl Planted {
             Planted::RemovedStays => &["plant.removed-stays=skip"],
             Planted::RemovedVotes => &["plant.removed-stays=skip", "plant.removed-votes=skip"],
             Planted::TrustReadyMirror => &["live.trust-ready-mirror=skip"],
+            Planted::EarlyReuse => &["plant.early-reuse=skip"],
+            Planted::NotZeroed => &["plant.not-zeroed=skip"],
         }
     }
 
@@ -159,7 +168,13 @@ impl Workload {
             Workload::Locks => "locks",
             Workload::Disks => "disks",
             Workload::Vms => "vms",
+            Workload::Blocks => "blocks",
         }
+    }
+
+    /// Whether clients change stopped disks.
+    pub fn has_disk_clients(self) -> bool {
+        matches!(self, Workload::Disks | Workload::Blocks)
     }
 }
 
@@ -201,6 +216,10 @@ pub struct Plan {
     pub stalls: bool,
     /// Whether one more domain is detached and attached while the clients work.
     pub reattaches: bool,
+    /// How many of the domains are block domains.
+    pub block_domains: usize,
+    /// The extents with which each block domain starts.
+    pub extents: u32,
     /// Whether the run ends by losing all members and restoring a backup.
     pub restores: bool,
     /// How long clients work under faults.
@@ -217,7 +236,7 @@ impl Plan {
         let spares = if members > 5 { 0 } else { *pick(&mut random, &[0, 1, 1]) };
         let workers = match workload {
             Workload::Locks => 0,
-            Workload::Disks | Workload::Vms => random.random_range(2..=3),
+            Workload::Disks | Workload::Vms | Workload::Blocks => random.random_range(2..=3),
         };
         let timing = *pick(
             &mut random,
@@ -238,7 +257,7 @@ impl Plan {
         let client_hosts = random.random_range(1..=3);
         let hosts = member_names(members + spares).chain(worker_names(workers)).chain(client_names(client_hosts));
         let clocks_fast_ppm = hosts.map(|host| (host, random.random_range(CLOCK_FAST_PPM))).collect();
-        let has_disks = workload == Workload::Disks;
+        let has_disks = workload.has_disk_clients();
         let mut plan = Self {
             seed,
             workload,
@@ -266,13 +285,39 @@ impl Plan {
             without_watchdog: worker_names(workers).filter(|_| random.random_ratio(1, 3)).collect(),
             stalls: has_disks && random.random_ratio(1, 2),
             reattaches: has_disks && random.random_ratio(1, 2),
+            block_domains: 0,
+            extents: 0,
         };
         plan.nfs = plan.nfs.map(|version| *pick(&mut random, &[version, NfsVersion::V3]));
         plan.sanlock &= plan.levels_behind == 0;
         plan.stalls |= plan.uses_sanlock();
         // Every worker must reach the extra domain, and a backup must not catch it while it is detached.
         plan.reattaches &= !plan.apart && !plan.restores;
-        if workload == Workload::Vms { plan.for_vms(&mut random) } else { plan }
+        match workload {
+            Workload::Locks | Workload::Disks => plan,
+            Workload::Vms => plan.for_vms(&mut random),
+            Workload::Blocks => plan.for_blocks(&mut random),
+        }
+    }
+
+    /// Spends the run on block domains. The other workloads cover large clusters, upgrades and NFS.
+    fn for_blocks(self, random: &mut StdRng) -> Self {
+        Self {
+            members: 3,
+            spares: 0,
+            levels_behind: 0,
+            nfs: None,
+            reattaches: false,
+            sanlock: random.random(),
+            switches_sanlock: random.random_ratio(1, 4),
+            stalls: random.random_ratio(3, 4),
+            // Workers that reach one domain each would not reach a third.
+            block_domains: if self.apart { 1 } else { random.random_range(1..=2) },
+            extents: *pick(random, &[12, 20, 32]) * self.client_hosts as u32,
+            work_time: self.work_time * 3 / 2,
+            fault_pause: self.fault_pause * 2,
+            ..self
+        }
     }
 
     /// Spends the run on VMs. The other workloads cover large clusters, upgrades and restores.
@@ -289,6 +334,24 @@ impl Plan {
             fault_pause: self.fault_pause * 2,
             ..self
         }
+    }
+
+    /// The name of each domain, and the directory that has its files or LUNs. The block domains come last.
+    pub fn domains(&self) -> Vec<(&'static str, &'static str)> {
+        DOMAINS.into_iter().chain((self.block_domains > 1).then_some(SECOND_BLOCK_DOMAIN)).collect()
+    }
+
+    pub fn is_block(&self, domain: &str) -> bool {
+        self.domains().iter().rev().take(self.block_domains).any(|(name, _)| *name == domain)
+    }
+
+    pub fn has_luns(&self) -> bool {
+        self.block_domains > 0
+    }
+
+    /// The domain whose deleted disks can be restored for a while.
+    pub fn trash_domain(&self) -> &'static str {
+        DOMAINS[usize::from(self.has_luns())].0
     }
 
     pub fn uses_sanlock(&self) -> bool {
@@ -327,7 +390,9 @@ impl Plan {
 
     /// A one-line description for the history.
     pub fn describe(&self) -> String {
+        let blocks = format!(", {} block domains of {} extents", self.block_domains, self.extents);
         let options = [
+            (self.has_luns(), blocks.as_str()),
             (self.nfs == Some(NfsVersion::V3), " over NFS 3"),
             (self.nfs == Some(NfsVersion::V4_2), " over NFS 4.2"),
             (self.apart, ", a domain for each worker"),

@@ -10,6 +10,7 @@ use super::hosts;
 use super::invariants::deletions;
 use super::invariants::log_probe;
 use super::invariants::log_probe::LogProbe;
+use super::invariants::lun_writes;
 use super::invariants::observer;
 use super::nemesis::Nemesis;
 use super::plan::Plan;
@@ -264,6 +265,7 @@ fn drive(sim: &mut Sim<'static>, shared: &Arc<Shared>) {
         }
         observer::look(shared);
         deletions::judge(shared);
+        lun_writes::judge(shared);
         for panic in PANICS.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
             shared.violated(Guarantee::Serves, format!("a panic: {panic}"));
         }

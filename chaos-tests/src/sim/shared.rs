@@ -5,6 +5,7 @@ use super::hosts::network::NetworkCuts;
 use super::hosts::roster::Roster;
 use super::hypervisor::Hypervisors;
 use super::invariants::applied::AppliedStates;
+use super::invariants::lun_writes::LunWriters;
 use super::plan::MEMBER_PORT;
 use super::plan::Plan;
 use super::storage::Storage;
@@ -81,13 +82,14 @@ pub struct Shared {
     pub storage: Storage,
     pub sanlock: SimulatedSanlock,
     pub hypervisors: Hypervisors,
-    /// A live worker that the operator is to confirm down.
-    pub mistaken_for_down: watch::Sender<Option<String>>,
+    /// A worker that the operator is to confirm down, rightly or not.
+    pub to_confirm_down: watch::Sender<Option<String>>,
     pub restoration: Restoration,
     pub applied: AppliedStates,
     roster: Mutex<Roster>,
     roster_changes: watch::Sender<u64>,
     seen: Mutex<Seen>,
+    lun_writers: Mutex<LunWriters>,
     coverage: Mutex<Coverage>,
 }
 
@@ -115,12 +117,13 @@ impl Shared {
             dirs,
             storage,
             sanlock,
-            mistaken_for_down: watch::Sender::new(None),
+            to_confirm_down: watch::Sender::new(None),
             restoration: Restoration::default(),
             applied: AppliedStates::default(),
             roster,
             roster_changes: watch::Sender::new(0),
             seen: Mutex::default(),
+            lun_writers: Mutex::default(),
             coverage: Mutex::default(),
         })
     }
@@ -150,6 +153,10 @@ impl Shared {
 
     pub fn seen(&self) -> MutexGuard<'_, Seen> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn lun_writers(&self) -> MutexGuard<'_, LunWriters> {
+        self.lun_writers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn coverage(&self) -> MutexGuard<'_, Coverage> {

@@ -75,6 +75,11 @@ impl Endpoints {
         self.0.address()
     }
 
+    /// A connection to the worker that runs a transfer.
+    pub fn worker(&self, address: &str) -> Result<Link, sdm_client::Error> {
+        self.0.worker(address)
+    }
+
     pub fn watch(&self, id: &str) -> TransactionWatch<'_> {
         TransactionWatch::new(&self.0, id)
     }

@@ -1,6 +1,9 @@
 //! A client that creates, changes, deletes and restores disks. It follows each transaction to its outcome and updates
 //! the expected catalog. Most disks belong to one client; a few are shared, so that requests conflict.
 
+use super::disk_op::BLOCK_GROWTH_BYTES;
+use super::disk_op::DISK_BYTES;
+use super::disk_op::GROWTH_BYTES;
 use super::disk_op::Op;
 use super::disk_op::OpOutcome;
 use super::disk_op::common;
@@ -8,11 +11,12 @@ use super::disk_op::is_common;
 use super::expected_disks::Disk;
 use super::expected_disks::ExpectedDisks;
 use super::expected_disks::ExpectedState;
+use super::guest::Content;
 use super::job_control;
 use super::machine::Machine;
-use super::operator::DOMAINS;
 use super::operator::KEPT_MS;
 use super::overlay::GuestError;
+use super::transfers;
 use crate::history::Guarantee;
 use crate::history::History;
 use crate::history::KnownTxn;
@@ -38,7 +42,7 @@ const TIMEOUT: Duration = Duration::from_secs(40);
 
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long the first domain's trash is certain to keep a disk, however fast the cluster's clock runs.
+/// How long the trash is certain to keep a disk, however fast the cluster's clock runs.
 const SURELY_KEPT: Duration = Duration::from_millis(KEPT_MS * 4 / 5);
 
 /// Refusals that mean a deleted disk is no longer in the trash.
@@ -67,6 +71,9 @@ const ABORT_ONE_OF: u32 = 10;
 
 /// One job in this many is paused or limited.
 const DISTURB_ONE_OF: u32 = 2;
+
+/// In a run with block domains, one operation in this many is an import, an export, or brings a chain to a LUN.
+const BLOCK_ONE_OF: u32 = 3;
 
 pub struct DiskClient {
     name: String,
@@ -103,7 +110,7 @@ impl DiskClient {
             history: shared.history.clone(),
             expected_disks,
             random,
-            domains: DOMAINS.iter().map(|(name, _)| (*name).to_owned()).collect(),
+            domains: shared.plan.domains().iter().map(|(name, _)| (*name).to_owned()).collect(),
             workers: shared.plan.worker_names(),
             files: shared.storage.files.clone(),
             shared,
@@ -160,6 +167,15 @@ impl DiskClient {
         if let (OpOutcome::Committed, Op::Create { name, .. }) = (&end, &op) {
             self.run_machine(name).await;
         }
+        // So that each layer of a chain has data when it reaches a LUN.
+        if let (OpOutcome::Committed, Op::Snapshot { disk, .. }, true) = (&end, &op, self.shared.plan.has_luns())
+            && !is_common(disk)
+        {
+            self.run_machine(disk).await;
+        }
+        if matches!(&end, OpOutcome::Failed(why) if *why == Reason::NoSpace) {
+            self.shared.coverage().count("refused-without-space");
+        }
     }
 
     /// A disk in the trash must be restorable for the domain's whole retention period.
@@ -170,7 +186,7 @@ impl DiskClient {
             return;
         };
         let since = deleted.elapsed();
-        if known.domain == DOMAINS[0].0
+        if known.domain == self.shared.plan.trash_domain()
             && !known.is_unsettled
             && since < SURELY_KEPT
             && TRASH_GONE.iter().any(|reason| why == reason)
@@ -190,6 +206,10 @@ impl DiskClient {
         else {
             return None;
         };
+        // Guests cannot use the disks of a block domain.
+        if self.shared.plan.is_block(&disk.domain) {
+            return disk.volumes.last().map(|leaf| leaf.id.clone());
+        }
         let worker = self.workers[self.random.random_range(0..self.workers.len())].clone();
         let machine = Machine { disk: disk.id, worker };
         if machine.start(&mut self.endpoints, &self.history).await {
@@ -283,10 +303,13 @@ impl DiskClient {
             return Op::Create { name: self.new_name(), domain, qcow2: choice % 2 == 0 };
         };
         let snapshots = &known.snapshots;
+        if self.shared.plan.has_luns() && self.random.random_ratio(1, BLOCK_ONE_OF) {
+            return self.choose_for_blocks(disk, &known, domain, own.len() < DISKS_MAX);
+        }
         if self.shared.plan.stalls && self.random.random_ratio(1, IN_PLACE_ONE_OF) {
             return match snapshots.last() {
                 Some((name, _)) => Op::DeleteSnapshot { disk, name: name.clone(), in_place: choice % 4 > 0 },
-                None if choice % 2 == 0 => Op::Grow { disk },
+                None if choice % 2 == 0 => self.grow(disk),
                 None => Op::Snapshot { disk, name: format!("s{}", self.random.random::<u16>()) },
             };
         }
@@ -299,12 +322,13 @@ impl DiskClient {
                 }
                 None => Op::Delete { disk },
             },
+            49..58 if self.shared.plan.has_luns() => Op::Move { disk, to: self.other_domain(&known.domain) },
             49..58 => {
                 let to = self.domains.iter().find(|name| **name != known.domain).cloned().unwrap_or(domain);
                 Op::Move { disk, to }
             }
             58..63 => Op::Rename { disk, name: self.new_name() },
-            63..68 => Op::Grow { disk },
+            63..68 => self.grow(disk),
             68..72 => Op::Copy { disk, name: self.new_name(), domain },
             // A clone is in the domain of its source, which is unknown after an unanswered move.
             72..76 if !known.is_unsettled => Op::Clone { disk, name: self.new_name(), domain: known.domain },
@@ -319,6 +343,30 @@ impl DiskClient {
         }
     }
 
+    fn choose_for_blocks(&mut self, disk: String, known: &Disk, domain: String, may_add: bool) -> Op {
+        let (is_on_lun, choice) = (self.shared.plan.is_block(&known.domain), self.random.random_range(0..4));
+        match (is_on_lun, choice) {
+            (_, 0) if may_add => {
+                let content = Content::of_one_guest(DISK_BYTES, self.random.random());
+                Op::Import { name: self.new_name(), domain, content, size_unknown: self.random.random() }
+            }
+            (true, _) => Op::Export { disk, qcow2: self.random.random() },
+            (false, _) if known.snapshots.len() < choice.min(2) => {
+                Op::Snapshot { disk, name: format!("s{}", self.random.random::<u16>()) }
+            }
+            (false, _) => Op::Move { disk, to: self.other_domain(&known.domain) },
+        }
+    }
+
+    fn other_domain(&mut self, than: &str) -> String {
+        let others: Vec<&String> = self.domains.iter().filter(|name| *name != than).collect();
+        (*pick(&mut self.random, &others)).clone()
+    }
+
+    fn grow(&self, disk: String) -> Op {
+        Op::Grow { disk, bytes: if self.shared.plan.has_luns() { BLOCK_GROWTH_BYTES } else { GROWTH_BYTES } }
+    }
+
     /// Chooses an operation on a shared disk, which may conflict with another client's or be invalid.
     fn choose_common(&mut self) -> Op {
         let (disk, name) =
@@ -330,7 +378,7 @@ impl DiskClient {
             5 => Op::Delete { disk },
             6..8 => Op::Move { disk, to: domain },
             8 => Op::Rename { disk, name },
-            9 => Op::Grow { disk },
+            9 => self.grow(disk),
             10 => Op::Copy { disk, name, domain },
             11..14 => Op::Snapshot { disk, name: snapshot },
             14 => Op::DeleteSnapshot { disk, name: snapshot, in_place: self.random.random() },
@@ -357,7 +405,15 @@ impl DiskClient {
     async fn execute(&mut self, id: &str, op: &Op) -> OpOutcome {
         let (answer, again) = self.send(id, op).await;
         match answer {
-            Answer::Done(Some(transaction)) => self.follow(id, op, transaction).await,
+            Answer::Done(Some(transaction)) => {
+                let (members, shared, known) =
+                    (self.endpoints.clone(), self.shared.clone(), self.expected_disks.known(op.disk()));
+                tokio::select! {
+                    biased;
+                    outcome = self.follow(id, op, transaction) => outcome,
+                    never = transfers::serve(&shared, members, id, op, &known) => match never {},
+                }
+            }
             Answer::Done(None) => OpOutcome::Unknown("response without a transaction".to_owned()),
             // An earlier copy of the request may still be in flight.
             Answer::Refused(refusal) if again => OpOutcome::Unknown(refusal.reason),

@@ -1,5 +1,6 @@
 //! The disk operations of the simulation, each with its gRPC request and its form in the history.
 
+use super::guest::Content;
 use sdm_client::Link;
 use sdm_client::services::disks;
 use sdm_client::services::garbage;
@@ -15,6 +16,9 @@ use tonic::Status;
 pub const DISK_BYTES: u64 = 1280 << 10;
 
 pub const GROWTH_BYTES: u64 = 256 << 10;
+
+/// With block domains, so that a raw disk needs another extent.
+pub const BLOCK_GROWTH_BYTES: u64 = 896 << 10;
 
 /// The name prefix of disks that all clients change.
 const COMMON: &str = "common-";
@@ -41,6 +45,17 @@ pub enum Op {
     Create {
         name: String,
         domain: String,
+        qcow2: bool,
+    },
+    /// Of a raw image.
+    Import {
+        name: String,
+        domain: String,
+        content: Content,
+        size_unknown: bool,
+    },
+    Export {
+        disk: String,
         qcow2: bool,
     },
     Copy {
@@ -77,6 +92,7 @@ pub enum Op {
     },
     Grow {
         disk: String,
+        bytes: u64,
     },
     Snapshot {
         disk: String,
@@ -107,6 +123,8 @@ impl Op {
     pub fn as_str(&self) -> &'static str {
         match self {
             Op::Create { .. } => "create",
+            Op::Import { .. } => "import",
+            Op::Export { .. } => "export",
             Op::Copy { .. } => "copy",
             Op::Clone { .. } => "clone",
             Op::Flatten { .. } => "flatten",
@@ -126,14 +144,15 @@ impl Op {
     /// The disk whose catalog entry the operation changes.
     pub fn disk(&self) -> &str {
         match self {
-            Op::Create { name, .. } | Op::Copy { name, .. } | Op::Clone { name, .. } => name,
+            Op::Create { name, .. } | Op::Import { name, .. } | Op::Copy { name, .. } | Op::Clone { name, .. } => name,
             Op::Delete { disk }
             | Op::Flatten { disk }
             | Op::Convert { disk, .. }
             | Op::Restore { disk }
             | Op::Move { disk, .. }
             | Op::Rename { disk, .. }
-            | Op::Grow { disk }
+            | Op::Grow { disk, .. }
+            | Op::Export { disk, .. }
             | Op::Snapshot { disk, .. }
             | Op::DeleteSnapshot { disk, .. }
             | Op::Accept { disk, .. }
@@ -154,6 +173,8 @@ impl Op {
         match self {
             Op::DeleteSnapshot { in_place: true, .. } => "did-merge-in-place",
             Op::Create { .. } => "did-create",
+            Op::Import { .. } => "did-import",
+            Op::Export { .. } => "did-export",
             Op::Copy { .. } => "did-copy",
             Op::Clone { .. } => "did-clone",
             Op::Flatten { .. } => "did-flatten",
@@ -173,11 +194,11 @@ impl Op {
     /// The operation's arguments in the history.
     pub fn asked(&self, id: &str) -> Value {
         match self {
-            Op::Create { domain, .. } => json!({ "id": id, "domain": domain }),
+            Op::Create { domain, .. } | Op::Import { domain, .. } => json!({ "id": id, "domain": domain }),
             Op::Copy { disk, domain, .. } | Op::Clone { disk, domain, .. } => {
                 json!({ "id": id, "of": disk, "domain": domain })
             }
-            Op::Convert { qcow2, .. } => json!({ "id": id, "qcow2": qcow2 }),
+            Op::Convert { qcow2, .. } | Op::Export { qcow2, .. } => json!({ "id": id, "qcow2": qcow2 }),
             Op::Delete { .. } | Op::Restore { .. } | Op::Grow { .. } | Op::Flatten { .. } => json!({ "id": id }),
             Op::Accept { volume, .. } => json!({ "id": id, "volume": volume }),
             Op::Move { to, .. } => json!({ "id": id, "to": to }),
@@ -197,6 +218,23 @@ impl Op {
                 let (size, format) = (DISK_BYTES, format(qcow2));
                 let request = v1::CreateDiskRequest { header, name, domain, size, format, ..Default::default() };
                 disks(channel).create_disk(request).await?.into_inner().transaction
+            }
+            Op::Import { name, domain, content, size_unknown } => {
+                let (file_size, format) = (if size_unknown { 0 } else { content.bytes() }, format(false));
+                let request = v1::ImportDiskRequest {
+                    header,
+                    name,
+                    domain,
+                    format,
+                    file_size,
+                    size_unknown,
+                    ..Default::default()
+                };
+                disks(channel).import_disk(request).await?.into_inner().transaction
+            }
+            Op::Export { disk, qcow2 } => {
+                let request = v1::ExportDiskRequest { header, disk, format: format(qcow2), ..Default::default() };
+                disks(channel).export_disk(request).await?.into_inner().transaction
             }
             Op::Copy { disk, name, domain } => {
                 let to_domain = domain;
@@ -231,8 +269,8 @@ impl Op {
                 let request = v1::RenameDiskRequest { header, disk, name };
                 disks(channel).rename_disk(request).await?.into_inner().transaction
             }
-            Op::Grow { disk } => {
-                let request = v1::ResizeDiskRequest { header, disk, size: 0, grow_by: GROWTH_BYTES };
+            Op::Grow { disk, bytes } => {
+                let request = v1::ResizeDiskRequest { header, disk, size: 0, grow_by: bytes };
                 disks(channel).resize_disk(request).await?.into_inner().transaction
             }
             Op::Snapshot { disk, name } => {

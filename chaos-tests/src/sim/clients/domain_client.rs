@@ -1,16 +1,15 @@
-//! A client that changes domains during faults. It enables and disables SANLock, and it detaches and attaches a spare
-//! domain that no other client uses.
+//! A client that changes domains during faults. It enables and disables SANLock, extends block domains, and detaches
+//! and attaches a spare domain that no other client uses.
 
 use super::disk_op::DISK_BYTES;
 use super::disk_op::Op;
 use super::guest::Content;
 use super::machine::Machine;
-use super::operator::DOMAINS;
 use super::operator::POLL_INTERVAL;
 use super::operator::committed;
 use super::operator::create_domain;
 use crate::history::Guarantee;
-use crate::sim::plan::pick;
+use crate::sim::invariants::extents::MARKER;
 use crate::sim::shared::Phase;
 use crate::sim::shared::Shared;
 use crate::verify;
@@ -23,6 +22,7 @@ use sdm_client::Link;
 use sdm_client::services::domains;
 use sdm_proto::wire::v1;
 use serde_json::json;
+use std::path::Path;
 use std::time::Duration;
 use tonic::Response;
 use tonic::Status;
@@ -34,8 +34,27 @@ const SPARE_PATH: &str = "/srv/spare";
 
 const LOCK_WAIT_MS: u64 = 10_000;
 
-/// How long the spare domain may refuse an attach after the faults have ended.
-const ATTACH_TIME: Duration = Duration::from_secs(120);
+/// How long the spare domain may refuse an attach, or a block domain an extension, after the faults have ended.
+const RETRY_TIME: Duration = Duration::from_secs(120);
+
+const EXTENT_BYTES: u64 = 1 << 20;
+
+const VOLUME_SLOTS: u32 = 64;
+
+/// The extents that the areas of a domain take on its first LUN, and on each other one.
+const FIRST_LUN_OVERHEAD: u32 = 111 + VOLUME_SLOTS;
+const LUN_OVERHEAD: u32 = 3;
+
+/// The extents that an extension adds during the faults, and those that the checks of a restored cluster need.
+const ADDED_EXTENTS: u32 = 8;
+const SPARE_EXTENTS: u32 = 64;
+
+/// After one pause in this many, a block domain is extended.
+const PAUSES_PER_EXTENSION: u32 = 12;
+
+fn lun_bytes(extents: u32) -> u64 {
+    u64::from(extents) * EXTENT_BYTES
+}
 
 pub struct DomainClient<'s> {
     shared: &'s Shared,
@@ -87,10 +106,11 @@ impl<'s> DomainClient<'s> {
     /// Enables SANLock on a domain without it, and sometimes disables it again. Both may be refused.
     pub async fn switch_sanlock(mut self) {
         let plan = &self.shared.plan;
-        let mut is_on = DOMAINS.map(|_| plan.sanlock);
+        let all = plan.domains();
+        let mut is_on = vec![plan.sanlock; all.len()];
         while plan.switches_sanlock && self.pause().await {
-            let number = is_on.iter().position(|is_on| !is_on).unwrap_or(*pick(&mut self.random, &[0, 1]));
-            let (domain, _) = DOMAINS[number];
+            let number = is_on.iter().position(|is_on| !is_on).unwrap_or(self.random.random_range(0..all.len()));
+            let (domain, _) = all[number];
             if !is_on[number] {
                 is_on[number] = self.enable_sanlock(domain).await.is_ok();
                 self.shared.coverage().add("sanlock-enabled-midway", u64::from(is_on[number]));
@@ -102,6 +122,91 @@ impl<'s> DomainClient<'s> {
                 is_on[number] = self.perform("sanlock-disabled", domain, disable).await.is_err();
             }
         }
+    }
+
+    /// Retries until a worker has registered and created the domain on one LUN in this directory.
+    pub async fn create_block_domain(&mut self, name: &str, directory: &str) -> Result<(), String> {
+        let plan = &self.shared.plan;
+        let request = v1::CreateBlockDomainRequest {
+            header: None,
+            name: name.to_owned(),
+            devices: vec![self.add_lun(directory, "first", FIRST_LUN_OVERHEAD + plan.extents)?],
+            extent_bytes: EXTENT_BYTES,
+            volumes: Some(VOLUME_SLOTS),
+            no_sanlock: !plan.sanlock,
+            io_timeout_s: plan.io_timeout_s,
+        };
+        let create = |link, header| {
+            let request = v1::CreateBlockDomainRequest { header, ..request.clone() };
+            async move { domains(link).create_block_domain(request).await }
+        };
+        while self.perform("block-domain-created", name, create).await.is_err() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    fn add_lun(&self, directory: &str, name: &str, extents: u32) -> Result<String, String> {
+        let path = format!("{directory}/{name}");
+        let added = self.shared.storage.files.add_lun(Path::new(&path), lun_bytes(extents), MARKER);
+        added.map(|()| path).map_err(|error| error.to_string())
+    }
+
+    fn block_domains(&self) -> Vec<(&'static str, &'static str)> {
+        self.shared.plan.domains().into_iter().filter(|(name, _)| self.shared.plan.is_block(name)).collect()
+    }
+
+    /// Retries until the domain has these LUNs, and uses all of its LUNs in full.
+    async fn extend(&mut self, domain: &str, devices: Vec<String>) -> Result<(), String> {
+        let extend = |link, header| {
+            let request = v1::ExtendDomainRequest { header, domain: domain.to_owned(), devices: devices.clone() };
+            async move { domains(link).extend_domain(request).await }
+        };
+        let mut begun = tokio::time::Instant::now();
+        while let Err(why) = self.perform("domain-extended", domain, extend).await {
+            if self.shared.works() {
+                begun = tokio::time::Instant::now();
+            } else if begun.elapsed() >= RETRY_TIME {
+                return Err(format!("domain {domain} cannot be extended: {why}"));
+            }
+            tokio::time::sleep(POLL_INTERVAL * 5).await;
+        }
+        Ok(())
+    }
+
+    /// Sometimes gives a block domain another LUN, or enlarges its first one, until the faults end.
+    pub async fn extend_meanwhile(mut self) {
+        let (all, mut number) = (self.block_domains(), 0);
+        while !all.is_empty() && self.pause().await {
+            if self.random.random_ratio(1, PAUSES_PER_EXTENSION) {
+                number += 1;
+                let (domain, directory) = all[self.random.random_range(0..all.len())];
+                if let Err(why) = self.enlarge(domain, directory, number).await {
+                    self.shared.violated(Guarantee::Serves, why);
+                }
+            }
+        }
+    }
+
+    /// Runs the extension with this number, counted from 1.
+    async fn enlarge(&mut self, domain: &str, directory: &str, number: u32) -> Result<(), String> {
+        if self.random.random_ratio(2, 3) {
+            let lun = self.add_lun(directory, &format!("added-{number}"), LUN_OVERHEAD + ADDED_EXTENTS)?;
+            return self.extend(domain, vec![lun]).await;
+        }
+        let bytes = lun_bytes(FIRST_LUN_OVERHEAD + self.shared.plan.extents + number * ADDED_EXTENTS);
+        let resized = self.shared.storage.files.resize_lun(&Path::new(directory).join("first"), bytes);
+        resized.map_err(|error| error.to_string())?;
+        self.extend(domain, Vec::new()).await
+    }
+
+    /// Gives each block domain a large LUN.
+    pub async fn extend_all(&mut self) -> Result<(), String> {
+        for (domain, directory) in self.block_domains() {
+            let lun = self.add_lun(directory, "last", SPARE_EXTENTS)?;
+            self.extend(domain, vec![lun]).await?;
+        }
+        Ok(())
     }
 
     /// Creates the spare domain with a disk that has a snapshot, and returns what guests wrote to the disk.
@@ -178,7 +283,7 @@ impl<'s> DomainClient<'s> {
                 }
                 Err(why) => self.attach().await.and(Err(why)),
             };
-            if outcome.is_ok() || begun.elapsed() >= ATTACH_TIME {
+            if outcome.is_ok() || begun.elapsed() >= RETRY_TIME {
                 return outcome;
             }
             tokio::time::sleep(POLL_INTERVAL * 10).await;

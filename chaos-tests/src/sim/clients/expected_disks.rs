@@ -1,7 +1,6 @@
 //! The clients' model of the catalog: the expected state of each disk, and how each operation changes it.
 
 use super::disk_op::DISK_BYTES;
-use super::disk_op::GROWTH_BYTES;
 use super::disk_op::Op;
 use super::disk_op::OpOutcome;
 use super::disk_op::is_common;
@@ -68,8 +67,12 @@ impl ExpectedDisks {
             (source.is_alone, source.qcow2) = (false, None);
         }
         let after = match (end, op) {
-            (OpOutcome::Failed(_), _) | (_, Op::Accept { .. }) => known,
+            (OpOutcome::Failed(_), _) | (_, Op::Accept { .. } | Op::Export { .. }) => known,
             (OpOutcome::Committed, Op::Create { domain, qcow2, .. }) => ExpectedState::There(Disk::new(domain, *qcow2)),
+            (OpOutcome::Committed, Op::Import { domain, content, .. }) => {
+                ExpectedState::There(Disk { content: Some(content.clone()), ..Disk::new(domain, false) })
+            }
+            (OpOutcome::Unknown(_), Op::Import { .. }) => ExpectedState::Anything,
             (OpOutcome::Committed, Op::Copy { disk, domain, .. } | Op::Clone { disk, domain, .. }) => {
                 match disks.get(disk) {
                     Some(ExpectedState::There(source)) => ExpectedState::There(Disk {
@@ -118,7 +121,7 @@ impl Disk {
         self.is_unsettled |= !is_acknowledged;
         match op {
             Op::Move { to, .. } => self.domain.clone_from(to),
-            Op::Grow { .. } => self.content = self.content.map(|content| content.grown_by(GROWTH_BYTES)),
+            Op::Grow { bytes, .. } => self.content = self.content.map(|content| content.grown_by(*bytes)),
             Op::Convert { qcow2, .. } => self.qcow2 = Some(*qcow2),
             Op::Flatten { .. } => (self.is_alone, self.qcow2) = (self.is_alone || is_acknowledged, None),
             Op::Snapshot { name, .. } => {
@@ -172,6 +175,7 @@ impl Disk {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::sim::clients::disk_op::GROWTH_BYTES;
 
     fn create(name: &str) -> Op {
         Op::Create { name: name.to_owned(), domain: "a".to_owned(), qcow2: false }
@@ -187,7 +191,7 @@ mod tests {
     fn only_acknowledged_changes_are_required() {
         let (expected_disks, disk) = (ExpectedDisks::default(), "c1.0-1".to_owned());
         expected_disks.learn(&create(&disk), &OpOutcome::Committed);
-        expected_disks.learn(&Op::Grow { disk: disk.clone() }, &OpOutcome::Committed);
+        expected_disks.learn(&Op::Grow { disk: disk.clone(), bytes: GROWTH_BYTES }, &OpOutcome::Committed);
         let ExpectedState::There(known) = expected_disks.known(&disk) else { panic!("it was made") };
         assert_eq!(known.differs(&row("1", "v", DISK_BYTES + GROWTH_BYTES), &[]), None);
         assert!(known.differs(&row("1", "v", DISK_BYTES), &[]).is_some(), "it did not grow");

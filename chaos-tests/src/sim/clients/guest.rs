@@ -65,6 +65,11 @@ impl Content {
         Self { written: Vec::new(), bytes }
     }
 
+    /// Of an image that one guest has written.
+    pub fn of_one_guest(bytes: u64, seed: u64) -> Self {
+        Self { written: vec![Written { seed, bytes }], bytes }
+    }
+
     /// Of the disk when it is larger by so many bytes.
     pub fn grown_by(self, bytes: u64) -> Self {
         Self { bytes: self.bytes + bytes, ..self }
@@ -79,7 +84,7 @@ impl Content {
     }
 
     /// All expected bytes of the disk at this size.
-    fn image(&self, disk_bytes: usize) -> Vec<u8> {
+    pub fn image(&self, disk_bytes: usize) -> Vec<u8> {
         let mut image = vec![0; disk_bytes];
         self.written.iter().for_each(|written| written.apply_to(&mut image));
         image

@@ -35,6 +35,15 @@ pub async fn open(files: &SimulatedStorage, volume: &v1::Volume, how: OpenHow) -
     dir.open(&name, how).await.map_err(|error| error.to_string())
 }
 
+/// Creates a file with these bytes in the root directory.
+pub async fn create(files: &SimulatedStorage, name: &str, bytes: &[u8]) -> Result<SimulatedFile, String> {
+    let name = EntryPath::parse(name).map_err(|error| error.to_string())?;
+    let root = files.open_root(Path::new("/")).await.map_err(|error| error.to_string())?;
+    let file = root.open(&name, OpenHow::create(0o600)).await.map_err(|error| error.to_string())?;
+    file.write_at(bytes, 0).map_err(|error| error.to_string())?;
+    Ok(file)
+}
+
 /// The BLAKE3 and the digest of a volume's file, in hex.
 pub async fn hash_of(files: &SimulatedStorage, volume: &v1::Volume) -> Result<[String; 2], String> {
     let file = open(files, volume, OpenHow::READ).await?;

@@ -1,7 +1,6 @@
 //! Pauses, resumes and limits the job of a simulated client. No job is left paused.
 
 use super::disk_op::Op;
-use super::operator::DOMAINS;
 use crate::sim::plan::pick;
 use crate::sim::shared::Shared;
 use crate::workload::Answer;
@@ -49,7 +48,7 @@ pub async fn disturb(members: &mut Endpoints, shared: &Shared, random: &mut StdR
             try_submit(members, history, limit).await
         }
         2 => {
-            let domain = pick(random, &DOMAINS).0;
+            let domain = pick(random, &shared.plan.domains()).0;
             let limit = |link, header| {
                 let request = v1::LimitDomainRequest { header, domain: domain.to_owned(), limit_bytes_per_second };
                 async move { domains(link).limit_domain(request).await }

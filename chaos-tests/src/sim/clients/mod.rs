@@ -1,13 +1,14 @@
 //! The simulated clients. `host` runs a mix of them until the faults end.
 //!
 //! - `disk_client`, `disk_op`, `expected_disks`: disk operations and the expected catalog
-//! - `domain_client`: enables and disables SANLock, detaches and attaches a domain
+//! - `domain_client`: enables and disables SANLock, detaches and attaches a domain, adds LUNs
 //! - `job_control`: pauses and rate limits
 //! - `machine`, `guest`, `image`, `overlay`: virtual machines that attach disks and write to them
 //! - `lease_client`: locks under short leases
 //! - `membership_client`: adds and removes members
 //! - `operator`: sets up the cluster and runs the final checks
 //! - `restore`: restores a backup after all members are lost
+//! - `transfers`: the streams of imports and exports
 //! - `vms`: the workload of running VMs, which replaces the clients of `host`
 
 pub(crate) mod disk_client;
@@ -23,6 +24,7 @@ pub(crate) mod membership_client;
 pub(crate) mod operator;
 pub(crate) mod overlay;
 pub(crate) mod restore;
+pub(crate) mod transfers;
 pub(crate) mod vms;
 
 use super::clients::disk_client::DiskClient;
@@ -119,7 +121,7 @@ pub async fn host(name: String, number: usize, shared: Arc<Shared>, expectations
     let random = StdRng::seed_from_u64(seeds.random());
     let resources = expectations.resources.clone();
     clients.push(Client::Lease(Box::new(LeaseClient::new(number, endpoints, shared.clone(), resources, random))));
-    if shared.plan.workload == Workload::Disks {
+    if shared.plan.workload.has_disk_clients() {
         let endpoints = Endpoints::over(&transport, &addresses, number)?;
         let random = StdRng::seed_from_u64(seeds.random());
         clients.push(Client::Noop(Box::new(NoopClient::new(200 + number, endpoints, shared.history.clone(), random))));
@@ -156,7 +158,7 @@ pub async fn host(name: String, number: usize, shared: Arc<Shared>, expectations
 
 /// Chooses a disk that some client created, preferring those that should exist.
 fn some_disk(shared: &Shared, expectations: &Expectations) -> ChooseDisk {
-    let (has_disks, expected_disks) = (shared.plan.workload == Workload::Disks, expectations.expected_disks.clone());
+    let (has_disks, expected_disks) = (shared.plan.workload.has_disk_clients(), expectations.expected_disks.clone());
     Box::new(move |random| {
         if !has_disks {
             return None;

@@ -39,7 +39,10 @@ pub const SHARE: &str = "/srv";
 /// The name and path of each domain.
 pub const DOMAINS: [(&str, &str); 2] = [("east", "/srv/east"), ("west", "/srv/west")];
 
-/// The trash retention of the first domain. It is short because no garbage may remain at the end.
+/// In the workload `blocks`, the last of `DOMAINS` is a block domain, and some runs have this one too.
+pub const SECOND_BLOCK_DOMAIN: (&str, &str) = ("north", "/srv/north");
+
+/// The trash retention of one domain. It is short because no garbage may remain at the end.
 pub const KEPT_MS: u64 = 10_000;
 
 /// Short, so that scheduled audits overlap with the faults.
@@ -67,12 +70,12 @@ pub async fn host(shared: Arc<Shared>, expected_disks: Arc<ExpectedDisks>) -> En
     shared.enter(Phase::Working);
     let change_domains = async {
         let client = || DomainClient::new(&shared, &members);
-        tokio::join!(client().switch_sanlock(), client().reattach(spare));
+        tokio::join!(client().switch_sanlock(), client().reattach(spare), client().extend_meanwhile());
         shared.finished.send_modify(|finished| *finished += 1);
     };
     tokio::select! {
         _ = async { tokio::join!(ask_meanwhile(&shared, &members), change_domains) } => {}
-        () = confirm_down_by_mistake(&shared, members.clone()) => {}
+        () = confirm_down(&shared, members.clone()) => {}
     }
     match tokio::time::timeout(CONVERGE_TIME, agreement(&shared, &members)).await {
         Ok(()) => {
@@ -105,29 +108,35 @@ async fn ask_meanwhile(shared: &Shared, members: &Endpoints) {
     }
 }
 
-/// Confirms a worker down while the nemesis names it. The worker's other storage calls must have returned, because no
-/// lease protects them from this mistake.
-async fn confirm_down_by_mistake(shared: &Shared, mut members: Endpoints) {
-    let mut named = shared.mistaken_for_down.subscribe();
+/// Confirms a worker down while the nemesis names it. With block domains its host is down. Otherwise this is a mistake,
+/// and the worker's other storage calls must have returned, because no lease protects them.
+async fn confirm_down(shared: &Shared, mut members: Endpoints) {
+    let mut named = shared.to_confirm_down.subscribe();
     loop {
         let Some(worker) = named.wait_for(Option::is_some).await.ok().and_then(|worker| worker.clone()) else { return };
+        let is_mistake = !shared.plan.has_luns();
         let call = |channel| {
             let request = v1::GetWorkerRequest { worker: worker.clone() };
             async move { workers(channel).get_worker(request).await }
         };
         if let Answer::Done(v1::GetWorkerResponse { worker: Some(lost), .. }) = members.call(TIMEOUT, call).await.0
-            && !lost.fencing_transactions.is_empty()
-            && shared.storage.serves(&worker)
-            && has_successors(shared)
+            && match is_mistake {
+                true => {
+                    !lost.fencing_transactions.is_empty() && shared.storage.serves(&worker) && has_successors(shared)
+                }
+                // The session that was read must not be that of the next boot.
+                false => named.borrow().as_ref() == Some(&worker),
+            }
         {
             let call = |channel, header: Option<v1::MutationHeader>| {
-                let header = header.map(|header| v1::MutationHeader { reason: "a mistake".to_owned(), ..header });
+                let reason = if is_mistake { "a mistake" } else { "no power" }.to_owned();
+                let header = header.map(|header| v1::MutationHeader { reason, ..header });
                 let (worker, session_id) = (worker.clone(), lost.session_id.clone());
                 let request = v1::ConfirmWorkerDownRequest { header, worker, session_id };
                 async move { workers(channel).confirm_worker_down(request).await }
             };
             if submit(&mut members, &shared.history, call).await.is_ok() {
-                shared.coverage().count("confirmed-down-by-mistake");
+                shared.coverage().count(if is_mistake { "confirmed-down-by-mistake" } else { "dead-host-confirmed" });
             }
         }
         tokio::time::sleep(POLL_INTERVAL * 5).await;
@@ -187,7 +196,7 @@ async fn form(
     if shared.plan.workload == Workload::Locks {
         return Ok(None);
     }
-    for (name, path) in DOMAINS {
+    for (name, path) in shared.plan.domains() {
         create_domain(shared, members, name, path).await?;
     }
     let spare = match shared.plan.reattaches {
@@ -198,7 +207,7 @@ async fn form(
         // The domains must be durable, or no operation would ever succeed.
         shared.storage.files.forget_syncs();
     }
-    while let Err(why) = keep_deleted(shared, members, DOMAINS[0].0).await {
+    while let Err(why) = keep_deleted(shared, members, shared.plan.trash_domain()).await {
         tracing::info!(why, "the trash retention is not set yet");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -215,6 +224,9 @@ async fn form(
 /// Retries until a worker has registered and created the domain.
 pub async fn create_domain(shared: &Shared, members: &mut Endpoints, name: &str, path: &str) -> Result<(), String> {
     shared.storage.files.mount(path.as_ref()).map_err(|error| error.to_string())?;
+    if shared.plan.is_block(name) {
+        return DomainClient::new(shared, members).create_block_domain(name, path).await;
+    }
     while let Err(why) = try_create_domain(shared, members, name, path).await {
         tracing::info!(name, why, "the domain is not created yet");
         tokio::time::sleep(POLL_INTERVAL).await;

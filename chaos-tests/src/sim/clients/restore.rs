@@ -3,6 +3,7 @@
 //! after the backup.
 
 use super::disk_op::Op;
+use super::domain_client::DomainClient;
 use super::expected_disks::Disk;
 use super::expected_disks::ExpectedDisks;
 use super::expected_disks::ExpectedState;
@@ -11,6 +12,7 @@ use super::image;
 use super::operator;
 use crate::history::Guarantee;
 use crate::sim::hosts::network::SimTransport;
+use crate::sim::invariants::extents;
 use crate::sim::invariants::final_checks::one_lock;
 use crate::sim::plan::MEMBER_PORT;
 use crate::sim::shared::Phase;
@@ -30,6 +32,7 @@ use sdm_proto::ids::ClusterId;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::reconcile_response::Message;
 use sdm_raft_store::MemberDisk;
+use sdm_raft_store::StateView;
 use sdm_raft_store::backup::BackupFacts;
 use sdm_raft_store::backup::RestorePlan;
 use sdm_raft_store::backup::check_backup;
@@ -151,7 +154,9 @@ pub async fn judge(shared: &Shared, old: &mut Endpoints, expected_disks: &Expect
 }
 
 async fn restore(shared: &Shared, old: &mut Endpoints, expected_disks: &ExpectedDisks) -> Result<(), String> {
-    let before = verify::all_disks(old).await?;
+    // The backup does not know these LUNs, and the new cluster needs their space.
+    DomainClient::new(shared, old).extend_all().await?;
+    let (before, old_view) = (verify::all_disks(old).await?, shared.applied.newest());
     // This runs once per simulation, so the cell is empty.
     _ = shared.restoration.cluster.set(ClusterId::from_uuid(Uuid::from_bytes(rand::random())));
     shared.enter(Phase::Lost);
@@ -179,7 +184,7 @@ async fn restore(shared: &Shared, old: &mut Endpoints, expected_disks: &Expected
             tokio::time::sleep(TRY_EVERY).await;
         }
     }
-    let whole = compare(shared, &before, &known, expected_disks).await;
+    let whole = compare(shared, (&before, old_view), &known, expected_disks).await;
     for (disk, content) in whole.into_iter().take(COPIED) {
         copy(shared, &mut member, &disk, &content).await?;
     }
@@ -196,7 +201,21 @@ async fn copy(shared: &Shared, member: &mut Endpoints, disk: &v1::Disk, content:
         return Err(format!("disk {} cannot be copied: {:?}", disk.name, ended.refusal));
     }
     let copied = verify::all_disks(member).await?.into_iter().find(|disk| disk.name == name);
-    content.compare(&shared.storage.files, &copied.ok_or("the copy is not listed")?.volumes).await
+    read_disk(shared, shared.applied.newest(), &copied.ok_or("the copy is not listed")?, Some(content)).await
+}
+
+/// Reads a disk of the cluster that has this state, and compares it if its content is known.
+async fn read_disk(
+    shared: &Shared,
+    view: Option<Arc<StateView>>,
+    disk: &v1::Disk,
+    content: Option<&Content>,
+) -> Result<(), String> {
+    let (files, chain) = extents::files_of(shared, view.as_ref().map(|view| &view.state), disk).await?;
+    match content {
+        Some(content) => content.compare(&files, &chain).await,
+        None => image::read_chain(&files, &chain).await.map(drop),
+    }
 }
 
 /// Reconciles the storage and releases the suspension.
@@ -255,11 +274,10 @@ async fn make_disk(shared: &Shared, member: &mut Endpoints, domain: &str) -> Res
 /// it considers legal is readable. Returns the legal, detached disks whose content is known.
 async fn compare(
     shared: &Shared,
-    before: &[v1::Disk],
+    (before, old_view): (&[v1::Disk], Option<Arc<StateView>>),
     known: &[v1::Disk],
     expected_disks: &ExpectedDisks,
 ) -> Vec<(v1::Disk, Content)> {
-    let files = &shared.storage.files;
     let mut contents = BTreeMap::new();
     for disk in before {
         let Some(ExpectedState::There(Disk { content: Some(content), .. })) =
@@ -267,7 +285,7 @@ async fn compare(
         else {
             continue;
         };
-        if let Err(why) = content.compare(files, &disk.volumes).await {
+        if let Err(why) = read_disk(shared, old_view.clone(), disk, Some(&content)).await {
             let what = format!("the restored cluster changed disk {} of the old cluster: {why}", disk.name);
             shared.violated(Guarantee::Kept, what);
         }
@@ -275,17 +293,10 @@ async fn compare(
     }
     let mut whole = Vec::new();
     for disk in known.iter().filter(|disk| disk.volumes.iter().all(|volume| volume.legal)) {
-        let looked = match contents.get(disk.placement_id.as_str()) {
-            Some(content) => {
-                // The new cluster believes that a machine that ran during the backup still has its disk.
-                if disk.attachments.is_empty() {
-                    whole.push((disk.clone(), content.clone()));
-                }
-                content.compare(files, &disk.volumes).await
-            }
-            None => image::read_chain(files, &disk.volumes).await.map(|_| ()),
-        };
-        if let Err(why) = looked {
+        let content = contents.get(disk.placement_id.as_str());
+        // The new cluster believes that a machine that ran during the backup still has its disk.
+        whole.extend(content.filter(|_| disk.attachments.is_empty()).map(|content| (disk.clone(), content.clone())));
+        if let Err(why) = read_disk(shared, shared.applied.newest(), disk, content).await {
             let what = format!("the restored cluster considers disk {} legal: {why}", disk.name);
             shared.violated(Guarantee::Kept, what);
         }

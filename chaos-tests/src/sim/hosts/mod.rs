@@ -84,7 +84,10 @@ fn is_disk_error(error: &MemberError) -> bool {
 /// Runs the first member of the restored cluster.
 async fn run_restored(name: &str, shared: &Shared) -> Ended {
     let disk = shared.restoration.restored_disk(name).await?;
-    let outcome = sdm_coordinator::run(config_of(name, shared, Start::Resume, disk)?, std::future::pending()).await;
+    let config = config_of(name, shared, Start::Resume, disk)?;
+    shared.applied.forget();
+    let process = shared.applied.process(name);
+    let outcome = sdm_coordinator::run_with(config, std::future::pending(), |core| process.serves(core)).await;
     if *shared.phase.borrow() < Phase::Over {
         shared.violated(Guarantee::Serves, format!("restored member {name} exited unexpectedly: {outcome:?}"));
     }

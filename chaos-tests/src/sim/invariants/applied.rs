@@ -1,5 +1,5 @@
-//! Direct access to the members' applied states, for `observer` and `deletions`. Reading them sends no messages and so
-//! does not affect the run.
+//! Direct access to the members' applied states, for the checks. Reading them sends no messages and so does not
+//! affect the run.
 
 use sdm_coordinator::Core;
 use sdm_raft_store::StateView;
@@ -59,6 +59,11 @@ impl AppliedStates {
 
     pub fn process<'a>(&'a self, name: &'a str) -> Process<'a> {
         Process { states: self, name }
+    }
+
+    /// Drops the states of a cluster that is lost.
+    pub fn forget(&self) {
+        *self.members() = Members::default();
     }
 
     /// The state with the highest index that any member has applied.

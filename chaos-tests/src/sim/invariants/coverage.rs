@@ -4,7 +4,7 @@ use crate::sim::plan::Workload;
 
 /// Coverage is enforced for batches of at least this size.
 pub fn covering_seeds(workload: Workload) -> u64 {
-    if workload == Workload::Vms { 30 } else { 50 }
+    if matches!(workload, Workload::Vms | Workload::Blocks) { 30 } else { 50 }
 }
 
 const MUST_COVER: [&str; 38] = [
@@ -178,6 +178,54 @@ const VMS_MUST_COVER: [&str; 54] = [
     "domains-checked",
 ];
 
+/// The coverage points of the workload `blocks`.
+const BLOCKS_MUST_COVER: [&str; 44] = [
+    "extents-reused",
+    "extents-granted-on-request",
+    "space-blocked-by-lost-host",
+    "late-lun-writes",
+    "lun-writes-of-closed-attempts",
+    "refused-without-space",
+    "domain-extended",
+    "extent-writes-judged",
+    "collection-stalled",
+    "stalled-with-a-lease",
+    "dead-host-confirmed",
+    "exports-compared",
+    "layered-chains-read-from-lun",
+    "records-compared",
+    "worker-kill",
+    "host-power-cut",
+    "paused-worker",
+    "hung-storage",
+    "failing-storage",
+    "storage-power-cut",
+    "storage-torn",
+    "copies-resumed",
+    "pulled-between-workers",
+    "restored-from-backup",
+    "adopted-after-restore",
+    "contents-compared",
+    "hashes-compared",
+    "domains-checked",
+    "did-create",
+    "did-import",
+    "did-export",
+    "did-copy",
+    "did-clone",
+    "did-flatten",
+    "did-convert",
+    "did-delete",
+    "did-restore",
+    "did-move",
+    "did-rename",
+    "did-grow",
+    "did-snapshot",
+    "did-merge",
+    "did-merge-in-place",
+    "did-revert",
+];
+
 /// Rare coverage points are enforced only for batches of at least this size.
 const SELDOM_SEEDS: u64 = 400;
 const SELDOM: [&str; 20] = [
@@ -208,6 +256,7 @@ pub fn of(workload: Workload) -> Vec<&'static str> {
         Workload::Locks => MUST_COVER.to_vec(),
         Workload::Disks => [&MUST_COVER[..], &DISKS_MUST_COVER].concat(),
         Workload::Vms => VMS_MUST_COVER.to_vec(),
+        Workload::Blocks => BLOCKS_MUST_COVER.to_vec(),
     }
 }
 

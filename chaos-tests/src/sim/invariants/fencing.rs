@@ -7,12 +7,14 @@
 //! - Nothing is written through a hard link to another placement.
 //! - No attempt writes a volume in place after a later attempt has opened it for that.
 
+use sdm_proto::block::PlacementMap;
 use sdm_proto::token::Token;
 use sdm_storage_worker::order::BuildChain;
 use sdm_storage_worker::order::NewPlacement;
 use sdm_storage_worker::order::Order;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::PoisonError;
@@ -51,13 +53,18 @@ pub struct OrderLabel {
     in_place: Option<(String, String)>,
     /// The attempt's token. Later attempts have greater tokens.
     pub attempt: Option<Token>,
+    /// The maps of a block domain whose extents and slots it may write.
+    pub maps: Vec<PlacementMap>,
     /// Whether this module knows the rules for this kind of order.
     judged: bool,
 }
 
 impl OrderLabel {
     pub fn of(worker: &str, order: &Order) -> Self {
-        let base = Self { worker: worker.to_owned(), judged: true, ..Self::default() };
+        let granted = order.domain().extents.iter().flat_map(|granted| &granted.maps);
+        let is_written = |map: &&PlacementMap| order.new_placement().is_none_or(|new| new.placement == map.placement);
+        let maps = granted.filter(is_written).cloned().collect();
+        let base = Self { worker: worker.to_owned(), maps, judged: true, ..Self::default() };
         let building = |kind, placement: &NewPlacement| Self {
             kind,
             dots: vec![placement.dot_name()],
@@ -107,6 +114,19 @@ impl OrderLabel {
             | Order::AdoptImages(_) => Self { kind: DOMAIN, ..base },
             _ => Self { kind: "other", judged: false, ..base },
         }
+    }
+
+    pub fn is_in_place(&self) -> bool {
+        self.in_place.is_some()
+    }
+
+    /// Whether it may write the volume with this id in place.
+    pub fn changes_volume(&self, volume: &str) -> bool {
+        self.in_place.as_ref().is_some_and(|(_, own)| own == volume)
+    }
+
+    pub fn is_deletion(&self) -> bool {
+        self.kind == DELETE
     }
 
     /// Whether the path is the published volume that the order may write, directly or through a link.
@@ -231,6 +251,11 @@ impl Journal {
         if entries.lines.len() < CHANGES_MAX {
             entries.lines.push(line);
         }
+    }
+
+    /// Records a write to a LUN, which `lun_writes` checks.
+    pub fn note_lun_write(&self, by: &OrderLabel, lun: &str, range: &Range<u64>) {
+        self.note(by, Change::Write(format!("{lun} {range:?}")));
     }
 
     /// Records a violation that the caller has found.

@@ -1,12 +1,12 @@
 //! The checks at the end of a run, after all faults have ended and the clients have finished. The members must match
 //! the clients' records, nothing may be open, locked or garbage, and the storage must match the catalog.
 
+use super::extents;
 use crate::history::Guarantee;
 use crate::sim::clients::expected_disks::ExpectedDisks;
 use crate::sim::clients::expected_disks::ExpectedState;
 use crate::sim::clients::image;
 use crate::sim::clients::lease_client::is_lease;
-use crate::sim::clients::operator::DOMAINS;
 use crate::sim::clients::operator::POLL_INTERVAL;
 use crate::sim::clients::operator::TIMEOUT;
 use crate::sim::clients::operator::agreement;
@@ -24,6 +24,7 @@ use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
 use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::driver::OpenHow;
+use sdm_test_support::worker::SimulatedStorage;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
@@ -42,10 +43,14 @@ pub async fn judge(shared: &Shared, members: &mut Endpoints, expected_disks: &Ex
         shared.violated(Guarantee::Serves, why);
     }
     if disks {
-        match verify::collect_orphans(members, &shared.history, &DOMAINS.map(|(name, _)| name)).await {
+        let names: Vec<&str> = shared.plan.domains().into_iter().map(|(name, _)| name).collect();
+        match verify::collect_orphans(members, &shared.history, &names).await {
             Ok(orphans) => only_late_orphans(shared, &orphans),
             Err(why) => shared.violated(Guarantee::Serves, why),
         }
+    }
+    if shared.plan.has_luns() {
+        extents::judge_end(shared).await;
     }
     if let Err(why) = leases_end(members).await {
         shared.violated(Guarantee::Serves, why);
@@ -199,15 +204,15 @@ async fn no_locks(shared: &Shared, members: &mut Endpoints) {
     }
 }
 
-/// Verifies every volume hash in the catalog against the storage.
-async fn hashes(shared: &Shared, listed: &[v1::Disk]) {
-    for volume in listed.iter().flat_map(|disk| &disk.volumes) {
+/// Verifies the hashes that the catalog has for a chain.
+async fn hashes(shared: &Shared, files: &SimulatedStorage, chain: &[v1::Volume]) {
+    for volume in chain {
         let recorded = [&volume.blake3, &volume.digest];
         if recorded.iter().all(|hash| hash.is_empty()) {
             continue;
         }
         shared.coverage().count("hashes-compared");
-        match image::hash_of(&shared.storage.files, volume).await {
+        match image::hash_of(files, volume).await {
             Ok(found) if found.iter().zip(recorded).all(|(found, hash)| hash.is_empty() || found == hash) => {}
             Ok(found) => {
                 let what = format!("{} has the checksums {found:?}, but the catalog says {recorded:?}", volume.path);
@@ -218,12 +223,12 @@ async fn hashes(shared: &Shared, listed: &[v1::Disk]) {
     }
 }
 
-/// In a domain that was created with SANLock, each volume has an initialized lease file, which all its links share.
+/// In a file domain that was created with SANLock, each volume has an initialized lease file, which its links share.
 async fn lease_files(shared: &Shared, listed: &[v1::Disk]) {
     let stat = async |volume: &v1::Volume| {
         image::open(&shared.storage.files, volume, OpenHow::READ).await?.stat().map_err(|error| error.to_string())
     };
-    for volume in listed.iter().flat_map(|disk| &disk.volumes) {
+    for volume in listed.iter().filter(|disk| !shared.plan.is_block(&disk.domain)).flat_map(|disk| &disk.volumes) {
         let lease = v1::Volume { path: format!("{}.lease", volume.path), ..Default::default() };
         match (stat(volume).await, stat(&lease).await) {
             (Ok(file), Ok(lease)) if lease.bytes > 0 && lease.links == file.links => {
@@ -277,6 +282,7 @@ async fn findings(shared: &Shared, members: &mut Endpoints, domain: &str) -> Res
         }
     };
     match members.call_in_turn(TIMEOUT, call).await.0 {
+        Answer::Done((findings, _)) if shared.plan.is_block(domain) => Ok(findings),
         Answer::Done((findings, summary)) => {
             let probe = summary.storage.and_then(|storage| storage.probe).ok_or(summary.probe_error)?;
             let has_features = Some(shared.plan.nfs != Some(NfsVersion::V3));
@@ -295,6 +301,16 @@ async fn catalog(shared: &Shared, members: &mut Endpoints, expected_disks: &Expe
         Err(why) => return shared.violated(Guarantee::Serves, why),
     };
     let by_name: BTreeMap<&str, &v1::Disk> = listed.iter().map(|disk| (disk.name.as_str(), disk)).collect();
+    let (view, mut stored) = (shared.applied.newest(), BTreeMap::new());
+    for disk in &listed {
+        match extents::files_of(shared, view.as_ref().map(|view| &view.state), disk).await {
+            Ok((files, chain)) => {
+                hashes(shared, &files, &chain).await;
+                stored.insert(disk.name.as_str(), (files, chain));
+            }
+            Err(why) => shared.violated(Guarantee::Kept, format!("disk {}: {why}", disk.name)),
+        }
+    }
     let known = expected_disks.disks().clone();
     for (name, known) in &known {
         let disk = by_name.get(name.as_str());
@@ -303,12 +319,12 @@ async fn catalog(shared: &Shared, members: &mut Endpoints, expected_disks: &Expe
                 if let Some(why) = known.differs(disk, &listed) {
                     shared.violated(Guarantee::Kept, format!("disk {name}: {why}"));
                 }
-                if let Some(content) = &known.content {
+                if let (Some(content), Some((files, chain))) = (&known.content, stored.get(name.as_str())) {
                     shared.coverage().count("contents-compared");
                     shared.coverage().add("guests-compared", content.guests());
                     let layered = disk.volumes.iter().any(|volume| volume.format != "raw");
                     shared.coverage().add("qcow2-compared", u64::from(layered));
-                    if let Err(why) = content.compare(&shared.storage.files, &disk.volumes).await {
+                    if let Err(why) = content.compare(files, chain).await {
                         shared.violated(Guarantee::Kept, format!("disk {name}: {why}"));
                     }
                 }
@@ -323,7 +339,6 @@ async fn catalog(shared: &Shared, members: &mut Endpoints, expected_disks: &Expe
         }
         shared.history.record().counts.compared += 1;
     }
-    hashes(shared, &listed).await;
     if shared.plan.sanlock {
         lease_files(shared, &listed).await;
     }
@@ -334,11 +349,15 @@ async fn catalog(shared: &Shared, members: &mut Endpoints, expected_disks: &Expe
         Ok(domains) => domains,
         Err(why) => return shared.violated(Guarantee::Serves, why),
     };
-    for (name, path) in DOMAINS {
+    for (name, path) in shared.plan.domains() {
         let Some(id) = domains.get(name) else {
             shared.violated(Guarantee::Kept, format!("domain {name} is missing"));
             continue;
         };
+        if shared.plan.is_block(name) {
+            check_domain(shared, members, name).await;
+            continue;
+        }
         let own: Vec<&v1::Disk> = listed.iter().filter(|disk| disk.domain == name).collect();
         // Metadata that a full or failing storage rejected is rewritten after a delay.
         let begun = tokio::time::Instant::now();

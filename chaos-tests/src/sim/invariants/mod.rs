@@ -2,6 +2,7 @@
 //!
 //! - `applied`, `observer`: the members' states, compared after every step
 //! - `fencing`, `deletions`: every change to the shared storage
+//! - `extents`, `lun_writes`: the maps and owner records of block domains, and every write to a LUN
 //! - `guest_writes`, `vm_checks`: the writes of running guests, and their VMs
 //! - `final_checks`: the cluster and the storage at the end of a run
 //! - `coverage`, `log_probe`: evidence that the runs exercised what they should
@@ -9,9 +10,11 @@
 pub(crate) mod applied;
 pub(crate) mod coverage;
 pub(crate) mod deletions;
+pub(crate) mod extents;
 pub(crate) mod fencing;
 pub(crate) mod final_checks;
 pub(crate) mod guest_writes;
 pub(crate) mod log_probe;
+pub(crate) mod lun_writes;
 pub(crate) mod observer;
 pub(crate) mod vm_checks;

@@ -1,6 +1,7 @@
 //! Reads every member's applied state between steps, tracks the leader, and compares state hashes at equal indexes. It
 //! sends no requests, because each would make the leader contact its followers and hide how an idle cluster behaves.
 
+use super::extents;
 use crate::history::Guarantee;
 use crate::sim::shared::Phase;
 use crate::sim::shared::Shared;
@@ -16,6 +17,9 @@ pub fn look(shared: &Shared) {
     }
     for (member, view) in shared.applied.take_new() {
         let Some(applied) = view.applied else { continue };
+        if shared.plan.has_luns() && !shared.seen().hashes.contains_key(&applied.index) {
+            extents::judge_state(shared, &view.state);
+        }
         note_leader(shared, applied.leader_id, &view);
         note_hash(shared, &member, applied.index, &blake3::Hash::from_bytes(view.state.hash()).to_hex());
     }

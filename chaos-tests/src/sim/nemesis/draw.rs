@@ -3,7 +3,6 @@
 use super::Nemesis;
 use super::between;
 use super::millis;
-use crate::sim::clients::operator::DOMAINS;
 use crate::sim::fault::DiskFault;
 use crate::sim::fault::Fault;
 use crate::sim::fault::HOST_POWER_CUT;
@@ -180,7 +179,7 @@ impl Nemesis {
     }
 
     fn hung_domain(&mut self) -> Option<Fault> {
-        let (_, path) = *pick(&mut self.random, &DOMAINS);
+        let (_, path) = *pick(&mut self.random, &self.shared.plan.domains());
         let is_free = !self.active.iter().any(|active| active.fault == Fault::HungDomain(path));
         is_free.then_some(Fault::HungDomain(path))
     }

@@ -1,4 +1,4 @@
-//! Faults that strike in-place work between two of its writes, and the hosts' watchdogs.
+//! Faults that strike in-place work between two of its writes, or any work on a LUN, and the hosts' watchdogs.
 //!
 //! These faults must last until another host could take over, so they continue after the others have healed.
 
@@ -9,6 +9,7 @@ use crate::history::Guarantee;
 use crate::sim::fault::Fault;
 use crate::sim::fault::HOST_POWER_CUT;
 use crate::sim::fault::WATCHDOG_RESET;
+use crate::sim::fault::WORKER_KILL;
 use crate::sim::invariants::fencing::OrderLabel;
 use crate::sim::plan::pick;
 use crate::sim::shared::Phase;
@@ -42,6 +43,10 @@ enum Incident {
     /// It is cut off, and its sanlock daemon dies.
     DaemonDies,
     PowerCut,
+    /// Its worker is killed and started again.
+    Killed,
+    /// It loses power, and an operator confirms that.
+    ConfirmedDown,
 }
 
 /// A host that stays without power until other hosts have finished its transaction.
@@ -94,19 +99,25 @@ impl Nemesis {
         let reaches = |other: &String| self.plan().reach(other).iter().any(|prefix| path.starts_with(prefix));
         let has_successor = self.plan().worker_names().iter().any(|other| *other != worker && reaches(other));
         let incidents: &[Incident] = match (is_leased, is_protected) {
+            _ if !order.is_in_place() => &[Slow, CutOff, CutOff, CutOff, Isolated, Killed, PowerCut, ConfirmedDown],
             _ if !has_successor => &[Slow, Slow, Slow, Isolated, PowerCut],
             (true, true) if self.random.random() => &[MistakenForDown, PowerCut],
             (false, _) => &[Slow, CutOff, CutOff, Isolated, PowerCut],
             (true, false) => &[CutOff, Isolated, Isolated, Isolated, DaemonDies, DaemonDies, PowerCut],
             (true, true) => &[Slow, CutOff, MistakenForDown, MistakenForDown, Isolated, DaemonDies, PowerCut, PowerCut],
         };
-        let incident = *pick(&mut self.random, incidents);
+        let incident = match *pick(&mut self.random, incidents) {
+            // No lease protects the next owner of an extent from this mistake.
+            MistakenForDown if self.plan().has_luns() => CutOff,
+            incident => incident,
+        };
         self.writer = txn.map(|txn| (txn, worker.clone()));
         let time = match incident {
-            Slow | PowerCut => millis(&mut self.random, 100, 4_000),
+            Slow | PowerCut | ConfirmedDown => millis(&mut self.random, 100, 4_000),
             _ => millis(&mut self.random, OUTAGE_MS.0, OUTAGE_MS.1),
         };
         self.shared.coverage().count(if is_leased { "stalled-with-a-lease" } else { "stalled-without-a-lease" });
+        self.shared.coverage().add("collection-stalled", u64::from(order.is_deletion()));
         self.start_lasting(sim, Fault::Stalled(worker.clone()), now, time);
         let cut = Fault::Cut("cut-off-in-place", between(std::slice::from_ref(&worker), &self.plan().member_names()));
         let faults = match incident {
@@ -115,6 +126,15 @@ impl Nemesis {
             MistakenForDown => vec![cut, Fault::MistakenForDown(worker)],
             Isolated => vec![cut, Fault::HungStorage(worker)],
             DaemonDies => vec![cut, Fault::DeadDaemon(worker)],
+            Killed => {
+                let restart = millis(&mut self.random, 40, 2_000);
+                return self.start_lasting(sim, Fault::Down(WORKER_KILL, vec![worker]), now, restart);
+            }
+            ConfirmedDown => {
+                let time = millis(&mut self.random, OUTAGE_MS.0, OUTAGE_MS.1);
+                self.start_lasting(sim, Fault::Down(HOST_POWER_CUT, vec![worker.clone()]), now, time);
+                return self.start_lasting(sim, Fault::ConfirmedDown(worker), now, time);
+            }
             PowerCut => {
                 let txn = txn.filter(|_| is_protected && has_successor);
                 self.dead_host = txn.map(|txn| DeadHost { worker: worker.clone(), txn, deadline: now + TAKEOVER_TIME });
@@ -127,9 +147,9 @@ impl Nemesis {
         }
     }
 
-    /// The order's transaction, and whether the cluster assigned it with a lease.
+    /// The transaction of an order that writes in place, and whether the cluster assigned it with a lease.
     fn assignment_of(&self, order: &OrderLabel) -> Option<(TxnId, bool)> {
-        let view = self.shared.applied.newest()?;
+        let view = self.shared.applied.newest().filter(|_| order.is_in_place())?;
         let mut attempts =
             view.state.txns.values().filter_map(|txn| Some((txn.id, txn.step.as_ref()?.attempt.as_ref()?)));
         attempts

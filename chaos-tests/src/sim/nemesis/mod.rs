@@ -3,7 +3,7 @@
 //!
 //! - `draw`: random faults
 //! - `targeted`: faults that are triggered by an event
-//! - `in_place`: faults in the middle of in-place work, and watchdogs
+//! - `in_place`: faults in the middle of in-place work or of work on a LUN, and watchdogs
 //! - `disks`: disk failures and power cuts
 //! - `vms`: faults of QEMU and libvirtd, and faults at the steps of a live operation
 
@@ -300,7 +300,9 @@ impl Nemesis {
             Fault::DeadDaemon(worker) => self.shared.sanlock.kill_daemon(worker),
             Fault::DeadQemu(host, vm) => Libvirtd::of(&self.shared, host).kill_qemu(*vm),
             Fault::DeadLibvirtd(host) => Libvirtd::of(&self.shared, host).kill(),
-            Fault::MistakenForDown(worker) => _ = self.shared.mistaken_for_down.send_replace(Some(worker.clone())),
+            Fault::MistakenForDown(worker) | Fault::ConfirmedDown(worker) => {
+                _ = self.shared.to_confirm_down.send_replace(Some(worker.clone()))
+            }
             Fault::Down(how, hosts) => {
                 for host in hosts {
                     self.kill(sim, how, host);
@@ -341,7 +343,7 @@ impl Nemesis {
             // The VM's manager starts it again.
             Fault::DeadQemu(..) => {}
             Fault::DeadLibvirtd(host) => self.restart_libvirtd(host),
-            Fault::MistakenForDown(_) => _ = self.shared.mistaken_for_down.send_replace(None),
+            Fault::MistakenForDown(_) | Fault::ConfirmedDown(_) => _ = self.shared.to_confirm_down.send_replace(None),
             Fault::HungDomain(path) => {
                 self.shared.storage.hang(path, false);
                 self.shared.storage.hold_domain(path, false);

@@ -6,6 +6,7 @@ use super::WatchedStorage;
 use super::file::WatchedFile;
 use super::late_call::LateCall;
 use super::late_call::NameCall;
+use super::lun::WatchedLun;
 use super::nfs::Nfs;
 use super::nfs::NfsVersion;
 use crate::sim::invariants::fencing::Change;
@@ -64,7 +65,8 @@ impl driver::Storage for WatchedStorage {
 
     async fn open_lun(&self, path: &Path, access: LunAccess) -> Result<Arc<dyn Lun>, StorageError> {
         self.pass("open", &path.to_string_lossy()).await?;
-        driver::Storage::open_lun(&self.storage.files, path, access).await
+        let inner = driver::Storage::open_lun(&self.storage.files, path, access).await?;
+        Ok(Arc::new(WatchedLun { inner, storage: self.clone() }))
     }
 }
 

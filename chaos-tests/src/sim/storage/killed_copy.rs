@@ -2,12 +2,14 @@
 //! takes no simulated time, so the nemesis cannot interrupt it; the kill is decided when the copy starts.
 
 use super::Runner;
+use super::order_thread::block_on;
 use crate::sim::hypervisor::Libvirtd;
 use crate::sim::plan::Workload;
 use crate::sim::shared::Shared;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use sdm_storage_worker::order::CancelFlag;
+use sdm_storage_worker::order::ExtentSupply;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
@@ -31,6 +33,8 @@ const DEATH_AFTER_MS: u64 = 600;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(4);
 
+const SUPPLY_INTERVAL: Duration = Duration::from_millis(40);
+
 pub fn processes(worker: &str, shared: &Arc<Shared>) -> Arc<InProcess> {
     Arc::new_cyclic(|processes| {
         let (runner, processes) = (shared.storage.runner(worker), processes.clone());
@@ -53,7 +57,8 @@ struct KillingRunner {
 }
 
 impl OrderRunner for KillingRunner {
-    fn run(&self, order: Order, context: OrderContext) -> BoxFuture<'static, Outcome> {
+    fn run(&self, order: Order, mut context: OrderContext) -> BoxFuture<'static, Outcome> {
+        context.extents = self.waiting_supply(context.extents);
         if order.resumable_placement().is_none() {
             return self.runner.run(order, context);
         }
@@ -74,6 +79,27 @@ impl OrderRunner for KillingRunner {
 }
 
 impl KillingRunner {
+    /// Repeats a request for extents until the cluster has answered. A simulated process cannot wait for that, and
+    /// returns a shortage without a hint instead.
+    fn waiting_supply(&self, ask: ExtentSupply) -> ExtentSupply {
+        let shared = self.shared.clone();
+        Arc::new(move |wanted| {
+            loop {
+                match ask(wanted) {
+                    Err(Some(shortage)) if shortage.hint.is_empty() => block_on(tokio::time::sleep(SUPPLY_INTERVAL)),
+                    answer => {
+                        shared.coverage().count(if answer.is_ok() {
+                            "extents-granted-on-request"
+                        } else {
+                            "extents-denied"
+                        });
+                        return answer;
+                    }
+                }
+            }
+        })
+    }
+
     /// Runs the copy to one of its first checkpoints, then kills all I/O processes of the worker. A short copy may
     /// finish.
     async fn strike(&self, order: Order, mut context: OrderContext) -> Outcome {

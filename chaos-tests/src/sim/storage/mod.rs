@@ -2,6 +2,7 @@
 //! gates that hang a worker's or a domain's calls, and the journal that `fencing` checks.
 //!
 //! - `directory`, `file`: the driver and its open files
+//! - `lun`, `order_thread`: LUNs, and orders that wait inside their calls
 //! - `nfs`, `late_call`, `late_write`, `lookup_cache`: NFS semantics
 //! - `open_images`: the volumes that QEMU has open, with its image locks
 //! - `stall`: in-place work that stalls between two writes
@@ -13,17 +14,19 @@ pub(crate) mod killed_copy;
 pub(crate) mod late_call;
 pub(crate) mod late_write;
 pub(crate) mod lookup_cache;
+pub(crate) mod lun;
 pub(crate) mod nfs;
 pub(crate) mod open_images;
+pub(crate) mod order_thread;
 pub(crate) mod stall;
 
-use super::clients::operator::DOMAINS;
 use super::invariants::fencing::Change;
 use super::invariants::fencing::Journal;
 use super::invariants::fencing::OrderLabel;
 use super::plan::Plan;
 use super::plan::Planted;
 use super::storage::late_write::LateWrite;
+use super::storage::lun::LunWrites;
 use super::storage::nfs::Nfs;
 use super::storage::open_images::OpenImages;
 use super::storage::stall::Stalls;
@@ -42,6 +45,7 @@ use sdm_storage_worker::order::Failure;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
+use sdm_storage_worker::order::Throttle;
 use sdm_storage_worker::process::OrderRunner;
 use sdm_test_support::worker::HostConditions;
 use sdm_test_support::worker::SimulatedFile;
@@ -83,6 +87,7 @@ pub struct Storage {
     hung: Arc<Mutex<BTreeSet<String>>>,
     pub nfs: Option<Nfs>,
     pub stalls: Stalls,
+    pub lun_writes: LunWrites,
     pub open_images: OpenImages,
 }
 
@@ -98,10 +103,11 @@ impl Storage {
             loses_renames: plan.planted == Some(Planted::LostRename),
             random: Arc::new(Mutex::new(random)),
             gates: Arc::new(gates),
-            domains: Arc::new(DOMAINS.into_iter().map(|(_, path)| (path, watch::Sender::new(false))).collect()),
+            domains: Arc::new(plan.domains().into_iter().map(|(_, path)| (path, watch::Sender::new(false))).collect()),
             failing: Arc::default(),
             hung: Arc::default(),
             stalls: Stalls::default(),
+            lun_writes: LunWrites::default(),
             open_images: OpenImages::default(),
         }
     }
@@ -140,14 +146,20 @@ impl Storage {
             && !self.nfs.as_ref().is_some_and(|nfs| nfs.has_outage(worker))
     }
 
+    /// Whether this worker's calls under this path are neither held nor unanswered.
+    fn accepts(&self, worker: &str, path: &str) -> bool {
+        self.responds(worker, path) && !self.holds(worker, path)
+    }
+
     /// Whether none of this worker's calls is held or unanswered.
     pub fn serves(&self, worker: &str) -> bool {
-        DOMAINS.iter().all(|(_, path)| self.responds(worker, path) && !self.holds(worker, path))
+        self.domains.keys().all(|path| self.accepts(worker, path))
     }
 
     /// Drops the calls and writes of a host that lost power.
     pub fn forget_host(&self, worker: &str) {
         self.stalls.forget_host(worker);
+        self.lun_writes.forget_host(worker);
         if let Some(nfs) = &self.nfs {
             nfs.forget_host(worker);
         }
@@ -161,8 +173,9 @@ impl Storage {
 
     /// Executes the late writes and calls that the storage now accepts.
     pub fn deliver(&self) {
-        let accepts = |worker: &str, path: &str| self.responds(worker, path) && !self.holds(worker, path);
+        let accepts = |worker: &str, path: &str| self.accepts(worker, path);
         self.stalls.deliver(&self.journal, accepts);
+        self.lun_writes.deliver_some(|by, lun| accepts(&by.worker, lun) && !self.stalls.holds(by));
         let Some(nfs) = &self.nfs else { return };
         for write in nfs.writes_arriving(|worker, path| self.responds(worker, path)) {
             let at = write.at.clone();
@@ -231,7 +244,9 @@ impl HostConditions for Storage {
 
     fn is_writing(&self, host: &str, volume: Uuid) -> bool {
         let volume = volume.to_string();
-        self.stalls.is_writing(host, &volume) || self.nfs.as_ref().is_some_and(|nfs| nfs.is_writing(host, &volume))
+        self.stalls.is_writing(host, &volume)
+            || self.lun_writes.has_late(|by, _| by.worker == host && by.changes_volume(&volume))
+            || self.nfs.as_ref().is_some_and(|nfs| nfs.is_writing(host, &volume))
     }
 }
 
@@ -265,16 +280,23 @@ impl Runner {
         if matches!(order, Order::SendPlacement(_)) {
             self.storage.journal.sends();
         }
-        let watched = WatchedStorage { storage: self.storage.clone(), label, dead, failed: CancelFlag::new() };
+        let (throttle, cancel) = (context.throttle.clone(), context.cancel.clone());
+        let watched =
+            WatchedStorage { storage: self.storage.clone(), label, dead, failed: CancelFlag::new(), throttle, cancel };
         let storage = Throttled::new(watched.clone(), &context, Waiting::BeforeNames);
-        async move {
+        let uses_luns = order.domains().iter().any(|root| root.location.is_block());
+        let running = async move {
             let outcome = execute::run_on(&storage, order, context).await;
             match watched.catch_up("write", "a volume").await {
                 Ok(()) => outcome,
                 Err(error) => Outcome::Failed(Failure { message: error.to_string(), hint: String::new() }),
             }
+        };
+        if !uses_luns {
+            return running.boxed();
         }
-        .boxed()
+        // The panic hook reports a panic.
+        order_thread::run(running).map(|outcome| outcome.unwrap_or(Outcome::Stopped)).boxed()
     }
 }
 
@@ -286,6 +308,8 @@ pub(super) struct WatchedStorage {
     pub dead: Option<CancelFlag>,
     /// Set if a call failed that the order had made ahead of a stall.
     failed: CancelFlag,
+    throttle: Throttle,
+    cancel: CancelFlag,
 }
 
 impl WatchedStorage {
@@ -304,13 +328,18 @@ impl WatchedStorage {
         }
     }
 
-    /// Applies latency, gates and injected errors to a call on this path.
-    async fn pass(&self, operation: &'static str, path: &str) -> Result<(), StorageError> {
-        self.catch_up(operation, path).await?;
+    /// Waits for the latency of a call.
+    async fn pause(&self) {
         let time = self.storage.draw();
         if !time.is_zero() {
             tokio::time::sleep(time).await;
         }
+    }
+
+    /// Applies latency, gates and injected errors to a call on this path.
+    async fn pass(&self, operation: &'static str, path: &str) -> Result<(), StorageError> {
+        self.catch_up(operation, path).await?;
+        self.pause().await;
         if let Some(gate) = self.storage.gates.get(&self.label.worker) {
             // The sender lives as long as the storage.
             let _ = gate.subscribe().wait_for(|held| !held).await;
@@ -351,10 +380,13 @@ impl WatchedStorage {
         }
     }
 
+    fn require_alive(&self, operation: &'static str, path: &str) -> Result<(), StorageError> {
+        let is_dead = self.dead.as_ref().is_some_and(CancelFlag::is_set);
+        if is_dead { Err(StorageError::new(operation, path, Errno::IO.into())) } else { Ok(()) }
+    }
+
     pub(super) fn may_fail(&self, operation: &'static str, path: &str) -> Result<(), StorageError> {
-        if self.dead.as_ref().is_some_and(CancelFlag::is_set) {
-            return Err(StorageError::new(operation, path, Errno::IO.into()));
-        }
+        self.require_alive(operation, path)?;
         match self.storage.failure(&self.label.worker, operation) {
             Some(errno) => Err(StorageError::new(operation, path, errno.into())),
             None => Ok(()),

@@ -4,6 +4,8 @@
 //! changes a private copy of the volume, and it waits at its next asynchronous call. When the stall ends, the recorded
 //! calls are executed on the storage. The stalled write was already in flight, so it takes effect even if its process
 //! has been killed. Only a power cut of the host stops it.
+//!
+//! Any write to a LUN can stall. Its order needs no copy, because it has a thread on which it can wait.
 
 use crate::sim::invariants::fencing::Change;
 use crate::sim::invariants::fencing::Journal;
@@ -48,15 +50,23 @@ impl FileCall {
 }
 
 #[derive(Debug)]
-struct Stall {
+struct RunAhead {
     file: SimulatedFile,
     copy: SimulatedFile,
     calls: Vec<FileCall>,
+    /// Tells the order that a recorded call failed.
+    failed: CancelFlag,
+}
+
+#[derive(Debug)]
+struct Stall {
+    /// Of the volume or the LUN.
+    path: String,
+    /// `None` on a LUN.
+    ahead: Option<RunAhead>,
     label: OrderLabel,
     /// Dangles once the order's process has died.
     order: Weak<OrderLabel>,
-    /// Tells the order that a recorded call failed.
-    failed: CancelFlag,
     may_end: bool,
 }
 
@@ -65,6 +75,18 @@ struct StallState {
     is_armed: bool,
     current: Option<Stall>,
     is_new: bool,
+}
+
+impl StallState {
+    fn allows_stall(&self) -> bool {
+        self.is_armed && self.current.is_none()
+    }
+
+    fn begin(&mut self, path: &str, ahead: Option<RunAhead>, order: &Arc<OrderLabel>) {
+        let (path, label, order) = (path.to_owned(), OrderLabel::clone(order), Arc::downgrade(order));
+        let stall = Stall { path, ahead, label, order, may_end: false };
+        *self = Self { is_armed: false, current: Some(stall), is_new: true };
+    }
 }
 
 /// At most one order is stalled at a time. Clones share it.
@@ -84,21 +106,27 @@ impl Stalls {
     /// Stalls the order at the write that it is about to make, if a stall is allowed.
     pub fn begin(&self, file: &SimulatedFile, order: &Arc<OrderLabel>, failed: &CancelFlag) {
         let mut state = self.state();
-        if state.is_armed
-            && state.current.is_none()
+        if state.allows_stall()
             && let Some(copy) = private_copy(file)
         {
-            let (label, order, failed) = (OrderLabel::clone(order), Arc::downgrade(order), failed.clone());
-            let stall = Stall { file: file.clone(), copy, calls: Vec::new(), label, order, failed, may_end: false };
-            *state = StallState { is_armed: false, current: Some(stall), is_new: true };
+            let ahead = RunAhead { file: file.clone(), copy, calls: Vec::new(), failed: failed.clone() };
+            state.begin(file.entry(), Some(ahead), order);
         }
     }
 
-    /// The order that stalled since the last call, and the path of its volume.
+    /// Like `begin`, for a write to a LUN, which must wait while `holds` is true.
+    pub fn begin_on_lun(&self, path: &str, order: &Arc<OrderLabel>) {
+        let mut state = self.state();
+        if state.allows_stall() {
+            state.begin(path, None, order);
+        }
+    }
+
+    /// The order that stalled since the last call, and the path of its volume or LUN.
     pub fn take_new(&self) -> Option<(OrderLabel, String)> {
         let mut state = self.state();
         let is_new = std::mem::take(&mut state.is_new);
-        state.current.as_ref().filter(|_| is_new).map(|stall| (stall.label.clone(), stall.file.entry().to_owned()))
+        state.current.as_ref().filter(|_| is_new).map(|stall| (stall.label.clone(), stall.path.clone()))
     }
 
     pub fn is_stalled(&self) -> bool {
@@ -111,21 +139,21 @@ impl Stalls {
 
     /// Whether this worker has a stalled write to the volume with this file name.
     pub fn is_writing(&self, worker: &str, volume: &str) -> bool {
-        let is_it = |stall: &Stall| stall.label.worker == worker && stall.file.entry().ends_with(volume);
+        let is_it = |stall: &Stall| stall.label.worker == worker && stall.path.ends_with(volume);
         self.state().current.as_ref().is_some_and(is_it)
     }
 
     /// The copy that a stalled order uses in place of the file at this path.
     pub fn copy_for(&self, order: &Arc<OrderLabel>, path: &str) -> Option<SimulatedFile> {
         let state = self.state();
-        let stall = state.current.as_ref().filter(|stall| stall.is_of(order) && stall.file.entry() == path)?;
-        Some(stall.copy.clone())
+        let stall = state.current.as_ref().filter(|stall| stall.is_of(order) && stall.path == path)?;
+        Some(stall.ahead.as_ref()?.copy.clone())
     }
 
     /// Records a call that the stalled order made on its copy.
     pub fn record(&self, call: FileCall) {
-        if let Some(stall) = &mut self.state().current {
-            stall.calls.push(call);
+        if let Some(Stall { ahead: Some(ahead), .. }) = &mut self.state().current {
+            ahead.calls.push(call);
         }
     }
 
@@ -143,14 +171,15 @@ impl Stalls {
 
     /// Executes the recorded calls of a released stall, if `reaches` is true for its worker and path.
     pub fn deliver(&self, journal: &Journal, reaches: impl Fn(&str, &str) -> bool) {
-        let ends = |stall: &mut Stall| stall.may_end && reaches(&stall.label.worker, stall.file.entry());
+        let ends = |stall: &mut Stall| stall.may_end && reaches(&stall.label.worker, &stall.path);
         let Some(stall) = self.state().current.take_if(ends) else { return };
-        let made = if stall.order.strong_count() == 0 { 1 } else { stall.calls.len() };
-        for call in stall.calls.iter().take(made) {
-            match call.execute(&stall.file) {
-                Ok(true) => journal.note(&stall.label, Change::Write(stall.file.entry().to_owned())),
+        let Some(ahead) = stall.ahead else { return };
+        let made = if stall.order.strong_count() == 0 { 1 } else { ahead.calls.len() };
+        for call in ahead.calls.iter().take(made) {
+            match call.execute(&ahead.file) {
+                Ok(true) => journal.note(&stall.label, Change::Write(stall.path.clone())),
                 Ok(false) => {}
-                Err(_) => return stall.failed.set(),
+                Err(_) => return ahead.failed.set(),
             }
         }
     }

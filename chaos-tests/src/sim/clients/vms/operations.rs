@@ -4,6 +4,7 @@ use super::Definition;
 use super::pause;
 use super::requests::Client;
 use crate::sim::clients::disk_op::DISK_BYTES;
+use crate::sim::clients::disk_op::GROWTH_BYTES;
 use crate::sim::clients::disk_op::Op;
 use crate::sim::clients::job_control;
 use crate::sim::clients::operator::DOMAINS;
@@ -33,7 +34,7 @@ fn snapshot_name() -> String {
 fn choose(disk: &v1::Disk) -> Op {
     let (name, frozen) = (disk.name.clone(), &disk.volumes[..disk.volumes.len().saturating_sub(1)]);
     match (rand::random_range(0..12), frozen.get(rand::random_range(0..frozen.len().max(1)))) {
-        (0, _) if disk.virtual_size < BYTES_MAX => Op::Grow { disk: name },
+        (0, _) if disk.virtual_size < BYTES_MAX => Op::Grow { disk: name, bytes: GROWTH_BYTES },
         (0..3, _) => {
             let to = DOMAINS.iter().find(|(domain, _)| *domain != disk.domain).map_or("", |(domain, _)| domain);
             Op::Move { disk: name, to: to.to_owned() }

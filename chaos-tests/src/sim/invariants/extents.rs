@@ -1,0 +1,135 @@
+//! Checks the extents of block domains: the state's invariants during the run, and the owner records at its end. It
+//! also reads disks from their extents, without the worker's code for volumes.
+
+use super::lun_writes::open_luns;
+use crate::history::Guarantee;
+use crate::sim::clients::image;
+use crate::sim::clients::operator::POLL_INTERVAL;
+use crate::sim::plan::Planted;
+use crate::sim::shared::Shared;
+use crate::verify::SETTLE_TIME;
+use sdm_proto::block::PlacementMap;
+use sdm_proto::ids::DomainId;
+use sdm_proto::wire::v1;
+use sdm_state::State;
+use sdm_state::block;
+use sdm_state::invariants;
+use sdm_storage_worker::execute;
+use sdm_storage_worker::order::DomainRoot;
+use sdm_storage_worker::order::Done;
+use sdm_storage_worker::order::Order;
+use sdm_storage_worker::order::OrderContext;
+use sdm_storage_worker::order::Outcome;
+use sdm_storage_worker::order::PoolIdentity;
+use sdm_storage_worker::order::ScanRecords;
+use sdm_test_support::worker::SimulatedStorage;
+
+/// What a new LUN is full of.
+pub const MARKER: u8 = 0xa5;
+
+/// No guest and no image format writes this many marker bytes in a row.
+const MARKER_RUN: usize = 32;
+
+/// Fails if the bytes show some of a LUN that was never written.
+pub fn find_marker(bytes: &[u8]) -> Result<(), String> {
+    match bytes.chunks_exact(MARKER_RUN).position(|run| run == [MARKER; MARKER_RUN]) {
+        Some(run) => Err(format!("byte {} shows the LUN's marker", run * MARKER_RUN)),
+        None => Ok(()),
+    }
+}
+
+/// Checks a state that is newer than all before. An optimized member does not.
+pub fn judge_state(shared: &Shared, state: &State) {
+    // That bug must be found by what it does to the LUN.
+    if shared.plan.planted != Some(Planted::EarlyReuse)
+        && let Err(broken) = invariants::check_rules(state)
+    {
+        shared.violated(Guarantee::Fenced, format!("the state breaks its invariants: {broken:?}"));
+    }
+    let is_lost = |worker| state.workers.get(&worker).is_some_and(|row| !row.is_live());
+    let mut blocked = state.domains.values().flat_map(|domain| block::blocked_space(state, domain.id));
+    let is_blocked = blocked.any(|blocked| blocked.bytes > 0 && is_lost(blocked.worker));
+    shared.coverage().add("space-blocked-by-lost-host", u64::from(is_blocked));
+}
+
+/// In an idle cluster no grant may be left, and so no blocked space. The owner records must equal the maps.
+pub async fn judge_end(shared: &Shared) {
+    let begun = tokio::time::Instant::now();
+    while shared.applied.newest().is_some_and(|view| !view.state.grants.is_empty()) && begun.elapsed() < SETTLE_TIME {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    let Some(view) = shared.applied.newest() else { return };
+    let state = &view.state;
+    for grant in state.grants.values() {
+        shared.violated(Guarantee::Serves, format!("a grant is left: {grant:?}"));
+    }
+    if let Err(broken) = invariants::check(state) {
+        shared.violated(Guarantee::Fenced, format!("the final state breaks its invariants: {broken:?}"));
+    }
+    let identity = PoolIdentity { pool: state.meta.pool_id, cluster: state.cluster_id(), epoch: state.meta.epoch };
+    for domain in state.domains.values().filter(|domain| domain.block.is_some()) {
+        if let Err(why) = compare_records(shared, state, identity.root(domain.id.uuid(), domain.location.clone())).await
+        {
+            shared.violated(Guarantee::Kept, format!("the records of domain {} are wrong: {why}", domain.name));
+        }
+    }
+}
+
+async fn compare_records(shared: &Shared, state: &State, root: DomainRoot) -> Result<(), String> {
+    let maps = block::maps_in(state, DomainId::from_uuid(root.domain));
+    let mut maps: Vec<PlacementMap> = maps.filter_map(|map| block::placement_map(state, map.placement)).collect();
+    let mut after = None;
+    loop {
+        let order = Order::ScanRecords(ScanRecords { domain: root.clone(), after });
+        let page = match execute::run_on(&shared.storage.files, order, OrderContext::silent()).await {
+            Outcome::Done(Done::Scanned(page)) if page.damaged.is_empty() => page,
+            other => return Err(format!("{other:?}")),
+        };
+        for recorded in page.placements {
+            let known = maps.extract_if(.., |map| map.placement == recorded.map.placement).next();
+            if known.as_ref() != Some(&recorded.map) || !recorded.is_published || !recorded.broken.is_empty() {
+                return Err(format!("the LUN has {recorded:?}, and the state has {known:?}"));
+            }
+            shared.coverage().count("records-compared");
+        }
+        after = page.next_after;
+        if after.is_none() {
+            return if maps.is_empty() { Ok(()) } else { Err(format!("the LUN lacks {maps:?}")) };
+        }
+    }
+}
+
+/// A storage that has the volumes of a disk as files, and the chain with its paths there. Volumes on a LUN are copied
+/// from the extents that `state` gives them, and must have no byte that was not written for them.
+pub async fn files_of(
+    shared: &Shared,
+    state: Option<&State>,
+    disk: &v1::Disk,
+) -> Result<(SimulatedStorage, Vec<v1::Volume>), String> {
+    if !shared.plan.is_block(&disk.domain) {
+        return Ok((shared.storage.files.clone(), disk.volumes.clone()));
+    }
+    let state = state.ok_or("there is no state")?;
+    let map = state.extent_maps.values().find(|map| map.placement.to_string() == disk.placement_id);
+    let (map, files, mut chain) = (map.ok_or("it has no map")?, SimulatedStorage::new(), Vec::new());
+    let luns = open_luns(&shared.storage.files, block::layout(state, map.domain).ok_or("its domain has no layout")?)?;
+    for volume in &disk.volumes {
+        let allocation = block::allocations(state, map).find(|allocation| allocation.volume.to_string() == volume.id);
+        let (allocation, mut bytes) = (allocation.ok_or("a volume has no allocation")?, Vec::new());
+        for extent in allocation.extents() {
+            let area = luns.extent(extent).ok_or("an extent is beyond the LUNs")?;
+            let used = area.bytes.min(volume.file_size - bytes.len() as u64);
+            bytes.extend(&area.read().map_err(|error| error.to_string())?[..used as usize]);
+            find_marker(&bytes).map_err(|why| format!("volume {}: {why}", volume.id))?;
+            let written = shared.lun_writers().require_written(map.domain, extent, allocation.id, used);
+            written.map_err(|why| format!("volume {} in allocation {}: {why}", volume.id, allocation.id))?;
+        }
+        if (bytes.len() as u64) < volume.file_size {
+            return Err(format!("volume {} is longer than its extents", volume.id));
+        }
+        image::create(&files, &volume.id, &bytes).await?;
+        chain.push(v1::Volume { path: format!("/{}", volume.id), ..volume.clone() });
+    }
+    shared.coverage().add("layered-chains-read-from-lun", u64::from(chain.len() > 1));
+    Ok((files, chain))
+}

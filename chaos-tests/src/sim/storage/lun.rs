@@ -1,0 +1,233 @@
+//! A LUN as one order sees it. Each call can take time, hang or fail, and a write whose caller has stopped waiting
+//! still arrives: at the latest before the next successful call of its host on that LUN, unless the host loses power.
+
+use super::UNANSWERED;
+use super::WatchedStorage;
+use super::order_thread::block_on;
+use crate::sim::invariants::fencing::OrderLabel;
+use rustix::io::Errno;
+use sdm_storage_worker::driver::Lun;
+use sdm_storage_worker::driver::LunProperties;
+use sdm_storage_worker::driver::StorageError;
+use sdm_storage_worker::driver::StorageErrorKind;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::time::Duration;
+
+/// How long multipath queues a call without a path, if it gives up at all.
+const NO_PATH_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// While the nemesis allows it, one write in this many stalls: of work in place, of a collection, and of other work.
+const IN_PLACE_WRITES_PER_STALL: u32 = 4;
+const COLLECTION_WRITES_PER_STALL: u32 = 60;
+const WRITES_PER_STALL: u32 = 200;
+
+/// One call in this many takes time. Each of those costs two switches between threads.
+const CALLS_PER_DELAY: u32 = 4;
+
+/// A late write arrives by itself at one in this many steps of the simulation.
+const STEPS_PER_ARRIVAL: u32 = 200;
+
+#[derive(Debug)]
+struct Write {
+    lun: Arc<dyn Lun>,
+    range: Range<u64>,
+    /// `None` for zeros.
+    bytes: Option<Vec<u8>>,
+    by: Arc<OrderLabel>,
+}
+
+/// A write that has taken effect.
+#[derive(Debug)]
+pub struct ArrivedWrite {
+    pub lun: String,
+    pub range: Range<u64>,
+    pub by: Arc<OrderLabel>,
+    /// Its caller had stopped waiting.
+    pub is_late: bool,
+}
+
+#[derive(Debug, Default)]
+struct Writes {
+    late: Vec<Write>,
+    arrived: Vec<ArrivedWrite>,
+}
+
+/// The writes to all LUNs. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct LunWrites(Arc<Mutex<Writes>>);
+
+impl LunWrites {
+    fn writes(&self) -> MutexGuard<'_, Writes> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn execute(&self, Write { lun, range, bytes, by }: Write, is_late: bool) -> Result<(), StorageError> {
+        match bytes {
+            Some(bytes) => lun.write_at(&bytes, range.start)?,
+            None => lun.zero(range.clone())?,
+        }
+        self.writes().arrived.push(ArrivedWrite { lun: lun.path().to_owned(), range, by, is_late });
+        Ok(())
+    }
+
+    /// Executes the late writes for whose order and LUN `arrives` is true.
+    fn deliver(&self, arrives: impl Fn(&Arc<OrderLabel>, &str) -> bool) {
+        // `arrives` must not lock the writes.
+        let due: Vec<_> = self.writes().late.extract_if(.., |write| arrives(&write.by, write.lun.path())).collect();
+        for write in due {
+            // Nobody waits for the result.
+            _ = self.execute(write, true);
+        }
+    }
+
+    /// Executes some of the late writes that `may_arrive`.
+    pub(super) fn deliver_some(&self, may_arrive: impl Fn(&Arc<OrderLabel>, &str) -> bool) {
+        self.deliver(|by, lun| may_arrive(by, lun) && rand::random_ratio(1, STEPS_PER_ARRIVAL));
+    }
+
+    /// Whether a late write is on its way for whose order and LUN `matches` is true.
+    pub(super) fn has_late(&self, matches: impl Fn(&OrderLabel, &str) -> bool) -> bool {
+        self.writes().late.iter().any(|write| matches(&write.by, write.lun.path()))
+    }
+
+    pub(super) fn forget_host(&self, worker: &str) {
+        self.writes().late.retain(|write| write.by.worker != worker);
+    }
+
+    /// The writes that took effect since the last call.
+    pub fn take_arrived(&self) -> Vec<ArrivedWrite> {
+        std::mem::take(&mut self.writes().arrived)
+    }
+}
+
+/// A write in flight. It becomes a late write if it is dropped.
+struct Sent<'w> {
+    writes: &'w LunWrites,
+    write: Option<Write>,
+}
+
+impl Drop for Sent<'_> {
+    fn drop(&mut self) {
+        self.writes.writes().late.extend(self.write.take());
+    }
+}
+
+pub(super) struct WatchedLun {
+    pub inner: Arc<dyn Lun>,
+    pub storage: WatchedStorage,
+}
+
+impl WatchedLun {
+    /// Blocks until the LUN answers a call.
+    fn pass(&self, operation: &'static str) -> Result<(), StorageError> {
+        let (WatchedStorage { storage, label, .. }, path) = (&self.storage, self.path());
+        let is_own = |by: &OrderLabel, lun: &str| by.worker == label.worker && lun == path;
+        let answered = async {
+            if rand::random_ratio(1, CALLS_PER_DELAY) {
+                self.storage.pause().await;
+            }
+            loop {
+                if !storage.stalls.holds(label) && storage.accepts(&label.worker, path) {
+                    storage.lun_writes.deliver(|by, lun| is_own(by, lun) && !storage.stalls.holds(by));
+                    if !storage.lun_writes.has_late(is_own) {
+                        return self.storage.may_fail(operation, path);
+                    }
+                }
+                tokio::time::sleep(UNANSWERED).await;
+            }
+        };
+        let given_up = async {
+            loop {
+                tokio::time::sleep(NO_PATH_TIMEOUT).await;
+                if !storage.responds(&label.worker, path) && rand::random() {
+                    return Err(StorageError::new(operation, path, Errno::IO.into()));
+                }
+            }
+        };
+        block_on(async {
+            tokio::select! {
+                biased;
+                result = answered => result,
+                result = given_up => result,
+            }
+        })
+    }
+
+    fn write(&self, range: Range<u64>, bytes: Option<&[u8]>) -> Result<(), StorageError> {
+        let (WatchedStorage { storage, label, throttle, cancel, .. }, path) = (&self.storage, self.path());
+        while let Some(wait) = throttle.unsettled().filter(|_| !cancel.is_set()) {
+            block_on(tokio::time::sleep(wait));
+        }
+        // A killed process sends nothing.
+        self.storage.require_alive("write", path)?;
+        let writes_per_stall = match (label.is_in_place(), label.is_deletion()) {
+            (true, _) => IN_PLACE_WRITES_PER_STALL,
+            (_, true) => COLLECTION_WRITES_PER_STALL,
+            _ => WRITES_PER_STALL,
+        };
+        if rand::random_ratio(1, writes_per_stall) {
+            storage.stalls.begin_on_lun(path, label);
+        }
+        let write = Write { lun: self.inner.clone(), range, bytes: bytes.map(<[u8]>::to_vec), by: label.clone() };
+        let mut sent = Sent { writes: &storage.lun_writes, write: Some(write) };
+        let passed = self.pass("write");
+        // Any other error leaves open whether the write arrives.
+        if passed.as_ref().is_err_and(|error| error.is(StorageErrorKind::NoSpace)) {
+            sent.write = None;
+        }
+        passed?;
+        sent.write.take().map_or(Ok(()), |write| storage.lun_writes.execute(write, false))
+    }
+}
+
+impl Lun for WatchedLun {
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<(), StorageError> {
+        self.pass("read")?;
+        self.inner.read_at(buffer, offset)
+    }
+
+    fn write_at(&self, bytes: &[u8], offset: u64) -> Result<(), StorageError> {
+        self.write(offset..offset + bytes.len() as u64, Some(bytes))
+    }
+
+    fn zero(&self, range: Range<u64>) -> Result<(), StorageError> {
+        self.write(range, None)
+    }
+
+    fn flush(&self) -> Result<(), StorageError> {
+        self.pass("fsync")?;
+        self.inner.flush()
+    }
+
+    fn path(&self) -> &str {
+        self.inner.path()
+    }
+
+    fn bytes(&self) -> u64 {
+        self.inner.bytes()
+    }
+
+    fn wwid(&self) -> &str {
+        self.inner.wwid()
+    }
+
+    fn io_threads(&self) -> usize {
+        1
+    }
+
+    fn properties(&self) -> Result<LunProperties, StorageError> {
+        self.inner.properties()
+    }
+
+    fn claim(&self) -> Result<Box<dyn Send + Sync>, StorageError> {
+        self.inner.claim()
+    }
+
+    fn next_data(&self, offset: u64) -> Result<Option<Range<u64>>, StorageError> {
+        self.inner.next_data(offset)
+    }
+}
