@@ -19,6 +19,7 @@ use crate::host::text;
 use crate::host::until;
 use crate::images::differing_bytes;
 use crate::images::noise;
+use crate::luns::Kind;
 use serde_json::Value;
 use serde_json::json;
 use std::path::Path;
@@ -67,20 +68,30 @@ fn pause_unlimited(sdm: &Sdm, job: &str) {
 
 #[test]
 fn every_kind_of_job_obeys_its_limit_and_a_pause() {
+    control_every_kind_of_job("kinds", Kind::File);
+}
+
+#[test]
+fn every_kind_of_job_obeys_its_limit_and_a_pause_in_block_domains() {
+    control_every_kind_of_job("blocks", Kind::Block);
+}
+
+fn control_every_kind_of_job(disk: &str, kind: Kind) {
     if !ready("every_kind_of_job_obeys_its_limit_and_a_pause", &[Need::Tool("qemu-img")]) {
         return;
     }
     let cluster = Shared::cluster();
-    cluster.make_domain("kinds-1");
-    cluster.make_domain("kinds-2");
+    let [first, second, witness] = &["1", "2", "witness"].map(|suffix| format!("{disk}-{suffix}"));
+    kind.make_domain(&cluster, first, 56);
+    kind.make_domain(&cluster, second, 80);
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
-    let (file, exported) = (noise(files.path(), "kinds", 24), files.join("exported"));
-    sdm.done(&import_line(&file, "witness", "kinds-1"));
+    let (file, exported) = (noise(files.path(), disk, 24), files.join("exported"));
+    sdm.done(&import_line(&file, witness, first));
     let control = |line: &[&str]| {
         let (mut command, id) = start_slowly(&sdm, line);
         pause_unlimited(&sdm, &id);
         // The same worker reads as much data in the meantime.
-        holds(&sdm, "witness", &file);
+        holds(&sdm, witness, &file);
         assert_eq!(sdm.done(&["job", "show", &id])["state"], "paused", "{line:?}");
         assert!(command.is_running(), "{line:?}");
         sdm.done(&["job", "resume", &id]);
@@ -88,16 +99,16 @@ fn every_kind_of_job_obeys_its_limit_and_a_pause() {
         let ended = sdm.done(&["job", "show", &id]);
         assert_eq!((&ended["state"], &ended["attempt"]), (&json!("committed"), &json!(1)), "{line:?}");
     };
-    control(&import_line(&file, "kinds", "kinds-1"));
-    control(&["disk", "move", "kinds", "--to", "kinds-2"]);
-    control(&["disk", "convert", "kinds", "--format", "qcow2"]);
-    sdm.done(&["snapshot", "create", "kinds", "first"]);
-    control(&["snapshot", "delete", "kinds", "first"]);
-    sdm.done(&["snapshot", "create", "kinds", "second"]);
-    control(&["snapshot", "delete", "kinds", "second", "--in-place"]);
-    let leaf = sdm.done(&["disk", "show", "kinds"])["volumes"][0].clone();
+    control(&import_line(&file, disk, first));
+    control(&["disk", "move", disk, "--to", second]);
+    control(&["disk", "convert", disk, "--format", "qcow2"]);
+    sdm.done(&["snapshot", "create", disk, "first"]);
+    control(&["snapshot", "delete", disk, "first"]);
+    sdm.done(&["snapshot", "create", disk, "second"]);
+    control(&["snapshot", "delete", disk, "second", "--in-place"]);
+    let leaf = sdm.done(&["disk", "show", disk])["volumes"][0].clone();
     control(&["volume", "accept", text_of(&leaf, "id"), "--reason", "test"]);
-    control(&["disk", "export", "kinds", text(&exported)]);
+    control(&["disk", "export", disk, text(&exported)]);
     run("qemu-img", &["check", "-f", "qcow2", text(&exported)]);
     run("qemu-img", &["compare", "-f", "raw", "-F", "qcow2", text(&file), text(&exported)]);
 }

@@ -4,7 +4,7 @@
 //! - `cluster`: starts clusters and runs commands.
 //! - `host`: processes, mounts, tools and temporary directories.
 //! - `images`: generates valid and invalid disk images.
-//! - `ovirt`: an independent reader of storage domains.
+//! - `ovirt`, `luns`: independent readers of file domains and of block domains.
 //! - Each other module tests one feature.
 
 mod adoption;
@@ -16,6 +16,7 @@ mod bad_input_domains;
 mod bad_input_qcow2;
 mod bad_input_storage;
 mod bench;
+mod block_domains;
 mod bytes;
 mod client_files_in_use;
 mod cluster;
@@ -45,6 +46,7 @@ mod lock_acquire;
 mod lock_table;
 mod long_operations;
 mod lost_workers;
+mod luns;
 mod member_commands;
 mod members;
 mod monitoring;

@@ -1,4 +1,5 @@
 //! Runs every operation end to end: normally, repeated, sent to several members at once, aborted, and as a dry run.
+//! The operations on stopped disks also run in block domains, and between both kinds of domain.
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
@@ -10,6 +11,7 @@ use crate::host;
 use crate::host::Need;
 use crate::host::Stopped;
 use crate::host::ready;
+use crate::luns::Kind;
 use crate::operations::OPERATIONS;
 use crate::operations::Operation;
 use crate::operations::World;
@@ -22,16 +24,24 @@ const TOOLS: &[Need] = &[Need::Tool("qemu-img"), Need::Tool("qemu-io"), Need::To
 /// Operations that take no lock, because their target is never reused or they complete in one entry.
 const UNLOCKED: [&str; 4] = ["gc apply", "trash purge", "trash hold", "domain set"];
 
+const FILES: [Kind; 2] = [Kind::File; 2];
+const BLOCKS: [Kind; 2] = [Kind::Block; 2];
+
 /// Runs a test for every operation, on separate disks in the same two domains. The cluster is not shared, because some
 /// tests stop its worker and all check that nothing is left open.
-fn over_all(world: &str, test: impl Fn(&Cluster, &mut World, &Operation, &str)) {
+fn over_all(name: &str, kinds: [Kind; 2], test: impl Fn(&Cluster, &mut World, &Operation, &str)) {
+    if !ready(name, TOOLS) {
+        return;
+    }
     let cluster = Cluster::start(&Topology::standard());
-    let name = world;
-    let mut world = World::new(&cluster, name);
+    let mut world = World::with_kinds(&cluster, name, kinds);
     for (number, operation) in OPERATIONS.iter().enumerate() {
+        if !world.runs(operation) {
+            continue;
+        }
         eprintln!("---- {}", operation.name);
         let disk = format!("{name}-{number}");
-        (operation.prepare)(&mut world, &disk);
+        world.prepare(operation, &disk);
         test(&cluster, &mut world, operation, &disk);
     }
     world.check();
@@ -44,44 +54,50 @@ fn with<'a>(line: &'a [String], more: &[&'a str]) -> Vec<&'a str> {
 
 #[test]
 fn each_operation_has_its_expected_result_and_is_idempotent() {
-    if !ready("each_operation_leaves_what_it_should", TOOLS) {
-        return;
-    }
-    over_all("plainly", |_, world, operation, disk| {
-        let (line, id) = ((operation.line)(world, disk), request_id(&world.sdm));
-        let first = world.sdm.done(&with(&line, &["--request-id", &id]));
-        (operation.done)(world, disk);
-        world.check();
-        let again = world.sdm.done(&with(&line, &["--request-id", &id]));
-        assert_eq!(again["transaction"]["id"], id.as_str());
-        assert_eq!(again["transaction"]["outcome"], first["transaction"]["outcome"], "{}", operation.name);
-        world.check();
-    });
+    over_all("plainly", FILES, run_and_repeat);
+}
+
+#[test]
+fn each_operation_has_the_same_result_in_block_domains() {
+    over_all("plainly", BLOCKS, run_and_repeat);
+}
+
+#[test]
+fn disks_are_moved_and_copied_between_file_and_block_domains() {
+    over_all("plainly", [Kind::Block, Kind::File], run_and_repeat);
+    over_all("plainly", [Kind::File, Kind::Block], run_and_repeat);
+}
+
+fn run_and_repeat(_: &Cluster, world: &mut World, operation: &Operation, disk: &str) {
+    let (line, id) = ((operation.line)(world, disk), request_id(&world.sdm));
+    let first = world.sdm.done(&with(&line, &["--request-id", &id]));
+    (operation.done)(world, disk);
+    world.check();
+    let again = world.sdm.done(&with(&line, &["--request-id", &id]));
+    assert_eq!(again["transaction"]["id"], id.as_str());
+    assert_eq!(again["transaction"]["outcome"], first["transaction"]["outcome"], "{}", operation.name);
+    world.check();
 }
 
 #[test]
 #[ignore = "slow; .ci/long runs it"]
 fn dry_run_of_each_operation_shows_its_plan_and_changes_nothing() {
-    if !ready("a_dry_run_of_each_operation", TOOLS) {
-        return;
-    }
-    over_all("dryly", |_, world, operation, disk| {
-        let (line, id) = ((operation.line)(world, disk), request_id(&world.sdm));
-        let plan = world.sdm.done(&with(&line, &["--request-id", &id, "--dry-run"]));
-        assert_eq!(plan["dry_run"], true, "{plan}");
-        assert!(
-            UNLOCKED.contains(&operation.name) || !items_of(&plan, "locks").is_empty(),
-            "{}: {plan}",
-            operation.name
-        );
-        assert_eq!(items_of(&plan, "would_wait_for"), Vec::<Value>::new(), "{plan}");
-        assert_eq!(items_of(&plan, "steps").is_empty(), operation.is_of_the_catalog(), "{}: {plan}", operation.name);
-        assert!(plan["log_entries"].as_u64().is_some_and(|entries| entries > 0), "{plan}");
-        let unknown = world.sdm.refused(&["txn", "show", &id]);
-        unknown.says(3, "TXN_NOT_FOUND", &[&id]);
-        let response = world.sdm.run_for_people(&with(&line, &["--dry-run"]));
-        assert!(response.stdout.ends_with("dry run: nothing was changed\n"), "{response:?}");
-    });
+    over_all("dryly", FILES, run_dry);
+    over_all("dryly", BLOCKS, run_dry);
+}
+
+fn run_dry(_: &Cluster, world: &mut World, operation: &Operation, disk: &str) {
+    let (line, id) = ((operation.line)(world, disk), request_id(&world.sdm));
+    let plan = world.sdm.done(&with(&line, &["--request-id", &id, "--dry-run"]));
+    assert_eq!(plan["dry_run"], true, "{plan}");
+    assert!(UNLOCKED.contains(&operation.name) || !items_of(&plan, "locks").is_empty(), "{}: {plan}", operation.name);
+    assert_eq!(items_of(&plan, "would_wait_for"), Vec::<Value>::new(), "{plan}");
+    assert_eq!(items_of(&plan, "steps").is_empty(), operation.is_of_the_catalog(), "{}: {plan}", operation.name);
+    assert!(plan["log_entries"].as_u64().is_some_and(|entries| entries > 0), "{plan}");
+    let unknown = world.sdm.refused(&["txn", "show", &id]);
+    unknown.says(3, "TXN_NOT_FOUND", &[&id]);
+    let response = world.sdm.run_for_people(&with(&line, &["--dry-run"]));
+    assert!(response.stdout.ends_with("dry run: nothing was changed\n"), "{response:?}");
 }
 
 #[track_caller]
@@ -92,54 +108,59 @@ fn items_of(plan: &Value, key: &str) -> Vec<Value> {
 #[test]
 #[ignore = "slow; .ci/long runs it"]
 fn each_operation_sent_to_two_members_is_one_transaction() {
-    if !ready("each_operation_asked_of_two_members_at_once", TOOLS) {
-        return;
+    over_all("twice", FILES, send_to_all_members);
+    over_all("twice", BLOCKS, send_to_all_members);
+}
+
+fn send_to_all_members(cluster: &Cluster, world: &mut World, operation: &Operation, disk: &str) {
+    let (line, id) = ((operation.line)(world, disk), request_id(&world.sdm));
+    let line = with(&line, &["--request-id", &id]);
+    let members: Vec<Sdm> = ["node-a", "node-b", "node-c"].iter().map(|name| cluster.sdm_at(&[name])).collect();
+    let started: Vec<_> = members.iter().map(|sdm| sdm.start(&line)).collect();
+    let results: Vec<Value> = started.into_iter().map(|command| command.finish().result()).collect();
+    for result in &results {
+        assert_eq!(result["transaction"]["id"], id.as_str());
+        assert_eq!(result["transaction"]["outcome"], results[0]["transaction"]["outcome"], "{}", operation.name);
     }
-    over_all("twice", |cluster, world, operation, disk| {
-        let (line, id) = ((operation.line)(world, disk), request_id(&world.sdm));
-        let line = with(&line, &["--request-id", &id]);
-        let members: Vec<Sdm> = ["node-a", "node-b", "node-c"].iter().map(|name| cluster.sdm_at(&[name])).collect();
-        let started: Vec<_> = members.iter().map(|sdm| sdm.start(&line)).collect();
-        let results: Vec<Value> = started.into_iter().map(|command| command.finish().result()).collect();
-        for result in &results {
-            assert_eq!(result["transaction"]["id"], id.as_str());
-            assert_eq!(result["transaction"]["outcome"], results[0]["transaction"]["outcome"], "{}", operation.name);
-        }
-        (operation.done)(world, disk);
-    });
+    (operation.done)(world, disk);
 }
 
 #[test]
 fn each_operation_that_is_aborted_leaves_nothing() {
-    if !ready("each_operation_that_is_aborted", TOOLS) {
+    over_all("in-vain", FILES, abort);
+}
+
+#[test]
+#[ignore = "slow; .ci/long runs it"]
+fn each_operation_that_is_aborted_leaves_nothing_in_block_domains() {
+    over_all("in-vain", BLOCKS, abort);
+}
+
+fn abort(cluster: &Cluster, world: &mut World, operation: &Operation, disk: &str) {
+    if !operation.waits {
         return;
     }
-    over_all("in-vain", |cluster, world, operation, disk| {
-        if !operation.waits {
-            return;
+    let (line, id) = ((operation.line)(world, disk), request_id(&world.sdm));
+    // The worker is paused, so the operation cannot pass its first step.
+    let stopped = Stopped::new(vec![cluster.pid("host-1")]);
+    let begun = world.sdm.done(&with(&line, &["--request-id", &id, "--no-wait"]));
+    assert_eq!(begun["transaction"]["phase"], "running", "{begun}");
+    let aborted = world.sdm.run(&["txn", "abort", &id, "--reason", "a test"]);
+    stopped.resume();
+    if operation.in_place {
+        // An abort waits for an in-place writer, which may have completed the operation.
+        let ended = host::until("the transaction has ended", || {
+            let txn = world.sdm.done(&["txn", "show", &id]);
+            let phase = text_of(&txn, "phase").to_owned();
+            if ["committed", "aborted"].contains(&phase.as_str()) { Ok(phase) } else { Err(txn.to_string()) }
+        });
+        if ended == "committed" {
+            (operation.done)(world, disk);
         }
-        let (line, id) = ((operation.line)(world, disk), request_id(&world.sdm));
-        // The worker is paused, so the operation cannot pass its first step.
-        let stopped = Stopped::new(vec![cluster.pid("host-1")]);
-        let begun = world.sdm.done(&with(&line, &["--request-id", &id, "--no-wait"]));
-        assert_eq!(begun["transaction"]["phase"], "running", "{begun}");
-        let aborted = world.sdm.run(&["txn", "abort", &id, "--reason", "a test"]);
-        stopped.resume();
-        if operation.in_place {
-            // An abort waits for an in-place writer, which may have completed the operation.
-            let ended = host::until("the transaction has ended", || {
-                let txn = world.sdm.done(&["txn", "show", &id]);
-                let phase = text_of(&txn, "phase").to_owned();
-                if ["committed", "aborted"].contains(&phase.as_str()) { Ok(phase) } else { Err(txn.to_string()) }
-            });
-            if ended == "committed" {
-                (operation.done)(world, disk);
-            }
-        } else {
-            assert_eq!(aborted.result()["phase"], "aborted");
-        }
-        world.check();
-    });
+    } else {
+        assert_eq!(aborted.result()["phase"], "aborted");
+    }
+    world.check();
 }
 
 #[test]

@@ -71,8 +71,7 @@ fn operations_invalid_for_a_disk_or_chain_are_refused_by_reason() {
     );
     sdm.refused(&["snapshot", "create", "refused-a", "one"]).says(4, "SNAPSHOT_EXISTS", &["one"]);
     sdm.refused(&["snapshot", "show", "refused-plain", "one"]).says(3, "SNAPSHOT_NOT_FOUND", &["refused-plain"]);
-    let leaf = world.leaf_of("refused-a");
-    let leaf = leaf.file_name().and_then(|name| name.to_str()).expect("it has a name");
+    let leaf = &world.leaf_of("refused-a");
     sdm.refused(&["snapshot", "delete", "refused-a", leaf]).says(3, "SNAPSHOT_NOT_FOUND", &["is not a snapshot"]);
     let newer = sdm.refused(&["snapshot", "revert", "refused-a", "one"]);
     newer.says(5, "NEWER_SNAPSHOTS", &["one"]);

@@ -1,4 +1,4 @@
-//! Interrupts each kind of copy after a checkpoint, and tests that it continues in the same file.
+//! Interrupts each kind of copy after a checkpoint, and tests that it continues in the same file or extents.
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
@@ -7,6 +7,7 @@ use crate::cluster::Topology;
 use crate::cluster::dot_names;
 use crate::cluster::nothing_is_open;
 use crate::cluster::request_id;
+use crate::cluster::split_arguments;
 use crate::cluster::text_of;
 use crate::cluster::txn_history;
 use crate::cluster::writes_to;
@@ -17,8 +18,14 @@ use crate::host::run;
 use crate::host::send;
 use crate::host::text;
 use crate::host::until;
+use crate::images::noise;
+use crate::luns;
+use crate::luns::Extent;
+use crate::luns::FoundDomain;
+use crate::luns::Kind;
 use crate::ovirt;
 use rustix::process::Signal;
+use serde_json::Value;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::os::unix::fs::MetadataExt;
@@ -41,9 +48,53 @@ struct SlowJob {
     command: Started,
     line: Vec<String>,
     id: String,
-    dot_name: String,
-    /// The target. It is open, so its inode is not reused.
-    file: File,
+    target: Target,
+}
+
+/// The volume that a job writes.
+enum Target {
+    /// The file is open, so its inode is not reused.
+    File {
+        dot_name: String,
+        file: File,
+    },
+    Block {
+        first: Extent,
+    },
+}
+
+impl Target {
+    /// Finds the unpublished volume in a domain's directory or on its LUN.
+    fn find(domain: &Path) -> Self {
+        if domain.is_file() {
+            let found = FoundDomain::read(domain);
+            let is_published = |slot| found.placements.values().any(|placement| placement.slots.contains(slot));
+            let (_, volume) = found.volumes.iter().find(|(slot, _)| !is_published(slot)).expect("a new volume");
+            return Self::Block { first: volume.extents[&0].clone() };
+        }
+        let dot_name = dot_names(domain).pop_last().expect("the attempt's directory");
+        let volume = std::fs::read_dir(domain.join("images").join(&dot_name)).expect("listed").flatten().next();
+        Self::File { dot_name, file: File::open(volume.expect("a volume").path()).expect("opened") }
+    }
+
+    /// Asserts that the disk's volume is this one. Returns the disk, with the path of a file that holds the volume.
+    #[track_caller]
+    fn require_same(&self, disk: Value, history: &[String]) -> Value {
+        match self {
+            Self::File { file, .. } => {
+                let named = std::fs::metadata(text_of(&disk["volumes"][0], "path"));
+                let inodes = [named, file.metadata()].map(|found| found.expect("a file").ino());
+                assert_eq!(inodes[0], inodes[1], "the copy started over: {history:#?}");
+                disk
+            }
+            Self::Block { first } => {
+                let found = FoundDomain::read(&first.data.lun);
+                let volume = found.chain(text_of(&disk, "placement_id"))[0];
+                assert_eq!(volume.extents[&0], *first, "the copy started over: {history:#?}");
+                luns::extract_disk(&found, &disk, first.data.lun.parent().expect("a directory"))
+            }
+        }
+    }
 }
 
 impl SlowJob {
@@ -57,14 +108,18 @@ impl SlowJob {
             shown if shown.code != 0 => Err(format!("{shown:?}")),
             shown => Some(shown.result()).filter(|job| job["checkpoint_bytes"].as_u64() > Some(0)).ok_or("none".into()),
         });
-        let dot_name = dot_names(target).pop_last().expect("the attempt's directory");
-        let volume = std::fs::read_dir(target.join("images").join(&dot_name)).expect("listed").flatten().next();
-        Self { command, line, id, dot_name, file: File::open(volume.expect("a volume").path()).expect("opened") }
+        Self { command, line, id, target: Target::find(target) }
     }
 
     fn kill_io_process(self, cluster: &Cluster, worker: &str) -> Self {
-        let writer = children_of(cluster.pid(worker)).into_iter().find(|pid| writes_to(*pid, &self.dot_name));
-        send(writer.expect("a process writes the copy"), Signal::KILL);
+        let name = match &self.target {
+            Target::File { dot_name, .. } => dot_name,
+            Target::Block { .. } => luns::FILE_NAME,
+        };
+        let writers: Vec<_> =
+            children_of(cluster.pid(worker)).into_iter().filter(|pid| writes_to(*pid, name)).collect();
+        assert!(!writers.is_empty(), "no process writes the copy");
+        writers.into_iter().for_each(|writer| send(writer, Signal::KILL));
         self
     }
 
@@ -79,17 +134,15 @@ impl SlowJob {
         Self { command: sdm.start(&self.line.iter().map(String::as_str).collect::<Vec<_>>()), ..self }
     }
 
-    /// Lets the job finish, and verifies that `disk` is the interrupted file and holds `image`.
+    /// Lets the job finish, and verifies that `disk` is the interrupted volume and holds `image`.
     #[track_caller]
     fn finish(self, sdm: &Sdm, disk: &str, image: &Path) {
         sdm.done(&["job", "limit", &self.id, "none"]);
         self.command.finish().result();
         let (_, history) = txn_history(sdm, &self.id);
         assert!(history.iter().any(|line| line.contains("with the checkpoint of attempt")), "{history:#?}");
-        let volume = sdm.done(&["disk", "show", disk])["volumes"][0].clone();
+        let volume = self.target.require_same(sdm.done(&["disk", "show", disk]), &history)["volumes"][0].clone();
         let (path, format) = (text_of(&volume, "path"), text_of(&volume, "format"));
-        let inodes = [std::fs::metadata(path), self.file.metadata()].map(|found| found.expect("a file").ino());
-        assert_eq!(inodes[0], inodes[1], "the copy started over: {history:#?}");
         run("qemu-img", &["compare", "-f", "raw", "-F", format, text(image), path]);
         if format == "qcow2" {
             run("qemu-img", &["check", "-f", "qcow2", path]);
@@ -124,6 +177,24 @@ fn imports_moves_and_conversions_resume() {
     sdm.done(&["gc", "run"]);
     ovirt::nothing_is_left_over(&first);
     ovirt::nothing_is_left_over(&second);
+    nothing_is_open(&sdm);
+}
+
+#[test]
+fn copies_into_a_block_domain_resume() {
+    if !ready("copies_into_a_block_domain_resume", &[Need::Tool("qemu-img")]) {
+        return;
+    }
+    let mut cluster = Cluster::start(&Topology::smallest());
+    let lun = Kind::Block.make_domain(&cluster, "share-1", 128);
+    cluster.make_domain("share-2");
+    let (sdm, sparse, dense) = (cluster.sdm(), image(&cluster), noise(cluster.scratch().path(), "dense", 40));
+    let job = SlowJob::start(&sdm, &import_line(&dense, "a"), &lun);
+    job.restart_worker(&mut cluster, "host-1").finish(&sdm, "a", &dense);
+    sdm.done(&split_arguments(&import_line(&sparse, "b").replace("--domain share-1", "--domain share-2")));
+    let job = SlowJob::start(&sdm, "disk copy b c --to share-1 --format qcow2", &lun);
+    job.kill_io_process(&cluster, "host-1").finish(&sdm, "c", &sparse);
+    luns::collect_and_check(&sdm, "share-1", &lun);
     nothing_is_open(&sdm);
 }
 

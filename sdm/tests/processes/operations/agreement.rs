@@ -1,11 +1,14 @@
-//! Checks that the catalog and the storage match the model: every disk is as expected, the oVirt metadata matches the
-//! catalog, qemu reads the expected content from each layer, and the domains contain no other files.
+//! Checks that the catalog and the storage match the model: every disk is as expected, the stored metadata matches the
+//! catalog, qemu reads the expected content from each layer, and the domains contain no other files or records.
 
 use super::World;
 use crate::cluster::items;
 use crate::cluster::text_of;
 use crate::host::text;
 use crate::host::until;
+use crate::luns;
+use crate::luns::FoundDomain;
+use crate::luns::Kind;
 use crate::ovirt;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -14,9 +17,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 impl World {
-    /// Collects garbage and waits until the metadata on storage is up to date.
     #[track_caller]
-    pub fn settle(&self) {
+    pub(super) fn collect_garbage(&self) {
         until("no garbage is left", || {
             let run = self.sdm.run(&["gc", "run", "--timeout", "20s"]);
             let kept = |row: &Value| self.trash.values().any(|kept| row["id"] == kept.id.as_str());
@@ -29,6 +31,12 @@ impl World {
             });
             if left.is_empty() { Ok(()) } else { Err(format!("{left:?} {}", run.stderr)) }
         });
+    }
+
+    /// Collects garbage and waits until the metadata on storage is up to date.
+    #[track_caller]
+    pub fn settle(&self) {
+        self.collect_garbage();
         until("every projection is confirmed", || {
             let domains = self.catalogued().into_iter().map(|(_, name, _)| self.sdm.done(&["domain", "show", &name]));
             let all = self.disks().into_values().chain(domains);
@@ -54,26 +62,46 @@ impl World {
         assert_eq!(there, expected, "disks in the catalog, and those expected");
         self.check_spare();
         self.check_trash();
-        let trash: BTreeSet<&str> = self.trash.values().map(|kept| kept.placement.as_str()).collect();
-        for (number, _, dir) in &self.catalogued() {
-            let mut images = ovirt::read_images(dir);
-            images.retain(|image| !trash.contains(image.name.as_str()));
-            ovirt::nothing_is_left_over(dir);
-            let here: Vec<_> = disks.iter().filter(|(name, _)| self.model[*name].domain == *number).collect();
-            let placements: BTreeSet<&str> = here.iter().map(|(_, disk)| text_of(disk, "placement_id")).collect();
-            let found: BTreeSet<&str> = images.iter().map(|image| image.name.as_str()).collect();
-            assert_eq!(found, placements, "directories in {}, and placements in the catalog", dir.display());
-            for (name, disk) in here {
-                let image = images.iter().find(|image| image.name == text_of(disk, "placement_id"));
-                ovirt::check_image(name, disk, image.expect("it was just compared"));
-                self.check_expected(name, disk);
+        for (number, domain, path) in &self.catalogued() {
+            let here = disks.iter().filter(|(name, _)| self.model[*name].domain == *number);
+            let here: Vec<_> = here.map(|(_, disk)| disk).collect();
+            // Only the first domain has trash.
+            let trash: Vec<_> = self.trash.values().filter(|_| *number == 0).map(|kept| &*kept.placement).collect();
+            match self.kind(*number) {
+                Kind::File => self.check_directory(path, &here, &trash),
+                Kind::Block => self.check_lun(domain, path, &here, &trash),
             }
+        }
+    }
+
+    #[track_caller]
+    fn check_directory(&self, dir: &Path, disks: &[&Value], trash: &[&str]) {
+        let mut images = ovirt::read_images(dir);
+        images.retain(|image| !trash.contains(&image.name.as_str()));
+        ovirt::nothing_is_left_over(dir);
+        let placements: BTreeSet<&str> = disks.iter().map(|disk| text_of(disk, "placement_id")).collect();
+        let found: BTreeSet<&str> = images.iter().map(|image| image.name.as_str()).collect();
+        assert_eq!(found, placements, "directories in {}, and placements in the catalog", dir.display());
+        for disk in disks {
+            let image = images.iter().find(|image| image.name == text_of(disk, "placement_id"));
+            ovirt::check_image(text_of(disk, "name"), disk, image.expect("it was just compared"));
+            self.check_expected(disk);
+        }
+    }
+
+    #[track_caller]
+    fn check_lun(&self, domain: &str, lun: &Path, disks: &[&Value], trash: &[&str]) {
+        let found = FoundDomain::read(lun);
+        luns::check_domain(&found, &self.sdm.done(&["domain", "show", domain]), disks, trash);
+        for disk in disks {
+            self.check_expected(&luns::extract_disk(&found, disk, &self.dir(text_of(disk, "placement_id"))));
         }
     }
 
     /// The catalog, and what a guest sees, are as expected.
     #[track_caller]
-    fn check_expected(&self, name: &str, disk: &Value) {
+    fn check_expected(&self, disk: &Value) {
+        let name = text_of(disk, "name");
         let expected = &self.model[name];
         let volumes = disk["volumes"].as_array().expect("a disk has volumes");
         assert_eq!(disk["format"], expected.format, "format of {name}");

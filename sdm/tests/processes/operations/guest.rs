@@ -4,21 +4,42 @@ use super::World;
 use super::world::DISK_BYTES;
 use crate::cluster::text_of;
 use crate::host::run;
-use crate::host::text;
+use crate::luns::Kind;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::path::PathBuf;
 
 impl World {
+    /// Runs steps in which a guest uses a new or an existing disk of the first domain. If that is a block domain, the disk
+    /// is in a file domain meanwhile, so it must share no volume.
+    #[track_caller]
+    pub fn with_guest(&mut self, disk: &str, steps: impl FnOnce(&mut Self)) {
+        if self.is_in_guest_domain || self.kind(0) == Kind::File {
+            return steps(self);
+        }
+        if self.model.contains_key(disk) {
+            self.sdm.done(&["disk", "move", disk, "--to", &self.guest_domain]);
+        }
+        self.is_in_guest_domain = true;
+        steps(self);
+        self.is_in_guest_domain = false;
+        self.sdm.done(&["disk", "move", disk, "--to", self.domain(0)]);
+    }
+
+    /// The name of the domain in which a disk of this domain is created now.
+    pub(super) fn current_domain(&self, number: usize) -> String {
+        if self.is_in_guest_domain { &self.guest_domain } else { self.domain(number) }.to_owned()
+    }
+
     /// Writes `kib` KiB of `byte` at an offset, on the storage and in the model.
     #[track_caller]
     pub fn guest_writes(&mut self, disk: &str, at_kib: u64, kib: u64, byte: u8) {
-        self.sdm.done(&["disk", "attach", disk, "--host", self.host]);
-        let leaf = self.leaf_of(disk);
-        let write = format!("write -P {byte} {at_kib}k {kib}k");
-        run("qemu-io", &["-f", self.model[disk].format, "-c", &write, "-c", "flush", text(&leaf)]);
-        self.sdm.done(&["disk", "detach", disk]);
+        self.with_guest(disk, |world| {
+            let attached = world.sdm.done(&["disk", "attach", disk, "--host", world.host]);
+            let (leaf, write) = (text_of(&attached["attachment"], "path"), format!("write -P {byte} {at_kib}k {kib}k"));
+            run("qemu-io", &["-f", world.model[disk].format, "-c", &write, "-c", "flush", leaf]);
+            world.sdm.done(&["disk", "detach", disk]);
+        });
         let content = self.own_content(disk);
         let bytes = vec![byte; usize::try_from(kib << 10).expect("some KiB")];
         let file = File::options().write(true).open(content).expect("the model's file is there");
@@ -38,11 +59,11 @@ impl World {
         assert!(read(&self.file_of(disk)) == read(&self.model[disk].content), "what was exported of {disk}");
     }
 
-    /// The file of a disk's leaf.
+    /// The volume id of a disk's leaf.
     #[track_caller]
-    pub fn leaf_of(&self, disk: &str) -> PathBuf {
+    pub fn leaf_of(&self, disk: &str) -> String {
         let shown = self.sdm.done(&["disk", "show", disk]);
         let leaf = shown["volumes"].as_array().and_then(|volumes| volumes.last()).expect("a chain is never empty");
-        Path::new(text_of(leaf, "path")).to_owned()
+        text_of(leaf, "id").to_owned()
     }
 }

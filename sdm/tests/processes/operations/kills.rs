@@ -131,7 +131,7 @@ pub fn count_cases(cluster: &Cluster, world: &mut World, operation: &Operation) 
 
 /// Entries of an undisturbed run, to the last one of the garbage that it leaves.
 fn count_entries(cluster: &Cluster, world: &mut World, operation: &Operation, disk: &str) -> usize {
-    (operation.prepare)(world, disk);
+    world.prepare(operation, disk);
     world.check();
     let mut entries = Entries::of(cluster, &cluster.leader());
     let line = (operation.line)(world, disk);
@@ -152,7 +152,7 @@ fn kill_once(
     after: usize,
     disk: &str,
 ) -> bool {
-    (operation.prepare)(world, disk);
+    world.prepare(operation, disk);
     world.settle();
     let cast = Cast::of(cluster);
     let victim = cast.victim(victim, world.host);
@@ -192,7 +192,7 @@ fn kill_once(
         // The operation had no effect, so the command must not have reported success.
         _ => assert!(finished.code != 0, "it was {phase}: {finished:?}"),
     }
-    for (_, domain, _) in world.catalogued() {
+    for domain in world.domain_names() {
         cluster.await_reach(&domain, &[world.host]);
     }
     world.check();

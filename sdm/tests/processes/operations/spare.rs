@@ -63,7 +63,7 @@ fn away(dir: &Path) -> PathBuf {
 }
 
 impl World {
-    /// Number, name and directory of each domain that is both in the catalog and on storage.
+    /// Number, name and directory or LUN of each domain that is both in the catalog and on storage.
     pub fn catalogued(&self) -> Vec<(usize, String, PathBuf)> {
         let usual = self.domains.iter().cloned().enumerate().map(|(number, (name, dir))| (number, name, dir));
         let spare = self.spare.as_ref().filter(|spare| spare.stands.has_disks());

@@ -5,6 +5,7 @@ use super::Stands;
 use super::World;
 use super::spare::SPARE;
 use super::world::DISK_BYTES;
+use crate::luns::Kind;
 
 pub struct Operation {
     /// For messages.
@@ -33,6 +34,15 @@ impl Operation {
         let others = ["attach to", "detach from", "trash", "gc", "worker"];
         domains.iter().chain(&others).any(|kind| self.name.starts_with(kind))
     }
+
+    pub fn is_of_stopped_disks(&self) -> bool {
+        !["attach to", "detach from", "worker", "domain"].iter().any(|kind| self.name.starts_with(kind))
+    }
+
+    /// Whether the operation writes to the second domain.
+    pub fn is_between_domains(&self) -> bool {
+        self.name.starts_with("move") || self.name.ends_with("elsewhere")
+    }
 }
 
 pub fn operation(name: &str) -> &'static Operation {
@@ -54,17 +64,21 @@ fn qcow2(world: &mut World, disk: &str) {
 }
 
 fn preallocated(world: &mut World, disk: &str) {
-    world.create_preallocated(disk);
-    world.guest_writes(disk, 1000, 24, 0x55);
+    world.with_guest(disk, |world| {
+        world.create_preallocated(disk);
+        world.guest_writes(disk, 1000, 24, 0x55);
+    });
 }
 
 /// Three layers: snapshots `one` and `two`, and what was written since.
 fn layered(world: &mut World, disk: &str) {
-    world.written(disk, "raw");
-    world.snapshot(disk, "one");
-    world.guest_writes(disk, 256, 512, 0x33);
-    world.snapshot(disk, "two");
-    world.guest_writes(disk, 3100, 100, 0x44);
+    world.with_guest(disk, |world| {
+        world.written(disk, "raw");
+        world.snapshot(disk, "one");
+        world.guest_writes(disk, 256, 512, 0x33);
+        world.snapshot(disk, "two");
+        world.guest_writes(disk, 3100, 100, 0x44);
+    });
 }
 
 fn template(world: &mut World, disk: &str) {
@@ -72,29 +86,33 @@ fn template(world: &mut World, disk: &str) {
     world.template(disk, &format!("{disk}-base"));
 }
 
-/// A linked clone of a template, into which a guest has written.
+/// A linked clone of a template. In a file domain, a guest has written into it.
 fn cloned(world: &mut World, disk: &str) {
     template(world, disk);
     let (base, clone) = (format!("{disk}-base"), format!("{disk}-clone"));
     world.sdm.done(&["disk", "clone", &base, &clone]);
     world.has_linked_clone(&base, &clone);
-    world.guest_writes(&clone, 512, 300, 0x66);
+    if world.kind(0) == Kind::File {
+        world.guest_writes(&clone, 512, 300, 0x66);
+    }
 }
 
 /// Creates three layers. A linked clone shares the first; the second was frozen for a clone that has been deleted.
 fn shared_and_left(world: &mut World, disk: &str) {
-    world.written(disk, "raw");
-    world.snapshot(disk, "one");
-    let child = format!("{disk}-child");
+    let (child, twin) = (format!("{disk}-child"), format!("{disk}-twin"));
+    world.with_guest(disk, |world| {
+        world.written(disk, "raw");
+        world.snapshot(disk, "one");
+        world.guest_writes(disk, 256, 512, 0x33);
+        world.sdm.done(&["disk", "clone", disk, &twin, "--linked"]);
+        world.expected(disk).layers += 1;
+        world.sdm.done(&["disk", "delete", &twin]);
+        world.guest_writes(disk, 3100, 100, 0x44);
+    });
     world.sdm.done(&["disk", "clone", disk, &child, "--snapshot", "one"]);
     world.has_linked_clone(disk, &child);
     world.expected(&child).layers = 2;
-    world.guest_writes(disk, 256, 512, 0x33);
-    let twin = format!("{disk}-twin");
-    world.sdm.done(&["disk", "clone", disk, &twin, "--linked"]);
-    world.expected(disk).layers += 1;
-    world.sdm.done(&["disk", "delete", &twin]);
-    world.guest_writes(disk, 3100, 100, 0x44);
+    world.expected(&child).content = world.model[disk].snapshots[0].content.clone();
 }
 
 fn trashed(world: &mut World, disk: &str) {
@@ -111,9 +129,7 @@ fn illegal(world: &mut World, disk: &str) {
 }
 
 fn set_legality(world: &World, disk: &str, verb: &str) -> Vec<String> {
-    let leaf = world.leaf_of(disk);
-    let id = leaf.file_name().and_then(|name| name.to_str()).expect("it has a name");
-    line(&["volume", verb, id, "--reason", "a test says so"])
+    line(&["volume", verb, &world.leaf_of(disk), "--reason", "a test says so"])
 }
 
 fn in_spare(world: &mut World, disk: &str) {
@@ -132,8 +148,13 @@ pub const OPERATIONS: &[Operation] = &[
     Operation {
         name: "create raw",
         prepare: nothing,
-        line: |world, disk| line(&["disk", "create", disk, "--domain", world.domain(0), "--size", SIZE]),
-        done: |world, disk| create_done(world, disk, "raw"),
+        line: |world, disk| {
+            line(&["disk", "create", disk, "--domain", world.domain(0), "--size", SIZE, "--format", "raw"])
+        },
+        done: |world, disk| {
+            create_done(world, disk, "raw");
+            world.expected(disk).preallocated = world.kind(0) == Kind::Block;
+        },
         waits: true,
         in_place: false,
     },
@@ -144,7 +165,8 @@ pub const OPERATIONS: &[Operation] = &[
             line(&["disk", "create", disk, "--domain", world.domain(0), "--size", SIZE, "--preallocate"])
         },
         done: |world, disk| {
-            create_done(world, disk, "raw");
+            let default_format = if world.kind(0) == Kind::Block { "qcow2" } else { "raw" };
+            create_done(world, disk, default_format);
             world.expected(disk).preallocated = true;
         },
         waits: true,

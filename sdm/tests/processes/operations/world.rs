@@ -1,6 +1,7 @@
 //! Two test domains, their disks, and the model of their expected state.
 
 use super::Expected;
+use super::Operation;
 use super::agreement::Unchanged;
 use super::expected::Frozen;
 use super::gone_worker::GoneWorker;
@@ -12,6 +13,8 @@ use crate::cluster::Sdm;
 use crate::host::Process;
 use crate::host::Scratch;
 use crate::host::text;
+use crate::luns::FoundDomain;
+use crate::luns::Kind;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -22,14 +25,22 @@ use std::path::PathBuf;
 /// Size of a disk unless a test says otherwise. Small: what matters is the number of operations.
 pub const DISK_BYTES: u64 = 8 << 20;
 
+/// The extents of a block domain. It holds the disks of one operation.
+const BLOCK_DOMAIN_MIB: u64 = 48;
+
 /// The domains and their disks.
 pub struct World {
     /// A command runner for all members.
     pub sdm: Sdm,
     /// The worker at which guests run.
     pub host: &'static str,
-    /// Name and directory of each domain.
+    /// Name and directory or LUN of each domain.
     pub domains: [(String, PathBuf); 2],
+    kinds: [Kind; 2],
+    /// The file domain in which guests write to the disks of block domains, which cannot be attached.
+    pub(super) guest_domain: String,
+    /// Whether the disk that is being prepared is in that domain.
+    pub(super) is_in_guest_domain: bool,
     /// The expected disks of both domains, by name.
     pub model: BTreeMap<String, Expected>,
     /// The target of domain operations.
@@ -48,23 +59,31 @@ pub struct World {
 }
 
 impl World {
-    /// Two new domains of this cluster.
+    /// Two new file domains of this cluster.
     #[track_caller]
     pub fn new(cluster: &Cluster, name: &str) -> Self {
-        let domain = |number: u32| {
-            let name = format!("{name}-{number}");
-            let dir = cluster.make_domain(&name);
-            (name, dir)
+        Self::with_kinds(cluster, name, [Kind::File; 2])
+    }
+
+    /// Two new domains of this cluster.
+    #[track_caller]
+    pub fn with_kinds(cluster: &Cluster, name: &str, kinds: [Kind; 2]) -> Self {
+        let domain = |suffix: &str, kind: Kind| {
+            let name = format!("{name}-{suffix}");
+            let path = kind.make_domain(cluster, &name, BLOCK_DOMAIN_MIB);
+            cluster.await_reach(&name, &["host-1"]);
+            (name, path)
         };
-        let domains = [domain(1), domain(2)];
-        for (domain, _) in &domains {
-            cluster.await_reach(domain, &["host-1"]);
-        }
+        let domains = [domain("1", kinds[0]), domain("2", kinds[1])];
+        let guest_domain = if kinds[0] == Kind::Block { domain("guests", Kind::File).0 } else { String::new() };
         let (sdm, scratch) = (cluster.sdm(), Scratch::new("content"));
         Self {
             sdm,
             host: "host-1",
             domains,
+            kinds,
+            guest_domain,
+            is_in_guest_domain: false,
             model: BTreeMap::new(),
             spare: None,
             trash: BTreeMap::new(),
@@ -80,6 +99,52 @@ impl World {
     /// A domain's name.
     pub fn domain(&self, number: usize) -> &str {
         &self.domains[number].0
+    }
+
+    /// A domain's kind. The spare one is a file domain.
+    pub fn kind(&self, number: usize) -> Kind {
+        self.kinds.get(number).copied().unwrap_or(Kind::File)
+    }
+
+    /// The names of all domains that can be reached.
+    pub fn domain_names(&self) -> Vec<String> {
+        let names = self.catalogued().into_iter().map(|(_, name, _)| name);
+        names.chain(Some(self.guest_domain.clone()).filter(|name| !name.is_empty())).collect()
+    }
+
+    /// Whether the operation can run in these kinds of domain, and does not merely repeat what other kinds cover.
+    pub fn runs(&self, operation: &Operation) -> bool {
+        match self.kinds {
+            [Kind::File, Kind::File] => true,
+            [Kind::Block, Kind::Block] => operation.is_of_stopped_disks(),
+            [Kind::File, Kind::Block] | [Kind::Block, Kind::File] => operation.is_between_domains(),
+        }
+    }
+
+    /// Creates what the operation needs. Block domains are emptied first, so that every operation reuses extents.
+    #[track_caller]
+    pub fn prepare(&mut self, operation: &Operation, disk: &str) {
+        if self.kinds.contains(&Kind::Block) {
+            self.empty_domains();
+        }
+        (operation.prepare)(self, disk);
+    }
+
+    #[track_caller]
+    fn empty_domains(&mut self) {
+        let mut disks: Vec<_> = std::mem::take(&mut self.model).into_iter().collect();
+        // A template cannot be deleted before its clones.
+        disks.sort_by_key(|(_, disk)| disk.template);
+        for (name, _) in disks {
+            self.sdm.done(&["disk", "delete", &name]);
+        }
+        for kept in std::mem::take(&mut self.trash).into_values() {
+            self.sdm.done(&["gc", "trash", "purge", &kept.id]);
+        }
+        self.collect_garbage();
+        for ((_, lun), _) in self.domains.iter().zip(self.kinds).filter(|(_, kind)| *kind == Kind::Block) {
+            FoundDomain::read(lun).fill_free_extents();
+        }
     }
 
     /// Creates a directory.
@@ -147,7 +212,7 @@ impl World {
     #[track_caller]
     pub fn create_in(&mut self, number: usize, disk: &str, format: &'static str) {
         let size = DISK_BYTES.to_string();
-        let domain = if number == SPARE { self.spare().name.clone() } else { self.domain(number).to_owned() };
+        let domain = if number == SPARE { self.spare().name.clone() } else { self.current_domain(number) };
         self.sdm.done(&["disk", "create", disk, "--domain", &domain, "--size", &size, "--format", format]);
         let content = self.zeros(DISK_BYTES);
         self.model.insert(disk.to_owned(), Expected::plain(number, format, DISK_BYTES, content));
@@ -157,7 +222,7 @@ impl World {
     #[track_caller]
     pub fn create_preallocated(&mut self, disk: &str) {
         let size = DISK_BYTES.to_string();
-        let domain = self.domain(0).to_owned();
+        let domain = self.current_domain(0);
         self.sdm.done(&["disk", "create", disk, "--domain", &domain, "--size", &size, "--preallocate"]);
         let content = self.zeros(DISK_BYTES);
         let expected = Expected { preallocated: true, ..Expected::plain(0, "raw", DISK_BYTES, content) };
@@ -167,9 +232,11 @@ impl World {
     /// Makes a disk into which a guest has written.
     #[track_caller]
     pub fn written(&mut self, disk: &str, format: &'static str) {
-        self.create(disk, format);
-        self.guest_writes(disk, 0, 512, 0x11);
-        self.guest_writes(disk, 3000, 300, 0x22);
+        self.with_guest(disk, |world| {
+            world.create(disk, format);
+            world.guest_writes(disk, 0, 512, 0x11);
+            world.guest_writes(disk, 3000, 300, 0x22);
+        });
     }
 
     /// Takes a snapshot.

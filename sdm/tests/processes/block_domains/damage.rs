@@ -1,0 +1,137 @@
+//! Replaces, removes and shrinks LUNs, and damages their records. Each gives a clear error, and no disk is lost.
+
+use super::Site;
+use crate::cluster::split_arguments;
+use crate::cluster::text_of;
+use crate::hints::follow;
+use crate::host::run;
+use crate::host::text;
+use crate::host::until;
+use crate::luns::MARKER;
+use crate::luns::MIB;
+use serde_json::Value;
+use std::fs::File;
+use std::fs::rename;
+use std::os::unix::fs::FileExt;
+
+/// Waits until the domain is unreachable for a cause that has these words, and checks that work is refused with them.
+#[track_caller]
+fn await_unreachable(site: &Site, words: &[&str]) {
+    let has_words = |cause: &str| words.iter().all(|word| cause.contains(word));
+    until(&format!("the domain is unreachable: {words:?}"), || match site.done("domain show san") {
+        shown if shown["state"] == "unreachable" && has_words(text_of(&shown, "state_reason")) => Ok(()),
+        shown => Err(shown.to_string()),
+    });
+    let refused = site.refused("snapshot create web refused");
+    assert!(has_words(&refused.says(5, "DOMAIN_UNREACHABLE", &["san"]).blockers().concat()), "{refused:?}");
+}
+
+#[track_caller]
+fn assert_recovers(site: &Site) {
+    site.cluster.await_reach("san", &["host-1"]);
+    site.assert_holds("web", "web");
+    site.done("snapshot create web later");
+    site.check();
+}
+
+#[test]
+fn cloned_lun_is_never_written() {
+    let site = Site::start(8);
+    site.import("web", 4);
+    let [clone, original] = ["clone", "original"].map(|name| site.cluster.path(name));
+    run("cp", &[text(&site.lun), text(&clone)]);
+    let change_time = clone.metadata().unwrap().modified().unwrap();
+    std::fs::hard_link(&site.lun, &original).unwrap();
+    rename(&clone, &site.lun).unwrap();
+    // The worker has not yet probed the clone.
+    site.refused("snapshot create web early").says(5, "LUN_CLONED", &[text(&site.lun), "is a clone"]);
+    await_unreachable(&site, &[text(&site.lun), "is a clone"]);
+    assert_eq!(site.lun.metadata().unwrap().modified().unwrap(), change_time);
+    rename(&original, &site.lun).unwrap();
+    assert_recovers(&site);
+}
+
+#[test]
+fn missing_lun_is_named() {
+    let site = Site::start(4);
+    let (second, away) = (site.add_lun(4), site.cluster.path("away"));
+    site.import("web", 6);
+    rename(&second, &away).unwrap();
+    await_unreachable(&site, &[text(&second), "does not exist"]);
+    rename(&away, &second).unwrap();
+    assert_recovers(&site);
+}
+
+#[test]
+fn shrunken_lun_is_named_and_not_enlarged() {
+    let site = Site::start(8);
+    site.import("web", 6);
+    let lun = File::options().read(true).write(true).open(&site.lun).unwrap();
+    let (size, mut end) = (lun.metadata().unwrap().len() - 4 * MIB, vec![0; 4 << 20]);
+    lun.read_exact_at(&mut end, size).unwrap();
+    lun.set_len(size).unwrap();
+    await_unreachable(&site, &[text(&site.lun), &format!("has only {size} bytes")]);
+    assert_eq!(lun.metadata().unwrap().len(), size);
+    lun.write_all_at(&end, size).unwrap();
+    assert_recovers(&site);
+}
+
+/// The only finding of a check that fails.
+#[track_caller]
+fn finding_of_check(site: &Site) -> Value {
+    let check = site.sdm.run(&split_arguments("domain check san"));
+    let report: Value = serde_json::from_str(&check.stdout).unwrap_or_else(|_| panic!("{check:?}"));
+    assert_eq!((check.code, report["findings"].as_array().map(Vec::len)), (8, Some(1)), "{check:?}");
+    report["findings"][0].clone()
+}
+
+#[track_caller]
+fn audit_findings(site: &Site) -> Vec<Value> {
+    site.done("gc audit san --grace 200ms")["findings"].as_array().expect("a list").clone()
+}
+
+#[test]
+fn damaged_owner_record_is_found_and_repaired() {
+    let site = Site::start(8);
+    site.import("web", 4);
+    let found = site.check();
+    site.done("domain check san --hash");
+    assert_eq!(audit_findings(&site), Vec::<Value>::new());
+    found.volumes.values().for_each(|volume| volume.extents[&2].record.fill(MARKER));
+
+    let refused = site.refused(&site.export_line("web"));
+    refused.says(5, "DOMAIN_CORRUPT", &["owner record", "damaged"]);
+    assert!(refused.hint().contains("sdm volume repair"), "{refused:?}");
+    let (checked, audited) = (finding_of_check(&site), audit_findings(&site));
+    assert_eq!([&checked["disk"], &audited[0]["disk"]], ["web"; 2], "{checked} {audited:?}");
+    // The data is intact, so no hint may lead to its deletion first.
+    assert!(text_of(&audited[0], "hint").contains("sdm volume repair web"), "{audited:?}");
+    follow(&site.sdm, text_of(&checked, "hint"), "sdm volume repair");
+    site.check();
+    site.assert_holds("web", "web");
+    site.done("domain check san --hash");
+}
+
+#[test]
+fn record_on_free_space_is_found_and_collected() {
+    let site = Site::start(8);
+    site.import("gone", 1);
+    let extent = site.check().volumes.into_values().next().expect("a volume").extents[&0].clone();
+    let record = extent.record.read();
+    site.done("disk delete gone");
+    site.check();
+    // As a late write would.
+    extent.record.write(&record);
+
+    assert_eq!(finding_of_check(&site)["reason"], "RECORD_WRONG");
+    let audited = audit_findings(&site);
+    assert_eq!(audited.iter().map(|finding| text_of(finding, "kind")).collect::<Vec<_>>(), ["orphan"]);
+    site.done("gc audit san --grace 200ms --apply");
+    // The attempt did commit, so only the operator can tell that its data is not needed.
+    let garbage = site.done("gc list")["items"][0].clone();
+    assert_eq!((text_of(&garbage, "state"), site.free_extents()), ("held", 7), "{garbage}");
+    site.done(&format!("gc unhold {}", text_of(&garbage, "id")));
+    assert_eq!(site.check().free.len(), 8);
+    site.import("web", 8);
+    site.done("domain check san --hash");
+}

@@ -1,0 +1,67 @@
+//! Tests SANLock on a LUN, with a real daemon for each worker.
+
+use super::Site;
+use crate::cluster::Cluster;
+use crate::cluster::Topology;
+use crate::cluster::text_of;
+use crate::cluster::txn_history;
+use crate::host::NEEDS_SANLOCK;
+use crate::host::Sanlock;
+use crate::host::ready;
+use crate::host::text;
+use crate::host::until;
+use crate::luns;
+
+const HOSTS: [&str; 2] = ["host-1", "host-2"];
+
+#[test]
+fn sanlock_is_on_by_default_and_a_held_lease_stops_a_second_writer() {
+    if !ready("sanlock_is_on_by_default_and_a_held_lease_stops_a_second_writer", NEEDS_SANLOCK) {
+        return;
+    }
+    let cluster = Cluster::start(&Topology::smallest().hosts(&HOSTS.map(|host| (host, &[][..]))));
+    let [own, other] = HOSTS.map(|host| Sanlock::start(&cluster.sanlock_dir(host)));
+    let site = Site { lun: cluster.path("lun"), sdm: cluster.sdm(), cluster };
+    luns::make_first_lun(&site.lun, 16);
+    luns::create_domain(&site.sdm, "san", &site.lun, &["--io-timeout", "1s"]);
+    for host in HOSTS {
+        until(&format!("{host} has joined"), || match site.done(&format!("worker show {host}")) {
+            shown if shown["lockspaces"][0]["state"] == "joined" => Ok(()),
+            shown => Err(shown.to_string()),
+        });
+    }
+    site.done("worker drain host-2");
+    site.import("web", 4);
+    site.done("snapshot create web first");
+
+    let merge = site.done("snapshot delete web first --in-place --yes --limit 1KiB/s --no-wait");
+    let merge = text_of(&merge["transaction"], "id");
+    let lease = until("sdm and the daemon show the same lease", || {
+        let (lease, status) =
+            (site.done(&format!("txn show {merge}"))["lease"].clone(), own.run(&["client", "status"]));
+        let [lockspace, resource] = ["lockspace", "resource"].map(|key| lease[key].as_str().unwrap_or("none"));
+        let name = format!("{lockspace}:{resource}:{}:{}", text(&site.lun), lease["offset"]);
+        if status.contains(&format!("r {name}:")) { Ok(name) } else { Err(format!("{lease}\n{status}")) }
+    });
+    site.done(&format!("job limit {merge} none"));
+    site.done(&format!("job watch {merge}"));
+    site.assert_holds("web", "web");
+
+    let holder = other.hold(&lease);
+    let resize = site.done("disk resize web 8MiB --no-wait");
+    let resize = text_of(&resize["transaction"], "id");
+    until("the resize meets the lease", || match txn_history(&site.sdm, resize) {
+        (_, lines) if lines.iter().any(|line| line.contains("is alive and holds it")) => Ok(()),
+        (_, lines) => Err(lines.join("\n")),
+    });
+    drop(holder);
+    site.done(&format!("txn watch {resize}"));
+    site.check();
+
+    // The hosts leave the lockspace before the LUN is wiped.
+    site.done("disk delete web");
+    site.delete_domain();
+    for status in [own, other].map(|daemon| daemon.run(&["client", "status"])) {
+        assert!(!status.contains("\ns "), "{status}");
+    }
+}

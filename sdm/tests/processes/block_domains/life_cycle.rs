@@ -1,0 +1,139 @@
+//! Creates, extends and deletes block domains, and offers them devices that they must refuse.
+
+use super::Site;
+use crate::cluster::Sdm;
+use crate::cluster::list;
+use crate::cluster::names;
+use crate::cluster::nothing_is_open;
+use crate::cluster::text_of;
+use crate::host::Need;
+use crate::host::Scratch;
+use crate::host::ready;
+use crate::host::run;
+use crate::host::text;
+use crate::images::noise;
+use crate::luns;
+use crate::luns::MIB;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+
+#[test]
+fn wrong_devices_are_named_and_left_unchanged() {
+    if !ready("wrong_devices_are_named_and_left_unchanged", &[Need::Tool("mkfs.ext4"), Need::Tool("blkid")]) {
+        return;
+    }
+    let site = Site::start(8);
+    let sparse = |name: &str, mib: u64| {
+        let path = site.cluster.path(name);
+        File::create_new(&path).and_then(|file| file.set_len(mib * MIB)).unwrap();
+        path
+    };
+    let (empty, tiny, ext4, unsigned) = (sparse("empty", 200), sparse("tiny", 2), sparse("fs", 200), sparse("db", 200));
+    run("mkfs.ext4", &["-q", text(&ext4)]);
+    File::options().write(true).open(&unsigned).unwrap().write_all_at(b"data", 77 * MIB + 70_000).unwrap();
+    let (clone, alias) = (site.cluster.path("clone"), site.cluster.path("alias"));
+    run("cp", &[text(&site.lun), text(&clone)]);
+    symlink(&empty, &alias).unwrap();
+    let (image, directory) = (noise(site.cluster.scratch().path(), "image", 6), site.cluster.scratch().dir("dir"));
+
+    let files = [&empty, &tiny, &ext4, &unsigned, &clone, &image, &site.lun];
+    let change_times = || files.map(|file| file.metadata().unwrap().modified().unwrap());
+    let before = change_times();
+    let cases: [(&Path, i32, &str, &str); 8] = [
+        (&ext4, 5, "LUN_NOT_EMPTY", "ext4"),
+        (&unsigned, 5, "LUN_NOT_EMPTY", "without a known signature"),
+        (&image, 5, "LUN_NOT_EMPTY", "without a known signature"),
+        (&clone, 5, "LUN_NOT_EMPTY", "a clone"),
+        (&tiny, 5, "LUN_UNSUITABLE", "too small"),
+        (&directory, 5, "LUN_UNSUITABLE", "neither a block device"),
+        (&alias, 2, "BAD_LAYOUT", "the same LUN"),
+        (&site.cluster.path("absent"), 5, "PATH_MISSING", "does not exist"),
+    ];
+    // The empty LUN comes first, and must not be written either.
+    let create = format!("create new {}", luns::SMALL.join(" "));
+    for (device, code, reason, cause) in cases {
+        for command in [&create, "extend san"] {
+            let refused =
+                site.refused(&format!("domain {command} --device {} --device {}", text(&empty), text(device)));
+            refused.says(code, reason, &[text(device), cause]);
+        }
+    }
+    let own = site.refused(&format!("domain {create} --device {}", text(&site.lun)));
+    assert!(own.message().contains(text(&site.lun)), "{own:?}");
+    assert_eq!(change_times(), before, "{files:?}");
+    assert_eq!(names(&list(&site.sdm, "domain")), ["san"]);
+    nothing_is_open(&site.sdm);
+
+    let refused = site.refused(&format!("domain {create} --device {}", text(&ext4)));
+    run("sh", &["-c", refused.hint().split_once("erase all of it: ").expect("a command").1]);
+    site.done(&format!("domain {create} --device {}", text(&ext4)));
+}
+
+#[test]
+fn domain_grows_by_a_larger_and_by_a_new_lun() {
+    let site = Site::start(8);
+    site.import("old", 6);
+    let import = site.import_line("new", 16);
+    let refused = site.refused(&import);
+    assert!(refused.says(7, "NO_SPACE", &["san"]).hint().contains("sdm domain extend san"), "{refused:?}");
+
+    // One of the new MiB holds the owner records.
+    luns::append(&site.lun, 8);
+    site.done("domain extend san");
+    assert_eq!(site.free_extents(), 9);
+    let second = site.add_lun(8);
+    site.done(&format!("domain extend san --device {}", text(&second)));
+    assert_eq!(site.free_extents(), 17);
+    assert_eq!(site.done("domain show san")["block"]["luns"][1]["path"], text(&second));
+
+    site.done(&import);
+    ["old", "new"].iter().for_each(|disk| site.assert_holds(disk, disk));
+    assert_eq!(site.check().free.len(), 1);
+    site.done("domain check san --hash");
+}
+
+#[test]
+fn luns_of_a_deleted_domain_serve_a_new_one() {
+    let site = Site::start(8);
+    let second = site.add_lun(8);
+    site.import("old", 12);
+    site.done("domain maintenance san");
+    site.refused("domain delete san --yes").says(5, "DOMAIN_IN_USE", &["san"]);
+    site.done("domain activate san");
+    site.done("disk delete old");
+    site.delete_domain();
+
+    luns::create_domain(&site.sdm, "san", &site.lun, &["--device", text(&second)]);
+    site.cluster.await_reach("san", &["host-1"]);
+    assert_eq!(site.check().free.len(), 16);
+    site.done("disk create new --domain san --size 16MiB --format raw");
+    File::create_new(site.cluster.path("zeros")).and_then(|file| file.set_len(16 * MIB)).unwrap();
+    site.assert_holds("new", "zeros");
+}
+
+#[test]
+fn attaching_and_detaching_are_refused_with_an_alternative() {
+    let site = Site::start(8);
+    assert_eq!(site.done("disk create web --domain san --size 1GiB")["disk"]["format"], "qcow2");
+    let refused = site.refused("disk attach web --host host-1");
+    assert!(refused.says(21, "NOT_YET", &["san", "block domain"]).hint().contains("sdm disk move"), "{refused:?}");
+    site.cluster.make_domain("nfs");
+    site.done("disk move web --to nfs");
+    site.done("disk attach web --host host-1");
+
+    site.done("domain maintenance san");
+    site.refused("domain detach san --yes").says(21, "NOT_YET", &["san", "block domain"]);
+    let refused = site.refused(&format!("domain attach {} --local", text(&site.lun)));
+    assert!(refused.hint().contains("block domain"), "{refused:?}");
+    site.refused("domain extend nfs").says(5, "STORAGE_UNSUPPORTED", &["nfs", "file domain"]);
+    assert_eq!(text_of(&site.done("domain show san"), "type"), "block");
+}
+
+#[test]
+fn demo_moves_a_disk_to_a_lun() {
+    let directory = Scratch::new("demo");
+    let demo = Sdm::default().run_for_people(&["demo", "--block", "--size", "64M", "--dir", text(directory.path())]);
+    assert!(demo.code == 0 && demo.stdout.contains("the snapshot took 4.0 MiB"), "{}{}", demo.stdout, demo.stderr);
+}

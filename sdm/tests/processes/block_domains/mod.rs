@@ -1,0 +1,117 @@
+//! Tests what only block domains have. The tests of operations, kills and jobs run on both kinds of domain.
+//!
+//! - `life_cycle`: creation, growth and deletion, what is refused, and the demo.
+//! - `space`: a full domain, volumes that grow, and space that a lost host blocks.
+//! - `damage`: cloned, missing and shrunken LUNs, and damaged records.
+//! - `recovery`: a restore from an old backup, and recovery without a cluster.
+//! - `leases`: SANLock on a LUN.
+
+mod damage;
+mod leases;
+mod life_cycle;
+mod recovery;
+mod space;
+
+use crate::cluster::Cluster;
+use crate::cluster::Refused;
+use crate::cluster::Sdm;
+use crate::cluster::Topology;
+use crate::cluster::list;
+use crate::cluster::split_arguments;
+use crate::host::text;
+use crate::host::until;
+use crate::images::differing_bytes;
+use crate::images::noise;
+use crate::luns;
+use crate::luns::FoundDomain;
+use crate::luns::Kind;
+use crate::luns::MIB;
+use serde_json::Value;
+use std::path::PathBuf;
+
+/// A cluster with the block domain `san`.
+struct Site {
+    cluster: Cluster,
+    sdm: Sdm,
+    lun: PathBuf,
+}
+
+impl Site {
+    /// With one member and the worker `host-1`.
+    fn start(extents: u64) -> Self {
+        Self::with_topology(&Topology::smallest(), extents)
+    }
+
+    fn with_topology(topology: &Topology, extents: u64) -> Self {
+        let cluster = Cluster::start(topology);
+        let lun = Kind::Block.make_domain(&cluster, "san", extents);
+        cluster.await_reach("san", &topology.hosts.iter().map(|host| host.name).collect::<Vec<_>>());
+        Self { sdm: cluster.sdm(), cluster, lun }
+    }
+
+    #[track_caller]
+    fn done(&self, line: &str) -> Value {
+        self.sdm.done(&split_arguments(line))
+    }
+
+    #[track_caller]
+    fn refused(&self, line: &str) -> Refused {
+        self.sdm.refused(&split_arguments(line))
+    }
+
+    /// Creates a file that has the disk's name, and returns the command that imports it.
+    fn import_line(&self, disk: &str, mib: u64) -> String {
+        let file = noise(self.cluster.scratch().path(), disk, mib);
+        format!("disk import {} --name {disk} --domain san --format raw", text(&file))
+    }
+
+    #[track_caller]
+    fn import(&self, disk: &str, mib: u64) {
+        self.done(&self.import_line(disk, mib));
+    }
+
+    fn export_line(&self, disk: &str) -> String {
+        format!("disk export {disk} {} --collapse --format raw --overwrite", text(&self.cluster.path("exported")))
+    }
+
+    /// Asserts that the disk has the content with which the disk `original` was imported.
+    #[track_caller]
+    fn assert_holds(&self, disk: &str, original: &str) {
+        self.done(&self.export_line(disk));
+        let [expected, exported] = [original, "exported"].map(|name| self.cluster.path(name));
+        assert_eq!(differing_bytes(&expected, &exported), None, "{disk} differs from {original}");
+    }
+
+    /// Adds a LUN with this many extents to the domain.
+    #[track_caller]
+    fn add_lun(&self, extents: u64) -> PathBuf {
+        let lun = self.cluster.path("second-lun");
+        // LVM's metadata takes 2 MiB, and the owner records take 1.
+        luns::append(&lun, extents + 3);
+        self.done(&format!("domain extend san --device {}", text(&lun)));
+        lun
+    }
+
+    #[track_caller]
+    fn free_extents(&self) -> u64 {
+        self.done("domain show san")["free_bytes"].as_u64().expect("a size") / MIB
+    }
+
+    /// Deletes the empty domain, and waits until its LUNs are wiped.
+    #[track_caller]
+    fn delete_domain(&self) {
+        self.check();
+        self.done("domain maintenance san");
+        self.done("domain delete san --yes");
+        until("the LUNs are wiped", || match (self.sdm.run(&["gc", "run"]), list(&self.sdm, "gc")) {
+            (_, garbage) if garbage.is_empty() => Ok(()),
+            left => Err(format!("{left:?}")),
+        });
+    }
+
+    /// Collects the garbage, and compares the LUNs with the catalog.
+    #[track_caller]
+    fn check(&self) -> FoundDomain {
+        luns::collect_and_check(&self.sdm, "san", &self.lun)
+    }
+}
