@@ -43,11 +43,13 @@ fn cloned_lun_is_never_written() {
     let change_time = clone.metadata().unwrap().modified().unwrap();
     std::fs::hard_link(&site.lun, &original).unwrap();
     rename(&clone, &site.lun).unwrap();
-    // The worker has not yet probed the clone.
-    site.refused("snapshot create web early").says(5, "LUN_CLONED", &[text(&site.lun), "is a clone"]);
+    // This usually reaches the worker before its next probe, and then waits for the original.
+    let early = site.sdm.start(&split_arguments("disk create early --domain san --size 1MiB"));
     await_unreachable(&site, &[text(&site.lun), "is a clone"]);
     assert_eq!(site.lun.metadata().unwrap().modified().unwrap(), change_time);
     rename(&original, &site.lun).unwrap();
+    let early = early.finish();
+    assert!(early.code == 0 || early.stderr.contains("is a clone"), "{early:?}");
     assert_recovers(&site);
 }
 
@@ -126,11 +128,7 @@ fn record_on_free_space_is_found_and_collected() {
     assert_eq!(finding_of_check(&site)["reason"], "RECORD_WRONG");
     let audited = audit_findings(&site);
     assert_eq!(audited.iter().map(|finding| text_of(finding, "kind")).collect::<Vec<_>>(), ["orphan"]);
-    site.done("gc audit san --grace 200ms --apply");
-    // The attempt did commit, so only the operator can tell that its data is not needed.
-    let garbage = site.done("gc list")["items"][0].clone();
-    assert_eq!((text_of(&garbage, "state"), site.free_extents()), ("held", 7), "{garbage}");
-    site.done(&format!("gc unhold {}", text_of(&garbage, "id")));
+    assert_eq!(site.done("gc audit san --grace 200ms --apply")["adopted"], 1);
     assert_eq!(site.check().free.len(), 8);
     site.import("web", 8);
     site.done("domain check san --hash");

@@ -46,10 +46,10 @@ fn wrong_devices_are_named_and_left_unchanged() {
         (&unsigned, 5, "LUN_NOT_EMPTY", "without a known signature"),
         (&image, 5, "LUN_NOT_EMPTY", "without a known signature"),
         (&clone, 5, "LUN_NOT_EMPTY", "a clone"),
-        (&tiny, 5, "LUN_UNSUITABLE", "too small"),
-        (&directory, 5, "LUN_UNSUITABLE", "neither a block device"),
+        (&tiny, 2, "LUN_UNSUITABLE", "too small"),
+        (&directory, 2, "LUN_UNSUITABLE", "neither a block device"),
         (&alias, 2, "BAD_LAYOUT", "the same LUN"),
-        (&site.cluster.path("absent"), 5, "PATH_MISSING", "does not exist"),
+        (&site.cluster.path("absent"), 3, "PATH_MISSING", "does not exist"),
     ];
     // The empty LUN comes first, and must not be written either.
     let create = format!("create new {}", luns::SMALL.join(" "));
