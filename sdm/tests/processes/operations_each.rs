@@ -62,10 +62,10 @@ fn each_operation_has_the_same_result_in_block_domains() {
     over_all("plainly", BLOCKS, run_and_repeat);
 }
 
+/// The preparation moves each disk in the other direction.
 #[test]
-fn disks_are_moved_and_copied_between_file_and_block_domains() {
+fn disks_are_moved_and_copied_from_block_to_file_domains() {
     over_all("plainly", [Kind::Block, Kind::File], run_and_repeat);
-    over_all("plainly", [Kind::File, Kind::Block], run_and_repeat);
 }
 
 fn run_and_repeat(_: &Cluster, world: &mut World, operation: &Operation, disk: &str) {
@@ -133,7 +133,9 @@ fn each_operation_that_is_aborted_leaves_nothing() {
 #[test]
 #[ignore = "slow; .ci/long runs it"]
 fn each_operation_that_is_aborted_leaves_nothing_in_block_domains() {
-    over_all("in-vain", BLOCKS, abort);
+    for kinds in [BLOCKS, [Kind::Block, Kind::File], [Kind::File, Kind::Block]] {
+        over_all("in-vain", kinds, abort);
+    }
 }
 
 fn abort(cluster: &Cluster, world: &mut World, operation: &Operation, disk: &str) {
