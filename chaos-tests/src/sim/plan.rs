@@ -27,7 +27,7 @@ pub enum Workload {
     Disks,
     /// Running VMs, whose guests write while their disks change
     Vms,
-    /// Like `disks`, with a file domain and one or two small block domains
+    /// Disks on a file domain and on one or two small block domains
     Blocks,
 }
 
@@ -302,20 +302,22 @@ impl Plan {
 
     /// Spends the run on block domains. The other workloads cover large clusters, upgrades and NFS.
     fn for_blocks(self, random: &mut StdRng) -> Self {
+        let client_hosts = self.client_hosts.min(2);
         Self {
             members: 3,
             spares: 0,
+            client_hosts,
             levels_behind: 0,
             nfs: None,
             reattaches: false,
             sanlock: random.random(),
             switches_sanlock: random.random_ratio(1, 4),
-            stalls: random.random_ratio(3, 4),
+            stalls: random.random_ratio(2, 3),
             // Workers that reach one domain each would not reach a third.
             block_domains: if self.apart { 1 } else { random.random_range(1..=2) },
-            extents: *pick(random, &[12, 20, 32]) * self.client_hosts as u32,
+            extents: *pick(random, &[16, 28, 44]) * client_hosts as u32,
             work_time: self.work_time * 3 / 2,
-            fault_pause: self.fault_pause * 2,
+            fault_pause: self.fault_pause * 3 / 2,
             ..self
         }
     }

@@ -49,6 +49,7 @@ const SURELY_KEPT: Duration = Duration::from_millis(KEPT_MS * 4 / 5);
 const TRASH_GONE: [Reason; 3] = [Reason::TrashNotFound, Reason::GarbageNotFound, Reason::DeletionAssigned];
 
 const DISKS_MAX: usize = 6;
+const BLOCK_DISKS_MAX: usize = 2;
 
 /// One step in this many runs a virtual machine on a disk.
 const MACHINE_ONE_OF: usize = 6;
@@ -71,9 +72,6 @@ const ABORT_ONE_OF: u32 = 10;
 
 /// One job in this many is paused or limited.
 const DISTURB_ONE_OF: u32 = 2;
-
-/// In a run with block domains, one operation in this many is an import, an export, or brings a chain to a LUN.
-const BLOCK_ONE_OF: u32 = 3;
 
 pub struct DiskClient {
     name: String,
@@ -136,7 +134,8 @@ impl DiskClient {
             }
             return;
         }
-        let op = match self.random.random_range(0..COMMON_ONE_OF) {
+        let common_one_of = COMMON_ONE_OF * self.rarity();
+        let op = match self.random.random_range(0..common_one_of) {
             0 => self.choose_common(),
             _ => self.choose(),
         };
@@ -293,20 +292,21 @@ impl DiskClient {
 
     fn choose(&mut self) -> Op {
         let own = self.own();
-        let choice = self.random.random_range(0..100);
+        let has_luns = self.shared.plan.has_luns();
+        let choice = self.random.random_range(if has_luns { 35..96 } else { 0..100 });
         let chosen = match own.len() {
             0 => None,
             count => own.get(self.random.random_range(0..count)).cloned(),
         };
         let domain = pick(&mut self.random, &self.domains).clone();
+        if has_luns && let Some(op) = self.choose_for_blocks(&own, &domain) {
+            return op;
+        }
         let Some((disk, known)) = chosen.filter(|_| own.len() >= DISKS_MAX || choice >= 35) else {
             return Op::Create { name: self.new_name(), domain, qcow2: choice % 2 == 0 };
         };
         let snapshots = &known.snapshots;
-        if self.shared.plan.has_luns() && self.random.random_ratio(1, BLOCK_ONE_OF) {
-            return self.choose_for_blocks(disk, &known, domain, own.len() < DISKS_MAX);
-        }
-        if self.shared.plan.stalls && self.random.random_ratio(1, IN_PLACE_ONE_OF) {
+        if self.shared.plan.stalls && !has_luns && self.random.random_ratio(1, IN_PLACE_ONE_OF) {
             return match snapshots.last() {
                 Some((name, _)) => Op::DeleteSnapshot { disk, name: name.clone(), in_place: choice % 4 > 0 },
                 None if choice % 2 == 0 => self.grow(disk),
@@ -322,7 +322,7 @@ impl DiskClient {
                 }
                 None => Op::Delete { disk },
             },
-            49..58 if self.shared.plan.has_luns() => Op::Move { disk, to: self.other_domain(&known.domain) },
+            49..58 if has_luns => Op::Move { disk, to: self.other_domain(&known.domain) },
             49..58 => {
                 let to = self.domains.iter().find(|name| **name != known.domain).cloned().unwrap_or(domain);
                 Op::Move { disk, to }
@@ -343,19 +343,36 @@ impl DiskClient {
         }
     }
 
-    fn choose_for_blocks(&mut self, disk: String, known: &Disk, domain: String, may_add: bool) -> Op {
-        let (is_on_lun, choice) = (self.shared.plan.is_block(&known.domain), self.random.random_range(0..4));
-        match (is_on_lun, choice) {
-            (_, 0) if may_add => {
-                let content = Content::of_one_guest(DISK_BYTES, self.random.random());
-                Op::Import { name: self.new_name(), domain, content, size_unknown: self.random.random() }
-            }
-            (true, _) => Op::Export { disk, qcow2: self.random.random() },
-            (false, _) if known.snapshots.len() < choice.min(2) => {
-                Op::Snapshot { disk, name: format!("s{}", self.random.random::<u16>()) }
-            }
-            (false, _) => Op::Move { disk, to: self.other_domain(&known.domain) },
+    /// Keeps few disks and changes them often. `None` leaves the choice to the operations of every run.
+    fn choose_for_blocks(&mut self, own: &[(String, Disk)], domain: &str) -> Option<Op> {
+        let (choice, domain) = (self.random.random_range(0..24), domain.to_owned());
+        if own.is_empty() || (own.len() < BLOCK_DISKS_MAX && choice < 4) {
+            let (name, content) = (self.new_name(), Content::of_one_guest(DISK_BYTES, self.random.random()));
+            return Some(match self.random.random() {
+                true => Op::Import { name, domain, content, size_unknown: self.random.random() },
+                false => Op::Create { name, domain, qcow2: self.random.random() },
+            });
         }
+        let (disk, known) = pick(&mut self.random, own).clone();
+        let snapshot = Op::Snapshot { disk: disk.clone(), name: format!("s{}", self.random.random::<u16>()) };
+        if own.len() > BLOCK_DISKS_MAX && choice % 2 == 0 {
+            return Some(Op::Delete { disk });
+        }
+        if !self.shared.plan.is_block(&known.domain) {
+            let is_layered = known.snapshots.len() >= choice % 3;
+            return Some(if is_layered { Op::Move { disk, to: self.other_domain(&known.domain) } } else { snapshot });
+        }
+        Some(match (choice, known.snapshots.get(choice % 2).or(known.snapshots.first())) {
+            (4..7, _) => Op::Export { disk, qcow2: self.random.random() },
+            (7..13, Some((name, _))) => Op::DeleteSnapshot { disk, name: name.clone(), in_place: self.random.random() },
+            (7..9, None) => snapshot,
+            _ => return None,
+        })
+    }
+
+    /// A run with block domains spends less time on shared disks and on paused jobs.
+    fn rarity(&self) -> u32 {
+        if self.shared.plan.has_luns() { 3 } else { 1 }
     }
 
     fn other_domain(&mut self, than: &str) -> String {
@@ -426,7 +443,8 @@ impl DiskClient {
         let transaction = match has_ended(&first) {
             true => first,
             false => {
-                if !first.job_id.is_empty() && self.random.random_range(0..DISTURB_ONE_OF) == 0 {
+                let disturb_one_of = DISTURB_ONE_OF * self.rarity();
+                if !first.job_id.is_empty() && self.random.random_range(0..disturb_one_of) == 0 {
                     job_control::disturb(&mut self.endpoints, &self.shared, &mut self.random, id, &job_control::RATES)
                         .await;
                 }

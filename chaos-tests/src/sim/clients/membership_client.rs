@@ -39,7 +39,8 @@ pub async fn host(shared: Arc<Shared>) -> Ended {
     let members = Endpoints::over(&transport, &shared.plan.addresses(), 0)?;
     let random = StdRng::seed_from_u64(shared.plan.seed ^ 0x006d_656d_6265_7273);
     let mut client = MembershipClient { shared: shared.clone(), members, random };
-    while shared.works() {
+    // Each new leader restarts the sessions, and block domains need workers that are lost.
+    while shared.works() && !shared.plan.has_luns() {
         let pause = Duration::from_millis(client.random.random_range(1_500..9_000));
         let _ = tokio::time::timeout(pause, shared.wait_for(Phase::Healing)).await;
         if shared.works() {

@@ -58,6 +58,9 @@ pub const LOCK_CLIENTS: usize = 2;
 /// Disk clients per host.
 const DISK_CLIENTS: usize = 2;
 
+/// A run with block domains has this many instead, and no clients that only take locks.
+const BLOCK_DISK_CLIENTS: usize = 5;
+
 /// The longest pause between two operations, so that no client dominates a run.
 const PAUSE_MS: u64 = 240;
 
@@ -125,7 +128,10 @@ pub async fn host(name: String, number: usize, shared: Arc<Shared>, expectations
         let endpoints = Endpoints::over(&transport, &addresses, number)?;
         let random = StdRng::seed_from_u64(seeds.random());
         clients.push(Client::Noop(Box::new(NoopClient::new(200 + number, endpoints, shared.history.clone(), random))));
-        for local in 0..DISK_CLIENTS {
+        if shared.plan.has_luns() {
+            clients.clear();
+        }
+        for local in 0..if shared.plan.has_luns() { BLOCK_DISK_CLIENTS } else { DISK_CLIENTS } {
             let endpoints = Endpoints::over(&transport, &addresses, number + local)?;
             let random = StdRng::seed_from_u64(seeds.random());
             let name = format!("{name}.{local}");

@@ -38,7 +38,9 @@ impl Nemesis {
             _ if self.plan().uses_sanlock() => 162,
             _ => 152,
         };
-        let choice = self.random.random_range(0..kinds);
+        // With block domains, most faults hit the workers and the storage.
+        let first = if self.plan().has_luns() && self.random.random() { 96 } else { 0 };
+        let choice = self.random.random_range(first..kinds);
         let time = match self.random.random_range(0..4) {
             0 => millis(&mut self.random, 100, 1_500),
             1 | 2 => millis(&mut self.random, 1_500, 8_000),

@@ -99,7 +99,9 @@ impl Nemesis {
         let reaches = |other: &String| self.plan().reach(other).iter().any(|prefix| path.starts_with(prefix));
         let has_successor = self.plan().worker_names().iter().any(|other| *other != worker && reaches(other));
         let incidents: &[Incident] = match (is_leased, is_protected) {
-            _ if !order.is_in_place() => &[Slow, CutOff, CutOff, CutOff, Isolated, Killed, PowerCut, ConfirmedDown],
+            _ if !order.is_in_place() => {
+                &[Slow, CutOff, CutOff, CutOff, Isolated, Killed, Killed, PowerCut, ConfirmedDown, ConfirmedDown]
+            }
             _ if !has_successor => &[Slow, Slow, Slow, Isolated, PowerCut],
             (true, true) if self.random.random() => &[MistakenForDown, PowerCut],
             (false, _) => &[Slow, CutOff, CutOff, Isolated, PowerCut],

@@ -21,9 +21,9 @@ use std::time::Duration;
 const NO_PATH_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// While the nemesis allows it, one write in this many stalls: of work in place, of a collection, and of other work.
-const IN_PLACE_WRITES_PER_STALL: u32 = 4;
-const COLLECTION_WRITES_PER_STALL: u32 = 60;
-const WRITES_PER_STALL: u32 = 200;
+const IN_PLACE_WRITES_PER_STALL: u32 = 12;
+const COLLECTION_WRITES_PER_STALL: u32 = 40;
+const WRITES_PER_STALL: u32 = 150;
 
 /// One call in this many takes time. Each of those costs two switches between threads.
 const CALLS_PER_DELAY: u32 = 4;
