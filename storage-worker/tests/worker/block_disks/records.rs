@@ -6,7 +6,10 @@ use std::path::PathBuf;
 use sdm_proto::block::PlacementMap;
 use sdm_proto::block::Run;
 use sdm_proto::reason::Reason;
+use sdm_storage_worker::domain::DomainError;
+use sdm_storage_worker::domain::DomainKind;
 use sdm_storage_worker::domain::block::Area;
+use sdm_storage_worker::domain::block::BlockDomains;
 use sdm_storage_worker::domain::block::Luns;
 use sdm_storage_worker::domain::block::OfflineDomain;
 use sdm_storage_worker::domain::block::RecoveryError;
@@ -14,9 +17,11 @@ use sdm_storage_worker::driver::DomainDriver;
 use sdm_storage_worker::driver::EntryPath;
 use sdm_storage_worker::driver::OpenHow;
 use sdm_storage_worker::driver::Storage;
+use sdm_storage_worker::order::AdoptDomain;
 use sdm_storage_worker::order::BuildChain;
 use sdm_storage_worker::order::CatalogVolume;
 use sdm_storage_worker::order::CheckPlacements;
+use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::Done;
 use sdm_storage_worker::order::ExpectedPlacement;
 use sdm_storage_worker::order::FindingReason;
@@ -29,6 +34,7 @@ use sdm_storage_worker::order::NewPlacement;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::order::ProjectPlacement;
+use sdm_storage_worker::order::ResizeVolume;
 use sdm_storage_worker::order::SourceChain;
 use sdm_storage_worker::order::VolumeFormat;
 use sdm_storage_worker::order::VolumeRole;
@@ -37,6 +43,7 @@ use uuid::Uuid;
 
 use super::Fixture;
 use super::LUNS;
+use super::MIB;
 use super::content;
 use super::placement_id;
 use super::sparse_image;
@@ -94,6 +101,24 @@ impl Fixture {
         };
         done(fixture.run(Order::BuildChain(build)).await);
         fixture
+    }
+
+    fn resize(&self, bytes: u64) -> Order {
+        Order::ResizeVolume(ResizeVolume {
+            domain: self.root(&[1]),
+            placement: placement_id(1),
+            token: "1-1-0".to_owned(),
+            disk: Uuid::from_u128(7),
+            leaf: base(),
+            virtual_bytes: bytes,
+            attempt: "1-9-0".to_owned(),
+        })
+    }
+
+    /// The extents that a resize of placement 1 reports.
+    async fn resized(&self, bytes: u64) -> u64 {
+        let Done::Resized(report) = done(self.run(self.resize(bytes)).await) else { panic!("not resized") };
+        report.volumes[0].allocated_bytes / MIB as u64
     }
 
     async fn hash_base(&self) -> Outcome {
@@ -203,6 +228,69 @@ async fn a_wrong_map_changes_nothing_of_another_volume() {
     assert!(matches!(fixture.delete(2).await, Outcome::Done(_)));
     assert!(matches!(fixture.project(1, "web-01", chain(1)).await, Outcome::Done(_)));
     assert!(fixture.read(1).await == sparse_image());
+}
+
+#[tokio::test]
+async fn a_stray_record_beyond_the_length_only_stops_growth() {
+    for (is_foreign, reason) in [(true, Reason::EvidenceMismatch), (false, Reason::DomainCorrupt)] {
+        let fixture = Fixture::new().await;
+        let own = fixture.allocation(fixture.add_raw_disk(1, &sparse_image()).await).runs[0].first;
+        let other = fixture.allocation(fixture.add_raw_disk(2, b"other").await).runs[0].first;
+        let (luns, hashed) = (fixture.luns().await, fixture.hash_base().await);
+        let next = *fixture.tables.lock().unwrap().free.last().unwrap();
+        let stray = if is_foreign { record_of(&luns, other).read().unwrap() } else { b"damage".to_vec() };
+        record_of(&luns, next).write(&stray).unwrap();
+
+        assert_eq!(refusal(fixture.run(fixture.resize(5 * MIB as u64)).await).code, reason);
+        assert!(fixture.read(1).await == sparse_image());
+        assert_eq!(fixture.resized(base().virtual_size).await, 5, "an extent with a record must not be freed");
+        assert_eq!(fixture.findings(1).await, [FindingReason::MetadataWrong]);
+        done(fixture.project(1, "web-01", chain(1)).await);
+        assert_eq!((fixture.findings(1).await, fixture.hash_base().await), (Vec::new(), hashed));
+        assert_eq!(fixture.resized(5 * MIB as u64).await, 5);
+
+        record_of(&luns, own).write(&stray).unwrap();
+        assert_eq!(refusal(fixture.hash_base().await).code, reason);
+    }
+}
+
+#[tokio::test]
+async fn the_records_of_an_unfinished_growth_are_cleared_by_a_writer() {
+    let fixture = Fixture::new().await;
+    fixture.add_raw_disk(1, &sparse_image()).await;
+    let (mut context, measured) = (fixture.context(), base().virtual_size);
+    context.cancel.set();
+    let domain = BlockDomains::new(&fixture.storage, &mut context).open(&fixture.root(&[1])).await.unwrap();
+    let file = domain.change_volume(placement_id(1), VOLUME).await.unwrap();
+    file.extend_to(20 * MIB as u64).unwrap();
+    assert!(file.sync().is_err());
+    fixture.storage.crash();
+    assert_eq!(fixture.resized(measured).await, 4);
+
+    // This process dies before its sync.
+    let file = fixture.open(1).await.change_volume(placement_id(1), VOLUME).await.unwrap();
+    file.extend_to(20 * MIB as u64).unwrap();
+    assert_eq!(fixture.resized(measured).await, 20, "a measurement writes nothing");
+    assert_eq!(fixture.resized(5 * MIB as u64).await, 5);
+    assert_eq!(fixture.scan(None).await.placements[0].map.volumes[0].allocation.extent_count(), 5);
+}
+
+#[tokio::test]
+async fn readers_and_writers_notice_that_a_restored_cluster_has_taken_the_domain() {
+    let fixture = Fixture::new().await;
+    fixture.add_raw_disk(1, &sparse_image()).await;
+    let reader = fixture.open(1).await.open_volume(placement_id(1), VOLUME).await.unwrap();
+    let writer = fixture.open(1).await.change_volume(placement_id(1), VOLUME).await.unwrap();
+    writer.write_at(b"appended", base().file_bytes).unwrap();
+    let domain = DomainRoot { cluster: Uuid::from_u128(99), epoch: fixture.root.epoch + 1, ..fixture.root.clone() };
+    let adopt = AdoptDomain { domain, from: vec![fixture.root.cluster], attempt: String::new() };
+    done(fixture.run(Order::AdoptDomain(adopt)).await);
+
+    let mut buffer = vec![0; 3 * MIB];
+    let read_error = (0..90).find_map(|_| reader.read_at(&mut buffer, 0).err()).expect("an error within 270 MiB");
+    for error in [read_error, writer.sync().unwrap_err(), writer.write_at(b"x", 0).unwrap_err()] {
+        assert!(matches!(DomainError::wrapped_in(&error), Some(DomainError::OtherCluster { .. })), "{error:?}");
+    }
 }
 
 #[tokio::test]

@@ -7,8 +7,8 @@ use super::domain::BlockDomain;
 use super::domain::require_token;
 use super::mark::DiskProperties;
 use super::mark::MarkSlot;
+use super::records::Claim;
 use super::records::Records;
-use super::slot::Slot;
 use crate::domain::DomainError;
 use crate::domain::block::sealed::Sealed;
 use crate::domain::check::Check;
@@ -95,13 +95,16 @@ impl BlockDomain {
     ) -> Result<Option<Finding>, DomainError> {
         // A missing volume has been reported.
         let Ok(mapped) = self.mapped(expected.placement, spec.volume) else { return Ok(None) };
-        let slot = Slot::read(&self.luns, mapped.allocation.slot)?;
+        let Records { slot, claims, .. } = Records::read(&self.luns, &mapped.allocation)?;
         let bytes = spec.true_bytes.or(spec.virtual_bytes).unwrap_or(0);
         Ok(match slot.metadata {
             None if slot.record == Sealed::Empty => None,
             None => metadata_wrong("its .meta text is damaged"),
             Some(found) if found.virtual_bytes < bytes || found.format != spec.format => {
                 metadata_wrong("its .meta text differs from the catalog in CAP or FORMAT")
+            }
+            Some(_) if claims.iter().any(Claim::is_stray) => {
+                metadata_wrong("one of its owner records is damaged or names another volume")
             }
             Some(_) => None,
         })

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! extend:  more extents ──▶ owner records ──▶ verify the domain's owner
-//! sync:    zero the gaps ──▶ flush ──▶ volume record ──▶ flush
+//! sync:    zero the gaps ──▶ flush ──▶ verify the domain's owner ──▶ volume record ──▶ flush
 //! ```
 
 use std::io;
@@ -25,12 +25,14 @@ use super::BLOCK_BYTES;
 use super::VolumeError;
 use super::hooks::Hooks;
 use super::owner_record::Creator;
+use super::owner_record::record_areas;
 use super::owner_record::runs_at;
 use super::owner_record::write_records;
 use super::range_set::RangeSet;
+use super::records::Claim;
 use super::records::Records;
 use super::records::read_claims;
-use super::records::require_undamaged;
+use super::records::require_no_stray;
 use super::slot::VolumeRecord;
 use crate::copy::is_zero;
 use crate::domain::DomainError;
@@ -50,6 +52,9 @@ const BLOCK: u64 = BLOCK_BYTES as u64;
 
 /// Zeroing reports progress and checks for cancellation after this many bytes.
 const ZERO_BYTES: u64 = 16 << 20;
+
+/// The domain's owner is verified after this much I/O, because a restored cluster does not know of this host's grant.
+const VERIFY_BYTES: u64 = 256 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Access {
@@ -75,7 +80,7 @@ struct State {
     access: Access,
     /// What the next sync stores.
     record: VolumeRecord,
-    /// What the slot holds.
+    /// What the slot holds, if that is known.
     stored: Option<VolumeRecord>,
     /// The whole blocks that hold this volume's data or zeros.
     initialized: RangeSet,
@@ -83,6 +88,8 @@ struct State {
     claimed: u32,
     /// No position from here on has a record. An earlier attempt may have claimed more than this one.
     recorded: u32,
+    /// The I/O since the domain's owner was verified. `None` for a reader that accepts any owner.
+    unverified_bytes: Option<u64>,
     is_changed: bool,
     needs_flush: bool,
     /// After a failed flush, it is unknown which writes the LUN has.
@@ -105,6 +112,7 @@ impl ExtentFile {
             initialized,
             claimed: record.extents(luns),
             recorded: record.extents(luns),
+            unverified_bytes: None,
             is_changed: false,
             needs_flush: false,
             is_poisoned: false,
@@ -121,18 +129,20 @@ impl ExtentFile {
             return Err(StorageError::of_kind("open", volume, StorageErrorKind::NotFound).into());
         }
         let file = Self::new(luns, hooks, mapped, records.verified()?);
-        file.state()?.recorded = records.recorded();
+        let mut state = file.state()?;
+        (state.recorded, state.unverified_bytes) = (records.recorded(), Some(0));
+        drop(state);
         Ok(file)
     }
 
     /// Makes an allocation an empty file, whatever an earlier attempt wrote to it.
     pub fn create(luns: &Luns, hooks: &Hooks, mapped: &MappedVolume, creator: Creator) -> Result<Self, DomainError> {
         let records = Records::read(luns, &mapped.allocation)?;
-        require_undamaged(&mapped.allocation, 0, &records.claims)?;
+        require_no_stray(&mapped.allocation, 0, &records.claims)?;
         let file = Self::new(luns, hooks, mapped, VolumeRecord::new(&mapped.allocation, 0, creator));
         let mut state = file.state()?;
         (state.access, state.stored) = (Access::Unpublished, None);
-        (state.claimed, state.recorded) = (0, records.recorded());
+        (state.claimed, state.recorded, state.unverified_bytes) = (0, records.recorded(), Some(0));
         file.claim(&mut state, 1)?;
         // A checkpoint or a mark of that attempt must not outlive the data that it describes.
         if records.slot.record != Sealed::Empty {
@@ -202,7 +212,7 @@ impl ExtentFile {
         }
         let positions = state.claimed..count;
         let claims = read_claims(&self.luns, &state.allocation, positions.clone())?;
-        require_undamaged(&state.allocation, positions.start, &claims)?;
+        require_no_stray(&state.allocation, positions.start, &claims)?;
         // A restored cluster takes the domain over and then scans it. The first check keeps records out of the extents
         // that it found free. The second one proves that its scan sees these records.
         self.luns.verify_owner()?;
@@ -210,6 +220,33 @@ impl ExtentFile {
         write_records(&self.luns, &state.allocation, positions, state.record.creator)?;
         self.luns.verify_owner()?;
         state.claimed = count;
+        Ok(())
+    }
+
+    /// Clears the records that an unfinished growth left beyond the stored length, so that the cluster frees their extents.
+    /// An order that has changed nothing may be running without fencing, and must not do that.
+    fn unclaim(&self, state: &mut State) -> Result<(), DomainError> {
+        let is_writer = state.access == Access::Published && state.is_changed;
+        let used = state.stored.map(|stored| stored.extents(&self.luns));
+        let Some(used) = used.filter(|used| is_writer && *used < state.recorded) else { return Ok(()) };
+        let claims = read_claims(&self.luns, &state.allocation, used..state.recorded)?;
+        let kept = used + claims.iter().rposition(Claim::is_stray).map_or(0, |index| index as u32 + 1);
+        self.luns.verify_owner()?;
+        (state.claimed, state.needs_flush) = (used, true);
+        record_areas(&self.luns, &state.allocation, kept..state.recorded)?.iter().try_for_each(Area::zero)?;
+        self.flush(state)?;
+        state.recorded = kept;
+        Ok(())
+    }
+
+    /// Counts I/O that is about to start, and verifies the domain's owner if that is due.
+    fn count_io(&self, state: &mut State, bytes: u64) -> Result<(), DomainError> {
+        let Some(unverified) = &mut state.unverified_bytes else { return Ok(()) };
+        *unverified += bytes;
+        if *unverified >= VERIFY_BYTES {
+            self.luns.verify_owner()?;
+            *unverified = 0;
+        }
         Ok(())
     }
 
@@ -274,12 +311,14 @@ impl ExtentFile {
     }
 
     fn read_blocks(&self, buffer: &mut [u8], offset: u64) -> Result<(), DomainError> {
+        self.count_io(&mut *self.state()?, buffer.len() as u64)?;
         let parts = self.locate_data(&*self.state()?, offset..offset + buffer.len() as u64)?;
         Ok(read_parts(&parts, buffer, offset)?)
     }
 
     fn write_blocks(&self, bytes: &[u8], offset: u64) -> Result<(), DomainError> {
         let range = offset..offset + bytes.len() as u64;
+        self.count_io(&mut *self.state()?, bytes.len() as u64)?;
         let parts = self.locate(&*self.state()?, range.clone())?;
         write_parts(&parts, bytes, offset)?;
         self.state()?.initialized.insert(range);
@@ -328,6 +367,8 @@ impl ExtentFile {
             Access::Published => state.record.bytes.next_multiple_of(BLOCK),
             Access::Unpublished | Access::Read => state.initialized.end(),
         };
+        // An earlier sync that did not finish has cleared its claims.
+        self.claim(state, state.record.extents(&self.luns))?;
         let mut unreported = 0;
         while let Some(gap) = state.initialized.first_gap(end) {
             if unreported >= ZERO_BYTES {
@@ -338,6 +379,7 @@ impl ExtentFile {
                 }
             }
             let piece = gap.start..gap.end.min(gap.start + ZERO_BYTES);
+            self.count_io(state, piece.end - piece.start)?;
             state.needs_flush = true;
             if !failpoint::skips("plant.not-zeroed") {
                 self.locate(state, piece.clone())?.iter().try_for_each(|(_, area)| area.zero())?;
@@ -359,7 +401,7 @@ impl ExtentFile {
     /// Writes the record if it has changed.
     fn store(&self, state: &mut State) -> Result<(), DomainError> {
         if state.stored != Some(state.record) {
-            state.needs_flush = true;
+            (state.stored, state.needs_flush) = (None, true);
             state.record.write(&self.luns, &state.allocation)?;
             state.stored = Some(state.record);
         }
@@ -372,9 +414,12 @@ impl ExtentFile {
         let zeroed = self.zero_gaps(&mut state);
         // Also after an error, because no write may be pending when the order ends.
         self.flush(&mut state)?;
-        zeroed?;
-        self.store(&mut state)?;
-        Ok(self.flush(&mut state)?)
+        if zeroed.is_ok() {
+            self.count_io(&mut state, VERIFY_BYTES)?;
+            self.store(&mut state)?;
+            self.flush(&mut state)?;
+        }
+        self.unclaim(&mut state).and(zeroed)
     }
 }
 

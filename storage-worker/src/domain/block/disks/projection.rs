@@ -87,7 +87,9 @@ fn project_volume(domain: &BlockDomain, order: &ProjectPlacement, spec: &VolumeS
                 write_records(luns, allocation, positions, record.creator)?;
             }
             // A new record there could outlive its extent, because a running order may report that it is unused.
-            Claim::Damaged => record_areas(luns, allocation, positions)?.iter().try_for_each(Area::zero)?,
+            Claim::Damaged | Claim::Foreign { .. } => {
+                record_areas(luns, allocation, positions)?.iter().try_for_each(Area::zero)?;
+            }
             Claim::Empty | Claim::Own(_) | Claim::Misplaced => {}
         }
     }

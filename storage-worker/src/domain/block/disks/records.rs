@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use sdm_proto::block::Allocation;
+use uuid::Uuid;
 
 use super::VolumeError;
 use super::owner_record::Creator;
@@ -15,7 +16,7 @@ use crate::domain::block::Luns;
 use crate::domain::block::RECORD_BYTES;
 use crate::domain::block::sealed::Sealed;
 
-/// An owner record that names no other allocation.
+/// What an owner record means for the allocation that has its extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Claim {
     Empty,
@@ -24,9 +25,20 @@ pub(super) enum Claim {
     /// it, and a scan then closed the gap.
     Misplaced,
     Damaged,
+    /// It names another allocation, for example after a fenced host's late write.
+    Foreign {
+        volume: Uuid,
+        placement: Uuid,
+    },
 }
 
-/// Fails if a record names another allocation.
+impl Claim {
+    /// Whether only a projection or a deletion may overwrite it.
+    pub fn is_stray(&self) -> bool {
+        matches!(self, Self::Damaged | Self::Foreign { .. })
+    }
+}
+
 pub(super) fn read_claims(
     luns: &Luns,
     allocation: &Allocation,
@@ -40,8 +52,7 @@ pub(super) fn read_claims(
                 Sealed::Empty => Claim::Empty,
                 Sealed::Damaged => Claim::Damaged,
                 Sealed::Valid(record) if (record.domain, record.allocation, record.volume) != own => {
-                    let owner = format!("volume {} of placement {}", record.volume, record.creator.placement);
-                    return Err(VolumeError::Foreign { what: record_name(allocation, position), owner }.into());
+                    Claim::Foreign { volume: record.volume, placement: record.creator.placement }
                 }
                 Sealed::Valid(record) if record.position != position => Claim::Misplaced,
                 Sealed::Valid(record) => Claim::Own(record.creator),
@@ -52,11 +63,22 @@ pub(super) fn read_claims(
 }
 
 /// `claims` begin at the position `first`.
-pub(super) fn require_undamaged(allocation: &Allocation, first: u32, claims: &[Claim]) -> Result<(), VolumeError> {
+pub(super) fn require_no_stray(allocation: &Allocation, first: u32, claims: &[Claim]) -> Result<(), VolumeError> {
+    require_no_foreign(allocation, first, claims)?;
     match (first..).zip(claims).find(|(_, claim)| **claim == Claim::Damaged) {
         Some((position, _)) => Err(VolumeError::Damaged(record_name(allocation, position))),
         None => Ok(()),
     }
+}
+
+fn require_no_foreign(allocation: &Allocation, first: u32, claims: &[Claim]) -> Result<(), VolumeError> {
+    for (position, claim) in (first..).zip(claims) {
+        if let Claim::Foreign { volume, placement } = claim {
+            let owner = format!("volume {volume} of placement {placement}");
+            return Err(VolumeError::Foreign { what: record_name(allocation, position), owner });
+        }
+    }
+    Ok(())
 }
 
 fn record_name(allocation: &Allocation, position: u32) -> String {
@@ -64,7 +86,7 @@ fn record_name(allocation: &Allocation, position: u32) -> String {
     format!("the owner record of extent {extent} (position {position} of volume {})", allocation.volume)
 }
 
-/// What the LUN says about an allocation. None of it names another one.
+/// What the LUN says about an allocation. Only a record beyond the volume's length can name another one.
 pub(super) struct Records<'a> {
     luns: &'a Luns,
     pub allocation: &'a Allocation,
@@ -83,7 +105,10 @@ impl<'a> Records<'a> {
             let owner = format!("volume {} of placement {}", record.volume, record.creator.placement);
             return Err(VolumeError::Foreign { what, owner }.into());
         }
-        Ok(Self { luns, allocation, slot, claims: read_claims(luns, allocation, 0..allocation.extent_count())? })
+        let claims = read_claims(luns, allocation, 0..allocation.extent_count())?;
+        let used = if let Sealed::Valid(record) = slot.record { record.extents(luns) as usize } else { claims.len() };
+        require_no_foreign(allocation, 0, &claims[..used.min(claims.len())])?;
+        Ok(Self { luns, allocation, slot, claims })
     }
 
     /// The highest position that has a record, plus one.
@@ -104,14 +129,15 @@ impl<'a> Records<'a> {
         })
     }
 
-    /// The volume record, if all records are as they should be.
+    /// The volume record, if all records within its length are as they should be.
     pub fn verified(&self) -> Result<VolumeRecord, VolumeError> {
         let Sealed::Valid(record) = self.slot.record else {
             return Err(VolumeError::Damaged(format!("the record of volume {}", self.allocation.volume)));
         };
-        if let Some(position) = self.claims_within(&record)?.iter().position(|claim| *claim == Claim::Empty) {
+        let claims = self.claims_within(&record)?;
+        if let Some(position) = claims.iter().position(|claim| *claim == Claim::Empty) {
             return Err(VolumeError::Damaged(record_name(self.allocation, position as u32)));
         }
-        require_undamaged(self.allocation, 0, &self.claims).map(|()| record)
+        require_no_stray(self.allocation, 0, claims).map(|()| record)
     }
 }

@@ -1,5 +1,6 @@
 //! Reads all marks, slots and owner records of a domain, and derives the maps of its placements. Read-only.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
@@ -225,7 +226,10 @@ impl Scan {
                 uncertain.insert(creator.placement);
             }
         }
-        for (id, placement) in &mut self.placements {
+        // The newest one is the most likely to have had a mark that names no placement any more.
+        let mut placements: Vec<_> = self.placements.iter_mut().collect();
+        placements.sort_by_key(|(_, placement)| Reverse(placement.creator.token));
+        for (id, placement) in placements {
             if uncertain.contains(id) && placement.slot.is_none() {
                 // With a slot, a projection can write its mark again.
                 let position = |named| damaged_marks.iter().position(|(_, placement)| *placement == named);
