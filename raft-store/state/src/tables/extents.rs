@@ -50,7 +50,7 @@ pub struct ExtentMap {
 pub enum Reuse {
     #[default]
     AtOnce,
-    /// A host that knew of the map was fenced.
+    /// A host that knew of one of its allocations was fenced, or belongs to the cluster before a restore.
     Last,
     /// It is deleted, and its space counts as free. The row stays until no other space is left.
     Retired,

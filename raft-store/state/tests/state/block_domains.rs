@@ -278,6 +278,28 @@ fn extents_of_a_fenced_host_are_reused_last() {
     }
 }
 
+#[test]
+fn extents_of_a_fenced_host_are_reused_last_also_after_a_trim_and_a_snapshot() {
+    let mut san = San::new();
+    let disk = san.add_disk("a", 1);
+    san.start(identity("w2", "p1"));
+    let resize = san.at_w2(|san| san.world.begin(Spec::ResizeDisk { disk, size: 2 * EXTENT }));
+    san.report(resize, wanted(san.written(resize).id, 4 * EXTENT));
+    let granted = san.used() as u32;
+    san.world.lose("w2");
+    san.confirm_down("w2");
+    san.world.pass(2_000);
+    san.finish(resize);
+    assert_eq!(san.used(), 2);
+    san.snapshot(disk, "s");
+    san.collect();
+    san.commit(Spec::DeleteDisk { disk });
+    san.collect();
+    assert_eq!(san.used(), 0);
+    let txn = san.world.begin(san.create("b", Format::Raw, 1));
+    assert!(san.written(txn).runs[0].first >= granted);
+}
+
 /// Worker w2 resizes a disk under a lease, and exports another without one.
 fn with_leased_work() -> (San, DiskId, TxnId) {
     let mut san = San::new();

@@ -392,6 +392,30 @@ fn extent_with_a_damaged_record_is_held_and_its_disk_is_damaged() {
 }
 
 #[test]
+fn volume_of_a_damaged_mark_is_not_freed_with_the_placement_that_created_it() {
+    for (has_old_mark, has_copy) in [(false, false), (true, false), (true, true)] {
+        let mut fixture = Fixture::new();
+        let disk = fixture.placement("a").disk;
+        fixture.world.begin(Spec::CreateSnapshot { disk, name: name("s"), description: String::new() });
+        fixture.world.work("w1", fixture.worker);
+        let mut page = fixture.scan();
+        let whole = page.placements[0].map.clone();
+        let base = page.placements[0].map.volumes.remove(0).allocation;
+        page.placements[1].map.slot.take_if(|_| !has_old_mark);
+        if has_copy {
+            page.placements.push(stray(other_cluster(), 1, 5, &[(10, 2)]));
+            page.placements[2].map.volumes[0].allocation.volume = base.volume;
+        }
+        fixture.restore_with(&page);
+        assert!(fixture.world.state.extent_maps.values().all(|map| map.reuse == Reuse::Last));
+        assert_eq!(fixture.garbage_of(&page.placements[1]).held.is_some(), !has_old_mark || has_copy);
+        assert_eq!(fixture.map_of(&page.placements[0]) == whole, !has_copy);
+        fixture.collect();
+        assert_eq!(fixture.world.state.allocations.get(&base.id).unwrap().allocation, base);
+    }
+}
+
+#[test]
 fn scattered_placement_is_mapped_in_entries_that_fit() {
     let mut fixture = Fixture::new();
     let runs: Vec<_> = (1..5_000).map(|index| (2 * index, 1)).collect();

@@ -14,7 +14,9 @@ use crate::tables::extents::DomainAllocation;
 use crate::tables::extents::ExtentMap;
 use crate::tables::extents::Reuse;
 use sdm_proto::block::Allocation;
+use sdm_proto::block::NO_SLOT;
 use sdm_proto::block::RUNS_MAX;
+use sdm_proto::block::Run;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::token::Token;
@@ -103,8 +105,27 @@ pub(super) fn trim(state: &mut State, id: Token, bytes: u64) {
     let Some(mut row) = state.allocations.get(&id).cloned() else { return };
     let used = block::layout(state, row.domain).map_or(u32::MAX, |layout| layout.extents_for(bytes).max(1));
     let is_known = || state.index.extents.users.get(id).any(|user| block::grants_on(state, user).next().is_some());
-    if used < row.allocation.extent_count() && !is_known() {
-        row.allocation.truncate(used);
-        put_allocation(state, row);
+    if used >= row.allocation.extent_count() || is_known() {
+        return;
     }
+    let (domain, whole) = (row.domain, row.allocation.clone());
+    row.allocation.truncate(used);
+    put_allocation(state, row);
+    let is_last = |user| state.extent_maps.get(&user).is_some_and(|map| map.reuse == Reuse::Last);
+    if state.index.extents.users.get(id).any(is_last) {
+        retire_rest(state, domain, &whole, used);
+    }
+}
+
+/// Gives the extents after the first `used` a retired map of their own, so that they are reused last.
+fn retire_rest(state: &mut State, domain: DomainId, whole: &Allocation, used: u32) {
+    let mut rest = whole.extents().skip(used as usize).peekable();
+    let Some(first) = rest.peek() else { return };
+    // No other retired map has this extent, so the id is unused.
+    let placement = PlacementId::derive("trimmed extents", &[domain.bytes(), &first.to_be_bytes()]);
+    let id = Token::adopted(placement);
+    let mut allocation = Allocation { id, volume: whole.volume, slot: NO_SLOT, runs: Vec::new() };
+    rest.for_each(|extent| allocation.append(Run::one(extent)));
+    put_allocation(state, DomainAllocation { domain, allocation });
+    put_map(state, ExtentMap { placement, domain, slot: None, allocations: vec![id], reuse: Reuse::Retired });
 }

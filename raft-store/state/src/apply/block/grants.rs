@@ -109,6 +109,11 @@ fn shortage(state: &State, domain: DomainId, bytes: u64) -> Option<Box<Refusal>>
 fn drop_shared(state: &mut State, garbage: Token) {
     let placement = state.garbage.get(&garbage).and_then(|row| row.placement);
     let Some(mut map) = placement.and_then(|id| state.extent_maps.get(&id)).cloned() else { return };
+    for id in map.allocations.iter().filter(|_| map.reuse == Reuse::Last) {
+        // One map is enough, because its own deletion passes that on.
+        let other = state.index.extents.users.get(*id).find(|user| *user != map.placement);
+        other.into_iter().for_each(|other| reuse_last(state, other));
+    }
     map.allocations.retain(|id| block::users(state, *id) == 1);
     put_map(state, map);
 }
@@ -243,10 +248,12 @@ pub(in crate::apply) fn fence(state: &mut State, worker: WorkerId, is_fenced: im
         block::closed_grants(state, worker).filter(|grant| is_fenced(state, grant)).cloned().collect();
     for grant in fenced {
         remove_grant(state, &grant);
-        for placement in &grant.placements {
-            if let Some(map) = state.extent_maps.get(placement).filter(|map| map.reuse == Reuse::AtOnce).cloned() {
-                put_map(state, ExtentMap { reuse: Reuse::Last, ..map });
-            }
-        }
+        grant.placements.iter().for_each(|placement| reuse_last(state, *placement));
+    }
+}
+
+fn reuse_last(state: &mut State, placement: PlacementId) {
+    if let Some(map) = state.extent_maps.get(&placement).filter(|map| map.reuse == Reuse::AtOnce).cloned() {
+        put_map(state, ExtentMap { reuse: Reuse::Last, ..map });
     }
 }

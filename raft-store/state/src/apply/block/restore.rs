@@ -34,6 +34,10 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+
+const MAY_BE_A_DISKS: &str = "the extents may belong to a disk that is illegal now";
 
 /// `None` once the domain is mapped, because a scan is then older than the state.
 fn unmapped(state: &State, id: DomainId) -> Result<Option<Domain>, Refusal> {
@@ -73,7 +77,7 @@ pub(in crate::apply) fn restore_maps(
         let mut garbage = garbage_of(state, found).cloned();
         if !found.is_published && state.domain_of_placement(placement).is_none() {
             let reason = if records::is_unexplained(found) {
-                "the extents may belong to a disk that is illegal now"
+                MAY_BE_A_DISKS
             } else {
                 "a host of the old cluster may still write to it"
             };
@@ -84,11 +88,12 @@ pub(in crate::apply) fn restore_maps(
                 cluster: maker(state, found),
                 ..Garbage::new(context.next_token(state), Kind::Orphan, place, found.token, txn, evidence, since_ms)
             });
-            let by = "sdm backup reconcile".to_owned();
-            row.held.get_or_insert(Hold { reason: reason.to_owned(), by, txn: row.txn, since_ms });
+            hold(state, row, reason);
+        } else if found.map.slot.is_none() {
+            // The scan lists the volumes of a damaged mark under their creators, which may be superseded.
+            garbage.iter_mut().for_each(|row| hold(state, row, MAY_BE_A_DISKS));
         }
-        // A host of the old cluster may have been writing or deleting garbage.
-        extend_map(state, id, found, if garbage.is_some() { Reuse::Last } else { Reuse::AtOnce });
+        extend_map(state, id, found);
         if let Some(row) = garbage.filter(|row| row.trash.is_none()) {
             state.put_garbage(Garbage { bytes: block::own_bytes(state, placement).unwrap_or(0), ..row });
         }
@@ -96,8 +101,45 @@ pub(in crate::apply) fn restore_maps(
     Ok(Reply::Done)
 }
 
+fn hold(state: &State, row: &mut Garbage, reason: &str) {
+    let by = "sdm backup reconcile".to_owned();
+    row.held.get_or_insert(Hold { reason: reason.to_owned(), by, txn: row.txn, since_ms: state.meta.clock_ms });
+}
+
+/// A placement whose mark is damaged lacks the volumes that it took over from another one. It gets each one that the
+/// domain has exactly once. Otherwise, the garbage that alone has such a volume is held.
+fn complete_chains(state: &mut State, domain: DomainId) {
+    let mut by_volume: BTreeMap<_, BTreeSet<Token>> = BTreeMap::new();
+    for allocation in block::maps_in(state, domain).flat_map(|map| block::allocations(state, map)) {
+        by_volume.entry(allocation.volume).or_default().insert(allocation.id);
+    }
+    let garbage: BTreeMap<_, _> = state.garbage_in(domain).filter_map(|row| Some((row.placement?, row.id))).collect();
+    let placements = state.placements.values().filter(|row| row.domain == domain);
+    for (placement, disk) in placements.map(|row| (row.id, row.disk)).collect::<Vec<_>>() {
+        let chain: Vec<_> = state.chain(disk).map(|row| row.id).collect();
+        for (position, volume) in chain.into_iter().enumerate() {
+            let is_missing = block::allocation_of(state, placement, volume).is_none();
+            let Some(found) = by_volume.get(&volume.uuid()).filter(|_| is_missing) else { continue };
+            if let Some(mut map) = state.extent_maps.get(&placement).filter(|_| found.len() == 1).cloned() {
+                let position = position.min(map.allocations.len());
+                map.allocations.splice(position..position, found.iter().copied());
+                put_map(state, map);
+            }
+            for id in found {
+                let users = state.index.extents.users.get(*id);
+                let rows: Option<Vec<_>> = users.map(|user| state.garbage.get(garbage.get(&user)?).cloned()).collect();
+                for mut row in rows.into_iter().flatten() {
+                    hold(state, &mut row, MAY_BE_A_DISKS);
+                    state.put_garbage(row);
+                }
+            }
+        }
+    }
+}
+
 pub(in crate::apply) fn finish_maps(state: &mut State, id: DomainId) -> Result<Reply, Refusal> {
     if let Some(mut domain) = unmapped(state, id)? {
+        complete_chains(state, id);
         domain.block.iter_mut().for_each(|block| block.is_mapped = true);
         state.put_domain(domain);
     }
@@ -123,7 +165,7 @@ pub(in crate::apply) fn map_orphan(state: &mut State, id: DomainId, found: &Reco
     let retired = state.index.extents.retired.get(id).filter_map(|retired| state.extent_maps.get(&retired));
     let retired: Vec<_> = retired.filter(|map| overlaps(state, map, found)).map(|map| map.placement).collect();
     retired.into_iter().for_each(|retired| remove_map(state, retired));
-    extend_map(state, id, found, Reuse::Last);
+    extend_map(state, id, found);
     if state.extent_maps.get(&placement).is_some_and(|map| map.slot.is_none() && map.allocations.is_empty()) {
         remove_map(state, placement);
         return Err("its space has other owners by now".to_owned());
@@ -171,10 +213,11 @@ fn renamed_if_elsewhere(state: &State, domain: DomainId, found: &RecordedPlaceme
     found
 }
 
-/// Adds what is free of `found` to its map, which is created if necessary.
-fn extend_map(state: &mut State, domain: DomainId, found: &RecordedPlacement, reuse: Reuse) {
+/// Adds what is free of `found` to its map, which is created if necessary. A host that the state does not know of may
+/// still read or write it.
+fn extend_map(state: &mut State, domain: DomainId, found: &RecordedPlacement) {
     let placement = PlacementId::from_uuid(found.map.placement);
-    let empty = ExtentMap { placement, domain, slot: None, allocations: Vec::new(), reuse };
+    let empty = ExtentMap { placement, domain, slot: None, allocations: Vec::new(), reuse: Reuse::Last };
     let mut map = state.extent_maps.get(&placement).cloned().unwrap_or(empty);
     let pools = state.index.extents.pools.get(&domain);
     map.slot = map.slot.or(found.map.slot.filter(|slot| pools.is_some_and(|pools| pools.mark_slots.contains(*slot))));
