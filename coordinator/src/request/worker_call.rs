@@ -43,6 +43,11 @@ pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(130);
 /// worker.
 pub(crate) const READ_WITHIN: Duration = Duration::from_secs(48 * 3600);
 
+/// The timeout for one page of a listing or a scan. In a block domain, each page reads all records.
+pub(crate) fn page_within(domain: &Domain) -> Duration {
+    if domain.block.is_some() { READ_WITHIN } else { ANSWER_WITHIN }
+}
+
 pub(crate) type WorkerClient = WorkerDataServiceClient<InterceptedService<Channel, CallCredentials>>;
 
 pub(crate) type WorkerAddress = (WorkerId, String);

@@ -213,7 +213,8 @@ impl Reconciliation {
                     volumes: true,
                     ..Default::default()
                 };
-                let page = worker_call::ask(&self.core, worker, &address, async |mut client| {
+                let within = worker_call::page_within(domain);
+                let page = worker_call::ask_for(within, &self.core, worker, &address, async |mut client| {
                     client.inspect_domain(request).await
                 })
                 .await?;

@@ -5,7 +5,10 @@ use crate::request::mutation::Mutation;
 use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
 use crate::request::resolve;
+use crate::request::worker_call;
+use crate::services::domain::check::check_request;
 use crate::services::domain::sanlock;
+use futures_util::future::join_all;
 use sdm_proto::block::BlockOptions;
 use sdm_proto::block::EXTENT_BYTES;
 use sdm_proto::block::LUNS_MAX;
@@ -14,10 +17,17 @@ use sdm_proto::names::check_domain_path;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::v1;
+use sdm_state::State;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::CreateBlockDomain;
 use sdm_state::tables::txn::domain_spec::DomainChange;
+use sdm_state::tables::workers::Worker;
+use std::time::Duration;
+
+/// A worker that takes longer to open a device does not hold up an extension.
+const OPEN_WITHIN: Duration = Duration::from_secs(3);
 
 pub(crate) async fn create_block_domain(
     core: &Core,
@@ -51,11 +61,46 @@ fn parse_creation(request: &v1::CreateBlockDomainRequest) -> Result<(CreateBlock
 pub(crate) async fn extend_domain(core: &Core, request: v1::ExtendDomainRequest) -> Result<MutationResult, Refusal> {
     let v1::ExtendDomainRequest { header, domain, devices } = request;
     let hash = with_devices(RequestHash::of("domain-extend").text("domain", &domain), &devices)?;
+    let (mutation, view) = (Mutation::parse(header, hash)?, core.view());
+    if !mutation.is_known(&view.state) {
+        require_visible(core, &view.state, &domain, &devices).await?;
+    }
+    drop(view);
     let resolve = |state: &_| {
         let domain = resolve::domain(state, &domain)?.id;
         Ok(Spec::Domain(DomainChange::Extend { domain, devices }))
     };
-    Mutation::parse(header, hash)?.begin(core, resolve).await
+    mutation.begin(core, resolve).await
+}
+
+/// Refuses a device that only some of the domain's hosts have, because the others would no longer reach the domain. The
+/// transaction reports all other faults.
+async fn require_visible(core: &Core, state: &State, domain: &str, devices: &[String]) -> Result<(), Refusal> {
+    let Some(domain) = resolve::domain(state, domain).ok().filter(|row| row.block.is_some()) else { return Ok(()) };
+    let workers: Vec<&Worker> = state.workers_reaching(domain.id).collect();
+    for path in devices.iter().filter(|_| workers.len() > 1) {
+        // A probe of a device that is not the domain's first LUN is refused, for a reason that says whether it exists.
+        let mut request = wire::CheckPlacementsRequest { probe: true, ..check_request(state, domain, Vec::new()) };
+        request.domain.iter_mut().for_each(|target| target.path.clone_from(path));
+        let mut probes = Vec::new();
+        for worker in &workers {
+            let (identity, request) = (&worker.identity, request.clone());
+            let call = async move |mut client: worker_call::WorkerClient| client.check_placements(request).await;
+            probes.push(worker_call::ask_for(OPEN_WITHIN, core, identity.id, &identity.address, call));
+        }
+        let mut lacking = Vec::new();
+        for (worker, answer) in workers.iter().zip(join_all(probes).await) {
+            let is_missing = answer.is_err_and(|refusal| refusal.is_any(&[Reason::PathMissing]));
+            lacking.extend(is_missing.then(|| worker.identity.name.to_string()));
+        }
+        if (1..workers.len()).contains(&lacking.len()) {
+            let message = format!("the device {path} does not exist on the host of worker {}", lacking.join(", "));
+            return Err(Refusal::new(Class::Precondition, Reason::LunMissing, message).hint(
+                "make the LUN visible at that path on every host of the domain, and retry; nothing was changed",
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Adds the devices to a hash. It also bounds them, because the log stores a request that the state refuses.

@@ -58,7 +58,7 @@ pub(crate) async fn differences(
                 format!("worker {} returned invalid owner records: {why}", before.state.worker_label(*worker));
             Refusal::new(Class::Internal, Reason::BadMessage, message).hint("use the same version of sdm on all hosts")
         };
-        let answer = worker_call::ask(core, *worker, address, scan).await?;
+        let answer = worker_call::ask_for(worker_call::page_within(domain), core, *worker, address, scan).await?;
         let page: RecordPage = decoded(&answer.page).map_err(|error| bad_page(error.0))?;
         let next = page.next_after;
         pages.push(page);

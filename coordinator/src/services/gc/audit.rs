@@ -211,9 +211,9 @@ impl Scan {
                 after: after.clone(),
                 ..Default::default()
             };
-            let page =
-                worker_call::ask(&self.core, *worker, address, async |mut client| client.inspect_domain(request).await)
-                    .await?;
+            let inspect = async |mut client: worker_call::WorkerClient| client.inspect_domain(request).await;
+            let within = worker_call::page_within(&self.domain);
+            let page = worker_call::ask_for(within, &self.core, *worker, address, inspect).await?;
             if page.cluster_id != state.cluster_id().to_string() {
                 let message =
                     format!("cannot audit domain {}: it belongs to cluster {}", self.domain.name, page.cluster_id);
