@@ -58,7 +58,7 @@ pub(crate) fn identity(label: &str) -> WorkerIdentity {
         machine_id: format!("machine-{label}"),
         boot_id: "boot-1".to_owned(),
         process_nonce: format!("nonce-{label}"),
-        version: "0.1.0".to_owned(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
     }
 }
 

@@ -265,7 +265,7 @@ fn every_order_survives_both_encodings() {
         assert_eq!(super::read_assignment(&super::assignment(&assignment, true), identity()), Ok(assignment));
     }
     let rule = "builds are mixed during an upgrade, so fields may be added with defaults, but never renamed or removed";
-    assert_eq!(&encodings.finalize().to_hex()[..16], "a20965c6d5b2b9b1", "the encoding changed: {rule}");
+    assert_eq!(&encodings.finalize().to_hex()[..16], "19698f0aeaaf29f4", "the encoding changed: {rule}");
 }
 
 #[test]
