@@ -83,7 +83,6 @@ fn run_and_repeat(_: &Cluster, world: &mut World, operation: &Operation, disk: &
 #[ignore = "slow; .ci/long runs it"]
 fn dry_run_of_each_operation_shows_its_plan_and_changes_nothing() {
     over_all("dryly", FILES, run_dry);
-    over_all("dryly", BLOCKS, run_dry);
 }
 
 fn run_dry(_: &Cluster, world: &mut World, operation: &Operation, disk: &str) {
@@ -109,7 +108,16 @@ fn items_of(plan: &Value, key: &str) -> Vec<Value> {
 #[ignore = "slow; .ci/long runs it"]
 fn each_operation_sent_to_two_members_is_one_transaction() {
     over_all("twice", FILES, send_to_all_members);
-    over_all("twice", BLOCKS, send_to_all_members);
+}
+
+#[test]
+#[ignore = "slow; .ci/long runs it"]
+fn each_operation_in_block_domains_has_a_dry_run_and_is_one_transaction() {
+    over_all("twice", BLOCKS, |cluster, world, operation, disk| {
+        run_dry(cluster, world, operation, disk);
+        send_to_all_members(cluster, world, operation, disk);
+        world.check();
+    });
 }
 
 fn send_to_all_members(cluster: &Cluster, world: &mut World, operation: &Operation, disk: &str) {
