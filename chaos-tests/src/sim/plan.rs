@@ -302,11 +302,12 @@ impl Plan {
 
     /// Spends the run on block domains. The other workloads cover large clusters, upgrades and NFS.
     fn for_blocks(self, random: &mut StdRng) -> Self {
-        let client_hosts = self.client_hosts.min(2);
+        let (client_hosts, apart) = (self.client_hosts.min(2), self.apart && self.workers > 2);
         Self {
             members: 3,
             spares: 0,
             client_hosts,
+            apart,
             levels_behind: 0,
             nfs: None,
             reattaches: false,
@@ -314,10 +315,10 @@ impl Plan {
             switches_sanlock: random.random_ratio(1, 4),
             stalls: random.random_ratio(2, 3),
             // Workers that reach one domain each would not reach a third.
-            block_domains: if self.apart { 1 } else { random.random_range(1..=2) },
+            block_domains: if apart { 1 } else { random.random_range(1..=2) },
             extents: *pick(random, &[16, 28, 44]) * client_hosts as u32,
             work_time: self.work_time * 3 / 2,
-            fault_pause: self.fault_pause * 3 / 2,
+            fault_pause: self.fault_pause * 2,
             ..self
         }
     }

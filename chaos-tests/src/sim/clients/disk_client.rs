@@ -445,8 +445,9 @@ impl DiskClient {
             false => {
                 let disturb_one_of = DISTURB_ONE_OF * self.rarity();
                 if !first.job_id.is_empty() && self.random.random_range(0..disturb_one_of) == 0 {
-                    job_control::disturb(&mut self.endpoints, &self.shared, &mut self.random, id, &job_control::RATES)
-                        .await;
+                    let rates =
+                        if self.shared.plan.has_luns() { &job_control::HIGH_RATES } else { &job_control::RATES };
+                    job_control::disturb(&mut self.endpoints, &self.shared, &mut self.random, id, rates).await;
                 }
                 if self.random.random_range(0..ABORT_ONE_OF) == 0 {
                     self.abort(id).await;

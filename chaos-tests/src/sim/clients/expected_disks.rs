@@ -72,7 +72,9 @@ impl ExpectedDisks {
             (OpOutcome::Committed, Op::Import { domain, content, .. }) => {
                 ExpectedState::There(Disk { content: Some(content.clone()), ..Disk::new(domain, false) })
             }
-            (OpOutcome::Unknown(_), Op::Import { .. }) => ExpectedState::Anything,
+            (OpOutcome::Unknown(_), Op::Create { .. } | Op::Import { .. } | Op::Copy { .. } | Op::Clone { .. }) => {
+                ExpectedState::Anything
+            }
             (OpOutcome::Committed, Op::Copy { disk, domain, .. } | Op::Clone { disk, domain, .. }) => {
                 match disks.get(disk) {
                     Some(ExpectedState::There(source)) => ExpectedState::There(Disk {
@@ -205,5 +207,7 @@ mod tests {
         assert_eq!(known.differs(&row("1", "v", DISK_BYTES), &[]), None, "nothing is known of its size any more");
         expected_disks.learn(&Op::Delete { disk: disk.clone() }, &OpOutcome::Unknown(String::new()));
         assert_eq!(expected_disks.known(&disk), ExpectedState::Anything);
+        expected_disks.learn(&create("c1.0-2"), &OpOutcome::Unknown(String::new()));
+        assert_eq!(expected_disks.known("c1.0-2"), ExpectedState::Anything, "it may still be created");
     }
 }

@@ -18,7 +18,8 @@ use std::time::Duration;
 pub const RATES: [u64; 4] = [0, 0, 512 << 10, 8 << 20];
 
 /// A mirror ends only if it copies faster than its guest writes, which is up to 1 MiB/s. Several jobs share a limit.
-pub const RATES_UNDER_GUESTS: [u64; 4] = [0, 0, 8 << 20, 16 << 20];
+/// Jobs on a LUN also write zeros, and would spend the run waiting at a lower one.
+pub const HIGH_RATES: [u64; 4] = [0, 0, 8 << 20, 16 << 20];
 
 const PAUSE_MS_MAX: u64 = 4_000;
 

@@ -92,8 +92,7 @@ impl Operations {
             shared.coverage().add("aborts-asked-for", is_accepted.into());
         } else if choice == 1 {
             let mut random = rand::SeedableRng::seed_from_u64(rand::random());
-            job_control::disturb(&mut self.client.members, &shared, &mut random, &id, &job_control::RATES_UNDER_GUESTS)
-                .await;
+            job_control::disturb(&mut self.client.members, &shared, &mut random, &id, &job_control::HIGH_RATES).await;
         }
         self.client.finish(what, &id).await
     }
