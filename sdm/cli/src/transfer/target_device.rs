@@ -3,6 +3,7 @@
 use super::direct_writer::BLOCK_BYTES;
 use super::direct_writer::DirectWriter;
 use super::image_locks::in_use;
+use super::image_locks::require_no_lun;
 use rustix::fs::FallocateFlags;
 use rustix::fs::Mode;
 use rustix::fs::OFlags;
@@ -54,6 +55,7 @@ impl TargetDevice {
             }
             opened => File::from(opened.map_err(|errno| cannot_write(path, &errno.into()))?),
         };
+        require_no_lun(path, file.as_fd())?;
         // QEMU does not open a device exclusively. The lock keeps it from starting during the export.
         _ = lock_against_writers(file.as_fd());
         if is_open_as_image(file.as_fd()).unwrap_or(false) {

@@ -61,9 +61,12 @@ fn every_disk_is_recovered_without_a_cluster() {
         return;
     }
     let mut site = Site::start(8);
+    site.import("db", 2);
     let second = site.add_lun(12);
     site.import("web", 10);
-    site.import("db", 2);
+    for lun in [&site.lun, &second] {
+        site.refused(&format!("disk export db {} --overwrite", text(lun))).says(5, "LUN_IN_USE", &[text(lun)]);
+    }
     site.done("snapshot create web first");
     site.done("template make db base");
     site.done("disk clone base clone");
@@ -80,6 +83,11 @@ fn every_disk_is_recovered_without_a_cluster() {
     let offline =
         |line: &str| Sdm::default().run(&split_arguments(&format!("offline {line} --device {}", text(&site.lun))));
     offline("disks").refusal().says(5, "LUN_MISSING", &[text(&second)]);
+    let partly = site.cluster.scratch().dir("partly");
+    let recover = |disk| offline(&format!("recover --allow-missing --disk {disk} --to {}", text(&partly)));
+    assert_eq!(recover("web").code, 8);
+    let db = recover("db").result();
+    run("cmp", &[text_of(&db["items"][0], "leaf"), text(&site.cluster.path("db"))]);
     let listed = items(&offline(&format!("disks --device {}", text(&moved))).result());
     assert_eq!(names(&listed), ["base", "clone", "db", "web"]);
     offline(&format!("recover --device {} --to {}", text(&moved), text(&target))).result();

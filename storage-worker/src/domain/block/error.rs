@@ -26,7 +26,7 @@ pub enum LunError {
     #[error("the LUN `{path}` cannot be used: {why}")]
     InUse { path: String, why: String },
     #[error("the LUN `{path}` is not empty: it holds {content}")]
-    NotEmpty { path: String, content: String, is_device: bool, bytes: u64 },
+    NotEmpty { path: String, content: String, is_device: bool, is_domain: bool, bytes: u64 },
     #[error("{0}")]
     BadLayout(String),
     #[error("domain {domain} is not on `{path}`: its label was not found there")]
@@ -57,8 +57,8 @@ pub enum LunError {
     Lvm(LvmError),
 }
 
-const LOG_IN: &str = "log in to the target on that host, and check that the worker's service may use the device; see \
-                      docs/install.md";
+const LOG_IN: &str = "check the path, that the host is logged in to the target, and that the worker's service may use the \
+                      device; see docs/install.md";
 
 impl LunError {
     pub(super) fn unsuitable(path: &str, why: impl Into<String>) -> Self {
@@ -89,13 +89,20 @@ impl LunError {
                 "check that it is the right device, and name a LUN with several paths by its multipath device; nothing \
                  was changed",
             ),
-            Self::NotEmpty { path, is_device, bytes, .. } => {
+            Self::NotEmpty { path, is_device, is_domain, bytes, .. } => {
                 let path = shell_word(path);
                 let command = match is_device {
                     true => format!("wipefs --all {path} && blkdiscard --zeroout {path}"),
                     false => format!("truncate --size 0 {path} && truncate --size {bytes} {path}"),
                 };
-                let hint = format!("nothing was changed; if no host needs any data on it, erase all of it: {command}");
+                let first = match is_domain {
+                    true => {
+                        "look for that id with `sdm domain show` in every cluster; a deleted domain's LUN is free after `sdm gc run`"
+                    }
+                    false => "check that no host, VM or loop device uses it",
+                };
+                let hint =
+                    format!("nothing was changed; {first}; if nobody needs any data on it, erase all of it: {command}");
                 return (Reason::LunNotEmpty, hint);
             }
             Self::BadLayout(_) => (Reason::BadLayout, ""),
@@ -116,8 +123,12 @@ impl LunError {
                 Reason::DomainCorrupt,
                 "find out what else writes to the LUN, and restore it from a snapshot or a copy",
             ),
-            Self::NoLabel { .. } => (Reason::DomainMissing, "check the path"),
-            Self::NotGiven { .. } => (Reason::LunMissing, "name every LUN of the domain"),
+            Self::NoLabel { .. } => {
+                (Reason::DomainMissing, "check the path; if that LUN was overwritten, omit it and pass --allow-missing")
+            }
+            Self::NotGiven { .. } => {
+                (Reason::LunMissing, "name every LUN of the domain; if one is lost, omit it and pass --allow-missing")
+            }
             Self::HoldsDisks { .. } => (
                 Reason::UnexpectedEntry,
                 "recover those disks as docs/block-domains.md describes, then erase each LUN with `wipefs --all` and \

@@ -33,6 +33,11 @@ pub(super) struct Label {
     pub is_deleted: bool,
 }
 
+/// Whether a device or a file that begins with these bytes is a LUN of a block domain.
+pub fn has_label(start: &[u8]) -> bool {
+    start.get(OFFSET..).is_some_and(|label| label.starts_with(KIND))
+}
+
 /// The block that holds both labels.
 fn label_block(lun: &Arc<dyn Lun>) -> Area {
     Area::new(lun, 0, DIRECT_ALIGNMENT as u64)

@@ -18,6 +18,7 @@ use super::layout::MARK_BYTES;
 use super::layout::METADATA_BYTES;
 use super::layout::MIB;
 use super::layout::RECORD_BYTES;
+use super::missing_lun::MissingLun;
 use crate::domain::DomainError;
 use crate::driver::Lun;
 use crate::driver::LunAccess;
@@ -65,6 +66,15 @@ impl Luns {
     /// Opens a domain of any pool for reading, also from clones of its LUNs. `devices` may be in any order, and must
     /// include the first LUN. The others are also looked for at their recorded paths. A damaged owner is read as nil.
     pub async fn open_unowned<S: Storage>(storage: &S, devices: &[PathBuf]) -> Result<Self, DomainError> {
+        Self::open_given(storage, devices, false).await
+    }
+
+    /// Like `open_unowned`. With `allow_missing`, a LUN that is not found fails only the reads of its extents.
+    pub(super) async fn open_given<S: Storage>(
+        storage: &S,
+        devices: &[PathBuf],
+        allow_missing: bool,
+    ) -> Result<Self, DomainError> {
         let mut given = Vec::new();
         for path in devices {
             let lun = open_lun(storage, path, LunAccess::Read).await?;
@@ -88,13 +98,16 @@ impl Luns {
                 all.push(Arc::clone(lun));
                 continue;
             }
-            let missing = || LunError::NotGiven { path: known.path.clone(), wwid: known.wwid.clone() };
             // A clone of the first LUN must not be mixed with the original of another, which has changed since.
             let is_original = first.wwid() == label.wwid;
             let lun = storage.open_lun(Path::new(&known.path), LunAccess::Read).await.ok();
-            let lun = lun.filter(|lun| is_original && lun.wwid() == known.wwid).ok_or_else(missing)?;
-            Label::read(&lun)?.filter(|found| found.domain == label.domain).ok_or_else(missing)?;
-            all.push(lun);
+            let is_labeled =
+                |lun: &_| Label::read(lun).is_ok_and(|found| found.is_some_and(|found| found.domain == label.domain));
+            all.push(match lun.filter(|lun| is_original && lun.wwid() == known.wwid && is_labeled(lun)) {
+                Some(lun) => lun,
+                None if allow_missing => Arc::new(MissingLun::new(&layout, position)),
+                None => return Err(LunError::NotGiven { path: known.path.clone(), wwid: known.wwid.clone() }.into()),
+            });
         }
         Self::new(all, layout, owner.unwrap_or_default())
     }

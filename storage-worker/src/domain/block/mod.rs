@@ -10,7 +10,7 @@
 //!
 //! - `sealed`: the checksummed form of everything that sdm stores on a LUN.
 //! - `area`, `label`, `layout`, `header`: a range of a LUN; what identifies a LUN; where the areas are; owner and name.
-//! - `luns`: opens and verifies the LUNs of a domain.
+//! - `luns`, `missing_lun`: opens and verifies the LUNs of a domain; stands in for a lost one.
 //! - `lifecycle`: creates, extends, renames, takes over and deletes a domain.
 //! - `disks`: placements and volumes in the extents, and their recovery without a cluster.
 //! - `error`: what can be wrong with a LUN.
@@ -23,6 +23,7 @@ mod label;
 mod layout;
 mod lifecycle;
 mod luns;
+mod missing_lun;
 pub mod sealed;
 
 pub use area::Area;
@@ -33,6 +34,7 @@ pub use disks::StoredDisk;
 pub use disks::VolumeError;
 pub use error::LunError;
 pub use header::Owner;
+pub use label::has_label;
 pub use layout::MARK_BYTES;
 pub use layout::METADATA_BYTES;
 pub use layout::RECORD_BYTES;

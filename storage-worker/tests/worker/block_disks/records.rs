@@ -156,7 +156,7 @@ impl Fixture {
     }
 
     async fn offline(&self) -> OfflineDomain {
-        OfflineDomain::open(&self.storage, &LUNS.map(|(path, _)| PathBuf::from(path))).await.unwrap()
+        OfflineDomain::open(&self.storage, &LUNS.map(|(path, _)| PathBuf::from(path)), false).await.unwrap()
     }
 }
 

@@ -92,7 +92,9 @@ impl Report for CollectionResult {
         let mut text = format!("{verb} {count}, {}\n", bytes_text(self.bytes));
         for item in &self.items {
             let kind = if is_old_directory(item) { "old directory" } else { &item.kind };
-            text.push_str(&format!("  {kind} {} on {}: {}\n", item.id, item.domain, item.evidence));
+            // A deleted domain has no name.
+            let place = if item.domain.is_empty() { String::new() } else { format!(" on {}", item.domain) };
+            text.push_str(&format!("  {kind} {}{place}: {}\n", item.id, item.evidence));
         }
         if self.items.iter().any(is_old_directory) {
             text.push_str("each disk keeps all of its current volumes in its new directory\n");

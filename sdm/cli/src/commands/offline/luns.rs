@@ -31,9 +31,12 @@ use uuid::Uuid;
 
 #[derive(Args, Debug)]
 pub struct Devices {
-    /// A LUN of the domain, or a clone of it; name all of them, in any order
+    /// A LUN of the domain, or a clone of it; other LUNs are also looked for at their recorded paths
     #[arg(long = "device", value_name = "PATH", required = true, num_args = 1..)]
     devices: Vec<PathBuf>,
+    /// Continue without LUNs that are lost; the disks that have data on them cannot be recovered
+    #[arg(long)]
+    allow_missing: bool,
 }
 
 #[derive(Args, Debug)]
@@ -153,7 +156,7 @@ impl Report for RecoveryView {
 
 impl Devices {
     async fn open(&self) -> Result<OfflineDomain, Failure> {
-        OfflineDomain::open(&FileStorage, &self.devices).await.map_err(|error| {
+        OfflineDomain::open(&FileStorage, &self.devices, self.allow_missing).await.map_err(|error| {
             let (reason, hint) = match &error {
                 DomainError::Lun(error) => error.reason_and_hint(),
                 _ => (Reason::FileNotReadable, "check the device, and that this user may read it".to_owned()),

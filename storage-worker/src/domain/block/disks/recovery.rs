@@ -103,8 +103,8 @@ pub struct OfflineDomain {
 
 impl OfflineDomain {
     /// Reads all records. `devices` must include the domain's first LUN.
-    pub async fn open<S: Storage>(storage: &S, devices: &[PathBuf]) -> Result<Self, DomainError> {
-        let luns = Luns::open_unowned(storage, devices).await?;
+    pub async fn open<S: Storage>(storage: &S, devices: &[PathBuf], allow_missing: bool) -> Result<Self, DomainError> {
+        let luns = Luns::open_given(storage, devices, allow_missing).await?;
         Ok(Self { scan: Scan::read(luns, &Hooks::new(&mut OrderContext::silent()))? })
     }
 

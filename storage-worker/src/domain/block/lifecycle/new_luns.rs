@@ -61,7 +61,8 @@ pub(super) fn claim_empty(domain: Uuid, all: &[Arc<dyn Lun>], present: usize) ->
             StorageErrorKind::InUse => LunError::InUse { path: path.clone(), why: error.source.to_string() }.into(),
             _ => DomainError::from(error),
         })?);
-        let content = match Label::read(lun)? {
+        let label = Label::read(lun)?;
+        let content = match &label {
             Some(label) if label.wwid != lun.wwid() => format!("a clone of a LUN of the block domain {}", label.domain),
             Some(label) if label.domain == domain => continue,
             Some(label) => format!("the block domain {}, or a part of it", label.domain),
@@ -74,7 +75,7 @@ pub(super) fn claim_empty(domain: Uuid, all: &[Arc<dyn Lun>], present: usize) ->
             },
         };
         let (is_device, bytes) = (lun.properties()?.is_device, lun.bytes());
-        return Err(LunError::NotEmpty { path, content, is_device, bytes }.into());
+        return Err(LunError::NotEmpty { path, content, is_device, is_domain: label.is_some(), bytes }.into());
     }
     Ok(claims)
 }
