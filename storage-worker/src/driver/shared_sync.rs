@@ -46,8 +46,9 @@ pub(super) fn sync(
     let group = held(&GROUPS).entry(key).or_default().clone();
     let answer = group.join(entry, sync);
     let mut groups = held(&GROUPS);
-    // Only the map and this call hold the group, so no other caller is waiting.
-    if groups.get(&key).is_some_and(|group| Arc::strong_count(group) <= 2) {
+    // Under the lock, so that the last of two callers that end together sees that only the map holds the group.
+    drop(group);
+    if groups.get(&key).is_some_and(|group| Arc::strong_count(group) == 1) {
         groups.remove(&key);
     }
     answer
