@@ -58,10 +58,13 @@ fn sanlock_is_on_by_default_and_a_held_lease_stops_a_second_writer() {
     site.done(&format!("txn watch {resize}"));
     site.check();
 
-    // The hosts leave the lockspace before the LUN is wiped.
     site.done("disk delete web");
     site.delete_domain();
-    for status in [own, other].map(|daemon| daemon.run(&["client", "status"])) {
-        assert!(!status.contains("\ns "), "{status}");
+    // A daemon lists a lockspace for up to a second after it has released its host id.
+    for daemon in [own, other] {
+        until("the host has left the lockspace", || match daemon.run(&["client", "status"]) {
+            status if status.contains("\ns ") => Err(status),
+            _ => Ok(()),
+        });
     }
 }
