@@ -64,8 +64,8 @@ fn members_and_workers_outlive_their_certificates() {
 #[test]
 fn a_member_that_was_down_at_expiry_starts_and_status_warns_of_other_certificates() {
     let mut cluster = Cluster::prepare(&Topology::smallest().tls());
-    await_expiry(&shorten(&cluster, &cluster.identity(Role::Member, "node-a"), 1));
-    // Its successor would last only a second too.
+    // Its successor lasts as long, and must not expire before the member has verified it.
+    await_expiry(&shorten(&cluster, &cluster.identity(Role::Member, "node-a"), 10));
     let member = cluster.identity(Role::Member, "node-a");
     let expired = certificate_in(&member);
     cluster.start_node("node-a");
