@@ -37,6 +37,12 @@ fn marks(domain: &OvirtDomain) -> usize {
     images.flatten().filter(|image| image.path().join(".sdm").exists()).count()
 }
 
+/// Exit code 5 means that the abort is only recorded, or came after the commit.
+fn abort(site: &Site, txn: &str) {
+    let aborted = site.sdm.run(&["txn", "abort", txn]);
+    assert!(matches!(aborted.code, 0 | 5), "{aborted:?}");
+}
+
 #[test]
 fn adoption_of_several_pages_survives_kills_and_an_abort() {
     const DISKS: usize = 280;
@@ -59,7 +65,7 @@ fn adoption_of_several_pages_survives_kills_and_an_abort() {
     site.done(&attach_line(&domain, &format!("--no-wait --request-id {txn}")));
     await_marks(1);
     site.cluster.kill("host-1");
-    site.sdm.run(&["txn", "abort", &txn, "--no-wait"]);
+    abort(&site, &txn);
     site.cluster.start_node("host-1");
     if is_committed(&site, &txn) {
         // The adoption was faster than the kill.
@@ -128,7 +134,7 @@ fn crash_at_any_sync_loses_no_guest_data() {
         eprintln!("---- fsync {call}: crashed: {has_crashed}");
         assert_blocks(&leaf, &[1, 2, 3]);
         if round % 2 == 1 {
-            site.sdm.run(&["txn", "abort", &txn, "--no-wait"]);
+            abort(&site, &txn);
         }
         restart(&mut site, "");
         if !is_committed(&site, &txn) {
