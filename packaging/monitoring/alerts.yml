@@ -153,6 +153,13 @@ groups:
         annotations:
           summary: At the rate of the last six hours, domain {{ $labels.domain }} is full within a day.
           hint: *more_space
+      - alert: SdmReserveLow
+        expr: max without (instance, severity) (sdm_health_check_active{check="RESERVE_LOW"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: A block domain is too full to refill a host's reserve, so thin guests will pause.
+          hint: "`sdm status` names the domain and the host."
       - alert: SdmSpaceBlocked
         expr: max without (instance) (sdm_domain_blocked_bytes) > 0
         for: 15m
@@ -194,7 +201,7 @@ groups:
       - alert: SdmHealthWarning
         expr: >-
           max without (instance, severity) (sdm_health_check_active{severity="warn",
-          check!~"MEMBER_UNREACHABLE|WORKER_LOST|WORKER_DRAINING|SPACE_BLOCKED|DOMAIN_(UNREACHABLE|LOW_SPACE|MAINTENANCE)"})
+          check!~"MEMBER_UNREACHABLE|WORKER_LOST|WORKER_DRAINING|SPACE_BLOCKED|RESERVE_LOW|DOMAIN_(UNREACHABLE|LOW_SPACE|MAINTENANCE)"})
         for: 15m
         labels: {severity: warning}
         annotations: *check
