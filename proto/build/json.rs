@@ -66,6 +66,7 @@ const MESSAGES: &[(&str, &[&str])] = &[
     ("ReconcileSummary", &[]),
     ("RecoveryCandidate", &[]),
     ("Refusal", &[]),
+    ("Reserve", &[]),
     ("RevokeCertificateResponse", &[]),
     ("Setting", &[]),
     ("Snapshot", &[]),

@@ -49,6 +49,53 @@ impl Run {
     }
 }
 
+/// A set of extents, as sorted runs that do not touch.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunSet(Vec<Run>);
+
+impl RunSet {
+    #[must_use]
+    pub fn runs(&self) -> &[Run] {
+        &self.0
+    }
+
+    #[must_use]
+    pub fn count(&self) -> u32 {
+        self.0.iter().map(|run| run.count).fold(0, u32::saturating_add)
+    }
+
+    /// Whether the run is not empty, and all of it is in the set.
+    #[must_use]
+    pub fn contains(&self, run: Run) -> bool {
+        run.count > 0 && self.0.iter().any(|own| own.first <= run.first && run.end() <= own.end())
+    }
+
+    pub fn insert(&mut self, run: Run) {
+        self.remove(run);
+        self.0.insert(self.0.partition_point(|own| own.first < run.first), run);
+        self.0.dedup_by(|next, last| {
+            let touches = last.end() == next.first;
+            last.count += if touches { next.count } else { 0 };
+            touches
+        });
+    }
+
+    pub fn remove(&mut self, run: Run) {
+        let between = |first: u32, end: u32| Run { first, count: end.saturating_sub(first) };
+        let rest =
+            |own: &Run| [between(own.first, own.end().min(run.first)), between(own.first.max(run.end()), own.end())];
+        self.0 = self.0.iter().flat_map(rest).filter(|part| part.count > 0).collect();
+    }
+
+    /// Removes up to `count` adjacent extents. They start at `next` if possible.
+    pub fn take(&mut self, count: u32, next: Option<u32>) -> Option<Run> {
+        let own = self.0.iter().find(|own| Some(own.first) == next).or(self.0.first()).filter(|_| count > 0)?;
+        let run = Run { first: own.first, count: own.count.min(count) };
+        self.remove(run);
+        Some(run)
+    }
+}
+
 /// The storage of one volume. It is to a block domain what an inode is to a file domain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Allocation {

@@ -35,6 +35,7 @@ pub mod batches;
 pub mod block;
 pub mod digest;
 pub mod failpoint;
+pub mod guests;
 #[cfg(feature = "grpc")]
 mod host_status;
 pub mod human;

@@ -545,6 +545,8 @@ pub enum Reason {
     LunUnsuitable,
     /// The worker's host lacks lvm2, or its `lvm` cannot use the LUNs.
     LvmUnavailable,
+    /// The service `sdm-mapper` does not run on the host, or cannot create the device of a volume.
+    MapperUnavailable,
     /// A placement's ownership mark is missing or does not match the catalog.
     MarkWrong,
     /// Another membership change is in progress.
@@ -787,6 +789,8 @@ pub enum Reason {
     RequestIdReused,
     /// The request id or sequence number is too old for the cluster to remember its result.
     RequestTooOld,
+    /// The status check found a host whose reserve for thin disks cannot be refilled.
+    ReserveLow,
     /// The transaction was open when the backup was taken, and the restore aborted it.
     Restored,
     /// A copy cannot continue from its checkpoint, so its next attempt starts from the beginning.

@@ -3,6 +3,7 @@
 
 use crate::block::LayoutResult;
 use crate::block::WantedExtents;
+use crate::guests::SealedVolume;
 use crate::ids::VolumeId;
 use crate::ovirt::ImagePage;
 use crate::refusal::Refusal;
@@ -48,6 +49,8 @@ pub enum Report<Catalog = CatalogText> {
     Live(Box<LiveResult>),
     /// A block domain was created or extended.
     Layout(Box<LayoutResult>),
+    /// The growth of a thin volume has ended.
+    Sealed(SealedVolume),
     /// It cannot be done, and repeating it would not help.
     Refused(Refusal),
     /// It failed; another attempt may succeed.

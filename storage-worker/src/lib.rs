@@ -3,6 +3,7 @@
 //! A module imports only modules on earlier lines:
 //!
 //! - [`hypervisor`]: stable paths, libvirt's XML, and the client of its daemon.
+//! - [`mapper`]: the privileged service that gives guests the volumes of block domains as devices.
 //! - [`runs`]: `/run/sdm`, with the links of attached disks and the socket for libvirt's hook.
 //! - [`order`], [`driver`]: a running order's context and outcome; file system calls.
 //! - [`lease`], [`volume`], [`copy`]: sanlock's files and daemon; the raw and qcow2 formats; the copy engine.
@@ -25,6 +26,7 @@ mod gateway;
 mod http;
 pub mod hypervisor;
 pub mod lease;
+pub mod mapper;
 pub mod merge;
 mod metrics;
 pub mod order;

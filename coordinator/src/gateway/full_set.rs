@@ -2,6 +2,7 @@
 
 use super::lockspaces::LockspaceInputs;
 use super::runs;
+use sdm_proto::guests::HostVolumes;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::legacy;
 use sdm_proto::limits;
@@ -12,6 +13,7 @@ use sdm_proto::token::Token;
 use sdm_proto::wire::internal::v1;
 use sdm_proto::wire::internal::v1::Assignments;
 use sdm_state::State;
+use sdm_state::block_guests::host_volumes;
 use sdm_state::runs::HostRun;
 use sdm_state::runs::Link;
 use sdm_state::runs::host_runs;
@@ -34,6 +36,7 @@ pub(super) struct FullSet {
     links: Vec<Link>,
     keep_links: bool,
     runs: Vec<HostRun>,
+    block_volumes: Vec<HostVolumes>,
 }
 
 impl FullSet {
@@ -50,6 +53,7 @@ impl FullSet {
             links: if runs_vms { links(state, worker) } else { Vec::new() },
             keep_links: runs_vms && keeps_links(state, worker),
             runs: if runs_vms { host_runs(state, worker) } else { Vec::new() },
+            block_volumes: if runs_vms { host_volumes(state, worker) } else { Vec::new() },
         }
     }
 
@@ -77,6 +81,11 @@ impl FullSet {
             links: self.links.iter().map(runs::link).collect(),
             keep_links: self.keep_links,
             runs: self.runs.iter().map(runs::host_run).collect(),
+            block_volumes: if self.block_volumes.is_empty() {
+                Default::default()
+            } else {
+                wire::encoded(&self.block_volumes)
+            },
         }
     }
 

@@ -5,6 +5,7 @@ use super::catalog_findings::mark_changed_disks_illegal;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::EXTENT_BYTES_RANGE;
 use sdm_proto::block::LUNS_MAX;
+use sdm_proto::block::RUNS_MAX;
 use sdm_proto::block::WantedExtents;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
@@ -104,7 +105,8 @@ fn checked(sent: SentReport, clock_ms: u64) -> Result<Report, BadReport> {
             Report::Checkpoint { durable_bytes, resume_point, allocated_bytes, wanted }
         }
         SentReport::Layout(result) if is_bounded(&result.layout) => Report::Layout(result),
-        SentReport::Layout(_) => Report::Failed {
+        SentReport::Sealed(result) if result.added.len() <= RUNS_MAX => Report::Sealed(result),
+        SentReport::Layout(_) | SentReport::Sealed(_) => Report::Failed {
             reason: Reason::BadReport.into(),
             message: "the worker reported a layout that exceeds the limits of a block domain".to_owned(),
             hint: "run the same sdm release on workers and members".to_owned(),
@@ -174,6 +176,7 @@ pub(super) fn is_recorded(state: &State, worker: WorkerId, token: Token, report:
         | Report::Images(_)
         | Report::Live(_)
         | Report::Layout(_)
+        | Report::Sealed(_)
         | Report::Refused(_)
         | Report::Failed { .. }
         | Report::Stopped => false,

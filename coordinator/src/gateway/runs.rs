@@ -4,7 +4,10 @@ use super::delivery::deliver;
 use crate::consensus::core::Core;
 use crate::consensus::core::Proposed;
 use futures_util::future::BoxFuture;
+use sdm_proto::guests::REPORT_ITEMS_MAX;
+use sdm_proto::guests::ReserveReport;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::order::wire::decoded;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -104,6 +107,7 @@ fn request(request: Option<Request>) -> Result<RunRequest, Refusal> {
     let begin = match request.ok_or_else(unknown)? {
         Request::Begin(begin) => begin,
         Request::Chain(report) => return chain_report(report).map(RunRequest::ReportChain),
+        Request::Reserve(encoded) => return reserve_report(&encoded).map(RunRequest::ReportReserve),
         Request::ConfirmLeases(token) => return Ok(RunRequest::ConfirmLeases(parse("token", &token)?)),
         Request::ReportGuest(report) => {
             let halt = match report.state() {
@@ -148,6 +152,14 @@ fn chain_report(report: v1::ChainReport) -> Result<ChainReport, Refusal> {
         overlays: if fits { report.overlays } else { vec![String::new()] },
         at_end: report.at_end,
     })
+}
+
+fn reserve_report(encoded: &[u8]) -> Result<ReserveReport, Refusal> {
+    let report: ReserveReport = decoded(encoded).map_err(|error| bad(format!("the report on a reserve: {error}")))?;
+    if report.extensions.len().max(report.returned.runs().len()) > REPORT_ITEMS_MAX {
+        return Err(bad("the report on a reserve is too long".to_owned()));
+    }
+    Ok(report)
 }
 
 fn run_disk(disk: &v1::RunDisk) -> Result<RunDisk, Refusal> {

@@ -133,6 +133,12 @@ fn domains(scrape: &mut Scrape, state: &State, totals: &DomainTotals, now_ms: u6
     each("sdm_domain_blocked_bytes", "Garbage in a block domain that a host may still use", |row| {
         row.block.as_ref().map(|block| block.blocked_bytes)
     });
+    each("sdm_domain_reserve_bytes", "Space of a block domain from which hosts extend thin disks", |row| {
+        row.block.as_ref().map(|block| block.reserve_bytes)
+    });
+    each("sdm_domain_lowest_reserve_bytes", "The least full reserve of a host that has thin guests", |row| {
+        row.block.as_ref()?.reserves.first().filter(|reserve| reserve.target_bytes > 0).map(|reserve| reserve.bytes)
+    });
     each("sdm_domain_volume_slots", "The most volumes of a block domain", |row| {
         row.block.as_ref().map(|block| block.volume_slots.into())
     });

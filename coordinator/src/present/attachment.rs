@@ -14,7 +14,8 @@ pub(crate) fn attachment(state: &State, attachment: &Attachment) -> v1::Attachme
     let domain = disk.and_then(|disk| state.domain_of(disk));
     let path = match (disk, domain, leaf) {
         (Some(disk), Some(domain), Some(leaf)) => {
-            format!("{}/{}", domain.location.placement_path(domain.id, disk.placement).unwrap_or_default(), leaf.id)
+            let directory = domain.location.placement_path(domain.id, disk.placement);
+            format!("{}/{}", directory.unwrap_or_else(|| stable_path(domain.id.uuid(), disk.id.uuid())), leaf.id)
         }
         _ => String::new(),
     };

@@ -7,6 +7,7 @@ use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::block;
 use sdm_state::block::BlockedSpace;
+use sdm_state::block_guests::reserves_in;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::garbage::Garbage;
 use sdm_state::tables::workers::Worker;
@@ -23,7 +24,18 @@ pub(crate) fn storage(state: &State, domain: &Domain, now_ms: u64) -> Option<v1:
         row.layout.luns.iter().map(|lun| v1::Lun { path: lun.path.clone(), wwid: lun.wwid.clone(), bytes: lun.bytes });
     let mut blocked = block::blocked_space(state, domain.id);
     blocked.sort_by_key(|blocked| Reverse(blocked.bytes));
+    let mut reserves: Vec<_> = reserves_in(state, domain.id).collect();
+    reserves.sort_by_key(|reserve| {
+        (u64::from(reserve.extents.count()) * 100).checked_div(reserve.target.into()).unwrap_or(u64::MAX)
+    });
+    let reserves = reserves.into_iter().map(|reserve| v1::Reserve {
+        worker: state.worker_label(reserve.worker),
+        bytes: row.layout.bytes_of(reserve.extents.count()),
+        target_bytes: row.layout.bytes_of(reserve.target),
+    });
     Some(v1::BlockStorage {
+        reserve_bytes: reserves.clone().map(|reserve| reserve.bytes).fold(0, u64::saturating_add),
+        reserves: reserves.take(SHOWN_MAX).collect(),
         luns: luns.collect(),
         extent_bytes: row.layout.extent_bytes,
         volume_slots: capacity.volume_slots,

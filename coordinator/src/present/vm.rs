@@ -57,5 +57,6 @@ pub(crate) fn vm_disk(state: &State, disk: &Disk) -> v1::VmDisk {
         chain: chain.collect(),
         sanlock: domain.is_some_and(|domain| domain.sanlock.is_some()),
         preallocated: state.chain(disk.id).any(|volume| volume.preallocated),
+        block: domain.is_some_and(|domain| domain.location.is_block()),
     }
 }

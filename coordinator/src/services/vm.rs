@@ -15,7 +15,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::refuse_guests;
+
 use sdm_state::runs::find_run;
 use sdm_state::tables::runs::RUN_DISKS_MAX;
 use sdm_state::tables::runs::Uuid;
@@ -57,11 +57,7 @@ pub(crate) async fn get_vm_disks(
     }
     let view = Call::begin(core).read().await?;
     let state = &view.state;
-    let disks = request.disks.iter().map(|text| {
-        let disk = resolve::disk(state, text)?;
-        state.domain_of(disk).map_or(Ok(()), refuse_guests)?;
-        Ok(present::vm_disk(state, disk))
-    });
+    let disks = request.disks.iter().map(|text| Ok(present::vm_disk(state, resolve::disk(state, text)?)));
     Ok(v1::GetVmDisksResponse { disks: disks.collect::<Result<_, Refusal>>()?, revision: state.applied_index() })
 }
 

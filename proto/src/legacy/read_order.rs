@@ -365,6 +365,7 @@ impl Reader<'_> {
         let root = wire::read_domain(&target, self.identity)?;
         let layer = |layer: &v1::ChainLayer| {
             Ok(StableVolume {
+                block: false,
                 domain: root.domain,
                 disk,
                 volume: read_id(&layer.volume_id, "volume")?,

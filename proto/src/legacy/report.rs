@@ -38,7 +38,7 @@ pub fn report(report: &Report) -> Outcome {
         Report::Refused(refusal) => Outcome::Refused((&refusal).into()),
         Report::Failed { reason, message, hint } => Outcome::Failed(v1::Failed { reason, message, hint }),
         Report::Stopped => Outcome::Stopped(v1::Stopped {}),
-        Report::Layout(_) => Outcome::Failed(v1::Failed {
+        Report::Layout(_) | Report::Sealed(_) => Outcome::Failed(v1::Failed {
             reason: Reason::BadReport.into(),
             message: "the member is too old for the attempt's result".to_owned(),
             hint: "upgrade the member".to_owned(),

@@ -3,6 +3,7 @@
 use crate::ids::TxnId;
 use crate::ids::VolumeId;
 use crate::location::Location;
+use crate::order::StableVolume;
 use crate::order::*;
 use crate::ovirt::DiskType;
 use crate::ovirt::ImagePage;
@@ -206,7 +207,7 @@ fn domain_orders() -> Vec<Order> {
 fn live_orders() -> impl Iterator<Item = Order> {
     use LiveAction::*;
     let chain_in = |domain| {
-        let layers = vec![StableVolume { domain: id(domain), disk: id(40), volume: id(10), qcow2: true }];
+        let layers = vec![StableVolume { block: false, domain: id(domain), disk: id(40), volume: id(10), qcow2: true }];
         LiveChain { domain: root(domain), placement: id(20), layers }
     };
     let (old, new) = (chain_in(1), Some(chain_in(2)));

@@ -282,6 +282,9 @@ pub struct ReleaseExtents {
     /// Also waits until the LUNs answer, because a write that has failed may still be on its way until then. Unset if
     /// the domain no longer exists.
     pub probe: bool,
+    /// The allocations whose devices must be gone or still be wanted, because guests had them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub devices: Vec<Token>,
 }
 
 /// Reads one page of the marks and owner records of a block domain, whichever cluster of the pool owns it. Read-only.

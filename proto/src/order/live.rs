@@ -98,7 +98,13 @@ pub struct LiveChain {
 impl LiveChain {
     pub fn leaf(&self) -> StableVolume {
         let nil = Uuid::nil();
-        self.layers.last().copied().unwrap_or(StableVolume { domain: nil, disk: nil, volume: nil, qcow2: false })
+        self.layers.last().copied().unwrap_or(StableVolume {
+            domain: nil,
+            disk: nil,
+            volume: nil,
+            qcow2: false,
+            block: false,
+        })
     }
 }
 
@@ -116,4 +122,7 @@ pub struct StableVolume {
     pub disk: Uuid,
     pub volume: Uuid,
     pub qcow2: bool,
+    /// Whether the path leads to a block device.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub block: bool,
 }

@@ -5,12 +5,14 @@
 //!
 //! - `assignment`: one attempt, with its order, its stream and its pace.
 //! - `domain`, `placement`, `live`: the parameters of orders on a whole domain, on one placement and on a running VM.
+//! - `guests`: the parameters of orders on the volumes of guests in a block domain.
 //! - `volume`, `hash`, `lease`: what orders say about volumes, their checksums and their leases.
 //! - `resume_point`: what a later attempt needs to resume a copy.
 //! - `wire`: assignments and reports in protobuf messages, and the parts of orders that direct calls to a worker carry.
 
 mod assignment;
 mod domain;
+mod guests;
 mod hash;
 mod lease;
 mod live;
@@ -22,6 +24,7 @@ pub mod wire;
 
 pub use assignment::*;
 pub use domain::*;
+pub use guests::*;
 pub use hash::*;
 pub use lease::*;
 pub use live::*;
@@ -82,6 +85,8 @@ pub enum Order {
     ExtendDomain(ExtendDomain),
     ReleaseExtents(ReleaseExtents),
     ScanRecords(ScanRecords),
+    MapVolumes(MapVolumes),
+    SealVolume(SealVolume),
     /// Changes a running VM through libvirt.
     Live(LiveOrder),
     /// Reports that there was nothing to do.
@@ -121,6 +126,8 @@ impl Order {
             Self::ExtendDomain(order) => &order.domain,
             Self::ReleaseExtents(order) => &order.domain,
             Self::ScanRecords(order) => &order.domain,
+            Self::MapVolumes(order) => &order.domain,
+            Self::SealVolume(order) => &order.domain,
             Self::Live(order) => order.domains().next().unwrap_or(&NO_DOMAIN),
             Self::Noop => &NO_DOMAIN,
         }
@@ -163,8 +170,11 @@ impl Order {
             | Self::DeletePlacement(DeletePlacement { domain, placement: Some(placement), .. }) => {
                 vec![(domain, *placement)]
             }
-            // Guests do not run on block domains.
-            Self::Live(_) => Vec::new(),
+            Self::Live(order) => {
+                let chains =
+                    order.disks.iter_mut().flat_map(|disk| std::iter::once(&mut disk.old).chain(&mut disk.new));
+                chains.map(|chain| (&mut chain.domain, chain.placement)).collect()
+            }
             // A member sends these with their extents, and assigns none of them.
             Self::CheckPlacements(_) | Self::MeasureLeaves(_) | Self::RequireNoWriter(_) => Vec::new(),
             Self::DeletePlacement(_)
@@ -186,6 +196,8 @@ impl Order {
             | Self::ExtendDomain(_)
             | Self::ReleaseExtents(_)
             | Self::ScanRecords(_)
+            | Self::MapVolumes(_)
+            | Self::SealVolume(_)
             | Self::Noop => Vec::new(),
         }
     }
@@ -253,7 +265,7 @@ impl Order {
                 !order.placement.volumes.iter().any(|spec| is_filled(spec.format, spec.preallocated))
             }
             Self::ResizeVolume(order) => !is_filled(order.leaf.format, order.leaf.preallocated),
-            Self::CreateBlockDomain(_) | Self::ExtendDomain(_) => false,
+            Self::CreateBlockDomain(_) | Self::ExtendDomain(_) | Self::SealVolume(_) => false,
             Self::BuildChain(order) => {
                 let is_short = |(layer, spec): (&LayerSource, &VolumeSpec)| match layer {
                     LayerSource::Link => true,

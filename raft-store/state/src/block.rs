@@ -105,7 +105,7 @@ pub fn grants_on(state: &State, placement: PlacementId) -> impl Iterator<Item = 
 /// Whether the attempt has ended, so that the grant waits only for its release.
 #[must_use]
 pub fn is_closed(state: &State, grant: &Grant) -> bool {
-    !state.index.attempts.contains_key(&grant.attempt)
+    !grant.is_open_for_guest() && !state.index.attempts.contains_key(&grant.attempt)
 }
 
 pub fn closed_grants(state: &State, worker: WorkerId) -> impl Iterator<Item = &Grant> {

@@ -289,13 +289,14 @@ impl Command {
     pub fn feature_level(&self) -> u32 {
         match self {
             Self::Run { request: RunRequest::ReportGuest { .. }, .. } => LEVEL_9,
-            Self::Run { request: RunRequest::ReportChain(_), .. } => LEVEL_9,
+            Self::Run { request: RunRequest::ReportChain(_) | RunRequest::ReportReserve(_), .. } => LEVEL_9,
             Self::Certificates(change) if change.has_issuer() => LEVEL_9,
             Self::Begin(begin) if begin.limit.is_some() || !begin.labels.is_empty() => {
                 begin.spec.describe().level.max(LEVEL_8)
             }
             Self::Begin(begin) => begin.spec.describe().level,
-            Self::ReportUnreachable { .. } | Self::ReportAttempt { report: Report::Layout(_), .. } => LEVEL_9,
+            Self::ReportUnreachable { .. }
+            | Self::ReportAttempt { report: Report::Layout(_) | Report::Sealed(_), .. } => LEVEL_9,
             Self::Reconcile(
                 Reconcile::Discard { .. }
                 | Reconcile::Layout { .. }

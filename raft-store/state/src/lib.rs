@@ -11,6 +11,7 @@
 //! - `encoding`: the stored format.
 //! - `job_control`, `measurement`, `space`, `block`, `remedies`: the pace of jobs, the leaves whose sizes guests may
 //!   have changed, the sums of sizes per domain, the extents of block domains, and suggested fixes for illegal volumes.
+//! - `block_guests`: what hosts map and extend for their guests in block domains.
 //! - `records`: the comparison of a block domain's owner records with the state.
 //! - `plan`, `leases`, `runs`, `live`: read-only decisions about requests, storage leases, running VMs and their
 //!   transactions.
@@ -23,6 +24,7 @@
 mod apply;
 pub mod assignments;
 pub mod block;
+pub mod block_guests;
 pub mod command;
 pub mod dry_run;
 #[expect(clippy::wildcard_enum_match_arm, reason = "all but a few rows and commands are encoded alike")]
@@ -54,7 +56,7 @@ pub use index::changed_rows::Touched;
 pub use index::deadlines::GarbagePlace;
 pub use index::deadlines::WaitingGarbage;
 pub use index::volume_users::VolumeUser;
-pub use plan::block_domains::refuse_guests;
+
 pub use plan::certificates;
 pub use plan::handback;
 pub use reply::Reply;

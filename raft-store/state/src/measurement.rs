@@ -3,6 +3,7 @@
 //!
 //! A measurement changes nothing on the storage, so it needs no attempt: any member asks a worker and proposes the result.
 
+use crate::block_guests;
 use crate::command::Leaf;
 use crate::command::Measurement;
 use crate::state::State;
@@ -26,6 +27,9 @@ pub fn leaf_to_measure(state: &State, id: DiskId) -> Option<Leaf> {
     let domain = state.domain_of(disk)?;
     let attachment = state.attachments_of(id).find(|attachment| attachment.access == Access::Write);
     let since_index = attachment.map(|attachment| attachment.token.index).or(disk.unmeasured_since)?;
+    if block_guests::unsealed(state, id).is_some() {
+        return None;
+    }
     if state.is_level_7() || state.is_suspended() || domain.state.is_hidden() || is_in_transaction(state, id, domain.id)
     {
         return None;

@@ -4,6 +4,7 @@
 //! what is the same in both.
 
 use crate::block;
+use crate::block_guests;
 use crate::state::State;
 use crate::tables::extents::Reuse;
 use crate::tables::txn::Spec;
@@ -223,7 +224,13 @@ fn on_free_space(
             mark_slots.extend(map.slot);
             allocations.extend(block::allocations(state, map).map(|allocation| (allocation.id, allocation)));
         }
-        allocations.values().flat_map(|own| &own.runs).for_each(|run| covered(&mut is_free, *run).fill(false));
+        // A host writes the records of an extension before it reports it.
+        let reserved = block_guests::reserves_in(state, domain).flat_map(|reserve| reserve.extents.runs());
+        allocations
+            .values()
+            .flat_map(|own| &own.runs)
+            .chain(reserved)
+            .for_each(|run| covered(&mut is_free, *run).fill(false));
         allocations
     });
     let is_free = |extent: &u32| is_free.get(*extent as usize) == Some(&true);

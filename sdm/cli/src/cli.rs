@@ -140,6 +140,7 @@ async fn dispatch(
         Command::Completions(command) => command.run(),
         Command::Generate(command) => command.run(),
         Command::Hook(command) => Ok(command.run()),
+        Command::Mapper => crate::commands::mapper::run(shutdown).await,
         Command::Lock(LockCommand::Acquire(command)) => command.run(global, shutdown).await,
         Command::Cert(command) if command.needs_no_identity() => {
             operate(Command::Cert(command), &GlobalOptions { tls_dir: None, ..global.clone() }, shutdown).await

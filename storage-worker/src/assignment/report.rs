@@ -88,9 +88,11 @@ fn done_of(order: &Order, done: order::Done) -> Report {
         order::Done::Deleted(report) => Report::Done { volumes: Vec::new(), bytes: report.freed_bytes },
         order::Done::CatalogRead(json, findings) if !json.is_empty() => Report::Catalog(CatalogText { json, findings }),
         order::Done::ImagesAdopted(page) => Report::Images(Box::new(page)),
+        order::Done::Sealed(result) => Report::Sealed(result),
         order::Done::Layout(result) => Report::Layout(Box::new(result)),
         order::Done::CatalogRead(..)
         | order::Done::Scanned(_)
+        | order::Done::Mapped(_)
         | order::Done::DomainCreated(_)
         | order::Done::DomainProbed(_)
         | order::Done::StorageProbed { .. }

@@ -91,6 +91,7 @@ fn flaw(assignment: &Assignment, identity: PoolIdentity) -> Option<&'static str>
         | Order::CheckPlacements(_)
         | Order::MeasureLeaves(_)
         | Order::ScanRecords(_)
+        | Order::MapVolumes(_)
         | Order::InitLeases(InitLeases { files: LeaseFiles::Volume { .. }, .. }) => NEVER_ASSIGNED,
         _ => None,
     }
@@ -105,12 +106,12 @@ fn flaw_of_luns(Assignment { order, lease, extent_bytes, .. }: &Assignment) -> O
         return Some("only one of its lease and its lockspace is on a LUN");
     }
     match order {
-        Order::CreateBlockDomain(_) | Order::ExtendDomain(_) | Order::ReleaseExtents(_)
+        Order::CreateBlockDomain(_) | Order::ExtendDomain(_) | Order::ReleaseExtents(_) | Order::SealVolume(_)
             if !root.location.is_block() =>
         {
             Some("its order needs a block domain")
         }
-        Order::CreateDomain(_) | Order::Live(_) if domains.iter().any(|root| root.location.is_block()) => {
+        Order::CreateDomain(_) if domains.iter().any(|root| root.location.is_block()) => {
             Some("its order needs a file domain")
         }
         Order::CreateBlockDomain(CreateBlockDomain { options: BlockOptions { devices, .. }, .. })

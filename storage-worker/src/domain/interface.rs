@@ -3,6 +3,8 @@
 //! A *placement* is a chain of volumes under one id. An *attempt* builds one, which is invisible until it is published.
 //! A missing volume is a storage error of the kind `NotFound`.
 
+use crate::driver::ImageUsers;
+use crate::driver::StorageErrorKind;
 use std::sync::Arc;
 
 use tonic::async_trait;
@@ -76,6 +78,32 @@ pub trait Domain: Send + Sync {
 
     /// Reads the sizes of a volume that a guest may be writing.
     async fn measure(&self, leaf: &LeafFile) -> Result<LeafSizes, DomainError>;
+
+    /// Whether a QEMU writes the volume. In a block domain, one on this host that only reads it counts too.
+    async fn is_written(&self, placement: Uuid, volume: Uuid) -> Result<bool, DomainError> {
+        let file = match self.open_volume(placement, volume).await {
+            Err(error) if error.is_storage(StorageErrorKind::NotFound) => return Ok(false),
+            opened => opened?,
+        };
+        match file.require_unused(ImageUsers::Writers) {
+            Err(error) if error.is(StorageErrorKind::InUse) => Ok(true),
+            tested => Ok(tested.map(|()| false)?),
+        }
+    }
+
+    /// Opens a volume without the extents that were added for a guest, if it has such extents.
+    async fn open_before_guest(
+        &self,
+        _placement: Uuid,
+        _volume: Uuid,
+    ) -> Result<Option<Arc<dyn DomainFile>>, DomainError> {
+        Ok(None)
+    }
+
+    /// Shows QEMU the new length of a volume that this order has extended.
+    async fn resize_device(&self, _placement: Uuid, _volume: Uuid) -> Result<(), DomainError> {
+        Ok(())
+    }
 
     /// Fails if a QEMU writes a volume of the placement. A placement that does not exist has no writer.
     async fn require_no_writer(&self, placement: Uuid) -> Result<(), DomainError>;

@@ -113,6 +113,8 @@ async fn dispatch<S: Storage>(storage: &S, order: &Order, context: &mut OrderCon
         }
         // Boxed, so that the future of every other order stays small.
         Order::Live(order) => Done::Live(Box::pin(run_live(domains, order, context)).await?),
+        Order::MapVolumes(order) => Done::Mapped(block::map_volumes(storage, order, context.run_dir.as_deref()).await?),
+        Order::SealVolume(order) => Done::Sealed(blocks.seal(order).await?),
         Order::ScanRecords(order) => Done::Scanned(blocks.scan(order).await?),
         Order::ReleaseExtents(_) | Order::Noop => {
             return Err(invalid("a noop has nothing to run"));

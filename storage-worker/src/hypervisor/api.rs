@@ -208,6 +208,18 @@ impl From<HypervisorError> for Refusal {
     }
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DiskEvent {
+    /// QEMU has written a volume up to this offset, which is beyond its threshold.
+    Threshold {
+        volume: StableVolume,
+        offset: u64,
+    },
+    IoError {
+        vm: Uuid,
+    },
+}
+
 pub type Answer<'a, T> = BoxFuture<'a, Result<T, HypervisorError>>;
 
 /// One host's libvirt. It and its VMs outlive the worker. No call blocks its thread, and each has a time limit.
@@ -237,4 +249,14 @@ pub trait Hypervisor: Send + Sync + std::fmt::Debug + 'static {
     fn capacity(&self, vm: Uuid, device: String) -> Answer<'_, u64>;
 
     fn call(&self, vm: Uuid, call: Call) -> Answer<'_, ()>;
+
+    /// Sets the threshold of each volume, named by its domain and id. It fires once, at the next write beyond it. Returns
+    /// whether the VM has all of the volumes. It waits for the end of a migration.
+    fn set_thresholds(&self, vm: Uuid, thresholds: Vec<(Uuid, Uuid, u64)>) -> Answer<'_, bool>;
+
+    /// The end of the highest write to the device's leaf, even if that write has failed.
+    fn highest_write(&self, vm: Uuid, device: String) -> Answer<'_, u64>;
+
+    /// Sends the events of all VMs, until the connection fails.
+    fn watch_disks(&self, events: tokio::sync::mpsc::Sender<DiskEvent>) -> Answer<'_, ()>;
 }

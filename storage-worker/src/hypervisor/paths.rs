@@ -1,11 +1,10 @@
 //! Stable paths: `/run/sdm/<domain>/<disk>/<volume>`, where `<disk>` is a symbolic link to the disk's placement.
 
 use super::StableVolume;
+use sdm_proto::guests::LEASE_SUFFIX;
 pub use sdm_proto::storage::STABLE_ROOT as ROOT;
 pub use sdm_proto::storage::stable_path as disk;
 use uuid::Uuid;
-
-const LEASE_SUFFIX: &str = ".lease";
 
 pub fn volume(volume: &StableVolume) -> String {
     format!("{}/{}", disk(volume.domain, volume.disk), volume.volume)
@@ -19,7 +18,7 @@ pub fn lease(of: &StableVolume) -> String {
 /// Reads a volume's path. A path does not tell the format, so the caller does.
 pub fn parse_volume(path: &str, qcow2: bool) -> Option<StableVolume> {
     let [domain, disk, volume] = below_root(path)?[..] else { return None };
-    Some(StableVolume { domain: id(domain)?, disk: id(disk)?, volume: id(volume)?, qcow2 })
+    Some(StableVolume { block: false, domain: id(domain)?, disk: id(disk)?, volume: id(volume)?, qcow2 })
 }
 
 /// Reads a lease's path. `qcow2` is not set.

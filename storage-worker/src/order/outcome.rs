@@ -3,6 +3,9 @@
 
 use sdm_proto::block::LayoutResult;
 use sdm_proto::block::RecordPage;
+use sdm_proto::guests::SealedVolume;
+use sdm_proto::token::Token;
+use std::collections::BTreeMap;
 use std::fmt;
 
 use sdm_proto::ovirt::ImagePage;
@@ -75,6 +78,16 @@ pub enum Done {
     Layout(LayoutResult),
     /// One page of a block domain's marks and owner records.
     Scanned(RecordPage),
+    Mapped(MappedDevices),
+    Sealed(SealedVolume),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MappedDevices {
+    /// Why these allocations do not have the ordered table.
+    pub failures: BTreeMap<Token, String>,
+    /// The domain's devices, if the order was to remove others.
+    pub devices: Option<Vec<crate::mapper::Device>>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -20,6 +20,8 @@ use super::apparmor::VolumeAccess;
 use super::hook::QUEUED_CALLS_MAX;
 use super::socket;
 use crate::hypervisor::paths;
+use crate::mapper::Device;
+use crate::mapper::Request;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -119,6 +121,10 @@ impl RunDir for DiskRunDir {
         apparmor::write_rules(&self.root, vm, disk, volumes)
     }
 
+    fn mapper(&self, request: &Request) -> io::Result<Vec<Device>> {
+        crate::mapper::ask(request)
+    }
+
     fn claim(&self) -> Result<Claim, Refusal> {
         let root = self.root.display();
         let refused = |message: String| Refusal::new(Class::Precondition, Reason::FolderUnusable, message);
@@ -171,8 +177,30 @@ impl Links for DiskLinks {
         fs::rename(temporary, self.directory.link_path(name))
     }
 
+    fn set_volumes(&self, name: LinkName, entries: &BTreeMap<String, PathBuf>) -> io::Result<()> {
+        let directory = self.directory.link_path(name);
+        create_directory(&self.directory.root.join(name.domain.to_string()), 0o755)?;
+        create_directory(&directory, 0o755)?;
+        let mut missing = entries.clone();
+        for entry in fs::read_dir(&directory)? {
+            let (entry, path) = entry.map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path()))?;
+            match fs::read_link(&path) {
+                Ok(target) if entries.get(&entry) == Some(&target) => _ = missing.remove(&entry),
+                Ok(_) => fs::remove_file(path)?,
+                // Another program's file, such as an overlay.
+                Err(_) => {}
+            }
+        }
+        missing.into_iter().try_for_each(|(entry, target)| std::os::unix::fs::symlink(target, directory.join(entry)))
+    }
+
     fn remove(&self, name: LinkName) -> io::Result<()> {
-        if_present(fs::remove_file(self.directory.link_path(name)))?;
+        let path = self.directory.link_path(name);
+        if fs::symlink_metadata(&path).is_ok_and(|found| found.is_dir()) {
+            self.set_volumes(name, &BTreeMap::new())?;
+            fs::remove_dir(&path)?;
+        }
+        if_present(fs::remove_file(path))?;
         // This fails while the domain has other links.
         let _ = fs::remove_dir(self.directory.root.join(name.domain.to_string()));
         Ok(())
@@ -185,6 +213,7 @@ fn suffix(kind: NoteKind) -> &'static str {
         NoteKind::Freeze => ".freeze",
         NoteKind::Hook => ".hook",
         NoteKind::Hold => ".hold",
+        NoteKind::Volumes => ".volumes",
     }
 }
 

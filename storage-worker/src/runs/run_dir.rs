@@ -2,6 +2,9 @@
 
 use super::HookRequest;
 use super::apparmor::VolumeAccess;
+use crate::mapper::Device;
+use crate::mapper::Request;
+
 use sdm_proto::refusal::Refusal;
 use std::collections::BTreeMap;
 use std::io;
@@ -34,6 +37,8 @@ pub enum NoteKind {
     Hook,
     /// The worker must not resume the paused guest, because its writes could be lost.
     Hold,
+    /// What the host maps in a block domain, with its unreported extensions. It has the domain's id instead of a VM's.
+    Volumes,
 }
 
 /// Holds a VM's lock until it is dropped or its process dies.
@@ -60,6 +65,9 @@ pub trait RunDir: Send + Sync + std::fmt::Debug + 'static {
     /// Replaces the VM's AppArmor rules for one disk. It resolves the domains' paths, so only an I/O process may call it.
     fn allow_volumes(&self, vm: Uuid, disk: Uuid, volumes: &[VolumeAccess]) -> io::Result<()>;
 
+    /// Asks the host's mapper. It can block, so only an I/O process may call it.
+    fn mapper(&self, request: &Request) -> io::Result<Vec<Device>>;
+
     /// Makes the caller the host's only worker for VMs, until it drops the result. Needs a runtime.
     fn claim(&self) -> Result<Claim, Refusal>;
 }
@@ -76,6 +84,9 @@ pub trait Links: Send + Sync {
 
     /// Creates or replaces a link atomically.
     fn set(&self, name: LinkName, target: &LinkTarget) -> io::Result<()>;
+
+    /// Makes the stable path a directory with exactly these symbolic links, for a disk in a block domain.
+    fn set_volumes(&self, name: LinkName, entries: &BTreeMap<String, PathBuf>) -> io::Result<()>;
 
     fn remove(&self, name: LinkName) -> io::Result<()>;
 }

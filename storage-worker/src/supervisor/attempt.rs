@@ -26,6 +26,7 @@ use crate::process::OrderEnd;
 use crate::process::OrderState;
 use crate::process::RunningOrder;
 use crate::process::Supply;
+use crate::supervisor::volumes::Volumes;
 use crate::transfer::ProgressBoard;
 use crate::transfer::ProgressRow;
 use crate::transfer::PullClient;
@@ -89,6 +90,8 @@ pub(super) struct Attempt {
     pub(super) pace: watch::Receiver<Pace>,
     pub(super) supply: watch::Receiver<Supply>,
     pub(super) messages: mpsc::Sender<AttemptMessage>,
+    /// Set if the worker runs VMs.
+    pub(super) volumes: Option<Arc<Volumes>>,
 }
 
 /// An I/O process that runs a single order.
@@ -126,7 +129,12 @@ impl Attempt {
         if let Order::ReleaseExtents(order) = &self.assignment.order {
             self.release(order, &domain).await;
         } else {
-            match self.own_extents().await {
+            match async {
+                self.await_devices().await?;
+                self.own_extents().await
+            }
+            .await
+            {
                 Ok(_permit) => self.work(&domain).await,
                 Err(answer) => self.report(answer).await,
             }
@@ -234,8 +242,8 @@ impl Attempt {
         tracing::debug!(token = self.token, pid = process.pid(), "started an I/O process for the attempt");
         let claim = self.assignment.lease.clone().map(|lease| LeaseClaim { lease, attempt: self.token.clone() });
         // An earlier process of this attempt may have asked for more extents, and used them.
-        let written = order.domain().domain;
-        for (root, _) in order.placements_mut().into_iter().filter(|(root, _)| root.domain == written) {
+        let (written, is_live) = (order.domain().domain, matches!(order, Order::Live(_)));
+        for (root, _) in order.placements_mut().into_iter().filter(|(root, _)| root.domain == written && !is_live) {
             if let Some(extents) = &mut root.extents {
                 **extents = self.supply.borrow().granted.clone();
             }

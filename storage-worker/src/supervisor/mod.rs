@@ -16,6 +16,7 @@
 //! - `lockspaces`, `lockspace`: the host's membership in sanlock lockspaces.
 //! - `guest_recovery`: resumes and thaws guests after an interrupted order.
 //! - `runs`: the stable paths of attached disks, and the runs of this host's VMs.
+//! - `volumes`: the devices of attached disks in block domains, and their growth.
 //! - `write_queue`, `unreaped`, `handover`: delay attempts that must not start yet.
 
 mod attempt;
@@ -31,6 +32,7 @@ mod runs;
 mod stall;
 mod streams;
 mod unreaped;
+mod volumes;
 mod worker;
 mod write_queue;
 

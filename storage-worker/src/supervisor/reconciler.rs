@@ -391,6 +391,7 @@ impl Supervisor {
             pace: entry.pace.subscribe(),
             supply: entry.supply.subscribe(),
             messages: self.message_sender.clone(),
+            volumes: self.vms.as_ref().map(|vms| Arc::clone(&vms.paths.volumes)),
             token: token.clone(),
             assignment,
         };

@@ -3,6 +3,8 @@
 use super::attempt::Attempt;
 use super::domain_process::DomainProcess;
 use super::write_queue::WriteTarget;
+use crate::assignment::report;
+use crate::order::LiveAction;
 use crate::order::Order;
 use crate::order::Outcome;
 use crate::order::ReleaseExtents;
@@ -18,6 +20,9 @@ impl Attempt {
         if self.stop.run_until_cancelled(self.context.write_queue.take(target, &paths)).await.is_none() {
             return;
         }
+        if self.await_devices().await.is_err() {
+            return;
+        }
         let clock = &self.context.clock;
         while order.probe && !self.probe(order, domain).await {
             if self.stop.run_until_cancelled(clock.sleep_until(clock.now_ms() + PROBE_AGAIN_MS)).await.is_none() {
@@ -26,6 +31,26 @@ impl Attempt {
         }
         tracing::info!(token = self.token, attempt = %order.attempt, "released the extents of a closed attempt");
         self.report(Report::Done { volumes: Vec::new(), bytes: 0 }).await;
+    }
+
+    /// Waits until this host has the devices that the order needs, or has let go of those that it releases or seals.
+    pub(super) async fn await_devices(&self) -> Result<(), Report> {
+        let (Some(volumes), order) = (&self.volumes, &self.assignment.order) else { return Ok(()) };
+        let wait = async {
+            if let Order::ReleaseExtents(order) = order {
+                volumes.await_release(order.domain.domain, &order.devices).await;
+            } else if let Order::SealVolume(order) = order {
+                volumes.await_release(order.domain.domain, &[order.allocation.id]).await;
+            } else if let Order::Live(order) = order
+                && !order.cancel
+                && order.action != LiveAction::Unplug
+            {
+                let disks: Vec<_> = order.disks.iter().map(|disk| disk.disk).collect();
+                volumes.require_devices(&disks, false).await.map_err(report::refused)?;
+            }
+            Ok(())
+        };
+        self.stop.run_until_cancelled(wait).await.unwrap_or(Err(Report::Stopped))
     }
 
     /// Whether the LUNs answer. If they hang, the domain's own probes time out and end this one with its process.

@@ -39,6 +39,7 @@ impl WriteTarget {
     pub(super) fn of(order: &Order) -> Option<Self> {
         let placement = match order {
             Order::ResizeVolume(order) => Some(order.placement),
+            Order::SealVolume(order) => Some(order.allocation.volume),
             Order::MergeInPlace(order) => Some(order.placement),
             Order::ProjectPlacement(order) => Some(order.placement),
             // It writes into a volume of the placement that it is built from.

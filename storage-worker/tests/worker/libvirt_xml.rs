@@ -19,7 +19,7 @@ const VM: Uuid = Uuid::from_u128(0xf00);
 
 fn volume(disk: u128, layer: u128) -> StableVolume {
     let id = Uuid::from_u128;
-    StableVolume { domain: id(0xd), disk: id(disk), volume: id(disk << 16 | layer), qcow2: layer > 0 }
+    StableVolume { block: false, domain: id(0xd), disk: id(disk), volume: id(disk << 16 | layer), qcow2: layer > 0 }
 }
 
 fn domain(devices: &str) -> String {

@@ -162,7 +162,8 @@ impl Bench {
 
     fn release(&self, closed: &Assignment) -> Assignment {
         let domain = order::DomainRoot { extents: None, ..closed.order.domain().clone() };
-        let order = Order::ReleaseExtents(ReleaseExtents { domain, attempt: closed.token, probe: true });
+        let order =
+            Order::ReleaseExtents(ReleaseExtents { domain, attempt: closed.token, probe: true, devices: Vec::new() });
         Assignment { token: self.setup.cluster.token(), order, ..closed.clone() }
     }
 

@@ -1,9 +1,10 @@
-//! Status warnings about block domains: blocked space, few free volume slots, and unread extent maps.
+//! Status warnings about block domains: blocked space, low reserves, few free volume slots, and unread extent maps.
 
 use super::space_checks::LOW_PERCENT;
 use super::status_checks::push_warnings;
 use crate::present;
 use sdm_proto::human::age_text;
+use sdm_proto::human::bytes_text;
 use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::v1;
@@ -13,7 +14,7 @@ use sdm_state::State;
 const RELEASE_MS_MAX: u64 = 60_000;
 
 pub(super) fn block_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
-    let (mut blocked, mut few_slots, mut unmapped) = (Vec::new(), Vec::new(), Vec::new());
+    let [mut blocked, mut low_reserves, mut few_slots, mut unmapped] = [const { Vec::new() }; 4];
     for domain in state.domains.values().filter(|domain| !domain.state.is_hidden()) {
         let Some(storage) = present::block::storage(state, domain, state.meta.clock_ms) else { continue };
         let lasting = storage.blocked_space.iter().filter(|space| space.worker_lost || space.age_ms > RELEASE_MS_MAX);
@@ -21,10 +22,16 @@ pub(super) fn block_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
             let (amount, age) = (space.amount_text(), age_text(space.age_ms));
             (format!("domain {} has had {amount} blocked for {age}: {}", domain.name, space.cause), space.hint.clone())
         }));
+        low_reserves.extend(storage.reserves.iter().filter(|reserve| reserve.bytes < reserve.target_bytes / 2).map(|reserve| {
+let (name, host, left) = (&domain.name, &reserve.worker, bytes_text(reserve.bytes));
+let message = format!("domain {name} is too full to refill the reserve of host {host}; its thin guests can write {left} more before they pause");
+(message, format!("free space (`sdm gc run`), move disks away, or add a LUN: sdm domain extend {name} --device PATH"))
+}));
         few_slots.extend(slots_warning(&domain.name, &storage));
         unmapped.extend(maps_warning(&domain.name, &storage));
     }
     push_warnings(checks, Reason::SpaceBlocked, blocked);
+    push_warnings(checks, Reason::ReserveLow, low_reserves);
     push_warnings(checks, Reason::DomainLowSlots, few_slots);
     push_warnings(checks, Reason::DomainUnmapped, unmapped);
 }

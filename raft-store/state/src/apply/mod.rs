@@ -65,6 +65,11 @@ impl ApplyContext {
     }
 }
 
+/// Changes whenever the free space of a block domain does.
+fn space_sums(state: &State) -> [[u64; 4]; 3] {
+    [state.domains.sum(false), state.allocations.sum(false), state.extent_maps.sum(false)]
+}
+
 impl State {
     /// Applies one committed entry. Total and deterministic: it depends on nothing but the state
     /// and the entry, never fails and never panics; a refusal is a value.
@@ -84,6 +89,7 @@ impl State {
         let step = self.meta.settings.clock_step_max_ms;
         self.meta.clock_ms = entry.stamp_ms.clamp(self.meta.clock_ms, self.meta.clock_ms.saturating_add(step));
         let level = self.meta.feature_level;
+        let space = space_sums(self);
         self.begin_events(entry.unix_ms);
         self.run_timers(&mut context);
         let reply = self.dispatch(&mut context, &entry.command);
@@ -95,6 +101,12 @@ impl State {
         if context.workers_changed {
             self.assign_pending(&mut context);
         }
+        block::guests::follow_attachments(self, &mut context);
+        if context.workers_changed {
+            block::guests::assign_seals(self, &mut context);
+        }
+        let has_space_changed = space != space_sums(self);
+        block::reserves::follow_growths(self, has_space_changed);
         self.send_queued();
         self.emit_level_event(level);
         self.end_events();

@@ -7,6 +7,7 @@ use crate::index::changed_rows::Touched;
 use crate::index::deadlines;
 use crate::index::volume_users::VolumeUser;
 use crate::state::State;
+use crate::state::extents::mark_changed;
 use crate::state::runs::forget_saves;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Domain;
@@ -266,6 +267,8 @@ impl State {
         } else {
             self.index.fencing_txns.remove(&txn.id);
         }
+        let live = txn.live().or_else(|| self.txns.get(&txn.id)?.live());
+        live.map(|live| live.disks.clone()).into_iter().flatten().for_each(|disk| mark_changed(self, disk));
         for disk in self.txns.get(&txn.id).and_then(|old| old.live()).into_iter().flat_map(|live| &live.disks) {
             self.index.live_txns.remove(&(*disk, txn.id));
         }

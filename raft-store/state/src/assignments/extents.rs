@@ -1,16 +1,24 @@
 //! Tells a worker the extents of its grants, and derives the orders that release them.
 
 use crate::block;
+use crate::block_guests;
+use crate::leases;
+use crate::live::txn_of_disk;
 use crate::state::State;
+use crate::tables::extents::Fence;
 use crate::tables::extents::Grant;
+use crate::tables::extents::Growth;
 use sdm_proto::block::GrantedExtents;
 use sdm_proto::block::Shortage;
+use sdm_proto::ids::DiskId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::order;
 use sdm_proto::order::Assignment;
 use sdm_proto::order::Order;
 use sdm_proto::order::Pace;
 use sdm_proto::order::ReleaseExtents;
+use sdm_proto::order::SealVolume;
 use sdm_proto::token::Token;
 
 /// The maps come from the grants, so a host learns of no extent that could be freed without its consent.
@@ -22,26 +30,67 @@ pub(super) fn add_extents(state: &State, order: &mut Order, attempt: Token, work
             .as_ref()
             .map(|refusal| Shortage { message: refusal.message.to_string(), hint: refusal.hint.to_string() });
         let extents = GrantedExtents { maps, shortage };
-        for (root, _) in order.placements_mut().into_iter().filter(|(root, _)| root.domain == grant.domain.uuid()) {
-            root.extents = Some(Box::new(extents.clone()));
+        let is_live = matches!(order, Order::Live(_));
+        for (root, placement) in
+            order.placements_mut().into_iter().filter(|(root, _)| root.domain == grant.domain.uuid())
+        {
+            // Each chain of a VM is opened on its own, and a VM can have many.
+            let maps = extents.maps.iter().filter(|map| !is_live || map.placement == placement).cloned().collect();
+            root.extents = Some(Box::new(GrantedExtents { maps, shortage: extents.shortage.clone() }));
         }
     }
 }
 
-pub(super) fn release(state: &State, grant: &Grant) -> Assignment {
+/// `None` while a seal must wait.
+pub(super) fn release(state: &State, grant: &Grant) -> Option<Assignment> {
     let (domain, probe) = (state.root_at(grant.domain, grant.location.clone()), state.domains.contains(&grant.domain));
-    Assignment {
+    let (order, lease) = match grant.guest.zip(grant.growth()).filter(|_| probe) {
+        Some((guest, growth)) => seal(state, grant, guest.disk, growth)?,
+        None => {
+            let maps =
+                grant.placements.iter().filter(|_| grant.guest.is_some()).filter_map(|id| state.extent_maps.get(id));
+            let devices = maps.flat_map(|map| map.allocations.clone()).collect();
+            (Order::ReleaseExtents(ReleaseExtents { domain, attempt: grant.attempt, probe, devices }), None)
+        }
+    };
+    Some(Assignment {
         token: grant.id,
         stop: false,
         pace: Pace::default(),
         txn: TxnId::default(),
         attempt: 1,
-        order: Order::ReleaseExtents(ReleaseExtents { domain, attempt: grant.attempt, probe }),
+        order,
         stream: None,
-        lease: None,
+        lease,
         owner: String::new(),
         resume_point: Vec::new(),
         keeps_checkpoints: false,
         extent_bytes: None,
+    })
+}
+
+fn seal(state: &State, grant: &Grant, disk: DiskId, growth: Growth) -> Option<(Order, Option<order::Lease>)> {
+    // The result of a stage has the volume's length from before the seal, so it must be applied first.
+    let stage = txn_of_disk(state, disk).and_then(|txn| state.work_of(State::work_owner(txn)));
+    if growth.fence == Fence::NeedsWorker || stage.is_some_and(|work| work.attempt.is_some()) {
+        return None;
     }
+    let allocation = state.allocations.get(&growth.allocation)?.allocation.clone();
+    let is_in_use = block_guests::writer(state, disk).is_some_and(|attachment| attachment.worker != growth.host)
+        && block_guests::used_volumes(state, disk)
+            .iter()
+            .any(|used| used.grows() && used.allocation.id == allocation.id);
+    // An operator's confirmation can be wrong, and QEMU then still has the lease.
+    let host = state
+        .workers
+        .get(&grant.worker)?
+        .joined(grant.domain)
+        .filter(|_| growth.fence == Fence::Inherited && !is_in_use);
+    let resource = order::Resource::Volume { placement: grant.placements.first()?.uuid(), volume: allocation.volume };
+    let lease = leases::enabled(state, grant.domain).zip(host).map(|(lockspace, host)| order::Lease {
+        offset: lockspace.layout.map(|layout| layout.lease_offset(Some(allocation.slot))),
+        ..lockspace.lease(host, resource)
+    });
+    let reserve = state.reserves.get(&(grant.domain, growth.host))?.extents.clone();
+    Some((Order::SealVolume(SealVolume { domain: state.root(grant.domain)?, allocation, reserve, is_in_use }), lease))
 }

@@ -1,6 +1,7 @@
 //! Derives the order for the current stage of a transaction on a running VM.
 
 use super::OrderWithStream;
+use crate::block;
 use crate::leases;
 use crate::plan;
 use crate::plan::live_merge::Merge;
@@ -111,6 +112,7 @@ impl State {
             disk: disk.uuid(),
             volume: row.id.uuid(),
             qcow2: row.format == Format::Qcow2,
+            block: block::layout(self, domain).is_some(),
         };
         Some(LiveChain { domain: self.root(domain)?, placement: placement.uuid(), layers: rows.map(layer).collect() })
     }

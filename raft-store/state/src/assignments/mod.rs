@@ -46,7 +46,7 @@ impl State {
         let paces = Paces::new(self);
         let sent = self.attempts_of(worker).filter_map(|(_, owner)| self.assignment(worker, owner, &paces));
         let releases = block::closed_grants(self, worker).filter(|grant| grant.retry_at_ms == 0);
-        let releases = releases.map(|grant| extents::release(self, grant));
+        let releases = releases.filter_map(|grant| extents::release(self, grant));
         sent.take(self.sent_to(worker)).chain(releases).take(most).collect()
     }
 
@@ -66,7 +66,7 @@ impl State {
         self.meta.feature_level >= LEVEL_8 && self.workers.values().all(|row| !row.ignores_limits)
     }
 
-    fn root(&self, id: DomainId) -> Option<DomainRoot> {
+    pub(crate) fn root(&self, id: DomainId) -> Option<DomainRoot> {
         Some(self.root_at(id, self.domains.get(&id)?.location.clone()))
     }
 

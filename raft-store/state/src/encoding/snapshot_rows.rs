@@ -21,6 +21,7 @@ use crate::tables::events::Event;
 use crate::tables::extents::DomainAllocation;
 use crate::tables::extents::ExtentMap;
 use crate::tables::extents::Grant;
+use crate::tables::extents::Reserve;
 use crate::tables::forgotten_domains::Forgotten;
 use crate::tables::garbage::Garbage;
 use crate::tables::gc_plans::GcPlan;
@@ -67,6 +68,7 @@ enum Row {
     Allocation(DomainAllocation),
     ExtentMap(ExtentMap),
     Grant(Grant),
+    Reserve(Reserve),
 }
 
 /// A decoded row. Decoding needs no state, so it can run on a separate thread.
@@ -116,6 +118,7 @@ enum RowRef<'a> {
     Allocation(&'a DomainAllocation),
     ExtentMap(&'a ExtentMap),
     Grant(&'a Grant),
+    Reserve(&'a Reserve),
 }
 
 impl RowRef<'_> {
@@ -161,6 +164,7 @@ impl State {
             .chain(self.allocations.values().map(RowRef::Allocation))
             .chain(self.extent_maps.values().map(RowRef::ExtentMap))
             .chain(self.grants.values().map(RowRef::Grant))
+            .chain(self.reserves.values().map(RowRef::Reserve))
             .map(|row| encode_row(row.reader_level(), &row))
     }
 
@@ -215,6 +219,7 @@ impl State {
             Row::Allocation(row) => extents::put_allocation(self, row),
             Row::ExtentMap(map) => extents::put_map(self, map),
             Row::Grant(grant) => extents::put_grant(self, grant),
+            Row::Reserve(reserve) => extents::put_reserve(self, reserve),
         }
     }
 

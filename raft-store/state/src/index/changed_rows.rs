@@ -15,6 +15,8 @@ pub enum Touched {
 impl State {
     /// Takes the rows that the last entry changed. A row may appear more than once.
     pub fn take_touched(&mut self) -> Vec<Touched> {
+        self.index.extents.changed_disks.clear();
+        self.index.extents.changed_reserves.clear();
         std::mem::take(&mut self.index.touched)
     }
 

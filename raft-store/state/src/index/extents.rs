@@ -1,6 +1,7 @@
 //! Indexes the rows of block domains: what is free, and which rows point to a row.
 
 use crate::index::free_runs::FreeRuns;
+use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::WorkerId;
@@ -17,6 +18,11 @@ pub(crate) struct ExtentIndex {
     pub grants_by_attempt: Multimap<Token, Token>,
     pub grants_by_worker: Multimap<WorkerId, Token>,
     pub grants_by_placement: Multimap<PlacementId, Token>,
+    pub grants_by_disk: Multimap<DiskId, Token>,
+    pub grants_by_reserve: Multimap<(DomainId, WorkerId), Token>,
+    /// What the current entry has changed. Both are empty between entries.
+    pub changed_disks: imbl::OrdSet<DiskId>,
+    pub changed_reserves: imbl::OrdSet<(DomainId, WorkerId)>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]

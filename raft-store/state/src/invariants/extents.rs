@@ -1,6 +1,7 @@
 //! Checks that each extent and slot of a block domain has at most one owner, and that no row is lost or freed early.
 
 use crate::block;
+use crate::block_guests;
 use crate::state::State;
 use crate::tables::extents::Reuse;
 use sdm_proto::block::NO_SLOT;
@@ -43,8 +44,21 @@ pub(super) fn check(state: &State, violations: &mut Vec<String>) {
         if is_active(grant.domain) && grant.placements.iter().any(is_freed) {
             violations.push(format!("extents were freed while attempt {} may still use them", grant.attempt));
         }
+        if grant.growth().is_some_and(|growth| !state.reserves.contains(&(grant.domain, growth.host))) {
+            violations.push(format!("the host of grant {} has no reserve", grant.id));
+        }
         if !state.workers.contains(&grant.worker) {
             violations.push(format!("the worker of grant {} is unknown", grant.id));
+        }
+    }
+    for attachment in state.attachments.values() {
+        for used in block_guests::used_volumes(state, attachment.disk) {
+            if !block::grants_on(state, used.placement)
+                .any(|grant| grant.worker == attachment.worker && grant.is_open_for_guest())
+            {
+                violations
+                    .push(format!("attachment {} has no grant for placement {}", attachment.token, used.placement));
+            }
         }
     }
     // After a restore, the LUN may lack what the catalog names.
@@ -68,6 +82,9 @@ fn owners_are_unique(state: &State, violations: &mut Vec<String>) {
         owned.entry((row.domain, "extent")).or_default().extend(&row.allocation.runs);
         let slot = Some(row.allocation.slot).filter(|slot| *slot != NO_SLOT);
         owned.entry((row.domain, "volume slot")).or_default().extend(slot.map(Run::one));
+    }
+    for reserve in state.reserves.values() {
+        owned.entry((reserve.domain, "extent")).or_default().extend(reserve.extents.runs());
     }
     for map in state.extent_maps.values() {
         owned.entry((map.domain, "mark slot")).or_default().extend(map.slot.map(Run::one));

@@ -69,6 +69,7 @@ impl State {
                 let (disk, domain) = self.known_disk(*disk)?;
                 let host = self.known_worker(*worker)?;
                 self.check_attach_to(host, disk, domain, *access)?;
+                super::block_domains::check_attach(self, host, disk, *access)?;
                 if let Some(session) = session {
                     self.client_session(*session)?;
                 }
@@ -137,7 +138,6 @@ impl State {
     }
 
     fn check_attachable(&self, disk: &Disk, domain: &Domain, access: Access) -> Result<(), Refusal> {
-        super::block_domains::refuse_guests(domain)?;
         self.refuse_illegal(disk)?;
         self.refuse_maintenance(domain)?;
         if disk.template && access == Access::Write {

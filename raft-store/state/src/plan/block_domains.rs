@@ -4,13 +4,17 @@ use super::Plan;
 use super::domain_word;
 use super::plan;
 use crate::block;
+use crate::block_guests;
 use crate::state::State;
+use crate::tables::attachments::Access;
+use crate::tables::catalog::Disk;
 use crate::tables::catalog::Domain;
 use crate::tables::extents::Grant;
 use crate::tables::leases::Sanlock;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
 use crate::tables::txn::domain_spec::CreateBlockDomain;
+use crate::tables::workers::Worker;
 use sdm_proto::block::EXTENT_BYTES_RANGE;
 use sdm_proto::block::LUNS_MAX;
 use sdm_proto::block::VOLUMES_MAX;
@@ -103,15 +107,24 @@ pub(crate) fn refuse_former_writers(
     }
 }
 
-/// Refuses to give a volume of a block domain to a host or a guest.
-pub fn refuse_guests(domain: &Domain) -> Result<(), Refusal> {
-    if domain.block.is_none() {
+/// Refuses a disk of a block domain for a host that cannot map it, or cannot extend it because it has no VM.
+pub(super) fn check_attach(state: &State, host: &Worker, disk: &Disk, access: Access) -> Result<(), Refusal> {
+    if state.domain_of(disk).is_none_or(|domain| domain.block.is_none()) {
         return Ok(());
     }
-    let message =
-        format!("domain {} is a block domain, whose disks cannot be attached or used by running VMs", domain.name);
-    Err(Refusal::new(Class::Unsupported, Reason::NotYet, message)
-        .hint("keep the disk in a file domain while it is in use: sdm disk move DISK --to DOMAIN"))
+    if !host.runs_vms {
+        let message =
+            format!("worker {} was started without the option `vms`, so it maps no block volumes", host.identity.name);
+        return Err(
+            Refusal::new(Class::Precondition, Reason::VmsDisabled, message).hint("run `sdm host prepare` on that host")
+        );
+    }
+    if access == Access::Write && state.chain(disk.id).last().is_some_and(block_guests::is_thin) {
+        let message = format!("disk {} is thin, and in a block domain only a VM's disks grow", disk.name);
+        return Err(Refusal::new(Class::Precondition, Reason::StorageUnsupported, message)
+            .hint("attach it with --read-only, or give it to a VM: sdm vm attach VM DISK"));
+    }
+    block_guests::refuse_unsealed(state, disk)
 }
 
 pub(super) fn refuse_detach(domain: &Domain) -> Result<(), Refusal> {

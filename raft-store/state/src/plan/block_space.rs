@@ -108,10 +108,10 @@ fn growth(state: &State, txn: &Txn) -> Option<(DomainId, Room)> {
 }
 
 /// A file may have holes, and a volume of a block domain may end before its last extent does.
-fn data_bytes(volume: &Volume) -> u64 {
+pub(crate) fn data_bytes(volume: &Volume) -> u64 {
     volume.allocated_bytes.min(volume.file_size)
 }
 
-fn with_tables(bytes: u64) -> u64 {
+pub(crate) fn with_tables(bytes: u64) -> u64 {
     bytes.saturating_add(bytes / QCOW2_SHARE).saturating_add(QCOW2_FIXED_BYTES)
 }

@@ -3,6 +3,8 @@
 use super::Plan;
 use super::disk_label;
 use super::plan;
+use crate::block;
+use crate::index::extents::Room;
 use crate::plan::blueprint::Blueprint;
 use crate::plan::blueprint::Layer;
 use crate::plan::blueprint::LayerSource;
@@ -184,9 +186,7 @@ pub(crate) fn check_start(state: &State, txn: &Txn, live: &Live) -> Result<(), R
         return Err(Refusal::new(Class::Precondition, Reason::NoLiveWorker, message)
             .hint(format!("sdm worker undrain {name}, then retry with a new request id")));
     }
-    domains(state, txn, live)
-        .filter_map(|id| state.domains.get(&id))
-        .try_for_each(super::block_domains::refuse_guests)?;
+
     if let Some(domain) = domains(state, txn, live).find(|domain| !host.reaches(*domain)) {
         let why = host.domains.get(&domain).and_then(|probe| probe.error.as_ref());
         let why = why.map(|error| format!(": {error}")).unwrap_or_default();
@@ -199,6 +199,11 @@ pub(crate) fn check_start(state: &State, txn: &Txn, live: &Live) -> Result<(), R
         )));
     }
     let first_action = Live { stage: live.operation.action(), ..live.clone() };
+    if let WorkKind::Job(JobPlan { target: Some(domain), reserved_bytes, .. }) = work_kind(state, txn, &first_action)
+        && let Some(layout) = block::layout(state, domain)
+    {
+        block::check_room(state, domain, Room { extents: layout.extents_for(reserved_bytes), ..Room::default() })?;
+    }
     for live in [live, &first_action] {
         match work_kind(state, txn, live) {
             WorkKind::Job(JobPlan { target: Some(domain), reserved_bytes: bytes, .. })

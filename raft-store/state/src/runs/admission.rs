@@ -10,6 +10,7 @@ use super::runs_at;
 use super::stop_lock;
 use super::vm_label;
 use super::vm_word;
+use crate::block_guests;
 use crate::plan::ovf_store;
 use crate::state::State;
 use crate::tables::attachments::Access;
@@ -88,6 +89,10 @@ fn check_disks(state: &State, worker: WorkerId, begin: &BeginRun) -> Result<(), 
     for used in &begin.disks {
         let (disk, domain) = state.known_disk(used.disk)?;
         check_chain(state, disk, domain, used)?;
+        block_guests::refuse_unsealed(state, disk)?;
+        if begin.kind == BeginKind::Found && domain.block.is_some() && used.access == Access::Write {
+            refuse_outlived_devices(state, begin, disk)?;
+        }
         if begin.kind != BeginKind::Found {
             check_usable(state, host, disk, domain, used.access)?;
         }
@@ -292,4 +297,20 @@ pub(crate) fn check_room(state: &State, host: &Worker, more: usize) -> Result<()
         return Err(Refusal::new(Class::Exhausted, Reason::TooManyAttachments, message).hint("use another host"));
     }
     state.refuse_full(more)
+}
+
+/// The extents behind the devices of a VM that has outlived its run may have other owners by now.
+fn refuse_outlived_devices(state: &State, begin: &BeginRun, disk: &Disk) -> Result<(), Refusal> {
+    if state.meta.restored.is_some()
+        || state.attachments_of(disk.id).any(|attachment| attachment.vm() == Some(begin.vm))
+    {
+        return Ok(());
+    }
+    let message = format!(
+        "VM {} still runs, although the extents of disk {} were taken from its host",
+        vm_label(&begin.name),
+        disk.name
+    );
+    Err(Refusal::new(Class::Precondition, Reason::StaleDefinition, message)
+        .hint(format!("end it with `virsh destroy {}`, and start it again", begin.vm)))
 }

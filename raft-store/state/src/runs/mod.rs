@@ -31,6 +31,7 @@ pub use host::host_runs;
 pub use host::keeps_links;
 pub use host::links;
 pub(crate) use restore::is_from_backup;
+pub(crate) use restore::is_link_unknown;
 
 use crate::tables::runs::is_plain;
 pub use crate::tables::runs::vm_label;

@@ -23,7 +23,7 @@ pub(super) fn is_unreconciled(state: &State, id: DiskId) -> bool {
 }
 
 /// Whether the catalog's placement may lack files that the attachment's host uses.
-pub(super) fn is_link_unknown(state: &State, attachment: &Attachment) -> bool {
+pub(crate) fn is_link_unknown(state: &State, attachment: &Attachment) -> bool {
     (attachment.vm().is_some() && is_from_backup(state, attachment.token))
         || (is_unreconciled(state, attachment.disk) && txn_of_disk(state, attachment.disk).is_none())
 }

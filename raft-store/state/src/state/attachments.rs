@@ -1,6 +1,7 @@
 //! Stores and finds attachments.
 
 use crate::state::State;
+use crate::state::extents::mark_changed;
 use crate::tables::attachments::Access;
 use crate::tables::attachments::Attachment;
 use crate::tables::attachments::AttachmentOwner;
@@ -36,6 +37,7 @@ impl State {
 
     pub(crate) fn put_attachment(&mut self, attachment: Attachment) {
         self.emit_attachment_event(&attachment);
+        mark_changed(self, attachment.disk);
         self.unindex_attachment(attachment.token);
         if let Some(domain) = self.domain_of_attached(attachment.disk) {
             self.index_attachment_in(domain, attachment.token);
@@ -58,6 +60,7 @@ impl State {
         let Some(old) = self.attachments.get(&token).cloned() else { return };
         self.unindex_attachment(token);
         self.attachments.remove(&token);
+        mark_changed(self, old.disk);
         if old.access == Access::Write
             && !self.is_level_7()
             && let Some(disk) = self.disks.get(&old.disk).cloned()
@@ -94,6 +97,7 @@ impl State {
     pub(crate) fn reindex_attachments(&mut self, placement: &Placement) {
         for token in self.attachments_of(placement.disk).map(|row| row.token).collect::<Vec<_>>() {
             self.index_attachment_in(placement.domain, token);
+            mark_changed(self, placement.disk);
         }
     }
 

@@ -6,10 +6,14 @@ use crate::state::State;
 use crate::tables::extents::DomainAllocation;
 use crate::tables::extents::ExtentMap;
 use crate::tables::extents::Grant;
+use crate::tables::extents::Reserve;
 use crate::tables::extents::Reuse;
 use sdm_proto::block::NO_SLOT;
 use sdm_proto::block::Run;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
+use sdm_proto::ids::WorkerId;
 use sdm_proto::token::Token;
 
 pub(crate) fn put_allocation(state: &mut State, row: DomainAllocation) {
@@ -96,5 +100,32 @@ fn index_grant(state: &mut State, grant: &Grant, is_present: bool) {
     let index = &mut state.index.extents;
     index.grants_by_attempt.set(grant.attempt, grant.id, is_present);
     index.grants_by_worker.set(grant.worker, grant.id, is_present);
+    grant.guest.iter().for_each(|guest| index.grants_by_disk.set(guest.disk, grant.id, is_present));
+    if let Some(growth) = grant.growth() {
+        index.grants_by_reserve.set((grant.domain, growth.host), grant.id, is_present);
+        index.changed_reserves.insert((grant.domain, growth.host));
+    }
     grant.placements.iter().for_each(|placement| index.grants_by_placement.set(*placement, grant.id, is_present));
+}
+
+pub(crate) fn put_reserve(state: &mut State, reserve: Reserve) {
+    remove_reserve(state, (reserve.domain, reserve.worker));
+    if let Some(pools) = state.index.extents.pools.get_mut(&reserve.domain) {
+        reserve.extents.runs().iter().for_each(|run| pools.extents.take(*run));
+    }
+    state.reserves.put((reserve.domain, reserve.worker), reserve);
+}
+
+pub(crate) fn remove_reserve(state: &mut State, key: (DomainId, WorkerId)) {
+    if let Some((reserve, pools)) = state.reserves.get(&key).zip(state.index.extents.pools.get_mut(&key.0)) {
+        reserve.extents.runs().iter().for_each(|run| pools.extents.give(*run));
+    }
+    state.reserves.remove(&key);
+}
+
+/// Has the end of the entry compare the disk's grants with its attachments.
+pub(crate) fn mark_changed(state: &mut State, disk: DiskId) {
+    if !state.index.extents.pools.is_empty() {
+        state.index.extents.changed_disks.insert(disk);
+    }
 }

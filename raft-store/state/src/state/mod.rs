@@ -28,6 +28,7 @@ use crate::tables::events::EventKey;
 use crate::tables::extents::DomainAllocation;
 use crate::tables::extents::ExtentMap;
 use crate::tables::extents::Grant;
+use crate::tables::extents::Reserve;
 use crate::tables::forgotten_domains::Forgotten;
 use crate::tables::garbage::Garbage;
 use crate::tables::gc_plans::GcPlan;
@@ -125,6 +126,8 @@ pub struct State {
     pub extent_maps: Table<PlacementId, ExtentMap>,
     /// What hosts were told about block domains.
     pub grants: Table<Token, Grant>,
+    /// The extents from which hosts extend thin volumes.
+    pub reserves: Table<(DomainId, WorkerId), Reserve>,
     /// Open transactions, and finished ones that are not pruned yet.
     pub txns: Table<TxnId, Txn>,
     /// Jobs of running transactions.
@@ -213,6 +216,7 @@ impl State {
             ("allocations", self.allocations.len(), self.allocations.sum(with_text)),
             ("extent maps", self.extent_maps.len(), self.extent_maps.sum(with_text)),
             ("grants", self.grants.len(), self.grants.sum(with_text)),
+            ("reserves", self.reserves.len(), self.reserves.sum(with_text)),
         ];
         for (name, _, sum) in later.iter().filter(|(_, rows, _)| *rows > 0) {
             hasher.update(name.as_bytes());

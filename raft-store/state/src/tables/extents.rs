@@ -9,6 +9,8 @@
 use crate::tables::leases::Lease;
 use sdm_proto::block::Allocation;
 use sdm_proto::block::BlockLayout;
+use sdm_proto::block::RunSet;
+use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::WorkerId;
@@ -81,4 +83,63 @@ pub struct Grant {
     /// No release is sent before this time; 0 if one may be.
     #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
     pub retry_at_ms: u64,
+    /// Set if the host was told for an attachment, and not for an attempt. `attempt` is then the grant's first id.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub guest: Option<GuestUse>,
+}
+
+/// A host's right to map one placement of a disk, or to extend one of its volumes (docs/adr/0031).
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct GuestUse {
+    pub disk: DiskId,
+    pub is_open: bool,
+    pub growth: Option<Growth>,
+}
+
+/// A thin volume that one host extends. The grant ends when a worker has sealed the volume.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Growth {
+    pub allocation: Token,
+    /// Whose reserve the extents come from. After it is fenced, the grant goes to another worker.
+    pub host: WorkerId,
+    pub min_extents: u32,
+    pub fence: Fence,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Fence {
+    /// The host seals the volume itself.
+    NotFenced,
+    /// The grant's worker is fenced, and no other one reaches the domain yet.
+    NeedsWorker,
+    /// The grant's worker seals it for the fenced host.
+    Inherited,
+}
+
+/// The extents that one host may give to its thin volumes in one domain. It exists while a `Growth` names the host.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Reserve {
+    pub domain: DomainId,
+    pub worker: WorkerId,
+    pub extents: RunSet,
+    /// The entry that last changed `extents`.
+    pub revision: Token,
+    /// The extents that it should have while the domain has enough. 0 if no volume grows.
+    pub target: u32,
+    /// The extents that its volumes lack of their minimum, which it gets in addition.
+    pub owed: u32,
+    /// The host was fenced, so a write of it may still arrive.
+    pub is_reused_last: bool,
+}
+
+impl Grant {
+    #[must_use]
+    pub fn growth(&self) -> Option<Growth> {
+        self.guest?.growth
+    }
+
+    #[must_use]
+    pub fn is_open_for_guest(&self) -> bool {
+        self.guest.is_some_and(|guest| guest.is_open)
+    }
 }

@@ -12,6 +12,7 @@
 use crate::tables::attachments::Access;
 use crate::tables::catalog::Format;
 use crate::tables::leases::Host;
+use sdm_proto::guests::ReserveReport;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -144,6 +145,7 @@ pub enum RunRequest {
         halt: Option<Halt>,
     },
     ReportChain(ChainReport),
+    ReportReserve(ReserveReport),
 }
 
 /// The chain that libvirt shows for a writable disk of a run. live.proto describes the fields.

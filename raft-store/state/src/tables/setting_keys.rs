@@ -120,6 +120,8 @@ settings! {
     "sessions_max": sessions_max, Count, Some(2_000..=100_000), "Sessions of workers and lock clients";
     "space_floor": space_floor_permille, Permille, Some(0..=500), "Share of a domain that reservations leave free";
     "step_timeout": step_max_ms, Milliseconds, Some(MINUTE..=DAY), "How long a step or deletion runs before a retry";
+    "thin_headroom": thin_headroom, Count, Some(1..=1_024), "Unwritten extents at which a thin disk in a block domain grows";
+    "thin_reserve": thin_reserve, Count, Some(2..=8_192), "Extents with which a host grows thin disks without a member";
     "unreachable_timeout": unreachable_max_ms, Milliseconds, Some(30 * SECOND..=DAY),
         "How long an attempt waits for unreachable storage";
     // Each worker needs a session.

@@ -96,6 +96,24 @@ pub struct Settings {
     /// Interval for rechecking metadata that an abandoned attempt on a lost host may still overwrite.
     #[serde(skip_serializing_if = "is_late_writers_look_default")]
     pub late_writers_look_ms: u64,
+    /// A thin volume is extended when fewer than this many of its extents are unwritten.
+    #[serde(skip_serializing_if = "is_thin_headroom_default")]
+    pub thin_headroom: u32,
+    /// The extents that a host may give to thin volumes without a member, in each domain.
+    #[serde(skip_serializing_if = "is_thin_reserve_default")]
+    pub thin_reserve: u32,
+}
+
+const THIN_HEADROOM_DEFAULT: u32 = 8;
+const THIN_RESERVE_DEFAULT: u32 = 128;
+
+// The defaults are omitted, so that older states encode to the same bytes.
+fn is_thin_headroom_default(value: &u32) -> bool {
+    *value == THIN_HEADROOM_DEFAULT
+}
+
+fn is_thin_reserve_default(value: &u32) -> bool {
+    *value == THIN_RESERVE_DEFAULT
 }
 
 const LATE_WRITERS_LOOK_MS_DEFAULT: u64 = 10 * 60_000;
@@ -210,6 +228,8 @@ impl Default for Settings {
             events_max: EVENTS_MAX_DEFAULT,
             chain_max: CHAIN_MAX_DEFAULT,
             late_writers_look_ms: LATE_WRITERS_LOOK_MS_DEFAULT,
+            thin_headroom: THIN_HEADROOM_DEFAULT,
+            thin_reserve: THIN_RESERVE_DEFAULT,
         }
     }
 }

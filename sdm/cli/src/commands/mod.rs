@@ -1,7 +1,7 @@
 //! The subcommands of `sdm`, one file or directory per noun, each with its options and its API calls.
 //!
 //! - `server`: the options of the commands that the binary runs, because they need the coordinator.
-//! - `worker`, `demo`: long-running processes. `host` prepares a host for VMs.
+//! - `worker`, `mapper`, `demo`: long-running processes. `host` prepares a host for VMs.
 //! - `domain`, `disk`, `snapshot`, `template`, `volume`, `gc`: storage objects.
 //! - `vm`: running virtual machines.
 //! - `status`, `member`, `cert`, `settings`, `lock`, `txn`, `job`, `events`, `explain`: cluster state.
@@ -24,6 +24,7 @@ mod hook;
 mod host;
 mod job;
 mod lock;
+pub(crate) mod mapper;
 mod member;
 mod offline;
 mod request_id;
@@ -138,6 +139,11 @@ pub enum Command {
     /// this host's worker. It ignores VMs without sdm disks. It prints a refusal on standard error, as one line with
     /// the reason code, the message and a hint. The operations release, reconnect and attach never fail.
     Hook(HookCommand),
+    /// Create the devices of block volumes for this host's worker
+    ///
+    /// The unit sdm-mapper.service runs it as root. Its socket and the nodes in /dev/sdm get the group of the process.
+    /// It maps only LUNs that belong to the caller. The devices stay when it stops, but no thin disk grows meanwhile.
+    Mapper,
     /// Generate a timestamped id for --request-id
     ///
     /// The cluster remembers results for 24 hours of its clock, up to 10000 finished transactions. Within that window,
@@ -201,6 +207,7 @@ impl Command {
             | Self::Demo(_)
             | Self::Generate(_)
             | Self::Hook(_)
+            | Self::Mapper
             | Self::Host(_)
             | Self::Server(_) => Box::pin(ready(Ok(ExitCode::Internal))),
         };

@@ -12,6 +12,12 @@ pub(super) fn layout_fields(block: &v1::BlockStorage) -> Vec<Field> {
         |lun: &v1::Lun| ("LUN", format!("{}   {}   WWID {}", lun.path, bytes_text(lun.bytes), or_dash(&lun.wwid)));
     let mut fields: Vec<Field> = block.luns.iter().map(lun).collect();
     fields.extend([("extent size", bytes_text(block.extent_bytes)), ("volume slots", block.slots_text())]);
+    fields.extend(block.reserves.iter().map(|reserve| {
+        (
+            "reserve",
+            format!("{} of {} on host {}", bytes_text(reserve.bytes), bytes_text(reserve.target_bytes), reserve.worker),
+        )
+    }));
     fields
 }
 

@@ -8,8 +8,13 @@ use uuid::Uuid;
 
 fn filled(disk: usize) -> FilledDisk {
     let id = |number: usize| Uuid::from_u128(number as u128);
-    let layer =
-        |layer| StableVolume { domain: id(7), disk: id(disk), volume: id(100 * disk + layer), qcow2: layer > 0 };
+    let layer = |layer| StableVolume {
+        block: false,
+        domain: id(7),
+        disk: id(disk),
+        volume: id(100 * disk + layer),
+        qcow2: layer > 0,
+    };
     FilledDisk { chain: (0..=disk % 3).map(layer).collect(), leased: true, discards: true }
 }
 

@@ -32,6 +32,7 @@ pub use disks::OfflineDomain;
 pub use disks::RecoveryError;
 pub use disks::StoredDisk;
 pub use disks::VolumeError;
+pub use disks::map_volumes;
 pub use error::LunError;
 pub use header::Owner;
 pub use label::has_label;

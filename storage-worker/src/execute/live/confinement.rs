@@ -40,7 +40,8 @@ fn allowed(order: &LiveOrder, disk: &LiveDisk) -> Option<Vec<VolumeAccess>> {
     };
     let from_base = || disk.old.layers.iter().map(|layer| layer.volume).skip_while(|id| Some(*id) != committed);
     let mut volumes = Vec::new();
-    for chain in std::iter::once(&disk.old).chain(&disk.new) {
+    // A device keeps its path in every placement, so libvirt's own rules cover it.
+    for chain in std::iter::once(&disk.old).chain(&disk.new).filter(|chain| !chain.leaf().block) {
         for volume in chain.layers.iter().map(|layer| layer.volume) {
             let is_written = volume == chain.leaf().volume || from_base().take(3).any(|id| id == volume);
             let domain = chain.domain.path().join(chain.domain.domain.to_string());
@@ -64,7 +65,13 @@ mod tests {
 
     fn chain(path: &str, volumes: &[u128]) -> LiveChain {
         let nil = Uuid::nil();
-        let layer = |id: &u128| StableVolume { domain: nil, disk: nil, volume: Uuid::from_u128(*id), qcow2: true };
+        let layer = |id: &u128| StableVolume {
+            block: false,
+            domain: nil,
+            disk: nil,
+            volume: Uuid::from_u128(*id),
+            qcow2: true,
+        };
         let domain = DomainRoot {
             extents: None,
             location: Location::File { path: path.into(), local: true },

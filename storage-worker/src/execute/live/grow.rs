@@ -69,7 +69,7 @@ impl Live<'_> {
         if view.job.is_some() {
             return Ok(Some(self.foreign_job(view)));
         }
-        if disk.preallocated {
+        if needs_reservation(disk, disk.old.leaf()) {
             match self.reserve(&disk.old, disk.old.leaf(), bytes).await {
                 Err(OrderError::Refused(refusal)) => return Ok(Some(refusal)),
                 reserved => reserved?,
@@ -103,6 +103,12 @@ impl Live<'_> {
             return Err(OrderError::Stopped);
         }
         (self.context.allocated)(leaf.volume, file.stat()?.bytes.saturating_sub(present));
-        Ok(file.sync()?)
+        file.sync()?;
+        Ok(domain.resize_device(chain.placement, leaf.volume).await?)
     }
+}
+
+/// Whether the volume must have its new blocks before QEMU grows it. QEMU cannot grow a device.
+pub(super) fn needs_reservation(disk: &LiveDisk, layer: StableVolume) -> bool {
+    disk.preallocated || (layer.block && !layer.qcow2)
 }

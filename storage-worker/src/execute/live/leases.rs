@@ -160,7 +160,7 @@ enum Change {
 impl Change {
     fn apply(self, leases: &mut Vec<StableVolume>) {
         match self {
-            Self::Attach(leaf) => leases.push(StableVolume { qcow2: false, ..leaf }),
+            Self::Attach(leaf) => leases.push(StableVolume { qcow2: false, block: false, ..leaf }),
             Self::Detach(lease) => leases.retain(|other| *other != lease),
         }
     }
@@ -193,8 +193,13 @@ mod tests {
 
     fn leaves(disks: usize, generation: u128) -> Vec<StableVolume> {
         let id = Uuid::from_u128;
-        let leaf =
-            |disk| StableVolume { domain: id(0), disk: id(disk), volume: id(100 * generation + disk), qcow2: false };
+        let leaf = |disk| StableVolume {
+            block: false,
+            domain: id(0),
+            disk: id(disk),
+            volume: id(100 * generation + disk),
+            qcow2: false,
+        };
         (0..disks as u128).map(leaf).collect()
     }
 

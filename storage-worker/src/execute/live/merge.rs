@@ -182,7 +182,7 @@ impl Live<'_> {
         let size = |layer: StableVolume| sizes.iter().find(|row| row.volume == layer.volume);
         let (Some(lower), Some(upper)) = (size(merge.lower), size(merge.upper)) else { return Ok(()) };
         let (source, target) = if merge.kind == JobKind::Pull { (lower, upper) } else { (upper, lower) };
-        if !disk.preallocated {
+        if !super::grow::needs_reservation(disk, if merge.kind == JobKind::Pull { merge.upper } else { merge.lower }) {
             // The cluster's reservation can miss what the guest has written lately.
             let limit = upper.virtual_bytes.saturating_sub(target.allocated_bytes);
             require_room(&*domain, source.allocated_bytes.min(limit)).await?;

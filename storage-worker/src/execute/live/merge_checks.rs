@@ -36,10 +36,11 @@ impl Live<'_> {
                 continue;
             };
             let format = if layer.qcow2 { VolumeFormat::Qcow2 } else { VolumeFormat::Raw };
-            let (file, known) = (
-                open_volume(&*domain, placement, volume).await?,
-                CatalogVolume { volume, format, recorded, ..Default::default() },
-            );
+            let known = CatalogVolume { volume, format, recorded, ..Default::default() };
+            let file = match domain.open_before_guest(placement, volume).await? {
+                Some(file) => file,
+                None => open_volume(&*domain, placement, volume).await?,
+            };
             verify_source(&file, &known, domain.io_threads(), self.context, || self.heartbeat()).await?;
         }
         Ok(())

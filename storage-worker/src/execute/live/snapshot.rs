@@ -77,7 +77,10 @@ impl Live<'_> {
     /// Why the old chains that libvirt shows are wrong, if QEMU's locks prove that it has switched.
     async fn unrecorded_snapshot(&self) -> Result<Option<Refusal>, OrderError> {
         for disk in &self.order.disks {
-            if self.has_writer(new_chain(disk)?).await? && !self.has_writer(&disk.old).await? {
+            // A device does not tell a reader from a writer, and the old leaf stays open beneath the new one.
+            if self.has_writer(new_chain(disk)?).await?
+                && (disk.old.leaf().block || !self.has_writer(&disk.old).await?)
+            {
                 return Ok(Some(self.outdated_chain(disk)));
             }
         }

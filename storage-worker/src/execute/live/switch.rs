@@ -103,7 +103,12 @@ impl Live<'_> {
     async fn has_unrecorded_pivot(&self, disk: &LiveDisk) -> bool {
         // The target of a commit may stay open for writing after a cancel.
         let Some(copy) = disk.new.as_ref().filter(|new| !disk.old.layers.contains(&new.leaf())) else { return false };
-        matches!(self.has_writer(copy).await, Ok(true))
+        match self.has_writer(copy).await {
+            Ok(is_written) => is_written,
+            // Only the mapper knows whether a device is open, and its absence says nothing about the target.
+            Err(OrderError::Refused(refusal)) => refusal.code == Reason::MapperUnavailable,
+            Err(_) => false,
+        }
     }
 
     /// Claims the mark, and returns what it says.
@@ -220,7 +225,7 @@ impl Live<'_> {
     /// A mirror punches holes into its target if the guest may discard.
     async fn reserve_again(&self, disk: &LiveDisk) -> Result<(), OrderError> {
         let new = new_chain(disk)?;
-        if disk.preallocated {
+        if disk.preallocated && !new.leaf().block {
             let domain = self.domains.open(&new.domain).await?;
             let file = domain.change_volume(new.placement, new.leaf().volume).await?;
             file.grow(0..file.stat()?.bytes)?;

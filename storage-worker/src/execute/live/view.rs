@@ -5,8 +5,7 @@ use sdm_proto::text::shell_word;
 
 use super::Live;
 use super::cause;
-use crate::driver::ImageUsers;
-use crate::driver::StorageErrorKind;
+
 use crate::execute::classify_error::OrderError;
 use crate::hypervisor::BlockJob;
 use crate::hypervisor::Mirror;
@@ -78,15 +77,7 @@ impl Live<'_> {
     /// Whether QEMU has the chain's leaf open for writing. libvirt never asks QEMU for a chain, so it shows the wrong
     /// one for good if its daemon dies between a command to QEMU and its own record of that command.
     pub(super) async fn has_writer(&self, chain: &LiveChain) -> Result<bool, OrderError> {
-        let domain = self.domains.open(&chain.domain).await?;
-        let file = match domain.open_volume(chain.placement, chain.leaf().volume).await {
-            Err(error) if error.is_storage(StorageErrorKind::NotFound) => return Ok(false),
-            opened => opened?,
-        };
-        match file.require_unused(ImageUsers::Writers) {
-            Err(error) if error.is(StorageErrorKind::InUse) => Ok(true),
-            tested => Ok(tested.map(|()| false)?),
-        }
+        Ok(self.domains.open(&chain.domain).await?.is_written(chain.placement, chain.leaf().volume).await?)
     }
 
     pub(super) fn outdated_chain(&self, disk: &LiveDisk) -> Refusal {

@@ -77,6 +77,7 @@ impl Live<'_> {
     /// Frees the space of the zeros that a job has written. It changes no data, so a failure does not fail the merge.
     pub(super) async fn release_zeros(&self, disk: &LiveDisk, merge: &Merge) -> Result<(), OrderError> {
         if writes_zeros(disk, merge)
+            && !merge.lower.block
             && let Err(error) = self.punch_holes(disk, merge).await
         {
             if self.context.cancel.is_set() {

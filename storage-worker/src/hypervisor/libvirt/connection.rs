@@ -130,21 +130,27 @@ impl Connection {
         let message: Vec<u8> = header.into_iter().flat_map(u32::to_be_bytes).chain(arguments.0).collect();
         self.stream.write_all(&message).await?;
 
+        let (header, body) = self.receive().await?;
+        if header[..3] != [procedure as u32, TYPE_REPLY, self.serial] {
+            return Err(malformed());
+        }
+        Ok(if header[3] == STATUS_OK { Ok(body) } else { Err(decode_error(&body)?) })
+    }
+
+    /// The next message: its procedure, type, serial number and status, and its body.
+    pub(super) async fn receive(&mut self) -> io::Result<([u32; 4], Vec<u8>)> {
         let mut header = [0; HEADER_BYTES];
         self.stream.read_exact(&mut header).await?;
         let mut header = Values(&header);
         let length = header.u32()? as usize;
-        for expected in [PROGRAM, PROTOCOL_VERSION, procedure as u32, TYPE_REPLY, self.serial] {
-            if header.u32()? != expected {
-                return Err(malformed());
-            }
-        }
-        if !(HEADER_BYTES..=MESSAGE_BYTES_MAX).contains(&length) {
+        if [header.u32()?, header.u32()?] != [PROGRAM, PROTOCOL_VERSION]
+            || !(HEADER_BYTES..=MESSAGE_BYTES_MAX).contains(&length)
+        {
             return Err(malformed());
         }
         let mut body = vec![0; length - HEADER_BYTES];
         self.stream.read_exact(&mut body).await?;
-        Ok(if header.u32()? == STATUS_OK { Ok(body) } else { Err(decode_error(&body)?) })
+        Ok(([header.u32()?, header.u32()?, header.u32()?, header.u32()?], body))
     }
 
     pub(super) fn into_idle(self) -> Option<IdleConnection> {

@@ -2,15 +2,18 @@
 //!
 //! - `xdr`: the encoding of values.
 //! - `requests`: procedures and their arguments.
+//! - `events`: thresholds and I/O errors.
 //! - `connection`: messages, authentication and libvirt's errors.
 
 mod connection;
+mod events;
 mod requests;
 mod xdr;
 
 use super::Answer;
 use super::BlockJob;
 use super::Call;
+use super::DiskEvent;
 use super::Hypervisor;
 use super::HypervisorError;
 use super::JobKind;
@@ -272,6 +275,32 @@ impl Hypervisor for Libvirt {
         let arguments = Arguments::of(vm).string(&device).u32(0);
         // The allocation comes first.
         Box::pin(self.ask_running(vm, (Procedure::GetBlockInfo, arguments), |reply| reply.u64().and(reply.u64())))
+    }
+
+    fn set_thresholds(&self, vm: Uuid, thresholds: Vec<(Uuid, Uuid, u64)>) -> Answer<'_, bool> {
+        Box::pin(async move {
+            let (layers, mut has_all) = (xml::layer_names(&self.xml_of(vm).await?), true);
+            for (domain, volume, offset) in thresholds {
+                let Some(name) = layers.get(&(domain, volume)) else {
+                    has_all = false;
+                    continue;
+                };
+                let arguments = Arguments::of(vm).string(name).u64(offset.max(1)).u32(0);
+                self.ask_running(vm, (Procedure::SetBlockThreshold, arguments), |_| Ok(())).await?;
+            }
+            Ok(has_all)
+        })
+    }
+
+    fn highest_write(&self, vm: Uuid, device: String) -> Answer<'_, u64> {
+        let arguments = Arguments::of(vm).string(&device).u32(0);
+        Box::pin(self.ask_running(vm, (Procedure::GetBlockInfo, arguments), |reply| reply.u64()))
+    }
+
+    fn watch_disks(&self, events: tokio::sync::mpsc::Sender<DiskEvent>) -> Answer<'_, ()> {
+        Box::pin(async move {
+            events::forward(within(CONNECT_LIMIT, Connection::open(&self.sockets)).await??.0, events).await
+        })
     }
 
     fn call(&self, vm: Uuid, call: Call) -> Answer<'_, ()> {

@@ -33,10 +33,12 @@ pub(super) enum Procedure {
     BlockRebase = 266,
     ListDomains = 273,
     BlockCommit = 290,
+    RegisterEvents = 316,
     Freeze = 335,
     Thaw = 336,
     GetGuestTime = 337,
     BlockCopy = 345,
+    SetBlockThreshold = 386,
 }
 
 /// The flags of the procedures. Without a `BYTES` flag, sizes are in KiB and rates in MiB/s.

@@ -12,6 +12,7 @@ use crate::hypervisor::Vm;
 use crate::hypervisor::VmDisk;
 use crate::hypervisor::paths;
 use roxmltree::Node;
+use std::collections::BTreeMap;
 use uuid::Uuid;
 
 const AGENT_CHANNEL: &str = "org.qemu.guest_agent.0";
@@ -103,6 +104,8 @@ pub(super) fn not_a_volume(layer: Node<'_, '_>, path: &str) -> XmlError {
 fn volume(layer: Node<'_, '_>) -> Result<Option<StableVolume>, XmlError> {
     let format = child_attribute(layer, "format", "type").or_else(|| child_attribute(layer, "driver", "type"));
     let volume = source_path(layer).and_then(|path| paths::parse_volume(path, format == Some("qcow2")));
+    let volume =
+        volume.map(|volume| StableVolume { block: child_attribute(layer, "source", "dev").is_some(), ..volume });
     match format {
         Some(format) if volume.is_some() && !["raw", "qcow2"].contains(&format) => {
             let message = format!("a volume's format is raw or qcow2, not {}", quoted(format));
@@ -140,6 +143,19 @@ fn disk(element: Node<'_, '_>) -> Result<Option<VmDisk>, XmlError> {
         chain,
         mirror,
     }))
+}
+
+/// The names by which libvirt knows the open volumes of a running VM, such as `vda[3]`, by domain and volume.
+pub(in crate::hypervisor) fn layer_names(xml: &str) -> BTreeMap<(Uuid, Uuid), String> {
+    let Ok(document) = document::parse(xml) else { return BTreeMap::new() };
+    let named = |disk: Node<'_, '_>, layer: Node<'_, '_>| {
+        let volume = paths::parse_volume(source_path(layer)?, false)?;
+        let index = child_attribute(layer, "source", "index").or(layer.attribute("index"))?;
+        Some(((volume.domain, volume.volume), format!("{}[{index}]", child_attribute(disk, "target", "dev")?)))
+    };
+    devices(document.root_element(), "disk")
+        .flat_map(|disk| disk.descendants().filter_map(move |layer| named(disk, layer)))
+        .collect()
 }
 
 pub(super) fn is_read_only(disk: Node<'_, '_>) -> bool {

@@ -19,7 +19,7 @@ pub fn disk_element(disk: &VmDisk) -> String {
     let mut lines = layers(&disk.chain, &driver_options(disk.discards));
     lines.push(target(&disk.device, &disk.bus));
     lines.extend(disk.read_only.then(|| "<readonly/>".to_owned()));
-    element("<disk type='file' device='disk'>", lines, "</disk>").join("\n")
+    element(&format!("<disk type='{}' device='disk'>", kind(disk.chain.last()).0), lines, "</disk>").join("\n")
 }
 
 pub(super) fn driver_options(discards: bool) -> String {
@@ -60,7 +60,7 @@ fn letters(index: usize) -> String {
 
 /// The destination of a block copy.
 pub(in crate::hypervisor) fn copy_target(chain: &[StableVolume]) -> String {
-    element("<disk type='file'>", layers(chain, ""), "</disk>").concat()
+    element(&format!("<disk type='{}'>", kind(chain.last()).0), layers(chain, ""), "</disk>").concat()
 }
 
 /// Enough of a disk to detach it.
@@ -72,11 +72,17 @@ pub(in crate::hypervisor) fn device_reference(device: &str) -> String {
 pub(in crate::hypervisor) fn snapshot(devices: &[String], leaves: &[(String, StableVolume)]) -> String {
     let included = leaves.iter().map(|(device, leaf)| {
         let (name, format, source) = (escape(device), format_name(leaf), source(leaf).concat());
-        format!("<disk name='{name}' snapshot='external' type='file'><driver type='{format}'/>{source}</disk>")
+        let (kind, _) = kind(Some(leaf));
+        format!("<disk name='{name}' snapshot='external' type='{kind}'><driver type='{format}'/>{source}</disk>")
     });
     let others = devices.iter().filter(|device| leaves.iter().all(|(included, _)| included != *device));
     let excluded = others.map(|device| format!("<disk name='{}' snapshot='no'/>", escape(device)));
     format!("<domainsnapshot><disks>{}</disks></domainsnapshot>", included.chain(excluded).collect::<String>())
+}
+
+/// libvirt's type of a layer, and the attribute that has its path.
+pub(super) fn kind(volume: Option<&StableVolume>) -> (&'static str, &'static str) {
+    if volume.is_some_and(|volume| volume.block) { ("block", "dev") } else { ("file", "file") }
 }
 
 pub(super) fn format_name(volume: &StableVolume) -> &'static str {
@@ -100,12 +106,20 @@ fn layers(chain: &[StableVolume], driver_options: &str) -> Vec<String> {
 pub(super) fn backing_store(below: &[StableVolume]) -> Vec<String> {
     below.iter().fold(vec!["<backingStore/>".to_owned()], |inner, layer| {
         let format = format!("<format type='{}'/>", format_name(layer));
-        element("<backingStore type='file'>", [vec![format], source(layer), inner].concat(), "</backingStore>")
+        element(
+            &format!("<backingStore type='{}'>", kind(Some(layer)).0),
+            [vec![format], source(layer), inner].concat(),
+            "</backingStore>",
+        )
     })
 }
 
 fn source(volume: &StableVolume) -> Vec<String> {
-    element(&format!("<source file='{}'>", paths::volume(volume)), vec![NO_RELABEL.to_owned()], "</source>")
+    element(
+        &format!("<source {}='{}'>", kind(Some(volume)).1, paths::volume(volume)),
+        vec![NO_RELABEL.to_owned()],
+        "</source>",
+    )
 }
 
 fn element(start: &str, content: Vec<String>, end: &str) -> Vec<String> {

@@ -12,6 +12,7 @@ mod elements;
 mod safety;
 mod template;
 
+pub(super) use definition::layer_names;
 pub use definition::mentions_sdm_disk;
 pub(super) use definition::parse_active_vm;
 pub use definition::parse_vm;

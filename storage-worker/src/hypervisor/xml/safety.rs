@@ -31,6 +31,8 @@ fn fault(disk: Node<'_, '_>) -> Option<(&'static str, &'static str)> {
     let has = |name| child(disk, name).is_some();
     let mut sources = layers.iter().filter_map(|layer| child(*layer, "source"));
     let writes = !definition::is_read_only(disk);
+    let (is_block, driver) =
+        (child_attribute(disk, "source", "dev").is_some(), |name| child_attribute(disk, "driver", name));
     Some(if !layers.iter().any(is_stable) {
         return None;
     } else if !is_stable(&disk) {
@@ -43,6 +45,16 @@ fn fault(disk: Node<'_, '_>) -> Option<(&'static str, &'static str)> {
         ("has <shareable/>, which turns off QEMU's protection against a second writer", "remove <shareable/>")
     } else if writes && child_attribute(disk, "driver", "cache") == Some("unsafe") {
         ("has cache='unsafe', which ignores the flushes that live operations depend on", "use cache='none'")
+    } else if is_block && !matches!(driver("cache"), Some("none" | "directsync")) {
+        ("is in a block domain, which other hosts write behind this host's page cache", "use cache='none'")
+    } else if is_block
+        && writes
+        && (driver("error_policy") != Some("stop") || driver("rerror_policy").is_some_and(|policy| policy != "stop"))
+    {
+        (
+            "is in a block domain, where a guest must pause until its disk has grown",
+            "use error_policy='stop', and no other rerror_policy",
+        )
     } else if has("encryption")
         || sources.any(|source| ["encryption", "slices", "dataStore"].iter().any(|name| child(source, name).is_some()))
     {

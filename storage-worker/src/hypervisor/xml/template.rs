@@ -135,11 +135,17 @@ fn fill_disk(
     relabels: bool,
 ) {
     let (Some((leaf, below)), Some(source)) = (disk.chain.split_last(), child(element, "source")) else { return };
-    edits.push(set(element, "type", "file"));
+    let (kind, attribute) = elements::kind(Some(leaf));
+    edits.push(set(element, "type", kind));
     edits.extend(element.children().filter(|node| is(*node, "backingStore") || is(*node, "mirror")).map(removal));
 
-    edits.extend(["sdm", "dev", "index"].into_iter().filter_map(|name| unset(source, name)));
-    edits.push(set(source, "file", &paths::volume(leaf)));
+    edits.extend(
+        ["sdm", "dev", "file", "index"]
+            .into_iter()
+            .filter(|name| *name != attribute)
+            .filter_map(|name| unset(source, name)),
+    );
+    edits.push(set(source, attribute, &paths::volume(leaf)));
     let is_dac_label = |node: &Node<'_, '_>| is(*node, "seclabel") && node.attribute("model") == Some("dac");
     edits.extend(source.children().filter(is_dac_label).map(removal));
     edits.extend(relabels.then(|| append(source, elements::NO_RELABEL)));

@@ -106,26 +106,28 @@ impl Guest<'_> {
     async fn resume_if_room(&mut self, devices: &[String]) -> Result<(), HypervisorError> {
         let host = self.host;
         let (described, view) = (host.hypervisor.describe(self.vm).await?, host.view.borrow().clone());
+        let mut are_all_thin = true;
         for device in devices {
             // The space is known only for a leaf in a domain.
             let disk = described.disks.iter().find(|disk| disk.device == *device && !disk.has_foreign_layer);
             let Some(leaf) = disk.and_then(|disk| disk.chain.last()) else { return Ok(()) };
-            if !self.has_room(&view, leaf.domain).await {
+            if host.volumes.is_thin(leaf) {
+                continue;
+            }
+            are_all_thin = false;
+            if !leaf.block && !self.has_room(&view, leaf.domain).await {
                 return Ok(());
             }
         }
-        // A switch keeps its lock or its note until the guest may write again.
-        let Ok(Some(_lock)) = host.run_dir.try_lock(self.vm) else { return Ok(()) };
-        let has_note = |kind| !matches!(host.run_dir.note(kind, self.vm), Ok(None));
-        if has_note(NoteKind::Pause) || has_note(NoteKind::Hold) {
+        // Only their extension knows when thin volumes have room.
+        if are_all_thin {
             return Ok(());
         }
-        if host.hypervisor.state(self.vm).await? != VmState::IoError || !self.owns_disks() {
-            return Ok(());
+        let resumed = host.resume_after_error(self.vm, || self.owns_disks()).await;
+        if resumed != Ok(false) {
+            self.memory.resume_from_ms = host.clock.now_ms() + RESUME_AGAIN_MS;
         }
-        self.memory.resume_from_ms = host.clock.now_ms() + RESUME_AGAIN_MS;
-        tracing::info!(vm = self.run.vm_name, "resuming a guest that was paused for lack of space");
-        host.hypervisor.call(self.vm, Call::Resume).await
+        resumed.map(drop)
     }
 
     /// Without current assignments, the run may have ended, and another guest may write the disks.
@@ -145,5 +147,26 @@ impl Guest<'_> {
         let end = self.host.until(self.host.clock.now_ms() + PROBE_WAIT_MS, probe).await.flatten();
         matches!(end, Some(OrderEnd::Outcome(Outcome::Done(Done::DomainProbed(report))))
             if report.free_bytes > floor_bytes(report.total_bytes))
+    }
+}
+
+impl VmHost {
+    /// Resumes a guest that an I/O error has paused, and returns whether it has.
+    pub(in crate::supervisor) async fn resume_after_error(
+        &self,
+        vm: Uuid,
+        is_allowed: impl Fn() -> bool,
+    ) -> Result<bool, HypervisorError> {
+        // A switch keeps its lock or its note until the guest may write again.
+        let Ok(Some(_lock)) = self.run_dir.try_lock(vm) else { return Ok(false) };
+        let has_note = |kind| !matches!(self.run_dir.note(kind, vm), Ok(None));
+        if has_note(NoteKind::Pause) || has_note(NoteKind::Hold) {
+            return Ok(false);
+        }
+        if self.hypervisor.state(vm).await? != VmState::IoError || !is_allowed() {
+            return Ok(false);
+        }
+        tracing::info!(%vm, "resuming a guest that was paused for lack of space");
+        self.hypervisor.call(vm, Call::Resume).await.map(|()| true)
     }
 }

@@ -133,6 +133,10 @@ impl VmHost {
         if let Some(failure) = run.disks.iter().find_map(|disk| view.link_failures.get(&disk.disk_id)) {
             return Err(failure.clone());
         }
+        if let Err(refusal) = self.require_devices(run, false).await {
+            self.report_end(run, true, kind == Kind::Restore).await?;
+            return Err(refusal);
+        }
         // QEMU would fail on another process's lock, and that lock would then keep this run from ending.
         if kind != Kind::Incoming
             && let Err(refusal) = self.require_no_writer(&view, run).await

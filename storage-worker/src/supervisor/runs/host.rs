@@ -7,6 +7,7 @@ use crate::lease::LeaseDaemon;
 use crate::metrics::WorkerMetrics;
 use crate::runs::NoteKind;
 use crate::runs::RunDir;
+use crate::supervisor::volumes::Volumes;
 use sdm_proto::runtime::Clock;
 use serde::Deserialize;
 use serde::Serialize;
@@ -17,21 +18,22 @@ use tokio::sync::Notify;
 use tokio::sync::watch;
 use uuid::Uuid;
 
-pub(super) struct VmHost {
+pub(in crate::supervisor) struct VmHost {
+    pub volumes: Arc<Volumes>,
     pub hypervisor: Arc<dyn Hypervisor>,
     pub sanlock: Arc<dyn LeaseDaemon>,
     pub run_dir: Arc<dyn RunDir>,
     pub clock: Arc<dyn Clock>,
     pub outbox: Outbox,
     pub metrics: Arc<WorkerMetrics>,
-    pub view: watch::Receiver<View>,
+    pub(super) view: watch::Receiver<View>,
     pub compare: Arc<Notify>,
     /// Held while a request waits for its reply.
     pub asking: Mutex<()>,
     /// Held while a note is read and written back.
     pub noting: std::sync::Mutex<()>,
     /// By the token of a run and the id of its disk.
-    pub chains: std::sync::Mutex<super::chains::KnownChains>,
+    pub(super) chains: std::sync::Mutex<super::chains::KnownChains>,
     /// The VMs whose latest start has not passed the `start` hook.
     pub starting: std::sync::Mutex<std::collections::BTreeSet<Uuid>>,
 }
@@ -57,13 +59,13 @@ pub(super) enum Arrival {
 }
 
 impl VmHost {
-    pub fn note(&self, vm: Uuid) -> Note {
+    pub(super) fn note(&self, vm: Uuid) -> Note {
         let content = self.run_dir.note(NoteKind::Hook, vm).ok().flatten();
         content.and_then(|content| serde_json::from_slice(&content).ok()).unwrap_or_default()
     }
 
     /// Returns the note as it was. An empty note has no file.
-    pub fn change_note(&self, vm: Uuid, change: impl FnOnce(&mut Note)) -> io::Result<Note> {
+    pub(super) fn change_note(&self, vm: Uuid, change: impl FnOnce(&mut Note)) -> io::Result<Note> {
         let _noting = self.noting.lock();
         let old = self.note(vm);
         let mut new = old;

@@ -88,7 +88,11 @@ impl VmHost {
             let link =
                 view.set.links.iter().find(|link| (&link.domain_id, &link.disk_id) == (&disk.domain_id, &disk.disk_id));
             let placement = link.and_then(|link| link.placement_id.parse().ok());
-            let (Some(placement), Some((root, process))) = (placement, view.domains.get(&domain)) else { continue };
+            let (Some(placement), Some((root, process))) = (placement, view.domains.get(&domain)) else {
+                // On a LUN, each volume is created with its lease.
+                self.await_lockspace(run, domain, deadline_ms).await?;
+                continue;
+            };
             let (files, attempt) = (LeaseFiles::Volume { placement, volume }, run.token.clone());
             let _slot = process.slot().await;
             let order = Order::InitLeases(InitLeases { domain: root.clone(), files, attempt });

@@ -2,6 +2,7 @@
 //! than all earlier sets, so a link never moves back. Without a set, nothing changes.
 
 use crate::assignment::AllowedPaths;
+use crate::mapper::NODES;
 use crate::order::DomainRoot;
 use crate::order::LiveOrder;
 use crate::order::PoolIdentity;
@@ -9,12 +10,17 @@ use crate::runs::LinkName;
 use crate::runs::LinkTarget;
 use crate::runs::Links;
 use crate::supervisor::domain_process::DomainProcess;
+use crate::supervisor::volumes::Volumes;
+use sdm_proto::guests::HostVolumes;
+use sdm_proto::guests::device_name;
 use sdm_proto::location::Location;
+use sdm_proto::order::wire::decoded;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1 as wire;
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::Notify;
 use tokio::sync::watch;
@@ -41,6 +47,7 @@ impl View {
 
 pub(in crate::supervisor) struct StablePaths {
     links: Box<dyn Links>,
+    pub volumes: Arc<Volumes>,
     reach: AllowedPaths,
     /// The session under which the view's links were applied.
     identity: Option<PoolIdentity>,
@@ -49,9 +56,9 @@ pub(in crate::supervisor) struct StablePaths {
 }
 
 impl StablePaths {
-    pub fn new(links: Box<dyn Links>, reach: AllowedPaths, now_ms: u64) -> Self {
+    pub fn new(links: Box<dyn Links>, volumes: Arc<Volumes>, reach: AllowedPaths, now_ms: u64) -> Self {
         let view = watch::Sender::new(View { offline_since_ms: Some(now_ms), ..View::default() });
-        Self { links, reach, identity: None, view, compare: Arc::default() }
+        Self { links, volumes, reach, identity: None, view, compare: Arc::default() }
     }
 
     /// Applies a set. `process_of` returns a domain's I/O process.
@@ -64,9 +71,18 @@ impl StablePaths {
         let mut view = self.view.borrow().clone();
         // A change of runs counts too, so that a start restores a link that somebody has removed.
         let is_same = self.identity == Some(identity) && view.set.links == set.links && view.set.runs == set.runs;
-        if !is_same || view.set.keep_links != set.keep_links || !view.link_failures.is_empty() {
+        let is_same = is_same && view.set.block_volumes == set.block_volumes;
+        if !is_same
+            || view.set.keep_links != set.keep_links
+            || !view.link_failures.is_empty()
+            || view.offline_since_ms.is_some()
+        {
             self.identity = Some(identity);
-            let failures = self.update(set);
+            let told = self.block_volumes(set);
+            if let Some(told) = &told {
+                self.volumes.follow(told, !set.keep_links);
+            }
+            let failures = self.update(set, told.as_deref());
             for (disk, failure) in failures.iter().filter(|(disk, _)| !view.link_failures.contains_key(*disk)) {
                 tracing::error!(disk, %failure, "a stable path is missing or outdated");
             }
@@ -88,7 +104,21 @@ impl StablePaths {
         self.view.send_replace(view);
     }
 
+    /// `None` if they cannot be read, in which case no device changes.
+    fn block_volumes(&self, set: &wire::Assignments) -> Option<Vec<HostVolumes>> {
+        let told = if set.block_volumes.is_empty() { Ok(Vec::new()) } else { decoded(&set.block_volumes) };
+        let mut told: Vec<HostVolumes> = told
+            .inspect_err(|error| {
+                tracing::error!(%error, "cannot read the volumes of block domains; upgrade this worker");
+                self.volumes.go_offline();
+            })
+            .ok()?;
+        told.retain(|told| self.reach.covers(told.domain.path()));
+        Some(told)
+    }
+
     pub fn go_offline(&self, now_ms: u64) {
+        self.volumes.go_offline();
         self.view.send_modify(|view| _ = view.offline_since_ms.get_or_insert(now_ms));
     }
 
@@ -113,7 +143,7 @@ impl StablePaths {
     }
 
     /// Returns the failures by disk id.
-    fn update(&self, set: &wire::Assignments) -> BTreeMap<String, Refusal> {
+    fn update(&self, set: &wire::Assignments, told: Option<&[HostVolumes]>) -> BTreeMap<String, Refusal> {
         let mut present = self.links.list().unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot list the stable paths");
             BTreeMap::new()
@@ -128,13 +158,17 @@ impl StablePaths {
                 self.links.set(name, &target).map_err(|error| error.to_string())
             });
             if let Err(cause) = applied {
-                let message = format!("cannot link /run/sdm/{}/{}: {cause}", link.domain_id, link.disk_id);
-                let hint = "check the worker's --reach option, and that its user can write /run/sdm and /run has space";
-                let failure = Refusal::new(Class::Unavailable, Reason::FolderUnusable, message).hint(hint);
-                failures.insert(link.disk_id.clone(), failure);
+                failures.insert(link.disk_id.clone(), link_failure(&link.domain_id, &link.disk_id, &cause));
             }
         }
-        for name in present.into_keys().filter(|_| !set.keep_links) {
+        for (name, entries) in device_links(told.unwrap_or_default()) {
+            present.remove(&name);
+            if let Err(error) = self.links.set_volumes(name, &entries) {
+                let disk = name.disk.to_string();
+                failures.insert(disk.clone(), link_failure(&name.domain.to_string(), &disk, &error.to_string()));
+            }
+        }
+        for name in present.into_keys().filter(|_| !set.keep_links && told.is_some()) {
             match self.links.remove(name) {
                 Ok(()) => tracing::info!(disk = %name.disk, domain = %name.domain, "removed the link of a disk"),
                 Err(error) => tracing::warn!(disk = %name.disk, %error, "cannot remove the link of a disk"),
@@ -142,4 +176,25 @@ impl StablePaths {
         }
         failures
     }
+}
+
+fn link_failure(domain: &str, disk: &str, cause: &str) -> Refusal {
+    let message = format!("cannot link /run/sdm/{domain}/{disk}: {cause}");
+    let hint = "check the worker's --reach option, and that its user can write /run/sdm and /run has space";
+    Refusal::new(Class::Unavailable, Reason::FolderUnusable, message).hint(hint)
+}
+
+/// The links from the volumes of each disk to their devices.
+fn device_links(told: &[HostVolumes]) -> BTreeMap<LinkName, BTreeMap<String, PathBuf>> {
+    let mut links = BTreeMap::<_, BTreeMap<_, _>>::new();
+    for (domain, volume) in told.iter().flat_map(|told| told.volumes.iter().map(|volume| (told.domain.domain, volume)))
+    {
+        let (id, device) = (volume.allocation.volume, device_name(domain, volume.allocation.id));
+        for &disk in &volume.disks {
+            let entries =
+                volume.suffixes().map(|suffix| (format!("{id}{suffix}"), format!("{NODES}/{device}{suffix}").into()));
+            links.entry(LinkName { domain, disk }).or_default().extend(entries);
+        }
+    }
+    links
 }

@@ -28,7 +28,8 @@ use super::attempt::AttemptContext;
 use crate::assignment::AllowedPaths;
 use crate::gateway::Outbox;
 use crate::runs::Claim;
-use host::VmHost;
+use crate::supervisor::volumes::Volumes;
+pub(super) use host::VmHost;
 use links::StablePaths;
 use std::sync::Arc;
 use tokio_util::task::AbortOnDropHandle;
@@ -43,8 +44,10 @@ impl HostVms {
     /// Returns `None` if the worker has no hypervisor.
     pub fn start(claim: Claim, context: &AttemptContext, outbox: &Outbox, reach: &AllowedPaths) -> Option<Self> {
         let Claim { links, hook_requests } = claim;
-        let paths = StablePaths::new(links, reach.clone(), context.clock.now_ms());
+        let volumes = Arc::new(Volumes::new(context.processes.run_dir()));
+        let paths = StablePaths::new(links, Arc::clone(&volumes), reach.clone(), context.clock.now_ms());
         let host = Arc::new(VmHost {
+            volumes,
             hypervisor: context.processes.hypervisor()?,
             sanlock: context.processes.lease_daemon(),
             run_dir: context.processes.run_dir(),
@@ -61,6 +64,7 @@ impl HostVms {
         // libvirt does not answer while a hook runs, so the hook must never wait for the comparison.
         let calls = hook_calls::serve(Arc::clone(&host), hook_requests);
         let calls = futures_util::future::join(calls, chains::compare(Arc::clone(&host)));
+        let calls = futures_util::future::join(calls, super::volumes::run(Arc::clone(&host), context.clone()));
         let (leases, guests) = (leases::confirm(Arc::clone(&host)), guests::watch(Arc::clone(&host)));
         let all = futures_util::future::join4(calls, leases, guests, comparison::run(host));
         Some(Self { paths, _task: AbortOnDropHandle::new(tokio::spawn(async { _ = all.await })) })

@@ -25,6 +25,9 @@ const QUORUM_WAIT_MS: u64 = limits::LEADER_WAIT.as_millis() as u64 + 2_000;
 /// As long as a domain's probe may take.
 const LOCK_TEST_WAIT_MS: u64 = 6_000;
 
+/// Enough to read the records of large volumes.
+const DEVICES_WAIT_MS: u64 = 20_000;
+
 impl VmHost {
     /// Waits for valid assignments. It fails at once if the worker has had none for a while.
     pub(super) async fn current_view(&self) -> Result<View, Refusal> {
@@ -39,7 +42,7 @@ impl VmHost {
     }
 
     /// A request that gets no reply may still be applied. The comparison then ends a run that it began.
-    pub(super) async fn ask(&self, request: Request) -> Result<wire::RunReply, Refusal> {
+    pub(in crate::supervisor) async fn ask(&self, request: Request) -> Result<wire::RunReply, Refusal> {
         let asked = async {
             let _asking = self.asking.lock().await;
             self.outbox.ask(request).await.ok()
@@ -95,10 +98,22 @@ impl VmHost {
         Ok(())
     }
 
+    /// Waits for the devices of the run's disks in block domains. With `unused`, none that it writes may be open.
+    pub(super) async fn require_devices(&self, run: &wire::HostRun, unused: bool) -> Result<(), Refusal> {
+        let disks: Vec<Uuid> = run.disks.iter().filter_map(|disk| disk.disk_id.parse().ok()).collect();
+        let checked =
+            self.until(self.clock.now_ms() + DEVICES_WAIT_MS, self.volumes.require_devices(&disks, unused)).await;
+        checked.unwrap_or_else(|| {
+            let message = format!("the I/O on a block domain of VM {} hangs", run.vm_name);
+            Err(Refusal::new(Class::Unavailable, Reason::IoFailed, message).hint("check this host's paths to the LUN"))
+        })
+    }
+
     /// Tests every linked placement, because QEMU may have switched to a leaf that the catalog does not name yet.
     pub(super) async fn require_no_writer(&self, view: &View, run: &wire::HostRun) -> Result<(), Refusal> {
         let is_written =
             |link: &&wire::DiskLink| run.disks.iter().any(|disk| !disk.read_only && disk.disk_id == link.disk_id);
+        self.require_devices(run, true).await?;
         for (id, (domain, process)) in &view.domains {
             let id = id.to_string();
             let links = view.set.links.iter().filter(|link| link.domain_id == id).filter(is_written);

@@ -15,6 +15,7 @@ use super::tables::L2Tables;
 use super::tables::check_copied;
 use super::tables::collect_l2_tables;
 use super::tables::refer_l2_table;
+use crate::driver::DomainFile;
 use crate::order::CancelFlag;
 use crate::order::Qcow2Facts;
 
@@ -45,6 +46,26 @@ pub fn check_layer_for_reading<I: Image + ?Sized>(
     }
     let facts = facts(&header, 0, count_references(image, &header, cancel)?.data_clusters);
     Ok((header, facts))
+}
+
+/// The sorted byte ranges that the image's tables refer to. They begin at multiples of 4 KiB.
+pub fn used_ranges(file: &dyn DomainFile, cancel: &CancelFlag) -> Result<Vec<std::ops::Range<u64>>, Qcow2Error> {
+    const BLOCK_BYTES: u64 = 4 << 10;
+    let header = super::read_foreign_header(file)?;
+    let usage = count_references(&super::FileImage::new(file)?, &header, cancel)?.usage;
+    // QEMU writes every other cluster whole.
+    let l1_end = header.l1_offset + u64::from(header.l1_entries) * 8;
+    let mut ranges = Vec::<std::ops::Range<u64>>::new();
+    for (cluster, _) in (0..).zip(usage.references()).filter(|(_, references)| **references > 0) {
+        let (start, end) = (cluster * header.cluster_bytes(), (cluster + 1) * header.cluster_bytes());
+        let end = if start < l1_end && l1_end < end { l1_end } else { end };
+        let (start, end) = (start - start % BLOCK_BYTES, end.next_multiple_of(BLOCK_BYTES));
+        match ranges.last_mut() {
+            Some(last) if last.end >= start => last.end = end,
+            _ => ranges.push(start..end),
+        }
+    }
+    Ok(ranges)
 }
 
 /// Does what [`check_layer`] does, and also returns the references to each cluster.

@@ -50,6 +50,7 @@ pub use bitmap_set::LayerBitmaps;
 pub use check::check;
 pub use check::check_layer;
 pub use check::check_layer_for_reading;
+pub use check::used_ranges;
 pub use create::create_empty;
 pub use decompress::decompress;
 pub use encode::BackingFile;

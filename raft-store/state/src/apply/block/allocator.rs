@@ -12,6 +12,7 @@ use crate::state::extents::put_map;
 use crate::state::extents::remove_map;
 use crate::tables::extents::DomainAllocation;
 use crate::tables::extents::ExtentMap;
+use crate::tables::extents::Grant;
 use crate::tables::extents::Reuse;
 use sdm_proto::block::Allocation;
 use sdm_proto::block::NO_SLOT;
@@ -93,7 +94,12 @@ pub(super) fn grow(state: &mut State, id: Token, bytes: u64) -> Result<(), u64> 
         return Ok(());
     }
     let mut pools = make_room(state, domain, Room { extents: missing, ..Room::default() }).ok_or(bytes)?;
-    let headroom = headroom.min(pools.extents.free().saturating_sub(missing) / HEADROOM_SHARE);
+    // No result trims a volume that a guest has.
+    let mut users = state.index.extents.users.get(id);
+    let is_attached = users.any(|user| block::grants_on(state, user).any(Grant::is_open_for_guest));
+    drop(users);
+    let headroom =
+        if is_attached { 0 } else { headroom }.min(pools.extents.free().saturating_sub(missing) / HEADROOM_SHARE);
     let allocation = extended(&mut pools, allocation, missing + headroom).ok_or(bytes)?;
     put_allocation(state, DomainAllocation { domain, allocation });
     Ok(())
@@ -102,30 +108,49 @@ pub(super) fn grow(state: &mut State, id: Token, bytes: u64) -> Result<(), u64> 
 /// Frees the extents of an allocation beyond `bytes`, unless a host may know of them. They have no owner record,
 /// because a worker counts every extent that has one.
 pub(super) fn trim(state: &mut State, id: Token, bytes: u64) {
+    if !state.index.extents.users.get(id).any(|user| block::grants_on(state, user).next().is_some()) {
+        truncate(state, id, bytes, false);
+    }
+}
+
+/// Frees the extents of an allocation beyond `bytes`.
+pub(super) fn truncate(state: &mut State, id: Token, bytes: u64, is_reused_last: bool) {
     let Some(mut row) = state.allocations.get(&id).cloned() else { return };
     let used = block::layout(state, row.domain).map_or(u32::MAX, |layout| layout.extents_for(bytes).max(1));
-    let is_known = || state.index.extents.users.get(id).any(|user| block::grants_on(state, user).next().is_some());
-    if used >= row.allocation.extent_count() || is_known() {
-        return;
-    }
     let (domain, whole) = (row.domain, row.allocation.clone());
     row.allocation.truncate(used);
     put_allocation(state, row);
     let is_last = |user| state.extent_maps.get(&user).is_some_and(|map| map.reuse == Reuse::Last);
-    if state.index.extents.users.get(id).any(is_last) {
-        retire_rest(state, domain, &whole, used);
+    if is_reused_last || state.index.extents.users.get(id).any(is_last) {
+        retire(state, domain, whole.extents().skip(used as usize));
     }
 }
 
-/// Gives the extents after the first `used` a retired map of their own, so that they are reused last.
-fn retire_rest(state: &mut State, domain: DomainId, whole: &Allocation, used: u32) {
-    let mut rest = whole.extents().skip(used as usize).peekable();
-    let Some(first) = rest.peek() else { return };
+/// Gives free extents a retired map of their own, so that they are reused last.
+pub(super) fn retire(state: &mut State, domain: DomainId, extents: impl Iterator<Item = u32>) {
+    let mut extents = extents.peekable();
+    let Some(first) = extents.peek() else { return };
     // No other retired map has this extent, so the id is unused.
     let placement = PlacementId::derive("trimmed extents", &[domain.bytes(), &first.to_be_bytes()]);
     let id = Token::adopted(placement);
-    let mut allocation = Allocation { id, volume: whole.volume, slot: NO_SLOT, runs: Vec::new() };
-    rest.for_each(|extent| allocation.append(Run::one(extent)));
+    let mut allocation = Allocation { id, volume: placement.uuid(), slot: NO_SLOT, runs: Vec::new() };
+    extents.for_each(|extent| allocation.append(Run::one(extent)));
     put_allocation(state, DomainAllocation { domain, allocation });
     put_map(state, ExtentMap { placement, domain, slot: None, allocations: vec![id], reuse: Reuse::Retired });
+}
+
+/// Up to `count` free extents, for a reserve. The caller takes them.
+pub(super) fn choose(state: &mut State, domain: DomainId, count: u32) -> Vec<Run> {
+    let mut count = count.min(block::free_room(state, domain).extents);
+    let mut runs = Vec::new();
+    let Some(mut pools) = make_room(state, domain, Room { extents: count, ..Room::default() }) else { return runs };
+    while count > 0
+        && runs.len() < RUNS_MAX
+        && let Some(run) = pools.extents.choose(count, None)
+    {
+        pools.extents.take(run);
+        count -= run.count;
+        runs.push(run);
+    }
+    runs
 }

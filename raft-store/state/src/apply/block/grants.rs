@@ -9,8 +9,10 @@
 //! ```
 
 use super::allocator;
+use super::guests;
 use crate::apply::ApplyContext;
 use crate::block;
+use crate::plan;
 use crate::plan::block_space;
 use crate::state::State;
 use crate::state::extents::put_grant;
@@ -18,6 +20,7 @@ use crate::state::extents::put_map;
 use crate::state::extents::remove_grant;
 use crate::state::extents::remove_map;
 use crate::tables::extents::ExtentMap;
+use crate::tables::extents::Fence;
 use crate::tables::extents::Grant;
 use crate::tables::extents::Reuse;
 use crate::tables::txn::Spec;
@@ -31,9 +34,11 @@ use sdm_proto::failpoint;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::order::LiveAction;
 use sdm_proto::order::Order;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
+use std::collections::BTreeSet;
 
 /// Work that a closed grant holds up waits this long for its release, which is enough for a worker's restart.
 pub(in crate::apply) const RELEASE_WAIT_MS: u64 = 30_000;
@@ -45,7 +50,9 @@ fn uses_luns(state: &State, owner: Owner) -> bool {
     }
     let has_block_domain = || {
         let (source, target) = state.domains_of(owner);
-        source.into_iter().chain(target).any(|domain| block::layout(state, domain).is_some())
+        let txn = state.owning_txn(owner);
+        let live = txn.and_then(|txn| Some(plan::live::domains(state, txn, txn.live()?))).into_iter().flatten();
+        source.into_iter().chain(target).chain(live).any(|domain| block::layout(state, domain).is_some())
     };
     state.owning_txn(owner).is_some_and(|txn| matches!(txn.spec, Spec::Domain(DomainChange::CreateBlock(_))))
         || (block::has_domains(state) && has_block_domain())
@@ -62,12 +69,14 @@ pub(in crate::apply) fn grant(state: &mut State, context: &mut ApplyContext, own
     let shortage = allocate(state, context, owner, attempt.token);
     for worker in attempt.workers() {
         let Some((_, (mut order, _))) = state.order_of(worker, owner, attempt) else { continue };
-        let writes =
-            order.new_placement().is_some() || matches!(order, Order::ResizeVolume(_) | Order::MergeInPlace(_));
+        let writes = order.new_placement().is_some()
+            || matches!(order, Order::ResizeVolume(_) | Order::MergeInPlace(_))
+            || matches!(&order, Order::Live(live) if matches!(live.action, LiveAction::Grow | LiveAction::Commit));
         let named: Vec<_> =
             order.placements_mut().into_iter().map(|(root, placement)| (root.domain, placement)).collect();
         let mut roots = order.domains();
-        roots.dedup_by_key(|root| root.domain);
+        let mut seen = BTreeSet::new();
+        roots.retain(|root| seen.insert(root.domain));
         for root in roots.into_iter().filter(|root| root.location.is_block()) {
             let own =
                 named.iter().filter(|(domain, _)| *domain == root.domain).map(|(_, id)| PlacementId::from_uuid(*id));
@@ -85,6 +94,7 @@ pub(in crate::apply) fn grant(state: &mut State, context: &mut ApplyContext, own
                 since_ms: state.meta.clock_ms,
                 failed_releases: 0,
                 retry_at_ms: 0,
+                guest: None,
             };
             put_grant(state, grant);
         }
@@ -200,8 +210,17 @@ pub(in crate::apply) fn released(
     report: &Report,
 ) -> bool {
     let grant = state.grants.get(&token).filter(|grant| grant.worker == worker && block::is_closed(state, grant));
-    let Some(grant) = grant.cloned() else { return false };
-    if report.is_result() {
+    let Some(grant) =
+        grant.filter(|grant| grant.growth().is_none_or(|growth| growth.fence != Fence::NeedsWorker)).cloned()
+    else {
+        return false;
+    };
+    if let Report::Sealed(result) = report
+        && guests::sealed(state, context, &grant, result)
+    {
+        return true;
+    }
+    if report.is_result() && (grant.growth().is_none() || !state.domains.contains(&grant.domain)) {
         remove_grant(state, &grant);
         context.workers_changed = true;
     } else if report.is_final() {
@@ -213,7 +232,7 @@ pub(in crate::apply) fn released(
 }
 
 /// Replaces the token of a grant's release, because a worker runs each token once.
-fn renew(state: &mut State, context: &mut ApplyContext, grant: Grant) {
+pub(super) fn renew(state: &mut State, context: &mut ApplyContext, grant: Grant) {
     if let Some(old) = state.grants.get(&grant.id).cloned() {
         remove_grant(state, &old);
     }
@@ -248,6 +267,13 @@ pub(in crate::apply) fn fence(state: &mut State, worker: WorkerId, is_fenced: im
         block::closed_grants(state, worker).filter(|grant| is_fenced(state, grant)).cloned().collect();
     for grant in fenced {
         remove_grant(state, &grant);
+        // The host may have extended the volume without a report.
+        if grant.growth().is_some()
+            && state.domains.contains(&grant.domain)
+            && !failpoint::skips("plant.forget-extensions")
+        {
+            put_grant(state, guests::with_fence(grant.clone(), Fence::NeedsWorker));
+        }
         grant.placements.iter().for_each(|placement| reuse_last(state, *placement));
     }
 }

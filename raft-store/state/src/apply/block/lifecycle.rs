@@ -8,6 +8,7 @@ use crate::plan::block_domains::refuse_former_writers;
 use crate::state::State;
 use crate::state::extents::remove_grant;
 use crate::state::extents::remove_map;
+use crate::state::extents::remove_reserve;
 use crate::tables::catalog::Domain;
 use crate::tables::extents::BlockDomain;
 use crate::tables::leases::Sanlock;
@@ -104,6 +105,8 @@ pub(in crate::apply) fn remove_maps(state: &mut State, domain: DomainId, most: u
 /// Drops what a backup knows about extents, because they may have had other owners since.
 pub(in crate::apply) fn forget_extents(state: &mut State) {
     state.grants.clone().values().for_each(|grant| remove_grant(state, grant));
+    state.reserves.clone().values().for_each(|row| remove_reserve(state, (row.domain, row.worker)));
+    state.index.extents.changed_reserves.clear();
     for mut domain in state.domains.values().cloned().collect::<Vec<_>>() {
         let Some(block) = &mut domain.block else { continue };
         block.is_mapped = false;

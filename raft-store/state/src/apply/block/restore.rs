@@ -9,6 +9,7 @@ use crate::block;
 use crate::records;
 use crate::reply::Reply;
 use crate::state::State;
+use crate::state::extents::mark_changed;
 use crate::state::extents::put_allocation;
 use crate::state::extents::put_map;
 use crate::state::extents::remove_map;
@@ -140,6 +141,8 @@ fn complete_chains(state: &mut State, domain: DomainId) {
 pub(in crate::apply) fn finish_maps(state: &mut State, id: DomainId) -> Result<Reply, Refusal> {
     if let Some(mut domain) = unmapped(state, id)? {
         complete_chains(state, id);
+        let attached: Vec<_> = state.attachments_in(id).map(|attachment| attachment.disk).collect();
+        attached.into_iter().for_each(|disk| mark_changed(state, disk));
         domain.block.iter_mut().for_each(|block| block.is_mapped = true);
         state.put_domain(domain);
     }

@@ -2,6 +2,8 @@
 
 use super::runs::end_side;
 use crate::apply::ApplyContext;
+use crate::apply::block::grants;
+use crate::apply::block::guests;
 use crate::apply::work::lease_fencing;
 use crate::feature_level::LEVEL_9;
 use crate::leases;
@@ -82,6 +84,9 @@ pub(in crate::apply) fn fence_gone_sides(state: &mut State, context: &mut ApplyC
     let gone: Vec<(Uuid, WorkerId, String)> = runs::lost_sides(state).filter_map(proven).collect();
     for (vm, worker, evidence) in gone {
         state.emit_event(Kind::WorkerFenced, format!("worker/{}", state.worker_label(worker)), None, evidence.clone());
+        let disks = state.runs.get(&vm).map(|run| run.disks.clone()).unwrap_or_default();
         end_side(state, context, vm, worker, &evidence);
+        guests::follow_attachments(state, context);
+        grants::fence(state, worker, |_, grant| grant.guest.is_some_and(|guest| disks.contains_key(&guest.disk)));
     }
 }

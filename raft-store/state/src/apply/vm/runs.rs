@@ -1,6 +1,7 @@
 //! Begins and ends runs, and keeps their attachments in step with them.
 
 use crate::apply::ApplyContext;
+use crate::apply::block::reserves;
 use crate::apply::live;
 use crate::command::SessionRef;
 use crate::leases;
@@ -54,6 +55,10 @@ pub(in crate::apply) fn request(
         // A token is used once, so an end needs no sequence number.
         RunRequest::End(request) => end(state, context, worker, request),
         RunRequest::ReportChain(report) => super::foreign_chain::report(state, worker, report),
+        RunRequest::ReportReserve(report) => {
+            reserves::reported(state, worker, report);
+            Ok(Reply::Done)
+        }
         RunRequest::ConfirmLeases(token) => {
             let own = runs::runs_at(state, worker).find(|(_, side)| side.token == *token);
             if let Some(mut run) = own.map(|(run, _)| run.clone()) {

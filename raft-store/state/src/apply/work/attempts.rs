@@ -5,6 +5,7 @@ use crate::apply::ApplyContext;
 use crate::apply::block::grants;
 use crate::apply::block::lifecycle::is_held_back;
 use crate::block;
+use crate::block_guests;
 use crate::leases::lease_for;
 use crate::plan::work_kind::JobPlan;
 use crate::plan::work_kind::WorkKind;
@@ -108,7 +109,7 @@ impl State {
             return false;
         }
         self.drop_unusable_checkpoint(owner);
-        let awaits_release = grants::awaits_release(self, owner);
+        let awaits_release = grants::awaits_release(self, owner) || block_guests::awaits_seal(self, owner);
         let Some(mut work) = self.work_of(owner).cloned().filter(|work| work.attempt.is_none()) else { return false };
         if self.frees_own_space(context, owner, &work) {
             // Check again when that garbage is deleted, or after a delay.

@@ -11,6 +11,7 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::block::grants;
+use crate::apply::block::guests;
 use crate::apply::vm::fencing::fence_host;
 use crate::block;
 use crate::leases::fencing_prefix;
@@ -206,6 +207,7 @@ impl State {
         self.settle_late_writer(context, worker);
         self.free_unfenced_attachments(worker);
         fence_host(self, context, worker, evidence);
+        guests::follow_attachments(self, context);
         grants::fence(self, worker, |_, _| true);
     }
 

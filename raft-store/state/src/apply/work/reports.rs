@@ -83,6 +83,7 @@ fn may_have_unsynced_writes(report: &Report) -> bool {
         | Report::Images(_)
         | Report::Live(_)
         | Report::Layout(_)
+        | Report::Sealed(_)
         | Report::Refused(_) => false,
     }
 }
@@ -275,7 +276,7 @@ impl State {
             }
             Report::Images(page) => self.adopt_page(context, owner, page),
             Report::Layout(result) => commit_layout(self, context, owner, &attempt, result),
-            Report::Live(_) => {}
+            Report::Live(_) | Report::Sealed(_) => {}
         }
     }
 
@@ -308,7 +309,7 @@ impl State {
         match report {
             Report::Live(_) => true,
             _ if txn.is_some_and(Txn::needs_result) => false,
-            Report::Done { .. } | Report::Images(_) | Report::Layout(_) => true,
+            Report::Done { .. } | Report::Images(_) | Report::Layout(_) | Report::Sealed(_) => true,
             Report::Refused(refusal) if refusal.is_any(&LEASE_NOT_TAKEN) => false,
             // Domain metadata consists of small files, each synced before it is renamed into place.
             Report::Refused(_) if txn.is_some_and(|txn| matches!(txn.spec, Spec::Domain(_))) => true,

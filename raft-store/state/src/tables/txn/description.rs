@@ -283,6 +283,7 @@ impl Spec {
                 D { live: Some(LiveForm::Vm(change)), ignores_sizes: true, ..base }
             }
             Self::Worker(ref change) => D::new(change.kind(), LEVEL_7),
+            Self::ChangeSetting { ref key, .. } if key.starts_with("thin_") => D::new("setting-change", LEVEL_9),
             Self::ChangeSetting { .. } => D::new("setting-change", LEVEL_8),
             Self::Garbage(ref order) => D::new(order.kind(), LEVEL_7),
             Self::Throttle(ref change) => D::new(change.kind(), LEVEL_8),

@@ -103,8 +103,9 @@ pub(super) async fn lookup(context: &Context, disks: Vec<String>) -> Result<Vec<
 
 pub(super) fn chain_of(disk: &v1::VmDisk) -> Result<Vec<StableVolume>, Failure> {
     let volume = |layer: &v1::VmDiskLayer| {
+        let block = disk.block;
         let (domain, disk, volume) = (disk.domain_id.parse()?, disk.disk_id.parse()?, layer.volume_id.parse()?);
-        Ok(StableVolume { domain, disk, volume, qcow2: layer.format == "qcow2" })
+        Ok(StableVolume { domain, disk, volume, qcow2: layer.format == "qcow2", block })
     };
     disk.chain.iter().map(volume).collect::<Result<_, uuid::Error>>().map_err(|error| {
         Failure::new(Class::Internal, Reason::EmptyAnswer, format!("the member's response has an invalid id: {error}"))

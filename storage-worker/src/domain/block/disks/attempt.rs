@@ -42,6 +42,7 @@ pub(super) struct BlockAttempt<'d> {
     creator: Creator,
     /// Encoded by `complete`, because a rebase that cannot be undone may follow.
     mark: OnceLock<Vec<u8>>,
+    mirror_target: OnceLock<()>,
 }
 
 impl<'d> BlockAttempt<'d> {
@@ -58,7 +59,7 @@ impl<'d> BlockAttempt<'d> {
             domain.luns.flush()?;
         }
         let creator = Creator { placement: order.placement, token, cluster: domain.root.cluster };
-        Ok(Self { domain, order, map, creator, mark: OnceLock::new() })
+        Ok(Self { domain, order, map, creator, mark: OnceLock::new(), mirror_target: OnceLock::new() })
     }
 
     fn mapped(&self, volume: Uuid) -> Result<&'d MappedVolume, DomainError> {
@@ -132,12 +133,15 @@ impl Attempt for BlockAttempt<'_> {
         Ok(self.domain.file(self.own(volume)?)?)
     }
 
-    /// `stage_switch` refuses the mirror.
-    fn set_mirror_target(&self) {}
+    fn set_mirror_target(&self) {
+        let _ = self.mirror_target.set(());
+    }
 
     async fn complete(&self, volumes: &[VolumeReport], _unsynced: Vec<Arc<dyn DomainFile>>) -> Result<(), DomainError> {
         let (luns, order) = (&self.domain.luns, self.order);
-        let mark = Mark::new(PlacementMark::new(order, volumes), self.map, &order.volumes)?;
+        let origin =
+            PlacementMark { mirror_target: self.mirror_target.get().is_some(), ..PlacementMark::new(order, volumes) };
+        let mark = Mark::new(origin, self.map, &order.volumes)?;
         let _ = self.mark.set(mark.encode(&DiskProperties::new(order.placement, &order.disk_name, &order.volumes))?);
         for (spec, report) in order.volumes.iter().zip(volumes) {
             let mapped = self.mapped(spec.volume)?;

@@ -1,5 +1,14 @@
 //! Implements the operations on disks for a block domain, within the maps that the order carries.
 
+use super::devices::ask;
+use super::devices::table_of;
+use super::mark::mark_area;
+use super::records::Records;
+use super::switch_mark::BlockSwitchMark;
+use crate::mapper::Request;
+use sdm_proto::guests::SealedVolume;
+use sdm_proto::guests::device_name;
+use sdm_proto::order::SealVolume;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -75,6 +84,10 @@ pub struct BlockDomains<'s, S> {
 impl<'s, S: Storage> BlockDomains<'s, S> {
     pub fn new(storage: &'s S, context: &mut OrderContext) -> Self {
         Self { storage, hooks: Hooks::new(context), files: OpenFiles::default() }
+    }
+
+    pub async fn seal(&self, order: &SealVolume) -> Result<SealedVolume, DomainError> {
+        super::seal::seal_volume(&Luns::open(self.storage, &order.domain).await?, &self.hooks, order)
     }
 
     /// Reads one page of the marks and owner records. The domain need not belong to this cluster.
@@ -229,7 +242,32 @@ impl Domain for BlockDomain {
         Ok(leaf_sizes(leaf, &*self.open_volume(leaf.placement, leaf.volume).await?)?)
     }
 
-    /// No QEMU can open a volume, because no device maps its extents.
+    /// QEMU's image locks hold only for one device node, and libvirt gives each VM its own.
+    async fn is_written(&self, placement: Uuid, volume: Uuid) -> Result<bool, DomainError> {
+        let name = device_name(self.root.domain, self.mapped(placement, volume)?.allocation.id);
+        let devices = ask(self.hooks.run_dir.as_deref(), &Request::List { prefix: name.clone() })?;
+        Ok(devices.iter().any(|device| device.name == name && device.is_open))
+    }
+
+    async fn open_before_guest(
+        &self,
+        placement: Uuid,
+        volume: Uuid,
+    ) -> Result<Option<Arc<dyn DomainFile>>, DomainError> {
+        let mapped = self.mapped(placement, volume)?;
+        let record = Records::read(&self.luns, &mapped.allocation)?.verified()?;
+        Ok(record
+            .before_guest
+            .map(|bytes| Arc::new(ExtentFile::new(&self.luns, &self.hooks, mapped, record.with_length(bytes))) as _))
+    }
+
+    async fn resize_device(&self, placement: Uuid, volume: Uuid) -> Result<(), DomainError> {
+        let (bytes, allocation) = self.file(self.mapped(placement, volume)?)?.bytes_and_allocation()?;
+        let (name, table) = (device_name(self.root.domain, allocation.id), table_of(&self.luns, &allocation, bytes));
+        Ok(ask(self.hooks.run_dir.as_deref(), &Request::Load { name, table }).map(drop)?)
+    }
+
+    /// A device exists only while the cluster has a grant for it, and the supervisor sees whether it is open.
     async fn require_no_writer(&self, _placement: Uuid) -> Result<(), DomainError> {
         Ok(())
     }
@@ -255,11 +293,12 @@ impl Domain for BlockDomain {
 
     async fn stage_switch(
         self: Box<Self>,
-        _placement: Uuid,
-        _wanted: Winner,
+        placement: Uuid,
+        wanted: Winner,
         _attempt: &str,
     ) -> Result<Box<dyn SwitchMark>, DomainError> {
-        Err(VolumeError::BadOrder("guests cannot run on a block domain".to_owned()).into())
+        self.require_present(placement).await?;
+        Ok(Box::new(BlockSwitchMark { slot: mark_area(&self.luns, self.map(placement)?)?, placement, wanted }))
     }
 
     async fn check(&self, order: &CheckPlacements, context: &OrderContext) -> Result<Option<CheckReport>, DomainError> {

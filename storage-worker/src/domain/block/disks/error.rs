@@ -19,6 +19,8 @@ pub enum VolumeError {
     Lost(String),
     #[error("the order does not fit the domain: {0}")]
     BadOrder(String),
+    #[error("{0}")]
+    Mapper(String),
 }
 
 impl VolumeError {
@@ -38,6 +40,9 @@ impl VolumeError {
                  records say, and `sdm volume repair DISK` clears a record that only keeps a disk from growing",
             ),
             Self::Lost(_) => (Reason::VolumeMissing, "restore the disk from a backup, or revert it to a snapshot"),
+            Self::Mapper(_) => {
+                (Reason::MapperUnavailable, "run `systemctl enable --now sdm-mapper` on that host, and see its log")
+            }
             Self::BadOrder(_) => (Reason::InvalidOrder, ""),
         })
     }

@@ -183,6 +183,24 @@ impl ExtentFile {
         self.store(&mut state)
     }
 
+    /// Shortens the volume to these ranges of a guest's image, and zeroes what is between them. Durable when it returns.
+    pub fn seal(&self, used: &[Range<u64>]) -> Result<(), DomainError> {
+        let mut state = self.state()?;
+        let end = used.last().map_or(0, |last| last.end).min(state.record.bytes);
+        let known = state.record.before_guest.take().unwrap_or(end).min(end);
+        (state.initialized, state.record) = (RangeSet::default(), state.record.with_length(end));
+        for range in used.iter().chain([&(0..known)]) {
+            state.initialized.insert(range.start..range.end.min(end).next_multiple_of(BLOCK));
+        }
+        (state.access, state.is_changed, state.needs_flush) = (Access::Published, true, true);
+        drop(state);
+        self.make_durable()
+    }
+
+    pub fn bytes_and_allocation(&self) -> Result<(u64, Allocation), StorageError> {
+        self.state().map(|state| (state.record.bytes, state.allocation.clone()))
+    }
+
     fn state(&self) -> Result<MutexGuard<'_, State>, StorageError> {
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if state.is_poisoned {

@@ -1,5 +1,6 @@
 //! What a volume needs from the order that uses it.
 
+use crate::runs::RunDir;
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::PoisonError;
@@ -13,6 +14,7 @@ use crate::order::Progress;
 pub(super) struct Hooks {
     pub cancel: CancelFlag,
     pub extents: ExtentSupply,
+    pub run_dir: Option<Arc<dyn RunDir>>,
     /// Shows that the order is alive. It repeats the order's own progress, and uses the argument until there is any.
     pub heartbeat: Arc<dyn Fn(Progress) + Send + Sync>,
 }
@@ -32,6 +34,11 @@ impl Hooks {
             let last = *last.lock().unwrap_or_else(PoisonError::into_inner);
             sink(last.unwrap_or(own));
         };
-        Self { cancel: context.cancel.clone(), extents: context.extents.clone(), heartbeat: Arc::new(heartbeat) }
+        Self {
+            cancel: context.cancel.clone(),
+            extents: context.extents.clone(),
+            run_dir: context.run_dir.clone(),
+            heartbeat: Arc::new(heartbeat),
+        }
     }
 }

@@ -1,5 +1,6 @@
 //! Reports a scan in pages: as maps for a restore, and as named entries for an audit.
 
+use super::switch_mark::has_switched;
 use sdm_proto::block::PlacementMap;
 use sdm_proto::block::RecordPage;
 use sdm_proto::block::RecordedPlacement;
@@ -115,7 +116,10 @@ fn kind_of(scan: &Scan, found: &ScannedPlacement, has_details: bool) -> Result<F
         epoch: mark.epoch,
         disk: mark.disk,
         details: details.collect::<Result<_, _>>()?,
-        switched: None,
+        switched: match found.slot.and_then(|slot| scan.luns.mark(slot)).filter(|_| has_details) {
+            Some(slot) => has_switched(&slot, mark.placement)?.or(mark.mirror_target.then_some(false)),
+            None => None,
+        },
     })
 }
 

@@ -3,7 +3,7 @@
 //! ```text
 //! 0        the disk's properties, which projections rewrite, in one sector
 //! 512      the mark, which never changes
-//! 28 KiB   unused: room for a switch mark
+//! 28 KiB   the switch mark
 //! ```
 
 use sdm_proto::block::PlacementMap;
@@ -31,7 +31,7 @@ use crate::order::VolumeSpec;
 const MARK_KIND: &[u8; 8] = b"SDM_MARK";
 const PROPERTIES_KIND: &[u8; 8] = b"SDM_DISK";
 
-const USED_BYTES: usize = MARK_BYTES as usize - BLOCK_BYTES;
+pub(super) const USED_BYTES: usize = MARK_BYTES as usize - BLOCK_BYTES;
 
 /// More than sdm's own names have. Only a name from oVirt is cut.
 const NAME_BYTES_MAX: usize = 256;

@@ -13,12 +13,14 @@
 //! - `extent_file`, `range_set`, `hooks`: a volume as a file; its written ranges; what it needs from its order.
 //! - `domain`, `attempt`: implement the traits through which orders work on disks.
 //! - `lease`, `projection`, `check`, `delete`: the longer ones of those operations.
+//! - `devices`, `seal`, `switch_mark`: give volumes to guests; take thin ones back; record a guest's switch.
 //! - `scan`, `listing`, `recovery`: read all records; report them in pages; copy disks out without a cluster.
 //! - `error`: what can be wrong with a volume.
 
 mod attempt;
 mod check;
 mod delete;
+mod devices;
 mod domain;
 mod error;
 mod extent_file;
@@ -32,8 +34,11 @@ mod range_set;
 mod records;
 mod recovery;
 mod scan;
+mod seal;
 mod slot;
+mod switch_mark;
 
+pub use devices::map_volumes;
 pub use domain::BlockDomains;
 pub use error::VolumeError;
 pub use recovery::OfflineDomain;

@@ -80,7 +80,8 @@ fn project_volume(domain: &BlockDomain, order: &ProjectPlacement, spec: &VolumeS
     };
     let used = records.claims_within(&record)?.len() as u32;
     luns.verify_owner()?;
-    for (position, claim) in (0..).zip(&records.claims) {
+    // The host of a guest and the seal write these records too, so what was read may be outdated.
+    for (position, claim) in (0..).zip(&records.claims).filter(|_| record.before_guest.is_none()) {
         let positions = position..position + 1;
         match claim {
             Claim::Empty | Claim::Damaged if position < used => {

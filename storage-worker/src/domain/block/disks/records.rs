@@ -97,7 +97,11 @@ pub(super) struct Records<'a> {
 
 impl<'a> Records<'a> {
     pub fn read(luns: &'a Luns, allocation: &'a Allocation) -> Result<Self, DomainError> {
-        let slot = Slot::read(luns, allocation.slot)?;
+        let mut slot = Slot::read(luns, allocation.slot)?;
+        // A guest's host may have extended the volume since the order was derived.
+        if let Sealed::Valid(record @ VolumeRecord { before_guest: Some(_), .. }) = &mut slot.record {
+            *record = record.with_length(record.bytes.min(luns.layout().bytes_of(allocation.extent_count())));
+        }
         if let Sealed::Valid(record) = slot.record
             && (record.allocation, record.volume) != (allocation.id, allocation.volume)
         {

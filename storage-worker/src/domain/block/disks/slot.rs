@@ -46,13 +46,29 @@ pub(super) struct VolumeRecord {
     pub creator: Creator,
     /// Counts the orders that wrote the volume.
     pub changes: u64,
+    /// Set from a guest's first use until the seal: the length before that. The bytes after it may be an earlier owner's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub before_guest: Option<u64>,
 }
 
 impl VolumeRecord {
     /// The record of a volume that has no uninitialized byte.
     pub fn new(allocation: &Allocation, bytes: u64, creator: Creator) -> Self {
         let initialized_bytes = bytes.next_multiple_of(BLOCK_BYTES as u64);
-        Self { allocation: allocation.id, volume: allocation.volume, bytes, initialized_bytes, creator, changes: 0 }
+        Self {
+            allocation: allocation.id,
+            volume: allocation.volume,
+            bytes,
+            initialized_bytes,
+            creator,
+            changes: 0,
+            before_guest: None,
+        }
+    }
+
+    #[must_use]
+    pub fn with_length(self, bytes: u64) -> Self {
+        Self { bytes, initialized_bytes: bytes.next_multiple_of(BLOCK_BYTES as u64), ..self }
     }
 
     /// The extents that must have an owner record. The first one shows a scan that the slot is taken.

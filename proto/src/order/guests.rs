@@ -1,0 +1,31 @@
+//! The parameters of orders on the volumes that guests use in a block domain.
+
+use super::DomainRoot;
+use crate::block::Allocation;
+use crate::block::RunSet;
+use crate::guests::HostVolume;
+use serde::Deserialize;
+use serde::Serialize;
+
+/// Makes this host's devices match these volumes, and lists the domain's devices. Only the supervisor sends it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MapVolumes {
+    pub domain: DomainRoot,
+    /// With the extensions that the cluster does not know yet.
+    pub volumes: Vec<HostVolume>,
+    /// If set, the order lists the devices.
+    pub kept: Option<Vec<String>>,
+    /// It first removes those that are neither in `kept` nor open.
+    pub removes: bool,
+}
+
+/// Ends the growth of a thin volume: finds its unreported extensions, and shortens it to its image. Idempotent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SealVolume {
+    pub domain: DomainRoot,
+    pub allocation: Allocation,
+    /// That of the host which extended it.
+    pub reserve: RunSet,
+    /// The guest has migrated and still writes it, so it keeps its length.
+    pub is_in_use: bool,
+}

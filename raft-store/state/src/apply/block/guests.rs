@@ -1,0 +1,188 @@
+//! Keeps the grants of attached disks in step with their attachments and chains, and applies the seal of a thin volume.
+//!
+//! ```text
+//!         no longer written          sealed
+//! open ─────────────────────▶ closed ──────────────────────▶ (no row)
+//!   ▲                          │  │ its worker is fenced        ▲
+//!   └──────────────────────────┘  └──▶ another worker seals ────┘
+//!     for the target of a migration
+//! ```
+
+use super::allocator;
+use super::grants;
+use super::reserves;
+use crate::apply::ApplyContext;
+use crate::block;
+use crate::block_guests;
+use crate::block_guests::UsedVolume;
+use crate::state::State;
+use crate::state::extents::mark_changed;
+use crate::state::extents::put_grant;
+use crate::state::extents::remove_grant;
+use crate::tables::catalog::Volume;
+use crate::tables::extents::Fence;
+use crate::tables::extents::Grant;
+use crate::tables::extents::Growth;
+use crate::tables::extents::GuestUse;
+use crate::tables::workers::Worker;
+use sdm_proto::block::Allocation;
+use sdm_proto::guests::SealedVolume;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::VolumeId;
+use sdm_proto::ids::WorkerId;
+use sdm_proto::token::Token;
+use std::collections::BTreeSet;
+
+/// Runs at the end of each entry, and before a host's grants are fenced.
+pub(in crate::apply) fn follow_attachments(state: &mut State, context: &mut ApplyContext) {
+    for disk in std::mem::take(&mut state.index.extents.changed_disks) {
+        follow_disk(state, context, disk);
+    }
+}
+
+/// The grants that the disk's attachments need, without their ids.
+fn needed_grants(state: &State, disk: DiskId) -> Vec<(Grant, bool)> {
+    let hosts: BTreeSet<WorkerId> = state.attachments_of(disk).map(|attachment| attachment.worker).collect();
+    let used = if hosts.is_empty() { Vec::new() } else { block_guests::used_volumes(state, disk) };
+    let grant = |worker, used: &UsedVolume<'_>, growth: Option<Growth>| {
+        let grant = Grant {
+            id: Token::default(),
+            attempt: Token::default(),
+            worker,
+            domain: used.domain,
+            location: state.domains.get(&used.domain)?.location.clone(),
+            placements: vec![used.placement],
+            written: growth.map(|_| used.placement),
+            shortage: None,
+            lease: None,
+            since_ms: state.meta.clock_ms,
+            failed_releases: 0,
+            retry_at_ms: 0,
+            guest: Some(GuestUse { disk, is_open: true, growth }),
+        };
+        Some((grant, used.incoming_bytes > 0))
+    };
+    let mut needed = Vec::new();
+    for host in hosts {
+        needed.extend(
+            used.chunk_by(|a, b| a.placement == b.placement).filter_map(|chain| grant(host, chain.first()?, None)),
+        );
+    }
+    if let Some(host) = block_guests::writer(state, disk).map(|attachment| attachment.worker) {
+        for used in used.iter().filter(|used| used.grows()) {
+            let (allocation, min_extents) = (used.allocation.id, used.min_extents(state));
+            needed.extend(grant(host, used, Some(Growth { allocation, host, min_extents, fence: Fence::NotFenced })));
+        }
+    }
+    needed
+}
+
+/// Whether both grants are for the same use. Only one at a time lets a volume grow.
+fn is_same_use(grant: &Grant, other: &Grant) -> bool {
+    match (grant.growth(), other.growth()) {
+        (Some(growth), Some(other)) => growth.allocation == other.allocation,
+        (None, None) => {
+            grant.is_open_for_guest() && (grant.worker, &grant.placements) == (other.worker, &other.placements)
+        }
+        (Some(_), None) | (None, Some(_)) => false,
+    }
+}
+
+fn follow_disk(state: &mut State, context: &mut ApplyContext, disk: DiskId) {
+    let needed = needed_grants(state, disk);
+    let open = block_guests::grants_of_disk(state, disk).filter(|grant| grant.is_open_for_guest());
+    for old in open.cloned().collect::<Vec<_>>() {
+        let mut grant = old.clone();
+        match needed.iter().find(|(new, _)| is_same_use(&old, new) && new.worker == old.worker) {
+            Some((new, is_filled)) => {
+                (grant.placements, grant.written) = (new.placements.clone(), new.written);
+                // The catalog's size of a growing volume includes its headroom, so only a block job raises the minimum.
+                if let Some((growth, new)) =
+                    grant.guest.as_mut().and_then(|guest| guest.growth.as_mut()).zip(new.growth())
+                    && *is_filled
+                {
+                    growth.min_extents = growth.min_extents.max(new.min_extents);
+                }
+            }
+            None => {
+                grant.guest.iter_mut().for_each(|guest| guest.is_open = false);
+                grant.since_ms = state.meta.clock_ms;
+            }
+        }
+        if grant != old {
+            put_grant(state, grant);
+        }
+        let is_down =
+            |host: &Worker| !host.is_live() && state.fenced(old.worker, host.last_session().unwrap_or_default());
+        if state.workers.get(&old.worker).is_some_and(is_down) {
+            grants::fence(state, old.worker, |_, grant| grant.id == old.id);
+            context.workers_changed = true;
+        }
+    }
+    for (new, _) in needed {
+        if !block_guests::grants_of_disk(state, disk).any(|known| is_same_use(known, &new)) {
+            let id = context.next_token(state);
+            put_grant(state, Grant { id, attempt: id, ..new });
+        }
+    }
+}
+
+/// Gives each fenced growth to a worker that reaches its domain.
+pub(in crate::apply) fn assign_seals(state: &mut State, context: &mut ApplyContext) {
+    let keys = state.reserves.values().map(|reserve| (reserve.domain, reserve.worker));
+    let growths = keys.flat_map(|key| block_guests::growths_of(state, key));
+    let waiting = growths.filter(|grant| grant.growth().is_some_and(|growth| growth.fence == Fence::NeedsWorker));
+    for grant in waiting.cloned().collect::<Vec<_>>() {
+        let best = state
+            .workers_reaching(grant.domain)
+            .max_by_key(|row| (row.joined(grant.domain).is_some(), row.takes_work()));
+        if let Some(worker) = best.map(|row| row.identity.id) {
+            grants::renew(state, context, Grant { worker, ..with_fence(grant, Fence::Inherited) });
+        }
+    }
+}
+
+pub(super) fn with_fence(mut grant: Grant, fence: Fence) -> Grant {
+    grant.guest.iter_mut().flat_map(|guest| &mut guest.growth).for_each(|growth| growth.fence = fence);
+    Grant { retry_at_ms: 0, ..grant }
+}
+
+/// Applies the result of a seal. Returns false if it names extents that are not in the reserve.
+pub(super) fn sealed(state: &mut State, context: &mut ApplyContext, grant: &Grant, result: &SealedVolume) -> bool {
+    let Some((guest, growth)) = grant.guest.zip(grant.growth()) else { return false };
+    if !result.added.iter().all(|run| reserves::extend(state, (grant.domain, growth.host), growth.allocation, *run)) {
+        return false;
+    }
+    context.workers_changed = true;
+    mark_changed(state, guest.disk);
+    match (result.bytes, block_guests::writer(state, guest.disk).map(|attachment| attachment.worker)) {
+        (Some(bytes), _) => {
+            remove_grant(state, grant);
+            shorten(state, guest.disk, growth, bytes);
+        }
+        (None, Some(host)) => {
+            remove_grant(state, grant);
+            let growth = Some(Growth { host, min_extents: 0, fence: Fence::NotFenced, ..growth });
+            let (id, guest) = (context.next_token(state), Some(GuestUse { is_open: true, growth, ..guest }));
+            put_grant(state, Grant { id, attempt: id, worker: host, guest, failed_releases: 0, ..grant.clone() });
+        }
+        // The guest has stopped on the target meanwhile.
+        (None, None) => grants::renew(state, context, grant.clone()),
+    }
+    true
+}
+
+fn shorten(state: &mut State, disk: DiskId, growth: Growth, bytes: u64) {
+    let Some(row) = state.allocations.get(&growth.allocation) else { return };
+    let (domain, volume) = (row.domain, VolumeId::from_uuid(row.allocation.volume));
+    let mut users = state.index.extents.users.get(growth.allocation);
+    // A device is only read up to its image's end, but an order can repair the records of all extents that it knows.
+    let is_known = users.any(|user| block::grants_on(state, user).any(|grant| grant.guest.is_none()));
+    drop(users);
+    allocator::truncate(state, growth.allocation, bytes, is_known || growth.fence != Fence::NotFenced);
+    let published = state.disks.get(&disk).and_then(|disk| block::allocation_of(state, disk.placement, volume));
+    let count = published.filter(|found| found.id == growth.allocation).map(Allocation::extent_count);
+    if let (Some(count), Some(layout), Some(row)) = (count, block::layout(state, domain), state.volumes.get(&volume)) {
+        state.put_volume(Volume { file_size: bytes, allocated_bytes: layout.bytes_of(count), ..row.clone() });
+    }
+}

@@ -1,0 +1,240 @@
+//! Derives what hosts map and extend for their guests in block domains (docs/adr/0031).
+
+use crate::block;
+use crate::live::txn_of_disk;
+use crate::plan;
+use crate::plan::block_space::data_bytes;
+use crate::plan::block_space::with_tables;
+use crate::plan::live_merge::Merge;
+use crate::runs;
+use crate::state::State;
+use crate::tables::attachments::Access;
+use crate::tables::attachments::Attachment;
+use crate::tables::catalog::Disk;
+use crate::tables::catalog::Format;
+use crate::tables::catalog::Volume;
+use crate::tables::extents::Fence;
+use crate::tables::extents::Grant;
+use crate::tables::extents::Reserve;
+use crate::tables::work::Owner;
+use sdm_proto::block::Allocation;
+use sdm_proto::guests::HostVolume;
+use sdm_proto::guests::HostVolumes;
+use sdm_proto::guests::MapMode;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::DomainId;
+use sdm_proto::ids::PlacementId;
+use sdm_proto::ids::WorkerId;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::token::Token;
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+
+/// A volume of an attached disk, in one of the placements that QEMU may open.
+pub(crate) struct UsedVolume<'s> {
+    pub domain: DomainId,
+    pub placement: PlacementId,
+    pub allocation: &'s Allocation,
+    pub row: Volume,
+    /// Whether QEMU may write it, if the disk is attached for writing.
+    pub is_written: bool,
+    /// An estimate of what a block job adds to it.
+    pub incoming_bytes: u64,
+}
+
+impl UsedVolume<'_> {
+    pub fn grows(&self) -> bool {
+        self.is_written && is_thin(&self.row)
+    }
+
+    /// Enough for the block job, and for as much as the headroom before the first extension.
+    pub fn min_extents(&self, state: &State) -> u32 {
+        let filled = self.row.file_size.saturating_add(self.incoming_bytes).min(with_tables(self.row.virtual_size));
+        let extents = block::layout(state, self.domain).map_or(0, |layout| layout.extents_for(filled));
+        extents.saturating_add(state.meta.settings.thin_headroom.saturating_mul(2))
+    }
+}
+
+/// Whether a guest's writes make the volume need more extents.
+#[must_use]
+pub fn is_thin(volume: &Volume) -> bool {
+    volume.format == Format::Qcow2 && !volume.preallocated
+}
+
+/// The catalog's chain and the one that a live transaction has built, as far as they are in block domains. The result is
+/// the same in every stage after the build, so no device changes while QEMU switches.
+pub(crate) fn used_volumes(state: &State, id: DiskId) -> Vec<UsedVolume<'_>> {
+    let Some(disk) = state.disks.get(&id).filter(|_| block::has_domains(state)) else { return Vec::new() };
+    let mut chains = vec![(disk.placement, state.chain(id).cloned().collect::<Vec<_>>())];
+    let (mut committed, mut filled) = (Vec::new(), None);
+    if let Some(txn) = txn_of_disk(state, id)
+        && let Some(built) = txn.built.iter().find(|built| built.marker.disk == Some(id))
+        && let Some(blueprint) = plan::live::blueprint(state, txn, &built.marker)
+    {
+        chains.push((built.placement, blueprint.layers.into_iter().map(|layer| layer.volume).collect()));
+        if let Some(merge) = Merge::of(state, txn) {
+            let target = merge.source_and_target().1;
+            committed.extend([target].into_iter().chain(merge.rebased()).map(|row| row.id));
+            filled = Some((disk.placement, target.id, merge.reserved_bytes()));
+        } else {
+            let mirrored = state.chain(id).last().filter(|_| state.domain_of_disk(id) != Some(built.domain));
+            filled = mirrored.map(|leaf| (built.placement, leaf.id, data_bytes(leaf)));
+        }
+    }
+    let mut used = Vec::<UsedVolume<'_>>::new();
+    for (placement, rows) in chains {
+        let map = state.extent_maps.get(&placement).filter(|map| !block::is_unmapped(state, map.domain));
+        let Some(domain) = map.map(|map| map.domain) else { continue };
+        let leaf = rows.last().map(|row| row.id);
+        for row in rows {
+            let Some(allocation) = block::allocation_of(state, placement, row.id) else { continue };
+            let incoming_bytes =
+                filled.filter(|(at, volume, _)| (*at, *volume) == (placement, row.id)).map_or(0, |it| it.2);
+            let is_written = Some(row.id) == leaf || committed.contains(&row.id);
+            used.push(UsedVolume { domain, placement, allocation, row, is_written, incoming_bytes });
+        }
+    }
+    used
+}
+
+/// The host that extends the disk's volumes. During a migration that is the source.
+pub(crate) fn writer(state: &State, disk: DiskId) -> Option<&Attachment> {
+    let writers = state.attachments_of(disk).filter(|attachment| attachment.access == Access::Write);
+    let source = runs::run_of_disk(state, disk).map(|run| run.worker());
+    writers.min_by_key(|attachment| Some(attachment.worker) != source)
+}
+
+pub(crate) fn grants_of_disk(state: &State, disk: DiskId) -> impl Iterator<Item = &Grant> {
+    state.index.extents.grants_by_disk.get(disk).filter_map(|id| state.grants.get(&id))
+}
+
+pub(crate) fn growths_of(state: &State, reserve: (DomainId, WorkerId)) -> impl Iterator<Item = &Grant> {
+    state.index.extents.grants_by_reserve.get(reserve).filter_map(|id| state.grants.get(&id))
+}
+
+/// A grant whose volume must be sealed before the disk is used. Until then the state may lack some of its extents.
+///
+/// It also finds a grant that the end of the current entry closes, because work is assigned before that.
+#[must_use]
+pub fn unsealed(state: &State, disk: DiskId) -> Option<&Grant> {
+    let mut growths = grants_of_disk(state, disk).filter_map(|grant| Some((grant, grant.growth()?))).peekable();
+    growths.peek()?;
+    let (host, used) = (writer(state, disk).map(|attachment| attachment.worker), used_volumes(state, disk));
+    let grows = |id: Token| used.iter().any(|used| used.grows() && used.allocation.id == id);
+    let mut ended = growths.filter(|(grant, growth)| {
+        !grant.is_open_for_guest() || host != Some(grant.worker) || !grows(growth.allocation)
+    });
+    ended.next().map(|(grant, _)| grant)
+}
+
+/// Whether the work concerns a disk that is [`unsealed`].
+pub(crate) fn awaits_seal(state: &State, owner: Owner) -> bool {
+    if state.reserves.is_empty() {
+        return false;
+    }
+    let mut disks = Vec::new();
+    if let Owner::Projection(placement) = owner {
+        disks.extend(state.placements.get(&placement).map(|row| row.disk));
+    } else if let Some(txn) = state.owning_txn(owner) {
+        disks.extend(txn.spec.describe().disk);
+        disks.extend(txn.live().into_iter().flat_map(|live| &live.disks));
+    }
+    disks.into_iter().any(|disk| unsealed(state, disk).is_some())
+}
+
+/// # Errors
+/// `LOCKED` if the disk is [`unsealed`].
+pub(crate) fn refuse_unsealed(state: &State, disk: &Disk) -> Result<(), Refusal> {
+    let Some(grant) = unsealed(state, disk.id) else { return Ok(()) };
+    let host = state.worker_label(grant.growth().map_or(grant.worker, |growth| growth.host));
+    let message = format!("the extents that host {host} added to disk {} have not been read yet", disk.name);
+    let hint = match grant.growth().map(|growth| growth.fence) {
+        Some(Fence::NeedsWorker) => "start a worker that reaches the disk's domain".to_owned(),
+        Some(Fence::NotFenced | Fence::Inherited) | None => block::release_hint(state, grant.worker),
+    };
+    Err(Refusal::new(Class::Precondition, Reason::Locked, message).hint(hint))
+}
+
+pub fn reserves_in(state: &State, domain: DomainId) -> impl Iterator<Item = &Reserve> {
+    state
+        .reserves
+        .from_key(&(domain, WorkerId::default()))
+        .map(|(_, row)| row)
+        .take_while(move |row| row.domain == domain)
+}
+
+/// The reserve's target in a domain that may be nearly full. Half of the unused space stays free for refills.
+pub(crate) fn fair_target(state: &State, reserve: &Reserve) -> u32 {
+    let (hosts, reserved) = reserves_in(state, reserve.domain)
+        .fold((0_u32, 0_u32), |(hosts, sum), row| (hosts + 1, sum.saturating_add(row.extents.count())));
+    let unused = reserved.saturating_add(block::free_room(state, reserve.domain).extents);
+    reserve.target.min((unused / (2 * hosts.max(1))).max(1))
+}
+
+/// Whether some of the reserve's extents may belong to volumes of which its host no longer knows.
+pub(crate) fn is_withheld(state: &State, reserve: &Reserve) -> bool {
+    let mut growths = growths_of(state, (reserve.domain, reserve.worker)).filter_map(Grant::growth);
+    growths.any(|growth| growth.fence != Fence::NotFenced)
+}
+
+/// What the host may map. A domain is listed until the host has let go of all of its volumes.
+#[must_use]
+pub fn host_volumes(state: &State, worker: WorkerId) -> Vec<HostVolumes> {
+    let grants = state.index.extents.grants_by_worker.get(worker).filter_map(|id| state.grants.get(&id));
+    let domains: BTreeSet<DomainId> = grants.filter(|grant| grant.guest.is_some()).map(|grant| grant.domain).collect();
+    let mut volumes = BTreeMap::<(DomainId, Token), HostVolume>::new();
+    let attachments = state.attachments_at(worker).take_while(|_| !domains.is_empty());
+    for attachment in attachments.filter(|attachment| !runs::is_link_unknown(state, attachment)) {
+        for used in used_volumes(state, attachment.disk) {
+            let new = host_volume(state, attachment, &used);
+            let known = volumes.entry((used.domain, used.allocation.id)).or_insert(new);
+            if !known.disks.contains(&attachment.disk.uuid()) {
+                known.disks.push(attachment.disk.uuid());
+            }
+        }
+    }
+    let of_domain = |domain: DomainId| {
+        let reserve = state.reserves.get(&(domain, worker)).filter(|reserve| !is_withheld(state, reserve));
+        let surplus = reserve.filter(|reserve| reserve.target > 0).map_or(0, |reserve| {
+            let (count, target) = (reserve.extents.count(), fair_target(state, reserve).saturating_add(reserve.owed));
+            if count / 2 > target { count - target } else { 0 }
+        });
+        let own = volumes.iter().filter(|((of, _), _)| *of == domain);
+        Some(HostVolumes {
+            domain: state.root(domain)?,
+            extent_bytes: block::layout(state, domain)?.extent_bytes,
+            headroom: state.meta.settings.thin_headroom,
+            volumes: own.map(|(_, volume)| volume.clone()).collect(),
+            growths: growths_of(state, (domain, worker)).map(|grant| grant.attempt).collect(),
+            reserve: reserve.map(|reserve| reserve.extents.clone()).unwrap_or_default(),
+            revision: reserve.map(|reserve| reserve.revision).unwrap_or_default(),
+            surplus,
+        })
+    };
+    domains.into_iter().filter_map(of_domain).collect()
+}
+
+fn host_volume(state: &State, attachment: &Attachment, used: &UsedVolume<'_>) -> HostVolume {
+    let is_written = used.is_written && attachment.access == Access::Write;
+    let grant = grants_of_disk(state, attachment.disk)
+        .find_map(|grant| Some((grant, grant.growth().filter(|growth| growth.allocation == used.allocation.id)?)));
+    let mode = match grant {
+        _ if !is_written => MapMode::ReadOnly,
+        _ if !used.grows() => MapMode::Fixed,
+        Some((grant, growth)) if grant.is_open_for_guest() && grant.worker == attachment.worker => {
+            MapMode::Thin { grant: grant.attempt, min_extents: growth.min_extents }
+        }
+        Some(_) | None => MapMode::Incoming,
+    };
+    HostVolume {
+        allocation: used.allocation.clone(),
+        disks: Vec::new(),
+        virtual_bytes: used.row.virtual_size,
+        mode,
+        has_lease: is_written && state.domains.get(&used.domain).is_some_and(|domain| domain.sanlock.is_some()),
+        vm: attachment.vm().filter(|_| is_written),
+        is_migrating: is_written && runs::run_of_attachment(state, attachment).is_some_and(|run| run.is_migrating()),
+    }
+}

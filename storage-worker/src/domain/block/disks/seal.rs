@@ -1,0 +1,84 @@
+//! Ends the growth of a thin volume. The same code runs after a guest's shutdown and after the death of its host.
+
+use super::VolumeError;
+use super::extent_file::ExtentFile;
+use super::hooks::Hooks;
+use super::owner_record::OwnerRecord;
+use super::owner_record::chunks;
+use super::owner_record::record_areas;
+use super::records::Records;
+use crate::domain::DomainError;
+use crate::domain::block::Area;
+use crate::domain::block::Luns;
+use crate::domain::block::RECORD_BYTES;
+use crate::volume::qcow2;
+use crate::volume::qcow2::Qcow2Error;
+use sdm_proto::block::Allocation;
+use sdm_proto::block::MappedVolume;
+use sdm_proto::block::Run;
+use sdm_proto::guests::SealedVolume;
+use sdm_proto::order::SealVolume;
+
+pub(super) fn seal_volume(luns: &Luns, hooks: &Hooks, order: &SealVolume) -> Result<SealedVolume, DomainError> {
+    let (mut allocation, known) = (order.allocation.clone(), order.allocation.extent_count());
+    let unreported = find_extensions(luns, order)?;
+    for (position, extent) in &unreported {
+        if *position == allocation.extent_count() {
+            allocation.append(Run::one(*extent));
+        }
+    }
+    let whole = luns.layout().bytes_of(allocation.extent_count());
+    let bytes = match order.is_in_use {
+        true => None,
+        false => Some(match shorten(luns, hooks, &allocation) {
+            // `volume repair` or the collector must get their turn, and they need the whole map.
+            Err(DomainError::Volume(error)) if !matches!(error, VolumeError::Cancelled) => {
+                tracing::warn!(volume = %allocation.volume, %error, "a volume keeps its spare extents");
+                whole
+            }
+            shortened => shortened?,
+        }),
+    };
+    let (used, count) = (luns.layout().extents_for(bytes.unwrap_or(whole)).max(1), allocation.extent_count());
+    let mut areas = record_areas(luns, &allocation, used.min(count)..count)?;
+    let strays = unreported.iter().filter(|(position, _)| *position >= count);
+    areas.extend(strays.flat_map(|(_, extent)| luns.records(Run::one(*extent))).map(|(_, area)| area));
+    luns.verify_owner()?;
+    areas.iter().try_for_each(Area::zero)?;
+    luns.flush()?;
+    Ok(SealedVolume { added: super::owner_record::runs_at(&allocation, known..used), bytes })
+}
+
+/// The positions and extents of the volume whose records are in the reserve, by rising position.
+fn find_extensions(luns: &Luns, order: &SealVolume) -> Result<Vec<(u32, u32)>, DomainError> {
+    let mut found = Vec::new();
+    for (run, table) in order.reserve.runs().iter().flat_map(|run| luns.records(*run)) {
+        let mut extents = run.extents();
+        for chunk in chunks(table) {
+            for (block, extent) in chunk.read()?.chunks(RECORD_BYTES as usize).zip(&mut extents) {
+                let record = OwnerRecord::decode(block)
+                    .valid()
+                    .filter(|record| (record.domain, record.allocation) == (luns.domain(), order.allocation.id));
+                found.extend(record.map(|record| (record.position, extent)));
+            }
+        }
+    }
+    found.sort_unstable();
+    Ok(found)
+}
+
+/// Returns the volume's length. An image that cannot be checked keeps all of its bytes.
+fn shorten(luns: &Luns, hooks: &Hooks, allocation: &Allocation) -> Result<u64, DomainError> {
+    let record = Records::read(luns, allocation)?.verified()?;
+    if record.before_guest.is_none() {
+        return Ok(record.bytes);
+    }
+    let file = ExtentFile::new(luns, hooks, &MappedVolume { allocation: allocation.clone(), users: 1 }, record);
+    match qcow2::used_ranges(&file, &hooks.cancel) {
+        Ok(used) => file.seal(&used)?,
+        Err(Qcow2Error::Storage(error)) => return Err(error.into()),
+        Err(Qcow2Error::Cancelled) => return Err(VolumeError::Cancelled.into()),
+        Err(error) => tracing::warn!(volume = %allocation.volume, %error, "a damaged image keeps its spare extents"),
+    }
+    Ok(file.bytes_and_allocation()?.0)
+}

@@ -1,0 +1,160 @@
+//! What a host has done with its reserve in one domain, until the cluster's assignments show it.
+//!
+//! It is stored in a note before any record is written. An extent whose record may still land thus goes to no other
+//! volume, also after a restart of the worker.
+
+use sdm_proto::block::RUNS_MAX;
+use sdm_proto::block::RunSet;
+use sdm_proto::guests::Extension;
+use sdm_proto::guests::HostVolume;
+use sdm_proto::guests::HostVolumes;
+use sdm_proto::guests::MapMode;
+use sdm_proto::guests::REPORT_ITEMS_MAX;
+use sdm_proto::guests::ReserveReport;
+use sdm_proto::ids::DomainId;
+use sdm_proto::token::Token;
+use serde::Deserialize;
+use serde::Serialize;
+use std::collections::BTreeMap;
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct Ledger {
+    pub told: HostVolumes,
+    extensions: Vec<Extension>,
+    returned: RunSet,
+    /// What the devices have, by allocation.
+    pub loaded: BTreeMap<Token, HostVolume>,
+}
+
+impl Ledger {
+    pub fn new(told: HostVolumes) -> Self {
+        Self { told, extensions: Vec::new(), returned: RunSet::default(), loaded: BTreeMap::new() }
+    }
+
+    pub fn follow(&mut self, told: HostVolumes) {
+        if told.revision != self.told.revision {
+            self.returned = RunSet::default();
+        }
+        let is_applied = |extension: &Extension| {
+            let volume = told.volumes.iter().find(|volume| volume.allocation.id == extension.allocation);
+            volume.is_some_and(|volume| volume.allocation.extent_count() > extension.position)
+        };
+        self.extensions.retain(|extension| told.growths.contains(&extension.grant) && !is_applied(extension));
+        self.told = told;
+    }
+
+    /// The volume with the extensions that the cluster does not know yet.
+    pub fn extended(&self, volume: &HostVolume) -> HostVolume {
+        let mut volume = volume.clone();
+        let id = volume.allocation.id;
+        self.extensions.iter().filter(|it| it.allocation == id).for_each(|it| volume.allocation.append(it.run));
+        volume
+    }
+
+    /// Extends each thin volume to its minimum or to what `wanted` has for its grant, as far as the reserve lasts, and
+    /// gives up the surplus.
+    pub fn spend(&mut self, wanted: &BTreeMap<Token, u32>) {
+        let mut unused = self.told.reserve.clone();
+        self.extensions.iter().map(|it| &it.run).chain(self.returned.runs()).for_each(|run| unused.remove(*run));
+        // The first pass keeps one volume from taking what the others need to go on.
+        for limit in [self.told.headroom, u32::MAX] {
+            for volume in &self.told.volumes {
+                let MapMode::Thin { grant, min_extents } = volume.mode else { continue };
+                let mut allocation = self.extended(volume).allocation;
+                let goal = min_extents
+                    .max(wanted.get(&grant).copied().unwrap_or(0))
+                    .min(allocation.extent_count().saturating_add(limit));
+                while allocation.runs.len() < RUNS_MAX
+                    && let position = allocation.extent_count()
+                    && let Some(run) =
+                        unused.take(goal.saturating_sub(position), allocation.runs.last().map(|run| run.end()))
+                {
+                    self.extensions.push(Extension { grant, allocation: allocation.id, position, run });
+                    allocation.append(run);
+                }
+            }
+        }
+        while self.returned.runs().len() < REPORT_ITEMS_MAX
+            && let Some(run) = unused.take(self.told.surplus.saturating_sub(self.returned.count()), None)
+        {
+            self.returned.insert(run);
+        }
+    }
+
+    /// It has only extensions whose records are durable, because the target of a migration maps what the cluster knows.
+    pub fn report(&self) -> Option<ReserveReport> {
+        let is_loaded = |extension: &&Extension| {
+            let volume =
+                self.loaded.get(&extension.allocation).filter(|volume| matches!(volume.mode, MapMode::Thin { .. }));
+            volume.is_some_and(|volume| volume.allocation.extent_count() > extension.position)
+        };
+        let extensions: Vec<_> = self.extensions.iter().filter(is_loaded).take(REPORT_ITEMS_MAX).copied().collect();
+        let (domain, revision) = (DomainId::from_uuid(self.told.domain.domain), self.told.revision);
+        (!extensions.is_empty() || self.returned.count() > 0).then(|| ReserveReport {
+            domain,
+            extensions,
+            returned: self.returned.clone(),
+            revision,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+use super::*;
+use sdm_proto::block::Allocation;
+use sdm_proto::block::Run;
+use sdm_proto::location::Location;
+use sdm_proto::order::PoolIdentity;
+use uuid::Uuid;
+
+fn token(index: u64) -> Token { Token { index, ..Token::default() } }
+
+/// Two thin volumes of one extent each, and the reserve 10..20.
+fn told() -> HostVolumes {
+let volume = |index: u32| HostVolume {
+allocation: Allocation { id: token(index.into()), volume: Uuid::nil(), slot: index, runs: vec![Run::one(index)] },
+disks: Vec::new(), virtual_bytes: 0, mode: MapMode::Thin { grant: token(100 + u64::from(index)), min_extents: 0 }, has_lease: false, vm: None, is_migrating: false,
+};
+let mut reserve = RunSet::default();
+reserve.insert(Run { first: 10, count: 10 });
+let domain = PoolIdentity::default().root(Uuid::nil(), Location::Block { device: String::new() });
+HostVolumes { domain, extent_bytes: 1 << 20, headroom: 2, volumes: vec![volume(1), volume(2)], growths: vec![token(101), token(102)], reserve, revision: token(1), surplus: 0 }
+}
+
+fn extents(ledger: &Ledger, index: usize) -> Vec<u32> { ledger.extended(&ledger.told.volumes[index]).allocation.extents().collect() }
+
+#[test]
+fn a_fast_volume_leaves_the_headroom_to_another() {
+let mut ledger = Ledger::new(told());
+ledger.spend(&[(token(101), 100), (token(102), 100)].into());
+assert_eq!((extents(&ledger, 0).len(), extents(&ledger, 1)), (9, vec![2, 12, 13]));
+}
+
+#[test]
+fn an_extent_goes_to_no_other_volume_until_its_seal() {
+let mut ledger = Ledger::new(told());
+ledger.spend(&[(token(101), 3)].into());
+assert_eq!(ledger.report(), None, "its records are not durable yet");
+let mut closed = told();
+closed.volumes.remove(0);
+ledger.follow(closed.clone());
+ledger.spend(&[(token(102), 2)].into());
+assert_eq!(extents(&ledger, 0), [2, 12]);
+ledger.follow(HostVolumes { growths: vec![token(102)], ..closed });
+ledger.spend(&[(token(102), 3)].into());
+assert_eq!(extents(&ledger, 0), [2, 12, 10]);
+}
+
+#[test]
+fn returned_extents_stay_unused_until_the_reserve_changes() {
+let mut ledger = Ledger::new(HostVolumes { surplus: 9, ..told() });
+ledger.spend(&BTreeMap::new());
+assert_eq!(ledger.report().map(|report| report.returned.count()), Some(9));
+ledger.spend(&[(token(101), 3)].into());
+assert_eq!(extents(&ledger, 0), [1, 19]);
+ledger.follow(HostVolumes { revision: token(2), ..told() });
+ledger.spend(&[(token(101), 3)].into());
+assert_eq!(extents(&ledger, 0), [1, 19, 10]);
+}
+}

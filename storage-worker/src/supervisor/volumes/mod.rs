@@ -1,0 +1,278 @@
+//! Keeps this host's devices in step with its assignments, and extends thin volumes without a member (docs/adr/0031).
+//!
+//! ```text
+//!  assignments ──► Volumes ◄── growth ◄──► libvirt
+//!                     └──────► rounds ──► I/O process ──► LUN and mapper
+//! ```
+//!
+//! - `ledger`: the extensions that the cluster does not know yet.
+//! - `rounds`: loads and removes the devices of one domain, and reports its extensions.
+//! - `growth`: sets libvirt's thresholds, and resumes the guests that have waited for space.
+
+mod growth;
+mod ledger;
+mod rounds;
+
+use super::attempt::AttemptContext;
+use super::runs::VmHost;
+use crate::hypervisor::StableVolume;
+use crate::mapper::Device;
+use crate::runs::NoteKind;
+use crate::runs::RunDir;
+use ledger::Ledger;
+use sdm_proto::block::RunSet;
+use sdm_proto::guests::HostVolume;
+use sdm_proto::guests::HostVolumes;
+use sdm_proto::guests::MapMode;
+use sdm_proto::guests::device_name;
+use sdm_proto::order::wire;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::token::Token;
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use tokio::sync::Notify;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use uuid::Uuid;
+
+/// Extensions that follow each other within this time double in size, up to `STEP_FACTOR_MAX` times the headroom.
+const FAST_MS: u64 = 10_000;
+const STEP_FACTOR_MAX: u32 = 8;
+
+/// An extension adds at least this fraction of a volume, so that a large one does not get too many runs.
+const STEP_SHARE: u32 = 256;
+
+pub(super) struct Volumes {
+    run_dir: Arc<dyn RunDir>,
+    domains: Mutex<BTreeMap<Uuid, DomainVolumes>>,
+    /// Changes when a domain is added or has finished a round.
+    progress: watch::Sender<()>,
+}
+
+struct DomainVolumes {
+    ledger: Ledger,
+    /// Whether `ledger.told` is current, and whether devices that it omits may be removed.
+    is_online: bool,
+    may_remove: bool,
+    /// By grant: the extents that a guest needs, and the last extension's size and time.
+    wanted: BTreeMap<Token, u32>,
+    steps: BTreeMap<Token, (u32, u64)>,
+    /// The allocations for which a guest waits, and when that was first and last seen.
+urgent: BTreeMap<Token, (u64, u64)>,
+    /// Counts the requests for a round that lists the devices, and those that are done.
+    requested: u64,
+    answered: u64,
+    /// The results of the last rounds.
+    failures: BTreeMap<Token, String>,
+    devices: Result<Vec<Device>, String>,
+    wake: Arc<Notify>,
+}
+
+impl DomainVolumes {
+    fn new(ledger: Ledger) -> Self {
+        let (wanted, steps, urgent, failures, wake) = Default::default();
+        Self {
+            ledger,
+            is_online: false,
+            may_remove: false,
+            wanted,
+            steps,
+            urgent,
+            requested: 0,
+            answered: 0,
+            failures,
+            devices: Ok(Vec::new()),
+            wake,
+        }
+    }
+
+    fn request_round(&mut self) -> u64 {
+        self.requested += 1;
+        self.wake.notify_one();
+        self.requested
+    }
+
+    /// Whether a device of the allocation or of its lease is left, although the assignments no longer have it.
+    fn has_leftover(&self, allocation: Token) -> bool {
+        let name = device_name(self.ledger.told.domain.domain, allocation);
+        let is_own =
+            |device: &Device| device.name.strip_suffix(sdm_proto::guests::LEASE_SUFFIX).unwrap_or(&device.name) == name;
+        !self.ledger.told.volumes.iter().any(|volume| volume.allocation.id == allocation)
+            && self.devices.as_ref().map_or(true, |devices| devices.iter().any(is_own))
+    }
+
+    fn thin(&self, volume: Uuid) -> Option<(&HostVolume, Token)> {
+        self.ledger.told.volumes.iter().filter(|known| known.allocation.volume == volume).find_map(|known| match known
+            .mode
+        {
+            MapMode::Thin { grant, .. } => Some((known, grant)),
+            MapMode::ReadOnly | MapMode::Fixed | MapMode::Incoming => None,
+        })
+    }
+}
+
+fn unmapped(cause: &str) -> Refusal {
+    Refusal::new(
+        Class::Precondition,
+        Reason::MapperUnavailable,
+        format!("cannot map a volume of a block domain: {cause}"),
+    )
+    .hint("on the VM's host, run `systemctl enable --now sdm-mapper`, and check the LUN")
+}
+
+impl Volumes {
+    /// Continues from the notes of an earlier worker, so that guests also grow after a restart without members.
+    pub fn new(run_dir: Arc<dyn RunDir>) -> Self {
+        let noted = run_dir.noted_vms(NoteKind::Volumes).unwrap_or_default().into_iter().filter_map(|domain| {
+            let ledger = wire::decoded(&run_dir.note(NoteKind::Volumes, domain).ok()??);
+let ledger = ledger.inspect_err(|error| tracing::error!(%domain, %error, "cannot read the note of a domain's volumes")).ok()?;
+            Some((domain, DomainVolumes::new(ledger)))
+        });
+        Self { domains: Mutex::new(noted.collect()), run_dir, progress: watch::Sender::default() }
+    }
+
+    fn domains(&self) -> MutexGuard<'_, BTreeMap<Uuid, DomainVolumes>> {
+        self.domains.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn store(&self, ledger: &Ledger) -> Result<(), String> {
+        let written = self.run_dir.write_note(NoteKind::Volumes, ledger.told.domain.domain, &wire::encoded(ledger));
+        written.map_err(|error| format!("cannot write to /run/sdm/notes: {error}"))
+    }
+
+    /// Takes new assignments. Call it before any of their attempts starts.
+    pub fn follow(&self, told: &[HostVolumes], may_remove: bool) {
+        let mut domains = self.domains();
+        for told in told {
+            domains.entry(told.domain.domain).or_insert_with(|| DomainVolumes::new(Ledger::new(told.clone())));
+        }
+        for (id, domain) in domains.iter_mut() {
+            let old = &domain.ledger.told;
+            let empty = || HostVolumes {
+                volumes: Vec::new(),
+                growths: Vec::new(),
+                reserve: RunSet::default(),
+                surplus: 0,
+                ..old.clone()
+            };
+            let told = told.iter().find(|told| told.domain.domain == *id).cloned().unwrap_or_else(empty);
+            if (&told, true, may_remove) == (old, domain.is_online, domain.may_remove) {
+                continue;
+            }
+            domain.wanted.retain(|grant, _| told.growths.contains(grant));
+            domain.steps.retain(|grant, _| told.growths.contains(grant));
+            domain.ledger.follow(told);
+            (domain.is_online, domain.may_remove) = (true, may_remove);
+            // The round fails with the same error.
+            _ = self.store(&domain.ledger);
+            domain.request_round();
+        }
+        self.progress.send_replace(());
+    }
+
+    pub fn go_offline(&self) {
+        self.domains().values_mut().for_each(|domain| domain.is_online = false);
+    }
+
+    pub fn is_thin(&self, volume: &StableVolume) -> bool {
+        self.domains().get(&volume.domain).is_some_and(|domain| domain.thin(volume.volume).is_some())
+    }
+
+    /// Extends a thin volume if QEMU has written it up to an offset within its headroom.
+    fn reached(&self, volume: &StableVolume, offset: u64, now_ms: u64) {
+        let mut domains = self.domains();
+        let Some(domain) = domains.get_mut(&volume.domain) else { return };
+        let Some((known, grant)) = domain.thin(volume.volume) else { return };
+        let (allocation, HostVolumes { headroom, extent_bytes, .. }) =
+            (domain.ledger.extended(known).allocation, domain.ledger.told.clone());
+        let is_near = |count: u32| offset >= u64::from(count.saturating_sub(headroom)) * extent_bytes;
+        let count = allocation.extent_count();
+        if is_near(count) && domain.wanted.get(&grant).is_none_or(|wanted| *wanted <= count) {
+            let last = domain.steps.get(&grant).filter(|(_, at_ms)| now_ms < at_ms + FAST_MS);
+            let step = last.map_or(headroom, |(step, _)| (2 * step).min(STEP_FACTOR_MAX * headroom));
+            domain.steps.insert(grant, (step, now_ms));
+            domain.wanted.insert(grant, count.saturating_add(step.max(count / STEP_SHARE)));
+        }
+        if domain.ledger.loaded.get(&allocation.id).is_none_or(|loaded| is_near(loaded.allocation.extent_count())) {
+            domain.urgent.entry(allocation.id).or_insert((now_ms, now_ms)).1 = now_ms;
+            domain.wake.notify_one();
+        }
+    }
+
+    /// Looks at a domain after a round that began after this call. `None` if the host has no devices there.
+    async fn after_round<T>(&self, id: Uuid, look: impl FnOnce(&DomainVolumes) -> T) -> Option<T> {
+        let mut progress = self.progress.subscribe();
+        let round = self.domains().get_mut(&id)?.request_round();
+        loop {
+            if let Some(domain) = Some(self.domains().get(&id)?).filter(|domain| domain.answered >= round) {
+                return Some(look(domain));
+            }
+            progress.changed().await.ok()?;
+        }
+    }
+
+    /// Waits until the disks have their devices. With `unused`, no device that they write may be open.
+    pub async fn require_devices(&self, disks: &[Uuid], unused: bool) -> Result<(), Refusal> {
+        let is_named = |volume: &&HostVolume| volume.disks.iter().any(|disk| disks.contains(disk));
+        let has_disk = |domain: &DomainVolumes| domain.ledger.told.volumes.iter().any(|volume| is_named(&volume));
+        let ids: Vec<Uuid> = self.domains().iter().filter(|(_, domain)| has_disk(domain)).map(|(id, _)| *id).collect();
+        for id in ids {
+            let check = |domain: &DomainVolumes| {
+                let devices = domain.devices.as_ref().map_err(|cause| unmapped(cause))?;
+                for volume in domain.ledger.told.volumes.iter().filter(is_named) {
+                    let name = device_name(id, volume.allocation.id);
+                    if !unused && let Some(cause) = domain.failures.get(&volume.allocation.id) {
+                        return Err(unmapped(cause));
+                    }
+                    if unused
+                        && volume.mode != MapMode::ReadOnly
+                        && devices.iter().any(|it| it.name == name && it.is_open)
+                    {
+                        let message = format!("a process has the device {}/{name} open", crate::mapper::NODES);
+                        return Err(Refusal::new(Class::Precondition, Reason::VolumeInUse, message)
+                            .hint("find it with fuser, and end it"));
+                    }
+                }
+                Ok(())
+            };
+            self.after_round(id, check).await.transpose()?;
+        }
+        Ok(())
+    }
+
+    /// Waits until this host no longer extends the allocations, and has removed their devices unless it still needs them.
+    pub async fn await_release(&self, id: Uuid, allocations: &[Token]) {
+        let is_left = |domain: &DomainVolumes| allocations.iter().any(|allocation| domain.has_leftover(*allocation));
+        let mut progress = self.progress.subscribe();
+        let mut must_wait = !allocations.is_empty() && self.after_round(id, is_left).await == Some(true);
+        // A domain with leftovers repeats its rounds by itself.
+        while must_wait && progress.changed().await.is_ok() {
+            must_wait = self.domains().get(&id).is_some_and(is_left);
+        }
+    }
+}
+
+/// Runs until it is dropped.
+pub(super) async fn run(host: Arc<VmHost>, context: AttemptContext) {
+    let domains = async {
+        let (mut progress, mut tasks, mut running) =
+            (host.volumes.progress.subscribe(), JoinSet::new(), BTreeSet::new());
+        loop {
+            for id in host.volumes.domains().keys().filter(|id| running.insert(**id)) {
+                tasks.spawn(rounds::run(Arc::clone(&host), context.clone(), *id));
+            }
+            tokio::select! {
+            biased;
+            Some(Ok(id)) = tasks.join_next() => { running.remove(&id); }
+            _ = progress.changed() => {}
+            }
+        }
+    };
+    futures_util::future::join(domains, growth::run(Arc::clone(&host))).await;
+}
