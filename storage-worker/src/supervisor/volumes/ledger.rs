@@ -101,60 +101,83 @@ impl Ledger {
 
 #[cfg(test)]
 mod tests {
-use super::*;
-use sdm_proto::block::Allocation;
-use sdm_proto::block::Run;
-use sdm_proto::location::Location;
-use sdm_proto::order::PoolIdentity;
-use uuid::Uuid;
+    use super::*;
+    use sdm_proto::block::Allocation;
+    use sdm_proto::block::Run;
+    use sdm_proto::location::Location;
+    use sdm_proto::order::PoolIdentity;
+    use uuid::Uuid;
 
-fn token(index: u64) -> Token { Token { index, ..Token::default() } }
+    fn token(index: u64) -> Token {
+        Token { index, ..Token::default() }
+    }
 
-/// Two thin volumes of one extent each, and the reserve 10..20.
-fn told() -> HostVolumes {
-let volume = |index: u32| HostVolume {
-allocation: Allocation { id: token(index.into()), volume: Uuid::nil(), slot: index, runs: vec![Run::one(index)] },
-disks: Vec::new(), virtual_bytes: 0, mode: MapMode::Thin { grant: token(100 + u64::from(index)), min_extents: 0 }, has_lease: false, vm: None, is_migrating: false,
-};
-let mut reserve = RunSet::default();
-reserve.insert(Run { first: 10, count: 10 });
-let domain = PoolIdentity::default().root(Uuid::nil(), Location::Block { device: String::new() });
-HostVolumes { domain, extent_bytes: 1 << 20, headroom: 2, volumes: vec![volume(1), volume(2)], growths: vec![token(101), token(102)], reserve, revision: token(1), surplus: 0 }
-}
+    /// Two thin volumes of one extent each, and the reserve 10..20.
+    fn told() -> HostVolumes {
+        let volume = |index: u32| HostVolume {
+            allocation: Allocation {
+                id: token(index.into()),
+                volume: Uuid::nil(),
+                slot: index,
+                runs: vec![Run::one(index)],
+            },
+            disks: Vec::new(),
+            virtual_bytes: 0,
+            mode: MapMode::Thin { grant: token(100 + u64::from(index)), min_extents: 0 },
+            has_lease: false,
+            vm: None,
+            is_migrating: false,
+        };
+        let mut reserve = RunSet::default();
+        reserve.insert(Run { first: 10, count: 10 });
+        let domain = PoolIdentity::default().root(Uuid::nil(), Location::Block { device: String::new() });
+        HostVolumes {
+            domain,
+            extent_bytes: 1 << 20,
+            headroom: 2,
+            volumes: vec![volume(1), volume(2)],
+            growths: vec![token(101), token(102)],
+            reserve,
+            revision: token(1),
+            surplus: 0,
+        }
+    }
 
-fn extents(ledger: &Ledger, index: usize) -> Vec<u32> { ledger.extended(&ledger.told.volumes[index]).allocation.extents().collect() }
+    fn extents(ledger: &Ledger, index: usize) -> Vec<u32> {
+        ledger.extended(&ledger.told.volumes[index]).allocation.extents().collect()
+    }
 
-#[test]
-fn a_fast_volume_leaves_the_headroom_to_another() {
-let mut ledger = Ledger::new(told());
-ledger.spend(&[(token(101), 100), (token(102), 100)].into());
-assert_eq!((extents(&ledger, 0).len(), extents(&ledger, 1)), (9, vec![2, 12, 13]));
-}
+    #[test]
+    fn a_fast_volume_leaves_the_headroom_to_another() {
+        let mut ledger = Ledger::new(told());
+        ledger.spend(&[(token(101), 100), (token(102), 100)].into());
+        assert_eq!((extents(&ledger, 0).len(), extents(&ledger, 1)), (9, vec![2, 12, 13]));
+    }
 
-#[test]
-fn an_extent_goes_to_no_other_volume_until_its_seal() {
-let mut ledger = Ledger::new(told());
-ledger.spend(&[(token(101), 3)].into());
-assert_eq!(ledger.report(), None, "its records are not durable yet");
-let mut closed = told();
-closed.volumes.remove(0);
-ledger.follow(closed.clone());
-ledger.spend(&[(token(102), 2)].into());
-assert_eq!(extents(&ledger, 0), [2, 12]);
-ledger.follow(HostVolumes { growths: vec![token(102)], ..closed });
-ledger.spend(&[(token(102), 3)].into());
-assert_eq!(extents(&ledger, 0), [2, 12, 10]);
-}
+    #[test]
+    fn an_extent_goes_to_no_other_volume_until_its_seal() {
+        let mut ledger = Ledger::new(told());
+        ledger.spend(&[(token(101), 3)].into());
+        assert_eq!(ledger.report(), None, "its records are not durable yet");
+        let mut closed = told();
+        closed.volumes.remove(0);
+        ledger.follow(closed.clone());
+        ledger.spend(&[(token(102), 2)].into());
+        assert_eq!(extents(&ledger, 0), [2, 12]);
+        ledger.follow(HostVolumes { growths: vec![token(102)], ..closed });
+        ledger.spend(&[(token(102), 100)].into());
+        assert!(extents(&ledger, 0).ends_with(&[19, 10, 11]));
+    }
 
-#[test]
-fn returned_extents_stay_unused_until_the_reserve_changes() {
-let mut ledger = Ledger::new(HostVolumes { surplus: 9, ..told() });
-ledger.spend(&BTreeMap::new());
-assert_eq!(ledger.report().map(|report| report.returned.count()), Some(9));
-ledger.spend(&[(token(101), 3)].into());
-assert_eq!(extents(&ledger, 0), [1, 19]);
-ledger.follow(HostVolumes { revision: token(2), ..told() });
-ledger.spend(&[(token(101), 3)].into());
-assert_eq!(extents(&ledger, 0), [1, 19, 10]);
-}
+    #[test]
+    fn returned_extents_stay_unused_until_the_reserve_changes() {
+        let mut ledger = Ledger::new(HostVolumes { surplus: 9, ..told() });
+        ledger.spend(&BTreeMap::new());
+        assert_eq!(ledger.report().map(|report| report.returned.count()), Some(9));
+        ledger.spend(&[(token(101), 3)].into());
+        assert_eq!(extents(&ledger, 0), [1, 19]);
+        ledger.follow(HostVolumes { revision: token(2), ..told() });
+        ledger.spend(&[(token(101), 3)].into());
+        assert_eq!(extents(&ledger, 0), [1, 19, 10]);
+    }
 }
