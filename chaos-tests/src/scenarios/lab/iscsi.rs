@@ -62,14 +62,20 @@ pub fn run(lab: &mut Lab) -> Result<()> {
     Ok(())
 }
 
-/// The workers are unprivileged, and the LUN starts full of a marker byte.
-fn start(lab: &mut Lab) -> Result<Lockspace> {
+/// Exports a LUN that is full of a marker byte. Both hosts log in and start sanlock.
+pub fn connect_hosts(lab: &Lab) -> Result<()> {
     let fill = format!("truncate -s {LUN_MIB}M /data/lun; qemu-io -f raw -c 'write -P 0xa5 0 {LUN_MIB}M' /data/lun");
     lab.run(Guest::Server, &format!("{fill}; /lab/iscsi serve"))?;
     for host in Guest::HOSTS {
         lab.run(host, "/lab/iscsi login")?;
         start_sanlock(lab, host)?;
     }
+    Ok(())
+}
+
+/// The workers are unprivileged.
+fn start(lab: &mut Lab) -> Result<Lockspace> {
+    connect_hosts(lab)?;
     lab.add_export(Export::new("nfs", Version::V4_2))?;
     lab.start_workers(User::Vdsm)?;
     lab.create_domain("nfs", "")?;

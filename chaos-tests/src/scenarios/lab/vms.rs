@@ -67,20 +67,24 @@ pub fn host_loses_power(lab: &mut Lab) -> Result<()> {
     vm.kill_and_verify(lab, B)
 }
 
-/// The VM `vm` with the disk `root`. Its files are in the shared directory.
-struct Vm(guest::Guest);
+/// The VM `vm`. Its files are in the shared directory.
+pub struct Vm(guest::Guest);
 
 impl Vm {
     fn create(lab: &Lab, domain: &str) -> Result<Self> {
         lab.sdm(&format!("disk create root --domain {domain} --size {DISK_MIB}M --format raw"))?;
+        Self::with_disks(lab, &["root"])
+    }
+
+    pub fn with_disks(lab: &Lab, disks: &[&str]) -> Result<Self> {
         let share = std::path::absolute(lab.share())?;
         let guest = guest::Guest::create("vm", &share)?;
-        std::fs::write(share.join("vm.xml"), guest.xml(&["root"]).replace(&*share.to_string_lossy(), "/share"))?;
+        std::fs::write(share.join("vm.xml"), guest.xml(disks).replace(&*share.to_string_lossy(), "/share"))?;
         lab.run_here("chmod a+rw boot.raw serial.log")?;
         Ok(Self(guest))
     }
 
-    fn start(&self, lab: &Lab, host: Guest) -> Result<()> {
+    pub fn start(&self, lab: &Lab, host: Guest) -> Result<()> {
         let started = lab.try_sdm_on(host, "vm start /share/vm.xml --timeout 5m")?;
         ensure!(started.code == 0, "the VM did not start on {host}: {}", started.text);
         self.wait_for_writes(lab)?;
@@ -89,7 +93,7 @@ impl Vm {
     }
 
     /// Waits for enough writes to fill more than one qcow2 cluster.
-    fn wait_for_writes(&self, lab: &Lab) -> Result<()> {
+    pub fn wait_for_writes(&self, lab: &Lab) -> Result<()> {
         let goal = self.0.acknowledged()?.len() + 20;
         lab.wait_until("the guest writes", || Ok(self.0.acknowledged()?.len() >= goal))
     }
@@ -115,11 +119,15 @@ impl Vm {
         Ok(())
     }
 
-    /// SIGKILL leaves QEMU no chance to flush.
-    fn kill_and_verify(&self, lab: &Lab, host: Guest) -> Result<()> {
+    /// SIGKILL leaves QEMU no chance to flush. Returns the acknowledged writes.
+    pub fn kill(&self, lab: &Lab, host: Guest) -> Result<Vec<Stamp>> {
         lab.run(host, "kill -KILL $(</run/libvirt/qemu/vm.pid)")?;
         self.wait_for_end(lab)?;
-        let writes = self.0.acknowledged()?;
+        Ok(self.0.acknowledged()?)
+    }
+
+    fn kill_and_verify(&self, lab: &Lab, host: Guest) -> Result<()> {
+        let writes = self.kill(lab, host)?;
         let disk = Disk { name: "root".to_owned() }.leaf(lab)?;
         let (format, path) = (text(&disk, "/format")?, text(&disk, "/path")?);
         lab.run_here(&format!("install -m 666 /dev/null copy.raw; truncate -s {DISK_MIB}M copy.raw"))?;
@@ -132,7 +140,7 @@ impl Vm {
 }
 
 /// Checks and removes `copy.raw` in the shared directory.
-fn verify_copy(lab: &Lab, writes: &[Stamp]) -> Result<()> {
+pub fn verify_copy(lab: &Lab, writes: &[Stamp]) -> Result<()> {
     let copy = lab.share().join("copy.raw");
     let missing = guest::missing_writes(&copy, writes)?;
     ensure!(missing.is_empty(), "{} of {} acknowledged writes are missing: {missing:x?}", missing.len(), writes.len());
