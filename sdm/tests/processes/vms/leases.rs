@@ -41,7 +41,7 @@ fn shown(rig: &Rig, vm: &Vm) -> Value {
 /// Checks that QEMU holds the leases of the catalog's leaves and no others, also after libvirt has acquired them again
 /// by path. It first deletes the old placements.
 #[track_caller]
-fn assert_holds_leaves(rig: &Rig, host: &LibvirtHost, vm: &Vm) {
+pub(super) fn assert_holds_leaves(rig: &Rig, host: &LibvirtHost, vm: &Vm) {
     let pid = host.qemu_pid(vm).expect("QEMU runs");
     let lease = |disk: &Value| {
         let leaf = disk["chain"].as_array().and_then(|chain| chain.last()).expect("a leaf");
@@ -58,7 +58,7 @@ fn assert_holds_leaves(rig: &Rig, host: &LibvirtHost, vm: &Vm) {
 }
 
 #[track_caller]
-fn await_leased(rig: &Rig, vm: &Vm) {
+pub(super) fn await_leased(rig: &Rig, vm: &Vm) {
     until("the run counts as leased", || match shown(rig, vm) {
         run if run["leased"] == true => Ok(()),
         run => Err(run.to_string()),

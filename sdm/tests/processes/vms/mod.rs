@@ -4,6 +4,7 @@
 //! - `rig`: a cluster with libvirt hosts, and the writing guest.
 //! - Each other module tests one feature.
 
+mod block_domains;
 mod commands;
 mod foreign_chains;
 mod freezing;

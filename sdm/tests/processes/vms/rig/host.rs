@@ -12,12 +12,15 @@ use crate::host::send;
 use crate::host::text;
 use crate::host::until;
 use rustix::process::Signal;
+use sdm_test_support::worker::LoopDevice;
+use sdm_test_support::worker::LoopMapper;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::path::PathBuf;
 use std::process::Command;
 use std::process::Stdio;
+use std::sync::Arc;
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../chaos-tests/lab/libvirt.sh");
 
@@ -34,11 +37,13 @@ pub struct LibvirtHost {
     /// The worker's IP address, which also receives migrations.
     address: String,
     sanlock: bool,
+    luns: Vec<Arc<LoopDevice>>,
+    mapper: Option<LoopMapper>,
     process: Option<Process>,
 }
 
 impl LibvirtHost {
-    pub(super) fn start(cluster: &Cluster, name: &'static str, sanlock: bool) -> Self {
+    pub(super) fn start(cluster: &Cluster, name: &'static str, sanlock: bool, luns: &[Arc<LoopDevice>]) -> Self {
         let directory = cluster.scratch().dir(&format!("hosts/{name}"));
         let launcher = [SCRIPT, "run", text(&directory)].map(str::to_owned).to_vec();
         let mut host = Self {
@@ -48,6 +53,8 @@ impl LibvirtHost {
             gates: cluster.scratch().dir(&format!("gates/{name}")),
             address: cluster.address_of(name).split(':').next().unwrap_or_default().to_owned(),
             sanlock,
+            luns: luns.to_vec(),
+            mapper: None,
             process: None,
         };
         host.boot();
@@ -67,10 +74,20 @@ impl LibvirtHost {
             if started { Ok(()) } else { Err(process.read_log()) }
         });
         self.script("wait", &[]);
+        for lun in &self.luns {
+            lun.make_node(&self.path(&lun.path)).expect("the host gets the LUN");
+        }
+        self.mapper = (!self.luns.is_empty()).then(|| LoopMapper::create(&self.path("/"), &self.directory));
+    }
+
+    #[track_caller]
+    pub fn mapper(&self) -> &LoopMapper {
+        self.mapper.as_ref().expect("the host runs, and the rig has a block domain")
     }
 
     pub(super) fn crash(&mut self) {
         self.script("stop", &[]);
+        self.mapper = None;
         self.process = None;
     }
 

@@ -34,8 +34,12 @@ use crate::host::Mount;
 use crate::host::Need;
 use crate::host::ready;
 use crate::host::until;
+use sdm_test_support::worker::LoopDevice;
 use serde_json::Value;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 pub const HOST_1: &str = "host-1";
 pub const HOST_2: &str = "host-2";
@@ -44,6 +48,14 @@ pub const DOMAIN_2: &str = "d2";
 
 /// The size of the disks that [`Rig::create_vm`] creates.
 pub const DISK_BYTES: u64 = 64 << 20;
+
+/// The extent size of a block domain.
+pub const EXTENT_BYTES: u64 = 1 << 20;
+/// The settings `thin_headroom` and `thin_reserve` of a rig with a block domain.
+pub const HEADROOM_EXTENTS: u64 = 2;
+pub const RESERVE_EXTENTS: u64 = 16;
+/// What the extents of a new LUN contain.
+const OLD_BYTE: u8 = 0xa5;
 
 /// What a rig consists of. The default is one member and one host.
 #[derive(Debug, Clone, Copy)]
@@ -55,17 +67,23 @@ pub struct Layout {
     pub sanlock: bool,
     /// Puts the second domain on a file system of this size.
     pub small_second_domain: Option<u64>,
+    /// Makes the first domain a block domain on a loop device.
+    pub block_first_domain: bool,
 }
 
 impl Default for Layout {
     fn default() -> Self {
-        Self { members: 1, hosts: 1, sanlock: false, small_second_domain: None }
+        Self { members: 1, hosts: 1, sanlock: false, small_second_domain: None, block_first_domain: false }
     }
 }
 
 impl Layout {
     pub fn two_hosts() -> Self {
         Self { hosts: 2, ..Self::default() }
+    }
+
+    pub fn block() -> Self {
+        Self { block_first_domain: true, ..Self::default() }
     }
 }
 
@@ -74,6 +92,7 @@ pub struct Rig {
     // Declared before the cluster, so that they end before its directory is removed.
     hosts: Vec<LibvirtHost>,
     mount: Option<Mount>,
+    layout: Layout,
     /// Its workers are the hosts' workers: `cluster.kill(HOST_1)` kills only the worker.
     pub cluster: Cluster,
     /// Runs commands on the first host.
@@ -87,6 +106,9 @@ impl Rig {
         let test = thread.name().unwrap_or("a test of VMs");
         let mut needs = vec![Need::Libvirt, Need::Tool("qemu-img"), Need::Tool("setpriv")];
         needs.extend(layout.small_second_domain.map(|_| Need::Device("/dev/loop-control")));
+        if layout.block_first_domain {
+            needs.extend([Need::Device("/dev/loop-control"), Need::Device("/dev/fuse"), Need::Tool("losetup")]);
+        }
         (ready(test, &[Need::Root]) && ready(test, &needs)).then(|| Self::start_here(layout))
     }
 
@@ -100,15 +122,20 @@ impl Rig {
         for name in cluster.member_names() {
             cluster.start_node(&name);
         }
-        let hosts: Vec<_> = names.iter().map(|name| LibvirtHost::start(&cluster, name, layout.sanlock)).collect();
+        let luns = Vec::from_iter(layout.block_first_domain.then(|| Arc::new(create_lun(&cluster.path(DOMAIN_1)))));
+        let hosts: Vec<_> =
+            names.iter().map(|name| LibvirtHost::start(&cluster, name, layout.sanlock, &luns)).collect();
         cluster.await_members(layout.members);
-        let mut rig = Self { sdm: hosts[0].sdm.clone(), hosts, mount, cluster };
+        let mut rig = Self { sdm: hosts[0].sdm.clone(), hosts, mount, layout, cluster };
         for name in names {
             rig.cluster.add_options(name, &["--vms"]);
             rig.start_worker(name);
         }
         for domain in [DOMAIN_1, DOMAIN_2] {
-            rig.cluster.make_domain(domain);
+            match luns.first().filter(|_| domain == DOMAIN_1) {
+                Some(lun) => rig.create_block_domain(lun),
+                None => _ = rig.cluster.make_domain(domain),
+            }
             rig.cluster.await_reach(domain, names);
             if layout.sanlock {
                 rig.sdm.done(&["domain", "sanlock", "enable", domain, "--io-timeout", "1s"]);
@@ -116,6 +143,18 @@ impl Rig {
         }
         names.iter().filter(|_| layout.sanlock).for_each(|name| rig.await_lockspaces(name));
         rig
+    }
+
+    fn create_block_domain(&self, lun: &LoopDevice) {
+        let options = ["--extent-size", &EXTENT_BYTES.to_string(), "--volumes", "16", "--no-sanlock"];
+        self.sdm.done(&[&["domain", "create", DOMAIN_1, "--device", &lun.path], &options[..]].concat());
+        for (key, extents) in [("thin_headroom", HEADROOM_EXTENTS), ("thin_reserve", RESERVE_EXTENTS)] {
+            self.sdm.done(&["settings", "set", key, &extents.to_string()]);
+        }
+    }
+
+    fn is_block(&self, domain: &str) -> bool {
+        self.layout.block_first_domain && domain == DOMAIN_1
     }
 
     #[track_caller]
@@ -247,6 +286,13 @@ impl Rig {
             if joined.count() == 2 { Ok(()) } else { Err(shown.to_string()) }
         });
     }
+}
+
+/// The space before the extents stays a hole, to save time.
+fn create_lun(file: &Path) -> LoopDevice {
+    let (lun, old) = (std::fs::File::create_new(file).expect("the LUN is new"), vec![OLD_BYTE; 1 << 20]);
+    (124..284).for_each(|mib| lun.write_all_at(&old, mib << 20).expect("the LUN is written"));
+    LoopDevice::attach(file)
 }
 
 impl Drop for Rig {

@@ -2,6 +2,7 @@
 
 use super::DOMAIN_1;
 use super::DOMAIN_2;
+use super::OLD_BYTE;
 use super::Rig;
 use super::Stamp;
 use super::Vm;
@@ -17,6 +18,7 @@ use crate::host::until;
 use crate::ovirt;
 use serde_json::Value;
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 
 impl Rig {
     /// The last step of a test; pass every VM that runs. Waits for the open transactions, kills the guests with SIGKILL
@@ -32,7 +34,8 @@ impl Rig {
         self.verify_domains();
     }
 
-    /// Checks the writes only. The guest may be running, but no operation may be changing its disks.
+    /// Checks the writes only. The guest may be running, but no operation may be changing its disks. A
+    /// disk in a block domain is exported, so its guest must be off.
     #[track_caller]
     pub fn verify_writes(&self, vm: &Vm) {
         let writes = vm.acknowledged();
@@ -41,7 +44,11 @@ impl Rig {
         for disk in &vm.disks {
             let shown = self.cluster.sdm().done(&["disk", "show", disk]);
             let leaf = shown["volumes"].as_array().and_then(|volumes| volumes.last()).expect("a disk has a leaf");
-            let missing = self.missing_in(leaf, &writes);
+            let missing = if self.is_block(text_of(&shown, "domain")) {
+                missing_writes(&self.export(disk), &writes).expect("the export is readable")
+            } else {
+                self.missing_in(leaf, &writes)
+            };
             assert!(
                 missing.is_empty(),
                 "{disk} lacks {} of {} writes: {missing:x?}\n{shown}",
@@ -49,6 +56,17 @@ impl Rig {
                 writes.len()
             );
         }
+    }
+
+    /// Exports a disk as a raw image, and checks that it has none of the LUN's old bytes.
+    #[track_caller]
+    pub fn export(&self, disk: &str) -> PathBuf {
+        let image = self.cluster.path(&format!("{disk}.export"));
+        let options = ["--format", "raw", "--overwrite", "--wait-lock", "30s"];
+        self.cluster.sdm().done(&[&["disk", "export", disk, text(&image)], &options[..]].concat());
+        let content = std::fs::read(&image).expect("the export is readable");
+        assert_eq!(content.chunks(512).position(|sector| sector == [OLD_BYTE; 512]), None, "an old sector in {disk}");
+        image
     }
 
     /// The writes that a snapshot lacks.
@@ -106,6 +124,10 @@ impl Rig {
                 let pending = disks.iter().find(|disk| disk["projection_pending"] == true).map(Value::to_string);
                 pending.map_or(Ok(disks), Err)
             });
+            if self.is_block(domain) {
+                sdm.done(&["domain", "check", domain]);
+                continue;
+            }
             disks.iter().for_each(free_leaked_clusters);
             let directory = self.domain_dir(domain);
             let mut images = ovirt::read_images(&directory);
