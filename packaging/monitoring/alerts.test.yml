@@ -166,6 +166,18 @@ tests:
         exp_samples:
           - {labels: '{alertname="SdmSpaceBlocked"}', value: 1}
 
+  - name: a reserve cannot be refilled
+    interval: 1m
+    input_series:
+      - {series: 'sdm_health_check_active{instance="a",check="RESERVE_LOW",severity="warn"}', values: '1x20 stale'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="SdmReserveLow"}', value: 1}
+      - expr: *firing
+        eval_time: 25m
+
   - name: work that does not end
     interval: 1m
     input_series:

@@ -102,6 +102,11 @@ pub fn grants_on(state: &State, placement: PlacementId) -> impl Iterator<Item = 
     state.index.extents.grants_by_placement.get(placement).filter_map(|id| state.grants.get(&id))
 }
 
+/// The grants on all placements that name an allocation.
+pub(crate) fn grants_on_allocation(state: &State, allocation: Token) -> impl Iterator<Item = &Grant> {
+    state.index.extents.users.get(allocation).flat_map(|user| grants_on(state, user))
+}
+
 /// Whether the attempt has ended, so that the grant waits only for its release.
 #[must_use]
 pub fn is_closed(state: &State, grant: &Grant) -> bool {

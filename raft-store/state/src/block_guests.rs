@@ -129,10 +129,10 @@ pub fn unsealed(state: &State, disk: DiskId) -> Option<&Grant> {
     ended.next().map(|(grant, _)| grant)
 }
 
-/// Whether the work concerns a disk that is [`unsealed`].
-pub(crate) fn awaits_seal(state: &State, owner: Owner) -> bool {
+/// A disk of the work that is [`unsealed`].
+pub(crate) fn unsealed_disk(state: &State, owner: Owner) -> Option<&Disk> {
     if state.reserves.is_empty() {
-        return false;
+        return None;
     }
     let mut disks = Vec::new();
     if let Owner::Projection(placement) = owner {
@@ -141,7 +141,7 @@ pub(crate) fn awaits_seal(state: &State, owner: Owner) -> bool {
         disks.extend(txn.spec.describe().disk);
         disks.extend(txn.live().into_iter().flat_map(|live| &live.disks));
     }
-    disks.into_iter().any(|disk| unsealed(state, disk).is_some())
+    disks.into_iter().filter(|disk| unsealed(state, *disk).is_some()).find_map(|disk| state.disks.get(&disk))
 }
 
 /// # Errors

@@ -9,12 +9,12 @@
 //! - `command`: the input.
 //! - `state`, `index`: the tables together, their queries, and the indexes derived from them.
 //! - `encoding`: the stored format.
-//! - `job_control`, `measurement`, `space`, `block`, `remedies`: the pace of jobs, the leaves whose sizes guests may
-//!   have changed, the sums of sizes per domain, the extents of block domains, and suggested fixes for illegal volumes.
-//! - `block_guests`: what hosts map and extend for their guests in block domains.
+//! - `job_control`, `space`, `block`, `remedies`: the pace of jobs, the sums of sizes per domain, the extents of block
+//!   domains, and suggested fixes for illegal volumes.
+//! - `plan`, `leases`, `runs`, `live`, `measurement`, `block_guests`: read-only decisions about requests, storage leases,
+//!   running VMs, their transactions, the leaves whose sizes guests may have changed, and what hosts map and extend for
+//!   their guests in block domains.
 //! - `records`: the comparison of a block domain's owner records with the state.
-//! - `plan`, `leases`, `runs`, `live`: read-only decisions about requests, storage leases, running VMs and their
-//!   transactions.
 //! - `assignments`, `apply`: the orders for workers, and the state machine.
 //! - `dry_run`, `invariants`, `fill`: previews of commands, consistency checks, and large states for benchmarks.
 

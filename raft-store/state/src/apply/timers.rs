@@ -2,6 +2,7 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::block::grants;
+use crate::block_guests;
 use crate::index::deadlines::Due;
 use crate::index::deadlines::hang_deadline_ms;
 use crate::job_control::job_of;
@@ -78,6 +79,10 @@ impl State {
             work.unassigned_since_ms = now;
             self.put_work(owner, work.clone());
         } else if given_up && !work.is_unsettled() {
+            let unsealed = block_guests::unsealed_disk(self, owner);
+            if let Some(Err(refusal)) = unsealed.map(|disk| block_guests::refuse_unsealed(self, disk)) {
+                return self.abort(context, txn, refusal, true);
+            }
             let last = work.last_error.map(|error| format!("; the last attempt failed: {error}")).unwrap_or_default();
             let message = format!("no worker was available for {} s{last}", (now - work.unassigned_since_ms) / 1000);
             let refusal =

@@ -14,6 +14,7 @@ use crate::tables::catalog::Format;
 use crate::tables::catalog::Volume;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
+use crate::tables::txn::live::Stage;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::VolumeId;
@@ -60,6 +61,9 @@ pub(crate) fn needs(state: &State, txn: &Txn) -> Option<(DomainId, Vec<Need>)> {
 type NewVolume = (VolumeId, Option<PlacementId>, u64);
 
 fn new_volumes(state: &State, txn: &Txn) -> Option<(DomainId, Vec<NewVolume>)> {
+    if txn.live().is_some_and(|live| live.stage != Stage::Build) {
+        return None;
+    }
     if let Spec::ImportDisk { domain, file_size, .. } = txn.spec {
         return Some((domain, vec![(*txn.marker.as_ref()?.volumes.first()?, None, file_size)]));
     }

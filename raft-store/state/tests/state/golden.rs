@@ -202,6 +202,7 @@ fn scenario() -> World {
     throttles(&mut world, s1, d1);
     certificates(&mut world);
     crate::golden_vms::scenario(&mut world, s1, d1);
+    crate::golden_vms::thin_guest(&mut world, s1);
     block_domain(&mut world, s1);
     // This comes last because it leaves every kind of unfinished work and a lost worker.
     unfinished(&mut world, s1, d1);

@@ -1,5 +1,6 @@
 //! The part of the golden scenario that has a running VM.
 
+use crate::block_scene::add_thin_disk;
 use crate::live_scene::VM;
 use crate::live_scene::answer;
 use crate::live_scene::begin_run;
@@ -11,19 +12,34 @@ use crate::live_scene::report_chain;
 use crate::live_scene::report_guest;
 use crate::live_scene::snapshot_vm;
 use crate::live_scene::snapshot_vm_with;
+use crate::run_scene::vm;
 use crate::world::World;
+use crate::world::worker_id;
+use sdm_proto::block::RunSet;
+use sdm_proto::guests::Extension;
+use sdm_proto::guests::ReserveReport;
+use sdm_proto::guests::SealedVolume;
 use sdm_proto::ids::DomainId;
+use sdm_proto::order::Order;
 use sdm_proto::reason::Reason;
+use sdm_state::Command;
 use sdm_state::Reply;
+use sdm_state::block_guests::host_volumes;
 use sdm_state::command::SessionRef;
+use sdm_state::tables::attachments::Access;
 use sdm_state::tables::runs::BeginKind;
+use sdm_state::tables::runs::BeginRun;
+use sdm_state::tables::runs::EndRun;
 use sdm_state::tables::runs::Halt;
+use sdm_state::tables::runs::RunDisk;
+use sdm_state::tables::runs::RunRequest;
 use sdm_state::tables::runs::VmChange;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::live::FreezeOptions;
 use sdm_state::tables::txn::live::LiveOutcome;
 use sdm_state::tables::txn::live::LiveOutcome::Applied;
 use sdm_state::tables::txn::live::LiveOutcome::Ready;
+use sdm_state::tables::work::Report;
 
 fn operate(world: &mut World, spec: Spec, outcomes: &[LiveOutcome], phase: &str) {
     let txn = world.begin(spec);
@@ -63,4 +79,29 @@ pub fn scenario(world: &mut World, session: SessionRef, domain: DomainId) {
     world.end_attempt(txn, Some(failure(Reason::LibvirtUnavailable)));
     world.pass(2_000);
     answer(world, txn, LiveOutcome::Unknown(refusal(Reason::ChainUnknown)));
+}
+
+/// Covers an extension and a seal in a block domain. It leaves an open growth with its reserve.
+pub fn thin_guest(world: &mut World, session: SessionRef) {
+    let domain = world.add_block_domain("w1", "thin", 16, 4);
+    world.begin(Spec::ChangeSetting { key: "thin_headroom".into(), value: 1 });
+    world.begin(Spec::ChangeSetting { key: "thin_reserve".into(), value: 4 });
+    let disk = add_thin_disk(world, "thin", domain);
+    let request = |world: &mut World, request| world.apply(Command::Run { session, sequence: world.index, request });
+    let chain = world.state.chain(disk).map(|row| (row.id, row.format)).collect();
+    let disks = vec![RunDisk { domain, disk, chain, access: Access::Write, leased: false }];
+    let begin = RunRequest::Begin(BeginRun { vm: vm(1), name: "thin".into(), kind: BeginKind::Start, disks });
+    let Reply::Run(token) = request(world, begin.clone()) else { panic!("no run") };
+    let mut told = host_volumes(&world.state, worker_id("w1")).remove(0);
+    let [run, unreported, spare] = [(); 3].map(|()| told.reserve.take(1, None).expect("a reserve"));
+    let extension = Extension { grant: told.growths[0], allocation: told.volumes[0].allocation.id, position: 1, run };
+    let mut returned = RunSet::default();
+    returned.insert(spare);
+    let report = ReserveReport { domain, extensions: vec![extension], returned, revision: told.revision };
+    request(world, RunRequest::ReportReserve(report));
+    request(world, RunRequest::End(EndRun { token, locks_free: true, saved: false }));
+    let seal = world.assignments("w1").into_iter().find(|at| matches!(at.order, Order::SealVolume(_))).expect("a seal");
+    world.report(session, seal.token, Report::Sealed(SealedVolume { added: vec![unreported], bytes: Some(3 << 20) }));
+    world.work("w1", session);
+    assert!(matches!(request(world, begin), Reply::Run(_)));
 }

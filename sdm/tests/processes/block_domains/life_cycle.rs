@@ -114,11 +114,14 @@ fn luns_of_a_deleted_domain_serve_a_new_one() {
 }
 
 #[test]
-fn attaching_and_detaching_are_refused_with_an_alternative() {
+fn attaching_without_a_mapper_and_detaching_are_refused_with_an_alternative() {
     let site = Site::start(8);
     assert_eq!(site.done("disk create web --domain san --size 1GiB")["disk"]["format"], "qcow2");
     let refused = site.refused("disk attach web --host host-1");
-    assert!(refused.says(21, "NOT_YET", &["san", "block domain"]).hint().contains("sdm disk move"), "{refused:?}");
+    assert!(
+        refused.says(5, "VMS_DISABLED", &["host-1", "block volumes"]).hint().contains("sdm host prepare"),
+        "{refused:?}"
+    );
     site.cluster.make_domain("nfs");
     site.done("disk move web --to nfs");
     site.done("disk attach web --host host-1");

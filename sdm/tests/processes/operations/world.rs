@@ -37,7 +37,7 @@ pub struct World {
     /// Name and directory or LUN of each domain.
     pub domains: [(String, PathBuf); 2],
     kinds: [Kind; 2],
-    /// The file domain in which guests write to the disks of block domains, which cannot be attached.
+    /// The file domain in which guests write to the disks of block domains, because these hosts have no mapper.
     pub(super) guest_domain: String,
     /// Whether the disk that is being prepared is in that domain.
     pub(super) is_in_guest_domain: bool,

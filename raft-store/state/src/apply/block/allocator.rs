@@ -95,9 +95,7 @@ pub(super) fn grow(state: &mut State, id: Token, bytes: u64) -> Result<(), u64> 
     }
     let mut pools = make_room(state, domain, Room { extents: missing, ..Room::default() }).ok_or(bytes)?;
     // No result trims a volume that a guest has.
-    let mut users = state.index.extents.users.get(id);
-    let is_attached = users.any(|user| block::grants_on(state, user).any(Grant::is_open_for_guest));
-    drop(users);
+    let is_attached = block::grants_on_allocation(state, id).any(Grant::is_open_for_guest);
     let headroom =
         if is_attached { 0 } else { headroom }.min(pools.extents.free().saturating_sub(missing) / HEADROOM_SHARE);
     let allocation = extended(&mut pools, allocation, missing + headroom).ok_or(bytes)?;
@@ -108,7 +106,7 @@ pub(super) fn grow(state: &mut State, id: Token, bytes: u64) -> Result<(), u64> 
 /// Frees the extents of an allocation beyond `bytes`, unless a host may know of them. They have no owner record,
 /// because a worker counts every extent that has one.
 pub(super) fn trim(state: &mut State, id: Token, bytes: u64) {
-    if !state.index.extents.users.get(id).any(|user| block::grants_on(state, user).next().is_some()) {
+    if block::grants_on_allocation(state, id).next().is_none() {
         truncate(state, id, bytes, false);
     }
 }

@@ -36,6 +36,8 @@ use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::order::LiveAction;
 use sdm_proto::order::Order;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 use std::collections::BTreeSet;
@@ -193,9 +195,16 @@ fn trim(state: &mut State, written: PlacementId, result: &VolumeResult) {
 fn supply(state: &mut State, grant: Token, wanted: WantedExtents) {
     let Some(grant) = state.grants.get(&grant).filter(|grant| grant.shortage.is_none()).cloned() else { return };
     let written = grant.written.and_then(|id| state.extent_maps.get(&id));
-    if written.is_some_and(|map| map.allocations.contains(&wanted.allocation))
-        && let Err(bytes) = allocator::grow(state, wanted.allocation, wanted.bytes)
-    {
+    if !written.is_some_and(|map| map.allocations.contains(&wanted.allocation)) {
+        return;
+    }
+    // Its host may have put other extents at the same positions, and not reported them yet.
+    let is_growth = |other: &Grant| other.growth().is_some_and(|growth| growth.allocation == wanted.allocation);
+    if block::grants_on_allocation(state, wanted.allocation).any(is_growth) {
+        let refusal =
+            Refusal::new(Class::Exhausted, Reason::NoSpace, "a VM's thin volume grows only from its host's reserve");
+        put_grant(state, Grant { shortage: Some(Box::new(refusal.hint("stop the VM, then retry"))), ..grant });
+    } else if let Err(bytes) = allocator::grow(state, wanted.allocation, wanted.bytes) {
         let shortage = shortage(state, grant.domain, bytes);
         put_grant(state, Grant { shortage, ..grant });
     }
@@ -220,7 +229,7 @@ pub(in crate::apply) fn released(
     {
         return true;
     }
-    if report.is_result() && (grant.growth().is_none() || !state.domains.contains(&grant.domain)) {
+    if report.is_result() && grant.growth().is_none() {
         remove_grant(state, &grant);
         context.workers_changed = true;
     } else if report.is_final() {
@@ -253,7 +262,15 @@ fn grants_in(state: &State, domain: DomainId) -> Vec<Grant> {
 
 /// Replaces the releases in a domain that has left the catalog, because they wait for LUNs that may never answer.
 pub(in crate::apply) fn domain_removed(state: &mut State, context: &mut ApplyContext, domain: DomainId) {
-    grants_in(state, domain).into_iter().for_each(|grant| renew(state, context, grant));
+    for mut grant in grants_in(state, domain) {
+        // No volume is left to seal, and a fenced host has nothing to release.
+        match grant.guest.as_mut().and_then(|guest| guest.growth.take()) {
+            Some(growth) if growth.fence == Fence::NeedsWorker => {
+                state.grants.get(&grant.id).cloned().into_iter().for_each(|old| remove_grant(state, &old));
+            }
+            Some(_) | None => renew(state, context, grant),
+        }
+    }
 }
 
 /// Hosts leave a lockspace that is turned off, which then proves nothing about their earlier writes.
@@ -268,10 +285,7 @@ pub(in crate::apply) fn fence(state: &mut State, worker: WorkerId, is_fenced: im
     for grant in fenced {
         remove_grant(state, &grant);
         // The host may have extended the volume without a report.
-        if grant.growth().is_some()
-            && state.domains.contains(&grant.domain)
-            && !failpoint::skips("plant.forget-extensions")
-        {
+        if grant.growth().is_some() && !failpoint::skips("plant.forget-extensions") {
             put_grant(state, guests::with_fence(grant.clone(), Fence::NeedsWorker));
         }
         grant.placements.iter().for_each(|placement| reuse_last(state, *placement));

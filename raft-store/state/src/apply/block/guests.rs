@@ -175,12 +175,13 @@ pub(super) fn sealed(state: &mut State, context: &mut ApplyContext, grant: &Gran
 fn shorten(state: &mut State, disk: DiskId, growth: Growth, bytes: u64) {
     let Some(row) = state.allocations.get(&growth.allocation) else { return };
     let (domain, volume) = (row.domain, VolumeId::from_uuid(row.allocation.volume));
-    let mut users = state.index.extents.users.get(growth.allocation);
     // A device is only read up to its image's end, but an order can repair the records of all extents that it knows.
-    let is_known = users.any(|user| block::grants_on(state, user).any(|grant| grant.guest.is_none()));
-    drop(users);
-    allocator::truncate(state, growth.allocation, bytes, is_known || growth.fence != Fence::NotFenced);
-    let published = state.disks.get(&disk).and_then(|disk| block::allocation_of(state, disk.placement, volume));
+    if block::grants_on_allocation(state, growth.allocation).all(|grant| grant.guest.is_some()) {
+        allocator::truncate(state, growth.allocation, bytes, growth.fence != Fence::NotFenced);
+    }
+    let trashed = || state.garbage_in(domain).find_map(|row| row.trash.as_ref().filter(|trash| trash.disk.id == disk));
+    let disk = state.disks.get(&disk).or_else(|| Some(&trashed()?.disk));
+    let published = disk.and_then(|disk| block::allocation_of(state, disk.placement, volume));
     let count = published.filter(|found| found.id == growth.allocation).map(Allocation::extent_count);
     if let (Some(count), Some(layout), Some(row)) = (count, block::layout(state, domain), state.volumes.get(&volume)) {
         state.put_volume(Volume { file_size: bytes, allocated_bytes: layout.bytes_of(count), ..row.clone() });

@@ -41,8 +41,12 @@ pub(in crate::apply) fn reported(state: &mut State, worker: WorkerId, report: &R
     if let Some(mut reserve) = state.reserves.get(&key).filter(|row| row.revision == report.revision).cloned()
         && !report.returned.runs().is_empty()
     {
+        let own = reserve.extents.runs().iter().flat_map(|run| run.extents());
+        let retired: Vec<u32> =
+            own.filter(|extent| reserve.is_reused_last && report.returned.contains(Run::one(*extent))).collect();
         report.returned.runs().iter().for_each(|run| reserve.extents.remove(*run));
         put_changed(state, reserve);
+        allocator::retire(state, report.domain, retired.into_iter());
     }
     for extension in &report.extensions {
         let is_allowed = block::grants_of(state, extension.grant, worker).any(|grant| {

@@ -17,6 +17,7 @@ impl State {
             (setting.set)(&mut self.meta.settings, value);
         }
         self.recompute_work_deadlines();
+        self.index.extents.changed_reserves.extend(self.reserves.values().map(|row| (row.domain, row.worker)));
         self.remove_gc_plans_over_limits();
         self.emit_event(Kind::SettingChanged, "cluster".to_owned(), Some(txn.id), txn.summary.clone());
         self.end(context, txn, Phase::Committed(Outcome::default()));

@@ -109,7 +109,7 @@ impl State {
             return false;
         }
         self.drop_unusable_checkpoint(owner);
-        let awaits_release = grants::awaits_release(self, owner) || block_guests::awaits_seal(self, owner);
+        let awaits_release = grants::awaits_release(self, owner) || block_guests::unsealed_disk(self, owner).is_some();
         let Some(mut work) = self.work_of(owner).cloned().filter(|work| work.attempt.is_none()) else { return false };
         if self.frees_own_space(context, owner, &work) {
             // Check again when that garbage is deleted, or after a delay.
