@@ -29,6 +29,8 @@ pub enum Workload {
     Vms,
     /// Disks on a file domain and on one or two small block domains
     Blocks,
+    /// Running VMs on a file domain and a block domain, whose thin disks grow
+    BlockVms,
 }
 
 /// A bug that the simulation must find. The first four are in the simulated environment. The others are in the product
@@ -97,6 +99,10 @@ pub enum Planted {
     EarlyReuse,
     /// A range that a copy skips keeps the old bytes of its extent
     NotZeroed,
+    /// The seal of a thin volume ignores extensions that were not reported
+    ForgetExtensions,
+    /// The target of a migration maps a thin volume without an error segment
+    NoErrorSegment,
 }
 
 impl Planted {
@@ -135,6 +141,8 @@ impl Planted {
             Planted::TrustReadyMirror => &["live.trust-ready-mirror=skip"],
             Planted::EarlyReuse => &["plant.early-reuse=skip"],
             Planted::NotZeroed => &["plant.not-zeroed=skip"],
+            Planted::ForgetExtensions => &["plant.forget-extensions=skip"],
+            Planted::NoErrorSegment => &["plant.no-error-segment=skip"],
         }
     }
 
@@ -169,7 +177,12 @@ impl Workload {
             Workload::Disks => "disks",
             Workload::Vms => "vms",
             Workload::Blocks => "blocks",
+            Workload::BlockVms => "block-vms",
         }
+    }
+
+    pub fn has_vms(self) -> bool {
+        matches!(self, Workload::Vms | Workload::BlockVms)
     }
 
     /// Whether clients change stopped disks.
@@ -236,7 +249,7 @@ impl Plan {
         let spares = if members > 5 { 0 } else { *pick(&mut random, &[0, 1, 1]) };
         let workers = match workload {
             Workload::Locks => 0,
-            Workload::Disks | Workload::Vms | Workload::Blocks => random.random_range(2..=3),
+            Workload::Disks | Workload::Vms | Workload::Blocks | Workload::BlockVms => random.random_range(2..=3),
         };
         let timing = *pick(
             &mut random,
@@ -296,6 +309,9 @@ impl Plan {
         match workload {
             Workload::Locks | Workload::Disks => plan,
             Workload::Vms => plan.for_vms(&mut random),
+            Workload::BlockVms => {
+                Self { nfs: None, block_domains: 1, extents: BLOCK_VMS_EXTENTS, ..plan.for_vms(&mut random) }
+            }
             Workload::Blocks => plan.for_blocks(&mut random),
         }
     }
@@ -441,6 +457,9 @@ fn client_names(count: usize) -> impl Iterator<Item = String> {
 
 /// The drift of a slewing clock: chrony's default `maxslewrate`, plus a little natural drift.
 const CLOCK_FAST_PPM: RangeInclusive<i64> = -84_000..=84_000;
+
+/// Enough for full chains of all disks, and for their copies.
+const BLOCK_VMS_EXTENTS: u32 = 256;
 
 pub const MEMBER_PORT: u16 = 7400;
 

@@ -2,11 +2,14 @@
 //!
 //! - `storage`, `tree`, `lun`: a file system that loses unsynced data in a crash; LUNs in its files.
 //! - `sanlock`: the lease daemons and watchdogs of several hosts.
-//! - `data_dir`, `run_dir`: the worker's own directory and `/run/sdm`, in memory.
+//! - `data_dir`, `run_dir`, `devices`: the worker's own directory, `/run/sdm` and the mapper's devices, in memory.
+//! - `loop_mapper`: the mapper's devices for real guests, as loop devices.
 //! - `in_process`: I/O processes as tokio tasks.
 
 mod data_dir;
+mod devices;
 mod in_process;
+mod loop_mapper;
 mod lun;
 mod run_dir;
 mod sanlock;
@@ -14,7 +17,10 @@ mod storage;
 mod tree;
 
 pub use data_dir::SimulatedDataDir;
+pub use devices::SimulatedDevices;
 pub use in_process::InProcess;
+pub use loop_mapper::LoopDevice;
+pub use loop_mapper::LoopMapper;
 pub use run_dir::SimulatedRunDir;
 pub use sanlock::HostConditions;
 pub use sanlock::SimulatedSanlock;

@@ -1,8 +1,11 @@
 //! A `/run/sdm` in memory. Its clones are one host's directory.
 
+use super::SimulatedDevices;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_storage_worker::mapper::Device;
+use sdm_storage_worker::mapper::Request;
 use sdm_storage_worker::runs::Claim;
 use sdm_storage_worker::runs::HookHandle;
 use sdm_storage_worker::runs::HookRequest;
@@ -16,6 +19,7 @@ use sdm_storage_worker::runs::VmLock;
 use sdm_storage_worker::runs::apparmor::VolumeAccess;
 use std::collections::BTreeMap;
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::MutexGuard;
@@ -27,6 +31,8 @@ use uuid::Uuid;
 #[derive(Debug, Default)]
 struct Content {
     links: BTreeMap<LinkName, LinkTarget>,
+    volumes: BTreeMap<LinkName, BTreeMap<String, PathBuf>>,
+    devices: SimulatedDevices,
     notes: BTreeMap<(NoteKind, Uuid), Vec<u8>>,
     locks: BTreeMap<Uuid, Weak<()>>,
     worker: Option<mpsc::Sender<HookRequest>>,
@@ -46,10 +52,20 @@ impl SimulatedRunDir {
     }
 
     pub fn links(&self) -> Vec<LinkName> {
-        self.content().links.keys().copied().collect()
+        let content = self.content();
+        content.links.keys().chain(content.volumes.keys()).copied().collect()
     }
 
-    /// Empties the directory.
+    /// The name of the device to which an entry in the directory of a block domain's disk leads.
+    pub fn device_of(&self, name: LinkName, entry: &str) -> Option<String> {
+        Some(self.content().volumes.get(&name)?.get(entry)?.file_name()?.to_str()?.to_owned())
+    }
+
+    pub fn devices(&self) -> SimulatedDevices {
+        self.content().devices.clone()
+    }
+
+    /// Empties the directory, and removes all devices.
     pub fn reboot(&self) {
         *self.content() = Content::default();
     }
@@ -94,6 +110,10 @@ impl RunDir for SimulatedRunDir {
         Ok(())
     }
 
+    fn mapper(&self, request: &Request) -> io::Result<Vec<Device>> {
+        self.devices().answer(request)
+    }
+
     fn claim(&self) -> Result<Claim, Refusal> {
         let mut content = self.content();
         if content.worker.as_ref().is_some_and(|worker| !worker.is_closed()) {
@@ -110,7 +130,9 @@ struct SimulatedLinks(SimulatedRunDir);
 
 impl Links for SimulatedLinks {
     fn list(&self) -> io::Result<BTreeMap<LinkName, Option<LinkTarget>>> {
-        Ok(self.0.content().links.iter().map(|(name, target)| (*name, Some(target.clone()))).collect())
+        let content = self.0.content();
+        let links = content.links.iter().map(|(name, target)| (*name, Some(target.clone())));
+        Ok(links.chain(content.volumes.keys().map(|name| (*name, None))).collect())
     }
 
     fn set(&self, name: LinkName, target: &LinkTarget) -> io::Result<()> {
@@ -118,7 +140,13 @@ impl Links for SimulatedLinks {
         Ok(())
     }
 
+    fn set_volumes(&self, name: LinkName, volumes: &BTreeMap<String, PathBuf>) -> io::Result<()> {
+        self.0.content().volumes.insert(name, volumes.clone());
+        Ok(())
+    }
+
     fn remove(&self, name: LinkName) -> io::Result<()> {
+        self.0.content().volumes.remove(&name);
         self.0.content().links.remove(&name);
         Ok(())
     }

@@ -2,6 +2,7 @@
 //! no code with the product that it checks. Compressed clusters and subclusters are unsupported, because sdm never
 //! writes them.
 
+use super::overlay::GuestError;
 use sdm_proto::wire::v1;
 use sdm_storage_worker::driver::DomainDriver;
 use sdm_storage_worker::driver::DomainFile;
@@ -90,9 +91,33 @@ pub fn exactly(file: &SimulatedFile, offset: u64, to: &mut [u8]) -> Result<(), S
     Ok(())
 }
 
+/// The file or the device that contains an image.
+pub trait ImageFile {
+    fn read(&self, to: &mut [u8], offset: u64) -> Result<(), GuestError>;
+
+    fn write(&self, bytes: &[u8], offset: u64) -> Result<(), GuestError>;
+
+    /// Where the image ends.
+    fn end(&self) -> Result<u64, GuestError>;
+}
+
+impl ImageFile for SimulatedFile {
+    fn read(&self, to: &mut [u8], offset: u64) -> Result<(), GuestError> {
+        Ok(exactly(self, offset, to)?)
+    }
+
+    fn write(&self, bytes: &[u8], offset: u64) -> Result<(), GuestError> {
+        Ok(self.write_at(bytes, offset)?)
+    }
+
+    fn end(&self) -> Result<u64, GuestError> {
+        Ok(self.stat()?.bytes)
+    }
+}
+
 /// A qcow2 image.
 pub struct Layer<'f> {
-    pub file: &'f SimulatedFile,
+    pub file: &'f dyn ImageFile,
     /// The cluster size in bytes.
     pub cluster: usize,
     /// The virtual size.
@@ -118,18 +143,18 @@ impl<'f> Layer<'f> {
     }
 
     /// Parses the header, whichever backing file it names.
-    pub fn parse(file: &'f SimulatedFile) -> Result<Self, String> {
+    pub fn parse(file: &'f dyn ImageFile) -> Result<Self, GuestError> {
         let mut head = [0; 104];
-        exactly(file, 0, &mut head)?;
+        file.read(&mut head, 0)?;
         let number = |at: usize, length: usize| {
             head.iter().skip(at).take(length).fold(0_u64, |number, byte| number << 8 | u64::from(*byte))
         };
         let (magic, version, encryption, incompatible) = (number(0, 4), number(4, 4), number(32, 4), number(72, 8));
         if (magic, version, encryption, incompatible & !DIRTY) != (MAGIC, 3, 0, 0) {
-            return Err(format!("unexpected qcow2 header: {magic:x}, {version}, {encryption}, {incompatible:x}"));
+            return Err(format!("unexpected qcow2 header: {magic:x}, {version}, {encryption}, {incompatible:x}").into());
         }
         let mut named = vec![0; usize::try_from(number(16, 4)).unwrap_or_default().min(1024)];
-        exactly(file, number(8, 8), &mut named)?;
+        file.read(&mut named, number(8, 8))?;
         let backing = String::from_utf8_lossy(&named).into_owned();
         let (tables_at, refcounts_at) = (number(40, 8), number(48, 8));
         let tables = entries(file, tables_at, usize::try_from(number(36, 4)).unwrap_or_default())?;
@@ -138,7 +163,7 @@ impl<'f> Layer<'f> {
     }
 
     /// The L2 entry of a guest cluster. It is 0 if the image does not have the cluster.
-    pub fn entry(&self, number: usize) -> Result<u64, String> {
+    pub fn entry(&self, number: usize) -> Result<u64, GuestError> {
         let in_table = self.cluster / 8;
         match self.tables.get(number / in_table).map_or(0, |table| table & OFFSET) {
             0 => Ok(0),
@@ -164,7 +189,7 @@ impl<'f> Layer<'f> {
                 match entry {
                     entry if entry & COMPRESSED != 0 => return Err("a compressed cluster".to_owned()),
                     entry if entry & ZEROS != 0 => piece.fill(0),
-                    entry if entry & OFFSET != 0 => exactly(self.file, entry & OFFSET, piece)?,
+                    entry if entry & OFFSET != 0 => self.file.read(piece, entry & OFFSET)?,
                     _ => {}
                 }
             }
@@ -173,9 +198,9 @@ impl<'f> Layer<'f> {
     }
 }
 
-pub fn entries(file: &SimulatedFile, offset: u64, count: usize) -> Result<Vec<u64>, String> {
+pub fn entries(file: &dyn ImageFile, offset: u64, count: usize) -> Result<Vec<u64>, GuestError> {
     let mut bytes = vec![0; count * 8];
-    exactly(file, offset, &mut bytes)?;
+    file.read(&mut bytes, offset)?;
     Ok(bytes.as_chunks::<8>().0.iter().map(|entry| u64::from_be_bytes(*entry)).collect())
 }
 

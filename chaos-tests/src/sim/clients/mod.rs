@@ -35,7 +35,6 @@ use super::clients::lease_client::Resources;
 use super::clients::lease_client::lease_resources;
 use super::hosts::Ended;
 use super::hosts::network::SimTransport;
-use super::plan::Workload;
 use super::shared::Phase;
 use super::shared::Shared;
 use crate::workload::ChooseDisk;
@@ -103,7 +102,7 @@ pub struct Expectations {
 
 /// Runs the clients of one host. `number` starts at 0.
 pub async fn host(name: String, number: usize, shared: Arc<Shared>, expectations: Expectations) -> Ended {
-    if shared.plan.workload == Workload::Vms {
+    if shared.plan.workload.has_vms() {
         return vms::host(name, shared).await;
     }
     shared.wait_for(Phase::Working).await;

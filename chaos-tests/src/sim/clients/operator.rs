@@ -39,7 +39,7 @@ pub const SHARE: &str = "/srv";
 /// The name and path of each domain.
 pub const DOMAINS: [(&str, &str); 2] = [("east", "/srv/east"), ("west", "/srv/west")];
 
-/// In the workload `blocks`, the last of `DOMAINS` is a block domain, and some runs have this one too.
+/// In a run with LUNs, the last of `DOMAINS` is a block domain, and some runs have this one too.
 pub const SECOND_BLOCK_DOMAIN: (&str, &str) = ("north", "/srv/north");
 
 /// The trash retention of one domain. It is short because no garbage may remain at the end.
@@ -79,7 +79,7 @@ pub async fn host(shared: Arc<Shared>, expected_disks: Arc<ExpectedDisks>) -> En
     }
     match tokio::time::timeout(CONVERGE_TIME, agreement(&shared, &members)).await {
         Ok(()) => {
-            if shared.plan.workload == Workload::Vms {
+            if shared.plan.workload.has_vms() {
                 vm_checks::finish(&mut Client::new(&shared, members.clone())).await;
             }
             final_checks::judge(&shared, &mut members, &expected_disks).await;
@@ -215,7 +215,15 @@ async fn form(
         tracing::info!(why, "the audit interval is not set yet");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    if shared.plan.workload == Workload::Vms {
+    if shared.plan.workload == Workload::BlockVms {
+        // So little that guests reach the ends of their devices, and empty their hosts' reserves.
+        for (key, value) in [("thin_headroom", 1), ("thin_reserve", rand::random_range(1..=6))] {
+            while change_setting(shared, members, key, value).await.is_err() {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+    }
+    if shared.plan.workload.has_vms() {
         vms::create_disks(&mut Client::new(shared, members.clone()), expected_disks).await;
     }
     Ok(spare)
@@ -265,9 +273,12 @@ async fn schedule_audits(shared: &Shared, members: &mut Endpoints) -> Result<(),
     if shared.plan.levels_behind > 0 {
         return Ok(());
     }
+    change_setting(shared, members, "audit_interval", AUDIT_INTERVAL_MS).await
+}
+
+async fn change_setting(shared: &Shared, members: &mut Endpoints, key: &str, value: u64) -> Result<(), String> {
     let call = |channel, header| {
-        let request =
-            v1::ChangeSettingRequest { header, key: "audit_interval".to_owned(), value: Some(AUDIT_INTERVAL_MS) };
+        let request = v1::ChangeSettingRequest { header, key: key.to_owned(), value: Some(value) };
         async move { settings(channel).change_setting(request).await }
     };
     let id = submit(members, &shared.history, call).await?;

@@ -5,7 +5,6 @@ use super::image::Layer;
 use super::image::OFFSET;
 use super::image::ZEROS;
 use super::image::entries;
-use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::driver::StorageError;
 use sdm_storage_worker::driver::StorageErrorKind;
 
@@ -28,6 +27,12 @@ impl From<String> for GuestError {
     }
 }
 
+impl From<GuestError> for String {
+    fn from(error: GuestError) -> Self {
+        error.to_string()
+    }
+}
+
 impl From<StorageError> for GuestError {
     fn from(error: StorageError) -> Self {
         if error.is(StorageErrorKind::NoSpace) { Self::NoRoom } else { Self::Broken(error.to_string()) }
@@ -41,7 +46,7 @@ impl Layer<'_> {
         let table = match self.tables.get(slot).ok_or_else(|| "a cluster beyond the L1 table".to_owned())? & OFFSET {
             0 => {
                 let made = self.take(&[])?;
-                self.file.write_at(&(made | COPIED).to_be_bytes(), self.tables_at + slot as u64 * 8)?;
+                self.file.write(&(made | COPIED).to_be_bytes(), self.tables_at + slot as u64 * 8)?;
                 self.tables[slot] = made | COPIED;
                 made
             }
@@ -49,18 +54,25 @@ impl Layer<'_> {
         };
         let entry_at = table + place as u64 * 8;
         match entries(self.file, entry_at, 1)?[0] {
-            entry if entry & OFFSET != 0 && entry & ZEROS == 0 => Ok(self.file.write_at(bytes, entry & OFFSET)?),
+            entry if entry & OFFSET != 0 && entry & ZEROS == 0 => self.file.write(bytes, entry & OFFSET),
             _ => {
                 let made = self.take(bytes)?;
-                Ok(self.file.write_at(&(made | COPIED).to_be_bytes(), entry_at)?)
+                self.file.write(&(made | COPIED).to_be_bytes(), entry_at)
             }
         }
+    }
+
+    /// The end of the last cluster that has a refcount. It reads those of the first 2,048 clusters.
+    pub fn counted_end(&self) -> Result<u64, GuestError> {
+        let mut counts = [0; 4096];
+        self.file.read(&mut counts, entries(self.file, self.refcounts_at, 1)?[0] & OFFSET)?;
+        Ok(counts.iter().rposition(|byte| *byte != 0).map_or(0, |at| (at / 2 + 1) * self.cluster) as u64)
     }
 
     /// Appends a cluster with these bytes, padded with zeros, and returns its offset.
     fn take(&self, bytes: &[u8]) -> Result<u64, GuestError> {
         let cluster = self.cluster as u64;
-        let made = self.file.stat()?.bytes.next_multiple_of(cluster);
+        let made = self.file.end()?.next_multiple_of(cluster);
         // These images are small, so all 16-bit refcounts fit in the first block.
         let counted_at = made / cluster * 2;
         if counted_at >= cluster {
@@ -69,8 +81,8 @@ impl Layer<'_> {
         let block = entries(self.file, self.refcounts_at, 1)?[0] & OFFSET;
         let mut whole = vec![0; self.cluster];
         whole[..bytes.len()].copy_from_slice(bytes);
-        self.file.write_at(&whole, made)?;
-        self.file.write_at(&1_u16.to_be_bytes(), block + counted_at)?;
+        self.file.write(&whole, made)?;
+        self.file.write(&1_u16.to_be_bytes(), block + counted_at)?;
         Ok(made)
     }
 }

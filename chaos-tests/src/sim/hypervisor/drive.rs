@@ -2,6 +2,7 @@
 
 use super::Libvirtd;
 use super::Step;
+use super::device::DeviceError;
 use super::node::CLUSTER;
 use super::node::Node;
 use crate::sim::clients::overlay::GuestError;
@@ -99,6 +100,11 @@ impl Drive {
     pub fn leaf(&mut self) -> &mut Node {
         let top = self.top();
         &mut self.chain[top]
+    }
+
+    /// Why the leaf's device has failed the guest's I/O.
+    pub fn error(&self) -> Option<DeviceError> {
+        self.chain[self.top()].device()?.error.get()
     }
 
     pub fn disk(&self) -> Uuid {

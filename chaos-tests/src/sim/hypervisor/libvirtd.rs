@@ -12,11 +12,13 @@ use crate::sim::clients::operator::DOMAINS;
 use crate::sim::clients::overlay::GuestError;
 use crate::sim::shared::Shared;
 use futures_util::FutureExt;
+use sdm_proto::guests::LEASE_SUFFIX;
 use sdm_proto::wire::v1;
 use sdm_storage_worker::driver::OpenHow;
 use sdm_storage_worker::hypervisor::Answer;
 use sdm_storage_worker::hypervisor::BlockJob;
 use sdm_storage_worker::hypervisor::Call;
+use sdm_storage_worker::hypervisor::DiskEvent;
 use sdm_storage_worker::hypervisor::Hypervisor;
 use sdm_storage_worker::hypervisor::HypervisorError;
 use sdm_storage_worker::hypervisor::Pause;
@@ -27,6 +29,7 @@ use sdm_storage_worker::lease::HeldLease;
 use sdm_storage_worker::lease::Lease;
 use sdm_storage_worker::lease::Lockspace;
 use sdm_storage_worker::lease::Resource;
+use sdm_storage_worker::mapper::Table;
 use sdm_storage_worker::runs::LinkName;
 use sdm_storage_worker::runs::LinkTarget;
 use sdm_storage_worker::runs::NoteKind;
@@ -36,10 +39,13 @@ use sdm_test_support::worker::SimulatedFile;
 use sdm_test_support::worker::SimulatedRunDir;
 use serde_json::json;
 use std::path::Path;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::MutexGuard;
 use std::sync::PoisonError;
 use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::sync::watch;
 use tokio::time::sleep;
 use uuid::Uuid;
 
@@ -115,6 +121,29 @@ impl Libvirtd {
         opened.unwrap_or_else(|| Err("the simulated storage blocked".to_owned()))
     }
 
+    /// Opens the device of a volume or of its lease through the host's link, and returns its name and table.
+    pub(super) fn open_device(
+        &self,
+        volume: StableVolume,
+        suffix: &str,
+    ) -> Result<(String, watch::Receiver<Table>), String> {
+        let (link, entry) =
+            (LinkName { domain: volume.domain, disk: volume.disk }, format!("{}{suffix}", volume.volume));
+        let name = self.run_dir().device_of(link, &entry).ok_or_else(|| format!("{entry} has no link"))?;
+        let table = self.run_dir().devices().open(&name).ok_or_else(|| format!("device {name} does not exist"))?;
+        Ok((name, table))
+    }
+
+    /// The domain's path or LUN, the placement, and the offset on the LUN of a volume's lease.
+    fn lease_place(&self, volume: StableVolume) -> Result<(PathBuf, Uuid, Option<u64>), String> {
+        if let Ok((_, table)) = self.open_device(volume, LEASE_SUFFIX)
+            && let Some(segment) = table.borrow().segments.first()
+        {
+            return Ok((PathBuf::from(&segment.lun), Uuid::nil(), Some(segment.offset)));
+        }
+        self.link_of(volume).map(|link| (link.path, link.placement, None))
+    }
+
     /// While the storage does not respond, guests, block jobs and calls wait.
     pub(super) fn reaches_storage(&self) -> bool {
         DOMAINS.iter().all(|(_, path)| self.shared.storage.reaches(&self.name, Path::new(path)))
@@ -126,13 +155,13 @@ impl Libvirtd {
     ) -> Result<Vec<(StableVolume, Box<dyn HeldLease>)>, String> {
         let daemon = self.shared.sanlock.daemon(&self.name);
         let acquire = |volume: StableVolume| {
-            let (daemon, link) = (&daemon, self.link_of(volume));
+            let (daemon, place) = (&daemon, self.lease_place(volume));
             async move {
-                let LinkTarget { path, placement } = link?;
+                let (path, placement, offset) = place?;
                 // The daemon knows the host's id and generation.
                 let lockspace = Lockspace { domain: volume.domain, path, host_id: 0, offset: None };
                 let resource = Resource::Volume { placement, volume: volume.volume };
-                let held = daemon.acquire(Lease { lockspace, generation: 0, resource, offset: None }).await;
+                let held = daemon.acquire(Lease { lockspace, generation: 0, resource, offset }).await;
                 Ok::<_, String>((volume, held.map_err(|error| format!("cannot acquire a lease: {error}"))?))
             }
         };
@@ -325,6 +354,40 @@ impl Hypervisor for Libvirtd {
 
     fn capacity(&self, vm: Uuid, device: String) -> Answer<'_, u64> {
         in_time(self.look_between_jobs(vm, move |qemu| Ok(qemu.drive(&device)?.leaf().bytes))).boxed()
+    }
+
+    fn set_thresholds(&self, vm: Uuid, thresholds: Vec<(Uuid, Uuid, u64)>) -> Answer<'_, bool> {
+        let set = move |qemu: &mut Qemu| {
+            if qemu.is_migrating {
+                return Err(CallError::Refused("the VM is migrating"));
+            }
+            let mut are_found = true;
+            for (domain, volume, offset) in thresholds {
+                let found = qemu.devices().find(|(open, _)| (open.domain, open.volume) == (domain, volume));
+                are_found &= found.inspect(|(_, device)| device.threshold.set(Some(offset))).is_some();
+            }
+            Ok(are_found)
+        };
+        in_time(self.look_between_jobs(vm, set)).boxed()
+    }
+
+    fn highest_write(&self, vm: Uuid, device: String) -> Answer<'_, u64> {
+        let read =
+            move |qemu: &mut Qemu| Ok(qemu.drive(&device)?.leaf().device().map_or(0, |open| open.highest_write.get()));
+        in_time(self.look_between_jobs(vm, read)).boxed()
+    }
+
+    fn watch_disks(&self, events: mpsc::Sender<DiskEvent>) -> Answer<'_, ()> {
+        async move {
+            let life = self.host().deaths;
+            self.require_life(life)?;
+            self.host().watcher = Some(events);
+            loop {
+                sleep(POLL_INTERVAL).await;
+                self.require_life(life)?;
+            }
+        }
+        .boxed()
     }
 
     fn call(&self, vm: Uuid, call: Call) -> Answer<'_, ()> {

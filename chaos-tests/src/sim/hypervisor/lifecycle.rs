@@ -8,6 +8,7 @@ use super::qemu::Caller;
 use super::qemu::Qemu;
 use crate::history::Guarantee;
 use crate::sim::clients::overlay::GuestError;
+use sdm_storage_worker::hypervisor::DiskEvent;
 use sdm_storage_worker::hypervisor::Vm;
 use sdm_storage_worker::hypervisor::VmState;
 use sdm_storage_worker::runs::HookOperation;
@@ -52,7 +53,9 @@ impl Libvirtd {
         let host = self.host();
         let qemu = host.qemus.get(&vm)?;
         let is_operators = qemu.state == VmState::Suspended && qemu.suspended_by == Caller::Operator;
-        let awaits_operator = is_operators || matches!(qemu.state, VmState::IoError | VmState::Paused);
+        // The worker must resume a guest that a block device has paused.
+        let is_full = qemu.state == VmState::IoError && !qemu.has_device_error();
+        let awaits_operator = is_operators || is_full || qemu.state == VmState::Paused;
         Some(Process {
             vm: qemu.describe(),
             state: qemu.state,
@@ -65,7 +68,7 @@ impl Libvirtd {
         self.host().qemus.keys().copied().collect()
     }
 
-    /// A block job, link or note that no running guest needs.
+    /// A block job, link, device or note that no running guest needs.
     pub fn leftover(&self) -> Option<String> {
         let disks: Vec<_> = self.host().qemus.values().flat_map(|qemu| qemu.describe().disks).collect();
         let has_job = self.has_block_job().then(|| "a block job".to_owned());
@@ -78,7 +81,8 @@ impl Libvirtd {
         let link = self.run_dir().links().into_iter().find(|link| !is_used(link)).map(|link| format!("{link:?}"));
         let noted = [NoteKind::Pause, NoteKind::Freeze].map(|kind| self.run_dir().noted_vms(kind).unwrap_or_default());
         let noted = noted.concat();
-        has_job.or(link).or(noted.first().map(|vm| format!("a note for VM {vm}")))
+        let device = self.run_dir().devices().names().pop().filter(|_| disks.is_empty());
+        has_job.or(link).or(device).or(noted.first().map(|vm| format!("a note for VM {vm}")))
     }
 
     fn has_block_job(&self) -> bool {
@@ -210,7 +214,9 @@ impl Libvirtd {
     /// Advances each process, and starts the hooks that are due.
     pub(super) fn tick(&self) {
         let (mut exits, mut steps, reaches_storage) = (Vec::new(), Vec::new(), self.reaches_storage());
+        let mut events = Vec::new();
         for (vm, qemu) in &mut self.host().qemus {
+            let had_error = qemu.state == VmState::IoError;
             if qemu.has_lost_a_lease() {
                 exits.push((*vm, qemu.pid, "killed by sanlock"));
             } else if reaches_storage && qemu.has_shut_down(self.shared.now()) {
@@ -225,6 +231,13 @@ impl Libvirtd {
                     }
                 }
             }
+            events.extend(qemu.take_threshold_events());
+            events.extend((qemu.state == VmState::IoError && !had_error).then_some(DiskEvent::IoError { vm: *vm }));
+        }
+        for event in events {
+            self.shared.coverage().add("thresholds-passed", matches!(event, DiskEvent::Threshold { .. }).into());
+            // An event without a listener is lost.
+            _ = self.host().watcher.as_ref().map(|watcher| watcher.try_send(event));
         }
         for (step, vm) in steps {
             self.reached(step, vm);
@@ -266,6 +279,7 @@ impl Libvirtd {
         let mut host = self.host();
         host.is_libvirtd_down = true;
         host.deaths += 1;
+        host.watcher = None;
         host.qemus.retain(|_, qemu| qemu.guest.is_some() || qemu.is_migrating);
     }
 

@@ -3,8 +3,9 @@
 //! - `libvirtd`: the worker's interface, whose calls outlive their callers
 //! - `lifecycle`: starts, migrations and exits, with the calls of the hook; kills and reboots
 //! - `qemu`, `guest`: a QEMU process and its guest
-//! - `drive`, `node`: a disk with its block job, and one open volume
+//! - `drive`, `node`, `device`: a disk with its block job, one open volume, and its block device
 
+mod device;
 mod drive;
 mod guest;
 mod libvirtd;
@@ -21,7 +22,9 @@ use super::invariants::guest_writes::GuestWrites;
 use super::plan::Plan;
 use super::shared::Shared;
 use crate::history::Guarantee;
+use sdm_storage_worker::hypervisor::DiskEvent;
 use sdm_storage_worker::hypervisor::Vm;
+use sdm_storage_worker::mapper::Table;
 use sdm_test_support::worker::SimulatedRunDir;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -32,6 +35,7 @@ use std::sync::OnceLock;
 use std::sync::PoisonError;
 use std::time::Duration;
 use tokio::runtime::Handle;
+use tokio::sync::mpsc;
 use uuid::Uuid;
 
 /// The resolution of guests and block jobs.
@@ -95,12 +99,15 @@ struct Host {
     powerless: Vec<Uuid>,
     /// The latest step since the nemesis last looked, and its VM.
     step: Option<(Step, Uuid)>,
+    watcher: Option<mpsc::Sender<DiskEvent>>,
 }
 
 /// The hypervisors of all hosts. They outlive the workers.
 pub struct Hypervisors {
     hosts: BTreeMap<String, (Mutex<Host>, SimulatedRunDir)>,
     writes: Mutex<GuestWrites>,
+    /// The table through which each device was last written, on any host.
+    written_tables: Mutex<BTreeMap<String, Table>>,
     /// The VMs that a client has asked sdm to stop.
     stopping: Mutex<BTreeSet<Uuid>>,
     /// A runtime that is never crashed, for calls that outlive their callers.
@@ -116,11 +123,21 @@ impl std::fmt::Debug for Hypervisors {
 impl Hypervisors {
     pub fn new(plan: &Plan) -> Self {
         let hosts = plan.worker_names().into_iter().map(|name| (name, Default::default())).collect();
-        Self { hosts, writes: Mutex::default(), stopping: Mutex::default(), runtime: OnceLock::new() }
+        Self {
+            hosts,
+            writes: Mutex::default(),
+            written_tables: Mutex::default(),
+            stopping: Mutex::default(),
+            runtime: OnceLock::new(),
+        }
     }
 
     pub fn writes(&self) -> MutexGuard<'_, GuestWrites> {
         self.writes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn written_tables(&self) -> MutexGuard<'_, BTreeMap<String, Table>> {
+        self.written_tables.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn stopping(&self) -> MutexGuard<'_, BTreeSet<Uuid>> {

@@ -2,7 +2,8 @@
 //! through QEMU's cached tables until the next flush, so it is lost if QEMU is killed.
 
 use super::Libvirtd;
-use crate::sim::clients::image;
+use super::device::Device;
+use crate::sim::clients::image::ImageFile;
 use crate::sim::clients::image::Layer;
 use crate::sim::clients::image::OFFSET;
 use crate::sim::clients::image::ZEROS;
@@ -28,24 +29,66 @@ pub struct Node {
     pub volume: StableVolume,
     /// The size that the guest sees.
     pub bytes: u64,
-    file: SimulatedFile,
-    user: Arc<ImageUser>,
+    medium: Medium,
     /// New qcow2 clusters since the last flush, by number.
     cached: BTreeMap<usize, Vec<u8>>,
+}
+
+enum Medium {
+    File(SimulatedFile, Arc<ImageUser>),
+    Device(Device),
 }
 
 impl Node {
     /// Opens the volume by its stable path.
     pub fn open(host: &Libvirtd, volume: StableVolume, writes: bool) -> Result<Self, GuestError> {
-        let file = host.open_file(volume)?;
-        let bytes = if volume.qcow2 { Layer::parse(&file)?.bytes } else { file.stat()?.bytes };
-        let user = host.shared.storage.open_images.open(&host.name, &file, writes);
-        Ok(Self { volume, bytes, file, user, cached: BTreeMap::new() })
+        let (medium, bytes) = if volume.block {
+            let device = Device::open(host, volume)?;
+            if writes {
+                device.require_writable()?;
+            }
+            let bytes = device.bytes();
+            (Medium::Device(device), bytes)
+        } else {
+            let file = host.open_file(volume)?;
+            let (user, bytes) = (host.shared.storage.open_images.open(&host.name, &file, writes), file.end()?);
+            (Medium::File(file, user), bytes)
+        };
+        let mut node = Self { volume, bytes, medium, cached: BTreeMap::new() };
+        if volume.qcow2 {
+            node.bytes = Layer::parse(node.file())?.bytes;
+        }
+        Ok(node)
+    }
+
+    fn file(&self) -> &dyn ImageFile {
+        match &self.medium {
+            Medium::File(file, _) => file,
+            Medium::Device(device) => device,
+        }
+    }
+
+    pub fn device(&self) -> Option<&Device> {
+        match &self.medium {
+            Medium::File(..) => None,
+            Medium::Device(device) => Some(device),
+        }
+    }
+
+    fn sync(&self) -> Result<(), GuestError> {
+        match &self.medium {
+            Medium::File(file, _) => Ok(file.sync()?),
+            Medium::Device(device) => device.flush(),
+        }
     }
 
     /// Fails unless the stable path still leads to the open file.
     pub fn check_path(&self, host: &Libvirtd) -> Result<(), GuestError> {
-        if host.open_file(self.volume)?.inode() == self.file.inode() {
+        let is_same = match &self.medium {
+            Medium::File(file, _) => host.open_file(self.volume)?.inode() == file.inode(),
+            Medium::Device(device) => host.open_device(self.volume, "")?.0 == device.name,
+        };
+        if is_same {
             return Ok(());
         }
         Err(format!("the stable path of volume {} leads to another file", self.volume.volume).into())
@@ -53,10 +96,14 @@ impl Node {
 
     /// QEMU opens a file again by its path when the file becomes writable.
     pub fn set_writable(&mut self, host: &Libvirtd, writes: bool) -> Result<(), GuestError> {
-        if writes && !self.user.writes {
+        if writes && !matches!(&self.medium, Medium::File(_, user) if user.writes) {
             self.check_path(host)?;
         }
-        self.user = host.shared.storage.open_images.open(&host.name, &self.file, writes);
+        match &mut self.medium {
+            Medium::File(file, user) => *user = host.shared.storage.open_images.open(&host.name, file, writes),
+            Medium::Device(device) if writes => device.require_writable()?,
+            Medium::Device(_) => {}
+        }
         Ok(())
     }
 
@@ -64,8 +111,8 @@ impl Node {
         usize::try_from(self.bytes).unwrap_or_default().div_ceil(CLUSTER)
     }
 
-    fn entry(&self, number: usize) -> Result<u64, String> {
-        Layer::parse(&self.file)?.entry(number)
+    fn entry(&self, number: usize) -> Result<u64, GuestError> {
+        Layer::parse(self.file())?.entry(number)
     }
 
     /// Whether a read of this cluster ends at this layer.
@@ -81,13 +128,13 @@ impl Node {
         }
         let mut bytes = vec![0; CLUSTER];
         if let Some(offset) = self.offset_of(number)? {
-            image::exactly(&self.file, offset, &mut bytes)?;
+            self.file().read(&mut bytes, offset)?;
         }
         Ok(bytes)
     }
 
     /// Where the file has the data of a cluster.
-    fn offset_of(&self, number: usize) -> Result<Option<u64>, String> {
+    fn offset_of(&self, number: usize) -> Result<Option<u64>, GuestError> {
         if !self.volume.qcow2 {
             return Ok(Some((number * CLUSTER) as u64));
         }
@@ -99,21 +146,31 @@ impl Node {
     pub fn write(&mut self, at: usize, bytes: &[u8]) -> Result<(), GuestError> {
         let (number, within) = (at / CLUSTER, at % CLUSTER);
         if let Some(offset) = self.offset_of(number)? {
-            return Ok(self.file.write_at(bytes, offset + within as u64)?);
+            return self.file().write(bytes, offset + within as u64);
         }
-        // Only checks that the storage has room.
-        self.file.allocate(1 << 32..(1 << 32) + CLUSTER as u64)?;
+        match &self.medium {
+            // Only checks that the storage has room.
+            Medium::File(file, _) => file.allocate(1 << 32..(1 << 32) + CLUSTER as u64)?,
+            Medium::Device(_) if self.cached.contains_key(&number) => {}
+            // The data reaches the device now, after the cached clusters and an L2 table that may be missing.
+            Medium::Device(device) => {
+                let skipped = self.cached.len() + usize::from(Layer::parse(device)?.tables.first() == Some(&0));
+                let mut cluster = vec![0; CLUSTER];
+                cluster[within..within + bytes.len()].copy_from_slice(bytes);
+                device.write(&cluster, device.end()? + (skipped * CLUSTER) as u64)?;
+            }
+        }
         let cluster = self.cached.entry(number).or_insert_with(|| vec![0; CLUSTER]);
         cluster[within..within + bytes.len()].copy_from_slice(bytes);
         Ok(())
     }
 
     pub fn flush(&mut self) -> Result<(), GuestError> {
-        while let Some(cached) = self.cached.first_entry() {
-            Layer::parse(&self.file)?.put(*cached.key(), cached.get())?;
-            cached.remove();
+        while let Some((number, cluster)) = self.cached.first_key_value() {
+            Layer::parse(self.file())?.put(*number, cluster)?;
+            self.cached.pop_first();
         }
-        Ok(self.file.sync()?)
+        self.sync()
     }
 
     /// Grows or shrinks the volume. The simulated storage cannot truncate, so shrinking erases the data instead.
@@ -121,11 +178,14 @@ impl Node {
         for number in usize::try_from(bytes).unwrap_or_default() / CLUSTER..self.clusters() {
             self.write(number * CLUSTER, &vec![0; CLUSTER])?;
         }
-        if self.volume.qcow2 {
-            self.file.write_at(&bytes.to_be_bytes(), SIZE_AT)?;
-            self.file.sync()?;
-        } else {
-            self.file.extend_to(bytes)?;
+        match &self.medium {
+            _ if self.volume.qcow2 => {
+                self.file().write(&bytes.to_be_bytes(), SIZE_AT)?;
+                self.sync()?;
+            }
+            Medium::File(file, _) => file.extend_to(bytes)?,
+            Medium::Device(device) if device.bytes() >= bytes => {}
+            Medium::Device(device) => return Err(format!("device {} is too short to grow", device.name).into()),
         }
         self.bytes = bytes;
         Ok(())
@@ -134,9 +194,9 @@ impl Node {
     /// Rewrites the header, and flushes nothing.
     pub fn set_backing(&mut self, backing: Option<StableVolume>) -> Result<(), GuestError> {
         let mut length = [0; 4];
-        image::exactly(&self.file, HEADER_LENGTH_AT, &mut length)?;
+        self.file().read(&mut length, HEADER_LENGTH_AT)?;
         let mut header = vec![0; u32::from_be_bytes(length) as usize];
-        image::exactly(&self.file, 0, &mut header)?;
+        self.file().read(&mut header, 0)?;
         let (mut name_at, mut name) = (0, String::new());
         if let Some(backing) = backing {
             let format = if backing.qcow2 { "qcow2" } else { "raw" };
@@ -150,6 +210,6 @@ impl Node {
         header.resize(512, 0);
         let fields = [&name_at.to_be_bytes()[..], &(name.len() as u32).to_be_bytes()].concat();
         header[BACKING_AT..BACKING_AT + fields.len()].copy_from_slice(&fields);
-        Ok(self.file.write_at(&header, 0)?)
+        self.file().write(&header, 0)
     }
 }

@@ -3,12 +3,15 @@
 use super::Guest;
 use super::Libvirtd;
 use super::Step;
+use super::device::Device;
+use super::device::DeviceError;
 use super::drive::Drive;
 use super::drive::Work;
 use super::node::Node;
 use crate::sim::clients::overlay::GuestError;
 use futures_util::FutureExt;
 use sdm_storage_worker::hypervisor::Call;
+use sdm_storage_worker::hypervisor::DiskEvent;
 use sdm_storage_worker::hypervisor::Pause;
 use sdm_storage_worker::hypervisor::StableVolume;
 use sdm_storage_worker::hypervisor::Vm;
@@ -63,7 +66,7 @@ fn soon(host: &Libvirtd) -> Option<Duration> {
 }
 
 fn lease_of(volume: &StableVolume) -> StableVolume {
-    StableVolume { qcow2: false, ..*volume }
+    StableVolume { qcow2: false, block: false, ..*volume }
 }
 
 fn require(condition: bool, otherwise: &'static str) -> Result<(), CallError> {
@@ -94,12 +97,35 @@ impl Qemu {
         }
     }
 
-    /// A full storage is the only I/O error here, and it counts for every drive.
+    pub fn has_device_error(&self) -> bool {
+        self.drives.iter().any(|drive| drive.error().is_some())
+    }
+
+    /// The open block devices, with their volumes.
+    pub fn devices(&mut self) -> impl Iterator<Item = (StableVolume, &Device)> {
+        self.drives.iter_mut().flat_map(Drive::nodes).filter_map(|node| Some((node.volume, node.device()?)))
+    }
+
+    pub fn take_threshold_events(&mut self) -> impl Iterator<Item = DiskEvent> {
+        self.devices()
+            .filter_map(|(volume, device)| Some(DiskEvent::Threshold { volume, offset: device.passed.take()? }))
+    }
+
+    /// A full file system counts for every drive that has a file.
     pub fn cause_of_pause(&self) -> Option<Pause> {
+        let is_full = |drive: &&Drive| match self.has_device_error() {
+            true => drive.error().is_some(),
+            false => !drive.chain[0].volume.block,
+        };
         match self.state {
             VmState::Running | VmState::Paused => None,
             VmState::Suspended => Some(Pause::Suspended),
-            VmState::IoError => Some(Pause::NoSpace(self.drives.iter().map(|drive| drive.device.clone()).collect())),
+            VmState::IoError if self.drives.iter().any(|drive| drive.error() == Some(DeviceError::ErrorSegment)) => {
+                Some(Pause::IoError)
+            }
+            VmState::IoError => {
+                Some(Pause::NoSpace(self.drives.iter().filter(is_full).map(|drive| drive.device.clone()).collect()))
+            }
         }
     }
 
@@ -133,9 +159,14 @@ impl Qemu {
             self.drives.iter_mut().flat_map(Drive::nodes).try_for_each(|node| node.check_path(host))?;
         }
         let Some(guest) = self.guest.as_mut().filter(|_| self.state == VmState::Running) else { return Ok(step) };
+        self.drives.iter_mut().filter_map(|drive| drive.leaf().device()).for_each(|device| device.error.set(None));
         match guest.run(host, &mut self.drives) {
             Err(GuestError::NoRoom) => {
-                host.shared.coverage().count("guest-paused-by-full-storage");
+                host.shared.coverage().count(match self.drives.iter().find_map(Drive::error) {
+                    None => "guest-paused-by-full-storage",
+                    Some(DeviceError::NoSpace) => "guest-paused-at-device-end",
+                    Some(DeviceError::ErrorSegment) => "guest-paused-by-error-segment",
+                });
                 self.pause(VmState::IoError);
             }
             outcome => outcome?,

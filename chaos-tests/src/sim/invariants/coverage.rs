@@ -4,7 +4,7 @@ use crate::sim::plan::Workload;
 
 /// Coverage is enforced for batches of at least this size.
 pub fn covering_seeds(workload: Workload) -> u64 {
-    if matches!(workload, Workload::Vms | Workload::Blocks) { 30 } else { 50 }
+    if matches!(workload, Workload::Vms | Workload::Blocks | Workload::BlockVms) { 30 } else { 50 }
 }
 
 const MUST_COVER: [&str; 38] = [
@@ -226,6 +226,18 @@ const BLOCKS_MUST_COVER: [&str; 44] = [
     "did-revert",
 ];
 
+/// The coverage points of the workload `block-vms`.
+const BLOCK_VMS_MUST_COVER: [&str; 8] = [
+    "thresholds-passed",
+    "guest-paused-at-device-end",
+    "layered-chains-read-from-lun",
+    "records-compared",
+    "did-snapshot",
+    "did-merge",
+    "did-move",
+    "did-migrate",
+];
+
 /// Rare coverage points are enforced only for batches of at least this size.
 const SELDOM_SEEDS: u64 = 400;
 const SELDOM: [&str; 20] = [
@@ -256,6 +268,7 @@ pub fn of(workload: Workload) -> Vec<&'static str> {
         Workload::Locks => MUST_COVER.to_vec(),
         Workload::Disks => [&MUST_COVER[..], &DISKS_MUST_COVER].concat(),
         Workload::Vms => VMS_MUST_COVER.to_vec(),
+        Workload::BlockVms => BLOCK_VMS_MUST_COVER.to_vec(),
         Workload::Blocks => BLOCKS_MUST_COVER.to_vec(),
     }
 }

@@ -8,12 +8,18 @@ use crate::sim::clients::operator::POLL_INTERVAL;
 use crate::sim::plan::Planted;
 use crate::sim::shared::Shared;
 use crate::verify::SETTLE_TIME;
+use sdm_proto::block::Allocation;
 use sdm_proto::block::PlacementMap;
+use sdm_proto::guests::device_name;
 use sdm_proto::ids::DomainId;
+use sdm_proto::ids::VolumeId;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::block;
 use sdm_state::invariants;
+use sdm_storage_worker::domain::block::Luns;
+use sdm_storage_worker::driver::LunAccess;
+use sdm_storage_worker::driver::Storage;
 use sdm_storage_worker::execute;
 use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::Done;
@@ -99,6 +105,29 @@ async fn compare_records(shared: &Shared, state: &State, root: DomainRoot) -> Re
     }
 }
 
+/// Reads all extents of a thin volume that is not sealed: those in the state, then any more that QEMU's table had.
+async fn read_growing(
+    shared: &Shared,
+    luns: &Luns,
+    domain: DomainId,
+    allocation: &Allocation,
+) -> Result<Vec<u8>, String> {
+    let table = shared.hypervisors.written_tables().get(&device_name(domain.uuid(), allocation.id)).cloned();
+    let (mut known, mut written) = (Vec::new(), Vec::new());
+    for area in allocation.extents().filter_map(|extent| luns.extent(extent)) {
+        known.extend_from_slice(&area.read().map_err(|error| error.to_string())?);
+    }
+    for segment in table.map(|table| table.segments).unwrap_or_default() {
+        let lun = shared.storage.files.open_lun(segment.lun.as_ref(), LunAccess::Read).await;
+        let start = written.len();
+        written.resize(start + segment.bytes as usize, 0);
+        lun.and_then(|lun| lun.read_at(&mut written[start..], segment.offset)).map_err(|error| error.to_string())?;
+    }
+    shared.coverage().add("unreported-extensions-read", u64::from(written.len() > known.len()));
+    known.extend_from_slice(written.get(known.len()..).unwrap_or_default());
+    Ok(known)
+}
+
 /// A storage that has the volumes of a disk as files, and the chain with its paths there. Volumes on a LUN are copied
 /// from the extents that `state` gives them, and must have no byte that was not written for them.
 pub async fn files_of(
@@ -116,15 +145,23 @@ pub async fn files_of(
     for volume in &disk.volumes {
         let allocation = block::allocations(state, map).find(|allocation| allocation.volume.to_string() == volume.id);
         let (allocation, mut bytes) = (allocation.ok_or("a volume has no allocation")?, Vec::new());
-        for extent in allocation.extents() {
+        let is_growing =
+            state.grants.values().any(|grant| grant.growth().is_some_and(|it| it.allocation == allocation.id));
+        // A seal may have shortened the volume since the client's call.
+        let row = state.volumes.get(&VolumeId::from_uuid(allocation.volume)).filter(|_| shared.plan.workload.has_vms());
+        let file_size = row.map_or(volume.file_size, |row| row.file_size);
+        if is_growing {
+            bytes = read_growing(shared, &luns, map.domain, allocation).await?;
+        }
+        for extent in allocation.extents().filter(|_| !is_growing) {
             let area = luns.extent(extent).ok_or("an extent is beyond the LUNs")?;
-            let used = area.bytes.min(volume.file_size - bytes.len() as u64);
+            let used = area.bytes.min(file_size - bytes.len() as u64);
             bytes.extend(&area.read().map_err(|error| error.to_string())?[..used as usize]);
             find_marker(&bytes).map_err(|why| format!("volume {}: {why}", volume.id))?;
             let written = shared.lun_writers().require_written(map.domain, extent, allocation.id, used);
             written.map_err(|why| format!("volume {} in allocation {}: {why}", volume.id, allocation.id))?;
         }
-        if (bytes.len() as u64) < volume.file_size {
+        if !is_growing && (bytes.len() as u64) < file_size {
             return Err(format!("volume {} is longer than its extents", volume.id));
         }
         image::create(&files, &volume.id, &bytes).await?;

@@ -8,6 +8,7 @@
 //! - No attempt writes a volume in place after a later attempt has opened it for that.
 
 use sdm_proto::block::PlacementMap;
+use sdm_proto::block::RunSet;
 use sdm_proto::token::Token;
 use sdm_storage_worker::order::BuildChain;
 use sdm_storage_worker::order::NewPlacement;
@@ -55,6 +56,10 @@ pub struct OrderLabel {
     pub attempt: Option<Token>,
     /// The maps of a block domain whose extents and slots it may write.
     pub maps: Vec<PlacementMap>,
+    /// The allocations of guests that it may write, and extend from its host's reserve.
+    pub allocations: Vec<Token>,
+    /// The reserve in which a seal may write, whichever host has it.
+    pub sealed_reserve: RunSet,
     /// Whether this module knows the rules for this kind of order.
     judged: bool,
 }
@@ -112,8 +117,26 @@ impl OrderLabel {
             | Order::WriteCatalog(_)
             | Order::AttachDomain(_)
             | Order::AdoptImages(_) => Self { kind: DOMAIN, ..base },
+            Order::MapVolumes(order) => {
+                let allocations = order.volumes.iter().map(|volume| volume.allocation.id).collect();
+                Self { kind: "map", allocations, ..base }
+            }
+            Order::SealVolume(order) => Self {
+                kind: "seal",
+                allocations: vec![order.allocation.id],
+                sealed_reserve: order.reserve.clone(),
+                ..base
+            },
+            Order::Live(_) => {
+                let granted = order.domains().into_iter().flat_map(|root| root.extents.clone());
+                Self { kind: "other", judged: false, maps: granted.flat_map(|granted| granted.maps).collect(), ..base }
+            }
             _ => Self { kind: "other", judged: false, ..base },
         }
+    }
+
+    pub fn of_guest(worker: &str, allocation: Token) -> Self {
+        Self { worker: worker.to_owned(), kind: "guest", allocations: vec![allocation], ..Self::default() }
     }
 
     pub fn is_in_place(&self) -> bool {

@@ -1,6 +1,7 @@
 //! Checks each write to a LUN against the committed state, in the step in which it arrives:
 //!
 //! - An extent, its owner record and a volume's slots are written only for the allocation that owns them.
+//! - An extent of a reserve and its record are written only by the reserve's host, or by a seal.
 //! - A mark is written only for the placement that owns its slot.
 //! - No attempt writes an allocation after a later attempt has.
 
@@ -16,6 +17,7 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::token::Token;
 use sdm_state::State;
 use sdm_state::block;
+use sdm_state::block_guests;
 use sdm_storage_worker::domain::block::Area;
 use sdm_storage_worker::domain::block::Luns;
 use sdm_test_support::worker::SimulatedStorage;
@@ -37,6 +39,14 @@ enum Place {
 }
 
 impl Place {
+    fn is_reserved_for(self, state: &State, domain: DomainId, by: &OrderLabel) -> bool {
+        let (Place::Extent(extent) | Place::Record(extent)) = self else { return false };
+        let is_writer = |worker| state.workers.get(&worker).is_some_and(|row| row.identity.name.as_str() == by.worker);
+        let mut reserves =
+            block_guests::reserves_in(state, domain).filter(|row| row.extents.contains(Run::one(extent)));
+        reserves.any(|reserve| is_writer(reserve.worker) || by.sealed_reserve.contains(Run::one(extent)))
+    }
+
     fn belongs_to(self, allocation: &Allocation) -> bool {
         match self {
             Place::Extent(extent) | Place::Record(extent) => allocation.extents().any(|own| own == extent),
@@ -133,8 +143,10 @@ impl LunWriters {
         }
         let mut allocations = block::maps_in(state, domain).flat_map(|map| block::allocations(state, map));
         let owner = allocations.find(|allocation| place.belongs_to(allocation)).map(|allocation| allocation.id);
-        let mut own = by.maps.iter().flat_map(|map| &map.volumes).map(|volume| volume.allocation.id);
-        let Some(allocation) = own.find(|id| Some(*id) == owner) else {
+        let own = by.maps.iter().flat_map(|map| &map.volumes).map(|volume| volume.allocation.id);
+        let is_own = |id: &Token| Some(*id) == owner || place.is_reserved_for(state, domain, by);
+        let Some(allocation) = own.filter(|id| Some(*id) == owner).chain(by.allocations.iter().copied()).find(is_own)
+        else {
             return Err(format!("{place:?} was written while its owner was {owner:?}"));
         };
         let Place::Extent(extent) = place else { return Ok(()) };

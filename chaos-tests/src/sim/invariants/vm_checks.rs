@@ -1,5 +1,6 @@
 //! The checks of the workload `vms`: disks and snapshots against the guests' writes, and the VMs at the end of a run.
 
+use super::extents;
 use crate::history::Guarantee;
 use crate::sim::clients::image;
 use crate::sim::clients::operator::POLL_INTERVAL;
@@ -23,8 +24,9 @@ const SETTLE_TIME: Duration = Duration::from_secs(90);
 /// Compares the first layers of a disk with the writes that were acknowledged before a time, and returns when their
 /// newest write was issued. It reads only the files, and so sees what a kill of QEMU would leave now.
 async fn compare(shared: &Shared, disk: &v1::Disk, layers: usize, before: Duration) -> Result<Duration, String> {
-    let chain = disk.volumes.get(..layers).ok_or("its chain is too short")?;
-    let seen = image::read_chain(&shared.storage.files, chain).await?;
+    let view = shared.applied.newest();
+    let (files, chain) = extents::files_of(shared, view.as_ref().map(|view| &view.state), disk).await?;
+    let seen = image::read_chain(&files, chain.get(..layers).ok_or("its chain is too short")?).await?;
     shared.history.record().counts.compared += 1;
     shared.hypervisors.writes().compare(disk.id.parse().map_err(|_| "its id is invalid")?, &seen, before)
 }

@@ -22,7 +22,6 @@ use crate::sim::hypervisor::Libvirtd;
 use crate::sim::invariants::log_probe;
 use crate::sim::plan::MEMBER_PORT;
 use crate::sim::plan::Plan;
-use crate::sim::plan::Workload;
 use crate::sim::shared::Shared;
 use rand::RngExt;
 use rand::SeedableRng;
@@ -123,7 +122,7 @@ impl Nemesis {
         self.advance_alternating(sim, now);
         self.strike_at_snapshots(sim, now);
         self.advance_targeted(sim, now);
-        let has_vms = self.plan().workload == Workload::Vms;
+        let has_vms = self.plan().workload.has_vms();
         if has_vms {
             self.strike_at_steps(sim, now);
         }

@@ -4,7 +4,6 @@
 use super::Runner;
 use super::order_thread::block_on;
 use crate::sim::hypervisor::Libvirtd;
-use crate::sim::plan::Workload;
 use crate::sim::shared::Shared;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -40,7 +39,7 @@ pub fn processes(worker: &str, shared: &Arc<Shared>) -> Arc<InProcess> {
         let (runner, processes) = (shared.storage.runner(worker), processes.clone());
         let runner = KillingRunner { runner, worker: worker.to_owned(), shared: shared.clone(), processes };
         let processes = InProcess::new(Arc::new(runner)).with_lease_daemon(shared.sanlock.daemon(worker));
-        if shared.plan.workload != Workload::Vms {
+        if !shared.plan.workload.has_vms() {
             return processes;
         }
         let libvirtd = Libvirtd::of(shared, worker);

@@ -74,6 +74,18 @@ impl LunWrites {
         Ok(())
     }
 
+    /// Executes a write of QEMU, which has no thread to wait on.
+    pub fn write_now(
+        &self,
+        lun: Arc<dyn Lun>,
+        bytes: Vec<u8>,
+        offset: u64,
+        by: &Arc<OrderLabel>,
+    ) -> Result<(), StorageError> {
+        let range = offset..offset + bytes.len() as u64;
+        self.execute(Write { lun, range, bytes: Some(bytes), by: by.clone() }, false)
+    }
+
     /// Executes the late writes for whose order and LUN `arrives` is true.
     fn deliver(&self, arrives: impl Fn(&Arc<OrderLabel>, &str) -> bool) {
         // `arrives` must not lock the writes.

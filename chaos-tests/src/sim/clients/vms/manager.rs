@@ -42,7 +42,13 @@ pub async fn resume_by_hand(shared: Arc<Shared>, vm: &'static Definition) {
 fn chain_of(disk: &v1::VmDisk) -> Option<Vec<StableVolume>> {
     let (domain, id) = (disk.domain_id.parse().ok()?, disk.disk_id.parse().ok()?);
     let volume = |layer: &v1::VmDiskLayer| {
-        Some(StableVolume { domain, disk: id, volume: layer.volume_id.parse().ok()?, qcow2: layer.format == "qcow2" })
+        Some(StableVolume {
+            block: disk.block,
+            domain,
+            disk: id,
+            volume: layer.volume_id.parse().ok()?,
+            qcow2: layer.format == "qcow2",
+        })
     };
     disk.chain.iter().map(volume).collect()
 }
@@ -118,7 +124,11 @@ impl Manager {
         let mut vm = Vm { id, name: name.to_owned(), disks, other_devices, leases, has_agent };
         for (letter, disk) in ('a'..).zip(self.client.ask(call).await.ok()?.disks) {
             let (chain, device, bus) = (chain_of(&disk)?, format!("vd{letter}"), "virtio".to_owned());
-            vm.leases.extend(chain.last().filter(|_| disk.sanlock).map(|leaf| StableVolume { qcow2: false, ..*leaf }));
+            vm.leases.extend(chain.last().filter(|_| disk.sanlock).map(|leaf| StableVolume {
+                qcow2: false,
+                block: false,
+                ..*leaf
+            }));
             vm.disks.push(VmDisk {
                 device,
                 bus,

@@ -1,4 +1,4 @@
-//! The workload `vms`: guests write without interruption while their disks are changed and they move between hosts.
+//! The workloads `vms` and `block-vms`: guests keep writing while their disks are changed and they move between hosts.
 //!
 //! - `manager`: starts, stops, migrates and restarts a VM, as a cluster manager would
 //! - `operations`: snapshots, growth, merges, moves and hot-plugging
@@ -20,6 +20,7 @@ use crate::sim::hosts::network::SimTransport;
 use crate::sim::hypervisor;
 use crate::sim::hypervisor::Libvirtd;
 use crate::sim::hypervisor::Process;
+use crate::sim::plan::Plan;
 use crate::sim::shared::Phase;
 use crate::sim::shared::Shared;
 use crate::workload::Endpoints;
@@ -84,13 +85,18 @@ async fn pause(ms: Range<u64>) {
     tokio::time::sleep(Duration::from_millis(rand::random_range(ms))).await;
 }
 
+/// The size of a new disk. A thin one must outgrow the extents that it gets at a start.
+fn disk_bytes(plan: &Plan) -> u64 {
+    if plan.has_luns() { 4 * DISK_BYTES } else { DISK_BYTES }
+}
+
 /// Creates the disks of all VMs, in random formats and domains.
 pub async fn create_disks(client: &mut Client, expected_disks: &ExpectedDisks) {
     for name in VMS.iter().flat_map(Definition::all_disks) {
         let request = v1::CreateDiskRequest {
             name: name.to_owned(),
             domain: DOMAINS[rand::random_range(0..DOMAINS.len())].0.to_owned(),
-            size: DISK_BYTES,
+            size: disk_bytes(&client.shared.plan),
             format: if rand::random() { v1::DiskFormat::Raw } else { v1::DiskFormat::Qcow2 }.into(),
             ..Default::default()
         };

@@ -1,6 +1,7 @@
 //! Changes the disks of one VM, whether or not it runs, and checks their contents after each round.
 
 use super::Definition;
+use super::disk_bytes;
 use super::pause;
 use super::requests::Client;
 use crate::sim::clients::disk_op::DISK_BYTES;
@@ -16,7 +17,7 @@ use sdm_proto::wire::v1;
 
 /// Limits that keep the checks quick.
 const LAYERS_MAX: usize = 4;
-const BYTES_MAX: u64 = 2 * DISK_BYTES;
+const GROWTH_BYTES_MAX: u64 = DISK_BYTES;
 
 /// One transaction in this many is aborted, and one more is paused or limited.
 const DISTURB_ONE_OF: u32 = 8;
@@ -31,10 +32,10 @@ fn snapshot_name() -> String {
     format!("s{}", rand::random::<u32>())
 }
 
-fn choose(disk: &v1::Disk) -> Op {
+fn choose(disk: &v1::Disk, bytes_max: u64) -> Op {
     let (name, frozen) = (disk.name.clone(), &disk.volumes[..disk.volumes.len().saturating_sub(1)]);
     match (rand::random_range(0..12), frozen.get(rand::random_range(0..frozen.len().max(1)))) {
-        (0, _) if disk.virtual_size < BYTES_MAX => Op::Grow { disk: name, bytes: GROWTH_BYTES },
+        (0, _) if disk.virtual_size < bytes_max => Op::Grow { disk: name, bytes: GROWTH_BYTES },
         (0..3, _) => {
             let to = DOMAINS.iter().find(|(domain, _)| *domain != disk.domain).map_or("", |(domain, _)| domain);
             Op::Move { disk: name, to: to.to_owned() }
@@ -99,7 +100,8 @@ impl Operations {
 
     async fn change(mut self, name: &str) {
         let Some(disk) = self.client.disk(name).await else { return };
-        let (op, shared) = (choose(&disk), self.client.shared.clone());
+        let shared = self.client.shared.clone();
+        let op = choose(&disk, disk_bytes(&shared.plan) + GROWTH_BYTES_MAX);
         if let Op::DeleteSnapshot { name: snapshot, .. } = &op {
             shared.hypervisors.writes().snapshots.remove(&(name.to_owned(), snapshot.clone()));
         }
