@@ -49,6 +49,10 @@ pub(super) fn commit(
             for built in built {
                 let Some(blueprint) = plan::live::blueprint(state, txn, &built.marker) else { continue };
                 outcome = state.put_built(context, txn, &blueprint, built.token, &built.volumes);
+                // A commit can grow its base, and in a block domain the new placement shares that volume's `.meta`.
+                if matches!(form, LiveForm::Merge { .. }) && crate::block::layout(state, built.domain).is_some() {
+                    state.project(context, built.placement);
+                }
             }
         }
     }
