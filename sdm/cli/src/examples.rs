@@ -121,7 +121,7 @@ const EXAMPLES: &[&str] = &[
     "bench fill|--data-dir /tmp/large --volumes 100000",
     "hook|web-01 prepare begin -",
     "mapper|",
-"request-id|",
+    "request-id|",
     "generate man|/usr/local/share/man/man1",
     "generate descriptors|sdm.binpb",
     "version|",

@@ -63,8 +63,10 @@ pub fn ask(request: &Request) -> io::Result<Vec<Device>> {
         Ok(serde_json::from_slice(&reply)?)
     };
     let reply = exchange();
-// A host on which the mapper has never run must be able to let go of a disk.
-if reply.is_err() && matches!(request, Request::List { .. }) && matches!(std::fs::exists(NODES), Ok(false)) { return Ok(Vec::new()); }
-let reply = reply.map_err(|error| io::Error::other(format!("the mapper does not answer at {SOCKET}: {error}")))?;
+    // A host on which the mapper has never run must be able to let go of a disk.
+    if reply.is_err() && matches!(request, Request::List { .. }) && matches!(std::fs::exists(NODES), Ok(false)) {
+        return Ok(Vec::new());
+    }
+    let reply = reply.map_err(|error| io::Error::other(format!("the mapper does not answer at {SOCKET}: {error}")))?;
     reply.map_err(io::Error::other)
 }

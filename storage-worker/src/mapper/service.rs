@@ -110,8 +110,10 @@ fn is_shortened(old: &Table, new: &Table) -> bool {
 /// checked. Otherwise the worker could read and write any device of the host.
 fn pin_luns(request: &mut Request, user: u32) -> io::Result<Vec<std::fs::File>> {
     let Request::Load { table, .. } = request else { return Ok(Vec::new()) };
-    if table.segments.is_empty() { return Err(io::Error::other("a table needs a segment on a LUN")); }
-let mut files = BTreeMap::new();
+    if table.segments.is_empty() {
+        return Err(io::Error::other("a table needs a segment on a LUN"));
+    }
+    let mut files = BTreeMap::new();
     for Segment { lun, .. } in &mut table.segments {
         if !files.contains_key(lun) {
             let flags = rustix::fs::OFlags::PATH | rustix::fs::OFlags::CLOEXEC;

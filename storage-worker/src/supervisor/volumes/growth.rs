@@ -46,7 +46,6 @@ struct Memory {
     due_ms: u64,
     /// The devices and the time of the last resume.
     resumed: (Vec<Watched>, u64),
-    
 }
 
 fn watched(host: &VmHost) -> BTreeMap<Uuid, Vec<Watched>> {
@@ -172,7 +171,7 @@ async fn check_room(
 async fn resume(host: &VmHost, vm: Uuid, memory: &mut Memory) -> Result<(), HypervisorError> {
     let Memory { watched, resumed, .. } = memory;
     let is_incoming = watched.iter().any(|it| it.is_incoming);
-    
+
     let has_changed = resumed.0 != *watched;
     let may_resume = match host.hypervisor.pause(vm).await? {
         Some(Pause::NoSpace(devices)) => {
@@ -180,7 +179,7 @@ async fn resume(host: &VmHost, vm: Uuid, memory: &mut Memory) -> Result<(), Hype
                 && (has_changed || host.clock.now_ms() >= resumed.1 + RESUME_AGAIN_MS)
         }
         // The last segment on a migration's target causes these. After any other cause, the guest pauses again.
-Some(Pause::IoError) => !is_incoming && has_changed,
+        Some(Pause::IoError) => !is_incoming && has_changed,
         Some(Pause::Suspended | Pause::Other) | None => false,
     };
     if may_resume && host.resume_after_error(vm, || true).await? {

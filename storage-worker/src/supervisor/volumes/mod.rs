@@ -64,7 +64,7 @@ struct DomainVolumes {
     wanted: BTreeMap<Token, u32>,
     steps: BTreeMap<Token, (u32, u64)>,
     /// The allocations for which a guest waits, and when that was first and last seen.
-urgent: BTreeMap<Token, (u64, u64)>,
+    urgent: BTreeMap<Token, (u64, u64)>,
     /// Counts the requests for a round that lists the devices, and those that are done.
     requested: u64,
     answered: u64,
@@ -131,7 +131,9 @@ impl Volumes {
     pub fn new(run_dir: Arc<dyn RunDir>) -> Self {
         let noted = run_dir.noted_vms(NoteKind::Volumes).unwrap_or_default().into_iter().filter_map(|domain| {
             let ledger = wire::decoded(&run_dir.note(NoteKind::Volumes, domain).ok()??);
-let ledger = ledger.inspect_err(|error| tracing::error!(%domain, %error, "cannot read the note of a domain's volumes")).ok()?;
+            let ledger = ledger
+                .inspect_err(|error| tracing::error!(%domain, %error, "cannot read the note of a domain's volumes"))
+                .ok()?;
             Some((domain, DomainVolumes::new(ledger)))
         });
         Self { domains: Mutex::new(noted.collect()), run_dir, progress: watch::Sender::default() }

@@ -121,7 +121,7 @@ fn plan(domain: &DomainVolumes, now_ms: u64) -> MapVolumes {
     let volumes = told.volumes.iter().map(|volume| ledger.extended(volume)).filter(|volume| {
         let id = volume.allocation.id;
         let is_seen = domain.urgent.get(&id).is_some_and(|(_, last_ms)| now_ms < last_ms + SEEN_MS);
-(domain.is_online || is_seen) && ledger.loaded.get(&id) != Some(volume)
+        (domain.is_online || is_seen) && ledger.loaded.get(&id) != Some(volume)
     });
     let kept = (domain.answered < domain.requested).then(|| device_names(told).collect());
     MapVolumes {

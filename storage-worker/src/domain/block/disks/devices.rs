@@ -86,15 +86,21 @@ fn claim(luns: &Luns, volume: &HostVolume) -> Result<VolumeRecord, DomainError> 
     let (allocation, count) = (&volume.allocation, volume.allocation.extent_count());
     let is_thin = matches!(volume.mode, MapMode::Thin { .. });
     // An extension must not read the records of a whole large volume.
-    let lent = Slot::read(luns, allocation.slot)?.record.valid().filter(|record| record.allocation == allocation.id && record.before_guest.is_some());
-if volume.mode != MapMode::Incoming && lent.is_some_and(|record| record.extents(luns) > count) {
-let message = format!("volume {} has extents that this host does not know; stop its VM, which makes a worker read them", allocation.volume);
-return Err(VolumeError::Lost(message).into());
-}
-let record = match lent.filter(|_| is_thin) {
-            Some(record) => record,
-            None => Records::read(luns, allocation)?.verified()?,
-        };
+    let lent = Slot::read(luns, allocation.slot)?
+        .record
+        .valid()
+        .filter(|record| record.allocation == allocation.id && record.before_guest.is_some());
+    if volume.mode != MapMode::Incoming && lent.is_some_and(|record| record.extents(luns) > count) {
+        let message = format!(
+            "volume {} has extents that this host does not know; stop its VM, which makes a worker read them",
+            allocation.volume
+        );
+        return Err(VolumeError::Lost(message).into());
+    }
+    let record = match lent.filter(|_| is_thin) {
+        Some(record) => record,
+        None => Records::read(luns, allocation)?.verified()?,
+    };
     if !is_thin {
         return Ok(record);
     }
