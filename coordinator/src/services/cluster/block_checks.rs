@@ -22,11 +22,20 @@ pub(super) fn block_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
             let (amount, age) = (space.amount_text(), age_text(space.age_ms));
             (format!("domain {} has had {amount} blocked for {age}: {}", domain.name, space.cause), space.hint.clone())
         }));
-        low_reserves.extend(storage.reserves.iter().filter(|reserve| reserve.bytes < reserve.target_bytes / 2).map(|reserve| {
-let (name, host, left) = (&domain.name, &reserve.worker, bytes_text(reserve.bytes));
-let message = format!("domain {name} is too full to refill the reserve of host {host}; its thin guests can write {left} more before they pause");
-(message, format!("free space (`sdm gc run`), move disks away, or add a LUN: sdm domain extend {name} --device PATH"))
-}));
+        low_reserves
+            .extend(storage.reserves.iter().filter(|reserve| reserve.bytes < reserve.target_bytes / 2).map(|reserve| {
+            let (name, host, left) = (&domain.name, &reserve.worker, bytes_text(reserve.bytes));
+            let message = format!(
+                "domain {name} is too full to refill the reserve of host {host}; \
+                 its thin guests can write {left} more before they pause"
+            );
+            (
+                message,
+                format!(
+                    "free space (`sdm gc run`), move disks away, or add a LUN: sdm domain extend {name} --device PATH"
+                ),
+            )
+        }));
         few_slots.extend(slots_warning(&domain.name, &storage));
         unmapped.extend(maps_warning(&domain.name, &storage));
     }

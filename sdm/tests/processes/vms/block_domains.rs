@@ -108,6 +108,10 @@ fn a_thin_disk_grows_through_snapshots_and_their_deletion() {
     for (snapshot, mibs) in [("a", 16..36), ("b", 36..42), ("c", 42..43)] {
         fill(host, &vm, mibs);
         done(&rig, &format!("snapshot create root {snapshot}"));
+        if snapshot == "a" {
+            // The first commit then grows its base.
+            done(&rig, "disk resize root 96M");
+        }
         vm.await_writes(2);
     }
     let chain = volume_ids(&rig);
