@@ -56,7 +56,7 @@ mutation_responses! {
     ResolveDiskResponse
     RestoreTrashResponse RevertSnapshotResponse SetDomainResponse SetVolumeLegalityResponse UndrainWorkerResponse
     UnholdGarbageResponse
-    CreateBlockDomainResponse DisableSanlockResponse EnableSanlockResponse ExtendDomainResponse
+    CreateBlockDomainResponse DisableSanlockResponse EnableSanlockResponse ExtendDomainResponse SetFencingResponse
     AttachVmDiskResponse DetachVmDiskResponse SnapshotVmResponse StopVmResponse
     LabelDiskResponse LimitDomainResponse LimitJobResponse LimitWorkerResponse PauseJobResponse ResumeJobResponse
 }

@@ -67,6 +67,8 @@ const MESSAGES: &[(&str, &[&str])] = &[
     ("RecoveryCandidate", &[]),
     ("Refusal", &[]),
     ("Reserve", &[]),
+    ("ScsiFencing", &[]),
+    ("ScsiKey", &[]),
     ("RevokeCertificateResponse", &[]),
     ("Setting", &[]),
     ("Snapshot", &[]),

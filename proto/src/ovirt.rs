@@ -2,6 +2,7 @@
 //!
 //! These values travel as JSON and are stored in the Raft log, so fields and variants must keep their names.
 
+use crate::block::RecordedPlacement;
 use crate::ids::DomainId;
 use crate::reason::Reason;
 use crate::refusal::Class;
@@ -66,6 +67,9 @@ pub struct ImagePage {
     pub images: Vec<OvirtImage>,
     /// Where the next page starts; `None` on the last page.
     pub next_after: Option<String>,
+    /// In a block domain: the extents of these entries, and of the catalog's disks among them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub maps: Vec<RecordedPlacement>,
 }
 
 /// The refusal for an [`ImagePage`] that cannot be parsed.

@@ -543,6 +543,10 @@ pub enum Reason {
     LunShrunk,
     /// The path is not a block device or a file, or the LUN is too small, has no WWID or does not fit the other LUNs.
     LunUnsuitable,
+    /// The LUNs of a domain do not accept a SCSI reservation or a host's key.
+    ReservationFailed,
+    /// The storage has lost a host's SCSI reservation key.
+    ReservationKeyLost,
     /// The worker's host lacks lvm2, or its `lvm` cannot use the LUNs.
     LvmUnavailable,
     /// The service `sdm-mapper` does not run on the host, or cannot create the device of a volume.

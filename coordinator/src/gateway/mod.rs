@@ -33,6 +33,7 @@ mod reports;
 mod runs;
 
 pub(crate) use catalog_findings::mark_changed_disks_illegal;
+pub(crate) use reports::is_bounded;
 
 use crate::consensus::core::Core;
 use clones::Newcomers;

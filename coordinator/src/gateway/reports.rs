@@ -134,7 +134,7 @@ fn checked(sent: SentReport, clock_ms: u64) -> Result<Report, BadReport> {
 }
 
 /// A layout cannot be truncated, because its paths and ids are compared with the LUNs.
-fn is_bounded(BlockLayout { extent_bytes, luns, .. }: &BlockLayout) -> bool {
+pub(crate) fn is_bounded(BlockLayout { extent_bytes, luns, .. }: &BlockLayout) -> bool {
     EXTENT_BYTES_RANGE.contains(extent_bytes)
         && (1..=LUNS_MAX).contains(&luns.len())
         && luns.iter().all(|lun| is_domain_path(&lun.path) && lun.wwid.len() <= TEXT_BYTES_MAX)

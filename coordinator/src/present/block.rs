@@ -8,8 +8,12 @@ use sdm_state::State;
 use sdm_state::block;
 use sdm_state::block::BlockedSpace;
 use sdm_state::block_guests::reserves_in;
+use sdm_state::reservations;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::garbage::Garbage;
+use sdm_state::tables::reservations::HostKey;
+use sdm_state::tables::reservations::KeyState;
+use sdm_state::tables::reservations::Reservation;
 use sdm_state::tables::workers::Worker;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -41,6 +45,7 @@ pub(crate) fn storage(state: &State, domain: &Domain, now_ms: u64) -> Option<v1:
         volume_slots: capacity.volume_slots,
         free_volume_slots: capacity.free_volume_slots,
         mapped: row.is_mapped,
+        fencing: row.reservation.as_ref().map(|reservation| fencing(state, domain.id, reservation)),
         blocked_bytes: blocked.iter().map(|blocked| blocked.bytes).fold(0, u64::saturating_add),
         blocked_space: blocked
             .iter()
@@ -48,6 +53,38 @@ pub(crate) fn storage(state: &State, domain: &Domain, now_ms: u64) -> Option<v1:
             .map(|blocked| blocked_space(state, domain.id, blocked, now_ms))
             .collect(),
     })
+}
+
+fn fencing(state: &State, domain: DomainId, reservation: &Reservation) -> v1::ScsiFencing {
+    let mut keys: Vec<_> =
+        state.workers.values().filter_map(|worker| Some((worker, worker.keys.get(&domain)?))).collect();
+    keys.sort_by_key(|(worker, key)| (key.state == KeyState::Registered, &worker.identity.name));
+    let delays = |worker: &&Worker| {
+        !reservation.is_reserved && !reservation.is_closing && reservations::delays_reservation(state, worker, domain)
+    };
+    let problem = match state.workers.values().find(delays) {
+        Some(worker) => {
+            let error =
+                worker.keys.get(&domain).map(|key| key.failures.error.as_str()).filter(|error| !error.is_empty());
+            let why = error.or((!worker.is_live()).then_some("its worker is lost, and it has disks attached"));
+            why.map(|why| format!("host {} has not registered: {why}", worker.identity.name)).unwrap_or_default()
+        }
+        None if !keys.iter().any(|(worker, _)| worker.reaches(domain)) && !reservation.is_closing => {
+            "no live worker has a key".to_owned()
+        }
+        None => reservation.failures.error.clone(),
+    };
+    let shown = |(worker, key): (&Worker, &HostKey)| v1::ScsiKey {
+        worker: worker.identity.name.to_string(),
+        key: format!("{:#x}", key.value),
+        state: key.state.as_str().to_owned(),
+        error: key.failures.error.clone(),
+    };
+    v1::ScsiFencing {
+        state: reservation.state().to_owned(),
+        problem,
+        keys: keys.into_iter().take(SHOWN_MAX).map(shown).collect(),
+    }
 }
 
 /// The space that one host blocks, by domain.

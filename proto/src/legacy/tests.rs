@@ -351,7 +351,7 @@ fn every_report_survives_both_encodings() {
         Report::Done { volumes: volumes.clone(), bytes: 5 },
         Report::Done { volumes: Vec::new(), bytes: 0 },
         Report::Catalog(CatalogText { json: "{}".into(), findings: findings.into() }),
-        Report::Images(Box::new(ImagePage { images, next_after: Some("a".into()) })),
+        Report::Images(Box::new(ImagePage { images, next_after: Some("a".into()), maps: Vec::new() })),
         live(LiveOutcome::Applied),
         live(LiveOutcome::Ready),
         live(LiveOutcome::Unchanged(refusal.clone())),

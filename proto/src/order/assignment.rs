@@ -107,7 +107,8 @@ impl Assignment {
             Order::ExtendDomain(order) => &order.devices,
             _ => &[],
         };
-        let devices = devices.iter().map(Path::new);
+        let luns = if let Order::AttachLuns(order) = &self.order { &order.layout.luns[..] } else { &[] };
+        let devices = devices.iter().chain(luns.iter().map(|lun| &lun.path)).map(Path::new);
         domains.chain(leased).chain(devices).collect::<BTreeSet<_>>().into_iter().map(PathBuf::from).collect()
     }
 

@@ -1,5 +1,6 @@
 //! The parameters of orders that act on a whole storage domain.
 
+use crate::block::BlockLayout;
 use crate::block::BlockOptions;
 use crate::block::GrantedExtents;
 use crate::ids::ClusterId;
@@ -293,4 +294,30 @@ pub struct ScanRecords {
     pub domain: DomainRoot,
     /// Lists only placements after this one.
     pub after: Option<Uuid>,
+}
+
+/// Inspects a detached block domain. Read-only.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InspectLuns {
+    pub inspect: InspectDomain,
+    /// All of its LUNs, in any order.
+    pub devices: Vec<String>,
+}
+
+/// Claims a detached volume group, and writes the records of its volumes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AttachLuns {
+    pub domain: DomainRoot,
+    /// The domain's new name.
+    pub description: String,
+    /// The layout that the inspection has announced. The order is refused if the group now has another one.
+    pub layout: BlockLayout,
+    /// As in [`AttachDomain`].
+    pub catalog_blake3: String,
+    pub from_pool: Option<Uuid>,
+    pub holds_lease: bool,
+    /// The transaction, recorded in each mark.
+    pub transaction: String,
+    /// If set, the order only makes its checks, and initializes an empty lockspace with this I/O timeout.
+    pub prepares_lockspace: Option<u16>,
 }

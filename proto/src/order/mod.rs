@@ -14,6 +14,7 @@ mod assignment;
 mod domain;
 mod guests;
 mod hash;
+mod keys;
 mod lease;
 mod live;
 mod placement;
@@ -26,6 +27,7 @@ pub use assignment::*;
 pub use domain::*;
 pub use guests::*;
 pub use hash::*;
+pub use keys::*;
 pub use lease::*;
 pub use live::*;
 pub use placement::*;
@@ -85,8 +87,13 @@ pub enum Order {
     ExtendDomain(ExtendDomain),
     ReleaseExtents(ReleaseExtents),
     ScanRecords(ScanRecords),
+    InspectLuns(InspectLuns),
+    AttachLuns(AttachLuns),
+    /// Undoes the attach of a block domain.
+    RestoreGroup(DomainRoot),
     MapVolumes(MapVolumes),
     SealVolume(SealVolume),
+    ChangeKeys(ChangeKeys),
     /// Changes a running VM through libvirt.
     Live(LiveOrder),
     /// Reports that there was nothing to do.
@@ -126,8 +133,12 @@ impl Order {
             Self::ExtendDomain(order) => &order.domain,
             Self::ReleaseExtents(order) => &order.domain,
             Self::ScanRecords(order) => &order.domain,
+            Self::InspectLuns(order) => &order.inspect.domain,
+            Self::AttachLuns(order) => &order.domain,
+            Self::RestoreGroup(root) => root,
             Self::MapVolumes(order) => &order.domain,
             Self::SealVolume(order) => &order.domain,
+            Self::ChangeKeys(order) => &order.domain,
             Self::Live(order) => order.domains().next().unwrap_or(&NO_DOMAIN),
             Self::Noop => &NO_DOMAIN,
         }
@@ -196,7 +207,11 @@ impl Order {
             | Self::ExtendDomain(_)
             | Self::ReleaseExtents(_)
             | Self::ScanRecords(_)
+            | Self::InspectLuns(_)
+            | Self::AttachLuns(_)
+            | Self::RestoreGroup(_)
             | Self::MapVolumes(_)
+            | Self::ChangeKeys(_)
             | Self::SealVolume(_)
             | Self::Noop => Vec::new(),
         }
@@ -266,6 +281,8 @@ impl Order {
             }
             Self::ResizeVolume(order) => !is_filled(order.leaf.format, order.leaf.preallocated),
             Self::CreateBlockDomain(_) | Self::ExtendDomain(_) | Self::SealVolume(_) => false,
+            Self::AttachLuns(_) | Self::RestoreGroup(_) | Self::ChangeKeys(_) => false,
+            Self::DetachDomain(order) => !order.domain.location.is_block(),
             Self::BuildChain(order) => {
                 let is_short = |(layer, spec): (&LayerSource, &VolumeSpec)| match layer {
                     LayerSource::Link => true,

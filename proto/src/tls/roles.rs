@@ -48,7 +48,7 @@ const TABLE: &[(&str, &[Role], &[&str])] = &[
     ("sdm.v1.DomainService", OPERATORS, &["CheckDomain"]),
     ("sdm.v1.DomainService", ADMINS, &["CreateDomain", "SetDomain", "LimitDomain", "MaintainDomain"]),
     ("sdm.v1.DomainService", ADMINS, &["ActivateDomain", "RenameDomain", "DetachDomain", "DeleteDomain"]),
-    ("sdm.v1.DomainService", ADMINS, &["ForgetDomain", "AttachDomain", "SurveyDomain"]),
+    ("sdm.v1.DomainService", ADMINS, &["ForgetDomain", "AttachDomain", "SurveyDomain", "SetFencing"]),
     ("sdm.v1.DomainService", ADMINS, &["EnableSanlock", "DisableSanlock", "CreateBlockDomain", "ExtendDomain"]),
     ("sdm.v1.EventService", VIEWERS, &["WatchEvents"]),
     ("sdm.v1.ExplainService", VIEWERS, &["Explain"]),

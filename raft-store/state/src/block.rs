@@ -6,6 +6,7 @@ use crate::tables::catalog::Domain;
 use crate::tables::extents::ExtentMap;
 use crate::tables::extents::Grant;
 use crate::tables::garbage::Garbage;
+use crate::tables::reservations::KeyState;
 use sdm_proto::block::Allocation;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::MappedVolume;
@@ -188,6 +189,12 @@ pub fn blocked_space(state: &State, domain: DomainId) -> Vec<BlockedSpace> {
 /// What ends the closed grants of a worker.
 #[must_use]
 pub fn release_hint(state: &State, worker: WorkerId) -> String {
+    let mut keys = state.workers.get(&worker).into_iter().flat_map(|row| &row.keys);
+    if let Some((domain, _)) = keys.find(|(_, key)| key.state == KeyState::Revoking) {
+        return format!(
+            "wait until a worker has revoked the host's key; `sdm domain show {domain}` says what delays that"
+        );
+    }
     let name = state.worker_label(worker);
     match state.workers.get(&worker).filter(|row| !row.is_live()) {
         Some(lost) => format!(

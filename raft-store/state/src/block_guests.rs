@@ -6,6 +6,7 @@ use crate::plan;
 use crate::plan::block_space::data_bytes;
 use crate::plan::block_space::with_tables;
 use crate::plan::live_merge::Merge;
+use crate::reservations;
 use crate::runs;
 use crate::state::State;
 use crate::tables::attachments::Access;
@@ -119,6 +120,11 @@ pub(crate) fn growths_of(state: &State, reserve: (DomainId, WorkerId)) -> impl I
 /// It also finds a grant that the end of the current entry closes, because work is assigned before that.
 #[must_use]
 pub fn unsealed(state: &State, disk: DiskId) -> Option<&Grant> {
+    // A write of a fenced host may still be on its way to the disk.
+    let mut on_disk = state.disks.get(&disk).into_iter().flat_map(|row| block::grants_on(state, row.placement));
+    if let Some(grant) = on_disk.find(|grant| reservations::awaits_revocation(state, grant)) {
+        return Some(grant);
+    }
     let mut growths = grants_of_disk(state, disk).filter_map(|grant| Some((grant, grant.growth()?))).peekable();
     growths.peek()?;
     let (host, used) = (writer(state, disk).map(|attachment| attachment.worker), used_volumes(state, disk));
@@ -131,7 +137,7 @@ pub fn unsealed(state: &State, disk: DiskId) -> Option<&Grant> {
 
 /// A disk of the work that is [`unsealed`].
 pub(crate) fn unsealed_disk(state: &State, owner: Owner) -> Option<&Disk> {
-    if state.reserves.is_empty() {
+    if state.grants.is_empty() {
         return None;
     }
     let mut disks = Vec::new();
@@ -148,6 +154,13 @@ pub(crate) fn unsealed_disk(state: &State, owner: Owner) -> Option<&Disk> {
 /// `LOCKED` if the disk is [`unsealed`].
 pub(crate) fn refuse_unsealed(state: &State, disk: &Disk) -> Result<(), Refusal> {
     let Some(grant) = unsealed(state, disk.id) else { return Ok(()) };
+    if reservations::awaits_revocation(state, grant) {
+        let message =
+            format!("host {} may write disk {} until its key is revoked", state.worker_label(grant.worker), disk.name);
+        return Err(
+            Refusal::new(Class::Precondition, Reason::Locked, message).hint(block::release_hint(state, grant.worker))
+        );
+    }
     let host = state.worker_label(grant.growth().map_or(grant.worker, |growth| growth.host));
     let message = format!("the extents that host {host} added to disk {} have not been read yet", disk.name);
     let hint = match grant.growth().map(|growth| growth.fence) {

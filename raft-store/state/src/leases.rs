@@ -5,6 +5,7 @@ use crate::block;
 use crate::plan::live_merge::Merge;
 use crate::plan::volumes::in_place_volume;
 use crate::plan::volumes::repaired_volume;
+use crate::reservations;
 use crate::runs;
 use crate::runs::fencing::covering_leases;
 use crate::state::State;
@@ -163,13 +164,13 @@ impl Worker {
 pub fn new_lockspace<'s>(state: &'s State, txn: &'s Txn) -> Option<Lockspace<'s>> {
     let sanlock = txn.enables_sanlock()?;
     let Spec::Domain(change) = &txn.spec else { return None };
-    let (name, path) = if let DomainChange::Attach(attach) = change {
-        (&attach.name, attach.path.as_str())
+    let (name, path, layout) = if let DomainChange::Attach(attach) = change {
+        (&attach.name, attach.path.as_str(), attach.block.as_ref())
     } else {
         let row = state.domains.get(&change.domain())?;
-        (&row.name, row.location.path())
+        (&row.name, row.location.path(), block::layout(state, row.id))
     };
-    Some(Lockspace { domain: change.domain(), name, path, layout: block::layout(state, change.domain()), sanlock })
+    Some(Lockspace { domain: change.domain(), name, path, layout, sanlock })
 }
 
 /// The lockspaces of running transactions that turn SANLock on.
@@ -292,7 +293,12 @@ pub fn lost_holders(state: &State) -> impl Iterator<Item = (Owner, WorkerId, Lea
 #[must_use]
 pub fn watched_hosts(state: &State) -> BTreeSet<(DomainId, u32)> {
     let of_vms = runs::lost_sides(state).filter_map(|(run, side)| covering_leases(state, run, side)).flatten();
-    lost_holders(state).map(|(_, _, lease)| lease).chain(of_vms).map(|lease| (lease.domain, lease.host.id)).collect()
+    lost_holders(state)
+        .map(|(_, _, lease)| lease)
+        .chain(of_vms)
+        .chain(reservations::watched_leases(state))
+        .map(|lease| (lease.domain, lease.host.id))
+        .collect()
 }
 
 /// What each live, joined worker sees of the lease's host.
@@ -313,12 +319,15 @@ pub fn has_joined_worker(state: &State, domain: DomainId) -> bool {
 #[must_use]
 pub fn outlook(state: &State, lease: Lease) -> Outlook {
     let current = || views(state, lease).map(|(_, view)| view).filter(|view| view.generation == lease.host.generation);
-    if !lease.host.watchdog {
+    let has_key = reservations::watched_leases(state).any(|watched| watched == lease);
+    if !lease.host.watchdog && !has_key {
         Outlook::NoWatchdog
     } else if !state.workers.values().any(|worker| worker.joined(lease.domain).is_some()) {
         Outlook::NoObserver
     } else if current().any(|view| view.state == HostState::Live) {
         Outlook::Renews
+    } else if has_key {
+        Outlook::Unknown
     } else {
         current().map(|view| view.dead_at_ms).filter(|at_ms| *at_ms > 0).min().map_or(Outlook::Unknown, Outlook::Due)
     }

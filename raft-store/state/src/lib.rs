@@ -41,6 +41,7 @@ mod plan;
 pub mod records;
 pub mod remedies;
 pub mod reply;
+pub mod reservations;
 pub mod runs;
 pub mod space;
 mod state;

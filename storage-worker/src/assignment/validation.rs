@@ -91,6 +91,7 @@ fn flaw(assignment: &Assignment, identity: PoolIdentity) -> Option<&'static str>
         | Order::CheckPlacements(_)
         | Order::MeasureLeaves(_)
         | Order::ScanRecords(_)
+        | Order::InspectLuns(_)
         | Order::MapVolumes(_)
         | Order::InitLeases(InitLeases { files: LeaseFiles::Volume { .. }, .. }) => NEVER_ASSIGNED,
         _ => None,
@@ -106,7 +107,13 @@ fn flaw_of_luns(Assignment { order, lease, extent_bytes, .. }: &Assignment) -> O
         return Some("only one of its lease and its lockspace is on a LUN");
     }
     match order {
-        Order::CreateBlockDomain(_) | Order::ExtendDomain(_) | Order::ReleaseExtents(_) | Order::SealVolume(_)
+        Order::CreateBlockDomain(_)
+        | Order::ExtendDomain(_)
+        | Order::ReleaseExtents(_)
+        | Order::SealVolume(_)
+        | Order::AttachLuns(_)
+        | Order::RestoreGroup(_)
+        | Order::ChangeKeys(_)
             if !root.location.is_block() =>
         {
             Some("its order needs a block domain")

@@ -63,6 +63,11 @@ impl Lvm {
         self.run("pvcreate", device, prepare).map(|_| ())
     }
 
+    /// Makes a physical volume as large as its device.
+    pub fn resize_physical_volume(&self, index: usize) -> Result<(), LvmError> {
+        self.run("pvresize", &self.devices, |command| feed(command.arg(&self.devices[index]), "")).map(|_| ())
+    }
+
     /// Replaces the metadata on all devices. If it is interrupted, they have the old or the new volume group.
     pub fn restore(&self, name: &str, text: &str) -> Result<(), LvmError> {
         let prepare = |command: &mut Command| feed(command.args(["--file", TEXT_PATH, name]), text);

@@ -6,7 +6,6 @@ use super::chain::BuiltVolumes;
 use super::chain::build_chain;
 use super::classify_error::OrderError;
 use super::classify_error::invalid;
-use super::classify_error::refused;
 use super::classify_error::require_size;
 use super::domains::Domains;
 use super::init_leases::init_leases;
@@ -62,7 +61,6 @@ use crate::order::VolumeSpec;
 use futures_util::future::BoxFuture;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::LayoutResult;
-use sdm_proto::reason::Reason;
 
 /// The longest chain that a placement may hold.
 const VOLUMES_MAX: usize = 64;
@@ -114,6 +112,7 @@ async fn dispatch<S: Storage>(storage: &S, order: &Order, context: &mut OrderCon
         // Boxed, so that the future of every other order stays small.
         Order::Live(order) => Done::Live(Box::pin(run_live(domains, order, context)).await?),
         Order::MapVolumes(order) => Done::Mapped(block::map_volumes(storage, order, context.run_dir.as_deref()).await?),
+        Order::ChangeKeys(order) => blocks.change_keys(order).await.map(|()| Done::DomainChanged)?,
         Order::SealVolume(order) => Done::Sealed(blocks.seal(order).await?),
         Order::ScanRecords(order) => Done::Scanned(blocks.scan(order).await?),
         Order::ReleaseExtents(_) | Order::Noop => {
@@ -133,17 +132,20 @@ async fn dispatch<S: Storage>(storage: &S, order: &Order, context: &mut OrderCon
         Order::RenameDomain(order) if is_block => {
             block::rename_domain(storage, order).await.map(|()| Done::DomainChanged)?
         }
-        Order::CreateDomain(_) | Order::DeleteDomain(_) if is_block => {
+        Order::CreateDomain(_) | Order::DeleteDomain(_) | Order::AttachDomain(_) if is_block => {
             return Err(invalid("the order is for a file domain, but names a LUN"));
         }
-        Order::AttachDomain(_)
-        | Order::DetachDomain(_)
-        | Order::AdoptImages(_)
-        | Order::WriteCatalog(_)
-        | Order::ReadCatalog(_)
-            if is_block =>
-        {
-            return Err(refused(Reason::NotYet, "a block domain cannot be attached or detached", ""));
+        Order::InspectLuns(order) => Done::Inspected(blocks.inspect_luns(order).await?),
+        Order::AttachLuns(order) => blocks.attach(order).await.map(|()| Done::DomainChanged)?,
+        Order::RestoreGroup(root) => blocks.restore_group(root).await.map(|()| Done::DomainChanged)?,
+        Order::AdoptImages(order) if is_block => Done::ImagesAdopted(blocks.adopt_images(order).await?),
+        Order::DetachDomain(order) if is_block => blocks.detach(order).await.map(|()| Done::DomainChanged)?,
+        Order::WriteCatalog(order) if is_block => {
+            blocks.write_catalog_piece(order).await.map(|()| Done::DomainChanged)?
+        }
+        Order::ReadCatalog(order) if is_block => {
+            let (catalog, findings) = blocks.read_catalog_piece(order).await?;
+            Done::CatalogRead(catalog, findings)
         }
 
         // Orders that create, hand over or delete a file domain.

@@ -34,6 +34,7 @@ mod field {
     pub const SECTOR_BYTES: usize = 12;
     pub const HOSTS: usize = 16;
     pub const HOSTS_MAX: usize = 24;
+    pub const OWNER: usize = 32;
     pub const OWNER_GENERATION: usize = 40;
     pub const LOCKSPACE: usize = 56;
     pub const NAME: usize = 104;
@@ -197,6 +198,15 @@ pub fn hosts(geometry: Geometry, ids: &[u8]) -> Result<Vec<HostRecord>, InvalidH
 /// The name of the resource whose record is at the start of `area`. `None` if there is no valid record.
 pub fn stored_resource_name(area: &[u8]) -> Option<String> {
     name_in(RESOURCE, area)
+}
+
+/// The id of the host that holds the resource whose record is at the start of `area`.
+pub fn lease_holder(area: &[u8]) -> Option<u64> {
+    let number = |offset| get(area, offset).map(u64::from_le_bytes);
+    stored_resource_name(area)
+        .and(number(field::TIMESTAMP))
+        .filter(|timestamp| *timestamp > 0)
+        .and(number(field::OWNER))
 }
 
 fn get<const N: usize>(sector: &[u8], offset: usize) -> Option<[u8; N]> {

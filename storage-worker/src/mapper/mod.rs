@@ -1,14 +1,16 @@
-//! `sdm mapper`: the only privileged part of a host. It makes block devices of ranges of LUNs, and knows nothing else.
+//! `sdm mapper`: the only privileged part of a host. It makes block devices of ranges of LUNs, and sends their SCSI reservations.
 //!
 //! - `protocol`: the requests, and the worker's side of the socket.
 //! - `service`: checks and answers them.
-//! - `device_mapper`: the kernel's interface.
+//! - `device_mapper`, `reservations`: the kernel's interfaces.
 
 mod device_mapper;
 mod protocol;
+mod reservations;
 mod service;
 
 pub use device_mapper::DeviceMapper;
 pub use protocol::*;
+pub use reservations::KEY_LOST;
 pub use service::Backend;
 pub use service::Service;

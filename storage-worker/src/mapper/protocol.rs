@@ -26,6 +26,23 @@ pub enum Request {
     List {
         prefix: String,
     },
+    /// Changes the SCSI reservations of a domain's LUNs, one after the other. Requests with the same prefix take turns.
+    ChangeKeys {
+        prefix: String,
+        luns: Vec<String>,
+        key: u64,
+        action: KeyAction,
+    },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum KeyAction {
+    Register,
+    /// Reserves the LUN, and then removes these keys and aborts their commands.
+    Reserve {
+        revoked: Vec<u64>,
+    },
+    Clear,
 }
 
 /// All sizes are multiples of 512.

@@ -1,8 +1,8 @@
 //! Answers the mapper's requests. It touches only sdm's devices, and maps only LUNs that the caller owns.
 
 use super::Device;
+use super::KeyAction;
 use super::Request;
-use super::Segment;
 use super::Table;
 use super::protocol::Reply;
 use std::collections::BTreeMap;
@@ -32,6 +32,10 @@ pub trait Backend: Send + Sync {
     /// Fails with `ResourceBusy` while the device is open.
     fn remove(&self, name: &str) -> io::Result<()>;
     fn list(&self, prefix: &str) -> io::Result<Vec<Device>>;
+
+    fn change_keys(&self, lun: &str, key: u64, action: &KeyAction) -> io::Result<()> {
+        super::reservations::change_keys(lun, key, action)
+    }
 }
 
 pub struct Service {
@@ -73,7 +77,10 @@ impl Service {
     }
 
     pub fn answer(&self, request: &Request) -> io::Result<Vec<Device>> {
-        let (Request::Load { name, .. } | Request::Remove { name } | Request::List { prefix: name }) = request;
+        let (Request::Load { name, .. }
+        | Request::Remove { name }
+        | Request::List { prefix: name }
+        | Request::ChangeKeys { prefix: name, .. }) = request;
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-.".contains(&byte);
         if !name.starts_with("sdm-") || name.len() > NAME_BYTES_MAX || !name.bytes().all(is_plain) {
             return Err(io::Error::other(format!("{name:?} is not the name of a device of sdm")));
@@ -81,6 +88,11 @@ impl Service {
         let tables = || self.tables.lock().unwrap_or_else(PoisonError::into_inner);
         match request {
             Request::List { prefix } => return self.backend.list(prefix),
+            Request::ChangeKeys { prefix, luns, key, action } => {
+                let slot = Arc::clone(tables().entry(prefix.clone()).or_default());
+                let _turn = slot.lock().unwrap_or_else(PoisonError::into_inner);
+                luns.iter().try_for_each(|lun| self.backend.change_keys(lun, *key, action))?;
+            }
             Request::Remove { name } => {
                 self.backend.remove(name)?;
                 tables().remove(name);
@@ -109,12 +121,16 @@ fn is_shortened(old: &Table, new: &Table) -> bool {
 /// Replaces each LUN's path by that of an open descriptor, so that the device which is mapped is the one that was
 /// checked. Otherwise the worker could read and write any device of the host.
 fn pin_luns(request: &mut Request, user: u32) -> io::Result<Vec<std::fs::File>> {
-    let Request::Load { table, .. } = request else { return Ok(Vec::new()) };
-    if table.segments.is_empty() {
+    let luns: Vec<&mut String> = match request {
+        Request::Load { table, .. } => table.segments.iter_mut().map(|segment| &mut segment.lun).collect(),
+        Request::ChangeKeys { luns, .. } => luns.iter_mut().collect(),
+        Request::Remove { .. } | Request::List { .. } => return Ok(Vec::new()),
+    };
+    if luns.is_empty() {
         return Err(io::Error::other("a table needs a segment on a LUN"));
     }
     let mut files = BTreeMap::new();
-    for Segment { lun, .. } in &mut table.segments {
+    for lun in luns {
         if !files.contains_key(lun) {
             let flags = rustix::fs::OFlags::PATH | rustix::fs::OFlags::CLOEXEC;
             let file = std::fs::File::from(rustix::fs::open(&*lun, flags, rustix::fs::Mode::empty())?);

@@ -169,6 +169,8 @@ pub struct InspectionPage {
     pub needs_adoption: bool,
     /// If requested: the entries that an attach would try to adopt.
     pub survey: Option<Box<ImagePage>>,
+    /// For a detached block domain: the layout that an attach gives it.
+    pub layout: Option<Box<sdm_proto::block::LayoutResult>>,
 }
 
 /// A name under `images/`.

@@ -313,7 +313,12 @@ async fn run(
         None => holder.runner.run(order, context),
     };
     let (mut outcome, ()) = tokio::join!(running, pieces);
-    if let Outcome::Done(Done::Layout(result)) = &mut outcome {
+    let layout = match &mut outcome {
+        Outcome::Done(Done::Layout(result)) => Some(result),
+        Outcome::Done(Done::Inspected(page)) => page.layout.as_deref_mut(),
+        Outcome::Done(_) | Outcome::Refused(_) | Outcome::Failed(_) | Outcome::Stopped => None,
+    };
+    if let Some(result) = layout {
         result.has_sanlock = daemon.membership(domain).await.is_ok();
     }
     telling.abort();

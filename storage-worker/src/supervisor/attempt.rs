@@ -130,6 +130,7 @@ impl Attempt {
             self.release(order, &domain).await;
         } else {
             match async {
+                self.await_turn_for_keys().await?;
                 self.await_devices().await?;
                 self.own_extents().await
             }

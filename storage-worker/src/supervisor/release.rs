@@ -4,6 +4,7 @@ use super::attempt::Attempt;
 use super::domain_process::DomainProcess;
 use super::write_queue::WriteTarget;
 use crate::assignment::report;
+use crate::order::KeyChange;
 use crate::order::LiveAction;
 use crate::order::Order;
 use crate::order::Outcome;
@@ -31,6 +32,20 @@ impl Attempt {
         }
         tracing::info!(token = self.token, attempt = %order.attempt, "released the extents of a closed attempt");
         self.report(Report::Done { volumes: Vec::new(), bytes: 0 }).await;
+    }
+
+    /// Pauses after a failed order on keys. A fenced host also waits until its old attempts can no longer write.
+    pub(super) async fn await_turn_for_keys(&self) -> Result<(), Report> {
+        let Order::ChangeKeys(order) = &self.assignment.order else { return Ok(()) };
+        let wait = async {
+            self.context.clock.sleep_until(self.context.clock.now_ms() + order.delay_ms).await;
+            if let KeyChange::Register { fenced_attempts: Some(attempts) } = &order.change {
+                for attempt in attempts {
+                    self.context.write_queue.take(WriteTarget::Attempt(*attempt), &self.assignment.paths()).await;
+                }
+            }
+        };
+        self.stop.run_until_cancelled(wait).await.ok_or(Report::Stopped)
     }
 
     /// Waits until this host has the devices that the order needs, or has let go of those that it releases or seals.

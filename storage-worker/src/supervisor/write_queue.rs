@@ -57,6 +57,8 @@ impl WriteTarget {
             | Order::WriteCatalog(_)
             | Order::AttachDomain(_)
             | Order::AdoptImages(_)
+            | Order::AttachLuns(_)
+            | Order::RestoreGroup(_)
             | Order::CreateBlockDomain(_)
             | Order::ExtendDomain(_) => None,
             Order::InitLeases(_) | Order::DeleteDomain(_) | Order::FormatDomain(_)

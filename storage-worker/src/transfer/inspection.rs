@@ -16,6 +16,7 @@ use crate::order::FoundImage;
 use crate::order::FoundKind;
 use crate::order::FoundVolume;
 use crate::order::InspectDomain;
+use crate::order::InspectLuns;
 use crate::order::LeafFile;
 use crate::order::LeafSizes;
 use crate::order::MeasureLeaves;
@@ -97,8 +98,16 @@ impl Inspector {
         let requires_mount =
             request.compare_catalog && request.domain.as_ref().is_some_and(|target| !target.local && !target.block);
         let from_pool = request.from_pool_id.parse().ok();
-        let wire::InspectDomainRequest { after, free_too, volumes, compare_catalog, survey, include_changed, .. } =
-            request;
+        let wire::InspectDomainRequest {
+            after,
+            free_too,
+            volumes,
+            compare_catalog,
+            survey,
+            include_changed,
+            devices,
+            ..
+        } = request;
         let order = InspectDomain {
             domain,
             after,
@@ -110,7 +119,12 @@ impl Inspector {
             include_changed,
             from_pool,
         };
-        match self.run(Order::InspectDomain(order)).await? {
+        devices.iter().try_for_each(|device| self.require_reach(device))?;
+        let order = match devices.is_empty() {
+            true => Order::InspectDomain(order),
+            false => Order::InspectLuns(InspectLuns { inspect: order, devices }),
+        };
+        match self.run(order).await? {
             Done::Inspected(page) => Ok(wire::InspectDomainResponse {
                 domain_id: page.domain.to_string(),
                 cluster_id: page.cluster.to_string(),
@@ -126,6 +140,7 @@ impl Inspector {
                 catalog: page.catalog,
                 catalog_findings: page.catalog_findings.iter().map(finding).collect(),
                 needs_adoption: page.needs_adoption,
+                layout: page.layout.as_ref().map(encoded).unwrap_or_default(),
                 survey: page.survey.and_then(|survey| serde_json::to_string(&survey).ok()).unwrap_or_default(),
             }),
             other => Err(unexpected(&other)),
@@ -227,14 +242,18 @@ impl Inspector {
         epoch: u64,
     ) -> Result<DomainRoot, Refusal> {
         let target = target.ok_or_else(|| Refusal::new(Class::Invalid, Reason::BadRequest, "the domain is missing"))?;
-        if !self.reach.covers(Path::new(&target.path)) {
-            let message = format!("the path {} is outside this worker's --reach prefixes", target.path);
-            return Err(Refusal::new(Class::Denied, Reason::NotReached, message)
-                .hint("use a worker whose --reach covers the path"));
-        }
+        self.require_reach(&target.path)?;
         let (pool, cluster) = (PoolId::from_uuid(id(pool, "pool")?), ClusterId::from_uuid(cluster));
         let root = read_domain(target, PoolIdentity { pool, cluster, epoch }).map_err(bad_request)?;
         flaw_of_extents(&root).map_or(Ok(root), |flaw| Err(Refusal::new(Class::Invalid, Reason::BadRequest, flaw)))
+    }
+
+    fn require_reach(&self, path: &str) -> Result<(), Refusal> {
+        if self.reach.covers(Path::new(path)) {
+            return Ok(());
+        }
+        let message = format!("the path {path} is outside this worker's --reach prefixes");
+        Err(Refusal::new(Class::Denied, Reason::NotReached, message).hint("use a worker whose --reach covers the path"))
     }
 
     async fn run(&self, order: Order) -> Result<Done, Refusal> {

@@ -1,6 +1,7 @@
 //! Creates and extends block domains.
 
 use crate::consensus::core::Core;
+use crate::gateway::is_bounded;
 use crate::request::mutation::Mutation;
 use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
@@ -12,8 +13,10 @@ use futures_util::future::join_all;
 use sdm_proto::block::BlockOptions;
 use sdm_proto::block::EXTENT_BYTES;
 use sdm_proto::block::LUNS_MAX;
+use sdm_proto::block::LayoutResult;
 use sdm_proto::ids::DomainId;
 use sdm_proto::names::check_domain_path;
+use sdm_proto::order::wire::decoded;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -104,12 +107,27 @@ async fn require_visible(core: &Core, state: &State, domain: &str, devices: &[St
 }
 
 /// Adds the devices to a hash. It also bounds them, because the log stores a request that the state refuses.
-fn with_devices(hash: RequestHash, devices: &[String]) -> Result<RequestHash, Refusal> {
+pub(super) fn with_devices(hash: RequestHash, devices: &[String]) -> Result<RequestHash, Refusal> {
     if devices.len() > LUNS_MAX {
         let message = format!("a block domain has at most {LUNS_MAX} LUNs, and the request names {}", devices.len());
         return Err(Refusal::new(Class::Invalid, Reason::BadLayout, message).hint("use fewer, larger LUNs"));
     }
     devices.iter().try_fold(hash, |hash, path| check_domain_path(path).map(|()| hash.text("device", path)))
+}
+
+/// The layout that a worker found for a detached domain.
+pub(super) fn read_layout(encoded: &[u8]) -> Result<LayoutResult, Refusal> {
+    let result = decoded::<LayoutResult>(encoded).ok().filter(|result| is_bounded(&result.layout));
+    result.ok_or_else(|| {
+        Refusal::new(Class::Internal, Reason::BadMessage, "a worker reported no valid layout for the block domain")
+            .hint("use the same version of sdm on all hosts")
+    })
+}
+
+pub(crate) async fn set_fencing(core: &Core, request: v1::SetFencingRequest) -> Result<MutationResult, Refusal> {
+    let v1::SetFencingRequest { header, domain, enabled: is_on } = request;
+    let kind = if is_on { "domain-fencing-enable" } else { "domain-fencing-disable" };
+    super::lifecycle::change(core, header, kind, &domain, |domain| DomainChange::SetFencing { domain, is_on }).await
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Domain maintenance, renaming, detaching, attaching and removal. Before an attach starts, a worker reads the catalog
 //! stored in the detached domain; the state then decides whether it can be imported.
 
+use super::block;
 use crate::consensus::core::Core;
 use crate::gateway::mark_changed_disks_illegal;
 use crate::present;
@@ -12,6 +13,7 @@ use crate::request::resolve;
 use crate::request::worker_call;
 use crate::request::worker_call::WorkerAddress;
 use crate::services::domain::sanlock;
+use sdm_proto::block::BlockLayout;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PoolId;
 use sdm_proto::names::Name;
@@ -33,6 +35,7 @@ use sdm_state::tables::txn::domain_spec::Adoption;
 use sdm_state::tables::txn::domain_spec::AttachDomain;
 use sdm_state::tables::txn::domain_spec::DomainChange;
 use sdm_state::tables::txn::domain_spec::MorePieces;
+use sdm_state::tables::workers::Worker;
 
 /// The most locks, and the most attachments, that a maintenance response lists.
 const RUNNING_NAMED_MAX: usize = 64;
@@ -114,17 +117,17 @@ pub(crate) async fn forget_domain(core: &Core, request: v1::ForgetDomainRequest)
     begun.await
 }
 
-/// Validates an attach request, and returns its domain id, name and former pool.
+/// Validates an attach request, and returns its domain id, name and former pool. The path of a block domain
+/// becomes its first device.
 pub(super) fn parse_attach(
-    request: &v1::AttachDomainRequest,
+    request: &mut v1::AttachDomainRequest,
 ) -> Result<(DomainId, Option<Name>, Option<PoolId>), Refusal> {
-    check_domain_path(&request.path)?;
-    if is_device_path(&request.path) {
-        let message =
-            format!("{} is among the devices in /dev, and attaching a block domain is not supported yet", request.path);
-        return Err(Refusal::new(Class::Unsupported, Reason::NotYet, message)
-            .hint("only file domains can be attached; pass the domain's directory"));
+    if is_device_path(&request.path) || (!request.path.is_empty() && !request.devices.is_empty()) {
+        request.devices.insert(0, request.path.clone());
     }
+    request.path = request.devices.first().unwrap_or(&request.path).clone();
+    check_domain_path(&request.path)?;
+    block::with_devices(RequestHash::of(""), &request.devices)?;
     // The nil id asks the worker for the only domain under the path.
     let id = if request.domain_id.is_empty() { Ok(DomainId::default()) } else { request.domain_id.parse() };
     let id = id.map_err(|_| {
@@ -143,8 +146,11 @@ pub(super) fn parse_attach(
 }
 
 /// Attaches a detached domain.
-pub(crate) async fn attach_domain(core: &Core, request: v1::AttachDomainRequest) -> Result<MutationResult, Refusal> {
-    let (id, name, from_pool) = parse_attach(&request)?;
+pub(crate) async fn attach_domain(
+    core: &Core,
+    mut request: v1::AttachDomainRequest,
+) -> Result<MutationResult, Refusal> {
+    let (id, name, from_pool) = parse_attach(&mut request)?;
     let hash = RequestHash::of("domain-attach")
         .text("path", &request.path)
         .text("id", &id.to_string())
@@ -153,6 +159,7 @@ pub(crate) async fn attach_domain(core: &Core, request: v1::AttachDomainRequest)
         .text("prefix", &request.rename_prefix);
     // Request hashes are stored, so a request without this field must keep its hash.
     let hash = if from_pool.is_some() { hash.text("from-pool", &request.from_pool_id) } else { hash };
+    let hash = block::with_devices(hash, &request.devices)?;
     let mutation = Mutation::parse(request.header.clone(), sanlock::hash_attach(hash, &request))?;
     let call = Call::begin(core);
     let view = call.read().await?;
@@ -189,6 +196,8 @@ pub(super) struct FoundCatalog {
     warnings: Vec<String>,
     /// Whether the attach also adopts disks that oVirt created or changed.
     adopts: bool,
+    /// Set for a block domain.
+    layout: Option<BlockLayout>,
     /// The worker that read it.
     pub worker: WorkerAddress,
 }
@@ -197,7 +206,7 @@ pub(super) fn attached(
     request: &v1::AttachDomainRequest,
     name: Option<Name>,
     from_pool: Option<PoolId>,
-    FoundCatalog { catalog, blake3, adopts, .. }: FoundCatalog,
+    FoundCatalog { catalog, blake3, adopts, layout, .. }: FoundCatalog,
 ) -> Result<AttachDomain, Refusal> {
     let DomainCatalog { domain, name: old_name, mut contents, pieces, detached_at, .. } = catalog;
     contents.sanlock = sanlock::for_attach(request, contents.sanlock);
@@ -212,8 +221,9 @@ pub(super) fn attached(
     Ok(AttachDomain {
         domain,
         name: name.unwrap_or(old_name),
-        path: request.path.clone(),
+        path: layout.iter().flat_map(|layout| &layout.luns).next().map_or(&request.path, |lun| &lun.path).clone(),
         local: request.local,
+        block: layout,
         contents,
         renamed: !request.rename_prefix.is_empty(),
         catalog: blake3,
@@ -225,7 +235,14 @@ pub(super) fn attached(
 pub(super) fn inspection(state: &State, request: &v1::AttachDomainRequest, id: DomainId) -> wire::InspectDomainRequest {
     let (domain_id, path, local) = (id.to_string(), request.path.clone(), request.local);
     wire::InspectDomainRequest {
-        domain: Some(wire::DomainTarget { domain_id, path, local, ..Default::default() }),
+        domain: Some(wire::DomainTarget {
+            domain_id,
+            path,
+            local,
+            block: !request.devices.is_empty(),
+            ..Default::default()
+        }),
+        devices: request.devices.clone(),
         pool_id: state.meta.pool_id.to_string(),
         free_too: true,
         compare_catalog: true,
@@ -244,7 +261,9 @@ pub(super) async fn read_catalog(
 ) -> Result<FoundCatalog, Refusal> {
     state.refuse_suspended()?;
     refuse_known(state, id)?;
-    let owners = || state.workers.values().filter(|worker| worker.takes_work() && worker.owns_path(&request.path));
+    let is_block = !request.devices.is_empty();
+    let is_able = |worker: &&Worker| worker.takes_work() && (!is_block || worker.supports_block_domains());
+    let owners = || state.workers.values().filter(is_able).filter(|worker| worker.owns_path(&request.path));
     // An old worker takes a directory without a mark for a damaged one. The state refuses the attach if all are old.
     let has_new = owners().any(|worker| !worker.ignores_limits);
     let owners = worker_call::addresses(owners().filter(|worker| !has_new || !worker.ignores_limits));
@@ -267,6 +286,11 @@ pub(super) async fn read_catalog(
                 let blake3 =
                     (!page.catalog.is_empty()).then(|| blake3::hash(page.catalog.as_bytes()).to_hex().to_string());
                 let mut catalog = parse_catalog(state, id, &page)?;
+                let result = is_block.then(|| block::read_layout(&page.layout)).transpose()?;
+                if page.catalog.is_empty() && result.as_ref().is_some_and(|result| result.has_sanlock) {
+                    catalog.contents.sanlock = Some(sanlock::setting(0, None));
+                }
+                let layout = result.map(|result| result.layout);
                 let findings = read_findings(&page.catalog_findings);
                 let changed = mark_changed_disks_illegal(&mut catalog.contents, &findings, state.meta.clock_ms);
                 let rereads = state.adopts_changed_disks() && !changed.is_empty();
@@ -276,12 +300,16 @@ pub(super) async fn read_catalog(
                 // Below that level, a domain with a catalog is attached as before. Any other is refused by the state.
                 let may_adopt = state.meta.feature_level >= LEVEL_8 || blake3.is_none();
                 let (blake3, adopts) = (blake3.unwrap_or_default(), rereads || (page.needs_adoption && may_adopt));
-                return Ok(FoundCatalog { catalog, blake3, warnings, adopts, worker: (worker, address) });
+                return Ok(FoundCatalog { catalog, blake3, warnings, adopts, layout, worker: (worker, address) });
             }
             // Every worker that sees the domain would say the same, and one that does not see it would hide this.
-            Err(refusal) if refusal.is_any(&[Reason::DomainTaken, Reason::DomainNotSupported]) => return Err(refusal),
+            Err(refusal)
+                if refusal.is_any(&[Reason::DomainTaken, Reason::DomainNotSupported, Reason::DomainNotDetached]) =>
+            {
+                return Err(refusal);
+            }
             // A worker of the first release does not search the path.
-            Err(refusal) if refusal.reason == Reason::DomainMissing && request.domain_id.is_empty() => {
+            Err(refusal) if refusal.reason == Reason::DomainMissing && request.domain_id.is_empty() && !is_block => {
                 last = refusal.hint("pass the domain's own directory, PATH/ID");
             }
             Err(refusal) => last = refusal,
@@ -414,7 +442,8 @@ mod tests {
 
     #[test]
     fn a_device_cannot_be_attached_but_a_directory_in_memory_can() {
-        let parsed = |path: &str| parse_attach(&v1::AttachDomainRequest { path: path.into(), ..Default::default() });
+        let parsed =
+            |path: &str| parse_attach(&mut v1::AttachDomainRequest { path: path.into(), ..Default::default() });
         assert_eq!(parsed("/dev/mapper/san1").unwrap_err().reason, "NOT_YET");
         assert!(["/dev/shm", "/dev/shm/images", "/devices"].into_iter().all(|path| parsed(path).is_ok()));
     }

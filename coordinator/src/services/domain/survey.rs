@@ -27,8 +27,8 @@ pub(crate) type SurveyStream = ReceiverStream<Result<v1::SurveyDomainResponse, S
 
 /// Runs the survey in the background until it ends or the client disconnects.
 pub(crate) async fn survey_domain(core: &Core, request: v1::SurveyDomainRequest) -> Result<SurveyStream, Refusal> {
-    let request = request.attach.unwrap_or_default();
-    let (id, name, from_pool) = lifecycle::parse_attach(&request)?;
+    let mut request = request.attach.unwrap_or_default();
+    let (id, name, from_pool) = lifecycle::parse_attach(&mut request)?;
     let view = Call::begin(core).read().await?;
     let found = lifecycle::read_catalog(core, &view.state, &request, id).await?;
     let worker = found.worker.clone();

@@ -93,6 +93,7 @@ impl State {
         self.begin_events(entry.unix_ms);
         self.run_timers(&mut context);
         let reply = self.dispatch(&mut context, &entry.command);
+        block::keys::follow_hosts(self, &mut context);
         if context.workers_changed {
             fence_gone_hosts(self, &mut context);
             vm::fencing::fence_gone_sides(self, &mut context);
@@ -102,6 +103,7 @@ impl State {
             self.assign_pending(&mut context);
         }
         block::guests::follow_attachments(self, &mut context);
+        block::keys::follow_hosts(self, &mut context);
         if context.workers_changed {
             block::guests::assign_seals(self, &mut context);
         }

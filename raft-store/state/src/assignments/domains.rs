@@ -10,6 +10,7 @@ use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::work::Attempt;
 use sdm_proto::order::AdoptImages;
 use sdm_proto::order::AttachDomain;
+use sdm_proto::order::AttachLuns;
 use sdm_proto::order::CreateBlockDomain;
 use sdm_proto::order::DetachDomain;
 use sdm_proto::order::ExtendDomain;
@@ -22,7 +23,9 @@ use sdm_proto::ovirt::Uuid;
 
 impl State {
     pub(super) fn domain_order(&self, txn: &Txn, attempt: &Attempt, change: &DomainChange) -> Option<Order> {
-        if txn.preparation() == Some(Preparation::InitLeases) {
+        if txn.preparation() == Some(Preparation::InitLeases)
+            && !matches!(change, DomainChange::Attach(attach) if attach.block.is_some())
+        {
             let domain = if let DomainChange::Attach(attach) = change {
                 self.root_at(attach.domain, attach.location())
             } else {
@@ -59,6 +62,9 @@ impl State {
 
     fn attach_order(&self, txn: &Txn, attempt: &Attempt, attach: &domain_spec::AttachDomain) -> Option<Order> {
         let token = attempt.token.to_string();
+        if txn.gives_back() && attach.block.is_some() {
+            return Some(Order::RestoreGroup(self.root(attach.domain)?));
+        }
         if txn.gives_back() {
             let (domain, catalog) = (self.root(attach.domain)?, json(&self.catalog_given_back(attach)?));
             return Some(Order::DetachDomain(DetachDomain { domain, catalog, attempt: token }));
@@ -77,6 +83,19 @@ impl State {
         let domain = self.root_at(attach.domain, attach.location());
         if txn.reads_catalog() {
             return Some(Order::ReadCatalog(ReadCatalog { domain, piece: txn.handover()?.piece, attempt: token }));
+        }
+        if let Some(layout) = attach.block.clone() {
+            let sanlock = txn.enables_sanlock().filter(|_| txn.preparation().is_some());
+            return Some(Order::AttachLuns(AttachLuns {
+                domain,
+                description: attach.name.to_string(),
+                layout,
+                catalog_blake3: attach.catalog.clone(),
+                from_pool: from_pool(attach.adoption),
+                holds_lease: attempt.lease.is_some(),
+                transaction: txn.id.to_string(),
+                prepares_lockspace: sanlock.map(|sanlock| sanlock.io_timeout_s.try_into().unwrap_or(u16::MAX)),
+            }));
         }
         Some(Order::AttachDomain(AttachDomain {
             domain,

@@ -53,8 +53,13 @@ pub(super) fn release(state: &State, grant: &Grant) -> Option<Assignment> {
             (Order::ReleaseExtents(ReleaseExtents { domain, attempt: grant.attempt, probe, devices }), None)
         }
     };
-    Some(Assignment {
-        token: grant.id,
+    Some(without_txn(grant.id, order, lease))
+}
+
+/// An order that is no attempt of a step or a job.
+pub(super) fn without_txn(token: Token, order: Order, lease: Option<order::Lease>) -> Assignment {
+    Assignment {
+        token,
         stop: false,
         pace: Pace::default(),
         txn: TxnId::default(),
@@ -66,7 +71,7 @@ pub(super) fn release(state: &State, grant: &Grant) -> Option<Assignment> {
         resume_point: Vec::new(),
         keeps_checkpoints: false,
         extent_bytes: None,
-    })
+    }
 }
 
 fn seal(state: &State, grant: &Grant, disk: DiskId, growth: Growth) -> Option<(Order, Option<order::Lease>)> {

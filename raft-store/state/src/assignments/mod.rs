@@ -6,10 +6,12 @@
 //!   a domain, build or send a placement, and change a running VM.
 //! - `upkeep`: metadata rewrites and deletions.
 //! - `extents`: what an order is told about a block domain, and the orders that release it.
+//! - `keys`: the orders on SCSI reservations.
 
 mod builds;
 mod domains;
 mod extents;
+mod keys;
 mod live;
 mod transactions;
 mod upkeep;
@@ -47,7 +49,7 @@ impl State {
         let sent = self.attempts_of(worker).filter_map(|(_, owner)| self.assignment(worker, owner, &paces));
         let releases = block::closed_grants(self, worker).filter(|grant| grant.retry_at_ms == 0);
         let releases = releases.filter_map(|grant| extents::release(self, grant));
-        sent.take(self.sent_to(worker)).chain(releases).take(most).collect()
+        sent.take(self.sent_to(worker)).chain(keys::orders(self, worker)).chain(releases).take(most).collect()
     }
 
     /// The domains whose path the worker owns, which it must probe.

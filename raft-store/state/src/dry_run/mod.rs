@@ -302,6 +302,12 @@ fn domain_steps(change: &DomainChange) -> Vec<String> {
         DomainChange::EnableSanlock { .. } => {
             "initialize the lease files, then wait until a worker joins the lockspace"
         }
+        DomainChange::SetFencing { is_on: true, .. } => {
+            "each host registers a key, and then one reserves the LUNs, after the transaction"
+        }
+        DomainChange::SetFencing { is_on: false, .. } => {
+            "a worker clears the reservations of the LUNs, after the transaction"
+        }
         DomainChange::DisableSanlock { .. } => {
             "workers leave the lockspace, after the transaction; the lease files stay"
         }

@@ -33,8 +33,7 @@ fn promise(job: &Job) -> Option<(DomainId, u64)> {
 }
 
 fn reached(worker: &Worker) -> impl Iterator<Item = DomainId> + '_ {
-    let live = worker.is_live();
-    worker.domains.iter().filter(move |(_, probe)| live && probe.error.is_none()).map(|(id, _)| *id)
+    worker.domains.keys().copied().filter(|id| worker.reaches(*id))
 }
 
 impl UsageIndex {

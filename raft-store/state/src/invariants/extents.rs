@@ -63,7 +63,13 @@ pub(super) fn check(state: &State, violations: &mut Vec<String>) {
     }
     // After a restore, the LUN may lack what the catalog names.
     for placement in state.placements.values().filter(|row| state.meta.restored.is_none() && is_active(row.domain)) {
-        let volumes = state.disks.get(&placement.disk).into_iter().flat_map(|disk| &disk.volumes);
+        // So may that of a disk which oVirt changed while its domain was detached.
+        let volumes = state
+            .disks
+            .get(&placement.disk)
+            .filter(|disk| state.is_legal(disk))
+            .into_iter()
+            .flat_map(|disk| &disk.volumes);
         for volume in volumes.filter_map(|id| state.volumes.get(id)) {
             let allocation = block::allocation_of(state, placement.id, volume.id);
             let bytes = allocation

@@ -5,6 +5,7 @@ use super::domain_word;
 use super::plan;
 use crate::block;
 use crate::block_guests;
+use crate::reservations;
 use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::catalog::Disk;
@@ -13,8 +14,10 @@ use crate::tables::extents::Grant;
 use crate::tables::leases::Sanlock;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
+use crate::tables::txn::domain_spec::AttachDomain;
 use crate::tables::txn::domain_spec::CreateBlockDomain;
 use crate::tables::workers::Worker;
+use sdm_proto::block::BlockLayout;
 use sdm_proto::block::EXTENT_BYTES_RANGE;
 use sdm_proto::block::LUNS_MAX;
 use sdm_proto::block::VOLUMES_MAX;
@@ -127,11 +130,45 @@ pub(super) fn check_attach(state: &State, host: &Worker, disk: &Disk, access: Ac
     block_guests::refuse_unsealed(state, disk)
 }
 
-pub(super) fn refuse_detach(domain: &Domain) -> Result<(), Refusal> {
-    if domain.block.is_none() {
-        return Ok(());
+/// Checks the LUNs of a block domain that is to be attached, and returns the lock on them.
+pub(super) fn plan_attach(
+    state: &State,
+    attach: &AttachDomain,
+    layout: &BlockLayout,
+) -> Result<(Resource, Mode), Refusal> {
+    let devices: Vec<_> = layout.luns.iter().map(|lun| lun.path.clone()).collect();
+    if devices.first() != Some(&attach.path) || attach.adoption.is_none() || attach.more.is_none() {
+        return Err(invalid("the attach does not fit the layout of the block domain".to_owned()));
     }
-    let message = format!("domain {} is a block domain, which cannot be detached", domain.name);
-    Err(Refusal::new(Class::Unsupported, Reason::NotYet, message)
-        .hint("move its disks to a file domain (sdm disk move DISK --to DOMAIN), and detach that one"))
+    check_devices(state, attach.domain, 0, &devices).map(|()| empty_luns())
+}
+
+pub(super) fn plan_fencing(state: &State, id: DomainId, is_on: bool) -> Result<Plan, Refusal> {
+    let Domain { name, block, .. } = state.known_domain(id)?;
+    if block.is_none() {
+        let message = format!("domain {name} is a file domain, and has no LUNs to reserve");
+        return Err(Refusal::new(Class::Precondition, Reason::StorageUnsupported, message)
+            .hint(format!("fence its hosts with leases instead: sdm domain sanlock enable {name}")));
+    }
+    let mut fenced = state.workers.values().filter(|worker| reservations::depends_on_reservation(state, worker, id));
+    if let Some(worker) = fenced.next().filter(|_| !is_on) {
+        let host = &worker.identity.name;
+        let message = format!("only the reservation keeps the fenced host {host} from writing to domain {name}");
+        let hint = match worker.is_live() {
+            true => format!("stop the domain's VMs on {host}, or reboot it"),
+            false => block::release_hint(state, worker.identity.id),
+        };
+        return Err(Refusal::new(Class::Precondition, Reason::FenceRequired, message).hint(hint));
+    }
+    state.plan_domain_state(id, if is_on { "enable fencing for domain" } else { "disable fencing for domain" }, "")
+}
+
+/// The next user of the LUNs could not write to them.
+pub(super) fn refuse_reserved(state: &State, id: DomainId) -> Result<(), Refusal> {
+    let Some(Domain { name, .. }) = state.domains.get(&id).filter(|_| reservations::of(state, id).is_some()) else {
+        return Ok(());
+    };
+    let message = format!("the LUNs of domain {name} are reserved for the hosts of this cluster");
+    Err(Refusal::new(Class::Precondition, Reason::DomainInUse, message)
+        .hint(format!("sdm domain fencing disable {name}, then retry")))
 }

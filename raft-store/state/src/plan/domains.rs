@@ -111,7 +111,6 @@ impl State {
             DomainChange::CreateBlock(create) => block_domains::plan_create(self, create),
             DomainChange::Extend { domain, devices } => block_domains::plan_extend(self, *domain, devices),
             DomainChange::Detach { domain } => {
-                block_domains::refuse_detach(self.known_domain(*domain)?)?;
                 // oVirt and release 0.2 would attach such a disk without its block.
                 for disk in self.index.foreign_chains.iter().filter_map(|disk| self.disks.get(disk)) {
                     if self.domain_of(disk).is_some_and(|own| own.id == *domain) {
@@ -125,6 +124,7 @@ impl State {
             DomainChange::Delete { domain } => self.plan_domain_end(*domain, "delete"),
             DomainChange::Forget { domain } => self.plan_domain_forget(*domain),
             DomainChange::EnableSanlock { domain, sanlock } => sanlock::plan_enable(self, *domain, *sanlock),
+            DomainChange::SetFencing { domain, is_on } => block_domains::plan_fencing(self, *domain, *is_on),
             DomainChange::DisableSanlock { domain } => sanlock::plan_disable(self, *domain),
         }
     }
@@ -273,6 +273,7 @@ impl State {
             (Resource::Name(format!("path/{path}")), Mode::Exclusive),
             (Resource::Domain(*domain), Mode::Exclusive),
         ];
+        locks.extend(attach.block.as_ref().map(|layout| block_domains::plan_attach(self, attach, layout)).transpose()?);
         locks.extend(contents.disks.iter().map(|disk| super::disk_name(&disk.name)));
         let summary = match attach.adoption {
             Some(_) => format!("attach domain {name} at {path} and adopt any disks from oVirt"),
@@ -294,6 +295,7 @@ impl State {
     /// Refuses a detach or delete while the domain is in use. Each blocker names the command that clears it.
     fn refuse_domain_in_use(&self, id: DomainId, spec: &Spec, own_lock: Option<u64>) -> Result<(), Refusal> {
         block::refuse_unmapped(self, id)?;
+        block_domains::refuse_reserved(self, id)?;
         let deleting = matches!(spec, Spec::Domain(DomainChange::Delete { .. }));
         let mut found: Vec<Blocker> = self.domain_locks(id, own_lock, &[]);
         found.extend(self.garbage_in(id).take(BLOCKERS_SHOWN).map(|row| self.garbage_blocker(row)));
@@ -313,6 +315,13 @@ impl State {
         }
         if !deleting {
             found.extend(self.sharers_elsewhere(id).into_iter().take(BLOCKERS_SHOWN));
+            // oVirt would reuse the extents, and a thin volume may have some that only its seal finds.
+            let grants = self.grants.values().filter(|grant| grant.domain == id && block::is_closed(self, grant));
+            let hosts: BTreeSet<_> = grants.map(|grant| grant.worker).collect();
+            found.extend(hosts.into_iter().map(|worker| {
+                let words = format!("may still use extents of the domain; {}", block::release_hint(self, worker));
+                blocker("worker", self.worker_label(worker), &words)
+            }));
         }
         if deleting {
             for disk in self.disks_in_from(id, DiskId::default()).take(BLOCKERS_SHOWN) {
@@ -325,13 +334,18 @@ impl State {
             }
         }
         if found.is_empty() {
-            found.extend(block::maps_in(self, id).take(BLOCKERS_SHOWN).map(|map| {
-                blocker(
-                    "placement",
-                    map.placement.to_string(),
-                    "holds extents, but is not in the catalog; sdm backup reconcile --dry-run",
-                )
-            }));
+            found.extend(
+                block::maps_in(self, id)
+                    .filter(|map| !self.placements.contains(&map.placement))
+                    .take(BLOCKERS_SHOWN)
+                    .map(|map| {
+                        blocker(
+                            "placement",
+                            map.placement.to_string(),
+                            "holds extents, but is not in the catalog; sdm backup reconcile --dry-run",
+                        )
+                    }),
+            );
         }
         if found.is_empty() {
             return Ok(());

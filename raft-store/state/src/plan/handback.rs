@@ -31,7 +31,7 @@ pub fn check_worker_release(state: &State, txn: &Txn) -> Result<(), Refusal> {
     if owners().next().is_none() || owners().any(is_able) {
         return Ok(());
     }
-    let what = if location.is_block() { "create a block domain" } else { "detach or attach a domain" };
+    let what = if location.is_block() { "use a block domain" } else { "detach or attach a domain" };
     let message = format!("the workers that own the path {location} are too old to {what}");
     let refusal = Refusal::new(Class::Precondition, Reason::WorkerTooOld, message)
         .hint("upgrade one of these workers, then repeat under a new request id");

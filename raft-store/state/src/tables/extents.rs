@@ -6,6 +6,7 @@
 //!
 //! A row stays for as long as another one points to it, so no extent is free while a host may still use it.
 
+use super::reservations::Reservation;
 use crate::tables::leases::Lease;
 use sdm_proto::block::Allocation;
 use sdm_proto::block::BlockLayout;
@@ -26,6 +27,9 @@ pub struct BlockDomain {
     pub layout: BlockLayout,
     /// Unset from a restore until the maps have been read from the LUN. Nothing is granted meanwhile.
     pub is_mapped: bool,
+    /// Set if lost hosts are fenced by SCSI reservations.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reservation: Option<Reservation>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -86,6 +90,9 @@ pub struct Grant {
     /// Set if the host was told for an attachment, and not for an attempt. `attempt` is then the grant's first id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guest: Option<GuestUse>,
+    /// The attempt sends what it reads to a client or a worker. A reservation stops only writes, so it does not end this grant.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_sent: bool,
 }
 
 /// A host's right to map one placement of a disk, or to extend one of its volumes (docs/adr/0031).
@@ -141,5 +148,12 @@ impl Grant {
     #[must_use]
     pub fn is_open_for_guest(&self) -> bool {
         self.guest.is_some_and(|guest| guest.is_open)
+    }
+}
+
+impl BlockDomain {
+    /// A domain that was created or attached just now.
+    pub(crate) fn new(layout: BlockLayout) -> Self {
+        Self { layout, is_mapped: true, reservation: None }
     }
 }

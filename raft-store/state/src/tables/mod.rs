@@ -22,6 +22,7 @@ pub mod leases;
 pub mod locks;
 pub mod members;
 pub mod projections;
+pub mod reservations;
 pub mod restore;
 pub mod runs;
 pub mod sessions;

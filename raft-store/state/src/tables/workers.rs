@@ -1,5 +1,6 @@
 //! Worker rows: identity, reachable domains and reported free space.
 
+use super::reservations::HostKey;
 use crate::tables::leases::LockspaceReports;
 use crate::tables::throttle::Rate;
 use sdm_proto::ids::DomainId;
@@ -66,6 +67,9 @@ pub struct Worker {
     /// Empty while it is lost.
     #[serde(default, skip_serializing_if = "LockspaceReports::is_unset")]
     pub lockspaces: LockspaceReports,
+    /// Its keys for the domains that are fenced by SCSI reservations.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub keys: BTreeMap<DomainId, HostKey>,
 }
 
 /// Records that a worker gets no new work.
@@ -184,6 +188,11 @@ impl Worker {
     /// Whether it is live and reaches the domain.
     #[must_use]
     pub fn reaches(&self, domain: DomainId) -> bool {
+        self.sees(domain) && self.keys.get(&domain).is_none_or(|key| key.state.allows_work())
+    }
+
+    /// Whether it is live and can read the domain.
+    pub(crate) fn sees(&self, domain: DomainId) -> bool {
         self.is_live() && self.domains.get(&domain).is_some_and(|probe| probe.error.is_none())
     }
 

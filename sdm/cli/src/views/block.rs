@@ -2,6 +2,7 @@
 
 use crate::output::age_text;
 use crate::output::bytes_text;
+use crate::output::one_line;
 use crate::output::or_dash;
 use sdm_proto::wire::v1;
 
@@ -18,6 +19,16 @@ pub(super) fn layout_fields(block: &v1::BlockStorage) -> Vec<Field> {
             format!("{} of {} on host {}", bytes_text(reserve.bytes), bytes_text(reserve.target_bytes), reserve.worker),
         )
     }));
+    if let Some(v1::ScsiFencing { state, problem, keys }) = &block.fencing {
+        let with = |text: String, problem: &str| {
+            if problem.is_empty() { text } else { format!("{text}: {}", one_line(problem)) }
+        };
+        fields.push(("SCSI fencing", with(state.clone(), problem)));
+        fields.extend(
+            keys.iter()
+                .map(|key| ("key", with(format!("{} of host {}, {}", key.key, key.worker, key.state), &key.error))),
+        );
+    }
     fields
 }
 

@@ -53,6 +53,9 @@ pub enum LunError {
     HoldsDisks { path: String, records: u64, marks: u64 },
     #[error("the domain is still in use: {who}")]
     LiveHosts { who: String },
+    /// A volume group cannot be attached or detached as it is.
+    #[error("{message}")]
+    Refused { reason: Reason, message: String, hint: String },
     #[error(transparent)]
     Lvm(LvmError),
 }
@@ -63,6 +66,10 @@ const LOG_IN: &str = "check the path, that the host is logged in to the target, 
 impl LunError {
     pub(super) fn unsuitable(path: &str, why: impl Into<String>) -> Self {
         Self::Unsuitable { path: path.to_owned(), why: why.into() }
+    }
+
+    pub(super) fn refused(reason: Reason, message: String, hint: impl Into<String>) -> Self {
+        Self::Refused { reason, message, hint: hint.into() }
     }
 
     pub(super) fn damaged(path: &str, part: &'static str) -> Self {
@@ -99,13 +106,16 @@ impl LunError {
                     true => {
                         "look for that id with `sdm domain show` in every cluster; a deleted domain's LUN is free after `sdm gc run`"
                     }
-                    false => "check that no host, VM or loop device uses it",
+                    false => {
+                        "check that no host, VM or loop device uses it; a detached domain needs `sdm domain attach` instead"
+                    }
                 };
                 let hint =
                     format!("nothing was changed; {first}; if nobody needs any data on it, erase all of it: {command}");
                 return (Reason::LunNotEmpty, hint);
             }
             Self::BadLayout(_) => (Reason::BadLayout, ""),
+            Self::Refused { reason, hint, .. } => (*reason, hint.as_str()),
             Self::DomainMissing { .. } => (
                 Reason::DomainMissing,
                 "make that path lead to the domain's first LUN; if the LUN is permanently lost, run `sdm domain forget`",

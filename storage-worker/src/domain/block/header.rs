@@ -38,11 +38,14 @@ pub struct Owner {
     pub cluster: Uuid,
     /// The cluster's epoch when it took the domain.
     pub epoch: u64,
+    /// A detach has begun to return the volume group, so only a detach may open the domain.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_released: bool,
 }
 
 impl Owner {
     pub(super) fn of(root: &DomainRoot) -> Self {
-        Self { pool: root.pool, cluster: root.cluster, epoch: root.epoch }
+        Self { pool: root.pool, cluster: root.cluster, epoch: root.epoch, is_released: false }
     }
 }
 
@@ -62,7 +65,7 @@ impl Header {
     }
 
     pub fn owner(&self) -> Option<Owner> {
-        self.copies(&OWNER).flatten().max_by_key(|owner: &Owner| owner.epoch)
+        self.copies(&OWNER).flatten().max_by_key(|owner: &Owner| (owner.epoch, owner.is_released))
     }
 
     pub fn name(&self) -> Option<String> {

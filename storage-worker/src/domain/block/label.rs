@@ -1,6 +1,7 @@
 //! The label that ties a LUN to its domain. It is in sector 4, after the sectors in which LVM looks for its own label and
-//! before LVM's metadata. LVM may write an older copy of it back, so it does not change while the domain exists.
+//! before LVM's metadata. LVM may write an older copy of it back, so it does not change while the domain is attached.
 
+use crate::driver::StorageError;
 use std::sync::Arc;
 
 use serde::Deserialize;
@@ -57,15 +58,29 @@ impl Label {
         }
     }
 
-    /// Durably writes the label, and then erases LVM's. The first write changes one sector, so it cannot be torn.
-    pub fn write(&self, lun: &Arc<dyn Lun>) -> Result<(), DomainError> {
-        let sealed = seal(KIND, self, BYTES).ok_or_else(|| LunError::unsuitable(lun.path(), "its WWID is too long"))?;
-        let area = label_block(lun);
-        for mut block in [area.read()?, vec![0; DIRECT_ALIGNMENT]] {
-            block[OFFSET..OFFSET + BYTES].copy_from_slice(&sealed[..BYTES]);
-            area.write(&block)?;
-            lun.flush()?;
-        }
-        Ok(())
+    /// Durably writes the label, and keeps LVM's. This changes one sector, so it cannot be torn.
+    pub fn add(&self, lun: &Arc<dyn Lun>) -> Result<(), DomainError> {
+        Ok(write_sector(lun, label_block(lun).read()?, &self.encode(lun)?)?)
     }
+
+    /// Durably writes the label, and then erases LVM's.
+    pub fn write(&self, lun: &Arc<dyn Lun>) -> Result<(), DomainError> {
+        self.add(lun)?;
+        Ok(write_sector(lun, vec![0; DIRECT_ALIGNMENT], &self.encode(lun)?)?)
+    }
+
+    /// Durably erases the label, and keeps LVM's.
+    pub fn remove(lun: &Arc<dyn Lun>) -> Result<(), StorageError> {
+        write_sector(lun, label_block(lun).read()?, &[0; BYTES])
+    }
+
+    fn encode(&self, lun: &Arc<dyn Lun>) -> Result<Vec<u8>, LunError> {
+        seal(KIND, self, BYTES).ok_or_else(|| LunError::unsuitable(lun.path(), "its WWID is too long"))
+    }
+}
+
+fn write_sector(lun: &Arc<dyn Lun>, mut block: Vec<u8>, sector: &[u8]) -> Result<(), StorageError> {
+    block[OFFSET..OFFSET + BYTES].copy_from_slice(&sector[..BYTES]);
+    label_block(lun).write(&block)?;
+    lun.flush()
 }

@@ -3,6 +3,7 @@
 use sdm_proto::block;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::BlockOptions;
+use sdm_proto::block::Run;
 use serde::Deserialize;
 use serde::Serialize;
 use uuid::Uuid;
@@ -39,9 +40,12 @@ pub(super) struct Layout {
     pub extents_offset: u64,
     /// The logical volume `metadata`. Its slots begin after 1 MiB.
     pub metadata_offset: u64,
-    /// The logical volume `sdm_state`. The header is at its start.
+    /// In the logical volume `sdm_state`, or in `leases` of an attached domain.
     pub header_offset: u64,
     pub marks_offset: u64,
+    /// The position of the LUN that has the marks.
+    #[serde(default)]
+    pub marks_lun: usize,
     /// In the order of their extents' numbers.
     pub segments: Vec<Segment>,
 }
@@ -51,9 +55,32 @@ pub(super) struct Layout {
 pub(super) struct Segment {
     /// An index into the layout's LUNs.
     pub lun: usize,
+    /// Set if the records may be on another LUN, because an attached domain's LUN can be full.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub records_lun: Option<usize>,
     pub records_offset: u64,
     pub data_offset: u64,
     pub extents: u32,
+}
+
+impl Segment {
+    pub fn records_lun(&self) -> usize {
+        self.records_lun.unwrap_or(self.lun)
+    }
+}
+
+/// Adjacent extents of the LUN at this position.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Part {
+    pub lun: usize,
+    pub offset: u64,
+    pub bytes: u64,
+}
+
+impl Part {
+    pub fn end(&self) -> u64 {
+        self.offset.saturating_add(self.bytes)
+    }
 }
 
 impl Layout {
@@ -80,6 +107,7 @@ impl Layout {
             metadata_offset,
             header_offset,
             marks_offset: header_offset + MIB,
+            marks_lun: 0,
             segments: Vec::new(),
         };
         layout.add_from(first, after(header_offset, MIB + u64::from(mark_slots) * MARK_BYTES))?;
@@ -114,6 +142,7 @@ impl Layout {
             total.map_err(|_| LunError::BadLayout(format!("with {}, the domain has too many extents", lun.path)))?;
         self.segments.push(Segment {
             lun: position,
+            records_lun: None,
             records_offset: lun.bytes,
             data_offset: lun.bytes + table * extent_bytes,
             extents: total - self.summary.extents,
@@ -121,6 +150,26 @@ impl Layout {
         lun.bytes += unused * extent_bytes;
         self.summary.extents = total;
         Ok(())
+    }
+
+    /// Where the extents of a run are.
+    pub fn parts_of(&self, run: Run) -> Vec<Part> {
+        let parts = self.numbered_segments().filter_map(|(first, segment)| {
+            let start = run.first.max(first);
+            let count = run.end().min(first + segment.extents).checked_sub(start).filter(|count| *count > 0)?;
+            let offset = segment.data_offset + self.summary.bytes_of(start - first);
+            Some(Part { lun: segment.lun, offset, bytes: self.summary.bytes_of(count) })
+        });
+        parts.collect()
+    }
+
+    /// The extents of a part that is within one segment.
+    pub fn run_of(&self, part: &Part) -> Option<Run> {
+        self.numbered_segments().find_map(|(first, segment)| {
+            let before = part.offset.checked_sub(segment.data_offset).filter(|_| segment.lun == part.lun)?;
+            let [before, count] = [before, part.bytes].map(|bytes| self.summary.extents_for(bytes));
+            (before.saturating_add(count) <= segment.extents).then(|| Run { first: first + before, count })
+        })
     }
 
     /// Each segment, with the number of its first extent.

@@ -170,7 +170,7 @@ impl Luns {
             let start = run.first.max(first);
             let count = run.end().min(first + segment.extents).checked_sub(start).filter(|count| *count > 0)?;
             let offset = segment.records_offset + u64::from(start - first) * RECORD_BYTES;
-            let area = Area::new(&self.all[segment.lun], offset, u64::from(count) * RECORD_BYTES);
+            let area = Area::new(&self.all[segment.records_lun()], offset, u64::from(count) * RECORD_BYTES);
             Some((Run { first: start, count }, area))
         });
         parts.collect()
@@ -190,7 +190,7 @@ impl Luns {
     /// A placement's slot in `sdm_state`. The slots are adjacent.
     pub fn mark(&self, slot: u32) -> Option<Area> {
         let offset = self.layout.marks_offset + u64::from(slot) * MARK_BYTES;
-        (slot < self.layout().mark_slots).then(|| self.on_first(offset, MARK_BYTES))
+        (slot < self.layout().mark_slots).then(|| Area::new(&self.all[self.layout.marks_lun], offset, MARK_BYTES))
     }
 
     pub(super) fn on_first(&self, offset: u64, bytes: u64) -> Area {
@@ -247,7 +247,9 @@ fn read_header(first: &Arc<dyn Lun>, label: &Label) -> Result<(Layout, Option<Ow
     let header = Header::read(area)?;
     let is_consistent = |layout: &Layout| {
         let luns = layout.summary.luns.len();
-        layout.domain == label.domain && luns > 0 && layout.segments.iter().all(|segment| segment.lun < luns)
+        layout.domain == label.domain
+            && layout.marks_lun < luns
+            && layout.segments.iter().all(|segment| segment.lun.max(segment.records_lun()) < luns)
     };
     let layout = header.layout().filter(is_consistent).ok_or_else(|| LunError::damaged(first.path(), "header"))?;
     Ok((layout, header.owner()))
@@ -261,6 +263,9 @@ pub(super) fn geometry_of(layout: &Layout) -> Result<Geometry, LunError> {
 pub(super) fn require_owner(domain: Uuid, found: Owner, expected: Owner) -> Result<(), DomainError> {
     if found == expected {
         return Ok(());
+    }
+    if found.is_released {
+        return Err(DomainError::Released { domain });
     }
     Err(DomainError::OtherCluster { domain, cluster: found.cluster, epoch: found.epoch })
 }

@@ -17,7 +17,7 @@ pub(super) struct MissingLun {
 
 impl MissingLun {
     pub fn new(layout: &Layout, position: usize) -> Self {
-        let own = layout.segments.iter().filter(|segment| segment.lun == position);
+        let own = layout.segments.iter().filter(|segment| segment.records_lun() == position);
         let tables = own.map(|own| own.records_offset..own.records_offset + u64::from(own.extents) * RECORD_BYTES);
         Self { known: layout.summary.luns[position].clone(), tables: tables.collect() }
     }

@@ -6,12 +6,14 @@
 //! growth:     ... | sdm_owners | sdm_pool
 //! ```
 //!
-//! Each LUN's label locates the header in `sdm_state`, and the header locates everything else. LVM's text is never read.
+//! Each LUN's label locates the header in `sdm_state`, and the header locates everything else. An attached
+//! domain keeps the places that its volume group had.
 //!
 //! - `sealed`: the checksummed form of everything that sdm stores on a LUN.
 //! - `area`, `label`, `layout`, `header`: a range of a LUN; what identifies a LUN; where the areas are; owner and name.
 //! - `luns`, `missing_lun`: opens and verifies the LUNs of a domain; stands in for a lost one.
 //! - `lifecycle`: creates, extends, renames, takes over and deletes a domain.
+//! - `lvm`: the volume group.
 //! - `disks`: placements and volumes in the extents, and their recovery without a cluster.
 //! - `error`: what can be wrong with a LUN.
 
@@ -23,6 +25,7 @@ mod label;
 mod layout;
 mod lifecycle;
 mod luns;
+mod lvm;
 mod missing_lun;
 pub mod sealed;
 

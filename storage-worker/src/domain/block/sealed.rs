@@ -6,6 +6,8 @@
 //!
 //! The three numbers have 4 bytes and are little-endian.
 
+use super::Area;
+use crate::driver::StorageError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -71,6 +73,25 @@ fn checksum(head: &[u8], body: &[u8]) -> u32 {
 /// Compares the bytes with themselves, which is quick also without optimization.
 pub(super) fn is_filled_with(bytes: &[u8], byte: u8) -> bool {
     bytes.split_first().is_none_or(|(first, rest)| *first == byte && *rest == bytes[..rest.len()])
+}
+
+/// Reads only as much of the area as its value needs. `None` if it has no valid one.
+pub(super) fn read_sealed<T: DeserializeOwned>(area: &Area, kind: &[u8; 8]) -> Result<Option<T>, StorageError> {
+    let block_bytes = DIRECT_ALIGNMENT as u64;
+    if area.bytes < block_bytes || area.offset.saturating_add(area.bytes) > area.lun.bytes() {
+        return Ok(None);
+    }
+    let first = Area { bytes: block_bytes, ..area.clone() }.read()?;
+    let Some(length) = first[12..].first_chunk().filter(|_| first.starts_with(kind)) else { return Ok(None) };
+    let bytes = (BODY_OFFSET as u64 + u64::from(u32::from_le_bytes(*length))).next_multiple_of(block_bytes);
+    Ok(decode(kind, &Area { bytes: bytes.min(area.bytes), ..area.clone() }.read()?))
+}
+
+/// Writes durably. It fails if the value does not fit.
+pub(super) fn write_sealed(area: &Area, kind: &[u8; 8], value: &impl Serialize) -> Result<(), StorageError> {
+    let too_large = || StorageError::new("write", area.lun.path(), std::io::Error::other("the data exceeds its area"));
+    area.write(&seal(kind, value, area.bytes as usize).ok_or_else(too_large)?)?;
+    area.lun.flush()
 }
 
 #[cfg(test)]

@@ -74,5 +74,6 @@ pub use new_image::NewRefcounts;
 pub use rebase::check_rebase;
 pub use rebase::names_backing;
 pub use rebase::rebase;
+pub use refcounts::allocated_end;
 pub use repair::is_dirty;
 pub use repair::rebuild_refcounts;

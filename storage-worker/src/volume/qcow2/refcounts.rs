@@ -9,6 +9,7 @@ use super::cluster_usage::ClusterUsage;
 use super::image::Image;
 use super::image::each_entry;
 use super::image::read_bytes;
+use crate::driver::DomainFile;
 use crate::order::CancelFlag;
 
 const RESERVED: u64 = 0x1FF;
@@ -142,6 +143,29 @@ pub(super) fn set_refcount(block: &mut [u8], index: usize, order: u32, value: u6
     if let Some(place) = block.get_mut(index * width..(index + 1) * width) {
         place.copy_from_slice(bytes.get(bytes.len() - width.min(8)..).unwrap_or_default());
     }
+}
+
+/// The end of the last cluster that has a refcount, and the size of a cluster. `None` if the refcounts are not reliable.
+pub fn allocated_end(file: &dyn DomainFile) -> Result<Option<(u64, u64)>, Qcow2Error> {
+    let (header, image) = (super::read_foreign_header(file)?, super::FileImage::new(file)?);
+    let entries = (u64::from(header.refcount_table_clusters) << header.cluster_bits) / 8;
+    let mut blocks = Vec::new();
+    each_entry(&image, header.refcount_table_offset, entries, |index, offset| {
+        header.table("a refcount block", offset, header.cluster_bytes(), image.bytes())?;
+        blocks.push(RefcountBlock { index, offset });
+        Ok(())
+    })?;
+    for block in blocks.iter().rev().filter(|_| !header.dirty) {
+        let counts = read_bytes(&image, block.offset, header.cluster_bytes() as usize)?;
+        // Whole pages are compared first, which is quick.
+        let used = counts.chunks(512).rposition(|page| page != [0; 512]).map_or(0, |page| (page + 1) * 512);
+        let mut clusters = 0..(used * 8) >> header.refcount_order;
+        if let Some(last) = clusters.rfind(|within| refcount(&counts, *within, header.refcount_order) > 0) {
+            let count = block.index.saturating_mul(refcounts_per_block(&header) as u64).saturating_add(last as u64 + 1);
+            return Ok(Some((count.saturating_mul(header.cluster_bytes()), header.cluster_bytes())));
+        }
+    }
+    Ok(None)
 }
 
 #[cfg(test)]

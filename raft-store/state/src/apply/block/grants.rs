@@ -10,10 +10,12 @@
 
 use super::allocator;
 use super::guests;
+use super::keys;
 use crate::apply::ApplyContext;
 use crate::block;
 use crate::plan;
 use crate::plan::block_space;
+use crate::reservations;
 use crate::state::State;
 use crate::state::extents::put_grant;
 use crate::state::extents::put_map;
@@ -97,6 +99,7 @@ pub(in crate::apply) fn grant(state: &mut State, context: &mut ApplyContext, own
                 failed_releases: 0,
                 retry_at_ms: 0,
                 guest: None,
+                is_sent: matches!(order, Order::SendPlacement(_)),
             };
             put_grant(state, grant);
         }
@@ -262,6 +265,7 @@ fn grants_in(state: &State, domain: DomainId) -> Vec<Grant> {
 
 /// Replaces the releases in a domain that has left the catalog, because they wait for LUNs that may never answer.
 pub(in crate::apply) fn domain_removed(state: &mut State, context: &mut ApplyContext, domain: DomainId) {
+    keys::remove(state, context, domain);
     for mut grant in grants_in(state, domain) {
         // No volume is left to seal, and a fenced host has nothing to release.
         match grant.guest.as_mut().and_then(|guest| guest.growth.take()) {
@@ -280,10 +284,12 @@ pub(in crate::apply) fn drop_leases(state: &mut State, domain: DomainId) {
 
 /// Ends the closed grants of a host that can no longer write under them.
 pub(in crate::apply) fn fence(state: &mut State, worker: WorkerId, is_fenced: impl Fn(&State, &Grant) -> bool) {
-    let fenced: Vec<Grant> =
-        block::closed_grants(state, worker).filter(|grant| is_fenced(state, grant)).cloned().collect();
+    // Where the storage can also end the writes that are on their way, the grant waits for that.
+    let is_due = |grant: &&Grant| is_fenced(state, grant) && !reservations::awaits_revocation(state, grant);
+    let fenced: Vec<Grant> = block::closed_grants(state, worker).filter(is_due).cloned().collect();
     for grant in fenced {
         remove_grant(state, &grant);
+        keys::note_fenced(state, &grant);
         // The host may have extended the volume without a report.
         if grant.growth().is_some() && !failpoint::skips("plant.forget-extensions") {
             put_grant(state, guests::with_fence(grant.clone(), Fence::NeedsWorker));

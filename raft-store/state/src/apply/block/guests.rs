@@ -59,6 +59,7 @@ fn needed_grants(state: &State, disk: DiskId) -> Vec<(Grant, bool)> {
             failed_releases: 0,
             retry_at_ms: 0,
             guest: Some(GuestUse { disk, is_open: true, growth }),
+            is_sent: false,
         };
         Some((grant, used.incoming_bytes > 0))
     };

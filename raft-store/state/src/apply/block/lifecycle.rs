@@ -1,10 +1,12 @@
 //! Commits the creation and the growth of a block domain, and removes its rows.
 
 use super::grants::RELEASE_WAIT_MS;
+use super::keys;
 use crate::apply::ApplyContext;
 use crate::apply::domain::sanlock::give_host_ids;
 use crate::block;
 use crate::plan::block_domains::refuse_former_writers;
+use crate::reservations;
 use crate::state::State;
 use crate::state::extents::remove_grant;
 use crate::state::extents::remove_map;
@@ -63,7 +65,9 @@ pub(in crate::apply) fn commit_layout(
 ) {
     let txn = state.owning_txn(owner).cloned();
     let changed = txn.as_ref().and_then(|txn| {
-        let block = Some(Box::new(BlockDomain { layout: result.layout.clone(), is_mapped: true }));
+        let reservation =
+            if let Spec::Domain(change) = &txn.spec { reservations::of(state, change.domain()).cloned() } else { None };
+        let block = Some(Box::new(BlockDomain { reservation, ..BlockDomain::new(result.layout.clone()) }));
         if let Spec::Domain(DomainChange::CreateBlock(create)) = &txn.spec {
             let sanlock = Sanlock { io_timeout_s: create.options.io_timeout_s.into() };
             let new = Domain::new(create.domain, create.name.clone(), create.location(), txn.id, state.meta.clock_ms);
@@ -78,7 +82,12 @@ pub(in crate::apply) fn commit_layout(
         return state.attempt_failed(context, owner, &error, true);
     };
     let (id, is_new) = (domain.id, !state.domains.contains(&domain.id));
+    let lun_count = |state: &State| block::layout(state, id).map(|layout| layout.luns.len());
+    let luns = lun_count(state);
     state.put_domain(domain);
+    if lun_count(state) != luns {
+        keys::renew_all(state, context, id);
+    }
     if is_new {
         state.see_new_domain(attempt.worker, id);
         give_host_ids(state);
@@ -107,6 +116,7 @@ pub(in crate::apply) fn forget_extents(state: &mut State) {
     state.grants.clone().values().for_each(|grant| remove_grant(state, grant));
     state.reserves.clone().values().for_each(|row| remove_reserve(state, (row.domain, row.worker)));
     state.index.extents.changed_reserves.clear();
+    keys::forget_all(state);
     for mut domain in state.domains.values().cloned().collect::<Vec<_>>() {
         let Some(block) = &mut domain.block else { continue };
         block.is_mapped = false;

@@ -3,12 +3,14 @@
 //! - `allocator`: takes and returns extents and slots.
 //! - `grants`: records what each attempt's hosts are told, until they let go or are fenced.
 //! - `guests`, `reserves`: the grants of attached disks; the extents with which hosts extend thin volumes.
+//! - `keys`: offers and revokes the keys of SCSI reservations.
 //! - `lifecycle`: creates and extends a domain, and removes its rows.
 //! - `restore`: makes maps of the owner records, after a restore and for orphans.
 
 mod allocator;
 pub(in crate::apply) mod grants;
 pub(in crate::apply) mod guests;
+pub(in crate::apply) mod keys;
 pub(in crate::apply) mod lifecycle;
 pub(in crate::apply) mod reserves;
 pub(in crate::apply) mod restore;

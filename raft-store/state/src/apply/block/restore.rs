@@ -1,4 +1,4 @@
-//! Makes maps of what a scan found on the LUNs: all of them after a restore, and those of an audit's orphans.
+//! Makes maps of what a scan found on the LUNs: all of them after a restore or an attach, and those of an audit's orphans.
 //!
 //! A map gets only the slots and extents that are free, so nothing gets two owners, whatever the records say. Nothing is
 //! taken from a map either, so an entry can be repeated, and two reconciles can run at the same time.
@@ -60,7 +60,11 @@ pub(in crate::apply) fn restore_layout(
             "present the same LUNs again, or restore the backup into a new directory and reconcile that cluster",
         ));
     }
-    let block = Some(Box::new(BlockDomain { layout: layout.clone(), is_mapped: false }));
+    let block = Some(Box::new(BlockDomain {
+        layout: layout.clone(),
+        is_mapped: false,
+        reservation: crate::reservations::of(state, id).cloned(),
+    }));
     state.put_domain(Domain { block, ..domain });
     Ok(Reply::Done)
 }
@@ -100,6 +104,37 @@ pub(in crate::apply) fn restore_maps(
         }
     }
     Ok(Reply::Done)
+}
+
+/// Stores the maps of one page of an attach. What has not become a disk is held, because it may have a user's data.
+pub(in crate::apply) fn adopt_maps(
+    state: &mut State,
+    context: &mut ApplyContext,
+    id: DomainId,
+    txn: TxnId,
+    maps: &[RecordedPlacement],
+) {
+    let Some(place) = state.domains.get(&id).map(Place::within) else { return };
+    for found in maps {
+        let found = &renamed_if_elsewhere(state, id, found);
+        let placement = PlacementId::from_uuid(found.map.placement);
+        extend_map(state, id, found);
+        if state.domain_of_placement(placement).is_some() || garbage_of(state, found).is_some() {
+            continue;
+        }
+        let volumes: Vec<_> = found.map.volumes.iter().map(|mapped| mapped.allocation.volume.to_string()).collect();
+        let evidence =
+            format!("logical volumes that the attach found in no usable disk: {}", volumes.join(", ")).into();
+        let (reason, since_ms) = ("oVirt left it, so it may hold data".to_owned(), state.meta.clock_ms);
+        let row = Garbage {
+            placement: Some(placement),
+            cluster: maker(state, found),
+            bytes: block::own_bytes(state, placement).unwrap_or(0),
+            held: Some(Hold { reason, by: "sdm domain attach".to_owned(), txn, since_ms }),
+            ..Garbage::new(context.next_token(state), Kind::Orphan, place.clone(), found.token, txn, evidence, since_ms)
+        };
+        state.put_garbage(row);
+    }
 }
 
 fn hold(state: &State, row: &mut Garbage, reason: &str) {

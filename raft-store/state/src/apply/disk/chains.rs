@@ -222,6 +222,10 @@ impl State {
             }
         }
         if let Some(old) = old {
+            // In a block domain a linked volume keeps its `.meta`, so a pending rewrite is still needed.
+            if self.projections.contains(&old.id) && block::layout(self, domain).is_some() {
+                self.project(context, placement);
+            }
             let evidence = txn.spec.describe().supersedes.unwrap_or("a newer placement replaced it");
             let id = self.discard(context, &old, txn.id, Kind::Superseded, evidence, 0);
             // `discard` saw the disk's new chain, but the garbage holds the old one.

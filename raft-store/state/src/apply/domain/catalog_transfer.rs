@@ -100,6 +100,7 @@ impl State {
             | DomainChange::Rename { .. }
             | DomainChange::Delete { .. }
             | DomainChange::Forget { .. }
+            | DomainChange::SetFencing { .. }
             | DomainChange::DisableSanlock { .. } => {}
         }
     }
@@ -275,6 +276,12 @@ fn may_follow_claim(refusal: &Refusal) -> bool {
 const STILL_TAKEN: &str = "; the domain's ownership marker on storage may still name this cluster";
 
 fn reattach_hint(domain: DomainId, location: &Location) -> String {
+    if location.is_block() {
+        let device = shell_word(location.path());
+        return format!(
+            "in that case only this cluster can attach the domain and then detach it: `sdm domain attach --device {device}`, with --device for each further LUN"
+        );
+    }
     let local = if matches!(location, Location::File { local: true, .. }) { " --local" } else { "" };
     let directory = shell_word(&format!("{location}/{domain}"));
     format!(

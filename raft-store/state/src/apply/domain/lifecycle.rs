@@ -2,12 +2,14 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::block::grants;
+use crate::apply::block::keys;
 use crate::apply::block::lifecycle::remove_maps;
 use crate::apply::domain::sanlock;
 use crate::state::State;
 use crate::tables::catalog::Domain;
 use crate::tables::catalog::DomainState;
 use crate::tables::catalog::Maintenance;
+use crate::tables::extents::BlockDomain;
 use crate::tables::garbage::Garbage;
 use crate::tables::garbage::Kind;
 use crate::tables::garbage::Place;
@@ -59,6 +61,7 @@ impl State {
                 DomainChange::Activate { .. } => self.put_domain(Domain { state: DomainState::Active, ..domain }),
                 DomainChange::Rename { name, .. } => self.rename_domain(context, domain, name),
                 DomainChange::Delete { .. } => self.delete_domain(context, &txn, &domain),
+                DomainChange::SetFencing { is_on, .. } => keys::set_fencing(self, context, id, *is_on),
                 DomainChange::DisableSanlock { .. } => sanlock::disable(self, context, domain),
                 DomainChange::Detach { .. }
                 | DomainChange::Attach(_)
@@ -154,6 +157,7 @@ impl State {
             state: DomainState::Arriving { txn },
             retention_ms: attach.contents.retention_ms,
             sanlock: attach.contents.sanlock,
+            block: attach.block.clone().map(|layout| Box::new(BlockDomain::new(layout))),
             ..Domain::new(attach.domain, attach.name.clone(), attach.location(), txn, self.meta.clock_ms)
         });
     }

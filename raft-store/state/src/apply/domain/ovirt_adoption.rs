@@ -5,6 +5,7 @@
 
 use super::ovirt_changes::adopt_change;
 use crate::apply::ApplyContext;
+use crate::apply::block::restore::adopt_maps;
 use crate::feature_level::LEVEL_9;
 use crate::index::volume_users::VolumeUser;
 use crate::remedies::MARKED_BY_ATTACH;
@@ -251,6 +252,7 @@ impl State {
                 }
             }
         }
+        let directory = if attach.block.is_some() { "" } else { "images/" };
         for image in added {
             // A directory that got a new name can appear again on a later page.
             let placement = image.name.parse().ok().and_then(|id| self.domain_of_placement(id));
@@ -259,9 +261,12 @@ impl State {
             {
                 progress.skipped += 1;
                 if progress.skipped <= SKIP_NOTES_MAX {
-                    self.note(&mut txn, format!("skipped images/{}: {why}", image.name));
+                    self.note(&mut txn, format!("skipped {directory}{}: {why}", image.name));
                 }
             }
+        }
+        if attach.block.is_some() {
+            adopt_maps(self, context, attach.domain, txn.id, &page.maps);
         }
         if let Some(after) = page.next_after.clone().filter(|after| *after > progress.after) {
             return self.adopt_next_page(
@@ -278,7 +283,9 @@ impl State {
         if progress.has_replaced_ids {
             summary += "; ids that this cluster already had were replaced";
         }
-        if progress.skipped > 0 {
+        if progress.skipped > 0 && attach.block.is_some() {
+            summary += &format!("; skipped, and held as garbage: {} (sdm gc list)", progress.skipped);
+        } else if progress.skipped > 0 {
             summary += &format!("; skipped entries of images/: {} (sdm gc audit {name})", progress.skipped);
         }
         txn.summary = summary.into();

@@ -197,7 +197,7 @@ impl State {
         self.backoff_after(work.counted_attempts())
     }
 
-    pub(in crate::apply) fn backoff_after(&self, failures: u32) -> u64 {
+    pub(crate) fn backoff_after(&self, failures: u32) -> u64 {
         let (settings, doublings) = (&self.meta.settings, failures.saturating_sub(1).min(32));
         settings.retry_first_ms.saturating_mul(1 << doublings).min(settings.retry_max_ms)
     }

@@ -10,6 +10,7 @@ use crate::command::SessionRef;
 use crate::feature_level::LEVEL_9;
 use crate::leases;
 use crate::reply::Reply;
+use crate::reservations;
 use crate::state::State;
 use crate::tables::events::Kind;
 use crate::tables::leases::DaemonDetails;
@@ -77,6 +78,9 @@ fn follow_generation(state: &mut State, worker: &Worker) {
 
 /// Describes the report that proves that the lease's host can no longer write, if there is one.
 pub(in crate::apply) fn evidence(state: &State, worker: WorkerId, lease: Lease) -> Option<String> {
+    if let Some(evidence) = reservations::evidence(state, worker, lease.domain) {
+        return Some(evidence);
+    }
     let host = lease.host;
     let mut views =
         leases::views(state, lease).filter(|_| host.watchdog || failpoint::skips("plant.fence-without-watchdog"));

@@ -2,6 +2,7 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::block::grants;
+use crate::apply::block::keys;
 use crate::apply::block::lifecycle::commit_layout;
 use crate::apply::live::interruptions;
 use crate::apply::live::stages;
@@ -176,7 +177,9 @@ impl State {
         report: &Report,
     ) -> Result<Reply, Refusal> {
         let worker = self.worker_of(session)?;
-        if grants::released(self, context, worker, token, report) {
+        if keys::reported(self, context, worker, token, report)
+            || grants::released(self, context, worker, token, report)
+        {
             return Ok(Reply::Done);
         }
         let closed = || {

@@ -1,6 +1,7 @@
 //! Applies worker registration and operator changes: drain, undrain, remove and confirm-down.
 
 use crate::apply::ApplyContext;
+use crate::apply::block::keys;
 use crate::apply::domain::sanlock::give_host_ids;
 use crate::apply::work::lease_fencing::require_leases_of;
 use crate::block;
@@ -80,6 +81,7 @@ impl State {
         worker.confirmed_down = Some(ConfirmedDown { session, at_ms: self.meta.clock_ms, by, reason });
         self.put_worker(worker);
         require_leases_of(self, id);
+        keys::revoke_all(self, id);
         self.fence(context, id, &evidence);
         context.workers_changed = true;
     }
@@ -110,9 +112,13 @@ impl State {
             // The sanlock daemon of its previous machine may still use the old id.
             host_id: known.filter(|_| same_machine.is_some()).map_or(0, |worker| worker.host_id),
             lockspaces: LockspaceReports::default(),
+            keys: known.map(|worker| worker.keys.clone()).unwrap_or_default(),
         });
         give_host_ids(self);
         context.workers_changed = true;
+        if same_machine.is_none_or(|old| old.boot_id != identity.boot_id) {
+            keys::host_restarted(self, context, identity.id);
+        }
         match same_machine {
             Some(old) if old.boot_id != identity.boot_id => {
                 let evidence = format!("the host of worker {} was rebooted", identity.name);

@@ -305,10 +305,12 @@ fn describe_domain_change(change: &DomainChange) -> Description<'_> {
         DomainChange::Attach(ref attach) => {
             let (sanlock, adoption) = (attach.contents.sanlock, attach.adoption);
             let level = if sanlock.is_some() || adoption.is_some() { LEVEL_8 } else { FEATURE_LEVEL_MIN };
+            let level = if attach.block.is_some() { LEVEL_9 } else { level };
             Description { level, in_place, sanlock, adoption, ..base }
         }
         DomainChange::EnableSanlock { sanlock, .. } => Description { level: LEVEL_8, sanlock: Some(sanlock), ..base },
         DomainChange::DisableSanlock { .. } => Description { level: LEVEL_8, ..base },
+        DomainChange::SetFencing { .. } => Description { level: LEVEL_9, ..base },
         DomainChange::CreateBlock(_) => Description { level: LEVEL_9, in_place, ..base },
         DomainChange::Extend { domain, .. } => {
             Description { level: LEVEL_9, in_place, leased_domain: Some(domain), ..base }

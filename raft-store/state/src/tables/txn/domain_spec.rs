@@ -4,6 +4,7 @@ use crate::tables::catalog::Disk;
 use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
 use crate::tables::leases::Sanlock;
+use sdm_proto::block::BlockLayout;
 use sdm_proto::block::BlockOptions;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PoolId;
@@ -44,6 +45,8 @@ pub enum DomainChange {
     CreateBlock(Box<CreateBlockDomain>),
     /// Adds these empty LUNs to a block domain, and the space by which its LUNs have grown.
     Extend { domain: DomainId, devices: Vec<String> },
+    /// Turns fencing by SCSI reservations on or off. The workers change the LUNs after the transaction.
+    SetFencing { domain: DomainId, is_on: bool },
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -68,7 +71,7 @@ pub struct AttachDomain {
     pub domain: DomainId,
     /// The domain's name in this cluster.
     pub name: Name,
-    /// The parent of the domain's directory.
+    /// The parent of the domain's directory, or the first LUN.
     pub path: String,
     /// Whether the path need not be a mount point.
     pub local: bool,
@@ -86,11 +89,17 @@ pub struct AttachDomain {
     /// Set if image directories that the catalog does not list are adopted after its last piece. `more` is then set too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adoption: Option<Adoption>,
+    /// Set for a block domain. `adoption` is then set too, because its pages carry the maps.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub block: Option<BlockLayout>,
 }
 
 impl AttachDomain {
     pub(crate) fn location(&self) -> Location {
-        Location::File { path: self.path.clone(), local: self.local }
+        match self.block {
+            Some(_) => Location::Block { device: self.path.clone() },
+            None => Location::File { path: self.path.clone(), local: self.local },
+        }
     }
 }
 
@@ -177,6 +186,8 @@ impl DomainChange {
             Self::DisableSanlock { .. } => "domain-sanlock-disable",
             Self::CreateBlock(_) => "domain-create",
             Self::Extend { .. } => "domain-extend",
+            Self::SetFencing { is_on: true, .. } => "domain-fencing-enable",
+            Self::SetFencing { is_on: false, .. } => "domain-fencing-disable",
         }
     }
 
@@ -191,6 +202,7 @@ impl DomainChange {
             | Self::EnableSanlock { domain, .. }
             | Self::DisableSanlock { domain }
             | Self::Extend { domain, .. }
+            | Self::SetFencing { domain, .. }
             | Self::Forget { domain } => *domain,
             Self::CreateBlock(create) => create.domain,
             Self::Attach(attach) => attach.domain,

@@ -236,7 +236,7 @@ pub enum Spec {
 
 impl Spec {
     /// All user-visible transaction kinds.
-    pub const KINDS: [&str; 57] = [
+    pub const KINDS: [&str; 59] = [
         "domain-create",
         "domain-maintenance",
         "domain-activate",
@@ -249,6 +249,8 @@ impl Spec {
         "domain-set",
         "domain-sanlock-enable",
         "domain-sanlock-disable",
+        "domain-fencing-enable",
+        "domain-fencing-disable",
         "disk-create",
         "disk-import",
         "disk-export",

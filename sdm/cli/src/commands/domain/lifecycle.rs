@@ -1,12 +1,14 @@
 //! `sdm domain maintenance`, `activate`, `rename`, `detach`, `delete`, `forget` and `attach`.
 
 use super::DomainResult;
+use super::devices::parse_devices;
 use super::domain_of;
 use super::sanlock::SanlockOptions;
 use super::sanlock::require_sanlock_level;
 use crate::commands::common::confirm::Confirmation;
 use crate::commands::common::submit::Change;
 use crate::commands::common::submit::plan_of;
+use crate::commands::common::submit::require_level;
 use crate::commands::disk::disks_in;
 use crate::commands::status::status_of;
 use crate::context::Context;
@@ -21,6 +23,7 @@ use crate::views::AttachPlanView;
 use crate::views::TransactionText;
 use clap::Args;
 use sdm_proto::ids::DomainId;
+use sdm_proto::names::is_device_path;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -29,6 +32,7 @@ use sdm_proto::text::shell_word;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::domain_service_client::DomainServiceClient;
 use sdm_state::feature_level::LEVEL_8;
+use sdm_state::feature_level::LEVEL_9;
 use serde::Serialize;
 use std::cell::RefCell;
 use std::os::unix::fs::FileTypeExt;
@@ -86,9 +90,12 @@ pub struct ForgetDomain {
 #[derive(Args, Debug)]
 #[command(after_help = "Example: sdm domain attach /mnt/nfs1/6f1c2a0e-8f0b-5c53-9d0e-0d6a2d0f7a11 --name archive")]
 pub struct AttachDomain {
-    /// The domain's directory, PATH/ID, or a PATH that holds only one domain; a LUN is not supported yet
-    #[arg(value_name = "DIR")]
-    directory: String,
+    /// The domain's directory, PATH/ID, or a PATH that holds only one domain
+    #[arg(value_name = "DIR", required_unless_present = "device")]
+    directory: Option<String>,
+    /// LUN of a block domain, by a path that is the same on every host; repeat it for each LUN
+    #[arg(long, value_name = "PATH", conflicts_with = "local")]
+    device: Vec<String>,
     /// Allow a path that is not at or beneath a mount point
     #[arg(long)]
     local: bool,
@@ -116,8 +123,6 @@ struct MaintenanceResult {
     domain: String,
     /// Operations in the domain that are allowed to finish.
     still_running: Vec<v1::Blocker>,
-    #[serde(skip)]
-    is_block: bool,
 }
 
 impl Report for MaintenanceResult {
@@ -127,12 +132,9 @@ impl Report for MaintenanceResult {
         }
         let (domain, mark) = (&self.domain, self.transaction.mark());
         let mut text = format!("domain {domain} is in maintenance and accepts no new operations{mark}\n");
-        let removal = match self.is_block {
-            true => format!("once it is empty: sdm domain delete {domain}"),
-            false => format!("sdm domain detach {domain}"),
-        };
+
         let next = format!(
-            "next: {removal}; to resume: sdm domain activate {domain}; if the storage is \
+            "next: sdm domain detach {domain}; to resume: sdm domain activate {domain}; if the storage is \
                  permanently lost: sdm domain forget {domain} --reason TEXT --confirm {domain}\n"
         );
         if self.still_running.is_empty() {
@@ -218,8 +220,8 @@ impl MaintainDomain {
         let label = format!("put {} into maintenance", self.domain);
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
         let still_running = running.take();
-        let is_block = Storage::of(context, &request.domain).await.is_block();
-        context.printer.print(&MaintenanceResult { transaction: txn, domain: self.domain, still_running, is_block })
+
+        context.printer.print(&MaintenanceResult { transaction: txn, domain: self.domain, still_running })
     }
 }
 
@@ -264,10 +266,16 @@ impl RemoveDomain {
         let label = format!("detach {}", self.domain);
         let Some(txn) = self.change.submit(context, &header, &label, detach).await? else { return Ok(ExitCode::Done) };
         let local = if storage.is_local { " --local" } else { "" };
-        let hint = format!(
-            "to attach it to this or another cluster, run: sdm domain attach {}{local}",
-            shell_word(&storage.directory)
-        );
+        let place = match storage.is_block() {
+            true => storage
+                .devices
+                .iter()
+                .map(|device| format!("--device {}", shell_word(device)))
+                .collect::<Vec<_>>()
+                .join(" "),
+            false => format!("{}{local}", shell_word(&storage.directory)),
+        };
+        let hint = format!("to attach it to this or another cluster, run: sdm domain attach {place}");
         context.printer.print(&RemovalResult { transaction: txn, domain: self.domain, storage, hint })
     }
 
@@ -351,8 +359,15 @@ impl ForgetDomain {
 }
 
 impl AttachDomain {
-    fn resolve(&self, header: &v1::MutationHeader) -> Result<v1::AttachDomainRequest, Failure> {
-        let directory = parse_absolute_path("DIR", &self.directory)?;
+    /// The directory or the first LUN, as it was typed.
+    fn place(&self) -> &str {
+        self.directory.as_ref().or(self.device.first()).map_or("", String::as_str)
+    }
+
+    fn resolve(&self, context: &Context, header: &v1::MutationHeader) -> Result<v1::AttachDomainRequest, Failure> {
+        let is_block = !self.device.is_empty() || is_device_path(self.place());
+        let devices: Vec<_> = self.directory.iter().chain(&self.device).filter(|_| is_block).cloned().collect();
+        let directory = if is_block { String::new() } else { parse_absolute_path("DIR", self.place())? };
         let (path, id) = match directory.rsplit_once('/').map(|(path, id)| (path, id.parse::<DomainId>())) {
             Some((path, Ok(id))) => (path, id.to_string()),
             _ => (directory.as_str(), String::new()),
@@ -360,7 +375,8 @@ impl AttachDomain {
         let io_timeout_s = self.sanlock.resolve()?;
         Ok(v1::AttachDomainRequest {
             header: Some(header.clone()),
-            path: if path.is_empty() { "/".to_owned() } else { path.to_owned() },
+            devices: parse_devices(context.printer, &devices)?,
+            path: if path.is_empty() && !is_block { "/".to_owned() } else { path.to_owned() },
             domain_id: id,
             local: self.local,
             name: self
@@ -379,10 +395,11 @@ impl AttachDomain {
     pub(crate) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         self.attach(context).await.map_err(|mut failure| {
             // The member recognizes a LUN only by a path under /dev.
-            let kind = Path::new(&self.directory).metadata().map(|metadata| metadata.file_type());
-            let is_about_path = failure.refusal.class != Class::Unavailable && failure.refusal.reason != Reason::NotYet;
+            let kind = Path::new(self.place()).metadata().map(|metadata| metadata.file_type());
+            let is_about_path =
+                failure.refusal.class != Class::Unavailable && self.device.is_empty() && !is_device_path(self.place());
             if is_about_path && kind.is_ok_and(|kind| kind.is_file() || kind.is_block_device()) {
-                let hint = "on this host the path is a file or a device; attaching a block domain is not supported yet";
+                let hint = "on this host the path is a file or a device; name the LUNs of a block domain with --device";
                 failure.refusal.hint = hint.into();
             }
             failure
@@ -391,12 +408,15 @@ impl AttachDomain {
 
     async fn attach(&self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
-        let request = self.resolve(&header)?;
+        let request = self.resolve(context, &header)?;
+        if !request.devices.is_empty() {
+            require_level(context, "block domains", LEVEL_9).await?;
+        }
         if request.sanlock == Some(true) {
             require_sanlock_level(context).await?;
         }
         let attach = async |link| DomainServiceClient::new(link).attach_domain(request.clone()).await;
-        let (label, ask) = (format!("attach {}", self.directory), context.cluster.call(attach));
+        let (label, ask) = (format!("attach {}", self.place()), context.cluster.call(attach));
         if header.dry_run && status_of(context).await?.feature_level >= LEVEL_8 {
             let plan = plan_of(ask.await?)?;
             // The plan for a request id that was already used has no steps.

@@ -3,12 +3,13 @@
 //! - `create`, `extend`: a new domain; more space for a block domain. `devices` parses the paths of LUNs.
 //! - `lifecycle`: maintenance, renaming, attaching and removal.
 //! - `check`: compares a domain's storage with the catalog.
-//! - `sanlock`: turns SANLock on and off.
+//! - `sanlock`, `fencing`: turn SANLock and SCSI reservations on and off.
 
 pub(crate) mod check;
 mod create;
 mod devices;
 mod extend;
+mod fencing;
 pub(crate) mod lifecycle;
 pub(crate) mod sanlock;
 
@@ -63,6 +64,9 @@ pub enum DomainCommand {
     /// Turn SANLock leases and automatic fencing on or off for a domain
     #[command(subcommand)]
     Sanlock(SanlockCommand),
+    /// Turn fencing by SCSI reservations on or off for a block domain
+    #[command(subcommand)]
+    Fencing(fencing::FencingCommand),
     /// Put a domain into maintenance: refuse new operations and let running ones finish
     Maintenance(MaintainDomain),
     /// Take a domain out of maintenance
@@ -145,6 +149,7 @@ impl DomainCommand {
             Self::Set(set) => set.run(context).await,
             Self::Limit(limit) => limit.run(context).await,
             Self::Sanlock(command) => command.run(context).await,
+            Self::Fencing(command) => command.run(context).await,
             Self::Maintenance(maintain) => maintain.run(context).await,
             Self::Activate(activate) => activate.run(context).await,
             Self::Rename(rename) => rename.run(context).await,

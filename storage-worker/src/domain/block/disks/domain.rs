@@ -76,8 +76,8 @@ type OpenFiles = Arc<Mutex<BTreeMap<(Uuid, Token), Arc<ExtentFile>>>>;
 
 /// The block domains of one order.
 pub struct BlockDomains<'s, S> {
-    storage: &'s S,
-    hooks: Hooks,
+    pub(super) storage: &'s S,
+    pub(super) hooks: Hooks,
     files: OpenFiles,
 }
 
@@ -177,7 +177,10 @@ impl Domain for BlockDomain {
         for lun in self.luns.all.iter() {
             Area::new(lun, 0, BLOCK_BYTES as u64).read()?;
         }
-        self.luns.flush()?;
+        // A host without a key must still show that it sees the domain. The storage rejects all of its writes.
+        self.luns
+            .flush()
+            .or_else(|error| if error.source.raw_os_error() == Some(libc::EBADE) { Ok(()) } else { Err(error) })?;
         let Space { file_system, block_bytes, .. } = self.space().await?;
         // Only the cluster knows how much of it is in use.
         let total_bytes = self.luns.layout().bytes_of(self.luns.layout().extents);

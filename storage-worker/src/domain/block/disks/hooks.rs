@@ -1,5 +1,6 @@
 //! What a volume needs from the order that uses it.
 
+use super::VolumeError;
 use crate::runs::RunDir;
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -20,6 +21,12 @@ pub(super) struct Hooks {
 }
 
 impl Hooks {
+    /// Shows that the order is alive, and fails if it is cancelled.
+    pub fn check_in(&self) -> Result<(), VolumeError> {
+        (self.heartbeat)(Progress { done_bytes: 0, total_bytes: 0 });
+        if self.cancel.is_set() { Err(VolumeError::Cancelled) } else { Ok(()) }
+    }
+
     /// Makes the context remember its last progress.
     pub fn new(context: &mut OrderContext) -> Self {
         let (sink, last) = (context.progress.clone(), Arc::new(Mutex::new(None)));

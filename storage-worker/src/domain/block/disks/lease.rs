@@ -26,6 +26,12 @@ pub(super) fn initialize_lease(luns: &Luns, allocation: &Allocation) -> Result<(
     write_lease(luns, allocation)
 }
 
+/// Initializes the lease unless it has the volume's name. No host may hold it. The caller flushes.
+pub(super) fn replace_other_lease(luns: &Luns, allocation: &Allocation) -> Result<(), DomainError> {
+    let name = format::stored_resource_name(&first_block(luns, allocation)?.read()?);
+    if name == Some(allocation.volume.to_string()) { Ok(()) } else { initialize_lease(luns, allocation) }
+}
+
 fn write_lease(luns: &Luns, allocation: &Allocation) -> Result<(), DomainError> {
     let lease = format::volume_lease(luns.geometry(), luns.domain(), allocation.volume);
     Ok(lease_area(luns, allocation)?.write(&lease.data)?)

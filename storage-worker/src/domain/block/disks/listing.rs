@@ -90,6 +90,7 @@ pub(super) fn inspection_page(scan: &Scan, order: &InspectDomain) -> Result<Insp
         catalog_findings: Vec::new(),
         needs_adoption: false,
         survey: None,
+        layout: None,
     })
 }
 

@@ -65,15 +65,17 @@ pub(super) struct DiskProperties {
 
 impl DiskProperties {
     pub fn new(placement: Uuid, name: &str, volumes: &[VolumeSpec]) -> Self {
-        let bits = |is_set: fn(&VolumeSpec) -> bool| {
-            volumes.iter().rev().fold(0, |bits: u64, spec| (bits << 1) | u64::from(is_set(spec)))
+        let flags = volumes.iter().map(|spec| (spec.illegal, spec.role == VolumeRole::Shared));
+        Self::of(placement, name, &flags.collect::<Vec<_>>())
+    }
+
+    /// `flags` says for each volume whether it is illegal, and whether it is shared.
+    pub fn of(placement: Uuid, name: &str, flags: &[(bool, bool)]) -> Self {
+        let add = |(illegal, shared): (u64, u64), (is_illegal, is_shared): &(bool, bool)| {
+            ((illegal << 1) | u64::from(*is_illegal), (shared << 1) | u64::from(*is_shared))
         };
-        Self {
-            placement,
-            name: name[..name.floor_char_boundary(NAME_BYTES_MAX)].to_owned(),
-            illegal: bits(|spec| spec.illegal),
-            shared: bits(|spec| spec.role == VolumeRole::Shared),
-        }
+        let (illegal, shared) = flags.iter().rev().fold((0, 0), add);
+        Self { placement, name: name[..name.floor_char_boundary(NAME_BYTES_MAX)].to_owned(), illegal, shared }
     }
 
     pub fn is_illegal(&self, index: usize) -> bool {

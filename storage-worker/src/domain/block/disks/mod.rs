@@ -15,6 +15,8 @@
 //! - `lease`, `projection`, `check`, `delete`: the longer ones of those operations.
 //! - `devices`, `seal`, `switch_mark`: give volumes to guests; take thin ones back; record a guest's switch.
 //! - `scan`, `listing`, `recovery`: read all records; report them in pages; copy disks out without a cluster.
+//! - `keys`: the SCSI reservations.
+//! - `handover`: attaches and detaches a volume group.
 //! - `error`: what can be wrong with a volume.
 
 mod attempt;
@@ -24,7 +26,9 @@ mod devices;
 mod domain;
 mod error;
 mod extent_file;
+mod handover;
 mod hooks;
+mod keys;
 mod lease;
 mod listing;
 mod mark;

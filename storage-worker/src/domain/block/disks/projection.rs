@@ -105,7 +105,11 @@ fn project_volume(domain: &BlockDomain, order: &ProjectPlacement, spec: &VolumeS
     };
     // The text of a clone's base describes the disk that it was cloned from.
     let is_borrowed = spec.role == VolumeRole::Shared && order.volumes.last().is_some_and(|leaf| leaf != spec);
-    if known.is_none_or(|known| !is_borrowed && known.encode() != metadata.encode()) {
+    let metadata = match known.filter(|_| is_borrowed) {
+        Some(known) => VolumeMetadata { virtual_bytes: metadata.virtual_bytes, format: spec.format, ..known.clone() },
+        None => metadata,
+    };
+    if known.is_none_or(|known| known.encode() != metadata.encode()) {
         write_metadata(luns, allocation.slot, &metadata)?;
     }
     ensure_lease(luns, allocation)?;

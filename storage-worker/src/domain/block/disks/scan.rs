@@ -10,7 +10,6 @@ use sdm_proto::block::Run;
 use sdm_proto::token::Token;
 use uuid::Uuid;
 
-use super::VolumeError;
 use super::extent_file::ExtentFile;
 use super::hooks::Hooks;
 use super::mark::DiskProperties;
@@ -30,7 +29,7 @@ use crate::domain::block::RECORD_BYTES;
 use crate::domain::block::sealed::Sealed;
 use crate::domain::file::VolumeMetadata;
 use crate::order::FoundMetadata;
-use crate::order::Progress;
+
 use crate::order::VolumeRole;
 
 pub(super) struct Scan {
@@ -90,7 +89,7 @@ impl Scan {
     }
 
     /// Reads `count` adjacent entries, of which the first is at the start of `first`.
-    fn read_table(
+    pub fn read_table(
         hooks: &Hooks,
         first: Option<Area>,
         (count, entry_bytes): (u32, u64),
@@ -99,10 +98,7 @@ impl Scan {
         let mut indexes = 0..;
         for chunk in first.into_iter().flat_map(|first| chunks(Area { bytes: u64::from(count) * entry_bytes, ..first }))
         {
-            if hooks.cancel.is_set() {
-                return Err(VolumeError::Cancelled.into());
-            }
-            (hooks.heartbeat)(Progress { done_bytes: 0, total_bytes: 0 });
+            hooks.check_in()?;
             chunk.read()?.chunks(entry_bytes as usize).zip(&mut indexes).for_each(|(entry, index)| each(index, entry));
         }
         Ok(())

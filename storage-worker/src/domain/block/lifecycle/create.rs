@@ -11,7 +11,6 @@ use super::leases::lease_areas;
 use super::new_luns::claim_empty;
 use super::new_luns::open_new;
 use super::new_luns::write_labels;
-use super::volume_group::VolumeGroup;
 use crate::domain::DomainError;
 use crate::domain::block::LunError;
 use crate::domain::block::Luns;
@@ -22,6 +21,8 @@ use crate::domain::block::layout::Layout;
 use crate::domain::block::layout::MARK_BYTES;
 use crate::domain::block::layout::METADATA_BYTES;
 use crate::domain::block::layout::MIB;
+use crate::domain::block::lvm::GroupWriter;
+use crate::domain::block::lvm::VolumeGroup;
 use crate::driver::Storage;
 use crate::driver::StorageError;
 use crate::order::CreateBlockDomain;
@@ -55,7 +56,7 @@ pub async fn create_domain<S: Storage>(storage: &S, order: &CreateBlockDomain) -
     }
 
     let (layout, summary) = (&*luns.layout, luns.layout());
-    let group = VolumeGroup::prepare(&luns, description)?;
+    let (group, writer) = (VolumeGroup::new(&luns, description)?, GroupWriter::new(&luns)?);
     write_labels(layout, &luns.all, 0)?;
     luns.on_first(layout.metadata_offset, MIB + u64::from(summary.volume_slots) * METADATA_BYTES).zero()?;
     luns.on_first(layout.header_offset, MIB + u64::from(summary.mark_slots) * MARK_BYTES).zero()?;
@@ -63,7 +64,7 @@ pub async fn create_domain<S: Storage>(storage: &S, order: &CreateBlockDomain) -
     lease_areas(&luns, options.io_timeout_s).iter().try_for_each(|(area, content)| initialize(area, content))?;
     luns.flush()?;
     drop(claims);
-    group.map_or(Ok(()), |group| group.write(0))?;
+    writer.write(&group, 0)?;
     let header = luns.header()?;
     header.write_owner(luns.owner())?;
     header.write_name(description)?;
@@ -72,6 +73,6 @@ pub async fn create_domain<S: Storage>(storage: &S, order: &CreateBlockDomain) -
 }
 
 /// Zeroes the owner records of the extents from `first` on.
-pub(super) fn clear_records(luns: &Luns, first: u32) -> Result<(), StorageError> {
+pub(in crate::domain::block) fn clear_records(luns: &Luns, first: u32) -> Result<(), StorageError> {
     luns.records(Run { first, count: u32::MAX }).iter().try_for_each(|(_, area)| area.zero())
 }

@@ -8,12 +8,13 @@ use super::create::clear_records;
 use super::new_luns::claim_empty;
 use super::new_luns::open_new;
 use super::new_luns::write_labels;
-use super::volume_group::VolumeGroup;
 use crate::domain::DomainError;
 use crate::domain::block::LunError;
 use crate::domain::block::Luns;
 use crate::domain::block::header::Header;
 use crate::domain::block::layout::Layout;
+use crate::domain::block::lvm::GroupWriter;
+use crate::domain::block::lvm::VolumeGroup;
 use crate::driver::Storage;
 use crate::order::ExtendDomain;
 
@@ -28,20 +29,22 @@ pub async fn extend_domain<S: Storage>(storage: &S, order: &ExtendDomain) -> Res
     }
     open_new(storage, &paths, &mut all).await?;
     let claims = claim_empty(old.domain(), &all, present)?;
-    let mut layout = Layout::clone(&old.layout);
+    let (mut layout, usable) = (Layout::clone(&old.layout), GroupWriter::new(&old)?.usable_bytes()?);
     for (position, lun) in all.iter().enumerate() {
-        if position < present { layout.grow(position, lun.bytes())? } else { layout.add(&**lun)? }
+        if position < present { layout.grow(position, usable[position])? } else { layout.add(&**lun)? }
     }
     if layout != *old.layout {
         layout.generation += 1;
         Header::check_size(&layout)?;
         let new = Luns::new(all, layout.clone(), *old.owner())?;
-        let group = VolumeGroup::prepare(&new, &old.name()?)?;
+        let (mut group, writer) = (VolumeGroup::read(&old.all)?, GroupWriter::new(&new)?);
+        group.follow_luns(&new)?;
+        group.claim(&new, &old.name()?)?;
         write_labels(&layout, &new.all, present)?;
         clear_records(&new, old.layout().extents)?;
         new.flush()?;
         drop(claims);
-        group.map_or(Ok(()), |group| group.write(present))?;
+        writer.write(&group, present)?;
         old.verify_owner()?;
     }
     // Also without a change, because an earlier attempt may have written only one copy.

@@ -75,10 +75,10 @@ pub async fn format_domain<S: Storage>(storage: &S, order: &FormatDomain) -> Res
 fn require_unused(layout: &Layout, lun: &Arc<dyn Lun>, position: usize) -> Result<(), DomainError> {
     require_size(&**lun, layout.summary.luns.get(position).map_or(0, |known| known.bytes))?;
     let (mut records, mut marks) = (0, 0);
-    for segment in layout.segments.iter().filter(|segment| segment.lun == position) {
+    for segment in layout.segments.iter().filter(|segment| segment.records_lun() == position) {
         records += count_used(lun, segment.records_offset, segment.extents, RECORD_BYTES)?;
     }
-    if position == 0 {
+    if position == layout.marks_lun {
         marks = count_used(lun, layout.marks_offset, layout.summary.mark_slots, MARK_BYTES)?;
     }
     if records + marks > 0 {

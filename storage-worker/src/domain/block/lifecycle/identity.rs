@@ -8,7 +8,7 @@ use crate::driver::Storage;
 use crate::order::AdoptDomain;
 use crate::order::RenameDomain;
 
-/// Idempotent. The volume group's tags keep the old name until the domain grows.
+/// Idempotent. The volume group's tags keep the old name until the domain grows or is detached.
 pub async fn rename_domain<S: Storage>(storage: &S, order: &RenameDomain) -> Result<(), DomainError> {
     Luns::open(storage, &order.domain).await?.header()?.write_name(&order.description)
 }
@@ -20,7 +20,10 @@ pub async fn rename_domain<S: Storage>(storage: &S, order: &RenameDomain) -> Res
 pub async fn adopt_domain<S: Storage>(storage: &S, order: &AdoptDomain) -> Result<(), DomainError> {
     let luns = Luns::open_in_pool(storage, &order.domain).await?;
     let header = luns.header()?;
-    let Owner { cluster, epoch, .. } = header.owner().unwrap_or(*luns.owner());
+    let Owner { cluster, epoch, is_released, .. } = header.owner().unwrap_or(*luns.owner());
+    if is_released {
+        return Err(DomainError::Released { domain: luns.domain() });
+    }
     // A domain that is taken already may have only one copy written.
     is_taken(cluster, epoch, order)?;
     header.write_owner(&Owner::of(&order.domain))?;

@@ -19,8 +19,11 @@ pub async fn ensure_domain_leases<S: Storage>(
     root: &DomainRoot,
     io_timeout_s: u16,
 ) -> Result<(), DomainError> {
-    let luns = Luns::open(storage, root).await?;
-    for (area, content) in lease_areas(&luns, io_timeout_s) {
+    initialize_empty(&Luns::open(storage, root).await?, io_timeout_s)
+}
+
+pub(in crate::domain::block) fn initialize_empty(luns: &Luns, io_timeout_s: u16) -> Result<(), DomainError> {
+    for (area, content) in lease_areas(luns, io_timeout_s) {
         if is_filled_with(&Area { bytes: BLOCK_BYTES, ..area.clone() }.read()?, 0) {
             initialize(&area, &content)?;
         }
@@ -38,7 +41,7 @@ pub(super) fn lease_areas(luns: &Luns, io_timeout_s: u16) -> [(Area, Vec<u8>); 2
 }
 
 /// Writes the first block last, so that it shows whether the area is complete.
-pub(super) fn initialize(area: &Area, content: &[u8]) -> Result<(), StorageError> {
+pub(in crate::domain::block) fn initialize(area: &Area, content: &[u8]) -> Result<(), StorageError> {
     let (first, rest) = content.split_at(content.len().min(DIRECT_ALIGNMENT));
     area.zero()?;
     Area::new(&area.lun, area.offset + BLOCK_BYTES, area.bytes - BLOCK_BYTES).write(rest)?;

@@ -2,7 +2,6 @@
 //!
 //! - `create`, `extend`, `format`: make a domain of empty LUNs, add space to it, and make its LUNs empty again.
 //! - `new_luns`, `emptiness`: the checks that keep a wrong path from destroying data.
-//! - `volume_group`: LVM's description of a layout.
 //! - `identity`, `leases`, `probe`: the name and the owner; the lockspace and the domain lease; the storage probe.
 
 pub(super) mod create;
@@ -11,6 +10,5 @@ pub(super) mod extend;
 pub(super) mod format;
 pub(super) mod identity;
 pub(super) mod leases;
-mod new_luns;
+pub(super) mod new_luns;
 pub(super) mod probe;
-mod volume_group;

@@ -21,7 +21,7 @@ use crate::driver::StorageErrorKind;
 pub(super) type Claims = Vec<Box<dyn Send + Sync>>;
 
 /// Opens the LUNs at `paths`, checks that they fit the domain's other LUNs, and appends them to those.
-pub(super) async fn open_new<S: Storage>(
+pub(in crate::domain::block) async fn open_new<S: Storage>(
     storage: &S,
     paths: &[String],
     all: &mut Vec<Arc<dyn Lun>>,

@@ -1,6 +1,9 @@
 //! Compares the catalog that a detach left in a domain with the storage. Another program, such as oVirt, may have used
 //! the domain since, and it does not update that catalog.
 
+use crate::domain::ovirt_image::ReadImage;
+use serde::Deserializer;
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
 use sdm_proto::ovirt::ImageChange;
@@ -33,37 +36,61 @@ const WORDS_MAX: usize = 200;
 
 /// The parts of catalog version 1 that describe files.
 #[derive(Deserialize)]
-struct Catalog {
-    contents: Contents,
+pub(crate) struct Catalog {
+    pub contents: Contents,
     /// In the head, the number of further pieces.
     #[serde(default)]
-    pieces: u32,
+    pub pieces: u32,
 }
 
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 pub(crate) struct Contents {
     disks: Vec<CatalogDisk>,
     /// A shared volume is listed in one piece of the catalog only.
-    volumes: Vec<CatalogVolume>,
+    #[serde(deserialize_with = "by_id")]
+    pub volumes: BTreeMap<Uuid, CatalogVolume>,
+}
+
+fn by_id<'de, D: Deserializer<'de>>(rows: D) -> Result<BTreeMap<Uuid, CatalogVolume>, D::Error> {
+    Ok(Vec::<CatalogVolume>::deserialize(rows)?.into_iter().map(|row| (row.id, row)).collect())
 }
 
 #[derive(Deserialize)]
 struct CatalogDisk {
     placement: Uuid,
     volumes: Vec<Uuid>,
+
+    #[serde(default)]
+    name: String,
+    #[serde(default)]
+    template: bool,
+    ovirt: Option<OvirtDisk>,
 }
 
 #[derive(Deserialize)]
-struct CatalogVolume {
+struct OvirtDisk {
+    alias: Option<String>,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct CatalogVolume {
     id: Uuid,
-    parent: Option<Uuid>,
+
+    pub parent: Option<Uuid>,
     format: CatalogFormat,
     virtual_size: u64,
-    file_size: u64,
+    pub file_size: u64,
     legal: bool,
     blake3: Option<IgnoredAny>,
     #[serde(default)]
     digest: Option<IgnoredAny>,
+}
+
+impl CatalogVolume {
+    /// Only such a volume has an exact file size in the catalog.
+    pub fn has_checksum(&self) -> bool {
+        self.blake3.is_some() || self.digest.is_some()
+    }
 }
 
 #[derive(Deserialize)]
@@ -75,10 +102,21 @@ enum CatalogFormat {
 /// A disk of the catalog, with the volumes of its piece.
 pub(crate) struct ListedDisk<'c> {
     disk: &'c CatalogDisk,
-    rows: &'c [CatalogVolume],
+    rows: &'c BTreeMap<Uuid, CatalogVolume>,
 }
 
 impl Contents {
+    /// The volumes that several disks use.
+    pub fn shared(&self) -> BTreeSet<Uuid> {
+        let mut seen = BTreeSet::new();
+        self.disks.iter().flat_map(|disk| &disk.volumes).copied().filter(|id| !seen.insert(*id)).collect()
+    }
+
+    pub fn append(&mut self, piece: Self) {
+        self.disks.extend(piece.disks);
+        self.volumes.extend(piece.volumes);
+    }
+
     /// Each disk, after the name of its directory.
     pub fn disks(&self) -> impl Iterator<Item = (String, ListedDisk<'_>)> {
         self.disks.iter().map(|disk| (disk.placement.to_string(), ListedDisk { disk, rows: &self.volumes }))
@@ -97,23 +135,62 @@ impl ListedDisk<'_> {
         if domain.driver().stat(&domain.image(&name)?).await?.is_none() {
             return Ok(Some(OvirtImage { name, change: Some(ImageChange::Deleted), ..OvirtImage::default() }));
         }
-        match compare_disk(domain, self.disk, self.rows).await {
+        match compare_disk(domain, self).await {
             Err(error) if error.is_unreadable() => return Err(error),
             Err(_) | Ok(None | Some((FindingReason::PlacementMissing, _))) => return Ok(None),
             Ok(Some(_)) => {}
         }
-        let read = reader.read(self.disk.placement).await?;
+        Ok(Some(self.modified(reader.read(self.disk.placement).await?)))
+    }
+
+    /// The report of a disk that differs from the catalog.
+    pub fn modified(&self, read: ReadImage) -> OvirtImage {
         let mut image = OvirtImage { change: Some(ImageChange::Modified), ..read.image };
         if let Some((volume, _)) = read.old_backing_names.first() {
             image.problem.get_or_insert(format!("the backing file name of volume {volume} has a directory"));
         }
         // The padding of a raw file is not a resize.
         for volume in image.chain.iter_mut().filter(|volume| !volume.qcow2) {
-            let recorded = self.rows.iter().find(|row| row.id == volume.id).map(|row| row.virtual_size);
+            let recorded = self.rows.get(&volume.id).map(|row| row.virtual_size);
             let is_padded = |size: &u64| size.checked_next_multiple_of(RAW_ALIGNMENT) == Some(volume.virtual_size);
             volume.virtual_size = recorded.filter(is_padded).unwrap_or(volume.virtual_size);
         }
-        Ok(Some(image))
+        image
+    }
+
+    /// The first difference from these volumes, of which `files` could be read.
+    pub fn compare(&self, names: &[Uuid], files: &[FoundVolume]) -> Option<Difference> {
+        let volumes = &self.disk.volumes;
+        if let Some(added) = names.iter().find(|id| !volumes.contains(id)) {
+            return Some((FindingReason::UnknownVolume, format!("volume {added} was added to its directory")));
+        }
+        if let Some(missing) = volumes.iter().find(|id| !names.contains(id)) {
+            return Some((FindingReason::VolumeMissing, format!("volume {missing} is missing")));
+        }
+        files.iter().find_map(|file| {
+            let row = self.rows.get(&file.volume)?;
+            let (reason, words) = compare_volume(row, file, volumes.last() == Some(&row.id))?;
+            Some((reason, format!("volume {} {words}", row.id)))
+        })
+    }
+
+    pub fn finding(&self, (reason, words): Difference) -> Finding {
+        Finding { placement: self.placement(), volume: None, reason, words: words.chars().take(WORDS_MAX).collect() }
+    }
+
+    pub fn placement(&self) -> Uuid {
+        self.disk.placement
+    }
+
+    /// The name that the storage has for it.
+    pub fn stored_name(&self) -> &str {
+        self.disk.ovirt.as_ref().and_then(|ovirt| ovirt.alias.as_deref()).unwrap_or(&self.disk.name)
+    }
+
+    /// Whether a volume is illegal, and whether its role is to be shared. `None` if the catalog lacks it.
+    pub fn flags_of(&self, volume: Uuid, has_other_users: bool) -> Option<(bool, bool)> {
+        let (row, is_leaf) = (self.rows.get(&volume)?, self.disk.volumes.last() == Some(&volume));
+        Some((!row.legal, self.disk.template || (!is_leaf && has_other_users)))
     }
 }
 
@@ -159,28 +236,23 @@ pub(crate) async fn compare_catalog<D: DomainDriver>(
     // The member parses the catalog too, and refuses one that does not parse.
     let Ok(Catalog { contents, .. }) = serde_json::from_str(catalog) else { return Ok(Vec::new()) };
     let mut findings = Vec::new();
-    for disk in &contents.disks {
-        let difference = match compare_disk(domain, disk, &contents.volumes).await {
+    for (_, disk) in contents.disks() {
+        let difference = match compare_disk(domain, &disk).await {
             Ok(difference) => difference,
             // A finding would make the disk illegal.
             Err(error) if error.is_unreadable() => return Err(error),
             Err(error) => Some((FindingReason::Unreadable, error.to_string())),
         };
-        findings.extend(difference.map(|(reason, words)| Finding {
-            placement: disk.placement,
-            volume: None,
-            reason,
-            words: words.chars().take(WORDS_MAX).collect(),
-        }));
+        findings.extend(difference.map(|difference| disk.finding(difference)));
     }
     Ok(findings)
 }
 
 async fn compare_disk<D: DomainDriver>(
     domain: &FileDomain<D>,
-    disk: &CatalogDisk,
-    rows: &[CatalogVolume],
+    listed: &ListedDisk<'_>,
 ) -> Result<Option<Difference>, DomainError> {
+    let disk = listed.disk;
     let is_there = match domain.placement_mark(disk.placement).await {
         // The detach removed the mark.
         Err(error) if error.is_storage(StorageErrorKind::NotFound) => true,
@@ -190,17 +262,7 @@ async fn compare_disk<D: DomainDriver>(
         return Ok(Some((FindingReason::PlacementMissing, "its directory is missing or was replaced".to_owned())));
     }
     let (names, files) = volumes_of(domain, &domain.placement(disk.placement)?, Details::Yes).await?;
-    if let Some(added) = names.iter().find(|id| !disk.volumes.contains(id)) {
-        return Ok(Some((FindingReason::UnknownVolume, format!("volume {added} was added to its directory"))));
-    }
-    if let Some(missing) = disk.volumes.iter().find(|id| !names.contains(id)) {
-        return Ok(Some((FindingReason::VolumeMissing, format!("volume {missing} is missing"))));
-    }
-    Ok(files.iter().find_map(|file| {
-        let row = rows.iter().find(|row| row.id == file.volume)?;
-        let (reason, words) = compare_volume(row, file, disk.volumes.last() == Some(&row.id))?;
-        Some((reason, format!("volume {} {words}", row.id)))
-    }))
+    Ok(listed.compare(&names, &files))
 }
 
 fn compare_volume(row: &CatalogVolume, file: &FoundVolume, is_leaf: bool) -> Option<Difference> {
@@ -227,8 +289,7 @@ fn compare_volume(row: &CatalogVolume, file: &FoundVolume, is_leaf: bool) -> Opt
     if size < recorded || (size > recorded && is_leaf) {
         return Some((FindingReason::SizeWrong, format!("has a virtual size of {size} bytes, not {recorded}")));
     }
-    // Only a volume with a recorded hash has an exact file size in the catalog.
-    ((row.blake3.is_some() || row.digest.is_some()) && file.file_bytes != row.file_size).then(|| {
+    (row.has_checksum() && file.file_bytes != row.file_size).then(|| {
         (
             FindingReason::HashWrong,
             format!("was written: its file has {} bytes, not {}", file.file_bytes, row.file_size),

@@ -93,6 +93,7 @@ pub async fn inspect_domain<S: Storage>(storage: &S, order: &InspectDomain) -> R
         catalog_findings: Vec::new(),
         needs_adoption: false,
         survey: None,
+        layout: None,
     };
     if order.survey {
         if order.after.is_empty() && state != DomainState::Ours {

@@ -18,7 +18,7 @@ use crate::domain::live_hosts::find_live_hosts;
 
 /// How long the lockspace of a domain that still names its pool is watched, in I/O timeouts. After this long without a
 /// renewal, a host stops its lease holders.
-const TIMEOUTS_WATCHED_IN_POOL: u64 = 8;
+pub(crate) const TIMEOUTS_WATCHED_IN_POOL: u64 = 8;
 
 /// Makes all checks that must pass before an attach changes anything. The domain may still name `from_pool`.
 pub(crate) async fn require_attachable<D: DomainDriver>(

@@ -23,7 +23,6 @@ use crate::order::VolumeFormat;
 use crate::volume::qcow2;
 use crate::volume::qcow2::Qcow2Error;
 
-use super::image::parse_backing;
 use crate::domain::DomainError;
 use crate::domain::file::formats::names::MARK;
 use crate::domain::file::formats::volume_metadata::VolumeMetadata;
@@ -35,6 +34,7 @@ use crate::domain::file::small_files::lease_files::ensure_volume_lease;
 use crate::domain::file::small_files::lease_files::lease_name;
 use crate::domain::file::small_files::whole_file::read_text;
 use crate::domain::file::small_files::whole_file::remove;
+use crate::domain::ovirt_image::parse_backing;
 
 pub(crate) struct IdReplacement<'d, D> {
     domain: &'d FileDomain<D>,

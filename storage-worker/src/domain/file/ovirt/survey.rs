@@ -3,6 +3,7 @@
 //! backing file names, because the next change of the chain renames that directory.
 //! On request, both also report the directories that differ from that catalog.
 
+use crate::order::DomainRoot;
 use std::collections::BTreeMap;
 
 use sdm_proto::ovirt::ImagePage;
@@ -23,8 +24,6 @@ use super::handback::give_marks;
 use super::id_replacement::IdReplacement;
 use super::id_replacement::rename_backing;
 use super::image::ImageReader;
-use super::image::ReadImage;
-use super::image::skipped;
 use crate::domain::DomainError;
 use crate::domain::PlacementMark;
 use crate::domain::file::audit::catalog_comparison::Contents;
@@ -36,10 +35,12 @@ use crate::domain::file::open::FileDomain;
 use crate::domain::file::open::Owner;
 use crate::domain::file::open::images;
 use crate::domain::file::placement::attempt::read_mark;
+use crate::domain::ovirt_image::ReadImage;
+use crate::domain::ovirt_image::skipped;
 use crate::domain::placement_mark::adopted_token;
 
 /// The approximate limit for the JSON of a page, which must fit in one frame and in one log entry.
-const PAGE_BYTES: usize = 96 << 10;
+pub(crate) const PAGE_BYTES: usize = 96 << 10;
 
 /// The size of an image and of a volume as JSON, without texts.
 const IMAGE_BYTES: usize = 200;
@@ -164,7 +165,7 @@ fn add_change(page: &mut ImagePage, changed: Option<OvirtImage>) -> usize {
     bytes
 }
 
-fn cost(image: &OvirtImage) -> usize {
+pub(crate) fn cost(image: &OvirtImage) -> usize {
     let texts = [&image.name, &image.alias, &image.ascii_name, &image.description]
         .into_iter()
         .chain(&image.problem)
@@ -213,7 +214,7 @@ pub async fn adopt_images<S: Storage>(storage: &S, order: &AdoptImages) -> Resul
                 let path = domain.image(&image.name)?.join(&volume.id.to_string())?;
                 domain.driver().open(&path, OpenHow::READ).await?.sync()?;
             }
-            marks.push(mark(order, id, &image));
+            marks.push(mark(&order.domain, &order.transaction, id, &image));
         }
         image.notes.clear();
         bytes += cost(&image);
@@ -224,7 +225,7 @@ pub async fn adopt_images<S: Storage>(storage: &S, order: &AdoptImages) -> Resul
     Ok(page)
 }
 
-fn mark(order: &AdoptImages, id: Uuid, image: &OvirtImage) -> PlacementMark {
+pub(crate) fn mark(root: &DomainRoot, transaction: &str, id: Uuid, image: &OvirtImage) -> PlacementMark {
     let volumes = image.chain.iter().map(|volume| VolumeReport {
         volume: volume.id,
         file_bytes: volume.file_size,
@@ -235,7 +236,6 @@ fn mark(order: &AdoptImages, id: Uuid, image: &OvirtImage) -> PlacementMark {
         digest: None,
         qcow2: None,
     });
-    let root = &order.domain;
     PlacementMark {
         mirror_target: false,
         pool: root.pool,
@@ -244,7 +244,7 @@ fn mark(order: &AdoptImages, id: Uuid, image: &OvirtImage) -> PlacementMark {
         domain: root.domain,
         placement: id,
         token: adopted_token(id),
-        transaction: order.transaction.clone(),
+        transaction: transaction.to_owned(),
         disk: Some(id),
         volumes: volumes.collect(),
     }

@@ -1,0 +1,308 @@
+//! Offers each host a key for the SCSI reservations of a domain, and revokes the keys of lost hosts.
+//!
+//! ```text
+//! offered ──▶ registered ──▶ revoking ──▶ revoked
+//!    ▲                                       │ the worker is back, and has no disk attached
+//!    └─────────────── a new key ─────────────┘
+//! ```
+//! A host registers only on an order, and only a key that is known to be registered is revoked automatically. So a late
+//! registration cannot undo a revocation.
+
+use super::grants;
+use crate::apply::ApplyContext;
+use crate::block;
+use crate::reservations;
+use crate::state::State;
+use crate::tables::events::Kind;
+use crate::tables::extents::Fence;
+use crate::tables::extents::Grant;
+use crate::tables::reservations::Failures;
+use crate::tables::reservations::HostKey;
+use crate::tables::reservations::KeyState;
+use crate::tables::reservations::Reservation;
+use crate::tables::reservations::ReservationTask;
+use crate::tables::work::Report;
+use crate::tables::workers::Worker;
+use sdm_proto::ids::DomainId;
+use sdm_proto::ids::WorkerId;
+use sdm_proto::reason::Reason;
+use sdm_proto::token::Token;
+
+fn put_reservation(state: &mut State, id: DomainId, reservation: Option<Reservation>) {
+    if let Some(mut domain) =
+        state.domains.get(&id).filter(|_| reservations::of(state, id) != reservation.as_ref()).cloned()
+    {
+        domain.block.iter_mut().for_each(|block| block.reservation.clone_from(&reservation));
+        state.put_domain(domain);
+    }
+}
+
+fn put_key(state: &mut State, worker: WorkerId, domain: DomainId, key: HostKey) {
+    if let Some(mut row) = state.workers.get(&worker).filter(|row| row.keys.get(&domain) != Some(&key)).cloned() {
+        row.keys.insert(domain, key);
+        state.put_worker(row);
+    }
+}
+
+/// Changes each key that one worker has, or that all have.
+fn change_keys(
+    state: &mut State,
+    worker: Option<WorkerId>,
+    mut change: impl FnMut(&State, DomainId, HostKey) -> Option<HostKey>,
+) {
+    let rows =
+        state.workers.values().filter(|row| !row.keys.is_empty() && worker.is_none_or(|id| id == row.identity.id));
+    for row in rows.cloned().collect::<Vec<_>>() {
+        let keys =
+            row.keys.iter().filter_map(|(domain, key)| Some((*domain, change(state, *domain, key.clone())?))).collect();
+        state.put_worker(Worker { keys, ..row });
+    }
+}
+
+fn new_key(state: &State, context: &mut ApplyContext, key_state: KeyState) -> HostKey {
+    let token = context.next_token(state);
+    let value = token.placement(state.cluster_id()).uuid().as_u64_pair().1.max(1);
+    HostKey { value, state: key_state, token, failures: Failures::default(), host: None, fenced_attempts: None }
+}
+
+/// Turning it on again makes all hosts register again, for example after a LUN got new paths.
+pub(in crate::apply) fn set_fencing(state: &mut State, context: &mut ApplyContext, domain: DomainId, is_on: bool) {
+    let known = reservations::of(state, domain).cloned();
+    let reservation = if is_on { known.or_else(|| Some(Reservation::default())) } else { known };
+    let failures = Failures::default();
+    put_reservation(
+        state,
+        domain,
+        reservation.map(|row| Reservation { is_closing: !is_on, task: None, failures, ..row }),
+    );
+    if is_on {
+        renew_all(state, context, domain);
+    }
+    context.workers_changed = true;
+}
+
+/// Has the hosts of a domain register their keys again, and reserves the LUNs after that.
+pub(super) fn renew_all(state: &mut State, context: &mut ApplyContext, domain: DomainId) {
+    let Some(reservation) = reservations::of(state, domain).cloned() else { return };
+    put_reservation(state, domain, Some(Reservation { is_reserved: false, task: None, ..reservation }));
+    let keys = state.workers.values().filter_map(|row| Some((row.identity.id, row.keys.get(&domain)?.clone())));
+    for (worker, mut key) in keys.collect::<Vec<_>>() {
+        // A host that is lost cannot register, and must stay one that can be fenced. It has no extents on a new LUN.
+        let is_live = state.workers.get(&worker).is_some_and(Worker::is_live);
+        if key.state == KeyState::Registered && is_live {
+            key.state = KeyState::Renewing;
+        }
+        if key.state.is_to_register() {
+            (key.token, key.failures) = (context.next_token(state), Failures::default());
+        }
+        put_key(state, worker, domain, key);
+    }
+}
+
+/// A host that has started again has no old writer left, and may have other paths to the LUNs.
+pub(in crate::apply) fn host_restarted(state: &mut State, context: &mut ApplyContext, worker: WorkerId) {
+    change_keys(state, Some(worker), |state, _, key| {
+        Some(match key.state {
+            KeyState::Revoking | KeyState::Revoked => key,
+            KeyState::Offered | KeyState::Renewing | KeyState::Registered => {
+                HostKey { value: key.value, ..new_key(state, context, KeyState::Offered) }
+            }
+        })
+    });
+}
+
+/// For a host that an operator has confirmed down.
+pub(in crate::apply) fn revoke_all(state: &mut State, worker: WorkerId) {
+    change_keys(state, Some(worker), |state, domain, key| {
+        let is_on = reservations::of(state, domain).is_some_and(|row| row.may_be_reserved && !row.is_closing);
+        Some(if is_on && key.state.allows_work() { revoking(key) } else { key })
+    });
+}
+
+fn revoking(key: HostKey) -> HostKey {
+    HostKey { state: KeyState::Revoking, fenced_attempts: Some(Vec::new()), ..key }
+}
+
+/// Remembers an attempt whose grant has ended without its host's consent.
+pub(super) fn note_fenced(state: &mut State, grant: &Grant) {
+    let key = state.workers.get(&grant.worker).and_then(|row| row.keys.get(&grant.domain));
+    if let Some(mut key) = key.filter(|_| grant.guest.is_none()).cloned() {
+        key.fenced_attempts.iter_mut().for_each(|attempts| attempts.push(grant.attempt));
+        put_key(state, grant.worker, grant.domain, key);
+    }
+}
+
+/// The hosts may have other keys by now than a backup knows.
+pub(super) fn forget_all(state: &mut State) {
+    change_keys(state, None, |_, _, _| None);
+    for domain in reservations::domains(state).collect::<Vec<_>>() {
+        put_reservation(state, domain, Some(Reservation { may_be_reserved: true, ..Reservation::default() }));
+    }
+}
+
+/// Drops the keys of a domain that has left the catalog, or whose LUNs are cleared.
+pub(in crate::apply) fn remove(state: &mut State, context: &mut ApplyContext, id: DomainId) {
+    put_reservation(state, id, None);
+    if !state.workers.values().any(|row| row.keys.contains_key(&id)) {
+        return;
+    }
+    change_keys(state, None, |_, domain, key| (domain != id).then_some(key));
+    // Their grants have waited for a revocation.
+    let is_down =
+        |row: &&Worker| !row.is_live() && state.fenced(row.identity.id, row.last_session().unwrap_or_default());
+    for worker in state.workers.values().filter(is_down).map(|row| row.identity.id).collect::<Vec<_>>() {
+        grants::fence(state, worker, |_, grant| grant.domain == id);
+    }
+    context.workers_changed = true;
+}
+
+/// Runs in each entry, before work is assigned and after grants are closed.
+pub(in crate::apply) fn follow_hosts(state: &mut State, context: &mut ApplyContext) {
+    for domain in reservations::domains(state).collect::<Vec<_>>() {
+        for worker in state.workers.values().map(|row| row.identity.id).collect::<Vec<_>>() {
+            follow_key(state, context, worker, domain);
+        }
+        follow_task(state, context, domain);
+    }
+}
+
+fn follow_key(state: &mut State, context: &mut ApplyContext, id: WorkerId, domain: DomainId) {
+    if reservations::key_state(state, id, domain) == Some(KeyState::Revoked) {
+        // A seal that waits for another worker stays with the fenced one.
+        let is_new = |_: &State, grant: &Grant| {
+            grant.domain == domain
+                && !grant.is_sent
+                && grant.growth().is_none_or(|growth| growth.fence != Fence::NeedsWorker)
+        };
+        context.workers_changed |= block::closed_grants(state, id).any(|grant| is_new(state, grant));
+        grants::fence(state, id, is_new);
+    }
+    let Some((worker, reservation)) = state.workers.get(&id).zip(reservations::of(state, domain)) else { return };
+    let Some(mut key) = worker.keys.get(&domain).cloned() else {
+        // No worker probes a domain whose maps are unknown, but one must take it over.
+        let is_restored = block::is_unmapped(state, domain)
+            && state.domains.get(&domain).is_some_and(|row| worker.owns(&row.location));
+        if worker.sees(domain) || (is_restored && worker.is_live()) {
+            let key = new_key(
+                state,
+                context,
+                if reservation.may_be_reserved { KeyState::Offered } else { KeyState::Renewing },
+            );
+            put_key(state, id, domain, key);
+        }
+        return;
+    };
+    // A worker that has just restarted has not reported yet.
+    if worker.is_live() && !worker.lockspaces.is_unset() {
+        key.host = worker.joined(domain);
+    }
+    let is_on = reservation.may_be_reserved && !reservation.is_closing;
+    match key.state {
+        KeyState::Registered if is_on && reservations::is_revocable(state, worker, domain) => key = revoking(key),
+        KeyState::Revoked if worker.is_live() && !reservations::has_guests(state, id, domain) => {
+            key = HostKey { fenced_attempts: key.fenced_attempts, ..new_key(state, context, KeyState::Offered) };
+        }
+        KeyState::Offered | KeyState::Renewing | KeyState::Registered | KeyState::Revoking | KeyState::Revoked => {}
+    }
+    put_key(state, id, domain, key);
+}
+
+fn follow_task(state: &mut State, context: &mut ApplyContext, domain: DomainId) {
+    let Some(mut reservation) = reservations::of(state, domain).cloned() else { return };
+    let with = |is_wanted: fn(KeyState) -> bool| {
+        state.workers.values().filter(move |row| row.keys.get(&domain).is_some_and(|key| is_wanted(key.state)))
+    };
+    let mut able: Vec<_> = with(|key| key == KeyState::Registered).filter(|row| row.is_live()).collect();
+    if able.is_empty() && reservation.is_closing {
+        if !reservation.may_be_reserved {
+            return remove(state, context, domain);
+        }
+        able = with(KeyState::is_to_register).filter(|row| row.is_live()).collect();
+    }
+    reservation.task = reservation.task.filter(|task| able.iter().any(|row| row.identity.id == task.worker));
+    let revoked: Vec<_> = with(|key| key == KeyState::Revoking).map(|row| row.identity.id).collect();
+    // The LUNs of a restored cluster are reserved only when it knows which hosts have guests.
+    let must_wait = !reservation.is_reserved
+        && (block::is_unmapped(state, domain)
+            || state.workers.values().any(|row| reservations::delays_reservation(state, row, domain)));
+    let is_due = reservation.is_closing || (!must_wait && (!reservation.is_reserved || !revoked.is_empty()));
+    if is_due && reservation.task.is_none() && !able.is_empty() {
+        able.retain(|row| row.sees(domain) || !with(KeyState::allows_work).any(|other| other.sees(domain)));
+        let worker =
+            able.iter().cycle().nth(reservation.failures.count as usize % able.len().max(1)).map(|row| row.identity.id);
+        reservation.task = worker.map(|worker| ReservationTask { token: context.next_token(state), worker, revoked });
+        reservation.may_be_reserved |= reservation.task.is_some() && !reservation.is_closing;
+    }
+    put_reservation(state, domain, Some(reservation));
+}
+
+/// Applies the answer to an order on keys. Returns false if the token is not that of such an order on this worker.
+pub(in crate::apply) fn reported(
+    state: &mut State,
+    context: &mut ApplyContext,
+    worker: WorkerId,
+    token: Token,
+    report: &Report,
+) -> bool {
+    let Some(row) = state.workers.get(&worker).filter(|_| report.is_final()) else { return false };
+    let is_task = |domain: &DomainId| {
+        reservations::of(state, *domain)
+            .and_then(|row| row.task.as_ref())
+            .is_some_and(|task| (task.token, task.worker) == (token, worker))
+    };
+    let offered = row.keys.iter().find(|(_, key)| key.token == token && key.state.is_to_register());
+    if let Some((domain, mut key)) = offered.map(|(domain, key)| (*domain, key.clone())) {
+        if report.is_result() {
+            (key.state, key.failures, key.fenced_attempts) = (KeyState::Registered, Failures::default(), None);
+        } else {
+            (key.token, key.failures) = (context.next_token(state), failed(&key.failures, report));
+        }
+        put_key(state, worker, domain, key);
+    } else if let Some(domain) = row.keys.keys().copied().find(is_task) {
+        task_ended(state, context, domain, report);
+    } else {
+        return false;
+    }
+    context.workers_changed = true;
+    true
+}
+
+fn failed(failures: &Failures, report: &Report) -> Failures {
+    let error = if let Report::Failed { message, .. } = report {
+        message.clone()
+    } else if let Report::Refused(refusal) = report {
+        refusal.message.to_string()
+    } else {
+        "the order was stopped".to_owned()
+    };
+    Failures { count: failures.count.saturating_add(1), error }
+}
+
+fn task_ended(state: &mut State, context: &mut ApplyContext, domain: DomainId, report: &Report) {
+    let Some(mut reservation) = reservations::of(state, domain).cloned() else { return };
+    let Some(task) = reservation.task.take() else { return };
+    if !report.is_result() {
+        let failures = failed(&reservation.failures, report);
+        put_reservation(state, domain, Some(Reservation { failures, ..reservation }));
+        // The storage may have lost all keys, and a new reservation must not cut off the other hosts.
+        if matches!(report, Report::Refused(refusal) if refusal.reason == Reason::ReservationKeyLost) {
+            renew_all(state, context, domain);
+        }
+        return;
+    }
+    if reservation.is_closing {
+        return remove(state, context, domain);
+    }
+    put_reservation(
+        state,
+        domain,
+        Some(Reservation { is_reserved: true, failures: Failures::default(), ..reservation }),
+    );
+    for worker in task.revoked {
+        change_keys(state, Some(worker), |_, own, key| {
+            Some(if own == domain { HostKey { state: KeyState::Revoked, ..key } } else { key })
+        });
+        let evidence = reservations::evidence(state, worker, domain).unwrap_or_default();
+        state.emit_event(Kind::WorkerFenced, format!("worker/{}", state.worker_label(worker)), None, evidence);
+    }
+}

@@ -1,0 +1,351 @@
+//! Inspects a detached volume group, claims it, and reports its disks and their maps.
+
+use super::adopted_layout::MOVE_DISKS;
+use super::adopted_layout::first_part;
+use super::adopted_layout::layout_of;
+use super::adopted_layout::unsupported;
+use super::entry_writer::EntryWriter;
+use super::store::Store;
+use super::survey::Key;
+use super::survey::Survey;
+use crate::domain::DomainError;
+use crate::domain::block::Area;
+use crate::domain::block::BlockDomains;
+use crate::domain::block::LunError;
+use crate::domain::block::Luns;
+use crate::domain::block::MARK_BYTES;
+use crate::domain::block::Owner;
+use crate::domain::block::disks::BLOCK_BYTES;
+use crate::domain::block::disks::slot::slot_area;
+use crate::domain::block::header::Header;
+use crate::domain::block::label::Label;
+use crate::domain::block::layout::MIB;
+use crate::domain::block::lifecycle::create::clear_records;
+use crate::domain::block::lifecycle::leases::initialize_empty;
+use crate::domain::block::lifecycle::new_luns::open_new;
+use crate::domain::block::luns::require_owner;
+use crate::domain::block::lvm::GroupWriter;
+use crate::domain::block::lvm::VolumeGroup;
+use crate::domain::block::sealed::Sealed;
+use crate::domain::file::Catalog;
+use crate::domain::file::DomainMetadata;
+use crate::domain::file::PAGE_BYTES;
+use crate::domain::file::TIMEOUTS_WATCHED_IN_POOL;
+use crate::domain::file::catalog_hash;
+use crate::domain::file::image_cost;
+use crate::domain::file::is_plain_uuid;
+use crate::domain::file::metadata_value;
+use crate::domain::live_hosts::TIMEOUTS_WATCHED;
+use crate::domain::live_hosts::find_live_hosts;
+use crate::driver::Lun;
+use crate::driver::Storage;
+use crate::driver::StorageErrorKind;
+use crate::order::AdoptImages;
+use crate::order::AttachLuns;
+use crate::order::DomainRoot;
+use crate::order::DomainState;
+use crate::order::Finding;
+use crate::order::InspectLuns;
+use crate::order::InspectionPage;
+use crate::order::ReadCatalog;
+use sdm_proto::block::LayoutResult;
+use sdm_proto::ovirt::ImagePage;
+use sdm_proto::reason::Reason;
+use std::sync::Arc;
+use uuid::Uuid;
+
+/// The size of a map and of a run in a page.
+const MAP_BYTES: usize = 400;
+const RUN_BYTES: usize = 24;
+
+/// A volume group that an attach may take.
+struct Candidate {
+    /// With the layout that the attach gives them.
+    luns: Luns,
+    /// As it was before any attempt of the attach.
+    original: VolumeGroup,
+    /// That of the group as it is now.
+    seqno: u64,
+    /// The cluster that has claimed the group.
+    owner: Option<Owner>,
+}
+
+impl Candidate {
+    async fn open<S: Storage>(
+        storage: &S,
+        root: &DomainRoot,
+        devices: &[String],
+        from_pool: Option<Uuid>,
+    ) -> Result<Self, DomainError> {
+        let mut all = Vec::new();
+        open_new(storage, devices, &mut all).await?;
+        let group = VolumeGroup::read(&all)?;
+        let domain = domain_of(&group)?;
+        if !root.domain.is_nil() && root.domain != domain {
+            return Err(DomainError::DomainMissing { path: root.path().into(), domain: root.domain });
+        }
+        let is_allowed = |pool: &String| {
+            [Some(root.pool), from_pool.filter(|_| !group.is_claimed())]
+                .contains(&pool.parse().ok().or(Some(Uuid::nil())))
+        };
+        if let Some(pool) = group.pools().into_iter().find(|pool| !is_allowed(pool)) {
+            return Err(DomainError::Taken {
+                domain,
+                pool: pool.escape_debug().to_string(),
+                is_marked: group.is_claimed(),
+            });
+        }
+        if let Some(id) = group.missing() {
+            let message =
+                format!("the domain has another LUN, whose physical volume has the UUID {}", id.escape_debug());
+            let hint = "name every LUN of the domain with --device; `blkid` shows their UUIDs";
+            return Err(LunError::refused(Reason::LunMissing, message, hint).into());
+        }
+        all[..=first_part(&group, "metadata")?.lun].rotate_right(1);
+        let group = group.on(&all)?;
+        let (seqno, claim) =
+            (group.seqno, group.is_claimed().then(|| unfinished_claim(&group, domain, &all)).transpose()?);
+        let (owner, original) = claim.map_or((None, group), |(owner, original)| (Some(owner), original));
+        let layout = layout_of(&original, domain, &all)?;
+        Ok(Self { luns: Luns::new(all, layout, Owner::of(root))?, original, seqno, owner })
+    }
+
+    /// Refuses a group that this host or a host in its lockspace uses.
+    async fn require_unused(&self, watches: bool) -> Result<(), DomainError> {
+        let (luns, domain) = (&self.luns, self.luns.domain());
+        for lun in luns.all.iter() {
+            if let Err(error) = lun.claim() {
+                let message = format!("the LUN `{}` cannot be used: {}", lun.path(), error.source);
+                let hint =
+                    format!("deactivate the domain's logical volumes on every host: vgchange --activate n {domain}");
+                let is_used = error.is(StorageErrorKind::InUse);
+                return Err(if is_used {
+                    LunError::refused(Reason::LunInUse, message, hint).into()
+                } else {
+                    error.into()
+                });
+            }
+        }
+        if !watches || self.owner.is_some() {
+            return Ok(());
+        }
+        let factor = if self.original.pools().is_empty() { TIMEOUTS_WATCHED } else { TIMEOUTS_WATCHED_IN_POOL };
+        let lockspace = luns.on_first(luns.layout().lockspace_offset, MIB);
+        let who = find_live_hosts(luns.geometry(), factor, || lockspace.read()).await?;
+        who.map_or(Ok(()), |who| Err(DomainError::LiveHosts { domain, who }))
+    }
+}
+
+/// Accepts data domains of version 5.
+fn domain_of(group: &VolumeGroup) -> Result<Uuid, DomainError> {
+    let text = group.metadata();
+    if text.is_empty() || !is_plain_uuid(&group.name) {
+        return Err(unsupported(
+            group,
+            "it is not a storage domain",
+            "copy its logical volumes with `sdm disk import`",
+        )
+        .into());
+    }
+    let metadata =
+        DomainMetadata::decode(&text).map_err(|error| DomainError::corrupt("the volume group's tags", error))?;
+    let why = match ["CLASS", "VERSION"].map(|key| metadata_value(&text, key)) {
+        [class, _] if class != "Data" => format!("it has CLASS={}", class.escape_debug()),
+        [_, version] if version != "5" => format!("it has version {}", version.escape_debug()),
+        _ if metadata.domain.to_string() != group.name => "its tags name another domain".to_owned(),
+        _ if metadata.alignment_bytes != MIB => "its leases are not aligned to 1 MiB".to_owned(),
+        _ if !group.is_claimed() && !group.system_id.is_empty() => "another system's id protects it".to_owned(),
+        _ => return Ok(metadata.domain),
+    };
+    Err(unsupported(group, &why, MOVE_DISKS).into())
+}
+
+/// The owner of a claimed group, and the group from before its claim. Only the cluster knows whether that attach is unfinished.
+fn unfinished_claim(
+    group: &VolumeGroup,
+    domain: Uuid,
+    all: &[Arc<dyn Lun>],
+) -> Result<(Owner, VolumeGroup), DomainError> {
+    let store = Store { lun: Arc::clone(&all[0]), leases_offset: first_part(group, "leases")?.offset, domain };
+    let header = Label::read(&all[0])?.map(|label| Header::read(Header::area(&all[0], label.header_offset)));
+    let owner = header.transpose()?.and_then(|header| header.owner());
+    match store.original()?.filter(|(claimer, _)| owner.is_none_or(|owner| owner == *claimer)) {
+        Some((claimer, original)) => Ok((claimer, original.on(all)?)),
+        None => {
+            let message =
+                format!("domain {domain} is not detached: it belongs to cluster {}", owner.unwrap_or_default().cluster);
+            let hint =
+                "detach it there first; if that cluster is lost, restore its backup, or use `sdm offline recover`";
+            Err(LunError::refused(Reason::DomainNotDetached, message, hint).into())
+        }
+    }
+}
+
+/// The group from before this cluster's attach.
+pub(super) fn original_group(luns: &Luns) -> Result<VolumeGroup, DomainError> {
+    let owner = Owner { is_released: false, ..*luns.owner() };
+    let original = Store::of(luns).original()?.filter(|(claimer, _)| *claimer == owner);
+    original.ok_or_else(|| LunError::damaged(luns.all[0].path(), "copy of the former volume group"))?.1.on(&luns.all)
+}
+
+/// How the disks of one piece of the catalog differ from the volume group.
+fn findings(survey: &Survey<'_>, piece: &str) -> Result<Vec<Finding>, DomainError> {
+    let Ok(Catalog { contents, .. }) = serde_json::from_str(piece) else { return Ok(Vec::new()) };
+    let entries = contents.disks().map(|(_, disk)| survey.entry(Key::Image(disk.placement(), 0)));
+    entries.filter_map(|entry| entry.map(|entry| entry.finding).transpose()).collect()
+}
+
+/// Fills a page with the entries after a name. `add` returns the size of what it has added.
+fn page_after(
+    survey: &Survey<'_>,
+    after: &str,
+    mut add: impl FnMut(&mut ImagePage, Key) -> Result<usize, DomainError>,
+) -> Result<ImagePage, DomainError> {
+    let (mut page, mut bytes, mut last) = (ImagePage::default(), 0, None);
+    for (name, key) in survey.keys().into_iter().filter(|(name, _)| name.as_str() > after) {
+        if bytes >= PAGE_BYTES {
+            return Ok(ImagePage { next_after: last, ..page });
+        }
+        bytes += add(&mut page, key)?;
+        last = Some(name);
+    }
+    Ok(page)
+}
+
+impl<S: Storage> BlockDomains<'_, S> {
+    /// Read-only.
+    pub async fn inspect_luns(
+        &self,
+        InspectLuns { inspect, devices }: &InspectLuns,
+    ) -> Result<InspectionPage, DomainError> {
+        let candidate = Candidate::open(self.storage, &inspect.domain, devices, inspect.from_pool).await?;
+        let (luns, catalog) = (&candidate.luns, Store::of(&candidate.luns).catalog()?);
+        let survey = Survey::read(luns, &self.hooks, &candidate.original, &catalog)?;
+        let head = catalog.texts.first().filter(|_| !inspect.survey).cloned().unwrap_or_default();
+        if inspect.survey && inspect.after.is_empty() {
+            candidate.require_unused(true).await?;
+            GroupWriter::new(luns)?;
+        }
+        let add = |page: &mut ImagePage, key| {
+            let entry = survey.entry(key)?;
+            let bytes = image_cost(&entry.image);
+            page.images.extend((survey.listed(entry.id).is_none() || entry.finding.is_some()).then_some(entry.image));
+            Ok(bytes)
+        };
+        let Owner { cluster, epoch, .. } = candidate.owner.unwrap_or_default();
+        Ok(InspectionPage {
+            domain: luns.domain(),
+            cluster,
+            epoch,
+            images: Vec::new(),
+            next_after: None,
+            state: if candidate.owner.is_some() { DomainState::Ours } else { DomainState::Free },
+            description: metadata_value(&candidate.original.metadata(), "DESCRIPTION"),
+            catalog_findings: findings(&survey, &head)?,
+            catalog: head,
+            needs_adoption: true,
+            survey: inspect.survey.then(|| page_after(&survey, &inspect.after, add).map(Box::new)).transpose()?,
+            layout: Some(Box::new(LayoutResult { layout: luns.layout().clone(), has_sanlock: false })),
+        })
+    }
+
+    /// Idempotent. A refusal changes nothing.
+    pub async fn attach(&self, order: &AttachLuns) -> Result<(), DomainError> {
+        let (root, devices) = (&order.domain, order.layout.luns.iter().map(|lun| lun.path.clone()).collect::<Vec<_>>());
+        let candidate = Candidate::open(self.storage, root, &devices, order.from_pool).await?;
+        let Candidate { luns, original, seqno, owner } = &candidate;
+        owner.map_or(Ok(()), |owner| require_owner(root.domain, owner, *luns.owner()))?;
+        candidate.require_unused(!order.holds_lease).await?;
+        let (store, writer) = (Store::of(luns), GroupWriter::new(luns)?);
+        let catalog = store.catalog()?;
+        let survey = Survey::read(luns, &self.hooks, original, &catalog)?;
+        // The watch may have taken minutes, in which oVirt may have attached the domain.
+        let require_unchanged = || match VolumeGroup::read(&luns.all)?.seqno == *seqno {
+            true => Ok(()),
+            false => Err(DomainError::CatalogChanged { domain: root.domain }),
+        };
+        require_unchanged()?;
+        if *luns.layout() != order.layout
+            || catalog_hash(catalog.texts.first().map_or("", String::as_str)) != order.catalog_blake3
+        {
+            return Err(DomainError::CatalogChanged { domain: root.domain });
+        }
+        if let Some(io_timeout_s) = order.prepares_lockspace {
+            return initialize_empty(luns, io_timeout_s);
+        }
+
+        if owner.is_none() {
+            store.write_original(Some((luns.owner(), original)))?;
+        }
+        Header::area(&luns.all[0], luns.layout.header_offset).zero()?;
+        luns.flush()?;
+        clear_tables(&survey)?;
+        let mut entries = EntryWriter::new(&survey, &catalog, root, &order.transaction);
+        for key in survey.keys().into_values() {
+            entries.write_records(key, &survey.entry(key)?)?;
+        }
+        luns.flush()?;
+        let header = luns.header()?;
+        header.write_name(&order.description)?;
+        header.write_layout(&luns.layout)?;
+        for (position, lun) in luns.all.iter().enumerate() {
+            let (wwid, header_offset) = (lun.wwid().to_owned(), luns.layout.header_offset);
+            Label { domain: root.domain, position, wwid, header_offset, is_deleted: false }.add(lun)?;
+        }
+
+        let mut group = original.clone();
+        group.seqno = *seqno;
+        group.logical_volumes.retain(|name, _| !is_plain_uuid(name));
+        group.claim(luns, &order.description)?;
+        require_unchanged()?;
+        writer.write(&group, luns.all.len())?;
+        header.write_owner(luns.owner())?;
+        Luns::open(self.storage, root).await.map(drop)
+    }
+
+    pub async fn read_catalog_piece(&self, order: &ReadCatalog) -> Result<(String, Vec<Finding>), DomainError> {
+        let luns = Luns::open(self.storage, &order.domain).await?;
+        let catalog = Store::of(&luns).catalog()?;
+        let text =
+            catalog.texts.get(order.piece as usize).ok_or_else(|| LunError::damaged(luns.all[0].path(), "catalog"))?;
+        Ok((text.clone(), findings(&Survey::read(&luns, &self.hooks, &original_group(&luns)?, &catalog)?, text)?))
+    }
+
+    /// Reports one page of the disks, with the maps of all its entries. Idempotent.
+    pub async fn adopt_images(&self, order: &AdoptImages) -> Result<ImagePage, DomainError> {
+        let luns = Luns::open(self.storage, &order.domain).await?;
+        let catalog = Store::of(&luns).catalog()?;
+        let survey = Survey::read(&luns, &self.hooks, &original_group(&luns)?, &catalog)?;
+        let mut entries =
+            EntryWriter::new(&survey, &catalog, &order.domain, &order.transaction).replacing(&order.replaced_ids);
+        let page = page_after(&survey, &order.after, |page, key| {
+            let entry = survey.entry(key)?;
+            if entries.replaces(&entry) {
+                entries.write_records(key, &entry)?;
+            }
+            entries.write_names(&entry)?;
+            let (image, maps) = (entries.image(&entry), entries.maps(key, &entry));
+            let volumes = maps.iter().flat_map(|found| &found.map.volumes);
+            let bytes = image_cost(&image)
+                + volumes.map(|volume| MAP_BYTES + RUN_BYTES * volume.allocation.runs.len()).sum::<usize>();
+            page.images.extend((survey.listed(entry.id).is_none() || entry.finding.is_some()).then_some(image));
+            page.maps.extend(maps);
+            Ok(bytes)
+        })?;
+        luns.flush()?;
+        Ok(page)
+    }
+}
+
+/// Clears the marks and the owner records, and the volume records that an earlier attach has left.
+fn clear_tables(survey: &Survey<'_>) -> Result<(), DomainError> {
+    let luns = &survey.luns;
+    clear_records(luns, 0)?;
+    let marks = luns.mark(0).map(|first| Area { bytes: u64::from(luns.layout().mark_slots) * MARK_BYTES, ..first });
+    marks.iter().try_for_each(Area::zero)?;
+    for (slot, _) in (0..).zip(&survey.slots).filter(|(_, slot)| slot.record != Sealed::Empty) {
+        let area = slot_area(luns, slot)?;
+        Area::new(&area.lun, area.offset + BLOCK_BYTES as u64, BLOCK_BYTES as u64).write(&[0])?;
+    }
+    Ok(())
+}

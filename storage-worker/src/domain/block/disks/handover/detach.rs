@@ -1,0 +1,214 @@
+//! Returns a domain as an ordinary volume group: with one logical volume for each volume, or as it was before an attach.
+
+use super::attach::original_group;
+use super::entry_writer::EntryWriter;
+use super::ovirt_volumes::add_ovirt_volumes;
+use super::store::Store;
+use super::survey::IMAGE_TAG;
+use super::survey::PARENT_TAG;
+use super::survey::SLOT_TAG;
+use super::survey::Survey;
+use crate::domain::DomainError;
+use crate::domain::block::Area;
+use crate::domain::block::BlockDomains;
+use crate::domain::block::LunError;
+use crate::domain::block::Luns;
+use crate::domain::block::Owner;
+use crate::domain::block::disks::scan::Publication;
+use crate::domain::block::disks::scan::Scan;
+use crate::domain::block::disks::scan::ScannedPlacement;
+use crate::domain::block::disks::scan::ScannedVolume;
+use crate::domain::block::disks::slot::write_metadata;
+use crate::domain::block::label::Label;
+use crate::domain::block::luns::open_lun;
+use crate::domain::block::luns::require_owner;
+use crate::domain::block::lvm::GroupWriter;
+use crate::domain::block::lvm::VolumeGroup;
+use crate::domain::file::Legality;
+use crate::domain::file::VolumeMetadata;
+use crate::driver::LunAccess;
+use crate::driver::Storage;
+use crate::order::DetachDomain;
+use crate::order::DomainRoot;
+use crate::order::VolumeFormat;
+use sdm_proto::block::Allocation;
+use sdm_proto::reason::Reason;
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use uuid::Uuid;
+
+use crate::order::WriteCatalog;
+
+impl<S: Storage> BlockDomains<'_, S> {
+    /// The domain and its group, also in the middle of a detach. `None` after this has finished an interrupted one.
+    async fn open_to_detach(&self, root: &DomainRoot) -> Result<Option<(Luns, VolumeGroup)>, DomainError> {
+        let first = [open_lun(self.storage, root.path(), LunAccess::Write).await?];
+        let is_returned = |group: VolumeGroup| !group.is_claimed() && group.name == root.domain.to_string();
+        if Label::read(&first[0])?.is_none() && VolumeGroup::read(&first).is_ok_and(is_returned) {
+            return Ok(first[0].flush().map(|()| None)?);
+        }
+        let luns = Luns::open_in_pool(self.storage, root).await?;
+        require_owner(root.domain, Owner { is_released: false, ..*luns.owner() }, Owner::of(root))?;
+        let group = VolumeGroup::read(&luns.all)?;
+        if group.is_claimed() {
+            return Ok(Some((luns, group)));
+        }
+        // The commit may have reached only some of the LUNs. oVirt repairs that itself once it has the domain.
+        if group.pools().is_empty() {
+            GroupWriter::new(&luns)?.write(&group, luns.all.len())?;
+        }
+        Ok(luns.all.iter().try_for_each(Label::remove).map(|()| None)?)
+    }
+
+    pub async fn write_catalog_piece(&self, order: &WriteCatalog) -> Result<(), DomainError> {
+        let Some((luns, group)) = self.open_to_detach(&order.domain).await? else { return Ok(()) };
+        Store::of(&luns).write_piece(order.piece, &order.catalog, &group)
+    }
+
+    /// Idempotent. After a refusal the domain is still usable.
+    pub async fn detach(&self, order: &DetachDomain) -> Result<(), DomainError> {
+        let Some((luns, mut group)) = self.open_to_detach(&order.domain).await? else { return Ok(()) };
+        let (store, writer) = (Store::of(&luns), GroupWriter::new(&luns)?);
+        store.write_original(None)?;
+        store.write_piece(0, &order.catalog, &group)?;
+        let catalog = store.catalog()?;
+        if catalog.texts.is_empty() {
+            return Err(LunError::damaged(luns.all[0].path(), "catalog").into());
+        }
+        let scan = Scan::read(luns.clone(), &self.hooks)?;
+        require_catalog(&scan, &catalog.contents.disks().map(|(_, disk)| disk.placement()).collect())?;
+        group.release(&luns)?;
+        let volumes = tagged_volumes(&scan)?;
+        let used = volumes.values().flat_map(|(_, volume)| volume.mapped.allocation.extents()).collect();
+        add_ovirt_volumes(&luns, &self.hooks, &mut group, &used)?;
+        for (placement, volume) in volumes.into_values() {
+            self.hooks.check_in()?;
+            add_volume(&scan, &mut group, placement, volume)?;
+        }
+        commit(&luns, &writer, &group)
+    }
+
+    /// Undoes an attach. Idempotent.
+    pub async fn restore_group(&self, root: &DomainRoot) -> Result<(), DomainError> {
+        let Some((luns, group)) = self.open_to_detach(root).await? else { return Ok(()) };
+        let (mut original, writer) = (original_group(&luns)?, GroupWriter::new(&luns)?);
+        if !luns.owner().is_released {
+            let catalog = Store::of(&luns).catalog()?;
+            let survey = Survey::read(&luns, &self.hooks, &original, &catalog)?;
+            let mut entries = EntryWriter::new(&survey, &catalog, root, "");
+            for key in survey.keys().into_values() {
+                let entry = survey.entry(key)?;
+                entries.write_records(key, &entry)?;
+                entries.write_names(&entry)?;
+            }
+        }
+        original.seqno = group.seqno;
+        commit(&luns, &writer, &original)
+    }
+}
+
+/// No worker opens the domain once its owner is released, so the commit cannot give it two users.
+fn commit(luns: &Luns, writer: &GroupWriter<'_>, group: &VolumeGroup) -> Result<(), DomainError> {
+    luns.flush()?;
+    luns.verify_owner()?;
+    luns.header()?.write_owner(&Owner { is_released: true, ..*luns.owner() })?;
+    writer.write(group, luns.all.len())?;
+    Ok(luns.all.iter().try_for_each(Label::remove)?)
+}
+
+fn refusal(reason: Reason, what: String, hint: &str) -> LunError {
+    LunError::refused(reason, format!("the domain cannot be detached: {what}"), hint)
+}
+
+/// The logical volumes come from the records, so those must describe exactly the catalog's disks.
+fn require_catalog(scan: &Scan, listed: &BTreeSet<Uuid>) -> Result<(), LunError> {
+    let domain = scan.luns.domain();
+    let is_whole = |volume: &&ScannedVolume| !volume.is_broken && volume.record.is_some() && volume.metadata.is_some();
+    let is_complete = |found: &ScannedPlacement| match &found.publication {
+        Publication::Published(mark, _) => scan.volumes_of(found).filter(is_whole).count() == mark.volumes.len(),
+        Publication::Uncertain | Publication::Unpublished => false,
+    };
+    if let Some(id) = listed.iter().find(|id| !scan.placements.get(id).is_some_and(is_complete)) {
+        let hint = format!("`sdm domain check {domain}` names the disk; repair or delete it");
+        return Err(refusal(Reason::DomainCorrupt, format!("the records of placement {id} are incomplete"), &hint));
+    }
+    match scan.placements.keys().find(|id| !listed.contains(id)) {
+        Some(id) => {
+            let what = format!("placement {id} has extents, but is not in the catalog");
+            Err(refusal(Reason::UnexpectedEntry, what, &format!("sdm gc audit {domain}")))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Each volume, with the one placement that its tag will name. That is the one that ends with it, if there is one.
+fn tagged_volumes(scan: &Scan) -> Result<BTreeMap<Uuid, (&ScannedPlacement, &ScannedVolume)>, LunError> {
+    let mut tagged = BTreeMap::<Uuid, (&ScannedPlacement, &ScannedVolume)>::new();
+    let ends_with =
+        |placement, volume| scan.volumes_of(placement).last().is_some_and(|last| std::ptr::eq(last, volume));
+    for placement in scan.placements.values() {
+        for volume in scan.volumes_of(placement) {
+            let id = volume.mapped.allocation.volume;
+            let is_named =
+                volume.metadata.as_ref().is_some_and(|metadata| metadata.image == placement.creator.placement);
+            if let Some(&(other, known)) = tagged.get(&id) {
+                let (is_last, is_others_last) = (ends_with(placement, volume), ends_with(other, known));
+                if !std::ptr::eq(known, volume) || (is_last && is_others_last) {
+                    let what = format!("LVM cannot describe the two disks that have volume {id}");
+                    return Err(refusal(
+                        Reason::SharedVolume,
+                        what,
+                        "copy one of them with `sdm disk copy --collapse`, and delete it",
+                    ));
+                }
+                if is_others_last || !(is_last || is_named) {
+                    continue;
+                }
+            }
+            tagged.insert(id, (placement, volume));
+        }
+    }
+    Ok(tagged)
+}
+
+/// Adds the logical volume, and makes the `.meta` text describe the volume as a part of this placement.
+fn add_volume(
+    scan: &Scan,
+    group: &mut VolumeGroup,
+    placement: &ScannedPlacement,
+    volume: &ScannedVolume,
+) -> Result<(), DomainError> {
+    let (luns, Allocation { volume: id, slot, runs, .. }) = (&scan.luns, &volume.mapped.allocation);
+    let damaged = || LunError::damaged(luns.all[0].path(), "metadata");
+    let (stored, record) = volume.metadata.as_ref().zip(volume.record).ok_or_else(damaged)?;
+    let found = scan.metadata(placement, volume).ok_or_else(damaged)?;
+    let (image, is_raw) = (placement.creator.placement, found.format == VolumeFormat::Raw);
+    let metadata = VolumeMetadata {
+        image,
+        parent: found.parent,
+        role: found.role,
+        legality: if found.illegal { Legality::Illegal } else { Legality::Legal },
+        // vdsm has no sparse raw volumes on block storage.
+        preallocated: stored.preallocated || is_raw,
+        ..stored.clone()
+    };
+    if metadata != *stored {
+        write_metadata(luns, *slot, &metadata)?;
+    }
+    let parts: Vec<_> = runs.iter().flat_map(|run| luns.layout.parts_of(*run)).collect();
+    // oVirt's guests see all of a raw logical volume, and the end of its last extent has an earlier owner's data.
+    let mut initialized = record.initialized_bytes;
+    for part in parts.iter().filter(|_| is_raw) {
+        if initialized < part.bytes {
+            Area::new(&luns.all[part.lun], part.offset + initialized, part.bytes - initialized).zero()?;
+        }
+        initialized = initialized.saturating_sub(part.bytes);
+    }
+    let tags = vec![
+        format!("{IMAGE_TAG}{image}"),
+        format!("{PARENT_TAG}{}", found.parent.unwrap_or_default()),
+        format!("{SLOT_TAG}{slot}"),
+    ];
+    group.put(&id.to_string(), &parts, tags);
+    Ok(())
+}

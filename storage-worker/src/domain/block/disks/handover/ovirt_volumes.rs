@@ -1,0 +1,77 @@
+//! Creates the logical volumes that oVirt needs and sdm does not use, in free extents.
+
+use crate::domain::DomainError;
+use crate::domain::block::Area;
+use crate::domain::block::LunError;
+use crate::domain::block::Luns;
+use crate::domain::block::disks::hooks::Hooks;
+use crate::domain::block::layout::MIB;
+use crate::domain::block::lvm::VolumeGroup;
+use crate::domain::block::sealed::is_filled_with;
+use crate::driver::StorageError;
+use crate::driver::ext3_image;
+use crate::lease::format;
+use sdm_proto::block::Run;
+use sdm_proto::block::RunSet;
+use sdm_proto::human::bytes_text;
+use sdm_proto::reason::Reason;
+use std::collections::BTreeSet;
+use std::os::unix::fs::FileExt;
+
+/// With vdsm's sizes.
+const VOLUMES: [(&str, u64); 4] =
+    [("inbox", 16 * MIB), ("outbox", 16 * MIB), ("xleases", 1024 * MIB), ("master", 1024 * MIB)];
+
+/// Adds those that the group lacks, unless oVirt could not use the LUNs anyway. The caller flushes.
+pub(super) fn add_ovirt_volumes(
+    luns: &Luns,
+    hooks: &Hooks,
+    group: &mut VolumeGroup,
+    used: &BTreeSet<u32>,
+) -> Result<(), DomainError> {
+    let (layout, is_usable) =
+        (luns.layout(), luns.all[0].properties()?.is_device && luns.geometry().sector_bytes() == 512);
+    let missing: Vec<_> =
+        VOLUMES.into_iter().filter(|(name, _)| is_usable && !group.logical_volumes.contains_key(*name)).collect();
+    let needed: u32 = missing.iter().map(|(_, bytes)| layout.extents_for(*bytes)).sum();
+    let mut free = (0..layout.extents).filter(|extent| !used.contains(extent));
+    if free.clone().take(needed as usize).count() < needed as usize {
+        let message =
+            format!("a detach needs {} of free space for oVirt's logical volumes", bytes_text(layout.bytes_of(needed)));
+        let hint = format!(
+            "activate the domain, then delete disks or add space: sdm domain extend {} --device PATH",
+            luns.domain()
+        );
+        return Err(LunError::refused(Reason::NoSpace, message, hint).into());
+    }
+    for (name, bytes) in missing {
+        let extents: Vec<u32> = free.by_ref().take(layout.extents_for(bytes) as usize).collect();
+        let areas: Vec<Area> = extents.iter().filter_map(|extent| luns.extent(*extent)).collect();
+        for area in &areas {
+            hooks.check_in()?;
+            area.zero()?;
+        }
+        // No extent is smaller than these pieces.
+        let write = |offset: u64, piece: &[u8]| {
+            let area = &areas[(offset / layout.extent_bytes) as usize];
+            Area::new(&area.lun, area.offset + offset % layout.extent_bytes, MIB).write(piece)
+        };
+        if name == "xleases" {
+            let index = format::external_leases(luns.geometry(), luns.domain());
+            write(index.offset, &index.data)?;
+        } else if name == "master" {
+            let failed = |error| StorageError::new("format", name, error);
+            let (image, mut piece) = (ext3_image(bytes).map_err(failed)?, vec![0; MIB as usize]);
+            for offset in (0..bytes).step_by(piece.len()) {
+                image.read_exact_at(&mut piece, offset).map_err(failed)?;
+                if !is_filled_with(&piece, 0) {
+                    write(offset, &piece)?;
+                }
+            }
+        }
+        let mut runs = RunSet::default();
+        extents.into_iter().for_each(|extent| runs.insert(Run::one(extent)));
+        group.put(name, &runs.runs().iter().flat_map(|run| luns.layout.parts_of(*run)).collect::<Vec<_>>(), Vec::new());
+    }
+    Ok(())
+}

@@ -1,0 +1,111 @@
+//! Keeps what must outlast a detach in the logical volume `leases`. oVirt reserves its first 100 MiB, and uses only two.
+//!
+//! ```text
+//! 16 MiB   the header of an attached domain
+//! 17 MiB   the volume group's text from before the attach
+//! 36 MiB   the pieces of the catalog
+//! ```
+
+use crate::domain::DomainError;
+use crate::domain::block::Area;
+use crate::domain::block::LunError;
+use crate::domain::block::Luns;
+use crate::domain::block::Owner;
+use crate::domain::block::layout::MIB;
+use crate::domain::block::lvm::VolumeGroup;
+use crate::domain::block::sealed::read_sealed;
+use crate::domain::block::sealed::write_sealed;
+use crate::domain::file::Catalog;
+use crate::domain::file::Contents;
+use crate::driver::Lun;
+use crate::driver::StorageError;
+use sdm_proto::reason::Reason;
+use serde::Deserialize;
+use serde::Serialize;
+use std::sync::Arc;
+use uuid::Uuid;
+
+pub(super) const HEADER_OFFSET: u64 = 16 * MIB;
+const ORIGINAL_OFFSET: u64 = 17 * MIB;
+const CATALOG_OFFSET: u64 = 36 * MIB;
+const PIECE_BYTES: u64 = 256 << 10;
+const PIECES_MAX: u32 = 256;
+
+const ORIGINAL_KIND: &[u8; 8] = b"SDM_ORIG";
+const PIECE_KIND: &[u8; 8] = b"SDM_CTLG";
+
+pub(super) struct Store {
+    pub lun: Arc<dyn Lun>,
+    pub leases_offset: u64,
+    pub domain: Uuid,
+}
+
+/// LUNs store this type, so never rename a field.
+#[derive(Serialize, Deserialize)]
+struct Piece {
+    domain: Uuid,
+    /// The volume group's change counter after the detach.
+    seqno: u64,
+    text: String,
+}
+
+/// The catalog of the last detach. It is empty if any piece is missing, so that the disks can still be adopted.
+#[derive(Default)]
+pub(super) struct KeptCatalog {
+    pub texts: Vec<String>,
+    pub contents: Contents,
+    pub seqno: u64,
+}
+
+impl Store {
+    pub fn of(luns: &Luns) -> Self {
+        Self { lun: Arc::clone(&luns.all[0]), leases_offset: luns.layout().leases_offset, domain: luns.domain() }
+    }
+
+    fn original_area(&self) -> Area {
+        Area::new(&self.lun, self.leases_offset + ORIGINAL_OFFSET, CATALOG_OFFSET - ORIGINAL_OFFSET)
+    }
+
+    /// The group from before the last attach, and the cluster that attached it.
+    pub fn original(&self) -> Result<Option<(Owner, VolumeGroup)>, StorageError> {
+        let stored: Option<(Owner, String)> = read_sealed(&self.original_area(), ORIGINAL_KIND)?;
+        let parsed = stored.and_then(|(owner, text)| Some((owner, VolumeGroup::parse(&text)?)));
+        Ok(parsed.filter(|(_, group)| group.name == self.domain.to_string()))
+    }
+
+    /// `None` erases it.
+    pub fn write_original(&self, original: Option<(&Owner, &VolumeGroup)>) -> Result<(), StorageError> {
+        write_sealed(&self.original_area(), ORIGINAL_KIND, &original.map(|(owner, group)| (owner, group.text())))
+    }
+
+    fn piece_area(&self, piece: u32) -> Option<Area> {
+        let offset = self.leases_offset + CATALOG_OFFSET + u64::from(piece) * PIECE_BYTES;
+        (piece < PIECES_MAX).then(|| Area::new(&self.lun, offset, PIECE_BYTES))
+    }
+
+    /// `group` is the one that the detach replaces.
+    pub fn write_piece(&self, piece: u32, text: &str, group: &VolumeGroup) -> Result<(), DomainError> {
+        let area = self.piece_area(piece).ok_or_else(|| {
+            let message = format!("the catalog of the domain has more than {PIECES_MAX} pieces");
+            LunError::refused(Reason::DomainTooLarge, message, "move disks to other domains: sdm disk move")
+        })?;
+        let piece = Piece { domain: self.domain, seqno: group.seqno + 1, text: text.to_owned() };
+        Ok(write_sealed(&area, PIECE_KIND, &piece)?)
+    }
+
+    pub fn catalog(&self) -> Result<KeptCatalog, StorageError> {
+        let (mut kept, mut last) = (KeptCatalog::default(), 0);
+        while kept.texts.len() as u32 <= last {
+            let stored = self.piece_area(kept.texts.len() as u32).map(|area| read_sealed::<Piece>(&area, PIECE_KIND));
+            let stored = stored.transpose()?.flatten().filter(|piece| piece.domain == self.domain);
+            let parsed = stored.and_then(|piece| Some((serde_json::from_str::<Catalog>(&piece.text).ok()?, piece)));
+            let Some((catalog, piece)) = parsed else { return Ok(KeptCatalog::default()) };
+            if kept.texts.is_empty() {
+                (last, kept.seqno) = (catalog.pieces, piece.seqno);
+            }
+            kept.contents.append(catalog.contents);
+            kept.texts.push(piece.text);
+        }
+        Ok(kept)
+    }
+}

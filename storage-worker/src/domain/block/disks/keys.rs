@@ -1,0 +1,73 @@
+//! Changes the SCSI reservations of a domain's LUNs, and frees the sanlock leases of the hosts that this has fenced.
+
+use super::BLOCK_BYTES;
+use super::devices::ask;
+use super::lease::first_block;
+use super::lease::initialize_lease;
+use crate::domain::DomainError;
+use crate::domain::block::BlockDomains;
+use crate::domain::block::LunError;
+use crate::domain::block::Luns;
+use crate::domain::block::layout::MIB;
+use crate::domain::block::lifecycle::leases::initialize;
+use crate::driver::Storage;
+use crate::lease::format;
+use crate::mapper::KEY_LOST;
+use crate::mapper::KeyAction;
+use crate::mapper::Request;
+use crate::order::ChangeKeys;
+use crate::order::KeyChange;
+use crate::order::RevokedHost;
+use sdm_proto::guests::device_prefix;
+use sdm_proto::reason::Reason;
+
+impl<S: Storage> BlockDomains<'_, S> {
+    pub async fn change_keys(&self, order: &ChangeKeys) -> Result<(), DomainError> {
+        // A restored cluster needs a key before it can take the domain over.
+        let luns = Luns::open_in_pool(self.storage, &order.domain).await?;
+        if luns.owner().epoch > order.domain.epoch {
+            Luns::open(self.storage, &order.domain).await?;
+        }
+        let (run_dir, prefix) = (self.hooks.run_dir.as_deref(), device_prefix(luns.domain()));
+        let failure = |reason, message| LunError::refused(reason, message, "see \"Fencing\" in docs/block-vms.md");
+        let (action, revoked) = match &order.change {
+            KeyChange::Register { fenced_attempts } => {
+                let devices = fenced_attempts.as_ref().map(|_| ask(run_dir, &Request::List { prefix: prefix.clone() }));
+                if let Some(device) = devices.transpose()?.into_iter().flatten().find(|device| device.is_open) {
+                    let message =
+                        format!("the host was fenced, and a process still has the device {} open", device.name);
+                    return Err(failure(Reason::ReservationFailed, message).into());
+                }
+                (KeyAction::Register, &[][..])
+            }
+            KeyChange::Reserve { revoked } => {
+                (KeyAction::Reserve { revoked: revoked.iter().map(|host| host.key).collect() }, &revoked[..])
+            }
+            KeyChange::Clear => (KeyAction::Clear, &[][..]),
+        };
+        let paths = luns.all.iter().map(|lun| lun.path().to_owned()).collect();
+        ask(run_dir, &Request::ChangeKeys { prefix, luns: paths, key: order.key, action }).map_err(|error| {
+            let message = format!("cannot change the SCSI reservations: {error}");
+            failure(
+                if message.contains(KEY_LOST) { Reason::ReservationKeyLost } else { Reason::ReservationFailed },
+                message,
+            )
+        })?;
+        revoked.iter().try_for_each(|host| free_leases(&luns, host))
+    }
+}
+
+/// sanlock would keep them until the host's watchdog has fired. The host can no longer write, so that wait has no use.
+fn free_leases(luns: &Luns, host: &RevokedHost) -> Result<(), DomainError> {
+    let is_held = |block: Vec<u8>| format::lease_holder(&block) == Some(host.host_id.into());
+    for volume in host.volumes.iter().filter(|volume| luns.lease(volume.slot).is_some()) {
+        if is_held(first_block(luns, volume)?.read()?) {
+            initialize_lease(luns, volume)?;
+        }
+    }
+    let offset = luns.layout().lease_offset(None);
+    if is_held(luns.on_first(offset, BLOCK_BYTES as u64).read()?) {
+        initialize(&luns.on_first(offset, MIB), &format::domain_lease(luns.geometry(), luns.domain()).data)?;
+    }
+    Ok(luns.flush()?)
+}
