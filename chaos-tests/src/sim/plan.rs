@@ -1,6 +1,7 @@
 //! The configuration that a seed determines before the run: cluster size, latencies, timers, workload and duration. The
 //! nemesis draws the faults during the run.
 
+use super::clients::domain_client::SPARE;
 use super::clients::operator::DOMAINS;
 use super::clients::operator::SECOND_BLOCK_DOMAIN;
 use super::clients::operator::SHARE;
@@ -229,6 +230,8 @@ pub struct Plan {
     pub stalls: bool,
     /// Whether one more domain is detached and attached while the clients work.
     pub reattaches: bool,
+    /// Whether the block domains are fenced by SCSI reservations.
+    pub fences: bool,
     /// How many of the domains are block domains.
     pub block_domains: usize,
     /// The extents with which each block domain starts.
@@ -298,6 +301,7 @@ impl Plan {
             without_watchdog: worker_names(workers).filter(|_| random.random_ratio(1, 3)).collect(),
             stalls: has_disks && random.random_ratio(1, 2),
             reattaches: has_disks && random.random_ratio(1, 2),
+            fences: false,
             block_domains: 0,
             extents: 0,
         };
@@ -326,13 +330,13 @@ impl Plan {
             apart,
             levels_behind: 0,
             nfs: None,
-            reattaches: false,
             sanlock: random.random(),
             switches_sanlock: random.random_ratio(1, 4),
             stalls: random.random_ratio(2, 3),
             // Workers that reach one domain each would not reach a third.
             block_domains: if apart { 1 } else { random.random_range(1..=2) },
             extents: *pick(random, &[16, 28, 44]) * client_hosts as u32,
+            fences: random.random(),
             work_time: self.work_time * 3 / 2,
             fault_pause: self.fault_pause * 2,
             ..self
@@ -361,7 +365,8 @@ impl Plan {
     }
 
     pub fn is_block(&self, domain: &str) -> bool {
-        self.domains().iter().rev().take(self.block_domains).any(|(name, _)| *name == domain)
+        (domain == SPARE && self.has_luns())
+            || self.domains().iter().rev().take(self.block_domains).any(|(name, _)| *name == domain)
     }
 
     pub fn has_luns(&self) -> bool {
@@ -418,6 +423,7 @@ impl Plan {
             (self.sanlock, ", SANLock from creation"),
             (self.switches_sanlock, ", SANLock switched on and off"),
             (self.stalls, ", in-place work stalls"),
+            (self.fences, ", fencing by reservations"),
             (self.reattaches, ", a domain is detached and attached"),
         ];
         format!(

@@ -151,7 +151,12 @@ impl SeedRun {
         coverage.add("refcounts-repaired", shared.storage.journal.repairs());
         coverage.add("late-publications", shared.storage.journal.late());
         let habits = shared.storage.nfs.as_ref().map(Nfs::counts).unwrap_or_default();
-        for (what, times) in log_probe::counts().into_iter().chain(habits).chain(shared.sanlock.counts()) {
+        for (what, times) in log_probe::counts()
+            .into_iter()
+            .chain(habits)
+            .chain(shared.sanlock.counts())
+            .chain(shared.storage.lun_writes.counts())
+        {
             coverage.add(what, times);
         }
         let counts = shared.history.record().counts;

@@ -5,11 +5,13 @@ use super::disk_op::DISK_BYTES;
 use super::disk_op::Op;
 use super::guest::Content;
 use super::machine::Machine;
+use super::operator::DOMAINS;
 use super::operator::POLL_INTERVAL;
 use super::operator::committed;
 use super::operator::create_domain;
 use crate::history::Guarantee;
 use crate::sim::invariants::extents::MARKER;
+use crate::sim::invariants::extents::files_of;
 use crate::sim::shared::Phase;
 use crate::sim::shared::Shared;
 use crate::verify;
@@ -22,15 +24,19 @@ use sdm_client::Link;
 use sdm_client::services::domains;
 use sdm_proto::wire::v1;
 use serde_json::json;
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::time::Duration;
 use tonic::Response;
 use tonic::Status;
 
 /// The name of the spare domain, and of its only disk.
-const SPARE: &str = "spare";
+pub const SPARE: &str = "spare";
 
 const SPARE_PATH: &str = "/srv/spare";
+
+/// The LUNs of a spare block domain, in another order than the domain's.
+const SPARE_LUNS: [&str; 2] = ["second", "first"];
 
 const LOCK_WAIT_MS: u64 = 10_000;
 
@@ -101,6 +107,17 @@ impl<'s> DomainClient<'s> {
             async move { domains(link).enable_sanlock(request).await }
         };
         self.perform("sanlock-enabled", domain, enable).await
+    }
+
+    pub async fn enable_fencing(&mut self) -> Result<(), String> {
+        for (domain, _) in self.block_domains() {
+            let enable = |link, header| {
+                let request = v1::SetFencingRequest { header, domain: domain.to_owned(), enabled: true };
+                async move { domains(link).set_fencing(request).await }
+            };
+            self.perform("fencing-enabled", domain, enable).await?;
+        }
+        Ok(())
     }
 
     /// Enables SANLock on a domain without it, and sometimes disables it again. Both may be refused.
@@ -213,7 +230,10 @@ impl<'s> DomainClient<'s> {
     pub async fn create_spare(&mut self) -> Result<Content, String> {
         create_domain(self.shared, &mut self.members, SPARE, SPARE_PATH).await?;
         let (disk, mut content) = (SPARE.to_owned(), Content::of_zeros(DISK_BYTES));
-        let create = Op::Create { name: disk.clone(), domain: disk.clone(), qcow2: self.random.random() };
+        // Guests write only in a file domain.
+        let is_block = self.shared.plan.is_block(SPARE);
+        let domain = if is_block { DOMAINS[0].0 } else { SPARE }.to_owned();
+        let create = Op::Create { name: disk.clone(), domain, qcow2: self.random.random() };
         for op in [create, Op::Snapshot { disk, name: "s1".to_owned() }] {
             self.perform(op.done(), SPARE, |link, header| op.clone().ask(link, header)).await?;
             let disk = self.spare_disk().await?;
@@ -223,6 +243,12 @@ impl<'s> DomainClient<'s> {
                 content = written.await.map_err(|error| format!("{error:?}"))?;
             }
             while !machine.stop(&mut self.members, &self.shared.history).await {}
+        }
+        if is_block {
+            let lun = self.add_lun(SPARE_PATH, SPARE_LUNS[0], LUN_OVERHEAD + ADDED_EXTENTS)?;
+            self.extend(SPARE, vec![lun]).await?;
+            let op = Op::Move { disk: SPARE.to_owned(), to: SPARE.to_owned() };
+            self.perform(op.done(), SPARE, |link, header| op.clone().ask(link, header)).await?;
         }
         Ok(content)
     }
@@ -235,6 +261,7 @@ impl<'s> DomainClient<'s> {
     /// Detaches and attaches the spare domain until the faults end. Its disk must then come back unchanged.
     pub async fn reattach(mut self, content: Option<Content>) {
         let Some(content) = content else { return };
+        let mut snapshots = 1..=1;
         while self.pause().await {
             let detach = |link, header| {
                 let request = v1::DetachDomainRequest { header, domain: SPARE.to_owned() };
@@ -247,23 +274,33 @@ impl<'s> DomainClient<'s> {
             // Each may fail during faults.
             _ = self.perform("domain-in-maintenance", SPARE, maintain).await;
             _ = self.perform("domain-detached", SPARE, detach).await;
-            _ = self.attach().await;
+            // A snapshot takes extents and slots of the layout that the attach has derived.
+            if self.attach().await.is_ok() && self.shared.plan.is_block(SPARE) && self.random.random_ratio(1, 3) {
+                let op = Op::Snapshot { disk: SPARE.to_owned(), name: format!("s{}", snapshots.end() + 1) };
+                let taken = self.perform(op.done(), SPARE, |link, header| op.clone().ask(link, header)).await;
+                snapshots = snapshots.start() + usize::from(taken.is_ok())..=snapshots.end() + 1;
+            }
         }
-        if let Err(why) = self.check_spare(&content).await {
+        if let Err(why) = self.check_spare(&content, snapshots).await {
             self.shared.violated(Guarantee::Kept, format!("the spare domain did not survive a detach: {why}"));
         }
     }
 
     async fn attach(&mut self) -> Result<(), String> {
+        let mut request = v1::AttachDomainRequest::default();
+        match self.shared.plan.is_block(SPARE) {
+            true => request.devices = SPARE_LUNS.map(|lun| format!("{SPARE_PATH}/{lun}")).into(),
+            false => SPARE_PATH.clone_into(&mut request.path),
+        }
         let attach = |link, header| {
-            let request = v1::AttachDomainRequest { header, path: SPARE_PATH.to_owned(), ..Default::default() };
+            let request = v1::AttachDomainRequest { header, ..request.clone() };
             async move { domains(link).attach_domain(request).await }
         };
         self.perform("domain-attached", SPARE, attach).await
     }
 
     /// Compares the spare disk and deletes it, because the final checks expect only the other clients' disks.
-    async fn check_spare(&mut self, content: &Content) -> Result<(), String> {
+    async fn check_spare(&mut self, content: &Content, snapshots: RangeInclusive<usize>) -> Result<(), String> {
         let begun = tokio::time::Instant::now();
         let delete = Op::Delete { disk: SPARE.to_owned() };
         let activate = |link, header| {
@@ -273,10 +310,12 @@ impl<'s> DomainClient<'s> {
         loop {
             let outcome = match self.spare_disk().await {
                 Ok(disk) => {
-                    if disk.snapshots.len() != 1 || disk.volumes.iter().any(|volume| !volume.legal) {
+                    if !snapshots.contains(&disk.snapshots.len()) || disk.volumes.iter().any(|volume| !volume.legal) {
                         return Err(format!("its disk changed: {disk:?}"));
                     }
-                    content.compare(&self.shared.storage.files, &disk.volumes).await?;
+                    let view = self.shared.applied.newest();
+                    let (files, chain) = files_of(self.shared, view.as_ref().map(|view| &view.state), &disk).await?;
+                    content.compare(&files, &chain).await?;
                     // It is refused if the domain is active.
                     _ = self.perform("domain-activated", SPARE, activate).await;
                     self.perform(delete.done(), SPARE, |link, header| delete.clone().ask(link, header)).await

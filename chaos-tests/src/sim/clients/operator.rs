@@ -199,6 +199,9 @@ async fn form(
     for (name, path) in shared.plan.domains() {
         create_domain(shared, members, name, path).await?;
     }
+    if shared.plan.fences {
+        DomainClient::new(shared, members).enable_fencing().await?;
+    }
     let spare = match shared.plan.reattaches {
         true => Some(DomainClient::new(shared, members).create_spare().await?),
         false => None,

@@ -179,7 +179,11 @@ const VMS_MUST_COVER: [&str; 54] = [
 ];
 
 /// The coverage points of the workload `blocks`.
-const BLOCKS_MUST_COVER: [&str; 44] = [
+const BLOCKS_MUST_COVER: [&str; 48] = [
+    "keys-revoked",
+    "writes-stopped-by-reservation",
+    "domain-detached",
+    "domain-attached",
     "extents-reused",
     "extents-granted-on-request",
     "space-blocked-by-lost-host",

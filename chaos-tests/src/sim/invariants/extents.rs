@@ -3,6 +3,7 @@
 
 use super::lun_writes::open_luns;
 use crate::history::Guarantee;
+use crate::sim::clients::domain_client::SPARE;
 use crate::sim::clients::image;
 use crate::sim::clients::operator::POLL_INTERVAL;
 use crate::sim::plan::Planted;
@@ -17,6 +18,8 @@ use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::block;
 use sdm_state::invariants;
+use sdm_state::tables::reservations::KeyState;
+use sdm_state::tables::workers::Worker;
 use sdm_storage_worker::domain::block::Luns;
 use sdm_storage_worker::driver::LunAccess;
 use sdm_storage_worker::driver::Storage;
@@ -58,16 +61,24 @@ pub fn judge_state(shared: &Shared, state: &State) {
     shared.coverage().add("space-blocked-by-lost-host", u64::from(is_blocked));
 }
 
+fn unregistered_workers(state: &State) -> impl Iterator<Item = &Worker> {
+    state.workers.values().filter(|row| row.keys.values().any(|key| key.state != KeyState::Registered))
+}
+
 /// In an idle cluster no grant may be left, and so no blocked space. The owner records must equal the maps.
 pub async fn judge_end(shared: &Shared) {
     let begun = tokio::time::Instant::now();
-    while shared.applied.newest().is_some_and(|view| !view.state.grants.is_empty()) && begun.elapsed() < SETTLE_TIME {
+    let is_busy = |state: &State| !state.grants.is_empty() || unregistered_workers(state).next().is_some();
+    while shared.applied.newest().is_some_and(|view| is_busy(&view.state)) && begun.elapsed() < SETTLE_TIME {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let Some(view) = shared.applied.newest() else { return };
     let state = &view.state;
     for grant in state.grants.values() {
         shared.violated(Guarantee::Serves, format!("a grant is left: {grant:?}"));
+    }
+    for Worker { identity, keys, .. } in unregistered_workers(state) {
+        shared.violated(Guarantee::Serves, format!("worker {} is not registered again: {keys:?}", identity.name));
     }
     if let Err(broken) = invariants::check(state) {
         shared.violated(Guarantee::Fenced, format!("the final state breaks its invariants: {broken:?}"));
@@ -158,8 +169,11 @@ pub async fn files_of(
             let used = area.bytes.min(file_size - bytes.len() as u64);
             bytes.extend(&area.read().map_err(|error| error.to_string())?[..used as usize]);
             find_marker(&bytes).map_err(|why| format!("volume {}: {why}", volume.id))?;
-            let written = shared.lun_writers().require_written(map.domain, extent, allocation.id, used);
-            written.map_err(|why| format!("volume {} in allocation {}: {why}", volume.id, allocation.id))?;
+            // An attach gives the extents and the allocations new numbers.
+            if disk.domain != SPARE {
+                let written = shared.lun_writers().require_written(map.domain, extent, allocation.id, used);
+                written.map_err(|why| format!("volume {} in allocation {}: {why}", volume.id, allocation.id))?;
+            }
         }
         if !is_growing && (bytes.len() as u64) < file_size {
             return Err(format!("volume {} is longer than its extents", volume.id));

@@ -106,6 +106,7 @@ impl OrderLabel {
             Order::ProbeDomain(_)
             | Order::SendPlacement(_)
             | Order::InspectDomain(_)
+            | Order::InspectLuns(_)
             | Order::RequireNoWriter(_)
             | Order::CheckPlacements(_)
             | Order::MeasureLeaves(_)
@@ -116,6 +117,8 @@ impl OrderLabel {
             | Order::DetachDomain(_)
             | Order::WriteCatalog(_)
             | Order::AttachDomain(_)
+            | Order::AttachLuns(_)
+            | Order::RestoreGroup(_)
             | Order::AdoptImages(_) => Self { kind: DOMAIN, ..base },
             Order::MapVolumes(order) => {
                 let allocations = order.volumes.iter().map(|volume| volume.allocation.id).collect();
@@ -146,6 +149,10 @@ impl OrderLabel {
     /// Whether it may write the volume with this id in place.
     pub fn changes_volume(&self, volume: &str) -> bool {
         self.in_place.as_ref().is_some_and(|(_, own)| own == volume)
+    }
+
+    pub fn changes_domain(&self) -> bool {
+        self.kind == DOMAIN
     }
 
     pub fn is_deletion(&self) -> bool {

@@ -4,6 +4,7 @@
 //! - An extent of a reserve and its record are written only by the reserve's host, or by a seal.
 //! - A mark is written only for the placement that owns its slot.
 //! - No attempt writes an allocation after a later attempt has.
+//! - A detach or an attach writes those places only while the domain is not active. Nothing else writes a detached LUN.
 
 use super::fencing::OrderLabel;
 use crate::history::Guarantee;
@@ -22,6 +23,7 @@ use sdm_storage_worker::domain::block::Area;
 use sdm_storage_worker::domain::block::Luns;
 use sdm_test_support::worker::SimulatedStorage;
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::PathBuf;
 
@@ -64,6 +66,8 @@ pub struct LunWriters {
     blocks: BTreeMap<(DomainId, u32), BTreeMap<u64, Token>>,
     /// The latest attempt that wrote each allocation.
     attempts: BTreeMap<Token, Token>,
+    /// The LUNs of domains whose detach has begun.
+    handed_over: BTreeSet<String>,
 }
 
 /// Opens the LUNs of a domain without faults.
@@ -110,8 +114,15 @@ impl LunWriters {
         };
         // A LUN has no owners until a creation or an extension has committed.
         let Some((domain, layout)) = state.domains.values().find_map(|domain| has_lun(domain.id)) else {
-            return Ok(());
+            let is_stray = self.handed_over.contains(&write.lun) && !write.by.changes_domain();
+            return if is_stray { Err("a detached domain was written".to_owned()) } else { Ok(()) };
         };
+        if write.by.changes_domain() && state.domains.get(&domain).is_some_and(|row| !row.state.is_active()) {
+            // An attach derives a new layout.
+            self.places.remove(&domain);
+            self.handed_over.extend(layout.luns.iter().map(|lun| lun.path.clone()));
+            return Ok(());
+        }
         let (extents, places) = self.places.entry(domain).or_default();
         if *extents < layout.extents {
             (*extents, *places) = (layout.extents, places_of(&open_luns(&shared.storage.files, layout)?, layout));

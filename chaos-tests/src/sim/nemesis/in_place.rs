@@ -15,6 +15,7 @@ use crate::sim::plan::pick;
 use crate::sim::shared::Phase;
 use rand::RngExt;
 use sdm_proto::ids::TxnId;
+use sdm_state::tables::reservations::KeyState;
 use std::path::Path;
 use std::time::Duration;
 use turmoil::Sim;
@@ -159,12 +160,16 @@ impl Nemesis {
             .map(|(txn, attempt)| (txn, attempt.lease.is_some()))
     }
 
-    /// While a write is in flight, its work must stay with its host, unless an operator confirms that host down.
+    /// While a write is in flight, its work must stay with its host, unless that host is confirmed down or revoked.
     fn forbid_takeover(&mut self) {
         let Some((id, worker)) = self.writer.take().filter(|_| self.shared.storage.stalls.is_stalled()) else { return };
         let Some(view) = self.shared.applied.newest() else { return };
         let row = view.state.workers.values().find(|row| row.identity.name.as_str() == worker);
-        if row.is_some_and(|row| view.state.fenced(row.identity.id, row.last_session().unwrap_or_default())) {
+        let mut keys = row.into_iter().flat_map(|row| row.keys.values());
+        let is_revoked = keys.any(|key| key.fenced_attempts.is_some() && key.state != KeyState::Revoking);
+        if is_revoked
+            || row.is_some_and(|row| view.state.fenced(row.identity.id, row.last_session().unwrap_or_default()))
+        {
             return;
         }
         let txn = view.state.txns.get(&id);

@@ -4,8 +4,10 @@
 use super::UNANSWERED;
 use super::WatchedStorage;
 use super::order_thread::block_on;
+use super::reservations::Reservations;
 use crate::sim::invariants::fencing::OrderLabel;
 use rustix::io::Errno;
+use sdm_proto::order::ChangeKeys;
 use sdm_storage_worker::driver::Lun;
 use sdm_storage_worker::driver::LunProperties;
 use sdm_storage_worker::driver::StorageError;
@@ -38,6 +40,8 @@ struct Write {
     /// `None` for zeros.
     bytes: Option<Vec<u8>>,
     by: Arc<OrderLabel>,
+    /// That of its host when it was sent.
+    access: Option<u64>,
 }
 
 /// A write that has taken effect.
@@ -54,6 +58,8 @@ pub struct ArrivedWrite {
 struct Writes {
     late: Vec<Write>,
     arrived: Vec<ArrivedWrite>,
+    reservations: Reservations,
+    conflicts: u64,
 }
 
 /// The writes to all LUNs. Clones share them.
@@ -65,7 +71,11 @@ impl LunWrites {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn execute(&self, Write { lun, range, bytes, by }: Write, is_late: bool) -> Result<(), StorageError> {
+    fn execute(&self, Write { lun, range, bytes, by, access }: Write, is_late: bool) -> Result<(), StorageError> {
+        if access.is_none() || access != self.access(&by.worker, lun.path()) {
+            self.writes().conflicts += 1;
+            return Err(StorageError::new("write", lun.path(), Errno::BADE.into()));
+        }
         match bytes {
             Some(bytes) => lun.write_at(&bytes, range.start)?,
             None => lun.zero(range.clone())?,
@@ -83,7 +93,21 @@ impl LunWrites {
         by: &Arc<OrderLabel>,
     ) -> Result<(), StorageError> {
         let range = offset..offset + bytes.len() as u64;
-        self.execute(Write { lun, range, bytes: Some(bytes), by: by.clone() }, false)
+        let access = self.access(&by.worker, lun.path());
+        self.execute(Write { lun, range, bytes: Some(bytes), by: by.clone(), access }, false)
+    }
+
+    pub(super) fn access(&self, worker: &str, lun: &str) -> Option<u64> {
+        self.writes().reservations.access(worker, lun)
+    }
+
+    pub(super) fn change_keys(&self, worker: &str, order: &ChangeKeys) -> bool {
+        self.writes().reservations.change(worker, order)
+    }
+
+    pub fn counts(&self) -> [(&'static str, u64); 2] {
+        let writes = self.writes();
+        [("keys-revoked", writes.reservations.revocations()), ("writes-stopped-by-reservation", writes.conflicts)]
     }
 
     /// Executes the late writes for whose order and LUN `arrives` is true.
@@ -184,7 +208,9 @@ impl WatchedLun {
         if rand::random_ratio(1, writes_per_stall) {
             storage.stalls.begin_on_lun(path, label);
         }
-        let write = Write { lun: self.inner.clone(), range, bytes: bytes.map(<[u8]>::to_vec), by: label.clone() };
+        let access = storage.lun_writes.access(&label.worker, path);
+        let write =
+            Write { lun: self.inner.clone(), range, bytes: bytes.map(<[u8]>::to_vec), by: label.clone(), access };
         let mut sent = Sent { writes: &storage.lun_writes, write: Some(write) };
         let passed = self.pass("write");
         // Any other error leaves open whether the write arrives.
@@ -212,6 +238,9 @@ impl Lun for WatchedLun {
 
     fn flush(&self) -> Result<(), StorageError> {
         self.pass("fsync")?;
+        if self.storage.storage.lun_writes.access(&self.storage.label.worker, self.path()).is_none() {
+            return Err(StorageError::new("fsync", self.path(), Errno::BADE.into()));
+        }
         self.inner.flush()
     }
 

@@ -3,6 +3,7 @@
 //!
 //! - `directory`, `file`: the driver and its open files
 //! - `lun`, `order_thread`: LUNs, and orders that wait inside their calls
+//! - `reservations`: the keys that let hosts write to LUNs
 //! - `nfs`, `late_call`, `late_write`, `lookup_cache`: NFS semantics
 //! - `open_images`: the volumes that QEMU has open, with its image locks
 //! - `stall`: in-place work that stalls between two writes
@@ -18,6 +19,7 @@ pub(crate) mod lun;
 pub(crate) mod nfs;
 pub(crate) mod open_images;
 pub(crate) mod order_thread;
+pub(crate) mod reservations;
 pub(crate) mod stall;
 
 use super::invariants::fencing::Change;
@@ -36,11 +38,13 @@ use rand::RngExt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rustix::io::Errno;
+use sdm_proto::order::ChangeKeys;
 use sdm_storage_worker::driver::StorageError;
 use sdm_storage_worker::driver::Throttled;
 use sdm_storage_worker::driver::Waiting;
 use sdm_storage_worker::execute;
 use sdm_storage_worker::order::CancelFlag;
+use sdm_storage_worker::order::Done;
 use sdm_storage_worker::order::Failure;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::OrderContext;
@@ -239,7 +243,8 @@ impl Storage {
 
 impl HostConditions for Storage {
     fn reaches(&self, host: &str, path: &Path) -> bool {
-        self.responds(host, &path.to_string_lossy())
+        let path = path.to_string_lossy();
+        self.responds(host, &path) && self.lun_writes.access(host, &path).is_some()
     }
 
     fn is_writing(&self, host: &str, volume: Uuid) -> bool {
@@ -283,6 +288,9 @@ impl Runner {
         let (throttle, cancel) = (context.throttle.clone(), context.cancel.clone());
         let watched =
             WatchedStorage { storage: self.storage.clone(), label, dead, failed: CancelFlag::new(), throttle, cancel };
+        if let Order::ChangeKeys(order) = order {
+            return async move { watched.change_keys(&order).await }.boxed();
+        }
         let storage = Throttled::new(watched.clone(), &context, Waiting::BeforeNames);
         let uses_luns = order.domains().iter().any(|root| root.location.is_block());
         let running = async move {
@@ -353,6 +361,24 @@ impl WatchedStorage {
         }
         self.storage.deliver();
         self.may_fail(operation, path)
+    }
+
+    /// Does the mapper's part of the order. A call can fail before or after it takes effect.
+    async fn change_keys(&self, order: &ChangeKeys) -> Outcome {
+        let (worker, path) = (&self.label.worker, &*order.domain.path().to_string_lossy());
+        let changed = async {
+            self.pass("ioctl", path).await?;
+            while !self.storage.responds(worker, path) {
+                tokio::time::sleep(UNANSWERED).await;
+            }
+            let is_done = self.storage.lun_writes.change_keys(worker, order);
+            self.pass("ioctl", path).await.map(|()| is_done)
+        };
+        match changed.await {
+            Ok(true) => Outcome::Done(Done::DomainChanged),
+            Ok(false) => Outcome::Failed(Failure { message: "a reservation conflict".to_owned(), hint: String::new() }),
+            Err(error) => Outcome::Failed(Failure { message: error.to_string(), hint: String::new() }),
+        }
     }
 
     /// Whether the NFS server currently ignores calls on this path.

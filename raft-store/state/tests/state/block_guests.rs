@@ -13,10 +13,9 @@ use proptest::prelude::*;
 use sdm_proto::block::Run;
 use sdm_proto::guests::MapMode;
 use sdm_proto::guests::SealedVolume;
+use sdm_proto::order::Order;
 use sdm_proto::reason::Reason;
 use sdm_state::Command;
-use sdm_state::block;
-use sdm_state::block_guests::unsealed;
 use sdm_state::tables::catalog::Format;
 use sdm_state::tables::runs::BeginKind;
 use sdm_state::tables::txn::Spec;
@@ -115,6 +114,38 @@ fn live_snapshot_seals_the_frozen_volume_while_the_new_leaf_grows() {
     scene.assert_committed(next);
     assert_eq!(scene.lengths(0), [3, 1, 1]);
     assert_eq!(scene.volumes("w1", 0).iter().filter(|volume| volume.mode == MapMode::ReadOnly).count(), 2);
+}
+
+#[test]
+fn size_of_a_base_that_a_commit_has_grown_is_projected_also_after_the_next_snapshot() {
+    for is_superseded in [false, true] {
+        let mut scene = extended();
+        let (disk, size) = (scene.site.disks[0], 32 * EXTENT);
+        for grows in [false, true, false] {
+            scene.commit(if grows { Spec::ResizeDisk { disk, size } } else { snapshot(&scene, 0) });
+            scene.settle();
+        }
+        let volume = scene.site.world.state.chain(disk).next().unwrap().id;
+        scene.commit(Spec::DeleteSnapshot { disk, volume, in_place: false });
+        // A projection waits for the seals.
+        let seal = |scene: &mut BlockScene| {
+            while let Some((seal, _)) = scene.seal_of("w1") {
+                scene.answer("w1", &seal);
+            }
+        };
+        seal(&mut scene);
+        if is_superseded {
+            scene.commit(snapshot(&scene, 0));
+            seal(&mut scene);
+        }
+        let world = &scene.site.world;
+        let placement = world.state.disks.get(&disk).unwrap().placement.uuid();
+        let base = HOSTS.iter().flat_map(|host| world.assignments(host)).find_map(|at| match at.order {
+            Order::ProjectPlacement(order) if order.placement == placement => Some(order.volumes[0].unplaced()),
+            _ => None,
+        });
+        assert_eq!(base.map(|base| (base.volume, base.virtual_size)), Some((volume.uuid(), size)), "{is_superseded}");
+    }
 }
 
 #[test]
@@ -278,7 +309,7 @@ fn nearly_full_domain_moves_a_reserve_to_the_host_that_needs_it() {
 }
 
 /// Each disk has its own VM.
-fn take(scene: &mut BlockScene, (action, host, disk, which): (u8, usize, usize, usize)) {
+pub fn take(scene: &mut BlockScene, (action, host, disk, which): (u8, usize, usize, usize)) {
     let (vm, id) = (u8::try_from(disk).unwrap(), scene.site.disks[disk]);
     let sides = scene.site.hosts(vm);
     let (other, host) = (HOSTS[host], sides.get(which % 2).or(sides.first()).map_or(HOSTS[host], String::as_str));
@@ -334,15 +365,6 @@ proptest! {
             take(&mut scene, step);
             scene.check();
         }
-        HOSTS.into_iter().for_each(|host| scene.reboot(host));
-        for _ in 0..4 {
-            scene.settle();
-            scene.site.world.pass(60_000);
-        }
-        scene.check();
-        let state = &scene.site.world.state;
-        prop_assert!(scene.site.disks.iter().all(|disk| unsealed(state, *disk).is_none()));
-        prop_assert!(state.open_txns_from(0).next().is_none(), "{:?}", state.open_txns_from(0).next());
-        prop_assert!(state.reserves.is_empty() && block::blocked_space(state, scene.site.domains[0]).is_empty());
+        scene.heal();
     }
 }

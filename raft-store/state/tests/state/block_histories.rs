@@ -36,6 +36,7 @@ enum BlockStep {
     Restore(usize),
     MergeInPlace(usize),
     Extend,
+    SetFencing(bool),
 }
 
 fn step() -> impl Strategy<Value = BlockStep> {
@@ -63,6 +64,7 @@ fn step() -> impl Strategy<Value = BlockStep> {
         1 => any::<usize>().prop_map(BlockStep::Restore),
         2 => any::<usize>().prop_map(BlockStep::MergeInPlace),
         1 => Just(BlockStep::Extend),
+        2 => prop::bool::weighted(0.7).prop_map(BlockStep::SetFencing),
     ]
 }
 
@@ -134,6 +136,9 @@ fn take(history: &mut History, step: BlockStep) {
                 history.begin(Spec::DeleteSnapshot { disk, volume, in_place: true });
             }
         }
+        BlockStep::SetFencing(is_on) => {
+            history.begin(Spec::Domain(DomainChange::SetFencing { domain: history.domains[1], is_on }));
+        }
         BlockStep::Extend => {
             let devices = vec![lun(&format!("added{}", world.index), 2)];
             history.begin(Spec::Domain(DomainChange::Extend { domain: history.domains[2], devices }));
@@ -149,6 +154,8 @@ proptest! {
         let mut history = start();
         steps.into_iter().for_each(|step| take(&mut history, step));
         history.heal();
+        history.finish_work();
+        take(&mut history, BlockStep::SetFencing(false));
         // A template can be deleted only after its clones have left the trash.
         for _ in 0..2 {
             let disks: Vec<DiskId> = history.world.state.disks.values().map(|disk| disk.id).collect();

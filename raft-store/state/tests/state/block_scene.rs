@@ -1,5 +1,6 @@
 //! The setup of the tests of thin guests: a small block domain, and hosts that extend volumes as workers do.
 
+use crate::array::Array;
 use crate::live_scene::assignment_of;
 use crate::live_scene::result;
 use crate::run_scene::HOSTS;
@@ -50,6 +51,7 @@ pub fn add_thin_disk(world: &mut World, disk: &str, domain: DomainId) -> DiskId 
 /// The first domain is a block domain, and has three thin disks of one extent each.
 pub struct BlockScene {
     pub site: Site,
+    pub array: Array,
     /// All extensions that each host has made since it booted.
     ledgers: BTreeMap<String, Vec<Extension>>,
     /// The owner records of the volumes that were extended and are not sealed yet.
@@ -65,7 +67,7 @@ impl BlockScene {
         world.reach(session, san, 0);
         let disks = ["disk0", "disk1", "disk2"].map(|disk| add_thin_disk(&mut world, disk, san));
         let site = Site { world, domains: [san, file], disks };
-        let mut scene = Self { site, ledgers: BTreeMap::new(), records: BTreeMap::new() };
+        let mut scene = Self { site, array: Array::default(), ledgers: BTreeMap::new(), records: BTreeMap::new() };
         HOSTS.into_iter().for_each(|host| scene.site.connect(host, "boot"));
         scene.settle();
         scene
@@ -172,6 +174,7 @@ impl BlockScene {
         let world = &self.site.world;
         let mut report = match &assignment.order {
             Order::SealVolume(order) => return self.seal(host, assignment.token, order),
+            Order::ChangeKeys(order) => self.array.execute(host, order),
             Order::Live(order) if order.action == LiveAction::Mirror && !order.run_ended => {
                 result(&world.state, order, LiveOutcome::Ready)
             }
@@ -209,9 +212,28 @@ impl BlockScene {
         panic!("the work does not end: {:?}", HOSTS.map(|host| self.site.world.assignments(host)));
     }
 
+    /// Reboots all hosts, and panics unless all work then ends and no space stays blocked.
+    pub fn heal(&mut self) {
+        HOSTS.into_iter().for_each(|host| self.reboot(host));
+        for _ in 0..4 {
+            self.settle();
+            self.site.world.pass(60_000);
+        }
+        self.check();
+        let state = &self.site.world.state;
+        assert!(
+            self.site.disks.iter().all(|disk| block_guests::unsealed(state, *disk).is_none()),
+            "{:?}",
+            state.workers
+        );
+        assert!(state.open_txns_from(0).next().is_none(), "{:?}", state.open_txns_from(0).next());
+        assert!(state.reserves.is_empty() && block::blocked_space(state, self.site.domains[0]).is_empty());
+    }
+
     /// Panics unless each recorded extent is at its position, or in a reserve while its volume has a growth.
     pub fn check(&self) {
         let state = &self.site.world.state;
+        self.array.check(state, self.site.domains[0]);
         for (id, records) in &self.records {
             let known: Vec<u32> = state.allocations.get(id).expect("an extended volume").allocation.extents().collect();
             let unreported = records.strip_prefix(known.as_slice()).expect("the state's extents are the recorded ones");

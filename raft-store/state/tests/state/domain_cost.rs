@@ -195,6 +195,7 @@ fn detach_and_attach(filled: &mut Filled) {
     let head = &written[0];
     let more = MorePieces { pieces: head.pieces, detached_at: head.detached_at, prefix: String::new() };
     let attach = AttachDomain {
+        block: None,
         adoption: None,
         domain,
         name: head.name.clone(),

@@ -49,6 +49,7 @@ fn create(disk: &str, domain: DomainId) -> Spec {
 
 fn attach_again(domain: DomainId) -> DomainChange {
     DomainChange::Attach(Box::new(AttachDomain {
+        block: None,
         adoption: None,
         domain,
         name: name("back"),

@@ -88,6 +88,7 @@ fn attach(head: &DomainCatalog, prefix: &str) -> Spec {
     }
     let more = MorePieces { pieces: head.pieces, detached_at: head.detached_at, prefix: prefix.to_owned() };
     Spec::Domain(DomainChange::Attach(Box::new(AttachDomain {
+        block: None,
         adoption: None,
         domain: head.domain,
         name: head.name.clone(),

@@ -263,6 +263,7 @@ fn detached(world: &mut World, session: sdm_state::command::SessionRef, domain: 
 fn attach(catalog: &DomainCatalog, contents: DomainContents) -> DomainChange {
     let (name, path) = (catalog.name.clone(), format!("/srv/{}", catalog.name));
     DomainChange::Attach(Box::new(AttachDomain {
+        block: None,
         adoption: None,
         domain: catalog.domain,
         name,
@@ -436,6 +437,7 @@ fn largest_detachable_domain_fits_one_command() {
         sanlock: None,
     };
     let spec = Spec::Domain(DomainChange::Attach(Box::new(AttachDomain {
+        block: None,
         adoption: None,
         domain,
         name: name(&"n".repeat(128)),

@@ -4,12 +4,15 @@
 //! `SDM_BLESS=1 cargo test -p sdm-state --test state golden` rewrites the recording of the highest level. Do this only
 //! while that level is unreleased. Recordings of lower levels are never rewritten; their hashes are in this file.
 
+use crate::block_handover::attach_luns;
+use crate::block_handover::ovirt_disk;
 use crate::script::certificate_change;
 use crate::world;
 use crate::world::block::lun;
 use crate::world::block::maps;
 use crate::world::block::wanted;
 use crate::world::catalog_in;
+use sdm_proto::block::Run;
 use sdm_proto::human::hex;
 use sdm_proto::ids::DomainId;
 use sdm_proto::order::DetachDomain;
@@ -203,10 +206,38 @@ fn scenario() -> World {
     certificates(&mut world);
     crate::golden_vms::scenario(&mut world, s1, d1);
     crate::golden_vms::thin_guest(&mut world, s1);
+    adopted_and_fenced(&mut world, s1);
     block_domain(&mut world, s1);
     // This comes last because it leaves every kind of unfinished work and a lost worker.
     unfinished(&mut world, s1, d1);
     world
+}
+
+/// Adopts a volume group, and fences it by reservations. It leaves a registered key, a revoked one and a failed one.
+fn adopted_and_fenced(world: &mut World, session: SessionRef) {
+    let thin = world.state.domain_named(&name("thin")).expect("a block domain").id;
+    let mut layout = sdm_state::block::layout(&world.state, thin).expect("a layout").clone();
+    layout.luns[0].path = lun("adopted", layout.extents);
+    let domain = DomainId::derive("oVirt volume group", &[]);
+    let attach = world.begin(attach_luns(domain, "adopted", layout, DomainContents::default()));
+    world.step_of(attach);
+    world.end_attempt(attach, Some(Report::Images(Box::new(ovirt_disk(1, Run::one(2))))));
+    world.reach(session, domain, 0);
+    let [revoked, failing] = ["revoked", "failing"].map(|worker| world.open_worker(worker, "p1"));
+    world.reach(revoked, domain, 0);
+    for is_on in [false, true] {
+        world.begin(Spec::Domain(DomainChange::SetFencing { domain, is_on }));
+    }
+    world.work("revoked", revoked);
+    world.work("w1", session);
+    world.work("revoked", revoked);
+    world.work("w1", session);
+    world.reach(failing, domain, 0);
+    world.report(failing, world.assignments("failing")[0].token, Report::Stopped);
+    ["revoked", "failing"].into_iter().for_each(|worker| world.lose(worker));
+    world.begin(Spec::Worker(WorkerChange::ConfirmDown { worker: world::worker_id("revoked"), session: revoked.id }));
+    world.work("w1", session);
+    assert_eq!(world.worker("revoked").keys[&domain].state.as_str(), "revoked");
 }
 
 /// Covers creation and growth. It leaves a retired map, and a leased grant with a shortage whose release has failed.
@@ -439,6 +470,7 @@ fn care(world: &mut World, worker: SessionRef, domain: DomainId) {
         .next();
     world.work("w1", worker);
     let attach = AttachDomain {
+        block: None,
         adoption: None,
         domain: moving,
         name: name("carrier"),
@@ -533,6 +565,7 @@ fn garbage_orders(world: &mut World, worker: SessionRef, domain: DomainId) {
 fn adoption(world: &mut World, worker: SessionRef) {
     let domain = DomainId::derive("oVirt domain", &[]);
     let id = world.begin(Spec::Domain(DomainChange::Attach(Box::new(AttachDomain {
+        block: None,
         adoption: Some(Default::default()),
         domain,
         name: name("from-ovirt"),
@@ -563,7 +596,7 @@ fn adoption(world: &mut World, worker: SessionRef) {
         ..OvirtImage::default()
     };
     let skipped = OvirtImage { name: "notes".into(), problem: Some("a regular file".into()), ..OvirtImage::default() };
-    let page = ImagePage { images: vec![disk, skipped], next_after: None };
+    let page = ImagePage { images: vec![disk, skipped], next_after: None, maps: Vec::new() };
     for report in [Report::Done { volumes: Vec::new(), bytes: 0 }, Report::Images(Box::new(page))] {
         let token = world.assignments("w1").into_iter().find(|at| at.txn == id).expect("a step").token;
         world.report(worker, token, report);
@@ -575,6 +608,7 @@ fn adoption(world: &mut World, worker: SessionRef) {
 fn arriving(world: &mut World, worker: SessionRef) {
     let domain = DomainId::derive("large domain", &[]);
     let id = world.begin(Spec::Domain(DomainChange::Attach(Box::new(AttachDomain {
+        block: None,
         adoption: None,
         domain,
         name: name("large"),

@@ -96,6 +96,7 @@ fn attached_labels(level: u32, stored: Labels) -> Option<Labels> {
     scene.succeed(detach);
     catalog.contents.disks[0].labels = stored;
     scene.world.begin(Spec::Domain(DomainChange::Attach(Box::new(AttachDomain {
+        block: None,
         adoption: None,
         domain,
         name: catalog.name,

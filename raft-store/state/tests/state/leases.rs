@@ -141,6 +141,7 @@ impl Site {
         self.world.step_of(txn);
         let (name, path, contents) = (catalog.name, "/srv/d1".to_owned(), catalog.contents);
         let attach = AttachDomain {
+            block: None,
             domain,
             name,
             path,

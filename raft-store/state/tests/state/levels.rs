@@ -192,6 +192,7 @@ fn level_7_stores_an_attach_without_the_fields_of_level_8() {
         let attach = |contents| {
             let (name, path, catalog) = (catalog.name.clone(), "/srv/d1".into(), String::new());
             let attach = AttachDomain {
+                block: None,
                 adoption: None,
                 domain,
                 name,

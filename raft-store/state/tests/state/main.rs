@@ -4,10 +4,13 @@
 #![expect(clippy::disallowed_methods, reason = "tests check display text")]
 
 mod adoption;
+mod array;
 mod attachments;
 mod block_cost;
 mod block_domains;
+mod block_fencing;
 mod block_guests;
+mod block_handover;
 mod block_histories;
 mod block_scene;
 mod chains;

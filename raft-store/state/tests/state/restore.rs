@@ -419,6 +419,7 @@ fn domain_attaching_at_backup_is_removed_after_release() {
     }
     let head = &written[0];
     let id = world.begin(Spec::Domain(DomainChange::Attach(Box::new(AttachDomain {
+        block: None,
         adoption: None,
         domain,
         name: head.name.clone(),

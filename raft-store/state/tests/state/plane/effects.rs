@@ -228,7 +228,7 @@ impl Model {
             }
             DomainChange::Attach(attach) => self.attached_domain(attach)?,
             DomainChange::EnableSanlock { .. } | DomainChange::DisableSanlock { .. } => {}
-            DomainChange::CreateBlock(_) | DomainChange::Extend { .. } => {
+            DomainChange::CreateBlock(_) | DomainChange::Extend { .. } | DomainChange::SetFencing { .. } => {
                 return Err("the model has no block domains".into());
             }
             DomainChange::Forget { .. } => {

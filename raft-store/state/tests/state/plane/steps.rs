@@ -315,7 +315,18 @@ impl History {
             }
         }
         let (path, catalog) = (away.path.clone(), hash_of(&away.catalog));
-        Some(AttachDomain { adoption: None, domain, name, path, local: true, contents, renamed, catalog, more: None })
+        Some(AttachDomain {
+            block: None,
+            adoption: None,
+            domain,
+            name,
+            path,
+            local: true,
+            contents,
+            renamed,
+            catalog,
+            more: None,
+        })
     }
 
     fn worker_spec(&mut self) -> Spec {

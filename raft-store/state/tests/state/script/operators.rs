@@ -200,6 +200,7 @@ impl Script {
     fn attach_domain(&self, detached: &str, new: &str) -> Spec {
         let catalog = self.operators.detached.get(detached).expect("it was detached");
         Spec::Domain(DomainChange::Attach(Box::new(AttachDomain {
+            block: None,
             adoption: None,
             domain: catalog.domain,
             name: name(new),

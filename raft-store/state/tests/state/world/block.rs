@@ -25,6 +25,7 @@ use sdm_state::Command;
 use sdm_state::State;
 use sdm_state::block;
 use sdm_state::tables::extents::Reuse;
+use sdm_state::tables::reservations::KeyState;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::CreateBlockDomain;
 use sdm_state::tables::txn::domain_spec::DomainChange;
@@ -150,6 +151,8 @@ struct Told {
     session: u64,
     boot_id: String,
     is_leased: bool,
+    /// A reservation does not stop it.
+    is_sender: bool,
     maps: Vec<PlacementMap>,
     /// The allocations that it fills.
     filled: Vec<Token>,
@@ -192,8 +195,10 @@ impl Hosts {
             let is_fenced = row.identity.boot_id != told.boot_id
                 || row.confirmed_down.as_ref().is_some_and(|down| down.session >= told.session)
                 || (told.is_leased && !row.is_live());
+            let key = row.keys.get(&DomainId::from_uuid(*domain)).filter(|_| !told.is_sender);
+            let is_revoked = key.is_some_and(|key| key.fenced_attempts.is_some() && key.state != KeyState::Revoking);
             let is_active = state.domains.get(&DomainId::from_uuid(*domain)).is_some_and(|row| !row.state.is_hidden());
-            is_active && !has_let_go && !is_fenced
+            is_active && !has_let_go && !is_fenced && !is_revoked
         });
     }
 
@@ -218,6 +223,7 @@ impl Hosts {
                 session: row.session.unwrap_or_default(),
                 boot_id: row.identity.boot_id.clone(),
                 is_leased: assignment.lease.is_some(),
+                is_sender: matches!(order, Order::SendPlacement(_)),
                 maps: extents.maps.clone(),
                 filled: if root.domain == order.domain().domain { filled.clone() } else { Vec::new() },
             };
