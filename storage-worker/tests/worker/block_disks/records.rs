@@ -205,6 +205,21 @@ async fn a_length_from_the_catalog_must_not_cut_an_image() {
 }
 
 #[tokio::test]
+async fn a_projection_changes_only_the_size_of_a_clones_base() {
+    let fixture = Fixture::with_snapshot().await;
+    let luns = fixture.luns().await;
+    let text = || {
+        let slot = luns.metadata(0).unwrap().read().unwrap();
+        String::from_utf8(slot.iter().copied().take_while(|byte| *byte != 0).collect()).unwrap()
+    };
+    let (before, bytes, mut volumes) = (text(), base().virtual_size, chain(2));
+    (volumes[0].role, volumes[0].virtual_bytes) = (VolumeRole::Shared, Some(2 * bytes));
+    done(fixture.project(2, "clone", volumes).await);
+    assert_ne!(text(), before);
+    assert_eq!(text(), before.replace(&format!("CAP={bytes}"), &format!("CAP={}", 2 * bytes)));
+}
+
+#[tokio::test]
 async fn a_wrong_map_changes_nothing_of_another_volume() {
     let fixture = Fixture::new().await;
     let taken = fixture.allocation(fixture.add_raw_disk(1, &sparse_image()).await).extents().nth(2).unwrap();
