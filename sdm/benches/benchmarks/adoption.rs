@@ -2,15 +2,20 @@
 //!
 //! ```sh
 //! cargo bench -p sdm -- adoption     # SDM_BENCH_VOLUMES=10000, SDM_BENCH_LAYERS=1,4
+//! cargo bench -p sdm -- ovirt-lvm    # SDM_BENCH_VOLUMES=1900; a volume group, which needs root and lvm2
 //! ```
 
 use crate::cluster::Cluster;
 use crate::cluster::Topology;
+use crate::cluster::split_arguments;
 use crate::cluster::text_of;
 use crate::host;
 use crate::ovirt_domain::OvirtDomain;
 use crate::settings::list;
 use crate::settings::setting;
+use crate::volume_group::EXTENT;
+use crate::volume_group::NEEDS_LVM;
+use crate::volume_group::VolumeGroup;
 use std::time::Instant;
 
 pub fn run() {
@@ -19,28 +24,42 @@ pub fn run() {
         let (cluster, disks) = (Cluster::start(&Topology::standard()), volumes / layers);
         let domain = OvirtDomain::new(&cluster.scratch().dir("data"), 1, "data", 5);
         domain.fill(disks, layers);
-        // The adoption's syncs must not pay for building the domain.
-        host::run("sync", &["-f", host::text(&domain.root)]);
-        let timed = |options: &[&str]| {
-            let began = Instant::now();
-            let result =
-                cluster.sdm().done(&[&["domain", "attach", host::text(&domain.root), "--local"], options].concat());
-            (result, began.elapsed().as_secs_f64())
-        };
-        let (plan, survey_s) = timed(&["--dry-run"]);
-        assert_eq!(plan["images"].as_array().map(Vec::len), Some(disks as usize));
-        let (attached, attach_s) = timed(&[]);
-        let txn = &attached["transaction"];
-        assert!(text_of(txn, "summary").ends_with(&format!("with {disks} disks")), "{txn}");
-        let entries =
-            txn["revision"].as_u64().zip(txn["began_index"].as_u64()).map_or(0, |(end, begin)| end + 1 - begin);
-        cluster.sdm().done(&["domain", "maintenance", "data"]);
-        let began = Instant::now();
-        cluster.sdm().done(&["domain", "detach", "data", "--yes"]);
-        let detach_s = began.elapsed().as_secs_f64();
-        println!(
-            "{disks:>6} disks of {layers} volumes: dry run {survey_s:.1} s, attach {attach_s:.1} s, {entries} log entries, \
-             detach {detach_s:.1} s"
-        );
+        measure(&cluster, &format!("domain attach {} --local", host::text(&domain.root)), disks, layers);
     }
+}
+
+pub fn run_block() {
+    if !host::ready("the benchmark of a volume group", NEEDS_LVM) {
+        return;
+    }
+    let volumes = setting("SDM_BENCH_VOLUMES", 1900_u32);
+    for layers in list::<u32>("SDM_BENCH_LAYERS", "1,4") {
+        let (cluster, disks) = (Cluster::start(&Topology::standard()), volumes / layers);
+        let mut group =
+            VolumeGroup::create(&cluster.scratch().dir("data"), 1, "data", &[u64::from(volumes + 100) * EXTENT]);
+        group.fill(disks, layers);
+        measure(&cluster, &group.attach_line(""), disks, layers);
+        assert_eq!(group.volumes().values().filter_map(|volume| volume.slot()).count() as u32, disks * layers);
+    }
+}
+
+fn measure(cluster: &Cluster, attach: &str, disks: u32, layers: u32) {
+    // The adoption's syncs must not pay for building the domain.
+    host::run("sync", &["-f", host::text(cluster.scratch().path())]);
+    let timed = |line: &str| {
+        let began = Instant::now();
+        (cluster.sdm().done(&split_arguments(line)), began.elapsed().as_secs_f64())
+    };
+    let (plan, survey_s) = timed(&format!("{attach} --dry-run"));
+    assert_eq!(plan["images"].as_array().map(Vec::len), Some(disks as usize));
+    let (attached, attach_s) = timed(attach);
+    let txn = &attached["transaction"];
+    assert!(text_of(txn, "summary").ends_with(&format!("with {disks} disks")), "{txn}");
+    let entries = txn["revision"].as_u64().zip(txn["began_index"].as_u64()).map_or(0, |(end, begin)| end + 1 - begin);
+    timed("domain maintenance data");
+    let (_, detach_s) = timed("domain detach data --yes");
+    println!(
+        "{disks:>6} disks of {layers} volumes: dry run {survey_s:.1} s, attach {attach_s:.1} s, {entries} log entries, \
+         detach {detach_s:.1} s"
+    );
 }

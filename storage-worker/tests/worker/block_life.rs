@@ -25,7 +25,6 @@ use sdm_storage_worker::execute::run_on;
 use sdm_storage_worker::lease::format;
 use sdm_storage_worker::order::AdoptDomain;
 use sdm_storage_worker::order::CreateBlockDomain;
-use sdm_storage_worker::order::DetachDomain;
 use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::Done;
 use sdm_storage_worker::order::ExtendDomain;
@@ -122,7 +121,7 @@ fn write_durably(area: &Area, bytes: &[u8]) {
 }
 
 /// Cuts the power at each call from the order's first write on, and calls `check` after the cut and after a retry.
-async fn cut_at_every_call(
+pub async fn cut_at_every_call(
     prepare: impl AsyncFn() -> SimulatedStorage,
     order: Order,
     check: impl AsyncFn(&SimulatedStorage, bool),
@@ -345,12 +344,6 @@ async fn one_damaged_copy_of_the_header_is_tolerated() {
     assert_refused(&storage, delete(A), Reason::DomainCorrupt, &["header"]).await;
     first.zero(0..4096).unwrap();
     assert_refused(&storage, probe, Reason::DomainMissing, &[A]).await;
-}
-
-#[tokio::test]
-async fn detach_is_refused() {
-    let detach = DetachDomain { domain: domain(A, 1), catalog: String::new(), attempt: String::new() };
-    assert_refused(&empty_luns(), Order::DetachDomain(detach), Reason::NotYet, &["block domain"]).await;
 }
 
 pub fn sparse_file(directory: &Path, name: &str, bytes: u64) -> (String, File) {

@@ -2,6 +2,7 @@
 
 use super::Site;
 use super::attach_line;
+use super::fates;
 use super::ovirt_domain::OvirtDomain;
 use super::ovirt_domain::SIZE;
 use super::ovirt_domain::alias;
@@ -22,7 +23,6 @@ use crate::cluster::split_arguments;
 use crate::cluster::text_of;
 use crate::host::run;
 use crate::host::text;
-use serde_json::Value;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -49,15 +49,6 @@ fn add_template(domain: &OvirtDomain, clones: [(u32, &str); 2]) {
     for (number, name) in clones {
         write_block(&domain.clone_of(&template, number, name), 2);
     }
-}
-
-/// Each entry of a dry run as `NAME STATE PROBLEM`.
-fn fates(plan: &Value) -> Vec<String> {
-    let fate = |image: &Value| {
-        let name = image["name"].as_str().unwrap_or(text_of(image, "entry"));
-        format!("{name} {} {}", text_of(image, "state"), image["problem"].as_str().unwrap_or_default())
-    };
-    plan["images"].as_array().expect("images").iter().map(fate).collect()
 }
 
 #[test]

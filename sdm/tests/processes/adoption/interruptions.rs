@@ -10,37 +10,16 @@ use super::ovirt_domain::write_block;
 use crate::cluster::Topology;
 use crate::cluster::items;
 use crate::cluster::nothing_is_open;
-use crate::cluster::program;
 use crate::cluster::request_id;
 use crate::cluster::split_arguments;
-use crate::cluster::text_of;
 use crate::host::run;
 use crate::host::text;
 use crate::host::until;
 use std::collections::BTreeSet;
-use std::os::unix::fs::PermissionsExt;
-
-/// Waits until the transaction has ended, and returns whether it committed.
-fn is_committed(site: &Site, txn: &str) -> bool {
-    until("the attach ends", || {
-        let shown = site.sdm.run(&["txn", "show", txn]);
-        let phase = serde_json::from_str::<serde_json::Value>(&shown.stdout).map(|txn| txn["phase"].clone());
-        match phase.as_ref().ok().and_then(|phase| phase.as_str()) {
-            Some(phase @ ("committed" | "aborted")) => Ok(phase == "committed"),
-            _ => Err(format!("{shown:?}")),
-        }
-    })
-}
 
 fn marks(domain: &OvirtDomain) -> usize {
     let images = std::fs::read_dir(domain.root.join("images")).expect("a domain");
     images.flatten().filter(|image| image.path().join(".sdm").exists()).count()
-}
-
-/// Exit code 5 means that the abort is only recorded, or came after the commit.
-fn abort(site: &Site, txn: &str) {
-    let aborted = site.sdm.run(&["txn", "abort", txn]);
-    assert!(matches!(aborted.code, 0 | 5), "{aborted:?}");
 }
 
 #[test]
@@ -65,9 +44,9 @@ fn adoption_of_several_pages_survives_kills_and_an_abort() {
     site.done(&attach_line(&domain, &format!("--no-wait --request-id {txn}")));
     await_marks(1);
     site.cluster.kill("host-1");
-    abort(&site, &txn);
+    site.abort(&txn);
     site.cluster.start_node("host-1");
-    if is_committed(&site, &txn) {
+    if site.is_committed(&txn) {
         // The adoption was faster than the kill.
         site.detach("data");
     }
@@ -82,7 +61,7 @@ fn adoption_of_several_pages_survives_kills_and_an_abort() {
     await_marks(DISKS / 2);
     site.cluster.kill("host-1");
     site.cluster.start_node("host-1");
-    assert!(is_committed(&site, &txn));
+    assert!(site.is_committed(&txn));
     assert_eq!(items(&site.done("disk list")).len(), DISKS);
     assert_eq!(stamps().symmetric_difference(&before).next(), None);
     site.cluster.start_node(&leader);
@@ -95,17 +74,6 @@ fn adoption_of_several_pages_survives_kills_and_an_abort() {
 #[test]
 fn crash_at_any_sync_loses_no_guest_data() {
     let Some(mut site) = Site::start(&Topology::smallest()) else { return };
-    let (plan, wrapper) = (site.cluster.path("failpoints"), site.cluster.path("sdm-with-failpoints"));
-    let binary = program().get_program().to_string_lossy().into_owned();
-    let script = format!("#!/bin/sh\nexport SDM_FAILPOINTS=$(cat '{}')\nexec '{binary}' \"$@\"\n", text(&plan));
-    std::fs::write(&wrapper, script).expect("written");
-    std::fs::set_permissions(&wrapper, PermissionsExt::from_mode(0o755)).expect("executable");
-    site.cluster.use_binary(Some(wrapper));
-    let restart = |site: &mut Site, failpoints: &str| {
-        site.cluster.kill("host-1");
-        std::fs::write(&plan, failpoints).expect("written");
-        site.cluster.start_node("host-1");
-    };
     let with_clone = |site: &Site, number: u32| {
         let domain = site.ovirt_domain(number, &format!("d{number}"), 5);
         let template = domain.qcow2(20, &alias("base"), "compat=1.1");
@@ -119,25 +87,15 @@ fn crash_at_any_sync_loses_no_guest_data() {
 
     let step = if std::env::var_os("SDM_KILLS").is_some() { 1 } else { 9 };
     for (round, call) in (2..60).step_by(step).enumerate() {
-        let (number, txn) = (1000 + 10 * call, request_id(&site.sdm));
+        let number = 1000 + 10 * call;
         let (leaf, domain) = with_clone(&site, number);
-        restart(&mut site, &format!("storage.fsync=abort@{call}"));
-        until("the attach begins", || {
-            let begun = site.sdm.run(&split_arguments(&attach_line(&domain, &format!("--no-wait --request-id {txn}"))));
-            if begun.code == 0 { Ok(()) } else { Err(format!("{begun:?}")) }
-        });
-        let has_crashed = until("the I/O process dies", || match site.done(&format!("txn show {txn}")) {
-            shown if shown.to_string().contains("PROCESS_DIED") => Ok(true),
-            shown if text_of(&shown, "phase") == "committed" => Ok(false),
-            shown => Err(shown.to_string()),
-        });
-        eprintln!("---- fsync {call}: crashed: {has_crashed}");
+        let (txn, has_crashed) = site.crash_at_sync(call, &attach_line(&domain, ""));
         assert_blocks(&leaf, &[1, 2, 3]);
         if round % 2 == 1 {
-            abort(&site, &txn);
+            site.abort(&txn);
         }
-        restart(&mut site, "");
-        if !is_committed(&site, &txn) {
+        site.restart_worker("");
+        if !site.is_committed(&txn) {
             site.done(&attach_line(&domain, ""));
         }
         let disks = items(&site.done(&format!("disk list --domain d{number}")));

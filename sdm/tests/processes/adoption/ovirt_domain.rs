@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::path::PathBuf;
 
-const NO_PARENT: &str = "00000000-0000-0000-0000-000000000000";
+pub const NO_PARENT: &str = "00000000-0000-0000-0000-000000000000";
 
-/// The virtual size of every volume.
+/// The default virtual size of a volume.
 pub const SIZE: u64 = 4 << 20;
 
 /// An id that differs from others in its first digits, as random ones do.
@@ -28,7 +28,7 @@ pub fn keys_of(file: &Path) -> BTreeMap<String, String> {
     lines.lines().filter_map(|line| line.split_once('=')).map(|(key, value)| (key.into(), value.into())).collect()
 }
 
-fn lines_of(keys: &BTreeMap<String, String>) -> Vec<String> {
+pub fn lines_of(keys: &BTreeMap<String, String>) -> Vec<String> {
     keys.iter().map(|(key, value)| format!("{key}={value}")).collect()
 }
 
@@ -44,7 +44,7 @@ pub fn name_of(path: &Path) -> &str {
     path.file_name().and_then(|name| name.to_str()).expect("a name")
 }
 
-fn format_of(volume: &Path) -> &'static str {
+pub fn format_of(volume: &Path) -> &'static str {
     if keys_of(&volume.with_extension("meta"))["FORMAT"] == "RAW" { "raw" } else { "qcow2" }
 }
 
@@ -68,13 +68,15 @@ pub fn assert_blocks(volume: &Path, blocks: &[u8]) {
 pub struct OvirtDomain {
     /// The domain's own directory.
     pub root: PathBuf,
+    /// The virtual size of new volumes.
+    pub size: u64,
     version: u32,
 }
 
 impl OvirtDomain {
     /// An empty NFS domain in no pool.
     pub fn new(mount: &Path, number: u32, name: &str, version: u32) -> Self {
-        let domain = Self { root: mount.join(id(number)), version };
+        let domain = Self { root: mount.join(id(number)), size: SIZE, version };
         for directory in ["dom_md", "images"] {
             std::fs::create_dir_all(domain.root.join(directory)).expect("created");
         }
@@ -104,7 +106,7 @@ impl OvirtDomain {
 
     /// A domain that exists already.
     pub fn at(root: &Path) -> Self {
-        Self { root: root.to_owned(), version: 5 }
+        Self { root: root.to_owned(), size: SIZE, version: 5 }
     }
 
     pub fn metadata(&self) -> PathBuf {
@@ -126,7 +128,7 @@ impl OvirtDomain {
     }
 
     fn describe(&self, volume: &Path, format: &str, parent: &str, description: &str) {
-        let (bytes, sectors) = (SIZE.to_string(), (SIZE / 512).to_string());
+        let (bytes, sectors) = (self.size.to_string(), (self.size / 512).to_string());
         let mut keys = vec![
             ("CTIME", "1600000000"),
             ("DESCRIPTION", description),
@@ -150,7 +152,7 @@ impl OvirtDomain {
     pub fn raw(&self, number: u32, description: &str) -> PathBuf {
         std::fs::create_dir(self.image(number)).expect("created");
         let volume = self.image(number).join(id(number + 1));
-        std::fs::File::create(&volume).and_then(|file| file.set_len(SIZE)).expect("created");
+        std::fs::File::create(&volume).and_then(|file| file.set_len(self.size)).expect("created");
         self.describe(&volume, "RAW", NO_PARENT, description);
         volume
     }
@@ -158,7 +160,7 @@ impl OvirtDomain {
     /// Like `raw`, for a qcow2 volume with these options.
     pub fn qcow2(&self, number: u32, description: &str, options: &str) -> PathBuf {
         let volume = self.raw(number, description);
-        run("qemu-img", &["create", "-q", "-f", "qcow2", "-o", options, text(&volume), &SIZE.to_string()]);
+        run("qemu-img", &["create", "-q", "-f", "qcow2", "-o", options, text(&volume), &self.size.to_string()]);
         set_meta(&volume, &[("FORMAT", "COW")]);
         volume
     }
@@ -198,7 +200,7 @@ impl OvirtDomain {
     /// another backing file name.
     pub fn fill(&self, disks: u32, layers: u32) {
         let (sample, placeholder) = (self.root.with_extension("qcow2"), id(0));
-        let options = format!("cluster_size=4k,size={SIZE},backing_file={placeholder},backing_fmt=raw");
+        let options = format!("cluster_size=4k,size={},backing_file={placeholder},backing_fmt=raw", self.size);
         run("qemu-img", &["create", "-q", "-u", "-f", "qcow2", "-o", &options, text(&sample)]);
         let over_raw = std::fs::read(&sample).expect("read");
         run("qemu-img", &["rebase", "-u", "-F", "qcow2", "-b", &placeholder, text(&sample)]);

@@ -114,7 +114,7 @@ fn luns_of_a_deleted_domain_serve_a_new_one() {
 }
 
 #[test]
-fn attaching_without_a_mapper_and_detaching_are_refused_with_an_alternative() {
+fn unsupported_commands_are_refused_with_an_alternative() {
     let site = Site::start(8);
     assert_eq!(site.done("disk create web --domain san --size 1GiB")["disk"]["format"], "qcow2");
     let refused = site.refused("disk attach web --host host-1");
@@ -126,10 +126,8 @@ fn attaching_without_a_mapper_and_detaching_are_refused_with_an_alternative() {
     site.done("disk move web --to nfs");
     site.done("disk attach web --host host-1");
 
-    site.done("domain maintenance san");
-    site.refused("domain detach san --yes").says(21, "NOT_YET", &["san", "block domain"]);
     let refused = site.refused(&format!("domain attach {} --local", text(&site.lun)));
-    assert!(refused.hint().contains("block domain"), "{refused:?}");
+    assert!(refused.hint().contains("--device"), "{refused:?}");
     site.refused("domain extend nfs").says(5, "STORAGE_UNSUPPORTED", &["nfs", "file domain"]);
     assert_eq!(text_of(&site.done("domain show san"), "type"), "block");
 }

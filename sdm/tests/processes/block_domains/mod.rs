@@ -4,9 +4,11 @@
 //! - `space`: a full domain, volumes that grow, and space that a lost host blocks.
 //! - `damage`: cloned, missing and shrunken LUNs, and damaged records.
 //! - `recovery`: a restore from an old backup, and recovery without a cluster.
+//! - `handover`: a detach and an attach without LVM.
 //! - `leases`: SANLock on a LUN.
 
 mod damage;
+mod handover;
 mod leases;
 mod life_cycle;
 mod recovery;

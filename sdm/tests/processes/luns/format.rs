@@ -24,6 +24,8 @@ struct Layout {
     summary: Summary,
     metadata_offset: u64,
     marks_offset: u64,
+    #[serde(default)]
+    marks_lun: usize,
     segments: Vec<Segment>,
 }
 
@@ -43,6 +45,8 @@ struct Lun {
 #[derive(Deserialize)]
 struct Segment {
     lun: usize,
+    #[serde(default)]
+    records_lun: Option<usize>,
     records_offset: u64,
     data_offset: u64,
     extents: u64,
@@ -164,9 +168,10 @@ impl FoundDomain {
         let layout: Layout = area(label.header_offset + 4 * BLOCK, 6 * BLOCK).unseal("SDM_AREA").expect("a layout");
         let Summary { extent_bytes, volume_slots, mark_slots, luns } = &layout.summary;
         let mut found = Self { placements: BTreeMap::new(), volumes: BTreeMap::new(), free: Vec::new() };
-        for Segment { lun, records_offset, data_offset, extents } in &layout.segments {
+        for Segment { lun, records_lun, records_offset, data_offset, extents } in &layout.segments {
             for number in 0..*extents {
-                let record = Area::new(&luns[*lun].path, records_offset + number * BLOCK, SECTOR);
+                let record =
+                    Area::new(&luns[records_lun.unwrap_or(*lun)].path, records_offset + number * BLOCK, SECTOR);
                 let data = Area::new(&luns[*lun].path, data_offset + number * extent_bytes, *extent_bytes);
                 found.add_extent(Extent { record, data });
             }
@@ -178,6 +183,7 @@ impl FoundDomain {
             assert_eq!(record.volume.to_string(), volume.id, "the volume in slot {slot}, and in its owner records");
             volume.bytes = Some(record.bytes);
         }
+        let area = |offset, bytes| Area::new(&luns[layout.marks_lun].path, offset, bytes);
         for offset in (0..*mark_slots).map(|slot| layout.marks_offset + slot * 8 * BLOCK) {
             let Some(DiskProperties { name }) = area(offset, SECTOR).unseal("SDM_DISK") else { continue };
             let mark: Mark = area(offset + SECTOR, 7 * BLOCK).unseal("SDM_MARK").expect("a mark");

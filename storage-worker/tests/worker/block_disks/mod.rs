@@ -2,10 +2,12 @@
 //! cluster does, but scatters the extents.
 //!
 //! - `extent_file`: a volume as a file.
+//! - `handover`: detach, attach and its abort, with power cuts.
 //! - `placements`: building, deleting and resuming, with power cuts.
 //! - `records`: damaged and foreign records, scans, and recovery without a cluster.
 
 mod extent_file;
+mod handover;
 mod placements;
 mod records;
 

@@ -1,0 +1,263 @@
+//! Guests see the same data whichever of sdm and oVirt has the domain.
+
+use super::assert_same_data;
+use super::read_detached;
+use super::write_blocks;
+use crate::adoption::Site;
+use crate::adoption::fates;
+use crate::adoption::ovirt_domain::NO_PARENT;
+use crate::adoption::ovirt_domain::alias;
+use crate::adoption::ovirt_domain::id;
+use crate::adoption::ovirt_domain::name_of;
+use crate::adoption::ovirt_domain::set_meta;
+use crate::adoption::volume_group::EXTENT;
+use crate::adoption::volume_group::GIB;
+use crate::adoption::volume_group::Lun;
+use crate::adoption::volume_group::MIB;
+use crate::adoption::volume_group::VolumeGroup;
+use crate::cluster::items;
+use crate::cluster::list;
+use crate::cluster::names;
+use crate::cluster::text_of;
+use crate::host::Need;
+use crate::host::ready;
+use crate::host::run;
+use crate::host::text;
+use crate::images::noise;
+use std::path::PathBuf;
+
+/// Adds the template `base` and clones of it, and returns their leaves.
+fn add_template<const N: usize>(group: &VolumeGroup, clones: [(u32, &str); N]) -> [PathBuf; N] {
+    let template = group.files.qcow2(20, &alias("base"), "compat=1.1");
+    write_blocks(&template, 1);
+    let leaves = clones.map(|(number, name)| group.files.clone_of(&template, number, name));
+    (2..).zip(&leaves).for_each(|(block, leaf)| write_blocks(leaf, block));
+    group.add_all(&leaves.iter().chain([&template]).map(PathBuf::as_path).collect::<Vec<_>>());
+    leaves
+}
+
+#[test]
+fn adopted_group_is_used_extended_and_returned() {
+    let Some(site) = Site::start_with_lvm() else { return };
+    let mut group = site.volume_group(1, "data", &[8 * GIB, 2 * GIB]);
+    group.soil(0, 36..61);
+    group.soil(1, 0..13);
+    let raw = group.files.raw(10, &alias("db"));
+    write_blocks(&raw, 1);
+    // Preallocation spreads the clusters over three extents. The upper layers have old backing file names.
+    let base = group.files.qcow2(14, &alias("web"), "preallocation=metadata");
+    write_blocks(&base, 1);
+    let middle = group.files.snapshot(&base, 17, "compat=0.10", true);
+    write_blocks(&middle, 2);
+    let web = group.files.snapshot(&middle, 16, "compat=1.1", true);
+    write_blocks(&web, 3);
+    group.add(&raw, &[(1, 12), (0, 60)]);
+    group.add(&base, &[(1, 5), (0, 50), (1, 2)]);
+    group.add(&middle, &[(1, 0)]);
+    group.add(&web, &[(0, 40), (1, 7)]);
+    group.store(&[&raw, &base, &middle, &web]);
+    let [first, second] = add_template(&group, [(30, "first"), (34, "second")]);
+    let special = group.volumes();
+    group.write(&special["master"], MIB, b"the definition of a VM");
+
+    let before = group.hash();
+    let plan = site.done(&group.attach_line("--dry-run"));
+    assert_eq!(fates(&plan), ["base", "db", "first", "second", "web"].map(|name| format!("{name} legal ")));
+    assert_eq!(group.hash(), before);
+    let [a, b] = [0, 1].map(|lun| group.luns[lun].path().to_owned());
+    site.done(&format!("domain attach --device {b} --device {a}"));
+    site.assert_consistent("data");
+    let foreign = group.report("vgs --foreign", "vg_systemid,vg_free").remove(0);
+    assert!(foreign[0].starts_with("sdm-") && foreign[1] == "0", "{foreign:?}");
+    assert_eq!([text_of(&site.done("disk show web"), "id"), &site.leaf_id("web")], [&id(14), &id(16)]);
+    assert_eq!(names(&items(&site.done("snapshot list web"))), ["ovirt-1", "ovirt-2"]);
+    assert_eq!(names(&list(&site.sdm, "template")), ["base"]);
+    for (disk, file) in [("db", &raw), ("web", &web), ("second", &second)] {
+        site.assert_holds(disk, file);
+    }
+    assert_eq!(site.done("gc audit data --grace 100ms --apply")["findings"], serde_json::json!([]));
+
+    let total = || site.done("domain show data")["total_bytes"].as_u64().expect("a size");
+    let small = total();
+    group.luns[0].grow_to(9 * GIB);
+    group.luns[1].grow_to(3 * GIB);
+    site.done("domain extend data");
+    // Each growth loses one extent to its owner records.
+    assert_eq!(total(), small + 14 * EXTENT);
+    group.luns.push(Lun::new(&site.cluster.path("added"), GIB));
+    site.done(&format!("domain extend data --device {}", group.luns[2].path()));
+    let odd = noise(site.cluster.scratch().path(), "odd", 1);
+    for line in [
+        &format!("disk import {} --name odd --format raw", text(&odd)),
+        "snapshot create first later",
+        "snapshot create db later",
+        "disk resize db 1GiB",
+        "disk clone base third",
+        "disk delete second",
+        "snapshot delete web ovirt-2 --yes",
+        "gc run",
+    ] {
+        site.done(line);
+    }
+    // This takes all free extents, so it would overwrite any that are not free.
+    let free = site.done("domain show data")["free_bytes"].as_u64().expect("a size");
+    site.done(&format!("disk create full --size {free}B --format raw"));
+    site.assert_consistent("data");
+
+    let template = group.files.image(20).join(id(21));
+    let expected = [("db", &raw), ("web", &web), ("first", &first), ("third", &template), ("odd", &odd)];
+    let leaves = expected.map(|(disk, _)| site.leaf_id(disk));
+    site.detach("data");
+    let (files, volumes) = (read_detached(&group), group.volumes());
+    expected.iter().zip(leaves).for_each(|((_, file), leaf)| assert_same_data(file, &files[&leaf]));
+    assert!(!files.contains_key(name_of(&second)));
+    for name in ["metadata", "ids", "leases", "inbox", "outbox", "xleases", "master"] {
+        assert_eq!(volumes[name], special[name]);
+    }
+    assert_eq!(volumes[&id(11)].segments, special[&id(11)].segments);
+    assert_eq!(group.read(&volumes["master"], MIB, 22), b"the definition of a VM");
+    assert_eq!([&group.keys()["TYPE"], &group.keys()["DESCRIPTION"]], ["FCP", "data"]);
+    let areas = group.report("pvs", "pv_name,pv_mda_used_count");
+    assert_eq!(areas.iter().filter(|row| row[1] == "2").map(|row| &row[0]).collect::<Vec<_>>(), [&a], "{areas:?}");
+}
+
+#[test]
+fn volumes_that_are_no_disks_are_held_and_a_parent_mismatch_is_illegal() {
+    let Some(site) = Site::start_with_lvm() else { return };
+    let group = site.volume_group(1, "data", &[8 * GIB]);
+    let thin = |number: u32, name: &str| group.files.qcow2(number, &alias(name), "compat=1.1");
+    let [base, unfinished, deleted, cleared] =
+        [(10, "merged"), (20, "a"), (30, "b"), (40, "c")].map(|(number, name)| thin(number, name));
+    let leaf = group.files.snapshot(&base, 12, "compat=1.1", false);
+    [&unfinished, &deleted, &cleared].iter().for_each(|file| write_blocks(file, 1));
+    group.add_all(&[&base, &leaf, &unfinished, &deleted, &cleared]);
+    std::fs::write(cleared.with_extension("meta"), "").expect("written");
+    group.store(&[&cleared]);
+    for (number, options) in [
+        (12, format!("--deltag PU_{} --addtag PU_{}", id(11), id(99))),
+        (21, format!("--deltag IU_{} --deltag PU_{NO_PARENT} --deltag MD_3 --addtag OVIRT_VOL_INITIALIZING", id(20))),
+        (31, format!("--deltag IU_{0} --addtag IU__remove_me_{0}", id(30))),
+    ] {
+        group.lvm(&format!("lvchange {options} {}/{}", group.name, id(number)));
+    }
+    group.lvm(&format!("lvcreate -an -Zn -l 1 -n scratch {}", group.name));
+    let before = group.volumes();
+
+    let found = fates(&site.done(&group.attach_line("--dry-run")));
+    let expected = [
+        ("merged illegal", "another parent"),
+        ("skipped", "not finished"),
+        ("skipped", "deleted"),
+        ("skipped", "slot"),
+    ];
+    assert_eq!(found.len(), expected.len(), "{found:#?}");
+    for (state, problem) in expected {
+        assert!(found.iter().any(|fate| fate.contains(state) && fate.contains(problem)), "{problem}: {found:#?}");
+    }
+    site.attach_group(&group);
+    site.refused("snapshot create merged one").says(5, "DISK_ILLEGAL", &["another parent"]);
+    site.done("gc run");
+    let free = site.done("domain show data")["free_bytes"].as_u64().expect("a size");
+    site.done(&format!("disk create full --size {free}B --format raw"));
+    for file in [&unfinished, &deleted, &cleared] {
+        let kept = site.cluster.path("kept");
+        group.copy_to_file(&before[name_of(file)], &kept);
+        assert_same_data(file, &kept);
+    }
+
+    // A detach would leave their extents free.
+    site.done("domain maintenance data");
+    site.refused("domain detach data --yes").says(5, "DOMAIN_IN_USE", &["data"]);
+    site.done("domain activate data");
+    let garbage = list(&site.sdm, "gc");
+    assert_eq!(garbage.len(), 3, "{garbage:#?}");
+    garbage.iter().for_each(|item| drop(site.done(&format!("gc unhold {} --yes", text_of(item, "id")))));
+    site.detach("data");
+    assert_eq!(group.volumes()["scratch"], before["scratch"]);
+    group.lvm(&format!("lvremove -f {}/scratch", group.name));
+    assert_eq!(read_detached(&group).len(), 3);
+}
+
+#[test]
+fn created_domain_goes_to_ovirt_and_returns_with_its_changes() {
+    if !ready("the file system of `master`", &[Need::Tool("e2fsck")]) {
+        return;
+    }
+    let Some(site) = Site::start_with_lvm() else { return };
+    let lun = Lun::new(&site.cluster.path("lun"), 6 * GIB);
+    site.done(&format!("domain create san --device {}", lun.path()));
+    let name = text_of(&site.done("domain show san"), "id").to_owned();
+    let group = VolumeGroup::on(site.cluster.scratch().path(), &name, vec![lun]);
+    site.cluster.await_reach("san", &["host-1"]);
+    let image = noise(site.cluster.scratch().path(), "image", 3);
+    site.done(&format!("disk import {} --name raw --format raw", text(&image)));
+    for disk in ["changed", "deleted"] {
+        site.done(&format!("disk create {disk} --size 256MiB --label env=prod"));
+    }
+    for line in
+        ["template make raw golden", "disk clone golden vm", "snapshot create vm one", "snapshot create changed one"]
+    {
+        site.done(line);
+    }
+    let identity = |disk: &str| {
+        let shown = site.done(&format!("disk show {disk}"));
+        ["id", "labels", "virtual_size"].map(|key| shown[key].clone())
+    };
+    let before = ["raw", "golden", "vm", "changed"].map(identity);
+    let [raw, vm, changed, deleted] = ["raw", "vm", "changed", "deleted"].map(|disk| site.leaf_id(disk));
+    site.detach("san");
+
+    let (files, volumes) = (read_detached(&group), group.volumes());
+    [&raw, &vm].iter().for_each(|leaf| assert_same_data(&image, &files[*leaf]));
+    let master = site.cluster.path("master");
+    group.copy_to_file(&volumes["master"], &master);
+    run("e2fsck", &["-fn", text(&master)]);
+    assert_eq!(group.read(&volumes["xleases"], MIB, 4), 0x1215_2016_u32.to_be_bytes());
+    site.attach_group(&group);
+    assert_eq!(["raw", "golden", "vm", "changed"].map(identity), before);
+    assert_eq!(names(&items(&site.done("snapshot list vm"))), ["one"]);
+    site.assert_consistent("san");
+    site.detach("san");
+
+    // The new volumes take the slot and the extent of the deleted one.
+    group.set(&[("POOL_UUID", &id(9))]);
+    group.lvm(&format!("lvremove -f {name}/{deleted}"));
+    write_blocks(&files[&changed], 1);
+    let leaf = group.files.snapshot(&files[&changed], 10, "compat=1.1", false);
+    write_blocks(&leaf, 2);
+    let added = group.files.qcow2(20, &alias("added"), "compat=1.1");
+    write_blocks(&added, 3);
+    set_meta(&files[&raw], &[("CAP", &EXTENT.to_string())]);
+    run("qemu-io", &["-f", "raw", "-c", "write -P 7 100M 64k", text(&files[&raw])]);
+    group.add_all(&[&leaf, &added]);
+    group.store(&[&files[&changed], &files[&raw]]);
+    group.set(&[("POOL_UUID", "")]);
+
+    site.attach_group(&group);
+    assert_eq!(names(&list(&site.sdm, "disk")), ["added", "changed", "golden", "raw", "vm"]);
+    assert_eq!(["golden", "vm", "changed"].map(identity), before[1..]);
+    assert_eq!(names(&items(&site.done("snapshot list changed"))), ["one", "ovirt-1"]);
+    for (disk, file) in [("changed", &leaf), ("added", &added), ("raw", &files[&raw]), ("vm", &image)] {
+        site.assert_holds(disk, file);
+    }
+    site.assert_consistent("san");
+}
+
+#[test]
+fn template_in_two_groups_gets_new_ids_in_the_second() {
+    let Some(site) = Site::start_with_lvm() else { return };
+    let [one, two] = [(1, "one"), (2, "two")].map(|(number, name)| site.volume_group(number, name, &[6 * GIB]));
+    let ([a], [b, c]) = (add_template(&one, [(30, "a")]), add_template(&two, [(40, "b"), (44, "c")]));
+    [&one, &two].iter().for_each(|group| site.attach_group(group));
+    let templates = list(&site.sdm, "template");
+    assert!(templates.len() == 2 && templates[0]["id"] == id(20) && templates[1]["id"] != id(20), "{templates:#?}");
+    [("a", &a), ("c", &c)].iter().for_each(|(disk, file)| site.assert_holds(disk, file));
+    ["one", "two"].iter().for_each(|domain| site.assert_consistent(domain));
+
+    site.detach("two");
+    let files = read_detached(&two);
+    assert!(!files.contains_key(&id(21)), "{files:?}");
+    [&b, &c].iter().for_each(|leaf| assert_same_data(leaf, &files[name_of(leaf)]));
+    site.attach_group(&two);
+    assert_eq!(list(&site.sdm, "template")[1]["id"], templates[1]["id"]);
+}
