@@ -11,9 +11,9 @@
 //! - `encoding`: the stored format.
 //! - `job_control`, `space`, `block`, `remedies`: the pace of jobs, the sums of sizes per domain, the extents of block
 //!   domains, and suggested fixes for illegal volumes.
-//! - `plan`, `leases`, `runs`, `live`, `measurement`, `block_guests`: read-only decisions about requests, storage leases,
-//!   running VMs, their transactions, the leaves whose sizes guests may have changed, and what hosts map and extend for
-//!   their guests in block domains.
+//! - `plan`, `leases`, `runs`, `live`, `measurement`, `block_guests`, `reservations`: read-only decisions about requests,
+//!   storage leases, running VMs, their transactions, the leaves whose sizes guests may have changed, what hosts map and
+//!   extend for their guests in block domains, and the keys of SCSI reservations.
 //! - `records`: the comparison of a block domain's owner records with the state.
 //! - `assignments`, `apply`: the orders for workers, and the state machine.
 //! - `dry_run`, `invariants`, `fill`: previews of commands, consistency checks, and large states for benchmarks.
