@@ -105,7 +105,9 @@ fn adopted_group_is_used_extended_and_returned() {
     site.assert_consistent("data");
 
     let template = group.files.image(20).join(id(21));
-    let expected = [("db", &raw), ("web", &web), ("first", &first), ("third", &template), ("odd", &odd)];
+    let zeros = group.files.raw(50, "");
+    let expected =
+        [("db", &raw), ("web", &web), ("first", &first), ("third", &template), ("odd", &odd), ("full", &zeros)];
     let leaves = expected.map(|(disk, _)| site.leaf_id(disk));
     site.detach("data");
     let (files, volumes) = (read_detached(&group), group.volumes());
