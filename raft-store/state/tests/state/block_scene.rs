@@ -2,6 +2,7 @@
 
 use crate::array::Array;
 use crate::live_scene::assignment_of;
+use crate::live_scene::refusal;
 use crate::live_scene::result;
 use crate::run_scene::HOSTS;
 use crate::run_scene::Site;
@@ -24,6 +25,7 @@ use sdm_proto::order::Assignment;
 use sdm_proto::order::LiveAction;
 use sdm_proto::order::Order;
 use sdm_proto::order::SealVolume;
+use sdm_proto::reason::Reason;
 use sdm_proto::token::Token;
 use sdm_state::Reply;
 use sdm_state::block;
@@ -177,6 +179,9 @@ impl BlockScene {
             Order::ChangeKeys(order) => self.array.execute(host, order),
             Order::Live(order) if order.action == LiveAction::Mirror && !order.run_ended => {
                 result(&world.state, order, LiveOutcome::Ready)
+            }
+            Order::Live(order) if order.action == LiveAction::Mirror => {
+                result(&world.state, order, LiveOutcome::Unchanged(refusal(Reason::VmNotRunning)))
             }
             Order::Live(order) => result(&world.state, order, LiveOutcome::Applied),
             _ => world.answer(assignment).expect("a report"),
