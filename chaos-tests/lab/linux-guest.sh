@@ -9,7 +9,8 @@
 #
 # Make each disk with mkfs.ext4. The guest mounts vda as /mnt/vda, and so on, and writes file 1, 2, 3... to each disk
 # in turn. It keeps the newest 300 files. Only after every 25th does it flush, and then it prints "ACK N". The files
-# between two flushes reach the device unflushed. The kernel option writer=0 leaves the guest idle.
+# between two flushes reach the device unflushed. The kernel option writer=0 leaves the guest idle. With fill=MIB,
+# it instead writes that much to all empty disks at once, as fast as it can, between the lines "FILLING" and "FILLED".
 set -euo pipefail
 PATH=$PATH:/usr/sbin:/sbin
 
@@ -42,6 +43,11 @@ build() {
 mount -t proc proc /proc; mount -t sysfs sysfs /sys; mount -t devtmpfs dev /dev
 ln -s /proc/mounts /etc/mtab
 for module in $(cat /modules/order); do insmod /modules/$module.ko; done
+if [ -n "$fill" ]; then
+  echo FILLING
+  for disk in /dev/vd*; do (dd if=/dev/zero of=$disk bs=2M count=$((fill / 2)) oflag=direct status=none || echo "ERROR $disk") & done
+  wait; echo FILLED; exec sleep 1d
+fi
 for disk in /dev/vd?; do mkdir /mnt/${disk#/dev/}; mount -t ext4 -o commit=600 $disk /mnt/${disk#/dev/} || rmdir /mnt/${disk#/dev/}; done
 echo 20 | tee /proc/sys/vm/dirty_expire_centisecs >/proc/sys/vm/dirty_writeback_centisecs
 # The power button and the agent both shut the guest down.
@@ -74,7 +80,7 @@ END
 }
 
 xml() {
-  local dir name=$2 log=$3 disk letters=({a..z}) index=0
+  local dir name=$2 log=$3 disk letters=({a..z} a{a..z}) index=0
   dir=$(realpath "$1")
   cat <<END
 <domain type='qemu'>

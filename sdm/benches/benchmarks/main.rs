@@ -14,6 +14,7 @@ mod metadata;
 mod scale;
 mod settings;
 mod statistics;
+mod thin;
 mod usage;
 
 // The helpers of the process tests.
@@ -30,6 +31,8 @@ mod ovirt_domain;
 mod rig;
 #[path = "../../tests/processes/history/seed.rs"]
 mod seed;
+#[path = "../../tests/processes/adoption/volume_group.rs"]
+mod volume_group;
 
 use sdm_test_support::benchmark::Benchmark;
 use std::process::ExitCode;
@@ -44,7 +47,9 @@ const BENCHMARKS: &[Benchmark] = &[
     Benchmark { name: "leases", about: "disk creation with and without SANLock", run: leases::run },
     Benchmark { name: "live", about: "operations on a running VM, against virsh", run: live::run },
     Benchmark { name: "metadata", about: "locks and disk creation, against etcd", run: metadata::run },
+    Benchmark { name: "ovirt-lvm", about: "attaching and detaching an oVirt block domain", run: adoption::run_block },
     Benchmark { name: "scale", about: "a member with a million volumes", run: scale::run },
+    Benchmark { name: "thin", about: "thin disks under a guest that writes at full speed", run: thin::run },
 ];
 
 fn main() -> ExitCode {

@@ -21,6 +21,10 @@ impl Child {
         Ok(Self(RefCell::new(child.with_context(|| format!("starting {}", command.get_program().display()))?)))
     }
 
+    pub fn signal(&self, signal: Signal) -> Result<()> {
+        Ok(rustix::process::kill_process(rustix::process::Pid::from_child(&self.0.borrow()), signal)?)
+    }
+
     /// The exit code if the process has ended, and -1 if a signal ended it.
     pub fn ended(&self) -> Option<i32> {
         self.0.borrow_mut().try_wait().ok().flatten().map(|status| status.code().unwrap_or(-1))

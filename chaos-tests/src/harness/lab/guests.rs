@@ -9,6 +9,7 @@ use anyhow::Context;
 use anyhow::Result;
 use anyhow::bail;
 use anyhow::ensure;
+use rustix::process::Signal;
 use std::fmt;
 use std::fs::File;
 use std::io::ErrorKind;
@@ -84,6 +85,17 @@ impl Lab {
             Guest::Server => self.start_server(),
             host => self.exports.iter().try_for_each(|export| self.mount(host, export)),
         }
+    }
+
+    /// Stops the guest's processor. Its clock goes on.
+    pub fn freeze(&self, guest: Guest) -> Result<()> {
+        self.step(&format!("{guest} freezes"));
+        self.guests.get(&guest).context("it has no power")?.signal(Signal::STOP)
+    }
+
+    pub fn thaw(&self, guest: Guest) -> Result<()> {
+        self.step(&format!("{guest} thaws"));
+        self.guests.get(&guest).context("it has no power")?.signal(Signal::CONT)
     }
 
     /// False after a power cut, and after a reset by the guest's watchdog.

@@ -7,6 +7,7 @@
 //! - `storage`: the probe, locks, space and missing features
 //! - `iscsi`: a block domain on an iSCSI LUN
 //! - `thin_guests`: a running VM whose thin disks grow on that LUN
+//! - `scsi_fencing`: that LUN fences a frozen host by SCSI reservations
 //! - `leases`, `leases_host`: faults on domains with sanlock; the hosts' daemons and their tools
 //! - `ownership`: workers of different users, with and without root squashing
 //! - `vms`: a running VM, with libvirt and QEMU nested in the hosts
@@ -18,6 +19,7 @@ mod job;
 mod leases;
 mod leases_host;
 mod ownership;
+mod scsi_fencing;
 mod storage;
 mod thin_guests;
 mod turns;
@@ -68,6 +70,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario { name: "vm-backup-and-move", is_short: false, run: vms::backup_and_move },
     Scenario { name: "vm-host-loses-power", is_short: false, run: vms::host_loses_power },
     Scenario { name: "thin-guests", is_short: false, run: thin_guests::run },
+    Scenario { name: "scsi-fencing", is_short: false, run: scsi_fencing::run },
 ];
 
 /// The domains that `start_on_both_versions` creates.

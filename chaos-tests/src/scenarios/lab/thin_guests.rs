@@ -26,7 +26,7 @@ const HEADROOM_MIB: u64 = 4;
 const WRITE_MIB: u64 = HEADROOM_MIB - 1;
 
 pub fn run(lab: &mut Lab) -> Result<()> {
-    start(lab)?;
+    start(lab, "")?;
     let mut disks = [ThinDisk::create(lab, "root", 0)?, ThinDisk::create(lab, "data", 1)?];
     let vm = Vm::with_disks(lab, &["root", "data"])?;
     vm.start(lab, A)?;
@@ -64,7 +64,8 @@ pub fn run(lab: &mut Lab) -> Result<()> {
     Ok(())
 }
 
-fn start(lab: &mut Lab) -> Result<()> {
+/// Creates the domain `san`, with further options of `sdm domain create`.
+pub fn start(lab: &mut Lab, options: &str) -> Result<Lockspace> {
     lab.start_libvirt(&Guest::HOSTS, "--sanlock-plugin")?;
     for host in Guest::HOSTS {
         // A host of libvirt.sh has none of these nodes. The mapper's devices get its group, which QEMU and sanlock are in.
@@ -78,11 +79,11 @@ fn start(lab: &mut Lab) -> Result<()> {
     lab.start_workers(User::Root)?;
     lab.sdm(&format!("settings set thin_headroom {HEADROOM_MIB}"))?;
     lab.sdm("settings set thin_reserve 32")?;
-    let created = lab.sdm("domain create san --device /dev/lun --extent-size 1M --volumes 16")?;
+    let created = lab.sdm(&format!("domain create san --device /dev/lun --extent-size 1M --volumes 16 {options}"))?;
     lab.wait_for_domain("san")?;
-    Lockspace::joined(lab, "san", text(&created, "/domain/id")?)?;
+    let lockspace = Lockspace::joined(lab, "san", text(&created, "/domain/id")?)?;
     lab.step("both hosts reach the LUN and are in its lockspace");
-    Ok(())
+    Ok(lockspace)
 }
 
 /// One time per line, on the host of the running guest. As in oVirt, only the refresh changes the device.

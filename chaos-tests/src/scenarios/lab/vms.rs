@@ -98,7 +98,7 @@ impl Vm {
         lab.wait_until("the guest writes", || Ok(self.0.acknowledged()?.len() >= goal))
     }
 
-    fn wait_for_end(&self, lab: &Lab) -> Result<()> {
+    pub fn wait_for_end(&self, lab: &Lab) -> Result<()> {
         lab.wait_until("the run has ended", || Ok(lab.sdm("vm list")?["items"] == Value::Array(Vec::new())))
     }
 
