@@ -12,6 +12,8 @@ pub struct ChangeKeys {
     pub domain: DomainRoot,
     /// This host's key.
     pub key: u64,
+    /// The number of LUNs that are known to have the key. A failed registration under multipath removes it from all paths.
+    pub registered_luns: usize,
     pub change: KeyChange,
     /// The pause after the failure of an earlier order.
     pub delay_ms: u64,

@@ -28,7 +28,9 @@ pub fn key_state(state: &State, worker: WorkerId, domain: DomainId) -> Option<Ke
 
 /// Whether the grant ends only when its host's key is revoked.
 pub(crate) fn awaits_revocation(state: &State, grant: &Grant) -> bool {
-    key_state(state, grant.worker, grant.domain) == Some(KeyState::Revoking) && block::is_closed(state, grant)
+    key_state(state, grant.worker, grant.domain) == Some(KeyState::Revoking)
+        && !grant.is_sent
+        && block::is_closed(state, grant)
 }
 
 pub(crate) fn grants_of(state: &State, worker: WorkerId, domain: DomainId) -> impl Iterator<Item = &Grant> {
@@ -74,8 +76,13 @@ pub(crate) fn is_revocable(state: &State, worker: &Worker, domain: DomainId) -> 
 
 /// Whether a reservation would now cut this host off from its work, because it has not registered yet.
 pub fn delays_reservation(state: &State, worker: &Worker, domain: DomainId) -> bool {
-    match worker.keys.get(&domain).map(|key| key.state) {
-        Some(KeyState::Registered | KeyState::Revoking | KeyState::Revoked) => false,
+    let key = worker.keys.get(&domain);
+    match key.map(|key| key.state) {
+        Some(KeyState::Revoking | KeyState::Revoked) => false,
+        // A lost host has no extents on a new LUN, but the storage may have lost its key.
+        Some(KeyState::Registered) => {
+            key.is_some_and(|key| key.registered_luns == 0) && has_guests(state, worker.identity.id, domain)
+        }
         Some(KeyState::Renewing) if worker.is_live() => true,
         Some(KeyState::Renewing | KeyState::Offered) | None => has_guests(state, worker.identity.id, domain),
     }
@@ -96,4 +103,12 @@ pub(crate) fn evidence(state: &State, worker: WorkerId, domain: DomainId) -> Opt
         state.worker_label(worker),
         row.name
     ))
+}
+
+/// Whether the worker's row must stay, because its key is being revoked or its host must not get a new one unchecked.
+pub(crate) fn needs_worker(state: &State, worker: &Worker) -> bool {
+    worker
+        .keys
+        .iter()
+        .any(|(domain, key)| key.state == KeyState::Revoking || depends_on_reservation(state, worker, *domain))
 }

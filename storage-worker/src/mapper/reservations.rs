@@ -53,11 +53,11 @@ pub(super) fn change_keys(path: &str, key: u64, action: &KeyAction) -> io::Resul
         true => Ok(()),
         false => Err(io::Error::other(KEY_LOST)),
     };
-    let register = || require(REGISTER, &[0, key], [IGNORE_OLD_KEY, 0]);
+
     let reserve = || require(RESERVE, &[key], [WRITE_EXCLUSIVE_ALL_REGISTRANTS, 0]);
     match action {
-        KeyAction::Register => register(),
-        KeyAction::Clear => register().and_then(|()| require(CLEAR, &[key], [0, 0])),
+        KeyAction::Register => require(REGISTER, &[0, key], [IGNORE_OLD_KEY, 0]),
+        KeyAction::Clear => require(CLEAR, &[key], [0, 0]),
         KeyAction::Reserve { revoked } => {
             reserve()?;
             // The key 0 would remove all other hosts.

@@ -304,7 +304,12 @@ pub(super) async fn read_catalog(
             }
             // Every worker that sees the domain would say the same, and one that does not see it would hide this.
             Err(refusal)
-                if refusal.is_any(&[Reason::DomainTaken, Reason::DomainNotSupported, Reason::DomainNotDetached]) =>
+                if refusal.is_any(&[
+                    Reason::DomainTaken,
+                    Reason::DomainNotSupported,
+                    Reason::DomainNotDetached,
+                    Reason::LunInUse,
+                ]) =>
             {
                 return Err(refusal);
             }
@@ -441,10 +446,13 @@ mod tests {
     }
 
     #[test]
-    fn a_device_cannot_be_attached_but_a_directory_in_memory_can() {
-        let parsed =
-            |path: &str| parse_attach(&mut v1::AttachDomainRequest { path: path.into(), ..Default::default() });
-        assert_eq!(parsed("/dev/mapper/san1").unwrap_err().reason, "NOT_YET");
-        assert!(["/dev/shm", "/dev/shm/images", "/devices"].into_iter().all(|path| parsed(path).is_ok()));
+    fn a_path_in_dev_is_a_lun_unless_it_is_a_directory_in_memory() {
+        let devices = |path: &str| {
+            let mut request = v1::AttachDomainRequest { path: path.into(), ..Default::default() };
+            parse_attach(&mut request).unwrap();
+            request.devices
+        };
+        assert_eq!(devices("/dev/mapper/san1"), ["/dev/mapper/san1"]);
+        assert!(["/dev/shm", "/dev/shm/images", "/devices"].into_iter().all(|path| devices(path).is_empty()));
     }
 }

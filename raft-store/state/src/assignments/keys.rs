@@ -26,7 +26,13 @@ pub(super) fn orders(state: &State, worker: WorkerId) -> Vec<Assignment> {
             let delay_ms = if failures.count == 0 { 0 } else { state.backoff_after(failures.count).min(DELAY_MAX_MS) };
             without_txn(
                 token,
-                Order::ChangeKeys(ChangeKeys { domain: root.clone(), key: key.value, change, delay_ms }),
+                Order::ChangeKeys(ChangeKeys {
+                    domain: root.clone(),
+                    key: key.value,
+                    registered_luns: key.registered_luns,
+                    change,
+                    delay_ms,
+                }),
                 None,
             )
         };

@@ -150,6 +150,11 @@ pub(super) fn plan_fencing(state: &State, id: DomainId, is_on: bool) -> Result<P
         return Err(Refusal::new(Class::Precondition, Reason::StorageUnsupported, message)
             .hint(format!("fence its hosts with leases instead: sdm domain sanlock enable {name}")));
     }
+    if is_on && reservations::of(state, id).is_some_and(|row| row.is_closing) {
+        let message = format!("the reservations of domain {name} are still being cleared");
+        return Err(Refusal::new(Class::Precondition, Reason::DomainInUse, message)
+            .hint(format!("wait until `sdm domain show {name}` shows no fencing")));
+    }
     let mut fenced = state.workers.values().filter(|worker| reservations::depends_on_reservation(state, worker, id));
     if let Some(worker) = fenced.next().filter(|_| !is_on) {
         let host = &worker.identity.name;

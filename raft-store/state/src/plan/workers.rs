@@ -3,6 +3,7 @@
 use super::Plan;
 use super::plan;
 use crate::block;
+use crate::reservations;
 use crate::runs;
 use crate::state::State;
 use crate::tables::locks::BLOCKERS_SHOWN;
@@ -61,6 +62,11 @@ impl State {
         for txn in self.txns_pinned_to(id).take(BLOCKERS_SHOWN) {
             let words = format!("only this worker can continue its in-place write; {}", self.release_hint(txn));
             refusal = refusal.blocker("transaction", txn.to_string(), words);
+        }
+        if reservations::needs_worker(self, worker) {
+            let words =
+                format!("only a SCSI reservation keeps its host from writing; {}", block::release_hint(self, id));
+            refusal = refusal.blocker("worker", name.as_str(), words);
         }
         if let Some(grant) = block::closed_grants(self, id).next() {
             let words = format!("the host may still write to {}; {}", grant.location, block::release_hint(self, id));

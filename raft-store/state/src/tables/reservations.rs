@@ -40,6 +40,8 @@ pub struct HostKey {
     /// A revoked value is never offered again.
     pub value: u64,
     pub state: KeyState,
+    /// The number of the domain's LUNs on which it is known to be registered.
+    pub registered_luns: usize,
     /// That of the order that registers it.
     pub token: Token,
     pub failures: Failures,

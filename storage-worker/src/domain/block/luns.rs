@@ -1,5 +1,6 @@
 //! Opens the LUNs of a domain, verifies them against its header, and locates its areas.
 
+use sdm_proto::reason::Reason;
 use std::path::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -265,7 +266,10 @@ pub(super) fn require_owner(domain: Uuid, found: Owner, expected: Owner) -> Resu
         return Ok(());
     }
     if found.is_released {
-        return Err(DomainError::Released { domain });
+        let hint = format!("finish it: sdm domain maintenance {domain}, then sdm domain detach {domain}");
+        return Err(
+            LunError::refused(Reason::DomainReleased, format!("a detach of domain {domain} has begun"), hint).into()
+        );
     }
     Err(DomainError::OtherCluster { domain, cluster: found.cluster, epoch: found.epoch })
 }

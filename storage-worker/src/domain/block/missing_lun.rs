@@ -1,5 +1,6 @@
 //! Stands in for a lost LUN during a recovery, so that the disks on the other LUNs can be read.
 
+use super::MARK_BYTES;
 use std::io;
 use std::ops::Range;
 
@@ -9,17 +10,21 @@ use crate::driver::Lun;
 use crate::driver::LunProperties;
 use crate::driver::StorageError;
 
-/// Its owner records read as empty, so a scan takes the extents of its volumes from their slots. All other calls fail.
+/// Its owner records read as empty, so a scan takes the extents of its volumes from their slots. Its marks read as damaged, so
+/// complete volumes still count as disks. All other calls fail.
 pub(super) struct MissingLun {
     known: sdm_proto::block::Lun,
     tables: Vec<Range<u64>>,
+    marks: Option<Range<u64>>,
 }
 
 impl MissingLun {
     pub fn new(layout: &Layout, position: usize) -> Self {
         let own = layout.segments.iter().filter(|segment| segment.records_lun() == position);
         let tables = own.map(|own| own.records_offset..own.records_offset + u64::from(own.extents) * RECORD_BYTES);
-        Self { known: layout.summary.luns[position].clone(), tables: tables.collect() }
+        let marks_end = layout.marks_offset + u64::from(layout.summary.mark_slots) * MARK_BYTES;
+        let marks = (layout.marks_lun == position).then_some(layout.marks_offset..marks_end);
+        Self { known: layout.summary.luns[position].clone(), marks, tables: tables.collect() }
     }
 
     fn fail<T>(&self, operation: &'static str) -> Result<T, StorageError> {
@@ -45,8 +50,9 @@ impl Lun for MissingLun {
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<(), StorageError> {
-        buffer.fill(0);
-        if self.tables.iter().any(|table| table.contains(&offset)) { Ok(()) } else { self.fail("read") }
+        let is_mark = self.marks.as_ref().is_some_and(|marks| marks.contains(&offset));
+        buffer.fill(if is_mark { 0xFF } else { 0 });
+        if is_mark || self.tables.iter().any(|table| table.contains(&offset)) { Ok(()) } else { self.fail("read") }
     }
 
     fn write_at(&self, _bytes: &[u8], _offset: u64) -> Result<(), StorageError> {

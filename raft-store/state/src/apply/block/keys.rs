@@ -59,10 +59,22 @@ fn change_keys(
     }
 }
 
+fn lun_count(state: &State, domain: DomainId) -> usize {
+    block::layout(state, domain).map_or(0, |layout| layout.luns.len())
+}
+
 fn new_key(state: &State, context: &mut ApplyContext, key_state: KeyState) -> HostKey {
     let token = context.next_token(state);
     let value = token.placement(state.cluster_id()).uuid().as_u64_pair().1.max(1);
-    HostKey { value, state: key_state, token, failures: Failures::default(), host: None, fenced_attempts: None }
+    HostKey {
+        value,
+        state: key_state,
+        registered_luns: 0,
+        token,
+        failures: Failures::default(),
+        host: None,
+        fenced_attempts: None,
+    }
 }
 
 /// Turning it on again makes all hosts register again, for example after a LUN got new paths.
@@ -76,22 +88,18 @@ pub(in crate::apply) fn set_fencing(state: &mut State, context: &mut ApplyContex
         reservation.map(|row| Reservation { is_closing: !is_on, task: None, failures, ..row }),
     );
     if is_on {
-        renew_all(state, context, domain);
+        renew_all(state, context, domain, 0);
     }
     context.workers_changed = true;
 }
 
-/// Has the hosts of a domain register their keys again, and reserves the LUNs after that.
-pub(super) fn renew_all(state: &mut State, context: &mut ApplyContext, domain: DomainId) {
+/// Has the hosts of a domain register on all LUNs after the `kept` ones, and reserves the LUNs after that.
+pub(super) fn renew_all(state: &mut State, context: &mut ApplyContext, domain: DomainId, kept: usize) {
     let Some(reservation) = reservations::of(state, domain).cloned() else { return };
     put_reservation(state, domain, Some(Reservation { is_reserved: false, task: None, ..reservation }));
     let keys = state.workers.values().filter_map(|row| Some((row.identity.id, row.keys.get(&domain)?.clone())));
     for (worker, mut key) in keys.collect::<Vec<_>>() {
-        // A host that is lost cannot register, and must stay one that can be fenced. It has no extents on a new LUN.
-        let is_live = state.workers.get(&worker).is_some_and(Worker::is_live);
-        if key.state == KeyState::Registered && is_live {
-            key.state = KeyState::Renewing;
-        }
+        key.registered_luns = key.registered_luns.min(kept);
         if key.state.is_to_register() {
             (key.token, key.failures) = (context.next_token(state), Failures::default());
         }
@@ -111,11 +119,11 @@ pub(in crate::apply) fn host_restarted(state: &mut State, context: &mut ApplyCon
     });
 }
 
-/// For a host that an operator has confirmed down.
+/// For a host that an operator has confirmed down. Any other key could still be registered after its revocation.
 pub(in crate::apply) fn revoke_all(state: &mut State, worker: WorkerId) {
     change_keys(state, Some(worker), |state, domain, key| {
         let is_on = reservations::of(state, domain).is_some_and(|row| row.may_be_reserved && !row.is_closing);
-        Some(if is_on && key.state.allows_work() { revoking(key) } else { key })
+        Some(if is_on && key.state == KeyState::Registered { revoking(key) } else { key })
     });
 }
 
@@ -197,10 +205,27 @@ fn follow_key(state: &mut State, context: &mut ApplyContext, id: WorkerId, domai
         key.host = worker.joined(domain);
     }
     let is_on = reservation.may_be_reserved && !reservation.is_closing;
+    let has_guests = || reservations::has_guests(state, id, domain);
+    let has_revoker = || {
+        state
+            .workers
+            .values()
+            .any(|row| row.is_live() && row.keys.get(&domain).is_some_and(|key| key.state.allows_work()))
+    };
     match key.state {
         KeyState::Registered if is_on && reservations::is_revocable(state, worker, domain) => key = revoking(key),
-        KeyState::Revoked if worker.is_live() && !reservations::has_guests(state, id, domain) => {
+        // A host that missed the reservation must not work before it has registered.
+        KeyState::Renewing if !worker.is_live() && !has_guests() => key.state = KeyState::Offered,
+        // A lost host stays registered until it returns, so that it can be fenced.
+        KeyState::Registered if worker.is_live() && key.registered_luns < lun_count(state, domain) => {
+            (key.state, key.token) = (KeyState::Renewing, context.next_token(state));
+        }
+        KeyState::Revoked if worker.is_live() && !has_guests() => {
             key = HostKey { fenced_attempts: key.fenced_attempts, ..new_key(state, context, KeyState::Offered) };
+        }
+        // No host is left to revoke its key, so it releases its grants itself.
+        KeyState::Revoking if worker.is_live() && !has_guests() && !has_revoker() => {
+            (key.state, key.token, key.registered_luns) = (KeyState::Offered, context.next_token(state), 0);
         }
         KeyState::Offered | KeyState::Renewing | KeyState::Registered | KeyState::Revoking | KeyState::Revoked => {}
     }
@@ -219,6 +244,10 @@ fn follow_task(state: &mut State, context: &mut ApplyContext, domain: DomainId) 
         }
         able = with(KeyState::is_to_register).filter(|row| row.is_live()).collect();
     }
+    // A worker whose LUNs hang loses its task.
+    if able.iter().any(|row| row.sees(domain)) {
+        able.retain(|row| row.sees(domain));
+    }
     reservation.task = reservation.task.filter(|task| able.iter().any(|row| row.identity.id == task.worker));
     let revoked: Vec<_> = with(|key| key == KeyState::Revoking).map(|row| row.identity.id).collect();
     // The LUNs of a restored cluster are reserved only when it knows which hosts have guests.
@@ -227,7 +256,6 @@ fn follow_task(state: &mut State, context: &mut ApplyContext, domain: DomainId) 
             || state.workers.values().any(|row| reservations::delays_reservation(state, row, domain)));
     let is_due = reservation.is_closing || (!must_wait && (!reservation.is_reserved || !revoked.is_empty()));
     if is_due && reservation.task.is_none() && !able.is_empty() {
-        able.retain(|row| row.sees(domain) || !with(KeyState::allows_work).any(|other| other.sees(domain)));
         let worker =
             able.iter().cycle().nth(reservation.failures.count as usize % able.len().max(1)).map(|row| row.identity.id);
         reservation.task = worker.map(|worker| ReservationTask { token: context.next_token(state), worker, revoked });
@@ -254,6 +282,7 @@ pub(in crate::apply) fn reported(
     if let Some((domain, mut key)) = offered.map(|(domain, key)| (*domain, key.clone())) {
         if report.is_result() {
             (key.state, key.failures, key.fenced_attempts) = (KeyState::Registered, Failures::default(), None);
+            key.registered_luns = lun_count(state, domain);
         } else {
             (key.token, key.failures) = (context.next_token(state), failed(&key.failures, report));
         }
@@ -280,17 +309,17 @@ fn failed(failures: &Failures, report: &Report) -> Failures {
 
 fn task_ended(state: &mut State, context: &mut ApplyContext, domain: DomainId, report: &Report) {
     let Some(mut reservation) = reservations::of(state, domain).cloned() else { return };
-    let Some(task) = reservation.task.take() else { return };
+    let (Some(task), is_closing) = (reservation.task.take(), reservation.is_closing) else { return };
     if !report.is_result() {
         let failures = failed(&reservation.failures, report);
         put_reservation(state, domain, Some(Reservation { failures, ..reservation }));
         // The storage may have lost all keys, and a new reservation must not cut off the other hosts.
-        if matches!(report, Report::Refused(refusal) if refusal.reason == Reason::ReservationKeyLost) {
-            renew_all(state, context, domain);
+        if is_closing || matches!(report, Report::Refused(refusal) if refusal.reason == Reason::ReservationKeyLost) {
+            renew_all(state, context, domain, 0);
         }
         return;
     }
-    if reservation.is_closing {
+    if is_closing {
         return remove(state, context, domain);
     }
     put_reservation(

@@ -86,7 +86,7 @@ pub(in crate::apply) fn commit_layout(
     let luns = lun_count(state);
     state.put_domain(domain);
     if lun_count(state) != luns {
-        keys::renew_all(state, context, id);
+        keys::renew_all(state, context, id, luns.unwrap_or(0));
     }
     if is_new {
         state.see_new_domain(attempt.worker, id);

@@ -123,6 +123,8 @@ impl State {
     /// Makes the domain visible after its last disk was imported.
     pub(super) fn arrived(&mut self, context: &mut ApplyContext, mut txn: Txn, id: DomainId) {
         if let Some(domain) = self.domains.get(&id).cloned() {
+            // Its projections have waited.
+            context.workers_changed |= domain.block.is_some();
             self.put_domain(Domain { state: DomainState::Active, ..domain });
         }
         txn.step = None;

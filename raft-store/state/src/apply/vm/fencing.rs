@@ -7,9 +7,11 @@ use crate::apply::block::guests;
 use crate::apply::work::lease_fencing;
 use crate::feature_level::LEVEL_9;
 use crate::leases;
+use crate::reservations;
 use crate::runs;
 use crate::runs::fencing::covering_leases;
 use crate::runs::fencing::leased_domains;
+use crate::runs::fencing::written_domains;
 use crate::state::State;
 use crate::state::runs::put_run;
 use crate::tables::catalog::Placement;
@@ -74,9 +76,15 @@ pub(crate) fn follow_placement(state: &mut State, placement: &Placement) {
     put_run(state, run);
 }
 
-/// Ends the sides whose host sanlock shows to be gone from the lockspaces of all their leases.
+/// Ends the sides whose host sanlock shows to be gone from the lockspaces of all their leases, or whose keys are revoked.
 pub(in crate::apply) fn fence_gone_sides(state: &mut State, context: &mut ApplyContext) {
     let proven = |(run, side): (&Run, &RunSide)| {
+        let domains = run.disks.keys().flat_map(|disk| written_domains(state, *disk));
+        let revoked: Option<Vec<_>> =
+            domains.map(|domain| reservations::evidence(state, side.worker, domain)).collect();
+        if let Some(evidence) = revoked.and_then(|mut all| all.pop()) {
+            return Some((run.id, side.worker, evidence));
+        }
         let leases = covering_leases(state, run, side)?;
         let evidence = leases.into_iter().map(|lease| lease_fencing::evidence(state, side.worker, lease));
         Some((run.id, side.worker, evidence.collect::<Option<Vec<String>>>()?.pop()?))

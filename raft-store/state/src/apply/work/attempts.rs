@@ -10,6 +10,7 @@ use crate::leases::lease_for;
 use crate::plan::work_kind::JobPlan;
 use crate::plan::work_kind::WorkKind;
 use crate::state::State;
+use crate::tables::catalog::Domain;
 use crate::tables::garbage::Garbage;
 use crate::tables::garbage::Kind;
 use crate::tables::garbage::Place;
@@ -109,7 +110,11 @@ impl State {
             return false;
         }
         self.drop_unusable_checkpoint(owner);
-        let awaits_release = grants::awaits_release(self, owner) || block_guests::unsealed_disk(self, owner).is_some();
+        // An aborted attach of a block domain restores the `.meta` texts that it found.
+        let is_hidden = |domain: &Domain| domain.block.is_some() && domain.state.is_hidden();
+        let is_early = matches!(owner, Owner::Projection(id) if self.domain_of_placement(id).and_then(|id| self.domains.get(&id)).is_some_and(is_hidden));
+        let awaits_release =
+            is_early || grants::awaits_release(self, owner) || block_guests::unsealed_disk(self, owner).is_some();
         let Some(mut work) = self.work_of(owner).cloned().filter(|work| work.attempt.is_none()) else { return false };
         if self.frees_own_space(context, owner, &work) {
             // Check again when that garbage is deleted, or after a delay.

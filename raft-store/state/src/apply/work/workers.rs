@@ -5,6 +5,7 @@ use crate::apply::block::keys;
 use crate::apply::domain::sanlock::give_host_ids;
 use crate::apply::work::lease_fencing::require_leases_of;
 use crate::block;
+use crate::reservations;
 use crate::runs::runs_at;
 use crate::state::State;
 use crate::tables::events::Kind;
@@ -140,5 +141,6 @@ impl State {
             || self.txns_pinned_to(id).next().is_some()
             || !self.late_at(id).is_empty()
             || block::closed_grants(self, id).next().is_some()
+            || reservations::needs_worker(self, worker)
     }
 }

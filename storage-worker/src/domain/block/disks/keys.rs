@@ -29,8 +29,25 @@ impl<S: Storage> BlockDomains<'_, S> {
             Luns::open(self.storage, &order.domain).await?;
         }
         let (run_dir, prefix) = (self.hooks.run_dir.as_deref(), device_prefix(luns.domain()));
-        let failure = |reason, message| LunError::refused(reason, message, "see \"Fencing\" in docs/block-vms.md");
-        let (action, revoked) = match &order.change {
+        let failure =
+            |reason, message| LunError::refused(reason, message, "see \"Fencing by the storage\" in docs/block-vms.md");
+        let send = |action, skipped: usize| {
+            let paths: Vec<_> = luns.all.iter().skip(skipped).map(|lun| lun.path().to_owned()).collect();
+            let request = (!paths.is_empty()).then(|| Request::ChangeKeys {
+                prefix: prefix.clone(),
+                luns: paths,
+                key: order.key,
+                action,
+            });
+            request.map_or(Ok(()), |request| ask(run_dir, &request).map(drop)).map_err(|error| {
+                let message = format!("cannot change the SCSI reservations: {error}");
+                failure(
+                    if message.contains(KEY_LOST) { Reason::ReservationKeyLost } else { Reason::ReservationFailed },
+                    message,
+                )
+            })
+        };
+        match &order.change {
             KeyChange::Register { fenced_attempts } => {
                 let devices = fenced_attempts.as_ref().map(|_| ask(run_dir, &Request::List { prefix: prefix.clone() }));
                 if let Some(device) = devices.transpose()?.into_iter().flatten().find(|device| device.is_open) {
@@ -38,22 +55,16 @@ impl<S: Storage> BlockDomains<'_, S> {
                         format!("the host was fenced, and a process still has the device {} open", device.name);
                     return Err(failure(Reason::ReservationFailed, message).into());
                 }
-                (KeyAction::Register, &[][..])
+                Ok(send(KeyAction::Register, order.registered_luns)?)
             }
             KeyChange::Reserve { revoked } => {
-                (KeyAction::Reserve { revoked: revoked.iter().map(|host| host.key).collect() }, &revoked[..])
+                send(KeyAction::Reserve { revoked: revoked.iter().map(|host| host.key).collect() }, 0)?;
+                revoked.iter().try_for_each(|host| free_leases(&luns, host))
             }
-            KeyChange::Clear => (KeyAction::Clear, &[][..]),
-        };
-        let paths = luns.all.iter().map(|lun| lun.path().to_owned()).collect();
-        ask(run_dir, &Request::ChangeKeys { prefix, luns: paths, key: order.key, action }).map_err(|error| {
-            let message = format!("cannot change the SCSI reservations: {error}");
-            failure(
-                if message.contains(KEY_LOST) { Reason::ReservationKeyLost } else { Reason::ReservationFailed },
-                message,
-            )
-        })?;
-        revoked.iter().try_for_each(|host| free_leases(&luns, host))
+            KeyChange::Clear => {
+                Ok(send(KeyAction::Register, order.registered_luns).and_then(|()| send(KeyAction::Clear, 0))?)
+            }
+        }
     }
 }
 

@@ -3,6 +3,8 @@
 //! The first LUN is wiped last, because its header names the others. Each label first records that the domain is
 //! deleted, and is erased last, so that a retry can finish a LUN that has nothing else left.
 
+use crate::domain::block::lvm::VolumeGroup;
+use sdm_proto::reason::Reason;
 use std::sync::Arc;
 
 use super::emptiness::make_empty;
@@ -62,6 +64,17 @@ pub async fn format_domain<S: Storage>(storage: &S, order: &FormatDomain) -> Res
     }
     for (lun, label) in labeled.iter().filter(|(_, label)| !label.is_deleted && !order.unknown_names_too) {
         require_unused(&layout, lun, label.position)?;
+    }
+    // An attached group can have logical volumes that no program has told sdm about. An interrupted deletion leaves no group.
+    let group = VolumeGroup::read(std::slice::from_ref(&first)).ok().filter(|_| !order.unknown_names_too);
+    if let Some(name) = group.as_ref().and_then(VolumeGroup::unknown_volume) {
+        let message = format!(
+            "the volume group has the logical volume {}, which is not sdm's; nothing was changed",
+            name.escape_debug()
+        );
+        let hint = "the deletion will be retried; remove that volume with `lvremove`, on a host that lists the group's system id in \
+                    `extra_system_ids` of lvmlocal.conf";
+        return Err(LunError::refused(Reason::UnexpectedEntry, message, hint).into());
     }
     // A host that leaves the lockspace writes its record once more, which must not hit the LUN's next user.
     let lockspace = Area::new(&first, layout.summary.lockspace_offset, MIB);

@@ -3,6 +3,7 @@
 use crate::domain::DomainError;
 use crate::domain::block::Luns;
 use crate::domain::block::header::Owner;
+use crate::domain::block::luns::require_owner;
 use crate::domain::takeover::is_taken;
 use crate::driver::Storage;
 use crate::order::AdoptDomain;
@@ -10,7 +11,10 @@ use crate::order::RenameDomain;
 
 /// Idempotent. The volume group's tags keep the old name until the domain grows or is detached.
 pub async fn rename_domain<S: Storage>(storage: &S, order: &RenameDomain) -> Result<(), DomainError> {
-    Luns::open(storage, &order.domain).await?.header()?.write_name(&order.description)
+    let luns = Luns::open_in_pool(storage, &order.domain).await?;
+    // A pending name would keep an interrupted detach from being repeated.
+    require_owner(luns.domain(), Owner { is_released: false, ..*luns.owner() }, Owner::of(&order.domain))?;
+    luns.header()?.write_name(&order.description)
 }
 
 /// Takes the domain over from an earlier cluster of the pool. Idempotent.

@@ -211,6 +211,12 @@ impl VolumeGroup {
         self.logical_volumes.contains_key(POOL)
     }
 
+    /// A logical volume of a claimed group that is neither oVirt's nor sdm's.
+    pub fn unknown_volume(&self) -> Option<&String> {
+        let known = ["metadata", "ids", "leases", "inbox", "outbox", "xleases", "master", POOL, OWNERS, STATE];
+        self.logical_volumes.keys().find(|name| !known.contains(&name.as_str()))
+    }
+
     pub fn extent_bytes(&self) -> u64 {
         u64::from(self.extent_size) * SECTOR_BYTES
     }

@@ -169,7 +169,10 @@ fn unfinished_claim(
     let store = Store { lun: Arc::clone(&all[0]), leases_offset: first_part(group, "leases")?.offset, domain };
     let header = Label::read(&all[0])?.map(|label| Header::read(Header::area(&all[0], label.header_offset)));
     let owner = header.transpose()?.and_then(|header| header.owner());
-    match store.original()?.filter(|(claimer, _)| owner.is_none_or(|owner| owner == *claimer)) {
+    match store
+        .original()?
+        .filter(|(claimer, _)| owner.is_none_or(|owner| Owner { is_released: false, ..owner } == *claimer))
+    {
         Some((claimer, original)) => Ok((claimer, original.on(all)?)),
         None => {
             let message =
@@ -222,8 +225,8 @@ impl<S: Storage> BlockDomains<'_, S> {
         let (luns, catalog) = (&candidate.luns, Store::of(&candidate.luns).catalog()?);
         let survey = Survey::read(luns, &self.hooks, &candidate.original, &catalog)?;
         let head = catalog.texts.first().filter(|_| !inspect.survey).cloned().unwrap_or_default();
-        if inspect.survey && inspect.after.is_empty() {
-            candidate.require_unused(true).await?;
+        if inspect.after.is_empty() {
+            candidate.require_unused(inspect.survey).await?;
             GroupWriter::new(luns)?;
         }
         let add = |page: &mut ImagePage, key| {

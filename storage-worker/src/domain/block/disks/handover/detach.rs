@@ -54,6 +54,10 @@ impl<S: Storage> BlockDomains<'_, S> {
             return Ok(Some((luns, group)));
         }
         // The commit may have reached only some of the LUNs. oVirt repairs that itself once it has the domain.
+        let store = Store::of(&luns);
+        if store.catalog()?.is_current(&group) {
+            store.expect_commit(&group)?;
+        }
         if group.pools().is_empty() {
             GroupWriter::new(&luns)?.write(&group, luns.all.len())?;
         }
@@ -61,8 +65,8 @@ impl<S: Storage> BlockDomains<'_, S> {
     }
 
     pub async fn write_catalog_piece(&self, order: &WriteCatalog) -> Result<(), DomainError> {
-        let Some((luns, group)) = self.open_to_detach(&order.domain).await? else { return Ok(()) };
-        Store::of(&luns).write_piece(order.piece, &order.catalog, &group)
+        let Some((luns, _)) = self.open_to_detach(&order.domain).await? else { return Ok(()) };
+        Store::of(&luns).write_piece(order.piece, &order.catalog)
     }
 
     /// Idempotent. After a refusal the domain is still usable.
@@ -70,7 +74,8 @@ impl<S: Storage> BlockDomains<'_, S> {
         let Some((luns, mut group)) = self.open_to_detach(&order.domain).await? else { return Ok(()) };
         let (store, writer) = (Store::of(&luns), GroupWriter::new(&luns)?);
         store.write_original(None)?;
-        store.write_piece(0, &order.catalog, &group)?;
+        store.write_piece(0, &order.catalog)?;
+        store.expect_commit(&group)?;
         let catalog = store.catalog()?;
         if catalog.texts.is_empty() {
             return Err(LunError::damaged(luns.all[0].path(), "catalog").into());
@@ -92,8 +97,11 @@ impl<S: Storage> BlockDomains<'_, S> {
     pub async fn restore_group(&self, root: &DomainRoot) -> Result<(), DomainError> {
         let Some((luns, group)) = self.open_to_detach(root).await? else { return Ok(()) };
         let (mut original, writer) = (original_group(&luns)?, GroupWriter::new(&luns)?);
+        let (store, catalog) = (Store::of(&luns), Store::of(&luns).catalog()?);
+        if catalog.is_current(&original) {
+            store.expect_commit(&group)?;
+        }
         if !luns.owner().is_released {
-            let catalog = Store::of(&luns).catalog()?;
             let survey = Survey::read(&luns, &self.hooks, &original, &catalog)?;
             let mut entries = EntryWriter::new(&survey, &catalog, root, "");
             for key in survey.keys().into_values() {

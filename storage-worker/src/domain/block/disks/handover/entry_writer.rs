@@ -66,7 +66,17 @@ impl<'s> EntryWriter<'s> {
 
     /// Also finishes the replacements that have begun, because a template and its clones can be on different pages.
     pub fn replacing(self, ids: &[Uuid]) -> Self {
-        Self { replaced: self.survey.replaced.iter().chain(ids).copied().collect(), ..self }
+        Self {
+            replaced: self
+                .survey
+                .replaced
+                .iter()
+                .chain(ids)
+                .copied()
+                .filter(|id| self.survey.can_replace(*id))
+                .collect(),
+            ..self
+        }
     }
 
     fn id(&self, id: Uuid) -> Uuid {

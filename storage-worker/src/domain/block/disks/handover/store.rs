@@ -1,7 +1,7 @@
 //! Keeps what must outlast a detach in the logical volume `leases`. oVirt reserves its first 100 MiB, and uses only two.
 //!
 //! ```text
-//! 16 MiB   the header of an attached domain
+//! 16 MiB   the header of an attached domain, and the change counter of a detached one
 //! 17 MiB   the volume group's text from before the attach
 //! 36 MiB   the pieces of the catalog
 //! ```
@@ -26,12 +26,14 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 pub(super) const HEADER_OFFSET: u64 = 16 * MIB;
+const SEQNO_OFFSET: u64 = HEADER_OFFSET + MIB / 2;
 const ORIGINAL_OFFSET: u64 = 17 * MIB;
 const CATALOG_OFFSET: u64 = 36 * MIB;
 const PIECE_BYTES: u64 = 256 << 10;
 const PIECES_MAX: u32 = 256;
 
 const ORIGINAL_KIND: &[u8; 8] = b"SDM_ORIG";
+const SEQNO_KIND: &[u8; 8] = b"SDM_SEQN";
 const PIECE_KIND: &[u8; 8] = b"SDM_CTLG";
 
 pub(super) struct Store {
@@ -44,8 +46,7 @@ pub(super) struct Store {
 #[derive(Serialize, Deserialize)]
 struct Piece {
     domain: Uuid,
-    /// The volume group's change counter after the detach.
-    seqno: u64,
+
     text: String,
 }
 
@@ -54,7 +55,15 @@ struct Piece {
 pub(super) struct KeptCatalog {
     pub texts: Vec<String>,
     pub contents: Contents,
+    /// The volume group's change counter after sdm's last commit.
     pub seqno: u64,
+}
+
+impl KeptCatalog {
+    /// Whether no other program has changed the group since sdm detached it.
+    pub fn is_current(&self, group: &VolumeGroup) -> bool {
+        group.seqno <= self.seqno && group.pools().is_empty()
+    }
 }
 
 impl Store {
@@ -83,13 +92,21 @@ impl Store {
         (piece < PIECES_MAX).then(|| Area::new(&self.lun, offset, PIECE_BYTES))
     }
 
-    /// `group` is the one that the detach replaces.
-    pub fn write_piece(&self, piece: u32, text: &str, group: &VolumeGroup) -> Result<(), DomainError> {
+    fn seqno_area(&self) -> Area {
+        Area::new(&self.lun, self.leases_offset + SEQNO_OFFSET, PIECE_BYTES)
+    }
+
+    /// Records that the commit of this group is no change by another program.
+    pub fn expect_commit(&self, group: &VolumeGroup) -> Result<(), StorageError> {
+        write_sealed(&self.seqno_area(), SEQNO_KIND, &(group.seqno + 1))
+    }
+
+    pub fn write_piece(&self, piece: u32, text: &str) -> Result<(), DomainError> {
         let area = self.piece_area(piece).ok_or_else(|| {
             let message = format!("the catalog of the domain has more than {PIECES_MAX} pieces");
             LunError::refused(Reason::DomainTooLarge, message, "move disks to other domains: sdm disk move")
         })?;
-        let piece = Piece { domain: self.domain, seqno: group.seqno + 1, text: text.to_owned() };
+        let piece = Piece { domain: self.domain, text: text.to_owned() };
         Ok(write_sealed(&area, PIECE_KIND, &piece)?)
     }
 
@@ -101,7 +118,7 @@ impl Store {
             let parsed = stored.and_then(|piece| Some((serde_json::from_str::<Catalog>(&piece.text).ok()?, piece)));
             let Some((catalog, piece)) = parsed else { return Ok(KeptCatalog::default()) };
             if kept.texts.is_empty() {
-                (last, kept.seqno) = (catalog.pieces, piece.seqno);
+                (last, kept.seqno) = (catalog.pieces, read_sealed(&self.seqno_area(), SEQNO_KIND)?.unwrap_or(0));
             }
             kept.contents.append(catalog.contents);
             kept.texts.push(piece.text);

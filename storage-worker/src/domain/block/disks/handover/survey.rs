@@ -131,10 +131,15 @@ impl<'c> Survey<'c> {
         let named = group.logical_volumes.iter().filter(|(name, _)| is_plain_uuid(name));
         let named: BTreeMap<Uuid, _> = named.filter_map(|(name, volume)| Some((name.parse().ok()?, volume))).collect();
         let ids = named.keys().copied().chain(named.values().filter_map(|volume| volume.tag(IMAGE_TAG)?.parse().ok()));
-        let originals: BTreeMap<_, _> = ids.map(|id| (replacement_id(domain, id), id)).collect();
+        let ids: BTreeSet<Uuid> = ids.collect();
+        // The result of an earlier replacement is a volume or an image of its own.
+        let originals =
+            ids.iter().map(|id| (replacement_id(domain, *id), *id)).filter(|(new, _)| !ids.contains(new)).collect();
         let mut users = vec![0_usize; slots.len()];
         for slot in named.values().filter_map(|volume| slot_of(volume)) {
-            users.get_mut(slot as usize).into_iter().for_each(|count| *count += 1);
+            let why = || format!("the slot {slot} of a volume is beyond the first segment of `metadata` or `leases`");
+            let hint = "move each of the two into one piece: pvmove --alloc contiguous";
+            *users.get_mut(slot as usize).ok_or_else(|| unsupported(group, &why(), hint))? += 1;
         }
         let mut free_slots = (0..).zip(&users).filter(|(_, count)| **count == 0).map(|(slot, _)| slot);
         let (volumes, images, child_bytes, replaced) = Default::default();
@@ -143,7 +148,7 @@ impl<'c> Survey<'c> {
             hooks: hooks.clone(),
             catalog,
             listed: catalog.contents.disks().collect(),
-            is_untouched: catalog.seqno == group.seqno,
+            is_untouched: catalog.is_current(group),
             volumes,
             images,
             child_bytes,
@@ -187,6 +192,9 @@ impl<'c> Survey<'c> {
         if volume.tag(UNFINISHED_TAG).is_some() {
             return Err("a volume that oVirt has not finished".to_owned());
         }
+        if image.starts_with("_remove_me_ZERO_") {
+            return Err("a volume that oVirt deleted and was to overwrite with zeros, which sdm does not do".to_owned());
+        }
         if image.starts_with("_remove_me_") {
             return Err("a volume that oVirt deleted and has not erased yet".to_owned());
         }
@@ -202,6 +210,11 @@ impl<'c> Survey<'c> {
 
     fn original(&self, id: Uuid) -> Uuid {
         self.originals.get(&id).copied().unwrap_or(id)
+    }
+
+    /// False if the group has the replacement already. The cluster then skips the disks that have the id.
+    pub fn can_replace(&self, id: Uuid) -> bool {
+        self.originals.contains_key(&replacement_id(DomainId::from_uuid(self.luns.domain()), id))
     }
 
     pub fn listed(&self, image: Uuid) -> Option<&ListedDisk<'c>> {
@@ -283,8 +296,11 @@ impl<'c> Survey<'c> {
         };
         let file = self.file(&volume.allocation, self.length(volume, metadata)?);
         let mut layer = Layer::read(id, metadata.clone(), &file, |id| self.original(id))?;
-        if let Some(layer) = layer.as_mut().ok().filter(|_| volume.tagged_parent != metadata.parent) {
-            layer.problem = Some("has another parent in its tag than in its metadata slot".to_owned());
+        if let Ok(layer) = &mut layer {
+            layer.stat.allocated_bytes = self.luns.layout().bytes_of(volume.allocation.extent_count());
+            if volume.tagged_parent != metadata.parent {
+                layer.problem = Some("has another parent in its tag than in its metadata slot".to_owned());
+            }
         }
         Ok(layer)
     }
