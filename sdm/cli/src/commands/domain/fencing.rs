@@ -27,8 +27,10 @@ pub enum FencingCommand {
     ///
     /// From then on, the storage rejects the writes of a fenced host. Each host needs sdm-mapper. Running VMs are not
     /// affected. Repeat the command after a LUN got new paths, or the storage lost its reservations.
+    #[command(after_help = "Example: sdm domain fencing enable san1")]
     Enable(FencedDomain),
     /// Clear the reservations and the keys of the domain's LUNs
+    #[command(after_help = "Example: sdm domain fencing disable san1")]
     Disable(FencedDomain),
 }
 

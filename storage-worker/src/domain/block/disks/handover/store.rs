@@ -104,7 +104,11 @@ impl Store {
     pub fn write_piece(&self, piece: u32, text: &str) -> Result<(), DomainError> {
         let area = self.piece_area(piece).ok_or_else(|| {
             let message = format!("the catalog of the domain has more than {PIECES_MAX} pieces");
-            LunError::refused(Reason::DomainTooLarge, message, "move disks to other domains: sdm disk move")
+            LunError::refused(
+                Reason::DomainTooLarge,
+                message,
+                "move disks to other domains: sdm disk move DISK --to DOMAIN",
+            )
         })?;
         let piece = Piece { domain: self.domain, text: text.to_owned() };
         Ok(write_sealed(&area, PIECE_KIND, &piece)?)
