@@ -38,8 +38,9 @@ const DEVICE_AT: usize = 40;
 const NAME_AT: usize = 48;
 const UUID_AT: usize = 176;
 
-/// Room for the names of about 20,000 devices.
-const LIST_BYTES: usize = 4 << 20;
+/// The kernel copies and clears the whole buffer of a list, so it starts small. The largest has room for about 20,000 names.
+const LIST_BYTES_MIN: usize = 16 << 10;
+const LIST_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Debug)]
 pub struct DeviceMapper {
@@ -113,6 +114,19 @@ fn encode(table: &Table) -> io::Result<(u32, Vec<u8>)> {
     Ok((targets.len() as u32, data))
 }
 
+/// Repeats a call with larger buffers until its reply fits.
+fn with_room(call: impl Fn(&[u8]) -> io::Result<Vec<u8>>) -> io::Result<Vec<u8>> {
+    let mut bytes = LIST_BYTES_MIN;
+    while bytes <= LIST_BYTES_MAX {
+        let reply = call(&vec![0; bytes])?;
+        if number_at(&reply, FLAGS_AT) & BUFFER_FULL == 0 {
+            return Ok(reply);
+        }
+        bytes *= 4;
+    }
+    Err(io::Error::other("the host has too many devices"))
+}
+
 impl Backend for DeviceMapper {
     fn load(&self, name: &str, table: &Table) -> io::Result<()> {
         let (targets, data) = encode(table)?;
@@ -138,10 +152,7 @@ impl Backend for DeviceMapper {
     }
 
     fn list(&self, prefix: &str) -> io::Result<Vec<Device>> {
-        let reply = self.call(LIST_DEVICES, "", 0, 0, &vec![0; LIST_BYTES])?;
-        if number_at(&reply, FLAGS_AT) & BUFFER_FULL != 0 {
-            return Err(io::Error::other("the host has too many devices"));
-        }
+        let reply = with_room(|buffer| self.call(LIST_DEVICES, "", 0, 0, buffer))?;
         // Each `struct dm_name_list` has a device number, the distance to the next one, and a name.
         let next = |at: &usize| Some(number_at(&reply, at + 8) as usize).filter(|step| *step > 0).map(|step| at + step);
         let mut devices = Vec::new();
@@ -155,5 +166,24 @@ impl Backend for DeviceMapper {
             }
         }
         Ok(devices)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_gets_the_room_that_it_needs() {
+        let given = |needed: usize| {
+            let reply = with_room(|buffer| {
+                let (mut reply, flags) = (buffer.to_vec(), if buffer.len() < needed { BUFFER_FULL } else { 0 });
+                reply[FLAGS_AT..][..4].copy_from_slice(&flags.to_ne_bytes());
+                Ok(reply)
+            });
+            reply.ok().map(|reply| reply.len())
+        };
+        let needs = [1, LIST_BYTES_MAX, LIST_BYTES_MAX + 1];
+        assert_eq!(needs.map(given), [Some(LIST_BYTES_MIN), Some(LIST_BYTES_MAX), None]);
     }
 }

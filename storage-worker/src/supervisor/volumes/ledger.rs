@@ -51,6 +51,13 @@ impl Ledger {
         volume
     }
 
+    /// What must be loaded of a volume. If only its extents have changed, the device of its lease is left alone.
+    pub fn changed_part(&self, volume: &HostVolume) -> HostVolume {
+        let is_same = |old: &HostVolume| HostVolume { allocation: old.allocation.clone(), ..volume.clone() } == *old;
+        let has_only_grown = self.loaded.get(&volume.allocation.id).is_some_and(is_same);
+        HostVolume { has_lease: volume.has_lease && !has_only_grown, ..volume.clone() }
+    }
+
     /// Extends each thin volume to its minimum or to what `wanted` has for its grant, as far as the reserve lasts, and
     /// gives up the surplus.
     pub fn spend(&mut self, wanted: &BTreeMap<Token, u32>) {
@@ -152,6 +159,19 @@ mod tests {
         let mut ledger = Ledger::new(told());
         ledger.spend(&[(token(101), 100), (token(102), 100)].into());
         assert_eq!((extents(&ledger, 0).len(), extents(&ledger, 1)), (9, vec![2, 12, 13]));
+    }
+
+    #[test]
+    fn an_extension_does_not_load_the_lease_again() {
+        let mut ledger = Ledger::new(told());
+        let volume = HostVolume { has_lease: true, ..ledger.told.volumes[0].clone() };
+        ledger.spend(&[(token(101), 3)].into());
+        let grown = ledger.extended(&volume);
+        assert_eq!(ledger.changed_part(&grown), grown, "it has no devices yet");
+        ledger.loaded.insert(token(1), HostVolume { has_lease: false, ..volume.clone() });
+        assert_eq!(ledger.changed_part(&grown), grown, "its lease has no device yet");
+        ledger.loaded.insert(token(1), volume);
+        assert_eq!(ledger.changed_part(&grown), HostVolume { has_lease: false, ..grown });
     }
 
     #[test]

@@ -57,17 +57,19 @@ async fn rounds(host: &VmHost, context: &AttemptContext, id: Uuid, news: &Notify
     let (volumes, mut process) = (&host.volumes, None);
     let wake = Arc::clone(&volumes.domains().get(&id)?.wake);
     loop {
-        let (order, round, stored) = {
+        let (order, changed, round, stored) = {
             let mut domains = volumes.domains();
             let domain = domains.get_mut(&id)?;
             domain.ledger.spend(&domain.wanted);
-            (plan(domain, host.clock.now_ms()), domain.requested, volumes.store(&domain.ledger))
+            let order = plan(domain, host.clock.now_ms());
+            let changed = order.volumes.iter().map(|volume| domain.ledger.changed_part(volume)).collect();
+            (order, changed, domain.requested, volumes.store(&domain.ledger))
         };
         let result = match stored {
             Ok(()) if order.volumes.is_empty() && order.kept.is_none() => {
                 Ok(MappedDevices { failures: BTreeMap::new(), devices: None })
             }
-            Ok(()) => execute(context, &mut process, &order).await,
+            Ok(()) => execute(context, &mut process, MapVolumes { volumes: changed, ..order.clone() }).await,
             Err(cause) => Err(cause),
         };
         let must_repeat = {
@@ -136,7 +138,7 @@ fn plan(domain: &DomainVolumes, now_ms: u64) -> MapVolumes {
 async fn execute(
     context: &AttemptContext,
     process: &mut Option<IoProcess>,
-    order: &MapVolumes,
+    order: MapVolumes,
 ) -> Result<MappedDevices, String> {
     let running = match process.take().filter(|process| !process.is_reaped()) {
         Some(running) => running,
@@ -145,7 +147,7 @@ async fn execute(
             IoProcess::new(context.processes.start(lock).await.map_err(|error| error.to_string())?)
         }
     };
-    match process.insert(running).submit(Order::MapVolumes(order.clone())).await.ended().await {
+    match process.insert(running).submit(Order::MapVolumes(order)).await.ended().await {
         OrderEnd::Outcome(Outcome::Done(Done::Mapped(mapped))) => Ok(mapped),
         OrderEnd::Outcome(Outcome::Refused(refusal)) => Err(refusal.message),
         OrderEnd::Outcome(Outcome::Failed(failure)) => Err(failure.message),
