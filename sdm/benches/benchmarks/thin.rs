@@ -62,7 +62,9 @@ fn measure(mut rig: Rig, case: &str) {
         host::within(TIMEOUT, line, || if output().contains(line) { Ok(Instant::now()) } else { Err(output()) })
     };
 
-    let events = rig.host(HOST_1).start_program("virsh", &["event", "--event", "lifecycle", "--loop"]);
+    let events = rig.cluster.path("events");
+    let watch = ["-c", r#"exec virsh event --event lifecycle --loop >"$0""#, text(&events)];
+    let _watcher = rig.host(HOST_1).start_program("sh", &watch);
     rig.sdm.done(&["vm", "start", text(&file)]);
     let begun = await_line("FILLING");
     if case == "leader" {
@@ -74,8 +76,7 @@ fn measure(mut rig: Rig, case: &str) {
     assert!(!output().contains("FILLED"), "the guest has finished too early");
     let seconds = (await_line("FILLED") - begun).as_secs_f64();
     assert!(!output().contains("ERROR"), "{}", output());
-    host::send(events.pid(), rustix::process::Signal::INT);
-    let events = events.finish().stdout;
+    let events = std::fs::read_to_string(events).expect("virsh has run");
     assert!(events.contains("Started"), "virsh has missed events: {events}");
 
     let log = rig.cluster.process(HOST_1).expect("the worker runs").read_log();
