@@ -38,7 +38,7 @@ const DEVICE_AT: usize = 40;
 const NAME_AT: usize = 48;
 const UUID_AT: usize = 176;
 
-/// The kernel copies and clears the whole buffer of a list, so it starts small. The largest has room for about 20,000 names.
+/// The kernel copies and clears the whole buffer of a list, so it starts small. The largest holds about 20,000 names.
 const LIST_BYTES_MIN: usize = 16 << 10;
 const LIST_BYTES_MAX: usize = 4 << 20;
 

@@ -35,7 +35,7 @@ use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
 pub(super) fn ask(run_dir: Option<&dyn RunDir>, request: &Request) -> Result<Vec<Device>, VolumeError> {
-    let run_dir = run_dir.ok_or_else(|| VolumeError::Mapper("the worker runs no VMs".to_owned()))?;
+    let run_dir = run_dir.ok_or_else(|| VolumeError::Mapper("the worker lacks the option `vms`".to_owned()))?;
     run_dir.mapper(request).map_err(|error| VolumeError::Mapper(error.to_string()))
 }
 
