@@ -46,11 +46,15 @@ pub fn run(lab: &mut Lab) -> Result<()> {
     ensure!(key(lab, A)? == first_key, "the key of a has changed");
     lab.step("a has kept its key and its guest");
 
-    hold_write(lab, &disk)?;
+    let cut = hold_write(lab, &disk)?;
     lab.freeze(A)?;
     let frozen = Instant::now();
     lab.wait_until("the key of a is revoked", || Ok(key(lab, A)?["state"] == "revoked"))?;
-    lab.step(&format!("a is fenced {:.1?} after it froze", frozen.elapsed()));
+    lab.step(&format!(
+        "a is fenced {:.1?} after it lost the LUN, {:.1?} after it froze",
+        cut.elapsed(),
+        frozen.elapsed()
+    ));
     require_keys(lab, &[B])?;
     vm.wait_for_end(lab)?;
     lab.reconnect(A, Link::Storage)?;
@@ -68,6 +72,12 @@ pub fn run(lab: &mut Lab) -> Result<()> {
     })?;
     require_keys(lab, &[B])?;
     lab.step("a does not register while its old device is open");
+    // The worker only suspends the old guest. An operator must end it, and that must not end the new run.
+    lab.wait_until("the old guest is paused", || Ok(lab.run(A, "virsh domstate vm")?.trim() == "paused"))?;
+    lab.run(A, "virsh destroy vm")?;
+    vm.wait_for_writes(lab)?;
+    ensure!(lab.sdm("vm list")?["items"][0]["worker"] == "b", "the end of the old guest has ended the run on b");
+    require_keys(lab, &[B])?;
     lab.run_here("touch released")?;
     lab.wait_until("a has registered", || Ok(key(lab, A)?["state"] == "registered"))?;
     ensure!(key(lab, A)?["key"] != first_key["key"], "a has its old key again");
@@ -91,7 +101,8 @@ pub fn run(lab: &mut Lab) -> Result<()> {
 }
 
 /// Leaves a write to the disk in the network queue of host a. Its process keeps the device open until `released` exists.
-fn hold_write(lab: &Lab, disk: &Disk) -> Result<()> {
+/// Returns the time at which the host lost its link to the storage.
+fn hold_write(lab: &Lab, disk: &Disk) -> Result<Instant> {
     let device = lab.run(A, &format!("realpath -e /run/sdm/*/*/{}", text(&disk.leaf(lab)?, "/id")?))?;
     // The initiator must not fail the write by itself.
     lab.run(A, "echo 600 | tee /sys/class/iscsi_session/*/recovery_tmo /sys/block/sd?/device/timeout")?;
@@ -103,8 +114,10 @@ fn hold_write(lab: &Lab, disk: &Disk) -> Result<()> {
     );
     lab.run(A, &script)?;
     lab.cut(A, Link::Storage)?;
+    let cut = Instant::now();
     // 1 is the number of write(2).
-    lab.run(A, "echo >/run/go; until grep -qs '^1 ' /proc/$(cat /run/late.pid)/syscall; do sleep 0.2; done").map(drop)
+    lab.run(A, "echo >/run/go; until grep -qs '^1 ' /proc/$(cat /run/late.pid)/syscall; do sleep 0.2; done")?;
+    Ok(cut)
 }
 
 /// A host's key as `sdm domain show` has it.
