@@ -1,8 +1,8 @@
 //! Counts the pauses of a Linux guest that fills thin disks at full speed, also while the leader or another host dies.
-//! It needs root, `libvirt.sh prepare` and `linux-guest.sh build` of `chaos-tests/lab`.
+//! It needs root, 17 GiB of space, and `libvirt.sh prepare` and `linux-guest.sh build` of `chaos-tests/lab`.
 //!
 //! ```sh
-//! cargo bench -p sdm -- thin     # SDM_BENCH_MIB=8192, SDM_BENCH_EXTENT_MIB=128, SDM_BENCH_CASES=1,32,leader,host
+//! cargo bench -p sdm -- thin  # SDM_BENCH_MIB=8192, SDM_BENCH_CASES=1,32,leader,host, SDM_BENCH_EXTENT_MIB=128 (16 for several disks)
 //! ```
 
 use crate::cluster::split_arguments;
@@ -23,23 +23,25 @@ use std::time::Instant;
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../chaos-tests/lab/linux-guest.sh");
 const LUN_BYTES: u64 = 256 << 30;
 const TIMEOUT: Duration = Duration::from_secs(600);
+const HEADROOM_EXTENTS: u64 = 8;
+/// A volume starts with twice the headroom, so a guest that writes no more than that could never pause.
+const FILLED_EXTENTS_MIN: u64 = 4 * HEADROOM_EXTENTS;
 
 fn done(rig: &Rig, line: &str) {
     rig.cluster.sdm().done(&split_arguments(line));
 }
 
-/// Creates the domain `san` with the default settings. The second host has a thin guest in it.
-fn create_domain(rig: &Rig) -> LoopDevice {
+/// Creates the domain `san` with the default numbers of extents. The second host has a thin guest in it.
+fn create_domain(rig: &Rig, extent_mib: u64) -> LoopDevice {
     let file = rig.cluster.path("san");
     std::fs::File::create_new(&file).and_then(|file| file.set_len(LUN_BYTES)).expect("the LUN is created");
     let lun = LoopDevice::attach(&file);
     for host in [HOST_1, HOST_2] {
         lun.make_node(&rig.host(host).path(&lun.path)).expect("the host gets the LUN");
     }
-    let extent_mib: u64 = setting("SDM_BENCH_EXTENT_MIB", 128);
     done(rig, &format!("domain create san --device {} --extent-size {extent_mib}M --no-sanlock", lun.path));
     done(rig, "settings set thin_reserve 128");
-    done(rig, "settings set thin_headroom 8");
+    done(rig, &format!("settings set thin_headroom {HEADROOM_EXTENTS}"));
     rig.cluster.await_reach("san", &[HOST_1, HOST_2]);
     done(rig, "disk create other --domain san --size 64G --format qcow2");
     rig.host(HOST_2).start_vm(&rig.vm("other", &["other"]));
@@ -48,8 +50,11 @@ fn create_domain(rig: &Rig) -> LoopDevice {
 
 /// `case` is a number of disks, or what dies when the guest has begun to write to one.
 fn measure(mut rig: Rig, case: &str) {
-    let _lun = create_domain(&rig);
-    let (count, mib): (u64, u64) = (case.parse().unwrap_or(1), setting("SDM_BENCH_MIB", 8192));
+    let count: u64 = case.parse().unwrap_or(1);
+    // With the default extents, each disk would need 4 GiB.
+    let extent_mib: u64 = setting("SDM_BENCH_EXTENT_MIB", if count == 1 { 128 } else { 16 });
+    let mib = setting("SDM_BENCH_MIB", 8192_u64).max(count * FILLED_EXTENTS_MIN * extent_mib);
+    let _lun = create_domain(&rig, extent_mib);
     let disks: Vec<String> = (0..count).map(|index| format!("disk-{index}")).collect();
     disks.iter().for_each(|disk| done(&rig, &format!("disk create {disk} --domain san --size 64G --format qcow2")));
     let (guest, console, file) = (host::linux_guest_dir(), rig.cluster.path("console"), rig.cluster.path("linux.xml"));
@@ -85,7 +90,7 @@ fn measure(mut rig: Rig, case: &str) {
         extensions.filter_map(|line| line.split_once(" ms=")?.1.split(' ').next()?.parse().ok()).collect();
     times.sort_unstable();
     println!(
-        "{case:<7} {:>5.0} MiB/s   {} pauses   {} extensions: median {} ms, worst {} ms",
+        "{case:<7} {mib:>6} MiB at {:>4.0} MiB/s   {} pauses   {} extensions: median {} ms, worst {} ms",
         mib as f64 / seconds,
         events.matches("Suspended").count(),
         times.len(),
