@@ -15,6 +15,7 @@ const FILES: &[&str] = &[
     "sdm/v1/disk.proto",
     "sdm/v1/snapshot.proto",
     "sdm/v1/template.proto",
+    "sdm/v1/replica.proto",
     "sdm/v1/volume.proto",
     "sdm/v1/lock.proto",
     "sdm/v1/transaction.proto",

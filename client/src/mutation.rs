@@ -59,4 +59,5 @@ mutation_responses! {
     CreateBlockDomainResponse DisableSanlockResponse EnableSanlockResponse ExtendDomainResponse SetFencingResponse
     AttachVmDiskResponse DetachVmDiskResponse SnapshotVmResponse StopVmResponse
     LabelDiskResponse LimitDomainResponse LimitJobResponse LimitWorkerResponse PauseJobResponse ResumeJobResponse
+    CreateReplicaResponse SetReplicaResponse SyncReplicaResponse PromoteReplicaResponse DeleteReplicaResponse
 }

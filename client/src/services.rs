@@ -26,6 +26,7 @@ services! {
     garbage: gc_service_client::GcServiceClient,
     jobs: job_service_client::JobServiceClient,
     locks: lock_service_client::LockServiceClient,
+    replicas: replica_service_client::ReplicaServiceClient,
     settings: settings_service_client::SettingsServiceClient,
     snapshots: snapshot_service_client::SnapshotServiceClient,
     templates: template_service_client::TemplateServiceClient,

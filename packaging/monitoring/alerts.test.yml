@@ -166,6 +166,25 @@ tests:
         exp_samples:
           - {labels: '{alertname="SdmSpaceBlocked"}', value: 1}
 
+  - name: a replica gets no new point
+    interval: 1m
+    input_series:
+      - {series: 'sdm_replica_age_seconds{instance="a",replica="web"}', values: '7000+60x30'}
+      - {series: 'sdm_replica_age_seconds{instance="b",replica="web"}', values: '7000+60x30'}
+      - {series: 'sdm_replica_interval_seconds{instance="a",replica="web"}', values: '3600x30'}
+      - {series: 'sdm_replica_interval_seconds{instance="b",replica="web"}', values: '3600x30'}
+      - {series: 'sdm_replica_age_seconds{instance="a",replica="recent"}', values: '3600+60x30'}
+      - {series: 'sdm_replica_interval_seconds{instance="a",replica="recent"}', values: '3600x30'}
+      - {series: 'sdm_replica_age_seconds{instance="a",replica="unscheduled"}', values: '900000+60x30'}
+      - {series: 'sdm_health_check_active{instance="a",check="REPLICA_OLD",severity="warn"}', values: '1x30'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+      - expr: *firing
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{alertname="SdmReplicaOld"}', value: 1}
+
   - name: a reserve cannot be refilled
     interval: 1m
     input_series:

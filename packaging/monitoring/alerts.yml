@@ -160,6 +160,13 @@ groups:
         annotations:
           summary: A block domain is too full to refill a host's reserve, so thin guests will pause.
           hint: "`sdm status` names the domain and the host."
+      - alert: SdmReplicaOld
+        expr: max without (instance) (sdm_replica_age_seconds > 2 * sdm_replica_interval_seconds)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The newest point of replica {{ $labels.replica }} is {{ $value | humanizeDuration }} old.
+          hint: "`sdm replica show {{ $labels.replica }}` has the last error."
       - alert: SdmSpaceBlocked
         expr: max without (instance) (sdm_domain_blocked_bytes) > 0
         for: 15m
@@ -201,7 +208,7 @@ groups:
       - alert: SdmHealthWarning
         expr: >-
           max without (instance, severity) (sdm_health_check_active{severity="warn",
-          check!~"MEMBER_UNREACHABLE|WORKER_LOST|WORKER_DRAINING|SPACE_BLOCKED|RESERVE_LOW|DOMAIN_(UNREACHABLE|LOW_SPACE|MAINTENANCE)"})
+          check!~"MEMBER_UNREACHABLE|WORKER_LOST|WORKER_DRAINING|SPACE_BLOCKED|RESERVE_LOW|REPLICA_OLD|DOMAIN_(UNREACHABLE|LOW_SPACE|MAINTENANCE)"})
         for: 15m
         labels: {severity: warning}
         annotations: *check

@@ -103,7 +103,8 @@ pub fn known_utc_text(unix_ms: u64) -> Option<String> {
 
 /// Converts days since 1970 to year, month and day. It counts in 400-year eras of equal length, with years that start
 /// in March so that the leap day comes last.
-fn date_of(days: u64) -> (u64, u64, u64) {
+#[must_use]
+pub fn date_of(days: u64) -> (u64, u64, u64) {
     const DAYS_OF_ERA: u64 = 146_097;
     /// Days from 0000-03-01 to 1970-01-01.
     const DAYS_BEFORE_1970: u64 = 719_468;

@@ -180,6 +180,8 @@ pub enum Reason {
     BadRate,
     /// The reason for the lock contains a control character.
     BadReason,
+    /// A replica's disks, schedule or retention are not valid.
+    BadReplica,
     /// A member cannot decode a worker's report.
     BadReport,
     /// A request to a worker is incomplete or exceeds a limit.
@@ -451,6 +453,8 @@ pub enum Reason {
     ImageEmpty,
     /// The source of an import is an archive or another kind of file that sdm cannot import.
     ImageUnsupported,
+    /// The file is not an increment that `sdm disk export --since` wrote, or it needs `--onto`.
+    IncrementInvalid,
     /// The requested event index is beyond the end of the log.
     IndexInFuture,
     /// The initiator of the request is longer than the limit.
@@ -543,6 +547,24 @@ pub enum Reason {
     LunShrunk,
     /// The path is not a block device or a file, or the LUN is too small, has no WWID or does not fit the other LUNs.
     LunUnsuitable,
+    /// The replica has no such restore point.
+    PointNotFound,
+    /// The status check found a source disk in the domain of its own replica.
+    ReplicaBesideSource,
+    /// The replica is being synced or removed.
+    ReplicaBusy,
+    /// A comparison found a difference that the increments had missed. The newest point has the right data.
+    ReplicaDiverged,
+    /// A replica with this name already exists.
+    ReplicaExists,
+    /// The status check found that the last scheduled sync of a replica, or its cleanup, failed.
+    ReplicaFailed,
+    /// The replica does not exist.
+    ReplicaNotFound,
+    /// The status check found a replica whose newest point is older than two intervals.
+    ReplicaOld,
+    /// The disk belongs to a replica, which only a sync changes.
+    ReplicaReadOnly,
     /// The LUNs of a domain do not accept a SCSI reservation or a host's key.
     ReservationFailed,
     /// The storage has lost a host's SCSI reservation key.
@@ -859,6 +881,8 @@ pub enum Reason {
     SnapshotNotStored,
     /// The member is already receiving a Raft snapshot.
     SnapshotUnderWay,
+    /// The NBD socket cannot be created or used.
+    SocketUnusable,
     /// The import was aborted because no client sent data in time.
     SourceGone,
     /// The source worker of a copy was ordered to stop sending.
@@ -939,6 +963,8 @@ pub enum Reason {
     TooManyLocks,
     /// The cluster has reached its limit of members.
     TooManyMembers,
+    /// The limit on replicas is reached.
+    TooManyReplicas,
     /// The cluster has reached its limit of sessions, or a keepalive names too many.
     TooManySessions,
     /// The cluster has reached its limit of open transactions.
@@ -1045,6 +1071,10 @@ pub enum Reason {
     WorkerTooOld,
     /// A member cannot connect to the worker.
     WorkerUnreachable,
+    /// The disk was written or resized after the increment's base.
+    WrittenSinceBase,
+    /// The increment's base is not the disk's newest snapshot, or `--since` names no earlier snapshot.
+    WrongBase,
     /// The caller and the server belong to different clusters.
     WrongCluster,
     /// The caller and the server are in different epochs of the cluster.

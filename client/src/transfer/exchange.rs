@@ -165,7 +165,7 @@ pub(super) fn task_failed(task: &str, error: &JoinError) -> Error {
     Error::local(Class::Internal, Reason::TransferFailed, format!("the {task} task failed: {error}"))
 }
 
-async fn run<T, F>(
+pub(super) async fn run<T, F>(
     cluster: &Cluster,
     mut txn: v1::Transaction,
     counters: &Counters,

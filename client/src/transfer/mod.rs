@@ -5,11 +5,13 @@
 //! - `exchange` watches the transaction and keeps one stream running for its current attempt.
 //! - `upload` and `download` run one stream and verify its hash.
 //! - `source` is what an import sends: `source_file` reads a sparse file, and `source_stream` any reader.
+//! - `ranges` serves random reads of an export.
 //! - `hash` hashes sparse content.
 
 mod download;
 mod exchange;
 mod hash;
+mod ranges;
 mod source;
 mod source_file;
 mod source_stream;
@@ -27,6 +29,10 @@ pub use hash::ContentHash;
 pub use hash::Hashing;
 pub use hash::LogicalHash;
 pub use hash::OutOfOrder;
+pub use ranges::DiskMaps;
+pub use ranges::RANGE_BYTES_MAX;
+pub use ranges::RangeReader;
+pub use ranges::read_ranges;
 pub use source::Source;
 pub use source_file::SourceFile;
 pub use source_file::cannot_read;

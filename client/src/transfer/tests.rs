@@ -52,6 +52,15 @@ struct Worker {
 
 #[tonic::async_trait]
 impl TransferService for Worker {
+    type ReadStream = Self::DownloadStream;
+
+    async fn read(
+        &self,
+        _: tonic::Request<tonic::Streaming<v1::ReadRequest>>,
+    ) -> Result<tonic::Response<Self::ReadStream>, tonic::Status> {
+        Err(tonic::Status::unimplemented("the process tests cover ranges"))
+    }
+
     async fn upload(
         &self,
         request: Request<Streaming<v1::UploadRequest>>,

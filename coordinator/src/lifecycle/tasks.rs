@@ -6,6 +6,7 @@ use crate::background::certificates;
 use crate::background::collector::Collector;
 use crate::background::domain_totals;
 use crate::background::leaf_sizes;
+use crate::background::replicas;
 use crate::background::timekeeper;
 use crate::background::version_report;
 use crate::background::worker_ports;
@@ -164,6 +165,7 @@ impl Tasks {
         self.loops.spawn(version_report::run(self.core.clone()));
         self.loops.spawn(Collector::new(self.core.clone()).run());
         self.loops.spawn(leaf_sizes::run(self.core.clone()));
+        self.loops.spawn(replicas::run(self.core.clone()));
         self.loops.spawn(worker_ports::run(self.core.clone()));
         self.loops.spawn(audit_schedule::run(self.core.clone()));
         self.loops.spawn(domain_totals::run(self.core.clone()));

@@ -2,6 +2,7 @@
 
 use crate::present;
 use sdm_proto::metrics::Scrape;
+use sdm_proto::runtime::unix_ms;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::job_control::Paces;
@@ -10,6 +11,7 @@ use sdm_state::leases;
 use sdm_state::runs;
 use sdm_state::runs::Condition;
 use sdm_state::space::DomainTotals;
+use sdm_state::tables::replicas::Replica;
 use sdm_state::tables::txn::Phase;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -40,6 +42,7 @@ pub(super) fn collect(scrape: &mut Scrape, state: &State, totals: &DomainTotals,
         scrape.gauge(name, help, value);
     }
     guests(scrape, state);
+    replicas(scrape, state);
     workers(scrape, state);
     sanlock(scrape, state);
     locks(scrape, state, now_ms);
@@ -52,6 +55,20 @@ fn guests(scrape: &mut Scrape, state: &State) {
     let counted = Condition::ALL.into_iter().map(|condition| (condition, 0)).chain(found);
     let rows = counted.map(|(condition, count)| ([condition.state(), condition.reason()], count));
     scrape.gauges("sdm_vms_halted", "VMs whose guest is or may be paused or frozen", ["state", "reason"], rows);
+}
+
+fn replicas(scrape: &mut Scrape, state: &State) {
+    let mut each = |name: &str, help: &str, value: fn(&Replica) -> Option<u64>| {
+        let rows = state.replicas.values().filter(|row| !row.is_removed);
+        scrape.gauges(name, help, ["replica"], rows.filter_map(|row| Some(([row.name.as_str()], value(row)?))));
+    };
+    each("sdm_replica_age_seconds", "The age of its newest point, or of the replica if it has none", |row| {
+        Some(unix_ms().saturating_sub(row.points.last().map_or(row.created_unix_ms, |point| point.unix_ms)) / 1000)
+    });
+    each("sdm_replica_interval_seconds", "The time between its scheduled syncs", |row| {
+        Some(row.policy.every_s).filter(|seconds| *seconds > 0)
+    });
+    each("sdm_replica_points", "Its restore points", |row| Some(row.points.len() as u64));
 }
 
 fn workers(scrape: &mut Scrape, state: &State) {

@@ -3,6 +3,7 @@
 //!
 //! - `attachment`, `disk`, `domain`, `event`, `garbage`, `job`, `lock`, `transaction`, `vm`, `volume`, `worker`: one kind of row each.
 //! - `block`: the LUNs, volume slots and blocked space of block domains.
+//! - `replica`: a replica, with the ages and times that need the member's wall clock.
 //! - `space`: a domain's size and free space.
 //! - `leases`: sanlock's lockspaces and leases.
 //! - `live`: the stages of transactions on running VMs.
@@ -24,6 +25,7 @@ mod live;
 mod lock;
 mod next_action;
 mod phase_text;
+mod replica;
 mod space;
 mod storage;
 mod transaction;
@@ -51,6 +53,10 @@ pub(crate) use lock::state_name as lock_state;
 pub(crate) use next_action::abort_deferral;
 pub(crate) use next_action::next_action;
 pub(crate) use next_action::next_commands;
+pub(crate) use replica::is_overdue;
+pub(crate) use replica::local_seconds;
+pub(crate) use replica::replica;
+pub(crate) use replica::replica_ages;
 pub(crate) use space::space;
 pub(crate) use storage::detach_warning;
 pub(crate) use storage::storage;

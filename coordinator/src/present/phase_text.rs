@@ -116,7 +116,9 @@ fn attempted(state: &State, txn: &Txn, attempt: &Attempt) -> String {
         Spec::AcceptVolume { .. } => format!("hashing the volume on worker {worker}"),
         Spec::CreateDomain { .. } => format!("creating the domain on worker {worker}"),
         Spec::CreateDisk { .. } => format!("creating the disk on worker {worker}"),
-        Spec::ImportDisk { .. } => format!("receiving the file on worker {worker}{durable}"),
+        Spec::ImportDisk { .. } | Spec::ImportIncrement { .. } => {
+            format!("receiving the file on worker {worker}{durable}")
+        }
         Spec::ExportDisk { .. } | Spec::ExportChain { .. } => format!("sending the data from worker {worker}"),
         Spec::MoveDisk { .. } => match attempt.source_worker {
             Some(source) => {
@@ -126,11 +128,11 @@ fn attempted(state: &State, txn: &Txn, attempt: &Attempt) -> String {
         },
         Spec::Noop { .. } => format!("waiting for a report from worker {worker}"),
         Spec::ResizeDisk { .. } => format!("resizing on worker {worker}"),
-        Spec::CreateSnapshot { .. } | Spec::RevertSnapshot { .. } => {
+        Spec::SnapshotDisks { .. } | Spec::CreateSnapshot { .. } | Spec::RevertSnapshot { .. } => {
             format!("creating a new leaf volume on worker {worker}")
         }
         Spec::CloneLinked { .. } => format!("linking the chain on worker {worker}"),
-        Spec::CopyDisk { .. } => format!("copying on worker {worker}{durable}"),
+        Spec::CopyDisk { .. } | Spec::AddPoint { .. } => format!("copying on worker {worker}{durable}"),
         Spec::ConvertDisk { .. } => format!("converting on worker {worker}{durable}"),
         Spec::FlattenDisk { .. } => format!("flattening on worker {worker}{durable}"),
         Spec::DeleteSnapshot { in_place: true, .. } if txn.stage() > 0 => {

@@ -144,7 +144,8 @@ fn deadline_ms(state: &State, txn: &Txn, work: Option<&Work>) -> u64 {
 fn transfer(state: &State, txn: &Txn, attempt: &Attempt) -> Option<v1::Transfer> {
     let volumes = &txn.marker.as_ref()?.volumes;
     let volume = match txn.spec.describe().transfer? {
-        Transfer::Import => volumes.first()?,
+        // An increment is followed by a new leaf.
+        Transfer::Import => volumes.iter().nth_back(1).or(volumes.first())?,
         Transfer::Export => volumes.last()?,
     };
     Some(v1::Transfer {

@@ -36,6 +36,11 @@ impl<K: Display + FromStr + Ord + Clone + Default> Page<K> {
         self.after.clone().unwrap_or_default()
     }
 
+    /// Shortens the page, for a list of large items.
+    pub(crate) fn at_most(self, size: usize) -> Self {
+        Self { size: self.size.min(size), ..self }
+    }
+
     pub(crate) fn size(&self) -> usize {
         self.size
     }

@@ -5,6 +5,7 @@
 //! `MutationResult` if the response has only a transaction and a plan.
 //!
 //! - `disk`, `snapshot`, `template`, `volume`, `attachment`, `domain`: the storage catalog.
+//! - `replica`: backups of disks.
 //! - `vm`: running virtual machines.
 //! - `transaction`, `job`, `lock`, `gc`: work in progress, locks and garbage collection.
 //! - `cluster`, `settings`, `worker`, `certificate`, `backup`: cluster administration.
@@ -23,6 +24,7 @@ pub(crate) mod gc;
 pub(crate) mod job;
 pub(crate) mod lock;
 pub(crate) mod member;
+pub(crate) mod replica;
 pub(crate) mod settings;
 pub(crate) mod snapshot;
 pub(crate) mod template;

@@ -254,6 +254,7 @@ impl Reader<'_> {
             disk_description: target.disk_description.clone(),
             disk_type: DiskType::from_code(&target.disk_type),
             created_at_s: 0,
+            manifest: None,
             volumes: VolumeSpec::chain(volumes(chain)?.into_iter(), target.template, &[]),
         })
     }

@@ -52,6 +52,7 @@ fn placement(volumes: &[CatalogVolume], template: bool, shared: &[Uuid]) -> NewP
         disk_description: "the shop".into(),
         disk_type: DiskType::Iso,
         created_at_s: 0,
+        manifest: None,
         volumes: VolumeSpec::chain(volumes.iter().copied(), template, shared),
     }
 }

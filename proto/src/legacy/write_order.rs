@@ -67,8 +67,8 @@ fn order(order: &Order, stream: Option<&Stream>) -> Option<WireOrder> {
             volumes: placed_volumes(&order.placement),
         }),
         Order::BuildPlacement(order) => copy(order, stream)?,
-        Order::BuildChain(order) => build(order, stream),
-        Order::SendPlacement(order) => send(order, stream?)?,
+        Order::BuildChain(order) => build(order, stream)?,
+        Order::SendPlacement(order) if order.form.is_none() => send(order, stream?)?,
         Order::DeletePlacement(order) => WireOrder::Delete(v1::DeleteOrder {
             domain,
             dot_name: order.dot_name.clone(),
@@ -177,7 +177,7 @@ fn copy(order: &BuildPlacement, stream: Option<&Stream>) -> Option<WireOrder> {
     Some(WireOrder::Copy(v1::CopyOrder { target: new, volumes, source_placement_id, source_domain, pull }))
 }
 
-fn build(order: &BuildChain, stream: Option<&Stream>) -> WireOrder {
+fn build(order: &BuildChain, stream: Option<&Stream>) -> Option<WireOrder> {
     let source = |placement: Uuid, chain: &[CatalogVolume], foreign: &[Uuid]| v1::BuildSource {
         placement_id: placement.to_string(),
         volumes: volumes(chain),
@@ -200,20 +200,21 @@ fn build(order: &BuildChain, stream: Option<&Stream>) -> WireOrder {
             LayerSource::Fresh => WireFrom::Fresh(v1::FreshLayer {}),
             LayerSource::Bytes { volume } => WireFrom::Bytes(v1::BytesLayer { volume_id: volume.to_string() }),
             LayerSource::Flatten { volumes } => WireFrom::Flatten(v1::FlattenLayer { volume_ids: ids(volumes) }),
+            LayerSource::Changes(_) | LayerSource::Received(_) => return None,
         };
-        v1::Layer { from: Some(from), ..wire::layer(spec) }
+        Some(v1::Layer { from: Some(from), ..wire::layer(spec) })
     };
     let build = v1::BuildOrder {
         target: placement(&order.placement),
         source,
-        layers: order.placement.volumes.iter().zip(&order.layers).map(layer).collect(),
+        layers: order.placement.volumes.iter().zip(&order.layers).map(layer).collect::<Option<_>>()?,
         repair_volume_id: optional_id(order.repair),
         under_guest: order.under_guest,
     };
-    match order.rebase {
+    Some(match order.rebase {
         None => WireOrder::Build(build),
         Some(id) => WireOrder::BuildRebased(v1::BuildRebasedOrder { build: Some(build), volume_id: id.to_string() }),
-    }
+    })
 }
 
 fn send(order: &SendPlacement, stream: &Stream) -> Option<WireOrder> {

@@ -5,12 +5,14 @@
 //!
 //! - `assignment`: one attempt, with its order, its stream and its pace.
 //! - `domain`, `placement`, `live`: the parameters of orders on a whole domain, on one placement and on a running VM.
+//! - `backup`: increments, the changes that a sync copies, and the manifest of a replica.
 //! - `guests`: the parameters of orders on the volumes of guests in a block domain.
 //! - `volume`, `hash`, `lease`: what orders say about volumes, their checksums and their leases.
 //! - `resume_point`: what a later attempt needs to resume a copy.
 //! - `wire`: assignments and reports in protobuf messages, and the parts of orders that direct calls to a worker carry.
 
 mod assignment;
+mod backup;
 mod domain;
 mod guests;
 mod hash;
@@ -24,6 +26,7 @@ mod volume;
 pub mod wire;
 
 pub use assignment::*;
+pub use backup::*;
 pub use domain::*;
 pub use guests::*;
 pub use hash::*;
@@ -148,9 +151,10 @@ impl Order {
     pub fn domains(&self) -> Vec<&DomainRoot> {
         match self {
             Self::Live(order) => order.domains().collect(),
-            Self::BuildPlacement(BuildPlacement { source: Source::Local(at), .. })
-            | Self::BuildChain(BuildChain { source: Some(SourceChain { at, .. }), .. }) => {
-                vec![self.domain(), &at.domain]
+            Self::BuildPlacement(BuildPlacement { source: Source::Local(at), .. }) => vec![self.domain(), &at.domain],
+            Self::BuildChain(order) => {
+                let sources = order.source.iter().chain(order.changes().map(|changes| &changes.source));
+                std::iter::once(self.domain()).chain(sources.map(|source| &source.at.domain)).collect()
             }
             Self::Noop => Vec::new(),
             _ => vec![self.domain()],
@@ -166,13 +170,19 @@ impl Order {
             (&mut at.domain, at.placement)
         }
         match self {
-            Self::BuildPlacement(BuildPlacement { placement, source: Source::Local(at), .. })
-            | Self::BuildChain(BuildChain { placement, source: Some(SourceChain { at, .. }), .. }) => {
+            Self::BuildPlacement(BuildPlacement { placement, source: Source::Local(at), .. }) => {
                 vec![new(placement), local(at)]
             }
-            Self::CreateDisk(CreateDisk { placement })
-            | Self::BuildPlacement(BuildPlacement { placement, .. })
-            | Self::BuildChain(BuildChain { placement, .. }) => vec![new(placement)],
+            Self::BuildChain(BuildChain { placement, source, layers, .. }) => {
+                let changed = layers.iter_mut().filter_map(|layer| {
+                    if let LayerSource::Changes(changes) = layer { Some(&mut changes.source) } else { None }
+                });
+                let sources = source.iter_mut().chain(changed).map(|source| local(&mut source.at));
+                std::iter::once(new(placement)).chain(sources).collect()
+            }
+            Self::CreateDisk(CreateDisk { placement }) | Self::BuildPlacement(BuildPlacement { placement, .. }) => {
+                vec![new(placement)]
+            }
             Self::HashVolume(order) => vec![local(&mut order.at)],
             Self::ResizeVolume(ResizeVolume { domain, placement, .. })
             | Self::MergeInPlace(MergeInPlace { domain, placement, .. })
@@ -287,7 +297,10 @@ impl Order {
                 let is_short = |(layer, spec): (&LayerSource, &VolumeSpec)| match layer {
                     LayerSource::Link => true,
                     LayerSource::Fresh => !is_filled(spec.format, spec.preallocated),
-                    LayerSource::Bytes { .. } | LayerSource::Flatten { .. } => false,
+                    LayerSource::Bytes { .. }
+                    | LayerSource::Flatten { .. }
+                    | LayerSource::Changes(_)
+                    | LayerSource::Received(_) => false,
                 };
                 order.repair.is_none() && order.layers.iter().zip(&order.placement.volumes).all(is_short)
             }

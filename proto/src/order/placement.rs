@@ -6,7 +6,11 @@ use serde::Serialize;
 use uuid::Uuid;
 
 use super::CatalogVolume;
+use super::Changes;
 use super::DomainRoot;
+use super::ExportForm;
+use super::Increment;
+use super::Manifest;
 use super::ResumePoint;
 use super::VolumeFormat;
 use super::VolumeSpec;
@@ -32,6 +36,9 @@ pub struct NewPlacement {
     pub created_at_s: u64,
     /// The chain's volumes, base first. At least one.
     pub volumes: Vec<VolumeSpec>,
+    /// Set for the disk of a replica.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub manifest: Option<Box<Manifest>>,
 }
 
 impl NewPlacement {
@@ -77,6 +84,20 @@ pub struct BuildChain {
     pub resume: Option<ResumePoint>,
 }
 
+impl BuildChain {
+    /// What the order copies from another disk.
+    pub fn changes(&self) -> Option<&Changes> {
+        self.layers
+            .iter()
+            .find_map(|layer| if let LayerSource::Changes(changes) = layer { Some(&**changes) } else { None })
+    }
+
+    /// Whether a client sends one of its volumes.
+    pub fn receives(&self) -> bool {
+        self.layers.iter().any(|layer| matches!(layer, LayerSource::Received(_)))
+    }
+}
+
 /// Check and hash one volume of a published placement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HashVolume {
@@ -113,6 +134,10 @@ pub enum LayerSource {
         /// Adjacent volumes of the source chain.
         volumes: Vec<Uuid>,
     },
+    /// What another disk's snapshot has that the layers below lack.
+    Changes(Box<Changes>),
+    /// The increment that a client sends.
+    Received(Box<Increment>),
 }
 
 /// Grows the leaf of a published placement in place. Idempotent, and never shrinks the volume, however late it takes
@@ -215,6 +240,9 @@ pub struct SendPlacement {
     pub resume: Option<ResumePoint>,
     /// Whether that image is qcow2 instead of raw.
     pub qcow2: bool,
+    /// Set if `flattened` is not sent as a whole image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub form: Option<Box<ExportForm>>,
 }
 
 impl SendPlacement {
@@ -232,6 +260,7 @@ impl SendPlacement {
             flattened,
             resume,
             qcow2: false,
+            form: None,
         }
     }
 }

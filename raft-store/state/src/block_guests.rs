@@ -145,6 +145,8 @@ pub(crate) fn unsealed_disk(state: &State, owner: Owner) -> Option<&Disk> {
         disks.extend(state.placements.get(&placement).map(|row| row.disk));
     } else if let Some(txn) = state.owning_txn(owner) {
         disks.extend(txn.spec.describe().disk);
+        disks.extend(txn.marker.as_ref().and_then(|marker| marker.disk));
+        disks.extend(plan::increments::current_copy(txn).map(|copy| copy.source));
         disks.extend(txn.live().into_iter().flat_map(|live| &live.disks));
     }
     disks.into_iter().filter(|disk| unsealed(state, *disk).is_some()).find_map(|disk| state.disks.get(&disk))

@@ -147,6 +147,8 @@ pub enum Command {
     Run { session: SessionRef, sequence: u64, request: RunRequest },
     /// The client of an import or export cannot connect to the worker of this attempt.
     ReportUnreachable { txn: TxnId, token: Token },
+    /// Begins the next transaction of a replica's task, or ends the task. It changes nothing while one is open.
+    AdvanceReplica { name: Name, unix_ms: u64 },
 }
 
 /// Both checksums of a volume's file, from one read.
@@ -295,7 +297,8 @@ impl Command {
                 begin.spec.describe().level.max(LEVEL_8)
             }
             Self::Begin(begin) => begin.spec.describe().level,
-            Self::ReportUnreachable { .. }
+            Self::AdvanceReplica { .. }
+            | Self::ReportUnreachable { .. }
             | Self::ReportAttempt { report: Report::Layout(_) | Report::Sealed(_), .. } => LEVEL_9,
             Self::Reconcile(
                 Reconcile::Discard { .. }

@@ -14,6 +14,7 @@
 //! - `plan`, `leases`, `runs`, `live`, `measurement`, `block_guests`, `reservations`: read-only decisions about requests,
 //!   storage leases, running VMs, their transactions, the leaves whose sizes guests may have changed, what hosts map and
 //!   extend for their guests in block domains, and the keys of SCSI reservations.
+//! - `replicas`: when a replica is due, and the next transaction of its task.
 //! - `records`: the comparison of a block domain's owner records with the state.
 //! - `assignments`, `apply`: the orders for workers, and the state machine.
 //! - `dry_run`, `invariants`, `fill`: previews of commands, consistency checks, and large states for benchmarks.
@@ -40,6 +41,7 @@ pub mod measurement;
 mod plan;
 pub mod records;
 pub mod remedies;
+pub mod replicas;
 pub mod reply;
 pub mod reservations;
 pub mod runs;
@@ -64,4 +66,5 @@ pub use reply::Reply;
 pub use state::Meta;
 pub use state::State;
 pub use state::audits::audit_due_ms;
+pub use state::replicas::holding_replica;
 pub use tables::table::Table;

@@ -58,6 +58,7 @@ fn each_operation_has_its_expected_result_and_is_idempotent() {
 }
 
 #[test]
+#[ignore = "slow; .ci/long runs it"]
 fn each_operation_has_the_same_result_in_block_domains() {
     over_all("plainly", BLOCKS, run_and_repeat);
 }

@@ -247,9 +247,12 @@ fn class(code: Reason) -> Class {
         | Reason::GuestUnresponsive
         | Reason::LibvirtRefused
         | Reason::LibvirtTooOld
+        | Reason::ReplicaDiverged
+        | Reason::WrittenSinceBase
         | Reason::HashMismatch => Class::Precondition,
         Reason::BadPath
         | Reason::BadLayout
+        | Reason::IncrementInvalid
         | Reason::LunUnsuitable
         | Reason::BadOwnership
         | Reason::BadVmDefinition

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
+use super::appended::open_changed;
 use super::build::ProgressTracker;
 use super::build::report;
 use super::chain_sources::Sources;
@@ -40,6 +41,7 @@ use crate::flatten::flatten_to_raw;
 use crate::order::BuildChain;
 use crate::order::LayerSource;
 use crate::order::OrderContext;
+use crate::order::Piece;
 use crate::order::Verification;
 use crate::order::VolumeFormat;
 use crate::order::VolumeReport;
@@ -50,6 +52,7 @@ use crate::volume::qcow2::BackingFile;
 use crate::volume::qcow2::FileImage;
 use crate::volume::qcow2::Header;
 use sdm_proto::reason::Reason;
+use tokio::sync::mpsc;
 
 /// The reports of the built volumes, and the files that still need a sync.
 pub(crate) struct BuiltVolumes {
@@ -66,9 +69,10 @@ impl BuiltVolumes {
 pub(crate) async fn build_chain(
     domains: Domains<'_>,
     order: &BuildChain,
-    context: &OrderContext,
+    context: &mut OrderContext,
 ) -> Result<Vec<VolumeReport>, OrderError> {
-    match (order.rebase, build(domains, order, context).await) {
+    let incoming = context.incoming.take().filter(|_| order.receives());
+    match (order.rebase, build(domains, order, incoming, context).await) {
         (Some(volume), Err(OrderError::Refused(refusal))) => {
             Err(refused_to_rebase(domains, order, volume, refusal).await)
         }
@@ -79,6 +83,7 @@ pub(crate) async fn build_chain(
 async fn build(
     domains: Domains<'_>,
     order: &BuildChain,
+    incoming: Option<mpsc::Receiver<Piece>>,
     context: &OrderContext,
 ) -> Result<Vec<VolumeReport>, OrderError> {
     validate_placement(&order.placement)?;
@@ -94,9 +99,21 @@ async fn build(
         Some(source) => Some(Sources::open(domains, source, order, context).await?),
         None => None,
     };
+    let changed = match order.changes() {
+        Some(changes) => open_changed(domains, changes).await?,
+        None => Vec::new(),
+    };
     let attempt = domain.begin(&order.placement).await?;
-    let made =
-        ChainBuild { domain: &*domain, attempt: &*attempt, order, sources: sources.as_ref(), context }.all().await;
+    let made = ChainBuild {
+        domain: &*domain,
+        attempt: &*attempt,
+        order,
+        sources: sources.as_ref(),
+        changed: &changed,
+        context,
+    }
+    .all(incoming)
+    .await;
     if let Some(volume) = order.rebase {
         // The sources' read locks would block the rebase.
         drop(sources);
@@ -165,20 +182,23 @@ fn require_chain(order: &BuildChain) -> Result<(), OrderError> {
     Ok(())
 }
 
-struct ChainBuild<'b> {
-    domain: &'b dyn Domain,
-    attempt: &'b dyn Attempt,
+pub(super) struct ChainBuild<'b> {
+    pub domain: &'b dyn Domain,
+    pub attempt: &'b dyn Attempt,
     order: &'b BuildChain,
     sources: Option<&'b Sources<'b>>,
-    context: &'b OrderContext,
+    /// The volumes of the other disk, if the order copies its changes.
+    pub changed: &'b [Arc<dyn DomainFile>],
+    pub context: &'b OrderContext,
 }
 
 impl ChainBuild<'_> {
-    async fn all(&self) -> Result<BuiltVolumes, OrderError> {
+    async fn all(&self, mut incoming: Option<mpsc::Receiver<Piece>>) -> Result<BuiltVolumes, OrderError> {
         let mut tracker = ProgressTracker::new(self.context, self.total_bytes());
         let mut made = BuiltVolumes::durable(Vec::new());
-        let resumed = self.order.resume.as_ref();
-        let stamp = stamp_of(self.sources.into_iter().flat_map(Sources::stats), resumed)?;
+        let resumed = self.order.resume.as_ref().filter(|_| incoming.is_none());
+        let changed = self.changed.iter().map(|file| file.stat()).collect::<Result<Vec<_>, _>>()?;
+        let stamp = stamp_of(self.sources.into_iter().flat_map(Sources::stats).chain(&changed), resumed)?;
         if let Some(sources) = self.sources.filter(|_| resumed.is_none_or(|point| point.volumes().next().is_none())) {
             require_room(self.domain, sources.copied_bytes(self.order)).await?;
         }
@@ -193,6 +213,13 @@ impl ChainBuild<'_> {
             let report = match layer {
                 LayerSource::Fresh => self.fresh(index, spec, &mut made, &tracker).await?,
                 LayerSource::Link => self.link(spec, &mut journal, &mut tracker).await?,
+                LayerSource::Changes(changes) => {
+                    let report = self.copy_changes(index, spec, changes, &journal, &mut tracker).await?;
+                    journal.finish(report)
+                }
+                LayerSource::Received(increment) => {
+                    self.receive(index, spec, increment, incoming.take(), &tracker).await?
+                }
                 LayerSource::Bytes { volume } => {
                     let report = self.bytes(spec, *volume, &journal, &mut tracker).await?;
                     journal.finish(report)
@@ -214,8 +241,8 @@ impl ChainBuild<'_> {
                 let source = self.sources.and_then(|sources| sources.get(*volume).ok());
                 source.map_or(0, |(_, open)| open.stat.bytes)
             }
-            LayerSource::Flatten { .. } => spec.virtual_bytes.unwrap_or(0),
-            LayerSource::Link | LayerSource::Fresh => 0,
+            LayerSource::Flatten { .. } | LayerSource::Changes(_) => spec.virtual_bytes.unwrap_or(0),
+            LayerSource::Link | LayerSource::Fresh | LayerSource::Received(_) => 0,
         }
     }
 
@@ -224,12 +251,12 @@ impl ChainBuild<'_> {
         layers.map(|(spec, layer)| self.bytes_of(spec, layer)).fold(0, u64::saturating_add)
     }
 
-    fn sources(&self) -> Result<&Sources<'_>, OrderError> {
+    pub(super) fn sources(&self) -> Result<&Sources<'_>, OrderError> {
         self.sources.ok_or_else(|| invalid("the order has no source"))
     }
 
     /// The backing file for the layer's header.
-    fn backing(&self, index: usize) -> Option<BackingFile> {
+    pub(super) fn backing(&self, index: usize) -> Option<BackingFile> {
         let beneath = index.checked_sub(1).and_then(|index| self.order.placement.volumes.get(index))?;
         Some(backing_file(beneath.volume, beneath.format))
     }
@@ -250,7 +277,8 @@ impl ChainBuild<'_> {
                 mirror_target(&*file, spec, bytes, backing.as_ref(), self.context, tracker)?
             }
             None => {
-                let seen = self.backing_virtual_bytes(index)?;
+                let copied = made.reports.last().filter(|_| self.order.changes().is_some());
+                let seen = self.backing_virtual_bytes(index)?.max(copied.map_or(0, |parent| parent.virtual_bytes));
                 let spec =
                     VolumeSpec { virtual_bytes: spec.virtual_bytes.map(|asked| asked.max(seen)), ..spec.clone() };
                 format_empty_volume(&*file, &spec, backing.as_ref(), self.context, tracker)?
@@ -301,6 +329,13 @@ impl ChainBuild<'_> {
             let report = self.bytes(spec, spec.volume, journal, tracker).await?;
             return Ok(journal.finish(report));
         }
+        // A restored cluster has no checksums, but a manifest needs them.
+        let recorded = if self.order.placement.manifest.is_some() && known.recorded.digest.is_none() {
+            let (threads, progress) = (self.domain.io_threads(), tracker.progress());
+            verify_file(&open.file, spec.verification, threads, &self.context.cancel, |_, _| progress(0, 0)).await?
+        } else {
+            known.recorded
+        };
         Ok(VolumeReport {
             volume: spec.volume,
             file_bytes: open.stat.bytes,
@@ -308,8 +343,8 @@ impl ChainBuild<'_> {
             virtual_bytes: spec.virtual_bytes.unwrap_or(open.stat.bytes),
             true_bytes: spec.true_bytes,
             // A link is the same file, so the recorded hash still holds.
-            hash: known.recorded.blake3,
-            digest: known.recorded.digest,
+            hash: recorded.blake3,
+            digest: recorded.digest,
             qcow2: None,
         })
     }
@@ -444,7 +479,9 @@ impl ChainBuild<'_> {
                 LayerSource::Bytes { volume } => std::slice::from_ref(volume),
                 LayerSource::Flatten { volumes } => volumes,
                 // A new volume matches no source volume, so the comparison fails.
-                LayerSource::Fresh => std::slice::from_ref(&spec.volume),
+                LayerSource::Fresh | LayerSource::Changes(_) | LayerSource::Received(_) => {
+                    std::slice::from_ref(&spec.volume)
+                }
             })
             .copied()
             .collect();

@@ -162,7 +162,7 @@ impl<'o> Sources<'o> {
         let bytes = |(spec, layer): (&VolumeSpec, &LayerSource)| match layer {
             // The target of a mirror will get the data of the volume with its id.
             LayerSource::Fresh if order.under_guest => allocated(&spec.volume),
-            LayerSource::Link | LayerSource::Fresh => 0,
+            LayerSource::Link | LayerSource::Fresh | LayerSource::Changes(_) | LayerSource::Received(_) => 0,
             LayerSource::Bytes { volume } => allocated(volume),
             LayerSource::Flatten { volumes } => {
                 volumes.iter().map(allocated).fold(0, u64::saturating_add).min(spec.virtual_bytes.unwrap_or(u64::MAX))
@@ -195,7 +195,7 @@ fn head_of(open: &OpenVolume) -> Result<[u8; 72], OrderError> {
 fn is_copied(chain: &SourceChain, order: &BuildChain, volume: Uuid) -> bool {
     let can_link = chain.at.domain.domain == order.placement.domain.domain;
     order.placement.volumes.iter().zip(&order.layers).any(|(spec, layer)| match layer {
-        LayerSource::Fresh => false,
+        LayerSource::Fresh | LayerSource::Changes(_) | LayerSource::Received(_) => false,
         LayerSource::Link => !can_link && spec.volume == volume,
         LayerSource::Bytes { volume: copied } => *copied == volume,
         LayerSource::Flatten { volumes } => volumes.contains(&volume),
@@ -216,7 +216,9 @@ fn needed(chain: &SourceChain, order: &BuildChain) -> Result<Vec<bool>, OrderErr
     };
     for (spec, layer) in order.placement.volumes.iter().zip(&order.layers) {
         match layer {
-            LayerSource::Fresh => {}
+            LayerSource::Fresh | LayerSource::Changes(_) => {}
+            // The old leaf is checked for writes.
+            LayerSource::Received(_) => mark(0..=chain.volumes.len().saturating_sub(1)),
             LayerSource::Link => {
                 let at = position(chain, spec.volume)?;
                 mark(at..=at);

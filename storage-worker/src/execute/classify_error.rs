@@ -273,6 +273,7 @@ impl From<FlattenError> for OrderError {
                 needed.saturating_sub(free),
             ),
             FlattenError::Changed { .. } => refused(Reason::HashMismatch, message, VOLUME_CHANGED),
+            FlattenError::Diverged { .. } => refused(Reason::ReplicaDiverged, message, ""),
             FlattenError::Order(_) => refused(Reason::InvalidOrder, message, ""),
         }
     }

@@ -4,6 +4,7 @@
 //! - `domains`, `volumes`: open a domain of any kind, and the volumes in it.
 //! - `build`, `local_copy`, `chain`: build a placement from a stream, from a local placement, or layer by layer.
 //! - `chain_sources`, `new_volume`: the volumes that a chain is built from, and its empty ones.
+//! - `appended`: a layer that has the changes of another disk, from its chain or from an increment.
 //! - `journal`: reports checkpoints, and resumes from those of an earlier attempt.
 //! - `resize`, `merge`, `repair`: change published volumes in place.
 //! - `live`: changes the disks of a running VM.
@@ -12,6 +13,7 @@
 //! - `free_space`: stops a copy before its domain is full.
 //! - `classify_error`: maps errors to refusals and failures.
 
+mod appended;
 mod build;
 mod chain;
 mod chain_sources;

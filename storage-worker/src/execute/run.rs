@@ -16,9 +16,9 @@ use super::new_volume::format_empty_volume;
 use super::resize::resize_volume;
 use super::verify::hash_volume;
 use super::verify::verify_source;
-use super::volumes::layer_format;
 use super::volumes::measure_leaves;
 use super::volumes::open_volume;
+use super::volumes::read_chain;
 use super::volumes::sizes_report;
 use crate::copy::CopyContext;
 use crate::copy::SendOptions;
@@ -41,10 +41,11 @@ use crate::driver::FileStorage;
 use crate::driver::Storage;
 use crate::driver::Throttled;
 use crate::driver::Waiting;
-use crate::flatten::ChainBuilder;
 use crate::flatten::FlattenContext;
+use crate::flatten::Overlay;
 use crate::flatten::send_as_qcow2;
 use crate::flatten::send_flattened;
+use crate::flatten::send_ranges;
 use crate::order::CreateDisk;
 use crate::order::DeletionReport;
 use crate::order::Done;
@@ -58,9 +59,11 @@ use crate::order::SendPlacement;
 use crate::order::Verification;
 use crate::order::VolumeReport;
 use crate::order::VolumeSpec;
+use crate::volume::qcow2::BackingFile;
 use futures_util::future::BoxFuture;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::LayoutResult;
+use sdm_proto::order::ExportForm;
 
 /// The longest chain that a placement may hold.
 const VOLUMES_MAX: usize = 64;
@@ -316,32 +319,49 @@ async fn send_chain(
     domain: &dyn Domain,
     order: &SendPlacement,
     outgoing: &tokio::sync::mpsc::Sender<Piece>,
-    context: &OrderContext,
+    context: &mut OrderContext,
 ) -> Result<PlacementReport, OrderError> {
     let [sent] = &order.volumes[..] else {
         return Err(invalid("a flattened chain must be sent as exactly one image"));
     };
-    let mut builder = ChainBuilder::default();
-    let mut below: Option<String> = None;
+    let (requests, context) = (context.incoming.take(), &*context);
+    let form = order.form.as_deref();
+    let (beneath, overlay) = match form {
+        Some(ExportForm::Increment { beneath, backing, backing_format, increment }) => {
+            let extension = serde_json::to_vec(increment).map_err(|error| invalid(error.to_string()))?;
+            (
+                *beneath,
+                Some(Overlay {
+                    backing: BackingFile { name: backing.clone(), format: backing_format.as_str() },
+                    extension,
+                }),
+            )
+        }
+        Some(ExportForm::Ranges { .. }) | None => (0, None),
+    };
+    let mut files = Vec::new();
     for known in &order.flattened {
         let file = open_volume(domain, order.placement, known.volume).await?;
-        if known.recorded.digest.is_none() {
+        if known.recorded.digest.is_none() && files.len() >= beneath && !matches!(form, Some(ExportForm::Ranges { .. }))
+        {
             verify_source(&file, known, domain.io_threads(), context, || {}).await?;
         }
-        let format = layer_format(known.format, below.as_deref());
-        // The source stays, so its bitmaps and internal snapshots are not lost and need no refusal.
-        builder.beneath(file, format, &context.cancel)?;
-        builder.expect_digest(known.recorded.digest);
-        below = Some(known.volume.to_string());
+        files.push((known, file));
     }
-    let mut chain = builder.finish(0);
+    let mut chain = read_chain(files, beneath, &context.cancel)?;
+    if let Some(ExportForm::Ranges { beneath }) = form {
+        let report = sizes_report(sent.volume, 0, 0, chain.virtual_bytes());
+        send_ranges(chain, *beneath, requests.ok_or_else(|| invalid("the order has no incoming stream"))?, outgoing)
+            .await?;
+        return Ok(PlacementReport { volumes: vec![report] });
+    }
     chain.blake3 = !order.digest_only;
     let (virtual_bytes, threads) = (chain.virtual_bytes(), domain.io_threads());
     let tracker = ProgressTracker::new(context, virtual_bytes);
     let progress = tracker.progress();
     let flatten_context = FlattenContext { progress: &progress, cancel: &context.cancel };
     let answer = if order.qcow2 {
-        send_as_qcow2(chain, outgoing, threads, flatten_context).await?
+        send_as_qcow2(chain, overlay, outgoing, threads, flatten_context).await?
     } else {
         send_flattened(chain, 0, outgoing, threads, flatten_context).await?
     };

@@ -13,7 +13,11 @@ use crate::domain::Domain;
 use crate::domain::DomainError;
 use crate::driver::DomainFile;
 use crate::driver::StorageErrorKind;
+use crate::flatten::Chain;
+use crate::flatten::ChainBuilder;
 use crate::flatten::LayerFormat;
+use crate::order::CancelFlag;
+use crate::order::CatalogVolume;
 use crate::order::LeafSizes;
 use crate::order::MeasureLeaves;
 use crate::order::VolumeFormat;
@@ -95,4 +99,20 @@ pub(super) fn layer_format(format: VolumeFormat, backing: Option<&str>) -> Layer
         VolumeFormat::Raw => LayerFormat::Raw,
         VolumeFormat::Qcow2 => LayerFormat::Qcow2 { backing },
     }
+}
+
+/// The chain of these volumes, which are only read, so their bitmaps and internal snapshots need no refusal. The
+/// first `beneath` stay below the result, and the others are verified while they are read.
+pub(super) fn read_chain<'v>(
+    volumes: impl IntoIterator<Item = (&'v CatalogVolume, Arc<dyn DomainFile>)>,
+    beneath: usize,
+    cancel: &CancelFlag,
+) -> Result<Chain, OrderError> {
+    let (mut builder, mut below) = (ChainBuilder::default(), None::<String>);
+    for (position, (known, file)) in volumes.into_iter().enumerate() {
+        builder.beneath(file, layer_format(known.format, below.as_deref()), cancel)?;
+        builder.expect_digest(known.recorded.digest.filter(|_| position >= beneath));
+        below = Some(known.volume.to_string());
+    }
+    Ok(builder.finish(beneath))
 }

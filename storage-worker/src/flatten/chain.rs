@@ -20,6 +20,7 @@ use crate::volume::qcow2::FileImage;
 use crate::volume::qcow2::Map;
 use crate::volume::qcow2::Mapped;
 
+use super::Baseline;
 use super::FlattenError;
 
 /// A layer's format, as the catalog says; never probed.
@@ -157,7 +158,14 @@ impl ChainBuilder {
     /// The chain; its first `beneath` layers stay.
     #[must_use]
     pub fn finish(self, beneath: usize) -> Chain {
-        Chain { layers: self.layers, bytes: Arc::new(self.bytes), beneath, blake3: true, may_share_blocks: true }
+        Chain {
+            layers: self.layers,
+            bytes: Arc::new(self.bytes),
+            beneath,
+            blake3: true,
+            may_share_blocks: true,
+            baseline: None,
+        }
     }
 }
 
@@ -192,6 +200,8 @@ pub struct Chain {
     pub blake3: bool,
     /// A preallocated target must not share blocks, because a write to a shared block needs new space.
     pub may_share_blocks: bool,
+    /// If set, a qcow2 target gets only the clusters that differ from it.
+    pub baseline: Option<Box<Baseline>>,
 }
 
 impl Chain {
@@ -220,7 +230,7 @@ impl Chain {
         self.look(0, offset, limit)
     }
 
-    fn look(&mut self, lowest: usize, offset: u64, mut limit: u64) -> Result<(Piece, u64), FlattenError> {
+    pub(super) fn look(&mut self, lowest: usize, offset: u64, mut limit: u64) -> Result<(Piece, u64), FlattenError> {
         let shown_beneath = self.layers.get(..lowest).unwrap_or_default().iter().map(|layer| layer.virtual_bytes).max();
         for (number, layer) in self.layers.iter_mut().enumerate().skip(lowest).rev() {
             if offset >= layer.virtual_bytes {

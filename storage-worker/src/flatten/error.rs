@@ -22,6 +22,9 @@ pub enum FlattenError {
     Copy(#[from] CopyError),
     #[error("the operation needs up to {needed} bytes, but only {free} are free")]
     NoRoom { needed: u64, free: u64 },
+    /// See [`super::Baseline::anchor_layers`].
+    #[error("the replica differs from its source at byte {offset}, which has not changed since the last sync")]
+    Diverged { offset: u64 },
     /// The layers do not fit together, or not to the target.
     #[error("{0}")]
     Order(String),

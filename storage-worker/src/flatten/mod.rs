@@ -11,14 +11,18 @@
 //! - `chain`, `view`: open and check the layers, and look up guest addresses.
 //! - `plan`, `units`: plan and read one unit.
 //! - `raw_target`, `qcow2_target`, `stream`, `sender`, `qcow2_sender`: write or send the result.
+//! - `comparison`: keeps only what differs from another chain.
+//! - `range_sender`: sends the maps of a chain, and the ranges that a reader requests.
 //! - `source_check`: verifies the layers in the same pass.
 //! - `error`: [`FlattenError`].
 
 mod chain;
+mod comparison;
 mod error;
 mod plan;
 mod qcow2_sender;
 mod qcow2_target;
+mod range_sender;
 mod raw_target;
 mod sender;
 mod source_check;
@@ -29,10 +33,13 @@ mod view;
 pub use chain::Chain;
 pub use chain::ChainBuilder;
 pub use chain::LayerFormat;
+pub use comparison::Baseline;
 pub use error::FlattenError;
 pub(crate) use plan::ClusterKind;
+pub use qcow2_sender::Overlay;
 pub use qcow2_sender::send_as_qcow2;
 pub use qcow2_target::flatten_to_qcow2;
+pub use range_sender::send_ranges;
 pub use raw_target::flatten_to_raw;
 pub use sender::send_flattened;
 

@@ -38,6 +38,12 @@ pub(super) struct UnitPlan {
     pub reads: Vec<(Range<usize>, Piece)>,
 }
 
+impl UnitPlan {
+    pub fn empty(start: u64, length: usize) -> Self {
+        Self { start, length, clusters: [ClusterKind::Unallocated; UNIT_CLUSTERS], reads: Vec::new() }
+    }
+}
+
 /// Walks the guest's address space.
 #[derive(Debug)]
 pub(super) struct Planner {
@@ -54,6 +60,10 @@ impl Planner {
     /// Skips the guest's address space before `offset`, a multiple of the unit.
     pub fn starting_at(self, offset: u64) -> Self {
         Self { next: offset, ..self }
+    }
+
+    pub fn chain(&mut self) -> &mut Chain {
+        &mut self.chain
     }
 
     pub fn position(&self) -> u64 {
@@ -93,8 +103,7 @@ impl Planner {
     /// Plans the unit at `start`, even if it is empty.
     pub fn unit(&mut self, start: u64) -> Result<UnitPlan, FlattenError> {
         let length = usize::try_from(self.virtual_bytes - start).unwrap_or(UNIT_BYTES).min(UNIT_BYTES);
-        let mut plan =
-            UnitPlan { start, length, clusters: [ClusterKind::Unallocated; UNIT_CLUSTERS], reads: Vec::new() };
+        let mut plan = UnitPlan::empty(start, length);
         let mut at = 0;
         while at < length {
             let end = (at - at % TARGET_CLUSTER_BYTES + TARGET_CLUSTER_BYTES).min(length);

@@ -37,6 +37,7 @@ use super::source_check::SourceCheck;
 use super::units::Zeros;
 use super::units::read_pipeline;
 use super::units::read_unit;
+use crate::volume::qcow2::BackingFile;
 
 const CLUSTER_BYTES: u64 = TARGET_CLUSTER_BYTES as u64;
 
@@ -50,20 +51,28 @@ const TABLE_SPAN: u64 = (TABLE_UNITS * UNIT_BYTES) as u64;
 type UnitMap = u16;
 const _: () = assert!(UnitMap::BITS as usize == UNIT_CLUSTERS);
 
-/// The units of each L2 table, by the table's index. A full disk of 16 TiB needs 32 MiB.
-type Allocation = BTreeMap<u64, Vec<UnitMap>>;
+/// The data clusters and the zero clusters of each L2 table's units, by the table's index. A full disk of 16 TiB needs
+/// 64 MiB.
+type Allocation = BTreeMap<u64, [Vec<UnitMap>; 2]>;
 
-/// Sends what a guest sees through all layers as the only file of a stream.
+/// What the header of an increment says besides its sizes.
+pub struct Overlay {
+    pub backing: BackingFile,
+    pub extension: Vec<u8>,
+}
+
+/// Sends the flattened layers as the only file of a stream. It is an `overlay` if layers stay beneath them.
 ///
 /// # Errors
 /// See [`FlattenError`]. No thread touches any of the files after it returned.
 pub async fn send_as_qcow2(
     chain: Chain,
+    overlay: Option<Overlay>,
     outgoing: &mpsc::Sender<Piece>,
     threads: usize,
     context: FlattenContext<'_>,
 ) -> Result<Sent, FlattenError> {
-    if chain.has_backing() {
+    if chain.has_backing() != overlay.is_some() {
         return Err(FlattenError::Order("only a complete chain can be sent as an image".to_owned()));
     }
     let (virtual_bytes, layers, blake3) = (chain.virtual_bytes(), chain.bytes(), chain.blake3);
@@ -71,8 +80,10 @@ pub async fn send_as_qcow2(
     let allocation = allocation_of(&mut planner, virtual_bytes, context)?;
 
     let mut layout = NewImage::new(virtual_bytes);
+    let backing;
+    (backing, layout.increment) = overlay.map(|overlay| (overlay.backing, overlay.extension)).unzip();
     let mut end = CLUSTER_BYTES + (layout.l1().len() as u64 * 8).next_multiple_of(CLUSTER_BYTES);
-    for (index, maps) in &allocation {
+    for (index, [maps, _]) in &allocation {
         layout.place_l2(*index, end);
         end += (1 + maps.iter().map(|map| u64::from(map.count_ones())).sum::<u64>()) * CLUSTER_BYTES;
     }
@@ -81,12 +92,12 @@ pub async fn send_as_qcow2(
     let hashing = Hashing::of_file(table_offset + refcounts.table_clusters() * CLUSTER_BYTES, blake3);
 
     let mut file = Clusters::new(PieceStream::open(outgoing, context.cancel, 0, hashing, !blake3).await?, hashing);
-    file.append(&layout.header(CLUSTER_BYTES, table_offset, refcounts.table_clusters(), None)).await?;
+    file.append(&layout.header(CLUSTER_BYTES, table_offset, refcounts.table_clusters(), backing.as_ref())).await?;
     file.append_table(&layout.l1()).await?;
     let mut sources = SourceCheck::new(layers.clone(), virtual_bytes, threads, context);
     let mut reading = read_pipeline(&layers, threads);
-    for (index, maps) in &allocation {
-        file.append_table(&l2_table(&mut layout, *index, maps, file.position + CLUSTER_BYTES)).await?;
+    for (index, [maps, zeros]) in &allocation {
+        file.append_table(&l2_table(&mut layout, *index, maps, zeros, file.position + CLUSTER_BYTES)).await?;
         let mut units = units_of(*index, maps);
         loop {
             while !reading.is_full() {
@@ -129,14 +140,12 @@ fn allocation_of(
         let maps = allocation.entry(plan.start / TABLE_SPAN).or_insert_with(|| {
             // A heartbeat, so that the attempt does not look stalled.
             (context.progress)(0, virtual_bytes);
-            vec![0; TABLE_UNITS]
+            [vec![0; TABLE_UNITS], vec![0; TABLE_UNITS]]
         });
-        if let Some(map) = maps.get_mut((plan.start % TABLE_SPAN) as usize / UNIT_BYTES) {
-            *map = plan
-                .clusters
-                .iter()
-                .rev()
-                .fold(0, |map, cluster| map << 1 | UnitMap::from(*cluster == ClusterKind::Data));
+        for (maps, kind) in maps.iter_mut().zip([ClusterKind::Data, ClusterKind::Zero]) {
+            if let Some(map) = maps.get_mut((plan.start % TABLE_SPAN) as usize / UNIT_BYTES) {
+                *map = plan.clusters.iter().rev().fold(0, |map, cluster| map << 1 | UnitMap::from(*cluster == kind));
+            }
         }
     }
     Ok(allocation)
@@ -152,8 +161,11 @@ fn clusters_of(map: UnitMap) -> impl Iterator<Item = usize> {
 }
 
 /// The L2 table whose data clusters follow each other from `offset` on.
-fn l2_table(layout: &mut NewImage, index: u64, maps: &[UnitMap], mut offset: u64) -> Vec<u64> {
+fn l2_table(layout: &mut NewImage, index: u64, maps: &[UnitMap], zeros: &[UnitMap], mut offset: u64) -> Vec<u64> {
     layout.enter(index * TABLE_SPAN);
+    for (start, map) in units_of(index, zeros) {
+        clusters_of(map).for_each(|number| layout.zero(start + number as u64 * CLUSTER_BYTES));
+    }
     for (start, map) in units_of(index, maps) {
         for number in clusters_of(map) {
             layout.data(start + number as u64 * CLUSTER_BYTES, offset);

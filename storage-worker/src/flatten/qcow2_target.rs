@@ -6,6 +6,8 @@
 
 use std::sync::Arc;
 
+use sdm_proto::failpoint;
+
 use crate::copy::Checkpoints;
 use crate::copy::CopyContext;
 use crate::copy::CopyError;
@@ -16,8 +18,10 @@ use crate::volume::qcow2::BackingFile;
 use crate::volume::qcow2::NewImage;
 
 use super::Chain;
+use super::FlattenContext;
 use super::FlattenError;
 use super::Flattened;
+use super::comparison::Comparison;
 use super::plan::ClusterKind;
 use super::plan::Planner;
 use super::plan::TARGET_CLUSTER_BYTES;
@@ -34,14 +38,14 @@ use super::units::read_unit;
 /// # Errors
 /// See [`FlattenError`]. No thread touches any of the files after it returned.
 pub async fn flatten_to_qcow2(
-    chain: Chain,
+    mut chain: Chain,
     target: Arc<dyn DomainFile>,
     virtual_bytes: u64,
     backing: Option<&BackingFile>,
     threads: usize,
     context: CopyContext<'_>,
 ) -> Result<Flattened, FlattenError> {
-    if chain.has_backing() != backing.is_some() {
+    if (chain.has_backing() || chain.baseline.is_some()) != backing.is_some() {
         return Err(FlattenError::Order(
             "the target's backing chain differs from that of the flattened layers".to_owned(),
         ));
@@ -50,8 +54,12 @@ pub async fn flatten_to_qcow2(
     let zeros = if backing.is_some() { Zeros::Zero } else { Zeros::Unallocated };
     let mut sources = SourceCheck::resume(layers.clone(), virtual_bytes, threads, context)?;
     let stream = Stream::new(target.clone(), &chain, threads);
-    let mut planner = Planner::new(chain, virtual_bytes).starting_at(context.done.map_or(0, |done| done.offset));
-    let mut reading: Pipeline<Result<UnitRead, FlattenError>> = read_pipeline(&layers, threads);
+    let start = context.done.map_or(0, |done| done.offset);
+    let checking = FlattenContext { progress: context.progress, cancel: context.cancel };
+    let mut comparison =
+        chain.baseline.take().map(|baseline| Comparison::new(*baseline, start..virtual_bytes, threads, checking));
+    let mut planner = Planner::new(chain, virtual_bytes).starting_at(start);
+    let mut reading: Pipeline<Result<(UnitRead, Option<UnitRead>), FlattenError>> = read_pipeline(&layers, threads);
     let mut image = Image::new(stream, virtual_bytes, context.done).await?;
     let mut checkpoints = Checkpoints::new(context, image.stream.position());
     let mut is_planned = false;
@@ -60,15 +68,28 @@ pub async fn flatten_to_qcow2(
             if context.cancel.is_set() {
                 return Err(CopyError::Cancelled.into());
             }
-            let Some(plan) = planner.next()? else {
+            let next = match &mut comparison {
+                Some(comparison) => comparison.next(&mut planner)?,
+                None => planner.next()?.map(|plan| (plan, None)),
+            };
+            let Some((plan, old)) = next else {
                 is_planned = true;
                 break;
             };
-            let layers = layers.clone();
-            reading.push(move || read_unit(&layers, plan, zeros));
+            let (layers, old) =
+                (layers.clone(), comparison.as_ref().map(|comparison| comparison.layers.clone()).zip(old));
+            reading.push(move || {
+                Ok((
+                    read_unit(&layers, plan, zeros)?,
+                    old.map(|(layers, plan)| read_unit(&layers, plan, zeros)).transpose()?,
+                ))
+            });
         }
         let Some(read) = reading.next().await? else { break };
-        let read = read?;
+        let (mut read, old) = read?;
+        if let Some((comparison, old)) = comparison.as_mut().zip(old) {
+            comparison.subtract(planner.chain(), &mut read, &old).await?;
+        }
         if image.layout.is_past_table(read.plan.start) && checkpoints.is_due(image.stream.position()) {
             let prefix = image.flush(read.plan.start).await?;
             checkpoints.take(target.as_ref(), sources.saved_in(prefix))?;
@@ -79,6 +100,9 @@ pub async fn flatten_to_qcow2(
     }
     drop(reading);
     sources.finish().await?;
+    if let Some(comparison) = comparison {
+        comparison.check.finish().await?;
+    }
     (context.progress)(planner.position(), virtual_bytes);
     image.finish(backing).await
 }
@@ -127,7 +151,9 @@ impl Image {
                 self.layout.place_l2(l2_index, offset);
             }
             if *cluster == ClusterKind::Zero {
-                self.layout.zero(guest);
+                if !failpoint::skips("plant.zeros-dropped") {
+                    self.layout.zero(guest);
+                }
                 continue;
             }
             let hash = read.blocks.get(number).copied().flatten();

@@ -321,7 +321,7 @@ pub(super) async fn serve(attempt: &Attempt, order: Order, ticket: &[u8], row: &
 }
 
 async fn send_to_reader(attempt: &Attempt, order: &Order, reader: Reader, row: &ProgressRow) -> ConnectionEnd {
-    let Reader { pieces: to, finished, digest_only, resume } = reader;
+    let Reader { pieces: to, finished, digest_only, resume, requests } = reader;
     let mut for_reader = order.clone().resumed(resume.map(|point| *point));
     if !digest_only {
         for_reader.set_digest_only(false);
@@ -333,7 +333,15 @@ async fn send_to_reader(attempt: &Attempt, order: &Order, reader: Reader, row: &
             return ConnectionEnd::Over(answer);
         }
     };
-    let given = forward_pieces(attempt, &mut running, &to, row).await;
+    let input = running.incoming();
+    let requesting = async {
+        if let Some(mut requests) = requests {
+            feed(&mut requests, &input, &mut None).await;
+        }
+        input.close().await;
+        std::future::pending().await
+    };
+    let given = tokio::select! { given = forward_pieces(attempt, &mut running, &to, row) => given, never = requesting => never };
     let end = match given {
         DownloadEnd::Ended(end) => end,
         DownloadEnd::ReaderLeft => return ConnectionEnd::Left(process),

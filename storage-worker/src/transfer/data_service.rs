@@ -58,7 +58,12 @@ impl WorkerDataService for WorkerData {
         let (finish, finished) = oneshot::channel();
         let volumes = self
             .tickets
-            .connect(Purpose::Pull, &ticket, &token, Peer::Reader(Reader { pieces: to, finished, digest_only, resume }))
+            .connect(
+                Purpose::Pull,
+                &ticket,
+                &token,
+                Peer::Reader(Reader { pieces: to, finished, digest_only, resume, requests: None }),
+            )
             .map_err(|refusal| to_status(&refusal))?;
         let mut response = Response::new(ReaderStream::new(pieces, finish, move |piece| message(piece, &volumes)));
         if resumes {

@@ -56,6 +56,8 @@ pub(crate) struct Reader {
     pub digest_only: bool,
     /// See [`crate::order::SendPlacement::resume`].
     pub resume: Option<Box<ResumePoint>>,
+    /// The ranges that the reader wants, as holes, if it does not read a whole file.
+    pub requests: Option<mpsc::Receiver<Piece>>,
 }
 
 /// A client or worker that has connected to an attempt.

@@ -21,6 +21,7 @@ use sdm_proto::wire::v1::GetTransferFeaturesRequest;
 use sdm_proto::wire::v1::GetTransferFeaturesResponse;
 use sdm_proto::wire::v1::GetUploadOffsetRequest;
 use sdm_proto::wire::v1::GetUploadOffsetResponse;
+use sdm_proto::wire::v1::ReadRequest;
 use sdm_proto::wire::v1::TransferOpen;
 use sdm_proto::wire::v1::UploadRequest;
 use sdm_proto::wire::v1::UploadResponse;
@@ -39,11 +40,13 @@ pub(super) struct Transfers {
     pub(super) tickets: Tickets,
 }
 
+async fn first_message<M>(stream: &mut Streaming<M>) -> Result<Option<M>, Status> {
+    let first = tokio::time::timeout(limits::CALL_TIMEOUT, stream.message()).await;
+    first.map_err(|_| Status::deadline_exceeded("timed out waiting for the first message"))?
+}
+
 async fn opening(stream: &mut Streaming<UploadRequest>) -> Result<TransferOpen, Status> {
-    let first = tokio::time::timeout(limits::CALL_TIMEOUT, stream.message())
-        .await
-        .map_err(|_| Status::deadline_exceeded("timed out waiting for the first message"))??;
-    match first.and_then(|first| first.message) {
+    match first_message(stream).await?.and_then(|first| first.message) {
         Some(upload_request::Message::Open(open)) => Ok(open),
         _ => Err(to_status(&pieces::invalid("the first message is not `open`"))),
     }
@@ -122,15 +125,40 @@ impl TransferService for Transfers {
 
     async fn download(&self, request: Request<DownloadRequest>) -> Result<Response<Self::DownloadStream>, Status> {
         let DownloadRequest { ticket, token, digest_only } = request.into_inner();
+        self.connect_reader(&ticket, &token, digest_only, None)
+    }
+
+    type ReadStream = ReaderStream<DownloadResponse>;
+
+    async fn read(&self, request: Request<Streaming<ReadRequest>>) -> Result<Response<Self::ReadStream>, Status> {
+        let mut stream = request.into_inner();
+        let ReadRequest { ticket, token, .. } = first_message(&mut stream).await?.unwrap_or_default();
+        let (to, requests) = mpsc::channel(PIECES_IN_FLIGHT);
+        let response = self.connect_reader(&ticket, &token, true, Some(requests))?;
+        tokio::spawn(async move {
+            while let Some(Ok(Some(ReadRequest { offset, length, .. }))) =
+                tokio::select! { next = stream.message() => Some(next), () = to.closed() => None }
+            {
+                let _ = to.send(Piece::Hole { offset, length: length.into() }).await;
+            }
+        });
+        Ok(response)
+    }
+}
+
+impl Transfers {
+    fn connect_reader(
+        &self,
+        ticket: &[u8],
+        token: &str,
+        digest_only: bool,
+        requests: Option<mpsc::Receiver<Piece>>,
+    ) -> Result<Response<ReaderStream<DownloadResponse>>, Status> {
         let (to, pieces) = mpsc::channel(PIECES_IN_FLIGHT);
         let (finish, finished) = oneshot::channel();
+        let reader = Reader { pieces: to, finished, digest_only, resume: None, requests };
         self.tickets
-            .connect(
-                Purpose::Download,
-                &ticket,
-                &token,
-                Peer::Reader(Reader { pieces: to, finished, digest_only, resume: None }),
-            )
+            .connect(Purpose::Download, ticket, token, Peer::Reader(reader))
             .map_err(|refusal| to_status(&refusal))?;
         Ok(Response::new(ReaderStream::new(pieces, finish, message)))
     }

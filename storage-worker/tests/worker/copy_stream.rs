@@ -86,6 +86,7 @@ fn pieces(bytes: &[u8]) -> Vec<Piece> {
 fn send_order(domain: &DomainRoot, number: u128, true_bytes: Option<u64>, blake3: Option<FileHash>) -> Order {
     Order::SendPlacement(SendPlacement {
         domain: domain.clone(),
+        form: None,
         placement: Uuid::from_u128(0xF000_0000 + number),
         token: format!("1-{number}-0"),
         volumes: vec![CatalogVolume {

@@ -88,6 +88,7 @@ pub(super) fn overview(context: &Context) -> Page {
             }
             div {
                 (storage::domains(context, Window::first(8)))
+                (storage::replicas(context, Window::first(6)))
                 (cluster::members(context, Window::first(7)))
                 (cluster::workers(context, Window::first(8)))
                 (storage::garbage(context, Window::first(4)))

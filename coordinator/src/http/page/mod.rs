@@ -69,7 +69,7 @@ struct Params {
 type Renderer = fn(&Context, &Params) -> Page;
 
 /// All pages are at the top level and link to each other by relative URLs, so they work behind a proxy's path prefix.
-const PAGES: [(&str, Renderer); 13] = [
+const PAGES: [(&str, Renderer); 14] = [
     ("/", |context, _| layout::overview(context)),
     ("/object", |context, params| detail::page(context, params.name.trim())),
     ("/disks", |context, params| storage::disks(context, params.domain.trim(), params.from.trim())),
@@ -83,6 +83,7 @@ const PAGES: [(&str, Renderer); 13] = [
         Page::new("Locks", maud::html! { (activity::locks(context, Window::page(params.page))) (leases) })
     }),
     ("/members", |context, params| Page::new("Members", cluster::members(context, Window::page(params.page)))),
+    ("/replicas", |context, params| Page::new("Replicas", storage::replicas(context, Window::page(params.page)))),
     ("/transactions", |context, params| {
         Page::new("Transactions", activity::transactions(context, Window::page(params.page)))
     }),

@@ -109,12 +109,13 @@ pub(super) fn short(object: &str) -> String {
 pub(super) fn tone(state: &str) -> &'static str {
     match state {
         "ok" | "live" | "reachable" | "committed" | "legal" => "ok",
-        "running" | "deleting" | "arriving" | "leaving" | "leader" | "locked" | "attached" | "migrating" | "info" => {
-            "busy"
-        }
+        "running" | "deleting" | "arriving" | "leaving" | "leader" | "locked" | "attached" | "migrating"
+        | "syncing" | "removing" | "info" => "busy",
         "warn" | "paused" | "frozen" | "draining" | "maintenance" | "stale" | "unassigned" | "low space"
-        | "unknown" | "blocked" | "unmapped" => "warn",
-        "error" | "lost" | "unreachable" | "aborted" | "refused" | "fencing" | "illegal" | "unfenced" => "error",
+        | "unknown" | "blocked" | "unmapped" | "overdue" => "warn",
+        "error" | "lost" | "unreachable" | "aborted" | "refused" | "fencing" | "illegal" | "unfenced" | "failed" => {
+            "error"
+        }
         _ if state.starts_with("waiting") => "warn",
         _ => "plain",
     }

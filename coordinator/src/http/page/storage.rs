@@ -20,6 +20,7 @@ use crate::services::cluster::space_checks::LOW_PERCENT;
 use crate::services::cluster::space_checks::is_low;
 use maud::Markup;
 use maud::html;
+use sdm_proto::human::age_text;
 use sdm_proto::human::bytes_text;
 use sdm_proto::human::clock_text;
 use sdm_proto::human::percent_text;
@@ -144,6 +145,34 @@ pub(super) fn disk_table(state: &State, disks: &[&Disk]) -> Markup {
         (disk.id.to_string(), cells)
     });
     table(["*Disk", "Domain", "Format", ">Volumes", ">Size"], rows, "No disks.")
+}
+
+/// Replicas that need attention come first. The overview omits an empty list.
+pub(super) fn replicas(context: &Context, window: Window) -> Markup {
+    let state = context.state;
+    let mut replicas: Vec<_> = state.replicas.values().collect();
+    replicas.sort_by_cached_key(|row| {
+        !present::is_overdue(row) && row.last_task.as_ref().is_none_or(|task| task.error.is_none())
+    });
+    let rows = window.of(replicas).map(|row| {
+        let replica = present::replica(state, row);
+        let error = replica.last_task.as_ref().and_then(|task| task.error.as_ref());
+        let cells = [
+            html! {
+                (named("replica", &replica.name))
+                small { (present::plural(replica.points.len(), "point")) " in " (replica.domain) }
+                (note(error.map_or("", |error| &error.message)))
+            },
+            html! { (replica.age_ms.map_or("-".to_owned(), age_text)) },
+            badge(&replica.state),
+        ];
+        (replica.name, cells)
+    });
+    let body = html! {
+        (table(["*Replica", ">Age", "State"], rows, "No replicas."))
+        (window.footer("replicas", state.replicas.len()))
+    };
+    html! { @if !window.is_overview() || !state.replicas.is_empty() { (card("replicas", "Replicas", html! {}, body)) } }
 }
 
 pub(super) fn garbage(context: &Context, window: Window) -> Markup {

@@ -99,6 +99,8 @@ pub(crate) fn disk_rows(
                 created_unix_ms: 0,
                 txn: placement.txn,
                 frozen: None,
+                origin: None,
+                exports: Vec::new(),
             });
         }
         volumes.push(row);

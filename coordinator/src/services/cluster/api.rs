@@ -86,6 +86,7 @@ pub(crate) async fn status(core: &Core) -> v1::GetStatusResponse {
         backups,
         lockspaces: present::leases::all_lockspaces(&shown),
         leases: present::leases::leases(&shown, None),
+        replicas: present::replica_ages(&view.state),
     }
 }
 

@@ -4,7 +4,7 @@
 //! - `backup_checks`: health checks for scheduled backups.
 //! - `block_checks`: health checks for the blocked space, slots and extent maps of block domains.
 //! - `host_checks`: health checks for clocks and CAs that differ among hosts.
-//! - `sanlock_checks`: health checks for lockspaces, watchdogs and leases.
+//! - `replica_checks`, `sanlock_checks`: health checks for lockspaces, watchdogs and leases.
 //! - `space_checks`: health checks for low space and overcommit.
 //! - `status_checks`: health checks for maintenance, draining, fencing and audits.
 //! - `vm_checks`: health checks for the hosts of running VMs.
@@ -14,6 +14,7 @@ mod api;
 mod backup_checks;
 pub(crate) mod block_checks;
 pub(crate) mod host_checks;
+mod replica_checks;
 mod sanlock_checks;
 pub(crate) mod space_checks;
 pub(crate) mod status_checks;

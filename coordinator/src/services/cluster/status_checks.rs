@@ -2,6 +2,7 @@
 //! that are not fenced yet, and the findings of audits.
 
 use super::block_checks::block_checks;
+use super::replica_checks::replica_checks;
 use super::sanlock_checks::sanlock_checks;
 use super::vm_checks::vm_checks;
 use crate::present::check;
@@ -37,6 +38,7 @@ pub(crate) fn operator_checks(state: &State) -> Vec<v1::HealthCheck> {
     sanlock_checks(state, &mut checks);
     block_checks(state, &mut checks);
     audits(state, &mut checks);
+    replica_checks(state, &mut checks);
     checks
 }
 

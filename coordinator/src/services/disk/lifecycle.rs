@@ -13,12 +13,19 @@ use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
 use crate::request::resolve;
 use crate::services::volume::check;
+use sdm_proto::order::Increment;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::catalog::Format;
+use sdm_state::tables::txn::PartialExport;
 use sdm_state::tables::txn::Spec;
+
+/// A transaction stores the header extension of its increment.
+const INCREMENT_BYTES_MAX: usize = 2048;
 
 pub(crate) async fn create_disk(core: &Core, request: v1::CreateDiskRequest) -> Result<MutationResult, Refusal> {
     let name = resolve::new_name(&request.name)?;
@@ -56,6 +63,9 @@ fn new_volume(domain: &Domain, format: Format, is_default: bool, preallocated: b
 }
 
 pub(crate) async fn import_disk(core: &Core, request: v1::ImportDiskRequest) -> Result<MutationResult, Refusal> {
+    if !request.onto.is_empty() {
+        return import_increment(core, request).await;
+    }
     let name = resolve::new_name(&request.name)?;
     let format = format_of(request.format)?;
     let is_stream = request.size_unknown && request.file_size == 0;
@@ -77,10 +87,46 @@ pub(crate) async fn import_disk(core: &Core, request: v1::ImportDiskRequest) -> 
     mutation.begin(core, resolve).await
 }
 
+async fn import_increment(core: &Core, request: v1::ImportDiskRequest) -> Result<MutationResult, Refusal> {
+    let increment: Box<Increment> = serde_json::from_slice(&request.increment)
+        .ok()
+        .filter(|_| request.increment.len() < INCREMENT_BYTES_MAX)
+        .ok_or_else(|| {
+            Refusal::new(Class::Invalid, Reason::IncrementInvalid, "the file is not an increment")
+                .hint("create one: sdm disk export DISK FILE --snapshot NEW --since OLD")
+        })?;
+    let file_size = if request.file_size == 0 { 0 } else { check_size(request.file_size)? };
+    let hash =
+        RequestHash::of("disk-import").text("onto", &request.onto).text("snapshot", &increment.snapshot_id.to_string());
+    let resolve = |state: &_| {
+        let disk = resolve::disk(state, &request.onto)?.id;
+        Ok(Spec::ImportIncrement {
+            disk,
+            increment,
+            file_size,
+            allocated_bytes: request.allocated_bytes.min(file_size),
+        })
+    };
+    Mutation::parse(request.header, hash)?.begin(core, resolve).await
+}
+
 pub(crate) async fn export_disk(core: &Core, request: v1::ExportDiskRequest) -> Result<MutationResult, Refusal> {
     let mut hash = RequestHash::of("disk-export").text("disk", &request.disk);
-    let format = format_if_any(request.format)?;
+    let (is_partial, backing_format) =
+        (request.ranges || !request.since.is_empty(), format_if_any(request.backing_format)?);
+    let format = if is_partial {
+        Some(if request.ranges { Format::Raw } else { Format::Qcow2 })
+    } else {
+        format_if_any(request.format)?
+    };
     let collapse = request.collapse || format.is_some();
+    if is_partial {
+        hash = hash
+            .text("since", &request.since)
+            .text("backing", &request.backing)
+            .text("backing-format", backing_format.map_or("", Format::as_str))
+            .flag("ranges", request.ranges);
+    }
     let plainly = request.snapshot.is_empty() && !collapse;
     // Default values are not hashed, as in `create_disk`.
     if !plainly {
@@ -95,7 +141,15 @@ pub(crate) async fn export_disk(core: &Core, request: v1::ExportDiskRequest) -> 
             return Ok(Spec::ExportDisk { disk: disk.id });
         }
         let snapshot = resolve::snapshot_if_any(state, disk, &request.snapshot)?;
-        Ok(Spec::ExportChain { disk: disk.id, snapshot, collapse, format })
+        let form = match resolve::snapshot_if_any(state, disk, &request.since)? {
+            since if request.ranges => Some(PartialExport::Ranges { since }),
+            since => since.map(|since| PartialExport::Increment {
+                since,
+                backing: request.backing.clone(),
+                backing_format: backing_format.unwrap_or(Format::Qcow2),
+            }),
+        };
+        Ok(Spec::ExportChain { disk: disk.id, snapshot, collapse, format, form })
     };
     Mutation::parse(request.header, hash)?.begin(core, resolve).await
 }

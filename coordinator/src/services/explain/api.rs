@@ -48,6 +48,7 @@ fn explain_object(state: &State, object: &Object, now_ms: u64) -> v1::Explanatio
         Object::Garbage(id) => garbage::of_garbage(state, *id),
         Object::Plan(id) => garbage::of_plan(state, *id),
         Object::Attachment(id) => catalog::of_attachment(state, *id),
+        Object::Replica(name) => super::replica::of_replica(state, name),
         Object::Vm(id) => vm::of_vm(state, *id),
     }
 }

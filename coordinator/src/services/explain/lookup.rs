@@ -47,13 +47,14 @@ pub(super) enum Object {
     Plan(u64),
     Attachment(Token),
     Vm(Uuid),
+    Replica(Name),
 }
 
 const OBJECT_BYTES_MAX: usize = 256;
 
 /// The kinds that may prefix an id or a name.
 const NOUNS: &str = "lock, session, txn, job, token, event, member, worker, domain, disk, snapshot, volume, placement, \
-                     garbage, gc-plan, attachment, vm, user, name, resource";
+                     garbage, gc-plan, attachment, vm, replica, user, name, resource";
 
 /// All objects that match `text`. The result is never empty.
 pub(super) fn find(state: &State, text: &str) -> Result<Vec<Object>, Refusal> {
@@ -84,6 +85,7 @@ pub(super) fn find(state: &State, text: &str) -> Result<Vec<Object>, Refusal> {
             "attachment",
             "snapshot",
             "vm",
+            "replica",
         ]
         .into_iter()
         .flat_map(|noun| of_noun(state, noun, text))
@@ -207,6 +209,7 @@ fn of_noun(state: &State, noun: &str, text: &str) -> Vec<Object> {
         }
         "volume" => one(uuid.map(Id::from_uuid).filter(|id| state.volumes.contains(id)).map(Object::Volume)),
         "snapshot" => snapshots(state, text),
+        "replica" => one(name.filter(|name| state.replicas.contains(name)).map(Object::Replica)),
         "placement" => one(uuid.map(Id::from_uuid).filter(|id| state.placements.contains(id)).map(Object::Placement)),
         "garbage" => one(token.filter(|id| state.garbage.contains(id)).map(Object::Garbage)),
         "gc-plan" | "plan" => one(number.filter(|id| state.gc_plans.contains(id)).map(Object::Plan)),
@@ -277,6 +280,7 @@ pub(super) fn candidate(state: &State, object: &Object) -> v1::ExplainedLink {
         }
         Object::Plan(id) => numbered("gc-plan", id),
         Object::Attachment(id) => numbered("attachment", id),
+        Object::Replica(name) => super::parts::link("", "replica", name, format!("replica/{name}")),
         Object::Vm(id) => state.runs.get(id).map(|run| super::vm::vm_link(state, "", run)).unwrap_or_default(),
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! - `api`: the gRPC handler.
 //! - `lookup`: resolves an id or a name to objects.
-//! - `catalog`, `cluster`, `domain`, `garbage`, `lock`, `transaction`, `vm`: one family of objects each.
+//! - `catalog`, `cluster`, `domain`, `garbage`, `lock`, `transaction`, `vm`, `replica`: one family of objects each.
 //! - `parts`: shared building blocks.
 //!
 //! Link roles and fact names appear in JSON output, so they are stable values.
@@ -16,6 +16,7 @@ mod garbage;
 mod lock;
 mod lookup;
 mod parts;
+mod replica;
 mod transaction;
 mod vm;
 

@@ -6,6 +6,7 @@
 //! - `gc`: garbage, orphans and the trash.
 //! - `live`: the stages of transactions on running VMs.
 //! - `locks`: sessions and their locks.
+//! - `replicas`: the requests and tasks of replicas.
 //! - `txn`: the transaction lifecycle.
 //! - `vm`: running VMs.
 //! - `work`: workers and their attempts.
@@ -19,6 +20,7 @@ pub(crate) mod domain;
 pub(crate) mod gc;
 pub(crate) mod live;
 pub(crate) mod locks;
+mod replicas;
 mod timers;
 pub(crate) mod txn;
 pub(crate) mod vm;
@@ -151,6 +153,7 @@ impl State {
             Command::Abort { txn, reason } => self.request_abort(context, *txn, reason),
             Command::RetryTxn { txn, by } => self.request_retry(context, *txn, by),
             Command::ReportUnreachable { txn, token } => Ok(self.report_unreachable(context, *txn, *token)),
+            Command::AdvanceReplica { name, unix_ms } => replicas::advance(self, context, name, *unix_ms),
             Command::Collect { garbage } => self.collect(context, garbage),
             Command::RecordAudit { domain, outcome } => record_audit(self, *domain, outcome),
             Command::RecordProbe { domain, worker, probe } => record_probe(self, *domain, *worker, probe),

@@ -199,6 +199,7 @@ impl State {
             self.index.volume_users.change(VolumeUser::Disk(id), &disk.volumes, &[]);
             self.emit_disk_gone_event(&name, id, reason);
             forget_saves(self, id);
+            super::replicas::disk_removed(self, id);
         }
         self.disks.remove(&id);
     }
@@ -210,7 +211,7 @@ impl State {
             snapshot.created_unix_ms = 0;
         }
         if let Some(snapshot) = volume.snapshot.as_mut().filter(|_| self.meta.feature_level < LEVEL_9) {
-            snapshot.frozen = None;
+            snapshot.clear_level_9_fields();
         }
         if let Some(snapshot) = volume.snapshot.as_mut().filter(|_| volume.overwritten) {
             // The volume's own id belonged to a snapshot that was deleted.

@@ -6,11 +6,16 @@ use super::volumes::placed_chain;
 use super::volumes::uuids;
 use crate::plan::blueprint;
 use crate::plan::blueprint::Layer;
+use crate::plan::increments::copied_chain;
+use crate::plan::increments::current_copy;
 use crate::plan::volumes::repaired_volume;
+use crate::replicas;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Format;
 use crate::tables::catalog::Volume;
+use crate::tables::replicas::Method;
+use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::work::Attempt;
 use sdm_proto::ids::DiskId;
@@ -22,7 +27,9 @@ use sdm_proto::names::Name;
 use sdm_proto::order::BuildChain;
 use sdm_proto::order::BuildPlacement;
 use sdm_proto::order::CatalogVolume;
+use sdm_proto::order::Changes;
 use sdm_proto::order::CreateDisk;
+use sdm_proto::order::ExportForm;
 use sdm_proto::order::LayerSource;
 use sdm_proto::order::LocalPlacement;
 use sdm_proto::order::NewPlacement;
@@ -54,6 +61,7 @@ impl State {
             disk_description: String::new(),
             disk_type: known.map(Disk::disk_type).unwrap_or_default(),
             created_at_s: 0,
+            manifest: None,
             volumes: Vec::new(),
         })
     }
@@ -100,12 +108,19 @@ impl State {
         disk: DiskId,
         chain: Vec<CatalogVolume>,
         conversion: Option<Format>,
+        form: Option<ExportForm>,
     ) -> Option<OrderWithStream> {
         let disk = self.disks.get(&disk)?;
         let send =
             SendPlacement::of(self.source_placement(self.domain_of(disk)?.id, disk.placement)?, vec![*chain.last()?]);
-        let flattened = if conversion.is_some() { chain } else { Vec::new() };
-        let order = SendPlacement { is_export: true, flattened, qcow2: conversion == Some(Format::Qcow2), ..send };
+        let flattened = if conversion.is_some() || form.is_some() { chain } else { Vec::new() };
+        let order = SendPlacement {
+            is_export: true,
+            flattened,
+            qcow2: conversion == Some(Format::Qcow2),
+            form: form.map(Box::new),
+            ..send
+        };
         Some((Order::SendPlacement(order), Some(Stream::Download { ticket: attempt.ticket.clone() })))
     }
 
@@ -139,8 +154,9 @@ impl State {
     /// The build order of the current stage, or the order to serve its source if `worker` is the source of a pull.
     pub(super) fn build_order(&self, worker: WorkerId, txn: &Txn, attempt: &Attempt) -> Option<OrderWithStream> {
         let blueprint = self.blueprint(txn)?;
-        let layers: Vec<_> = blueprint.layers.iter().map(layer_source).collect();
-        let (mut source, mut stream) = (None, None);
+        let layers = blueprint.layers.iter().map(|layer| layer_source(self, txn, layer)).collect::<Option<Vec<_>>>()?;
+        let receives = matches!(txn.spec, Spec::ImportIncrement { .. });
+        let (mut source, mut stream) = (None, receives.then(|| Stream::Upload { ticket: attempt.ticket.clone() }));
         if let Some(from) = &blueprint.source {
             let is_copied = |row: &Volume| layers.contains(&LayerSource::Bytes { volume: row.id.uuid() });
             let from = SourceChain {
@@ -167,6 +183,7 @@ impl State {
         let shared = self.shared_in(blueprint.target, blueprint.disk, linked.map(|layer| layer.volume.id));
         let placement = NewPlacement {
             volumes: placed_chain(blueprint.layers.iter().map(|layer| &layer.volume), blueprint.template, &shared),
+            manifest: replicas::manifest(self, txn, &blueprint).map(Box::new),
             disk_description: blueprint.description,
             ..self.new_placement(txn, attempt, blueprint.target, blueprint.disk, &blueprint.name)?
         };
@@ -198,11 +215,25 @@ fn serve_order(attempt: &Attempt, from: SourceChain) -> OrderWithStream {
     (order, Some(Stream::Serve { ticket: attempt.ticket.clone() }))
 }
 
-fn layer_source(layer: &Layer) -> LayerSource {
-    match &layer.from {
+fn changes(state: &State, txn: &Txn, domain: DomainId) -> Option<Changes> {
+    let copy = current_copy(txn)?;
+    let (chain, beneath) = copied_chain(state, copy)?;
+    let at = state.source_placement(domain, state.disks.get(&copy.source)?.placement)?;
+    let is_increment = matches!(&txn.spec, Spec::AddPoint { point, .. } if point.method == Method::Increment);
+    let source = SourceChain { at, volumes: catalog_volumes(chain), foreign: Vec::new() };
+    Some(Changes { source, beneath, compares: copy.target.is_some() && !is_increment })
+}
+
+fn layer_source(state: &State, txn: &Txn, layer: &Layer) -> Option<LayerSource> {
+    Some(match &layer.from {
+        blueprint::LayerSource::Changes { domain, .. } => LayerSource::Changes(Box::new(changes(state, txn, *domain)?)),
+        blueprint::LayerSource::Received { .. } => {
+            let Spec::ImportIncrement { increment, .. } = &txn.spec else { return None };
+            LayerSource::Received(increment.clone())
+        }
         blueprint::LayerSource::Link => LayerSource::Link,
         blueprint::LayerSource::Fresh => LayerSource::Fresh,
         blueprint::LayerSource::Bytes(volume) => LayerSource::Bytes { volume: volume.uuid() },
         blueprint::LayerSource::Flatten(volumes) => LayerSource::Flatten { volumes: uuids(volumes) },
-    }
+    })
 }

@@ -4,6 +4,7 @@ use super::OrderWithStream;
 use super::volumes::catalog_volumes;
 use crate::blueprint_operations;
 use crate::immediate_operations;
+use crate::plan::increments::export_form;
 use crate::plan::volumes::hashed_volume;
 use crate::state::State;
 use crate::tables::catalog::Volume;
@@ -63,11 +64,18 @@ impl State {
             }
             Spec::ExportDisk { disk } => {
                 let leaf = self.volumes.get(self.disks.get(disk)?.volumes.last()?)?;
-                return self.export_order(attempt, *disk, vec![leaf.into()], None);
+                return self.export_order(attempt, *disk, vec![leaf.into()], None, None);
             }
-            Spec::ExportChain { disk, snapshot, format, .. } => {
+            Spec::ExportChain { disk, snapshot, format, form, .. } => {
+                let form = export_form(self, *disk, *snapshot, form.as_ref()).ok()?;
                 let chain = catalog_volumes(self.seen_chain(*disk, *snapshot));
-                return self.export_order(attempt, *disk, chain, self.export_conversion(*disk, *snapshot, *format));
+                return self.export_order(
+                    attempt,
+                    *disk,
+                    chain,
+                    self.export_conversion(*disk, *snapshot, *format),
+                    form,
+                );
             }
             Spec::MoveDisk { disk, to } => return self.move_order(worker, txn, attempt, *disk, *to),
             Spec::AcceptVolume { .. } | Spec::Vm(_) | immediate_operations!() => return None,

@@ -16,6 +16,7 @@ use crate::plan::blueprint::LayerSource;
 use crate::plan::handback::ovirt_warnings;
 use crate::plan::live::live_of;
 use crate::plan::live_merge::Merge;
+use crate::plan::replicas;
 use crate::plan::snapshot_ids::with_snapshot_volume;
 use crate::remedies::set_legal_warning;
 use crate::special_operations;
@@ -148,6 +149,9 @@ impl State {
                 let bytes: u64 = self.chain(*disk).map(|volume| volume.file_size).sum();
                 (vec![format!("read and hash {bytes} bytes, and send them to the client")], Vec::new(), 2)
             }
+            Spec::ExportChain { form: Some(_), .. } => {
+                (step("read parts of the chain, and send them to the client"), Vec::new(), 2)
+            }
             Spec::ExportChain { disk, snapshot, format, .. } => {
                 let (layers, bytes) =
                     (self.seen_chain(*disk, *snapshot).len(), self.exported_bytes(*disk, *snapshot, *format));
@@ -172,6 +176,7 @@ impl State {
                 (step("check and hash the volume, then record its hash and size"), Vec::new(), 2)
             }
             Spec::Noop { .. } => (step("a worker receives the step and reports completion"), Vec::new(), 2),
+            Spec::Replica { change, .. } => (step(replicas::next_steps(change)), Vec::new(), 1),
             Spec::LabelDisk { .. } => (step("commit immediately; the storage is not changed"), Vec::new(), 1),
             Spec::RenameDisk { .. }
             | Spec::DescribeDisk { .. }
@@ -241,6 +246,8 @@ impl State {
             Spec::RevertSnapshot { disk, volume, .. } => self.revert_warnings(*disk, *volume),
             Spec::Garbage(GarbageOrder::PurgeTrash { garbage }) => self.purge_warnings(garbage),
             Spec::FlattenDisk { disk } => self.flatten_warnings(*disk),
+            Spec::DeleteSnapshot { disk, volume, .. } => replicas::anchor_warnings(self, *disk, *volume),
+            Spec::Replica { name, change } => replicas::warnings(self, name, change),
             Spec::SetVolumeLegality { volume, legal: true, .. } => {
                 set_legal_warning(self, *volume).into_iter().collect()
             }
@@ -278,6 +285,8 @@ fn layer_words(layer: &Layer) -> String {
         LayerSource::Link => format!("link of {format} volume {}", row.id),
         LayerSource::Fresh => format!("new empty {kind}{format} volume of {size} bytes"),
         LayerSource::Bytes(id) => format!("new {format} volume of {size} bytes: a copy of volume {id}"),
+        LayerSource::Changes { .. } => format!("new {format} volume of {size} bytes: the changes since the last point"),
+        LayerSource::Received { .. } => format!("new {format} volume of {size} bytes: the increment"),
         LayerSource::Flatten(ids) => {
             let ids: Vec<String> = ids.iter().map(ToString::to_string).collect();
             format!("new {kind}{format} volume of {size} bytes: the merged contents of {}", ids.join(", "))

@@ -8,6 +8,7 @@ use crate::index::volume_users::VolumeUser;
 use crate::state::Meta;
 use crate::state::State;
 use crate::state::extents;
+use crate::state::replicas::put_replica;
 use crate::state::runs::put_run;
 use crate::tables::attachments::Attachment;
 use crate::tables::catalog::Disk;
@@ -29,6 +30,7 @@ use crate::tables::jobs::Job;
 use crate::tables::locks::LockSet;
 use crate::tables::members::Member;
 use crate::tables::projections::Projection;
+use crate::tables::replicas::Replica;
 use crate::tables::runs::Run;
 use crate::tables::runs::SavedDisk;
 use crate::tables::sessions::Session;
@@ -69,6 +71,7 @@ enum Row {
     ExtentMap(ExtentMap),
     Grant(Grant),
     Reserve(Reserve),
+    Replica(Box<Replica>),
 }
 
 /// A decoded row. Decoding needs no state, so it can run on a separate thread.
@@ -119,6 +122,7 @@ enum RowRef<'a> {
     ExtentMap(&'a ExtentMap),
     Grant(&'a Grant),
     Reserve(&'a Reserve),
+    Replica(&'a Replica),
 }
 
 impl RowRef<'_> {
@@ -165,6 +169,7 @@ impl State {
             .chain(self.extent_maps.values().map(RowRef::ExtentMap))
             .chain(self.grants.values().map(RowRef::Grant))
             .chain(self.reserves.values().map(RowRef::Reserve))
+            .chain(self.replicas.values().map(RowRef::Replica))
             .map(|row| encode_row(row.reader_level(), &row))
     }
 
@@ -220,6 +225,7 @@ impl State {
             Row::ExtentMap(map) => extents::put_map(self, map),
             Row::Grant(grant) => extents::put_grant(self, grant),
             Row::Reserve(reserve) => extents::put_reserve(self, reserve),
+            Row::Replica(replica) => put_replica(self, *replica),
         }
     }
 

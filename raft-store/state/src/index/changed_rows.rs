@@ -10,6 +10,8 @@ pub enum Touched {
     Lock(u64),
     /// A transaction, its step or its job changed.
     Txn(TxnId),
+    /// Any replica changed.
+    Replicas,
 }
 
 impl State {

@@ -84,6 +84,10 @@ pub(crate) struct Index {
     pub unmeasured_disks: imbl::OrdSet<DiskId>,
     /// Disks that have a foreign chain.
     pub foreign_chains: imbl::OrdSet<DiskId>,
+    /// The replicas, by their source disks and their own disks.
+    pub replica_disks: imbl::OrdSet<(DiskId, Option<Name>)>,
+    /// The replicas, by the transactions that their tasks wait for.
+    pub replica_steps: imbl::OrdMap<TxnId, Name>,
     /// Rows changed by the current or last entry.
     pub touched: Vec<Touched>,
     pub txns_by_age: imbl::OrdMap<u64, TxnId>,

@@ -140,6 +140,9 @@ impl State {
     fn check_attachable(&self, disk: &Disk, domain: &Domain, access: Access) -> Result<(), Refusal> {
         self.refuse_illegal(disk)?;
         self.refuse_maintenance(domain)?;
+        if access == Access::Write {
+            super::replicas::refuse_replica(self, disk)?;
+        }
         if disk.template && access == Access::Write {
             let message = format!("disk {} is a template and is read-only", disk.name);
             return Err(Refusal::new(Class::Precondition, Reason::TemplateReadOnly, message)

@@ -82,6 +82,7 @@ fn length(blueprint: &Blueprint, layer: &Layer) -> u64 {
     let (row, source) = (&layer.volume, |id: &VolumeId| blueprint.source.as_ref()?.volume(*id));
     match &layer.from {
         LayerSource::Link => 0,
+        LayerSource::Changes { bytes, .. } | LayerSource::Received { bytes } => with_tables(*bytes),
         LayerSource::Bytes(id) => source(id).map_or(0, |source| source.file_size),
         LayerSource::Fresh | LayerSource::Flatten(_) if row.format == Format::Raw => row.virtual_size,
         LayerSource::Fresh | LayerSource::Flatten(_) if row.preallocated => with_tables(row.virtual_size),

@@ -1,6 +1,7 @@
 //! A blueprint describes, layer by layer, the placement that a transaction stage builds. The dry run, the work order
 //! and the commit each derive it from the catalog under the transaction's locks, so it is never stored.
 
+use super::increments;
 use crate::feature_level::LEVEL_9;
 use crate::immediate_operations;
 use crate::plan::flatten::flattened;
@@ -81,6 +82,7 @@ impl Blueprint {
             LayerSource::Bytes(id) => {
                 return source(id).map_or(0, |v| if reserve { v.allocated_bytes } else { v.file_size });
             }
+            LayerSource::Changes { bytes, .. } | LayerSource::Received { bytes } => *bytes,
             LayerSource::Flatten(ids) => {
                 let allocated = ids.iter().filter_map(source).map(|volume| volume.allocated_bytes);
                 allocated.fold(0, u64::saturating_add).min(row.virtual_size)
@@ -126,8 +128,23 @@ fn planned_volume(id: VolumeId, disk: DiskId, format: Format, virtual_size: u64)
     Volume::new(id, disk, format, size_for(format, virtual_size))
 }
 
+/// A snapshot that the transaction creates now.
+pub(super) fn new_snapshot(state: &State, txn: &Txn, name: &Name) -> Snapshot {
+    Snapshot {
+        id: None,
+        name: name.clone(),
+        description: String::new(),
+        created_ms: state.meta.clock_ms,
+        created_unix_ms: txn.began_unix_ms,
+        txn: txn.id,
+        frozen: None,
+        origin: None,
+        exports: Vec::new(),
+    }
+}
+
 /// The new leaf over a chain.
-fn leaf_over(txn: &Txn, chain: &[Volume], id: VolumeId, disk: DiskId) -> Option<Layer> {
+pub(super) fn leaf_over(txn: &Txn, chain: &[Volume], id: VolumeId, disk: DiskId) -> Option<Layer> {
     let parent = chain.last()?;
     let row = derived_volume(txn, id, disk, Format::Qcow2, parent);
     Some(Layer { volume: Volume { parent: Some(parent.id), ..row }, from: LayerSource::Fresh })
@@ -195,6 +212,7 @@ impl State {
         let is_template = || description.disk.and_then(|disk| self.disks.get(&disk)).is_some_and(|disk| disk.template);
         match description.stages {
             Stages::One => 1,
+            Stages::PerDisk(disks) => u32::try_from(disks).unwrap_or(u32::MAX),
             Stages::FreezeThenClone if is_template() => 1,
             Stages::FreezeThenClone | Stages::MergeThenRelink => 2,
         }
@@ -227,6 +245,15 @@ impl State {
             Spec::FlattenDisk { disk } => (*disk, self.flattened_ids(*disk, &parts)),
             Spec::ResizeDisk { disk, .. } => (*disk, chain(disk).last().copied().into_iter().collect()),
             Spec::CreateSnapshot { disk, .. } => (*disk, with_leaf(chain(disk), None)),
+            Spec::SnapshotDisks { disks, .. } => {
+                let disk = disks.get(stage as usize)?;
+                (*disk, with_leaf(chain(disk), None))
+            }
+            Spec::ImportIncrement { disk, .. } => (*disk, increments::appended_ids(self, Some(*disk), &parts)),
+            Spec::AddPoint { copies, .. } => {
+                let target = copies.get(stage as usize)?.target;
+                (target.unwrap_or(new_disk), increments::appended_ids(self, target, &parts))
+            }
             Spec::DeleteSnapshot { disk, volume, in_place: true } if stage == 0 => {
                 (*disk, self.child_in_chain(*disk, *volume).map(|row| row.id).into_iter().collect())
             }
@@ -307,6 +334,13 @@ impl State {
             Spec::CreateSnapshot { disk, name, description } => {
                 self.blueprint_of_snapshot(txn, self.disks.get(disk)?, name, description, new_volume)
             }
+            Spec::SnapshotDisks { name, description, .. } => {
+                self.blueprint_of_snapshot(txn, self.disks.get(&marker.disk?)?, name, description, new_volume)
+            }
+            Spec::ImportIncrement { increment, allocated_bytes, .. } => {
+                increments::import_blueprint(self, txn, marker, increment, *allocated_bytes)
+            }
+            Spec::AddPoint { domain, point, .. } => increments::point_blueprint(self, txn, marker, *domain, point),
             Spec::DeleteSnapshot { disk, volume, in_place: false } => {
                 let disk = self.disks.get(disk)?;
                 let source = self.source_of(disk)?;
@@ -340,13 +374,9 @@ impl State {
         leaf: VolumeId,
     ) -> Option<Blueprint> {
         let snapshot = Snapshot {
-            id: None,
-            name: name.clone(),
             description: description.to_owned(),
-            created_ms: self.meta.clock_ms,
-            created_unix_ms: txn.began_unix_ms,
-            txn: txn.id,
             frozen: txn.live().filter(|_| self.meta.feature_level >= LEVEL_9).map(|live| live.frozen),
+            ..new_snapshot(self, txn, name)
         };
         self.with_new_leaf(txn, disk, Some(snapshot), leaf)
     }
@@ -479,4 +509,8 @@ pub enum LayerSource {
     Bytes(VolumeId),
     /// The merged guest data of these source volumes, base first, on top of the previous layer.
     Flatten(Vec<VolumeId>),
+    /// What a snapshot of a disk in `domain` has that the previous layer lacks. `bytes` is an estimate.
+    Changes { domain: DomainId, bytes: u64 },
+    /// The increment that a client sends.
+    Received { bytes: u64 },
 }

@@ -313,6 +313,13 @@ impl State {
             let words = late.unwrap_or_else(|| "the domain's name is being written to the storage; wait".to_owned());
             found.push(blocker("projection", id.to_string(), &words));
         }
+        for replica in self.replicas.values().filter(|replica| replica.domain == id).take(BLOCKERS_SHOWN) {
+            let words = format!(
+                "keeps its points in the domain; sdm replica promote {0}, or sdm replica delete {0}",
+                replica.name
+            );
+            found.push(blocker("replica", replica.name.as_str(), &words));
+        }
         if !deleting {
             found.extend(self.sharers_elsewhere(id).into_iter().take(BLOCKERS_SHOWN));
             // oVirt would reuse the extents, and a thin volume may have some that only its seal finds.

@@ -1,5 +1,7 @@
 //! Plans transactions on running VMs: which requests are live, what each stage builds, and where it runs.
 
+use std::collections::BTreeSet;
+
 use super::Plan;
 use super::disk_label;
 use super::plan;
@@ -38,9 +40,10 @@ use sdm_proto::refusal::Refusal;
 /// The live progress of a transaction that gets its locks now.
 pub(crate) fn live_of(state: &State, spec: &Spec) -> Option<Live> {
     let of_disk = |disk: DiskId, operation| Some((runs::run_of_disk(state, disk)?, operation, vec![disk]));
-    let description = spec.describe();
-    let (run, operation, disks) = match description.live? {
-        LiveForm::Snapshot { vm: None, .. } => of_disk(description.disk?, Operation::Snapshot)?,
+    let (run, operation, disks) = match spec.describe().live? {
+        LiveForm::Snapshot { vm: None, disks, .. } => {
+            (runs::run_of_disk(state, *disks.first()?)?, Operation::Snapshot, disks.to_vec())
+        }
         LiveForm::Snapshot { vm: Some(vm), .. } => {
             let run = state.runs.get(&vm)?;
             (run, Operation::Snapshot, run.writable_disks().collect())
@@ -88,6 +91,26 @@ pub(super) fn plan_snapshot_vm(state: &State, vm: Uuid, name: &Name, description
         count => format!("the {count} writable disks"),
     };
     Ok(plan(locks, format!("make snapshot {name} of {disks} of VM {vm}"), &objects))
+}
+
+pub(super) fn plan_snapshot_disks(
+    state: &State,
+    disks: &[DiskId],
+    name: &Name,
+    description: &str,
+) -> Result<Plan, Refusal> {
+    let (mut locks, mut objects) = (Vec::new(), Vec::new());
+    for disk in disks {
+        let own = state.plan_create_snapshot(*disk, name, description)?;
+        locks.extend(own.locks);
+        objects.extend(own.objects);
+    }
+    let writers: BTreeSet<_> = disks.iter().map(|disk| runs::run_of_disk(state, *disk).map(|run| run.id)).collect();
+    if writers.len() != 1 {
+        let message = "a VM writes only some of the disks, so they cannot be frozen at one instant";
+        return Err(Refusal::new(Class::Precondition, Reason::Attached, message).hint("sdm disk attachments"));
+    }
+    Ok(plan(locks, format!("make snapshot {name} of {} disks", disks.len()), &objects))
 }
 
 /// The marker of the current stage, with new ids.

@@ -6,6 +6,7 @@
 //! - `block_domains`, `block_space`: the creation and growth of block domains, what they cannot do, and the extents
 //!   that work needs.
 //! - `sharing`, `attached_catalog`: checks for shared volumes and for the rows of an attached domain.
+//! - `replicas`, `increments`: replicas, and the layers that a sync, an export or an import passes between disks.
 //! - `live_merge`: how QEMU merges a snapshot that is deleted under a running VM.
 //! - `snapshot_ids`: the volume of the snapshot that a request names.
 //! - `handback`: what a detach and an attach need so that oVirt can use the domain in between.
@@ -28,9 +29,11 @@ mod domains;
 pub(crate) mod flatten;
 mod garbage;
 pub mod handback;
+pub(crate) mod increments;
 pub(crate) mod live;
 pub(crate) mod live_merge;
 pub(crate) mod ovf_store;
+pub(crate) mod replicas;
 mod sanlock;
 pub(crate) mod scheduler;
 mod settings;
@@ -116,6 +119,7 @@ impl State {
 
     pub(crate) fn plan(&self, spec: &Spec) -> Result<Plan, Refusal> {
         ovf_store::refuse_use(self, spec)?;
+        replicas::refuse_change(self, spec)?;
         match spec {
             Spec::CreateDomain { name, path, local, ownership } => {
                 self.check_ownership_request(path, ownership)?;
@@ -135,7 +139,18 @@ impl State {
                 self.plan_new_disk("import", name, *domain)
             }
             Spec::ExportDisk { disk } => self.plan_export(*disk, None, false),
-            Spec::ExportChain { disk, snapshot, collapse, .. } => self.plan_export(*disk, *snapshot, *collapse),
+            Spec::ExportChain { disk, snapshot, collapse, form, .. } => {
+                let plan = self.plan_export(*disk, *snapshot, *collapse)?;
+                increments::export_form(self, *disk, *snapshot, form.as_ref()).map(|_| plan)
+            }
+            Spec::ImportIncrement { disk, increment, .. } => increments::plan_import(self, *disk, increment),
+            Spec::SnapshotDisks { disks, name, description } => {
+                live::plan_snapshot_disks(self, disks, name, description)
+            }
+            Spec::Replica { name, change } => replicas::plan_change(self, name, change),
+            Spec::AddPoint { replica, domain, point, copies } => {
+                replicas::plan_point(self, replica, *domain, point, copies)
+            }
             Spec::MoveDisk { disk, to } => self.plan_move(*disk, *to),
             Spec::DeleteDisk { disk } => {
                 let (disk, domain) = self.known_disk(*disk)?;

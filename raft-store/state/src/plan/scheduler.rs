@@ -88,7 +88,11 @@ impl State {
         let is_joined = |id: &WorkerId| {
             lockspace.is_none_or(|needed| self.workers.get(id).is_some_and(|row| row.joined(needed.domain).is_some()))
         };
-        let is_too_old = |id: &WorkerId| ignores_limits(self, *id) && (is_throttled() || initializes());
+        let needs_new = self.owning_txn(owner).is_some_and(|txn| super::replicas::needs_new_worker(self, &txn.spec));
+        let is_too_old = |id: &WorkerId| {
+            (ignores_limits(self, *id) && (is_throttled() || initializes()))
+                || (needs_new && !self.workers.get(id).is_some_and(Worker::supports_block_domains))
+        };
         let suits = |id: &WorkerId| self.may_write(work, *id) && !is_too_old(id) && is_joined(id);
         let fresh = |id: &WorkerId| !work.excluded.contains(id) && suits(id);
         let owns = |id: &WorkerId, location: &Location| {

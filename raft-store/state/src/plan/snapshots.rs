@@ -99,7 +99,7 @@ impl State {
         Ok(at)
     }
 
-    fn refuse_long_chain(&self, disk: &Disk, more: usize) -> Result<(), Refusal> {
+    pub(super) fn refuse_long_chain(&self, disk: &Disk, more: usize) -> Result<(), Refusal> {
         let most = self.meta.settings.chain_max;
         let length = (disk.volumes.len() + more) as u64;
         if length <= most {

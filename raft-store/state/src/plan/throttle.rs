@@ -70,7 +70,7 @@ fn open_job(state: &State, id: TxnId) -> Result<&Txn, Refusal> {
     Err(Refusal::new(Class::Precondition, Reason::JobEnded, message).hint(format!("sdm txn show {id}")))
 }
 
-fn check_rate(limit: Option<Rate>) -> Result<(), Refusal> {
+pub(super) fn check_rate(limit: Option<Rate>) -> Result<(), Refusal> {
     let Some(rate) = limit.filter(|rate| *rate < Rate::MIN) else { return Ok(()) };
     let message = format!("a limit of {rate} is below the minimum of {}", Rate::MIN);
     Err(Refusal::new(Class::Invalid, Reason::BadRate, message).hint("give the rate with a unit, such as 50M"))

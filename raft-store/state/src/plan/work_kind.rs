@@ -75,7 +75,10 @@ impl Blueprint {
         self.layers.iter().any(|layer| match layer.from {
             LayerSource::Link => false,
             LayerSource::Fresh => layer.volume.preallocated,
-            LayerSource::Bytes(_) | LayerSource::Flatten(_) => true,
+            LayerSource::Bytes(_)
+            | LayerSource::Flatten(_)
+            | LayerSource::Changes { .. }
+            | LayerSource::Received { .. } => true,
         })
     }
 
@@ -84,10 +87,14 @@ impl Blueprint {
             return WorkKind::Step { domain: self.target, builds: true };
         }
         let reserved_bytes = self.reserved_bytes();
+        let other_domain = self
+            .layers
+            .iter()
+            .find_map(|layer| if let LayerSource::Changes { domain, .. } = layer.from { Some(domain) } else { None });
         WorkKind::Job(JobPlan {
-            source: self.source.as_ref().map(|source| source.domain),
+            source: other_domain.or(self.source.as_ref().map(|source| source.domain)),
             target: Some(self.target),
-            peer: false,
+            peer: self.layers.iter().any(|layer| matches!(layer.from, LayerSource::Received { .. })),
             pull: self.layers.iter().all(|layer| matches!(layer.from, LayerSource::Bytes(_))),
             total_bytes: self.total_bytes(),
             reserved_bytes,

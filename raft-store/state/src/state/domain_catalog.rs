@@ -25,6 +25,9 @@ const SNAPSHOT_WEIGHT: usize = 150;
 
 /// The flag of an overwritten volume, and the id of its snapshot.
 const OVERWRITTEN_WEIGHT: usize = 100;
+const ORIGIN_WEIGHT: usize = 70;
+/// The digest of an export is an array of 32 numbers.
+const EXPORT_WEIGHT: usize = 600;
 
 /// Doubles the length to allow for escaping.
 fn weight_of_words(words: &str) -> usize {
@@ -45,7 +48,8 @@ fn weight_of_disk(disk: &Disk) -> usize {
 
 fn weight_of_volume(volume: &Volume) -> usize {
     let snapshot = volume.snapshot.as_ref().map_or(0, |snapshot| {
-        SNAPSHOT_WEIGHT + weight_of_words(snapshot.name.as_str()) + weight_of_words(&snapshot.description)
+        let ids = usize::from(snapshot.origin.is_some()) * ORIGIN_WEIGHT + snapshot.exports.len() * EXPORT_WEIGHT;
+        SNAPSHOT_WEIGHT + ids + weight_of_words(snapshot.name.as_str()) + weight_of_words(&snapshot.description)
     });
     VOLUME_WEIGHT.saturating_add(snapshot).saturating_add(if volume.overwritten { OVERWRITTEN_WEIGHT } else { 0 })
 }

@@ -10,6 +10,7 @@ pub(crate) mod extents;
 mod feature_level;
 mod forgotten_domains;
 mod garbage;
+pub(crate) mod replicas;
 mod restore;
 pub(crate) mod runs;
 mod state_hashes;
@@ -39,6 +40,7 @@ use crate::tables::members::AnnouncedMember;
 use crate::tables::members::Member;
 use crate::tables::members::RemovedMember;
 use crate::tables::projections::Projection;
+use crate::tables::replicas::Replica;
 use crate::tables::restore::Restored;
 use crate::tables::runs::Run;
 use crate::tables::runs::SavedDisk;
@@ -128,6 +130,7 @@ pub struct State {
     pub grants: Table<Token, Grant>,
     /// The extents from which hosts extend thin volumes.
     pub reserves: Table<(DomainId, WorkerId), Reserve>,
+    pub replicas: Table<Name, Replica>,
     /// Open transactions, and finished ones that are not pruned yet.
     pub txns: Table<TxnId, Txn>,
     /// Jobs of running transactions.
@@ -217,6 +220,7 @@ impl State {
             ("extent maps", self.extent_maps.len(), self.extent_maps.sum(with_text)),
             ("grants", self.grants.len(), self.grants.sum(with_text)),
             ("reserves", self.reserves.len(), self.reserves.sum(with_text)),
+            ("replicas", self.replicas.len(), self.replicas.sum(with_text)),
         ];
         for (name, _, sum) in later.iter().filter(|(_, rows, _)| *rows > 0) {
             hasher.update(name.as_bytes());

@@ -429,6 +429,19 @@ pub struct Snapshot {
     /// Whether the guest's file systems were frozen. `None` if no VM wrote the disk, and below level 9.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub frozen: Option<bool>,
+    /// The id of another disk's snapshot whose data this one got from an increment or a sync. Set from level 9 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<VolumeId>,
+    /// The digests of its latest whole exports, by which an increment recognizes their imports. Set from level 9 on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub exports: Vec<[u8; 32]>,
+}
+
+impl Snapshot {
+    /// Drops the fields that a member at level 8 does not store.
+    pub(crate) fn clear_level_9_fields(&mut self) {
+        (self.frozen, self.origin, self.exports) = (None, None, Vec::new());
+    }
 }
 
 /// A disk's directory in one domain, created by one attempt.

@@ -3,6 +3,7 @@
 //! - Storage: `catalog`, `extents`, `labels`, `attachments`, `runs`, `projections`, `domain_catalog`, `forgotten_domains`,
 //!   `restore`.
 //! - Operations: `txn`, `jobs`, `throttle`, `work`, `locks`, `leases`, `sessions`, `events`.
+//! - Backups of disks: `replicas`, `retention`.
 //! - Garbage collection: `garbage`, `gc_plans`, `audits`.
 //! - Cluster: `members`, `workers`, `certificates`, `settings`, `setting_keys`, `state_hashes`.
 
@@ -22,8 +23,10 @@ pub mod leases;
 pub mod locks;
 pub mod members;
 pub mod projections;
+pub mod replicas;
 pub mod reservations;
 pub mod restore;
+pub mod retention;
 pub mod runs;
 pub mod sessions;
 pub mod setting_keys;

@@ -358,7 +358,7 @@ fn chain_exports_as_one_image_and_single_volume_unchanged() {
     let refused = world.begin(Spec::ExportDisk { disk });
     assert_eq!(world.refusal_of(refused).reason, "CHAIN_TOO_LONG");
     let mut sent = |snapshot, hash| {
-        let id = world.begin(Spec::ExportChain { disk, snapshot, collapse: true, format: None });
+        let id = world.begin(Spec::ExportChain { disk, snapshot, collapse: true, format: None, form: None });
         let (token, volume, layers) = world
             .assignments("w1")
             .into_iter()

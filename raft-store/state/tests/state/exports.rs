@@ -18,7 +18,7 @@ fn an_export_converts_only_if_it_must_and_records_its_format() {
     let (session, domain) = world.with_domain("w1", "d1");
     let disk = world.add_disk("w1", session, "raw", domain);
     let export = |world: &mut World, format| {
-        let id = world.begin(Spec::ExportChain { disk, snapshot: None, collapse: true, format });
+        let id = world.begin(Spec::ExportChain { disk, snapshot: None, collapse: true, format, form: None });
         let sent = world.assignments("w1").into_iter().find_map(|at| match at.order {
             Order::SendPlacement(order) => Some((order.flattened.len(), order.qcow2)),
             _ => None,
@@ -41,7 +41,7 @@ fn level_7_neither_takes_nor_records_a_format_or_a_digest() {
     let mut world = World::founded_at(7);
     let (session, domain) = world.with_domain("w1", "d1");
     let disk = world.add_disk("w1", session, "raw", domain);
-    let spec = Spec::ExportChain { disk, snapshot: None, collapse: true, format: Some(Format::Qcow2) };
+    let spec = Spec::ExportChain { disk, snapshot: None, collapse: true, format: Some(Format::Qcow2), form: None };
     let reply = world.begin_as(world::request(200), spec, 0);
     assert!(matches!(&reply, Reply::Refused(refusal) if refusal.reason == "FEATURE_LEVEL"), "{reply:?}");
     assert_eq!(world.refused(Command::RecordDigests { disk, volumes: Vec::new() }).reason, "FEATURE_LEVEL");

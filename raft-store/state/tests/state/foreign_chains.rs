@@ -30,7 +30,7 @@ fn an_overlay_blocks_the_stopped_disk_until_it_is_resolved() {
     assert_refused(&mut scene, discard.clone(), Reason::Attached);
     end_run(&mut scene.world, false);
     assert!(matches!(scene.start("w2"), Reply::Refused(refusal) if refusal.reason == Reason::ForeignChain));
-    let export = Spec::ExportChain { disk, snapshot: None, collapse: true, format: None };
+    let export = Spec::ExportChain { disk, snapshot: None, collapse: true, format: None, form: None };
     let detach = Spec::Domain(DomainChange::Detach { domain: scene.domains[0] });
     for spec in [scene.move_root(), export, detach, Spec::ResizeDisk { disk, size: 1 << 32 }] {
         assert_refused(&mut scene, spec, Reason::ForeignChain);

@@ -206,6 +206,7 @@ fn scenario() -> World {
     certificates(&mut world);
     crate::golden_vms::scenario(&mut world, s1, d1);
     crate::golden_vms::thin_guest(&mut world, s1);
+    crate::replicas::golden_scenario(&mut world, s1, d1);
     adopted_and_fenced(&mut world, s1);
     block_domain(&mut world, s1);
     // This comes last because it leaves every kind of unfinished work and a lost worker.
@@ -410,8 +411,16 @@ fn chains(world: &mut World, worker: SessionRef, domain: DomainId) {
     done_by_w1(world, worker, Spec::SetVolumeLegality { disk, volume: third, legal: true });
     done_by_w1(world, worker, Spec::RepairProjection { disk });
     done_by_w1(world, worker, Spec::AcceptVolume { disk, volume: third });
-    done_by_w1(world, worker, Spec::ExportChain { disk, snapshot: Some(third), collapse: true, format: None });
-    done_by_w1(world, worker, Spec::ExportChain { disk, snapshot: None, collapse: true, format: Some(Format::Qcow2) });
+    done_by_w1(
+        world,
+        worker,
+        Spec::ExportChain { disk, snapshot: Some(third), collapse: true, format: None, form: None },
+    );
+    done_by_w1(
+        world,
+        worker,
+        Spec::ExportChain { disk, snapshot: None, collapse: true, format: Some(Format::Qcow2), form: None },
+    );
     world.apply(Command::RecordDigests {
         disk,
         volumes: vec![VerifiedVolume { volume: third, blake3: [9; 32], digest: [8; 32] }],

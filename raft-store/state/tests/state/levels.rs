@@ -186,8 +186,17 @@ fn level_7_stores_an_attach_without_the_fields_of_level_8() {
         scene.succeed(detach);
         // A snapshot on the leaf makes the plan refuse the attach. A refused request is stored too.
         let (name, description) = (name("one"), String::new());
-        let snapshot =
-            Snapshot { id: None, name, description, created_ms: 0, txn: detach, created_unix_ms: 0, frozen: None };
+        let snapshot = Snapshot {
+            id: None,
+            name,
+            description,
+            created_ms: 0,
+            txn: detach,
+            created_unix_ms: 0,
+            frozen: None,
+            origin: None,
+            exports: Vec::new(),
+        };
         catalog.contents.volumes[0].snapshot = Some(snapshot);
         let attach = |contents| {
             let (name, path, catalog) = (catalog.name.clone(), "/srv/d1".into(), String::new());

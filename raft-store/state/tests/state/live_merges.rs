@@ -58,7 +58,7 @@ fn delete(scene: &Scene, snapshot: VolumeId) -> Spec {
 }
 
 fn export(scene: &Scene, snapshot: VolumeId) -> Spec {
-    Spec::ExportChain { disk: scene.disk, snapshot: Some(snapshot), collapse: true, format: None }
+    Spec::ExportChain { disk: scene.disk, snapshot: Some(snapshot), collapse: true, format: None, form: None }
 }
 
 fn clone_of(scene: &Scene, snapshot: VolumeId) -> Spec {

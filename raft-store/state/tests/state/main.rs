@@ -67,6 +67,7 @@ mod plane;
 mod random_histories;
 mod records;
 mod remembering;
+mod replicas;
 mod restore;
 mod run_histories;
 mod run_scene;

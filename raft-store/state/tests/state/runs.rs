@@ -159,7 +159,7 @@ fn a_start_waits_for_a_transaction_unless_that_reads_only_a_snapshot() {
     let mut site = Site::new();
     site.commit(snapshot(&site, 0, "one"));
     let (disk, frozen) = (site.disks[0], site.definition(1, &[0], Start).disks[0].chain[0].0);
-    let export = |snapshot| Spec::ExportChain { disk, snapshot, collapse: true, format: None };
+    let export = |snapshot| Spec::ExportChain { disk, snapshot, collapse: true, format: None, form: None };
     let of_leaf = site.world.begin(export(None));
     let locked = site.refused("w1", site.definition(1, &[0], Start), "LOCKED");
     assert!(locked.hint.as_str().ends_with(&format!("sdm txn watch {of_leaf}")), "{locked}");

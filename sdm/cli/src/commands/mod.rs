@@ -2,7 +2,7 @@
 //!
 //! - `server`: the options of the commands that the binary runs, because they need the coordinator.
 //! - `worker`, `mapper`, `demo`: long-running processes. `host` prepares a host for VMs.
-//! - `domain`, `disk`, `snapshot`, `template`, `volume`, `gc`: storage objects.
+//! - `domain`, `disk`, `snapshot`, `template`, `replica`, `volume`, `gc`: storage objects.
 //! - `vm`: running virtual machines.
 //! - `status`, `member`, `cert`, `settings`, `lock`, `txn`, `job`, `events`, `explain`: cluster state.
 //! - `backup`, `offline`, `bench`, `hook`, `generate`, `request_id`, `version`, `exit_codes`: tools.
@@ -27,6 +27,7 @@ mod lock;
 pub(crate) mod mapper;
 mod member;
 mod offline;
+mod replica;
 mod request_id;
 pub mod server;
 mod settings;
@@ -100,6 +101,9 @@ pub enum Command {
     /// Manage templates (read-only disks shared by linked clones)
     #[command(subcommand)]
     Template(template::TemplateCommand),
+    /// Back up disks incrementally to another domain, and restore them
+    #[command(subcommand)]
+    Replica(replica::ReplicaCommand),
     /// Inspect and repair single volumes of a disk (advanced)
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
@@ -124,7 +128,7 @@ pub enum Command {
     Events(events::EventsCommand),
     /// Explain any object: its state, holders, blockers, recent events and next commands
     Explain(explain::ExplainCommand),
-    /// Back up and restore the cluster's state
+    /// Back up and restore the cluster's own state; `sdm replica` backs up the data of disks
     #[command(subcommand)]
     Backup(backup::BackupCommand),
     /// Read a stopped member's data directory or a block domain's LUNs, without a cluster
@@ -167,7 +171,7 @@ impl Command {
     /// Whether the command handles signals and `--timeout` itself.
     #[must_use]
     pub fn ends_itself(&self) -> bool {
-        matches!(self, Self::Bench(_))
+        matches!(self, Self::Bench(_) | Self::Disk(disk::DiskCommand::Nbd(_)))
     }
 
     #[must_use]
@@ -189,6 +193,7 @@ impl Command {
             Self::Vm(command) => Box::pin(command.run(context)),
             Self::Snapshot(command) => Box::pin(command.run(context)),
             Self::Template(command) => Box::pin(command.run(context)),
+            Self::Replica(command) => Box::pin(command.run(context)),
             Self::Volume(command) => Box::pin(command.run(context)),
             Self::Lock(command) => Box::pin(command.operate(context)),
             Self::Txn(command) => Box::pin(command.run(context)),

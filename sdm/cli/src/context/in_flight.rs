@@ -25,6 +25,8 @@ pub enum Begun {
         /// The user gave the id with `--request-id`.
         is_id_given: bool,
     },
+    /// The task of this replica.
+    ReplicaTask(String),
     /// Garbage collection.
     Collection,
     /// A repeatable change without a transaction, with the command that shows its result.
@@ -96,6 +98,9 @@ impl InFlight {
             Some(Begun::Directory(dir)) => {
                 let hint = format!("check {dir}; if it contains nothing else, remove it and repeat the command");
                 (format!("; {dir} may contain incomplete data"), hint, None)
+            }
+            Some(Begun::ReplicaTask(name)) => {
+                ("; the cluster continues".to_owned(), format!("check: sdm replica show {name}"), None)
             }
             Some(Begun::Collection) => ("; the deletion continues".to_owned(), "check: sdm gc list".to_owned(), None),
             Some(Begun::Asked(id)) => {

@@ -6,6 +6,7 @@
 //! - `direct_writer` writes files and devices past the page cache.
 //! - `image_locks` checks whether QEMU is using a file.
 //! - `progress` shows the progress of a transfer.
+//! - `nbd_server` speaks the NBD protocol for `sdm disk nbd`.
 
 mod backup_file;
 mod compressor;
@@ -13,6 +14,7 @@ mod direct_writer;
 mod export_target;
 mod image_locks;
 pub mod import;
+mod nbd_server;
 mod part_files;
 mod progress;
 mod target_device;
@@ -24,6 +26,7 @@ pub use compressor::Compression;
 pub use export_target::ExportTarget;
 pub use export_target::is_block_device;
 pub use export_target::is_stdout;
+pub use nbd_server::NbdDisk;
 pub use part_files::PartFiles;
 pub use progress::show_transfer;
 pub use target_file::is_being_written;

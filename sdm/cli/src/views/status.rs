@@ -5,6 +5,7 @@ use super::list::table_of;
 use super::sanlock::lease_fields;
 use crate::output::ExitCode;
 use crate::output::Report;
+use crate::output::age_text;
 use crate::output::one_line;
 use crate::output::or_dash;
 use crate::output::plural;
@@ -91,6 +92,14 @@ impl StatusView {
         lines.map(|(label, text)| format!("{label:<10}{}\n", one_line(&text))).collect::<Vec<_>>().concat()
     }
 
+    fn replicas_text(&self) -> String {
+        let line = |replica: &v1::ReplicaAge| match replica.age_ms {
+            Some(age_ms) => format!("replica   {}: the newest point is {} old\n", replica.name, age_text(age_ms)),
+            None => format!("replica   {}: no point yet\n", replica.name),
+        };
+        self.status.replicas.iter().map(line).collect()
+    }
+
     fn counts_text(&self) -> String {
         let counts = self.status.counts.unwrap_or_default();
         let drained = match counts.workers_draining {
@@ -126,6 +135,7 @@ impl Report for StatusView {
             + &self.members_text()
             + &self.counts_text()
             + &self.sanlock_text()
+            + &self.replicas_text()
             + &format!("backup    {backup}\n")
     }
 }

@@ -5,6 +5,7 @@
 //! - `detached_domains`: oVirt uses a detached domain.
 //! - `digests`: checksums skip holes and follow each operation.
 //! - `exports`: formats, compression, block devices and standard output.
+//! - `increments`, `nbd`, `replicas`: backups of disks.
 //! - `ovirt_return`: a detached domain has the form that oVirt expects.
 //! - `properties`: bitmaps, preallocation, format and size across changes of a chain.
 //! - `guest_sizes`: a guest changes a leaf's allocation, and QEMU grows it.
@@ -18,8 +19,11 @@ mod detached_domains;
 mod digests;
 mod exports;
 mod guest_sizes;
+mod increments;
+mod nbd;
 mod ovirt_return;
 mod properties;
+mod replicas;
 mod restored_clusters;
 mod running_guests;
 mod storage_features;

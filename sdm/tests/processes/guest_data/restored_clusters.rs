@@ -213,3 +213,25 @@ fn a_copy_is_not_adopted_while_the_recorded_placement_is_in_a_domain_that_was_no
     std::fs::rename(&away, &site.fast).expect("mounted");
     assert_eq!(states(&site.done("backup reconcile")), ["vm adopted"]);
 }
+
+#[test]
+fn the_next_sync_compares_and_its_manifest_has_all_digests() {
+    let Some(mut site) = Site::start() else { return };
+    site.import("web", "compat=1.1");
+    site.done("replica create r --disks web --to bulk");
+    site.done("replica sync r");
+    back_up(&site);
+    site.guest("web", &["write -P 2 2M 1M"]);
+    site.done("replica sync r");
+    site.done("gc run");
+    lose_and_restore(&mut site);
+    site.done("backup reconcile");
+    release(&site);
+    site.guest("web", &["write -z 2M 64k"]);
+    assert_eq!(site.done("replica sync r")["point"]["method"], "comparison");
+    site.done("replica verify r");
+    let restored =
+        site.sdm.run(&["replica", "restore", "r", "--dir", text(&site.cluster.path("bulk")), "--to", "fast"]);
+    assert!(restored.code == 0 && !restored.stderr.contains("cannot be verified"), "{restored:?}");
+    ["1 0 1M", "0 2M 64k", "2 2112k 960k"].iter().for_each(|pattern| site.assert_holds("web-restored", pattern));
+}

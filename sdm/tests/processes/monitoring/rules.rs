@@ -74,6 +74,9 @@ fn live_metrics_pass_promtool_and_match_the_manual_and_the_rules() {
         "--no-sanlock",
     ]);
     await_value(&cluster, "node-a", r#"sdm_domain_volume_slots{domain="two"}"#, |slots| slots > 0.0);
+    cluster.sdm().done(&["disk", "create", "web", "--domain", "one", "--size", "1M"]);
+    cluster.sdm().done(&["replica", "create", "web", "--disks", "web", "--to", "two", "--every", "1w"]);
+    await_value(&cluster, "node-a", r#"sdm_replica_points{replica="web"}"#, |_| true);
     let member =
         await_value(&cluster, "node-a", r#"sdm_transaction_duration_seconds_count{kind="domain-create"}"#, |_| true);
     let scrapes = [member, cluster.get("host-1", "/metrics")];

@@ -19,6 +19,7 @@ mod merges;
 mod migration;
 mod moves;
 mod pauses;
+mod replicas;
 mod restores;
 mod rig;
 mod runs;

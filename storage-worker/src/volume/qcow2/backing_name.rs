@@ -5,6 +5,7 @@ use super::Header;
 use super::Qcow2Error;
 use super::be::u32_at;
 use super::be::u64_at;
+use super::extensions::extension_in;
 use super::grow::SECTOR_BYTES;
 use super::header::BACKING_NAME_BYTES_MAX;
 use super::header::Backing;
@@ -14,10 +15,6 @@ use crate::driver::DomainFile;
 /// The name's offset (8 bytes) and length (4 bytes) in the header.
 const OFFSET_AT: usize = 8;
 const LENGTH_AT: usize = 16;
-
-/// Where the extensions start in version 2, and where version 3 states that offset.
-const V2_EXTENSIONS_AT: u32 = 72;
-const HEADER_LENGTH_AT: usize = 100;
 
 /// The extension that names the backing file's format.
 const FORMAT_EXTENSION: u32 = 0xE279_2ACA;
@@ -41,17 +38,7 @@ pub fn read_backing_format(file: &dyn DomainFile, header: &Header) -> Result<Opt
     let image = FileImage::new(file)?;
     let bytes = header.cluster_bytes().min(super::Image::bytes(&image));
     let cluster = read_bytes(&image, 0, usize::try_from(bytes).unwrap_or(0))?;
-    let start = u32_at(&cluster, HEADER_LENGTH_AT).filter(|_| header.version > 2).unwrap_or(V2_EXTENSIONS_AT);
-    let (mut rest, mut format) = (cluster.get(start as usize..).unwrap_or_default(), None);
-    while let (Some(kind @ 1..), Some(length)) = (u32_at(rest, 0), u32_at(rest, 4)) {
-        let after = rest.get(8..).unwrap_or_default();
-        let Some(content) = after.get(..length as usize) else { break };
-        if kind == FORMAT_EXTENSION {
-            format = Some(String::from_utf8_lossy(content).into_owned());
-        }
-        rest = after.get(content.len().next_multiple_of(8)..).unwrap_or_default();
-    }
-    Ok(format)
+    Ok(extension_in(&cluster, FORMAT_EXTENSION).map(|format| String::from_utf8_lossy(format).into_owned()))
 }
 
 /// Durably changes the backing file name, and nothing else. The caller holds the write lock, and ensures that both

@@ -34,7 +34,7 @@ pub fn create_empty(
         refcount_table: REFCOUNT_TABLE,
         refcount_table_clusters: 1,
     };
-    file.write_at(&header(tables, backing), 0)
+    file.write_at(&header(tables, backing, None), 0)
 }
 
 /// The only entry of the refcount table.

@@ -1,5 +1,7 @@
 //! Encodes a version 3 header, with the backing file's name and format if there is one.
 
+use super::extensions::INCREMENT;
+
 /// Size of the clusters of every image that is made here: QEMU's default, and enough for 16 TiB in a small L1 table.
 pub(super) const CLUSTER_BITS: u32 = 16;
 pub(super) const CLUSTER_BYTES: u64 = 1 << CLUSTER_BITS;
@@ -34,9 +36,15 @@ pub(super) struct Tables {
 }
 
 /// The header, its extensions and the backing file's name, one after the other.
-pub(super) fn header(tables: Tables, backing: Option<&BackingFile>) -> Vec<u8> {
-    let extension = backing.map_or(0, |backing| 8 + backing.format.len().next_multiple_of(8) as u64);
-    let name_at = HEADER_BYTES + extension + 8;
+pub(super) fn header(tables: Tables, backing: Option<&BackingFile>, increment: Option<&[u8]>) -> Vec<u8> {
+    let format = backing.map(|backing| (BACKING_FORMAT as u32, backing.format.as_bytes()));
+    let mut extensions = Vec::new();
+    for (kind, content) in format.into_iter().chain(increment.map(|content| (INCREMENT, content))) {
+        extensions.extend([kind, content.len() as u32].into_iter().flat_map(u32::to_be_bytes));
+        extensions.extend(content);
+        extensions.resize(extensions.len().next_multiple_of(8), 0);
+    }
+    let name_at = HEADER_BYTES + extensions.len() as u64 + 8;
     let mut bytes = Vec::with_capacity(HEADER_BYTES as usize);
     let mut number = |width: usize, value: u64| {
         let value = value.to_be_bytes();
@@ -61,12 +69,7 @@ pub(super) fn header(tables: Tables, backing: Option<&BackingFile>) -> Vec<u8> {
     number(4, REFCOUNT_ORDER);
     number(4, HEADER_BYTES);
     number(8, 0); // zlib, and padding
-    if let Some(backing) = backing {
-        number(4, BACKING_FORMAT);
-        number(4, backing.format.len() as u64);
-        bytes.extend(backing.format.as_bytes());
-        bytes.resize(bytes.len().next_multiple_of(8), 0);
-    }
+    bytes.extend(extensions);
     bytes.extend([0; 8]); // no more extensions
     if let Some(backing) = backing {
         bytes.extend(backing.name.as_bytes());

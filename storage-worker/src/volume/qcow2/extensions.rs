@@ -8,6 +8,8 @@ use super::image::read_bytes;
 
 const END: u32 = 0;
 pub(super) const BITMAPS: u32 = 0x2385_2875;
+/// "sdm1": names the snapshots between which an increment lies.
+pub(super) const INCREMENT: u32 = 0x7364_6D31;
 const ENCRYPTION: u32 = 0x0537_BE77;
 const DATA_FILE_NAME: u32 = 0x4441_5441;
 
@@ -60,4 +62,28 @@ fn read_bitmaps(content: &[u8]) -> Result<BitmapsExtension, Qcow2Error> {
         }
         _ => Err(Qcow2Error::Invalid("the bitmaps extension has a wrong length".to_owned())),
     }
+}
+
+/// The content of the extension `kind` in the first bytes of an image. Nothing else is validated.
+pub(super) fn extension_in(head: &[u8], kind: u32) -> Option<&[u8]> {
+    // Version 2 has a header of fixed length.
+    let start = if u32_at(head, 4)? > 2 { u32_at(head, 100)? } else { 72 };
+    let (mut rest, mut found) = (head.get(start as usize..)?, None);
+    while let (Some(own @ 1..), Some(length)) = (u32_at(rest, 0), u32_at(rest, 4)) {
+        let after = rest.get(8..).unwrap_or_default();
+        let Some(content) = after.get(..length as usize) else { break };
+        // QEMU uses the last one.
+        found = Some(content).filter(|_| own == kind).or(found);
+        rest = after.get(content.len().next_multiple_of(8)..).unwrap_or_default();
+    }
+    found
+}
+
+/// Enough of an image's start to find the extension of an increment.
+pub const INCREMENT_HEAD_BYTES: usize = 4096;
+
+/// The extension of an increment in the first bytes of a qcow2 image.
+#[must_use]
+pub fn increment_in(head: &[u8]) -> Option<&[u8]> {
+    extension_in(head, INCREMENT)
 }

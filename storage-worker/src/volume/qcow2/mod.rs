@@ -56,6 +56,8 @@ pub use decompress::decompress;
 pub use encode::BackingFile;
 pub use error::Qcow2Error;
 pub(crate) use error::counted;
+pub use extensions::INCREMENT_HEAD_BYTES;
+pub use extensions::increment_in;
 pub use grow::grow;
 pub use header::Backing;
 pub use header::Compression;

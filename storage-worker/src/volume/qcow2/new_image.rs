@@ -19,13 +19,15 @@ pub struct NewImage {
     l1: Vec<u64>,
     /// The L2 table that is being filled, and its index.
     l2: Option<(u64, Vec<u64>)>,
+    /// The content of the header extension of an increment.
+    pub increment: Option<Vec<u8>>,
 }
 
 impl NewImage {
     #[must_use]
     pub fn new(virtual_bytes: u64) -> Self {
         let entries = usize::try_from(virtual_bytes.div_ceil(L2_COVERS)).unwrap_or(0);
-        Self { virtual_bytes, l1: vec![0; entries], l2: None }
+        Self { virtual_bytes, l1: vec![0; entries], l2: None, increment: None }
     }
 
     /// Switches to the L2 table of a guest address, and returns the previous table for writing. Addresses must ascend.
@@ -133,7 +135,7 @@ impl NewImage {
             refcount_table,
             refcount_table_clusters,
         };
-        header(tables, backing)
+        header(tables, backing, self.increment.as_deref())
     }
 }
 

@@ -12,6 +12,7 @@ use super::be::u64_at;
 use super::encode::BACKING_FORMAT;
 use super::encode::BackingFile;
 use super::extensions::BITMAPS;
+use super::extensions::INCREMENT;
 use super::grow::SECTOR_BYTES;
 use super::grow::put_sizes;
 use super::grow::require_unchanged;
@@ -132,7 +133,7 @@ fn sector(image: &FileImage<'_>, header: &Header, format: Option<&str>) -> Resul
 fn backing_format(header: &[u8], length: usize) -> Result<Option<&[u8]>, Qcow2Error> {
     let (mut at, mut format) = (length, None);
     while let Some(kind) = u32_at(header, at).filter(|kind| *kind != 0) {
-        if u64::from(kind) != BACKING_FORMAT && kind != FEATURE_NAMES && kind != BITMAPS {
+        if u64::from(kind) != BACKING_FORMAT && ![FEATURE_NAMES, BITMAPS, INCREMENT].contains(&kind) {
             return Err(Qcow2Error::Unsupported(format!(
                 "changing the backing file or the bitmaps of an image with the header extension {kind:#x}"
             )));

@@ -1,6 +1,7 @@
 //! Commits `sdm volume accept`: the catalog takes the hash and the size that a worker measured.
 
 use crate::apply::ApplyContext;
+use crate::apply::replicas;
 use crate::measurement::grown_size;
 use crate::state::State;
 use crate::tables::catalog::Volume;
@@ -50,6 +51,7 @@ impl State {
             let grown = grown_size(&row, found).filter(|_| is_leaf);
             let (has_grown, virtual_size) = (grown.is_some(), grown.unwrap_or(row.virtual_size));
             self.put_volume(Volume { virtual_size, file_size, allocated_bytes, blake3, digest, ..row });
+            replicas::distrust_volume(self, result.volume);
             if has_grown {
                 self.note(txn, format!("the disk has grown to {virtual_size} bytes"));
                 self.project(context, disk.placement);

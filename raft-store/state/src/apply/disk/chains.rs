@@ -8,6 +8,7 @@ use crate::block;
 use crate::index::volume_users::VolumeUser;
 use crate::plan::blueprint::Blueprint;
 use crate::plan::blueprint::LayerSource;
+use crate::plan::increments::current_copy;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Format;
@@ -60,7 +61,12 @@ impl State {
         }
         txn.step = None;
         txn.marker = self.marker(txn.id, &txn.spec, txn.stage());
+        // Each disk of a point has its own source domain and size.
+        let (id, checked) = (txn.id, current_copy(&txn).map(|_| self.check_start(&txn)));
         self.start_stage(context, txn);
+        if let Some(Err(refusal)) = checked {
+            self.abort(context, id, refusal, true);
+        }
     }
 
     /// Repeats a snapshot's deletion with a qcow2 result if the worker refused the raw one. Only a worker can see that
@@ -117,7 +123,10 @@ impl State {
             let source = match layer.from {
                 LayerSource::Link => Some(result.volume),
                 LayerSource::Bytes(volume) => Some(volume),
-                LayerSource::Fresh | LayerSource::Flatten(_) => None,
+                LayerSource::Fresh
+                | LayerSource::Flatten(_)
+                | LayerSource::Changes { .. }
+                | LayerSource::Received { .. } => None,
             };
             if let Some(id) = source.filter(|id| self.volumes.get(id).is_some_and(|row| row.differs_from(result))) {
                 let message = format!("volume {id} does not match its recorded hash");

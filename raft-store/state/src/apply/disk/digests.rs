@@ -2,11 +2,14 @@
 
 use crate::command::VerifiedVolume;
 use crate::feature_level::LEVEL_8;
+use crate::feature_level::LEVEL_9;
 use crate::measurement::is_in_transaction;
 use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::catalog::Volume;
+use crate::tables::work::VolumeResult;
 use sdm_proto::ids::DiskId;
+use sdm_proto::ids::VolumeId;
 use sdm_proto::refusal::Refusal;
 
 /// Records what a check of the disk has verified. While a transaction holds the disk, a later check has to do that.
@@ -30,5 +33,20 @@ pub(in crate::apply) fn record_digest(state: &mut State, verified: &VerifiedVolu
     let row = state.volumes.get(&verified.volume).filter(is_same);
     if let Some(row) = row.filter(|_| state.meta.feature_level >= LEVEL_8) {
         state.put_volume(Volume { digest: Some(verified.digest), ..row.clone() });
+    }
+}
+
+/// Remembers the digest of a snapshot's whole export, so that a later increment can be applied to its import.
+pub(in crate::apply) fn record_export(state: &mut State, volume: VolumeId, results: &[VolumeResult]) {
+    /// Enough for both formats, before and after a merge below the snapshot.
+    const EXPORTS_MAX: usize = 4;
+    let Some(mut row) = state.volumes.get(&volume).filter(|_| state.meta.feature_level >= LEVEL_9).cloned() else {
+        return;
+    };
+    if let Some((snapshot, digest)) = row.snapshot.as_mut().zip(results.last().and_then(|result| result.digest)) {
+        snapshot.exports.retain(|known| *known != digest);
+        snapshot.exports.insert(0, digest);
+        snapshot.exports.truncate(EXPORTS_MAX);
+        state.put_volume(row);
     }
 }

@@ -2,6 +2,7 @@
 //! a worker confirms the write.
 
 use crate::apply::ApplyContext;
+use crate::apply::replicas;
 use crate::apply::vm::foreign_chain;
 use crate::blueprint_operations;
 use crate::special_operations;
@@ -54,6 +55,7 @@ impl State {
                 (disk, format!("volume {volume} is {}", if legal { "legal" } else { "illegal" }))
             }
             Spec::ResolveDisk { disk, committed } => {
+                replicas::distrust(self, disk);
                 foreign_chain::resolve(self, context, disk);
                 (disk, format!("the foreign chain was {}", if committed { "committed" } else { "discarded" }))
             }
@@ -66,6 +68,7 @@ impl State {
             | Spec::Worker(_)
             | Spec::ChangeSetting { .. }
             | Spec::Garbage(_)
+            | Spec::Replica { .. }
             | Spec::Throttle(_)
             | blueprint_operations!()
             | special_operations!() => return,
@@ -97,6 +100,7 @@ impl State {
     /// Records a volume's legality and, if it is illegal, why and by whom (`by` is empty if read from storage).
     pub(in crate::apply) fn put_legality(&mut self, row: Volume, legal: bool, by: &str, reason: IllegalReason) {
         let (since_ms, by) = (self.meta.clock_ms, by.to_owned());
+        replicas::distrust_volume(self, row.id);
         let illegal_mark = (!legal).then(|| Box::new(IllegalMark { since_ms, by, reason }));
         self.put_volume(Volume { legal, illegal_mark, ..row });
     }

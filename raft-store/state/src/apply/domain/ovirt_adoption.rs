@@ -186,6 +186,8 @@ pub(super) fn volume_rows(state: &State, txn: TxnId, disk: DiskId, image: &Ovirt
                 txn,
                 created_unix_ms: child.created_unix_s.saturating_mul(1000),
                 frozen: None,
+                origin: None,
+                exports: Vec::new(),
             })
         });
         rows.push(Volume {

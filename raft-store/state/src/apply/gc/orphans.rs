@@ -98,7 +98,8 @@ impl State {
         }
         // The outcome names only the last stage's placement.
         let description = txn.spec.describe();
-        let has_others = description.stages == Stages::FreezeThenClone && by_stage.is_none();
+        let has_others = (description.stages == Stages::FreezeThenClone && by_stage.is_none())
+            || matches!(description.stages, Stages::PerDisk(2..));
         if has_others || matches!(description.live, Some(LiveForm::Snapshot { vm: Some(_), .. })) {
             return Err(format!(
                 "transaction {id} was committed, and an earlier stage may have created this placement"

@@ -61,9 +61,11 @@ pub(in crate::apply) fn built(
     // QEMU writes the other volumes, so their checksums would be wrong.
     let kept = blueprint.layers.iter().zip(results).map(|(layer, result)| match layer.from {
         LayerSource::Bytes(_) => result.clone(),
-        LayerSource::Link | LayerSource::Fresh | LayerSource::Flatten(_) => {
-            VolumeResult { blake3: None, digest: None, ..result.clone() }
-        }
+        LayerSource::Link
+        | LayerSource::Fresh
+        | LayerSource::Flatten(_)
+        | LayerSource::Changes { .. }
+        | LayerSource::Received { .. } => VolumeResult { blake3: None, digest: None, ..result.clone() },
     });
     let placement = attempt.token.placement(state.cluster_id());
     txn.built.push(Built {

@@ -3,6 +3,7 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::live::stages;
+use crate::apply::replicas;
 use crate::apply::work::preparation::first_preparation;
 use crate::block;
 use crate::blueprint_operations;
@@ -14,6 +15,7 @@ use crate::plan::block_space;
 use crate::plan::blueprint::inheritance;
 use crate::plan::handback::check_worker_release;
 use crate::plan::live;
+use crate::plan::replicas::check_workers;
 use crate::plan::snapshot_ids::with_snapshot_volume;
 use crate::plan::throttle::check_limit;
 use crate::plan::work_kind::JobPlan;
@@ -57,11 +59,21 @@ impl State {
         }
         self.refuse_suspended()?;
         self.check_request_age(begin)?;
-        if self.open_txns() as u64 >= self.meta.settings.open_txns_max {
-            let message = format!("the limit on open transactions ({}) is reached", self.open_txns());
-            return Err(Refusal::new(Class::Exhausted, Reason::TooManyTransactions, message)
-                .hint("wait until some of them end (sdm txn list)"));
+        self.check_open_txns()?;
+        Ok(self.open_txn(context, begin))
+    }
+
+    pub(in crate::apply) fn check_open_txns(&self) -> Result<(), Refusal> {
+        if (self.open_txns() as u64) < self.meta.settings.open_txns_max {
+            return Ok(());
         }
+        let message = format!("the limit on open transactions ({}) is reached", self.open_txns());
+        Err(Refusal::new(Class::Exhausted, Reason::TooManyTransactions, message)
+            .hint("wait until some of them end (sdm txn list)"))
+    }
+
+    /// Records a transaction whose id is new, and plans it.
+    pub(in crate::apply) fn open_txn(&mut self, context: &mut ApplyContext, begin: &Begin) -> Reply {
         let txn = self.new_txn(begin);
         // The lock that the transaction runs under does not block it.
         let own_lock = begin.under.and_then(|under| self.lock_of_token(&under).ok()).map(|lock| lock.id);
@@ -71,7 +83,7 @@ impl State {
                 self.refuse(context, txn, refusal);
             }
         }
-        Ok(Reply::Txn(begin.id))
+        Reply::Txn(begin.id)
     }
 
     fn check_request_age(&self, begin: &Begin) -> Result<(), Refusal> {
@@ -290,6 +302,7 @@ impl State {
         match txn.spec.clone() {
             Spec::DeleteDisk { disk } => self.commit_delete(context, txn, disk),
             Spec::Garbage(order) => self.commit_garbage_order(context, txn, order),
+            Spec::Replica { name, change } => replicas::commit_change(self, context, txn, &name, &change),
             Spec::Attachment(change) => self.commit_attachment(context, txn, &change),
             Spec::ChangeSetting { key, value } => self.commit_setting(context, txn, &key, value),
             Spec::Worker(change) => self.commit_worker_change(context, txn, &change),
@@ -337,6 +350,7 @@ impl State {
         }
         leases::check_start(self, txn)?;
         self.check_work(txn)?;
+        check_workers(self, &txn.spec)?;
         let room = block_space::demand(self, txn).map(|(domain, needed)| block::check_room(self, domain, needed));
         room.unwrap_or(Ok(())).map_err(|refusal| self.suggest_in_place(&txn.spec, refusal))
     }

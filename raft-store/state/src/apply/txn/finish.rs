@@ -4,9 +4,11 @@
 use crate::apply::ApplyContext;
 use crate::apply::disk::acceptance::check_not_shrunk;
 use crate::apply::disk::digests::record_digest;
+use crate::apply::disk::digests::record_export;
 use crate::apply::domain::sanlock::leases_initialized;
 use crate::apply::live::interruptions;
 use crate::apply::live::stages;
+use crate::apply::replicas;
 use crate::blueprint_operations;
 use crate::command::VerifiedVolume;
 use crate::feature_level::LEVEL_8;
@@ -58,6 +60,7 @@ impl State {
             txn.progress = Progress::START;
         }
         txn.paused = false;
+        replicas::step_ended(self, &txn);
         self.put_txn(txn);
     }
 
@@ -226,7 +229,13 @@ impl State {
             }
             Spec::MoveDisk { disk, to } => self.commit_move(context, id, attempt.token, disk, to, volumes),
             Spec::ExportDisk { disk } => self.commit_export(disk, None, None, volumes),
-            Spec::ExportChain { disk, snapshot, format, .. } => self.commit_export(disk, snapshot, format, volumes),
+            Spec::ExportChain { disk, snapshot, format, form, .. } => {
+                snapshot
+                    .into_iter()
+                    .filter(|_| form.is_none())
+                    .for_each(|snapshot| record_export(self, snapshot, volumes));
+                self.commit_export(disk, snapshot, format, volumes)
+            }
             Spec::Noop { .. } => Outcome::default(),
             Spec::Domain(_) | Spec::Vm(_) | blueprint_operations!() | immediate_operations!() => return,
         };

@@ -4,6 +4,7 @@ use crate::state::State;
 use crate::tables::domain_catalog::IMPORT_CHAIN_HINT;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
+use crate::tables::txn::description::Transfer;
 use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::work::Owner;
 use sdm_proto::ids::DomainId;
@@ -25,6 +26,10 @@ fn with_volume_hint(state: &State, txn: &Txn, refusal: Refusal) -> Refusal {
             "{find}; if its file was changed on purpose: {accept}; otherwise check the storage and restore the file \
              from a backup"
         ),
+        Ok(Reason::WrittenSinceBase) => {
+            format!("to discard those writes, revert to the newest snapshot: sdm snapshot list {disk}")
+        }
+        _ if txn.spec.describe().transfer == Some(Transfer::Import) => return refusal,
         Ok(Reason::Qcow2Unsupported) => format!(
             "{}; `sdm disk show {disk}` lists the volumes and their files; after you change a file, record the change: \
              {accept}",

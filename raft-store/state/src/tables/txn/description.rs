@@ -59,6 +59,8 @@ pub struct Description<'s> {
     pub sanlock: Option<Sanlock>,
     /// Set if it adopts oVirt's disks.
     pub adoption: Option<Adoption>,
+    /// Whether workers of releases 0.1 and 0.2 cannot run it.
+    pub needs_new_worker: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,9 +93,9 @@ impl InPlace {
 /// An operation as a running VM takes part in it.
 #[derive(Clone, Copy, Debug)]
 pub enum LiveForm<'s> {
-    /// A snapshot of all writable disks of `vm`, or else of [`Description::disk`]. `freeze` asks the guest to freeze
-    /// its file systems.
+    /// A snapshot of all writable disks of `vm`, or else of `disks`. `freeze` asks the guest to freeze its file systems.
     Snapshot {
+        disks: &'s [DiskId],
         vm: Option<Uuid>,
         name: &'s Name,
         description: &'s str,
@@ -136,6 +138,8 @@ pub enum Stages {
     MergeThenRelink,
     /// The source's leaf is frozen first, so that both disks can use it as their base. A template is frozen already.
     FreezeThenClone,
+    /// Each of this many disks has a stage.
+    PerDisk(usize),
 }
 
 impl Description<'_> {
@@ -191,9 +195,41 @@ impl Spec {
             Self::ExportDisk { disk } => {
                 D { transfer: Some(Transfer::Export), ..D::reading("disk-export", LEVEL_7, disk, None) }
             }
-            Self::ExportChain { disk, snapshot, format, .. } => D {
+            Self::ExportChain { disk, snapshot, format, ref form, .. } => D {
                 transfer: Some(Transfer::Export),
-                ..D::reading("disk-export", level_8_if(format.is_some()), disk, snapshot)
+                needs_new_worker: form.is_some(),
+                ..D::reading(
+                    "disk-export",
+                    if form.is_some() { LEVEL_9 } else { level_8_if(format.is_some()) },
+                    disk,
+                    snapshot,
+                )
+            },
+            Self::ImportIncrement { disk, .. } => D {
+                transfer: Some(Transfer::Import),
+                moves_data: true,
+                needs_new_worker: true,
+                ..D::changing("disk-import", LEVEL_9, disk).superseding("an increment was applied")
+            },
+            Self::Replica { ref change, .. } => D::new(change.kind(), LEVEL_9),
+            Self::AddPoint { ref copies, .. } => D {
+                stages: Stages::PerDisk(copies.len()),
+                moves_data: true,
+                needs_new_worker: true,
+                ignores_sizes: true,
+                ..D::new("replica-copy", LEVEL_9).superseding("a restore point was added")
+            },
+            Self::SnapshotDisks { ref disks, ref name, ref description } => D {
+                live: Some(LiveForm::Snapshot {
+                    disks,
+                    vm: None,
+                    name,
+                    description,
+                    freeze: true,
+                    options: FreezeOptions::default(),
+                }),
+                stages: Stages::PerDisk(disks.len()),
+                ..D::new("snapshot-create", LEVEL_9).superseding("a snapshot was created")
             },
             Self::MoveDisk { disk, to } => D {
                 live: Some(LiveForm::Move { disk, to }),
@@ -230,8 +266,9 @@ impl Spec {
                 moves_data: true,
                 ..D::changing("disk-flatten", LEVEL_7, disk).superseding("the disk was flattened")
             },
-            Self::CreateSnapshot { disk, ref name, ref description } => D {
+            Self::CreateSnapshot { ref disk, ref name, ref description } => D {
                 live: Some(LiveForm::Snapshot {
+                    disks: std::slice::from_ref(disk),
                     vm: None,
                     name,
                     description,
@@ -239,10 +276,10 @@ impl Spec {
                     options: FreezeOptions::default(),
                 }),
                 freezes_leaf: true,
-                ..D::changing("snapshot-create", LEVEL_7, disk).superseding("a snapshot was created")
+                ..D::changing("snapshot-create", LEVEL_7, *disk).superseding("a snapshot was created")
             },
             Self::SnapshotVm { vm, ref name, ref description, freeze, freeze_options: options } => D {
-                live: Some(LiveForm::Snapshot { vm: Some(vm), name, description, freeze, options }),
+                live: Some(LiveForm::Snapshot { disks: &[], vm: Some(vm), name, description, freeze, options }),
                 ..D::new("vm-snapshot", if options.is_default() { LEVEL_8 } else { LEVEL_9 })
                     .superseding("a snapshot was created")
             },

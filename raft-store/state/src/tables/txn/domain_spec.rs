@@ -2,6 +2,7 @@
 
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Placement;
+use crate::tables::catalog::Snapshot;
 use crate::tables::catalog::Volume;
 use crate::tables::leases::Sanlock;
 use sdm_proto::block::BlockLayout;
@@ -166,7 +167,7 @@ impl DomainContents {
     /// Drops the fields that a member at level 8 does not store.
     pub(crate) fn clear_level_9_fields(&mut self) {
         self.disks.iter_mut().for_each(|disk| disk.foreign_chain = None);
-        self.volumes.iter_mut().flat_map(|volume| &mut volume.snapshot).for_each(|snapshot| snapshot.frozen = None);
+        self.volumes.iter_mut().flat_map(|volume| &mut volume.snapshot).for_each(Snapshot::clear_level_9_fields);
     }
 }
 

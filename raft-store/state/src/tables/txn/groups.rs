@@ -17,6 +17,7 @@ macro_rules! immediate_operations {
             | $crate::tables::txn::Spec::Worker(_)
             | $crate::tables::txn::Spec::ChangeSetting { .. }
             | $crate::tables::txn::Spec::Garbage(_)
+            | $crate::tables::txn::Spec::Replica { .. }
             | $crate::tables::txn::Spec::Throttle(_)
     };
 }
@@ -32,6 +33,9 @@ macro_rules! blueprint_operations {
             | $crate::tables::txn::Spec::FlattenDisk { .. }
             | $crate::tables::txn::Spec::CreateSnapshot { .. }
             | $crate::tables::txn::Spec::SnapshotVm { .. }
+            | $crate::tables::txn::Spec::SnapshotDisks { .. }
+            | $crate::tables::txn::Spec::ImportIncrement { .. }
+            | $crate::tables::txn::Spec::AddPoint { .. }
             | $crate::tables::txn::Spec::DeleteSnapshot { .. }
             | $crate::tables::txn::Spec::RevertSnapshot { .. }
     };

@@ -21,6 +21,7 @@ mod spec;
 mod stored;
 
 pub use progress::Progress;
+pub use spec::PartialExport;
 pub use spec::Spec;
 
 use crate::tables::catalog::Format;

@@ -4,6 +4,9 @@ use crate::immediate_operations;
 use crate::tables::attachments::AttachmentChange;
 use crate::tables::catalog::Format;
 use crate::tables::labels::LabelChange;
+use crate::tables::replicas::Point;
+use crate::tables::replicas::PointCopy;
+use crate::tables::replicas::ReplicaChange;
 use crate::tables::runs::VmChange;
 use crate::tables::throttle::ThrottleChange;
 use crate::tables::txn::domain_spec::DomainChange;
@@ -14,6 +17,7 @@ use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
+use sdm_proto::order::Increment;
 use sdm_proto::ovirt::Uuid;
 use sdm_proto::ownership::OwnershipRequest;
 use serde::Deserialize;
@@ -70,6 +74,9 @@ pub enum Spec {
         /// The image's format, from feature level 8 on. `None` keeps that of a single volume, and is raw for a chain.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         format: Option<Format>,
+        /// Set if no whole image is sent, from feature level 9 on.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        form: Option<PartialExport>,
     },
     /// Moves a disk to another domain.
     MoveDisk {
@@ -232,11 +239,28 @@ pub enum Spec {
         /// Whether the client has brought that chain's data into the disk.
         committed: bool,
     },
+    /// Freezes several disks at one instant. Either one VM writes all of them, or none is attached.
+    SnapshotDisks { disks: Vec<DiskId>, name: Name, description: String },
+    /// Applies an increment to a disk, as a new snapshot. The sizes are as in `ImportDisk`.
+    ImportIncrement { disk: DiskId, increment: Box<Increment>, file_size: u64, allocated_bytes: u64 },
+    /// Creates, changes or removes a replica, or starts its sync.
+    Replica { name: Name, change: ReplicaChange },
+    /// Adds one point to all disks of a replica, in one stage for each.
+    AddPoint { replica: Name, domain: DomainId, point: Point, copies: Vec<PointCopy> },
+}
+
+/// What an export sends instead of a whole image. `since` is the id of an earlier snapshot.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum PartialExport {
+    /// A qcow2 overlay for the file `backing`.
+    Increment { since: VolumeId, backing: String, backing_format: Format },
+    /// The ranges that the reader requests.
+    Ranges { since: Option<VolumeId> },
 }
 
 impl Spec {
     /// All user-visible transaction kinds.
-    pub const KINDS: [&str; 59] = [
+    pub const KINDS: [&str; 65] = [
         "domain-create",
         "domain-maintenance",
         "domain-activate",
@@ -275,6 +299,12 @@ impl Spec {
         "snapshot-delete",
         "snapshot-revert",
         "vm-snapshot",
+        "replica-create",
+        "replica-set",
+        "replica-sync",
+        "replica-copy",
+        "replica-promote",
+        "replica-delete",
         "volume-legality",
         "volume-accept",
         "projection-repair",
@@ -316,6 +346,9 @@ impl Spec {
             | Self::FlattenDisk { .. }
             | Self::CreateSnapshot { .. }
             | Self::SnapshotVm { .. }
+            | Self::SnapshotDisks { .. }
+            | Self::ImportIncrement { .. }
+            | Self::AddPoint { .. }
             | Self::CreateDomain { .. }
             | Self::ImportDisk { .. }
             | Self::ExportDisk { .. }

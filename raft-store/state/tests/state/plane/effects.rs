@@ -135,6 +135,10 @@ impl Model {
             | Spec::ExportChain { .. }
             | Spec::LabelDisk { .. }
             | Spec::ConvertDisk { .. }
+            | Spec::SnapshotDisks { .. }
+            | Spec::ImportIncrement { .. }
+            | Spec::Replica { .. }
+            | Spec::AddPoint { .. }
             | Spec::SnapshotVm { .. }
             | Spec::AcceptVolume { .. }
             | Spec::RepairProjection { .. }

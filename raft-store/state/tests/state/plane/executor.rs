@@ -216,6 +216,7 @@ fn build(
                 file
             }
             LayerSource::Fresh => storage.add(empty),
+            LayerSource::Changes(_) | LayerSource::Received(_) => unreachable!("these histories have no backups"),
             LayerSource::Bytes { volume } => {
                 let copied = storage.files[number(&id(*volume))?].clone();
                 storage.add(copied)

@@ -147,6 +147,10 @@ impl Model {
             Spec::Worker(change) => self.worker_reasons(to, change),
             Spec::Garbage(order) => self.garbage_reasons(to, order),
             Spec::SnapshotVm { .. }
+            | Spec::SnapshotDisks { .. }
+            | Spec::ImportIncrement { .. }
+            | Spec::Replica { .. }
+            | Spec::AddPoint { .. }
             | Spec::Vm(_)
             | Spec::ChangeSetting { .. }
             | Spec::Throttle(_)

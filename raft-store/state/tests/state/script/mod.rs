@@ -179,7 +179,7 @@ impl Script {
             "repair" => Spec::RepairProjection { disk: id },
             "move" => Spec::MoveDisk { disk: id, to: self.domain(second) },
             "export" if snapshot.is_some() || has("collapse") => {
-                Spec::ExportChain { disk: id, snapshot, collapse: has("collapse"), format: None }
+                Spec::ExportChain { disk: id, snapshot, collapse: has("collapse"), format: None, form: None }
             }
             "export" => Spec::ExportDisk { disk: id },
             "delete" => Spec::DeleteDisk { disk: id },
@@ -306,6 +306,7 @@ impl Script {
         match from {
             LayerSource::Link => format!("link {label}"),
             LayerSource::Fresh => format!("new {new}"),
+            LayerSource::Changes(_) | LayerSource::Received(_) => format!("{new} from an increment"),
             LayerSource::Bytes { volume } => format!("{new} from the file of {}", self.volume_label(*volume)),
             LayerSource::Flatten { volumes } => {
                 let ids: Vec<String> = volumes.iter().map(|id| self.volume_label(*id)).collect();

@@ -35,6 +35,7 @@ pages! {
     ListJoinTokensResponse: JoinToken,
     ListLocksResponse: Lock,
     ListMembersResponse: Member,
+    ListReplicasResponse: Replica,
     ListSnapshotsResponse: Snapshot,
     ListTemplatesResponse: Disk,
     ListVmsResponse: Vm,

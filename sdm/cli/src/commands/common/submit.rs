@@ -40,6 +40,10 @@ pub struct Change<M: clap::Args = Mutation> {
 }
 
 impl<M: clap::Args> Change<M> {
+    pub fn waits(&self) -> bool {
+        !self.waiting.no_wait
+    }
+
     /// The value of `MutationHeader.outcome_wait_ms` for an operation that is usually short.
     pub fn outcome_wait_ms(&self) -> u32 {
         if self.waiting.no_wait { 0 } else { OUTCOME_WAIT_MS }

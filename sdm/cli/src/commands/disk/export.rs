@@ -36,6 +36,7 @@ use sdm_proto::text::shell_word;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::disk_service_client::DiskServiceClient;
 use sdm_state::feature_level::LEVEL_8;
+use sdm_state::feature_level::LEVEL_9;
 use serde::Serialize;
 use std::ffi::OsStr;
 use std::path::PathBuf;
@@ -59,11 +60,20 @@ pub struct ExportDisk {
     /// Export this snapshot (name or id) instead of the current content
     #[arg(long, value_name = "SNAPSHOT")]
     snapshot: Option<String>,
+    /// Export only what --snapshot has changed since this earlier snapshot, as a qcow2 overlay
+    #[arg(long, value_name = "SNAPSHOT", requires = "snapshot")]
+    since: Option<String>,
+    /// The backing file that the overlay names [default: the earlier snapshot's name, with the backing format as its extension]
+    #[arg(long, value_name = "FILE", requires = "since")]
+    backing: Option<String>,
+    /// The format of that file [default: qcow2]
+    #[arg(long, value_enum, value_name = "FORMAT", requires = "since")]
+    backing_format: Option<DiskFormat>,
     /// Export a single image of this format, whatever the disk's format and chain
     #[arg(long, value_enum)]
     format: Option<DiskFormat>,
     /// Export a single raw image, unless --format names another format
-    #[arg(long)]
+    #[arg(long, conflicts_with = "since")]
     collapse: bool,
     /// Compress the image
     #[arg(long, value_enum, value_name = "METHOD")]
@@ -123,6 +133,9 @@ impl ExportDisk {
             disk,
             file,
             snapshot: None,
+            since: None,
+            backing: None,
+            backing_format: None,
             format: None,
             collapse: false,
             compress: None,
@@ -238,6 +251,14 @@ impl ExportDisk {
         let header = self.mutation.header()?;
         let id = header.request_id.clone();
         let disk = parse_reference("DISK", &self.disk)?;
+        if self.since.is_some() {
+            if self.format == Some(DiskFormat::Raw) {
+                let message =
+                    "an increment is always qcow2, because a raw file cannot tell unchanged blocks from zeros";
+                return Err(Refusal::new(Class::Invalid, Reason::Usage, message).hint("omit --format").into());
+            }
+            require_level(context, "increments", LEVEL_9).await?;
+        }
         if let Some(txn) = self.completed(context, &id).await {
             return self.repeat(context, txn).await.map(Some);
         }
@@ -258,7 +279,20 @@ impl ExportDisk {
         let snapshot = parse_optional_reference("--snapshot", self.snapshot.as_deref())?;
         let format = format_on_the_wire(self.requested_format(context).await?);
         let collapse = self.collapse || self.format.is_some();
-        let request = v1::ExportDiskRequest { header: Some(header.clone()), disk, snapshot, collapse, format };
+        let since = parse_optional_reference("--since", self.since.as_deref())?;
+        let (backing, backing_format) =
+            (self.backing.clone().unwrap_or_default(), format_on_the_wire(self.backing_format));
+        let request = v1::ExportDiskRequest {
+            header: Some(header.clone()),
+            disk,
+            snapshot,
+            collapse,
+            format,
+            since,
+            backing,
+            backing_format,
+            ranges: false,
+        };
         let export = async |link| DiskServiceClient::new(link).export_disk(request.clone()).await;
         let ask = context.cluster.call(export);
         let begun = Begun::Transfer { id: id.clone(), is_id_given: self.mutation.is_repetition() };

@@ -24,6 +24,7 @@ use crate::transfer::import::InputOptions;
 use crate::transfer::import::Location;
 use crate::transfer::show_transfer;
 use crate::values::parse_name;
+use crate::values::parse_optional_reference;
 use crate::values::parse_size;
 use clap::Args;
 use sdm_client::transfer::ContentHash;
@@ -34,6 +35,7 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::disk_service_client::DiskServiceClient;
 use sdm_state::feature_level::LEVEL_8;
+use sdm_state::feature_level::LEVEL_9;
 use sdm_state::tables::domain_catalog::IMPORT_CHAIN_HINT;
 use serde::Serialize;
 use std::path::Path;
@@ -76,8 +78,11 @@ pub struct ImportDisk {
     /// File, block device, http(s) URL, or - for standard input; it must not change during the import
     file: PathBuf,
     /// Name of the new disk
-    #[arg(long, value_name = "NAME")]
-    name: String,
+    #[arg(long, value_name = "NAME", required_unless_present = "onto")]
+    name: Option<String>,
+    /// Apply FILE, an increment from `sdm disk export --since`, to this disk as a new snapshot
+    #[arg(long, value_name = "DISK", conflicts_with_all = ["name", "domain", "with_backing", "NewLabels"])]
+    onto: Option<String>,
     /// Name or id of the domain to create the disk in [default: the cluster's only domain]
     #[arg(long, value_name = "DOMAIN")]
     domain: Option<String>,
@@ -132,10 +137,11 @@ impl ImportDisk {
     /// An import of a raw file, with default options.
     #[must_use]
     pub fn raw(file: PathBuf, name: &str, domain: &str) -> Self {
-        let (name, domain, mutation) = (name.to_owned(), Some(domain.to_owned()), JobMutation::default());
+        let (name, domain, mutation) = (Some(name.to_owned()), Some(domain.to_owned()), JobMutation::default());
         Self {
             file,
             name,
+            onto: None,
             domain,
             format: Some(ImageFormat::Raw),
             decompress: false,
@@ -149,11 +155,40 @@ impl ImportDisk {
         }
     }
 
+    /// An import of a qcow2 file with its backing files.
+    #[must_use]
+    pub fn chain(file: PathBuf, name: &str, domain: &str, mutation: JobMutation) -> Self {
+        Self { format: Some(ImageFormat::Qcow2), with_backing: true, mutation, ..Self::raw(file, name, domain) }
+    }
+
+    /// The disk as the user named it.
+    fn disk(&self) -> &str {
+        self.name.as_deref().or(self.onto.as_deref()).unwrap_or_default()
+    }
+
+    /// The input's header extension. Only an increment needs `--onto`, and it needs that or its backing files.
+    fn increment(&self, input: &Input) -> Result<Vec<u8>, Refusal> {
+        let (problem, hint) = match (input.increment(), &self.onto) {
+            (Some(increment), Some(_)) => return Ok(increment.to_vec()),
+            (Some(_), None) if !self.with_backing => (
+                "is an increment, not a whole disk",
+                "apply it with --onto DISK, or import its whole chain with --with-backing",
+            ),
+            (None, Some(_)) => {
+                ("is not an increment", "create one: sdm disk export DISK FILE --snapshot NEW --since OLD")
+            }
+            (_, None) => return Ok(Vec::new()),
+        };
+        Err(Refusal::new(Class::Invalid, Reason::IncrementInvalid, format!("{} {problem}", self.file_name()))
+            .hint(hint))
+    }
+
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let Some(Imported { transaction, content, source }) = self.import(context).await? else {
             return Ok(ExitCode::Done);
         };
-        let disk = DiskResult::of(context, Verb::Import, transaction).await.of_file(content);
+        let verb = if self.onto.is_some() { Verb::Change } else { Verb::Import };
+        let disk = DiskResult::of(context, verb, transaction).await.of_file(content);
         context.printer.print(&ImportResult { disk, source })
     }
 
@@ -161,8 +196,11 @@ impl ImportDisk {
     pub async fn import(&self, context: &Context) -> Result<Option<Imported>, Failure> {
         let header = self.mutation.header()?;
         let id = header.request_id.clone();
-        let name = parse_name("--name", &self.name)?.into();
-        let domain = target_domain(context, self.domain.as_deref()).await?;
+        let onto = parse_optional_reference("--onto", self.onto.as_deref())?;
+        let (name, domain) = match &self.name {
+            Some(name) => (parse_name("--name", name)?.into(), target_domain(context, self.domain.as_deref()).await?),
+            None => require_level(context, "increments", LEVEL_9).await.map(|()| Default::default())?,
+        };
         let labels = self.labels.resolve(context).await?;
         let input = match Input::open(Location::parse(&self.file)?, self.input_options(context)?).await {
             Ok(input) => input,
@@ -172,6 +210,7 @@ impl ImportDisk {
                 return committed.map(|txn| Some(self.completed(context, txn))).ok_or(error.into());
             }
         };
+        let increment = self.increment(&input)?.into();
         let progress = self.describe(context, &input);
         let view = SourceView {
             source_format: Some(input.format.as_str()),
@@ -184,6 +223,8 @@ impl ImportDisk {
             domain,
             format: format.into(),
             labels,
+            onto,
+            increment,
             ..Default::default()
         };
         let source = if !input.needs_conversion() {
@@ -242,7 +283,7 @@ impl ImportDisk {
             let what = format!("{} is a lower layer of a disk and lacks all later writes", self.file.display());
             context.printer.warn(&what, &format!("to import the whole disk: {IMPORT_CHAIN_HINT}"));
         }
-        let mut progress = Progress::begin(&format!("import {}", self.name), context.printer.format);
+        let mut progress = Progress::begin(&format!("import {}", self.disk()), context.printer.format);
         if self.format.is_none() || input.compression.is_some() || input.member.is_some() {
             let member = input.member.as_ref().map(|name| format!("{name:?} of ")).unwrap_or_default();
             let packed =
@@ -263,7 +304,7 @@ impl ImportDisk {
 
     async fn send(&self, context: &Context, txn: v1::Transaction, source: Source) -> Result<Imported, Failure> {
         let finishing = "all bytes sent; the worker is verifying and publishing them";
-        let progress = show_transfer(&format!("import {}", self.name), finishing, context.printer.format);
+        let progress = show_transfer(&format!("import {}", self.disk()), finishing, context.printer.format);
         let (transaction, sent) =
             sdm_client::transfer::import(&context.cluster, txn, source, self.hashing.hashing(context), progress)
                 .await?;
@@ -282,7 +323,7 @@ impl ImportDisk {
                  ({stored})",
             txn.id,
             self.file_name(),
-            self.name
+            self.disk()
         );
         let hint = "to import different content, use another name and omit --request-id";
         context.printer.warn(&what, hint);
@@ -298,7 +339,7 @@ impl ImportDisk {
             "request {} was completed by another command with different content: disk {} has \
                  {stored}, but {} has {}",
             txn.id,
-            self.name,
+            self.disk(),
             self.file_name(),
             content.file
         );
@@ -320,7 +361,7 @@ impl ImportDisk {
         }
         let txn = remembered_transaction(context, id).await?;
         let same =
-            txn.kind == "disk-import" && txn.objects.iter().any(|object| *object == format!("disk/{}", self.name));
+            txn.kind == "disk-import" && txn.objects.iter().any(|object| *object == format!("disk/{}", self.disk()));
         same.then_some(txn)
     }
 }

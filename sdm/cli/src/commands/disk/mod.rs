@@ -1,7 +1,7 @@
 //! `sdm disk`: manages virtual machine disks.
 //!
 //! - `verbs`: the subcommands and their dispatch.
-//! - `create`, `import`, `export`, `copies`, `moves`, `changes`, `attach`, `resolve`, `show`, `verify`: their
+//! - `create`, `import`, `export`, `nbd`, `copies`, `moves`, `changes`, `attach`, `resolve`, `show`, `verify`: their
 //!   implementations.
 //! - `target_domain`: the default of `--domain`.
 //! - `format`, `result`: the `--format` value and the printed result, shared with snapshots, templates and volumes.
@@ -15,6 +15,7 @@ mod format;
 mod hashing;
 mod import;
 mod moves;
+mod nbd;
 mod resolve;
 mod result;
 mod show;
@@ -30,3 +31,5 @@ pub use result::Verb;
 pub use show::disk_of;
 pub use show::disks_in;
 pub use verbs::DiskCommand;
+pub use verify::VerifyDisk;
+pub use verify::VerifyResult;

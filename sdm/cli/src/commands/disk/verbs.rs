@@ -16,6 +16,7 @@ use super::export::ExportDisk;
 use super::import::ImportDisk;
 use super::moves::DeleteDisk;
 use super::moves::MoveDisk;
+use super::nbd::ServeDisk;
 use super::resolve::ResolveDisk;
 use super::show::ListDisks;
 use super::show::show;
@@ -36,6 +37,8 @@ pub enum DiskCommand {
     Import(ImportDisk),
     /// Export a disk to a file, a block device or standard output
     Export(ExportDisk),
+    /// Serve a snapshot read-only over NBD, for nbdcopy, nbdfuse, qemu-img and guestfish
+    Nbd(ServeDisk),
     /// Verify a disk's volumes against their recorded checksums
     Verify(VerifyDisk),
     /// Move a disk to another domain, also while a VM runs on it
@@ -88,6 +91,7 @@ impl DiskCommand {
             Self::Create(create) => Box::pin(create.run(context)),
             Self::Import(import) => Box::pin(import.run(context)),
             Self::Export(export) => Box::pin(export.run(context)),
+            Self::Nbd(nbd) => Box::pin(nbd.run(context)),
             Self::Verify(verify) => Box::pin(verify.run(context)),
             Self::Move(moving) => Box::pin(moving.run(context)),
             Self::Copy(copy) => Box::pin(copy.run(context)),

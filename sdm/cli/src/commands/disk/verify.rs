@@ -26,7 +26,7 @@ use serde::Serialize;
 )]
 pub struct VerifyDisk {
     /// Disk name or id
-    disk: String,
+    pub disk: String,
 }
 
 #[derive(Clone, Copy, Serialize)]
@@ -38,7 +38,7 @@ enum Status {
 }
 
 #[derive(Serialize)]
-struct VerifyResult {
+pub struct VerifyResult {
     disk: String,
     domain: String,
     worker: String,
@@ -93,12 +93,21 @@ impl Report for VerifyResult {
 
 impl VerifyDisk {
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+        let (result, exit_code) = self.verify(context, false).await?;
+        context.printer.print(&result)?;
+        Ok(exit_code)
+    }
+
+    /// `skips_leaf` is for the disk of a replica, whose empty leaf has no checksum.
+    pub async fn verify(self, context: &Context, skips_leaf: bool) -> Result<(VerifyResult, ExitCode), Failure> {
         let request = v1::VerifyDiskRequest { disk: parse_reference("DISK", &self.disk)? };
         let stream =
             context.cluster.call(async |link| services::disks(link).verify_disk(request.clone()).await).await?;
         let mut progress = Progress::begin(&format!("verify {}", self.disk), context.printer.format);
         progress.state("a worker is reading the volumes");
-        let check = CheckResult::receive(stream).await?;
+        let mut check = CheckResult::receive(stream).await?;
+        let leaf = check.summary.volumes.pop_if(|leaf| skips_leaf && leaf.status() == volume_check::Status::NoChecksum);
+        check.summary.unverified = check.summary.unverified.saturating_sub(leaf.is_some().into());
         drop(progress);
         // A disk that is deleted or moved as the check starts has no results.
         let (status, exit_code) = if differences(&check.findings) > 0 {
@@ -110,7 +119,6 @@ impl VerifyDisk {
         };
         let CheckResult { summary: v1::DomainCheckSummary { domain, worker, volumes, revision, .. }, findings } = check;
         let disk = volumes.first().map_or(self.disk, |volume| volume.disk.clone());
-        context.printer.print(&VerifyResult { disk, domain, worker, status, volumes, findings, revision })?;
-        Ok(exit_code)
+        Ok((VerifyResult { disk, domain, worker, status, volumes, findings, revision }, exit_code))
     }
 }

@@ -331,13 +331,21 @@ impl Input {
             );
             origin.options.printer.warn(&what, "to verify the download, import it with --checksum sha256:HEX");
         }
-        let Content { reader, head, compression, member, size } = content;
+        let Content { mut reader, mut head, compression, member, size } = content;
+        if format == ImageFormat::Qcow2 {
+            (head, reader) = origin.peek(reader, qcow2::INCREMENT_HEAD_BYTES)?;
+        }
         // Without the option, the cluster judges the sizes that are known in advance.
         if origin.options.max_size.is_some() {
             let declared = qcow2::virtual_bytes_in(&head).filter(|_| format == ImageFormat::Qcow2);
             origin.options.check_size(&origin.name, size.max(declared).unwrap_or(0))?;
         }
         Ok(Self { format, compression, member, origin, reader, head, size })
+    }
+
+    /// The header extension, if the input is an increment.
+    pub fn increment(&self) -> Option<&[u8]> {
+        qcow2::increment_in(&self.head).filter(|_| self.format == ImageFormat::Qcow2)
     }
 
     /// Whether qemu-img has to turn the input into an image that a worker accepts.

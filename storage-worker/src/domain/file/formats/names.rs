@@ -3,6 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use sdm_proto::order::MANIFEST_FILE;
 use uuid::Uuid;
 
 use crate::domain::file::small_files::atomic_replace::is_staging_name;
@@ -87,6 +88,8 @@ pub(crate) enum PlacementFile {
     Lease,
     /// `.sdm`.
     Mark,
+    /// `replica.json`.
+    Manifest,
     /// `.sdm.switch`, or its staging file.
     SwitchMark,
     /// `.nfsXXXX`: the NFS client keeps a deleted file that another process has open.
@@ -98,6 +101,9 @@ impl PlacementFile {
     pub fn of(name: &str) -> Option<Self> {
         if name == MARK {
             return Some(Self::Mark);
+        }
+        if name == MANIFEST_FILE {
+            return Some(Self::Manifest);
         }
         if name == SWITCH_MARK || is_staging_name(name, SWITCH_MARK) {
             return Some(Self::SwitchMark);

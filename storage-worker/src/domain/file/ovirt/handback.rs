@@ -163,9 +163,12 @@ pub(crate) async fn list_images<D: DomainDriver>(domain: &FileDomain<D>) -> Resu
         for file in domain.driver().list(&image.directory).await? {
             match PlacementFile::of(&file.name).filter(|_| file.kind == EntryKind::File) {
                 Some(PlacementFile::Volume) => image.volumes.extend(volume_of(&file.name)),
-                Some(PlacementFile::Mark | PlacementFile::SwitchMark | PlacementFile::NextMetadata) => {
-                    image.own_files.push(file.name)
-                }
+                Some(
+                    PlacementFile::Mark
+                    | PlacementFile::SwitchMark
+                    | PlacementFile::Manifest
+                    | PlacementFile::NextMetadata,
+                ) => image.own_files.push(file.name),
                 _ => {}
             }
         }

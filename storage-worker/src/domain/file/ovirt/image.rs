@@ -53,7 +53,12 @@ impl<'d, D: DomainDriver> ImageReader<'d, D> {
                         files.entry(id).or_default();
                     }
                 }
-                Some(PlacementFile::Mark | PlacementFile::SwitchMark | PlacementFile::StillOpen) => {}
+                Some(
+                    PlacementFile::Mark
+                    | PlacementFile::SwitchMark
+                    | PlacementFile::Manifest
+                    | PlacementFile::StillOpen,
+                ) => {}
                 Some(PlacementFile::NextMetadata) => notes.push(format!("{} is left over from a write", entry.name)),
                 None => notes.push(format!("unknown entry {}", entry.name.escape_debug())),
             }

@@ -10,6 +10,9 @@ use std::sync::OnceLock;
 use tonic::async_trait;
 
 use sdm_proto::failpoint;
+use sdm_proto::order::MANIFEST_FILE;
+use sdm_proto::order::Manifest;
+use sdm_proto::order::ManifestFile;
 use uuid::Uuid;
 
 use crate::domain::Attempt;
@@ -283,6 +286,13 @@ impl<D: DomainDriver> Attempt for FileAttempt<'_, D> {
                     written => unsynced.push(Arc::new(written?)),
                 }
             }
+        }
+        if let Some(manifest) = self.order.manifest.as_deref() {
+            let files =
+                volumes.iter().map(|report| ManifestFile { file: report.volume, digest: report.digest }).collect();
+            let text = serde_json::to_vec_pretty(&Manifest { files, ..manifest.clone() })
+                .map_err(|error| DomainError::corrupt(MANIFEST_FILE, error))?;
+            unsynced.push(Arc::new(write_unsynced(driver, &self.directory.join(MANIFEST_FILE)?, &text).await?));
         }
         let mark = PlacementMark {
             mirror_target: self.mirror_target.get().is_some(),

@@ -1,0 +1,146 @@
+//! `ReplicaService`: incremental backups of disks.
+
+use jiff::tz::TimeZone;
+use sdm_proto::names::Name;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::wire::v1;
+use sdm_state::State;
+use sdm_state::replicas::known_replica;
+use sdm_state::runs::find_run;
+use sdm_state::tables::replicas::Policy;
+use sdm_state::tables::replicas::PolicyChange;
+use sdm_state::tables::replicas::ReplicaChange;
+use sdm_state::tables::txn::Spec;
+
+use crate::consensus::core::Core;
+use crate::present;
+use crate::present::local_seconds;
+use crate::request::call::Call;
+use crate::request::mutation::Mutation;
+use crate::request::mutation::MutationResult;
+use crate::request::mutation::RequestHash;
+use crate::request::page::Page;
+use crate::request::resolve;
+
+pub(crate) async fn create_replica(core: &Core, request: v1::CreateReplicaRequest) -> Result<MutationResult, Refusal> {
+    let policy = policy_change(request.settings.unwrap_or_default())?;
+    let hash = hash_of("replica-create", &request.name, &policy)
+        .text("disks", &request.disks.join(","))
+        .text("vm", &request.vm)
+        .text("to", &request.to_domain);
+    if request.disks.is_empty() == request.vm.is_empty() {
+        return Err(Refusal::new(Class::Invalid, Reason::BadReplica, "a replica needs either disks or a VM")
+            .hint("pass --disks or --vm"));
+    }
+    let change = |state: &State, _: &Name| {
+        let disks = match request.vm.as_str() {
+            "" => {
+                request.disks.iter().map(|disk| Ok(resolve::disk(state, disk)?.id)).collect::<Result<_, Refusal>>()?
+            }
+            vm => find_run(state, vm)?.writable_disks().collect(),
+        };
+        let local_s = local_seconds(&Policy::default().with(&policy));
+        Ok(ReplicaChange::Create { disks, domain: resolve::domain(state, &request.to_domain)?.id, policy, local_s })
+    };
+    begin(core, request.header, hash, &request.name, change).await
+}
+
+pub(crate) async fn set_replica(core: &Core, request: v1::SetReplicaRequest) -> Result<MutationResult, Refusal> {
+    let policy = policy_change(request.settings.unwrap_or_default())?;
+    let hash = hash_of("replica-set", &request.replica, &policy);
+    let change = |state: &State, name: &Name| {
+        Ok(ReplicaChange::Set { local_s: local_seconds(&known_replica(state, name)?.policy.with(&policy)), policy })
+    };
+    begin(core, request.header, hash, &request.replica, change).await
+}
+
+pub(crate) async fn sync_replica(core: &Core, request: v1::SyncReplicaRequest) -> Result<MutationResult, Refusal> {
+    start_sync(core, request, false).await
+}
+
+pub(crate) async fn start_sync(
+    core: &Core,
+    request: v1::SyncReplicaRequest,
+    is_scheduled: bool,
+) -> Result<MutationResult, Refusal> {
+    let v1::SyncReplicaRequest { header, replica, compare } = request;
+    let hash = RequestHash::of("replica-sync").text("replica", &replica).flag("compare", compare);
+    let change = |state: &State, name: &Name| {
+        Ok(ReplicaChange::Sync { compare, is_scheduled, local_s: local_seconds(&known_replica(state, name)?.policy) })
+    };
+    begin(core, header, hash, &replica, change).await
+}
+
+pub(crate) async fn promote_replica(
+    core: &Core,
+    request: v1::PromoteReplicaRequest,
+) -> Result<MutationResult, Refusal> {
+    let hash = RequestHash::of("replica-promote").text("replica", &request.replica);
+    begin(core, request.header, hash, &request.replica, |_, _| Ok(ReplicaChange::Promote)).await
+}
+
+pub(crate) async fn delete_replica(core: &Core, request: v1::DeleteReplicaRequest) -> Result<MutationResult, Refusal> {
+    let hash = RequestHash::of("replica-delete").text("replica", &request.replica);
+    begin(core, request.header, hash, &request.replica, |_, _| Ok(ReplicaChange::Delete)).await
+}
+
+pub(crate) async fn get_replica(
+    core: &Core,
+    request: v1::GetReplicaRequest,
+) -> Result<v1::GetReplicaResponse, Refusal> {
+    let view = Call::begin(core).read().await?;
+    let replica = present::replica(&view.state, known_replica(&view.state, &resolve::new_name(&request.replica)?)?);
+    Ok(v1::GetReplicaResponse { replica: Some(replica), revision: view.state.applied_index() })
+}
+
+pub(crate) async fn list_replicas(
+    core: &Core,
+    request: v1::ListReplicasRequest,
+) -> Result<v1::ListReplicasResponse, Refusal> {
+    let page = Page::<String>::parse("replicas", request.page.as_ref())?.at_most(PAGE_REPLICAS_MAX);
+    let view = Call::begin(core).read().await?;
+    let state = &view.state;
+    let (rows, next) = page.take(state.replicas.values().map(|row| (row.name.to_string(), row)), state.applied_index());
+    Ok(v1::ListReplicasResponse {
+        items: rows.into_iter().map(|row| present::replica(state, row)).collect(),
+        page: Some(next),
+    })
+}
+
+/// The largest replica takes about 40 KiB, and a page must fit in a message.
+const PAGE_REPLICAS_MAX: usize = 100;
+
+async fn begin(
+    core: &Core,
+    header: Option<v1::MutationHeader>,
+    hash: RequestHash,
+    name: &str,
+    change: impl FnOnce(&State, &Name) -> Result<ReplicaChange, Refusal>,
+) -> Result<MutationResult, Refusal> {
+    let name = resolve::new_name(name)?;
+    Mutation::parse(header, hash)?.begin(core, |state| Ok(Spec::Replica { change: change(state, &name)?, name })).await
+}
+
+fn hash_of(kind: &str, name: &str, policy: &PolicyChange) -> RequestHash {
+    RequestHash::of(kind).text("replica", name).text("policy", &serde_json::to_string(policy).unwrap_or_default())
+}
+
+fn policy_change(settings: v1::ReplicaSettings) -> Result<PolicyChange, Refusal> {
+    let v1::ReplicaSettings { every_seconds, at_seconds, time_zone, keep, limit_bytes_per_second, anchor } = settings;
+    if let Some(zone) = time_zone.as_deref().filter(|zone| *zone != "UTC" && TimeZone::get(zone).is_err()) {
+        let message = format!("this member does not know the time zone {:?}", resolve::short(zone));
+        return Err(Refusal::new(Class::Invalid, Reason::BadReplica, message)
+            .hint("name one such as Europe/Berlin or UTC, and install tzdata on the members"));
+    }
+    let keep = keep.as_deref().map(str::parse).transpose()?;
+    Ok(PolicyChange {
+        every_s: every_seconds,
+        at_s: at_seconds,
+        time_zone,
+        keep,
+        limit: limit_bytes_per_second,
+        anchor,
+    })
+}

@@ -1,0 +1,85 @@
+//! What orders say about backups: the changes that become a new layer, the header of an increment, and the manifest of
+//! a replica. docs/replicas.md specifies the two formats.
+
+use serde::Deserialize;
+use serde::Serialize;
+use uuid::Uuid;
+
+use super::FileHash;
+use super::SourceChain;
+use super::VolumeFormat;
+use crate::ids::TxnId;
+use crate::ids::VolumeId;
+use crate::names::Name;
+
+/// The manifest's name in the directory of a replica's disk.
+pub const MANIFEST_FILE: &str = "replica.json";
+pub const MANIFEST_VERSION: u32 = 1;
+
+/// The guest data by which a snapshot differs from the layers below the new one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Changes {
+    /// The other disk's chain, up to the snapshot.
+    pub source: SourceChain,
+    /// How many of its volumes hold what the layers below the new one hold. 0 if none is known to.
+    pub beneath: usize,
+    /// Whether both sides are read. With `beneath`, a difference that no volume above those holds is refused.
+    pub compares: bool,
+}
+
+/// How an export differs from a whole image. `beneath` counts the volumes up to the earlier snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ExportForm {
+    /// A qcow2 overlay for the file `backing`.
+    Increment { beneath: usize, backing: String, backing_format: VolumeFormat, increment: Increment },
+    /// The maps of the zeros and of the unchanged ranges, and then each range that the reader requests.
+    Ranges { beneath: usize },
+}
+
+/// The header extension of an increment, as JSON. Never rename a field.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Increment {
+    /// The snapshot to which the increment applies.
+    pub base_id: VolumeId,
+    pub base_name: Name,
+    /// The digests of the latest whole exports of the base. They identify a disk that was imported from one.
+    pub base_digests: Vec<FileHash>,
+    /// The snapshot that results.
+    pub snapshot_id: VolumeId,
+    pub snapshot_name: Name,
+    pub virtual_size: u64,
+}
+
+/// Describes one disk of a replica, so that its directory can be restored without the cluster. Never rename a field.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Manifest {
+    pub version: u32,
+    pub replica: Name,
+    /// Tells apart replicas that had the same name.
+    pub replica_id: TxnId,
+    /// The source disks of the whole replica.
+    pub disks: Vec<Name>,
+    /// The one that this directory holds.
+    pub disk: Name,
+    /// Its format: "raw" or "qcow2".
+    pub format: String,
+    /// Oldest first.
+    pub points: Vec<ManifestPoint>,
+    /// The chain, base first. The worker fills it in.
+    pub files: Vec<ManifestFile>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ManifestPoint {
+    pub name: Name,
+    pub created_unix_ms: u64,
+    /// The top of the point's chain.
+    pub file: Uuid,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ManifestFile {
+    pub file: Uuid,
+    /// `None` for the empty leaf.
+    pub digest: Option<FileHash>,
+}

@@ -1,0 +1,244 @@
+//! Plans the layers that pass between disks: the increments of exports and imports, and the points of replicas.
+//!
+//! A base is found only by its snapshot's id. A name can be used again, and a volume can get other data.
+
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::DomainId;
+use sdm_proto::ids::VolumeId;
+use sdm_proto::order::ExportForm;
+use sdm_proto::order::FileHash;
+use sdm_proto::order::Increment;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+
+use super::Plan;
+use super::block_space::data_bytes;
+use super::blueprint::Blueprint;
+use super::blueprint::Layer;
+use super::blueprint::LayerSource;
+use super::blueprint::SECTOR_BYTES;
+use super::blueprint::leaf_over;
+use super::blueprint::linked;
+use super::blueprint::new_snapshot;
+use super::blueprint::of_disk;
+use super::blueprint::size_for;
+use super::disk_label;
+use super::plan;
+use super::snapshots::own_locks;
+use crate::state::State;
+use crate::tables::catalog::Disk;
+use crate::tables::catalog::Format;
+use crate::tables::catalog::Snapshot;
+use crate::tables::catalog::Volume;
+use crate::tables::replicas::Point;
+use crate::tables::replicas::PointCopy;
+use crate::tables::txn::Marker;
+use crate::tables::txn::PartialExport;
+use crate::tables::txn::Spec;
+use crate::tables::txn::Txn;
+
+/// QEMU's limit for the name of a backing file.
+const BACKING_BYTES_MAX: usize = 1023;
+
+/// The number of the disk's volumes up to and including the snapshot with this id.
+pub(crate) fn layers_up_to(state: &State, disk: DiskId, snapshot: VolumeId) -> Option<usize> {
+    state.chain(disk).position(|row| row.snapshot_id() == Some(snapshot)).map(|at| at + 1)
+}
+
+/// The form in which the worker sends the chain up to the volume `top`.
+pub(crate) fn export_form(
+    state: &State,
+    disk: DiskId,
+    top: Option<VolumeId>,
+    form: Option<&PartialExport>,
+) -> Result<Option<ExportForm>, Refusal> {
+    let Some(form) = form else { return Ok(None) };
+    let (row, chain) = (state.known_disk(disk)?.0, state.seen_chain(disk, top));
+    let not_earlier = || {
+        let message = format!("--since must name a snapshot of disk {} that is older than the exported one", row.name);
+        Refusal::new(Class::Precondition, Reason::WrongBase, message).hint(format!("sdm snapshot list {}", row.name))
+    };
+    let count = |since| layers_up_to(state, disk, since).filter(|count| *count < chain.len()).ok_or_else(not_earlier);
+    let (since, backing, backing_format) = match form {
+        PartialExport::Ranges { since } => {
+            return Ok(Some(ExportForm::Ranges { beneath: since.map_or(Ok(0), count)? }));
+        }
+        PartialExport::Increment { since, backing, backing_format } => (*since, backing, *backing_format),
+    };
+    if backing.len() > BACKING_BYTES_MAX || backing.chars().any(char::is_control) {
+        let message = format!("the backing file's name must be one line of at most {BACKING_BYTES_MAX} bytes");
+        return Err(Refusal::new(Class::Invalid, Reason::BadPath, message).hint("give another --backing"));
+    }
+    let beneath = count(since)?;
+    let base = chain.get(beneath - 1).and_then(|row| row.snapshot.as_ref()).ok_or_else(not_earlier)?;
+    let Some((top, snapshot)) = chain.last().and_then(|top| Some((top, top.snapshot.as_ref()?))) else {
+        let hint = format!("take a snapshot with `sdm snapshot create {} NAME`, then add --snapshot NAME", row.name);
+        return Err(
+            Refusal::new(Class::Precondition, Reason::NotASnapshot, "an increment must end at a snapshot").hint(hint)
+        );
+    };
+    let increment = Increment {
+        base_id: since,
+        base_name: base.name.clone(),
+        base_digests: base.exports.iter().copied().map(FileHash).collect(),
+        snapshot_id: snapshot.id.unwrap_or(top.id),
+        snapshot_name: snapshot.name.clone(),
+        virtual_size: top.virtual_size,
+    };
+    let backing =
+        if backing.is_empty() { format!("{}.{}", base.name, backing_format.as_str()) } else { backing.clone() };
+    Ok(Some(ExportForm::Increment { beneath, backing, backing_format, increment }))
+}
+
+/// The volumes that a new layer is put on: the frozen ones, or the only one.
+fn kept_volumes(disk: &Disk) -> &[VolumeId] {
+    disk.volumes.split_last().map(|(_, frozen)| frozen).filter(|frozen| !frozen.is_empty()).unwrap_or(&disk.volumes)
+}
+
+/// The volume that a new layer is put on.
+pub(crate) fn base_of<'s>(state: &'s State, disk: &Disk) -> Option<&'s Volume> {
+    state.volumes.get(kept_volumes(disk).last()?)
+}
+
+/// The ids of a disk's volumes after a layer and a new leaf were added. New ids derive from `parts`.
+pub(super) fn appended_ids(state: &State, disk: Option<DiskId>, parts: &[&[u8]]) -> Vec<VolumeId> {
+    let kept = disk.and_then(|id| state.disks.get(&id)).map(kept_volumes).unwrap_or_default();
+    kept.iter().copied().chain(["volume", "leaf"].map(|purpose| VolumeId::derive(purpose, parts))).collect()
+}
+
+/// Only a worker can tell whether the leaf is still empty, so it checks that.
+pub(super) fn plan_import(state: &State, disk: DiskId, increment: &Increment) -> Result<Plan, Refusal> {
+    let (disk, domain) = state.changeable_disk(disk, "apply an increment to")?;
+    let (name, Increment { base_id, base_name, snapshot_name, .. }) = (&disk.name, increment);
+    state.refuse_illegal(disk)?;
+    state.check_size(increment.virtual_size)?;
+    let holds_base = |row: &Volume| {
+        row.snapshot_id() == Some(*base_id) || row.snapshot.as_ref().is_some_and(|own| own.origin == Some(*base_id))
+    };
+    let is_imported = |row: &Volume| {
+        disk.volumes.len() == 1 && row.digest.is_some_and(|digest| increment.base_digests.contains(&FileHash(digest)))
+    };
+    let Some(base) = base_of(state, disk).filter(|row| holds_base(row) || is_imported(row)) else {
+        let found = match base_of(state, disk) {
+            Some(row) if disk.volumes.len() > 1 => {
+                format!("ends with {}, which is another one", state.snapshot_word(disk, row.id))
+            }
+            Some(_) | None => "is not an unchanged import of that snapshot".to_owned(),
+        };
+        let hint = match state.chain(disk.id).find(|row| holds_base(row)) {
+            Some(row) => format!("apply the next increment instead, or discard the later data: sdm snapshot revert {name} {} --discard-newer", state.snapshot_named_or_id(disk, row.id)),
+            None => "apply the increments in their order, to a disk that was imported from a whole export of the first base; that export must be made before the first increment".to_owned(),
+        };
+        let message = format!("the increment applies to snapshot {base_name} ({base_id}), but disk {name} {found}");
+        return Err(Refusal::new(Class::Precondition, Reason::WrongBase, message).hint(hint));
+    };
+    if increment.virtual_size < base.virtual_size
+        || !increment.virtual_size.is_multiple_of(SECTOR_BYTES)
+        || base_name == snapshot_name
+    {
+        let message = format!("the header of the increment does not fit its base {base_name}");
+        return Err(Refusal::new(Class::Invalid, Reason::IncrementInvalid, message).hint("export the increment again"));
+    }
+    if state.snapshot_named(disk, snapshot_name).is_some() {
+        let message = format!("disk {name} already has a snapshot {snapshot_name}");
+        return Err(Refusal::new(Class::Conflict, Reason::SnapshotExists, message)
+            .hint(format!("sdm snapshot delete {name} {snapshot_name}")));
+    }
+    state.refuse_long_chain(disk, kept_volumes(disk).len() + 2 - disk.volumes.len())?;
+    let summary = format!("import snapshot {snapshot_name} onto disk {name} in {}", domain.name);
+    Ok(plan(own_locks(disk, domain), summary, &[disk_label(disk)]))
+}
+
+/// Links of the marker's old volumes, a new snapshot, and a new leaf.
+fn appended(
+    state: &State,
+    txn: &Txn,
+    marker: &Marker,
+    snapshot: Snapshot,
+    size: u64,
+    from: LayerSource,
+) -> Option<Vec<Layer>> {
+    let ([kept @ .., id, leaf], disk) = (&marker.volumes[..], marker.disk?) else { return None };
+    let mut layers = kept.iter().map(|id| state.volumes.get(id).map(linked)).collect::<Option<Vec<_>>>()?;
+    // A revert can shrink a source, but a layer cannot be smaller than its parent. The end then reads as zeros.
+    let size = size.max(layers.last().map_or(0, |parent| parent.volume.virtual_size));
+    let volume = Volume {
+        parent: kept.last().copied(),
+        snapshot: Some(snapshot),
+        ..Volume::new(*id, disk, Format::Qcow2, size)
+    };
+    let leaf = leaf_over(txn, std::slice::from_ref(&volume), *leaf, disk)?;
+    layers.extend([Layer { volume, from }, leaf]);
+    Some(layers)
+}
+
+pub(super) fn import_blueprint(
+    state: &State,
+    txn: &Txn,
+    marker: &Marker,
+    increment: &Increment,
+    bytes: u64,
+) -> Option<Blueprint> {
+    let disk = state.disks.get(&marker.disk?)?;
+    let snapshot = |name, origin| Snapshot { origin: Some(origin), ..new_snapshot(state, txn, name) };
+    let new = snapshot(&increment.snapshot_name, increment.snapshot_id);
+    let mut layers = appended(state, txn, marker, new, increment.virtual_size, LayerSource::Received { bytes })?;
+    if let (Spec::ImportIncrement { file_size, .. }, [.., received, _]) = (&txn.spec, &mut layers[..]) {
+        received.volume.file_size = *file_size;
+    }
+    if disk.volumes.len() == 1 {
+        layers.first_mut()?.volume.snapshot = Some(snapshot(&increment.base_name, increment.base_id));
+    }
+    Some(of_disk(disk, state.source_of(disk)?, layers))
+}
+
+/// What the current stage copies, if the transaction adds a point.
+pub(crate) fn current_copy(txn: &Txn) -> Option<&PointCopy> {
+    if let Spec::AddPoint { copies, .. } = &txn.spec { copies.get(txn.stage() as usize) } else { None }
+}
+
+/// The source's volumes up to the snapshot, and how many of them the target has. `None` if a snapshot is gone.
+pub(crate) fn copied_chain<'s>(state: &'s State, copy: &PointCopy) -> Option<(Vec<&'s Volume>, usize)> {
+    let length = layers_up_to(state, copy.source, copy.snapshot)?;
+    let beneath =
+        copy.since.map_or(Some(0), |since| layers_up_to(state, copy.source, since).filter(|count| *count < length))?;
+    Some((state.chain(copy.source).take(length).collect(), beneath))
+}
+
+pub(super) fn point_blueprint(
+    state: &State,
+    txn: &Txn,
+    marker: &Marker,
+    domain: DomainId,
+    point: &Point,
+) -> Option<Blueprint> {
+    let copy = current_copy(txn)?;
+    let (chain, beneath) = copied_chain(state, copy)?;
+    let (top, target) = (chain.last()?, copy.target.and_then(|id| state.disks.get(&id)));
+    let taken = top.snapshot.as_ref()?;
+    let snapshot = Snapshot {
+        origin: Some(copy.snapshot),
+        frozen: taken.frozen,
+        created_unix_ms: point.unix_ms,
+        ..new_snapshot(state, txn, &point.name)
+    };
+    // Without an anchor, the size of the differences is unknown. The worker stops before the domain is full.
+    let held = chain.iter().skip(beneath).filter(|_| target.is_none() || beneath > 0).map(|row| data_bytes(row));
+    let bytes = held.fold(0, u64::saturating_add).min(top.virtual_size);
+    let size = if top.format == Format::Raw { size_for(Format::Qcow2, top.virtual_size) } else { top.virtual_size };
+    let from = LayerSource::Changes { domain: state.domain_of_disk(copy.source)?, bytes };
+    let layers = appended(state, txn, marker, snapshot, size, from)?;
+    Some(match target {
+        Some(disk) => of_disk(disk, state.source_of(disk)?, layers),
+        None => Blueprint {
+            disk: marker.disk?,
+            name: copy.name.clone(),
+            description: String::new(),
+            template: false,
+            target: domain,
+            source: None,
+            layers,
+        },
+    })
+}

@@ -1,0 +1,308 @@
+//! Plans the requests about replicas and the transaction that adds a point, and keeps a replica's disks read-only.
+
+use std::collections::BTreeSet;
+
+use sdm_proto::human::plural;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::DomainId;
+use sdm_proto::ids::VolumeId;
+use sdm_proto::names::Name;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+
+use super::Plan;
+use super::disk_label;
+use super::disk_name;
+use super::increments::copied_chain;
+use super::ovf_store;
+use super::plan;
+use crate::state::State;
+use crate::state::replicas::holding_replica;
+use crate::state::replicas::replicas_of;
+use crate::tables::catalog::Disk;
+use crate::tables::catalog::Domain;
+use crate::tables::catalog::Volume;
+use crate::tables::locks::Mode;
+use crate::tables::locks::Resource;
+use crate::tables::replicas::Point;
+use crate::tables::replicas::PointCopy;
+use crate::tables::replicas::Policy;
+use crate::tables::replicas::REPLICAS_MAX;
+use crate::tables::replicas::Replica;
+use crate::tables::replicas::ReplicaChange;
+use crate::tables::replicas::ReplicaDisk;
+use crate::tables::retention::DAY_S;
+use crate::tables::runs::RUN_DISKS_MAX;
+use crate::tables::txn::Spec;
+use crate::tables::txn::description::LeafUse;
+
+/// Leaves room in the names of its disks and anchors.
+const NAME_BYTES_MAX: usize = 64;
+/// A disk's chain gets two more layers than it has points: the leaf, and the new point before the retention runs.
+pub(crate) const SPARE_LAYERS: u64 = 2;
+/// A failed scheduled sync is repeated this often, after a pause that grows by `RETRY_PAUSE_MS` each time.
+const RETRIES_MAX: u32 = 3;
+const RETRY_PAUSE_MS: u64 = 10 * 60_000;
+
+/// # Errors
+/// `REPLICA_NOT_FOUND`.
+pub fn known_replica<'s>(state: &'s State, name: &Name) -> Result<&'s Replica, Refusal> {
+    let missing = || {
+        Refusal::new(Class::NotFound, Reason::ReplicaNotFound, format!("there is no replica {name}"))
+            .hint("sdm replica list")
+    };
+    state.replicas.get(name).ok_or_else(missing)
+}
+
+/// The name of a replica's disk or anchor. `None` if it is too long.
+pub(crate) fn derived_name(replica: &Name, rest: &Name) -> Option<Name> {
+    format!("{replica}.{rest}").parse().ok()
+}
+
+/// Whether a regular sync is due at this local time. Missed ones count as one.
+pub(crate) fn is_slot_due(replica: &Replica, local_s: u64) -> bool {
+    // A clock that was once ahead must not stop the schedule. The end of summer time goes back by less.
+    let was_ahead = replica.scheduled_until_s > local_s.saturating_add(2 * 3_600);
+    replica.policy.next_after(replica.scheduled_until_s).is_some_and(|next| next <= local_s || was_ahead)
+}
+
+/// Whether the schedule starts a sync now.
+#[must_use]
+pub fn is_due(state: &State, replica: &Replica, local_s: u64) -> bool {
+    let retry_ms = replica.ended_ms.saturating_add(RETRY_PAUSE_MS * u64::from(replica.failures));
+    let retries =
+        replica.policy.every_s > 0 && (1..=RETRIES_MAX).contains(&replica.failures) && retry_ms <= state.meta.clock_ms;
+    replica.task.is_none() && !replica.is_removed && (is_slot_due(replica, local_s) || retries)
+}
+
+fn invalid(message: String, hint: impl Into<String>) -> Refusal {
+    Refusal::new(Class::Invalid, Reason::BadReplica, message).hint(hint.into())
+}
+
+pub(super) fn plan_change(state: &State, name: &Name, change: &ReplicaChange) -> Result<Plan, Refusal> {
+    let mut objects = vec![format!("replica/{name}")];
+    let summary = match change {
+        ReplicaChange::Create { disks, domain, policy, .. } => {
+            let domain = state.known_domain(*domain)?;
+            check_new(state, name, disks, domain)?;
+            check_policy(state, &Policy::default().with(policy))?;
+            objects.extend(disks.iter().filter_map(|disk| state.disks.get(disk)).map(disk_label));
+            format!("create replica {name} of {} in {}", plural(disks.len() as u64, "disk"), domain.name)
+        }
+        ReplicaChange::Set { policy, .. } => {
+            check_policy(state, &present_replica(state, name)?.policy.with(policy))?;
+            format!("change the settings of replica {name}")
+        }
+        ReplicaChange::Sync { is_scheduled, local_s, .. } => {
+            let replica = present_replica(state, name)?;
+            if replica.task.is_some() {
+                return Err(busy(name, "is being synced"));
+            }
+            if *is_scheduled && !is_due(state, replica, *local_s) {
+                return Err(busy(name, "was synced already"));
+            }
+            format!("sync replica {name}")
+        }
+        ReplicaChange::Promote => {
+            let replica = present_replica(state, name)?;
+            let Some(point) = replica.points.last() else {
+                let message = format!("replica {name} has no restore point");
+                return Err(Refusal::new(Class::Precondition, Reason::PointNotFound, message)
+                    .hint(format!("sdm replica sync {name}")));
+            };
+            objects.extend(replica.disks.iter().filter_map(|disk| state.disks.get(&disk.target?)).map(disk_label));
+            format!("promote replica {name} to ordinary disks, with the data of point {}", point.name)
+        }
+        ReplicaChange::Delete => {
+            let points = known_replica(state, name)?.points.len() as u64;
+            format!("delete replica {name} with {}", plural(points, "restore point"))
+        }
+    };
+    Ok(plan(vec![(Resource::Name(format!("replica/{name}")), Mode::Exclusive)], summary, &objects))
+}
+
+fn busy(name: &Name, what: &str) -> Refusal {
+    Refusal::new(Class::Precondition, Reason::ReplicaBusy, format!("replica {name} {what}"))
+        .hint(format!("sdm replica show {name}"))
+}
+
+fn present_replica<'s>(state: &'s State, name: &Name) -> Result<&'s Replica, Refusal> {
+    Some(known_replica(state, name)?)
+        .filter(|replica| !replica.is_removed)
+        .ok_or_else(|| busy(name, "is being removed"))
+}
+
+fn check_new(state: &State, name: &Name, disks: &[DiskId], domain: &Domain) -> Result<(), Refusal> {
+    if state.replicas.contains(name) {
+        let hint = format!("choose another name, or see `sdm replica show {name}`");
+        return Err(
+            Refusal::new(Class::Conflict, Reason::ReplicaExists, format!("replica {name} already exists")).hint(hint)
+        );
+    }
+    if state.replicas.len() >= REPLICAS_MAX {
+        let message = format!("the limit of {REPLICAS_MAX} replicas is reached");
+        return Err(Refusal::new(Class::Exhausted, Reason::TooManyReplicas, message)
+            .hint("delete unused replicas: sdm replica list"));
+    }
+    if name.as_str().len() > NAME_BYTES_MAX {
+        return Err(invalid(
+            format!("a replica's name has at most {NAME_BYTES_MAX} characters"),
+            "choose a shorter name",
+        ));
+    }
+    if !(1..=RUN_DISKS_MAX).contains(&disks.len()) || BTreeSet::from_iter(disks).len() < disks.len() {
+        return Err(invalid(format!("a replica needs 1 to {RUN_DISKS_MAX} different disks"), "name each disk once"));
+    }
+    for id in disks {
+        let (disk, own) = state.known_disk(*id)?;
+        refuse_replica(state, disk)?;
+        ovf_store::refuse_use(state, &Spec::FlattenDisk { disk: *id })?;
+        if disk.template {
+            let hint = format!("copy it instead: sdm disk copy {} NAME --to {}", disk.name, domain.name);
+            return Err(invalid(format!("disk {} is a template, which never changes", disk.name), hint));
+        }
+        if own.id == domain.id {
+            let message =
+                format!("disk {} is in {} itself, so that domain cannot hold its backup", disk.name, domain.name);
+            return Err(invalid(message, "choose another domain: sdm domain list"));
+        }
+        let too_long =
+            || invalid(format!("{name}.{} is too long for a disk's name", disk.name), "choose a shorter name");
+        state.check_new_disk(&derived_name(name, &disk.name).ok_or_else(too_long)?)?;
+    }
+    Ok(())
+}
+
+fn check_policy(state: &State, policy: &Policy) -> Result<(), Refusal> {
+    super::throttle::check_rate(policy.limit)?;
+    let most = state.meta.settings.chain_max.saturating_sub(SPARE_LAYERS);
+    if policy.keep.total() > most {
+        let message =
+            format!("the retention {} keeps up to {} points; the limit is {most}", policy.keep, policy.keep.total());
+        return Err(invalid(message, "keep fewer points, or use a second replica for the older ones"));
+    }
+    if u64::from(policy.at_s) >= DAY_S || policy.every_s > 366 * DAY_S {
+        return Err(invalid(
+            "the schedule needs a time of day, and an interval of at most a year".to_owned(),
+            "sdm replica set --help",
+        ));
+    }
+    Ok(())
+}
+
+pub(super) fn plan_point(
+    state: &State,
+    name: &Name,
+    domain: DomainId,
+    point: &Point,
+    copies: &[PointCopy],
+) -> Result<Plan, Refusal> {
+    let (replica, domain) = (present_replica(state, name)?, state.known_domain(domain)?);
+    let mut locks = vec![(Resource::Domain(domain.id), Mode::IntentExclusive)];
+    let mut objects = vec![format!("replica/{name}")];
+    for copy in copies {
+        let (source, own) = state.known_disk(copy.source)?;
+        state.refuse_illegal(source)?;
+        if copied_chain(state, copy).is_none() || (copy.since.is_some() && replica.doubt.is_some()) {
+            let message = format!("the snapshots of disk {} changed during the sync", source.name);
+            return Err(Refusal::new(Class::Precondition, Reason::ChangedWhileWaiting, message)
+                .hint(format!("sdm replica sync {name}")));
+        }
+        locks.extend([(Resource::Domain(own.id), Mode::IntentShared), (Resource::Disk(source.id), Mode::Shared)]);
+        locks.extend(state.base_locks(source));
+        objects.push(disk_label(source));
+        match copy.target {
+            Some(target) => {
+                let (target, _) = state.changeable_disk(target, "sync")?;
+                state.refuse_illegal(target)?;
+                state.check_room_for_leaf(target)?;
+                locks.push((Resource::Disk(target.id), Mode::Exclusive));
+            }
+            None => {
+                state.check_new_disk(&copy.name)?;
+                locks.push(disk_name(&copy.name));
+            }
+        }
+    }
+    Ok(plan(locks, format!("copy point {} to replica {name} in {}", point.name, domain.name), &objects))
+}
+
+/// Refuses to change the data or the points of a replica's disk, or to move or delete it.
+pub(super) fn refuse_change(state: &State, spec: &Spec) -> Result<(), Refusal> {
+    let description = spec.describe();
+    let Some((disk, replica)) = description.disk.and_then(|id| state.disks.get(&id).zip(holding_replica(state, id)))
+    else {
+        return Ok(());
+    };
+    let is_allowed = if let Spec::DeleteSnapshot { volume, in_place: false, .. } = spec {
+        // The recovery of a cluster can leave snapshots that are no points.
+        let snapshot = state.volumes.get(volume).and_then(|row| row.snapshot.as_ref());
+        snapshot.is_some_and(|snapshot| replica.points.iter().all(|point| point.name != snapshot.name))
+            && disk.volumes.iter().rev().nth(1) != Some(volume)
+    } else if let Spec::DeleteDisk { .. } = spec {
+        replica.is_removed
+    } else {
+        // `check_attachable` refuses a writer.
+        matches!(spec, Spec::FlattenDisk { .. } | Spec::Attachment(_) | Spec::Vm(_))
+            || (description.leaf_use != Some(LeafUse::Subject) && !description.freezes_leaf)
+    };
+    if is_allowed { Ok(()) } else { refuse_replica(state, disk) }
+}
+
+pub(super) fn refuse_replica(state: &State, disk: &Disk) -> Result<(), Refusal> {
+    let Some(Replica { name, .. }) = holding_replica(state, disk.id) else { return Ok(()) };
+    let message = format!("disk {} holds the points of replica {name}, and only a sync changes it", disk.name);
+    Err(Refusal::new(Class::Precondition, Reason::ReplicaReadOnly, message).hint(format!(
+        "for a copy: sdm replica restore {name} --to DOMAIN; for the disk itself: sdm replica promote {name}"
+    )))
+}
+
+/// An old worker would also build a replica's disk without its manifest.
+pub(crate) fn needs_new_worker(state: &State, spec: &Spec) -> bool {
+    spec.describe().needs_new_worker
+        || matches!(spec, Spec::FlattenDisk { disk } | Spec::DeleteSnapshot { disk, .. } if holding_replica(state, *disk).is_some())
+}
+
+/// Refuses work that needs a new worker, if there is none.
+pub(crate) fn check_workers(state: &State, spec: &Spec) -> Result<(), Refusal> {
+    if !needs_new_worker(state, spec)
+        || state.workers.values().any(|row| row.takes_work() && row.supports_block_domains())
+    {
+        return Ok(());
+    }
+    let message = "no live worker runs a release that supports increments and replicas";
+    Err(Refusal::new(Class::Precondition, Reason::WorkerTooOld, message).hint("upgrade the workers: sdm worker list"))
+}
+
+/// What follows the commit, for a dry run.
+pub(crate) fn next_steps(change: &ReplicaChange) -> &'static str {
+    match change {
+        ReplicaChange::Create { .. } | ReplicaChange::Set { .. } => "commit immediately; the storage is not changed",
+        ReplicaChange::Sync { .. } => {
+            "afterwards: snapshot the disks, copy the changes, delete the old anchors, and merge expired points"
+        }
+        ReplicaChange::Promote => "commit immediately; afterwards, delete the anchors",
+        ReplicaChange::Delete => "afterwards: delete the replica's disks and the anchors",
+    }
+}
+
+pub(crate) fn warnings(state: &State, name: &Name, change: &ReplicaChange) -> Vec<String> {
+    match change {
+        ReplicaChange::Delete => {
+            let targets =
+                state.replicas.get(name).into_iter().flat_map(|replica| &replica.disks).filter_map(|disk| disk.target);
+            targets.take(1).flat_map(|disk| state.deletion_warnings(disk)).collect()
+        }
+        ReplicaChange::Promote => vec!["the source disks are no longer backed up by this replica".to_owned()],
+        ReplicaChange::Create { .. } | ReplicaChange::Set { .. } | ReplicaChange::Sync { .. } => Vec::new(),
+    }
+}
+
+/// Dry-run warnings for deleting the snapshot in this volume.
+pub(crate) fn anchor_warnings(state: &State, disk: DiskId, volume: VolumeId) -> Vec<String> {
+    let id = state.volumes.get(&volume).and_then(Volume::snapshot_id);
+    let is_anchor = |own: &ReplicaDisk| own.source == disk && id.is_some() && own.snapshots.last().copied() == id;
+    let replicas = replicas_of(state, disk).filter(|replica| replica.disks.iter().any(is_anchor));
+    replicas.map(|replica| format!("the next sync of replica {} must read the whole disk", replica.name)).collect()
+}

@@ -1,0 +1,46 @@
+//! Stores replicas, and finds those of a disk.
+
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::TxnId;
+use sdm_proto::names::Name;
+
+use crate::index::changed_rows::Touched;
+use crate::state::State;
+use crate::tables::replicas::Replica;
+
+pub(crate) fn put_replica(state: &mut State, replica: Replica) {
+    remove_replica(state, &replica.name);
+    state.index.replica_disks.extend(disk_keys(&replica));
+    state.index.replica_steps.extend(step_of(&replica).map(|step| (step, replica.name.clone())));
+    state.replicas.put(replica.name.clone(), replica);
+}
+
+pub(crate) fn remove_replica(state: &mut State, name: &Name) {
+    if let Some(old) = state.replicas.get(name) {
+        disk_keys(old).for_each(|key| _ = state.index.replica_disks.remove(&key));
+        step_of(old).into_iter().for_each(|step| _ = state.index.replica_steps.remove(&step));
+    }
+    state.replicas.remove(name);
+    state.touch(Touched::Replicas);
+}
+
+fn disk_keys(replica: &Replica) -> impl Iterator<Item = (DiskId, Option<Name>)> + '_ {
+    let disks = replica.disks.iter().flat_map(|disk| disk.target.into_iter().chain([disk.source]));
+    disks.map(|disk| (disk, Some(replica.name.clone())))
+}
+
+fn step_of(replica: &Replica) -> Option<TxnId> {
+    replica.task.as_ref()?.step
+}
+
+/// The replicas that copy the disk, or the one that it belongs to.
+pub(crate) fn replicas_of(state: &State, disk: DiskId) -> impl Iterator<Item = &Replica> {
+    let keys = state.index.replica_disks.range((disk, None)..).take_while(move |(of, _)| *of == disk);
+    keys.filter_map(|(_, name)| state.replicas.get(name.as_ref()?))
+}
+
+/// The replica whose points the disk holds.
+#[must_use]
+pub fn holding_replica(state: &State, disk: DiskId) -> Option<&Replica> {
+    replicas_of(state, disk).find(|replica| replica.disks.iter().any(|own| own.target == Some(disk)))
+}

@@ -1,0 +1,102 @@
+//! Which restore points a replica keeps. It counts periods that have a point, and not ages, so neither a wrong clock
+//! nor a long outage can expire all points.
+
+use std::fmt;
+use std::str::FromStr;
+
+use sdm_proto::human::date_of;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use serde::Deserialize;
+use serde::Serialize;
+
+const HOUR_S: u64 = 3_600;
+pub const DAY_S: u64 = 24 * HOUR_S;
+/// 1970 began three days after a Monday.
+pub(crate) const WEEK_OFFSET_S: u64 = 3 * DAY_S;
+
+/// The words for each count of [`Keep`]. The first one is printed.
+const UNITS: [&[&str]; 6] = [
+    &["", "last", "point", "points"],
+    &["h", "hour", "hours", "hourly"],
+    &["d", "day", "days", "daily"],
+    &["w", "week", "weeks", "weekly"],
+    &["m", "mo", "month", "months", "monthly"],
+    &["y", "year", "years", "yearly"],
+];
+
+/// The number of newest points, and of hours, days, weeks, months and years whose newest point stays.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Keep([u16; 6]);
+
+impl Keep {
+    #[must_use]
+    pub fn newest(points: u16) -> Self {
+        Self([points, 0, 0, 0, 0, 0])
+    }
+
+    /// The most points that it keeps.
+    #[must_use]
+    pub fn total(self) -> u64 {
+        self.0.into_iter().map(u64::from).sum()
+    }
+
+    /// Whether each point stays, given their local times, oldest first. The last one always does.
+    #[must_use]
+    pub fn select(self, local_s: &[u64]) -> Vec<bool> {
+        let mut kept = vec![false; local_s.len()];
+        let (mut left, mut previous) = (self.0, [None; 6]);
+        for (number, (time, is_kept)) in (0..).zip(local_s.iter().zip(&mut kept).rev()) {
+            let (year, month, _) = date_of(time / DAY_S);
+            let week = time.saturating_add(WEEK_OFFSET_S) / (7 * DAY_S);
+            let periods = [number, time / HOUR_S, time / DAY_S, week, year * 12 + month, year];
+            *is_kept = number == 0;
+            for ((period, left), previous) in periods.into_iter().zip(&mut left).zip(&mut previous) {
+                if previous.replace(period) != Some(period) && *left > 0 {
+                    *left -= 1;
+                    *is_kept = true;
+                }
+            }
+        }
+        kept
+    }
+}
+
+impl FromStr for Keep {
+    type Err = Refusal;
+
+    fn from_str(text: &str) -> Result<Self, Refusal> {
+        let invalid = |problem: &str| {
+            let shown: String = text.chars().take(64).collect();
+            Refusal::new(Class::Invalid, Reason::BadReplica, format!("the retention {shown:?} {problem}"))
+                .hint("give counts of hours, days, weeks, months or years, such as 7d,4w,6m, or a number of points, such as 14")
+        };
+        let (mut counts, lower) = ([None; 6], text.to_lowercase());
+        let is_separator = |c: char| c == ',' || c.is_whitespace();
+        let mut rest = lower.trim_start_matches(is_separator);
+        while !rest.is_empty() {
+            let (count, after) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len()));
+            let after = after.trim_start();
+            let (unit, after) = after.split_at(after.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(after.len()));
+            let place = UNITS.iter().zip(&mut counts).find(|(words, _)| words.contains(&unit));
+            let (count, (_, place)) = count.parse::<u16>().ok().zip(place).ok_or_else(|| invalid("is not valid"))?;
+            if place.replace(count).is_some() {
+                return Err(invalid("has a unit twice"));
+            }
+            rest = after.trim_start_matches(is_separator);
+        }
+        Some(Self(counts.map(Option::unwrap_or_default)))
+            .filter(|keep| keep.total() > 0)
+            .ok_or_else(|| invalid("keeps no point"))
+    }
+}
+
+impl fmt::Display for Keep {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let used = self.0.iter().zip(UNITS).filter(|(count, _)| **count > 0);
+        let parts: Vec<String> =
+            used.map(|(count, words)| format!("{count}{}", words.first().unwrap_or(&""))).collect();
+        f.write_str(&parts.join(","))
+    }
+}

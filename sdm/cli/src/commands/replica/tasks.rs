@@ -1,0 +1,188 @@
+//! `sdm replica sync`, `promote` and `delete`. Each starts a task in the cluster, and follows its transactions.
+
+use std::time::Duration;
+
+use clap::Args;
+use sdm_client::services;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::wire::v1;
+use serde::Serialize;
+
+use super::replica_of;
+use crate::commands::common::confirm::Confirmation;
+use crate::commands::common::submit::Change;
+use crate::commands::common::wait_for_outcome;
+use crate::commands::txn::remembered_transaction;
+use crate::context::Begun;
+use crate::context::Context;
+use crate::output::ExitCode;
+use crate::output::Failure;
+use crate::output::Report;
+use crate::output::bytes_text;
+use crate::values::parse_name;
+use crate::views::TransactionText;
+
+/// How soon the replica is read again while its task is between two transactions.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+#[derive(Args, Debug)]
+#[command(
+    after_help = "The sync continues if this command is interrupted. To cancel it, abort the transaction that `sdm replica \
+    show` names.\n\nExample: sdm replica sync web"
+)]
+pub struct SyncReplica {
+    /// Replica name
+    replica: String,
+    /// Compare all data instead of trusting the anchor
+    #[arg(long)]
+    compare: bool,
+    #[command(flatten)]
+    change: Change,
+}
+
+#[derive(Args, Debug)]
+pub struct RemoveReplica {
+    /// Replica name
+    replica: String,
+    #[command(flatten)]
+    confirmed: Confirmation,
+    #[command(flatten)]
+    change: Change,
+}
+
+#[derive(Serialize)]
+struct SyncResult {
+    transaction: v1::Transaction,
+    replica: String,
+    /// Null with `--no-wait`.
+    point: Option<v1::ReplicaPoint>,
+}
+
+impl Report for SyncResult {
+    fn text(&self) -> String {
+        let Self { replica, .. } = self;
+        let Some(v1::ReplicaPoint { name, method, method_reason, allocated_bytes, .. }) = &self.point else {
+            return format!("started a sync of replica {replica}\nnext: sdm replica show {replica}\n");
+        };
+        let why = if method_reason.is_empty() { String::new() } else { format!(", because {method_reason}") };
+        format!("replica {replica} has the new point {name}: {}, {method}{why}\n", bytes_text(*allocated_bytes))
+    }
+}
+
+#[derive(Serialize)]
+struct RemovalResult {
+    transaction: v1::Transaction,
+    /// The disks that a promotion has made ordinary disks.
+    disks: Vec<v1::ReplicaDisk>,
+}
+
+impl Report for RemovalResult {
+    fn text(&self) -> String {
+        let line = |disk: &v1::ReplicaDisk| {
+            format!("disk {} has the data of {}, and can be written\n", disk.disk, disk.source)
+        };
+        self.transaction.done() + &self.disks.iter().map(line).collect::<String>()
+    }
+}
+
+/// Waits until the task that `txn` has started ends. Returns the replica, unless it is gone.
+async fn follow(context: &Context, name: &str, txn: &v1::Transaction) -> Result<Option<v1::Replica>, Failure> {
+    context.attachment.set(Begun::ReplicaTask(name.to_owned()));
+    let mut pause = POLL_INTERVAL;
+    loop {
+        let replica = match replica_of(context, name).await {
+            Err(failure) if failure.refusal.reason == Reason::ReplicaNotFound => return Ok(None),
+            replica => replica?,
+        };
+        let Some(task) = replica.task.as_ref().filter(|task| task.id == txn.id) else {
+            let task = replica.last_task.clone().filter(|task| task.id == txn.id).unwrap_or_default();
+            if let Some(error) = &task.cleanup_error {
+                context.printer.warn(&format!("the cleanup failed: {}", error.message), &error.hint);
+            }
+            return task.error.map_or(Ok(Some(replica)), |error| Err(task_failure(&error).of_request(&txn.id)));
+        };
+        if task.transaction_id.is_empty() {
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(Duration::from_secs(1));
+        } else if let Some(step) = remembered_transaction(context, &task.transaction_id).await {
+            // The replica records the outcome.
+            let label = step.summary.clone();
+            _ = wait_for_outcome(&context.cluster, step, &label, context.printer.format).await;
+            pause = POLL_INTERVAL;
+        }
+    }
+}
+
+/// The task has ended, so the exit codes that suggest a retry at another member do not apply.
+fn task_failure(error: &v1::Refusal) -> Failure {
+    let failure = Failure::from(Refusal::from(error));
+    if matches!(failure.refusal.class, Class::Timeout | Class::Unavailable) {
+        failure.ending(ExitCode::Aborted)
+    } else {
+        failure
+    }
+}
+
+impl SyncReplica {
+    pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+        let (header, replica) = (self.change.mutation.header()?, String::from(parse_name("REPLICA", &self.replica)?));
+        let request =
+            v1::SyncReplicaRequest { header: Some(header.clone()), replica: replica.clone(), compare: self.compare };
+        let sync = async |link| services::replicas(link).sync_replica(request.clone()).await;
+        let Some(transaction) = self.change.submit(context, &header, "start the sync", sync).await? else {
+            return Ok(ExitCode::Done);
+        };
+        let mut point = None;
+        if self.change.waits() {
+            let points = follow(context, &replica, &transaction).await?.unwrap_or_default().points;
+            let message = format!("the sync has ended, but replica {replica} does not have its point");
+            let missing = Refusal::new(Class::Aborted, Reason::PointNotFound, message)
+                .hint(format!("sdm replica show {replica}"));
+            point = Some(points.into_iter().find(|point| point.sync_id == transaction.id).ok_or(missing)?);
+        }
+        context.printer.print(&SyncResult { transaction, replica, point })
+    }
+}
+
+impl RemoveReplica {
+    /// It does not wait for the deletion of the anchors, because the source's storage may be lost.
+    pub(super) async fn promote(self, context: &Context) -> Result<ExitCode, Failure> {
+        let (header, replica) = (self.change.mutation.header()?, String::from(parse_name("REPLICA", &self.replica)?));
+        // A repeated request finds the replica gone.
+        let disks = replica_of(context, &replica).await.unwrap_or_default().disks;
+        let send = async |header| {
+            let request = v1::PromoteReplicaRequest { header: Some(header), replica: replica.clone() };
+            context.cluster.call(async |link| services::replicas(link).promote_replica(request.clone()).await).await
+        };
+        self.confirmed.review(&header, &send).await?;
+        let Some(transaction) =
+            self.change.carry_out(context, &header, "promote the replica", send(header.clone())).await?
+        else {
+            return Ok(ExitCode::Done);
+        };
+        context.printer.print(&RemovalResult {
+            transaction,
+            disks: disks.into_iter().filter(|disk| !disk.disk.is_empty()).collect(),
+        })
+    }
+
+    pub(super) async fn delete(self, context: &Context) -> Result<ExitCode, Failure> {
+        let (header, replica) = (self.change.mutation.header()?, String::from(parse_name("REPLICA", &self.replica)?));
+        let send = async |header| {
+            let request = v1::DeleteReplicaRequest { header: Some(header), replica: replica.clone() };
+            context.cluster.call(async |link| services::replicas(link).delete_replica(request.clone()).await).await
+        };
+        self.confirmed.review(&header, &send).await?;
+        let Some(transaction) =
+            self.change.carry_out(context, &header, "delete the replica", send(header.clone())).await?
+        else {
+            return Ok(ExitCode::Done);
+        };
+        if self.change.waits() {
+            follow(context, &replica, &transaction).await?;
+        }
+        context.printer.print(&RemovalResult { transaction, disks: Vec::new() })
+    }
+}

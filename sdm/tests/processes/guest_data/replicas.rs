@@ -1,0 +1,235 @@
+//! Replicas of stopped disks: every kept point against a model, damage, a full target, and the loss of the cluster.
+
+use super::Site;
+use super::path_of;
+use crate::cluster::text_of;
+use crate::host::Mount;
+use crate::host::Need;
+use crate::host::ready;
+use crate::host::run;
+use crate::host::text;
+use crate::host::until;
+use crate::luns::Kind;
+use rand::RngExt;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+const CLUSTER: usize = 64 << 10;
+
+impl Site {
+    /// Returns the new point.
+    #[track_caller]
+    fn sync(&self) -> Value {
+        let finished = self.sdm.run(&["replica", "sync", "r"]);
+        assert!(!finished.stderr.contains("cleanup"), "{finished:?}");
+        finished.result()["point"].clone()
+    }
+
+    fn points(&self) -> Vec<String> {
+        crate::cluster::names(self.done("replica show r")["points"].as_array().unwrap())
+    }
+
+    /// Compares a snapshot with its model. A file domain is read without sdm.
+    #[track_caller]
+    fn assert_point(&self, disk: &Value, point: &str, model: &[u8]) {
+        let mut file = self.cluster.path("point.qcow2");
+        if disk["domain"] == "san" {
+            self.done(&format!("disk export r.web {} --snapshot {point} --format qcow2 --overwrite", text(&file)));
+        } else {
+            file = path_of(disk["snapshots"].as_array().unwrap().iter().find(|found| found["name"] == point).unwrap());
+        }
+        self.assert_image(&file, "qcow2", model);
+        run("qemu-img", &["check", "-q", text(&file)]);
+    }
+
+    #[track_caller]
+    fn assert_image(&self, file: &Path, format: &str, model: &[u8]) {
+        std::fs::write(self.cluster.path("model"), model).unwrap();
+        run("qemu-img", &["compare", "-f", "raw", "-F", format, text(&self.cluster.path("model")), text(file)]);
+    }
+
+    /// Writes, zeroes and discards random ranges of the disk and of its model.
+    fn scribble(&self, model: &mut [u8], random: &mut StdRng) {
+        let command = |_| {
+            let at = random.random_range(0..model.len() / 512) * 512;
+            let length = (random.random_range(1..600) * 512).min(model.len() - at);
+            // QEMU ignores the discard of a part of a cluster.
+            let (start, end) = (at / CLUSTER * CLUSTER, (at + length) / CLUSTER * CLUSTER);
+            let (verb, byte, range) = match random.random_range(0..6) {
+                0 if start < end => ("discard".to_owned(), 0, start..end),
+                0 | 1 => ("write -z".to_owned(), 0, at..at + length),
+                choice => {
+                    let byte = if choice == 2 { 0 } else { random.random() };
+                    (format!("write -P {byte}"), byte, at..at + length)
+                }
+            };
+            model[range.clone()].fill(byte);
+            format!("{verb} {} {}", range.start, range.len())
+        };
+        let commands: Vec<String> = (0..6).map(command).collect();
+        self.guest("web", &commands.iter().map(String::as_str).collect::<Vec<_>>());
+    }
+
+    /// Creates the replica `r` of the disks `a`, which is raw, and `b`. Point N has the byte N in cluster N.
+    fn with_points(&self, to: &str, count: usize) -> Vec<String> {
+        self.done("disk create a --domain fast --size 64M --format raw");
+        self.done("disk create b --domain fast --size 64M --format qcow2");
+        self.done(&format!("replica create r --disks a,b --to {to}"));
+        for number in 1..=count {
+            ["a", "b"]
+                .iter()
+                .for_each(|disk| self.guest(disk, &[&format!("write -P {number} {} 64k", number * CLUSTER)]));
+            self.sync();
+        }
+        self.points()
+    }
+}
+
+/// `SDM_HISTORIES=N` runs N times as many rounds.
+fn follow_the_model(site: &Site, to: &str, seed: u64, format: &str, options: &[&str]) {
+    let (mut random, mut model) = (StdRng::seed_from_u64(seed), vec![7; (2 << 20) + 1536]);
+    let (raw, image) = (site.cluster.path("raw"), site.cluster.path("image"));
+    std::fs::write(&raw, &model).unwrap();
+    run("qemu-img", &[&["convert", "-O", format], options, &[text(&raw), text(&image)]].concat());
+    site.done(&format!("disk import {} --name web --domain fast --format {format}", text(&image)));
+    site.done("snapshot create web start");
+    site.done(&format!("replica create r --disks web --to {to} --keep 3"));
+    let (start, mut points) = (model.clone(), BTreeMap::new());
+    let times: usize = std::env::var("SDM_HISTORIES").map_or(1, |times| times.parse().unwrap_or(5));
+    for round in 0..8 * times {
+        site.scribble(&mut model, &mut random);
+        let change = if round < 8 { round } else { random.random_range(1..8) };
+        match change {
+            2 => {
+                site.done("disk resize web +1M");
+                model.resize(site.done("disk show web")["virtual_size"].as_u64().unwrap() as usize, 0);
+            }
+            3 => _ = site.done(&format!("snapshot create web own-{round}")),
+            4 => ["other", "fast"].iter().for_each(|to| _ = site.done(&format!("disk move web --to {to}"))),
+            5 => {
+                let snapshots = site.done("disk show web")["snapshots"].clone();
+                let anchor = snapshots.as_array().unwrap().last().unwrap();
+                site.done(&format!("snapshot delete web {} --yes", text_of(anchor, "name")));
+            }
+            6 => {
+                site.done("snapshot revert web start --discard-newer --yes");
+                model.clone_from(&start);
+                model.resize(site.done("disk show web")["virtual_size"].as_u64().unwrap() as usize, 0);
+            }
+            _ => {}
+        }
+        site.scribble(&mut model, &mut random);
+        let point = site.sync();
+        let method = if round == 0 {
+            "full"
+        } else if matches!(change, 5 | 6) {
+            "comparison"
+        } else {
+            "increment"
+        };
+        assert_eq!(point["method"], method, "round {round}");
+        points.insert(text_of(&point, "name").to_owned(), model.clone());
+        let (kept, disk) = (site.points(), site.done("disk show r.web"));
+        assert_eq!(kept.len(), points.len().min(3));
+        kept.iter().for_each(|point| site.assert_point(&disk, point, &points[point]));
+    }
+    let compared = site.done("replica sync r --compare")["point"].clone();
+    assert_eq!(compared["method_reason"], "it was requested", "the increments have missed a change");
+    site.done("replica verify r");
+    let oldest = site.points().remove(0);
+    site.done(&format!("replica restore r --point {oldest} --to fast"));
+    site.assert_image(&site.leaf("web-restored"), format, &points[&oldest]);
+    site.done("replica delete r --yes");
+    site.refused("disk show r.web").says(3, "DISK_NOT_FOUND", &[]);
+    assert!(!site.done("disk show web")["snapshots"].to_string().contains("\"r."), "an anchor is left");
+}
+
+#[test]
+fn every_point_of_a_compressed_version_2_image_equals_the_model() {
+    let Some(site) = Site::start() else { return };
+    site.cluster.make_domain("other");
+    follow_the_model(&site, "bulk", 1, "qcow2", &["-c", "-o", "compat=0.10,cluster_size=4k"]);
+}
+
+#[test]
+#[ignore = "slow; .ci/long runs it"]
+fn every_point_of_a_raw_disk_in_a_block_domain_equals_the_model() {
+    let Some(site) = Site::start() else { return };
+    site.cluster.make_domain("other");
+    Kind::Block.make_domain(&site.cluster, "san", 128);
+    site.cluster.await_reach("san", &["host-1"]);
+    follow_the_model(&site, "san", 2, "raw", &[]);
+}
+
+#[test]
+fn a_new_cluster_restores_from_the_directory_and_a_flipped_byte_fails_every_restore() {
+    let (Some(site), Some(new)) = (Site::start(), Site::start()) else { return };
+    let (points, directory) = (site.with_points("bulk", 3), site.cluster.path("bulk"));
+    let from_directory = |options: &str| format!("replica restore r --dir {} --to fast {options}", text(&directory));
+    new.done(&from_directory(&format!("--point {}", points[1])));
+    for (disk, format) in [("a-restored", "raw"), ("b-restored", "qcow2")] {
+        assert_eq!(new.volumes(disk).iter().map(|volume| text_of(volume, "format")).collect::<Vec<_>>(), [format]);
+        ["1 64k 64k", "2 128k 64k", "0 192k 64k"].iter().for_each(|pattern| new.assert_holds(disk, pattern));
+    }
+    let manifest = std::fs::read(site.leaf("r.b").with_file_name("replica.json")).unwrap();
+    let manifest: Value = serde_json::from_slice(&manifest).unwrap();
+    let [middle, top] = [1, 2].map(|at| site.leaf("r.b").with_file_name(text_of(&manifest["points"][at], "file")));
+    run("qemu-io", &["-r", "-c", "read -P 1 64k 64k", "-c", "read -P 3 192k 64k", text(&top)]);
+
+    let data = std::fs::read(&middle).unwrap().chunks(CLUSTER).position(|cluster| cluster == [2; CLUSTER]).unwrap();
+    std::fs::File::options().write(true).open(&middle).unwrap().write_all_at(&[9], (data * CLUSTER) as u64).unwrap();
+    new.refused(&from_directory("--suffix -bad")).says(5, "HASH_MISMATCH", &[]);
+    assert_eq!(site.refused("replica restore r --disks b --to fast").reason(), "HASH_MISMATCH");
+    site.done(&format!("replica restore r --point {} --to fast", points[0]));
+    let verified = site.sdm.run(&["replica", "verify", "r"]);
+    assert!(verified.code != 0 && verified.stdout.contains(text_of(&manifest["points"][1], "file")), "{verified:?}");
+}
+
+#[test]
+fn a_full_target_fails_the_sync_and_keeps_the_points() {
+    let needs = [Need::Root, Need::Tool("mkfs.ext4"), Need::Device("/dev/loop-control")];
+    let Some(site) = Site::start().filter(|_| ready("a full replica", &needs)) else { return };
+    let mount = site.cluster.path("small");
+    let _mount = Mount::small_ext4(&mount, 32 << 20);
+    site.cluster.make_domain_at("small", &mount);
+    let points = site.with_points("small", 1);
+    site.done("replica set r --keep 1");
+    site.guest("b", &["write -P 5 1M 40M"]);
+    site.refused("replica sync r").says(7, "NO_SPACE", &["small"]);
+    assert_eq!((site.points(), site.done("replica show r")["state"].clone()), (points, "failed".into()));
+    site.done("replica verify r");
+    site.assert_holds("b", "5 1M 40M");
+    site.guest("b", &["discard 1M 40M"]);
+    site.done("gc run");
+    assert_eq!(site.sync()["method"], "increment");
+}
+
+#[test]
+fn a_schedule_adds_points_and_a_promoted_replica_is_writable() {
+    let Some(site) = Site::start() else { return };
+    let first = site.with_points("bulk", 1);
+    site.refused("disk attach r.a --host host-1").says(5, "REPLICA_READ_ONLY", &["replica r"]);
+    site.refused("replica set r --keep 31d").says(2, "BAD_REPLICA", &["30"]);
+    site.refused("replica set r --at 25:00").says(2, "BAD_REPLICA", &["25:00"]);
+    site.refused("replica create s --disks a --to fast").says(2, "BAD_REPLICA", &["fast"]);
+    site.done("replica set r --every 1s --keep 1");
+    until("the schedule has replaced the point", || {
+        Some(site.points()).filter(|now| *now != first).ok_or(String::new())
+    });
+    assert_eq!(site.done("status")["replicas"][0]["name"], "r");
+    for command in [&["status"][..], &["replica", "list"], &["replica", "show", "r"], &["explain", "replica/r"]] {
+        let shown = site.sdm.run_for_people(command);
+        assert!(shown.code == 0 && shown.stdout.to_lowercase().contains("point"), "{shown:?}");
+    }
+    site.done("replica promote r --yes");
+    until("the replica is gone", || {
+        Some(site.sdm.run(&["replica", "show", "r"])).filter(|shown| shown.code == 3).ok_or(String::new())
+    });
+    site.guest("r.a", &["write -P 9 0 4k"]);
+    site.assert_holds("r.a", "1 64k 64k");
+    assert_eq!(site.volumes("a").len(), 1);
+}

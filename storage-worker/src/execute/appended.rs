@@ -1,0 +1,199 @@
+//! Builds the layer that a sync or an imported increment appends to a disk.
+
+use std::sync::Arc;
+use std::sync::OnceLock;
+
+use sdm_proto::order::Changes;
+use sdm_proto::order::Increment;
+use sdm_proto::reason::Reason;
+use tokio::sync::mpsc;
+use tokio::sync::watch;
+use uuid::Uuid;
+
+use super::build::ProgressTracker;
+use super::build::report;
+use super::chain::ChainBuild;
+use super::classify_error::OrderError;
+use super::classify_error::invalid;
+use super::classify_error::refused;
+use super::classify_error::require_size;
+use super::domains::Domains;
+use super::free_space::keep_free;
+use super::journal::Journal;
+use super::verify::verify_source;
+use super::volumes::open_volume;
+use super::volumes::read_chain;
+use crate::copy::CopyContext;
+use crate::copy::ReceiveOptions;
+use crate::copy::receive_file;
+use crate::copy::verify_file;
+use crate::driver::DomainFile;
+use crate::flatten::Baseline;
+use crate::flatten::flatten_to_qcow2;
+use crate::order::CatalogVolume;
+use crate::order::Piece;
+use crate::order::SourceChain;
+use crate::order::VolumeReport;
+use crate::order::VolumeSpec;
+use crate::volume::VOLUME_BYTES_MAX;
+use crate::volume::qcow2;
+use crate::volume::qcow2::Backing;
+use crate::volume::qcow2::FileImage;
+use crate::volume::qcow2::Map;
+use crate::volume::qcow2::Mapped;
+
+/// Opens the volumes of the other disk, and locks out writers.
+pub(super) async fn open_changed(
+    domains: Domains<'_>,
+    changes: &Changes,
+) -> Result<Vec<Arc<dyn DomainFile>>, OrderError> {
+    let SourceChain { at, volumes, .. } = &changes.source;
+    let (domain, mut files) = (domains.open_with(&at.domain, at.placement, &at.token).await?, Vec::new());
+    for known in volumes {
+        files.push(open_volume(&*domain, at.placement, known.volume).await?);
+    }
+    Ok(files)
+}
+
+impl ChainBuild<'_> {
+    pub(super) async fn copy_changes(
+        &self,
+        index: usize,
+        spec: &VolumeSpec,
+        changes: &Changes,
+        journal: &Journal<'_>,
+        tracker: &mut ProgressTracker,
+    ) -> Result<VolumeReport, OrderError> {
+        let (cancel, threads, progress) = (&self.context.cancel, self.domain.io_threads(), tracker.progress());
+        let beneath = if changes.compares { 0 } else { changes.beneath };
+        let volumes = changes.source.volumes.iter().zip(self.changed.iter().cloned());
+        let mut chain = read_chain(volumes.clone(), beneath, cancel)?;
+        // A backup must not share blocks with its source.
+        (chain.blake3, chain.may_share_blocks) = (!spec.verification.digest_only, false);
+        if changes.compares {
+            let sources = self.sources()?;
+            let open =
+                |known: &CatalogVolume| sources.get(known.volume).map(|(known, open)| (known, open.file.clone()));
+            let kept = sources.chain.volumes.iter().take(index).map(open).collect::<Result<Vec<_>, _>>()?;
+            chain.baseline =
+                Some(Box::new(Baseline { chain: read_chain(kept, 0, cancel)?, anchor_layers: changes.beneath }));
+        }
+        let virtual_bytes = chain.virtual_bytes().max(spec.virtual_bytes.unwrap_or(0)).next_multiple_of(512);
+        require_size(virtual_bytes)?;
+        for (known, file) in
+            volumes.skip(beneath).filter(|(known, _)| known.recorded.digest.is_none() && journal.done(spec).is_none())
+        {
+            verify_source(&file, known, threads, self.context, || progress(0, virtual_bytes)).await?;
+        }
+        let (target, backing) = (journal.open(spec, &progress).await?, self.backing(index));
+        let (done, watched) = watch::channel(0);
+        let watched_progress = |bytes, total| {
+            progress(bytes, total);
+            done.send_replace(bytes);
+        };
+        let checkpoint = journal.checkpoints(spec, None);
+        let context = journal.context(spec, &watched_progress, &checkpoint);
+        let written = tokio::select! {
+            biased;
+            error = keep_free(self.domain, watched) => return Err(error),
+            written = flatten_to_qcow2(chain, target.clone(), virtual_bytes, backing.as_ref(), threads, context) => written?,
+        };
+        tracker.add(virtual_bytes);
+        report(
+            &VolumeSpec { virtual_bytes: Some(virtual_bytes), ..spec.clone() },
+            target.as_ref(),
+            None,
+            written.checksums,
+            None,
+        )
+    }
+
+    /// Refuses a disk that no longer has the data of the increment's base. Its leaf must be empty, or be that base.
+    async fn require_unwritten(&self, base: Option<Uuid>, heartbeat: impl Fn()) -> Result<(), OrderError> {
+        let sources = self.sources()?;
+        let (leaf, open) =
+            sources.get(sources.chain.volumes.last().ok_or_else(|| invalid("the disk has no volume"))?.volume)?;
+        if base == Some(leaf.volume) {
+            return verify_source(&open.file, leaf, self.domain.io_threads(), self.context, heartbeat).await;
+        }
+        let base = base.ok_or_else(|| invalid("an increment needs a base"))?;
+        let image = FileImage::new(open.file.as_ref())?;
+        let (header, _) =
+            qcow2::check_layer_for_reading(&image, Backing::Named(&base.to_string()), &self.context.cancel)?;
+        let (size, mut map, mut at) = (header.virtual_bytes, Map::new(header), 0);
+        while at < size
+            && let (Mapped::Unallocated, length) = map.run_at(&image, at, size - at)?
+        {
+            at += length;
+        }
+        if at < size || size > sources.virtual_bytes_in_use(base)? {
+            return Err(refused(
+                Reason::WrittenSinceBase,
+                "the disk was written or resized after the increment's base",
+                "",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Receives an increment, and makes the previous layer its backing file. It is never resumed.
+    pub(super) async fn receive(
+        &self,
+        index: usize,
+        spec: &VolumeSpec,
+        increment: &Increment,
+        incoming: Option<mpsc::Receiver<Piece>>,
+        tracker: &ProgressTracker,
+    ) -> Result<VolumeReport, OrderError> {
+        let (Some(mut incoming), Some(backing)) = (incoming, self.backing(index)) else {
+            return Err(invalid("an increment needs a stream and a base"));
+        };
+        let (cancel, threads, progress) = (&self.context.cancel, self.domain.io_threads(), tracker.progress());
+        self.require_unwritten(spec.parent, || progress(0, 0)).await?;
+        let bytes = Some(spec.file_bytes).filter(|bytes| *bytes > 0);
+        let options = ReceiveOptions {
+            ordinal: 0,
+            round_to: 1,
+            bytes_max: VOLUME_BYTES_MAX,
+            bytes,
+            open_ended: bytes.is_none(),
+            head: None,
+            verification: spec.verification,
+            stamp: &OnceLock::new(),
+            threads,
+        };
+        let (done, watched) = watch::channel(0);
+        let watched_progress = |bytes, total| {
+            progress(bytes, total);
+            done.send_replace(bytes);
+        };
+        let target = self.attempt.create_volume(spec.volume).await?;
+        let received = tokio::select! {
+            biased;
+            error = keep_free(self.domain, watched) => return Err(error),
+            received = receive_file(target.clone(), options, &mut incoming, CopyContext::plain(&watched_progress, cancel)) => received?,
+        };
+        let file = self.attempt.change_volume(spec.volume).await?;
+        let header = qcow2::read_foreign_header(&*file)?;
+        let mut head = [0; qcow2::INCREMENT_HEAD_BYTES];
+        file.read_at(&mut head, 0)?;
+        let found = qcow2::increment_in(&head).and_then(|content| serde_json::from_slice::<Increment>(content).ok());
+        if found.as_ref() != Some(increment)
+            || header.virtual_bytes != increment.virtual_size
+            || header.backing.as_ref() == Some(&backing.name)
+        {
+            return Err(refused(
+                Reason::IncrementInvalid,
+                "the file's header is not that of the announced increment",
+                "export the increment again",
+            ));
+        }
+        let named = Backing::of(header.backing.as_deref());
+        let (_, facts) = qcow2::check_layer(&FileImage::new(&*file)?, named, cancel)?;
+        qcow2::rebase(&*file, named, Some(&backing))?;
+        let checksums =
+            verify_file(&file, spec.verification, threads, cancel, |_, _| progress(received.bytes, received.bytes))
+                .await?;
+        report(spec, target.as_ref(), None, checksums, Some(facts))
+    }
+}

@@ -1,0 +1,56 @@
+//! Serves a chain for random reads: two maps, and then the data of each range that the reader requests.
+
+use bytes::Bytes;
+use sdm_proto::runtime::Buffer;
+use tokio::sync::mpsc;
+
+use super::FlattenError;
+use super::chain::Chain;
+use super::chain::Piece as Content;
+use crate::copy::CopyError;
+use crate::order::Checksums;
+use crate::order::PIECE_BYTES_MAX;
+use crate::order::Piece;
+
+/// Sends the ranges that read as zeros, and those that no layer above the first `beneath` holds, each as a volume of
+/// holes. Then it answers each hole from `requests` with its data, until they end.
+///
+/// # Errors
+/// See [`FlattenError`].
+pub async fn send_ranges(
+    mut chain: Chain,
+    beneath: usize,
+    mut requests: mpsc::Receiver<Piece>,
+    outgoing: &mpsc::Sender<Piece>,
+) -> Result<(), FlattenError> {
+    let send = async |piece| outgoing.send(piece).await.map_err(|_| CopyError::Cancelled);
+    let bytes = chain.virtual_bytes();
+    for (ordinal, lowest) in (0..).zip([0, beneath]) {
+        send(Piece::Open { ordinal, bytes, digest_only: true }).await?;
+        let (mut at, mut start) = (if ordinal == 1 && beneath == 0 { bytes } else { 0 }, None);
+        while at < bytes {
+            let (content, length) = chain.look(lowest, at, bytes - at)?;
+            if content == Content::Unallocated || (lowest == 0 && content == Content::Zero) {
+                start.get_or_insert(at);
+            } else if let Some(offset) = start.take() {
+                send(Piece::Hole { offset, length: at - offset }).await?;
+            }
+            at += length.max(1);
+        }
+        if let Some(offset) = start {
+            send(Piece::Hole { offset, length: bytes - offset }).await?;
+        }
+        send(Piece::End { bytes, hash: Checksums::default() }).await?;
+    }
+    while let Some(Piece::Hole { offset, length }) = requests.recv().await {
+        if !(1..=PIECE_BYTES_MAX as u64).contains(&length) || offset.saturating_add(length) > bytes {
+            return Err(FlattenError::Order(format!(
+                "{length} bytes at offset {offset} cannot be read from {bytes} bytes"
+            )));
+        }
+        let (mut buffer, length) = (Buffer::take(), length as usize);
+        chain.read(buffer.bytes_mut().get_mut(..length).unwrap_or_default(), offset)?;
+        send(Piece::Data { offset, bytes: Bytes::from_owner(buffer).slice(..length) }).await?;
+    }
+    Ok(())
+}
