@@ -104,6 +104,10 @@ pub enum Planted {
     ForgetExtensions,
     /// The target of a migration maps a thin volume without an error segment
     NoErrorSegment,
+    /// A new layer omits the clusters that became zeros
+    ZerosDropped,
+    /// A sync finds its anchor by name instead of by id
+    BaseByName,
 }
 
 impl Planted {
@@ -144,6 +148,8 @@ impl Planted {
             Planted::NotZeroed => &["plant.not-zeroed=skip"],
             Planted::ForgetExtensions => &["plant.forget-extensions=skip"],
             Planted::NoErrorSegment => &["plant.no-error-segment=skip"],
+            Planted::ZerosDropped => &["plant.zeros-dropped=skip"],
+            Planted::BaseByName => &["plant.base-by-name=skip"],
         }
     }
 
@@ -161,12 +167,12 @@ impl Planted {
     }
 }
 
-#[cfg(feature = "planted")]
+#[cfg(any(debug_assertions, feature = "planted"))]
 fn arm(plan: &str) -> bool {
     sdm_proto::failpoint::arm(plan)
 }
 
-#[cfg(not(feature = "planted"))]
+#[cfg(not(any(debug_assertions, feature = "planted")))]
 fn arm(_plan: &str) -> bool {
     false
 }

@@ -144,6 +144,7 @@ pub async fn storage_differs<S: Storage>(files: &S, path: &Path, domain: &str, d
                 let mut wanted: BTreeSet<String> = BTreeSet::from([".sdm".to_owned()]);
                 // A power cut can bring back a staging file of the switch mark. It is deleted with its placement.
                 wanted.extend(files.iter().filter(|name| name.starts_with(".sdm.switch")).cloned());
+                wanted.extend(files.get(sdm_proto::order::MANIFEST_FILE).cloned());
                 for volume in &disk.volumes {
                     wanted.insert(volume.id.clone());
                     wanted.insert(format!("{}.meta", volume.id));

@@ -69,7 +69,10 @@ fn compare_all(history: &History, listed: &BTreeMap<String, v1::Transaction>) {
             broken.push((Guarantee::Kept, what));
         }
     }
-    for id in listed.keys().filter(|id| !record.request_ids.contains(*id)) {
+    // The cluster itself begins the steps of a replica's task.
+    for (id, _) in
+        listed.iter().filter(|(id, txn)| !record.request_ids.contains(*id) && !txn.reason.starts_with("for replica "))
+    {
         broken.push((Guarantee::NoPhantom, format!("no client requested transaction {id}")));
     }
     record.counts.compared += (record.txns.len() + record.noops.len() + record.changes.len()) as u64;

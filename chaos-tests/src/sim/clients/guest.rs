@@ -18,6 +18,7 @@ const PIECES: usize = 3;
 
 /// Deliberately not a multiple of the block size.
 const PIECE: usize = 5_000;
+const CLUSTER: usize = 64 << 10;
 
 /// The last byte of a qcow2 header's incompatible features. Its lowest bit is the dirty bit.
 const DIRTY_BIT_AT: u64 = 79;
@@ -28,6 +29,8 @@ struct Written {
     seed: u64,
     /// The size of the disk at that time.
     bytes: u64,
+    /// Whether it fills the clusters of those ranges with zeros instead.
+    erases: bool,
 }
 
 impl Written {
@@ -38,7 +41,8 @@ impl Written {
         let piece = |_| {
             let mut bytes = vec![0; PIECE];
             random.fill(bytes.as_mut_slice());
-            (random.random_range(0..=last), bytes)
+            let at = random.random_range(0..=last);
+            if self.erases { (at - at % CLUSTER, vec![0; CLUSTER]) } else { (at, bytes) }
         };
         // A later write may overwrite an earlier one.
         (0..PIECES).map(piece).collect()
@@ -46,7 +50,7 @@ impl Written {
 
     fn apply_to(self, image: &mut [u8]) {
         for (at, bytes) in self.pieces() {
-            if let Some(place) = image.get_mut(at..at + PIECE) {
+            if let Some(place) = image.get_mut(at..at + bytes.len()) {
                 place.copy_from_slice(&bytes);
             }
         }
@@ -67,7 +71,7 @@ impl Content {
 
     /// Of an image that one guest has written.
     pub fn of_one_guest(bytes: u64, seed: u64) -> Self {
-        Self { written: vec![Written { seed, bytes }], bytes }
+        Self { written: vec![Written { seed, bytes, erases: false }], bytes }
     }
 
     /// Of the disk when it is larger by so many bytes.
@@ -91,7 +95,8 @@ impl Content {
     }
 
     /// Writes and syncs as one more guest. `chain` starts at the root. A guest that `crashes` leaves a qcow2 leaf
-    /// dirty. After an error the content is unknown.
+    /// dirty. A seed that was used before erases those writes.
+    /// After an error the content is unknown.
     pub async fn write(
         mut self,
         files: &SimulatedStorage,
@@ -100,7 +105,8 @@ impl Content {
         crashes: bool,
     ) -> Result<Self, GuestError> {
         let (leaf, beneath) = chain.split_last().ok_or_else(|| "a disk without volumes".to_owned())?;
-        let written = Written { seed, bytes: leaf.virtual_size };
+        let erases = self.written.iter().any(|earlier| earlier.seed == seed);
+        let written = Written { seed, bytes: leaf.virtual_size, erases };
         let file = image::open(files, leaf, OpenHow::CHANGE_VOLUME).await?;
         if leaf.format == "raw" {
             for (at, bytes) in written.pieces() {

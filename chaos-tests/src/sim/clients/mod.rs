@@ -7,6 +7,7 @@
 //! - `lease_client`: locks under short leases
 //! - `membership_client`: adds and removes members
 //! - `operator`: sets up the cluster and runs the final checks
+//! - `replica_client`: backs up disks, and checks every kept point
 //! - `restore`: restores a backup after all members are lost
 //! - `transfers`: the streams of imports and exports
 //! - `vms`: the workload of running VMs, which replaces the clients of `host`
@@ -23,6 +24,7 @@ pub(crate) mod machine;
 pub(crate) mod membership_client;
 pub(crate) mod operator;
 pub(crate) mod overlay;
+pub(crate) mod replica_client;
 pub(crate) mod restore;
 pub(crate) mod transfers;
 pub(crate) mod vms;
@@ -37,6 +39,7 @@ use super::hosts::Ended;
 use super::hosts::network::SimTransport;
 use super::shared::Phase;
 use super::shared::Shared;
+use crate::sim::clients::replica_client::ReplicaClient;
 use crate::workload::ChooseDisk;
 use crate::workload::Endpoints;
 use crate::workload::LockClient;
@@ -69,6 +72,7 @@ enum Client {
     Noop(Box<NoopClient>),
     Lease(Box<LeaseClient>),
     Disk(Box<DiskClient>),
+    Replica(Box<ReplicaClient>),
     Read(Box<ReadClient>),
 }
 
@@ -80,6 +84,7 @@ impl Client {
             Client::Noop(client) => client.step().await,
             Client::Lease(client) => client.step().await,
             Client::Disk(client) => client.step().await,
+            Client::Replica(client) => client.step().await,
             Client::Read(client) => client.step().await,
         }
     }
@@ -137,6 +142,11 @@ pub async fn host(name: String, number: usize, shared: Arc<Shared>, expectations
             let client = DiskClient::new(name, endpoints, shared.clone(), expectations.expected_disks.clone(), random);
             clients.push(Client::Disk(Box::new(client)));
         }
+        // A restored cluster would continue a sync while its disks are compared.
+        if number == 0 && !shared.plan.restores && !shared.plan.apart {
+            let client = vms::requests::Client::new(&shared, Endpoints::over(&transport, &addresses, number)?);
+            clients.push(Client::Replica(Box::new(ReplicaClient::new(client, &expectations.expected_disks))));
+        }
     }
     let endpoints = Endpoints::over(&transport, &addresses, number)?;
     let random = StdRng::seed_from_u64(seeds.random());
@@ -174,6 +184,8 @@ fn some_disk(shared: &Shared, expectations: &Expectations) -> ChooseDisk {
             .iter()
             .filter(|(_, known)| !there_alone || **known != ExpectedState::Gone)
             .map(|(name, _)| name)
+            // The history has no record of the changes of these disks.
+            .filter(|name| !name.starts_with(replica_client::SOURCE))
             .collect();
         names.get(random.random_range(0..names.len().max(1))).map(|name| (*name).clone())
     })

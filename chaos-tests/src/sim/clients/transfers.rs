@@ -29,16 +29,25 @@ const STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 const BLOCK_BYTES: usize = 4096;
 
 /// Runs the streams of an import or an export, and nothing for any other operation. `known` is the state of its disk.
-pub async fn serve(shared: &Shared, mut members: Endpoints, txn: &str, op: &Op, known: &ExpectedState) -> Infallible {
+pub async fn serve(shared: &Shared, members: Endpoints, txn: &str, op: &Op, known: &ExpectedState) -> Infallible {
     if !matches!(op, Op::Import { .. } | Op::Export { .. }) {
         return std::future::pending().await;
     }
+    serve_with(members, txn, |worker, transfer| stream(shared, worker, transfer, op, known)).await
+}
+
+/// Runs `stream` whenever a worker waits for the transaction's data.
+pub async fn serve_with<F: Future<Output = ()>>(
+    mut members: Endpoints,
+    txn: &str,
+    stream: impl Fn(Link, v1::Transfer) -> F,
+) -> Infallible {
     loop {
         if let Ok(v1::Transaction { transfer: Some(transfer), .. }) = read_transaction(&mut members, txn).await
             && let Ok(worker) = members.worker(&transfer.address)
         {
             // The transaction says whether the stream must be repeated.
-            _ = tokio::time::timeout(STREAM_TIMEOUT, stream(shared, worker, transfer, op, known)).await;
+            _ = tokio::time::timeout(STREAM_TIMEOUT, stream(worker, transfer)).await;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -46,7 +55,7 @@ pub async fn serve(shared: &Shared, mut members: Endpoints, txn: &str, op: &Op, 
 
 async fn stream(shared: &Shared, worker: Link, transfer: v1::Transfer, op: &Op, known: &ExpectedState) {
     if let Op::Import { content, size_unknown, .. } = op {
-        upload(worker, transfer, content, *size_unknown).await;
+        upload(worker, transfer, &content.image(content.bytes() as usize), *size_unknown).await;
     } else if let Op::Export { disk, qcow2 } = op
         && let Some(image) = download(worker, transfer).await
     {
@@ -58,9 +67,8 @@ async fn stream(shared: &Shared, worker: Link, transfer: v1::Transfer, op: &Op, 
     }
 }
 
-/// Sends a raw image with this content.
-async fn upload(worker: Link, transfer: v1::Transfer, content: &Content, size_unknown: bool) {
-    let (file_size, image) = (content.bytes(), content.image(content.bytes() as usize));
+pub async fn upload(worker: Link, transfer: v1::Transfer, image: &[u8], size_unknown: bool) {
+    let file_size = image.len() as u64;
     let v1::Transfer { ticket, token, .. } = transfer;
     let announced = if size_unknown { 0 } else { file_size };
     let open = Message::Open(v1::TransferOpen { ticket, token, file_size: announced, ..Default::default() });
@@ -68,7 +76,7 @@ async fn upload(worker: Link, transfer: v1::Transfer, content: &Content, size_un
     let pieces = blocks
         .filter(|(_, block)| block.iter().any(|byte| *byte != 0))
         .map(|(offset, block)| Message::Piece(v1::Piece { offset, data: block.to_vec().into(), hole_bytes: 0 }));
-    let blake3 = blake3::hash(&image).as_bytes().to_vec().into();
+    let blake3 = blake3::hash(image).as_bytes().to_vec().into();
     let end = Message::End(v1::TransferEnd { file_size, blake3, ..Default::default() });
     let messages = [open].into_iter().chain(pieces).chain([end]);
     let requests: Vec<_> = messages.map(|message| v1::UploadRequest { message: Some(message) }).collect();
@@ -76,8 +84,8 @@ async fn upload(worker: Link, transfer: v1::Transfer, content: &Content, size_un
 }
 
 /// Receives a whole image.
-async fn download(worker: Link, transfer: v1::Transfer) -> Option<Vec<u8>> {
-    let request = v1::DownloadRequest { ticket: transfer.ticket, token: transfer.token, digest_only: false };
+pub async fn download(worker: Link, transfer: v1::Transfer) -> Option<Vec<u8>> {
+    let request = v1::DownloadRequest { ticket: transfer.ticket, token: transfer.token, ..Default::default() };
     let mut stream = transfers(worker).download(request).await.ok()?.into_inner();
     let mut image = Vec::new();
     loop {

@@ -49,7 +49,8 @@ const MUST_COVER: [&str; 38] = [
 ];
 
 /// Coverage points that need workers and disks.
-const DISKS_MUST_COVER: [&str; 68] = [
+const DISKS_MUST_COVER: [&str; 69] = [
+    "points-compared",
     "worker-kill",
     "storage-power-cut",
     "power-cut-of-everything",
@@ -121,7 +122,8 @@ const DISKS_MUST_COVER: [&str; 68] = [
 ];
 
 /// The coverage points of the workload `vms`, which leaves the others to the other workloads.
-const VMS_MUST_COVER: [&str; 54] = [
+const VMS_MUST_COVER: [&str; 55] = [
+    "points-compared",
     "qemu-kill",
     "libvirtd-kill",
     "worker-kill",
@@ -179,7 +181,8 @@ const VMS_MUST_COVER: [&str; 54] = [
 ];
 
 /// The coverage points of the workload `blocks`.
-const BLOCKS_MUST_COVER: [&str; 48] = [
+const BLOCKS_MUST_COVER: [&str; 49] = [
+    "points-compared",
     "keys-revoked",
     "writes-stopped-by-reservation",
     "domain-detached",

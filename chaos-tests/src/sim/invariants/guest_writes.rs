@@ -23,6 +23,8 @@ pub struct GuestWrites {
     writes: Vec<Write>,
     /// The time within which each snapshot was taken, by the names of the disk and the snapshot.
     pub snapshots: BTreeMap<(String, String), Range<Duration>>,
+    /// The same for the syncs of replicas, by their ids.
+    pub syncs: BTreeMap<String, Range<Duration>>,
 }
 
 pub fn sector_of(number: usize) -> Vec<u8> {

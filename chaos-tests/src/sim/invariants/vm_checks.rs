@@ -3,7 +3,9 @@
 use super::extents;
 use crate::history::Guarantee;
 use crate::sim::clients::image;
+use crate::sim::clients::operator::DOMAINS;
 use crate::sim::clients::operator::POLL_INTERVAL;
+use crate::sim::clients::replica_client;
 use crate::sim::clients::vms::Definition;
 use crate::sim::clients::vms::VMS;
 use crate::sim::clients::vms::requests::Client;
@@ -31,7 +33,7 @@ async fn compare(shared: &Shared, disk: &v1::Disk, layers: usize, before: Durati
     shared.hypervisors.writes().compare(disk.id.parse().map_err(|_| "its id is invalid")?, &seen, before)
 }
 
-fn layers_of(disk: &v1::Disk, snapshot: &str) -> Option<usize> {
+pub fn layers_of(disk: &v1::Disk, snapshot: &str) -> Option<usize> {
     disk.snapshots.iter().find(|found| found.name == snapshot).map(|found| found.layers as usize)
 }
 
@@ -55,6 +57,27 @@ pub async fn compare_disk(client: &mut Client, name: &str) {
             },
         };
         shared.violated(Guarantee::Kept, format!("snapshot {snapshot} of disk {name}, taken in {taken:?}: {why}"));
+    }
+}
+
+/// Syncs the replica of a VM's disks, and checks that every kept point has the writes of its time.
+pub async fn compare_points(client: &mut Client, vm: &Definition) {
+    let Some(first) = client.disk(vm.disks[0]).await else { return };
+    let (shared, began) = (client.shared.clone(), client.shared.now());
+    let to = DOMAINS.iter().find(|(domain, _)| *domain != first.domain).map_or("", |(domain, _)| domain);
+    let Some((id, replica)) = replica_client::sync(client, vm.disks, to).await else { return };
+    shared.hypervisors.writes().syncs.insert(id, began..shared.now());
+    for (point, copy) in replica.points.iter().flat_map(|point| replica.disks.iter().map(move |copy| (point, copy))) {
+        let Some(disk) = client.disk(&copy.disk).await else { return };
+        let taken = shared.hypervisors.writes().syncs.get(&point.sync_id).cloned().unwrap_or_default();
+        let layers = layers_of(&disk, &point.name).unwrap_or(usize::MAX);
+        shared.coverage().count("points-compared");
+        match compare(&shared, &v1::Disk { id: copy.source_id.clone(), ..disk }, layers, taken.start).await {
+            Ok(newest) if newest <= taken.end => {}
+            found => {
+                shared.violated(Guarantee::Kept, format!("{point:?} of {}, taken in {taken:?}: {found:?}", copy.disk))
+            }
+        }
     }
 }
 

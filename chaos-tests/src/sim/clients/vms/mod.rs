@@ -15,6 +15,7 @@ use super::disk_op::DISK_BYTES;
 use super::expected_disks::ExpectedDisks;
 use super::expected_disks::ExpectedState;
 use super::operator::DOMAINS;
+use crate::sim::clients::replica_client::target_name;
 use crate::sim::hosts::Ended;
 use crate::sim::hosts::network::SimTransport;
 use crate::sim::hypervisor;
@@ -109,6 +110,8 @@ pub async fn create_disks(client: &mut Client, expected_disks: &ExpectedDisks) {
         // `guest_writes` checks the contents.
         expected_disks.disks().insert(name.to_owned(), ExpectedState::Anything);
     }
+    let targets = VMS.iter().flat_map(|vm| vm.disks.iter().map(|disk| target_name(vm.disks[0], disk)));
+    expected_disks.disks().extend(targets.map(|name| (name, ExpectedState::Anything)));
 }
 
 /// Runs the hypervisors and the clients of all VMs.

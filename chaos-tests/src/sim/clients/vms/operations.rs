@@ -62,6 +62,8 @@ impl Operations {
             let mut disks = self.vm.all_disks();
             match (rand::random_range(0..12), self.vm.spare) {
                 (0, _) => self.snapshot_vm().await,
+                // The block domain has no extents to spare.
+                (10.., _) if !shared.plan.has_luns() => vm_checks::compare_points(&mut self.client, self.vm).await,
                 (1..5, Some(spare)) => self.plug_or_unplug(spare).await,
                 (choice, _) => {
                     if choice % 2 == 0 {
