@@ -6,16 +6,25 @@ use super::LogicalHash;
 use super::exchange::Counters;
 use super::exchange::StreamError;
 use super::exchange::task_failed;
+use super::offer::Offer;
+use super::offer::reopen_for_worker;
 use crate::Error;
 use crate::Link;
 use crate::services;
+use rustix::fs::OFlags;
+use sdm_proto::net::file_offer::FileReport;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::download_response::Message;
 use std::fmt::Display;
+use std::fs::File;
+use std::os::fd::BorrowedFd;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering;
 use tokio::sync::mpsc;
+use tokio::sync::oneshot;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::Streaming;
 
 /// Messages that are received ahead of the writer.
@@ -33,6 +42,12 @@ pub trait ImageSink: Send + 'static {
     /// the whole image in order. A sink that starts as zeros has nothing to do.
     fn zero_until(&mut self, _end: u64) -> Result<(), Error> {
         Ok(())
+    }
+
+    /// The regular file that holds the image at its offsets, if it starts as zeros. A worker on this host then writes
+    /// whole blocks of 4 KiB to it. The sink gets only the other data, and no holes.
+    fn file(&self) -> Option<BorrowedFd<'_>> {
+        None
     }
 
     /// Makes the image durable. Called once, after the image is verified.
@@ -59,7 +74,9 @@ pub(super) async fn download<S: ImageSink>(
 ) -> Result<Downloaded<S>, StreamError> {
     counters.done.store(0, Ordering::Relaxed);
     let digest_only = hashing == Hashing::DigestOnly;
-    let request = v1::DownloadRequest { ticket: transfer.ticket, token: transfer.token, digest_only };
+    let offer = Offer::new().ok();
+    let file_offer = offer.as_ref().map(Offer::to_wire).unwrap_or_default();
+    let request = v1::DownloadRequest { ticket: transfer.ticket, token: transfer.token, digest_only, file_offer };
     let mut stream = services::transfers(link).download(request).await?.into_inner();
     let (size, hashing) = match stream.message().await?.and_then(|response| response.message) {
         Some(Message::Open(open)) => (open.file_size, if open.digest_only { hashing } else { Hashing::WithBlake3 }),
@@ -68,13 +85,36 @@ pub(super) async fn download<S: ImageSink>(
     };
     counters.total.store(size, Ordering::Relaxed);
     let (messages, queue) = mpsc::channel(PIECES_AHEAD);
-    let writer = tokio::task::spawn_blocking(move || write_from(queue, create(size)?, size, hashing, &counters));
+    let (created, file) = oneshot::channel();
+    let is_passed = Arc::new(AtomicBool::new(false));
+    let passing = pass(offer, file, Arc::clone(&is_passed), Arc::clone(&counters));
+    let _passing = AbortOnDropHandle::new(tokio::spawn(passing));
+    let writer = tokio::task::spawn_blocking(move || {
+        let sink = create(size)?;
+        _ = created.send(sink.file().and_then(|file| reopen_for_worker(file, OFlags::WRONLY)));
+        write_from(queue, sink, size, hashing, &is_passed, &counters)
+    });
     let received = receive(&mut stream, messages).await;
     // A write error also stops the receiver, so it takes precedence.
     match writer.await.map_err(|error| task_failed("file writer", &error))?? {
         Some(image) => Ok(image),
         None => Err(received.err().unwrap_or_else(|| StreamError::Broken("the stream ended early".to_owned()))),
     }
+}
+
+/// Offers the sink's file. The worker omits nothing from the stream before its first report is acknowledged.
+async fn pass(
+    offer: Option<Offer>,
+    file: oneshot::Receiver<Option<File>>,
+    is_passed: Arc<AtomicBool>,
+    counters: Arc<Counters>,
+) {
+    let (Some(offer), Ok(Some(file))) = (offer, file.await) else { return };
+    let observe = |report: FileReport| {
+        is_passed.store(true, Ordering::Release);
+        counters.done.store(report.position, Ordering::Relaxed);
+    };
+    offer.pass(file, observe).await;
 }
 
 async fn receive(
@@ -96,6 +136,7 @@ fn write_from<S: ImageSink>(
     mut sink: S,
     size: u64,
     hashing: Hashing,
+    is_passed: &AtomicBool,
     counters: &Counters,
 ) -> Result<Option<Downloaded<S>>, Error> {
     let mut hash = LogicalHash::new(hashing);
@@ -104,7 +145,14 @@ fn write_from<S: ImageSink>(
         end.ok_or_else(|| invalid(format!("{length} bytes at offset {offset} exceed the size of {size}")))
     };
     while let Some(message) = queue.blocking_recv() {
+        // The worker has then hashed and written the data itself.
+        let is_passed = is_passed.load(Ordering::Acquire);
         match message {
+            Message::Piece(piece) if is_passed => {
+                end_of(piece.offset, piece.data.len() as u64)?;
+                sink.write_at(piece.offset, &piece.data)?;
+                continue;
+            }
             Message::Piece(piece) if piece.hole_bytes > 0 => {
                 hole_until(end_of(piece.offset, piece.hole_bytes)?, &mut hash, &mut sink, counters)?;
             }
@@ -115,8 +163,15 @@ fn write_from<S: ImageSink>(
                 sink.write_at(piece.offset, &piece.data)?;
             }
             Message::End(end) => {
-                hole_until(size, &mut hash, &mut sink, counters)?;
-                let hash = verify(&hash, size, &end)?;
+                let hash = if is_passed {
+                    let stated = sdm_proto::order::Checksums::from_wire(&end.blake3, &end.digest);
+                    stated
+                        .and_then(|stated| Checksums::of_worker(stated, hashing))
+                        .ok_or_else(|| invalid("a checksum is missing"))?
+                } else {
+                    hole_until(size, &mut hash, &mut sink, counters)?;
+                    verify(&hash, size, &end)?
+                };
                 sink.sync()?;
                 counters.done.store(size, Ordering::Relaxed);
                 return Ok(Some(Downloaded { sink, bytes: size, hash }));

@@ -37,6 +37,15 @@ pub struct Checksums {
 }
 
 impl Checksums {
+    /// Takes the checksums that a worker has computed of a passed file. `None` if one that `hashing` needs is missing.
+    pub(super) fn of_worker(checksums: sdm_proto::order::Checksums, hashing: Hashing) -> Option<Self> {
+        let blake3 = match hashing {
+            Hashing::DigestOnly => None,
+            Hashing::WithBlake3 => Some(checksums.blake3?.0.into()),
+        };
+        Some(Self { digest: checksums.digest?.0.into(), blake3 })
+    }
+
     /// Compares with the checksums in a message, of which either may be empty. `None` if no kind is on both sides.
     pub(super) fn matches(&self, blake3: &[u8], digest: &[u8]) -> Option<bool> {
         let equals = |own: Option<blake3::Hash>, other: &[u8]| Some(own.filter(|_| !other.is_empty())? == *other);

@@ -5,12 +5,14 @@
 //! - `exchange` watches the transaction and keeps one stream running for its current attempt.
 //! - `upload` and `download` run one stream and verify its hash.
 //! - `source` is what an import sends: `source_file` reads a sparse file, and `source_stream` any reader.
+//! - `offer` passes the open file to a worker on this host, in place of the stream's data.
 //! - `ranges` serves random reads of an export.
 //! - `hash` hashes sparse content.
 
 mod download;
 mod exchange;
 mod hash;
+mod offer;
 mod ranges;
 mod source;
 mod source_file;

@@ -84,7 +84,8 @@ impl Source {
         if self.size() > 0 {
             return Ok(());
         }
-        match services::transfers(worker.clone()).get_transfer_features(v1::GetTransferFeaturesRequest {}).await {
+        match services::transfers(worker.clone()).get_transfer_features(v1::GetTransferFeaturesRequest::default()).await
+        {
             Ok(features) if features.get_ref().size_unknown => Ok(()),
             Err(status) if status.code() != tonic::Code::Unimplemented => Err(status.into()),
             _ => {

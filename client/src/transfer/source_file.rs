@@ -3,8 +3,11 @@
 use super::ContentHash;
 use super::Hashing;
 use super::LogicalHash;
+use super::offer::reopen_direct;
+use super::offer::reopen_for_worker;
 use crate::Error;
 use bytes::Bytes;
+use rustix::fs::OFlags;
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 use sdm_proto::reason::Reason;
@@ -17,7 +20,6 @@ use std::fs::File;
 use std::fs::Metadata;
 use std::io;
 use std::os::fd::AsFd;
-use std::os::fd::AsRawFd;
 use std::os::fd::BorrowedFd;
 use std::os::unix::fs::FileExt;
 use std::os::unix::fs::MetadataExt;
@@ -85,7 +87,7 @@ impl SourceFile {
         let trouble = |error: io::Error| cannot_read(path, &error);
         // Check first: opening a FIFO blocks, and opening a device can have side effects.
         regular(path, &std::fs::metadata(path).map_err(trouble)?)?;
-        let flags = rustix::fs::OFlags::NONBLOCK | rustix::fs::OFlags::NOCTTY;
+        let flags = OFlags::NONBLOCK | OFlags::NOCTTY;
         let flags = i32::try_from(flags.bits()).unwrap_or(0);
         let file = File::options().read(true).custom_flags(flags).open(path).map_err(trouble)?;
         let metadata = file.metadata().map_err(trouble)?;
@@ -95,7 +97,7 @@ impl SourceFile {
             return Err(Error::local(Class::Invalid, Reason::EmptyFile, message));
         }
         // A file without a name is the result of a conversion, which is still in the cache.
-        let direct = (metadata.nlink() > 0).then(|| reopen_direct(&file)).flatten();
+        let direct = (metadata.nlink() > 0).then(|| reopen_direct(file.as_fd(), OFlags::RDONLY)).flatten();
         Ok(Self {
             file,
             direct,
@@ -124,6 +126,12 @@ impl SourceFile {
     #[must_use]
     pub fn allocated_bytes(&self) -> u64 {
         self.allocated_bytes
+    }
+
+    /// A descriptor that a worker can read instead of a stream: with direct I/O, and without padding.
+    pub(super) fn for_worker(&self) -> Option<File> {
+        let direct = self.direct.as_ref().filter(|_| self.size.is_multiple_of(DIRECT_ALIGNMENT as u64))?;
+        reopen_for_worker(direct.as_fd(), OFlags::RDONLY)
     }
 
     /// Passes each part to `take` until it returns false. Fails if the file changes. Blocks.
@@ -255,11 +263,6 @@ impl AsFd for SourceFile {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.file.as_fd()
     }
-}
-
-fn reopen_direct(file: &File) -> Option<File> {
-    let flags = i32::try_from(rustix::fs::OFlags::DIRECT.bits()).ok()?;
-    File::options().read(true).custom_flags(flags).open(format!("/proc/self/fd/{}", file.as_raw_fd())).ok()
 }
 
 pub(super) fn defect(error: super::OutOfOrder) -> Error {

@@ -1,16 +1,19 @@
 //! Sends a file to the worker that runs an import.
 
+use super::Checksums;
 use super::ContentHash;
 use super::Hashing;
 use super::Source;
 use super::exchange::Counters;
 use super::exchange::StreamError;
 use super::exchange::task_failed;
+use super::offer::Offer;
 use super::source_file::Part;
 use crate::Error;
 use crate::Link;
 use crate::services;
 use sdm_proto::limits;
+use sdm_proto::net::file_offer::FileReport;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::upload_request::Message;
@@ -38,11 +41,17 @@ pub(super) async fn upload(
     source.require_support(&link).await?;
     let may_block = matches!(source, Source::Stream(_));
     let mut client = services::transfers(link).max_encoding_message_size(limits::MESSAGE_BYTES_MAX);
-    let digest_only = hashing == Hashing::DigestOnly
-        && match client.get_transfer_features(v1::GetTransferFeaturesRequest {}).await {
-            Err(status) if status.code() == tonic::Code::Unimplemented => false,
-            features => features?.into_inner().digest_only,
-        };
+    let offer = match &source {
+        Source::File(file) => file.for_worker().and_then(|file| Some((Offer::new().ok()?, file))),
+        Source::Stream(_) => None,
+    };
+    let file_offer = offer.as_ref().map(|(offer, _)| offer.to_wire()).unwrap_or_default();
+    let request = v1::GetTransferFeaturesRequest { file_offer: file_offer.clone() };
+    let features = match client.get_transfer_features(request).await {
+        Err(status) if status.code() == tonic::Code::Unimplemented => v1::GetTransferFeaturesResponse::default(),
+        features => features?.into_inner(),
+    };
+    let digest_only = hashing == Hashing::DigestOnly && features.digest_only;
     let stamp = source.stamp();
     let request = v1::GetUploadOffsetRequest { ticket: transfer.ticket.clone(), token: transfer.token.clone(), stamp };
     let offset = match client.get_upload_offset(request).await {
@@ -50,6 +59,8 @@ pub(super) async fn upload(
         response => response?.into_inner().offset,
     };
     counters.done.store(offset, Ordering::Relaxed);
+    // A resumed upload is streamed, because its checksum must also cover what the worker already has.
+    let offer = offer.filter(|_| features.reaches_file_offer && offset == 0);
     let (pieces, stream) = mpsc::channel(PIECES_AHEAD);
     let open = v1::TransferOpen {
         ticket: transfer.ticket,
@@ -59,10 +70,27 @@ pub(super) async fn upload(
         digest_only,
         offset,
         stamp,
+        file_offer: if offer.is_some() { file_offer } else { bytes::Bytes::new() },
     };
-    let mut reader = tokio::task::spawn_blocking(move || read_into(&source, open, &pieces, &counters.done));
+    let hashing = if digest_only { Hashing::DigestOnly } else { Hashing::WithBlake3 };
+    // An empty channel has room for one.
+    _ = pieces.try_send(v1::UploadRequest { message: Some(Message::Open(open)) });
+    let reader = async move {
+        let mut report = FileReport { position: offset, ..FileReport::default() };
+        if let Some((offer, file)) = offer {
+            let passing = offer.pass(file, |newest| {
+                counters.done.store(newest.position, Ordering::Relaxed);
+                report = newest;
+            });
+            tokio::select! {
+                () = passing => {}
+                () = pieces.closed() => return Ok(Ok(None)),
+            }
+        }
+        tokio::task::spawn_blocking(move || read_into(&source, report, hashing, &pieces, &counters.done)).await
+    };
     let call = client.upload(ReceiverStream::new(stream));
-    tokio::pin!(call);
+    tokio::pin!(call, reader);
     let reader_failed = |error| task_failed("file reader", &error);
     // A read error takes precedence, because it causes whatever the worker reports. Returning drops the call, which
     // resets the stream.
@@ -90,21 +118,18 @@ pub(super) async fn upload(
     }
 }
 
-/// Reads the file into the channel. Returns `None` if the channel closes first.
+/// Reads what the worker does not have yet into the channel. Returns `None` if the channel closes first.
 fn read_into(
     source: &Source,
-    open: v1::TransferOpen,
+    report: FileReport,
+    hashing: Hashing,
     pieces: &mpsc::Sender<v1::UploadRequest>,
     done: &AtomicU64,
 ) -> Result<Option<ContentHash>, Error> {
     let send = |message| pieces.blocking_send(v1::UploadRequest { message: Some(message) }).is_ok();
-    let hashing = if open.digest_only { Hashing::DigestOnly } else { Hashing::WithBlake3 };
-    let offset = open.offset;
-    if !send(Message::Open(open)) {
-        return Ok(None);
-    }
+    let offset = report.position;
     let mut sent = None;
-    source.read_from(offset, hashing, |part| {
+    let mut take = |part: Part| {
         let Some(part) = part.after(offset) else { return !pieces.is_closed() };
         let (message, position) = match part {
             Part::Data(offset, data) => {
@@ -126,6 +151,13 @@ fn read_into(
         let accepted = send(message);
         done.store(position, Ordering::Relaxed);
         accepted
-    })?;
+    };
+    match (source, Checksums::of_worker(report.checksums, hashing)) {
+        (Source::File(file), Some(hash)) => {
+            file.check_unchanged()?;
+            take(Part::End(ContentHash { bytes: file.size(), file: hash, padded: hash }));
+        }
+        (Source::File(_) | Source::Stream(_), _) => source.read_from(offset, hashing, take)?,
+    }
     Ok(sent)
 }

@@ -4,8 +4,10 @@
 //! - `listener`: limits on accepted TCP connections.
 //! - `channel`: gRPC channels and servers with the shared settings.
 //! - `http`: the HTTP listener.
+//! - `file_offer`: passing an open file to a worker on the same host.
 
 mod channel;
+pub mod file_offer;
 pub mod http;
 mod listener;
 mod transport;

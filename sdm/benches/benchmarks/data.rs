@@ -176,7 +176,7 @@ impl Bench {
     }
 }
 
-fn qemu_img(to: &'static str) -> impl Fn(&str, &str, &str) {
+pub fn qemu_img(to: &'static str) -> impl Fn(&str, &str, &str) {
     move |from, source, target| {
         host::run(
             "qemu-img",
@@ -216,13 +216,13 @@ pub fn run() {
     if is_selected("import") {
         bench.make_disk(half, "left", None);
         let line = format!("disk import {} --name new --domain left --format raw --no-blake3", bench.path("image"));
-        bench.compare("import", 1.0, &line, || bench.delete("new"), qemu_img("raw"));
+        bench.compare("import", 0.8, &line, || bench.delete("new"), qemu_img("raw"));
     }
     if is_selected("export") {
         bench.make_disk(half, "left", None);
         let file = bench.path("exported");
         let undo = || std::fs::remove_file(&file).expect("the export");
-        bench.compare("export", 1.0, &format!("disk export d {file} --no-blake3"), undo, qemu_img("raw"));
+        bench.compare("export", 0.8, &format!("disk export d {file} --no-blake3"), undo, qemu_img("raw"));
     }
     bench.move_to("move of twice the size", 0.9, Image { bytes: 2 * half.bytes, ..half }, "right", qemu_img("raw"));
     if is_installed("nbdcopy") {

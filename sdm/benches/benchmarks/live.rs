@@ -23,7 +23,7 @@ use std::path::Path;
 use std::time::Instant;
 
 /// The guest writes to the start of its disk, which must be empty.
-const GUEST_MIB: u64 = 256;
+pub const GUEST_MIB: u64 = 256;
 
 /// Starts are short and noisy, so each round has several.
 const STARTS_PER_ROUND: u64 = 5;
@@ -37,7 +37,7 @@ struct Bench {
     rounds: u64,
 }
 
-fn timed(work: impl FnOnce()) -> f64 {
+pub fn timed(work: impl FnOnce()) -> f64 {
     let began = Instant::now();
     work();
     began.elapsed().as_secs_f64() * 1000.0
@@ -55,7 +55,7 @@ fn report(what: &str, pairs: Vec<(f64, f64)>) {
     );
 }
 
-fn write_image(path: &Path, data_mib: u64) {
+pub fn write_image(path: &Path, data_mib: u64) {
     let (file, mut chunk) = (File::create(path).expect("the image is created"), vec![0; 1 << 20]);
     let mut noise = blake3::Hasher::new().finalize_xof();
     for mib in GUEST_MIB..GUEST_MIB + data_mib {

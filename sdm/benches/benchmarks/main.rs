@@ -2,6 +2,7 @@
 //! `SDM_TEST_BINARY=FILE` measures another binary.
 
 mod adoption;
+mod backup;
 mod block;
 mod data;
 mod etcd;
@@ -39,6 +40,7 @@ use std::process::ExitCode;
 
 const BENCHMARKS: &[Benchmark] = &[
     Benchmark { name: "adoption", about: "attaching and detaching an oVirt domain", run: adoption::run },
+    Benchmark { name: "backup", about: "replicas and restores, against virsh and qemu-img", run: backup::run },
     Benchmark { name: "block", about: "a block domain, against LVM and qemu-img", run: block::run },
     Benchmark { name: "data", about: "copies, imports and moves, against qemu-img", run: data::run },
     Benchmark { name: "failover", about: "recovery from the leader's failure, against etcd", run: failover::run },

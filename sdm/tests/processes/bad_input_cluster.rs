@@ -51,7 +51,7 @@ async fn call_inner_services(member: &str, worker: &str) -> Vec<tonic::Code> {
     let channel = |address: &str| {
         tonic::transport::Endpoint::new(format!("http://{address}")).expect("an address").connect_lazy()
     };
-    let open = v1::DownloadRequest { ticket: vec![7; 32].into(), token: "1-1-0".to_owned(), digest_only: false };
+    let open = v1::DownloadRequest { ticket: vec![7; 32].into(), token: "1-1-0".to_owned(), ..Default::default() };
     let download = TransferServiceClient::new(channel(worker)).download(open).await.map(|_| ());
     let join = internal::JoinRequest { name: "node-x".to_owned(), ..Default::default() };
     let join = MemberServiceClient::new(channel(member)).join(join).await.map(|_| ());

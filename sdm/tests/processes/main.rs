@@ -42,6 +42,7 @@ mod job_control;
 mod labels;
 mod lease_files;
 mod lease_holders;
+mod local_transfers;
 mod lock_acquire;
 mod lock_table;
 mod long_operations;

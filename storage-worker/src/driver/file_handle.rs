@@ -54,6 +54,11 @@ impl FileHandle {
         Self { name, buffered, direct, caching, user, is_empty: AtomicBool::new(false) }
     }
 
+    /// A file that a client has opened with O_DIRECT, so it serves only aligned requests.
+    pub(crate) fn of_client(file: OwnedFd) -> Self {
+        Self::new("the client's file".to_owned(), file, None, Caching::DirectIfPossible, User::process())
+    }
+
     fn call<T>(
         &self,
         point: &'static str,

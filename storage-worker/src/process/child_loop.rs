@@ -1,6 +1,8 @@
 //! The main loop of an I/O process: reads orders from its stream, runs them concurrently, carries their pieces and
 //! reports their outcomes. When the stream ends, the process exits even if orders are still running.
 
+use super::SharedBuffers;
+use super::client_file;
 use super::extent_requests::ExtentRequests;
 use super::frame;
 use super::frame::FromChild;
@@ -24,6 +26,7 @@ use crate::order::Throttle;
 use crate::runs::RunDir;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use sdm_proto::net::file_offer::FileOffer;
 use sdm_proto::runtime::BootClock;
 use sdm_proto::runtime::Clock;
 use std::collections::BTreeMap;
@@ -155,13 +158,29 @@ pub async fn serve<S>(
 where
     S: AsyncRead + AsyncWrite + Send + 'static,
 {
+    serve_sharing(stream, None, runner, daemon, vms).await
+}
+
+/// Like [`serve`], with the buffers that the supervisor shares.
+pub(super) async fn serve_sharing<S>(
+    stream: S,
+    buffers: Option<Arc<SharedBuffers>>,
+    runner: Arc<dyn OrderRunner>,
+    daemon: Arc<dyn LeaseDaemon>,
+    vms: Option<VmAccess>,
+) -> io::Result<()>
+where
+    S: AsyncRead + AsyncWrite + Send + 'static,
+{
     let holder = LeaseHolder { runner, daemon, lost: CancellationToken::new() };
     let (mut reader, mut writer) = tokio::io::split(stream);
     let (frames, mut outgoing) = mpsc::channel::<(FromChild, Bytes)>(PIECES_IN_FLIGHT);
     let mut tasks = JoinSet::new();
+    let outgoing_buffers = buffers.clone();
     tasks.spawn(async move {
         while let Some((header, payload)) = outgoing.recv().await {
-            let written = match (frame::write(&mut writer, &header, payload).await, header) {
+            let written = frame::write_sharing(&mut writer, &header, payload, outgoing_buffers.as_ref()).await;
+            let written = match (written, header) {
                 // A damaged file in a domain can make an outcome too large. The other orders must still be answered.
                 (Err(error), FromChild::Ended { id, .. }) if error.kind() == io::ErrorKind::InvalidData => {
                     let outcome = Box::new(failure(format!("the I/O process cannot report its result: {error}")));
@@ -175,11 +194,10 @@ where
         }
     });
     let mut orders = BTreeMap::<OrderId, Running>::new();
-    while let Some(read) = holder.lost.run_until_cancelled(frame::read_aligning::<_, ToChild>(&mut reader, true)).await
-    {
+    while let Some(read) = holder.lost.run_until_cancelled(frame::read_sharing(&mut reader, buffers.as_ref())).await {
         let Some((header, payload)) = read? else { break };
         match header {
-            ToChild::Order { id, order, claim, pace } => {
+            ToChild::Order { id, order, claim, pace, offer } => {
                 orders.retain(|_, order| !order.task.is_finished());
                 if orders.len() >= ORDERS_MAX {
                     let outcome = Box::new(failure(format!("the I/O process already runs {ORDERS_MAX} orders")));
@@ -191,8 +209,8 @@ where
                 let (context, requests) = prepare(incoming, vms.clone(), holder.runner.may_block());
                 let (cancel, throttle) = (context.context.cancel.clone(), context.context.throttle.clone());
                 throttle.set(pace);
-                tokio::spawn(deliver(id, arrived, to_order, frames.clone()));
-                let task = tasks.spawn(run(id, *order, claim, context, holder.clone(), frames.clone()));
+                tokio::spawn(deliver(id, arrived, to_order, offer, frames.clone()));
+                let task = tasks.spawn(run(id, *order, claim, context, offer, holder.clone(), frames.clone()));
                 orders.insert(id, Running { cancel, throttle, requests, pieces: Some(pieces), task });
             }
             ToChild::Pace { id, pace } => {
@@ -277,11 +295,44 @@ fn prepare(
     (OrderChannels { context, state, outgoing: outgoing_seen }, requests)
 }
 
-/// Passes pieces to an order as it takes them, and acknowledges each.
-async fn deliver(id: OrderId, mut arrived: mpsc::UnboundedReceiver<Piece>, order: mpsc::Sender<Piece>, frames: Frames) {
+/// Passes pieces to an order as it takes them, and acknowledges each. The offered file follows the `Open`.
+async fn deliver(
+    id: OrderId,
+    mut arrived: mpsc::UnboundedReceiver<Piece>,
+    order: mpsc::Sender<Piece>,
+    mut offer: Option<FileOffer>,
+    frames: Frames,
+) {
     while let Some(piece) = arrived.recv().await {
+        let opened = if let Piece::Open { bytes, digest_only, .. } = piece { Some((bytes, digest_only)) } else { None };
         if order.send(piece).await.is_err() || frames.send((FromChild::Taken { id }, Bytes::new())).await.is_err() {
             return;
+        }
+        if let Some((offer, (bytes, digest_only))) = offer.take().zip(opened) {
+            let order = order.clone();
+            let _ = tokio::task::spawn_blocking(move || client_file::read(offer, bytes, digest_only, &order)).await;
+        }
+    }
+}
+
+/// Sends an order's pieces. Those after the `Open` go to the offered file, if the client passes one.
+async fn send_pieces(id: OrderId, mut pieces: mpsc::Receiver<Piece>, mut offer: Option<FileOffer>, frames: Frames) {
+    let frame_of = move |piece| {
+        let (piece, payload) = frame::part(piece);
+        (FromChild::Piece { id, piece }, payload)
+    };
+    while let Some(piece) = pieces.recv().await {
+        if frames.send(frame_of(piece)).await.is_err() {
+            return;
+        }
+        if let Some(offer) = offer.take() {
+            let frames = frames.clone();
+            let writing = tokio::task::spawn_blocking(move || {
+                client_file::write(offer, &mut pieces, |piece| drop(frames.blocking_send(frame_of(piece))));
+                pieces
+            });
+            let Ok(rest) = writing.await else { return };
+            pieces = rest;
         }
     }
 }
@@ -292,20 +343,14 @@ async fn run(
     order: Order,
     claim: Option<Box<LeaseClaim>>,
     context: OrderChannels,
+    offer: Option<FileOffer>,
     holder: LeaseHolder,
     frames: Frames,
 ) {
-    let OrderChannels { context, state, mut outgoing } = context;
+    let OrderChannels { context, state, outgoing } = context;
     let throttle = context.throttle.clone();
     let telling = tokio::spawn(send_state(id, state.subscribe(), throttle.clone(), frames.clone()));
-    let pieces = async {
-        while let Some(piece) = outgoing.recv().await {
-            let (piece, payload) = frame::part(piece);
-            if frames.send((FromChild::Piece { id, piece }, payload)).await.is_err() {
-                return;
-            }
-        }
-    };
+    let pieces = send_pieces(id, outgoing, offer, frames.clone());
     let waiting = |awaits_lease: bool| state.send_modify(|state| state.awaits_lease = awaits_lease);
     let (daemon, domain) = (Arc::clone(&holder.daemon), order.domain().domain);
     let running: BoxFuture<'_, Outcome> = match claim {

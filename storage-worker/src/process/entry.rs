@@ -2,11 +2,13 @@
 //! output is the supervisor's lock file, which the process only holds open: an inherited shared lock lasts until its
 //! last holder exits.
 
+use super::SharedBuffers;
 use super::child_loop;
 use super::child_loop::Threads;
 use super::spawned::inherited_hypervisor;
 use crate::lease::Sanlock;
 use crate::runs::DiskRunDir;
+use sdm_proto::net::file_offer::receive_descriptor;
 use std::ffi::CStr;
 use std::io;
 use std::os::fd::AsFd;
@@ -40,13 +42,16 @@ fn run() -> io::Result<()> {
     // New entries have their final mode from the start, so a crash leaves none that other workers cannot delete.
     rustix::process::umask(rustix::fs::Mode::empty());
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    socket.set_nonblocking(true)?;
     socket.peer_addr()?;
+    // The first byte of the stream brings the file of the shared buffers.
+    let buffers = receive_descriptor(&socket, &mut [0])?.as_ref().map(SharedBuffers::map).transpose()?;
+    socket.set_nonblocking(true)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let served = runtime.block_on(async {
         let socket = tokio::net::UnixStream::from_std(socket)?;
         let vms = inherited_hypervisor().map(|hypervisor| (hypervisor, Arc::new(DiskRunDir::default()) as _));
-        child_loop::serve(socket, Arc::new(Threads::default()), Arc::new(Sanlock::default()), vms).await
+        child_loop::serve_sharing(socket, buffers, Arc::new(Threads::default()), Arc::new(Sanlock::default()), vms)
+            .await
     });
     // Do not wait for order threads, which may be stuck in the kernel.
     runtime.shutdown_background();

@@ -1,6 +1,7 @@
 //! The frames between a supervisor and its I/O process: two lengths, a MessagePack header with named fields, and a piece's raw bytes.
-//! Both ends are the same binary, so the format has no version.
+//! Those may be in a shared buffer instead. Both ends are the same binary, so the format has no version.
 
+use super::SharedBuffers;
 use crate::lease::Lease;
 use crate::order::Checkpoint;
 use crate::order::Checksums;
@@ -19,13 +20,13 @@ use sdm_proto::block::Allocation;
 use sdm_proto::block::GrantedExtents;
 use sdm_proto::block::Shortage;
 use sdm_proto::block::WantedExtents;
-use sdm_proto::runtime::BUFFER_BYTES;
-use sdm_proto::runtime::Buffer;
+use sdm_proto::net::file_offer::FileOffer;
 use serde::Deserialize;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use tokio::io::AsyncRead;
 use tokio::io::AsyncReadExt;
 use tokio::io::AsyncWrite;
@@ -37,6 +38,9 @@ const HEADER_BYTES_MAX: usize = 16 << 20;
 
 /// Two lengths of four bytes each.
 const PREFIX_BYTES: usize = 8;
+
+/// The top byte of the payload's length is the number of its shared buffer, counted from 1, or 0 if the payload follows.
+const SLOT_SHIFT: u32 = 24;
 
 /// Names an order within one child.
 pub type OrderId = u64;
@@ -153,6 +157,8 @@ pub enum ToChild {
         order: Box<Order>,
         claim: Option<Box<LeaseClaim>>,
         pace: Pace,
+        /// The file that the client of an import or export offers.
+        offer: Option<FileOffer>,
     },
     Pace {
         id: OrderId,
@@ -239,12 +245,31 @@ where
     W: AsyncWrite + Unpin,
     H: Serialize,
 {
+    write_sharing(writer, header, payload, None).await
+}
+
+/// Like [`write()`], with the payload in a shared buffer if one is free.
+pub(super) async fn write_sharing<W, H>(
+    writer: &mut W,
+    header: &H,
+    mut payload: Bytes,
+    buffers: Option<&Arc<SharedBuffers>>,
+) -> io::Result<()>
+where
+    W: AsyncWrite + Unpin,
+    H: Serialize,
+{
     let mut head = vec![0; PREFIX_BYTES];
     rmp_serde::encode::write_named(&mut head, header)
         .map_err(|error| broken(format!("a frame cannot be encoded: {error}")))?;
     let header_bytes = head.len() - PREFIX_BYTES;
     checked(header_bytes, payload.len())?;
-    let lengths = [header_bytes, payload.len()].map(|n| u32::try_from(n).unwrap_or(u32::MAX).to_le_bytes());
+    let mut payload_word = payload.len();
+    if let Some(slot) = buffers.and_then(|buffers| buffers.put(&payload)) {
+        payload_word |= (usize::from(slot) + 1) << SLOT_SHIFT;
+        payload = Bytes::new();
+    }
+    let lengths = [header_bytes, payload_word].map(|n| u32::try_from(n).unwrap_or(u32::MAX).to_le_bytes());
     for (place, byte) in head.iter_mut().zip(lengths.as_flattened()) {
         *place = *byte;
     }
@@ -257,12 +282,14 @@ where
     R: AsyncRead + Unpin,
     H: DeserializeOwned,
 {
-    read_aligning(reader, false).await
+    read_sharing(reader, None).await
 }
 
-/// Like [`read`]. With `aligns`, a payload of a whole buffer is ready for direct I/O, at the price of memory that stays
-/// in the process's pool.
-pub(super) async fn read_aligning<R, H>(reader: &mut R, aligns: bool) -> io::Result<Option<(H, Bytes)>>
+/// Like [`read`], for the frames of [`write_sharing`].
+pub(super) async fn read_sharing<R, H>(
+    reader: &mut R,
+    buffers: Option<&Arc<SharedBuffers>>,
+) -> io::Result<Option<(H, Bytes)>>
 where
     R: AsyncRead + Unpin,
     H: DeserializeOwned,
@@ -272,16 +299,21 @@ where
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
         Err(error) => return Err(error),
     };
-    let payload_bytes = reader.read_u32_le().await? as usize;
+    let payload_word = reader.read_u32_le().await?;
+    let (slot, payload_bytes) = ((payload_word >> SLOT_SHIFT) as u8, payload_word as usize % (1 << SLOT_SHIFT));
     checked(header_bytes, payload_bytes)?;
+    let take = |slot| {
+        let payload = buffers.and_then(|buffers| buffers.take(slot, payload_bytes));
+        payload.ok_or_else(|| broken(format!("a frame names the unused buffer {slot}")))
+    };
+    let shared = slot.checked_sub(1).map(take).transpose()?;
     let header = exactly(reader, header_bytes).await?;
     let header = rmp_serde::from_slice(&header).map_err(|error| broken(format!("a frame cannot be read: {error}")))?;
-    if aligns && payload_bytes == BUFFER_BYTES {
-        let mut buffer = Buffer::take();
-        reader.read_exact(buffer.bytes_mut()).await?;
-        return Ok(Some((header, Bytes::from_owner(buffer))));
-    }
-    Ok(Some((header, exactly(reader, payload_bytes).await?)))
+    let payload = match shared {
+        Some(payload) => payload,
+        None => exactly(reader, payload_bytes).await?,
+    };
+    Ok(Some((header, payload)))
 }
 
 async fn exactly<R: AsyncRead + Unpin>(reader: &mut R, bytes: usize) -> io::Result<Bytes> {

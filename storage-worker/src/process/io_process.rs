@@ -3,6 +3,7 @@
 
 use super::Child;
 use super::Exit;
+use super::SharedBuffers;
 use super::frame;
 use super::frame::FromChild;
 use super::frame::LeaseClaim;
@@ -17,6 +18,7 @@ use crate::order::Pace;
 use crate::order::Piece;
 use bytes::Bytes;
 use prometheus_client::metrics::counter::Counter;
+use sdm_proto::net::file_offer::FileOffer;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -168,14 +170,14 @@ impl IoProcess {
             exit: child.exit,
         });
         let (reader, writer) = tokio::io::split(child.stream);
-        tokio::spawn(write_frames(writer, outgoing));
-        tokio::spawn(read_frames(reader, Arc::clone(&shared), frames.downgrade()));
+        tokio::spawn(write_frames(writer, child.buffers.clone(), outgoing));
+        tokio::spawn(read_frames(reader, child.buffers, Arc::clone(&shared), frames.downgrade()));
         Self { shared, frames }
     }
 
     /// Submits an order. It does not block on a hung child, so that the caller can still detect the hang.
     pub async fn submit(&self, order: Order) -> RunningOrder {
-        self.submit_at(order, None, Pace::default())
+        self.submit_at(order, None, None, Pace::default())
     }
 
     /// Like `submit`, for an order that follows `pace` from its first I/O on. With a claim, it must be the process's only order.
@@ -183,9 +185,10 @@ impl IoProcess {
         &self,
         order: Order,
         claim: Option<LeaseClaim>,
+        offer: Option<FileOffer>,
         mut pace: watch::Receiver<Pace>,
     ) -> RunningOrder {
-        let running = self.submit_at(order, claim, *pace.borrow_and_update());
+        let running = self.submit_at(order, claim, offer, *pace.borrow_and_update());
         // A strong sender would keep the child's stream open.
         let (id, frames, exit) = (running.id, self.frames.downgrade(), self.exit());
         let following = async move {
@@ -204,7 +207,7 @@ impl IoProcess {
         running
     }
 
-    fn submit_at(&self, order: Order, claim: Option<LeaseClaim>, pace: Pace) -> RunningOrder {
+    fn submit_at(&self, order: Order, claim: Option<LeaseClaim>, offer: Option<FileOffer>, pace: Pace) -> RunningOrder {
         let id = self.shared.next_id.fetch_add(1, Ordering::Relaxed);
         let (state, state_seen) = watch::channel(OrderState::default());
         let (pieces, pieces_seen) = mpsc::channel(PIECES_IN_FLIGHT);
@@ -220,7 +223,8 @@ impl IoProcess {
             }
         }
         // If the send fails, the process is dying, and the reader task resolves the route.
-        let frame = (ToChild::Order { id, order: Box::new(order), claim: claim.map(Box::new), pace }, Bytes::new());
+        let frame =
+            (ToChild::Order { id, order: Box::new(order), claim: claim.map(Box::new), pace, offer }, Bytes::new());
         if let Err(mpsc::error::TrySendError::Full(frame)) = self.frames.try_send(frame) {
             let frames = self.frames.clone();
             tokio::spawn(async move { frames.send(frame).await });
@@ -328,9 +332,13 @@ impl PieceSender {
     }
 }
 
-async fn write_frames(mut writer: impl tokio::io::AsyncWrite + Unpin, mut frames: mpsc::Receiver<Frame>) {
+async fn write_frames(
+    mut writer: impl tokio::io::AsyncWrite + Unpin,
+    buffers: Option<Arc<SharedBuffers>>,
+    mut frames: mpsc::Receiver<Frame>,
+) {
     while let Some((header, payload)) = frames.recv().await {
-        if frame::write(&mut writer, &header, payload).await.is_err() {
+        if frame::write_sharing(&mut writer, &header, payload, buffers.as_ref()).await.is_err() {
             // The child is gone, or must exit because it misses this frame. The reader task reports how it ended.
             break;
         }
@@ -340,11 +348,12 @@ async fn write_frames(mut writer: impl tokio::io::AsyncWrite + Unpin, mut frames
 
 async fn read_frames(
     mut reader: impl tokio::io::AsyncRead + Unpin,
+    buffers: Option<Arc<SharedBuffers>>,
     shared: Arc<Shared>,
     frames: mpsc::WeakSender<Frame>,
 ) {
     loop {
-        match frame::read::<_, FromChild>(&mut reader).await {
+        match frame::read_sharing(&mut reader, buffers.as_ref()).await {
             Ok(Some((header, payload))) => take(&shared, header, payload).await,
             Ok(None) => break,
             Err(error) => {

@@ -11,15 +11,18 @@
 //!
 //! - `spawned`: starts child processes.
 //! - `io_process`: the supervisor's side of a child.
-//! - `entry`, `child_loop`, `extent_requests`, `lease_holder`: the child's side.
+//! - `entry`, `child_loop`, `extent_requests`, `lease_holder`, `client_file`: the child's side.
 //! - `frame`: the protocol between the two. It is public for its fuzz target.
+//! - `shared_buffers`: the memory that carries the data of pieces.
 
 mod child_loop;
+mod client_file;
 mod entry;
 mod extent_requests;
 pub mod frame;
 mod io_process;
 mod lease_holder;
+mod shared_buffers;
 mod spawned;
 
 pub(crate) use child_loop::ORDERS_MAX;
@@ -38,6 +41,7 @@ pub use io_process::NotTaken;
 pub use io_process::OrderEnd;
 pub use io_process::PieceSender;
 pub use io_process::RunningOrder;
+pub use shared_buffers::SharedBuffers;
 pub use spawned::SpawnedProcesses;
 
 use crate::data_dir::ChildrenLock;
@@ -65,6 +69,8 @@ pub struct Child {
     pub pid: u32,
     /// Carries frames in both directions. The child exits when the stream closes.
     pub stream: Box<dyn ChildStream>,
+    /// Without them, the stream carries the data of pieces too.
+    pub buffers: Option<Arc<SharedBuffers>>,
     /// Sends SIGKILL. Returns at once; the child may outlive it in an uninterruptible call.
     pub kill: Arc<dyn Fn() + Send + Sync>,
     /// Set when the child has been reaped. Only then is it certain that the child does no more I/O.

@@ -6,6 +6,7 @@
 use super::Child;
 use super::Exit;
 use super::IoProcesses;
+use super::SharedBuffers;
 use crate::data_dir::ChildrenLock;
 use crate::hypervisor::Hypervisor;
 use crate::hypervisor::Libvirt;
@@ -14,6 +15,7 @@ use crate::lease::Sanlock;
 use futures_util::future::BoxFuture;
 use rustix::process::PidfdFlags;
 use rustix::process::Signal;
+use sdm_proto::net::file_offer::send_descriptor;
 use std::ffi::OsString;
 use std::io;
 use std::os::fd::AsFd;
@@ -39,12 +41,10 @@ const SUBCOMMAND: &str = "io-process";
 /// Set for the children of a worker that runs VMs. Its value is libvirt's socket, or empty for the default.
 const LIBVIRT_VARIABLE: &str = "SDM_IO_PROCESS_LIBVIRT";
 
-/// A socket that holds a whole piece saves its reader and its writer many wakeups.
-const SOCKET_BYTES: usize = crate::order::PIECE_BYTES_MAX;
-
 struct Started {
     process: std::process::Child,
     socket: UnixStream,
+    buffers: Option<Arc<SharedBuffers>>,
 }
 
 struct Request {
@@ -104,7 +104,7 @@ impl SpawnedProcesses {
 
 /// Kills a child whose requester was cancelled meanwhile.
 fn discard(started: Started) {
-    let Started { mut process, socket } = started;
+    let Started { mut process, socket, .. } = started;
     drop(socket);
     // It has no work yet, so it ends at once.
     let _ = process.kill();
@@ -118,10 +118,13 @@ fn spawn(
     lock: &ChildrenLock,
 ) -> io::Result<Started> {
     let (ours, theirs) = UnixStream::pair()?;
-    for socket in [&ours, &theirs] {
-        // The kernel may grant less, which costs only speed.
-        let _ = rustix::net::sockopt::set_socket_send_buffer_size(socket, SOCKET_BYTES);
+    // Without shared buffers, the child is only slower.
+    let (buffers, file) = SharedBuffers::create().ok().unzip();
+    let is_sent = file.is_some_and(|file| send_descriptor(&ours, &[1], Some(file.as_fd())).is_ok());
+    if !is_sent {
+        send_descriptor(&ours, &[0], None)?;
     }
+    let buffers = buffers.filter(|_| is_sent);
     let mut command = Command::new(program);
     command
         .arg0("sdm")
@@ -135,12 +138,12 @@ fn spawn(
         .stdout(lock.share()?.map_or_else(Stdio::null, Stdio::from))
         .stderr(Stdio::inherit());
     let process = command.spawn()?;
-    Ok(Started { process, socket: ours })
+    Ok(Started { process, socket: ours, buffers })
 }
 
 /// Starts the reaper task and returns the child's handle.
 fn watch(started: Started) -> io::Result<Child> {
-    let Started { mut process, socket } = started;
+    let Started { mut process, socket, buffers } = started;
     let pid = process.id();
     let prepared = (|| {
         socket.set_nonblocking(true)?;
@@ -165,7 +168,7 @@ fn watch(started: Started) -> io::Result<Child> {
         // Fails only for a process that has ended.
         let _ = rustix::process::pidfd_send_signal(pidfd.as_fd(), Signal::KILL);
     };
-    Ok(Child { pid, stream: Box::new(stream), kill: Arc::new(kill), exit: exit_seen })
+    Ok(Child { pid, stream: Box::new(stream), buffers, kill: Arc::new(kill), exit: exit_seen })
 }
 
 /// Waits for the end of one child, so that none stays a zombie.

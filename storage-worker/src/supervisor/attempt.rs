@@ -32,6 +32,7 @@ use crate::transfer::ProgressRow;
 use crate::transfer::PullClient;
 use crate::transfer::Tickets;
 use sdm_proto::block::WantedExtents;
+use sdm_proto::net::file_offer::FileOffer;
 use sdm_proto::reason::Reason;
 use sdm_proto::report::Report;
 use sdm_proto::runtime::Clock;
@@ -224,7 +225,16 @@ impl Attempt {
 
     /// Starts a process that runs `order`. Waits first while too many killed processes on the same paths have not
     /// exited.
-    pub(super) async fn start(&self, mut order: Order) -> Result<DedicatedProcess, Report> {
+    pub(super) async fn start(&self, order: Order) -> Result<DedicatedProcess, Report> {
+        self.start_with_offer(order, None).await
+    }
+
+    /// Like `start`, for a client that may pass its file to the process.
+    pub(super) async fn start_with_offer(
+        &self,
+        mut order: Order,
+        offer: Option<FileOffer>,
+    ) -> Result<DedicatedProcess, Report> {
         self.check_resumption(&order)?;
         let paths = self.assignment.paths();
         tokio::select! {
@@ -249,7 +259,7 @@ impl Attempt {
                 **extents = self.supply.borrow().granted.clone();
             }
         }
-        let order = process.submit_paced(order, claim, self.pace.clone());
+        let order = process.submit_paced(order, claim, offer, self.pace.clone());
         Ok(DedicatedProcess { process, order })
     }
 

@@ -24,6 +24,7 @@ use crate::transfer::Peer;
 use crate::transfer::ProgressRow;
 use crate::transfer::Reader;
 use crate::transfer::Sender;
+use sdm_proto::net::file_offer::FileOffer;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -121,7 +122,7 @@ pub(super) async fn receive(
             peer = registration.peers.recv() => peer,
             () = attempt.stop.cancelled() => return,
         };
-        let Some(Peer::Sender(Sender { pieces, answer, offset, stamp })) = peer else { return };
+        let Some(Peer::Sender(Sender { pieces, answer, offset, stamp, offer })) = peer else { return };
         if let Some(over) = &over {
             // The sender lost the answer and asks again.
             let _ = answer.send(over.clone());
@@ -145,7 +146,7 @@ pub(super) async fn receive(
         attempt.sender(true).await;
         row.reset("receive");
         let mut sent = None;
-        match receive_from_sender(attempt, &order, pieces, &mut sent, row).await {
+        match receive_from_sender(attempt, &order, pieces, offer, &mut sent, row).await {
             ConnectionEnd::Over(last) => {
                 let result = sender_result(&last, sent);
                 attempt.report(last).await;
@@ -191,10 +192,11 @@ async fn receive_from_sender(
     attempt: &Attempt,
     order: &Order,
     mut pieces: mpsc::Receiver<Piece>,
+    offer: Option<FileOffer>,
     sent: &mut Option<Checksums>,
     row: &ProgressRow,
 ) -> ConnectionEnd {
-    let mut own = match attempt.start(order.clone()).await {
+    let mut own = match attempt.start_with_offer(order.clone(), offer).await {
         Ok(own) => own,
         Err(answer) => return ConnectionEnd::Over(answer),
     };
@@ -321,12 +323,12 @@ pub(super) async fn serve(attempt: &Attempt, order: Order, ticket: &[u8], row: &
 }
 
 async fn send_to_reader(attempt: &Attempt, order: &Order, reader: Reader, row: &ProgressRow) -> ConnectionEnd {
-    let Reader { pieces: to, finished, digest_only, resume, requests } = reader;
+    let Reader { pieces: to, finished, digest_only, resume, requests, offer } = reader;
     let mut for_reader = order.clone().resumed(resume.map(|point| *point));
     if !digest_only {
         for_reader.set_digest_only(false);
     }
-    let DedicatedProcess { process, order: mut running } = match attempt.start(for_reader).await {
+    let DedicatedProcess { process, order: mut running } = match attempt.start_with_offer(for_reader, offer).await {
         Ok(own) => own,
         Err(answer) => {
             let _ = to.send(Err(report::as_refusal(&answer))).await;

@@ -62,7 +62,7 @@ impl WorkerDataService for WorkerData {
                 Purpose::Pull,
                 &ticket,
                 &token,
-                Peer::Reader(Reader { pieces: to, finished, digest_only, resume, requests: None }),
+                Peer::Reader(Reader { pieces: to, finished, digest_only, resume, requests: None, offer: None }),
             )
             .map_err(|refusal| to_status(&refusal))?;
         let mut response = Response::new(ReaderStream::new(pieces, finish, move |piece| message(piece, &volumes)));

@@ -274,7 +274,7 @@ impl Inspector {
             Refusal::new(Class::Unavailable, Reason::NoProcess, format!("cannot start an I/O process: {error}"))
         })?;
         let process = IoProcess::counted(child, self.counters.clone());
-        let mut running = process.submit_paced(order, claim, tokio::sync::watch::channel(Default::default()).1);
+        let mut running = process.submit_paced(order, claim, None, tokio::sync::watch::channel(Default::default()).1);
         let mut progress = running.state();
         let end = loop {
             tokio::select! {

@@ -4,6 +4,7 @@
 use crate::order::Checksums;
 use crate::order::Piece;
 use crate::order::ResumePoint;
+use sdm_proto::net::file_offer::FileOffer;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -43,6 +44,7 @@ pub(crate) struct Sender {
     pub offset: u64,
     /// Identifies the content; 0 if the client cannot.
     pub stamp: u64,
+    pub offer: Option<FileOffer>,
 }
 
 /// A client or worker that reads.
@@ -58,6 +60,7 @@ pub(crate) struct Reader {
     pub resume: Option<Box<ResumePoint>>,
     /// The ranges that the reader wants, as holes, if it does not read a whole file.
     pub requests: Option<mpsc::Receiver<Piece>>,
+    pub offer: Option<FileOffer>,
 }
 
 /// A client or worker that has connected to an attempt.
@@ -216,7 +219,7 @@ mod tests {
 
     fn connect() -> Peer {
         let (answer, _) = oneshot::channel();
-        Peer::Sender(Sender { pieces: mpsc::channel(1).1, answer, offset: 0, stamp: 0 })
+        Peer::Sender(Sender { pieces: mpsc::channel(1).1, answer, offset: 0, stamp: 0, offer: None })
     }
 
     fn outcome(tickets: &Tickets, purpose: Purpose, ticket: &[u8], token: &str) -> Result<(), String> {

@@ -11,6 +11,7 @@ use super::tickets::Tickets;
 use crate::order::PIECES_IN_FLIGHT;
 use crate::order::Piece;
 use sdm_proto::limits;
+use sdm_proto::net::file_offer::FileOffer;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -83,6 +84,7 @@ impl TransferService for Transfers {
         let open = opening(&mut stream).await?;
         let (to, pieces) = mpsc::channel(PIECES_IN_FLIGHT);
         let (answer, mut answered) = oneshot::channel();
+        let offer = FileOffer::from_wire(&open.file_offer).filter(|_| open.offset == 0);
         // An empty channel has room for one.
         let _ = to.try_send(Piece::Open { ordinal: 0, bytes: open.file_size, digest_only: open.digest_only });
         self.tickets
@@ -90,7 +92,7 @@ impl TransferService for Transfers {
                 Purpose::Upload,
                 &open.ticket,
                 &open.token,
-                Peer::Sender(Sender { pieces, answer, offset: open.offset, stamp: open.stamp }),
+                Peer::Sender(Sender { pieces, answer, offset: open.offset, stamp: open.stamp, offer }),
             )
             .map_err(|refusal| to_status(&refusal))?;
         let answer = tokio::select! {
@@ -107,9 +109,11 @@ impl TransferService for Transfers {
 
     async fn get_transfer_features(
         &self,
-        _: Request<GetTransferFeaturesRequest>,
+        request: Request<GetTransferFeaturesRequest>,
     ) -> Result<Response<GetTransferFeaturesResponse>, Status> {
-        Ok(Response::new(GetTransferFeaturesResponse { digest_only: true, size_unknown: true }))
+        let offer = FileOffer::from_wire(&request.get_ref().file_offer);
+        let reaches_file_offer = offer.is_some_and(|offer| offer.connect().is_ok());
+        Ok(Response::new(GetTransferFeaturesResponse { digest_only: true, size_unknown: true, reaches_file_offer }))
     }
 
     async fn get_upload_offset(
@@ -124,8 +128,8 @@ impl TransferService for Transfers {
     type DownloadStream = ReaderStream<DownloadResponse>;
 
     async fn download(&self, request: Request<DownloadRequest>) -> Result<Response<Self::DownloadStream>, Status> {
-        let DownloadRequest { ticket, token, digest_only } = request.into_inner();
-        self.connect_reader(&ticket, &token, digest_only, None)
+        let DownloadRequest { ticket, token, digest_only, file_offer } = request.into_inner();
+        self.connect_reader(&ticket, &token, digest_only, None, FileOffer::from_wire(&file_offer))
     }
 
     type ReadStream = ReaderStream<DownloadResponse>;
@@ -134,7 +138,7 @@ impl TransferService for Transfers {
         let mut stream = request.into_inner();
         let ReadRequest { ticket, token, .. } = first_message(&mut stream).await?.unwrap_or_default();
         let (to, requests) = mpsc::channel(PIECES_IN_FLIGHT);
-        let response = self.connect_reader(&ticket, &token, true, Some(requests))?;
+        let response = self.connect_reader(&ticket, &token, true, Some(requests), None)?;
         tokio::spawn(async move {
             while let Some(Ok(Some(ReadRequest { offset, length, .. }))) =
                 tokio::select! { next = stream.message() => Some(next), () = to.closed() => None }
@@ -153,10 +157,11 @@ impl Transfers {
         token: &str,
         digest_only: bool,
         requests: Option<mpsc::Receiver<Piece>>,
+        offer: Option<FileOffer>,
     ) -> Result<Response<ReaderStream<DownloadResponse>>, Status> {
         let (to, pieces) = mpsc::channel(PIECES_IN_FLIGHT);
         let (finish, finished) = oneshot::channel();
-        let reader = Reader { pieces: to, finished, digest_only, resume: None, requests };
+        let reader = Reader { pieces: to, finished, digest_only, resume: None, requests, offer };
         self.tickets
             .connect(Purpose::Download, ticket, token, Peer::Reader(reader))
             .map_err(|refusal| to_status(&refusal))?;

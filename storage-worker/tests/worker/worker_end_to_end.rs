@@ -60,6 +60,7 @@ fn data(bytes: &[u8], offset: usize, length: usize) -> v1::UploadRequest {
 fn open(bytes: &[u8], token: Token) -> v1::UploadRequest {
     message(upload_request::Message::Open(v1::TransferOpen {
         stamp: 0,
+        file_offer: Bytes::new(),
         offset: 0,
         digest_only: false,
         ticket: TICKET.into(),
@@ -153,7 +154,7 @@ fn spec(volume: &wire::VolumeResult) -> wire::VolumeSpec {
 /// Downloads the volume for a ticket.
 async fn download(setup: &Setup, worker: &Worker, token: Token) -> Result<Vec<u8>, Status> {
     let request =
-        v1::DownloadRequest { ticket: Bytes::from_static(TICKET), token: token.to_string(), digest_only: false };
+        v1::DownloadRequest { ticket: Bytes::from_static(TICKET), token: token.to_string(), ..Default::default() };
     let mut stream = setup.cluster.transfers(&worker.address).download(request).await?.into_inner();
     let mut bytes = Vec::new();
     let mut end = None;
@@ -374,7 +375,7 @@ async fn reader_disconnect_does_not_end_an_export() {
     let token = setup.cluster.token();
     setup.cluster.assign("w1", vec![send(&setup, &domain, made_by, &volume, token)], vec![domain.target()]);
     let request =
-        || v1::DownloadRequest { ticket: Bytes::from_static(TICKET), token: token.to_string(), digest_only: false };
+        || v1::DownloadRequest { ticket: Bytes::from_static(TICKET), token: token.to_string(), ..Default::default() };
     let mut client = setup.cluster.transfers(&worker.address);
     // A reader that reads nothing and disconnects.
     let stream = loop {
@@ -451,6 +452,7 @@ async fn unreachable_source_is_a_transient_pull_failure() {
 fn endless_backed_image(token: Token) -> impl tokio_stream::Stream<Item = v1::UploadRequest> + Send + 'static {
     let open = upload_request::Message::Open(v1::TransferOpen {
         stamp: 0,
+        file_offer: Bytes::new(),
         offset: 0,
         digest_only: false,
         ticket: TICKET.into(),

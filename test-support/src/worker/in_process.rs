@@ -214,7 +214,13 @@ impl IoProcesses for InProcess {
                 living.send_modify(|living| *living -= 1);
                 exit.send_replace(Some(Exit(how.to_owned())));
             });
-            Ok(Child { pid: 0, stream: Box::new(ours), kill: Arc::new(move || kill.cancel()), exit: exit_seen })
+            Ok(Child {
+                pid: 0,
+                stream: Box::new(ours),
+                buffers: None,
+                kill: Arc::new(move || kill.cancel()),
+                exit: exit_seen,
+            })
         })
     }
 

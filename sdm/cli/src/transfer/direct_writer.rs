@@ -44,6 +44,10 @@ impl DirectWriter {
         Self { file, length, filling: Window::new(), writing: VecDeque::new() }
     }
 
+    pub fn file(&self) -> &File {
+        &self.file
+    }
+
     /// Queues `bytes` for `offset`, which must not be before the end of the previous range. An error may belong to an
     /// earlier range.
     pub fn write_at(&mut self, mut offset: u64, mut bytes: &[u8]) -> io::Result<()> {

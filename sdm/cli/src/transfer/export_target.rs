@@ -15,6 +15,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::io;
+use std::os::fd::BorrowedFd;
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -129,6 +130,13 @@ impl ImageSink for ExportSink {
             self.write_at(self.position, &ZEROS[..length as usize])?;
         }
         Ok(())
+    }
+
+    fn file(&self) -> Option<BorrowedFd<'_>> {
+        match &self.output {
+            Output::File(part) if self.compressor.is_none() => part.file(),
+            Output::File(_) | Output::Device(_) | Output::Stdout(_) => None,
+        }
     }
 
     fn sync(&mut self) -> Result<(), Error> {

@@ -17,6 +17,8 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::fs::File;
 use std::io;
+use std::os::fd::AsFd;
+use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -113,6 +115,10 @@ pub struct PartFile {
 impl ImageSink for PartFile {
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> Result<(), Error> {
         self.writer.write_at(offset, bytes).map_err(|error| cannot_write(&self.target.path, &error))
+    }
+
+    fn file(&self) -> Option<BorrowedFd<'_>> {
+        Some(self.writer.file().as_fd())
     }
 
     fn sync(&mut self) -> Result<(), Error> {

@@ -40,6 +40,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let to_child = [ToChild::Piece { id, piece: end }, ToChild::Cancel { id }];
     let to_child = to_child.into_iter().chain(orders.map(|order| ToChild::Order {
         id,
+        offer: None,
         pace: Default::default(),
         order: Box::new(order),
         claim: None,

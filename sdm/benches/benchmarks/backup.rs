@@ -1,0 +1,218 @@
+//! Compares replicas of a running VM's disk with `virsh backup-begin`, and their restore with `qemu-img convert`. It needs
+//! root, and `chaos-tests/lab/libvirt.sh prepare`.
+//!
+//! ```sh
+//! cargo bench -p sdm -- backup     # SDM_BENCH_ROUNDS=5, SDM_BENCH_MIB=1024, SDM_BENCH_POINTS=30
+//! ```
+
+use crate::cluster::split_arguments;
+use crate::cluster::text_of;
+use crate::data::qemu_img;
+use crate::host;
+use crate::host::text;
+use crate::host::until;
+use crate::live::GUEST_MIB;
+use crate::live::timed;
+use crate::live::write_image;
+use crate::rig;
+use crate::rig::DOMAIN_1;
+use crate::rig::DOMAIN_2;
+use crate::rig::HOST_1;
+use crate::rig::Layout;
+use crate::rig::Rig;
+use crate::rig::Vm;
+use crate::settings::setting;
+use crate::statistics::median;
+use serde_json::Value;
+use std::fs::File;
+use std::path::Path;
+use std::path::PathBuf;
+
+/// What changes before a timed increment, and between two of the points that are restored.
+const INCREMENT_MIB: u64 = 64;
+const POINT_MIB: u64 = 8;
+
+/// An idle guest with an sdm disk, and its twin with a plain file. Both are qcow2.
+struct Bench {
+    rig: Rig,
+    ours: Vm,
+    by_hand: Vm,
+    directory: PathBuf,
+    data_mib: u64,
+    rounds: u64,
+}
+
+/// Returns the milliseconds that `work` takes when nothing else waits to be written.
+fn timed_after_sync(work: impl FnOnce()) -> f64 {
+    host::run("sync", &[]);
+    timed(work)
+}
+
+fn sync_file(path: &Path) {
+    File::open(path).and_then(|file| file.sync_all()).expect("the file is synced");
+}
+
+/// Prints the row of pairs of measurements.
+fn report(row: &str, unit: &str, target: f64, pairs: Vec<(f64, f64)>) {
+    let ratio = median(pairs.iter().map(|(ours, peer)| ours / peer).collect());
+    let (ours, peer) = pairs.into_iter().unzip();
+    println!("| {row} | {:.0} {unit} | {:.0} {unit} | {ratio:.2} | {target} |", median(ours), median(peer));
+}
+
+impl Bench {
+    fn sdm(&self, line: &str) -> Value {
+        self.rig.sdm.done(&split_arguments(line))
+    }
+
+    /// Overwrites extents of 1 MiB that are spread evenly over the data. Each generation has other ones.
+    fn change(&self, vm: &Vm, mib: u64, generation: u64) {
+        let step = self.data_mib / mib;
+        let qemu_io = |command: String| {
+            let backend = "/machine/peripheral/virtio-disk0/virtio-backend";
+            format!("qemu-monitor-command --hmp {} 'qemu-io -d {backend} \"{command}\"'", vm.name())
+        };
+        let write = |number| {
+            format!("write -q -P {} {}M 1M", 1 + generation % 255, GUEST_MIB + number * step + generation % step)
+        };
+        let script: Vec<_> = (0..mib).map(write).chain(["flush".to_owned()]).map(qemu_io).collect();
+        assert_eq!(self.rig.host(HOST_1).virsh(&[&script.join("; ")]).trim(), "");
+    }
+
+    /// Returns the milliseconds of a sync, and its point.
+    fn sync(&self, replica: &str) -> (f64, Value) {
+        let mut point = Value::Null;
+        (timed_after_sync(|| point = self.sdm(&format!("replica sync {replica}"))["point"].take()), point)
+    }
+
+    /// Returns the milliseconds of a backup by libvirt, which creates `checkpoint`.
+    fn backup_by_hand(&self, checkpoint: &str, since: Option<&str>) -> f64 {
+        let (host, target) = (self.rig.host(HOST_1), self.directory.join(checkpoint));
+        let since = since.map(|name| format!("<incremental>{name}</incremental>")).unwrap_or_default();
+        let disk =
+            format!("<disk name='vda' type='file'><driver type='qcow2'/><target file='{}'/></disk>", text(&target));
+        let backup = format!("<domainbackup mode='push'>{since}<disks>{disk}</disks></domainbackup>");
+        let bitmap = "<disks><disk name='vda' checkpoint='bitmap'/></disks>";
+        let checkpoint = format!("<domaincheckpoint><name>{checkpoint}</name>{bitmap}</domaincheckpoint>");
+        let backup = self.by_hand.write_file("backup.xml", &backup);
+        let checkpoint = self.by_hand.write_file("checkpoint.xml", &checkpoint);
+        let ms = timed_after_sync(|| {
+            host.virsh(&["backup-begin", "by-hand", &backup, &checkpoint]);
+            until("the backup has ended", || {
+                let job = host.virsh(&["domjobinfo", "by-hand"]);
+                if job.contains("None") { Ok(()) } else { Err(job) }
+            });
+            sync_file(&target);
+        });
+        let job = host.virsh(&["domjobinfo", "by-hand", "--completed"]);
+        assert!(job.contains("Completed"), "{job}");
+        std::fs::remove_file(target).expect("the backup is removed");
+        ms
+    }
+
+    fn backups(&self) {
+        let (mut full, mut increment, mut stored) = (Vec::new(), Vec::new(), Vec::new());
+        for round in 0..self.rounds {
+            let [replica, first, second] = ["replica", "full", "increment"].map(|name| format!("{name}-{round}"));
+            self.sdm(&format!("replica create {replica} --disks root --to {DOMAIN_2}"));
+            full.push((self.sync(&replica).0, self.backup_by_hand(&first, None)));
+            [&self.ours, &self.by_hand].into_iter().for_each(|vm| self.change(vm, INCREMENT_MIB, round));
+            let (ms, point) = self.sync(&replica);
+            assert_eq!(point["method"], "increment", "{point}");
+            increment.push((ms, self.backup_by_hand(&second, Some(&first))));
+            let stored_kib = point["allocated_bytes"].as_f64().expect("the point has a size") / 1024.0;
+            assert!(stored_kib >= (INCREMENT_MIB << 10) as f64, "a write has failed: {point}");
+            stored.push((stored_kib, (INCREMENT_MIB << 10) as f64));
+            self.sdm(&format!("replica delete {replica}"));
+            self.sdm("gc run");
+            for checkpoint in [first, second] {
+                self.rig.host(HOST_1).virsh(&["checkpoint-delete", "by-hand", &checkpoint]);
+            }
+        }
+        report(&format!("full backup of {} MiB, against virsh", self.data_mib), "ms", 0.8, full);
+        report(&format!("increment of {INCREMENT_MIB} MiB, against virsh"), "ms", 1.0, increment);
+        report("stored by an increment, against changed", "KiB", 1.05, stored);
+    }
+
+    fn restores(&self, points: u64) {
+        self.sdm(&format!("replica create points --disks root --to {DOMAIN_2} --keep {points}"));
+        for point in 0..points {
+            self.change(&self.ours, POINT_MIB, self.rounds + point);
+            self.sdm("replica sync points");
+        }
+        let replica = self.sdm("replica show points");
+        assert_eq!(replica["points"].as_array().map(Vec::len), Some(points as usize), "{replica}");
+        let disk = self.sdm(&format!("disk show {}", text_of(&replica["disks"][0], "disk_id")));
+        let top = disk["volumes"].as_array().and_then(|volumes| volumes.last()).expect("the replica has volumes");
+        let target = self.directory.join("restored");
+        let pair = |round| {
+            self.sdm("gc run");
+            let ours = timed_after_sync(|| {
+                drop(self.sdm(&format!("replica restore points --to {DOMAIN_1} --suffix -{round}")))
+            });
+            let peer = timed_after_sync(|| {
+                qemu_img("qcow2")("qcow2", text_of(top, "path"), text(&target));
+                sync_file(&target);
+            });
+            host::run(
+                "qemu-img",
+                &[
+                    "compare",
+                    text(&target),
+                    text_of(&self.sdm(&format!("disk show root-{round}"))["volumes"][0], "path"),
+                ],
+            );
+            std::fs::remove_file(&target).expect("the copy is removed");
+            self.sdm(&format!("disk delete root-{round}"));
+            (ours, peer)
+        };
+        report(
+            &format!("restore of {points} points, against qemu-img"),
+            "ms",
+            0.9,
+            (0..self.rounds).map(pair).collect(),
+        );
+    }
+
+    fn idle_syncs(&self) {
+        self.sdm(&format!("disk create large --domain {DOMAIN_1} --size 16TiB --format qcow2"));
+        self.sdm(&format!("replica create large --disks large --to {DOMAIN_2}"));
+        let measure = |state| {
+            self.sync("large");
+            let ms = median((0..self.rounds).map(|_| self.sync("large").0).collect());
+            println!("| idle 16 TiB disk, {state} | {ms:.0} ms | | | 1000 ms |");
+        };
+        measure("stopped");
+        let (host, vm) = (self.rig.host(HOST_1), self.rig.vm("large", &["large"]));
+        host.start_vm(&vm);
+        host.make_idle(&vm);
+        measure("running");
+    }
+}
+
+pub fn run() {
+    let Some(rig) = Rig::start(Layout { members: 3, ..Layout::default() }) else { return };
+    let (directory, data_mib) = (rig.cluster.scratch().dir("plain"), setting("SDM_BENCH_MIB", 1024));
+    assert!(data_mib >= INCREMENT_MIB, "SDM_BENCH_MIB must be at least {INCREMENT_MIB}");
+    let (raw, file) = (directory.join("plain.raw"), directory.join("plain.qcow2"));
+    write_image(&raw, data_mib);
+    qemu_img("qcow2")("raw", text(&raw), text(&file));
+    std::fs::remove_file(raw).expect("the raw image is removed");
+    rig.sdm.done(&["disk", "import", text(&file), "--name", "root", "--domain", DOMAIN_1, "--format", "qcow2"]);
+    let (host, ours, by_hand) = (rig.host(HOST_1), rig.vm("ours", &["root"]), rig.vm("by-hand", &[]));
+    let element = format!(
+        "<disk type='file'><driver type='qcow2' cache='none'/><source file='{}'/><target dev='vda' bus='virtio'/></disk>",
+        text(&file)
+    );
+    host.start_vm(&ours);
+    host.virsh(&[
+        "create",
+        &by_hand.write_file("plain.xml", &by_hand.guest.xml_with(&rig::guest::data_disk(0, &element))),
+    ]);
+    by_hand.await_writes(3);
+    [&ours, &by_hand].into_iter().for_each(|vm| host.make_idle(vm));
+    let bench = Bench { rig, ours, by_hand, directory, data_mib, rounds: setting("SDM_BENCH_ROUNDS", 5) };
+    println!("| operation | sdm | peer | median ratio | target |\n|---|---|---|---|---|");
+    bench.backups();
+    bench.restores(setting("SDM_BENCH_POINTS", 30));
+    bench.idle_syncs();
+}

@@ -1,0 +1,155 @@
+//! Reads or writes the file that a client on this host has passed, in place of the data of its stream.
+//!
+//! Whatever cannot be read or written here goes through the stream. The client then meets the same error, and reports it
+//! with the file's name.
+
+use crate::copy::CopyContext;
+use crate::copy::Pipeline;
+use crate::copy::SendOptions;
+use crate::copy::send_file;
+use crate::driver::DIRECT_ALIGNMENT;
+use crate::driver::DomainFile;
+use crate::driver::FileHandle;
+use crate::order::CancelFlag;
+use crate::order::PIECES_IN_FLIGHT;
+use crate::order::Piece;
+use crate::order::Verification;
+use sdm_proto::net::file_offer::FileOffer;
+use sdm_proto::net::file_offer::FileReport;
+use sdm_proto::net::file_offer::OFFER_TIMEOUT;
+use sdm_proto::net::file_offer::receive_descriptor;
+use std::io;
+use std::io::Read;
+use std::io::Write;
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::time::Duration;
+use std::time::Instant;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+
+/// Threads that read or write, as many as for a volume.
+const THREADS: usize = 4;
+
+const REPORT_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The connection to the client. Its methods block.
+struct Client {
+    socket: UnixStream,
+    report: FileReport,
+    reported: Instant,
+}
+
+impl Client {
+    /// Returns `None` if the client is on another host, or passes no regular file.
+    fn connect(offer: FileOffer) -> Option<(Self, Arc<dyn DomainFile>)> {
+        let (mut socket, mut proof) = (offer.connect().ok()?, [0; 32]);
+        socket.set_nonblocking(false).ok()?;
+        socket.set_read_timeout(Some(OFFER_TIMEOUT)).ok()?;
+        socket.write_all(offer.worker_proof().as_bytes()).ok()?;
+        let file = receive_descriptor(&socket, &mut proof).ok()?.filter(|_| offer.client_proof() == proof)?;
+        if !rustix::fs::FileType::from_raw_mode(rustix::fs::fstat(&file).ok()?.st_mode).is_file() {
+            return None;
+        }
+        socket.set_read_timeout(None).ok()?;
+        let mut client = Self { socket, report: FileReport::default(), reported: Instant::now() };
+        client.send_report().ok()?;
+        Some((client, Arc::new(FileHandle::of_client(file))))
+    }
+
+    /// Waits for the acknowledgement, so that a stopped client stops the transfer, as it stops a stream.
+    fn send_report(&mut self) -> io::Result<()> {
+        self.socket.write_all(&self.report.encode())?;
+        self.reported = Instant::now();
+        self.socket.read_exact(&mut [0])
+    }
+
+    fn advance(&mut self, position: u64) -> io::Result<()> {
+        self.report.position = position;
+        if self.reported.elapsed() >= REPORT_INTERVAL { self.send_report() } else { Ok(()) }
+    }
+}
+
+/// Gives an import the data and holes of the offered file, which must have `bytes` bytes. The client continues its stream
+/// at the last reported position. Blocks.
+pub(super) fn read(offer: FileOffer, bytes: u64, digest_only: bool, order: &mpsc::Sender<Piece>) {
+    let Some((mut client, file)) = Client::connect(offer) else { return };
+    let (outgoing, pieces) = mpsc::channel(PIECES_IN_FLIGHT);
+    let reading = async move {
+        let verification = Verification { digest_only, ..Verification::default() };
+        let options = SendOptions { ordinal: 0, true_bytes: None, verification, stamp: None, threads: THREADS };
+        send_file(file, options, &outgoing, CopyContext::plain(&|_, _| {}, &CancelFlag::new())).await
+    };
+    let forwarding = async {
+        // Dropping the receiver ends the reading.
+        let mut pieces: mpsc::Receiver<Piece> = pieces;
+        while let Some(piece) = pieces.recv().await {
+            let end = match &piece {
+                Piece::Open { bytes: found, .. } if *found == bytes => continue,
+                Piece::Open { .. } | Piece::Mark(_) => break,
+                Piece::Data { offset, bytes } => offset + bytes.len() as u64,
+                Piece::Hole { offset, length } => offset + length,
+                Piece::End { hash, .. } => {
+                    client.report.checksums = *hash;
+                    break;
+                }
+            };
+            if order.send(piece).await.is_err() || client.advance(end).is_err() {
+                break;
+            }
+        }
+    };
+    if let (Err(error), ()) = Handle::current().block_on(async { tokio::join!(reading, forwarding) }) {
+        tracing::debug!(%error, "stopped reading the client's file");
+    }
+    let _ = client.send_report();
+}
+
+/// Writes an export's pieces, from after its `Open`, to the offered file. Passes the `End` and each piece that it cannot
+/// write to `forward`. Without a file, it leaves all pieces in the channel. Blocks.
+pub(super) fn write(offer: FileOffer, pieces: &mut mpsc::Receiver<Piece>, forward: impl Fn(Piece)) {
+    let Some((mut client, file)) = Client::connect(offer) else { return };
+    let (runtime, mut writes) = (Handle::current(), Pipeline::new(THREADS));
+    loop {
+        let piece = pieces.blocking_recv();
+        let is_last = piece.is_none();
+        if let Some(piece) = piece {
+            let file = Arc::clone(&file);
+            writes.push(move || write_piece(file.as_ref(), piece));
+        }
+        while is_last || writes.is_full() {
+            // The supervisor ends this process when the client has left, so a failed report is ignored.
+            match runtime.block_on(writes.next()) {
+                Ok(Some(Ok(position))) => drop(client.advance(position)),
+                Ok(Some(Err(piece))) => {
+                    if matches!(piece, Piece::End { .. }) {
+                        let _ = client.send_report();
+                    }
+                    forward(piece);
+                }
+                Ok(None) => return,
+                // After a lost write, the stream must not get its `End`.
+                Err(_) => {
+                    pieces.close();
+                    while pieces.try_recv().is_ok() {}
+                    return;
+                }
+            }
+        }
+    }
+}
+
+/// Returns the end of the piece, or the piece itself if the client needs it.
+fn write_piece(file: &dyn DomainFile, piece: Piece) -> Result<u64, Piece> {
+    // The client writes whole blocks, so it must get all pieces that share one.
+    let is_aligned = |number: u64| number.is_multiple_of(DIRECT_ALIGNMENT as u64);
+    match piece {
+        Piece::Data { offset, ref bytes }
+            if is_aligned(offset) && is_aligned(bytes.len() as u64) && file.write_at(bytes, offset).is_ok() =>
+        {
+            Ok(offset + bytes.len() as u64)
+        }
+        Piece::Hole { offset, length } => Ok(offset + length),
+        Piece::Open { .. } | Piece::Data { .. } | Piece::Mark(_) | Piece::End { .. } => Err(piece),
+    }
+}
