@@ -124,15 +124,16 @@ impl From<GatewayError> for WorkerError {
 /// # Errors
 /// The directory or the address cannot be used, or the cluster definitely refuses this worker.
 pub async fn run(config: WorkerConfig, shutdown: impl Future<Output = ()> + Send) -> Result<(), WorkerError> {
-    run_with(config, shutdown, std::future::pending()).await
+    run_with(config, shutdown, std::future::pending(), CancellationToken::new()).await
 }
 
 /// Like [`run`], but polls `heartbeat` in the supervisor's task. It therefore starts when the worker has started, and
-/// makes no progress while the supervisor is blocked.
+/// makes no progress while the supervisor is blocked. `admitted` is cancelled when the worker has its first session.
 pub async fn run_with(
     config: WorkerConfig,
     shutdown: impl Future<Output = ()> + Send,
     heartbeat: impl Future<Output = Infallible> + Send + 'static,
+    admitted: CancellationToken,
 ) -> Result<(), WorkerError> {
     let path = config.data_dir.clone();
     let data_dir = config
@@ -140,7 +141,7 @@ pub async fn run_with(
         .run(move || DiskDataDir::open(&path))
         .await
         .unwrap_or_else(|source| Err(DataDirError::Io { action: "open", path: config.data_dir.clone(), source }))?;
-    run_boxed(config, Arc::new(data_dir), Box::pin(shutdown), Box::pin(heartbeat)).await
+    run_boxed(config, Arc::new(data_dir), Box::pin(shutdown), Box::pin(heartbeat), admitted).await
 }
 
 /// Like [`run`], with a data directory that is already open. `config.data_dir` is ignored.
@@ -149,7 +150,7 @@ pub async fn run_in_data_dir(
     data_dir: Arc<dyn DataDir>,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), WorkerError> {
-    run_boxed(config, data_dir, Box::pin(shutdown), Box::pin(std::future::pending())).await
+    run_boxed(config, data_dir, Box::pin(shutdown), Box::pin(std::future::pending()), CancellationToken::new()).await
 }
 
 /// Neither generic nor `async`, so that the worker is compiled once, here, and not again in each program that runs it.
@@ -159,8 +160,9 @@ fn run_boxed<'a>(
     data_dir: Arc<dyn DataDir>,
     shutdown: BoxFuture<'a, ()>,
     heartbeat: BoxFuture<'static, Infallible>,
+    admitted: CancellationToken,
 ) -> BoxFuture<'a, Result<(), WorkerError>> {
-    Box::pin(serve(config, data_dir, shutdown, heartbeat))
+    Box::pin(serve(config, data_dir, shutdown, heartbeat, admitted))
 }
 
 async fn serve(
@@ -168,6 +170,7 @@ async fn serve(
     data_dir: Arc<dyn DataDir>,
     mut shutdown: BoxFuture<'_, ()>,
     heartbeat: BoxFuture<'static, Infallible>,
+    admitted: CancellationToken,
 ) -> Result<(), WorkerError> {
     if config.coordinators.is_empty() {
         return Err(WorkerError::Config("a worker needs the address of at least one coordinator".to_owned()));
@@ -198,7 +201,7 @@ async fn serve(
     let watching = watch_stuck_processes(Arc::clone(&data_dir), config.pool, Arc::clone(&config.clock), gone);
     let _watching = AbortOnDropHandle::new(tokio::spawn(watching));
     Parts::new(config, data_dir, address, WriteQueue::new(predecessor), http.as_ref(), claim)
-        .run(incoming, shutdown, heartbeat)
+        .run(incoming, shutdown, heartbeat, admitted)
         .await
 }
 
@@ -360,8 +363,15 @@ impl Parts {
         incoming: Incoming,
         shutdown: impl Future<Output = ()>,
         heartbeat: BoxFuture<'static, Infallible>,
+        admitted: CancellationToken,
     ) -> Result<(), WorkerError> {
         let Self { mut gateway, supervisor, lockspaces, server, stop } = self;
+        let mut desired = lockspaces.desired.clone();
+        let _admission = AbortOnDropHandle::new(tokio::spawn(async move {
+            if desired.wait_for(|desired| desired.session.is_some()).await.is_ok() {
+                admitted.cancel();
+            }
+        }));
         let leave = CancellationToken::new();
         let lockspaces = AbortOnDropHandle::new(tokio::spawn(lockspaces.run(leave.clone())));
         let stopped = stop.clone().cancelled_owned();

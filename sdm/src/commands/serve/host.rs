@@ -125,10 +125,15 @@ impl Host {
     }
 
     /// Runs until `shutdown` completes or either part fails. `ready` starts once both listen and the member belongs to
-    /// its cluster, which does not need a quorum after the first start.
+    /// its cluster, which does not need a quorum after the first start. `admitted` is cancelled when the worker has a session.
     ///
     /// The worker starts after the member and stops before it, so that it can close its session.
-    pub async fn run(self, shutdown: Shutdown, ready: impl Future<Output = ()>) -> Result<(), Failure> {
+    pub async fn run(
+        self,
+        shutdown: Shutdown,
+        admitted: CancellationToken,
+        ready: impl Future<Output = ()>,
+    ) -> Result<(), Failure> {
         let Self { configuration, member, worker, identities } = self;
         identities.iter().try_for_each(|identity| identity.tls.renew_if_invalid(&identity.signer))?;
         let mut manager = ServiceManager::default();
@@ -167,7 +172,7 @@ impl Host {
                 started.cancel();
                 heartbeat.beat().await
             };
-            let ended = command.serve_on_own_threads(global, stop_worker.clone(), Box::pin(heartbeat)).await;
+            let ended = command.serve_on_own_threads(global, stop_worker.clone(), Box::pin(heartbeat), admitted).await;
             ended.map_err(|failure| configuration.locate(Section::Worker, failure))
         };
         let control = async {

@@ -23,6 +23,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::os::unix::fs::MetadataExt;
+use tokio_util::sync::CancellationToken;
 
 pub async fn run(command: ServeCommand, global: &GlobalOptions, shutdown: Shutdown) -> Result<ExitCode, Failure> {
     logging::begin(global.log_format);
@@ -52,15 +53,16 @@ pub async fn run(command: ServeCommand, global: &GlobalOptions, shutdown: Shutdo
             })
             .await?;
     }
+    let admitted = CancellationToken::new();
     let ready = async {
         if let Some(standalone) = &standalone
-            && let Err(failure) = standalone.announce(global).await
+            && let Err(failure) = standalone.announce(global, &admitted).await
         {
             tracing::warn!("the single-node cluster runs, but has no usable domain: {failure}");
         }
         tracing::info!("this host is ready");
     };
-    host.run(shutdown, ready).await.map_err(prevent_useless_restart)?;
+    host.run(shutdown, admitted.clone(), ready).await.map_err(prevent_useless_restart)?;
     Ok(ExitCode::Done)
 }
 

@@ -20,6 +20,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::path::PathBuf;
 use std::time::Duration;
+use tokio_util::sync::CancellationToken;
 
 pub const DIRECTORY_NAME: &str = "standalone";
 
@@ -86,7 +87,11 @@ impl Standalone {
     }
 
     /// Creates the local domain if there is none, waits until disks can be created, and says so.
-    pub fn announce<'a>(&'a self, global: &'a GlobalOptions) -> LocalBoxFuture<'a, Result<(), Failure>> {
+    pub fn announce<'a>(
+        &'a self,
+        global: &'a GlobalOptions,
+        admitted: &'a CancellationToken,
+    ) -> LocalBoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
             let global = GlobalOptions { endpoints: vec![self.endpoint.clone()], ..global.clone() };
             let context = global.context(Shutdown::never())?;
@@ -94,7 +99,12 @@ impl Standalone {
                 let message = format!("domain {DOMAIN} is not usable after {} s", START_TIMEOUT.as_secs());
                 Refusal::new(Class::Timeout, Reason::TimedOut, message).hint("sdm status")
             };
-            tokio::time::timeout(START_TIMEOUT, self.await_domain(&context)).await.map_err(late)??;
+            let usable = async {
+                // After a crash, the state shows the previous worker process as live until the new one is admitted.
+                admitted.cancelled().await;
+                self.await_domain(&context).await
+            };
+            tokio::time::timeout(START_TIMEOUT, usable).await.map_err(late)??;
             context.printer.print(self).map(drop)
         })
     }

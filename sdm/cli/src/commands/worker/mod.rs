@@ -185,7 +185,12 @@ impl WorkerCommand {
             die_with_parent(parent)?;
         }
         let mut manager = ServiceManager::default();
-        let worker = self.serve(global, Box::pin(shutdown.clone().requested()), Box::pin(manager.heartbeat().beat()));
+        let worker = self.serve(
+            global,
+            Box::pin(shutdown.clone().requested()),
+            Box::pin(manager.heartbeat().beat()),
+            CancellationToken::new(),
+        );
         manager.supervise(shutdown, worker).await?;
         Ok(ExitCode::Done)
     }
@@ -196,6 +201,7 @@ impl WorkerCommand {
         global: GlobalOptions,
         stop: CancellationToken,
         heartbeat: BoxFuture<'static, Infallible>,
+        admitted: CancellationToken,
     ) -> BoxFuture<'static, Result<(), Failure>> {
         Box::pin(async move {
             let failed =
@@ -203,7 +209,7 @@ impl WorkerCommand {
             let (sender, ended) = oneshot::channel();
             let work = move || {
                 let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(failed)?;
-                let ended = runtime.block_on(self.serve(&global, Box::pin(stop.cancelled()), heartbeat));
+                let ended = runtime.block_on(self.serve(&global, Box::pin(stop.cancelled()), heartbeat, admitted));
                 // A call to a hung file system must not delay the exit.
                 runtime.shutdown_background();
                 ended
@@ -224,10 +230,11 @@ impl WorkerCommand {
         global: &GlobalOptions,
         stop: BoxFuture<'_, ()>,
         heartbeat: BoxFuture<'static, Infallible>,
+        admitted: CancellationToken,
     ) -> Result<(), Failure> {
         let config = self.resolve(global).await?;
         global.log_secret_warning();
-        sdm_storage_worker::run_with(config, stop, heartbeat).await.map_err(failure_of)
+        sdm_storage_worker::run_with(config, stop, heartbeat, admitted).await.map_err(failure_of)
     }
 }
 
