@@ -1,6 +1,7 @@
 //! On the leader, starts the syncs that are due and advances the tasks of replicas. The state has all progress, so a
 //! new leader continues, and `apply` ignores what two leaders propose twice.
 
+use crate::services::volume::check::require_no_hidden_writer;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -72,11 +73,13 @@ async fn advance(core: &Core, state: &State, replica: &Replica) -> Result<(), Re
             v1::SyncReplicaRequest { header: Some(header), replica: replica.name.to_string(), compare: false };
         return Box::pin(start_sync(core, request, true)).await.map(drop);
     }
+    let mut refusal = None;
     if let Some(spec) = next_step(state, replica) {
+        refusal = require_no_hidden_writer(core, state, &spec).await.err();
         measure::before_transaction(core, state, &spec, None).await;
     }
     Call::begin(core)
-        .propose(Command::AdvanceReplica { name: replica.name.clone(), unix_ms: unix_ms() })
+        .propose(Command::AdvanceReplica { name: replica.name.clone(), unix_ms: unix_ms(), refusal })
         .await
         .map(drop)
 }

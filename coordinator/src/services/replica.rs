@@ -49,9 +49,13 @@ pub(crate) async fn create_replica(core: &Core, request: v1::CreateReplicaReques
 
 pub(crate) async fn set_replica(core: &Core, request: v1::SetReplicaRequest) -> Result<MutationResult, Refusal> {
     let policy = policy_change(request.settings.unwrap_or_default())?;
-    let hash = hash_of("replica-set", &request.replica, &policy);
+    let hash = hash_of("replica-set", &request.replica, &policy).flag("prune", request.prune);
     let change = |state: &State, name: &Name| {
-        Ok(ReplicaChange::Set { local_s: local_seconds(&known_replica(state, name)?.policy.with(&policy)), policy })
+        Ok(ReplicaChange::Set {
+            local_s: local_seconds(&known_replica(state, name)?.policy.with(&policy)),
+            policy,
+            prune: request.prune,
+        })
     };
     begin(core, request.header, hash, &request.replica, change).await
 }

@@ -15,6 +15,8 @@ use crate::names::Name;
 /// The manifest's name in the directory of a replica's disk.
 pub const MANIFEST_FILE: &str = "replica.json";
 pub const MANIFEST_VERSION: u32 = 1;
+/// The manifest of the longest chain has about 20 KiB.
+pub const MANIFEST_BYTES_MAX: u64 = 1 << 20;
 
 /// The guest data by which a snapshot differs from the layers below the new one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

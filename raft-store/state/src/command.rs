@@ -31,6 +31,7 @@ use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::names::Name;
+use sdm_proto::refusal::Refusal;
 use sdm_proto::storage::StorageProbe;
 use sdm_proto::token::Token;
 use serde::Deserialize;
@@ -148,7 +149,8 @@ pub enum Command {
     /// The client of an import or export cannot connect to the worker of this attempt.
     ReportUnreachable { txn: TxnId, token: Token },
     /// Begins the next transaction of a replica's task, or ends the task. It changes nothing while one is open.
-    AdvanceReplica { name: Name, unix_ms: u64 },
+    /// `refusal` is what a member has found on the storage, and refuses that transaction.
+    AdvanceReplica { name: Name, unix_ms: u64, refusal: Option<Refusal> },
 }
 
 /// Both checksums of a volume's file, from one read.

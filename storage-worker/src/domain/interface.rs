@@ -5,6 +5,7 @@
 
 use crate::driver::ImageUsers;
 use crate::driver::StorageErrorKind;
+use sdm_proto::order::ManifestFile;
 use std::sync::Arc;
 
 use tonic::async_trait;
@@ -78,6 +79,11 @@ pub trait Domain: Send + Sync {
 
     /// Reads the sizes of a volume that a guest may be writing.
     async fn measure(&self, leaf: &LeafFile) -> Result<LeafSizes, DomainError>;
+
+    /// The files that the placement's manifest lists, if it is a replica's and has one.
+    async fn manifest_files(&self, _placement: Uuid) -> Result<Vec<ManifestFile>, DomainError> {
+        Ok(Vec::new())
+    }
 
     /// Whether a QEMU writes the volume. In a block domain, one on this host that only reads it counts too.
     async fn is_written(&self, placement: Uuid, volume: Uuid) -> Result<bool, DomainError> {

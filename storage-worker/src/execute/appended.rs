@@ -65,6 +65,16 @@ impl ChainBuild<'_> {
         tracker: &mut ProgressTracker,
     ) -> Result<VolumeReport, OrderError> {
         let (cancel, threads, progress) = (&self.context.cancel, self.domain.io_threads(), tracker.progress());
+        if let Some(base) = self.order.placement.volumes.iter().take(index).next_back() {
+            // A cluster that was restored from a backup may not know that the replica was promoted and written.
+            match self.require_unwritten(Some(base.volume), || progress(0, 0)).await {
+                Err(OrderError::Refused(cause)) if cause.code == Reason::WrittenSinceBase => {
+                    let message = "the replica's disk was written after its newest point";
+                    return Err(refused(cause.code, message, "to keep that data: sdm replica promote REPLICA"));
+                }
+                checked => checked?,
+            }
+        }
         let beneath = if changes.compares { 0 } else { changes.beneath };
         let volumes = changes.source.volumes.iter().zip(self.changed.iter().cloned());
         let mut chain = read_chain(volumes.clone(), beneath, cancel)?;

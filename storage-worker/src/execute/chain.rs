@@ -1,5 +1,6 @@
 //! Builds a placement layer by layer from hard links, new volumes, byte copies and flattened layers.
 
+use crate::order::Checksums;
 use std::sync::Arc;
 
 use uuid::Uuid;
@@ -185,7 +186,7 @@ fn require_chain(order: &BuildChain) -> Result<(), OrderError> {
 pub(super) struct ChainBuild<'b> {
     pub domain: &'b dyn Domain,
     pub attempt: &'b dyn Attempt,
-    order: &'b BuildChain,
+    pub order: &'b BuildChain,
     sources: Option<&'b Sources<'b>>,
     /// The volumes of the other disk, if the order copies its changes.
     pub changed: &'b [Arc<dyn DomainFile>],
@@ -331,8 +332,16 @@ impl ChainBuild<'_> {
         }
         // A restored cluster has no checksums, but a manifest needs them.
         let recorded = if self.order.placement.manifest.is_some() && known.recorded.digest.is_none() {
-            let (threads, progress) = (self.domain.io_threads(), tracker.progress());
-            verify_file(&open.file, spec.verification, threads, &self.context.cancel, |_, _| progress(0, 0)).await?
+            let mut listed = self.domain.manifest_files(sources.chain.at.placement).await?.into_iter();
+            // A new digest would hide damage that has occurred since the previous manifest.
+            match listed.find(|listed| listed.file == spec.volume).and_then(|listed| listed.digest) {
+                Some(digest) => Checksums { digest: Some(digest), ..known.recorded },
+                None => {
+                    let (threads, progress) = (self.domain.io_threads(), tracker.progress());
+                    verify_file(&open.file, spec.verification, threads, &self.context.cancel, |_, _| progress(0, 0))
+                        .await?
+                }
+            }
         } else {
             known.recorded
         };

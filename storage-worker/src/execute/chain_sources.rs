@@ -216,9 +216,9 @@ fn needed(chain: &SourceChain, order: &BuildChain) -> Result<Vec<bool>, OrderErr
     };
     for (spec, layer) in order.placement.volumes.iter().zip(&order.layers) {
         match layer {
-            LayerSource::Fresh | LayerSource::Changes(_) => {}
+            LayerSource::Fresh => {}
             // The old leaf is checked for writes.
-            LayerSource::Received(_) => mark(0..=chain.volumes.len().saturating_sub(1)),
+            LayerSource::Changes(_) | LayerSource::Received(_) => mark(0..=chain.volumes.len().saturating_sub(1)),
             LayerSource::Link => {
                 let at = position(chain, spec.volume)?;
                 mark(at..=at);

@@ -123,14 +123,15 @@ fn may_hide_locks(worker: &Worker, domain: DomainId) -> bool {
 /// VOLUME_IN_USE.
 pub(crate) async fn require_no_hidden_writer(core: &Core, state: &State, spec: &Spec) -> Result<(), Refusal> {
     let description = spec.describe();
-    let Some(disk) = description.leaf_use.and(description.disk) else { return Ok(()) };
-    // No guest writes a template, and the writer of a run's disk is known.
-    let row = state.disks.get(&disk).filter(|row| !row.template && run_of_disk(state, disk).is_none());
-    let Some(domain) = row.and_then(|row| state.domain_of(row)).map(|domain| domain.id) else { return Ok(()) };
-    let is_shared = state.workers_reaching(domain).nth(1).is_some();
-    let is_hidden = is_shared && state.workers_reaching(domain).any(|worker| may_hide_locks(worker, domain));
-    if is_hidden {
-        Box::pin(require_no_writer(core, state, spec, disk, None)).await?;
+    for disk in description.leaf_use.and(description.disk).into_iter().chain(description.disks.iter().copied()) {
+        // No guest writes a template, and the writer of a run's disk is known.
+        let row = state.disks.get(&disk).filter(|row| !row.template && run_of_disk(state, disk).is_none());
+        let Some(domain) = row.and_then(|row| state.domain_of(row)).map(|domain| domain.id) else { continue };
+        let is_shared = state.workers_reaching(domain).nth(1).is_some();
+        let is_hidden = is_shared && state.workers_reaching(domain).any(|worker| may_hide_locks(worker, domain));
+        if is_hidden {
+            Box::pin(require_no_writer(core, state, spec, disk, None)).await?;
+        }
     }
     Ok(())
 }

@@ -153,7 +153,9 @@ impl State {
             Command::Abort { txn, reason } => self.request_abort(context, *txn, reason),
             Command::RetryTxn { txn, by } => self.request_retry(context, *txn, by),
             Command::ReportUnreachable { txn, token } => Ok(self.report_unreachable(context, *txn, *token)),
-            Command::AdvanceReplica { name, unix_ms } => replicas::advance(self, context, name, *unix_ms),
+            Command::AdvanceReplica { name, unix_ms, refusal } => {
+                replicas::advance(self, context, name, *unix_ms, refusal.as_ref())
+            }
             Command::Collect { garbage } => self.collect(context, garbage),
             Command::RecordAudit { domain, outcome } => record_audit(self, *domain, outcome),
             Command::RecordProbe { domain, worker, probe } => record_probe(self, *domain, *worker, probe),

@@ -69,10 +69,14 @@ pub(in crate::apply) fn commit_change(
     };
     if let Some(replica) = &mut replica {
         match change {
-            ReplicaChange::Create { policy, local_s, .. } | ReplicaChange::Set { policy, local_s } => {
+            ReplicaChange::Create { policy, local_s, .. } | ReplicaChange::Set { policy, local_s, .. } => {
                 replica.policy = replica.policy.with(policy);
                 if policy.every_s.is_some() || policy.at_s.is_some() || policy.time_zone.is_some() {
                     replica.scheduled_until_s = *local_s;
+                }
+                if let ReplicaChange::Set { prune: true, .. } = change {
+                    expire_points(state, replica);
+                    replica.task = Some(task);
                 }
             }
             &ReplicaChange::Sync { compare, is_scheduled, local_s } => {
@@ -162,6 +166,7 @@ pub(in crate::apply) fn advance(
     context: &mut ApplyContext,
     name: &Name,
     unix_ms: u64,
+    refusal: Option<&Refusal>,
 ) -> Result<Reply, Refusal> {
     state.refuse_suspended()?;
     let mut replica = known_replica(state, name)?.clone();
@@ -191,7 +196,9 @@ pub(in crate::apply) fn advance(
     };
     task.step = Some(begin.id);
     put_replica(state, Replica { task: Some(task), ..replica });
-    Ok(state.open_txn(context, &begin))
+    let Some(refusal) = refusal else { return Ok(state.open_txn(context, &begin)) };
+    state.refuse(context, state.new_txn(&begin), refusal.clone());
+    Ok(Reply::Txn(begin.id))
 }
 
 fn end_task(state: &mut State, mut replica: Replica, task: Task) {
@@ -278,6 +285,9 @@ fn add_point(state: &mut State, replica: &mut Replica, point: &Point, copies: &[
 
 /// Removes the names of the points that the retention drops. The cleanup then merges their layers.
 fn expire_points(state: &mut State, replica: &mut Replica) {
+    // The backup of a restored cluster can name points that were merged since.
+    let targets = || replica.disks.iter().filter_map(|disk| state.disks.get(&disk.target?));
+    replica.points.retain(|point| targets().all(|disk| state.snapshot_named(disk, &point.name).is_some()));
     let times: Vec<u64> = replica.points.iter().map(|point| point.local_s).collect();
     let mut kept = replica.policy.keep.select(&times).into_iter();
     replica.points.retain(|_| kept.next().unwrap_or(true));

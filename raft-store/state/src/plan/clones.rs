@@ -69,7 +69,7 @@ impl State {
         let to = self.known_domain(*to)?;
         self.check_new_disk(name)?;
         self.check_snapshot(disk, *snapshot)?;
-        self.refuse_illegal(disk)?;
+        super::replicas::refuse_illegal_source(self, disk, *snapshot)?;
         // A snapshot is immutable, so a writer of the leaf does not affect it.
         if snapshot.is_none() {
             self.refuse_attached(disk, Access::Read)?;

@@ -259,7 +259,7 @@ impl State {
     fn plan_export(&self, disk: DiskId, snapshot: Option<VolumeId>, collapse: bool) -> Result<Plan, Refusal> {
         let (disk, domain) = self.known_disk(disk)?;
         self.check_snapshot(disk, snapshot)?;
-        self.refuse_illegal(disk)?;
+        replicas::refuse_illegal_source(self, disk, snapshot)?;
         // A snapshot is immutable, so a writer of the leaf does not affect it.
         if snapshot.is_none() {
             self.refuse_attached(disk, Access::Read)?;

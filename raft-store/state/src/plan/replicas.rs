@@ -90,9 +90,13 @@ pub(super) fn plan_change(state: &State, name: &Name, change: &ReplicaChange) ->
             objects.extend(disks.iter().filter_map(|disk| state.disks.get(disk)).map(disk_label));
             format!("create replica {name} of {} in {}", plural(disks.len() as u64, "disk"), domain.name)
         }
-        ReplicaChange::Set { policy, .. } => {
-            check_policy(state, &present_replica(state, name)?.policy.with(policy))?;
-            format!("change the settings of replica {name}")
+        ReplicaChange::Set { policy, prune, .. } => {
+            let replica = present_replica(state, name)?;
+            check_policy(state, &replica.policy.with(policy))?;
+            if *prune && replica.task.is_some() {
+                return Err(busy(name, "is being synced"));
+            }
+            format!("change the settings of replica {name}{}", if *prune { ", and expire its points" } else { "" })
         }
         ReplicaChange::Sync { is_scheduled, local_s, .. } => {
             let replica = present_replica(state, name)?;
@@ -258,6 +262,12 @@ pub(super) fn refuse_replica(state: &State, disk: &Disk) -> Result<(), Refusal> 
     )))
 }
 
+/// Refuses to read an illegal disk, unless the snapshot is a replica's point below all illegal volumes.
+pub(super) fn refuse_illegal_source(state: &State, disk: &Disk, snapshot: Option<VolumeId>) -> Result<(), Refusal> {
+    let is_sound = state.chain(disk.id).take_while(|row| row.legal).any(|row| Some(row.id) == snapshot);
+    if is_sound && holding_replica(state, disk.id).is_some() { Ok(()) } else { state.refuse_illegal(disk) }
+}
+
 /// An old worker would also build a replica's disk without its manifest.
 pub(crate) fn needs_new_worker(state: &State, spec: &Spec) -> bool {
     spec.describe().needs_new_worker
@@ -278,6 +288,7 @@ pub(crate) fn check_workers(state: &State, spec: &Spec) -> Result<(), Refusal> {
 /// What follows the commit, for a dry run.
 pub(crate) fn next_steps(change: &ReplicaChange) -> &'static str {
     match change {
+        ReplicaChange::Set { prune: true, .. } => "commit immediately; afterwards, merge the expired points",
         ReplicaChange::Create { .. } | ReplicaChange::Set { .. } => "commit immediately; the storage is not changed",
         ReplicaChange::Sync { .. } => {
             "afterwards: snapshot the disks, copy the changes, delete the old anchors, and merge expired points"

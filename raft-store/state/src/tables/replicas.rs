@@ -140,7 +140,7 @@ pub struct PolicyChange {
 
 impl Default for Policy {
     fn default() -> Self {
-        Self { every_s: 0, at_s: 0, time_zone: "UTC".to_owned(), keep: Keep::newest(14), limit: None, anchor: true }
+        Self { every_s: 0, at_s: 0, time_zone: "UTC".to_owned(), keep: Keep::DEFAULT, limit: None, anchor: true }
     }
 }
 
@@ -169,7 +169,7 @@ impl Policy {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ReplicaChange {
     Create { disks: Vec<DiskId>, domain: DomainId, policy: PolicyChange, local_s: u64 },
-    Set { policy: PolicyChange, local_s: u64 },
+    Set { policy: PolicyChange, local_s: u64, prune: bool },
     Sync { compare: bool, is_scheduled: bool, local_s: u64 },
     Promote,
     Delete,

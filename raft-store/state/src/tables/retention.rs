@@ -31,10 +31,8 @@ const UNITS: [&[&str]; 6] = [
 pub struct Keep([u16; 6]);
 
 impl Keep {
-    #[must_use]
-    pub fn newest(points: u16) -> Self {
-        Self([points, 0, 0, 0, 0, 0])
-    }
+    /// The 14 newest points and 14 days, so that repeated syncs cannot expire the earlier days.
+    pub const DEFAULT: Self = Self([14, 0, 14, 0, 0, 0]);
 
     /// The most points that it keeps.
     #[must_use]

@@ -52,7 +52,7 @@ fn run_task(world: &mut World, mut answer: impl FnMut(&Spec, u32) -> Option<Repo
     let mut copied = Vec::new();
     while let Some(task) = world.state.replicas.get(&name("r")).and_then(|replica| replica.task.as_ref()) {
         let Some(step) = task.step else {
-            world.apply(Command::AdvanceReplica { name: name("r"), unix_ms: 0 });
+            world.apply(Command::AdvanceReplica { name: name("r"), unix_ms: 0, refusal: None });
             continue;
         };
         let (worker, at) = assignment_of(world, step).expect("an attempt");
@@ -116,7 +116,11 @@ pub fn golden_scenario(world: &mut World, session: SessionRef, domain: DomainId)
     }
     commit(
         world,
-        request(ReplicaChange::Set { policy: PolicyChange { at_s: Some(7_200), ..Default::default() }, local_s: 9 }),
+        request(ReplicaChange::Set {
+            policy: PolicyChange { at_s: Some(7_200), ..Default::default() },
+            local_s: 9,
+            prune: false,
+        }),
     );
     let base = snapshot(world, disks[0], "base");
     commit(world, import(disks[0], increment(base, "next")));

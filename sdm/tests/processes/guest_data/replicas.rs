@@ -187,6 +187,10 @@ fn a_new_cluster_restores_from_the_directory_and_a_flipped_byte_fails_every_rest
     site.done(&format!("replica restore r --point {} --to fast", points[0]));
     let verified = site.sdm.run(&["replica", "verify", "r"]);
     assert!(verified.code != 0 && verified.stdout.contains(text_of(&manifest["points"][1], "file")), "{verified:?}");
+
+    site.done(&format!("volume set-illegal {} --reason damaged", text_of(&manifest["points"][1], "file")));
+    site.done(&format!("replica restore r --point {} --disks b --to fast --suffix -old", points[0]));
+    site.refused("replica restore r --disks b --to fast --suffix -new").says(5, "DISK_ILLEGAL", &[]);
 }
 
 #[test]
@@ -206,6 +210,19 @@ fn a_full_target_fails_the_sync_and_keeps_the_points() {
     site.guest("b", &["discard 1M 40M"]);
     site.done("gc run");
     assert_eq!(site.sync()["method"], "increment");
+}
+
+#[test]
+fn points_expire_on_request_and_a_sync_keeps_a_written_target() {
+    let Some(site) = Site::start() else { return };
+    let points = site.with_points("bulk", 2);
+    site.done("replica set r --keep 1 --prune");
+    assert_eq!(site.points(), points[1..]);
+    until("the points are merged", || site.done("replica show r")["task"].is_null().then_some(()).ok_or(String::new()));
+    assert_eq!(site.volumes("r.b").len(), 2);
+    run("qemu-io", &["-c", "write -P 9 0 4k", text(&site.leaf("r.b"))]);
+    assert_eq!(site.refused("replica sync r").reason(), "WRITTEN_SINCE_BASE");
+    site.assert_holds("r.b", "9 0 4k");
 }
 
 #[test]

@@ -235,3 +235,18 @@ fn the_next_sync_compares_and_its_manifest_has_all_digests() {
     assert!(restored.code == 0 && !restored.stderr.contains("cannot be verified"), "{restored:?}");
     ["1 0 1M", "0 2M 64k", "2 2112k 960k"].iter().for_each(|pattern| site.assert_holds("web-restored", pattern));
 }
+
+#[test]
+fn a_damaged_point_gets_no_new_digest() {
+    let Some(mut site) = Site::start() else { return };
+    site.import("web", "compat=1.1");
+    site.done("replica create r --disks web --to bulk");
+    site.done("replica sync r");
+    back_up(&site);
+    run("qemu-io", &["-c", "write -P 9 0 512", text_of(&site.volumes("r.web")[0], "path")]);
+    lose_and_restore(&mut site);
+    site.done("backup reconcile");
+    release(&site);
+    site.done("replica sync r");
+    assert_eq!(site.refused("replica restore r --to fast").reason(), "HASH_MISMATCH");
+}

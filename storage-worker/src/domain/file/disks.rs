@@ -1,5 +1,11 @@
 //! Implements the operations on disks for a file domain, in which a placement is a directory.
 
+use crate::domain::file::small_files::whole_file::read_text_up_to;
+use crate::driver::StorageErrorKind;
+use sdm_proto::order::MANIFEST_BYTES_MAX;
+use sdm_proto::order::MANIFEST_FILE;
+use sdm_proto::order::Manifest;
+use sdm_proto::order::ManifestFile;
 use std::sync::Arc;
 use tonic::async_trait;
 use uuid::Uuid;
@@ -107,6 +113,14 @@ impl<D: DomainDriver> Domain for FileDomain<D> {
 
     async fn open_volume(&self, placement: Uuid, volume: Uuid) -> Result<Arc<dyn DomainFile>, DomainError> {
         self.open_in(&self.placement(placement)?, volume, OpenHow::READ_VOLUME).await
+    }
+
+    async fn manifest_files(&self, placement: Uuid) -> Result<Vec<ManifestFile>, DomainError> {
+        let path = self.placement(placement)?.join(MANIFEST_FILE)?;
+        match read_text_up_to(self.driver(), &path, MANIFEST_BYTES_MAX).await {
+            Err(error) if error.is_storage(StorageErrorKind::NotFound) => Ok(Vec::new()),
+            text => Ok(serde_json::from_str::<Manifest>(&text?).map(|manifest| manifest.files).unwrap_or_default()),
+        }
     }
 
     async fn change_volume(&self, placement: Uuid, volume: Uuid) -> Result<Arc<dyn DomainFile>, DomainError> {

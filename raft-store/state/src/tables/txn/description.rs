@@ -26,6 +26,8 @@ pub struct Description<'s> {
     pub level: u32,
     /// The existing disk that it acts on.
     pub disk: Option<DiskId>,
+    /// The disks whose chains it changes together, instead of `disk`.
+    pub disks: &'s [DiskId],
     /// The snapshot of `disk` that it names.
     pub snapshot: Option<VolumeId>,
     /// How it uses the current data of `disk`. No unknown guest may write that data meanwhile.
@@ -228,6 +230,7 @@ impl Spec {
                     freeze: true,
                     options: FreezeOptions::default(),
                 }),
+                disks,
                 stages: Stages::PerDisk(disks.len()),
                 ..D::new("snapshot-create", LEVEL_9).superseding("a snapshot was created")
             },

@@ -1,5 +1,6 @@
 //! Finds the points of a replica in a directory, from its manifests alone.
 
+use sdm_proto::order::MANIFEST_BYTES_MAX;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::io;
@@ -26,8 +27,6 @@ use crate::output::Progress;
 
 /// From the path of a domain down to a manifest: the domain's id, `images`, and a placement.
 const DEPTH_MAX: u32 = 3;
-/// The manifest of the longest chain has about 20 KiB.
-const MANIFEST_BYTES_MAX: u64 = 1 << 20;
 
 /// A point that the directory has for all disks of its replica.
 pub(super) struct StoredPoint {

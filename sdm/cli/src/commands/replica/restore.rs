@@ -1,5 +1,6 @@
 //! `sdm replica restore`: copies one point of each of a replica's disks to a new disk.
 
+use crate::commands::disk_of;
 use std::path::Path;
 use std::path::PathBuf;
 
@@ -154,8 +155,13 @@ impl RestoreReplica {
         let names: Vec<&str> = replica.points.iter().map(|point| point.name.as_str()).collect();
         let point = names[self.choose_point(name, &names)?].to_owned();
         let disks = self.choose_disks(replica.disks, |disk| &disk.source)?;
-        for (_, name) in &disks {
+        for (disk, name) in &disks {
             self.check_name(context, name, &to).await?;
+            if disk_of(context, &disk.disk_id).await?.volumes.iter().rev().skip(1).any(|file| file.digest.is_empty()) {
+                let message =
+                    format!("the files of {} are not verified, because the cluster has no digests", disk.disk);
+                context.printer.warn(&message, "with --dir, the restore verifies them against the replica's manifest");
+            }
         }
         let mut transactions = Vec::new();
         for (number, (disk, name)) in (0..).zip(disks) {

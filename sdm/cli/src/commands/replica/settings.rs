@@ -38,7 +38,7 @@ struct Settings {
     /// The time zone of --at, of the days of --keep and of the points' names [default: this host's]
     #[arg(long, value_name = "ZONE")]
     time_zone: Option<String>,
-    /// Keep the newest point of so many hours, days, weeks, months and years, such as 7d,4w,6m; a bare number keeps the newest points [default: 14]
+    /// Keep the newest point of so many hours, days, weeks, months and years, such as 7d,4w,6m; a bare number keeps the newest points [default: 14,14d]
     #[arg(long, value_name = "COUNTS")]
     keep: Option<String>,
     /// Limit each copy to this many bytes per second, such as 200M, or "none"
@@ -91,6 +91,9 @@ pub struct SetReplica {
     replica: String,
     #[command(flatten)]
     settings: Settings,
+    /// Apply the retention now instead of after the next sync, for example because the domain is full
+    #[arg(long)]
+    prune: bool,
     #[command(flatten)]
     change: Change,
 }
@@ -170,12 +173,13 @@ impl CreateReplica {
 impl SetReplica {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
-        if self.settings.parse(true)? == v1::ReplicaSettings::default() {
+        if self.settings.parse(true)? == v1::ReplicaSettings::default() && !self.prune {
             return Err(invalid("no setting was given".to_owned(), "sdm replica set --help").into());
         }
         let replica = replica_of(context, &self.replica).await?;
         let settings = Some(self.settings.parse(replica.next_sync_in_ms.is_some())?);
-        let request = v1::SetReplicaRequest { header: Some(header.clone()), replica: replica.name, settings };
+        let request =
+            v1::SetReplicaRequest { header: Some(header.clone()), replica: replica.name, settings, prune: self.prune };
         let set = async |link| services::replicas(link).set_replica(request.clone()).await;
         ReplicaResult::print(
             context,
