@@ -27,6 +27,7 @@ use serde_json::Value;
 use std::fs::File;
 use std::path::Path;
 use std::path::PathBuf;
+use std::time::Instant;
 
 /// What changes before a timed increment, and between two of the points that are restored.
 const INCREMENT_MIB: u64 = 64;
@@ -78,10 +79,22 @@ impl Bench {
         assert_eq!(self.rig.host(HOST_1).virsh(&[&script.join("; ")]).trim(), "");
     }
 
-    /// Returns the milliseconds of a sync, and its point.
-    fn sync(&self, replica: &str) -> (f64, Value) {
-        let mut point = Value::Null;
-        (timed_after_sync(|| point = self.sdm(&format!("replica sync {replica}"))["point"].take()), point)
+    /// Returns the milliseconds until a sync's point is durable, those until its cleanup has ended too, and the point.
+    fn sync(&self, replica: &str) -> (f64, f64, Value) {
+        host::run("sync", &[]);
+        let (begun, mut durable) = (Instant::now(), None);
+        let id = self.sdm(&format!("replica sync {replica} --no-wait"))["transaction"]["id"].take();
+        loop {
+            let (shown, ms) = (self.sdm(&format!("replica show {replica}")), begun.elapsed().as_secs_f64() * 1e3);
+            let point =
+                shown["points"].as_array().and_then(|points| points.last()).filter(|point| point["sync_id"] == id);
+            durable = durable.or(point.map(|point| (ms, point.clone())));
+            if shown["task"].is_null() {
+                assert!(shown["last_task"]["cleanup_error"].is_null(), "{shown}");
+                return durable.map(|(durable_ms, point)| (durable_ms, ms, point)).expect("the sync has added a point");
+            }
+            std::thread::sleep(begun.elapsed() / 50);
+        }
     }
 
     /// Returns the milliseconds of a backup by libvirt, which creates `checkpoint`.
@@ -110,15 +123,17 @@ impl Bench {
     }
 
     fn backups(&self) {
-        let (mut full, mut increment, mut stored) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut full, mut increment, mut whole, mut stored) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         for round in 0..self.rounds {
             let [replica, first, second] = ["replica", "full", "increment"].map(|name| format!("{name}-{round}"));
             self.sdm(&format!("replica create {replica} --disks root --to {DOMAIN_2}"));
-            full.push((self.sync(&replica).0, self.backup_by_hand(&first, None)));
+            full.push((self.sync(&replica).1, self.backup_by_hand(&first, None)));
             [&self.ours, &self.by_hand].into_iter().for_each(|vm| self.change(vm, INCREMENT_MIB, round));
-            let (ms, point) = self.sync(&replica);
+            let (durable_ms, ms, point) = self.sync(&replica);
             assert_eq!(point["method"], "increment", "{point}");
-            increment.push((ms, self.backup_by_hand(&second, Some(&first))));
+            let peer_ms = self.backup_by_hand(&second, Some(&first));
+            increment.push((durable_ms, peer_ms));
+            whole.push((ms, peer_ms));
             let stored_kib = point["allocated_bytes"].as_f64().expect("the point has a size") / 1024.0;
             assert!(stored_kib >= (INCREMENT_MIB << 10) as f64, "a write has failed: {point}");
             stored.push((stored_kib, (INCREMENT_MIB << 10) as f64));
@@ -129,7 +144,8 @@ impl Bench {
             }
         }
         report(&format!("full backup of {} MiB, against virsh", self.data_mib), "ms", 0.8, full);
-        report(&format!("increment of {INCREMENT_MIB} MiB, against virsh"), "ms", 1.0, increment);
+        report(&format!("increment of {INCREMENT_MIB} MiB until it is durable, against virsh"), "ms", 1.0, increment);
+        report("the same with the deletion of the old anchor", "ms", 1.0, whole);
         report("stored by an increment, against changed", "KiB", 1.05, stored);
     }
 
@@ -176,16 +192,23 @@ impl Bench {
     fn idle_syncs(&self) {
         self.sdm(&format!("disk create large --domain {DOMAIN_1} --size 16TiB --format qcow2"));
         self.sdm(&format!("replica create large --disks large --to {DOMAIN_2}"));
-        let measure = |state| {
-            self.sync("large");
-            let ms = median((0..self.rounds).map(|_| self.sync("large").0).collect());
-            println!("| idle 16 TiB disk, {state} | {ms:.0} ms | | | 1000 ms |");
+        let measure = |state, rounds| {
+            let (durable, whole) =
+                (0..rounds).map(|_| self.sync("large")).map(|(durable, whole, _)| (durable, whole)).unzip();
+            let [durable, whole] = [durable, whole].map(median);
+            println!("| idle 16 TiB disk, {state} | {durable:.0} ms, with the cleanup {whole:.0} ms | | | 1000 ms |");
         };
-        measure("stopped");
+        self.sync("large");
+        measure("stopped", self.rounds);
+        // A new replica has one anchor, as it has after each sync under a VM.
+        self.sdm("replica delete large");
+        self.sdm(&format!("replica create large --disks large --to {DOMAIN_2}"));
+        self.sync("large");
         let (host, vm) = (self.rig.host(HOST_1), self.rig.vm("large", &["large"]));
         host.start_vm(&vm);
         host.make_idle(&vm);
-        measure("running");
+        // QEMU takes minutes to commit a disk of this size.
+        measure("running", 1);
     }
 }
 
