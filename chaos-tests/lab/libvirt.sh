@@ -6,7 +6,7 @@ set -euo pipefail
 
 usage() {
   cat >&2 <<'END'
-usage: libvirt.sh prepare               download and unpack libvirt, QEMU and sanlock into $LIBVIRT_DIR, if needed
+usage: libvirt.sh prepare               download and unpack libvirt, QEMU, sanlock and Pacemaker into $LIBVIRT_DIR, if needed
        libvirt.sh host DIR [OPTION...]  run a host in the foreground; DIR's last component is its name
            --sdm FILE                   install FILE as /usr/bin/sdm, and the package's libvirt hook
            --qemu-user USER             run QEMU as USER instead of root
@@ -28,7 +28,7 @@ SOURCES=$(dirname "$(realpath "$0")")
 source "$SOURCES/unpack.sh"
 export LIBVIRT_DIR=${LIBVIRT_DIR:-${CARGO_TARGET_DIR:-$SOURCES/../../target}/libvirt}
 PACKAGES=(libvirt-daemon libvirt-daemon-driver-qemu libvirt-daemon-plugin-sanlock libvirt-clients qemu-system-x86
-  qemu-utils sanlock)
+  qemu-utils sanlock swtpm swtpm-tools ovmf pacemaker pacemaker-cli-utils corosync resource-agents libxml2-utils)
 SOCKET=/run/libvirt/libvirt-sock
 # Enough for a loaded machine, and for an emulated one.
 TIMEOUT_SECONDS=120
@@ -103,6 +103,7 @@ configure() {
     printf '127.0.0.1 %s\n' localhost "${dir##*/}" >>/etc/hosts
   fi
   mkdir -p /etc/libvirt/drivers
+  cp "$LIBVIRT_DIR"/root/etc/swtpm* /etc/
   grep -q ^libvirt-qemu: /etc/passwd || echo libvirt-qemu:x:64055:64055::/:/bin/false >>/etc/passwd
   grep -q ^libvirt-qemu: /etc/group || echo libvirt-qemu:x:64055: >>/etc/group
   # With only this driver, libvirtd leaves the machine's network alone.
@@ -110,7 +111,7 @@ configure() {
   printf '%s\n' 'host_uuid_source="machine-id"' 'auth_unix_rw="none"' 'unix_sock_rw_perms="0700"' \
     >/etc/libvirt/libvirtd.conf
   printf '%s\n' 'user="root"' 'group="root"' dynamic_ownership=0 remember_owner=0 'security_driver="none"' \
-    'cgroup_controllers=[]' 'namespaces=[]' 'stdio_handler="file"' \
+    'cgroup_controllers=[]' 'namespaces=[]' 'stdio_handler="file"' 'swtpm_user="root"' 'swtpm_group="root"' \
     "shared_filesystems=[\"$(realpath "$dir/../..")\"]" >/etc/libvirt/qemu.conf
 }
 

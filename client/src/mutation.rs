@@ -58,6 +58,7 @@ mutation_responses! {
     UnholdGarbageResponse
     CreateBlockDomainResponse DisableSanlockResponse EnableSanlockResponse ExtendDomainResponse SetFencingResponse
     AttachVmDiskResponse DetachVmDiskResponse SnapshotVmResponse StopVmResponse
+    DefineVmResponse UndefineVmResponse ResumeVmResponse RevertVmResponse
     LabelDiskResponse LimitDomainResponse LimitJobResponse LimitWorkerResponse PauseJobResponse ResumeJobResponse
     CreateReplicaResponse SetReplicaResponse SyncReplicaResponse PromoteReplicaResponse DeleteReplicaResponse
 }

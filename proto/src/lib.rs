@@ -12,6 +12,7 @@
 //! - `location`: where a domain is, and so its kind.
 //! - `order`, `report`: the work that a worker is given, and what it reports about it.
 //! - `storage`: mounts, and the features of storage.
+//! - `vm`: libvirt's XML, stored definitions and firmware state.
 //! - `failpoint`: fault injection for tests.
 //!
 //! With the feature `grpc`:
@@ -70,6 +71,7 @@ pub mod text;
 #[cfg(feature = "grpc")]
 pub mod tls;
 pub mod token;
+pub mod vm;
 
 #[cfg(feature = "grpc")]
 pub mod stale;

@@ -18,10 +18,12 @@ pub enum Role {
     Admin,
     Operator,
     Viewer,
+    /// May only look up workers and confirm them down.
+    Fence,
 }
 
 impl Role {
-    pub const ALL: [Self; 5] = [Self::Member, Self::Worker, Self::Admin, Self::Operator, Self::Viewer];
+    pub const ALL: [Self; 6] = [Self::Member, Self::Worker, Self::Admin, Self::Operator, Self::Viewer, Self::Fence];
 
     /// Whether processes with this role accept connections.
     #[must_use]
@@ -37,7 +39,7 @@ impl FromStr for Role {
         Self::ALL.into_iter().find(|role| role.to_string().eq_ignore_ascii_case(text.trim())).ok_or_else(|| {
             let shown: String = text.chars().take(64).collect();
             Refusal::new(Class::Invalid, Reason::BadRole, format!("{shown:?} is not a role"))
-                .hint("the roles are member, worker, admin, operator and viewer")
+                .hint("the roles are member, worker, admin, operator, viewer and fence")
         })
     }
 }

@@ -297,6 +297,8 @@ pub enum Reason {
     DiskFailed,
     /// The disk or snapshot includes an illegal volume and must not be used.
     DiskIllegal,
+    /// A VM's definition names the disk.
+    DiskInDefinition,
     /// The disk or template does not exist.
     DiskNotFound,
     /// The catalog has no placement for the disk.
@@ -431,6 +433,8 @@ pub enum Reason {
     HistoryGap,
     /// libvirt did not run sdm's hook.
     HookMissing,
+    /// The worker of a host that was to be fenced still renews its session.
+    HostAlive,
     /// Several hosts have this name, so the command needs an id.
     HostAmbiguous,
     /// Another host or worker uses this worker's host id or sanlock daemon in the domain's lockspace.
@@ -559,6 +563,8 @@ pub enum Reason {
     ReplicaExists,
     /// The status check found that the last scheduled sync of a replica, or its cleanup, failed.
     ReplicaFailed,
+    /// A VM has a writable disk that its replica does not include.
+    ReplicaIncomplete,
     /// The replica does not exist.
     ReplicaNotFound,
     /// The status check found a replica whose newest point is older than two intervals.
@@ -687,6 +693,8 @@ pub enum Reason {
     NoCommonWorker,
     /// The domain has no catalog of its disks because sdm did not detach it.
     NoDomainCatalog,
+    /// The VM has no empty CD-ROM drive, or none of that name.
+    NoEmptyDrive,
     /// The probe found that the storage cannot reserve blocks, so preallocation writes zeros.
     NoFallocate,
     /// The probe found that the storage has no hard links, which snapshots and linked clones need.
@@ -739,6 +747,8 @@ pub enum Reason {
     OtherLocks,
     /// The path contains a domain of another sdm pool.
     OtherPoolsDomain,
+    /// The file is not a complete OVA of one VM.
+    OvaInvalid,
     /// The disk holds oVirt's VM definitions. It cannot be used by a guest or changed.
     OvfStoreDisk,
     /// The request may or may not have been committed; repeat it with the same request id.
@@ -969,6 +979,8 @@ pub enum Reason {
     TooManySessions,
     /// The cluster has reached its limit of open transactions.
     TooManyTransactions,
+    /// The cluster has the maximum number of VM definitions.
+    TooManyVms,
     /// A reconciliation command names too many volumes.
     TooManyVolumes,
     /// The cluster has reached its limit of workers.
@@ -1025,8 +1037,12 @@ pub enum Reason {
     Unreadable,
     /// The command line is invalid.
     Usage,
+    /// Another VM is defined with this name or UUID.
+    VmExists,
     /// The VM is migrating between two hosts.
     VmMigrating,
+    /// The cluster has no definition of a VM with this name or UUID.
+    VmNotDefined,
     /// No running VM has this name or UUID.
     VmNotRunning,
     /// The VM already runs, or a running VM uses the disk.

@@ -109,6 +109,9 @@ pub struct LiveResult {
     pub frozen: bool,
     /// For the transaction's history.
     pub note: Text,
+    /// The device that has a plugged disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub device: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -123,6 +123,7 @@ fn checked(sent: SentReport, clock_ms: u64) -> Result<Report, BadReport> {
             },
             volumes: counted(result.volumes, LIVE_VOLUMES_MAX)?,
             note: cut(result.note.into()).into(),
+            device: result.device.map(cut),
             ..*result
         })),
         SentReport::Refused(refusal) => Report::Refused(bounded(refusal)),

@@ -3,6 +3,7 @@
 use super::delivery::deliver;
 use crate::consensus::core::Core;
 use crate::consensus::core::Proposed;
+use crate::request::call::Call;
 use futures_util::future::BoxFuture;
 use sdm_proto::guests::REPORT_ITEMS_MAX;
 use sdm_proto::guests::ReserveReport;
@@ -12,6 +13,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::quoted;
+use sdm_proto::vm::Firmware;
 use sdm_proto::wire::internal::v1;
 use sdm_proto::wire::internal::v1::GuestState;
 use sdm_proto::wire::internal::v1::begin_run::Kind;
@@ -32,12 +34,16 @@ use sdm_state::tables::runs::RunDisk;
 use sdm_state::tables::runs::RunRequest;
 use std::collections::BTreeMap;
 use std::str::FromStr;
+use uuid::Uuid;
 
 /// Enough for a begin and an end of every VM of a host. The worker repeats a request that was dropped.
 const QUEUED_MAX: usize = 2 * HOST_RUN_DISKS_MAX;
 
 /// The paths of a disk's overlays are stored in its row. This is enough for a hundred default paths.
 const OVERLAY_BYTES_MAX: usize = 16 << 10;
+
+/// Longer than any name such as `vdaa`.
+const DEVICE_BYTES_MAX: usize = 16;
 
 /// The requests of one worker. They are proposed one at a time by rising sequence, because the state refuses a begin
 /// that a later one has overtaken.
@@ -68,11 +74,18 @@ impl RunQueue {
         self.proposing = Some(sequence);
         let core = core.clone();
         Some(Box::pin(async move {
+            let begun = if let Ok(RunRequest::Begin(begin)) = &request { Some(begin.vm) } else { None };
             let answer = match request {
-                Ok(request) => deliver(core, Command::Run { session, sequence, request }).await,
+                Ok(request) => deliver(core.clone(), Command::Run { session, sequence, request }).await,
                 Err(refusal) => Err(refusal),
             };
-            reply(sequence, answer)
+            let mut message = reply(sequence, answer);
+            if let Some(vm) = begun.filter(|_| message.refused.is_none())
+                && let Err(refusal) = add_firmware(&core, vm, &mut message).await
+            {
+                return reply(sequence, Err(refusal));
+            }
+            message
         }))
     }
 
@@ -94,6 +107,19 @@ fn reply(sequence: u64, answer: Result<Proposed, Refusal>) -> v1::RunReply {
     }
 }
 
+/// The state must include the begin, because the previous run has reported its firmware before that.
+async fn add_firmware(core: &Core, vm: Uuid, reply: &mut v1::RunReply) -> Result<(), Refusal> {
+    let mut view = core.view();
+    if view.state.applied_index() < reply.applied_index {
+        view = Call::begin(core).read().await?;
+    }
+    if let Some(row) = view.state.definitions.get(&vm) {
+        let host = view.state.runs.get(&vm).and_then(|run| run.sides.last()).map(|side| side.worker);
+        (reply.firmware, reply.is_own_firmware) = (row.firmware.to_wire(), host.is_some() && host == row.firmware_host);
+    }
+    Ok(())
+}
+
 fn bad(message: String) -> Refusal {
     Refusal::new(Class::Invalid, Reason::BadMessage, message).hint("run the same sdm release on workers and members")
 }
@@ -106,6 +132,10 @@ fn request(request: Option<Request>) -> Result<RunRequest, Refusal> {
     let unknown = || bad("this member does not know the worker's request".to_owned());
     let begin = match request.ok_or_else(unknown)? {
         Request::Begin(begin) => begin,
+        Request::Firmware(report) => {
+            let (token, firmware) = (parse("token", &report.token)?, Firmware::new(report.parts)?);
+            return Ok(RunRequest::ReportFirmware { token, firmware });
+        }
         Request::Chain(report) => return chain_report(report).map(RunRequest::ReportChain),
         Request::Reserve(encoded) => return reserve_report(&encoded).map(RunRequest::ReportReserve),
         Request::ConfirmLeases(token) => return Ok(RunRequest::ConfirmLeases(parse("token", &token)?)),
@@ -132,7 +162,9 @@ fn request(request: Option<Request>) -> Result<RunRequest, Refusal> {
         Kind::Found => BeginKind::Found,
     };
     let disks = begin.disks.iter().map(run_disk).collect::<Result<_, _>>()?;
-    let begin = BeginRun { vm: parse("UUID", &begin.vm_id)?, name: begin.vm_name, kind, disks };
+    let named = begin.disks.into_iter().filter(|disk| (1..=DEVICE_BYTES_MAX).contains(&disk.device.len()));
+    let devices = named.filter_map(|disk| Some((disk.disk_id.parse().ok()?, disk.device))).collect();
+    let begin = BeginRun { vm: parse("UUID", &begin.vm_id)?, name: begin.vm_name, kind, disks, devices };
     // An oversized request must not reach the log.
     runs::check_definition(&begin)?;
     Ok(RunRequest::Begin(begin))
@@ -195,6 +227,7 @@ pub(super) fn host_run(run: &runs::HostRun) -> v1::HostRun {
         read_only: disk.access == Access::Read,
         leased: disk.leased,
         has_foreign_chain: run.foreign_chains.contains(&disk.disk),
+        device: String::new(),
     };
     let guest_state = match run.halt {
         None if !run.records_halts => GuestState::Unrecorded,
@@ -212,6 +245,7 @@ pub(super) fn host_run(run: &runs::HostRun) -> v1::HostRun {
         vm_name: run.name.clone(),
         disks: run.disks.iter().map(disk).collect(),
         migrating: run.migrating,
+        is_defined: run.is_defined,
         leases_confirmed: run.leases_confirmed,
         needs_registration: run.needs_registration,
     }

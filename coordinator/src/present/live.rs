@@ -40,6 +40,7 @@ pub(super) fn activity(state: &State, txn: &Txn, live: &Live, attempt: &Attempt)
         Stage::Rollback => "moving the stable paths back to the old chains".to_owned(),
         Stage::Plug => format!("plugging the disk into VM {vm}"),
         Stage::Unplug => format!("waiting for VM {vm} to release the disk"),
+        Stage::Resume => format!("resuming VM {vm}"),
         Stage::Stop => format!("waiting for VM {vm} to stop"),
     };
     format!("{what} on host {worker}")

@@ -128,7 +128,10 @@ fn attempted(state: &State, txn: &Txn, attempt: &Attempt) -> String {
         },
         Spec::Noop { .. } => format!("waiting for a report from worker {worker}"),
         Spec::ResizeDisk { .. } => format!("resizing on worker {worker}"),
-        Spec::SnapshotDisks { .. } | Spec::CreateSnapshot { .. } | Spec::RevertSnapshot { .. } => {
+        Spec::SnapshotDisks { .. }
+        | Spec::RevertVm { .. }
+        | Spec::CreateSnapshot { .. }
+        | Spec::RevertSnapshot { .. } => {
             format!("creating a new leaf volume on worker {worker}")
         }
         Spec::CloneLinked { .. } => format!("linking the chain on worker {worker}"),

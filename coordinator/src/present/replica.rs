@@ -58,6 +58,7 @@ pub(crate) fn replica(state: &State, row: &Replica) -> v1::Replica {
         Some(v1::ReplicaPoint {
             name: point.name.to_string(),
             created_unix_ms: point.unix_ms,
+            has_vm: state.vm_versions.contains(&(row.created_by.uuid(), point.sync)),
             method: method.to_owned(),
             method_reason: reason.to_owned(),
             allocated_bytes: layers.iter().map(|layer| layer.allocated_bytes).sum(),

@@ -1,21 +1,35 @@
-//! Converts runs and their disks to API messages.
+//! Converts VMs and their disks to API messages.
 
 use sdm_proto::storage::stable_path;
+use sdm_proto::vm::xml;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::runs;
 use sdm_state::runs::Condition;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::catalog::Disk;
+use sdm_state::tables::definitions::DefinedVm;
 use sdm_state::tables::locks::Owner;
 use sdm_state::tables::locks::Resource;
 use sdm_state::tables::runs::Run;
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
+use uuid::Uuid;
 
-pub(crate) fn vm(state: &State, run: &Run) -> v1::Vm {
+fn vm(state: &State, run: &Run) -> v1::Vm {
     let ((word, hint), condition) = (runs::shown_state(state, run), runs::condition(state, run));
+    let row = state.definitions.get(&run.id);
     let disks = run.disks.iter().filter_map(|(disk, access)| {
-        Some(v1::VmDisk { read_only: *access == Access::Read, ..vm_disk(state, state.disks.get(disk)?) })
+        Some(v1::VmDisk {
+            read_only: *access == Access::Read,
+            device: run.devices.get(disk).cloned().unwrap_or_default(),
+            persistent: row.is_some_and(|row| row.definition.drive_of(*disk).is_some()),
+            cdrom: row
+                .iter()
+                .flat_map(|row| &row.definition.drives)
+                .any(|drive| drive.is_cdrom && Some(&drive.device) == run.devices.get(disk)),
+            ..vm_disk(state, state.disks.get(disk)?)
+        })
     });
     let mut disks: Vec<_> = disks.collect();
     disks.sort_by(|a, b| a.disk.cmp(&b.disk));
@@ -38,7 +52,71 @@ pub(crate) fn vm(state: &State, run: &Run) -> v1::Vm {
         transaction_ids: txns.collect::<BTreeSet<_>>().into_iter().collect(),
         hint: hint.unwrap_or_default(),
         leased: run.sides.first().is_some_and(|side| run.is_covered_by_leases(side)),
+        ..row.map(defined).unwrap_or_default()
     }
+}
+
+fn defined(row: &DefinedVm) -> v1::Vm {
+    let firmware = row.firmware.0.iter().filter(|(_, text)| !text.is_empty()).map(|(part, _)| part.clone()).collect();
+    v1::Vm {
+        id: row.definition.id.to_string(),
+        name: row.definition.name.clone(),
+        defined: true,
+        firmware,
+        ..Default::default()
+    }
+}
+
+/// The VM for a list, whether it runs or is only defined.
+pub(crate) fn any_vm(state: &State, id: Uuid) -> Option<v1::Vm> {
+    if let Some(run) = state.runs.get(&id) {
+        return Some(vm(state, run));
+    }
+    let row = state.definitions.get(&id)?;
+    let disks = row.definition.drives.iter().filter_map(|drive| {
+        let disk = vm_disk(state, state.disks.get(&drive.disk?)?);
+        Some(v1::VmDisk {
+            read_only: drive.read_only,
+            device: drive.device.clone(),
+            persistent: true,
+            cdrom: drive.is_cdrom,
+            ..disk
+        })
+    });
+    let missing = row.definition.disks().find(|disk| !state.disks.contains(disk));
+    let hint =
+        missing.map(|disk| format!("disk {disk} has left the catalog; attach its domain, or define the VM without it"));
+    Some(v1::Vm { state: "stopped".to_owned(), disks: disks.collect(), hint: hint.unwrap_or_default(), ..defined(row) })
+}
+
+/// The VM with its devices and snapshots.
+pub(crate) fn whole_vm(state: &State, id: Uuid) -> Option<v1::Vm> {
+    let mut vm = any_vm(state, id)?;
+    if let Some(row) = state.definitions.get(&id) {
+        let mut hardware = xml::hardware(&xml::render(&row.definition, |disk| disk.to_string()));
+        // A drive that is empty in the definition may have a medium now.
+        hardware.retain(|(_, text)| vm.disks.iter().all(|disk| !text.starts_with(&format!("{}:", disk.device))));
+        vm.devices = hardware
+            .into_iter()
+            .map(|(kind, description)| v1::VmDevice { kind: kind.to_owned(), description })
+            .collect();
+    }
+    let (disks, mut snapshots) = (runs::writable_disks(state, id), BTreeMap::new());
+    for disk in disks.iter().filter_map(|disk| state.disks.get(disk)) {
+        for snapshot in state.snapshots_of(disk).filter_map(|volume| volume.snapshot.as_ref()) {
+            let shown = snapshots.entry(&snapshot.name).or_insert_with(|| v1::VmSnapshot {
+                name: snapshot.name.to_string(),
+                description: snapshot.description.clone(),
+                created_unix_ms: snapshot.created_unix_ms,
+                ..Default::default()
+            });
+            shown.disks.push(disk.name.to_string());
+            shown.complete = shown.disks.len() == disks.len();
+        }
+    }
+    vm.snapshots = snapshots.into_values().collect();
+    vm.snapshots.sort_by_key(|snapshot| snapshot.created_unix_ms);
+    Some(vm)
 }
 
 pub(crate) fn vm_disk(state: &State, disk: &Disk) -> v1::VmDisk {
@@ -58,5 +136,8 @@ pub(crate) fn vm_disk(state: &State, disk: &Disk) -> v1::VmDisk {
         sanlock: domain.is_some_and(|domain| domain.sanlock.is_some()),
         preallocated: state.chain(disk.id).any(|volume| volume.preallocated),
         block: domain.is_some_and(|domain| domain.location.is_block()),
+        device: String::new(),
+        persistent: false,
+        cdrom: false,
     }
 }

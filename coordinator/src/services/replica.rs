@@ -8,7 +8,8 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::replicas::known_replica;
-use sdm_state::runs::find_run;
+use sdm_state::replicas::vm_at;
+use sdm_state::runs;
 use sdm_state::tables::replicas::Policy;
 use sdm_state::tables::replicas::PolicyChange;
 use sdm_state::tables::replicas::ReplicaChange;
@@ -35,14 +36,15 @@ pub(crate) async fn create_replica(core: &Core, request: v1::CreateReplicaReques
             .hint("pass --disks or --vm"));
     }
     let change = |state: &State, _: &Name| {
-        let disks = match request.vm.as_str() {
-            "" => {
+        let vm = (!request.vm.is_empty()).then(|| runs::find_vm(state, &request.vm)).transpose()?;
+        let disks = match vm {
+            None => {
                 request.disks.iter().map(|disk| Ok(resolve::disk(state, disk)?.id)).collect::<Result<_, Refusal>>()?
             }
-            vm => find_run(state, vm)?.writable_disks().collect(),
+            Some(vm) => runs::writable_disks(state, vm),
         };
         let local_s = local_seconds(&Policy::default().with(&policy));
-        Ok(ReplicaChange::Create { disks, domain: resolve::domain(state, &request.to_domain)?.id, policy, local_s })
+        Ok(ReplicaChange::Create { disks, vm, domain: resolve::domain(state, &request.to_domain)?.id, policy, local_s })
     };
     begin(core, request.header, hash, &request.name, change).await
 }
@@ -97,6 +99,20 @@ pub(crate) async fn get_replica(
     let view = Call::begin(core).read().await?;
     let replica = present::replica(&view.state, known_replica(&view.state, &resolve::new_name(&request.replica)?)?);
     Ok(v1::GetReplicaResponse { replica: Some(replica), revision: view.state.applied_index() })
+}
+
+pub(crate) async fn get_replica_vm(
+    core: &Core,
+    request: v1::GetReplicaVmRequest,
+) -> Result<v1::GetReplicaVmResponse, Refusal> {
+    let view = Call::begin(core).read().await?;
+    let replica = known_replica(&view.state, &resolve::new_name(&request.replica)?)?;
+    let point = replica.points.iter().find(|point| point.name.as_str() == request.point);
+    let vm = point.and_then(|point| vm_at(&view.state, replica, point)).ok_or_else(|| {
+        let message = format!("replica {} has no such point with the definition of a VM", replica.name);
+        Refusal::new(Class::NotFound, Reason::PointNotFound, message).hint(format!("sdm replica show {}", replica.name))
+    })?;
+    Ok(v1::GetReplicaVmResponse { xml: vm.xml, firmware: vm.firmware.to_wire() })
 }
 
 pub(crate) async fn list_replicas(

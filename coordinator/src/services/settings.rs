@@ -27,7 +27,7 @@ pub(crate) async fn change_setting(core: &Core, request: v1::ChangeSettingReques
     Mutation::parse(header, hash)?.begin(core, resolve).await
 }
 
-fn list(state: &State) -> v1::ListSettingsResponse {
+pub(crate) fn list(state: &State) -> v1::ListSettingsResponse {
     let row = |setting: &Setting| {
         let value = (setting.get)(&state.meta.settings);
         let (min, max) = setting.allowed.clone().unwrap_or(value..=value).into_inner();

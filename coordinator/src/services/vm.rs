@@ -1,4 +1,4 @@
-//! `VmService`: lists running VMs, and begins the transactions that concern a whole VM.
+//! `VmService`: lists VMs, and begins the transactions that concern a whole VM.
 
 use crate::consensus::core::Core;
 use crate::present;
@@ -9,12 +9,22 @@ use crate::request::mutation::RequestHash;
 use crate::request::page::Page;
 use crate::request::resolve;
 use crate::services::disk::description;
+use sdm_proto::ids::DiskId;
 use sdm_proto::limits;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::vm::Definition;
+use sdm_proto::vm::Firmware;
+use sdm_proto::vm::default_id;
+use sdm_proto::vm::xml;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::runs;
+use sdm_state::tables::attachments::Access;
+use sdm_state::tables::definitions::DefinitionChange;
+use sdm_state::tables::runs::Run;
+use std::collections::BTreeSet;
 
 use sdm_state::runs::find_run;
 use sdm_state::tables::runs::RUN_DISKS_MAX;
@@ -34,15 +44,20 @@ pub(crate) async fn list_vms(core: &Core, request: v1::ListVmsRequest) -> Result
     };
     let first = page.first_key();
     let rows = state.runs.from_key(&first).filter(|(_, run)| host.is_none_or(|host| run.side_at(host).is_some()));
-    let (rows, next) = page.take(rows.map(|(id, run)| (*id, run)), state.applied_index());
-    Ok(v1::ListVmsResponse { items: rows.into_iter().map(|run| present::vm(state, run)).collect(), page: Some(next) })
+    let defined = state.definitions.from_key(&first).take_while(|_| request.include_stopped && host.is_none());
+    let ids: BTreeSet<Uuid> = rows.map(|(id, _)| *id).chain(defined.map(|(id, _)| *id)).collect();
+    let (rows, next) = page.take(ids.into_iter().map(|id| (id, id)), state.applied_index());
+    Ok(v1::ListVmsResponse {
+        items: rows.into_iter().filter_map(|id| present::any_vm(state, id)).collect(),
+        page: Some(next),
+    })
 }
 
 pub(crate) async fn get_vm(core: &Core, request: v1::GetVmRequest) -> Result<v1::GetVmResponse, Refusal> {
     let view = Call::begin(core).read().await?;
     let state = &view.state;
     Ok(v1::GetVmResponse {
-        vm: Some(present::vm(state, find_run(state, &request.vm)?)),
+        vm: present::whole_vm(state, runs::find_vm(state, &request.vm)?),
         revision: state.applied_index(),
     })
 }
@@ -69,25 +84,142 @@ pub(crate) async fn stop_vm(core: &Core, request: v1::StopVmRequest) -> Result<M
 }
 
 pub(crate) async fn attach_vm_disk(core: &Core, request: v1::AttachVmDiskRequest) -> Result<MutationResult, Refusal> {
-    let v1::AttachVmDiskRequest { header, vm, disk, read_only, device, bus } = request;
-    let hash = RequestHash::of("vm-attach")
+    let v1::AttachVmDiskRequest { header, vm, disk, read_only, device, bus, persistent, cdrom } = request;
+    let mut hash = RequestHash::of("vm-attach")
         .text("vm", &vm)
         .text("disk", &disk)
         .flag("read-only", read_only)
         .text("device", &device)
         .text("bus", &bus);
+    // A request without them keeps the hash that release 0.2 gave it.
+    if persistent || cdrom {
+        hash = hash.flag("persistent", persistent).flag("cdrom", cdrom);
+    }
     let spec = |state: &State| {
-        let (vm, disk) = (find_run(state, &vm)?.id, resolve::disk(state, &disk)?.id);
-        Ok(Spec::Vm(VmChange::Plug { vm, disk, read_only, device, bus }))
+        let (vm, disk) = (runs::find_vm(state, &vm)?, resolve::disk(state, &disk)?.id);
+        let (run, read_only) = (state.runs.get(&vm), read_only || cdrom);
+        if run.is_some() && !persistent {
+            return Ok(Spec::Vm(VmChange::Plug { vm, disk, read_only, device, bus, cdrom, persistent }));
+        }
+        let plugged = run.and_then(|run| run.disks.get(&disk));
+        let read_only = read_only || plugged == Some(&Access::Read);
+        let (device, bus) = choose_device(runs::known_definition(state, vm)?, run, disk, (device, &bus), cdrom)?;
+        let plug = VmChange::Plug { vm, disk, read_only, device, bus, cdrom, persistent: true };
+        Ok(live_or_stored(plug, run.is_some() && plugged.is_none()))
     };
     Mutation::parse(header, hash)?.begin(core, spec).await
 }
 
 pub(crate) async fn detach_vm_disk(core: &Core, request: v1::DetachVmDiskRequest) -> Result<MutationResult, Refusal> {
-    let v1::DetachVmDiskRequest { header, vm, disk } = request;
-    let hash = RequestHash::of("vm-detach").text("vm", &vm).text("disk", &disk);
+    let v1::DetachVmDiskRequest { header, vm, disk, persistent } = request;
+    let mut hash = RequestHash::of("vm-detach").text("vm", &vm).text("disk", &disk);
+    if persistent {
+        hash = hash.flag("persistent", true);
+    }
     let spec = |state: &State| {
-        Ok(Spec::Vm(VmChange::Unplug { vm: find_run(state, &vm)?.id, disk: resolve::disk(state, &disk)?.id }))
+        let (vm, disk) = (runs::find_vm(state, &vm)?, resolve::disk(state, &disk)?.id);
+        let is_live = state.runs.get(&vm).is_some_and(|run| !persistent || run.disks.contains_key(&disk));
+        let persistent = !is_live || (persistent && runs::known_definition(state, vm)?.drive_of(disk).is_some());
+        Ok(live_or_stored(VmChange::Unplug { vm, disk, persistent }, is_live))
+    };
+    Mutation::parse(header, hash)?.begin(core, spec).await
+}
+
+/// Changes only the definition if QEMU has nothing to do.
+fn live_or_stored(change: VmChange, is_live: bool) -> Spec {
+    match change.definition_change().filter(|_| !is_live) {
+        Some(stored) => Spec::Definition { vm: change.vm(), change: stored },
+        None => Spec::Vm(change),
+    }
+}
+
+/// Completes the device and the bus of a disk, so that they suit both the definition and the running VM.
+fn choose_device(
+    definition: &Definition,
+    run: Option<&Run>,
+    disk: DiskId,
+    (device, bus): (String, &str),
+    cdrom: bool,
+) -> Result<(String, String), Refusal> {
+    let known = run.and_then(|run| run.devices.get(&disk)).cloned().or((!device.is_empty()).then_some(device));
+    let (bus, defined) = (xml::plug_bus(known.as_deref().unwrap_or_default(), bus), xml::used_devices(definition));
+    let is_plugged = |name: &str| run.is_some_and(|run| run.devices.values().any(|used| used == name));
+    let device = match known {
+        Some(device) if !cdrom && defined.contains(&device) && definition.drive_of(disk).is_none() => {
+            let message = format!("the VM's definition already has a device named {}", resolve::short(&device));
+            return Err(Refusal::new(Class::Invalid, Reason::BadVmDefinition, message).hint("choose another --device"));
+        }
+        Some(device) => device,
+        None if cdrom => definition
+            .drives
+            .iter()
+            .find(|drive| drive.disk.is_none() && !is_plugged(&drive.device))
+            .map(|drive| drive.device.clone())
+            .unwrap_or_default(),
+        None => xml::free_name(bus, |name| defined.contains(name) || is_plugged(name)),
+    };
+    Ok((device, bus.to_owned()))
+}
+
+pub(crate) async fn resume_vm(core: &Core, request: v1::ResumeVmRequest) -> Result<MutationResult, Refusal> {
+    let spec = |state: &State| Ok(Spec::Vm(VmChange::Resume { vm: find_run(state, &request.vm)?.id }));
+    Mutation::parse(request.header, RequestHash::of("vm-resume").text("vm", &request.vm))?.begin(core, spec).await
+}
+
+pub(crate) async fn define_vm(core: &Core, request: v1::DefineVmRequest) -> Result<MutationResult, Refusal> {
+    let v1::DefineVmRequest { header, xml: text, only_new, firmware } = request;
+    let (template, firmware) = (xml::Template::parse(&text)?, Firmware::new(firmware)?);
+    let hash = RequestHash::of("vm-define")
+        .text("xml", &text)
+        .flag("only-new", only_new)
+        .text("firmware", &serde_json::to_string(&firmware).unwrap_or_default());
+    let spec = |state: &State| {
+        let name = template.name();
+        let known =
+            runs::definition_named(state, name).map(|old| old.id).or_else(|| Some(find_run(state, name).ok()?.id));
+        let vm = template.id().or(known).unwrap_or_else(|| default_id(name));
+        // This comes first, so that a dry run can check the name before the disks exist.
+        sdm_state::check_vm_name(state, vm, name, only_new)?;
+        let definition = Box::new(xml::parse_definition(&text, vm, |disk| Ok(resolve::disk(state, disk)?.id))?);
+        Ok(Spec::Definition { vm, change: DefinitionChange::Define { definition, firmware, only_new } })
+    };
+    Mutation::parse(header, hash)?.begin(core, spec).await
+}
+
+pub(crate) async fn undefine_vm(core: &Core, request: v1::UndefineVmRequest) -> Result<MutationResult, Refusal> {
+    let spec = |state: &State| {
+        Ok(Spec::Definition { vm: runs::find_definition(state, &request.vm)?.id, change: DefinitionChange::Undefine })
+    };
+    Mutation::parse(request.header, RequestHash::of("vm-undefine").text("vm", &request.vm))?.begin(core, spec).await
+}
+
+pub(crate) async fn get_vm_definition(
+    core: &Core,
+    request: v1::GetVmDefinitionRequest,
+) -> Result<v1::GetVmDefinitionResponse, Refusal> {
+    let view = Call::begin(core).read().await?;
+    let name = |id| {
+        view.state
+            .disks
+            .get(&id)
+            .filter(|_| !request.disk_ids)
+            .map_or_else(|| id.to_string(), |disk| disk.name.to_string())
+    };
+    Ok(v1::GetVmDefinitionResponse { xml: xml::render(runs::find_definition(&view.state, &request.vm)?, name) })
+}
+
+pub(crate) async fn revert_vm(core: &Core, request: v1::RevertVmRequest) -> Result<MutationResult, Refusal> {
+    let v1::RevertVmRequest { header, vm, snapshot, discard_newer } = request;
+    let hash =
+        RequestHash::of("vm-revert").text("vm", &vm).text("snapshot", &snapshot).flag("discard-newer", discard_newer);
+    let spec = |state: &State| {
+        let definition = runs::find_definition(state, &vm)?;
+        let find = |disk: DiskId| {
+            let volume = resolve::snapshot(state, resolve::disk(state, &disk.to_string())?, &snapshot)?;
+            Ok((disk, volume.snapshot_id().unwrap_or(volume.id)))
+        };
+        let (disks, snapshots) = definition.writable_disks().map(find).collect::<Result<_, Refusal>>()?;
+        Ok(Spec::RevertVm { vm: definition.id, disks, snapshots, discard_newer })
     };
     Mutation::parse(header, hash)?.begin(core, spec).await
 }
@@ -107,7 +239,13 @@ pub(crate) async fn snapshot_vm(core: &Core, request: v1::SnapshotVmRequest) -> 
         hash = hash.flag("require-freeze", freeze_options.required).number("freeze-timeout", freeze_options.timeout_ms);
     }
     let spec = |state: &State| {
-        Ok(Spec::SnapshotVm { vm: find_run(state, &request.vm)?.id, name, description, freeze, freeze_options })
+        let vm = runs::find_vm(state, &request.vm)?;
+        // A stopped VM may have crashed, so it cannot meet a required freeze.
+        Ok(if state.runs.contains(&vm) || freeze_options.required {
+            Spec::SnapshotVm { vm, name, description, freeze, freeze_options }
+        } else {
+            Spec::SnapshotDisks { disks: runs::writable_disks(state, vm), name, description, vm: Some(vm) }
+        })
     };
     Mutation::parse(request.header, hash)?.begin(core, spec).await
 }

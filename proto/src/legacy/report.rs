@@ -119,5 +119,13 @@ fn read_live(result: v1::LiveResult, volumes: Vec<VolumeResult>, bytes: u64) -> 
         WireLiveOutcome::Unchanged => LiveOutcome::Unchanged(cause(Reason::Aborted, "the VM was not changed")),
         WireLiveOutcome::Unknown => LiveOutcome::Unknown(cause(Reason::ChainUnknown, "QEMU uses an unexpected chain")),
     };
-    LiveResult { outcome, untouched: result.untouched, volumes, bytes, frozen: result.frozen, note: result.note.into() }
+    LiveResult {
+        device: None,
+        outcome,
+        untouched: result.untouched,
+        volumes,
+        bytes,
+        frozen: result.frozen,
+        note: result.note.into(),
+    }
 }

@@ -334,7 +334,15 @@ fn every_report_survives_both_encodings() {
         Refusal::new(Class::Exhausted, Reason::NoSpace, "no space").hint("free some").blocker("domain", "a", "is full");
     let live = |outcome| {
         let (volumes, note) = (volumes.clone(), "a note".into());
-        Report::Live(Box::new(LiveResult { outcome, untouched: true, volumes, bytes: 5, frozen: false, note }))
+        Report::Live(Box::new(LiveResult {
+            outcome,
+            device: None,
+            untouched: true,
+            volumes,
+            bytes: 5,
+            frozen: false,
+            note,
+        }))
     };
     let finding = |reason| Finding { placement: id(20), volume: Some(id(10)), reason, words: "differs".into() };
     let findings =

@@ -1,6 +1,7 @@
 //! What orders say about backups: the changes that become a new layer, the header of an increment, and the manifest of
 //! a replica. docs/replicas.md specifies the two formats.
 
+use crate::vm::Firmware;
 use serde::Deserialize;
 use serde::Serialize;
 use uuid::Uuid;
@@ -15,7 +16,7 @@ use crate::names::Name;
 /// The manifest's name in the directory of a replica's disk.
 pub const MANIFEST_FILE: &str = "replica.json";
 pub const MANIFEST_VERSION: u32 = 1;
-/// The manifest of the longest chain has about 20 KiB.
+/// The manifest of the longest chain has about 20 KiB, and a VM adds up to 300 KiB.
 pub const MANIFEST_BYTES_MAX: u64 = 1 << 20;
 
 /// The guest data by which a snapshot differs from the layers below the new one.
@@ -69,6 +70,16 @@ pub struct Manifest {
     pub points: Vec<ManifestPoint>,
     /// The chain, base first. The worker fills it in.
     pub files: Vec<ManifestFile>,
+    /// The VM as it was at the newest point, if the replica is that of a defined VM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vm: Option<ManifestVm>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ManifestVm {
+    /// Its disks have the names of the replica's sources.
+    pub xml: String,
+    pub firmware: Firmware,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -59,7 +59,11 @@ pub enum LiveAction {
     /// Only confirms that the host's links have moved.
     Relink,
     Plug,
+    /// Puts the disk into an empty CD-ROM drive.
+    Insert,
+    /// Unplugs the disk, or ejects it from a CD-ROM drive.
     Unplug,
+    Resume,
     /// Shuts the VM down, or with `force` ends QEMU.
     Stop,
     /// Resumes or thaws a guest that an interrupted order left behind. Only the supervisor sends it.

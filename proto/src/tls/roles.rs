@@ -63,7 +63,7 @@ const TABLE: &[(&str, &[Role], &[&str])] = &[
     ("sdm.v1.LockService", ADMINS, &["BreakLock"]),
     ("sdm.v1.ReplicaService", VIEWERS, &["GetReplica", "ListReplicas"]),
     ("sdm.v1.ReplicaService", OPERATORS, &["CreateReplica", "SyncReplica"]),
-    ("sdm.v1.ReplicaService", ADMINS, &["SetReplica", "PromoteReplica", "DeleteReplica"]),
+    ("sdm.v1.ReplicaService", ADMINS, &["SetReplica", "PromoteReplica", "DeleteReplica", "GetReplicaVm"]),
     ("sdm.v1.SettingsService", VIEWERS, &["ListSettings"]),
     ("sdm.v1.SettingsService", ADMINS, &["ChangeSetting"]),
     ("sdm.v1.SnapshotService", VIEWERS, &["GetSnapshot", "ListSnapshots"]),
@@ -75,11 +75,18 @@ const TABLE: &[(&str, &[Role], &[&str])] = &[
     ("sdm.v1.TransferService", OPERATORS, &["Upload", "GetUploadOffset", "Download", "Read", "GetTransferFeatures"]),
     ("sdm.v1.VmService", VIEWERS, &["ListVms", "GetVm", "GetVmDisks"]),
     ("sdm.v1.VmService", OPERATORS, &["StopVm", "AttachVmDisk", "DetachVmDisk", "SnapshotVm"]),
+    ("sdm.v1.VmService", OPERATORS, &["ResumeVm", "RevertVm"]),
+    // A definition may have secrets. Commands on a member's host use its identity to start VMs.
+    ("sdm.v1.VmService", &[Role::Operator, Role::Admin, Role::Member], &["GetVmDefinition"]),
+    // A definition can give a guest any file of its host.
+    ("sdm.v1.VmService", ADMINS, &["DefineVm", "UndefineVm"]),
     ("sdm.v1.VolumeService", VIEWERS, &["GetVolume"]),
     ("sdm.v1.VolumeService", ADMINS, &["SetVolumeLegality", "AcceptVolume", "RepairProjection"]),
-    ("sdm.v1.WorkerService", VIEWERS, &["ListWorkers", "GetWorker"]),
+    ("sdm.v1.WorkerService", VIEWERS, &["ListWorkers"]),
+    ("sdm.v1.WorkerService", &[Role::Viewer, Role::Operator, Role::Admin, Role::Member, Role::Fence], &["GetWorker"]),
     ("sdm.v1.WorkerService", OPERATORS, &["DrainWorker", "UndrainWorker", "LimitWorker"]),
-    ("sdm.v1.WorkerService", ADMINS, &["RemoveWorker", "ConfirmWorkerDown"]),
+    ("sdm.v1.WorkerService", ADMINS, &["RemoveWorker"]),
+    ("sdm.v1.WorkerService", &[Role::Admin, Role::Fence], &["ConfirmWorkerDown"]),
 ];
 
 static BY_PATH: LazyLock<HashMap<String, &[Role]>> = LazyLock::new(|| {

@@ -292,9 +292,9 @@ impl Command {
     #[must_use]
     pub fn feature_level(&self) -> u32 {
         match self {
-            Self::Run { request: RunRequest::ReportGuest { .. }, .. } => LEVEL_9,
+            Self::Run { request: RunRequest::ReportGuest { .. } | RunRequest::ReportFirmware { .. }, .. } => LEVEL_9,
             Self::Run { request: RunRequest::ReportChain(_) | RunRequest::ReportReserve(_), .. } => LEVEL_9,
-            Self::Certificates(change) if change.has_issuer() => LEVEL_9,
+            Self::Certificates(change) if change.needs_level_9() => LEVEL_9,
             Self::Begin(begin) if begin.limit.is_some() || !begin.labels.is_empty() => {
                 begin.spec.describe().level.max(LEVEL_8)
             }

@@ -61,6 +61,7 @@ pub use index::deadlines::WaitingGarbage;
 pub use index::volume_users::VolumeUser;
 
 pub use plan::certificates;
+pub use plan::definitions::check_name as check_vm_name;
 pub use plan::handback;
 pub use reply::Reply;
 pub use state::Meta;

@@ -12,6 +12,8 @@ use sdm_proto::ids::VolumeId;
 use sdm_proto::order::MANIFEST_VERSION;
 use sdm_proto::order::Manifest;
 use sdm_proto::order::ManifestPoint;
+use sdm_proto::order::ManifestVm;
+use sdm_proto::vm::xml;
 
 use crate::plan::blueprint::Blueprint;
 use crate::plan::increments::base_of;
@@ -36,6 +38,7 @@ use crate::tables::txn::Txn;
 
 pub use crate::plan::replicas::is_due;
 pub use crate::plan::replicas::known_replica;
+pub use crate::state::replicas::replicas_of;
 
 /// A sync compares after this many increments or this much time, because nothing else would notice a missed change.
 const INCREMENTS_MAX: u32 = 29;
@@ -66,7 +69,7 @@ fn snapshot_step(state: &State, replica: &Replica, point: &Point, repairs: bool)
         format!("The anchor of replica {}. Without it, the next sync reads the whole disk.", replica.name);
     Some(match disks[..] {
         [disk] => Spec::CreateSnapshot { disk, name, description },
-        _ => Spec::SnapshotDisks { disks, name, description },
+        _ => Spec::SnapshotDisks { disks, name, description, vm: None },
     })
 }
 
@@ -159,5 +162,21 @@ pub(crate) fn manifest(state: &State, txn: &Txn, blueprint: &Blueprint) -> Optio
         format: disk.format.as_str().to_owned(),
         points: points.collect(),
         files: Vec::new(),
+        vm: replica
+            .task
+            .as_ref()
+            .and_then(|task| task.point.as_ref())
+            .or(replica.points.last())
+            .and_then(|point| vm_at(state, replica, point)),
     })
+}
+
+/// The replica's VM as it was at a point. Disks have the names of the replica's sources, or else their ids.
+#[must_use]
+pub fn vm_at(state: &State, replica: &Replica, point: &Point) -> Option<ManifestVm> {
+    let version = state.vm_versions.get(&(replica.created_by.uuid(), point.sync))?;
+    let name = |id| {
+        replica.disks.iter().find(|disk| disk.source == id).map_or_else(|| id.to_string(), |disk| disk.name.to_string())
+    };
+    Some(ManifestVm { xml: xml::render(&version.definition, name), firmware: version.firmware.clone() })
 }

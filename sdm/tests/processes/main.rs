@@ -75,6 +75,7 @@ mod status_page;
 mod survivor;
 mod tls;
 mod typed_input;
+mod vm_definitions;
 mod vms;
 mod worker_care;
 mod worker_hosts;

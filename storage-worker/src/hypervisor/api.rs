@@ -9,48 +9,9 @@ use serde::Serialize;
 use uuid::Uuid;
 
 pub use sdm_proto::order::StableVolume;
-
-/// A VM, as its XML describes it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Vm {
-    pub id: Uuid,
-    pub name: String,
-    /// The disks whose source is a stable path.
-    pub disks: Vec<VmDisk>,
-    /// The device names of all other disks.
-    pub other_devices: Vec<String>,
-    /// The volumes for which QEMU holds a sanlock lease while the guest runs. `qcow2` is not set.
-    pub leases: Vec<StableVolume>,
-    /// Whether it has a channel for the guest agent.
-    pub has_agent: bool,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VmDisk {
-    /// The device's name, such as `vda`.
-    pub device: String,
-    pub bus: String,
-    pub read_only: bool,
-    /// Whether QEMU may punch holes. Without that, a block copy allocates every block of a raw target.
-    pub discards: bool,
-    /// Root first, and never empty. It ends early, at the root's side, if the XML does not name the whole chain.
-    pub chain: Vec<StableVolume>,
-    /// Whether a layer is no volume under a stable path. It can also be an overlay above `chain`.
-    pub has_foreign_layer: bool,
-    /// The paths of the foreign layers above `chain`, lowest first. A layer that is no file has an empty path.
-    #[serde(default)]
-    pub overlays: Vec<String>,
-    pub mirror: Option<Mirror>,
-}
-
-/// The target of a copy or an active commit.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Mirror {
-    /// `None` if it is not a stable path.
-    pub target: Option<StableVolume>,
-    /// A ready mirror is not durable: a guest's flush reaches only the source.
-    pub ready: bool,
-}
+pub use sdm_proto::vm::Mirror;
+pub use sdm_proto::vm::Vm;
+pub use sdm_proto::vm::VmDisk;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VmState {
@@ -150,6 +111,11 @@ pub enum Call {
     DetachDisk {
         device: String,
     },
+    /// Inserts a chain into a CD-ROM drive, or with an empty chain ejects the medium, even from a locked tray.
+    ChangeMedium {
+        device: String,
+        chain: Vec<StableVolume>,
+    },
     AttachLease(StableVolume),
     DetachLease(StableVolume),
 }
@@ -191,6 +157,10 @@ impl HypervisorError {
                 "QEMU's user must be able to enter the domain's path, and must be in the group of its files, which `sdm \
                  domain show DOMAIN` shows; AppArmor or SELinux can also deny access, so run `sdm host check` on the \
                  VM's host"
+            }
+            Self::Refused { message } if message.contains("PCI slots") => {
+                "each virtio disk of a q35 machine needs a port; add <controller type='pci' model='pcie-root-port'/> \
+                 elements to the definition, and start the VM again"
             }
             Self::NotRunning | Self::Refused { .. } => "",
         }

@@ -7,8 +7,8 @@
 
 mod api;
 mod libvirt;
-pub mod paths;
-pub mod xml;
 
 pub use api::*;
 pub use libvirt::Libvirt;
+pub use sdm_proto::vm::paths;
+pub use sdm_proto::vm::xml;

@@ -26,6 +26,8 @@ pub struct LiveReport {
     pub frozen: bool,
     /// For the transaction's history. That of a snapshot is also shown as a warning.
     pub note: String,
+    /// The device that has a plugged disk.
+    pub device: Option<String>,
     /// The bytes that a block job has copied.
     pub bytes: u64,
     /// The measured sizes of the chains that now apply. A volume that cannot be read is omitted.
@@ -34,6 +36,14 @@ pub struct LiveReport {
 
 impl From<LiveOutcome> for LiveReport {
     fn from(outcome: LiveOutcome) -> Self {
-        Self { outcome, untouched: false, frozen: false, note: String::new(), bytes: 0, volumes: Vec::new() }
+        Self {
+            outcome,
+            untouched: false,
+            frozen: false,
+            note: String::new(),
+            device: None,
+            bytes: 0,
+            volumes: Vec::new(),
+        }
     }
 }

@@ -61,7 +61,7 @@ impl DiskRunDir {
         self.root.join("notes")
     }
 
-    fn note_path(&self, kind: NoteKind, vm: Uuid) -> PathBuf {
+    pub(super) fn note_path(&self, kind: NoteKind, vm: Uuid) -> PathBuf {
         self.notes().join(format!("{vm}{}", suffix(kind)))
     }
 
@@ -100,7 +100,11 @@ impl RunDir for DiskRunDir {
     fn write_note(&self, kind: NoteKind, vm: Uuid, content: &[u8]) -> io::Result<()> {
         let path = self.note_path(kind, vm);
         let temporary = path.with_added_extension("new");
-        File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?.write_all(content)?;
+        if_present(fs::remove_file(&temporary))?;
+        let mut file = File::create_new(&temporary)?;
+        // The directory is private. The worker must be able to read what the hook writes as root.
+        file.set_permissions(Permissions::from_mode(0o644))?;
+        file.write_all(content)?;
         fs::rename(temporary, path)
     }
 
@@ -214,6 +218,9 @@ fn suffix(kind: NoteKind) -> &'static str {
         NoteKind::Hook => ".hook",
         NoteKind::Hold => ".hold",
         NoteKind::Volumes => ".volumes",
+        NoteKind::StoredFirmware => ".stored",
+        NoteKind::CurrentFirmware => ".firmware",
+        NoteKind::FirmwareWatch => ".watch",
     }
 }
 

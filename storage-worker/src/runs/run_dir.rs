@@ -39,6 +39,12 @@ pub enum NoteKind {
     Hold,
     /// What the host maps in a block domain, with its unreported extensions. It has the domain's id instead of a VM's.
     Volumes,
+    /// The firmware state that the cluster had when the run began, for the hook.
+    StoredFirmware,
+    /// The firmware state that the hook last read, for the cluster.
+    CurrentFirmware,
+    /// It exists while the firmware files on this host are those of a guest, and it is locked while they are read.
+    FirmwareWatch,
 }
 
 /// Holds a VM's lock until it is dropped or its process dies.

@@ -10,6 +10,7 @@ use crate::history::Guarantee;
 use crate::sim::clients::image;
 use crate::sim::clients::operator::DOMAINS;
 use crate::sim::clients::overlay::GuestError;
+use crate::sim::clients::vms::RESUMED_VM;
 use crate::sim::shared::Shared;
 use futures_util::FutureExt;
 use sdm_proto::guests::LEASE_SUFFIX;
@@ -289,7 +290,9 @@ impl Libvirtd {
         let is_operators = |qemu: &mut Qemu| qemu.state == VmState::Suspended && qemu.suspended_by == Caller::Operator;
         let is_wrong = match (caller, call) {
             (Caller::Worker, Call::Shutdown | Call::Destroy) => !self.shared.hypervisors.stopping().contains(&vm),
-            (Caller::Worker, Call::Resume) => self.with_process(vm, pid, is_operators) == Some(true),
+            (Caller::Worker, Call::Resume) if vm != RESUMED_VM => {
+                self.with_process(vm, pid, is_operators) == Some(true)
+            }
             // sdm does not promise to survive a resume by hand between a pivot and its mark. While its note exists,
             // it also cannot tell an operator's suspend from its own.
             (Caller::Operator, Call::Resume | Call::Suspend) if self.has_pause_note(vm) => {

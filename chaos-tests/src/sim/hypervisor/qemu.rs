@@ -15,6 +15,7 @@ use sdm_storage_worker::hypervisor::DiskEvent;
 use sdm_storage_worker::hypervisor::Pause;
 use sdm_storage_worker::hypervisor::StableVolume;
 use sdm_storage_worker::hypervisor::Vm;
+use sdm_storage_worker::hypervisor::VmDisk;
 use sdm_storage_worker::hypervisor::VmState;
 use sdm_storage_worker::lease::HeldLease;
 use std::sync::Arc;
@@ -279,6 +280,24 @@ impl Qemu {
             Call::AttachDisk(disk) => {
                 require(self.drive(&disk.device).is_err(), "the device exists already")?;
                 self.drives.push(Drive::open(host, disk)?);
+                step = Some(Step::Plugged);
+            }
+            Call::ChangeMedium { device, chain } => {
+                self.drives.retain(|drive| drive.device != *device);
+                if !chain.is_empty() {
+                    let disk = VmDisk {
+                        device: device.clone(),
+                        bus: "sata".to_owned(),
+                        read_only: true,
+                        discards: false,
+                        chain: chain.clone(),
+                        has_foreign_layer: false,
+                        overlays: Vec::new(),
+                        mirror: None,
+                    };
+                    self.drives.push(Drive::open(host, &disk)?);
+                }
+                self.definition.cdroms.insert(device.clone(), !chain.is_empty());
                 step = Some(Step::Plugged);
             }
             Call::DetachDisk { device } => {

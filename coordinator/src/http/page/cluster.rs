@@ -1,21 +1,25 @@
-//! Renders the lists of members, workers and VMs.
+//! Renders the lists of members, hosts, backups, certificates and settings.
 
+use super::layout::Page;
 use super::parts::Window;
 use super::parts::badge;
 use super::parts::card;
 use super::parts::count;
-use super::parts::hint;
+use super::parts::date;
 use super::parts::named;
 use super::parts::note;
 use super::parts::table;
 use super::report::Context;
 use crate::present;
+use crate::services::certificate;
 use crate::services::cluster::status_checks::attribution;
+use crate::services::settings;
 use maud::Markup;
 use maud::html;
+use sdm_proto::human::age_text;
+use sdm_proto::human::bytes_text;
 use sdm_proto::human::clock_text;
-use sdm_state::tables::runs::RunSide;
-use sdm_state::tables::workers::Worker;
+use sdm_state::runs;
 
 pub(super) fn members(context: &Context, window: Window) -> Markup {
     let status = &context.report.status;
@@ -60,52 +64,89 @@ pub(super) fn workers(context: &Context, window: Window) -> Markup {
                 @if let Some(drain) = &worker.draining { small { "drained " (attribution(&drain.by, &drain.reason)) } }
             },
             html! { @if row.is_live() { (worker.domains.iter().filter(|seen| seen.reachable).count()) } @else { "-" } },
+            html! { (count(runs::runs_at(state, row.identity.id).count())) },
             html! { (count(worker.assignments)) },
             badge(&worker.state),
         ];
         (worker.id, cells)
     });
     let body = html! {
-        (table(["*Worker", ">Domains", ">Tasks", "State"], rows, "No workers."))
-        (window.footer("workers", state.workers.len()))
+        (table(["*Host", ">Domains", ">VMs", ">Tasks", "State"], rows, "No workers."))
+        (window.footer("hosts", state.workers.len()))
     };
-    card(
-        "workers",
-        "Workers",
-        html! { (count(state.live_workers())) " of " (count(state.workers.len())) " live" },
-        body,
-    )
+    card("workers", "Hosts", html! { (count(state.live_workers())) " of " (count(state.workers.len())) " live" }, body)
 }
 
-/// Nothing if no VM runs.
-pub(super) fn vms(context: &Context, window: Window) -> Markup {
-    let state = context.state;
-    if state.runs.is_empty() {
-        return html! {};
-    }
-    let is_fine = |side: &RunSide| side.halt.is_none() && state.workers.get(&side.worker).is_some_and(Worker::is_live);
-    let mut runs: Vec<_> = state.runs.values().collect();
-    runs.sort_by_cached_key(|run| (run.sides.iter().all(is_fine), &run.name));
-    let rows = window.of(runs).map(|run| {
-        let vm = present::vm(state, run);
+/// `window` selects the certificates.
+pub(super) fn page(context: &Context, window: Window) -> Page {
+    let status = &context.report.status;
+    let facts = html! {
+        dl.facts {
+            dt { "feature level" } dd { (status.feature_level) }
+            dt { "term" } dd { (count(status.term)) }
+            dt { "revision" } dd { (count(status.revision)) }
+        }
+    };
+    let body = html! {
+        div.columns {
+            div { (members(context, Window::page(1))) (backups(context)) (certificates(context, window)) }
+            div { (card("log", "Raft log", html! {}, facts)) (settings(context)) }
+        }
+    };
+    Page::new("Cluster", body)
+}
+
+fn backups(context: &Context) -> Markup {
+    let rows = context.report.status.backups.iter().map(|member| {
         let cells = [
-            html! {
-                (vm.name)
-                small { @for disk in &vm.disks { (named("disk", &disk.disk)) " " } }
-                (note(&vm.state_text))
-                @if !vm.hint.is_empty() { small { (hint(&vm.hint)) } }
-            },
-            html! {
-                (named("worker", &vm.worker))
-                @if !vm.incoming_worker.is_empty() { small { "to " (named("worker", &vm.incoming_worker)) } }
-            },
-            badge(&vm.state),
+            html! { (member.member) small.id { (member.directory) } (note(&member.error)) },
+            html! { (member.files.len()) },
+            date(member.files.iter().map(|file| file.created_unix_ms).max().unwrap_or(0)),
+            badge(if !member.error.is_empty() {
+                "failed"
+            } else if member.overdue {
+                "overdue"
+            } else {
+                "ok"
+            }),
         ];
-        (vm.id, cells)
+        (member.member.clone(), cells)
+    });
+    let body = table(["*Member", ">Files", ">Newest", "State"], rows, "No member makes scheduled backups.");
+    card("backups", "Backups of the cluster's state", html! { a href="replicas" { "Backups of disks" } }, body)
+}
+
+/// Those that expire next come first.
+fn certificates(context: &Context, window: Window) -> Markup {
+    let mut all: Vec<_> = context.state.certificates.values().map(certificate::present).collect();
+    all.sort_by_key(|certificate| (certificate.state != "valid", certificate.expires_unix));
+    let rows = window.of(&all).map(|certificate| {
+        let cells = [
+            html! { (certificate.role) "/" (certificate.name) (note(&certificate.revocation_reason)) },
+            date(certificate.expires_unix.saturating_mul(1000)),
+            badge(&certificate.state),
+        ];
+        (certificate.serial.clone(), cells)
     });
     let body = html! {
-        (table(["*VM", "Host", "State"], rows, "No VMs."))
-        (window.footer("vms", state.runs.len()))
+        (table(["*Principal", ">Expires", "State"], rows, "The cluster does not use TLS."))
+        (window.footer("cluster", all.len()))
     };
-    card("vms", "Virtual machines", html! { (count(state.runs.len())) " in total" }, body)
+    card("certificates", "Certificates", html! {}, body)
+}
+
+fn settings(context: &Context) -> Markup {
+    let rows = settings::list(context.state).items.into_iter().filter(|setting| !setting.read_only).map(|setting| {
+        let value = match setting.unit.as_str() {
+            "ms" => age_text(setting.value),
+            "bytes" => bytes_text(setting.value),
+            _ => count(setting.value),
+        };
+        let name = html! {
+            span title=(setting.meaning) { (setting.key) }
+            @if setting.value != setting.default_value { (badge("changed")) }
+        };
+        (setting.key, [name, html! { (value) }])
+    });
+    card("settings", "Settings", html! {}, table(["*Setting", ">Value"], rows, ""))
 }

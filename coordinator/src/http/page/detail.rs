@@ -1,13 +1,15 @@
 //! Renders one object as `sdm explain` describes it, with its disk chain, or the results of a search.
 
+use super::Params;
 use super::activity;
+use super::disks;
 use super::layout::Page;
-use super::parts::PAGE_ROWS;
 use super::parts::badge;
 use super::parts::bar;
 use super::parts::card;
 use super::parts::command;
 use super::parts::count;
+use super::parts::date;
 use super::parts::encode;
 use super::parts::link;
 use super::parts::named;
@@ -15,8 +17,10 @@ use super::parts::note;
 use super::parts::object;
 use super::parts::object_url;
 use super::parts::table;
+use super::replicas;
 use super::report::Context;
 use super::storage;
+use super::vms;
 use crate::present;
 use crate::services::explain::explain_name;
 use maud::Markup;
@@ -40,25 +44,17 @@ pub(super) fn page(context: &Context, name: &str) -> Page {
             let matches = links(context, "matches", "Several objects match", &answer.candidates);
             Page::new("Search", matches).once()
         }
-        Err(refusal) => by_prefix(context.state, name).unwrap_or_else(|| Page::not_found(&refusal)),
+        Err(refusal) => {
+            let params = Params { text: name.to_owned(), ..Params::default() };
+            if !name.is_empty() && disks::select(context.state, &params).is_ok_and(|found| !found.is_empty()) {
+                disks::page(context, &params).once()
+            } else {
+                Page::not_found(&refusal, name)
+            }
+        }
     };
     name.clone_into(&mut page.search);
     page
-}
-
-/// The disks whose names start with `prefix`, if there are any.
-fn by_prefix(state: &State, prefix: &str) -> Option<Page> {
-    let from = state.disks_by_name(Some(prefix.parse().ok()?));
-    let mut disks: Vec<_> =
-        from.take_while(|disk| disk.name.as_str().starts_with(prefix)).take(PAGE_ROWS + 1).collect();
-    let next = disks.get(PAGE_ROWS).map(|disk| disk.name.to_string());
-    disks.truncate(PAGE_ROWS);
-    let body = html! {
-        (storage::disk_table(state, &disks))
-        @if let Some(next) = next { footer { a rel="next" href={ "disks?from=" (encode(&next)) } { "Next page" } } }
-    };
-    let results = card("disks", "Disks", html! { "whose names start with " (prefix) }, body);
-    (!disks.is_empty()).then(|| Page::new("Search", results).once())
 }
 
 fn one(context: &Context, asked: &str, explained: &v1::Explanation) -> Page {
@@ -70,6 +66,9 @@ fn one(context: &Context, asked: &str, explained: &v1::Explanation) -> Page {
         _ => job.transaction_id == explained.id,
     });
     let domain = explained.id.parse().ok().filter(|_| kind == "domain").and_then(|id| state.domains.get(&id));
+    let vm = explained.id.parse().ok().filter(|_| kind == "vm").and_then(|id| present::whole_vm(state, id));
+    let host = explained.id.parse().ok().filter(|_| kind == "worker");
+    let replica = explained.name.strip_prefix("replica/").and_then(|name| state.replicas.get(&name.parse().ok()?));
     let body = html! {
         section.subject id="subject" aria-labelledby="subject-title" tabindex="-1" {
             p.kind { (kind) }
@@ -80,6 +79,9 @@ fn one(context: &Context, asked: &str, explained: &v1::Explanation) -> Page {
                 (badge(&explained.state))
             }
             p { (humanize_sizes(&explained.title)) }
+            @if ["disk", "vm", "worker", "domain", "replica"].contains(&kind) {
+                p { a href={ "history?name=" (encode(&explained.name)) } { "Show its history" } }
+            }
         }
         div.columns {
             div {
@@ -91,6 +93,9 @@ fn one(context: &Context, asked: &str, explained: &v1::Explanation) -> Page {
                         ul.meters { (storage::capacity(context, domain)) }
                     }))
                 }
+                @if let Some(vm) = &vm { (vms::details(vm)) }
+                @if let Some(host) = host { (vms::of_host(state, host)) }
+                @if let Some(replica) = replica { (replicas::points(&present::replica(state, replica))) }
                 @if let Some(disk) = &disk { (chain(disk, &explained.id)) }
                 (links(context, "waits-for", "Waits for", &explained.waits_for))
                 (links(context, "blocks", "Blocks", &explained.blocks))
@@ -116,6 +121,7 @@ fn disk_of<'a>(state: &'a State, explained: &v1::Explanation) -> Option<&'a Disk
     let by_id = |id: &str| state.disks.get(&id.parse().ok()?);
     match explained.kind.as_str() {
         "disk" => by_id(&explained.id),
+        "vm" | "replica" | "worker" => None,
         "garbage" => Some(&state.garbage.get(&explained.id.parse().ok()?)?.trash.as_ref()?.disk),
         "transaction" => {
             let objects = &state.txns.get(&explained.id.parse().ok()?).filter(|txn| !txn.phase.is_final())?.objects;
@@ -153,6 +159,9 @@ fn chain(disk: &v1::Disk, current: &str) -> Markup {
                         }
                     }
                     (bar(&[("used", volume.allocated_bytes)], volume.virtual_size, None))
+                    @if let Some(snapshot) = disk.snapshots.iter().find(|snapshot| snapshot.volume_id == volume.id) {
+                        small { "created " (date(snapshot.created_unix_ms)) " " (snapshot.description) }
+                    }
                     small.id { (volume.id) }
                     @if others.clone().next().is_some() {
                         small {

@@ -46,11 +46,8 @@ pub(super) fn checks(context: &Context, window: Window) -> Markup {
                         dd { @if status.leader.is_empty() { "none" } @else { (named("member", &status.leader)) } }
                     }
                     @if let Some(age_ms) = backup_age_ms {
-                        div { dt { "Last backup" } dd { (age_text(age_ms)) " ago" } }
+                        div { dt { "State backup" } dd { (age_text(age_ms)) " ago" } }
                     }
-                    div { dt { "Term" } dd { (count(status.term)) } }
-                    div { dt { "Revision" } dd { (count(status.revision)) } }
-                    div { dt { "Feature level" } dd { (status.feature_level) } }
                 }
             }
             @if !checks.is_empty() {
@@ -85,7 +82,7 @@ pub(super) fn figures(context: &Context) -> Markup {
     };
     let tiles = [
         ("members", "Members", of(count(reachable), count(members.len())), "reachable".to_owned()),
-        ("workers", "Workers", of(count(counts.workers_live), count(counts.workers)), live),
+        ("hosts", "Hosts", of(count(counts.workers_live), count(counts.workers)), live),
         ("disks", "Disks", html! { (count(counts.disks)) }, format!("{} provisioned", bytes_text(provisioned))),
         ("jobs", "Throughput", html! { (report.throughput.current()) }, plural(running as u64, "running job")),
         ("locks", "Lock waits", html! { (count(counts.locks_waiting)) }, format!("{} held", count(counts.locks_held))),

@@ -5,14 +5,18 @@ use super::cluster;
 use super::health;
 use super::parts::Window;
 use super::parts::card;
-use super::parts::hint;
+use super::parts::encode;
+use super::parts::note;
 use super::parts::reveal_controls;
+use super::replicas;
 use super::report::Context;
 use super::storage;
+use super::vms;
 use http::StatusCode;
 use maud::DOCTYPE;
 use maud::Markup;
 use maud::html;
+use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::sync::LazyLock;
 
@@ -27,14 +31,17 @@ pub(super) const ASSETS: [(&str, &str, &str); 3] = [
 static ASSETS_VERSION: LazyLock<u32> =
     LazyLock::new(|| ASSETS.iter().fold(0, |sum, (_, _, content)| crc32c::crc32c_append(sum, content.as_bytes())));
 
-const NAVIGATION: [(&str, &str); 7] = [
+const NAVIGATION: [(&str, &str); 10] = [
     ("./", "Overview"),
+    ("vms", "VMs"),
+    ("hosts", "Hosts"),
     ("disks", "Disks"),
     ("domains", "Domains"),
+    ("replicas", "Replicas"),
     ("jobs", "Jobs"),
     ("locks", "Locks"),
-    ("transactions", "Transactions"),
-    ("events", "Events"),
+    ("history", "History"),
+    ("cluster", "Cluster"),
 ];
 
 /// A reload moves the focus, so it is slower than the script's updates.
@@ -60,12 +67,25 @@ impl Page {
         Self { source: None, ..self }
     }
 
-    pub(super) fn not_found(refusal: &Refusal) -> Self {
+    /// A filter with the reason why it has no result.
+    pub(super) fn refused(title: &str, form: Markup, refusal: &Refusal) -> Self {
+        let body = html! { (form) p.empty role="alert" { (refusal.message.as_str()) (note(refusal.hint.as_str())) } };
+        let code = if refusal.class == Class::NotFound {
+            StatusCode::NOT_FOUND
+        } else if refusal.class == Class::Invalid {
+            StatusCode::BAD_REQUEST
+        } else {
+            StatusCode::SERVICE_UNAVAILABLE
+        };
+        Self { code, ..Self::new(title, card("refused", title, html! {}, body)) }.once()
+    }
+
+    pub(super) fn not_found(refusal: &Refusal, name: &str) -> Self {
         let body = html! {
             ul.actions {
                 li { p { (refusal.message.as_str()) } }
                 li {
-                    p.hint { (hint("Search for a name, an id, or the start of a disk's name. For removed objects, see `sdm events`.")) }
+                    p.hint { "If it was deleted, " a href={ "history?name=" (encode(name)) } { "search the history" } "." }
                 }
             }
         };
@@ -77,23 +97,23 @@ impl Page {
 pub(super) fn overview(context: &Context) -> Page {
     let body = html! {
         (health::checks(context, Window::first(6)))
-        (health::figures(context))
         div.columns {
             div {
                 (activity::jobs(context, Window::first(6)))
-                (cluster::vms(context, Window::first(6)))
+                (vms::list(context, Window::first(6)))
                 (activity::locks(context, Window::first(5)))
                 (activity::leases(context, Window::first(5)))
                 (activity::transactions(context, Window::first(8)))
             }
             div {
                 (storage::domains(context, Window::first(8)))
-                (storage::replicas(context, Window::first(6)))
+                (replicas::list(context, Window::first(6)))
                 (cluster::members(context, Window::first(7)))
                 (cluster::workers(context, Window::first(8)))
                 (storage::garbage(context, Window::first(4)))
             }
         }
+        (health::figures(context))
         (activity::events(context, Window::first(10)))
     };
     Page::new("Overview", body)

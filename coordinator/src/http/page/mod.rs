@@ -3,7 +3,8 @@
 //! - `parts`: links, badges, tables and cards.
 //! - `throughput`: the samples and the graph of the jobs' total rate.
 //! - `report`: what a page shows besides the local state.
-//! - `health`, `cluster`, `storage`, `activity`: the lists.
+//! - `health`, `cluster`, `storage`, `disks`, `vms`, `replicas`, `activity`: the lists.
+//! - `history`: the search of all transactions.
 //! - `detail`: one object, with its disk chain.
 //! - `layout`: the overview, and the frame around every page.
 //! - `assets/`: the style sheet, the script and the icon.
@@ -12,12 +13,16 @@
 mod activity;
 mod cluster;
 mod detail;
+mod disks;
 mod health;
+mod history;
 mod layout;
 mod parts;
+mod replicas;
 mod report;
 mod storage;
 mod throughput;
+mod vms;
 
 use crate::consensus::core::Core;
 use axum::Router;
@@ -36,6 +41,8 @@ use parts::Window;
 use report::Context;
 use report::Report;
 use report::Reporter;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::wire::v1;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,15 +71,31 @@ struct Params {
     domain: String,
     /// The key at which the list of disks starts.
     from: String,
+    /// Words that a listed disk must have.
+    text: String,
+    /// Conditions such as `env=prod`.
+    label: String,
+    sort: String,
+    /// These restrict the history, as `name` does.
+    kind: String,
+    actor: String,
+    since: String,
+    until: String,
+    /// The result of that search, which cannot run in a renderer.
+    #[serde(skip)]
+    found: Option<Result<v1::ListTransactionsResponse, Refusal>>,
 }
 
 type Renderer = fn(&Context, &Params) -> Page;
 
 /// All pages are at the top level and link to each other by relative URLs, so they work behind a proxy's path prefix.
-const PAGES: [(&str, Renderer); 14] = [
+const PAGES: [(&str, Renderer); 17] = [
     ("/", |context, _| layout::overview(context)),
     ("/object", |context, params| detail::page(context, params.name.trim())),
-    ("/disks", |context, params| storage::disks(context, params.domain.trim(), params.from.trim())),
+    ("/disks", disks::page),
+    ("/history", |_, params| history::page(params)),
+    ("/cluster", |context, params| cluster::page(context, Window::page(params.page))),
+    ("/hosts", |context, params| Page::new("Hosts", cluster::workers(context, Window::page(params.page)))),
     ("/domains", |context, params| Page::new("Domains", storage::domains(context, Window::page(params.page)))),
     ("/events", |context, params| Page::new("Events", activity::events(context, Window::page(params.page)))),
     ("/garbage", |context, params| Page::new("Garbage", storage::garbage(context, Window::page(params.page)))),
@@ -83,12 +106,12 @@ const PAGES: [(&str, Renderer); 14] = [
         Page::new("Locks", maud::html! { (activity::locks(context, Window::page(params.page))) (leases) })
     }),
     ("/members", |context, params| Page::new("Members", cluster::members(context, Window::page(params.page)))),
-    ("/replicas", |context, params| Page::new("Replicas", storage::replicas(context, Window::page(params.page)))),
+    ("/replicas", |context, params| Page::new("Replicas", replicas::list(context, Window::page(params.page)))),
     ("/transactions", |context, params| {
         Page::new("Transactions", activity::transactions(context, Window::page(params.page)))
     }),
-    ("/vms", |context, params| Page::new("Virtual machines", cluster::vms(context, Window::page(params.page)))),
-    ("/workers", |context, params| Page::new("Workers", cluster::workers(context, Window::page(params.page)))),
+    ("/vms", |context, params| Page::new("VMs", vms::list(context, Window::page(params.page)))),
+    ("/workers", |context, params| Page::new("Hosts", cluster::workers(context, Window::page(params.page)))),
 ];
 
 #[derive(Clone)]
@@ -139,7 +162,10 @@ fn headers(media_type: &'static str, caching: &'static str) -> [(HeaderName, &'s
 }
 
 impl Site {
-    async fn page(self, uri: Uri, params: Params, render: Renderer) -> (StatusCode, Bytes) {
+    async fn page(self, uri: Uri, mut params: Params, render: Renderer) -> (StatusCode, Bytes) {
+        if uri.path() == "/history" {
+            params.found = Some(history::search(&self.core, &params).await);
+        }
         let mut slot = self.cache.clone().lock_owned().await;
         let mut cache = match slot.take() {
             Some(cache) if cache.made.elapsed() < SHARED_FOR => cache,

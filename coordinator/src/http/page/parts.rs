@@ -41,14 +41,15 @@ impl Window {
     /// Links to the other rows of the list at `path`.
     pub(super) fn footer(self, path: &str, total: usize) -> Markup {
         let later = total.saturating_sub(self.skipped().saturating_add(self.rows));
+        let separator = if path.contains('?') { '&' } else { '?' };
         let number = self.page.unwrap_or(0);
         let previous = number.saturating_sub(1).min(total.div_ceil(self.rows)).max(1);
         html! {
             @if later > 0 || number > 1 {
                 footer {
-                    @if number > 1 { a rel="prev" href={ (path) "?page=" (previous) } { "Previous page" } }
+                    @if number > 1 { a rel="prev" href={ (path) (separator) "page=" (previous) } { "Previous page" } }
                     @if later > 0 {
-                        a rel="next" href={ (path) "?page=" (number + 1) } { "and " (count(later)) " more" }
+                        a rel="next" href={ (path) (separator) "page=" (number + 1) } { "and " (count(later)) " more" }
                     }
                 }
             }
@@ -108,7 +109,7 @@ pub(super) fn short(object: &str) -> String {
 /// The style class of a state.
 pub(super) fn tone(state: &str) -> &'static str {
     match state {
-        "ok" | "live" | "reachable" | "committed" | "legal" => "ok",
+        "ok" | "live" | "reachable" | "committed" | "legal" | "valid" => "ok",
         "running" | "deleting" | "arriving" | "leaving" | "leader" | "locked" | "attached" | "migrating"
         | "syncing" | "removing" | "info" => "busy",
         "warn" | "paused" | "frozen" | "draining" | "maintenance" | "stale" | "unassigned" | "low space"
@@ -198,6 +199,23 @@ pub(super) fn table<const N: usize>(
                     }
                 }
             }
+        }
+    }
+}
+
+/// A labelled field of a filter.
+pub(super) fn field(label: &str, name: &str, kind: &str, value: &str, example: &str) -> Markup {
+    html! {
+        label { (label) input type=(kind) name=(name) value=(value) placeholder=(example) maxlength="256" autocapitalize="off"; }
+    }
+}
+
+/// A wall-clock time to the minute, or a dash if it is unknown.
+pub(super) fn date(unix_ms: u64) -> Markup {
+    html! {
+        @match human::known_utc_text(unix_ms) {
+            Some(text) => time datetime=(text) { (format!("{:.16} UTC", text.replace('T', " "))) },
+            None => "-",
         }
     }
 }

@@ -1,7 +1,5 @@
-//! Renders the lists of domains, disks and garbage.
+//! Renders the lists of domains and garbage.
 
-use super::layout::Page;
-use super::parts::PAGE_ROWS;
 use super::parts::Window;
 use super::parts::badge;
 use super::parts::bar;
@@ -15,18 +13,13 @@ use super::parts::note;
 use super::parts::table;
 use super::report::Context;
 use crate::present;
-use crate::request::resolve;
 use crate::services::cluster::space_checks::LOW_PERCENT;
 use crate::services::cluster::space_checks::is_low;
 use maud::Markup;
 use maud::html;
-use sdm_proto::human::age_text;
 use sdm_proto::human::bytes_text;
 use sdm_proto::human::clock_text;
 use sdm_proto::human::percent_text;
-use sdm_proto::names::Name;
-use sdm_state::State;
-use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Domain;
 
 pub(super) fn domains(context: &Context, window: Window) -> Markup {
@@ -92,87 +85,6 @@ pub(super) fn capacity(context: &Context, row: &Domain) -> Markup {
             (note(&domain.state_reason))
         }
     }
-}
-
-/// All disks by name, or a domain's disks by id. Both orders have an index, so every page costs the same.
-pub(super) fn disks(context: &Context, domain: &str, from: &str) -> Page {
-    let state = context.state;
-    let (title, total, mut disks): (String, u64, Vec<&Disk>) = if domain.is_empty() {
-        let disks = state.disks_by_name(from.parse::<Name>().ok());
-        ("Disks".to_owned(), state.disks.len() as u64, disks.take(PAGE_ROWS + 1).collect())
-    } else {
-        let domain = match resolve::domain(state, domain) {
-            Ok(domain) => domain,
-            Err(refusal) => return Page::not_found(&refusal),
-        };
-        let disks = state.disks_in_from(domain.id, from.parse().unwrap_or_default());
-        (format!("Disks in {}", domain.name), state.disks_in(domain.id), disks.take(PAGE_ROWS + 1).collect())
-    };
-    let key = |disk: &Disk| if domain.is_empty() { disk.name.to_string() } else { disk.id.to_string() };
-    let next = disks.get(PAGE_ROWS).map(|disk| key(disk));
-    disks.truncate(PAGE_ROWS);
-    disks.sort_by_key(|disk| &disk.name);
-    let first = format!("disks?domain={}", encode(domain));
-    let body = html! {
-        (disk_table(state, &disks))
-        @if next.is_some() || !from.is_empty() {
-            footer {
-                @if !from.is_empty() { a rel="prev" href=(first) { "First page" } }
-                @if let Some(next) = next { a rel="next" href={ (first) "&from=" (encode(&next)) } { "Next page" } }
-            }
-        }
-    };
-    Page::new(&title, card("disks", &title, html! { (count(total)) " in total" }, body))
-}
-
-/// This avoids `present::disk`, which reads every linked clone of a disk's template.
-pub(super) fn disk_table(state: &State, disks: &[&Disk]) -> Markup {
-    let rows = disks.iter().map(|disk| {
-        let leaf = disk.volumes.last().and_then(|id| state.volumes.get(id));
-        let cells = [
-            html! {
-                (named("disk", disk.name.as_str()))
-                @if disk.template { (badge("template")) }
-                @if !state.is_legal(disk) { (badge("illegal")) }
-                @if let Some(attachment) = state.attachments_of(disk.id).next() { (badge(attachment.state.as_str())) }
-                (note(&disk.description))
-            },
-            html! { @if let Some(domain) = state.domain_of(disk) { (named("domain", domain.name.as_str())) } },
-            html! { (leaf.map_or("-", |leaf| leaf.format.as_str())) },
-            html! { (disk.volumes.len()) },
-            html! { (bytes_text(leaf.map_or(0, |leaf| leaf.virtual_size))) },
-        ];
-        (disk.id.to_string(), cells)
-    });
-    table(["*Disk", "Domain", "Format", ">Volumes", ">Size"], rows, "No disks.")
-}
-
-/// Replicas that need attention come first. The overview omits an empty list.
-pub(super) fn replicas(context: &Context, window: Window) -> Markup {
-    let state = context.state;
-    let mut replicas: Vec<_> = state.replicas.values().collect();
-    replicas.sort_by_cached_key(|row| {
-        !present::is_overdue(row) && row.last_task.as_ref().is_none_or(|task| task.error.is_none())
-    });
-    let rows = window.of(replicas).map(|row| {
-        let replica = present::replica(state, row);
-        let error = replica.last_task.as_ref().and_then(|task| task.error.as_ref());
-        let cells = [
-            html! {
-                (named("replica", &replica.name))
-                small { (present::plural(replica.points.len(), "point")) " in " (replica.domain) }
-                (note(error.map_or("", |error| &error.message)))
-            },
-            html! { (replica.age_ms.map_or("-".to_owned(), age_text)) },
-            badge(&replica.state),
-        ];
-        (replica.name, cells)
-    });
-    let body = html! {
-        (table(["*Replica", ">Age", "State"], rows, "No replicas."))
-        (window.footer("replicas", state.replicas.len()))
-    };
-    html! { @if !window.is_overview() || !state.replicas.is_empty() { (card("replicas", "Replicas", html! {}, body)) } }
 }
 
 pub(super) fn garbage(context: &Context, window: Window) -> Markup {

@@ -83,7 +83,7 @@ fn is_valid(row: &Certificate) -> bool {
     row.revoked.is_none() && row.facts.expires_unix > tls::unix_now()
 }
 
-fn present(row: &Certificate) -> v1::Certificate {
+pub(crate) fn present(row: &Certificate) -> v1::Certificate {
     let state = match &row.revoked {
         Some(_) => "revoked",
         None if is_valid(row) => "valid",

@@ -216,7 +216,9 @@ fn of_noun(state: &State, noun: &str, text: &str) -> Vec<Object> {
         "attachment" => one(token.filter(|id| state.attachments.contains(id)).map(Object::Attachment)),
         "vm" => {
             let named = runs::runs_named(state, text).take(super::parts::NAMED_MAX).map(|run| run.id);
-            uuid.filter(|id| state.runs.contains(id)).into_iter().chain(named).map(Object::Vm).collect()
+            let stopped =
+                runs::find_definition(state, text).ok().map(|row| row.id).filter(|id| !state.runs.contains(id));
+            uuid.filter(|id| state.runs.contains(id)).into_iter().chain(named).chain(stopped).map(Object::Vm).collect()
         }
         _ => Vec::new(),
     }
@@ -281,7 +283,10 @@ pub(super) fn candidate(state: &State, object: &Object) -> v1::ExplainedLink {
         Object::Plan(id) => numbered("gc-plan", id),
         Object::Attachment(id) => numbered("attachment", id),
         Object::Replica(name) => super::parts::link("", "replica", name, format!("replica/{name}")),
-        Object::Vm(id) => state.runs.get(id).map(|run| super::vm::vm_link(state, "", run)).unwrap_or_default(),
+        Object::Vm(id) => match state.runs.get(id) {
+            Some(run) => super::vm::vm_link(state, "", run),
+            None => link("", "vm", id, super::vm::of_vm(state, *id).name),
+        },
     }
 }
 

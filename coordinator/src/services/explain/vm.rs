@@ -1,4 +1,4 @@
-//! Explains a running VM.
+//! Explains a VM.
 
 use super::catalog::attachment_link;
 use super::catalog::suggestions;
@@ -23,7 +23,7 @@ pub(super) fn vm_link(state: &State, role: &str, run: &Run) -> v1::ExplainedLink
 }
 
 pub(super) fn of_vm(state: &State, id: Uuid) -> v1::Explanation {
-    let Some(run) = state.runs.get(&id) else { return v1::Explanation::default() };
+    let Some(run) = state.runs.get(&id) else { return of_stopped(state, id) };
     let (name, (word, hint)) = (runs::vm_object(state, run), runs::shown_state(state, run));
     let hosts = ["on", "migrates to"].into_iter().zip(&run.sides);
     let hosts = hosts
@@ -42,5 +42,25 @@ pub(super) fn of_vm(state: &State, id: Uuid) -> v1::Explanation {
         chain: hosts.chain(attachments).chain(txns).collect(),
         ways_out,
         ..outline(state, "vm", id, name)
+    }
+}
+
+fn of_stopped(state: &State, id: Uuid) -> v1::Explanation {
+    let Ok(definition) = runs::known_definition(state, id) else { return v1::Explanation::default() };
+    let word = runs::definition_word(state, definition);
+    v1::Explanation {
+        title: format!(
+            "the VM {}, with {}",
+            runs::vm_label(&definition.name),
+            plural(definition.disks().count(), "disk")
+        ),
+        state: "stopped".to_owned(),
+        chain: definition
+            .disks()
+            .take(NAMED_MAX)
+            .map(|disk| link("uses", "disk", disk, state.disk_label(disk)))
+            .collect(),
+        ways_out: vec![suggestion("start the VM, on the host that is to run it", format!("sdm vm start {word}"))],
+        ..outline(state, "vm", id, format!("vm/{word}"))
     }
 }

@@ -1,5 +1,6 @@
 //! Commits the requests about replicas, and follows the transactions of their tasks.
 
+use crate::apply::vm::definitions;
 use std::collections::BTreeSet;
 
 use sdm_proto::human::utc_text;
@@ -116,7 +117,7 @@ pub(in crate::apply) fn commit_change(
 }
 
 fn new_replica(state: &State, txn: &Txn, name: &Name, change: &ReplicaChange) -> Option<Replica> {
-    let ReplicaChange::Create { disks, domain, .. } = change else { return None };
+    let ReplicaChange::Create { disks, vm, domain, .. } = change else { return None };
     let disk = |source: &DiskId| {
         let (name, format) = (state.disks.get(source)?.name.clone(), own_format(state, *source)?);
         Some(ReplicaDisk { source: *source, name, format, target: None, snapshots: Vec::new(), pending: None })
@@ -126,6 +127,7 @@ fn new_replica(state: &State, txn: &Txn, name: &Name, change: &ReplicaChange) ->
         created_by: txn.id,
         created_unix_ms: txn.began_unix_ms,
         domain: *domain,
+        vm: *vm,
         disks: disks.iter().map(disk).collect::<Option<_>>()?,
         policy: Policy::default(),
         points: Vec::new(),
@@ -202,6 +204,11 @@ pub(in crate::apply) fn advance(
 }
 
 fn end_task(state: &mut State, mut replica: Replica, task: Task) {
+    definitions::keep_versions(
+        state,
+        replica.created_by.uuid(),
+        &replica.points.iter().map(|point| point.sync).collect(),
+    );
     if replica.is_removed && replica.disks.iter().all(|disk| disk.target.is_none()) {
         return remove_replica(state, &replica.name);
     }
@@ -243,6 +250,9 @@ pub(in crate::apply) fn step_ended(state: &mut State, txn: &Txn) {
                 add_point(state, &mut replica, point, copies);
             }
             (None, _) => {
+                if let Some(vm) = replica.vm {
+                    definitions::save_version(state, vm, (replica.created_by.uuid(), task.id));
+                }
                 for disk in &mut replica.disks {
                     let made = state
                         .chain(disk.source)

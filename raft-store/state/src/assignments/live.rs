@@ -40,6 +40,7 @@ impl State {
             Stage::Plug => LiveAction::Plug,
             Stage::Unplug => LiveAction::Unplug,
             Stage::Stop => LiveAction::Stop,
+            Stage::Resume => LiveAction::Resume,
         };
         let mut order = LiveOrder {
             action,
@@ -68,10 +69,13 @@ impl State {
                 order.recorded = known.map(|known| (known.volume, known.recorded)).collect();
             }
             LiveForm::Vm(VmChange::Stop { force, .. }) => order.force = *force,
-            LiveForm::Vm(VmChange::Plug { device, bus, .. }) => {
+            LiveForm::Vm(VmChange::Plug { device, bus, cdrom, .. }) => {
+                if *cdrom {
+                    order.action = LiveAction::Insert;
+                }
                 (order.device, order.bus) = (device.clone(), bus.clone())
             }
-            LiveForm::Move { .. } | LiveForm::Vm(VmChange::Unplug { .. }) => {}
+            LiveForm::Move { .. } | LiveForm::Vm(VmChange::Unplug { .. } | VmChange::Resume { .. }) => {}
         }
         order.disks = live.disks.iter().map(|disk| self.live_disk(txn, &order, *disk)).collect::<Option<_>>()?;
         Some((Order::Live(order), None))

@@ -13,6 +13,7 @@ use crate::plan::block_space;
 use crate::plan::blueprint::Blueprint;
 use crate::plan::blueprint::Layer;
 use crate::plan::blueprint::LayerSource;
+use crate::plan::definitions;
 use crate::plan::handback::ovirt_warnings;
 use crate::plan::live::live_of;
 use crate::plan::live_merge::Merge;
@@ -176,6 +177,7 @@ impl State {
                 (step("check and hash the volume, then record its hash and size"), Vec::new(), 2)
             }
             Spec::Noop { .. } => (step("a worker receives the step and reports completion"), Vec::new(), 2),
+            Spec::Definition { .. } => (step("commit immediately; the storage is not changed"), Vec::new(), 1),
             Spec::Replica { change, .. } => (step(replicas::next_steps(change)), Vec::new(), 1),
             Spec::LabelDisk { .. } => (step("commit immediately; the storage is not changed"), Vec::new(), 1),
             Spec::RenameDisk { .. }
@@ -247,6 +249,11 @@ impl State {
             Spec::Garbage(GarbageOrder::PurgeTrash { garbage }) => self.purge_warnings(garbage),
             Spec::FlattenDisk { disk } => self.flatten_warnings(*disk),
             Spec::DeleteSnapshot { disk, volume, .. } => replicas::anchor_warnings(self, *disk, *volume),
+            Spec::Definition { vm, change } => definitions::warnings(self, *vm, change),
+            Spec::RevertVm { disks, snapshots, .. } => (0..)
+                .map_while(|stage| definitions::revert_target(self, disks, snapshots, stage))
+                .flat_map(|(disk, volume)| self.revert_warnings(disk, volume.id))
+                .collect(),
             Spec::Replica { name, change } => replicas::warnings(self, name, change),
             Spec::SetVolumeLegality { volume, legal: true, .. } => {
                 set_legal_warning(self, *volume).into_iter().collect()

@@ -7,6 +7,7 @@ use crate::encoding::envelope::encode_row;
 use crate::index::volume_users::VolumeUser;
 use crate::state::Meta;
 use crate::state::State;
+use crate::state::definitions::put_definition;
 use crate::state::extents;
 use crate::state::replicas::put_replica;
 use crate::state::runs::put_run;
@@ -18,6 +19,8 @@ use crate::tables::catalog::Volume;
 use crate::tables::certificates::Certificate;
 use crate::tables::certificates::JoinToken;
 use crate::tables::certificates::token_id;
+use crate::tables::definitions::DefinedVm;
+use crate::tables::definitions::VmVersion;
 use crate::tables::events::Event;
 use crate::tables::extents::DomainAllocation;
 use crate::tables::extents::ExtentMap;
@@ -72,6 +75,8 @@ enum Row {
     Grant(Grant),
     Reserve(Reserve),
     Replica(Box<Replica>),
+    Definition(Box<DefinedVm>),
+    VmVersion(Box<VmVersion>),
 }
 
 /// A decoded row. Decoding needs no state, so it can run on a separate thread.
@@ -123,6 +128,8 @@ enum RowRef<'a> {
     Grant(&'a Grant),
     Reserve(&'a Reserve),
     Replica(&'a Replica),
+    Definition(&'a DefinedVm),
+    VmVersion(&'a VmVersion),
 }
 
 impl RowRef<'_> {
@@ -170,6 +177,8 @@ impl State {
             .chain(self.grants.values().map(RowRef::Grant))
             .chain(self.reserves.values().map(RowRef::Reserve))
             .chain(self.replicas.values().map(RowRef::Replica))
+            .chain(self.definitions.values().map(RowRef::Definition))
+            .chain(self.vm_versions.values().map(RowRef::VmVersion))
             .map(|row| encode_row(row.reader_level(), &row))
     }
 
@@ -226,6 +235,8 @@ impl State {
             Row::Grant(grant) => extents::put_grant(self, grant),
             Row::Reserve(reserve) => extents::put_reserve(self, reserve),
             Row::Replica(replica) => put_replica(self, *replica),
+            Row::Definition(row) => put_definition(self, *row),
+            Row::VmVersion(row) => self.vm_versions.put(row.key, *row),
         }
     }
 

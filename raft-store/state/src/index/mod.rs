@@ -84,6 +84,9 @@ pub(crate) struct Index {
     pub unmeasured_disks: imbl::OrdSet<DiskId>,
     /// Disks that have a foreign chain.
     pub foreign_chains: imbl::OrdSet<DiskId>,
+    /// The defined VMs, by name and by their disks.
+    pub definitions_by_name: imbl::OrdMap<String, Uuid>,
+    pub definitions_by_disk: imbl::OrdSet<(DiskId, Uuid)>,
     /// The replicas, by their source disks and their own disks.
     pub replica_disks: imbl::OrdSet<(DiskId, Option<Name>)>,
     /// The replicas, by the transactions that their tasks wait for.

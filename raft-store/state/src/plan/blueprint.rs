@@ -4,6 +4,7 @@
 use super::increments;
 use crate::feature_level::LEVEL_9;
 use crate::immediate_operations;
+use crate::plan::definitions::revert_target;
 use crate::plan::flatten::flattened;
 use crate::special_operations;
 use crate::state::State;
@@ -260,6 +261,10 @@ impl State {
             Spec::DeleteSnapshot { disk, volume, .. } => {
                 (*disk, chain(disk).into_iter().filter(|id| id != volume).collect())
             }
+            Spec::RevertVm { disks, snapshots, .. } => {
+                let (disk, volume) = revert_target(self, disks, snapshots, stage)?;
+                (disk, with_leaf(chain(&disk), Some(&volume.id)))
+            }
             Spec::RevertSnapshot { disk, volume, .. } => (*disk, with_leaf(chain(disk), Some(volume))),
             Spec::CloneLinked { disk, .. } if stage + 1 < self.stages(spec) => (*disk, with_leaf(chain(disk), None)),
             Spec::CloneLinked { disk, snapshot, .. } => (new_disk, with_leaf(chain(disk), snapshot.as_ref())),
@@ -352,6 +357,11 @@ impl State {
                 let source = self.source_of(disk)?;
                 let layers = left_out(&source.volumes, *volume)?;
                 Some(of_disk(disk, source, layers))
+            }
+            Spec::RevertVm { disks, snapshots, .. } => {
+                let (disk, volume) = revert_target(self, disks, snapshots, txn.stage())?;
+                let disk = self.disks.get(&disk)?;
+                self.built_over(txn, disk, self.source_of(disk)?, Some(volume.id), new_volume)
             }
             Spec::RevertSnapshot { disk, volume, .. } => {
                 let disk = self.disks.get(disk)?;

@@ -130,7 +130,7 @@ fn is_taken(state: &State, principal: &Principal) -> bool {
     let is_host = match principal.role {
         Role::Member => state.members.values().any(|member| member.name.as_str() == principal.name),
         Role::Worker => state.workers.values().any(|worker| worker.identity.name.as_str() == principal.name),
-        Role::Admin | Role::Operator | Role::Viewer => false,
+        Role::Admin | Role::Operator | Role::Viewer | Role::Fence => false,
     };
     is_host || certificates_of(state, principal).any(|row| row.is_live(state.meta.clock_ms))
 }

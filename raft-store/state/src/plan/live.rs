@@ -56,6 +56,7 @@ pub(crate) fn live_of(state: &State, spec: &Spec) -> Option<Live> {
         LiveForm::Vm(change) => {
             let operation = match change {
                 VmChange::Stop { .. } => Operation::Stop,
+                VmChange::Resume { .. } => Operation::Resume,
                 VmChange::Plug { .. } => Operation::Plug,
                 VmChange::Unplug { .. } => Operation::Unplug,
             };
@@ -170,7 +171,7 @@ pub(crate) fn work_kind(state: &State, txn: &Txn, live: &Live) -> WorkKind {
             Merge::of(state, txn).map_or(WorkKind::Anywhere, |merge| merge.work_kind(domain))
         }
         (Stage::Grow, Some(LiveForm::Growth { size, .. })) => state.work_kind_of_resize(disk, size),
-        (Stage::Stop | Stage::Unplug, _) => WorkKind::Anywhere,
+        (Stage::Stop | Stage::Unplug | Stage::Resume, _) => WorkKind::Anywhere,
         _ => WorkKind::InPlace { domain, more_bytes: 0, builds: false },
     }
 }
@@ -194,7 +195,11 @@ pub(crate) fn suits(state: &State, txn: &Txn, live: &Live, worker: &Worker) -> b
 /// Refuses to start unless the run's host can do all stages.
 pub(crate) fn check_start(state: &State, txn: &Txn, live: &Live) -> Result<(), Refusal> {
     let host = check_host(state, live)?;
-    if matches!(live.operation, Operation::Stop | Operation::Unplug) {
+    if txn.spec.describe().needs_new_worker && !host.supports_block_domains() {
+        let message = format!("the worker of host {} is too old for this operation", host.identity.name);
+        return Err(Refusal::new(Class::Precondition, Reason::WorkerTooOld, message).hint("upgrade that worker"));
+    }
+    if matches!(live.operation, Operation::Stop | Operation::Unplug | Operation::Resume) {
         return Ok(());
     }
     let (name, vm) = (&host.identity.name, live.label());

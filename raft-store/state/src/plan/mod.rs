@@ -10,6 +10,7 @@
 //! - `live_merge`: how QEMU merges a snapshot that is deleted under a running VM.
 //! - `snapshot_ids`: the volume of the snapshot that a request names.
 //! - `handback`: what a detach and an attach need so that oVirt can use the domain in between.
+//! - `definitions`: the definitions of VMs, and the snapshots of stopped ones.
 //! - `live`: transactions on running VMs.
 //! - `ovf_store`: protects the disks in which oVirt keeps its VM definitions.
 //! - `blueprint`, `flatten`: the layers that a stage builds.
@@ -24,6 +25,7 @@ pub(crate) mod block_space;
 pub(crate) mod blueprint;
 pub mod certificates;
 mod clones;
+pub(crate) mod definitions;
 mod disks;
 mod domains;
 pub(crate) mod flatten;
@@ -144,7 +146,14 @@ impl State {
                 increments::export_form(self, *disk, *snapshot, form.as_ref()).map(|_| plan)
             }
             Spec::ImportIncrement { disk, increment, .. } => increments::plan_import(self, *disk, increment),
-            Spec::SnapshotDisks { disks, name, description } => {
+            Spec::Definition { vm, change } => definitions::plan_change(self, *vm, change),
+            Spec::RevertVm { vm, disks, snapshots, discard_newer } => {
+                definitions::plan_revert(self, *vm, disks, snapshots, *discard_newer)
+            }
+            Spec::SnapshotDisks { disks, name, description, vm: Some(vm) } => {
+                definitions::plan_snapshot(self, *vm, disks, name, description)
+            }
+            Spec::SnapshotDisks { disks, name, description, vm: None } => {
                 live::plan_snapshot_disks(self, disks, name, description)
             }
             Spec::Replica { name, change } => replicas::plan_change(self, name, change),
@@ -156,6 +165,7 @@ impl State {
                 let (disk, domain) = self.known_disk(*disk)?;
                 self.refuse_cloned(disk)?;
                 self.refuse_attached(disk, Access::Write)?;
+                definitions::refuse_defined(self, disk)?;
                 let locks = vec![
                     (Resource::Domain(domain.id), Mode::IntentExclusive),
                     (Resource::Disk(disk.id), Mode::Exclusive),

@@ -1,4 +1,4 @@
-//! Plans stopping a VM, and plugging and unplugging its disks.
+//! Plans stopping and resuming a VM, and plugging and unplugging its disks.
 
 use super::Plan;
 use super::disk_label;
@@ -30,15 +30,33 @@ pub(super) fn plan_vm_change(state: &State, change: &VmChange) -> Result<Plan, R
         let locks = vec![(Resource::Disk(disk.id), Mode::Exclusive), (runs::disks_lock(run.id), Mode::Exclusive)];
         plan(locks, summary, &[disk_label(disk), object.clone()])
     };
+    if let Some(change) = change.definition_change() {
+        super::definitions::plan_change(state, run.id, &change)?;
+    }
     match change {
+        // It locks no disk, because a job may be waiting for the guest. The worker keeps it out of a switch.
+        VmChange::Resume { .. } => {
+            let open = state.open_txns_from(0).filter_map(|txn| txn.live()).filter(|live| live.vm == run.id);
+            if let Some(cause) = open.filter_map(|live| live.unknown.as_ref()).next() {
+                return Err(cause.clone());
+            }
+            let lock = (Resource::Name(format!("vm/{}/resume", run.id)), Mode::Exclusive);
+            Ok(plan(
+                vec![lock],
+                format!("resume VM {vm} on host {}", host.identity.name),
+                std::slice::from_ref(&object),
+            ))
+        }
         // It locks no disk, so it works while a job holds them.
         VmChange::Stop { force, .. } => {
             let summary =
                 format!("{} VM {vm} on host {}", if *force { "power off" } else { "shut down" }, host.identity.name);
             Ok(plan(vec![(runs::stop_lock(run.id, *force), Mode::Exclusive)], summary, std::slice::from_ref(&object)))
         }
-        VmChange::Plug { disk, read_only, device, bus, .. } => {
-            check_device(device, bus)?;
+        VmChange::Plug { disk, read_only, device, bus, cdrom, .. } => {
+            if !cdrom {
+                check_device(device, bus)?;
+            }
             let (disk, domain) = state.known_disk(*disk)?;
             let access = if *read_only { Access::Read } else { Access::Write };
             if run.disks.contains_key(&disk.id) {
@@ -53,8 +71,8 @@ pub(super) fn plan_vm_change(state: &State, change: &VmChange) -> Result<Plan, R
             state.check_attach_to(host, disk, domain, access)?;
             runs::refuse_other_users(state, run.id, disk, access)?;
             runs::check_room(state, host, 1)?;
-            let purpose = if *read_only { "reading" } else { "writing" };
-            Ok(disk_plan(disk, format!("attach disk {} to VM {vm} for {purpose}", disk.name)))
+            let purpose = purpose(*cdrom, *read_only);
+            Ok(disk_plan(disk, format!("attach disk {} to VM {vm} {purpose}", disk.name)))
         }
         VmChange::Unplug { disk, .. } => {
             let (disk, _) = state.known_disk(*disk)?;
@@ -76,7 +94,15 @@ fn live_host<'s>(state: &'s State, run: &Run) -> Result<&'s Worker, Refusal> {
     Err(Refusal::new(Class::Precondition, Reason::WorkerLost, message).hint(hint))
 }
 
-fn check_device(device: &str, bus: &str) -> Result<(), Refusal> {
+pub(super) fn purpose(cdrom: bool, read_only: bool) -> &'static str {
+    match (cdrom, read_only) {
+        (true, _) => "as a CD-ROM",
+        (false, true) => "for reading",
+        (false, false) => "for writing",
+    }
+}
+
+pub(super) fn check_device(device: &str, bus: &str) -> Result<(), Refusal> {
     let bad = |message: String| Refusal::new(Class::Invalid, Reason::BadVmDefinition, message);
     let mut buses = BUSES.iter().filter(|(name, _)| bus.is_empty() || bus == *name).peekable();
     if buses.peek().is_none() {

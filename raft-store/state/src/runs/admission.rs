@@ -80,6 +80,11 @@ fn check_disks(state: &State, worker: WorkerId, begin: &BeginRun) -> Result<(), 
     }
     let host = state.known_worker(worker)?;
     check_sides(state, worker, begin)?;
+    let has_firmware = state.definitions.get(&begin.vm).is_some_and(|row| !row.firmware.0.is_empty());
+    if has_firmware && begin.kind != BeginKind::Found && !host.supports_block_domains() {
+        let message = format!("the worker of host {} is too old to keep the VM's firmware state", host.identity.name);
+        return Err(Refusal::new(Class::Precondition, Reason::WorkerTooOld, message).hint("upgrade that host"));
+    }
     for used in &begin.disks {
         let (disk, _) = state.known_disk(used.disk)?;
         refuse_other_users(state, begin.vm, disk, used.access)?;

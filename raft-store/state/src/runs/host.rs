@@ -48,6 +48,7 @@ pub struct HostRun {
     /// Whether the cluster's level allows reports of `halt`.
     pub records_halts: bool,
     pub halt: Option<Halt>,
+    pub is_defined: bool,
 }
 
 /// Whether the host's VMs may depend on links that [`links`] omits.
@@ -96,6 +97,7 @@ pub fn host_runs(state: &State, worker: WorkerId) -> Vec<HostRun> {
             leases_confirmed: side.leases_confirmed,
             records_halts: state.meta.feature_level >= LEVEL_9,
             halt: side.halt,
+            is_defined: state.definitions.contains(&run.id),
             needs_registration: is_from_backup(state, side.token)
                 && !run.disks.keys().any(|disk| is_unreconciled(state, *disk)),
         }

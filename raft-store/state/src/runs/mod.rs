@@ -1,6 +1,7 @@
 //! Read-only questions about running VMs.
 //!
 //! - `admission`: whether a run may begin.
+//! - `definitions`: VMs that are defined in the cluster.
 //! - `fencing`: whether sanlock can prove that a VM on a lost host has stopped, and what an operator can do.
 //! - `guest`: whether a guest is paused or frozen.
 //! - `foreign_chain`: disks whose chain another program has changed under a VM.
@@ -8,6 +9,7 @@
 //! - `restore`: what a cluster that was restored from a backup cannot know about them.
 
 mod admission;
+mod definitions;
 pub(crate) mod fencing;
 pub mod foreign_chain;
 mod guest;
@@ -19,6 +21,7 @@ pub use admission::check_begin;
 pub use admission::check_definition;
 pub(crate) use admission::check_room;
 pub(crate) use admission::refuse_other_users;
+pub use definitions::*;
 pub use fencing::lost_hint;
 pub use fencing::lost_sides;
 pub use guest::Condition;

@@ -18,6 +18,7 @@ use crate::tables::work::Owner;
 use crate::tables::work::Work;
 use crate::tables::workers::Worker;
 use sdm_proto::ids::TxnId;
+use sdm_proto::ids::VolumeId;
 use sdm_proto::text::Text;
 
 /// Longer event text is truncated. The transaction keeps the full refusal.
@@ -182,12 +183,12 @@ impl State {
             None => (Kind::DiskMade, format!("created, id {}", disk.id)),
             Some(old) if old == disk => return,
             Some(old) if old.name != disk.name => (Kind::DiskChanged, format!("renamed from {}", old.name)),
-            Some(old) if old.placement != disk.placement => {
-                (Kind::DiskChanged, format!("moved to placement {}", disk.placement))
-            }
+            Some(old) if old.placement != disk.placement => (Kind::DiskChanged, chain_change_text(self, disk)),
             // Its callers tell why.
             Some(old) if old.foreign_chain != disk.foreign_chain => return,
             Some(old) if old.unmeasured_since != disk.unmeasured_since => return,
+            Some(old) if old.labels != disk.labels => (Kind::DiskChanged, "labels changed".to_owned()),
+            Some(old) if old.description != disk.description => (Kind::DiskChanged, "description changed".to_owned()),
             Some(_) => (Kind::DiskChanged, "changed".to_owned()),
         };
         self.emit_event(kind, named("disk", &disk.name), None, text);
@@ -253,5 +254,27 @@ impl State {
             Some(_) => return,
         };
         self.emit_event(kind, named("member", &member.name), None, text);
+    }
+}
+
+/// What the transaction that built the disk's new placement has done.
+fn chain_change_text(state: &State, new: &Disk) -> String {
+    let Some(txn) = state.placements.get(&new.placement).and_then(|placement| state.txns.get(&placement.txn)) else {
+        return "its files were found in another directory".to_owned();
+    };
+    let snapshot = |id: &VolumeId| state.volumes.get(id)?.snapshot.as_ref();
+    let newest = new.volumes.iter().rev().nth(1).and_then(snapshot);
+    if let Some(created) = newest.filter(|snapshot| snapshot.txn == txn.id) {
+        format!("snapshot {} created", created.name)
+    } else if let (Spec::RevertSnapshot { .. } | Spec::RevertVm { .. }, Some(newest)) = (&txn.spec, newest) {
+        format!("reverted to snapshot {}", newest.name)
+    } else if let (Spec::MoveDisk { .. }, Some(domain)) = (&txn.spec, state.domain_of(new)) {
+        format!("moved to domain {}", domain.name)
+    } else if let Spec::DeleteSnapshot { volume, .. } = &txn.spec
+        && let Some(deleted) = snapshot(volume).filter(|_| !new.volumes.contains(volume))
+    {
+        format!("snapshot {} deleted", deleted.name)
+    } else {
+        format!("done: {}", txn.summary)
     }
 }

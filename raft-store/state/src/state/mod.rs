@@ -4,6 +4,7 @@
 
 mod attachments;
 pub(crate) mod audits;
+pub(crate) mod definitions;
 mod domain_catalog;
 mod events;
 pub(crate) mod extents;
@@ -24,6 +25,8 @@ use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
 use crate::tables::certificates::Certificate;
 use crate::tables::certificates::JoinToken;
+use crate::tables::definitions::DefinedVm;
+use crate::tables::definitions::VmVersion;
 use crate::tables::events::Event;
 use crate::tables::events::EventKey;
 use crate::tables::extents::DomainAllocation;
@@ -131,6 +134,8 @@ pub struct State {
     /// The extents from which hosts extend thin volumes.
     pub reserves: Table<(DomainId, WorkerId), Reserve>,
     pub replicas: Table<Name, Replica>,
+    pub definitions: Table<Uuid, DefinedVm>,
+    pub vm_versions: Table<(Uuid, TxnId), VmVersion>,
     /// Open transactions, and finished ones that are not pruned yet.
     pub txns: Table<TxnId, Txn>,
     /// Jobs of running transactions.
@@ -221,6 +226,8 @@ impl State {
             ("grants", self.grants.len(), self.grants.sum(with_text)),
             ("reserves", self.reserves.len(), self.reserves.sum(with_text)),
             ("replicas", self.replicas.len(), self.replicas.sum(with_text)),
+            ("definitions", self.definitions.len(), self.definitions.sum(with_text)),
+            ("vm versions", self.vm_versions.len(), self.vm_versions.sum(with_text)),
         ];
         for (name, _, sum) in later.iter().filter(|(_, rows, _)| *rows > 0) {
             hasher.update(name.as_bytes());

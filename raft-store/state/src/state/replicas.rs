@@ -34,7 +34,7 @@ fn step_of(replica: &Replica) -> Option<TxnId> {
 }
 
 /// The replicas that copy the disk, or the one that it belongs to.
-pub(crate) fn replicas_of(state: &State, disk: DiskId) -> impl Iterator<Item = &Replica> {
+pub fn replicas_of(state: &State, disk: DiskId) -> impl Iterator<Item = &Replica> {
     let keys = state.index.replica_disks.range((disk, None)..).take_while(move |(of, _)| *of == disk);
     keys.filter_map(|(_, name)| state.replicas.get(name.as_ref()?))
 }

@@ -161,15 +161,17 @@ pub enum CertificateChange {
 }
 
 impl CertificateChange {
-    /// Whether it names an issuer, which older builds would drop.
-    pub(crate) fn has_issuer(&self) -> bool {
-        let has_issuer = |facts: &CertificateFacts| !facts.issuer.is_empty();
+    /// Whether it has a certificate's issuer or the role `fence`, which release 0.2 does not know.
+    pub(crate) fn needs_level_9(&self) -> bool {
+        let is_new = |facts: &CertificateFacts| !facts.issuer.is_empty() || facts.principal.role == Role::Fence;
         match self {
-            Self::Observe { certificates } | Self::Enroll { certificates, .. } => certificates.iter().any(has_issuer),
+            Self::Observe { certificates } | Self::Enroll { certificates, .. } => certificates.iter().any(is_new),
             Self::Issue { certificate, .. } | Self::Renew { certificate, .. } | Self::Revoke { certificate, .. } => {
-                has_issuer(certificate)
+                is_new(certificate)
             }
-            Self::RevokePrincipal { .. } | Self::CreateToken { .. } | Self::RevokeToken { .. } => false,
+            Self::RevokePrincipal { principal, .. } => principal.role == Role::Fence,
+            Self::CreateToken { grant, .. } => grant.roles.contains(&Role::Fence),
+            Self::RevokeToken { .. } => false,
         }
     }
 }

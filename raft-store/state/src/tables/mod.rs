@@ -11,6 +11,7 @@ pub mod attachments;
 pub mod audits;
 pub mod catalog;
 pub mod certificates;
+pub mod definitions;
 pub mod domain_catalog;
 pub mod events;
 pub mod extents;

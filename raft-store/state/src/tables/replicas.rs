@@ -5,6 +5,7 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
+use sdm_proto::ovirt::Uuid;
 use sdm_proto::refusal::Refusal;
 use serde::Deserialize;
 use serde::Serialize;
@@ -24,6 +25,8 @@ pub struct Replica {
     pub created_unix_ms: u64,
     pub domain: DomainId,
     pub disks: Vec<ReplicaDisk>,
+    /// The VM whose definition each point includes, if the cluster has one at that time.
+    pub vm: Option<Uuid>,
     pub policy: Policy,
     /// Oldest first. Each is a snapshot of the same name on every disk.
     pub points: Vec<Point>,
@@ -168,7 +171,7 @@ impl Policy {
 /// A request about a replica. It commits in its first entry. `local_s` is the time in the replica's time zone.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ReplicaChange {
-    Create { disks: Vec<DiskId>, domain: DomainId, policy: PolicyChange, local_s: u64 },
+    Create { disks: Vec<DiskId>, vm: Option<Uuid>, domain: DomainId, policy: PolicyChange, local_s: u64 },
     Set { policy: PolicyChange, local_s: u64, prune: bool },
     Sync { compare: bool, is_scheduled: bool, local_s: u64 },
     Promote,

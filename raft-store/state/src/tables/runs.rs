@@ -11,6 +11,7 @@
 
 use crate::tables::attachments::Access;
 use crate::tables::catalog::Format;
+use crate::tables::definitions::DefinitionChange;
 use crate::tables::leases::Host;
 use sdm_proto::guests::ReserveReport;
 use sdm_proto::ids::DiskId;
@@ -22,6 +23,8 @@ pub use sdm_proto::ovirt::Uuid;
 use sdm_proto::text::quoted;
 use sdm_proto::text::shell_word;
 use sdm_proto::token::Token;
+use sdm_proto::vm::Drive;
+use sdm_proto::vm::Firmware;
 use serde::Deserialize;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -48,6 +51,9 @@ pub struct Run {
     pub disks: BTreeMap<DiskId, Access>,
     /// The VM's host, and after it the target of a migration. Never empty.
     pub sides: Vec<RunSide>,
+    /// The device name of each disk. Set from level 9 on.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub devices: BTreeMap<DiskId, String>,
 }
 
 /// One host's part in a run.
@@ -146,6 +152,11 @@ pub enum RunRequest {
     },
     ReportChain(ChainReport),
     ReportReserve(ReserveReport),
+    /// The firmware state on the host of the side with this token.
+    ReportFirmware {
+        token: Token,
+        firmware: Firmware,
+    },
 }
 
 /// The chain that libvirt shows for a writable disk of a run. live.proto describes the fields.
@@ -178,6 +189,8 @@ pub struct BeginRun {
     pub name: String,
     pub kind: BeginKind,
     pub disks: Vec<RunDisk>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub devices: BTreeMap<DiskId, String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -220,9 +233,28 @@ pub enum VmChange {
     /// Asks the guest to shut down, or with `force` ends QEMU.
     Stop { vm: Uuid, force: bool },
     /// Hot-plugs a disk. The worker chooses an empty `device` or `bus`.
-    Plug { vm: Uuid, disk: DiskId, read_only: bool, device: String, bus: String },
+    Plug {
+        vm: Uuid,
+        disk: DiskId,
+        read_only: bool,
+        device: String,
+        bus: String,
+        /// Inserts it into a CD-ROM drive instead.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        cdrom: bool,
+        /// Also changes the definition, which needs `device` and `bus`.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        persistent: bool,
+    },
     /// Hot-unplugs a disk.
-    Unplug { vm: Uuid, disk: DiskId },
+    Unplug {
+        vm: Uuid,
+        disk: DiskId,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        persistent: bool,
+    },
+    /// Resumes a paused guest.
+    Resume { vm: Uuid },
 }
 
 impl VmChange {
@@ -233,13 +265,32 @@ impl VmChange {
             Self::Stop { .. } => "vm-stop",
             Self::Plug { .. } => "vm-attach",
             Self::Unplug { .. } => "vm-detach",
+            Self::Resume { .. } => "vm-resume",
         }
     }
 
     #[must_use]
     pub fn vm(&self) -> Uuid {
         match self {
-            Self::Stop { vm, .. } | Self::Plug { vm, .. } | Self::Unplug { vm, .. } => *vm,
+            Self::Stop { vm, .. } | Self::Resume { vm } | Self::Plug { vm, .. } | Self::Unplug { vm, .. } => *vm,
+        }
+    }
+
+    /// What a persistent change does to the definition when it commits.
+    #[must_use]
+    pub fn definition_change(&self) -> Option<DefinitionChange> {
+        match self.clone() {
+            Self::Plug { disk, read_only, device, bus, cdrom, persistent: true, .. } => {
+                Some(DefinitionChange::Attach(Drive {
+                    device,
+                    disk: Some(disk),
+                    read_only,
+                    is_cdrom: cdrom,
+                    added_on: (!cdrom).then_some(bus),
+                }))
+            }
+            Self::Unplug { disk, persistent: true, .. } => Some(DefinitionChange::Detach(disk)),
+            Self::Plug { .. } | Self::Unplug { .. } | Self::Stop { .. } | Self::Resume { .. } => None,
         }
     }
 
@@ -247,7 +298,7 @@ impl VmChange {
     #[must_use]
     pub fn disk(&self) -> Option<DiskId> {
         match self {
-            Self::Stop { .. } => None,
+            Self::Stop { .. } | Self::Resume { .. } => None,
             Self::Plug { disk, .. } | Self::Unplug { disk, .. } => Some(*disk),
         }
     }

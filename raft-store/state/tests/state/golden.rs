@@ -207,6 +207,7 @@ fn scenario() -> World {
     crate::golden_vms::scenario(&mut world, s1, d1);
     crate::golden_vms::thin_guest(&mut world, s1);
     crate::replicas::golden_scenario(&mut world, s1, d1);
+    crate::definitions::golden_scenario(&mut world, s1, d1);
     adopted_and_fenced(&mut world, s1);
     block_domain(&mut world, s1);
     // This comes last because it leaves every kind of unfinished work and a lost worker.

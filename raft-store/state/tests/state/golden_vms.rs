@@ -54,7 +54,15 @@ pub fn scenario(world: &mut World, session: SessionRef, domain: DomainId) {
     let [disk, extra] = ["vm-root", "vm-extra"].map(|disk| world.add_disk("w1", session, disk, domain));
     let start = |world: &mut World, kind| assert!(matches!(begin_run(world, "w1", &[disk], kind), Reply::Run(_)));
     start(world, BeginKind::Start);
-    let plug = VmChange::Plug { vm: VM, disk: extra, read_only: false, device: "vdb".into(), bus: "virtio".into() };
+    let plug = VmChange::Plug {
+        vm: VM,
+        disk: extra,
+        read_only: false,
+        device: "vdb".into(),
+        bus: "virtio".into(),
+        cdrom: false,
+        persistent: false,
+    };
     operate(world, Spec::Vm(plug), &[Applied], "committed");
     operate(world, snapshot_vm("live"), &[LiveOutcome::Unchanged(refusal(Reason::LibvirtRefused)), Applied], "aborted");
     let options = FreezeOptions { required: true, timeout_ms: 5_000 };
@@ -62,7 +70,7 @@ pub fn scenario(world: &mut World, session: SessionRef, domain: DomainId) {
     for halt in [Some(Halt::NoSpace), None, Some(Halt::Frozen), None] {
         assert_eq!(report_guest(world, halt), Reply::Done);
     }
-    operate(world, Spec::Vm(VmChange::Unplug { vm: VM, disk: extra }), &[Applied], "committed");
+    operate(world, Spec::Vm(VmChange::Unplug { vm: VM, disk: extra, persistent: false }), &[Applied], "committed");
     operate(world, Spec::ResizeDisk { disk, size: 2 << 20 }, &[Applied], "committed");
     operate(world, Spec::MoveDisk { disk, to }, &[Ready, Applied], "committed");
     let volume = world.state.disks.get(&disk).expect("the disk").volumes[0];
@@ -90,7 +98,13 @@ pub fn thin_guest(world: &mut World, session: SessionRef) {
     let request = |world: &mut World, request| world.apply(Command::Run { session, sequence: world.index, request });
     let chain = world.state.chain(disk).map(|row| (row.id, row.format)).collect();
     let disks = vec![RunDisk { domain, disk, chain, access: Access::Write, leased: false }];
-    let begin = RunRequest::Begin(BeginRun { vm: vm(1), name: "thin".into(), kind: BeginKind::Start, disks });
+    let begin = RunRequest::Begin(BeginRun {
+        devices: [].into(),
+        vm: vm(1),
+        name: "thin".into(),
+        kind: BeginKind::Start,
+        disks,
+    });
     let Reply::Run(token) = request(world, begin.clone()) else { panic!("no run") };
     let mut told = host_volumes(&world.state, worker_id("w1")).remove(0);
     let [run, unreported, spare] = [(); 3].map(|()| told.reserve.take(1, None).expect("a reserve"));

@@ -54,7 +54,8 @@ pub fn begin_run(world: &mut World, worker: &str, disks: &[DiskId], kind: BeginK
         let chain = disk.volumes.iter().map(|id| (*id, state.volumes.get(id).unwrap().format)).collect();
         RunDisk { domain: state.domain_of(disk).unwrap().id, disk: *id, chain, access: Access::Write, leased: true }
     };
-    let begin = BeginRun { vm: VM, name: "web".into(), kind, disks: disks.iter().map(used).collect() };
+    let begin =
+        BeginRun { devices: [].into(), vm: VM, name: "web".into(), kind, disks: disks.iter().map(used).collect() };
     let reply = world.apply(Command::Run { session, sequence: world.index, request: RunRequest::Begin(begin) });
     if let Reply::Run(token) = reply {
         world.apply(Command::Run { session, sequence: world.index, request: RunRequest::ConfirmLeases(token) });
@@ -122,7 +123,15 @@ pub fn result(state: &State, order: &LiveOrder, outcome: LiveOutcome) -> Report 
         }
     }
     let frozen = is_applied && order.freeze && !order.run_ended;
-    Report::Live(Box::new(LiveResult { outcome, untouched: false, volumes, bytes: 0, frozen, note: "".into() }))
+    Report::Live(Box::new(LiveResult {
+        outcome,
+        device: None,
+        untouched: false,
+        volumes,
+        bytes: 0,
+        frozen,
+        note: "".into(),
+    }))
 }
 
 pub fn answer(world: &mut World, txn: TxnId, outcome: LiveOutcome) {

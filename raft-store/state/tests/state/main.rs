@@ -18,6 +18,7 @@ mod checkpoints;
 mod contents_model;
 mod cpu_time;
 mod crafted;
+mod definitions;
 mod domain_cost;
 mod domain_forget;
 mod domain_pieces;

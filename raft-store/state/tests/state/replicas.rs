@@ -70,7 +70,7 @@ fn create(world: &mut World, session: SessionRef, from: DomainId, keep: &str) ->
     let domain = world.add_domain("w1", session, "backup");
     let disks = ["source-a", "source-b"].map(|disk| world.add_disk("w1", session, disk, from));
     let policy = PolicyChange { keep: Some(keep.parse().unwrap()), every_s: Some(DAY_S), ..Default::default() };
-    commit(world, request(ReplicaChange::Create { disks: disks.to_vec(), domain, policy, local_s: 0 }));
+    commit(world, request(ReplicaChange::Create { vm: None, disks: disks.to_vec(), domain, policy, local_s: 0 }));
     disks
 }
 
@@ -112,7 +112,10 @@ pub fn golden_scenario(world: &mut World, session: SessionRef, domain: DomainId)
         let disks = vec![disks[usize::from(end == ReplicaChange::Promote)]];
         commit(world, request(end));
         run_task(world, |_, _| None);
-        commit(world, request(ReplicaChange::Create { disks, domain, policy: Default::default(), local_s: 0 }));
+        commit(
+            world,
+            request(ReplicaChange::Create { vm: None, disks, domain, policy: Default::default(), local_s: 0 }),
+        );
     }
     commit(
         world,

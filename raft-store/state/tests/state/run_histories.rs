@@ -72,8 +72,16 @@ impl History {
             }
             15..=17 => {
                 let change = match pick / 3 {
-                    0 => VmChange::Plug { vm: vm(n), disk, read_only: false, device: "".into(), bus: "".into() },
-                    1 => VmChange::Unplug { vm: vm(n), disk },
+                    0 => VmChange::Plug {
+                        vm: vm(n),
+                        disk,
+                        read_only: false,
+                        device: "".into(),
+                        bus: "".into(),
+                        cdrom: false,
+                        persistent: false,
+                    },
+                    1 => VmChange::Unplug { vm: vm(n), disk, persistent: false },
                     _ => VmChange::Stop { vm: vm(n), force: pick == 6 },
                 };
                 self.site.world.begin(Spec::Vm(change));

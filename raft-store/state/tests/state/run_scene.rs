@@ -97,7 +97,13 @@ impl Site {
             let domain = state.domain_of(disk).unwrap().id;
             RunDisk { domain, disk: disk.id, chain, access: Access::Write, leased: true }
         };
-        BeginRun { vm: vm(n), name: format!("vm{n}"), kind, disks: disks.iter().map(used).collect() }
+        BeginRun {
+            devices: [].into(),
+            vm: vm(n),
+            name: format!("vm{n}"),
+            kind,
+            disks: disks.iter().map(used).collect(),
+        }
     }
 
     pub fn request(&mut self, worker: &str, request: RunRequest) -> Reply {

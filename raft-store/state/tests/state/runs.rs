@@ -46,7 +46,15 @@ fn snapshot(site: &Site, disk: usize, snapshot: &str) -> Spec {
 }
 
 fn plug(site: &Site, disk: usize) -> Spec {
-    Spec::Vm(VmChange::Plug { vm: vm(1), disk: site.disks[disk], read_only: false, device: "".into(), bus: "".into() })
+    Spec::Vm(VmChange::Plug {
+        vm: vm(1),
+        disk: site.disks[disk],
+        read_only: false,
+        device: "".into(),
+        bus: "".into(),
+        cdrom: false,
+        persistent: false,
+    })
 }
 
 fn detach(site: &Site, disk: usize, stopped: bool) -> Spec {
@@ -363,9 +371,20 @@ fn a_disk_is_attached_whenever_qemu_may_have_it() {
     site.fails(plug(&site, 0), "ALREADY_ATTACHED");
     for (device, bus) in [("vdb", "scsi"), ("hda", ""), ("", "ide"), ("vd<", "")] {
         let (disk, device, bus) = (site.disks[1], device.into(), bus.into());
-        site.fails(Spec::Vm(VmChange::Plug { vm: vm(1), disk, read_only: false, device, bus }), "BAD_VM_DEFINITION");
+        site.fails(
+            Spec::Vm(VmChange::Plug {
+                vm: vm(1),
+                disk,
+                read_only: false,
+                device,
+                bus,
+                cdrom: false,
+                persistent: false,
+            }),
+            "BAD_VM_DEFINITION",
+        );
     }
-    let unplug = Spec::Vm(VmChange::Unplug { vm: vm(1), disk: site.disks[1] });
+    let unplug = Spec::Vm(VmChange::Unplug { vm: vm(1), disk: site.disks[1], persistent: false });
     site.fails(unplug.clone(), "NOT_ATTACHED");
     let ignored = || LiveOutcome::Unchanged(refusal(Reason::GuestUnresponsive));
     let steps = [

@@ -14,9 +14,17 @@ use sdm_storage_worker::runs::HookOperation;
 use sdm_storage_worker::runs::apparmor;
 use sdm_storage_worker::runs::apparmor::Profile;
 use sdm_storage_worker::runs::ask_worker;
+use sdm_storage_worker::runs::firmware::FirmwareFiles;
 use std::ffi::OsString;
+use std::io;
 use std::io::Read;
 use std::io::Write;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+use std::process::Stdio;
+
+/// The operation of the process that the hook starts for a VM with firmware state.
+const WATCH: &str = "watch-firmware";
 
 #[derive(Args, Debug)]
 pub struct HookCommand {
@@ -47,6 +55,7 @@ impl HookCommand {
             Some("release") => HookOperation::Release { saved: self.extra == "saved" },
             Some("reconnect") => HookOperation::Reconnect,
             Some("attach") => HookOperation::Attach,
+            Some(WATCH) => return watch_firmware().map_or(ExitCode::Internal, |()| ExitCode::Done),
             _ => return ExitCode::Done,
         };
         let Err(Refusal { class, reason, message, hint, .. }) = call(operation) else { return ExitCode::Done };
@@ -77,7 +86,43 @@ fn call(operation: HookOperation) -> Result<(), Refusal> {
         xml::check_disks(&text)?;
     }
     let confined = confine(operation, vm.id, &text);
-    ask_worker(paths::ROOT.as_ref(), &HookCall { operation, vm }).and(confined)
+    let firmware = FirmwareFiles::of(vm.id, &text);
+    let ask = || ask_worker(paths::ROOT.as_ref(), &HookCall { operation, vm: vm.clone() }).and(confined);
+    let Some(firmware) = firmware else { return ask() };
+    let failed = |error| {
+        let message = format!("cannot pass on the VM's UEFI variables or TPM state: {error}");
+        Refusal::new(Class::Precondition, Reason::FolderUnusable, message)
+            .hint("check that /var/lib/libvirt and /run have space")
+    };
+    let watch = || firmware.begin_watch().and_then(|()| start_watcher(&vm.name, &text)).map_err(failed);
+    match operation {
+        HookOperation::Prepare => {
+            firmware.end_watch().map_err(failed)?;
+            ask()?;
+            firmware.install().map_err(failed)
+        }
+        HookOperation::Start => ask().and_then(|()| watch()),
+        HookOperation::Reconnect | HookOperation::Attach => watch().and(ask()),
+        HookOperation::Release { .. } | HookOperation::FailedStart => firmware.end_watch().map_err(failed).and(ask()),
+        HookOperation::Migrate | HookOperation::Restore => ask(),
+    }
+}
+
+/// The process outlives the hook. It gets none of the hook's pipes, because libvirt waits until those are closed.
+fn start_watcher(vm: &str, xml: &str) -> io::Result<()> {
+    let mut command = Command::new(std::env::current_exe()?);
+    command
+        .args(["hook", vm, WATCH, "-", "-"])
+        .process_group(0)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
+    command.spawn()?.stdin.take().map_or(Ok(()), |mut input| input.write_all(xml.as_bytes()))
+}
+
+fn watch_firmware() -> io::Result<()> {
+    let text = io::read_to_string(io::stdin())?;
+    FirmwareFiles::of(xml::parse_vm(&text).map_err(io::Error::other)?.id, &text).map_or(Ok(()), |files| files.watch())
 }
 
 /// Connects the VM's AppArmor profile to its rules. The worker cannot, because only root may write a profile.

@@ -1,9 +1,11 @@
-//! The text forms of a running VM.
+//! The text forms of a VM and of its snapshots.
 
 use super::list::Fields;
 use super::list::Row;
 use super::list::unless_empty;
 use crate::output::bytes_text;
+use crate::output::or_dash;
+use sdm_proto::human::known_utc_text;
 use sdm_proto::human::plural;
 use sdm_proto::wire::v1;
 
@@ -12,12 +14,12 @@ fn state_and_reason(vm: &v1::Vm) -> String {
 }
 
 fn hosts(vm: &v1::Vm) -> String {
-    if vm.incoming_worker.is_empty() { vm.worker.clone() } else { format!("{} -> {}", vm.worker, vm.incoming_worker) }
+    if vm.incoming_worker.is_empty() { or_dash(&vm.worker) } else { format!("{} -> {}", vm.worker, vm.incoming_worker) }
 }
 
 impl Row for v1::Vm {
     const HEADINGS: &'static [&'static str] = &["NAME", "STATE", "HOST", "DISKS", "UUID"];
-    const EMPTY_TEXT: &'static str = "No running VMs found. Start one on its host with: sdm vm start FILE";
+    const EMPTY_TEXT: &'static str = "No VMs found. Define one with: sdm vm define FILE";
 
     fn cells(&self) -> Vec<String> {
         let disks: Vec<_> = self.disks.iter().map(|disk| disk.disk.as_str()).collect();
@@ -31,7 +33,9 @@ impl Fields for v1::Vm {
             vec![("name", self.name.clone()), ("uuid", self.id.clone()), ("state", state_and_reason(self))];
         fields.extend((!self.state_text.is_empty()).then(|| ("", format!("the guest {}", self.state_text))));
         fields.push(("host", hosts(self)));
-        if self.disks.iter().any(|disk| disk.sanlock && !disk.read_only) {
+        fields.push(("definition", if self.defined { "stored in the cluster" } else { "not stored" }.to_owned()));
+        fields.extend(unless_empty("firmware state", &self.firmware.join(", ")));
+        if self.state != "stopped" && self.disks.iter().any(|disk| disk.sanlock && !disk.read_only) {
             let held = "QEMU holds a lease for each writable disk";
             let missing = "QEMU's leases are missing or not confirmed yet, so a host failure needs confirm-down";
             fields.push(("sanlock", if self.leased { held } else { missing }.to_owned()));
@@ -39,11 +43,32 @@ impl Fields for v1::Vm {
         for disk in &self.disks {
             let (size, volumes) = (bytes_text(disk.virtual_size), plural(disk.chain.len() as u64, "volume"));
             let access = if disk.read_only { ", read-only" } else { "" };
-            fields.push(("disk", format!("{} in {} ({size}, {volumes}{access})", disk.disk, disk.domain)));
+            let until = if self.defined && !disk.persistent { ", until the VM stops" } else { "" };
+            let device = if disk.device.is_empty() { String::new() } else { format!("{}: ", disk.device) };
+            fields.push((
+                if disk.cdrom { "cdrom" } else { "disk" },
+                format!("{device}{} in {} ({size}, {volumes}{access}{until})", disk.disk, disk.domain),
+            ));
             fields.push(("", disk.stable_path.clone()));
         }
+        fields.extend(self.devices.iter().map(|device| ("device", format!("{} {}", device.kind, device.description))));
         fields.extend(self.transaction_ids.iter().map(|id| ("in progress", format!("sdm txn show {id}"))));
         fields.extend(unless_empty("next", &self.hint));
         fields
+    }
+}
+
+impl Row for v1::VmSnapshot {
+    const HEADINGS: &'static [&'static str] = &["NAME", "CREATED", "DISKS", "DESCRIPTION"];
+    const EMPTY_TEXT: &'static str = "No snapshots found. Take one with: sdm vm snapshot VM NAME";
+
+    fn cells(&self) -> Vec<String> {
+        let disks = if self.complete { "all".to_owned() } else { format!("only {}", self.disks.join(", ")) };
+        vec![
+            self.name.clone(),
+            or_dash(&known_utc_text(self.created_unix_ms).unwrap_or_default()),
+            disks,
+            or_dash(&self.description),
+        ]
     }
 }

@@ -100,6 +100,20 @@ fn a_search_shows_a_disk_with_its_chain() {
     assert_eq!(layers, json!(["leaf", "snapshot tuesday", "snapshot monday"]));
     assert_clean(&browser);
 
+    sdm.done(&["disk", "create", "web-02", "--domain", "nfs1", "--size", "2GiB", "--label", "env=prod"]);
+    let listed = || browser.run("return [...document.querySelectorAll('#disks .main > a')].map(e => e.innerText)");
+    browser.open(&cluster.url("node-a", "/disks?sort=size"));
+    assert_eq!(listed(), json!(["web-02", "web-01"]));
+    browser.submit("[name=label]", "env=prod");
+    browser.await_text("#disks", "1 of 2");
+    assert_eq!(listed(), json!(["web-02"]));
+    sdm.done(&["disk", "delete", "web-02", "--reason", HOSTILE]);
+    browser.open(&cluster.url("node-a", "/history?kind=disk-delete"));
+    browser.submit("#history [name=name]", "web-02");
+    browser.await_text("#history", HOSTILE_SHOWN);
+    assert!(cluster.get("node-a", "/history?until=2001-01-01").contains("No transaction matches"));
+    assert!(cluster.get("node-a", "/events").contains("snapshot monday created"));
+
     // The events also name placements that no longer exist.
     for link in attributes(&cluster.get("node-a", "/events"), "href=\"object") {
         cluster.get("node-a", &format!("/object{link}"));
@@ -112,7 +126,7 @@ fn a_search_shows_a_disk_with_its_chain() {
     }
     let phone = json!({"width": 360, "height": 700, "deviceScaleFactor": 1, "mobile": false});
     browser.emulate("setDeviceMetricsOverride", phone);
-    for path in ["/", "/disks", "/object?name=web-01"] {
+    for path in ["/", "/disks", "/history", "/cluster", "/hosts", "/vms", "/object?name=web-01"] {
         browser.open(&cluster.url("node-a", path));
         assert_eq!(browser.run("return document.documentElement.scrollWidth <= innerWidth"), true, "{path}");
     }

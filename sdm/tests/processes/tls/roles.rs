@@ -74,9 +74,11 @@ fn the_table_of_roles_covers_every_rpc_and_follows_the_policy() {
             assert!(may(Role::Admin), "{path} needs a row in proto/src/tls/roles.rs");
             let reads =
                 ["Get", "List", "Watch", "Explain", "IssueRequestId"].iter().any(|verb| method.starts_with(verb));
-            let is_private = path.contains("TransferService") || method == "ListJoinTokens";
+            let is_private = path.contains("TransferService")
+                || ["ListJoinTokens", "GetVmDefinition", "GetReplicaVm"].contains(&method);
             assert_eq!(may(Role::Viewer), reads && !is_private, "{path}");
-            assert_eq!(may(Role::Member), may(Role::Viewer), "{path}");
+            assert_eq!(may(Role::Member), may(Role::Viewer) || method == "GetVmDefinition", "{path}");
+            assert_eq!(may(Role::Fence), ["GetWorker", "ConfirmWorkerDown"].contains(&method), "{path}");
             assert!(!may(Role::Worker), "{path}");
             let administers = ["Backup", "Certificate", "Cluster", "Settings"].iter().any(|noun| path.contains(noun));
             assert!(

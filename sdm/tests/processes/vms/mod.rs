@@ -6,6 +6,7 @@
 
 mod block_domains;
 mod commands;
+mod definitions;
 mod foreign_chains;
 mod freezing;
 mod growth;
@@ -18,6 +19,7 @@ mod merge_properties;
 mod merges;
 mod migration;
 mod moves;
+mod pacemaker;
 mod pauses;
 mod replicas;
 mod restores;

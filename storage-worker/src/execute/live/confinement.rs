@@ -35,6 +35,8 @@ fn allowed(order: &LiveOrder, disk: &LiveDisk) -> Option<Vec<VolumeAccess>> {
         | LiveAction::Switch
         | LiveAction::Relink
         | LiveAction::Plug
+        | LiveAction::Insert
+        | LiveAction::Resume
         | LiveAction::Stop
         | LiveAction::Recover => return None,
     };

@@ -4,6 +4,7 @@
 //! what somebody else has paused or frozen. Only the holder of the VM's lock touches a note, so a note that the next
 //! holder finds is that of an interrupted order.
 
+use crate::order::LiveOutcome;
 use std::io;
 use std::time::Duration;
 
@@ -193,6 +194,20 @@ impl Live<'_> {
             self.call(Call::Resume).await?;
         }
         Ok(())
+    }
+
+    /// Resumes a guest for an operator. The VM's lock keeps this out of a switch.
+    pub(super) async fn resume_on_request(&self) -> Result<LiveOutcome, OrderError> {
+        let _lock = self.lock_guest().await?;
+        if self.is_running().await? {
+            return Ok(LiveOutcome::Applied);
+        }
+        if self.run_dir()?.note(NoteKind::Hold, self.order.vm).map_err(note_failed)?.is_some() {
+            let message =
+                format!("VM {} stays paused, because its writes could go to the wrong chain", self.order.vm_name);
+            return Ok(LiveOutcome::Unchanged(cause(Reason::ChainUnknown, message, "sdm txn list --open")));
+        }
+        Ok(self.try_call(Call::Resume).await?.map_or(LiveOutcome::Applied, LiveOutcome::Unchanged))
     }
 
     /// Why the guest cannot be frozen now.

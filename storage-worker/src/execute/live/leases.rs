@@ -216,7 +216,15 @@ mod tests {
             mirror: None,
         };
         let (disks, name) = (active.iter().map(disk).collect(), String::new());
-        let vm = Vm { id: Uuid::nil(), name, disks, other_devices: Vec::new(), leases: Vec::new(), has_agent: false };
+        let vm = Vm {
+            id: Uuid::nil(),
+            name,
+            disks,
+            other_devices: Vec::new(),
+            leases: Vec::new(),
+            has_agent: false,
+            cdroms: [].into(),
+        };
         while let Some(change) = next_change(&vm, leases, wanted) {
             change.apply(leases);
             assert!(leases.len() <= DEVICES_MAX);

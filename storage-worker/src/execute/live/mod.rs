@@ -166,7 +166,8 @@ impl Live<'_> {
             LiveAction::Relink => step("live.relink.done").map(|()| LiveOutcome::Applied.into()),
             LiveAction::Recover => self.recover().await.map(|()| LiveOutcome::Applied.into()),
             LiveAction::Pull | LiveAction::Commit => self.merge().await.map(Into::into),
-            LiveAction::Plug => self.plug().await.map(Into::into),
+            LiveAction::Plug | LiveAction::Insert => self.plug().await,
+            LiveAction::Resume => self.resume_on_request().await.map(Into::into),
             LiveAction::Unplug => self.unplug().await.map(Into::into),
             LiveAction::Stop => self.stop().await.map(Into::into),
         }

@@ -1,5 +1,9 @@
-//! Hot-plugs a disk. The cluster has attached it already, and keeps that attachment unless the outcome is `Unchanged`.
+//! Hot-plugs a disk, or inserts it as a CD-ROM. The cluster has attached it already, and keeps that attachment unless the
+//! outcome is `Unchanged`.
 
+use crate::hypervisor::xml::plug_bus;
+use crate::order::LiveAction;
+use crate::order::LiveReport;
 use sdm_proto::reason::Reason;
 
 use super::Live;
@@ -17,7 +21,7 @@ use crate::order::LiveOutcome;
 use crate::order::Refusal;
 
 impl Live<'_> {
-    pub(super) async fn plug(&self) -> Result<LiveOutcome, OrderError> {
+    pub(super) async fn plug(&self) -> Result<LiveReport, OrderError> {
         let disk = self.disk()?;
         self.await_earlier_calls().await?;
         let view = self.view(disk).await?;
@@ -28,11 +32,12 @@ impl Live<'_> {
         let view = self.view(disk).await?;
         if !view.device.is_empty() {
             let is_ours = view.side == Side::Old;
-            return Ok(if is_ours { LiveOutcome::Applied } else { LiveOutcome::Unknown(self.unknown_chain(disk)) });
+            let outcome = if is_ours { LiveOutcome::Applied } else { LiveOutcome::Unknown(self.unknown_chain(disk)) };
+            return Ok(LiveReport { device: Some(view.device), ..outcome.into() });
         }
         self.settle_leases().await?;
         let removed = || cause(Reason::LibvirtRefused, "the disk was unplugged again at once", "check the guest's log");
-        Ok(LiveOutcome::Unchanged(refusal.unwrap_or_else(removed)))
+        Ok(LiveOutcome::Unchanged(refusal.unwrap_or_else(removed)).into())
     }
 
     /// The barrier for a disk that has no device yet. libvirt waits for earlier calls before it looks the device up.
@@ -43,7 +48,25 @@ impl Live<'_> {
         }
     }
 
+    async fn try_insert(&self, vm: &Vm, disk: &LiveDisk) -> Result<Option<Refusal>, OrderError> {
+        let wanted = &self.order.device;
+        let found =
+            vm.cdroms.iter().find(|(device, has_medium)| !**has_medium && (wanted.is_empty() || wanted == *device));
+        let Some((device, _)) = found else {
+            let message = format!("VM {} has no empty CD-ROM drive {wanted}", vm.name);
+            let hint = "eject a medium with `sdm vm eject VM`, or add <disk device='cdrom'/> and start the VM again";
+            return Ok(Some(cause(Reason::NoEmptyDrive, message.trim_end(), hint)));
+        };
+        let refusal =
+            self.try_call(Call::ChangeMedium { device: device.clone(), chain: disk.old.layers.clone() }).await?;
+        step("live.plug.plugged")?;
+        Ok(refusal)
+    }
+
     async fn try_plug(&self, vm: &Vm, disk: &LiveDisk) -> Result<Option<Refusal>, OrderError> {
+        if self.order.action == LiveAction::Insert {
+            return self.try_insert(vm, disk).await;
+        }
         let (device, bus) = match choose_device(vm, &self.order.device, &self.order.bus) {
             Ok(chosen) => chosen,
             Err(refusal) => return Ok(Some(refusal)),
@@ -73,11 +96,7 @@ impl Live<'_> {
 
 /// Completes the device's name and bus. The cluster has checked that they fit each other.
 fn choose_device(vm: &Vm, device: &str, bus: &str) -> Result<(String, String), Refusal> {
-    let bus = match bus {
-        "" if device.starts_with("sd") => "scsi",
-        "" => "virtio",
-        bus => bus,
-    };
+    let bus = plug_bus(device, bus);
     let device = if device.is_empty() { free_device(vm, bus) } else { device.to_owned() };
     if vm.other_devices.contains(&device) || vm.disks.iter().any(|disk| disk.device == device) {
         let message = format!("VM {} already has a device named {device}", vm.name);
@@ -94,7 +113,8 @@ mod tests {
     fn choose(taken: &[&str], device: &str, bus: &str) -> Result<String, Reason> {
         let other_devices = taken.iter().map(|name| (*name).to_owned()).collect();
         let (id, name) = (uuid::Uuid::nil(), "web".to_owned());
-        let vm = Vm { id, name, disks: Vec::new(), other_devices, leases: Vec::new(), has_agent: false };
+        let vm =
+            Vm { id, name, disks: Vec::new(), other_devices, leases: Vec::new(), has_agent: false, cdroms: [].into() };
         choose_device(&vm, device, bus).map(|(device, bus)| format!("{device} {bus}")).map_err(|refusal| refusal.code)
     }
 

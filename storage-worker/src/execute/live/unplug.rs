@@ -41,7 +41,12 @@ impl Live<'_> {
         }
         let device = view.device.clone();
         if !device.is_empty() {
-            let refusal = self.try_call(Call::DetachDisk { device: device.clone() }).await?;
+            let call = if view.vm.cdroms.contains_key(&device) {
+                Call::ChangeMedium { device: device.clone(), chain: Vec::new() }
+            } else {
+                Call::DetachDisk { device: device.clone() }
+            };
+            let refusal = self.try_call(call).await?;
             step("live.unplug.asked")?;
             view = self.view_if_present(disk).await?;
             // The guest may have answered an earlier request just before this one.

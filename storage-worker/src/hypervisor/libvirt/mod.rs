@@ -305,14 +305,16 @@ impl Hypervisor for Libvirt {
 
     fn call(&self, vm: Uuid, call: Call) -> Answer<'_, ()> {
         Box::pin(async move {
-            let (mut devices, mut relabels) = (Vec::new(), true);
-            if matches!(call, Call::Snapshot { .. } | Call::Copy { .. } | Call::AttachDisk(_)) {
-                let text = self.xml_of(vm).await?;
+            let (mut devices, mut text) = (Vec::new(), String::new());
+            if matches!(
+                call,
+                Call::Snapshot { .. } | Call::Copy { .. } | Call::AttachDisk(_) | Call::ChangeMedium { .. }
+            ) {
+                text = self.xml_of(vm).await?;
                 let Vm { disks, other_devices, .. } = active_vm(&text)?;
-                relabels = xml::relabels(&text);
                 devices.extend(disks.into_iter().map(|disk| disk.device).chain(other_devices));
             }
-            self.ask_running(vm, requests::encode(vm, &call, &devices, relabels), |_| Ok(())).await
+            self.ask_running(vm, requests::encode(vm, &call, &devices, &text), |_| Ok(())).await
         })
     }
 }

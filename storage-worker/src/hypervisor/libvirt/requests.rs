@@ -22,6 +22,7 @@ pub(super) enum Procedure {
     GetVersion = 157,
     AttachDevice = 160,
     DetachDevice = 161,
+    UpdateDevice = 174,
     CreateSnapshot = 185,
     GetBlockInfo = 194,
     GetState = 212,
@@ -47,6 +48,7 @@ pub(super) mod flag {
     pub const LIST_ACTIVE: u32 = 1;
     pub const LIST_PAUSED: u32 = 1 << 5;
     pub const DEVICE_LIVE: u32 = 1;
+    pub const DEVICE_FORCE: u32 = 1 << 2;
     pub const RESIZE_BYTES: u32 = 1;
     pub const JOB_BYTES: u32 = 1;
     pub const ABORT_PIVOT: u32 = 1 << 1;
@@ -67,11 +69,11 @@ pub(super) mod flag {
 /// The type tag of a named parameter with an unsigned 64-bit value.
 const PARAMETER_U64: u32 = 4;
 
-/// Encodes a call. A snapshot leaves the VM's other `devices` as they are. `relabels` is that of [`xml::relabels`].
-pub(super) fn encode(vm: Uuid, call: &Call, devices: &[String], relabels: bool) -> (Procedure, Arguments) {
+/// Encodes a call. A snapshot leaves the VM's other `devices` as they are. `vm_xml` is needed for calls that name files.
+pub(super) fn encode(vm: Uuid, call: &Call, devices: &[String], vm_xml: &str) -> (Procedure, Arguments) {
     let of = Arguments::of(vm);
     let path = |volume: &StableVolume| Some(paths::volume(volume));
-    let fit = |text: String| xml::fit_labels(text, relabels);
+    let fit = |text: String| xml::fit_labels(text, xml::relabels(vm_xml));
     let device_xml = |xml: String| Arguments::of(vm).string(&fit(xml)).u32(flag::DEVICE_LIVE);
     match call {
         Call::Suspend => (Procedure::Suspend, of),
@@ -116,7 +118,17 @@ pub(super) fn encode(vm: Uuid, call: &Call, devices: &[String], relabels: bool) 
         // libvirt replies when QEMU's event tells it that the job has ended, so neither call needs polling.
         Call::CancelJob { device } => (Procedure::AbortBlockJob, of.string(device).u32(0)),
         Call::Pivot { device } => (Procedure::AbortBlockJob, of.string(device).u32(flag::ABORT_PIVOT)),
-        Call::AttachDisk(disk) => (Procedure::AttachDevice, device_xml(xml::disk_element(disk))),
+        Call::AttachDisk(disk) => {
+            let serial = disk.chain.last().map(|leaf| xml::serial_element(leaf.disk)).unwrap_or_default();
+            (
+                Procedure::AttachDevice,
+                device_xml(xml::disk_element(disk).replace("</disk>", &format!("{serial}</disk>"))),
+            )
+        }
+        Call::ChangeMedium { device, chain } => {
+            let element = xml::medium_element(vm_xml, device, chain).unwrap_or_else(|| xml::device_reference(device));
+            (Procedure::UpdateDevice, of.string(&fit(element)).u32(flag::DEVICE_LIVE | flag::DEVICE_FORCE))
+        }
         Call::DetachDisk { device } => (Procedure::DetachDevice, device_xml(xml::device_reference(device))),
         Call::AttachLease(volume) => (Procedure::AttachDevice, device_xml(xml::lease_element(volume))),
         Call::DetachLease(volume) => (Procedure::DetachDevice, device_xml(xml::lease_element(volume))),

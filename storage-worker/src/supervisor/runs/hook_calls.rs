@@ -3,6 +3,7 @@
 use super::VmHost;
 use super::host::Arrival;
 use super::host::Note;
+use super::host::note_failed;
 use super::requests::run_disk;
 use crate::hypervisor::Vm;
 use crate::runs::HookCall;
@@ -81,10 +82,7 @@ impl VmHost {
     }
 
     fn change_note_of(&self, vm: &Vm, change: impl FnOnce(&mut Note)) -> Result<Note, Refusal> {
-        self.change_note(vm.id, change).map_err(|error| {
-            Refusal::new(Class::Exhausted, Reason::FolderUnusable, format!("cannot write to /run/sdm/notes: {error}"))
-                .hint("check that /run has space, and restart the sdm service")
-        })
+        self.change_note(vm.id, change).map_err(note_failed)
     }
 
     fn announce(&self, vm: &Vm, arrival: Arrival) -> Result<(), Refusal> {
@@ -127,6 +125,10 @@ impl VmHost {
         // libvirt starts a VM only if it does not run, so a run that this host still has is over.
         self.end(&self.current_view().await?, vm.id).await?;
         self.change_note_of(vm, |note| note.saved = false)?;
+        // The VM may have run elsewhere since these notes were written.
+        for note in [NoteKind::CurrentFirmware, NoteKind::StoredFirmware] {
+            self.run_dir.remove_note(note, vm.id).map_err(note_failed)?;
+        }
         let view = self.begin(vm, kind).await?;
         self.change_note_of(vm, |note| note.restored = kind == Kind::Restore)?;
         let Some(run) = view.run_of(vm.id) else { return Ok(()) };

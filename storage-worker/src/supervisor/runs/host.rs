@@ -8,6 +8,9 @@ use crate::metrics::WorkerMetrics;
 use crate::runs::NoteKind;
 use crate::runs::RunDir;
 use crate::supervisor::volumes::Volumes;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
 use sdm_proto::runtime::Clock;
 use serde::Deserialize;
 use serde::Serialize;
@@ -34,6 +37,8 @@ pub(in crate::supervisor) struct VmHost {
     pub noting: std::sync::Mutex<()>,
     /// By the token of a run and the id of its disk.
     pub(super) chains: std::sync::Mutex<super::chains::KnownChains>,
+    /// The hash of the firmware state that was last reported, by the token of its run.
+    pub firmware: Mutex<std::collections::BTreeMap<String, blake3::Hash>>,
     /// The VMs whose latest start has not passed the `start` hook.
     pub starting: std::sync::Mutex<std::collections::BTreeSet<Uuid>>,
 }
@@ -86,4 +91,9 @@ impl VmHost {
             () = self.clock.sleep_until(deadline_ms) => None,
         }
     }
+}
+
+pub(super) fn note_failed(error: io::Error) -> Refusal {
+    Refusal::new(Class::Exhausted, Reason::FolderUnusable, format!("cannot use /run/sdm/notes: {error}"))
+        .hint("check that /run has space, and restart the sdm service")
 }

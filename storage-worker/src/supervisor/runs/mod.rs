@@ -13,10 +13,12 @@
 //! - `comparison`: ends runs whose VM is gone, and adopts or suspends VMs without a run.
 //! - `guests`: reports paused and frozen guests, and resumes those that were paused for lack of space.
 //! - `chains`: reports chains that another program has changed.
+//! - `firmware`: reports UEFI variables and TPM state.
 //! - `leases`: prepares a VM's sanlock leases, and confirms that QEMU holds them.
 
 mod chains;
 mod comparison;
+mod firmware;
 mod guests;
 mod hook_calls;
 mod host;
@@ -60,11 +62,13 @@ impl HostVms {
             noting: Default::default(),
             chains: Default::default(),
             starting: Default::default(),
+            firmware: Default::default(),
         });
         // libvirt does not answer while a hook runs, so the hook must never wait for the comparison.
         let calls = hook_calls::serve(Arc::clone(&host), hook_requests);
         let calls = futures_util::future::join(calls, chains::compare(Arc::clone(&host)));
         let calls = futures_util::future::join(calls, super::volumes::run(Arc::clone(&host), context.clone()));
+        let calls = futures_util::future::join(calls, firmware::report_changes(Arc::clone(&host)));
         let (leases, guests) = (leases::confirm(Arc::clone(&host)), guests::watch(Arc::clone(&host)));
         let all = futures_util::future::join4(calls, leases, guests, comparison::run(host));
         Some(Self { paths, _task: AbortOnDropHandle::new(tokio::spawn(async { _ = all.await })) })

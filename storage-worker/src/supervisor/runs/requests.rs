@@ -1,6 +1,7 @@
 //! Begins and ends this host's part in a run.
 
 use super::VmHost;
+use super::host::note_failed;
 use super::links::View;
 use crate::assignment::refusal_by_storage;
 use crate::hypervisor::Vm;
@@ -9,6 +10,8 @@ use crate::order::Order;
 use crate::order::Outcome;
 use crate::order::RequireNoWriter;
 use crate::process::OrderEnd;
+use crate::runs::NoteKind;
+use crate::runs::firmware::StoredFirmware;
 use sdm_proto::limits;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -58,7 +61,14 @@ impl VmHost {
     pub(super) async fn begin(&self, vm: &Vm, kind: Kind) -> Result<View, Refusal> {
         let disks = vm.disks.iter().filter_map(|disk| run_disk(vm, disk)).collect();
         let begin = wire::BeginRun { vm_id: vm.id.to_string(), vm_name: vm.name.clone(), kind: kind.into(), disks };
-        let token = self.ask(Request::Begin(begin)).await.map_err(|refusal| self.blame_version(vm, refusal))?.token;
+        let wire::RunReply { token, firmware, is_own_firmware, .. } =
+            self.ask(Request::Begin(begin)).await.map_err(|refusal| self.blame_version(vm, refusal))?;
+        if !firmware.is_empty() && kind != Kind::Found {
+            let stored = StoredFirmware { parts: firmware.into_iter().collect(), is_own: is_own_firmware };
+            self.run_dir
+                .write_note(NoteKind::StoredFirmware, vm.id, &serde_json::to_vec(&stored).unwrap_or_default())
+                .map_err(note_failed)?;
+        }
         tracing::info!(vm = vm.name, id = %vm.id, kind = kind.as_str_name(), token, "began a run");
         let has_run = |view: &View| view.run_of(vm.id).is_some_and(|run| run.token == token);
         self.view_when(self.clock.now_ms() + QUORUM_WAIT_MS, has_run).await
@@ -83,6 +93,10 @@ impl VmHost {
     pub(super) async fn end(&self, view: &View, vm: Uuid) -> Result<(), Refusal> {
         let Some(run) = view.run_of(vm) else { return Ok(()) };
         self.report_last_chains(run).await?;
+        // The guest has never run on the target of a failed migration.
+        self.report_firmware(run)
+            .await
+            .or_else(|refusal| if refusal.reason == Reason::VmMigrating { Ok(()) } else { Err(refusal) })?;
         let locks_free = match self.require_no_writer(view, run).await {
             Ok(()) => true,
             // The QEMU on the other host has the locks.
@@ -158,6 +172,7 @@ pub(super) fn run_disk(vm: &Vm, disk: &VmDisk) -> Option<wire::RunDisk> {
             .collect(),
         read_only: disk.read_only,
         has_foreign_chain: false,
+        device: disk.device.clone(),
         leased: vm.leases.iter().any(|lease| (lease.domain, lease.volume) == (leaf.domain, leaf.volume)),
     })
 }

@@ -121,7 +121,15 @@ impl Manager {
             async move { vms(link).get_vm_disks(request).await }
         };
         let (disks, other_devices, leases) = (Vec::new(), Vec::new(), Vec::new());
-        let mut vm = Vm { id, name: name.to_owned(), disks, other_devices, leases, has_agent };
+        let mut vm = Vm {
+            id,
+            name: name.to_owned(),
+            disks,
+            other_devices,
+            leases,
+            has_agent,
+            cdroms: [("sda".to_owned(), false)].into(),
+        };
         for (letter, disk) in ('a'..).zip(self.client.ask(call).await.ok()?.disks) {
             let (chain, device, bus) = (chain_of(&disk)?, format!("vd{letter}"), "virtio".to_owned());
             vm.leases.extend(chain.last().filter(|_| disk.sanlock).map(|leaf| StableVolume {

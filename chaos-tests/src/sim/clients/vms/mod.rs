@@ -3,7 +3,9 @@
 //! - `manager`: starts, stops, migrates and restarts a VM, as a cluster manager would
 //! - `operations`: snapshots, growth, merges, moves and hot-plugging
 //! - `requests`: sends a request and follows its transaction
+//! - `definitions`: defines, snapshots and reverts a stopped VM.
 
+mod definitions;
 mod manager;
 mod operations;
 pub(crate) mod requests;
@@ -44,6 +46,9 @@ pub struct Definition {
     pub spare: Option<&'static str>,
 }
 
+/// The only VM that a client asks sdm to resume. sdm must not end an operator's pause of another one.
+pub const RESUMED_VM: Uuid = Uuid::from_u128(3);
+
 pub static VMS: [Definition; 3] = [
     Definition {
         id: Uuid::from_u128(1),
@@ -61,14 +66,7 @@ pub static VMS: [Definition; 3] = [
         disks: &["web-a"],
         spare: Some("web-b"),
     },
-    Definition {
-        id: Uuid::from_u128(3),
-        name: "idle",
-        is_busy: false,
-        has_agent: true,
-        disks: &["idle-a"],
-        spare: None,
-    },
+    Definition { id: RESUMED_VM, name: "idle", is_busy: false, has_agent: true, disks: &["idle-a"], spare: None },
 ];
 
 impl Definition {
@@ -93,7 +91,8 @@ fn disk_bytes(plan: &Plan) -> u64 {
 
 /// Creates the disks of all VMs, in random formats and domains.
 pub async fn create_disks(client: &mut Client, expected_disks: &ExpectedDisks) {
-    for name in VMS.iter().flat_map(Definition::all_disks) {
+    let stopped = Some(&definitions::STOPPED_VM).filter(|_| !client.shared.plan.has_luns());
+    for name in VMS.iter().chain(stopped).flat_map(Definition::all_disks) {
         let request = v1::CreateDiskRequest {
             name: name.to_owned(),
             domain: DOMAINS[rand::random_range(0..DOMAINS.len())].0.to_owned(),
@@ -125,6 +124,13 @@ pub async fn host(name: String, shared: Arc<Shared>) -> Ended {
         tokio::task::spawn_local(manager::resume_by_hand(shared.clone(), vm));
         tasks.spawn_local(Manager::new(client.clone(), vm).run());
         tasks.spawn_local(Operations { client, vm }.run());
+    }
+    // The block domain has no extents to spare.
+    if !shared.plan.has_luns() {
+        tasks.spawn_local(definitions::run(Client::new(
+            &shared,
+            Endpoints::over(&transport, &shared.plan.addresses(), 0)?,
+        )));
     }
     while tasks.join_next().await.is_some() {}
     shared.finished.send_modify(|finished| *finished += 1);

@@ -65,6 +65,7 @@ impl Operations {
                 // The block domain has no extents to spare.
                 (10.., _) if !shared.plan.has_luns() => vm_checks::compare_points(&mut self.client, self.vm).await,
                 (1..5, Some(spare)) => self.plug_or_unplug(spare).await,
+                (1, None) if self.vm.id == super::RESUMED_VM => self.resume().await,
                 (choice, _) => {
                     if choice % 2 == 0 {
                         disks = vec![disks[rand::random_range(0..disks.len())]];
@@ -79,7 +80,7 @@ impl Operations {
     }
 
     /// Follows a transaction, and sometimes aborts, pauses or limits it. Returns whether it has committed.
-    async fn finish(&mut self, what: &str, id: Option<String>) -> bool {
+    pub(super) async fn finish(&mut self, what: &str, id: Option<String>) -> bool {
         let Some(id) = id else { return false };
         let (choice, shared) = (rand::random_range(0..DISTURB_ONE_OF), self.client.shared.clone());
         if choice < 2 {
@@ -128,20 +129,30 @@ impl Operations {
         }
     }
 
+    async fn resume(&mut self) {
+        let vm = self.vm.name;
+        let resume =
+            |link, header| async move { vms(link).resume_vm(v1::ResumeVmRequest { header, vm: vm.to_owned() }).await };
+        let id = self.client.submit("vm-resume", vm, resume).await;
+        self.finish("vm-resume", id).await;
+    }
+
     async fn plug_or_unplug(&mut self, disk: &str) {
-        let (vm, read_only) = (self.vm.name, rand::random_ratio(1, 6));
+        let (vm, read_only) = (self.vm.name, rand::random_ratio(1, 3));
+        let cdrom = read_only && rand::random();
         let Some(found) = self.client.disk(disk).await else { return };
         if found.attachments.is_empty() {
             let plug = |link, header| {
                 let (vm, disk) = (vm.to_owned(), disk.to_owned());
-                let request = v1::AttachVmDiskRequest { header, vm, disk, read_only, ..Default::default() };
+                let request = v1::AttachVmDiskRequest { header, vm, disk, read_only, cdrom, ..Default::default() };
                 async move { vms(link).attach_vm_disk(request).await }
             };
             let id = self.client.submit("plug", disk, plug).await;
             self.finish("plug", id).await;
         } else {
             let unplug = |link, header| {
-                let request = v1::DetachVmDiskRequest { header, vm: vm.to_owned(), disk: disk.to_owned() };
+                let request =
+                    v1::DetachVmDiskRequest { header, vm: vm.to_owned(), disk: disk.to_owned(), persistent: false };
                 async move { vms(link).detach_vm_disk(request).await }
             };
             let id = self.client.submit("unplug", disk, unplug).await;

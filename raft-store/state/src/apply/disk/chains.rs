@@ -221,7 +221,7 @@ impl State {
         };
         let is_new = !self.disks.contains(&disk);
         self.put_disk(row);
-        if matches!(txn.spec, Spec::RevertSnapshot { .. }) {
+        if matches!(txn.spec, Spec::RevertSnapshot { .. } | Spec::RevertVm { .. }) {
             foreign_chain::resolve(self, context, disk);
         }
         if is_new {

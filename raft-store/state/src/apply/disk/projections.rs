@@ -69,6 +69,7 @@ impl State {
             | Spec::ChangeSetting { .. }
             | Spec::Garbage(_)
             | Spec::Replica { .. }
+            | Spec::Definition { .. }
             | Spec::Throttle(_)
             | blueprint_operations!()
             | special_operations!() => return,

@@ -152,6 +152,7 @@ pub(in crate::apply) fn reported(
         LiveOutcome::Applied if stage == Stage::Rollback => abort_now(state, context, txn, vm_stopped("")),
         LiveOutcome::Applied => {
             keep_sizes(&mut txn, &result.volumes);
+            hotplug::record_device(state, &txn, result.device.as_ref());
             if stage == Stage::Snapshot {
                 let text = snapshot_text(is_after_run, result.frozen);
                 state.note(&mut txn, text);

@@ -4,6 +4,7 @@
 use crate::apply::ApplyContext;
 use crate::apply::live::stages;
 use crate::apply::replicas;
+use crate::apply::vm::definitions;
 use crate::apply::work::preparation::first_preparation;
 use crate::block;
 use crate::blueprint_operations;
@@ -303,6 +304,10 @@ impl State {
             Spec::DeleteDisk { disk } => self.commit_delete(context, txn, disk),
             Spec::Garbage(order) => self.commit_garbage_order(context, txn, order),
             Spec::Replica { name, change } => replicas::commit_change(self, context, txn, &name, &change),
+            Spec::Definition { vm, change } => {
+                definitions::change(self, vm, change);
+                self.end(context, txn, Phase::Committed(Default::default()));
+            }
             Spec::Attachment(change) => self.commit_attachment(context, txn, &change),
             Spec::ChangeSetting { key, value } => self.commit_setting(context, txn, &key, value),
             Spec::Worker(change) => self.commit_worker_change(context, txn, &change),

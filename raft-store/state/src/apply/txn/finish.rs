@@ -9,6 +9,7 @@ use crate::apply::domain::sanlock::leases_initialized;
 use crate::apply::live::interruptions;
 use crate::apply::live::stages;
 use crate::apply::replicas;
+use crate::apply::vm::definitions;
 use crate::blueprint_operations;
 use crate::command::VerifiedVolume;
 use crate::feature_level::LEVEL_8;
@@ -61,6 +62,7 @@ impl State {
         }
         txn.paused = false;
         replicas::step_ended(self, &txn);
+        definitions::txn_ended(self, &mut txn);
         self.put_txn(txn);
     }
 

@@ -4,6 +4,8 @@
 use super::runs::attach;
 use super::runs::remove_disk;
 use crate::apply::ApplyContext;
+use crate::apply::vm::definitions;
+use crate::feature_level::LEVEL_9;
 use crate::state::State;
 use crate::state::runs::put_run;
 use crate::tables::attachments::Access;
@@ -39,7 +41,19 @@ pub(in crate::apply) fn commit(state: &mut State, txn: &Txn, change: &VmChange) 
     if let VmChange::Unplug { disk, .. } = change {
         remove_disk(state, vm, *disk);
     }
+    if let Some(change) = change.definition_change() {
+        definitions::change(state, vm, change);
+    }
     Outcome { disk, attachment, worker, ..Outcome::default() }
+}
+
+/// Records the device that the worker has chosen.
+pub(in crate::apply) fn record_device(state: &mut State, txn: &Txn, device: Option<&String>) {
+    let (&Spec::Vm(VmChange::Plug { vm, disk, .. }), Some(device)) = (&txn.spec, device) else { return };
+    if let Some(mut run) = state.runs.get(&vm).filter(|_| state.meta.feature_level >= LEVEL_9).cloned() {
+        run.devices.insert(disk, device.clone());
+        put_run(state, run);
+    }
 }
 
 /// Takes back the attachment of a plug that did not take place.

@@ -3,7 +3,9 @@
 use crate::apply::ApplyContext;
 use crate::apply::block::reserves;
 use crate::apply::live;
+use crate::apply::vm::definitions;
 use crate::command::SessionRef;
+use crate::feature_level::LEVEL_9;
 use crate::leases;
 use crate::reply::Reply;
 use crate::runs;
@@ -71,6 +73,15 @@ pub(in crate::apply) fn request(
             record_halt(state, worker, *token, *halt);
             Ok(Reply::Done)
         }
+        // A late copy must not replace a newer state.
+        RunRequest::ReportFirmware { token, firmware } => {
+            if let Some(reply) = state.repeated(session, sequence)? {
+                return Ok(reply);
+            }
+            definitions::report_firmware(state, worker, *token, firmware)?;
+            state.remember(session, sequence, &Reply::Done);
+            Ok(Reply::Done)
+        }
         // A late copy of a begin must not replace the side of a later one.
         RunRequest::Begin(request) => {
             if let Some(reply) = state.repeated(session, sequence)? {
@@ -115,8 +126,15 @@ fn begin(state: &mut State, context: &mut ApplyContext, worker: WorkerId, begin:
         |used: &&RunDisk| used.leased && used.access == Access::Write && leases::enabled(state, used.domain).is_some();
     let leased = begin.disks.iter().filter(is_leased).map(|used| used.disk).collect();
     let token = context.next_token(state);
-    let new =
-        || Run { id: begin.vm, name: begin.name.clone(), since_ms: state.meta.clock_ms, disks, sides: Vec::new() };
+    let devices = if state.meta.feature_level >= LEVEL_9 { begin.devices.clone() } else { BTreeMap::new() };
+    let new = || Run {
+        id: begin.vm,
+        name: begin.name.clone(),
+        since_ms: state.meta.clock_ms,
+        disks,
+        sides: Vec::new(),
+        devices,
+    };
     let mut run = state.runs.get(&begin.vm).cloned().unwrap_or_else(new);
     run.sides.push(RunSide {
         token,
@@ -233,6 +251,7 @@ pub(crate) fn remove_disk(state: &mut State, vm: Uuid, disk: DiskId) {
         state.remove_attachment(token);
     }
     run.disks.remove(&disk);
+    run.devices.remove(&disk);
     for side in &mut run.sides {
         side.leased.remove(&disk);
     }

@@ -221,7 +221,13 @@ impl Spec {
                 ignores_sizes: true,
                 ..D::new("replica-copy", LEVEL_9).superseding("a restore point was added")
             },
-            Self::SnapshotDisks { ref disks, ref name, ref description } => D {
+            Self::Definition { ref change, .. } => D::new(change.kind(), LEVEL_9),
+            Self::RevertVm { ref disks, .. } => D {
+                disks,
+                stages: Stages::PerDisk(disks.len()),
+                ..D::new("vm-revert", LEVEL_9).superseding("the disk was reverted to a snapshot")
+            },
+            Self::SnapshotDisks { ref disks, ref name, ref description, vm } => D {
                 live: Some(LiveForm::Snapshot {
                     disks,
                     vm: None,
@@ -232,7 +238,8 @@ impl Spec {
                 }),
                 disks,
                 stages: Stages::PerDisk(disks.len()),
-                ..D::new("snapshot-create", LEVEL_9).superseding("a snapshot was created")
+                ..D::new(if vm.is_some() { "vm-snapshot" } else { "snapshot-create" }, LEVEL_9)
+                    .superseding("a snapshot was created")
             },
             Self::MoveDisk { disk, to } => D {
                 live: Some(LiveForm::Move { disk, to }),
@@ -317,7 +324,12 @@ impl Spec {
             },
             Self::Vm(ref change) => {
                 let base = match *change {
-                    VmChange::Plug { disk, .. } => D::changing(change.kind(), LEVEL_8, disk),
+                    VmChange::Plug { disk, cdrom, persistent, .. } => D {
+                        needs_new_worker: cdrom,
+                        ..D::changing(change.kind(), if cdrom || persistent { LEVEL_9 } else { LEVEL_8 }, disk)
+                    },
+                    VmChange::Resume { .. } => D { needs_new_worker: true, ..D::new(change.kind(), LEVEL_9) },
+                    VmChange::Unplug { persistent: true, .. } => D::new(change.kind(), LEVEL_9),
                     VmChange::Stop { .. } | VmChange::Unplug { .. } => D::new(change.kind(), LEVEL_8),
                 };
                 D { live: Some(LiveForm::Vm(change)), ignores_sizes: true, ..base }

@@ -18,6 +18,7 @@ macro_rules! immediate_operations {
             | $crate::tables::txn::Spec::ChangeSetting { .. }
             | $crate::tables::txn::Spec::Garbage(_)
             | $crate::tables::txn::Spec::Replica { .. }
+            | $crate::tables::txn::Spec::Definition { .. }
             | $crate::tables::txn::Spec::Throttle(_)
     };
 }
@@ -38,6 +39,7 @@ macro_rules! blueprint_operations {
             | $crate::tables::txn::Spec::AddPoint { .. }
             | $crate::tables::txn::Spec::DeleteSnapshot { .. }
             | $crate::tables::txn::Spec::RevertSnapshot { .. }
+            | $crate::tables::txn::Spec::RevertVm { .. }
     };
 }
 

@@ -5,7 +5,7 @@
 //! growth     Grow ─▶ commit
 //! move       Build ─▶ Mirror ─ready─▶ Switch ─▶ commit
 //! merge      Build ─▶ Pull or Commit ─▶ Relink ─▶ commit        into the leaf's parent: Commit ─ready─▶ Switch ─▶ Relink
-//! VM         Stop, Plug or Unplug ─▶ commit
+//! VM         Stop, Resume, Plug or Unplug ─▶ commit
 //! ```
 
 use crate::tables::catalog::Volume;
@@ -87,6 +87,7 @@ pub enum Operation {
     Stop,
     Plug,
     Unplug,
+    Resume,
 }
 
 /// Except for `Build` and `Rollback`, each stage is the `LiveAction` of the same name.
@@ -107,6 +108,7 @@ pub enum Stage {
     Plug,
     Unplug,
     Stop,
+    Resume,
 }
 
 impl Operation {
@@ -120,6 +122,7 @@ impl Operation {
             Self::MergeByPull => Stage::Pull,
             Self::MergeByCommit => Stage::Commit,
             Self::Stop => Stage::Stop,
+            Self::Resume => Stage::Resume,
             Self::Plug => Stage::Plug,
             Self::Unplug => Stage::Unplug,
         }
@@ -142,7 +145,7 @@ impl Stage {
     /// other stages end like any step.
     #[must_use]
     pub fn needs_result(self) -> bool {
-        !matches!(self, Self::Build | Self::Unplug | Self::Stop)
+        !matches!(self, Self::Build | Self::Unplug | Self::Stop | Self::Resume)
     }
 
     #[must_use]

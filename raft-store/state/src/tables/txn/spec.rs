@@ -3,6 +3,7 @@
 use crate::immediate_operations;
 use crate::tables::attachments::AttachmentChange;
 use crate::tables::catalog::Format;
+use crate::tables::definitions::DefinitionChange;
 use crate::tables::labels::LabelChange;
 use crate::tables::replicas::Point;
 use crate::tables::replicas::PointCopy;
@@ -240,7 +241,12 @@ pub enum Spec {
         committed: bool,
     },
     /// Freezes several disks at one instant. Either one VM writes all of them, or none is attached.
-    SnapshotDisks { disks: Vec<DiskId>, name: Name, description: String },
+    /// With `vm`, they are the writable disks of that stopped VM.
+    SnapshotDisks { disks: Vec<DiskId>, name: Name, description: String, vm: Option<Uuid> },
+    /// Reverts the writable disks of a stopped VM together, each to the snapshot with the id at the same position.
+    RevertVm { vm: Uuid, disks: Vec<DiskId>, snapshots: Vec<VolumeId>, discard_newer: bool },
+    /// Changes the definition of a VM.
+    Definition { vm: Uuid, change: DefinitionChange },
     /// Applies an increment to a disk, as a new snapshot. The sizes are as in `ImportDisk`.
     ImportIncrement { disk: DiskId, increment: Box<Increment>, file_size: u64, allocated_bytes: u64 },
     /// Creates, changes or removes a replica, or starts its sync.
@@ -260,7 +266,7 @@ pub enum PartialExport {
 
 impl Spec {
     /// All user-visible transaction kinds.
-    pub const KINDS: [&str; 65] = [
+    pub const KINDS: [&str; 69] = [
         "domain-create",
         "domain-maintenance",
         "domain-activate",
@@ -291,6 +297,10 @@ impl Spec {
         "disk-resolve",
         "disk-attach",
         "disk-detach",
+        "vm-define",
+        "vm-undefine",
+        "vm-resume",
+        "vm-revert",
         "vm-stop",
         "vm-attach",
         "vm-detach",
@@ -347,6 +357,7 @@ impl Spec {
             | Self::CreateSnapshot { .. }
             | Self::SnapshotVm { .. }
             | Self::SnapshotDisks { .. }
+            | Self::RevertVm { .. }
             | Self::ImportIncrement { .. }
             | Self::AddPoint { .. }
             | Self::CreateDomain { .. }

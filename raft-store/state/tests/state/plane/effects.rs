@@ -138,6 +138,8 @@ impl Model {
             | Spec::SnapshotDisks { .. }
             | Spec::ImportIncrement { .. }
             | Spec::Replica { .. }
+            | Spec::RevertVm { .. }
+            | Spec::Definition { .. }
             | Spec::AddPoint { .. }
             | Spec::SnapshotVm { .. }
             | Spec::AcceptVolume { .. }

@@ -150,6 +150,8 @@ impl Model {
             | Spec::SnapshotDisks { .. }
             | Spec::ImportIncrement { .. }
             | Spec::Replica { .. }
+            | Spec::RevertVm { .. }
+            | Spec::Definition { .. }
             | Spec::AddPoint { .. }
             | Spec::Vm(_)
             | Spec::ChangeSetting { .. }

@@ -68,7 +68,7 @@ pub enum CertCommand {
 pub struct Issue {
     /// Name of the user or program; for a member or worker, its --name
     name: String,
-    /// One of viewer, operator, admin, member and worker
+    /// One of viewer, operator, admin, fence, member and worker
     #[arg(long)]
     role: String,
     /// Directory for the new identity; created if missing

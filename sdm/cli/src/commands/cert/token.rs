@@ -43,10 +43,10 @@ pub enum TokenCommand {
 
 #[derive(Args, Debug)]
 pub struct Create {
-    /// The role to grant: viewer, operator, admin, member or worker; a host that runs both needs member,worker
+    /// The role to grant: viewer, operator, admin, fence, member or worker; a host that runs both needs member,worker
     #[arg(long, value_name = "ROLE,...", value_delimiter = ',', default_value = "member,worker")]
     role: Vec<String>,
-    /// The only name that may use the token; required for a viewer, operator or admin
+    /// The only name that may use the token; required for all roles but member and worker
     #[arg(long)]
     name: Option<String>,
     /// How long the token is valid, up to 30d

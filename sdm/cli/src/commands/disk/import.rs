@@ -18,6 +18,7 @@ use crate::output::Report;
 use crate::transfer::import::Checksum;
 use crate::transfer::import::Compression;
 use crate::transfer::import::Conversion;
+use crate::transfer::import::Entry;
 use crate::transfer::import::ImageFormat;
 use crate::transfer::import::Input;
 use crate::transfer::import::InputOptions;
@@ -77,6 +78,8 @@ impl Report for ImportResult {
 pub struct ImportDisk {
     /// File, block device, http(s) URL, or - for standard input; it must not change during the import
     file: PathBuf,
+    #[arg(skip)]
+    entry: Option<Entry>,
     /// Name of the new disk
     #[arg(long, value_name = "NAME", required_unless_present = "onto")]
     name: Option<String>,
@@ -142,6 +145,7 @@ impl ImportDisk {
             file,
             name,
             onto: None,
+            entry: None,
             domain,
             format: Some(ImageFormat::Raw),
             decompress: false,
@@ -159,6 +163,17 @@ impl ImportDisk {
     #[must_use]
     pub fn chain(file: PathBuf, name: &str, domain: &str, mutation: JobMutation) -> Self {
         Self { format: Some(ImageFormat::Qcow2), with_backing: true, mutation, ..Self::raw(file, name, domain) }
+    }
+
+    /// An import of a file in an OVA. `format` is `None` if it is to be detected.
+    #[must_use]
+    pub fn entry(entry: Entry, format: Option<ImageFormat>, name: &str, domain: &str, mutation: JobMutation) -> Self {
+        let (file, checksum) = (entry.archive.clone(), entry.sha256.clone());
+        Self { entry: Some(entry), format, checksum, mutation, ..Self::raw(file, name, domain) }
+    }
+
+    fn location(&self) -> Result<Location, Refusal> {
+        self.entry.clone().map_or_else(|| Location::parse(&self.file), |entry| Ok(Location::Entry(entry)))
     }
 
     /// The disk as the user named it.
@@ -202,7 +217,7 @@ impl ImportDisk {
             None => require_level(context, "increments", LEVEL_9).await.map(|()| Default::default())?,
         };
         let labels = self.labels.resolve(context).await?;
-        let input = match Input::open(Location::parse(&self.file)?, self.input_options(context)?).await {
+        let input = match Input::open(self.location()?, self.input_options(context)?).await {
             Ok(input) => input,
             // If the request has already completed, the file is not needed and may be gone or in use.
             Err(error) => {
@@ -274,7 +289,7 @@ impl ImportDisk {
 
     /// FILE for messages, without the secrets of a URL.
     fn file_name(&self) -> String {
-        Location::parse(&self.file).map(|location| location.name()).unwrap_or_default()
+        self.location().map(|location| location.name()).unwrap_or_default()
     }
 
     /// Says what was detected, and warns if the file is a lower layer of a chain.

@@ -30,6 +30,7 @@ pub use result::DiskResult;
 pub use result::Verb;
 pub use show::disk_of;
 pub use show::disks_in;
+pub(crate) use target_domain::target_domain;
 pub use verbs::DiskCommand;
 pub use verify::VerifyDisk;
 pub use verify::VerifyResult;

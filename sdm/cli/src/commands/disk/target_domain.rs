@@ -13,7 +13,7 @@ use sdm_proto::wire::v1;
 const NAMES_SHOWN: usize = 10;
 
 /// Returns the value of `--domain`, or else the cluster's only domain.
-pub(super) async fn target_domain(context: &Context, given: Option<&str>) -> Result<String, Failure> {
+pub async fn target_domain(context: &Context, given: Option<&str>) -> Result<String, Failure> {
     if let Some(given) = given {
         return Ok(parse_reference("--domain", given)?);
     }

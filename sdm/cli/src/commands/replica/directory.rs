@@ -1,6 +1,7 @@
 //! Finds the points of a replica in a directory, from its manifests alone.
 
 use sdm_proto::order::MANIFEST_BYTES_MAX;
+use sdm_proto::order::ManifestVm;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::io;
@@ -32,6 +33,8 @@ const DEPTH_MAX: u32 = 3;
 pub(super) struct StoredPoint {
     pub name: Name,
     pub disks: Vec<StoredDisk>,
+    /// From the newest manifest of that replica.
+    pub vm: Option<ManifestVm>,
 }
 
 pub(super) struct StoredDisk {
@@ -115,7 +118,14 @@ pub(super) async fn read_points(
             placements.max_by_key(|(newest_ms, _)| *newest_ms).map(|(_, disk)| disk)
         };
         if let Some(disks) = manifest.disks.iter().map(same).collect::<Option<Vec<_>>>() {
-            points.insert((point.created_unix_ms, point.name.clone()), StoredPoint { name: point.name.clone(), disks });
+            let same_replica =
+                own.iter().map(|(_, other)| other).filter(|other| other.replica_id == manifest.replica_id);
+            let newest = same_replica.max_by_key(|other| other.points.last().map(|point| point.created_unix_ms));
+            let vm = newest.and_then(|newest| newest.vm.clone());
+            points.insert(
+                (point.created_unix_ms, point.name.clone()),
+                StoredPoint { name: point.name.clone(), disks, vm },
+            );
         }
     }
     Ok(points.into_values().collect())

@@ -3,11 +3,13 @@
 //! - `settings`: `create` and `set`.
 //! - `tasks`: `sync`, `promote` and `delete`, which wait for the replica's task.
 //! - `restore`, `directory`: `restore`, from the cluster's catalog or from the manifests in a directory.
+//! - `vm`: the definition of a restored or promoted VM.
 
 mod directory;
 mod restore;
 mod settings;
 mod tasks;
+mod vm;
 
 use clap::Subcommand;
 use sdm_client::services;

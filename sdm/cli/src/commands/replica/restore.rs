@@ -1,6 +1,9 @@
-//! `sdm replica restore`: copies one point of each of a replica's disks to a new disk.
+//! `sdm replica restore`: copies one point of each of a replica's disks to a new disk, and defines their VM.
 
 use crate::commands::disk_of;
+use crate::commands::vm::definitions::check_new_disk;
+use sdm_proto::order::ManifestVm;
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::path::PathBuf;
 
@@ -48,10 +51,10 @@ pub struct RestoreReplica {
     /// Name or id of the domain for the new disks
     #[arg(long, value_name = "DOMAIN")]
     to: String,
-    /// What to append to the names of the source disks
+    /// What to append to the names of the source disks and of the VM
     #[arg(long, value_name = "TEXT", default_value = "-restored", allow_hyphen_values = true)]
     suffix: String,
-    /// Restore only these source disks
+    /// Restore only these source disks, and no VM
     #[arg(long, alias = "disk", value_name = "DISKS", value_delimiter = ',')]
     disks: Vec<String>,
     /// Read the replica from this directory instead of from the cluster: a file domain's path, or a copy of it
@@ -66,6 +69,15 @@ struct Restored {
     replica: String,
     point: String,
     disks: Vec<DiskResult>,
+    /// The name of the new VM, if the point has one.
+    vm: Option<String>,
+}
+
+/// The disks of a point, before their VM is defined.
+struct Copied {
+    point: String,
+    transactions: Vec<v1::Transaction>,
+    vm: Option<v1::DefineVmRequest>,
 }
 
 impl Report for Restored {
@@ -74,7 +86,8 @@ impl Report for Restored {
             format!("disk {} is on {} ({}, {})\n", disk.name, disk.domain, disk.format, bytes_text(disk.virtual_size))
         };
         let disks: String = self.disks.iter().filter_map(|result| result.disk.as_ref()).map(line).collect();
-        format!("restored point {} of replica {}\n{disks}", self.point, self.replica)
+        let vm = super::vm::start_hint(self.vm.as_deref());
+        format!("restored point {} of replica {}\n{disks}{vm}", self.point, self.replica)
     }
 }
 
@@ -87,7 +100,7 @@ impl RestoreReplica {
         let replica =
             String::from(parse_name("REPLICA", self.replica.as_deref().or(self.name.as_deref()).unwrap_or_default())?);
         let to = parse_reference("--to", &self.to)?;
-        let (point, transactions) = match &self.dir {
+        let Copied { point, transactions, vm } = match &self.dir {
             None => self.copy(context, &replica, to).await?,
             Some(directory) => self.import(context, directory, &replica, to).await?,
         };
@@ -98,7 +111,18 @@ impl RestoreReplica {
         for txn in transactions {
             disks.push(DiskResult::of(context, Verb::Import, txn).await);
         }
-        context.printer.print(&Restored { replica, point, disks })
+        let vm = super::vm::define_copy(context, vm, self.mutation.part(u8::MAX)?.header()?).await?;
+        context.printer.print(&Restored { replica, point, disks, vm })
+    }
+
+    async fn vm_request(
+        &self,
+        context: &Context,
+        vm: Option<ManifestVm>,
+        disks: BTreeMap<String, String>,
+    ) -> Result<Option<v1::DefineVmRequest>, Failure> {
+        let Some(vm) = vm.filter(|_| self.disks.is_empty()) else { return Ok(None) };
+        super::vm::copy_of(context, vm, &self.suffix, disks, self.mutation.is_repetition()).await.map(Some)
     }
 
     /// The position of the wanted point among `names`, which are sorted oldest first.
@@ -138,23 +162,23 @@ impl RestoreReplica {
             .collect()
     }
 
-    /// Makes a dry run, so that a name that is taken fails the command before any disk is copied.
+    /// A name that is taken fails the command before any disk is copied.
     async fn check_name(&self, context: &Context, name: &str, domain: &str) -> Result<(), Failure> {
         if self.mutation.is_repetition() {
             return Ok(());
         }
-        let header = Some(v1::MutationHeader { dry_run: true, ..Default::default() });
-        let (name, domain, format) = (name.to_owned(), domain.to_owned(), v1::DiskFormat::Qcow2.into());
-        let request = v1::CreateDiskRequest { header, name, domain, size: 1 << 20, format, ..Default::default() };
-        context.cluster.call(async |link| services::disks(link).create_disk(request.clone()).await).await?;
-        Ok(())
+        check_new_disk(context, name, domain).await
     }
 
-    async fn copy(&self, context: &Context, name: &str, to: String) -> Result<(String, Vec<v1::Transaction>), Failure> {
+    async fn copy(&self, context: &Context, name: &str, to: String) -> Result<Copied, Failure> {
         let replica = replica_of(context, name).await?;
         let names: Vec<&str> = replica.points.iter().map(|point| point.name.as_str()).collect();
-        let point = names[self.choose_point(name, &names)?].to_owned();
+        let point = &replica.points[self.choose_point(name, &names)?];
+        let (vm, point) = (super::vm::vm_at(context, name, point).await?, point.name.clone());
         let disks = self.choose_disks(replica.disks, |disk| &disk.source)?;
+        let vm = self
+            .vm_request(context, vm, disks.iter().map(|(disk, name)| (disk.source.clone(), name.clone())).collect())
+            .await?;
         for (disk, name) in &disks {
             self.check_name(context, name, &to).await?;
             if disk_of(context, &disk.disk_id).await?.volumes.iter().rev().skip(1).any(|file| file.digest.is_empty()) {
@@ -179,20 +203,25 @@ impl RestoreReplica {
             let copy = async |link| services::disks(link).copy_disk(request.clone()).await;
             transactions.extend(Change::<JobMutation>::default().submit(context, &header, &label, copy).await?);
         }
-        Ok((point, transactions))
+        Ok(Copied { point, transactions, vm })
     }
 
-    async fn import(
-        &self,
-        context: &Context,
-        directory: &Path,
-        name: &str,
-        to: String,
-    ) -> Result<(String, Vec<v1::Transaction>), Failure> {
+    async fn import(&self, context: &Context, directory: &Path, name: &str, to: String) -> Result<Copied, Failure> {
         let mut points = read_points(directory, name, context.printer).await?;
         let names: Vec<&str> = points.iter().map(|point| point.name.as_str()).collect();
-        let point = points.swap_remove(self.choose_point(name, &names)?);
+        let position = self.choose_point(name, &names)?;
+        let point = points.swap_remove(position);
+        if point.vm.is_some() && self.disks.is_empty() && position < points.len() {
+            context.printer.warn("the VM gets the definition and the firmware state of the newest point", "");
+        }
         let disks = self.choose_disks(point.disks, |disk| disk.source.as_str())?;
+        let vm = self
+            .vm_request(
+                context,
+                point.vm,
+                disks.iter().map(|(disk, name)| (disk.source.to_string(), name.clone())).collect(),
+            )
+            .await?;
         for (disk, name) in &disks {
             self.check_name(context, name, &to).await?;
             disk.verify(context.printer).await?;
@@ -214,6 +243,6 @@ impl RestoreReplica {
                 Change::<JobMutation>::default().submit(context, &header, &label, convert).await?;
             }
         }
-        Ok((point.name.into(), transactions))
+        Ok(Copied { point: point.name.into(), transactions, vm })
     }
 }

@@ -1,5 +1,6 @@
 //! `sdm replica sync`, `promote` and `delete`. Each starts a task in the cluster, and follows its transactions.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
@@ -76,6 +77,8 @@ struct RemovalResult {
     transaction: v1::Transaction,
     /// The disks that a promotion has made ordinary disks.
     disks: Vec<v1::ReplicaDisk>,
+    /// The VM that it has defined on them.
+    vm: Option<String>,
 }
 
 impl Report for RemovalResult {
@@ -83,7 +86,9 @@ impl Report for RemovalResult {
         let line = |disk: &v1::ReplicaDisk| {
             format!("disk {} has the data of {}, and can be written\n", disk.disk, disk.source)
         };
-        self.transaction.done() + &self.disks.iter().map(line).collect::<String>()
+        self.transaction.done()
+            + &self.disks.iter().map(line).collect::<String>()
+            + &super::vm::start_hint(self.vm.as_deref())
     }
 }
 
@@ -151,7 +156,17 @@ impl RemoveReplica {
     pub(super) async fn promote(self, context: &Context) -> Result<ExitCode, Failure> {
         let (header, replica) = (self.change.mutation.header()?, String::from(parse_name("REPLICA", &self.replica)?));
         // A repeated request finds the replica gone.
-        let disks = replica_of(context, &replica).await.unwrap_or_default().disks;
+        let v1::Replica { disks, mut points, .. } = replica_of(context, &replica).await.unwrap_or_default();
+        let (mut vm, point) = (None, points.pop().unwrap_or_default());
+        if let Some(stored) = super::vm::vm_at(context, &replica, &point).await? {
+            let names: BTreeMap<_, _> = disks.iter().map(|disk| (disk.source.clone(), disk.disk_id.clone())).collect();
+            let copy =
+                async |suffix: &str| super::vm::copy_of(context, stored.clone(), suffix, names.clone(), false).await;
+            vm = Some(match copy("-promoted").await {
+                Err(failure) if failure.refusal.reason == Reason::VmExists => copy(&format!("-{}", point.name)).await?,
+                request => request?,
+            });
+        }
         let send = async |header| {
             let request = v1::PromoteReplicaRequest { header: Some(header), replica: replica.clone() };
             context.cluster.call(async |link| services::replicas(link).promote_replica(request.clone()).await).await
@@ -162,8 +177,11 @@ impl RemoveReplica {
         else {
             return Ok(ExitCode::Done);
         };
+        let header = v1::MutationHeader { request_id: sdm_client::new_request_id(), ..header };
+        let vm = super::vm::define_copy(context, vm, header).await?;
         context.printer.print(&RemovalResult {
             transaction,
+            vm,
             disks: disks.into_iter().filter(|disk| !disk.disk.is_empty()).collect(),
         })
     }
@@ -183,6 +201,6 @@ impl RemoveReplica {
         if self.change.waits() {
             follow(context, &replica, &transaction).await?;
         }
-        context.printer.print(&RemovalResult { transaction, disks: Vec::new() })
+        context.printer.print(&RemovalResult { transaction, disks: Vec::new(), vm: None })
     }
 }

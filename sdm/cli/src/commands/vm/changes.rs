@@ -1,4 +1,4 @@
-//! `sdm vm stop`, `attach`, `detach` and `snapshot`.
+//! `sdm vm stop`, `resume`, `attach`, `detach`, `insert`, `eject` and `snapshot`.
 
 use crate::commands::common::submit::Change;
 use crate::commands::common::submit::require_level;
@@ -9,6 +9,7 @@ use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
 use crate::output::one_line;
+use crate::output::plural;
 use crate::values::milliseconds;
 use crate::values::parse_duration;
 use crate::values::parse_name;
@@ -50,6 +51,11 @@ pub struct AttachVmDisk {
     /// The bus: virtio, scsi or usb [default: virtio, or scsi for a device such as sdb]
     #[arg(long, value_name = "BUS")]
     bus: Option<String>,
+    /// Also change the stored definition, which is implied for a stopped VM
+    #[arg(long)]
+    persistent: bool,
+    #[arg(skip)]
+    cdrom: bool,
     #[command(flatten)]
     change: Change,
 }
@@ -60,6 +66,9 @@ pub struct DetachVmDisk {
     vm: String,
     /// Disk name or id
     disk: String,
+    /// Also change the stored definition, which is implied for a stopped VM
+    #[arg(long)]
+    persistent: bool,
     #[command(flatten)]
     change: Change,
 }
@@ -82,6 +91,43 @@ pub struct SnapshotVm {
     /// How long to wait for the freeze, from 1s to 2m [default: 45s]
     #[arg(long, value_name = "DURATION", conflicts_with = "no_freeze")]
     freeze_timeout: Option<String>,
+    #[command(flatten)]
+    change: Change,
+}
+
+#[derive(Args, Debug)]
+pub struct ResumeVm {
+    /// VM name or UUID
+    vm: String,
+    #[command(flatten)]
+    change: Change,
+}
+
+#[derive(Args, Debug)]
+pub struct InsertMedium {
+    /// VM name or UUID
+    vm: String,
+    /// Name or id of a disk, such as an imported ISO image
+    disk: String,
+    /// The drive, such as sda [default: the first empty one]
+    #[arg(long, value_name = "NAME")]
+    device: Option<String>,
+    /// Also change the stored definition, which is implied for a stopped VM
+    #[arg(long)]
+    persistent: bool,
+    #[command(flatten)]
+    change: Change,
+}
+
+#[derive(Args, Debug)]
+pub struct EjectMedium {
+    /// VM name or UUID
+    vm: String,
+    /// Disk name or id [default: the only medium]
+    disk: Option<String>,
+    /// Also change the stored definition, which is implied for a stopped VM
+    #[arg(long)]
+    persistent: bool,
     #[command(flatten)]
     change: Change,
 }
@@ -112,11 +158,16 @@ impl StopVm {
 impl AttachVmDisk {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
+        if self.persistent || self.cdrom {
+            require_level(context, "definitions and CD-ROMs", LEVEL_9).await?;
+        }
         let request = v1::AttachVmDiskRequest {
             header: Some(header.clone()),
             vm: self.vm,
             disk: parse_reference("DISK", &self.disk)?,
             read_only: self.read_only,
+            persistent: self.persistent,
+            cdrom: self.cdrom,
             device: super::disks::device_name(&self.device.unwrap_or_default()),
             bus: self.bus.unwrap_or_default().to_ascii_lowercase(),
         };
@@ -129,9 +180,53 @@ impl DetachVmDisk {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
         let disk = parse_reference("DISK", &self.disk)?;
-        let request = v1::DetachVmDiskRequest { header: Some(header.clone()), vm: self.vm, disk };
+        if self.persistent {
+            require_level(context, "definitions", LEVEL_9).await?;
+        }
+        let request =
+            v1::DetachVmDiskRequest { header: Some(header.clone()), vm: self.vm, disk, persistent: self.persistent };
         let ask = context.cluster.call(async |link| services::vms(link).detach_vm_disk(request.clone()).await);
         carry_out(context, &self.change, &header, &format!("detach {}", self.disk), ask).await
+    }
+}
+
+impl ResumeVm {
+    pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+        let header = self.change.mutation.header()?;
+        let request = v1::ResumeVmRequest { header: Some(header.clone()), vm: self.vm };
+        let ask = context.cluster.call(async |link| services::vms(link).resume_vm(request.clone()).await);
+        carry_out(context, &self.change, &header, &format!("resume {}", request.vm), ask).await
+    }
+}
+
+impl InsertMedium {
+    pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+        let Self { vm, disk, device, persistent, change } = self;
+        AttachVmDisk { vm, disk, read_only: true, device, bus: None, persistent, cdrom: true, change }
+            .run(context)
+            .await
+    }
+}
+
+impl EjectMedium {
+    pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+        let Self { vm, disk, persistent, change } = self;
+        let disks = super::vm_of(context, &vm).await?.disks;
+        let media: Vec<_> = disks.iter().filter(|found| found.cdrom).map(|found| &found.disk).collect();
+        let is_hard_disk =
+            |name: &String| disks.iter().any(|found| !found.read_only && [&found.disk, &found.disk_id].contains(&name));
+        let Some(disk) =
+            disk.or_else(|| (media.len() == 1).then(|| media[0].clone())).filter(|disk| !is_hard_disk(disk))
+        else {
+            let message = format!(
+                "cannot tell which medium to eject; `sdm vm show` lists {}",
+                plural(media.len() as u64, "CD-ROM")
+            );
+            return Err(Refusal::new(Class::Precondition, Reason::NotAttached, message)
+                .hint("name the disk: sdm vm eject VM DISK")
+                .into());
+        };
+        DetachVmDisk { vm, disk, persistent, change }.run(context).await
     }
 }
 
@@ -171,7 +266,7 @@ impl SnapshotVm {
     }
 }
 
-async fn carry_out<A: MutationResponse>(
+pub(super) async fn carry_out<A: MutationResponse>(
     context: &Context,
     change: &Change,
     header: &v1::MutationHeader,

@@ -1,11 +1,19 @@
-//! `sdm vm`: running virtual machines.
+//! `sdm vm`: virtual machines.
 //!
 //! - `start`: starts a VM through this host's libvirt.
-//! - `changes`: the transactions on a running VM, which work from any machine.
+//! - `definitions`: stores, prints and removes definitions. `import` makes one from an OVA, with `ovf`.
+//! - `changes`: stops and resumes a VM, and changes its set of disks.
+//! - `chains`: the commands that change the chains of all its disks.
+//! - `migration`: migrates it with virsh.
 //! - `disks`: looks up chains for libvirt's XML, and `sdm disk xml`.
 
+mod chains;
 mod changes;
+pub(super) mod definitions;
 mod disks;
+mod import;
+mod migration;
+mod ovf;
 mod start;
 
 pub use disks::DiskXml;
@@ -15,6 +23,7 @@ use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::values::parse_optional_reference;
+use crate::views::List;
 use crate::views::Shown;
 use clap::Subcommand;
 use sdm_client::services;
@@ -22,35 +31,83 @@ use sdm_proto::wire::v1;
 
 #[derive(Subcommand, Debug)]
 pub enum VmCommand {
-    /// Start a VM on this host from a libvirt XML file, with its disks filled in from the catalog
+    /// Store a libvirt definition in the cluster, or replace it
+    Define(definitions::DefineVm),
+    /// Remove the definition and the firmware state of a stopped VM; its disks stay
+    Undefine(definitions::UndefineVm),
+    /// Print the stored definition of a VM
+    Xml {
+        /// VM name or UUID
+        vm: String,
+    },
+    /// Create disks and a definition from an OVA file
+    Import(import::ImportVm),
+    /// Start a VM on this host, by its name or from a libvirt XML file, with its disks filled in from the catalog
     Start(start::StartVm),
-    /// List the running VMs
+    /// List the VMs that run or are defined
     List {
         /// Filter by host
         #[arg(long, value_name = "WORKER")]
         host: Option<String>,
+        /// Leave out stopped VMs
+        #[arg(long)]
+        running: bool,
     },
-    /// Show a running VM and its disks
+    /// Show a VM and its devices
     Show {
         /// VM name or UUID
         vm: String,
     },
     /// Shut a VM down and release its disks
     Stop(changes::StopVm),
-    /// Hot-plug a disk into a running VM
+    /// Hot-plug a disk into a running VM, or add it to a stopped one
     Attach(changes::AttachVmDisk),
-    /// Hot-unplug a disk from a running VM
+    /// Hot-unplug a disk from a running VM, or remove it from a stopped one
     Detach(changes::DetachVmDisk),
-    /// Take a snapshot of all writable disks of a running VM at one instant
+    /// Take a snapshot of all writable disks of a VM at one instant
     Snapshot(changes::SnapshotVm),
+    /// List the snapshots of a VM's disks
+    Snapshots {
+        /// VM name or UUID
+        vm: String,
+    },
+    /// Delete a snapshot from all disks of a VM
+    DeleteSnapshot(chains::DeleteVmSnapshot),
+    /// Revert all disks and the firmware state of a VM to a snapshot
+    Revert(chains::RevertVm),
+    /// Move all writable disks of a VM to another domain
+    Move(chains::MoveVm),
+    /// Migrate a running VM to another host
+    Migrate(migration::MigrateVm),
+    /// Resume a paused guest
+    Resume(changes::ResumeVm),
+    /// Insert a disk into an empty CD-ROM drive
+    Insert(changes::InsertMedium),
+    /// Eject the disk in a CD-ROM drive
+    Eject(changes::EjectMedium),
 }
 
 impl VmCommand {
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         match self {
             Self::Start(start) => start.run(context).await,
-            Self::List { host } => list(context, host).await,
-            Self::Show { vm } => show(context, vm).await,
+            Self::List { host, running } => list(context, host, running).await,
+            Self::Show { vm } => context.printer.print(&Shown(vm_of(context, &vm).await?)),
+            Self::Xml { vm } => definitions::print(context, &vm).await,
+            Self::Snapshots { vm } => {
+                let v1::GetVmResponse { vm, revision } = get(context, &vm).await?;
+                context.printer.print(&List { items: vm.unwrap_or_default().snapshots, revision })
+            }
+            Self::Define(command) => command.run(context).await,
+            Self::Undefine(command) => command.run(context).await,
+            Self::Import(command) => command.run(context).await,
+            Self::DeleteSnapshot(command) => command.run(context).await,
+            Self::Revert(command) => command.run(context).await,
+            Self::Move(command) => command.run(context).await,
+            Self::Migrate(command) => command.run(context).await,
+            Self::Resume(command) => command.run(context).await,
+            Self::Insert(command) => command.run(context).await,
+            Self::Eject(command) => command.run(context).await,
             Self::Stop(stop) => stop.run(context).await,
             Self::Attach(attach) => attach.run(context).await,
             Self::Detach(detach) => detach.run(context).await,
@@ -59,17 +116,20 @@ impl VmCommand {
     }
 }
 
-async fn list(context: &Context, host: Option<String>) -> Result<ExitCode, Failure> {
+async fn list(context: &Context, host: Option<String>, running: bool) -> Result<ExitCode, Failure> {
     let worker = parse_optional_reference("--host", host.as_deref())?;
     let list = list_all(context, async |link, page| {
-        let request = v1::ListVmsRequest { page, worker: worker.clone() };
+        let request = v1::ListVmsRequest { page, worker: worker.clone(), include_stopped: !running };
         services::vms(link).list_vms(request).await
     });
     context.printer.print(&list.await?.sorted_by(|vm| &vm.name))
 }
 
-async fn show(context: &Context, vm: String) -> Result<ExitCode, Failure> {
-    let request = v1::GetVmRequest { vm };
-    let answer = context.cluster.call(async |link| services::vms(link).get_vm(request.clone()).await).await?;
-    context.printer.print(&Shown(answer.vm.unwrap_or_default()))
+async fn get(context: &Context, vm: &str) -> Result<v1::GetVmResponse, Failure> {
+    let request = v1::GetVmRequest { vm: vm.to_owned() };
+    Ok(context.cluster.call(async |link| services::vms(link).get_vm(request.clone()).await).await?)
+}
+
+async fn vm_of(context: &Context, vm: &str) -> Result<v1::Vm, Failure> {
+    Ok(get(context, vm).await?.vm.unwrap_or_default())
 }

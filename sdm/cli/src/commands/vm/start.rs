@@ -1,6 +1,7 @@
 //! `sdm vm start`: fills in a definition's disks and starts the VM through this host's libvirt. libvirt's hook then
 //! begins the run, as it does for `virsh`.
 
+use super::definitions::stored_xml;
 use super::disks::chain_of;
 use super::disks::lookup;
 use crate::context::Context;
@@ -8,11 +9,13 @@ use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
 use crate::output::one_line;
+use crate::values::parse_duration;
 use clap::Args;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::quoted;
+use sdm_proto::vm::default_id;
 use sdm_storage_worker::hypervisor::Hypervisor;
 use sdm_storage_worker::hypervisor::HypervisorError;
 use sdm_storage_worker::hypervisor::Libvirt;
@@ -26,19 +29,28 @@ use std::io;
 use std::io::Read;
 use std::path::Path;
 use std::path::PathBuf;
+use std::time::Duration;
+use std::time::Instant;
 use uuid::Uuid;
 
 /// A chain can change while the hook waits for a transaction. A second change in one start is already rare.
 const STARTS_MAX: usize = 3;
 
+/// By this time, the cluster has noticed that a host is lost, even if that host had the leader.
+const LOSS_NOTICED_WITHIN: Duration = Duration::from_secs(90);
+
 #[derive(Args, Debug)]
 #[command(
-    after_help = "In FILE, name each disk of the catalog like this:\n  <disk><source sdm='web-01'/><target dev='vda' \
-    bus='virtio'/></disk>\n\nThe VM is transient: libvirt forgets it when it stops.\n\nExample: sdm vm start web.xml"
+    after_help = "In a file, name each disk of the catalog like this:\n  <disk><source sdm='web-01'/><target dev='vda' \
+    bus='virtio'/></disk>\n\nThe VM is transient: libvirt forgets it when it stops.\n\nExample: sdm vm start web"
 )]
 pub struct StartVm {
-    /// A libvirt domain definition, or - for standard input
+    /// The name or UUID of a defined VM; or a file with a libvirt domain definition, or - for standard input
+    #[arg(value_name = "VM_OR_FILE")]
     file: PathBuf,
+    /// Retry this long while the cluster or another host is in the way, and succeed if the VM already runs here
+    #[arg(long, value_name = "DURATION")]
+    retry: Option<String>,
     /// Print the completed definition instead of starting the VM
     #[arg(long)]
     dry_run: bool,
@@ -66,19 +78,63 @@ impl Report for StartResult {
 
 impl StartVm {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let file = self.file.clone();
-        let reading = tokio::task::spawn_blocking(move || read(&file)).await;
-        let text = reading.map_err(io::Error::other).flatten().map_err(|error| unreadable(&self.file, &error))?;
+        let limit = self.retry.as_deref().map(|text| parse_duration("--retry", text)).transpose()?.unwrap_or_default();
+        let name = self.file.to_str().filter(|name| {
+            *name != "-"
+                && !name.contains('/')
+                && !name.ends_with(".xml")
+                && (self.file.is_dir() || !self.file.exists())
+        });
+        let text = if name.is_none() { Some(read_file(&self.file).await?) } else { None };
+        let (begun, mut last_reason, name) = (Instant::now(), String::new(), name.unwrap_or_default());
+        loop {
+            let failure = match self.start(context, name, text.clone()).await {
+                Ok(result) => return context.printer.print(&result),
+                Err(failure) => failure,
+            };
+            let Refusal { class, reason, message, .. } = &*failure.refusal;
+            let is_temporary = matches!(class, Class::Precondition | Class::Unavailable | Class::Timeout)
+                && *reason != Reason::LibvirtRefused;
+            // A VM that runs on a live host must not start here when somebody stops it later.
+            let runs_elsewhere = async || {
+                super::vm_of(context, name).await.is_ok_and(|vm| !["unknown", "stopped"].contains(&vm.state.as_str()))
+            };
+            if !is_temporary
+                || begun.elapsed() >= limit
+                || (begun.elapsed() >= LOSS_NOTICED_WITHIN && runs_elsewhere().await)
+            {
+                return Err(failure);
+            }
+            if std::mem::replace(&mut last_reason, reason.clone()) != *reason {
+                context.printer.warn(&format!("retrying after {reason}: {message}"), "");
+            }
+            tokio::time::sleep((begun.elapsed() / 20).clamp(Duration::from_secs(1), Duration::from_secs(30))).await;
+        }
+    }
+
+    /// Starts the definition in `file_text`, or else the stored one.
+    async fn start(&self, context: &Context, name: &str, file_text: Option<String>) -> Result<StartResult, Failure> {
+        let is_stored = file_text.is_none();
+        let text = match file_text {
+            Some(text) => text,
+            None => stored_xml(context, name, true).await.map_err(|failure| {
+                if failure.refusal.reason != Reason::VmNotDefined {
+                    return failure;
+                }
+                let cause = io::Error::other("there is no such file, and the cluster has no definition of that name");
+                unreadable(&self.file, &cause).hint(failure.refusal.hint).into()
+            })?,
+        };
         let template = Template::parse(&text).map_err(Refusal::from)?;
         if template.disks().is_empty() {
             let message = format!("the definition of VM {} names no disk of the catalog", quoted(template.name()));
             let hint = "name a disk with <disk><source sdm='DISK'/></disk>, or start this VM with virsh create";
             return Err(Refusal::new(Class::Invalid, Reason::BadVmDefinition, message).hint(hint).into());
         }
-        let mut id = template.id().unwrap_or_else(|| id_of(template.name()));
+        let mut id = template.id().unwrap_or_else(|| default_id(template.name()));
         let mut xml = fill(context, &template, id).await?;
         if !self.dry_run {
-            let libvirt = Libvirt::new(self.libvirt_socket);
+            let libvirt = Libvirt::new(self.libvirt_socket.clone());
             for start in 1.. {
                 let Err(error) = libvirt.create(&xml, false).await else { break };
                 // libvirt's messages are translated, so it is asked what it knows about the VM.
@@ -86,7 +142,11 @@ impl StartVm {
                 let named = if is_refused { libvirt.id_of(template.name()).await.ok() } else { None };
                 // The name may belong to a persistent definition with a UUID of its own.
                 let defined = named.filter(|named| template.id().is_none() && *named != id);
-                let refusal = refusal_of(error, named == Some(id) && libvirt.state(id).await.is_ok());
+                let is_active = named == Some(id) && libvirt.state(id).await.is_ok();
+                if is_active && self.retry.is_some() {
+                    break;
+                }
+                let refusal = refusal_of(error, is_active);
                 if (refusal.reason != Reason::StaleDefinition && defined.is_none()) || start == STARTS_MAX {
                     return Err(refusal.into());
                 }
@@ -94,8 +154,21 @@ impl StartVm {
                 xml = fill(context, &template, id).await?;
             }
         }
-        context.printer.print(&StartResult { id, name: template.name().to_owned(), xml: self.dry_run.then_some(xml) })
+        let has_firmware = xml::firmware_files(&text).iter().any(|file| file.path.is_some());
+        if has_firmware && !is_stored && !super::vm_of(context, &id.to_string()).await.is_ok_and(|vm| vm.defined) {
+            context.printer.warn(
+                "the VM's UEFI variables or TPM state do not follow it to other hosts",
+                "store its definition in the cluster: sdm vm define FILE",
+            );
+        }
+        Ok(StartResult { id, name: template.name().to_owned(), xml: self.dry_run.then_some(xml) })
     }
+}
+
+pub(super) async fn read_file(file: &Path) -> Result<String, Refusal> {
+    let path = file.to_owned();
+    let reading = tokio::task::spawn_blocking(move || read(&path)).await;
+    reading.map_err(io::Error::other).flatten().map_err(|error| unreadable(file, &error))
 }
 
 /// Reads the definition, which an editor on Windows may have saved as UTF-16.
@@ -121,13 +194,6 @@ fn unreadable(file: &Path, error: &io::Error) -> Refusal {
         .hint("pass a libvirt XML file, whose root is <domain>")
 }
 
-/// A definition without a UUID gets the same one on every host, so that the cluster recognizes a second start.
-fn id_of(name: &str) -> Uuid {
-    let mut bytes = [0; 16];
-    blake3::Hasher::new_derive_key("sdm VM UUID").update(name.as_bytes()).finalize_xof().fill(&mut bytes);
-    uuid::Builder::from_custom_bytes(bytes).into_uuid()
-}
-
 async fn fill(context: &Context, template: &Template, id: Uuid) -> Result<String, Failure> {
     let named = template.disks();
     let found = lookup(context, named.iter().map(|disk| disk.disk.clone()).collect()).await?;
@@ -142,8 +208,7 @@ async fn fill(context: &Context, template: &Template, id: Uuid) -> Result<String
 /// Finds the cause in libvirt's error, which quotes the hook's output. `is_active` tells whether libvirt runs the VM.
 fn refusal_of(error: HypervisorError, is_active: bool) -> Refusal {
     let HypervisorError::Refused { message } = &error else { return error.into() };
-    if let Some(refusal) = message.match_indices("sdm: ").find_map(|(at, tag)| hook_refusal(&message[at + tag.len()..]))
-    {
+    if let Some(refusal) = refusal_by_hook(message) {
         return refusal;
     }
     let (reason, hint) = if message.contains(paths::ROOT) && message.contains("No such file") {
@@ -164,6 +229,10 @@ fn refusal_of(error: HypervisorError, is_active: bool) -> Refusal {
         (Reason::LibvirtRefused, "add --dry-run to see the definition that libvirt received")
     };
     Refusal::new(Class::Precondition, reason, format!("libvirt did not start the VM: {}", message.trim())).hint(hint)
+}
+
+pub(super) fn refusal_by_hook(message: &str) -> Option<Refusal> {
+    message.match_indices("sdm: ").find_map(|(at, tag)| hook_refusal(&message[at + tag.len()..]))
 }
 
 /// Parses `REASON: message; hint: text`.

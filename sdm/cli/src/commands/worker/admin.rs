@@ -1,4 +1,4 @@
-//! `sdm worker show`, `drain`, `undrain`, `limit`, `remove` and `confirm-down`.
+//! `sdm worker show`, `drain`, `undrain`, `limit`, `remove`, `confirm-down` and `fence`.
 
 use crate::commands::common::confirm::Confirmation;
 use crate::commands::common::submit::Change;
@@ -9,6 +9,7 @@ use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
 use crate::output::one_line;
+use crate::values::parse_duration;
 use crate::values::parse_reference;
 use crate::views::Shown;
 use crate::views::TransactionText;
@@ -22,6 +23,7 @@ use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::worker_service_client::WorkerServiceClient;
 use serde::Serialize;
 use std::future::Future;
+use std::time::Instant;
 
 #[derive(Args, Debug)]
 pub struct ChangeWorker {
@@ -66,6 +68,21 @@ pub struct ConfirmDown {
     change: Change,
 }
 
+#[derive(Args, Debug)]
+#[command(
+    after_help = "This cuts no power. Run it only after the host was powered off, as the agent fence_sdm does.\n\nExample: \
+    sdm worker fence kvm3 --reason \"powered off\""
+)]
+pub struct FenceWorker {
+    /// Worker name or id
+    worker: String,
+    /// How long to wait until the worker's session has expired
+    #[arg(long, value_name = "DURATION", default_value = "50s")]
+    wait: String,
+    #[command(flatten)]
+    change: Change,
+}
+
 #[derive(Serialize)]
 struct WorkerResult {
     transaction: v1::Transaction,
@@ -99,7 +116,7 @@ pub(crate) async fn show(context: &Context, worker: &str) -> Result<ExitCode, Fa
     context.printer.print(&Shown(worker_of(context, &parse_reference("WORKER", worker)?).await?))
 }
 
-async fn worker_of(context: &Context, reference: &str) -> Result<WorkerView, Failure> {
+pub(crate) async fn worker_of(context: &Context, reference: &str) -> Result<WorkerView, Failure> {
     let request = v1::GetWorkerRequest { worker: reference.to_owned() };
     let get = async |link| WorkerServiceClient::new(link).get_worker(request.clone()).await;
     let answer = context.cluster.call(get).await?;
@@ -179,11 +196,7 @@ impl RemoveWorker {
 impl ConfirmDown {
     pub(crate) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let (header, worker) = (self.change.mutation.header()?, parse_reference("WORKER", &self.worker)?);
-        if header.reason.trim().is_empty() {
-            return Err(Refusal::new(Class::Invalid, Reason::ReasonNeeded, "confirm-down requires --reason")
-                .hint("pass --reason TEXT to record in the audit log how you know that the host is down")
-                .into());
-        }
+        require_reason(&header)?;
         let session_id = self.session.clone();
         let request = v1::ConfirmWorkerDownRequest { header: Some(header.clone()), worker, session_id };
         let confirm = async |link| WorkerServiceClient::new(link).confirm_worker_down(request.clone()).await;
@@ -195,4 +208,40 @@ impl ConfirmDown {
         let unblocked = before.map(|view| view.worker.blocked_space).unwrap_or_default();
         context.printer.print(&WorkerResult { unblocked, ..result_of(context, txn, Some(&request.worker)).await })
     }
+}
+
+impl FenceWorker {
+    /// It confirms only the session that it sees first, because a later one belongs to a host that is running again.
+    pub(crate) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+        let (begun, wait) = (Instant::now(), parse_duration("--wait", &self.wait)?);
+        require_reason(&self.change.mutation.header()?)?;
+        let first = worker_of(context, &parse_reference("WORKER", &self.worker)?).await?.worker;
+        loop {
+            let now = worker_of(context, &first.id).await?;
+            // The cluster has fenced the previous boot itself.
+            if now.worker.boot_id != first.boot_id {
+                return context.printer.print(&Shown(now));
+            }
+            if now.worker.session_id != first.session_id || (now.worker.state != "lost" && begun.elapsed() >= wait) {
+                let message = format!("the worker {} still reaches the cluster, so its host is not down", first.name);
+                return Err(Refusal::new(Class::Precondition, Reason::HostAlive, message)
+                    .hint("power the host off, and keep it off until this command has succeeded")
+                    .into());
+            }
+            if now.worker.state == "lost" {
+                return ConfirmDown { worker: first.id, session: first.session_id, change: self.change }
+                    .run(context)
+                    .await;
+            }
+            tokio::time::sleep(super::POLL_INTERVAL).await;
+        }
+    }
+}
+
+fn require_reason(header: &v1::MutationHeader) -> Result<(), Refusal> {
+    if !header.reason.trim().is_empty() {
+        return Ok(());
+    }
+    Err(Refusal::new(Class::Invalid, Reason::ReasonNeeded, "confirming a host down requires --reason")
+        .hint("pass --reason TEXT to record in the audit log how you know that the host is down"))
 }

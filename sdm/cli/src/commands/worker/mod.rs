@@ -113,6 +113,8 @@ pub enum WorkerVerb {
     Remove(RemoveWorker),
     /// Confirm that a lost worker's host is down, so that its in-place work and its VMs can continue elsewhere
     ConfirmDown(ConfirmDown),
+    /// Wait until the worker of a host that was powered off is lost, and confirm it down
+    Fence(admin::FenceWorker),
 }
 
 impl WorkerCommand {
@@ -131,6 +133,7 @@ impl WorkerCommand {
             Some(WorkerVerb::Limit(limit)) => limit.run(context).await,
             Some(WorkerVerb::Remove(remove)) => remove.run(context).await,
             Some(WorkerVerb::ConfirmDown(confirm)) => confirm.run(context).await,
+            Some(WorkerVerb::Fence(fence)) => fence.run(context).await,
             // `cli` runs the worker process directly.
             None => Ok(ExitCode::Internal),
         }

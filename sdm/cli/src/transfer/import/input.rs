@@ -20,6 +20,7 @@ use super::known_image::promised_format;
 use super::local_file::LocalFile;
 use super::ova;
 use super::ova::Member;
+use super::ova_file::Entry;
 use super::reader_of;
 use super::url::Url;
 use crate::output::Printer;
@@ -48,6 +49,8 @@ pub enum Location {
     Path(PathBuf),
     StandardInput,
     Url(Url),
+    /// A file in a local tar archive.
+    Entry(Entry),
 }
 
 impl Location {
@@ -65,6 +68,7 @@ impl Location {
             Self::Path(path) => path.display().to_string(),
             Self::StandardInput => "standard input".to_owned(),
             Self::Url(url) => url.shown.clone(),
+            Self::Entry(entry) => format!("{:?} in {}", entry.name, entry.archive.display()),
         }
     }
 }
@@ -128,6 +132,9 @@ impl Origin {
         let (reader, announced) = match (&self.file, &self.location) {
             (Some(file), _) => (file.reader(), Announced { size: Some(file.size), ..Announced::default() }),
             (None, Location::Url(url)) => download(url)?,
+            (None, Location::Entry(entry)) => {
+                (entry.reader()?, Announced { size: Some(entry.size), ..Announced::default() })
+            }
             (None, _) => (standard_input(&self.options)?, Announced::default()),
         };
         match &self.options.checksum {

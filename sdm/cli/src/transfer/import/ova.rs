@@ -21,7 +21,8 @@ const BLOCK_BYTES: u64 = 512;
 /// Limits what is kept in memory: the descriptor, or the extended headers of one file.
 const METADATA_BYTES_MAX: u64 = 16 << 20;
 
-const EXTRACT_HINT: &str = "list the files with `tar -tf FILE`, and import each disk: \
+const EXTRACT_HINT: &str = "for a whole VM, use `sdm vm import FILE`; or \
+                            list the files with `tar -tf FILE`, and import each disk: \
                             tar -xOf FILE DISK_FILE | sdm disk import - --name NAME --domain DOMAIN";
 
 /// A file in the archive.
@@ -29,7 +30,7 @@ pub struct Member {
     pub name: String,
     pub size: u64,
     /// False for a directory, a link or a sparse file.
-    is_plain: bool,
+    pub is_plain: bool,
 }
 
 /// Returns the disk's file and a reader of it. The reader then reads the archive to its end, so that a checksum is
@@ -140,29 +141,41 @@ impl Read for Archive {
 fn read_headers(reader: impl Read) -> io::Result<Option<Member>> {
     let mut archive = tar::Archive::new(reader);
     let Some(mut entry) = archive.entries()?.next().transpose()? else { return Ok(None) };
+    member_of(&mut entry).map(Some)
+}
+
+pub(super) fn member_of(entry: &mut tar::Entry<'_, impl Read>) -> io::Result<Member> {
     let kind = entry.header().entry_type();
     let is_sparse = |extension: tar::PaxExtension<'_>| extension.key_bytes().starts_with(b"GNU.sparse.");
     let is_plain = kind.is_file() && !entry.pax_extensions()?.into_iter().flatten().flatten().any(is_sparse);
     let size = if kind.is_gnu_sparse() { entry.header().entry_size()? } else { entry.size() };
     let name = String::from_utf8_lossy(&entry.path_bytes()).trim_start_matches("./").to_owned();
-    Ok(Some(Member { name, size, is_plain }))
+    Ok(Member { name, size, is_plain })
 }
 
 /// The files of a descriptor's disks. Other files, such as an ISO image, and disks without a file are left out.
 fn disk_files(descriptor: &str) -> Result<Vec<String>, String> {
-    /// Writers differ in the namespaces that they use.
-    fn attribute<'a>(node: Node<'a, '_>, name: &str) -> Option<&'a str> {
-        node.attributes().find(|attribute| attribute.name() == name).map(|attribute| attribute.value())
-    }
     let document = Document::parse(descriptor).map_err(|error| error.to_string())?;
-    let elements = |name: &'static str| document.descendants().filter(move |node| node.tag_name().name() == name);
-    let file_of = |id: &str| {
-        let file = elements("File").find(|file| ["id", "href"].iter().any(|key| attribute(*file, key) == Some(id)));
-        if file.is_some_and(|file| attribute(file, "chunkSize").is_some()) {
-            return Err("a disk is split into chunks".to_owned());
-        }
-        let href = file.and_then(|file| attribute(file, "href")).ok_or_else(|| format!("it lacks the file {id:?}"))?;
-        Ok(href.trim_start_matches("./").to_owned())
-    };
-    elements("Disk").filter_map(|disk| attribute(disk, "fileRef")).filter(|id| !id.is_empty()).map(file_of).collect()
+    document
+        .descendants()
+        .filter(|node| node.tag_name().name() == "Disk")
+        .filter_map(|disk| disk_file(disk).transpose())
+        .collect()
+}
+
+/// The name of a `<Disk>`'s file, unless the disk is empty.
+pub fn disk_file(disk: Node<'_, '_>) -> Result<Option<String>, String> {
+    let Some(id) = attribute(disk, "fileRef").filter(|id| !id.is_empty()) else { return Ok(None) };
+    let mut files = disk.document().descendants().filter(|node| node.tag_name().name() == "File");
+    let file = files.find(|file| ["id", "href"].iter().any(|key| attribute(*file, key) == Some(id)));
+    if file.is_some_and(|file| attribute(file, "chunkSize").is_some()) {
+        return Err("a disk is split into chunks".to_owned());
+    }
+    let href = file.and_then(|file| attribute(file, "href")).ok_or_else(|| format!("it lacks the file {id:?}"))?;
+    Ok(Some(href.trim_start_matches("./").to_owned()))
+}
+
+/// Writers differ in the namespaces that they use.
+pub fn attribute<'a>(node: Node<'a, '_>, name: &str) -> Option<&'a str> {
+    node.attributes().find(|attribute| attribute.name() == name).map(|attribute| attribute.value())
 }

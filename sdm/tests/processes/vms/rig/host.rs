@@ -32,10 +32,10 @@ pub struct LibvirtHost {
     pub name: &'static str,
     /// Runs `sdm` on this host.
     pub sdm: Sdm,
-    directory: PathBuf,
+    pub directory: PathBuf,
     gates: PathBuf,
     /// The worker's IP address, which also receives migrations.
-    address: String,
+    pub address: String,
     sanlock: bool,
     luns: Vec<Arc<LoopDevice>>,
     mapper: Option<LoopMapper>,

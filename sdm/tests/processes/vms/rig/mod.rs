@@ -153,6 +153,22 @@ impl Rig {
         }
     }
 
+    /// The URI of each host's libvirt, with %n for its name. Also the options that virsh needs to migrate here.
+    pub fn migration_settings(&self) -> (String, String) {
+        for host in &self.hosts {
+            std::os::unix::fs::symlink(
+                host.path("/run/libvirt/libvirt-sock"),
+                self.cluster.path(&format!("{}.sock", host.name)),
+            )
+            .expect("a link");
+        }
+        let (socket, address) = (self.cluster.path("%n.sock"), &self.hosts[0].address);
+        (
+            format!("qemu+unix:///system?socket={}", socket.display()),
+            format!("--migrateuri tcp://{address} --listen-address {address}"),
+        )
+    }
+
     fn is_block(&self, domain: &str) -> bool {
         self.layout.block_first_domain && domain == DOMAIN_1
     }
@@ -192,7 +208,9 @@ impl Rig {
     /// The VM's row in `sdm vm list`, if it has a run.
     #[track_caller]
     pub fn run_of(&self, vm: &Vm) -> Option<Value> {
-        list(&self.cluster.sdm(), "vm").into_iter().find(|run| run["id"] == vm.guest.id.to_string())
+        list(&self.cluster.sdm(), "vm")
+            .into_iter()
+            .find(|run| run["state"] != "stopped" && run["id"] == vm.guest.id.to_string())
     }
 
     /// Waits until the VM's run is on this host only.

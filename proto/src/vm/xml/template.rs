@@ -8,14 +8,20 @@ use super::document::child_attribute;
 use super::document::devices;
 use super::document::is;
 use super::document::quoted;
+use super::edits::Edit;
+use super::edits::after;
+use super::edits::append;
+use super::edits::apply;
+use super::edits::removal;
+use super::edits::set;
+use super::edits::unset;
 use super::elements;
-use crate::hypervisor::StableVolume;
-use crate::hypervisor::paths;
-use quick_xml::escape::escape;
+use super::identity;
+use crate::limits::VM_LEASES_MAX;
+use crate::order::StableVolume;
+use crate::vm::paths;
 use roxmltree::Node;
-use sdm_proto::limits::VM_LEASES_MAX;
 use std::collections::BTreeSet;
-use std::ops::Range;
 use uuid::Uuid;
 
 /// More disks than a VM's buses usually have room for. It bounds the search for free device names.
@@ -48,9 +54,6 @@ pub struct Template {
     id: Option<Uuid>,
     disks: Vec<DiskRef>,
 }
-
-/// Text that replaces a range of the document.
-type Edit = (Range<usize>, String);
 
 impl Template {
     pub fn parse(text: &str) -> Result<Self, XmlError> {
@@ -89,15 +92,9 @@ impl Template {
     pub fn fill(&self, disks: &[FilledDisk], default_id: Uuid) -> String {
         let document = document::parse(&self.text).expect("the text was parsed before");
         let root = document.root_element();
-        let mut edits = Vec::new();
-        if let Some(name) = child(root, "name").filter(|_| self.id.is_none()) {
-            edits.push(after(name, &[format!("<uuid>{default_id}</uuid>")]));
-        }
-        let is_ours =
-            |lease: &Node<'_, '_>| child_attribute(*lease, "target", "path").is_some_and(paths::is_under_root);
-        edits.extend(devices(root, "lease").filter(is_ours).map(removal));
-        let named = devices(root, "disk").filter_map(|disk| child_attribute(disk, "target", "dev"));
-        let mut used: BTreeSet<_> = named.map(str::to_owned).collect();
+        let mut edits = identity::complete(root, self.id.unwrap_or(default_id));
+        edits.extend(old_leases(root));
+        let mut used = device_names(root);
         let ours = devices(root, "disk").filter(|element| matches!(named_disk(*element), Ok(Some(_))));
         let (mut leases, relabels) = (Vec::new(), definition::relabels(&self.text));
         for (element, disk) in ours.zip(disks) {
@@ -112,7 +109,7 @@ impl Template {
 }
 
 /// The name or id of the disk that the element refers to, or `None` for a disk that sdm does not manage.
-fn named_disk(element: Node<'_, '_>) -> Result<Option<String>, XmlError> {
+pub(super) fn named_disk(element: Node<'_, '_>) -> Result<Option<String>, XmlError> {
     if let Some(name) = child_attribute(element, "source", "sdm").map(str::trim) {
         if name.is_empty() {
             let hint = "write <source sdm='DISK'/> with a name or id from `sdm disk list`";
@@ -163,77 +160,54 @@ fn fill_disk(
         added.push(format!("<driver name='qemu' type='{format}'{}/>", elements::driver_options(disk.discards)));
     }
 
-    let target = child(element, "target");
-    if !target.is_some_and(|target| target.has_attribute("dev")) {
-        let default_bus = if element.attribute("device") == Some("cdrom") { "sata" } else { "virtio" };
-        let bus = target.and_then(|target| target.attribute("bus")).unwrap_or(default_bus);
-        let device = elements::free_name(bus, |name| used.contains(name));
-        match target {
-            Some(target) => edits.extend([set(target, "dev", &device), set(target, "bus", bus)]),
-            None => added.push(elements::target(&device, bus)),
-        }
-        used.insert(device);
-    }
+    name_device(edits, element, used, &mut added);
     edits.push(after(source, &added));
 }
 
-/// Replaces an attribute, or adds it after the element's name.
-fn set(element: Node<'_, '_>, name: &str, value: &str) -> Edit {
-    let attribute = format!("{name}='{}'", escape(value));
-    match attribute_range(element, name) {
-        Some(old) => (old, attribute),
-        None => {
-            let end = element.range().start + "<".len() + element.tag_name().name().len();
-            (end..end, format!(" {attribute}"))
-        }
+/// Removes the leases of volumes, which may be out of date.
+pub(super) fn old_leases(root: Node<'_, '_>) -> Vec<Edit> {
+    let is_ours = |lease: &Node<'_, '_>| child_attribute(*lease, "target", "path").is_some_and(paths::is_under_root);
+    devices(root, "lease").filter(is_ours).map(removal).collect()
+}
+
+pub(super) fn device_names(root: Node<'_, '_>) -> BTreeSet<String> {
+    devices(root, "disk").filter_map(|disk| child_attribute(disk, "target", "dev")).map(str::to_owned).collect()
+}
+
+/// Returns the device name of a disk, which gets the first free one if it has none. New children go to `added`.
+pub(super) fn name_device(
+    edits: &mut Vec<Edit>,
+    element: Node<'_, '_>,
+    used: &mut BTreeSet<String>,
+    added: &mut Vec<String>,
+) -> String {
+    if let Some(device) = child_attribute(element, "target", "dev") {
+        return device.to_owned();
     }
-}
-
-fn unset(element: Node<'_, '_>, name: &str) -> Option<Edit> {
-    attribute_range(element, name).map(|old| (with_leading_space(element, old), String::new()))
-}
-
-fn attribute_range(element: Node<'_, '_>, name: &str) -> Option<Range<usize>> {
-    element.attributes().find(|old| old.name() == name && old.namespace().is_none()).map(|old| old.range())
-}
-
-fn removal(element: Node<'_, '_>) -> Edit {
-    (with_leading_space(element, element.range()), String::new())
-}
-
-fn with_leading_space(node: Node<'_, '_>, range: Range<usize>) -> Range<usize> {
-    node.document().input_text()[..range.start].trim_ascii_end().len()..range.end
-}
-
-/// Adds a last child to an element.
-fn append(element: Node<'_, '_>, content: &str) -> Edit {
-    let Range { start, end } = element.range();
-    let text = &element.document().input_text()[start..end];
-    if text.ends_with("/>") {
-        return (end - "/>".len()..end, format!(">{content}</{}>", element.tag_name().name()));
+    let default_bus = if definition::is_cdrom(element) { "sata" } else { "virtio" };
+    let bus = child_attribute(element, "target", "bus").unwrap_or(default_bus);
+    let device = elements::free_name(bus, |name| used.contains(name));
+    match child(element, "target") {
+        Some(target) => edits.extend([set(target, "dev", &device), set(target, "bus", bus)]),
+        None => added.push(elements::target(&device, bus)),
     }
-    let end_tag = start + text.rfind("</").unwrap_or_default();
-    (end_tag..end_tag, content.to_owned())
+    used.insert(device.clone());
+    device
 }
 
-/// Adds lines after an element, with its indentation.
-fn after(element: Node<'_, '_>, lines: &[String]) -> Edit {
-    let Range { start, end } = element.range();
-    let before = &element.document().input_text()[..start];
-    let indentation = &before[before.trim_end_matches([' ', '\t']).len()..];
-    // The limit keeps a long run of spaces from being repeated for every line.
-    let indentation = &indentation[..indentation.len().min(32)];
-    (end..end, lines.iter().flat_map(|line| ["\n", indentation, line]).collect())
-}
-
-/// The edits must not overlap. Insertions at one position keep their order.
-fn apply(text: &str, mut edits: Vec<Edit>) -> String {
-    edits.sort_by_key(|(range, _)| (range.start, range.end));
-    let (mut result, mut copied) = (String::new(), 0);
-    for (range, replacement) in edits {
-        result.push_str(&text[copied..range.start]);
-        result.push_str(&replacement);
-        copied = range.end;
-    }
-    result + &text[copied..]
+/// A CD-ROM drive of a running VM with another medium, or with none. libvirt refuses to change its other settings.
+pub fn medium_element(xml: &str, device: &str, chain: &[StableVolume]) -> Option<String> {
+    let document = document::parse(xml).ok()?;
+    let drive = devices(document.root_element(), "disk")
+        .find(|disk| child_attribute(*disk, "target", "dev") == Some(device))?;
+    let is_medium = |node: &Node<'_, '_>| ["driver", "source", "backingStore"].iter().any(|name| is(*node, name));
+    let kept: String = drive
+        .children()
+        .filter(|node| node.is_element() && !is_medium(node))
+        .map(|node| &document.input_text()[node.range()])
+        .collect();
+    // This makes libvirt refuse a drive that would read a LUN through the page cache.
+    let cache = if chain.iter().any(|layer| layer.block) { " cache='none'" } else { "" };
+    let (kind, layers) = (elements::kind(chain.last()).0, elements::layers(chain, cache).concat());
+    Some(format!("<disk type='{kind}' device='cdrom'>{layers}{kept}</disk>"))
 }

@@ -1,16 +1,16 @@
 //! Writes disks, leases and the XML arguments of libvirt's calls.
 
-use crate::hypervisor::StableVolume;
-use crate::hypervisor::Vm;
-use crate::hypervisor::VmDisk;
-use crate::hypervisor::paths;
+use crate::order::StableVolume;
+use crate::vm::Vm;
+use crate::vm::VmDisk;
+use crate::vm::paths;
 use quick_xml::escape::escape;
 
 /// Without it, libvirt changes the owner of the whole chain, and restores only that of the leaf.
 pub(super) const NO_RELABEL: &str = "<seclabel model='dac' relabel='no'/>";
 
 /// Removes [`NO_RELABEL`] from XML of this module, for a VM whose files libvirt does not relabel.
-pub(in crate::hypervisor) fn fit_labels(xml: String, relabels: bool) -> String {
+pub fn fit_labels(xml: String, relabels: bool) -> String {
     if relabels { xml } else { xml.replace(NO_RELABEL, "") }
 }
 
@@ -41,7 +41,8 @@ pub fn free_device(vm: &Vm, bus: &str) -> String {
     free_name(bus, |name| vm.disks.iter().map(|disk| &disk.device).chain(&vm.other_devices).any(|used| used == name))
 }
 
-pub(super) fn free_name(bus: &str, is_used: impl Fn(&str) -> bool) -> String {
+/// The first device name on this bus that is not in use.
+pub fn free_name(bus: &str, is_used: impl Fn(&str) -> bool) -> String {
     let prefix = match bus {
         "" | "virtio" => "vd",
         "ide" => "hd",
@@ -49,6 +50,20 @@ pub(super) fn free_name(bus: &str, is_used: impl Fn(&str) -> bool) -> String {
         _ => "sd",
     };
     (0..).map(|index| format!("{prefix}{}", letters(index))).find(|name| !is_used(name)).unwrap_or_default()
+}
+
+/// The bus of a hot-plugged disk. Either argument may be empty.
+pub fn plug_bus<'a>(device: &str, bus: &'a str) -> &'a str {
+    match bus {
+        "" if device.starts_with("sd") => "scsi",
+        "" => "virtio",
+        bus => bus,
+    }
+}
+
+/// The start of the disk's id, as the guests of oVirt see it. virtio allows 20 characters.
+pub fn serial_element(disk: uuid::Uuid) -> String {
+    format!("<serial>{:.20}</serial>", disk.to_string())
 }
 
 /// a to z, then aa, ab and so on.
@@ -59,17 +74,17 @@ fn letters(index: usize) -> String {
 }
 
 /// The destination of a block copy.
-pub(in crate::hypervisor) fn copy_target(chain: &[StableVolume]) -> String {
+pub fn copy_target(chain: &[StableVolume]) -> String {
     element(&format!("<disk type='{}'>", kind(chain.last()).0), layers(chain, ""), "</disk>").concat()
 }
 
 /// Enough of a disk to detach it.
-pub(in crate::hypervisor) fn device_reference(device: &str) -> String {
+pub fn device_reference(device: &str) -> String {
     format!("<disk type='file' device='disk'>{}</disk>", target(device, ""))
 }
 
 /// An external snapshot. It excludes all other devices by name, because libvirt would create files for them.
-pub(in crate::hypervisor) fn snapshot(devices: &[String], leaves: &[(String, StableVolume)]) -> String {
+pub fn snapshot(devices: &[String], leaves: &[(String, StableVolume)]) -> String {
     let included = leaves.iter().map(|(device, leaf)| {
         let (name, format, source) = (escape(device), format_name(leaf), source(leaf).concat());
         let (kind, _) = kind(Some(leaf));
@@ -96,7 +111,7 @@ pub(super) fn target(device: &str, bus: &str) -> String {
 }
 
 /// The lines of a disk's driver, source and backing stores.
-fn layers(chain: &[StableVolume], driver_options: &str) -> Vec<String> {
+pub(super) fn layers(chain: &[StableVolume], driver_options: &str) -> Vec<String> {
     let Some((leaf, below)) = chain.split_last() else { return Vec::new() };
     let driver = format!("<driver name='qemu' type='{}'{driver_options}/>", format_name(leaf));
     [vec![driver], source(leaf), backing_store(below)].concat()

@@ -7,7 +7,7 @@ use super::document::XmlError;
 use super::document::child;
 use super::document::child_attribute;
 use super::document::devices;
-use crate::hypervisor::paths;
+use crate::vm::paths;
 use roxmltree::Node;
 
 const CLONE_HINT: &str = "give the VM a clone of its own: sdm disk clone DISK NAME --linked";

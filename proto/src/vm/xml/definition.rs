@@ -6,11 +6,11 @@ use super::document::child;
 use super::document::child_attribute;
 use super::document::devices;
 use super::document::quoted;
-use crate::hypervisor::Mirror;
-use crate::hypervisor::StableVolume;
-use crate::hypervisor::Vm;
-use crate::hypervisor::VmDisk;
-use crate::hypervisor::paths;
+use crate::order::StableVolume;
+use crate::vm::Mirror;
+use crate::vm::Vm;
+use crate::vm::VmDisk;
+use crate::vm::paths;
 use roxmltree::Node;
 use std::collections::BTreeMap;
 use uuid::Uuid;
@@ -34,7 +34,7 @@ pub fn parse_vm(xml: &str) -> Result<Vm, XmlError> {
 }
 
 /// `None` for a VM that is only defined. libvirt gives each active VM a numeric id.
-pub(in crate::hypervisor) fn parse_active_vm(xml: &str) -> Result<Option<Vm>, XmlError> {
+pub fn parse_active_vm(xml: &str) -> Result<Option<Vm>, XmlError> {
     let document = document::parse(xml)?;
     let root = document.root_element();
     root.attribute("id").filter(|id| *id != "-1").map(|_| vm(root)).transpose()
@@ -43,6 +43,7 @@ pub(in crate::hypervisor) fn parse_active_vm(xml: &str) -> Result<Option<Vm>, Xm
 fn vm(root: Node<'_, '_>) -> Result<Vm, XmlError> {
     let no_id = || XmlError::at(root, "the VM has no <uuid>", "add a <uuid> element; `uuidgen` prints a new UUID");
     let is_agent = |channel: Node<'_, '_>| child_attribute(channel, "target", "name") == Some(AGENT_CHANNEL);
+    let cdrom = |disk| Some((child_attribute(disk, "target", "dev")?.to_owned(), has_source(disk)));
     let mut vm = Vm {
         id: id(root)?.ok_or_else(no_id)?,
         name: name(root)?,
@@ -50,6 +51,7 @@ fn vm(root: Node<'_, '_>) -> Result<Vm, XmlError> {
         other_devices: Vec::new(),
         leases: devices(root, "lease").filter_map(lease).collect(),
         has_agent: devices(root, "channel").any(is_agent),
+        cdroms: devices(root, "disk").filter(|disk| is_cdrom(*disk)).filter_map(cdrom).collect(),
     };
     for element in devices(root, "disk") {
         match disk(element)? {
@@ -61,7 +63,7 @@ fn vm(root: Node<'_, '_>) -> Result<Vm, XmlError> {
 }
 
 /// Whether libvirt changes the owners of the VM's files. Only then does it accept a disk that opts out of that.
-pub(in crate::hypervisor) fn relabels(xml: &str) -> bool {
+pub fn relabels(xml: &str) -> bool {
     let Ok(document) = document::parse(xml) else { return true };
     let is_dac = |node: &Node<'_, '_>| document::is(*node, "seclabel") && node.attribute("model") == Some("dac");
     document.root_element().children().filter(is_dac).all(|label| match label.attribute("relabel") {
@@ -86,7 +88,7 @@ pub(super) fn id(root: Node<'_, '_>) -> Result<Option<Uuid>, XmlError> {
 }
 
 /// An element's text, which comments may interrupt.
-fn text(element: Node<'_, '_>) -> String {
+pub(super) fn text(element: Node<'_, '_>) -> String {
     element.children().filter(Node::is_text).filter_map(|node| node.text()).collect()
 }
 
@@ -146,7 +148,7 @@ fn disk(element: Node<'_, '_>) -> Result<Option<VmDisk>, XmlError> {
 }
 
 /// The names by which libvirt knows the open volumes of a running VM, such as `vda[3]`, by domain and volume.
-pub(in crate::hypervisor) fn layer_names(xml: &str) -> BTreeMap<(Uuid, Uuid), String> {
+pub fn layer_names(xml: &str) -> BTreeMap<(Uuid, Uuid), String> {
     let Ok(document) = document::parse(xml) else { return BTreeMap::new() };
     let named = |disk: Node<'_, '_>, layer: Node<'_, '_>| {
         let volume = paths::parse_volume(source_path(layer)?, false)?;
@@ -159,7 +161,16 @@ pub(in crate::hypervisor) fn layer_names(xml: &str) -> BTreeMap<(Uuid, Uuid), St
 }
 
 pub(super) fn is_read_only(disk: Node<'_, '_>) -> bool {
-    child(disk, "readonly").is_some() || disk.attribute("device") == Some("cdrom")
+    child(disk, "readonly").is_some() || is_cdrom(disk)
+}
+
+pub(super) fn is_cdrom(disk: Node<'_, '_>) -> bool {
+    disk.attribute("device") == Some("cdrom")
+}
+
+/// libvirt leaves an empty `<source>` with an index in a drive whose medium was ejected.
+pub(super) fn has_source(disk: Node<'_, '_>) -> bool {
+    child(disk, "source").is_some_and(|source| source.attributes().any(|found| found.name() != "index"))
 }
 
 /// `None` unless the element names a volume's lease exactly as sanlock knows it.

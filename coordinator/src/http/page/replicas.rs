@@ -1,0 +1,62 @@
+//! Renders the list of replicas, and the restore points of one.
+
+use super::parts::Window;
+use super::parts::badge;
+use super::parts::card;
+use super::parts::named;
+use super::parts::note;
+use super::parts::table;
+use super::report::Context;
+use crate::present;
+use maud::Markup;
+use maud::html;
+use sdm_proto::human::age_text;
+use sdm_proto::human::bytes_text;
+use sdm_proto::wire::v1;
+
+/// Replicas that need attention come first. The overview omits an empty list.
+pub(super) fn list(context: &Context, window: Window) -> Markup {
+    let state = context.state;
+    let mut replicas: Vec<_> = state.replicas.values().collect();
+    replicas.sort_by_cached_key(|row| {
+        !present::is_overdue(row) && row.last_task.as_ref().is_none_or(|task| task.error.is_none())
+    });
+    let rows = window.of(replicas).map(|row| {
+        let replica = present::replica(state, row);
+        let error = replica.last_task.as_ref().and_then(|task| task.error.as_ref());
+        let cells = [
+            html! {
+                (named("replica", &replica.name))
+                small { (present::plural(replica.points.len(), "point")) " in " (replica.domain) " · " (bytes_text(replica.allocated_bytes)) }
+                (note(error.map_or("", |error| &error.message)))
+            },
+            html! { (replica.age_ms.map_or("-".to_owned(), age_text)) },
+html! { (replica.next_sync_in_ms.map_or("-".to_owned(), |ms| format!("in {}", age_text(ms)))) },
+badge(&replica.state),
+        ];
+        (replica.name, cells)
+    });
+    let body = html! {
+        (table(["*Replica", ">Age", ">Next sync", "State"], rows, "No replicas."))
+        (window.footer("replicas", state.replicas.len()))
+    };
+    html! { @if !window.is_overview() || !state.replicas.is_empty() { (card("replicas", "Replicas", html! {}, body)) } }
+}
+
+pub(super) fn points(replica: &v1::Replica) -> Markup {
+    let rows = replica.points.iter().rev().map(|point| {
+        let cells = [
+            html! { (point.name) (note(&point.method_reason)) },
+            html! { (point.method) @if point.has_vm { ", with the VM" } },
+            html! { @if let Some(frozen) = point.frozen { @if frozen { "frozen" } @else { "crash-consistent" } } },
+            html! { (bytes_text(point.allocated_bytes)) },
+        ];
+        (point.name.clone(), cells)
+    });
+    card(
+        "points",
+        "Restore points",
+        html! { "newest first" },
+        table(["*Point", "Method", "Guest", ">Stored"], rows, "No points yet."),
+    )
+}

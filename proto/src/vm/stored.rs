@@ -1,0 +1,94 @@
+//! What the cluster stores of a VM: its definition and its firmware state (docs/adr/0036).
+
+use crate::ids::DiskId;
+use crate::reason::Reason;
+use crate::refusal::Class;
+use crate::refusal::Refusal;
+use serde::Deserialize;
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use uuid::Uuid;
+
+/// The limit for a definition's XML, and for its encoded firmware state. Together they fit into one log entry.
+pub const STORED_BYTES_MAX: usize = 96 << 10;
+
+/// The names of the firmware's parts: UEFI variables, and the state of a TPM 2.0 or 1.2.
+pub const FIRMWARE_PARTS: [&str; 3] = ["uefi", "tpm2", "tpm1.2"];
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Definition {
+    pub id: Uuid,
+    pub name: String,
+    /// libvirt's XML, with an empty `<source sdm=''/>` in the element of each drive. It may contain secrets.
+    pub xml: Arc<str>,
+    /// These are apart from the XML, so that the state machine changes them without a parser.
+    pub drives: Vec<Drive>,
+}
+
+/// A device that has a disk of the catalog, or an empty CD-ROM drive.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Drive {
+    pub device: String,
+    pub disk: Option<DiskId>,
+    pub read_only: bool,
+    pub is_cdrom: bool,
+    /// The bus of a drive that was added later, and so has no element in the XML.
+    pub added_on: Option<String>,
+}
+
+impl Definition {
+    pub fn disks(&self) -> impl Iterator<Item = DiskId> + '_ {
+        self.drives.iter().filter_map(|drive| drive.disk)
+    }
+
+    pub fn writable_disks(&self) -> impl Iterator<Item = DiskId> + '_ {
+        self.drives.iter().filter(|drive| !drive.read_only).filter_map(|drive| drive.disk)
+    }
+
+    #[must_use]
+    pub fn drive_of(&self, disk: DiskId) -> Option<&Drive> {
+        self.drives.iter().find(|drive| drive.disk == Some(disk))
+    }
+}
+
+/// The file of each part, compressed with zlib and in Base64. An empty text resets that part at the next start.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Firmware(pub BTreeMap<String, Arc<str>>);
+
+/// A TPM's state has its keys, which must stay out of logs.
+impl std::fmt::Debug for Firmware {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_list().entries(self.0.keys()).finish()
+    }
+}
+
+impl Firmware {
+    /// # Errors
+    /// BAD_VM_DEFINITION, for an unknown part or too many bytes.
+    pub fn new(parts: impl IntoIterator<Item = (String, String)>) -> Result<Self, Refusal> {
+        let parts: BTreeMap<String, Arc<str>> = parts.into_iter().map(|(part, text)| (part, text.into())).collect();
+        let message = if parts.keys().any(|part| !FIRMWARE_PARTS.contains(&part.as_str())) {
+            format!("the firmware state has another part than {}", FIRMWARE_PARTS.join(", "))
+        } else if parts.values().map(|text| text.len()).sum::<usize>() > STORED_BYTES_MAX {
+            format!("the compressed firmware state is larger than {} KiB", STORED_BYTES_MAX >> 10)
+        } else {
+            return Ok(Self(parts));
+        };
+        Err(Refusal::new(Class::Invalid, Reason::BadVmDefinition, message)
+            .hint("give the VM's <nvram> a path on shared storage instead"))
+    }
+
+    #[must_use]
+    pub fn to_wire<T: FromIterator<(String, String)>>(&self) -> T {
+        self.0.iter().map(|(part, text)| (part.clone(), text.to_string())).collect()
+    }
+}
+
+/// The UUID of a definition that has none. It is the same on every host, so that the cluster recognizes a second start.
+#[must_use]
+pub fn default_id(name: &str) -> Uuid {
+    let mut bytes = [0; 16];
+    blake3::Hasher::new_derive_key("sdm VM UUID").update(name.as_bytes()).finalize_xof().fill(&mut bytes);
+    uuid::Builder::from_custom_bytes(bytes).into_uuid()
+}

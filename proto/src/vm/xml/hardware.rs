@@ -1,0 +1,100 @@
+//! Reads the devices of a VM for display, and finds the files in which libvirt keeps its firmware state.
+
+use super::definition;
+use super::definition::text;
+use super::document;
+use super::document::child;
+use super::document::child_attribute;
+use super::document::devices;
+use crate::vm::FIRMWARE_PARTS;
+use roxmltree::Node;
+use std::path::Path;
+use std::path::PathBuf;
+
+const VARIABLES_DIRECTORY: &str = "/var/lib/libvirt/qemu/nvram";
+const TPM_DIRECTORY: &str = "/var/lib/libvirt/swtpm";
+
+pub struct FirmwareFile {
+    /// One of `FIRMWARE_PARTS`.
+    pub part: &'static str,
+    /// `None` if the definition puts the file outside libvirt's directory. sdm then leaves it alone.
+    pub path: Option<PathBuf>,
+}
+
+pub fn firmware_files(xml: &str) -> Vec<FirmwareFile> {
+    let Ok(document) = document::parse(xml) else { return Vec::new() };
+    let (root, [uefi, tpm_2, tpm_1]) = (document.root_element(), FIRMWARE_PARTS);
+    let variables = child(root, "os").filter(|os| has_variables(*os)).map(|os| {
+        let nvram = child(os, "nvram");
+        let named = nvram.map(|nvram| definition::source_path(nvram).map_or_else(|| text(nvram), str::to_owned));
+        let path = match named.as_deref().unwrap_or_default().trim() {
+            "" => format!("{VARIABLES_DIRECTORY}/{}_VARS.fd", definition::name(root).unwrap_or_default()).into(),
+            path => PathBuf::from(path),
+        };
+        let is_file = nvram.and_then(|nvram| nvram.attribute("type")).is_none_or(|kind| kind == "file");
+        FirmwareFile {
+            part: uefi,
+            path: (is_file && path.parent() == Some(Path::new(VARIABLES_DIRECTORY))).then_some(path),
+        }
+    });
+    let mut backends = devices(root, "tpm").filter_map(|tpm| child(tpm, "backend"));
+    let tpm = backends.find(|backend| backend.attribute("type") == Some("emulator")).map(|backend| {
+        let (part, file) = if backend.attribute("version") == Some("1.2") { (tpm_1, "tpm") } else { (tpm_2, "tpm2") };
+        let id = definition::id(root).ok().flatten().unwrap_or_default();
+        FirmwareFile {
+            part,
+            path: child(backend, "source")
+                .is_none()
+                .then(|| format!("{TPM_DIRECTORY}/{id}/{part}/{file}-00.permall").into()),
+        }
+    });
+    variables.into_iter().chain(tpm).collect()
+}
+
+fn has_variables(os: Node<'_, '_>) -> bool {
+    let is_uefi = os.attribute("firmware") == Some("efi") || child_attribute(os, "loader", "type") == Some("pflash");
+    is_uefi && child_attribute(os, "loader", "stateless") != Some("yes")
+}
+
+/// The kind and the description of each device, except for the disks of the catalog. Viewers see the result, so it has
+/// only listed attributes, which hold no secret.
+pub fn hardware(xml: &str) -> Vec<(&'static str, String)> {
+    let Ok(document) = document::parse(xml) else { return Vec::new() };
+    let root = document.root_element();
+    let words = |node: Node<'_, '_>, attributes: &[(&str, &str)]| {
+        let value = |(name, key): &(&str, &str)| {
+            if name.is_empty() { node.attribute(*key) } else { child_attribute(node, name, key) }
+        };
+        attributes.iter().filter_map(value).collect::<Vec<_>>().join(" ")
+    };
+    let mut found = vec![("cpus", child(root, "vcpu").map_or("1".to_owned(), text))];
+    found.extend(
+        child(root, "memory")
+            .map(|memory| ("memory", format!("{} {}", text(memory), memory.attribute("unit").unwrap_or("KiB")))),
+    );
+    found.extend(
+        child(root, "os").map(|os| ("machine", words(os, &[("type", "arch"), ("type", "machine"), ("", "firmware")]))),
+    );
+    let others = devices(root, "disk").filter(|disk| child_attribute(*disk, "source", "sdm").is_none());
+    found.extend(others.map(|disk| {
+        let content = if definition::has_source(disk) { "not in the catalog" } else { "empty" };
+        (
+            if definition::is_cdrom(disk) { "cdrom" } else { "disk" },
+            format!("{}: {content}", words(disk, &[("target", "dev")])),
+        )
+    }));
+    let kinds: [(_, &[_]); 4] = [
+        (
+            "interface",
+            &[("mac", "address"), ("model", "type"), ("", "type"), ("source", "network"), ("source", "bridge")],
+        ),
+        ("tpm", &[("backend", "type"), ("backend", "version")]),
+        ("graphics", &[("", "type")]),
+        ("hostdev", &[("", "type")]),
+    ];
+    for (kind, attributes) in kinds {
+        found.extend(devices(root, kind).map(|device| (kind, words(device, attributes))));
+    }
+    found.retain(|(_, description)| !description.is_empty());
+    found
+}

@@ -1,0 +1,46 @@
+//! Completes a definition, so that the guest sees the same hardware at each start and on every host.
+
+use super::document::child;
+use super::document::child_attribute;
+use super::document::devices;
+use super::edits::Edit;
+use super::edits::after;
+use super::edits::append;
+use super::edits::set;
+use roxmltree::Node;
+use uuid::Uuid;
+
+/// As many as virt-install gives a q35 machine. Each device takes one, and libvirt would add only one spare.
+const ROOT_PORTS: usize = 14;
+
+/// Adds the UUID, MAC addresses and PCIe ports that are missing.
+pub(super) fn complete(root: Node<'_, '_>, id: Uuid) -> Vec<Edit> {
+    let name = child(root, "name").filter(|_| child(root, "uuid").is_none());
+    let mut edits = Vec::from_iter(name.map(|name| after(name, &[format!("<uuid>{id}</uuid>")])));
+    let taken: Vec<_> =
+        devices(root, "interface").filter_map(|interface| child_attribute(interface, "mac", "address")).collect();
+    let free = (0..).map(|number| mac_address(id, number)).filter(|address| !taken.contains(&address.as_str()));
+    let incomplete =
+        devices(root, "interface").filter(|interface| child_attribute(*interface, "mac", "address").is_none());
+    edits.extend(incomplete.zip(free).map(|(interface, address)| match child(interface, "mac") {
+        Some(mac) => set(mac, "address", &address),
+        None => append(interface, &format!("<mac address='{address}'/>")),
+    }));
+    let machine = child(root, "os").and_then(|os| child_attribute(os, "type", "machine")).unwrap_or_default();
+    // A definition with PCI controllers or addresses has a topology of its own.
+    let has_topology = root.descendants().any(|node| node.attribute("type") == Some("pci"));
+    if let Some(list) = child(root, "devices").filter(|_| machine.contains("q35") && !has_topology) {
+        let port = |index| format!("  <controller type='pci' index='{index}' model='pcie-root-port'/>\n  ");
+        edits.push(append(list, &(1..=ROOT_PORTS).map(port).collect::<String>()));
+    }
+    edits
+}
+
+/// A locally administered address. With libvirt's 24 random bits, one in nine clusters of 2,000 VMs would have a collision.
+fn mac_address(id: Uuid, number: u32) -> String {
+    let hash = blake3::Hasher::new_derive_key("sdm MAC address")
+        .update(id.as_bytes())
+        .update(&number.to_be_bytes())
+        .finalize();
+    hash.as_bytes().iter().take(5).fold("52".to_owned(), |address, byte| format!("{address}:{byte:02x}"))
+}

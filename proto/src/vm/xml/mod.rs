@@ -1,0 +1,51 @@
+//! libvirt's XML.
+//!
+//! - `document`: parses text within limits, and reports errors with their position.
+//! - `definition`: reads a VM's definition.
+//! - `elements`: writes disks, leases and the arguments of calls.
+//! - `safety`: refuses disk options that would corrupt an sdm disk.
+//! - `edits`: changes parts of a text.
+//! - `identity`: completes what a guest needs to be the same at each start.
+//! - `template`: fills in the disks of a user's file.
+//! - `stored`: converts between a user's file and a stored definition.
+//! - `hardware`: the devices of a VM for display, and the files of its firmware.
+
+mod definition;
+mod document;
+mod edits;
+mod elements;
+mod hardware;
+mod identity;
+mod safety;
+mod stored;
+mod template;
+
+pub use definition::layer_names;
+pub use definition::mentions_sdm_disk;
+pub use definition::parse_active_vm;
+pub use definition::parse_vm;
+pub use definition::relabels;
+pub use document::BYTES_MAX;
+pub use document::XmlError;
+pub use elements::copy_target;
+pub use elements::device_reference;
+pub use elements::disk_element;
+pub use elements::fit_labels;
+pub use elements::free_device;
+pub use elements::free_name;
+pub use elements::lease_element;
+pub use elements::plug_bus;
+pub use elements::serial_element;
+pub use elements::snapshot;
+pub use hardware::FirmwareFile;
+pub use hardware::firmware_files;
+pub use hardware::hardware;
+pub use safety::check_disks;
+pub use stored::copy_definition;
+pub use stored::parse_definition;
+pub use stored::render;
+pub use stored::used_devices;
+pub use template::DiskRef;
+pub use template::FilledDisk;
+pub use template::Template;
+pub use template::medium_element;

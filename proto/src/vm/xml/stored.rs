@@ -1,0 +1,160 @@
+//! Converts between a user's XML and the definition that the cluster stores.
+
+use super::definition;
+use super::document;
+use super::document::XmlError;
+use super::document::child;
+use super::document::child_attribute;
+use super::document::devices;
+use super::document::is;
+use super::document::quoted;
+use super::edits::append;
+use super::edits::apply;
+use super::edits::removal;
+use super::edits::set;
+use super::elements;
+use super::identity;
+use super::safety::check_disks;
+use super::template;
+use super::template::FilledDisk;
+use super::template::Template;
+use crate::ids::DiskId;
+use crate::order::StableVolume;
+use crate::refusal::Refusal;
+use crate::vm::Definition;
+use crate::vm::Drive;
+use crate::vm::STORED_BYTES_MAX;
+use quick_xml::escape::escape;
+use roxmltree::Node;
+use std::collections::BTreeSet;
+use uuid::Uuid;
+
+/// Checks and completes a definition. `resolve` finds a disk by its name or id.
+pub fn parse_definition(
+    text: &str,
+    id: Uuid,
+    resolve: impl Fn(&str) -> Result<DiskId, Refusal>,
+) -> Result<Definition, Refusal> {
+    let (template, document) = (Template::parse(text)?, document::parse(text)?);
+    let any_volume = StableVolume { domain: id, disk: id, volume: id, qcow2: false, block: false };
+    let any_disk = FilledDisk { chain: vec![any_volume], leased: false, discards: false };
+    check_disks(&template.fill(&vec![any_disk; template.disks().len()], id))?;
+    let root = document.root_element();
+    let (mut edits, mut used, mut drives) =
+        (identity::complete(root, id), template::device_names(root), Vec::<Drive>::new());
+    edits.extend(template::old_leases(root));
+    // libvirt would delete the state of a transient VM's TPM at each stop, even if the cluster has not received it.
+    let backends = devices(root, "tpm").filter_map(|tpm| child(tpm, "backend"));
+    edits.extend(
+        backends
+            .filter(|backend| backend.attribute("type") == Some("emulator"))
+            .map(|backend| set(backend, "persistent_state", "yes")),
+    );
+    for element in devices(root, "disk") {
+        let disk = template::named_disk(element)?.map(|name| resolve(&name)).transpose()?;
+        let is_cdrom = definition::is_cdrom(element);
+        if disk.is_none() && (!is_cdrom || definition::has_source(element)) {
+            continue;
+        }
+        let mut added = Vec::new();
+        let device = template::name_device(&mut edits, element, &mut used, &mut added);
+        if drives.iter().any(|other| other.device == device || (disk.is_some() && other.disk == disk)) {
+            let message = format!("the device {} has the name or the disk of another one", quoted(&device));
+            return Err(XmlError::at(element, &message, "change or remove one of the two <disk> elements").into());
+        }
+        edits.extend(element.children().filter(|node| is(*node, "backingStore") || is(*node, "mirror")).map(removal));
+        match child(element, "source") {
+            Some(source) => edits.push((source.range(), source_element(""))),
+            None => added.push(source_element("")),
+        }
+        // QEMU gives the disks on other buses a serial number, which the guest may already rely on.
+        let lacks_serial = device.starts_with("vd") && child(element, "serial").is_none();
+        added.extend(disk.filter(|_| lacks_serial).map(|disk| elements::serial_element(disk.uuid())));
+        // The cache mode cannot change when a medium is inserted.
+        match child(element, "driver") {
+            _ if !is_cdrom => {}
+            Some(driver) => edits.push(set(driver, "cache", "none")),
+            None => added.push("<driver name='qemu' cache='none'/>".to_owned()),
+        }
+        edits.push(append(element, &added.concat()));
+        drives.push(Drive { device, disk, read_only: definition::is_read_only(element), is_cdrom, added_on: None });
+    }
+    let xml = apply(document.input_text(), edits);
+    if xml.len() > STORED_BYTES_MAX {
+        let message = format!(
+            "the definition has {} bytes, but the cluster stores at most {} KiB",
+            xml.len(),
+            STORED_BYTES_MAX >> 10
+        );
+        return Err(XmlError {
+            message,
+            hint: "remove comments and metadata, or start the VM from its file".to_owned(),
+        }
+        .into());
+    }
+    Ok(Definition { id, name: template.name().to_owned(), xml: xml.into(), drives })
+}
+
+fn source_element(disk: &str) -> String {
+    format!("<source sdm='{}'/>", escape(disk))
+}
+
+/// The disks that have a `<source sdm=''/>`, each with that element.
+fn sources<'a, 'i>(root: Node<'a, 'i>) -> impl Iterator<Item = (Node<'a, 'i>, Node<'a, 'i>)> {
+    devices(root, "disk")
+        .filter_map(|disk| Some((disk, child(disk, "source").filter(|source| source.has_attribute("sdm"))?)))
+}
+
+/// The XML with the current drives, in the form that users write. `name_of` returns a disk's name or id.
+pub fn render(definition: &Definition, name_of: impl Fn(DiskId) -> String) -> String {
+    let Ok(document) = document::parse(&definition.xml) else { return definition.xml.to_string() };
+    let (root, mut edits) = (document.root_element(), Vec::new());
+    for (element, source) in sources(root) {
+        let device = child_attribute(element, "target", "dev").unwrap_or_default();
+        let drive = definition.drives.iter().find(|drive| drive.device == device && drive.added_on.is_none());
+        edits.push(match drive.map(|drive| drive.disk) {
+            Some(Some(disk)) => set(source, "sdm", &name_of(disk)),
+            Some(None) => removal(source),
+            None => removal(element),
+        });
+    }
+    let added = definition.drives.iter().filter_map(|drive| {
+        let (disk, target) = (drive.disk?, elements::target(&drive.device, drive.added_on.as_ref()?));
+        let (source, serial) = (source_element(&name_of(disk)), elements::serial_element(disk.uuid()));
+        Some(format!("  <disk>{source}{target}{serial}{}</disk>\n  ", if drive.read_only { "<readonly/>" } else { "" }))
+    });
+    edits.extend(child(root, "devices").map(|list| append(list, &added.collect::<String>())));
+    apply(document.input_text(), edits)
+}
+
+/// The device names of all disks, also of those that are not in the catalog.
+pub fn used_devices(definition: &Definition) -> BTreeSet<String> {
+    let xml = render(definition, |disk| disk.to_string());
+    document::parse(&xml).map(|document| template::device_names(document.root_element())).unwrap_or_default()
+}
+
+/// The definition of a VM's copy, whose name has the suffix. A disk for which `replace` has no new name is left out.
+pub fn copy_definition(xml: &str, suffix: &str, replace: impl Fn(&str) -> Option<String>) -> Result<String, XmlError> {
+    let document = document::parse(xml)?;
+    let (root, mut edits) = (document.root_element(), Vec::new());
+    if !suffix.is_empty() {
+        edits.extend(child(root, "name").map(|name| append(name, &escape(suffix))));
+        // The copy must share neither the UUID nor a file of firmware state with the original.
+        let smbios = child(root, "sysinfo")
+            .and_then(|info| child(info, "system"))
+            .into_iter()
+            .flat_map(|system| system.children());
+        let variables =
+            child(root, "os").and_then(|os| child(os, "nvram")).into_iter().flat_map(|nvram| nvram.children());
+        let tpm_states = devices(root, "tpm").filter_map(|tpm| child(child(tpm, "backend")?, "source"));
+        let ids = smbios.filter(|entry| entry.attribute("name") == Some("uuid")).chain(child(root, "uuid"));
+        edits.extend(ids.chain(variables).chain(tpm_states).map(|node| (node.range(), String::new())));
+    }
+    for (element, source) in sources(root) {
+        edits.push(match source.attribute("sdm").and_then(&replace) {
+            Some(disk) => set(source, "sdm", &disk),
+            None => removal(if definition::is_cdrom(element) { source } else { element }),
+        });
+    }
+    Ok(apply(document.input_text(), edits))
+}

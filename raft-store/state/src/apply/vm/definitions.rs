@@ -1,0 +1,113 @@
+//! Changes the definitions and the firmware state of VMs, and keeps their versions for snapshots and replicas.
+
+use crate::plan::definitions::revert_target;
+use crate::runs;
+use crate::state::State;
+use crate::state::definitions::put_definition;
+use crate::state::definitions::remove_definition;
+use crate::tables::definitions::DefinedVm;
+use crate::tables::definitions::DefinitionChange;
+use crate::tables::definitions::VmVersion;
+use crate::tables::runs::Uuid;
+use crate::tables::txn::Phase;
+use crate::tables::txn::Spec;
+use crate::tables::txn::Txn;
+use sdm_proto::ids::TxnId;
+use sdm_proto::ids::WorkerId;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::token::Token;
+use sdm_proto::vm::Firmware;
+use std::collections::BTreeSet;
+
+pub(in crate::apply) fn change(state: &mut State, vm: Uuid, change: DefinitionChange) {
+    let row = match (change, state.definitions.get(&vm).cloned()) {
+        (DefinitionChange::Define { definition, firmware, .. }, Some(old)) if firmware.0.is_empty() => {
+            DefinedVm { definition: *definition, ..old }
+        }
+        (DefinitionChange::Define { definition, firmware, .. }, _) => {
+            DefinedVm { definition: *definition, firmware, firmware_host: None }
+        }
+        (DefinitionChange::Attach(drive), Some(mut row)) => {
+            row.definition.drives.retain(|old| old.device != drive.device);
+            row.definition.drives.push(drive);
+            row
+        }
+        (DefinitionChange::Detach(disk), Some(mut row)) => {
+            row.definition.drives.iter_mut().for_each(|drive| _ = drive.disk.take_if(|own| *own == disk));
+            row.definition.drives.retain(|drive| drive.disk.is_some() || drive.is_cdrom);
+            row
+        }
+        (DefinitionChange::Undefine, _) | (_, None) => {
+            remove_definition(state, vm);
+            return keep_versions(state, vm, &BTreeSet::new());
+        }
+    };
+    put_definition(state, row);
+}
+
+/// Only the host on which the guest runs has its firmware state. A fenced host has no side any more.
+pub(super) fn report_firmware(
+    state: &mut State,
+    worker: WorkerId,
+    token: Token,
+    firmware: &Firmware,
+) -> Result<(), Refusal> {
+    let Some((run, _)) = runs::runs_at(state, worker).find(|(_, side)| side.token == token) else { return Ok(()) };
+    if run.worker() != worker {
+        return runs::refuse_migrating(state, run);
+    }
+    if let Some(mut row) = state.definitions.get(&run.id).cloned() {
+        // A part that the host could not read keeps its last state.
+        row.firmware.0.extend(firmware.0.clone());
+        put_definition(state, DefinedVm { firmware_host: Some(worker), ..row });
+    }
+    Ok(())
+}
+
+pub(in crate::apply) fn save_version(state: &mut State, vm: Uuid, key: (Uuid, TxnId)) {
+    if let Some(DefinedVm { definition, firmware, .. }) = state.definitions.get(&vm).cloned() {
+        state.vm_versions.put(key, VmVersion { key, definition, firmware });
+    }
+}
+
+/// Removes the other versions of a VM or a replica.
+pub(in crate::apply) fn keep_versions(state: &mut State, owner: Uuid, kept: &BTreeSet<TxnId>) {
+    let keys =
+        state.vm_versions.from_key(&(owner, TxnId::default())).map(|(key, _)| *key).take_while(|(of, _)| *of == owner);
+    for key in keys.filter(|(_, txn)| !kept.contains(txn)).collect::<Vec<_>>() {
+        state.vm_versions.remove(&key);
+    }
+}
+
+/// Makes the firmware state follow the snapshots of a VM's disks, in the entry that commits them.
+pub(in crate::apply) fn txn_ended(state: &mut State, txn: &mut Txn) {
+    if let Spec::Definition { change: DefinitionChange::Define { definition, firmware, .. }, .. } = &mut txn.spec {
+        // Thousands of finished transactions are kept, and the history must have no secrets.
+        (definition.xml, *firmware) = Default::default();
+    }
+    if !matches!(txn.phase, Phase::Committed(_)) {
+        return;
+    }
+    let vms = if let Spec::SnapshotVm { vm, .. } | Spec::SnapshotDisks { vm: Some(vm), .. } = txn.spec {
+        save_version(state, vm, (vm, txn.id));
+        vec![vm]
+    } else if let Spec::RevertVm { vm, disks, snapshots, .. } = &txn.spec {
+        let snapshot = revert_target(state, disks, snapshots, 0).and_then(|(_, volume)| volume.snapshot.as_ref());
+        let version = snapshot.and_then(|snapshot| state.vm_versions.get(&(*vm, snapshot.txn)));
+        if let Some((version, mut row)) = version.zip(state.definitions.get(vm).cloned()) {
+            row.firmware.0.extend(version.firmware.0.clone());
+            put_definition(state, DefinedVm { firmware_host: None, ..row });
+        }
+        vec![*vm]
+    } else if let Spec::DeleteSnapshot { disk, .. } | Spec::RevertSnapshot { disk, .. } = txn.spec {
+        runs::definitions_of(state, disk).map(|definition| definition.id).collect()
+    } else {
+        return;
+    };
+    for vm in vms {
+        let disks = state.definitions.get(&vm).into_iter().flat_map(|row| row.definition.disks());
+        let kept =
+            disks.flat_map(|disk| state.chain(disk)).filter_map(|row| Some(row.snapshot.as_ref()?.txn)).collect();
+        keep_versions(state, vm, &kept);
+    }
+}

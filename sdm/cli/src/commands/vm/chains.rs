@@ -1,0 +1,189 @@
+//! `sdm vm delete-snapshot`, `revert` and `move`, which change all writable disks of a VM.
+
+use super::changes::carry_out;
+use super::vm_of;
+use crate::commands::common::JobMutation;
+use crate::commands::common::confirm::Confirmation;
+use crate::commands::common::submit::Change;
+use crate::commands::common::submit::plan_of;
+use crate::context::Context;
+use crate::output::ExitCode;
+use crate::output::Failure;
+use crate::output::Report;
+use crate::values::parse_name;
+use crate::values::parse_reference;
+use crate::views::TransactionText;
+use clap::Args;
+use sdm_client::MutationResponse;
+use sdm_client::services;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::text::quoted;
+use sdm_proto::text::shell_word;
+use sdm_proto::wire::v1;
+use serde::Serialize;
+
+#[derive(Args, Debug)]
+pub struct DeleteVmSnapshot {
+    /// VM name or UUID
+    vm: String,
+    /// Snapshot name
+    snapshot: String,
+    #[command(flatten)]
+    confirmed: Confirmation,
+    #[command(flatten)]
+    mutation: JobMutation,
+}
+
+#[derive(Args, Debug)]
+pub struct RevertVm {
+    /// VM name or UUID
+    vm: String,
+    /// Snapshot name
+    snapshot: String,
+    /// Allow discarding the snapshots that are newer
+    #[arg(long)]
+    discard_newer: bool,
+    /// Power the VM off first if it runs
+    #[arg(long)]
+    stop: bool,
+    #[command(flatten)]
+    confirmed: Confirmation,
+    #[command(flatten)]
+    change: Change,
+}
+
+#[derive(Args, Debug)]
+pub struct MoveVm {
+    /// VM name or UUID
+    vm: String,
+    /// Name or id of the target domain
+    #[arg(long, value_name = "DOMAIN")]
+    to: String,
+    #[command(flatten)]
+    mutation: JobMutation,
+}
+
+#[derive(Serialize)]
+struct DiskResults {
+    transactions: Vec<v1::Transaction>,
+}
+
+impl Report for DiskResults {
+    fn text(&self) -> String {
+        if self.transactions.is_empty() {
+            "no disk had to be changed\n".to_owned()
+        } else {
+            self.transactions.iter().map(|txn| txn.done()).collect()
+        }
+    }
+}
+
+/// Runs a transaction for each wanted disk, after a dry run for all of them. Repeating the command finishes the rest.
+async fn for_each_disk<A: MutationResponse>(
+    context: &Context,
+    mutation: &JobMutation,
+    vm: &v1::Vm,
+    is_wanted: impl Fn(&v1::VmDisk) -> bool,
+    send: impl AsyncFn(String, v1::MutationHeader) -> Result<A, sdm_client::Error>,
+) -> Result<ExitCode, Failure> {
+    let (mut parts, mut transactions) = (Vec::new(), Vec::new());
+    for (number, disk) in (0..).zip(&vm.disks).filter(|(_, disk)| !disk.read_only && is_wanted(disk)) {
+        let header = mutation.part(number)?.header()?;
+        let plan = plan_of(send(disk.disk_id.clone(), v1::MutationHeader { dry_run: true, ..header.clone() }).await?)?;
+        parts.push((disk, header, plan.summary));
+    }
+    for (disk, header, label) in &parts {
+        let ask = send(disk.disk_id.clone(), header.clone());
+        transactions.extend(Change::<JobMutation>::default().carry_out(context, header, label, ask).await?);
+    }
+    if transactions.len() < parts.len() {
+        Ok(ExitCode::Done)
+    } else {
+        context.printer.print(&DiskResults { transactions })
+    }
+}
+
+fn snapshot_position(vm: &v1::Vm, name: &str) -> Result<usize, Refusal> {
+    vm.snapshots.iter().position(|snapshot| snapshot.name == name.trim()).ok_or_else(|| {
+        let message = format!("no disk of VM {} has a snapshot {}", quoted(&vm.name), quoted(name));
+        Refusal::new(Class::NotFound, Reason::SnapshotNotFound, message)
+            .hint(format!("sdm vm snapshots {}", shell_word(&vm.name)))
+    })
+}
+
+impl DeleteVmSnapshot {
+    pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+        let vm = vm_of(context, &self.vm).await?;
+        let v1::VmSnapshot { name, disks, .. } = &vm.snapshots[snapshot_position(&vm, &self.snapshot)?];
+        if !self.mutation.header()?.dry_run {
+            self.confirmed.ask(&format!("delete snapshot {name} of {}", disks.join(", ")), &[]).await?;
+        }
+        let send = async |disk, header| {
+            let request =
+                v1::DeleteSnapshotRequest { header: Some(header), disk, snapshot: name.clone(), in_place: false };
+            context.cluster.call(async |link| services::snapshots(link).delete_snapshot(request.clone()).await).await
+        };
+        for_each_disk(context, &self.mutation, &vm, |disk| disks.contains(&disk.disk), send).await
+    }
+}
+
+impl MoveVm {
+    pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+        let (to, vm) = (parse_reference("--to", &self.to)?, vm_of(context, &self.vm).await?);
+        let send = async |disk, header| {
+            let request = v1::MoveDiskRequest { header: Some(header), disk, to_domain: to.clone() };
+            context.cluster.call(async |link| services::disks(link).move_disk(request.clone()).await).await
+        };
+        for_each_disk(context, &self.mutation, &vm, |disk| disk.domain != to && disk.domain_id != to, send).await
+    }
+}
+
+impl RevertVm {
+    pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+        let (header, snapshot) =
+            (self.change.mutation.header()?, String::from(parse_name("SNAPSHOT", &self.snapshot)?));
+        let send = async |header| {
+            let request = v1::RevertVmRequest {
+                header: Some(header),
+                vm: self.vm.clone(),
+                snapshot: snapshot.clone(),
+                discard_newer: self.discard_newer,
+            };
+            context.cluster.call(async |link| services::vms(link).revert_vm(request.clone()).await).await
+        };
+        // The cluster reports a running VM only when all disks have the snapshot.
+        match send(v1::MutationHeader { dry_run: true, ..header.clone() }).await {
+            Err(error) if self.stop && !header.dry_run && error.refusal.reason == Reason::VmRunning => {
+                self.power_off(context).await?
+            }
+            Ok(_) | Err(_) => self.confirmed.review(&header, &send).await?,
+        }
+        carry_out(context, &self.change, &header, "revert the VM", send(header.clone())).await
+    }
+
+    async fn power_off(&self, context: &Context) -> Result<(), Failure> {
+        let vm = vm_of(context, &self.vm).await?;
+        if let Some(newer) =
+            vm.snapshots.get(snapshot_position(&vm, &self.snapshot)? + 1).filter(|_| !self.discard_newer)
+        {
+            let message = format!("reverting would discard the newer snapshot {}", newer.name);
+            return Err(Refusal::new(Class::Precondition, Reason::NewerSnapshots, message)
+                .hint("pass --discard-newer")
+                .into());
+        }
+        if let Some(v1::VmDisk { disk, .. }) = vm.disks.iter().find(|disk| !disk.read_only && !disk.persistent) {
+            let message = format!("disk {disk} would not be reverted, because the VM's definition does not have it");
+            let hint = format!("detach it, or add it: sdm vm attach {} {disk} --persistent", shell_word(&vm.name));
+            return Err(Refusal::new(Class::Precondition, Reason::StaleDefinition, message).hint(hint).into());
+        }
+        let action =
+            format!("power off VM {}, and discard all writes since snapshot {}", quoted(&vm.name), self.snapshot);
+        self.confirmed.ask(&action, &[]).await?;
+        let header = v1::MutationHeader { request_id: sdm_client::new_request_id(), ..self.change.mutation.header()? };
+        let request = v1::StopVmRequest { header: Some(header.clone()), vm: vm.id, force: true };
+        let stop = async |link| services::vms(link).stop_vm(request.clone()).await;
+        <Change>::default().submit(context, &header, "power off the VM", stop).await.map(drop)
+    }
+}

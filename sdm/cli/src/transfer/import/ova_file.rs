@@ -1,0 +1,117 @@
+//! Lists and checks a local OVA before anything is imported from it. Its files are read in place, and never extracted.
+
+use super::ova::Member;
+use super::ova::member_of;
+use percent_encoding::percent_decode_str;
+use sdm_client::Error;
+use sdm_client::transfer::Reader;
+use sdm_client::transfer::read_error;
+use sdm_proto::text::quoted;
+use std::fs::File;
+use std::io;
+use std::io::Read;
+use std::io::Seek;
+use std::io::SeekFrom;
+use std::path::Path;
+use std::path::PathBuf;
+
+/// An export has a few files for each disk.
+const ENTRIES_MAX: usize = 1_000;
+
+/// For the descriptor and the manifest. Descriptors with a licence in many languages reach 1 MiB.
+const TEXT_BYTES_MAX: u64 = 4 << 20;
+
+#[derive(Clone, Debug)]
+pub struct Entry {
+    pub archive: PathBuf,
+    pub name: String,
+    pub size: u64,
+    offset: u64,
+    /// From the archive's manifest.
+    pub sha256: Option<String>,
+}
+
+impl Entry {
+    pub(super) fn reader(&self) -> Result<Reader, Error> {
+        Ok(Box::new(self.open().map_err(|error| read_error(&self.name, error))?))
+    }
+
+    fn open(&self) -> io::Result<io::Take<File>> {
+        let mut file = File::open(&self.archive)?;
+        file.seek(SeekFrom::Start(self.offset))?;
+        Ok(file.take(self.size))
+    }
+
+    fn text(&self) -> io::Result<String> {
+        if self.size > TEXT_BYTES_MAX {
+            return Err(io::Error::other(format!("{:?} is larger than {} MiB", self.name, TEXT_BYTES_MAX >> 20)));
+        }
+        let mut bytes = Vec::new();
+        self.open()?.read_to_end(&mut bytes)?;
+        // oVirt pads the descriptor with zeros.
+        Ok(String::from_utf8_lossy(&bytes).trim_end_matches('\0').to_owned())
+    }
+}
+
+pub struct OvaFile {
+    pub descriptor: String,
+    pub has_manifest: bool,
+    entries: Vec<Entry>,
+}
+
+impl OvaFile {
+    pub fn open(path: &Path) -> io::Result<Self> {
+        let mut entries = list(path)?;
+        // macOS stores the attributes of a file as `._NAME`.
+        let ending = |suffix| {
+            entries.iter().filter(move |entry| {
+                entry.name.to_ascii_lowercase().ends_with(suffix) && !format!("/{}", entry.name).contains("/._")
+            })
+        };
+        let [descriptor] = ending(".ovf").collect::<Vec<_>>()[..] else {
+            return Err(io::Error::other("it must have exactly one OVF descriptor"));
+        };
+        let directory = descriptor.name.trim_end_matches(|letter| letter != '/').to_owned();
+        let (descriptor, manifest) = (descriptor.text()?, ending(".mf").next().map(Entry::text).transpose()?);
+        for entry in &mut entries {
+            entry.name = entry.name.strip_prefix(&directory).unwrap_or(&entry.name).to_owned();
+            let name = format!("({})", entry.name);
+            let mut lines = manifest.iter().flat_map(|text| text.lines());
+            let sum = lines.find_map(|line| line.strip_prefix("SHA256")?.trim_start().strip_prefix(&name));
+            entry.sha256 = sum.map(|sum| format!("sha256:{}", sum.trim_matches([' ', '='])));
+        }
+        Ok(Self { descriptor, has_manifest: manifest.is_some(), entries })
+    }
+
+    pub fn entry(&self, href: &str) -> Option<&Entry> {
+        self.entries
+            .iter()
+            .find(|entry| entry.name == href || entry.name == percent_decode_str(href).decode_utf8_lossy())
+    }
+}
+
+fn list(path: &Path) -> io::Result<Vec<Entry>> {
+    let metadata = std::fs::metadata(path)?;
+    if !metadata.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    let (mut archive, mut entries) = (tar::Archive::new(File::open(path)?), Vec::new());
+    for entry in archive.entries_with_seek()? {
+        let mut entry = entry.map_err(|_| io::Error::other("it is damaged, or is not an uncompressed tar archive"))?;
+        let (Member { name, size, is_plain }, offset) = (member_of(&mut entry)?, entry.raw_file_position());
+        let fault = if name.starts_with('/') || name.split(['/', '\\']).any(|part| part == "..") {
+            "leaves the archive's directory"
+        } else if !is_plain && !entry.header().entry_type().is_dir() {
+            "is a link, a device or a sparse file"
+        } else if offset.saturating_add(size) > metadata.len() {
+            "is truncated"
+        } else if entries.len() == ENTRIES_MAX {
+            &format!("exceeds the limit of {ENTRIES_MAX} entries")
+        } else {
+            entries.push(Entry { archive: path.to_owned(), name, size, offset, sha256: None });
+            continue;
+        };
+        return Err(io::Error::other(format!("its entry {} {fault}", quoted(&name))));
+    }
+    Ok(entries)
+}

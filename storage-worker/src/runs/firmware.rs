@@ -1,0 +1,171 @@
+//! Moves a VM's firmware state between libvirt's files and the worker's notes. Only root can open those files, so this
+//! runs in libvirt's hook (docs/adr/0036).
+
+use super::DiskRunDir;
+use super::NoteKind;
+use super::RunDir;
+use super::disk::if_present;
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use flate2::Compression;
+use flate2::read::ZlibDecoder;
+use flate2::read::ZlibEncoder;
+use sdm_proto::vm::xml::firmware_files;
+use serde::Deserialize;
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::fs;
+use std::fs::File;
+use std::io;
+use std::io::Read;
+use std::io::Write;
+use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::path::PathBuf;
+use std::time::Duration;
+use uuid::Uuid;
+
+/// The size of the UEFI variables on Arm, which are the largest.
+const FILE_BYTES_MAX: u64 = 64 << 20;
+
+/// How often the hook polls the files, and the worker the note.
+pub(crate) const POLL_INTERVAL_MS: u64 = 500;
+
+/// The content of a `NoteKind::StoredFirmware`.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct StoredFirmware {
+    pub parts: BTreeMap<String, String>,
+    /// This host reported the parts, so its own files are at least as new.
+    pub is_own: bool,
+}
+
+/// The content of a `NoteKind::CurrentFirmware`: the parts, or why they cannot be read.
+pub(crate) type CurrentFirmware = Result<BTreeMap<String, String>, String>;
+
+pub struct FirmwareFiles {
+    vm: Uuid,
+    files: Vec<(&'static str, PathBuf)>,
+    notes: DiskRunDir,
+}
+
+impl FirmwareFiles {
+    /// `None` if the VM has no firmware state in libvirt's directories.
+    pub fn of(vm: Uuid, xml: &str) -> Option<Self> {
+        let files: Vec<_> = firmware_files(xml).into_iter().filter_map(|file| Some((file.part, file.path?))).collect();
+        (!files.is_empty()).then(|| Self { vm, files, notes: DiskRunDir::default() })
+    }
+
+    /// Writes the stored state. Call it when the run has begun, and before QEMU starts.
+    pub fn install(&self) -> io::Result<()> {
+        let Some(note) = self.notes.note(NoteKind::StoredFirmware, self.vm)? else { return Ok(()) };
+        let stored: StoredFirmware = serde_json::from_slice(&note)?;
+        for (part, path) in &self.files {
+            match stored.parts.get(*part).map(String::as_str) {
+                None => {}
+                // This host has done the reset, but could not report the new state.
+                Some("") if stored.is_own => {}
+                // libvirt sets up a new TPM only if it has no directory.
+                Some("") => match path.parent().filter(|directory| directory.ends_with(part)) {
+                    Some(directory) => _ = if_present(fs::remove_dir_all(directory))?,
+                    None => _ = if_present(fs::remove_file(path))?,
+                },
+                // A power cut can leave an empty file.
+                Some(_) if stored.is_own && fs::metadata(path).is_ok_and(|file| file.len() > 0) => {}
+                Some(text) => replace_file(
+                    path,
+                    &read_all(ZlibDecoder::new(&BASE64_STANDARD.decode(text).map_err(io::Error::other)?[..]))?,
+                )?,
+            }
+        }
+        self.notes.remove_note(NoteKind::StoredFirmware, self.vm)
+    }
+
+    /// Marks the files as those of a guest, and ends an earlier `watch`.
+    pub fn begin_watch(&self) -> io::Result<()> {
+        self.notes.write_note(NoteKind::FirmwareWatch, self.vm, &[])
+    }
+
+    /// Passes each change to the worker, until `end_watch` or the next `begin_watch`.
+    pub fn watch(&self) -> io::Result<()> {
+        let (mark, mut passed) = (File::open(self.notes.note_path(NoteKind::FirmwareWatch, self.vm))?, None);
+        loop {
+            let versions = Some(self.versions());
+            // File times are coarse. After this pause, a later write has a later time.
+            std::thread::sleep(Duration::from_millis(POLL_INTERVAL_MS));
+            mark.lock()?;
+            if mark.metadata()?.nlink() == 0 {
+                return Ok(());
+            }
+            if versions != passed && self.pass_to_worker().is_ok() {
+                passed = versions;
+            }
+            mark.unlock()?;
+        }
+    }
+
+    /// Passes the final state to the worker. After a refused start it passes nothing, because the files may be outdated.
+    pub fn end_watch(&self) -> io::Result<()> {
+        let Some(mark) = if_present(File::open(self.notes.note_path(NoteKind::FirmwareWatch, self.vm)))? else {
+            return Ok(());
+        };
+        mark.lock()?;
+        self.notes.remove_note(NoteKind::FirmwareWatch, self.vm)?;
+        self.pass_to_worker()
+    }
+
+    fn versions(&self) -> Vec<Option<(u64, i64, i64)>> {
+        let version = |file: fs::Metadata| (file.ino(), file.mtime(), file.mtime_nsec());
+        self.files.iter().map(|(_, path)| fs::metadata(path).ok().map(version)).collect()
+    }
+
+    fn pass_to_worker(&self) -> io::Result<()> {
+        let parts = self.read();
+        // A read beside a write can see a state that the flash memory never had.
+        if parts != self.read() {
+            return Err(io::Error::other("the firmware state is being written"));
+        }
+        self.notes.write_note(NoteKind::CurrentFirmware, self.vm, &serde_json::to_vec(&parts)?)
+    }
+
+    fn read(&self) -> CurrentFirmware {
+        let mut parts = BTreeMap::new();
+        for (part, path) in &self.files {
+            // QEMU's user owns the directory, and must not make root read another file.
+            let file = File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path);
+            let failed = |error| format!("cannot read {}: {error}", path.display());
+            let Some(bytes) = if_present(file.and_then(read_all)).map_err(failed)?.filter(|bytes| !bytes.is_empty())
+            else {
+                continue;
+            };
+            let compressed = read_all(ZlibEncoder::new(&bytes[..], Compression::default())).map_err(failed)?;
+            parts.insert((*part).to_owned(), BASE64_STANDARD.encode(compressed));
+        }
+        Ok(parts)
+    }
+}
+
+fn read_all(reader: impl Read) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if reader.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
+        return Err(io::ErrorKind::FileTooLarge.into());
+    }
+    Ok(bytes)
+}
+
+/// The file gets the owner of its directory. libvirt gives a TPM's directory and files to swtpm's user afterwards.
+fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
+    let (directory, temporary) = (path.parent().unwrap_or(path), path.with_added_extension("sdm"));
+    fs::DirBuilder::new().recursive(true).mode(0o711).create(directory)?;
+    if_present(fs::remove_file(&temporary))?;
+    let (mut file, owner) =
+        (File::options().write(true).create_new(true).mode(0o600).open(&temporary)?, fs::metadata(directory)?);
+    std::os::unix::fs::fchown(&file, Some(owner.uid()), Some(owner.gid()))?;
+    file.write_all(content)?;
+    file.sync_all()?;
+    // The old file may be the only one with changes that never reached the cluster.
+    if_present(fs::rename(path, path.with_added_extension("previous")))?;
+    fs::rename(temporary, path)?;
+    File::open(directory)?.sync_all()
+}
