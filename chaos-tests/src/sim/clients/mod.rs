@@ -91,6 +91,7 @@ impl Client {
 
     async fn finish(&mut self, members: Vec<Endpoints>) {
         match self {
+            Client::Replica(client) => client.finish().await,
             Client::Read(client) => client.read_final_state(members).await,
             Client::Disk(client) => client.end_machines().await,
             _ => {}

@@ -168,7 +168,14 @@ impl ReplicaClient {
                 self.client.shared.violated(Guarantee::Kept, format!("{point:?}: {why}"));
             }
         }
-        if !self.client.shared.works() {
+    }
+
+    /// Faults often leave time for only one sync, so the first three kinds of round are completed afterwards.
+    pub async fn finish(&mut self) {
+        for _ in self.synced.len()..3 + usize::from(!self.exists) {
+            self.step().await;
+        }
+        if !self.synced.is_empty() {
             remove(&mut self.client, SOURCE).await;
         }
     }

@@ -122,7 +122,7 @@ const DISKS_MUST_COVER: [&str; 69] = [
 ];
 
 /// The coverage points of the workload `vms`, which leaves the others to the other workloads.
-const VMS_MUST_COVER: [&str; 55] = [
+const VMS_MUST_COVER: [&str; 56] = [
     "points-compared",
     "qemu-kill",
     "libvirtd-kill",
@@ -159,6 +159,7 @@ const VMS_MUST_COVER: [&str; 55] = [
     "did-unplug",
     "did-snapshot",
     "did-vm-snapshot",
+    "did-vm-revert",
     "did-grow",
     "did-merge",
     "did-move",

@@ -149,6 +149,7 @@ fn disk_table<'s>(state: &State, disks: impl Iterator<Item = &'s Disk>) -> Marku
             html! { @if let Some(domain) = state.domain_of(disk) { (named("domain", domain.name.as_str())) } },
             html! {
                 @if let Some((id, name)) = vm { "VM " (link(&format!("vm/{id}"), name)) }
+                @if runs::definitions_of(state, disk.id).nth(1).is_some() { " and others" }
                 @if let Some(attachment) = attachment { " on " (named("worker", &state.worker_label(attachment.worker))) }
             },
             html! { @if let Some(oldest) = snapshots.first() { (snapshots.len()) " since " (date(*oldest)) } },
@@ -157,5 +158,5 @@ fn disk_table<'s>(state: &State, disks: impl Iterator<Item = &'s Disk>) -> Marku
         ];
         (disk.id.to_string(), cells)
     });
-    table(["*Disk", "Domain", "Used", ">Snapshots", ">Allocated", ">Size"], rows, "No disks.")
+    table(["*Disk", "Domain", "Used by", ">Snapshots", ">Allocated", ">Size"], rows, "No disks.")
 }

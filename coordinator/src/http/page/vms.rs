@@ -80,6 +80,7 @@ fn vm_table(state: &State, ids: impl Iterator<Item = Uuid>) -> Markup {
 pub(super) fn details(vm: &v1::Vm) -> Markup {
     let devices = html! {
         dl.facts {
+            @if !vm.worker.is_empty() { dt { "host" } dd { (named("worker", &vm.worker)) } }
             @for disk in &vm.disks {
                 dt { @if disk.cdrom { "cdrom " } @else { "disk " } (disk.device) }
                 dd { (named("disk", &disk.disk)) " in " (disk.domain) ", " (bytes_text(disk.virtual_size)) }

@@ -54,10 +54,18 @@ pub(super) fn plan_change(state: &State, vm: Uuid, change: &DefinitionChange) ->
             if !firmware.0.is_empty() {
                 refuse_running(state, vm, "replace the firmware state of")?;
             }
-            format!(
-                "{} VM {name}",
-                if state.definitions.contains(&vm) { "replace the definition of" } else { "define" }
-            )
+            match runs::known_definition(state, vm) {
+                Ok(old) => {
+                    let dropped = old
+                        .disks()
+                        .filter(|disk| definition.drive_of(*disk).is_none())
+                        .filter_map(|disk| state.disks.get(&disk));
+                    let dropped: String = dropped.map(|disk| format!(", without disk {}", disk.name)).collect();
+                    let reset = if firmware.0.is_empty() { "" } else { " and the firmware state" };
+                    format!("replace the definition{reset} of VM {name}{dropped}")
+                }
+                Err(_) => format!("define VM {name}"),
+            }
         }
         DefinitionChange::Undefine => {
             refuse_running(state, vm, "undefine")?;

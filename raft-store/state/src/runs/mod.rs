@@ -117,8 +117,12 @@ pub fn known_run(state: &State, vm: Uuid) -> Result<&Run, Refusal> {
 }
 
 fn not_running(vm: &str) -> Refusal {
-    Refusal::new(Class::NotFound, Reason::VmNotRunning, format!("VM {vm} does not run, or has no disk of this cluster"))
-        .hint("sdm vm list")
+    Refusal::new(
+        Class::NotFound,
+        Reason::VmNotRunning,
+        format!("VM {vm} does not exist, does not run, or has no disk of this cluster"),
+    )
+    .hint("sdm vm list")
 }
 
 /// # Errors

@@ -31,11 +31,8 @@ pub async fn run(client: Client) {
     let elements: String = disks.iter().map(|disk| format!("<disk><source sdm='{disk}'/></disk>")).collect();
     let xml = &format!("<domain><name>{name}</name><devices>{elements}</devices></domain>");
     let (mut operations, vm) = (Operations { client, vm: &STOPPED_VM }, || (*name).to_owned());
-    for what in ["vm-define", "stopped-snapshot", "vm-revert", "vm-revert", "vm-undefine"]
-        .into_iter()
-        .cycle()
-        .take_while(|_| shared.works())
-    {
+    let round = ["vm-define", "stopped-snapshot", "vm-revert", "vm-revert", "vm-undefine"];
+    for what in std::iter::repeat(round).take_while(|_| shared.works()).flatten() {
         pause(100..1_500).await;
         let before = leaves(&mut operations.client).await;
         let send = |link, header| async move {

@@ -30,6 +30,7 @@ use crate::values::parse_size;
 use clap::Args;
 use sdm_client::transfer::ContentHash;
 use sdm_client::transfer::Source;
+use sdm_proto::order::MANIFEST_FILE;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -294,7 +295,8 @@ impl ImportDisk {
 
     /// Says what was detected, and warns if the file is a lower layer of a chain.
     fn describe(&self, context: &Context, input: &Input) -> Progress {
-        if is_lower_layer(&self.file) {
+        // Each restore point of a replica is a lower layer.
+        if is_lower_layer(&self.file) && !self.file.with_file_name(MANIFEST_FILE).exists() {
             let what = format!("{} is a lower layer of a disk and lacks all later writes", self.file.display());
             context.printer.warn(&what, &format!("to import the whole disk: {IMPORT_CHAIN_HINT}"));
         }

@@ -2,6 +2,7 @@
 
 use crate::commands::disk_of;
 use crate::commands::vm::definitions::check_new_disk;
+use crate::commands::vm::definitions::suggest;
 use sdm_proto::order::ManifestVm;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -122,7 +123,10 @@ impl RestoreReplica {
         disks: BTreeMap<String, String>,
     ) -> Result<Option<v1::DefineVmRequest>, Failure> {
         let Some(vm) = vm.filter(|_| self.disks.is_empty()) else { return Ok(None) };
-        super::vm::copy_of(context, vm, &self.suffix, disks, self.mutation.is_repetition()).await.map(Some)
+        super::vm::copy_of(context, vm, &self.suffix, disks, self.mutation.is_repetition())
+            .await
+            .map(Some)
+            .map_err(|failure| suggest("--suffix", failure))
     }
 
     /// The position of the wanted point among `names`, which are sorted oldest first.
@@ -167,7 +171,7 @@ impl RestoreReplica {
         if self.mutation.is_repetition() {
             return Ok(());
         }
-        check_new_disk(context, name, domain).await
+        check_new_disk(context, name, domain).await.map_err(|failure| suggest("--suffix", failure))
     }
 
     async fn copy(&self, context: &Context, name: &str, to: String) -> Result<Copied, Failure> {

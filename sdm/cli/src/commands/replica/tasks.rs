@@ -59,6 +59,8 @@ struct SyncResult {
     replica: String,
     /// Null with `--no-wait`.
     point: Option<v1::ReplicaPoint>,
+    /// The points that the retention has dropped.
+    expired: Vec<String>,
 }
 
 impl Report for SyncResult {
@@ -68,7 +70,11 @@ impl Report for SyncResult {
             return format!("started a sync of replica {replica}\nnext: sdm replica show {replica}\n");
         };
         let why = if method_reason.is_empty() { String::new() } else { format!(", because {method_reason}") };
-        format!("replica {replica} has the new point {name}: {}, {method}{why}\n", bytes_text(*allocated_bytes))
+        let expired: String = self.expired.iter().map(|name| format!("point {name} has expired\n")).collect();
+        format!(
+            "replica {replica} has the new point {name}: {}, {method}{why}\n{expired}",
+            bytes_text(*allocated_bytes)
+        )
     }
 }
 
@@ -135,19 +141,23 @@ impl SyncReplica {
         let (header, replica) = (self.change.mutation.header()?, String::from(parse_name("REPLICA", &self.replica)?));
         let request =
             v1::SyncReplicaRequest { header: Some(header.clone()), replica: replica.clone(), compare: self.compare };
+        let before = replica_of(context, &replica).await?.points;
         let sync = async |link| services::replicas(link).sync_replica(request.clone()).await;
         let Some(transaction) = self.change.submit(context, &header, "start the sync", sync).await? else {
             return Ok(ExitCode::Done);
         };
-        let mut point = None;
+        let (mut point, mut expired) = (None, Vec::new());
         if self.change.waits() {
             let points = follow(context, &replica, &transaction).await?.unwrap_or_default().points;
+            expired.extend(
+                before.into_iter().map(|old| old.name).filter(|old| points.iter().all(|kept| kept.name != *old)),
+            );
             let message = format!("the sync has ended, but replica {replica} does not have its point");
             let missing = Refusal::new(Class::Aborted, Reason::PointNotFound, message)
                 .hint(format!("sdm replica show {replica}"));
             point = Some(points.into_iter().find(|point| point.sync_id == transaction.id).ok_or(missing)?);
         }
-        context.printer.print(&SyncResult { transaction, replica, point })
+        context.printer.print(&SyncResult { transaction, replica, point, expired })
     }
 }
 

@@ -1,6 +1,6 @@
 //! `sdm vm define`, `undefine` and `xml`, and the definition of a VM that is imported or restored.
 
-use std::time::Duration;
+use sdm_proto::refusal::Class;
 use super::changes::carry_out;
 use crate::commands::common::confirm::Confirmation;
 use crate::commands::common::submit::Change;
@@ -24,6 +24,7 @@ use sdm_proto::wire::v1;
 use sdm_state::feature_level::LEVEL_9;
 use serde::Serialize;
 use std::path::PathBuf;
+use std::time::Duration;
 
 /// A host reports within two seconds.
 const FIRMWARE_POLLS: u32 = 25;
@@ -150,6 +151,14 @@ async fn await_firmware(context: &Context, name: &str) {
     let hint = "if it was started under release 0.2, restart libvirtd on its host; do not start it on another host \
                 until `sdm vm show` lists the state";
     context.printer.warn("the cluster has not received the firmware state of the running VM", hint);
+}
+
+/// Names the option that avoids a conflict of names.
+pub fn suggest(option: &str, mut failure: Failure) -> Failure {
+    if failure.refusal.class == Class::Conflict {
+        failure.refusal.hint = format!("choose other names with {option}").into();
+    }
+    failure
 }
 
 impl DefineVm {

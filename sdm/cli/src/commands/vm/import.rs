@@ -70,7 +70,7 @@ impl ImportVm {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let invalid = |cause: String| {
             Refusal::new(Class::Invalid, Reason::OvaInvalid, format!("cannot import {}: {cause}", self.file.display()))
-                .hint("export the VM again as one OVA file, or import its disks with `sdm disk import`")
+                .hint("export the VM again, or pack an .ovf file and its disks with tar; `sdm disk import` takes one disk")
         };
         let (header, path) = (self.mutation.header()?, self.file.clone());
         let opened = tokio::task::spawn_blocking(move || OvaFile::open(&path)).await.map_err(std::io::Error::other);
@@ -99,9 +99,13 @@ impl ImportVm {
         let request =
             v1::DefineVmRequest { header: None, xml, only_new: true, firmware: definitions::firmware_reset() };
         if !self.mutation.is_repetition() {
-            definitions::check_new(context, &request).await?;
+            definitions::check_new(context, &request)
+                .await
+                .map_err(|failure| definitions::suggest("--name", failure))?;
             for disk in &disks {
-                definitions::check_new_disk(context, &disk.name, &domain).await?;
+                definitions::check_new_disk(context, &disk.name, &domain)
+                    .await
+                    .map_err(|failure| definitions::suggest("--name", failure))?;
             }
         }
         let mut created = Vec::new();
