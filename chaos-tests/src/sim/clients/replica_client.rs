@@ -139,7 +139,12 @@ impl ReplicaClient {
         self.client.transact(op.as_str(), SOURCE, |link, header| op.clone().ask(link, header)).await
     }
 
+    /// A run has few rounds, so their kinds take turns.
     pub async fn step(&mut self) {
+        self.round(self.synced.len() % 4).await;
+    }
+
+    async fn round(&mut self, turn: usize) {
         let [(from, _), (to, _)] = DOMAINS;
         if !self.exists {
             self.exists = self
@@ -147,8 +152,6 @@ impl ReplicaClient {
                 .await;
             return;
         }
-        // A run has few rounds, so they take turns.
-        let turn = self.synced.len() % 4;
         if turn == 3 {
             self.replay_increment().await;
         }
@@ -170,10 +173,10 @@ impl ReplicaClient {
         }
     }
 
-    /// Faults often leave time for only one sync, so the first three kinds of round are completed afterwards.
+    /// Faults often leave time for only one sync, so three more rounds follow them.
     pub async fn finish(&mut self) {
-        for _ in self.synced.len()..3 + usize::from(!self.exists) {
-            self.step().await;
+        for turn in 0..3 {
+            self.round(turn).await;
         }
         if !self.synced.is_empty() {
             remove(&mut self.client, SOURCE).await;

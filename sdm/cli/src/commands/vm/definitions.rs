@@ -1,6 +1,5 @@
 //! `sdm vm define`, `undefine` and `xml`, and the definition of a VM that is imported or restored.
 
-use sdm_proto::refusal::Class;
 use super::changes::carry_out;
 use crate::commands::common::confirm::Confirmation;
 use crate::commands::common::submit::Change;
@@ -15,6 +14,7 @@ use clap::Args;
 use sdm_client::services;
 use sdm_proto::human::is_control;
 use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::shell_word;
 use sdm_proto::vm::FIRMWARE_PARTS;
