@@ -51,6 +51,7 @@ fn points_have_all_disks_of_one_instant_and_survive_a_killed_qemu() {
 }
 
 #[test]
+#[ignore = "slow; .ci/long runs it"]
 fn the_sources_may_be_in_a_block_domain() {
     sync_under_a_guest(Layout::block());
 }
