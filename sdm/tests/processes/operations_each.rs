@@ -135,6 +135,7 @@ fn send_to_all_members(cluster: &Cluster, world: &mut World, operation: &Operati
 }
 
 #[test]
+#[ignore = "slow; .ci/long runs it"]
 fn each_operation_that_is_aborted_leaves_nothing() {
     over_all("in-vain", FILES, abort);
 }

@@ -187,8 +187,6 @@ impl State {
             // Its callers tell why.
             Some(old) if old.foreign_chain != disk.foreign_chain => return,
             Some(old) if old.unmeasured_since != disk.unmeasured_since => return,
-            Some(old) if old.labels != disk.labels => (Kind::DiskChanged, "labels changed".to_owned()),
-            Some(old) if old.description != disk.description => (Kind::DiskChanged, "description changed".to_owned()),
             Some(_) => (Kind::DiskChanged, "changed".to_owned()),
         };
         self.emit_event(kind, named("disk", &disk.name), None, text);
