@@ -46,6 +46,7 @@ use sdm_storage_worker::execute;
 use sdm_storage_worker::order::CancelFlag;
 use sdm_storage_worker::order::Done;
 use sdm_storage_worker::order::Failure;
+use sdm_storage_worker::order::LiveAction;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
@@ -292,7 +293,10 @@ impl Runner {
             return async move { watched.change_keys(&order).await }.boxed();
         }
         let storage = Throttled::new(watched.clone(), &context, Waiting::BeforeNames);
-        let uses_luns = order.domains().iter().any(|root| root.location.is_block());
+        // These orders name no domain, but finish an interrupted switch from its note.
+        let recovers =
+            matches!(&order, Order::Live(live) if matches!(live.action, LiveAction::Recover | LiveAction::Resume));
+        let uses_luns = recovers || order.domains().iter().any(|root| root.location.is_block());
         let running = async move {
             let outcome = execute::run_on(&storage, order, context).await;
             match watched.catch_up("write", "a volume").await {
