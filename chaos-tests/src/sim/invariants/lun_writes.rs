@@ -91,7 +91,7 @@ pub fn judge(shared: &Shared) {
     let arrived = shared.storage.lun_writes.take_arrived();
     let Some(view) = (!arrived.is_empty()).then(|| shared.applied.newest()).flatten() else { return };
     for write in arrived {
-        let ArrivedWrite { lun, range, by, is_late } = &write;
+        let ArrivedWrite { lun, range, by, is_late, .. } = &write;
         shared.storage.journal.note_lun_write(by, lun, range);
         let is_closed = view
             .state
@@ -135,7 +135,7 @@ impl LunWriters {
         let touched: Vec<_> = places.iter().filter_map(overlap).collect();
         touched
             .into_iter()
-            .try_for_each(|(place, range)| self.judge_place(shared, state, (domain, place), range, &write.by))
+            .try_for_each(|(place, range)| self.judge_place(shared, state, (domain, place), range, write))
     }
 
     fn judge_place(
@@ -144,12 +144,16 @@ impl LunWriters {
         state: &State,
         (domain, place): (DomainId, Place),
         range: Range<u64>,
-        by: &OrderLabel,
+        ArrivedWrite { by, switched, .. }: &ArrivedWrite,
     ) -> Result<(), String> {
         if let Place::Mark(slot) = place {
             let owner =
                 block::maps_in(state, domain).find(|map| map.slot == Some(slot)).map(|map| map.placement.uuid());
-            let is_own = by.maps.iter().any(|map| Some(map.placement) == owner);
+            // An order that finishes an interrupted switch has its map from the host's note.
+            let is_own = match switched {
+                Some(_) => *switched == owner,
+                None => by.maps.iter().any(|map| Some(map.placement) == owner),
+            };
             return if is_own { Ok(()) } else { Err(format!("{place:?} was written while its owner was {owner:?}")) };
         }
         let mut allocations = block::maps_in(state, domain).flat_map(|map| block::allocations(state, map));

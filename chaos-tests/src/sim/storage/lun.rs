@@ -8,6 +8,7 @@ use super::reservations::Reservations;
 use crate::sim::invariants::fencing::OrderLabel;
 use rustix::io::Errno;
 use sdm_proto::order::ChangeKeys;
+use sdm_storage_worker::domain::block::sealed::unseal;
 use sdm_storage_worker::driver::Lun;
 use sdm_storage_worker::driver::LunProperties;
 use sdm_storage_worker::driver::StorageError;
@@ -18,6 +19,7 @@ use std::sync::Mutex;
 use std::sync::MutexGuard;
 use std::sync::PoisonError;
 use std::time::Duration;
+use uuid::Uuid;
 
 /// How long multipath queues a call without a path, if it gives up at all.
 const NO_PATH_TIMEOUT: Duration = Duration::from_secs(6);
@@ -50,6 +52,8 @@ pub struct ArrivedWrite {
     pub lun: String,
     pub range: Range<u64>,
     pub by: Arc<OrderLabel>,
+    /// The placement that the write names, if it is a switch mark.
+    pub switched: Option<Uuid>,
     /// Its caller had stopped waiting.
     pub is_late: bool,
 }
@@ -76,11 +80,13 @@ impl LunWrites {
             self.writes().conflicts += 1;
             return Err(StorageError::new("write", lun.path(), Errno::BADE.into()));
         }
+        let mark = bytes.as_ref().and_then(|bytes| unseal::<(Uuid, bool)>(b"SDM_SWCH", bytes).valid());
+        let switched = mark.map(|(placement, _)| placement);
         match bytes {
             Some(bytes) => lun.write_at(&bytes, range.start)?,
             None => lun.zero(range.clone())?,
         }
-        self.writes().arrived.push(ArrivedWrite { lun: lun.path().to_owned(), range, by, is_late });
+        self.writes().arrived.push(ArrivedWrite { lun: lun.path().to_owned(), range, by, switched, is_late });
         Ok(())
     }
 

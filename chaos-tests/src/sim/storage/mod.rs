@@ -46,7 +46,6 @@ use sdm_storage_worker::execute;
 use sdm_storage_worker::order::CancelFlag;
 use sdm_storage_worker::order::Done;
 use sdm_storage_worker::order::Failure;
-use sdm_storage_worker::order::LiveAction;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
@@ -82,6 +81,7 @@ pub struct Storage {
     pub journal: Journal,
     call_time: Duration,
     loses_renames: bool,
+    has_luns: bool,
     random: Arc<Mutex<StdRng>>,
     gates: Arc<BTreeMap<String, watch::Sender<bool>>>,
     /// The gate of each domain, by path prefix.
@@ -105,6 +105,7 @@ impl Storage {
             nfs: plan.nfs.map(|version| Nfs::new(version, plan.seed, now_ns.clone())),
             journal: Journal::new(now_ns),
             call_time: plan.call_time,
+            has_luns: plan.has_luns(),
             loses_renames: plan.planted == Some(Planted::LostRename),
             random: Arc::new(Mutex::new(random)),
             gates: Arc::new(gates),
@@ -293,9 +294,8 @@ impl Runner {
             return async move { watched.change_keys(&order).await }.boxed();
         }
         let storage = Throttled::new(watched.clone(), &context, Waiting::BeforeNames);
-        // These orders name no domain, but finish an interrupted switch from its note.
-        let recovers =
-            matches!(&order, Order::Live(live) if matches!(live.action, LiveAction::Recover | LiveAction::Resume));
+        // Any live order may finish an interrupted switch of another disk.
+        let recovers = self.storage.has_luns && matches!(order, Order::Live(_));
         let uses_luns = recovers || order.domains().iter().any(|root| root.location.is_block());
         let running = async move {
             let outcome = execute::run_on(&storage, order, context).await;
