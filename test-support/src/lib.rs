@@ -2,6 +2,7 @@
 
 pub mod benchmark;
 pub mod clock;
+pub mod fuzz;
 pub mod member_disk;
 pub mod network;
 pub mod skip;

@@ -28,6 +28,6 @@ mod reference_tests;
 mod release_tests;
 pub mod service_manager;
 pub mod shutdown;
-mod transfer;
+pub mod transfer;
 pub mod values;
 mod views;

@@ -28,6 +28,8 @@ mod domain_life;
 mod end_to_end;
 mod events;
 mod explain;
+#[path = "../../../fuzz/src/cli/mod.rs"]
+mod fuzz_targets;
 mod garbage;
 mod generated_files;
 mod grpc_api;

@@ -184,6 +184,13 @@ impl State {
         self.values.split(' ').find_map(|pair| pair.strip_prefix(key)?.strip_prefix('='))
     }
 
+    /// The limit keeps multiples of the timeout from overflowing.
+    pub(super) fn io_timeout_s(&self) -> io::Result<u64> {
+        u32::try_from(self.number("io_timeout")?)
+            .map(u64::from)
+            .map_err(|_| invalid("the reply has an impossible I/O timeout"))
+    }
+
     /// A missing number is an error, because a default could make a live host look dead.
     pub(super) fn number(&self, key: &str) -> io::Result<u64> {
         let number = self.value(key).and_then(|value| value.parse().ok());

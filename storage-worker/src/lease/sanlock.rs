@@ -53,11 +53,15 @@ impl Default for Sanlock {
     /// Finds the daemon as the `sanlock` command does. Nothing is connected until the first call.
     fn default() -> Self {
         let directory = std::env::var_os("SANLOCK_RUN_DIR").map_or_else(|| "/run/sanlock".into(), PathBuf::from);
-        Self { socket: directory.join("sanlock.sock"), status: Mutex::default() }
+        Self::new(directory.join("sanlock.sock"))
     }
 }
 
 impl Sanlock {
+    pub fn new(socket: PathBuf) -> Self {
+        Self { socket, status: Mutex::default() }
+    }
+
     fn unavailable(&self, error: &io::Error) -> LeaseError {
         let (problem, hint) = match error.kind() {
             _ if is_not_running(error) => (
@@ -130,15 +134,16 @@ impl Sanlock {
         let Some(own) = records.iter().find(|record| record.host_id == space.host_id) else {
             return Ok(Membership::Changing);
         };
-        let (now_s, io_timeout_s) = (daemon.number("monotime")?, space.number("io_timeout")?);
+        let (now_s, io_timeout_s) = (daemon.number("monotime")?, space.io_timeout_s()?);
         // The daemon processes what it read a moment after it renews. The host's own record, which the previous renewal
         // wrote, dates the view even in between.
-        let read_s = space.number("renewal_last_success")?.min(own.number("timestamp")? + 2 * io_timeout_s + 1);
+        let read_s =
+            space.number("renewal_last_success")?.min(own.number("timestamp")?.saturating_add(2 * io_timeout_s + 1));
         let host = |record: &State| {
             Ok(HostView {
                 host_id: record.host_id,
                 generation: record.number("owner_generation")?,
-                io_timeout_s: record.number("io_timeout")?,
+                io_timeout_s: record.io_timeout_s()?,
                 free: record.number("timestamp")? == 0,
                 seen_renewing: !unknown.contains(&record.host_id),
                 silent_s: now_s.saturating_sub(record.number("last_live")?),

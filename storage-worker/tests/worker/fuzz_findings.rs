@@ -16,30 +16,23 @@ use sdm_storage_worker::process::frame::ToChild;
 use sdm_storage_worker::process::serve;
 
 use crate::fixture;
+use crate::fuzz_targets::TARGETS;
 use crate::fuzz_targets::domain_files;
-use crate::fuzz_targets::frames;
 use crate::fuzz_targets::qcow2;
-use crate::fuzz_targets::vm_xml;
-use crate::fuzz_targets::volume_meta;
-
-/// A seed that is refused would leave the fuzzer outside the parser.
-#[track_caller]
-fn assert_accepted(seeds: &[Vec<u8>], run: fn(&[u8]) -> bool) {
-    for (number, seed) in seeds.iter().enumerate() {
-        assert!(run(seed), "seed {number} is refused");
-        run(&seed[..seed.len() / 2]);
-    }
-}
+use crate::fuzz_targets::sanlock_replies;
 
 #[test]
 fn every_seed_is_accepted() {
-    assert_accepted(&volume_meta::seeds(), volume_meta::run);
-    assert_accepted(&domain_files::seeds(), domain_files::run);
-    assert_accepted(&vm_xml::seeds(), vm_xml::run);
-    assert_accepted(&frames::seeds(), frames::run);
-    if fixture::has_qemu_img("every_seed_is_accepted") {
-        assert_accepted(&qcow2::seeds(), qcow2::run);
+    for target in TARGETS.iter().filter(|target| target.name != "qcow2" || fixture::has_qemu_img(target.name)) {
+        target.assert_seeds_accepted();
     }
+}
+
+/// Eight such timeouts would overflow to zero.
+#[test]
+fn huge_times_from_sanlock_do_not_overflow() {
+    assert!(!sanlock_replies::run(&sanlock_replies::script(1 << 61, 990)));
+    assert!(sanlock_replies::run(&sanlock_replies::script(10, u64::MAX)));
 }
 
 /// QEMU refuses such an image too. A resize freed its bitmap directory, to which the header still referred.

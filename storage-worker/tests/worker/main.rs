@@ -22,7 +22,7 @@ mod domain_placements;
 mod fixture;
 mod flatten_hostile;
 mod fuzz_findings;
-#[path = "../../fuzz/src/targets/mod.rs"]
+#[path = "../../../fuzz/src/worker/mod.rs"]
 mod fuzz_targets;
 mod libvirt_client;
 mod libvirt_xml;

@@ -27,7 +27,7 @@ mod lock;
 pub(crate) mod mapper;
 mod member;
 mod offline;
-mod replica;
+pub mod replica;
 mod request_id;
 pub mod server;
 mod settings;
@@ -37,7 +37,7 @@ mod template;
 mod txn;
 mod txn_list;
 pub(crate) mod version;
-mod vm;
+pub mod vm;
 mod volume;
 pub mod worker;
 

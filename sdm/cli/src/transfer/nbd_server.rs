@@ -9,9 +9,9 @@ use futures_util::StreamExt;
 use futures_util::TryStreamExt;
 use futures_util::future::join_all;
 use futures_util::stream;
+use prost::bytes::Bytes;
 use sdm_client::transfer::DiskMaps;
 use sdm_client::transfer::RANGE_BYTES_MAX;
-use sdm_client::transfer::RangeReader;
 use tokio::io::AsyncRead;
 use tokio::io::AsyncReadExt;
 use tokio::io::AsyncWriteExt;
@@ -78,8 +78,9 @@ const EXTENTS_MAX: usize = 1 << 16;
 /// Workers read whole blocks without their page cache.
 const BLOCK_BYTES: u64 = 4096;
 
-pub struct NbdDisk {
-    pub reader: RangeReader,
+pub struct NbdDisk<R> {
+    /// Reads at an offset, as `RangeReader::read` does.
+    pub reader: R,
     pub maps: Arc<DiskMaps>,
     /// The name of the dirty bitmap, if there is one.
     pub bitmap: Option<String>,
@@ -103,7 +104,7 @@ struct Request {
     length: u32,
 }
 
-impl NbdDisk {
+impl<R: AsyncFn(u64, u32) -> Option<Bytes>> NbdDisk<R> {
     /// Serves connections until the future is dropped, or the socket fails.
     pub async fn serve(&self, listener: &UnixListener, printer: Printer) {
         let connections = stream::unfold((), async |()| match listener.accept().await {
@@ -123,7 +124,7 @@ impl NbdDisk {
         connections.take(count).for_each_concurrent(CONNECTIONS_MAX, serve).await;
     }
 
-    async fn connection(&self, mut socket: UnixStream) -> io::Result<()> {
+    pub async fn connection(&self, mut socket: UnixStream) -> io::Result<()> {
         let Some(session) = self.handshake(&mut socket).await? else { return Ok(()) };
         let (input, mut output) = socket.split();
         let requests = stream::try_unfold(BufReader::new(input), async |mut input| {
@@ -291,7 +292,7 @@ impl NbdDisk {
             let length = (end - offset).min(RANGE_BYTES_MAX.into());
             match extents(&self.maps.zeros, offset..offset + length).next() == Some((length, true)) {
                 true => Some(vec![0; length as usize].into()),
-                false => self.reader.read(offset, length as u32).await,
+                false => (self.reader)(offset, length as u32).await,
             }
         };
         let offsets = (start..end).step_by(RANGE_BYTES_MAX as usize);

@@ -139,6 +139,7 @@ impl ServeDisk {
                 let uri = format!("nbd+unix:///?socket={}", utf8_percent_encode(&socket, URI_RESERVED));
                 context.printer.print(&Serving { transaction_id: header.request_id, socket, uri, size: maps.size })?;
             }
+            let reader = async move |offset, length| reader.read(offset, length).await;
             let disk = NbdDisk { reader, maps, bitmap: self.since, shares_connections: file.is_some() };
             tokio::select! {
                 () = disk.serve(&listener, context.printer) => Ok(()),

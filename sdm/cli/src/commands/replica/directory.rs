@@ -30,14 +30,14 @@ use crate::output::Progress;
 const DEPTH_MAX: u32 = 3;
 
 /// A point that the directory has for all disks of its replica.
-pub(super) struct StoredPoint {
+pub struct StoredPoint {
     pub name: Name,
     pub disks: Vec<StoredDisk>,
     /// From the newest manifest of that replica.
     pub vm: Option<ManifestVm>,
 }
 
-pub(super) struct StoredDisk {
+pub struct StoredDisk {
     pub source: Name,
     pub format: String,
     pub top: PathBuf,
@@ -76,11 +76,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, Failure> +
 }
 
 /// The replica's complete points, oldest first.
-pub(super) async fn read_points(
-    directory: &Path,
-    replica: &str,
-    printer: Printer,
-) -> Result<Vec<StoredPoint>, Failure> {
+pub async fn read_points(directory: &Path, replica: &str, printer: Printer) -> Result<Vec<StoredPoint>, Failure> {
     let root = directory.to_owned();
     let all = blocking(move || {
         let mut found = Vec::new();

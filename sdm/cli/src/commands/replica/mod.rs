@@ -5,7 +5,7 @@
 //! - `restore`, `directory`: `restore`, from the cluster's catalog or from the manifests in a directory.
 //! - `vm`: the definition of a restored or promoted VM.
 
-mod directory;
+pub mod directory;
 mod restore;
 mod settings;
 mod tasks;

@@ -13,7 +13,7 @@ pub(super) mod definitions;
 mod disks;
 mod import;
 mod migration;
-mod ovf;
+pub mod ovf;
 mod start;
 
 pub use disks::DiskXml;

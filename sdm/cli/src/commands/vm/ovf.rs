@@ -23,14 +23,14 @@ const DISK: u64 = 17;
 const REPLACED: [u64; 7] = [5, 6, 20, 23, 24, 26, 32768];
 
 #[derive(Default)]
-pub(super) struct Translation {
+pub struct Translation {
     pub xml: String,
     pub disks: Vec<OvfDisk>,
     /// What was left out or replaced.
     pub notes: Vec<String>,
 }
 
-pub(super) struct OvfDisk {
+pub struct OvfDisk {
     pub name: String,
     /// `None` for an empty disk of `bytes`.
     pub file: Option<String>,
@@ -64,7 +64,7 @@ fn bytes(quantity: &str, units: &str) -> Option<u64> {
 }
 
 /// `network` is the type of libvirt's interfaces, `network` or `bridge`, and the name of their source.
-pub(super) fn translate(descriptor: &str, name: Option<&str>, network: (&str, &str)) -> Result<Translation, String> {
+pub fn translate(descriptor: &str, name: Option<&str>, network: (&str, &str)) -> Result<Translation, String> {
     let options = ParsingOptions { nodes_limit: NODES_MAX, ..Default::default() };
     let document = Document::parse_with_options(descriptor, options)
         .map_err(|error| format!("its descriptor is malformed: {error}"))?;

@@ -1,12 +1,15 @@
-//! The bodies of the fuzz targets. The test program `worker` includes them too, so CI compiles and lints them.
-//!
-//! Each module has `seeds`, which generates valid inputs, and `run`, which panics if an input violates a property and
-//! returns whether the parser accepted it.
+//! The fuzz targets for the worker's parsers. The test program `worker` includes them, so CI compiles and lints them.
 
+mod block_domain;
+pub mod block_records;
 pub mod domain_files;
 pub mod frames;
+pub mod libvirt_replies;
+pub mod lvm_text;
 mod pieces;
 pub mod qcow2;
+pub mod sanlock_replies;
+mod scripted_socket;
 pub mod vm_xml;
 pub mod volume_meta;
 
@@ -17,8 +20,22 @@ use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::driver::EntryPath;
 use sdm_storage_worker::driver::OpenHow;
 use sdm_storage_worker::driver::Storage;
+use sdm_test_support::fuzz::Target;
+use sdm_test_support::fuzz::block_on;
 use sdm_test_support::worker::SimulatedFile;
 use sdm_test_support::worker::SimulatedStorage;
+
+pub const TARGETS: &[Target] = &[
+    Target { name: "block_records", seeds: block_records::seeds, run: block_records::run },
+    Target { name: "domain_files", seeds: domain_files::seeds, run: domain_files::run },
+    Target { name: "frames", seeds: frames::seeds, run: frames::run },
+    Target { name: "libvirt_replies", seeds: libvirt_replies::seeds, run: libvirt_replies::run },
+    Target { name: "lvm_text", seeds: lvm_text::seeds, run: lvm_text::run },
+    Target { name: "qcow2", seeds: qcow2::seeds, run: qcow2::run },
+    Target { name: "sanlock_replies", seeds: sanlock_replies::seeds, run: sanlock_replies::run },
+    Target { name: "vm_xml", seeds: vm_xml::seeds, run: vm_xml::run },
+    Target { name: "volume_meta", seeds: volume_meta::seeds, run: volume_meta::run },
+];
 
 /// All files are simulated, so no input reaches the host's file system.
 const MOUNT: &str = "/srv";
@@ -27,14 +44,6 @@ fn storage() -> SimulatedStorage {
     let storage = SimulatedStorage::new();
     storage.mount(Path::new(MOUNT)).expect("a mount");
     storage
-}
-
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    thread_local! {
-        static RUNTIME: tokio::runtime::Runtime =
-            tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
-    }
-    RUNTIME.with(|runtime| runtime.block_on(future))
 }
 
 /// Creates or replaces a file below the mount point.

@@ -1,5 +1,7 @@
 //! Fuzzes a VM's XML: a template that is accepted can be filled, and the result names exactly the catalog's chains.
+//! A definition that is stored can be defined again, and its firmware files are in libvirt's directory.
 
+use sdm_proto::ids::DiskId;
 use sdm_storage_worker::hypervisor::StableVolume;
 use sdm_storage_worker::hypervisor::xml;
 use sdm_storage_worker::hypervisor::xml::FilledDisk;
@@ -24,13 +26,26 @@ pub fn seeds() -> Vec<Vec<u8>> {
                 <seclabel model='dac'/></source><target bus='scsi'/><!-- c --></disk>\n  \
                 <disk><source file='/srv/c'/><target dev='vda'/></disk>\n </devices>\n <q:x/>\n</domain>\n";
     let again = Template::parse(text).expect("a template").fill(&[filled(1), filled(2)], Uuid::nil());
-    vec![text.into(), again.into()]
+    let firmware = "<os firmware='efi'><nvram>/var/lib/libvirt/qemu/nvram/a</nvram></os><devices><tpm><backend \
+                    type='emulator'/></tpm><interface/>";
+    vec![text.into(), again.into(), text.replace("<devices>", firmware).replace("unsafe", "none").into()]
 }
 
 pub fn run(input: &[u8]) -> bool {
     xml::mentions_sdm_disk(input);
     let Ok(text) = std::str::from_utf8(input) else { return false };
     _ = xml::parse_vm(text);
+    xml::hardware(text);
+    for path in xml::firmware_files(text).into_iter().filter_map(|file| file.path) {
+        assert!(path.starts_with("/var/lib/libvirt") && !path.to_string_lossy().contains("/../"), "{path:?}");
+    }
+    let define =
+        |text: &str| xml::parse_definition(text, Uuid::nil(), |name| Ok(DiskId::derive("disk", &[name.as_bytes()])));
+    if let Ok(stored) = define(text) {
+        let text = xml::render(&stored, |disk| disk.to_string());
+        let again = define(&text).unwrap_or_else(|error| panic!("{error:?}: {text}"));
+        assert_eq!(again.drives.len(), stored.drives.len(), "{text}");
+    }
     let Ok(template) = Template::parse(text) else { return false };
     let disks: Vec<_> = (0..template.disks().len()).map(filled).collect();
     let text = template.fill(&disks, Uuid::nil());

@@ -1,0 +1,72 @@
+//! Fuzzes what a client sends to the NBD server. Whatever it asks, the data in a structured reply must be the disk's.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::LazyLock;
+
+use sdm_cli::transfer::NbdDisk;
+use sdm_client::transfer::DiskMaps;
+use sdm_test_support::fuzz::block_on;
+use tokio::io::AsyncReadExt;
+use tokio::io::AsyncWriteExt;
+use tokio::net::UnixStream;
+
+/// The last block is incomplete.
+const SIZE: u64 = 4 * 4096 + 512;
+const ZEROS: [Range<u64>; 2] = [4096..8192, 12_288..16_384];
+const STRUCTURED_REPLY: [u8; 4] = 0x668e_33ef_u32.to_be_bytes();
+
+static CONTENT: LazyLock<Vec<u8>> = LazyLock::new(|| {
+    (0..SIZE).map(|at| if ZEROS.iter().any(|zeros| zeros.contains(&at)) { 0 } else { (at % 251) as u8 }).collect()
+});
+
+fn words(words: &[u32]) -> Vec<u8> {
+    words.iter().flat_map(|word| word.to_be_bytes()).collect()
+}
+
+pub fn seeds() -> Vec<Vec<u8>> {
+    let option = |option, data: &[u8]| [&b"IHAVEOPT"[..], &words(&[option, data.len() as u32]), data].concat();
+    let request = |command, offset, length| words(&[0x2560_9513, command, 0, 1, 0, offset, length]);
+    let contexts = [&words(&[0, 2, 15])[..], b"base:allocation", &words(&[19]), b"qemu:dirty-bitmap:a"].concat();
+    let handshake = [words(&[3]), option(3, &[]), option(8, &[]), option(10, &contexts), option(7, &[0; 6])];
+    // Two reads, the block status, a write, and the end.
+    let requests = [(0, 4000, 12_896), (0, 4100, 7), (7, 0, 16_896), (1, 0, 0), (2, 0, 0)];
+    vec![
+        [handshake.concat(), requests.map(|(command, offset, length)| request(command, offset, length)).concat()]
+            .concat(),
+    ]
+}
+
+pub fn run(input: &[u8]) -> bool {
+    let disk = NbdDisk {
+        reader: async |offset: u64, length: u32| Some(CONTENT[offset as usize..][..length as usize].into()),
+        maps: Arc::new(DiskMaps { size: SIZE, zeros: ZEROS.into(), unchanged: ZEROS[..1].into() }),
+        bitmap: Some("a".to_owned()),
+        shares_connections: false,
+    };
+    let mut output = Vec::new();
+    block_on(async {
+        let (mut client, server) = UnixStream::pair().expect("two sockets");
+        let (mut reader, mut writer) = client.split();
+        let sending = async { writer.write_all(input).await.and(writer.shutdown().await) };
+        _ = tokio::join!(disk.connection(server), sending, reader.read_to_end(&mut output));
+    });
+    count_reads(&output[18..]) > 0
+}
+
+/// Checks the replies that follow the server's greeting.
+fn count_reads(mut output: &[u8]) -> usize {
+    let mut reads = 0;
+    // A reply to an option has its length at the same offset as a structured reply.
+    while output.starts_with(&[0, 3, 0xe8, 0x89]) || output.starts_with(&STRUCTURED_REPLY) {
+        let header = output.split_off(..20).expect("a whole header");
+        let length = u32::from_be_bytes(*header.last_chunk().expect("a length"));
+        let body = output.split_off(..length as usize).expect("a whole reply");
+        if header.starts_with(&STRUCTURED_REPLY) && header[6..8] == [0, 1] {
+            let (offset, data) = body.split_first_chunk().expect("an offset");
+            assert!(CONTENT[u64::from_be_bytes(*offset) as usize..].starts_with(data));
+            reads += 1;
+        }
+    }
+    reads
+}
