@@ -70,7 +70,7 @@ impl Drop for Ends<'_> {
 }
 
 /// Interrupts `sdm bench locks` and checks that none of its requests failed.
-fn finish_bench(mut locks: Started) {
+pub fn finish_bench(mut locks: Started) {
     send(locks.pid(), rustix::process::Signal::INT);
     host::until("the lock clients have ended", || if locks.is_running() { Err("not yet".to_owned()) } else { Ok(()) });
     let locked: serde_json::Value = serde_json::from_str(&locks.finish().stdout).expect("figures");
@@ -81,7 +81,7 @@ fn finish_bench(mut locks: Started) {
 const OLDER_BINARY: &str = "SDM_OLDER_BINARY";
 
 /// The feature level that the cluster is at.
-fn level(sdm: &Sdm) -> u64 {
+pub fn level(sdm: &Sdm) -> u64 {
     sdm.done(&["status"])["feature_level"].as_u64().expect("a level")
 }
 
@@ -92,7 +92,7 @@ fn supported(sdm: &Sdm) -> u64 {
 }
 
 /// Waits until the log has grown by this many intervals between state hashes.
-fn pass_hash_points(sdm: &Sdm, count: usize) {
+pub fn pass_hash_points(sdm: &Sdm, count: usize) {
     let index = || sdm.done(&["status"])["revision"].as_u64().expect("an index");
     for _ in 0..count {
         let target = index() + sdm_state::tables::settings::Settings::default().state_hash_every;
@@ -103,20 +103,20 @@ fn pass_hash_points(sdm: &Sdm, count: usize) {
     }
 }
 
-fn stop(cluster: &mut Cluster, name: &str) {
+pub fn stop(cluster: &mut Cluster, name: &str) {
     send(cluster.pid(name), rustix::process::Signal::TERM);
     let status = cluster.process(name).expect("it runs").ended(Duration::from_secs(30));
     assert_eq!(status.code(), Some(0), "{name}: {}", cluster.read_log(name));
     cluster.kill(name);
 }
 
-fn start(cluster: &mut Cluster, name: &str, binary: Option<&PathBuf>) {
+pub fn start(cluster: &mut Cluster, name: &str, binary: Option<&PathBuf>) {
     cluster.use_binary(binary.cloned());
     cluster.start_node(name);
     cluster.await_members(3);
 }
 
-fn older_binary() -> Option<PathBuf> {
+pub fn older_binary() -> Option<PathBuf> {
     let older = std::env::var_os(OLDER_BINARY).map(PathBuf::from);
     if older.is_none() {
         host::skip::missing(&format!("{OLDER_BINARY} names no binary of an earlier release"));
@@ -191,6 +191,11 @@ fn upgrade_from_a_release_goes_member_by_member_and_no_command_fails() {
         pass_hash_points(sdm, 3);
         load.resume(3);
     });
+    stop(&mut cluster, "host-1");
+    start(&mut cluster, "host-1", None);
+    cluster.await_reach("share-1", &["host-1"]);
+    sdm.done(&["snapshot", "create", "disk-0", "upgraded"]);
+    sdm.done(&["domain", "check", "share-1"]);
     finish_bench(locks);
     host::until("all members have the same state hash", || {
         let hashes: Vec<_> = list(&sdm, "member").iter().map(|member| member["state_hash"].to_string()).collect();

@@ -26,3 +26,4 @@ mod restores;
 mod rig;
 mod runs;
 mod snapshots;
+mod upgrade;

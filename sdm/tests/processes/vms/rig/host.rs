@@ -85,6 +85,11 @@ impl LibvirtHost {
         self.mapper.as_ref().expect("the host runs, and the rig has a block domain")
     }
 
+    /// Replaces the host's `/usr/bin/sdm`, which its hook runs.
+    pub fn install(&self, binary: &Path) {
+        self.script("run", &["ln", "-sfn", text(binary), "/usr/bin/sdm"]);
+    }
+
     pub(super) fn crash(&mut self) {
         self.script("stop", &[]);
         self.mapper = None;

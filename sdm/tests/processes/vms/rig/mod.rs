@@ -102,6 +102,11 @@ pub struct Rig {
 impl Rig {
     /// Returns `None`, after printing a notice, if this machine cannot run the test.
     pub fn start(layout: Layout) -> Option<Self> {
+        Self::start_with(layout, None)
+    }
+
+    /// Like `start`, with another binary for the members, the workers and the hooks.
+    pub fn start_with(layout: Layout, binary: Option<&Path>) -> Option<Self> {
         let thread = std::thread::current();
         let test = thread.name().unwrap_or("a test of VMs");
         let mut needs = vec![Need::Libvirt, Need::Tool("qemu-img"), Need::Tool("setpriv")];
@@ -109,14 +114,15 @@ impl Rig {
         if layout.block_first_domain {
             needs.extend([Need::Device("/dev/loop-control"), Need::Device("/dev/fuse"), Need::Tool("losetup")]);
         }
-        (ready(test, &[Need::Root]) && ready(test, &needs)).then(|| Self::start_here(layout))
+        (ready(test, &[Need::Root]) && ready(test, &needs)).then(|| Self::start_here(layout, binary))
     }
 
-    fn start_here(layout: Layout) -> Self {
+    fn start_here(layout: Layout, binary: Option<&Path>) -> Self {
         let names = &[HOST_1, HOST_2][..layout.hosts];
         let workers: Vec<(&str, &[&str])> = names.iter().map(|name| (*name, &[][..])).collect();
         let mut cluster =
             Cluster::prepare(&Topology { members: layout.members, ..Topology::standard() }.hosts(&workers).http());
+        cluster.use_binary(binary.map(Path::to_owned));
         // A host sees only the mounts that are older than itself.
         let mount = layout.small_second_domain.map(|bytes| Mount::small_ext4(&cluster.path(DOMAIN_2), bytes));
         for name in cluster.member_names() {
@@ -125,6 +131,9 @@ impl Rig {
         let luns = Vec::from_iter(layout.block_first_domain.then(|| Arc::new(create_lun(&cluster.path(DOMAIN_1)))));
         let hosts: Vec<_> =
             names.iter().map(|name| LibvirtHost::start(&cluster, name, layout.sanlock, &luns)).collect();
+        if let Some(binary) = binary {
+            hosts.iter().for_each(|host| host.install(binary));
+        }
         cluster.await_members(layout.members);
         let mut rig = Self { sdm: hosts[0].sdm.clone(), hosts, mount, layout, cluster };
         for name in names {
