@@ -97,9 +97,12 @@ enum Scenario {
         /// The `sdm` binary to test; use a release build, because the guests are slow
         #[arg(long, value_name = "PATH")]
         sdm: PathBuf,
-        /// Run only the scenarios of .ci/run
+        /// Run only two short scenarios
         #[arg(long, conflicts_with = "scenario")]
         short: bool,
+        /// Run only one group of scenarios
+        #[arg(long, value_enum, conflicts_with_all = ["scenario", "short"])]
+        group: Option<lab::Group>,
         /// Scenario to run; can be repeated [default: all]
         #[arg(long, value_name = "NAME", value_parser = lab::scenario_names())]
         scenario: Vec<String>,
@@ -362,8 +365,8 @@ impl Scenario {
                 let faults = if scenario.is_empty() { Fault::all_of(&program) } else { scenario };
                 Real { faults, time: Duration::from_secs(60 * minutes), seed, program, base }.run()
             }
-            Scenario::Lab { sdm, short, scenario, shell, dir } => {
-                lab::LabRun { names: scenario, short, shell, sdm, base: base_of(dir.as_ref())? }.run()
+            Scenario::Lab { sdm, short, group, scenario, shell, dir } => {
+                lab::LabRun { names: scenario, short, group, shell, sdm, base: base_of(dir.as_ref())? }.run()
             }
             Scenario::SyncRace { rounds, fs, bare, seed, dir } => {
                 let seed = seed.unwrap_or_else(drawn_seed);

@@ -42,35 +42,45 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Instant;
 
+/// The scenarios of one stage of `.ci/long`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Group {
+    Nfs,
+    Leases,
+    Vms,
+    Iscsi,
+}
+
+const SHORT: [&str; 2] = ["turns", "leases-host-loses-power"];
+
 struct Scenario {
     name: &'static str,
-    /// Whether `--short` runs it. Together these must leave `.ci/run` within 8 minutes.
-    is_short: bool,
+    group: Group,
     run: fn(&mut Lab) -> Result<()>,
 }
 
 const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "turns", is_short: true, run: turns::run },
-    Scenario { name: "server-stops", is_short: false, run: faults::server_stops },
-    Scenario { name: "server-loses-power", is_short: false, run: faults::server_loses_power },
-    Scenario { name: "host-loses-power", is_short: false, run: faults::host_loses_power },
-    Scenario { name: "locks-outlive-host", is_short: false, run: faults::locks_outlive_host },
-    Scenario { name: "host-reboots", is_short: false, run: faults::host_reboots },
-    Scenario { name: "storage-link-lost", is_short: false, run: faults::storage_link_lost },
-    Scenario { name: "member-link-lost", is_short: false, run: faults::member_link_lost },
-    Scenario { name: "export-lost", is_short: false, run: faults::export_lost },
-    Scenario { name: "storage", is_short: false, run: storage::run },
-    Scenario { name: "leases-host-loses-power", is_short: true, run: leases::host_loses_power },
-    Scenario { name: "leases-member-link-lost", is_short: false, run: leases::member_link_lost },
-    Scenario { name: "leases-mistaken-confirmation", is_short: false, run: leases::mistaken_confirmation },
-    Scenario { name: "leases-export-lost", is_short: false, run: leases::export_lost },
-    Scenario { name: "leases-daemon-dies", is_short: false, run: leases::daemon_dies },
-    Scenario { name: "iscsi", is_short: false, run: iscsi::run },
-    Scenario { name: "ownership", is_short: false, run: ownership::run },
-    Scenario { name: "vm-backup-and-move", is_short: false, run: vms::backup_and_move },
-    Scenario { name: "vm-host-loses-power", is_short: false, run: vms::host_loses_power },
-    Scenario { name: "thin-guests", is_short: false, run: thin_guests::run },
-    Scenario { name: "scsi-fencing", is_short: false, run: scsi_fencing::run },
+    Scenario { name: "turns", group: Group::Nfs, run: turns::run },
+    Scenario { name: "server-stops", group: Group::Nfs, run: faults::server_stops },
+    Scenario { name: "server-loses-power", group: Group::Nfs, run: faults::server_loses_power },
+    Scenario { name: "host-loses-power", group: Group::Nfs, run: faults::host_loses_power },
+    Scenario { name: "locks-outlive-host", group: Group::Nfs, run: faults::locks_outlive_host },
+    Scenario { name: "host-reboots", group: Group::Nfs, run: faults::host_reboots },
+    Scenario { name: "storage-link-lost", group: Group::Nfs, run: faults::storage_link_lost },
+    Scenario { name: "member-link-lost", group: Group::Nfs, run: faults::member_link_lost },
+    Scenario { name: "export-lost", group: Group::Nfs, run: faults::export_lost },
+    Scenario { name: "storage", group: Group::Nfs, run: storage::run },
+    Scenario { name: "leases-host-loses-power", group: Group::Leases, run: leases::host_loses_power },
+    Scenario { name: "leases-member-link-lost", group: Group::Leases, run: leases::member_link_lost },
+    Scenario { name: "leases-mistaken-confirmation", group: Group::Leases, run: leases::mistaken_confirmation },
+    Scenario { name: "leases-export-lost", group: Group::Leases, run: leases::export_lost },
+    Scenario { name: "leases-daemon-dies", group: Group::Leases, run: leases::daemon_dies },
+    Scenario { name: "iscsi", group: Group::Iscsi, run: iscsi::run },
+    Scenario { name: "ownership", group: Group::Nfs, run: ownership::run },
+    Scenario { name: "vm-backup-and-move", group: Group::Vms, run: vms::backup_and_move },
+    Scenario { name: "vm-host-loses-power", group: Group::Vms, run: vms::host_loses_power },
+    Scenario { name: "thin-guests", group: Group::Iscsi, run: thin_guests::run },
+    Scenario { name: "scsi-fencing", group: Group::Iscsi, run: scsi_fencing::run },
 ];
 
 /// The domains that `start_on_both_versions` creates.
@@ -82,9 +92,10 @@ pub fn scenario_names() -> PossibleValuesParser {
 
 #[derive(Clone, Debug)]
 pub struct LabRun {
-    /// The scenarios to run. Empty means all, or all short ones.
+    /// The scenarios to run. Empty means all that the next two fields allow.
     pub names: Vec<String>,
     pub short: bool,
+    pub group: Option<Group>,
     /// Whether a shell opens in the lab after each scenario.
     pub shell: bool,
     pub sdm: PathBuf,
@@ -132,7 +143,9 @@ impl LabRun {
 
     fn selects(&self, scenario: &Scenario) -> bool {
         let is_named = self.names.is_empty() || self.names.iter().any(|name| name == scenario.name);
-        is_named && (scenario.is_short || !self.short)
+        is_named
+            && (SHORT.contains(&scenario.name) || !self.short)
+            && self.group.is_none_or(|group| group == scenario.group)
     }
 
     fn run_in_lab(&self, equipment: &Equipment, dir: &Path, scenario: fn(&mut Lab) -> Result<()>) -> Result<()> {
