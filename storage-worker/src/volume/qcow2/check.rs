@@ -48,18 +48,27 @@ pub fn check_layer_for_reading<I: Image + ?Sized>(
     Ok((header, facts))
 }
 
-/// The sorted byte ranges that the image's tables refer to. They begin at multiples of 4 KiB.
-pub fn used_ranges(file: &dyn DomainFile, cancel: &CancelFlag) -> Result<Vec<std::ops::Range<u64>>, Qcow2Error> {
+/// The sorted byte ranges that the image's tables refer to. They begin at multiples of 4 KiB. The image had
+/// `former_bytes` before QEMU opened it, and may have ended inside a cluster, as compressed images do.
+pub fn used_ranges(
+    file: &dyn DomainFile,
+    former_bytes: u64,
+    cancel: &CancelFlag,
+) -> Result<Vec<std::ops::Range<u64>>, Qcow2Error> {
     const BLOCK_BYTES: u64 = 4 << 10;
     let header = super::read_foreign_header(file)?;
-    let usage = count_references(&super::FileImage::new(file)?, &header, cancel)?.usage;
+    let image = super::FileImage::new(file)?;
+    let mut usage = ClusterUsage::new(image.bytes(), header.cluster_bits)?;
+    usage.watched.0 = former_bytes;
+    let usage = count_into(usage, &image, &header, cancel)?.usage;
     // QEMU writes every other cluster whole.
-    let l1_end = header.l1_offset + u64::from(header.l1_entries) * 8;
+    let (l1_end, former_end) = (header.l1_offset + u64::from(header.l1_entries) * 8, usage.watched.1);
     let mut ranges = Vec::<std::ops::Range<u64>>::new();
     for (cluster, _) in (0..).zip(usage.references()).filter(|(_, references)| **references > 0) {
         let (start, end) = (cluster * header.cluster_bytes(), (cluster + 1) * header.cluster_bytes());
-        let end = if start < l1_end && l1_end < end { l1_end } else { end };
-        let (start, end) = (start - start % BLOCK_BYTES, end.next_multiple_of(BLOCK_BYTES));
+        let partial_end = if (start..end).contains(&former_bytes) { former_end } else { l1_end };
+        let end = if start < partial_end { partial_end.min(end) } else { end };
+        let start = start - start % BLOCK_BYTES;
         match ranges.last_mut() {
             Some(last) if last.end >= start => last.end = end,
             _ => ranges.push(start..end),
@@ -102,7 +111,15 @@ pub(super) fn count_references<I: Image + ?Sized>(
     header: &Header,
     cancel: &CancelFlag,
 ) -> Result<References, Qcow2Error> {
-    let mut usage = ClusterUsage::new(image.bytes(), header.cluster_bits)?;
+    count_into(ClusterUsage::new(image.bytes(), header.cluster_bits)?, image, header, cancel)
+}
+
+fn count_into<I: Image + ?Sized>(
+    mut usage: ClusterUsage,
+    image: &I,
+    header: &Header,
+    cancel: &CancelFlag,
+) -> Result<References, Qcow2Error> {
     usage.claim("the header", 0, header.cluster_bytes().min(image.bytes()), 1)?;
     let blocks = claim_refcounts(image, header, &mut usage)?;
     let active = L1Table { offset: header.l1_offset, entries: header.l1_entries };

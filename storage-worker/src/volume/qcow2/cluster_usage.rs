@@ -15,6 +15,8 @@ pub(super) struct ClusterUsage {
     references: Vec<u16>,
     metadata: Vec<u64>,
     has_shared: bool,
+    /// An offset, and the highest end of all references that begin in its cluster or before it.
+    pub watched: (u64, u64),
 }
 
 impl ClusterUsage {
@@ -28,6 +30,7 @@ impl ClusterUsage {
             references: vec![0; count],
             metadata: vec![0; count.div_ceil(64)],
             has_shared: false,
+            watched: (0, 0),
         })
     }
 
@@ -61,6 +64,13 @@ impl ClusterUsage {
         index(first)..index(last).saturating_add(1).min(self.references.len())
     }
 
+    fn watch(&mut self, offset: u64, length: u64) {
+        let (watched, end) = &mut self.watched;
+        if offset >> self.cluster_bits <= *watched >> self.cluster_bits {
+            *end = (offset + length).max(*end);
+        }
+    }
+
     /// Records `times` references to a table, which must be aligned, inside the file, and in otherwise unused clusters.
     pub fn claim(&mut self, what: &'static str, offset: u64, length: u64, times: u16) -> Result<(), Qcow2Error> {
         if !offset.is_multiple_of(1 << self.cluster_bits) {
@@ -70,6 +80,7 @@ impl ClusterUsage {
             return Ok(());
         }
         outside(what, offset, length, self.file_bytes)?;
+        self.watch(offset, length);
         for cluster in self.clusters_of(offset, length) {
             if self.is_metadata(cluster) {
                 let offset = (cluster as u64) << self.cluster_bits;
@@ -86,6 +97,7 @@ impl ClusterUsage {
     /// Records guest data, which must be inside the file and must not overlap a table. Claim all tables first.
     pub fn refer(&mut self, what: &'static str, offset: u64, length: u64, times: u16) -> Result<(), Qcow2Error> {
         outside(what, offset, length, self.file_bytes)?;
+        self.watch(offset, length);
         for cluster in self.clusters_of(offset, length) {
             if self.is_metadata(cluster) {
                 return Err(Qcow2Error::Overlap { what, offset });

@@ -5,11 +5,13 @@
 //! - `handover`: detach, attach and its abort, with power cuts.
 //! - `placements`: building, deleting and resuming, with power cuts.
 //! - `records`: damaged and foreign records, scans, and recovery without a cluster.
+//! - `seal`: the end of a thin volume's growth.
 
 mod extent_file;
 mod handover;
 mod placements;
 mod records;
+mod seal;
 
 use std::collections::BTreeMap;
 use std::path::Path;

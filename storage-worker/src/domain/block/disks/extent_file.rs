@@ -186,8 +186,10 @@ impl ExtentFile {
     /// Shortens the volume to these ranges of a guest's image, and zeroes what is between them. Durable when it returns.
     pub fn seal(&self, used: &[Range<u64>]) -> Result<(), DomainError> {
         let mut state = self.state()?;
-        let end = used.last().map_or(0, |last| last.end).min(state.record.bytes);
-        let known = state.record.before_guest.take().unwrap_or(end).min(end);
+        let end = used.last().map_or(0, |last| last.end);
+        let known = state.record.before_guest.take().unwrap_or(end);
+        // A volume that QEMU has not written must keep its length, because its checksum covers that.
+        let end = if end > known { end.next_multiple_of(BLOCK) } else { known }.min(state.record.bytes);
         (state.initialized, state.record) = (RangeSet::default(), state.record.with_length(end));
         for range in used.iter().chain([&(0..known)]) {
             state.initialized.insert(range.start..range.end.min(end).next_multiple_of(BLOCK));

@@ -70,11 +70,9 @@ fn find_extensions(luns: &Luns, order: &SealVolume) -> Result<Vec<(u32, u32)>, D
 /// Returns the volume's length. An image that cannot be checked keeps all of its bytes.
 fn shorten(luns: &Luns, hooks: &Hooks, allocation: &Allocation) -> Result<u64, DomainError> {
     let record = Records::read(luns, allocation)?.verified()?;
-    if record.before_guest.is_none() {
-        return Ok(record.bytes);
-    }
+    let Some(former_bytes) = record.before_guest else { return Ok(record.bytes) };
     let file = ExtentFile::new(luns, hooks, &MappedVolume { allocation: allocation.clone(), users: 1 }, record);
-    match qcow2::used_ranges(&file, &hooks.cancel) {
+    match qcow2::used_ranges(&file, former_bytes, &hooks.cancel) {
         Ok(used) => file.seal(&used)?,
         Err(Qcow2Error::Storage(error)) => return Err(error.into()),
         Err(Qcow2Error::Cancelled) => return Err(VolumeError::Cancelled.into()),

@@ -1,0 +1,81 @@
+//! The seal of a thin volume that a host has mapped.
+
+use sdm_proto::block::WantedExtents;
+use sdm_proto::guests::HostVolume;
+use sdm_proto::guests::MapMode;
+use sdm_proto::order::MapVolumes;
+use sdm_proto::order::SealVolume;
+use sdm_storage_worker::order::Order;
+
+use super::Fixture;
+use super::MARKER;
+use super::MIB;
+use crate::fixture::done;
+use crate::fixture::has_qemu_img;
+use crate::fixture::qemu_img;
+use crate::fixture::text;
+use crate::fixture::tool;
+
+/// Maps a volume for a guest, which turns `before` into `after`. Returns the volume after its seal.
+async fn sealed(before: &[u8], after: &[u8]) -> Vec<u8> {
+    let fixture = Fixture::new().await;
+    let id = fixture.add_raw_disk(1, before).await;
+    let allocation =
+        fixture.tables.lock().unwrap().grow(WantedExtents { allocation: id, bytes: 3 * MIB as u64 }).unwrap();
+    let volume = HostVolume {
+        allocation: allocation.clone(),
+        disks: Vec::new(),
+        virtual_bytes: MIB as u64,
+        mode: MapMode::Thin { grant: id, min_extents: 0 },
+        has_lease: false,
+        vm: None,
+        is_migrating: false,
+    };
+    let domain = fixture.root.clone();
+    done(
+        fixture
+            .run(Order::MapVolumes(MapVolumes {
+                domain: domain.clone(),
+                volumes: vec![volume],
+                kept: None,
+                removes: false,
+            }))
+            .await,
+    );
+    assert_eq!(fixture.read(1).await.len(), 3 * MIB, "the volume is not mapped");
+    let extent = fixture.luns().await.extent(allocation.runs[0].first).unwrap();
+    for (offset, block) in (0..).step_by(4096).zip(after.chunks_exact(4096)) {
+        // QEMU leaves the rest of the image's former last cluster alone.
+        if !(before.len()..before.len().next_multiple_of(64 << 10)).contains(&offset) {
+            extent.lun.write_at(block, extent.offset + offset as u64).unwrap();
+        }
+    }
+    done(
+        fixture
+            .run(Order::SealVolume(SealVolume { domain, allocation, reserve: Default::default(), is_in_use: false }))
+            .await,
+    );
+    fixture.read(1).await
+}
+
+#[tokio::test]
+async fn an_image_that_ends_inside_a_cluster_keeps_its_bytes_and_gets_no_old_ones() {
+    if !has_qemu_img("the seal") {
+        return;
+    }
+    let directory = tempfile::tempdir().unwrap();
+    let [raw, empty, compressed] = ["raw", "empty", "compressed"].map(|name| directory.path().join(name));
+    std::fs::write(&raw, vec![1; MIB]).unwrap();
+    qemu_img(&["create", "-f", "qcow2", text(&empty), "1M"]);
+    qemu_img(&["convert", "-c", "-O", "qcow2", text(&raw), text(&compressed)]);
+    for image in [empty, compressed] {
+        let before = std::fs::read(&image).unwrap();
+        assert!(!before.len().is_multiple_of(64 << 10));
+        tool("qemu-io", &["-c", "write -P 2 0 64k", text(&image)]);
+        for after in [std::fs::read(&image).unwrap(), before.clone()] {
+            let found = sealed(&before, &after).await;
+            assert!(!found.chunks(512).any(|sector| sector == [MARKER; 512]), "old bytes in {image:?}");
+            assert!(found == after, "{image:?} has {} bytes, and should have {}", found.len(), after.len());
+        }
+    }
+}
