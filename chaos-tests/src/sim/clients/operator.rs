@@ -220,7 +220,7 @@ async fn form(
     }
     if shared.plan.workload == Workload::BlockVms {
         // So little that guests reach the ends of their devices, and empty their hosts' reserves.
-        for (key, value) in [("thin_headroom", 1), ("thin_reserve", rand::random_range(1..=6))] {
+        for (key, value) in [("thin_headroom", 1), ("thin_reserve", rand::random_range(2..=6))] {
             while change_setting(shared, members, key, value).await.is_err() {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }

@@ -145,6 +145,12 @@ impl Drive {
         }
     }
 
+    /// All that the guest sees.
+    pub fn content(&self) -> Result<Vec<u8>, GuestError> {
+        let clusters = (0..self.chain[self.top()].clusters()).map(|number| read(&self.chain, number));
+        Ok(clusters.collect::<Result<Vec<_>, _>>()?.concat())
+    }
+
     /// A write of the guest, within one cluster. A mirror copies it later.
     pub fn write(&mut self, at: usize, bytes: &[u8]) -> Result<(), GuestError> {
         let number = at / CLUSTER;

@@ -27,6 +27,8 @@ pub struct Guest {
     /// The disk and number of a write that awaits its flush.
     unflushed: Option<(Uuid, usize)>,
     pub(super) is_frozen: bool,
+    /// Set after a migration, whose target may not have all extents of a thin volume yet.
+    pub(super) must_reread: bool,
 }
 
 impl Guest {
@@ -49,6 +51,11 @@ impl Guest {
     pub(super) fn run(&mut self, host: &Libvirtd, drives: &mut [Drive]) -> Result<(), GuestError> {
         self.flush(host, drives)?;
         let now = host.shared.now();
+        for drive in drives.iter().filter(|drive| self.must_reread && drive.chain[0].volume.block) {
+            let content = drive.content()?;
+            host.shared.hypervisors.writes().compare(drive.disk(), &content, now)?;
+        }
+        self.must_reread = false;
         if self.is_frozen || now < self.next {
             return Ok(());
         }

@@ -187,11 +187,12 @@ impl Libvirtd {
         };
         let can_finish =
             self.require_life(life).is_ok() && self.reaches_storage() && !rand::random_ratio(1, FAILS_ONE_OF);
-        let Some(guest) = can_finish.then(|| self.with_process(vm, pid, stop)).flatten().flatten() else {
+        let Some(mut guest) = can_finish.then(|| self.with_process(vm, pid, stop)).flatten().flatten() else {
             self.shared.coverage().count("migration-failed");
             target.exit(vm, incoming, "migration failed");
             return Err("the migration failed".to_owned());
         };
+        guest.must_reread = true;
         if let Err(why) = target.activate(vm, incoming, guest.clone()).await {
             self.activate(vm, pid, guest).await?;
             return Err(why);

@@ -235,7 +235,9 @@ const BLOCKS_MUST_COVER: [&str; 49] = [
 ];
 
 /// The coverage points of the workload `block-vms`.
-const BLOCK_VMS_MUST_COVER: [&str; 8] = [
+const BLOCK_VMS_MUST_COVER: [&str; 10] = [
+    "guest-paused-by-error-segment",
+    "unreported-extensions-read",
     "thresholds-passed",
     "guest-paused-at-device-end",
     "layered-chains-read-from-lun",
@@ -248,7 +250,8 @@ const BLOCK_VMS_MUST_COVER: [&str; 8] = [
 
 /// Rare coverage points are enforced only for batches of at least this size.
 const SELDOM_SEEDS: u64 = 400;
-const SELDOM: [&str; 20] = [
+const SELDOM: [&str; 21] = [
+    "guest-paused-by-error-segment",
     "block-job-failed",
     "struck-after-a-commit",
     "restarted-after-confirm-down",

@@ -55,6 +55,14 @@ pub fn judge_state(shared: &Shared, state: &State) {
     {
         shared.violated(Guarantee::Fenced, format!("the state breaks its invariants: {broken:?}"));
     }
+    for growth in state.grants.values().filter(|grant| !grant.is_open_for_guest()).filter_map(|grant| grant.growth()) {
+        let placements =
+            state.grants.values().filter(|grant| grant.guest.is_none()).flat_map(|grant| &grant.placements);
+        if placements.filter_map(|id| state.extent_maps.get(id)).any(|map| map.allocations.contains(&growth.allocation))
+        {
+            shared.lun_writers().may_keep_spare.insert(growth.allocation);
+        }
+    }
     let is_lost = |worker| state.workers.get(&worker).is_some_and(|row| !row.is_live());
     let mut blocked = state.domains.values().flat_map(|domain| block::blocked_space(state, domain.id));
     let is_blocked = blocked.any(|blocked| blocked.bytes > 0 && is_lost(blocked.worker));
@@ -95,6 +103,14 @@ pub async fn judge_end(shared: &Shared) {
 async fn compare_records(shared: &Shared, state: &State, root: DomainRoot) -> Result<(), String> {
     let maps = block::maps_in(state, DomainId::from_uuid(root.domain));
     let mut maps: Vec<PlacementMap> = maps.filter_map(|map| block::placement_map(state, map.placement)).collect();
+    for allocation in maps.iter_mut().flat_map(|map| &mut map.volumes).map(|volume| &mut volume.allocation) {
+        if shared.lun_writers().may_keep_spare.contains(&allocation.id)
+            && let Some(volume) = state.volumes.get(&VolumeId::from_uuid(allocation.volume))
+            && let Some(layout) = block::layout(state, DomainId::from_uuid(root.domain))
+        {
+            allocation.truncate(layout.extents_for(volume.file_size));
+        }
+    }
     let mut after = None;
     loop {
         let order = Order::ScanRecords(ScanRecords { domain: root.clone(), after });

@@ -56,7 +56,7 @@ pub struct OrderLabel {
     pub attempt: Option<Token>,
     /// The maps of a block domain whose extents and slots it may write.
     pub maps: Vec<PlacementMap>,
-    /// The allocations of guests that it may write, and extend from its host's reserve.
+    /// Further allocations that it may write, and extend from its host's reserve.
     pub allocations: Vec<Token>,
     /// The reserve in which a seal may write, whichever host has it.
     pub sealed_reserve: RunSet,
@@ -82,7 +82,17 @@ impl OrderLabel {
             Order::CreateDisk(order) => building("create", &order.placement),
             Order::BuildPlacement(order) => building("build", &order.placement),
             Order::BuildChain(order) => {
-                Self { in_place: written_in_place(order), ..building("chain", &order.placement) }
+                // A repair also runs if the new placement got no extents.
+                let granted = order
+                    .placement
+                    .domain
+                    .extents
+                    .iter()
+                    .flat_map(|granted| &granted.maps)
+                    .flat_map(|map| &map.volumes);
+                let repaired = granted.filter(|mapped| Some(mapped.allocation.volume) == order.repair);
+                let allocations = repaired.map(|mapped| mapped.allocation.id).collect();
+                Self { in_place: written_in_place(order), allocations, ..building("chain", &order.placement) }
             }
             Order::DeletePlacement(order) => Self {
                 kind: DELETE,

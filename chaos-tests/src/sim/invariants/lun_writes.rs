@@ -68,6 +68,8 @@ pub struct LunWriters {
     attempts: BTreeMap<Token, Token>,
     /// The LUNs of domains whose detach has begun.
     handed_over: BTreeSet<String>,
+    /// The allocations that an attempt knew during their seal, which then clears their spare extents but cannot free them.
+    pub may_keep_spare: BTreeSet<Token>,
 }
 
 /// Opens the LUNs of a domain without faults.
