@@ -114,10 +114,13 @@ fn a_search_shows_a_disk_with_its_chain() {
     assert!(cluster.get("node-a", "/history?until=2001-01-01").contains("No transaction matches"));
     assert!(cluster.get("node-a", "/events").contains("snapshot monday created"));
 
-    // The events also name placements that no longer exist.
-    for link in attributes(&cluster.get("node-a", "/events"), "href=\"object") {
-        cluster.get("node-a", &format!("/object{link}"));
-    }
+    // The events also name placements that no longer exist. The collector can remove one between two requests.
+    until("each link of the events leads to an object", || {
+        attributes(&cluster.get("node-a", "/events"), "href=\"object").iter().try_for_each(|link| {
+            let (code, _) = http_get(&cluster.url("node-a", &format!("/object{link}")))?;
+            if code == 200 { Ok(()) } else { Err(format!("{link}: {code}")) }
+        })
+    });
 
     for (scheme, is_dark) in [("dark", true), ("light", false)] {
         browser.emulate("setEmulatedMedia", json!({"features": [{"name": "prefers-color-scheme", "value": scheme}]}));
