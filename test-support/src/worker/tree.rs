@@ -1,6 +1,7 @@
 //! The tree of a simulated file system: its current state, and the state that would survive a power failure.
 //! `simulated` adds fault injection and the driver's calls.
 
+use imbl::OrdMap;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::io;
@@ -24,7 +25,8 @@ pub(super) const ROOT: NodeId = 0;
 #[derive(Debug, Clone, Default)]
 pub(super) struct Content {
     pub bytes: u64,
-    pub pages: BTreeMap<u64, Page>,
+    /// Each sync clones it, so its clones share their nodes.
+    pub pages: OrdMap<u64, Page>,
     /// Set for a LUN: what its holes read as.
     pub marker: Option<u8>,
     /// In place of a time of modification.
@@ -145,10 +147,10 @@ impl Tree {
         let now = self.content(id)?;
         let durable = match self.durable.get(&id) {
             Some(Node::File(durable)) => durable.pages.clone(),
-            _ => BTreeMap::new(),
+            _ => OrdMap::new(),
         };
         let lost: Vec<u64> =
-            now.pages.iter().filter(|(page, bytes)| durable.get(page) != Some(bytes)).map(|(page, _)| *page).collect();
+            now.pages.iter().filter(|(page, bytes)| durable.get(*page) != Some(bytes)).map(|(page, _)| *page).collect();
         self.lost.entry(id).or_default().extend(lost);
         Ok(())
     }
