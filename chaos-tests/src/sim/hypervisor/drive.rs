@@ -269,13 +269,21 @@ impl Drive {
             false => (Step::Committed, "merged-by-commit"),
         };
         host.shared.coverage().count(what);
-        self.cancel_job(host)?;
+        self.end_job(host)?;
         self.chain.drain(merged);
         Ok(Some(step))
     }
 
     /// Ends the job, and leaves the chain as it is.
     pub fn cancel_job(&mut self, host: &Libvirtd) -> Result<(), GuestError> {
+        // QEMU writes nothing to the base after this. The layers above it still have the data.
+        if let Some(Job { work: Work::Commit { base, .. }, .. }) = self.job {
+            self.chain[base].forget_cached();
+        }
+        self.end_job(host)
+    }
+
+    fn end_job(&mut self, host: &Libvirtd) -> Result<(), GuestError> {
         match self.job.take().map(|job| job.work) {
             Some(Work::Commit { base, .. }) => self.chain[base].set_writable(host, false),
             _ => Ok(()),

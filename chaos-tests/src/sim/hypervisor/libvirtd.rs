@@ -217,6 +217,7 @@ impl Libvirtd {
 
     /// Sends a call, which then no longer depends on its caller.
     async fn send(&self, vm: Uuid, caller: Caller, call: Call) -> Result<(), HypervisorError> {
+        let sent = self.shared.now();
         let life = self.connect(Some(vm)).await?;
         let process = self.host().qemus.get(&vm).map(|qemu| (qemu.pid, qemu.job_lock.clone()));
         let ((pid, job_lock), runtime) =
@@ -226,7 +227,7 @@ impl Libvirtd {
             let _job_lock = job_lock.lock().await;
             // A call that has reached QEMU also outlives libvirtd.
             let outcome = match this.require_life(life) {
-                Ok(()) => this.execute(vm, pid, caller, &call).await,
+                Ok(()) => this.execute(vm, pid, caller, &call, sent).await,
                 lost => lost,
             };
             this.say("call", &vm.to_string(), json!(format!("{caller:?} {call:?}: {outcome:?}")));
@@ -239,14 +240,21 @@ impl Libvirtd {
         self.require_life(life).and(outcome)
     }
 
-    async fn execute(&self, vm: Uuid, pid: u64, caller: Caller, call: &Call) -> Result<(), HypervisorError> {
+    async fn execute(
+        &self,
+        vm: Uuid,
+        pid: u64,
+        caller: Caller,
+        call: &Call,
+        sent: Duration,
+    ) -> Result<(), HypervisorError> {
         if self.shared.works() && rand::random_ratio(1, SLOW_ONE_OF) {
             self.host().step = Some((Step::SlowCall, vm));
             sleep(Duration::from_millis(rand::random_range(SLOW_MS))).await;
         }
         let wanted = self.with_process(vm, pid, |qemu| qemu.leases_for(call)).ok_or(HypervisorError::NotRunning)?;
         let mut leases = self.acquire(wanted).await.map_err(refused)?;
-        self.judge(vm, pid, caller, call)?;
+        self.judge(vm, pid, caller, call, sent)?;
         if *call == Call::Destroy {
             self.exit(vm, pid, "destroyed");
             return Ok(());
@@ -286,8 +294,13 @@ impl Libvirtd {
     }
 
     /// Reports a worker that stops or resumes a guest against the operator's will.
-    fn judge(&self, vm: Uuid, pid: u64, caller: Caller, call: &Call) -> Result<(), HypervisorError> {
-        let is_operators = |qemu: &mut Qemu| qemu.state == VmState::Suspended && qemu.suspended_by == Caller::Operator;
+    fn judge(&self, vm: Uuid, pid: u64, caller: Caller, call: &Call, sent: Duration) -> Result<(), HypervisorError> {
+        // libvirt has no conditional resume, so a call that is on its way also ends a later pause.
+        let is_operators = |qemu: &mut Qemu| {
+            qemu.state == VmState::Suspended
+                && qemu.suspended_by == Caller::Operator
+                && qemu.suspended_at + REPLY_TIME * 2 < sent
+        };
         let is_wrong = match (caller, call) {
             (Caller::Worker, Call::Shutdown | Call::Destroy) => !self.shared.hypervisors.stopping().contains(&vm),
             (Caller::Worker, Call::Resume) if vm != RESUMED_VM => {

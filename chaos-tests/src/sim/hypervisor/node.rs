@@ -165,6 +165,10 @@ impl Node {
         Ok(())
     }
 
+    pub fn forget_cached(&mut self) {
+        self.cached.clear();
+    }
+
     pub fn flush(&mut self) -> Result<(), GuestError> {
         while let Some((number, cluster)) = self.cached.first_key_value() {
             Layer::parse(self.file())?.put(*number, cluster)?;

@@ -53,8 +53,9 @@ pub struct Qemu {
     pub guest: Option<Guest>,
     pub drives: Vec<Drive>,
     pub state: VmState,
-    /// Who suspended the guest last.
+    /// Who suspended the guest last, and when.
     pub suspended_by: Caller,
+    pub suspended_at: Duration,
     /// libvirt releases the leases whenever the guest pauses.
     pub leases: Vec<(StableVolume, Box<dyn HeldLease>)>,
     pub is_migrating: bool,
@@ -84,6 +85,7 @@ impl Qemu {
             drives: Vec::new(),
             state: VmState::Paused,
             suspended_by: Caller::Worker,
+            suspended_at: Duration::ZERO,
             leases: Vec::new(),
             is_migrating: false,
             exit_at: None,
@@ -213,7 +215,7 @@ impl Qemu {
                 }
                 // A worker cannot tell that the operator suspended the guest just before its own call.
                 if step.is_some() || caller == Caller::Worker {
-                    self.suspended_by = caller;
+                    (self.suspended_by, self.suspended_at) = (caller, host.shared.now());
                 }
             }
             Call::Resume => {
