@@ -215,7 +215,7 @@ fn class(code: Reason) -> Class {
         Reason::Aborted | Reason::BlockJobFailed => Class::Aborted,
         Reason::LibvirtUnavailable => Class::Unavailable,
         Reason::NotWritable | Reason::StorageAccessDenied => Class::Denied,
-        Reason::NoSpace => Class::Exhausted,
+        Reason::NoSpace | Reason::DomainTooLarge => Class::Exhausted,
         _ if LEASE_FAILURES.contains(&code) => Class::Unavailable,
         Reason::Qcow2Unsupported | Reason::StorageUnsupported | Reason::NotYet => Class::Unsupported,
         Reason::NotADirectory
@@ -238,6 +238,12 @@ fn class(code: Reason) -> Class {
         | Reason::NotRebased
         | Reason::DomainReleased
         | Reason::DomainTaken
+        | Reason::DomainNotDetached
+        | Reason::SharedVolume
+        | Reason::MapperUnavailable
+        | Reason::ReservationFailed
+        | Reason::ReservationKeyLost
+        | Reason::VmsDisabled
         | Reason::DomainNotSupported
         | Reason::DomainHasLiveHosts
         | Reason::CatalogChanged

@@ -177,8 +177,8 @@ fn unfinished_claim(
         None => {
             let message =
                 format!("domain {domain} is not detached: it belongs to cluster {}", owner.unwrap_or_default().cluster);
-            let hint =
-                "detach it there first; if that cluster is lost, restore its backup, or use `sdm offline recover`";
+            let hint = "if `sdm domain list` shows it, it is attached already; otherwise detach it in that cluster, or, if \
+                 that is lost, restore its backup or use `sdm offline recover`";
             Err(LunError::refused(Reason::DomainNotDetached, message, hint).into())
         }
     }
