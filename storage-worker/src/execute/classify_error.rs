@@ -17,6 +17,9 @@ use crate::volume::VOLUME_BYTES_MAX;
 use crate::volume::qcow2::Qcow2Error;
 use sdm_proto::reason::Reason;
 
+const UNEXPECTED_ENTRY_HINT: &str =
+    "sdm does not touch the entry, which may hold a guest's data; find out what created it, and move it elsewhere";
+
 /// Why an order did not complete.
 #[derive(Debug)]
 pub(crate) enum OrderError {
@@ -75,9 +78,7 @@ fn storage_refusal(error: &StorageError) -> Option<(Reason, &str)> {
         StorageErrorKind::Quota => (Reason::NoSpace, "raise the quota, or choose another domain"),
         StorageErrorKind::TooLarge => (Reason::SizeInvalid, "choose a smaller size or another file system"),
         StorageErrorKind::ReadOnly => (Reason::NotWritable, "mount the file system read-write on the worker's host"),
-        StorageErrorKind::UnexpectedEntry(_) => {
-            (Reason::UnexpectedEntry, "find out what created the entry and remove it manually; sdm does not touch it")
-        }
+        StorageErrorKind::UnexpectedEntry(_) => (Reason::UnexpectedEntry, UNEXPECTED_ENTRY_HINT),
         StorageErrorKind::InUse => {
             (Reason::VolumeInUse, "stop the virtual machine or program that has the image open, then try again")
         }
@@ -163,10 +164,7 @@ impl From<DomainError> for OrderError {
                      `sdm domain forget`",
             ),
             DomainError::Corrupt { .. } => (Reason::DomainCorrupt, "restore the file from a good copy"),
-            DomainError::UnexpectedEntry { .. } => (
-                Reason::UnexpectedEntry,
-                "find out what created the entry and remove it manually; sdm does not touch it",
-            ),
+            DomainError::UnexpectedEntry { .. } => (Reason::UnexpectedEntry, UNEXPECTED_ENTRY_HINT),
             DomainError::UnknownVolumes { .. } => (
                 Reason::UnexpectedEntry,
                 "another program, such as oVirt, may have extended the chain; save its data with `qemu-img convert` if it \

@@ -1,5 +1,6 @@
 //! Tests disks whose chain another program changes under a running guest.
 
+use super::rig::DOMAIN_1;
 use super::rig::DOMAIN_2;
 use super::rig::HOST_1;
 use super::rig::Layout;
@@ -7,6 +8,7 @@ use super::rig::Rig;
 use super::rig::Vm;
 use crate::host::until;
 use serde_json::Value;
+use std::path::Path;
 
 /// Without a file, libvirt puts the overlay beside the leaf.
 fn add_overlay(rig: &Rig, vm: &Vm, name: &str, file: Option<&str>) {
@@ -58,6 +60,14 @@ fn overlays_block_the_disk_until_they_are_committed() {
         assert_eq!(refused.reason(), "FOREIGN_CHAIN", "{line:?}");
         assert!(refused.hint().contains("sdm disk resolve root --commit"), "{}", refused.hint());
     }
+    // An overlay that is made at the end of a live operation stays in the disk's former directory.
+    let (overlay, former) =
+        (Path::new(chain["overlays"][0].as_str().unwrap()), rig.domain_dir(DOMAIN_1).join("images/former"));
+    std::fs::create_dir(&former).unwrap();
+    std::fs::rename(overlay, former.join(overlay.file_name().unwrap())).unwrap();
+    let refused = rig.sdm.refused(&["disk", "resolve", "root", "--commit"]);
+    crate::host::run("sh", &["-c", refused.hint().split_once(": ").expect("a command").1]);
+    std::fs::remove_dir(former).unwrap();
     rig.sdm.done(&["disk", "resolve", "root", "--commit"]);
     host.start_vm(&vm);
     rig.verify(&[&vm]);

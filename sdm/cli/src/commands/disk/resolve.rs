@@ -68,8 +68,18 @@ async fn commit(disk: &v1::Disk) -> Result<(), Refusal> {
     let Some(top) = disk.volumes.iter().find(|volume| Some(&volume.id) == chain.volumes.last()) else { return Ok(()) };
     let modified = |path: &String| {
         std::fs::metadata(path).and_then(|found| found.modified()).map_err(|error| {
-            Refusal::new(Class::NotFound, Reason::FileNotReadable, format!("cannot read {path:?}: {error}"))
-                .hint(format!("run the command on host {}, as a user who can access the VM's files", chain.worker))
+            Refusal::new(Class::NotFound, Reason::FileNotReadable, format!("cannot read {path:?}: {error}")).hint(
+                match left_behind(disk, Path::new(path)).filter(|_| chain.overlays.contains(path)) {
+                    Some(found) => format!(
+                        "if the VM used this file of the same name, move it and repeat the command: mv {} {}",
+                        shell_word(&found),
+                        shell_word(path)
+                    ),
+                    None => {
+                        format!("run the command on host {}, as a user who can access the VM's files", chain.worker)
+                    }
+                },
+            )
         })
     };
     let top_time = modified(&top.path)?;
@@ -106,6 +116,13 @@ async fn commit(disk: &v1::Disk) -> Result<(), Refusal> {
         qemu_img(&["commit", "-q", "-d", "-t", "writeback", &format!("json:{image}")]).await?;
     }
     Ok(())
+}
+
+/// An overlay that was made during a live operation can be in the directory that the disk had before.
+fn left_behind(disk: &v1::Disk, overlay: &Path) -> Option<String> {
+    let (name, placements) = (overlay.strip_prefix(&disk.path).ok()?, Path::new(&disk.path).parent()?.read_dir().ok()?);
+    let found = placements.flatten().map(|placement| placement.path().join(name)).find(|path| path.is_file())?;
+    Some(found.display().to_string())
 }
 
 async fn qemu_img(arguments: &[&str]) -> Result<(), Refusal> {
