@@ -97,7 +97,8 @@ impl TlsTransport {
         if first != HANDSHAKE_RECORD {
             let refusal = Refusal::new(Class::Denied, Reason::TlsRequired, "this server accepts only TLS connections")
                 .hint(
-                    "pass an identity with --tls-dir (or SDM_TLS_DIR). To get one, have an admin run `sdm cert token \
+                    "pass an identity with --tls-dir (or SDM_TLS_DIR); with --endpoints, the configuration file's \
+                 identity counts only with --config. To get one, have an admin run `sdm cert token \
                  create --role viewer --name NAME`, and then run `sdm cert enroll TOKEN --dir DIR` on this host",
                 );
             let connection = Connection::new(Expiring::after(stream, REFUSED_TIME), address);

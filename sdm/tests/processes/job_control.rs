@@ -148,6 +148,7 @@ fn a_job_is_shown_controlled_and_cancelled_by_any_of_its_names() {
     let pause = ["job", "pause", "named", "--reason", "office hours", "--request-id", &request];
     says(&pause, &format!("next: sdm job resume {id}"));
     says(&["txn", "show", &txn], "office hours");
+    says(&["lock", "explain", "disk/named"], &format!("sdm job resume {id}"));
     says(&["explain", &format!("job/{id}")], &format!("sdm job resume {id}"));
     assert_eq!(txn_history(&sdm, &txn).0["standing"]["state"], "paused");
     sdm.done(&["job", "resume", &id]);

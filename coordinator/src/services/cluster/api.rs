@@ -338,7 +338,10 @@ fn checks(
         checks.push(check(Reason::SingleVoter, "warn", message, hint));
     } else if voters > 0 && voters % 2 == 0 && !members.iter().any(is_pending) {
         let message = format!("the cluster has {voters} voters, which tolerate no more failures than {}", voters - 1);
-        let hint = "add one member, or remove one: `sdm member remove NAME`";
+        let hint = match members.iter().find(|member| member.role == "learner" && member.reachable) {
+            Some(learner) => format!("give the learner a vote: `sdm member promote {}`", learner.name),
+            None => "add one member, or remove one: `sdm member remove NAME`".to_owned(),
+        };
         checks.push(check(Reason::EvenVoters, "warn", message, hint));
     }
     worker_checks(state, &mut checks);

@@ -143,6 +143,9 @@ fn add_txn_owner(state: &State, lock: &LockSet, txn: Option<&Txn>, explanation: 
             explanation.ways_out.extend(end);
         }
     }
+    if let Some(job) = txn.job_id().filter(|_| txn.paused) {
+        explanation.ways_out.insert(0, suggestion("continue the paused job", format!("sdm job resume {job}")));
+    }
 }
 
 /// The chain from a transaction to the session of the worker that runs it.

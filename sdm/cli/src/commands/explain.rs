@@ -15,7 +15,7 @@ use sdm_proto::wire::v1::ExplainResponse;
 #[derive(Args, Debug)]
 pub struct ExplainCommand {
     /// Name or id of a member, worker, domain, disk (including trash), volume, snapshot, placement (including garbage),
-    /// transaction, job, lock, session, garbage item, collection plan, attachment, VM, token or event. If the name is
+    /// transaction, job, lock, session, garbage item, collection plan, attachment, VM, replica, token or event. If the name is
     /// ambiguous, add its type: disk/web-01, lock/812, gc-plan/812, event/812, user/backup
     object: String,
 }

@@ -65,7 +65,7 @@ impl Report for Reconciled {
             ">GARBAGE",
             ">DOT NAMES",
             ">OTHERS",
-            "OWNER CLUSTER",
+            "FOUND OWNER",
             ">EPOCH",
         ]);
         for domain in &self.domains {

@@ -79,6 +79,7 @@ impl Report for v1::CollectionPlan {
             );
         }
         match self.applied_by.as_str() {
+            "" if self.items.is_empty() => text.push_str("; there is nothing to delete\n"),
             "" => text.push_str(&format!(
                 "; NOTHING WAS DELETED\nthe plan expires {}; to apply it, run: sdm gc apply {}\n",
                 clock_text(self.expires_ms, self.clock_ms),
