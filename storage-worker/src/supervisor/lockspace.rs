@@ -1,5 +1,6 @@
 //! Joins one lockspace, rejoins it when sanlock drops it, reports on it, and finally leaves it.
 
+use crate::gateway::DesiredState;
 use crate::gateway::Outbox;
 use crate::lease::LeaseDaemon;
 use crate::lease::LeaseError;
@@ -33,6 +34,7 @@ pub(super) struct LockspaceTask {
     pub daemon: Arc<dyn LeaseDaemon>,
     pub clock: Arc<dyn Clock>,
     pub outbox: Outbox,
+    pub desired: watch::Receiver<DesiredState>,
     pub lockspace: Lockspace,
 }
 
@@ -64,8 +66,15 @@ impl LockspaceTask {
         loop {
             let Some(now) = wanted.borrow_and_update().clone() else { return };
             let membership = self.daemon.membership(self.lockspace.domain).await;
+            // Outside the lockspace the host may have been fenced. A paused guest survives that, and must not get its
+            // leases back before the worker knows whether the VM still has a run.
+            let may_join = self.desired.borrow().assignments.is_some();
+            if !may_join && joining.take().is_some() {
+                _ = self.daemon.leave(self.lockspace.clone()).await;
+                continue;
+            }
             match &membership {
-                Ok(Membership::Absent) if joining.is_none() && self.clock.now_ms() >= join_at_ms => {
+                Ok(Membership::Absent) if may_join && joining.is_none() && self.clock.now_ms() >= join_at_ms => {
                     joining = Some(self.daemon.join(self.lockspace.clone(), now.io_timeout_s));
                 }
                 Ok(Membership::Joined(_)) | Err(_) => failure = None,

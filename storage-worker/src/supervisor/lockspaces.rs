@@ -85,7 +85,8 @@ impl Lockspaces {
                 sender.send_if_modified(|old| std::mem::replace(old, now.clone()) != now);
                 if started.insert(*domain) {
                     let (daemon, clock, outbox) = (self.daemon.clone(), self.clock.clone(), self.outbox.clone());
-                    let task = LockspaceTask { daemon, clock, outbox, lockspace: lockspace.clone() };
+                    let (desired, lockspace) = (self.desired.clone(), lockspace.clone());
+                    let task = LockspaceTask { daemon, clock, outbox, desired, lockspace };
                     running.spawn(task.run(sender.subscribe()));
                 }
             }

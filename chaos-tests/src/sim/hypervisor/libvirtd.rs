@@ -293,7 +293,7 @@ impl Libvirtd {
         }
     }
 
-    /// Reports a worker that stops or resumes a guest against the operator's will.
+    /// Reports a worker that stops or resumes a guest against the operator's will, or resumes a fenced one.
     fn judge(&self, vm: Uuid, pid: u64, caller: Caller, call: &Call, sent: Duration) -> Result<(), HypervisorError> {
         // libvirt has no conditional resume, so a call that is on its way also ends a later pause.
         let is_operators = |qemu: &mut Qemu| {
@@ -301,7 +301,9 @@ impl Libvirtd {
                 && qemu.suspended_by == Caller::Operator
                 && qemu.suspended_at + REPLY_TIME * 2 < sent
         };
+        let is_fenced = self.with_process(vm, pid, |qemu| qemu.fenced_at.is_some()) == Some(true);
         let is_wrong = match (caller, call) {
+            (Caller::Worker, Call::Resume) if is_fenced => true,
             (Caller::Worker, Call::Shutdown | Call::Destroy) => !self.shared.hypervisors.stopping().contains(&vm),
             (Caller::Worker, Call::Resume) if vm != RESUMED_VM => {
                 self.with_process(vm, pid, is_operators) == Some(true)

@@ -31,6 +31,9 @@ const MIGRATION_MS: u64 = 1_200;
 /// One migration in this many fails by itself.
 const FAILS_ONE_OF: u32 = 5;
 
+/// When the operator destroys a paused guest that has survived its host's fencing. The host is back by then.
+const DESTROYED_AFTER: Duration = Duration::from_secs(20);
+
 const ENDED: &str = "QEMU or libvirtd has ended";
 
 /// What a host's QEMU process shows, whether or not libvirtd runs.
@@ -51,7 +54,7 @@ impl Libvirtd {
     /// The VM's process, if its guest is on this host.
     pub fn process(&self, vm: Uuid) -> Option<Process> {
         let host = self.host();
-        let qemu = host.qemus.get(&vm)?;
+        let qemu = host.qemus.get(&vm).filter(|qemu| qemu.fenced_at.is_none())?;
         let is_operators = qemu.state == VmState::Suspended && qemu.suspended_by == Caller::Operator;
         // The worker must resume a guest that a block device has paused.
         let is_full = qemu.state == VmState::IoError && !qemu.has_device_error();
@@ -91,7 +94,8 @@ impl Libvirtd {
 
     pub(super) fn written_disks(&self) -> Vec<Uuid> {
         let host = self.host();
-        host.qemus.values().flat_map(|qemu| &qemu.drives).filter(|drive| !drive.read_only).map(Drive::disk).collect()
+        let unfenced = host.qemus.values().filter(|qemu| qemu.fenced_at.is_none());
+        unfenced.flat_map(|qemu| &qemu.drives).filter(|drive| !drive.read_only).map(Drive::disk).collect()
     }
 
     /// The caller has put the VM into `in_hook`.
@@ -218,7 +222,18 @@ impl Libvirtd {
         let mut events = Vec::new();
         for (vm, qemu) in &mut self.host().qemus {
             let had_error = qemu.state == VmState::IoError;
-            if qemu.has_lost_a_lease() {
+            let has_no_run = || self.shared.applied.newest().is_some_and(|view| !view.state.runs.contains_key(vm));
+            if qemu.fenced_at.is_none() && !reaches_storage && qemu.has_released_leases() && has_no_run() {
+                self.shared.coverage().count("paused-guest-survived-fencing");
+                qemu.fenced_at = Some(self.shared.now());
+            }
+            if let Some(at) = qemu.fenced_at {
+                exits.extend((at + DESTROYED_AFTER <= self.shared.now()).then_some((
+                    *vm,
+                    qemu.pid,
+                    "destroyed by hand",
+                )));
+            } else if qemu.has_lost_a_lease() {
                 exits.push((*vm, qemu.pid, "killed by sanlock"));
             } else if reaches_storage && qemu.has_shut_down(self.shared.now()) {
                 exits.push((*vm, qemu.pid, "shut down"));

@@ -59,6 +59,8 @@ pub struct Qemu {
     /// libvirt releases the leases whenever the guest pauses.
     pub leases: Vec<(StableVolume, Box<dyn HeldLease>)>,
     pub is_migrating: bool,
+    /// When its run ended while it was paused without its leases. It must never run again.
+    pub fenced_at: Option<Duration>,
     exit_at: Option<Duration>,
     paths_checked: Duration,
 }
@@ -88,6 +90,7 @@ impl Qemu {
             suspended_at: Duration::ZERO,
             leases: Vec::new(),
             is_migrating: false,
+            fenced_at: None,
             exit_at: None,
             paths_checked: Duration::ZERO,
         }
@@ -144,6 +147,11 @@ impl Qemu {
     /// Whether sanlock kills the process.
     pub fn has_lost_a_lease(&mut self) -> bool {
         self.leases.iter_mut().any(|(_, lease)| lease.lost().now_or_never().is_some())
+    }
+
+    /// Whether sanlock would spare the guest when it fences the host.
+    pub fn has_released_leases(&self) -> bool {
+        self.guest.is_some() && !self.is_migrating && self.leases.is_empty() && !self.definition.leases.is_empty()
     }
 
     /// Whether the guest has shut down, and QEMU has flushed its disks.

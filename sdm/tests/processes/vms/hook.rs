@@ -48,7 +48,7 @@ pub(super) fn await_no_link(rig: &Rig, host: &str, disk: &str) {
 }
 
 #[track_caller]
-fn await_log(rig: &Rig, host: &str, expected: &str) {
+pub(super) fn await_log(rig: &Rig, host: &str, expected: &str) {
     until(
         expected,
         || if rig.cluster.read_log(host).contains(expected) { Ok(()) } else { Err("not logged".to_owned()) },

@@ -1,5 +1,6 @@
 //! Tests QEMU's volume leases against real sanlock daemons. They have no watchdog, so the cluster never fences by itself.
 
+use super::hook::await_log;
 use super::rig::DOMAIN_1;
 use super::rig::DOMAIN_2;
 use super::rig::HOST_1;
@@ -31,6 +32,23 @@ fn held(host: &LibvirtHost) -> BTreeSet<String> {
         Some(format!("{} {}", name.join(":"), line.split_whitespace().nth(3)?))
     };
     sanlock(host, &["status"]).lines().filter_map(lease).collect()
+}
+
+#[track_caller]
+fn lockspaces(host: &LibvirtHost) -> Vec<String> {
+    sanlock(host, &["status"]).lines().filter_map(|line| Some(line.strip_prefix("s ")?.trim().to_owned())).collect()
+}
+
+/// sanlock kills the holders of a lockspace that is removed, as it does when it cannot renew.
+#[track_caller]
+fn drop_lockspaces(host: &LibvirtHost) {
+    lockspaces(host).iter().for_each(|lockspace| _ = sanlock(host, &["rem_lockspace", "-s", lockspace]));
+}
+
+#[track_caller]
+fn confirm_down(rig: &Rig, host: &str) {
+    let worker = rig.sdm.done(&["worker", "show", host]);
+    rig.sdm.done(&["worker", "confirm-down", host, "--session", text_of(&worker, "session_id"), "--reason", "off"]);
 }
 
 #[track_caller]
@@ -139,20 +157,53 @@ fn the_lease_follows_a_migration_and_sanlock_stops_the_guest_before_a_restart_el
     rig.cluster.await_worker_state(HOST_2, "lost");
     vm.await_writes(2);
     let (first, second) = (rig.host(HOST_1), rig.host(HOST_2));
-    // sanlock kills the holders of a lockspace that is removed, as it does when it cannot renew.
-    for line in sanlock(second, &["status"]).lines() {
-        line.strip_prefix("s ")
-            .into_iter()
-            .for_each(|space| _ = sanlock(second, &["rem_lockspace", "-s", space.trim()]));
-    }
+    drop_lockspaces(second);
     assert_eq!(second.qemu_pid(&vm), None);
     let refused = first.sdm.refused(&["vm", "start", &vm.xml_file()]);
     assert!(refused.hint().contains("watchdog"), "{} {}", refused.message(), refused.hint());
 
-    let worker = rig.sdm.done(&["worker", "show", HOST_2]);
-    rig.sdm.done(&["worker", "confirm-down", HOST_2, "--session", text_of(&worker, "session_id"), "--reason", "off"]);
+    confirm_down(&rig, HOST_2);
     first.start_vm(&vm);
     assert_holds_leaves(&rig, first, &vm);
+    rig.verify(&[&vm]);
+}
+
+#[test]
+fn a_paused_guest_that_survives_the_fencing_of_its_host_never_runs_again() {
+    let Some(mut rig) = Rig::start(Layout { sanlock: true, ..Layout::default() }) else { return };
+    let vm = rig.running_vm("web", &["root"]);
+    await_leased(&rig, &vm);
+    let (gate, member) = (rig.host(HOST_1).gate("live.switch.marked"), rig.cluster.leader());
+    let moving = rig.sdm.start(&["disk", "move", "root", "--to", DOMAIN_2]);
+    gate.await_reached();
+    moving.kill();
+
+    // Without a member, the worker cannot know whether its host was fenced while it was out of the lockspaces.
+    rig.cluster.kill(&member);
+    await_log(&rig, HOST_1, "the lease expired");
+    let absences = |rig: &Rig| rig.cluster.read_log(HOST_1).matches("joined=false").count();
+    let before = absences(&rig);
+    drop_lockspaces(rig.host(HOST_1));
+    until("the worker has noticed", || if absences(&rig) >= before + 2 { Ok(()) } else { Err(String::new()) });
+    gate.open();
+    await_log(&rig, HOST_1, "cannot resume or thaw a guest yet");
+    assert_eq!(lockspaces(rig.host(HOST_1)), [""; 0]);
+
+    rig.cluster.kill(HOST_1);
+    rig.cluster.start_node(&member);
+    rig.cluster.await_members(1);
+    rig.cluster.await_worker_state(HOST_1, "lost");
+    confirm_down(&rig, HOST_1);
+    rig.start_worker(HOST_1);
+    await_log(&rig, HOST_1, "its run has ended while it was paused");
+    rig.await_lockspaces(HOST_1);
+    let host = rig.host(HOST_1);
+    assert_eq!((host.state(&vm).as_deref(), rig.run_of(&vm)), (Some("paused (user)"), None));
+    assert_ne!(host.try_virsh(&["resume", "web"]).code, 0);
+
+    host.virsh(&["destroy", "web"]);
+    rig.await_transactions();
+    host.start_vm(&vm);
     rig.verify(&[&vm]);
 }
 

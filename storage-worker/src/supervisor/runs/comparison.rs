@@ -10,7 +10,6 @@ use crate::hypervisor::Vm;
 use crate::hypervisor::VmState;
 use crate::runs::NoteKind;
 use sdm_proto::reason::Reason;
-use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1::begin_run::Kind;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -161,10 +160,16 @@ impl VmHost {
         if state == VmState::Suspended && self.note(id).displaced {
             return Ok((0, None));
         }
+        // A paused guest holds no lease, so it survives its host's fencing. The catalog does not show what was written since.
+        let has_outlived_run = |view: &View| view.run_of(id).is_none() && !view.set.keep_links;
+        if state == VmState::Suspended && !vm.leases.is_empty() && has_outlived_run(&self.view.borrow()) {
+            self.displace(&vm, "its run has ended while it was paused and held no lease").await?;
+            return Ok((0, None));
+        }
         match self.begin(&vm, Kind::Found).await {
             Ok(_) => Ok((0, None)),
             Err(refusal) if refusal.is_any(&CONFLICTS) && vm.disks.iter().any(|disk| !disk.read_only) => {
-                self.displace(&vm, &refusal).await?;
+                self.displace(&vm, &refusal.message.to_string()).await?;
                 Ok((0, None))
             }
             Err(refusal) if refusal.is_any(&[Reason::Locked, Reason::NoQuorum, Reason::Suspended]) => {
@@ -182,16 +187,18 @@ impl VmHost {
         Ok((matches!(state, VmState::Running | VmState::Suspended) && is_unregistered).then_some(state))
     }
 
-    async fn displace(&self, vm: &Vm, refusal: &Refusal) -> Result<(), HypervisorError> {
+    async fn displace(&self, vm: &Vm, why: &str) -> Result<(), HypervisorError> {
         let Some(state) = self.state_without_run(vm.id).await? else { return Ok(()) };
         tracing::error!(
             vm = vm.name,
             id = %vm.id,
-            why = %refusal.message,
+            why,
             hint = format!("do not resume it; end it with `virsh destroy {}`", vm.id),
-            "suspending a VM that has no run, because its disks have another user or have changed"
+            "suspending a VM that has no run, because its disks may have another user or may have changed"
         );
-        if let Err(error) = self.change_note(vm.id, |note| note.displaced = true) {
+        // With its pause note, an interrupted order would resume the guest.
+        let noted = self.change_note(vm.id, |note| note.displaced = true);
+        if let Err(error) = noted.and(self.run_dir.remove_note(NoteKind::Pause, vm.id)) {
             tracing::warn!(%error, "cannot write to /run/sdm/notes");
         }
         if state == VmState::Running { self.hypervisor.call(vm.id, Call::Suspend).await } else { Ok(()) }

@@ -53,7 +53,7 @@ pub(super) struct Note {
     pub saved: bool,
     /// The run began with saved memory. If its start fails, that memory is still valid.
     pub restored: bool,
-    /// The cluster has refused a run for the VM, because its disks have another user or have changed.
+    /// The VM gets no new run, because its disks may have another user or may have changed.
     pub displaced: bool,
 }
 
