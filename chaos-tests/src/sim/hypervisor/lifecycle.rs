@@ -222,7 +222,7 @@ impl Libvirtd {
         let mut events = Vec::new();
         for (vm, qemu) in &mut self.host().qemus {
             let had_error = qemu.state == VmState::IoError;
-            let has_no_run = || self.shared.applied.newest().is_some_and(|view| !view.state.runs.contains_key(vm));
+            let has_no_run = || self.shared.applied.newest().is_some_and(|view| !view.state.runs.contains(vm));
             if qemu.fenced_at.is_none() && !reaches_storage && qemu.has_released_leases() && has_no_run() {
                 self.shared.coverage().count("paused-guest-survived-fencing");
                 qemu.fenced_at = Some(self.shared.now());
