@@ -14,6 +14,7 @@ use sdm_proto::block::PlacementMap;
 use sdm_proto::guests::device_name;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::block;
@@ -55,13 +56,15 @@ pub fn judge_state(shared: &Shared, state: &State) {
     {
         shared.violated(Guarantee::Fenced, format!("the state breaks its invariants: {broken:?}"));
     }
-    for growth in state.grants.values().filter(|grant| !grant.is_open_for_guest()).filter_map(|grant| grant.growth()) {
-        let placements =
-            state.grants.values().filter(|grant| grant.guest.is_none()).flat_map(|grant| &grant.placements);
-        if placements.filter_map(|id| state.extent_maps.get(id)).any(|map| map.allocations.contains(&growth.allocation))
-        {
-            shared.lun_writers().may_keep_spare.insert(growth.allocation);
-        }
+    let allocations_of = |placement| state.extent_maps.get(placement).into_iter().flat_map(|map| &map.allocations);
+    for writer in state.grants.values().filter(|grant| !grant.is_open_for_guest()) {
+        let others = state.grants.values().filter(|grant| grant.guest.is_none() && grant.id != writer.id);
+        let known = others.flat_map(|grant| &grant.placements).flat_map(allocations_of);
+        let is_written = |id: &&Token| match writer.growth() {
+            Some(growth) => growth.allocation == **id,
+            None => writer.written.iter().flat_map(allocations_of).any(|written| written == *id),
+        };
+        shared.lun_writers().may_keep_spare.extend(known.filter(is_written));
     }
     let is_lost = |worker| state.workers.get(&worker).is_some_and(|row| !row.is_live());
     let mut blocked = state.domains.values().flat_map(|domain| block::blocked_space(state, domain.id));
@@ -103,14 +106,6 @@ pub async fn judge_end(shared: &Shared) {
 async fn compare_records(shared: &Shared, state: &State, root: DomainRoot) -> Result<(), String> {
     let maps = block::maps_in(state, DomainId::from_uuid(root.domain));
     let mut maps: Vec<PlacementMap> = maps.filter_map(|map| block::placement_map(state, map.placement)).collect();
-    for allocation in maps.iter_mut().flat_map(|map| &mut map.volumes).map(|volume| &mut volume.allocation) {
-        if shared.lun_writers().may_keep_spare.contains(&allocation.id)
-            && let Some(volume) = state.volumes.get(&VolumeId::from_uuid(allocation.volume))
-            && let Some(layout) = block::layout(state, DomainId::from_uuid(root.domain))
-        {
-            allocation.truncate(layout.extents_for(volume.file_size));
-        }
-    }
     let mut after = None;
     loop {
         let order = Order::ScanRecords(ScanRecords { domain: root.clone(), after });
@@ -119,7 +114,17 @@ async fn compare_records(shared: &Shared, state: &State, root: DomainRoot) -> Re
             other => return Err(format!("{other:?}")),
         };
         for recorded in page.placements {
-            let known = maps.extract_if(.., |map| map.placement == recorded.map.placement).next();
+            let mut known = maps.extract_if(.., |map| map.placement == recorded.map.placement).next();
+            for (mapped, found) in known.iter_mut().flat_map(|map| &mut map.volumes).zip(&recorded.map.volumes) {
+                if shared.lun_writers().may_keep_spare.contains(&mapped.allocation.id)
+                    && let Some(volume) = state.volumes.get(&VolumeId::from_uuid(mapped.allocation.volume))
+                    && let Some(layout) = block::layout(state, DomainId::from_uuid(root.domain))
+                {
+                    mapped
+                        .allocation
+                        .truncate(layout.extents_for(volume.file_size).max(found.allocation.extent_count()));
+                }
+            }
             if known.as_ref() != Some(&recorded.map) || !recorded.is_published || !recorded.broken.is_empty() {
                 return Err(format!("the LUN has {recorded:?}, and the state has {known:?}"));
             }

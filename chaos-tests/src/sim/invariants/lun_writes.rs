@@ -68,7 +68,7 @@ pub struct LunWriters {
     attempts: BTreeMap<Token, Token>,
     /// The LUNs of domains whose detach has begun.
     handed_over: BTreeSet<String>,
-    /// The allocations that an attempt knew during their seal, which then clears their spare extents but cannot free them.
+    /// The allocations that another attempt knew while they were written or sealed. Their spare extents then stay, without records.
     pub may_keep_spare: BTreeSet<Token>,
 }
 
