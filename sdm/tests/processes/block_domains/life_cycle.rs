@@ -126,6 +126,7 @@ fn unsupported_commands_are_refused_with_an_alternative() {
     site.done("disk move web --to nfs");
     site.done("disk attach web --host host-1");
 
+    site.refused(&format!("domain attach --device {}", text(&site.lun))).says(5, "DOMAIN_NOT_DETACHED", &[]);
     let refused = site.refused(&format!("domain attach {} --local", text(&site.lun)));
     assert!(refused.hint().contains("--device"), "{refused:?}");
     site.refused("domain extend nfs").says(5, "STORAGE_UNSUPPORTED", &["nfs", "file domain"]);

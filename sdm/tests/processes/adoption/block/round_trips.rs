@@ -66,7 +66,7 @@ fn adopted_group_is_used_extended_and_returned() {
     assert_eq!(group.hash(), before);
     let [a, b] = [0, 1].map(|lun| group.luns[lun].path().to_owned());
     site.done(&format!("domain attach --device {b} --device {a}"));
-    site.refused(&format!("domain attach --device {a} --device {b}")).says(5, "DOMAIN_NOT_DETACHED", &[]);
+    site.refused(&format!("domain attach --device {a} --device {b}")).says(4, "DOMAIN_EXISTS", &["data"]);
     site.assert_consistent("data");
     let foreign = group.report("vgs --foreign", "vg_systemid,vg_free").remove(0);
     assert!(foreign[0].starts_with("sdm-") && foreign[1] == "0", "{foreign:?}");
