@@ -146,9 +146,16 @@ pub enum DomainError {
     },
     #[error("the placement `{0}` does not exist")]
     PlacementMissing(String),
+    #[error("the detach may have released the domain, and must be finished")]
+    DetachUnfinished(#[source] StorageError),
 }
 
 impl DomainError {
+    /// Makes a storage error a failure that is retried. A refusal would abort the detach of a domain that no worker opens any more.
+    pub(crate) fn after_release(self) -> Self {
+        if let Self::Storage(error) = self { Self::DetachUnfinished(error) } else { self }
+    }
+
     pub(super) fn corrupt(entry: impl ToString, reason: impl ToString) -> Self {
         Self::Corrupt { entry: entry.to_string(), reason: reason.to_string() }
     }

@@ -115,6 +115,9 @@ impl From<DomainError> for OrderError {
                     .map_or(Self::Stopped, |(code, hint)| refused(code, chain(&error), hint));
             }
             DomainError::StillOpen { .. } => return failed(&error, "the file disappears when that host closes it"),
+            DomainError::DetachUnfinished(ref source) => {
+                return failed(&error, storage_refusal(source).map_or(storage_hint(source.kind), |(_, hint)| hint));
+            }
             DomainError::DotName(_) | DomainError::Path(_) => (Reason::InvalidOrder, ""),
             DomainError::PathMissing(_) => {
                 (Reason::PathMissing, "create or mount the path on every host that needs the domain")
@@ -173,7 +176,10 @@ impl From<DomainError> for OrderError {
             DomainError::EvidenceMismatch { .. } => {
                 (Reason::EvidenceMismatch, "another program or cluster wrote to the domain; nothing was changed")
             }
-            DomainError::Released { .. } => (Reason::DomainReleased, "attach it again: `sdm domain attach`"),
+            DomainError::Released { .. } => (
+                Reason::DomainReleased,
+                "if `sdm domain list` shows it, finish its detach with `sdm domain detach`; otherwise attach it again: `sdm domain attach`",
+            ),
             DomainError::Taken { is_marked: true, .. } => {
                 (Reason::DomainTaken, "detach the domain from that pool first; nothing was changed")
             }

@@ -119,6 +119,26 @@ async fn require_changed(storage: &SimulatedStorage, change: &Change, at: &str) 
 }
 
 #[tokio::test]
+async fn detach_without_space_is_refused_only_while_the_domain_is_ours() {
+    let change = |state| Change { order: detach, detached: false, to: domain(), state };
+    let (mut refusals, mut failures) = (0, 0);
+    for (operation, after) in ["write", "fsync"].into_iter().flat_map(|name| (0..8).map(move |after| (name, after))) {
+        let (storage, at) = (stage(&change(DomainState::Ours)).await, format!("{operation} {after}"));
+        storage.fail(operation, after, rustix::io::Errno::NOSPC.raw_os_error());
+        let outcome = execute(&storage, detach(8)).await;
+        storage.heal();
+        if matches!(outcome, Outcome::Refused(_)) {
+            require_changed(&storage, &change(DomainState::Ours), &at).await;
+            refusals += 1;
+        }
+        failures += usize::from(matches!(outcome, Outcome::Failed(_)));
+        done(execute(&storage, detach(9)).await);
+        require_changed(&storage, &change(DomainState::Released), &at).await;
+    }
+    assert!(refusals > 0 && failures > 0, "{refusals} refusals, {failures} failures");
+}
+
+#[tokio::test]
 async fn ownership_change_can_finish_after_a_power_cut_at_any_call() {
     let given_up = Change { order: detach, detached: false, to: domain(), state: DomainState::Released };
     let taken_in = Change { order: attach, detached: true, to: domain(), state: DomainState::Ours };

@@ -49,9 +49,16 @@ pub(crate) const UNFINISHED: &str = "unfinished";
 
 /// Detaches the domain. Idempotent; it also completes an interrupted detach of this cluster, with this order's catalog.
 pub async fn detach_domain<S: Storage>(storage: &S, order: &DetachDomain) -> Result<(), DomainError> {
+    let mut may_be_released = false;
+    let result = detach(storage, order, &mut may_be_released).await;
+    result.map_err(|error| if may_be_released { error.after_release() } else { error })
+}
+
+async fn detach<S: Storage>(storage: &S, order: &DetachDomain, may_be_released: &mut bool) -> Result<(), DomainError> {
     let (domain, owner) = FileDomain::find(storage, &order.domain).await?;
     let (driver, attempt) = (domain.driver(), order.attempt.as_str());
     let identity = ours(&owner, &order.domain)?;
+    *may_be_released = identity.released;
     let released = |catalog_blake3| DomainIdentity { released: true, catalog_blake3, ..identity.clone() };
     let hash = hash_of(&order.catalog);
     let is_released = identity.released && identity.catalog_hash() == hash;
@@ -59,6 +66,7 @@ pub async fn detach_domain<S: Storage>(storage: &S, order: &DetachDomain) -> Res
     let Some(catalog) = StoredCatalog::parse(&order.catalog).filter(StoredCatalog::hands_back) else {
         if !is_released {
             write_catalog(driver, CATALOG, &order.catalog).await?;
+            *may_be_released = true;
             write_mark(driver, Some(identity), &released(hash), attempt).await?;
         }
         return change_metadata(driver, &changes, Checksum::FirstRelease, attempt).await;
@@ -70,6 +78,7 @@ pub async fn detach_domain<S: Storage>(storage: &S, order: &DetachDomain) -> Res
         let images = set_orphans_aside(&domain, list_images(&domain).await?).await?;
         link_templates(&domain, &images, attempt).await?;
         let unfinished = released(UNFINISHED.to_owned());
+        *may_be_released = true;
         write_mark(driver, Some(identity), &unfinished, attempt).await?;
         remove_own_files(driver, &images).await?;
         write_mark(driver, Some(&unfinished), &released(format!("{MARKS_REMOVED}{hash}")), attempt).await?;

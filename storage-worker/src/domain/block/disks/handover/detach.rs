@@ -119,9 +119,12 @@ impl<S: Storage> BlockDomains<'_, S> {
 fn commit(luns: &Luns, writer: &GroupWriter<'_>, group: &VolumeGroup) -> Result<(), DomainError> {
     luns.flush()?;
     luns.verify_owner()?;
-    luns.header()?.write_owner(&Owner { is_released: true, ..*luns.owner() })?;
-    writer.write(group, luns.all.len())?;
-    Ok(luns.all.iter().try_for_each(Label::remove)?)
+    let release = || {
+        luns.header()?.write_owner(&Owner { is_released: true, ..*luns.owner() })?;
+        writer.write(group, luns.all.len())?;
+        Ok(luns.all.iter().try_for_each(Label::remove)?)
+    };
+    release().map_err(DomainError::after_release)
 }
 
 fn refusal(reason: Reason, what: String, hint: &str) -> LunError {
