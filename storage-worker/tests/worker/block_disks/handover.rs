@@ -145,6 +145,23 @@ async fn detach_survives_a_power_cut_at_every_call() {
 }
 
 #[tokio::test]
+async fn detach_without_space_is_refused_only_while_the_domain_is_attached() {
+    for after in 0.. {
+        let storage = created().await;
+        storage.fail("write", after, libc::ENOSPC);
+        let (first, retry) = (execute(&storage, detach()).await, execute(&storage, detach()).await);
+        storage.heal();
+        if matches!(first, Outcome::Done(_)) {
+            return assert!(after > 0);
+        }
+        let is_refused = [first, retry].iter().any(|outcome| matches!(outcome, Outcome::Refused(_)));
+        assert!(!is_refused || is_attached(&storage).await, "write {after}");
+        done(execute(&storage, detach()).await);
+        check_return(&storage, true).await;
+    }
+}
+
+#[tokio::test]
 async fn attach_survives_a_power_cut_at_every_call() {
     let check = async |storage: &SimulatedStorage, is_done: bool| match is_attached(storage).await {
         true => assert_eq!(assert_has_disk(storage).await, VOLUME),

@@ -40,39 +40,42 @@ use uuid::Uuid;
 use crate::order::WriteCatalog;
 
 impl<S: Storage> BlockDomains<'_, S> {
-    /// The domain and its group, also in the middle of a detach. `None` after this has finished an interrupted one.
-    async fn open_to_detach(&self, root: &DomainRoot) -> Result<Option<(Luns, VolumeGroup)>, DomainError> {
+    /// Runs a step on the domain and its group, also in the middle of a detach. Finishes an interrupted commit instead.
+    async fn detach_step(
+        &self,
+        root: &DomainRoot,
+        step: impl FnOnce(&Luns, VolumeGroup) -> Result<(), DomainError>,
+    ) -> Result<(), DomainError> {
         let first = [open_lun(self.storage, root.path(), LunAccess::Write).await?];
         let is_returned = |group: VolumeGroup| !group.is_claimed() && group.name == root.domain.to_string();
         if Label::read(&first[0])?.is_none() && VolumeGroup::read(&first).is_ok_and(is_returned) {
-            return Ok(first[0].flush().map(|()| None)?);
+            return first[0].flush().map_err(DomainError::DetachUnfinished);
         }
         let luns = Luns::open_in_pool(self.storage, root).await?;
         require_owner(root.domain, Owner { is_released: false, ..*luns.owner() }, Owner::of(root))?;
         let group = VolumeGroup::read(&luns.all)?;
-        if group.is_claimed() {
-            return Ok(Some((luns, group)));
+        if !group.is_claimed() {
+            return finish_commit(&luns, &group).map_err(DomainError::after_release);
         }
-        // The commit may have reached only some of the LUNs. oVirt repairs that itself once it has the domain.
-        let store = Store::of(&luns);
-        if store.catalog()?.is_current(&group) {
-            store.expect_commit(&group)?;
-        }
-        if group.pools().is_empty() {
-            GroupWriter::new(&luns)?.write(&group, luns.all.len())?;
-        }
-        Ok(luns.all.iter().try_for_each(Label::remove).map(|()| None)?)
+        step(&luns, group).map_err(|error| if luns.owner().is_released { error.after_release() } else { error })
     }
 
     pub async fn write_catalog_piece(&self, order: &WriteCatalog) -> Result<(), DomainError> {
-        let Some((luns, _)) = self.open_to_detach(&order.domain).await? else { return Ok(()) };
-        Store::of(&luns).write_piece(order.piece, &order.catalog)
+        self.detach_step(&order.domain, |luns, _| Store::of(luns).write_piece(order.piece, &order.catalog)).await
     }
 
     /// Idempotent. After a refusal the domain is still usable.
     pub async fn detach(&self, order: &DetachDomain) -> Result<(), DomainError> {
-        let Some((luns, mut group)) = self.open_to_detach(&order.domain).await? else { return Ok(()) };
-        let (store, writer) = (Store::of(&luns), GroupWriter::new(&luns)?);
+        self.detach_step(&order.domain, |luns, group| self.return_disks(order, luns, group)).await
+    }
+
+    /// Undoes an attach. Idempotent.
+    pub async fn restore_group(&self, root: &DomainRoot) -> Result<(), DomainError> {
+        self.detach_step(root, |luns, group| self.return_original(root, luns, &group)).await
+    }
+
+    fn return_disks(&self, order: &DetachDomain, luns: &Luns, mut group: VolumeGroup) -> Result<(), DomainError> {
+        let (store, writer) = (Store::of(luns), GroupWriter::new(luns)?);
         store.write_original(None)?;
         store.write_piece(0, &order.catalog)?;
         store.expect_commit(&group)?;
@@ -82,27 +85,25 @@ impl<S: Storage> BlockDomains<'_, S> {
         }
         let scan = Scan::read(luns.clone(), &self.hooks)?;
         require_catalog(&scan, &catalog.contents.disks().map(|(_, disk)| disk.placement()).collect())?;
-        group.release(&luns)?;
+        group.release(luns)?;
         let volumes = tagged_volumes(&scan)?;
         let used = volumes.values().flat_map(|(_, volume)| volume.mapped.allocation.extents()).collect();
-        add_ovirt_volumes(&luns, &self.hooks, &mut group, &used)?;
+        add_ovirt_volumes(luns, &self.hooks, &mut group, &used)?;
         for (placement, volume) in volumes.into_values() {
             self.hooks.check_in()?;
             add_volume(&scan, &mut group, placement, volume)?;
         }
-        commit(&luns, &writer, &group)
+        commit(luns, &writer, &group)
     }
 
-    /// Undoes an attach. Idempotent.
-    pub async fn restore_group(&self, root: &DomainRoot) -> Result<(), DomainError> {
-        let Some((luns, group)) = self.open_to_detach(root).await? else { return Ok(()) };
-        let (mut original, writer) = (original_group(&luns)?, GroupWriter::new(&luns)?);
-        let (store, catalog) = (Store::of(&luns), Store::of(&luns).catalog()?);
+    fn return_original(&self, root: &DomainRoot, luns: &Luns, group: &VolumeGroup) -> Result<(), DomainError> {
+        let (mut original, writer) = (original_group(luns)?, GroupWriter::new(luns)?);
+        let (store, catalog) = (Store::of(luns), Store::of(luns).catalog()?);
         if catalog.is_current(&original) {
-            store.expect_commit(&group)?;
+            store.expect_commit(group)?;
         }
         if !luns.owner().is_released {
-            let survey = Survey::read(&luns, &self.hooks, &original, &catalog)?;
+            let survey = Survey::read(luns, &self.hooks, &original, &catalog)?;
             let mut entries = EntryWriter::new(&survey, &catalog, root, "");
             for key in survey.keys().into_values() {
                 let entry = survey.entry(key)?;
@@ -111,8 +112,20 @@ impl<S: Storage> BlockDomains<'_, S> {
             }
         }
         original.seqno = group.seqno;
-        commit(&luns, &writer, &original)
+        commit(luns, &writer, &original)
     }
+}
+
+/// The commit may have reached only some of the LUNs. oVirt repairs that itself once it has the domain.
+fn finish_commit(luns: &Luns, group: &VolumeGroup) -> Result<(), DomainError> {
+    let store = Store::of(luns);
+    if store.catalog()?.is_current(group) {
+        store.expect_commit(group)?;
+    }
+    if group.pools().is_empty() {
+        GroupWriter::new(luns)?.write(group, luns.all.len())?;
+    }
+    Ok(luns.all.iter().try_for_each(Label::remove)?)
 }
 
 /// No worker opens the domain once its owner is released, so the commit cannot give it two users.
