@@ -74,8 +74,8 @@ struct Sum {
     seeds: u64,
     failed: Vec<u64>,
     differed: Vec<u64>,
-    /// Seeds whose child produced no report.
-    silent: Vec<u64>,
+    /// A seed has found the planted bug.
+    was_found: bool,
     report: Report,
     covered_in: BTreeMap<String, u64>,
 }
@@ -102,7 +102,7 @@ impl Batch {
         loop {
             let seed = left.lock().unwrap_or_else(PoisonError::into_inner).next();
             let Some(seed) = seed else { return Ok(()) };
-            if self.planted.is_some() && lock(sum).was_found() {
+            if self.planted.is_some() && lock(sum).was_found {
                 return Ok(());
             }
             let began = Instant::now();
@@ -110,7 +110,9 @@ impl Batch {
             let traced = self.keep || self.check_determinism;
             let report = self.child(seed, traced.then_some(dir.as_path()))?;
             let differs = self.check_determinism && self.differs(seed, &dir)?;
+            let finds_planted = self.finds_planted(seed, &report)?;
             let mut sum = lock(sum);
+            sum.was_found |= finds_planted;
             println!(
                 "seed {seed}: {} operations, {} unknown, {} s simulated in {:.1} s, {}{}",
                 report.operations,
@@ -150,6 +152,16 @@ impl Batch {
             );
             Report { is_silent: true, violations: vec![why], ..Report::default() }
         }))
+    }
+
+    /// A child that crashed does not count. A seed that also fails without the bug is an error.
+    fn finds_planted(&self, seed: u64, report: &Report) -> Result<bool> {
+        if self.planted.is_none() || report.is_silent || report.violations.is_empty() {
+            return Ok(false);
+        }
+        let violations = Self { planted: None, ..self.clone() }.child(seed, None)?.violations;
+        anyhow::ensure!(violations.is_empty(), "seed {seed} also fails without the planted bug: {violations:?}");
+        Ok(true)
     }
 
     /// Runs the seed again and returns whether its trace differs.
@@ -216,7 +228,7 @@ impl Batch {
                 let is_whole = sum.differed.is_empty() && (missing.is_empty() || !is_large);
                 sum.failed.is_empty() && is_decided && is_whole
             }
-            Some(_) => sum.was_found(),
+            Some(_) => sum.was_found,
         };
         if undecided > 0 {
             println!("seeds with an undecided linearizability check: {undecided}");
@@ -256,16 +268,8 @@ fn lock(sum: &Mutex<Sum>) -> MutexGuard<'_, Sum> {
 }
 
 impl Sum {
-    /// Whether a check found the planted bug. A child that crashed does not count.
-    fn was_found(&self) -> bool {
-        self.failed.iter().any(|seed| !self.silent.contains(seed))
-    }
-
     fn add(&mut self, seed: u64, report: &Report, differs: bool) {
         self.seeds += 1;
-        if report.is_silent {
-            self.silent.push(seed);
-        }
         if !report.violations.is_empty() {
             self.failed.push(seed);
         }
