@@ -159,6 +159,7 @@ pub async fn worker(name: String, shared: Arc<Shared>) -> Ended {
         pool: BlockingPool::InPlace,
     };
     shared.history.event("info", &name, "start", "", json!(null));
+    shared.roster().worker_started = shared.now();
     let opened = dir.open()?;
     let outcome = sdm_storage_worker::run_in_data_dir(config, opened, std::future::pending()).await;
     let why = outcome.err().map(|error| error.to_string()).unwrap_or_default();

@@ -25,6 +25,8 @@ pub struct Roster {
     pub repaired: BTreeMap<String, Duration>,
     /// Machines whose member exited because of its disk.
     pub stopped: BTreeSet<String>,
+    /// The time of the latest start of any worker.
+    pub worker_started: Duration,
 }
 
 impl Roster {

@@ -39,6 +39,11 @@ const LEASES_TIME: Duration = Duration::from_secs(30);
 
 pub async fn judge(shared: &Shared, members: &mut Endpoints, expected_disks: &ExpectedDisks) {
     let disks = shared.plan.workload != Workload::Locks;
+    // A restarted worker reaches no domain until its old session has expired, and a watchdog can reset its host late.
+    let workers_return = shared.roster().worker_started + LEASES_TIME;
+    if disks {
+        tokio::time::sleep(workers_return.saturating_sub(shared.now())).await;
+    }
     if let Err(why) = verify::await_idle(members, disks).await {
         shared.violated(Guarantee::Serves, why);
     }
