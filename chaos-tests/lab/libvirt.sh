@@ -80,6 +80,8 @@ mount_private_directories() {
   local path
   overlay /usr "$LIBVIRT_DIR/root/usr:/usr"
   overlay /etc /etc
+  # In the lab, the new /run hides $LIBVIRT_DIR.
+  cp "$LIBVIRT_DIR"/root/etc/swtpm* /etc/
   for path in /var/{lib,log,cache}; do mkdir -p "$dir$path" && mount --bind "$dir$path" "$path"; done
   # The hosts share libvirt's cache of QEMU's capabilities, which saves each of them seconds.
   mount --bind --mkdir "$LIBVIRT_DIR/capabilities" /var/cache/libvirt/qemu/capabilities
@@ -103,7 +105,6 @@ configure() {
     printf '127.0.0.1 %s\n' localhost "${dir##*/}" >>/etc/hosts
   fi
   mkdir -p /etc/libvirt/drivers
-  cp "$LIBVIRT_DIR"/root/etc/swtpm* /etc/
   grep -q ^libvirt-qemu: /etc/passwd || echo libvirt-qemu:x:64055:64055::/:/bin/false >>/etc/passwd
   grep -q ^libvirt-qemu: /etc/group || echo libvirt-qemu:x:64055: >>/etc/group
   # With only this driver, libvirtd leaves the machine's network alone.
