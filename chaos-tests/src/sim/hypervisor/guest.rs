@@ -29,6 +29,8 @@ pub struct Guest {
     pub(super) is_frozen: bool,
     /// Set after a migration, whose target may not have all extents of a thin volume yet.
     pub(super) must_reread: bool,
+    /// Until then it writes without a pause.
+    pub(super) burst_until: Duration,
 }
 
 impl Guest {
@@ -56,7 +58,7 @@ impl Guest {
             host.shared.hypervisors.writes().compare(drive.disk(), &content, now)?;
         }
         self.must_reread = false;
-        if self.is_frozen || now < self.next {
+        if self.is_frozen || (self.burst_until..self.next).contains(&now) {
             return Ok(());
         }
         let idles = !self.is_busy && rand::random_ratio(1, IDLE_ONE_OF);

@@ -28,6 +28,9 @@ const NOTICE_WAIT: Duration = Duration::from_secs(3);
 const PROCESS_MS: u64 = 200;
 const MIGRATION_MS: u64 = 1_200;
 
+/// Long enough for a guest to write past the end of a thin volume.
+const BURST: Duration = Duration::from_millis(1_500);
+
 /// One migration in this many fails by itself.
 const FAILS_ONE_OF: u32 = 5;
 
@@ -180,7 +183,14 @@ impl Libvirtd {
 
     async fn hand_over(&self, pid: u64, life: u64, definition: Vm, target: &Libvirtd) -> Result<(), String> {
         let vm = definition.id;
+        let is_thin = definition.disks.iter().filter_map(|disk| disk.chain.last()).any(|leaf| leaf.block && leaf.qcow2);
         let incoming = target.prepare(definition, true).await?;
+        if is_thin && rand::random_ratio(2, 3) {
+            let until = self.shared.now() + BURST;
+            self.with_process(vm, pid, |qemu| qemu.guest.iter_mut().for_each(|guest| guest.burst_until = until));
+            (if rand::random() { self } else { target }).reached(Some(Step::Burst), vm);
+            sleep(BURST).await;
+        }
         take_up_to(MIGRATION_MS).await;
         let stop = |qemu: &mut Qemu| {
             (qemu.state == VmState::Running && qemu.flush().is_ok()).then_some(())?;

@@ -58,6 +58,8 @@ pub enum Step {
     Ready,
     Suspended,
     Pivoted,
+    /// A migrating guest begins to fill a thin volume that its target has mapped already.
+    Burst,
     /// A migrating guest runs on its target.
     HandedOver,
 }
@@ -78,6 +80,7 @@ impl Step {
             Step::Ready => "struck-at-a-ready-mirror",
             Step::Suspended => "struck-while-suspended",
             Step::Pivoted => "struck-at-a-pivot",
+            Step::Burst => "struck-at-a-burst",
             Step::HandedOver => "struck-at-a-handover",
         }
     }

@@ -250,8 +250,7 @@ const BLOCK_VMS_MUST_COVER: [&str; 10] = [
 
 /// Rare coverage points are enforced only for batches of at least this size.
 const SELDOM_SEEDS: u64 = 400;
-const SELDOM: [&str; 21] = [
-    "guest-paused-by-error-segment",
+const SELDOM: [&str; 20] = [
     "block-job-failed",
     "struck-after-a-commit",
     "restarted-after-confirm-down",

@@ -20,6 +20,9 @@ const DELAY_MS: u64 = 80;
 /// Long enough for the session to expire, for sanlock to declare the host dead, and for its VMs to start elsewhere.
 const FENCED_OUTAGE_MS: (u64, u64) = (22_000, 28_000);
 
+/// Long enough that the target of a migration does not learn of the source's extensions before the guest arrives.
+const BURST_OUTAGE_MS: (u64, u64) = (2_500, 4_000);
+
 /// A fault that is aimed at a step.
 #[derive(Debug)]
 pub(super) struct Strike {
@@ -32,6 +35,7 @@ pub(super) struct Strike {
 /// One step in this many is struck. Steps that are rare, or after which a write could be lost, are preferred.
 fn odds(step: Step) -> u32 {
     match step {
+        Step::Burst => 1,
         Step::Pulled | Step::Resized | Step::Plugged => 3,
         Step::Ready | Step::Pivoted | Step::Committed | Step::HandedOver => 5,
         Step::SlowCall | Step::Suspended | Step::JobStarted => 9,
@@ -51,12 +55,20 @@ impl Nemesis {
         }
         for Strike { step, host, vm, .. } in self.strikes.extract_if(.., |strike| strike.at <= now).collect::<Vec<_>>()
         {
-            if let Some(fault) = self.draw_against(host, vm) {
+            let (fault, (shortest, longest)) = match step == Step::Burst && self.random.random_ratio(3, 4) {
+                true => (Some(self.cut_off(host)), BURST_OUTAGE_MS),
+                false => (self.draw_against(host, vm), (40, 2_500)),
+            };
+            if let Some(fault) = fault {
                 self.shared.coverage().count(step.struck());
-                let time = millis(&mut self.random, 40, 2_500);
+                let time = millis(&mut self.random, shortest, longest);
                 self.start(sim, fault, now, time);
             }
         }
+    }
+
+    fn cut_off(&self, host: String) -> Fault {
+        Fault::Cut("worker-cut-off", between(&[host], &self.plan().member_names()))
     }
 
     fn draw_against(&mut self, host: String, vm: Uuid) -> Option<Fault> {
@@ -67,7 +79,7 @@ impl Nemesis {
             5..8 => Some(Fault::DeadLibvirtd(host)),
             8..11 => Some(Fault::Down(WORKER_KILL, vec![host])),
             11 => Some(Fault::Down(HOST_POWER_CUT, vec![host])),
-            12 => Some(Fault::Cut("worker-cut-off", between(&[host], &self.plan().member_names()))),
+            12 => Some(self.cut_off(host)),
             13..15 => self.full_storage(),
             _ => self.shared.leader().filter(|name| !away.contains(name)).map(|name| Fault::Down("kill", vec![name])),
         }
