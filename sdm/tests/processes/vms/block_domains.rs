@@ -77,8 +77,15 @@ fn fill(host: &LibvirtHost, vm: &Vm, mibs: Range<u64>) {
 #[track_caller]
 fn approach(host: &LibvirtHost, vm: &Vm, offset: u64, first_mib: u64) {
     vm.await_writes(2);
-    let clusters = offset.saturating_sub(sizes(host, vm, "vda")[1]) / CLUSTER_BYTES;
-    write(host, vm, first_mib * MIB, clusters.saturating_sub(4) * CLUSTER_BYTES);
+    let mut next = first_mib * MIB;
+    // A write past the device's end would fail unnoticed.
+    until("the device has grown to the offset", || {
+        let [_, written, device] = sizes(host, vm, "vda");
+        let bytes = (offset.min(device).saturating_sub(written) / CLUSTER_BYTES).saturating_sub(4) * CLUSTER_BYTES;
+        write(host, vm, next, bytes);
+        next += bytes;
+        if device >= offset { Ok(()) } else { Err(format!("{device} bytes")) }
+    });
 }
 
 fn start_members(rig: &mut Rig) {
