@@ -92,12 +92,14 @@ fn supported(sdm: &Sdm) -> u64 {
 }
 
 /// Waits until the log has grown by this many intervals between state hashes.
-pub fn pass_hash_points(sdm: &Sdm, count: usize) {
+pub fn pass_hash_points(sdm: &Sdm, count: u64) {
     let index = || sdm.done(&["status"])["revision"].as_u64().expect("an index");
-    for _ in 0..count {
-        let target = index() + sdm_state::tables::settings::Settings::default().state_hash_every;
-        host::until("the log passes a hash point", || match index() {
-            now if now >= target => Ok(()),
+    let mut seen = index();
+    let target = seen + count * sdm_state::tables::settings::Settings::default().state_hash_every;
+    // The deadline is for progress, because an unoptimized release on a busy machine commits few entries per second.
+    while seen < target {
+        seen = host::until("the log grows", || match index() {
+            now if now >= target.min(seen + 100) => Ok(now),
             now => Err(format!("it is at {now} of {target}")),
         });
     }
