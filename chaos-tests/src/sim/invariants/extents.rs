@@ -19,7 +19,11 @@ use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::block;
 use sdm_state::invariants;
+use sdm_state::tables::catalog::Domain;
+use sdm_state::tables::extents::ExtentMap;
 use sdm_state::tables::reservations::KeyState;
+use sdm_state::tables::txn::Phase;
+use sdm_state::tables::txn::Spec;
 use sdm_state::tables::workers::Worker;
 use sdm_storage_worker::domain::block::Luns;
 use sdm_storage_worker::driver::LunAccess;
@@ -27,6 +31,8 @@ use sdm_storage_worker::driver::Storage;
 use sdm_storage_worker::execute;
 use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::Done;
+use sdm_storage_worker::order::FoundKind;
+use sdm_storage_worker::order::InspectDomain;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
@@ -66,6 +72,12 @@ pub fn judge_state(shared: &Shared, state: &State) {
         };
         shared.lun_writers().may_keep_spare.extend(known.filter(is_written));
     }
+    for txn in state.txns.values().filter(|txn| matches!(txn.phase, Phase::Aborted(_))) {
+        if let Spec::DeleteSnapshot { disk, volume, in_place: true } = txn.spec {
+            let children = state.volumes.values().filter(|row| row.disk == disk && row.parent == Some(volume));
+            shared.lun_writers().may_be_longer.extend(children.map(|row| row.id));
+        }
+    }
     let is_lost = |worker| state.workers.get(&worker).is_some_and(|row| !row.is_live());
     let mut blocked = state.domains.values().flat_map(|domain| block::blocked_space(state, domain.id));
     let is_blocked = blocked.any(|blocked| blocked.bytes > 0 && is_lost(blocked.worker));
@@ -94,13 +106,16 @@ pub async fn judge_end(shared: &Shared) {
     if let Err(broken) = invariants::check(state) {
         shared.violated(Guarantee::Fenced, format!("the final state breaks its invariants: {broken:?}"));
     }
-    let identity = PoolIdentity { pool: state.meta.pool_id, cluster: state.cluster_id(), epoch: state.meta.epoch };
     for domain in state.domains.values().filter(|domain| domain.block.is_some()) {
-        if let Err(why) = compare_records(shared, state, identity.root(domain.id.uuid(), domain.location.clone())).await
-        {
+        if let Err(why) = compare_records(shared, state, root_of(state, domain)).await {
             shared.violated(Guarantee::Kept, format!("the records of domain {} are wrong: {why}", domain.name));
         }
     }
+}
+
+fn root_of(state: &State, domain: &Domain) -> DomainRoot {
+    let identity = PoolIdentity { pool: state.meta.pool_id, cluster: state.cluster_id(), epoch: state.meta.epoch };
+    identity.root(domain.id.uuid(), domain.location.clone())
 }
 
 async fn compare_records(shared: &Shared, state: &State, root: DomainRoot) -> Result<(), String> {
@@ -160,6 +175,37 @@ async fn read_growing(
     Ok(known)
 }
 
+/// The length in a volume's record on the LUN, which is what workers read and copy.
+async fn stored_length(shared: &Shared, state: &State, map: &ExtentMap, volume: VolumeId) -> Result<u64, String> {
+    let domain = root_of(state, state.domains.get(&map.domain).ok_or("it has no domain")?);
+    let mut after = Some(String::new());
+    while let Some(name) = after {
+        let order = Order::InspectDomain(InspectDomain {
+            domain: domain.clone(),
+            after: name,
+            free_too: false,
+            volumes: true,
+            compare_catalog: false,
+            requires_mount: false,
+            survey: false,
+            include_changed: false,
+            from_pool: None,
+        });
+        let page = match execute::run_on(&shared.storage.files, order, OrderContext::silent()).await {
+            Outcome::Done(Done::Inspected(page)) => page,
+            other => return Err(format!("{other:?}")),
+        };
+        if let Some(image) = page.images.iter().find(|image| image.name == map.placement.to_string())
+            && let FoundKind::Placement { details, .. } = &image.kind
+            && let Some(found) = details.iter().find(|found| found.volume == volume.uuid())
+        {
+            return Ok(found.file_bytes);
+        }
+        after = page.next_after;
+    }
+    Err(format!("volume {volume} has no record"))
+}
+
 /// A storage that has the volumes of a disk as files, and the chain with its paths there. Volumes on a LUN are copied
 /// from the extents that `state` gives them, and must have no byte that was not written for them.
 pub async fn files_of(
@@ -180,10 +226,14 @@ pub async fn files_of(
         let is_growing =
             state.grants.values().any(|grant| grant.growth().is_some_and(|it| it.allocation == allocation.id));
         // A seal may have shortened the volume since the client's call.
-        let row = state.volumes.get(&VolumeId::from_uuid(allocation.volume)).filter(|_| shared.plan.workload.has_vms());
-        let file_size = row.map_or(volume.file_size, |row| row.file_size);
+        let id = VolumeId::from_uuid(allocation.volume);
+        let row = state.volumes.get(&id).filter(|_| shared.plan.workload.has_vms());
+        let mut file_size = row.map_or(volume.file_size, |row| row.file_size);
+        let may_be_longer = shared.lun_writers().may_be_longer.contains(&id);
         if is_growing {
             bytes = read_growing(shared, &luns, map.domain, allocation).await?;
+        } else if may_be_longer {
+            file_size = file_size.max(stored_length(shared, state, map, id).await?);
         }
         for extent in allocation.extents().filter(|_| !is_growing) {
             let area = luns.extent(extent).ok_or("an extent is beyond the LUNs")?;

@@ -15,6 +15,7 @@ use sdm_proto::block::Allocation;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::Run;
 use sdm_proto::ids::DomainId;
+use sdm_proto::ids::VolumeId;
 use sdm_proto::token::Token;
 use sdm_state::State;
 use sdm_state::block;
@@ -70,6 +71,8 @@ pub struct LunWriters {
     handed_over: BTreeSet<String>,
     /// The allocations that another attempt knew while they were written or sealed. Their spare extents then stay, without records.
     pub may_keep_spare: BTreeSet<Token>,
+    /// The volumes that an aborted merge in place may have grown without a report.
+    pub may_be_longer: BTreeSet<VolumeId>,
 }
 
 /// Opens the LUNs of a domain without faults.
