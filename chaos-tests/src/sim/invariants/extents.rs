@@ -225,8 +225,8 @@ pub async fn files_of(
         let (allocation, mut bytes) = (allocation.ok_or("a volume has no allocation")?, Vec::new());
         let is_growing =
             state.grants.values().any(|grant| grant.growth().is_some_and(|it| it.allocation == allocation.id));
-        // A seal may have shortened the volume since the client's call.
         let id = VolumeId::from_uuid(allocation.volume);
+        // A seal may have shortened the volume since the client's call.
         let row = state.volumes.get(&id).filter(|_| shared.plan.workload.has_vms());
         let mut file_size = row.map_or(volume.file_size, |row| row.file_size);
         let may_be_longer = shared.lun_writers().may_be_longer.contains(&id);

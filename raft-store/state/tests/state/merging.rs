@@ -133,10 +133,14 @@ fn abort_of_first_stage_waits_until_writes_are_durable() {
         matches!(settling.order, Order::MergeInPlace(MergeInPlace { settle_only: true, .. })) && !settling.stop,
         "{settling:?}"
     );
-    at.world.work("w1", at.s1);
+    let mut report = at.world.answer(&settling).unwrap();
+    let Report::Done { volumes, .. } = &mut report else { panic!("{report:?}") };
+    (volumes[0].file_size, volumes[0].allocated_bytes) = (7 << 20, 5 << 20);
+    at.world.report(at.s1, settling.token, report);
     assert_eq!(at.world.refusal_of(at.id).reason, "ABORTED");
     is_as_before(&at);
-    assert!(at.world.state.volumes.get(&at.chain[2]).unwrap().blake3.is_none());
+    let child = at.world.state.volumes.get(&at.chain[2]).unwrap();
+    assert_eq!((child.file_size, child.allocated_bytes, child.blake3), (7 << 20, 5 << 20, None));
 }
 
 #[test]
