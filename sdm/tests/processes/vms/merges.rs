@@ -178,7 +178,7 @@ fn the_backup_cycle_copies_only_the_changes_and_keeps_the_format() {
             rig.sdm.done(&export);
             assert!(has_data(&exported));
             assert_eq!(missing_writes(&exported, &before).expect("it is read"), []);
-            let latest = vm.acknowledged().split_off(vm.acknowledged().len() - 1);
+            let latest = [vm.acknowledged().pop().expect("a write")];
             assert_ne!(missing_writes(&exported, &latest).expect("it is read"), []);
 
             let deleted = rig.sdm.done(&["snapshot", "delete", disk, "nightly"]);
