@@ -57,9 +57,9 @@ fn a_defined_vm_keeps_its_devices_and_changes_as_a_whole() {
             vm.write_file("web.xml", &vm.xml().replace("'pc'", "'q35'").replace("</devices>", more))
         ),
     );
-    ["extra", "scratch", "iso"].iter().for_each(|disk| {
-        _ = done(first, &format!("disk create {disk} --domain {DOMAIN_1} --size 1MiB --format qcow2"))
-    });
+    for disk in ["extra", "scratch", "iso"] {
+        done(first, &format!("disk create {disk} --domain {DOMAIN_1} --size 1MiB --format qcow2"));
+    }
     for line in
         ["start web", "attach web extra --persistent", "insert web iso", "eject web", "insert web iso --persistent"]
     {

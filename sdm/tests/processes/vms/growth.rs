@@ -70,7 +70,7 @@ fn a_late_smaller_growth_does_not_shrink_the_disk() {
         if control.starts_with("occupied") { Ok(()) } else { Err(control) }
     });
     rig.cluster.kill(HOST_1);
-    rig.sdm.run(&["txn", "abort", &id, "--reason", "impatient"]);
+    rig.sdm.refused(&["txn", "abort", &id, "--reason", "impatient"]).says(5, "ABORT_RECORDED", &[&id]);
     rig.start_worker(HOST_1);
     let larger = ["disk", "resize", "root", "128M", "--wait-lock"];
     assert_eq!(rig.sdm.refused(&[&larger[..], &["0s"]].concat()).reason(), "LOCKED");

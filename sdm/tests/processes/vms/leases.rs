@@ -9,6 +9,7 @@ use super::rig::Layout;
 use super::rig::LibvirtHost;
 use super::rig::Rig;
 use super::rig::Vm;
+use super::rig::kill_command;
 use crate::cluster::text_of;
 use crate::host::send;
 use crate::host::until;
@@ -42,7 +43,9 @@ fn lockspaces(host: &LibvirtHost) -> Vec<String> {
 /// sanlock kills the holders of a lockspace that is removed, as it does when it cannot renew.
 #[track_caller]
 fn drop_lockspaces(host: &LibvirtHost) {
-    lockspaces(host).iter().for_each(|lockspace| _ = sanlock(host, &["rem_lockspace", "-s", lockspace]));
+    for lockspace in lockspaces(host) {
+        sanlock(host, &["rem_lockspace", "-s", &lockspace]);
+    }
 }
 
 #[track_caller]
@@ -176,7 +179,7 @@ fn a_paused_guest_that_survives_the_fencing_of_its_host_never_runs_again() {
     let (gate, member) = (rig.host(HOST_1).gate("live.switch.marked"), rig.cluster.leader());
     let moving = rig.sdm.start(&["disk", "move", "root", "--to", DOMAIN_2]);
     gate.await_reached();
-    moving.kill();
+    kill_command(moving);
 
     // Without a member, the worker cannot know whether its host was fenced while it was out of the lockspaces.
     rig.cluster.kill(&member);

@@ -7,7 +7,9 @@ use super::rig::HOST_1;
 use super::rig::Layout;
 use super::rig::Rig;
 use super::rig::Vm;
+use super::rig::done_unless_late;
 use super::rig::guest::missing_writes;
+use super::rig::kill_command;
 use crate::backup::restore;
 use crate::cluster::Started;
 use crate::cluster::request_id;
@@ -260,7 +262,7 @@ fn merges_of_two_disks_outlast_their_commands_the_worker_and_libvirtd() {
     let lines = [&["snapshot", "delete", "root", "old"][..], &["snapshot", "delete", "data", "old", "--in-place"]];
     let jobs = lines.map(|line| {
         let (command, id) = start_slowly(&rig, line);
-        command.kill();
+        kill_command(command);
         id
     });
     rig.cluster.kill(HOST_1);
@@ -269,7 +271,7 @@ fn merges_of_two_disks_outlast_their_commands_the_worker_and_libvirtd() {
     rig.host(HOST_1).restart_libvirtd();
     rig.start_worker(HOST_1);
     for id in &jobs {
-        rig.sdm.run(&["job", "limit", id, "none"]);
+        done_unless_late(&rig.sdm, &["job", "limit", id, "none"], &["JOB_ENDED"]);
     }
     rig.await_transactions();
     for (id, disk) in jobs.iter().zip(["root", "data"]) {

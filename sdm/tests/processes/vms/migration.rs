@@ -86,7 +86,8 @@ fn a_migration_that_succeeded_despite_an_error_allows_no_second_start_and_no_del
     held.await_reached();
     source.kill_libvirtd();
     held.open();
-    migration.finish();
+    // virsh may take an error in the last phase for a warning, so its exit code says nothing. The target's state does.
+    eprintln!("{:?}", migration.finish());
     target.await_state(&vm, "running");
     assert_eq!(items(&rig.sdm.done(&["disk", "attachments", "root"])).len(), 2);
     assert_eq!(rig.sdm.refused(&["disk", "delete", "root"]).code, 5);

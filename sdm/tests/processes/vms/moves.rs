@@ -8,6 +8,8 @@ use super::rig::HOST_1;
 use super::rig::Layout;
 use super::rig::Rig;
 use super::rig::Vm;
+use super::rig::done_unless_late;
+use super::rig::kill_command;
 use crate::cluster::Started;
 use crate::cluster::request_id;
 use crate::cluster::text_of;
@@ -160,7 +162,7 @@ fn a_target_that_fills_up_ends_the_move_and_leaves_nothing() {
     };
     fill();
     // The worker may have noticed already.
-    rig.sdm.run(&["job", "limit", &id, "none"]);
+    done_unless_late(&rig.sdm, &["job", "limit", &id, "none"], &["JOB_ENDED"]);
 
     let refused = command.finish().refusal();
     assert_eq!(refused.reason(), "NO_SPACE", "{}", refused.message());
@@ -324,7 +326,7 @@ fn a_worker_that_dies_in_the_switch_finishes_it_without_a_quorum() {
         let gate = rig.host(HOST_1).gate(&format!("live.switch.{step}"));
         let (command, _) = start_move(&rig, "root", to, &[]);
         gate.await_reached();
-        command.kill();
+        kill_command(command);
         rig.cluster.kill(HOST_1);
         rig.cluster.kill_members();
         gate.open();

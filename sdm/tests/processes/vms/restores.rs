@@ -5,6 +5,7 @@ use super::rig::DOMAIN_2;
 use super::rig::HOST_1;
 use super::rig::Layout;
 use super::rig::Rig;
+use super::rig::kill_command;
 use crate::backup::await_worker;
 use crate::cluster::Sdm;
 use crate::cluster::text_of;
@@ -54,7 +55,9 @@ fn guests_run_through_a_restore_and_the_switch_mark_decides_between_placements()
     rig.host(HOST_1).start_vm(&db);
     // The cluster is lost before it has collected these two directories.
     let uncollected = ["merged", "moved"].map(|disk| (directory_of(&rig, disk), rig.cluster.path(disk)));
-    uncollected.iter().for_each(|(old, saved)| _ = run("cp", &["-al", text(old), text(saved)]));
+    for (old, saved) in &uncollected {
+        run("cp", &["-al", text(old), text(saved)]);
+    }
     rig.sdm.done(&["snapshot", "create", "snap", "new"]);
     rig.sdm.done(&["snapshot", "delete", "merged", "old"]);
     rig.sdm.done(&["disk", "move", "moved", "--to", DOMAIN_2]);
@@ -66,7 +69,7 @@ fn guests_run_through_a_restore_and_the_switch_mark_decides_between_placements()
     let gate = rig.host(HOST_1).gate("live.mirror.ready");
     let command = rig.sdm.start(&["disk", "move", "stuck", "--to", DOMAIN_2]);
     gate.await_reached();
-    command.kill();
+    kill_command(command);
     let before = links(&rig);
     assert_eq!(before.lines().count(), 6, "{before}");
     rig.cluster.kill(HOST_1);

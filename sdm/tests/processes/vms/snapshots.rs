@@ -3,6 +3,8 @@
 use super::rig::HOST_1;
 use super::rig::Layout;
 use super::rig::Rig;
+use super::rig::done_unless_late;
+use super::rig::kill_command;
 use crate::cluster::list;
 use crate::cluster::names;
 use crate::cluster::request_id;
@@ -67,7 +69,7 @@ fn a_late_snapshot_is_committed_although_its_worker_died_and_it_was_aborted() {
         if control.starts_with("background job") { Ok(()) } else { Err(control) }
     });
     rig.cluster.kill(HOST_1);
-    rig.sdm.run(&["txn", "abort", &id, "--reason", "impatient"]);
+    rig.sdm.refused(&["txn", "abort", &id, "--reason", "impatient"]).says(5, "ABORT_RECORDED", &[&id]);
     assert!(snapshots(&rig, "root").is_empty() && list(&rig.sdm, "gc").is_empty());
     rig.start_worker(HOST_1);
     send(qemu, Signal::CONT);
@@ -110,7 +112,7 @@ fn a_snapshot_that_loses_the_quorum_keeps_the_guest_running_and_is_committed_lat
     let create = rig.sdm.start(&["snapshot", "create", "root", "s", "--request-id", &id]);
     gate.await_reached();
     assert!(text_of(&txn_history(&rig.sdm, &id).0, "phase_reason").starts_with("switching VM web"));
-    create.kill();
+    kill_command(create);
     rig.cluster.kill_members();
     gate.open();
     vm.await_writes(10);
@@ -173,7 +175,7 @@ fn a_layer_that_another_program_adds_fails_a_snapshot_at_once_or_makes_it_wait_f
     assert!(status.contains("CHAIN_UNKNOWN") && status.contains(&format!("sdm txn retry {id}")), "{status}");
     remove_layer();
     // An automatic attempt may come first.
-    rig.sdm.run(&["txn", "retry", &id]);
+    done_unless_late(&rig.sdm, &["txn", "retry", &id], &["TXN_RUNNING", "TXN_FINAL"]);
     create.finish().result();
     assert_eq!(snapshots(&rig, "root"), ["s"]);
     rig.verify(&[&vm]);

@@ -51,7 +51,8 @@ pub fn run(rig: &mut Rig, step: &Step, case: &Case) -> (Vm, String) {
     assert!(gate.is_reached(), "{} was not reached: {:?}", step.name, migration.finish());
     case.victim.kill(rig, &vm, || gate.open());
     // virsh may report an error although the guest has moved, so only the hosts can tell where it is.
-    eprintln!("{:?}", migration.finish());
+    let migrated = migration.finish();
+    eprintln!("{migrated:?}");
     let holder = until("at most one QEMU is left", || {
         let holders: Vec<_> =
             [HOST_1, HOST_2].into_iter().filter(|host| rig.host(host).qemu_pid(&vm).is_some()).collect();
@@ -61,6 +62,7 @@ pub fn run(rig: &mut Rig, step: &Step, case: &Case) -> (Vm, String) {
             _ => Err(format!("{:?}", [HOST_1, HOST_2].map(|host| rig.host(host).state(&vm)))),
         }
     });
+    assert!(migrated.code != 0 || holder != Some(HOST_1), "the guest is still on the source: {migrated:?}");
     match holder {
         Some(host) => assert_runs(rig, host, &vm, case),
         None => {

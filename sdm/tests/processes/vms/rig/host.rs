@@ -274,7 +274,11 @@ impl Drop for LibvirtHost {
         if std::thread::panicking() {
             self.print_logs();
         }
-        _ = Command::new(SCRIPT).arg("stop").arg(&self.directory).status();
+        // A panic here could abort the test program, and hide the test's own failure.
+        let stopped = Command::new(SCRIPT).arg("stop").arg(&self.directory).status();
+        if !stopped.as_ref().is_ok_and(|status| status.success()) {
+            eprintln!("libvirt.sh stop {}: {stopped:?}", self.directory.display());
+        }
     }
 }
 

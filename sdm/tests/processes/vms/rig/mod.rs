@@ -28,12 +28,14 @@ pub use vm::Vm;
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
+use crate::cluster::Started;
 use crate::cluster::Topology;
 use crate::cluster::list;
 use crate::host::Mount;
 use crate::host::Need;
 use crate::host::ready;
 use crate::host::until;
+use rustix::process::Signal;
 use sdm_test_support::worker::LoopDevice;
 use serde_json::Value;
 use std::os::unix::fs::FileExt;
@@ -320,6 +322,23 @@ fn create_lun(file: &Path) -> LoopDevice {
     let (lun, old) = (std::fs::File::create_new(file).expect("the LUN is new"), vec![OLD_BYTE; 1 << 20]);
     (124..284).for_each(|mib| lun.write_all_at(&old, mib << 20).expect("the LUN is written"));
     LoopDevice::attach(file)
+}
+
+/// Kills a command, which must still be running.
+#[track_caller]
+pub fn kill_command(command: Started) {
+    let finished = command.kill();
+    assert_eq!(finished.code, 128 + Signal::KILL.as_raw(), "it had ended before the kill: {finished:?}");
+}
+
+/// Runs a command that races with the cluster. It must succeed, or be refused for one of these reasons.
+#[track_caller]
+pub fn done_unless_late(sdm: &Sdm, arguments: &[&str], reasons: &[&str]) {
+    let finished = sdm.run(arguments);
+    if finished.code != 0 {
+        let refused = finished.refusal();
+        assert!(reasons.contains(&refused.reason()), "{refused:?}");
+    }
 }
 
 impl Drop for Rig {
