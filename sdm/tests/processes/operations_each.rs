@@ -1,4 +1,4 @@
-//! Runs every operation end to end: normally, repeated, sent to several members at once, aborted, and as a dry run.
+//! Runs every operation end to end: as a dry run, aborted, normally, repeated, and sent to several members at once.
 //! The operations on stopped disks also run in block domains, and between both kinds of domain.
 
 use crate::cluster::Cluster;
@@ -22,21 +22,21 @@ use std::path::PathBuf;
 const TOOLS: &[Need] = &[Need::Tool("qemu-img"), Need::Tool("qemu-io"), Need::Tool("sha1sum")];
 
 /// Operations that take no lock, because their target is never reused or they complete in one entry.
-const UNLOCKED: [&str; 4] = ["gc apply", "trash purge", "trash hold", "domain set"];
+const UNLOCKED: [&str; 5] = ["gc apply", "trash purge", "trash hold", "domain set", "setting of thin disks"];
 
 const FILES: [Kind; 2] = [Kind::File; 2];
 const BLOCKS: [Kind; 2] = [Kind::Block; 2];
 
 /// Runs a test for every operation, on separate disks in the same two domains. The cluster is not shared, because some
 /// tests stop its worker and all check that nothing is left open.
-fn over_all(name: &str, kinds: [Kind; 2], test: impl Fn(&Cluster, &mut World, &Operation, &str)) {
+fn over_all(topology: &Topology, name: &str, kinds: [Kind; 2], test: fn(&Cluster, &mut World, &Operation, &str)) {
     if !ready(name, TOOLS) {
         return;
     }
-    let cluster = Cluster::start(&Topology::standard());
+    let cluster = Cluster::start(topology);
     let mut world = World::with_kinds(&cluster, name, kinds);
     for (number, operation) in OPERATIONS.iter().enumerate() {
-        if !world.runs(operation) {
+        if !world.runs(operation) || !operation.is_selected() {
             continue;
         }
         eprintln!("---- {}", operation.name);
@@ -44,7 +44,6 @@ fn over_all(name: &str, kinds: [Kind; 2], test: impl Fn(&Cluster, &mut World, &O
         world.prepare(operation, &disk);
         test(&cluster, &mut world, operation, &disk);
     }
-    world.check();
     nothing_is_open(&world.sdm);
 }
 
@@ -52,50 +51,74 @@ fn with<'a>(line: &'a [String], more: &[&'a str]) -> Vec<&'a str> {
     line.iter().map(String::as_str).chain(more.iter().copied()).collect()
 }
 
+/// The transaction in a command's result. A restore prints one for each disk.
+#[track_caller]
+fn transaction_of(result: &Value) -> &Value {
+    result.get("transaction").unwrap_or(&result["disks"][0]["transaction"])
+}
+
 #[test]
-fn each_operation_has_its_expected_result_and_is_idempotent() {
-    over_all("plainly", FILES, run_and_repeat);
+fn each_operation_is_dry_run_aborted_run_and_repeated() {
+    over_all(&Topology::smallest(), "plainly", FILES, run_in_each_way);
 }
 
 #[test]
 #[ignore = "slow; .ci/long runs it"]
-fn each_operation_has_the_same_result_in_block_domains() {
-    over_all("plainly", BLOCKS, run_and_repeat);
+fn each_operation_has_the_same_results_in_block_domains() {
+    over_all(&Topology::smallest(), "plainly", BLOCKS, run_in_each_way);
 }
 
 /// The preparation moves each disk in the other direction.
 #[test]
 fn disks_are_moved_and_copied_from_block_to_file_domains() {
-    over_all("plainly", [Kind::Block, Kind::File], run_and_repeat);
-}
-
-fn run_and_repeat(_: &Cluster, world: &mut World, operation: &Operation, disk: &str) {
-    let (line, id) = ((operation.line)(world, disk), request_id(&world.sdm));
-    let first = world.sdm.done(&with(&line, &["--request-id", &id]));
-    (operation.done)(world, disk);
-    world.check();
-    let again = world.sdm.done(&with(&line, &["--request-id", &id]));
-    assert_eq!(again["transaction"]["id"], id.as_str());
-    assert_eq!(again["transaction"]["outcome"], first["transaction"]["outcome"], "{}", operation.name);
-    world.check();
+    over_all(&Topology::smallest(), "plainly", [Kind::Block, Kind::File], run_in_each_way);
 }
 
 #[test]
 #[ignore = "slow; .ci/long runs it"]
-fn dry_run_of_each_operation_shows_its_plan_and_changes_nothing() {
-    over_all("dryly", FILES, run_dry);
+fn disks_are_moved_and_copied_from_file_to_block_domains() {
+    over_all(&Topology::smallest(), "plainly", [Kind::File, Kind::Block], run_in_each_way);
 }
 
-fn run_dry(_: &Cluster, world: &mut World, operation: &Operation, disk: &str) {
-    let (line, id) = ((operation.line)(world, disk), request_id(&world.sdm));
-    let plan = world.sdm.done(&with(&line, &["--request-id", &id, "--dry-run"]));
+/// A dry run and an abort change nothing, so one preparation also serves the real run.
+fn run_in_each_way(cluster: &Cluster, world: &mut World, operation: &Operation, disk: &str) {
+    let (mut disk, id) = (disk.to_owned(), request_id(&world.sdm));
+    run_dry(world, operation, &disk, &id);
+    let mut is_committed = false;
+    if operation.waits {
+        is_committed = abort(cluster, world, operation, &disk) == Ending::Committed;
+    }
+    if is_committed {
+        (operation.done)(world, &disk);
+    }
+    world.check();
+    if is_committed {
+        disk += "-again";
+        world.prepare(operation, &disk);
+    }
+    run_and_repeat(world, operation, &disk, &id);
+}
+
+fn run_and_repeat(world: &mut World, operation: &Operation, disk: &str, id: &str) {
+    let line = (operation.line)(world, disk);
+    let first = world.sdm.done(&with(&line, &["--request-id", id]));
+    (operation.done)(world, disk);
+    world.check();
+    let again = world.sdm.done(&with(&line, &["--request-id", id]));
+    assert_eq!(transaction_of(&again)["id"], id);
+    assert_eq!(transaction_of(&again)["outcome"], transaction_of(&first)["outcome"], "{}", operation.name);
+    world.check();
+}
+
+fn run_dry(world: &World, operation: &Operation, disk: &str, id: &str) {
+    let line = (operation.line)(world, disk);
+    let plan = world.sdm.done(&with(&line, &["--request-id", id, "--dry-run"]));
     assert_eq!(plan["dry_run"], true, "{plan}");
     assert!(UNLOCKED.contains(&operation.name) || !items_of(&plan, "locks").is_empty(), "{}: {plan}", operation.name);
     assert_eq!(items_of(&plan, "would_wait_for"), Vec::<Value>::new(), "{plan}");
     assert_eq!(items_of(&plan, "steps").is_empty(), operation.is_of_the_catalog(), "{}: {plan}", operation.name);
     assert!(plan["log_entries"].as_u64().is_some_and(|entries| entries > 0), "{plan}");
-    let unknown = world.sdm.refused(&["txn", "show", &id]);
-    unknown.says(3, "TXN_NOT_FOUND", &[&id]);
+    world.sdm.refused(&["txn", "show", id]).says(3, "TXN_NOT_FOUND", &[id]);
     let response = world.sdm.run_for_people(&with(&line, &["--dry-run"]));
     assert!(response.stdout.ends_with("dry run: nothing was changed\n"), "{response:?}");
 }
@@ -105,20 +128,60 @@ fn items_of(plan: &Value, key: &str) -> Vec<Value> {
     plan[key].as_array().unwrap_or_else(|| panic!("no {key} in {plan}")).clone()
 }
 
-#[test]
-#[ignore = "slow; .ci/long runs it"]
-fn each_operation_sent_to_two_members_is_one_transaction() {
-    over_all("twice", FILES, send_to_all_members);
+#[derive(Debug, PartialEq, Eq)]
+enum Ending {
+    Aborted,
+    Committed,
+}
+
+/// Aborts the operation while the worker is paused, so that it cannot pass its first step.
+fn abort(cluster: &Cluster, world: &World, operation: &Operation, disk: &str) -> Ending {
+    let (line, id) = ((operation.line)(world, disk), sdm_client::new_request_id());
+    let stopped = Stopped::new(vec![cluster.pid(world.host)]);
+    let mut waiting = None;
+    if operation.name == "replica restore" {
+        // This command has no --no-wait.
+        waiting = Some(world.sdm.start(&with(&line, &["--request-id", &id])));
+        host::until("the transaction runs", || {
+            let shown = world.sdm.run(&["txn", "show", &id]);
+            let is_running = shown.code == 0 && shown.result()["phase"] == "running";
+            if is_running { Ok(()) } else { Err("it does not".to_owned()) }
+        });
+    } else {
+        let begun = world.sdm.done(&with(&line, &["--request-id", &id, "--no-wait"]));
+        assert_eq!(begun["transaction"]["phase"], "running", "{begun}");
+    }
+    let aborted = world.sdm.run(&["txn", "abort", &id, "--reason", "a test"]);
+    stopped.resume();
+    if let Some(command) = waiting {
+        command.finish().refusal().states(8, "ABORTED", &["a test"]);
+    }
+    if !operation.in_place || aborted.code == 0 {
+        assert_eq!(aborted.result()["phase"], "aborted");
+        return Ending::Aborted;
+    }
+    // An abort waits for an in-place writer, which may complete the operation.
+    aborted.refusal().says(5, "ABORT_RECORDED", &[&id]);
+    host::until("the transaction has ended", || {
+        let txn = world.sdm.done(&["txn", "show", &id]);
+        match text_of(&txn, "phase") {
+            "aborted" => Ok(Ending::Aborted),
+            "committed" => Ok(Ending::Committed),
+            _ => Err(txn.to_string()),
+        }
+    })
 }
 
 #[test]
 #[ignore = "slow; .ci/long runs it"]
-fn each_operation_in_block_domains_has_a_dry_run_and_is_one_transaction() {
-    over_all("twice", BLOCKS, |cluster, world, operation, disk| {
-        run_dry(cluster, world, operation, disk);
-        send_to_all_members(cluster, world, operation, disk);
-        world.check();
-    });
+fn each_operation_sent_to_all_members_is_one_transaction() {
+    over_all(&Topology::standard(), "twice", FILES, send_to_all_members);
+}
+
+#[test]
+#[ignore = "slow; .ci/long runs it"]
+fn each_operation_in_block_domains_sent_to_all_members_is_one_transaction() {
+    over_all(&Topology::standard(), "twice", BLOCKS, send_to_all_members);
 }
 
 fn send_to_all_members(cluster: &Cluster, world: &mut World, operation: &Operation, disk: &str) {
@@ -128,50 +191,10 @@ fn send_to_all_members(cluster: &Cluster, world: &mut World, operation: &Operati
     let started: Vec<_> = members.iter().map(|sdm| sdm.start(&line)).collect();
     let results: Vec<Value> = started.into_iter().map(|command| command.finish().result()).collect();
     for result in &results {
-        assert_eq!(result["transaction"]["id"], id.as_str());
-        assert_eq!(result["transaction"]["outcome"], results[0]["transaction"]["outcome"], "{}", operation.name);
+        assert_eq!(transaction_of(result)["id"], id.as_str());
+        assert_eq!(transaction_of(result)["outcome"], transaction_of(&results[0])["outcome"], "{}", operation.name);
     }
     (operation.done)(world, disk);
-}
-
-#[test]
-#[ignore = "slow; .ci/long runs it"]
-fn each_operation_that_is_aborted_leaves_nothing() {
-    over_all("in-vain", FILES, abort);
-}
-
-#[test]
-#[ignore = "slow; .ci/long runs it"]
-fn each_operation_that_is_aborted_leaves_nothing_in_block_domains() {
-    for kinds in [BLOCKS, [Kind::Block, Kind::File], [Kind::File, Kind::Block]] {
-        over_all("in-vain", kinds, abort);
-    }
-}
-
-fn abort(cluster: &Cluster, world: &mut World, operation: &Operation, disk: &str) {
-    if !operation.waits {
-        return;
-    }
-    let (line, id) = ((operation.line)(world, disk), request_id(&world.sdm));
-    // The worker is paused, so the operation cannot pass its first step.
-    let stopped = Stopped::new(vec![cluster.pid("host-1")]);
-    let begun = world.sdm.done(&with(&line, &["--request-id", &id, "--no-wait"]));
-    assert_eq!(begun["transaction"]["phase"], "running", "{begun}");
-    let aborted = world.sdm.run(&["txn", "abort", &id, "--reason", "a test"]);
-    stopped.resume();
-    if operation.in_place {
-        // An abort waits for an in-place writer, which may have completed the operation.
-        let ended = host::until("the transaction has ended", || {
-            let txn = world.sdm.done(&["txn", "show", &id]);
-            let phase = text_of(&txn, "phase").to_owned();
-            if ["committed", "aborted"].contains(&phase.as_str()) { Ok(phase) } else { Err(txn.to_string()) }
-        });
-        if ended == "committed" {
-            (operation.done)(world, disk);
-        }
-    } else {
-        assert_eq!(aborted.result()["phase"], "aborted");
-    }
     world.check();
 }
 
@@ -180,7 +203,7 @@ fn chain_or_snapshot_is_exported_as_one_flat_file() {
     if !ready("what_a_guest_sees_of_a_chain_or_a_snapshot_is_exported", TOOLS) {
         return;
     }
-    let cluster = Cluster::start(&Topology::standard());
+    let cluster = Cluster::start(&Topology::smallest());
     let mut world = World::new(&cluster, "sent");
     let disk = "sent-a";
     world.written(disk, "raw");

@@ -2,7 +2,9 @@
 //! catalog, qemu reads the expected content from each layer, and the domains contain no other files or records.
 
 use super::World;
-use crate::cluster::items;
+use super::replica::MANIFEST;
+use super::replica::check_manifest;
+use crate::cluster::list;
 use crate::cluster::text_of;
 use crate::host::text;
 use crate::host::until;
@@ -16,14 +18,34 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+/// The lists of all domains and all disks of the cluster.
+pub struct Catalog {
+    domains: Vec<Value>,
+    disks: Vec<Value>,
+}
+
+impl Catalog {
+    #[track_caller]
+    fn domain(&self, name: &str) -> &Value {
+        self.domains.iter().find(|domain| domain["name"] == name).unwrap_or_else(|| panic!("no domain {name}"))
+    }
+
+    fn disks_in(&self, domain: &str) -> Vec<&Value> {
+        self.disks.iter().filter(|disk| disk["domain"] == domain).collect()
+    }
+}
+
 impl World {
     #[track_caller]
     pub(super) fn collect_garbage(&self) {
         until("no garbage is left", || {
+            if list(&self.sdm, "gc").is_empty() {
+                return Ok(());
+            }
             let run = self.sdm.run(&["gc", "run", "--timeout", "20s"]);
             let kept = |row: &Value| self.trash.values().any(|kept| row["id"] == kept.id.as_str());
             let ours: Vec<String> = self.catalogued().into_iter().map(|(_, name, _)| name).collect();
-            let mut left = items(&self.sdm.done(&["gc", "list"]));
+            let mut left = list(&self.sdm, "gc");
             // Other tests of the same cluster keep trash as well.
             left.retain(|row| {
                 let stays = row["state"] == "trash" || row["state"] == "held";
@@ -33,44 +55,73 @@ impl World {
         });
     }
 
-    /// Collects garbage and waits until the metadata on storage is up to date.
+    /// Collects garbage and waits until the metadata on storage is up to date. Returns the catalog at that time.
     #[track_caller]
-    pub fn settle(&self) {
+    pub fn settle(&self) -> Catalog {
         self.collect_garbage();
         until("every projection is confirmed", || {
-            let domains = self.catalogued().into_iter().map(|(_, name, _)| self.sdm.done(&["domain", "show", &name]));
-            let all = self.disks().into_values().chain(domains);
-            let pending: Vec<_> = all.filter(|row| row["projection_pending"] == true).collect();
-            if pending.is_empty() { Ok(()) } else { Err(format!("{pending:?}")) }
-        });
-    }
-
-    /// All disks of all domains, as the catalog has them.
-    #[track_caller]
-    pub fn disks(&self) -> BTreeMap<String, Value> {
-        let list = |(_, domain, _): (_, String, _)| items(&self.sdm.done(&["disk", "list", "--domain", &domain]));
-        let all = self.catalogued().into_iter().flat_map(list);
-        all.map(|disk| (text_of(&disk, "name").to_owned(), disk)).collect()
+            let catalog = Catalog { domains: list(&self.sdm, "domain"), disks: list(&self.sdm, "disk") };
+            // Other tests of the same cluster have domains as well.
+            let mut ours = Vec::new();
+            for (_, name, _) in self.catalogued() {
+                ours.push(catalog.domain(&name));
+                ours.extend(catalog.disks_in(&name));
+            }
+            ours.retain(|row| row["projection_pending"] == true);
+            if ours.is_empty() { Ok(catalog) } else { Err(format!("{ours:?}")) }
+        })
     }
 
     /// Asserts that the catalog and the storage match the model.
     #[track_caller]
     pub fn check(&self) {
-        self.settle();
-        let disks = self.disks();
-        let (there, expected): (Vec<_>, Vec<_>) = (disks.keys().collect(), self.model.keys().collect());
-        assert_eq!(there, expected, "disks in the catalog, and those expected");
-        self.check_spare();
+        let catalog = self.settle();
+        self.check_spare(&catalog.domains);
+        self.check_block_spare(&catalog.domains, &catalog.disks);
         self.check_trash();
+        self.check_replica();
+        self.check_vm();
+        let mut listed = BTreeMap::new();
+        for (number, domain, _) in self.catalogued() {
+            listed.extend(catalog.disks_in(&domain).into_iter().map(|disk| (text_of(disk, "name"), number)));
+        }
+        let expected: BTreeMap<_, _> = self.model.iter().map(|(name, disk)| (name.as_str(), disk.domain)).collect();
+        assert_eq!(listed, expected, "disks with their domains in the catalog, and those expected");
         for (number, domain, path) in &self.catalogued() {
-            let here = disks.iter().filter(|(name, _)| self.model[*name].domain == *number);
-            let here: Vec<_> = here.map(|(_, disk)| disk).collect();
+            let disks = catalog.disks_in(domain);
+            let has_manifests = self.model.values().any(|disk| disk.domain == *number && disk.has_manifest);
             // Only the first domain has trash.
-            let trash: Vec<_> = self.trash.values().filter(|_| *number == 0).map(|kept| &*kept.placement).collect();
-            match self.kind(*number) {
-                Kind::File => self.check_directory(path, &here, &trash),
-                Kind::Block => self.check_lun(domain, path, &here, &trash),
+            let mut trash = Vec::new();
+            if *number == 0 {
+                trash.extend(self.trash.values().map(|kept| kept.placement.as_str()));
             }
+            match self.kind(*number) {
+                Kind::File if has_manifests => self.check_directory_with_manifests(path, &disks),
+                Kind::File => self.check_directory(path, &disks, &trash),
+                Kind::Block => self.check_lun(catalog.domain(domain), path, &disks, &trash),
+            }
+        }
+    }
+
+    /// Checks a domain without the oVirt reader, which accepts no manifest in an image's directory.
+    #[track_caller]
+    fn check_directory_with_manifests(&self, dir: &Path, disks: &[&Value]) {
+        ovirt::nothing_is_left_over(dir);
+        let placements: BTreeSet<String> = disks.iter().map(|disk| text_of(disk, "placement_id").to_owned()).collect();
+        assert_eq!(visible_names(&dir.join("images")), placements, "directories, and placements in the catalog");
+        for disk in disks {
+            let image = dir.join("images").join(text_of(disk, "placement_id"));
+            let mut files = BTreeSet::new();
+            for volume in disk["volumes"].as_array().expect("a disk has volumes") {
+                let id = text_of(volume, "id");
+                files.extend([id.to_owned(), format!("{id}.meta")]);
+            }
+            if self.model[text_of(disk, "name")].has_manifest {
+                files.insert(MANIFEST.to_owned());
+                check_manifest(&image, disk);
+            }
+            assert_eq!(visible_names(&image), files, "files in {}, and those expected", image.display());
+            self.check_expected(disk);
         }
     }
 
@@ -90,9 +141,9 @@ impl World {
     }
 
     #[track_caller]
-    fn check_lun(&self, domain: &str, lun: &Path, disks: &[&Value], trash: &[&str]) {
+    fn check_lun(&self, domain: &Value, lun: &Path, disks: &[&Value], trash: &[&str]) {
         let found = FoundDomain::read(lun);
-        luns::check_domain(&found, &self.sdm.done(&["domain", "show", domain]), disks, trash);
+        luns::check_domain(&found, domain, disks, trash);
         for disk in disks {
             self.check_expected(&luns::extract_disk(&found, disk, &self.dir(text_of(disk, "placement_id"))));
         }
@@ -141,6 +192,13 @@ impl World {
         assert!(compared.status.success(), "{what} is not what was written: {output}");
         self.compared.borrow_mut().insert(asked);
     }
+}
+
+/// The names in a directory, without sdm's marks.
+fn visible_names(dir: &Path) -> BTreeSet<String> {
+    let entries = std::fs::read_dir(dir).expect("the directory is there");
+    let names = entries.map(|entry| entry.expect("it is read").file_name().to_string_lossy().into_owned());
+    names.filter(|name| !name.starts_with('.')).collect()
 }
 
 /// A file's identity and change time, which cannot be set back.

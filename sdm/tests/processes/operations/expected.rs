@@ -24,6 +24,8 @@ pub struct Expected {
     pub legal: bool,
     /// Whether the disk is attached to a host.
     pub attached: bool,
+    /// Whether its directory has the manifest of a replica.
+    pub has_manifest: bool,
 }
 
 /// A snapshot.
@@ -37,8 +39,19 @@ pub struct Frozen {
 impl Expected {
     /// A disk of one volume.
     pub fn plain(domain: usize, format: &'static str, size: u64, content: PathBuf) -> Self {
-        let (snapshots, description) = (Vec::new(), String::new());
-        let (layers, template, preallocated, legal, attached) = (1, false, false, true, false);
-        Self { domain, format, size, content, snapshots, layers, template, description, preallocated, legal, attached }
+        Self {
+            domain,
+            format,
+            size,
+            content,
+            snapshots: Vec::new(),
+            layers: 1,
+            template: false,
+            description: String::new(),
+            preallocated: false,
+            legal: true,
+            attached: false,
+            has_manifest: false,
+        }
     }
 }

@@ -4,7 +4,9 @@ use super::World;
 use super::world::DISK_BYTES;
 use crate::cluster::text_of;
 use crate::host::run;
+use crate::host::text;
 use crate::luns::Kind;
+use serde_json::Value;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -34,16 +36,30 @@ impl World {
     /// Writes `kib` KiB of `byte` at an offset, on the storage and in the model.
     #[track_caller]
     pub fn guest_writes(&mut self, disk: &str, at_kib: u64, kib: u64, byte: u8) {
+        self.guest_writes_all(disk, &[(at_kib, kib, byte)]);
+    }
+
+    /// Like `guest_writes`, for several writes during one attachment.
+    #[track_caller]
+    pub fn guest_writes_all(&mut self, disk: &str, writes: &[(u64, u64, u8)]) {
+        let content = self.own_content(disk);
+        let file = File::options().write(true).open(content).expect("the model's file is there");
+        let mut commands = Vec::new();
+        for &(at_kib, kib, byte) in writes {
+            let bytes = vec![byte; usize::try_from(kib << 10).expect("some KiB")];
+            file.write_all_at(&bytes, at_kib << 10).expect("it is written");
+            commands.push(format!("write -P {byte} {at_kib}k {kib}k"));
+        }
         self.with_guest(disk, |world| {
             let attached = world.sdm.done(&["disk", "attach", disk, "--host", world.host]);
-            let (leaf, write) = (text_of(&attached["attachment"], "path"), format!("write -P {byte} {at_kib}k {kib}k"));
-            run("qemu-io", &["-f", world.model[disk].format, "-c", &write, "-c", "flush", leaf]);
+            let mut arguments = vec!["-f", world.model[disk].format];
+            for command in &commands {
+                arguments.extend(["-c", command]);
+            }
+            arguments.extend(["-c", "flush", text_of(&attached["attachment"], "path")]);
+            run("qemu-io", &arguments);
             world.sdm.done(&["disk", "detach", disk]);
         });
-        let content = self.own_content(disk);
-        let bytes = vec![byte; usize::try_from(kib << 10).expect("some KiB")];
-        let file = File::options().write(true).open(content).expect("the model's file is there");
-        file.write_all_at(&bytes, at_kib << 10).expect("it is written");
     }
 
     /// Creates the file to import as this disk.
@@ -57,6 +73,19 @@ impl World {
     pub fn check_export(&self, disk: &str) {
         let read = |path: &Path| std::fs::read(path).expect("the file is there");
         assert!(read(&self.file_of(disk)) == read(&self.model[disk].content), "what was exported of {disk}");
+    }
+
+    /// Asserts that the exported file is an overlay that turns the disk's first snapshot into its second.
+    #[track_caller]
+    pub fn check_increment(&mut self, disk: &str) {
+        // A repeated export looks for its data in the file, so only a copy may be rebased.
+        let file = self.copy_of(&self.file_of(disk));
+        let snapshots = &self.model[disk].snapshots;
+        let info: Value =
+            serde_json::from_str(&run("qemu-img", &["info", "--output=json", text(&file)])).expect("JSON");
+        assert_eq!(info["backing-filename"], format!("{}.qcow2", snapshots[0].name), "{info}");
+        run("qemu-img", &["rebase", "-u", "-b", text(&snapshots[0].content), "-F", "raw", text(&file)]);
+        run("qemu-img", &["compare", "-f", "qcow2", "-F", "raw", text(&file), text(&snapshots[1].content)]);
     }
 
     /// The volume id of a disk's leaf.

@@ -2,17 +2,21 @@
 //!
 //! - `world`, `expected`: the test domains and the model of their disks.
 //! - `spare`, `gone_worker`, `guest`: a third domain and the trash, a lost worker, and guest writes.
+//! - `block_spare`, `replica`, `vm`: a further block domain, a replica, and a stopped VM.
 //! - `table`: the operations.
 //! - `agreement`: checks that the catalog and the storage match the model.
 //! - `kills`: kills processes between log entries.
 
 mod agreement;
+mod block_spare;
 mod expected;
 mod gone_worker;
 mod guest;
 mod kills;
+mod replica;
 mod spare;
 mod table;
+mod vm;
 mod world;
 
 pub use expected::Expected;

@@ -6,6 +6,7 @@ use crate::cluster::items;
 use crate::cluster::text_of;
 use crate::host::text;
 use crate::host::until;
+use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::path::PathBuf;
@@ -176,11 +177,7 @@ impl World {
 
     #[track_caller]
     fn await_spare(&self) {
-        until("the spare domain is reached", || {
-            let shown = self.sdm.done(&["domain", "show", &self.spare().name]);
-            let reached = shown["workers"].as_array().is_some_and(|workers| workers.iter().any(|at| at == self.host));
-            if reached { Ok(()) } else { Err(shown.to_string()) }
-        });
+        self.await_domain(&self.spare().name);
     }
 
     /// Ensures that the spare domain is empty and in maintenance.
@@ -236,17 +233,17 @@ impl World {
         name.clone_into(&mut self.spare.as_mut().expect("there is a spare domain").name);
     }
 
-    /// Checks the spare domain, if there is one.
+    /// Checks the spare domain, if there is one, against the cluster's list of domains.
     #[track_caller]
-    pub fn check_spare(&self) {
+    pub fn check_spare(&self, domains: &[Value]) {
         let Some(spare) = &self.spare else { return };
-        let shown = self.sdm.run(&["domain", "show", &spare.name]);
+        let shown = domains.iter().find(|domain| domain["name"] == spare.name.as_str());
         if spare.stands == Stands::Detached {
-            assert_eq!(shown.code, 3, "a detached domain is unknown: {shown:?}");
+            assert_eq!(shown, None, "a detached domain is unknown");
             assert!(spare.dir.join("images").is_dir(), "its disks stay where they are");
             return;
         }
-        let shown = shown.result();
+        let shown = shown.expect("the spare domain is in the catalog");
         if spare.stands == Stands::Lost {
             assert_eq!(shown["state"], "unreachable", "{shown}");
             return;

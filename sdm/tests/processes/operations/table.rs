@@ -1,10 +1,17 @@
 //! The table of operations, each with its setup, its command and its effect on the model. Tests that cover every
-//! operation iterate over this table, so a new operation needs only a new entry.
+//! operation iterate over this table, so a new operation needs only a new entry. A row is a command whose request id
+//! names one transaction.
+//!
+//! `SDM_OPERATIONS=replica,vm` restricts those tests to the rows whose names start with one of these prefixes.
 
 use super::Stands;
 use super::World;
+use super::replica::replica_name;
 use super::spare::SPARE;
+use super::vm::data_disk;
+use super::vm::vm_name;
 use super::world::DISK_BYTES;
+use crate::luns;
 use crate::luns::Kind;
 
 pub struct Operation {
@@ -23,6 +30,16 @@ pub struct Operation {
 }
 
 impl Operation {
+    /// Whether `SDM_OPERATIONS` selects the row.
+    pub fn is_selected(&self) -> bool {
+        let prefixes = std::env::var("SDM_OPERATIONS").unwrap_or_default();
+        for prefix in prefixes.split(',') {
+            let is_known = OPERATIONS.iter().any(|operation| operation.name.starts_with(prefix));
+            assert!(is_known, "SDM_OPERATIONS: no operation's name starts with {prefix:?}");
+        }
+        prefixes.split(',').any(|prefix| self.name.starts_with(prefix))
+    }
+
     /// Whether `done` reverts the operation with another command, whose entries must not be counted.
     pub fn is_taken_back(&self) -> bool {
         ["worker drain", "trash hold"].contains(&self.name)
@@ -36,7 +53,7 @@ impl Operation {
     }
 
     pub fn is_of_stopped_disks(&self) -> bool {
-        !["attach to", "detach from", "worker", "domain"].iter().any(|kind| self.name.starts_with(kind))
+        !["attach to", "detach from", "worker", "domain", "setting"].iter().any(|kind| self.name.starts_with(kind))
     }
 
     /// Whether the operation writes to the second domain.
@@ -135,6 +152,43 @@ fn set_legality(world: &World, disk: &str, verb: &str) -> Vec<String> {
 fn in_spare(world: &mut World, disk: &str) {
     world.spare_stands(disk, Stands::Active);
     world.create_in(SPARE, disk, "qcow2");
+}
+
+/// Imports a whole export of snapshot `one` as a copy, and exports the increment from there to snapshot `two`.
+fn copy_and_increment(world: &mut World, disk: &str) {
+    layered(world, disk);
+    let copy = format!("{disk}-copy");
+    let (whole, increment) = (world.file_of(&copy), world.file_of(disk));
+    world.sdm.done(&["disk", "export", disk, World::text(&whole), "--snapshot", "one", "--format", "qcow2"]);
+    world.sdm.done(&["disk", "export", disk, World::text(&increment), "--snapshot", "two", "--since", "one"]);
+    world.sdm.done(&["disk", "import", World::text(&whole), "--name", &copy, "--domain", world.domain(0)]);
+    let content = world.model[disk].snapshots[0].content.clone();
+    world.model.insert(copy, super::Expected::plain(0, "qcow2", DISK_BYTES, content));
+}
+
+/// A replica with one point, whose source was written since.
+fn outdated_replica(world: &mut World, disk: &str) {
+    world.create_synced_replica(disk);
+    world.guest_writes(disk, 256, 512, 0x33);
+}
+
+/// Two empty disks for a VM.
+fn two_disks(world: &mut World, disk: &str) {
+    world.create(disk, "qcow2");
+    world.create(&data_disk(disk), "qcow2");
+}
+
+fn vm_with_two_disks(world: &mut World, disk: &str) {
+    two_disks(world, disk);
+    world.define_vm(&[disk, &data_disk(disk)]);
+}
+
+/// A VM with a written raw disk and an empty qcow2 disk.
+fn written_vm(world: &mut World, disk: &str) {
+    let data = data_disk(disk);
+    world.written(disk, "raw");
+    world.create(&data, "qcow2");
+    world.define_vm(&[disk, &data]);
 }
 
 fn create_done(world: &mut World, disk: &str, format: &'static str) {
@@ -364,12 +418,7 @@ pub const OPERATIONS: &[Operation] = &[
         name: "snapshot revert",
         prepare: layered,
         line: |_, disk| line(&["snapshot", "revert", disk, "one", "--discard-newer"]),
-        done: |world, disk| {
-            let disk = world.expected(disk);
-            disk.snapshots.truncate(1);
-            disk.layers = 2;
-            disk.content = disk.snapshots[0].content.clone();
-        },
+        done: World::is_reverted,
         waits: true,
         in_place: false,
     },
@@ -682,6 +731,198 @@ pub const OPERATIONS: &[Operation] = &[
             line(&["domain", "create", &name, "--path", World::text(&world.dir_of(&name)), "--local"])
         },
         done: |world, disk| world.spare_is_made(disk),
+        waits: true,
+        in_place: false,
+    },
+    Operation {
+        name: "domain create on a LUN",
+        prepare: World::create_luns,
+        line: |world, _| {
+            let spare = world.block_spare();
+            let mut create = line(&["domain", "create", &spare.name, "--device", World::text(&spare.luns[0])]);
+            create.extend(line(&luns::SMALL));
+            create
+        },
+        done: |world, _| world.block_spare_is_in_catalog(),
+        waits: true,
+        in_place: true,
+    },
+    Operation {
+        name: "domain extend",
+        prepare: World::create_block_spare,
+        line: |world, _| {
+            let spare = world.block_spare();
+            line(&["domain", "extend", &spare.name, "--device", World::text(&spare.luns[1])])
+        },
+        done: |world, _| world.block_spare_mut().luns_used = 2,
+        waits: true,
+        in_place: true,
+    },
+    Operation {
+        name: "domain attach from a LUN",
+        prepare: |world, disk| {
+            world.create_block_spare(disk);
+            world.detach_block_spare();
+        },
+        line: |world, _| line(&["domain", "attach", "--device", World::text(&world.block_spare().luns[0])]),
+        done: |world, _| world.block_spare_is_in_catalog(),
+        waits: false,
+        in_place: false,
+    },
+    Operation {
+        name: "setting of thin disks",
+        prepare: |world, _| {
+            world.sdm.done(&["settings", "set", "thin_headroom", "4"]);
+        },
+        line: |_, _| line(&["settings", "set", "thin_headroom", "16"]),
+        done: |world, _| assert_eq!(world.sdm.done(&["settings", "get", "thin_headroom"])["value"], 16),
+        waits: false,
+        in_place: false,
+    },
+    Operation {
+        name: "increment export",
+        prepare: layered,
+        line: |world, disk| {
+            let file = world.file_of(disk);
+            line(&["disk", "export", disk, World::text(&file), "--snapshot", "two", "--since", "one", "--overwrite"])
+        },
+        done: World::check_increment,
+        waits: false,
+        in_place: false,
+    },
+    Operation {
+        name: "increment import",
+        prepare: copy_and_increment,
+        line: |world, disk| {
+            line(&["disk", "import", World::text(&world.file_of(disk)), "--onto", &format!("{disk}-copy")])
+        },
+        done: |world, disk| {
+            let copy = format!("{disk}-copy");
+            world.has_snapshot(&copy, "one");
+            world.expected(&copy).content = world.model[disk].snapshots[1].content.clone();
+            world.has_snapshot(&copy, "two");
+        },
+        waits: false,
+        in_place: false,
+    },
+    Operation {
+        name: "vm define",
+        prepare: |world, disk| {
+            two_disks(world, disk);
+            world.write_definition(&[disk, &data_disk(disk)]);
+        },
+        line: |world, disk| line(&["vm", "define", World::text(&world.definition_file(disk))]),
+        done: |world, _| world.expected_vm().is_defined = true,
+        waits: false,
+        in_place: false,
+    },
+    Operation {
+        name: "vm undefine",
+        prepare: vm_with_two_disks,
+        line: |_, disk| line(&["vm", "undefine", &vm_name(disk), "--yes"]),
+        done: |world, _| world.expected_vm().is_defined = false,
+        waits: false,
+        in_place: false,
+    },
+    Operation {
+        name: "vm attach",
+        prepare: |world, disk| {
+            two_disks(world, disk);
+            world.define_vm(&[disk]);
+        },
+        line: |_, disk| line(&["vm", "attach", &vm_name(disk), &data_disk(disk)]),
+        done: |world, disk| world.expected_vm().disks.push(data_disk(disk)),
+        waits: false,
+        in_place: false,
+    },
+    Operation {
+        name: "vm detach",
+        prepare: vm_with_two_disks,
+        line: |_, disk| line(&["vm", "detach", &vm_name(disk), &data_disk(disk)]),
+        done: |world, _| world.expected_vm().disks.truncate(1),
+        waits: false,
+        in_place: false,
+    },
+    Operation {
+        name: "vm snapshot",
+        prepare: written_vm,
+        line: |_, disk| line(&["vm", "snapshot", &vm_name(disk), "before"]),
+        done: |world, _| world.vm_has_snapshot("before"),
+        waits: true,
+        in_place: false,
+    },
+    Operation {
+        name: "vm revert",
+        prepare: |world, disk| {
+            written_vm(world, disk);
+            world.sdm.done(&["vm", "snapshot", &vm_name(disk), "before"]);
+            world.vm_has_snapshot("before");
+            world.guest_writes(disk, 256, 512, 0x33);
+            world.guest_writes(&data_disk(disk), 3100, 100, 0x44);
+        },
+        line: |_, disk| line(&["vm", "revert", &vm_name(disk), "before", "--yes"]),
+        done: |world, disk| {
+            world.is_reverted(disk);
+            world.is_reverted(&data_disk(disk));
+        },
+        waits: true,
+        in_place: false,
+    },
+    Operation {
+        name: "replica create",
+        prepare: World::create_source,
+        line: |world, disk| line(&["replica", "create", &replica_name(disk), "--disks", disk, "--to", world.domain(1)]),
+        done: |world, _| world.expected_replica().exists = true,
+        waits: false,
+        in_place: false,
+    },
+    Operation {
+        name: "replica set",
+        prepare: World::create_replica,
+        line: |_, disk| line(&["replica", "set", &replica_name(disk), "--keep", "3"]),
+        done: |world, _| world.expected_replica().keep = "3",
+        waits: false,
+        in_place: false,
+    },
+    // The transaction of a sync, a promotion or a deletion commits at once, and starts a task that has transactions of
+    // its own. The checks and the kills cover the whole task, but the request itself cannot be aborted.
+    Operation {
+        name: "replica sync in full",
+        prepare: World::create_replica,
+        line: |_, disk| line(&["replica", "sync", &replica_name(disk)]),
+        done: |world, disk| world.has_point(disk, "full"),
+        waits: false,
+        in_place: false,
+    },
+    Operation {
+        name: "replica sync of an increment",
+        prepare: outdated_replica,
+        line: |_, disk| line(&["replica", "sync", &replica_name(disk)]),
+        done: |world, disk| world.has_point(disk, "increment"),
+        waits: false,
+        in_place: false,
+    },
+    Operation {
+        name: "replica promote",
+        prepare: World::create_synced_replica,
+        line: |_, disk| line(&["replica", "promote", &replica_name(disk), "--yes"]),
+        done: World::replica_is_promoted,
+        waits: false,
+        in_place: false,
+    },
+    Operation {
+        name: "replica delete",
+        prepare: World::create_synced_replica,
+        line: |_, disk| line(&["replica", "delete", &replica_name(disk), "--yes"]),
+        done: World::replica_is_deleted,
+        waits: false,
+        in_place: false,
+    },
+    Operation {
+        name: "replica restore",
+        prepare: outdated_replica,
+        line: |world, disk| line(&["replica", "restore", &replica_name(disk), "--to", world.domain(0)]),
+        done: World::has_restored_disk,
         waits: true,
         in_place: false,
     },

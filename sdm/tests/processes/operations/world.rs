@@ -3,11 +3,14 @@
 use super::Expected;
 use super::Operation;
 use super::agreement::Unchanged;
+use super::block_spare::BlockSpare;
 use super::expected::Frozen;
 use super::gone_worker::GoneWorker;
+use super::replica::ExpectedReplica;
 use super::spare::InTrash;
 use super::spare::SPARE;
 use super::spare::Spare;
+use super::vm::ExpectedVm;
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
 use crate::host::Process;
@@ -45,6 +48,12 @@ pub struct World {
     pub model: BTreeMap<String, Expected>,
     /// The target of domain operations.
     pub spare: Option<Spare>,
+    /// The target of operations on a block domain.
+    pub(super) block_spare: Option<BlockSpare>,
+    pub(super) replica: Option<ExpectedReplica>,
+    pub(super) vm: Option<ExpectedVm>,
+    /// The disks that earlier operations left for the current one, which must not change them.
+    bystanders: BTreeSet<String>,
     /// Deleted disks that are kept, by name.
     pub trash: BTreeMap<String, InTrash>,
     /// The last plan of a collection.
@@ -86,6 +95,10 @@ impl World {
             is_in_guest_domain: false,
             model: BTreeMap::new(),
             spare: None,
+            block_spare: None,
+            replica: None,
+            vm: None,
+            bystanders: BTreeSet::new(),
             trash: BTreeMap::new(),
             plan: String::new(),
             gone: None,
@@ -121,23 +134,47 @@ impl World {
         }
     }
 
-    /// Creates what the operation needs. Block domains are emptied first, so that every operation reuses extents.
+    /// Creates what the operation needs. Block domains are emptied first, so that every operation reuses extents. File
+    /// domains keep only the disks of the previous operation, because each check runs `qemu-img` on every volume.
     #[track_caller]
     pub fn prepare(&mut self, operation: &Operation, disk: &str) {
+        self.remove_vm();
+        self.remove_replica();
+        self.block_spare = None;
         if self.kinds.contains(&Kind::Block) {
             self.empty_domains();
+        } else {
+            self.replace_bystanders();
         }
         (operation.prepare)(self, disk);
     }
 
     #[track_caller]
-    fn empty_domains(&mut self) {
-        let mut disks: Vec<_> = std::mem::take(&mut self.model).into_iter().collect();
-        // A template cannot be deleted before its clones.
-        disks.sort_by_key(|(_, disk)| disk.template);
-        for (name, _) in disks {
-            self.sdm.done(&["disk", "delete", &name]);
+    fn replace_bystanders(&mut self) {
+        if !self.bystanders.is_empty() {
+            self.delete_disks(Vec::from_iter(self.bystanders.clone()));
+            self.collect_garbage();
         }
+        let outside_spare = self.model.iter().filter(|(_, disk)| disk.domain != SPARE);
+        self.bystanders = outside_spare.map(|(name, _)| name.clone()).collect();
+    }
+
+    #[track_caller]
+    fn delete_disks(&mut self, mut names: Vec<String>) {
+        // A template cannot be deleted before its clones.
+        names.sort_by_key(|name| self.model[name].template);
+        for name in names {
+            if self.model[&name].attached {
+                self.sdm.done(&["disk", "detach", &name]);
+            }
+            self.sdm.done(&["disk", "delete", &name]);
+            self.model.remove(&name);
+        }
+    }
+
+    #[track_caller]
+    fn empty_domains(&mut self) {
+        self.delete_disks(self.model.keys().cloned().collect());
         for kept in std::mem::take(&mut self.trash).into_values() {
             self.sdm.done(&["gc", "trash", "purge", &kept.id]);
         }
@@ -234,8 +271,7 @@ impl World {
     pub fn written(&mut self, disk: &str, format: &'static str) {
         self.with_guest(disk, |world| {
             world.create(disk, format);
-            world.guest_writes(disk, 0, 512, 0x11);
-            world.guest_writes(disk, 3000, 300, 0x22);
+            world.guest_writes_all(disk, &[(0, 512, 0x11), (3000, 300, 0x22)]);
         });
     }
 
@@ -254,6 +290,14 @@ impl World {
         expected.layers += 1;
         expected.format = "qcow2";
         expected.preallocated = false;
+    }
+
+    /// Updates only the model: reverts the disk to its first snapshot, and discards the newer ones.
+    pub fn is_reverted(&mut self, disk: &str) {
+        let disk = self.expected(disk);
+        disk.snapshots.truncate(1);
+        disk.layers = 2;
+        disk.content = disk.snapshots[0].content.clone();
     }
 
     /// Makes a template of a disk, under this name.
