@@ -1,6 +1,6 @@
-//! Kills processes between log entries. A first, undisturbed run counts the operation's entries. Each later run sends
-//! SIGKILL to the leader, the member that received the command, or the worker after one entry, and restarts it. The
-//! operation must then be complete or have no effect, with no leftover files and no open transaction.
+//! Kills a process between the log entries of an operation. Each run sends SIGKILL to the leader, the member that
+//! received the command, or the worker after one entry, and restarts it. The operation must then be complete or have no
+//! effect, with no leftover files and no open transaction.
 
 use super::Operation;
 use super::World;
@@ -13,8 +13,10 @@ use crate::host::Stopped;
 use crate::host::until;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::event_service_client::EventServiceClient;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use std::time::Instant;
+use tonic::transport::Channel;
 
 /// The process to kill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,61 +78,50 @@ pub struct Kills {
     pub missed: Vec<String>,
 }
 
-impl Kills {
-    /// Merges two results.
-    #[must_use]
-    pub fn and(mut self, others: Self) -> Self {
-        self.landed += others.landed;
-        self.missed.extend(others.missed);
-        self
-    }
+/// One kill.
+#[derive(Clone, Copy)]
+pub struct Case {
+    pub operation: &'static Operation,
+    pub victim: Victim,
+    /// The entry after which the victim is killed. 0 is before the first one.
+    pub after: usize,
+    /// The entries of an undisturbed run, if they were counted.
+    pub entries: Option<usize>,
 }
 
-/// Runs the operation once undisturbed, then for each victim and each entry that `chosen` selects (0 is before the
-/// first entry). Retries a case until the observer confirms that the victim died between that entry and the next.
-/// Panics if an operation is left partly done.
-pub fn kill_after_each_entry(
-    cluster: &mut Cluster,
-    world: &mut World,
-    operation: &Operation,
-    victims: &[Victim],
-    chosen: impl Fn(usize) -> Vec<usize>,
-) -> Kills {
-    let unique = format!("k{}", world.number());
-    let entries = count_entries(cluster, world, operation, &format!("{unique}-whole"));
-    let chosen = chosen(entries);
-    let mut kills = Kills::default();
-    for victim in victims {
-        for after in &chosen {
-            let case = format!("{}: {victim:?} killed after entry {after} of {entries}", operation.name);
-            let disk = format!("{unique}-{}-{after}", format!("{victim:?}").to_lowercase());
-            // The second entry needs the worker's report, so pausing the worker guarantees that the kill lands.
-            let held = *after == 1 && operation.waits;
-            let landed = (0..LANDINGS_TRIED).any(|time| {
-                eprintln!("---- {case}");
-                // If the worker is the victim, prefer to kill it while it is working.
-                let hold = held && (*victim != Victim::Worker || time + 1 == LANDINGS_TRIED);
+impl Kills {
+    /// Repeats a case until the observer confirms that the victim died between its entry and the next, and records the
+    /// result. Panics if the operation is left partly done.
+    pub fn run(&mut self, cluster: &mut Cluster, world: &mut World, case: Case) {
+        let Case { operation, victim, after, mut entries } = case;
+        let description = format!("{}: {victim:?} killed after entry {after}", operation.name);
+        for attempt in 1..=LANDINGS_TRIED {
+            let is_late = attempt > LANDINGS_TRIED / 2;
+            let hold = if after == 1 && operation.waits {
+                // The second entry needs the worker's report, so pausing the worker guarantees that the kill lands. If
+                // the worker is the victim, prefer to kill it while it is working.
+                victim != Victim::Worker || is_late
+            } else if is_late {
                 // Also pause the worker if the final deletion was too fast in earlier attempts.
-                let hold = hold || (after + 1 == entries && time >= LANDINGS_TRIED / 2);
-                kill_once(cluster, world, operation, (*victim, hold), *after, &format!("{disk}-{time}"))
-            });
-            kills.landed += usize::from(landed);
-            if !landed {
-                kills.missed.push(case);
+                after + 1 == *entries.get_or_insert_with(|| count_entries(cluster, world, operation))
+            } else {
+                false
+            };
+            eprintln!("---- {description}");
+            let disk = format!("k{}", world.number());
+            if kill_once(cluster, world, operation, (victim, hold), after, &disk) {
+                self.landed += 1;
+                return;
             }
         }
+        self.missed.push(description);
     }
-    kills
 }
 
-/// How many cases `kill_after_each_entry` has for all entries: the operation is run once undisturbed.
-pub fn count_cases(cluster: &Cluster, world: &mut World, operation: &Operation) -> usize {
-    let disk = format!("n{}", world.number());
-    VICTIMS.len() * (count_entries(cluster, world, operation, &disk) + 1)
-}
-
-/// Entries of an undisturbed run, to the last one of the garbage that it leaves.
-fn count_entries(cluster: &Cluster, world: &mut World, operation: &Operation, disk: &str) -> usize {
+/// Runs the operation undisturbed, and counts its entries up to the last one of the garbage that it leaves.
+pub fn count_entries(cluster: &Cluster, world: &mut World, operation: &Operation) -> usize {
+    eprintln!("---- {}: undisturbed", operation.name);
+    let disk = &format!("n{}", world.number());
     world.prepare(operation, disk);
     world.check();
     let mut entries = Entries::of(cluster, &cluster.leader());
@@ -218,8 +209,11 @@ fn outcome(world: &World, id: &str) -> String {
 /// The log entries that affect disks and their storage, as reported by one member.
 pub struct Entries {
     runtime: tokio::runtime::Runtime,
+    client: EventServiceClient<Channel>,
+    /// The log index after which entries count.
+    start: u64,
     stream: tonic::Streaming<v1::WatchEventsResponse>,
-    seen: Vec<u64>,
+    seen: BTreeSet<u64>,
 }
 
 impl Entries {
@@ -227,19 +221,20 @@ impl Entries {
     pub fn of(cluster: &Cluster, member: &str) -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime starts");
         let endpoint = format!("http://{}", cluster.address_of(member));
-        let stream = runtime.block_on(async {
+        let (client, start, stream) = runtime.block_on(async {
             let channel = tonic::transport::Endpoint::new(endpoint).expect("an address").connect_lazy();
             let mut client = EventServiceClient::new(channel);
-            let once = v1::WatchEventsRequest { since_index: None, once: true, ..Default::default() };
+            let once = v1::WatchEventsRequest { once: true, limit: 1, ..Default::default() };
             let mut past = client.watch_events(once).await.expect("events are streamed").into_inner();
-            let mut now = 0;
+            let mut start = 0;
             while let Some(response) = past.message().await.expect("events are streamed") {
-                now = response.index;
+                start = response.index;
             }
-            let request = v1::WatchEventsRequest { since_index: Some(now), once: false, ..Default::default() };
-            client.watch_events(request).await.expect("events are streamed").into_inner()
+            let request = v1::WatchEventsRequest { since_index: Some(start), once: false, ..Default::default() };
+            let stream = client.watch_events(request).await.expect("events are streamed").into_inner();
+            (client, start, stream)
         });
-        Self { runtime, stream, seen: Vec::new() }
+        Self { runtime, client, start, stream, seen: BTreeSet::new() }
     }
 
     /// Waits for `number` entries. The operation may end earlier.
@@ -254,9 +249,15 @@ impl Entries {
         self.seen.len()
     }
 
-    /// Number of entries after reading all pending events.
+    /// Number of entries that are committed now.
     fn until_now(&mut self) -> usize {
-        while self.next(Instant::now() + Duration::from_millis(500)) {}
+        let once = v1::WatchEventsRequest { since_index: Some(self.start), once: true, ..Default::default() };
+        self.runtime.block_on(async {
+            let mut past = self.client.watch_events(once).await.expect("events are streamed").into_inner();
+            while let Some(response) = past.message().await.expect("events are streamed") {
+                self.seen.extend(storage_entries(&response));
+            }
+        });
         self.seen.len()
     }
 
@@ -267,12 +268,14 @@ impl Entries {
             tokio::time::timeout(wait, self.stream.message()).await
         });
         let Ok(Ok(Some(response))) = response else { return false };
-        for event in response.events {
-            let ours = ["txn-", "attempt-", "disk-", "placement-", "garbage-", "domain-", "attachment-"];
-            if ours.iter().any(|kind| event.kind.starts_with(kind)) && self.seen.last() != Some(&event.index) {
-                self.seen.push(event.index);
-            }
-        }
+        self.seen.extend(storage_entries(&response));
         true
     }
+}
+
+/// The log indexes of the events that affect disks and their storage.
+fn storage_entries(response: &v1::WatchEventsResponse) -> impl Iterator<Item = u64> {
+    const KINDS: [&str; 7] = ["txn-", "attempt-", "disk-", "placement-", "garbage-", "domain-", "attachment-"];
+    let events = response.events.iter().filter(|event| KINDS.iter().any(|kind| event.kind.starts_with(kind)));
+    events.map(|event| event.index)
 }

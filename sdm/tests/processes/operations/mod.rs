@@ -20,13 +20,13 @@ mod vm;
 mod world;
 
 pub use expected::Expected;
+pub use kills::Case;
 pub use kills::Cast;
 pub use kills::Entries;
 pub use kills::Kills;
 pub use kills::VICTIMS;
 pub use kills::Victim;
-pub use kills::count_cases;
-pub use kills::kill_after_each_entry;
+pub use kills::count_entries;
 pub use spare::Stands;
 pub use table::OPERATIONS;
 pub use table::Operation;
