@@ -7,7 +7,7 @@
 //! - `NAME` does the same for the operations whose names start with `NAME`.
 //! - `count` prints the number of cases of `all`.
 //!
-//! In `sample` and `each`, the victim and the entry follow from `SDM_KILLS_SEED`, a decimal number that is 0 by default.
+//! In `sample` and `each`, the victim and the entry follow from `SDM_KILLS_SEED`, a decimal number (default 0).
 //! Consecutive seeds go through all victims and entries of an operation. `SDM_OPERATIONS` restricts any mode to some
 //! rows of the table.
 //!
