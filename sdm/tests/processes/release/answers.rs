@@ -26,6 +26,7 @@ const VOLATILE_KEYS: &[&str] = &[
     "hash_index",
     "lag",
     "machine_id",
+    "newest_backup",
     "projection_pending",
     "request_id",
     "revision",
@@ -127,6 +128,10 @@ pub fn replay(release: &str, sdm: &Sdm, name: &str, comparison: Comparison) {
         if is_replay && release == RELEASE_0_1 {
             // The release's hash covers its wording. Text with a space is compared by type alone.
             recorded["output"]["state_hash"] = json!("any hash");
+        }
+        // Which scheduled backup a member shows depends on the age of the recording.
+        if let Some(backup) = recorded.pointer_mut("/output/newest_backup") {
+            *backup = Value::Null;
         }
         let is_transfer =
             ["disk import", "disk export"].iter().any(|verb| text_of(&recorded, "command").starts_with(verb));

@@ -12,6 +12,7 @@ use std::os::unix::fs::symlink;
 
 pub const RELEASE_0_1: &str = "ad40abb";
 pub const RELEASE_0_2: &str = "68ed16d";
+pub const RELEASE_0_3: &str = "002d7f1";
 
 /// The path of one of a release's fixtures.
 pub fn file(release: &str, name: &str) -> String {
@@ -72,10 +73,17 @@ impl Fixture {
         Self { cluster, _link: link }
     }
 
-    /// Starts the recorded member and worker, and waits until the cluster has the feature level of this build.
+    /// Starts the recorded member and worker.
     pub fn start(release: &str) -> Self {
         let mut fixture = Self::unpack(release);
-        let cluster = &mut fixture.cluster;
+        fixture.start_member();
+        fixture.start_worker();
+        fixture
+    }
+
+    /// Starts the recorded member, and waits until the cluster has the feature level of this build.
+    pub fn start_member(&mut self) {
+        let cluster = &mut self.cluster;
         cluster.start_node("node-a");
         cluster.await_members(1);
         until("the feature level is raised", || {
@@ -83,6 +91,11 @@ impl Fixture {
             let raised = status["feature_level"] == status["members"][0]["feature_level_max"];
             if raised { Ok(()) } else { Err(status.to_string()) }
         });
+    }
+
+    /// Starts the recorded worker, and waits until it reaches the file domains.
+    pub fn start_worker(&mut self) {
+        let cluster = &mut self.cluster;
         // The worker has attachments, so it may move to this machine only after the recorded one is confirmed down.
         let sdm = cluster.sdm();
         let worker = sdm.done(&["worker", "show", "host-1"]);
@@ -92,6 +105,5 @@ impl Fixture {
         for domain in ["main", "spare"] {
             cluster.await_reach(domain, &["host-1"]);
         }
-        fixture
     }
 }

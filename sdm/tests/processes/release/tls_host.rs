@@ -1,9 +1,8 @@
-//! The host that `sdm init` of release 0.2 set up still works: its configuration, identities, history and catalog.
+//! The host that `sdm init` of a release set up still works: its configuration, identities, history and catalog.
 
 use super::answers::Comparison;
 use super::answers::replay;
 use super::fixture::Fixture;
-use super::fixture::RELEASE_0_2;
 use super::fixture::root;
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
@@ -20,10 +19,9 @@ use serde_json::json;
 
 const ARCHIVE: &str = "host.tar.gz";
 
-#[test]
-fn the_host_starts_with_its_identities_history_settings_and_run() {
-    let fixture = Fixture::unpack_archive(RELEASE_0_2, ARCHIVE);
-    let configuration = format!("{}/host/sdm.toml", root(RELEASE_0_2));
+fn the_host_starts_with_its_identities_history_settings_and_run(release: &str) {
+    let fixture = Fixture::unpack_archive(release, ARCHIVE);
+    let configuration = format!("{}/host/sdm.toml", root(release));
     let mut serve = program();
     serve.args(["serve", "--config", &configuration, "--only", "member", "--set", "member.http_listen="]);
     let member = Process::start("kvm1", serve, &fixture.cluster.path("logs/kvm1.log"));
@@ -39,7 +37,7 @@ fn the_host_starts_with_its_identities_history_settings_and_run() {
         let raised = status["feature_level"] == status["members"][0]["feature_level_max"];
         if raised { Ok(()) } else { Err(status.to_string()) }
     });
-    replay(RELEASE_0_2, &sdm, "host", Comparison::RecordedObjects);
+    replay(release, &sdm, "host", Comparison::RecordedObjects);
     assert!(!member.read_log().contains("damaged"), "{}", member.read_log());
 
     with_identity("ann").done(&["disk", "label", "db", "tier=1"]);
@@ -49,9 +47,8 @@ fn the_host_starts_with_its_identities_history_settings_and_run() {
     assert_eq!(sdm.done(&["domain", "show", "leased"])["sanlock"]["io_timeout_s"], 1);
 }
 
-#[test]
-fn the_detached_domain_keeps_its_labels() {
-    let fixture = Fixture::unpack_archive(RELEASE_0_2, ARCHIVE);
+fn the_detached_domain_keeps_its_labels(release: &str) {
+    let fixture = Fixture::unpack_archive(release, ARCHIVE);
     let cluster = Cluster::start(&Topology::smallest());
     let sdm = cluster.sdm();
     let mut entries = std::fs::read_dir(fixture.cluster.path("detached")).expect("the directory is recorded");
@@ -60,3 +57,10 @@ fn the_detached_domain_keeps_its_labels() {
     let disks = items(&sdm.done(&["disk", "list"]));
     assert_eq!((text_of(&disks[0], "name"), &disks[0]["labels"]), ("archive", &json!({"env": "prod"})));
 }
+
+// Release 0.1 has no `sdm init`.
+for_each_release!(
+    [of_0_2: RELEASE_0_2, of_0_3: RELEASE_0_3],
+    the_host_starts_with_its_identities_history_settings_and_run,
+    the_detached_domain_keeps_its_labels
+);

@@ -1,0 +1,150 @@
+//! Uses what release 0.3 added, from the archive that `record-features.sh` writes.
+//!
+//! - `block_domains`: disks on a LUN, a detached volume group, and SCSI keys.
+//! - `replicas`: a replica, and increments.
+//! - `definitions`: a VM's definition and its firmware state.
+//! - `wwid`: makes an unpacked LUN pass for the recorded one.
+
+mod block_domains;
+mod definitions;
+mod replicas;
+mod wwid;
+
+use super::answers::Comparison;
+use super::answers::replay;
+use super::fixture::Fixture;
+use super::fixture::RELEASE_0_3;
+use crate::cluster::Cluster;
+use crate::cluster::Sdm;
+use crate::cluster::Topology;
+use crate::cluster::split_arguments;
+use crate::cluster::text_of;
+use crate::host::text;
+use serde_json::Value;
+use serde_json::json;
+use std::path::Path;
+
+/// The unpacked archive, and the cluster that runs the commands.
+struct Site {
+    sdm: Sdm,
+    /// Set if the commands do not go to the recorded cluster.
+    new_cluster: Option<Cluster>,
+    fixture: Fixture,
+}
+
+impl Site {
+    /// Starts no process.
+    fn unpack() -> Self {
+        let fixture = Fixture::unpack_archive(RELEASE_0_3, "features.tar.gz");
+        for lun in ["san.lun", "fenced.lun"] {
+            wwid::update_label(&fixture.cluster.path(lun));
+        }
+        wwid::update_physical_volume(&fixture.cluster.path("shelf.lun"));
+        Self { sdm: fixture.cluster.sdm(), new_cluster: None, fixture }
+    }
+
+    /// Starts the recorded member and worker.
+    fn start() -> Self {
+        let mut site = Self::unpack();
+        site.fixture.start_member();
+        site.start_worker();
+        site
+    }
+
+    /// Starts a new cluster with the empty domains `main` and `spare`, and leaves the recorded one stopped.
+    fn start_new_cluster() -> Self {
+        let site = Self::unpack();
+        let cluster = Cluster::start(&Topology::smallest());
+        for domain in ["main", "spare"] {
+            cluster.make_domain(domain);
+        }
+        Self { sdm: cluster.sdm(), new_cluster: Some(cluster), ..site }
+    }
+
+    fn start_worker(&mut self) {
+        self.fixture.start_worker();
+        self.await_reach("san");
+    }
+
+    #[track_caller]
+    fn await_reach(&self, domain: &str) {
+        let cluster = self.new_cluster.as_ref().unwrap_or(&self.fixture.cluster);
+        cluster.await_reach(domain, &["host-1"]);
+    }
+
+    /// The path of a file of the archive.
+    fn path(&self, name: &str) -> String {
+        text(&self.fixture.cluster.path(name)).to_owned()
+    }
+
+    #[track_caller]
+    fn done(&self, line: &str) -> Value {
+        self.sdm.done(&split_arguments(line))
+    }
+
+    /// Reads a file of the archive's `contents`.
+    #[track_caller]
+    fn recorded(&self, name: &str) -> Vec<u8> {
+        std::fs::read(self.path(&format!("contents/{name}"))).expect("the content is recorded")
+    }
+
+    /// Like `recorded`, without the final newline.
+    #[track_caller]
+    fn recorded_text(&self, name: &str) -> String {
+        String::from_utf8(self.recorded(name)).expect("the content is text").trim_end().to_owned()
+    }
+
+    /// Checks that a disk or a snapshot (`DISK@SNAPSHOT`) exports with the bytes of a recorded content.
+    #[track_caller]
+    fn assert_holds(&self, image: &str, content: &str) {
+        let file = self.path("export.raw");
+        let mut arguments = vec!["disk", "export", "--collapse", "--format=raw", "--overwrite"];
+        match image.split_once('@') {
+            Some((disk, snapshot)) => arguments.extend([disk, &file, "--snapshot", snapshot]),
+            None => arguments.extend([image, &file]),
+        }
+        self.sdm.done(&arguments);
+        let exported = std::fs::read(&file).expect("the export exists");
+        assert!(exported == self.recorded(content), "{image} differs from {content}");
+    }
+
+    #[track_caller]
+    fn assert_is_clean(&self, domain: &str) {
+        let check = self.done(&format!("domain check {domain} --hash"));
+        assert_eq!(check["findings"], json!([]), "{check}");
+    }
+
+    /// Reads the manifest of one of a replica's disks.
+    #[track_caller]
+    fn manifest(&self, disk: &str) -> Value {
+        let shown = self.done(&format!("disk show {disk}"));
+        let file = Path::new(text_of(&shown, "path")).join("replica.json");
+        serde_json::from_slice(&std::fs::read(file).expect("the manifest exists")).expect("the manifest is JSON")
+    }
+
+    /// Checks that a VM has the firmware state that was recorded at a point. No command prints that state, so this reads
+    /// it from the manifest of a new replica.
+    #[track_caller]
+    fn assert_firmware(&self, vm: &str, disk: &str, point: u32) {
+        self.done(&format!("replica create probe --vm {vm} --to spare"));
+        self.done("replica sync probe");
+        let manifest = self.manifest(&format!("probe.{disk}"));
+        let is_equal = manifest["vm"]["firmware"] == self.recorded_vm(point)["firmware"];
+        assert!(is_equal, "{vm} lacks the firmware state of point {point}");
+    }
+
+    /// The definition and the firmware state of the VM at a point of its replica.
+    fn recorded_vm(&self, point: u32) -> Value {
+        serde_json::from_slice(&self.recorded(&format!("vm@point-{point}.json"))).expect("the file is JSON")
+    }
+}
+
+#[test]
+fn commands_give_the_recorded_answers_and_state_hashes() {
+    let mut site = Site::unpack();
+    replay(RELEASE_0_3, &Sdm::default(), "offline", Comparison::Files);
+    site.fixture.start_member();
+    replay(RELEASE_0_3, &site.sdm, "queries", Comparison::RecordedObjects);
+    site.start_worker();
+    replay(RELEASE_0_3, &site.sdm, "changes", Comparison::NewObjects);
+}
