@@ -5,10 +5,17 @@ use crate::cluster::Sdm;
 use crate::cluster::Started;
 use crate::cluster::Topology;
 use crate::cluster::list;
+use crate::cluster::split_arguments;
+use crate::cluster::text_of;
 use crate::host;
 use crate::host::Stopped;
 use crate::host::send;
+use crate::host::text;
+use crate::images::differing_bytes;
+use crate::images::noise;
+use crate::luns::Kind;
 use sdm_proto::tls::Role;
+use sdm_state::feature_level::LEVEL_9;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::AtomicBool;
@@ -77,7 +84,7 @@ pub fn finish_bench(mut locks: Started) {
     assert!(locked["ops"].as_u64() > Some(0) && locked["errors"] == 0, "{locked}");
 }
 
-/// Names a binary of release 0.1 or 0.2. `.ci/long` builds both.
+/// Names a binary of an earlier release. `.ci/long` builds each.
 const OLDER_BINARY: &str = "SDM_OLDER_BINARY";
 
 /// The feature level that the cluster is at.
@@ -126,6 +133,37 @@ pub fn older_binary() -> Option<PathBuf> {
     older
 }
 
+/// Creates the disk `db` in a block domain, and a replica of it with one point.
+fn create_replicated_block_disk(cluster: &Cluster) {
+    let sdm = cluster.sdm();
+    Kind::Block.make_domain(cluster, "san", 32);
+    cluster.await_reach("san", &["host-1"]);
+    let image = noise(cluster.scratch().path(), "db", 2);
+    sdm.done(&["disk", "import", text(&image), "--name", "db", "--domain", "san", "--format", "raw"]);
+    sdm.done(&split_arguments("replica create nightly --disks db --to share-1 --keep 10"));
+    sdm.done(&["replica", "sync", "nightly"]);
+}
+
+/// Adds a point to that replica, and checks the bytes of the disk and of every point.
+fn check_replicated_block_disk(cluster: &Cluster) {
+    let sdm = cluster.sdm();
+    cluster.await_reach("san", &["host-1"]);
+    assert_eq!(sdm.done(&["replica", "sync", "nightly"])["point"]["method"], "increment");
+    let exported = cluster.path("exported");
+    let assert_holds_image = |source: &[&str]| {
+        sdm.done(
+            &[&["disk", "export"], source, &[text(&exported), "--collapse", "--format=raw", "--overwrite"]].concat(),
+        );
+        assert_eq!(differing_bytes(&cluster.path("db"), &exported), None, "{source:?}");
+    };
+    assert_holds_image(&["db"]);
+    let replica = sdm.done(&["replica", "show", "nightly"]);
+    for point in replica["points"].as_array().expect("a replica has points") {
+        assert_holds_image(&["nightly.db", "--snapshot", text_of(point, "name")]);
+    }
+    sdm.done(&["domain", "check", "san", "--hash"]);
+}
+
 #[test]
 fn upgrade_from_level_7_waits_for_the_lease_of_the_released_leader() {
     let Some(older) = older_binary() else { return };
@@ -153,6 +191,10 @@ fn upgrade_from_a_release_goes_member_by_member_and_no_command_fails() {
     cluster.make_domain("share-1");
     let (load, sdm) = (Load::default(), cluster.sdm());
     let before = level(&sdm);
+    let has_block_domains = before >= u64::from(LEVEL_9);
+    if has_block_domains {
+        create_replicated_block_disk(&cluster);
+    }
     let locks = sdm.start(&["bench", "locks", "--clients", "16", "--seconds", "3600"]);
     std::thread::scope(|scope| {
         let _ends = Ends(&load);
@@ -172,6 +214,10 @@ fn upgrade_from_a_release_goes_member_by_member_and_no_command_fails() {
         // A released member that installs a snapshot from an upgraded leader gets the new wording with it. It must
         // not be found to differ from the other released member.
         sdm.done(&["member", "transfer-leader", "--to", "node-a"]);
+        if has_block_domains {
+            // An upgraded leader, released followers and a released worker take part in this sync.
+            check_replicated_block_disk(&cluster);
+        }
         stop(&mut cluster, "node-b");
         pass_hash_points(sdm, 12);
         start(&mut cluster, "node-b", Some(&older));
@@ -198,6 +244,9 @@ fn upgrade_from_a_release_goes_member_by_member_and_no_command_fails() {
     cluster.await_reach("share-1", &["host-1"]);
     sdm.done(&["snapshot", "create", "disk-0", "upgraded"]);
     sdm.done(&["domain", "check", "share-1"]);
+    if has_block_domains {
+        check_replicated_block_disk(&cluster);
+    }
     finish_bench(locks);
     host::until("all members have the same state hash", || {
         let hashes: Vec<_> = list(&sdm, "member").iter().map(|member| member["state_hash"].to_string()).collect();
@@ -283,7 +332,7 @@ fn a_cluster_moves_from_a_secret_to_tls_and_no_command_fails() {
         assert_eq!(unfinished(), 0);
         for name in nodes {
             let identity = cluster.identity(if name.starts_with("host-") { Role::Worker } else { Role::Member }, name);
-            cluster.arguments_mut(name).extend(["--tls-dir".to_owned(), host::text(&identity).to_owned()]);
+            cluster.arguments_mut(name).extend(["--tls-dir".to_owned(), text(&identity).to_owned()]);
             restart(&mut cluster, name);
             plain.done(&["disk", "list"]);
         }
@@ -291,7 +340,7 @@ fn a_cluster_moves_from_a_secret_to_tls_and_no_command_fails() {
         // Having a TLS port does not make the secret optional.
         Sdm { secret: None, ..plain.clone() }.refused(&["status"]).says(6, "BAD_SECRET", &[]);
         let dir = cluster.path("eve");
-        let issue = ["cert", "issue", "eve", "--role", "admin", "--dir", host::text(&dir)];
+        let issue = ["cert", "issue", "eve", "--role", "admin", "--dir", text(&dir)];
         plain.refused(&issue).says(6, "TLS_REQUIRED", &["certificate"]);
         plain.refused(&["cert", "token", "create"]).says(6, "TLS_REQUIRED", &["join token"]);
         cluster.switch_commands_to_tls();
