@@ -8,5 +8,8 @@ pub const FEATURE_LEVEL_MIN: u32 = 7;
 /// The level of release 0.2. It is frozen. docs/upgrades.md lists what each level adds.
 pub const LEVEL_8: u32 = 8;
 
-/// The level of release 0.3.
+/// The level of release 0.3. It is frozen.
 pub const LEVEL_9: u32 = 9;
+
+/// The level of release 0.4. It may change until that release.
+pub const LEVEL_10: u32 = 10;

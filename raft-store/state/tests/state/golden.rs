@@ -83,7 +83,7 @@ use world::name;
 use world::request;
 
 /// Frozen recordings: level, BLAKE3 of the log's text, and hash of the replayed state.
-const SETTLED: [(u32, &str, &str); 2] = [
+const SETTLED: [(u32, &str, &str); 3] = [
     (
         7,
         "2fc8535c2f11a710d658277c400dfae5382dc1bf221708575d401a71318a7001",
@@ -93,6 +93,11 @@ const SETTLED: [(u32, &str, &str); 2] = [
         8,
         "f9a18d47b74d1665de5aeaf37efcb4e6d29ded54ba9fcee0b06a5f12e131066b",
         "ff68e83b6ba21515f958e2f1188c45ae4aa4b25bd702e3d49b6f03ccea9578a3",
+    ),
+    (
+        9,
+        "18eadd3a995ce3e09878e65325d39c0b798576b2805f4578afb3d594f36d48bc",
+        "0863cc45c1f14411dd1d66a98c94ade15764ed897d9c79f798836dfa06844201",
     ),
 ];
 
@@ -787,6 +792,13 @@ fn replay(level: u32) -> State {
     state
 }
 
+/// The entries of the highest level's log, which has every command, operation and report.
+pub fn recorded_entries() -> Vec<sdm_state::Entry> {
+    bless();
+    let log = read(FEATURE_LEVEL_MAX, "log.hex");
+    log.lines().map(|line| decode_entry(&unhex(line)).expect("a recorded entry decodes")).collect()
+}
+
 fn recorded(level: u32) -> State {
     State::from_rows(read(level, "rows.hex").lines().map(unhex)).expect("recorded rows decode")
 }
@@ -842,6 +854,9 @@ fn every_recorded_snapshot_reads_back_to_the_hash_of_its_log() {
 
 #[test]
 fn frozen_recordings_match_their_release() {
+    for level in FEATURE_LEVEL_MIN..FEATURE_LEVEL_MAX {
+        assert!(SETTLED.iter().any(|(settled, ..)| *settled == level), "level {level} is not frozen");
+    }
     for (level, log, hash) in SETTLED {
         let text = read(level, "log.hex");
         assert_eq!(blake3::hash(text.as_bytes()).to_hex().as_str(), log, "the log of level {level} was changed");
@@ -877,7 +892,6 @@ fn recording_covers_every_command_spec_and_report() {
 }
 
 #[test]
-#[ignore = "slow; .ci/long runs it"]
 fn state_round_trips_through_rows_and_each_row_affects_hash() {
     let entries = scenario().entries;
     let mut state = State::default();
@@ -907,6 +921,7 @@ fn each_kind_of_progress_keeps_its_stored_field() {
     use sdm_state::tables::txn::Preparation;
     use sdm_state::tables::txn::Progress;
     use sdm_state::tables::txn::Txn;
+    bless();
     let state = recorded(FEATURE_LEVEL_MAX);
     let live = state.txns.values().find(|txn| txn.live().is_some()).expect("a live transaction");
     let kinds = [
