@@ -16,7 +16,7 @@ use plane::shrunk;
 use plane::steps_of;
 
 /// The number of histories needed to reach every case in `COVERED`.
-const COVERING: u64 = 1000;
+const COVERING: u32 = 1000;
 
 /// Steps of a history, before it is healed.
 const STEPS: usize = 60;
@@ -76,7 +76,7 @@ fn number(variable: &str) -> Option<u64> {
 #[test]
 fn disk_contents_are_preserved_in_random_histories() {
     let base = Founded::new();
-    let histories = u64::from(crate::histories::count(6, 25));
+    let histories = u64::from(crate::histories::count(6, COVERING));
     let first = number("SDM_SEED").unwrap_or(1);
     let (mut entries, mut coverage) = (0, Coverage::new());
     for seed in first..first + histories {
@@ -95,5 +95,5 @@ fn disk_contents_are_preserved_in_random_histories() {
     }
     println!("{histories} histories, {entries} entries: {coverage:?}");
     let missing: Vec<_> = COVERED.iter().filter(|what| !coverage.contains_key(**what)).collect();
-    assert!(histories < COVERING || missing.is_empty(), "never done: {missing:?}");
+    assert!(histories < COVERING.into() || missing.is_empty(), "never done: {missing:?}");
 }

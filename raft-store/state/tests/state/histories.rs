@@ -1,5 +1,6 @@
-//! How many random histories a test runs: a few by default, its full number with `SDM_HISTORIES=full`, and exactly N with
-//! `SDM_HISTORIES=N`. A test asserts what its histories have reached only from its full number on.
+//! How many random histories a test runs: its quick number by default, its full number with `SDM_HISTORIES=full`, and
+//! exactly N with `SDM_HISTORIES=N`. The quick number is enough to reach the cases that a test asserts, except for the
+//! contents model, which needs its full number.
 
 use proptest::test_runner::Config;
 use proptest::test_runner::RngSeed;

@@ -224,7 +224,7 @@ impl History {
 
 #[test]
 fn no_attempt_is_fenced_while_it_can_write() {
-    let cases = crate::histories::count(10, 48);
+    let cases = crate::histories::count(48, 200);
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let actions: Vec<_> =
         WEIGHTS.into_iter().flat_map(|(action, weight)| std::iter::repeat_n(action, weight)).collect();
@@ -243,5 +243,5 @@ fn no_attempt_is_fenced_while_it_can_write() {
         history.heal();
         fences += history.world.state.events.values().filter(|event| event.kind == Kind::WorkerFenced).count();
     }
-    assert!(cases < 48 || (fences > 0 && merges > 0), "{fences} fences, {merges} steps with a merge");
+    assert!(fences > 0 && merges > 0, "{fences} fences, {merges} steps with a merge");
 }

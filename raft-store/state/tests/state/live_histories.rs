@@ -274,7 +274,7 @@ impl History {
 
 #[test]
 fn the_catalog_names_a_chain_with_all_writes_whatever_dies() {
-    let cases = crate::histories::count(12, 60);
+    let cases = crate::histories::count(60, 240);
     let mut seen = BTreeSet::new();
     for seed in 0..cases {
         println!("seed {seed}");
@@ -289,6 +289,6 @@ fn the_catalog_names_a_chain_with_all_writes_whatever_dies() {
     let living =
         ["Snapshot", "Rollback", "Grow", "Mirror", "Switch", "Commit", "Relink"].map(|stage| format!("{stage} false"));
     for stage in living.into_iter().chain(["Snapshot", "Mirror", "Switch"].map(|stage| format!("{stage} true"))) {
-        assert!(cases < 60 || seen.contains(&stage), "no history has reached {stage}: {seen:?}");
+        assert!(seen.contains(&stage), "no history has reached {stage}: {seen:?}");
     }
 }

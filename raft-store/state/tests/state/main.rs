@@ -4,6 +4,7 @@
 #![expect(clippy::disallowed_methods, reason = "tests check display text")]
 
 mod adoption;
+mod arbitrary_commands;
 mod array;
 mod attachments;
 mod block_cost;

@@ -40,7 +40,7 @@ use world::name;
 use world::request;
 
 /// The number of histories that reaches every case of interest.
-const FULL: u32 = 300;
+const COVERING: u32 = 300;
 
 /// Longest line of a failed history's trace.
 const TRACE_LINE_MAX: usize = 400;
@@ -435,7 +435,7 @@ fn number(variable: &str) -> Option<u64> {
 #[test]
 fn apply_matches_naive_model() {
     let base = founded();
-    let histories = u64::from(crate::histories::count(50, FULL));
+    let histories = u64::from(crate::histories::count(COVERING, 4 * COVERING));
     let first = number("SDM_SEED").unwrap_or(1);
     let (mut entries, mut restored, mut aborted, mut forgotten) = (0, 0, 0, 0);
     for seed in first..first + histories {
@@ -463,7 +463,7 @@ fn apply_matches_naive_model() {
     );
     // Histories in which nothing of interest happens would prove nothing.
     assert!(
-        histories < FULL.into() || (restored > 0 && aborted > 0 && forgotten > 0),
+        histories < COVERING.into() || (restored > 0 && aborted > 0 && forgotten > 0),
         "{restored} restores, {aborted} used up, {forgotten} forgetful histories"
     );
 }

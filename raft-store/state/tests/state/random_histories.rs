@@ -15,7 +15,6 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 use sdm_state::Command;
-use sdm_state::Entry;
 use sdm_state::Reply;
 use sdm_state::State;
 use sdm_state::command::AcquireLocks;
@@ -507,7 +506,6 @@ fn cases() -> u32 {
 }
 
 #[test]
-#[ignore = "slow; .ci/long runs it"]
 fn histories_cover_every_operation() {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let mut committed = std::collections::BTreeSet::new();
@@ -592,10 +590,10 @@ proptest! {
     #[test]
     fn replicas_stay_equal_across_snapshot(
         steps in steps(40),
-        cut in 0usize..60,
+        cut in any::<prop::sample::Index>(),
     ) {
-        // The world does not record a history's entries, so run two histories in lockstep and restore one from its rows
-        // halfway.
+        // Two histories run in lockstep, and one is restored from its rows after one of the steps.
+        let cut = cut.index(steps.len());
         let (mut a, mut b) = (History::new(), History::new());
         for (at, step) in steps.into_iter().enumerate() {
             a.take(step.clone());
@@ -605,15 +603,5 @@ proptest! {
             }
             prop_assert_eq!(a.world.state.hash(), b.world.state.hash());
         }
-    }
-
-    #[test]
-    fn arbitrary_command_never_panics_and_round_trips(stamp_ms in any::<u64>(), index in any::<u64>(), step in any::<u32>()) {
-        let entry = Entry { stamp_ms, unix_ms: 0, entropy: [1; 16], command: Command::RaiseFeatureLevel { level: step } };
-        let bytes = sdm_state::encoding::envelope::encode_entry(&entry);
-        prop_assert_eq!(sdm_state::encoding::envelope::decode_entry(&bytes), Ok(entry.clone()));
-        let mut world = World::founded();
-        let reply = world.state.apply(index, &entry);
-        prop_assert!(matches!(reply, Reply::Done | Reply::Refused(_)));
     }
 }

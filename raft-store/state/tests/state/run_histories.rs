@@ -185,7 +185,7 @@ impl History {
 
 #[test]
 fn no_qemu_ever_has_a_disk_without_its_attachment() {
-    let cases = crate::histories::count(5, 24);
+    let cases = crate::histories::count(24, 100);
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let steps = prop::collection::vec((0u8..22, 0..HOSTS.len(), 0..VMS, 0usize..8), 120..160);
     let mut effects = BTreeMap::new();
@@ -201,8 +201,5 @@ fn no_qemu_ever_has_a_disk_without_its_attachment() {
         history.heal();
         effects = history.effects;
     }
-    assert!(
-        cases < 24 || effects.keys().eq(["Incoming", "Plug", "Start", "Stop", "Unplug", "WorkerFenced"]),
-        "{effects:?}"
-    );
+    assert!(effects.keys().eq(["Incoming", "Plug", "Start", "Stop", "Unplug", "WorkerFenced"]), "{effects:?}");
 }
