@@ -40,7 +40,7 @@ pub type Raft = openraft::Raft<TypeConfig, crate::raft::StateMachine>;
 /// Term and node of a leader.
 pub type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, NodeId>;
 /// Leader and index of a log entry.
-pub type LogId = openraft::LogId<LeaderId>;
+pub type LogId = openraft::impls::LogId<LeaderId>;
 /// A vote, given or won.
 pub type Vote = openraft::impls::Vote<LeaderId>;
 /// A log entry: blank, a membership change or a state machine entry.

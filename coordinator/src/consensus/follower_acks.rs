@@ -5,9 +5,8 @@
 //! It also tracks when each follower last confirmed the leadership, for linearizable reads.
 
 use openraft::errors::RPCError;
-use openraft::raft::AppendEntriesResponse;
-use openraft::raft::StreamAppendError;
-use openraft::raft::StreamAppendResult;
+use openraft::raft::AppendError;
+use openraft::raft::AppendResult;
 use sdm_raft_store::LeaderId;
 use sdm_raft_store::LogId;
 use sdm_raft_store::NodeId;
@@ -114,43 +113,24 @@ impl Acknowledgements {
         }
     }
 
-    /// Checks a response on a replication stream. `sent` is when its request was sent, if that is known.
-    pub fn on_stream(
+    /// Checks the response to entries or a heartbeat. `sent` is when its request was sent, if that is known.
+    pub fn on_answer(
         &self,
         id: NodeId,
         vote: Option<Vote>,
         sent: Option<Instant>,
-        answer: Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>,
-    ) -> Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>> {
+        answer: Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>,
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let Some(vote) = vote else { return answer };
         match &answer {
             Ok(Ok(matching)) => self.acknowledge(id, vote, *matching),
-            Ok(Err(StreamAppendError::Conflict(at))) => self.judge(id, vote, *at)?,
+            Ok(Err(AppendError::Conflict { log_id, .. })) => self.judge(id, vote, *log_id)?,
             _ => return answer,
         }
         if let Some(sent) = sent {
             self.confirm(id, vote, sent);
         }
         answer
-    }
-
-    /// Checks the response to a single append call or heartbeat.
-    pub fn on_answer(
-        &self,
-        id: NodeId,
-        vote: Vote,
-        sent: Instant,
-        (previous, last): (Option<LogId>, Option<LogId>),
-        answer: AppendEntriesResponse<TypeConfig>,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        match (&answer, previous) {
-            (AppendEntriesResponse::Success, _) => self.acknowledge(id, vote, last),
-            (AppendEntriesResponse::PartialSuccess(matching), _) => self.acknowledge(id, vote, *matching),
-            (AppendEntriesResponse::Conflict, Some(at)) => self.judge(id, vote, at)?,
-            _ => return Ok(answer),
-        }
-        self.confirm(id, vote, sent);
-        Ok(answer)
     }
 }
 
@@ -167,24 +147,26 @@ mod tests {
         LogId { leader_id: LeaderId { term, node_id: 1 }, index }
     }
 
+    fn conflict_at(log_id: LogId) -> AppendError<TypeConfig> {
+        AppendError::Conflict { log_id, hint: None }
+    }
+
     #[test]
     fn follower_that_lost_acknowledged_entries_is_flagged_until_caught_up() {
         let known = Acknowledgements::default();
-        let conflict = |term, index| {
-            known.on_stream(2, Some(vote(term)), None, Ok(Err(StreamAppendError::Conflict(at(term, index)))))
-        };
+        let conflict = |term, index| known.on_answer(2, Some(vote(term)), None, Ok(Err(conflict_at(at(term, index)))));
         // A new leader searches for the point where the logs diverge, so conflicts are normal.
         assert!(conflict(5, 90).is_ok());
-        known.on_stream(2, Some(vote(5)), None, Ok(Ok(Some(at(5, 80))))).unwrap().unwrap();
+        known.on_answer(2, Some(vote(5)), None, Ok(Ok(Some(at(5, 80))))).unwrap().unwrap();
         assert!(conflict(5, 81).is_ok(), "it never acknowledged the entry");
         assert_eq!(known.reverted(2), None);
         assert!(conflict(5, 80).is_err());
         assert_eq!(known.reverted(2), Some(80));
         assert_eq!(known.reverted(3), None);
         // A heartbeat asks for the last entry that it is known to have.
-        let beat = |answer| known.on_answer(2, vote(5), Instant::now(), (Some(at(5, 80)), Some(at(5, 80))), answer);
-        assert!(beat(AppendEntriesResponse::Conflict).is_err());
-        beat(AppendEntriesResponse::Success).unwrap();
+        let beat = |answer| known.on_answer(2, Some(vote(5)), Some(Instant::now()), Ok(answer));
+        assert!(beat(Err(conflict_at(at(5, 80)))).is_err());
+        beat(Ok(Some(at(5, 80)))).unwrap().unwrap();
         assert_eq!(known.reverted(2), None);
     }
 
@@ -193,25 +175,23 @@ mod tests {
         let known = Acknowledgements::default();
         let (sent, leader) = (Instant::now(), vote(5).leader_id);
         let later = sent + Duration::from_millis(1);
-        known.on_stream(2, Some(vote(5)), Some(sent), Ok(Ok(Some(at(5, 80))))).unwrap().unwrap();
-        known.on_answer(3, vote(5), later, (None, None), AppendEntriesResponse::HigherVote(vote(6))).unwrap();
+        known.on_answer(2, Some(vote(5)), Some(sent), Ok(Ok(Some(at(5, 80))))).unwrap().unwrap();
+        known.on_answer(3, Some(vote(5)), Some(later), Ok(Err(AppendError::HigherVote(vote(6))))).unwrap().unwrap_err();
         assert_eq!(known.followers_since(leader, sent), BTreeSet::from([2]));
         assert_eq!(known.followers_since(leader, later), BTreeSet::new());
         assert_eq!(known.followers_since(vote(7).leader_id, sent), BTreeSet::new());
-        known.on_answer(2, vote(5), later, (None, None), AppendEntriesResponse::Success).unwrap();
+        known.on_answer(2, Some(vote(5)), Some(later), Ok(Ok(None))).unwrap().unwrap();
         assert_eq!(known.followers_since(leader, later), BTreeSet::from([2]));
     }
 
     #[test]
     fn truncation_by_another_leader_is_not_data_loss() {
         let known = Acknowledgements::default();
-        known.on_stream(2, Some(vote(5)), None, Ok(Ok(Some(at(5, 80))))).unwrap().unwrap();
-        let conflict = |term, index| {
-            known.on_stream(2, Some(vote(term)), None, Ok(Err(StreamAppendError::Conflict(at(5, index)))))
-        };
+        known.on_answer(2, Some(vote(5)), None, Ok(Ok(Some(at(5, 80))))).unwrap().unwrap();
+        let conflict = |term, index| known.on_answer(2, Some(vote(term)), None, Ok(Err(conflict_at(at(5, index)))));
         assert!(conflict(7, 80).is_ok());
         // A late response on an earlier stream does not affect the later leadership.
-        known.on_stream(2, Some(vote(5)), None, Ok(Ok(Some(at(5, 99))))).unwrap().unwrap();
+        known.on_answer(2, Some(vote(5)), None, Ok(Ok(Some(at(5, 99))))).unwrap().unwrap();
         assert!(conflict(7, 99).is_ok());
         assert_eq!(known.reverted(2), None);
     }

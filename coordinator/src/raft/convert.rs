@@ -1,14 +1,12 @@
 //! Converts openraft types to and from wire messages. A missing or unknown field is an error and never gets a default.
 
-use openraft::StoredMembership;
 use openraft::raft::AppendEntriesRequest;
-use openraft::raft::AppendEntriesResponse;
-use openraft::raft::StreamAppendError;
-use openraft::raft::StreamAppendResult;
+use openraft::raft::AppendError;
+use openraft::raft::AppendResult;
 use openraft::raft::VoteRequest;
 use openraft::raft::VoteResponse;
 use sdm_proto::wire::internal::v1 as wire;
-use sdm_proto::wire::internal::v1::append_response::Result as AppendResult;
+use sdm_proto::wire::internal::v1::append_response::Result as WireResult;
 use sdm_raft_store::EncodedEntry;
 use sdm_raft_store::LeaderId;
 use sdm_raft_store::LogEntry;
@@ -17,6 +15,7 @@ use sdm_raft_store::MemberNode;
 use sdm_raft_store::Membership;
 use sdm_raft_store::NodeId;
 use sdm_raft_store::Payload;
+use sdm_raft_store::StoredMembership;
 use sdm_raft_store::TypeConfig;
 use sdm_raft_store::Vote;
 use sdm_state::encoding::envelope::EnvelopeError;
@@ -92,7 +91,8 @@ fn encode_membership(membership: &Membership) -> Result<Vec<u8>, WireError> {
 }
 
 fn decode_membership(bytes: &[u8]) -> Result<Membership, WireError> {
-    let members: Members = rmp_serde::from_slice(bytes).map_err(|error| WireError::Membership(error.to_string()))?;
+    let members: Members =
+        rmp_serde::from_slice(bytes).map_err(|error| WireError::Membership(error.to_string()))?;
     if members.configs.is_empty() && members.nodes.is_empty() {
         return Ok(Membership::default());
     }
@@ -100,7 +100,7 @@ fn decode_membership(bytes: &[u8]) -> Result<Membership, WireError> {
 }
 
 /// The membership of a snapshot.
-pub(crate) fn stored_membership(stored: &StoredMembership<LeaderId, NodeId, MemberNode>) -> Result<Vec<u8>, WireError> {
+pub(crate) fn stored_membership(stored: &StoredMembership) -> Result<Vec<u8>, WireError> {
     encode_membership(stored.membership())
 }
 
@@ -139,8 +139,9 @@ fn read_entry(entry: &wire::LogEntry) -> Result<LogEntry, WireError> {
 
 /// Keeps a commit id only if the sending leader wrote that entry.
 ///
-/// While a leader steps down, openraft can send it with the commit id of the next leader (openraft issue 2245), and the
-/// receiver would commit entries that were replaced. A leader commits its own first entry at once, so nothing is delayed.
+/// A leader that runs release 0.1 can send the commit id of the next leader while it steps down (openraft issue 2245),
+/// and this member would commit entries that were replaced. A leader commits its own first entry at once, so nothing is
+/// delayed.
 fn own_commit(vote: &Vote, commit: Option<LogId>) -> Option<LogId> {
     commit.filter(|id| id.leader_id == vote.leader_id)
 }
@@ -150,7 +151,7 @@ pub(crate) fn append(request: &AppendEntriesRequest<TypeConfig>) -> Result<wire:
         vote: Some(vote(&request.vote)),
         prev_log_id: request.prev_log_id.as_ref().map(log_id),
         entries: request.entries.iter().map(entry).collect::<Result<_, _>>()?,
-        leader_commit: own_commit(&request.vote, request.leader_commit).as_ref().map(log_id),
+        leader_commit: request.leader_commit.as_ref().map(log_id),
         news: false,
     })
 }
@@ -161,46 +162,19 @@ pub(crate) fn read_append(request: &wire::AppendRequest) -> Result<AppendEntries
         vote,
         prev_log_id: request.prev_log_id.as_ref().map(read_log_id),
         entries: request.entries.iter().map(read_entry).collect::<Result<_, _>>()?,
-        // The release sends it unfiltered.
         leader_commit: own_commit(&vote, request.leader_commit.as_ref().map(read_log_id)),
     })
 }
 
-fn appended(result: AppendResult) -> wire::AppendResponse {
-    wire::AppendResponse { result: Some(result), knows_news: true }
-}
-
-pub(crate) fn append_response(response: &AppendEntriesResponse<TypeConfig>) -> wire::AppendResponse {
-    appended(match response {
-        AppendEntriesResponse::Success => AppendResult::Success(wire::Empty {}),
-        AppendEntriesResponse::PartialSuccess(matching) => {
-            AppendResult::PartialSuccess(wire::PartialSuccess { matching: matching.as_ref().map(log_id) })
-        }
-        AppendEntriesResponse::Conflict => AppendResult::Conflict(wire::Empty {}),
-        AppendEntriesResponse::HigherVote(higher) => AppendResult::HigherVote(vote(higher)),
-    })
-}
-
-pub(crate) fn read_append_response(
-    response: &wire::AppendResponse,
-) -> Result<AppendEntriesResponse<TypeConfig>, WireError> {
-    Ok(match response.result.as_ref().ok_or(WireError::Missing("result"))? {
-        AppendResult::Success(_) => AppendEntriesResponse::Success,
-        AppendResult::PartialSuccess(partial) => {
-            AppendEntriesResponse::PartialSuccess(partial.matching.as_ref().map(read_log_id))
-        }
-        AppendResult::Conflict(_) => AppendEntriesResponse::Conflict,
-        AppendResult::HigherVote(higher) => AppendEntriesResponse::HigherVote(read_vote(Some(higher))?),
-    })
-}
-
 /// Builds the response to one request, which states exactly how much of the follower's log is durable.
-pub(crate) fn stream_response(result: &StreamAppendResult<TypeConfig>) -> wire::AppendResponse {
-    appended(match result {
-        Ok(matching) => AppendResult::PartialSuccess(wire::PartialSuccess { matching: matching.as_ref().map(log_id) }),
-        Err(StreamAppendError::Conflict(_)) => AppendResult::Conflict(wire::Empty {}),
-        Err(StreamAppendError::HigherVote(higher)) => AppendResult::HigherVote(vote(higher)),
-    })
+pub(crate) fn append_response(result: &AppendResult<TypeConfig>) -> wire::AppendResponse {
+    let result = match result {
+        Ok(matching) => WireResult::PartialSuccess(wire::PartialSuccess { matching: matching.as_ref().map(log_id) }),
+        // Without the hint, the leader finds the matching entry by a binary search.
+        Err(AppendError::Conflict { log_id: _, hint: _ }) => WireResult::Conflict(wire::Empty {}),
+        Err(AppendError::HigherVote(higher)) => WireResult::HigherVote(vote(higher)),
+    };
+    wire::AppendResponse { result: Some(result), knows_news: true }
 }
 
 /// The entries that a request in flight covers: (the one before them, the last one).
@@ -211,18 +185,20 @@ pub(crate) fn range(request: &AppendEntriesRequest<TypeConfig>) -> Range {
     (request.prev_log_id, last.or(request.prev_log_id))
 }
 
-pub(crate) fn read_stream_response(
+/// Reads the response to the request that covered this range.
+pub(crate) fn read_append_response(
     (previous, last): Range,
     response: &wire::AppendResponse,
-) -> Result<StreamAppendResult<TypeConfig>, WireError> {
-    Ok(match read_append_response(response)? {
-        AppendEntriesResponse::Success => Ok(last),
-        AppendEntriesResponse::PartialSuccess(matching) => Ok(matching),
-        AppendEntriesResponse::Conflict => {
+) -> Result<AppendResult<TypeConfig>, WireError> {
+    Ok(match response.result.as_ref().ok_or(WireError::Missing("result"))? {
+        WireResult::Success(_) => Ok(last),
+        WireResult::PartialSuccess(partial) => Ok(partial.matching.as_ref().map(read_log_id)),
+        WireResult::Conflict(_) => {
             // Nothing can conflict with the start of the log.
-            Err(StreamAppendError::Conflict(previous.ok_or(WireError::Missing("log id to conflict with"))?))
+            let log_id = previous.ok_or(WireError::Missing("log id to conflict with"))?;
+            Err(AppendError::Conflict { log_id, hint: None })
         }
-        AppendEntriesResponse::HigherVote(higher) => Err(StreamAppendError::HigherVote(higher)),
+        WireResult::HigherVote(higher) => Err(AppendError::HigherVote(read_vote(Some(higher))?)),
     })
 }
 
@@ -230,15 +206,17 @@ pub(crate) fn vote_request(request: &VoteRequest<TypeConfig>) -> wire::VoteReque
     wire::VoteRequest {
         vote: Some(vote(&request.vote)),
         last_log_id: request.last_log_id.as_ref().map(log_id),
-        leadership_transfer: request.leadership_transfer,
+        leadership_transfer: request.leadership_transfer_from.is_some(),
     }
 }
 
-pub(crate) fn read_vote_request(request: &wire::VoteRequest) -> Result<VoteRequest<TypeConfig>, WireError> {
+/// `own` is this member's vote. A request does not say which leader ordered a transfer, so a transfer counts as ordered
+/// by the leader that this member follows. That only overrides the leader's lease, on which no read relies.
+pub(crate) fn read_vote_request(request: &wire::VoteRequest, own: Vote) -> Result<VoteRequest<TypeConfig>, WireError> {
     Ok(VoteRequest {
         vote: read_vote(request.vote.as_ref())?,
         last_log_id: request.last_log_id.as_ref().map(read_log_id),
-        leadership_transfer: request.leadership_transfer,
+        leadership_transfer_from: request.leadership_transfer.then_some(own),
     })
 }
 
@@ -296,27 +274,42 @@ mod tests {
     }
 
     #[test]
-    fn commit_id_of_another_leader_is_neither_sent_nor_accepted() {
+    fn commit_id_of_another_leader_is_not_accepted() {
         for other in [id(5, 10), id(3, 9)] {
             let sent = append(&AppendEntriesRequest { leader_commit: Some(other), ..request() }).unwrap();
-            assert_eq!(sent.leader_commit, None);
-            let unfiltered = wire::AppendRequest { leader_commit: Some(log_id(&other)), ..sent };
-            assert_eq!(read_append(&unfiltered).unwrap().leader_commit, None);
+            assert_eq!(read_append(&sent).unwrap().leader_commit, None);
         }
     }
 
     #[test]
-    fn every_stream_response_round_trips() {
+    fn every_append_response_round_trips() {
         let higher = Vote { leader_id: LeaderId { term: 9, node_id: 1 }, committed: false };
         let previous = Some(id(3, 8));
         for answer in [
             Ok(Some(id(4, 11))),
             Ok(None),
-            Err(StreamAppendError::Conflict(id(3, 8))),
-            Err(StreamAppendError::HigherVote(higher)),
+            Err(AppendError::Conflict { log_id: id(3, 8), hint: None }),
+            Err(AppendError::HigherVote(higher)),
         ] {
-            let back = read_stream_response((previous, None), &stream_response(&answer)).unwrap();
+            let back = read_append_response((previous, None), &append_response(&answer)).unwrap();
             assert_eq!(back, answer);
+        }
+    }
+
+    /// Releases up to 0.3 answer a heartbeat without a log id.
+    #[test]
+    fn success_without_a_log_id_acknowledges_the_whole_request() {
+        let response = wire::AppendResponse { result: Some(WireResult::Success(wire::Empty {})), knows_news: true };
+        assert_eq!(read_append_response(range(&request()), &response).unwrap(), Ok(Some(id(4, 11))));
+    }
+
+    #[test]
+    fn only_a_transfer_overrides_the_lease_of_the_followed_leader() {
+        let followed = request().vote;
+        let candidate = Vote { leader_id: LeaderId { term: 5, node_id: 3 }, committed: false };
+        for from in [None, Some(followed)] {
+            let sent = VoteRequest { vote: candidate, last_log_id: Some(id(4, 11)), leadership_transfer_from: from };
+            assert_eq!(read_vote_request(&vote_request(&sent), followed).unwrap(), sent);
         }
     }
 

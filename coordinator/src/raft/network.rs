@@ -26,9 +26,8 @@ use openraft::network::RaftNetworkFactory;
 use openraft::network::RaftNetworkV2;
 use openraft::network::stream_append_sequential;
 use openraft::raft::AppendEntriesRequest;
-use openraft::raft::AppendEntriesResponse;
+use openraft::raft::AppendResult;
 use openraft::raft::SnapshotResponse;
-use openraft::raft::StreamAppendResult;
 use openraft::raft::TransferLeaderRequest;
 use openraft::raft::TransferLeaderResponse;
 use openraft::raft::VoteRequest;
@@ -147,13 +146,13 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let mut client = self.client()?;
         let request = within(convert::append(&rpc)?, option.soft_ttl());
         let sent = Instant::now();
         let response = self.answer(option.soft_ttl(), client.append(request)).await?;
-        let response = convert::read_append_response(&response)?;
-        self.peers.acknowledgements().on_answer(self.target, rpc.vote, sent, convert::range(&rpc), response)
+        let response = convert::read_append_response(convert::range(&rpc), &response)?;
+        self.peers.acknowledgements().on_answer(self.target, Some(rpc.vote), Some(sent), Ok(response))
     }
 
     fn stream_append<'s, S>(
@@ -162,7 +161,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         option: RPCOption,
     ) -> BoxFuture<
         's,
-        Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>, RPCError<TypeConfig>>,
+        Result<BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>, RPCError<TypeConfig>>,
     >
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
@@ -182,7 +181,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             let (view, mut urgency) = (self.view.clone(), CommitUrgency::default());
             let is_urgent = Box::new(move |request: &_| urgency.record(request, &view.load().state));
             let output = stream::session(client, peer, input, is_urgent);
-            Ok(output.map(move |(sent, answer)| known.on_stream(target, vote.get().copied(), sent, answer)).boxed())
+            Ok(output.map(move |(sent, answer)| known.on_answer(target, vote.get().copied(), sent, answer)).boxed())
         })
     }
 

@@ -6,7 +6,7 @@ use super::snapshot;
 use crate::consensus::core::Core;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
-use openraft::raft::AppendEntriesRequest;
+use openraft::async_runtime::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -14,6 +14,7 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::raft_service_server::RaftService;
+use sdm_raft_store::Vote;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -37,6 +38,10 @@ pub(crate) struct RaftServer {
 impl RaftServer {
     pub fn new(core: Core) -> Self {
         Self { core, receiving: Arc::new(Semaphore::new(SNAPSHOTS_AT_ONCE)) }
+    }
+
+    fn own_vote(&self) -> Vote {
+        self.core.inner.raft.server_metrics().borrow_watched().vote
     }
 }
 
@@ -121,7 +126,7 @@ impl RaftService for RaftServer {
             let is_news = news.end();
             std::future::ready(match answer {
                 Ok(Ok(_)) if is_news => None,
-                Ok(result) => Some(Ok(convert::stream_response(&result))),
+                Ok(result) => Some(Ok(convert::append_response(&result))),
                 Err(fatal) => Some(Err(stopped(fatal))),
             })
         });
@@ -129,7 +134,7 @@ impl RaftService for RaftServer {
     }
 
     async fn vote(&self, request: Request<wire::VoteRequest>) -> Result<Response<wire::VoteResponse>, Status> {
-        let request = convert::read_vote_request(request.get_ref())?;
+        let request = convert::read_vote_request(request.get_ref(), self.own_vote())?;
         let asking = request.vote.leader_id;
         let response = self.core.inner.raft.vote(request).await.map_err(stopped)?;
         if response.vote_granted {
@@ -142,7 +147,7 @@ impl RaftService for RaftServer {
     }
 
     async fn pre_vote(&self, request: Request<wire::VoteRequest>) -> Result<Response<wire::VoteResponse>, Status> {
-        let request = convert::read_vote_request(request.get_ref())?;
+        let request = convert::read_vote_request(request.get_ref(), self.own_vote())?;
         let response = self.core.inner.raft.pre_vote(request).await.map_err(stopped)?;
         Ok(Response::new(convert::vote_response(&response)))
     }
@@ -168,13 +173,7 @@ impl RaftService for RaftServer {
             to_status(&refusal)
         })?;
         tracing::info!(bytes = file.length(), "received a snapshot");
-        let (raft, snapshot) = (&self.core.inner.raft, file.into_snapshot());
-        let prev_log_id = snapshot.meta.last_log_id;
-        let response = raft.install_full_snapshot(vote, snapshot).await.map_err(stopped)?;
-        // openraft skips a snapshot that the log already covers, and answers before that log is durable. A heartbeat
-        // is answered only afterwards.
-        let heartbeat = AppendEntriesRequest { vote, prev_log_id, entries: Vec::new(), leader_commit: None };
-        raft.append_entries(heartbeat).await.map_err(stopped)?;
+        let response = self.core.inner.raft.install_full_snapshot(vote, file.into_snapshot()).await.map_err(stopped)?;
         Ok(Response::new(wire::InstallSnapshotResponse { vote: Some(convert::vote(&response.vote)) }))
     }
 

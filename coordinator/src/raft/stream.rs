@@ -12,7 +12,7 @@ use futures_util::stream::BoxStream;
 use openraft::OptionalSend;
 use openraft::errors::RPCError;
 use openraft::raft::AppendEntriesRequest;
-use openraft::raft::StreamAppendResult;
+use openraft::raft::AppendResult;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::raft_service_client::RaftServiceClient;
 use sdm_raft_store::LogId;
@@ -39,7 +39,7 @@ const COMMIT_DELAY: Duration = Duration::from_millis(2);
 /// Sees every request, and returns whether the peer needs its commit index at once.
 pub(crate) type IsUrgent = Box<dyn FnMut(&AppendEntriesRequest<TypeConfig>) -> bool + Send>;
 
-type Answer = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+type Answer = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 /// A commit notification that waits for entries to be sent with.
 struct HeldCommit {
@@ -218,7 +218,7 @@ where
         self.deadline = Instant::now() + ANSWER_TIME;
         // A commit notification is answered only if refused. The peer then also lacks all later entries.
         let asked = self.in_flight.pop_front().map(|asked| asked.range);
-        match convert::read_stream_response(asked.unwrap_or((self.matching, None)), &response) {
+        match convert::read_append_response(asked.unwrap_or((self.matching, None)), &response) {
             Ok(Ok(_)) if asked.is_none() => self.fail("received an answer without a request".to_owned()),
             Ok(result) => {
                 self.matching = result.as_ref().ok().copied().flatten().max(self.matching);

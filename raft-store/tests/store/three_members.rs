@@ -1,6 +1,11 @@
 //! Runs three members under openraft, with simulated disks and direct calls in place of a network.
 
+use crate::common::id;
 use crate::common::open;
+use crate::common::settle;
+use crate::common::snapshot;
+use crate::common::tick;
+use crate::common::vote;
 use futures_util::StreamExt;
 use openraft::errors::RPCError;
 use openraft::errors::ReplicationClosed;
@@ -10,7 +15,7 @@ use openraft::network::RPCOption;
 use openraft::network::RaftNetworkFactory;
 use openraft::network::RaftNetworkV2;
 use openraft::raft::AppendEntriesRequest;
-use openraft::raft::AppendEntriesResponse;
+use openraft::raft::AppendResult;
 use openraft::raft::SnapshotResponse;
 use openraft::raft::VoteRequest;
 use openraft::raft::VoteResponse;
@@ -98,7 +103,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         self.target()?.raft.append_entries(rpc).await.map_err(unreachable)
     }
 
@@ -388,4 +393,31 @@ async fn disk_failure_stops_member_and_others_continue() {
     cluster.network.0.lock().expect("no panic").remove(&failed.node);
     let index = cluster.tick(2).await;
     assert_eq!(cluster.all_have(index).await.len(), 2);
+}
+
+/// The leader takes the answer to a snapshot as proof that its entries are durable, also if the follower skips it.
+#[tokio::test]
+async fn a_skipped_snapshot_is_acknowledged_only_when_its_entries_are_durable() {
+    let entries: Vec<_> = (0..4).map(|index| tick(1, index)).collect();
+    let mut leader = open(&SimulatedDisk::new().start(), 1).await.expect("opens");
+    let file = snapshot(&mut leader.state_machine, entries.clone()).await;
+    let cluster = Cluster::start(&[2]).await;
+    let raft = cluster.member(2).raft;
+    let vote = Vote { committed: true, ..vote(1) };
+    let heartbeat = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+    raft.append_entries(heartbeat.clone()).await.expect("Raft runs").expect("accepted");
+
+    cluster.machines[&2].hold_syncs();
+    let request = AppendEntriesRequest { entries, leader_commit: Some(id(1, 3)), ..heartbeat };
+    let mut appended = std::pin::pin!(raft.append_entries(request));
+    assert!(futures_util::poll!(&mut appended).is_pending());
+    settle().await;
+    let mut installed = std::pin::pin!(raft.install_full_snapshot(vote, file.into_snapshot()));
+    assert!(futures_util::poll!(&mut installed).is_pending());
+    settle().await;
+    assert!(futures_util::poll!(&mut installed).is_pending(), "it was acknowledged before the sync");
+
+    cluster.machines[&2].release_syncs();
+    assert_eq!(installed.await.expect("Raft runs").vote, vote);
+    assert!(cluster.member(2).snapshots.current().is_none(), "the snapshot was not skipped");
 }

@@ -39,7 +39,7 @@ impl Checksum {
             let read = reader.read(buffer)?;
             hasher.update(&buffer[..read]);
             bytes += read as u64;
-            let found = (read == 0).then(|| format!("{:x}", hasher.clone().finalize()));
+            let found = (read == 0).then(|| sdm_proto::human::hex(&hasher.clone().finalize()));
             let Some(found) = found.filter(|found| *found != expected) else { return Ok(read) };
             let message =
                 format!("the {bytes} bytes of {name} have sha256:{found}, but --checksum is sha256:{expected}");

@@ -143,7 +143,7 @@ fn checksum(keys: &BTreeMap<&str, String>, form: Checksum) -> String {
         text =
             text.chars().map(|c| if c.is_ascii() { c.to_string() } else { format!("&#{};", u32::from(c)) }).collect();
     }
-    format!("{:x}", Sha1::digest(text))
+    sdm_proto::human::hex(&Sha1::digest(text))
 }
 
 /// Replaces control characters with spaces, and truncates at a character boundary.
