@@ -42,8 +42,29 @@ fn main() -> Result<(), Box<dyn Error>> {
         return Ok(());
     }
     let descriptors = protox::compile(FILES, ["."])?;
-    let out = PathBuf::from(std::env::var("OUT_DIR")?).join("sdm_descriptor.bin");
-    std::fs::write(&out, descriptors.encode_to_vec())?;
+    let out = PathBuf::from(std::env::var("OUT_DIR")?);
+    std::fs::write(out.join("sdm_descriptor.bin"), descriptors.encode_to_vec())?;
     json::with_serialize(tonic_prost_build::configure()).bytes(".").compile_fds(descriptors)?;
+    for package in ["sdm.v1.rs", "sdm.internal.v1.rs"] {
+        let path = out.join(package);
+        std::fs::write(&path, with_unary_calls_as_bytes(&std::fs::read_to_string(&path)?)?)?;
+    }
     Ok(())
+}
+
+/// Makes the generated clients use `src/unary.rs`. tonic has no option that changes only unary calls.
+fn with_unary_calls_as_bytes(code: &str) -> Result<String, Box<dyn Error>> {
+    const CODEC: &str = "let codec = tonic_prost::ProstCodec::default();";
+    const CALL: &str = "self.inner.unary(req, path, codec).await";
+    const NEW_CALL: &str = "crate::unary::decode(self.inner.unary(crate::unary::encode(req), path, codec).await)";
+    let (mut changed, mut rest) = (String::new(), code);
+    while let Some((before, after)) = rest.split_once(CALL) {
+        let (start, middle) = before.rsplit_once(CODEC).ok_or("a generated unary call has no codec")?;
+        changed.extend([start, "let codec = crate::unary::BytesCodec;", middle, NEW_CALL]);
+        rest = after;
+    }
+    if changed.is_empty() {
+        return Err("tonic generates unary calls in another form now; update build.rs".into());
+    }
+    Ok(changed + rest)
 }

@@ -7,6 +7,7 @@
 //! - `refusal`, `reason`, `text`: errors, their stable codes, and display text.
 //! - `human`: sizes, durations and times as people read them.
 //! - `limits`, `batches`: sizes and timeouts that several crates must agree on, and batches that keep to a size.
+//! - `msgpack`: the decoder of stored values and orders.
 //! - `digest`: the checksum of volumes.
 //! - `ovirt`: disk types, and the images that an attach adopts.
 //! - `location`: where a domain is, and so its kind.
@@ -17,6 +18,7 @@
 //!
 //! With the feature `grpc`:
 //! - `wire`: the generated messages and services; `json` completes the JSON form of those that the CLI prints.
+//! - `unary`: the code that all unary calls of the generated clients share.
 //! - `legacy`: orders and reports as the protobuf messages of releases 0.1 and 0.2.
 //! - `reflection`: the services of members and of workers, for health checks and server reflection.
 //! - `summary`: conclusions from messages, which the CLI and the status page share.
@@ -49,6 +51,7 @@ pub mod limits;
 pub mod location;
 #[cfg(feature = "grpc")]
 pub mod metrics;
+pub mod msgpack;
 pub mod names;
 #[cfg(feature = "grpc")]
 pub mod net;
@@ -79,5 +82,7 @@ pub mod stale;
 pub mod status;
 #[cfg(feature = "grpc")]
 pub mod summary;
+#[cfg(feature = "grpc")]
+mod unary;
 #[cfg(feature = "grpc")]
 pub mod wire;

@@ -92,7 +92,7 @@ fn encode_membership(membership: &Membership) -> Result<Vec<u8>, WireError> {
 
 fn decode_membership(bytes: &[u8]) -> Result<Membership, WireError> {
     let members: Members =
-        rmp_serde::from_slice(bytes).map_err(|error| WireError::Membership(error.to_string()))?;
+        sdm_proto::msgpack::decode(bytes).map_err(|error| WireError::Membership(error.to_string()))?;
     if members.configs.is_empty() && members.nodes.is_empty() {
         return Ok(Membership::default());
     }

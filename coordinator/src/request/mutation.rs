@@ -8,6 +8,7 @@ use crate::request::measure;
 use crate::request::ownership;
 use crate::request::resolve;
 use crate::services::volume::check::require_no_hidden_writer;
+use futures_util::future::BoxFuture;
 use sdm_proto::ids::TxnId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -34,6 +35,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+
+/// Turns the names of a request into an operation.
+type Resolve<'a> = Box<dyn FnOnce(&State) -> Result<Spec, Refusal> + Send + 'a>;
 
 /// The default lock wait.
 const LOCK_WAIT_DEFAULT_MS: u64 = 5 * 60_000;
@@ -162,11 +166,16 @@ impl Mutation {
 
     /// Begins the transaction, or finds the one with the request's id, and returns its current state. A dry run returns
     /// the plan, computed by the same code from the same view.
-    pub(crate) async fn begin(
+    pub(crate) fn begin<'a>(
         self,
-        core: &Core,
-        resolve: impl FnOnce(&State) -> Result<Spec, Refusal>,
-    ) -> Result<MutationResult, Refusal> {
+        core: &'a Core,
+        resolve: impl FnOnce(&State) -> Result<Spec, Refusal> + Send + 'a,
+    ) -> BoxFuture<'a, Result<MutationResult, Refusal>> {
+        Box::pin(self.resolve_and_begin(core, Box::new(resolve)))
+    }
+
+    /// `resolve` is boxed so that this is compiled once, and not once for each RPC.
+    async fn resolve_and_begin(self, core: &Core, resolve: Resolve<'_>) -> Result<MutationResult, Refusal> {
         let call = Call::begin(core);
         let view = call.read().await?;
         let state = &view.state;

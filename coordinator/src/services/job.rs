@@ -63,7 +63,7 @@ async fn change(
     header: Option<v1::MutationHeader>,
     hash: RequestHash,
     job: &str,
-    change: impl FnOnce(TxnId) -> ThrottleChange,
+    change: impl FnOnce(TxnId) -> ThrottleChange + Send,
 ) -> Result<MutationResult, Refusal> {
     let mutation = Mutation::parse(header, hash.text("job", job))?;
     mutation.begin(core, |state| Ok(Spec::Throttle(change(job_lookup::job(state, job)?.id)))).await

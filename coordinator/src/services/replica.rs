@@ -137,7 +137,7 @@ async fn begin(
     header: Option<v1::MutationHeader>,
     hash: RequestHash,
     name: &str,
-    change: impl FnOnce(&State, &Name) -> Result<ReplicaChange, Refusal>,
+    change: impl FnOnce(&State, &Name) -> Result<ReplicaChange, Refusal> + Send,
 ) -> Result<MutationResult, Refusal> {
     let name = resolve::new_name(name)?;
     Mutation::parse(header, hash)?.begin(core, |state| Ok(Spec::Replica { change: change(state, &name)?, name })).await

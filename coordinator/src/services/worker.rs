@@ -47,7 +47,7 @@ async fn change(
     kind: &str,
     worker: &str,
     is_meant: fn(&Worker) -> bool,
-    change: impl FnOnce(WorkerId) -> WorkerChange,
+    change: impl FnOnce(WorkerId) -> WorkerChange + Send,
 ) -> Result<MutationResult, Refusal> {
     let mutation = Mutation::parse(header, RequestHash::of(kind).text("worker", worker))?;
     let resolve = |state: &_| {

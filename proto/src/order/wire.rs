@@ -51,7 +51,7 @@ pub fn encoded(value: &impl Serialize) -> Bytes {
 }
 
 pub fn decoded<T: DeserializeOwned>(encoded: &[u8]) -> Result<T, Malformed> {
-    rmp_serde::from_slice(encoded).map_err(|error| Malformed(format!("this version cannot decode it: {error}")))
+    crate::msgpack::decode(encoded).map_err(|error| Malformed(format!("this version cannot decode it: {error}")))
 }
 
 /// The fields of an assignment that every set repeats.
@@ -80,7 +80,7 @@ pub fn assignment(assignment: &Assignment, previous: Option<&Assignment>) -> v1:
 
 pub fn read_assignment(message: &v1::Assignment) -> Result<Assignment, Malformed> {
     let token = message.token.parse().map_err(|error| Malformed(format!("{error}")))?;
-    let decoded: Assignment = rmp_serde::from_slice(&message.encoded)
+    let decoded: Assignment = crate::msgpack::decode(&message.encoded)
         .map_err(|error| Malformed(format!("this version cannot decode its order: {error}")))?;
     Ok(Assignment { token, stop: message.stop, pace: read_pace(message), ..decoded })
 }

@@ -167,7 +167,7 @@ pub(crate) fn encode_membership(membership: &Membership) -> io::Result<Vec<u8>> 
 }
 
 pub(crate) fn decode_membership(bytes: &[u8]) -> Option<Membership> {
-    let members: Members = rmp_serde::from_slice(bytes).ok()?;
+    let members: Members = sdm_proto::msgpack::decode(bytes).ok()?;
     if members.configs.is_empty() && members.nodes.is_empty() {
         return Some(Membership::default());
     }

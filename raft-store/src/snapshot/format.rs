@@ -160,7 +160,7 @@ fn encode_header(header: &Header) -> io::Result<Vec<u8>> {
 
 fn decode_header(bytes: &[u8]) -> Result<Header, SnapshotError> {
     let stored: StoredHeader =
-        rmp_serde::from_slice(bytes).map_err(|_| SnapshotError::Damaged("the header is malformed"))?;
+        sdm_proto::msgpack::decode(bytes).map_err(|_| SnapshotError::Damaged("the header is malformed"))?;
     if stored.format > FORMAT {
         return Err(SnapshotError::Newer(stored.format));
     }

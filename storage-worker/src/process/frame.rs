@@ -308,7 +308,8 @@ where
     };
     let shared = slot.checked_sub(1).map(take).transpose()?;
     let header = exactly(reader, header_bytes).await?;
-    let header = rmp_serde::from_slice(&header).map_err(|error| broken(format!("a frame cannot be read: {error}")))?;
+    let header =
+        sdm_proto::msgpack::decode(&header).map_err(|error| broken(format!("a frame cannot be read: {error}")))?;
     let payload = match shared {
         Some(payload) => payload,
         None => exactly(reader, payload_bytes).await?,

@@ -174,7 +174,7 @@ pub(in crate::services) async fn begin_deletion(
     core: &Core,
     header: Option<v1::MutationHeader>,
     hash: RequestHash,
-    which: impl Fn(&State) -> Result<sdm_proto::ids::DiskId, Refusal>,
+    which: impl Fn(&State) -> Result<sdm_proto::ids::DiskId, Refusal> + Sync,
 ) -> Result<MutationResult, Refusal> {
     let mutation = Mutation::parse(header, hash)?;
     let view = Call::begin(core).read().await?;

@@ -46,7 +46,7 @@ pub(crate) async fn change(
     header: Option<v1::MutationHeader>,
     kind: &str,
     domain: &str,
-    change: impl FnOnce(DomainId) -> DomainChange,
+    change: impl FnOnce(DomainId) -> DomainChange + Send,
 ) -> Result<MutationResult, Refusal> {
     let mutation = Mutation::parse(header, RequestHash::of(kind).text("domain", domain))?;
     let resolve = |state: &State| Ok(Spec::Domain(change(resolve::domain(state, domain)?.id)));

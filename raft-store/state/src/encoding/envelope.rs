@@ -86,7 +86,7 @@ fn open<T: DeserializeOwned>(kind: u8, bytes: &[u8]) -> Result<T, EnvelopeError>
         return Err(EnvelopeError::WrongKind { found: char::from(*found), expected: char::from(kind) });
     }
     let version = readable(u16::from_be_bytes([*high, *low]))?;
-    rmp_serde::from_slice(body).map_err(|error| not_decoded(version, &error.to_string()))
+    sdm_proto::msgpack::decode(body).map_err(|error| not_decoded(version, &error.to_string()))
 }
 
 fn readable(version: u16) -> Result<u16, EnvelopeError> {

@@ -63,7 +63,7 @@ fn decode<T: DeserializeOwned>(kind: &[u8; 8], bytes: &[u8]) -> Option<T> {
     if number(CHECKSUM_OFFSET)? != checksum(&bytes[..CHECKSUM_OFFSET], body) {
         return None;
     }
-    rmp_serde::from_slice(body).ok()
+    sdm_proto::msgpack::decode(body).ok()
 }
 
 fn checksum(head: &[u8], body: &[u8]) -> u32 {
