@@ -1,4 +1,7 @@
 //! Parses the command line, runs the command, and turns its result into an exit code.
+//!
+//! Each enum of subcommands has `defer = true`, so clap builds only the options of the command that runs. A doc comment
+//! on a struct of options would then replace that command's description, so those structs have plain comments.
 
 use crate::commands::Command;
 use crate::commands::LockCommand;
@@ -32,7 +35,6 @@ use std::io::Write;
 /// demo` to try it.
 #[derive(Parser, Debug)]
 #[command(name = "sdm", version, arg_required_else_help = true)]
-#[command(mut_args(ignoring_case), mut_subcommands(all_ignoring_case))]
 pub struct Cli {
     #[command(flatten)]
     pub global: GlobalOptions,
@@ -42,7 +44,8 @@ pub struct Cli {
 
 /// Parses the arguments of this process and runs the command.
 pub fn run(run_server: ServerRunner) -> ExitCode {
-    let matches = match command_line().try_get_matches() {
+    // Only help and errors need the whole tree, and building it takes longer than most commands.
+    let matches = match Cli::command().try_get_matches().or_else(|_| command_line().try_get_matches()) {
         Ok(matches) => matches,
         Err(error) => return usage(without_global_options(error), requested_format(std::env::args_os())),
     };
@@ -69,17 +72,14 @@ fn configure(mut cli: Cli, matches: &clap::ArgMatches) -> Result<Cli, Failure> {
 
 /// The full command tree, with examples and the exit codes in the help.
 pub fn command_line() -> clap::Command {
-    with_examples(Cli::command()).after_long_help(exit_codes_text())
+    with_full_help(Cli::command())
 }
 
-/// Makes an option with a fixed set of values accept them in any letter case.
-fn ignoring_case(argument: clap::Arg) -> clap::Arg {
-    let has_choices = argument.get_action().takes_values() && !argument.get_possible_values().is_empty();
-    argument.ignore_case(has_choices)
-}
-
-fn all_ignoring_case(command: clap::Command) -> clap::Command {
-    command.mut_args(ignoring_case).mut_subcommands(all_ignoring_case)
+/// Builds every subcommand, and adds the examples and the exit codes.
+pub(crate) fn with_full_help(root: clap::Command) -> clap::Command {
+    let mut tree = root.after_long_help(exit_codes_text());
+    tree.build();
+    with_examples(tree)
 }
 
 fn execute(cli: Cli, stale_use: &StaleUse, run_server: ServerRunner) -> ExitCode {
@@ -246,6 +246,32 @@ mod tests {
     #[test]
     fn command_tree_is_valid() {
         command_line().debug_assert();
+    }
+
+    fn assert_choices_ignore_case(command: &clap::Command) {
+        for argument in command.get_arguments() {
+            let has_choices = argument.get_action().takes_values() && !argument.get_possible_values().is_empty();
+            assert!(!has_choices || argument.is_ignore_case_set(), "{argument} of {command} needs ignore_case");
+        }
+        for subcommand in command.get_subcommands() {
+            assert_choices_ignore_case(subcommand);
+        }
+    }
+
+    #[test]
+    fn every_fixed_set_of_values_is_accepted_in_any_letter_case() {
+        assert_choices_ignore_case(&command_line());
+    }
+
+    #[test]
+    fn no_options_of_a_subcommand_are_built_before_it_runs() {
+        let mut commands = vec![Cli::command()];
+        while let Some(command) = commands.pop() {
+            for subcommand in command.get_subcommands() {
+                assert_eq!(subcommand.get_arguments().count(), 0, "the subcommands of {command} need `defer = true`");
+                commands.push(subcommand.clone());
+            }
+        }
     }
 
     #[test]

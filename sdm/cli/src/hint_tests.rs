@@ -206,7 +206,6 @@ fn sample_value(before: Option<&str>, word: &str) -> String {
 /// Whether the arguments are only a command name and, optionally, names of its options.
 fn is_name(arguments: &[String]) -> bool {
     let mut tree = command_line();
-    tree.build();
     for word in arguments.iter().skip(1) {
         let option = word.strip_prefix("--").map(|name| tree.get_arguments().any(|own| own.get_long() == Some(name)));
         match (option, tree.find_subcommand(word)) {
@@ -230,7 +229,8 @@ fn parse_error(mention: &Mention) -> Option<String> {
 }
 
 fn nouns() -> Vec<String> {
-    command_line().get_subcommands().map(|command| command.get_name().to_owned()).collect()
+    let tree = command_line();
+    tree.get_subcommands().map(|command| command.get_name().to_owned()).filter(|name| name != "help").collect()
 }
 
 #[test]

@@ -83,8 +83,7 @@ fn command_section(command: &Command, shared: &BTreeMap<String, usize>) -> Strin
 
 #[test]
 fn the_cli_reference_is_current() {
-    let mut root = command_line();
-    root.build();
+    let root = command_line();
     let commands = descendants(&root);
     let mut shared = BTreeMap::new();
     for arg in commands.iter().flat_map(|command| own_arguments(command)).filter(|arg| !arg.is_positional()) {

@@ -25,6 +25,7 @@ use sdm_state::feature_level::LEVEL_8;
 use serde::Serialize;
 
 #[derive(Subcommand, Debug)]
+#[command(defer = true)]
 pub enum JobCommand {
     /// List jobs with their live progress
     List,
@@ -74,7 +75,7 @@ pub struct ChangeJob {
     change: Change,
 }
 
-/// The argument of the commands that set a limit.
+// The argument of the commands that set a limit.
 #[derive(Args, Debug)]
 pub struct RateArg {
     /// Bytes per second, such as 50M, 50MiB/s or 1G; "none" removes the limit

@@ -16,6 +16,7 @@ use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::cluster_service_client::ClusterServiceClient;
 
 #[derive(Subcommand, Debug)]
+#[command(defer = true)]
 pub enum MemberCommand {
     /// List members, including unreachable and expected ones
     List,

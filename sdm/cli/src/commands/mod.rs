@@ -58,6 +58,7 @@ use futures_util::future::LocalBoxFuture;
 use std::future::ready;
 
 #[derive(Subcommand, Debug)]
+#[command(defer = true)]
 pub enum Command {
     #[command(flatten)]
     Server(server::ServerCommand),

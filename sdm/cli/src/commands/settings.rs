@@ -32,6 +32,7 @@ pub struct SettingsCommand {
 }
 
 #[derive(Subcommand, Debug)]
+#[command(defer = true)]
 enum SettingsVerb {
     /// List all settings with their values, defaults and meanings
     List,

@@ -25,6 +25,7 @@ use sdm_proto::wire::v1::snapshot_service_client::SnapshotServiceClient;
 use serde::Serialize;
 
 #[derive(Subcommand, Debug)]
+#[command(defer = true)]
 pub enum SnapshotCommand {
     /// Create a snapshot of a disk, also while a VM runs on it
     Create(CreateSnapshot),

@@ -24,6 +24,7 @@ use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::template_service_client::TemplateServiceClient;
 
 #[derive(Subcommand, Debug)]
+#[command(defer = true)]
 pub enum TemplateCommand {
     /// Create a template from a disk, leaving the disk unchanged
     Make(MakeTemplate),
@@ -55,7 +56,7 @@ pub struct MakeTemplate {
     #[arg(long, value_name = "DOMAIN")]
     to: Option<String>,
     /// Format of the template [default: the disk's format]
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, ignore_case = true)]
     format: Option<DiskFormat>,
     /// Use this snapshot (name or id) instead of the current content
     #[arg(long, value_name = "SNAPSHOT")]

@@ -27,6 +27,7 @@ use sdm_proto::wire::v1::RetryTransactionRequest;
 use serde::Serialize;
 
 #[derive(Subcommand, Debug)]
+#[command(defer = true)]
 pub enum TxnCommand {
     /// List transactions, newest last
     ///

@@ -19,6 +19,7 @@ use sdm_proto::wire::v1::volume_service_client::VolumeServiceClient;
 use uuid::Uuid;
 
 #[derive(Subcommand, Debug)]
+#[command(defer = true)]
 pub enum VolumeCommand {
     /// Show a volume, the disks that use it and its locations
     Show {

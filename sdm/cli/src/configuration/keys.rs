@@ -1,10 +1,13 @@
 //! The keys of the configuration file. They are derived from the command-line options, so a new option is also a key.
 
-use crate::cli::Cli;
+use crate::commands::server::args::CoordinatorCommand;
+use crate::commands::worker::WorkerCommand;
+use crate::options::GlobalOptions;
 use crate::values::nearest;
 use clap::Arg;
 use clap::ArgAction;
-use clap::CommandFactory;
+use clap::Args;
+use clap::Command;
 use clap::ValueHint;
 use std::sync::LazyLock;
 
@@ -53,12 +56,16 @@ const PER_PROCESS: &str = "tls-dir";
 const PER_COMMAND: [&str; 2] = ["config", "stale"];
 
 pub static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
-    let root = Cli::command();
+    let root = GlobalOptions::augment_args(Command::new("sdm"));
     let mut keys = Vec::new();
     for section in [Section::Global, Section::Member, Section::Worker] {
-        let own = root.find_subcommand(section.command()).into_iter().flat_map(clap::Command::get_arguments);
+        let own = match section {
+            Section::Global => Command::new("sdm"),
+            Section::Member => CoordinatorCommand::augment_args(Command::new("coordinator")),
+            Section::Worker => WorkerCommand::augment_args(Command::new("worker")),
+        };
         let is_wanted = |option: &&Arg| section == Section::Global || option.get_long() == Some(PER_PROCESS);
-        for option in own.chain(root.get_arguments().filter(is_wanted)) {
+        for option in own.get_arguments().chain(root.get_arguments().filter(is_wanted)) {
             if let Some(long) = option.get_long().filter(|long| !PER_COMMAND.contains(long) && !option.is_hide_set()) {
                 keys.push(Key { section, name: section.qualify(&long.replace('-', "_")), option: option.clone() });
             }

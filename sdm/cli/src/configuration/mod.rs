@@ -34,7 +34,7 @@ pub const NO_FILE: &str = "none";
 /// These commands need no cluster or create the file, so a mistake in the file must not stop them.
 const WITHOUT_FILE: [&str; 8] = ["completions", "demo", "exit-codes", "generate", "init", "join", "offline", "version"];
 
-/// Overrides for the keys of `[member]` and `[worker]`.
+// Overrides for the keys of `[member]` and `[worker]`.
 #[derive(clap::Args, Debug)]
 pub struct Overrides {
     /// Override a key, such as member.listen=10.0.0.1:7400; an empty value unsets it. Variables such as

@@ -15,6 +15,7 @@ use crate::output::Failure;
 use clap::Subcommand;
 
 #[derive(Subcommand, Debug)]
+#[command(defer = true)]
 pub enum BackupCommand {
     /// Write a backup of the cluster's state to a file
     ///

@@ -19,6 +19,7 @@ use crate::output::Failure;
 use clap::Subcommand;
 
 #[derive(Subcommand, Debug)]
+#[command(defer = true)]
 pub enum BenchCommand {
     /// Measure the rate of lock operations
     ///

@@ -32,6 +32,7 @@ use std::path::PathBuf;
 const INPUT_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Subcommand, Debug)]
+#[command(defer = true)]
 pub enum CertCommand {
     /// Create a certificate authority (CA), without a cluster
     Ca {

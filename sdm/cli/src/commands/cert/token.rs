@@ -26,6 +26,7 @@ use std::io::Read;
 use std::path::PathBuf;
 
 #[derive(Subcommand, Debug)]
+#[command(defer = true)]
 pub enum TokenCommand {
     /// Create a single-use join token
     ///

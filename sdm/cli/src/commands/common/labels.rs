@@ -11,7 +11,7 @@ use sdm_state::tables::labels::LabelChange;
 use sdm_state::tables::labels::LabelFilter;
 use std::collections::HashMap;
 
-/// The option of commands that create a disk.
+// The option of commands that create a disk.
 #[derive(clap::Args, Debug, Default)]
 pub struct NewLabels {
     /// Label the new disk; repeat the option or separate labels with commas
@@ -30,7 +30,7 @@ impl NewLabels {
     }
 }
 
-/// The option of lists.
+// The option of lists.
 #[derive(clap::Args, Debug)]
 pub struct LabelConditions {
     /// Filter by label: KEY=VALUE, KEY!=VALUE, KEY or !KEY. Repeat the option or separate conditions with commas; all

@@ -13,7 +13,7 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1::MutationHeader;
 use sdm_proto::wire::v1::UnderToken;
 
-/// Options of every command that changes something.
+// Options of every command that changes something.
 #[derive(Args, Debug, Clone, Default)]
 pub struct Mutation {
     /// Set the request id. Repeating a command with the same id is safe for one day or 10,000 changes; after that, ids
@@ -34,7 +34,7 @@ pub struct Mutation {
     dry_run: bool,
 }
 
-/// Options of every command that can start a job.
+// Options of every command that can start a job.
 #[derive(Args, Debug, Clone, Default)]
 pub struct JobMutation {
     /// Limit the job to this many bytes per second, such as 50M; `sdm job limit` changes it later

@@ -22,7 +22,7 @@ use tonic::Status;
 /// How long a member may hold the response to a short operation. After twice this time, the client also asks another one.
 pub const OUTCOME_WAIT_MS: u32 = 250;
 
-/// Whether a command waits for the outcome.
+// Whether a command waits for the outcome.
 #[derive(clap::Args, Debug, Clone, Default)]
 pub struct Waiting {
     /// Return as soon as the transaction is recorded, without waiting for its outcome
@@ -30,7 +30,7 @@ pub struct Waiting {
     no_wait: bool,
 }
 
-/// Options of every mutation that transfers no data.
+// Options of every mutation that transfers no data.
 #[derive(clap::Args, Debug, Clone, Default)]
 pub struct Change<M: clap::Args = Mutation> {
     #[command(flatten)]

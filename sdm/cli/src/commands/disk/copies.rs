@@ -32,7 +32,7 @@ pub struct CopyDisk {
     #[arg(long, value_name = "DOMAIN")]
     to: Option<String>,
     /// Format of the new disk [default: the source's format]
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, ignore_case = true)]
     format: Option<DiskFormat>,
     /// Allocate all blocks
     #[arg(long)]
@@ -87,7 +87,7 @@ pub struct ConvertDisk {
     /// Disk name or id
     disk: String,
     /// New format
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, ignore_case = true)]
     format: DiskFormat,
     /// Allocate all blocks
     #[arg(long)]

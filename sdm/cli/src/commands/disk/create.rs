@@ -28,7 +28,7 @@ pub struct CreateDisk {
     #[arg(long, value_name = "SIZE", allow_hyphen_values = true)]
     size: String,
     /// Format of the new disk [default: raw, or qcow2 in a block domain]
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, ignore_case = true)]
     format: Option<DiskFormat>,
     /// Allocate all blocks; a raw disk in a block domain always has them
     #[arg(long)]

@@ -67,16 +67,16 @@ pub struct ExportDisk {
     #[arg(long, value_name = "FILE", requires = "since")]
     backing: Option<String>,
     /// The format of that file [default: qcow2]
-    #[arg(long, value_enum, value_name = "FORMAT", requires = "since")]
+    #[arg(long, value_enum, ignore_case = true, value_name = "FORMAT", requires = "since")]
     backing_format: Option<DiskFormat>,
     /// Export a single image of this format, whatever the disk's format and chain
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, ignore_case = true)]
     format: Option<DiskFormat>,
     /// Export a single raw image, unless --format names another format
     #[arg(long, conflicts_with = "since")]
     collapse: bool,
     /// Compress the image
-    #[arg(long, value_enum, value_name = "METHOD")]
+    #[arg(long, value_enum, ignore_case = true, value_name = "METHOD")]
     compress: Option<Compression>,
     /// Overwrite FILE if it exists or is a block device, unless it is in use
     #[arg(long)]

@@ -92,7 +92,7 @@ pub struct ImportDisk {
     domain: Option<String>,
     /// Format of the image. State raw for a disk that a guest wrote, because the guest controls its first bytes
     /// [default: detected]
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, ignore_case = true)]
     format: Option<ImageFormat>,
     /// Decompress gzip, xz and zstd also with --format raw, which otherwise imports FILE unchanged
     #[arg(long)]

@@ -30,6 +30,7 @@ use clap::Subcommand;
 use futures_util::future::LocalBoxFuture;
 
 #[derive(Subcommand, Debug)]
+#[command(defer = true)]
 pub enum DiskCommand {
     /// Create an empty disk
     Create(CreateDisk),

@@ -22,6 +22,7 @@ const POLL: Duration = Duration::from_millis(200);
 const POLLS_MAX: usize = 150;
 
 #[derive(Subcommand, Debug)]
+#[command(defer = true)]
 pub enum FencingCommand {
     /// Give each host a key, and reserve the domain's LUNs for those keys
     ///

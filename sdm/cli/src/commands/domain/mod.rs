@@ -47,6 +47,7 @@ use sdm_proto::wire::v1::set_domain_request::Retention;
 use serde::Serialize;
 
 #[derive(Subcommand, Debug)]
+#[command(defer = true)]
 pub enum DomainCommand {
     /// Create an empty storage domain in a directory, or on LUNs, that a worker can access
     ///

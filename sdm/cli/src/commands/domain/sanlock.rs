@@ -20,6 +20,7 @@ use sdm_state::feature_level::LEVEL_8;
 use sdm_state::tables::leases::IO_TIMEOUT_MAX_S;
 
 #[derive(Subcommand, Debug)]
+#[command(defer = true)]
 pub enum SanlockCommand {
     /// Initialize a domain's leases, and wait until a worker has joined its lockspace
     ///

@@ -21,6 +21,7 @@ use crate::output::Failure;
 use clap::Subcommand;
 
 #[derive(Subcommand, Debug)]
+#[command(defer = true)]
 pub enum GcCommand {
     /// Summarize garbage by kind, state and domain, and show what blocks its deletion
     Status,

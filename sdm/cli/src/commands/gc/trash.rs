@@ -23,6 +23,7 @@ use sdm_proto::wire::v1::gc_service_client::GcServiceClient;
 use serde::Serialize;
 
 #[derive(Subcommand, Debug)]
+#[command(defer = true)]
 pub enum TrashCommand {
     /// List deleted disks that are still retained
     List {

@@ -5,10 +5,12 @@
 
 mod man;
 
-use crate::cli::command_line;
+use crate::cli::Cli;
+use crate::cli::with_full_help;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use clap::Args;
+use clap::CommandFactory;
 use clap::Subcommand;
 use clap::ValueEnum;
 use prost::Message;
@@ -37,6 +39,7 @@ enum Shell {
 }
 
 #[derive(Subcommand, Debug)]
+#[command(defer = true)]
 pub enum GenerateCommand {
     /// Write a manual page for each command
     Man {
@@ -52,7 +55,7 @@ pub enum GenerateCommand {
 
 /// The `help` subcommands would repeat the whole tree.
 fn tree() -> clap::Command {
-    command_line().disable_help_subcommand(true)
+    with_full_help(Cli::command().disable_help_subcommand(true))
 }
 
 impl CompletionsCommand {
@@ -76,9 +79,7 @@ impl GenerateCommand {
     pub fn run(self) -> Result<ExitCode, Failure> {
         match self {
             Self::Man { dir } => {
-                let mut root = tree();
-                root.build();
-                let written = std::fs::create_dir_all(&dir).and_then(|()| man::write_pages(&root, &dir));
+                let written = std::fs::create_dir_all(&dir).and_then(|()| man::write_pages(&tree(), &dir));
                 written.map_err(|error| cannot_write(&dir, &error))?;
             }
             Self::Descriptors { file } => write_descriptors(&file).map_err(|error| cannot_write(&file, &error))?,

@@ -30,6 +30,7 @@ use steps::Steps;
 use system::Service;
 
 #[derive(Subcommand, Debug)]
+#[command(defer = true)]
 pub enum HostCommand {
     /// Prepare this host to run VMs, start its service, and list what was changed
     ///

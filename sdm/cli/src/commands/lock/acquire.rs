@@ -72,7 +72,14 @@ pub struct AcquireLock {
     #[arg(required = true, value_name = "RESOURCE[:MODE]")]
     resources: Vec<String>,
     /// Mode for resources that do not specify one: exclusive, shared, intent exclusive or intent shared
-    #[arg(long, value_enum, default_value = "X", value_name = "X|S|IX|IS", hide_possible_values = true)]
+    #[arg(
+        long,
+        value_enum,
+        ignore_case = true,
+        default_value = "X",
+        value_name = "X|S|IX|IS",
+        hide_possible_values = true
+    )]
     mode: LockMode,
     /// How long to wait for the lock [default: do not wait]
     #[arg(long, value_name = "DURATION")]

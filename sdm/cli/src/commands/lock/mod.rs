@@ -25,6 +25,7 @@ use sdm_proto::refusal::Refusal;
 use std::ffi::OsString;
 
 #[derive(Subcommand, Debug)]
+#[command(defer = true)]
 pub enum LockCommand {
     /// List held and waiting locks in request order
     List,

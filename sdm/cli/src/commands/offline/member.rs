@@ -56,7 +56,7 @@ pub struct Replay {
     #[arg(long, value_name = "INDEX")]
     to: Option<u64>,
     /// Print the rows of this table instead, one JSON object per line
-    #[arg(long, value_name = "TABLE", value_parser = clap::builder::PossibleValuesParser::new(TABLES))]
+    #[arg(long, value_name = "TABLE", value_parser = clap::builder::PossibleValuesParser::new(TABLES), ignore_case = true)]
     dump: Option<String>,
 }
 

@@ -14,6 +14,7 @@ use crate::output::Failure;
 use clap::Subcommand;
 
 #[derive(Subcommand, Debug)]
+#[command(defer = true)]
 pub enum OfflineCommand {
     /// Show a member's identity, log and snapshot
     Dump(member::Dump),

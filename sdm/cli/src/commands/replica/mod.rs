@@ -30,6 +30,7 @@ use crate::values::parse_name;
 use crate::views::ReplicaDetail;
 
 #[derive(Subcommand, Debug)]
+#[command(defer = true)]
 pub enum ReplicaCommand {
     /// Create a replica of disks or of a running VM, optionally with a schedule
     Create(settings::CreateReplica),

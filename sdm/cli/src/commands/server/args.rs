@@ -32,7 +32,7 @@ pub struct JoinCommand {
 #[derive(Args, Debug)]
 pub struct ServeCommand {
     /// Run only the member or only the worker
-    #[arg(long, value_enum, value_name = "PART")]
+    #[arg(long, value_enum, ignore_case = true, value_name = "PART")]
     pub only: Option<Section>,
     /// Create a new cluster if the member's data directory is empty; not needed after `sdm init`
     #[arg(long)]
@@ -45,6 +45,7 @@ pub struct ServeCommand {
 }
 
 #[derive(Subcommand, Debug)]
+#[command(defer = true)]
 pub enum ConfigCommand {
     /// Validate the configuration as `sdm serve` would, and name the file, line and key of a mistake
     Check(Overrides),

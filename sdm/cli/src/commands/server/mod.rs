@@ -24,6 +24,7 @@ use futures_util::future::LocalBoxFuture;
 pub type ServerRunner = fn(ServerCommand, &GlobalOptions, Shutdown) -> LocalBoxFuture<'_, Result<ExitCode, Failure>>;
 
 #[derive(Subcommand, Debug)]
+#[command(defer = true)]
 pub enum ServerCommand {
     /// Set up the first host of a new cluster, and print join tokens for the others
     ///

@@ -28,7 +28,7 @@ pub struct DiskXml {
     #[arg(long, value_name = "NAME")]
     device: Option<String>,
     /// The bus [default: the usual one for the device's name]
-    #[arg(long, value_name = "BUS", value_parser = ["virtio", "scsi", "sata", "usb", "ide"])]
+    #[arg(long, value_name = "BUS", value_parser = ["virtio", "scsi", "sata", "usb", "ide"], ignore_case = true)]
     bus: Option<String>,
     /// Make the disk read-only, which allows other readers
     #[arg(long)]

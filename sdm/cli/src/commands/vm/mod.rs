@@ -30,6 +30,7 @@ use sdm_client::services;
 use sdm_proto::wire::v1;
 
 #[derive(Subcommand, Debug)]
+#[command(defer = true)]
 pub enum VmCommand {
     /// Store a libvirt definition in the cluster, or replace it
     Define(definitions::DefineVm),

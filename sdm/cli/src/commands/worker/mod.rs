@@ -49,7 +49,7 @@ use std::time::Instant;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-/// The options of the worker process. A subcommand needs none of them.
+// The options of the worker process. A subcommand needs none of them.
 #[derive(Args, Debug)]
 #[command(subcommand_negates_reqs = true)]
 pub struct WorkerCommand {
@@ -91,6 +91,7 @@ pub struct WorkerCommand {
 }
 
 #[derive(Subcommand, Debug)]
+#[command(defer = true)]
 pub enum WorkerVerb {
     /// List workers and the domains that they can access
     List {
