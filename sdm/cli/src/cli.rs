@@ -275,6 +275,12 @@ mod tests {
     }
 
     #[test]
+    fn the_help_lists_the_global_options_last() {
+        let help = command_line().try_get_matches_from(["sdm", "disk", "move", "-h"]).unwrap_err().to_string();
+        assert!(help.find("Change options:").unwrap() < help.find("Global options:").unwrap(), "{help}");
+    }
+
+    #[test]
     fn global_options_parse_before_or_after_the_noun() {
         for line in [
             "sdm -o json --endpoints a:1,b:1 disk list",

@@ -148,12 +148,22 @@ const EXAMPLES: &[&str] = &[
 /// Adds the entries of `EXAMPLES` to the command tree.
 #[must_use]
 pub fn with_examples(tree: Command) -> Command {
-    EXAMPLES.iter().fold(tree, |tree, example| {
+    let tree = EXAMPLES.iter().fold(tree, |tree, example| {
         let (path, arguments) = example.split_once('|').unwrap_or((example, ""));
         let words: Vec<&str> = path.split(' ').collect();
         let line = format!("Example: sdm {path} {arguments}");
         add_example(tree, &words, line.trim_end())
-    })
+    });
+    with_help_last(tree)
+}
+
+/// `mut_subcommand` moves a subcommand to the end of the list that an error prints.
+fn with_help_last(command: Command) -> Command {
+    let command = command.mut_subcommands(with_help_last);
+    match command.find_subcommand("help") {
+        Some(_) => command.mut_subcommand("help", |help| help),
+        None => command,
+    }
 }
 
 fn add_example(command: Command, words: &[&str], line: &str) -> Command {

@@ -30,6 +30,23 @@ pub const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
 /// The permission bits for group and others.
 const GROUP_AND_OTHERS: u32 = 0o077;
 
+/// The help lists groups of options in the order of their first option, and a deferred command has the global ones first.
+pub(crate) trait HelpOrder {
+    fn global_options_last(self) -> Self;
+}
+
+impl HelpOrder for clap::Command {
+    fn global_options_last(mut self) -> Self {
+        let global = self.get_arguments().filter(|argument| argument.is_global_set());
+        let ids: Vec<clap::Id> = global.map(|argument| argument.get_id().clone()).collect();
+        for id in ids {
+            // This moves the option to the end.
+            self = self.mut_arg(id, |argument| argument);
+        }
+        self
+    }
+}
+
 /// Options that are accepted before or after the subcommand.
 #[derive(clap::Args, Debug, Clone)]
 pub struct GlobalOptions {

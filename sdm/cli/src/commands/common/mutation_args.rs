@@ -1,5 +1,6 @@
 //! The options that all mutations share, and the header that is built from them.
 
+use crate::options::HelpOrder;
 use crate::values::milliseconds;
 use crate::values::parse_duration;
 use crate::values::parse_rate;
@@ -15,6 +16,7 @@ use sdm_proto::wire::v1::UnderToken;
 
 // Options of every command that changes something.
 #[derive(Args, Debug, Clone, Default)]
+#[command(global_options_last())]
 pub struct Mutation {
     /// Set the request id. Repeating a command with the same id is safe for one day or 10,000 changes; after that, ids
     /// from `sdm request-id` are refused [default: random]
