@@ -287,8 +287,8 @@ impl Plan {
             members,
             spares,
             workers,
-            // Two seeds in three start with a rolling upgrade. Only the previous level is supported.
-            levels_behind: random.random_range(0..=2_u32).min(1),
+            // Two seeds in three start with a rolling upgrade. One begins at the previous level, and one at the level before it.
+            levels_behind: random.random_range(0..=2_u32),
             client_hosts,
             timing,
             log_cut,

@@ -116,8 +116,8 @@ async fn confirm_here(core: &Core) -> Attempt<LogId> {
 
 /// Whether a majority answered requests that `leader` sent after `since`.
 ///
-/// openraft takes an answer as confirming every request that it covers, even an empty one that was sent later. That is
-/// safe only while followers wait for the leader's lease, which they do not after a restart or in a fast failover.
+/// openraft may assume that followers wait for the leader's lease. In a fast failover they do not, so a read checks for
+/// itself that the answers are newer than the read.
 fn is_followed_since(core: &Core, leader: LeaderId, since: Instant) -> bool {
     let mut followers = core.inner.peers.acknowledgements().followers_since(leader, since);
     followers.insert(core.node_id());
