@@ -21,7 +21,7 @@ use std::time::Instant;
 pub fn run() {
     let volumes = setting("SDM_BENCH_VOLUMES", 10_000_u32);
     for layers in list::<u32>("SDM_BENCH_LAYERS", "1,4") {
-        let (cluster, disks) = (Cluster::start(&Topology::standard()), volumes / layers);
+        let (cluster, disks) = (Cluster::start(&Topology::three_members()), volumes / layers);
         let domain = OvirtDomain::new(&cluster.scratch().dir("data"), 1, "data", 5);
         domain.fill(disks, layers);
         measure(&cluster, &format!("domain attach {} --local", host::text(&domain.root)), disks, layers);
@@ -34,7 +34,7 @@ pub fn run_block() {
     }
     let volumes = setting("SDM_BENCH_VOLUMES", 1900_u32);
     for layers in list::<u32>("SDM_BENCH_LAYERS", "1,4") {
-        let (cluster, disks) = (Cluster::start(&Topology::standard()), volumes / layers);
+        let (cluster, disks) = (Cluster::start(&Topology::three_members()), volumes / layers);
         let mut group =
             VolumeGroup::create(&cluster.scratch().dir("data"), 1, "data", &[u64::from(volumes + 100) * EXTENT]);
         group.fill(disks, layers);

@@ -150,7 +150,7 @@ pub fn run() {
     if !host::ready("the benchmark of block domains", &[Need::Root, Need::Tool("lvm"), Need::Tool("qemu-img")]) {
         return;
     }
-    let bench = Bench { cluster: Cluster::start(&Topology::standard()) };
+    let bench = Bench { cluster: Cluster::start(&Topology::three_members()) };
     let file = bench.cluster.path("lun");
     File::create(&file).and_then(|file| file.set_len(LUN_BYTES)).expect("a sparse file");
     let device =

@@ -197,7 +197,7 @@ pub fn run() {
     if !is_installed("qemu-img") {
         return println!("SKIPPED: this benchmark compares with qemu-img (Debian package qemu-utils)");
     }
-    let topology = Topology::standard().hosts(&[("host-1", &["left", "right", "xfs"]), ("host-2", &["far"])]);
+    let topology = Topology::three_members().hosts(&[("host-1", &["left", "right", "xfs"]), ("host-2", &["far"])]);
     let bench = Bench { cluster: Cluster::start(&topology) };
     for domain in ["left", "right", "far"] {
         bench.cluster.make_domain(domain);

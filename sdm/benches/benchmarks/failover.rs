@@ -133,7 +133,7 @@ fn load(cluster: &Cluster, clients: u64) -> Option<Started> {
 
 pub fn run() {
     let rounds = setting("SDM_BENCH_ROUNDS", 20);
-    let mut cluster = Cluster::start(&Topology { hosts: Vec::new(), ..Topology::standard() });
+    let mut cluster = Cluster::start(&Topology { hosts: Vec::new(), ..Topology::three_members() });
     let runtime = Runtime::new().expect("a runtime");
     let load = load(&cluster, setting("SDM_BENCH_CLIENTS", 0));
     measure("sdm, leader killed", 0..rounds, |number| round(&mut cluster, &runtime, number, false));

@@ -35,7 +35,7 @@ fn print_idle_memory(cluster: &Cluster, when: &str) {
 }
 
 fn queries(history: Synthetic) {
-    let mut cluster = Cluster::prepare(&Topology::smallest().hosts(&[]));
+    let mut cluster = Cluster::prepare(&Topology::standard().hosts(&[]));
     let begun = Instant::now();
     history.seed(&cluster);
     let bytes = seed::open_archive(&cluster.path("node-a")).condition(0).bytes;
@@ -81,7 +81,7 @@ fn queries(history: Synthetic) {
 }
 
 fn disks_per_second(options: &[&str], seconds: u64) -> f64 {
-    let mut cluster = Cluster::prepare(&Topology::standard());
+    let mut cluster = Cluster::prepare(&Topology::three_members());
     for name in cluster.member_names() {
         cluster.add_options(&name, options);
         cluster.start_node(&name);

@@ -16,7 +16,7 @@ const SETTLE: Duration = Duration::from_secs(10);
 
 pub fn run() {
     let seconds = setting("SDM_BENCH_SECONDS", 60);
-    let cluster = Cluster::start(&Topology::standard());
+    let cluster = Cluster::start(&Topology::three_members());
     cluster.make_domain("d");
     std::thread::sleep(SETTLE);
     let names = cluster.member_names();

@@ -14,7 +14,7 @@ use crate::settings::setting;
 pub fn run() {
     let seconds = setting("SDM_BENCH_SECONDS", 10_u32).to_string();
     let rounds = setting("SDM_BENCH_ROUNDS", 3_u32);
-    let cluster = Cluster::start(&Topology::standard());
+    let cluster = Cluster::start(&Topology::three_members());
     let _daemon = Sanlock::start(&cluster.sanlock_dir("host-1"));
     for name in ["plain", "leased"] {
         cluster.make_domain(name);

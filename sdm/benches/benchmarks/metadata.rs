@@ -178,7 +178,7 @@ pub fn run() {
     let (seconds, rounds) = (setting("SDM_BENCH_SECONDS", 5), setting("SDM_BENCH_ROUNDS", 3));
     let tls = setting("SDM_BENCH_TLS", 0) != 0;
     let domain_counts: Vec<u32> = list("SDM_BENCH_DOMAINS", "1");
-    let cluster = Cluster::start(&Topology { tls, ..Topology::standard() });
+    let cluster = Cluster::start(&Topology { tls, ..Topology::three_members() });
     for name in domain_names(domain_counts.iter().copied().max().unwrap_or(1)) {
         cluster.make_domain(&name);
         cluster.await_reach(&name, &[WORKER]);

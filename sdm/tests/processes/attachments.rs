@@ -13,7 +13,7 @@ use std::path::Path;
 
 /// A cluster with host-1, share-1 and share-2, and the disk web-01 in share-1.
 fn scene() -> (Cluster, Sdm) {
-    let cluster = Cluster::start(&Topology::standard());
+    let cluster = Cluster::start(&Topology::three_members());
     cluster.make_domain("share-1");
     cluster.make_domain("share-2");
     let sdm = cluster.sdm();
@@ -116,7 +116,7 @@ fn lost_client_attachment_stays_unfenced_until_confirmed() {
         if session.is_empty() { Err(format!("{locks:?}")) } else { Ok(()) }
     });
     sdm.done(&["disk", "attach", "web-01", "--host", "host-1", "--session", &session, "--reason", "vm web-01"]);
-    drop(holder.kill());
+    holder.kill();
     until("the session is over", || {
         let items = sdm.done(&["disk", "attachments"]);
         if items["items"][0]["state"] == "unfenced" { Ok(()) } else { Err(items.to_string()) }

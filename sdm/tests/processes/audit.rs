@@ -47,7 +47,7 @@ fn found(audit: &Value) -> Vec<(String, String)> {
 
 #[test]
 fn audit_distinguishes_orphaned_foreign_and_missing_entries() {
-    let cluster = Cluster::start(&Topology::smallest());
+    let cluster = Cluster::start(&Topology::standard());
     let domain_dir = cluster.make_domain("share");
     let (sdm, aside) = (cluster.sdm(), host::Scratch::new("aside"));
     create(&sdm, "there", "share");
@@ -106,7 +106,7 @@ fn audit_distinguishes_orphaned_foreign_and_missing_entries() {
 
 #[test]
 fn audit_during_disk_creation_finds_no_orphan() {
-    let cluster = Cluster::start(&Topology::smallest());
+    let cluster = Cluster::start(&Topology::standard());
     let domain_dir = cluster.make_domain("share");
     let sdm = cluster.sdm();
     for round in 0..3 {
@@ -131,7 +131,7 @@ fn audit_during_disk_creation_finds_no_orphan() {
 
 #[test]
 fn killed_audit_records_each_orphan_as_garbage_once() {
-    let mut cluster = Cluster::start(&Topology::standard());
+    let mut cluster = Cluster::start(&Topology::three_members());
     let domain_dir = cluster.make_domain("share");
     let sdm = cluster.sdm();
     let stays = create(&sdm, "stays", "share");
@@ -150,7 +150,13 @@ fn killed_audit_records_each_orphan_as_garbage_once() {
         let victim = cast.victim(victim, "host-1");
         cluster.kill(&victim);
         cluster.start_node(&victim);
-        command.finish();
+        let finished = command.finish();
+        if finished.code != 0 {
+            assert_eq!(victim, "host-1", "{finished:?}");
+            // The member finds the worker's port closed, or its successor without domains.
+            let refused = finished.refusal();
+            assert!(refused.error["class"] == "unavailable" || refused.reason() == "DOMAIN_UNREACHABLE", "{refused:?}");
+        }
         cluster.await_members(3);
         cluster.await_worker("host-1");
         cluster.await_reach("share", &["host-1"]);
@@ -167,7 +173,7 @@ fn killed_audit_records_each_orphan_as_garbage_once() {
 #[test]
 fn scheduled_audits_report_orphans_once_per_interval_and_collect_nothing() {
     const INTERVAL_MS: u64 = 1_000;
-    let mut cluster = Cluster::start(&Topology::standard());
+    let mut cluster = Cluster::start(&Topology::three_members());
     let domain_dir = cluster.make_domain("share");
     let sdm = cluster.sdm();
     let (images, stays) = (domain_dir.join("images"), create(&sdm, "stays", "share"));

@@ -103,7 +103,7 @@ pub fn await_reach(sdm: &Sdm, domain: &str, reached: bool) {
 
 #[test]
 fn restore_after_losing_all_members_preserves_disks() {
-    let mut cluster = Cluster::start(&Topology::standard());
+    let mut cluster = Cluster::start(&Topology::three_members());
     let dir = cluster.make_domain("share-1");
     let (sdm, image) = (cluster.sdm(), image(&cluster));
     sdm.done(&["disk", "import", text(&image), "--name", "web", "--domain", "share-1", "--format", "raw"]);
@@ -174,7 +174,7 @@ fn restore_after_losing_all_members_preserves_disks() {
     sdm.done(&["disk", "delete", "trash"]);
     sdm.done(&["gc", "run"]);
     // An audit with `--apply` must not delete the newer disk either.
-    sdm.done(&["gc", "audit", "share-1", "--apply"]);
+    sdm.done(&["gc", "audit", "share-1", "--grace", "200ms", "--apply"]);
     sdm.done(&["gc", "run"]);
     assert!(late.is_dir(), "what was made after the backup is never deleted");
     assert!(late.starts_with(&dir));
@@ -197,7 +197,7 @@ fn restore_after_losing_all_members_preserves_disks() {
 #[test]
 fn second_cluster_from_one_backup_cannot_adopt_the_storage() {
     let hosts: &[(&'static str, &'static [&'static str])] = &[("host-1", &[]), ("host-2", &[])];
-    let mut cluster = Cluster::start(&Topology::smallest().hosts(hosts));
+    let mut cluster = Cluster::start(&Topology::standard().hosts(hosts));
     cluster.make_domain("share-1");
     let sdm = cluster.sdm();
     sdm.done(&["disk", "create", "web", "--domain", "share-1", "--size", "1M"]);
@@ -244,7 +244,7 @@ fn second_cluster_from_one_backup_cannot_adopt_the_storage() {
 
 #[test]
 fn cluster_can_be_released_without_an_unreachable_domain() {
-    let mut cluster = Cluster::start(&Topology::smallest());
+    let mut cluster = Cluster::start(&Topology::standard());
     cluster.make_domain("share-1");
     let lost = cluster.make_domain("share-2");
     let sdm = cluster.sdm();
@@ -283,7 +283,7 @@ fn cluster_can_be_released_without_an_unreachable_domain() {
 
 #[test]
 fn invalid_backup_files_are_refused_by_kind() {
-    let cluster = Cluster::start(&Topology::smallest());
+    let cluster = Cluster::start(&Topology::standard());
     let file = cluster.path("state.backup");
     cluster.sdm().done(&["backup", "create", text(&file)]);
     let (no_cluster, spoilt) = (Sdm::default(), cluster.path("spoilt"));

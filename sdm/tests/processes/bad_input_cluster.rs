@@ -18,7 +18,7 @@ use serde_json::Value;
 
 #[test]
 fn duplicate_live_worker_name_is_refused() {
-    let mut cluster = Cluster::start(&Topology::smallest());
+    let mut cluster = Cluster::start(&Topology::standard());
     cluster.make_domain("share-1");
     let before = list(&cluster.sdm(), "worker");
     cluster.add_worker_named("other-directory", "host-1", &[]);
@@ -60,7 +60,7 @@ async fn call_inner_services(member: &str, worker: &str) -> Vec<tonic::Code> {
 
 #[test]
 fn wrong_secret_is_refused() {
-    let mut cluster = Cluster::start(&Topology::standard().secret());
+    let mut cluster = Cluster::start(&Topology::three_members().secret());
     cluster.make_domain("share-1");
     let scratch = Scratch::new("secrets");
     let wrong = scratch.join("wrong");
@@ -113,7 +113,7 @@ fn wrong_secret_is_refused() {
 
 #[test]
 fn member_with_secret_may_listen_beyond_loopback() {
-    let mut cluster = Cluster::prepare(&Topology::standard().hosts(&[]).secret());
+    let mut cluster = Cluster::prepare(&Topology::three_members().hosts(&[]).secret());
     let advertised = cluster.address_of("node-a").to_owned();
     cluster.listen_everywhere("node-a");
     cluster.start_node("node-a");
@@ -132,7 +132,7 @@ fn member_with_secret_may_listen_beyond_loopback() {
 
 #[test]
 fn joining_at_a_worker_is_refused_and_leaves_no_member() {
-    let mut cluster = Cluster::start(&Topology::smallest());
+    let mut cluster = Cluster::start(&Topology::standard());
     cluster.await_worker("host-1");
     cluster.add_joining("node-x", "host-1");
     cluster.start_node("node-x");
@@ -147,7 +147,7 @@ fn joining_at_a_worker_is_refused_and_leaves_no_member() {
 
 #[test]
 fn dead_or_uninitialized_endpoint_is_skipped() {
-    let mut cluster = Cluster::start(&Topology::standard().hosts(&[]));
+    let mut cluster = Cluster::start(&Topology::three_members().hosts(&[]));
     cluster.add_learner("node-l");
     // The new member cannot join, because its contact member is dead.
     cluster.kill("node-a");

@@ -95,7 +95,7 @@ fn a_path_holds_one_domain_of_one_pool() {
     symlink(&path, &link).unwrap();
     create(&sdm, "second", &link, &["--local"]).says(4, "DOMAIN_PATH_IN_USE", &[text(&link)]);
 
-    let other = Cluster::start(&Topology::smallest());
+    let other = Cluster::start(&Topology::standard());
     let pool = text_of(&sdm.done(&["status"]), "pool_id").to_owned();
     let refused = create(&other.sdm(), "stolen", &path, &["--local"]);
     refused.says(5, "OTHER_POOLS_DOMAIN", &[text(&path), &pool]);
@@ -119,7 +119,7 @@ fn a_path_holds_one_domain_of_one_pool() {
 
 #[test]
 fn path_served_by_no_worker_is_refused_with_allowed_paths() {
-    let cluster = Cluster::start(&Topology::smallest().hosts(&[("host-1", &["share-1"])]));
+    let cluster = Cluster::start(&Topology::standard().hosts(&[("host-1", &["share-1"])]));
     let sdm = cluster.sdm();
     let path = cluster.path("share-2");
     let refused = create(&sdm, "out-of-reach", &path, &["--local"]);
@@ -189,7 +189,7 @@ fn entry_planted_as_a_volume_is_not_followed_or_opened() {
 
 #[test]
 fn planted_entry_survives_disk_deletion_and_is_reported() {
-    let cluster = Cluster::start(&Topology::smallest());
+    let cluster = Cluster::start(&Topology::standard());
     let sdm = cluster.sdm();
     let outside = Scratch::new("outside");
     let secret = outside.join("secret");

@@ -69,7 +69,7 @@ fn copy_out_of_space_keeps_the_source_and_reports_missing_bytes() {
     if !ready("copy_out_of_space_keeps_the_source_and_reports_missing_bytes", &needs) {
         return;
     }
-    let cluster = Cluster::start(&Topology::smallest());
+    let cluster = Cluster::start(&Topology::standard());
     let sdm = cluster.sdm();
     let work = Scratch::new("files");
     cluster.make_domain("large");
@@ -142,7 +142,7 @@ fn hung_storage_does_not_block_other_domains() {
     if !ready("hung_storage_does_not_block_other_domains", &needs) {
         return;
     }
-    let cluster = Cluster::start(&Topology::smallest());
+    let cluster = Cluster::start(&Topology::standard());
     let sdm = cluster.sdm();
     let work = Scratch::new("files");
     let (behind, path) = (cluster.path("behind"), cluster.path("served"));
@@ -222,7 +222,7 @@ fn everybody_else_goes_on(cluster: &Cluster, sdm: &Sdm) {
 
 #[test]
 fn killed_import_is_taken_over_by_request_id() {
-    let cluster = Shared::cluster();
+    let cluster = Cluster::start(&Topology::three_members());
     let dir = cluster.make_domain("taken-over");
     let work = Scratch::new("files");
     let file = noise(work.path(), "64M", 64);
@@ -251,7 +251,8 @@ fn killed_import_is_taken_over_by_request_id() {
 
 #[test]
 fn abandoned_import_is_aborted() {
-    let cluster = Shared::cluster();
+    let cluster = Cluster::start(&Topology::standard());
+    cluster.sdm().done(&["settings", "set", "peer_timeout", "30s"]);
     let dir = cluster.make_domain("given-up");
     let work = Scratch::new("files");
     let file = noise(work.path(), "64M", 64);

@@ -129,7 +129,7 @@ fn files_of_any_size_and_format_round_trip() {
 #[test]
 fn empty_disk_is_sparse_and_accepted_by_qemu_img() {
     let has_qemu = ready("empty_disk_is_sparse_and_accepted_by_qemu_img (by qemu-img)", &[QEMU]);
-    let cluster = Cluster::start(&Topology::smallest());
+    let cluster = Cluster::start(&Topology::standard());
     let dir = cluster.make_domain("share-1");
     let sdm = cluster.sdm();
     for (format, size, bytes) in
@@ -157,7 +157,7 @@ fn domain_reader_detects_layouts_that_ovirt_rejects() {
     if !ready("domain_reader_detects_layouts_that_ovirt_rejects", &[QEMU]) {
         return;
     }
-    let cluster = Cluster::start(&Topology::smallest());
+    let cluster = Cluster::start(&Topology::standard());
     let dir = cluster.make_domain("share-1");
     let made = cluster.sdm().done(&["disk", "create", "web-01", "--domain", "share-1", "--size", "1M"]);
     let volume = PathBuf::from(text_of(&made["disk"]["volumes"][0], "path"));

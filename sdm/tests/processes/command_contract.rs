@@ -1,7 +1,9 @@
 //! Tests the output that scripts rely on: the JSON format of results, complete lists and API pagination.
 
+use crate::cluster::Cluster;
 use crate::cluster::Sdm;
 use crate::cluster::Shared;
+use crate::cluster::Topology;
 use crate::cluster::items;
 use crate::cluster::list;
 use crate::cluster::names;
@@ -65,7 +67,7 @@ fn check_form(value: &Value, place: &str) {
 
 #[test]
 fn results_are_snake_case_with_numbers_as_numbers_and_lists_with_items() {
-    let cluster = Shared::cluster();
+    let cluster = Cluster::start(&Topology::three_members());
     cluster.make_domain("formed");
     let sdm = cluster.sdm();
     let id = request_id(&sdm);
@@ -101,7 +103,7 @@ fn results_are_snake_case_with_numbers_as_numbers_and_lists_with_items() {
 
 #[test]
 fn text_output_has_tables_and_errors_on_stderr() {
-    let cluster = Shared::cluster();
+    let cluster = Cluster::start(&Topology::three_members());
     cluster.make_domain("for-people");
     let sdm = cluster.sdm();
     sdm.done(&["disk", "create", "for-people", "--domain", "for-people", "--size", "1M"]);
@@ -152,7 +154,7 @@ fn lists_are_complete_over_all_pages() {
 
     let runtime = tokio::runtime::Runtime::new().expect("a runtime starts");
     for page_size in [0, 1, 7, 100, 1000, u32::MAX] {
-        let (found, pages) = runtime.block_on(walk(&sdm.endpoints[1], page_size));
+        let (found, pages) = runtime.block_on(walk(&sdm.endpoints[0], page_size));
         assert_eq!(found.len(), MANY, "with pages of {page_size}");
         assert_eq!(found.into_iter().collect::<BTreeSet<_>>(), expected, "with pages of {page_size}");
         let most = match page_size {

@@ -80,7 +80,7 @@ fn does_not_ask(sdm: &Sdm, line: &str, code: i32) {
 
 fn start(disks: &[&str]) -> Option<Cluster> {
     ready("confirmations", &[Need::Tool("script")]).then(|| {
-        let cluster = Cluster::start(&Topology::smallest());
+        let cluster = Cluster::start(&Topology::standard());
         cluster.make_domain("d");
         for disk in disks {
             done(&cluster.sdm(), &format!("disk create {disk} --domain d --size 1M"));

@@ -67,7 +67,7 @@ fn maintenance_refuses_new_work_and_reports_time_and_operator() {
 /// A move into a domain finishes during its maintenance, and the domain cannot be formatted meanwhile.
 #[test]
 fn running_move_finishes_during_maintenance_and_blocks_format() {
-    let mut cluster = Cluster::start(&Topology::standard());
+    let mut cluster = Cluster::start(&Topology::three_members());
     let (from, to) = (cluster.make_domain("share-1"), cluster.make_domain("share-2"));
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let file = noise(files.path(), "moved", 32);
@@ -164,8 +164,8 @@ fn reattached_domain_keeps_disk_contents() {
 
 #[test]
 fn another_cluster_attaches_only_a_detached_domain() {
-    let ours = Cluster::start(&Topology::smallest());
-    let theirs = Cluster::start(&Topology::smallest());
+    let ours = Cluster::start(&Topology::standard());
+    let theirs = Cluster::start(&Topology::standard());
     let dir = ours.make_domain("share-1");
     let (sdm, other, files) = (ours.sdm(), theirs.sdm(), Scratch::new("files"));
     let file = noise(files.path(), "kept", 24);

@@ -86,7 +86,7 @@ fn disks_move_from_worker_to_worker_while_the_leader_is_killed() {
     if !ready("disks_move_from_worker_to_worker_while_the_leader_is_killed", TOOLS) {
         return;
     }
-    let mut cluster = Cluster::start(&Topology::two_hosts());
+    let mut cluster = Cluster::start(&Topology::two_hosts().members(3));
     let (from, to) = (cluster.make_domain("share-1"), cluster.make_domain("share-2"));
     let imported = import_all(&cluster.sdm(), "share-1");
     assert_eq!(ovirt::read_domain(&from).len(), imported.len());

@@ -38,7 +38,7 @@ fn follow(endpoints: &str, since: u64) -> (std::process::Child, ReceivedEvents) 
 
 #[test]
 fn events_arrive_once_and_in_order_across_member_failure() {
-    let mut cluster = Cluster::start(&Topology::standard());
+    let mut cluster = Cluster::start(&Topology::three_members());
     let sdm = cluster.sdm();
     cluster.make_domain("share-1");
     let names = cluster.member_names();
@@ -78,7 +78,7 @@ fn events_arrive_once_and_in_order_across_member_failure() {
 
 #[test]
 fn all_members_return_the_same_events() {
-    let cluster = Shared::cluster();
+    let cluster = Cluster::start(&Topology::three_members());
     let all = cluster.sdm().done(&["events"]);
     let until_index = all["revision"].as_u64().expect("an index");
     let first: Vec<(u64, u64)> = all["items"].as_array().expect("events").iter().map(key).collect();

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 #[test]
 fn every_named_object_can_be_explained() {
-    let cluster = Cluster::start(&Topology::smallest());
+    let cluster = Cluster::start(&Topology::standard());
     let sdm = cluster.sdm();
     cluster.make_domain("share-1");
     let id = request_id(&sdm);
@@ -54,7 +54,7 @@ fn follow(sdm: &Sdm, explanation: &Value) {
 
 #[test]
 fn blocker_is_listed_first_with_the_command_that_clears_it() {
-    let cluster = Cluster::start(&Topology::smallest());
+    let cluster = Cluster::start(&Topology::standard());
     let sdm = cluster.sdm();
     cluster.make_domain("share-1");
     sdm.done(&["domain", "set", "share-1", "--retention", "1h"]);
@@ -96,7 +96,7 @@ fn session_in_explanation(worker: &Value) -> String {
 
 #[test]
 fn unknown_or_ambiguous_object_is_refused_with_a_hint() {
-    let cluster = Cluster::start(&Topology::smallest());
+    let cluster = Cluster::start(&Topology::standard());
     let sdm = cluster.sdm();
     cluster.make_domain("same");
     sdm.done(&["disk", "create", "same", "--domain", "same", "--size", "1MiB"]);

@@ -59,7 +59,7 @@ pub fn collected(sdm: &Sdm, dirs: &[&Path]) {
 
 #[test]
 fn trash_is_restorable_until_its_deletion_is_assigned() {
-    let cluster = Cluster::start(&Topology::smallest());
+    let cluster = Cluster::start(&Topology::standard());
     let domain_dir = cluster.make_domain("share");
     let (sdm, files) = (cluster.sdm(), host::Scratch::new("files"));
     let file = noise(files.path(), "kept", 4);
@@ -104,7 +104,7 @@ fn trash_is_restorable_until_its_deletion_is_assigned() {
 
 #[test]
 fn trash_is_selected_by_disk_name_if_unambiguous() {
-    let cluster = Cluster::start(&Topology::smallest());
+    let cluster = Cluster::start(&Topology::standard());
     let domain_dir = cluster.make_domain("share");
     let sdm = cluster.sdm();
     create(&sdm, "twice", "share");
@@ -131,7 +131,7 @@ fn trash_is_selected_by_disk_name_if_unambiguous() {
 
 #[test]
 fn plan_deletes_exactly_its_items_and_keeps_held_ones() {
-    let cluster = Cluster::start(&Topology::smallest());
+    let cluster = Cluster::start(&Topology::standard());
     let domain_dir = cluster.make_domain("share");
     let sdm = cluster.sdm();
     sdm.done(&["domain", "set", "share", "--retention", "1h"]);
@@ -167,7 +167,7 @@ fn plan_deletes_exactly_its_items_and_keeps_held_ones() {
 
 #[test]
 fn deleting_a_clone_preserves_its_template() {
-    let cluster = Cluster::start(&Topology::smallest());
+    let cluster = Cluster::start(&Topology::standard());
     let domain_dir = cluster.make_domain("share");
     let (sdm, files) = (cluster.sdm(), host::Scratch::new("files"));
     let file = noise(files.path(), "base", 4);
@@ -285,7 +285,7 @@ fn restored_disk_is_untouched_by_a_hung_deletion() {
 
 #[test]
 fn collection_survives_any_process_death_without_loss_or_leftovers() {
-    let mut cluster = Cluster::start(&Topology::standard());
+    let mut cluster = Cluster::start(&Topology::three_members());
     let (a, b) = (cluster.make_domain("share-1"), cluster.make_domain("share-2"));
     let sdm = cluster.sdm();
     create(&sdm, "stays", "share-1");

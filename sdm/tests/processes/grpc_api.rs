@@ -1,6 +1,7 @@
 //! Tests what a program in another language relies on: health checks, reflection and the `.proto` files.
 
-use crate::cluster::Shared;
+use crate::cluster::Cluster;
+use crate::cluster::Topology;
 use crate::host::until;
 use prost_reflect::DescriptorPool;
 use prost_reflect::FieldDescriptor;
@@ -68,7 +69,7 @@ async fn check_services(channel: &Channel, version: &str) {
 
 #[test]
 fn health_and_reflection_list_exactly_the_served_services() {
-    let cluster = Shared::cluster();
+    let cluster = Cluster::start(&Topology::three_members());
     let runtime = tokio::runtime::Runtime::new().unwrap();
     for node in ["node-a", "node-b", "node-c", "host-1"] {
         let endpoint = Channel::from_shared(format!("http://{}", cluster.address_of(node))).unwrap();

@@ -45,7 +45,7 @@ fn lock_on(sdm: &Sdm, name: &str) -> String {
 
 #[test]
 fn member_add_leads_to_a_replacement() {
-    let mut cluster = Cluster::start(&Topology::standard().hosts(&[]).secret());
+    let mut cluster = Cluster::start(&Topology::three_members().hosts(&[]).secret());
     cluster.add_learner("node-l");
     let sdm = cluster.sdm();
     assert!(text_of(&sdm.done(&["member", "add", "node-v"]), "hint").contains("to replace a member, add --learner"));
@@ -67,7 +67,7 @@ fn member_add_leads_to_a_replacement() {
 
 #[test]
 fn a_disk_of_a_lost_host_is_attached_elsewhere_and_the_worker_is_removed() {
-    let mut cluster = Cluster::start(&Topology::smallest().hosts(&[("host-1", &[]), ("host-2", &[])]));
+    let mut cluster = Cluster::start(&Topology::standard().hosts(&[("host-1", &[]), ("host-2", &[])]));
     cluster.make_domain("share-1");
     cluster.await_reach("share-1", &["host-1", "host-2"]);
     let sdm = cluster.sdm();
@@ -110,7 +110,7 @@ fn lock_release_suggests_a_break_only_if_it_is_allowed() {
 
 #[test]
 fn countdowns_move_while_the_log_is_idle() {
-    let cluster = Cluster::start(&Topology::smallest());
+    let cluster = Cluster::start(&Topology::standard());
     cluster.make_domain("share-1");
     let sdm = cluster.sdm();
     create(&sdm, "web", "share-1");
@@ -197,7 +197,7 @@ fn a_vmdk_that_was_declared_qcow2_is_imported_without_the_format() {
 
 #[test]
 fn a_chain_is_exported_in_the_format_of_its_file_name() {
-    let cluster = Cluster::start(&Topology::smallest());
+    let cluster = Cluster::start(&Topology::standard());
     let sdm = cluster.sdm();
     cluster.make_domain("d1");
     create(&sdm, "web", "d1");
@@ -210,7 +210,7 @@ fn a_chain_is_exported_in_the_format_of_its_file_name() {
 
 #[test]
 fn a_deletion_is_found_with_its_reason_by_name_and_by_an_abbreviated_id() {
-    let cluster = Cluster::start(&Topology::smallest());
+    let cluster = Cluster::start(&Topology::standard());
     let sdm = cluster.sdm();
     cluster.make_domain("d1");
     create(&sdm, "web", "d1");

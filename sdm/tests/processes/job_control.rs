@@ -171,7 +171,7 @@ fn a_job_is_shown_controlled_and_cancelled_by_any_of_its_names() {
 
 #[test]
 fn pauses_and_shared_limits_outlast_a_leader_and_a_worker() {
-    let mut cluster = Cluster::start(&Topology::two_hosts());
+    let mut cluster = Cluster::start(&Topology::two_hosts().members(3));
     cluster.make_domain("share-1");
     cluster.make_domain("share-2");
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));

@@ -24,7 +24,7 @@ fn labels(sdm: &Sdm, disk: &str) -> Value {
 
 #[test]
 fn commands_set_labels_and_lists_filter_by_them() {
-    let cluster = Cluster::start(&Topology::smallest());
+    let cluster = Cluster::start(&Topology::standard());
     cluster.make_domain("d");
     let (sdm, file) = (cluster.sdm(), cluster.path("image.raw"));
     std::fs::write(&file, [7; 4096]).unwrap();
@@ -76,7 +76,7 @@ fn commands_set_labels_and_lists_filter_by_them() {
 
 #[test]
 fn a_disk_keeps_its_labels_through_changes_the_trash_a_detach_and_a_backup() {
-    let mut cluster = Cluster::start(&Topology::smallest());
+    let mut cluster = Cluster::start(&Topology::standard());
     cluster.make_domain("from");
     let (directory, backup) = (cluster.make_domain("to"), cluster.path("state.backup"));
     let sdm = cluster.sdm();

@@ -34,7 +34,7 @@ struct World {
 
 impl World {
     fn new() -> Self {
-        let cluster = Cluster::start(&Topology::smallest().hosts(&[("host-1", &[]), ("host-2", &[])]));
+        let cluster = Cluster::start(&Topology::standard().hosts(&[("host-1", &[]), ("host-2", &[])]));
         let (directory, sdm) = (cluster.make_domain("d1"), cluster.sdm());
         cluster.await_reach("d1", &HOSTS);
         let content = noise(cluster.scratch().path(), "content", 8);

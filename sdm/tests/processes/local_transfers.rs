@@ -52,7 +52,7 @@ fn io_process_reads_and_writes_the_files_of_a_local_command() {
     if ![0xEF53, 0x5846_5342, 0x9123_683E].contains(&(rustix::fs::statfs(files.path()).unwrap().f_type as u32)) {
         return skip::notice("the temporary directory is not on a local disk");
     }
-    let cluster = Cluster::start(&Topology::smallest().tls());
+    let cluster = Cluster::start(&Topology::standard().tls());
     cluster.make_domain("share-1");
     let run = |line: String| {
         run_observed(&cluster, &line, &["host-1"], |pid| {
@@ -85,7 +85,7 @@ fn command_reports_a_full_target_that_the_worker_could_not_write() {
     ) {
         return;
     }
-    let (cluster, files) = (Cluster::start(&Topology::smallest()), Scratch::new("files"));
+    let (cluster, files) = (Cluster::start(&Topology::standard()), Scratch::new("files"));
     cluster.make_domain("share-1");
     let (sdm, small) = (cluster.sdm(), files.join("small"));
     let _mount = Mount::small_ext4(&small, 16 << 20);

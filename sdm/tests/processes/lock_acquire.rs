@@ -379,7 +379,7 @@ fn holder_paused_past_its_lease_ends_its_command_and_reports_it() {
 
 #[test]
 fn command_is_killed_before_lease_expiry_when_members_are_gone() {
-    let cluster = Cluster::start(&Topology::standard());
+    let cluster = Cluster::start(&Topology::three_members());
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     // The script ignores SIGTERM, so only SIGKILL ends it.
     let script = "trap '' TERM; : > \"$1\"; while :; do sleep 0.05; done";
@@ -431,7 +431,7 @@ fn other_resources_and_bad_options_are_refused_before_anything_runs() {
 
 #[test]
 fn locks_and_waits_survive_leader_failure() {
-    let mut cluster = Cluster::start(&Topology::standard());
+    let mut cluster = Cluster::start(&Topology::three_members());
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let leader = cluster.leader();
     // Both talk to the leader first.

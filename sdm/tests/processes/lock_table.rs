@@ -118,7 +118,7 @@ fn script_holds_its_disk_lock_until_it_exits() {
 
 #[test]
 fn command_under_a_lock_acquires_none_and_needs_full_coverage() {
-    let cluster = Cluster::start(&Topology::standard());
+    let cluster = Cluster::start(&Topology::three_members());
     let sdm = cluster.sdm();
     for domain in ["share-1", "share-2"] {
         cluster.make_domain(domain);
@@ -193,7 +193,7 @@ fn lock_is_released_by_its_session() {
 
 #[test]
 fn a_disks_lock_is_not_broken_while_its_session_lives() {
-    let cluster = Cluster::start(&Topology::smallest());
+    let cluster = Cluster::start(&Topology::standard());
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     cluster.make_domain("share-1");
     disk(&sdm, "a", "share-1");

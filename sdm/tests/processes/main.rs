@@ -1,4 +1,4 @@
-//! End-to-end tests: clusters of real processes on the loopback network, driven by `sdm` commands. `cargo test -p sdm
+//! End-to-end tests: clusters of real processes on the loopback network, driven by `sdm` commands. `cargo test --workspace
 //! --test processes garbage` runs one module.
 //!
 //! - `cluster`: starts clusters and runs commands.
@@ -6,6 +6,9 @@
 //! - `images`: generates valid and invalid disk images.
 //! - `ovirt`, `luns`: independent readers of file domains and of block domains.
 //! - Each other module tests one feature.
+
+// A test that ignores the result of a command passes if the command never arrives.
+#![deny(unused_must_use)]
 
 mod adoption;
 mod attachments;

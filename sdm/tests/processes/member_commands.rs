@@ -42,7 +42,7 @@ fn ends_with(cluster: &mut Cluster, name: &str, reason: &str) {
 
 #[test]
 fn an_operator_grows_shrinks_and_repairs_a_cluster() {
-    let mut cluster = Cluster::start(&Topology::standard().hosts(&[]));
+    let mut cluster = Cluster::start(&Topology::three_members().hosts(&[]));
     cluster.add_learner("node-l");
     let address = cluster.address_of("node-l").to_owned();
     let sdm = cluster.sdm();
@@ -109,7 +109,7 @@ fn end(cluster: &mut Cluster, name: &str) {
 
 #[test]
 fn data_directory_restored_from_a_copy_cannot_rejoin() {
-    let mut cluster = Cluster::start(&Topology::standard().hosts(&[]));
+    let mut cluster = Cluster::start(&Topology::three_members().hosts(&[]));
     end(&mut cluster, "node-c");
     let (dir, saved) = (cluster.path("node-c"), cluster.path("saved"));
     copy(&dir, &saved);

@@ -28,7 +28,7 @@ fn with_role(status: &Value, role: &str) -> usize {
 
 #[test]
 fn stopped_leader_is_replaced_without_the_fallback_timer() {
-    let cluster = Cluster::start(&Topology::standard().hosts(&[]));
+    let cluster = Cluster::start(&Topology::three_members().hosts(&[]));
     let silent = cluster.leader();
     let names = cluster.member_names();
     let others: Vec<&str> = names.iter().map(String::as_str).filter(|name| *name != silent).collect();
@@ -42,7 +42,7 @@ fn stopped_leader_is_replaced_without_the_fallback_timer() {
 
 #[test]
 fn three_members_survive_leader_loss_and_it_rejoins() {
-    let mut cluster = Cluster::start(&Topology::standard().hosts(&[]));
+    let mut cluster = Cluster::start(&Topology::three_members().hosts(&[]));
     let before = cluster.sdm().done(&["status", "--check"]);
     assert_eq!(reachable(&before), ["node-a", "node-b", "node-c"]);
     assert_eq!((with_role(&before, "leader"), with_role(&before, "follower")), (1, 2));
@@ -66,7 +66,7 @@ fn three_members_survive_leader_loss_and_it_rejoins() {
 
 #[test]
 fn sole_survivor_reports_each_endpoint_response() {
-    let mut cluster = Cluster::start(&Topology::standard().hosts(&[]));
+    let mut cluster = Cluster::start(&Topology::three_members().hosts(&[]));
     cluster.kill("node-a");
     cluster.kill("node-b");
     let status = until("the survivor knows that it is alone", || {
@@ -112,7 +112,7 @@ fn sole_survivor_reports_each_endpoint_response() {
 
 #[test]
 fn late_member_waits_its_turn_and_learner_never_votes() {
-    let mut cluster = Cluster::prepare(&Topology::standard().hosts(&[]));
+    let mut cluster = Cluster::prepare(&Topology::three_members().hosts(&[]));
     // Start the joining members before the member that they join.
     cluster.start_node("node-c");
     cluster.start_node("node-b");
@@ -137,7 +137,7 @@ fn late_member_waits_its_turn_and_learner_never_votes() {
 
 #[test]
 fn hung_leader_is_replaced_and_rejoins_as_follower() {
-    let cluster = Cluster::start(&Topology::standard());
+    let cluster = Cluster::start(&Topology::three_members());
     cluster.make_domain("share-1");
     let leader = cluster.leader();
     let stopped = Stopped::new(vec![cluster.pid(&leader)]);
@@ -159,7 +159,7 @@ fn hung_leader_is_replaced_and_rejoins_as_follower() {
 
 #[test]
 fn members_shut_down_promptly_and_cleanly() {
-    let mut cluster = Cluster::start(&Topology::standard());
+    let mut cluster = Cluster::start(&Topology::three_members());
     cluster.make_domain("share-1");
     for name in ["host-1".to_owned(), cluster.leader()] {
         send(cluster.pid(&name), rustix::process::Signal::TERM);
@@ -176,7 +176,7 @@ fn members_shut_down_promptly_and_cleanly() {
 
 #[test]
 fn process_opens_only_its_port_and_accepts_lost_and_found() {
-    let mut cluster = Cluster::prepare(&Topology::smallest());
+    let mut cluster = Cluster::prepare(&Topology::standard());
     for name in ["node-a", "host-1"] {
         // Operators often give a member a new, dedicated file system.
         cluster.scratch().dir(&format!("{name}/lost+found"));
@@ -195,7 +195,7 @@ fn process_opens_only_its_port_and_accepts_lost_and_found() {
 
 #[test]
 fn existing_data_directory_overrides_startup_options() {
-    let mut cluster = Cluster::start(&Topology::smallest().hosts(&[]));
+    let mut cluster = Cluster::start(&Topology::standard().hosts(&[]));
     let before = cluster.sdm().done(&["status"]);
     cluster.kill("node-a");
     cluster.start_node("node-a");

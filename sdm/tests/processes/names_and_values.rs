@@ -2,8 +2,10 @@
 //! nothing.
 
 use crate::cluster;
+use crate::cluster::Cluster;
 use crate::cluster::Sdm;
 use crate::cluster::Shared;
+use crate::cluster::Topology;
 use crate::cluster::list;
 use crate::cluster::names;
 use crate::cluster::request_id;
@@ -138,7 +140,7 @@ fn move_to_the_current_domain_is_refused() {
 
 #[test]
 fn request_id_is_deduplicated_across_members() {
-    let cluster = Shared::cluster();
+    let cluster = Cluster::start(&Topology::three_members());
     cluster.make_domain("repeated");
     let members = cluster.member_names();
     let at = |number: usize| cluster.sdm_at(&[&members[number]]);

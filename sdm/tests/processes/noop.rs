@@ -1,7 +1,8 @@
 //! Tests the no-op transaction with real processes: each member starts one, a worker runs it, and the response reports
 //! the commit.
 
-use crate::cluster::Shared;
+use crate::cluster::Cluster;
+use crate::cluster::Topology;
 use crate::cluster::list;
 use crate::cluster::text_of;
 use sdm_proto::wire::v1;
@@ -9,7 +10,7 @@ use sdm_proto::wire::v1::transaction_service_client::TransactionServiceClient;
 
 #[test]
 fn noop_via_any_member_runs_on_a_worker() {
-    let cluster = Shared::cluster();
+    let cluster = Cluster::start(&Topology::three_members());
     let sdm = cluster.sdm();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     for (at, address) in sdm.endpoints.iter().enumerate() {

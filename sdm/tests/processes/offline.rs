@@ -48,7 +48,7 @@ fn lines(stdout: &str) -> Vec<Value> {
 
 #[test]
 fn killed_members_replay_to_the_same_state_without_modifying_directories() {
-    let mut cluster = Cluster::start(&Topology::standard());
+    let mut cluster = Cluster::start(&Topology::three_members());
     cluster.make_domain("share-1");
     let sdm = cluster.sdm();
     for number in 0..5 {

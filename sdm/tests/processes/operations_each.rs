@@ -27,16 +27,30 @@ const UNLOCKED: [&str; 5] = ["gc apply", "trash purge", "trash hold", "domain se
 const FILES: [Kind; 2] = [Kind::File; 2];
 const BLOCKS: [Kind; 2] = [Kind::Block; 2];
 
-/// Runs a test for every operation, on separate disks in the same two domains. The cluster is not shared, because some
-/// tests stop its worker and all check that nothing is left open.
-fn over_all(topology: &Topology, name: &str, kinds: [Kind; 2], test: fn(&Cluster, &mut World, &Operation, &str)) {
+/// How many clusters share the rows of the table, so that a test does not outlast all others.
+const PARTS: usize = 3;
+
+type Test = fn(&Cluster, &mut World, &Operation, &str);
+
+/// Runs a test for every operation.
+fn over_all(topology: &Topology, name: &str, kinds: [Kind; 2], test: Test) {
     if !ready(name, TOOLS) {
         return;
     }
+    std::thread::scope(|scope| {
+        for part in 0..PARTS {
+            scope.spawn(move || over_part(topology, name, kinds, test, part));
+        }
+    });
+}
+
+/// Runs a test for one part of the operations, on separate disks in the same two domains. The cluster is not shared,
+/// because some tests stop its worker and all check that nothing is left open.
+fn over_part(topology: &Topology, name: &str, kinds: [Kind; 2], test: Test, part: usize) {
     let cluster = Cluster::start(topology);
     let mut world = World::with_kinds(&cluster, name, kinds);
     for (number, operation) in OPERATIONS.iter().enumerate() {
-        if !world.runs(operation) || !operation.is_selected() {
+        if number % PARTS != part || !world.runs(operation) || !operation.is_selected() {
             continue;
         }
         eprintln!("---- {}", operation.name);
@@ -59,25 +73,25 @@ fn transaction_of(result: &Value) -> &Value {
 
 #[test]
 fn each_operation_is_dry_run_aborted_run_and_repeated() {
-    over_all(&Topology::smallest(), "plainly", FILES, run_in_each_way);
+    over_all(&Topology::standard(), "plainly", FILES, run_in_each_way);
 }
 
 #[test]
 #[ignore = "slow; .ci/long runs it"]
 fn each_operation_has_the_same_results_in_block_domains() {
-    over_all(&Topology::smallest(), "plainly", BLOCKS, run_in_each_way);
+    over_all(&Topology::standard(), "plainly", BLOCKS, run_in_each_way);
 }
 
 /// The preparation moves each disk in the other direction.
 #[test]
 fn disks_are_moved_and_copied_from_block_to_file_domains() {
-    over_all(&Topology::smallest(), "plainly", [Kind::Block, Kind::File], run_in_each_way);
+    over_all(&Topology::standard(), "plainly", [Kind::Block, Kind::File], run_in_each_way);
 }
 
 #[test]
 #[ignore = "slow; .ci/long runs it"]
 fn disks_are_moved_and_copied_from_file_to_block_domains() {
-    over_all(&Topology::smallest(), "plainly", [Kind::File, Kind::Block], run_in_each_way);
+    over_all(&Topology::standard(), "plainly", [Kind::File, Kind::Block], run_in_each_way);
 }
 
 /// A dry run and an abort change nothing, so one preparation also serves the real run.
@@ -175,13 +189,13 @@ fn abort(cluster: &Cluster, world: &World, operation: &Operation, disk: &str) ->
 #[test]
 #[ignore = "slow; .ci/long runs it"]
 fn each_operation_sent_to_all_members_is_one_transaction() {
-    over_all(&Topology::standard(), "twice", FILES, send_to_all_members);
+    over_all(&Topology::three_members(), "twice", FILES, send_to_all_members);
 }
 
 #[test]
 #[ignore = "slow; .ci/long runs it"]
 fn each_operation_in_block_domains_sent_to_all_members_is_one_transaction() {
-    over_all(&Topology::standard(), "twice", BLOCKS, send_to_all_members);
+    over_all(&Topology::three_members(), "twice", BLOCKS, send_to_all_members);
 }
 
 fn send_to_all_members(cluster: &Cluster, world: &mut World, operation: &Operation, disk: &str) {
@@ -203,7 +217,7 @@ fn chain_or_snapshot_is_exported_as_one_flat_file() {
     if !ready("what_a_guest_sees_of_a_chain_or_a_snapshot_is_exported", TOOLS) {
         return;
     }
-    let cluster = Cluster::start(&Topology::smallest());
+    let cluster = Cluster::start(&Topology::standard());
     let mut world = World::new(&cluster, "sent");
     let disk = "sent-a";
     world.written(disk, "raw");

@@ -105,7 +105,7 @@ fn kill_in(kind: Kind, few: &[FixedCase], more: &[FixedCase]) {
         "to repeat this run: SDM_KILLS='{requested}' SDM_KILLS_SEED={seed} \
          cargo test --workspace --test processes operations_killed::"
     );
-    let cluster = Cluster::start(&Topology::standard());
+    let cluster = Cluster::start(&Topology::three_members());
     let world = World::with_kinds(&cluster, "killed", [kind; 2]);
     let mut operations: Vec<_> = OPERATIONS.iter().filter(|operation| world.runs(operation)).collect();
     if let Mode::Sample = mode {

@@ -228,7 +228,7 @@ fn delayed_request_deletes_nothing_after_the_client_was_refused() {
         return;
     }
     // Use a dedicated cluster, so that the paused member does not block other tests.
-    let cluster = Cluster::start(&Topology::standard());
+    let cluster = Cluster::start(&Topology::three_members());
     let mut world = World::new(&cluster, "late");
     world.written("late-a", "raw");
     let leader = cluster.leader();
@@ -282,8 +282,8 @@ fn invalid_raw_api_requests_are_refused() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime starts");
     runtime.block_on(async {
         let mut disks = DiskServiceClient::new(channel(&world.sdm.endpoints[0]));
-        let mut snapshots = SnapshotServiceClient::new(channel(&world.sdm.endpoints[1]));
-        let mut volumes = VolumeServiceClient::new(channel(&world.sdm.endpoints[2]));
+        let mut snapshots = SnapshotServiceClient::new(channel(&world.sdm.endpoints[0]));
+        let mut volumes = VolumeServiceClient::new(channel(&world.sdm.endpoints[0]));
         let create = |name: &str, size, format| v1::CreateDiskRequest {
             name: name.to_owned(),
             domain: domain.clone(),

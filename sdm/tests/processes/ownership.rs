@@ -42,7 +42,7 @@ impl Site {
         }
         let directory = tempfile::tempdir().expect("a temporary directory");
         run("chmod", &["1777", text(directory.path())]);
-        let cluster = Cluster::start(&Topology::smallest().hosts(&[]));
+        let cluster = Cluster::start(&Topology::standard().hosts(&[]));
         let mut site = Self { worker: None, started: 0, cluster, directory };
         site.switch_worker(user);
         Some(site)
@@ -174,7 +174,7 @@ fn a_root_worker_gives_every_entry_the_ownership_of_its_domain() {
         site.done("domain maintenance third");
         site.done("domain delete third --yes");
         until("the domain is deleted", || {
-            site.run("gc run");
+            site.done("gc run");
             let left = third.parent().expect("a path").read_dir().expect("a directory").count();
             if left == 0 { Ok(()) } else { Err(format!("{left} entries")) }
         });
@@ -329,7 +329,7 @@ fn an_unreadable_disk_is_never_called_missing_damaged_or_illegal() {
     let attach_domain = format!("domain attach {} --local", text(&domain));
     follow(site.refused(&attach_domain).says(6, "STORAGE_ACCESS_DENIED", &["mode 0000"]).hint());
     site.done(&attach_domain);
-    site.run("domain activate d");
+    site.done("domain activate d");
     site.done(&attach);
 }
 

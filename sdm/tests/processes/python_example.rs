@@ -18,7 +18,7 @@ fn the_python_example_fails_over_creates_a_disk_and_locks_it() {
     if !ready("the_python_example_fails_over_creates_a_disk_and_locks_it", &needs) {
         return;
     }
-    let cluster = Cluster::prepare(&Topology::standard());
+    let cluster = Cluster::prepare(&Topology::three_members());
     let (sdm, ca, admin) = (cluster.sdm(), cluster.path("ca"), cluster.path("tls-ann"));
     sdm.done(&["cert", "ca", text(&ca)]);
     let issue = |name: &str, role: &str| {

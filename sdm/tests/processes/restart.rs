@@ -36,7 +36,7 @@ fn make_disks(sdm: &Sdm, operator: usize, acknowledged: &Mutex<BTreeSet<String>>
 
 #[test]
 fn acknowledged_changes_survive_simultaneous_crash_of_all_members() {
-    let mut cluster = Cluster::start(&Topology::standard());
+    let mut cluster = Cluster::start(&Topology::three_members());
     let dir = cluster.make_domain("share-1");
     let sdm = cluster.sdm();
     let (acknowledged, stop) = (Mutex::new(BTreeSet::new()), AtomicBool::new(false));
@@ -73,7 +73,7 @@ fn acknowledged_changes_survive_simultaneous_crash_of_all_members() {
 
 #[test]
 fn member_and_worker_restart_from_their_data_directories() {
-    let mut cluster = Cluster::start(&Topology::standard());
+    let mut cluster = Cluster::start(&Topology::three_members());
     cluster.make_domain("share-1");
     let sdm = cluster.sdm();
     sdm.done(&["disk", "create", "before", "--domain", "share-1", "--size", "1M"]);

@@ -161,7 +161,7 @@ fn imports_moves_and_conversions_resume() {
     if !ready("imports_moves_and_conversions_resume", &[Need::Tool("qemu-img")]) {
         return;
     }
-    let mut cluster = Cluster::start(&Topology::smallest());
+    let mut cluster = Cluster::start(&Topology::standard());
     let (first, second) = (cluster.make_domain("share-1"), cluster.make_domain("share-2"));
     let (sdm, image) = (cluster.sdm(), image(&cluster));
     let job = SlowJob::start(&sdm, &import_line(&image, "a"), &first);
@@ -185,7 +185,7 @@ fn copies_into_a_block_domain_resume() {
     if !ready("copies_into_a_block_domain_resume", &[Need::Tool("qemu-img")]) {
         return;
     }
-    let mut cluster = Cluster::start(&Topology::smallest());
+    let mut cluster = Cluster::start(&Topology::standard());
     let lun = Kind::Block.make_domain(&cluster, "share-1", 128);
     cluster.make_domain("share-2");
     let (sdm, sparse, dense) = (cluster.sdm(), image(&cluster), noise(cluster.scratch().path(), "dense", 40));
@@ -204,7 +204,7 @@ fn import_of_a_changed_file_starts_over() {
     if !ready("import_of_a_changed_file_starts_over", &[Need::Tool("qemu-img")]) {
         return;
     }
-    let cluster = Cluster::start(&Topology::smallest());
+    let cluster = Cluster::start(&Topology::standard());
     let (domain, sdm, image) = (cluster.make_domain("share-1"), cluster.sdm(), image(&cluster));
     let SlowJob { command, line, id, .. } = SlowJob::start(&sdm, &import_line(&image, "a"), &domain);
     command.kill();
@@ -223,7 +223,7 @@ fn pull_resumes_after_either_worker_restarts() {
     if !ready("pull_resumes_after_either_worker_restarts", &[Need::Tool("qemu-img")]) {
         return;
     }
-    let mut cluster = Cluster::start(&Topology { members: 1, ..Topology::two_hosts() });
+    let mut cluster = Cluster::start(&Topology::two_hosts());
     let (first, second) = (cluster.make_domain("share-1"), cluster.make_domain("share-2"));
     let (sdm, image) = (cluster.sdm(), image(&cluster));
     sdm.done(&import_line(&image, "a").split(' ').collect::<Vec<_>>());

@@ -167,7 +167,7 @@ fn check_replicated_block_disk(cluster: &Cluster) {
 #[test]
 fn upgrade_from_level_7_waits_for_the_lease_of_the_released_leader() {
     let Some(older) = older_binary() else { return };
-    let mut cluster = Cluster::start_with(&Topology::standard().hosts(&[]), Some(older));
+    let mut cluster = Cluster::start_with(&Topology::three_members().hosts(&[]), Some(older));
     let upgraded = ["node-b", "node-c"];
     for name in upgraded {
         stop(&mut cluster, name);
@@ -187,7 +187,7 @@ fn upgrade_from_level_7_waits_for_the_lease_of_the_released_leader() {
 #[test]
 fn upgrade_from_a_release_goes_member_by_member_and_no_command_fails() {
     let Some(older) = older_binary() else { return };
-    let mut cluster = Cluster::start_with(&Topology::standard(), Some(older.clone()));
+    let mut cluster = Cluster::start_with(&Topology::three_members(), Some(older.clone()));
     cluster.make_domain("share-1");
     let (load, sdm) = (Load::default(), cluster.sdm());
     let before = level(&sdm);
@@ -269,7 +269,7 @@ fn upgrade_from_a_release_goes_member_by_member_and_no_command_fails() {
 
 #[test]
 fn no_command_fails_while_every_member_is_restarted_and_one_is_killed() {
-    let mut cluster = Cluster::start(&Topology::standard());
+    let mut cluster = Cluster::start(&Topology::three_members());
     cluster.make_domain("share-1");
     let load = Load::default();
     let sdm = cluster.sdm();
@@ -306,7 +306,7 @@ fn no_command_fails_while_every_member_is_restarted_and_one_is_killed() {
 
 #[test]
 fn a_cluster_moves_from_a_secret_to_tls_and_no_command_fails() {
-    let mut cluster = Cluster::start(&Topology::standard().hosts(&[("host-1", &[]), ("host-2", &[])]).secret());
+    let mut cluster = Cluster::start(&Topology::three_members().hosts(&[("host-1", &[]), ("host-2", &[])]).secret());
     cluster.make_domain("share-1");
     let (load, plain) = (Load::default(), cluster.sdm());
     let sdm = Sdm { tls: Some(cluster.identity(Role::Admin, "root")), ..plain.clone() };

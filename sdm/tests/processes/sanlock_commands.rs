@@ -27,7 +27,7 @@ fn sanlock_of(sdm: &Sdm) -> Value {
 
 #[test]
 fn without_a_daemon_enabling_fails_and_the_domain_works_without_leases() {
-    let cluster = Cluster::start(&Topology::smallest());
+    let cluster = Cluster::start(&Topology::standard());
     let (sdm, path) = (cluster.sdm(), cluster.path("d1"));
     std::fs::create_dir_all(&path).unwrap();
     let create = ["domain", "create", "d1", "--path", text(&path), "--local", "--sanlock"];
@@ -52,7 +52,7 @@ fn both_layers_are_shown_and_the_setting_survives_a_detach() {
     if !ready("both_layers_are_shown_and_the_setting_survives_a_detach", NEEDS_SANLOCK) {
         return;
     }
-    let cluster = Cluster::start(&Topology::smallest().http());
+    let cluster = Cluster::start(&Topology::standard().http());
     let daemon = Sanlock::start(&cluster.sanlock_dir("host-1"));
     let (sdm, path) = (cluster.sdm(), cluster.path("d1"));
     std::fs::create_dir_all(&path).unwrap();

@@ -48,7 +48,7 @@ fn file_name(path: &Path) -> String {
 
 #[test]
 fn backups_rotate_and_a_failure_removes_nothing() {
-    let mut cluster = Cluster::prepare(&Topology::smallest());
+    let mut cluster = Cluster::prepare(&Topology::standard());
     let sdm = start_member(&mut cluster, &["--backup-interval", "1s", "--backup-keep", "2"]);
     let first = await_files(&sdm, |files| !files.is_empty()).pop().expect("a file");
     let (dir, name) = (cluster.path("node-a").join("backups"), file_name(&first));
@@ -78,7 +78,7 @@ fn backups_rotate_and_a_failure_removes_nothing() {
 
 #[test]
 fn default_schedule_does_not_warn_and_continues_after_a_restart() {
-    let mut cluster = Cluster::prepare(&Topology::smallest());
+    let mut cluster = Cluster::prepare(&Topology::standard());
     let sdm = start_member(&mut cluster, &[]);
     let status = until("the schedule is reported", || {
         let status = sdm.done(&["status"]);
@@ -104,7 +104,7 @@ fn default_schedule_does_not_warn_and_continues_after_a_restart() {
 
 #[test]
 fn backup_does_not_load_a_second_copy_of_the_state() {
-    let mut cluster = Cluster::prepare(&Topology::smallest().hosts(&[]));
+    let mut cluster = Cluster::prepare(&Topology::standard().hosts(&[]));
     let (dir, address) = (cluster.path("node-a"), cluster.address_of("node-a").to_owned());
     let fill = ["bench", "fill", "--data-dir", text(&dir), "--listen", &address, "--name", "node-a"];
     cluster.sdm().done(&[&fill[..], &["--volumes", "50000", "--disks", "5000"]].concat());
@@ -135,7 +135,7 @@ fn backups_leave_space_for_the_log() {
     ) {
         return;
     }
-    let mut cluster = Cluster::prepare(&Topology::smallest());
+    let mut cluster = Cluster::prepare(&Topology::standard());
     let _mount = Mount::small_ext4(&cluster.path("node-a"), 200 << 20);
     let sdm = start_member(&mut cluster, &["--backup-interval", "1s"]);
     assert!(text_of(&await_check(&sdm, "BACKUP_FAILED", true), "message").contains("reserved for the Raft log"));
@@ -150,7 +150,7 @@ fn hung_backup_directory_does_not_stall_the_member() {
     if !ready("hung_backup_directory_does_not_stall_the_member", &needs) {
         return;
     }
-    let mut cluster = Cluster::prepare(&Topology::smallest());
+    let mut cluster = Cluster::prepare(&Topology::standard());
     let dir = cluster.path("mounted");
     let mount = Mount::served(&cluster.path("source"), &dir, &cluster.path("logs").join("bindfs.log"));
     let sdm = start_member(&mut cluster, &["--backup-interval", "1s", "--backup-dir", text(&dir)]);

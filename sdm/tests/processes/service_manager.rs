@@ -57,7 +57,7 @@ impl Service {
 
 #[test]
 fn processes_are_ready_and_alive_while_their_peers_are_down() {
-    let mut cluster = Cluster::start(&Topology::standard().hosts(&[]));
+    let mut cluster = Cluster::start(&Topology::three_members().hosts(&[]));
     cluster.kill_members();
     let (own, peer) = (cluster.address_of("node-a"), cluster.address_of("node-b"));
     let services = [
@@ -85,7 +85,7 @@ fn a_process_that_cannot_start_is_never_ready() {
 
 #[test]
 fn io_processes_do_not_inherit_the_socket() {
-    let cluster = Cluster::start(&Topology::smallest().hosts(&[]));
+    let cluster = Cluster::start(&Topology::standard().hosts(&[]));
     let line = format!("worker --name w --listen 127.0.0.1:0 --coordinators {}", cluster.address_of("node-a"));
     let service = Service::start(&line, &cluster.path("w"));
     service.is_ready_and_alive();

@@ -1,6 +1,8 @@
 //! Tests `sdm settings` against a cluster.
 
+use crate::cluster::Cluster;
 use crate::cluster::Shared;
+use crate::cluster::Topology;
 use crate::cluster::items;
 use crate::cluster::list;
 use crate::cluster::request_id;
@@ -8,7 +10,7 @@ use crate::cluster::text_of;
 
 #[test]
 fn a_change_takes_effect_once_and_is_recorded() {
-    let cluster = Shared::cluster();
+    let cluster = Cluster::start(&Topology::three_members());
     cluster.make_domain("kept");
     let sdm = cluster.sdm();
     let retention = || sdm.done(&["domain", "show", "kept"])["retention_ms"].clone();

@@ -46,7 +46,7 @@ fn lock_token(sdm: &Sdm) -> Token {
 
 #[test]
 fn backups_of_a_survivor_keep_acknowledged_changes_and_restore() {
-    let mut cluster = Cluster::start(&Topology::standard());
+    let mut cluster = Cluster::start(&Topology::three_members());
     cluster.make_domain("share-1");
     let (sdm, image) = (cluster.sdm(), image(&cluster));
     sdm.done(&["disk", "import", text(&image), "--name", "web", "--domain", "share-1", "--format", "raw"]);
@@ -108,7 +108,7 @@ fn backups_of_a_survivor_keep_acknowledged_changes_and_restore() {
 
 #[test]
 fn stale_reads_need_no_quorum_and_are_labelled() {
-    let mut cluster = Cluster::start(&Topology::standard());
+    let mut cluster = Cluster::start(&Topology::three_members());
     cluster.make_domain("share-1");
     let sdm = cluster.sdm();
     sdm.done(&["disk", "create", "web", "--domain", "share-1", "--size", "1M"]);

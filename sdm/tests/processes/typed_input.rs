@@ -69,7 +69,7 @@ fn choices_are_accepted_in_any_letter_case() {
 
 #[test]
 fn endpoints_need_no_port() {
-    let cluster = Shared::cluster();
+    let cluster = Cluster::start(&Topology::three_members());
     let (a, b) = (cluster.address_of("node-a"), cluster.address_of("node-b"));
     let host = a.strip_suffix(":7400").unwrap();
     for endpoints in [host.to_owned(), format!("http://{a}/"), format!("{host} {b}"), format!("{a}, {b}")] {
@@ -79,7 +79,7 @@ fn endpoints_need_no_port() {
 
 #[test]
 fn secret_files_are_accepted_or_explained() {
-    let cluster = Cluster::start(&Topology::smallest().hosts(&[]).secret());
+    let cluster = Cluster::start(&Topology::standard().hosts(&[]).secret());
     let (secret, file) = (std::fs::read(cluster.path("secret")).unwrap(), cluster.path("edited"));
     let status_with = |bytes: &[u8]| {
         std::fs::write(&file, bytes).unwrap();
@@ -131,7 +131,7 @@ fn huge_values_are_cut_short() {
 #[test]
 fn user_text_is_escaped_wherever_it_is_shown() {
     const TEXT: &str = "a\nFORGED\u{1b}[31m\u{9b}\u{202e}";
-    let cluster = Cluster::start(&Topology::smallest());
+    let cluster = Cluster::start(&Topology::standard());
     cluster.make_domain("share-1");
     let sdm = cluster.sdm();
     let check = |arguments: &[&str], is_shown: bool| {
@@ -166,10 +166,14 @@ fn user_text_is_escaped_wherever_it_is_shown() {
          gc trash list,gc plan,txn list,txn log,events,explain web,explain share-1,domain detach share-1 --dry-run"
     );
     for (lines, is_shown) in [(shown, true), (others, false)] {
-        lines.split(',').for_each(|line| _ = check(&split_arguments(line), is_shown));
+        for line in lines.split(',') {
+            let finished = check(&split_arguments(line), is_shown);
+            let is_refused = ["disk delete", "domain detach"].iter().any(|verb| line.starts_with(verb));
+            assert_eq!(finished.code != 0, is_refused, "{finished:?}");
+        }
     }
-    check(&["disk", "list", "-o", "\u{1b}[31m\u{202e}"], true);
-    check(&split_arguments("worker show host-1 -o json"), false);
+    assert_eq!(check(&["disk", "list", "-o", "\u{1b}[31m\u{202e}"], true).code, 2);
+    check(&split_arguments("worker show host-1 -o json"), false).result();
     assert_eq!(sdm.done(&split_arguments("worker show host-1"))["draining"]["reason"], TEXT);
     assert!(!cluster.read_log("node-a").contains(['\u{1b}', '\u{202e}']));
 }
@@ -192,7 +196,7 @@ fn a_domain_path_may_be_beneath_a_mount_point() {
     if !ready("a_domain_path_may_be_beneath_a_mount_point", &needs) {
         return;
     }
-    let cluster = Cluster::start(&Topology::smallest());
+    let cluster = Cluster::start(&Topology::standard());
     let path = cluster.scratch().dir("mount").join("images");
     let create = ["domain", "create", "beneath", "--path", text(&path)];
     // The directory also exists while the mount is missing.

@@ -31,7 +31,7 @@ fn an_ova_becomes_a_vm_or_leaves_nothing() {
     if !ready("the import of a VM", &[Need::Tool("qemu-img")]) {
         return;
     }
-    let cluster = Cluster::start(&Topology::smallest());
+    let cluster = Cluster::start(&Topology::standard());
     cluster.make_domain("fast");
     let (sdm, directory) = (cluster.sdm(), cluster.scratch().dir("ova"));
     let pack = |descriptor: &str, script: &str| {
@@ -79,7 +79,7 @@ fn an_ova_becomes_a_vm_or_leaves_nothing() {
 
 #[test]
 fn bad_definitions_are_refused_and_viewers_see_no_secret() {
-    let cluster = Cluster::start(&Topology::smallest().tls());
+    let cluster = Cluster::start(&Topology::standard().tls());
     cluster.make_domain("fast");
     let (sdm, file) = (cluster.sdm(), cluster.path("web.xml"));
     sdm.done(&["disk", "create", "root", "--size", "1M"]);

@@ -29,7 +29,7 @@ fn status(sdm: &Sdm) -> impl Fn() -> Value {
 
 #[test]
 fn transfers_leave_a_worker_whose_port_is_blocked_and_status_names_it() {
-    let mut cluster = Cluster::start(&Topology::smallest());
+    let mut cluster = Cluster::start(&Topology::standard());
     cluster.make_domain("share-1");
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     cluster.add_worker("host-2", &[]);
@@ -65,7 +65,7 @@ fn new_boot_at_a_new_address_waits_for_confirm_down() {
     if !ready("new_boot_at_a_new_address_waits_for_confirm_down", &[Need::Root]) {
         return;
     }
-    let mut cluster = Cluster::start(&Topology::smallest());
+    let mut cluster = Cluster::start(&Topology::standard());
     cluster.make_domain("share-1");
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     sdm.done(&["disk", "create", "a", "--size", "1M", "--domain", "share-1"]);
@@ -90,7 +90,7 @@ fn new_boot_at_a_new_address_waits_for_confirm_down() {
 
 #[test]
 fn space_that_a_running_move_has_allocated_is_not_reserved_too() {
-    let cluster = Cluster::start(&Topology::smallest());
+    let cluster = Cluster::start(&Topology::standard());
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     for domain in ["share-1", "share-2"] {
         cluster.make_domain(domain);

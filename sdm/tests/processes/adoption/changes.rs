@@ -50,7 +50,7 @@ fn commit(volume: &Path) {
 
 #[test]
 fn disks_keep_their_identity_after_a_snapshot_a_resize_or_a_deletion() {
-    let Some(site) = Site::start(&Topology::smallest()) else { return };
+    let Some(site) = Site::start(&Topology::standard()) else { return };
     let domain = domain_with(&site, &["deleted", "grown", "snapshot", "untouched"]);
     site.done("snapshot create snapshot ovirt-1");
     let [deleted, grown, snapshot] = ["deleted", "grown", "snapshot"].map(|disk| site.leaf(disk));
@@ -84,7 +84,7 @@ fn disks_keep_their_identity_after_a_snapshot_a_resize_or_a_deletion() {
 
 #[test]
 fn a_snapshot_follows_its_contents_through_a_cold_merge() {
-    let Some(site) = Site::start(&Topology::smallest()) else { return };
+    let Some(site) = Site::start(&Topology::standard()) else { return };
     let domain = domain_with(&site, &["inner", "top"]);
     for line in ["inner first", "inner second", "top only"] {
         site.done(&format!("snapshot create {line}"));
@@ -116,7 +116,7 @@ fn a_snapshot_follows_its_contents_through_a_cold_merge() {
 
 #[test]
 fn the_advice_for_a_leaf_that_a_live_merge_left_is_a_revert() {
-    let Some(site) = Site::start(&Topology::smallest()) else { return };
+    let Some(site) = Site::start(&Topology::standard()) else { return };
     let domain = site.ovirt_domain(1, "data", 5);
     let base = domain.qcow2(10, &alias("web"), "compat=1.1");
     let leaf = domain.snapshot(&base, 12, "compat=1.1", false);

@@ -54,7 +54,7 @@ fn add_template(domain: &OvirtDomain, clones: [(u32, &str); 2]) {
 #[test]
 fn chains_and_clones_are_adopted_in_place_and_support_all_operations() {
     for version in [4, 5] {
-        let Some(site) = Site::start(&Topology::smallest()) else { return };
+        let Some(site) = Site::start(&Topology::standard()) else { return };
         site.cluster.make_domain("other");
         let domain = site.ovirt_domain(1, "data", version);
         add_chain(&domain);
@@ -121,7 +121,7 @@ fn chains_and_clones_are_adopted_in_place_and_support_all_operations() {
 
 #[test]
 fn names_are_valid_and_unique_and_special_disks_keep_their_type() {
-    let Some(site) = Site::start(&Topology::smallest()) else { return };
+    let Some(site) = Site::start(&Topology::standard()) else { return };
     site.cluster.make_domain("other");
     site.done("disk create taken --size 1MiB");
     let domain = site.ovirt_domain(1, "data", 5);
@@ -183,7 +183,7 @@ fn names_are_valid_and_unique_and_special_disks_keep_their_type() {
 
 #[test]
 fn incomplete_images_are_marked_and_nothing_is_deleted() {
-    let Some(site) = Site::start(&Topology::smallest()) else { return };
+    let Some(site) = Site::start(&Topology::standard()) else { return };
     let domain = site.ovirt_domain(1, "data", 5);
     let layered = |number: u32, name: &str| {
         let base = domain.raw(number, &alias(name));
@@ -247,7 +247,7 @@ fn incomplete_images_are_marked_and_nothing_is_deleted() {
 
 #[test]
 fn disk_with_a_missing_or_wrong_backing_format_is_illegal() {
-    let Some(site) = Site::start(&Topology::smallest()) else { return };
+    let Some(site) = Site::start(&Topology::standard()) else { return };
     let domain = site.ovirt_domain(1, "data", 5);
     let base = domain.qcow2(10, &alias("wrong"), "compat=1.1");
     domain.snapshot(&base, 12, "compat=1.1", false);
@@ -267,7 +267,7 @@ fn disk_with_a_missing_or_wrong_backing_format_is_illegal() {
 
 #[test]
 fn template_in_two_domains_gets_new_ids_in_the_second() {
-    let Some(site) = Site::start(&Topology::smallest()) else { return };
+    let Some(site) = Site::start(&Topology::standard()) else { return };
     let [first, second] = [(1, "one"), (2, "two")].map(|(number, name)| site.ovirt_domain(number, name, 5));
     add_template(&first, [(30, "a"), (34, "b")]);
     add_template(&second, [(40, "c"), (44, "d")]);
@@ -293,7 +293,7 @@ fn template_in_two_domains_gets_new_ids_in_the_second() {
 
 #[test]
 fn clones_follow_a_replaced_image_id_and_a_second_copy_of_the_template_is_skipped() {
-    let Some(site) = Site::start(&Topology::smallest()) else { return };
+    let Some(site) = Site::start(&Topology::standard()) else { return };
     let [first, second] = [(1, "one"), (2, "two")].map(|(number, name)| site.ovirt_domain(number, name, 5));
     // Only the image id is the same in both domains.
     let other = first.raw(20, &alias("other"));
@@ -317,7 +317,7 @@ fn clones_follow_a_replaced_image_id_and_a_second_copy_of_the_template_is_skippe
 
 #[test]
 fn disks_that_ovirt_added_to_a_detached_domain_are_adopted() {
-    let Some(site) = Site::start(&Topology::smallest()) else { return };
+    let Some(site) = Site::start(&Topology::standard()) else { return };
     let domain = OvirtDomain::at(&site.cluster.make_domain("fast"));
     for line in ["disk create own --size 4MiB", "template make own golden", "snapshot create own kept"] {
         site.done(line);
@@ -345,7 +345,7 @@ fn disks_that_ovirt_added_to_a_detached_domain_are_adopted() {
 
 #[test]
 fn restored_cluster_finds_adopted_disks_and_their_later_changes() {
-    let Some(mut site) = Site::start(&Topology::smallest()) else { return };
+    let Some(mut site) = Site::start(&Topology::standard()) else { return };
     let domain = site.ovirt_domain(1, "data", 4);
     add_chain(&domain);
     add_template(&domain, [(30, "first"), (34, "second")]);
@@ -377,7 +377,7 @@ fn restored_cluster_finds_adopted_disks_and_their_later_changes() {
 
 #[test]
 fn an_alias_beyond_ascii_is_transliterated() {
-    let Some(site) = Site::start(&Topology::smallest()) else { return };
+    let Some(site) = Site::start(&Topology::standard()) else { return };
     let domain = site.ovirt_domain(1, "data", 5);
     for (number, name) in [(10, "диск 1"), (20, "Büro"), (30, "数据")] {
         domain.raw(number, &alias(name));

@@ -25,7 +25,7 @@ fn marks(domain: &OvirtDomain) -> usize {
 #[test]
 fn adoption_of_several_pages_survives_kills_and_an_abort() {
     const DISKS: usize = 280;
-    let Some(mut site) = Site::start(&Topology::standard()) else { return };
+    let Some(mut site) = Site::start(&Topology::three_members()) else { return };
     let domain = site.ovirt_domain(1, "data", 5);
     domain.fill(DISKS as u32, 2);
     // A detach may add lease files.
@@ -73,7 +73,7 @@ fn adoption_of_several_pages_survives_kills_and_an_abort() {
 /// other attach is then aborted and repeated. `SDM_KILLS=all` tries each N.
 #[test]
 fn crash_at_any_sync_loses_no_guest_data() {
-    let Some(mut site) = Site::start(&Topology::smallest()) else { return };
+    let Some(mut site) = Site::start(&Topology::standard()) else { return };
     let with_clone = |site: &Site, number: u32| {
         let domain = site.ovirt_domain(number, &format!("d{number}"), 5);
         let template = domain.qcow2(20, &alias("base"), "compat=1.1");
@@ -85,7 +85,7 @@ fn crash_at_any_sync_loses_no_guest_data() {
     };
     site.done(&attach_line(&with_clone(&site, 100).1, ""));
 
-    let step = if std::env::var_os("SDM_KILLS").is_some() { 1 } else { 9 };
+    let step = if std::env::var("SDM_KILLS").is_ok_and(|mode| mode == "all") { 1 } else { 9 };
     for (round, call) in (2..60).step_by(step).enumerate() {
         let number = 1000 + 10 * call;
         let (leaf, domain) = with_clone(&site, number);

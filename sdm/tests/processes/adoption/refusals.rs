@@ -31,7 +31,7 @@ fn assert_refused(site: &Site, domain: &OvirtDomain, reason: &str, mention: &str
 
 #[test]
 fn unsupported_and_busy_domains_are_refused() {
-    let Some(site) = Site::start(&Topology::smallest()) else { return };
+    let Some(site) = Site::start(&Topology::standard()) else { return };
     let domain = site.ovirt_domain(1, "data", 5);
     let volume = domain.qcow2(10, &alias("web"), "compat=1.1");
     for (key, wrong, right, mention) in [
@@ -83,7 +83,7 @@ fn renewing_host_is_refused_and_crashed_host_is_not() {
     if !ready("renewing_host_is_refused_and_crashed_host_is_not", NEEDS_SANLOCK) {
         return;
     }
-    let Some(site) = Site::start(&Topology::smallest()) else { return };
+    let Some(site) = Site::start(&Topology::standard()) else { return };
     let domain = site.ovirt_domain(1, "data", 5);
     let ids = domain.root.join("dom_md/ids");
     std::fs::write(&ids, vec![0; 1 << 20]).expect("written");

@@ -19,7 +19,7 @@ fn sanlock_is_on_by_default_and_a_held_lease_stops_a_second_writer() {
     if !ready("sanlock_is_on_by_default_and_a_held_lease_stops_a_second_writer", NEEDS_SANLOCK) {
         return;
     }
-    let cluster = Cluster::start(&Topology::smallest().hosts(&HOSTS.map(|host| (host, &[][..]))));
+    let cluster = Cluster::start(&Topology::standard().hosts(&HOSTS.map(|host| (host, &[][..]))));
     let [own, other] = HOSTS.map(|host| Sanlock::start(&cluster.sanlock_dir(host)));
     let site = Site { lun: cluster.path("lun"), sdm: cluster.sdm(), cluster };
     luns::make_first_lun(&site.lun, 16);

@@ -41,7 +41,7 @@ struct Site {
 impl Site {
     /// With one member and the worker `host-1`.
     fn start(extents: u64) -> Self {
-        Self::with_topology(&Topology::smallest(), extents)
+        Self::with_topology(&Topology::standard(), extents)
     }
 
     fn with_topology(topology: &Topology, extents: u64) -> Self {

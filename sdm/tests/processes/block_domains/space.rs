@@ -81,7 +81,7 @@ fn await_blockers(site: &Site, workers: &[&str]) -> Vec<Value> {
 #[test]
 fn lost_hosts_block_space_until_they_return_or_are_confirmed_down() {
     const HOSTS: [&str; 3] = ["host-1", "host-2", "host-3"];
-    let mut site = Site::with_topology(&Topology::smallest().hosts(&HOSTS.map(|host| (host, &[][..]))).http(), 24);
+    let mut site = Site::with_topology(&Topology::standard().hosts(&HOSTS.map(|host| (host, &[][..]))).http(), 24);
     site.import("web", 4);
     HOSTS.iter().for_each(|host| _ = site.done(&format!("worker drain {host}")));
     let jobs = ["host-1", "host-2"].map(|host| {
@@ -116,7 +116,7 @@ fn lost_hosts_block_space_until_they_return_or_are_confirmed_down() {
         site.done(&format!("job watch {job}"));
     }
     site.import("db", 4);
-    site.sdm.run(&["gc", "run"]);
+    site.done("gc run");
     let import = site.import_line("new", 8);
     let refused = site.refused(&import);
     assert!(refused.says(7, "NO_SPACE", &["blocked by worker"]).hint().contains("confirm-down"), "{refused:?}");

@@ -1,6 +1,7 @@
 //! Runs `sdm` commands as an operator would, and checks the form of their results and errors.
 
 use crate::host::spawn;
+use rustix::process::Signal;
 use serde_json::Value;
 use std::ffi::OsString;
 use std::io::Read;
@@ -19,7 +20,7 @@ use std::time::Instant;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Poll interval for a command's exit.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Runs commands with a list of endpoints and a secret.
 #[derive(Debug, Clone, Default)]
@@ -34,6 +35,7 @@ pub struct Sdm {
 }
 
 /// A running command.
+#[must_use = "dropping it kills the command"]
 pub struct Started {
     line: String,
     child: Child,
@@ -44,6 +46,7 @@ pub struct Started {
 
 /// A command that has ended.
 #[derive(Debug)]
+#[must_use = "a test must check the result of each command"]
 pub struct Finished {
     /// The command line.
     pub line: String,
@@ -183,11 +186,12 @@ impl Started {
         matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// Kills the command with SIGKILL.
+    /// Kills the command with SIGKILL. Panics if it had already ended.
     #[track_caller]
-    pub fn kill(mut self) -> Finished {
+    pub fn kill(mut self) {
         _ = self.child.kill();
-        self.finish()
+        let finished = self.finish();
+        assert_eq!(finished.code, 128 + Signal::KILL.as_raw(), "it ended before it was killed: {finished:?}");
     }
 
     /// Waits for the command to exit. Panics on timeout.

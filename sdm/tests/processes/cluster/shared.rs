@@ -17,7 +17,7 @@ type OfModule = Arc<OnceLock<Cluster>>;
 pub struct Shared(OfModule);
 
 impl Shared {
-    /// Returns the calling module's cluster. The first caller starts it.
+    /// Returns the calling module's cluster of one member. The first caller starts it.
     #[track_caller]
     pub fn cluster() -> Self {
         let shared = Self(of_module(Location::caller().file()));

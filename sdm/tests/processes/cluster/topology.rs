@@ -20,20 +20,25 @@ pub struct Topology {
 }
 
 impl Topology {
-    /// Three members, and one worker that reaches everything.
+    /// One member, and one worker that reaches everything.
     pub fn standard() -> Self {
-        Self { members: 3, hosts: vec![Host { name: "host-1", reach: &[] }], http: false, secret: false, tls: false }
+        Self { members: 1, hosts: vec![Host { name: "host-1", reach: &[] }], http: false, secret: false, tls: false }
     }
 
-    /// Three members, and two workers, of which each reaches one directory only.
+    /// One member, and two workers, of which each reaches one directory only.
     pub fn two_hosts() -> Self {
         let hosts = vec![Host { name: "host-1", reach: &["share-1"] }, Host { name: "host-2", reach: &["share-2"] }];
         Self { hosts, ..Self::standard() }
     }
 
-    /// One member and one worker, for tests that only need a second cluster.
-    pub fn smallest() -> Self {
-        Self { members: 1, ..Self::standard() }
+    /// For tests of leaders, followers and quorums. Each member applies and checks every entry, so others use one.
+    pub fn three_members() -> Self {
+        Self::standard().members(3)
+    }
+
+    pub fn members(mut self, members: usize) -> Self {
+        self.members = members;
+        self
     }
 
     /// Replaces the workers.

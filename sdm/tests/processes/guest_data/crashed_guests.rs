@@ -77,7 +77,7 @@ fn every_operation_that_freezes_or_writes_a_dirty_image_repairs_it() {
 
 #[test]
 fn a_repair_does_not_leave_the_hash_that_a_move_recorded() {
-    let topology = Topology::smallest().hosts(&[("host-1", &["fast"]), ("host-2", &["bulk"])]);
+    let topology = Topology::standard().hosts(&[("host-1", &["fast"]), ("host-2", &["bulk"])]);
     let Some(site) = Site::with_topology(&topology) else { return };
     site.import("vm", "lazy_refcounts=on");
     crash(&site, "vm");

@@ -18,7 +18,7 @@ const HUGE_BYTES: u64 = 8 << 40;
 
 #[test]
 fn no_operation_reads_or_hashes_holes() {
-    let topology = Topology::smallest().hosts(&[("host-1", &["fast"]), ("host-2", &["bulk"])]);
+    let topology = Topology::standard().hosts(&[("host-1", &["fast"]), ("host-2", &["bulk"])]);
     let Some(site) = Site::with_topology(&topology) else { return };
     let (image, mut expected) = (site.cluster.path("image"), Digester::default());
     let file = File::create_new(&image).unwrap();

@@ -66,7 +66,7 @@ fn increments_are_plain_overlays_that_apply_only_to_their_unchanged_base() {
 
     let whole = std::fs::read(file("wed")).unwrap();
     std::fs::write(file("cut"), &whole[..whole.len() - (2 << 16)]).unwrap();
-    other.refused(&onto("cut"));
+    other.refused(&onto("cut")).says(2, "QCOW2_TRUNCATED", &[]);
     other.done(&onto("wed"));
     for day in ["mon", "tue", "wed"] {
         run("qemu-img", &["compare", &site.snapshot_path(day), &other.snapshot_path(day)]);

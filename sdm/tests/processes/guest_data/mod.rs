@@ -51,7 +51,7 @@ struct Site {
 impl Site {
     /// None if QEMU's tools are missing.
     fn start() -> Option<Self> {
-        Self::with_topology(&Topology::smallest())
+        Self::with_topology(&Topology::standard())
     }
 
     fn with_topology(topology: &Topology) -> Option<Self> {

@@ -244,7 +244,8 @@ fn a_schedule_adds_points_and_a_promoted_replica_is_writable() {
     }
     site.done("replica promote r --yes");
     until("the replica is gone", || {
-        Some(site.sdm.run(&["replica", "show", "r"])).filter(|shown| shown.code == 3).ok_or(String::new())
+        let shown = site.sdm.run(&["replica", "show", "r"]);
+        if shown.code == 3 { Ok(()) } else { Err(format!("{shown:?}")) }
     });
     site.guest("r.a", &["write -P 9 0 4k"]);
     site.assert_holds("r.a", "1 64k 64k");

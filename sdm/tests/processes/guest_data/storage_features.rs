@@ -72,7 +72,7 @@ fn await_mount(site: &Site, is_expected: impl Fn(&Value) -> bool) -> Value {
 
 #[test]
 fn the_probe_finds_the_features_also_when_full_and_removes_its_leftovers() {
-    let Some(site) = site(&Topology::smallest(), LOOP) else { return };
+    let Some(site) = site(&Topology::standard(), LOOP) else { return };
     let path = site.cluster.path("small");
     let _mount = Mount::small_ext4(&path, 48 * MIB);
     let made = site.done(&format!("domain create small --path {}", text(&path)))["domain"].clone();
@@ -101,7 +101,7 @@ fn the_probe_finds_the_features_also_when_full_and_removes_its_leftovers() {
 
 #[test]
 fn disks_grow_without_fallocate() {
-    let Some(site) = site(&Topology::smallest(), LOOP) else { return };
+    let Some(site) = site(&Topology::standard(), LOOP) else { return };
     let path = site.cluster.path("old");
     let _mount = Mount::small(&path, "ext3", 64 * MIB);
     let made = site.done(&format!("domain create old --path {}", text(&path)));
@@ -122,7 +122,7 @@ fn disks_grow_without_fallocate() {
 
 #[test]
 fn a_copy_that_cannot_fit_writes_nothing() {
-    let Some(site) = site(&Topology::smallest(), LOOP) else { return };
+    let Some(site) = site(&Topology::standard(), LOOP) else { return };
     let path = site.cluster.path("small");
     let _mount = Mount::small_ext4(&path, 24 * MIB);
     let directory = site.cluster.make_domain_at("small", &path);
@@ -142,7 +142,7 @@ fn a_copy_that_cannot_fit_writes_nothing() {
 
 #[test]
 fn without_a_hole_map_an_empty_disk_is_not_read_and_a_copy_stays_sparse() {
-    let Some(site) = site(&Topology::smallest().http(), FUSE) else { return };
+    let Some(site) = site(&Topology::standard().http(), FUSE) else { return };
     let path = site.cluster.path("plain");
     let _mount = Mount::served(&site.cluster.path("behind"), &path, &site.cluster.path("bindfs.log"));
     let made = site.done(&format!("domain create plain --path {}", text(&path)));
@@ -171,7 +171,7 @@ fn without_a_hole_map_an_empty_disk_is_not_read_and_a_copy_stays_sparse() {
 
 #[test]
 fn a_host_with_a_read_only_mount_only_reads() {
-    let Some(mut site) = site(&Topology::smallest(), &[Need::Root, Need::Tool("nsenter")]) else { return };
+    let Some(mut site) = site(&Topology::standard(), &[Need::Root, Need::Tool("nsenter")]) else { return };
     site.import("vm", "compat=1.1");
     let (host, path) = (add_host(&mut site), site.cluster.path("fast"));
     run("nsenter", &[&host[0], &host[1], "mount", "--bind", "-o", "ro", text(&path), text(&path)]);
@@ -201,7 +201,7 @@ fn a_host_with_a_read_only_mount_only_reads() {
 /// bindfs keeps locks in the client, as NFS does with `nolock`.
 #[test]
 fn a_qemu_is_found_on_a_host_whose_locks_no_other_host_sees() {
-    let Some(mut site) = site(&Topology::smallest(), FUSE) else { return };
+    let Some(mut site) = site(&Topology::standard(), FUSE) else { return };
     site.import("vm", "compat=1.1");
     let (host, path, leaf) = (add_host(&mut site), site.cluster.path("fast"), site.leaf("vm"));
     let _bindfs = start_on(&site, &host, "bindfs", &["bindfs", "-f", "-o", "nonempty", text(&path), text(&path)]);

@@ -9,7 +9,7 @@ use serde_json::json;
 
 #[test]
 fn every_member_tells_who_deleted_a_disk_after_the_state_has_pruned_it() {
-    let mut cluster = Cluster::prepare(&Topology::standard());
+    let mut cluster = Cluster::prepare(&Topology::three_members());
     let settings = Settings { finished_txns_max: 4, events_max: 32, ..Settings::default() };
     Synthetic { transactions: 0, days: 0 }.seed_state(&cluster, settings);
     start_members(&mut cluster);

@@ -19,7 +19,7 @@ pub const TOOLS: &[Need] =
     &[Need::Tool("qemu-img"), Need::Tool("qemu-io"), Need::Tool("mkfs.ext4"), Need::Tool("e2fsck")];
 
 /// Size of the file system.
-const BYTES: u64 = 512 << 20;
+const BYTES: u64 = 192 << 20;
 
 /// Name of the internal snapshot, and of the bitmap.
 const SNAPSHOT: &str = "before-the-update";

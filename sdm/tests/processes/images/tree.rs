@@ -12,7 +12,7 @@ use std::path::Path;
 const SMALL_FILES: usize = 2_000;
 
 /// Bytes copied from the binary under test, as an example of a real program.
-const PROGRAM_BYTES: u64 = 48 << 20;
+const PROGRAM_BYTES: u64 = 24 << 20;
 
 /// Length of the sparse file, and where it has data.
 const SPARSE_BYTES: u64 = 160 << 20;

@@ -85,7 +85,7 @@ impl Site {
         let disks = list(&self.sdm, "disk");
         assert_eq!(disks.iter().filter(|disk| disk["domain"] == self.domain).count(), count, "{disks:?}");
         let mut open = items(&self.sdm.done(&["txn", "list", "--open"]));
-        open.retain(|txn| text_of(txn, "summary").contains(self.domain));
+        open.retain(|txn| text_of(txn, "summary").contains(&format!(" {}-", self.domain)));
         assert_eq!(open, Vec::<Value>::new());
         assert_eq!(std::fs::read_dir(self.files.dir("tmp")).unwrap().count(), 0);
         until("the partial data is gone", || {

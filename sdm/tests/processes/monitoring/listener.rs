@@ -33,7 +33,7 @@ fn answer_for_host(address: &str, host: &str) -> String {
 
 #[test]
 fn probes_answer_before_a_process_has_joined_and_name_the_cause() {
-    let mut cluster = Cluster::prepare(&Topology::standard().http());
+    let mut cluster = Cluster::prepare(&Topology::three_members().http());
     cluster.start_node("node-b");
     cluster.start_node("host-1");
     await_readyz(&cluster, "node-b", 503, "the member is starting");
@@ -49,7 +49,7 @@ fn probes_answer_before_a_process_has_joined_and_name_the_cause() {
 
 #[test]
 fn loopback_listener_needs_no_secret_but_a_loopback_host_header() {
-    let cluster = Cluster::start(&Topology::smallest().http().secret());
+    let cluster = Cluster::start(&Topology::standard().http().secret());
     for node in ["node-a", "host-1"] {
         let address = cluster.http_address_of(node);
         let served = answer_for_host(&address, "localhost:7480");
@@ -61,7 +61,7 @@ fn loopback_listener_needs_no_secret_but_a_loopback_host_header() {
 
 #[test]
 fn unfinished_requests_block_neither_probes_nor_shutdown() {
-    let mut cluster = Cluster::start(&Topology::smallest().http());
+    let mut cluster = Cluster::start(&Topology::standard().http());
     for node in ["host-1", "node-a"] {
         let descriptors = || std::fs::read_dir(format!("/proc/{}/fd", cluster.pid(node))).unwrap().count();
         let before = descriptors();

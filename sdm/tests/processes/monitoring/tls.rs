@@ -38,7 +38,7 @@ fn start_node(cluster: &mut Cluster, node: &str) -> String {
 
 /// A member and a worker that listen for HTTP on all addresses. They also have a secret, which HTTP must ignore.
 fn public_cluster() -> (Cluster, [String; 2]) {
-    let mut cluster = Cluster::prepare(&Topology::smallest().secret().tls());
+    let mut cluster = Cluster::prepare(&Topology::standard().secret().tls());
     let addresses = NODES.map(|node| {
         cluster.add_options(node, &["--http-listen", "0.0.0.0:0"]);
         start_node(&mut cluster, node)

@@ -20,7 +20,7 @@ const MIB: f64 = 1_048_576.0;
 
 #[test]
 fn job_lock_wait_and_trash_are_measured() {
-    let cluster = Cluster::start(&Topology::smallest().http());
+    let cluster = Cluster::start(&Topology::standard().http());
     let sdm = cluster.sdm();
     cluster.make_domain("one");
     cluster.make_domain("two");
@@ -62,7 +62,7 @@ fn job_lock_wait_and_trash_are_measured() {
 
 #[test]
 fn failures_of_a_domain_and_a_worker_are_measured() {
-    let mut cluster = Cluster::start(&Topology::smallest().http());
+    let mut cluster = Cluster::start(&Topology::standard().http());
     let path = cluster.scratch().dir(r#"a "quoted" path"#);
     let dir = cluster.make_domain_at("one", &path);
     let id = text_of(&cluster.sdm().done(&["domain", "show", "one"]), "id").to_owned();
@@ -88,7 +88,7 @@ fn failures_of_a_domain_and_a_worker_are_measured() {
 
 #[test]
 fn leader_change_is_counted_and_a_lost_quorum_is_not_ready() {
-    let mut cluster = Cluster::start(&Topology::standard().http());
+    let mut cluster = Cluster::start(&Topology::three_members().http());
     let first = cluster.leader();
     let scrape = await_value(&cluster, &first, "sdm_raft_is_leader", |leads| leads == 1.0);
     for series in [r#"sdm_raft_proposals_total{result="committed"}"#, "sdm_wal_fsync_duration_seconds_count"] {
@@ -129,8 +129,8 @@ fn leader_change_is_counted_and_a_lost_quorum_is_not_ready() {
 
 #[test]
 fn requests_are_counted_by_code_and_unknown_paths_share_one_series() {
-    let cluster = Cluster::start(&Topology::smallest().http().hosts(&[]));
-    cluster.sdm().refused(&["disk", "show", "missing"]);
+    let cluster = Cluster::start(&Topology::standard().http().hosts(&[]));
+    cluster.sdm().refused(&["disk", "show", "missing"]).says(3, "DISK_NOT_FOUND", &["missing"]);
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let transport: Arc<dyn Transport> = Arc::new(TcpTransport);
         let mut client =

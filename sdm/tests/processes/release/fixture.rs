@@ -63,7 +63,7 @@ impl Fixture {
     }
 
     pub fn unpack_archive(release: &str, name: &str) -> Self {
-        let cluster = Cluster::prepare(&Topology::smallest());
+        let cluster = Cluster::prepare(&Topology::standard());
         let directory = cluster.scratch().path();
         run("tar", &["-xzf", &file(release, name), "--no-same-owner", "-C", text(directory)]);
         // Some recorded commands run this path under a lock.

@@ -118,7 +118,7 @@ fn the_recorded_garbage_is_collected(release: &str) {
 
 fn the_detached_domain_attaches_to_another_cluster(release: &str) {
     let fixture = Fixture::unpack(release);
-    let cluster = Cluster::start(&Topology::smallest());
+    let cluster = Cluster::start(&Topology::standard());
     let sdm = cluster.sdm();
     let mut entries = std::fs::read_dir(fixture.cluster.path("detached")).expect("the directory is recorded");
     let domain = entries.next().expect("it holds a domain").expect("the entry is readable").path();

@@ -49,7 +49,7 @@ fn the_host_starts_with_its_identities_history_settings_and_run(release: &str) {
 
 fn the_detached_domain_keeps_its_labels(release: &str) {
     let fixture = Fixture::unpack_archive(release, ARCHIVE);
-    let cluster = Cluster::start(&Topology::smallest());
+    let cluster = Cluster::start(&Topology::standard());
     let sdm = cluster.sdm();
     let mut entries = std::fs::read_dir(fixture.cluster.path("detached")).expect("the directory is recorded");
     let domain = entries.next().expect("it holds a domain").expect("the entry is readable").path();

@@ -31,7 +31,7 @@ fn the_page_follows_the_cluster_without_a_reload() {
     if !ready("the_page_follows_the_cluster_without_a_reload", browser::TOOLS) {
         return;
     }
-    let mut cluster = Cluster::start(&Topology::standard().http());
+    let mut cluster = Cluster::start(&Topology::three_members().http());
     cluster.make_domain("nfs1");
     let (sdm, browser) = (cluster.sdm(), Browser::start());
     browser.open(&cluster.url("node-a", "/"));
@@ -84,7 +84,7 @@ fn a_search_shows_a_disk_with_its_chain() {
     if !ready("a_search_shows_a_disk_with_its_chain", browser::TOOLS) {
         return;
     }
-    let cluster = Cluster::start(&Topology::smallest().http());
+    let cluster = Cluster::start(&Topology::standard().http());
     cluster.make_domain("nfs1");
     let (sdm, browser) = (cluster.sdm(), Browser::start());
     sdm.done(&["disk", "create", "web-01", "--domain", "nfs1", "--size", "1GiB", "--description", HOSTILE]);
@@ -151,7 +151,7 @@ fn attributes(page: &str, start: &str) -> Vec<String> {
 
 #[test]
 fn every_row_of_a_long_list_can_be_reached() {
-    let mut cluster = Cluster::prepare(&Topology::smallest().hosts(&[]).http());
+    let mut cluster = Cluster::prepare(&Topology::standard().hosts(&[]).http());
     let (dir, address) = (cluster.path("node-a"), cluster.address_of("node-a").to_owned());
     let fill = ["bench", "fill", "--data-dir", text(&dir), "--listen", &address, "--name", "node-a"];
     cluster.sdm().done(&[&fill[..], &["--volumes", "250", "--disks", "250", "--waiting", "120"]].concat());

@@ -20,7 +20,7 @@ fn connect(cluster: &Cluster, role: Role, name: &str) -> sdm_client::Cluster {
 }
 
 fn cluster_with_disk() -> Cluster {
-    let cluster = Cluster::start(&Topology::smallest().tls());
+    let cluster = Cluster::start(&Topology::standard().tls());
     cluster.make_domain("share-1");
     cluster.sdm().done(&["disk", "create", "web-01", "--domain", "share-1", "--size", "1M"]);
     cluster
@@ -28,7 +28,7 @@ fn cluster_with_disk() -> Cluster {
 
 #[test]
 fn only_its_principal_or_an_admin_can_use_a_session() {
-    let cluster = Cluster::start(&Topology::smallest().hosts(&[]).tls());
+    let cluster = Cluster::start(&Topology::standard().hosts(&[]).tls());
     runtime().block_on(async {
         let (owner, other) = (connect(&cluster, Role::Operator, "ann"), connect(&cluster, Role::Operator, "bob"));
         for closer in [&owner, &connect(&cluster, Role::Admin, "root")] {

@@ -27,14 +27,14 @@ use tonic_health::pb::health_client::HealthClient;
 
 #[test]
 fn plain_text_another_ca_and_an_expired_certificate_are_named() {
-    let cluster = Cluster::start(&Topology::smallest().tls());
+    let cluster = Cluster::start(&Topology::standard().tls());
     let brief = cluster.identity_with(Role::Admin, "brief", &[], Duration::from_secs(1));
     // A client that never finishes its handshake does not delay other clients.
     let mut stuck = std::net::TcpStream::connect(cluster.address_of("node-a")).expect("a connection");
     std::io::Write::write_all(&mut stuck, &[0x16]).expect("one byte");
 
     Sdm { tls: None, ..cluster.sdm() }.refused(&["status"]).says(DENIED, "TLS_REQUIRED", &["only TLS"]);
-    let other = Cluster::start(&Topology::smallest().hosts(&[]));
+    let other = Cluster::start(&Topology::standard().hosts(&[]));
     other.sdm_as(Role::Admin, "eve").refused(&["status"]).says(UNAVAILABLE, "TLS_NOT_ENABLED", &["does not use TLS"]);
     other.sdm().refused(&["cert", "token", "create"]).says(5, "TLS_NOT_ENABLED", &["without TLS"]);
 
@@ -51,7 +51,7 @@ fn plain_text_another_ca_and_an_expired_certificate_are_named() {
 
 #[test]
 fn unusable_files_are_named_and_nothing_is_overwritten() {
-    let cluster = Cluster::prepare(&Topology::smallest());
+    let cluster = Cluster::prepare(&Topology::standard());
     let (sdm, ca, ann) = (cluster.sdm(), cluster.path("ca"), cluster.path("ann"));
     // `--tls-dir` may name the identity that is about to be created.
     let offline = cluster.sdm_with(ann.clone());
@@ -75,7 +75,7 @@ fn unusable_files_are_named_and_nothing_is_overwritten() {
 
 #[test]
 fn revocation_ends_open_streams_at_members_and_workers() {
-    let mut cluster = Cluster::start(&Topology::standard().tls());
+    let mut cluster = Cluster::start(&Topology::three_members().tls());
     let (admin, dir) = (cluster.sdm(), cluster.path("olga"));
     admin.done(&["cert", "issue", "olga", "--role", "operator", "--dir", text(&dir)]);
     assert_eq!(listed(&admin, &dir)["issued_by"], "admin/root");
@@ -130,7 +130,7 @@ fn revocation_ends_open_streams_at_members_and_workers() {
 
 #[test]
 fn revocations_survive_a_restart_and_a_restore_and_no_key_is_stored() {
-    let mut cluster = Cluster::start(&Topology::smallest().hosts(&[]).tls());
+    let mut cluster = Cluster::start(&Topology::standard().hosts(&[]).tls());
     let (admin, identity) = (cluster.sdm(), cluster.identity(Role::Viewer, "vic"));
     let viewer = cluster.sdm_with(identity.clone());
     admin.done(&["cert", "revoke", "--file", text(&identity.join("cert.pem"))]);

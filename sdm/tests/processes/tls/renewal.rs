@@ -36,7 +36,7 @@ fn await_expiry(certificate: &CertificateInfo) {
 
 #[test]
 fn members_and_workers_outlive_their_certificates() {
-    let mut cluster = Cluster::prepare(&Topology::standard().tls());
+    let mut cluster = Cluster::prepare(&Topology::three_members().tls());
     let sdm = cluster.sdm();
     let nodes = [(Role::Member, "node-b"), (Role::Member, "node-c"), (Role::Worker, "host-1")];
     let identities = nodes.map(|(role, name)| cluster.identity(role, name));
@@ -63,7 +63,7 @@ fn members_and_workers_outlive_their_certificates() {
 
 #[test]
 fn a_member_that_was_down_at_expiry_starts_and_status_warns_of_other_certificates() {
-    let mut cluster = Cluster::prepare(&Topology::smallest().tls());
+    let mut cluster = Cluster::prepare(&Topology::standard().tls());
     // Its successor lasts as long, and must not expire before the member has verified it.
     await_expiry(&shorten(&cluster, &cluster.identity(Role::Member, "node-a"), 10));
     let member = cluster.identity(Role::Member, "node-a");
@@ -89,7 +89,7 @@ fn an_operators_ca_works_and_replaced_files_are_reloaded() {
     if !host::ready("an_operators_ca_works_and_replaced_files_are_reloaded", &[Need::Tool("openssl")]) {
         return;
     }
-    let mut cluster = Cluster::prepare(&Topology::smallest().hosts(&[]).tls());
+    let mut cluster = Cluster::prepare(&Topology::standard().hosts(&[]).tls());
     let [ca, ca_key] = ["own-ca.pem", "own-ca-key.pem"].map(|file| cluster.path(file));
     let openssl = |subject: &str, key: &Path, out: &Path, more: &[&str]| {
         let fixed = ["req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "90", "-subj", subject];
@@ -123,7 +123,7 @@ fn an_operators_ca_works_and_replaced_files_are_reloaded() {
 /// Follows the steps in docs/security.md.
 #[test]
 fn the_ca_is_replaced_without_a_restart() {
-    let cluster = Cluster::start(&Topology::smallest().tls());
+    let cluster = Cluster::start(&Topology::standard().tls());
     let (sdm, new_ca, left_out) = (cluster.sdm(), cluster.path("new-ca"), cluster.identity(Role::Viewer, "vic"));
     let principals = [(Role::Member, "node-a"), (Role::Worker, "host-1"), (Role::Admin, "root")];
     let identities = principals.map(|(role, name)| cluster.identity(role, name));

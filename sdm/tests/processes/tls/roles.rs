@@ -91,7 +91,7 @@ fn the_table_of_roles_covers_every_rpc_and_follows_the_policy() {
 
 #[test]
 fn servers_enforce_the_table_for_every_rpc_and_role() {
-    let cluster = Cluster::start(&Topology::smallest().tls());
+    let cluster = Cluster::start(&Topology::standard().tls());
     runtime().block_on(async {
         for role in Role::ALL {
             let identity = cluster.identity(role, "probe");
@@ -119,7 +119,7 @@ fn only_enrollment_works_without_a_certificate() {
     if !host::ready("only_enrollment_works_without_a_certificate", &[Need::Tool("curl")]) {
         return;
     }
-    let cluster = Cluster::start(&Topology::smallest().tls());
+    let cluster = Cluster::start(&Topology::standard().tls());
     let (ca, rpcs) = (cluster.ca_dir().join("ca.pem"), all_rpcs());
     let urls: Vec<_> = rpcs.iter().map(|(path, node)| format!("https://{}{path}", cluster.address_of(node))).collect();
     let mut arguments = vec!["-sS", "--noproxy", "*", "--http2", "--cacert", text(&ca), "-X", "POST"];
@@ -135,7 +135,7 @@ fn only_enrollment_works_without_a_certificate() {
 
 #[test]
 fn a_certificate_cannot_act_as_another_principal() {
-    let cluster = Cluster::start(&Topology::smallest().tls());
+    let cluster = Cluster::start(&Topology::standard().tls());
     let status = cluster.sdm().done(&["status"]);
     let victim = text_of(&list(&cluster.sdm(), "worker")[0], "id").to_owned();
     let (worker, member) = (cluster.identity(Role::Worker, "host-2"), cluster.identity(Role::Member, "node-z"));

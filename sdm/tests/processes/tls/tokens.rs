@@ -20,7 +20,7 @@ fn create(sdm: &Sdm, options: &[&str]) -> String {
 
 #[test]
 fn a_host_enrolls_once_and_its_member_can_sign() {
-    let mut cluster = Cluster::start(&Topology::smallest().tls());
+    let mut cluster = Cluster::start(&Topology::standard().tls());
     let (admin, anonymous, dir) = (cluster.sdm(), Sdm::default(), cluster.path("new"));
     let (token, elsewhere) = (create(&admin, &[]), cluster.path("elsewhere"));
     let enroll = |name, dir| anonymous.run(&["cert", "enroll", &token, "--name", name, "--dir", dir]);
@@ -50,7 +50,7 @@ fn a_host_enrolls_once_and_its_member_can_sign() {
 
 #[test]
 fn a_token_works_only_as_it_was_granted() {
-    let cluster = Cluster::start(&Topology::smallest().hosts(&[]).tls());
+    let cluster = Cluster::start(&Topology::standard().hosts(&[]).tls());
     let (admin, dir) = (cluster.sdm(), cluster.path("ann"));
     let enroll = |token: &str| Sdm::default().run(&["cert", "enroll", token, "--dir", text(&dir)]);
     let for_ann = ["--role", "viewer", "--name", "ann"];

@@ -19,7 +19,7 @@ use sdm_proto::tls::Role;
 
 #[test]
 fn an_operator_imports_moves_and_exports_a_disk() {
-    let cluster = Cluster::start(&Topology { members: 1, ..Topology::two_hosts() }.tls());
+    let cluster = Cluster::start(&Topology::two_hosts().tls());
     cluster.make_domain("share-1");
     cluster.make_domain("share-2");
     let operator = cluster.sdm_as(Role::Operator, "olga");
@@ -36,7 +36,7 @@ fn an_operator_imports_moves_and_exports_a_disk() {
 
 #[test]
 fn a_client_cannot_hide_its_principal() {
-    let cluster = Cluster::start(&Topology::smallest().tls());
+    let cluster = Cluster::start(&Topology::standard().tls());
     cluster.make_domain("share-1");
     let (admin, identity) = (cluster.sdm(), Tls::open(&cluster.identity(Role::Operator, "app")).expect("an identity"));
     let recorded = "operator/app (admin/root)";

@@ -7,7 +7,6 @@ use super::rig::HOST_1;
 use super::rig::Layout;
 use super::rig::Rig;
 use super::rig::Vm;
-use super::rig::kill_command;
 use crate::cluster::request_id;
 use crate::cluster::txn_history;
 use crate::host::text;
@@ -163,7 +162,7 @@ fn a_guest_is_thawed_after_the_workers_death_and_after_a_failed_thaw() {
     let (member, gate) = (rig.cluster.leader(), rig.host(HOST_1).gate("live.snapshot.taken"));
     let command = rig.sdm.start(&["vm", "snapshot", "web", "first"]);
     gate.await_reached();
-    kill_command(command);
+    command.kill();
     rig.cluster.kill(HOST_1);
     rig.cluster.kill_members();
     gate.open();

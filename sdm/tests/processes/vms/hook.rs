@@ -172,7 +172,7 @@ fn libvirtd_and_the_worker_restart_without_quorum_and_the_guest_continues() {
     host.restart_libvirtd();
     until("the worker answers the hook", || match create(host, &other, &other_xml) {
         refused if refused.stderr.contains("VMS_DISABLED") => Err(refused.stderr),
-        refused => Ok(refused),
+        _ => Ok(()),
     });
     assert_refused(&create(host, &other, &other_xml), "NO_QUORUM", &["sdm status"]);
     vm.await_writes(3);

@@ -9,7 +9,6 @@ use super::rig::Layout;
 use super::rig::LibvirtHost;
 use super::rig::Rig;
 use super::rig::Vm;
-use super::rig::kill_command;
 use crate::cluster::text_of;
 use crate::host::send;
 use crate::host::until;
@@ -179,7 +178,7 @@ fn a_paused_guest_that_survives_the_fencing_of_its_host_never_runs_again() {
     let (gate, member) = (rig.host(HOST_1).gate("live.switch.marked"), rig.cluster.leader());
     let moving = rig.sdm.start(&["disk", "move", "root", "--to", DOMAIN_2]);
     gate.await_reached();
-    kill_command(moving);
+    moving.kill();
 
     // Without a member, the worker cannot know whether its host was fenced while it was out of the lockspaces.
     rig.cluster.kill(&member);

@@ -9,7 +9,6 @@ use super::rig::Rig;
 use super::rig::Vm;
 use super::rig::done_unless_late;
 use super::rig::guest::missing_writes;
-use super::rig::kill_command;
 use crate::backup::restore;
 use crate::cluster::Started;
 use crate::cluster::request_id;
@@ -262,7 +261,7 @@ fn merges_of_two_disks_outlast_their_commands_the_worker_and_libvirtd() {
     let lines = [&["snapshot", "delete", "root", "old"][..], &["snapshot", "delete", "data", "old", "--in-place"]];
     let jobs = lines.map(|line| {
         let (command, id) = start_slowly(&rig, line);
-        kill_command(command);
+        command.kill();
         id
     });
     rig.cluster.kill(HOST_1);

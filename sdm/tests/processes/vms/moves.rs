@@ -9,7 +9,6 @@ use super::rig::Layout;
 use super::rig::Rig;
 use super::rig::Vm;
 use super::rig::done_unless_late;
-use super::rig::kill_command;
 use crate::cluster::Started;
 use crate::cluster::request_id;
 use crate::cluster::text_of;
@@ -326,7 +325,7 @@ fn a_worker_that_dies_in_the_switch_finishes_it_without_a_quorum() {
         let gate = rig.host(HOST_1).gate(&format!("live.switch.{step}"));
         let (command, _) = start_move(&rig, "root", to, &[]);
         gate.await_reached();
-        kill_command(command);
+        command.kill();
         rig.cluster.kill(HOST_1);
         rig.cluster.kill_members();
         gate.open();

@@ -5,7 +5,6 @@ use super::rig::DOMAIN_2;
 use super::rig::HOST_1;
 use super::rig::Layout;
 use super::rig::Rig;
-use super::rig::kill_command;
 use crate::backup::await_worker;
 use crate::cluster::Sdm;
 use crate::cluster::text_of;
@@ -69,7 +68,7 @@ fn guests_run_through_a_restore_and_the_switch_mark_decides_between_placements()
     let gate = rig.host(HOST_1).gate("live.mirror.ready");
     let command = rig.sdm.start(&["disk", "move", "stuck", "--to", DOMAIN_2]);
     gate.await_reached();
-    kill_command(command);
+    command.kill();
     let before = links(&rig);
     assert_eq!(before.lines().count(), 6, "{before}");
     rig.cluster.kill(HOST_1);

@@ -4,7 +4,6 @@ use super::rig::HOST_1;
 use super::rig::Layout;
 use super::rig::Rig;
 use super::rig::done_unless_late;
-use super::rig::kill_command;
 use crate::cluster::list;
 use crate::cluster::names;
 use crate::cluster::request_id;
@@ -112,7 +111,7 @@ fn a_snapshot_that_loses_the_quorum_keeps_the_guest_running_and_is_committed_lat
     let create = rig.sdm.start(&["snapshot", "create", "root", "s", "--request-id", &id]);
     gate.await_reached();
     assert!(text_of(&txn_history(&rig.sdm, &id).0, "phase_reason").starts_with("switching VM web"));
-    kill_command(create);
+    create.kill();
     rig.cluster.kill_members();
     gate.open();
     vm.await_writes(10);

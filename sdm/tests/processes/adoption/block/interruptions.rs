@@ -14,7 +14,11 @@ use crate::cluster::nothing_is_open;
 use std::path::PathBuf;
 
 fn sync_numbers(first: u32) -> impl Iterator<Item = u32> {
-    if std::env::var_os("SDM_KILLS").is_some() { (1..100).step_by(1) } else { (first..100).step_by(6) }
+    if std::env::var("SDM_KILLS").is_ok_and(|mode| mode == "all") {
+        (1..100).step_by(1)
+    } else {
+        (first..100).step_by(6)
+    }
 }
 
 /// A group with a template and its clone `vm`, and the clone's leaf.

@@ -80,7 +80,7 @@ fn read_detached(group: &VolumeGroup) -> BTreeMap<String, PathBuf> {
 impl Site {
     fn start_with_lvm() -> Option<Self> {
         let test = std::thread::current().name().unwrap_or_default().to_owned();
-        ready(&test, NEEDS_LVM).then(|| Self::start(&Topology::smallest()))?
+        ready(&test, NEEDS_LVM).then(|| Self::start(&Topology::standard()))?
     }
 
     fn volume_group(&self, number: u32, name: &str, sizes: &[u64]) -> VolumeGroup {

@@ -85,7 +85,7 @@ fn unsupported_incomplete_and_busy_groups_are_refused() {
     nothing_is_open(&site.sdm);
     site.done(&group.attach_line(&option));
 
-    let other = Site::start(&Topology::smallest()).expect("the tools were found");
+    let other = Site::start(&Topology::standard()).expect("the tools were found");
     assert_refused(&other, &group, &line, "DOMAIN_TAKEN", name);
 }
 

@@ -54,7 +54,7 @@ impl Site {
     /// Starts a new cluster with the empty domains `main` and `spare`, and leaves the recorded one stopped.
     fn start_new_cluster() -> Self {
         let site = Self::unpack();
-        let cluster = Cluster::start(&Topology::smallest());
+        let cluster = Cluster::start(&Topology::standard());
         for domain in ["main", "spare"] {
             cluster.make_domain(domain);
         }

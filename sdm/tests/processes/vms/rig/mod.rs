@@ -28,7 +28,6 @@ pub use vm::Vm;
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
-use crate::cluster::Started;
 use crate::cluster::Topology;
 use crate::cluster::list;
 use crate::host::Mount;
@@ -322,13 +321,6 @@ fn create_lun(file: &Path) -> LoopDevice {
     let (lun, old) = (std::fs::File::create_new(file).expect("the LUN is new"), vec![OLD_BYTE; 1 << 20]);
     (124..284).for_each(|mib| lun.write_all_at(&old, mib << 20).expect("the LUN is written"));
     LoopDevice::attach(file)
-}
-
-/// Kills a command, which must still be running.
-#[track_caller]
-pub fn kill_command(command: Started) {
-    let finished = command.kill();
-    assert_eq!(finished.code, 128 + Signal::KILL.as_raw(), "it had ended before the kill: {finished:?}");
 }
 
 /// Runs a command that races with the cluster. It must succeed, or be refused for one of these reasons.
