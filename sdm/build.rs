@@ -1,4 +1,4 @@
-//! Records the git commit that is being built in `SDM_COMMIT`, or "unknown" without git.
+//! Records the git commit that is being built in `SDM_COMMIT`, or "unknown" without git, and chooses how to link.
 
 use std::path::Path;
 use std::process::Command;
@@ -23,4 +23,9 @@ fn commit() -> Option<String> {
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
     println!("cargo:rustc-env=SDM_COMMIT={}", commit().as_deref().unwrap_or("unknown"));
+    // The tests start a debug build thousands of times, and relocating it would take half of each start.
+    let has = |variable: &str, value: &str| std::env::var(variable).is_ok_and(|found| found == value);
+    if has("PROFILE", "debug") && has("CARGO_CFG_TARGET_ENV", "gnu") {
+        println!("cargo:rustc-link-arg-bins=-no-pie");
+    }
 }

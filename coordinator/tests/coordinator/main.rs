@@ -1,4 +1,4 @@
-//! Integration tests that run members in one process. To run one module: `cargo test -p sdm-coordinator --test
+//! Integration tests that run members in one process. To run one module: `cargo test --workspace --test
 //! coordinator services_lock`.
 //!
 //! - `cluster`: a fixture with several members on a network that can be partitioned.

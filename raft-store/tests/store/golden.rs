@@ -1,5 +1,5 @@
 //! Golden files of a data directory. They check that this build reads what earlier builds wrote, and that its own
-//! format does not change by accident. After an intended format change, `SDM_BLESS=1 cargo test -p sdm-raft-store
+//! format does not change by accident. After an intended format change, `SDM_BLESS=1 cargo test --workspace
 //! --test store golden` rewrites the file of the current format. Files of earlier formats are never rewritten.
 
 use crate::common::append;
@@ -30,7 +30,7 @@ use std::path::PathBuf;
 const PRESENT: &str = "folder-2.hex";
 
 fn path(name: &str) -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name)
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("golden").join(name)
 }
 
 fn unhex(text: &str) -> Vec<u8> {

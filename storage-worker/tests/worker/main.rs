@@ -1,4 +1,4 @@
-//! The worker's main test binary. `cargo test -p sdm-storage-worker --test worker copy_local` runs one module.
+//! The worker's main test binary. `cargo test --workspace --test worker copy_local` runs one module.
 //!
 //! - `domain_*`, `power_cuts`: domains and placements.
 //! - `block_*`: block domains, on simulated LUNs, plain files and loop devices.

@@ -1,5 +1,5 @@
 //! Measures the steps per second of one domain's process. Set `SDM_STEP_RATE_DIRECTORY` to a directory on the storage to
-//! measure, and run `cargo test --release -p sdm-storage-worker --test worker step_rate -- --ignored --nocapture`.
+//! measure, and run `cargo test --release --workspace --test worker step_rate -- --ignored --nocapture`.
 
 use std::path::PathBuf;
 use std::time::Duration;

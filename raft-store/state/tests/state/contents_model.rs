@@ -5,7 +5,7 @@
 //! writer, and every refusal must be justified. After the final recovery, the storage must match the catalog exactly.
 //!
 //! The quick form runs with all tests. The long form is
-//! `SDM_HISTORIES=100000 cargo test --release -p sdm-state --test state contents_model`.
+//! `SDM_HISTORIES=100000 cargo test --release --workspace --test state contents_model`.
 //! A failure prints the seed and a minimal failing history; `SDM_SEED=… SDM_HISTORIES=1` reproduces it.
 
 use crate::plane;

@@ -1,7 +1,7 @@
 //! Replays one recorded log per feature level, as written by the first build of that level. The bytes must always
 //! decode and replay to the recorded state hash, or members running different builds would diverge.
 //!
-//! `SDM_BLESS=1 cargo test -p sdm-state --test state golden` rewrites the recording of the highest level. Do this only
+//! `SDM_BLESS=1 cargo test --workspace --test state golden` rewrites the recording of the highest level. Do this only
 //! while that level is unreleased. Recordings of lower levels are never rewritten; their hashes are in this file.
 
 use crate::block_handover::attach_luns;
@@ -102,7 +102,7 @@ const SETTLED: [(u32, &str, &str); 3] = [
 ];
 
 fn file(level: u32, name: &str) -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("tests/golden/level-{level}")).join(name)
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("golden/level-{level}")).join(name)
 }
 
 fn read(level: u32, name: &str) -> String {

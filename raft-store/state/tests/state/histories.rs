@@ -17,6 +17,6 @@ pub fn count(quick: u32, full: u32) -> u32 {
 pub fn config(cases: u32) -> Config {
     let default = Config::default();
     let rng_seed = if default.rng_seed == RngSeed::Random { RngSeed::Fixed(1) } else { default.rng_seed };
-    // Unoptimized, shrinking a history to its end takes many minutes.
+    // In a debug build, shrinking a history to its end takes many minutes.
     Config { cases, rng_seed, failure_persistence: None, max_shrink_time: 30_000, ..default }
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 
 #[test]
 fn no_module_imports_a_higher_layer() {
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../src");
     let root = fs::read_to_string(source.join("lib.rs")).unwrap();
     let mut layers = BTreeMap::new();
     for (layer, item) in root.lines().filter_map(|line| line.strip_prefix("//! - ")).enumerate() {

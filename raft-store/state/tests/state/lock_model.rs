@@ -2,7 +2,7 @@
 //! broken, in random order. After every entry, the table and the model must have the same locks and owners. The model
 //! compares every pair of locks and has no queues or indexes.
 //!
-//! The long form is `SDM_HISTORIES=100000 cargo test -p sdm-state --test state lock_model`.
+//! The long form is `SDM_HISTORIES=100000 cargo test --workspace --test state lock_model`.
 
 use crate::world;
 use proptest::prelude::*;

@@ -1,5 +1,5 @@
 //! Tests of the state machine, in one binary: scenarios by topic, golden scripts and recordings, and random histories
-//! checked against models. `cargo test -p sdm-state --test state garbage` runs one module.
+//! checked against models. `cargo test --workspace --test state garbage` runs one module.
 
 #![expect(clippy::disallowed_methods, reason = "tests check display text")]
 

@@ -2,7 +2,7 @@
 //! entry, the reply and the visible state must match the model, and every invariant must hold.
 //!
 //! The quick form runs with all tests. The long form takes about 25 minutes on one core:
-//! `SDM_HISTORIES=100000 cargo test --release -p sdm-state --test state naive_model`.
+//! `SDM_HISTORIES=100000 cargo test --release --workspace --test state naive_model`.
 //! A failure prints its seed; `SDM_SEED=… SDM_HISTORIES=1` reproduces it.
 
 use crate::naive;

@@ -6,7 +6,7 @@ use script::Script;
 use std::path::PathBuf;
 
 fn check(family: &str) {
-    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/scripts").join(format!("{family}.script"));
+    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("scripts").join(format!("{family}.script"));
     let text = std::fs::read_to_string(&path).expect("a script");
     let now = Script::run(&text);
     if std::env::var_os("SDM_BLESS").is_some() {
