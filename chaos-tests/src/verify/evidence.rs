@@ -17,6 +17,10 @@ pub const CRASH_IMAGES: &str = "as-cut";
 
 /// The command that runs this program, for reproduction instructions.
 pub fn command_line(planted: bool) -> String {
+    // A debug build checks more, and always has failpoints.
+    if cfg!(debug_assertions) {
+        return "cargo build && target/debug/chaos-tests".to_owned();
+    }
     let features = if planted { " --features planted" } else { "" };
     format!("cargo run --release -p chaos-tests{features} --")
 }
