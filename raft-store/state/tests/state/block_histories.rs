@@ -74,8 +74,14 @@ fn pick<T>(items: impl Iterator<Item = T>, which: usize) -> Option<T> {
 }
 
 fn start() -> History {
-    // Few events keep the check of each entry quick.
-    let settings = Settings { retention_ms: 5_000, chain_max: 6, events_max: 4, ..Settings::default() };
+    // Few events keep the check of each entry quick. Metadata with a late writer must be rechecked while the test waits.
+    let settings = Settings {
+        retention_ms: 5_000,
+        chain_max: 6,
+        events_max: 4,
+        late_writers_look_ms: 20_000,
+        ..Settings::default()
+    };
     let mut world = World::founded_with(settings);
     let (first, file) = world.with_domain("w1", "d0");
     let domains = vec![file, world.add_block_domain("w1", "d1", 32, 24), world.add_block_domain("w1", "d2", 8, 6)];
@@ -146,35 +152,44 @@ fn take(history: &mut History, step: BlockStep) {
     }
 }
 
+fn run_and_delete_everything(steps: Vec<BlockStep>) {
+    let mut history = start();
+    for step in steps {
+        take(&mut history, step);
+    }
+    history.heal();
+    history.finish_work();
+    take(&mut history, BlockStep::SetFencing(false));
+    // A template can be deleted only after its clones have left the trash.
+    for _ in 0..2 {
+        let disks: Vec<DiskId> = history.world.state.disks.values().map(|disk| disk.id).collect();
+        for disk in disks {
+            history.world.begin(Spec::DeleteDisk { disk });
+        }
+        history.finish_work();
+    }
+    let state = &history.world.state;
+    assert!(state.disks.is_empty() && state.grants.is_empty(), "{:?} {:?}", state.disks, state.grants);
+    assert!(state.extent_maps.values().all(|map| map.reuse == Reuse::Retired), "{:?}", state.extent_maps);
+    for domain in history.domains.clone().into_iter().skip(1) {
+        let capacity = block::capacity(&history.world.state, domain).expect("a block domain");
+        assert_eq!(capacity.free_bytes, capacity.total_bytes);
+        assert_eq!(capacity.free_volume_slots, capacity.volume_slots);
+        history.world.begin(Spec::Domain(DomainChange::Maintenance { domain }));
+        history.world.begin(Spec::Domain(DomainChange::Delete { domain }));
+    }
+    history.finish_work();
+    let state = &history.world.state;
+    let newest = state.txns.values().max_by_key(|txn| txn.began_index);
+    assert_eq!(state.domains.len(), 1, "{newest:?}");
+    assert!(state.extent_maps.is_empty() && state.allocations.is_empty() && state.grants.is_empty());
+}
+
 proptest! {
     #![proptest_config(crate::histories::config(crate::histories::count(8, 200)))]
 
     #[test]
     fn no_extent_is_freed_early_or_never(steps in prop::collection::vec(step(), 60..140)) {
-        let mut history = start();
-        steps.into_iter().for_each(|step| take(&mut history, step));
-        history.heal();
-        history.finish_work();
-        take(&mut history, BlockStep::SetFencing(false));
-        // A template can be deleted only after its clones have left the trash.
-        for _ in 0..2 {
-            let disks: Vec<DiskId> = history.world.state.disks.values().map(|disk| disk.id).collect();
-            disks.into_iter().for_each(|disk| _ = history.world.begin(Spec::DeleteDisk { disk }));
-            history.finish_work();
-        }
-        let state = &history.world.state;
-        prop_assert!(state.disks.is_empty() && state.grants.is_empty(), "{:?} {:?}", state.disks, state.grants);
-        prop_assert!(state.extent_maps.values().all(|map| map.reuse == Reuse::Retired), "{:?}", state.extent_maps);
-        for domain in history.domains.clone().into_iter().skip(1) {
-            let capacity = block::capacity(&history.world.state, domain).expect("a block domain");
-            prop_assert_eq!(capacity.free_bytes, capacity.total_bytes);
-            prop_assert_eq!(capacity.free_volume_slots, capacity.volume_slots);
-            history.world.begin(Spec::Domain(DomainChange::Maintenance { domain }));
-            history.world.begin(Spec::Domain(DomainChange::Delete { domain }));
-        }
-        history.finish_work();
-        let state = &history.world.state;
-        prop_assert_eq!(state.domains.len(), 1);
-        prop_assert!(state.extent_maps.is_empty() && state.allocations.is_empty() && state.grants.is_empty());
+        run_and_delete_everything(steps);
     }
 }

@@ -261,8 +261,12 @@ impl History {
                 }
             }
             self.follow_vm("w1");
-            self.open_txns().into_iter().for_each(|txn| self.work(txn, false));
             self.check();
+            // Check after each report, because the next transaction may link another placement.
+            for txn in self.open_txns() {
+                self.work(txn, false);
+                self.check();
+            }
             if self.open_txns().is_empty() {
                 return;
             }

@@ -490,13 +490,16 @@ impl History {
             if state.open_txns() == 0
                 && state.garbage.is_empty()
                 && state.projections.is_empty()
+                && state.domains.values().all(|domain| domain.describing.is_none())
                 && state.grants.is_empty()
             {
                 return;
             }
             self.world.pass(1_000);
         }
-        panic!("still open: {:?}; garbage: {:?}", self.world.state.txns, self.world.state.garbage);
+        let state = &self.world.state;
+        let open: Vec<_> = state.open_txns_from(0).collect();
+        panic!("still open: {open:?}; left: {:?} {:?} {:?}", state.garbage, state.projections, state.grants);
     }
 }
 
