@@ -575,6 +575,8 @@ pub enum Reason {
     ReservationFailed,
     /// The storage has lost a host's SCSI reservation key.
     ReservationKeyLost,
+    /// LVM does not accept the metadata of a block domain's volume group, for example because it is too large.
+    LvmRefused,
     /// The worker's host lacks lvm2, or its `lvm` cannot use the LUNs.
     LvmUnavailable,
     /// The service `sdm-mapper` does not run on the host, or cannot create the device of a volume.

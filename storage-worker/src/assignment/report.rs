@@ -228,6 +228,7 @@ fn class(code: Reason) -> Class {
         | Reason::LunMissing
         | Reason::LunNotEmpty
         | Reason::LunShrunk
+        | Reason::LvmRefused
         | Reason::LvmUnavailable
         | Reason::VolumeMissing
         | Reason::DomainCorrupt

@@ -135,7 +135,7 @@ fn explain_denial(error: StorageError, is_device: bool) -> StorageError {
         return error;
     }
     let hint = match is_device {
-        true => "give the worker's user and its service read and write access to the device; see docs/install.md",
+        true => "give the worker's user and its service access to the device: sdm host prepare --lun DEVICE",
         false => "give the worker's user read and write access to the file",
     };
     let message = format!("the worker's user (uid {}) may not open it", rustix::process::geteuid().as_raw());

@@ -1,4 +1,5 @@
-//! `sdm mapper`: the only privileged part of a host. It makes block devices of ranges of LUNs, and sends their SCSI reservations.
+//! `sdm mapper`: the only privileged part of a host. It makes block devices of ranges of LUNs, sends their SCSI
+//! reservations, and runs `lvm` on them.
 //!
 //! - `protocol`: the requests, and the worker's side of the socket.
 //! - `service`: checks and answers them.

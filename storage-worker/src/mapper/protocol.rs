@@ -1,10 +1,20 @@
 //! The mapper's socket. A caller sends one request as JSON and closes its side; the mapper replies and closes.
 
+use crate::driver::LvmCall;
+use crate::driver::LvmError;
+use rustix::net::SendAncillaryBuffer;
+use rustix::net::SendAncillaryMessage;
+use rustix::net::SendFlags;
 use serde::Deserialize;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use std::io;
+use std::io::IoSlice;
 use std::io::Read;
 use std::io::Write;
+use std::mem::MaybeUninit;
+use std::os::fd::AsFd;
+use std::os::fd::BorrowedFd;
 use std::os::unix::net::UnixStream;
 
 pub const SOCKET: &str = "/run/sdm-mapper/mapper.sock";
@@ -33,6 +43,13 @@ pub enum Request {
         key: u64,
         action: KeyAction,
     },
+}
+
+/// Requests that act only on LUNs, so that each has a reply of its own.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum LunRequest {
+    /// The caller sends its standard output along, which `lvm` holds as a lock.
+    RunLvm(LvmCall),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,23 +84,40 @@ pub struct Device {
     pub is_open: bool,
 }
 
-pub(super) type Reply = Result<Vec<Device>, String>;
-
 /// Blocks until the mapper replies. A load waits for as long as the LUN hangs.
 pub fn ask(request: &Request) -> io::Result<Vec<Device>> {
-    let exchange = || -> io::Result<Reply> {
+    let reply = exchange(request, &[]);
+    // A host on which the mapper has never run must be able to let go of a disk.
+    if reply.is_err() && matches!(request, Request::List { .. }) && matches!(std::fs::exists(NODES), Ok(false)) {
+        return Ok(Vec::new());
+    }
+    reply?.map_err(io::Error::other)
+}
+
+/// Has the mapper run `lvm`, which it kills if this process ends first.
+pub fn run_lvm(call: LvmCall) -> io::Result<Result<(), LvmError>> {
+    exchange(&LunRequest::RunLvm(call), &[io::stdout().as_fd()])?.map_err(io::Error::other)
+}
+
+/// The outer error means that the mapper did not reply.
+fn exchange<T: DeserializeOwned>(
+    request: &impl Serialize,
+    descriptors: &[BorrowedFd<'_>],
+) -> io::Result<Result<T, String>> {
+    let converse = || -> io::Result<Result<T, String>> {
         let mut stream = UnixStream::connect(SOCKET)?;
-        stream.write_all(&serde_json::to_vec(request)?)?;
+        let bytes = serde_json::to_vec(request)?;
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let mut control = SendAncillaryBuffer::new(&mut space);
+        if !descriptors.is_empty() {
+            control.push(SendAncillaryMessage::ScmRights(descriptors));
+        }
+        let sent = rustix::net::sendmsg(&stream, &[IoSlice::new(&bytes)], &mut control, SendFlags::NOSIGNAL)?;
+        stream.write_all(&bytes[sent..])?;
         stream.shutdown(std::net::Shutdown::Write)?;
         let mut reply = Vec::new();
         stream.read_to_end(&mut reply)?;
         Ok(serde_json::from_slice(&reply)?)
     };
-    let reply = exchange();
-    // A host on which the mapper has never run must be able to let go of a disk.
-    if reply.is_err() && matches!(request, Request::List { .. }) && matches!(std::fs::exists(NODES), Ok(false)) {
-        return Ok(Vec::new());
-    }
-    let reply = reply.map_err(|error| io::Error::other(format!("the mapper does not answer at {SOCKET}: {error}")))?;
-    reply.map_err(io::Error::other)
+    converse().map_err(|error| io::Error::other(format!("the mapper does not answer at {SOCKET}: {error}")))
 }

@@ -4,22 +4,35 @@ use super::Device;
 use super::KeyAction;
 use super::Request;
 use super::Table;
-use super::protocol::Reply;
+use super::protocol::LunRequest;
+use crate::driver::LvmCaller;
+use rustix::event::PollFd;
+use rustix::event::PollFlags;
+use rustix::event::Timespec;
+use rustix::net::RecvAncillaryBuffer;
+use rustix::net::RecvAncillaryMessage;
+use rustix::net::RecvFlags;
+use serde::Deserialize;
+use serde_json::Value;
 use std::collections::BTreeMap;
 use std::io;
+use std::io::IoSliceMut;
 use std::io::Read;
 use std::io::Write;
+use std::mem::MaybeUninit;
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixListener;
 use std::os::unix::net::UnixStream;
+use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::PoisonError;
 use std::time::Duration;
 
-/// Enough for a table with the most runs.
-const REQUEST_BYTES_MAX: u64 = 4 << 20;
+/// Enough for the longest text of a volume group.
+const REQUEST_BYTES_MAX: u64 = 256 << 20;
 const TRANSFER_WAIT: Duration = Duration::from_secs(5);
 
 /// The kernel's limit for a name is 127 bytes, and that for the UUID, which repeats the name, is little more.
@@ -36,6 +49,13 @@ pub trait Backend: Send + Sync {
     fn change_keys(&self, lun: &str, key: u64, action: &KeyAction) -> io::Result<()> {
         super::reservations::change_keys(lun, key, action)
     }
+}
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum AnyRequest {
+    Devices(Request),
+    Luns(LunRequest),
 }
 
 pub struct Service {
@@ -65,14 +85,22 @@ impl Service {
     fn converse(&self, mut stream: UnixStream) -> io::Result<()> {
         let user = rustix::net::sockopt::socket_peercred(&stream)?.uid.as_raw();
         stream.set_read_timeout(Some(TRANSFER_WAIT))?;
-        let mut bytes = Vec::new();
-        (&mut stream).take(REQUEST_BYTES_MAX).read_to_end(&mut bytes)?;
-        let answer = || {
-            let mut request = serde_json::from_slice(&bytes)?;
-            let _luns = pin_luns(&mut request, user)?;
-            self.answer(&request)
+        let (bytes, descriptor) = receive(&stream)?;
+        let answer = || -> io::Result<Value> {
+            Ok(match serde_json::from_slice(&bytes)? {
+                AnyRequest::Devices(mut request) => {
+                    let _luns = pin_luns_of(&mut request, user)?;
+                    serde_json::to_value(self.answer(&request)?)?
+                }
+                AnyRequest::Luns(LunRequest::RunLvm(mut call)) => {
+                    let _luns = pin_luns(call.devices.iter_mut().collect(), user)?;
+                    let lock = descriptor.ok_or_else(|| io::Error::other("the request lacks the caller's lock"))?;
+                    let lock = || lock.try_clone().map(Stdio::from);
+                    serde_json::to_value(call.run(&LvmCaller { lock: &lock, has_ended: &|| is_closed(&stream) }))?
+                }
+            })
         };
-        let reply: Reply = answer().map_err(|error| error.to_string());
+        let reply = answer().map_err(|error| error.to_string());
         stream.write_all(&serde_json::to_vec(&reply)?)
     }
 
@@ -113,21 +141,46 @@ impl Service {
     }
 }
 
+/// Reads a request, and the descriptor that came with its first byte.
+fn receive(stream: &UnixStream) -> io::Result<(Vec<u8>, Option<OwnedFd>)> {
+    let mut bytes = vec![0];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    rustix::net::recvmsg(stream, &mut [IoSliceMut::new(&mut bytes)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+    let descriptor = control.drain().find_map(|message| match message {
+        RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
+        _ => None,
+    });
+    stream.take(REQUEST_BYTES_MAX).read_to_end(&mut bytes)?;
+    Ok((bytes, descriptor))
+}
+
+/// Whether the caller has closed both directions, as it does when it dies.
+fn is_closed(stream: &UnixStream) -> bool {
+    let mut polled = [PollFd::new(stream, PollFlags::empty())];
+    rustix::event::poll(&mut polled, Some(&Timespec::default())).is_ok() && polled[0].revents().contains(PollFlags::HUP)
+}
+
 fn is_shortened(old: &Table, new: &Table) -> bool {
     let bytes = |table: &Table| table.segments.iter().map(|segment| segment.bytes).fold(0, u64::saturating_add);
     old.writable && new.writable && bytes(new) < bytes(old)
 }
 
-/// Replaces each LUN's path by that of an open descriptor, so that the device which is mapped is the one that was
+fn pin_luns_of(request: &mut Request, user: u32) -> io::Result<Vec<std::fs::File>> {
+    match request {
+        Request::Load { table, .. } => {
+            pin_luns(table.segments.iter_mut().map(|segment| &mut segment.lun).collect(), user)
+        }
+        Request::ChangeKeys { luns, .. } => pin_luns(luns.iter_mut().collect(), user),
+        Request::Remove { .. } | Request::List { .. } => Ok(Vec::new()),
+    }
+}
+
+/// Replaces each LUN's path by that of an open descriptor, so that the device which is used is the one that was
 /// checked. Otherwise the worker could read and write any device of the host.
-fn pin_luns(request: &mut Request, user: u32) -> io::Result<Vec<std::fs::File>> {
-    let luns: Vec<&mut String> = match request {
-        Request::Load { table, .. } => table.segments.iter_mut().map(|segment| &mut segment.lun).collect(),
-        Request::ChangeKeys { luns, .. } => luns.iter_mut().collect(),
-        Request::Remove { .. } | Request::List { .. } => return Ok(Vec::new()),
-    };
+fn pin_luns(luns: Vec<&mut String>, user: u32) -> io::Result<Vec<std::fs::File>> {
     if luns.is_empty() {
-        return Err(io::Error::other("a table needs a segment on a LUN"));
+        return Err(io::Error::other("the request names no LUN"));
     }
     let mut files = BTreeMap::new();
     for lun in luns {

@@ -60,8 +60,8 @@ pub enum LunError {
     Lvm(LvmError),
 }
 
-const LOG_IN: &str = "check the path, that the host is logged in to the target, and that the worker's service may use the \
-                      device; see docs/install.md";
+const LOG_IN: &str = "check the path, that the host is logged in to the target, and that the worker may use the device: \
+                      sdm host prepare --lun DEVICE";
 
 impl LunError {
     pub(super) fn unsuitable(path: &str, why: impl Into<String>) -> Self {
@@ -150,7 +150,13 @@ impl LunError {
             Self::Lvm(LvmError::Missing) => (Reason::LvmUnavailable, "install lvm2 on that host; nothing was changed"),
             Self::Lvm(LvmError::Rejected(_)) => (
                 Reason::LvmUnavailable,
-                "lvm accepts no logical volume, and a multipath device only with privileges; see docs/install.md",
+                "a multipath device needs a current sdm-mapper on that host: sdm host prepare --lun DEVICE; a logical \
+                 volume cannot be a LUN",
+            ),
+            Self::Lvm(LvmError::TextRejected(_)) => (
+                Reason::LvmRefused,
+                "the volume group was not changed; if its metadata is too large, move disks to another domain; \
+                 otherwise run `sdm domain check DOMAIN`",
             ),
             Self::Lvm(LvmError::Failed { .. }) => (Reason::IoFailed, "check the LUN and the kernel log on that host"),
         };

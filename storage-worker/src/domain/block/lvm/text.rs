@@ -81,11 +81,23 @@ impl<'t> Parser<'t> {
 }
 
 pub(super) fn format(section: &Section) -> String {
-    let line = |(name, value): (&String, &Value)| match value {
-        Value::Object(section) => format!("{name} {{\n{}}}\n", format(section)),
-        value => format!("{name} = {}\n", format_value(value)),
-    };
-    section.iter().map(line).collect()
+    let mut entries: Vec<_> = section.iter().collect();
+    // LVM refuses a logical volume whose segments are out of order, so `segment10` must follow `segment9`.
+    entries.sort_by_key(|(name, _)| stem_and_number(name));
+    let mut text = String::new();
+    for (name, value) in entries {
+        match value {
+            Value::Object(section) => text += &format!("{name} {{\n{}}}\n", format(section)),
+            value => text += &format!("{name} = {}\n", format_value(value)),
+        }
+    }
+    text
+}
+
+/// Splits a name before the digits at its end.
+fn stem_and_number(name: &str) -> (&str, Option<u64>) {
+    let stem = name.trim_end_matches(|character: char| character.is_ascii_digit());
+    (stem, name[stem.len()..].parse().ok())
 }
 
 fn format_value(value: &Value) -> String {
@@ -110,6 +122,12 @@ mod tests {
             serde_json::json!({"vg": {"id": "a \"#b\\", "pv0": {"stripes": ["pv0", 12], "flags": []}}, "version": 1});
         assert_eq!(Value::from(parsed.clone()), expected);
         assert_eq!(parse(&format(&parsed)), Some(parsed));
+    }
+
+    #[test]
+    fn segments_are_written_in_the_order_of_their_numbers() {
+        let text: String = (1..=101).map(|number| format!("segment{number} {{\n}}\n")).collect();
+        assert_eq!(format(&parse(&text).unwrap()), text);
     }
 
     #[test]

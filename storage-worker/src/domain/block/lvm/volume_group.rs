@@ -16,7 +16,6 @@ use serde_json::json;
 
 use super::physical_volume::read_label;
 use super::physical_volume::read_texts;
-use super::physical_volume::write_to_file;
 use super::text;
 use super::text::Section;
 use crate::domain::DomainError;
@@ -29,7 +28,6 @@ use crate::domain::file::Location;
 use crate::domain::file::edited_metadata;
 use crate::domain::file::metadata_value;
 use crate::driver::Lun;
-use crate::driver::Lvm;
 
 /// LVM counts in these, whatever the LUN's sector size.
 const SECTOR_BYTES: u64 = 512;
@@ -107,7 +105,7 @@ fn derived_id(group: &str, name: &str) -> String {
     [0..6, 6..10, 10..14, 14..18, 18..22, 22..26, 26..32].map(|group| &digits[group]).join("-")
 }
 
-fn system_id(luns: &Luns) -> String {
+pub(super) fn system_id(luns: &Luns) -> String {
     format!("sdm-{}", luns.owner().pool)
 }
 
@@ -219,6 +217,16 @@ impl VolumeGroup {
 
     pub fn extent_bytes(&self) -> u64 {
         u64::from(self.extent_size) * SECTOR_BYTES
+    }
+
+    /// The id of a LUN's physical volume.
+    pub(super) fn id_of(&self, lun: usize) -> &str {
+        &self.physical_volumes[&self.names[lun]].id
+    }
+
+    /// The size that LVM has recorded for a LUN.
+    pub(super) fn device_bytes(&self, lun: usize) -> u64 {
+        self.physical_volumes[&self.names[lun]].dev_size.saturating_mul(SECTOR_BYTES)
     }
 
     /// All extents of a LUN.
@@ -365,55 +373,4 @@ fn unescaped(tag: &str) -> String {
         character.map_or_else(|| part.to_owned(), String::from)
     };
     tag.split('&').enumerate().map(decode).collect()
-}
-
-/// Writes volume groups to a domain's LUNs.
-pub struct GroupWriter<'l> {
-    luns: &'l Luns,
-    /// `None` for plain files.
-    lvm: Option<Lvm>,
-}
-
-impl<'l> GroupWriter<'l> {
-    /// Fails if this host could not write.
-    pub fn new(luns: &'l Luns) -> Result<Self, DomainError> {
-        let lvm = || Lvm::new(luns.all.iter().map(|lun| lun.path()), system_id(luns)).map_err(LunError::Lvm);
-        Ok(Self { luns, lvm: luns.all[0].properties()?.is_device.then(lvm).transpose()? })
-    }
-
-    /// Commits the group durably, with the LUNs after the `present` ones as new physical volumes. No LUN may be claimed.
-    pub fn write(&self, group: &VolumeGroup, present: usize) -> Result<(), DomainError> {
-        let Some(lvm) = &self.lvm else {
-            // `lvm` counts the change itself.
-            let text = VolumeGroup { seqno: group.seqno + 1, ..group.clone() }.text();
-            return Ok(write_to_file(&self.luns.all[0], group.extents_of(0).offset, &text)?);
-        };
-        let text = group.text();
-        for (position, name) in group.names.iter().enumerate().skip(present) {
-            lvm.create_physical_volume(position, &group.physical_volumes[name].id, &text).map_err(LunError::Lvm)?;
-        }
-        lvm.restore(&group.name, &text).map_err(LunError::Lvm)?;
-        Ok(self.luns.flush()?)
-    }
-
-    /// How much of each LUN a domain may use. oVirt keeps a second metadata area at the end, which this moves if the LUN
-    /// has grown.
-    pub fn usable_bytes(&self) -> Result<Vec<u64>, DomainError> {
-        let (all, mut usable) = (&self.luns.all, Vec::new());
-        for (position, lun) in all.iter().enumerate() {
-            let has_second_area = read_label(lun)?.is_some_and(|label| label.areas.len() > 1);
-            let Some(lvm) = self.lvm.as_ref().filter(|_| has_second_area) else {
-                usable.push(lun.bytes());
-                continue;
-            };
-            let mut group = VolumeGroup::read(all)?;
-            let known_bytes = group.physical_volumes[&group.names[position]].dev_size.saturating_mul(SECTOR_BYTES);
-            if lun.bytes().saturating_sub(known_bytes) >= group.extent_bytes() {
-                lvm.resize_physical_volume(position).map_err(LunError::Lvm)?;
-                group = VolumeGroup::read(all)?;
-            }
-            usable.push(group.extents_of(position).end());
-        }
-        Ok(usable)
-    }
 }

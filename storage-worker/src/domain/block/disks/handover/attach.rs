@@ -169,10 +169,11 @@ fn unfinished_claim(
     let store = Store { lun: Arc::clone(&all[0]), leases_offset: first_part(group, "leases")?.offset, domain };
     let header = Label::read(&all[0])?.map(|label| Header::read(Header::area(&all[0], label.header_offset)));
     let owner = header.transpose()?.and_then(|header| header.owner());
-    match store
-        .original()?
-        .filter(|(claimer, _)| owner.is_none_or(|owner| Owner { is_released: false, ..owner } == *claimer))
-    {
+    let is_current = |claimer: &Owner| match owner {
+        Some(owner) => Owner { is_released: false, ..owner } == *claimer,
+        None => *claimer != Owner::default(),
+    };
+    match store.original()?.filter(|(claimer, _)| is_current(claimer)) {
         Some((claimer, original)) => Ok((claimer, original.on(all)?)),
         None => {
             let message =
@@ -277,8 +278,16 @@ impl<S: Storage> BlockDomains<'_, S> {
             return initialize_empty(luns, io_timeout_s);
         }
 
+        let mut group = original.clone();
+        group.seqno = *seqno;
+        group.logical_volumes.retain(|name, _| !is_plain_uuid(name));
+        group.claim(luns, &order.description)?;
+        // An abort must be able to restore the original.
+        writer.check(original)?;
+        writer.check(&group)?;
+
         if owner.is_none() {
-            store.write_original(Some((luns.owner(), original)))?;
+            store.write_original(luns.owner(), original)?;
         }
         Header::area(&luns.all[0], luns.layout.header_offset).zero()?;
         luns.flush()?;
@@ -296,10 +305,6 @@ impl<S: Storage> BlockDomains<'_, S> {
             Label { domain: root.domain, position, wwid, header_offset, is_deleted: false }.add(lun)?;
         }
 
-        let mut group = original.clone();
-        group.seqno = *seqno;
-        group.logical_volumes.retain(|name, _| !is_plain_uuid(name));
-        group.claim(luns, &order.description)?;
         require_unchanged()?;
         writer.write(&group, luns.all.len())?;
         header.write_owner(luns.owner())?;

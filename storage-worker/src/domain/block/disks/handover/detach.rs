@@ -76,7 +76,6 @@ impl<S: Storage> BlockDomains<'_, S> {
 
     fn return_disks(&self, order: &DetachDomain, luns: &Luns, mut group: VolumeGroup) -> Result<(), DomainError> {
         let (store, writer) = (Store::of(luns), GroupWriter::new(luns)?);
-        store.write_original(None)?;
         store.write_piece(0, &order.catalog)?;
         store.expect_commit(&group)?;
         let catalog = store.catalog()?;
@@ -93,11 +92,14 @@ impl<S: Storage> BlockDomains<'_, S> {
             self.hooks.check_in()?;
             add_volume(&scan, &mut group, placement, volume)?;
         }
+        require_accepted(luns, &writer, &group)?;
+        store.retire_original()?;
         commit(luns, &writer, &group)
     }
 
     fn return_original(&self, root: &DomainRoot, luns: &Luns, group: &VolumeGroup) -> Result<(), DomainError> {
         let (mut original, writer) = (original_group(luns)?, GroupWriter::new(luns)?);
+        require_accepted(luns, &writer, &original)?;
         let (store, catalog) = (Store::of(luns), Store::of(luns).catalog()?);
         if catalog.is_current(&original) {
             store.expect_commit(group)?;
@@ -126,6 +128,15 @@ fn finish_commit(luns: &Luns, group: &VolumeGroup) -> Result<(), DomainError> {
         GroupWriter::new(luns)?.write(group, luns.all.len())?;
     }
     Ok(luns.all.iter().try_for_each(Label::remove)?)
+}
+
+/// Fails unless LVM would commit the group. The domain then keeps its owner, also if an earlier attempt has released it.
+fn require_accepted(luns: &Luns, writer: &GroupWriter<'_>, group: &VolumeGroup) -> Result<(), DomainError> {
+    let Err(error) = writer.check(group) else { return Ok(()) };
+    if luns.owner().is_released {
+        luns.header()?.write_owner(&Owner { is_released: false, ..*luns.owner() })?;
+    }
+    Err(error.into())
 }
 
 /// No worker opens the domain once its owner is released, so the commit cannot give it two users.

@@ -1,8 +1,8 @@
 //! Turns an ordinary volume group with oVirt's tags into a domain, and back. No data moves.
 //!
 //! ```text
-//! attach:  keep the text ──▶ records, marks, header ──▶ commit the group ──▶ owner ──▶ pages of disks and maps
-//! detach:  .meta, oVirt's volumes, catalog ──▶ owner: released ──▶ commit the group ──▶ remove the labels
+//! attach:  LVM checks ──▶ keep the text ──▶ records, marks, header ──▶ commit the group ──▶ owner ──▶ pages of disks and maps
+//! detach:  .meta, oVirt's volumes, catalog ──▶ LVM checks ──▶ owner: released ──▶ commit the group ──▶ remove the labels
 //! ```
 //!
 //! Until the commit, an attach writes only where oVirt stores nothing. Every later step derives from the kept text, so it can

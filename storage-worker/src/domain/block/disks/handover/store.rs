@@ -75,16 +75,23 @@ impl Store {
         Area::new(&self.lun, self.leases_offset + ORIGINAL_OFFSET, CATALOG_OFFSET - ORIGINAL_OFFSET)
     }
 
-    /// The group from before the last attach, and the cluster that attached it.
+    /// The group from before the last attach, and the cluster that attached it. That is nil once a detach has begun.
     pub fn original(&self) -> Result<Option<(Owner, VolumeGroup)>, StorageError> {
         let stored: Option<(Owner, String)> = read_sealed(&self.original_area(), ORIGINAL_KIND)?;
         let parsed = stored.and_then(|(owner, text)| Some((owner, VolumeGroup::parse(&text)?)));
         Ok(parsed.filter(|(_, group)| group.name == self.domain.to_string()))
     }
 
-    /// `None` erases it.
-    pub fn write_original(&self, original: Option<(&Owner, &VolumeGroup)>) -> Result<(), StorageError> {
-        write_sealed(&self.original_area(), ORIGINAL_KIND, &original.map(|(owner, group)| (owner, group.text())))
+    pub fn write_original(&self, claimer: &Owner, group: &VolumeGroup) -> Result<(), StorageError> {
+        write_sealed(&self.original_area(), ORIGINAL_KIND, &(claimer, group.text()))
+    }
+
+    /// Keeps any cluster from taking the group for that of an unfinished attach. A repair can still read it.
+    pub fn retire_original(&self) -> Result<(), StorageError> {
+        match self.original()? {
+            Some((_, group)) => self.write_original(&Owner::default(), &group),
+            None => Ok(()),
+        }
     }
 
     fn piece_area(&self, piece: u32) -> Option<Area> {
