@@ -230,6 +230,7 @@ impl Sample {
             seen_ms: 0,
             ownership: None,
             mount: None,
+            lun_faults: Vec::new(),
         };
         let items = vec![DomainReport { domain: self.domain(domain).id, probe }];
         self.apply(Command::ReportDomains { session: self.session(label), items });

@@ -28,6 +28,9 @@ pub const RUNS_MAX: usize = 2048;
 /// can only be deleted. The records of its extents may be damaged, or name other allocations.
 pub const NO_SLOT: u32 = u32::MAX;
 
+/// Where an attached domain has its header in the logical volume `leases`.
+pub const ATTACHED_HEADER_OFFSET: u64 = 16 << 20;
+
 /// Adjacent extents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Run {
@@ -193,6 +196,12 @@ impl BlockLayout {
         self.leases_offset.saturating_add(slot.map_or(1, |slot| 100 + u64::from(slot)) << 20)
     }
 
+    /// Where the header is on the first LUN: of a domain that sdm created, and of an attached one.
+    pub fn header_offsets(&self) -> [u64; 2] {
+        let created = self.lease_offset(Some(self.volume_slots)).checked_next_multiple_of(self.extent_bytes);
+        [created.unwrap_or(0), self.leases_offset.saturating_add(ATTACHED_HEADER_OFFSET)]
+    }
+
     /// The number of extents that hold `bytes`.
     pub fn extents_for(&self, bytes: u64) -> u32 {
         u32::try_from(bytes.div_ceil(self.extent_bytes.max(1))).unwrap_or(u32::MAX)
@@ -211,6 +220,27 @@ pub struct Lun {
     pub wwid: String,
     /// The size that the domain uses.
     pub bytes: u64,
+}
+
+/// What a probe found wrong with a block domain that its host still reaches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LunFault {
+    pub kind: LunFaultKind,
+    /// The position of the first LUN that has it.
+    pub lun: u8,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LunFaultKind {
+    LabelLost,
+    /// A copy of the header is damaged.
+    HeaderDamaged,
+    ReadOnly,
+    /// The worker has the option `vms`, but its mapper does not answer.
+    NoMapper,
+    /// Also stands for the faults of later releases.
+    #[serde(other)]
+    Unknown,
 }
 
 /// The choices for a new block domain.

@@ -541,6 +541,8 @@ pub enum Reason {
     LogUnusable,
     /// A path of a block domain leads to a copy of its LUN, which has another WWID.
     LunCloned,
+    /// A label, the header, LVM's metadata or the domain's leases on a LUN are damaged. `sdm domain repair` rewrites them.
+    LunDamaged,
     /// The device is mounted, has partitions, is one path of a multipath device, or is used otherwise.
     LunInUse,
     /// The host lacks one of a block domain's LUNs, or its path leads to another device.

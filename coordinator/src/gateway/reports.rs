@@ -5,6 +5,7 @@ use super::catalog_findings::mark_changed_disks_illegal;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::EXTENT_BYTES_RANGE;
 use sdm_proto::block::LUNS_MAX;
+use sdm_proto::block::LunFault;
 use sdm_proto::block::RUNS_MAX;
 use sdm_proto::block::WantedExtents;
 use sdm_proto::ids::DomainId;
@@ -191,6 +192,9 @@ fn is_granted(state: &State, wanted: &WantedExtents) -> bool {
     })
 }
 
+/// More than there are kinds.
+const LUN_FAULTS_MAX: usize = 16;
+
 /// Parses a worker's probe of a domain.
 pub(super) fn domain(message: v1::DomainReport) -> Result<DomainReport, BadReport> {
     let domain =
@@ -210,8 +214,16 @@ pub(super) fn domain(message: v1::DomainReport) -> Result<DomainReport, BadRepor
         sequence: message.sequence,
         seen_ms: 0,
         mount: message.mount.filter(|_| message.reachable).map(|mount| Box::new(mount.into())),
+        lun_faults: lun_faults(&message.lun_faults),
     };
     Ok(DomainReport { domain, probe })
+}
+
+/// A list that cannot be read counts as empty, because the domain's reachability matters more.
+fn lun_faults(encoded: &[u8]) -> Vec<LunFault> {
+    let mut faults: Vec<LunFault> = sdm_proto::order::wire::decoded(encoded).unwrap_or_default();
+    faults.truncate(LUN_FAULTS_MAX);
+    faults
 }
 
 /// While the state stores no mounts, takes them out of the `pending` probes and keeps the whole probes in `deferred`.

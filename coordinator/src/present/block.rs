@@ -45,6 +45,7 @@ pub(crate) fn storage(state: &State, domain: &Domain, now_ms: u64) -> Option<v1:
         volume_slots: capacity.volume_slots,
         free_volume_slots: capacity.free_volume_slots,
         mapped: row.is_mapped,
+        warnings: super::lun_faults::warnings(state, domain),
         fencing: row.reservation.as_ref().map(|reservation| fencing(state, domain.id, reservation)),
         blocked_bytes: blocked.iter().map(|blocked| blocked.bytes).fold(0, u64::saturating_add),
         blocked_space: blocked

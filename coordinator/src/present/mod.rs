@@ -2,7 +2,7 @@
 //! that an import or export needs.
 //!
 //! - `attachment`, `disk`, `domain`, `event`, `garbage`, `job`, `lock`, `transaction`, `vm`, `volume`, `worker`: one kind of row each.
-//! - `block`: the LUNs, volume slots and blocked space of block domains.
+//! - `block`: the LUNs, volume slots and blocked space of block domains. `lun_faults`: the warnings of their probes.
 //! - `replica`: a replica, with the ages and times that need the member's wall clock.
 //! - `space`: a domain's size and free space.
 //! - `leases`: sanlock's lockspaces and leases.
@@ -23,6 +23,7 @@ mod job;
 pub(crate) mod leases;
 mod live;
 mod lock;
+mod lun_faults;
 mod next_action;
 mod phase_text;
 mod replica;

@@ -54,7 +54,8 @@ pub(crate) type WorkerAddress = (WorkerId, String);
 
 /// A target leaves out the identity, because each request has its own fields for that.
 fn root(domain: &Domain) -> DomainRoot {
-    PoolIdentity::default().root(domain.id.uuid(), domain.location.clone())
+    let root = PoolIdentity::default().root(domain.id.uuid(), domain.location.clone());
+    DomainRoot { header_offsets: domain.header_offsets(), ..root }
 }
 
 /// Converts a domain to its wire form for workers.

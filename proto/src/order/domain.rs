@@ -29,6 +29,9 @@ pub struct DomainRoot {
     /// Set for a block domain if the order works on volumes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub extents: Option<Box<GrantedExtents>>,
+    /// Where to look for a block domain's header if its first LUN has lost its label.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub header_offsets: Vec<u64>,
 }
 
 impl DomainRoot {
@@ -71,6 +74,7 @@ impl PoolIdentity {
             cluster: self.cluster.uuid(),
             epoch: self.epoch,
             extents: None,
+            header_offsets: Vec::new(),
         }
     }
 }
@@ -273,6 +277,16 @@ pub struct CreateBlockDomain {
 pub struct ExtendDomain {
     pub domain: DomainRoot,
     pub devices: Vec<String>,
+}
+
+/// Rewrites what is damaged of a block domain's labels, header, volume group and leases. Idempotent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RepairDomain {
+    pub domain: DomainRoot,
+    /// The domain's name.
+    pub description: String,
+    /// SANLock is on, so hosts may hold the leases, which must stay as they are.
+    pub keeps_leases: bool,
 }
 
 /// Completes when this host can no longer read or write the extents of a closed attempt. It never fails.

@@ -50,6 +50,7 @@ static NO_DOMAIN: DomainRoot = DomainRoot {
     cluster: Uuid::nil(),
     epoch: 0,
     extents: None,
+    header_offsets: Vec::new(),
 };
 
 /// One order: a step of a transaction, an attempt of a job, or the source side of a pull or an export.
@@ -88,6 +89,7 @@ pub enum Order {
     MeasureLeaves(MeasureLeaves),
     CreateBlockDomain(CreateBlockDomain),
     ExtendDomain(ExtendDomain),
+    RepairDomain(RepairDomain),
     ReleaseExtents(ReleaseExtents),
     ScanRecords(ScanRecords),
     InspectLuns(InspectLuns),
@@ -134,6 +136,7 @@ impl Order {
             Self::MeasureLeaves(order) => &order.domain,
             Self::CreateBlockDomain(order) => &order.domain,
             Self::ExtendDomain(order) => &order.domain,
+            Self::RepairDomain(order) => &order.domain,
             Self::ReleaseExtents(order) => &order.domain,
             Self::ScanRecords(order) => &order.domain,
             Self::InspectLuns(order) => &order.inspect.domain,
@@ -215,6 +218,7 @@ impl Order {
             | Self::FormatDomain(_)
             | Self::CreateBlockDomain(_)
             | Self::ExtendDomain(_)
+            | Self::RepairDomain(_)
             | Self::ReleaseExtents(_)
             | Self::ScanRecords(_)
             | Self::InspectLuns(_)
@@ -290,7 +294,7 @@ impl Order {
                 !order.placement.volumes.iter().any(|spec| is_filled(spec.format, spec.preallocated))
             }
             Self::ResizeVolume(order) => !is_filled(order.leaf.format, order.leaf.preallocated),
-            Self::CreateBlockDomain(_) | Self::ExtendDomain(_) | Self::SealVolume(_) => false,
+            Self::CreateBlockDomain(_) | Self::ExtendDomain(_) | Self::RepairDomain(_) | Self::SealVolume(_) => false,
             Self::AttachLuns(_) | Self::RestoreGroup(_) | Self::ChangeKeys(_) => false,
             Self::DetachDomain(order) => !order.domain.location.is_block(),
             Self::BuildChain(order) => {

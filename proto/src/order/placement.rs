@@ -297,6 +297,7 @@ pub struct CheckPlacements {
     /// Report volumes that a process has open for writing.
     pub writers: bool,
     /// Also check owners and modes: of the placements, or of the domain's own files if there are no placements.
+    /// For a block domain without placements: check the labels, the header and the volume group.
     pub ownership: bool,
 }
 

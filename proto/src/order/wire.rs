@@ -100,6 +100,7 @@ pub fn domain(root: &DomainRoot) -> v1::DomainTarget {
         local: matches!(root.location, Location::File { local: true, .. }),
         block: root.location.is_block(),
         extents: root.extents.as_ref().map(encoded).unwrap_or_default(),
+        header_offsets: root.header_offsets.clone(),
     }
 }
 
@@ -107,7 +108,8 @@ pub fn read_domain(target: &v1::DomainTarget, identity: PoolIdentity) -> Result<
     let (path, local) = (target.path.clone(), target.local);
     let location = if target.block { Location::Block { device: path } } else { Location::File { path, local } };
     let extents = (!target.extents.is_empty()).then(|| decoded(&target.extents)).transpose()?;
-    Ok(DomainRoot { extents, ..identity.root(read_id(&target.domain_id, "domain")?, location) })
+    let header_offsets = target.header_offsets.clone();
+    Ok(DomainRoot { extents, header_offsets, ..identity.root(read_id(&target.domain_id, "domain")?, location) })
 }
 
 pub fn lease(lease: &Lease) -> v1::Lease {

@@ -225,6 +225,7 @@ fn class(code: Reason) -> Class {
         | Reason::OtherClustersDomain
         | Reason::DomainMissing
         | Reason::LunCloned
+        | Reason::LunDamaged
         | Reason::LunMissing
         | Reason::LunNotEmpty
         | Reason::LunShrunk

@@ -109,6 +109,7 @@ fn flaw_of_luns(Assignment { order, lease, extent_bytes, .. }: &Assignment) -> O
     match order {
         Order::CreateBlockDomain(_)
         | Order::ExtendDomain(_)
+        | Order::RepairDomain(_)
         | Order::ReleaseExtents(_)
         | Order::SealVolume(_)
         | Order::AttachLuns(_)

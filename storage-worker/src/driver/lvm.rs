@@ -119,7 +119,8 @@ impl LvmCall {
 
 /// Refuses a name that `lvm` could take for an option or for configuration, because the mapper runs it as root.
 fn plain(name: &str) -> Result<&str, LvmError> {
-    let is_plain = !name.starts_with('-') && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-!#".contains(&byte));
+    let is_plain =
+        !name.starts_with('-') && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-!#".contains(&byte));
     if is_plain { Ok(name) } else { Err(LvmError::TextRejected(format!("{name:?} is not an id"))) }
 }
 

@@ -125,6 +125,7 @@ async fn dispatch<S: Storage>(storage: &S, order: &Order, context: &mut OrderCon
         // Orders that create, change or delete a block domain.
         Order::CreateBlockDomain(order) => laid_out(block::create_domain(storage, order).await?),
         Order::ExtendDomain(order) => laid_out(block::extend_domain(storage, order).await?),
+        Order::RepairDomain(order) => laid_out(block::repair_domain(storage, order).await?),
         Order::ProbeStorage(root) if is_block => {
             Done::StorageProbed { probe: block::probe_storage(storage, root).await?, owner_mismatch: None }
         }

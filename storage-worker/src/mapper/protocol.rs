@@ -94,6 +94,11 @@ pub fn ask(request: &Request) -> io::Result<Vec<Device>> {
     reply?.map_err(io::Error::other)
 }
 
+/// It asks for a list, which does not hang with a LUN.
+pub fn is_running() -> bool {
+    exchange::<Vec<Device>>(&Request::List { prefix: "sdm-none".to_owned() }, &[]).is_ok()
+}
+
 /// Has the mapper run `lvm`, which it kills if this process ends first.
 pub fn run_lvm(call: LvmCall) -> io::Result<Result<(), LvmError>> {
     exchange(&LunRequest::RunLvm(call), &[io::stdout().as_fd()])?.map_err(io::Error::other)

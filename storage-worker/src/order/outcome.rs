@@ -2,6 +2,7 @@
 //! on a retry.
 
 use sdm_proto::block::LayoutResult;
+use sdm_proto::block::LunFault;
 use sdm_proto::block::RecordPage;
 use sdm_proto::guests::SealedVolume;
 use sdm_proto::token::Token;
@@ -96,12 +97,13 @@ pub struct CheckReport {
     pub findings: Vec<Finding>,
     /// The volumes that match their recorded checksums, and their digests.
     pub digests: Vec<(Uuid, FileHash)>,
-    pub ownership: Vec<OwnershipFinding>,
+    pub domain_findings: Vec<DomainFinding>,
 }
 
-/// An entry whose owner, group or mode can keep QEMU or workers out.
+/// What only the check of a whole domain finds: a wrong owner or mode of a file, or damage to a LUN.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OwnershipFinding {
+pub struct DomainFinding {
+    pub reason: Reason,
     /// `None` for the domain's own files.
     pub placement: Option<Uuid>,
     pub words: String,
@@ -144,6 +146,7 @@ pub struct DomainReport {
     pub ownership: Option<Ownership>,
     /// How this host has mounted it, if known.
     pub mount: Option<Mount>,
+    pub lun_faults: Vec<LunFault>,
 }
 
 /// A domain's owner, and one page of the entries under its `images/`.

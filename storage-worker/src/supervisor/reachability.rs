@@ -2,6 +2,8 @@
 //! it unreachable. Capacity is reported again when it has changed enough.
 
 use crate::order;
+use bytes::Bytes;
+use sdm_proto::order::wire::encoded;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::internal::v1::DomainReport;
 
@@ -16,6 +18,9 @@ const CHANGE_PERCENT: u64 = 1;
 
 /// The shortest interval between two capacity reports.
 const FIGURES_INTERVAL_MS: u64 = 10_000;
+
+/// Faults are reported again this often, because the cluster may have been unable to store or to repair them.
+const FAULTS_INTERVAL_MS: u64 = 30_000;
 
 /// What a probe found.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,6 +55,7 @@ impl Reachability {
                     file_system_id: found.file_system,
                     ownership: found.ownership.map(Into::into),
                     mount: found.mount.map(Into::into),
+                    lun_faults: if found.lun_faults.is_empty() { Bytes::new() } else { encoded(&found.lun_faults) },
                     ..DomainReport::default()
                 }
             }
@@ -98,6 +104,8 @@ impl Reachability {
             || shown.file_system_id != report.file_system_id
             || shown.ownership != report.ownership
             || shown.mount != report.mount
+            || shown.lun_faults != report.lun_faults
+            || (!report.lun_faults.is_empty() && now_ms >= self.shown_ms + FAULTS_INTERVAL_MS)
     }
 }
 
@@ -120,6 +128,7 @@ mod tests {
             block_bytes: 4096,
             ownership: None,
             mount: None,
+            lun_faults: Vec::new(),
         })
     }
 

@@ -60,6 +60,7 @@ impl WriteTarget {
             | Order::AttachLuns(_)
             | Order::RestoreGroup(_)
             | Order::CreateBlockDomain(_)
+            | Order::RepairDomain(_)
             | Order::ExtendDomain(_) => None,
             Order::InitLeases(_) | Order::DeleteDomain(_) | Order::FormatDomain(_)
                 if order.domain().location.is_block() =>

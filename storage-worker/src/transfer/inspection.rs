@@ -8,6 +8,7 @@ use crate::assignment::validation::flaw_of_extents;
 use crate::data_dir::ChildrenLock;
 use crate::order::AdoptDomain;
 use crate::order::CheckPlacements;
+use crate::order::DomainFinding;
 use crate::order::DomainRoot;
 use crate::order::DomainState;
 use crate::order::Done;
@@ -22,7 +23,6 @@ use crate::order::LeafSizes;
 use crate::order::MeasureLeaves;
 use crate::order::Order;
 use crate::order::Outcome;
-use crate::order::OwnershipFinding;
 use crate::order::PoolIdentity;
 use crate::order::ScanRecords;
 use crate::order::VolumeFormat;
@@ -190,7 +190,7 @@ impl Inspector {
                     .findings
                     .iter()
                     .map(finding)
-                    .chain(report.ownership.into_iter().map(ownership_finding))
+                    .chain(report.domain_findings.into_iter().map(domain_finding))
                     .collect(),
                 digests: report.digests.iter().map(|(id, digest)| (id.to_string(), digest.0.to_vec().into())).collect(),
                 ..Default::default()
@@ -345,10 +345,10 @@ fn expected_placement(expected: &wire::ExpectedPlacement) -> Result<ExpectedPlac
     })
 }
 
-fn ownership_finding(finding: OwnershipFinding) -> wire::PlacementFinding {
+fn domain_finding(finding: DomainFinding) -> wire::PlacementFinding {
     wire::PlacementFinding {
         placement_id: finding.placement.map(|placement| placement.to_string()).unwrap_or_default(),
-        reason: Reason::OwnershipWrong.into(),
+        reason: finding.reason.into(),
         words: finding.words,
         hint: finding.hint,
         ..Default::default()

@@ -60,6 +60,7 @@ fn probe(path: &Path) -> Order {
     let id = Uuid::from_u128(7);
     Order::ProbeDomain(DomainRoot {
         extents: None,
+        header_offsets: Vec::new(),
         location: Location::File { path: path.display().to_string(), local: true },
         domain: id,
         pool: id,

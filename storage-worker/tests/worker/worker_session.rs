@@ -52,6 +52,7 @@ impl OrderRunner for Stuck {
                     block_bytes: 4096,
                     ownership: None,
                     mount: None,
+                    lun_faults: Vec::new(),
                 };
                 return order::Outcome::Done(order::Done::DomainProbed(report));
             }

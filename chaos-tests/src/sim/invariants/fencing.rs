@@ -128,6 +128,7 @@ impl OrderLabel {
             | Order::WriteCatalog(_)
             | Order::AttachDomain(_)
             | Order::AttachLuns(_)
+            | Order::RepairDomain(_)
             | Order::RestoreGroup(_)
             | Order::AdoptImages(_) => Self { kind: DOMAIN, ..base },
             Order::MapVolumes(order) => {

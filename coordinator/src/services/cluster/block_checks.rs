@@ -1,4 +1,5 @@
-//! Status warnings about block domains: blocked space, low reserves, few free volume slots, and unread extent maps.
+//! Status warnings about block domains: blocked space, low reserves, few free volume slots, unread extent maps, and
+//! the faults that probes found.
 
 use super::space_checks::LOW_PERCENT;
 use super::status_checks::push_warnings;
@@ -38,6 +39,7 @@ pub(super) fn block_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
         }));
         few_slots.extend(slots_warning(&domain.name, &storage));
         unmapped.extend(maps_warning(&domain.name, &storage));
+        checks.extend(storage.warnings);
     }
     push_warnings(checks, Reason::SpaceBlocked, blocked);
     push_warnings(checks, Reason::ReserveLow, low_reserves);

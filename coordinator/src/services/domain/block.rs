@@ -1,4 +1,4 @@
-//! Creates and extends block domains.
+//! Creates, extends and repairs block domains.
 
 use crate::consensus::core::Core;
 use crate::gateway::is_bounded;
@@ -74,6 +74,11 @@ pub(crate) async fn extend_domain(core: &Core, request: v1::ExtendDomainRequest)
         Ok(Spec::Domain(DomainChange::Extend { domain, devices }))
     };
     mutation.begin(core, resolve).await
+}
+
+pub(crate) async fn repair_domain(core: &Core, request: v1::RepairDomainRequest) -> Result<MutationResult, Refusal> {
+    let repair = |domain| DomainChange::Repair { domain };
+    super::lifecycle::change(core, request.header, "domain-repair", &request.domain, repair).await
 }
 
 /// Refuses a device that only some of the domain's hosts have, because the others would no longer reach the domain. The

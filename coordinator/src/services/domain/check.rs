@@ -367,6 +367,11 @@ pub(crate) fn present_finding(
             finding.volume_id
         ),
         Some(Reason::RecordWrong | Reason::MarkWrong) if is_block => records::repair_hint(name),
+        Some(Reason::PlacementMissing) if is_block => format!(
+            "if the LUN was restored from a snapshot, it may have an earlier state of the disk, which `sdm offline recover \
+             --device LUN --to DIR` copies out; otherwise {}",
+            records::damage_hint(name)
+        ),
         _ if is_block && is_damage(&finding.reason) => records::damage_hint(name),
         Some(Reason::VolumeMissing) if disk.volumes.len() > 1 => format!(
             "restore the file from a backup of the storage; if another program, such as oVirt, merged it into another \

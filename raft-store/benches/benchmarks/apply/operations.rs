@@ -122,6 +122,7 @@ impl Operations {
             seen_ms: 0,
             ownership: None,
             mount: None,
+            lun_faults: Vec::new(),
         };
         let items = self.domains.iter().map(|domain| DomainReport { domain: *domain, probe: probe(domain) }).collect();
         self.timed("domains", Command::ReportDomains { session: self.worker, items });

@@ -1,4 +1,4 @@
-//! Derives the orders that create or extend a block domain, detach a domain, attach it, or give it a lockspace.
+//! Derives the orders that create, extend or repair a block domain, detach a domain, attach it, or give it a lockspace.
 
 use crate::state::State;
 use crate::tables::domain_catalog::DomainCatalog;
@@ -18,6 +18,7 @@ use sdm_proto::order::InitLeases;
 use sdm_proto::order::LeaseFiles;
 use sdm_proto::order::Order;
 use sdm_proto::order::ReadCatalog;
+use sdm_proto::order::RepairDomain;
 use sdm_proto::order::WriteCatalog;
 use sdm_proto::ovirt::Uuid;
 
@@ -48,6 +49,14 @@ impl State {
         }
         if let DomainChange::Extend { domain, devices } = change {
             return Some(Order::ExtendDomain(ExtendDomain { domain: self.root(*domain)?, devices: devices.clone() }));
+        }
+        if let DomainChange::Repair { domain } = change {
+            let row = self.domains.get(domain)?;
+            return Some(Order::RepairDomain(RepairDomain {
+                domain: self.root(*domain)?,
+                description: row.name.to_string(),
+                keeps_leases: row.sanlock.is_some(),
+            }));
         }
         let DomainChange::Detach { domain } = *change else {
             return matches!(change, DomainChange::EnableSanlock { .. }).then_some(Order::Noop);

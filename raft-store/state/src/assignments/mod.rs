@@ -69,7 +69,8 @@ impl State {
     }
 
     pub(crate) fn root(&self, id: DomainId) -> Option<DomainRoot> {
-        Some(self.root_at(id, self.domains.get(&id)?.location.clone()))
+        let domain = self.domains.get(&id)?;
+        Some(DomainRoot { header_offsets: domain.header_offsets(), ..self.root_at(id, domain.location.clone()) })
     }
 
     /// The root of a domain that need not be in the catalog.

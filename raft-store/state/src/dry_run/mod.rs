@@ -315,6 +315,7 @@ fn domain_steps(change: &DomainChange) -> Vec<String> {
         DomainChange::Extend { .. } => {
             "verify that new LUNs are empty and unused, then add the space to the volume group"
         }
+        DomainChange::Repair { .. } => "rewrite the labels, the header and LVM's metadata of the LUNs",
         DomainChange::EnableSanlock { .. } => {
             "initialize the lease files, then wait until a worker joins the lockspace"
         }

@@ -1,4 +1,4 @@
-//! Plans the creation and the growth of block domains, and refuses what they cannot do.
+//! Plans the creation, the growth and the repair of block domains, and refuses what they cannot do.
 
 use super::Plan;
 use super::domain_word;
@@ -72,6 +72,20 @@ pub(super) fn plan_extend(state: &State, id: DomainId, devices: &[String]) -> Re
     let what = if new.is_empty() { "to the size of its LUNs".to_owned() } else { format!("by {}", new.join(", ")) };
     let locks = vec![(Resource::Domain(id), Mode::IntentExclusive), empty_luns()];
     Ok(plan(locks, format!("extend domain {name} {what}"), &[domain_word(domain)]))
+}
+
+/// Work in the domain goes on meanwhile. The lock on empty LUNs keeps an extension from writing the volume group too.
+pub(super) fn plan_repair(state: &State, id: DomainId) -> Result<Plan, Refusal> {
+    let domain = state.known_domain(id)?;
+    let name = &domain.name;
+    if domain.block.is_none() {
+        let message = format!("domain {name} is a file domain, and has no LUNs to repair");
+        return Err(Refusal::new(Class::Precondition, Reason::StorageUnsupported, message)
+            .hint(format!("sdm domain check {name}")));
+    }
+    block::refuse_unmapped(state, id)?;
+    let locks = vec![(Resource::Domain(id), Mode::IntentExclusive), empty_luns()];
+    Ok(plan(locks, format!("repair the LUNs of domain {name}"), &[domain_word(domain)]))
 }
 
 /// Checks the LUNs that a domain with `present` LUNs is to get.

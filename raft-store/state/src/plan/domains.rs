@@ -110,6 +110,7 @@ impl State {
             DomainChange::Activate { domain } => self.plan_domain_state(*domain, "activate domain", ""),
             DomainChange::CreateBlock(create) => block_domains::plan_create(self, create),
             DomainChange::Extend { domain, devices } => block_domains::plan_extend(self, *domain, devices),
+            DomainChange::Repair { domain } => block_domains::plan_repair(self, *domain),
             DomainChange::Detach { domain } => {
                 // oVirt and release 0.2 would attach such a disk without its block.
                 for disk in self.index.foreign_chains.iter().filter_map(|disk| self.disks.get(disk)) {

@@ -171,7 +171,7 @@ impl State {
                 })
             }
             Spec::Domain(DomainChange::CreateBlock(create)) => WorkKind::AtPath { location: create.location(), makes: false },
-            Spec::Domain(DomainChange::Extend { domain, .. }) => {
+            Spec::Domain(DomainChange::Extend { domain, .. } | DomainChange::Repair { domain }) => {
                 WorkKind::InPlace { domain: *domain, more_bytes: 0, builds: false }
             }
             Spec::Domain(DomainChange::EnableSanlock { domain, .. }) => {

@@ -98,6 +98,12 @@ pub enum DomainState {
 }
 
 impl Domain {
+    /// Where a worker looks for a block domain's header without a label.
+    #[must_use]
+    pub fn header_offsets(&self) -> Vec<u64> {
+        self.block.iter().flat_map(|block| block.layout.header_offsets()).collect()
+    }
+
     /// An active domain with the default settings.
     pub(crate) fn new(id: DomainId, name: Name, location: Location, created_by: TxnId, created_ms: u64) -> Self {
         Self {

@@ -3,6 +3,7 @@
 use super::reservations::HostKey;
 use crate::tables::leases::LockspaceReports;
 use crate::tables::throttle::Rate;
+use sdm_proto::block::LunFault;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::location::Location;
@@ -156,6 +157,9 @@ pub struct DomainProbe {
     /// How the host has mounted the domain. Set from level 8 on, if the worker reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mount: Option<Box<Mount>>,
+    /// At most one of each kind. Set from level 10 on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lun_faults: Vec<LunFault>,
 }
 
 /// A changed probe result.

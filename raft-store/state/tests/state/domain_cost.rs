@@ -97,6 +97,7 @@ impl Filled {
             seen_ms: 0,
             ownership: None,
             mount: None,
+            lun_faults: Vec::new(),
         };
         let (session, domain) = (self.session, self.domain);
         self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, probe }] });

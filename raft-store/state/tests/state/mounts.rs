@@ -20,6 +20,7 @@ fn report_read_only(scene: &mut Scene, session: SessionRef, domain: DomainId) {
         seen_ms: 0,
         ownership: None,
         mount: Some(Box::new(Mount { read_only: true, ..Mount::default() })),
+        lun_faults: Vec::new(),
     };
     scene.world.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, probe }] });
 }

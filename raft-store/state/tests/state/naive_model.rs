@@ -348,6 +348,7 @@ impl History {
             seen_ms: 0,
             ownership: None,
             mount: None,
+            lun_faults: Vec::new(),
         };
         self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, probe }] }).map(drop)
     }

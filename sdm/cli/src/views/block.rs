@@ -29,6 +29,10 @@ pub(super) fn layout_fields(block: &v1::BlockStorage) -> Vec<Field> {
                 .map(|key| ("key", with(format!("{} of host {}, {}", key.key, key.worker, key.state), &key.error))),
         );
     }
+    for warning in &block.warnings {
+        fields.push(("warning", format!("{} [{}]", one_line(&warning.message), warning.code)));
+        fields.push(("", format!("-> {}", one_line(&warning.hint))));
+    }
     fields
 }
 

@@ -42,7 +42,7 @@ pub enum LunError {
     Shrunk { path: String, bytes: u64, needed: u64 },
     #[error("the domain's {part} on `{path}` is damaged")]
     Damaged { path: String, part: &'static str },
-    #[error("`{path}` is not a LUN of a block domain: it has no label")]
+    #[error("`{path}` is not a LUN of a block domain: it has no label, and no header names it")]
     NoLabel { path: String },
     #[error("the domain has another LUN, which was at `{path}` and had the WWID {wwid}")]
     NotGiven { path: String, wwid: String },

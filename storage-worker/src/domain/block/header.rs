@@ -76,6 +76,34 @@ impl Header {
         self.copies(&LAYOUT).flatten().max_by_key(|layout: &Layout| layout.generation)
     }
 
+    pub fn has_damaged_copy(&self) -> bool {
+        self.copies::<Owner>(&OWNER).any(|copy| copy.is_none())
+            || self.copies::<String>(&NAME).any(|copy| copy.is_none())
+            || self.copies::<Layout>(&LAYOUT).any(|copy| copy.is_none())
+    }
+
+    /// The layout of the first header at these offsets that was written there, and whose domain is attached.
+    pub fn find(lun: &Arc<dyn Lun>, offsets: impl Iterator<Item = u64>) -> Result<Option<Layout>, StorageError> {
+        let is_on_lun = |offset: &u64| offset.saturating_add(HEADER_BYTES) <= lun.bytes();
+        for offset in offsets.filter(is_on_lun) {
+            // A search tries many offsets, so it first reads only the owner.
+            let start = Area::new(lun, offset, 8 * KIB as u64).read()?;
+            if !OWNER.1.iter().any(|place| start[place.clone()].starts_with(OWNER.0)) {
+                continue;
+            }
+            let header = Self::read(Self::area(lun, offset))?;
+            let is_attached = header.owner().is_some_and(|owner| !owner.is_released);
+            if let Some(layout) = header.layout()
+                && layout.header_offset == offset
+                && !layout.summary.luns.is_empty()
+                && is_attached
+            {
+                return Ok(Some(layout));
+            }
+        }
+        Ok(None)
+    }
+
     /// Fails if the layout cannot be written.
     pub fn check_size(layout: &Layout) -> Result<(), LunError> {
         LAYOUT.seal(layout).map(|_| ())

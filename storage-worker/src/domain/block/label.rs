@@ -1,5 +1,6 @@
 //! The label that ties a LUN to its domain. It is in sector 4, after the sectors in which LVM looks for its own label and
 //! before LVM's metadata. LVM may write an older copy of it back, so it does not change while the domain is attached.
+//! The header repeats all of its fields, so a lost label can be written again.
 
 use crate::driver::StorageError;
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use uuid::Uuid;
 
 use super::Area;
 use super::LunError;
+use super::layout::Layout;
 use super::sealed::Sealed;
 use super::sealed::seal;
 use super::sealed::unseal;
@@ -56,6 +58,20 @@ impl Label {
             Sealed::Damaged if block[OFFSET..].starts_with(KIND) => Err(LunError::damaged(lun.path(), "label").into()),
             Sealed::Damaged | Sealed::Empty => Ok(None),
         }
+    }
+
+    /// Like `read`, but a damaged label counts as lost.
+    pub fn read_intact(lun: &Arc<dyn Lun>) -> Result<Option<Self>, DomainError> {
+        match Self::read(lun) {
+            Err(DomainError::Lun(LunError::Damaged { .. })) => Ok(None),
+            result => result,
+        }
+    }
+
+    /// The label of the LUN at this position of a layout.
+    pub fn of(layout: &Layout, position: usize) -> Self {
+        let wwid = layout.summary.luns[position].wwid.clone();
+        Self { domain: layout.domain, position, wwid, header_offset: layout.header_offset, is_deleted: false }
     }
 
     /// Durably writes the label, and keeps LVM's. This changes one sector, so it cannot be torn.

@@ -29,6 +29,9 @@ use crate::driver::StorageErrorKind;
 use crate::lease::format::Geometry;
 use crate::order::DomainRoot;
 
+/// How far a header is looked for without a label and without a cluster. The leases of the most volumes end before this.
+const HEADER_SEARCH_BYTES: u64 = 64 << 30;
+
 /// The verified LUNs of one domain. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Luns {
@@ -37,6 +40,8 @@ pub struct Luns {
     pub(super) layout: Arc<Layout>,
     owner: Owner,
     geometry: Geometry,
+    /// The positions of the LUNs that have lost their labels, and were recognized by their WWIDs.
+    pub(super) unlabeled: Vec<usize>,
 }
 
 impl Luns {
@@ -50,18 +55,46 @@ impl Luns {
     /// Like `open`, but accepts any cluster of the pool.
     pub async fn open_in_pool<S: Storage>(storage: &S, root: &DomainRoot) -> Result<Self, DomainError> {
         let first = open_lun(storage, root.path(), LunAccess::Write).await?;
-        let (layout, owner) = read_in_pool(&first, root)?;
+        let mut unlabeled = Vec::new();
+        let label = match Label::read_intact(&first)? {
+            Some(label) => Some(label),
+            None => {
+                unlabeled.push(0);
+                derive_label(&first, root.header_offsets.iter().copied())?
+            }
+        };
+        let (layout, owner) = read_in_pool(&first, label, root)?;
         let mut all = vec![first];
         for (position, known) in layout.summary.luns.iter().enumerate().skip(1) {
             let lun = open_member(storage, &known.path).await?;
-            let label = Label::read(&lun)?.filter(|label| label.domain == root.domain && label.position == position);
-            if label.is_none_or(|label| label.is_deleted) {
+            let is_member = match Label::read_intact(&lun)? {
+                Some(label) => label.domain == root.domain && label.position == position && !label.is_deleted,
+                None => {
+                    unlabeled.push(position);
+                    lun.wwid() == known.wwid
+                }
+            };
+            if !is_member {
                 return Err(LunError::Replaced { path: known.path.clone(), wwid: known.wwid.clone() }.into());
             }
             require_original(&*lun, &known.wwid)?;
             all.push(lun);
         }
-        Self::new(all, layout, owner)
+        Ok(Self { unlabeled, ..Self::new(all, layout, owner)? })
+    }
+
+    /// Fails if a LUN has lost its label. Another program may take it for its own, so it must get no new data.
+    pub(super) fn require_labels(&self) -> Result<(), LunError> {
+        let Some(position) = self.unlabeled.first() else { return Ok(()) };
+        Err(self.needs_repair(format!("the LUN `{}` has lost its label", self.all[*position].path())))
+    }
+
+    pub(super) fn needs_repair(&self, message: String) -> LunError {
+        LunError::refused(Reason::LunDamaged, message, self.repair_hint())
+    }
+
+    pub(super) fn repair_hint(&self) -> String {
+        format!("find out what else writes to the LUN, and then run: sdm domain repair {}", self.domain())
     }
 
     /// Opens a domain of any pool for reading, also from clones of its LUNs. `devices` may be in any order, and must
@@ -78,10 +111,9 @@ impl Luns {
     ) -> Result<Self, DomainError> {
         let mut given = Vec::new();
         for path in devices {
-            let lun = open_lun(storage, path, LunAccess::Read).await?;
-            let label = Label::read(&lun)?.ok_or_else(|| LunError::NoLabel { path: lun.path().to_owned() })?;
-            given.push((lun, label));
+            given.push(open_lun(storage, path, LunAccess::Read).await?);
         }
+        let given = with_labels(given)?;
         let Some((first, label)) = given.iter().find(|(_, label)| label.position == 0) else {
             return Err(LunError::BadLayout("none of the devices is the first LUN of a domain".to_owned()).into());
         };
@@ -102,9 +134,10 @@ impl Luns {
             // A clone of the first LUN must not be mixed with the original of another, which has changed since.
             let is_original = first.wwid() == label.wwid;
             let lun = storage.open_lun(Path::new(&known.path), LunAccess::Read).await.ok();
-            let is_labeled =
-                |lun: &_| Label::read(lun).is_ok_and(|found| found.is_some_and(|found| found.domain == label.domain));
-            all.push(match lun.filter(|lun| is_original && lun.wwid() == known.wwid && is_labeled(lun)) {
+            let has_no_other_label = |lun: &_| {
+                Label::read_intact(lun).is_ok_and(|found| found.is_none_or(|found| found.domain == label.domain))
+            };
+            all.push(match lun.filter(|lun| is_original && lun.wwid() == known.wwid && has_no_other_label(lun)) {
                 Some(lun) => lun,
                 None if allow_missing => Arc::new(MissingLun::new(&layout, position)),
                 None => return Err(LunError::NotGiven { path: known.path.clone(), wwid: known.wwid.clone() }.into()),
@@ -118,7 +151,7 @@ impl Luns {
             require_size(&**lun, known.bytes)?;
         }
         let geometry = geometry_of(&layout)?;
-        Ok(Self { all: all.into(), layout: Arc::new(layout), owner, geometry })
+        Ok(Self { all: all.into(), layout: Arc::new(layout), owner, geometry, unlabeled: Vec::new() })
     }
 
     pub fn domain(&self) -> Uuid {
@@ -228,10 +261,53 @@ pub(super) async fn open_member<S: Storage>(storage: &S, path: &str) -> Result<A
     })
 }
 
-/// Verifies the first LUN and the domain's pool.
-pub(super) fn read_in_pool(first: &Arc<dyn Lun>, root: &DomainRoot) -> Result<(Layout, Owner), DomainError> {
+/// The label that a first LUN had, if its header is at one of these offsets.
+fn derive_label(first: &Arc<dyn Lun>, offsets: impl Iterator<Item = u64>) -> Result<Option<Label>, StorageError> {
+    Ok(Header::find(first, offsets)?.map(|layout| Label::of(&layout, 0)))
+}
+
+type LabeledLun = (Arc<dyn Lun>, Label);
+
+/// Gives each LUN its label. A lost one is derived from the header, which may have to be searched for.
+fn with_labels(luns: Vec<Arc<dyn Lun>>) -> Result<Vec<LabeledLun>, DomainError> {
+    let (mut labeled, mut unlabeled) = (Vec::new(), Vec::new());
+    for lun in luns {
+        match Label::read_intact(&lun)? {
+            Some(label) => labeled.push((lun, label)),
+            None => unlabeled.push(lun),
+        }
+    }
+    let is_first = |(_, label): &&LabeledLun| label.position == 0;
+    let mut others = Vec::new();
+    for lun in unlabeled {
+        let label = match labeled.first() {
+            _ if labeled.iter().any(|known| is_first(&known)) => None,
+            Some((_, other)) => derive_label(&lun, std::iter::once(other.header_offset))?,
+            None => derive_label(&lun, (0..HEADER_SEARCH_BYTES).step_by(MIB as usize))?,
+        };
+        match label {
+            Some(label) => labeled.push((lun, label)),
+            None => others.push(lun),
+        }
+    }
+    for lun in others {
+        let no_label = || LunError::NoLabel { path: lun.path().to_owned() };
+        let (first, label) = labeled.iter().find(is_first).ok_or_else(no_label)?;
+        let (layout, _) = read_header(first, label)?;
+        let position = layout.summary.luns.iter().position(|known| known.wwid == lun.wwid()).ok_or_else(no_label)?;
+        labeled.push((lun, Label::of(&layout, position)));
+    }
+    Ok(labeled)
+}
+
+/// Verifies the first LUN, which has this label, and the domain's pool.
+pub(super) fn read_in_pool(
+    first: &Arc<dyn Lun>,
+    label: Option<Label>,
+    root: &DomainRoot,
+) -> Result<(Layout, Owner), DomainError> {
     let (path, domain) = (first.path().to_owned(), root.domain);
-    let label = Label::read(first)?.filter(|label| label.domain == domain && label.position == 0 && !label.is_deleted);
+    let label = label.filter(|label| label.domain == domain && label.position == 0 && !label.is_deleted);
     let label = label.ok_or(LunError::DomainMissing { path, domain })?;
     require_original(&**first, &label.wwid)?;
     let (layout, owner) = read_header(first, &label)?;

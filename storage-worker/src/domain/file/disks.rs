@@ -182,7 +182,7 @@ impl<D: DomainDriver> Domain for FileDomain<D> {
     async fn check(&self, order: &CheckPlacements, context: &OrderContext) -> Result<Option<CheckReport>, DomainError> {
         let mut report = check_placements(self, order, context).await?;
         if order.ownership && !context.cancel.is_set() {
-            report.ownership = check_ownership(self, &order.placements).await?;
+            report.domain_findings = check_ownership(self, &order.placements).await?;
         }
         Ok((!context.cancel.is_set()).then_some(report))
     }

@@ -172,6 +172,7 @@ pub(crate) async fn report<D: DomainDriver>(driver: &D) -> Result<DomainReport, 
         file_system: space.file_system,
         block_bytes: space.block_bytes,
         ownership: driver.ownership().map(|ownership| ownership.files),
+        lun_faults: Vec::new(),
         mount: None,
     })
 }

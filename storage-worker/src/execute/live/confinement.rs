@@ -76,6 +76,7 @@ mod tests {
         };
         let domain = DomainRoot {
             extents: None,
+            header_offsets: Vec::new(),
             location: Location::File { path: path.into(), local: true },
             domain: nil,
             pool: nil,

@@ -1,4 +1,4 @@
-//! Commits the creation and the growth of a block domain, and removes its rows.
+//! Commits the creation, the growth and the repair of a block domain, and removes its rows.
 
 use super::grants::RELEASE_WAIT_MS;
 use super::keys;
@@ -73,7 +73,9 @@ pub(in crate::apply) fn commit_layout(
             let new = Domain::new(create.domain, create.name.clone(), create.location(), txn.id, state.meta.clock_ms);
             return Some(Domain { block, sanlock: (create.sanlock && result.has_sanlock).then_some(sanlock), ..new });
         }
-        let Spec::Domain(DomainChange::Extend { domain, .. }) = &txn.spec else { return None };
+        let Spec::Domain(DomainChange::Extend { domain, .. } | DomainChange::Repair { domain }) = &txn.spec else {
+            return None;
+        };
         let known = state.domains.get(domain)?;
         is_growth(&known.block.as_ref()?.layout, &result.layout).then(|| Domain { block, ..known.clone() })
     });

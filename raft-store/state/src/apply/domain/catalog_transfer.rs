@@ -92,7 +92,7 @@ impl State {
                 self.next_piece(context, txn, false);
             }
             DomainChange::EnableSanlock { domain, sanlock } => commit_enable(self, context, txn, *domain, *sanlock),
-            DomainChange::CreateBlock(_) | DomainChange::Extend { .. } => {
+            DomainChange::CreateBlock(_) | DomainChange::Extend { .. } | DomainChange::Repair { .. } => {
                 self.attempt_failed(context, Owner::Step(txn.id), "the worker's result has no layout", true);
             }
             DomainChange::Maintenance { .. }

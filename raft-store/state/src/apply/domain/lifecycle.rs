@@ -67,6 +67,7 @@ impl State {
                 | DomainChange::Attach(_)
                 | DomainChange::CreateBlock(_)
                 | DomainChange::Extend { .. }
+                | DomainChange::Repair { .. }
                 | DomainChange::Forget { .. }
                 | DomainChange::EnableSanlock { .. } => {}
             }
@@ -174,6 +175,7 @@ impl State {
                 seen_ms: 0,
                 ownership: None,
                 mount: None,
+                lun_faults: Vec::new(),
             };
             worker.domains.insert(domain, probe);
             self.put_worker(worker);

@@ -11,6 +11,7 @@ use crate::block;
 use crate::command::SessionRef;
 use crate::feature_level::LEVEL_8;
 use crate::feature_level::LEVEL_9;
+use crate::feature_level::LEVEL_10;
 use crate::plan::work_kind::WorkKind;
 use crate::reply::Reply;
 use crate::state::State;
@@ -116,9 +117,11 @@ impl State {
                 let ownership = item.probe.ownership.filter(|_| self.meta.feature_level >= LEVEL_8);
                 let error = self.too_old_for(&worker, item.domain).or_else(|| item.probe.error.clone());
                 let mount = item.probe.mount.clone().filter(|_| !self.is_level_7());
-                worker
-                    .domains
-                    .insert(item.domain, DomainProbe { seen_ms, error, ownership, mount, ..item.probe.clone() });
+                let mut probe = DomainProbe { seen_ms, error, ownership, mount, ..item.probe.clone() };
+                if self.meta.feature_level < LEVEL_10 {
+                    probe.lun_faults.clear();
+                }
+                worker.domains.insert(item.domain, probe);
             }
         }
         self.put_worker(worker);

@@ -4,6 +4,7 @@
 use crate::feature_level::FEATURE_LEVEL_MIN;
 use crate::feature_level::LEVEL_8;
 use crate::feature_level::LEVEL_9;
+use crate::feature_level::LEVEL_10;
 use crate::tables::attachments::AttachmentChange;
 use crate::tables::leases::Sanlock;
 use crate::tables::runs::Uuid;
@@ -366,6 +367,9 @@ fn describe_domain_change(change: &DomainChange) -> Description<'_> {
         DomainChange::CreateBlock(_) => Description { level: LEVEL_9, in_place, ..base },
         DomainChange::Extend { domain, .. } => {
             Description { level: LEVEL_9, in_place, leased_domain: Some(domain), ..base }
+        }
+        DomainChange::Repair { domain } => {
+            Description { level: LEVEL_10, in_place, leased_domain: Some(domain), ..base }
         }
     }
 }

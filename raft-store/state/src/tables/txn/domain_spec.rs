@@ -48,6 +48,8 @@ pub enum DomainChange {
     Extend { domain: DomainId, devices: Vec<String> },
     /// Turns fencing by SCSI reservations on or off. The workers change the LUNs after the transaction.
     SetFencing { domain: DomainId, is_on: bool },
+    /// Rewrites what is damaged of a block domain's labels, header and volume group.
+    Repair { domain: DomainId },
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -187,6 +189,7 @@ impl DomainChange {
             Self::DisableSanlock { .. } => "domain-sanlock-disable",
             Self::CreateBlock(_) => "domain-create",
             Self::Extend { .. } => "domain-extend",
+            Self::Repair { .. } => "domain-repair",
             Self::SetFencing { is_on: true, .. } => "domain-fencing-enable",
             Self::SetFencing { is_on: false, .. } => "domain-fencing-disable",
         }
@@ -203,6 +206,7 @@ impl DomainChange {
             | Self::EnableSanlock { domain, .. }
             | Self::DisableSanlock { domain }
             | Self::Extend { domain, .. }
+            | Self::Repair { domain }
             | Self::SetFencing { domain, .. }
             | Self::Forget { domain } => *domain,
             Self::CreateBlock(create) => create.domain,
@@ -214,6 +218,9 @@ impl DomainChange {
     pub(crate) fn devices(&self) -> Option<&[String]> {
         if let Self::CreateBlock(create) = self {
             return Some(&create.options.devices);
+        }
+        if let Self::Repair { .. } = self {
+            return Some(&[]);
         }
         if let Self::Extend { devices, .. } = self { Some(devices) } else { None }
     }
@@ -228,6 +235,7 @@ impl DomainChange {
                 | Self::EnableSanlock { .. }
                 | Self::CreateBlock(_)
                 | Self::Extend { .. }
+                | Self::Repair { .. }
         )
     }
 }

@@ -266,7 +266,7 @@ pub enum PartialExport {
 
 impl Spec {
     /// All user-visible transaction kinds.
-    pub const KINDS: [&str; 69] = [
+    pub const KINDS: [&str; 70] = [
         "domain-create",
         "domain-maintenance",
         "domain-activate",
@@ -276,6 +276,7 @@ impl Spec {
         "domain-forget",
         "domain-attach",
         "domain-extend",
+        "domain-repair",
         "domain-set",
         "domain-sanlock-enable",
         "domain-sanlock-disable",

@@ -140,6 +140,7 @@ impl History {
             seen_ms: 0,
             ownership: None,
             mount: None,
+            lun_faults: Vec::new(),
         };
         let items: Vec<DomainReport> = (0..)
             .zip(&domains)

@@ -192,6 +192,7 @@ impl World {
             seen_ms: 0,
             ownership: None,
             mount: None,
+            lun_faults: Vec::new(),
         };
         self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, probe }] });
     }
@@ -206,6 +207,7 @@ impl World {
             seen_ms: 0,
             ownership: None,
             mount: None,
+            lun_faults: Vec::new(),
         };
         self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, probe }] });
     }

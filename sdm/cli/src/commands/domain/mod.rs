@@ -2,7 +2,7 @@
 //!
 //! - `create`, `extend`: a new domain; more space for a block domain. `devices` parses the paths of LUNs.
 //! - `lifecycle`: maintenance, renaming, attaching and removal.
-//! - `check`: compares a domain's storage with the catalog.
+//! - `check`: compares a domain's storage with the catalog. `repair` rewrites a block domain's labels and metadata.
 //! - `sanlock`, `fencing`: turn SANLock and SCSI reservations on and off.
 
 pub(crate) mod check;
@@ -11,6 +11,7 @@ mod devices;
 mod extend;
 mod fencing;
 pub(crate) mod lifecycle;
+mod repair;
 pub(crate) mod sanlock;
 
 use super::common::submit::Change;
@@ -74,9 +75,9 @@ pub enum DomainCommand {
     Activate(ActivateDomain),
     /// Rename a domain
     Rename(RenameDomain),
-    /// Detach a file domain in maintenance, with its disks, so that any cluster can attach it
+    /// Detach a domain in maintenance, with its disks, so that any cluster can attach it
     Detach(RemoveDomain),
-    /// Attach a detached file domain with its disks
+    /// Attach a detached domain with its disks
     Attach(AttachDomain),
     /// Delete an empty domain in maintenance and its directory or volume group (oVirt: format)
     Delete(RemoveDomain),
@@ -87,6 +88,11 @@ pub enum DomainCommand {
     Forget(ForgetDomain),
     /// Probe a domain's storage, and verify that it matches the catalog
     Check(CheckDomain),
+    /// Rewrite the labels, the header and LVM's metadata on the LUNs of a block domain
+    ///
+    /// Use it when another program has overwritten the start of a LUN, for example with a partition table. It erases
+    /// what that program wrote there. It changes no disk, and VMs keep running.
+    Repair(repair::RepairDomain),
     /// List storage domains
     List,
     /// Show a storage domain
@@ -159,6 +165,7 @@ impl DomainCommand {
             Self::Delete(end) => end.delete(context).await,
             Self::Forget(forget) => forget.run(context).await,
             Self::Check(check) => check.run(context).await,
+            Self::Repair(repair) => repair.run(context).await,
             Self::List => list(context).await,
             Self::Show { domain } => {
                 let domain = domain_of(context, &parse_reference("DOMAIN", &domain)?).await?;

@@ -47,6 +47,7 @@ pub(super) struct BlockAttempt<'d> {
 
 impl<'d> BlockAttempt<'d> {
     pub fn begin(domain: &'d BlockDomain, order: &'d NewPlacement) -> Result<Self, DomainError> {
+        domain.luns.require_labels()?;
         let map = domain.map(order.placement).map_err(|_| {
             let shortage = domain.root.extents.as_ref().and_then(|extents| extents.shortage.clone());
             let unmapped = || VolumeError::BadOrder(format!("placement {} has no extents", order.placement));

@@ -1,10 +1,11 @@
-//! Compares a placement's mark, slots and owner records with the catalog. Read-only.
+//! Compares a placement's mark, slots, leases and owner records with the catalog. Read-only.
 
 use tonic::async_trait;
 
 use super::VolumeError;
 use super::domain::BlockDomain;
 use super::domain::require_token;
+use super::lease::has_lease;
 use super::mark::DiskProperties;
 use super::mark::MarkSlot;
 use super::records::Claim;
@@ -106,6 +107,7 @@ impl BlockDomain {
             Some(_) if claims.iter().any(Claim::is_stray) => {
                 metadata_wrong("one of its owner records is damaged or names another volume")
             }
+            Some(_) if !has_lease(&self.luns, &mapped.allocation)? => metadata_wrong("its lease is damaged"),
             Some(_) => None,
         })
     }

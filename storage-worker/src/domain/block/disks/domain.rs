@@ -14,9 +14,11 @@ use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::PoisonError;
 
+use sdm_proto::block::LunFaultKind;
 use sdm_proto::block::MappedVolume;
 use sdm_proto::block::PlacementMap;
 use sdm_proto::block::RecordPage;
+use sdm_proto::storage::Mount;
 use sdm_proto::token::Token;
 use tonic::async_trait;
 use uuid::Uuid;
@@ -47,6 +49,8 @@ use crate::domain::SwitchMark;
 use crate::domain::Winner;
 use crate::domain::block::Area;
 use crate::domain::block::Luns;
+use crate::domain::block::lifecycle::probe::find_faults;
+use crate::domain::block::lifecycle::repair::find_damage;
 use crate::domain::block::sealed::Sealed;
 use crate::domain::check::check_placements;
 use crate::domain::measure::leaf_sizes;
@@ -184,13 +188,17 @@ impl Domain for BlockDomain {
         let Space { file_system, block_bytes, .. } = self.space().await?;
         // Only the cluster knows how much of it is in use.
         let total_bytes = self.luns.layout().bytes_of(self.luns.layout().extents);
+        let lun_faults = find_faults(&self.luns, self.hooks.run_dir.is_some())?;
+        // The cluster prefers other hosts to one that can only read.
+        let is_read_only = lun_faults.iter().any(|fault| fault.kind == LunFaultKind::ReadOnly);
         Ok(DomainReport {
             total_bytes,
             free_bytes: total_bytes,
             file_system,
             block_bytes,
             ownership: None,
-            mount: None,
+            mount: is_read_only.then(|| Mount { read_only: true, ..Mount::default() }),
+            lun_faults,
         })
     }
 
@@ -305,7 +313,11 @@ impl Domain for BlockDomain {
     }
 
     async fn check(&self, order: &CheckPlacements, context: &OrderContext) -> Result<Option<CheckReport>, DomainError> {
-        let report = check_placements(self, order, context).await?;
+        let mut report = check_placements(self, order, context).await?;
+        // The check of a domain begins with an empty batch.
+        if order.ownership && order.placements.is_empty() {
+            report.domain_findings = find_damage(&self.luns)?;
+        }
         Ok((!context.cancel.is_set()).then_some(report))
     }
 

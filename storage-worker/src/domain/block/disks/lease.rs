@@ -26,10 +26,15 @@ pub(super) fn initialize_lease(luns: &Luns, allocation: &Allocation) -> Result<(
     write_lease(luns, allocation)
 }
 
+/// Whether the volume's slot has a valid lease with the volume's name.
+pub(super) fn has_lease(luns: &Luns, allocation: &Allocation) -> Result<bool, DomainError> {
+    let name = format::stored_resource_name(&first_block(luns, allocation)?.read()?);
+    Ok(name == Some(allocation.volume.to_string()))
+}
+
 /// Initializes the lease unless it has the volume's name. No host may hold it. The caller flushes.
 pub(super) fn replace_other_lease(luns: &Luns, allocation: &Allocation) -> Result<(), DomainError> {
-    let name = format::stored_resource_name(&first_block(luns, allocation)?.read()?);
-    if name == Some(allocation.volume.to_string()) { Ok(()) } else { initialize_lease(luns, allocation) }
+    if has_lease(luns, allocation)? { Ok(()) } else { initialize_lease(luns, allocation) }
 }
 
 fn write_lease(luns: &Luns, allocation: &Allocation) -> Result<(), DomainError> {

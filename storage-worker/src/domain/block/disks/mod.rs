@@ -45,6 +45,7 @@ mod switch_mark;
 pub use devices::map_volumes;
 pub use domain::BlockDomains;
 pub use error::VolumeError;
+pub(super) use handover::former_group;
 pub use recovery::OfflineDomain;
 pub use recovery::RecoveryError;
 pub use recovery::StoredDisk;

@@ -21,6 +21,7 @@ use crate::order::ExtendDomain;
 /// Idempotent. A refusal of a LUN changes nothing.
 pub async fn extend_domain<S: Storage>(storage: &S, order: &ExtendDomain) -> Result<BlockLayout, DomainError> {
     let old = Luns::open(storage, &order.domain).await?;
+    old.require_labels()?;
     let (mut all, present) = (old.all.to_vec(), old.all.len());
     let is_new = |path: &&String| old.layout().luns.iter().all(|lun| lun.path != **path);
     let paths: Vec<_> = order.devices.iter().filter(is_new).cloned().collect();
@@ -37,7 +38,7 @@ pub async fn extend_domain<S: Storage>(storage: &S, order: &ExtendDomain) -> Res
         layout.generation += 1;
         Header::check_size(&layout)?;
         let new = Luns::new(all, layout.clone(), *old.owner())?;
-        let (mut group, writer) = (VolumeGroup::read(&old.all)?, GroupWriter::new(&new)?);
+        let (mut group, writer) = (VolumeGroup::of(&old)?, GroupWriter::new(&new)?);
         group.follow_luns(&new)?;
         group.claim(&new, &old.name()?)?;
         write_labels(&layout, &new.all, present)?;

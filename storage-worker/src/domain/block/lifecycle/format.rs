@@ -11,6 +11,7 @@ use super::emptiness::make_empty;
 use crate::domain::DomainError;
 use crate::domain::block::Area;
 use crate::domain::block::LunError;
+use crate::domain::block::header::Header;
 use crate::domain::block::header::Owner;
 use crate::domain::block::label::Label;
 use crate::domain::block::layout::Layout;
@@ -49,7 +50,7 @@ pub async fn format_domain<S: Storage>(storage: &S, order: &FormatDomain) -> Res
     if label.is_deleted && label.position == 0 {
         return wipe(&first, label);
     }
-    let (layout, owner) = read_in_pool(&first, root)?;
+    let (layout, owner) = read_in_pool(&first, Some(label.clone()), root)?;
     require_owner(root.domain, owner, Owner::of(root))?;
     let mut labeled = vec![(Arc::clone(&first), label)];
     for known in &layout.summary.luns[1..] {
@@ -111,6 +112,12 @@ fn count_used(lun: &Arc<dyn Lun>, offset: u64, slots: u32, slot_bytes: u64) -> R
 }
 
 fn wipe(lun: &Arc<dyn Lun>, label: Label) -> Result<(), DomainError> {
+    // A header that stayed would be found as that of a domain which has only lost its label.
+    let header = Header::area(lun, label.header_offset);
+    let has_header = label.position == 0 && header.offset.saturating_add(header.bytes) <= lun.bytes();
     Label { is_deleted: true, ..label }.write(lun)?;
+    if has_header {
+        header.zero()?;
+    }
     Ok(make_empty(&**lun)?)
 }

@@ -82,9 +82,8 @@ pub(super) fn claim_empty(domain: Uuid, all: &[Arc<dyn Lun>], present: usize) ->
 
 /// Durably labels the LUNs after the `present` ones. That comes before any other write, so that a retry accepts them.
 pub(super) fn write_labels(layout: &Layout, all: &[Arc<dyn Lun>], present: usize) -> Result<(), DomainError> {
-    let Layout { domain, header_offset, .. } = *layout;
     for (position, lun) in all.iter().enumerate().skip(present) {
-        Label { domain, position, wwid: lun.wwid().to_owned(), header_offset, is_deleted: false }.write(lun)?;
+        Label::of(layout, position).write(lun)?;
     }
     Ok(())
 }

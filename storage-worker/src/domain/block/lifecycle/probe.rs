@@ -1,5 +1,7 @@
-//! Describes a block domain's storage. It has no file system, so none of those features applies, and nothing is written.
+//! Probes a block domain's storage. It has no file system, so none of those features applies, and nothing is written.
 
+use sdm_proto::block::LunFault;
+use sdm_proto::block::LunFaultKind;
 use sdm_proto::storage::Mount;
 use sdm_proto::storage::StorageProbe;
 
@@ -8,7 +10,28 @@ use crate::domain::block::Area;
 use crate::domain::block::Luns;
 use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::Storage;
+use crate::mapper;
 use crate::order::DomainRoot;
+
+/// The faults that are cheap enough to look for in every probe.
+pub(in crate::domain::block) fn find_faults(luns: &Luns, needs_mapper: bool) -> Result<Vec<LunFault>, DomainError> {
+    let mut faults = Vec::new();
+    let mut add = |kind, position: usize| faults.push(LunFault { kind, lun: position as u8 });
+    if let Some(position) = luns.unlabeled.first() {
+        add(LunFaultKind::LabelLost, *position);
+    }
+    if luns.header()?.has_damaged_copy() {
+        add(LunFaultKind::HeaderDamaged, 0);
+    }
+    let properties = luns.all.iter().map(|lun| lun.properties()).collect::<Result<Vec<_>, _>>()?;
+    if let Some(position) = properties.iter().position(|lun| lun.is_read_only) {
+        add(LunFaultKind::ReadOnly, position);
+    }
+    if needs_mapper && properties[0].is_device && !mapper::is_running() {
+        add(LunFaultKind::NoMapper, 0);
+    }
+    Ok(faults)
+}
 
 /// Also reads the last block that the domain uses of each LUN, because a host can remember a size that is outdated.
 pub async fn probe_storage<S: Storage>(storage: &S, root: &DomainRoot) -> Result<StorageProbe, DomainError> {

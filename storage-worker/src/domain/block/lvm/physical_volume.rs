@@ -1,4 +1,4 @@
-//! Reads LVM's label and text from a LUN.
+//! Reads LVM's label and text from a LUN, and restores a lost label.
 //!
 //! `lvm` does not write plain files, so those have the text in sdm's own form: a pointer at 4 KiB selects one of two places.
 
@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use crate::domain::block::Area;
 use crate::domain::block::layout::MIB;
+use crate::domain::block::layout::Part;
 use crate::domain::block::sealed::read_sealed;
 use crate::domain::block::sealed::write_sealed;
 use crate::driver::DIRECT_ALIGNMENT;
@@ -16,6 +17,8 @@ const BLOCK_BYTES: u64 = DIRECT_ALIGNMENT as u64;
 const SECTOR_BYTES: usize = 512;
 const TEXT_BYTES_MAX: u64 = 128 * MIB;
 const AREA_MAGIC: &[u8] = b" LVM2 x[5A%r0N*>";
+/// How far after the extents a second metadata area is looked for. oVirt's has 128 MiB.
+const SECOND_AREA_SEARCH_BYTES: u64 = 2 << 30;
 const POINTER_KIND: &[u8; 8] = b"SDM_VGAT";
 const TEXT_KIND: &[u8; 8] = b"SDM_VGTX";
 
@@ -33,9 +36,13 @@ fn number(bytes: &[u8], offset: usize) -> Option<u64> {
 
 /// Whether the bytes have the checksum that `stated` begins with.
 fn has_checksum(bytes: &[u8], stated: &[u8]) -> bool {
+    stated.starts_with(&checksum(bytes))
+}
+
+fn checksum(bytes: &[u8]) -> [u8; 4] {
     let mut hasher = crc32fast::Hasher::new_with_initial(!0xf597_a6cf);
     hasher.update(bytes);
-    stated.starts_with(&(!hasher.finalize()).to_le_bytes())
+    (!hasher.finalize()).to_le_bytes()
 }
 
 /// Empty if the range is not on the LUN.
@@ -71,22 +78,113 @@ pub(super) fn read_texts(lun: &Arc<dyn Lun>) -> Result<Vec<String>, StorageError
     }
     let mut texts = Vec::new();
     for start in read_label(lun)?.into_iter().flat_map(|label| label.areas) {
-        let header = read(lun, start, SECTOR_BYTES as u64)?;
-        let [area_bytes, offset, bytes] = [32, 40, 48].map(|at| number(&header, at).unwrap_or(0));
-        let is_valid = (1..=TEXT_BYTES_MAX).contains(&bytes)
-            && header[4..].starts_with(AREA_MAGIC)
-            && has_checksum(&header[4..], &header);
-        // The flag is set by `--metadataignore`.
-        if !is_valid || header[60] & 1 == 1 {
-            continue;
+        if let Some(area) = MetadataArea::read(lun, start)? {
+            texts.extend(area.text(lun)?);
         }
-        // The area is a ring buffer after its header.
-        let first = bytes.min(area_bytes.saturating_sub(offset));
-        let wrapped = read(lun, start + SECTOR_BYTES as u64, bytes - first)?;
-        let text = [read(lun, start.saturating_add(offset), first)?, wrapped].concat();
-        texts.extend(has_checksum(&text, &header[56..]).then(|| String::from_utf8_lossy(&text).into_owned()));
     }
     Ok(texts)
+}
+
+/// The valid header of a metadata area.
+struct MetadataArea {
+    start: u64,
+    header: Vec<u8>,
+}
+
+impl MetadataArea {
+    fn read(lun: &Arc<dyn Lun>, start: u64) -> Result<Option<Self>, StorageError> {
+        let header = read(lun, start, SECTOR_BYTES as u64)?;
+        let is_valid = number(&header, 24) == Some(start)
+            && header[4..].starts_with(AREA_MAGIC)
+            && has_checksum(&header[4..], &header);
+        Ok(is_valid.then_some(Self { start, header }))
+    }
+
+    fn bytes(&self) -> u64 {
+        number(&self.header, 32).unwrap_or(0)
+    }
+
+    /// The flag that `--metadataignore` sets.
+    fn is_ignored(&self) -> bool {
+        self.header[60] & 1 == 1
+    }
+
+    /// `None` unless the area is in use and its text is intact.
+    fn text(&self, lun: &Arc<dyn Lun>) -> Result<Option<String>, StorageError> {
+        let [offset, bytes] = [40, 48].map(|at| number(&self.header, at).unwrap_or(0));
+        if self.is_ignored() || !(1..=TEXT_BYTES_MAX).contains(&bytes) {
+            return Ok(None);
+        }
+        // The area is a ring buffer after its header.
+        let first = bytes.min(self.bytes().saturating_sub(offset));
+        let wrapped = read(lun, self.start + SECTOR_BYTES as u64, bytes - first)?;
+        let text = [read(lun, self.start.saturating_add(offset), first)?, wrapped].concat();
+        Ok(has_checksum(&text, &self.header[56..]).then(|| String::from_utf8_lossy(&text).into_owned()))
+    }
+}
+
+/// Whether a device has the label of the physical volume with this id, and an intact first metadata area.
+pub(super) fn is_intact(device: &Arc<dyn Lun>, id: &str) -> Result<bool, StorageError> {
+    let Some(label) = read_label(device)?.filter(|label| label.id == id.replace('-', "")) else { return Ok(false) };
+    let Some(start) = label.areas.first() else { return Ok(true) };
+    match MetadataArea::read(device, *start)? {
+        Some(area) => Ok(area.is_ignored() || area.text(device)?.is_some()),
+        None => Ok(false),
+    }
+}
+
+/// Durably makes a device the physical volume that has this id and these extents, with an empty first metadata area.
+/// `pvcreate` cannot do that while a guest has a volume on the device. sdm's own label stays.
+pub(super) fn restore_label(device: &Arc<dyn Lun>, id: &str, extents: Part) -> Result<(), StorageError> {
+    let mut second = None;
+    for start in (extents.end()..extents.end() + SECOND_AREA_SEARCH_BYTES).step_by(MIB as usize) {
+        second = MetadataArea::read(device, start)?;
+        if second.is_some() {
+            break;
+        }
+    }
+    // A partition table or a file system has its signature here, which would make LVM refuse the device.
+    device.zero(BLOCK_BYTES..extents.offset.min(MIB))?;
+    let first_bytes = extents.offset - BLOCK_BYTES;
+    let is_ignored = second.as_ref().is_some_and(MetadataArea::is_ignored);
+    Area::new(device, BLOCK_BYTES, BLOCK_BYTES).write(&area_header(BLOCK_BYTES, first_bytes, is_ignored))?;
+    device.flush()?;
+
+    let mut areas = vec![[BLOCK_BYTES, first_bytes]];
+    areas.extend(second.map(|area| [area.start, area.bytes()]));
+    let label_block = Area::new(device, 0, BLOCK_BYTES);
+    let mut block = label_block.read()?;
+    block[..4 * SECTOR_BYTES].fill(0);
+    block[SECTOR_BYTES..2 * SECTOR_BYTES].copy_from_slice(&label_sector(id, device.bytes(), extents.offset, &areas));
+    label_block.write(&block)?;
+    device.flush()
+}
+
+/// LVM's `mda_header`, without a text.
+fn area_header(start: u64, bytes: u64, is_ignored: bool) -> Vec<u8> {
+    let mut sector = [&[0; 4], AREA_MAGIC, &1_u32.to_le_bytes(), &start.to_le_bytes(), &bytes.to_le_bytes()].concat();
+    sector.resize(SECTOR_BYTES, 0);
+    sector[60] = u8::from(is_ignored);
+    let checksum = checksum(&sector[4..]);
+    sector[..4].copy_from_slice(&checksum);
+    sector
+}
+
+/// LVM's `label_header` for sector 1, its `pv_header`, and the extension which says that a group uses the volume.
+fn label_sector(id: &str, device_bytes: u64, extents_offset: u64, areas: &[[u64; 2]]) -> Vec<u8> {
+    let mut sector = [&b"LABELONE"[..], &1_u64.to_le_bytes(), &[0; 4], &32_u32.to_le_bytes(), b"LVM2 001"].concat();
+    sector.extend(id.bytes().filter(|byte| *byte != b'-'));
+    sector.extend(device_bytes.to_le_bytes());
+    // The lists of data areas and of metadata areas each end with zeros.
+    for pair in [&[[extents_offset, 0], [0, 0]], areas, &[[0, 0]]].concat() {
+        sector.extend(pair.map(u64::to_le_bytes).concat());
+    }
+    let (version, used_flag) = (2_u32, 1_u32);
+    sector.extend([version, used_flag].map(u32::to_le_bytes).concat());
+    sector.resize(SECTOR_BYTES, 0);
+    let checksum = checksum(&sector[20..]);
+    sector[16..20].copy_from_slice(&checksum);
+    sector
 }
 
 fn read_pointer(file: &Arc<dyn Lun>) -> Result<Option<u64>, StorageError> {

@@ -14,6 +14,7 @@ use serde::Deserialize;
 use serde::Serialize;
 use serde_json::json;
 
+use super::physical_volume::is_intact;
 use super::physical_volume::read_label;
 use super::physical_volume::read_texts;
 use super::text;
@@ -26,6 +27,7 @@ use crate::domain::file::Checksum;
 use crate::domain::file::DomainMetadata;
 use crate::domain::file::Location;
 use crate::domain::file::edited_metadata;
+use crate::domain::file::is_plain_uuid;
 use crate::domain::file::metadata_value;
 use crate::driver::Lun;
 
@@ -163,6 +165,72 @@ impl VolumeGroup {
         newest.ok_or_else(|| LunError::refused(Reason::DomainMissing, message(), hint))?.on(all)
     }
 
+    /// The group of an open domain.
+    pub fn of(luns: &Luns) -> Result<Self, DomainError> {
+        match Self::read(&luns.all) {
+            Err(DomainError::Lun(error)) => {
+                Err(luns.needs_repair(format!("LVM's metadata is damaged: {error}")).into())
+            }
+            result => result,
+        }
+    }
+
+    /// The newest text on any of the LUNs that describes the claimed domain. Its physical volumes are not found yet.
+    pub fn read_remains(luns: &Luns) -> Result<Option<Self>, DomainError> {
+        let texts = luns.all.iter().map(read_texts).collect::<Result<Vec<_>, _>>()?.concat();
+        let groups = texts.iter().filter_map(|text| Self::parse(text));
+        let own = groups.filter(|group| group.name == luns.domain().to_string() && group.is_claimed());
+        Ok(own.max_by_key(|group| group.seqno))
+    }
+
+    /// Like `on`, for LUNs that may have lost LVM's label. The group may lack the LUNs that were added last.
+    pub fn on_damaged(mut self, all: &[Arc<dyn Lun>]) -> Result<Option<Self>, DomainError> {
+        let mut names = Vec::new();
+        for lun in all.iter().take(self.physical_volumes.len()) {
+            names.push(self.name_of_damaged(lun)?);
+        }
+        let mut rest: Vec<String> = self.physical_volumes.keys().cloned().collect();
+        rest.retain(|name| !names.iter().flatten().any(|known| known == name));
+        let unknown = names.iter().filter(|name| name.is_none()).count();
+        if unknown > 1 || (unknown == 1 && rest.len() != 1) {
+            return Ok(None);
+        }
+        self.names = names.into_iter().filter_map(|name| name.or_else(|| rest.pop())).collect();
+        Ok(Some(self))
+    }
+
+    /// Finds a LUN's physical volume by its label, by the id that sdm would give it, or by its WWID in oVirt's tags.
+    fn name_of_damaged(&self, lun: &Arc<dyn Lun>) -> Result<Option<String>, DomainError> {
+        let metadata = self.metadata();
+        let tagged =
+            metadata.split_once(&format!("=pv:{},uuid:", lun.wwid())).and_then(|(_, rest)| rest.split(',').next());
+        let ids = [
+            read_label(lun)?.map(|label| label.id),
+            Some(derived_id(&self.name, lun.wwid())),
+            tagged.map(str::to_owned),
+        ];
+        let name_of = |id: String| {
+            let mut volumes = self.physical_volumes.iter();
+            volumes.find(|(_, volume)| volume.id.replace('-', "") == id.replace('-', "")).map(|(name, _)| name.clone())
+        };
+        Ok(ids.into_iter().flatten().find_map(name_of))
+    }
+
+    /// Whether the group is claimed, and its pool has exactly the extents of the layout.
+    pub fn matches_layout(&self, luns: &Luns) -> bool {
+        let extents = |parts: &[Part]| -> Vec<(usize, u32)> {
+            parts.iter().flat_map(|part| self.run_of(part).extents().map(|extent| (part.lun, extent))).collect()
+        };
+        let expected = luns.layout.parts_of(Run { first: 0, count: luns.layout().extents });
+        let is_within = expected.iter().all(|part| part.offset >= self.extents_of(part.lun).offset);
+        let pool = self.logical_volumes.get(POOL).and_then(|pool| self.parts(pool));
+        self.name == luns.domain().to_string()
+            && self.system_id == system_id(luns)
+            && self.missing().is_none()
+            && is_within
+            && pool.is_some_and(|pool| extents(&pool) == extents(&expected))
+    }
+
     pub fn parse(text: &str) -> Option<Self> {
         let (name, section) = text::parse(text)?.into_iter().find(|(_, value)| value.is_object())?;
         Some(Self { name, ..serde_json::from_value(section).ok()? })
@@ -222,6 +290,17 @@ impl VolumeGroup {
     /// The id of a LUN's physical volume.
     pub(super) fn id_of(&self, lun: usize) -> &str {
         &self.physical_volumes[&self.names[lun]].id
+    }
+
+    /// The positions of the devices that lack LVM's label, or whose first metadata area is damaged.
+    pub fn damaged_devices(&self, all: &[Arc<dyn Lun>]) -> Result<Vec<usize>, DomainError> {
+        let mut damaged = Vec::new();
+        for (position, lun) in all.iter().enumerate() {
+            if lun.properties()?.is_device && !is_intact(lun, self.id_of(position))? {
+                damaged.push(position);
+            }
+        }
+        Ok(damaged)
     }
 
     /// The size that LVM has recorded for a LUN.
@@ -324,6 +403,11 @@ impl VolumeGroup {
             offset += count;
         }
         Ok(())
+    }
+
+    /// Removes the logical volumes of disks, whose extents the pool covers while sdm has the domain.
+    pub fn remove_volumes(&mut self) {
+        self.logical_volumes.retain(|name, _| !is_plain_uuid(name));
     }
 
     /// Gives the layout's segments to the pool, and all other free extents to sdm's tables, so that LVM sees no free space.

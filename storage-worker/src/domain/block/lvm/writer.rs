@@ -2,6 +2,7 @@
 
 use super::VolumeGroup;
 use super::physical_volume::read_label;
+use super::physical_volume::restore_label;
 use super::physical_volume::write_to_file;
 use super::volume_group::system_id;
 use crate::domain::DomainError;
@@ -41,6 +42,14 @@ impl<'l> GroupWriter<'l> {
             // Only this error names the device by the path that the operator knows.
             Err(_) => Err(error.into()),
         }
+    }
+
+    /// Gives the group's devices their labels back. `lvm` cannot use the devices before that.
+    pub fn restore_labels(luns: &Luns, group: &VolumeGroup) -> Result<(), DomainError> {
+        for position in group.damaged_devices(&luns.all)? {
+            restore_label(&luns.all[position], group.id_of(position), group.extents_of(position))?;
+        }
+        Ok(())
     }
 
     /// Fails unless LVM would commit the group. Each LUN must be a physical volume already. Writes nothing.

@@ -9,9 +9,10 @@ use crate::driver::EntryKind;
 use crate::driver::EntryPath;
 use crate::driver::RepairSite;
 use crate::driver::StorageErrorKind;
+use crate::order::DomainFinding;
 use crate::order::ExpectedPlacement;
-use crate::order::OwnershipFinding;
 use crate::order::VolumeRole;
+use sdm_proto::reason::Reason;
 
 use crate::domain::DomainError;
 use crate::domain::file::open::FileDomain;
@@ -24,7 +25,7 @@ const LEASE_FILES: [&str; 3] = ["ids", "leases", "xleases"];
 pub(crate) async fn check_ownership<D: DomainDriver>(
     domain: &FileDomain<D>,
     placements: &[ExpectedPlacement],
-) -> Result<Vec<OwnershipFinding>, DomainError> {
+) -> Result<Vec<DomainFinding>, DomainError> {
     let mut findings = Vec::new();
     if placements.is_empty() {
         let mut entries = vec![(EntryPath::root(), ALL), (images(), ALL)];
@@ -39,7 +40,7 @@ pub(crate) async fn check_ownership<D: DomainDriver>(
         let is_written = |name: &str| Some(name) == leaf.as_deref() || name.ends_with(".lease");
         let entries = contents(domain, directory.clone(), is_written).await?;
         let found = first_wrong(domain, &entries, &directory).await?;
-        findings.extend(found.map(|finding| OwnershipFinding { placement: Some(expected.placement), ..finding }));
+        findings.extend(found.map(|finding| DomainFinding { placement: Some(expected.placement), ..finding }));
     }
     Ok(findings)
 }
@@ -64,7 +65,7 @@ async fn first_wrong<D: DomainDriver>(
     domain: &FileDomain<D>,
     entries: &[(EntryPath, u32)],
     directory: &EntryPath,
-) -> Result<Option<OwnershipFinding>, DomainError> {
+) -> Result<Option<DomainFinding>, DomainError> {
     let Some(ownership) = domain.driver().ownership() else { return Ok(None) };
     for (path, access) in entries {
         let stat = match domain.driver().stat(path).await {
@@ -79,7 +80,8 @@ async fn first_wrong<D: DomainDriver>(
             let site = RepairSite::new(&root.display().to_string(), domain.driver().mount().await.ok());
             let (name, found) = (site.name(path), stat.ownership);
             let words = format!("`{name}` has {found}, which can keep QEMU or workers out; the domain has {wanted}");
-            return Ok(Some(OwnershipFinding {
+            return Ok(Some(DomainFinding {
+                reason: Reason::OwnershipWrong,
                 placement: None,
                 words,
                 hint: ownership.repair_hint(&site, directory),

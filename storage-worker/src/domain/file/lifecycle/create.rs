@@ -253,6 +253,7 @@ mod tests {
         CreateDomain {
             domain: DomainRoot {
                 extents: None,
+                header_offsets: Vec::new(),
                 location: sdm_proto::location::Location::File { path: path.display().to_string(), local: true },
                 domain: id(number),
                 pool: id(0xA),

@@ -198,6 +198,7 @@ mod tests {
         let id = Uuid::from_u128;
         let domain = DomainRoot {
             extents: None,
+            header_offsets: Vec::new(),
             location: sdm_proto::location::Location::File { path: directory.path().display().to_string(), local: true },
             domain: id(7),
             pool: id(0xA),

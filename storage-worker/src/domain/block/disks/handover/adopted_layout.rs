@@ -1,7 +1,6 @@
 //! Derives a layout from a volume group. The segments cover its volumes and its free extents, except the few that sdm's
 //! tables take. All other logical volumes stay as they are.
 
-use super::store::HEADER_OFFSET;
 use crate::domain::DomainError;
 use crate::domain::block::LunError;
 use crate::domain::block::MARK_BYTES;
@@ -18,6 +17,7 @@ use crate::domain::file::is_plain_uuid;
 use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::Lun;
 use sdm_proto::block;
+use sdm_proto::block::ATTACHED_HEADER_OFFSET;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::EXTENT_BYTES_RANGE;
 use sdm_proto::block::Run;
@@ -101,7 +101,7 @@ pub(super) fn layout_of(group: &VolumeGroup, domain: Uuid, all: &[Arc<dyn Lun>])
         sector_bytes: all[0].properties()?.sector_bytes,
         extents_offset: group.extents_of(0).offset,
         metadata_offset: metadata.offset,
-        header_offset: leases.offset + HEADER_OFFSET,
+        header_offset: leases.offset + ATTACHED_HEADER_OFFSET,
         marks_offset: marks.offset,
         marks_lun: marks.lun,
         segments,

@@ -280,7 +280,7 @@ impl<S: Storage> BlockDomains<'_, S> {
 
         let mut group = original.clone();
         group.seqno = *seqno;
-        group.logical_volumes.retain(|name, _| !is_plain_uuid(name));
+        group.remove_volumes();
         group.claim(luns, &order.description)?;
         // An abort must be able to restore the original.
         writer.check(original)?;
@@ -301,8 +301,7 @@ impl<S: Storage> BlockDomains<'_, S> {
         header.write_name(&order.description)?;
         header.write_layout(&luns.layout)?;
         for (position, lun) in luns.all.iter().enumerate() {
-            let (wwid, header_offset) = (lun.wwid().to_owned(), luns.layout.header_offset);
-            Label { domain: root.domain, position, wwid, header_offset, is_deleted: false }.add(lun)?;
+            Label::of(&luns.layout, position).add(lun)?;
         }
 
         require_unchanged()?;

@@ -48,12 +48,13 @@ impl<S: Storage> BlockDomains<'_, S> {
     ) -> Result<(), DomainError> {
         let first = [open_lun(self.storage, root.path(), LunAccess::Write).await?];
         let is_returned = |group: VolumeGroup| !group.is_claimed() && group.name == root.domain.to_string();
-        if Label::read(&first[0])?.is_none() && VolumeGroup::read(&first).is_ok_and(is_returned) {
+        if Label::read_intact(&first[0])?.is_none() && VolumeGroup::read(&first).is_ok_and(is_returned) {
             return first[0].flush().map_err(DomainError::DetachUnfinished);
         }
         let luns = Luns::open_in_pool(self.storage, root).await?;
         require_owner(root.domain, Owner { is_released: false, ..*luns.owner() }, Owner::of(root))?;
-        let group = VolumeGroup::read(&luns.all)?;
+        luns.require_labels()?;
+        let group = VolumeGroup::of(&luns)?;
         if !group.is_claimed() {
             return finish_commit(&luns, &group).map_err(DomainError::after_release);
         }

@@ -20,3 +20,5 @@ mod entry_writer;
 mod ovirt_volumes;
 mod store;
 mod survey;
+
+pub use store::former_group;

@@ -19,14 +19,14 @@ use crate::domain::file::Catalog;
 use crate::domain::file::Contents;
 use crate::driver::Lun;
 use crate::driver::StorageError;
+use sdm_proto::block::ATTACHED_HEADER_OFFSET;
 use sdm_proto::reason::Reason;
 use serde::Deserialize;
 use serde::Serialize;
 use std::sync::Arc;
 use uuid::Uuid;
 
-pub(super) const HEADER_OFFSET: u64 = 16 * MIB;
-const SEQNO_OFFSET: u64 = HEADER_OFFSET + MIB / 2;
+const SEQNO_OFFSET: u64 = ATTACHED_HEADER_OFFSET + MIB / 2;
 const ORIGINAL_OFFSET: u64 = 17 * MIB;
 const CATALOG_OFFSET: u64 = 36 * MIB;
 const PIECE_BYTES: u64 = 256 << 10;
@@ -64,6 +64,11 @@ impl KeptCatalog {
     pub fn is_current(&self, group: &VolumeGroup) -> bool {
         group.seqno <= self.seqno && group.pools().is_empty()
     }
+}
+
+/// The volume group of an attached domain, as it was before the attach.
+pub fn former_group(luns: &Luns) -> Result<Option<VolumeGroup>, StorageError> {
+    Ok(Store::of(luns).original()?.map(|(_, group)| group))
 }
 
 impl Store {

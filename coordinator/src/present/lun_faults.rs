@@ -1,0 +1,63 @@
+//! The warnings about what the hosts' probes found on the LUNs of a block domain.
+
+use sdm_proto::block::LunFault;
+use sdm_proto::block::LunFaultKind;
+use sdm_proto::reason::Reason;
+use sdm_proto::text::shell_word;
+use sdm_proto::wire::v1;
+use sdm_state::State;
+use sdm_state::tables::catalog::Domain;
+use sdm_state::tables::workers::Worker;
+
+/// The most warnings of one domain.
+const WARNINGS_MAX: usize = 20;
+
+/// A fault that several hosts report in the same words is listed once.
+pub(crate) fn warnings(state: &State, domain: &Domain) -> Vec<v1::HealthCheck> {
+    let mut warnings = Vec::new();
+    for worker in state.workers.values().filter(|worker| worker.is_live()) {
+        let faults = worker.domains.get(&domain.id).into_iter().flat_map(|probe| &probe.lun_faults);
+        for warning in faults.filter_map(|fault| warning(state, domain, worker, *fault)) {
+            if warnings.len() < WARNINGS_MAX && !warnings.contains(&warning) {
+                warnings.push(warning);
+            }
+        }
+    }
+    warnings
+}
+
+fn warning(state: &State, domain: &Domain, worker: &Worker, fault: LunFault) -> Option<v1::HealthCheck> {
+    let block = domain.block.as_ref()?;
+    let path = &block.layout.luns.get(usize::from(fault.lun))?.path;
+    let (name, host) = (&domain.name, &worker.identity.name);
+    let lun = format!("the LUN {path} of domain {name}");
+    let repair = format!("find out what else writes to the LUN, and then run: sdm domain repair {name}");
+    let (code, message, hint) = match fault.kind {
+        LunFaultKind::LabelLost => (
+            Reason::LunDamaged,
+            format!("{lun} has lost its label, so the domain takes no new disk or snapshot"),
+            repair,
+        ),
+        LunFaultKind::HeaderDamaged => (Reason::LunDamaged, format!("{lun} has a damaged copy of its header"), repair),
+        LunFaultKind::ReadOnly => (
+            Reason::NotWritable,
+            format!("{lun} is read-only on host {host}"),
+            "make the LUN writable for that host".to_owned(),
+        ),
+        LunFaultKind::NoMapper => {
+            let is_in_domain = |disk| state.domain_of_disk(disk) == Some(domain.id);
+            if !state.attachments_at(worker.identity.id).any(|attachment| is_in_domain(attachment.disk)) {
+                return None;
+            }
+            (
+                Reason::MapperUnavailable,
+                format!(
+                    "the mapper of host {host} does not run, so its disks in domain {name} get no devices and do not grow"
+                ),
+                format!("run on that host: sdm host prepare --lun {}", shell_word(path)),
+            )
+        }
+        LunFaultKind::Unknown => return None,
+    };
+    Some(super::check(code, "warn", message, hint))
+}

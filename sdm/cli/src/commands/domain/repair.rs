@@ -1,0 +1,33 @@
+//! `sdm domain repair`.
+
+use super::DomainResult;
+use crate::commands::common::submit::Change;
+use crate::commands::common::submit::require_level;
+use crate::context::Context;
+use crate::output::ExitCode;
+use crate::output::Failure;
+use crate::values::parse_reference;
+use clap::Args;
+use sdm_proto::wire::v1;
+use sdm_proto::wire::v1::domain_service_client::DomainServiceClient;
+use sdm_state::feature_level::LEVEL_10;
+
+#[derive(Args, Debug)]
+pub struct RepairDomain {
+    /// Domain name or id
+    domain: String,
+    #[command(flatten)]
+    change: Change,
+}
+
+impl RepairDomain {
+    pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+        let header = self.change.mutation.header()?;
+        let domain = parse_reference("DOMAIN", &self.domain)?;
+        require_level(context, "repairs of block domains", LEVEL_10).await?;
+        let request = v1::RepairDomainRequest { header: Some(header.clone()), domain: domain.clone() };
+        let repair = async |link| DomainServiceClient::new(link).repair_domain(request.clone()).await;
+        let txn = self.change.submit(context, &header, &format!("repair {}", self.domain), repair).await?;
+        DomainResult::print(context, txn, &domain).await
+    }
+}
