@@ -130,6 +130,7 @@ impl Reader<'_> {
                 deletion_dot_name: order.deletion_dot_name.clone(),
                 volumes: ids(&order.volume_ids)?,
                 live_volumes: ids(&order.live_volume_ids)?,
+                erases_foreign_records: false,
             }),
             WireOrder::Resize(order) => Order::ResizeVolume(ResizeVolume {
                 domain: self.root(&order.domain)?,

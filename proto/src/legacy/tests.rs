@@ -149,6 +149,7 @@ fn placement_orders() -> Vec<Order> {
             deletion_dot_name: ".sdm-deleted".into(),
             volumes: vec![id(10), id(11)],
             live_volumes: vec![id(10)],
+            erases_foreign_records: false,
         }),
     ]
 }

@@ -285,6 +285,9 @@ pub struct DeletePlacement {
     pub volumes: Vec<Uuid>,
     /// Those of `volumes` that a disk still uses through another hard link.
     pub live_volumes: Vec<Uuid>,
+    /// In a block domain: an operator has allowed the erasure of other disks' records in the placement's space.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub erases_foreign_records: bool,
 }
 
 /// Compares placements on storage with the catalog. Read-only.

@@ -294,6 +294,7 @@ async fn missing_domain_is_not_reported_deleted() {
     let delete = Order::DeletePlacement(DeletePlacement {
         volumes: Vec::new(),
         live_volumes: Vec::new(),
+        erases_foreign_records: false,
         domain: domain.clone(),
         dot_name: disk.dot_name(),
         placement: Some(disk.placement),

@@ -8,14 +8,16 @@ use sdm_proto::human::age_text;
 use sdm_proto::human::bytes_text;
 use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;
+use sdm_proto::text::shell_word;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::tables::catalog::Domain;
 
 /// A live worker normally releases extents within milliseconds. This outlasts a failover of paths.
 const RELEASE_MS_MAX: u64 = 60_000;
 
 pub(super) fn block_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
-    let [mut blocked, mut low_reserves, mut few_slots, mut unmapped] = [const { Vec::new() }; 4];
+    let [mut blocked, mut low_reserves, mut few_slots, mut unmapped, mut foreign] = [const { Vec::new() }; 5];
     for domain in state.domains.values().filter(|domain| !domain.state.is_hidden()) {
         let Some(storage) = present::block::storage(state, domain, state.meta.clock_ms) else { continue };
         let lasting = storage.blocked_space.iter().filter(|space| space.worker_lost || space.age_ms > RELEASE_MS_MAX);
@@ -40,11 +42,28 @@ pub(super) fn block_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
         few_slots.extend(slots_warning(&domain.name, &storage));
         unmapped.extend(maps_warning(&domain.name, &storage));
         checks.extend(storage.warnings);
+        foreign.extend(foreign_records_warning(state, domain));
     }
     push_warnings(checks, Reason::SpaceBlocked, blocked);
     push_warnings(checks, Reason::ReserveLow, low_reserves);
     push_warnings(checks, Reason::DomainLowSlots, few_slots);
     push_warnings(checks, Reason::DomainUnmapped, unmapped);
+    push_warnings(checks, Reason::EvidenceMismatch, foreign);
+}
+
+/// The message and the hint, if the collector holds garbage that has another disk's records.
+fn foreign_records_warning(state: &State, domain: &Domain) -> Option<(String, String)> {
+    let held = state.garbage_in(domain.id).find(|row| row.has_foreign_records && row.held.is_some())?;
+    let message = format!(
+        "the LUNs of domain {} have a disk that the catalog does not know, as after a restore from a snapshot",
+        domain.name
+    );
+    let hint = format!(
+        "save it with `sdm offline recover --device {} --to DIR`, and then let the collector erase it: sdm gc unhold {}",
+        shell_word(domain.location.path()),
+        held.id
+    );
+    Some((message, hint))
 }
 
 /// The message and the hint, if few slots are free.

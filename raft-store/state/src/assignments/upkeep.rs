@@ -79,6 +79,7 @@ impl State {
             deletion_dot_name,
             volumes: uuids(&garbage.volumes),
             live_volumes: live.map(|volume| volume.uuid()).collect(),
+            erases_foreign_records: garbage.has_foreign_records,
         }))
     }
 }

@@ -95,6 +95,10 @@ pub struct Garbage {
     /// from before feature level 8: the collector then takes the list from the placement's mark.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<VolumeId>,
+    /// A deletion found another disk's records in its space on a LUN, so it was held. A deletion after the hold's end
+    /// erases them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_foreign_records: bool,
 }
 
 /// A deleted disk as it was.
@@ -163,6 +167,7 @@ impl Garbage {
             doomed: None,
             emptied: false,
             volumes: Vec::new(),
+            has_foreign_records: false,
         }
     }
 

@@ -4,15 +4,29 @@
 use crate::apply::ApplyContext;
 use crate::apply::block::grants;
 use crate::block;
+use crate::feature_level::LEVEL_10;
 use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::garbage::DeletionStart;
 use crate::tables::garbage::Garbage;
+use crate::tables::garbage::Hold;
 use crate::tables::locks::Resource;
 use crate::tables::work::Owner;
 use sdm_proto::ids::DomainId;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
+
+/// Holds garbage whose deletion was refused because its space on a LUN has the records of another disk.
+pub(in crate::apply) fn hold_foreign_records(state: &mut State, id: Token) {
+    let Some(mut row) = state.garbage.get(&id).cloned() else { return };
+    if !row.place.location.is_block() || state.meta.feature_level < LEVEL_10 {
+        return;
+    }
+    let reason = "its space has the records of another disk, which a deletion would erase".to_owned();
+    row.held = Some(Hold { reason, by: "the collector".to_owned(), txn: row.txn, since_ms: state.meta.clock_ms });
+    row.has_foreign_records = true;
+    state.put_garbage(row);
+}
 
 impl State {
     /// Whether the item is due, not being deleted, not in backoff, not held, not known to a host that may still use its

@@ -4,6 +4,7 @@ use crate::apply::ApplyContext;
 use crate::apply::block::grants;
 use crate::apply::block::keys;
 use crate::apply::block::lifecycle::commit_layout;
+use crate::apply::gc::collect::hold_foreign_records;
 use crate::apply::live::interruptions;
 use crate::apply::live::stages;
 use crate::apply::work::lease_fencing::wait_for_lease;
@@ -394,7 +395,13 @@ impl State {
         let Some(txn) = self.txn_of(owner) else {
             let who = self.worker_label(worker);
             let error = format!("refused at worker {who}: {refusal}");
-            return self.attempt_failed_with(context, owner, refusal.reason.parse().ok(), &error, false);
+            self.attempt_failed_with(context, owner, refusal.reason.parse().ok(), &error, false);
+            if let Owner::Deletion(id) = owner
+                && refusal.reason == Reason::EvidenceMismatch
+            {
+                hold_foreign_records(self, id);
+            }
+            return;
         };
         // Writes of an earlier attempt may still reach storage.
         let is_unsettled = self.work_of(owner).is_some_and(|work| work.is_unsettled());

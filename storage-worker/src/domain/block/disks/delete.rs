@@ -6,21 +6,35 @@ use sdm_proto::block::NO_SLOT;
 use sdm_proto::block::PlacementMap;
 
 use super::lease::first_block;
+use super::mark::MarkSlot;
 use super::mark::mark_area;
 use super::owner_record::record_areas;
 use super::records::Records;
+use super::records::require_no_other_volume;
 use super::slot::slot_area;
 use crate::domain::DomainError;
 use crate::domain::block::Area;
 use crate::domain::block::Luns;
 use crate::order::DeletionReport;
 
-/// Idempotent. It also clears a record that names another allocation: the cluster gave the extent to this one, and a
-/// record that stayed would make the extent useless for its next owner. Such records come from a fenced host's late
-/// write, or from a conflict that a restore found.
-pub(super) fn delete_placement(luns: &Luns, map: &PlacementMap) -> Result<DeletionReport, DomainError> {
+/// Idempotent.
+///
+/// # Errors
+/// Without `erases_foreign`, it changes nothing if the map's space has valid records of another placement or volume. A
+/// LUN that was restored from a snapshot has those.
+pub(super) fn delete_placement(
+    luns: &Luns,
+    map: &PlacementMap,
+    erases_foreign: bool,
+) -> Result<DeletionReport, DomainError> {
+    if !erases_foreign {
+        MarkSlot::read_own(luns, map)?;
+    }
     let (mut report, mut areas) = (DeletionReport::default(), Vec::new());
     for allocation in map.volumes.iter().filter(|mapped| mapped.users <= 1).map(|mapped| &mapped.allocation) {
+        if !erases_foreign {
+            require_no_other_volume(luns, allocation)?;
+        }
         if allocation.slot != NO_SLOT {
             areas.extend([slot_area(luns, allocation.slot)?, first_block(luns, allocation)?]);
         }

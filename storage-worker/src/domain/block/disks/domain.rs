@@ -323,7 +323,7 @@ impl Domain for BlockDomain {
 
     async fn delete(&self, order: &DeletePlacement) -> Result<DeletionReport, DomainError> {
         match order.placement.and_then(|placement| self.map(placement).ok()) {
-            Some(map) => delete_placement(&self.luns, map),
+            Some(map) => delete_placement(&self.luns, map, order.erases_foreign_records),
             None => Ok(DeletionReport::default()),
         }
     }

@@ -87,8 +87,9 @@ fn project_volume(domain: &BlockDomain, order: &ProjectPlacement, spec: &VolumeS
             Claim::Empty | Claim::Damaged if position < used => {
                 write_records(luns, allocation, positions, record.creator)?;
             }
+            Claim::Foreign(_) if claim.is_of_other_volume(luns)? => {}
             // A new record there could outlive its extent, because a running order may report that it is unused.
-            Claim::Damaged | Claim::Foreign { .. } => {
+            Claim::Damaged | Claim::Foreign(_) => {
                 record_areas(luns, allocation, positions)?.iter().try_for_each(Area::zero)?;
             }
             Claim::Empty | Claim::Own(_) | Claim::Misplaced => {}

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use sdm_proto::block::Allocation;
-use uuid::Uuid;
+use sdm_proto::block::NO_SLOT;
 
 use super::VolumeError;
 use super::owner_record::Creator;
@@ -26,16 +26,24 @@ pub(super) enum Claim {
     Misplaced,
     Damaged,
     /// It names another allocation, for example after a fenced host's late write.
-    Foreign {
-        volume: Uuid,
-        placement: Uuid,
-    },
+    Foreign(OwnerRecord),
 }
 
 impl Claim {
     /// Whether only a projection or a deletion may overwrite it.
     pub fn is_stray(&self) -> bool {
-        matches!(self, Self::Damaged | Self::Foreign { .. })
+        matches!(self, Self::Damaged | Self::Foreign(_))
+    }
+
+    /// Whether it belongs to another volume that exists on the LUN. A late write leaves only the record of a deleted one.
+    pub fn is_of_other_volume(&self, luns: &Luns) -> Result<bool, DomainError> {
+        let Self::Foreign(record) = self else { return Ok(false) };
+        if record.domain != luns.domain() || luns.metadata(record.slot).is_none() {
+            return Ok(false);
+        }
+        let volume = Slot::read(luns, record.slot)?.record.valid();
+        Ok(volume
+            .is_some_and(|volume| volume.allocation == record.allocation && record.position < volume.extents(luns)))
     }
 }
 
@@ -52,7 +60,7 @@ pub(super) fn read_claims(
                 Sealed::Empty => Claim::Empty,
                 Sealed::Damaged => Claim::Damaged,
                 Sealed::Valid(record) if (record.domain, record.allocation, record.volume) != own => {
-                    Claim::Foreign { volume: record.volume, placement: record.creator.placement }
+                    Claim::Foreign(record)
                 }
                 Sealed::Valid(record) if record.position != position => Claim::Misplaced,
                 Sealed::Valid(record) => Claim::Own(record.creator),
@@ -73,12 +81,36 @@ pub(super) fn require_no_stray(allocation: &Allocation, first: u32, claims: &[Cl
 
 fn require_no_foreign(allocation: &Allocation, first: u32, claims: &[Claim]) -> Result<(), VolumeError> {
     for (position, claim) in (first..).zip(claims) {
-        if let Claim::Foreign { volume, placement } = claim {
-            let owner = format!("volume {volume} of placement {placement}");
+        if let Claim::Foreign(record) = claim {
+            let owner = format!("volume {} of placement {}", record.volume, record.creator.placement);
             return Err(VolumeError::Foreign { what: record_name(allocation, position), owner });
         }
     }
     Ok(())
+}
+
+/// Fails if the allocation's slot or one of its extents belongs to another volume that exists on the LUN.
+pub(super) fn require_no_other_volume(luns: &Luns, allocation: &Allocation) -> Result<(), DomainError> {
+    if allocation.slot != NO_SLOT {
+        require_own_slot(&Slot::read(luns, allocation.slot)?, allocation)?;
+    }
+    for (position, claim) in (0..).zip(read_claims(luns, allocation, 0..allocation.extent_count())?) {
+        if claim.is_of_other_volume(luns)? {
+            require_no_foreign(allocation, position, &[claim])?;
+        }
+    }
+    Ok(())
+}
+
+fn require_own_slot(slot: &Slot, allocation: &Allocation) -> Result<(), VolumeError> {
+    match slot.record {
+        Sealed::Valid(record) if (record.allocation, record.volume) != (allocation.id, allocation.volume) => {
+            let what = format!("the slot {} of volume {}", allocation.slot, allocation.volume);
+            let owner = format!("volume {} of placement {}", record.volume, record.creator.placement);
+            Err(VolumeError::Foreign { what, owner })
+        }
+        Sealed::Valid(_) | Sealed::Empty | Sealed::Damaged => Ok(()),
+    }
 }
 
 fn record_name(allocation: &Allocation, position: u32) -> String {
@@ -102,13 +134,7 @@ impl<'a> Records<'a> {
         if let Sealed::Valid(record @ VolumeRecord { before_guest: Some(_), .. }) = &mut slot.record {
             *record = record.with_length(record.bytes.min(luns.layout().bytes_of(allocation.extent_count())));
         }
-        if let Sealed::Valid(record) = slot.record
-            && (record.allocation, record.volume) != (allocation.id, allocation.volume)
-        {
-            let what = format!("the slot {} of volume {}", allocation.slot, allocation.volume);
-            let owner = format!("volume {} of placement {}", record.volume, record.creator.placement);
-            return Err(VolumeError::Foreign { what, owner }.into());
-        }
+        require_own_slot(&slot, allocation)?;
         let claims = read_claims(luns, allocation, 0..allocation.extent_count())?;
         let used = if let Sealed::Valid(record) = slot.record { record.extents(luns) as usize } else { claims.len() };
         require_no_foreign(allocation, 0, &claims[..used.min(claims.len())])?;
