@@ -96,6 +96,13 @@ pub struct SealedVolume {
     pub bytes: Option<u64>,
 }
 
+/// The length of a preallocated qcow2 volume: all of the guest's data, and the usual tables.
+#[must_use]
+pub fn filled_bytes(virtual_bytes: u64) -> u64 {
+    let bytes = virtual_bytes.saturating_add(virtual_bytes / 4096).saturating_add(1 << 20);
+    bytes.checked_next_multiple_of(64 << 10).unwrap_or(u64::MAX)
+}
+
 /// The name of a volume's device. Each name of a domain starts with [`device_prefix`].
 #[must_use]
 pub fn device_name(domain: Uuid, allocation: Token) -> String {

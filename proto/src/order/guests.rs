@@ -28,4 +28,7 @@ pub struct SealVolume {
     pub reserve: RunSet,
     /// The guest has migrated and still writes it, so it keeps its length.
     pub is_in_use: bool,
+    /// The length that a preallocated volume keeps, as far as it has the extents.
+    #[serde(default)]
+    pub kept_bytes: u64,
 }

@@ -1,14 +1,16 @@
 //! Volume formats: `raw`, and [`qcow2`] as far as sdm must check, create and change it. A format is never probed: it
-//! comes from the catalog. `preallocation` reserves blocks for both.
+//! comes from the catalog. `preallocation` reserves blocks for both, and `range_set` describes parts of a volume.
 
 mod preallocation;
 pub mod qcow2;
+mod range_set;
 mod raw;
 
 pub use preallocation::extend_reserved;
 pub use preallocation::extend_sparse;
 pub use preallocation::preallocated_qcow2_bytes;
 pub use preallocation::reserve_all;
+pub use range_set::RangeSet;
 pub use raw::create_raw;
 pub use raw::create_raw_preallocated;
 

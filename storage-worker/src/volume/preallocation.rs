@@ -15,7 +15,7 @@ const PIECE_BYTES: u64 = 4 << 20;
 /// The file size of a preallocated qcow2 volume. The cluster reserves the same allowance for tables.
 #[must_use]
 pub fn preallocated_qcow2_bytes(virtual_bytes: u64) -> u64 {
-    (virtual_bytes + virtual_bytes / 4096 + (1 << 20)).next_multiple_of(64 << 10)
+    sdm_proto::guests::filled_bytes(virtual_bytes)
 }
 
 fn piece(from: u64, end: u64) -> Vec<u8> {

@@ -10,8 +10,10 @@ use crate::tables::extents::Grant;
 use crate::tables::extents::Growth;
 use sdm_proto::block::GrantedExtents;
 use sdm_proto::block::Shortage;
+use sdm_proto::guests::filled_bytes;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::order;
 use sdm_proto::order::Assignment;
@@ -97,5 +99,8 @@ fn seal(state: &State, grant: &Grant, disk: DiskId, growth: Growth) -> Option<(O
         ..lockspace.lease(host, resource)
     });
     let reserve = state.reserves.get(&(grant.domain, growth.host))?.extents.clone();
-    Some((Order::SealVolume(SealVolume { domain: state.root(grant.domain)?, allocation, reserve, is_in_use }), lease))
+    let preallocated = state.volumes.get(&VolumeId::from_uuid(allocation.volume)).filter(|row| row.preallocated);
+    let kept_bytes = preallocated.map_or(0, |row| filled_bytes(row.virtual_size));
+    let order = SealVolume { domain: state.root(grant.domain)?, allocation, reserve, is_in_use, kept_bytes };
+    Some((Order::SealVolume(order), lease))
 }

@@ -15,7 +15,6 @@ use super::tables::L2Tables;
 use super::tables::check_copied;
 use super::tables::collect_l2_tables;
 use super::tables::refer_l2_table;
-use crate::driver::DomainFile;
 use crate::order::CancelFlag;
 use crate::order::Qcow2Facts;
 
@@ -46,35 +45,6 @@ pub fn check_layer_for_reading<I: Image + ?Sized>(
     }
     let facts = facts(&header, 0, count_references(image, &header, cancel)?.data_clusters);
     Ok((header, facts))
-}
-
-/// The sorted byte ranges that the image's tables refer to. They begin at multiples of 4 KiB. The image had
-/// `former_bytes` before QEMU opened it, and may have ended inside a cluster, as compressed images do.
-pub fn used_ranges(
-    file: &dyn DomainFile,
-    former_bytes: u64,
-    cancel: &CancelFlag,
-) -> Result<Vec<std::ops::Range<u64>>, Qcow2Error> {
-    const BLOCK_BYTES: u64 = 4 << 10;
-    let header = super::read_foreign_header(file)?;
-    let image = super::FileImage::new(file)?;
-    let mut usage = ClusterUsage::new(image.bytes(), header.cluster_bits)?;
-    usage.watched.0 = former_bytes;
-    let usage = count_into(usage, &image, &header, cancel)?.usage;
-    // QEMU writes every other cluster whole.
-    let (l1_end, former_end) = (header.l1_offset + u64::from(header.l1_entries) * 8, usage.watched.1);
-    let mut ranges = Vec::<std::ops::Range<u64>>::new();
-    for (cluster, _) in (0..).zip(usage.references()).filter(|(_, references)| **references > 0) {
-        let (start, end) = (cluster * header.cluster_bytes(), (cluster + 1) * header.cluster_bytes());
-        let partial_end = if (start..end).contains(&former_bytes) { former_end } else { l1_end };
-        let end = if start < partial_end { partial_end.min(end) } else { end };
-        let start = start - start % BLOCK_BYTES;
-        match ranges.last_mut() {
-            Some(last) if last.end >= start => last.end = end,
-            _ => ranges.push(start..end),
-        }
-    }
-    Ok(ranges)
 }
 
 /// Does what [`check_layer`] does, and also returns the references to each cluster.
@@ -114,7 +84,7 @@ pub(super) fn count_references<I: Image + ?Sized>(
     count_into(ClusterUsage::new(image.bytes(), header.cluster_bits)?, image, header, cancel)
 }
 
-fn count_into<I: Image + ?Sized>(
+pub(super) fn count_into<I: Image + ?Sized>(
     mut usage: ClusterUsage,
     image: &I,
     header: &Header,

@@ -2,6 +2,7 @@
 
 use super::Qcow2Error;
 use super::header::outside;
+use super::used_bytes::UsedBytes;
 
 /// The limit for checked clusters: 16 TiB with 64 KiB clusters. At 2 bytes per counter, it bounds memory to 512 MiB, of
 /// which only the used part is touched.
@@ -15,8 +16,10 @@ pub(super) struct ClusterUsage {
     references: Vec<u16>,
     metadata: Vec<u64>,
     has_shared: bool,
-    /// An offset, and the highest end of all references that begin in its cluster or before it.
-    pub watched: (u64, u64),
+    /// The highest end of all references.
+    end: u64,
+    /// Tracked only on request.
+    pub used_bytes: Option<UsedBytes>,
 }
 
 impl ClusterUsage {
@@ -30,8 +33,24 @@ impl ClusterUsage {
             references: vec![0; count],
             metadata: vec![0; count.div_ceil(64)],
             has_shared: false,
-            watched: (0, 0),
+            end: 0,
+            used_bytes: None,
         })
+    }
+
+    pub fn with_used_bytes(self) -> Self {
+        Self { used_bytes: Some(UsedBytes::new(self.references.len(), self.cluster_bits)), ..self }
+    }
+
+    /// Notes bytes that a structure has written, within a range that it has claimed or refers to.
+    pub fn note_used(&mut self, range: std::ops::Range<u64>) {
+        if let Some(used) = &mut self.used_bytes {
+            used.add(range);
+        }
+    }
+
+    pub fn end_of_references(&self) -> u64 {
+        self.end
     }
 
     pub fn file_bytes(&self) -> u64 {
@@ -64,15 +83,21 @@ impl ClusterUsage {
         index(first)..index(last).saturating_add(1).min(self.references.len())
     }
 
-    fn watch(&mut self, offset: u64, length: u64) {
-        let (watched, end) = &mut self.watched;
-        if offset >> self.cluster_bits <= *watched >> self.cluster_bits {
-            *end = (offset + length).max(*end);
-        }
-    }
-
     /// Records `times` references to a table, which must be aligned, inside the file, and in otherwise unused clusters.
     pub fn claim(&mut self, what: &'static str, offset: u64, length: u64, times: u16) -> Result<(), Qcow2Error> {
+        self.claim_with_gaps(what, offset, length, times)?;
+        self.note_used(offset..offset + length);
+        Ok(())
+    }
+
+    /// Like `claim`, for a table whose entries the caller notes as used.
+    pub fn claim_with_gaps(
+        &mut self,
+        what: &'static str,
+        offset: u64,
+        length: u64,
+        times: u16,
+    ) -> Result<(), Qcow2Error> {
         if !offset.is_multiple_of(1 << self.cluster_bits) {
             return Err(Qcow2Error::Misaligned { what, offset });
         }
@@ -80,7 +105,7 @@ impl ClusterUsage {
             return Ok(());
         }
         outside(what, offset, length, self.file_bytes)?;
-        self.watch(offset, length);
+        self.end = self.end.max(offset + length);
         for cluster in self.clusters_of(offset, length) {
             if self.is_metadata(cluster) {
                 let offset = (cluster as u64) << self.cluster_bits;
@@ -97,7 +122,7 @@ impl ClusterUsage {
     /// Records guest data, which must be inside the file and must not overlap a table. Claim all tables first.
     pub fn refer(&mut self, what: &'static str, offset: u64, length: u64, times: u16) -> Result<(), Qcow2Error> {
         outside(what, offset, length, self.file_bytes)?;
-        self.watch(offset, length);
+        self.end = self.end.max(offset + length);
         for cluster in self.clusters_of(offset, length) {
             if self.is_metadata(cluster) {
                 return Err(Qcow2Error::Overlap { what, offset });

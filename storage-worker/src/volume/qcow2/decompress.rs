@@ -4,6 +4,7 @@ use std::cell::RefCell;
 
 use flate2::Decompress;
 use flate2::FlushDecompress;
+use flate2::Status;
 use zstd_safe::DCtx;
 use zstd_safe::DParameter;
 use zstd_safe::InBuffer;
@@ -24,19 +25,25 @@ thread_local! {
 /// Decompresses one cluster, ignoring trailing bytes. Returns `false` if the input is invalid.
 #[must_use]
 pub fn decompress(compression: Compression, stored: &[u8], cluster: &mut [u8]) -> bool {
+    stored_length(compression, stored, cluster).is_some()
+}
+
+/// Decompresses one cluster, and returns how many of the stored bytes it has. `None` if the input is invalid.
+pub(super) fn stored_length(compression: Compression, stored: &[u8], cluster: &mut [u8]) -> Option<usize> {
     match compression {
         Compression::Zlib => INFLATE.with_borrow_mut(|decoder| {
             decoder.reset(false);
+            let status = decoder.decompress(stored, cluster, FlushDecompress::Finish).ok()?;
             // QEMU also accepts a stream that continues past the cluster.
-            decoder.decompress(stored, cluster, FlushDecompress::Finish).is_ok()
-                && decoder.total_out() == cluster.len() as u64
+            let length = if status == Status::StreamEnd { decoder.total_in() as usize } else { stored.len() };
+            (decoder.total_out() == cluster.len() as u64).then_some(length)
         }),
-        Compression::Zstd => ZSTD.with_borrow_mut(|decoder| zstd(decoder, stored, cluster).unwrap_or(false)),
+        Compression::Zstd => ZSTD.with_borrow_mut(|decoder| zstd(decoder, stored, cluster).unwrap_or(None)),
     }
 }
 
 /// Like QEMU, accepts several frames, of which the last must end with the cluster.
-fn zstd(decoder: &mut DCtx<'_>, stored: &[u8], cluster: &mut [u8]) -> Result<bool, zstd_safe::ErrorCode> {
+fn zstd(decoder: &mut DCtx<'_>, stored: &[u8], cluster: &mut [u8]) -> Result<Option<usize>, zstd_safe::ErrorCode> {
     decoder.reset(ResetDirective::SessionOnly)?;
     decoder.set_parameter(DParameter::WindowLogMax(ZSTD_WINDOW_LOG_MAX))?;
     let (mut input, mut output) = (InBuffer::around(stored), OutBuffer::around(cluster));
@@ -44,10 +51,10 @@ fn zstd(decoder: &mut DCtx<'_>, stored: &[u8], cluster: &mut [u8]) -> Result<boo
         let before = (input.pos(), output.pos());
         let is_frame_complete = decoder.decompress_stream(&mut output, &mut input)? == 0;
         if output.pos() == output.capacity() {
-            return Ok(is_frame_complete);
+            return Ok(is_frame_complete.then_some(input.pos()));
         }
         if (input.pos(), output.pos()) == before {
-            return Ok(false);
+            return Ok(None);
         }
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! - `header`, `extensions`: the header checks.
 //! - `check`: the full check, with `tables`, `refcounts`, `snapshots`, `bitmaps` and `cluster_usage`.
+//! - `used_bytes`: which bytes of a file belong to its image.
 //! - `map`, `decompress`: locate and decode guest data.
 //! - `create`, `new_image`, `encode`: write new images.
 //! - `grow`, `allocate`, `refcount_growth`, `rebase`, `repair`: change an image in place.
@@ -40,6 +41,7 @@ mod refcounts;
 mod repair;
 mod snapshots;
 mod tables;
+mod used_bytes;
 
 pub use allocate::ClusterAllocator;
 pub use backing_name::read_backing_format;
@@ -50,7 +52,6 @@ pub use bitmap_set::LayerBitmaps;
 pub use check::check;
 pub use check::check_layer;
 pub use check::check_layer_for_reading;
-pub use check::used_ranges;
 pub use create::create_empty;
 pub use decompress::decompress;
 pub use encode::BackingFile;
@@ -79,3 +80,4 @@ pub use rebase::rebase;
 pub use refcounts::allocated_end;
 pub use repair::is_dirty;
 pub use repair::rebuild_refcounts;
+pub use used_bytes::used_ranges;

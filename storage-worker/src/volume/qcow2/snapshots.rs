@@ -38,6 +38,7 @@ pub(super) fn claim_snapshots<I: Image + ?Sized>(
         }
         let length = ENTRY_BYTES as u64 + u64::from(extra_bytes) + id_bytes + name_bytes;
         outside("a snapshot's entry", at, length, image.bytes())?;
+        usage.note_used(at..at + length);
         at = at.saturating_add(length.next_multiple_of(8));
         if at - header.snapshots_offset > TABLE_BYTES_MAX {
             return Err(Qcow2Error::Unsupported("a snapshot table of that size".to_owned()));
@@ -51,7 +52,7 @@ pub(super) fn claim_snapshots<I: Image + ?Sized>(
     if header.snapshots > 0 {
         // The last entry's padding need not be in the file.
         let length = at.min(image.bytes()) - header.snapshots_offset;
-        usage.claim("the snapshot table", header.snapshots_offset, length, 1)?;
+        usage.claim_with_gaps("the snapshot table", header.snapshots_offset, length, 1)?;
     }
     Ok(tables)
 }

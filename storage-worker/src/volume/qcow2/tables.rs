@@ -83,6 +83,9 @@ pub(super) fn refer_l2_table<I: Image + ?Sized>(
                 return Err(Qcow2Error::Misaligned { what: "a cluster of data", offset: host });
             }
             usage.refer("a cluster of data", host, used_bytes(header, subclusters), times)?;
+            if usage.used_bytes.is_some() && entry & zero_bit == 0 {
+                note_data(header, host, subclusters, usage);
+            }
         }
         clusters += 1;
         Ok(())
@@ -148,6 +151,19 @@ fn check_subclusters(subclusters: Option<u64>, host: u64) -> Result<(), Qcow2Err
     Ok(())
 }
 
+/// Notes the bytes of a cluster that hold the guest's data.
+fn note_data(header: &Header, host: u64, subclusters: Option<u64>, usage: &mut ClusterUsage) {
+    match subclusters {
+        Some(bits) if bits as u32 != u32::MAX => {
+            let bytes = header.cluster_bytes() / 32;
+            for index in (0..32).filter(|index| bits >> index & 1 == 1) {
+                usage.note_used(host + index * bytes..host + (index + 1) * bytes);
+            }
+        }
+        Some(_) | None => usage.note_used(host..host + header.cluster_bytes()),
+    }
+}
+
 /// How much of a cluster must be in the file: all of it, or up to its last allocated subcluster.
 fn used_bytes(header: &Header, subclusters: Option<u64>) -> u64 {
     match subclusters {
@@ -175,5 +191,9 @@ fn refer_compressed(entry: u64, header: &Header, times: u16, usage: &mut Cluster
         Some(left) if left < stored && stored - left < SECTOR_BYTES => left,
         _ => stored,
     };
-    usage.refer("a compressed cluster", host, stored, times)
+    usage.refer("a compressed cluster", host, stored, times)?;
+    if let Some(used) = &mut usage.used_bytes {
+        used.add_compressed(host..host + stored);
+    }
+    Ok(())
 }

@@ -52,7 +52,13 @@ async fn sealed(before: &[u8], after: &[u8]) -> Vec<u8> {
     }
     done(
         fixture
-            .run(Order::SealVolume(SealVolume { domain, allocation, reserve: Default::default(), is_in_use: false }))
+            .run(Order::SealVolume(SealVolume {
+                domain,
+                allocation,
+                reserve: Default::default(),
+                is_in_use: false,
+                kept_bytes: 0,
+            }))
             .await,
     );
     fixture.read(1).await

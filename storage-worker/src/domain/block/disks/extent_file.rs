@@ -28,7 +28,6 @@ use super::owner_record::Creator;
 use super::owner_record::record_areas;
 use super::owner_record::runs_at;
 use super::owner_record::write_records;
-use super::range_set::RangeSet;
 use super::records::Claim;
 use super::records::Records;
 use super::records::read_claims;
@@ -46,6 +45,7 @@ use crate::driver::ImageUsers;
 use crate::driver::StorageError;
 use crate::driver::StorageErrorKind;
 use crate::order::Progress;
+use crate::volume::RangeSet;
 use crate::volume::VOLUME_BYTES_MAX;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
@@ -183,20 +183,40 @@ impl ExtentFile {
         self.store(&mut state)
     }
 
-    /// Shortens the volume to these ranges of a guest's image, and zeroes what is between them. Durable when it returns.
-    pub fn seal(&self, used: &[Range<u64>]) -> Result<(), DomainError> {
+    /// Ends a guest's use of the volume, which gets this length. Durable when it returns, and so is what was erased.
+    pub fn seal(&self, bytes: u64) -> Result<(), DomainError> {
         let mut state = self.state()?;
-        let end = used.last().map_or(0, |last| last.end);
-        let known = state.record.before_guest.take().unwrap_or(end);
-        // A volume that QEMU has not written must keep its length, because its checksum covers that.
-        let end = if end > known { end.next_multiple_of(BLOCK) } else { known }.min(state.record.bytes);
-        (state.initialized, state.record) = (RangeSet::default(), state.record.with_length(end));
-        for range in used.iter().chain([&(0..known)]) {
-            state.initialized.insert(range.start..range.end.min(end).next_multiple_of(BLOCK));
-        }
+        state.record = VolumeRecord { before_guest: None, ..state.record.with_length(bytes) };
         (state.access, state.is_changed, state.needs_flush) = (Access::Published, true, true);
         drop(state);
         self.make_durable()
+    }
+
+    /// Zeroes a range on the LUN without changing the volume's record. The caller flushes.
+    pub fn erase(&self, range: Range<u64>) -> Result<(), DomainError> {
+        let _io = self.io.write().unwrap_or_else(PoisonError::into_inner);
+        let (mut state, mut at) = (self.state()?, range.start);
+        while at < range.end {
+            let whole_bytes = ((range.end - at) / BLOCK * BLOCK).min(ZERO_BYTES);
+            if at.is_multiple_of(BLOCK) && whole_bytes > 0 {
+                self.hooks.check_in()?;
+                self.count_io(&mut state, whole_bytes)?;
+                self.locate(&state, at..at + whole_bytes)?.iter().try_for_each(|(_, area)| area.zero())?;
+                at += whole_bytes;
+                continue;
+            }
+            let start = at - at % BLOCK;
+            let end = range.end.min(start + BLOCK);
+            let (parts, mut block) = (self.locate(&state, start..start + BLOCK)?, vec![0; BLOCK_BYTES]);
+            read_parts(&parts, &mut block, start)?;
+            let erased = &mut block[(at - start) as usize..(end - start) as usize];
+            if !is_zero(erased) {
+                erased.fill(0);
+                write_parts(&parts, &block, start)?;
+            }
+            at = end;
+        }
+        Ok(())
     }
 
     pub fn bytes_and_allocation(&self) -> Result<(u64, Allocation), StorageError> {

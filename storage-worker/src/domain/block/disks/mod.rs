@@ -10,7 +10,7 @@
 //!
 //! - `owner_record`, `slot`, `mark`: the stored formats.
 //! - `records`: what the LUN says about one allocation.
-//! - `extent_file`, `range_set`, `hooks`: a volume as a file; its written ranges; what it needs from its order.
+//! - `extent_file`, `hooks`: a volume as a file; what it needs from its order.
 //! - `domain`, `attempt`: implement the traits through which orders work on disks.
 //! - `lease`, `projection`, `check`, `delete`: the longer ones of those operations.
 //! - `devices`, `seal`, `switch_mark`: give volumes to guests; take thin ones back; record a guest's switch.
@@ -34,7 +34,6 @@ mod listing;
 mod mark;
 mod owner_record;
 mod projection;
-mod range_set;
 mod records;
 mod recovery;
 mod scan;

@@ -1,5 +1,6 @@
 //! Ends the growth of a thin volume. The same code runs after a guest's shutdown and after the death of its host.
 
+use super::BLOCK_BYTES;
 use super::VolumeError;
 use super::extent_file::ExtentFile;
 use super::hooks::Hooks;
@@ -11,6 +12,8 @@ use crate::domain::DomainError;
 use crate::domain::block::Area;
 use crate::domain::block::Luns;
 use crate::domain::block::RECORD_BYTES;
+use crate::driver::DomainFile;
+use crate::volume::RangeSet;
 use crate::volume::qcow2;
 use crate::volume::qcow2::Qcow2Error;
 use sdm_proto::block::Allocation;
@@ -30,7 +33,7 @@ pub(super) fn seal_volume(luns: &Luns, hooks: &Hooks, order: &SealVolume) -> Res
     let whole = luns.layout().bytes_of(allocation.extent_count());
     let bytes = match order.is_in_use {
         true => None,
-        false => Some(match shorten(luns, hooks, &allocation) {
+        false => Some(match shorten(luns, hooks, &allocation, order.kept_bytes) {
             // `volume repair` or the collector must get their turn, and they need the whole map.
             Err(DomainError::Volume(error)) if !matches!(error, VolumeError::Cancelled) => {
                 tracing::warn!(volume = %allocation.volume, %error, "a volume keeps its spare extents");
@@ -68,15 +71,36 @@ fn find_extensions(luns: &Luns, order: &SealVolume) -> Result<Vec<(u32, u32)>, D
 }
 
 /// Returns the volume's length. An image that cannot be checked keeps all of its bytes.
-fn shorten(luns: &Luns, hooks: &Hooks, allocation: &Allocation) -> Result<u64, DomainError> {
+fn shorten(luns: &Luns, hooks: &Hooks, allocation: &Allocation, kept_bytes: u64) -> Result<u64, DomainError> {
     let record = Records::read(luns, allocation)?.verified()?;
     let Some(former_bytes) = record.before_guest else { return Ok(record.bytes) };
     let file = ExtentFile::new(luns, hooks, &MappedVolume { allocation: allocation.clone(), users: 1 }, record);
-    match qcow2::used_ranges(&file, former_bytes, &hooks.cancel) {
-        Ok(used) => file.seal(&used)?,
-        Err(Qcow2Error::Storage(error)) => return Err(error.into()),
-        Err(Qcow2Error::Cancelled) => return Err(VolumeError::Cancelled.into()),
-        Err(error) => tracing::warn!(volume = %allocation.volume, %error, "a damaged image keeps its spare extents"),
+    let Some((used, end)) = used_ranges(&file, hooks)? else { return Ok(record.bytes) };
+    // A volume that QEMU has not written must keep its length, because its checksum covers that.
+    let end = end.max(kept_bytes);
+    let bytes = if end > former_bytes { end.next_multiple_of(BLOCK_BYTES as u64) } else { former_bytes };
+    let bytes = bytes.min(record.bytes);
+    luns.verify_owner()?;
+    used.gaps(former_bytes..bytes).into_iter().try_for_each(|gap| file.erase(gap))?;
+    file.seal(bytes)?;
+    Ok(bytes)
+}
+
+/// Zeroes the bytes of a qcow2 volume that are no part of its image, because another program wrote it. The caller flushes.
+pub(super) fn erase_unused(file: &ExtentFile, hooks: &Hooks) -> Result<(), DomainError> {
+    let Some((used, _)) = used_ranges(file, hooks)? else { return Ok(()) };
+    used.gaps(0..file.bytes_and_allocation()?.0).into_iter().try_for_each(|gap| file.erase(gap))
+}
+
+/// `None` if the image is damaged.
+fn used_ranges(file: &ExtentFile, hooks: &Hooks) -> Result<Option<(RangeSet, u64)>, DomainError> {
+    match qcow2::used_ranges(file, &hooks.cancel) {
+        Ok(used) => Ok(Some(used)),
+        Err(Qcow2Error::Storage(error)) => Err(error.into()),
+        Err(Qcow2Error::Cancelled) => Err(VolumeError::Cancelled.into()),
+        Err(error) => {
+            tracing::warn!(volume = file.entry(), %error, "a damaged image keeps all bytes of its extents");
+            Ok(None)
+        }
     }
-    Ok(file.bytes_and_allocation()?.0)
 }

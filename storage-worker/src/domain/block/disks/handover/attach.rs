@@ -331,6 +331,7 @@ impl<S: Storage> BlockDomains<'_, S> {
                 entries.write_records(key, &entry)?;
             }
             entries.write_names(&entry)?;
+            entries.erase_old_bytes(&entry)?;
             let (image, maps) = (entries.image(&entry), entries.maps(key, &entry));
             let volumes = maps.iter().flat_map(|found| &found.map.volumes);
             let bytes = image_cost(&image)

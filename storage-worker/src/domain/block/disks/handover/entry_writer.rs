@@ -15,12 +15,14 @@ use crate::domain::block::disks::mark::MarkedVolume;
 use crate::domain::block::disks::mark::mark_area;
 use crate::domain::block::disks::owner_record::Creator;
 use crate::domain::block::disks::owner_record::write_records;
+use crate::domain::block::disks::seal::erase_unused;
 use crate::domain::block::disks::slot::VolumeRecord;
 use crate::domain::block::disks::slot::write_metadata;
 use crate::domain::file::StoredCatalog;
 use crate::domain::file::VolumeMetadata;
 use crate::domain::file::adopted_mark;
 use crate::order::DomainRoot;
+use crate::order::VolumeFormat;
 use crate::volume::qcow2;
 use crate::volume::qcow2::Qcow2Error;
 use sdm_proto::block::Allocation;
@@ -46,6 +48,8 @@ pub(super) struct EntryWriter<'s> {
     shared: BTreeSet<Uuid>,
     /// The volumes whose records are written.
     written: BTreeSet<Uuid>,
+    /// The volumes whose unused bytes are erased.
+    erased: BTreeSet<Uuid>,
 }
 
 impl<'s> EntryWriter<'s> {
@@ -61,6 +65,7 @@ impl<'s> EntryWriter<'s> {
             marks,
             shared: catalog.contents.shared(),
             written: BTreeSet::new(),
+            erased: BTreeSet::new(),
         }
     }
 
@@ -189,6 +194,18 @@ impl<'s> EntryWriter<'s> {
     pub fn replaces(&self, entry: &Entry) -> bool {
         let ids = entry.image.chain.iter().flat_map(|volume| [volume.id, volume.owner]);
         ids.chain([entry.id]).any(|id| self.replaced.contains(&id))
+    }
+
+    /// Zeroes what other programs have left of earlier owners' data in the entry's qcow2 volumes. The caller flushes.
+    pub fn erase_old_bytes(&mut self, entry: &Entry) -> Result<(), DomainError> {
+        for layer in entry.chain.iter().filter(|layer| layer.metadata.format == VolumeFormat::Qcow2) {
+            if self.survey.keeps_checksum(layer) || !self.erased.insert(layer.id) {
+                continue;
+            }
+            let file = ExtentFile::open(&self.survey.luns, &self.survey.hooks, &self.mapped(layer.id))?;
+            erase_unused(&file, &self.survey.hooks)?;
+        }
+        Ok(())
     }
 
     /// Makes the `.meta` texts and the backing file names agree with the ids. The domain must have its owner.

@@ -221,6 +221,13 @@ impl<'c> Survey<'c> {
         self.listed.get(&image.to_string())
     }
 
+    /// Whether the cluster may keep the checksum that the catalog has for a volume, so that no byte of it may change. No
+    /// other program has extended such a volume.
+    pub fn keeps_checksum(&self, layer: &Layer) -> bool {
+        let row = self.catalog.contents.volumes.get(&layer.id);
+        row.is_some_and(|row| row.has_checksum() && row.file_size == layer.stat.bytes)
+    }
+
     /// The entries by name, including the disks of the catalog that are gone.
     pub fn keys(&self) -> BTreeMap<String, Key> {
         let gone = self.listed.values().map(ListedDisk::placement).filter(|id| !self.images.contains_key(id));

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 /// Maps the end of each range to its start.
 #[derive(Debug, Default)]
-pub(super) struct RangeSet(BTreeMap<u64, u64>);
+pub struct RangeSet(BTreeMap<u64, u64>);
 
 impl RangeSet {
     pub fn insert(&mut self, Range { mut start, mut end }: Range<u64>) {
@@ -29,6 +29,19 @@ impl RangeSet {
     pub fn first_gap(&self, end: u64) -> Option<Range<u64>> {
         let start = self.first_in(0..end).filter(|first| first.start == 0).map_or(0, |first| first.end);
         Some(start..self.first_in(start..end).map_or(end, |next| next.start)).filter(|gap| !gap.is_empty())
+    }
+
+    /// The parts of `within` that are not in the set.
+    pub fn gaps(&self, mut within: Range<u64>) -> Vec<Range<u64>> {
+        let mut gaps = Vec::new();
+        while !within.is_empty() {
+            let next = self.first_in(within.clone()).unwrap_or(within.end..within.end);
+            if within.start < next.start {
+                gaps.push(within.start..next.start);
+            }
+            within.start = next.end;
+        }
+        gaps
     }
 
     pub fn end(&self) -> u64 {
