@@ -18,7 +18,7 @@ use uuid::Uuid;
 pub struct HostVolumes {
     pub domain: DomainRoot,
     pub extent_bytes: u64,
-    /// A thin volume is extended when fewer than this many of its extents are unwritten.
+    /// See [`Headroom`].
     pub headroom: u32,
     /// One for each allocation.
     pub volumes: Vec<HostVolume>,
@@ -103,6 +103,57 @@ pub fn filled_bytes(virtual_bytes: u64) -> u64 {
     bytes.checked_next_multiple_of(64 << 10).unwrap_or(u64::MAX)
 }
 
+/// Decides how many extents a qcow2 volume has beyond what its guest has written.
+#[derive(Clone, Copy, Debug)]
+pub struct Headroom {
+    /// The setting `thin_headroom`.
+    pub extents: u32,
+    pub extent_bytes: u64,
+    pub virtual_bytes: u64,
+}
+
+impl Headroom {
+    /// The extents of a volume that is written up to this offset: the headroom, as far as the disk can use it.
+    #[must_use]
+    pub fn extents_after(self, offset: u64) -> u32 {
+        let usable = filled_bytes(self.virtual_bytes).saturating_sub(offset).saturating_add(self.bitmap_bytes());
+        self.extents_for(offset.saturating_add(usable.min(self.bytes())))
+    }
+
+    /// The extents of a disk that is full. A volume needs more only for internal snapshots, leaks or tiny clusters.
+    #[must_use]
+    pub fn full_extents(self) -> u32 {
+        self.extents_for(filled_bytes(self.virtual_bytes).saturating_add(self.bitmap_bytes()))
+    }
+
+    /// A write beyond this offset makes a volume of `count` extents grow.
+    #[must_use]
+    pub fn threshold(self, count: u32) -> u64 {
+        let unwritten = if count < self.full_extents() { self.bytes() } else { self.bytes().min(self.bitmap_bytes()) };
+        self.extent_bytes.saturating_mul(count.into()).saturating_sub(unwritten)
+    }
+
+    /// The room for 64 dirty bitmaps, twice. QEMU stores them when it closes the image, and cannot wait for space then.
+    fn bitmap_bytes(self) -> u64 {
+        (16 << 20) + self.virtual_bytes / 4096
+    }
+
+    fn bytes(self) -> u64 {
+        self.extent_bytes.saturating_mul(self.extents.into())
+    }
+
+    fn extents_for(self, bytes: u64) -> u32 {
+        u32::try_from(bytes.div_ceil(self.extent_bytes.max(1))).unwrap_or(u32::MAX)
+    }
+}
+
+impl HostVolumes {
+    #[must_use]
+    pub fn headroom_of(&self, volume: &HostVolume) -> Headroom {
+        Headroom { extents: self.headroom, extent_bytes: self.extent_bytes, virtual_bytes: volume.virtual_bytes }
+    }
+}
+
 /// The name of a volume's device. Each name of a domain starts with [`device_prefix`].
 #[must_use]
 pub fn device_name(domain: Uuid, allocation: Token) -> String {
@@ -122,5 +173,33 @@ impl HostVolume {
     /// The suffixes of its devices' names.
     pub fn suffixes(&self) -> impl Iterator<Item = &'static str> + use<> {
         [""].into_iter().chain(self.has_lease.then_some(LEASE_SUFFIX))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GIB: u64 = 1 << 30;
+
+    fn of_disk(virtual_bytes: u64) -> Headroom {
+        Headroom { extents: 8, extent_bytes: 128 << 20, virtual_bytes }
+    }
+
+    #[test]
+    fn headroom_ends_where_the_disk_is_full() {
+        assert_eq!([64 << 20, GIB / 2, 20 * GIB].map(|bytes| of_disk(bytes).extents_after(1 << 20)), [1, 5, 9]);
+        assert_eq!(of_disk(20 * GIB).extents_after(20 * GIB), 161);
+    }
+
+    #[test]
+    fn a_volume_needs_more_extents_exactly_beyond_its_threshold() {
+        for headroom in [1 << 20, GIB, 20 * GIB, 16 << 40].map(of_disk) {
+            let full = headroom.full_extents();
+            for count in [9, full.max(10) - 1, full, full + 1] {
+                let threshold = headroom.threshold(count);
+                assert_eq!([threshold, threshold + 1].map(|at| headroom.extents_after(at)), [count, count + 1]);
+            }
+        }
     }
 }

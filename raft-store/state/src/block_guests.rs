@@ -1,6 +1,7 @@
 //! Derives what hosts map and extend for their guests in block domains (docs/adr/0031).
 
 use crate::block;
+use crate::feature_level::LEVEL_10;
 use crate::live::txn_of_disk;
 use crate::plan;
 use crate::plan::block_space::data_bytes;
@@ -17,14 +18,20 @@ use crate::tables::catalog::Volume;
 use crate::tables::extents::Fence;
 use crate::tables::extents::Grant;
 use crate::tables::extents::Reserve;
+use crate::tables::txn::Spec;
+use crate::tables::txn::Txn;
+use crate::tables::txn::live::Stage;
 use crate::tables::work::Owner;
 use sdm_proto::block::Allocation;
+use sdm_proto::guests::Headroom;
 use sdm_proto::guests::HostVolume;
 use sdm_proto::guests::HostVolumes;
 use sdm_proto::guests::MapMode;
+use sdm_proto::guests::filled_bytes;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
+use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -41,27 +48,84 @@ pub(crate) struct UsedVolume<'s> {
     pub row: Volume,
     /// Whether QEMU may write it, if the disk is attached for writing.
     pub is_written: bool,
-    /// An estimate of what a block job adds to it.
+    /// It is written, and its host extends it.
+    pub grows: bool,
+    /// Estimates of what it holds, and of what a live transaction adds to it.
+    written_bytes: u64,
     pub incoming_bytes: u64,
+    /// Its virtual size after that transaction.
+    virtual_bytes: u64,
 }
 
 impl UsedVolume<'_> {
-    pub fn grows(&self) -> bool {
-        self.is_written && is_thin(&self.row)
-    }
-
-    /// Enough for the block job, and for as much as the headroom before the first extension.
+    /// Enough for the block job, and for the headroom.
     pub fn min_extents(&self, state: &State) -> u32 {
+        let Some(layout) = block::layout(state, self.domain) else { return 0 };
+        let (extents, virtual_bytes) = (state.meta.settings.thin_headroom, self.virtual_bytes);
         let filled = self.row.file_size.saturating_add(self.incoming_bytes).min(with_tables(self.row.virtual_size));
-        let extents = block::layout(state, self.domain).map_or(0, |layout| layout.extents_for(filled));
-        extents.saturating_add(state.meta.settings.thin_headroom.saturating_mul(2))
+        if state.meta.feature_level < LEVEL_10 {
+            return layout.extents_for(filled).saturating_add(extents.saturating_mul(2));
+        }
+        let written = self.written_bytes.saturating_add(self.incoming_bytes).min(filled_bytes(virtual_bytes));
+        Headroom { extents, extent_bytes: layout.extent_bytes, virtual_bytes }.extents_after(written)
     }
 }
 
-/// Whether a guest's writes make the volume need more extents.
-#[must_use]
-pub fn is_thin(volume: &Volume) -> bool {
-    volume.format == Format::Qcow2 && !volume.preallocated
+/// Whether a host extends the volume while it writes it. A preallocated one needs that for its bitmaps, and oVirt's also
+/// for its tables.
+pub(crate) fn grows(state: &State, volume: &Volume) -> bool {
+    volume.format == Format::Qcow2 && (!volume.preallocated || state.meta.feature_level >= LEVEL_10)
+}
+
+/// Whether the volume lacks extents for some of the guest's data, so that only a VM can write it.
+pub(crate) fn is_thin(state: &State, volume: &Volume) -> bool {
+    let is_short = volume.allocated_bytes < with_tables(volume.virtual_size);
+    grows(state, volume) && (!volume.preallocated || is_short)
+}
+
+/// An estimate of what was written to a volume of the disk. The catalog's size of one that grows includes its headroom.
+fn written_bytes(state: &State, disk: DiskId, volume: &Volume) -> u64 {
+    let allocation = state.disks.get(&disk).and_then(|row| block::allocation_of(state, row.placement, volume.id));
+    let layout = state.domain_of_disk(disk).and_then(|domain| block::layout(state, domain));
+    let Some((allocation, layout)) = allocation.zip(layout) else { return data_bytes(volume) };
+    if !grants_of_disk(state, disk).filter_map(Grant::growth).any(|growth| growth.allocation == allocation.id) {
+        return data_bytes(volume);
+    }
+    let (extents, extent_bytes) = (state.meta.settings.thin_headroom, layout.extent_bytes);
+    let headroom = Headroom { extents, extent_bytes, virtual_bytes: volume.virtual_size };
+    data_bytes(volume).min(headroom.threshold(allocation.extent_count()))
+}
+
+/// What a live transaction adds to one volume of a disk, and the virtual size that the volume gets.
+struct Incoming {
+    placement: PlacementId,
+    volume: VolumeId,
+    bytes: u64,
+    virtual_bytes: u64,
+}
+
+fn of_merge(state: &State, disk: &Disk, merge: &Merge<'_>) -> Incoming {
+    let ((source, target), mut bytes) = (merge.source_and_target(), merge.reserved_bytes());
+    if state.meta.feature_level >= LEVEL_10 && !target.preallocated {
+        bytes = bytes.min(with_tables(written_bytes(state, disk.id, source)));
+    }
+    let virtual_bytes = source.virtual_size.max(target.virtual_size);
+    Incoming { placement: disk.placement, volume: target.id, bytes, virtual_bytes }
+}
+
+fn of_mirror(state: &State, disk: &Disk, placement: PlacementId) -> Option<Incoming> {
+    let leaf = state.chain(disk.id).last()?;
+    let bytes =
+        if state.meta.feature_level >= LEVEL_10 { written_bytes(state, disk.id, leaf) } else { data_bytes(leaf) };
+    Some(Incoming { placement, volume: leaf.id, bytes, virtual_bytes: leaf.virtual_size })
+}
+
+/// The host extends a preallocated leaf to its new size, because no order may extend a volume that grows.
+fn of_resize(state: &State, disk: &Disk, txn: &Txn) -> Option<Incoming> {
+    let Spec::ResizeDisk { size, .. } = txn.spec else { return None };
+    let leaf = state.chain(disk.id).last().filter(|leaf| leaf.preallocated && grows(state, leaf))?;
+    let bytes = with_tables(size.saturating_sub(leaf.virtual_size));
+    Some(Incoming { placement: disk.placement, volume: leaf.id, bytes, virtual_bytes: size })
 }
 
 /// The catalog's chain and the one that a live transaction has built, as far as they are in block domains. The result is
@@ -69,7 +133,8 @@ pub fn is_thin(volume: &Volume) -> bool {
 pub(crate) fn used_volumes(state: &State, id: DiskId) -> Vec<UsedVolume<'_>> {
     let Some(disk) = state.disks.get(&id).filter(|_| block::has_domains(state)) else { return Vec::new() };
     let mut chains = vec![(disk.placement, state.chain(id).cloned().collect::<Vec<_>>())];
-    let (mut committed, mut filled) = (Vec::new(), None);
+    let mut committed = Vec::new();
+    let mut incoming = txn_of_disk(state, id).and_then(|txn| of_resize(state, disk, txn));
     if let Some(txn) = txn_of_disk(state, id)
         && let Some(built) = txn.built.iter().find(|built| built.marker.disk == Some(id))
         && let Some(blueprint) = plan::live::blueprint(state, txn, &built.marker)
@@ -78,10 +143,14 @@ pub(crate) fn used_volumes(state: &State, id: DiskId) -> Vec<UsedVolume<'_>> {
         if let Some(merge) = Merge::of(state, txn) {
             let target = merge.source_and_target().1;
             committed.extend([target].into_iter().chain(merge.rebased()).map(|row| row.id));
-            filled = Some((disk.placement, target.id, merge.reserved_bytes()));
-        } else {
-            let mirrored = state.chain(id).last().filter(|_| state.domain_of_disk(id) != Some(built.domain));
-            filled = mirrored.map(|leaf| (built.placement, leaf.id, data_bytes(leaf)));
+            incoming = Some(of_merge(state, disk, &merge));
+        } else if state.domain_of_disk(id) != Some(built.domain) {
+            incoming = of_mirror(state, disk, built.placement);
+        }
+        // From here on, the catalog's size of the target includes what the job has written.
+        let has_job_ended = matches!(txn.live_stage(), Some(Stage::Switch | Stage::Relink | Stage::Rollback));
+        if has_job_ended && state.meta.feature_level >= LEVEL_10 {
+            incoming = None;
         }
     }
     let mut used = Vec::<UsedVolume<'_>>::new();
@@ -91,10 +160,25 @@ pub(crate) fn used_volumes(state: &State, id: DiskId) -> Vec<UsedVolume<'_>> {
         let leaf = rows.last().map(|row| row.id);
         for row in rows {
             let Some(allocation) = block::allocation_of(state, placement, row.id) else { continue };
-            let incoming_bytes =
-                filled.filter(|(at, volume, _)| (*at, *volume) == (placement, row.id)).map_or(0, |it| it.2);
+            let own = incoming.as_ref().filter(|incoming| (incoming.placement, incoming.volume) == (placement, row.id));
             let is_written = Some(row.id) == leaf || committed.contains(&row.id);
-            used.push(UsedVolume { domain, placement, allocation, row, is_written, incoming_bytes });
+            let is_mirror_target = own.is_some() && placement != disk.placement;
+            let written_bytes = match row.preallocated {
+                true => row.file_size,
+                false if is_mirror_target => 0,
+                false => written_bytes(state, id, &row),
+            };
+            used.push(UsedVolume {
+                domain,
+                placement,
+                allocation,
+                is_written,
+                grows: is_written && grows(state, &row),
+                written_bytes,
+                incoming_bytes: own.map_or(0, |own| own.bytes),
+                virtual_bytes: own.map_or(row.virtual_size, |own| own.virtual_bytes),
+                row,
+            });
         }
     }
     used
@@ -128,7 +212,7 @@ pub fn unsealed(state: &State, disk: DiskId) -> Option<&Grant> {
     let mut growths = grants_of_disk(state, disk).filter_map(|grant| Some((grant, grant.growth()?))).peekable();
     growths.peek()?;
     let (host, used) = (writer(state, disk).map(|attachment| attachment.worker), used_volumes(state, disk));
-    let grows = |id: Token| used.iter().any(|used| used.grows() && used.allocation.id == id);
+    let grows = |id: Token| used.iter().any(|used| used.grows && used.allocation.id == id);
     let mut ended = growths.filter(|(grant, growth)| {
         !grant.is_open_for_guest() || host != Some(grant.worker) || !grows(growth.allocation)
     });
@@ -237,7 +321,7 @@ fn host_volume(state: &State, attachment: &Attachment, used: &UsedVolume<'_>) ->
         .find_map(|grant| Some((grant, grant.growth().filter(|growth| growth.allocation == used.allocation.id)?)));
     let mode = match grant {
         _ if !is_written => MapMode::ReadOnly,
-        _ if !used.grows() => MapMode::Fixed,
+        _ if !used.grows => MapMode::Fixed,
         Some((grant, growth)) if grant.is_open_for_guest() && grant.worker == attachment.worker => {
             MapMode::Thin { grant: grant.attempt, min_extents: growth.min_extents }
         }

@@ -84,9 +84,7 @@ fn seal(state: &State, grant: &Grant, disk: DiskId, growth: Growth) -> Option<(O
     }
     let allocation = state.allocations.get(&growth.allocation)?.allocation.clone();
     let is_in_use = block_guests::writer(state, disk).is_some_and(|attachment| attachment.worker != growth.host)
-        && block_guests::used_volumes(state, disk)
-            .iter()
-            .any(|used| used.grows() && used.allocation.id == allocation.id);
+        && block_guests::used_volumes(state, disk).iter().any(|used| used.grows && used.allocation.id == allocation.id);
     // An operator's confirmation can be wrong, and QEMU then still has the lease.
     let host = state
         .workers

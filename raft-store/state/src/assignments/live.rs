@@ -2,6 +2,7 @@
 
 use super::OrderWithStream;
 use crate::block;
+use crate::block_guests;
 use crate::leases;
 use crate::plan;
 use crate::plan::live_merge::Merge;
@@ -94,12 +95,18 @@ impl State {
         let written = rows.iter().find(|row| Some(row.id.uuid()) == committed).or(rows.last());
         let run = self.runs.get(&order.vm);
         let leaf_domain = DomainId::from_uuid(new.as_ref().unwrap_or(&old).domain.domain);
+        // Only its host extends a volume that grows.
+        let is_extended_by_host = |row: &Volume| {
+            matches!(order.action, LiveAction::Grow | LiveAction::Commit)
+                && self.domain_of(disk).is_some_and(|domain| domain.block.is_some())
+                && block_guests::grows(self, row)
+        };
         Some(LiveDisk {
             disk: id.uuid(),
             old,
             new,
             read_only: run.is_some_and(|run| run.disks.get(&id) == Some(&Access::Read)),
-            preallocated: written.is_some_and(|row| row.preallocated),
+            preallocated: written.is_some_and(|row| row.preallocated && !is_extended_by_host(row)),
             leased: leases::enabled(self, leaf_domain).is_some() && run.is_some_and(|run| run.is_leased(id)),
         })
     }

@@ -136,7 +136,7 @@ pub(super) fn check_attach(state: &State, host: &Worker, disk: &Disk, access: Ac
             Refusal::new(Class::Precondition, Reason::VmsDisabled, message).hint("run `sdm host prepare` on that host")
         );
     }
-    if access == Access::Write && state.chain(disk.id).last().is_some_and(block_guests::is_thin) {
+    if access == Access::Write && state.chain(disk.id).last().is_some_and(|leaf| block_guests::is_thin(state, leaf)) {
         let message = format!("disk {} is thin, and in a block domain only a VM's disks grow", disk.name);
         return Err(Refusal::new(Class::Precondition, Reason::StorageUnsupported, message)
             .hint("attach it with --read-only, or give it to a VM: sdm vm attach VM DISK"));

@@ -4,7 +4,6 @@ use crate::hypervisor::DiskEvent;
 use crate::hypervisor::HypervisorError;
 use crate::hypervisor::Pause;
 use crate::supervisor::runs::VmHost;
-use sdm_proto::guests::HostVolumes;
 use sdm_proto::guests::MapMode;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -51,12 +50,12 @@ struct Memory {
 fn watched(host: &VmHost) -> BTreeMap<Uuid, Vec<Watched>> {
     let mut vms = BTreeMap::<_, Vec<_>>::new();
     for (id, domain) in host.volumes.domains().iter() {
-        let HostVolumes { headroom, extent_bytes, .. } = domain.ledger.told;
         for loaded in domain.ledger.loaded.values() {
             let (Some(vm), MapMode::Thin { .. } | MapMode::Incoming) = (loaded.vm, loaded.mode) else { continue };
             let count = loaded.allocation.extent_count();
-            let [bytes, threshold] =
-                [count, count.saturating_sub(headroom)].map(|count| u64::from(count) * extent_bytes);
+            let headroom = domain.ledger.told.headroom_of(loaded);
+            // libvirt takes a threshold of 0 for none.
+            let (bytes, threshold) = (u64::from(count) * headroom.extent_bytes, headroom.threshold(count).max(1));
             let (is_incoming, is_migrating) = (loaded.mode == MapMode::Incoming, loaded.is_migrating);
             vms.entry(vm).or_default().push(Watched {
                 domain: *id,

@@ -21,6 +21,7 @@ use crate::runs::NoteKind;
 use crate::runs::RunDir;
 use ledger::Ledger;
 use sdm_proto::block::RunSet;
+use sdm_proto::guests::Headroom;
 use sdm_proto::guests::HostVolume;
 use sdm_proto::guests::HostVolumes;
 use sdm_proto::guests::MapMode;
@@ -41,12 +42,14 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
-/// Extensions that follow each other within this time double in size, up to `STEP_FACTOR_MAX` times the headroom.
+/// A slow guest gets one extent at a time. Extensions that follow each other within this time grow by a factor, up to a
+/// multiple of the headroom.
 const FAST_MS: u64 = 10_000;
-const STEP_FACTOR_MAX: u32 = 8;
+const STEP_FACTOR: u32 = 4;
+const STEP_HEADROOMS_MAX: u32 = 8;
 
 /// An extension adds at least this fraction of a volume, so that a large one does not get too many runs.
-const STEP_SHARE: u32 = 256;
+const STEP_SHARE: u32 = 128;
 
 pub(super) struct Volumes {
     run_dir: Arc<dyn RunDir>,
@@ -115,6 +118,14 @@ impl DomainVolumes {
             MapMode::ReadOnly | MapMode::Fixed | MapMode::Incoming => None,
         })
     }
+}
+
+/// The extents that a volume of `count` extents is to have after a write at `offset`.
+fn extended_count(headroom: Headroom, count: u32, offset: u64, step: u32) -> u32 {
+    let needed = headroom.extents_after(offset.saturating_add(1));
+    let stepped = needed.max(count + 1).saturating_add(step.max(count / STEP_SHARE) - 1);
+    let full = headroom.full_extents();
+    if count < full { stepped.min(full).max(needed) } else { stepped }
 }
 
 fn unmapped(cause: &str) -> Refusal {
@@ -191,15 +202,14 @@ impl Volumes {
         let mut domains = self.domains();
         let Some(domain) = domains.get_mut(&volume.domain) else { return };
         let Some((known, grant)) = domain.thin(volume.volume) else { return };
-        let (allocation, HostVolumes { headroom, extent_bytes, .. }) =
-            (domain.ledger.extended(known).allocation, domain.ledger.told.clone());
-        let is_near = |count: u32| offset >= u64::from(count.saturating_sub(headroom)) * extent_bytes;
+        let (allocation, headroom) = (domain.ledger.extended(known).allocation, domain.ledger.told.headroom_of(known));
+        let is_near = |count: u32| offset >= headroom.threshold(count);
         let count = allocation.extent_count();
         if is_near(count) && domain.wanted.get(&grant).is_none_or(|wanted| *wanted <= count) {
             let last = domain.steps.get(&grant).filter(|(_, at_ms)| now_ms < at_ms + FAST_MS);
-            let step = last.map_or(headroom, |(step, _)| (2 * step).min(STEP_FACTOR_MAX * headroom));
+            let step = last.map_or(1, |(step, _)| (STEP_FACTOR * step).min(STEP_HEADROOMS_MAX * headroom.extents));
             domain.steps.insert(grant, (step, now_ms));
-            domain.wanted.insert(grant, count.saturating_add(step.max(count / STEP_SHARE)));
+            domain.wanted.insert(grant, extended_count(headroom, count, offset, step));
         }
         if domain.ledger.loaded.get(&allocation.id).is_none_or(|loaded| is_near(loaded.allocation.extent_count())) {
             domain.urgent.entry(allocation.id).or_insert((now_ms, now_ms)).1 = now_ms;

@@ -70,7 +70,7 @@ fn needed_grants(state: &State, disk: DiskId) -> Vec<(Grant, bool)> {
         );
     }
     if let Some(host) = block_guests::writer(state, disk).map(|attachment| attachment.worker) {
-        for used in used.iter().filter(|used| used.grows()) {
+        for used in used.iter().filter(|used| used.grows) {
             let (allocation, min_extents) = (used.allocation.id, used.min_extents(state));
             needed.extend(grant(host, used, Some(Growth { allocation, host, min_extents, fence: Fence::NotFenced })));
         }

@@ -7,7 +7,9 @@
 #![expect(clippy::disallowed_methods, reason = "level 7 stores these facts only as text")]
 
 use crate::apply::work::reports::VOLUMES_MISSING;
+use crate::feature_level::LEVEL_10;
 use crate::state::State;
+use crate::state::extents::mark_changed;
 use crate::tables::table::Table;
 use crate::tables::txn::Txn;
 use sdm_proto::ids::PlacementId;
@@ -38,6 +40,11 @@ impl State {
     /// Raises the feature level, and migrates the rows if the cluster leaves level 7.
     pub(in crate::apply) fn raise_level_to(&mut self, level: u32) {
         let was_level_7 = self.is_level_7();
+        if self.meta.feature_level < LEVEL_10 && level >= LEVEL_10 {
+            // Preallocated volumes that are attached begin to grow.
+            let attached: Vec<_> = self.attachments.values().map(|attachment| attachment.disk).collect();
+            attached.into_iter().for_each(|disk| mark_changed(self, disk));
+        }
         self.meta.feature_level = self.meta.feature_level.max(level);
         if !was_level_7 || self.is_level_7() {
             return;
