@@ -238,6 +238,16 @@ pub enum LunFaultKind {
     ReadOnly,
     /// The worker has the option `vms`, but its mapper does not answer.
     NoMapper,
+    /// The LUN has no reservation, although the domain is fenced by one.
+    NotReserved,
+    /// A path of the host lacks its key, for example after a new login.
+    PathNotRegistered,
+    /// The LUN is reserved, and no path has the host's key.
+    KeyRemoved,
+    /// The LUN has a reservation of another type.
+    ForeignReservation,
+    /// The LUN has a key that the cluster does not know, or has revoked.
+    UnknownKey,
     /// Also stands for the faults of later releases.
     #[serde(other)]
     Unknown,

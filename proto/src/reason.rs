@@ -577,6 +577,8 @@ pub enum Reason {
     ReservationFailed,
     /// The storage has lost a host's SCSI reservation key.
     ReservationKeyLost,
+    /// The status check found that the SCSI reservation or the keys on a LUN differ from what the cluster expects.
+    ReservationWrong,
     /// LVM does not accept the metadata of a block domain's volume group, for example because it is too large.
     LvmRefused,
     /// The worker's host lacks lvm2, or its `lvm` cannot use the LUNs.

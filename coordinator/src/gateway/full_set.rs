@@ -3,22 +3,28 @@
 use super::lockspaces::LockspaceInputs;
 use super::runs;
 use sdm_proto::guests::HostVolumes;
+use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::legacy;
 use sdm_proto::limits;
 use sdm_proto::order::Assignment;
+use sdm_proto::order::DomainRoot;
+use sdm_proto::order::ExpectedKeys;
 use sdm_proto::order::Order;
 use sdm_proto::order::wire;
 use sdm_proto::token::Token;
 use sdm_proto::wire::internal::v1;
 use sdm_proto::wire::internal::v1::Assignments;
+use sdm_proto::wire::internal::v1::DomainTarget;
 use sdm_state::State;
 use sdm_state::block_guests::host_volumes;
+use sdm_state::reservations::expected_keys;
 use sdm_state::runs::HostRun;
 use sdm_state::runs::Link;
 use sdm_state::runs::host_runs;
 use sdm_state::runs::keeps_links;
 use sdm_state::runs::links;
+use std::collections::BTreeMap;
 
 /// A message that has this many bytes of orders takes no further one. That leaves room for the largest order, whose
 /// extent maps take 12 MiB, and for the rest of the set.
@@ -32,6 +38,7 @@ pub(super) struct FullSet {
     pub is_complete: bool,
     /// The checksum of the domain table. Domains are scanned only when it changes, not after every entry.
     domains: [u64; 4],
+    expected_keys: BTreeMap<DomainId, ExpectedKeys>,
     lockspaces: LockspaceInputs,
     links: Vec<Link>,
     keep_links: bool,
@@ -49,12 +56,18 @@ impl FullSet {
             assignments,
             is_complete: true,
             domains: state.domains.sum(false),
+            expected_keys: expected_keys(state, worker),
             lockspaces: LockspaceInputs::of(state, worker),
             links: if runs_vms { links(state, worker) } else { Vec::new() },
             keep_links: runs_vms && keeps_links(state, worker),
             runs: if runs_vms { host_runs(state, worker) } else { Vec::new() },
             block_volumes: if runs_vms { host_volumes(state, worker) } else { Vec::new() },
         }
+    }
+
+    fn target(&self, root: &DomainRoot) -> DomainTarget {
+        let keys = self.expected_keys.get(&DomainId::from_uuid(root.domain));
+        DomainTarget { expected_keys: keys.map(wire::encoded).unwrap_or_default(), ..wire::domain(root) }
     }
 
     /// `previous` is the last set that the same stream has carried. Afterwards this set has only the orders that the
@@ -76,7 +89,7 @@ impl FullSet {
             epoch: state.meta.epoch,
             applied_index: state.applied_index(),
             items,
-            domains: state.domains_to_probe(worker).iter().map(wire::domain).collect(),
+            domains: state.domains_to_probe(worker).iter().map(|root| self.target(root)).collect(),
             lockspaces: self.lockspaces.lockspaces(state, worker),
             links: self.links.iter().map(runs::link).collect(),
             keep_links: self.keep_links,

@@ -32,6 +32,11 @@ fn warning(state: &State, domain: &Domain, worker: &Worker, fault: LunFault) -> 
     let (name, host) = (&domain.name, &worker.identity.name);
     let lun = format!("the LUN {path} of domain {name}");
     let repair = format!("find out what else writes to the LUN, and then run: sdm domain repair {name}");
+    let enable = format!("sdm domain fencing enable {name}");
+    let again = format!(
+        "sdm repairs that by itself; if the warning stays, check the log of sdm-mapper on {host}, and run: {enable}"
+    );
+    let wrong = |message, hint| (Reason::ReservationWrong, message, hint);
     let (code, message, hint) = match fault.kind {
         LunFaultKind::LabelLost => (
             Reason::LunDamaged,
@@ -57,6 +62,24 @@ fn warning(state: &State, domain: &Domain, worker: &Worker, fault: LunFault) -> 
                 format!("run on that host: sdm host prepare --lun {}", shell_word(path)),
             )
         }
+        LunFaultKind::NotReserved => wrong(format!("{lun} has lost its reservation, so no host can be fenced"), again),
+        LunFaultKind::PathNotRegistered => {
+            wrong(format!("a path of host {host} to {lun} has no key, so it fails writes"), again)
+        }
+        LunFaultKind::KeyRemoved => wrong(
+            format!("{lun} no longer has the key of host {host}, which therefore cannot write"),
+            format!("find out who removed the key; if that host may write, run: {enable}"),
+        ),
+        LunFaultKind::ForeignReservation => wrong(
+            format!("another program has reserved {lun}"),
+            format!("see `sg_persist --read-reservation {}`; release it on the host that holds it", shell_word(path)),
+        ),
+        LunFaultKind::UnknownKey => wrong(
+            format!("{lun} has a key that no worker has, and its host cannot be fenced"),
+            format!(
+                "remove all keys, and register the workers again: sdm domain fencing disable {name}, then {enable}"
+            ),
+        ),
         LunFaultKind::Unknown => return None,
     };
     Some(super::check(code, "warn", message, hint))

@@ -1,4 +1,4 @@
-//! The parameters of the order that changes the SCSI reservations of a block domain (docs/adr/0032).
+//! The parameters of the orders that change and check the SCSI reservations of a block domain (docs/adr/0033).
 
 use super::DomainRoot;
 use crate::block::Allocation;
@@ -12,11 +12,26 @@ pub struct ChangeKeys {
     pub domain: DomainRoot,
     /// This host's key.
     pub key: u64,
-    /// The number of LUNs that are known to have the key. A failed registration under multipath removes it from all paths.
+    /// The number of LUNs that are known to have the key.
     pub registered_luns: usize,
     pub change: KeyChange,
     /// The pause after the failure of an earlier order.
     pub delay_ms: u64,
+}
+
+/// Compares the reservations of the domain's LUNs with the cluster's keys. Only the supervisor sends it. Read-only.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckKeys {
+    pub domain: DomainRoot,
+    pub expected: ExpectedKeys,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExpectedKeys {
+    /// This host's key.
+    pub own: u64,
+    /// The keys of all hosts that may be registered.
+    pub all: Vec<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -99,6 +99,7 @@ pub enum Order {
     MapVolumes(MapVolumes),
     SealVolume(SealVolume),
     ChangeKeys(ChangeKeys),
+    CheckKeys(CheckKeys),
     /// Changes a running VM through libvirt.
     Live(LiveOrder),
     /// Reports that there was nothing to do.
@@ -145,6 +146,7 @@ impl Order {
             Self::MapVolumes(order) => &order.domain,
             Self::SealVolume(order) => &order.domain,
             Self::ChangeKeys(order) => &order.domain,
+            Self::CheckKeys(order) => &order.domain,
             Self::Live(order) => order.domains().next().unwrap_or(&NO_DOMAIN),
             Self::Noop => &NO_DOMAIN,
         }
@@ -226,6 +228,7 @@ impl Order {
             | Self::RestoreGroup(_)
             | Self::MapVolumes(_)
             | Self::ChangeKeys(_)
+            | Self::CheckKeys(_)
             | Self::SealVolume(_)
             | Self::Noop => Vec::new(),
         }

@@ -101,6 +101,7 @@ pub fn domain(root: &DomainRoot) -> v1::DomainTarget {
         block: root.location.is_block(),
         extents: root.extents.as_ref().map(encoded).unwrap_or_default(),
         header_offsets: root.header_offsets.clone(),
+        expected_keys: Bytes::new(),
     }
 }
 

@@ -1,6 +1,7 @@
-//! Decides when a lost host may be fenced by SCSI reservations, and reads the progress of that (docs/adr/0032).
+//! Decides when a lost host may be fenced by SCSI reservations, and reads the progress of that (docs/adr/0033).
 
 use crate::block;
+use crate::feature_level::LEVEL_10;
 use crate::leases;
 use crate::state::State;
 use crate::tables::extents::Grant;
@@ -11,6 +12,8 @@ use crate::tables::reservations::Reservation;
 use crate::tables::workers::Worker;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::order::ExpectedKeys;
+use std::collections::BTreeMap;
 
 /// `None` unless the domain is fenced by reservations.
 pub fn of(state: &State, domain: DomainId) -> Option<&Reservation> {
@@ -24,6 +27,21 @@ pub(crate) fn domains(state: &State) -> impl Iterator<Item = DomainId> + '_ {
 
 pub fn key_state(state: &State, worker: WorkerId, domain: DomainId) -> Option<KeyState> {
     Some(state.workers.get(&worker)?.keys.get(&domain)?.state)
+}
+
+/// The keys that the worker's probes are to find, for each domain in which it has one and that may be reserved.
+pub fn expected_keys(state: &State, worker: WorkerId) -> BTreeMap<DomainId, ExpectedKeys> {
+    let mut expected = BTreeMap::new();
+    for (domain, own) in state.workers.get(&worker).into_iter().flat_map(|row| &row.keys) {
+        let is_on = of(state, *domain).is_some_and(|row| row.may_be_reserved && !row.is_closing);
+        if !is_on || !own.state.allows_work() || state.meta.feature_level < LEVEL_10 {
+            continue;
+        }
+        let keys = state.workers.values().filter_map(|row| row.keys.get(domain));
+        let all = keys.filter(|key| key.state != KeyState::Revoked).map(|key| key.value).collect();
+        expected.insert(*domain, ExpectedKeys { own: own.value, all });
+    }
+    expected
 }
 
 /// Whether the grant ends only when its host's key is revoked.

@@ -93,6 +93,7 @@ fn flaw(assignment: &Assignment, identity: PoolIdentity) -> Option<&'static str>
         | Order::ScanRecords(_)
         | Order::InspectLuns(_)
         | Order::MapVolumes(_)
+        | Order::CheckKeys(_)
         | Order::InitLeases(InitLeases { files: LeaseFiles::Volume { .. }, .. }) => NEVER_ASSIGNED,
         _ => None,
     }

@@ -116,6 +116,7 @@ async fn dispatch<S: Storage>(storage: &S, order: &Order, context: &mut OrderCon
         Order::Live(order) => Done::Live(Box::pin(run_live(domains, order, context)).await?),
         Order::MapVolumes(order) => Done::Mapped(block::map_volumes(storage, order, context.run_dir.as_deref()).await?),
         Order::ChangeKeys(order) => blocks.change_keys(order).await.map(|()| Done::DomainChanged)?,
+        Order::CheckKeys(order) => Done::KeysChecked(blocks.check_keys(order).await?),
         Order::SealVolume(order) => Done::Sealed(blocks.seal(order).await?),
         Order::ScanRecords(order) => Done::Scanned(blocks.scan(order).await?),
         Order::ReleaseExtents(_) | Order::Noop => {

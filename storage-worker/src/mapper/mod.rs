@@ -3,11 +3,13 @@
 //!
 //! - `protocol`: the requests, and the worker's side of the socket.
 //! - `service`: checks and answers them.
-//! - `device_mapper`, `reservations`: the kernel's interfaces.
+//! - `device_mapper`, `reservations`, `scsi`, `paths`: the kernel's interfaces.
 
 mod device_mapper;
+mod paths;
 mod protocol;
 mod reservations;
+mod scsi;
 mod service;
 
 pub use device_mapper::DeviceMapper;

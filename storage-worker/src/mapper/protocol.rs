@@ -5,6 +5,8 @@ use crate::driver::LvmError;
 use rustix::net::SendAncillaryBuffer;
 use rustix::net::SendAncillaryMessage;
 use rustix::net::SendFlags;
+use sdm_proto::block::LunFault;
+use sdm_proto::order::ExpectedKeys;
 use serde::Deserialize;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -50,6 +52,8 @@ pub enum Request {
 pub(super) enum LunRequest {
     /// The caller sends its standard output along, which `lvm` holds as a lock.
     RunLvm(LvmCall),
+    /// Fails instead of waiting for a LUN that hangs.
+    CheckKeys { luns: Vec<String>, expected: ExpectedKeys },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,6 +101,11 @@ pub fn ask(request: &Request) -> io::Result<Vec<Device>> {
 /// It asks for a list, which does not hang with a LUN.
 pub fn is_running() -> bool {
     exchange::<Vec<Device>>(&Request::List { prefix: "sdm-none".to_owned() }, &[]).is_ok()
+}
+
+/// Compares the reservations of a domain's LUNs with what the cluster expects.
+pub fn check_keys(luns: Vec<String>, expected: ExpectedKeys) -> io::Result<Vec<LunFault>> {
+    exchange(&LunRequest::CheckKeys { luns, expected }, &[])?.map_err(io::Error::other)
 }
 
 /// Has the mapper run `lvm`, which it kills if this process ends first.

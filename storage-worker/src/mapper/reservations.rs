@@ -1,6 +1,11 @@
-//! The ioctls of <linux/pr.h>, for the type "write exclusive, all registrants". Under multipath they act on all paths.
+//! The ioctls of <linux/pr.h>, for the type "write exclusive, all registrants". They are sent to single paths of a LUN.
 
 use super::KeyAction;
+use super::paths::open_paths;
+use super::scsi;
+use super::scsi::TRIES;
+use sdm_proto::block::LunFaultKind;
+use sdm_proto::order::ExpectedKeys;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
@@ -11,14 +16,13 @@ const PREEMPT_ABORT: u32 = 204;
 const CLEAR: u32 = 205;
 
 const WRITE_EXCLUSIVE_ALL_REGISTRANTS: u32 = 5;
+/// SCSI has another number for that type than Linux.
+const SCSI_WRITE_EXCLUSIVE_ALL_REGISTRANTS: u8 = 7;
 const IGNORE_OLD_KEY: u32 = 1;
 
 // The low byte of a result is SCSI's status.
 const CHECK_CONDITION: i32 = 0x02;
 const CONFLICT: i32 = 0x18;
-
-/// The first command after another host's change fails with a unit attention.
-const TRIES: usize = 4;
 
 /// The text of the error that says that this host is not registered.
 pub const KEY_LOST: &str = "the storage does not know this host's key, or another program has reserved the LUN";
@@ -47,27 +51,88 @@ fn send(lun: &File, command: u32, keys: &[u64], numbers: [u32; 2]) -> io::Result
     Err(io::Error::other(format!("the storage answered with the status {result:#x}")))
 }
 
-pub(super) fn change_keys(path: &str, key: u64, action: &KeyAction) -> io::Result<()> {
-    let lun = File::open(path)?;
-    let require = |command, keys: &[u64], numbers| match send(&lun, command, keys, numbers)? {
-        true => Ok(()),
-        false => Err(io::Error::other(KEY_LOST)),
-    };
+/// Returns whether the path is registered with the key. It then also reserves the LUN, unless that is done.
+fn reserve(path: &File, key: u64) -> io::Result<bool> {
+    send(path, RESERVE, &[key], [WRITE_EXCLUSIVE_ALL_REGISTRANTS, 0])
+}
 
-    let reserve = || require(RESERVE, &[key], [WRITE_EXCLUSIVE_ALL_REGISTRANTS, 0]);
+pub(super) fn change_keys(lun: &str, key: u64, action: &KeyAction) -> io::Result<()> {
+    let paths = open_paths(lun)?;
     match action {
-        KeyAction::Register => require(REGISTER, &[0, key], [IGNORE_OLD_KEY, 0]),
-        KeyAction::Clear => require(CLEAR, &[key], [0, 0]),
-        KeyAction::Reserve { revoked } => {
-            reserve()?;
-            // The key 0 would remove all other hosts.
-            for other in revoked.iter().filter(|other| **other != 0) {
-                // A conflict means that the key is gone already, provided that this host is still registered.
-                if !send(&lun, PREEMPT_ABORT, &[key, *other], [WRITE_EXCLUSIVE_ALL_REGISTRANTS, 0])? {
-                    reserve()?;
-                }
-            }
-            Ok(())
+        KeyAction::Register => {
+            // One path is enough to work. A later check finds the others when they are back.
+            let results: Vec<_> =
+                paths.iter().map(|path| send(path, REGISTER, &[0, key], [IGNORE_OLD_KEY, 0])).collect();
+            first_success(results)
         }
+        KeyAction::Clear => first_success(paths.iter().map(|path| send(path, CLEAR, &[key], [0, 0]))),
+        KeyAction::Reserve { revoked } => first_success(paths.iter().map(|path| revoke(path, key, revoked))),
+    }
+}
+
+/// Reserves the LUN, and removes these keys. Returns false if the path is not registered.
+fn revoke(path: &File, key: u64, revoked: &[u64]) -> io::Result<bool> {
+    if !reserve(path, key)? {
+        return Ok(false);
+    }
+    // The key 0 would remove all other hosts.
+    for other in revoked.iter().filter(|other| **other != 0) {
+        let is_removed = send(path, PREEMPT_ABORT, &[key, *other], [WRITE_EXCLUSIVE_ALL_REGISTRANTS, 0])?;
+        // A conflict means that the key is gone already, provided that this path is still registered.
+        if !is_removed && !reserve(path, key)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Stops at the first path on which a command has succeeded. The key counts as lost only if each path had a conflict.
+fn first_success(results: impl IntoIterator<Item = io::Result<bool>>) -> io::Result<()> {
+    let mut failure = io::Error::other(KEY_LOST);
+    for result in results {
+        match result {
+            Ok(true) => return Ok(()),
+            Ok(false) => {}
+            Err(error) => failure = error,
+        }
+    }
+    Err(failure)
+}
+
+/// Compares a LUN's reservation and keys with what the cluster expects. It changes nothing.
+pub(super) fn check_keys(lun: &str, expected: &ExpectedKeys) -> io::Result<Option<LunFaultKind>> {
+    let paths = open_paths(lun)?;
+    let mut readings = paths.iter().map(|path| Ok((scsi::read_reservation(path)?, scsi::read_keys(path)?)));
+    let reading = readings.find_map(io::Result::ok);
+    let (reservation, keys) = reading.ok_or_else(|| io::Error::other("no path lets the reservation be read"))?;
+    if let Some(fault) = fault_of(reservation, &keys, expected.own) {
+        return Ok(Some(fault));
+    }
+    // The list does not say which paths have the key. A path that fails is not compared.
+    if paths.iter().any(|path| matches!(reserve(path, expected.own), Ok(false))) {
+        return Ok(Some(LunFaultKind::PathNotRegistered));
+    }
+    Ok(keys.iter().any(|key| !expected.all.contains(key)).then_some(LunFaultKind::UnknownKey))
+}
+
+fn fault_of(reservation: Option<u8>, keys: &[u64], own: u64) -> Option<LunFaultKind> {
+    match reservation {
+        None => Some(LunFaultKind::NotReserved),
+        Some(SCSI_WRITE_EXCLUSIVE_ALL_REGISTRANTS) if keys.contains(&own) => None,
+        Some(SCSI_WRITE_EXCLUSIVE_ALL_REGISTRANTS) => Some(LunFaultKind::KeyRemoved),
+        Some(_) => Some(LunFaultKind::ForeignReservation),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dead_path_neither_fails_a_command_nor_proves_a_lost_key() {
+        let dead = || Err(io::Error::other("dead"));
+        assert!(first_success([dead(), Ok(false), Ok(true)]).is_ok());
+        assert_eq!(first_success([dead(), Ok(false)]).unwrap_err().to_string(), "dead");
+        assert_eq!(first_success([Ok(false), Ok(false)]).unwrap_err().to_string(), KEY_LOST);
     }
 }

@@ -12,9 +12,13 @@ use rustix::event::Timespec;
 use rustix::net::RecvAncillaryBuffer;
 use rustix::net::RecvAncillaryMessage;
 use rustix::net::RecvFlags;
+use sdm_proto::block::LunFault;
+use sdm_proto::order::ExpectedKeys;
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::fs::File;
 use std::io;
 use std::io::IoSliceMut;
 use std::io::Read;
@@ -29,11 +33,15 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::PoisonError;
+use std::sync::mpsc;
 use std::time::Duration;
 
 /// Enough for the longest text of a volume group.
 const REQUEST_BYTES_MAX: u64 = 256 << 20;
 const TRANSFER_WAIT: Duration = Duration::from_secs(5);
+
+/// A check of keys is part of a domain's probe, which may take 6 s.
+const CHECK_WAIT: Duration = Duration::from_secs(2);
 
 /// The kernel's limit for a name is 127 bytes, and that for the UUID, which repeats the name, is little more.
 const NAME_BYTES_MAX: usize = 120;
@@ -62,12 +70,14 @@ pub struct Service {
     backend: Box<dyn Backend>,
     /// The last table of each device. Each has its own lock, because a load hangs with its LUN.
     tables: Mutex<BTreeMap<String, Arc<Mutex<Option<Table>>>>>,
+    /// The keys whose check is running.
+    checked_keys: Arc<Mutex<BTreeSet<u64>>>,
 }
 
 impl Service {
     #[must_use]
     pub fn new(backend: Box<dyn Backend>) -> Self {
-        Self { backend, tables: Mutex::default() }
+        Self { backend, tables: Mutex::default(), checked_keys: Arc::default() }
     }
 
     /// Serves each connection on a thread of its own, until accepting fails.
@@ -92,6 +102,10 @@ impl Service {
                     let _luns = pin_luns_of(&mut request, user)?;
                     serde_json::to_value(self.answer(&request)?)?
                 }
+                AnyRequest::Luns(LunRequest::CheckKeys { mut luns, expected }) => {
+                    let pinned = pin_luns(luns.iter_mut().collect(), user)?;
+                    serde_json::to_value(self.check_keys(luns, pinned, expected)?)?
+                }
                 AnyRequest::Luns(LunRequest::RunLvm(mut call)) => {
                     let _luns = pin_luns(call.devices.iter_mut().collect(), user)?;
                     let lock = descriptor.ok_or_else(|| io::Error::other("the request lacks the caller's lock"))?;
@@ -102,6 +116,24 @@ impl Service {
         };
         let reply = answer().map_err(|error| error.to_string());
         stream.write_all(&serde_json::to_vec(&reply)?)
+    }
+
+    /// Returns the first LUN with each kind of fault. A path that has just failed holds a command until its transport gives
+    /// up, so a thread of its own sends the commands, and no second check with the same key starts meanwhile.
+    fn check_keys(&self, luns: Vec<String>, pinned: Vec<File>, expected: ExpectedKeys) -> io::Result<Vec<LunFault>> {
+        let hung = || io::Error::other("a path does not answer");
+        let (running, key) = (Arc::clone(&self.checked_keys), expected.own);
+        if !running.lock().unwrap_or_else(PoisonError::into_inner).insert(key) {
+            return Err(hung());
+        }
+        let (sender, result) = mpsc::channel();
+        std::thread::spawn(move || {
+            let faults = find_key_faults(&luns, &expected);
+            drop(pinned);
+            running.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
+            _ = sender.send(faults);
+        });
+        result.recv_timeout(CHECK_WAIT).map_err(|_| hung())?
     }
 
     pub fn answer(&self, request: &Request) -> io::Result<Vec<Device>> {
@@ -141,6 +173,18 @@ impl Service {
     }
 }
 
+fn find_key_faults(luns: &[String], expected: &ExpectedKeys) -> io::Result<Vec<LunFault>> {
+    let mut faults = Vec::<LunFault>::new();
+    for (lun, path) in (0..=u8::MAX).zip(luns) {
+        if let Some(kind) = super::reservations::check_keys(path, expected)?
+            && faults.iter().all(|known| known.kind != kind)
+        {
+            faults.push(LunFault { kind, lun });
+        }
+    }
+    Ok(faults)
+}
+
 /// Reads a request, and the descriptor that came with its first byte.
 fn receive(stream: &UnixStream) -> io::Result<(Vec<u8>, Option<OwnedFd>)> {
     let mut bytes = vec![0];
@@ -166,7 +210,7 @@ fn is_shortened(old: &Table, new: &Table) -> bool {
     old.writable && new.writable && bytes(new) < bytes(old)
 }
 
-fn pin_luns_of(request: &mut Request, user: u32) -> io::Result<Vec<std::fs::File>> {
+fn pin_luns_of(request: &mut Request, user: u32) -> io::Result<Vec<File>> {
     match request {
         Request::Load { table, .. } => {
             pin_luns(table.segments.iter_mut().map(|segment| &mut segment.lun).collect(), user)
@@ -178,7 +222,7 @@ fn pin_luns_of(request: &mut Request, user: u32) -> io::Result<Vec<std::fs::File
 
 /// Replaces each LUN's path by that of an open descriptor, so that the device which is used is the one that was
 /// checked. Otherwise the worker could read and write any device of the host.
-fn pin_luns(luns: Vec<&mut String>, user: u32) -> io::Result<Vec<std::fs::File>> {
+fn pin_luns(luns: Vec<&mut String>, user: u32) -> io::Result<Vec<File>> {
     if luns.is_empty() {
         return Err(io::Error::other("the request names no LUN"));
     }
@@ -186,7 +230,7 @@ fn pin_luns(luns: Vec<&mut String>, user: u32) -> io::Result<Vec<std::fs::File>>
     for lun in luns {
         if !files.contains_key(lun) {
             let flags = rustix::fs::OFlags::PATH | rustix::fs::OFlags::CLOEXEC;
-            let file = std::fs::File::from(rustix::fs::open(&*lun, flags, rustix::fs::Mode::empty())?);
+            let file = File::from(rustix::fs::open(&*lun, flags, rustix::fs::Mode::empty())?);
             let found = file.metadata()?;
             if !found.file_type().is_block_device() {
                 return Err(io::Error::other(format!("the LUN {lun} is no block device, so no guest can use it")));

@@ -81,6 +81,8 @@ pub enum Done {
     Scanned(RecordPage),
     Mapped(MappedDevices),
     Sealed(SealedVolume),
+    /// `None` if the reservations could not be read.
+    KeysChecked(Option<Vec<LunFault>>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

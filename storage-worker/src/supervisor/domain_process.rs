@@ -7,7 +7,9 @@ use crate::data_dir::ChildrenLock;
 use crate::gateway::Outbox;
 use crate::metrics::WorkerMetrics;
 use crate::order;
+use crate::order::CheckKeys;
 use crate::order::DomainRoot;
+use crate::order::ExpectedKeys;
 use crate::order::Order;
 use crate::order::Outcome;
 use crate::process::IoProcess;
@@ -15,6 +17,7 @@ use crate::process::IoProcesses;
 use crate::process::ORDERS_MAX;
 use crate::process::OrderEnd;
 use crate::process::RunningOrder;
+use sdm_proto::block::LunFault;
 use sdm_proto::reason::Reason;
 use sdm_proto::runtime::Clock;
 use std::sync::Arc;
@@ -28,6 +31,9 @@ use tokio::time::Instant;
 
 /// Time between two probes.
 const PROBE_INTERVAL_MS: u64 = 2_000;
+
+/// The time between two checks of a domain's SCSI reservations. Each one sends a command on every path.
+const KEYS_INTERVAL_MS: u64 = 10_000;
 
 /// The delay before a failed probe is repeated.
 const CONFIRM_MS: u64 = 500;
@@ -69,6 +75,7 @@ pub(super) struct DomainProcess {
     steps: mpsc::Sender<Step>,
     slots: Arc<Semaphore>,
     probing: Arc<watch::Sender<bool>>,
+    expected_keys: Arc<watch::Sender<Option<ExpectedKeys>>>,
     killing: Arc<Notify>,
 }
 
@@ -90,6 +97,7 @@ impl DomainProcesses {
         let (steps, waiting) = mpsc::channel(STEPS_WAITING_MAX);
         let killing = Arc::new(Notify::new());
         let (probing, probing_seen) = watch::channel(false);
+        let expected_keys = Arc::new(watch::Sender::new(None));
         let watched = WatchedDomain {
             id: root.domain.to_string(),
             root,
@@ -103,10 +111,13 @@ impl DomainProcesses {
             next_probe_ms: 0,
             children: Arc::new(Semaphore::new(CHILDREN_MAX)),
             seen: Reachability::default(),
+            expected_keys: expected_keys.subscribe(),
+            key_faults: Vec::new(),
+            next_keys_ms: 0,
         };
         tokio::spawn(watched.run());
         let slots = Arc::new(Semaphore::new(STEPS_MAX));
-        DomainProcess { steps, slots, probing: Arc::new(probing), killing }
+        DomainProcess { steps, slots, probing: Arc::new(probing), expected_keys, killing }
     }
 }
 
@@ -133,6 +144,11 @@ impl DomainProcess {
         *self.probing.borrow()
     }
 
+    /// With keys, the probes also check the domain's SCSI reservations.
+    pub(super) fn expect_keys(&self, keys: Option<ExpectedKeys>) {
+        self.expected_keys.send_replace(keys);
+    }
+
     pub(super) fn probe(&self, wanted: bool) {
         self.probing.send_if_modified(|probing| std::mem::replace(probing, wanted) != wanted);
     }
@@ -153,6 +169,10 @@ struct WatchedDomain {
     next_probe_ms: u64,
     children: Arc<Semaphore>,
     seen: Reachability,
+    expected_keys: watch::Receiver<Option<ExpectedKeys>>,
+    /// What the last check of the keys has found, and when the next one is due.
+    key_faults: Vec<LunFault>,
+    next_keys_ms: u64,
 }
 
 enum Event {
@@ -181,7 +201,10 @@ impl WatchedDomain {
                 }
                 Event::ProbeEnded(end) => {
                     self.probe = None;
-                    self.on_probe(found(end));
+                    match end {
+                        OrderEnd::Outcome(Outcome::Done(order::Done::KeysChecked(faults))) => self.on_keys(faults),
+                        end => self.on_probe(found(end)),
+                    }
                 }
                 Event::Timer => self.on_timer().await,
             }
@@ -252,7 +275,7 @@ impl WatchedDomain {
         self.probe_begun = Instant::now();
         match self.process().await {
             Ok(process) => {
-                let probe = process.submit(Order::ProbeDomain(self.root.clone())).await;
+                let probe = process.submit(self.next_probe()).await;
                 self.probe = Some((probe, self.from.clock.now_ms() + PROBE_DEADLINE_MS));
             }
             Err(error @ NotStarted::Hung) => self.on_probe(Probe::Hung { message: error.to_string() }),
@@ -260,10 +283,38 @@ impl WatchedDomain {
         }
     }
 
-    fn on_probe(&mut self, probe: Probe) {
+    /// A check of the keys takes the place of a probe, and the probe follows at once.
+    fn next_probe(&mut self) -> Order {
+        let (domain, now_ms) = (self.root.clone(), self.from.clock.now_ms());
+        let is_due = now_ms >= self.next_keys_ms && self.seen.shown_reachable() == Some(true);
+        match self.expected_keys.borrow().clone() {
+            Some(expected) if is_due => {
+                // A fault is normally repaired within moments, and its warning is to end with it.
+                self.next_keys_ms =
+                    now_ms + if self.key_faults.is_empty() { KEYS_INTERVAL_MS } else { PROBE_INTERVAL_MS };
+                return Order::CheckKeys(CheckKeys { domain, expected });
+            }
+            Some(_) => {}
+            None => self.key_faults.clear(),
+        }
+        Order::ProbeDomain(domain)
+    }
+
+    /// Faults stay reported while the reservations cannot be read.
+    fn on_keys(&mut self, faults: Option<Vec<LunFault>>) {
+        if let Some(faults) = faults {
+            self.key_faults = faults;
+        }
+        self.next_keys_ms = self.next_keys_ms.max(self.from.clock.now_ms() + PROBE_INTERVAL_MS);
+    }
+
+    fn on_probe(&mut self, mut probe: Probe) {
         let now_ms = self.from.clock.now_ms();
         if !*self.probing.borrow() {
             return;
+        }
+        if let Probe::Good(report) = &mut probe {
+            report.lun_faults.extend(&self.key_faults);
         }
         let (path, is_good) = (self.root.path().display().to_string(), matches!(probe, Probe::Good(_)));
         self.from.metrics.record_probe(&self.id, path, is_good, self.probe_begun.elapsed());

@@ -264,7 +264,9 @@ impl Supervisor {
             match read_domain(target, identity) {
                 Ok(root) if self.reach.covers(root.path()) => {
                     probed.insert(root.domain);
-                    self.domain(root).probe(true);
+                    let process = self.domain(root);
+                    process.expect_keys(sdm_proto::order::wire::decoded(&target.expected_keys).ok());
+                    process.probe(true);
                 }
                 Ok(_) => {}
                 Err(error) => tracing::warn!(domain = target.domain_id, %error, "a domain cannot be probed"),

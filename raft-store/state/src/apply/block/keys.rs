@@ -23,6 +23,7 @@ use crate::tables::reservations::Reservation;
 use crate::tables::reservations::ReservationTask;
 use crate::tables::work::Report;
 use crate::tables::workers::Worker;
+use sdm_proto::block::LunFaultKind;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::reason::Reason;
@@ -104,6 +105,24 @@ pub(super) fn renew_all(state: &mut State, context: &mut ApplyContext, domain: D
             (key.token, key.failures) = (context.next_token(state), Failures::default());
         }
         put_key(state, worker, domain, key);
+    }
+}
+
+/// Repairs what a worker's probe has found, as far as that cannot undo another program's decision. A host that registers
+/// again is not revoked meanwhile.
+pub(in crate::apply) fn repair(state: &mut State, context: &mut ApplyContext, worker: WorkerId, domain: DomainId) {
+    let Some(row) = state.workers.get(&worker) else { return };
+    let is_settled = reservations::of(state, domain).is_some_and(|row| row.is_reserved && !row.is_closing);
+    let Some(key) = row.keys.get(&domain).filter(|key| key.state == KeyState::Registered && is_settled) else { return };
+    let has =
+        |kind| row.domains.get(&domain).is_some_and(|probe| probe.lun_faults.iter().any(|fault| fault.kind == kind));
+    if has(LunFaultKind::KeyRemoved) || has(LunFaultKind::ForeignReservation) {
+        return;
+    }
+    if has(LunFaultKind::NotReserved) {
+        renew_all(state, context, domain, 0);
+    } else if has(LunFaultKind::PathNotRegistered) {
+        put_key(state, worker, domain, HostKey { registered_luns: 0, ..key.clone() });
     }
 }
 

@@ -126,6 +126,9 @@ impl State {
             }
         }
         self.put_worker(worker);
+        for item in items {
+            keys::repair(self, context, id, item.domain);
+        }
         context.workers_changed = true;
         self.wake_late_writer(id);
         let attempts: Vec<_> = self.attempts_of(id).collect();

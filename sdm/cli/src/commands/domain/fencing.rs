@@ -27,7 +27,7 @@ pub enum FencingCommand {
     /// Give each host a key, and reserve the domain's LUNs for those keys
     ///
     /// From then on, the storage rejects the writes of a fenced host. Each host needs sdm-mapper. Running VMs are not
-    /// affected. Repeat the command after a LUN got new paths, or the storage lost its reservations.
+    /// affected. Repeating the command makes all hosts register again.
     #[command(after_help = "Example: sdm domain fencing enable san1")]
     Enable(FencedDomain),
     /// Clear the reservations and the keys of the domain's LUNs

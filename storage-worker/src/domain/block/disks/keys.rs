@@ -1,4 +1,4 @@
-//! Changes the SCSI reservations of a domain's LUNs, and frees the sanlock leases of the hosts that this has fenced.
+//! Checks and changes the SCSI reservations of a domain's LUNs, and frees the sanlock leases of the hosts that this has fenced.
 
 use super::BLOCK_BYTES;
 use super::devices::ask;
@@ -12,16 +12,30 @@ use crate::domain::block::layout::MIB;
 use crate::domain::block::lifecycle::leases::initialize;
 use crate::driver::Storage;
 use crate::lease::format;
+use crate::mapper;
 use crate::mapper::KEY_LOST;
 use crate::mapper::KeyAction;
 use crate::mapper::Request;
 use crate::order::ChangeKeys;
+use crate::order::CheckKeys;
 use crate::order::KeyChange;
 use crate::order::RevokedHost;
+use sdm_proto::block::LunFault;
 use sdm_proto::guests::device_prefix;
 use sdm_proto::reason::Reason;
 
 impl<S: Storage> BlockDomains<'_, S> {
+    /// `None` if the mapper cannot read the reservations, as on storage that is not SCSI.
+    pub async fn check_keys(&self, order: &CheckKeys) -> Result<Option<Vec<LunFault>>, DomainError> {
+        let luns = Luns::open(self.storage, &order.domain).await?;
+        if !luns.all[0].properties()?.is_device {
+            return Ok(None);
+        }
+        let paths = luns.all.iter().map(|lun| lun.path().to_owned()).collect();
+        let faults = mapper::check_keys(paths, order.expected.clone());
+        Ok(faults.inspect_err(|error| tracing::debug!(%error, "cannot read the SCSI reservations")).ok())
+    }
+
     pub async fn change_keys(&self, order: &ChangeKeys) -> Result<(), DomainError> {
         // A restored cluster needs a key before it can take the domain over.
         let luns = Luns::open_in_pool(self.storage, &order.domain).await?;
