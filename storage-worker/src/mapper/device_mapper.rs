@@ -2,6 +2,7 @@
 
 use super::Backend;
 use super::Device;
+use super::FORMER_NODES;
 use super::NODES;
 use super::Table;
 use rustix::fs::FileType;
@@ -56,8 +57,14 @@ impl DeviceMapper {
         let control = fs::File::options().read(true).write(true).open(CONTROL);
         let control =
             control.map_err(|error| io::Error::new(error.kind(), format!("cannot open {CONTROL}: {error}")))?;
-        fs::create_dir_all(NODES)?;
-        fs::set_permissions(NODES, fs::Permissions::from_mode(0o755))?;
+        let create =
+            || fs::create_dir_all(NODES).and_then(|()| fs::set_permissions(NODES, fs::Permissions::from_mode(0o755)));
+        create().map_err(|error| io::Error::new(error.kind(), format!("cannot create {NODES}: {error}")))?;
+        for entry in fs::read_dir(FORMER_NODES).into_iter().flatten() {
+            let entry = entry?;
+            make_node(&entry.file_name().to_string_lossy(), entry.metadata()?.rdev())?;
+        }
+        remove_former_directory();
         Ok(Self { control })
     }
 
@@ -90,6 +97,20 @@ impl DeviceMapper {
             result => result.map(Some),
         }
     }
+}
+
+fn make_node(name: &str, device: u64) -> io::Result<()> {
+    let node = Path::new(NODES).join(name);
+    if !fs::symlink_metadata(&node).is_ok_and(|found| found.rdev() == device) {
+        _ = fs::remove_file(&node);
+        rustix::fs::mknodat(rustix::fs::CWD, &node, FileType::BlockDevice, Mode::empty(), device)?;
+    }
+    fs::set_permissions(node, fs::Permissions::from_mode(0o660))
+}
+
+/// This fails unless the path is an empty directory.
+fn remove_former_directory() {
+    _ = fs::remove_dir(FORMER_NODES);
 }
 
 /// The `struct dm_target_spec` of each segment, with its parameters.
@@ -134,20 +155,15 @@ impl Backend for DeviceMapper {
         self.call(LOAD_TABLE, name, if table.writable { 0 } else { READ_ONLY }, targets, &data)?;
         // The resume also suspends, so a mapper that is killed never leaves the device suspended.
         self.call(RESUME, name, SKIP_LOCKFS, 0, &[])?;
-        let (node, device) = (
-            Path::new(NODES).join(name),
-            status[DEVICE_AT..].first_chunk().map_or(0, |bytes| u64::from_ne_bytes(*bytes)),
-        );
-        if !fs::symlink_metadata(&node).is_ok_and(|found| found.rdev() == device) {
-            _ = fs::remove_file(&node);
-            rustix::fs::mknodat(rustix::fs::CWD, &node, FileType::BlockDevice, Mode::empty(), device)?;
-        }
-        fs::set_permissions(node, fs::Permissions::from_mode(0o660))
+        make_node(name, status[DEVICE_AT..].first_chunk().map_or(0, |bytes| u64::from_ne_bytes(*bytes)))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
         self.call_if_present(REMOVE, name)?;
-        _ = fs::remove_file(Path::new(NODES).join(name));
+        for directory in [NODES, FORMER_NODES] {
+            _ = fs::remove_file(Path::new(directory).join(name));
+        }
+        remove_former_directory();
         Ok(())
     }
 

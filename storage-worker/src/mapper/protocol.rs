@@ -18,11 +18,21 @@ use std::mem::MaybeUninit;
 use std::os::fd::AsFd;
 use std::os::fd::BorrowedFd;
 use std::os::unix::net::UnixStream;
+use std::path::Path;
 
 pub const SOCKET: &str = "/run/sdm-mapper/mapper.sock";
 
-/// The directory of the device nodes.
-pub const NODES: &str = "/dev/sdm";
+/// The directory of the device nodes. No driver names a device like that.
+pub const NODES: &str = "/dev/sdm-volumes";
+
+/// The directory of release 0.3, which is also the kernel's name for the 13th SCSI disk. A VM that runs through the upgrade
+/// has that path in its namespace and its AppArmor profile, so its nodes stay there until its devices are removed.
+pub const FORMER_NODES: &str = "/dev/sdm";
+
+/// Where this host's mapper creates nodes. It is of release 0.3 until it is restarted after an upgrade.
+pub fn nodes_directory() -> &'static str {
+    if !Path::new(NODES).is_dir() && Path::new(FORMER_NODES).is_dir() { FORMER_NODES } else { NODES }
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
@@ -92,7 +102,10 @@ pub struct Device {
 pub fn ask(request: &Request) -> io::Result<Vec<Device>> {
     let reply = exchange(request, &[]);
     // A host on which the mapper has never run must be able to let go of a disk.
-    if reply.is_err() && matches!(request, Request::List { .. }) && matches!(std::fs::exists(NODES), Ok(false)) {
+    if reply.is_err()
+        && matches!(request, Request::List { .. })
+        && matches!(std::fs::exists(nodes_directory()), Ok(false))
+    {
         return Ok(Vec::new());
     }
     reply?.map_err(io::Error::other)

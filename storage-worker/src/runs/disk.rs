@@ -21,6 +21,7 @@ use super::hook::QUEUED_CALLS_MAX;
 use super::socket;
 use crate::hypervisor::paths;
 use crate::mapper::Device;
+use crate::mapper::FORMER_NODES;
 use crate::mapper::Request;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -189,7 +190,9 @@ impl Links for DiskLinks {
         for entry in fs::read_dir(&directory)? {
             let (entry, path) = entry.map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path()))?;
             match fs::read_link(&path) {
-                Ok(target) if entries.get(&entry) == Some(&target) => _ = missing.remove(&entry),
+                Ok(target) if entries.get(&entry).is_some_and(|wanted| is_same_device(&target, wanted)) => {
+                    _ = missing.remove(&entry)
+                }
                 Ok(_) => fs::remove_file(path)?,
                 // Another program's file, such as an overlay.
                 Err(_) => {}
@@ -209,6 +212,12 @@ impl Links for DiskLinks {
         let _ = fs::remove_dir(self.directory.root.join(name.domain.to_string()));
         Ok(())
     }
+}
+
+/// A link to a node of release 0.3 stays, because libvirt derives a running VM's AppArmor rules from it.
+fn is_same_device(target: &Path, wanted: &Path) -> bool {
+    let is_former = target.parent() == Some(FORMER_NODES.as_ref()) && target.file_name() == wanted.file_name();
+    target == wanted || (is_former && target.exists())
 }
 
 fn suffix(kind: NoteKind) -> &'static str {

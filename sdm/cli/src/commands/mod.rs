@@ -146,7 +146,7 @@ pub enum Command {
     Hook(HookCommand),
     /// Create the devices of block volumes for this host's worker
     ///
-    /// The unit sdm-mapper.service runs it as root. Its socket and the nodes in /dev/sdm get the group of the process.
+    /// The unit sdm-mapper.service runs it as root. Its socket and the nodes in /dev/sdm-volumes get the group of the process.
     /// It maps only LUNs that belong to the caller. The devices stay when it stops, but no thin disk grows meanwhile.
     Mapper,
     /// Generate a timestamped id for --request-id

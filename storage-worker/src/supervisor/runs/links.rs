@@ -2,7 +2,7 @@
 //! than all earlier sets, so a link never moves back. Without a set, nothing changes.
 
 use crate::assignment::AllowedPaths;
-use crate::mapper::NODES;
+use crate::mapper::nodes_directory;
 use crate::order::DomainRoot;
 use crate::order::LiveOrder;
 use crate::order::PoolIdentity;
@@ -187,12 +187,13 @@ fn link_failure(domain: &str, disk: &str, cause: &str) -> Refusal {
 /// The links from the volumes of each disk to their devices.
 fn device_links(told: &[HostVolumes]) -> BTreeMap<LinkName, BTreeMap<String, PathBuf>> {
     let mut links = BTreeMap::<_, BTreeMap<_, _>>::new();
+    let nodes = nodes_directory();
     for (domain, volume) in told.iter().flat_map(|told| told.volumes.iter().map(|volume| (told.domain.domain, volume)))
     {
         let (id, device) = (volume.allocation.volume, device_name(domain, volume.allocation.id));
         for &disk in &volume.disks {
             let entries =
-                volume.suffixes().map(|suffix| (format!("{id}{suffix}"), format!("{NODES}/{device}{suffix}").into()));
+                volume.suffixes().map(|suffix| (format!("{id}{suffix}"), format!("{nodes}/{device}{suffix}").into()));
             links.entry(LinkName { domain, disk }).or_default().extend(entries);
         }
     }

@@ -246,7 +246,8 @@ impl Volumes {
                         && volume.mode != MapMode::ReadOnly
                         && devices.iter().any(|it| it.name == name && it.is_open)
                     {
-                        let message = format!("a process has the device {}/{name} open", crate::mapper::NODES);
+                        let message =
+                            format!("a process has the device {}/{name} open", crate::mapper::nodes_directory());
                         return Err(Refusal::new(Class::Precondition, Reason::VolumeInUse, message)
                             .hint("find it with fuser, and end it"));
                     }
