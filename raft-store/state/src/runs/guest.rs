@@ -82,10 +82,11 @@ impl Condition {
             }
             Self::Reported(Halt::NoSpace) => format!(
                 "free space, or move the disk, and the guest resumes: sdm disk move DISK --to DOMAIN; if sdm does not \
-                 manage the full disk, free space and run on host {host}: virsh resume {vm}"
+                 manage the full disk, free space and run: sdm vm resume {vm}"
             ),
             Self::Reported(Halt::IoError) => format!(
-                "find the disk on host {host}: virsh domblkerror {vm}; when its storage works again: virsh resume {vm}"
+                "find the disk on host {host}: virsh domblkerror {vm}; the guest resumes when that host reaches its \
+                 domains again, or with: sdm vm resume {vm}"
             ),
             Self::Reported(Halt::Paused) => format!("see the reason on host {host}: virsh domstate --reason {vm}"),
             Self::Reported(Halt::Frozen) => {

@@ -1,4 +1,5 @@
-//! Reports the guests that are paused or frozen, and resumes those that QEMU paused for lack of space.
+//! Reports the guests that are paused or frozen, and resumes those that QEMU paused, once their storage has space or
+//! works again.
 
 use super::VmHost;
 use super::links::View;
@@ -7,6 +8,7 @@ use crate::hypervisor::Call;
 use crate::hypervisor::HypervisorError;
 use crate::hypervisor::Pause;
 use crate::hypervisor::VmState;
+use crate::order::DomainReport;
 use crate::order::Done;
 use crate::order::Order;
 use crate::order::Outcome;
@@ -18,6 +20,7 @@ use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::GuestState;
 use sdm_proto::wire::internal::v1::run_request::Request;
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use uuid::Uuid;
 
@@ -30,6 +33,9 @@ const AT_ONCE: usize = 4;
 /// The least time between two resumes of a guest. Storage can report free space and still refuse a write.
 const RESUME_AGAIN_MS: u64 = 10_000;
 
+/// After an error that the probes do not show, such as a bad sector, the time between resumes doubles up to this.
+const RESUME_AGAIN_MAX_MS: u64 = 300_000;
+
 /// As long as a domain's probe may take.
 const PROBE_WAIT_MS: u64 = 6_000;
 
@@ -38,6 +44,8 @@ const PROBE_WAIT_MS: u64 = 6_000;
 struct Memory {
     seen: GuestState,
     resume_from_ms: u64,
+    /// The wait that followed the last resume after an I/O error. 0 once the guest has run for that long.
+    backoff_ms: u64,
 }
 
 /// Runs until it is dropped.
@@ -94,13 +102,42 @@ impl Guest<'_> {
             let report = wire::ReportGuest { token: self.run.token.clone(), state: state.into() };
             let _ = self.host.ask(Request::ReportGuest(report)).await;
         }
-        if let Some(Pause::NoSpace(devices)) = pause
-            && self.memory.resume_from_ms <= self.host.clock.now_ms()
-            && let Err(error) = self.resume_if_room(&devices).await
-        {
-            tracing::warn!(vm = self.run.vm_name, %error, "cannot resume a guest that was paused for lack of space");
+        if self.host.clock.now_ms() < self.memory.resume_from_ms {
+            return (self.vm, self.memory);
+        }
+        let resumed = match pause {
+            Some(Pause::NoSpace(devices)) => self.resume_if_room(&devices).await,
+            Some(Pause::IoError) => self.resume_if_reachable().await,
+            Some(Pause::Suspended | Pause::Other) | None => {
+                self.memory.backoff_ms = 0;
+                Ok(())
+            }
+        };
+        if let Err(error) = resumed {
+            tracing::warn!(vm = self.run.vm_name, %error, "cannot resume a guest that was paused after an I/O error");
         }
         (self.vm, self.memory)
+    }
+
+    /// Resumes the guest if this host reaches all domains of its disks.
+    async fn resume_if_reachable(&mut self) -> Result<(), HypervisorError> {
+        let (host, view) = (self.host, self.host.view.borrow().clone());
+        // On the target of a migration, the error lasts until the volume's last extension is mapped.
+        if !self.owns_disks() || host.volumes.has_incoming(self.vm) {
+            return Ok(());
+        }
+        let domains: BTreeSet<Uuid> = self.run.disks.iter().filter_map(|disk| disk.domain_id.parse().ok()).collect();
+        for domain in domains {
+            if self.probe(&view, domain).await.is_none() {
+                return Ok(());
+            }
+        }
+        let resumed = host.resume_after_error(self.vm, || self.owns_disks()).await;
+        if resumed != Ok(false) {
+            self.memory.backoff_ms = (2 * self.memory.backoff_ms).clamp(RESUME_AGAIN_MS, RESUME_AGAIN_MAX_MS);
+            self.memory.resume_from_ms = host.clock.now_ms() + self.memory.backoff_ms;
+        }
+        resumed.map(drop)
     }
 
     async fn resume_if_room(&mut self, devices: &[String]) -> Result<(), HypervisorError> {
@@ -138,15 +175,19 @@ impl Guest<'_> {
     }
 
     async fn has_room(&self, view: &View, domain: Uuid) -> bool {
-        let Some((root, process)) = view.domains.get(&domain) else { return false };
+        self.probe(view, domain).await.is_some_and(|report| report.free_bytes > floor_bytes(report.total_bytes))
+    }
+
+    /// `None` unless the domain answers now.
+    async fn probe(&self, view: &View, domain: Uuid) -> Option<DomainReport> {
+        let (root, process) = view.domains.get(&domain).or(view.block_domains.get(&domain))?;
         let probe = async {
             let _slot = process.slot().await;
             let mut running = process.run(Order::ProbeDomain(root.clone())).await.ok()?;
             Some(running.ended().await)
         };
         let end = self.host.until(self.host.clock.now_ms() + PROBE_WAIT_MS, probe).await.flatten();
-        matches!(end, Some(OrderEnd::Outcome(Outcome::Done(Done::DomainProbed(report))))
-            if report.free_bytes > floor_bytes(report.total_bytes))
+        if let Some(OrderEnd::Outcome(Outcome::Done(Done::DomainProbed(report)))) = end { Some(report) } else { None }
     }
 }
 
@@ -166,7 +207,7 @@ impl VmHost {
         if self.hypervisor.state(vm).await? != VmState::IoError || !is_allowed() {
             return Ok(false);
         }
-        tracing::info!(%vm, "resuming a guest that was paused for lack of space");
+        tracing::info!(%vm, "resuming a guest that was paused after an I/O error or for lack of space");
         self.hypervisor.call(vm, Call::Resume).await.map(|()| true)
     }
 }

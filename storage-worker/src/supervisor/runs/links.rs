@@ -34,6 +34,8 @@ pub(super) struct View {
     pub offline_since_ms: Option<u64>,
     /// The domains that the links lead to.
     pub domains: BTreeMap<Uuid, (DomainRoot, DomainProcess)>,
+    /// The block domains in which this host has devices.
+    pub block_domains: BTreeMap<Uuid, (DomainRoot, DomainProcess)>,
     /// By disk id.
     pub link_failures: BTreeMap<String, Refusal>,
 }
@@ -87,6 +89,10 @@ impl StablePaths {
                 tracing::error!(disk, %failure, "a stable path is missing or outdated");
             }
             view.link_failures = failures;
+            view.block_domains.clear();
+            for HostVolumes { domain, .. } in told.iter().flatten() {
+                view.block_domains.insert(domain.domain, (domain.clone(), process_of(domain.clone())));
+            }
             view.domains.clear();
             for (name, LinkTarget { path, .. }) in set.links.iter().filter_map(|link| self.parse(link).ok()) {
                 view.domains.entry(name.domain).or_insert_with(|| {

@@ -177,7 +177,7 @@ async fn resume(host: &VmHost, vm: Uuid, memory: &mut Memory) -> Result<(), Hype
             check_room(host, vm, watched, |device| devices.contains(device)).await? == devices.len()
                 && (has_changed || host.clock.now_ms() >= resumed.1 + RESUME_AGAIN_MS)
         }
-        // The last segment on a migration's target causes these. After any other cause, the guest pauses again.
+        // The last segment on a migration's target causes these. `runs::guests` handles all other causes.
         Some(Pause::IoError) => !is_incoming && has_changed,
         Some(Pause::Suspended | Pause::Other) | None => false,
     };

@@ -197,6 +197,12 @@ impl Volumes {
         self.domains().get(&volume.domain).is_some_and(|domain| domain.thin(volume.volume).is_some())
     }
 
+    /// Whether the source of the VM's migration may still have extents that this host has not mapped.
+    pub fn has_incoming(&self, vm: Uuid) -> bool {
+        let is_incoming = |volume: &HostVolume| volume.vm == Some(vm) && volume.mode == MapMode::Incoming;
+        self.domains().values().any(|domain| domain.ledger.loaded.values().any(is_incoming))
+    }
+
     /// Extends a thin volume if QEMU has written it up to an offset within its headroom.
     fn reached(&self, volume: &StableVolume, offset: u64, now_ms: u64) {
         let mut domains = self.domains();
