@@ -1,5 +1,6 @@
 //! Reads the rows of block domains: the maps that hosts are told, the free space, and the space that hosts block.
 
+use crate::feature_level::LEVEL_10;
 use crate::index::extents::Room;
 use crate::state::State;
 use crate::tables::catalog::Domain;
@@ -11,6 +12,7 @@ use sdm_proto::block::Allocation;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::MappedVolume;
 use sdm_proto::block::PlacementMap;
+use sdm_proto::block::RUNS_MAX;
 use sdm_proto::human::plural;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -213,9 +215,37 @@ pub fn release_hint(state: &State, worker: WorkerId) -> String {
 
 /// Refuses if the domain cannot supply this much.
 pub(crate) fn check_room(state: &State, domain: DomainId, needed: Room) -> Result<(), Refusal> {
-    let short = state.domains.get(&domain).filter(|_| !free_room(state, domain).covers(needed));
+    let short = state
+        .domains
+        .get(&domain)
+        .filter(|_| !free_room(state, domain).covers(needed) || is_too_fragmented(state, domain, needed));
     let bytes = layout(state, domain).map_or(0, |layout| layout.bytes_of(needed.extents));
     short.map_or(Ok(()), |domain| Err(no_space(state, domain, bytes)))
+}
+
+/// Whether new volumes would have too many runs, whichever free extents they got.
+fn is_too_fragmented(state: &State, domain: DomainId, needed: Room) -> bool {
+    let Some(pools) = state.index.extents.pools.get(&domain) else { return false };
+    let runs_max = RUNS_MAX.saturating_mul(needed.volumes as usize);
+    // Retired extents would change the runs.
+    let is_exact = pools.extents.free() >= needed.extents;
+    state.meta.feature_level >= LEVEL_10
+        && is_exact
+        && (1..needed.extents as usize).contains(&runs_max)
+        && pools.extents.in_longest(runs_max) < needed.extents
+}
+
+/// Says why a volume cannot grow by `bytes`.
+pub(crate) fn cannot_grow(state: &State, domain: &Domain, bytes: u64) -> Refusal {
+    if capacity(state, domain.id).is_none_or(|capacity| capacity.free_bytes < bytes) {
+        return no_space(state, domain, bytes);
+    }
+    let message = format!(
+        "the volume would have more than {RUNS_MAX} runs of extents, because the free space of domain {} is in many pieces",
+        domain.name
+    );
+    Refusal::new(Class::Exhausted, Reason::NoSpace, message)
+        .hint("move the disk to another domain, which stores it in new runs: sdm disk move DISK --to DOMAIN")
 }
 
 /// Says why a domain cannot supply `bytes` more, or a slot.

@@ -61,6 +61,11 @@ impl FreeRuns {
         self.insert(Run { first, count: after.unwrap_or(run).end().saturating_sub(first) });
     }
 
+    /// How many numbers the longest `runs` runs have.
+    pub(crate) fn in_longest(&self, runs: usize) -> u32 {
+        self.by_length.iter().rev().take(runs).map(|(count, _)| *count).fold(0, u32::saturating_add)
+    }
+
     pub fn lowest(&self) -> Option<u32> {
         self.by_first.get_min().map(|(first, _)| *first)
     }

@@ -4,6 +4,7 @@ use super::common::submit::Change;
 use super::disk::DiskResult;
 use super::disk::Verb;
 use crate::commands::common::JobMutation;
+use crate::commands::domain::domain_of_disk;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -32,7 +33,7 @@ pub enum VolumeCommand {
     SetLegal(SetLegality),
     /// Record the current hash and size of a volume whose file you changed on purpose
     Accept(AcceptVolume),
-    /// Rewrite a disk's oVirt metadata (.meta) files
+    /// Rewrite a disk's oVirt metadata (.meta) files, or its records and leases on a LUN
     Repair(RepairProjection),
 }
 
@@ -122,6 +123,14 @@ impl RepairProjection {
         let request = v1::RepairProjectionRequest { header: Some(header.clone()), disk };
         let repair = async |link| VolumeServiceClient::new(link).repair_projection(request.clone()).await;
         let txn = self.change.submit(context, &header, &format!("repair {}", self.disk), repair).await?;
+        // The transaction only orders the repair, which a worker does afterwards.
+        if txn.is_some()
+            && let Ok(domain) = domain_of_disk(context, &request.disk).await
+            && domain.state == "unreachable"
+        {
+            let message = format!("no worker reaches domain {}, so nothing is rewritten until one does", domain.name);
+            context.printer.warn(&message, &format!("sdm domain show {}", domain.name));
+        }
         DiskResult::print(context, Verb::Change, txn).await
     }
 }

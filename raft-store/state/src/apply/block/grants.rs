@@ -13,6 +13,7 @@ use super::guests;
 use super::keys;
 use crate::apply::ApplyContext;
 use crate::block;
+use crate::feature_level::LEVEL_10;
 use crate::plan;
 use crate::plan::block_space;
 use crate::reservations;
@@ -208,7 +209,12 @@ fn supply(state: &mut State, grant: Token, wanted: WantedExtents) {
             Refusal::new(Class::Exhausted, Reason::NoSpace, "a VM's thin volume grows only from its host's reserve");
         put_grant(state, Grant { shortage: Some(Box::new(refusal.hint("stop the VM, then retry"))), ..grant });
     } else if let Err(bytes) = allocator::grow(state, wanted.allocation, wanted.bytes) {
-        let shortage = shortage(state, grant.domain, bytes);
+        let shortage = match state.domains.get(&grant.domain) {
+            Some(domain) if state.meta.feature_level >= LEVEL_10 => {
+                Some(Box::new(block::cannot_grow(state, domain, bytes)))
+            }
+            _ => shortage(state, grant.domain, bytes),
+        };
         put_grant(state, Grant { shortage, ..grant });
     }
 }

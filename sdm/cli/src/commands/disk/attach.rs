@@ -2,6 +2,7 @@
 
 use crate::commands::common::list_all;
 use crate::commands::common::submit::Change;
+use crate::commands::domain::domain_of_disk;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -130,6 +131,11 @@ impl AttachDisk {
             let token = txn.outcome.as_ref().and_then(|outcome| outcome.attachment);
             let known = attachments(context, &request.disk, &request.worker).await.unwrap_or_default();
             attachment = known.into_iter().find(|at| token.is_some() && at.token == token);
+        }
+        // Without a mapper, the attachment's path does not exist.
+        let block = domain_of_disk(context, &request.disk).await.ok().and_then(|domain| domain.block);
+        for warning in block.into_iter().flat_map(|block| block.warnings) {
+            context.printer.warn(&warning.message, &warning.hint);
         }
         context.printer.print(&AttachmentResult { transaction: txn, attachment })
     }

@@ -15,6 +15,7 @@ mod repair;
 pub(crate) mod sanlock;
 
 use super::common::submit::Change;
+use super::disk::disk_of;
 use super::domain::check::CheckDomain;
 use super::domain::create::CreateDomain;
 use super::domain::extend::ExtendDomain;
@@ -213,6 +214,10 @@ async fn list(context: &Context) -> Result<ExitCode, Failure> {
         services::domains(link).list_domains(v1::ListDomainsRequest { page }).await
     });
     context.printer.print(&list.await?.sorted_by(|domain| &domain.name))
+}
+
+pub async fn domain_of_disk(context: &Context, disk: &str) -> Result<v1::Domain, Failure> {
+    domain_of(context, &disk_of(context, disk).await?.domain_id).await
 }
 
 pub async fn domain_of(context: &Context, reference: &str) -> Result<v1::Domain, Failure> {
