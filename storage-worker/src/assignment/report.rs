@@ -99,6 +99,7 @@ fn done_of(order: &Order, done: order::Done) -> Report {
         | order::Done::Inspected(_)
         | order::Done::Adopted
         | order::Done::NoWriter
+        | order::Done::KeysChecked(_)
         | order::Done::Projected
         | order::Done::DomainChanged
         | order::Done::Measured(_)

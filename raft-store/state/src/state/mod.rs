@@ -269,7 +269,7 @@ impl State {
         self.domains.get(&self.placements.get(&disk.placement)?.domain)
     }
 
-    pub(crate) fn domain_of_disk(&self, id: DiskId) -> Option<DomainId> {
+    pub fn domain_of_disk(&self, id: DiskId) -> Option<DomainId> {
         Some(self.domain_of(self.disks.get(&id)?)?.id)
     }
 

@@ -1,12 +1,17 @@
-//! `sdm host`: prepares this host for VMs and SANLock, or checks that it is prepared. Both go through the same steps.
+//! `sdm host`: prepares this host for VMs, LUNs and SANLock, or checks that it is prepared. Both go through the same steps.
 //!
 //! - `steps`: runs a step, and reports the results.
 //! - `system`: services, groups and configuration files.
 //! - `vms`: the steps for libvirt, AppArmor and the worker.
 //! - `sanlock`: the steps for sanlock and the watchdog.
+//! - `luns`, `multipath`, `lvm_filter`: the steps for block domains. `devices` finds their LUNs.
 //! - `domains`: creates local domains.
 
+mod devices;
 mod domains;
+mod luns;
+mod lvm_filter;
+mod multipath;
 mod sanlock;
 mod steps;
 mod system;
@@ -22,9 +27,11 @@ use crate::shutdown::Shutdown;
 use clap::Args;
 use clap::Subcommand;
 use domains::LocalDomain;
+use luns::Luns;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::text::shell_word;
 use std::path::PathBuf;
 use steps::Steps;
 use system::Service;
@@ -37,6 +44,9 @@ pub enum HostCommand {
     /// Run it as root, after `sdm init` or `sdm join`. It installs libvirt's hook, sets worker.vms, adds the worker's
     /// user to the group libvirt and QEMU's user to the worker's group, and restarts the services that need it. Guests
     /// keep running. It installs no package, and can be repeated. It exits with 5 if something is still missing.
+    ///
+    /// For each LUN it sets up a multipath device with a time limit, the iSCSI login at boot, the worker's access and
+    /// an LVM filter that rejects only that LUN and the guests' disks. It starts sdm-mapper.
     Prepare(PrepareHost),
     /// List what this host lacks to run VMs, and change nothing
     ///
@@ -52,6 +62,26 @@ pub struct Scope {
     /// Leave out libvirt, for a host that runs no VMs
     #[arg(long)]
     no_vms: bool,
+    /// Include a LUN for a block domain, by its WWID or a path to it; can be repeated [default: the LUNs of the cluster's domains, and those that were included before]
+    #[arg(long, value_name = "WWID")]
+    lun: Vec<String>,
+}
+
+impl Scope {
+    /// The command that makes the changes which a check finds missing.
+    fn prepare_command(&self, uses_sanlock: bool) -> String {
+        let mut command = "sdm host prepare".to_owned();
+        if uses_sanlock {
+            command += " --sanlock";
+        }
+        if self.no_vms {
+            command += " --no-vms";
+        }
+        for lun in &self.lun {
+            command += &format!(" --lun {}", shell_word(lun));
+        }
+        command
+    }
 }
 
 #[derive(Args, Debug)]
@@ -75,18 +105,17 @@ impl HostCommand {
         let domains: Vec<_> = local_domain.iter().map(|path| LocalDomain::at(path)).collect::<Result<_, _>>()?;
         let (file, worker) = require_setup(global)?;
         let uses_sanlock = scope.sanlock || sanlock::is_lock_manager();
-        let prepare = match (uses_sanlock, scope.no_vms) {
-            (false, false) => "sdm host prepare",
-            (false, true) => "sdm host prepare --no-vms",
-            (true, false) => "sdm host prepare --sanlock",
-            (true, true) => "sdm host prepare --sanlock --no-vms",
-        };
-        let mut steps = Steps::new(may_change, prepare);
+        let luns = Luns::find(global, &scope.lun).await?;
+        let mut steps = Steps::new(may_change, scope.prepare_command(uses_sanlock));
         let runs_vms = !scope.no_vms && vms::prepare(&mut steps, &worker, &file, &global.configuration);
+        if let Some(luns) = &luns {
+            luns.prepare(&mut steps, &worker, &global.configuration);
+            sanlock::prepare_for_luns(&mut steps, uses_sanlock, &luns.leased_domains);
+        }
         if uses_sanlock {
             sanlock::prepare(&mut steps, &worker, watchdog.as_deref(), runs_vms);
         }
-        vms::start_worker(&mut steps, &worker, runs_vms, uses_sanlock);
+        vms::start_worker(&mut steps, &worker, runs_vms, uses_sanlock, luns.is_some());
         if runs_vms {
             vms::reload_libvirt(&mut steps);
             vms::check_apparmor(&mut steps);

@@ -39,6 +39,23 @@ pub fn prepare(steps: &mut Steps, worker: &Service, module: Option<&str>, runs_v
     }
 }
 
+/// A block domain uses SANLock by default if its first host merely runs the daemon.
+pub fn prepare_for_luns(steps: &mut Steps, uses_sanlock: bool, leased_domains: &[String]) {
+    if uses_sanlock {
+        // The daemon opens a domain's first LUN itself.
+        return system::ensure_group(steps, "sanlock_disk_group", "sanlock", "disk");
+    }
+    for name in leased_domains {
+        let hint = format!("sdm host prepare --sanlock; or do without it: sdm domain sanlock disable {name}");
+        steps.require(
+            "domain_sanlock",
+            &format!("the host is prepared for SANLock, which domain {name} uses"),
+            false,
+            &hint,
+        );
+    }
+}
+
 fn start(
     steps: &mut Steps,
     name: &'static str,

@@ -13,7 +13,7 @@ pub struct Steps {
     may_change: bool,
     /// The command that makes the changes.
     #[serde(skip)]
-    prepare: &'static str,
+    prepare: String,
 }
 
 #[derive(Serialize)]
@@ -34,7 +34,7 @@ pub enum State {
 }
 
 impl Steps {
-    pub fn new(may_change: bool, prepare: &'static str) -> Self {
+    pub fn new(may_change: bool, prepare: String) -> Self {
         Self { prepared: true, items: Vec::new(), may_change, prepare }
     }
 
@@ -44,6 +44,10 @@ impl Steps {
 
     /// Records a step. An error is the hint for what is missing. Returns whether the requirement is met.
     pub fn record(&mut self, name: &'static str, requirement: &str, result: Result<State, String>) -> bool {
+        // Several LUNs have requirements in common.
+        if let Some(known) = self.items.iter().find(|step| step.name == name && step.requirement == requirement) {
+            return known.state != State::Missing;
+        }
         let (state, hint) = result.map_or_else(|hint| (State::Missing, Some(hint)), |state| (state, None));
         self.prepared &= state != State::Missing;
         self.items.push(Step { name, state, requirement: requirement.to_owned(), hint });
@@ -66,7 +70,7 @@ impl Steps {
         let result = match (is_met, self.may_change) {
             (true, _) => Ok(State::Ok),
             (false, true) => change().map(|()| State::Changed).map_err(|error| error.to_string()),
-            (false, false) => Err(self.prepare.to_owned()),
+            (false, false) => Err(self.prepare.clone()),
         };
         self.record(name, requirement, result)
     }

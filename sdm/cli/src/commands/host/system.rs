@@ -45,7 +45,7 @@ pub struct Service {
 impl Service {
     /// Of the installed units, the first that runs, or else the first that is enabled, or else the first.
     pub fn find(units: &[&'static str]) -> Option<Self> {
-        let properties = "--property=LoadState,ActiveState,UnitFileState,MainPID,User,Group";
+        let properties = "--property=LoadState,ActiveState,UnitFileState,MainPID,User,Group,PrivateDevices";
         let show =
             |&unit: &&'static str| Some(Self { unit, properties: run("systemctl", &["show", properties, unit]).ok()? });
         let installed = units.iter().filter_map(show).filter(|service| service.property("LoadState") == "loaded");
@@ -82,6 +82,16 @@ impl Service {
         has("Uid:", 0) || group_id(group).is_some_and(|id| has("Gid:", id) || has("Groups:", id))
     }
 
+    pub fn has_private_devices(&self) -> bool {
+        self.property("PrivateDevices") == "yes"
+    }
+
+    /// Whether the running process sees the host's devices. It keeps the /dev with which it started.
+    pub fn runs_with_devices(&self) -> bool {
+        let device = |path: &str| fs::metadata(path).map(|found| found.dev()).ok();
+        device(&format!("/proc/{}/root/dev", self.property("MainPID"))) == device("/dev")
+    }
+
     pub fn control(&self, verb: &str) -> io::Result<()> {
         run("systemctl", &[verb, self.unit]).map(drop)
     }
@@ -91,6 +101,13 @@ impl Service {
 pub fn has_changed_since(pid_file: &str, files: &[&str]) -> bool {
     let changed_at = |file: &str| fs::metadata(file).ok().map(|metadata| (metadata.ctime(), metadata.ctime_nsec()));
     changed_at(pid_file).is_some_and(|started_at| files.iter().any(|file| changed_at(file) > Some(started_at)))
+}
+
+/// Returns whether the service runs.
+pub fn ensure_running(steps: &mut Steps, name: &'static str, service: &Service) -> bool {
+    let requirement = format!("{} runs, and starts at boot", service.unit);
+    let start = || run("systemctl", &["enable", "--now", service.unit]).map(drop);
+    steps.ensure(name, &requirement, service.is_active() && service.is_enabled(), start)
 }
 
 pub fn ensure_group(steps: &mut Steps, name: &'static str, user: &str, group: &str) {

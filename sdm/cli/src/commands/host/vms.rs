@@ -72,13 +72,14 @@ fn with_vms(text: &str) -> Option<String> {
     (edited.parse::<toml::Table>().ok()? == intended).then_some(edited)
 }
 
-pub fn start_worker(steps: &mut Steps, worker: &Service, runs_vms: bool, uses_sanlock: bool) {
+pub fn start_worker(steps: &mut Steps, worker: &Service, runs_vms: bool, uses_sanlock: bool, has_luns: bool) {
     let unit = worker.unit;
     steps
         .ensure("service_enabled", &format!("{unit} starts at boot"), worker.is_enabled(), || worker.control("enable"));
     let is_current = worker.is_active()
         && (!runs_vms || worker.runs_with_group("libvirt") && is_worker_listening())
-        && (!uses_sanlock || worker.runs_with_group("sanlock"));
+        && (!uses_sanlock || worker.runs_with_group("sanlock"))
+        && (!has_luns || worker.runs_with_devices());
     steps.ensure("service", &format!("{unit} runs with these settings"), is_current, || worker.control("restart"));
 }
 

@@ -1,0 +1,87 @@
+//! The step that keeps the host's own LVM away from a LUN and from the guests' disks.
+//!
+//! The filter only rejects these devices by name. A list of accepted devices could leave out one that the host boots from.
+
+use super::steps::Steps;
+use super::system;
+use sdm_storage_worker::mapper::NODES;
+use std::collections::BTreeSet;
+use std::fs;
+use std::io;
+use std::path::PathBuf;
+
+const FILE: &str = "/etc/lvm/lvmlocal.conf";
+
+/// Ends the one line of that file that sdm writes.
+const MARK: &str = "# Written by `sdm host prepare`.";
+
+pub fn prepare(steps: &mut Steps, wwid: &str, device: &str) {
+    let is_installed = system::find_program("lvm").is_some();
+    if !steps.require("lvm", "LVM is installed", is_installed, "on Debian: apt install lvm2") {
+        return;
+    }
+    let requirement = format!("the host's LVM ignores {device} and the guests' disks ({FILE})");
+    steps.ensure("lvm_filter", &requirement, is_hidden(device), || add_to_filter(wwid, device));
+}
+
+fn is_hidden(device: &str) -> bool {
+    let Ok(list) = system::run("lvm", &["lvmdiskscan"]) else { return false };
+    let device = fs::canonicalize(device).ok();
+    !list.lines().filter_map(|line| line.split_whitespace().next()).any(|name| fs::canonicalize(name).ok() == device)
+}
+
+/// The physical volumes that the host's LVM sees, other than the device and the guests' disks.
+fn other_physical_volumes(device: &str) -> io::Result<BTreeSet<PathBuf>> {
+    let list = system::run("lvm", &["pvs", "--noheadings", "--options", "pv_name"])?;
+    let names = list.split_whitespace().filter(|name| !name.starts_with(NODES));
+    let mut volumes: BTreeSet<_> = names.filter_map(|name| fs::canonicalize(name).ok()).collect();
+    volumes.remove(&fs::canonicalize(device)?);
+    Ok(volumes)
+}
+
+fn add_to_filter(wwid: &str, device: &str) -> io::Result<()> {
+    let patterns = [format!("r|^{NODES}/|"), format!("r|[/-]{wwid}$|"), format!("r|^{device}$|")];
+    let before = fs::read_to_string(FILE).unwrap_or_default();
+    // It fails if no filter is set.
+    let has_filter = system::run("lvm", &["lvmconfig", "devices/global_filter"]).is_ok();
+    let by_hand = || {
+        let patterns = patterns.each_ref().map(|pattern| format!("\"{pattern}\"")).join(", ");
+        format!("put {patterns} first in LVM's global_filter, and let no entry accept another name of {device}")
+    };
+    if has_filter && !before.contains(MARK) {
+        return Err(io::Error::other(format!(
+            "the host has a filter of its own, which was not changed; {}",
+            by_hand()
+        )));
+    }
+    let volumes = other_physical_volumes(device)?;
+    system::write_file(FILE.as_ref(), &with_patterns(&before, &patterns), None)?;
+    if is_hidden(device) && other_physical_volumes(device).is_ok_and(|after| after.is_superset(&volumes)) {
+        return Ok(());
+    }
+    system::write_file(FILE.as_ref(), &before, None)?;
+    Err(io::Error::other(format!("the filter did not have the intended effect, and was removed again; {}", by_hand())))
+}
+
+/// Adds the patterns to sdm's line, or adds that line.
+fn with_patterns(text: &str, patterns: &[String]) -> String {
+    let (own, mut lines): (Vec<&str>, Vec<&str>) = text.lines().partition(|line| line.ends_with(MARK));
+    let mut all: BTreeSet<&str> = own.iter().flat_map(|line| line.split('"').skip(1).step_by(2)).collect();
+    all.extend(patterns.iter().map(String::as_str));
+    let list: Vec<_> = all.iter().map(|pattern| format!("\"{pattern}\"")).collect();
+    let line = format!("devices/global_filter = [ {} ] {MARK}", list.join(", "));
+    lines.push(&line);
+    lines.join("\n") + "\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_second_lun_joins_the_first_in_one_line() {
+        let first = with_patterns("local {\n}", &["r|a|".to_owned()]);
+        let second = with_patterns(&first, &["r|b|".to_owned(), "r|a|".to_owned()]);
+        assert_eq!(second, format!("local {{\n}}\ndevices/global_filter = [ \"r|a|\", \"r|b|\" ] {MARK}\n"));
+    }
+}
