@@ -45,6 +45,10 @@ impl Luns {
     pub async fn find(global: &GlobalOptions, named: &[String]) -> Result<Option<Self>, Refusal> {
         let refused = |class, message: String| Refusal::new(class, Reason::HostNotPrepared, message);
         let rules = fs::read_to_string(RULES).unwrap_or_default();
+        if !named.is_empty() {
+            // After a login, udev needs a moment to name the new disks.
+            _ = system::run("udevadm", &["settle", "--timeout", "30"]);
+        }
         let devices = match Devices::read() {
             Ok(devices) => devices,
             Err(_) if named.is_empty() && rules.is_empty() => return Ok(None),
@@ -125,12 +129,7 @@ impl Luns {
         if let Some(reach) = configuration.get("worker.reach") {
             let is_covered = reach.texts.iter().any(|prefix| Path::new(&path).starts_with(prefix));
             let hint = format!("add {path} to worker.reach, and restart {}", worker.unit);
-            steps.require(
-                "reach",
-                &format!("worker.reach covers {path}"),
-                is_covered || reach.texts.is_empty(),
-                &hint,
-            );
+            steps.require("reach", &format!("worker.reach covers {path}"), is_covered || reach.texts.is_empty(), &hint);
         }
         lvm_filter::prepare(steps, wwid, &path);
     }

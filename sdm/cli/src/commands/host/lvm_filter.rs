@@ -40,7 +40,7 @@ fn other_physical_volumes(device: &str) -> io::Result<BTreeSet<PathBuf>> {
 }
 
 fn add_to_filter(wwid: &str, device: &str) -> io::Result<()> {
-    let patterns = [format!("r|^{NODES}/|"), format!("r|[/-]{wwid}$|"), format!("r|^{device}$|")];
+    let patterns = [format!("r|^{NODES}/|"), format!("r|[-/]{wwid}$|"), format!("r|^{device}$|")];
     let before = fs::read_to_string(FILE).unwrap_or_default();
     // It fails if no filter is set.
     let has_filter = system::run("lvm", &["lvmconfig", "devices/global_filter"]).is_ok();

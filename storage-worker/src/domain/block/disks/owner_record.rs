@@ -56,6 +56,20 @@ pub(super) fn chunks(table: Area) -> impl Iterator<Item = Area> {
     starts.map(move |start| Area::new(&table.lun, table.offset + start, CHUNK_BYTES.min(table.bytes - start)))
 }
 
+/// The number of extents that claim the same position of the same allocation. It reads all records of the domain.
+pub(super) fn count_records(luns: &Luns, record: &OwnerRecord) -> Result<usize, DomainError> {
+    let is_same = |other: OwnerRecord| (other.allocation, other.position) == (record.allocation, record.position);
+    let mut count = 0;
+    for (_, table) in luns.records(Run { first: 0, count: luns.layout().extents }) {
+        for area in chunks(table) {
+            let bytes = area.read()?;
+            let blocks = bytes.chunks_exact(RECORD_BYTES as usize);
+            count += blocks.filter(|block| OwnerRecord::decode(block).valid().is_some_and(is_same)).count();
+        }
+    }
+    Ok(count)
+}
+
 /// The extents at these positions of an allocation.
 pub(super) fn runs_at(allocation: &Allocation, positions: Range<u32>) -> Vec<Run> {
     let (mut runs, mut next) = (Vec::new(), 0_u32);

@@ -8,6 +8,7 @@ use sdm_proto::block::NO_SLOT;
 use super::VolumeError;
 use super::owner_record::Creator;
 use super::owner_record::OwnerRecord;
+use super::owner_record::count_records;
 use super::owner_record::record_areas;
 use super::slot::Slot;
 use super::slot::VolumeRecord;
@@ -35,15 +36,16 @@ impl Claim {
         matches!(self, Self::Damaged | Self::Foreign(_))
     }
 
-    /// Whether it belongs to another volume that exists on the LUN. A late write leaves only the record of a deleted one.
+    /// Whether another volume on the LUN needs it. A late write leaves the record of a deleted volume, or a second record.
     pub fn is_of_other_volume(&self, luns: &Luns) -> Result<bool, DomainError> {
         let Self::Foreign(record) = self else { return Ok(false) };
         if record.domain != luns.domain() || luns.metadata(record.slot).is_none() {
             return Ok(false);
         }
         let volume = Slot::read(luns, record.slot)?.record.valid();
-        Ok(volume
-            .is_some_and(|volume| volume.allocation == record.allocation && record.position < volume.extents(luns)))
+        let is_used = volume
+            .is_some_and(|volume| volume.allocation == record.allocation && record.position < volume.extents(luns));
+        Ok(is_used && count_records(luns, record)? == 1)
     }
 }
 

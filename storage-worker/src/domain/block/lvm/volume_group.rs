@@ -189,6 +189,9 @@ impl VolumeGroup {
         for lun in all.iter().take(self.physical_volumes.len()) {
             names.push(self.name_of_damaged(lun)?);
         }
+        if let Some(first) = names.first_mut().filter(|name| name.is_none()) {
+            *first = self.name_of_first();
+        }
         let mut rest: Vec<String> = self.physical_volumes.keys().cloned().collect();
         rest.retain(|name| !names.iter().flatten().any(|known| known == name));
         let unknown = names.iter().filter(|name| name.is_none()).count();
@@ -197,6 +200,12 @@ impl VolumeGroup {
         }
         self.names = names.into_iter().filter_map(|name| name.or_else(|| rest.pop())).collect();
         Ok(Some(self))
+    }
+
+    /// The physical volume of the first LUN, which has the leases.
+    fn name_of_first(&self) -> Option<String> {
+        let mut segments = self.logical_volumes.get("leases")?.other.values();
+        segments.find_map(|value| Some(Segment::deserialize(value).ok()?.stripes.0))
     }
 
     /// Finds a LUN's physical volume by its label, by the id that sdm would give it, or by its WWID in oVirt's tags.

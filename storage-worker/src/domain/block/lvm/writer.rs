@@ -39,8 +39,11 @@ impl<'l> GroupWriter<'l> {
         let mappers = Self { luns, method: Method::MappersLvm };
         match mappers.run(LvmAction::CheckDevices, 0..luns.all.len()) {
             Ok(()) => Ok(mappers),
-            // Only this error names the device by the path that the operator knows.
-            Err(_) => Err(error.into()),
+            Err(cause) => {
+                tracing::warn!(%cause, "the mapper cannot run lvm either");
+                // Only this error names the device by the path that the operator knows.
+                Err(error.into())
+            }
         }
     }
 
@@ -73,7 +76,11 @@ impl<'l> GroupWriter<'l> {
             let id = group.id_of(position).to_owned();
             self.run(LvmAction::CreatePhysicalVolume { id, text: text.clone() }, position..position + 1)?;
         }
-        self.run(LvmAction::Restore { group: group.name.clone(), text }, 0..count)?;
+        if let Err(error) = self.run(LvmAction::Restore { group: group.name.clone(), text }, 0..count) {
+            // A retry cannot help if the text is the cause.
+            self.check(group)?;
+            return Err(error.into());
+        }
         Ok(self.luns.flush()?)
     }
 
