@@ -35,6 +35,7 @@ use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::order::RenameDomain;
+use sdm_storage_worker::order::RepairDomain;
 use sdm_test_support::worker::SimulatedStorage;
 use uuid::Uuid;
 
@@ -216,6 +217,28 @@ async fn growth_survives_a_power_cut_at_every_call() {
         assert!(records(&luns, 0)[0].read().unwrap().starts_with(b"record") && records(&luns, old).iter().all(is_zero));
     };
     cut_at_every_call(prepare, extend(A, &[B]), check).await;
+}
+
+#[tokio::test]
+async fn repair_survives_a_power_cut_at_every_call() {
+    let header_offsets = open(&domain_on(&[A, B]).await, A).await.layout().header_offsets().to_vec();
+    let root = DomainRoot { header_offsets, ..domain(A, 1) };
+    let prepare = async || {
+        let storage = domain_on(&[A, B]).await;
+        write_durably(&records(&open(&storage, A).await, 0)[0], b"record");
+        [A, B].iter().for_each(|path| storage.erase_lun_start(Path::new(path), 20 << 10).unwrap());
+        storage
+    };
+    let check = async |storage: &SimulatedStorage, is_done: bool| {
+        let luns = Luns::open(storage, &root).await.expect("the domain stays usable");
+        assert!(records(&luns, 0)[0].read().unwrap().starts_with(b"record"));
+        if is_done {
+            // This needs both labels and LVM's text.
+            layout_after(storage, extend(A, &[])).await;
+        }
+    };
+    let repair = RepairDomain { domain: root.clone(), description: "san".to_owned(), keeps_leases: false };
+    cut_at_every_call(prepare, Order::RepairDomain(repair), check).await;
 }
 
 #[tokio::test]

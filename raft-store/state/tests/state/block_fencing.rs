@@ -11,6 +11,7 @@ use crate::world::name;
 use crate::world::request;
 use crate::world::worker_id;
 use proptest::prelude::*;
+use sdm_proto::block::LunFaultKind;
 use sdm_proto::ids::TxnId;
 use sdm_proto::order::Assignment;
 use sdm_proto::order::KeyChange;
@@ -121,6 +122,11 @@ impl BlockScene {
         self.site.world.lose("w1");
         self.site.world.apply(Command::Abort { txn, reason: String::new() });
         token
+    }
+
+    fn probe(&mut self, host: &str, faults: &[LunFaultKind]) {
+        let session = self.site.world.session_of(host);
+        self.site.world.reach_with_faults(session, self.site.domains[0], 0, faults);
     }
 
     fn blocked(&self) -> u64 {
@@ -408,6 +414,36 @@ fn domain_recovers_after_all_hosts_were_to_be_revoked() {
     scene.settle();
     assert_eq!(HOSTS.map(|host| scene.key(host)), [Registered; 3]);
     assert!(scene.lengths(0) == [3] && scene.may_start("w2", 0));
+}
+
+#[test]
+fn a_probe_repairs_a_path_without_a_key_and_a_lost_reservation() {
+    let mut scene = BlockScene::fenced(false);
+    scene.probe("w2", &[LunFaultKind::PathNotRegistered]);
+    assert!(matches!(scene.key_orders()[..], [("w2", ..)]), "only that host registers");
+    scene.settle();
+
+    (scene.array.keys, scene.array.is_reserved) = Default::default();
+    scene.probe("w2", &[LunFaultKind::NotReserved]);
+    scene.settle();
+    assert!(scene.array.is_reserved && HOSTS.iter().all(|host| scene.array.accepts_writes(host)));
+}
+
+#[test]
+fn a_probe_never_undoes_a_fence() {
+    let mut scene = BlockScene::fenced(false);
+    for fault in [LunFaultKind::KeyRemoved, LunFaultKind::ForeignReservation] {
+        scene.probe("w2", &[fault, LunFaultKind::PathNotRegistered]);
+        assert!(scene.key_orders().is_empty(), "{fault:?}");
+    }
+    scene.probe("w2", &[]);
+    scene.start_guest();
+    scene.site.world.lose("w1");
+    scene.site.confirm_down("w1");
+    scene.settle();
+    scene.probe("w2", &[LunFaultKind::NotReserved]);
+    scene.settle();
+    assert!(!scene.array.accepts_writes("w1"));
 }
 
 #[test]

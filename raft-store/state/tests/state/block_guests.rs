@@ -268,9 +268,9 @@ fn forgotten_domain_leaves_no_seal_and_no_reserve() {
 fn reserve_is_refilled_at_half_and_follows_its_setting() {
     let mut scene = extended();
     scene.report("w1");
-    // It has also got the two extents that the volume lacked of its minimum.
-    assert_eq!(scene.reserve("w1"), RESERVE + 2 - 3);
-    for expected in [6, 5, 4, RESERVE] {
+    // It has also got the extent that the volume lacked of its minimum.
+    assert_eq!(scene.reserve("w1"), RESERVE + 1 - 3);
+    for expected in [5, 4, RESERVE] {
         scene.extend("w1", 0, 1);
         scene.report("w1");
         assert_eq!(scene.reserve("w1"), expected);
@@ -283,7 +283,7 @@ fn reserve_is_refilled_at_half_and_follows_its_setting() {
 fn nearly_full_domain_moves_a_reserve_to_the_host_that_needs_it() {
     let mut scene = BlockScene::new(32);
     scene.site.start("w1", 0, &[0], BeginKind::Start);
-    scene.extend("w1", 0, 2);
+    scene.extend("w1", 0, 1);
     scene.report("w1");
     let (domain, size, description) = (scene.site.domains[0], scene.free() * EXTENT, String::new());
     let (format, preallocated) = (Format::Raw, false);

@@ -36,6 +36,7 @@ enum BlockStep {
     Restore(usize),
     MergeInPlace(usize),
     Extend,
+    Repair,
     SetFencing(bool),
 }
 
@@ -64,6 +65,7 @@ fn step() -> impl Strategy<Value = BlockStep> {
         1 => any::<usize>().prop_map(BlockStep::Restore),
         2 => any::<usize>().prop_map(BlockStep::MergeInPlace),
         1 => Just(BlockStep::Extend),
+        1 => Just(BlockStep::Repair),
         2 => prop::bool::weighted(0.7).prop_map(BlockStep::SetFencing),
     ]
 }
@@ -144,6 +146,9 @@ fn take(history: &mut History, step: BlockStep) {
         }
         BlockStep::SetFencing(is_on) => {
             history.begin(Spec::Domain(DomainChange::SetFencing { domain: history.domains[1], is_on }));
+        }
+        BlockStep::Repair => {
+            history.begin(Spec::Domain(DomainChange::Repair { domain: history.domains[1] }));
         }
         BlockStep::Extend => {
             let devices = vec![lun(&format!("added{}", world.index), 2)];

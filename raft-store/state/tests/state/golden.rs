@@ -251,6 +251,8 @@ fn adopted_and_fenced(world: &mut World, session: SessionRef) {
 fn block_domain(world: &mut World, session: SessionRef) {
     let domain = world.add_block_domain("w1", "san", 4, 8);
     done_by_w1(world, session, Spec::Domain(DomainChange::Extend { domain, devices: vec![lun("second", 4)] }));
+    done_by_w1(world, session, Spec::Domain(DomainChange::Repair { domain }));
+    world.reach_with_faults(session, domain, 0, &[sdm_proto::block::LunFaultKind::LabelLost]);
     let [disk, read] = ["on-lun", "read-on-lun"].map(|disk| world.add_disk("w1", session, disk, domain));
     world.with_sanlock(domain, &["w1"]);
     let reader = world.open_worker("reader", "p1");

@@ -165,9 +165,13 @@ impl VolumeGroup {
         format!("domain attach --device {} {options}", self.paths().join(" --device "))
     }
 
-    /// Runs a command that sees only these LUNs, and none of the host's configuration.
     #[track_caller]
     pub fn lvm(&self, line: &str) -> String {
+        self.try_lvm(line).unwrap_or_else(|errors| panic!("lvm {line}: {errors}"))
+    }
+
+    /// Runs a command that sees only these LUNs, and none of the host's configuration.
+    pub fn try_lvm(&self, line: &str) -> Result<String, String> {
         let configuration = "global{activation=0 use_aio=0} backup{backup=0 archive=0} \
                              devices{obtain_device_list_from_udev=0 hints=\"none\"}";
         let devices = self.paths().join(",");
@@ -183,8 +187,10 @@ impl VolumeGroup {
         let output = try_run("env", &arguments);
         let errors = String::from_utf8_lossy(&output.stderr);
         let is_consistent = !["nconsistent", "ignoring metadata", "outdated"].iter().any(|word| errors.contains(word));
-        assert!(output.status.success() && is_consistent, "lvm {line}: {errors}");
-        String::from_utf8_lossy(&output.stdout).into_owned()
+        match output.status.success() && is_consistent {
+            true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
+            false => Err(errors.into_owned()),
+        }
     }
 
     #[track_caller]

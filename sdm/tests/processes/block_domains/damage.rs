@@ -1,12 +1,14 @@
 //! Replaces, removes and shrinks LUNs, and damages their records. Each gives a clear error, and no disk is lost.
 
 use super::Site;
+use crate::cluster::list;
 use crate::cluster::split_arguments;
 use crate::cluster::text_of;
 use crate::hints::follow;
 use crate::host::run;
 use crate::host::text;
 use crate::host::until;
+use crate::images::differing_bytes;
 use crate::luns::MARKER;
 use crate::luns::MIB;
 use serde_json::Value;
@@ -132,4 +134,73 @@ fn record_on_free_space_is_found_and_collected() {
     assert_eq!(site.check().free.len(), 8);
     site.import("web", 8);
     site.done("domain check san --hash");
+}
+
+#[track_caller]
+fn await_warning(site: &Site, code: &str) -> Value {
+    until(&format!("the status has {code}"), || {
+        let status = site.done("status");
+        let found = status["checks"].as_array().into_iter().flatten().find(|check| check["code"] == code);
+        found.cloned().ok_or_else(|| status["checks"].to_string())
+    })
+}
+
+/// Asserts that `sdm offline recover` yields the disk `web` from these LUNs.
+#[track_caller]
+fn assert_recovered_offline(site: &Site, devices: &str) {
+    let directory = tempfile::tempdir_in(site.cluster.scratch().path()).unwrap();
+    let recovered = site.done(&format!("offline recover {devices} --to {}", text(directory.path())));
+    let leaf = text_of(&recovered["items"][0], "leaf");
+    assert_eq!(differing_bytes(&site.cluster.path("web"), leaf.as_ref()), None);
+}
+
+#[test]
+fn lost_first_sectors_cost_no_disk_and_are_repaired() {
+    let site = Site::start(4);
+    let second = site.add_lun(8);
+    site.import("web", 6);
+    let devices = format!("--device {} --device {}", text(&second), text(&site.lun));
+    for damaged in [&[&site.lun][..], &[&second], &[&site.lun, &second]] {
+        for lun in damaged {
+            File::options().write(true).open(lun).unwrap().write_all_at(&vec![0xee; MIB as usize], 0).unwrap();
+        }
+        let warning = await_warning(&site, "LUN_DAMAGED");
+        site.assert_holds("web", "web");
+        assert_recovered_offline(&site, &devices);
+        assert_eq!(site.refused("disk create new --domain san --size 1MiB").reason(), "LUN_DAMAGED");
+        let check = site.sdm.run(&split_arguments("domain check san"));
+        assert!(check.code == 8 && check.stdout.contains("has lost its label"), "{check:?}");
+
+        follow(&site.sdm, text_of(&warning, "hint"), "sdm domain repair");
+        site.done("domain check san --hash");
+        site.check();
+        until("the warning has ended", || match site.done("status")["checks"].to_string() {
+            checks if checks.contains("LUN_DAMAGED") => Err(checks),
+            _ => Ok(()),
+        });
+    }
+    site.done("snapshot create web later");
+}
+
+#[test]
+fn disk_on_a_restored_lun_is_erased_only_on_request() {
+    let site = Site::start(8);
+    site.import("web", 2);
+    let (lun, snapshot) = (text(&site.lun), site.cluster.path("array-snapshot"));
+    run("cp", &[lun, text(&snapshot)]);
+    site.done("disk delete web");
+    site.check();
+    run("dd", &[&format!("if={}", text(&snapshot)), &format!("of={lun}"), "bs=1M", "conv=notrunc,sparse"]);
+
+    assert_eq!(site.refused("disk create other --domain san --size 8MiB --format raw").reason(), "EVIDENCE_MISMATCH");
+    _ = site.sdm.run(&["gc", "run"]);
+    let warning = await_warning(&site, "EVIDENCE_MISMATCH");
+    _ = site.sdm.run(&["gc", "run"]);
+    assert_recovered_offline(&site, &format!("--device {lun}"));
+
+    let held = text_of(&list(&site.sdm, "gc")[0], "id").to_owned();
+    assert!(text_of(&warning, "hint").ends_with(&format!("sdm gc unhold {held}")), "{warning}");
+    site.done(&format!("gc unhold {held} --yes"));
+    assert_eq!(site.check().free.len(), 8);
+    site.import("new", 8);
 }

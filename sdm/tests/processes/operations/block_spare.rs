@@ -94,7 +94,7 @@ impl World {
         let paths: Vec<&str> = listed.iter().map(|lun| text_of(lun, "path")).collect();
         let expected: Vec<&str> = spare.luns[..spare.luns_used].iter().map(|lun| text(lun)).collect();
         assert_eq!(paths, expected, "{domain}");
-        // An attach lays the LUN out anew, and can gain an extent. The exact number is compared with the LUNs below.
+        // An attach derives a new layout, and can gain an extent. The exact number is compared with the LUNs below.
         assert!(domain["total_bytes"].as_u64() >= Some(spare.luns_used as u64 * EXTENTS * MIB), "{domain}");
 
         let inside: Vec<Value> = disks.iter().filter(|disk| disk["domain"] == spare.name.as_str()).cloned().collect();

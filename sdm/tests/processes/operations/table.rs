@@ -759,6 +759,14 @@ pub const OPERATIONS: &[Operation] = &[
         in_place: true,
     },
     Operation {
+        name: "domain repair",
+        prepare: World::create_block_spare,
+        line: |world, _| line(&["domain", "repair", &world.block_spare().name]),
+        done: |_, _| {},
+        waits: true,
+        in_place: true,
+    },
+    Operation {
         name: "domain attach from a LUN",
         prepare: |world, disk| {
             world.create_block_spare(disk);

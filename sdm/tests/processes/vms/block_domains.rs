@@ -14,6 +14,8 @@ use super::rig::Rig;
 use super::rig::Vm;
 use crate::cluster::split_arguments;
 use crate::cluster::text_of;
+use crate::host::run;
+use crate::host::text;
 use crate::host::until;
 use crate::luns;
 use crate::luns::MIB;
@@ -265,4 +267,40 @@ fn a_start_is_refused_with_an_unsafe_definition_or_without_a_mapper() {
     host.mapper().start();
     host.start_vm_with_virsh(&vm);
     verify(&rig, &vm, 0..0);
+}
+
+#[test]
+fn an_idle_disk_holds_only_its_headroom_also_after_the_deletion_of_a_snapshot() {
+    let Some(rig) = Rig::start(Layout::block()) else { return };
+    let (host, vm) = (rig.host(HOST_1), thin_vm(&rig));
+    vm.await_writes(2);
+    host.make_idle(&vm);
+    for commands in [&[][..], &["snapshot create root a", "snapshot delete root a"]] {
+        commands.iter().for_each(|line| drop(done(&rig, line)));
+        let [_, _, device] = sizes(host, &vm, "vda");
+        // The image's tables and the guest's sectors take less than two extents, and so does the estimate of a merge.
+        assert!(device <= (HEADROOM_EXTENTS + 4) * EXTENT_BYTES, "{device} bytes after {commands:?}");
+    }
+}
+
+#[test]
+fn a_full_preallocated_disk_keeps_its_bitmaps() {
+    let Some(rig) = Rig::start(Layout::block()) else { return };
+    done(&rig, "disk create root --domain d1 --size 24M --format qcow2 --preallocate");
+    let (host, vm) = (rig.host(HOST_1), rig.vm("web", &["root"]));
+    host.start_vm(&vm);
+    for day in 0..12 {
+        host.virsh(&["checkpoint-create-as", vm.name(), &format!("day{day}")]);
+    }
+    write(host, &vm, 16 * MIB, 8 * MIB);
+    vm.await_writes(2);
+    done(&rig, "vm stop web");
+    rig.await_transactions();
+    let exported = rig.cluster.path("with-bitmaps");
+    until("the disk is sealed", || match rig.sdm.run(&["disk", "export", "root", text(&exported)]) {
+        ended if ended.code == 0 => Ok(()),
+        ended => Err(ended.stderr),
+    });
+    let info = run("qemu-img", &["info", text(&exported)]);
+    assert!(info.matches("name: day").count() == 12 && !info.contains("in-use"), "{info}");
 }

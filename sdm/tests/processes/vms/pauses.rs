@@ -7,6 +7,10 @@ use super::rig::HOST_1;
 use super::rig::Layout;
 use super::rig::Rig;
 use super::rig::Vm;
+use crate::cluster::text_of;
+use rustix::fs::IFlags;
+use rustix::fs::ioctl_getflags;
+use rustix::fs::ioctl_setflags;
 use std::path::PathBuf;
 
 fn small_domain() -> Layout {
@@ -92,5 +96,23 @@ fn a_paused_guest_stays_paused_until_an_interrupted_switch_has_its_mark() {
     rig.await_transactions();
     vm.await_writes(3);
     std::fs::remove_file(filler).expect("it is removed");
+    rig.verify(&[&vm]);
+}
+
+#[test]
+fn a_guest_resumes_when_its_storage_works_again() {
+    let Some(rig) = Rig::start(small_domain()) else { return };
+    let size = DISK_BYTES.to_string();
+    rig.sdm.done(&["disk", "create", "root", "--domain", DOMAIN_2, "--size", &size, "--format", "raw"]);
+    let vm = rig.vm("web", &["root"]);
+    rig.host(HOST_1).start_vm(&vm);
+    let shown = rig.sdm.done(&["disk", "show", "root"]);
+    let volume = std::fs::File::open(text_of(&shown["volumes"][0], "path")).expect("the volume opens");
+    let flags = ioctl_getflags(&volume).expect("it has flags");
+    // This also fails the writes through descriptors that are open.
+    ioctl_setflags(&volume, flags | IFlags::IMMUTABLE).expect("it is immutable");
+    rig.await_shown(&vm, "paused", Some("io-error"));
+    ioctl_setflags(&volume, flags).expect("it is writable");
+    vm.await_writes(3);
     rig.verify(&[&vm]);
 }

@@ -239,8 +239,12 @@ async fn a_wrong_map_changes_nothing_of_another_volume() {
     let after = fixture.scan(None).await;
     assert_eq!(after.placements[0], before.placements[0]);
     assert!(!after.placements[1].is_published && fixture.read(1).await == sparse_image());
-    // A deletion goes by its map, and even then the other disk loses nothing.
-    assert!(matches!(fixture.delete(2).await, Outcome::Done(_)));
+    assert_eq!(refusal(fixture.delete(2).await).code, Reason::EvidenceMismatch);
+    assert_eq!(fixture.scan(None).await.placements, after.placements);
+    // A deletion that an operator has confirmed goes by its map, and even then the other disk loses nothing.
+    let mut confirmed = crate::fixture::delete_order(&fixture.root(&[2]), 2);
+    confirmed.erases_foreign_records = true;
+    done(fixture.run(Order::DeletePlacement(confirmed)).await);
     assert!(matches!(fixture.project(1, "web-01", chain(1)).await, Outcome::Done(_)));
     assert!(fixture.read(1).await == sparse_image());
 }

@@ -85,3 +85,42 @@ async fn an_image_that_ends_inside_a_cluster_keeps_its_bytes_and_gets_no_old_one
         }
     }
 }
+
+#[tokio::test]
+async fn no_feature_of_an_image_keeps_old_bytes() {
+    if !has_qemu_img("the seal") {
+        return;
+    }
+    let directory = tempfile::tempdir().unwrap();
+    let (used, sealed_file) = (directory.path().join("used"), directory.path().join("sealed"));
+    let (image, copy) = (text(&used), text(&sealed_file));
+    let has_old_bytes = |bytes: &[u8]| bytes.windows(16).any(|window| window == [MARKER; 16]);
+    let features: [(&str, &[&str]); 4] = [
+        ("extended_l2=on", &["qemu-io", "-c", "write -P 3 68k 4k", image]),
+        ("compat=1.1", &["qemu-img", "bitmap", "--add", image, "monday"]),
+        ("compat=1.1", &["qemu-img", "snapshot", "-c", "monday", image]),
+        ("compat=1.1", &["qemu-io", "-c", "write -c -P 3 64k 64k", image]),
+    ];
+    for (options, command) in features {
+        qemu_img(&["create", "-f", "qcow2", "-o", options, image, "1M"]);
+        let before = std::fs::read(image).unwrap();
+        // QEMU finds a deleted disk's bytes after the image's end, as it does on a LUN.
+        let mut soiled = before.clone();
+        soiled.resize(3 * MIB, MARKER);
+        std::fs::write(image, soiled).unwrap();
+        tool(command[0], &command[1..]);
+        tool("qemu-io", &["-c", "write -P 2 512k 4k", image]);
+
+        let after = std::fs::read(image).unwrap();
+        let found = sealed(&before, &after).await;
+        assert!(
+            has_old_bytes(&after[before.len().next_multiple_of(64 << 10)..found.len()]),
+            "{command:?} tests nothing"
+        );
+        assert!(!has_old_bytes(&found), "old bytes after {command:?}");
+        std::fs::write(copy, found).unwrap();
+        qemu_img(&["check", copy]);
+        qemu_img(&["compare", image, copy]);
+        assert_eq!(tool("qemu-img", &["info", copy]).contains("monday"), command.contains(&"monday"));
+    }
+}

@@ -234,7 +234,10 @@ impl Model {
             }
             DomainChange::Attach(attach) => self.attached_domain(attach)?,
             DomainChange::EnableSanlock { .. } | DomainChange::DisableSanlock { .. } => {}
-            DomainChange::CreateBlock(_) | DomainChange::Extend { .. } | DomainChange::SetFencing { .. } => {
+            DomainChange::CreateBlock(_)
+            | DomainChange::Extend { .. }
+            | DomainChange::Repair { .. }
+            | DomainChange::SetFencing { .. } => {
                 return Err("the model has no block domains".into());
             }
             DomainChange::Forget { .. } => {

@@ -117,6 +117,10 @@ impl World {
             let layout = block::layout(&self.state, DomainId::from_uuid(order.domain.domain))?;
             return Some(extended(layout.clone(), &order.devices));
         }
+        if let Order::RepairDomain(order) = order {
+            let layout = block::layout(&self.state, DomainId::from_uuid(order.domain.domain))?;
+            return Some(extended(layout.clone(), &[]));
+        }
         let mut report = done_with(order, &assignment.stream)?;
         let writes =
             order.new_placement().is_some() || matches!(order, Order::ResizeVolume(_) | Order::MergeInPlace(_));

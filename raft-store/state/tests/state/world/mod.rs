@@ -8,6 +8,8 @@ pub use sanlock::enable_sanlock;
 pub use sanlock::lease_held;
 pub use scene::Scene;
 
+use sdm_proto::block::LunFault;
+use sdm_proto::block::LunFaultKind;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
@@ -183,6 +185,16 @@ impl World {
     }
 
     pub fn reach(&mut self, session: SessionRef, domain: DomainId, free_bytes: u64) {
+        self.reach_with_faults(session, domain, free_bytes, &[]);
+    }
+
+    pub fn reach_with_faults(
+        &mut self,
+        session: SessionRef,
+        domain: DomainId,
+        free_bytes: u64,
+        kinds: &[LunFaultKind],
+    ) {
         let probe = DomainProbe {
             error: None,
             total_bytes: 1 << 40,
@@ -192,7 +204,7 @@ impl World {
             seen_ms: 0,
             ownership: None,
             mount: None,
-            lun_faults: Vec::new(),
+            lun_faults: kinds.iter().map(|kind| LunFault { kind: *kind, lun: 0 }).collect(),
         };
         self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, probe }] });
     }

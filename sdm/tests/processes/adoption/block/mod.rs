@@ -1,10 +1,12 @@
 //! Tests that sdm adopts oVirt's volume groups and returns them, with stock LVM and qemu-img as the readers.
 //!
 //! - `round_trips`: disks that go from oVirt to sdm and back, and from sdm to oVirt and back.
+//! - `metadata`: LVM's text with many segments and LUNs, at its size limit, and after damage.
 //! - `refusals`: volume groups that must not be attached.
 //! - `interruptions`: crashes and aborts.
 
 mod interruptions;
+mod metadata;
 mod refusals;
 mod round_trips;
 

@@ -264,3 +264,21 @@ fn template_in_two_groups_gets_new_ids_in_the_second() {
     site.attach_group(&two);
     assert_eq!(list(&site.sdm, "template")[1]["id"], templates[1]["id"]);
 }
+
+#[test]
+fn attached_image_has_no_bytes_of_a_disk_that_ovirt_deleted() {
+    let Some(site) = Site::start_with_lvm() else { return };
+    let group = site.volume_group(1, "data", &[6 * GIB]);
+    let web = group.files.qcow2(10, &alias("web"), "extended_l2=on");
+    let mut soiled = std::fs::read(&web).expect("read");
+    soiled.resize(4 << 20, 0xa5);
+    std::fs::write(&web, soiled).expect("written");
+    run("qemu-io", &["-c", "write -P 1 0 4k", "-c", "write -P 2 1M 4k", text(&web)]);
+    group.add_all(&[&web]);
+    site.attach_group(&group);
+
+    let exported = site.cluster.path("exported");
+    site.done(&format!("disk export web {}", text(&exported)));
+    assert_same_data(&web, &exported);
+    assert!(!std::fs::read(&exported).expect("read").windows(16).any(|window| window == [0xa5; 16]));
+}
