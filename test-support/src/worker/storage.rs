@@ -128,6 +128,14 @@ impl SimulatedStorage {
         state.tree.sync(id)
     }
 
+    /// Durably zeroes the first bytes of a LUN, as another program would.
+    pub fn erase_lun_start(&self, path: &Path, bytes: u64) -> io::Result<()> {
+        let mut state = self.state();
+        let id = state.tree.walk(ROOT, &path.to_string_lossy())?;
+        state.tree.zero(id, 0..bytes)?;
+        state.tree.sync(id)
+    }
+
     /// Cuts the power: what was not synced is gone, and every open handle is stale.
     pub fn crash(&self) {
         let mut state = self.state();

@@ -1,4 +1,4 @@
-//! A client that changes domains during faults. It enables and disables SANLock, extends block domains, and detaches
+//! A client that changes domains during faults. It enables and disables SANLock, extends and repairs block domains, and detaches
 //! and attaches a spare domain that no other client uses.
 
 use super::disk_op::DISK_BYTES;
@@ -57,6 +57,9 @@ const SPARE_EXTENTS: u32 = 64;
 
 /// After one pause in this many, a block domain is extended.
 const PAUSES_PER_EXTENSION: u32 = 12;
+
+/// A new partition table overwrites about this much.
+const ERASED_BYTES: u64 = 20 << 10;
 
 fn lun_bytes(extents: u32) -> u64 {
     u64::from(extents) * EXTENT_BYTES
@@ -179,30 +182,55 @@ impl<'s> DomainClient<'s> {
             let request = v1::ExtendDomainRequest { header, domain: domain.to_owned(), devices: devices.clone() };
             async move { domains(link).extend_domain(request).await }
         };
+        self.insist("domain-extended", domain, extend).await
+    }
+
+    /// Repeats a transaction until it commits. That must happen soon after the faults have ended.
+    async fn insist<T: Send, F: Future<Output = Result<Response<T>, Status>> + Send>(
+        &mut self,
+        what: &str,
+        domain: &str,
+        call: impl Fn(Link, Option<v1::MutationHeader>) -> F + Sync,
+    ) -> Result<(), String> {
         let mut begun = tokio::time::Instant::now();
-        while let Err(why) = self.perform("domain-extended", domain, extend).await {
+        while let Err(why) = self.perform(what, domain, &call).await {
             if self.shared.works() {
                 begun = tokio::time::Instant::now();
             } else if begun.elapsed() >= RETRY_TIME {
-                return Err(format!("domain {domain} cannot be extended: {why}"));
+                return Err(format!("{what} does not commit for domain {domain}: {why}"));
             }
             tokio::time::sleep(POLL_INTERVAL * 5).await;
         }
         Ok(())
     }
 
-    /// Sometimes gives a block domain another LUN, or enlarges its first one, until the faults end.
+    /// Sometimes gives a block domain another LUN, or enlarges its first one, and sometimes damages it, until the faults end.
     pub async fn extend_meanwhile(mut self) {
         let (all, mut number) = (self.block_domains(), 0);
         while !all.is_empty() && self.pause().await {
             if self.random.random_ratio(1, PAUSES_PER_EXTENSION) {
                 number += 1;
                 let (domain, directory) = all[self.random.random_range(0..all.len())];
-                if let Err(why) = self.enlarge(domain, directory, number).await {
+                let mut outcome = self.enlarge(domain, directory, number).await;
+                if outcome.is_ok() && number % 2 == 1 {
+                    outcome = self.damage_and_repair(domain, directory).await;
+                }
+                if let Err(why) = outcome {
                     self.shared.violated(Guarantee::Serves, why);
                 }
             }
         }
+    }
+
+    /// Erases the label of a block domain's first LUN, and retries until the domain is repaired.
+    async fn damage_and_repair(&mut self, domain: &str, directory: &str) -> Result<(), String> {
+        let erased = self.shared.storage.files.erase_lun_start(&Path::new(directory).join("first"), ERASED_BYTES);
+        erased.map_err(|error| error.to_string())?;
+        let repair = |link, header| {
+            let request = v1::RepairDomainRequest { header, domain: domain.to_owned() };
+            async move { domains(link).repair_domain(request).await }
+        };
+        self.insist("domain-repaired", domain, repair).await
     }
 
     /// Runs the extension with this number, counted from 1.

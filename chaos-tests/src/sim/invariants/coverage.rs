@@ -182,7 +182,7 @@ const VMS_MUST_COVER: [&str; 56] = [
 ];
 
 /// The coverage points of the workload `blocks`.
-const BLOCKS_MUST_COVER: [&str; 49] = [
+const BLOCKS_MUST_COVER: [&str; 50] = [
     "points-compared",
     "keys-revoked",
     "writes-stopped-by-reservation",
@@ -195,6 +195,7 @@ const BLOCKS_MUST_COVER: [&str; 49] = [
     "lun-writes-of-closed-attempts",
     "refused-without-space",
     "domain-extended",
+    "domain-repaired",
     "extent-writes-judged",
     "collection-stalled",
     "stalled-with-a-lease",
