@@ -1,4 +1,4 @@
-//! Two hosts share a block domain on an iSCSI LUN, and one loses its cable and then its power during a copy.
+//! Two hosts share a block domain on an iSCSI LUN with multipath, and one loses its cable and then its power during a copy.
 
 use super::disk::Disk;
 use super::disk::check_domain;
@@ -62,12 +62,17 @@ pub fn run(lab: &mut Lab) -> Result<()> {
     Ok(())
 }
 
-/// Exports a LUN that is full of a marker byte. Both hosts log in and start sanlock.
+/// Exports a LUN that is full of a marker byte. Both hosts log in with two paths, and start the mapper and sanlock.
 pub fn connect_hosts(lab: &Lab) -> Result<()> {
     let fill = format!("truncate -s {LUN_MIB}M /data/lun; qemu-io -f raw -c 'write -P 0xa5 0 {LUN_MIB}M' /data/lun");
     lab.run(Guest::Server, &format!("{fill}; /lab/iscsi serve"))?;
     for host in Guest::HOSTS {
         lab.run(host, "/lab/iscsi login")?;
+        // The mapper's devices get its group, which QEMU and sanlock are in.
+        lab.run(
+            host,
+            &format!("setsid setpriv --regid kvm --keep-groups sdm mapper >>/share/mapper-{host}.log 2>&1 &"),
+        )?;
         start_sanlock(lab, host)?;
     }
     Ok(())

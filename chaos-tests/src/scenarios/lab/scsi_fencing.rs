@@ -20,6 +20,7 @@ use std::time::Instant;
 const IO_TIMEOUT_S: u64 = 5;
 /// A lost host with guests is fenced when it has not renewed its lease for this long.
 const SILENCE_S: u64 = 3 * IO_TIMEOUT_S + 3;
+const PATHS: usize = 2;
 const DISK_MIB: u64 = 32;
 /// The late write goes to the last MiB of the disk, which the guest does not reach.
 const LATE_MIB: u64 = DISK_MIB - 1;
@@ -56,6 +57,8 @@ pub fn run(lab: &mut Lab) -> Result<()> {
         frozen.elapsed()
     ));
     require_keys(lab, &[B])?;
+    let target_log = lab.run(Guest::Server, "dmesg")?;
+    ensure!(target_log.contains("LUN_RESET: Preempt starting"), "the target has not aborted the commands of a");
     vm.wait_for_end(lab)?;
     lab.reconnect(A, Link::Storage)?;
     lab.thaw(A)?;
@@ -131,11 +134,12 @@ fn key(lab: &Lab, host: Guest) -> Result<Value> {
 fn require_keys(lab: &Lab, hosts: &[Guest]) -> Result<()> {
     let shown = lab.run(Guest::Server, "cat /sys/kernel/config/target/core/*/lun/pr/res_pr_{type,registered_i_pts}")?;
     let is_reserved = shown.contains("Write Exclusive Access, All Registrants");
-    ensure!(is_reserved != hosts.is_empty() && shown.matches("Key:").count() == hosts.len(), "LIO shows: {shown}");
+    let is_each_path_listed = shown.matches("Key:").count() == PATHS * hosts.len();
+    ensure!(is_reserved != hosts.is_empty() && is_each_path_listed, "LIO shows: {shown}");
     for host in hosts {
         let value = format!("Key: 0x{:0>16}", text(&key(lab, *host)?, "/key")?.trim_start_matches("0x"));
-        let is_own = |line: &str| line.contains(&format!("lab:{host},")) && line.contains(&value);
-        ensure!(shown.lines().any(is_own), "LIO lacks `{value}` for {host}: {shown}");
+        let is_own = |line: &&str| line.contains(&format!("lab:{host},")) && line.contains(&value);
+        ensure!(shown.lines().filter(is_own).count() == PATHS, "LIO lacks `{value}` for {host}: {shown}");
     }
     Ok(())
 }

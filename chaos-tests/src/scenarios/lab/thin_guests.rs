@@ -34,7 +34,7 @@ pub fn run(lab: &mut Lab) -> Result<()> {
     for _ in 0..2 {
         disks.iter_mut().try_for_each(|disk| disk.grow(lab, A))?;
     }
-    let table = lab.run(A, "dmsetup table | grep -v lease")?;
+    let table = lab.run(A, "dmsetup table | grep ^sdm- | grep -v lease")?;
     ensure!(table.lines().count() > disks.len(), "no disk has scattered extents: {table}");
     lab.step(&format!("the disks have grown to {} segments", table.lines().count()));
     let lvm_ms = time_lvm(lab)?;
@@ -68,12 +68,8 @@ pub fn run(lab: &mut Lab) -> Result<()> {
 pub fn start(lab: &mut Lab, options: &str) -> Result<Lockspace> {
     lab.start_libvirt(&Guest::HOSTS, "--sanlock-plugin")?;
     for host in Guest::HOSTS {
-        // A host of libvirt.sh has none of these nodes. The mapper's devices get its group, which QEMU and sanlock are in.
-        let script = format!(
-            "modprobe dm_mod; mkdir /dev/mapper; mknod /dev/mapper/control c 10 236; mknod /dev/watchdog c 10 130
-             setsid setpriv --regid kvm --keep-groups sdm mapper >>/share/mapper-{host}.log 2>&1 &"
-        );
-        lab.run(host, &script)?;
+        // A host of libvirt.sh has none of these nodes.
+        lab.run(host, "mkdir /dev/mapper; mknod /dev/mapper/control c 10 236; mknod /dev/watchdog c 10 130")?;
     }
     connect_hosts(lab)?;
     lab.start_workers(User::Root)?;
