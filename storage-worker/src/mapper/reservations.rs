@@ -108,11 +108,19 @@ pub(super) fn check_keys(lun: &str, expected: &ExpectedKeys) -> io::Result<Optio
     if let Some(fault) = fault_of(reservation, &keys, expected.own) {
         return Ok(Some(fault));
     }
-    // The list does not say which paths have the key. A path that fails is not compared.
-    if paths.iter().any(|path| matches!(reserve(path, expected.own), Ok(false))) {
+    if paths.iter().any(|path| lacks_key(path, expected.own)) {
         return Ok(Some(LunFaultKind::PathNotRegistered));
     }
     Ok(keys.iter().any(|key| !expected.all.contains(key)).then_some(LunFaultKind::UnknownKey))
+}
+
+/// The list of keys does not say which paths have one, so this tries to reserve. False for a path that fails.
+fn lacks_key(path: &File, key: u64) -> bool {
+    match reserve(path, key) {
+        Ok(is_registered) => !is_registered,
+        // Linux's target answers an unregistered path with an error instead of a conflict.
+        Err(_) => scsi::read_keys(path).is_ok() && !matches!(reserve(path, key), Ok(true)),
+    }
 }
 
 fn fault_of(reservation: Option<u8>, keys: &[u64], own: u64) -> Option<LunFaultKind> {

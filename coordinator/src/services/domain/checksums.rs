@@ -75,6 +75,8 @@ pub(super) fn volume_checks(
         } else if found.is_some() || row.blake3.is_some() {
             // A worker of the first release verifies a BLAKE3, and reports only differences.
             (Status::Verified, "")
+        } else if answer.findings.iter().any(|finding| finding.volume_id == id) {
+            (Status::Skipped, "it was not read; fix its finding, and check it again")
         } else {
             (Status::Skipped, "the worker is too old to verify a digest; upgrade it")
         };

@@ -11,6 +11,7 @@ use sdm_proto::order::wire::decoded;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::text::shell_word;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_raft_store::StateView;
 use sdm_state::records;
@@ -89,7 +90,13 @@ pub(crate) fn layout_difference(domain: &Domain, found: &BlockLayout) -> (String
     let hint = if known.is_some_and(|known| found.extents > known.extents) {
         format!("an extension was not completed; complete it: sdm domain extend {}", domain.name)
     } else {
-        "check that every host's paths lead to the domain's current LUNs, and not to an older copy".to_owned()
+        let lacking = known.into_iter().flat_map(|known| known.luns.iter().skip(found.luns.len()));
+        let devices: String = lacking.map(|lun| format!(" --device {}", shell_word(&lun.path))).collect();
+        format!(
+            "check that every host's paths lead to the domain's current LUNs, and not to an older copy; if the first LUN \
+             was restored, recover its disks, and repeat the extension: sdm domain extend {}{devices}",
+            domain.name
+        )
     };
     (message, hint)
 }

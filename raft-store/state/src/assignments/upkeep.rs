@@ -3,6 +3,7 @@
 use super::volumes::placed_chain;
 use super::volumes::uuids;
 use crate::state::State;
+use crate::tables::catalog::Domain;
 use crate::tables::catalog::Volume;
 use crate::tables::work::Attempt;
 use sdm_proto::ids::DomainId;
@@ -56,7 +57,8 @@ impl State {
     pub(super) fn deletion_order(&self, id: Token) -> Option<Order> {
         let garbage = self.garbage.get(&id)?;
         let place = &garbage.place;
-        let domain = self.root_at(place.domain, place.location.clone());
+        let mut domain = self.root_at(place.domain, place.location.clone());
+        domain.header_offsets = self.domains.get(&place.domain).map(Domain::header_offsets).unwrap_or_default();
         // The names derive from the cluster that created what is deleted.
         let cluster = garbage.cluster.unwrap_or_else(|| self.cluster_id());
         if garbage.is_deleted_domain() {

@@ -24,6 +24,7 @@ use crate::tables::txn::Txn;
 use crate::tables::txn::domain_spec::AttachDomain;
 use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::work::Owner;
+use sdm_proto::block::LunFaultKind;
 use sdm_proto::human::plural;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
@@ -149,6 +150,14 @@ impl State {
             let message = format!("cannot {verb} domain {}: it is active and must be in maintenance", domain.name);
             return Err(Refusal::new(Class::Precondition, Reason::DomainActive, message)
                 .hint(format!("sdm domain maintenance {}, then retry", domain.name)));
+        }
+        // Without its label, a LUN would look as if it were wiped already.
+        let probes =
+            self.workers.values().filter(|worker| worker.is_live()).filter_map(|worker| worker.domains.get(&id));
+        if probes.flat_map(|probe| &probe.lun_faults).any(|fault| fault.kind == LunFaultKind::LabelLost) {
+            let message = format!("cannot {verb} domain {}: one of its LUNs has lost its label", domain.name);
+            return Err(Refusal::new(Class::Precondition, Reason::LunDamaged, message)
+                .hint(format!("sdm domain repair {}, then retry", domain.name)));
         }
         let locks = vec![(Resource::Domain(id), Mode::Exclusive), name_of(&domain.name)];
         Ok(plan(locks, format!("{verb} domain {}", domain.name), &[domain_word(domain)]))

@@ -293,9 +293,9 @@ fn nearly_full_domain_moves_a_reserve_to_the_host_that_needs_it() {
 
     let returned = scene.next_report("w1");
     scene.send("w1", returned.clone());
-    assert_eq!((scene.reserve("w1"), scene.reserve("w2")), (2, 4));
+    assert_eq!((scene.reserve("w1"), scene.reserve("w2")), (2, 3));
     scene.send("w1", returned);
-    assert_eq!((scene.reserve("w1"), scene.reserve("w2")), (2, 4));
+    assert_eq!((scene.reserve("w1"), scene.reserve("w2")), (2, 3));
 
     // One guest can use all but the other host's share.
     while scene.extend("w2", 1, 1) > 0 {

@@ -108,6 +108,7 @@ fn damaged_owner_record_is_found_and_repaired() {
     assert!(refused.hint().contains("sdm volume repair"), "{refused:?}");
     let (checked, audited) = (finding_of_check(&site), audit_findings(&site));
     assert_eq!([&checked["disk"], &audited[0]["disk"]], ["web"; 2], "{checked} {audited:?}");
+    assert!(!site.sdm.run(&split_arguments("domain check san --hash")).stdout.contains("too old"));
     // The data is intact, so no hint may lead to its deletion first.
     assert!(text_of(&audited[0], "hint").contains("sdm volume repair web"), "{audited:?}");
     follow(&site.sdm, text_of(&checked, "hint"), "sdm volume repair");
@@ -193,9 +194,9 @@ fn disk_on_a_restored_lun_is_erased_only_on_request() {
     run("dd", &[&format!("if={}", text(&snapshot)), &format!("of={lun}"), "bs=1M", "conv=notrunc,sparse"]);
 
     assert_eq!(site.refused("disk create other --domain san --size 8MiB --format raw").reason(), "EVIDENCE_MISMATCH");
-    _ = site.sdm.run(&["gc", "run"]);
+    assert_eq!(site.done("gc run")["items"], serde_json::json!([]));
     let warning = await_warning(&site, "EVIDENCE_MISMATCH");
-    _ = site.sdm.run(&["gc", "run"]);
+    site.done("gc run");
     assert_recovered_offline(&site, &format!("--device {lun}"));
 
     let held = text_of(&list(&site.sdm, "gc")[0], "id").to_owned();
@@ -203,4 +204,34 @@ fn disk_on_a_restored_lun_is_erased_only_on_request() {
     site.done(&format!("gc unhold {held} --yes"));
     assert_eq!(site.check().free.len(), 8);
     site.import("new", 8);
+}
+
+#[test]
+fn domain_without_its_label_is_collected_but_deleted_only_after_a_repair() {
+    let site = Site::start(4);
+    site.import("web", 2);
+    File::options().write(true).open(&site.lun).unwrap().write_all_at(&[0; 20 << 10], 0).unwrap();
+    await_warning(&site, "LUN_DAMAGED");
+    site.done("disk delete web");
+    site.done("gc run");
+    assert_eq!(site.free_extents(), 4);
+    site.done("domain maintenance san");
+    let refused = site.refused("domain delete san --yes");
+    follow(&site.sdm, refused.says(5, "LUN_DAMAGED", &["label"]).hint(), "sdm domain repair");
+    until("the domain is deleted", || match site.sdm.run(&split_arguments("domain delete san --yes")) {
+        ended if ended.code == 0 => Ok(()),
+        ended => Err(ended.stderr),
+    });
+}
+
+#[test]
+fn first_lun_from_before_an_extension_is_extended_again() {
+    let site = Site::start(4);
+    let (lun, snapshot) = (text(&site.lun), site.cluster.path("array-snapshot"));
+    run("cp", &[lun, text(&snapshot)]);
+    site.add_lun(4);
+    run("dd", &[&format!("if={}", text(&snapshot)), &format!("of={lun}"), "bs=1M", "conv=notrunc"]);
+    site.done("domain repair san");
+    follow(&site.sdm, text_of(&finding_of_check(&site), "hint"), "sdm domain extend");
+    site.done("domain check san");
 }

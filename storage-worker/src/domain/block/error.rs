@@ -156,7 +156,8 @@ impl LunError {
             Self::Lvm(LvmError::TextRejected(_)) => (
                 Reason::LvmRefused,
                 "the volume group was not changed; if its metadata is too large, move disks to another domain; \
-                 otherwise run `sdm domain check DOMAIN`",
+                 otherwise run `sdm domain check DOMAIN`; for a detached domain, `pvs` shows a LUN that has lost its \
+                 label, and `pvck --repair` restores that",
             ),
             Self::Lvm(LvmError::Failed { .. }) => (Reason::IoFailed, "check the LUN and the kernel log on that host"),
         };

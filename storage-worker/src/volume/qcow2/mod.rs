@@ -80,4 +80,5 @@ pub use rebase::rebase;
 pub use refcounts::allocated_end;
 pub use repair::is_dirty;
 pub use repair::rebuild_refcounts;
+pub use used_bytes::leaked_clusters;
 pub use used_bytes::used_ranges;

@@ -6,11 +6,13 @@ use std::ops::Range;
 use super::Header;
 use super::Qcow2Error;
 use super::check::count_into;
+use super::check::count_references;
 use super::cluster_usage::ClusterUsage;
 use super::decompress::stored_length;
 use super::image::FileImage;
 use super::image::Image;
 use super::image::read_bytes;
+use super::refcounts::compare;
 use crate::driver::DomainFile;
 use crate::order::CancelFlag;
 use crate::volume::RangeSet;
@@ -86,4 +88,14 @@ pub fn used_ranges(file: &dyn DomainFile, cancel: &CancelFlag) -> Result<(RangeS
     let end = usage.end_of_references();
     let Some(used) = usage.used_bytes else { return Ok((RangeSet::default(), end)) };
     Ok((used.into_ranges(&image, &header, cancel)?, end))
+}
+
+/// The number of clusters that have a refcount, but that no table refers to. A dirty image has no valid refcounts.
+pub fn leaked_clusters(file: &dyn DomainFile, cancel: &CancelFlag) -> Result<u64, Qcow2Error> {
+    let (header, image) = (super::read_foreign_header(file)?, FileImage::new(file)?);
+    if header.dirty {
+        return Ok(0);
+    }
+    let references = count_references(&image, &header, cancel)?;
+    compare(&image, &header, &references.blocks, &references.usage, cancel)
 }

@@ -73,9 +73,11 @@ pub(in crate::apply) fn commit_layout(
             let new = Domain::new(create.domain, create.name.clone(), create.location(), txn.id, state.meta.clock_ms);
             return Some(Domain { block, sanlock: (create.sanlock && result.has_sanlock).then_some(sanlock), ..new });
         }
-        let Spec::Domain(DomainChange::Extend { domain, .. } | DomainChange::Repair { domain }) = &txn.spec else {
-            return None;
-        };
+        // A repair changes no layout, also if a restored LUN has an older one.
+        if let Spec::Domain(DomainChange::Repair { domain }) = &txn.spec {
+            return state.domains.get(domain).cloned();
+        }
+        let Spec::Domain(DomainChange::Extend { domain, .. }) = &txn.spec else { return None };
         let known = state.domains.get(domain)?;
         is_growth(&known.block.as_ref()?.layout, &result.layout).then(|| Domain { block, ..known.clone() })
     });

@@ -8,6 +8,7 @@ use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::values::parse_reference;
 use clap::Args;
+use sdm_proto::text::shell_word;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::domain_service_client::DomainServiceClient;
 use sdm_state::feature_level::LEVEL_10;
@@ -28,6 +29,10 @@ impl RepairDomain {
         let request = v1::RepairDomainRequest { header: Some(header.clone()), domain: domain.clone() };
         let repair = async |link| DomainServiceClient::new(link).repair_domain(request.clone()).await;
         let txn = self.change.submit(context, &header, &format!("repair {}", self.domain), repair).await?;
+        if txn.is_some() {
+            let hint = format!("sdm domain check {} --hash", shell_word(&self.domain));
+            context.printer.warn("the program that damaged a LUN may also have overwritten data of disks", &hint);
+        }
         DomainResult::print(context, txn, &domain).await
     }
 }

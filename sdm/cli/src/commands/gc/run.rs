@@ -145,7 +145,8 @@ impl RunCollection {
         }
         let mut seen: BTreeMap<String, v1::Garbage> = BTreeMap::new();
         let mut progress = Progress::begin("collect", context.printer.format);
-        let (mut revision, mut held, mut blocked);
+        let (mut revision, mut blocked);
+        let mut held: Vec<String>;
         let mut release_deadline = None;
         loop {
             let listed = self.listed(context).await?;
@@ -177,8 +178,8 @@ impl RunCollection {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         progress.end();
-        for item in &blocked {
-            seen.remove(&item.id);
+        for id in blocked.iter().map(|item| &item.id).chain(&held) {
+            seen.remove(id);
         }
         let items: Vec<_> = seen.into_values().collect();
         let bytes = items.iter().map(|item| item.bytes).fold(0, u64::saturating_add);

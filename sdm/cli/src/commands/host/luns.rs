@@ -57,8 +57,9 @@ impl Luns {
         let mut wwids = wwids_in(&rules);
         let mut leased_domains = Vec::new();
         for domain in block_domains(global).await {
-            let paths = domain.block.iter().flat_map(|block| &block.luns).map(|lun| &lun.path);
-            let seen: Vec<_> = paths.filter_map(|path| devices.resolve(path)).map(str::to_owned).collect();
+            // On this host, the path of a domain's LUN may lead to another device.
+            let known = domain.block.iter().flat_map(|block| &block.luns).map(|lun| &lun.wwid);
+            let seen: Vec<_> = known.filter_map(|wwid| devices.resolve(wwid)).map(str::to_owned).collect();
             if !seen.is_empty() && domain.sanlock.is_some() {
                 leased_domains.push(domain.name);
             }

@@ -21,7 +21,17 @@ pub fn prepare(steps: &mut Steps, wwid: &str, device: &str) {
         return;
     }
     let requirement = format!("the host's LVM ignores {device} and the guests' disks ({FILE})");
-    steps.ensure("lvm_filter", &requirement, is_hidden(device), || add_to_filter(wwid, device));
+    steps.ensure("lvm_filter", &requirement, is_hidden(device) && hides_guests(), || add_to_filter(wwid, device));
+}
+
+fn hides_guests() -> bool {
+    system::run("lvm", &["lvmconfig", "devices/global_filter"]).is_ok_and(|filter| rejects_guests(&filter))
+}
+
+/// Whether a filter rejects the guests' disks by their directory, or rejects everything that it does not list.
+fn rejects_guests(filter: &str) -> bool {
+    let mut rejected = filter.split('"').skip(1).step_by(2).filter_map(|entry| entry.strip_prefix('r'));
+    rejected.any(|pattern| pattern.contains(NODES) || pattern.get(1..pattern.len().saturating_sub(1)) == Some(".*"))
 }
 
 fn is_hidden(device: &str) -> bool {
@@ -40,7 +50,8 @@ fn other_physical_volumes(device: &str) -> io::Result<BTreeSet<PathBuf>> {
 }
 
 fn add_to_filter(wwid: &str, device: &str) -> io::Result<()> {
-    let patterns = [format!("r|^{NODES}/|"), format!("r|[-/]{wwid}$|"), format!("r|^{device}$|")];
+    // The WWID ends a name in /dev/disk/by-id. After a reboot, the kernel's name may be that of the host's own disk.
+    let patterns = [format!("r|^{NODES}/|"), format!("r|[-/]{wwid}$|")];
     let before = fs::read_to_string(FILE).unwrap_or_default();
     // It fails if no filter is set.
     let has_filter = system::run("lvm", &["lvmconfig", "devices/global_filter"]).is_ok();
@@ -77,6 +88,12 @@ fn with_patterns(text: &str, patterns: &[String]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_filter_for_the_lun_alone_does_not_hide_the_guests() {
+        let filters = [r#"=["r|-3a$|"]"#, r#"=["r|^/dev/sdm-volumes/|"]"#, r#"=["a|sda2|","r/.*/"]"#, r#"="a|.*|""#];
+        assert_eq!(filters.map(rejects_guests), [false, true, true, false]);
+    }
 
     #[test]
     fn a_second_lun_joins_the_first_in_one_line() {

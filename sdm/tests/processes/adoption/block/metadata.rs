@@ -72,15 +72,18 @@ fn fill_metadata(group: &VolumeGroup) {
     let backup = group.files.root.join("backup");
     group.lvm(&format!("vgcfgbackup --foreign -f {} {}", text(&backup), group.name));
     let saved = std::fs::read_to_string(&backup).expect("the backup");
-    let mut count = 0;
+    // Finds the largest padding that LVM stores, in steps of 100 bytes. LVM is slow with many short tags.
+    let mut count: usize = 0;
     for step in (0..14).rev().map(|bit| 1 << bit) {
-        let tags: String = (0..count + step).map(|tag| format!("\"{tag:0100}\", ")).collect();
-        std::fs::write(&backup, saved.replacen("tags = [", &format!("tags = [{tags}"), 1)).expect("written");
+        let padding = vec![b'x'; (count + step) * 100];
+        let tags = padding.chunks(1_000).enumerate().map(|(index, tag)| format!("\"{index:x<0$}\", ", tag.len()));
+        let padded = saved.replacen("tags = [", &format!("tags = [{}", tags.collect::<String>()), 1);
+        std::fs::write(&backup, padded).expect("written");
         if group.try_lvm(&format!("vgcfgrestore -f {} {}", text(&backup), group.name)).is_ok() {
             count += step;
         }
     }
-    assert!((1..(1 << 14) - 1).contains(&count), "{count} tags");
+    assert!((1..(1 << 14) - 1).contains(&count), "{count} steps");
 }
 
 #[test]
@@ -95,9 +98,13 @@ fn text_that_lvm_refuses_leaves_the_domain_attached() {
     fill_metadata(&group);
 
     let added = Lun::new(&site.cluster.path("added"), 64 * MIB);
-    site.refused(&format!("domain extend san --device {}", added.path())).says(5, "LVM_REFUSED", &["LVM"]);
+    site.refused(&format!("domain extend san --device {}", added.path())).says(
+        5,
+        "LVM_REFUSED",
+        &["exceeds maximum metadata size"],
+    );
     site.done("domain maintenance san");
-    site.refused("domain detach san --yes").says(5, "LVM_REFUSED", &["LVM"]);
+    site.refused("domain detach san --yes").says(5, "LVM_REFUSED", &["exceeds maximum metadata size"]);
     site.done("domain activate san");
     site.done("snapshot create web later");
     site.done("domain check san --hash");

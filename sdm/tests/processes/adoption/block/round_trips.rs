@@ -282,3 +282,19 @@ fn attached_image_has_no_bytes_of_a_disk_that_ovirt_deleted() {
     assert_same_data(&web, &exported);
     assert!(!std::fs::read(&exported).expect("read").windows(16).any(|window| window == [0xa5; 16]));
 }
+
+#[test]
+fn attach_keeps_the_data_of_an_image_that_has_lost_a_table() {
+    let Some(site) = Site::start_with_lvm() else { return };
+    let group = site.volume_group(1, "data", &[6 * GIB]);
+    let web = group.files.qcow2(10, &alias("web"), "compat=1.1");
+    run("qemu-io", &["-c", "write -P 1 0 4M", text(&web)]);
+    let mut damaged = std::fs::read(&web).expect("read");
+    let l1_offset = u64::from_be_bytes(damaged[40..48].try_into().expect("eight bytes")) as usize;
+    damaged[l1_offset..][..8].fill(0);
+    std::fs::write(&web, &damaged).expect("written");
+    group.add_all(&[&web]);
+    let volume = group.volumes().remove(name_of(&web)).expect("the volume");
+    site.attach_group(&group);
+    assert!(group.read(&volume, 0, damaged.len()) == damaged);
+}

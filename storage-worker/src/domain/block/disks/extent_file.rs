@@ -53,6 +53,9 @@ const BLOCK: u64 = BLOCK_BYTES as u64;
 /// Zeroing reports progress and checks for cancellation after this many bytes.
 const ZERO_BYTES: u64 = 16 << 20;
 
+/// An erasure reads this much at once.
+const ERASE_BYTES: u64 = 1 << 20;
+
 /// The domain's owner is verified after this much I/O, because a restored cluster does not know of this host's grant.
 const VERIFY_BYTES: u64 = 256 << 20;
 
@@ -197,22 +200,18 @@ impl ExtentFile {
         let _io = self.io.write().unwrap_or_else(PoisonError::into_inner);
         let (mut state, mut at) = (self.state()?, range.start);
         while at < range.end {
-            let whole_bytes = ((range.end - at) / BLOCK * BLOCK).min(ZERO_BYTES);
-            if at.is_multiple_of(BLOCK) && whole_bytes > 0 {
-                self.hooks.check_in()?;
-                self.count_io(&mut state, whole_bytes)?;
-                self.locate(&state, at..at + whole_bytes)?.iter().try_for_each(|(_, area)| area.zero())?;
-                at += whole_bytes;
-                continue;
-            }
             let start = at - at % BLOCK;
-            let end = range.end.min(start + BLOCK);
-            let (parts, mut block) = (self.locate(&state, start..start + BLOCK)?, vec![0; BLOCK_BYTES]);
-            read_parts(&parts, &mut block, start)?;
-            let erased = &mut block[(at - start) as usize..(end - start) as usize];
+            let end = range.end.min(start + ERASE_BYTES);
+            let mut blocks = vec![0; (end.next_multiple_of(BLOCK) - start) as usize];
+            self.hooks.check_in()?;
+            self.count_io(&mut state, blocks.len() as u64)?;
+            let parts = self.locate(&state, start..start + blocks.len() as u64)?;
+            read_parts(&parts, &mut blocks, start)?;
+            let erased = &mut blocks[(at - start) as usize..(end - start) as usize];
+            // Writing zeros over zeros would fill a thin array.
             if !is_zero(erased) {
                 erased.fill(0);
-                write_parts(&parts, &block, start)?;
+                write_parts(&parts, &blocks, start)?;
             }
             at = end;
         }

@@ -13,7 +13,6 @@ use crate::domain::block::Area;
 use crate::domain::block::Luns;
 use crate::domain::block::RECORD_BYTES;
 use crate::driver::DomainFile;
-use crate::volume::RangeSet;
 use crate::volume::qcow2;
 use crate::volume::qcow2::Qcow2Error;
 use sdm_proto::block::Allocation;
@@ -21,6 +20,9 @@ use sdm_proto::block::MappedVolume;
 use sdm_proto::block::Run;
 use sdm_proto::guests::SealedVolume;
 use sdm_proto::order::SealVolume;
+
+/// A crash leaks a few clusters. One lost sector of a table leaks this many, and an expert can still save their data.
+const LOST_TABLE_CLUSTERS: u64 = 32;
 
 pub(super) fn seal_volume(luns: &Luns, hooks: &Hooks, order: &SealVolume) -> Result<SealedVolume, DomainError> {
     let (mut allocation, known) = (order.allocation.clone(), order.allocation.extent_count());
@@ -75,7 +77,9 @@ fn shorten(luns: &Luns, hooks: &Hooks, allocation: &Allocation, kept_bytes: u64)
     let record = Records::read(luns, allocation)?.verified()?;
     let Some(former_bytes) = record.before_guest else { return Ok(record.bytes) };
     let file = ExtentFile::new(luns, hooks, &MappedVolume { allocation: allocation.clone(), users: 1 }, record);
-    let Some((used, end)) = used_ranges(&file, hooks)? else { return Ok(record.bytes) };
+    let Some((used, end)) = unless_damaged(&file, qcow2::used_ranges(&file, &hooks.cancel))? else {
+        return Ok(record.bytes);
+    };
     // A volume that QEMU has not written must keep its length, because its checksum covers that.
     let end = end.max(kept_bytes);
     let bytes = if end > former_bytes { end.next_multiple_of(BLOCK_BYTES as u64) } else { former_bytes };
@@ -88,14 +92,19 @@ fn shorten(luns: &Luns, hooks: &Hooks, allocation: &Allocation, kept_bytes: u64)
 
 /// Zeroes the bytes of a qcow2 volume that are no part of its image, because another program wrote it. The caller flushes.
 pub(super) fn erase_unused(file: &ExtentFile, hooks: &Hooks) -> Result<(), DomainError> {
-    let Some((used, _)) = used_ranges(file, hooks)? else { return Ok(()) };
+    let Some(leaked) = unless_damaged(file, qcow2::leaked_clusters(file, &hooks.cancel))? else { return Ok(()) };
+    if leaked >= LOST_TABLE_CLUSTERS {
+        tracing::warn!(volume = file.entry(), leaked, "an image that may have lost a table keeps all of its bytes");
+        return Ok(());
+    }
+    let Some((used, _)) = unless_damaged(file, qcow2::used_ranges(file, &hooks.cancel))? else { return Ok(()) };
     used.gaps(0..file.bytes_and_allocation()?.0).into_iter().try_for_each(|gap| file.erase(gap))
 }
 
 /// `None` if the image is damaged.
-fn used_ranges(file: &ExtentFile, hooks: &Hooks) -> Result<Option<(RangeSet, u64)>, DomainError> {
-    match qcow2::used_ranges(file, &hooks.cancel) {
-        Ok(used) => Ok(Some(used)),
+fn unless_damaged<T>(file: &ExtentFile, result: Result<T, Qcow2Error>) -> Result<Option<T>, DomainError> {
+    match result {
+        Ok(found) => Ok(Some(found)),
         Err(Qcow2Error::Storage(error)) => Err(error.into()),
         Err(Qcow2Error::Cancelled) => Err(VolumeError::Cancelled.into()),
         Err(error) => {

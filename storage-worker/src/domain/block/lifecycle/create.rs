@@ -64,7 +64,8 @@ pub async fn create_domain<S: Storage>(storage: &S, order: &CreateBlockDomain) -
     lease_areas(&luns, options.io_timeout_s).iter().try_for_each(|(area, content)| initialize(area, content))?;
     luns.flush()?;
     drop(claims);
-    writer.write(&group, 0)?;
+    writer.add_physical_volumes(&group, 0)?;
+    writer.write(&group)?;
     let header = luns.header()?;
     header.write_owner(luns.owner())?;
     header.write_name(description)?;

@@ -45,7 +45,9 @@ pub async fn extend_domain<S: Storage>(storage: &S, order: &ExtendDomain) -> Res
         clear_records(&new, old.layout().extents)?;
         new.flush()?;
         drop(claims);
-        writer.write(&group, present)?;
+        writer.add_physical_volumes(&group, present)?;
+        writer.check(&group)?;
+        writer.write(&group)?;
         old.verify_owner()?;
     }
     // Also without a change, because an earlier attempt may have written only one copy.

@@ -82,7 +82,7 @@ pub async fn repair_domain<S: Storage>(storage: &S, order: &RepairDomain) -> Res
     if !damage_of_group(&luns)?.is_empty() {
         let group = rebuilt_group(&luns, &order.description)?;
         GroupWriter::restore_labels(&luns, &group)?;
-        GroupWriter::new(&luns)?.write(&group, luns.all.len())?;
+        GroupWriter::new(&luns)?.write(&group)?;
     }
     for position in &luns.unlabeled {
         Label::of(&luns.layout, *position).add(&luns.all[*position])?;

@@ -60,27 +60,38 @@ impl<'l> GroupWriter<'l> {
         if self.method == Method::PlainFile {
             return Ok(());
         }
-        self.run(LvmAction::CheckText { group: group.name.clone(), text: group.text() }, 0..self.luns.all.len())
+        let all = 0..self.luns.all.len();
+        let checked = self.run(LvmAction::CheckText { group: group.name.clone(), text: group.text() }, all.clone());
+        match checked {
+            // `lvm` fails in the same way if it cannot read a LUN, which a retry may.
+            Err(LunError::Lvm(LvmError::TextRejected(message))) if self.run(LvmAction::CheckDevices, all).is_err() => {
+                Err(LunError::Lvm(LvmError::Failed { command: "vgcfgrestore --test".to_owned(), message }))
+            }
+            checked => checked,
+        }
     }
 
-    /// Commits the group durably, with the LUNs after the `present` ones as new physical volumes. No LUN may be claimed.
-    pub fn write(&self, group: &VolumeGroup, present: usize) -> Result<(), DomainError> {
+    /// Makes the LUNs after the `present` ones physical volumes for the group. No LUN may be claimed.
+    pub fn add_physical_volumes(&self, group: &VolumeGroup, present: usize) -> Result<(), LunError> {
+        if self.method == Method::PlainFile {
+            return Ok(());
+        }
+        for position in present..self.luns.all.len() {
+            let id = group.id_of(position).to_owned();
+            self.run(LvmAction::CreatePhysicalVolume { id, text: group.text() }, position..position + 1)?;
+        }
+        Ok(())
+    }
+
+    /// Commits the group durably. No LUN may be claimed.
+    pub fn write(&self, group: &VolumeGroup) -> Result<(), DomainError> {
         if self.method == Method::PlainFile {
             // `lvm` counts the change itself.
             let mut counted = group.clone();
             counted.seqno += 1;
             return Ok(write_to_file(&self.luns.all[0], group.extents_of(0).offset, &counted.text())?);
         }
-        let (text, count) = (group.text(), self.luns.all.len());
-        for position in present..count {
-            let id = group.id_of(position).to_owned();
-            self.run(LvmAction::CreatePhysicalVolume { id, text: text.clone() }, position..position + 1)?;
-        }
-        if let Err(error) = self.run(LvmAction::Restore { group: group.name.clone(), text }, 0..count) {
-            // A retry cannot help if the text is the cause.
-            self.check(group)?;
-            return Err(error.into());
-        }
+        self.run(LvmAction::Restore { group: group.name.clone(), text: group.text() }, 0..self.luns.all.len())?;
         Ok(self.luns.flush()?)
     }
 

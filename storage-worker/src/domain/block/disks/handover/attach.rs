@@ -305,7 +305,7 @@ impl<S: Storage> BlockDomains<'_, S> {
         }
 
         require_unchanged()?;
-        writer.write(&group, luns.all.len())?;
+        writer.write(&group)?;
         header.write_owner(luns.owner())?;
         Luns::open(self.storage, root).await.map(drop)
     }

@@ -126,7 +126,7 @@ fn finish_commit(luns: &Luns, group: &VolumeGroup) -> Result<(), DomainError> {
         store.expect_commit(group)?;
     }
     if group.pools().is_empty() {
-        GroupWriter::new(luns)?.write(group, luns.all.len())?;
+        GroupWriter::new(luns)?.write(group)?;
     }
     Ok(luns.all.iter().try_for_each(Label::remove)?)
 }
@@ -146,7 +146,7 @@ fn commit(luns: &Luns, writer: &GroupWriter<'_>, group: &VolumeGroup) -> Result<
     luns.verify_owner()?;
     let release = || {
         luns.header()?.write_owner(&Owner { is_released: true, ..*luns.owner() })?;
-        writer.write(group, luns.all.len())?;
+        writer.write(group)?;
         Ok(luns.all.iter().try_for_each(Label::remove)?)
     };
     release().map_err(DomainError::after_release)

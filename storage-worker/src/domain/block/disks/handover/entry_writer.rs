@@ -198,6 +198,10 @@ impl<'s> EntryWriter<'s> {
 
     /// Zeroes what other programs have left of earlier owners' data in the entry's qcow2 volumes. The caller flushes.
     pub fn erase_old_bytes(&mut self, entry: &Entry) -> Result<(), DomainError> {
+        // A disk with a problem stays as it is, for whoever repairs it.
+        if entry.image.problem.is_some() {
+            return Ok(());
+        }
         for layer in entry.chain.iter().filter(|layer| layer.metadata.format == VolumeFormat::Qcow2) {
             if self.survey.keeps_checksum(layer) || !self.erased.insert(layer.id) {
                 continue;
