@@ -105,3 +105,16 @@ grep -qx 'sanlock_opts="-w 1 -t 9"' /etc/default/sanlock
 [ "$(cat /etc/libvirt/qemu.conf)" = $'#lock_manager = "lockd"\nlock_manager = "sanlock"' ]
 [ "$(stat -c %a /etc/libvirt/qemu.conf)" = 600 ]
 expect 0 "check -o json" '"lock_manager"'
+
+# The host boots from a LUN, and on another host a domain's LUN has the same path. .ci/long prepares real LUNs.
+install -d -o sdm /srv/san && truncate -s 200M /srv/san/lun && chown sdm /srv/san/lun
+sdm domain create san --device /srv/san/lun --extent-size 1M --volumes 16 --no-sanlock >/dev/null
+printf 'E: %s\n' SUBSYSTEM=block DEVTYPE=disk DEVNAME=/srv/san/lun ID_SERIAL=3600b007 >/run/udev-database
+printf '#!/bin/sh\ncat /run/udev-database\n' | install /dev/fd/0 /run/bin/udevadm
+printf '#!/bin/sh\necho /srv/san/lun disk; echo /dev/root1 part ext4\n' | install /dev/fd/0 /run/bin/lsblk
+before=$(find /etc -type f -exec cksum {} +)
+expect 0 prepare "this host is prepared"
+[[ $output != *3600b007* ]]
+expect 4 "prepare --lun 0x600B007" LUN_IN_USE /dev/root1
+expect 5 "prepare --lun 3600aaaa" LUN_MISSING "this host sees 3600b007"
+[ "$(find /etc -type f -exec cksum {} +)" = "$before" ]
