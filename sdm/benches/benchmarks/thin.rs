@@ -24,7 +24,7 @@ const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../chaos-tests/lab/li
 const LUN_BYTES: u64 = 256 << 30;
 const TIMEOUT: Duration = Duration::from_secs(600);
 const HEADROOM_EXTENTS: u64 = 8;
-/// A volume starts with twice the headroom, so a guest that writes no more than that could never pause.
+/// A volume starts with its headroom, so a guest that writes little more than that could never pause.
 const FILLED_EXTENTS_MIN: u64 = 4 * HEADROOM_EXTENTS;
 
 fn done(rig: &Rig, line: &str) {

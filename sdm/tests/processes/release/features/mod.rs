@@ -39,7 +39,9 @@ impl Site {
         for lun in ["san.lun", "fenced.lun"] {
             wwid::update_label(&fixture.cluster.path(lun));
         }
-        wwid::update_physical_volume(&fixture.cluster.path("shelf.lun"));
+        for lun in ["san.lun", "fenced.lun", "shelf.lun"] {
+            wwid::update_physical_volume(&fixture.cluster.path(lun));
+        }
         Self { sdm: fixture.cluster.sdm(), new_cluster: None, fixture }
     }
 

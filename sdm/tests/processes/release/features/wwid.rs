@@ -32,7 +32,7 @@ pub fn update_label(path: &Path) {
     lun.write_body(LABEL_OFFSET, &[before, &wwid, rest].concat());
 }
 
-/// Replaces the id of a detached volume group's physical volume. On a plain file, it is a hash of the WWID.
+/// Replaces the id of a volume group's physical volume. On a plain file, it is a hash of the WWID.
 pub fn update_physical_volume(path: &Path) {
     let lun = Lun::open(path);
     let offset: u64 = rmp_serde::from_slice(&lun.read_body(TEXT_POINTER_OFFSET)).expect("the pointer is a number");
