@@ -14,7 +14,16 @@ use sdm_raft_store::archive;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// mimalloc avoids transparent huge pages by disabling them for the process and its children. The buffers for direct I/O
+/// need them: without them, a copy takes twice as long. An operator's own setting of mimalloc stays in effect.
+fn allow_huge_pages() {
+    if std::env::var_os("MIMALLOC_ALLOW_THP").is_none() {
+        _ = rustix::thread::disable_transparent_huge_pages(false);
+    }
+}
+
 fn main() -> std::process::ExitCode {
+    allow_huge_pages();
     // Workers start thousands of I/O processes, so these skip the cost of building the parser.
     if std::env::args_os().nth(1).is_some_and(|argument| argument == "io-process") {
         logging::begin(logging::LogFormat::of_environment());
