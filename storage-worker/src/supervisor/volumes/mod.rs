@@ -7,11 +7,13 @@
 //!
 //! - `ledger`: the extensions that the cluster does not know yet.
 //! - `rounds`: loads and removes the devices of one domain, and reports its extensions.
+//! - `step`: the size of an extension.
 //! - `growth`: sets libvirt's thresholds, and resumes the guests that have waited for space.
 
 mod growth;
 mod ledger;
 mod rounds;
+mod step;
 
 use super::attempt::AttemptContext;
 use super::runs::VmHost;
@@ -21,7 +23,6 @@ use crate::runs::NoteKind;
 use crate::runs::RunDir;
 use ledger::Ledger;
 use sdm_proto::block::RunSet;
-use sdm_proto::guests::Headroom;
 use sdm_proto::guests::HostVolume;
 use sdm_proto::guests::HostVolumes;
 use sdm_proto::guests::MapMode;
@@ -37,19 +38,11 @@ use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::MutexGuard;
 use std::sync::PoisonError;
+use step::Step;
 use tokio::sync::Notify;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use uuid::Uuid;
-
-/// A slow guest gets one extent at a time. Extensions that follow each other within this time grow by a factor, up to a
-/// multiple of the headroom.
-const FAST_MS: u64 = 10_000;
-const STEP_FACTOR: u32 = 4;
-const STEP_HEADROOMS_MAX: u32 = 8;
-
-/// An extension adds at least this fraction of a volume, so that a large one does not get too many runs.
-const STEP_SHARE: u32 = 128;
 
 pub(super) struct Volumes {
     run_dir: Arc<dyn RunDir>,
@@ -63,9 +56,9 @@ struct DomainVolumes {
     /// Whether `ledger.told` is current, and whether devices that it omits may be removed.
     is_online: bool,
     may_remove: bool,
-    /// By grant: the extents that a guest needs, and the last extension's size and time.
+    /// By grant: the extents that a guest needs, and its last extension.
     wanted: BTreeMap<Token, u32>,
-    steps: BTreeMap<Token, (u32, u64)>,
+    steps: BTreeMap<Token, Step>,
     /// The allocations for which a guest waits, and when that was first and last seen.
     urgent: BTreeMap<Token, (u64, u64)>,
     /// Counts the requests for a round that lists the devices, and those that are done.
@@ -118,14 +111,6 @@ impl DomainVolumes {
             MapMode::ReadOnly | MapMode::Fixed | MapMode::Incoming => None,
         })
     }
-}
-
-/// The extents that a volume of `count` extents is to have after a write at `offset`.
-fn extended_count(headroom: Headroom, count: u32, offset: u64, step: u32) -> u32 {
-    let needed = headroom.extents_after(offset.saturating_add(1));
-    let stepped = needed.max(count + 1).saturating_add(step.max(count / STEP_SHARE) - 1);
-    let full = headroom.full_extents();
-    if count < full { stepped.min(full).max(needed) } else { stepped }
 }
 
 fn unmapped(cause: &str) -> Refusal {
@@ -212,10 +197,9 @@ impl Volumes {
         let is_near = |count: u32| offset >= headroom.threshold(count);
         let count = allocation.extent_count();
         if is_near(count) && domain.wanted.get(&grant).is_none_or(|wanted| *wanted <= count) {
-            let last = domain.steps.get(&grant).filter(|(_, at_ms)| now_ms < at_ms + FAST_MS);
-            let step = last.map_or(1, |(step, _)| (STEP_FACTOR * step).min(STEP_HEADROOMS_MAX * headroom.extents));
-            domain.steps.insert(grant, (step, now_ms));
-            domain.wanted.insert(grant, extended_count(headroom, count, offset, step));
+            let step = Step::after(domain.steps.get(&grant), headroom, offset, now_ms);
+            domain.wanted.insert(grant, step.extended_count(headroom, count));
+            domain.steps.insert(grant, step);
         }
         if domain.ledger.loaded.get(&allocation.id).is_none_or(|loaded| is_near(loaded.allocation.extent_count())) {
             domain.urgent.entry(allocation.id).or_insert((now_ms, now_ms)).1 = now_ms;
