@@ -83,6 +83,6 @@ pub mod status;
 #[cfg(feature = "grpc")]
 pub mod summary;
 #[cfg(feature = "grpc")]
-mod unary;
+pub mod unary;
 #[cfg(feature = "grpc")]
 pub mod wire;

@@ -25,7 +25,8 @@ pub(crate) fn decode<M: Message + Default>(response: Result<Response<Bytes>, Sta
     Ok(Response::from_parts(metadata, message, extensions))
 }
 
-pub(crate) struct BytesCodec;
+/// The server decodes requests with it too.
+pub struct BytesCodec;
 
 impl Codec for BytesCodec {
     type Encode = Vec<u8>;

@@ -6,13 +6,13 @@
 use crate::request::mutation::MutationResult;
 use crate::services;
 use crate::services::Context;
-use bytes::Buf;
 use bytes::Bytes;
 use futures_util::Stream;
 use futures_util::future::BoxFuture;
 use prost::Message;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
+use sdm_proto::unary::BytesCodec;
 use sdm_proto::wire::v1;
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -24,8 +24,6 @@ use tonic::Status;
 use tonic::Streaming;
 use tonic::body::Body;
 use tonic::codec::Codec;
-use tonic::codec::DecodeBuf;
-use tonic::codec::Decoder;
 use tonic::codec::EncodeBuf;
 use tonic::codec::Encoder;
 use tonic::server::Grpc;
@@ -162,14 +160,14 @@ impl Codec for UnaryCodec {
     type Encode = Reply;
     type Decode = Bytes;
     type Encoder = Self;
-    type Decoder = Self;
+    type Decoder = BytesCodec;
 
     fn encoder(&mut self) -> Self {
         Self
     }
 
-    fn decoder(&mut self) -> Self {
-        Self
+    fn decoder(&mut self) -> BytesCodec {
+        BytesCodec
     }
 }
 
@@ -179,15 +177,5 @@ impl Encoder for UnaryCodec {
 
     fn encode(&mut self, reply: Reply, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
         reply.0.encode_into(buffer).map_err(|error| Status::internal(error.to_string()))
-    }
-}
-
-impl Decoder for UnaryCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        // This splits tonic's buffer, and copies nothing.
-        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
     }
 }

@@ -46,7 +46,10 @@ pub fn is_unmapped(state: &State, domain: DomainId) -> bool {
 /// # Errors
 /// `DOMAIN_UNMAPPED` if the domain [`is_unmapped`].
 pub fn refuse_unmapped(state: &State, domain: DomainId) -> Result<(), Refusal> {
-    let Some(row) = state.domains.get(&domain).filter(|_| is_unmapped(state, domain)) else { return Ok(()) };
+    let Some(row) = state.domains.get(&domain) else { return Ok(()) };
+    if !is_unmapped(state, domain) {
+        return Ok(());
+    }
     let message = format!("the extents of domain {} have not been read since the restore", row.name);
     Err(Refusal::new(Class::Precondition, Reason::DomainUnmapped, message).hint("sdm backup reconcile"))
 }

@@ -226,7 +226,9 @@ async fn repair_survives_a_power_cut_at_every_call() {
     let prepare = async || {
         let storage = domain_on(&[A, B]).await;
         write_durably(&records(&open(&storage, A).await, 0)[0], b"record");
-        [A, B].iter().for_each(|path| storage.erase_lun_start(Path::new(path), 20 << 10).unwrap());
+        for path in [A, B] {
+            storage.erase_lun_start(Path::new(path), 20 << 10).unwrap();
+        }
         storage
     };
     let check = async |storage: &SimulatedStorage, is_done: bool| {
@@ -358,7 +360,9 @@ async fn one_damaged_copy_of_the_header_is_tolerated() {
     let header = open(&storage, A).await.mark(0).unwrap().offset - MIB;
     let damage = |kib: u64| first.write_at(&[1; 4096], header + (kib << 10)).unwrap();
     let probe = Order::ProbeStorage(domain(A, 1));
-    [0, 8, 16].into_iter().for_each(damage);
+    for kib in [0, 8, 16] {
+        damage(kib);
+    }
     assert_eq!(open(&storage, A).await.name().unwrap(), "san");
     damage(4);
     assert_refused(&storage, probe.clone(), Reason::DomainCorrupt, &["header", A]).await;

@@ -91,7 +91,9 @@ fn approach(host: &LibvirtHost, vm: &Vm, offset: u64, first_mib: u64) {
 }
 
 fn start_members(rig: &mut Rig) {
-    rig.cluster.member_names().iter().for_each(|member| rig.cluster.start_node(member));
+    for member in rig.cluster.member_names() {
+        rig.cluster.start_node(&member);
+    }
     rig.cluster.await_members(1);
 }
 
@@ -276,7 +278,9 @@ fn an_idle_disk_holds_only_its_headroom_also_after_the_deletion_of_a_snapshot() 
     vm.await_writes(2);
     host.make_idle(&vm);
     for commands in [&[][..], &["snapshot create root a", "snapshot delete root a"]] {
-        commands.iter().for_each(|line| drop(done(&rig, line)));
+        for line in commands {
+            done(&rig, line);
+        }
         let [_, _, device] = sizes(host, &vm, "vda");
         // The image's tables and the guest's sectors take less than two extents, and so does the estimate of a merge.
         assert!(device <= (HEADROOM_EXTENTS + 4) * EXTENT_BYTES, "{device} bytes after {commands:?}");

@@ -43,7 +43,9 @@ impl State {
         if self.meta.feature_level < LEVEL_10 && level >= LEVEL_10 {
             // Preallocated volumes that are attached begin to grow.
             let attached: Vec<_> = self.attachments.values().map(|attachment| attachment.disk).collect();
-            attached.into_iter().for_each(|disk| mark_changed(self, disk));
+            for disk in attached {
+                mark_changed(self, disk);
+            }
         }
         self.meta.feature_level = self.meta.feature_level.max(level);
         if !was_level_7 || self.is_level_7() {

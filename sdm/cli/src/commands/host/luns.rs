@@ -181,8 +181,8 @@ fn require_unused(devices: &Devices, wwid: &str) -> Result<(), Refusal> {
     };
     let message = format!("--lun: the LUN {wwid} at {} has {user}; nothing was changed", device.node());
     Err(Refusal::new(Class::Conflict, Reason::LunInUse, message).hint(
-        "check the WWID; deactivate the volumes of an oVirt domain with `vgchange --activate n DOMAIN_ID`, and erase a LUN \
-         that nobody needs with `wipefs --all DEVICE`",
+        "check the WWID; deactivate the volumes of an oVirt domain with `vgchange --activate n DOMAIN_ID`, and erase an \
+         unused LUN with `wipefs --all DEVICE`",
     ))
 }
 

@@ -198,7 +198,7 @@ impl<'s> EntryWriter<'s> {
 
     /// Zeroes what other programs have left of earlier owners' data in the entry's qcow2 volumes. The caller flushes.
     pub fn erase_old_bytes(&mut self, entry: &Entry) -> Result<(), DomainError> {
-        // A disk with a problem stays as it is, for whoever repairs it.
+        // A damaged disk is not changed, because its repair may need the bytes that its tables no longer name.
         if entry.image.problem.is_some() {
             return Ok(());
         }
