@@ -87,9 +87,11 @@ fn ambiguous_host_name_resolves_to_the_host_with_the_disk() {
     cluster.await_worker_state("host-2", "lost");
     cluster.add_worker_named("set-up-anew", "host-2", &[]);
     cluster.start_node("set-up-anew");
-    until("the new one is live", || {
+    // A worker is live before it has probed its domains, and an attachment needs both.
+    until("the new worker reaches the domain", || {
         let shown = sdm.done(&["worker", "show", "host-2"]);
-        if shown["state"] == "live" && shown["id"] != old.as_str() { Ok(()) } else { Err(shown.to_string()) }
+        let is_ready = shown["state"] == "live" && shown["domains"][0]["reachable"] == true;
+        if is_ready && shown["id"] != old.as_str() { Ok(()) } else { Err(shown.to_string()) }
     });
     sdm.done(&attach("a"));
     sdm.refused(&["disk", "detach", "a", "--host", "host-2"]).says(2, "HOST_AMBIGUOUS", &["2 hosts"]);

@@ -7,6 +7,7 @@ use crate::cluster::text_of;
 use crate::cluster::txn_history;
 use crate::host::Need;
 use crate::host::Scratch;
+use crate::host::children_of;
 use crate::host::ready;
 use crate::host::text;
 use crate::host::until;
@@ -58,6 +59,23 @@ fn transfers_leave_a_worker_whose_port_is_blocked_and_status_names_it() {
     let check = await_check(status(&sdm), "WORKER_UNREACHABLE");
     assert!(text_of(&check, "message").contains(&format!("worker host-2 at {closed}")), "{check}");
     assert!(text_of(&check, "hint").contains("firewall"), "{check}");
+}
+
+/// Direct I/O from small pages takes twice as long, and the allocator's options can disable huge pages.
+#[test]
+fn io_processes_may_use_huge_pages() {
+    let setting = |process: &str| {
+        let status = std::fs::read_to_string(format!("/proc/{process}/status")).ok()?;
+        status.lines().find(|line| line.starts_with("THP_enabled:")).map(str::to_owned)
+    };
+    let cluster = Cluster::start(&Topology::standard());
+    cluster.make_domain("share-1");
+    let worker = cluster.pid("host-1");
+    let of_child = until("the worker has an I/O process", || {
+        children_of(worker).first().and_then(|child| setting(&child.to_string())).ok_or_else(String::new)
+    });
+    assert_eq!(Some(of_child), setting("self"));
+    assert_eq!(setting(&worker.to_string()), setting("self"));
 }
 
 #[test]

@@ -22,6 +22,7 @@ const VOLATILE_KEYS: &[&str] = &[
     "directory",
     "feature_level",
     "feature_level_max",
+    "files",
     "free_bytes",
     "hash_index",
     "lag",
@@ -129,7 +130,7 @@ pub fn replay(release: &str, sdm: &Sdm, name: &str, comparison: Comparison) {
             // The release's hash covers its wording. Text with a space is compared by type alone.
             recorded["output"]["state_hash"] = json!("any hash");
         }
-        // Which scheduled backup a member shows depends on the age of the recording.
+        // A member writes another scheduled backup if the recording is older than their interval.
         if let Some(backup) = recorded.pointer_mut("/output/newest_backup") {
             *backup = Value::Null;
         }
