@@ -1,5 +1,6 @@
 //! Sets libvirt's thresholds on thin volumes, acts on their events, and resumes the guests that have waited for space.
 
+use super::step::Step;
 use crate::hypervisor::DiskEvent;
 use crate::hypervisor::HypervisorError;
 use crate::hypervisor::Pause;
@@ -54,8 +55,10 @@ fn watched(host: &VmHost) -> BTreeMap<Uuid, Vec<Watched>> {
             let (Some(vm), MapMode::Thin { .. } | MapMode::Incoming) = (loaded.vm, loaded.mode) else { continue };
             let count = loaded.allocation.extent_count();
             let headroom = domain.ledger.told.headroom_of(loaded);
+            let last = if let MapMode::Thin { grant, .. } = loaded.mode { domain.steps.get(&grant) } else { None };
             // libvirt takes a threshold of 0 for none.
-            let (bytes, threshold) = (u64::from(count) * headroom.extent_bytes, headroom.threshold(count).max(1));
+            let threshold = Step::threshold(last, headroom, count).max(1);
+            let bytes = u64::from(count) * headroom.extent_bytes;
             let (is_incoming, is_migrating) = (loaded.mode == MapMode::Incoming, loaded.is_migrating);
             vms.entry(vm).or_default().push(Watched {
                 domain: *id,

@@ -194,10 +194,11 @@ impl Volumes {
         let Some(domain) = domains.get_mut(&volume.domain) else { return };
         let Some((known, grant)) = domain.thin(volume.volume) else { return };
         let (allocation, headroom) = (domain.ledger.extended(known).allocation, domain.ledger.told.headroom_of(known));
-        let is_near = |count: u32| offset >= headroom.threshold(count);
+        let last = domain.steps.get(&grant).copied();
+        let is_near = |count: u32| offset >= Step::threshold(last.as_ref(), headroom, count);
         let count = allocation.extent_count();
         if is_near(count) && domain.wanted.get(&grant).is_none_or(|wanted| *wanted <= count) {
-            let step = Step::after(domain.steps.get(&grant), headroom, offset, now_ms);
+            let step = Step::after(last.as_ref(), headroom, offset, now_ms);
             domain.wanted.insert(grant, step.extended_count(headroom, count));
             domain.steps.insert(grant, step);
         }

@@ -13,6 +13,7 @@ const HEADROOMS_MAX: u32 = 8;
 const VOLUME_SHARE: u32 = 128;
 
 /// An extension, with the write that caused it.
+#[derive(Clone, Copy)]
 pub(super) struct Step {
     extents: u32,
     offset: u64,
@@ -29,6 +30,13 @@ impl Step {
         let expected = u32::try_from(expected_bytes / headroom.extent_bytes.max(1)).unwrap_or(u32::MAX);
         let limit = (FACTOR_MAX * last.extents).min(HEADROOMS_MAX * headroom.extents);
         Self { extents: expected.min(limit).max(1), offset, at_ms: now_ms }
+    }
+
+    /// A write beyond this offset makes a volume of `count` extents grow. A fast guest's volume grows earlier, when half
+    /// of its last extension is left beside the headroom.
+    pub fn threshold(last: Option<&Self>, headroom: Headroom, count: u32) -> u64 {
+        let early = if count < headroom.full_extents() { last.map_or(0, |last| last.extents / 2) } else { 0 };
+        headroom.threshold(count).saturating_sub(u64::from(early) * headroom.extent_bytes)
     }
 
     /// The extents that a volume of `count` extents has after this extension.
@@ -51,7 +59,7 @@ mod tests {
     fn steps_at(mib_per_second: u64) -> Vec<u32> {
         let (mut count, mut last, mut steps) = (9, None, Vec::new());
         for _ in 0..6 {
-            let offset = HEADROOM.threshold(count);
+            let offset = Step::threshold(last.as_ref(), HEADROOM, count);
             let step = Step::after(last.as_ref(), HEADROOM, offset, offset / MIB * 1000 / mib_per_second);
             let extended = step.extended_count(HEADROOM, count);
             steps.push(extended - count);
@@ -65,6 +73,13 @@ mod tests {
         assert_eq!(steps_at(1), [1, 1, 1, 1, 1, 1]);
         assert_eq!(steps_at(12), [1, 4, 5, 5, 5, 5]);
         assert_eq!(steps_at(500), [1, 4, 16, 64, 64, 64]);
+    }
+
+    #[test]
+    fn a_fast_guest_is_extended_earlier_until_its_disk_is_full() {
+        let (last, full) = (Step { extents: 16, offset: 0, at_ms: 0 }, HEADROOM.full_extents());
+        assert_eq!([None, Some(&last)].map(|last| Step::threshold(last, HEADROOM, 100) / (128 * MIB)), [92, 84]);
+        assert_eq!(Step::threshold(Some(&last), HEADROOM, full), HEADROOM.threshold(full));
     }
 
     #[test]
