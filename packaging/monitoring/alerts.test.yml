@@ -185,6 +185,19 @@ tests:
         exp_samples:
           - {labels: '{alertname="SdmReplicaOld"}', value: 1}
 
+  - name: a replica has a damaged file
+    interval: 1m
+    input_series:
+      - {series: 'sdm_replica_damaged_files{instance="a",replica="web"}', values: '0x4 1x10'}
+      - {series: 'sdm_replica_damaged_files{instance="a",replica="sound"}', values: '0x15'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 3m
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="SdmReplicaDamaged"}', value: 1}
+
   - name: a reserve cannot be refilled
     interval: 1m
     input_series:

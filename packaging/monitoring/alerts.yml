@@ -167,6 +167,12 @@ groups:
         annotations:
           summary: The newest point of replica {{ $labels.replica }} is {{ $value | humanizeDuration }} old.
           hint: "`sdm replica show {{ $labels.replica }}` has the last error."
+      - alert: SdmReplicaDamaged
+        expr: max without (instance) (sdm_replica_damaged_files) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.replica }} has a damaged file, so some of its points cannot be restored.
+          hint: "`sdm replica show {{ $labels.replica }}` names the newest sound point. The next sync repairs the replica."
       - alert: SdmSpaceBlocked
         expr: max without (instance) (sdm_domain_blocked_bytes) > 0
         for: 15m
@@ -208,7 +214,7 @@ groups:
       - alert: SdmHealthWarning
         expr: >-
           max without (instance, severity) (sdm_health_check_active{severity="warn",
-          check!~"MEMBER_UNREACHABLE|WORKER_LOST|WORKER_DRAINING|SPACE_BLOCKED|RESERVE_LOW|REPLICA_OLD|DOMAIN_(UNREACHABLE|LOW_SPACE|MAINTENANCE)"})
+          check!~"MEMBER_UNREACHABLE|WORKER_LOST|WORKER_DRAINING|SPACE_BLOCKED|RESERVE_LOW|REPLICA_(OLD|DAMAGED)|DOMAIN_(UNREACHABLE|LOW_SPACE|MAINTENANCE)"})
         for: 15m
         labels: {severity: warning}
         annotations: *check

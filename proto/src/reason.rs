@@ -553,19 +553,23 @@ pub enum Reason {
     LunShrunk,
     /// The path is not a block device or a file, or the LUN is too small, has no WWID or does not fit the other LUNs.
     LunUnsuitable,
+    /// The replica has a restore point on hold.
+    PointHeld,
     /// The replica has no such restore point.
     PointNotFound,
     /// The status check found a source disk in the domain of its own replica.
     ReplicaBesideSource,
     /// The replica is being synced or removed.
     ReplicaBusy,
+    /// A file of a replica is damaged or missing, so the points that need it cannot be restored.
+    ReplicaDamaged,
     /// A comparison found a difference that the increments had missed. The newest point has the right data.
     ReplicaDiverged,
     /// A replica with this name already exists.
     ReplicaExists,
     /// The status check found that the last scheduled sync of a replica, or its cleanup, failed.
     ReplicaFailed,
-    /// A VM has a writable disk that its replica does not include.
+    /// A replica leaves out a disk that is not excluded.
     ReplicaIncomplete,
     /// The replica does not exist.
     ReplicaNotFound,
@@ -573,6 +577,8 @@ pub enum Reason {
     ReplicaOld,
     /// The disk belongs to a replica, which only a sync changes.
     ReplicaReadOnly,
+    /// The status check found held garbage with the points that the repair of a replica has dropped.
+    ReplicaRepaired,
     /// The LUNs of a domain do not accept a SCSI reservation or a host's key.
     ReservationFailed,
     /// The storage has lost a host's SCSI reservation key.

@@ -11,6 +11,7 @@ use sdm_proto::wire::v1;
 use sdm_state::Command;
 use sdm_state::State;
 use sdm_state::Touched;
+use sdm_state::replicas::awaits_collection;
 use sdm_state::replicas::is_due;
 use sdm_state::replicas::next_step;
 use sdm_state::tables::replicas::Replica;
@@ -48,7 +49,7 @@ async fn round(core: &Core) -> bool {
         return true;
     }
     let needs_entry = |replica: &&Replica| match &replica.task {
-        Some(task) => task.step.is_none(),
+        Some(task) => task.step.is_none() && !awaits_collection(state, replica),
         None => replica.policy.every_s > 0 && is_due(state, replica, local_seconds(&replica.policy)),
     };
     let steps: Vec<_> = state

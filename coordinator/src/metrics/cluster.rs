@@ -2,12 +2,12 @@
 
 use crate::present;
 use sdm_proto::metrics::Scrape;
-use sdm_proto::runtime::unix_ms;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::job_control::Paces;
 use sdm_state::job_control::has_open_job;
 use sdm_state::leases;
+use sdm_state::replicas::health;
 use sdm_state::runs;
 use sdm_state::runs::Condition;
 use sdm_state::space::DomainTotals;
@@ -58,17 +58,22 @@ fn guests(scrape: &mut Scrape, state: &State) {
 }
 
 fn replicas(scrape: &mut Scrape, state: &State) {
-    let mut each = |name: &str, help: &str, value: fn(&Replica) -> Option<u64>| {
+    let mut each = |name: &str, help: &str, value: fn(&State, &Replica) -> Option<u64>| {
         let rows = state.replicas.values().filter(|row| !row.is_removed);
-        scrape.gauges(name, help, ["replica"], rows.filter_map(|row| Some(([row.name.as_str()], value(row)?))));
+        scrape.gauges(name, help, ["replica"], rows.filter_map(|row| Some(([row.name.as_str()], value(state, row)?))));
     };
-    each("sdm_replica_age_seconds", "The age of its newest point, or of the replica if it has none", |row| {
-        Some(unix_ms().saturating_sub(row.points.last().map_or(row.created_unix_ms, |point| point.unix_ms)) / 1000)
-    });
-    each("sdm_replica_interval_seconds", "The time between its scheduled syncs", |row| {
+    each(
+        "sdm_replica_age_seconds",
+        "The age of its newest sound point, or of the replica if it has none",
+        |state, row| Some(present::replica_age_ms(state, row) / 1000),
+    );
+    each("sdm_replica_interval_seconds", "The time between its scheduled syncs", |_, row| {
         Some(row.policy.every_s).filter(|seconds| *seconds > 0)
     });
-    each("sdm_replica_points", "Its restore points", |row| Some(row.points.len() as u64));
+    each("sdm_replica_points", "Its restore points", |_, row| Some(row.points.len() as u64));
+    each("sdm_replica_damaged_files", "Its files that are damaged or suspect", |state, row| {
+        Some(health::unsound_files(state, row).count() as u64)
+    });
 }
 
 fn workers(scrape: &mut Scrape, state: &State) {

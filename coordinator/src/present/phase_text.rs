@@ -114,6 +114,7 @@ fn attempted(state: &State, txn: &Txn, attempt: &Attempt) -> String {
         }
         Spec::Domain(DomainChange::EnableSanlock { .. }) => format!("worker {worker} has joined the lockspace"),
         Spec::AcceptVolume { .. } => format!("hashing the volume on worker {worker}"),
+        Spec::VerifyVolume { .. } => format!("verifying the volume on worker {worker}"),
         Spec::CreateDomain { .. } => format!("creating the domain on worker {worker}"),
         Spec::CreateDisk { .. } => format!("creating the disk on worker {worker}"),
         Spec::ImportDisk { .. } | Spec::ImportIncrement { .. } => {

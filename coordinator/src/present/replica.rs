@@ -4,15 +4,30 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use sdm_proto::ids::DiskId;
+use sdm_proto::names::Name;
+use sdm_proto::order::DiskProperties;
+use sdm_proto::order::STABLE_DIRECTORY;
+use sdm_proto::order::stable_directory_name;
+use sdm_proto::refusal::Refusal;
 use sdm_proto::runtime::unix_ms;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::feature_level::LEVEL_10;
+use sdm_state::replicas::coverage;
+use sdm_state::replicas::coverage::Omission;
+use sdm_state::replicas::expiry;
+use sdm_state::replicas::health;
+use sdm_state::tables::catalog::Volume;
+use sdm_state::tables::replicas::CheckResult;
 use sdm_state::tables::replicas::Comparison;
+use sdm_state::tables::replicas::Exclusion;
 use sdm_state::tables::replicas::Method;
 use sdm_state::tables::replicas::Point;
 use sdm_state::tables::replicas::Policy;
 use sdm_state::tables::replicas::Replica;
 use sdm_state::tables::replicas::ReplicaDisk;
+use sdm_state::tables::replicas::Standing;
 use sdm_state::tables::replicas::Task;
 use sdm_state::tables::throttle::Rate;
 
@@ -28,75 +43,180 @@ pub(crate) fn local_seconds(policy: &Policy) -> u64 {
     now_s.saturating_add_signed(zone.zip(now).map_or(0, |(zone, now)| zone.to_offset(now).seconds().into()))
 }
 
-/// Whether a scheduled replica has had no new point for two intervals.
-pub(crate) fn is_overdue(row: &Replica) -> bool {
-    let age_ms = unix_ms().saturating_sub(row.points.last().map_or(row.created_unix_ms, |point| point.unix_ms));
-    row.policy.every_s > 0 && !row.is_removed && age_ms > (row.policy.every_s * 2_000).max(OVERDUE_MIN_MS)
+/// When the newest sound point was made.
+fn newest_ms(state: &State, row: &Replica) -> Option<u64> {
+    health::newest_sound_point(state, row).map(|point| point.unix_ms)
 }
 
-pub(crate) fn replica(state: &State, row: &Replica) -> v1::Replica {
-    let targets = || row.disks.iter().filter_map(|disk| state.disks.get(&disk.target?));
-    let disk = |disk: &ReplicaDisk| {
-        let target = disk.target.and_then(|id| state.disks.get(&id));
-        let (name, id) = target.map(|target| (target.name.to_string(), target.id.to_string())).unwrap_or_default();
-        v1::ReplicaDisk {
-            source: disk.name.to_string(),
-            source_id: disk.source.to_string(),
-            disk: name,
-            disk_id: id,
-            format: disk.format.as_str().to_owned(),
-        }
-    };
-    // The recovery of a cluster can lose the names of snapshots.
-    let point = |point: &Point| {
-        let layers = targets().map(|disk| state.snapshot_named(disk, &point.name)).collect::<Option<Vec<_>>>()?;
-        let (method, reason) = match point.method {
-            Method::Full => ("full", ""),
-            Method::Increment => ("increment", ""),
-            Method::Comparison(reason) => ("comparison", comparison_text(reason)),
-        };
-        Some(v1::ReplicaPoint {
-            name: point.name.to_string(),
-            created_unix_ms: point.unix_ms,
-            has_vm: state.vm_versions.contains(&(row.created_by.uuid(), point.sync)),
-            method: method.to_owned(),
-            method_reason: reason.to_owned(),
-            allocated_bytes: layers.iter().map(|layer| layer.allocated_bytes).sum(),
-            frozen: layers.iter().filter_map(|layer| layer.snapshot.as_ref()?.frozen).min(),
-            sync_id: point.sync.to_string(),
-        })
-    };
-    let word = match &row.task {
+/// The age of the newest sound point, or of the replica if it has none.
+pub(crate) fn replica_age_ms(state: &State, row: &Replica) -> u64 {
+    unix_ms().saturating_sub(newest_ms(state, row).unwrap_or(row.created_unix_ms))
+}
+
+/// Whether a scheduled replica has had no new sound point for two intervals.
+pub(crate) fn is_overdue(state: &State, row: &Replica) -> bool {
+    let limit_ms = (row.policy.every_s * 2_000).max(OVERDUE_MIN_MS);
+    row.policy.every_s > 0 && !row.is_removed && replica_age_ms(state, row) > limit_ms
+}
+
+/// Why the last sync or the removal has failed. Below level 10, only the last task has that.
+pub(crate) fn replica_error(row: &Replica) -> Option<&Refusal> {
+    row.last_task.as_ref().and_then(|task| task.error.as_ref()).or(row.sync_error.as_ref())
+}
+
+fn state_word(state: &State, row: &Replica) -> &'static str {
+    match &row.task {
         Some(_) if row.is_removed => "removing",
         Some(_) => "syncing",
-        None if row.last_task.as_ref().is_some_and(|task| task.error.is_some()) => "failed",
-        None if is_overdue(row) => "overdue",
+        None if health::is_damaged(state, row) => "damaged",
+        None if replica_error(row).is_some() => "failed",
+        None if is_overdue(state, row) => "overdue",
         None if row.points.is_empty() => "empty",
         None => "ok",
+    }
+}
+
+fn disk(state: &State, disk: &ReplicaDisk) -> v1::ReplicaDisk {
+    let target = disk.target.and_then(|id| state.disks.get(&id));
+    let (name, id) = target.map(|target| (target.name.to_string(), target.id.to_string())).unwrap_or_default();
+    let standing = match disk.standing {
+        Standing::Source => "source",
+        Standing::Missing => "missing",
+        Standing::Dropped => "dropped",
     };
-    let policy = &row.policy;
+    v1::ReplicaDisk {
+        source: disk.name.to_string(),
+        source_id: disk.source.to_string(),
+        disk: name,
+        disk_id: id,
+        format: disk.format.as_str().to_owned(),
+        standing: standing.to_owned(),
+        ..Default::default()
+    }
+}
+
+/// `None` if the point has lost a snapshot's name, as in the recovery of a cluster.
+fn point(state: &State, row: &Replica, point: &Point, expired: &[&Name]) -> Option<v1::ReplicaPoint> {
+    let layer = |disk: DiskId| state.snapshot_named(state.disks.get(&disk)?, &point.name);
+    let layers = row.targets_of(point).into_iter().map(layer).collect::<Option<Vec<_>>>()?;
+    let (method, reason) = match point.method {
+        Method::Full => ("full", ""),
+        Method::Increment => ("increment", ""),
+        Method::Comparison(reason) => ("comparison", comparison_text(reason)),
+    };
+    Some(v1::ReplicaPoint {
+        name: point.name.to_string(),
+        created_unix_ms: point.unix_ms,
+        has_vm: state.vm_versions.contains(&(row.created_by.uuid(), point.sync)),
+        method: method.to_owned(),
+        method_reason: reason.to_owned(),
+        allocated_bytes: layers.iter().map(|layer| layer.allocated_bytes).sum(),
+        frozen: layers.iter().filter_map(|layer| layer.snapshot.as_ref()?.frozen).min(),
+        sync_id: point.sync.to_string(),
+        damaged: !health::is_sound(state, row, point),
+        held: row.policy.held.contains(&point.name),
+        expired: expired.contains(&&point.name),
+        ..Default::default()
+    })
+}
+
+fn settings(policy: &Policy) -> v1::ReplicaSettings {
+    v1::ReplicaSettings {
+        every_seconds: Some(policy.every_s),
+        at_seconds: Some(policy.at_s),
+        time_zone: Some(policy.time_zone.clone()),
+        keep: Some(policy.keep.to_string()),
+        limit_bytes_per_second: Some(Rate::to_wire(policy.limit)),
+        anchor: Some(policy.anchor),
+        verify_every_seconds: Some(policy.verify_every_s()),
+        keep_replaced_seconds: Some(policy.keep_replaced_s()),
+    }
+}
+
+/// `None` for a disk that no longer exists.
+fn exclusion(state: &State, exclusion: &Exclusion) -> Option<String> {
+    match exclusion {
+        Exclusion::Disk(id) => state.disks.get(id).map(|disk| disk.name.to_string()),
+        Exclusion::Device(device) => Some(device.clone()),
+    }
+}
+
+fn stable_directory(state: &State, row: &Replica) -> Option<String> {
+    let domain = state.domains.get(&row.domain).filter(|domain| domain.block.is_none())?;
+    let name = stable_directory_name(&row.name, row.created_by);
+    let path = format!("{}/{}/{STABLE_DIRECTORY}/{name}", domain.location, domain.id);
+    (state.meta.feature_level >= LEVEL_10).then_some(path)
+}
+
+/// A replica as a list has it.
+pub(crate) fn replica(state: &State, row: &Replica) -> v1::Replica {
+    let (policy, expired) = (&row.policy, expiry::expired_points(state, row));
     let next_s = policy.next_after(row.scheduled_until_s).filter(|_| !row.is_removed);
+    let omission = |Omission { text, hint }| v1::ReplicaOmission { text, hint };
+    let replaced = row.disks.iter().flat_map(|disk| &disk.replaced).filter_map(|id| state.garbage.get(id));
     v1::Replica {
         name: row.name.to_string(),
+        id: row.created_by.to_string(),
+        vm_id: row.vm.map(|vm| vm.to_string()).unwrap_or_default(),
         domain: super::domain_label(state, row.domain),
-        state: word.to_owned(),
-        disks: row.disks.iter().map(disk).collect(),
-        settings: Some(v1::ReplicaSettings {
-            every_seconds: Some(policy.every_s),
-            at_seconds: Some(policy.at_s),
-            time_zone: Some(policy.time_zone.clone()),
-            keep: Some(policy.keep.to_string()),
-            limit_bytes_per_second: Some(Rate::to_wire(policy.limit)),
-            anchor: Some(policy.anchor),
-        }),
-        points: row.points.iter().filter_map(point).collect(),
-        age_ms: row.points.last().map(|point| unix_ms().saturating_sub(point.unix_ms)),
+        directory: stable_directory(state, row).unwrap_or_default(),
+        state: state_word(state, row).to_owned(),
+        disks: row.disks.iter().map(|own| disk(state, own)).collect(),
+        settings: Some(settings(policy)),
+        points: row.points.iter().filter_map(|own| point(state, row, own, &expired)).collect(),
+        age_ms: newest_ms(state, row).map(|ms| unix_ms().saturating_sub(ms)),
         next_sync_in_ms: next_s.map(|next_s| next_s.saturating_sub(local_seconds(policy)) * 1000),
         task: row.task.as_ref().map(task),
         last_task: row.last_task.as_ref().map(task),
         diverged: row.diverged,
-        allocated_bytes: targets().flat_map(|disk| state.chain(disk.id)).map(|volume| volume.allocated_bytes).sum(),
+        allocated_bytes: row.targets().flat_map(|disk| state.chain(disk)).map(|volume| volume.allocated_bytes).sum(),
+        damage: health::is_damaged(state, row).then(|| (&health::damage_refusal(state, row)).into()),
+        sync_error: replica_error(row).map(Into::into),
+        omissions: coverage::omissions(state, row).into_iter().map(omission).collect(),
+        excluded: policy.excluded.iter().filter_map(|own| exclusion(state, own)).collect(),
+        held_garbage: replaced.filter(|garbage| garbage.held.is_some()).map(|garbage| garbage.id.to_string()).collect(),
+        files: Vec::new(),
     }
+}
+
+fn file(disk: &ReplicaDisk, volume: &Volume) -> v1::ReplicaFile {
+    let (result, message) = match (&volume.illegal_mark, volume.check.as_ref().map(|check| &check.result)) {
+        (Some(mark), _) => ("damaged", mark.reason.to_string()),
+        (None, None) => ("unchecked", String::new()),
+        (None, Some(CheckResult::Sound)) => ("sound", String::new()),
+        (None, Some(CheckResult::Suspect(cause))) => ("suspect", cause.to_string()),
+        (None, Some(CheckResult::Damaged(cause))) => ("damaged", cause.to_string()),
+    };
+    v1::ReplicaFile {
+        disk: disk.name.to_string(),
+        volume_id: volume.id.to_string(),
+        point: volume.snapshot.as_ref().map(|snapshot| snapshot.name.to_string()).unwrap_or_default(),
+        result: result.to_owned(),
+        checked_unix_ms: volume.check.as_ref().map(|check| check.unix_ms),
+        message,
+    }
+}
+
+/// A replica with the parts that are too large for a list.
+pub(crate) fn replica_detail(state: &State, row: &Replica) -> v1::Replica {
+    let mut shown = replica(state, row);
+    for (shown, disk) in shown.disks.iter_mut().zip(&row.disks) {
+        let DiskProperties { description, labels, preallocated } = disk.properties.clone();
+        (shown.description, shown.labels, shown.preallocated) =
+            (description, labels.into_iter().collect(), preallocated);
+    }
+    for shown in &mut shown.points {
+        let Some(point) = row.points.iter().find(|point| point.name.as_str() == shown.name) else { continue };
+        shown.disks = row.sources_of(point).iter().map(ToString::to_string).collect();
+        shown.missing = point.missing.iter().map(ToString::to_string).collect();
+    }
+    for disk in &row.disks {
+        // The empty leaf matters only if it is damaged.
+        let chain = disk.target.into_iter().flat_map(|target| state.chain(target));
+        let files = chain.filter(|volume| volume.snapshot.is_some() || volume.check.is_some());
+        shown.files.extend(files.map(|volume| file(disk, volume)));
+    }
+    shown
 }
 
 fn task(task: &Task) -> v1::ReplicaTask {
@@ -116,6 +236,7 @@ fn comparison_text(reason: Comparison) -> &'static str {
         Comparison::AnchorGone => "the anchor was gone",
         Comparison::ClusterRestored => "the cluster was restored from a backup",
         Comparison::ChangedOutside => "a volume may have changed outside sdm",
+        Comparison::Repair => "a file of the replica was damaged",
         Comparison::Diverged => "the increments had missed a difference",
     }
 }
@@ -123,7 +244,7 @@ fn comparison_text(reason: Comparison) -> &'static str {
 /// The replicas for the status, those without a point or with the oldest one first.
 pub(crate) fn replica_ages(state: &State) -> Vec<v1::ReplicaAge> {
     let kept = state.replicas.values().filter(|row| !row.is_removed);
-    let newest: BTreeSet<_> = kept.map(|row| (row.points.last().map(|point| point.unix_ms), &row.name)).collect();
+    let newest: BTreeSet<_> = kept.map(|row| (newest_ms(state, row), &row.name)).collect();
     let ages = newest.into_iter().take(STATUS_REPLICAS_MAX);
     ages.map(|(ms, name)| v1::ReplicaAge { name: name.to_string(), age_ms: ms.map(|ms| unix_ms().saturating_sub(ms)) })
         .collect()

@@ -2,17 +2,24 @@
 
 use jiff::tz::TimeZone;
 use sdm_proto::names::Name;
+use sdm_proto::ovirt::Uuid;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::feature_level::LEVEL_10;
+use sdm_state::replicas::coverage::foreign_devices;
+use sdm_state::replicas::coverage::vm_disks;
 use sdm_state::replicas::known_replica;
 use sdm_state::replicas::vm_at;
 use sdm_state::runs;
+use sdm_state::tables::replicas::Exclusion;
 use sdm_state::tables::replicas::Policy;
 use sdm_state::tables::replicas::PolicyChange;
+use sdm_state::tables::replicas::Replica;
 use sdm_state::tables::replicas::ReplicaChange;
+use sdm_state::tables::replicas::ReplicaDisk;
 use sdm_state::tables::txn::Spec;
 
 use crate::consensus::core::Core;
@@ -24,6 +31,7 @@ use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
 use crate::request::page::Page;
 use crate::request::resolve;
+use crate::services::volume::check::require_files;
 
 pub(crate) async fn create_replica(core: &Core, request: v1::CreateReplicaRequest) -> Result<MutationResult, Refusal> {
     let policy = policy_change(request.settings.unwrap_or_default())?;
@@ -31,6 +39,7 @@ pub(crate) async fn create_replica(core: &Core, request: v1::CreateReplicaReques
         .text("disks", &request.disks.join(","))
         .text("vm", &request.vm)
         .text("to", &request.to_domain);
+    let hash = with_list(hash, "exclude", &request.exclude);
     if request.disks.is_empty() == request.vm.is_empty() {
         return Err(Refusal::new(Class::Invalid, Reason::BadReplica, "a replica needs either disks or a VM")
             .hint("pass --disks or --vm"));
@@ -43,6 +52,8 @@ pub(crate) async fn create_replica(core: &Core, request: v1::CreateReplicaReques
             }
             Some(vm) => runs::writable_disks(state, vm),
         };
+        let exclude = request.exclude.iter().map(|text| excluded(state, vm, &[], text)).collect::<Result<_, _>>()?;
+        let policy = PolicyChange { exclude, ..policy };
         let local_s = local_seconds(&Policy::default().with(&policy));
         Ok(ReplicaChange::Create { disks, vm, domain: resolve::domain(state, &request.to_domain)?.id, policy, local_s })
     };
@@ -52,12 +63,20 @@ pub(crate) async fn create_replica(core: &Core, request: v1::CreateReplicaReques
 pub(crate) async fn set_replica(core: &Core, request: v1::SetReplicaRequest) -> Result<MutationResult, Refusal> {
     let policy = policy_change(request.settings.unwrap_or_default())?;
     let hash = hash_of("replica-set", &request.replica, &policy).flag("prune", request.prune);
+    let hash = with_list(with_list(hash, "exclude", &request.exclude), "include", &request.include);
+    let hash = with_list(with_list(hash, "hold", &request.hold), "unhold", &request.unhold);
     let change = |state: &State, name: &Name| {
-        Ok(ReplicaChange::Set {
-            local_s: local_seconds(&known_replica(state, name)?.policy.with(&policy)),
-            policy,
-            prune: request.prune,
-        })
+        let replica = known_replica(state, name)?;
+        let mut policy = policy;
+        for text in &request.exclude {
+            policy.exclude.push(excluded(state, replica.vm, &replica.disks, text)?);
+        }
+        for text in &request.include {
+            policy.include.push(included(state, replica, text)?);
+        }
+        policy.hold = request.hold.iter().map(|text| resolve::new_name(text)).collect::<Result<_, _>>()?;
+        policy.unhold = request.unhold.iter().map(|text| resolve::new_name(text)).collect::<Result<_, _>>()?;
+        Ok(ReplicaChange::Set { local_s: local_seconds(&replica.policy.with(&policy)), policy, prune: request.prune })
     };
     begin(core, request.header, hash, &request.replica, change).await
 }
@@ -73,8 +92,15 @@ pub(crate) async fn start_sync(
 ) -> Result<MutationResult, Refusal> {
     let v1::SyncReplicaRequest { header, replica, compare } = request;
     let hash = RequestHash::of("replica-sync").text("replica", &replica).flag("compare", compare);
+    let lock_wait_ms = match &header {
+        Some(header) if header.no_wait_lock && !is_scheduled => Some(0),
+        Some(header) if header.lock_wait_ms > 0 => Some(header.lock_wait_ms),
+        Some(_) | None => None,
+    };
     let change = |state: &State, name: &Name| {
-        Ok(ReplicaChange::Sync { compare, is_scheduled, local_s: local_seconds(&known_replica(state, name)?.policy) })
+        let local_s = local_seconds(&known_replica(state, name)?.policy);
+        let lock_wait_ms = if state.meta.feature_level >= LEVEL_10 { lock_wait_ms } else { None };
+        Ok(ReplicaChange::Sync { compare, is_scheduled, local_s, lock_wait_ms })
     };
     begin(core, header, hash, &replica, change).await
 }
@@ -84,6 +110,12 @@ pub(crate) async fn promote_replica(
     request: v1::PromoteReplicaRequest,
 ) -> Result<MutationResult, Refusal> {
     let hash = RequestHash::of("replica-promote").text("replica", &request.replica);
+    let view = core.view();
+    if let Some(replica) = view.state.replicas.get(&resolve::new_name(&request.replica)?) {
+        for disk in replica.points.last().map(|point| replica.targets_of(point)).unwrap_or_default() {
+            Box::pin(require_files(core, &view.state, disk, None, "the replica was not promoted")).await?;
+        }
+    }
     begin(core, request.header, hash, &request.replica, |_, _| Ok(ReplicaChange::Promote)).await
 }
 
@@ -97,7 +129,8 @@ pub(crate) async fn get_replica(
     request: v1::GetReplicaRequest,
 ) -> Result<v1::GetReplicaResponse, Refusal> {
     let view = Call::begin(core).read().await?;
-    let replica = present::replica(&view.state, known_replica(&view.state, &resolve::new_name(&request.replica)?)?);
+    let replica =
+        present::replica_detail(&view.state, known_replica(&view.state, &resolve::new_name(&request.replica)?)?);
     Ok(v1::GetReplicaResponse { replica: Some(replica), revision: view.state.applied_index() })
 }
 
@@ -129,8 +162,8 @@ pub(crate) async fn list_replicas(
     })
 }
 
-/// The largest replica takes about 40 KiB, and a page must fit in a message.
-const PAGE_REPLICAS_MAX: usize = 100;
+/// The largest replica takes about 100 KiB, and a page must fit in a message.
+const PAGE_REPLICAS_MAX: usize = 32;
 
 async fn begin(
     core: &Core,
@@ -147,8 +180,65 @@ fn hash_of(kind: &str, name: &str, policy: &PolicyChange) -> RequestHash {
     RequestHash::of(kind).text("replica", name).text("policy", &serde_json::to_string(policy).unwrap_or_default())
 }
 
+/// An empty list adds nothing, so that a request of an older release keeps its hash.
+fn with_list(hash: RequestHash, key: &'static str, items: &[String]) -> RequestHash {
+    if items.is_empty() { hash } else { hash.text(key, &items.join(",")) }
+}
+
+/// The device of this name in the VM's definition.
+fn device(state: &State, vm: Option<Uuid>, text: &str) -> Option<Exclusion> {
+    let drives = &state.definitions.get(&vm?)?.definition.drives;
+    match drives.iter().find(|drive| drive.device == text) {
+        Some(drive) => drive.disk.map(Exclusion::Disk),
+        None => foreign_devices(state, vm?).into_iter().find(|device| device == text).map(Exclusion::Device),
+    }
+}
+
+/// Resolves a disk of the replica, which may be deleted, or a disk or a device of its VM.
+fn excluded(state: &State, vm: Option<Uuid>, disks: &[ReplicaDisk], text: &str) -> Result<Exclusion, Refusal> {
+    let found = resolve::disk(state, text);
+    if let Ok(disk) = &found {
+        let is_of_vm = vm.and_then(|vm| vm_disks(state, vm)).is_some_and(|ids| ids.contains(&disk.id));
+        if is_of_vm || disks.iter().any(|own| own.source == disk.id) {
+            return Ok(Exclusion::Disk(disk.id));
+        }
+    }
+    // The name that a renamed disk has in the replica counts only if no other disk has taken it.
+    let has_name =
+        |own: &&ReplicaDisk| own.name.as_str() == text && (found.is_err() || !state.disks.contains(&own.source));
+    if let Some(own) = disks.iter().find(has_name) {
+        return Ok(Exclusion::Disk(own.source));
+    }
+    if let Some(device) = device(state, vm, text) {
+        return Ok(device);
+    }
+    let disk = found?;
+    let message = format!("disk {} is neither in the replica nor a writable disk of its VM", disk.name);
+    Err(Refusal::new(Class::Invalid, Reason::BadReplica, message).hint("name a disk that the replica would copy"))
+}
+
+fn included(state: &State, replica: &Replica, text: &str) -> Result<Exclusion, Refusal> {
+    let as_device = Exclusion::Device(text.to_owned());
+    if replica.policy.excluded.contains(&as_device) {
+        return Ok(as_device);
+    }
+    match device(state, replica.vm, text) {
+        Some(device) => Ok(device),
+        None => Ok(Exclusion::Disk(resolve::disk(state, text)?.id)),
+    }
+}
+
 fn policy_change(settings: v1::ReplicaSettings) -> Result<PolicyChange, Refusal> {
-    let v1::ReplicaSettings { every_seconds, at_seconds, time_zone, keep, limit_bytes_per_second, anchor } = settings;
+    let v1::ReplicaSettings {
+        every_seconds,
+        at_seconds,
+        time_zone,
+        keep,
+        limit_bytes_per_second,
+        anchor,
+        verify_every_seconds,
+        keep_replaced_seconds,
+    } = settings;
     if let Some(zone) = time_zone.as_deref().filter(|zone| *zone != "UTC" && TimeZone::get(zone).is_err()) {
         let message = format!("this member does not know the time zone {:?}", resolve::short(zone));
         return Err(Refusal::new(Class::Invalid, Reason::BadReplica, message)
@@ -162,5 +252,8 @@ fn policy_change(settings: v1::ReplicaSettings) -> Result<PolicyChange, Refusal>
         keep,
         limit: limit_bytes_per_second,
         anchor,
+        verify_every_s: verify_every_seconds,
+        keep_replaced_s: keep_replaced_seconds,
+        ..Default::default()
     })
 }

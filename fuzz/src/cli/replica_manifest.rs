@@ -1,6 +1,6 @@
-//! Fuzzes a replica's manifest. Each point that is offered must have all disks, in files of the manifest's directory.
+//! Fuzzes a replica's manifest. Each point that is offered must have only files of the manifest's directory.
 
-use sdm_cli::commands::replica::directory::read_points;
+use sdm_cli::commands::replica::directory::read_replica;
 use sdm_cli::output::Format;
 use sdm_cli::output::Printer;
 use sdm_proto::order::MANIFEST_FILE;
@@ -26,11 +26,11 @@ pub fn run(input: &[u8]) -> bool {
     let Ok(manifest) = serde_json::from_slice::<Manifest>(input) else { return false };
     let directory = tempfile::tempdir().expect("a directory");
     std::fs::write(directory.path().join(MANIFEST_FILE), input).expect("the manifest is written");
-    let reading = read_points(directory.path(), manifest.replica.as_str(), Printer::new(Format::Json));
-    let Ok(points) = block_on(reading) else { return false };
+    let reading = read_replica(directory.path(), manifest.replica.as_str(), "", Printer::new(Format::Json));
+    let Ok(points) = block_on(reading).map(|replica| replica.points) else { return false };
     for point in &points {
-        assert!(!point.disks.is_empty() && point.disks.iter().map(|disk| &disk.source).eq(&manifest.disks));
-        assert!(point.disks.iter().all(|disk| disk.top.parent() == Some(directory.path())));
+        let mut files = point.disks.iter().flat_map(|disk| &disk.chains).flat_map(|chain| &chain.files);
+        assert!(!point.disks.is_empty() && files.all(|file| file.path.parent() == Some(directory.path())));
     }
     let is_copied =
         manifest.vm.is_none_or(|vm| copy_definition(&vm.xml, "-copy", |disk| Some(disk.to_owned())).is_ok());

@@ -334,6 +334,7 @@ impl Reader<'_> {
             volume: read_optional_id(&order.volume_id, "volume")?,
             recorded: order.recorded.iter().map(recorded).collect::<Result<_, Malformed>>()?,
             foreign_volume: order.foreign_volume,
+            refuses_paused: false,
             size: order.size,
             freeze: order.freeze,
             require_freeze: order.require_freeze,

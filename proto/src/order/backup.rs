@@ -4,6 +4,7 @@
 use crate::vm::Firmware;
 use serde::Deserialize;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use uuid::Uuid;
 
 use super::FileHash;
@@ -16,7 +17,9 @@ use crate::names::Name;
 /// The manifest's name in the directory of a replica's disk.
 pub const MANIFEST_FILE: &str = "replica.json";
 pub const MANIFEST_VERSION: u32 = 1;
-/// The manifest of the longest chain has about 20 KiB, and a VM adds up to 300 KiB.
+/// The directory of a file domain in which the files of replicas have their stable names.
+pub const STABLE_DIRECTORY: &str = "replicas";
+/// The manifest of the longest chain has about 40 KiB. A VM adds up to 300 KiB, and changes of its disks up to 600 KiB.
 pub const MANIFEST_BYTES_MAX: u64 = 1 << 20;
 
 /// The guest data by which a snapshot differs from the layers below the new one.
@@ -60,7 +63,7 @@ pub struct Manifest {
     pub replica: Name,
     /// Tells apart replicas that had the same name.
     pub replica_id: TxnId,
-    /// The source disks of the whole replica.
+    /// The source disks of the last point.
     pub disks: Vec<Name>,
     /// The one that this directory holds.
     pub disk: Name,
@@ -73,6 +76,25 @@ pub struct Manifest {
     /// The VM as it was at the newest point, if the replica is that of a defined VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vm: Option<ManifestVm>,
+    #[serde(default)]
+    pub properties: DiskProperties,
+    /// Whether the files also have names below [`STABLE_DIRECTORY`].
+    #[serde(default)]
+    pub has_stable_names: bool,
+}
+
+/// What a restored disk gets from its source, apart from the data and the format.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskProperties {
+    pub description: String,
+    pub labels: BTreeMap<String, String>,
+    pub preallocated: bool,
+}
+
+/// The name of a replica's directory in [`STABLE_DIRECTORY`].
+#[must_use]
+pub fn stable_directory_name(replica: &Name, id: TxnId) -> String {
+    format!("{replica}-{id}")
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,6 +110,12 @@ pub struct ManifestPoint {
     pub created_unix_ms: u64,
     /// The top of the point's chain.
     pub file: Uuid,
+    /// The source disks of this point, if they differ from those of the manifest.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub disks: Vec<Name>,
+    /// The source disks that it lacks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing: Vec<Name>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,4 +123,10 @@ pub struct ManifestFile {
     pub file: Uuid,
     /// `None` for the empty leaf.
     pub digest: Option<FileHash>,
+    /// The file's length. A manifest of release 0.3 has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bytes: Option<u64>,
+    /// The file's name beside this manifest, if that is not `file`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
 }

@@ -25,6 +25,9 @@ pub struct LiveOrder {
     pub recorded: Vec<(Uuid, Checksums)>,
     /// Another disk made `volume`, so its bitmaps and internal snapshots are not this disk's to keep.
     pub foreign_volume: bool,
+    /// A merge does not start under a paused guest, where it would wait until the guest is resumed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub refuses_paused: bool,
     /// The size that a growth asks for.
     pub size: u64,
     pub freeze: bool,

@@ -5,6 +5,7 @@ pub use crate::tables::sessions::SessionRef;
 use crate::feature_level::FEATURE_LEVEL_MIN;
 use crate::feature_level::LEVEL_8;
 use crate::feature_level::LEVEL_9;
+use crate::feature_level::LEVEL_10;
 use crate::tables::audits::AuditOutcome;
 use crate::tables::catalog::Format;
 use crate::tables::certificates::CertificateChange;
@@ -13,6 +14,7 @@ use crate::tables::leases::LockspaceReports;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
 use crate::tables::members::AnnouncedMember;
+use crate::tables::replicas::CheckResult;
 use crate::tables::restore::Reconcile;
 use crate::tables::restore::VolumePresence;
 use crate::tables::runs::RunRequest;
@@ -151,6 +153,8 @@ pub enum Command {
     /// Begins the next transaction of a replica's task, or ends the task. It changes nothing while one is open.
     /// `refusal` is what a member has found on the storage, and refuses that transaction.
     AdvanceReplica { name: Name, unix_ms: u64, refusal: Option<Refusal> },
+    /// Records what a check has found in the files of a replica's placement.
+    RecordChecks { placement: PlacementId, unix_ms: u64, files: Vec<(VolumeId, CheckResult)> },
 }
 
 /// Both checksums of a volume's file, from one read.
@@ -294,6 +298,7 @@ impl Command {
         match self {
             Self::Run { request: RunRequest::ReportGuest { .. } | RunRequest::ReportFirmware { .. }, .. } => LEVEL_9,
             Self::Run { request: RunRequest::ReportChain(_) | RunRequest::ReportReserve(_), .. } => LEVEL_9,
+            Self::RecordChecks { .. } => LEVEL_10,
             Self::Certificates(change) if change.needs_level_9() => LEVEL_9,
             Self::Begin(begin) if begin.limit.is_some() || !begin.labels.is_empty() => {
                 begin.spec.describe().level.max(LEVEL_8)

@@ -61,6 +61,8 @@ const EXAMPLES: &[&str] = &[
     "disk show|web-01",
     "replica list|",
     "replica show|web",
+    "replica hold|web 2026-12-24-020000",
+    "replica unhold|web 2026-12-24-020000",
     "replica verify|web",
     "replica promote|web",
     "replica delete|web",

@@ -85,6 +85,16 @@ pub trait Domain: Send + Sync {
         Ok(Vec::new())
     }
 
+    /// Whether the volume is a replica's file with a stable name, which `count_users` counts too.
+    async fn has_stable_name(&self, _placement: Uuid, _volume: Uuid) -> Result<bool, DomainError> {
+        Ok(false)
+    }
+
+    /// Durably removes the stable name of a replica's file, and its digest from the manifest, before it changes in place.
+    async fn withdraw_file(&self, _placement: Uuid, _volume: Uuid) -> Result<(), DomainError> {
+        Ok(())
+    }
+
     /// Whether a QEMU writes the volume. In a block domain, one on this host that only reads it counts too.
     async fn is_written(&self, placement: Uuid, volume: Uuid) -> Result<bool, DomainError> {
         let file = match self.open_volume(placement, volume).await {

@@ -330,8 +330,9 @@ impl ChainBuild<'_> {
             let report = self.bytes(spec, spec.volume, journal, tracker).await?;
             return Ok(journal.finish(report));
         }
-        // A restored cluster has no checksums, but a manifest needs them.
-        let recorded = if self.order.placement.manifest.is_some() && known.recorded.digest.is_none() {
+        // A restored cluster has no checksums, but a manifest needs them. A rebase changes its file after this.
+        let needs_digest = self.order.placement.manifest.is_some() && self.order.rebase != Some(spec.volume);
+        let recorded = if needs_digest && known.recorded.digest.is_none() {
             let mut listed = self.domain.manifest_files(sources.chain.at.placement).await?.into_iter();
             // A new digest would hide damage that has occurred since the previous manifest.
             match listed.find(|listed| listed.file == spec.volume).and_then(|listed| listed.digest) {

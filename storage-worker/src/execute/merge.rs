@@ -24,6 +24,7 @@ use crate::domain::DomainError;
 use crate::driver::DomainFile;
 use crate::flatten::ChainBuilder;
 use crate::merge::MergeContext;
+use crate::merge::check_pull;
 use crate::merge::pull;
 use crate::order::BuildChain;
 use crate::order::CatalogVolume;
@@ -39,6 +40,8 @@ use crate::volume::qcow2::BackingFile;
 use crate::volume::qcow2::FileImage;
 use crate::volume::qcow2::Header;
 use sdm_proto::reason::Reason;
+
+const INSTEAD: &str = "delete the snapshot without --in-place";
 
 pub(crate) fn format_name(format: VolumeFormat) -> &'static str {
     match format {
@@ -64,7 +67,11 @@ pub(crate) async fn merge_in_place(
     if order.settle_only {
         return report(&*file, child.volume);
     }
-    require_single_user(&*domain, &*file, child.volume, "delete the snapshot without --in-place")?;
+    // A replica's file keeps its stable name until it is certain that the merge starts.
+    let has_stable_name = domain.has_stable_name(order.placement, child.volume).await?;
+    if !has_stable_name || domain.count_users(&*file)? > 2 {
+        require_single_user(&*domain, &*file, child.volume, INSTEAD)?;
+    }
     // A header that names the new parent does not prove a merge: QEMU writes it before it flushes the data.
     if has_backing(&*file, beneath.last())? {
         match open_volume(&*domain, order.placement, gone.volume).await {
@@ -163,12 +170,17 @@ async fn merge_into(
     layers.insert(beneath.len() + 1, (known_child, child));
     let bitmaps = merged_bitmaps(&layers, beneath.len()..beneath.len() + 2)?;
     let reader = domain.open_volume(placement, known_child.volume).await?;
-    let chain = builder.finish(beneath.len());
+    let mut chain = builder.finish(beneath.len());
     let tracker = ProgressTracker::new(context, chain.virtual_bytes());
     let progress = tracker.progress();
     let free_bytes = domain.space().await.map_err(DomainError::Storage)?.free_bytes;
     let context = MergeContext { progress: &progress, cancel: &context.cancel, free_bytes };
     let backing = gone.volume.to_string();
+    if !domain.manifest_files(placement).await?.is_empty() {
+        chain = check_pull(chain, child, &backing, context)?;
+        domain.withdraw_file(placement, known_child.volume).await?;
+        require_single_user(domain, child, known_child.volume, INSTEAD)?;
+    }
     pull(chain, child, &*reader, &backing, context)?;
     // The united bitmaps are also right while the parent is still there, so the merge can be aborted or repeated.
     bitmaps.store(child, Backing::Named(&backing), context.cancel).map_err(in_place_error)

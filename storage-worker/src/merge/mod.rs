@@ -11,4 +11,5 @@
 mod pull;
 
 pub use pull::MergeContext;
+pub use pull::check_pull;
 pub use pull::pull;

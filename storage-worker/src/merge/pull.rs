@@ -64,22 +64,8 @@ pub fn pull(
     backing: &str,
     context: MergeContext<'_>,
 ) -> Result<(), FlattenError> {
-    let open = || {
-        ClusterAllocator::new(child, Backing::Named(backing), context.cancel)
-            .map_err(|error| FlattenError::of_layer(child.entry(), error))
-    };
-    let allocator = open()?;
-    if allocator.virtual_bytes() < chain.virtual_bytes() {
-        let text = format!("the layer `{}` is smaller than its backing file", child.entry());
-        return Err(FlattenError::Order(text));
-    }
-    let mut pull = Pull { chain, allocator, reader, context, written: Vec::new(), batch_bytes: 0, batch_entries: 0 };
-    let mut clusters = pull.count_missing(Zeros::Taken)?;
-    if clusters > 0 && pull.require_free(clusters).is_err() {
-        // If the file system reports no holes, zeros count as data until they are read.
-        clusters = pull.count_missing(Zeros::LeftOut)?;
-        pull.require_free(clusters)?;
-    }
+    let mut pull = Pull::open(chain, child, reader, backing, context)?;
+    let clusters = pull.require_room()?;
     if clusters > 0 {
         pull.allocator.make_room(clusters).map_err(|error| pull.failed(error))?;
     }
@@ -87,12 +73,26 @@ pub fn pull(
     let Pull { chain, allocator, .. } = pull;
     allocator.finish().map_err(|error| FlattenError::of_layer(child.entry(), error))?;
     // Check the tables again from the start. No cluster may be missing now.
-    let allocator = open()?;
-    let mut again = Pull { chain, allocator, reader, context, written: Vec::new(), batch_bytes: 0, batch_entries: 0 };
+    let mut again = Pull::open(chain, child, reader, backing, context)?;
     match again.next_missing(0)? {
         None => Ok(()),
         Some((at, _)) => Err(FlattenError::Order(format!("byte {at} is still missing after the merge"))),
     }
+}
+
+/// Does the checks of [`pull`], writes nothing, and returns the chain.
+///
+/// # Errors
+/// Those for which `pull` would not start.
+pub fn check_pull(
+    chain: Chain,
+    child: &dyn DomainFile,
+    backing: &str,
+    context: MergeContext<'_>,
+) -> Result<Chain, FlattenError> {
+    let mut pull = Pull::open(chain, child, child, backing, context)?;
+    pull.require_room()?;
+    Ok(pull.chain)
 }
 
 /// How all-zero data clusters are counted.
@@ -104,7 +104,34 @@ enum Zeros {
     LeftOut,
 }
 
-impl Pull<'_, '_> {
+impl<'m, 'f> Pull<'m, 'f> {
+    fn open(
+        chain: Chain,
+        child: &'f dyn DomainFile,
+        reader: &'m dyn DomainFile,
+        backing: &str,
+        context: MergeContext<'m>,
+    ) -> Result<Self, FlattenError> {
+        let allocator = ClusterAllocator::new(child, Backing::Named(backing), context.cancel)
+            .map_err(|error| FlattenError::of_layer(child.entry(), error))?;
+        if allocator.virtual_bytes() < chain.virtual_bytes() {
+            let text = format!("the layer `{}` is smaller than its backing file", child.entry());
+            return Err(FlattenError::Order(text));
+        }
+        Ok(Self { chain, allocator, reader, context, written: Vec::new(), batch_bytes: 0, batch_entries: 0 })
+    }
+
+    /// Returns how many new clusters the merge needs at most, if they fit.
+    fn require_room(&mut self) -> Result<u64, FlattenError> {
+        let mut clusters = self.count_missing(Zeros::Taken)?;
+        if clusters > 0 && self.require_free(clusters).is_err() {
+            // If the file system reports no holes, zeros count as data until they are read.
+            clusters = self.count_missing(Zeros::LeftOut)?;
+            self.require_free(clusters)?;
+        }
+        Ok(clusters)
+    }
+
     fn failed(&self, error: Qcow2Error) -> FlattenError {
         match error {
             Qcow2Error::Storage(error) => FlattenError::Copy(CopyError::target(error, self.allocator.cluster_bytes())),

@@ -59,6 +59,11 @@ async fn idle_replica(client: &mut Client, name: &str) -> Option<v1::Replica> {
     }
 }
 
+/// The syncs of the points that the retention keeps. An expired point stays until its merge commits.
+fn kept_syncs(replica: &v1::Replica) -> Vec<&str> {
+    replica.points.iter().filter(|point| !point.expired).map(|point| point.sync_id.as_str()).collect()
+}
+
 /// Syncs the replica of these disks, which it creates if necessary. Returns the id of the sync, and the replica after it.
 pub async fn sync(client: &mut Client, sources: &[&str], to: &str) -> Option<(String, v1::Replica)> {
     let name = *sources.first()?;
@@ -67,7 +72,13 @@ pub async fn sync(client: &mut Client, sources: &[&str], to: &str) -> Option<(St
             name: name.to_owned(),
             disks: sources.iter().map(|source| (*source).to_owned()).collect(),
             to_domain: to.to_owned(),
-            settings: Some(v1::ReplicaSettings { keep: Some("2".to_owned()), ..Default::default() }),
+            settings: Some(v1::ReplicaSettings {
+                keep: Some("2".to_owned()),
+                // Short times make syncs verify, and let the collector delete replaced files before the run ends.
+                verify_every_seconds: Some(rand::random_range(1..30)),
+                keep_replaced_seconds: Some(rand::random_range(0..10)),
+                ..Default::default()
+            }),
             ..Default::default()
         };
         let create = |link, header| {
@@ -84,11 +95,12 @@ pub async fn sync(client: &mut Client, sources: &[&str], to: &str) -> Option<(St
     let id = client.submit("replica-sync", name, sync).await?;
     client.finish("replica-sync", &id).await;
     let after = idle_replica(client, name).await?;
-    let mut expected: Vec<&str> = before.points.iter().map(|point| point.sync_id.as_str()).collect();
+    let mut expected = kept_syncs(&before);
     if after.last_task.as_ref().is_some_and(|task| task.id == id && task.error.is_none()) {
         expected = expected.pop().into_iter().chain([id.as_str()]).collect();
     }
-    if after.diverged || !after.points.iter().map(|point| point.sync_id.as_str()).eq(expected) {
+    // No fault damages a file, so a report of damage is wrong too.
+    if after.diverged || after.damage.is_some() || kept_syncs(&after) != expected {
         client.shared.violated(Guarantee::Kept, format!("sync {id} has changed {before:?} to {after:?}"));
     }
     Some((id, after))

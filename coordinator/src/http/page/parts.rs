@@ -114,9 +114,8 @@ pub(super) fn tone(state: &str) -> &'static str {
         | "syncing" | "removing" | "info" => "busy",
         "warn" | "paused" | "frozen" | "draining" | "maintenance" | "stale" | "unassigned" | "low space"
         | "unknown" | "blocked" | "unmapped" | "overdue" => "warn",
-        "error" | "lost" | "unreachable" | "aborted" | "refused" | "fencing" | "illegal" | "unfenced" | "failed" => {
-            "error"
-        }
+        "error" | "lost" | "unreachable" | "aborted" | "refused" | "fencing" | "illegal" | "unfenced" | "failed"
+        | "damaged" => "error",
         _ if state.starts_with("waiting") => "warn",
         _ => "plain",
     }

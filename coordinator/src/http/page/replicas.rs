@@ -13,26 +13,29 @@ use maud::html;
 use sdm_proto::human::age_text;
 use sdm_proto::human::bytes_text;
 use sdm_proto::wire::v1;
+use sdm_state::replicas::health;
 
 /// Replicas that need attention come first. The overview omits an empty list.
 pub(super) fn list(context: &Context, window: Window) -> Markup {
     let state = context.state;
     let mut replicas: Vec<_> = state.replicas.values().collect();
     replicas.sort_by_cached_key(|row| {
-        !present::is_overdue(row) && row.last_task.as_ref().is_none_or(|task| task.error.is_none())
+        let has_failed = present::is_overdue(state, row) || present::replica_error(row).is_some();
+        (!health::is_damaged(state, row), !has_failed)
     });
     let rows = window.of(replicas).map(|row| {
         let replica = present::replica(state, row);
-        let error = replica.last_task.as_ref().and_then(|task| task.error.as_ref());
+        let error = replica.damage.as_ref().or(replica.sync_error.as_ref());
         let cells = [
             html! {
                 (named("replica", &replica.name))
                 small { (present::plural(replica.points.len(), "point")) " in " (replica.domain) " · " (bytes_text(replica.allocated_bytes)) }
                 (note(error.map_or("", |error| &error.message)))
+                @for omission in &replica.omissions { small { "leaves out " (omission.text) } }
             },
             html! { (replica.age_ms.map_or("-".to_owned(), age_text)) },
-html! { (replica.next_sync_in_ms.map_or("-".to_owned(), |ms| format!("in {}", age_text(ms)))) },
-badge(&replica.state),
+            html! { (replica.next_sync_in_ms.map_or("-".to_owned(), |ms| format!("in {}", age_text(ms)))) },
+            badge(&replica.state),
         ];
         (replica.name, cells)
     });
@@ -46,7 +49,13 @@ badge(&replica.state),
 pub(super) fn points(replica: &v1::Replica) -> Markup {
     let rows = replica.points.iter().rev().map(|point| {
         let cells = [
-            html! { (point.name) (note(&point.method_reason)) },
+            html! {
+                (point.name)
+                @if point.damaged { " " (badge("damaged")) }
+                @if point.held { " " (badge("held")) }
+                @if point.expired { " " (badge("expired")) }
+                (note(&point.method_reason))
+            },
             html! { (point.method) @if point.has_vm { ", with the VM" } },
             html! { @if let Some(frozen) = point.frozen { @if frozen { "frozen" } @else { "crash-consistent" } } },
             html! { (bytes_text(point.allocated_bytes)) },

@@ -1,8 +1,8 @@
 //! Recovers the disks that were changed or created after the backup from which the cluster was restored.
 //!
 //! A mark proves which disk a placement belongs to, but not that its transaction committed. So a disk is adopted
-//! automatically only if it has one placement on the storage, or if switch marks rule out all others. Otherwise the
-//! operator chooses.
+//! automatically only if it has one placement on the storage, if switch marks rule out all others, or if it
+//! belongs to a replica. Otherwise the operator chooses.
 
 use crate::consensus::core::Core;
 use crate::request::call::Call;
@@ -21,6 +21,7 @@ use sdm_proto::wire::v1;
 use sdm_state::Command;
 use sdm_state::State;
 use sdm_state::block;
+use sdm_state::holding_replica;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::catalog::Placement;
 use sdm_state::tables::restore::DiskAdoption;
@@ -151,12 +152,13 @@ impl Recovery {
         }
         let has_unknown = |candidates: &Vec<Candidate>| candidates.iter().any(|found| !found.shown.in_catalog);
         let mut pending: Vec<Vec<Candidate>> = disks.into_values().filter(has_unknown).collect();
+        let view = core.view();
         for candidates in &mut pending {
             candidates.sort_by_key(|found| found.placement.token);
             rule_out_switched_from(candidates);
+            rule_out_replaced(&view.state, candidates);
         }
         // The first disk that brings a shared volume becomes its owner: templates first, then known and older disks.
-        let view = core.view();
         pending.sort_by_key(|candidates| {
             let is_template = |found: &Candidate| found.image.volumes.iter().all(|volume| volume.role == "SHARED");
             let is_known = |found: &Candidate| view.state.disks.contains(&found.placement.disk);
@@ -217,6 +219,20 @@ fn rule_out_switched_from(candidates: &mut [Candidate]) {
     let problem = format!("the VM has switched to placement {}, which has its later writes", winner.placement.id);
     for older in candidates.iter_mut().take(at) {
         (older.is_ruled_out, older.shown.problem) = (true, problem.clone());
+    }
+}
+
+/// Rules out the old placements that a replica keeps for mirrors. Its newest one has complete points even if its sync did
+/// not commit, and the next sync compares. `candidates` are sorted by age.
+fn rule_out_replaced(state: &State, candidates: &mut [Candidate]) {
+    let Some((newest, older)) = candidates.split_last_mut() else { return };
+    let Some(replica) = holding_replica(state, newest.placement.disk) else { return };
+    // A disk in another domain was promoted and moved after the backup.
+    let is_at_home = |found: &Candidate| found.placement.domain == replica.domain;
+    if newest.shown.problem.is_empty() && is_at_home(newest) && older.iter().all(is_at_home) {
+        for found in older {
+            found.is_ruled_out = true;
+        }
     }
 }
 

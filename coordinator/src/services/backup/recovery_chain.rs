@@ -177,6 +177,7 @@ fn volume_row(state: &State, disk: DiskId, found: &wire::FoundVolume) -> Result<
         snapshot: known.and_then(|row| row.snapshot.clone()),
         illegal_mark: None,
         overwritten: known.is_some_and(|row| row.overwritten),
+        check: None,
     })
 }
 

@@ -1,69 +1,113 @@
-//! Status warnings about replicas that are overdue, have failed or have diverged.
+//! Status warnings about replicas that are damaged, incomplete or overdue, or have failed or diverged.
 
 use sdm_proto::human::age_text;
 use sdm_proto::reason::Reason;
-use sdm_proto::runtime::unix_ms;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::replicas::replicas_of;
+use sdm_state::replicas::coverage::omissions;
+use sdm_state::replicas::health;
+use sdm_state::tables::replicas::Replica;
 
 use super::status_checks::push_warnings;
-use crate::present::is_overdue;
+use crate::present;
+
+/// The messages of one check for one replica, each with its hint.
+type Warnings = Vec<(String, String)>;
+type Check = fn(&State, &Replica) -> Warnings;
+
+const CHECKS: [(Reason, Check); 7] = [
+    (Reason::ReplicaDamaged, damaged),
+    (Reason::ReplicaRepaired, repaired),
+    (Reason::ReplicaOld, old),
+    (Reason::ReplicaIncomplete, incomplete),
+    (Reason::ReplicaBesideSource, beside_source),
+    (Reason::ReplicaFailed, failed),
+    (Reason::ReplicaDiverged, diverged),
+];
 
 pub(super) fn replica_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
-    let (mut old, mut failed, mut diverged, mut beside) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-    let mut incomplete = Vec::new();
-    for replica in state.replicas.values() {
-        let (name, show) = (&replica.name, format!("sdm replica show {}", replica.name));
-        if is_overdue(replica) {
-            let message = match replica.points.last() {
-                Some(point) => format!(
-                    "the newest point of replica {name} is {} old",
-                    age_text(unix_ms().saturating_sub(point.unix_ms))
-                ),
-                None => format!("replica {name} has no point yet"),
-            };
-            old.push((message, show.clone()));
-        }
-        // The command has reported the failure of a sync that it started.
-        if let Some(task) = replica.last_task.as_ref().filter(|_| replica.policy.every_s > 0 || replica.is_removed) {
-            let what = if replica.is_removed { "deletion" } else { "sync" };
-            let error = task
-                .error
-                .as_ref()
-                .map(|error| (what, error))
-                .or(task.cleanup_error.as_ref().map(|error| ("cleanup", error)));
-            failed.extend(
-                error.map(|(what, error)| {
-                    (format!("the last {what} of replica {name} failed: {}", error.message), show)
-                }),
-            );
-        }
-        let sources =
-            replica.disks.iter().filter_map(|disk| state.disks.get(&disk.source)).filter(|_| !replica.is_removed);
-        for disk in sources.filter(|disk| state.domain_of(disk).is_some_and(|domain| domain.id == replica.domain)) {
-            let message = format!("disk {} is in the same domain as its replica {name}", disk.name);
-            beside.push((message, format!("sdm disk move {} --to DOMAIN", disk.name)));
-        }
-        let defined = replica.vm.and_then(|vm| state.definitions.get(&vm)).filter(|_| !replica.is_removed);
-        let mut disks = defined
-            .into_iter()
-            .flat_map(|row| row.definition.writable_disks())
-            .filter_map(|disk| state.disks.get(&disk));
-        if let Some(disk) = disks.find(|disk| replicas_of(state, disk.id).next().is_none()) {
-            let message = format!("the VM of replica {name} has disk {}, which no replica includes", disk.name);
-            incomplete.push((message, "sdm replica create NAME --vm VM --to DOMAIN".to_owned()));
-        }
-        if replica.diverged {
-            let message = format!(
-                "replica {name} differed from its source, so points before the last comparison may have wrong data"
-            );
-            diverged.push((message, format!("check the storage, then: sdm replica sync {name} --compare")));
+    for (reason, check) in CHECKS {
+        let warnings: Warnings = state.replicas.values().flat_map(|replica| check(state, replica)).collect();
+        push_warnings(checks, reason, warnings);
+    }
+}
+
+fn show(replica: &Replica) -> String {
+    format!("sdm replica show {}", replica.name)
+}
+
+fn damaged(state: &State, replica: &Replica) -> Warnings {
+    if replica.is_removed || !health::is_damaged(state, replica) {
+        return Vec::new();
+    }
+    let refusal = health::damage_refusal(state, replica);
+    vec![(refusal.message.to_string(), refusal.hint.to_string())]
+}
+
+/// A scheduled sync can find damage and repair it at once, and nobody would learn that points are gone.
+fn repaired(state: &State, replica: &Replica) -> Warnings {
+    let replaced = replica.disks.iter().flat_map(|disk| &disk.replaced).filter_map(|id| state.garbage.get(id));
+    let mut warnings = Vec::new();
+    for garbage in replaced.filter(|garbage| garbage.held.is_some()) {
+        let message =
+            format!("replica {} was repaired, and has lost the points that needed a damaged file", replica.name);
+        warnings.push((
+            message,
+            format!("check the storage; to delete their remaining data: sdm gc unhold {}", garbage.id),
+        ));
+    }
+    warnings
+}
+
+fn old(state: &State, replica: &Replica) -> Warnings {
+    if !present::is_overdue(state, replica) {
+        return Vec::new();
+    }
+    let (name, age) = (&replica.name, age_text(present::replica_age_ms(state, replica)));
+    let message = match health::newest_sound_point(state, replica) {
+        Some(_) => format!("the newest sound point of replica {name} is {age} old"),
+        None if replica.points.is_empty() => format!("replica {name} has no point yet"),
+        None => format!("replica {name} has no sound point"),
+    };
+    vec![(message, show(replica))]
+}
+
+fn incomplete(state: &State, replica: &Replica) -> Warnings {
+    let omissions = omissions(state, replica).into_iter();
+    omissions.map(|found| (format!("replica {} leaves out {}", replica.name, found.text), found.hint)).collect()
+}
+
+fn beside_source(state: &State, replica: &Replica) -> Warnings {
+    let mut warnings = Vec::new();
+    for disk in replica.sources().filter_map(|disk| state.disks.get(&disk.source)) {
+        if !replica.is_removed && state.domain_of(disk).is_some_and(|domain| domain.id == replica.domain) {
+            let message = format!("disk {} is in the same domain as its replica {}", disk.name, replica.name);
+            warnings.push((message, format!("sdm disk move {} --to DOMAIN", disk.name)));
         }
     }
-    push_warnings(checks, Reason::ReplicaOld, old);
-    push_warnings(checks, Reason::ReplicaIncomplete, incomplete);
-    push_warnings(checks, Reason::ReplicaBesideSource, beside);
-    push_warnings(checks, Reason::ReplicaFailed, failed);
-    push_warnings(checks, Reason::ReplicaDiverged, diverged);
+    warnings
+}
+
+fn failed(_: &State, replica: &Replica) -> Warnings {
+    // The command has reported the failure of a sync that it started.
+    if replica.policy.every_s == 0 && !replica.is_removed {
+        return Vec::new();
+    }
+    let cleanup_error = replica.last_task.as_ref().and_then(|task| task.cleanup_error.as_ref());
+    let (what, error) = match (present::replica_error(replica), cleanup_error) {
+        (Some(error), _) => (if replica.is_removed { "deletion" } else { "sync" }, error),
+        (None, Some(error)) => ("cleanup", error),
+        (None, None) => return Vec::new(),
+    };
+    vec![(format!("the last {what} of replica {} failed: {}", replica.name, error.message), show(replica))]
+}
+
+fn diverged(_: &State, replica: &Replica) -> Warnings {
+    if !replica.diverged {
+        return Vec::new();
+    }
+    let name = &replica.name;
+    let message =
+        format!("replica {name} differed from its source, so points before the last comparison may have wrong data");
+    vec![(message, format!("check the storage, then: sdm replica sync {name} --compare"))]
 }

@@ -8,6 +8,7 @@ use super::checksums::new_digests;
 use super::checksums::volume_checks;
 use super::probe::probe;
 use super::records;
+use super::replica_files;
 use crate::consensus::core::Core;
 use crate::request::call::Call;
 use crate::request::resolve;
@@ -29,6 +30,7 @@ use sdm_state::State;
 use sdm_state::assignments::placed_chain;
 use sdm_state::block;
 use sdm_state::feature_level::LEVEL_8;
+use sdm_state::holding_replica;
 use sdm_state::live::txn_of_disk;
 use sdm_state::records::describe;
 use sdm_state::tables::attachments::Access;
@@ -142,11 +144,14 @@ impl DomainCheck {
             let after = Call::begin(&self.core).read().await?;
             let present = |finding| present_finding(&before.state, &after.state, finding);
             let findings: Vec<_> = answer.findings.iter().cloned().filter_map(present).collect();
+            let mut checks = Vec::new();
             if let Some(&disk) = hashed {
-                for check in volume_checks(&before.state, &after.state, disk, &answer, &findings) {
-                    self.count(&mut summary, check);
-                }
+                checks = volume_checks(&before.state, &after.state, disk, &answer, &findings);
                 self.record_digests(&before.state, disk, &answer).await;
+            }
+            replica_files::record(&self.core, &before.state, &findings, &checks).await;
+            for check in checks {
+                self.count(&mut summary, check);
             }
             let of_volumes = findings.iter().filter(|found| self.scans_records && !found.volume_id.is_empty());
             reported.extend(of_volumes.map(|found| (found.placement_id.clone(), found.volume_id.clone())));
@@ -356,8 +361,18 @@ pub(crate) fn present_finding(
     }
     let name = disk.name.as_str();
     let is_block = after.domain_of(&disk).is_some_and(|domain| domain.block.is_some());
+    let replica = holding_replica(after, disk.id).filter(|_| is_damage(&finding.reason));
     let hint = match reason {
         _ if finding.projection_mends => format!("sdm volume repair {name}"),
+        Some(Reason::Unreadable) if replica.is_some() => format!(
+            "check the storage and the kernel log on the worker's host; if the file stays unreadable, the next sync \
+             repairs the replica after: sdm volume set-illegal {} --reason TEXT",
+            finding.volume_id
+        ),
+        _ if replica.is_some() && reason != Some(Reason::RecordWrong) => {
+            let name = replica.map_or("", |replica| replica.name.as_str());
+            format!("`sdm replica show {name}` names the newest sound point; the next sync repairs the replica")
+        }
         Some(Reason::Unreadable) if is_block => {
             "the data may be intact; check the paths to the LUN and the kernel log on the worker's host".to_owned()
         }

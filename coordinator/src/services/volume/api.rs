@@ -46,10 +46,11 @@ pub(crate) async fn set_volume_legality(
         && let Ok(Spec::SetVolumeLegality { disk, volume, .. }) = resolve(&view.state)
     {
         warnings.extend(set_legal_warning(&view.state, volume));
-        let checked = check::require_volume(core, &view.state, disk, volume).await;
+        let consequence = "the volume stays illegal";
+        let checked = check::require_files(core, &view.state, disk, Some(volume), consequence).await;
         // A shared volume is intact if another disk still has its link.
         match view.state.users_of(volume).find(|other| *other != disk).filter(|_| checked.is_err()) {
-            Some(other) => check::require_volume(core, &view.state, other, volume).await?,
+            Some(other) => check::require_files(core, &view.state, other, Some(volume), consequence).await?,
             None => checked?,
         }
     }

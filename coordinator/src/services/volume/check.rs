@@ -7,6 +7,7 @@ use crate::request::worker_call;
 use crate::services::domain::check::check_request;
 use crate::services::domain::check::expected;
 use crate::services::domain::check::present_finding;
+use crate::services::domain::replica_files;
 use futures_util::future::join_all;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
@@ -39,18 +40,26 @@ const HOSTS_ASKED_MAX: usize = 250;
 /// How long a request waits for the lock test. A detach and a deletion must work while the storage hangs.
 const LOCK_TEST_WITHIN: Duration = Duration::from_secs(4);
 
-/// Has a live worker check a volume before it is made legal, and refuses with `VOLUME_MISSING` if it is not intact. If
-/// no worker can check it, the request goes ahead.
-pub(crate) async fn require_volume(core: &Core, before: &State, disk: DiskId, volume: VolumeId) -> Result<(), Refusal> {
+/// Has a live worker check a disk's files, or one of them, and refuses with `VOLUME_MISSING` if one is not intact. If
+/// no worker can check them, the request goes ahead. `consequence` says what a refusal means for the request.
+pub(crate) async fn require_files(
+    core: &Core,
+    before: &State,
+    disk: DiskId,
+    volume: Option<VolumeId>,
+    consequence: &str,
+) -> Result<(), Refusal> {
     let Some(domain) = before.disks.get(&disk).and_then(|row| before.domain_of(row)) else { return Ok(()) };
     for worker in before.workers_reaching(domain.id) {
         match findings(core, before, disk, worker.identity.id, worker_call::ANSWER_WITHIN).await {
             Ok(mut found) => {
-                found.retain(|finding| finding.volume_id.is_empty() || finding.volume_id == volume.to_string());
-                return refuse_damaged(core, before, found, "the volume stays illegal").await;
+                if let Some(volume) = volume {
+                    found.retain(|finding| finding.volume_id.is_empty() || finding.volume_id == volume.to_string());
+                }
+                return refuse_damaged(core, before, found, consequence).await;
             }
             Err(refusal) => {
-                tracing::warn!(%volume, worker = %worker.identity.id, %refusal, "a worker failed to check the volume")
+                tracing::warn!(%disk, worker = %worker.identity.id, %refusal, "a worker failed to check the disk's files")
             }
         }
     }
@@ -204,6 +213,7 @@ async fn refuse_damaged(
     let grave: Vec<_> =
         findings.into_iter().filter_map(|finding| present_finding(before, &after.state, finding)).collect();
     let Some(first) = grave.first() else { return Ok(()) };
+    replica_files::record(core, before, &grave, &[]).await;
     let name = &first.disk;
     let disk = name.parse().ok().and_then(|name| after.state.disk_named(&name));
     let domain = disk.and_then(|disk| after.state.domain_of(disk)).map_or("DOMAIN", |domain| domain.name.as_str());

@@ -42,6 +42,7 @@ pub use hardware::firmware_files;
 pub use hardware::hardware;
 pub use safety::check_disks;
 pub use stored::copy_definition;
+pub use stored::foreign_devices;
 pub use stored::parse_definition;
 pub use stored::render;
 pub use stored::used_devices;

@@ -133,7 +133,25 @@ pub fn used_devices(definition: &Definition) -> BTreeSet<String> {
     document::parse(&xml).map(|document| template::device_names(document.root_element())).unwrap_or_default()
 }
 
-/// The definition of a VM's copy, whose name has the suffix. A disk for which `replace` has no new name is left out.
+/// The disks that the guest writes and that are not in the catalog.
+fn foreign_elements<'a, 'i>(root: Node<'a, 'i>) -> impl Iterator<Item = Node<'a, 'i>> {
+    let is_foreign = |disk: &Node<'_, '_>| child(*disk, "source").is_some_and(|source| !source.has_attribute("sdm"));
+    devices(root, "disk").filter(is_foreign).filter(|disk| !definition::is_read_only(*disk))
+}
+
+/// The device names of the disks that the guest writes and that are not in the catalog.
+pub fn foreign_devices(xml: &str) -> Vec<String> {
+    // The status asks this about every replica's VM, and most have no such disk.
+    if xml.matches("<disk").count() == xml.matches("<source sdm=").count() {
+        return Vec::new();
+    }
+    let Ok(document) = document::parse(xml) else { return Vec::new() };
+    let device = |disk| child_attribute(disk, "target", "dev").unwrap_or("unnamed").to_owned();
+    foreign_elements(document.root_element()).map(device).collect()
+}
+
+/// The definition of a VM's copy, whose name has the suffix. A disk for which `replace` has no new name is left out. With
+/// a suffix, so are the disks of [`foreign_devices`], which the original writes.
 pub fn copy_definition(xml: &str, suffix: &str, replace: impl Fn(&str) -> Option<String>) -> Result<String, XmlError> {
     let document = document::parse(xml)?;
     let (root, mut edits) = (document.root_element(), Vec::new());
@@ -149,6 +167,11 @@ pub fn copy_definition(xml: &str, suffix: &str, replace: impl Fn(&str) -> Option
         let tpm_states = devices(root, "tpm").filter_map(|tpm| child(child(tpm, "backend")?, "source"));
         let ids = smbios.filter(|entry| entry.attribute("name") == Some("uuid")).chain(child(root, "uuid"));
         edits.extend(ids.chain(variables).chain(tpm_states).map(|node| (node.range(), String::new())));
+        edits.extend(foreign_elements(root).map(removal));
+        for (element, attribute) in log_files(root) {
+            let path = element.attribute(attribute).unwrap_or_default();
+            edits.push(set(element, attribute, &format!("{path}{suffix}")));
+        }
     }
     for (element, source) in sources(root) {
         edits.push(match source.attribute("sdm").and_then(&replace) {
@@ -157,4 +180,16 @@ pub fn copy_definition(xml: &str, suffix: &str, replace: impl Fn(&str) -> Option
         });
     }
     Ok(apply(document.input_text(), edits))
+}
+
+/// The elements that name a file to which a character device writes, each with the attribute that has the path.
+fn log_files<'a, 'i>(root: Node<'a, 'i>) -> Vec<(Node<'a, 'i>, &'static str)> {
+    let mut found = Vec::new();
+    for device in ["serial", "console", "parallel", "channel"].into_iter().flat_map(|kind| devices(root, kind)) {
+        if device.attribute("type") == Some("file") {
+            found.extend(child(device, "source").map(|source| (source, "path")));
+        }
+        found.extend(child(device, "log").map(|log| (log, "file")));
+    }
+    found
 }

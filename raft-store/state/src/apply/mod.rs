@@ -161,6 +161,9 @@ impl State {
             Command::RecordProbe { domain, worker, probe } => record_probe(self, *domain, *worker, probe),
             Command::Reconcile(step) => self.reconcile(context, step),
             Command::RecordMeasurements { measurements } => record_measurements(self, context, measurements),
+            Command::RecordChecks { placement, unix_ms, files } => {
+                replicas::record_checks(self, *placement, *unix_ms, files)
+            }
             Command::RecordDigests { disk, volumes } => record_digests(self, *disk, volumes),
             Command::ReportVmHost { session } => vm::runs::report_vm_host(self, *session),
             Command::Run { session, sequence, request } => {

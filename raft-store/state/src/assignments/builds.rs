@@ -221,7 +221,7 @@ fn changes(state: &State, txn: &Txn, domain: DomainId) -> Option<Changes> {
     let at = state.source_placement(domain, state.disks.get(&copy.source)?.placement)?;
     let is_increment = matches!(&txn.spec, Spec::AddPoint { point, .. } if point.method == Method::Increment);
     let source = SourceChain { at, volumes: catalog_volumes(chain), foreign: Vec::new() };
-    Some(Changes { source, beneath, compares: copy.target.is_some() && !is_increment })
+    Some(Changes { source, beneath, compares: !copy.is_full() && !is_increment })
 }
 
 fn layer_source(state: &State, txn: &Txn, layer: &Layer) -> Option<LayerSource> {

@@ -61,6 +61,9 @@ impl State {
             LiveForm::Growth { size, .. } => order.size = size,
             LiveForm::Merge { volume, .. } => {
                 order.volume = Some(volume.uuid());
+                // A later sync can delete the anchor, but no sync follows a removal.
+                let replica = self.index.replica_steps.get(&txn.id).and_then(|name| self.replicas.get(name));
+                order.refuses_paused = replica.is_some_and(|replica| !replica.is_removed);
                 let is_foreign_in = |disk: &DiskId| self.chain(*disk).any(|row| row.id == volume && row.disk != *disk);
                 order.foreign_volume = live.disks.iter().any(is_foreign_in);
                 // An earlier attempt's job may have changed all but the source.

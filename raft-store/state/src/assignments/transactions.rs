@@ -78,7 +78,9 @@ impl State {
                 );
             }
             Spec::MoveDisk { disk, to } => return self.move_order(worker, txn, attempt, *disk, *to),
-            Spec::AcceptVolume { .. } | Spec::Vm(_) | immediate_operations!() => return None,
+            Spec::AcceptVolume { .. } | Spec::VerifyVolume { .. } | Spec::Vm(_) | immediate_operations!() => {
+                return None;
+            }
             blueprint_operations!() => return self.build_order(worker, txn, attempt),
         };
         Some((order, None))
@@ -95,7 +97,8 @@ impl State {
         if matches!(txn.spec, Spec::AcceptVolume { .. }) {
             volume.recorded = Default::default();
         }
-        Some(Order::HashVolume(HashVolume { at: self.marked_placement(disk)?, volume, digest_only: false }))
+        let digest_only = matches!(txn.spec, Spec::VerifyVolume { .. });
+        Some(Order::HashVolume(HashVolume { at: self.marked_placement(disk)?, volume, digest_only }))
     }
 
     fn resize_order(&self, txn: &Txn, attempt: &Attempt, disk: DiskId, size: u64) -> Option<Order> {

@@ -176,6 +176,7 @@ impl State {
             Spec::AcceptVolume { .. } => {
                 (step("check and hash the volume, then record its hash and size"), Vec::new(), 2)
             }
+            Spec::VerifyVolume { .. } => (step("check and hash the volume, and record the result"), Vec::new(), 2),
             Spec::Noop { .. } => (step("a worker receives the step and reports completion"), Vec::new(), 2),
             Spec::Definition { .. } => (step("commit immediately; the storage is not changed"), Vec::new(), 1),
             Spec::Replica { change, .. } => (step(replicas::next_steps(change)), Vec::new(), 1),
@@ -238,7 +239,9 @@ impl State {
 
     fn shown_warnings(&self, spec: &Spec, placements: &[PlacementShown]) -> Vec<String> {
         let mut warnings = match spec {
-            Spec::DeleteDisk { disk } => self.deletion_warnings(*disk),
+            Spec::DeleteDisk { disk } => {
+                [self.deletion_warnings(*disk), replicas::source_warnings(self, *disk)].concat()
+            }
             Spec::Domain(DomainChange::Forget { .. }) => vec![
                 "this cannot be undone: if the storage returns, this cluster will not use its contents again"
                     .to_owned(),

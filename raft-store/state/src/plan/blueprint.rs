@@ -242,7 +242,7 @@ impl State {
             Spec::ExportChain { disk, snapshot, .. } => {
                 (*disk, self.seen_chain(*disk, *snapshot).last().map(|row| row.id).into_iter().collect())
             }
-            Spec::AcceptVolume { disk, volume } => (*disk, vec![*volume]),
+            Spec::AcceptVolume { disk, volume } | Spec::VerifyVolume { disk, volume } => (*disk, vec![*volume]),
             Spec::FlattenDisk { disk } => (*disk, self.flattened_ids(*disk, &parts)),
             Spec::ResizeDisk { disk, .. } => (*disk, chain(disk).last().copied().into_iter().collect()),
             Spec::CreateSnapshot { disk, .. } => (*disk, with_leaf(chain(disk), None)),
@@ -250,10 +250,13 @@ impl State {
                 let disk = disks.get(stage as usize)?;
                 (*disk, with_leaf(chain(disk), None))
             }
-            Spec::ImportIncrement { disk, .. } => (*disk, increments::appended_ids(self, Some(*disk), &parts)),
+            Spec::ImportIncrement { disk, .. } => (*disk, increments::appended_ids(self, Some(*disk), None, &parts)),
             Spec::AddPoint { copies, .. } => {
-                let target = copies.get(stage as usize)?.target;
-                (target.unwrap_or(new_disk), increments::appended_ids(self, target, &parts))
+                let copy = copies.get(stage as usize)?;
+                (
+                    copy.target.unwrap_or(new_disk),
+                    increments::appended_ids(self, copy.target, copy.sound_layers, &parts),
+                )
             }
             Spec::DeleteSnapshot { disk, volume, in_place: true } if stage == 0 => {
                 (*disk, self.child_in_chain(*disk, *volume).map(|row| row.id).into_iter().collect())

@@ -6,6 +6,7 @@ use super::domain_word;
 use super::plan;
 use super::sanlock;
 use crate::block;
+use crate::feature_level::LEVEL_10;
 use crate::index::volume_users::VolumeUser;
 use crate::plan::snapshot_ids::with_snapshot_volume;
 use crate::state::State;
@@ -329,6 +330,16 @@ impl State {
                 replica.name
             );
             found.push(blocker("replica", replica.name.as_str(), &words));
+        }
+        if !deleting && self.meta.feature_level >= LEVEL_10 {
+            // A promoted replica can have such a chain, and an attach would not accept it.
+            let most = self.meta.settings.chain_max;
+            let long = self.disks_in_from(id, DiskId::default()).filter(|disk| disk.volumes.len() as u64 > most);
+            found.extend(long.take(BLOCKERS_SHOWN).map(|disk| {
+                let words =
+                    format!("has more than {most} volumes; delete some of them: sdm snapshot list {}", disk.name);
+                blocker("disk", disk.name.as_str(), &words)
+            }));
         }
         if !deleting {
             found.extend(self.sharers_elsewhere(id).into_iter().take(BLOCKERS_SHOWN));

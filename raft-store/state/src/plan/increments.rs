@@ -101,10 +101,20 @@ pub(crate) fn base_of<'s>(state: &'s State, disk: &Disk) -> Option<&'s Volume> {
     state.volumes.get(kept_volumes(disk).last()?)
 }
 
-/// The ids of a disk's volumes after a layer and a new leaf were added. New ids derive from `parts`.
-pub(super) fn appended_ids(state: &State, disk: Option<DiskId>, parts: &[&[u8]]) -> Vec<VolumeId> {
+/// The ids of a disk's volumes after a layer and a new leaf were added. A repair keeps only `sound_layers` of the old ones.
+/// New ids derive from `parts`.
+pub(super) fn appended_ids(
+    state: &State,
+    disk: Option<DiskId>,
+    sound_layers: Option<usize>,
+    parts: &[&[u8]],
+) -> Vec<VolumeId> {
     let kept = disk.and_then(|id| state.disks.get(&id)).map(kept_volumes).unwrap_or_default();
-    kept.iter().copied().chain(["volume", "leaf"].map(|purpose| VolumeId::derive(purpose, parts))).collect()
+    kept.iter()
+        .copied()
+        .take(sound_layers.unwrap_or(usize::MAX))
+        .chain(["volume", "leaf"].map(|purpose| VolumeId::derive(purpose, parts)))
+        .collect()
 }
 
 /// Only a worker can tell whether the leaf is still empty, so it checks that.
@@ -224,13 +234,20 @@ pub(super) fn point_blueprint(
         ..new_snapshot(state, txn, &point.name)
     };
     // Without an anchor, the size of the differences is unknown. The worker stops before the domain is full.
-    let held = chain.iter().skip(beneath).filter(|_| target.is_none() || beneath > 0).map(|row| data_bytes(row));
-    let bytes = held.fold(0, u64::saturating_add).min(top.virtual_size);
+    let is_size_known = copy.is_full() || beneath > 0;
+    let held = chain.iter().skip(beneath).map(|row| data_bytes(row));
+    let bytes = if is_size_known { held.fold(0, u64::saturating_add).min(top.virtual_size) } else { 0 };
     let size = if top.format == Format::Raw { size_for(Format::Qcow2, top.virtual_size) } else { top.virtual_size };
     let from = LayerSource::Changes { domain: state.domain_of_disk(copy.source)?, bytes };
     let layers = appended(state, txn, marker, snapshot, size, from)?;
     Some(match target {
-        Some(disk) => of_disk(disk, state.source_of(disk)?, layers),
+        Some(disk) => {
+            // A repair must not open the damaged file, which may be missing.
+            let mut source = state.source_of(disk)?;
+            source.volumes.truncate(copy.sound_layers.unwrap_or(usize::MAX));
+            let blueprint = of_disk(disk, source, layers);
+            if copy.is_full() { Blueprint { source: None, ..blueprint } } else { blueprint }
+        }
         None => Blueprint {
             disk: marker.disk?,
             name: copy.name.clone(),

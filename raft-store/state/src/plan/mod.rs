@@ -122,6 +122,12 @@ impl State {
     pub(crate) fn plan(&self, spec: &Spec) -> Result<Plan, Refusal> {
         ovf_store::refuse_use(self, spec)?;
         replicas::refuse_change(self, spec)?;
+        let mut plan = self.plan_operation(spec)?;
+        replicas::locks::weaken(self, spec, &mut plan);
+        Ok(plan)
+    }
+
+    fn plan_operation(&self, spec: &Spec) -> Result<Plan, Refusal> {
         match spec {
             Spec::CreateDomain { name, path, local, ownership } => {
                 self.check_ownership_request(path, ownership)?;
@@ -194,6 +200,7 @@ impl State {
             Spec::RevertSnapshot { disk, volume, discard_newer } => self.plan_revert(*disk, *volume, *discard_newer),
             Spec::SetVolumeLegality { disk, volume, legal } => self.plan_legality(*disk, *volume, *legal),
             Spec::AcceptVolume { disk, volume } => disks::plan_accept(self, *disk, *volume),
+            Spec::VerifyVolume { disk, volume } => replicas::plan_verification(self, *disk, *volume),
             Spec::ResolveDisk { disk, committed } => disks::plan_resolve(self, *disk, *committed),
             Spec::RepairProjection { disk } => self.plan_repair(*disk),
         }

@@ -74,6 +74,17 @@ impl State {
         self.index.contents.reaching(domain).filter_map(|id| self.workers.get(&id))
     }
 
+    /// Whether the work is on a replica, and a worker that gives its files stable names can do it. Otherwise an older one may,
+    /// so that backups continue during an upgrade.
+    fn prefers_stable_names(&self, owner: Owner) -> bool {
+        if !self.owning_txn(owner).is_some_and(|txn| super::replicas::needs_stable_names(self, &txn.spec)) {
+            return false;
+        }
+        let (source, Some(target)) = self.domains_of(owner) else { return false };
+        let mut workers = self.workers_reaching(target).filter(|row| row.takes_work() && row.makes_stable_names());
+        workers.any(|row| source.is_none_or(|domain| row.reaches(domain)))
+    }
+
     /// The worker that can do this work now, if any.
     pub(crate) fn choose_worker(&self, owner: Owner) -> Option<Choice> {
         let work = self.work_of(owner)?;
@@ -94,7 +105,10 @@ impl State {
                 || (needs_new && !self.workers.get(id).is_some_and(Worker::supports_block_domains))
         };
         let suits = |id: &WorkerId| self.may_write(work, *id) && !is_too_old(id) && is_joined(id);
-        let fresh = |id: &WorkerId| !work.excluded.contains(id) && suits(id);
+        let prefers_new = self.prefers_stable_names(owner);
+        let is_passed_over =
+            |id: &WorkerId| prefers_new && !self.workers.get(id).is_some_and(Worker::makes_stable_names);
+        let fresh = |id: &WorkerId| !work.excluded.contains(id) && suits(id) && !is_passed_over(id);
         let owns = |id: &WorkerId, location: &Location| {
             self.workers.get(id).is_some_and(|worker| {
                 worker.owns(location) && (!location.is_block() || worker.supports_block_domains())

@@ -19,7 +19,7 @@ pub(crate) fn in_place_volume<'s>(state: &'s State, spec: &Spec) -> Option<&'s V
 
 /// The volume that the transaction's current job hashes, and its disk.
 pub(crate) fn hashed_volume<'s>(state: &'s State, txn: &Txn) -> Option<(DiskId, &'s Volume)> {
-    let volume = if let Spec::AcceptVolume { volume, .. } = txn.spec {
+    let volume = if let Spec::AcceptVolume { volume, .. } | Spec::VerifyVolume { volume, .. } = txn.spec {
         state.volumes.get(&volume)
     } else {
         txn.preparation()

@@ -181,6 +181,7 @@ impl State {
             | immediate_operations!()
             // Reached only if the volume no longer exists; otherwise the job above applies.
             | Spec::AcceptVolume { .. }
+            | Spec::VerifyVolume { .. }
             // Always live once it has started.
             | Spec::Vm(_) => WorkKind::Instant,
             blueprint_operations!() => self.blueprint(txn).map_or(WorkKind::Instant, |blueprint| blueprint.work_kind()),

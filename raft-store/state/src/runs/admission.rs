@@ -242,7 +242,8 @@ fn tolerates(state: &State, lock: &LockSet, id: DiskId, access: Access) -> bool 
         let description = txn.spec.describe();
         description.disk == Some(id) && description.leaf_use == Some(LeafUse::Source)
     });
-    lock.resources.get(&Resource::Disk(id)) == Some(&Mode::Shared) && (access == Access::Read || !reads_leaf)
+    let only_reads = matches!(lock.resources.get(&Resource::Disk(id)), Some(Mode::Shared | Mode::IntentShared));
+    only_reads && (access == Access::Read || !reads_leaf)
 }
 
 /// The definition must name the top of the catalog's chain. Any other volume is frozen by now, or gone.

@@ -4,6 +4,7 @@ use crate::tables::audits::LastAudit;
 use crate::tables::extents::BlockDomain;
 use crate::tables::labels::Labels;
 use crate::tables::leases::Sanlock;
+use crate::tables::replicas::FileCheck;
 use crate::tables::runs::ForeignChain;
 use crate::tables::throttle::Rate;
 use crate::tables::work::VolumeResult;
@@ -293,6 +294,9 @@ pub struct Volume {
     /// that snapshot, nor for a later one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub overwritten: bool,
+    /// Set for a file of a replica, from level 10 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub check: Option<Box<FileCheck>>,
 }
 
 impl Volume {
@@ -314,6 +318,7 @@ impl Volume {
             snapshot: None,
             illegal_mark: None,
             overwritten: false,
+            check: None,
         }
     }
 
@@ -332,7 +337,7 @@ impl Volume {
     /// The row of a file that is about to change.
     #[must_use]
     pub fn without_checksums(self) -> Self {
-        Self { blake3: None, digest: None, ..self }
+        Self { blake3: None, digest: None, check: None, ..self }
     }
 
     /// Whether a worker found a checksum that differs from the recorded one.

@@ -5,19 +5,32 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
+use sdm_proto::order::DiskProperties;
 use sdm_proto::ovirt::Uuid;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::text::Text;
+use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
 
 use crate::tables::catalog::Format;
+use crate::tables::retention::DAY_S;
 use crate::tables::retention::Keep;
 use crate::tables::retention::WEEK_OFFSET_S;
 use crate::tables::throttle::Rate;
 
-/// Each replica has three series of metrics, and a leader checks all schedules every second.
+/// Each replica has four series of metrics, and a leader checks all schedules every second.
 pub const REPLICAS_MAX: usize = 2_000;
+/// The volumes of a replica's disk, from level 10 on. No guest reads through them, so they may exceed `chain_max`.
+pub const CHAIN_MAX: u64 = 64;
+/// The disks of a replica: the largest VM's, and as many that it no longer has.
+pub const DISKS_MAX: usize = 128;
 
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// In these rows, the fields that are omitted when empty are set from level 10 on.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Replica {
     pub name: Name,
@@ -25,10 +38,10 @@ pub struct Replica {
     pub created_unix_ms: u64,
     pub domain: DomainId,
     pub disks: Vec<ReplicaDisk>,
-    /// The VM whose definition each point includes, if the cluster has one at that time.
+    /// The VM whose disks each sync copies. A point also includes its definition, if the cluster has one at that time.
     pub vm: Option<Uuid>,
     pub policy: Policy,
-    /// Oldest first. Each is a snapshot of the same name on every disk.
+    /// Oldest first. Each is a snapshot of the same name on each of its disks.
     pub points: Vec<Point>,
     pub task: Option<Task>,
     pub last_task: Option<Task>,
@@ -50,12 +63,46 @@ pub struct Replica {
     pub diverged: bool,
     /// Set once it was promoted or deleted. The row stays until its disks and anchors are gone.
     pub is_removed: bool,
+    /// Why the last sync made no point. Only a new point clears it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sync_error: Option<Refusal>,
+}
+
+impl Replica {
+    /// The disks that hold its points.
+    pub fn targets(&self) -> impl Iterator<Item = DiskId> + '_ {
+        self.disks.iter().filter_map(|disk| disk.target)
+    }
+
+    /// The disks that hold this point.
+    #[must_use]
+    pub fn targets_of(&self, point: &Point) -> Vec<DiskId> {
+        if point.disks.is_empty() { self.targets().collect() } else { point.disks.clone() }
+    }
+
+    /// The names of the source disks that this point has.
+    #[must_use]
+    pub fn sources_of(&self, point: &Point) -> Vec<Name> {
+        let targets = self.targets_of(point);
+        let disks = self.disks.iter().filter(|disk| disk.target.is_some_and(|id| targets.contains(&id)));
+        disks.map(|disk| disk.name.clone()).collect()
+    }
+
+    /// The disks that a sync copies.
+    pub fn sources(&self) -> impl Iterator<Item = &ReplicaDisk> {
+        self.disks.iter().filter(|disk| disk.standing == Standing::Source)
+    }
+
+    #[must_use]
+    pub fn point(&self, name: &Name) -> Option<&Point> {
+        self.points.iter().find(|point| point.name == *name)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ReplicaDisk {
     pub source: DiskId,
-    /// The source's name when the replica was created.
+    /// The source's name when the replica got it. It is unique in the replica.
     pub name: Name,
     /// The format that the source has without snapshots.
     pub format: Format,
@@ -65,6 +112,45 @@ pub struct ReplicaDisk {
     pub snapshots: Vec<VolumeId>,
     /// The one among them that the running sync copies.
     pub pending: Option<VolumeId>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub standing: Standing,
+    /// The earlier sources of this name, which the VM's definitions at older points have.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_sources: Vec<DiskId>,
+    /// As the source had them at the newest point.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub properties: DiskProperties,
+    /// The garbage of the target's earlier placements, oldest first. It may have been collected.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replaced: Vec<Token>,
+}
+
+/// Whether syncs copy a disk. Each sync decides that when it starts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Standing {
+    #[default]
+    Source,
+    /// The source is not in the catalog. Its last point does not expire.
+    Missing,
+    /// The source is excluded, or has left the VM.
+    Dropped,
+}
+
+/// The last check of a file of a replica.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct FileCheck {
+    /// When, on the cluster's clock and on a member's wall clock.
+    pub at_ms: u64,
+    pub unix_ms: u64,
+    pub result: CheckResult,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum CheckResult {
+    Sound,
+    /// A transaction has met damage in the file's chain, but only a verification tells in which file.
+    Suspect(Text),
+    Damaged(Text),
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -76,6 +162,12 @@ pub struct Point {
     /// The same time in the replica's time zone, in seconds since 1970.
     pub local_s: u64,
     pub method: Method,
+    /// The targets that hold it. Empty stands for all.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub disks: Vec<DiskId>,
+    /// The sources that it lacks, because they were missing at the sync or their files were damaged later.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing: Vec<Name>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,6 +188,8 @@ pub enum Comparison {
     /// A snapshot's id may stand for other data by now.
     ChangedOutside,
     Diverged,
+    /// The point is built on the files below a damaged one.
+    Repair,
 }
 
 /// A sync or a removal. It runs one transaction at a time.
@@ -114,6 +208,49 @@ pub struct Task {
     pub skipped: Vec<DiskId>,
     pub error: Option<Refusal>,
     pub cleanup_error: Option<Refusal>,
+    /// How long each transaction waits for its locks, if the request has said so.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lock_wait_ms: Option<u64>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub progress: TaskProgress,
+}
+
+/// What the verifications and merges of a task have done so far.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct TaskProgress {
+    pub expiry: Expiry,
+    /// The files whose verification has ended, with or without a result.
+    pub verified: Vec<VolumeId>,
+    /// Set once the copy has met damage. It is repeated only once.
+    pub has_met_damage: bool,
+    /// Replaced files are no longer kept, and each step waits for their collection.
+    pub is_short_of_space: bool,
+    /// The lower and the upper file of the merge that is done in place, because the domain has no space for a copy.
+    pub in_place: Option<[VolumeId; 2]>,
+    /// The disk and the file that a merge in place has written, which needs a new digest.
+    pub rewritten: Option<(DiskId, VolumeId)>,
+    pub has_merged_base: bool,
+    /// The sources whose newest anchor is deleted too, because the commit of an old one into it does not fit.
+    pub unanchored: Vec<DiskId>,
+}
+
+/// Whether a task applies the retention.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Expiry {
+    #[default]
+    Off,
+    /// The task has added a point.
+    AfterSync,
+    /// An operator has asked for it.
+    Prune,
+}
+
+/// What a replica leaves out on purpose.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Exclusion {
+    Disk(DiskId),
+    /// A disk of the VM that is not in the catalog.
+    Device(String),
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -127,6 +264,16 @@ pub struct Policy {
     pub keep: Keep,
     pub limit: Option<Rate>,
     pub anchor: bool,
+    /// See the methods of these names.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verify_every_s: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_replaced_s: Option<u64>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub excluded: Vec<Exclusion>,
+    /// The points that do not expire.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub held: Vec<Name>,
 }
 
 /// The settings that a request names.
@@ -139,11 +286,57 @@ pub struct PolicyChange {
     /// 0 removes the limit.
     pub limit: Option<u64>,
     pub anchor: Option<bool>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verify_every_s: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_replaced_s: Option<u64>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub exclude: Vec<Exclusion>,
+    /// Ends exclusions, and adds disks to a replica that has no VM.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub include: Vec<Exclusion>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub hold: Vec<Name>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unhold: Vec<Name>,
+}
+
+impl PolicyChange {
+    #[must_use]
+    pub fn changes_disks(&self) -> bool {
+        !self.exclude.is_empty() || !self.include.is_empty()
+    }
+
+    fn needs_level_10(&self) -> bool {
+        let changes_holds = !self.hold.is_empty() || !self.unhold.is_empty();
+        self.verify_every_s.is_some() || self.keep_replaced_s.is_some() || self.changes_disks() || changes_holds
+    }
+}
+
+fn edited<T: Clone + PartialEq>(list: &[T], added: &[T], removed: &[T]) -> Vec<T> {
+    let mut result = Vec::new();
+    for item in list.iter().chain(added) {
+        if !removed.contains(item) && !result.contains(item) {
+            result.push(item.clone());
+        }
+    }
+    result
 }
 
 impl Default for Policy {
     fn default() -> Self {
-        Self { every_s: 0, at_s: 0, time_zone: "UTC".to_owned(), keep: Keep::DEFAULT, limit: None, anchor: true }
+        Self {
+            every_s: 0,
+            at_s: 0,
+            time_zone: "UTC".to_owned(),
+            keep: Keep::DEFAULT,
+            limit: None,
+            anchor: true,
+            verify_every_s: None,
+            keep_replaced_s: None,
+            excluded: Vec::new(),
+            held: Vec::new(),
+        }
     }
 }
 
@@ -157,7 +350,28 @@ impl Policy {
             keep: change.keep.unwrap_or(self.keep),
             limit: change.limit.map_or(self.limit, Rate::from_wire),
             anchor: change.anchor.unwrap_or(self.anchor),
+            verify_every_s: change.verify_every_s.or(self.verify_every_s),
+            keep_replaced_s: change.keep_replaced_s.or(self.keep_replaced_s),
+            excluded: edited(&self.excluded, &change.exclude, &change.include),
+            held: edited(&self.held, &change.hold, &change.unhold),
         }
+    }
+
+    /// The time after which a sync verifies a file again. 0 means never.
+    #[must_use]
+    pub fn verify_every_s(&self) -> u64 {
+        self.verify_every_s.unwrap_or(7 * DAY_S)
+    }
+
+    /// How long a file stays after a merge has replaced it, so that a mirror that has begun can finish.
+    #[must_use]
+    pub fn keep_replaced_s(&self) -> u64 {
+        self.keep_replaced_s.unwrap_or(DAY_S)
+    }
+
+    #[must_use]
+    pub fn excludes(&self, disk: DiskId) -> bool {
+        self.excluded.contains(&Exclusion::Disk(disk))
     }
 
     /// The first scheduled time after `local_s`.
@@ -171,14 +385,39 @@ impl Policy {
 /// A request about a replica. It commits in its first entry. `local_s` is the time in the replica's time zone.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ReplicaChange {
-    Create { disks: Vec<DiskId>, vm: Option<Uuid>, domain: DomainId, policy: PolicyChange, local_s: u64 },
-    Set { policy: PolicyChange, local_s: u64, prune: bool },
-    Sync { compare: bool, is_scheduled: bool, local_s: u64 },
+    Create {
+        disks: Vec<DiskId>,
+        vm: Option<Uuid>,
+        domain: DomainId,
+        policy: PolicyChange,
+        local_s: u64,
+    },
+    Set {
+        policy: PolicyChange,
+        local_s: u64,
+        prune: bool,
+    },
+    Sync {
+        compare: bool,
+        is_scheduled: bool,
+        local_s: u64,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        lock_wait_ms: Option<u64>,
+    },
     Promote,
     Delete,
 }
 
 impl ReplicaChange {
+    #[must_use]
+    pub fn needs_level_10(&self) -> bool {
+        match self {
+            Self::Create { policy, .. } | Self::Set { policy, .. } => policy.needs_level_10(),
+            Self::Sync { lock_wait_ms, .. } => lock_wait_ms.is_some(),
+            Self::Promote | Self::Delete => false,
+        }
+    }
+
     /// The user-visible transaction kind.
     #[must_use]
     pub fn kind(&self) -> &'static str {
@@ -202,4 +441,15 @@ pub struct PointCopy {
     pub target: Option<DiskId>,
     /// The name of a new target.
     pub name: Name,
+    /// In a repair, how many of the target's volumes stay. The next one is damaged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sound_layers: Option<usize>,
+}
+
+impl PointCopy {
+    /// Whether the new layer has nothing below it.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.target.is_none() || self.sound_layers == Some(0)
+    }
 }

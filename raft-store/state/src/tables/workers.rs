@@ -218,6 +218,11 @@ impl Worker {
         !["0.1.", "0.2."].iter().any(|release| self.identity.version.starts_with(release))
     }
 
+    #[must_use]
+    pub fn makes_stable_names(&self) -> bool {
+        self.supports_block_domains() && !self.identity.version.starts_with("0.3.")
+    }
+
     /// Whether the worker may use a domain at this location.
     #[must_use]
     pub fn owns(&self, location: &Location) -> bool {

@@ -17,7 +17,9 @@ use sdm_proto::reason::Reason;
 use sdm_state::Command;
 use sdm_state::command::SessionRef;
 use sdm_state::replicas::is_due;
+use sdm_state::tables::replicas::CheckResult;
 use sdm_state::tables::replicas::Comparison;
+use sdm_state::tables::replicas::Exclusion;
 use sdm_state::tables::replicas::Method;
 use sdm_state::tables::replicas::PolicyChange;
 use sdm_state::tables::replicas::Replica;
@@ -27,19 +29,19 @@ use sdm_state::tables::retention::Keep;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::work::Report;
 
-fn request(change: ReplicaChange) -> Spec {
+pub fn request(change: ReplicaChange) -> Spec {
     Spec::Replica { name: name("r"), change }
 }
 
-fn sync_at(local_s: u64, is_scheduled: bool) -> Spec {
-    request(ReplicaChange::Sync { compare: false, is_scheduled, local_s })
+pub fn sync_at(local_s: u64, is_scheduled: bool) -> Spec {
+    request(ReplicaChange::Sync { compare: false, is_scheduled, local_s, lock_wait_ms: None })
 }
 
-fn replica(world: &World) -> &Replica {
+pub fn replica(world: &World) -> &Replica {
     world.state.replicas.get(&name("r")).expect("the replica")
 }
 
-fn commit(world: &mut World, spec: Spec) {
+pub fn commit(world: &mut World, spec: Spec) {
     let txn = world.begin(spec);
     while !world.phase(txn).is_final() {
         world.step_of(txn);
@@ -48,7 +50,7 @@ fn commit(world: &mut World, spec: Spec) {
 }
 
 /// Runs the replica's task to its end, and returns what it has copied. `answer` may replace a worker's success.
-fn run_task(world: &mut World, mut answer: impl FnMut(&Spec, u32) -> Option<Report>) -> Vec<Changes> {
+pub fn run_task(world: &mut World, mut answer: impl FnMut(&Spec, u32) -> Option<Report>) -> Vec<Changes> {
     let mut copied = Vec::new();
     while let Some(task) = world.state.replicas.get(&name("r")).and_then(|replica| replica.task.as_ref()) {
         let Some(step) = task.step else {
@@ -127,45 +129,67 @@ pub fn golden_scenario(world: &mut World, session: SessionRef, domain: DomainId)
     );
     let base = snapshot(world, disks[0], "base");
     commit(world, import(disks[0], increment(base, "next")));
+    let disk = replica(world).targets().next().unwrap();
+    let (placement, volume) = world.state.disks.get(&disk).map(|row| (row.placement, row.volumes[0])).unwrap();
+    commit(world, Spec::VerifyVolume { disk, volume });
+    let files = vec![(volume, CheckResult::Damaged("a byte differs".into()))];
+    world.apply(Command::RecordChecks { placement, unix_ms: 7, files });
+    let hold = vec![replica(world).points[0].name.clone()];
+    let exclude = vec![Exclusion::Device("vdb".to_owned())];
+    let policy =
+        PolicyChange { hold, exclude, verify_every_s: Some(1), keep_replaced_s: Some(2), ..Default::default() };
+    commit(world, request(ReplicaChange::Set { policy, local_s: 9, prune: false }));
 }
 
-struct Scene {
-    world: World,
-    disks: [DiskId; 2],
+pub struct Scene {
+    pub world: World,
+    pub disks: [DiskId; 2],
     days: u64,
 }
 
 impl Scene {
-    fn new(keep: &str) -> Self {
-        let mut world = World::founded();
+    pub fn new(keep: &str) -> Self {
+        Self::in_world(World::founded(), keep)
+    }
+
+    pub fn in_world(mut world: World, keep: &str) -> Self {
         let (session, domain) = world.with_domain("w1", "d1");
         Self { disks: create(&mut world, session, domain, keep), world, days: 0 }
     }
 
-    fn sync_with(&mut self, answer: impl FnMut(&Spec, u32) -> Option<Report>) -> Vec<Changes> {
+    pub fn sync_with(&mut self, answer: impl FnMut(&Spec, u32) -> Option<Report>) -> Vec<Changes> {
         self.days += 1;
         commit(&mut self.world, sync_at(self.days * DAY_S, true));
         run_task(&mut self.world, answer)
     }
 
     /// Returns how many layers the copy of each disk has trusted, and whether it has compared.
-    fn sync(&mut self) -> Vec<(usize, bool)> {
+    pub fn sync(&mut self) -> Vec<(usize, bool)> {
         self.sync_with(|_, _| None).iter().map(|changes| (changes.beneath, changes.compares)).collect()
     }
 
-    fn method(&self) -> Method {
+    pub fn method(&self) -> Method {
         replica(&self.world).points.last().unwrap().method
     }
 
-    fn snapshots(&self, disk: DiskId) -> Vec<String> {
+    pub fn snapshots(&self, disk: DiskId) -> Vec<String> {
         self.world.state.chain(disk).filter_map(|row| Some(row.snapshot.as_ref()?.name.to_string())).collect()
     }
 
-    fn target(&self, number: usize) -> DiskId {
+    /// The numbers of the syncs that made the points.
+    pub fn points(&self) -> Vec<u64> {
+        replica(&self.world).points.iter().map(|point| point.local_s / DAY_S).collect()
+    }
+
+    pub fn set(&mut self, policy: PolicyChange, prune: bool) {
+        commit(&mut self.world, request(ReplicaChange::Set { policy, local_s: 0, prune }));
+    }
+
+    pub fn target(&self, number: usize) -> DiskId {
         replica(&self.world).disks[number].target.unwrap()
     }
 
-    fn refused(&mut self, spec: Spec) -> TxnId {
+    pub fn refused(&mut self, spec: Spec) -> TxnId {
         let txn = self.world.begin(spec);
         assert_eq!(self.world.phase(txn).as_str(), "refused");
         txn
@@ -174,22 +198,26 @@ impl Scene {
 
 #[test]
 fn a_sync_copies_the_layers_above_the_anchor_and_then_drops_anchors_and_expired_points() {
-    let mut scene = Scene::new("2");
+    for level in [9, 10] {
+        sync_five_times(Scene::in_world(World::founded_at(level), "2"), level);
+    }
+}
+
+fn sync_five_times(mut scene: Scene, level: u32) {
     assert_eq!((scene.sync(), scene.method()), (vec![(0, false); 2], Method::Full));
     assert_eq!((scene.sync(), scene.method()), (vec![(1, false); 2], Method::Increment));
     assert_eq!(scene.sync(), [(2, false); 2]);
-    assert_eq!(
-        (replica(&scene.world).points.len(), scene.snapshots(scene.target(1)).len()),
-        (2, 3),
-        "the large base stays"
-    );
+    assert_eq!(scene.snapshots(scene.target(1)).len(), 3, "the large base stays");
+    assert_eq!(scene.points(), if level == 9 { &[2, 3][..] } else { &[1, 2, 3] });
     (0..2).for_each(|_| _ = scene.sync());
     let points: Vec<String> = replica(&scene.world).points.iter().map(|point| point.name.to_string()).collect();
-    assert_eq!(points, ["1970-01-05-000000", "1970-01-06-000000"]);
+    // From level 10 on, the base that the fourth sync has merged is large again, and keeps its name.
+    let all = ["1970-01-04-000000", "1970-01-05-000000", "1970-01-06-000000"];
+    assert_eq!(points, all[usize::from(level == 9)..]);
     assert_eq!(scene.snapshots(scene.target(1)), points);
     // The lowest anchor of a stopped disk stays.
     assert_eq!(scene.snapshots(scene.disks[1]), ["r.1970-01-02-000000", "r.1970-01-06-000000"]);
-    assert_eq!(scene.world.state.chain(scene.target(1)).count(), 3);
+    assert_eq!(scene.world.state.chain(scene.target(1)).count(), points.len() + 1);
 }
 
 #[test]

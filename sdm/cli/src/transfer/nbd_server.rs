@@ -18,6 +18,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::io::BufReader;
 use tokio::net::UnixListener;
 use tokio::net::UnixStream;
+use tokio::sync::Semaphore;
 
 use crate::output::Printer;
 
@@ -114,14 +115,22 @@ impl<R: AsyncFn(u64, u32) -> Option<Bytes>> NbdDisk<R> {
                 None
             }
         });
-        let serve = async |socket| match self.connection(socket).await {
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => printer.warn(&error.to_string(), ""),
-            // The client has left.
-            Ok(()) | Err(_) => {}
+        let slots = Semaphore::new(CONNECTIONS_MAX);
+        let serve = async |socket| {
+            // Without an answer, a client would wait for the greeting forever.
+            let Ok(_slot) = slots.try_acquire() else {
+                return printer
+                    .warn(&format!("a client was disconnected because {CONNECTIONS_MAX} others are connected"), "");
+            };
+            match self.connection(socket).await {
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => printer.warn(&error.to_string(), ""),
+                // The client has left.
+                Ok(()) | Err(_) => {}
+            }
         };
         // With socket activation, a client that is killed sends no signal, and the disk would stay locked.
         let count = if self.shares_connections { usize::MAX } else { 1 };
-        connections.take(count).for_each_concurrent(CONNECTIONS_MAX, serve).await;
+        connections.take(count).for_each_concurrent(None, serve).await;
     }
 
     pub async fn connection(&self, mut socket: UnixStream) -> io::Result<()> {
@@ -152,7 +161,11 @@ impl<R: AsyncFn(u64, u32) -> Option<Bytes>> NbdDisk<R> {
         socket
             .write_all(&[&NBD_MAGIC.to_be_bytes()[..], &OPTION_MAGIC.to_be_bytes(), &flags.to_be_bytes()].concat())
             .await?;
-        let wants_padding = socket.read_u32().await? & u32::from(FLAG_NO_ZEROES) == 0;
+        let client_flags = socket.read_u32().await?;
+        if client_flags & !u32::from(flags) != 0 {
+            return Err(not_nbd());
+        }
+        let wants_padding = client_flags & u32::from(FLAG_NO_ZEROES) == 0;
         let flags = EXPORT_FLAGS | if self.shares_connections { FLAG_MULTI_CONN } else { 0 };
         let export = [&self.maps.size.to_be_bytes()[..], &flags.to_be_bytes()].concat();
         let mut session = Session::default();
@@ -171,6 +184,8 @@ impl<R: AsyncFn(u64, u32) -> Option<Bytes>> NbdDisk<R> {
                     return Ok(Some(session));
                 }
                 OPT_ABORT => REP_ACK,
+                OPT_LIST | OPT_STRUCTURED_REPLY if !data.is_empty() => REP_ERR_INVALID,
+                OPT_INFO | OPT_GO if !is_info_request(&data) => REP_ERR_INVALID,
                 OPT_LIST => {
                     replies.push((REP_SERVER, vec![0; 4]));
                     REP_ACK
@@ -220,7 +235,7 @@ impl<R: AsyncFn(u64, u32) -> Option<Bytes>> NbdDisk<R> {
                 let fields = [option, kind, data.len() as u32].map(u32::to_be_bytes);
                 socket.write_all(&[&OPTION_REPLY_MAGIC.to_be_bytes(), fields.as_flattened(), &data].concat()).await?;
             }
-            if matches!(option, OPT_GO | OPT_ABORT) {
+            if matches!(option, OPT_GO | OPT_ABORT) && last == REP_ACK {
                 return Ok(Some(session).filter(|_| option == OPT_GO));
             }
         }
@@ -243,7 +258,9 @@ impl<R: AsyncFn(u64, u32) -> Option<Bytes>> NbdDisk<R> {
             ]
             .concat()
         };
+        let known_flags = if request.command == CMD_BLOCK_STATUS { CMD_FLAG_REQ_ONE } else { 0 };
         let error = match request.command {
+            CMD_READ | CMD_BLOCK_STATUS if request.flags & !known_flags != 0 => EINVAL,
             CMD_READ if is_inside && request.length <= READ_BYTES_MAX => {
                 let mut reply = match session.is_structured {
                     true => {
@@ -324,14 +341,22 @@ async fn read_request(input: &mut (impl AsyncRead + Unpin)) -> io::Result<Option
     Ok((command != CMD_DISC).then_some(Request { flags, command, cookie, offset, length }))
 }
 
+/// Takes a string that follows its length.
+fn string<'d>(rest: &mut &'d [u8]) -> Option<&'d [u8]> {
+    let (length, after) = rest.split_first_chunk()?;
+    let text;
+    (text, *rest) = after.split_at_checked(u32::from_be_bytes(*length) as usize)?;
+    Some(text)
+}
+
+/// Whether the data is an export's name, a count, and that many requests of two bytes.
+fn is_info_request(mut data: &[u8]) -> bool {
+    let requests = string(&mut data).and(data.split_first_chunk());
+    requests.is_some_and(|(count, rest)| rest.len() == 2 * usize::from(u16::from_be_bytes(*count)))
+}
+
 /// The queries of a metadata option, which follow the export's name and their count.
 fn queries(data: &[u8]) -> Option<Vec<&[u8]>> {
-    fn string<'d>(rest: &mut &'d [u8]) -> Option<&'d [u8]> {
-        let (length, after) = rest.split_first_chunk()?;
-        let text;
-        (text, *rest) = after.split_at_checked(u32::from_be_bytes(*length) as usize)?;
-        Some(text)
-    }
     let mut rest = data;
     string(&mut rest)?;
     let (count, mut rest) = rest.split_first_chunk()?;

@@ -11,6 +11,10 @@ use crate::host::try_run;
 use crate::host::until;
 use rustix::process::Signal;
 use serde_json::Value;
+use std::io::Read;
+use std::io::Write;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
 
 #[test]
 fn clients_read_a_snapshot_and_its_maps() {
@@ -20,7 +24,7 @@ fn clients_read_a_snapshot_and_its_maps() {
     let serve = ["disk", "nbd", "web", "--snapshot", "tue", "--since", "mon"];
     let server = site.sdm.start(&[&serve[..], &["--socket", text(&socket)]].concat());
     let uri = format!("nbd+unix:///?socket={}", text(&socket));
-    until("the socket exists", || socket.metadata().map_err(|error| error.to_string()));
+    await_server(&socket);
 
     let ranges = |map: &str, kind: u64| -> Vec<(u64, u64)> {
         let extents: Vec<Value> =
@@ -53,5 +57,61 @@ fn clients_read_a_snapshot_and_its_maps() {
     let arguments = ["SDM_CONFIG=none", "nbdcopy", "--", "["].into_iter().chain(words).chain(["]", text(&activated)]);
     run("env", &arguments.collect::<Vec<_>>());
     run("qemu-img", &["compare", "-f", "raw", text(&activated), &tue]);
+    nothing_is_open(&site.sdm);
+}
+
+/// The socket exists before the server listens on it.
+pub(super) fn await_server(socket: &Path) {
+    until("the server listens", || UnixStream::connect(socket).map(drop).map_err(|error| error.to_string()));
+}
+
+/// Connects, reads the greeting, and sends the client's flags.
+fn connect(socket: &Path, flags: u32) -> UnixStream {
+    let mut stream = UnixStream::connect(socket).unwrap();
+    stream.read_exact(&mut [0; 18]).unwrap();
+    stream.write_all(&flags.to_be_bytes()).unwrap();
+    stream
+}
+
+/// Sends an option, and returns the type of the first reply.
+fn ask(stream: &mut UnixStream, option: u32, data: &[u8]) -> u32 {
+    stream
+        .write_all(&[b"IHAVEOPT", &option.to_be_bytes()[..], &(data.len() as u32).to_be_bytes(), data].concat())
+        .unwrap();
+    let mut reply = [0; 20];
+    stream.read_exact(&mut reply).unwrap();
+    u32::from_be_bytes(reply[12..16].try_into().unwrap())
+}
+
+#[test]
+fn the_server_refuses_what_the_protocol_forbids_and_ends_at_a_hangup() {
+    const INVALID: u32 = 1 << 31 | 3;
+    let Some(site) = Site::start() else { return };
+    site.done("disk create web --domain fast --size 1M");
+    let socket = site.cluster.path("nbd");
+    let server = site.sdm.start(&["disk", "nbd", "web", "--socket", text(&socket)]);
+    await_server(&socket);
+    assert_eq!(connect(&socket, 1 | 4).read(&mut [0]).unwrap(), 0, "an unknown flag ends the connection");
+
+    let mut stream = connect(&socket, 3);
+    // OPT_LIST and OPT_STRUCTURED_REPLY with data, and OPT_GO without its count.
+    assert_eq!([ask(&mut stream, 3, b"x"), ask(&mut stream, 8, b"x"), ask(&mut stream, 7, &[0; 4])], [INVALID; 3]);
+    stream.write_all(&[&b"IHAVEOPT"[..], &[0, 0, 0, 1, 0, 0, 0, 0]].concat()).unwrap();
+    stream.read_exact(&mut [0; 10]).unwrap();
+    // A read of one byte with the highest command flag gets EINVAL.
+    stream.write_all(&[&[0x25, 0x60, 0x95, 0x13, 0x80, 0, 0, 0][..], &[0; 16], &[0, 0, 0, 1]].concat()).unwrap();
+    let mut reply = [0; 16];
+    stream.read_exact(&mut reply).unwrap();
+    assert_eq!(reply[4..8], [0, 0, 0, 22]);
+
+    let _others: Vec<_> = (1..16).map(|_| connect(&socket, 3)).collect();
+    assert_eq!(UnixStream::connect(&socket).unwrap().read(&mut [0]).unwrap(), 0, "the 17th connection is closed");
+
+    // A test that runs under `nohup` passes that on to the server.
+    let status = std::fs::read_to_string("/proc/self/status").unwrap();
+    let ignored = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    send(server.pid(), if ignored.unwrap() & 1 == 0 { Signal::HUP } else { Signal::TERM });
+    server.finish().result();
+    assert!(!socket.exists());
     nothing_is_open(&site.sdm);
 }

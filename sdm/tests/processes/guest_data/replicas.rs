@@ -18,24 +18,24 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-const CLUSTER: usize = 64 << 10;
+pub(super) const CLUSTER: usize = 64 << 10;
 
 impl Site {
     /// Returns the new point.
     #[track_caller]
-    fn sync(&self) -> Value {
+    pub(super) fn sync(&self) -> Value {
         let finished = self.sdm.run(&["replica", "sync", "r"]);
         assert!(!finished.stderr.contains("cleanup"), "{finished:?}");
         finished.result()["point"].clone()
     }
 
-    fn points(&self) -> Vec<String> {
+    pub(super) fn points(&self) -> Vec<String> {
         crate::cluster::names(self.done("replica show r")["points"].as_array().unwrap())
     }
 
     /// Compares a snapshot with its model. A file domain is read without sdm.
     #[track_caller]
-    fn assert_point(&self, disk: &Value, point: &str, model: &[u8]) {
+    pub(super) fn assert_point(&self, disk: &Value, point: &str, model: &[u8]) {
         let mut file = self.cluster.path("point.qcow2");
         if disk["domain"] == "san" {
             self.done(&format!("disk export r.web {} --snapshot {point} --format qcow2 --overwrite", text(&file)));
@@ -47,13 +47,13 @@ impl Site {
     }
 
     #[track_caller]
-    fn assert_image(&self, file: &Path, format: &str, model: &[u8]) {
+    pub(super) fn assert_image(&self, file: &Path, format: &str, model: &[u8]) {
         std::fs::write(self.cluster.path("model"), model).unwrap();
         run("qemu-img", &["compare", "-f", "raw", "-F", format, text(&self.cluster.path("model")), text(file)]);
     }
 
     /// Writes, zeroes and discards random ranges of the disk and of its model.
-    fn scribble(&self, model: &mut [u8], random: &mut StdRng) {
+    pub(super) fn scribble(&self, model: &mut [u8], random: &mut StdRng) {
         let command = |_| {
             let at = random.random_range(0..model.len() / 512) * 512;
             let length = (random.random_range(1..600) * 512).min(model.len() - at);
@@ -75,7 +75,7 @@ impl Site {
     }
 
     /// Creates the replica `r` of the disks `a`, which is raw, and `b`. Point N has the byte N in cluster N.
-    fn with_points(&self, to: &str, count: usize) -> Vec<String> {
+    pub(super) fn with_points(&self, to: &str, count: usize) -> Vec<String> {
         self.done("disk create a --domain fast --size 64M --format raw");
         self.done("disk create b --domain fast --size 64M --format qcow2");
         self.done(&format!("replica create r --disks a,b --to {to}"));
@@ -89,6 +89,14 @@ impl Site {
     }
 }
 
+/// Inverts the last byte of a file.
+pub(super) fn flip_byte(path: &Path) {
+    let file = std::fs::File::options().read(true).write(true).open(path).unwrap();
+    let (mut byte, at) = ([0], file.metadata().unwrap().len() - 1);
+    file.read_exact_at(&mut byte, at).unwrap();
+    file.write_all_at(&[!byte[0]], at).unwrap();
+}
+
 /// `SDM_HISTORIES=N` runs N times as many rounds.
 fn follow_the_model(site: &Site, to: &str, seed: u64, format: &str, options: &[&str]) {
     let (mut random, mut model) = (StdRng::seed_from_u64(seed), vec![7; (2 << 20) + 1536]);
@@ -98,11 +106,11 @@ fn follow_the_model(site: &Site, to: &str, seed: u64, format: &str, options: &[&
     site.done(&format!("disk import {} --name web --domain fast --format {format}", text(&image)));
     site.done("snapshot create web start");
     site.done(&format!("replica create r --disks web --to {to} --keep 3"));
-    let (start, mut points) = (model.clone(), BTreeMap::new());
+    let (start, mut points, mut made) = (model.clone(), BTreeMap::new(), Vec::new());
     let times: usize = std::env::var("SDM_HISTORIES").map_or(1, |times| times.parse().unwrap_or(5));
-    for round in 0..8 * times {
+    for round in 0..9 * times {
         site.scribble(&mut model, &mut random);
-        let change = if round < 8 { round } else { random.random_range(1..8) };
+        let change = if round < 9 { round } else { random.random_range(1..9) };
         match change {
             2 => {
                 site.done("disk resize web +1M");
@@ -120,21 +128,30 @@ fn follow_the_model(site: &Site, to: &str, seed: u64, format: &str, options: &[&
                 model.clone_from(&start);
                 model.resize(site.done("disk show web")["virtual_size"].as_u64().unwrap() as usize, 0);
             }
+            // Only a file of a file domain can be changed by its path.
+            7 if to != "san" => {
+                flip_byte(&path_of(site.volumes("r.web").iter().rev().nth(1).unwrap()));
+                assert_eq!(site.sdm.run(&["replica", "verify", "r"]).code, 8);
+                // The repair drops the damaged point. The retention may have dropped the third of the others before.
+                made = made.into_iter().rev().skip(1).take(2).rev().collect();
+            }
             _ => {}
         }
         site.scribble(&mut model, &mut random);
         let point = site.sync();
         let method = if round == 0 {
             "full"
-        } else if matches!(change, 5 | 6) {
+        } else if matches!(change, 5 | 6) || (change == 7 && to != "san") {
             "comparison"
         } else {
             "increment"
         };
         assert_eq!(point["method"], method, "round {round}");
+        made.push(text_of(&point, "name").to_owned());
         points.insert(text_of(&point, "name").to_owned(), model.clone());
         let (kept, disk) = (site.points(), site.done("disk show r.web"));
-        assert_eq!(kept.len(), points.len().min(3));
+        // The full copy stays after it has expired, until its merge is due.
+        assert!(kept.len() <= 4 && made.iter().rev().take(3).all(|point| kept.contains(point)), "{kept:?}");
         kept.iter().for_each(|point| site.assert_point(&disk, point, &points[point]));
     }
     let compared = site.done("replica sync r --compare")["point"].clone();
@@ -182,8 +199,17 @@ fn a_new_cluster_restores_from_the_directory_and_a_flipped_byte_fails_every_rest
 
     let data = std::fs::read(&middle).unwrap().chunks(CLUSTER).position(|cluster| cluster == [2; CLUSTER]).unwrap();
     std::fs::File::options().write(true).open(&middle).unwrap().write_all_at(&[9], (data * CLUSTER) as u64).unwrap();
-    new.refused(&from_directory("--suffix -bad")).says(5, "HASH_MISMATCH", &[]);
-    assert_eq!(site.refused("replica restore r --disks b --to fast").reason(), "HASH_MISMATCH");
+    let refused = new.refused(&from_directory("--suffix -bad"));
+    refused.says(5, "HASH_MISMATCH", &["disk b"]);
+    assert!(
+        refused.hint().contains(&format!("--point {}", points[0])) && refused.hint().contains("--disks a"),
+        "{refused:?}"
+    );
+    let refused = site.refused("replica restore r --disks b --to fast");
+    assert!(
+        refused.reason() == "HASH_MISMATCH" && refused.hint().contains(&format!("--point {} ", points[0])),
+        "{refused:?}"
+    );
     site.done(&format!("replica restore r --point {} --to fast", points[0]));
     let verified = site.sdm.run(&["replica", "verify", "r"]);
     assert!(verified.code != 0 && verified.stdout.contains(text_of(&manifest["points"][1], "file")), "{verified:?}");
@@ -216,9 +242,18 @@ fn a_full_target_fails_the_sync_and_keeps_the_points() {
 fn points_expire_on_request_and_a_sync_keeps_a_written_target() {
     let Some(site) = Site::start() else { return };
     let points = site.with_points("bulk", 2);
-    site.done("replica set r --keep 1 --prune");
+    let plan = site.done("replica set r --keep 1 --prune --dry-run").to_string();
+    assert!(
+        plan.contains(&format!("point {} will be destroyed", points[0]))
+            && !plan.contains(&format!("point {} will", points[1])),
+        "{plan}"
+    );
+    site.done(&format!("replica hold r {}", points[0]));
+    assert_eq!(site.done("replica set r --keep 1 --prune")["expired"], serde_json::json!([]));
+    site.refused("replica delete r --yes").says(5, "POINT_HELD", &[&points[0]]);
+    site.done(&format!("replica unhold r {}", points[0]));
+    assert_eq!(site.done("replica set r --prune")["expired"][0], points[0].as_str());
     assert_eq!(site.points(), points[1..]);
-    until("the points are merged", || site.done("replica show r")["task"].is_null().then_some(()).ok_or(String::new()));
     assert_eq!(site.volumes("r.b").len(), 2);
     run("qemu-io", &["-c", "write -P 9 0 4k", text(&site.leaf("r.b"))]);
     assert_eq!(site.refused("replica sync r").reason(), "WRITTEN_SINCE_BASE");
@@ -230,7 +265,8 @@ fn a_schedule_adds_points_and_a_promoted_replica_is_writable() {
     let Some(site) = Site::start() else { return };
     let first = site.with_points("bulk", 1);
     site.refused("disk attach r.a --host host-1").says(5, "REPLICA_READ_ONLY", &["replica r"]);
-    site.refused("replica set r --keep 31d").says(2, "BAD_REPLICA", &["30"]);
+    site.refused("replica set r --keep 63d").says(2, "BAD_REPLICA", &["62"]);
+    site.done("replica set r --keep 24h,7d,4w,12m");
     site.refused("replica set r --at 25:00").says(2, "BAD_REPLICA", &["25:00"]);
     site.refused("replica create s --disks a --to fast").says(2, "BAD_REPLICA", &["fast"]);
     site.done("replica set r --every 1s --keep 1");

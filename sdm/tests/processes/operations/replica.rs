@@ -49,7 +49,17 @@ impl World {
     #[track_caller]
     pub fn create_replica(&mut self, source: &str) {
         self.create_source(source);
-        self.sdm.done(&["replica", "create", &replica_name(source), "--disks", source, "--to", self.domain(1)]);
+        self.sdm.done(&[
+            "replica",
+            "create",
+            &replica_name(source),
+            "--disks",
+            source,
+            "--to",
+            self.domain(1),
+            "--keep-replaced",
+            "0",
+        ]);
         self.expected_replica().exists = true;
     }
 

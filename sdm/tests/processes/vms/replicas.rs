@@ -15,6 +15,7 @@ use crate::host::text;
 use rand::RngExt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use std::os::unix::fs::MetadataExt;
 
 fn sync_under_a_guest(layout: Layout) {
     let Some(rig) = Rig::start(layout) else { return };
@@ -48,6 +49,56 @@ fn sync_under_a_guest(layout: Layout) {
 #[test]
 fn points_have_all_disks_of_one_instant_and_survive_a_killed_qemu() {
     sync_under_a_guest(Layout::default());
+}
+
+#[test]
+fn a_sync_of_a_paused_guest_ends_and_a_later_one_deletes_its_old_anchor() {
+    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let (vm, host) = (rig.running_vm("web", &["root"]), rig.host(HOST_1));
+    let sync = || {
+        rig.sdm.done(&["replica", "sync", "r"]);
+        assert!(rig.sdm.done(&["replica", "show", "r"])["last_task"]["cleanup_error"].is_null());
+        rig.sdm.done(&["disk", "show", "root"])["snapshots"].as_array().expect("a list").len()
+    };
+    rig.sdm.done(&["replica", "create", "r", "--vm", "web", "--to", DOMAIN_2]);
+    assert_eq!(sync(), 1);
+    host.virsh(&["suspend", "web"]);
+    assert_eq!(sync(), 2);
+    host.virsh(&["resume", "web"]);
+    assert_eq!(sync(), 1);
+    rig.sdm.done(&["replica", "delete", "r", "--yes"]);
+    rig.verify(&[&vm]);
+}
+
+#[test]
+fn a_trim_that_exceeds_the_free_space_does_not_block_the_cleanup() {
+    let Some(rig) = Rig::start(Layout { small_second_domain: Some(96 << 20), ..Layout::default() }) else { return };
+    let sdm = |line: &str| rig.sdm.done(&split_arguments(line));
+    let guest = |command: &str| {
+        let line = format!("qemu-io -d /machine/peripheral/virtio-disk1/virtio-backend \"{command}\"");
+        rig.host(HOST_1).virsh(&["qemu-monitor-command", "--hmp", "web", &line]);
+    };
+    let vm = rig.running_vm("web", &["root"]);
+    sdm(&format!("disk create data --domain {DOMAIN_2} --size 256MiB --format qcow2"));
+    sdm("vm attach web data");
+    sdm(&format!("replica create r --disks data --to {DOMAIN_1}"));
+    guest("write -P 1 0 4M");
+    sdm("replica sync r");
+    guest("discard 2M 254M");
+    for (byte, method) in [(2, "increment"), (3, "comparison"), (4, "increment")] {
+        guest(&format!("write -P {byte} 0 64k"));
+        assert_eq!(sdm("replica sync r")["point"]["method"], method);
+        assert!(sdm("replica show r")["last_task"]["cleanup_error"].is_null());
+        let disk = sdm("disk show r.data");
+        let point = disk["snapshots"].as_array().and_then(|points| points.last()).expect("a point");
+        let own = format!("read -P {byte} 0 64k");
+        run("qemu-io", &["-r", "-c", &own, "-c", "read -P 1 1M 1M", "-c", "read -P 0 2M 2M", text_of(point, "path")]);
+    }
+    let source = sdm("disk show data");
+    let files = source["volumes"].as_array().expect("a list").iter().map(|volume| text_of(volume, "path"));
+    let bytes: u64 = files.map(|path| std::fs::metadata(path).expect("a volume").blocks() * 512).sum();
+    assert!(bytes < 8 << 20, "{source}");
+    rig.verify_writes(&vm);
 }
 
 #[test]

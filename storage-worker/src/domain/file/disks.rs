@@ -1,10 +1,6 @@
 //! Implements the operations on disks for a file domain, in which a placement is a directory.
 
-use crate::domain::file::small_files::whole_file::read_text_up_to;
-use crate::driver::StorageErrorKind;
-use sdm_proto::order::MANIFEST_BYTES_MAX;
 use sdm_proto::order::MANIFEST_FILE;
-use sdm_proto::order::Manifest;
 use sdm_proto::order::ManifestFile;
 use std::sync::Arc;
 use tonic::async_trait;
@@ -13,13 +9,14 @@ use uuid::Uuid;
 use super::FileDomain;
 use super::audit::ownership::check_ownership;
 use super::inspect_domain;
-use super::open::images;
 use super::open::report;
 use super::placement::attempt::FileAttempt;
 use super::placement::attempt::read_mark;
 use super::placement::attempt::require_origin;
 use super::placement::delete::delete_placement;
 use super::placement::empty_volume::skip_if_empty;
+use super::placement::stable_names::StableNames;
+use super::placement::stable_names::read_manifest;
 use super::placement::switch_mark::FileSwitchMark;
 use super::placement::write_meta::project_placement;
 use super::placement::write_meta::read_metadata;
@@ -85,7 +82,7 @@ impl<D: DomainDriver> Domain for FileDomain<D> {
         let Some(mark) = self.placement_mark(order.placement).await? else { return Ok(None) };
         require_origin(&self.placement(order.placement)?, &mark, order.placement, &order.token)?;
         // The rename may be visible but not yet durable.
-        self.driver().sync_directory(&images()).await?;
+        self.finish_publication(order).await?;
         Ok(Some(mark.volumes))
     }
 
@@ -117,9 +114,20 @@ impl<D: DomainDriver> Domain for FileDomain<D> {
 
     async fn manifest_files(&self, placement: Uuid) -> Result<Vec<ManifestFile>, DomainError> {
         let path = self.placement(placement)?.join(MANIFEST_FILE)?;
-        match read_text_up_to(self.driver(), &path, MANIFEST_BYTES_MAX).await {
-            Err(error) if error.is_storage(StorageErrorKind::NotFound) => Ok(Vec::new()),
-            text => Ok(serde_json::from_str::<Manifest>(&text?).map(|manifest| manifest.files).unwrap_or_default()),
+        Ok(read_manifest(self.driver(), &path).await?.map(|manifest| manifest.files).unwrap_or_default())
+    }
+
+    async fn has_stable_name(&self, placement: Uuid, volume: Uuid) -> Result<bool, DomainError> {
+        match StableNames::of(self, placement).await? {
+            Some(names) => names.has_name(volume).await,
+            None => Ok(false),
+        }
+    }
+
+    async fn withdraw_file(&self, placement: Uuid, volume: Uuid) -> Result<(), DomainError> {
+        match StableNames::of(self, placement).await? {
+            Some(names) => names.withdraw(volume).await,
+            None => Ok(()),
         }
     }
 

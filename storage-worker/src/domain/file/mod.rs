@@ -4,6 +4,7 @@
 //! <path>/<domain>/dom_md/{metadata,ids,leases,xleases,inbox,outbox,.sdm}
 //!                /images/.sdm-<token>/                      being built, or being deleted
 //!                /images/<placement>/{<volume>,<volume>.meta,<volume>.lease,.sdm,.sdm.switch}
+//!                /replicas/<replica>/<disk>/                the stable names of a replica's files
 //! ```
 //!
 //! This module owns the names, the small files, and the call sequences that keep them consistent after a power failure.

@@ -9,6 +9,7 @@
 use sdm_proto::reason::Reason;
 
 use super::Live;
+use super::cause;
 use super::new_chain;
 use super::step;
 use super::view::Side;
@@ -116,6 +117,10 @@ impl Live<'_> {
         let mut view = self.view(disk).await?;
         let (mut may_be_ours, mut refusal) = (self.order.repeated, None);
         if view.side == Side::Old && view.job.is_none() && !self.order.cancel {
+            if self.order.refuses_paused && !self.is_running().await? {
+                let message = format!("VM {} is paused, so the merge would not end", self.order.vm_name);
+                return Ok(LiveOutcome::Unchanged(cause(Reason::GuestPaused, message, "")));
+            }
             match self.prepare_merge(disk, &merge).await {
                 Err(OrderError::Refused(refusal)) => return Ok(LiveOutcome::Unchanged(refusal)),
                 prepared => prepared?,
@@ -178,6 +183,11 @@ impl Live<'_> {
             }
         }
         self.check_merge(disk, merge).await?;
+        // A mirror of a promoted replica must not see a file change under its stable name.
+        let committed = (merge.kind != JobKind::Pull).then_some(merge.lower);
+        for layer in committed.into_iter().chain(merge.rebase().map(|rebase| rebase.layer)) {
+            domain.withdraw_file(disk.old.placement, layer.volume).await?;
+        }
         let sizes = self.measure(&disk.old).await;
         let size = |layer: StableVolume| sizes.iter().find(|row| row.volume == layer.volume);
         let (Some(lower), Some(upper)) = (size(merge.lower), size(merge.upper)) else { return Ok(()) };

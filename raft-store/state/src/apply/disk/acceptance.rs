@@ -50,7 +50,7 @@ impl State {
             let is_leaf = !disk.template && disk.volumes.last() == Some(&row.id);
             let grown = grown_size(&row, found).filter(|_| is_leaf);
             let (has_grown, virtual_size) = (grown.is_some(), grown.unwrap_or(row.virtual_size));
-            self.put_volume(Volume { virtual_size, file_size, allocated_bytes, blake3, digest, ..row });
+            self.put_volume(Volume { virtual_size, file_size, allocated_bytes, blake3, digest, check: None, ..row });
             replicas::distrust_volume(self, result.volume);
             if has_grown {
                 self.note(txn, format!("the disk has grown to {virtual_size} bytes"));

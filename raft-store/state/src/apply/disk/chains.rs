@@ -3,6 +3,7 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::cluster::level7::NEXT_STAGE;
+use crate::apply::replicas;
 use crate::apply::vm::foreign_chain;
 use crate::block;
 use crate::index::volume_users::VolumeUser;
@@ -240,6 +241,7 @@ impl State {
             // `discard` saw the disk's new chain, but the garbage holds the old one.
             if let Some(row) = id.and_then(|id| self.garbage.get(&id)).cloned() {
                 self.put_garbage(Garbage { bytes: freed, volumes: old_files, ..row });
+                replicas::placement_replaced(self, txn, disk, row.id);
             }
         }
         let dropped: Vec<VolumeId> = before.into_iter().filter(|id| !volumes.contains(id)).collect();
@@ -251,7 +253,7 @@ impl State {
     }
 
     /// The outcome that names a disk as the catalog has it.
-    pub(super) fn outcome_of_disk(&self, disk: DiskId) -> Outcome {
+    pub(in crate::apply) fn outcome_of_disk(&self, disk: DiskId) -> Outcome {
         let row = self.disks.get(&disk);
         Outcome {
             domain: self.domain_of_disk(disk),

@@ -11,11 +11,13 @@
 use crate::apply::ApplyContext;
 use crate::apply::cluster::level7;
 use crate::apply::live::interruptions;
+use crate::feature_level::LEVEL_10;
 use crate::plan::blueprint::QCOW2_FIXED_BYTES;
 use crate::plan::blueprint::QCOW2_SHARE;
 use crate::plan::volumes::in_place_volume;
 use crate::plan::work_kind::WorkKind;
 use crate::state::State;
+use crate::state::replicas::holding_replica;
 use crate::tables::catalog::Volume;
 use crate::tables::locks::Owner as LockOwner;
 use crate::tables::locks::Resource;
@@ -67,6 +69,11 @@ impl State {
         let Some(row) = self.chain(disk).find(|row| row.id == volume) else { return (0, 0) };
         let with = |bytes: u64, share: u64, fixed: u64| bytes.saturating_add(bytes / share).saturating_add(fixed);
         let most = with(row.virtual_size, SMALLEST_CLUSTERS_SHARE, LARGEST_CLUSTERS_BYTES);
+        if self.meta.feature_level >= LEVEL_10 && holding_replica(self, disk).is_some() {
+            // A prune is for a full domain, so only what is certain counts. The worker counts the clusters before it writes.
+            let child_bytes = self.child_in_chain(disk, volume).map_or(0, |child| child.allocated_bytes);
+            return (row.allocated_bytes.saturating_sub(child_bytes), most);
+        }
         (with(row.allocated_bytes, QCOW2_SHARE, QCOW2_FIXED_BYTES).min(most), most)
     }
 

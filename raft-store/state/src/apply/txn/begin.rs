@@ -79,7 +79,10 @@ impl State {
         // The lock that the transaction runs under does not block it.
         let own_lock = begin.under.and_then(|under| self.lock_of_token(&under).ok()).map(|lock| lock.id);
         match self.plan_admitted(&begin.spec, own_lock) {
-            Ok(plan) => self.ask_for_locks(context, txn, plan, begin),
+            Ok(plan) => {
+                replicas::yield_to_reader(self, context, &begin.spec);
+                self.ask_for_locks(context, txn, plan, begin);
+            }
             Err(refusal) => {
                 self.refuse(context, txn, refusal);
             }

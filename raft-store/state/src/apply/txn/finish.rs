@@ -238,6 +238,7 @@ impl State {
                     .for_each(|snapshot| record_export(self, snapshot, volumes));
                 self.commit_export(disk, snapshot, format, volumes)
             }
+            Spec::VerifyVolume { disk, .. } => self.outcome_of_disk(disk),
             Spec::Noop { .. } => Outcome::default(),
             Spec::Domain(_) | Spec::Vm(_) | blueprint_operations!() | immediate_operations!() => return,
         };

@@ -1,7 +1,10 @@
 //! Adds a hint to a worker's refusal. Workers do not know catalog names, so the suggested command is built here.
 
+use crate::plan::replicas::health::means_damage;
 use crate::state::State;
+use crate::state::replicas::holding_replica;
 use crate::tables::domain_catalog::IMPORT_CHAIN_HINT;
+use crate::tables::replicas::Replica;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::description::Transfer;
@@ -49,6 +52,12 @@ impl State {
     /// Adds a hint that needs catalog data to a worker's refusal.
     pub(in crate::apply) fn with_catalog_hint(&self, txn: TxnId, refusal: Refusal) -> Refusal {
         let Some(txn) = self.txns.get(&txn) else { return refusal };
+        let replica = txn.spec.describe().disk.and_then(|disk| holding_replica(self, disk));
+        if let Some(Replica { name, .. }) = replica.filter(|_| means_damage(&refusal)) {
+            return refusal.hint(format!(
+                "`sdm replica verify {name}` names the newest sound point; the next sync repairs the replica"
+            ));
+        }
         match refusal.reason.parse() {
             Ok(Reason::VolumeMissing) => match self.missing_volume_hint(txn) {
                 Some(hint) => refusal.hint(hint),

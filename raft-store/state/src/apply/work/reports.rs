@@ -7,6 +7,7 @@ use crate::apply::block::lifecycle::commit_layout;
 use crate::apply::gc::collect::hold_foreign_records;
 use crate::apply::live::interruptions;
 use crate::apply::live::stages;
+use crate::apply::replicas;
 use crate::apply::work::lease_fencing::wait_for_lease;
 use crate::block;
 use crate::command::SessionRef;
@@ -411,7 +412,13 @@ impl State {
         let is_in_use = refusal.reason == Reason::VolumeInUse;
         let is_measuring = self.txns.get(&txn).is_some_and(|txn| txn.is_measuring());
         let is_stale = is_in_use && self.may_meet_stale_locks(owner, worker);
-        if is_unsettled || is_stale || refusal.reason == Reason::VolumeShared || (is_in_use && is_measuring) {
+        let is_outdated = refusal.is_any(&VOLUMES_MISSING) && replicas::has_outdated_order(self, owner);
+        if is_unsettled
+            || is_stale
+            || is_outdated
+            || refusal.reason == Reason::VolumeShared
+            || (is_in_use && is_measuring)
+        {
             let who = self.worker_label(worker);
             let cause = if is_stale { "; an NFS server may still hold the locks of an earlier attempt" } else { "" };
             let error = format!("refused at worker {who}: {refusal}{cause}");

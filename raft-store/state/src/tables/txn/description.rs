@@ -214,7 +214,12 @@ impl Spec {
                 needs_new_worker: true,
                 ..D::changing("disk-import", LEVEL_9, disk).superseding("an increment was applied")
             },
-            Self::Replica { ref change, .. } => D::new(change.kind(), LEVEL_9),
+            Self::Replica { ref change, .. } => {
+                D::new(change.kind(), if change.needs_level_10() { LEVEL_10 } else { LEVEL_9 })
+            }
+            Self::VerifyVolume { disk, .. } => {
+                D { moves_data: true, ignores_sizes: true, ..D::of_disk("replica-verify", LEVEL_10, disk) }
+            }
             Self::AddPoint { ref copies, .. } => D {
                 stages: Stages::PerDisk(copies.len()),
                 moves_data: true,

@@ -54,6 +54,7 @@ macro_rules! special_operations {
             | $crate::tables::txn::Spec::MoveDisk { .. }
             | $crate::tables::txn::Spec::ResizeDisk { .. }
             | $crate::tables::txn::Spec::AcceptVolume { .. }
+            | $crate::tables::txn::Spec::VerifyVolume { .. }
             | $crate::tables::txn::Spec::Domain(_)
             | $crate::tables::txn::Spec::Vm(_)
             | $crate::tables::txn::Spec::Noop { .. }

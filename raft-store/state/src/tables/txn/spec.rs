@@ -253,6 +253,8 @@ pub enum Spec {
     Replica { name: Name, change: ReplicaChange },
     /// Adds one point to all disks of a replica, in one stage for each.
     AddPoint { replica: Name, domain: DomainId, point: Point, copies: Vec<PointCopy> },
+    /// Compares a file of a replica with its recorded digest.
+    VerifyVolume { disk: DiskId, volume: VolumeId },
 }
 
 /// What an export sends instead of a whole image. `since` is the id of an earlier snapshot.
@@ -266,7 +268,7 @@ pub enum PartialExport {
 
 impl Spec {
     /// All user-visible transaction kinds.
-    pub const KINDS: [&str; 70] = [
+    pub const KINDS: [&str; 71] = [
         "domain-create",
         "domain-maintenance",
         "domain-activate",
@@ -314,6 +316,7 @@ impl Spec {
         "replica-set",
         "replica-sync",
         "replica-copy",
+        "replica-verify",
         "replica-promote",
         "replica-delete",
         "volume-legality",
@@ -367,6 +370,7 @@ impl Spec {
             | Self::MoveDisk { .. }
             | Self::ResizeDisk { .. }
             | Self::AcceptVolume { .. }
+            | Self::VerifyVolume { .. }
             | Self::Domain(_)
             | Self::Vm(_)
             | Self::Noop { .. }

@@ -141,6 +141,7 @@ impl Model {
             | Spec::RevertVm { .. }
             | Spec::Definition { .. }
             | Spec::AddPoint { .. }
+            | Spec::VerifyVolume { .. }
             | Spec::SnapshotVm { .. }
             | Spec::AcceptVolume { .. }
             | Spec::RepairProjection { .. }

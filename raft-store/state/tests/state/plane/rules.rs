@@ -153,6 +153,7 @@ impl Model {
             | Spec::RevertVm { .. }
             | Spec::Definition { .. }
             | Spec::AddPoint { .. }
+            | Spec::VerifyVolume { .. }
             | Spec::Vm(_)
             | Spec::ChangeSetting { .. }
             | Spec::Throttle(_)

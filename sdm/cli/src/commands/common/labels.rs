@@ -9,6 +9,7 @@ use sdm_proto::refusal::Refusal;
 use sdm_state::feature_level::LEVEL_8;
 use sdm_state::tables::labels::LabelChange;
 use sdm_state::tables::labels::LabelFilter;
+use std::collections::BTreeMap;
 use std::collections::HashMap;
 
 // The option of commands that create a disk.
@@ -20,6 +21,10 @@ pub struct NewLabels {
 }
 
 impl NewLabels {
+    pub fn of(labels: &BTreeMap<String, String>) -> Self {
+        Self { labels: labels.iter().map(|(key, value)| format!("{key}={value}")).collect() }
+    }
+
     pub async fn resolve(&self, context: &Context) -> Result<HashMap<String, String>, Failure> {
         if self.labels.is_empty() {
             return Ok(HashMap::new());

@@ -40,6 +40,7 @@ use sdm_state::feature_level::LEVEL_8;
 use sdm_state::feature_level::LEVEL_9;
 use sdm_state::tables::domain_catalog::IMPORT_CHAIN_HINT;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::path::PathBuf;
 
@@ -81,6 +82,8 @@ pub struct ImportDisk {
     file: PathBuf,
     #[arg(skip)]
     entry: Option<Entry>,
+    #[arg(skip)]
+    backing_files: BTreeMap<String, PathBuf>,
     /// Name of the new disk
     #[arg(long, value_name = "NAME", required_unless_present = "onto")]
     name: Option<String>,
@@ -147,6 +150,7 @@ impl ImportDisk {
             name,
             onto: None,
             entry: None,
+            backing_files: BTreeMap::new(),
             domain,
             format: Some(ImageFormat::Raw),
             decompress: false,
@@ -160,10 +164,27 @@ impl ImportDisk {
         }
     }
 
-    /// An import of a qcow2 file with its backing files.
+    /// An import of a qcow2 file with its backing files, which are given by the names that the headers have.
     #[must_use]
-    pub fn chain(file: PathBuf, name: &str, domain: &str, mutation: JobMutation) -> Self {
-        Self { format: Some(ImageFormat::Qcow2), with_backing: true, mutation, ..Self::raw(file, name, domain) }
+    pub fn chain(
+        file: PathBuf,
+        backing_files: BTreeMap<String, PathBuf>,
+        name: &str,
+        domain: &str,
+        mutation: JobMutation,
+    ) -> Self {
+        Self {
+            format: Some(ImageFormat::Qcow2),
+            with_backing: true,
+            backing_files,
+            mutation,
+            ..Self::raw(file, name, domain)
+        }
+    }
+
+    #[must_use]
+    pub fn with_labels(self, labels: &BTreeMap<String, String>) -> Self {
+        Self { labels: NewLabels::of(labels), ..self }
     }
 
     /// An import of a file in an OVA. `format` is `None` if it is to be detected.
@@ -282,6 +303,7 @@ impl ImportDisk {
             decompress: self.decompress,
             checksum: self.checksum.as_deref().map(Checksum::parse).transpose()?,
             with_backing: self.with_backing,
+            backing_files: self.backing_files.clone(),
             force_share: self.force_share,
             max_size: self.max_size.as_deref().map(|text| parse_size("--max-size", text)).transpose()?,
             printer: context.printer,

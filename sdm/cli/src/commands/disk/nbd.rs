@@ -18,6 +18,8 @@ use sdm_proto::wire::v1;
 use sdm_state::feature_level::LEVEL_9;
 use serde::Serialize;
 use tokio::net::UnixListener;
+use tokio::signal::unix::SignalKind;
+use tokio::signal::unix::signal;
 
 use crate::commands::common::JobMutation;
 use crate::commands::common::submit::begin;
@@ -34,7 +36,8 @@ use crate::values::parse_reference;
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "The disk cannot get a snapshot, grow or move while this runs. End it with Ctrl-C or SIGTERM. Without \
+    after_help = "The disk cannot get a snapshot, grow or move while this runs, but with --snapshot its replicas are \
+    still synced. End it with Ctrl-C or SIGTERM. Without \
     --socket it needs socket activation, as libnbd's programs give it.\n\n\
     Example: sdm disk nbd web-01 --snapshot tue --socket web.sock"
 )]
@@ -74,6 +77,21 @@ struct SocketFile(PathBuf);
 impl Drop for SocketFile {
     fn drop(&mut self) {
         _ = std::fs::remove_file(&self.0);
+    }
+}
+
+/// Completes when the terminal is closed, unless `nohup` has made the process ignore that.
+fn hangup() -> impl Future<Output = ()> {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let ignored = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    // SIGHUP is the first signal.
+    let is_ignored = ignored.is_some_and(|mask| mask & 1 != 0);
+    let signals = if is_ignored { None } else { signal(SignalKind::hangup()).ok() };
+    async move {
+        match signals {
+            Some(mut signals) => _ = signals.recv().await,
+            None => std::future::pending().await,
+        }
     }
 }
 
@@ -118,6 +136,7 @@ impl ServeDisk {
             ranges: true,
             ..Default::default()
         };
+        let hangup = hangup();
         let (listener, file) = self.listen()?;
         let starting = async {
             require_level(context, "NBD exports", LEVEL_9).await?;
@@ -144,6 +163,7 @@ impl ServeDisk {
             tokio::select! {
                 () = disk.serve(&listener, context.printer) => Ok(()),
                 () = context.shutdown.clone().requested() => Ok(()),
+                () = hangup => Ok(()),
                 _ = context.expired() => Ok(()),
             }
         };

@@ -1,7 +1,25 @@
 //! Finds the points of a replica in a directory, from its manifests alone.
+//!
+//! The directory may be a copy that was made beside a sync, so any file may be missing. Each manifest that lists a point
+//! offers one chain for it, and any intact chain will do.
 
+use crate::output::Failure;
+use crate::output::Printer;
+use sdm_client::transfer::cannot_read;
+use sdm_proto::ids::TxnId;
+use sdm_proto::names::Name;
+use sdm_proto::order::DiskProperties;
+use sdm_proto::order::FileHash;
 use sdm_proto::order::MANIFEST_BYTES_MAX;
+use sdm_proto::order::MANIFEST_FILE;
+use sdm_proto::order::MANIFEST_VERSION;
+use sdm_proto::order::Manifest;
+use sdm_proto::order::ManifestPoint;
 use sdm_proto::order::ManifestVm;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_state::tables::replicas::DISKS_MAX;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::io;
@@ -9,150 +27,175 @@ use std::io::Read;
 use std::path::Path;
 use std::path::PathBuf;
 
-use sdm_client::transfer::Hashing;
-use sdm_client::transfer::SourceFile;
-use sdm_client::transfer::cannot_read;
-use sdm_proto::names::Name;
-use sdm_proto::order::FileHash;
-use sdm_proto::order::MANIFEST_FILE;
-use sdm_proto::order::MANIFEST_VERSION;
-use sdm_proto::order::Manifest;
-use sdm_proto::reason::Reason;
-use sdm_proto::refusal::Class;
-use sdm_proto::refusal::Refusal;
-use sdm_state::tables::runs::RUN_DISKS_MAX;
+/// From above the path of a domain down to a manifest: the domain's id, `replicas`, a replica and a disk, and one more.
+const DEPTH_MAX: u32 = 5;
 
-use crate::output::Failure;
-use crate::output::Printer;
-use crate::output::Progress;
+/// One of the replicas in a directory.
+pub struct StoredReplica {
+    pub id: TxnId,
+    /// Oldest first.
+    pub points: Vec<StoredPoint>,
+}
 
-/// From the path of a domain down to a manifest: the domain's id, `images`, and a placement.
-const DEPTH_MAX: u32 = 3;
-
-/// A point that the directory has for all disks of its replica.
 pub struct StoredPoint {
     pub name: Name,
+    pub created_unix_ms: u64,
+    /// The disks that the point was made with, also if the directory lacks them.
     pub disks: Vec<StoredDisk>,
-    /// From the newest manifest of that replica.
+    /// The source disks that the replica itself lacks at this point.
+    pub missing: Vec<Name>,
+    /// The VM at this point, or else at the newest one.
     pub vm: Option<ManifestVm>,
+    pub is_own_vm: bool,
 }
 
 pub struct StoredDisk {
     pub source: Name,
-    pub format: String,
-    pub top: PathBuf,
-    /// The point's chain, with the digests that the files must have.
-    files: Vec<(PathBuf, Option<FileHash>)>,
+    /// Those of the newest manifests come first.
+    pub chains: Vec<StoredChain>,
 }
 
-impl StoredDisk {
-    pub async fn verify(&self, printer: Printer) -> Result<(), Failure> {
-        let mut progress = Progress::begin(&format!("verify {}", self.source), printer.format);
-        progress.state("reading its files");
-        for (path, recorded) in self.files.iter().cloned() {
-            let name = path.display().to_string();
-            let Some(recorded) = recorded else {
-                printer.warn(&format!("{name} cannot be verified, because its manifest has no digest"), "");
-                continue;
-            };
-            let found =
-                blocking(move || Ok(SourceFile::open(&path)?.content_hash(Hashing::DigestOnly)?)).await?.file.digest;
-            if recorded.0 != *found.as_bytes() {
-                let message = format!("{name} has the digest {found}, which is not the one in its manifest");
-                let hint =
-                    "the file is damaged; restore an older point with --point, or use another copy of the directory";
-                return Err(Refusal::new(Class::Precondition, Reason::HashMismatch, message).hint(hint).into());
-            }
+#[derive(Clone)]
+pub struct StoredChain {
+    pub format: String,
+    pub properties: DiskProperties,
+    /// Base first.
+    pub files: Vec<StoredFile>,
+}
+
+#[derive(Clone)]
+pub struct StoredFile {
+    /// The name by which the header of the next file refers to it.
+    pub volume: String,
+    pub path: PathBuf,
+    pub digest: Option<FileHash>,
+    pub bytes: Option<u64>,
+}
+
+struct Found {
+    directory: PathBuf,
+    manifest: Manifest,
+}
+
+impl Found {
+    fn newest_ms(&self) -> u64 {
+        self.manifest.points.last().map_or(0, |point| point.created_unix_ms)
+    }
+
+    fn chain(&self, point: &Name) -> Option<StoredChain> {
+        let Manifest { points, files, format, properties, .. } = &self.manifest;
+        let top = points.iter().find(|own| own.name == *point)?.file;
+        let mut chain = Vec::new();
+        for file in files.iter().take(files.iter().position(|own| own.file == top)? + 1) {
+            let volume = file.file.to_string();
+            let path = self.directory.join(file.name.as_ref().unwrap_or(&volume));
+            chain.push(StoredFile { volume, path, digest: file.digest, bytes: file.bytes });
         }
-        Ok(())
+        Some(StoredChain { format: format.clone(), properties: properties.clone(), files: chain })
     }
 }
 
 /// Runs on another thread, so that Ctrl-C ends the command even if the mount hangs.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, Failure> + Send + 'static) -> Result<T, Failure> {
+pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
     tokio::task::spawn_blocking(work)
         .await
-        .map_err(|error| Failure::new(Class::Internal, Reason::TransferFailed, error.to_string()))?
+        .map_err(|error| Failure::new(Class::Internal, Reason::TransferFailed, error.to_string()))
 }
 
-/// The replica's complete points, oldest first.
-pub async fn read_points(directory: &Path, replica: &str, printer: Printer) -> Result<Vec<StoredPoint>, Failure> {
+/// Reads the replica of this name whose id starts with `id`.
+pub async fn read_replica(directory: &Path, name: &str, id: &str, printer: Printer) -> Result<StoredReplica, Failure> {
     let root = directory.to_owned();
     let all = blocking(move || {
         let mut found = Vec::new();
-        find_manifests(&root, DEPTH_MAX, printer, &mut found).map_err(|error| cannot_read(&root, &error))?;
-        Ok(found)
+        find_manifests(&root, DEPTH_MAX, printer, &mut found).map(|()| found)
     });
-    let (own, others): (Vec<_>, Vec<_>) =
-        all.await?.into_iter().partition(|(_, manifest)| manifest.replica.as_str() == replica);
-    if own.is_empty() {
-        let names: BTreeSet<&str> = others.iter().map(|(_, manifest)| manifest.replica.as_str()).collect();
-        let hint = match Vec::from_iter(names).join(", ").as_str() {
-            "" => "give the path of the file domain that held the replica".to_owned(),
-            names => format!("it has these replicas: {names}"),
-        };
-        return Err(Refusal::new(
-            Class::NotFound,
-            Reason::ReplicaNotFound,
-            format!("{} has no replica {replica}", directory.display()),
-        )
-        .hint(hint)
-        .into());
-    }
-    // An interrupted sync leaves a point on only some disks, and old placements may not be collected yet.
+    let mut all = all.await?.map_err(|error| cannot_read(directory, &error))?;
+    // A merge makes a second manifest of the same point, which has fewer files.
+    all.sort_by_key(|found| {
+        (std::cmp::Reverse(found.newest_ms()), found.manifest.points.len(), found.directory.clone())
+    });
+    let id = choose_replica(&all, directory, name, id)?;
+    all.retain(|found| found.manifest.replica_id == id);
     let mut points = BTreeMap::new();
-    for (manifest, point) in
-        own.iter().flat_map(|(_, manifest)| manifest.points.iter().map(move |point| (manifest, point)))
-    {
-        let same = |source: &Name| {
-            let placements =
-                own.iter().filter(|(_, other)| other.replica_id == manifest.replica_id && other.disk == *source);
-            // The placement with the newest point is the least likely to be half deleted.
-            let placements = placements.filter_map(|(path, other)| {
-                Some((other.points.last()?.created_unix_ms, stored_disk(path, other, &point.name)?))
-            });
-            placements.max_by_key(|(newest_ms, _)| *newest_ms).map(|(_, disk)| disk)
-        };
-        if let Some(disks) = manifest.disks.iter().map(same).collect::<Option<Vec<_>>>() {
-            let same_replica =
-                own.iter().map(|(_, other)| other).filter(|other| other.replica_id == manifest.replica_id);
-            let newest = same_replica.max_by_key(|other| other.points.last().map(|point| point.created_unix_ms));
-            let vm = newest.and_then(|newest| newest.vm.clone());
-            points.insert(
-                (point.created_unix_ms, point.name.clone()),
-                StoredPoint { name: point.name.clone(), disks, vm },
-            );
+    for found in &all {
+        for point in &found.manifest.points {
+            points.entry((point.created_unix_ms, &point.name)).or_insert_with(|| stored_point(&all, found, point));
         }
     }
-    Ok(points.into_values().collect())
+    Ok(StoredReplica { id, points: points.into_values().collect() })
 }
 
-fn stored_disk(directory: &Path, manifest: &Manifest, point: &Name) -> Option<StoredDisk> {
-    let top = manifest.points.iter().find(|own| own.name == *point)?.file;
-    let files = manifest.files.iter().take(manifest.files.iter().position(|own| own.file == top)? + 1);
-    Some(StoredDisk {
-        source: manifest.disk.clone(),
-        format: manifest.format.clone(),
-        top: directory.join(top.to_string()),
-        files: files.map(|own| (directory.join(own.file.to_string()), own.digest)).collect(),
-    })
+/// `all` has the newest manifests first.
+fn choose_replica(all: &[Found], directory: &Path, name: &str, id: &str) -> Result<TxnId, Refusal> {
+    let mut named: BTreeMap<TxnId, &Found> = BTreeMap::new();
+    for found in all.iter().filter(|found| found.manifest.replica.as_str() == name) {
+        named.entry(found.manifest.replica_id).or_insert(found);
+    }
+    let place = directory.display();
+    if named.is_empty() {
+        let names: BTreeSet<&str> = all.iter().map(|found| found.manifest.replica.as_str()).collect();
+        let hint = match Vec::from_iter(names).join(", ").as_str() {
+            "" => "give the path of the file domain that held the replica, or of its mirror".to_owned(),
+            names => format!("it has these replicas: {names}"),
+        };
+        let message = format!("{place} has no replica {name}");
+        return Err(Refusal::new(Class::NotFound, Reason::ReplicaNotFound, message).hint(hint));
+    }
+    let prefix = id.trim().to_lowercase();
+    let matching: Vec<TxnId> = named.keys().copied().filter(|own| own.to_string().starts_with(&prefix)).collect();
+    let mut refusal = match matching[..] {
+        [only] => return Ok(only),
+        [] => Refusal::new(
+            Class::NotFound,
+            Reason::ReplicaNotFound,
+            format!("{place} has no replica {name} with the id {id}"),
+        ),
+        _ => Refusal::new(
+            Class::Invalid,
+            Reason::Ambiguous,
+            format!("{place} has several different replicas named {name}"),
+        ),
+    };
+    for (id, found) in named {
+        let newest = found.manifest.points.last().map_or("none", |point| point.name.as_str());
+        let words = format!("newest point {newest}, in {}", found.directory.display());
+        refusal = refusal.blocker("replica", id.to_string(), words);
+    }
+    Err(refusal.hint("select one with --id ID"))
+}
+
+/// `newest` is the newest manifest that lists the point.
+fn stored_point(all: &[Found], newest: &Found, point: &ManifestPoint) -> StoredPoint {
+    let disk = |source: &Name| {
+        let own = all.iter().filter(|found| found.manifest.disk == *source);
+        StoredDisk { source: source.clone(), chains: own.filter_map(|found| found.chain(&point.name)).collect() }
+    };
+    let sources = if point.disks.is_empty() { &newest.manifest.disks } else { &point.disks };
+    let ends_with_point = |found: &&Found| found.manifest.points.last().is_some_and(|last| last.name == point.name);
+    let own = all.iter().find(ends_with_point);
+    StoredPoint {
+        name: point.name.clone(),
+        created_unix_ms: point.created_unix_ms,
+        disks: sources.iter().map(disk).collect(),
+        missing: point.missing.clone(),
+        vm: own.unwrap_or(newest).manifest.vm.clone(),
+        is_own_vm: own.is_some(),
+    }
 }
 
 /// Only an error of `directory` itself is returned. Anything else that cannot be read gets a warning.
-fn find_manifests(
-    directory: &Path,
-    depth: u32,
-    printer: Printer,
-    found: &mut Vec<(PathBuf, Manifest)>,
-) -> io::Result<()> {
+fn find_manifests(directory: &Path, depth: u32, printer: Printer, found: &mut Vec<Found>) -> io::Result<()> {
     for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
-        let (path, kind) = (entry.path(), entry.file_type()?);
-        // Placements that are being built or deleted start with a dot.
-        let read = if kind.is_dir() && depth > 0 && !entry.file_name().as_encoded_bytes().starts_with(b".") {
+        let (path, kind, name) = (entry.path(), entry.file_type()?, entry.file_name());
+        let name = name.to_string_lossy();
+        // What sdm or rsync is building or deleting starts with a dot.
+        let read = if name.starts_with('.') {
+            Ok(())
+        } else if kind.is_dir() && depth > 0 {
             find_manifests(&path, depth - 1, printer, found)
-        } else if kind.is_file() && entry.file_name() == MANIFEST_FILE {
-            read_manifest(&path).map(|manifest| found.push((directory.to_owned(), manifest)))
+        } else if kind.is_file() && name.ends_with(MANIFEST_FILE) {
+            read_manifest(&path).map(|manifest| found.push(Found { directory: directory.to_owned(), manifest }))
         } else {
             Ok(())
         };
@@ -169,8 +212,13 @@ fn read_manifest(path: &Path) -> io::Result<Manifest> {
     if manifest.version > MANIFEST_VERSION {
         return Err(io::Error::other("a newer release of sdm wrote it"));
     }
-    if !(1..=RUN_DISKS_MAX).contains(&manifest.disks.len()) {
+    let has_large_point = manifest.points.iter().any(|point| point.disks.len() > DISKS_MAX);
+    if has_large_point || !(1..=DISKS_MAX).contains(&manifest.disks.len()) {
         return Err(io::Error::other("it has too few or too many disks"));
+    }
+    let is_outside = |name: &String| name.is_empty() || name.starts_with('.') || name.contains(['/', '\0']);
+    if manifest.files.iter().filter_map(|file| file.name.as_ref()).any(is_outside) {
+        return Err(io::Error::other("it names a file outside its directory"));
     }
     Ok(manifest)
 }

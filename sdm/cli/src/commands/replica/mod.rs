@@ -1,13 +1,19 @@
 //! `sdm replica`: incremental backups of disks.
 //!
-//! - `settings`: `create` and `set`.
+//! - `settings`: `create`, `set`, `hold` and `unhold`.
 //! - `tasks`: `sync`, `promote` and `delete`, which wait for the replica's task.
-//! - `restore`, `directory`: `restore`, from the cluster's catalog or from the manifests in a directory.
+//! - `inspect`: `show` and `verify`.
+//! - `restore`: `restore`. `points` selects what it reads, and `replacement` puts the result in the original's place.
+//! - `directory`, `stored_files`: the manifests and the files of a replica in a directory.
 //! - `vm`: the definition of a restored or promoted VM.
 
 pub mod directory;
+mod inspect;
+mod points;
+mod replacement;
 mod restore;
 mod settings;
+mod stored_files;
 mod tasks;
 mod vm;
 
@@ -17,59 +23,40 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
-use serde::Serialize;
 
 use crate::commands::common::list_all;
-use crate::commands::disk::VerifyDisk;
-use crate::commands::disk::VerifyResult;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
-use crate::output::Report;
 use crate::values::parse_name;
-use crate::views::ReplicaDetail;
 
 #[derive(Subcommand, Debug)]
 #[command(defer = true)]
 pub enum ReplicaCommand {
-    /// Create a replica of disks or of a running VM, optionally with a schedule
+    /// Create a replica of disks or of a VM, optionally with a schedule
     Create(settings::CreateReplica),
     /// Add a restore point now
     Sync(tasks::SyncReplica),
     /// List replicas with the age of their newest points
     List,
-    /// Show a replica with its settings, its last error and its points
-    Show {
-        /// Replica name
-        replica: String,
-    },
-    /// Change a replica's schedule, retention or rate limit
+    /// Show a replica with its settings, its points and the checks of its files
+    Show(inspect::InspectReplica),
+    /// Change a replica's schedule, retention, disks or rate limit
     Set(settings::SetReplica),
+    /// Keep a restore point from expiring
+    Hold(settings::HoldPoint),
+    /// Let a held restore point expire again
+    Unhold(settings::HoldPoint),
     /// Verify all points against their recorded checksums
     ///
     /// The exit codes are those of `sdm disk verify`.
-    Verify {
-        /// Replica name
-        replica: String,
-    },
-    /// Copy a restore point to new disks
+    Verify(inspect::InspectReplica),
+    /// Copy a restore point to new disks, or restore a VM over itself
     Restore(restore::RestoreReplica),
     /// Make a replica's disks ordinary disks, with the data of the newest point
     Promote(tasks::RemoveReplica),
     /// Delete a replica with all its points
     Delete(tasks::RemoveReplica),
-}
-
-#[derive(Serialize)]
-struct Verified {
-    replica: String,
-    disks: Vec<VerifyResult>,
-}
-
-impl Report for Verified {
-    fn text(&self) -> String {
-        self.disks.iter().map(Report::text).collect()
-    }
 }
 
 impl ReplicaCommand {
@@ -83,9 +70,11 @@ impl ReplicaCommand {
                 });
                 context.printer.print(&list.await?)
             }
-            Self::Show { replica } => context.printer.print(&ReplicaDetail(replica_of(context, &replica).await?)),
+            Self::Show(inspect) => inspect.show(context).await,
             Self::Set(set) => set.run(context).await,
-            Self::Verify { replica } => verify(context, &replica).await,
+            Self::Hold(hold) => hold.run(context, true).await,
+            Self::Unhold(hold) => hold.run(context, false).await,
+            Self::Verify(inspect) => inspect.verify(context).await,
             Self::Restore(restore) => Box::pin(restore.run(context)).await,
             Self::Promote(remove) => remove.promote(context).await,
             Self::Delete(remove) => remove.delete(context).await,
@@ -106,21 +95,4 @@ async fn replica_of(context: &Context, name: &str) -> Result<v1::Replica, Failur
 fn no_point(replica: &str) -> Refusal {
     Refusal::new(Class::NotFound, Reason::PointNotFound, format!("replica {replica} has no restore point"))
         .hint(format!("sdm replica sync {replica}"))
-}
-
-async fn verify(context: &Context, name: &str) -> Result<ExitCode, Failure> {
-    let replica = replica_of(context, name).await?;
-    if replica.points.is_empty() {
-        return Err(no_point(&replica.name).into());
-    }
-    let (mut disks, mut exit_code) = (Vec::new(), ExitCode::Done);
-    for v1::ReplicaDisk { disk, .. } in replica.disks {
-        let (result, own) = VerifyDisk { disk }.verify(context, true).await?;
-        disks.push(result);
-        if own != ExitCode::Done && exit_code != ExitCode::Aborted {
-            exit_code = own;
-        }
-    }
-    context.printer.print(&Verified { replica: replica.name, disks })?;
-    Ok(exit_code)
 }

@@ -1,4 +1,4 @@
-//! `sdm replica create` and `set`.
+//! `sdm replica create`, `set`, `hold` and `unhold`.
 
 use clap::Args;
 use jiff::civil::Time;
@@ -9,11 +9,19 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_state::feature_level::LEVEL_9;
+use sdm_state::feature_level::LEVEL_10;
 use sdm_state::tables::retention::DAY_S;
 use sdm_state::tables::retention::Keep;
 use serde::Serialize;
 
+use super::points::find_point;
 use super::replica_of;
+use super::tasks::cleanup_error;
+use super::tasks::follow;
+use super::tasks::lost_points;
+use super::tasks::task_failure;
+use super::tasks::warn_of_omissions;
+use crate::commands::common::confirm::Confirmation;
 use crate::commands::common::submit::Change;
 use crate::commands::common::submit::require_level;
 use crate::context::Context;
@@ -50,6 +58,15 @@ struct Settings {
     /// Keep a snapshot on the source, so that a sync reads only the changes [default]
     #[arg(long, conflicts_with = "no_anchor")]
     anchor: bool,
+    /// Have syncs verify each file at this interval, or "never" [default: 1w]
+    #[arg(long, value_name = "DURATION")]
+    verify_every: Option<String>,
+    /// Keep the files that a merge has replaced for this long, so that a running mirror can finish [default: 1d]
+    #[arg(long, value_name = "DURATION")]
+    keep_replaced: Option<String>,
+    /// Leave out these disks, given by their names or by the VM's device names
+    #[arg(long, value_name = "DISKS", value_delimiter = ',')]
+    exclude: Vec<String>,
 }
 
 #[derive(Args, Debug)]
@@ -70,7 +87,7 @@ pub struct CreateReplica {
         conflicts_with = "vm"
     )]
     disks: Vec<String>,
-    /// Use the disks that this running VM writes now
+    /// Copy the writable disks that this VM has at each sync
     #[arg(long, value_name = "VM")]
     vm: Option<String>,
     /// Name or id of the domain for the points, which holds no source disk
@@ -91,18 +108,37 @@ pub struct SetReplica {
     replica: String,
     #[command(flatten)]
     settings: Settings,
-    /// Apply the retention now instead of after the next sync, for example because the domain is full
+    /// Copy these excluded disks again, or add them to a replica that has no VM
+    #[arg(long, value_name = "DISKS", value_delimiter = ',')]
+    include: Vec<String>,
+    /// Apply the retention now instead of after the next sync, also if the domain is full
     #[arg(long)]
     prune: bool,
     #[command(flatten)]
+    confirmed: Confirmation,
+    #[command(flatten)]
     change: Change,
+}
+
+#[derive(Args, Debug)]
+pub struct HoldPoint {
+    /// Replica name
+    replica: String,
+    /// The point, or the start of its name; the newest one that matches is used
+    point: String,
+    #[command(flatten)]
+    change: Change,
+}
+
+fn names(typed: &[String]) -> Vec<String> {
+    typed.iter().map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()).collect()
 }
 
 fn invalid(message: String, hint: &str) -> Refusal {
     Refusal::new(Class::Invalid, Reason::BadReplica, message).hint(hint)
 }
 
-fn parse_interval(text: &str) -> Result<u64, Refusal> {
+fn parse_interval(option: &str, text: &str) -> Result<u64, Refusal> {
     let interval = match text.trim().to_lowercase().as_str() {
         "none" | "never" | "off" => return Ok(0),
         "hour" | "hourly" => "1h",
@@ -110,9 +146,13 @@ fn parse_interval(text: &str) -> Result<u64, Refusal> {
         "week" | "weekly" => "1w",
         _ => text,
     };
-    Some(parse_duration("--every", interval)?.as_secs()).filter(|seconds| *seconds > 0).ok_or_else(|| {
-        invalid(format!("--every: {text:?} is shorter than a second"), "give a longer interval, or \"none\"")
+    Some(parse_duration(option, interval)?.as_secs()).filter(|seconds| *seconds > 0).ok_or_else(|| {
+        invalid(format!("{option}: {text:?} is shorter than a second"), "give a longer interval, or \"none\"")
     })
+}
+
+fn parse_keep_replaced(text: &str) -> Result<u64, Refusal> {
+    if text.trim() == "0" { Ok(0) } else { parse_interval("--keep-replaced", text) }
 }
 
 /// Seconds after midnight, from `2`, `2:30`, `02:30:15` or `2:30 pm`.
@@ -128,7 +168,7 @@ impl Settings {
     fn parse(&self, has_schedule: bool) -> Result<v1::ReplicaSettings, Refusal> {
         let daily = (self.at.is_some() && !has_schedule).then_some(DAY_S);
         Ok(v1::ReplicaSettings {
-            every_seconds: self.every.as_deref().map(parse_interval).transpose()?.or(daily),
+            every_seconds: self.every.as_deref().map(|text| parse_interval("--every", text)).transpose()?.or(daily),
             at_seconds: self.at.as_deref().map(parse_time_of_day).transpose()?,
             time_zone: self
                 .time_zone
@@ -137,7 +177,17 @@ impl Settings {
             keep: self.keep.as_deref().map(str::parse::<Keep>).transpose()?.map(|keep| keep.to_string()),
             limit_bytes_per_second: self.limit.as_deref().map(|text| parse_rate("--limit", text)).transpose()?,
             anchor: (self.anchor || self.no_anchor).then_some(self.anchor),
+            verify_every_seconds: self
+                .verify_every
+                .as_deref()
+                .map(|text| parse_interval("--verify-every", text))
+                .transpose()?,
+            keep_replaced_seconds: self.keep_replaced.as_deref().map(parse_keep_replaced).transpose()?,
         })
+    }
+
+    fn needs_level_10(&self) -> bool {
+        self.verify_every.is_some() || self.keep_replaced.is_some() || !self.exclude.is_empty()
     }
 }
 
@@ -158,35 +208,101 @@ impl CreateReplica {
             vm: self.vm.unwrap_or_default(),
             to_domain: parse_reference("--to", &self.to)?,
             settings: Some(settings),
+            exclude: names(&self.settings.exclude),
         };
         require_level(context, "replicas", LEVEL_9).await?;
+        if self.settings.needs_level_10() {
+            require_level(context, "these settings", LEVEL_10).await?;
+        }
         let create = async |link| services::replicas(link).create_replica(request.clone()).await;
-        ReplicaResult::print(
-            context,
-            &self.name,
-            self.change.submit(context, &header, "create the replica", create).await?,
-        )
-        .await
+        let created = self.change.submit(context, &header, "create the replica", create).await?;
+        ReplicaResult::print(context, &self.name, created, Vec::new()).await
     }
 }
 
 impl SetReplica {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
-        if self.settings.parse(true)? == v1::ReplicaSettings::default() && !self.prune {
+        let (exclude, include) = (names(&self.settings.exclude), names(&self.include));
+        let changes_disks = !exclude.is_empty() || !include.is_empty();
+        if self.settings.parse(true)? == v1::ReplicaSettings::default() && !self.prune && !changes_disks {
             return Err(invalid("no setting was given".to_owned(), "sdm replica set --help").into());
         }
+        if changes_disks || self.settings.needs_level_10() {
+            require_level(context, "these settings", LEVEL_10).await?;
+        }
+        let before = replica_of(context, &self.replica).await?;
+        let request = v1::SetReplicaRequest {
+            replica: before.name.clone(),
+            settings: Some(self.settings.parse(before.next_sync_in_ms.is_some())?),
+            prune: self.prune,
+            exclude,
+            include,
+            ..Default::default()
+        };
+        let send = async |header| send_settings(context, &request, header).await;
+        if self.prune {
+            self.confirmed.review(&header, &send).await?;
+        }
+        let changed = self.change.carry_out(context, &header, "change the replica", send(header.clone())).await?;
+        let mut expired = Vec::new();
+        if let Some(txn) = &changed
+            && self.prune
+            && self.change.waits()
+        {
+            expired = await_prune(context, &before, txn).await?;
+        }
+        ReplicaResult::print(context, &self.replica, changed, expired).await
+    }
+}
+
+async fn send_settings(
+    context: &Context,
+    request: &v1::SetReplicaRequest,
+    header: v1::MutationHeader,
+) -> Result<v1::SetReplicaResponse, sdm_client::Error> {
+    let request = v1::SetReplicaRequest { header: Some(header), ..request.clone() };
+    context.cluster.call(async |link| services::replicas(link).set_replica(request.clone()).await).await
+}
+
+/// Returns the points that the prune has destroyed. It fails if a merge has failed and no point has gone.
+async fn await_prune(context: &Context, before: &v1::Replica, txn: &v1::Transaction) -> Result<Vec<String>, Failure> {
+    let Some(after) = follow(context, &before.name, txn).await? else { return Ok(Vec::new()) };
+    let gone = lost_points(before, &after);
+    let kept: Vec<&str> = after.points.iter().filter(|point| point.expired).map(|point| point.name.as_str()).collect();
+    if let Some(error) = cleanup_error(&after, txn) {
+        if gone.is_empty() {
+            return Err(task_failure(error).of_request(&txn.id));
+        }
+        context.printer.warn(&format!("a merge failed: {}", error.message), &error.hint);
+    }
+    if let Some(damage) = &after.damage {
+        context
+            .printer
+            .warn("the points that need a damaged file cannot be merged, and keep their space", &damage.hint);
+    }
+    if !kept.is_empty() {
+        context.printer.warn(&format!("these expired points stay until they can be merged: {}", kept.join(", ")), "");
+    }
+    Ok(gone)
+}
+
+impl HoldPoint {
+    pub(super) async fn run(self, context: &Context, holds: bool) -> Result<ExitCode, Failure> {
+        let header = self.change.mutation.header()?;
+        require_level(context, "holds", LEVEL_10).await?;
         let replica = replica_of(context, &self.replica).await?;
-        let settings = Some(self.settings.parse(replica.next_sync_in_ms.is_some())?);
-        let request =
-            v1::SetReplicaRequest { header: Some(header.clone()), replica: replica.name, settings, prune: self.prune };
-        let set = async |link| services::replicas(link).set_replica(request.clone()).await;
-        ReplicaResult::print(
-            context,
-            &self.replica,
-            self.change.submit(context, &header, "change the replica", set).await?,
-        )
-        .await
+        let names: Vec<&str> = replica.points.iter().map(|point| point.name.as_str()).collect();
+        let point = names[find_point(&replica.name, &self.point, &names)?].to_owned();
+        let mut request = v1::SetReplicaRequest { replica: replica.name.clone(), ..Default::default() };
+        if holds {
+            request.hold.push(point);
+        } else {
+            request.unhold.push(point);
+        }
+        let send = send_settings(context, &request, header.clone());
+        let changed = self.change.carry_out(context, &header, "change the hold", send).await?;
+        ReplicaResult::print(context, &self.replica, changed, Vec::new()).await
     }
 }
 
@@ -194,12 +310,23 @@ impl SetReplica {
 struct ReplicaResult {
     transaction: v1::Transaction,
     replica: Option<v1::Replica>,
+    /// The points that a prune has destroyed.
+    expired: Vec<String>,
 }
 
 impl ReplicaResult {
-    async fn print(context: &Context, name: &str, txn: Option<v1::Transaction>) -> Result<ExitCode, Failure> {
+    async fn print(
+        context: &Context,
+        name: &str,
+        txn: Option<v1::Transaction>,
+        expired: Vec<String>,
+    ) -> Result<ExitCode, Failure> {
         let Some(transaction) = txn else { return Ok(ExitCode::Done) };
-        context.printer.print(&Self { transaction, replica: replica_of(context, name).await.ok() })
+        let replica = replica_of(context, name).await.ok();
+        if let Some(replica) = &replica {
+            warn_of_omissions(context, replica);
+        }
+        context.printer.print(&Self { transaction, replica, expired })
     }
 }
 
@@ -211,6 +338,8 @@ impl Report for ReplicaResult {
         } else {
             format!("sdm replica show {}", replica.name)
         };
-        format!("{}schedule: {}\nnext: {next}\n", self.transaction.done(), schedule_text(replica))
+        let expired: String = self.expired.iter().map(|name| format!("point {name} has expired\n")).collect();
+        let (done, schedule) = (self.transaction.done(), schedule_text(replica));
+        format!("{done}{expired}schedule: {schedule}\nnext: {next}\n")
     }
 }

@@ -59,7 +59,7 @@ struct SyncResult {
     replica: String,
     /// Null with `--no-wait`.
     point: Option<v1::ReplicaPoint>,
-    /// The points that the retention has dropped.
+    /// The points that the retention or a repair has dropped.
     expired: Vec<String>,
 }
 
@@ -70,7 +70,7 @@ impl Report for SyncResult {
             return format!("started a sync of replica {replica}\nnext: sdm replica show {replica}\n");
         };
         let why = if method_reason.is_empty() { String::new() } else { format!(", because {method_reason}") };
-        let expired: String = self.expired.iter().map(|name| format!("point {name} has expired\n")).collect();
+        let expired: String = self.expired.iter().map(|name| format!("point {name} is gone\n")).collect();
         format!(
             "replica {replica} has the new point {name}: {}, {method}{why}\n{expired}",
             bytes_text(*allocated_bytes)
@@ -99,7 +99,11 @@ impl Report for RemovalResult {
 }
 
 /// Waits until the task that `txn` has started ends. Returns the replica, unless it is gone.
-async fn follow(context: &Context, name: &str, txn: &v1::Transaction) -> Result<Option<v1::Replica>, Failure> {
+pub(super) async fn follow(
+    context: &Context,
+    name: &str,
+    txn: &v1::Transaction,
+) -> Result<Option<v1::Replica>, Failure> {
     context.attachment.set(Begun::ReplicaTask(name.to_owned()));
     let mut pause = POLL_INTERVAL;
     loop {
@@ -109,10 +113,9 @@ async fn follow(context: &Context, name: &str, txn: &v1::Transaction) -> Result<
         };
         let Some(task) = replica.task.as_ref().filter(|task| task.id == txn.id) else {
             let task = replica.last_task.clone().filter(|task| task.id == txn.id).unwrap_or_default();
-            if let Some(error) = &task.cleanup_error {
-                context.printer.warn(&format!("the cleanup failed: {}", error.message), &error.hint);
-            }
-            return task.error.map_or(Ok(Some(replica)), |error| Err(task_failure(&error).of_request(&txn.id)));
+            let Some(error) = &task.error else { return Ok(Some(replica)) };
+            warn_of_cleanup(context, &replica, txn);
+            return Err(task_failure(error).of_request(&txn.id));
         };
         if task.transaction_id.is_empty() {
             tokio::time::sleep(pause).await;
@@ -127,7 +130,7 @@ async fn follow(context: &Context, name: &str, txn: &v1::Transaction) -> Result<
 }
 
 /// The task has ended, so the exit codes that suggest a retry at another member do not apply.
-fn task_failure(error: &v1::Refusal) -> Failure {
+pub(super) fn task_failure(error: &v1::Refusal) -> Failure {
     let failure = Failure::from(Refusal::from(error));
     if matches!(failure.refusal.class, Class::Timeout | Class::Unavailable) {
         failure.ending(ExitCode::Aborted)
@@ -136,26 +139,67 @@ fn task_failure(error: &v1::Refusal) -> Failure {
     }
 }
 
+pub(super) fn cleanup_error<'r>(replica: &'r v1::Replica, txn: &v1::Transaction) -> Option<&'r v1::Refusal> {
+    replica.last_task.as_ref().filter(|task| task.id == txn.id)?.cleanup_error.as_ref()
+}
+
+fn warn_of_cleanup(context: &Context, replica: &v1::Replica, txn: &v1::Transaction) {
+    if let Some(error) = cleanup_error(replica, txn) {
+        context.printer.warn(&format!("the cleanup failed: {}", error.message), &error.hint);
+    }
+}
+
+pub(super) fn warn_of_omissions(context: &Context, replica: &v1::Replica) {
+    for omission in &replica.omissions {
+        context.printer.warn(&format!("replica {} leaves out {}", replica.name, omission.text), &omission.hint);
+    }
+}
+
+/// Says what a sync has found in the replica's files, and what its repair has cost.
+fn warn_of_damage(context: &Context, before: &v1::Replica, after: &v1::Replica) {
+    for garbage in after.held_garbage.iter().filter(|id| !before.held_garbage.contains(id)) {
+        let message =
+            format!("the replica was repaired; the points that needed its damaged file are in garbage {garbage}");
+        context.printer.warn(&message, &format!("to free their space: sdm gc unhold {garbage}"));
+    }
+    for held in before.points.iter().filter(|point| point.held) {
+        let is_unchanged = after.points.iter().any(|point| point.name == held.name && point.disks == held.disks);
+        if !is_unchanged && after.held_garbage != before.held_garbage {
+            let message = format!("point {} was on hold, but needed the damaged file", held.name);
+            context.printer.warn(&message, "keep the garbage on hold for as long as you need that point's intact data");
+        }
+    }
+    if let Some(damage) = &after.damage {
+        context.printer.warn(&damage.message, &damage.hint);
+    }
+}
+
+pub(super) fn lost_points(before: &v1::Replica, after: &v1::Replica) -> Vec<String> {
+    let is_lost = |old: &&v1::ReplicaPoint| after.points.iter().all(|kept| kept.name != old.name);
+    before.points.iter().filter(is_lost).map(|old| old.name.clone()).collect()
+}
+
 impl SyncReplica {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let (header, replica) = (self.change.mutation.header()?, String::from(parse_name("REPLICA", &self.replica)?));
         let request =
             v1::SyncReplicaRequest { header: Some(header.clone()), replica: replica.clone(), compare: self.compare };
-        let before = replica_of(context, &replica).await?.points;
+        let before = replica_of(context, &replica).await?;
         let sync = async |link| services::replicas(link).sync_replica(request.clone()).await;
         let Some(transaction) = self.change.submit(context, &header, "start the sync", sync).await? else {
             return Ok(ExitCode::Done);
         };
         let (mut point, mut expired) = (None, Vec::new());
         if self.change.waits() {
-            let points = follow(context, &replica, &transaction).await?.unwrap_or_default().points;
-            expired.extend(
-                before.into_iter().map(|old| old.name).filter(|old| points.iter().all(|kept| kept.name != *old)),
-            );
+            let after = follow(context, &replica, &transaction).await?.unwrap_or_default();
+            warn_of_cleanup(context, &after, &transaction);
+            warn_of_damage(context, &before, &after);
+            warn_of_omissions(context, &after);
+            expired = lost_points(&before, &after);
             let message = format!("the sync has ended, but replica {replica} does not have its point");
             let missing = Refusal::new(Class::Aborted, Reason::PointNotFound, message)
                 .hint(format!("sdm replica show {replica}"));
-            point = Some(points.into_iter().find(|point| point.sync_id == transaction.id).ok_or(missing)?);
+            point = Some(after.points.into_iter().find(|point| point.sync_id == transaction.id).ok_or(missing)?);
         }
         context.printer.print(&SyncResult { transaction, replica, point, expired })
     }
@@ -168,8 +212,10 @@ impl RemoveReplica {
         // A repeated request finds the replica gone.
         let v1::Replica { disks, mut points, .. } = replica_of(context, &replica).await.unwrap_or_default();
         let (mut vm, point) = (None, points.pop().unwrap_or_default());
+        let in_point = |disk: &&v1::ReplicaDisk| point.disks.is_empty() || point.disks.contains(&disk.source);
         if let Some(stored) = super::vm::vm_at(context, &replica, &point).await? {
-            let names: BTreeMap<_, _> = disks.iter().map(|disk| (disk.source.clone(), disk.disk_id.clone())).collect();
+            let names: BTreeMap<_, _> =
+                disks.iter().filter(in_point).map(|disk| (disk.source.clone(), disk.disk_id.clone())).collect();
             let copy =
                 async |suffix: &str| super::vm::copy_of(context, stored.clone(), suffix, names.clone(), false).await;
             vm = Some(match copy("-promoted").await {

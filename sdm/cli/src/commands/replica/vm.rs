@@ -37,6 +37,60 @@ pub(super) async fn vm_at(
     }
 }
 
+/// Adds the VM's other disks to `disks`, if they still exist. Only the original VM may have a writable one.
+async fn add_other_disks(
+    context: &Context,
+    vm: &ManifestVm,
+    disks: &mut BTreeMap<String, String>,
+    is_original: bool,
+) -> Result<(), Failure> {
+    for used in xml::Template::parse(&vm.xml).map_err(Refusal::from)?.disks() {
+        if disks.contains_key(&used.disk) {
+            continue;
+        }
+        match disk_of(context, &used.disk).await {
+            Ok(disk) if used.read_only => _ = disks.insert(used.disk, disk.id),
+            Ok(disk) if is_original => {
+                context
+                    .printer
+                    .warn(&format!("disk {} is not in the point, and keeps its present data", disk.name), "");
+                disks.insert(used.disk, disk.id);
+            }
+            Err(failure) if failure.refusal.reason != Reason::DiskNotFound => return Err(failure),
+            found => {
+                let name = found.map_or(used.disk, |disk| disk.name);
+                context.printer.warn(&format!("the new VM lacks disk {name}, which is not in the point"), "");
+            }
+        }
+    }
+    Ok(())
+}
+
+fn warn_of_foreign_disks(context: &Context, vm: &ManifestVm, is_kept: bool) {
+    for device in xml::foreign_devices(&vm.xml) {
+        let message = if is_kept {
+            format!("the VM's disk {device} is not in the catalog, so it is not restored; the VM uses its present file")
+        } else {
+            format!("the new VM lacks disk {device}, which is not in the catalog and belongs to the original")
+        };
+        context.printer.warn(&message, "");
+    }
+}
+
+/// The request that gives the VM its definition of the point. `disks` has the new disk of each source.
+pub(super) async fn replacement_of(
+    context: &Context,
+    vm: ManifestVm,
+    mut disks: BTreeMap<String, String>,
+) -> Result<v1::DefineVmRequest, Failure> {
+    add_other_disks(context, &vm, &mut disks, true).await?;
+    warn_of_foreign_disks(context, &vm, true);
+    let xml = xml::copy_definition(&vm.xml, "", |source| disks.get(source).cloned()).map_err(Refusal::from)?;
+    let request = v1::DefineVmRequest { header: None, xml, only_new: false, firmware: vm.firmware.to_wire() };
+    check_new(context, &request).await?;
+    Ok(request)
+}
+
 /// The request that defines the VM's copy. `disks` has the new disk of each source.
 pub(super) async fn copy_of(
     context: &Context,
@@ -45,19 +99,8 @@ pub(super) async fn copy_of(
     mut disks: BTreeMap<String, String>,
     is_repetition: bool,
 ) -> Result<v1::DefineVmRequest, Failure> {
-    for used in xml::Template::parse(&vm.xml).map_err(Refusal::from)?.disks() {
-        if disks.contains_key(&used.disk) {
-            continue;
-        }
-        match disk_of(context, &used.disk).await {
-            Ok(disk) if used.read_only => _ = disks.insert(used.disk, disk.id),
-            Err(failure) if failure.refusal.reason != Reason::DiskNotFound => return Err(failure),
-            found => {
-                let name = found.map_or(used.disk, |disk| disk.name);
-                context.printer.warn(&format!("the new VM lacks disk {name}, which is not in the replica"), "");
-            }
-        }
-    }
+    add_other_disks(context, &vm, &mut disks, false).await?;
+    warn_of_foreign_disks(context, &vm, suffix.is_empty());
     let xml = xml::copy_definition(&vm.xml, suffix, |source| disks.get(source).cloned()).map_err(Refusal::from)?;
     let request = v1::DefineVmRequest { header: None, xml, only_new: true, firmware: vm.firmware.to_wire() };
     if !is_repetition {

@@ -131,6 +131,6 @@ async fn get(context: &Context, vm: &str) -> Result<v1::GetVmResponse, Failure> 
     Ok(context.cluster.call(async |link| services::vms(link).get_vm(request.clone()).await).await?)
 }
 
-async fn vm_of(context: &Context, vm: &str) -> Result<v1::Vm, Failure> {
+pub(super) async fn vm_of(context: &Context, vm: &str) -> Result<v1::Vm, Failure> {
     Ok(get(context, vm).await?.vm.unwrap_or_default())
 }

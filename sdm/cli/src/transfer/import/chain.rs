@@ -206,7 +206,8 @@ impl Chain {
         }
         let outside = || refuse(&format!("that is not a regular file in {}", directory.display()), hint);
         let is_inside = |path: &PathBuf| path.parent() == Some(directory) && path.is_file();
-        let path = directory.join(name).canonicalize().ok().filter(is_inside).ok_or_else(outside)?;
+        let path = self.options.backing_files.get(name).cloned().unwrap_or_else(|| directory.join(name));
+        let path = path.canonicalize().ok().filter(is_inside).ok_or_else(outside)?;
         let file = LocalFile::open(&path, self.options.force_share, self.options.printer)?;
         // The name may have become a symbolic link since it was resolved.
         if std::fs::read_link(file.descriptor_path()).ok() != Some(path) {

@@ -35,6 +35,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_storage_worker::volume::VOLUME_BYTES_MAX;
 use sdm_storage_worker::volume::qcow2;
+use std::collections::BTreeMap;
 use std::io;
 use std::io::Read;
 use std::path::Path;
@@ -80,6 +81,8 @@ pub struct InputOptions {
     pub decompress: bool,
     pub checksum: Option<Checksum>,
     pub with_backing: bool,
+    /// The backing files that have another name than in the header of their child. They are in the same directory.
+    pub backing_files: BTreeMap<String, PathBuf>,
     pub force_share: bool,
     pub max_size: Option<u64>,
     pub printer: Printer,

@@ -20,6 +20,8 @@ pub(crate) const MARK: &str = ".sdm";
 /// The mark that replaces the one in `dom_md` when a cluster adopts the domain. Only its creator may rename it, so two
 /// clusters cannot adopt at once.
 pub(crate) const NEXT_MARK: &str = ".sdm.next";
+/// The staging name of a placement's manifest. Only the holder of a write lock on one of its volumes uses it.
+pub(crate) const NEXT_MANIFEST: &str = "replica.json.new";
 
 /// The switch mark, in a placement that a running guest was to switch to.
 pub(crate) const SWITCH_MARK: &str = ".sdm.switch";
@@ -88,7 +90,7 @@ pub(crate) enum PlacementFile {
     Lease,
     /// `.sdm`.
     Mark,
-    /// `replica.json`.
+    /// `replica.json`, or its staging file.
     Manifest,
     /// `.sdm.switch`, or its staging file.
     SwitchMark,
@@ -102,7 +104,7 @@ impl PlacementFile {
         if name == MARK {
             return Some(Self::Mark);
         }
-        if name == MANIFEST_FILE {
+        if name == MANIFEST_FILE || name == NEXT_MANIFEST {
             return Some(Self::Manifest);
         }
         if name == SWITCH_MARK || is_staging_name(name, SWITCH_MARK) {

@@ -8,6 +8,7 @@ use crate::driver::EntryPath;
 use crate::driver::Storage;
 use crate::order::DeleteDomain;
 use crate::order::DeletionReport;
+use sdm_proto::order::STABLE_DIRECTORY;
 
 use super::create::MAILBOXES;
 use crate::domain::DomainError;
@@ -97,7 +98,8 @@ async fn refuse_unknown<D: DomainDriver>(driver: &D, directory: &EntryPath) -> R
             }
             _ => false,
         };
-        if entry.kind != EntryKind::Directory || !matches!(entry.name.as_str(), "dom_md" | "images") {
+        if entry.kind != EntryKind::Directory || !matches!(entry.name.as_str(), "dom_md" | "images" | STABLE_DIRECTORY)
+        {
             return Err(DomainError::UnexpectedEntry { entry: path.to_string(), kind: entry.kind });
         }
         for file in driver.list(&path).await? {
@@ -120,7 +122,7 @@ pub(crate) async fn remove_domain_directory<D: DomainDriver>(
     }
     refuse_unknown(driver, directory).await?;
     let mut files = 0_u32;
-    for part in ["dom_md", "images"] {
+    for part in ["dom_md", "images", STABLE_DIRECTORY] {
         let part = directory.join(part)?;
         if driver.stat(&part).await?.is_none() {
             continue;

@@ -27,6 +27,8 @@ use crate::order::ResumePoint;
 use crate::order::VolumeReport;
 
 use super::delete::remove_contents;
+use super::stable_names::StableNames;
+use super::stable_names::encode;
 use super::template::template_of;
 use super::write_meta::known_metadata;
 use super::write_meta::volume_metadata;
@@ -62,6 +64,17 @@ impl<D: DomainDriver> FileDomain<D> {
     /// The entry is not a directory or has no valid mark.
     pub async fn placement_mark(&self, placement: Uuid) -> Result<Option<PlacementMark>, DomainError> {
         read_mark(self, &self.placement(placement)?).await
+    }
+
+    /// Makes a placement's rename durable, and gives a replica's files their stable names. Idempotent.
+    pub(crate) async fn finish_publication(&self, order: &NewPlacement) -> Result<(), DomainError> {
+        self.driver().sync_directory(&images()).await?;
+        if order.manifest.as_ref().is_some_and(|manifest| manifest.has_stable_names)
+            && let Some(names) = StableNames::of(self, order.placement).await?
+        {
+            names.add().await?;
+        }
+        Ok(())
     }
 
     /// Verifies that the mark's token and cluster derive the placement's name, which is unique to them.
@@ -288,10 +301,13 @@ impl<D: DomainDriver> Attempt for FileAttempt<'_, D> {
             }
         }
         if let Some(manifest) = self.order.manifest.as_deref() {
-            let files =
-                volumes.iter().map(|report| ManifestFile { file: report.volume, digest: report.digest }).collect();
-            let text = serde_json::to_vec_pretty(&Manifest { files, ..manifest.clone() })
-                .map_err(|error| DomainError::corrupt(MANIFEST_FILE, error))?;
+            let file = |report: &VolumeReport| ManifestFile {
+                file: report.volume,
+                digest: report.digest,
+                bytes: Some(report.file_bytes),
+                name: None,
+            };
+            let text = encode(&Manifest { files: volumes.iter().map(file).collect(), ..manifest.clone() })?;
             unsynced.push(Arc::new(write_unsynced(driver, &self.directory.join(MANIFEST_FILE)?, &text).await?));
         }
         let mark = PlacementMark {
@@ -312,7 +328,7 @@ impl<D: DomainDriver> Attempt for FileAttempt<'_, D> {
             return Ok(());
         }
         self.rename().await?;
-        Ok(self.domain.driver().sync_directory(&images()).await?)
+        self.domain.finish_publication(self.order).await
     }
 
     async fn discard(self: Box<Self>) -> Result<(), DomainError> {

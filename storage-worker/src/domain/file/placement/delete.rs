@@ -7,6 +7,7 @@
 //! A directory is deleted completely or not at all. It stays if a process uses one of its volumes, or if it holds a
 //! volume that the order does not list: that volume may be a newer leaf that needs the other files.
 
+use sdm_proto::order::MANIFEST_FILE;
 use std::collections::BTreeSet;
 
 use uuid::Uuid;
@@ -24,6 +25,7 @@ use crate::order::DeletionReport;
 
 use super::attempt::read_mark;
 use super::attempt::require_origin;
+use super::stable_names::StableNames;
 use crate::domain::DomainError;
 use crate::domain::file::formats::names::DotName;
 use crate::domain::file::formats::names::MARK;
@@ -154,7 +156,13 @@ async fn remove_directory<D: DomainDriver>(
         return Ok(());
     }
     // Again, because a guest may have started between the first test and the rename. None can start now.
-    refuse_in_use(driver, directory, &refuse_unknown(driver, directory).await?, order).await?;
+    let names = refuse_unknown(driver, directory).await?;
+    refuse_in_use(driver, directory, &names, order).await?;
+    if let Some(placement) = order.placement.filter(|_| names.iter().any(|name| name == MANIFEST_FILE))
+        && let Some(stable_names) = StableNames::read(domain, placement, directory).await?
+    {
+        stable_names.remove().await?;
+    }
     let removed = remove_contents(driver, directory).await?;
     report.files = report.files.saturating_add(removed.files);
     report.freed_bytes = report.freed_bytes.saturating_add(removed.freed_bytes);

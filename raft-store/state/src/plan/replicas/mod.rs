@@ -1,4 +1,12 @@
 //! Plans the requests about replicas and the transaction that adds a point, and keeps a replica's disks read-only.
+//!
+//! - `health`: damaged files, sound points, and the files that are due for verification.
+//! - `expiry`: the points that the retention drops, and their merges.
+//! - `locks`: lets syncs and readers of snapshots run beside each other.
+
+pub mod expiry;
+pub mod health;
+pub(crate) mod locks;
 
 use std::collections::BTreeSet;
 
@@ -11,12 +19,14 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
+use self::locks::has_reader;
 use super::Plan;
 use super::disk_label;
 use super::disk_name;
 use super::increments::copied_chain;
 use super::ovf_store;
 use super::plan;
+use crate::feature_level::LEVEL_10;
 use crate::state::State;
 use crate::state::replicas::holding_replica;
 use crate::state::replicas::replicas_of;
@@ -25,9 +35,13 @@ use crate::tables::catalog::Domain;
 use crate::tables::catalog::Volume;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
+use crate::tables::replicas::CHAIN_MAX;
+use crate::tables::replicas::DISKS_MAX;
+use crate::tables::replicas::Exclusion;
 use crate::tables::replicas::Point;
 use crate::tables::replicas::PointCopy;
 use crate::tables::replicas::Policy;
+use crate::tables::replicas::PolicyChange;
 use crate::tables::replicas::REPLICAS_MAX;
 use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaChange;
@@ -73,7 +87,15 @@ pub fn is_due(state: &State, replica: &Replica, local_s: u64) -> bool {
     let retry_ms = replica.ended_ms.saturating_add(RETRY_PAUSE_MS * u64::from(replica.failures));
     let retries =
         replica.policy.every_s > 0 && (1..=RETRIES_MAX).contains(&replica.failures) && retry_ms <= state.meta.clock_ms;
-    replica.task.is_none() && !replica.is_removed && (is_slot_due(replica, local_s) || retries)
+    let is_idle = replica.task.is_none() && !replica.is_removed;
+    is_idle && (is_slot_due(replica, local_s) || retries) && !is_source_busy(state, replica)
+}
+
+/// Whether another replica of one of the sources is being synced. Its copy can outlast a step's wait for locks.
+fn is_source_busy(state: &State, replica: &Replica) -> bool {
+    let mut others = replica.sources().flat_map(|disk| replicas_of(state, disk.source));
+    state.meta.feature_level >= LEVEL_10
+        && others.any(|other| other.task.as_ref().is_some_and(|task| task.point.is_some()))
 }
 
 fn invalid(message: String, hint: impl Into<String>) -> Refusal {
@@ -85,18 +107,36 @@ pub(super) fn plan_change(state: &State, name: &Name, change: &ReplicaChange) ->
     let summary = match change {
         ReplicaChange::Create { disks, domain, policy, .. } => {
             let domain = state.known_domain(*domain)?;
-            check_new(state, name, disks, domain)?;
+            check_new(state, name, disks, domain, policy)?;
             check_policy(state, &Policy::default().with(policy))?;
+            if disks.iter().all(|disk| policy.exclude.contains(&Exclusion::Disk(*disk))) {
+                return Err(invalid("all disks are excluded".to_owned(), "exclude fewer disks"));
+            }
             objects.extend(disks.iter().filter_map(|disk| state.disks.get(disk)).map(disk_label));
             format!("create replica {name} of {} in {}", plural(disks.len() as u64, "disk"), domain.name)
         }
         ReplicaChange::Set { policy, prune, .. } => {
             let replica = present_replica(state, name)?;
             check_policy(state, &replica.policy.with(policy))?;
-            if *prune && replica.task.is_some() {
+            if (*prune || policy.changes_disks()) && replica.task.is_some() {
                 return Err(busy(name, "is being synced"));
             }
-            format!("change the settings of replica {name}{}", if *prune { ", and expire its points" } else { "" })
+            if *prune && replica.targets().any(|disk| has_reader(state, disk)) {
+                return Err(busy(name, "is being read by a restore or an export").hint("sdm txn list --open"));
+            }
+            if *prune && policy.changes_disks() {
+                // The plan could not name the points that the prune destroys.
+                let message = "a prune cannot also exclude or include disks".to_owned();
+                return Err(invalid(message, "change the disks first, and then prune"));
+            }
+            check_holds(state, replica, policy)?;
+            check_included(state, replica, policy)?;
+            match (&policy.hold[..], &policy.unhold[..]) {
+                _ if *prune => format!("change the settings of replica {name}, and expire its points"),
+                ([point], []) => format!("hold point {point} of replica {name}"),
+                ([], [point]) => format!("end the hold on point {point} of replica {name}"),
+                _ => format!("change the settings of replica {name}"),
+            }
         }
         ReplicaChange::Sync { is_scheduled, local_s, .. } => {
             let replica = present_replica(state, name)?;
@@ -115,11 +155,21 @@ pub(super) fn plan_change(state: &State, name: &Name, change: &ReplicaChange) ->
                 return Err(Refusal::new(Class::Precondition, Reason::PointNotFound, message)
                     .hint(format!("sdm replica sync {name}")));
             };
+            let mut files = replica.targets_of(point).into_iter().flat_map(|disk| state.chain(disk));
+            if state.meta.feature_level >= LEVEL_10 && files.any(health::is_unsound) {
+                return Err(health::damage_refusal(state, replica));
+            }
             objects.extend(replica.disks.iter().filter_map(|disk| state.disks.get(&disk.target?)).map(disk_label));
             format!("promote replica {name} to ordinary disks, with the data of point {}", point.name)
         }
         ReplicaChange::Delete => {
-            let points = known_replica(state, name)?.points.len() as u64;
+            let replica = known_replica(state, name)?;
+            if let Some(point) = replica.policy.held.iter().find(|point| replica.point(point).is_some()) {
+                let message = format!("point {point} of replica {name} is on hold");
+                return Err(Refusal::new(Class::Precondition, Reason::PointHeld, message)
+                    .hint(format!("sdm replica unhold {name} {point}")));
+            }
+            let points = replica.points.len() as u64;
             format!("delete replica {name} with {}", plural(points, "restore point"))
         }
     };
@@ -137,7 +187,13 @@ fn present_replica<'s>(state: &'s State, name: &Name) -> Result<&'s Replica, Ref
         .ok_or_else(|| busy(name, "is being removed"))
 }
 
-fn check_new(state: &State, name: &Name, disks: &[DiskId], domain: &Domain) -> Result<(), Refusal> {
+fn check_new(
+    state: &State,
+    name: &Name,
+    disks: &[DiskId],
+    domain: &Domain,
+    policy: &PolicyChange,
+) -> Result<(), Refusal> {
     if state.replicas.contains(name) {
         let hint = format!("choose another name, or see `sdm replica show {name}`");
         return Err(
@@ -158,19 +214,8 @@ fn check_new(state: &State, name: &Name, disks: &[DiskId], domain: &Domain) -> R
     if !(1..=RUN_DISKS_MAX).contains(&disks.len()) || BTreeSet::from_iter(disks).len() < disks.len() {
         return Err(invalid(format!("a replica needs 1 to {RUN_DISKS_MAX} different disks"), "name each disk once"));
     }
-    for id in disks {
-        let (disk, own) = state.known_disk(*id)?;
-        refuse_replica(state, disk)?;
-        ovf_store::refuse_use(state, &Spec::FlattenDisk { disk: *id })?;
-        if disk.template {
-            let hint = format!("copy it instead: sdm disk copy {} NAME --to {}", disk.name, domain.name);
-            return Err(invalid(format!("disk {} is a template, which never changes", disk.name), hint));
-        }
-        if own.id == domain.id {
-            let message =
-                format!("disk {} is in {} itself, so that domain cannot hold its backup", disk.name, domain.name);
-            return Err(invalid(message, "choose another domain: sdm domain list"));
-        }
+    for id in disks.iter().filter(|id| !policy.exclude.contains(&Exclusion::Disk(**id))) {
+        let disk = check_source(state, *id, domain)?;
         let too_long =
             || invalid(format!("{name}.{} is too long for a disk's name", disk.name), "choose a shorter name");
         state.check_new_disk(&derived_name(name, &disk.name).ok_or_else(too_long)?)?;
@@ -178,13 +223,73 @@ fn check_new(state: &State, name: &Name, disks: &[DiskId], domain: &Domain) -> R
     Ok(())
 }
 
+fn check_source<'s>(state: &'s State, id: DiskId, domain: &Domain) -> Result<&'s Disk, Refusal> {
+    let (disk, own) = state.known_disk(id)?;
+    refuse_replica(state, disk)?;
+    ovf_store::refuse_use(state, &Spec::FlattenDisk { disk: id })?;
+    if disk.template {
+        let hint = format!("copy it instead: sdm disk copy {} NAME --to {}", disk.name, domain.name);
+        return Err(invalid(format!("disk {} is a template, which never changes", disk.name), hint));
+    }
+    if own.id == domain.id {
+        let message = format!("disk {} is in {} itself, so that domain cannot hold its backup", disk.name, domain.name);
+        return Err(invalid(message, "choose another domain: sdm domain list"));
+    }
+    Ok(disk)
+}
+
+/// Checks the disks that a request adds to a replica.
+fn check_included(state: &State, replica: &Replica, change: &PolicyChange) -> Result<(), Refusal> {
+    for included in &change.include {
+        let Exclusion::Disk(id) = included else { continue };
+        if replica.disks.iter().any(|disk| disk.source == *id) {
+            continue;
+        }
+        let disk = check_source(state, *id, state.known_domain(replica.domain)?)?;
+        if replica.vm.is_some() && !replica.policy.excludes(*id) {
+            let message = format!("replica {} follows its VM, and does not exclude disk {}", replica.name, disk.name);
+            return Err(invalid(message, "attach the disk to the VM; the next sync then includes it"));
+        }
+        if replica.disks.len() + change.include.len() > DISKS_MAX {
+            return Err(invalid(format!("a replica has at most {DISKS_MAX} disks"), "use a second replica"));
+        }
+    }
+    Ok(())
+}
+
+fn check_holds(state: &State, replica: &Replica, change: &PolicyChange) -> Result<(), Refusal> {
+    let name = &replica.name;
+    if let Some(point) = change.hold.iter().chain(&change.unhold).find(|point| replica.point(point).is_none()) {
+        let message = format!("replica {name} has no point {point}");
+        return Err(
+            Refusal::new(Class::NotFound, Reason::PointNotFound, message).hint(format!("sdm replica show {name}"))
+        );
+    }
+    // Any other merge is planned again before it commits, so a hold stops it.
+    let step = replica.task.as_ref().and_then(|task| state.txns.get(&task.step?));
+    if !change.hold.is_empty() && step.is_some_and(|txn| txn.is_merge_in_place()) {
+        return Err(busy(name, "is being pruned"));
+    }
+    Ok(())
+}
+
+/// The most volumes of a replica's disk.
+fn chain_max(state: &State) -> u64 {
+    if state.meta.feature_level >= LEVEL_10 { CHAIN_MAX } else { state.meta.settings.chain_max }
+}
+
 fn check_policy(state: &State, policy: &Policy) -> Result<(), Refusal> {
     super::throttle::check_rate(policy.limit)?;
-    let most = state.meta.settings.chain_max.saturating_sub(SPARE_LAYERS);
-    if policy.keep.total() > most {
-        let message =
-            format!("the retention {} keeps up to {} points; the limit is {most}", policy.keep, policy.keep.total());
+    let most = chain_max(state).saturating_sub(SPARE_LAYERS);
+    let kept = policy.keep.total() + policy.held.len() as u64;
+    if kept > most {
+        let holds = if policy.held.is_empty() { "" } else { " and the holds" };
+        let message = format!("the retention {}{holds} can keep {kept} points; the limit is {most}", policy.keep);
         return Err(invalid(message, "keep fewer points, or use a second replica for the older ones"));
+    }
+    if policy.verify_every_s().max(policy.keep_replaced_s()) > 366 * DAY_S || policy.excluded.len() > DISKS_MAX {
+        let message = format!("a replica's times are at most a year, and it has at most {DISKS_MAX} exclusions");
+        return Err(invalid(message, "sdm replica set --help"));
     }
     if u64::from(policy.at_s) >= DAY_S || policy.every_s > 366 * DAY_S {
         return Err(invalid(
@@ -219,8 +324,10 @@ pub(super) fn plan_point(
         match copy.target {
             Some(target) => {
                 let (target, _) = state.changeable_disk(target, "sync")?;
-                state.refuse_illegal(target)?;
-                state.check_room_for_leaf(target)?;
+                if copy.sound_layers.is_none() {
+                    state.refuse_illegal(target)?;
+                    check_room_for_point(state, replica, target)?;
+                }
                 locks.push((Resource::Disk(target.id), Mode::Exclusive));
             }
             None => {
@@ -232,6 +339,26 @@ pub(super) fn plan_point(
     Ok(plan(locks, format!("copy point {} to replica {name} in {}", point.name, domain.name), &objects))
 }
 
+fn check_room_for_point(state: &State, replica: &Replica, target: &Disk) -> Result<(), Refusal> {
+    if (target.volumes.len() as u64) < chain_max(state) {
+        return Ok(());
+    }
+    if state.meta.feature_level < LEVEL_10 {
+        return state.check_room_for_leaf(target);
+    }
+    let name = &replica.name;
+    let message = format!("disk {} has {CHAIN_MAX} volumes, because expired points were not merged", target.name);
+    Err(Refusal::new(Class::Exhausted, Reason::ChainTooLong, message).hint(format!("sdm replica set {name} --prune")))
+}
+
+pub(super) fn plan_verification(state: &State, disk: DiskId, volume: VolumeId) -> Result<Plan, Refusal> {
+    let (disk, domain) = state.known_disk(disk)?;
+    state.place_in_chain(disk, volume)?;
+    let locks = vec![(Resource::Domain(domain.id), Mode::IntentShared), (Resource::Disk(disk.id), Mode::Shared)];
+    let summary = format!("verify {} of disk {} in {}", state.snapshot_word(disk, volume), disk.name, domain.name);
+    Ok(plan(locks, summary, &[disk_label(disk)]))
+}
+
 /// Refuses to change the data or the points of a replica's disk, or to move or delete it.
 pub(super) fn refuse_change(state: &State, spec: &Spec) -> Result<(), Refusal> {
     let description = spec.describe();
@@ -239,7 +366,9 @@ pub(super) fn refuse_change(state: &State, spec: &Spec) -> Result<(), Refusal> {
     else {
         return Ok(());
     };
-    let is_allowed = if let Spec::DeleteSnapshot { volume, in_place: false, .. } = spec {
+    let is_allowed = if expiry::permits(state, replica, spec) {
+        true
+    } else if let Spec::DeleteSnapshot { volume, in_place: false, .. } = spec {
         // The recovery of a cluster can leave snapshots that are no points.
         let snapshot = state.volumes.get(volume).and_then(|row| row.snapshot.as_ref());
         snapshot.is_some_and(|snapshot| replica.points.iter().all(|point| point.name != snapshot.name))
@@ -291,7 +420,7 @@ pub(crate) fn next_steps(change: &ReplicaChange) -> &'static str {
         ReplicaChange::Set { prune: true, .. } => "commit immediately; afterwards, merge the expired points",
         ReplicaChange::Create { .. } | ReplicaChange::Set { .. } => "commit immediately; the storage is not changed",
         ReplicaChange::Sync { .. } => {
-            "afterwards: snapshot the disks, copy the changes, delete the old anchors, and merge expired points"
+            "afterwards: snapshot the disks, verify the files that are due, copy the changes, delete the old anchors, and merge expired points"
         }
         ReplicaChange::Promote => "commit immediately; afterwards, delete the anchors",
         ReplicaChange::Delete => "afterwards: delete the replica's disks and the anchors",
@@ -305,9 +434,27 @@ pub(crate) fn warnings(state: &State, name: &Name, change: &ReplicaChange) -> Ve
                 state.replicas.get(name).into_iter().flat_map(|replica| &replica.disks).filter_map(|disk| disk.target);
             targets.take(1).flat_map(|disk| state.deletion_warnings(disk)).collect()
         }
+        ReplicaChange::Set { policy, prune: true, .. } => {
+            let Some(replica) = state.replicas.get(name) else { return Vec::new() };
+            let changed = Replica { policy: replica.policy.with(policy), ..replica.clone() };
+            let expired = expiry::expired_points(state, &changed);
+            expired.into_iter().map(|point| format!("point {point} will be destroyed")).collect()
+        }
         ReplicaChange::Promote => vec!["the source disks are no longer backed up by this replica".to_owned()],
         ReplicaChange::Create { .. } | ReplicaChange::Set { .. } | ReplicaChange::Sync { .. } => Vec::new(),
     }
+}
+
+/// Whether the operation writes the files of a replica, to which a worker of release 0.3 gives no stable names.
+pub(super) fn needs_stable_names(state: &State, spec: &Spec) -> bool {
+    let is_on_replica = spec.describe().disk.is_some_and(|disk| holding_replica(state, disk).is_some());
+    state.meta.feature_level >= LEVEL_10 && (is_on_replica || matches!(spec, Spec::AddPoint { .. }))
+}
+
+/// Dry-run warnings for deleting a disk that replicas copy.
+pub(crate) fn source_warnings(state: &State, disk: DiskId) -> Vec<String> {
+    let replicas = replicas_of(state, disk).filter(|replica| replica.sources().any(|own| own.source == disk));
+    replicas.map(|replica| format!("replica {} keeps its backups, and continues without it", replica.name)).collect()
 }
 
 /// Dry-run warnings for deleting the snapshot in this volume.

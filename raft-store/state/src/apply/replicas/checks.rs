@@ -1,0 +1,85 @@
+//! Records the verifications of a replica's files, and the damage that other transactions meet in them.
+
+use crate::feature_level::LEVEL_10;
+use crate::plan::increments::current_copy;
+use crate::plan::replicas::health::means_damage;
+use crate::reply::Reply;
+use crate::state::State;
+use crate::state::replicas::holding_replica;
+use crate::tables::catalog::Volume;
+use crate::tables::replicas::CheckResult;
+use crate::tables::replicas::FileCheck;
+use crate::tables::replicas::Replica;
+use crate::tables::txn::Spec;
+use crate::tables::txn::Txn;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::PlacementId;
+use sdm_proto::ids::VolumeId;
+use sdm_proto::refusal::Refusal;
+
+pub(super) fn record(state: &mut State, volume: VolumeId, unix_ms: u64, result: CheckResult) {
+    if let Some(row) = state.volumes.get(&volume).cloned() {
+        let check = FileCheck { at_ms: state.meta.clock_ms, unix_ms, result };
+        state.put_volume(Volume { check: Some(Box::new(check)), ..row });
+    }
+}
+
+/// Records a check that a member has run outside a transaction. It is void if the disk has another placement by now.
+pub(in crate::apply) fn record_checks(
+    state: &mut State,
+    placement: PlacementId,
+    unix_ms: u64,
+    files: &[(VolumeId, CheckResult)],
+) -> Result<Reply, Refusal> {
+    state.refuse_suspended()?;
+    let Some(disk) = state.placements.get(&placement).and_then(|row| state.disks.get(&row.disk)).cloned() else {
+        return Ok(Reply::Done);
+    };
+    let Some(replica) = holding_replica(state, disk.id) else { return Ok(Reply::Done) };
+    let is_merged_in_place = replica.task.as_ref().is_some_and(|task| task.progress.in_place.is_some());
+    for (volume, result) in files.iter().filter(|(volume, _)| disk.volumes.contains(volume)) {
+        // A file that is merged in place has no digest, and changes while it is read.
+        let has_digest = state.volumes.get(volume).is_some_and(Volume::has_checksum);
+        if has_digest || !is_merged_in_place {
+            record(state, *volume, unix_ms, result.clone());
+        }
+    }
+    Ok(Reply::Done)
+}
+
+/// The files of a replica's disk that the transaction may have read.
+fn read_files<'s>(state: &'s State, txn: &Txn, disk: DiskId) -> Vec<&'s Volume> {
+    if let Spec::DeleteSnapshot { volume, .. } = txn.spec {
+        return state.seen_chain(disk, state.child_in_chain(disk, volume).map(|child| child.id));
+    }
+    let mut files = state.seen_chain(disk, txn.spec.describe().snapshot);
+    files.truncate(current_copy(txn).and_then(|copy| copy.sound_layers).unwrap_or(usize::MAX));
+    files
+}
+
+/// Marks the disk's files for verification if the transaction has met damage in one of them. Returns the marked files.
+pub(super) fn suspect(state: &mut State, txn: &Txn, disk: DiskId, refusal: &Refusal) -> Vec<VolumeId> {
+    if state.meta.feature_level < LEVEL_10 || !means_damage(refusal) || holding_replica(state, disk).is_none() {
+        return Vec::new();
+    }
+    let read = read_files(state, txn, disk);
+    let is_damaged =
+        |row: &&Volume| row.check.as_ref().is_some_and(|check| matches!(check.result, CheckResult::Damaged(_)));
+    // A file that is known to be damaged explains the failure.
+    if read.iter().any(is_damaged) {
+        return Vec::new();
+    }
+    let files: Vec<VolumeId> = read.iter().filter(|row| row.has_checksum()).map(|row| row.id).collect();
+    for volume in &files {
+        record(state, *volume, txn.began_unix_ms, CheckResult::Suspect(refusal.message.clone()));
+    }
+    files
+}
+
+/// Removes the checks of files that become those of ordinary disks.
+pub(super) fn forget(state: &mut State, replica: &Replica) {
+    let files = replica.targets().flat_map(|disk| state.chain(disk));
+    for row in files.filter(|row| row.check.is_some()).cloned().collect::<Vec<_>>() {
+        state.put_volume(Volume { check: None, ..row });
+    }
+}

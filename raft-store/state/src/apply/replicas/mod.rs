@@ -1,0 +1,28 @@
+//! Changes replicas.
+//!
+//! - `requests`: commits what users and the schedule ask for.
+//! - `tasks`: begins the transactions of a task, and records their outcomes.
+//! - `sources`: follows the disks that a replica copies.
+//! - `checks`: records the verifications of files, and the damage that readers meet.
+//! - `readers`: keeps merges and syncs from failing a reader.
+//! - `replaced`: keeps replaced files for mirrors, and damaged ones for the operator.
+//! - `level9`: the expiry of points below level 10.
+
+mod checks;
+mod level9;
+mod readers;
+mod replaced;
+mod requests;
+mod sources;
+mod tasks;
+
+pub(in crate::apply) use checks::record_checks;
+pub(in crate::apply) use readers::has_outdated_order;
+pub(in crate::apply) use readers::yield_to_reader;
+pub(in crate::apply) use replaced::placement_replaced;
+pub(in crate::apply) use requests::commit_change;
+pub(in crate::apply) use sources::disk_removed;
+pub(in crate::apply) use sources::distrust;
+pub(in crate::apply) use sources::distrust_volume;
+pub(in crate::apply) use tasks::advance;
+pub(in crate::apply) use tasks::step_ended;

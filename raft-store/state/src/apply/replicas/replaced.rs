@@ -1,0 +1,70 @@
+//! Delays the collection of a replica's old placements, whose files a mirror may be reading, and holds damaged ones.
+
+use crate::feature_level::LEVEL_10;
+use crate::state::State;
+use crate::state::replicas::holding_replica;
+use crate::state::replicas::put_replica;
+use crate::tables::garbage::Garbage;
+use crate::tables::garbage::Hold;
+use crate::tables::replicas::PointCopy;
+use crate::tables::replicas::Replica;
+use crate::tables::txn::Spec;
+use crate::tables::txn::Txn;
+use sdm_proto::ids::DiskId;
+use sdm_proto::token::Token;
+
+/// The old placements that one disk keeps. An hourly sync with a merge makes half as many in a day.
+const REPLACED_MAX: usize = 100;
+
+// Stored values, not messages: the state hash covers them.
+const HOLD_REASON: &str = "it has the points of a replica that need a damaged file";
+const HELD_BY: &str = "sdm";
+
+/// Call when a transaction has turned a disk's placement into this garbage.
+pub(in crate::apply) fn placement_replaced(state: &mut State, txn: &Txn, disk: DiskId, garbage: Token) {
+    let (Some(replica), Some(mut row)) = (holding_replica(state, disk), state.garbage.get(&garbage).cloned()) else {
+        return;
+    };
+    if state.meta.feature_level < LEVEL_10 {
+        return;
+    }
+    let mut replica = replica.clone();
+    let is_repair = |copy: &PointCopy| copy.target == Some(disk) && copy.sound_layers.is_some();
+    let is_short_of_space = replica.task.as_ref().is_some_and(|task| task.progress.is_short_of_space);
+    if matches!(&txn.spec, Spec::AddPoint { copies, .. } if copies.iter().any(is_repair)) {
+        // Most of the data in these points is intact, and a mirror may have a sound copy of the file.
+        let since_ms = state.meta.clock_ms;
+        row.held = Some(Hold { reason: HOLD_REASON.to_owned(), by: HELD_BY.to_owned(), txn: txn.id, since_ms });
+    } else if !row.place.location.is_block() && !is_short_of_space && !replica.is_removed {
+        row.due_ms = row.due_ms.saturating_add(replica.policy.keep_replaced_s() * 1000);
+    }
+    state.put_garbage(row);
+    for own in replica.disks.iter_mut().filter(|own| own.target == Some(disk)) {
+        own.replaced.retain(|id| state.garbage.contains(id));
+        own.replaced.push(garbage);
+        // Held garbage stays in the list, because the status reports it.
+        let is_held = |id: &Token| state.garbage.get(id).is_some_and(|row| row.held.is_some());
+        if own.replaced.len() > REPLACED_MAX {
+            let oldest = own.replaced.iter().position(|id| !is_held(id)).unwrap_or_default();
+            make_due(state, own.replaced.remove(oldest));
+        }
+    }
+    put_replica(state, replica);
+}
+
+/// Returns whether the collector can now delete the garbage.
+fn make_due(state: &mut State, id: Token) -> bool {
+    let Some(row) = state.garbage.get(&id).cloned() else { return false };
+    let is_held = row.held.is_some();
+    state.put_garbage(Garbage { due_ms: row.due_ms.min(state.meta.clock_ms), ..row });
+    !is_held
+}
+
+/// Lets the collector delete the replica's old placements. Returns whether that frees any.
+pub(super) fn release(state: &mut State, replica: &Replica) -> bool {
+    let mut frees_any = false;
+    for id in replica.disks.iter().flat_map(|disk| &disk.replaced) {
+        frees_any |= make_due(state, *id);
+    }
+    frees_any
+}

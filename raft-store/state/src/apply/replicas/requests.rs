@@ -1,0 +1,193 @@
+//! Commits the requests about replicas.
+
+use super::checks;
+use super::level9;
+use super::replaced;
+use super::sources;
+use crate::apply::ApplyContext;
+use crate::feature_level::LEVEL_10;
+use crate::plan::replicas::derived_name;
+use crate::plan::replicas::is_slot_due;
+use crate::state::State;
+use crate::state::replicas::put_replica;
+use crate::tables::replicas::Comparison;
+use crate::tables::replicas::Exclusion;
+use crate::tables::replicas::Expiry;
+use crate::tables::replicas::Method;
+use crate::tables::replicas::Point;
+use crate::tables::replicas::Policy;
+use crate::tables::replicas::PolicyChange;
+use crate::tables::replicas::Replica;
+use crate::tables::replicas::ReplicaChange;
+use crate::tables::replicas::Standing;
+use crate::tables::replicas::Task;
+use crate::tables::replicas::TaskProgress;
+use crate::tables::txn::Outcome;
+use crate::tables::txn::Phase;
+use crate::tables::txn::Spec;
+use crate::tables::txn::Txn;
+use sdm_proto::human::utc_text;
+use sdm_proto::ids::TxnId;
+use sdm_proto::names::Name;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use std::collections::BTreeSet;
+
+pub(in crate::apply) fn commit_change(
+    state: &mut State,
+    context: &mut ApplyContext,
+    txn: Txn,
+    name: &Name,
+    change: &ReplicaChange,
+) {
+    if let Some(mut replica) = state.replicas.get(name).cloned().or_else(|| new_replica(state, &txn, name, change)) {
+        let running = replica.task.as_ref().and_then(|task| task.step);
+        apply_change(state, &mut replica, new_task(&txn, running), &txn, change);
+        let is_removed = replica.is_removed;
+        put_replica(state, replica);
+        if let Some(step) = running.filter(|step| is_removed && is_obsolete(state, name, *step)) {
+            let refusal = Refusal::new(Class::Aborted, Reason::Aborted, format!("replica {name} is being removed"));
+            state.abort(context, step, refusal, true);
+        }
+    }
+    state.end(context, txn, Phase::Committed(Outcome::default()));
+}
+
+/// Whether a removal aborts the step. An aborted deletion of an anchor would only have to be repeated.
+fn is_obsolete(state: &State, name: &Name, step: TxnId) -> bool {
+    let (Some(replica), Some(txn)) = (state.replicas.get(name), state.txns.get(&step)) else { return false };
+    if let Spec::DeleteSnapshot { disk, in_place, .. } = txn.spec {
+        return !in_place && replica.disks.iter().all(|own| own.source != disk);
+    }
+    matches!(txn.spec, Spec::AddPoint { .. } | Spec::FlattenDisk { .. } | Spec::VerifyVolume { .. })
+}
+
+fn new_task(txn: &Txn, step: Option<TxnId>) -> Task {
+    Task {
+        id: txn.id,
+        initiator: txn.initiator.clone(),
+        point: None,
+        is_scheduled: false,
+        step,
+        repairs: false,
+        skipped: Vec::new(),
+        error: None,
+        cleanup_error: None,
+        lock_wait_ms: None,
+        progress: TaskProgress::default(),
+    }
+}
+
+fn apply_change(state: &mut State, replica: &mut Replica, task: Task, txn: &Txn, change: &ReplicaChange) {
+    match change {
+        ReplicaChange::Create { policy, local_s, .. } => set_policy(state, replica, policy, *local_s),
+        ReplicaChange::Set { policy, local_s, prune } => {
+            set_policy(state, replica, policy, *local_s);
+            if *prune {
+                start_prune(state, replica, task);
+            }
+        }
+        &ReplicaChange::Sync { compare, is_scheduled, local_s, lock_wait_ms } => {
+            if is_scheduled && is_slot_due(replica, local_s) {
+                (replica.scheduled_until_s, replica.failures) = (local_s, 0);
+            }
+            sources::resolve(state, replica, &[]);
+            let mut task = Task { is_scheduled, lock_wait_ms, ..task };
+            if replica.sources().next().is_some() {
+                task.point = new_point(state, replica, txn, local_s, compare);
+            } else {
+                let message = format!("replica {} has no source disk left", replica.name);
+                let hint = format!("sdm replica show {}", replica.name);
+                task.error = Some(Refusal::new(Class::NotFound, Reason::DiskNotFound, message).hint(hint));
+            }
+            replica.task = Some(task);
+        }
+        ReplicaChange::Promote | ReplicaChange::Delete => {
+            replaced::release(state, replica);
+            if *change == ReplicaChange::Promote {
+                checks::forget(state, replica);
+                for disk in &mut replica.disks {
+                    disk.target = None;
+                }
+                replica.points.clear();
+            }
+            (replica.is_removed, replica.task, replica.sync_error) = (true, Some(task), None);
+        }
+    }
+}
+
+fn set_policy(state: &State, replica: &mut Replica, change: &PolicyChange, local_s: u64) {
+    replica.policy = replica.policy.with(change);
+    if change.every_s.is_some() || change.at_s.is_some() || change.time_zone.is_some() {
+        replica.scheduled_until_s = local_s;
+    }
+    if change.changes_disks() {
+        sources::resolve(state, replica, &change.include);
+    }
+}
+
+fn start_prune(state: &mut State, replica: &mut Replica, mut task: Task) {
+    if state.meta.feature_level >= LEVEL_10 {
+        sources::record_point_disks(replica);
+        replaced::release(state, replica);
+        task.progress = TaskProgress { expiry: Expiry::Prune, is_short_of_space: true, ..TaskProgress::default() };
+    } else {
+        level9::expire_points(state, replica);
+    }
+    replica.task = Some(task);
+}
+
+fn new_point(state: &State, replica: &Replica, txn: &Txn, local_s: u64, compare: bool) -> Option<Point> {
+    let missing = replica.disks.iter().filter(|disk| disk.standing == Standing::Missing);
+    Some(Point {
+        name: point_name(state, replica, local_s)?,
+        sync: txn.id,
+        unix_ms: txn.began_unix_ms,
+        local_s,
+        method: if compare { Method::Comparison(Comparison::Requested) } else { Method::Increment },
+        disks: Vec::new(),
+        missing: missing.map(|disk| disk.name.clone()).collect(),
+    })
+}
+
+fn new_replica(state: &State, txn: &Txn, name: &Name, change: &ReplicaChange) -> Option<Replica> {
+    let ReplicaChange::Create { disks, vm, domain, policy, .. } = change else { return None };
+    let disks = disks.iter().filter(|id| !policy.exclude.contains(&Exclusion::Disk(**id)));
+    Some(Replica {
+        name: name.clone(),
+        created_by: txn.id,
+        created_unix_ms: txn.began_unix_ms,
+        domain: *domain,
+        vm: *vm,
+        disks: disks.map(|id| sources::new_disk(state, *id)).collect::<Option<_>>()?,
+        policy: Policy::default(),
+        points: Vec::new(),
+        task: None,
+        last_task: None,
+        scheduled_until_s: 0,
+        failures: 0,
+        ended_ms: 0,
+        doubt: None,
+        epoch: state.meta.epoch,
+        increments: 0,
+        compared_ms: 0,
+        merged_ms: state.meta.clock_ms,
+        diverged: false,
+        is_removed: false,
+        sync_error: None,
+    })
+}
+
+/// The local time, such as `2026-12-24-020000`, with a number if a snapshot has that name already.
+fn point_name(state: &State, replica: &Replica, local_s: u64) -> Option<Name> {
+    let time = utc_text(local_s.saturating_mul(1000)).replace('T', "-").replace([':', 'Z'], "");
+    let disks = replica.disks.iter().flat_map(|disk| disk.target.into_iter().chain([disk.source]));
+    let taken: BTreeSet<&Name> =
+        disks.flat_map(|disk| state.chain(disk)).filter_map(|row| Some(&row.snapshot.as_ref()?.name)).collect();
+    let numbered = (2..taken.len() + 2).map(|number| format!("{time}-{number}"));
+    let mut names = std::iter::once(time.clone()).chain(numbered).filter_map(|text| text.parse::<Name>().ok());
+    names.find(|name| {
+        !taken.contains(name) && derived_name(&replica.name, name).is_some_and(|anchor| !taken.contains(&anchor))
+    })
+}

@@ -1,0 +1,136 @@
+//! Follows the disks that a replica copies: which they are, and whether their anchors can be trusted.
+
+use crate::feature_level::LEVEL_10;
+use crate::plan::replicas::derived_name;
+use crate::replicas::coverage::vm_disks;
+use crate::state::State;
+use crate::state::replicas::holding_replica;
+use crate::state::replicas::put_replica;
+use crate::state::replicas::replicas_of;
+use crate::tables::catalog::Volume;
+use crate::tables::replicas::CHAIN_MAX;
+use crate::tables::replicas::Comparison;
+use crate::tables::replicas::DISKS_MAX;
+use crate::tables::replicas::Exclusion;
+use crate::tables::replicas::Replica;
+use crate::tables::replicas::ReplicaDisk;
+use crate::tables::replicas::Standing;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::VolumeId;
+use sdm_proto::names::Name;
+use sdm_proto::order::DiskProperties;
+
+/// The first volume that the disk has made itself. It has the format and the allocation of the disk without snapshots.
+pub(super) fn own_base(state: &State, disk: DiskId) -> Option<&Volume> {
+    state.chain(disk).find(|row| row.disk == disk)
+}
+
+pub(super) fn new_disk(state: &State, source: DiskId) -> Option<ReplicaDisk> {
+    Some(ReplicaDisk {
+        source,
+        name: state.disks.get(&source)?.name.clone(),
+        format: own_base(state, source)?.format,
+        target: None,
+        snapshots: Vec::new(),
+        pending: None,
+        standing: Standing::Source,
+        former_sources: Vec::new(),
+        properties: DiskProperties::default(),
+        replaced: Vec::new(),
+    })
+}
+
+/// Records the disks of the points from before level 10, which have all disks of the replica.
+pub(super) fn record_point_disks(replica: &mut Replica) {
+    let targets: Vec<DiskId> = replica.targets().collect();
+    for point in replica.points.iter_mut().filter(|point| point.disks.is_empty()) {
+        point.disks.clone_from(&targets);
+    }
+}
+
+/// Decides which disks the syncs copy from now on. The replica must have no running sync.
+pub(super) fn resolve(state: &State, replica: &mut Replica, included: &[Exclusion]) {
+    if state.meta.feature_level < LEVEL_10 {
+        return;
+    }
+    record_point_disks(replica);
+    let mut wanted = replica.vm.and_then(|vm| vm_disks(state, vm)).unwrap_or_else(|| {
+        let mut kept: Vec<DiskId> = Vec::new();
+        for disk in replica.disks.iter().filter(|disk| disk.standing != Standing::Dropped) {
+            kept.push(disk.source);
+        }
+        for item in included {
+            if let Exclusion::Disk(id) = item {
+                kept.push(*id);
+            }
+        }
+        kept
+    });
+    wanted.retain(|id| !replica.policy.excludes(*id));
+    for disk in &mut replica.disks {
+        disk.standing = match (wanted.contains(&disk.source), state.disks.contains(&disk.source)) {
+            (true, true) => Standing::Source,
+            (true, false) => Standing::Missing,
+            (false, _) => Standing::Dropped,
+        };
+    }
+    for id in wanted {
+        if replica.disks.iter().all(|disk| disk.source != id) {
+            add_source(state, replica, id);
+        }
+    }
+    for disk in &mut replica.disks {
+        if let Some((row, base)) = state.disks.get(&disk.source).zip(own_base(state, disk.source)) {
+            let (description, labels) = (row.description.clone(), row.labels.clone());
+            disk.properties = DiskProperties { description, labels, preallocated: base.preallocated };
+        }
+    }
+}
+
+fn add_source(state: &State, replica: &mut Replica, id: DiskId) {
+    let Some(new) = new_disk(state, id) else { return };
+    // A disk that replaces one of its name, as after a restore, continues that disk's points. It needs no full copy.
+    let is_replaced = |old: &&mut ReplicaDisk| old.name == new.name && old.standing != Standing::Source;
+    if let Some(old) = replica.disks.iter_mut().find(is_replaced) {
+        old.former_sources.insert(0, old.source);
+        old.former_sources.truncate(CHAIN_MAX as usize);
+        old.snapshots.clear();
+        (old.source, old.format, old.standing) = (id, new.format, Standing::Source);
+        return;
+    }
+    let is_free = |name: &Name| {
+        let target = derived_name(&replica.name, name);
+        replica.disks.iter().all(|disk| disk.name != *name)
+            && target.is_some_and(|name| state.disk_named(&name).is_none())
+    };
+    let names = [new.name.to_string(), format!("disk-{id}")];
+    let name = names.iter().filter_map(|text| text.parse::<Name>().ok()).find(is_free);
+    // A disk that gets no place is reported as left out.
+    if let Some(name) = name.filter(|_| replica.disks.len() < DISKS_MAX) {
+        replica.disks.push(ReplicaDisk { name, ..new });
+    }
+}
+
+/// Makes the next sync compare, because the data of this disk's snapshots may have changed outside sdm.
+pub(in crate::apply) fn distrust(state: &mut State, disk: DiskId) {
+    for replica in replicas_of(state, disk).cloned().collect::<Vec<_>>() {
+        put_replica(state, Replica { doubt: replica.doubt.or(Some(Comparison::ChangedOutside)), ..replica });
+    }
+}
+
+/// Like [`distrust`], for every disk that uses the volume.
+pub(in crate::apply) fn distrust_volume(state: &mut State, volume: VolumeId) {
+    let users: Vec<DiskId> = state.users_of(volume).take_while(|_| !state.replicas.is_empty()).collect();
+    users.into_iter().for_each(|disk| distrust(state, disk));
+}
+
+/// Call when a disk leaves the catalog. A source can return, from the trash or with its domain.
+pub(in crate::apply) fn disk_removed(state: &mut State, id: DiskId) {
+    distrust(state, id);
+    let Some(mut replica) = holding_replica(state, id).cloned() else { return };
+    replica.points.retain(|point| !point.disks.is_empty() && !point.disks.contains(&id));
+    for disk in replica.disks.iter_mut().filter(|disk| disk.target == Some(id)) {
+        disk.target = None;
+    }
+    put_replica(state, replica);
+}

@@ -1,0 +1,20 @@
+//! Derives from the state what a replica needs (docs/adr/0034).
+//!
+//! - `steps`: the next transaction of its task.
+//! - `coverage`: the disks that it should have, and those that it leaves out.
+//! - `manifest`: what its directories say about it.
+
+pub mod coverage;
+mod manifest;
+mod steps;
+
+pub use crate::plan::replicas::expiry;
+pub use crate::plan::replicas::health;
+pub use crate::plan::replicas::is_due;
+pub use crate::plan::replicas::known_replica;
+pub use crate::state::replicas::replicas_of;
+pub(crate) use manifest::manifest;
+pub use manifest::vm_at;
+pub use steps::awaits_collection;
+pub use steps::next_step;
+pub(crate) use steps::own_layer;

@@ -1,0 +1,162 @@
+//! Derives the next transaction of a replica's task.
+//!
+//! ```text
+//! sync     snapshot the sources ─▶ verify due files ─▶ add the point ─▶ delete old anchors ─▶ merge expired points
+//!                 └── failure ───────────────────────────────┴─────────────▲
+//! removal  delete the replica's disks, unless it was promoted ─▶ delete the anchors
+//! ```
+
+use crate::feature_level::LEVEL_10;
+use crate::plan::increments::base_of;
+use crate::plan::increments::layers_up_to;
+use crate::plan::replicas::derived_name;
+use crate::plan::replicas::expiry;
+use crate::plan::replicas::health;
+use crate::plan::replicas::locks::has_reader;
+use crate::runs::run_of_disk;
+use crate::state::State;
+use crate::tables::catalog::Volume;
+use crate::tables::garbage::Garbage;
+use crate::tables::replicas::Comparison;
+use crate::tables::replicas::Method;
+use crate::tables::replicas::Point;
+use crate::tables::replicas::PointCopy;
+use crate::tables::replicas::Replica;
+use crate::tables::replicas::ReplicaDisk;
+use crate::tables::replicas::Standing;
+use crate::tables::replicas::Task;
+use crate::tables::retention::DAY_S;
+use crate::tables::txn::Spec;
+use sdm_proto::failpoint;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::VolumeId;
+
+/// A sync compares after this many increments or this much time, because nothing else would notice a missed change.
+const INCREMENTS_MAX: u32 = 29;
+const COMPARISON_INTERVAL_MS: u64 = 30 * DAY_S * 1000;
+
+/// How long a task waits for the collection of a replaced placement.
+const COLLECTION_WAIT_MS: u64 = 60_000;
+
+/// The transaction that the task begins when it has none. `None` if the task is done.
+#[must_use]
+pub fn next_step(state: &State, replica: &Replica) -> Option<Spec> {
+    let task = replica.task.as_ref()?;
+    match &task.point {
+        Some(point) => snapshot_step(state, replica, point, task.repairs)
+            .or_else(|| health::verify_step(state, replica, task))
+            .or_else(|| copy_step(state, replica, point)),
+        None if replica.is_removed => removal_step(replica, task).or_else(|| anchor_step(state, replica, task)),
+        None => anchor_step(state, replica, task)
+            .or_else(|| health::verify_step(state, replica, task))
+            .or_else(|| expiry::merge_step(state, replica, task)),
+    }
+}
+
+/// Whether the next step should wait, because it needs the space of garbage that is being collected.
+#[must_use]
+pub fn awaits_collection(state: &State, replica: &Replica) -> bool {
+    let is_short_of_space = replica.task.as_ref().is_some_and(|task| task.progress.is_short_of_space);
+    let mut garbage = replica.disks.iter().flat_map(|disk| &disk.replaced).filter_map(|id| state.garbage.get(id));
+    let is_awaited = |row: &Garbage| row.held.is_none() && state.meta.clock_ms < row.due_ms + COLLECTION_WAIT_MS;
+    is_short_of_space && garbage.any(is_awaited)
+}
+
+/// Freezes the next disks that have the same writer.
+fn snapshot_step(state: &State, replica: &Replica, point: &Point, repairs: bool) -> Option<Spec> {
+    let writer = |disk: &DiskId| run_of_disk(state, *disk).map(|run| run.id);
+    let mut disks: Vec<DiskId> =
+        replica.sources().filter(|disk| disk.pending.is_none()).map(|disk| disk.source).collect();
+    let first = writer(disks.first()?);
+    disks.retain(|disk| writer(disk) == first);
+    if repairs && first.is_none() {
+        disks.truncate(1);
+    }
+    let name = derived_name(&replica.name, &point.name)?;
+    let description =
+        format!("The anchor of replica {}. Without it, the next sync reads the whole disk.", replica.name);
+    Some(match disks[..] {
+        [disk] => Spec::CreateSnapshot { disk, name, description },
+        _ => Spec::SnapshotDisks { disks, name, description, vm: None },
+    })
+}
+
+/// The source's snapshot whose data the newest point has, if the source still has it.
+fn anchor(state: &State, disk: &ReplicaDisk) -> Option<VolumeId> {
+    let newest = base_of(state, state.disks.get(&disk.target?)?)?.snapshot.as_ref()?;
+    if failpoint::skips("plant.base-by-name") {
+        let is_named =
+            |row: &&Volume| row.snapshot.as_ref().is_some_and(|own| own.name.as_str().ends_with(newest.name.as_str()));
+        return state.chain(disk.source).find(is_named)?.snapshot_id();
+    }
+    let origin = newest.origin?;
+    layers_up_to(state, disk.source, origin).map(|_| origin)
+}
+
+fn copy_step(state: &State, replica: &Replica, point: &Point) -> Option<Spec> {
+    let is_level_10 = state.meta.feature_level >= LEVEL_10;
+    let doubt = replica.doubt.or((replica.epoch != state.meta.epoch).then_some(Comparison::ClusterRestored));
+    let mut copies = Vec::new();
+    for disk in replica.sources() {
+        let sound_layers = if is_level_10 { disk.target.and_then(|id| health::first_damaged(state, id)) } else { None };
+        let is_trusted = doubt.is_none() && sound_layers.is_none();
+        copies.push(PointCopy {
+            source: disk.source,
+            snapshot: disk.pending?,
+            since: if is_trusted { anchor(state, disk) } else { None },
+            target: disk.target,
+            name: derived_name(&replica.name, &disk.name)?,
+            sound_layers,
+        });
+    }
+    // The first copy of a new disk needs no anchor.
+    let lacks_anchor = |copy: &PointCopy| copy.since.is_none() && (copy.target.is_some() || !is_level_10);
+    let is_periodic = replica.increments >= INCREMENTS_MAX
+        || state.meta.clock_ms.saturating_sub(replica.compared_ms) >= COMPARISON_INTERVAL_MS;
+    let method = if copies.iter().all(|copy| copy.target.is_none()) {
+        Method::Full
+    } else if copies.iter().any(|copy| copy.sound_layers.is_some()) {
+        Method::Comparison(Comparison::Repair)
+    } else if let Some(reason) = doubt {
+        Method::Comparison(reason)
+    } else if copies.iter().any(lacks_anchor) {
+        Method::Comparison(if replica.policy.anchor { Comparison::AnchorGone } else { Comparison::NoAnchor })
+    } else if is_periodic && point.method == Method::Increment {
+        Method::Comparison(Comparison::Periodic)
+    } else {
+        point.method
+    };
+    let point = Point { method, ..point.clone() };
+    Some(Spec::AddPoint { replica: replica.name.clone(), domain: replica.domain, point, copies })
+}
+
+/// The position of a snapshot that the replica has created, or of the layer that its aborted deletion has left.
+pub(crate) fn own_layer(state: &State, disk: DiskId, id: VolumeId) -> Option<usize> {
+    let frozen = state.disks.get(&disk)?.volumes.len().saturating_sub(1);
+    let is_remnant = |row: &Volume| row.id == id && row.overwritten && row.snapshot.is_none();
+    state.chain(disk).take(frozen).position(|row| row.snapshot_id() == Some(id) || is_remnant(row))
+}
+
+fn removal_step(replica: &Replica, task: &Task) -> Option<Spec> {
+    replica.targets().find(|disk| !task.skipped.contains(disk)).map(|disk| Spec::DeleteDisk { disk })
+}
+
+/// Deletes the newest of a source's old anchors.
+fn anchor_step(state: &State, replica: &Replica, task: &Task) -> Option<Spec> {
+    for disk in replica.disks.iter().filter(|disk| !task.skipped.contains(&disk.source)) {
+        if !replica.is_removed && has_reader(state, disk.source) {
+            continue;
+        }
+        let is_synced = !replica.is_removed && disk.standing != Standing::Dropped;
+        let keeps_anchor = is_synced && replica.policy.anchor && !task.progress.unanchored.contains(&disk.source);
+        let anchor = if keeps_anchor { anchor(state, disk) } else { None };
+        // Without a VM, deleting the lowest snapshot would rewrite the whole disk. That waits until the VM runs.
+        let lowest = usize::from(keeps_anchor && run_of_disk(state, disk.source).is_none());
+        let is_old =
+            |id: &&VolumeId| Some(**id) != anchor && own_layer(state, disk.source, **id).is_some_and(|at| at >= lowest);
+        if let Some(volume) = disk.snapshots.iter().rfind(is_old) {
+            return Some(Spec::DeleteSnapshot { disk: disk.source, volume: *volume, in_place: false });
+        }
+    }
+    None
+}
