@@ -10,6 +10,7 @@
 //! - `scsi_fencing`: that LUN fences a frozen host by SCSI reservations
 //! - `leases`, `leases_host`: faults on domains with sanlock; the hosts' daemons and their tools
 //! - `ownership`: workers of different users, with and without root squashing
+//! - `replicas`: backups of disks from one export to the other
 //! - `vms`: a running VM, with libvirt and QEMU nested in the hosts
 
 mod disk;
@@ -19,6 +20,7 @@ mod job;
 mod leases;
 mod leases_host;
 mod ownership;
+mod replicas;
 mod scsi_fencing;
 mod storage;
 mod thin_guests;
@@ -77,7 +79,9 @@ const SCENARIOS: &[Scenario] = &[
     Scenario { name: "leases-daemon-dies", group: Group::Leases, run: leases::daemon_dies },
     Scenario { name: "iscsi", group: Group::Iscsi, run: iscsi::run },
     Scenario { name: "ownership", group: Group::Nfs, run: ownership::run },
+    Scenario { name: "replicas", group: Group::Nfs, run: replicas::run },
     Scenario { name: "vm-backup-and-move", group: Group::Vms, run: vms::backup_and_move },
+    Scenario { name: "vm-server-stops", group: Group::Vms, run: vms::server_stops },
     Scenario { name: "vm-host-loses-power", group: Group::Vms, run: vms::host_loses_power },
     Scenario { name: "thin-guests", group: Group::Iscsi, run: thin_guests::run },
     Scenario { name: "scsi-fencing", group: Group::Iscsi, run: scsi_fencing::run },

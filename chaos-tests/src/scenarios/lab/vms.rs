@@ -42,6 +42,21 @@ pub fn backup_and_move(lab: &mut Lab) -> Result<()> {
     DOMAINS.into_iter().try_for_each(|domain| check_storage(lab, domain))
 }
 
+/// The mount returns errors while the server is down, so QEMU pauses the guest. No operator resumes it.
+pub fn server_stops(lab: &mut Lab) -> Result<()> {
+    lab.start_libvirt(&[A], "")?;
+    start_on_both_versions_as(lab, User::Root)?;
+    let vm = Vm::create(lab, DOMAINS[0])?;
+    vm.start(lab, A)?;
+    lab.stop_server()?;
+    lab.wait_until("the guest has paused", || Ok(lab.sdm("vm list")?["items"][0]["state_reason"] == "io-error"))?;
+    lab.step("the guest has paused, and the server starts");
+    lab.start_server()?;
+    vm.wait_for_writes(lab)?;
+    lab.step("the guest writes again");
+    vm.kill_and_verify(lab, A)
+}
+
 /// The VM can start on the other host once sanlock has fenced its own, and not before.
 pub fn host_loses_power(lab: &mut Lab) -> Result<()> {
     let domain = DOMAINS[0];
