@@ -234,7 +234,10 @@ async fn repair_survives_a_power_cut_at_every_call() {
     let check = async |storage: &SimulatedStorage, is_done: bool| {
         let luns = Luns::open(storage, &root).await.expect("the domain stays usable");
         assert!(records(&luns, 0)[0].read().unwrap().starts_with(b"record"));
-        if is_done {
+        let probed = done(execute(storage, Order::ProbeDomain(root.clone())).await);
+        let is_reported = matches!(probed, Done::DomainProbed(report) if !report.lun_faults.is_empty());
+        assert!(!(is_done && is_reported));
+        if !is_reported {
             // This needs both labels and LVM's text.
             layout_after(storage, extend(A, &[])).await;
         }

@@ -177,6 +177,24 @@ fn damage_that_a_merge_meets_is_located_and_stops_the_expiry() {
 }
 
 #[test]
+fn damage_also_stops_the_expiry_of_the_sound_points_beneath_it() {
+    let mut scene = Scene::with_points(5);
+    scene.keep("2", false);
+    let file = scene.file(1, 4);
+    scene.sync_with(with_damage(file));
+    assert_eq!((scene.points(), scene.newest_sound()), (vec![1, 2, 3, 4, 5, 6], Some(4)));
+}
+
+#[test]
+fn a_prune_of_a_damaged_replica_keeps_its_newest_sound_point() {
+    let mut scene = Scene::with_points(3);
+    let file = scene.record_damage(0, 2);
+    scene.keep("1", true);
+    run_task(&mut scene.world, with_damage(file));
+    assert_eq!((scene.points(), scene.newest_sound()), (vec![2, 3], Some(2)));
+}
+
+#[test]
 fn a_failed_restore_marks_the_replica_until_its_files_are_verified() {
     let mut scene = Scene::with_points(2);
     let restore = scene.begin_reading(scene.target(0), 1);
