@@ -231,6 +231,19 @@ fn a_prune_merges_in_place_if_a_copy_does_not_fit() {
 }
 
 #[test]
+fn a_sync_whose_merge_does_not_fit_recommends_a_prune() {
+    let mut scene = Scene::with_points(3);
+    scene.keep("1", false);
+    let targets = [scene.target(0), scene.target(1)];
+    scene.sync_with(|spec, _| match spec {
+        Spec::DeleteSnapshot { disk, .. } if targets.contains(disk) => refuse(Reason::NoSpace),
+        _ => None,
+    });
+    let error = replica(&scene.world).last_task.as_ref().unwrap().cleanup_error.as_ref().unwrap();
+    assert!(error.hint.ends_with("sdm replica set r --prune"), "{error:?}");
+}
+
+#[test]
 fn a_held_point_neither_expires_nor_is_deleted_with_its_replica() {
     let mut scene = Scene::with_points(3);
     let hold = vec![replica(&scene.world).points[1].name.clone()];

@@ -108,7 +108,8 @@ fn a_prune_frees_a_domain_that_has_no_space_for_a_merged_copy() {
     site.done(&format!("replica restore r --dir {} --to fast", text_of(&site.done("replica show r"), "directory")));
     site.assert_holds("a-restored", "4 0 4M");
     site.assert_holds("a-restored", "1 4M 8M");
-    site.sync();
+    // The point fits, but the merge after it may not.
+    site.done("replica sync r");
     site.assert_holds("r.a", "5 0 4M");
     site.done(&format!("replica verify r --dir {}", text(&mount)));
 }

@@ -134,6 +134,12 @@ pub fn replay(release: &str, sdm: &Sdm, name: &str, comparison: Comparison) {
         if let Some(backup) = recorded.pointer_mut("/output/newest_backup") {
             *backup = Value::Null;
         }
+        // In every release, the answer can precede the worker's first report of the new domain's ownership.
+        if text_of(&recorded, "command").starts_with("domain create")
+            && let Some(ownership) = recorded.pointer_mut("/output/domain/ownership")
+        {
+            *ownership = Value::Null;
+        }
         let is_transfer =
             ["disk import", "disk export"].iter().any(|verb| text_of(&recorded, "command").starts_with(verb));
         if comparison == Comparison::NewObjects && !is_transfer {

@@ -342,8 +342,21 @@ fn merge_ended(state: &mut State, replica: &mut Replica, task: &mut Task, txn: &
     // A hold or a longer retention has stopped the merge.
     let is_withdrawn = refusal.reason == Reason::ReplicaReadOnly;
     if !refusal.is_any(&PUT_OFF) && !is_withdrawn {
-        task.cleanup_error.get_or_insert_with(|| refusal.clone());
+        let error = with_merge_hint(replica, task.progress.expiry, refusal.clone());
+        task.cleanup_error.get_or_insert(error);
     }
+}
+
+/// Replaces the hint of a merge that lacks space, because an operator cannot delete a replica's snapshots.
+fn with_merge_hint(replica: &Replica, expiry: Expiry, refusal: Refusal) -> Refusal {
+    if refusal.reason != Reason::NoSpace {
+        return refusal;
+    }
+    let prune = format!("sdm replica set {} --prune", replica.name);
+    refusal.hint(match expiry {
+        Expiry::Prune => format!("add space to the domain, and then merge again: {prune}"),
+        Expiry::Off | Expiry::AfterSync => format!("add space to the domain, or merge in place: {prune}"),
+    })
 }
 
 /// The source on which QEMU's commit between two anchors has not started for lack of space. That job writes trimmed
