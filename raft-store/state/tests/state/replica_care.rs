@@ -240,7 +240,7 @@ fn a_sync_whose_merge_does_not_fit_recommends_a_prune() {
         _ => None,
     });
     let error = replica(&scene.world).last_task.as_ref().unwrap().cleanup_error.as_ref().unwrap();
-    assert!(error.hint.ends_with("sdm replica set r --prune"), "{error:?}");
+    assert!(error.hint.as_str().ends_with("sdm replica set r --prune"), "{error:?}");
 }
 
 #[test]

@@ -112,6 +112,12 @@ fn a_guest_resumes_when_its_storage_works_again() {
     // This also fails the writes through descriptors that are open.
     ioctl_setflags(&volume, flags | IFlags::IMMUTABLE).expect("it is immutable");
     rig.await_shown(&vm, "paused", Some("io-error"));
+    // libvirt loses the reason of a pause whose error follows another one within a second.
+    let host = rig.host(HOST_1);
+    crate::host::until("libvirt has lost the reason", || {
+        let state = host.virsh(&["domstate", "--reason", "web"]);
+        if state.contains("unknown") { Ok(()) } else { Err(format!("{:?}", host.try_virsh(&["resume", "web"]))) }
+    });
     ioctl_setflags(&volume, flags).expect("it is writable");
     vm.await_writes(3);
     rig.verify(&[&vm]);

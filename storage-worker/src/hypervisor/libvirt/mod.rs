@@ -52,6 +52,7 @@ const RUNNING: u32 = 1;
 const PAUSED: u32 = 3;
 const SHUTTING_DOWN: u32 = 4;
 const SHUT_OFF: u32 = 5;
+const BY_UNKNOWN: u32 = 0;
 const BY_USER: u32 = 1;
 const BY_IO_ERROR: u32 = 5;
 /// A migration, a save, a dump, a shutdown, a snapshot, a start and a post-copy migration.
@@ -176,6 +177,22 @@ impl Libvirt {
         };
         Err(self.state(vm).await.err().filter(|error| *error == HypervisorError::NotRunning).unwrap_or(refusal))
     }
+
+    /// The VM's state and its reason. QEMU delays an error's event that follows another one within a second, and libvirt
+    /// then never learns the reason of the pause. The disks still show that error, until the guest resumes.
+    async fn state_and_reason(&self, vm: Uuid) -> Result<(u32, u32), HypervisorError> {
+        let arguments = Arguments::of(vm).u32(0);
+        let found = self.ask(Procedure::GetState, arguments, |reply| Ok((reply.u32()?, reply.u32()?))).await?;
+        if found != (PAUSED, BY_UNKNOWN) {
+            return Ok(found);
+        }
+        let arguments = Arguments::of(vm).u32(DISK_ERRORS_MAX).u32(0);
+        match self.ask(Procedure::GetDiskErrors, arguments, |reply| reply.u32()).await {
+            Ok(count) if count > 0 => Ok((PAUSED, BY_IO_ERROR)),
+            Ok(_) | Err(HypervisorError::Refused { .. }) => Ok(found),
+            Err(error) => Err(error),
+        }
+    }
 }
 
 type Decode<T> = fn(&mut Values<'_>) -> io::Result<T>;
@@ -188,14 +205,14 @@ async fn within<T>(limit: Duration, work: impl Future<Output = T>) -> Result<T, 
 }
 
 /// `None` for a VM that is shut off.
-fn decode_state(reply: &mut Values<'_>) -> io::Result<Option<VmState>> {
-    Ok(match (reply.u32()?, reply.u32()?) {
+fn vm_state(state_and_reason: (u32, u32)) -> Option<VmState> {
+    match state_and_reason {
         (SHUT_OFF, _) => None,
         (RUNNING | SHUTTING_DOWN, _) => Some(VmState::Running),
         (PAUSED, BY_USER) => Some(VmState::Suspended),
         (PAUSED, BY_IO_ERROR) => Some(VmState::IoError),
         _ => Some(VmState::Paused),
-    })
+    }
 }
 
 fn decode_disk_errors(reply: &mut Values<'_>) -> io::Result<Pause> {
@@ -236,9 +253,7 @@ impl Hypervisor for Libvirt {
 
     fn pause(&self, vm: Uuid) -> Answer<'_, Option<Pause>> {
         Box::pin(async move {
-            let state =
-                self.ask(Procedure::GetState, Arguments::of(vm).u32(0), |reply| Ok((reply.u32()?, reply.u32()?)));
-            Ok(match state.await? {
+            Ok(match self.state_and_reason(vm).await? {
                 (PAUSED, BY_USER) => Some(Pause::Suspended),
                 (PAUSED, BY_IO_ERROR) => {
                     let arguments = Arguments::of(vm).u32(DISK_ERRORS_MAX).u32(0);
@@ -260,10 +275,7 @@ impl Hypervisor for Libvirt {
     }
 
     fn state(&self, vm: Uuid) -> Answer<'_, VmState> {
-        Box::pin(async move {
-            let state = self.ask(Procedure::GetState, Arguments::of(vm).u32(0), decode_state).await?;
-            state.ok_or(HypervisorError::NotRunning)
-        })
+        Box::pin(async move { vm_state(self.state_and_reason(vm).await?).ok_or(HypervisorError::NotRunning) })
     }
 
     fn block_job(&self, vm: Uuid, device: String) -> Answer<'_, Option<BlockJob>> {
