@@ -235,8 +235,15 @@ async fn lease_files(shared: &Shared, listed: &[v1::Disk]) {
     };
     for volume in listed.iter().filter(|disk| !shared.plan.is_block(&disk.domain)).flat_map(|disk| &disk.volumes) {
         let lease = v1::Volume { path: format!("{}.lease", volume.path), ..Default::default() };
+        // A file beside a replica's manifest can have a stable name, which is one more link without a lease.
+        let path = std::path::Path::new(&volume.path).with_file_name(sdm_proto::order::MANIFEST_FILE);
+        let manifest = v1::Volume { path: path.display().to_string(), ..Default::default() };
+        let may_have_stable_name = stat(&manifest).await.is_ok();
         match (stat(volume).await, stat(&lease).await) {
-            (Ok(file), Ok(lease)) if lease.bytes > 0 && lease.links == file.links => {
+            (Ok(file), Ok(lease))
+                if lease.bytes > 0
+                    && (file.links == lease.links || (may_have_stable_name && file.links == lease.links + 1)) =>
+            {
                 shared.coverage().add("lease-files-shared", u64::from(lease.links > 1));
             }
             found => shared.violated(Guarantee::Kept, format!("{} does not match its volume: {found:?}", lease.path)),
