@@ -4,6 +4,7 @@
 use crate::block::LayoutResult;
 use crate::block::WantedExtents;
 use crate::guests::SealedVolume;
+use crate::ids::DiskId;
 use crate::ids::VolumeId;
 use crate::ovirt::ImagePage;
 use crate::refusal::Refusal;
@@ -112,6 +113,17 @@ pub struct LiveResult {
     /// The device that has a plugged disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub device: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub switched: Option<SwitchedLeaves>,
+}
+
+/// What the switch after the active commits of several disks has done.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SwitchedLeaves {
+    /// The disks to which the new chain applies. They are all disks if the outcome is `Applied`.
+    pub disks: Vec<DiskId>,
+    /// The guest did not run between the pivots and the snapshot, so the old leaves have all of its changes.
+    pub has_no_gap: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

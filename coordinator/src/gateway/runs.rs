@@ -212,6 +212,7 @@ pub(super) fn link(link: &runs::Link) -> v1::DiskLink {
         path: link.path.clone(),
         disk_id: link.disk.to_string(),
         placement_id: link.placement.to_string(),
+        volume_placements: link.volume_placements.iter().map(|(id, at)| (id.to_string(), at.to_string())).collect(),
     }
 }
 

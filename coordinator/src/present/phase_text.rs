@@ -130,6 +130,7 @@ fn attempted(state: &State, txn: &Txn, attempt: &Attempt) -> String {
         Spec::Noop { .. } => format!("waiting for a report from worker {worker}"),
         Spec::ResizeDisk { .. } => format!("resizing on worker {worker}"),
         Spec::SnapshotDisks { .. }
+        | Spec::RenewAnchors { .. }
         | Spec::RevertVm { .. }
         | Spec::CreateSnapshot { .. }
         | Spec::RevertSnapshot { .. } => {

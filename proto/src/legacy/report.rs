@@ -121,6 +121,7 @@ fn read_live(result: v1::LiveResult, volumes: Vec<VolumeResult>, bytes: u64) -> 
     };
     LiveResult {
         device: None,
+        switched: None,
         outcome,
         untouched: result.untouched,
         volumes,

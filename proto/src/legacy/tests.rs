@@ -339,6 +339,7 @@ fn every_report_survives_both_encodings() {
             outcome,
             device: None,
             untouched: true,
+            switched: None,
             volumes,
             bytes: 5,
             frozen: false,

@@ -249,7 +249,11 @@ fn live(order: &LiveOrder) -> Option<v1::LiveOrder> {
         LiveAction::Plug => Action::Plug,
         LiveAction::Unplug => Action::Unplug,
         LiveAction::Stop => Action::Stop,
-        LiveAction::Insert | LiveAction::Resume | LiveAction::Recover => return None,
+        LiveAction::Insert
+        | LiveAction::Resume
+        | LiveAction::Recover
+        | LiveAction::CommitLeaves
+        | LiveAction::SwitchLeaves => return None,
     };
     let recorded = |(volume, checksums): &(Uuid, Checksums)| {
         let [blake3, digest] = checksums.to_wire();

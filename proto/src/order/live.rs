@@ -59,6 +59,10 @@ pub enum LiveAction {
     Commit,
     /// Suspends, pivots a ready job, writes the mark and resumes.
     Switch,
+    /// Commits each disk's leaf into its parent, until all jobs are ready.
+    CommitLeaves,
+    /// Suspends, pivots those jobs, writes their marks, makes the new leaves active and resumes.
+    SwitchLeaves,
     /// Only confirms that the host's links have moved.
     Relink,
     Plug,
@@ -77,7 +81,7 @@ pub enum LiveAction {
 impl LiveAction {
     /// Whether QEMU copies data, at the pace of the order.
     pub fn is_block_job(self) -> bool {
-        matches!(self, Self::Mirror | Self::Pull | Self::Commit)
+        matches!(self, Self::Mirror | Self::Pull | Self::Commit | Self::CommitLeaves)
     }
 }
 

@@ -140,7 +140,7 @@ pub(crate) fn used_volumes(state: &State, id: DiskId) -> Vec<UsedVolume<'_>> {
         && let Some(blueprint) = plan::live::blueprint(state, txn, &built.marker)
     {
         chains.push((built.placement, blueprint.layers.into_iter().map(|layer| layer.volume).collect()));
-        if let Some(merge) = Merge::of(state, txn) {
+        if let Some(merge) = Merge::on_disk(state, txn, id) {
             let target = merge.source_and_target().1;
             committed.extend([target].into_iter().chain(merge.rebased()).map(|row| row.id));
             incoming = Some(of_merge(state, disk, &merge));

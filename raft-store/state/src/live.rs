@@ -6,11 +6,14 @@ use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
+use crate::tables::txn::live::Operation;
 use crate::tables::txn::live::Stage;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::ids::VolumeId;
+use std::collections::BTreeMap;
 
 /// Whether the request would act on a running VM if it began now.
 #[must_use]
@@ -35,11 +38,29 @@ pub fn linked_placements(state: &State, disk: &Disk) -> Vec<(DomainId, Placement
     let new = built.map(|built| (built.domain, built.placement));
     match txn.and_then(Txn::live_stage) {
         Some(Stage::Snapshot | Stage::Relink) => new.into_iter().collect(),
+        Some(Stage::Rollback) if txn.and_then(Txn::live).is_some_and(|live| live.has_switched(disk.id)) => {
+            new.into_iter().collect()
+        }
         Some(Stage::Mirror | Stage::Switch) if old.map(|old| old.0) != new.map(|new| new.0) => {
             old.into_iter().chain(new).collect()
         }
         _ => old.into_iter().collect(),
     }
+}
+
+/// The placement of each volume, while QEMU has an old leaf open and opens a new one. No placement has both, so the
+/// stable path must combine two. Empty at any other time.
+#[must_use]
+pub fn volume_placements(state: &State, disk: &Disk) -> BTreeMap<VolumeId, PlacementId> {
+    let mut placements = BTreeMap::new();
+    let Some(txn) = txn_of_disk(state, disk.id) else { return placements };
+    if txn.live().is_some_and(|live| live.operation == Operation::SnapshotByCommit && live.stage == Stage::Switch) {
+        for built in txn.built.iter().filter(|built| built.marker.disk == Some(disk.id)) {
+            placements.extend(built.marker.volumes.iter().map(|volume| (*volume, built.placement)));
+        }
+        placements.extend(disk.volumes.iter().map(|volume| (*volume, disk.placement)));
+    }
+    placements
 }
 
 /// How an operator ends a stage that gets no usable result. `None` unless the transaction needs a result.

@@ -25,6 +25,7 @@ use crate::settings::setting;
 use crate::statistics::median;
 use serde_json::Value;
 use std::fs::File;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::path::PathBuf;
 use std::time::Instant;
@@ -32,6 +33,8 @@ use std::time::Instant;
 /// What changes before a timed increment, and between two of the points that are restored.
 const INCREMENT_MIB: u64 = 64;
 const POINT_MIB: u64 = 8;
+
+const BACKEND: &str = "/machine/peripheral/virtio-disk0/virtio-backend";
 
 /// An idle guest with an sdm disk, and its twin with a plain file. Both are qcow2.
 struct Bench {
@@ -68,10 +71,8 @@ impl Bench {
     /// Overwrites extents of 1 MiB that are spread evenly over the data. Each generation has other ones.
     fn change(&self, vm: &Vm, mib: u64, generation: u64) {
         let step = self.data_mib / mib;
-        let qemu_io = |command: String| {
-            let backend = "/machine/peripheral/virtio-disk0/virtio-backend";
-            format!("qemu-monitor-command --hmp {} 'qemu-io -d {backend} \"{command}\"'", vm.name())
-        };
+        let qemu_io =
+            |command: String| format!("qemu-monitor-command --hmp {} 'qemu-io -d {BACKEND} \"{command}\"'", vm.name());
         let write = |number| {
             format!("write -q -P {} {}M 1M", 1 + generation % 255, GUEST_MIB + number * step + generation % step)
         };
@@ -145,8 +146,28 @@ impl Bench {
         }
         report(&format!("full backup of {} MiB, against virsh", self.data_mib), "ms", 0.8, full);
         report(&format!("increment of {INCREMENT_MIB} MiB until it is durable, against virsh"), "ms", 1.0, increment);
-        report("the same with the deletion of the old anchor", "ms", 1.0, whole);
+        report("the same for the whole sync", "ms", 1.0, whole);
         report("stored by an increment, against changed", "KiB", 1.05, stored);
+    }
+
+    /// The guest trims all of its data but the first MiB.
+    fn trim(&self) {
+        let source_kib = || {
+            self.sdm("gc run");
+            let disk = self.sdm("disk show root");
+            let files = disk["volumes"].as_array().expect("a list").iter().map(|volume| text_of(volume, "path"));
+            files.map(|path| std::fs::metadata(path).expect("a volume").blocks() / 2).sum::<u64>()
+        };
+        self.sdm(&format!("replica create trim --disks root --to {DOMAIN_2}"));
+        self.sync("trim");
+        let before_kib = source_kib();
+        let line = format!("qemu-io -d {BACKEND} \"discard {}M {}M\"", GUEST_MIB + 1, self.data_mib - 1);
+        self.rig.host(HOST_1).virsh(&["qemu-monitor-command", "--hmp", "ours", &line]);
+        let (_, ms, _) = self.sync("trim");
+        println!(
+            "| source after a trim and a sync of {ms:.0} ms, against before | {} KiB | {before_kib} KiB | | no growth |",
+            source_kib()
+        );
     }
 
     fn restores(&self, points: u64) {
@@ -196,7 +217,7 @@ impl Bench {
             let (durable, whole) =
                 (0..rounds).map(|_| self.sync("large")).map(|(durable, whole, _)| (durable, whole)).unzip();
             let [durable, whole] = [durable, whole].map(median);
-            println!("| idle 16 TiB disk, {state} | {durable:.0} ms, with the cleanup {whole:.0} ms | | | 1000 ms |");
+            println!("| idle 16 TiB disk, {state} | {durable:.0} ms, with the cleanup {whole:.0} ms | | | 2000 ms |");
         };
         self.sync("large");
         measure("stopped", self.rounds);
@@ -207,8 +228,7 @@ impl Bench {
         let (host, vm) = (self.rig.host(HOST_1), self.rig.vm("large", &["large"]));
         host.start_vm(&vm);
         host.make_idle(&vm);
-        // QEMU takes minutes to commit a disk of this size.
-        measure("running", 1);
+        measure("running", self.rounds);
     }
 }
 
@@ -237,5 +257,6 @@ pub fn run() {
     println!("| operation | sdm | peer | median ratio | target |\n|---|---|---|---|---|");
     bench.backups();
     bench.restores(setting("SDM_BENCH_POINTS", 30));
+    bench.trim();
     bench.idle_syncs();
 }

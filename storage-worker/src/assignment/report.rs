@@ -75,7 +75,7 @@ fn done_of(order: &Order, done: order::Done) -> Report {
             let bytes = report.volumes.iter().fold(0, |sum: u64, volume| sum.saturating_add(volume.file_bytes));
             Report::Done { volumes: results(&report.volumes), bytes }
         }
-        order::Done::Live(order::LiveReport { outcome, untouched, frozen, note, device, bytes, volumes }) => {
+        order::Done::Live(order::LiveReport { outcome, untouched, frozen, note, device, bytes, volumes, switched }) => {
             let outcome = match outcome {
                 order::LiveOutcome::Applied => LiveOutcome::Applied,
                 order::LiveOutcome::Ready => LiveOutcome::Ready,
@@ -83,7 +83,7 @@ fn done_of(order: &Order, done: order::Done) -> Report {
                 order::LiveOutcome::Unknown(cause) => LiveOutcome::Unknown(refusal_by_storage(cause)),
             };
             let (volumes, note) = (results(&volumes), note.into());
-            Report::Live(Box::new(LiveResult { outcome, untouched, volumes, bytes, frozen, note, device }))
+            Report::Live(Box::new(LiveResult { outcome, untouched, volumes, bytes, frozen, note, device, switched }))
         }
         order::Done::Deleted(report) => Report::Done { volumes: Vec::new(), bytes: report.freed_bytes },
         order::Done::CatalogRead(json, findings) if !json.is_empty() => Report::Catalog(CatalogText { json, findings }),

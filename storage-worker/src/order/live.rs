@@ -2,6 +2,7 @@
 
 use super::Refusal;
 use super::VolumeReport;
+use sdm_proto::report::SwitchedLeaves;
 use serde::Deserialize;
 use serde::Serialize;
 
@@ -32,6 +33,7 @@ pub struct LiveReport {
     pub bytes: u64,
     /// The measured sizes of the chains that now apply. A volume that cannot be read is omitted.
     pub volumes: Vec<VolumeReport>,
+    pub switched: Option<SwitchedLeaves>,
 }
 
 impl From<LiveOutcome> for LiveReport {
@@ -44,6 +46,7 @@ impl From<LiveOutcome> for LiveReport {
             device: None,
             bytes: 0,
             volumes: Vec::new(),
+            switched: None,
         }
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! <domain>/<disk>       a link to the disk's placement; QEMU's user must be able to follow it
+//! combined/<disk>       links to the files of two placements; the disk's link leads here while QEMU needs both
 //! worker.lock           held by the worker that owns the directory
 //! worker.sock           the socket for libvirt's hook
 //! notes/<vm>.<kind>     notes, and each VM's lock
@@ -23,6 +24,7 @@ use crate::hypervisor::paths;
 use crate::mapper::Device;
 use crate::mapper::FORMER_NODES;
 use crate::mapper::Request;
+use sdm_proto::guests::LEASE_SUFFIX;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -42,6 +44,8 @@ use std::path::PathBuf;
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
+const COMBINED: &str = "combined";
+
 #[derive(Debug, Clone)]
 pub struct DiskRunDir {
     root: PathBuf,
@@ -56,6 +60,10 @@ impl Default for DiskRunDir {
 impl DiskRunDir {
     fn link_path(&self, name: LinkName) -> PathBuf {
         self.root.join(format!("{}/{}", name.domain, name.disk))
+    }
+
+    fn combined_path(&self, name: LinkName) -> PathBuf {
+        self.root.join(format!("{COMBINED}/{}", name.disk))
     }
 
     fn notes(&self) -> PathBuf {
@@ -85,8 +93,9 @@ impl RunDir for DiskRunDir {
     fn link(&self, name: LinkName) -> io::Result<Option<LinkTarget>> {
         Ok(if_present(fs::read_link(self.link_path(name)))?.and_then(|directory| {
             let placement = directory.file_name()?.to_str()?.parse().ok()?;
-            let target = LinkTarget { path: directory.ancestors().nth(3)?.to_owned(), placement };
-            (directory_of(name, &target) == directory).then_some(target)
+            let path = directory.ancestors().nth(3)?.to_owned();
+            let target = LinkTarget { path, placement, volume_placements: BTreeMap::new() };
+            (directory_of(name, &target.path, placement) == directory).then_some(target)
         }))
     }
 
@@ -175,43 +184,73 @@ impl Links for DiskLinks {
     }
 
     fn set(&self, name: LinkName, target: &LinkTarget) -> io::Result<()> {
-        create_directory(&self.directory.root.join(name.domain.to_string()), 0o755)?;
-        let temporary = self.directory.notes().join("link.new");
-        if_present(fs::remove_file(&temporary))?;
-        std::os::unix::fs::symlink(directory_of(name, target), &temporary)?;
-        fs::rename(temporary, self.directory.link_path(name))
+        let combined = self.directory.combined_path(name);
+        if target.volume_placements.is_empty() {
+            self.replace_link(name, &directory_of(name, &target.path, target.placement))?;
+            return remove_directory_of_links(&combined);
+        }
+        let mut entries = BTreeMap::new();
+        for (volume, placement) in &target.volume_placements {
+            for file in [volume.to_string(), format!("{volume}{LEASE_SUFFIX}")] {
+                entries.insert(file.clone(), directory_of(name, &target.path, *placement).join(file));
+            }
+        }
+        create_directory(&self.directory.root.join(COMBINED), 0o755)?;
+        set_entries(&combined, &entries)?;
+        self.replace_link(name, &combined)
     }
 
     fn set_volumes(&self, name: LinkName, entries: &BTreeMap<String, PathBuf>) -> io::Result<()> {
-        let directory = self.directory.link_path(name);
         create_directory(&self.directory.root.join(name.domain.to_string()), 0o755)?;
-        create_directory(&directory, 0o755)?;
-        let mut missing = entries.clone();
-        for entry in fs::read_dir(&directory)? {
-            let (entry, path) = entry.map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path()))?;
-            match fs::read_link(&path) {
-                Ok(target) if entries.get(&entry).is_some_and(|wanted| is_same_device(&target, wanted)) => {
-                    _ = missing.remove(&entry)
-                }
-                Ok(_) => fs::remove_file(path)?,
-                // Another program's file, such as an overlay.
-                Err(_) => {}
-            }
-        }
-        missing.into_iter().try_for_each(|(entry, target)| std::os::unix::fs::symlink(target, directory.join(entry)))
+        set_entries(&self.directory.link_path(name), entries)
     }
 
     fn remove(&self, name: LinkName) -> io::Result<()> {
         let path = self.directory.link_path(name);
-        if fs::symlink_metadata(&path).is_ok_and(|found| found.is_dir()) {
-            self.set_volumes(name, &BTreeMap::new())?;
-            fs::remove_dir(&path)?;
-        }
+        remove_directory_of_links(&path)?;
         if_present(fs::remove_file(path))?;
+        remove_directory_of_links(&self.directory.combined_path(name))?;
         // This fails while the domain has other links.
         let _ = fs::remove_dir(self.directory.root.join(name.domain.to_string()));
         Ok(())
     }
+}
+
+impl DiskLinks {
+    fn replace_link(&self, name: LinkName, directory: &Path) -> io::Result<()> {
+        create_directory(&self.directory.root.join(name.domain.to_string()), 0o755)?;
+        let temporary = self.directory.notes().join("link.new");
+        if_present(fs::remove_file(&temporary))?;
+        std::os::unix::fs::symlink(directory, &temporary)?;
+        fs::rename(temporary, self.directory.link_path(name))
+    }
+}
+
+/// Makes the directory have exactly these symbolic links.
+fn set_entries(directory: &Path, entries: &BTreeMap<String, PathBuf>) -> io::Result<()> {
+    create_directory(directory, 0o755)?;
+    let mut missing = entries.clone();
+    for entry in fs::read_dir(directory)? {
+        let (entry, path) = entry.map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path()))?;
+        match fs::read_link(&path) {
+            Ok(target) if entries.get(&entry).is_some_and(|wanted| is_same_device(&target, wanted)) => {
+                _ = missing.remove(&entry)
+            }
+            Ok(_) => fs::remove_file(path)?,
+            // Another program's file, such as an overlay.
+            Err(_) => {}
+        }
+    }
+    missing.into_iter().try_for_each(|(entry, target)| std::os::unix::fs::symlink(target, directory.join(entry)))
+}
+
+/// Does nothing unless the path itself is a directory.
+fn remove_directory_of_links(path: &Path) -> io::Result<()> {
+    if fs::symlink_metadata(path).is_ok_and(|found| found.is_dir()) {
+        set_entries(path, &BTreeMap::new())?;
+        fs::remove_dir(path)?;
+    }
+    Ok(())
 }
 
 /// A link to a node of release 0.3 stays, because libvirt derives a running VM's AppArmor rules from it.
@@ -233,8 +272,8 @@ fn suffix(kind: NoteKind) -> &'static str {
     }
 }
 
-fn directory_of(name: LinkName, target: &LinkTarget) -> PathBuf {
-    target.path.join(format!("{}/images/{}", name.domain, target.placement))
+fn directory_of(name: LinkName, path: &Path, placement: Uuid) -> PathBuf {
+    path.join(format!("{}/images/{placement}", name.domain))
 }
 
 /// The sorted ids of the entries that are named `<id><suffix>`.

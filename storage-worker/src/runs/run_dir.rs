@@ -24,6 +24,15 @@ pub struct LinkName {
 pub struct LinkTarget {
     pub path: PathBuf,
     pub placement: Uuid,
+    /// If it is not empty, the target is instead a directory with links to these volumes, each in its placement.
+    pub volume_placements: BTreeMap<Uuid, Uuid>,
+}
+
+impl LinkTarget {
+    /// The placement in which the stable path finds the volume.
+    pub fn placement_of(&self, volume: Uuid) -> Uuid {
+        self.volume_placements.get(&volume).copied().unwrap_or(self.placement)
+    }
 }
 
 /// A VM has at most one note of each kind.

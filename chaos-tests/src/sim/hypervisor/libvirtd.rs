@@ -115,7 +115,8 @@ impl Libvirtd {
 
     /// Opens a file through the host's link.
     pub(super) fn open_file(&self, volume: StableVolume) -> Result<SimulatedFile, String> {
-        let LinkTarget { path, placement } = self.link_of(volume)?;
+        let link = self.link_of(volume)?;
+        let (path, placement) = (&link.path, link.placement_of(volume.volume));
         let path = format!("{}/{}/images/{placement}/{}", path.display(), volume.domain, volume.volume);
         let named = v1::Volume { path, ..Default::default() };
         let opened = image::open(&self.shared.storage.files, &named, OpenHow::CHANGE_VOLUME).now_or_never();
@@ -142,7 +143,7 @@ impl Libvirtd {
         {
             return Ok((PathBuf::from(&segment.lun), Uuid::nil(), Some(segment.offset)));
         }
-        self.link_of(volume).map(|link| (link.path, link.placement, None))
+        self.link_of(volume).map(|link| (link.path.clone(), link.placement_of(volume.volume), None))
     }
 
     /// While the storage does not respond, guests, block jobs and calls wait.

@@ -254,6 +254,9 @@ impl Qemu {
                     drive.leaf().set_writable(host, false)?;
                     drive.chain.push(node);
                 }
+                if self.state == VmState::Suspended && self.suspended_by == Caller::Worker {
+                    host.shared.coverage().count("anchors-renewed");
+                }
                 step = Some(Step::Snapshot);
             }
             Call::Resize { device, bytes } => {

@@ -122,7 +122,7 @@ const DISKS_MUST_COVER: [&str; 69] = [
 ];
 
 /// The coverage points of the workload `vms`, which leaves the others to the other workloads.
-const VMS_MUST_COVER: [&str; 56] = [
+const VMS_MUST_COVER: [&str; 57] = [
     "points-compared",
     "qemu-kill",
     "libvirtd-kill",
@@ -168,6 +168,7 @@ const VMS_MUST_COVER: [&str; 56] = [
     "merged-by-pull",
     "merged-by-commit",
     "merged-by-active-commit",
+    "anchors-renewed",
     "pivoted-to-a-copy",
     "migration-failed",
     "double-start-refused",

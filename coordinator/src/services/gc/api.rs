@@ -14,6 +14,7 @@ use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
 use sdm_state::Command;
 use sdm_state::State;
+use sdm_state::replicas;
 use sdm_state::tables::garbage::Garbage;
 use sdm_state::tables::gc_plans::GcPlan;
 use sdm_state::tables::labels::LabelFilter;
@@ -112,7 +113,7 @@ fn without_blocked(state: &State, mut due: Vec<Token>) -> (Vec<Token>, u64) {
     due.retain(|id| {
         let worker = state.garbage.get(id).and_then(|row| present::block::blocking_worker(state, row));
         awaiting_release += u64::from(worker.is_some_and(|worker| !present::block::is_lost(state, worker)));
-        worker.is_none()
+        worker.is_none() && !state.garbage.get(id).is_some_and(|row| replicas::is_read_by_sync(state, row))
     });
     (due, awaiting_release)
 }

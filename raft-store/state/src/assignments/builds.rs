@@ -6,6 +6,7 @@ use super::volumes::placed_chain;
 use super::volumes::uuids;
 use crate::plan::blueprint;
 use crate::plan::blueprint::Layer;
+use crate::plan::increments::CopiedChain;
 use crate::plan::increments::copied_chain;
 use crate::plan::increments::current_copy;
 use crate::plan::volumes::repaired_volume;
@@ -217,10 +218,10 @@ fn serve_order(attempt: &Attempt, from: SourceChain) -> OrderWithStream {
 
 fn changes(state: &State, txn: &Txn, domain: DomainId) -> Option<Changes> {
     let copy = current_copy(txn)?;
-    let (chain, beneath) = copied_chain(state, copy)?;
-    let at = state.source_placement(domain, state.disks.get(&copy.source)?.placement)?;
+    let CopiedChain { placement, volumes, beneath } = copied_chain(state, copy)?;
+    let at = state.source_placement(domain, placement)?;
     let is_increment = matches!(&txn.spec, Spec::AddPoint { point, .. } if point.method == Method::Increment);
-    let source = SourceChain { at, volumes: catalog_volumes(chain), foreign: Vec::new() };
+    let source = SourceChain { at, volumes: catalog_volumes(volumes), foreign: Vec::new() };
     Some(Changes { source, beneath, compares: !copy.is_full() && !is_increment })
 }
 

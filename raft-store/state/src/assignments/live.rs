@@ -13,18 +13,33 @@ use crate::tables::catalog::Volume;
 use crate::tables::runs::VmChange;
 use crate::tables::txn::Txn;
 use crate::tables::txn::description::LiveForm;
+use crate::tables::txn::live::Operation;
 use crate::tables::txn::live::Stage;
 use crate::tables::work::Attempt;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::order::CatalogVolume;
+use sdm_proto::order::Checksums;
 use sdm_proto::order::LiveAction;
 use sdm_proto::order::LiveChain;
 use sdm_proto::order::LiveDisk;
 use sdm_proto::order::LiveOrder;
 use sdm_proto::order::Order;
 use sdm_proto::order::StableVolume;
+use sdm_proto::ovirt::Uuid;
+
+/// The checksums that the volumes of the merges must have before a job starts.
+fn recorded_checksums(state: &State, txn: &Txn, is_repeated: bool) -> Vec<(Uuid, Checksums)> {
+    let mut rows: Vec<&Volume> = Vec::new();
+    // An earlier attempt's job may have changed all but the sources.
+    if !is_repeated && let Some(live) = txn.live() {
+        rows.extend(&live.before_job);
+    }
+    rows.extend(Merge::all(state, txn).iter().map(|merge| merge.source_and_target().0));
+    let known = rows.into_iter().filter(|row| row.has_checksum()).map(CatalogVolume::from);
+    known.map(|known| (known.volume, known.recorded)).collect()
+}
 
 impl State {
     pub(super) fn live_order(&self, txn: &Txn, attempt: &Attempt) -> Option<OrderWithStream> {
@@ -35,6 +50,8 @@ impl State {
             Stage::Grow => LiveAction::Grow,
             Stage::Mirror => LiveAction::Mirror,
             Stage::Pull => LiveAction::Pull,
+            Stage::Commit if live.operation == Operation::SnapshotByCommit => LiveAction::CommitLeaves,
+            Stage::Switch if live.operation == Operation::SnapshotByCommit => LiveAction::SwitchLeaves,
             Stage::Commit => LiveAction::Commit,
             Stage::Switch => LiveAction::Switch,
             Stage::Relink | Stage::Rollback => LiveAction::Relink,
@@ -66,11 +83,11 @@ impl State {
                 order.refuses_paused = replica.is_some_and(|replica| !replica.is_removed);
                 let is_foreign_in = |disk: &DiskId| self.chain(*disk).any(|row| row.id == volume && row.disk != *disk);
                 order.foreign_volume = live.disks.iter().any(is_foreign_in);
-                // An earlier attempt's job may have changed all but the source.
-                let written = live.before_job.iter().filter(|_| !order.repeated);
-                let source = Merge::of(self, txn).map(|merge| merge.source_and_target().0);
-                let known = written.chain(source).filter(|row| row.has_checksum()).map(CatalogVolume::from);
-                order.recorded = known.map(|known| (known.volume, known.recorded)).collect();
+                order.recorded = recorded_checksums(self, txn, order.repeated);
+            }
+            LiveForm::SnapshotByCommit { .. } => {
+                (order.freeze, order.refuses_paused) = (true, true);
+                order.recorded = recorded_checksums(self, txn, order.repeated);
             }
             LiveForm::Vm(VmChange::Stop { force, .. }) => order.force = *force,
             LiveForm::Vm(VmChange::Plug { device, bus, cdrom, .. }) => {
@@ -94,13 +111,13 @@ impl State {
             self.live_chain(built.domain, id, built.placement, layers.iter().map(|layer| &layer.volume))
         });
         // QEMU writes into the leaf, except in a commit.
-        let committed = order.volume.filter(|_| order.action != LiveAction::Pull);
-        let written = rows.iter().find(|row| Some(row.id.uuid()) == committed).or(rows.last());
+        let commit = Merge::on_disk(self, txn, id).filter(|merge| merge.commits);
+        let written = commit.map(|merge| merge.lower).or(rows.last());
         let run = self.runs.get(&order.vm);
         let leaf_domain = DomainId::from_uuid(new.as_ref().unwrap_or(&old).domain.domain);
         // Only its host extends a volume that grows.
         let is_extended_by_host = |row: &Volume| {
-            matches!(order.action, LiveAction::Grow | LiveAction::Commit)
+            matches!(order.action, LiveAction::Grow | LiveAction::Commit | LiveAction::CommitLeaves)
                 && self.domain_of(disk).is_some_and(|domain| domain.block.is_some())
                 && block_guests::grows(self, row)
         };

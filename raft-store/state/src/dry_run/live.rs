@@ -70,6 +70,10 @@ fn actions(state: &State, spec: &Spec, live: &Live) -> (Vec<String>, usize) {
             let (finish, stages) = if is_leaf { (SWITCH, 3) } else { (FLUSH, 2) };
             (vec![commit, finish.to_owned(), RELINK.to_owned()], stages)
         }
+        (Operation::SnapshotByCommit, _) => {
+            let commit = format!("have QEMU commit each leaf volume into its parent while {vm} runs");
+            (vec![commit, SWITCH.to_owned(), RELINK.to_owned()], 3)
+        }
         (Operation::Stop, _) => {
             (vec![format!("have libvirt stop {vm}; its disks are detached when it has stopped")], 1)
         }

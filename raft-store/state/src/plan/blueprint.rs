@@ -275,6 +275,7 @@ impl State {
             | Spec::Domain(_)
             | Spec::Vm(_)
             | Spec::SnapshotVm { .. }
+            | Spec::RenewAnchors { .. }
             | Spec::Noop { .. }
             | immediate_operations!() => return None,
         };
@@ -373,6 +374,7 @@ impl State {
             Spec::FlattenDisk { .. }
             | Spec::DeleteSnapshot { .. }
             | Spec::SnapshotVm { .. }
+            | Spec::RenewAnchors { .. }
             | special_operations!()
             | immediate_operations!() => None,
         }

@@ -4,6 +4,7 @@
 
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
+use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::order::ExportForm;
 use sdm_proto::order::FileHash;
@@ -11,6 +12,7 @@ use sdm_proto::order::Increment;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::token::Token;
 
 use super::Plan;
 use super::block_space::data_bytes;
@@ -25,12 +27,14 @@ use super::blueprint::of_disk;
 use super::blueprint::size_for;
 use super::disk_label;
 use super::plan;
+use super::replicas::anchors::layers_beneath;
 use super::snapshots::own_locks;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Format;
 use crate::tables::catalog::Snapshot;
 use crate::tables::catalog::Volume;
+use crate::tables::replicas::CommittedLeaf;
 use crate::tables::replicas::Point;
 use crate::tables::replicas::PointCopy;
 use crate::tables::txn::Marker;
@@ -208,12 +212,38 @@ pub(crate) fn current_copy(txn: &Txn) -> Option<&PointCopy> {
     if let Spec::AddPoint { copies, .. } = &txn.spec { copies.get(txn.stage() as usize) } else { None }
 }
 
-/// The source's volumes up to the snapshot, and how many of them the target has. `None` if a snapshot is gone.
-pub(crate) fn copied_chain<'s>(state: &'s State, copy: &PointCopy) -> Option<(Vec<&'s Volume>, usize)> {
+/// What a point is read from.
+pub(crate) struct CopiedChain<'s> {
+    pub placement: PlacementId,
+    /// They show the data of the source's snapshot.
+    pub volumes: Vec<&'s Volume>,
+    /// How many of them hold nothing that the target lacks. 0 if that is unknown.
+    pub beneath: usize,
+}
+
+/// `None` if a snapshot or the committed leaf is gone.
+pub(crate) fn copied_chain<'s>(state: &'s State, copy: &'s PointCopy) -> Option<CopiedChain<'s>> {
     let length = layers_up_to(state, copy.source, copy.snapshot)?;
-    let beneath =
-        copy.since.map_or(Some(0), |since| layers_up_to(state, copy.source, since).filter(|count| *count < length))?;
-    Some((state.chain(copy.source).take(length).collect(), beneath))
+    let mut volumes: Vec<&Volume> = state.chain(copy.source).take(length).collect();
+    let beneath = match (copy.committed_leaf.as_deref(), copy.since) {
+        (Some(CommittedLeaf { row, garbage: Some(garbage), .. }), _) => {
+            volumes.push(row);
+            let placement = replaced_placement(state, copy.source, *garbage, &volumes)?;
+            return Some(CopiedChain { placement, volumes, beneath: length });
+        }
+        (Some(leaf), _) => layers_beneath(state, copy.source, leaf)?,
+        (None, Some(since)) => layers_up_to(state, copy.source, since)?,
+        (None, None) => 0,
+    };
+    (beneath < length).then_some(CopiedChain { placement: state.disks.get(&copy.source)?.placement, volumes, beneath })
+}
+
+/// The placement of the garbage, if it has exactly these volumes. A merge since then may have rewritten their headers.
+fn replaced_placement(state: &State, disk: DiskId, garbage: Token, volumes: &[&Volume]) -> Option<PlacementId> {
+    let row = state.garbage.get(&garbage)?;
+    let is_same_chain = row.volumes.iter().eq(volumes.iter().map(|volume| &volume.id));
+    let is_in_domain = state.domain_of_disk(disk) == Some(row.place.domain);
+    if is_same_chain && is_in_domain && !row.is_deletion_assigned() { row.placement } else { None }
 }
 
 pub(super) fn point_blueprint(
@@ -224,9 +254,9 @@ pub(super) fn point_blueprint(
     point: &Point,
 ) -> Option<Blueprint> {
     let copy = current_copy(txn)?;
-    let (chain, beneath) = copied_chain(state, copy)?;
+    let CopiedChain { volumes: chain, beneath, .. } = copied_chain(state, copy)?;
     let (top, target) = (chain.last()?, copy.target.and_then(|id| state.disks.get(&id)));
-    let taken = top.snapshot.as_ref()?;
+    let taken = chain.iter().find(|row| row.snapshot_id() == Some(copy.snapshot))?.snapshot.as_ref()?;
     let snapshot = Snapshot {
         origin: Some(copy.snapshot),
         frozen: taken.frozen,

@@ -10,7 +10,10 @@ use crate::index::extents::Room;
 use crate::plan::blueprint::Blueprint;
 use crate::plan::blueprint::Layer;
 use crate::plan::blueprint::LayerSource;
+use crate::plan::blueprint::leaf_over;
+use crate::plan::blueprint::new_snapshot;
 use crate::plan::blueprint::of_disk;
+use crate::plan::live_merge;
 use crate::plan::live_merge::Merge;
 use crate::plan::work_kind::JobPlan;
 use crate::plan::work_kind::WorkKind;
@@ -18,6 +21,7 @@ use crate::runs;
 use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::catalog::Disk;
+use crate::tables::catalog::Snapshot;
 use crate::tables::catalog::Volume;
 use crate::tables::locks::Mode;
 use crate::tables::runs::VmChange;
@@ -47,6 +51,9 @@ pub(crate) fn live_of(state: &State, spec: &Spec) -> Option<Live> {
         LiveForm::Snapshot { vm: Some(vm), .. } => {
             let run = state.runs.get(&vm)?;
             (run, Operation::Snapshot, run.writable_disks().collect())
+        }
+        LiveForm::SnapshotByCommit { disks, .. } => {
+            (runs::run_of_disk(state, *disks.first()?)?, Operation::SnapshotByCommit, disks.to_vec())
         }
         LiveForm::Growth { disk, .. } => of_disk(disk, Operation::Growth)?,
         LiveForm::Move { disk, .. } => of_disk(disk, Operation::Move)?,
@@ -125,6 +132,12 @@ pub(crate) fn marker(state: &State, txn: &Txn, live: &Live) -> Option<Marker> {
             let volumes = Merge::of(state, txn)?.layers(state).iter().map(|layer| layer.volume.id).collect();
             Some(Marker { disk: Some(disk), volumes })
         }
+        LiveForm::SnapshotByCommit { name, .. } => {
+            let snapshot = Spec::CreateSnapshot { disk, name: name.clone(), description: String::new() };
+            let (mut marker, old_leaf) = (state.marker(txn.id, &snapshot, 0)?, state.chain(disk).last()?.id);
+            marker.volumes.retain(|volume| *volume != old_leaf);
+            Some(marker)
+        }
         LiveForm::Growth { .. } | LiveForm::Move { .. } | LiveForm::Vm(_) => state.marker(txn.id, &txn.spec, 0),
     }
 }
@@ -137,6 +150,15 @@ pub(crate) fn blueprint(state: &State, txn: &Txn, marker: &Marker) -> Option<Blu
             state.blueprint_of_snapshot(txn, disk, name, description, *marker.volumes.last()?)
         }
         LiveForm::Merge { .. } => Some(of_disk(disk, state.source_of(disk)?, Merge::of(state, txn)?.layers(state))),
+        LiveForm::SnapshotByCommit { name, description, .. } => {
+            let mut layers = Merge::of_leaf(state, disk.id)?.layers(state);
+            let anchor = &mut layers.last_mut()?.volume;
+            let (description, frozen) = (description.to_owned(), txn.live().map(|live| live.frozen));
+            anchor.snapshot = Some(Snapshot { description, frozen, ..new_snapshot(state, txn, name) });
+            let leaf = leaf_over(txn, std::slice::from_ref(anchor), *marker.volumes.last()?, disk.id)?;
+            layers.push(leaf);
+            Some(of_disk(disk, state.source_of(disk)?, layers))
+        }
         LiveForm::Move { to, .. } => {
             let source = state.source_of(disk)?;
             let (leaf, frozen) = source.volumes.split_last()?;
@@ -168,7 +190,7 @@ pub(crate) fn work_kind(state: &State, txn: &Txn, live: &Live) -> WorkKind {
         }
         (Stage::Build, _) => WorkKind::Step { domain, builds: true },
         (Stage::Pull | Stage::Commit, _) if live.run_ended.is_none() => {
-            Merge::of(state, txn).map_or(WorkKind::Anywhere, |merge| merge.work_kind(domain))
+            WorkKind::Job(live_merge::job_plan(state, txn, domain))
         }
         (Stage::Grow, Some(LiveForm::Growth { size, .. })) => state.work_kind_of_resize(disk, size),
         (Stage::Stop | Stage::Unplug | Stage::Resume, _) => WorkKind::Anywhere,

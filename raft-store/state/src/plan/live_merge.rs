@@ -12,7 +12,6 @@ use crate::plan::blueprint::QCOW2_FIXED_BYTES;
 use crate::plan::blueprint::QCOW2_SHARE;
 use crate::plan::blueprint::linked;
 use crate::plan::work_kind::JobPlan;
-use crate::plan::work_kind::WorkKind;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Format;
@@ -23,6 +22,7 @@ use crate::tables::garbage::Garbage;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::live::Operation;
+use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::reason::Reason;
@@ -61,6 +61,27 @@ impl<'s> Merge<'s> {
     pub fn of(state: &'s State, txn: &Txn) -> Option<Self> {
         let (Spec::DeleteSnapshot { disk, volume, .. }, Some(live)) = (&txn.spec, txn.live()) else { return None };
         Self::new(state, state.disks.get(disk)?, *volume, live.operation == Operation::MergeByCommit)
+    }
+
+    /// The active commit of the disk's leaf into its parent.
+    pub fn of_leaf(state: &'s State, disk: DiskId) -> Option<Self> {
+        let parent = state.chain(disk).last()?.parent?;
+        Self::new(state, state.disks.get(&disk)?, parent, true)
+    }
+
+    /// The merge that the transaction does on one of its disks.
+    pub fn on_disk(state: &'s State, txn: &Txn, disk: DiskId) -> Option<Self> {
+        if txn.live()?.operation == Operation::SnapshotByCommit {
+            Self::of_leaf(state, disk)
+        } else {
+            Self::of(state, txn)
+        }
+    }
+
+    /// The merges on all of the transaction's disks.
+    pub fn all(state: &'s State, txn: &Txn) -> Vec<Self> {
+        let disks = txn.live().into_iter().flat_map(|live| &live.disks);
+        disks.filter_map(|disk| Self::on_disk(state, txn, *disk)).collect()
     }
 
     fn new(state: &'s State, disk: &'s Disk, volume: VolumeId, commits: bool) -> Option<Self> {
@@ -138,17 +159,6 @@ impl<'s> Merge<'s> {
         }
     }
 
-    /// The block job.
-    pub fn work_kind(&self, domain: DomainId) -> WorkKind {
-        WorkKind::Job(JobPlan {
-            source: Some(domain),
-            target: Some(domain),
-            total_bytes: self.source_and_target().0.allocated_bytes,
-            reserved_bytes: self.reserved_bytes(),
-            ..JobPlan::default()
-        })
-    }
-
     /// What a dry run warns of.
     pub fn warning(&self) -> Option<&'static str> {
         if self.commits {
@@ -157,4 +167,16 @@ impl<'s> Merge<'s> {
         (self.lower.format == Format::Raw || self.lower.preallocated)
             .then_some("the disk stays thin qcow2, and does not get its original format back")
     }
+}
+
+/// The job of a transaction's merges. It reserves space in one domain, and the worker checks that of the others.
+pub(super) fn job_plan(state: &State, txn: &Txn, domain: DomainId) -> JobPlan {
+    let mut plan = JobPlan { source: Some(domain), target: Some(domain), ..JobPlan::default() };
+    for merge in Merge::all(state, txn) {
+        plan.total_bytes = plan.total_bytes.saturating_add(merge.source_and_target().0.allocated_bytes);
+        if state.domain_of_disk(merge.disk.id) == Some(domain) {
+            plan.reserved_bytes = plan.reserved_bytes.saturating_add(merge.reserved_bytes());
+        }
+    }
+    plan
 }

@@ -81,7 +81,7 @@ impl State {
             return false;
         }
         let (source, Some(target)) = self.domains_of(owner) else { return false };
-        let mut workers = self.workers_reaching(target).filter(|row| row.takes_work() && row.makes_stable_names());
+        let mut workers = self.workers_reaching(target).filter(|row| row.takes_work() && row.is_0_4_or_later());
         workers.any(|row| source.is_none_or(|domain| row.reaches(domain)))
     }
 
@@ -106,8 +106,7 @@ impl State {
         };
         let suits = |id: &WorkerId| self.may_write(work, *id) && !is_too_old(id) && is_joined(id);
         let prefers_new = self.prefers_stable_names(owner);
-        let is_passed_over =
-            |id: &WorkerId| prefers_new && !self.workers.get(id).is_some_and(Worker::makes_stable_names);
+        let is_passed_over = |id: &WorkerId| prefers_new && !self.workers.get(id).is_some_and(Worker::is_0_4_or_later);
         let fresh = |id: &WorkerId| !work.excluded.contains(id) && suits(id) && !is_passed_over(id);
         let owns = |id: &WorkerId, location: &Location| {
             self.workers.get(id).is_some_and(|worker| {

@@ -8,6 +8,7 @@ pub mod coverage;
 mod manifest;
 mod steps;
 
+pub use crate::plan::replicas::anchors::is_read_by_sync;
 pub use crate::plan::replicas::expiry;
 pub use crate::plan::replicas::health;
 pub use crate::plan::replicas::is_due;
@@ -17,4 +18,3 @@ pub(crate) use manifest::manifest;
 pub use manifest::vm_at;
 pub use steps::awaits_collection;
 pub use steps::next_step;
-pub(crate) use steps::own_layer;

@@ -3,19 +3,20 @@
 //! ```text
 //! sync     snapshot the sources ─▶ verify due files ─▶ add the point ─▶ delete old anchors ─▶ merge expired points
 //!                 └── failure ───────────────────────────────┴─────────────▲
+//!          under a VM, the snapshot can replace the old anchors by active commits, and none is left to delete
 //! removal  delete the replica's disks, unless it was promoted ─▶ delete the anchors
 //! ```
 
 use crate::feature_level::LEVEL_10;
-use crate::plan::increments::base_of;
-use crate::plan::increments::layers_up_to;
+use crate::plan::increments::copied_chain;
+use crate::plan::replicas::anchors;
+use crate::plan::replicas::anchors::own_layer;
 use crate::plan::replicas::derived_name;
 use crate::plan::replicas::expiry;
 use crate::plan::replicas::health;
 use crate::plan::replicas::locks::has_reader;
 use crate::runs::run_of_disk;
 use crate::state::State;
-use crate::tables::catalog::Volume;
 use crate::tables::garbage::Garbage;
 use crate::tables::replicas::Comparison;
 use crate::tables::replicas::Method;
@@ -27,7 +28,6 @@ use crate::tables::replicas::Standing;
 use crate::tables::replicas::Task;
 use crate::tables::retention::DAY_S;
 use crate::tables::txn::Spec;
-use sdm_proto::failpoint;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::VolumeId;
 
@@ -43,7 +43,7 @@ const COLLECTION_WAIT_MS: u64 = 60_000;
 pub fn next_step(state: &State, replica: &Replica) -> Option<Spec> {
     let task = replica.task.as_ref()?;
     match &task.point {
-        Some(point) => snapshot_step(state, replica, point, task.repairs)
+        Some(point) => snapshot_step(state, replica, task, point)
             .or_else(|| health::verify_step(state, replica, task))
             .or_else(|| copy_step(state, replica, point)),
         None if replica.is_removed => removal_step(replica, task).or_else(|| anchor_step(state, replica, task)),
@@ -63,34 +63,35 @@ pub fn awaits_collection(state: &State, replica: &Replica) -> bool {
 }
 
 /// Freezes the next disks that have the same writer.
-fn snapshot_step(state: &State, replica: &Replica, point: &Point, repairs: bool) -> Option<Spec> {
+fn snapshot_step(state: &State, replica: &Replica, task: &Task, point: &Point) -> Option<Spec> {
     let writer = |disk: &DiskId| run_of_disk(state, *disk).map(|run| run.id);
     let mut disks: Vec<DiskId> =
         replica.sources().filter(|disk| disk.pending.is_none()).map(|disk| disk.source).collect();
     let first = writer(disks.first()?);
     disks.retain(|disk| writer(disk) == first);
-    if repairs && first.is_none() {
+    if task.repairs && first.is_none() {
         disks.truncate(1);
     }
     let name = derived_name(&replica.name, &point.name)?;
     let description =
         format!("The anchor of replica {}. Without it, the next sync reads the whole disk.", replica.name);
+    if !task.progress.has_failed_commit && anchors::can_renew(state, replica, &disks) {
+        return Some(Spec::RenewAnchors { replica: replica.name.clone(), disks, name, description });
+    }
     Some(match disks[..] {
         [disk] => Spec::CreateSnapshot { disk, name, description },
         _ => Spec::SnapshotDisks { disks, name, description, vm: None },
     })
 }
 
-/// The source's snapshot whose data the newest point has, if the source still has it.
-fn anchor(state: &State, disk: &ReplicaDisk) -> Option<VolumeId> {
-    let newest = base_of(state, state.disks.get(&disk.target?)?)?.snapshot.as_ref()?;
-    if failpoint::skips("plant.base-by-name") {
-        let is_named =
-            |row: &&Volume| row.snapshot.as_ref().is_some_and(|own| own.name.as_str().ends_with(newest.name.as_str()));
-        return state.chain(disk.source).find(is_named)?.snapshot_id();
+/// Limits the copy to the changes since the newest point, if the source still tells them.
+fn with_known_changes(state: &State, disk: &ReplicaDisk, copy: PointCopy) -> PointCopy {
+    if let Some(anchor) = anchors::intact_anchor(state, disk) {
+        return PointCopy { since: Some(anchor), ..copy };
     }
-    let origin = newest.origin?;
-    layers_up_to(state, disk.source, origin).map(|_| origin)
+    let Some(leaf) = anchors::committed_leaf(state, disk) else { return copy };
+    let from_leaf = PointCopy { since: Some(leaf.since), committed_leaf: Some(Box::new(leaf.clone())), ..copy.clone() };
+    if copied_chain(state, &from_leaf).is_some() { from_leaf } else { copy }
 }
 
 fn copy_step(state: &State, replica: &Replica, point: &Point) -> Option<Spec> {
@@ -99,15 +100,17 @@ fn copy_step(state: &State, replica: &Replica, point: &Point) -> Option<Spec> {
     let mut copies = Vec::new();
     for disk in replica.sources() {
         let sound_layers = if is_level_10 { disk.target.and_then(|id| health::first_damaged(state, id)) } else { None };
-        let is_trusted = doubt.is_none() && sound_layers.is_none();
-        copies.push(PointCopy {
+        let copy = PointCopy {
             source: disk.source,
             snapshot: disk.pending?,
-            since: if is_trusted { anchor(state, disk) } else { None },
+            since: None,
             target: disk.target,
             name: derived_name(&replica.name, &disk.name)?,
             sound_layers,
-        });
+            committed_leaf: None,
+        };
+        let is_trusted = doubt.is_none() && sound_layers.is_none();
+        copies.push(if is_trusted { with_known_changes(state, disk, copy) } else { copy });
     }
     // The first copy of a new disk needs no anchor.
     let lacks_anchor = |copy: &PointCopy| copy.since.is_none() && (copy.target.is_some() || !is_level_10);
@@ -130,13 +133,6 @@ fn copy_step(state: &State, replica: &Replica, point: &Point) -> Option<Spec> {
     Some(Spec::AddPoint { replica: replica.name.clone(), domain: replica.domain, point, copies })
 }
 
-/// The position of a snapshot that the replica has created, or of the layer that its aborted deletion has left.
-pub(crate) fn own_layer(state: &State, disk: DiskId, id: VolumeId) -> Option<usize> {
-    let frozen = state.disks.get(&disk)?.volumes.len().saturating_sub(1);
-    let is_remnant = |row: &Volume| row.id == id && row.overwritten && row.snapshot.is_none();
-    state.chain(disk).take(frozen).position(|row| row.snapshot_id() == Some(id) || is_remnant(row))
-}
-
 fn removal_step(replica: &Replica, task: &Task) -> Option<Spec> {
     replica.targets().find(|disk| !task.skipped.contains(disk)).map(|disk| Spec::DeleteDisk { disk })
 }
@@ -149,7 +145,7 @@ fn anchor_step(state: &State, replica: &Replica, task: &Task) -> Option<Spec> {
         }
         let is_synced = !replica.is_removed && disk.standing != Standing::Dropped;
         let keeps_anchor = is_synced && replica.policy.anchor && !task.progress.unanchored.contains(&disk.source);
-        let anchor = if keeps_anchor { anchor(state, disk) } else { None };
+        let anchor = if keeps_anchor { anchors::anchor(state, disk) } else { None };
         // Without a VM, deleting the lowest snapshot would rewrite the whole disk. That waits until the VM runs.
         let lowest = usize::from(keeps_anchor && run_of_disk(state, disk.source).is_none());
         let is_old =

@@ -8,6 +8,7 @@ use super::restore::is_unreconciled;
 use super::runs_at;
 use crate::feature_level::LEVEL_9;
 use crate::live::linked_placements;
+use crate::live::volume_placements;
 use crate::state::State;
 use crate::tables::runs::Halt;
 use crate::tables::runs::RunDisk;
@@ -15,9 +16,11 @@ use crate::tables::runs::Uuid;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
+use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::location::Location;
 use sdm_proto::token::Token;
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
 /// A disk's stable path in one domain, and the placement to which it leads.
@@ -28,6 +31,8 @@ pub struct Link {
     pub path: String,
     pub disk: DiskId,
     pub placement: PlacementId,
+    /// If it is not empty, the path leads to these volumes instead.
+    pub volume_placements: BTreeMap<VolumeId, PlacementId>,
 }
 
 /// A run, as one of its hosts sees it.
@@ -69,7 +74,8 @@ pub fn links(state: &State, worker: WorkerId) -> Vec<Link> {
         for (domain, placement) in linked_placements(state, disk) {
             let Some(row) = state.domains.get(&domain) else { continue };
             let Location::File { path, .. } = &row.location else { continue };
-            links.push(Link { domain, path: path.clone(), disk: disk.id, placement });
+            let volume_placements = volume_placements(state, disk);
+            links.push(Link { domain, path: path.clone(), disk: disk.id, placement, volume_placements });
         }
     }
     links

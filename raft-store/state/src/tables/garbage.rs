@@ -14,6 +14,7 @@ use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::location::Location;
+use sdm_proto::names::Name;
 use sdm_proto::text::Text;
 use sdm_proto::token::Token;
 use serde::Deserialize;
@@ -99,6 +100,9 @@ pub struct Garbage {
     /// erases them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_foreign_records: bool,
+    /// The replica whose sync copies a leaf from here. Nothing deletes the garbage while that sync needs it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reader: Option<Name>,
 }
 
 /// A deleted disk as it was.
@@ -168,6 +172,7 @@ impl Garbage {
             emptied: false,
             volumes: Vec::new(),
             has_foreign_records: false,
+            reader: None,
         }
     }
 

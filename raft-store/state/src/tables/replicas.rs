@@ -14,6 +14,7 @@ use serde::Deserialize;
 use serde::Serialize;
 
 use crate::tables::catalog::Format;
+use crate::tables::catalog::Volume;
 use crate::tables::retention::DAY_S;
 use crate::tables::retention::Keep;
 use crate::tables::retention::WEEK_OFFSET_S;
@@ -123,6 +124,19 @@ pub struct ReplicaDisk {
     /// The garbage of the target's earlier placements, oldest first. It may have been collected.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replaced: Vec<Token>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub committed_leaf: Option<Box<CommittedLeaf>>,
+}
+
+/// A leaf that a sync has begun to commit into its anchor. That destroys the anchor's data, but the leaf still has all
+/// changes since the anchor.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct CommittedLeaf {
+    /// The anchor's snapshot id.
+    pub since: VolumeId,
+    pub row: Volume,
+    /// The replaced placement that has the leaf, if the commit has finished. Otherwise the leaf is still in the chain.
+    pub garbage: Option<Token>,
 }
 
 /// Whether syncs copy a disk. Each sync decides that when it starts.
@@ -232,6 +246,9 @@ pub struct TaskProgress {
     pub has_merged_base: bool,
     /// The sources whose newest anchor is deleted too, because the commit of an old one into it does not fit.
     pub unanchored: Vec<DiskId>,
+    /// Set once the active commits have failed. The task then takes ordinary snapshots.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_failed_commit: bool,
 }
 
 /// Whether a task applies the retention.
@@ -444,6 +461,9 @@ pub struct PointCopy {
     /// In a repair, how many of the target's volumes stay. The next one is damaged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sound_layers: Option<usize>,
+    /// Where the changes are if the anchor `since` was overwritten.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub committed_leaf: Option<Box<CommittedLeaf>>,
 }
 
 impl PointCopy {

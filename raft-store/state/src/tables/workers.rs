@@ -218,8 +218,9 @@ impl Worker {
         !["0.1.", "0.2."].iter().any(|release| self.identity.version.starts_with(release))
     }
 
+    /// It then gives a replica's files stable names, and can renew anchors by active commits.
     #[must_use]
-    pub fn makes_stable_names(&self) -> bool {
+    pub fn is_0_4_or_later(&self) -> bool {
         self.supports_block_domains() && !self.identity.version.starts_with("0.3.")
     }
 

@@ -14,6 +14,7 @@ use crate::live_scene::snapshot_vm;
 use crate::live_scene::snapshot_vm_with;
 use crate::run_scene::vm;
 use crate::world::World;
+use crate::world::name;
 use crate::world::worker_id;
 use sdm_proto::block::RunSet;
 use sdm_proto::guests::Extension;
@@ -75,6 +76,10 @@ pub fn scenario(world: &mut World, session: SessionRef, domain: DomainId) {
     operate(world, Spec::MoveDisk { disk, to }, &[Ready, Applied], "committed");
     let volume = world.state.disks.get(&disk).expect("the disk").volumes[0];
     operate(world, Spec::DeleteSnapshot { disk, volume, in_place: false }, &[Ready, Applied, Applied], "committed");
+    // Only a sync can begin this one.
+    let renewal =
+        Spec::RenewAnchors { replica: name("none"), disks: vec![disk], name: name("new"), description: String::new() };
+    operate(world, renewal, &[], "refused");
     operate(world, Spec::Vm(VmChange::Stop { vm: VM, force: false }), &[Applied], "running");
     end_run(world, true);
     start(world, BeginKind::Restore);

@@ -73,8 +73,16 @@ fn order(scene: &Scene, txn: TxnId) -> LiveOrder {
 }
 
 fn answer(scene: &mut Scene, txn: TxnId, outcome: LiveOutcome, volumes: Vec<VolumeResult>) {
-    let result =
-        LiveResult { outcome, device: None, untouched: false, volumes, bytes: 0, frozen: false, note: "".into() };
+    let result = LiveResult {
+        outcome,
+        device: None,
+        switched: None,
+        untouched: false,
+        volumes,
+        bytes: 0,
+        frozen: false,
+        note: "".into(),
+    };
     scene.world.report(scene.worker, scene.step(txn).token, Report::Live(result.into()));
 }
 

@@ -127,6 +127,7 @@ pub fn result(state: &State, order: &LiveOrder, outcome: LiveOutcome) -> Report 
         outcome,
         device: None,
         untouched: false,
+        switched: None,
         volumes,
         bytes: 0,
         frozen,

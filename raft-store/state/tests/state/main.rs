@@ -69,6 +69,7 @@ mod plane;
 mod random_histories;
 mod records;
 mod remembering;
+mod replica_anchors;
 mod replica_care;
 mod replicas;
 mod restore;

@@ -114,6 +114,25 @@ fn assert_says(history: &str, expected: &str) {
 }
 
 #[test]
+fn a_sync_renews_its_anchor_while_the_guest_is_frozen() {
+    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let (vm, agent) = running_vm_with_agent(&rig);
+    rig.sdm.done(&["replica", "create", "r", "--vm", "web", "--to", super::rig::DOMAIN_2]);
+    rig.sdm.done(&["replica", "sync", "r"]);
+    agent.take_calls();
+    let gate = rig.host(HOST_1).gate("live.leaves.snapshot");
+    let sync = rig.sdm.start(&["replica", "sync", "r"]);
+    gate.await_reached();
+    assert!(agent.state().is_frozen);
+    gate.open();
+    assert_eq!(sync.finish().code, 0);
+    assert_eq!(agent.take_calls(), ["freeze", "thaw"]);
+    assert_eq!(rig.sdm.done(&["disk", "show", "r.root"])["snapshots"][1]["frozen"], true);
+    rig.sdm.done(&["replica", "delete", "r", "--yes"]);
+    rig.verify(&[&vm]);
+}
+
+#[test]
 fn a_snapshot_is_taken_whether_or_not_the_guest_can_be_frozen() {
     let Some(rig) = Rig::start(Layout::default()) else { return };
     let ((vm, agent), host) = (running_vm_with_agent(&rig), rig.host(HOST_1));

@@ -1,6 +1,7 @@
 //! Tests QEMU's volume leases against real sanlock daemons. They have no watchdog, so the cluster never fences by itself.
 
 use super::hook::await_log;
+use super::replicas::renewals;
 use super::rig::DOMAIN_1;
 use super::rig::DOMAIN_2;
 use super::rig::HOST_1;
@@ -86,7 +87,7 @@ pub(super) fn await_leased(rig: &Rig, vm: &Vm) {
 }
 
 #[test]
-fn qemu_holds_the_lease_of_the_leaf_through_snapshot_merge_and_move() {
+fn qemu_holds_the_lease_of_the_leaf_through_snapshot_merge_move_and_sync() {
     let Some(mut rig) = Rig::start(Layout { sanlock: true, ..Layout::default() }) else { return };
     let vm = rig.create_vm("web", &["root"]);
     // A volume that is older than the lockspace has no lease file.
@@ -101,10 +102,15 @@ fn qemu_holds_the_lease_of_the_leaf_through_snapshot_merge_and_move() {
         &["snapshot", "delete", "root", "first"],
         &["disk", "move", "root", "--to", DOMAIN_2],
         &["snapshot", "delete", "root", "second"],
+        &["replica", "create", "r", "--vm", "web", "--to", DOMAIN_1, "--keep-replaced", "0"],
+        &["replica", "sync", "r"],
+        &["replica", "sync", "r"],
+        &["replica", "delete", "r", "--yes"],
     ] {
         rig.sdm.done(command);
         assert_holds_leaves(&rig, host, &vm);
     }
+    assert_eq!(renewals(&rig), ["committed"]);
 
     host.virsh(&["suspend", "web"]);
     let refused = rig.sdm.refused(&["snapshot", "create", "root", "paused"]);

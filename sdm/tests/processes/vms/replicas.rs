@@ -7,6 +7,7 @@ use super::rig::HOST_2;
 use super::rig::Layout;
 use super::rig::LibvirtHost;
 use super::rig::Rig;
+use crate::cluster::items;
 use crate::cluster::names;
 use crate::cluster::split_arguments;
 use crate::cluster::text_of;
@@ -16,6 +17,12 @@ use rand::RngExt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use std::os::unix::fs::MetadataExt;
+
+/// The phases of the transactions that have renewed anchors by active commits.
+pub(super) fn renewals(rig: &Rig) -> Vec<String> {
+    let listed = items(&rig.sdm.done(&["txn", "list", "--kind", "replica-snapshot"]));
+    listed.iter().map(|txn| text_of(txn, "phase").to_owned()).collect()
+}
 
 fn sync_under_a_guest(layout: Layout) {
     let Some(rig) = Rig::start(layout) else { return };
@@ -28,7 +35,7 @@ fn sync_under_a_guest(layout: Layout) {
             rig.await_transactions();
             rig.host(HOST_1).start_vm(&vm);
         }
-        let (before, point) = (vm.acknowledged(), rig.sdm.done(&["replica", "sync", "r"])["point"].clone());
+        let (before, point) = (vm.acknowledged(), rig.sync_and_compare(&["root", "data"]));
         assert_eq!(point["method"], if round == 0 { "full" } else { "increment" });
         points.push((text_of(&point, "name").to_owned(), before));
         vm.await_writes(3);
@@ -42,6 +49,28 @@ fn sync_under_a_guest(layout: Layout) {
         let anchors = names(rig.sdm.done(&["disk", "show", "root"])["snapshots"].as_array().expect("a list"));
         assert_eq!(anchors, [format!("r.{}", text_of(&point, "name"))]);
     }
+    assert_eq!(renewals(&rig), ["committed"; 2]);
+    rig.sdm.done(&["replica", "delete", "r", "--yes"]);
+    rig.verify(&[&vm]);
+}
+
+#[test]
+fn a_sync_compares_if_somebody_resumes_the_guest_between_the_pivot_and_the_snapshot() {
+    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let (vm, host) = (rig.running_vm("web", &["root"]), rig.host(HOST_1));
+    rig.sdm.done(&["replica", "create", "r", "--vm", "web", "--to", DOMAIN_2]);
+    rig.sdm.done(&["replica", "sync", "r"]);
+    let gate = host.gate("live.leaves.marked");
+    let sync = rig.sdm.start(&["replica", "sync", "r"]);
+    gate.await_reached();
+    host.virsh(&["resume", "web"]);
+    vm.await_writes(20);
+    gate.open();
+    assert_eq!(sync.finish().code, 0);
+    let point = rig.sdm.done(&["replica", "show", "r"])["points"][1].take();
+    assert_eq!(point["method"], "comparison");
+    rig.compare_with_anchors(&["root"], text_of(&point, "name"));
+    assert_eq!(rig.sync_and_compare(&["root"])["method"], "increment");
     rig.sdm.done(&["replica", "delete", "r", "--yes"]);
     rig.verify(&[&vm]);
 }
@@ -85,7 +114,14 @@ fn a_trim_that_exceeds_the_free_space_does_not_block_the_cleanup() {
     guest("write -P 1 0 4M");
     sdm("replica sync r");
     guest("discard 2M 254M");
-    for (byte, method) in [(2, "increment"), (3, "comparison"), (4, "increment")] {
+    for (byte, method) in [(2, "increment"), (3, "increment"), (4, "increment"), (5, "comparison"), (6, "increment")] {
+        // The anchor of a paused guest stays, so the next sync must commit the trimmed ranges between two snapshots.
+        if byte == 4 {
+            guest("discard 2M 254M");
+            rig.host(HOST_1).virsh(&["suspend", "web"]);
+            sdm("replica sync r");
+            rig.host(HOST_1).virsh(&["resume", "web"]);
+        }
         guest(&format!("write -P {byte} 0 64k"));
         assert_eq!(sdm("replica sync r")["point"]["method"], method);
         assert!(sdm("replica show r")["last_task"]["cleanup_error"].is_null());

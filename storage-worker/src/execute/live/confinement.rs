@@ -29,10 +29,12 @@ fn allowed(order: &LiveOrder, disk: &LiveDisk) -> Option<Vec<VolumeAccess>> {
     // A commit writes its base, and the backing name of the layer above its top.
     let committed = match order.action {
         LiveAction::Commit => order.volume,
+        LiveAction::CommitLeaves => disk.old.layers.iter().nth_back(1).map(|parent| parent.volume),
         LiveAction::Snapshot | LiveAction::Mirror | LiveAction::Pull => None,
         LiveAction::Unplug => return Some(Vec::new()),
         LiveAction::Grow
         | LiveAction::Switch
+        | LiveAction::SwitchLeaves
         | LiveAction::Relink
         | LiveAction::Plug
         | LiveAction::Insert
@@ -105,6 +107,7 @@ mod tests {
         assert_eq!(rules(LiveAction::Pull, old(), chain("a", &[1, 3])), "a1 a2 a3w");
         let (long, merged) = (chain("a", &[1, 2, 3, 4, 5, 6]), chain("a", &[1, 2, 4, 5, 6]));
         assert_eq!(rules(LiveAction::Commit, long, merged), "a1 a2w a3w a4w a5 a6w");
+        assert_eq!(rules(LiveAction::CommitLeaves, old(), chain("a", &[1, 2, 4])), "a1 a2w a3w a4w");
         assert_eq!(rules(LiveAction::Unplug, old(), old()), "");
     }
 }

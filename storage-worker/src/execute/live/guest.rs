@@ -39,6 +39,7 @@ const PAUSED_GUEST_POLL: Duration = Duration::from_millis(100);
 pub(super) enum Suspension {
     Flush,
     Switch { disk: Box<LiveDisk>, attempt: String },
+    SwitchLeaves { disks: Vec<LiveDisk>, attempt: String },
 }
 
 /// The result of a request to freeze the guest's file systems.
@@ -96,6 +97,7 @@ impl Live<'_> {
         tracing::info!(vm = %self.order.vm, "finishing an interrupted order that suspended the guest");
         match serde_json::from_slice(&note).map_err(|error| failed(&error, "the worker's note is damaged"))? {
             Suspension::Switch { disk, attempt } => self.resume_switch(&disk, &attempt).await,
+            Suspension::SwitchLeaves { disks, attempt } => self.resume_switch_of_leaves(&disks, &attempt).await,
             Suspension::Flush => {
                 self.await_calls().await?;
                 self.resume().await?;

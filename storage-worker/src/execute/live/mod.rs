@@ -3,6 +3,7 @@
 //! Only a [`LiveOutcome`] ends a stage. Every error, including a refusal, makes the cluster send the stage again.
 //!
 //! - `snapshot`, `grow`, `mirror`, `merge`, `switch`, `plug`, `unplug`, `stop`: one action each.
+//! - `commit_leaves`, `switch_leaves`: the two actions of a snapshot by active commits.
 //! - `merge_checks`: refuses a merge that would lose something.
 //! - `zeros`: keeps a commit from making a thin volume thick.
 //! - `view`: waits for libvirt's earlier calls, and reads a disk's chain.
@@ -12,6 +13,7 @@
 //! - `confinement`: the volumes that AppArmor lets QEMU open.
 
 mod block_job;
+mod commit_leaves;
 mod confinement;
 mod grow;
 mod guest;
@@ -23,6 +25,7 @@ mod plug;
 mod snapshot;
 mod stop;
 mod switch;
+mod switch_leaves;
 mod unplug;
 mod view;
 mod zeros;
@@ -84,6 +87,12 @@ pub const LIVE_STEPS: &[&str] = &[
     "live.switch.pivoted",
     "live.switch.marked",
     "live.switch.resumed",
+    "live.leaves.noted",
+    "live.leaves.suspended",
+    "live.leaves.pivoted",
+    "live.leaves.marked",
+    "live.leaves.snapshot",
+    "live.leaves.resumed",
     "live.flush.noted",
     "live.flush.suspended",
     "live.flush.resumed",
@@ -119,7 +128,7 @@ pub(super) async fn run_live(
     if order.action != LiveAction::Grow {
         context.throttle.exempt_storage();
     }
-    let live = Live { domains, order, context, has_called: AtomicBool::new(false), copied_bytes: AtomicU64::new(0) };
+    let live = Live::new(domains, order, context);
     let mut report = match live.act().await {
         Err(OrderError::Refused(cause))
             if matches!(cause.code, Reason::LibvirtUnavailable | Reason::LibvirtTooOld) && live.is_untouched() =>
@@ -153,7 +162,11 @@ pub(super) async fn run_live(
     Ok(report)
 }
 
-impl Live<'_> {
+impl<'l> Live<'l> {
+    fn new(domains: Domains<'l>, order: &'l LiveOrder, context: &'l OrderContext) -> Self {
+        Self { domains, order, context, has_called: AtomicBool::new(false), copied_bytes: AtomicU64::new(0) }
+    }
+
     async fn act(&self) -> Result<LiveReport, OrderError> {
         step("live.begun")?;
         self.allow_volumes();
@@ -162,6 +175,8 @@ impl Live<'_> {
             LiveAction::Grow => self.grow().await,
             LiveAction::Mirror => self.mirror().await.map(Into::into),
             LiveAction::Switch => self.switch().await.map(Into::into),
+            LiveAction::CommitLeaves => self.commit_leaves().await.map(Into::into),
+            LiveAction::SwitchLeaves => self.switch_leaves().await,
             // The supervisor moves the links before it starts an attempt.
             LiveAction::Relink => step("live.relink.done").map(|()| LiveOutcome::Applied.into()),
             LiveAction::Recover => self.recover().await.map(|()| LiveOutcome::Applied.into()),
@@ -175,7 +190,7 @@ impl Live<'_> {
 
     /// Whether it is certain that the transaction has not changed the VM. A switch inherits a block job.
     fn is_untouched(&self) -> bool {
-        let inherits = matches!(self.order.action, LiveAction::Switch | LiveAction::Recover);
+        let inherits = matches!(self.order.action, LiveAction::Switch | LiveAction::SwitchLeaves | LiveAction::Recover);
         !self.order.repeated && !inherits && !self.has_called.load(Ordering::Relaxed)
     }
 

@@ -20,7 +20,7 @@ use crate::execute::classify_error::invalid;
 use crate::execute::repair::repair_if_dirty;
 use crate::execute::volumes::open_to_change;
 use crate::hypervisor::Call;
-use crate::order::LiveDisk;
+use crate::order::LiveChain;
 use crate::order::LiveOutcome;
 use crate::order::LiveReport;
 use crate::order::Refusal;
@@ -36,7 +36,7 @@ impl Live<'_> {
         let disks = &self.order.disks;
         if self.order.run_ended {
             for disk in disks {
-                self.clean_frozen_layer(disk).await?;
+                self.clean_frozen_layer(&disk.old).await?;
             }
             return Ok(LiveOutcome::Applied.into());
         }
@@ -77,14 +77,17 @@ impl Live<'_> {
     /// Why the old chains that libvirt shows are wrong, if QEMU's locks prove that it has switched.
     async fn unrecorded_snapshot(&self) -> Result<Option<Refusal>, OrderError> {
         for disk in &self.order.disks {
-            // A device does not tell a reader from a writer, and the old leaf stays open beneath the new one.
-            if self.has_writer(new_chain(disk)?).await?
-                && (disk.old.leaf().block || !self.has_writer(&disk.old).await?)
-            {
+            if self.writes_new_leaf(&disk.old, new_chain(disk)?).await? {
                 return Ok(Some(self.outdated_chain(disk)));
             }
         }
         Ok(None)
+    }
+
+    /// Whether QEMU's locks prove that it has put the leaf of `new` on the chain `old`.
+    pub(super) async fn writes_new_leaf(&self, old: &LiveChain, new: &LiveChain) -> Result<bool, OrderError> {
+        // A device does not tell a reader from a writer, and the old leaf stays open beneath the new one.
+        Ok(self.has_writer(new).await? && (old.leaf().block || !self.has_writer(old).await?))
     }
 
     async fn views(&self) -> Result<Vec<View>, OrderError> {
@@ -111,7 +114,18 @@ impl Live<'_> {
             leaves.push((view.device.clone(), new_chain(disk)?.leaf()));
         }
         step("live.snapshot.checked")?;
-        let (begun, has_agent) = (Instant::now(), views.iter().any(|view| view.vm.has_agent));
+        let has_agent = views.iter().any(|view| view.vm.has_agent);
+        self.while_frozen(has_agent, report, self.try_call(Call::Snapshot { leaves })).await
+    }
+
+    /// Takes a snapshot with the guest's file systems frozen, as far as the order asks for that. Returns why it took none.
+    pub(super) async fn while_frozen(
+        &self,
+        has_agent: bool,
+        report: &mut LiveReport,
+        snapshot: impl Future<Output = Result<Option<Refusal>, OrderError>>,
+    ) -> Result<Option<Refusal>, OrderError> {
+        let begun = Instant::now();
         let wants_freeze = self.order.require_freeze || (self.order.freeze && has_agent);
         let freeze = if wants_freeze { Some(self.freeze(has_agent).await?) } else { None };
         let (needs_thaw, failure) = match freeze {
@@ -125,7 +139,7 @@ impl Live<'_> {
         let mut notes = Vec::from_iter(failure.map(|why| format!("the file systems were not frozen: {why}")));
         let taken = match notes.first().filter(|_| self.order.require_freeze) {
             Some(message) => Ok(Some(cause(Reason::FreezeFailed, message.as_str(), FREEZE_HINT))),
-            None => self.try_call(Call::Snapshot { leaves }).await,
+            None => snapshot.await,
         };
         step("live.snapshot.taken")?;
         if needs_thaw && let Err(error) = self.thaw().await {
@@ -140,10 +154,10 @@ impl Live<'_> {
     }
 
     /// QEMU may have died before it closed the old leaf, and no guest opens a frozen layer for writing again.
-    async fn clean_frozen_layer(&self, disk: &LiveDisk) -> Result<(), OrderError> {
-        let Some((leaf, beneath)) = disk.old.layers.split_last().filter(|(leaf, _)| leaf.qcow2) else { return Ok(()) };
-        let domain = self.domains.open(&disk.old.domain).await?;
-        let repaired = match open_to_change(&*domain, disk.old.placement, leaf.volume).await {
+    pub(super) async fn clean_frozen_layer(&self, chain: &LiveChain) -> Result<(), OrderError> {
+        let Some((leaf, beneath)) = chain.layers.split_last().filter(|(leaf, _)| leaf.qcow2) else { return Ok(()) };
+        let domain = self.domains.open(&chain.domain).await?;
+        let repaired = match open_to_change(&*domain, chain.placement, leaf.volume).await {
             Ok(file) => repair_if_dirty(&*file, beneath.last().map(|parent| parent.volume), self.context).map(drop),
             Err(error) => Err(error),
         };

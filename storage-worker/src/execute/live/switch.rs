@@ -69,15 +69,11 @@ impl Live<'_> {
         match view.side {
             Side::Unknown => Ok(LiveOutcome::Unknown(self.unknown_chain(disk))),
             Side::New if self.decide(disk, Winner::New).await? == Winner::Old => {
-                let message = format!("VM {} still runs, although its end was confirmed", self.order.vm_name);
-                let hint = "its disk has been settled without it; do not resume it, and end it with `virsh destroy`";
-                Ok(LiveOutcome::Unknown(cause(Reason::ChainUnknown, message, hint)))
+                Ok(LiveOutcome::Unknown(self.settled_without_guest()))
             }
             Side::New => {
                 self.settle_leases().await?;
-                if let Err(error) = self.reserve_again(disk).await {
-                    tracing::warn!(disk = %disk.disk, ?error, "cannot reserve the blocks of a preallocated disk");
-                }
+                self.reserve_again(disk).await;
                 Ok(LiveOutcome::Applied)
             }
             Side::Old if self.has_unrecorded_pivot(disk).await => Ok(LiveOutcome::Unknown(self.outdated_chain(disk))),
@@ -112,7 +108,7 @@ impl Live<'_> {
     }
 
     /// Claims the mark, and returns what it says.
-    async fn decide(&self, disk: &LiveDisk, wanted: Winner) -> Result<Winner, OrderError> {
+    pub(super) async fn decide(&self, disk: &LiveDisk, wanted: Winner) -> Result<Winner, OrderError> {
         if failpoint::skips(TRUST_READY_MIRROR) {
             return Ok(Winner::New);
         }
@@ -122,7 +118,7 @@ impl Live<'_> {
         Ok(winner)
     }
 
-    async fn stage_mark(
+    pub(super) async fn stage_mark(
         &self,
         disk: &LiveDisk,
         wanted: Winner,
@@ -132,8 +128,28 @@ impl Live<'_> {
         Ok(self.domains.open(&new.domain).await?.stage_switch(new.placement, wanted, attempt).await?)
     }
 
+    /// Waits until a ready job has little left to copy, but only for a short time after `begun`.
+    pub(super) async fn catch_up(&self, disk: &LiveDisk, mut view: View, begun: Instant) -> Result<View, OrderError> {
+        // A rate limit would also apply to what the pivot has left to copy.
+        self.set_speed(&view, 0).await?;
+        while view.job.is_some_and(|job| job.total_bytes.saturating_sub(job.done_bytes) > BACKLOG_BYTES)
+            && begun.elapsed() < CATCH_UP_MAX
+        {
+            tokio::time::sleep(POLL_MIN).await;
+            view = self.view_again(disk, &view.device).await?;
+        }
+        Ok(view)
+    }
+
+    /// The cause of the outcome when a worker has decided for the old chain without QEMU, which then switched.
+    pub(super) fn settled_without_guest(&self) -> Refusal {
+        let message = format!("VM {} still runs, although its end was confirmed", self.order.vm_name);
+        let hint = "its disk has been settled without it; do not resume it, and end it with `virsh destroy`";
+        cause(Reason::ChainUnknown, message, hint)
+    }
+
     /// Does the slow work while the guest still runs, and then switches. Returns why the job was ended instead.
-    async fn switch_running(&self, disk: &LiveDisk, mut view: View) -> Result<Option<Refusal>, OrderError> {
+    async fn switch_running(&self, disk: &LiveDisk, view: View) -> Result<Option<Refusal>, OrderError> {
         let new = new_chain(disk)?;
         // A paused guest's leases cannot change. It resumes under the old leaf's lease, which fencing also waits for.
         if self.leaves_failed_domain(disk).await? {
@@ -141,15 +157,7 @@ impl Live<'_> {
         } else if let Some(refusal) = self.hold_leases().await? {
             return self.cancel_job(disk, view).await.map(|_| Some(refusal));
         }
-        // A rate limit would also apply to what the pivot has left to copy.
-        self.set_speed(&view, 0).await?;
-        let begun = Instant::now();
-        while view.job.is_some_and(|job| job.total_bytes.saturating_sub(job.done_bytes) > BACKLOG_BYTES)
-            && begun.elapsed() < CATCH_UP_MAX
-        {
-            self.wait(POLL_MIN).await?;
-            view = self.view_again(disk, &view.device).await?;
-        }
+        let view = self.catch_up(disk, view, Instant::now()).await?;
         // The pivot flushes the target, and the suspend flushes the source. Both then have little left to do.
         let staged = match self.sync_leaf(new).await {
             Ok(()) => self.stage_mark(disk, Winner::New, &self.order.attempt).await,
@@ -223,7 +231,13 @@ impl Live<'_> {
     }
 
     /// A mirror punches holes into its target if the guest may discard.
-    async fn reserve_again(&self, disk: &LiveDisk) -> Result<(), OrderError> {
+    pub(super) async fn reserve_again(&self, disk: &LiveDisk) {
+        if let Err(error) = self.fill_holes(disk).await {
+            tracing::warn!(disk = %disk.disk, ?error, "cannot reserve the blocks of a preallocated disk");
+        }
+    }
+
+    async fn fill_holes(&self, disk: &LiveDisk) -> Result<(), OrderError> {
         let new = new_chain(disk)?;
         if disk.preallocated && !new.leaf().block {
             let domain = self.domains.open(&new.domain).await?;

@@ -41,6 +41,12 @@ impl View {
         self.job.is_some() && target.is_some() && target == disk.new.as_ref().map(|chain| chain.leaf())
     }
 
+    /// Whether the device has exactly this chain.
+    pub fn has_chain(&self, chain: &LiveChain) -> bool {
+        let mut own = self.vm.disks.iter().filter(|found| found.device == self.device);
+        own.any(|found| found.chain == chain.layers && !found.has_foreign_layer)
+    }
+
     pub fn is_ready(&self) -> bool {
         self.mirror.is_some_and(|mirror| mirror.ready)
     }

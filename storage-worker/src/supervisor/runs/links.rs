@@ -141,7 +141,12 @@ impl StablePaths {
 
     fn parse(&self, link: &wire::DiskLink) -> Result<(LinkName, LinkTarget), String> {
         let id = |text: &str| Uuid::try_parse(text).map_err(|_| format!("{text:?} is not a UUID"));
-        let target = LinkTarget { path: link.path.as_str().into(), placement: id(&link.placement_id)? };
+        let mut volume_placements = BTreeMap::new();
+        for (volume, placement) in &link.volume_placements {
+            volume_placements.insert(id(volume)?, id(placement)?);
+        }
+        let target =
+            LinkTarget { path: link.path.as_str().into(), placement: id(&link.placement_id)?, volume_placements };
         if !self.reach.covers(&target.path) {
             return Err(format!("{} is not under any of this worker's --reach prefixes", link.path));
         }

@@ -20,6 +20,7 @@ use sdm_proto::text::quoted;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::begin_run::Kind;
 use sdm_proto::wire::internal::v1::run_request::Request;
+use std::collections::BTreeSet;
 use uuid::Uuid;
 
 /// Enough for an election, and for a worker that has just started to get its session.
@@ -131,7 +132,9 @@ impl VmHost {
         for (id, (domain, process)) in &view.domains {
             let id = id.to_string();
             let links = view.set.links.iter().filter(|link| link.domain_id == id).filter(is_written);
-            let placements: Vec<Uuid> = links.filter_map(|link| link.placement_id.parse().ok()).collect();
+            let linked = links.flat_map(|link| link.volume_placements.values().chain([&link.placement_id]));
+            let placements: BTreeSet<Uuid> = linked.filter_map(|placement| placement.parse().ok()).collect();
+            let placements = Vec::from_iter(placements);
             if placements.is_empty() {
                 continue;
             }

@@ -63,7 +63,7 @@ impl Operations {
             match (rand::random_range(0..12), self.vm.spare) {
                 (0, _) => self.snapshot_vm().await,
                 // The block domain has no extents to spare.
-                (10.., _) if !shared.plan.has_luns() => vm_checks::compare_points(&mut self.client, self.vm).await,
+                (10.., _) if !shared.plan.has_luns() => self.sync_repeatedly().await,
                 (1..5, Some(spare)) => self.plug_or_unplug(spare).await,
                 (1, None) if self.vm.id == super::RESUMED_VM => self.resume().await,
                 (choice, _) => {
@@ -112,6 +112,14 @@ impl Operations {
         let id = self.client.submit(op.as_str(), name, |link, header| op.clone().ask(link, header)).await;
         if let (true, Op::Snapshot { name: snapshot, .. }) = (self.finish(op.as_str(), id).await, &op) {
             shared.hypervisors.writes().snapshots.insert((name.to_owned(), snapshot.clone()), began..shared.now());
+        }
+    }
+
+    /// Only a sync that finds its anchors directly beneath the leaves renews them by active commits.
+    async fn sync_repeatedly(&mut self) {
+        for _ in 0..rand::random_range(1..4) {
+            vm_checks::compare_points(&mut self.client, self.vm).await;
+            pause(100..800).await;
         }
     }
 

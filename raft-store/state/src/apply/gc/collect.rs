@@ -5,6 +5,7 @@ use crate::apply::ApplyContext;
 use crate::apply::block::grants;
 use crate::block;
 use crate::feature_level::LEVEL_10;
+use crate::plan::replicas::anchors::is_read_by_sync;
 use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::garbage::DeletionStart;
@@ -43,10 +44,10 @@ impl State {
             && (garbage.place.whole_domain || !self.is_domain_locked(garbage.place.domain))
     }
 
-    /// Whether a host may still use the item's extents.
+    /// Whether a host may still use the item's extents, or a sync has yet to copy its leaf.
     #[must_use]
     pub fn is_garbage_blocked(&self, garbage: &Garbage) -> bool {
-        garbage.placement.is_some_and(|placement| grants::is_granted(self, placement))
+        garbage.placement.is_some_and(|placement| grants::is_granted(self, placement)) || is_read_by_sync(self, garbage)
     }
 
     /// Whether the domain is locked exclusively, as for a deletion or a detach.

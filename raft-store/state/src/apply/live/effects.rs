@@ -1,19 +1,23 @@
 //! What each live operation changes in the catalog: before QEMU acts, at the commit, and at an abort.
 
 use crate::apply::ApplyContext;
+use crate::apply::replicas;
 use crate::apply::vm::hotplug;
 use crate::measurement::grown_size;
 use crate::plan;
+use crate::plan::blueprint::Blueprint;
 use crate::state::State;
 use crate::tables::catalog::IllegalReason;
 use crate::tables::catalog::Volume;
 use crate::tables::garbage::Garbage;
 use crate::tables::garbage::Hold;
+use crate::tables::txn::Built;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Txn;
 use crate::tables::txn::description::LiveForm;
 use crate::tables::txn::live::Stage;
 use crate::tables::work::VolumeResult;
+use sdm_proto::ids::DiskId;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 
@@ -45,18 +49,71 @@ pub(super) fn commit(
                 outcome.bytes = built.volumes.iter().map(|row| row.file_size).fold(0, u64::saturating_add);
             }
         }
-        LiveForm::Snapshot { .. } | LiveForm::Merge { .. } => {
+        LiveForm::Snapshot { .. } => {
             for built in built {
                 let Some(blueprint) = plan::live::blueprint(state, txn, &built.marker) else { continue };
                 outcome = state.put_built(context, txn, &blueprint, built.token, &built.volumes);
-                // A commit can grow its base, and in a block domain the new placement shares that volume's `.meta`.
-                if matches!(form, LiveForm::Merge { .. }) && crate::block::layout(state, built.domain).is_some() {
-                    state.project(context, built.placement);
+            }
+        }
+        LiveForm::Merge { .. } => {
+            for built in built {
+                let Some(blueprint) = plan::live::blueprint(state, txn, &built.marker) else { continue };
+                outcome = put_merged(state, context, txn, &blueprint, &built);
+            }
+        }
+        LiveForm::SnapshotByCommit { .. } => {
+            for built in built {
+                let Some(blueprint) = plan::live::blueprint(state, txn, &built.marker) else { continue };
+                let leaf = state.chain(blueprint.disk).last().cloned();
+                let maker = maker_of(state, blueprint.disk);
+                outcome = put_merged(state, context, txn, &blueprint, &built);
+                let garbage = maker.and_then(|maker| state.garbage_made_by(maker)).map(|row| row.id);
+                if let Some((leaf, garbage)) = leaf.zip(garbage) {
+                    replicas::leaf_replaced(state, txn, blueprint.disk, &leaf, garbage);
                 }
             }
         }
     }
     outcome
+}
+
+/// The attempt that built the disk's placement.
+pub(super) fn maker_of(state: &State, disk: DiskId) -> Option<Token> {
+    Some(state.placements.get(&state.disks.get(&disk)?.placement)?.token)
+}
+
+fn put_merged(
+    state: &mut State,
+    context: &mut ApplyContext,
+    txn: &Txn,
+    blueprint: &Blueprint,
+    built: &Built,
+) -> Outcome {
+    let outcome = state.put_built(context, txn, blueprint, built.token, &built.volumes);
+    // A commit can grow its base, and in a block domain the new placement shares that volume's `.meta`.
+    if crate::block::layout(state, built.domain).is_some() {
+        state.project(context, built.placement);
+    }
+    outcome
+}
+
+/// Makes the catalog follow the disks that QEMU has switched although the transaction is aborted. They get no snapshot,
+/// because the other disks have none of that instant. Returns the attempts that built their old placements.
+pub(super) fn keep_switched(state: &mut State, context: &mut ApplyContext, txn: &mut Txn) -> Vec<Token> {
+    let Some(live) = txn.live().cloned() else { return Vec::new() };
+    let is_switched = |built: &mut Built| built.marker.disk.is_some_and(|disk| live.has_switched(disk));
+    let switched: Vec<Built> = txn.built.extract_if(.., is_switched).collect();
+    let mut makers = Vec::new();
+    for built in switched {
+        let Some(mut blueprint) = plan::live::blueprint(state, txn, &built.marker) else { continue };
+        if let [.., anchor, _leaf] = &mut blueprint.layers[..] {
+            anchor.volume.snapshot = None;
+        }
+        makers.extend(maker_of(state, blueprint.disk));
+        put_merged(state, context, txn, &blueprint, &built);
+        state.note(txn, format!("disk {} keeps the new chain, to which QEMU has switched", blueprint.name));
+    }
+    makers
 }
 
 /// Runs when a transaction is aborted in a stage after its builds.

@@ -14,20 +14,24 @@ use sdm_proto::refusal::Refusal;
 /// Drops what QEMU's first write invalidates: the checksums of the files that it changes, and the snapshot that a
 /// commit overwrites.
 pub(super) fn before_job(state: &mut State, txn: &mut Txn) {
-    let Some(merge) = Merge::of(state, txn) else { return };
-    let rebased = merge.rebased().map(|row| row.clone().without_checksums());
-    let overwritten = Volume { snapshot: None, overwritten: true, ..merge.lower.clone().without_checksums() };
+    let (mut rebased, mut overwritten) = (Vec::new(), Vec::new());
+    for merge in Merge::all(state, txn) {
+        rebased.extend(merge.rebased().cloned());
+        if merge.commits {
+            overwritten.push(merge.lower.clone());
+        }
+    }
     if state.meta.feature_level >= LEVEL_9
         && let Some(live) = txn.progress.live_mut()
     {
-        live.before_job = merge.rebased().into_iter().chain(merge.commits.then_some(merge.lower)).cloned().collect();
+        live.before_job = rebased.iter().chain(&overwritten).cloned().collect();
     }
-    if merge.commits {
-        state.note(txn, format!("volume {} is no longer a snapshot, because QEMU commits into it", overwritten.id));
-        state.put_volume(overwritten);
+    for row in overwritten {
+        state.note(txn, format!("volume {} is no longer a snapshot, because QEMU commits into it", row.id));
+        state.put_volume(Volume { snapshot: None, overwritten: true, ..row.without_checksums() });
     }
-    if let Some(row) = rebased {
-        state.put_volume(row);
+    for row in rebased {
+        state.put_volume(row.without_checksums());
     }
 }
 

@@ -98,6 +98,7 @@ pub(in crate::apply) fn reported(
     let outcome = match &result.outcome {
         LiveOutcome::Ready if is_after_run || !matches!(stage, Stage::Mirror | Stage::Commit) => unexpected(stage),
         LiveOutcome::Applied if matches!(stage, Stage::Build | Stage::Mirror) => unexpected(stage),
+        LiveOutcome::Applied if stage == Stage::Commit && operation == Operation::SnapshotByCommit => unexpected(stage),
         LiveOutcome::Unchanged(_) if stage == Stage::Relink => unexpected(stage),
         outcome @ (LiveOutcome::Applied | LiveOutcome::Ready | LiveOutcome::Unchanged(_) | LiveOutcome::Unknown(_)) => {
             outcome.clone()
@@ -113,6 +114,12 @@ pub(in crate::apply) fn reported(
     }
     if operation.is_merge() && stage.is_block_job() && matches!(outcome, LiveOutcome::Applied | LiveOutcome::Ready) {
         live.done_bytes = live.done_bytes.saturating_add(result.bytes);
+    }
+    if let Some(switched) = &result.switched {
+        live.switched = Some(switched.clone());
+        // The sync reads the old leaves, and an abort keeps the new chains of the switched disks.
+        effects::follow_sizes(state, context, &txn, &result.volumes);
+        keep_sizes(&mut txn, &result.volumes);
     }
     if !result.note.is_empty() {
         state.note(&mut txn, result.note.to_string());
@@ -198,7 +205,7 @@ fn keep_sizes(txn: &mut Txn, results: &[VolumeResult]) {
 
 /// The old chains apply. The transaction is aborted, once no link leads to a built placement instead of an old one.
 pub(super) fn unchanged(state: &mut State, context: &mut ApplyContext, mut txn: Txn, cause: Refusal) {
-    let Some(live) = txn.live().filter(|live| live.stage == Stage::Snapshot && live.run_ended.is_none()) else {
+    let Some(live) = txn.live().filter(|live| live.links_new_leaves() && live.run_ended.is_none()) else {
         return abort_now(state, context, txn, cause);
     };
     let text = format!("VM {} still uses its old chains; moving the links back", live.label());
@@ -213,10 +220,11 @@ pub(super) fn abort_now(state: &mut State, context: &mut ApplyContext, mut txn: 
     let refusal = txn.pending_abort.take().unwrap_or(cause);
     let refusal = merge::with_remnant_hint(state, &txn, refusal);
     state.note(&mut txn, format!("aborted: {refusal}"));
-    let built: Vec<_> = txn.built.iter().map(|built| built.token).collect();
+    let mut losers = effects::keep_switched(state, context, &mut txn);
+    losers.extend(txn.built.iter().map(|built| built.token));
     let evidence = format!("transaction {} was aborted: {}", txn.id, refusal.message);
     state.discard_built(context, &mut txn, &evidence);
-    effects::hold_losers(state, &mut txn, &built);
+    effects::hold_losers(state, &mut txn, &losers);
     effects::undo(state, context, &txn, &refusal);
     end(state, context, txn, Phase::Aborted(refusal));
 }
@@ -224,8 +232,7 @@ pub(super) fn abort_now(state: &mut State, context: &mut ApplyContext, mut txn: 
 /// The catalog follows QEMU, so nothing is checked that could refuse the commit.
 pub(super) fn commit(state: &mut State, context: &mut ApplyContext, mut txn: Txn, results: &[VolumeResult]) {
     let Some(live) = txn.live().cloned() else { return };
-    let placements = live.disks.iter().filter_map(|disk| state.placements.get(&state.disks.get(disk)?.placement));
-    let old: Vec<_> = placements.map(|placement| placement.token).collect();
+    let old: Vec<_> = live.disks.iter().filter_map(|disk| effects::maker_of(state, *disk)).collect();
     let mut outcome = effects::commit(state, context, &mut txn, results);
     outcome.bytes = outcome.bytes.max(live.done_bytes);
     effects::hold_losers(state, &mut txn, &old);

@@ -3,6 +3,7 @@
 //! - `requests`: commits what users and the schedule ask for.
 //! - `tasks`: begins the transactions of a task, and records their outcomes.
 //! - `sources`: follows the disks that a replica copies.
+//! - `renewals`: keeps the leaves that a sync has committed into their anchors.
 //! - `checks`: records the verifications of files, and the damage that readers meet.
 //! - `readers`: keeps merges and syncs from failing a reader.
 //! - `replaced`: keeps replaced files for mirrors, and damaged ones for the operator.
@@ -11,6 +12,7 @@
 mod checks;
 mod level9;
 mod readers;
+mod renewals;
 mod replaced;
 mod requests;
 mod sources;
@@ -19,6 +21,7 @@ mod tasks;
 pub(in crate::apply) use checks::record_checks;
 pub(in crate::apply) use readers::has_outdated_order;
 pub(in crate::apply) use readers::yield_to_reader;
+pub(in crate::apply) use renewals::leaf_replaced;
 pub(in crate::apply) use replaced::placement_replaced;
 pub(in crate::apply) use requests::commit_change;
 pub(in crate::apply) use sources::disk_removed;

@@ -37,6 +37,7 @@ pub(super) fn new_disk(state: &State, source: DiskId) -> Option<ReplicaDisk> {
         former_sources: Vec::new(),
         properties: DiskProperties::default(),
         replaced: Vec::new(),
+        committed_leaf: None,
     })
 }
 
@@ -95,6 +96,7 @@ fn add_source(state: &State, replica: &mut Replica, id: DiskId) {
         old.former_sources.insert(0, old.source);
         old.former_sources.truncate(CHAIN_MAX as usize);
         old.snapshots.clear();
+        old.committed_leaf = None;
         (old.source, old.format, old.standing) = (id, new.format, Standing::Source);
         return;
     }

@@ -2,6 +2,7 @@
 
 use super::checks;
 use super::level9;
+use super::renewals;
 use super::replaced;
 use super::sources;
 use crate::apply::ApplyContext;
@@ -9,12 +10,12 @@ use crate::apply::vm::definitions;
 use crate::command::Begin;
 use crate::feature_level::LEVEL_10;
 use crate::plan::increments::current_copy;
+use crate::plan::replicas::anchors::own_layer;
 use crate::plan::replicas::expiry;
 use crate::plan::replicas::health::means_damage;
 use crate::plan::replicas::known_replica;
 use crate::plan::replicas::locks::read_disk;
 use crate::replicas::next_step;
-use crate::replicas::own_layer;
 use crate::reply::Reply;
 use crate::state::State;
 use crate::state::replicas::put_replica;
@@ -104,6 +105,7 @@ fn end_task(state: &mut State, mut replica: Replica, mut task: Task) {
     if replica.is_removed && replica.targets().next().is_none() {
         return remove_replica(state, &replica.name);
     }
+    renewals::release_leaves(&mut replica);
     for disk in &mut replica.disks {
         let source = disk.source;
         // A source in the trash can return with its snapshots.
@@ -142,7 +144,9 @@ pub(in crate::apply) fn step_ended(state: &mut State, txn: &Txn) {
     };
     let Some(mut task) = replica.task.take() else { return };
     task.step = None;
-    if let Spec::CreateSnapshot { .. } | Spec::SnapshotDisks { .. } = txn.spec {
+    if let (Spec::RenewAnchors { .. }, Some(refusal)) = (&txn.spec, refusal) {
+        renewal_failed(state, &mut replica, &mut task, txn, refusal);
+    } else if let Spec::CreateSnapshot { .. } | Spec::SnapshotDisks { .. } | Spec::RenewAnchors { .. } = txn.spec {
         snapshot_ended(state, &mut replica, &mut task, txn, refusal);
     } else if let Spec::AddPoint { point, copies, .. } = &txn.spec {
         match refusal {
@@ -158,12 +162,24 @@ pub(in crate::apply) fn step_ended(state: &mut State, txn: &Txn) {
     } else {
         deletion_ended(state, &mut replica, &mut task, txn, refusal);
     }
+    if task.point.is_none() {
+        renewals::release_leaves(&mut replica);
+    }
     put_replica(state, Replica { task: Some(task), ..replica });
 }
 
 /// Ends the sync without a point. Only its cleanup is left.
 fn fail_sync(task: &mut Task, refusal: &Refusal) {
     task.error = task.point.take().map(|_| refusal.clone());
+}
+
+/// The sync continues with ordinary snapshots, unless an operator has aborted it or its wait for the locks is over.
+fn renewal_failed(state: &State, replica: &mut Replica, task: &mut Task, txn: &Txn, refusal: &Refusal) {
+    renewals::aborted(state, replica, txn);
+    task.progress.has_failed_commit = true;
+    if refusal.is_any(&[Reason::Aborted, Reason::LockWaitOver]) {
+        fail_sync(task, refusal);
+    }
 }
 
 fn snapshot_ended(state: &mut State, replica: &mut Replica, task: &mut Task, txn: &Txn, refusal: Option<&Refusal>) {
@@ -272,6 +288,7 @@ fn add_point(state: &mut State, replica: &mut Replica, task: &mut Task, point: &
     let mut targets = Vec::new();
     for disk in &mut replica.disks {
         let Some(copy) = copies.iter().find(|copy| copy.source == disk.source) else { continue };
+        disk.committed_leaf = None;
         disk.target = copy.target.or_else(|| state.disk_named(&copy.name).map(|row| row.id));
         disk.format = sources::own_base(state, disk.source).map_or(disk.format, |base| base.format);
         targets.extend(disk.target);

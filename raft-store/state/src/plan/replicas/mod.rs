@@ -1,9 +1,11 @@
 //! Plans the requests about replicas and the transaction that adds a point, and keeps a replica's disks read-only.
 //!
+//! - `anchors`: the snapshots on the sources, and their renewal by active commits.
 //! - `health`: damaged files, sound points, and the files that are due for verification.
 //! - `expiry`: the points that the retention drops, and their merges.
 //! - `locks`: lets syncs and readers of snapshots run beside each other.
 
+pub mod anchors;
 pub mod expiry;
 pub mod health;
 pub(crate) mod locks;

@@ -118,6 +118,12 @@ pub enum LiveForm<'s> {
         volume: VolumeId,
         in_place: bool,
     },
+    /// A snapshot that replaces the one beneath each leaf.
+    SnapshotByCommit {
+        disks: &'s [DiskId],
+        name: &'s Name,
+        description: &'s str,
+    },
     Vm(&'s VmChange),
 }
 
@@ -226,6 +232,13 @@ impl Spec {
                 needs_new_worker: true,
                 ignores_sizes: true,
                 ..D::new("replica-copy", LEVEL_9).superseding("a restore point was added")
+            },
+            Self::RenewAnchors { ref disks, ref name, ref description, .. } => D {
+                live: Some(LiveForm::SnapshotByCommit { disks, name, description }),
+                disks,
+                stages: Stages::PerDisk(disks.len()),
+                moves_data: true,
+                ..D::new("replica-snapshot", LEVEL_10).superseding("a sync committed its leaf into the anchor")
             },
             Self::Definition { ref change, .. } => D::new(change.kind(), LEVEL_9),
             Self::RevertVm { ref disks, .. } => D {

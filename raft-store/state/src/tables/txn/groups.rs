@@ -35,6 +35,7 @@ macro_rules! blueprint_operations {
             | $crate::tables::txn::Spec::CreateSnapshot { .. }
             | $crate::tables::txn::Spec::SnapshotVm { .. }
             | $crate::tables::txn::Spec::SnapshotDisks { .. }
+            | $crate::tables::txn::Spec::RenewAnchors { .. }
             | $crate::tables::txn::Spec::ImportIncrement { .. }
             | $crate::tables::txn::Spec::AddPoint { .. }
             | $crate::tables::txn::Spec::DeleteSnapshot { .. }

@@ -5,6 +5,7 @@
 //! growth     Grow ─▶ commit
 //! move       Build ─▶ Mirror ─ready─▶ Switch ─▶ commit
 //! merge      Build ─▶ Pull or Commit ─▶ Relink ─▶ commit        into the leaf's parent: Commit ─ready─▶ Switch ─▶ Relink
+//! anchors    Build for each disk ─▶ Commit ─ready─▶ Switch ─▶ Relink ─▶ commit      unchanged: Switch ─▶ Rollback ─▶ abort
 //! VM         Stop, Resume, Plug or Unplug ─▶ commit
 //! ```
 
@@ -23,6 +24,7 @@ use serde::Serialize;
 
 pub use sdm_proto::report::LiveOutcome;
 pub use sdm_proto::report::LiveResult;
+pub use sdm_proto::report::SwitchedLeaves;
 
 /// What a transaction does to a running VM. It is fixed when the locks are granted.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -56,6 +58,9 @@ pub struct Live {
     /// The rows that a merge has changed for its block job, as they were. Set from level 9 on.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub before_job: Vec<Volume>,
+    /// The result of the switch of a `SnapshotByCommit`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub switched: Option<SwitchedLeaves>,
 }
 
 /// How a snapshot treats the freeze of the guest's file systems. Anything but the default needs level 9.
@@ -88,9 +93,12 @@ pub enum Operation {
     Plug,
     Unplug,
     Resume,
+    /// Commits each leaf into its parent, which then becomes the snapshot beneath a new leaf (docs/adr/0034).
+    SnapshotByCommit,
 }
 
-/// Except for `Build` and `Rollback`, each stage is the `LiveAction` of the same name.
+/// Except for `Build` and `Rollback`, each stage is the `LiveAction` of the same name. A `SnapshotByCommit` has its own
+/// actions for `Commit` and `Switch`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {
     /// Builds the new placement of the next disk. QEMU does not know it yet.
@@ -120,7 +128,7 @@ impl Operation {
             Self::Growth => Stage::Grow,
             Self::Move => Stage::Mirror,
             Self::MergeByPull => Stage::Pull,
-            Self::MergeByCommit => Stage::Commit,
+            Self::MergeByCommit | Self::SnapshotByCommit => Stage::Commit,
             Self::Stop => Stage::Stop,
             Self::Resume => Stage::Resume,
             Self::Plug => Stage::Plug,
@@ -134,9 +142,10 @@ impl Operation {
         matches!(self, Self::Snapshot | Self::Move) || self.is_merge()
     }
 
+    /// Whether it takes a volume out of each chain.
     #[must_use]
     pub fn is_merge(self) -> bool {
-        matches!(self, Self::MergeByPull | Self::MergeByCommit)
+        matches!(self, Self::MergeByPull | Self::MergeByCommit | Self::SnapshotByCommit)
     }
 }
 
@@ -176,7 +185,20 @@ impl Live {
             done_bytes: 0,
             warning: None,
             before_job: Vec::new(),
+            switched: None,
         }
+    }
+
+    /// Whether QEMU opens new leaves in this stage, so that the host's links lead to the built placements.
+    #[must_use]
+    pub fn links_new_leaves(&self) -> bool {
+        self.stage == Stage::Snapshot || (self.stage == Stage::Switch && self.operation == Operation::SnapshotByCommit)
+    }
+
+    /// Whether a `SnapshotByCommit` has given this disk its new chain. It can do so for only some disks.
+    #[must_use]
+    pub fn has_switched(&self, disk: DiskId) -> bool {
+        self.switched.as_ref().is_some_and(|switched| switched.disks.contains(&disk))
     }
 
     /// The VM's name within a sentence.

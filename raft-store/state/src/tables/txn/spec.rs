@@ -255,6 +255,8 @@ pub enum Spec {
     AddPoint { replica: Name, domain: DomainId, point: Point, copies: Vec<PointCopy> },
     /// Compares a file of a replica with its recorded digest.
     VerifyVolume { disk: DiskId, volume: VolumeId },
+    /// Replaces a replica's anchors on the disks of a running VM by the snapshot `name`, with active commits.
+    RenewAnchors { replica: Name, disks: Vec<DiskId>, name: Name, description: String },
 }
 
 /// What an export sends instead of a whole image. `since` is the id of an earlier snapshot.
@@ -268,7 +270,7 @@ pub enum PartialExport {
 
 impl Spec {
     /// All user-visible transaction kinds.
-    pub const KINDS: [&str; 71] = [
+    pub const KINDS: [&str; 72] = [
         "domain-create",
         "domain-maintenance",
         "domain-activate",
@@ -315,6 +317,7 @@ impl Spec {
         "replica-create",
         "replica-set",
         "replica-sync",
+        "replica-snapshot",
         "replica-copy",
         "replica-verify",
         "replica-promote",
@@ -361,6 +364,7 @@ impl Spec {
             | Self::CreateSnapshot { .. }
             | Self::SnapshotVm { .. }
             | Self::SnapshotDisks { .. }
+            | Self::RenewAnchors { .. }
             | Self::RevertVm { .. }
             | Self::ImportIncrement { .. }
             | Self::AddPoint { .. }

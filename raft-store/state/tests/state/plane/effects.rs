@@ -136,6 +136,7 @@ impl Model {
             | Spec::LabelDisk { .. }
             | Spec::ConvertDisk { .. }
             | Spec::SnapshotDisks { .. }
+            | Spec::RenewAnchors { .. }
             | Spec::ImportIncrement { .. }
             | Spec::Replica { .. }
             | Spec::RevertVm { .. }

@@ -148,6 +148,7 @@ impl Model {
             Spec::Garbage(order) => self.garbage_reasons(to, order),
             Spec::SnapshotVm { .. }
             | Spec::SnapshotDisks { .. }
+            | Spec::RenewAnchors { .. }
             | Spec::ImportIncrement { .. }
             | Spec::Replica { .. }
             | Spec::RevertVm { .. }

@@ -7,10 +7,12 @@
 //!
 //! Modules:
 //! - `operations`: the operations on disks, and their cases.
+//! - `sync`: the cases of a replica's sync.
 //! - `migration`: the cases of `virsh migrate`.
 
 mod migration;
 mod operations;
+mod sync;
 
 use super::rig::HOST_1;
 use super::rig::Layout;
@@ -37,6 +39,8 @@ const SAMPLE: &[&str] = &[
     "active-commit/live.switch.resumed/qemu/busy",
     "move/live.mirror.ready/qemu/busy",
     "move/live.switch.pivoted/worker/busy",
+    "sync/live.leaves.pivoted/worker/busy",
+    "sync/live.leaves.resumed/qemu/busy",
     "migration/target-started/target-qemu/busy",
 ];
 
@@ -97,6 +101,7 @@ impl fmt::Display for Victim {
 #[derive(Clone, Copy)]
 enum Step {
     Disk(&'static Operation, &'static str),
+    Sync(&'static str),
     Migration(&'static migration::Step),
 }
 
@@ -110,11 +115,14 @@ struct Case {
 impl Case {
     fn all() -> Vec<Self> {
         let mut kills = Vec::new();
+        let victims = || Victim::all_of(HOST_1).into_iter().chain([Victim::Leader]);
         for operation in OPERATIONS {
             for step in operation.steps() {
-                let victims = Victim::all_of(HOST_1).into_iter().chain([Victim::Leader]);
-                kills.extend(victims.map(|victim| (Step::Disk(operation, step), victim)));
+                kills.extend(victims().map(|victim| (Step::Disk(operation, step), victim)));
             }
+        }
+        for step in sync::STEPS {
+            kills.extend(victims().map(|victim| (Step::Sync(step), victim)));
         }
         for step in migration::STEPS {
             kills.extend(step.victims().map(|victim| (Step::Migration(step), victim)));
@@ -128,6 +136,7 @@ impl Case {
     fn name(&self) -> String {
         let (operation, step) = match self.step {
             Step::Disk(operation, step) => (operation.name, step),
+            Step::Sync(step) => ("sync", step),
             Step::Migration(step) => ("migration", step.name),
         };
         format!("{operation}/{step}/{}/{}", self.victim, if self.is_idle { "idle" } else { "busy" })
@@ -142,6 +151,7 @@ impl Case {
     fn run(&self, rig: &mut Rig) -> String {
         let (vm, outcome) = match self.step {
             Step::Disk(operation, step) => operations::run(rig, operation, step, self),
+            Step::Sync(step) => sync::run(rig, step, self),
             Step::Migration(step) => migration::run(rig, step, self),
         };
         rig.verify(&[&vm]);
@@ -223,7 +233,7 @@ fn no_kill_loses_an_acknowledged_write() {
 fn the_matrix_has_every_step() {
     // The writing guest has no agent, so it is never frozen. After a stop there is no guest to check.
     const LEFT_OUT: &[&str] = &["live.snapshot.noted", "live.snapshot.frozen", "live.stop.asked"];
-    let covered: Vec<&str> = OPERATIONS.iter().flat_map(Operation::steps).collect();
+    let covered: Vec<&str> = OPERATIONS.iter().flat_map(Operation::steps).chain(sync::STEPS.iter().copied()).collect();
     let left_out: Vec<&str> = LIVE_STEPS.iter().copied().filter(|step| !covered.contains(step)).collect();
     assert_eq!(left_out, LEFT_OUT);
     assert!(covered.iter().all(|step| LIVE_STEPS.contains(step)), "{covered:?}");

@@ -77,6 +77,29 @@ impl Rig {
         self.missing_in(found.unwrap_or_else(|| panic!("there is no snapshot {snapshot}: {shown}")), writes)
     }
 
+    /// Syncs the replica `r`, checks that its new point equals the anchors of these disks, and returns the point.
+    #[track_caller]
+    pub fn sync_and_compare(&self, disks: &[&str]) -> Value {
+        let point = self.sdm.done(&["replica", "sync", "r"])["point"].take();
+        self.compare_with_anchors(disks, text_of(&point, "name"));
+        point
+    }
+
+    /// Checks that a point of the replica `r` has the data of the snapshots from which it was made.
+    #[track_caller]
+    pub fn compare_with_anchors(&self, disks: &[&str], point: &str) {
+        let export = |disk: &str, snapshot: &str| {
+            let image = self.cluster.path(&format!("{disk}.point"));
+            let options = ["--snapshot", snapshot, "--format", "raw", "--overwrite", "--wait-lock", "30s"];
+            self.cluster.sdm().done(&[&["disk", "export", disk, text(&image)], &options[..]].concat());
+            image
+        };
+        for disk in disks {
+            let (anchor, copy) = (export(disk, &format!("r.{point}")), export(&format!("r.{disk}"), point));
+            run("qemu-img", &["compare", "-f", "raw", "-F", "raw", text(&anchor), text(&copy)]);
+        }
+    }
+
     /// Reads a layer and its backing chain with qemu-img.
     #[track_caller]
     fn missing_in(&self, layer: &Value, writes: &[Stamp]) -> Vec<Stamp> {

@@ -1,0 +1,124 @@
+//! Finds the anchors of a replica's sources, and decides whether a sync renews them by active commits.
+//!
+//! ```text
+//!  before      anchor ◄─ leaf
+//!  committed   anchor + leaf ◄─ new leaf      the old leaf stays in the replaced placement, and is the increment
+//!  aborted     unnamed volume ◄─ leaf         the leaf is still the increment
+//! ```
+
+use crate::feature_level::LEVEL_10;
+use crate::plan::Plan;
+use crate::plan::increments::base_of;
+use crate::plan::increments::layers_up_to;
+use crate::plan::live::plan_snapshot_disks;
+use crate::plan::live_merge::Merge;
+use crate::plan::replicas::known_replica;
+use crate::plan::replicas::locks::has_reader;
+use crate::runs::run_of_disk;
+use crate::state::State;
+use crate::tables::catalog::Snapshot;
+use crate::tables::catalog::Volume;
+use crate::tables::garbage::Garbage;
+use crate::tables::replicas::CommittedLeaf;
+use crate::tables::replicas::Replica;
+use crate::tables::replicas::ReplicaDisk;
+use crate::tables::workers::Worker;
+use sdm_proto::failpoint;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::VolumeId;
+use sdm_proto::names::Name;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+
+/// The snapshot of the disk's newest point, on its target.
+pub(crate) fn newest_point<'s>(state: &'s State, disk: &ReplicaDisk) -> Option<&'s Snapshot> {
+    base_of(state, state.disks.get(&disk.target?)?)?.snapshot.as_ref()
+}
+
+/// The source's snapshot whose data the newest point has, if the source still has it.
+pub(crate) fn intact_anchor(state: &State, disk: &ReplicaDisk) -> Option<VolumeId> {
+    let newest = newest_point(state, disk)?;
+    if failpoint::skips("plant.base-by-name") {
+        let is_named =
+            |row: &&Volume| row.snapshot.as_ref().is_some_and(|own| own.name.as_str().ends_with(newest.name.as_str()));
+        return state.chain(disk.source).find(is_named)?.snapshot_id();
+    }
+    let origin = newest.origin?;
+    layers_up_to(state, disk.source, origin).map(|_| origin)
+}
+
+/// The committed leaf that has the changes since the newest point.
+pub(crate) fn committed_leaf<'d>(state: &State, disk: &'d ReplicaDisk) -> Option<&'d CommittedLeaf> {
+    let origin = newest_point(state, disk)?.origin?;
+    disk.committed_leaf.as_deref().filter(|leaf| leaf.since == origin)
+}
+
+/// The number of volumes beneath a leaf whose commit was aborted. `None` once a merge has separated it from its parent.
+pub(crate) fn layers_beneath(state: &State, disk: DiskId, leaf: &CommittedLeaf) -> Option<usize> {
+    state.chain(disk).position(|row| row.id == leaf.row.id && row.parent == leaf.row.parent)
+}
+
+/// The layer above which the source has all changes since the newest point. It is the anchor, or the unnamed volume that
+/// an aborted commit has left of it.
+pub(crate) fn anchor(state: &State, disk: &ReplicaDisk) -> Option<VolumeId> {
+    intact_anchor(state, disk).or_else(|| {
+        let leaf = committed_leaf(state, disk)?;
+        layers_beneath(state, disk.source, leaf)?;
+        leaf.row.parent
+    })
+}
+
+/// The position of a snapshot that the replica has created, or of the layer that its aborted deletion has left.
+pub(crate) fn own_layer(state: &State, disk: DiskId, id: VolumeId) -> Option<usize> {
+    let frozen = state.disks.get(&disk)?.volumes.len().saturating_sub(1);
+    let is_remnant = |row: &Volume| row.id == id && row.overwritten && row.snapshot.is_none();
+    state.chain(disk).take(frozen).position(|row| row.snapshot_id() == Some(id) || is_remnant(row))
+}
+
+/// Whether the sync can renew the anchors of these disks, which have one writer.
+pub(crate) fn can_renew(state: &State, replica: &Replica, disks: &[DiskId]) -> bool {
+    let host = disks.first().and_then(|disk| state.workers.get(&run_of_disk(state, *disk)?.worker()));
+    if state.meta.feature_level < LEVEL_10 || !host.is_some_and(Worker::is_0_4_or_later) {
+        return false;
+    }
+    // After a failed copy the old leaves are gone, and the next sync must compare. An ordinary snapshot keeps the anchor.
+    if state.check_reachable(replica.domain).is_err() || replica.sync_error.is_some() {
+        return false;
+    }
+    let mut sources = replica.sources().filter(|disk| disks.contains(&disk.source));
+    sources.all(|disk| can_commit_leaf(state, disk))
+}
+
+fn can_commit_leaf(state: &State, disk: &ReplicaDisk) -> bool {
+    let Some(merge) = Merge::of_leaf(state, disk.source) else { return false };
+    let position = anchor(state, disk).and_then(|id| own_layer(state, disk.source, id));
+    let is_over_anchor = position.and_then(|at| merge.disk.volumes.get(at)) == Some(&merge.lower.id);
+    // The new leaf is built before the commit, with the size of the anchor.
+    let has_same_size = merge.lower.virtual_size == merge.upper.virtual_size;
+    is_over_anchor && has_same_size && merge.check(state, "").is_ok() && !has_reader(state, disk.source)
+}
+
+pub(in crate::plan) fn plan_renewal(
+    state: &State,
+    replica: &Name,
+    disks: &[DiskId],
+    name: &Name,
+    description: &str,
+) -> Result<Plan, Refusal> {
+    // A user's snapshot can come between while the transaction waits for its locks, and a commit would destroy it.
+    if !can_renew(state, known_replica(state, replica)?, disks) {
+        let message = format!("the anchors of replica {replica} can no longer be renewed by a commit");
+        return Err(Refusal::new(Class::Precondition, Reason::ChangedWhileWaiting, message));
+    }
+    let plan = plan_snapshot_disks(state, disks, name, description)?;
+    Ok(Plan { summary: format!("replace the anchors of replica {replica} by snapshot {name}"), ..plan })
+}
+
+/// Whether a sync has yet to copy a leaf from this garbage.
+#[must_use]
+pub fn is_read_by_sync(state: &State, garbage: &Garbage) -> bool {
+    let Some(replica) = garbage.reader.as_ref().and_then(|name| state.replicas.get(name)) else { return false };
+    let mut leaves = replica.disks.iter().filter_map(|disk| disk.committed_leaf.as_ref());
+    leaves.any(|leaf| leaf.garbage == Some(garbage.id))
+}

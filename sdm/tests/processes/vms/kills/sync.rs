@@ -1,0 +1,77 @@
+//! The steps in which a sync renews the anchors of two disks by active commits, and the check of its points.
+
+use super::Case;
+use super::Victim;
+use super::assert_runs;
+use super::restart;
+use crate::cluster::text_of;
+use crate::host::until;
+use crate::vms::rig::DOMAIN_2;
+use crate::vms::rig::HOST_1;
+use crate::vms::rig::Rig;
+use crate::vms::rig::Vm;
+
+const DISKS: &[&str] = &["root", "data"];
+
+/// More than one qcow2 cluster.
+const WRITES: usize = 20;
+
+/// A step that each disk has is struck at the first disk.
+pub const STEPS: &[&str] = &[
+    "live.begun",
+    "live.commit.started",
+    "live.commit.ready",
+    "live.leaves.noted",
+    "live.leaves.suspended",
+    "live.leaves.pivoted",
+    "live.leaves.marked",
+    "live.leaves.snapshot",
+    "live.leaves.resumed",
+    "live.relink.done",
+];
+
+/// Returns the VM, which runs, and the method of the interrupted sync's point.
+pub fn run(rig: &mut Rig, step: &str, case: &Case) -> (Vm, String) {
+    let vm = rig.running_vm("vm", DISKS);
+    rig.sdm.done(&["replica", "create", "r", "--vm", "vm", "--to", DOMAIN_2]);
+    rig.sdm.done(&["replica", "sync", "r"]);
+    vm.await_writes(WRITES);
+    if case.is_idle {
+        rig.host(HOST_1).make_idle(&vm);
+    }
+    let (before, gate) = (vm.acknowledged(), rig.host(HOST_1).gate(step));
+    rig.sdm.done(&["replica", "sync", "r", "--no-wait"]);
+    gate.await_reached();
+    if !case.is_idle && rig.host(HOST_1).state(&vm).is_some_and(|state| state.starts_with("running")) {
+        vm.await_writes(WRITES);
+    }
+    case.victim.kill(rig, &vm, || gate.open());
+
+    let replica = until("the sync has ended", || match rig.sdm.done(&["replica", "show", "r"]) {
+        replica if replica["task"].is_null() => Ok(replica),
+        replica => Err(replica.to_string()),
+    });
+    let point = &replica["points"][1];
+    if point.is_null() {
+        // No snapshot can be taken without libvirtd, or while the cluster learns that QEMU is gone.
+        assert!(matches!(case.victim, Victim::Qemu(_) | Victim::Libvirtd(_)), "{replica}");
+    } else {
+        rig.compare_with_anchors(DISKS, text_of(point, "name"));
+        let missing = |disk, writes: &[_]| rig.missing_in_snapshot(disk, text_of(point, "name"), writes);
+        assert_eq!([missing("r.root", &before), missing("r.data", &before)], [[], []]);
+        // The guest writes each stamp to one disk after the other.
+        let all = vm.acknowledged();
+        assert!(missing("r.root", &all).len().abs_diff(missing("r.data", &all).len()) <= 1, "two instants");
+    }
+    match case.victim {
+        Victim::Qemu(_) => restart(rig, &vm),
+        _ => assert_runs(rig, HOST_1, &vm, case),
+    }
+    let next = rig.sync_and_compare(DISKS);
+    assert!(point.is_null() || next["method"] == "increment", "{next}");
+    for disk in DISKS {
+        assert_eq!(rig.sdm.done(&["disk", "show", disk])["volumes"].as_array().map(Vec::len), Some(2));
+    }
+    rig.sdm.done(&["replica", "delete", "r", "--yes"]);
+    (vm, point["method"].as_str().unwrap_or("no point").to_owned())
+}
