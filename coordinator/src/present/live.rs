@@ -122,6 +122,9 @@ pub(super) fn adjust(state: &State, txn: &Txn, (standing, commands): &mut NextAc
 /// What an abort does in a stage that needs a result.
 pub(super) fn abort_effect(txn: &Txn) -> Option<&'static str> {
     Some(match txn.live_stage().filter(|stage| stage.needs_result())? {
+        Stage::Commit if txn.live().is_some_and(|live| live.operation == Operation::SnapshotByCommit) => {
+            "the worker cancels the block jobs, and the sync ends without a point; the guest keeps its data"
+        }
         Stage::Commit => {
             "the worker cancels the block job, and the guest keeps its data, but the snapshot is already gone; a merge \
              that has finished by then is committed"

@@ -35,6 +35,7 @@ use crate::tables::catalog::Format;
 use crate::tables::catalog::Snapshot;
 use crate::tables::catalog::Volume;
 use crate::tables::replicas::CommittedLeaf;
+use crate::tables::replicas::LeafPlace;
 use crate::tables::replicas::Point;
 use crate::tables::replicas::PointCopy;
 use crate::tables::txn::Marker;
@@ -226,7 +227,7 @@ pub(crate) fn copied_chain<'s>(state: &'s State, copy: &'s PointCopy) -> Option<
     let length = layers_up_to(state, copy.source, copy.snapshot)?;
     let mut volumes: Vec<&Volume> = state.chain(copy.source).take(length).collect();
     let beneath = match (copy.committed_leaf.as_deref(), copy.since) {
-        (Some(CommittedLeaf { row, garbage: Some(garbage), .. }), _) => {
+        (Some(CommittedLeaf { row, place: LeafPlace::Garbage(garbage), .. }), _) => {
             volumes.push(row);
             let placement = replaced_placement(state, copy.source, *garbage, &volumes)?;
             return Some(CopiedChain { placement, volumes, beneath: length });

@@ -210,6 +210,7 @@ pub(crate) fn suits(state: &State, txn: &Txn, live: &Live, worker: &Worker) -> b
     match live.run_ended {
         // The host must be able to cancel a job whose target is unreachable.
         None => worker.is_live() && (live.stage != Stage::Build || reaches_all()),
+        Some(_) if live.operation == Operation::SnapshotByCommit && !worker.is_0_4_or_later() => false,
         Some(_) => worker.is_live() && !worker.ignores_limits && reaches_all(),
     }
 }

@@ -135,8 +135,15 @@ pub struct CommittedLeaf {
     /// The anchor's snapshot id.
     pub since: VolumeId,
     pub row: Volume,
-    /// The replaced placement that has the leaf, if the commit has finished. Otherwise the leaf is still in the chain.
-    pub garbage: Option<Token>,
+    pub place: LeafPlace,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LeafPlace {
+    /// The commit was aborted, in the side of a run that has this token.
+    Chain { side: Token },
+    /// The commit has finished, and this garbage is the replaced placement.
+    Garbage(Token),
 }
 
 /// Whether syncs copy a disk. Each sync decides that when it starts.

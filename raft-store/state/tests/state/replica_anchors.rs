@@ -194,6 +194,28 @@ fn an_abort_ends_the_sync_and_the_next_one_is_an_increment() {
 }
 
 #[test]
+fn the_leaf_of_an_aborted_commit_is_not_trusted_after_its_qemu_has_ended() {
+    for ends_in_commit in [true, false] {
+        let mut scene = synced();
+        let txn = begin_sync(&mut scene);
+        scene.abort(txn);
+        if ends_in_commit {
+            end_run(&mut scene.world, false);
+        }
+        scene.answer(txn, LiveOutcome::Unchanged(refusal(Reason::Aborted)));
+        if !ends_in_commit {
+            finish(&mut scene);
+            end_run(&mut scene.world, false);
+        }
+        scene.start("w1");
+        finish(&mut scene);
+        begin_sync(&mut scene);
+        finish(&mut scene);
+        assert_eq!(method(&scene), COMPARED);
+    }
+}
+
+#[test]
 fn a_disk_that_was_switched_alone_keeps_its_new_chain_and_is_compared() {
     let mut scene = synced();
     let [root, data] = scene.disks.map(|id| disk(&scene, id));

@@ -13,6 +13,7 @@ use crate::cluster::split_arguments;
 use crate::cluster::text_of;
 use crate::host::run;
 use crate::host::text;
+use crate::host::until;
 use rand::RngExt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -73,6 +74,50 @@ fn a_sync_compares_if_somebody_resumes_the_guest_between_the_pivot_and_the_snaps
     assert_eq!(rig.sync_and_compare(&["root"])["method"], "increment");
     rig.sdm.done(&["replica", "delete", "r", "--yes"]);
     rig.verify(&[&vm]);
+}
+
+#[test]
+fn a_point_has_the_unflushed_writes_that_a_killed_commit_has_left_in_the_anchor() {
+    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let (vm, host) = (rig.running_vm("web", &["root"]), rig.host(HOST_1));
+    let sdm = |line: &str| rig.sdm.done(&split_arguments(line));
+    sdm(&format!("disk create data --domain {DOMAIN_1} --size 4MiB --format raw"));
+    sdm("vm attach web data");
+    sdm(&format!("replica create r --disks data --to {DOMAIN_2}"));
+    sdm("replica sync r");
+    let anchor = text_of(&sdm("disk show data")["volumes"][0], "path").to_owned();
+    let gate = host.gate("live.commit.ready");
+    let sync = rig.sdm.start(&["replica", "sync", "r"]);
+    gate.await_reached();
+    let write = "qemu-io -d /machine/peripheral/virtio-disk1/virtio-backend \"write -P 7 0 64k\"";
+    host.virsh(&["qemu-monitor-command", "--hmp", "web", write]);
+    until("the commit has copied the write", || match std::fs::read(&anchor).expect("the anchor")[0] {
+        7 => Ok(()),
+        byte => Err(byte.to_string()),
+    });
+    host.kill_qemu(&vm);
+    gate.open();
+    sync.finish();
+    rig.await_run_ended(&vm);
+    rig.sync_and_compare(&["data"]);
+}
+
+#[test]
+fn a_sync_fails_without_a_commit_if_another_program_has_changed_a_later_disk() {
+    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let (_vm, host) = (rig.running_vm("web", &["root", "data"]), rig.host(HOST_1));
+    rig.sdm.done(&["replica", "create", "r", "--disks", "root,data", "--to", DOMAIN_2]);
+    rig.sdm.done(&["replica", "sync", "r"]);
+    let gate = host.gate("live.begun");
+    let sync = rig.sdm.start(&["replica", "sync", "r"]);
+    gate.await_reached();
+    let overlay = format!("vdb,file={}", text(&rig.cluster.path("overlay")));
+    let disks = ["--diskspec", "vda,snapshot=no", "--diskspec", "vdz,snapshot=no", "--diskspec", &overlay];
+    host.virsh(&[&["snapshot-create-as", "web", "--disk-only", "--no-metadata"], &disks[..]].concat());
+    gate.open();
+    assert_ne!(sync.finish().code, 0);
+    assert_eq!(renewals(&rig), ["aborted"]);
+    assert_eq!(rig.sdm.done(&["disk", "show", "root"])["snapshots"].as_array().map(Vec::len), Some(1));
 }
 
 #[test]

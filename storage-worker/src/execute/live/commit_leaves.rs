@@ -21,7 +21,7 @@ use crate::order::Refusal;
 /// A job is cancelled when the guest has added this much to its work, beyond as much as the job began with.
 const ADDED_BYTES_MAX: u64 = 256 << 20;
 
-const PACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The disk as its active commit changes it: the new chain ends with the old leaf's parent.
 pub(super) fn committed(disk: &LiveDisk) -> Result<LiveDisk, OrderError> {
@@ -40,13 +40,25 @@ fn is_outrun(first: BlockJob, now: BlockJob) -> bool {
 
 impl Live<'_> {
     pub(super) async fn commit_leaves(&self) -> Result<LiveOutcome, OrderError> {
-        // Each leaf hides whatever its job has written.
+        // The jobs have copied only what the guest has written, so the old chains are right.
         if self.order.run_ended {
             return Ok(LiveOutcome::Unchanged(self.vm_ended()));
         }
         let disks = self.order.disks.iter().map(committed).collect::<Result<Vec<_>, _>>()?;
+        // Once a job has started, an unknown chain would keep the transaction open until an operator repairs it.
+        for disk in disks.iter().skip(1) {
+            if self.view(disk).await?.side == Side::Unknown {
+                return Ok(LiveOutcome::Unknown(self.unknown_chain(disk)));
+            }
+        }
         for (index, disk) in disks.iter().enumerate() {
-            match self.commit_leaf(disk).await? {
+            let outcome = tokio::select! {
+                biased;
+                outcome = self.commit_leaf(disk) => outcome?,
+                // The guest's writes are in danger until the switch has marked that disk.
+                () = self.pivot_by_hand(&disks[..index]) => return Ok(LiveOutcome::Ready),
+            };
+            match outcome {
                 LiveOutcome::Ready => {}
                 LiveOutcome::Unchanged(refusal) => {
                     // A job on a later disk can be ours only if an earlier attempt has started it.
@@ -74,15 +86,31 @@ impl Live<'_> {
         if let Some(outcome) = outcome {
             return outcome;
         }
-        let message = format!("VM {} writes faster than QEMU commits its leaf", self.order.vm_name);
-        self.cancel_commits(std::slice::from_ref(disk), cause(Reason::BlockJobFailed, message, "")).await
+        self.cancel_commits(std::slice::from_ref(disk), self.guest_too_fast()).await
+    }
+
+    pub(super) fn guest_too_fast(&self) -> Refusal {
+        let message = format!("VM {} writes faster than QEMU commits its leaves", self.order.vm_name);
+        cause(Reason::BlockJobFailed, message, "")
+    }
+
+    /// Completes when somebody has pivoted one of these disks, whose jobs are ready.
+    async fn pivot_by_hand(&self, ready: &[LiveDisk]) {
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            for disk in ready {
+                if self.view(disk).await.is_ok_and(|view| view.side == Side::New) {
+                    return;
+                }
+            }
+        }
     }
 
     /// Completes when the guest has outrun the disk's job.
     async fn job_outrun(&self, disk: &LiveDisk) {
         let mut first = None;
         loop {
-            tokio::time::sleep(PACE_CHECK_INTERVAL).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             let job = self.view(disk).await.ok().and_then(|view| view.job);
             // The total is incomplete until QEMU has read the leaf's tables and begun to copy.
             if let Some(job) = job.filter(|job| job.done_bytes > 0)

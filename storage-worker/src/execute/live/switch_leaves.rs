@@ -30,6 +30,9 @@ use crate::order::LiveOutcome;
 use crate::order::LiveReport;
 use crate::order::Refusal;
 
+/// The most that the pivots may have to copy while the guest is suspended.
+const BACKLOG_BYTES_MAX: u64 = 128 << 20;
+
 /// How far QEMU has come with a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Position {
@@ -182,17 +185,20 @@ impl Live<'_> {
                 }
             }
         }
-        let (has_agent, mut has_no_gap) = (leaves.iter().any(|leaf| leaf.view.vm.has_agent), false);
+        if let Some(refusal) = self.catch_up_all(leaves).await? {
+            return Ok(Some(refusal));
+        }
+        let has_agent = leaves.iter().any(|leaf| leaf.view.vm.has_agent);
+        let mut has_no_gap = false;
         let switch = async {
             // A freeze makes the guest write its cache.
-            let begun = Instant::now();
-            for leaf in leaves.iter_mut() {
-                let view = self.view_again(&leaf.commit, &leaf.view.device).await?;
-                leaf.view = self.catch_up(&leaf.commit, view, begun).await?;
+            if has_agent && let Some(refusal) = self.catch_up_all(leaves).await? {
+                return Ok(Some(refusal));
             }
             if can_pivot(leaves) && self.is_running().await? {
-                let (disks, attempt) = (self.order.disks.clone(), self.order.attempt.clone());
-                self.note_suspension(&Suspension::SwitchLeaves { disks, attempt })?;
+                let note =
+                    Suspension::SwitchLeaves { disks: self.order.disks.clone(), attempt: self.order.attempt.clone() };
+                self.note_suspension(&note)?;
                 step("live.leaves.noted")?;
                 has_no_gap = self.switch_noted_leaves(leaves).await?;
             }
@@ -201,8 +207,25 @@ impl Live<'_> {
         let refusal = self.while_frozen(has_agent, report, switch).await?;
         // Otherwise the snapshot is taken later, after the thaw.
         report.frozen &= leaves.iter().all(|leaf| leaf.position() == Position::New);
+        // QEMU does not report that a suspend has failed to flush an old leaf's tables.
+        for leaf in leaves.iter() {
+            has_no_gap &= self.full_target(leaf.disk).await.is_none();
+        }
         report.switched.get_or_insert_default().has_no_gap = has_no_gap;
         Ok(refusal)
+    }
+
+    /// Lets the jobs copy what the guest has written lately. Returns a refusal if too much is left for a short pause.
+    async fn catch_up_all(&self, leaves: &mut [Leaf<'_>]) -> Result<Option<Refusal>, OrderError> {
+        let begun = Instant::now();
+        let mut backlog_bytes: u64 = 0;
+        for leaf in leaves {
+            let view = self.view_again(&leaf.commit, &leaf.view.device).await?;
+            leaf.view = self.catch_up(&leaf.commit, view, begun).await?;
+            let left = leaf.view.job.map_or(0, |job| job.total_bytes.saturating_sub(job.done_bytes));
+            backlog_bytes = backlog_bytes.saturating_add(left);
+        }
+        Ok((backlog_bytes > BACKLOG_BYTES_MAX).then(|| self.guest_too_fast()))
     }
 
     /// The pivot flushes the target, and the suspend flushes the source. Both then have little left to do.

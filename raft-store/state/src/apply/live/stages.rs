@@ -208,7 +208,9 @@ pub(super) fn unchanged(state: &mut State, context: &mut ApplyContext, mut txn: 
     let Some(live) = txn.live().filter(|live| live.links_new_leaves() && live.run_ended.is_none()) else {
         return abort_now(state, context, txn, cause);
     };
-    let text = format!("VM {} still uses its old chains; moving the links back", live.label());
+    let is_partial = live.disks.iter().any(|disk| live.has_switched(*disk));
+    let chains = if is_partial { "some of its old chains" } else { "its old chains" };
+    let text = format!("VM {} still uses {chains}; moving the links back", live.label());
     state.note(&mut txn, text);
     txn.pending_abort.get_or_insert(cause);
     enter(state, context, txn, Stage::Rollback);

@@ -2,11 +2,13 @@
 
 use crate::plan::live_merge::Merge;
 use crate::plan::replicas::anchors::newest_point;
+use crate::plan::replicas::anchors::writing_side;
 use crate::state::State;
 use crate::state::replicas::put_replica;
 use crate::tables::catalog::Volume;
 use crate::tables::garbage::Garbage;
 use crate::tables::replicas::CommittedLeaf;
+use crate::tables::replicas::LeafPlace;
 use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaDisk;
 use crate::tables::txn::Spec;
@@ -14,14 +16,9 @@ use crate::tables::txn::Txn;
 use sdm_proto::ids::DiskId;
 use sdm_proto::token::Token;
 
-fn committed_leaf(
-    state: &State,
-    disk: &ReplicaDisk,
-    row: &Volume,
-    garbage: Option<Token>,
-) -> Option<Box<CommittedLeaf>> {
+fn committed_leaf(state: &State, disk: &ReplicaDisk, row: &Volume, place: LeafPlace) -> Option<Box<CommittedLeaf>> {
     let since = newest_point(state, disk)?.origin?;
-    Some(Box::new(CommittedLeaf { since, row: row.clone().without_checksums(), garbage }))
+    Some(Box::new(CommittedLeaf { since, row: row.clone().without_checksums(), place }))
 }
 
 /// Keeps the old leaf for the sync's copy. Call it when a committed transaction has turned its placement into garbage.
@@ -33,7 +30,8 @@ pub(in crate::apply) fn leaf_replaced(state: &mut State, txn: &Txn, source: Disk
     // In a gap, the guest writes directly into the anchor. Only a comparison finds those writes.
     let has_no_gap = txn.live().and_then(|live| live.switched.as_ref()).is_some_and(|switched| switched.has_no_gap);
     for disk in replica.disks.iter_mut().filter(|disk| disk.source == source) {
-        disk.committed_leaf = if has_no_gap { committed_leaf(state, disk, leaf, Some(garbage)) } else { None };
+        disk.committed_leaf =
+            if has_no_gap { committed_leaf(state, disk, leaf, LeafPlace::Garbage(garbage)) } else { None };
     }
     state.put_garbage(Garbage { reader: Some(name.clone()), ..row });
     put_replica(state, replica);
@@ -50,15 +48,18 @@ pub(super) fn aborted(state: &State, replica: &mut Replica, txn: &Txn) {
         if !disk.snapshots.contains(&lower.id) {
             disk.snapshots.push(lower.id);
         }
-        // A guest that may have been switched may also have written into the anchor.
-        let has_all_changes = !live.has_switched(disk.source) && !live.holds_loser;
-        disk.committed_leaf = if has_all_changes { committed_leaf(state, disk, upper, None) } else { None };
+        disk.committed_leaf = match writing_side(state, disk.source) {
+            Some(side) if !live.has_switched(disk.source) => {
+                committed_leaf(state, disk, upper, LeafPlace::Chain { side })
+            }
+            Some(_) | None => None,
+        };
     }
 }
 
 /// Lets the collector delete the leaves that have left their chains.
 pub(super) fn release_leaves(replica: &mut Replica) {
     for disk in &mut replica.disks {
-        disk.committed_leaf.take_if(|leaf| leaf.garbage.is_some());
+        disk.committed_leaf.take_if(|leaf| matches!(leaf.place, LeafPlace::Garbage(_)));
     }
 }

@@ -60,7 +60,10 @@ fn is_obsolete(state: &State, name: &Name, step: TxnId) -> bool {
     if let Spec::DeleteSnapshot { disk, in_place, .. } = txn.spec {
         return !in_place && replica.disks.iter().all(|own| own.source != disk);
     }
-    matches!(txn.spec, Spec::AddPoint { .. } | Spec::FlattenDisk { .. } | Spec::VerifyVolume { .. })
+    matches!(
+        txn.spec,
+        Spec::AddPoint { .. } | Spec::RenewAnchors { .. } | Spec::FlattenDisk { .. } | Spec::VerifyVolume { .. }
+    )
 }
 
 fn new_task(txn: &Txn, step: Option<TxnId>) -> Task {

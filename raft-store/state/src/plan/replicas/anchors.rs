@@ -3,7 +3,7 @@
 //! ```text
 //!  before      anchor ◄─ leaf
 //!  committed   anchor + leaf ◄─ new leaf      the old leaf stays in the replaced placement, and is the increment
-//!  aborted     unnamed volume ◄─ leaf         the leaf is still the increment
+//!  aborted     unnamed volume ◄─ leaf         the leaf is still the increment, while its QEMU lives
 //! ```
 
 use crate::feature_level::LEVEL_10;
@@ -20,6 +20,7 @@ use crate::tables::catalog::Snapshot;
 use crate::tables::catalog::Volume;
 use crate::tables::garbage::Garbage;
 use crate::tables::replicas::CommittedLeaf;
+use crate::tables::replicas::LeafPlace;
 use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaDisk;
 use crate::tables::workers::Worker;
@@ -30,6 +31,7 @@ use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::token::Token;
 
 /// The snapshot of the disk's newest point, on its target.
 pub(crate) fn newest_point<'s>(state: &'s State, disk: &ReplicaDisk) -> Option<&'s Snapshot> {
@@ -51,7 +53,18 @@ pub(crate) fn intact_anchor(state: &State, disk: &ReplicaDisk) -> Option<VolumeI
 /// The committed leaf that has the changes since the newest point.
 pub(crate) fn committed_leaf<'d>(state: &State, disk: &'d ReplicaDisk) -> Option<&'d CommittedLeaf> {
     let origin = newest_point(state, disk)?.origin?;
-    disk.committed_leaf.as_deref().filter(|leaf| leaf.since == origin)
+    let leaf = disk.committed_leaf.as_deref().filter(|leaf| leaf.since == origin)?;
+    match leaf.place {
+        // A commit also copies writes that the leaf's tables have only in QEMU's cache. If that QEMU dies before a flush,
+        // the guest reads them from the anchor, and the leaf does not show them.
+        LeafPlace::Chain { side } if writing_side(state, disk.source) != Some(side) => None,
+        LeafPlace::Chain { .. } | LeafPlace::Garbage(_) => Some(leaf),
+    }
+}
+
+/// The token that stands for the QEMU process that writes the disk.
+pub(crate) fn writing_side(state: &State, disk: DiskId) -> Option<Token> {
+    Some(run_of_disk(state, disk)?.sides.first()?.token)
 }
 
 /// The number of volumes beneath a leaf whose commit was aborted. `None` once a merge has separated it from its parent.
@@ -120,5 +133,5 @@ pub(in crate::plan) fn plan_renewal(
 pub fn is_read_by_sync(state: &State, garbage: &Garbage) -> bool {
     let Some(replica) = garbage.reader.as_ref().and_then(|name| state.replicas.get(name)) else { return false };
     let mut leaves = replica.disks.iter().filter_map(|disk| disk.committed_leaf.as_ref());
-    leaves.any(|leaf| leaf.garbage == Some(garbage.id))
+    leaves.any(|leaf| leaf.place == LeafPlace::Garbage(garbage.id))
 }
