@@ -66,9 +66,13 @@ pub fn volume_placements(state: &State, disk: &Disk) -> BTreeMap<VolumeId, Place
 /// How an operator ends a stage that gets no usable result. `None` unless the transaction needs a result.
 #[must_use]
 pub fn exit_hint(state: &State, txn: &Txn) -> Option<String> {
-    let live = txn.live().filter(|_| txn.needs_result())?;
+    if !txn.needs_result() {
+        return None;
+    }
+    let live = txn.live()?;
     let retry = format!("fix the cause, then run `sdm txn retry {}`", txn.id);
-    Some(match state.runs.get(&live.vm).filter(|_| live.run_ended.is_none()) {
+    let run = if live.run_ended.is_none() { state.runs.get(&live.vm) } else { None };
+    Some(match run {
         Some(run) => runs::lost_hint(state, run).unwrap_or_else(|| {
             let vm = runs::vm_word(state, run);
             format!("{retry}; or stop the VM, after which a worker decides from the storage: sdm vm stop {vm}")

@@ -19,7 +19,8 @@ const RELINK: &str = "move the disk's stable path to the new placement; the old 
 
 /// The steps, placements and log entries of a draft that is live.
 pub(super) fn shown_work(state: &State, draft: &Txn, live: &Live) -> (Vec<String>, Vec<PlacementShown>, u32) {
-    let built = live.disks.iter().filter(|_| live.operation.builds()).filter_map(|disk| {
+    let disks = if live.operation.builds() { &live.disks[..] } else { &[] };
+    let built = disks.iter().filter_map(|disk| {
         let marker = plan::live::marker(state, draft, &Live { disks: vec![*disk], ..live.clone() })?;
         plan::live::blueprint(state, draft, &marker)
     });

@@ -98,7 +98,10 @@ pub(crate) fn export_form(
 
 /// The volumes that a new layer is put on: the frozen ones, or the only one.
 fn kept_volumes(disk: &Disk) -> &[VolumeId] {
-    disk.volumes.split_last().map(|(_, frozen)| frozen).filter(|frozen| !frozen.is_empty()).unwrap_or(&disk.volumes)
+    match disk.volumes.split_last() {
+        Some((_leaf, frozen)) if !frozen.is_empty() => frozen,
+        Some(_) | None => &disk.volumes,
+    }
 }
 
 /// The volume that a new layer is put on.
@@ -125,7 +128,8 @@ pub(super) fn appended_ids(
 /// Only a worker can tell whether the leaf is still empty, so it checks that.
 pub(super) fn plan_import(state: &State, disk: DiskId, increment: &Increment) -> Result<Plan, Refusal> {
     let (disk, domain) = state.changeable_disk(disk, "apply an increment to")?;
-    let (name, Increment { base_id, base_name, snapshot_name, .. }) = (&disk.name, increment);
+    let name = &disk.name;
+    let Increment { base_id, base_name, snapshot_name, .. } = increment;
     state.refuse_illegal(disk)?;
     state.check_size(increment.virtual_size)?;
     let holds_base = |row: &Volume| {
@@ -174,7 +178,8 @@ fn appended(
     size: u64,
     from: LayerSource,
 ) -> Option<Vec<Layer>> {
-    let ([kept @ .., id, leaf], disk) = (&marker.volumes[..], marker.disk?) else { return None };
+    let [kept @ .., id, leaf] = &marker.volumes[..] else { return None };
+    let disk = marker.disk?;
     let mut layers = kept.iter().map(|id| state.volumes.get(id).map(linked)).collect::<Option<Vec<_>>>()?;
     // A revert can shrink a source, but a layer cannot be smaller than its parent. The end then reads as zeros.
     let size = size.max(layers.last().map_or(0, |parent| parent.volume.virtual_size));

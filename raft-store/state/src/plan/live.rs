@@ -123,7 +123,10 @@ pub(super) fn plan_snapshot_disks(
 
 /// The marker of the current stage, with new ids.
 pub(crate) fn marker(state: &State, txn: &Txn, live: &Live) -> Option<Marker> {
-    let disk = *live.disks.get(txn.built.len()).filter(|_| matches!(live.stage, Stage::Build | Stage::Grow))?;
+    if !matches!(live.stage, Stage::Build | Stage::Grow) {
+        return None;
+    }
+    let disk = *live.disks.get(txn.built.len())?;
     match txn.spec.describe().live? {
         LiveForm::Snapshot { name, .. } => {
             state.marker(txn.id, &Spec::CreateSnapshot { disk, name: name.clone(), description: String::new() }, 0)

@@ -95,7 +95,10 @@ impl<'s> Merge<'s> {
 
     /// Refuses to commit into a volume that anything else needs.
     pub fn check(&self, state: &State, what: &str) -> Result<(), Refusal> {
-        let Some(domain) = state.domain_of(self.disk).filter(|_| self.commits) else { return Ok(()) };
+        if !self.commits {
+            return Ok(());
+        }
+        let Some(domain) = state.domain_of(self.disk) else { return Ok(()) };
         state.refuse_shared(self.disk, self.lower.id, &format!("{what} while its VM runs")).map_err(|refusal| {
             let hint = format!("{}; or stop the VM first", refusal.hint);
             refusal.hint(hint)
@@ -149,9 +152,10 @@ impl<'s> Merge<'s> {
     /// An upper bound for the growth of the target, as far as the catalog knows the leaf.
     pub fn reserved_bytes(&self) -> u64 {
         let (source, target) = self.source_and_target();
-        let data = match target.preallocated {
-            true => self.upper.virtual_size.saturating_sub(target.virtual_size),
-            false => source.allocated_bytes.min(self.upper.virtual_size.saturating_sub(target.allocated_bytes)),
+        let data = if target.preallocated {
+            self.upper.virtual_size.saturating_sub(target.virtual_size)
+        } else {
+            source.allocated_bytes.min(self.upper.virtual_size.saturating_sub(target.allocated_bytes))
         };
         match target.format {
             Format::Qcow2 if data > 0 => data.saturating_add(data / QCOW2_SHARE).saturating_add(QCOW2_FIXED_BYTES),

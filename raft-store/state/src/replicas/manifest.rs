@@ -36,7 +36,7 @@ pub(crate) fn manifest(state: &State, txn: &Txn, blueprint: &Blueprint) -> Optio
     }?;
     let source = current_copy(txn).map(|copy| copy.source);
     let disk = replica.disks.iter().find(|disk| disk.target == Some(blueprint.disk) || Some(disk.source) == source)?;
-    let pending = replica.task.as_ref().and_then(|task| task.point.as_ref());
+    let pending = replica.pending_point();
     let point_named = |name: &Name| replica.point(name).or(pending.filter(|point| point.name == *name));
     let volumes = || blueprint.layers.iter().map(|layer| &layer.volume);
     let last = &volumes().rev().find_map(|row| row.snapshot.as_ref())?.name;

@@ -26,6 +26,7 @@ use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaDisk;
 use crate::tables::replicas::Standing;
 use crate::tables::replicas::Task;
+use crate::tables::replicas::TaskPhase;
 use crate::tables::retention::DAY_S;
 use crate::tables::txn::Spec;
 use sdm_proto::ids::DiskId;
@@ -42,14 +43,15 @@ const COLLECTION_WAIT_MS: u64 = 60_000;
 #[must_use]
 pub fn next_step(state: &State, replica: &Replica) -> Option<Spec> {
     let task = replica.task.as_ref()?;
-    match &task.point {
-        Some(point) => snapshot_step(state, replica, task, point)
-            .or_else(|| health::verify_step(state, replica, task))
-            .or_else(|| copy_step(state, replica, point)),
-        None if replica.is_removed => removal_step(replica, task).or_else(|| anchor_step(state, replica, task)),
-        None => anchor_step(state, replica, task)
+    match replica.phase()? {
+        TaskPhase::Snapshot(point) => snapshot_step(state, replica, task, point),
+        TaskPhase::Copy(point) => {
+            health::verify_step(state, replica, task).or_else(|| copy_step(state, replica, point))
+        }
+        TaskPhase::Cleanup => anchor_step(state, replica, task)
             .or_else(|| health::verify_step(state, replica, task))
             .or_else(|| expiry::merge_step(state, replica, task)),
+        TaskPhase::Removal => removal_step(replica, task).or_else(|| anchor_step(state, replica, task)),
     }
 }
 
@@ -112,11 +114,23 @@ fn copy_step(state: &State, replica: &Replica, point: &Point) -> Option<Spec> {
         let is_trusted = doubt.is_none() && sound_layers.is_none();
         copies.push(if is_trusted { with_known_changes(state, disk, copy) } else { copy });
     }
+    let point = Point { method: method_of(state, replica, point, &copies, doubt), ..point.clone() };
+    Some(Spec::AddPoint { replica: replica.name.clone(), domain: replica.domain, point, copies })
+}
+
+fn method_of(
+    state: &State,
+    replica: &Replica,
+    point: &Point,
+    copies: &[PointCopy],
+    doubt: Option<Comparison>,
+) -> Method {
+    let is_level_10 = state.meta.feature_level >= LEVEL_10;
     // The first copy of a new disk needs no anchor.
     let lacks_anchor = |copy: &PointCopy| copy.since.is_none() && (copy.target.is_some() || !is_level_10);
     let is_periodic = replica.increments >= INCREMENTS_MAX
         || state.meta.clock_ms.saturating_sub(replica.compared_ms) >= COMPARISON_INTERVAL_MS;
-    let method = if copies.iter().all(|copy| copy.target.is_none()) {
+    if copies.iter().all(|copy| copy.target.is_none()) {
         Method::Full
     } else if copies.iter().any(|copy| copy.sound_layers.is_some()) {
         Method::Comparison(Comparison::Repair)
@@ -128,9 +142,7 @@ fn copy_step(state: &State, replica: &Replica, point: &Point) -> Option<Spec> {
         Method::Comparison(Comparison::Periodic)
     } else {
         point.method
-    };
-    let point = Point { method, ..point.clone() };
-    Some(Spec::AddPoint { replica: replica.name.clone(), domain: replica.domain, point, copies })
+    }
 }
 
 fn removal_step(replica: &Replica, task: &Task) -> Option<Spec> {
@@ -147,9 +159,12 @@ fn anchor_step(state: &State, replica: &Replica, task: &Task) -> Option<Spec> {
         let keeps_anchor = is_synced && replica.policy.anchor && !task.progress.unanchored.contains(&disk.source);
         let anchor = if keeps_anchor { anchors::anchor(state, disk) } else { None };
         // Without a VM, deleting the lowest snapshot would rewrite the whole disk. That waits until the VM runs.
-        let lowest = usize::from(keeps_anchor && run_of_disk(state, disk.source).is_none());
-        let is_old =
-            |id: &&VolumeId| Some(**id) != anchor && own_layer(state, disk.source, **id).is_some_and(|at| at >= lowest);
+        let keeps_lowest = keeps_anchor && run_of_disk(state, disk.source).is_none();
+        let is_old = |id: &&VolumeId| match own_layer(state, disk.source, **id) {
+            None => false,
+            Some(0) if keeps_lowest => false,
+            Some(_) => Some(**id) != anchor,
+        };
         if let Some(volume) = disk.snapshots.iter().rfind(is_old) {
             return Some(Spec::DeleteSnapshot { disk: disk.source, volume: *volume, in_place: false });
         }

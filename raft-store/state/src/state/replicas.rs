@@ -17,8 +17,12 @@ pub(crate) fn put_replica(state: &mut State, replica: Replica) {
 
 pub(crate) fn remove_replica(state: &mut State, name: &Name) {
     if let Some(old) = state.replicas.get(name) {
-        disk_keys(old).for_each(|key| _ = state.index.replica_disks.remove(&key));
-        step_of(old).into_iter().for_each(|step| _ = state.index.replica_steps.remove(&step));
+        for key in disk_keys(old) {
+            state.index.replica_disks.remove(&key);
+        }
+        if let Some(step) = step_of(old) {
+            state.index.replica_steps.remove(&step);
+        }
     }
     state.replicas.remove(name);
     state.touch(Touched::Replicas);

@@ -94,6 +94,27 @@ impl Replica {
         self.disks.iter().filter(|disk| disk.standing == Standing::Source)
     }
 
+    /// `None` without a task.
+    #[must_use]
+    pub fn phase(&self) -> Option<TaskPhase<'_>> {
+        let phase = match &self.task.as_ref()?.point {
+            Some(point) if self.sources().any(|disk| disk.pending.is_none()) => TaskPhase::Snapshot(point),
+            Some(point) => TaskPhase::Copy(point),
+            None if self.is_removed => TaskPhase::Removal,
+            None => TaskPhase::Cleanup,
+        };
+        Some(phase)
+    }
+
+    /// The point that the running sync has yet to add.
+    #[must_use]
+    pub fn pending_point(&self) -> Option<&Point> {
+        match self.phase()? {
+            TaskPhase::Snapshot(point) | TaskPhase::Copy(point) => Some(point),
+            TaskPhase::Cleanup | TaskPhase::Removal => None,
+        }
+    }
+
     #[must_use]
     pub fn point(&self, name: &Name) -> Option<&Point> {
         self.points.iter().find(|point| point.name == *name)
@@ -234,6 +255,19 @@ pub struct Task {
     pub lock_wait_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub progress: TaskProgress,
+}
+
+/// How far a task has come. It derives from the stored fields.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum TaskPhase<'r> {
+    /// A source has no snapshot for this point yet.
+    Snapshot(&'r Point),
+    /// The sync verifies the files that are due, and then copies this point.
+    Copy(&'r Point),
+    /// The task deletes old anchors and merges expired points. A prune has only this phase.
+    Cleanup,
+    /// The task deletes the disks and the anchors of a replica that was deleted or promoted.
+    Removal,
 }
 
 /// What the verifications and merges of a task have done so far.

@@ -73,7 +73,7 @@ impl Live<'_> {
     /// Reports how much the volume that QEMU fills has grown. The job's progress does not tell, because it counts holes.
     pub(super) async fn report_growth(&self, disk: &LiveDisk) -> Infallible {
         let Some(chain) = &disk.new else { return std::future::pending().await };
-        let committed = self.order.volume.filter(|_| self.order.action == LiveAction::Commit);
+        let committed = if self.order.action == LiveAction::Commit { self.order.volume } else { None };
         let volume = committed.unwrap_or(chain.leaf().volume);
         let mut first = None;
         loop {

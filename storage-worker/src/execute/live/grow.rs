@@ -57,7 +57,8 @@ impl Live<'_> {
         let grown = grown.ok_or_else(|| invalid("cannot read the size of the grown volume"))?;
         // An NFS client may have cached the old size.
         grown.virtual_bytes = grown.virtual_bytes.max(capacity);
-        grown.true_bytes = Some(asked).filter(|_| !leaf.qcow2 && grown.virtual_bytes == wanted && asked != wanted);
+        let is_padded = !leaf.qcow2 && grown.virtual_bytes == wanted && asked != wanted;
+        grown.true_bytes = is_padded.then_some(asked);
         Ok(LiveReport { volumes, ..LiveOutcome::Applied.into() })
     }
 

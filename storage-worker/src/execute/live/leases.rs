@@ -173,8 +173,10 @@ fn next_change(vm: &Vm, leases: &[StableVolume], wanted: &[StableVolume]) -> Opt
     let is_unused = |lease: &&StableVolume| {
         !is_leaf(vm, lease) && !contains(wanted, lease) && missing().all(|leaf| leaf.disk != lease.disk)
     };
-    let attach = || missing().next().filter(|_| leases.len() < DEVICES_MAX).copied().map(Change::Attach);
-    leases.iter().find(is_unused).copied().map(Change::Detach).or_else(attach)
+    if let Some(unused) = leases.iter().find(is_unused) {
+        return Some(Change::Detach(*unused));
+    }
+    if leases.len() < DEVICES_MAX { missing().next().copied().map(Change::Attach) } else { None }
 }
 
 fn is_leaf(vm: &Vm, lease: &StableVolume) -> bool {

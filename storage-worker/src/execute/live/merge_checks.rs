@@ -1,5 +1,7 @@
-//! Refuses a live merge that would lose what a merge of a detached disk keeps or refuses for: dirty bitmaps, internal
-//! snapshots, and the evidence that a volume no longer matches its checksum.
+//! Checks the volumes before a live merge starts.
+//!
+//! QEMU would drop their dirty bitmaps and internal snapshots without an error. It would also merge a damaged volume,
+//! and the checksum that shows the damage would be lost. The worker refuses the merge in these cases.
 
 use super::Live;
 use super::merge::Merge;

@@ -137,9 +137,11 @@ impl Live<'_> {
         };
         report.frozen = wants_freeze && failure.is_none();
         let mut notes = Vec::from_iter(failure.map(|why| format!("the file systems were not frozen: {why}")));
-        let taken = match notes.first().filter(|_| self.order.require_freeze) {
-            Some(message) => Ok(Some(cause(Reason::FreezeFailed, message.as_str(), FREEZE_HINT))),
-            None => snapshot.await,
+        let taken = match notes.first() {
+            Some(message) if self.order.require_freeze => {
+                Ok(Some(cause(Reason::FreezeFailed, message.as_str(), FREEZE_HINT)))
+            }
+            Some(_) | None => snapshot.await,
         };
         step("live.snapshot.taken")?;
         if needs_thaw && let Err(error) = self.thaw().await {

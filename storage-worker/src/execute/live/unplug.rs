@@ -50,7 +50,9 @@ impl Live<'_> {
             step("live.unplug.asked")?;
             view = self.view_if_present(disk).await?;
             // The guest may have answered an earlier request just before this one.
-            if let Some(refusal) = refusal.filter(|_| !view.device.is_empty()) {
+            if !view.device.is_empty()
+                && let Some(refusal) = refusal
+            {
                 return Ok(LiveOutcome::Unchanged(refusal));
             }
         }

@@ -61,7 +61,8 @@ impl Live<'_> {
     pub(super) async fn zero_bytes(&self, disk: &LiveDisk, merge: &Merge) -> Result<u64, OrderError> {
         let mut bytes = 0;
         if writes_zeros(disk, merge) {
-            let (domain, (source, backing)) = (self.domains.open(&disk.old.domain).await?, merge.source());
+            let domain = self.domains.open(&disk.old.domain).await?;
+            let (source, backing) = merge.source();
             let file = open_volume(&*domain, disk.old.placement, source.volume).await?;
             Layer::open(file.as_ref(), backing.as_deref(), &self.context.cancel)?.each_run(
                 0..u64::MAX,
@@ -93,14 +94,16 @@ impl Live<'_> {
             return Ok(());
         }
         let (domain, placement) = (self.domains.open(&disk.old.domain).await?, disk.old.placement);
-        let ((source, backing), cancel) = (merge.source(), &self.context.cancel);
+        let (source, backing) = merge.source();
+        let cancel = &self.context.cancel;
         let source = open_volume(&*domain, placement, source.volume).await?;
         // Its lock keeps writers out between a read and the hole.
         let reader = open_volume(&*domain, placement, merge.lower.volume).await?;
         let writer = domain.change_volume(placement, merge.lower.volume).await?;
-        let mut target = match merge.lower.qcow2 {
-            true => Some(Layer::open(reader.as_ref(), merge.lower_backing().as_deref(), cancel)?),
-            false => None,
+        let mut target = if merge.lower.qcow2 {
+            Some(Layer::open(reader.as_ref(), merge.lower_backing().as_deref(), cancel)?)
+        } else {
+            None
         };
         let mut buffer = vec![0; CHUNK_BYTES];
         // Only what reads as zeros becomes a hole, so this is also right after a job that did not finish.

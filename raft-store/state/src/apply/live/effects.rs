@@ -172,7 +172,9 @@ pub(super) fn mark_doubtful_disks_illegal(state: &mut State, context: &mut Apply
         let placement =
             state.users_of(leaf.id).next().and_then(|disk| state.disks.get(&disk)).map(|disk| disk.placement);
         state.put_legality(leaf, false, HELD_BY, IllegalReason::Other(reason.into()));
-        placement.into_iter().for_each(|placement| state.project(context, placement));
+        if let Some(placement) = placement {
+            state.project(context, placement);
+        }
     }
 }
 

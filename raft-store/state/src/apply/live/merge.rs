@@ -54,7 +54,10 @@ pub(super) fn change_method(state: &mut State, context: &mut ApplyContext, txn: 
     let Spec::DeleteSnapshot { in_place, .. } = txn.spec else { return false };
     let applies =
         state.meta.feature_level >= LEVEL_9 && cause.reason == Reason::Qcow2Unsupported && txn.pending_abort.is_none();
-    let other = Merge::of(state, txn).filter(|_| applies).and_then(|merge| merge.alternative(state, in_place));
+    if !applies {
+        return false;
+    }
+    let other = Merge::of(state, txn).and_then(|merge| merge.alternative(state, in_place));
     let (Some(other), Some(live)) = (other, txn.progress.live_mut().filter(|live| live.run_ended.is_none())) else {
         return false;
     };

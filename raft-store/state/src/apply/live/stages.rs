@@ -238,8 +238,12 @@ pub(super) fn commit(state: &mut State, context: &mut ApplyContext, mut txn: Txn
     let mut outcome = effects::commit(state, context, &mut txn, results);
     outcome.bytes = outcome.bytes.max(live.done_bytes);
     effects::hold_losers(state, &mut txn, &old);
-    let late = txn.pending_abort.as_ref().filter(|_| live.operation != Operation::Stop);
-    let late = late.map(|refusal| format!("; the abort came too late ({})", refusal.message)).unwrap_or_default();
+    let late = match &txn.pending_abort {
+        Some(refusal) if live.operation != Operation::Stop => {
+            format!("; the abort came too late ({})", refusal.message)
+        }
+        Some(_) | None => String::new(),
+    };
     state.note(&mut txn, format!("committed{late}"));
     end(state, context, txn, Phase::Committed(outcome));
 }

@@ -30,7 +30,10 @@ pub(super) fn expire_points(state: &mut State, replica: &mut Replica) {
         let fits = state
             .check_space(replica.domain, chain.iter().map(|row| row.allocated_bytes).fold(0, u64::saturating_add))
             .is_ok();
-        for row in chain.into_iter().skip(usize::from(is_large && has_room && !(is_due && fits))).filter(is_expired) {
+        let can_merge_base = is_due && fits;
+        let keeps_base = is_large && has_room && !can_merge_base;
+        let first = if keeps_base { 1 } else { 0 };
+        for row in chain.into_iter().skip(first).filter(is_expired) {
             merges_base |= row.parent.is_none() && is_large;
             state.put_volume(Volume { snapshot: None, ..row });
         }

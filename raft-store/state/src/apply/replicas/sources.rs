@@ -69,10 +69,12 @@ pub(super) fn resolve(state: &State, replica: &mut Replica, included: &[Exclusio
     });
     wanted.retain(|id| !replica.policy.excludes(*id));
     for disk in &mut replica.disks {
-        disk.standing = match (wanted.contains(&disk.source), state.disks.contains(&disk.source)) {
-            (true, true) => Standing::Source,
-            (true, false) => Standing::Missing,
-            (false, _) => Standing::Dropped,
+        disk.standing = if !wanted.contains(&disk.source) {
+            Standing::Dropped
+        } else if state.disks.contains(&disk.source) {
+            Standing::Source
+        } else {
+            Standing::Missing
         };
     }
     for id in wanted {
@@ -108,7 +110,8 @@ fn add_source(state: &State, replica: &mut Replica, id: DiskId) {
     let names = [new.name.to_string(), format!("disk-{id}")];
     let name = names.iter().filter_map(|text| text.parse::<Name>().ok()).find(is_free);
     // A disk that gets no place is reported as left out.
-    if let Some(name) = name.filter(|_| replica.disks.len() < DISKS_MAX) {
+    let has_room = replica.disks.len() < DISKS_MAX;
+    if has_room && let Some(name) = name {
         replica.disks.push(ReplicaDisk { name, ..new });
     }
 }
@@ -122,8 +125,12 @@ pub(in crate::apply) fn distrust(state: &mut State, disk: DiskId) {
 
 /// Like [`distrust`], for every disk that uses the volume.
 pub(in crate::apply) fn distrust_volume(state: &mut State, volume: VolumeId) {
-    let users: Vec<DiskId> = state.users_of(volume).take_while(|_| !state.replicas.is_empty()).collect();
-    users.into_iter().for_each(|disk| distrust(state, disk));
+    if state.replicas.is_empty() {
+        return;
+    }
+    for disk in state.users_of(volume).collect::<Vec<_>>() {
+        distrust(state, disk);
+    }
 }
 
 /// Call when a disk leaves the catalog. A source can return, from the trash or with its domain.

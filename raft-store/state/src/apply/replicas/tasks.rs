@@ -46,6 +46,41 @@ const LOCK_WAIT_MS: u64 = 5 * 60_000;
 /// The reasons for which a cleanup is only put off: a guest is paused, or a point is being read.
 const PUT_OFF: [Reason; 2] = [Reason::GuestPaused, Reason::ReplicaBusy];
 
+/// What one transaction does for its task. A removal can replace the task while that transaction runs, so the task's
+/// phase does not tell.
+enum Step<'s> {
+    Snapshot,
+    /// A snapshot that replaces the anchors by active commits.
+    Renewal,
+    Verification(VolumeId),
+    Copy {
+        point: &'s Point,
+        copies: &'s [PointCopy],
+    },
+    /// A part of the expiry of points, from level 10 on.
+    Merge,
+    /// The deletion of an anchor or of a disk, or a flatten below level 10.
+    Deletion,
+}
+
+impl<'s> Step<'s> {
+    fn of(state: &State, replica: &Replica, spec: &'s Spec) -> Self {
+        if let Spec::CreateSnapshot { .. } | Spec::SnapshotDisks { .. } = spec {
+            Self::Snapshot
+        } else if let Spec::RenewAnchors { .. } = spec {
+            Self::Renewal
+        } else if let Spec::VerifyVolume { volume, .. } = spec {
+            Self::Verification(*volume)
+        } else if let Spec::AddPoint { point, copies, .. } = spec {
+            Self::Copy { point, copies }
+        } else if state.meta.feature_level >= LEVEL_10 && !replica.is_removed && is_on_target(replica, spec) {
+            Self::Merge
+        } else {
+            Self::Deletion
+        }
+    }
+}
+
 /// Whether the operation acts on a disk that holds the replica's points.
 fn is_on_target(replica: &Replica, spec: &Spec) -> bool {
     let disk = spec.describe().disk;
@@ -144,23 +179,18 @@ pub(in crate::apply) fn step_ended(state: &mut State, txn: &Txn) {
     };
     let Some(mut task) = replica.task.take() else { return };
     task.step = None;
-    if let (Spec::RenewAnchors { .. }, Some(refusal)) = (&txn.spec, refusal) {
-        renewal_failed(state, &mut replica, &mut task, txn, refusal);
-    } else if let Spec::CreateSnapshot { .. } | Spec::SnapshotDisks { .. } | Spec::RenewAnchors { .. } = txn.spec {
-        snapshot_ended(state, &mut replica, &mut task, txn, refusal);
-    } else if let Spec::AddPoint { point, copies, .. } = &txn.spec {
-        match refusal {
-            Some(refusal) => copy_failed(state, &mut replica, &mut task, txn, refusal),
-            None => add_point(state, &mut replica, &mut task, point, copies),
-        }
-    } else if let Spec::VerifyVolume { volume, .. } = txn.spec {
-        verification_ended(state, &replica, &mut task, txn, volume, refusal);
-    } else if state.meta.feature_level >= LEVEL_10 && !replica.is_removed && is_on_target(&replica, &txn.spec) {
-        merge_ended(state, &mut replica, &mut task, txn, refusal);
-    } else if let Some(source) = source_without_space(state, &task, txn) {
-        task.progress.unanchored.push(source);
-    } else {
-        deletion_ended(state, &mut replica, &mut task, txn, refusal);
+    match (Step::of(state, &replica, &txn.spec), refusal) {
+        (Step::Renewal, Some(refusal)) => renewal_failed(state, &mut replica, &mut task, txn, refusal),
+        (Step::Snapshot, Some(refusal)) => snapshot_failed(&mut task, txn, refusal),
+        (Step::Snapshot | Step::Renewal, None) => record_snapshots(state, &mut replica, &task, txn),
+        (Step::Verification(volume), _) => verification_ended(state, &replica, &mut task, txn, volume, refusal),
+        (Step::Copy { .. }, Some(refusal)) => copy_failed(state, &mut replica, &mut task, txn, refusal),
+        (Step::Copy { point, copies }, None) => add_point(state, &mut replica, &mut task, point, copies),
+        (Step::Merge, _) => merge_ended(state, &mut replica, &mut task, txn, refusal),
+        (Step::Deletion, _) => match source_without_space(state, &task, txn) {
+            Some(source) => task.progress.unanchored.push(source),
+            None => deletion_ended(state, &mut replica, &mut task, txn, refusal),
+        },
     }
     if task.point.is_none() {
         renewals::release_leaves(&mut replica);
@@ -170,7 +200,9 @@ pub(in crate::apply) fn step_ended(state: &mut State, txn: &Txn) {
 
 /// Ends the sync without a point. Only its cleanup is left.
 fn fail_sync(task: &mut Task, refusal: &Refusal) {
-    task.error = task.point.take().map(|_| refusal.clone());
+    // The task of a removal has no point, and does not fail with the step that it has inherited.
+    let had_point = task.point.take().is_some();
+    task.error = had_point.then(|| refusal.clone());
 }
 
 /// The sync continues with ordinary snapshots, unless an operator has aborted it or its wait for the locks is over.
@@ -182,16 +214,16 @@ fn renewal_failed(state: &State, replica: &mut Replica, task: &mut Task, txn: &T
     }
 }
 
-fn snapshot_ended(state: &mut State, replica: &mut Replica, task: &mut Task, txn: &Txn, refusal: Option<&Refusal>) {
-    if let Some(refusal) = refusal {
-        let is_dirty = matches!(txn.spec, Spec::SnapshotDisks { .. }) && refusal.reason == Reason::Qcow2Dirty;
-        if is_dirty && !task.repairs {
-            task.repairs = true;
-        } else {
-            fail_sync(task, refusal);
-        }
-        return;
+fn snapshot_failed(task: &mut Task, txn: &Txn, refusal: &Refusal) {
+    let is_dirty = matches!(txn.spec, Spec::SnapshotDisks { .. }) && refusal.reason == Reason::Qcow2Dirty;
+    if is_dirty && !task.repairs {
+        task.repairs = true;
+    } else {
+        fail_sync(task, refusal);
     }
+}
+
+fn record_snapshots(state: &mut State, replica: &mut Replica, task: &Task, txn: &Txn) {
     if let Some(vm) = replica.vm {
         definitions::save_version(state, vm, (replica.created_by.uuid(), task.id));
     }
@@ -265,7 +297,8 @@ fn copy_failed(state: &mut State, replica: &mut Replica, task: &mut Task, txn: &
 }
 
 fn with_space_hint(replica: &Replica, txn: &Txn, refusal: Refusal) -> Refusal {
-    let (name, Spec::AddPoint { copies, .. }) = (&replica.name, &txn.spec) else { return refusal };
+    let Spec::AddPoint { copies, .. } = &txn.spec else { return refusal };
+    let name = &replica.name;
     if refusal.reason != Reason::NoSpace || replica.points.is_empty() {
         return refusal;
     }
@@ -292,7 +325,8 @@ fn add_point(state: &mut State, replica: &mut Replica, task: &mut Task, point: &
         disk.target = copy.target.or_else(|| state.disk_named(&copy.name).map(|row| row.id));
         disk.format = sources::own_base(state, disk.source).map_or(disk.format, |base| base.format);
         targets.extend(disk.target);
-        if let Some(target) = disk.target.filter(|_| copy.sound_layers.is_some()) {
+        let is_repair = copy.sound_layers.is_some();
+        if is_repair && let Some(target) = disk.target {
             remove_lost_disk(state, &mut replica.points, target, &disk.name);
         }
     }
@@ -390,7 +424,6 @@ fn source_without_space(state: &State, task: &Task, txn: &Txn) -> Option<DiskId>
     (state.meta.feature_level >= LEVEL_10 && lacks_space && is_first).then_some(*disk)
 }
 
-/// Records the deletion of an anchor or of a disk, or a flatten below level 10.
 fn deletion_ended(state: &State, replica: &mut Replica, task: &mut Task, txn: &Txn, refusal: Option<&Refusal>) {
     let id = txn.spec.describe().disk;
     if refusal.is_some() || matches!(txn.spec, Spec::FlattenDisk { .. }) {

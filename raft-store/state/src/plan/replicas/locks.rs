@@ -35,8 +35,8 @@ pub(crate) fn has_reader(state: &State, disk: DiskId) -> bool {
 /// Whether a running sync takes the snapshot of this name.
 fn is_anchor(state: &State, disk: DiskId, name: &Name) -> bool {
     replicas_of(state, disk).any(|replica| {
-        let point = replica.task.as_ref().and_then(|task| task.point.as_ref());
-        point.and_then(|point| derived_name(&replica.name, &point.name)).as_ref() == Some(name)
+        let anchor = replica.pending_point().and_then(|point| derived_name(&replica.name, &point.name));
+        anchor.as_ref() == Some(name)
     })
 }
 

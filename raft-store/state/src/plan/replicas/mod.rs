@@ -96,8 +96,7 @@ pub fn is_due(state: &State, replica: &Replica, local_s: u64) -> bool {
 /// Whether another replica of one of the sources is being synced. Its copy can outlast a step's wait for locks.
 fn is_source_busy(state: &State, replica: &Replica) -> bool {
     let mut others = replica.sources().flat_map(|disk| replicas_of(state, disk.source));
-    state.meta.feature_level >= LEVEL_10
-        && others.any(|other| other.task.as_ref().is_some_and(|task| task.point.is_some()))
+    state.meta.feature_level >= LEVEL_10 && others.any(|other| other.pending_point().is_some())
 }
 
 fn invalid(message: String, hint: impl Into<String>) -> Refusal {

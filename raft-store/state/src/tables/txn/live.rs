@@ -218,7 +218,7 @@ impl Txn {
     /// The current stage, if the transaction is live and running.
     #[must_use]
     pub fn live_stage(&self) -> Option<Stage> {
-        self.live().filter(|_| matches!(self.phase, Phase::Running)).map(|live| live.stage)
+        if matches!(self.phase, Phase::Running) { Some(self.live()?.stage) } else { None }
     }
 
     /// Whether the transaction is in a live stage that only a worker's result ends.
