@@ -60,7 +60,8 @@ impl HookCommand {
         };
         let Err(Refusal { class, reason, message, hint, .. }) = call(operation) else { return ExitCode::Done };
         let hint = if hint.is_empty() { "see the log of this host's worker" } else { hint.as_str() };
-        let [message, hint] = [message.as_str(), hint].map(|text| abridged(&one_line(text)));
+        let message = abridged(&one_line(message.as_str()));
+        let hint = abridged(&one_line(hint));
         // `sdm vm start` finds this line in libvirt's error.
         _ = writeln!(std::io::stderr(), "sdm: {reason}: {message}; hint: {hint}");
         if operation.may_refuse() { class.into() } else { ExitCode::Done }
@@ -101,9 +102,21 @@ fn call(operation: HookOperation) -> Result<(), Refusal> {
             ask()?;
             firmware.install().map_err(failed)
         }
-        HookOperation::Start => ask().and_then(|()| watch()),
-        HookOperation::Reconnect | HookOperation::Attach => watch().and(ask()),
-        HookOperation::Release { .. } | HookOperation::FailedStart => firmware.end_watch().map_err(failed).and(ask()),
+        HookOperation::Start => {
+            ask()?;
+            watch()
+        }
+        // In the next two cases, the worker is called even if the first step fails.
+        HookOperation::Reconnect | HookOperation::Attach => {
+            let watched = watch();
+            let reported = ask();
+            watched.and(reported)
+        }
+        HookOperation::Release { .. } | HookOperation::FailedStart => {
+            let ended = firmware.end_watch().map_err(failed);
+            let reported = ask();
+            ended.and(reported)
+        }
         HookOperation::Migrate | HookOperation::Restore => ask(),
     }
 }
@@ -117,12 +130,15 @@ fn start_watcher(vm: &str, xml: &str) -> io::Result<()> {
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .stderr(Stdio::null());
-    command.spawn()?.stdin.take().map_or(Ok(()), |mut input| input.write_all(xml.as_bytes()))
+    let Some(mut input) = command.spawn()?.stdin.take() else { return Ok(()) };
+    input.write_all(xml.as_bytes())
 }
 
 fn watch_firmware() -> io::Result<()> {
     let text = io::read_to_string(io::stdin())?;
-    FirmwareFiles::of(xml::parse_vm(&text).map_err(io::Error::other)?.id, &text).map_or(Ok(()), |files| files.watch())
+    let vm = xml::parse_vm(&text).map_err(io::Error::other)?;
+    let Some(files) = FirmwareFiles::of(vm.id, &text) else { return Ok(()) };
+    files.watch()
 }
 
 /// Connects the VM's AppArmor profile to its rules. The worker cannot, because only root may write a profile.

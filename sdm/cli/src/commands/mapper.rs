@@ -17,7 +17,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::Arc;
 
-/// The devices stay when it ends.
+/// Runs the mapper until it is shut down. Its devices remain afterwards.
 pub async fn run(shutdown: Shutdown) -> Result<ExitCode, Failure> {
     let failure = |error: io::Error| {
         let refusal =
@@ -27,12 +27,13 @@ pub async fn run(shutdown: Shutdown) -> Result<ExitCode, Failure> {
         )
     };
     let service = Arc::new(Service::new(Box::new(DeviceMapper::open().map_err(failure)?)));
-    let (listener, (end, ended)) = (listen().map_err(failure)?, tokio::sync::oneshot::channel());
+    let listener = listen().map_err(failure)?;
+    let (end, ended) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || end.send(service.serve(listener)));
     _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
     tokio::select! {
-    () = shutdown.requested() => Ok(ExitCode::Done),
-    result = ended => result.map_err(io::Error::other).flatten().map(|()| ExitCode::Done).map_err(failure),
+        () = shutdown.requested() => Ok(ExitCode::Done),
+        result = ended => result.map_err(io::Error::other).flatten().map(|()| ExitCode::Done).map_err(failure),
     }
 }
 
@@ -40,7 +41,9 @@ fn listen() -> io::Result<UnixListener> {
     if UnixStream::connect(SOCKET).is_ok() {
         return Err(io::Error::other(format!("another mapper listens at {SOCKET}")));
     }
-    Path::new(SOCKET).parent().map(fs::create_dir_all).transpose()?;
+    if let Some(directory) = Path::new(SOCKET).parent() {
+        fs::create_dir_all(directory)?;
+    }
     _ = fs::remove_file(SOCKET);
     let listener = UnixListener::bind(SOCKET)?;
     fs::set_permissions(SOCKET, fs::Permissions::from_mode(0o660))?;

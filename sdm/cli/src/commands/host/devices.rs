@@ -62,7 +62,7 @@ impl Devices {
 
     /// The WWID of the LUN that a path leads to, or that is written in one of the usual forms.
     pub fn resolve(&self, text: &str) -> Option<&str> {
-        let node = text.starts_with('/').then(|| fs::canonicalize(text).ok()).flatten();
+        let node = if text.starts_with('/') { fs::canonicalize(text).ok() } else { None };
         // A multipath device may not exist yet, so the last part of its path counts too.
         let name = text.trim().rsplit('/').next().unwrap_or_default().to_lowercase();
         let name = name.strip_prefix("dm-uuid-mpath-").unwrap_or(&name);

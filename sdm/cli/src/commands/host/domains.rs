@@ -70,7 +70,9 @@ impl LocalDomain {
         create_directory(self.path.as_ref(), worker).map_err(|error| {
             Failure::new(Class::Precondition, Reason::NotWritable, format!("cannot create {}: {error}", self.path))
         })?;
-        let (header, name, path) = (Some(cluster.new_header()), self.name.clone(), self.path.clone());
+        let header = Some(cluster.new_header());
+        let name = self.name.clone();
+        let path = self.path.clone();
         let request = v1::CreateDomainRequest { header, name, path, local: true, ..Default::default() };
         let create = async |link| services::domains(link).create_domain(request.clone()).await;
         let txn = sdm_client::transaction_in(cluster.call(create).await?)?;

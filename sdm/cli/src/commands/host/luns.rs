@@ -82,12 +82,8 @@ impl Luns {
     pub fn prepare(&self, steps: &mut Steps, worker: &Service, configuration: &Configuration) {
         for wwid in &self.wwids {
             let hint = format!("log in to its target; if the LUN is gone for good, remove its lines from {RULES}");
-            if steps.require(
-                "lun",
-                &format!("the host sees the LUN {wwid}"),
-                self.devices.of_lun(wwid).next().is_some(),
-                &hint,
-            ) {
+            let is_visible = self.devices.of_lun(wwid).next().is_some();
+            if steps.require("lun", &format!("the host sees the LUN {wwid}"), is_visible, &hint) {
                 self.prepare_lun(steps, worker, configuration, wwid);
             }
         }
@@ -110,9 +106,11 @@ impl Luns {
     fn prepare_lun(&self, steps: &mut Steps, worker: &Service, configuration: &Configuration, wwid: &str) {
         let Some(device) = self.devices.main_device(wwid) else { return };
         // A SCSI LUN gets a multipath device also for one path, so that a second one can be added under running VMs.
-        let path = match device.is_multipath() || (device.is_scsi() && !is_used_directly(&device, worker)) {
-            true => multipath::prepare(steps, wwid, &self.devices),
-            false => Some(device.node().to_owned()),
+        let needs_multipath = device.is_multipath() || (device.is_scsi() && !is_used_directly(&device, worker));
+        let path = if needs_multipath {
+            multipath::prepare(steps, wwid, &self.devices)
+        } else {
+            Some(device.node().to_owned())
         };
         let Some(path) = path else { return };
         let rules = fs::read_to_string(RULES).unwrap_or_default();
@@ -166,7 +164,9 @@ fn wwids_in(rules: &str) -> BTreeSet<String> {
     for line in rules.lines().filter(|line| !line.trim_start().starts_with('#')) {
         let after =
             ["ENV{DM_UUID}==\"mpath-", "ENV{ID_SERIAL}==\""].iter().find_map(|key| Some(line.split_once(key)?.1));
-        wwids.extend(after.and_then(|rest| rest.split('"').next()).map(str::to_owned));
+        if let Some(wwid) = after.and_then(|rest| rest.split('"').next()) {
+            wwids.insert(wwid.to_owned());
+        }
     }
     wwids
 }
@@ -174,18 +174,17 @@ fn wwids_in(rules: &str) -> BTreeSet<String> {
 /// Refuses a LUN that has volumes of the host itself. Their I/O must not fail without a path, and LVM must go on seeing them.
 fn require_unused(devices: &Devices, wwid: &str) -> Result<(), Refusal> {
     let Some(device) = devices.main_device(wwid) else { return Ok(()) };
-    let Some(user) = host_use(device.node())
-        .map_err(|error| Refusal::new(Class::Precondition, Reason::HostNotPrepared, error.to_string()))?
-    else {
-        return Ok(());
-    };
-    let message = format!("--lun: the LUN {wwid} at {} has {user}; nothing was changed", device.node());
+    let usage = host_use(device.node())
+        .map_err(|error| Refusal::new(Class::Precondition, Reason::HostNotPrepared, error.to_string()))?;
+    let Some(usage) = usage else { return Ok(()) };
+    let message = format!("--lun: the LUN {wwid} at {} has {usage}; nothing was changed", device.node());
     Err(Refusal::new(Class::Conflict, Reason::LunInUse, message).hint(
         "check the WWID; deactivate the volumes of an oVirt domain with `vgchange --activate n DOMAIN_ID`, and erase an \
          unused LUN with `wipefs --all DEVICE`",
     ))
 }
 
+/// Describes what the host itself has on the device. `None` if it has nothing there.
 fn host_use(node: &str) -> io::Result<Option<String>> {
     let tree = system::run("lsblk", &["--noheadings", "--raw", "--paths", "--output", "NAME,TYPE,FSTYPE", node])?;
     for line in tree.lines() {

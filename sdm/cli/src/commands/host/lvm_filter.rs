@@ -30,8 +30,16 @@ fn hides_guests() -> bool {
 
 /// Whether a filter rejects the guests' disks by their directory, or rejects everything that it does not list.
 fn rejects_guests(filter: &str) -> bool {
-    let mut rejected = filter.split('"').skip(1).step_by(2).filter_map(|entry| entry.strip_prefix('r'));
-    rejected.any(|pattern| pattern.contains(NODES) || pattern.get(1..pattern.len().saturating_sub(1)) == Some(".*"))
+    let mut rejected = quoted_entries(filter).filter_map(|entry| entry.strip_prefix('r'));
+    rejected.any(|pattern| {
+        let without_delimiters = pattern.get(1..pattern.len().saturating_sub(1));
+        pattern.contains(NODES) || without_delimiters == Some(".*")
+    })
+}
+
+/// The parts of a line that are between double quotes.
+fn quoted_entries(line: &str) -> impl Iterator<Item = &str> {
+    line.split('"').skip(1).step_by(2)
 }
 
 fn is_hidden(device: &str) -> bool {
@@ -77,7 +85,7 @@ fn add_to_filter(wwid: &str, device: &str) -> io::Result<()> {
 /// Adds the patterns to sdm's line, or adds that line.
 fn with_patterns(text: &str, patterns: &[String]) -> String {
     let (own, mut lines): (Vec<&str>, Vec<&str>) = text.lines().partition(|line| line.ends_with(MARK));
-    let mut all: BTreeSet<&str> = own.iter().flat_map(|line| line.split('"').skip(1).step_by(2)).collect();
+    let mut all: BTreeSet<&str> = own.into_iter().flat_map(quoted_entries).collect();
     all.extend(patterns.iter().map(String::as_str));
     let list: Vec<_> = all.iter().map(|pattern| format!("\"{pattern}\"")).collect();
     let line = format!("devices/global_filter = [ {} ] {MARK}", list.join(", "));

@@ -138,18 +138,22 @@ impl HostCommand {
     }
 }
 
-/// Returns the configuration file and the worker's service, without which no step can be judged.
+/// Returns the configuration file and the worker's service, which the steps need.
 fn require_setup(global: &GlobalOptions) -> Result<(PathBuf, Service), Refusal> {
     let refused = |class, message: &str, hint: &str| Refusal::new(class, Reason::HostNotPrepared, message).hint(hint);
     if !rustix::process::geteuid().is_root() {
         return Err(refused(Class::Denied, "only root can read and change the host's setup", "run it with sudo"));
     }
     let configuration = &global.configuration;
-    let file = configuration.file.clone().filter(|file| Some(file) == places::default_file().as_ref());
-    let file = file.filter(|_| configuration.has(Section::Worker)).ok_or_else(|| {
-        let message = "this command needs the service's configuration /etc/sdm/sdm.toml, with a [worker] section";
-        refused(Class::Precondition, message, "run `sdm init` or `sdm join` first, and omit --config and --endpoints")
-    })?;
+    let default_file = configuration.file.clone().filter(|file| Some(file) == places::default_file().as_ref());
+    let file = match default_file {
+        Some(file) if configuration.has(Section::Worker) => file,
+        _ => {
+            let message = "this command needs the service's configuration /etc/sdm/sdm.toml, with a [worker] section";
+            let hint = "run `sdm init` or `sdm join` first, and omit --config and --endpoints";
+            return Err(refused(Class::Precondition, message, hint));
+        }
+    };
     // sdm.service would stop a member that has its own unit.
     let is_split = Service::find(&["sdm-member.service"]).is_some_and(|unit| unit.is_active() || unit.is_enabled());
     let units = if is_split { ["sdm-worker.service", "sdm.service"] } else { ["sdm.service", "sdm-worker.service"] };

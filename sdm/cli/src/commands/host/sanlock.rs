@@ -31,7 +31,9 @@ pub fn prepare(steps: &mut Steps, worker: &Service, module: Option<&str>, runs_v
     system::ensure_group(steps, "worker_sanlock_group", worker.user(), "sanlock");
     system::ensure_group(steps, "sanlock_group", "sanlock", worker.group());
     // Without wdmd, a daemon that uses the watchdog joins no lockspace.
-    if prepare_watchdog(steps, module) && start(steps, "wdmd", &wdmd, true, || wdmd.control("restart")) {
+    let has_watchdog = prepare_watchdog(steps, module);
+    let has_wdmd = has_watchdog && start(steps, "wdmd", &wdmd, true, || wdmd.control("restart"));
+    if has_wdmd {
         prepare_daemon(steps, &daemon, worker.group());
     }
     if runs_vms {
@@ -63,15 +65,15 @@ fn start(
     is_current: bool,
     restart: impl FnOnce() -> io::Result<()>,
 ) -> bool {
-    let (requirement, is_running) =
-        (format!("{} runs with these settings, and starts at boot", service.unit), service.is_active() && is_current);
+    let requirement = format!("{} runs with these settings, and starts at boot", service.unit);
+    let is_running = service.is_active() && is_current;
     steps.ensure(name, &requirement, is_running && service.is_enabled(), || {
         service.control("enable")?;
         if is_running { Ok(()) } else { restart() }
     })
 }
 
-/// The module of the first watchdog, if the kernel tells it.
+/// The module of the first watchdog, if the kernel reports it.
 fn loaded_module() -> Option<String> {
     let of_device = fs::read_link("/sys/class/watchdog/watchdog0/device/driver/module").ok();
     // Some drivers register no parent device. They still use the module of the watchdog core.
@@ -123,10 +125,11 @@ fn prepare_daemon(steps: &mut Steps, daemon: &Service, group: &str) {
 }
 
 fn prepare_lock_manager(steps: &mut Steps, has_daemon: bool) {
-    let (is_installed, hint) = (Path::new(PLUGIN_CONFIGURATION).exists(), "on Debian 12: apt install libvirt-sanlock");
+    let is_installed = Path::new(PLUGIN_CONFIGURATION).exists();
+    let hint = "on Debian 12: apt install libvirt-sanlock";
+    let has_plugin = steps.require("sanlock_plugin", "libvirt's plugin for sanlock is installed", is_installed, hint);
     // With this lock manager and no daemon, libvirt would start no VM at all.
-    if !steps.require("sanlock_plugin", "libvirt's plugin for sanlock is installed", is_installed, hint) || !has_daemon
-    {
+    if !has_plugin || !has_daemon {
         return;
     }
     let key = "require_lease_for_disks";

@@ -48,7 +48,10 @@ impl Steps {
         if let Some(known) = self.items.iter().find(|step| step.name == name && step.requirement == requirement) {
             return known.state != State::Missing;
         }
-        let (state, hint) = result.map_or_else(|hint| (State::Missing, Some(hint)), |state| (state, None));
+        let (state, hint) = match result {
+            Ok(state) => (state, None),
+            Err(hint) => (State::Missing, Some(hint)),
+        };
         self.prepared &= state != State::Missing;
         self.items.push(Step { name, state, requirement: requirement.to_owned(), hint });
         state != State::Missing
@@ -67,10 +70,12 @@ impl Steps {
         is_met: bool,
         change: impl FnOnce() -> io::Result<()>,
     ) -> bool {
-        let result = match (is_met, self.may_change) {
-            (true, _) => Ok(State::Ok),
-            (false, true) => change().map(|()| State::Changed).map_err(|error| error.to_string()),
-            (false, false) => Err(self.prepare.clone()),
+        let result = if is_met {
+            Ok(State::Ok)
+        } else if self.may_change {
+            change().map(|()| State::Changed).map_err(|error| error.to_string())
+        } else {
+            Err(self.prepare.clone())
         };
         self.record(name, requirement, result)
     }
@@ -86,7 +91,9 @@ impl Report for Steps {
                 State::Missing => "MISSING",
             };
             text += &format!("{state:<8} {}\n", one_line(requirement));
-            text.extend(hint.iter().map(|hint| format!("{:<8} hint: {}\n", "", one_line(hint))));
+            if let Some(hint) = hint {
+                text += &format!("{:<8} hint: {}\n", "", one_line(hint));
+            }
         }
         text + if self.prepared { "this host is prepared\n" } else { "this host is not prepared\n" }
     }

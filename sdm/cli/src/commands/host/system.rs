@@ -65,11 +65,13 @@ impl Service {
     }
 
     pub fn user(&self) -> &str {
-        Some(self.property("User")).filter(|user| !user.is_empty()).unwrap_or("root")
+        let user = self.property("User");
+        if user.is_empty() { "root" } else { user }
     }
 
     pub fn group(&self) -> &str {
-        Some(self.property("Group")).filter(|group| !group.is_empty()).unwrap_or(self.user())
+        let group = self.property("Group");
+        if group.is_empty() { self.user() } else { group }
     }
 
     /// Whether the running process is root or has the group. A process keeps the groups with which it started.
@@ -142,7 +144,8 @@ pub fn set(file: &str, key: &str, line: &str) -> io::Result<()> {
 pub fn write_file(path: &Path, text: &str, mode: Option<u32>) -> io::Result<()> {
     let write = || -> io::Result<()> {
         let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-        let (old, directory) = (fs::metadata(&path).ok(), path.parent().unwrap_or(&path));
+        let old = fs::metadata(&path).ok();
+        let directory = path.parent().unwrap_or(&path);
         fs::create_dir_all(directory)?;
         let mut file = tempfile::NamedTempFile::new_in(directory)?;
         file.write_all(text.as_bytes())?;

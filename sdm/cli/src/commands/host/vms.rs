@@ -35,7 +35,8 @@ pub fn prepare(steps: &mut Steps, worker: &Service, file: &Path, configuration: 
         system::write_file(HOOK.as_ref(), &script, Some(0o755))
     });
     let program = system::setting(HOOK, "sdm").unwrap_or_else(|| "/usr/bin/sdm".to_owned());
-    let (is_installed, hint) = (system::is_executable(program.as_ref()), "copy this program there");
+    let is_installed = system::is_executable(program.as_ref());
+    let hint = "copy this program there";
     steps.require("hook_program", &format!("the hook's program {program} exists"), is_installed, hint);
     system::ensure_group(steps, "worker_group", worker.user(), "libvirt");
     if let Some(user) = qemu_user() {
@@ -76,11 +77,22 @@ pub fn start_worker(steps: &mut Steps, worker: &Service, runs_vms: bool, uses_sa
     let unit = worker.unit;
     steps
         .ensure("service_enabled", &format!("{unit} starts at boot"), worker.is_enabled(), || worker.control("enable"));
-    let is_current = worker.is_active()
-        && (!runs_vms || worker.runs_with_group("libvirt") && is_worker_listening())
-        && (!uses_sanlock || worker.runs_with_group("sanlock"))
-        && (!has_luns || worker.runs_with_devices());
+    let is_current = runs_with_settings(worker, runs_vms, uses_sanlock, has_luns);
     steps.ensure("service", &format!("{unit} runs with these settings"), is_current, || worker.control("restart"));
+}
+
+/// Whether the worker runs, and has the groups and the devices that this host needs.
+fn runs_with_settings(worker: &Service, runs_vms: bool, uses_sanlock: bool, has_luns: bool) -> bool {
+    if !worker.is_active() {
+        return false;
+    }
+    if runs_vms && !(worker.runs_with_group("libvirt") && is_worker_listening()) {
+        return false;
+    }
+    if uses_sanlock && !worker.runs_with_group("sanlock") {
+        return false;
+    }
+    !has_luns || worker.runs_with_devices()
 }
 
 /// libvirt reads its configuration and looks for hooks only when it starts.
@@ -95,10 +107,7 @@ pub fn reload_libvirt(steps: &mut Steps) {
 
 pub fn check_apparmor(steps: &mut Steps) {
     // A VM that an earlier release started lacks the include.
-    let states = fs::read_dir("/run/libvirt/qemu").into_iter().flatten().flatten().map(|entry| entry.path());
-    let states = states.filter(|path| path.extension().is_some_and(|extension| extension == "xml"));
-    let states = states.filter_map(|path| fs::read(path).ok()).filter(|state| xml::mentions_sdm_disk(state));
-    let profiles: Vec<_> = states.filter_map(|state| Profile::of(&String::from_utf8_lossy(&state))).collect();
+    let profiles = profiles_of_running_vms();
     let requirement = "each VM that AppArmor confines has rules for its own volumes";
     steps.ensure("apparmor", requirement, profiles.iter().all(Profile::includes_rules), || {
         let included = profiles.iter().try_for_each(Profile::include_rules);
@@ -111,11 +120,32 @@ pub fn check_apparmor(steps: &mut Steps) {
     steps.require("apparmor_shared", requirement, hints.is_empty(), &hints.join("; "));
 }
 
+/// The AppArmor profiles of the running VMs that have sdm disks.
+fn profiles_of_running_vms() -> Vec<Profile> {
+    let Ok(entries) = fs::read_dir("/run/libvirt/qemu") else { return Vec::new() };
+    let mut profiles = Vec::new();
+    for entry in entries.flatten() {
+        let path = entry.path();
+        let is_xml = path.extension().is_some_and(|extension| extension == "xml");
+        if is_xml
+            && let Ok(state) = fs::read(path)
+            && xml::mentions_sdm_disk(&state)
+            && let Some(profile) = Profile::of(&String::from_utf8_lossy(&state))
+        {
+            profiles.push(profile);
+        }
+    }
+    profiles
+}
+
 /// Whether the rule is `PATH/** rwk,` for a path that holds a domain, as the manual of release 0.2 advised.
 fn opens_a_domain(rule: &str) -> bool {
     let Some((path, _)) = rule.trim_start_matches('"').split_once("/**") else { return false };
-    path.starts_with('/')
-        && fs::read_dir(path).into_iter().flatten().flatten().any(|entry| entry.path().join("dom_md").is_dir())
+    if !path.starts_with('/') {
+        return false;
+    }
+    let Ok(entries) = fs::read_dir(path) else { return false };
+    entries.flatten().any(|entry| entry.path().join("dom_md").is_dir())
 }
 
 #[cfg(test)]
