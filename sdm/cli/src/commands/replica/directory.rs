@@ -1,7 +1,7 @@
 //! Finds the points of a replica in a directory, from its manifests alone.
 //!
-//! The directory may be a copy that was made beside a sync, so any file may be missing. Each manifest that lists a point
-//! offers one chain for it, and any intact chain will do.
+//! The directory may be a copy that was made during a sync, so any file may be missing. Each manifest that lists a point
+//! has one chain for it, and any intact chain can be restored.
 
 use crate::output::Failure;
 use crate::output::Printer;
@@ -27,7 +27,8 @@ use std::io::Read;
 use std::path::Path;
 use std::path::PathBuf;
 
-/// From above the path of a domain down to a manifest: the domain's id, `replicas`, a replica and a disk, and one more.
+/// How many levels of directories are searched. A manifest is four levels below the path of a domain (the domain's id,
+/// `replicas`, a replica and a disk), and the search may start one level above that path.
 const DEPTH_MAX: u32 = 5;
 
 /// One of the replicas in a directory.
@@ -85,8 +86,9 @@ impl Found {
     fn chain(&self, point: &Name) -> Option<StoredChain> {
         let Manifest { points, files, format, properties, .. } = &self.manifest;
         let top = points.iter().find(|own| own.name == *point)?.file;
+        let top_position = files.iter().position(|own| own.file == top)?;
         let mut chain = Vec::new();
-        for file in files.iter().take(files.iter().position(|own| own.file == top)? + 1) {
+        for file in files.iter().take(top_position + 1) {
             let volume = file.file.to_string();
             let path = self.directory.join(file.name.as_ref().unwrap_or(&volume));
             chain.push(StoredFile { volume, path, digest: file.digest, bytes: file.bytes });
@@ -187,7 +189,9 @@ fn stored_point(all: &[Found], newest: &Found, point: &ManifestPoint) -> StoredP
 fn find_manifests(directory: &Path, depth: u32, printer: Printer, found: &mut Vec<Found>) -> io::Result<()> {
     for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
-        let (path, kind, name) = (entry.path(), entry.file_type()?, entry.file_name());
+        let path = entry.path();
+        let kind = entry.file_type()?;
+        let name = entry.file_name();
         let name = name.to_string_lossy();
         // What sdm or rsync is building or deleting starts with a dot.
         let read = if name.starts_with('.') {

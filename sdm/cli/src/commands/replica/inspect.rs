@@ -126,7 +126,8 @@ async fn directory_view(
     stored: &StoredReplica,
     depth: Depth,
 ) -> Result<DirectoryView, Failure> {
-    let (mut tests, mut points) = (FileTests::new(context.printer), Vec::new());
+    let mut tests = FileTests::new(context.printer);
+    let mut points = Vec::new();
     for point in &stored.points {
         let defects = tests.defects(&point.disks, depth).await?.into_iter();
         let defects: BTreeMap<Name, String> = defects.map(|(disk, defect)| (disk.clone(), defect.message)).collect();
@@ -166,7 +167,8 @@ impl InspectReplica {
         };
         let view = directory_view(context, &name, &stored, Depth::Digest).await?;
         context.printer.print(&view)?;
-        Ok(if view.points.is_empty() || view.points.iter().any(|point| !point.defects.is_empty()) {
+        let has_defects = view.points.iter().any(|point| !point.defects.is_empty());
+        Ok(if view.points.is_empty() || has_defects {
             ExitCode::Aborted
         } else if view.unverified_files.is_empty() {
             ExitCode::Done
@@ -182,17 +184,19 @@ pub(super) async fn verify_in_cluster(context: &Context, name: &str) -> Result<(
     if replica.points.is_empty() {
         return Err(no_point(&replica.name).into());
     }
-    let (mut disks, mut exit_code) = (Vec::new(), ExitCode::Done);
+    let mut disks = Vec::new();
+    let mut exit_code = ExitCode::Done;
     for v1::ReplicaDisk { disk, .. } in replica.disks.into_iter().filter(|disk| !disk.disk.is_empty()) {
-        let (result, own) = VerifyDisk { disk }.verify(context, true).await?;
+        let (result, disk_exit_code) = VerifyDisk { disk }.verify(context, true).await?;
         disks.push(result);
-        if own != ExitCode::Done && exit_code != ExitCode::Aborted {
-            exit_code = own;
+        if disk_exit_code != ExitCode::Done && exit_code != ExitCode::Aborted {
+            exit_code = disk_exit_code;
         }
     }
     let v1::Replica { name, points, damage, .. } = replica_of(context, name).await?;
     // Below level 10, the cluster does not know which points are damaged.
     let is_known = exit_code != ExitCode::Aborted || damage.is_some();
-    let newest_sound_point = points.into_iter().rfind(|point| is_known && !point.damaged).map(|point| point.name);
+    let newest_sound_point =
+        if is_known { points.into_iter().rfind(|point| !point.damaged).map(|point| point.name) } else { None };
     Ok((Verified { replica: name, disks, newest_sound_point, damage }, exit_code))
 }

@@ -84,12 +84,8 @@ impl ReplicaCommand {
 
 async fn replica_of(context: &Context, name: &str) -> Result<v1::Replica, Failure> {
     let request = v1::GetReplicaRequest { replica: parse_name("REPLICA", name)?.into() };
-    Ok(context
-        .cluster
-        .call(async |link| services::replicas(link).get_replica(request.clone()).await)
-        .await?
-        .replica
-        .unwrap_or_default())
+    let get = async |link| services::replicas(link).get_replica(request.clone()).await;
+    Ok(context.cluster.call(get).await?.replica.unwrap_or_default())
 }
 
 fn no_point(replica: &str) -> Refusal {

@@ -93,13 +93,15 @@ impl Selection<'_> {
         let names: Vec<&str> = replica.points.iter().map(|point| point.name.as_str()).collect();
         let point = &replica.points[find_point(self.replica, self.point, &names)?];
         // A member of release 0.3 lists no disks, and all its points have all of them.
-        let has = |disk: &&v1::ReplicaDisk| point.disks.is_empty() || point.disks.contains(&disk.source);
-        let own: Vec<&v1::ReplicaDisk> = replica.disks.iter().filter(has).collect();
-        self.check_disks(&point.name, &own.iter().map(|disk| disk.source.as_str()).collect::<Vec<_>>())?;
+        let is_in_point = |disk: &&v1::ReplicaDisk| point.disks.is_empty() || point.disks.contains(&disk.source);
+        let point_disks: Vec<&v1::ReplicaDisk> = replica.disks.iter().filter(is_in_point).collect();
+        self.check_disks(&point.name, &point_disks.iter().map(|disk| disk.source.as_str()).collect::<Vec<_>>())?;
         self.warn_of_missing(context, &point.name, &point.missing);
         let mut disks = Vec::new();
-        for disk in own.into_iter().filter(|disk| self.wants(&disk.source)) {
-            if disk_of(context, &disk.disk_id).await?.volumes.iter().rev().skip(1).any(|file| file.digest.is_empty()) {
+        for disk in point_disks.into_iter().filter(|disk| self.wants(&disk.source)) {
+            let volumes = disk_of(context, &disk.disk_id).await?.volumes;
+            let mut below_leaf = volumes.iter().rev().skip(1);
+            if below_leaf.any(|file| file.digest.is_empty()) {
                 let message =
                     format!("the files of {} are not verified, because the cluster has no digests", disk.disk);
                 context.printer.warn(&message, "with --dir, the restore verifies them against the replica's manifest");
@@ -160,10 +162,10 @@ impl Selection<'_> {
         disk: &Name,
         defect: Defect,
     ) -> Result<Refusal, Failure> {
-        let mut ways = Vec::new();
+        let mut remedies = Vec::new();
         match self.newest_intact(points, tests, Depth::Digest).await? {
-            Some(sound) => ways.push(format!("the newest sound point is {0}: --point {0}", sound.name)),
-            None => ways.push(
+            Some(sound) => remedies.push(format!("the newest sound point is {0}: --point {0}", sound.name)),
+            None => remedies.push(
                 "no point has all these disks intact; `sdm replica verify` with --dir lists what each has".to_owned(),
             ),
         }
@@ -174,14 +176,14 @@ impl Selection<'_> {
             }
         }
         if !intact.is_empty() {
-            ways.push(format!(
+            remedies.push(format!(
                 "for the intact disks of this point: --point {} --disks {}",
                 point.name,
                 intact.join(",")
             ));
         }
         let message = format!("disk {disk} of point {} cannot be restored: {}", point.name, defect.message);
-        Ok(Refusal::new(defect.class, defect.reason, message).hint(ways.join("; ")))
+        Ok(Refusal::new(defect.class, defect.reason, message).hint(remedies.join("; ")))
     }
 
     pub async fn in_directory(&self, context: &Context, stored: &StoredReplica) -> Result<ChosenPoint, Failure> {

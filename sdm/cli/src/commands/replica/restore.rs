@@ -115,8 +115,8 @@ impl NewDisk<'_> {
 
 impl RestoreReplica {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let replica =
-            String::from(parse_name("REPLICA", self.replica.as_deref().or(self.name.as_deref()).unwrap_or_default())?);
+        let typed_name = self.replica.as_deref().or(self.name.as_deref()).unwrap_or_default();
+        let replica = String::from(parse_name("REPLICA", typed_name)?);
         let to = parse_optional_reference("--to", self.to.as_deref())?;
         let selection = Selection {
             replica: &replica,
@@ -142,14 +142,16 @@ impl RestoreReplica {
         }
         let mut transactions = Vec::new();
         for (number, disk) in (0..).zip(&new_disks) {
-            transactions.extend(match &disk.from.data {
+            let txn = match &disk.from.data {
                 DiskData::Cluster(id) => match self.copy(context, number, disk, id, &point.name).await {
                     Err(failure) => return Err(with_sound_point(context, &replica, failure).await),
                     Ok(copied) => copied,
                 },
                 DiskData::Files(files) => self.import(context, number, disk, files).await?,
-            });
+            };
+            transactions.extend(txn);
         }
+        // A dry run starts no transaction.
         if transactions.is_empty() {
             return Ok(ExitCode::Done);
         }
@@ -177,13 +179,13 @@ impl RestoreReplica {
         let mut disks = Vec::new();
         for from in &point.disks {
             let name: String = parse_name("--suffix", &format!("{}{suffix}", from.source))?.into();
-            let domain = match replacement.and_then(|replacement| replacement.old_disk(from)) {
-                _ if !to.is_empty() => to.to_owned(),
-                Some(old) => old.domain_id.clone(),
-                None => {
-                    let message = format!("the VM no longer has disk {}, so its domain is unknown", from.source);
-                    return Err(Refusal::new(Class::Invalid, Reason::Usage, message).hint("pass --to DOMAIN").into());
-                }
+            let domain = if !to.is_empty() {
+                to.to_owned()
+            } else if let Some(old) = replacement.and_then(|replacement| replacement.old_disk(from)) {
+                old.domain_id.clone()
+            } else {
+                let message = format!("the VM no longer has disk {}, so its domain is unknown", from.source);
+                return Err(Refusal::new(Class::Invalid, Reason::Usage, message).hint("pass --to DOMAIN").into());
             };
             if !self.mutation.is_repetition() {
                 check_new_disk(context, &name, &domain).await.map_err(|failure| self.with_name_hint(failure, &name))?;
@@ -230,7 +232,8 @@ impl RestoreReplica {
         from: &str,
         point: &str,
     ) -> Result<Option<v1::Transaction>, Failure> {
-        let (header, label) = (self.mutation.part(number)?.header()?, format!("restore {}", disk.name));
+        let header = self.mutation.part(number)?.header()?;
+        let label = format!("restore {}", disk.name);
         let DiskProperties { description, labels, preallocated } = disk.from.properties.clone();
         let request = v1::CopyDiskRequest {
             header: Some(header.clone()),

@@ -146,9 +146,12 @@ fn parse_interval(option: &str, text: &str) -> Result<u64, Refusal> {
         "week" | "weekly" => "1w",
         _ => text,
     };
-    Some(parse_duration(option, interval)?.as_secs()).filter(|seconds| *seconds > 0).ok_or_else(|| {
-        invalid(format!("{option}: {text:?} is shorter than a second"), "give a longer interval, or \"none\"")
-    })
+    let seconds = parse_duration(option, interval)?.as_secs();
+    if seconds == 0 {
+        let message = format!("{option}: {text:?} is shorter than a second");
+        return Err(invalid(message, "give a longer interval, or \"none\""));
+    }
+    Ok(seconds)
 }
 
 fn parse_keep_replaced(text: &str) -> Result<u64, Refusal> {
@@ -164,16 +167,19 @@ fn parse_time_of_day(text: &str) -> Result<u32, Refusal> {
         .ok_or_else(|| invalid(format!("--at: {text:?} is not a time of day"), "examples: 02:00, 14:30"))
 }
 
+/// Accepts `UTC` in any case.
+fn zone_name(typed: &str) -> String {
+    let zone = typed.trim();
+    if zone.eq_ignore_ascii_case("utc") { "UTC".to_owned() } else { zone.to_owned() }
+}
+
 impl Settings {
     fn parse(&self, has_schedule: bool) -> Result<v1::ReplicaSettings, Refusal> {
         let daily = (self.at.is_some() && !has_schedule).then_some(DAY_S);
         Ok(v1::ReplicaSettings {
             every_seconds: self.every.as_deref().map(|text| parse_interval("--every", text)).transpose()?.or(daily),
             at_seconds: self.at.as_deref().map(parse_time_of_day).transpose()?,
-            time_zone: self
-                .time_zone
-                .as_deref()
-                .map(|zone| if zone.trim().eq_ignore_ascii_case("utc") { "UTC" } else { zone.trim() }.to_owned()),
+            time_zone: self.time_zone.as_deref().map(zone_name),
             keep: self.keep.as_deref().map(str::parse::<Keep>).transpose()?.map(|keep| keep.to_string()),
             limit_bytes_per_second: self.limit.as_deref().map(|text| parse_rate("--limit", text)).transpose()?,
             anchor: (self.anchor || self.no_anchor).then_some(self.anchor),
@@ -193,7 +199,8 @@ impl Settings {
 
 impl CreateReplica {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let (header, mut settings) = (self.change.mutation.header()?, self.settings.parse(false)?);
+        let header = self.change.mutation.header()?;
+        let mut settings = self.settings.parse(false)?;
         let own_zone = TimeZone::system().iana_name().filter(|zone| !zone.ends_with("UTC")).map(str::to_owned);
         settings.time_zone = settings.time_zone.or(own_zone);
         let disks = self
@@ -223,9 +230,11 @@ impl CreateReplica {
 impl SetReplica {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
-        let (exclude, include) = (names(&self.settings.exclude), names(&self.include));
+        let exclude = names(&self.settings.exclude);
+        let include = names(&self.include);
         let changes_disks = !exclude.is_empty() || !include.is_empty();
-        if self.settings.parse(true)? == v1::ReplicaSettings::default() && !self.prune && !changes_disks {
+        let changes_settings = self.settings.parse(true)? != v1::ReplicaSettings::default();
+        if !changes_settings && !self.prune && !changes_disks {
             return Err(invalid("no setting was given".to_owned(), "sdm replica set --help").into());
         }
         if changes_disks || self.settings.needs_level_10() {
@@ -339,7 +348,8 @@ impl Report for ReplicaResult {
             format!("sdm replica show {}", replica.name)
         };
         let expired: String = self.expired.iter().map(|name| format!("point {name} has expired\n")).collect();
-        let (done, schedule) = (self.transaction.done(), schedule_text(replica));
+        let done = self.transaction.done();
+        let schedule = schedule_text(replica);
         format!("{done}{expired}schedule: {schedule}\nnext: {next}\n")
     }
 }

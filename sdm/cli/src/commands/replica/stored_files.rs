@@ -63,7 +63,8 @@ impl FileTests {
         disk: &'d StoredDisk,
         depth: Depth,
     ) -> Result<Result<&'d StoredChain, Defect>, Failure> {
-        let (mut missing, mut damaged) = (None, None);
+        let mut missing = None;
+        let mut damaged = None;
         for chain in &disk.chains {
             if let Some(defect) = self.first_defect(chain, Depth::Presence).await? {
                 missing.get_or_insert(defect);
@@ -84,7 +85,9 @@ impl FileTests {
     ) -> Result<Vec<(&'d Name, Defect)>, Failure> {
         let mut defects = Vec::new();
         for disk in disks {
-            defects.extend(self.intact_chain(disk, depth).await?.err().map(|defect| (&disk.source, defect)));
+            if let Err(defect) = self.intact_chain(disk, depth).await? {
+                defects.push((&disk.source, defect));
+            }
         }
         Ok(defects)
     }
@@ -99,7 +102,8 @@ impl FileTests {
     }
 
     async fn defect(&mut self, file: &StoredFile, depth: Depth) -> Result<Option<Defect>, Failure> {
-        let (name, path) = (file.path.display(), file.path.clone());
+        let name = file.path.display();
+        let path = file.path.clone();
         let found = match blocking(move || std::fs::metadata(path)).await? {
             Ok(found) => found,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {

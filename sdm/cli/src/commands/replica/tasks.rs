@@ -181,7 +181,8 @@ pub(super) fn lost_points(before: &v1::Replica, after: &v1::Replica) -> Vec<Stri
 
 impl SyncReplica {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let (header, replica) = (self.change.mutation.header()?, String::from(parse_name("REPLICA", &self.replica)?));
+        let header = self.change.mutation.header()?;
+        let replica = String::from(parse_name("REPLICA", &self.replica)?);
         let request =
             v1::SyncReplicaRequest { header: Some(header.clone()), replica: replica.clone(), compare: self.compare };
         let before = replica_of(context, &replica).await?;
@@ -189,7 +190,8 @@ impl SyncReplica {
         let Some(transaction) = self.change.submit(context, &header, "start the sync", sync).await? else {
             return Ok(ExitCode::Done);
         };
-        let (mut point, mut expired) = (None, Vec::new());
+        let mut point = None;
+        let mut expired = Vec::new();
         if self.change.waits() {
             let after = follow(context, &replica, &transaction).await?.unwrap_or_default();
             warn_of_cleanup(context, &after, &transaction);
@@ -205,24 +207,34 @@ impl SyncReplica {
     }
 }
 
+/// The request that defines the point's VM on the replica's disks, if the point has a VM.
+async fn promoted_vm(
+    context: &Context,
+    replica: &str,
+    point: &v1::ReplicaPoint,
+    disks: &[v1::ReplicaDisk],
+) -> Result<Option<v1::DefineVmRequest>, Failure> {
+    let Some(stored) = super::vm::vm_at(context, replica, point).await? else { return Ok(None) };
+    let in_point = |disk: &&v1::ReplicaDisk| point.disks.is_empty() || point.disks.contains(&disk.source);
+    let names: BTreeMap<_, _> =
+        disks.iter().filter(in_point).map(|disk| (disk.source.clone(), disk.disk_id.clone())).collect();
+    let copy = async |suffix: &str| super::vm::copy_of(context, stored.clone(), suffix, names.clone(), false).await;
+    let request = match copy("-promoted").await {
+        Err(failure) if failure.refusal.reason == Reason::VmExists => copy(&format!("-{}", point.name)).await?,
+        request => request?,
+    };
+    Ok(Some(request))
+}
+
 impl RemoveReplica {
     /// It does not wait for the deletion of the anchors, because the source's storage may be lost.
     pub(super) async fn promote(self, context: &Context) -> Result<ExitCode, Failure> {
-        let (header, replica) = (self.change.mutation.header()?, String::from(parse_name("REPLICA", &self.replica)?));
+        let header = self.change.mutation.header()?;
+        let replica = String::from(parse_name("REPLICA", &self.replica)?);
         // A repeated request finds the replica gone.
         let v1::Replica { disks, mut points, .. } = replica_of(context, &replica).await.unwrap_or_default();
-        let (mut vm, point) = (None, points.pop().unwrap_or_default());
-        let in_point = |disk: &&v1::ReplicaDisk| point.disks.is_empty() || point.disks.contains(&disk.source);
-        if let Some(stored) = super::vm::vm_at(context, &replica, &point).await? {
-            let names: BTreeMap<_, _> =
-                disks.iter().filter(in_point).map(|disk| (disk.source.clone(), disk.disk_id.clone())).collect();
-            let copy =
-                async |suffix: &str| super::vm::copy_of(context, stored.clone(), suffix, names.clone(), false).await;
-            vm = Some(match copy("-promoted").await {
-                Err(failure) if failure.refusal.reason == Reason::VmExists => copy(&format!("-{}", point.name)).await?,
-                request => request?,
-            });
-        }
+        let newest_point = points.pop().unwrap_or_default();
+        let vm = promoted_vm(context, &replica, &newest_point, &disks).await?;
         let send = async |header| {
             let request = v1::PromoteReplicaRequest { header: Some(header), replica: replica.clone() };
             context.cluster.call(async |link| services::replicas(link).promote_replica(request.clone()).await).await
@@ -243,7 +255,8 @@ impl RemoveReplica {
     }
 
     pub(super) async fn delete(self, context: &Context) -> Result<ExitCode, Failure> {
-        let (header, replica) = (self.change.mutation.header()?, String::from(parse_name("REPLICA", &self.replica)?));
+        let header = self.change.mutation.header()?;
+        let replica = String::from(parse_name("REPLICA", &self.replica)?);
         let send = async |header| {
             let request = v1::DeleteReplicaRequest { header: Some(header), replica: replica.clone() };
             context.cluster.call(async |link| services::replicas(link).delete_replica(request.clone()).await).await
