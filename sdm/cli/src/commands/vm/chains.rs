@@ -80,6 +80,13 @@ impl Report for DiskResults {
     }
 }
 
+/// The change of one disk, which has passed its dry run.
+struct DiskChange<'v> {
+    disk: &'v v1::VmDisk,
+    header: v1::MutationHeader,
+    label: String,
+}
+
 /// Runs a transaction for each wanted disk, after a dry run for all of them. Repeating the command finishes the rest.
 async fn for_each_disk<A: MutationResponse>(
     context: &Context,
@@ -88,21 +95,19 @@ async fn for_each_disk<A: MutationResponse>(
     is_wanted: impl Fn(&v1::VmDisk) -> bool,
     send: impl AsyncFn(String, v1::MutationHeader) -> Result<A, sdm_client::Error>,
 ) -> Result<ExitCode, Failure> {
-    let (mut parts, mut transactions) = (Vec::new(), Vec::new());
+    let mut parts = Vec::new();
+    let mut transactions = Vec::new();
     for (number, disk) in (0..).zip(&vm.disks).filter(|(_, disk)| !disk.read_only && is_wanted(disk)) {
         let header = mutation.part(number)?.header()?;
         let plan = plan_of(send(disk.disk_id.clone(), v1::MutationHeader { dry_run: true, ..header.clone() }).await?)?;
-        parts.push((disk, header, plan.summary));
+        parts.push(DiskChange { disk, header, label: plan.summary });
     }
-    for (disk, header, label) in &parts {
+    for DiskChange { disk, header, label } in &parts {
         let ask = send(disk.disk_id.clone(), header.clone());
         transactions.extend(Change::<JobMutation>::default().carry_out(context, header, label, ask).await?);
     }
-    if transactions.len() < parts.len() {
-        Ok(ExitCode::Done)
-    } else {
-        context.printer.print(&DiskResults { transactions })
-    }
+    let is_dry_run = transactions.len() < parts.len();
+    if is_dry_run { Ok(ExitCode::Done) } else { context.printer.print(&DiskResults { transactions }) }
 }
 
 fn snapshot_position(vm: &v1::Vm, name: &str) -> Result<usize, Refusal> {
@@ -131,7 +136,8 @@ impl DeleteVmSnapshot {
 
 impl MoveVm {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let (to, vm) = (parse_reference("--to", &self.to)?, vm_of(context, &self.vm).await?);
+        let to = parse_reference("--to", &self.to)?;
+        let vm = vm_of(context, &self.vm).await?;
         let send = async |disk, header| {
             let request = v1::MoveDiskRequest { header: Some(header), disk, to_domain: to.clone() };
             context.cluster.call(async |link| services::disks(link).move_disk(request.clone()).await).await
@@ -142,8 +148,8 @@ impl MoveVm {
 
 impl RevertVm {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let (header, snapshot) =
-            (self.change.mutation.header()?, String::from(parse_name("SNAPSHOT", &self.snapshot)?));
+        let header = self.change.mutation.header()?;
+        let snapshot = String::from(parse_name("SNAPSHOT", &self.snapshot)?);
         let send = async |header| {
             let request = v1::RevertVmRequest {
                 header: Some(header),
@@ -165,8 +171,9 @@ impl RevertVm {
 
     async fn power_off(&self, context: &Context) -> Result<(), Failure> {
         let vm = vm_of(context, &self.vm).await?;
-        if let Some(newer) =
-            vm.snapshots.get(snapshot_position(&vm, &self.snapshot)? + 1).filter(|_| !self.discard_newer)
+        let position = snapshot_position(&vm, &self.snapshot)?;
+        if !self.discard_newer
+            && let Some(newer) = vm.snapshots.get(position + 1)
         {
             let message = format!("reverting would discard the newer snapshot {}", newer.name);
             return Err(Refusal::new(Class::Precondition, Reason::NewerSnapshots, message)

@@ -215,9 +215,8 @@ impl EjectMedium {
         let media: Vec<_> = disks.iter().filter(|found| found.cdrom).map(|found| &found.disk).collect();
         let is_hard_disk =
             |name: &String| disks.iter().any(|found| !found.read_only && [&found.disk, &found.disk_id].contains(&name));
-        let Some(disk) =
-            disk.or_else(|| (media.len() == 1).then(|| media[0].clone())).filter(|disk| !is_hard_disk(disk))
-        else {
+        let only_medium = if media.len() == 1 { Some(media[0].clone()) } else { None };
+        let Some(disk) = disk.or(only_medium).filter(|disk| !is_hard_disk(disk)) else {
             let message = format!(
                 "cannot tell which medium to eject; `sdm vm show` lists {}",
                 plural(media.len() as u64, "CD-ROM")

@@ -79,15 +79,19 @@ struct Stored {
 
 impl Report for Stored {
     fn text(&self) -> String {
-        // A character reference means the same to libvirt, and nothing to a terminal.
-        let shown = |letter| {
-            if is_control(letter) && !"\n\t".contains(letter) {
-                format!("&#{};", u32::from(letter))
-            } else {
-                letter.to_string()
+        // Control characters become character references, which libvirt reads the same and a terminal does not obey.
+        let mut text = String::new();
+        for line in self.xml.lines() {
+            for letter in line.chars() {
+                if is_control(letter) && letter != '\t' {
+                    text += &format!("&#{};", u32::from(letter));
+                } else {
+                    text.push(letter);
+                }
             }
-        };
-        self.xml.lines().flat_map(|line| line.chars().chain(['\n'])).map(shown).collect()
+            text.push('\n');
+        }
+        text
     }
 }
 
@@ -130,7 +134,9 @@ pub async fn check_new(context: &Context, request: &v1::DefineVmRequest) -> Resu
 /// Checks with a dry run that the name is free and the domain usable.
 pub async fn check_new_disk(context: &Context, name: &str, domain: &str) -> Result<(), Failure> {
     let header = Some(v1::MutationHeader { dry_run: true, ..Default::default() });
-    let (name, domain, format) = (name.to_owned(), domain.to_owned(), v1::DiskFormat::Qcow2.into());
+    let name = name.to_owned();
+    let domain = domain.to_owned();
+    let format = v1::DiskFormat::Qcow2.into();
     let request = v1::CreateDiskRequest { header, name, domain, size: 1 << 20, format, ..Default::default() };
     context.cluster.call(async |link| services::disks(link).create_disk(request.clone()).await).await?;
     Ok(())
@@ -143,7 +149,9 @@ pub(super) fn firmware_reset<T: FromIterator<(String, String)>>() -> T {
 /// Waits until a running VM's host has reported the firmware state. The hook of release 0.2 never reads it.
 async fn await_firmware(context: &Context, name: &str) {
     for _ in 0..FIRMWARE_POLLS {
-        if !super::vm_of(context, name).await.is_ok_and(|vm| vm.state != "stopped" && vm.firmware.is_empty()) {
+        let is_pending =
+            super::vm_of(context, name).await.is_ok_and(|vm| vm.state != "stopped" && vm.firmware.is_empty());
+        if !is_pending {
             return;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -163,7 +171,8 @@ pub fn suggest(option: &str, mut failure: Failure) -> Failure {
 
 impl DefineVm {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let (header, xml) = (self.change.mutation.header()?, super::start::read_file(&self.file).await?);
+        let header = self.change.mutation.header()?;
+        let xml = super::start::read_file(&self.file).await?;
         let mut request = v1::DefineVmRequest { xml, ..Default::default() };
         if self.reset_firmware {
             request.firmware = firmware_reset();

@@ -53,7 +53,8 @@ impl DiskXml {
         let mut elements = Vec::new();
         for disk in lookup(context, vec![parse_reference("DISK", &self.disk)?]).await? {
             let (chain, read_only) = (chain_of(&disk)?, self.read_only || disk.read_only);
-            let lease = chain.last().filter(|_| disk.sanlock && !read_only).map(xml::lease_element);
+            let needs_lease = disk.sanlock && !read_only;
+            let lease = if needs_lease { chain.last().map(xml::lease_element) } else { None };
             let (device, bus, discards) = (device.clone(), bus.clone(), !disk.preallocated && !read_only);
             let disk = VmDisk {
                 device,

@@ -1,4 +1,5 @@
-//! `sdm vm import`: creates the disks and the definition of the VM in an OVA, or nothing.
+//! `sdm vm import`: creates the disks and the definition of the VM in an OVA. After a failure, it deletes the disks
+//! that it has created.
 
 use super::definitions;
 use super::definitions::Defined;
@@ -72,41 +73,37 @@ impl ImportVm {
             Refusal::new(Class::Invalid, Reason::OvaInvalid, format!("cannot import {}: {cause}", self.file.display()))
                 .hint("export the VM again, or pack an .ovf file and its disks with tar; `sdm disk import` takes one disk")
         };
-        let (header, path) = (self.mutation.header()?, self.file.clone());
+        let header = self.mutation.header()?;
+        let path = self.file.clone();
         let opened = tokio::task::spawn_blocking(move || OvaFile::open(&path)).await.map_err(std::io::Error::other);
         let ova = opened.flatten().map_err(|error| invalid(error.to_string()))?;
-        let network = self.bridge.as_deref().map_or(("network", self.network.as_str()), |bridge| ("bridge", bridge));
+        let network = match self.bridge.as_deref() {
+            Some(bridge) => ("bridge", bridge),
+            None => ("network", self.network.as_str()),
+        };
         let ovf::Translation { xml, disks, mut notes } =
             ovf::translate(&ova.descriptor, self.name.as_deref(), network).map_err(invalid)?;
         let mut sources = Vec::new();
         for disk in &disks {
             parse_name("--name", &disk.name)?;
-            let entry = disk
-                .file
-                .as_ref()
-                .map(|file| ova.entry(file).ok_or_else(|| invalid(format!("it lacks the file {file:?}"))))
-                .transpose()?;
-            let unverified = entry.filter(|entry| ova.has_manifest && entry.sha256.is_none());
-            notes.extend(
-                unverified.map(|entry| {
-                    format!("{:?} is not verified, because the manifest has no SHA-256 of it", entry.name)
-                }),
-            );
-            sources.push((disk, entry));
+            let Some(file) = &disk.file else {
+                sources.push((disk, None));
+                continue;
+            };
+            let entry = ova.entry(file).ok_or_else(|| invalid(format!("it lacks the file {file:?}")))?;
+            if ova.has_manifest && entry.sha256.is_none() {
+                notes.push(format!("{:?} is not verified, because the manifest has no SHA-256 of it", entry.name));
+            }
+            sources.push((disk, Some(entry)));
         }
         let domain = target_domain(context, self.domain.as_deref()).await?;
         // A host may have the files of an earlier VM with this name.
         let request =
             v1::DefineVmRequest { header: None, xml, only_new: true, firmware: definitions::firmware_reset() };
         if !self.mutation.is_repetition() {
-            definitions::check_new(context, &request)
+            check_names(context, &request, &disks, &domain)
                 .await
                 .map_err(|failure| definitions::suggest("--name", failure))?;
-            for disk in &disks {
-                definitions::check_new_disk(context, &disk.name, &domain)
-                    .await
-                    .map_err(|failure| definitions::suggest("--name", failure))?;
-            }
         }
         let mut created = Vec::new();
         let defined: Result<_, Failure> = async {
@@ -115,7 +112,9 @@ impl ImportVm {
             }
             for (number, (disk, entry)) in (1..).zip(sources) {
                 let txn = create_disk(context, disk, entry, &domain, self.mutation.part(number)?).await?;
-                created.extend(txn.and_then(|txn| txn.outcome).map(|outcome| outcome.disk_id));
+                if let Some(outcome) = txn.and_then(|txn| txn.outcome) {
+                    created.push(outcome.disk_id);
+                }
             }
             definitions::define(
                 context,
@@ -134,6 +133,20 @@ impl ImportVm {
     }
 }
 
+/// Checks with dry runs that the VM and its disks can be created.
+async fn check_names(
+    context: &Context,
+    request: &v1::DefineVmRequest,
+    disks: &[OvfDisk],
+    domain: &str,
+) -> Result<(), Failure> {
+    definitions::check_new(context, request).await?;
+    for disk in disks {
+        definitions::check_new_disk(context, &disk.name, domain).await?;
+    }
+    Ok(())
+}
+
 async fn create_disk(
     context: &Context,
     disk: &OvfDisk,
@@ -147,7 +160,9 @@ async fn create_disk(
         return Ok(import.import(context).await?.map(|imported| imported.transaction));
     }
     let header = v1::MutationHeader { limit_bytes_per_second: 0, ..mutation.header()? };
-    let (name, domain, format) = (disk.name.clone(), domain.to_owned(), v1::DiskFormat::Qcow2.into());
+    let name = disk.name.clone();
+    let domain = domain.to_owned();
+    let format = v1::DiskFormat::Qcow2.into();
     let request = v1::CreateDiskRequest {
         header: Some(header.clone()),
         name,

@@ -56,8 +56,8 @@ impl Report for Migrated {
 
 impl MigrateVm {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let (vm, target) =
-            (vm_of(context, &self.vm).await?, worker_of(context, &parse_reference("--to", &self.to)?).await?.worker);
+        let vm = vm_of(context, &self.vm).await?;
+        let target = worker_of(context, &parse_reference("--to", &self.to)?).await?.worker;
         if vm.state == "stopped" {
             let hint = format!("start it on host {}: sdm vm start {}", target.name, shell_word(&vm.name));
             return Err(Refusal::new(

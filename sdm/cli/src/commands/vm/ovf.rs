@@ -63,6 +63,34 @@ fn bytes(quantity: &str, units: &str) -> Option<u64> {
     quantity.parse::<u64>().ok()?.checked_mul(2_u64.checked_pow(exponent)?)
 }
 
+/// The VM's name in the descriptor, reduced to ASCII letters and digits with hyphens between its words.
+fn default_name(system: Node<'_, '_>) -> String {
+    let own_name = field(system, "Name").or_else(|| attribute(system, "id")).unwrap_or_default();
+    let words: Vec<&str> =
+        own_name.split(|letter: char| !letter.is_ascii_alphanumeric()).filter(|word| !word.is_empty()).collect();
+    words.join("-")
+}
+
+/// The id of the hardware profile that is marked as the default, or else of the first one.
+fn default_profile<'a>(root: Node<'a, '_>) -> Option<&'a str> {
+    let profiles: Vec<_> = elements(root, &["Configuration"]).collect();
+    let marked = profiles.iter().find(|profile| attribute(**profile, "default") == Some("true"));
+    let profile = marked.or(profiles.first())?;
+    attribute(*profile, "id")
+}
+
+fn cpu_count(item: Node<'_, '_>) -> u64 {
+    let topology =
+        ["num_of_sockets", "cpu_per_socket", "threads_per_cpu"].into_iter().filter_map(|name| number(item, name));
+    number(item, "VirtualQuantity").unwrap_or_else(|| topology.fold(1, u64::saturating_mul))
+}
+
+fn memory_bytes(item: Node<'_, '_>) -> Option<u64> {
+    let quantity = field(item, "VirtualQuantity").unwrap_or_default();
+    let units = field(item, "AllocationUnits").unwrap_or("MegaBytes");
+    bytes(quantity, units)
+}
+
 /// `network` is the type of libvirt's interfaces, `network` or `bridge`, and the name of their source.
 pub fn translate(descriptor: &str, name: Option<&str>, network: (&str, &str)) -> Result<Translation, String> {
     let options = ParsingOptions { nodes_limit: NODES_MAX, ..Default::default() };
@@ -71,28 +99,15 @@ pub fn translate(descriptor: &str, name: Option<&str>, network: (&str, &str)) ->
     let root = document.root();
     let systems: Vec<_> = elements(root, &["VirtualSystem", "Content"]).collect();
     let [system] = systems[..] else { return Err(format!("it describes {} VMs instead of one", systems.len())) };
-    let own_name = field(system, "Name").or_else(|| attribute(system, "id")).unwrap_or_default();
-    let name = name.map_or_else(
-        || {
-            own_name
-                .split(|letter: char| !letter.is_ascii_alphanumeric())
-                .filter(|word| !word.is_empty())
-                .collect::<Vec<_>>()
-                .join("-")
-        },
-        str::to_owned,
-    );
-    let profiles: Vec<_> = elements(root, &["Configuration"]).collect();
-    let profile = profiles
-        .iter()
-        .find(|profile| attribute(**profile, "default") == Some("true"))
-        .or(profiles.first())
-        .and_then(|profile| attribute(*profile, "id"));
+    let name = name.map_or_else(|| default_name(system), str::to_owned);
+    let profile = default_profile(root);
     let applies = |item: &Node<'_, '_>| {
         attribute(*item, "configuration").is_none_or(|list| list.split(' ').any(|id| Some(id) == profile))
             && attribute(*item, "bound").is_none_or(|bound| bound == "normal")
     };
-    let (mut machine, mut cpus, mut memory) = (Machine { name: &name, ..Default::default() }, 1, None);
+    let mut machine = Machine { name: &name, ..Default::default() };
+    let mut cpus = 1;
+    let mut memory = None;
     let bios_type = number(system, "BiosType");
     machine.is_i440fx = bios_type == Some(0);
     for item in elements(system, &["Item", "StorageItem", "EthernetPortItem"]).filter(applies) {
@@ -101,26 +116,15 @@ pub fn translate(descriptor: &str, name: Option<&str>, network: (&str, &str)) ->
             .find_map(|name| field(item, name))
             .unwrap_or("without a name");
         match number(item, "ResourceType").unwrap_or(0) {
-            CPU => {
-                let topology = ["num_of_sockets", "cpu_per_socket", "threads_per_cpu"]
-                    .into_iter()
-                    .filter_map(|name| number(item, name));
-                cpus = number(item, "VirtualQuantity").unwrap_or_else(|| topology.fold(1, u64::saturating_mul));
-            }
-            MEMORY => {
-                memory = bytes(
-                    field(item, "VirtualQuantity").unwrap_or_default(),
-                    field(item, "AllocationUnits").unwrap_or("MegaBytes"),
-                )
-            }
+            CPU => cpus = cpu_count(item),
+            MEMORY => memory = memory_bytes(item),
             DISK => machine.add_disk(item)?,
             NETWORK => machine.add_interface(item, network),
             CD_DRIVE | DVD_DRIVE => {
                 machine.devices.push(format!("<disk device='cdrom'><target bus='{}'/></disk>", machine.legacy_bus()));
-                machine
-                    .result
-                    .notes
-                    .extend(field(item, "HostResource").map(|_| format!("the medium in {label:?} is left out")));
+                if field(item, "HostResource").is_some() {
+                    machine.result.notes.push(format!("the medium in {label:?} is left out"));
+                }
             }
             _ if field(item, "ResourceSubType") == Some("vmware.vtpm") || field(item, "Type") == Some("tpm") => {
                 machine.devices.push("<tpm><backend type='emulator' version='2.0'/></tpm>".to_owned());
@@ -153,16 +157,18 @@ pub fn translate(descriptor: &str, name: Option<&str>, network: (&str, &str)) ->
     } else {
         "<os>".to_owned()
     };
-    let notes = [
-        (is_uefi, "the UEFI variables are not imported, so the guest may need its boot entry again"),
-        (
-            elements(system, &["Property"]).next().is_some(),
-            "the properties of the appliance are not passed to the guest",
-        ),
-        (elements(root, &["Disk"]).count() > result.disks.len(), "disks that the VM does not use are left out"),
-    ];
-    result.notes.extend(notes.into_iter().filter(|(applies, _)| *applies).map(|(_, note)| note.to_owned()));
-    let (name, chipset, devices) = (escape(&name), if is_i440fx { "pc" } else { "q35" }, devices.join("\n    "));
+    if is_uefi {
+        result.notes.push("the UEFI variables are not imported, so the guest may need its boot entry again".to_owned());
+    }
+    if elements(system, &["Property"]).next().is_some() {
+        result.notes.push("the properties of the appliance are not passed to the guest".to_owned());
+    }
+    if elements(root, &["Disk"]).count() > result.disks.len() {
+        result.notes.push("disks that the VM does not use are left out".to_owned());
+    }
+    let name = escape(&name);
+    let chipset = if is_i440fx { "pc" } else { "q35" };
+    let devices = devices.join("\n    ");
     result.xml = format!(
         "<domain type='kvm'>
   <name>{name}</name>
@@ -219,7 +225,8 @@ impl Machine<'_> {
         if self.result.disks.len() == RUN_DISKS_MAX {
             return Err(format!("its VM has more than {RUN_DISKS_MAX} disks"));
         }
-        let (number, interface) = (self.result.disks.len() + 1, attribute(disk, "disk-interface"));
+        let number = self.result.disks.len() + 1;
+        let interface = attribute(disk, "disk-interface");
         let name = format!("{}-disk{number}", self.name);
         let bus = match interface {
             Some("VirtIO") => "virtio",
@@ -227,19 +234,16 @@ impl Machine<'_> {
             Some("SATA") => "sata",
             _ => self.legacy_bus(),
         };
-        self.result.notes.extend(
-            interface.is_none().then(|| format!("{name} is on a {bus} controller instead of its original one")),
-        );
+        if interface.is_none() {
+            self.result.notes.push(format!("{name} is on a {bus} controller instead of its original one"));
+        }
         let controller = "<controller type='scsi' model='virtio-scsi'/>".to_owned();
         if bus == "scsi" && !self.devices.contains(&controller) {
             self.devices.push(controller);
         }
         let device = free_name(bus, |name| self.device_names.iter().any(|used| used == name));
-        let order = if attribute(disk, "boot").is_some_and(|boots| !boots.eq_ignore_ascii_case("true")) {
-            number + RUN_DISKS_MAX
-        } else {
-            number
-        };
+        let is_bootable = attribute(disk, "boot").is_none_or(|boots| boots.eq_ignore_ascii_case("true"));
+        let order = if is_bootable { number } else { number + RUN_DISKS_MAX };
         // oVirt's guests see the disk's id as its serial number.
         let id = interface.and(attribute(disk, "diskId")).and_then(|id| uuid::Uuid::try_parse(id).ok());
         let serial = id.map(|id| format!("<serial>{id}</serial>")).unwrap_or_default();
@@ -279,12 +283,10 @@ impl Machine<'_> {
             "<interface type='{kind}'><source {kind}='{}'/><model type='{model}'/>{mac}</interface>",
             escape(source)
         ));
-        let (old, new) = (
-            field(item, "Connection").unwrap_or_default(),
-            if address.is_none() { ", with a new MAC address" } else { "" },
-        );
-        self.result
-            .notes
-            .push(format!("the interface on {old:?} is now of the model {model}, on the {kind} {source:?}{new}"));
+        let connection = field(item, "Connection").unwrap_or_default();
+        let new_mac = if address.is_none() { ", with a new MAC address" } else { "" };
+        let note =
+            format!("the interface on {connection:?} is now of the model {model}, on the {kind} {source:?}{new_mac}");
+        self.result.notes.push(note);
     }
 }
