@@ -128,8 +128,9 @@ impl MemberCommand {
 
 fn is_only_voter(members: &[v1::Member], who: &str) -> bool {
     let mut voters = members.iter().filter(|member| ["leader", "follower"].contains(&member.role.as_str()));
-    let only = voters.next().filter(|_| voters.next().is_none());
-    only.is_some_and(|member| member.name == who || who.parse() == Ok(member.id))
+    let Some(voter) = voters.next() else { return false };
+    let is_alone = voters.next().is_none();
+    is_alone && (voter.name == who || who.parse() == Ok(voter.id))
 }
 
 async fn list(context: &Context) -> Result<ExitCode, Failure> {

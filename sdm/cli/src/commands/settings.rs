@@ -133,13 +133,16 @@ fn parse_value(key: &str, unit: Unit, text: &str) -> Result<u64, Refusal> {
 /// Accepts thousands separators, as the manual prints them.
 fn count_of(text: &str) -> Option<u64> {
     let is_grouped = text.split([',', '_']).skip(1).all(|group| group.len() == 3);
-    text.replace([',', '_'], "").parse().ok().filter(|_| is_grouped)
+    if is_grouped { text.replace([',', '_'], "").parse().ok() } else { None }
 }
 
 /// Requires the percent sign, because 0.5 could mean a half or half a percent.
 fn permille_of(text: &str) -> Option<u64> {
     let number = if text == "0" { text } else { text.strip_suffix('%')?.trim_end() };
     let (whole, tenths) = number.split_once('.').unwrap_or((number, "0"));
-    let tenths = tenths.parse::<u64>().ok().filter(|_| tenths.len() == 1)?;
+    if tenths.len() != 1 {
+        return None;
+    }
+    let tenths = tenths.parse::<u64>().ok()?;
     whole.parse::<u64>().ok()?.checked_mul(10)?.checked_add(tenths)
 }

@@ -153,10 +153,7 @@ impl CreateSnapshot {
         let label = format!("snapshot {name} of {}", self.disk);
         let Some(txn) = self.change.submit(context, &header, &label, create).await? else { return Ok(ExitCode::Done) };
         warn_of_freeze(context, &txn);
-        let snapshot = match txn.outcome.is_some() {
-            true => snapshot_of(context, &disk, &name).await.ok(),
-            false => None,
-        };
+        let snapshot = if txn.outcome.is_some() { snapshot_of(context, &disk, &name).await.ok() } else { None };
         context.printer.print(&SnapshotResult { transaction: txn, snapshot })
     }
 }
@@ -164,9 +161,10 @@ impl CreateSnapshot {
 /// Prints what went wrong with the freeze of a guest's file systems.
 pub(super) fn warn_of_freeze(context: &Context, txn: &v1::Transaction) {
     let Some(outcome) = txn.outcome.as_ref().filter(|outcome| !outcome.warning.is_empty()) else { return };
-    let hint = match outcome.frozen() {
-        true => "check qemu-guest-agent and its freeze hooks in the guest",
-        false => "the snapshot may be only crash-consistent; `sdm vm snapshot VM --require-freeze` fails instead",
+    let hint = if outcome.frozen() {
+        "check qemu-guest-agent and its freeze hooks in the guest"
+    } else {
+        "the snapshot may be only crash-consistent; `sdm vm snapshot VM --require-freeze` fails instead"
     };
     context.printer.warn(&outcome.warning, hint);
 }

@@ -57,7 +57,7 @@ impl StatusCommand {
 /// Polls until a member reports a leader with a quorum.
 async fn wait_for_leader(context: &Context, timeout: Duration) -> Result<GetStatusResponse, Failure> {
     let mut last = Failure::new(Class::Unavailable, Reason::Unreachable, "no member has answered");
-    let asked = tokio::time::timeout(timeout, async {
+    let polling = tokio::time::timeout(timeout, async {
         loop {
             match status_of(context).await {
                 Ok(status) if status.has_quorum && !status.leader.is_empty() => return Ok(status),
@@ -68,7 +68,7 @@ async fn wait_for_leader(context: &Context, timeout: Duration) -> Result<GetStat
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     });
-    match asked.await {
+    match polling.await {
         Ok(ended) => ended,
         Err(_) => {
             let waited = age_text(milliseconds(timeout));
@@ -93,7 +93,7 @@ pub async fn status_of(context: &Context) -> Result<GetStatusResponse, Failure> 
         return Ok(context.cluster.call(ask).await?);
     }
     let mut best: Option<GetStatusResponse> = None;
-    let asked = context.cluster.call_all(
+    let calls = context.cluster.call_all(
         async |link| services::cluster(link).get_status(GetStatusRequest {}).await,
         |answer: GetStatusResponse| {
             let has_quorum = answer.has_quorum;
@@ -103,6 +103,6 @@ pub async fn status_of(context: &Context) -> Result<GetStatusResponse, Failure> 
             has_quorum
         },
     );
-    asked.await?;
+    calls.await?;
     Ok(best.unwrap_or_default())
 }

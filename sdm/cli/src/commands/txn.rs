@@ -162,13 +162,13 @@ pub(super) async fn abort(context: &Context, id: String, reason: String, dry_run
 /// A recorded abort may take effect later or never, so it must not be reported as a success.
 fn abort_recorded(txn: v1::Transaction) -> Failure {
     let id = txn.id;
-    let standing = txn.standing.unwrap_or_default();
+    let status = txn.standing.unwrap_or_default();
     let message = format!(
         "the abort of transaction {id} was recorded but has not taken effect yet: it is waiting for {}",
-        standing.awaits
+        status.awaits
     );
     let mut hints = vec![format!("watch it: sdm txn watch {id}")];
-    hints.extend(standing.next_commands.into_iter().filter(|command| !command.starts_with("sdm txn watch")));
+    hints.extend(status.next_commands.into_iter().filter(|command| !command.starts_with("sdm txn watch")));
     let refusal = Refusal::new(Class::Precondition, Reason::AbortRecorded, message).hint(hints.join("; "));
     Failure::from(refusal).of_request(&id)
 }

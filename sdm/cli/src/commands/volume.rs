@@ -98,7 +98,9 @@ impl SetLegality {
         let label = format!("change volume {}", self.volume);
         let ask = async {
             let response = context.cluster.call(set).await?;
-            response.warnings.iter().for_each(|warning| context.printer.warn(warning, ""));
+            for warning in &response.warnings {
+                context.printer.warn(warning, "");
+            }
             Ok::<_, sdm_client::Error>(response)
         };
         let txn = self.change.carry_out(context, &header, &label, ask).await?;

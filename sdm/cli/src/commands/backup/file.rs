@@ -125,10 +125,8 @@ impl Report for RestoredCluster {
     fn text(&self) -> String {
         let Self { data_dir, name, address, cluster_id, index, backup_cluster_id, epoch, .. } = self;
         let (data_dir, address) = (shell_word(data_dir), shell_word(address));
-        let (member, admin) = match self.has_tls {
-            true => (" --tls-dir MEMBER_IDENTITY_DIR", " --tls-dir ADMIN_IDENTITY_DIR"),
-            false => ("", ""),
-        };
+        let (member, admin) =
+            if self.has_tls { (" --tls-dir MEMBER_IDENTITY_DIR", " --tls-dir ADMIN_IDENTITY_DIR") } else { ("", "") };
         let secret = if self.has_tls { "" } else { "if the cluster has a secret, give each command --secret-file\n" };
         format!(
             "{data_dir} now holds member {name} of the new cluster {cluster_id} (epoch {epoch}), restored from cluster \

@@ -37,8 +37,11 @@ pub(super) fn covers(disk: &v1::DiskRecovery, item: &v1::ReadingItem) -> bool {
 /// Returns a refusal if the operator chose this placement and it was not adopted.
 pub(super) fn refusal_of(disk: &v1::DiskRecovery, chosen: &[String]) -> Option<Refusal> {
     let is_chosen = chosen.iter().any(|id| id.eq_ignore_ascii_case(&disk.placement_id));
-    (is_chosen && disk.state == "failed")
-        .then(|| Refusal::new(Class::Precondition, Reason::NotAdoptable, &disk.message).hint(&disk.hint))
+    if is_chosen && disk.state == "failed" {
+        Some(Refusal::new(Class::Precondition, Reason::NotAdoptable, &disk.message).hint(&disk.hint))
+    } else {
+        None
+    }
 }
 
 pub(super) fn recovery_text(disk: &v1::DiskRecovery) -> String {

@@ -123,7 +123,11 @@ impl Coverage {
     /// Warns about the gaps that are new since the last call. Expiry is normal, so it is reported only if `with_expired`.
     pub fn warn_of_gaps(&mut self, printer: Printer, with_expired: bool) {
         let new = self.gaps.iter().skip(std::mem::replace(&mut self.reported, self.gaps.len()));
-        new.filter(|gap| with_expired || gap.cause != "expired").for_each(|gap| gap.warn(printer));
+        for gap in new {
+            if with_expired || gap.cause != "expired" {
+                gap.warn(printer);
+            }
+        }
     }
 
     pub fn warn_of_default_limit(&self, printer: Printer, filter: &HistoryFilter) {

@@ -68,7 +68,7 @@ pub fn parse_change(words: &[String], may_remove: bool) -> Result<LabelChange, R
             if change.set.insert(key.to_owned(), value.to_owned()).is_some_and(|earlier| earlier != value) {
                 return Err(refusal(format!("label {key:?} is given with two values")).hint("give each key one value"));
             }
-        } else if let Some(key) = word.strip_suffix('-').filter(|_| may_remove) {
+        } else if may_remove && let Some(key) = word.strip_suffix('-') {
             change.remove.insert(key.to_owned());
         } else {
             return Err(

@@ -26,7 +26,7 @@ pub async fn make_domains(demo: &mut DemoCluster, size: u64) -> Result<(), Failu
     demo.step("Create a file domain, and a block domain whose LUN is a sparse file.");
     make_file_domain(demo, "domain-1").await?;
     let lun = demo.path(DOMAIN).join("lun");
-    // A repeated move can find its predecessor's garbage still there.
+    // The LUN has room for two copies, because the garbage of the first move may still exist during a second one.
     let bytes = size.saturating_mul(2).next_multiple_of(EXTENT_MIB << 20).saturating_add(OVERHEAD_BYTES);
     File::create_new(&lun).and_then(|file| file.set_len(bytes)).map_err(failed)?;
     let lun = lun.display().to_string();
@@ -56,9 +56,9 @@ pub async fn snapshot(demo: &mut DemoCluster) -> Result<(), Failure> {
     let before = domain_of(&demo.context, DOMAIN).await?;
     sdm(demo, &format!("snapshot create {DISK} nightly")).await?;
     let after = domain_of(&demo.context, DOMAIN).await?;
-    let [taken, free, total] =
-        [after.allocated_bytes.saturating_sub(before.allocated_bytes), after.free_bytes, after.total_bytes]
-            .map(bytes_text);
+    let taken = bytes_text(after.allocated_bytes.saturating_sub(before.allocated_bytes));
+    let free = bytes_text(after.free_bytes);
+    let total = bytes_text(after.total_bytes);
     demo.result(&format!("the snapshot took {taken}; {DOMAIN} has {free} of {total} free"));
     Ok(())
 }

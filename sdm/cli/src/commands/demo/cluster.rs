@@ -83,7 +83,9 @@ impl DemoCluster {
 
     /// Prints a result of several lines.
     pub fn text(&self, text: &str) {
-        text.lines().for_each(|line| self.result(line));
+        for line in text.lines() {
+            self.result(line);
+        }
     }
 
     /// Prints the equivalent `sdm` command.

@@ -53,8 +53,8 @@ async fn leader_other_than(context: &Context, dead: &str) -> Readiness<(String, 
 pub async fn move_and_kill(demo: &mut DemoCluster, to: &str, limit: u64) -> Result<MoveResult, Failure> {
     let (leader, term) = leader_of(demo).await?;
     let others: Vec<&str> = MEMBERS.into_iter().filter(|name| *name != leader).collect();
-    let asked = others.first().copied().unwrap_or_default();
-    demo.command(&format!("disk move {DISK} --to {to}      (sent to follower {asked})"));
+    let follower = others.first().copied().unwrap_or_default();
+    demo.command(&format!("disk move {DISK} --to {to}      (sent to follower {follower})"));
     let context = demo.only(&others)?;
     let begun = begin(&context, to, limit).await?;
     let id = begun.id.clone();

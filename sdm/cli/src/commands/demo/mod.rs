@@ -51,9 +51,10 @@ pub async fn run(config: DemoConfig, shutdown: Shutdown) -> Result<ExitCode, Fai
     let logs = directory.logs();
     let shown = async {
         let mut demo = DemoCluster::new(directory, config.keep)?;
-        match config.vm {
-            true => vm_steps::run(&mut demo, config.size).await?,
-            false => steps::run(&mut demo, config.size, config.block).await?,
+        if config.vm {
+            vm_steps::run(&mut demo, config.size).await?;
+        } else {
+            steps::run(&mut demo, config.size, config.block).await?;
         }
         demo.close(config.keep).await
     };

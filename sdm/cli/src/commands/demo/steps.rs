@@ -147,7 +147,9 @@ pub async fn sdm(demo: &DemoCluster, line: &str) -> Result<(), Failure> {
     if !output.status.success() {
         return Err(failed(format!("the command failed: {}", String::from_utf8_lossy(&output.stderr).trim())));
     }
-    String::from_utf8_lossy(&output.stdout).lines().take(1).for_each(|line| demo.result(line));
+    if let Some(first_line) = String::from_utf8_lossy(&output.stdout).lines().next() {
+        demo.result(first_line);
+    }
     Ok(())
 }
 

@@ -189,7 +189,13 @@ impl ExportDisk {
         let is_compressed = Compression::of_name(&self.file).is_some();
         let image = if is_compressed { self.file.with_extension("") } else { self.file.clone() };
         match image.extension().and_then(OsStr::to_str) {
-            _ if is_block_device(&self.file) => Some(DiskFormat::Raw).filter(|_| self.format.is_none()),
+            _ if is_block_device(&self.file) => {
+                if self.format.is_none() {
+                    Some(DiskFormat::Raw)
+                } else {
+                    None
+                }
+            }
             extension => extension.and_then(|extension| DiskFormat::from_str(extension, true).ok()),
         }
     }
@@ -231,7 +237,10 @@ impl ExportDisk {
         let snapshot = parse_optional_reference("--snapshot", self.snapshot.as_deref())?;
         let is_base = |named: &v1::Snapshot| named.layers == 1 && [&named.id, &named.name].contains(&&snapshot);
         let is_single = volumes.len() == 1 || snapshots.iter().any(is_base);
-        Ok(volumes.first().filter(|_| is_single).map_or(DiskFormat::Raw.as_str(), |base| &base.format).to_owned())
+        if is_single && let Some(base) = volumes.first() {
+            return Ok(base.format.clone());
+        }
+        Ok(DiskFormat::Raw.as_str().to_owned())
     }
 
     /// The format for the request. An older member would ignore it, so until all are upgraded the default must do.

@@ -124,7 +124,10 @@ pub struct ImportDisk {
 
 /// Whether the file is a volume in a storage domain, and a `.meta` file beside it names it as a parent.
 fn is_lower_layer(file: &Path) -> bool {
-    let Some(name) = file.file_name().filter(|_| file.with_extension("meta").is_file()) else { return false };
+    let Some(name) = file.file_name() else { return false };
+    if !file.with_extension("meta").is_file() {
+        return false;
+    }
     let key = format!("PUUID={}", name.display());
     let is_child = |path: PathBuf| {
         let is_small = std::fs::metadata(&path).is_ok_and(|found| found.is_file() && found.len() <= 4096);

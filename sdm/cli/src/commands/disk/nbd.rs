@@ -120,10 +120,13 @@ impl ServeDisk {
                     Refusal::new(Class::Invalid, Reason::Usage, "no socket was named or passed")
                         .hint("pass --socket FILE")
                 };
-                (ListenFd::from_env().take_unix_listener(0).map_err(unusable)?.ok_or_else(missing)?, None)
+                let passed = ListenFd::from_env().take_unix_listener(0).map_err(unusable)?;
+                (passed.ok_or_else(missing)?, None)
             }
         };
-        Ok((listener.set_nonblocking(true).and_then(|()| UnixListener::from_std(listener)).map_err(unusable)?, file))
+        listener.set_nonblocking(true).map_err(unusable)?;
+        let listener = UnixListener::from_std(listener).map_err(unusable)?;
+        Ok((listener, file))
     }
 
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
@@ -144,13 +147,17 @@ impl ServeDisk {
             let begun = Begun::Transfer { id: header.request_id.clone(), is_id_given: self.mutation.is_repetition() };
             begin(context, &header, begun, ask).await
         };
-        let started =
-            tokio::select! { started = starting => started?, failure = context.cancelled() => return Err(failure) };
+        let started = tokio::select! {
+            started = starting => started?,
+            failure = context.cancelled() => return Err(failure),
+        };
         let Some(txn) = started else { return Ok(ExitCode::Done) };
         let (reader, export) = read_ranges(&context.cluster, txn);
         let serving = async move {
-            let maps =
-                tokio::select! { maps = reader.maps() => maps, failure = context.cancelled() => return Err(failure) };
+            let maps = tokio::select! {
+                maps = reader.maps() => maps,
+                failure = context.cancelled() => return Err(failure),
+            };
             let Some(maps) = maps else { return Ok(()) };
             // With socket activation, standard output belongs to the client.
             if let Some(SocketFile(path)) = &file {
@@ -168,7 +175,10 @@ impl ServeDisk {
             }
         };
         let mut export = std::pin::pin!(export);
-        let served: Result<(), Failure> = tokio::select! { ended = &mut export => return Ok(ended.map(|_| ExitCode::Done)?), served = serving => served };
+        let served: Result<(), Failure> = tokio::select! {
+            ended = &mut export => return Ok(ended.map(|_| ExitCode::Done)?),
+            served = serving => served,
+        };
         served?;
         // The reader is dropped, so the export commits.
         match tokio::time::timeout(COMMIT_TIMEOUT, export).await {

@@ -1,7 +1,7 @@
-//! `sdm disk resolve`: ends the block of a disk whose chain another program changed under a VM.
+//! `sdm disk resolve`: unblocks a disk whose chain another program changed while a VM used it.
 //!
 //! A worker never opens a path that a user named, so this command commits the overlays itself, with the user's rights.
-//! It leaves them unchanged until the cluster has ended the block, so an interrupted commit can be repeated.
+//! It leaves them unchanged until the cluster has unblocked the disk, so an interrupted commit can be repeated.
 
 use super::result::DiskResult;
 use super::result::Verb;
@@ -53,7 +53,8 @@ impl ResolveDisk {
             send(v1::MutationHeader { dry_run: true, ..header.clone() }).await?;
             commit(&disk).await?;
         }
-        let (label, ask) = (format!("resolve {}", self.disk), send(header.clone()));
+        let label = format!("resolve {}", self.disk);
+        let ask = send(header.clone());
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
         if txn.outcome.is_some() {
             remove_overlays(context, &disk);
@@ -66,20 +67,18 @@ impl ResolveDisk {
 async fn commit(disk: &v1::Disk) -> Result<(), Refusal> {
     let Some(chain) = &disk.foreign_chain else { return Ok(()) };
     let Some(top) = disk.volumes.iter().find(|volume| Some(&volume.id) == chain.volumes.last()) else { return Ok(()) };
+    let unreadable_hint = |path: &String| match left_behind(disk, Path::new(path)) {
+        Some(found) if chain.overlays.contains(path) => format!(
+            "if the VM used this file of the same name, move it and repeat the command: mv {} {}",
+            shell_word(&found),
+            shell_word(path)
+        ),
+        _ => format!("run the command on host {}, as a user who can access the VM's files", chain.worker),
+    };
     let modified = |path: &String| {
         std::fs::metadata(path).and_then(|found| found.modified()).map_err(|error| {
-            Refusal::new(Class::NotFound, Reason::FileNotReadable, format!("cannot read {path:?}: {error}")).hint(
-                match left_behind(disk, Path::new(path)).filter(|_| chain.overlays.contains(path)) {
-                    Some(found) => format!(
-                        "if the VM used this file of the same name, move it and repeat the command: mv {} {}",
-                        shell_word(&found),
-                        shell_word(path)
-                    ),
-                    None => {
-                        format!("run the command on host {}, as a user who can access the VM's files", chain.worker)
-                    }
-                },
-            )
+            Refusal::new(Class::NotFound, Reason::FileNotReadable, format!("cannot read {path:?}: {error}"))
+                .hint(unreadable_hint(path))
         })
     };
     let top_time = modified(&top.path)?;
@@ -120,7 +119,8 @@ async fn commit(disk: &v1::Disk) -> Result<(), Refusal> {
 
 /// An overlay that was made during a live operation can be in the directory that the disk had before.
 fn left_behind(disk: &v1::Disk, overlay: &Path) -> Option<String> {
-    let (name, placements) = (overlay.strip_prefix(&disk.path).ok()?, Path::new(&disk.path).parent()?.read_dir().ok()?);
+    let name = overlay.strip_prefix(&disk.path).ok()?;
+    let placements = Path::new(&disk.path).parent()?.read_dir().ok()?;
     let found = placements.flatten().map(|placement| placement.path().join(name)).find(|path| path.is_file())?;
     Some(found.display().to_string())
 }
@@ -141,7 +141,8 @@ async fn qemu_img(arguments: &[&str]) -> Result<(), Refusal> {
         ))
 }
 
-/// Removes the overlays in the disk's directory, which could otherwise never be collected. Others are their owner's.
+/// Removes the overlays in the disk's directory, which could otherwise never be collected. Overlays in other
+/// directories are left to their owner.
 fn remove_overlays(context: &Context, disk: &v1::Disk) {
     let overlays = disk.foreign_chain.iter().flat_map(|chain| &chain.overlays);
     for path in overlays.filter(|path| Path::new(path).parent() == Some(Path::new(&disk.path))) {

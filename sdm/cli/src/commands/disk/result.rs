@@ -138,11 +138,10 @@ impl Report for DiskResult {
         let size = bytes_text(disk.virtual_size);
         let show = format!("next: sdm disk show {name}\n");
         // A disk without a path is in a block domain, where no VM can use it.
-        let start = match disk.path.is_empty() {
-            true => show.clone(),
-            false => {
-                format!("next: give a VM's definition a disk with <source sdm='{name}'/>, then: sdm vm start FILE\n")
-            }
+        let start = if disk.path.is_empty() {
+            show.clone()
+        } else {
+            format!("next: give a VM's definition a disk with <source sdm='{name}'/>, then: sdm vm start FILE\n")
         };
         match self.verb {
             Verb::Move => format!("disk {name} is on {domain} ({size}{}){mark}\n{show}", self.verified()),

@@ -66,7 +66,8 @@ impl Report for CheckResult {
         // Each damaged volume has a finding above.
         for volume in summary.volumes.iter().filter(|volume| volume.status() != Status::Damaged) {
             let v1::VolumeCheck { disk, volume_id, message, .. } = volume;
-            let (status, why) = (volume.status().name().replace('_', " "), one_line(message));
+            let status = volume.status().name().replace('_', " ");
+            let why = one_line(message);
             text.push_str(&format!("disk {disk} volume {volume_id}: {status}: {why}\n"));
         }
         if summary.verified + summary.unverified > 0 {

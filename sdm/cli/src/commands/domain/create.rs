@@ -97,7 +97,8 @@ impl CreateDomain {
             Some(path) => self.create_in(context, path).await?,
             None => self.create_on_luns(context).await?,
         };
-        created.map_or(Ok(ExitCode::Done), |result| context.printer.print(&Created(result)))
+        let Some(result) = created else { return Ok(ExitCode::Done) };
+        context.printer.print(&Created(result))
     }
 
     /// Returns `None` after a dry run.
@@ -159,16 +160,7 @@ impl CreateDomain {
         }
         let domain = probed_domain(context, id, false).await;
         if !self.no_sanlock && domain.as_ref().is_some_and(|domain| domain.sanlock.is_none()) {
-            let message = "SANLock is off, because no sanlock daemon answered on the host that created the domain; a \
-                           lost host can block space until you confirm that it is down";
-            let timeout = if request.io_timeout_s > 0 {
-                format!(" --io-timeout {}s", request.io_timeout_s)
-            } else {
-                String::new()
-            };
-            let enable = format!("sdm domain sanlock enable {}", request.name);
-            let hint = format!("on each host: sdm host prepare --sanlock; then: {enable}{timeout}");
-            context.printer.warn(message, &hint);
+            warn_that_sanlock_is_off(context, &request);
         }
         Ok(Some(DomainResult { transaction: txn, domain }))
     }
@@ -176,6 +168,16 @@ impl CreateDomain {
     fn label(&self) -> String {
         format!("create domain {}", self.name)
     }
+}
+
+fn warn_that_sanlock_is_off(context: &Context, request: &v1::CreateBlockDomainRequest) {
+    let message = "SANLock is off, because no sanlock daemon answered on the host that created the domain; a \
+                   lost host can block space until you confirm that it is down";
+    let timeout =
+        if request.io_timeout_s > 0 { format!(" --io-timeout {}s", request.io_timeout_s) } else { String::new() };
+    let enable = format!("sdm domain sanlock enable {}", request.name);
+    let hint = format!("on each host: sdm host prepare --sanlock; then: {enable}{timeout}");
+    context.printer.warn(message, &hint);
 }
 
 /// `None` while the transaction is open.

@@ -1,4 +1,4 @@
-//! `sdm domain extend`.
+//! `sdm domain extend`: adds LUNs to a block domain, and the space by which its LUNs have grown.
 
 use super::DomainResult;
 use super::devices::parse_devices;
@@ -42,10 +42,13 @@ struct Extended {
 impl Report for Extended {
     fn text(&self) -> String {
         let DomainResult { transaction, domain } = &self.result;
-        let Some(domain) = domain.as_ref().filter(|_| transaction.unfinished().is_none()) else {
+        let Some(domain) = domain else { return self.result.text() };
+        if transaction.unfinished().is_some() {
             return self.result.text();
-        };
-        let (name, total, free) = (&domain.name, bytes_text(domain.total_bytes), bytes_text(domain.free_bytes));
+        }
+        let name = &domain.name;
+        let total = bytes_text(domain.total_bytes);
+        let free = bytes_text(domain.free_bytes);
         let luns = plural(domain.block.as_ref().map_or(0, |block| block.luns.len() as u64), "LUN");
         let growth = match domain.total_bytes.saturating_sub(self.former_bytes) {
             0 => "as before".to_owned(),
@@ -72,7 +75,8 @@ impl ExtendDomain {
         let extend = async |link| DomainServiceClient::new(link).extend_domain(request.clone()).await;
         let label = format!("extend {}", self.domain);
         let Some(txn) = self.change.submit(context, &header, &label, extend).await? else { return Ok(ExitCode::Done) };
-        let domain = domain_of(context, &request.domain).await.ok().filter(|_| former_bytes.is_some());
+        let found = domain_of(context, &request.domain).await.ok();
+        let domain = if former_bytes.is_some() { found } else { None };
         let is_unchanged =
             txn.outcome.is_some() && domain.as_ref().is_some_and(|now| Some(now.total_bytes) == former_bytes);
         if is_unchanged && request.devices.is_empty() && !self.change.mutation.is_repetition() {

@@ -46,7 +46,8 @@ pub struct FencedDomain {
 impl FencingCommand {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let (Self::Enable(FencedDomain { domain, change }) | Self::Disable(FencedDomain { domain, change })) = &self;
-        let (header, domain) = (change.mutation.header()?, parse_reference("DOMAIN", domain)?);
+        let header = change.mutation.header()?;
+        let domain = parse_reference("DOMAIN", domain)?;
         let enabled = matches!(self, Self::Enable(_));
         require_level(context, "SCSI reservations", LEVEL_9).await?;
         let request = v1::SetFencingRequest { header: Some(header.clone()), domain: domain.clone(), enabled };
@@ -61,11 +62,11 @@ impl FencingCommand {
 
 /// Waits until the hosts have changed the LUNs, or one has failed.
 async fn await_hosts(context: &Context, domain: &str, enabled: bool) -> Result<(), Failure> {
-    let (passing, mut problem) =
-        (if enabled { "starting" } else { "stopping" }, "the hosts have not answered".to_owned());
+    let pending_state = if enabled { "starting" } else { "stopping" };
+    let mut problem = "the hosts have not answered".to_owned();
     for _ in 0..POLLS_MAX {
         let fencing = domain_of(context, domain).await?.block.and_then(|block| block.fencing);
-        let Some(fencing) = fencing.filter(|fencing| fencing.state == passing) else { return Ok(()) };
+        let Some(fencing) = fencing.filter(|fencing| fencing.state == pending_state) else { return Ok(()) };
         if !fencing.problem.is_empty() {
             problem = fencing.problem;
             break;
@@ -76,7 +77,7 @@ async fn await_hosts(context: &Context, domain: &str, enabled: bool) -> Result<(
     let refusal = Refusal::new(
         Class::Precondition,
         Reason::ReservationFailed,
-        format!("the fencing of {domain} is still {passing}: {problem}"),
+        format!("the fencing of {domain} is still {pending_state}: {problem}"),
     );
     Err(refusal.hint(format!("the hosts keep trying, and `sdm domain show {domain}` shows their keys{undo}")).into())
 }

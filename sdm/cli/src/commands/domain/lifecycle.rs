@@ -266,14 +266,12 @@ impl RemoveDomain {
         let label = format!("detach {}", self.domain);
         let Some(txn) = self.change.submit(context, &header, &label, detach).await? else { return Ok(ExitCode::Done) };
         let local = if storage.is_local { " --local" } else { "" };
-        let place = match storage.is_block() {
-            true => storage
-                .devices
-                .iter()
-                .map(|device| format!("--device {}", shell_word(device)))
-                .collect::<Vec<_>>()
-                .join(" "),
-            false => format!("{}{local}", shell_word(&storage.directory)),
+        let place = if storage.is_block() {
+            let options: Vec<_> =
+                storage.devices.iter().map(|device| format!("--device {}", shell_word(device))).collect();
+            options.join(" ")
+        } else {
+            format!("{}{local}", shell_word(&storage.directory))
         };
         let hint = format!("to attach it to this or another cluster, run: sdm domain attach {place}");
         context.printer.print(&RemovalResult { transaction: txn, domain: self.domain, storage, hint })
@@ -366,7 +364,8 @@ impl AttachDomain {
 
     fn resolve(&self, context: &Context, header: &v1::MutationHeader) -> Result<v1::AttachDomainRequest, Failure> {
         let is_block = !self.device.is_empty() || is_device_path(self.place());
-        let devices: Vec<_> = self.directory.iter().chain(&self.device).filter(|_| is_block).cloned().collect();
+        let devices: Vec<_> =
+            if is_block { self.directory.iter().chain(&self.device).cloned().collect() } else { Vec::new() };
         let directory = if is_block { String::new() } else { parse_absolute_path("DIR", self.place())? };
         let (path, id) = match directory.rsplit_once('/').map(|(path, id)| (path, id.parse::<DomainId>())) {
             Some((path, Ok(id))) => (path, id.to_string()),

@@ -1,4 +1,4 @@
-//! `sdm domain repair`.
+//! `sdm domain repair`: rewrites the labels, the header and LVM's metadata on the LUNs of a block domain.
 
 use super::DomainResult;
 use crate::commands::common::submit::Change;

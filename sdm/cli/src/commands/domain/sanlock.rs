@@ -65,7 +65,8 @@ impl SanlockOptions {
 pub(super) fn parse_io_timeout(text: Option<&str>) -> Result<u32, Failure> {
     let Some(text) = text else { return Ok(0) };
     let timeout = parse_duration("--io-timeout", text)?;
-    let seconds = u32::try_from(timeout.as_secs()).ok().filter(|_| timeout.subsec_nanos() == 0);
+    let is_whole = timeout.subsec_nanos() == 0;
+    let seconds = if is_whole { u32::try_from(timeout.as_secs()).ok() } else { None };
     seconds.filter(|seconds| (1..=IO_TIMEOUT_MAX_S).contains(seconds)).ok_or_else(|| {
         let message =
             format!("--io-timeout: {} is not a whole number of seconds from 1s to {IO_TIMEOUT_MAX_S}s", quoted(text));

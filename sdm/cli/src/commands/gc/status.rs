@@ -22,7 +22,8 @@ fn sums_text(sums: &[v1::GarbageSum]) -> String {
 
 impl Report for v1::GetGarbageStatusResponse {
     fn text(&self) -> String {
-        let (total, oldest) = (self.total.clone().unwrap_or_default(), clock_text(self.oldest_ms, self.clock_ms));
+        let total = self.total.clone().unwrap_or_default();
+        let oldest = clock_text(self.oldest_ms, self.clock_ms);
         let mut text = format!(
             "garbage  {}, {}; oldest: {oldest}\nkinds    {}\nstates   {}\n",
             plural(total.count, "item"),
@@ -68,10 +69,8 @@ fn audits_text(status: &v1::GetGarbageStatusResponse) -> String {
     for row in status.domains.iter().filter(is_audited) {
         let last = row.last_audit.as_ref();
         let count = |of: fn(&v1::LastAudit) -> u64| last.map_or_else(|| "-".to_owned(), |last| of(last).to_string());
-        let next = match row.next_audit_ms {
-            at_ms @ 1.. if at_ms <= status.clock_ms => "due".to_owned(),
-            at_ms => clock_text(at_ms, status.clock_ms),
-        };
+        let is_due = row.next_audit_ms > 0 && row.next_audit_ms <= status.clock_ms;
+        let next = if is_due { "due".to_owned() } else { clock_text(row.next_audit_ms, status.clock_ms) };
         table.row(vec![
             row.domain.clone(),
             last.map_or_else(|| "never".to_owned(), |last| clock_text(last.at_ms, status.clock_ms)),

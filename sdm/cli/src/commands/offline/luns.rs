@@ -121,8 +121,9 @@ impl Report for DisksView {
                 disk.state(),
                 disk.placement_id.to_string(),
             ]);
-            problems
-                .extend(disk.problems.iter().map(|problem| format!("placement {}: {problem}\n", disk.placement_id)));
+            for problem in &disk.problems {
+                problems += &format!("placement {}: {problem}\n", disk.placement_id);
+            }
         }
         table.render() + &problems
     }
@@ -178,7 +179,8 @@ impl Recover {
         let disks = self.select(domain.disks())?;
         std::fs::create_dir_all(&self.to).map_err(|error| self.not_writable(&error))?;
         let target = FileStorage.open_root(&self.to).await.map_err(|error| self.not_writable(&error))?;
-        let (mut items, mut failures) = (Vec::new(), Vec::new());
+        let mut items = Vec::new();
+        let mut failures = Vec::new();
         for disk in disks {
             if let Err(error) = domain.recover(&disk, &target).await {
                 failures.push((disk, error));
@@ -192,11 +194,11 @@ impl Recover {
         let Some((_, first)) = failures.first() else { return printed };
         let (reason, hint) = reason_and_hint(first);
         let message = format!("{} could not be recovered", plural(failures.len() as u64, "disk"));
-        let refusal = Refusal::new(Class::Aborted, reason, message).hint(hint);
-        let refusal = failures.iter().fold(refusal, |refusal, (disk, error)| {
+        let mut refusal = Refusal::new(Class::Aborted, reason, message).hint(hint);
+        for (disk, error) in &failures {
             let description = format!("{}: {}", or_dash(&one_line(&disk.name)), causes_text(error));
-            refusal.blocker("placement", disk.placement.to_string(), description)
-        });
+            refusal = refusal.blocker("placement", disk.placement.to_string(), description);
+        }
         Err(refusal.into())
     }
 

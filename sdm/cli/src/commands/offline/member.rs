@@ -101,8 +101,10 @@ impl Report for DumpView {
             let role = if voters.contains(id) { "voter" } else { "learner" };
             text.push_str(&format!("  member {id}: {member}, {role}\n"));
         }
-        for (table, rows) in self.survey.tables.iter().filter(|_| snapshot.is_some()) {
-            text.push_str(&format!("  {table:<14}{rows:>10}\n"));
+        if snapshot.is_some() {
+            for (table, rows) in self.survey.tables.iter() {
+                text.push_str(&format!("  {table:<14}{rows:>10}\n"));
+            }
         }
         text
     }

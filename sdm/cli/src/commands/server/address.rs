@@ -45,7 +45,8 @@ fn primary_of(routes: &str, trie: &str) -> Option<Ipv4Addr> {
             .iter()
             .any(|&(interface, network, mask)| Some(interface) == default && mask != 0 && bits & mask == network)
     };
-    own.iter().find(is_primary).or(own.first().filter(|_| own.len() == 1)).copied()
+    let only = if own.len() == 1 { own.first() } else { None };
+    own.iter().find(is_primary).or(only).copied()
 }
 
 /// The interface, network and mask in a line of /proc/net/route.

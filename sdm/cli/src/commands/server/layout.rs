@@ -48,7 +48,8 @@ impl Layout {
             return Err(Refusal::new(Class::Invalid, Reason::Usage, message).hint("pass --dir DIR").into());
         };
         let is_system = rustix::process::geteuid().is_root() && Some(&file) == places::default_file().as_ref();
-        Ok(Self { file, data, service: places::service_ids().filter(|_| is_system) })
+        let service_ids = places::service_ids();
+        Ok(Self { file, data, service: if is_system { service_ids } else { None } })
     }
 
     fn directory(&self) -> &Path {

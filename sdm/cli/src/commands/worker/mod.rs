@@ -287,7 +287,9 @@ async fn workers_of(context: &Context) -> Result<List<WorkerView>, Failure> {
     let List { items, revision } = all_workers(context).await?.sorted_by(|worker| &worker.name);
     let mut items: Vec<_> = items.into_iter().map(WorkerView::from).collect();
     for namesakes in items.chunk_by_mut(|a, b| a.worker.name == b.worker.name).filter(|namesakes| namesakes.len() > 1) {
-        namesakes.iter_mut().for_each(|view| view.has_namesake = true);
+        for view in namesakes {
+            view.has_namesake = true;
+        }
     }
     Ok(List { items, revision })
 }

@@ -91,11 +91,11 @@ impl<'a> Removal<'a> {
         let made = self.made.take();
         let context = self.context;
         // Abort first, so that no disk appears after its deletion was tried.
-        let doubtful: Vec<String> = made.values().flatten().cloned().collect();
+        let pending_txns: Vec<String> = made.values().flatten().cloned().collect();
         let ending =
-            stream::iter(&doubtful).map(|id| abort_transaction(&context.cluster, id, "the benchmark has ended"));
+            stream::iter(&pending_txns).map(|id| abort_transaction(&context.cluster, id, "the benchmark has ended"));
         ending.buffer_unordered(AT_ONCE).for_each(|_| std::future::ready(())).await;
-        self.ours.extend(doubtful);
+        self.ours.extend(pending_txns);
         let mut deletions = stream::iter(made.into_keys()).map(|name| delete(context, name)).buffer_unordered(AT_ONCE);
         while let Some(deletion) = deletions.next().await {
             match deletion {
@@ -164,8 +164,8 @@ fn header() -> v1::MutationHeader {
 
 async fn delete(context: &Context, name: String) -> Deletion {
     let request = v1::DeleteDiskRequest { header: Some(header()), disk: name };
-    let asked = context.cluster.call(async |link| DiskServiceClient::new(link).delete_disk(request.clone()).await);
-    let txn = match asked.await {
+    let call = context.cluster.call(async |link| DiskServiceClient::new(link).delete_disk(request.clone()).await);
+    let txn = match call.await {
         Ok(answer) => answer.transaction.ok_or_else(no_transaction),
         Err(failure) if failure.refusal.class == Class::NotFound => return Deletion::Absent,
         Err(error) => Err(error.into()),
