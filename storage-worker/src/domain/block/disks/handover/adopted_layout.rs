@@ -48,38 +48,47 @@ pub(super) fn first_part(group: &VolumeGroup, name: &str) -> Result<Part, LunErr
 
 /// The first LUN must be the one that has `metadata`.
 pub(super) fn layout_of(group: &VolumeGroup, domain: Uuid, all: &[Arc<dyn Lun>]) -> Result<Layout, DomainError> {
-    let (extent_bytes, wholes) = (group.extent_bytes(), (0..all.len()).map(|lun| group.extents_of(lun)));
+    let extent_bytes = group.extent_bytes();
+    let wholes = (0..all.len()).map(|lun| group.extents_of(lun));
     let is_aligned = wholes.clone().all(|whole| whole.offset.is_multiple_of(DIRECT_ALIGNMENT as u64));
-    if !is_aligned || !extent_bytes.is_power_of_two() || !EXTENT_BYTES_RANGE.contains(&extent_bytes) {
+    let is_supported_size = extent_bytes.is_power_of_two() && EXTENT_BYTES_RANGE.contains(&extent_bytes);
+    if !is_aligned || !is_supported_size {
         return Err(unsupported(group, "its extents have an unusual size or alignment", MOVE_DISKS).into());
     }
     wholes.clone().try_for_each(|whole| require_size(&*all[whole.lun], whole.end()))?;
     let on_first = |name: &str, bytes_min: u64| match first_part(group, name)? {
         part if part.lun == 0 && part.bytes >= bytes_min => Ok(part),
         part => {
-            let (from, to) = (all[part.lun].path(), all[0].path());
+            let from = all[part.lun].path();
+            let to = all[0].path();
             let why = format!("its logical volume `{name}` is too small, or not in one piece on the LUN of `metadata`");
             Err(unsupported(group, &why, format!("move it with LVM: pvmove --alloc contiguous -n {name} {from} {to}")))
         }
     };
-    let (metadata, ids, leases) =
-        (on_first("metadata", 2 * MIB)?, on_first("ids", MIB)?, on_first("leases", 101 * MIB)?);
-    let volume_slots =
-        (leases.bytes / MIB - 100).min((metadata.bytes - MIB) / METADATA_BYTES).min(VOLUMES_MAX.into()) as u32;
+    let metadata = on_first("metadata", 2 * MIB)?;
+    let ids = on_first("ids", MIB)?;
+    let leases = on_first("leases", 101 * MIB)?;
+    let lease_slots = leases.bytes / MIB - 100;
+    let metadata_slots = (metadata.bytes - MIB) / METADATA_BYTES;
+    let volume_slots = lease_slots.min(metadata_slots).min(VOLUMES_MAX.into()) as u32;
 
     let mut space = Space { group, uses: uses_of(group, all.len())?, rest: None };
     let marks = space.take(2 * u64::from(volume_slots) * MARK_BYTES)?;
-    let tables = wholes.clone().map(|whole| space.take(whole.bytes / extent_bytes * RECORD_BYTES));
-    let tables: Vec<Part> = tables.collect::<Result<_, _>>()?;
+    let mut tables = Vec::new();
+    for whole in wholes.clone() {
+        tables.push(space.take(whole.bytes / extent_bytes * RECORD_BYTES)?);
+    }
     let mut segments = Vec::new();
-    for (uses, (lun, table)) in space.uses.iter().zip(tables.iter().enumerate()) {
-        segments.extend(runs(uses, |used| used != Use::Other).map(|run| Segment {
-            lun,
-            records_lun: Some(table.lun),
-            records_offset: table.offset + u64::from(run.first) * RECORD_BYTES,
-            data_offset: group.part_of(lun, run).offset,
-            extents: run.count,
-        }));
+    for (lun, (uses, table)) in space.uses.iter().zip(&tables).enumerate() {
+        for run in runs(uses, |used| used != Use::Other) {
+            segments.push(Segment {
+                lun,
+                records_lun: Some(table.lun),
+                records_offset: table.offset + u64::from(run.first) * RECORD_BYTES,
+                data_offset: group.part_of(lun, run).offset,
+                extents: run.count,
+            });
+        }
     }
     let known = |(lun, whole): (&Arc<dyn Lun>, Part)| block::Lun {
         path: lun.path().to_owned(),
@@ -131,12 +140,18 @@ fn uses_of(group: &VolumeGroup, luns: usize) -> Result<Vec<Vec<Use>>, LunError> 
     Ok(uses)
 }
 
-fn runs(uses: &[Use], is_wanted: fn(Use) -> bool) -> impl Iterator<Item = Run> {
-    let chunks = uses.chunk_by(move |a, b| is_wanted(*a) == is_wanted(*b)).scan(0, |next, chunk| {
+/// The longest runs of adjacent extents whose use is wanted.
+fn runs(uses: &[Use], is_wanted: fn(Use) -> bool) -> Vec<Run> {
+    let mut found = Vec::new();
+    let mut first = 0;
+    for chunk in uses.chunk_by(|a, b| is_wanted(*a) == is_wanted(*b)) {
         let count = chunk.len() as u32;
-        Some((Run { first: std::mem::replace(next, *next + count), count }, chunk[0]))
-    });
-    chunks.filter(move |(_, used)| is_wanted(*used)).map(|(run, _)| run)
+        if is_wanted(chunk[0]) {
+            found.push(Run { first, count });
+        }
+        first += count;
+    }
+    found
 }
 
 struct Space<'g> {
@@ -159,7 +174,7 @@ impl Space<'_> {
 
     fn take_extents(&mut self, count: u32) -> Result<Part, LunError> {
         for (lun, uses) in self.uses.iter_mut().enumerate() {
-            let found = runs(uses, |used| used == Use::Free).find(|run| run.count >= count);
+            let found = runs(uses, |used| used == Use::Free).into_iter().find(|run| run.count >= count);
             if let Some(Run { first, .. }) = found {
                 uses[first as usize..][..count as usize].fill(Use::Other);
                 return Ok(self.group.part_of(lun, Run { first, count }));

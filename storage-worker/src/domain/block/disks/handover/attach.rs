@@ -6,6 +6,7 @@ use super::adopted_layout::layout_of;
 use super::adopted_layout::unsupported;
 use super::entry_writer::EntryWriter;
 use super::store::Store;
+use super::survey::Entry;
 use super::survey::Key;
 use super::survey::Survey;
 use crate::domain::DomainError;
@@ -64,7 +65,7 @@ struct Candidate {
     luns: Luns,
     /// As it was before any attempt of the attach.
     original: VolumeGroup,
-    /// That of the group as it is now.
+    /// The group's current change counter.
     seqno: u64,
     /// The cluster that has claimed the group.
     owner: Option<Owner>,
@@ -85,8 +86,9 @@ impl Candidate {
             return Err(DomainError::DomainMissing { path: root.path().into(), domain: root.domain });
         }
         let is_allowed = |pool: &String| {
-            [Some(root.pool), from_pool.filter(|_| !group.is_claimed())]
-                .contains(&pool.parse().ok().or(Some(Uuid::nil())))
+            let pool = pool.parse::<Uuid>().unwrap_or_default();
+            let is_former_pool = !group.is_claimed() && from_pool == Some(pool);
+            pool == root.pool || is_former_pool
         };
         if let Some(pool) = group.pools().into_iter().find(|pool| !is_allowed(pool)) {
             return Err(DomainError::Taken {
@@ -101,29 +103,34 @@ impl Candidate {
             let hint = "name every LUN of the domain with --device; `blkid` shows their UUIDs";
             return Err(LunError::refused(Reason::LunMissing, message, hint).into());
         }
-        all[..=first_part(&group, "metadata")?.lun].rotate_right(1);
+        // The layout requires that the LUN with `metadata` is the first one.
+        let metadata_lun = first_part(&group, "metadata")?.lun;
+        all[..=metadata_lun].rotate_right(1);
         let group = group.on(&all)?;
-        let (seqno, claim) =
-            (group.seqno, group.is_claimed().then(|| unfinished_claim(&group, domain, &all)).transpose()?);
-        let (owner, original) = claim.map_or((None, group), |(owner, original)| (Some(owner), original));
+        let seqno = group.seqno;
+        let (owner, original) = if group.is_claimed() {
+            let (owner, original) = unfinished_claim(&group, domain, &all)?;
+            (Some(owner), original)
+        } else {
+            (None, group)
+        };
         let layout = layout_of(&original, domain, &all)?;
         Ok(Self { luns: Luns::new(all, layout, Owner::of(root))?, original, seqno, owner })
     }
 
     /// Refuses a group that this host or a host in its lockspace uses.
     async fn require_unused(&self, watches: bool) -> Result<(), DomainError> {
-        let (luns, domain) = (&self.luns, self.luns.domain());
+        let luns = &self.luns;
+        let domain = self.luns.domain();
         for lun in luns.all.iter() {
             if let Err(error) = lun.claim() {
+                if !error.is(StorageErrorKind::InUse) {
+                    return Err(error.into());
+                }
                 let message = format!("the LUN `{}` cannot be used: {}", lun.path(), error.source);
                 let hint =
                     format!("deactivate the domain's logical volumes on every host: vgchange --activate n {domain}");
-                let is_used = error.is(StorageErrorKind::InUse);
-                return Err(if is_used {
-                    LunError::refused(Reason::LunInUse, message, hint).into()
-                } else {
-                    error.into()
-                });
+                return Err(LunError::refused(Reason::LunInUse, message, hint).into());
             }
         }
         if !watches || self.owner.is_some() {
@@ -131,8 +138,10 @@ impl Candidate {
         }
         let factor = if self.original.pools().is_empty() { TIMEOUTS_WATCHED } else { TIMEOUTS_WATCHED_IN_POOL };
         let lockspace = luns.on_first(luns.layout().lockspace_offset, MIB);
-        let who = find_live_hosts(luns.geometry(), factor, || lockspace.read()).await?;
-        who.map_or(Ok(()), |who| Err(DomainError::LiveHosts { domain, who }))
+        match find_live_hosts(luns.geometry(), factor, || lockspace.read()).await? {
+            Some(who) => Err(DomainError::LiveHosts { domain, who }),
+            None => Ok(()),
+        }
     }
 }
 
@@ -167,8 +176,10 @@ fn unfinished_claim(
     all: &[Arc<dyn Lun>],
 ) -> Result<(Owner, VolumeGroup), DomainError> {
     let store = Store { lun: Arc::clone(&all[0]), leases_offset: first_part(group, "leases")?.offset, domain };
-    let header = Label::read(&all[0])?.map(|label| Header::read(Header::area(&all[0], label.header_offset)));
-    let owner = header.transpose()?.and_then(|header| header.owner());
+    let owner = match Label::read(&all[0])? {
+        Some(label) => Header::read(Header::area(&all[0], label.header_offset))?.owner(),
+        None => None,
+    };
     let is_current = |claimer: &Owner| match owner {
         Some(owner) => Owner { is_released: false, ..owner } == *claimer,
         None => *claimer != Owner::default(),
@@ -189,14 +200,25 @@ fn unfinished_claim(
 pub(super) fn original_group(luns: &Luns) -> Result<VolumeGroup, DomainError> {
     let owner = Owner { is_released: false, ..*luns.owner() };
     let original = Store::of(luns).original()?.filter(|(claimer, _)| *claimer == owner);
-    original.ok_or_else(|| LunError::damaged(luns.all[0].path(), "copy of the former volume group"))?.1.on(&luns.all)
+    let (_, group) =
+        original.ok_or_else(|| LunError::damaged(luns.all[0].path(), "copy of the former volume group"))?;
+    group.on(&luns.all)
 }
 
 /// How the disks of one piece of the catalog differ from the volume group.
 fn findings(survey: &Survey<'_>, piece: &str) -> Result<Vec<Finding>, DomainError> {
     let Ok(Catalog { contents, .. }) = serde_json::from_str(piece) else { return Ok(Vec::new()) };
-    let entries = contents.disks().map(|(_, disk)| survey.entry(Key::Image(disk.placement(), 0)));
-    entries.filter_map(|entry| entry.map(|entry| entry.finding).transpose()).collect()
+    let mut findings = Vec::new();
+    for (_, disk) in contents.disks() {
+        let entry = survey.entry(Key::Image(disk.placement(), 0))?;
+        findings.extend(entry.finding);
+    }
+    Ok(findings)
+}
+
+/// Whether a page reports the entry's image. It leaves out the disks that are as the catalog lists them.
+fn is_reported(survey: &Survey<'_>, entry: &Entry) -> bool {
+    survey.listed(entry.id).is_none() || entry.finding.is_some()
 }
 
 /// Fills a page with the entries after a name. `add` returns the size of what it has added.
@@ -205,7 +227,9 @@ fn page_after(
     after: &str,
     mut add: impl FnMut(&mut ImagePage, Key) -> Result<usize, DomainError>,
 ) -> Result<ImagePage, DomainError> {
-    let (mut page, mut bytes, mut last) = (ImagePage::default(), 0, None);
+    let mut page = ImagePage::default();
+    let mut bytes = 0;
+    let mut last = None;
     for (name, key) in survey.keys().into_iter().filter(|(name, _)| name.as_str() > after) {
         if bytes >= PAGE_BYTES {
             return Ok(ImagePage { next_after: last, ..page });
@@ -223,9 +247,10 @@ impl<S: Storage> BlockDomains<'_, S> {
         InspectLuns { inspect, devices }: &InspectLuns,
     ) -> Result<InspectionPage, DomainError> {
         let candidate = Candidate::open(self.storage, &inspect.domain, devices, inspect.from_pool).await?;
-        let (luns, catalog) = (&candidate.luns, Store::of(&candidate.luns).catalog()?);
+        let luns = &candidate.luns;
+        let catalog = Store::of(&candidate.luns).catalog()?;
         let survey = Survey::read(luns, &self.hooks, &candidate.original, &catalog)?;
-        let head = catalog.texts.first().filter(|_| !inspect.survey).cloned().unwrap_or_default();
+        let head = if inspect.survey { String::new() } else { catalog.texts.first().cloned().unwrap_or_default() };
         if inspect.after.is_empty() {
             candidate.require_unused(inspect.survey).await?;
             GroupWriter::new(luns)?;
@@ -233,7 +258,9 @@ impl<S: Storage> BlockDomains<'_, S> {
         let add = |page: &mut ImagePage, key| {
             let entry = survey.entry(key)?;
             let bytes = image_cost(&entry.image);
-            page.images.extend((survey.listed(entry.id).is_none() || entry.finding.is_some()).then_some(entry.image));
+            if is_reported(&survey, &entry) {
+                page.images.push(entry.image);
+            }
             Ok(bytes)
         };
         let Owner { cluster, epoch, .. } = candidate.owner.unwrap_or_default();
@@ -255,23 +282,29 @@ impl<S: Storage> BlockDomains<'_, S> {
 
     /// Idempotent. A refusal changes nothing.
     pub async fn attach(&self, order: &AttachLuns) -> Result<(), DomainError> {
-        let (root, devices) = (&order.domain, order.layout.luns.iter().map(|lun| lun.path.clone()).collect::<Vec<_>>());
+        let root = &order.domain;
+        let devices = order.layout.luns.iter().map(|lun| lun.path.clone()).collect::<Vec<_>>();
         let candidate = Candidate::open(self.storage, root, &devices, order.from_pool).await?;
         let Candidate { luns, original, seqno, owner } = &candidate;
-        owner.map_or(Ok(()), |owner| require_owner(root.domain, owner, *luns.owner()))?;
+        if let Some(owner) = owner {
+            require_owner(root.domain, *owner, *luns.owner())?;
+        }
         candidate.require_unused(!order.holds_lease).await?;
-        let (store, writer) = (Store::of(luns), GroupWriter::new(luns)?);
+        let store = Store::of(luns);
+        let writer = GroupWriter::new(luns)?;
         let catalog = store.catalog()?;
         let survey = Survey::read(luns, &self.hooks, original, &catalog)?;
         // The watch may have taken minutes, in which oVirt may have attached the domain.
-        let require_unchanged = || match VolumeGroup::read(&luns.all)?.seqno == *seqno {
-            true => Ok(()),
-            false => Err(DomainError::CatalogChanged { domain: root.domain }),
+        let require_unchanged = || -> Result<(), DomainError> {
+            if VolumeGroup::read(&luns.all)?.seqno != *seqno {
+                return Err(DomainError::CatalogChanged { domain: root.domain });
+            }
+            Ok(())
         };
         require_unchanged()?;
-        if *luns.layout() != order.layout
-            || catalog_hash(catalog.texts.first().map_or("", String::as_str)) != order.catalog_blake3
-        {
+        let head = catalog.texts.first().map_or("", String::as_str);
+        let matches_order = *luns.layout() == order.layout && catalog_hash(head) == order.catalog_blake3;
+        if !matches_order {
             return Err(DomainError::CatalogChanged { domain: root.domain });
         }
         if let Some(io_timeout_s) = order.prepares_lockspace {
@@ -315,7 +348,8 @@ impl<S: Storage> BlockDomains<'_, S> {
         let catalog = Store::of(&luns).catalog()?;
         let text =
             catalog.texts.get(order.piece as usize).ok_or_else(|| LunError::damaged(luns.all[0].path(), "catalog"))?;
-        Ok((text.clone(), findings(&Survey::read(&luns, &self.hooks, &original_group(&luns)?, &catalog)?, text)?))
+        let survey = Survey::read(&luns, &self.hooks, &original_group(&luns)?, &catalog)?;
+        Ok((text.clone(), findings(&survey, text)?))
     }
 
     /// Reports one page of the disks, with the maps of all its entries. Idempotent.
@@ -332,11 +366,14 @@ impl<S: Storage> BlockDomains<'_, S> {
             }
             entries.write_names(&entry)?;
             entries.erase_old_bytes(&entry)?;
-            let (image, maps) = (entries.image(&entry), entries.maps(key, &entry));
+            let image = entries.image(&entry);
+            let maps = entries.maps(key, &entry);
             let volumes = maps.iter().flat_map(|found| &found.map.volumes);
             let bytes = image_cost(&image)
                 + volumes.map(|volume| MAP_BYTES + RUN_BYTES * volume.allocation.runs.len()).sum::<usize>();
-            page.images.extend((survey.listed(entry.id).is_none() || entry.finding.is_some()).then_some(image));
+            if is_reported(&survey, &entry) {
+                page.images.push(image);
+            }
             page.maps.extend(maps);
             Ok(bytes)
         })?;
@@ -349,8 +386,10 @@ impl<S: Storage> BlockDomains<'_, S> {
 fn clear_tables(survey: &Survey<'_>) -> Result<(), DomainError> {
     let luns = &survey.luns;
     clear_records(luns, 0)?;
-    let marks = luns.mark(0).map(|first| Area { bytes: u64::from(luns.layout().mark_slots) * MARK_BYTES, ..first });
-    marks.iter().try_for_each(Area::zero)?;
+    if let Some(first) = luns.mark(0) {
+        let marks = Area { bytes: u64::from(luns.layout().mark_slots) * MARK_BYTES, ..first };
+        marks.zero()?;
+    }
     for (slot, _) in (0..).zip(&survey.slots).filter(|(_, slot)| slot.record != Sealed::Empty) {
         let area = slot_area(luns, slot)?;
         Area::new(&area.lun, area.offset + BLOCK_BYTES as u64, BLOCK_BYTES as u64).write(&[0])?;

@@ -20,6 +20,7 @@ use crate::domain::block::disks::scan::ScannedPlacement;
 use crate::domain::block::disks::scan::ScannedVolume;
 use crate::domain::block::disks::slot::write_metadata;
 use crate::domain::block::label::Label;
+use crate::domain::block::layout::Part;
 use crate::domain::block::luns::open_lun;
 use crate::domain::block::luns::require_owner;
 use crate::domain::block::lvm::GroupWriter;
@@ -76,7 +77,8 @@ impl<S: Storage> BlockDomains<'_, S> {
     }
 
     fn return_disks(&self, order: &DetachDomain, luns: &Luns, mut group: VolumeGroup) -> Result<(), DomainError> {
-        let (store, writer) = (Store::of(luns), GroupWriter::new(luns)?);
+        let store = Store::of(luns);
+        let writer = GroupWriter::new(luns)?;
         store.write_piece(0, &order.catalog)?;
         store.expect_commit(&group)?;
         let catalog = store.catalog()?;
@@ -99,9 +101,11 @@ impl<S: Storage> BlockDomains<'_, S> {
     }
 
     fn return_original(&self, root: &DomainRoot, luns: &Luns, group: &VolumeGroup) -> Result<(), DomainError> {
-        let (mut original, writer) = (original_group(luns)?, GroupWriter::new(luns)?);
+        let mut original = original_group(luns)?;
+        let writer = GroupWriter::new(luns)?;
         require_accepted(luns, &writer, &original)?;
-        let (store, catalog) = (Store::of(luns), Store::of(luns).catalog()?);
+        let store = Store::of(luns);
+        let catalog = Store::of(luns).catalog()?;
         if catalog.is_current(&original) {
             store.expect_commit(group)?;
         }
@@ -188,8 +192,11 @@ fn tagged_volumes(scan: &Scan) -> Result<BTreeMap<Uuid, (&ScannedPlacement, &Sca
             let is_named =
                 volume.metadata.as_ref().is_some_and(|metadata| metadata.image == placement.creator.placement);
             if let Some(&(other, known)) = tagged.get(&id) {
-                let (is_last, is_others_last) = (ends_with(placement, volume), ends_with(other, known));
-                if !std::ptr::eq(known, volume) || (is_last && is_others_last) {
+                let is_last = ends_with(placement, volume);
+                let is_others_last = ends_with(other, known);
+                let is_same_allocation = std::ptr::eq(known, volume);
+                let is_leaf_of_both = is_last && is_others_last;
+                if !is_same_allocation || is_leaf_of_both {
                     let what = format!("LVM cannot describe the two disks that have volume {id}");
                     return Err(refusal(
                         Reason::SharedVolume,
@@ -197,7 +204,8 @@ fn tagged_volumes(scan: &Scan) -> Result<BTreeMap<Uuid, (&ScannedPlacement, &Sca
                         "copy one of them with `sdm disk copy --collapse`, and delete it",
                     ));
                 }
-                if is_others_last || !(is_last || is_named) {
+                let replaces_other = !is_others_last && (is_last || is_named);
+                if !replaces_other {
                     continue;
                 }
             }
@@ -214,11 +222,13 @@ fn add_volume(
     placement: &ScannedPlacement,
     volume: &ScannedVolume,
 ) -> Result<(), DomainError> {
-    let (luns, Allocation { volume: id, slot, runs, .. }) = (&scan.luns, &volume.mapped.allocation);
+    let luns = &scan.luns;
+    let Allocation { volume: id, slot, runs, .. } = &volume.mapped.allocation;
     let damaged = || LunError::damaged(luns.all[0].path(), "metadata");
     let (stored, record) = volume.metadata.as_ref().zip(volume.record).ok_or_else(damaged)?;
     let found = scan.metadata(placement, volume).ok_or_else(damaged)?;
-    let (image, is_raw) = (placement.creator.placement, found.format == VolumeFormat::Raw);
+    let image = placement.creator.placement;
+    let is_raw = found.format == VolumeFormat::Raw;
     let metadata = VolumeMetadata {
         image,
         parent: found.parent,
@@ -233,12 +243,8 @@ fn add_volume(
     }
     let parts: Vec<_> = runs.iter().flat_map(|run| luns.layout.parts_of(*run)).collect();
     // oVirt's guests see all of a raw logical volume, and the end of its last extent has an earlier owner's data.
-    let mut initialized = record.initialized_bytes;
-    for part in parts.iter().filter(|_| is_raw) {
-        if initialized < part.bytes {
-            Area::new(&luns.all[part.lun], part.offset + initialized, part.bytes - initialized).zero()?;
-        }
-        initialized = initialized.saturating_sub(part.bytes);
+    if is_raw {
+        zero_uninitialized(luns, &parts, record.initialized_bytes)?;
     }
     let tags = vec![
         format!("{IMAGE_TAG}{image}"),
@@ -246,5 +252,16 @@ fn add_volume(
         format!("{SLOT_TAG}{slot}"),
     ];
     group.put(&id.to_string(), &parts, tags);
+    Ok(())
+}
+
+/// Zeroes all but the first `initialized` bytes of a volume that consists of these parts.
+fn zero_uninitialized(luns: &Luns, parts: &[Part], mut initialized: u64) -> Result<(), DomainError> {
+    for part in parts {
+        if initialized < part.bytes {
+            Area::new(&luns.all[part.lun], part.offset + initialized, part.bytes - initialized).zero()?;
+        }
+        initialized = initialized.saturating_sub(part.bytes);
+    }
     Ok(())
 }

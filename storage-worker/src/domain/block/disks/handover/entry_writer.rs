@@ -43,7 +43,7 @@ pub(super) struct EntryWriter<'s> {
     root: &'s DomainRoot,
     transaction: &'s str,
     replaced: BTreeSet<Uuid>,
-    /// Those of the catalog's disks.
+    /// The marks of the catalog's disks, by placement.
     marks: BTreeMap<Uuid, PlacementMark>,
     shared: BTreeSet<Uuid>,
     /// The volumes whose records are written.
@@ -71,17 +71,9 @@ impl<'s> EntryWriter<'s> {
 
     /// Also finishes the replacements that have begun, because a template and its clones can be on different pages.
     pub fn replacing(self, ids: &[Uuid]) -> Self {
-        Self {
-            replaced: self
-                .survey
-                .replaced
-                .iter()
-                .chain(ids)
-                .copied()
-                .filter(|id| self.survey.can_replace(*id))
-                .collect(),
-            ..self
-        }
+        let candidates = self.survey.replaced.iter().chain(ids).copied();
+        let replaced = candidates.filter(|id| self.survey.can_replace(*id)).collect();
+        Self { replaced, ..self }
     }
 
     fn id(&self, id: Uuid) -> Uuid {
@@ -93,10 +85,10 @@ impl<'s> EntryWriter<'s> {
         if !entry.chain.is_empty() {
             image.name = self.id(entry.id).to_string();
         }
-        image
-            .chain
-            .iter_mut()
-            .for_each(|volume| (volume.id, volume.owner) = (self.id(volume.id), self.id(volume.owner)));
+        for volume in &mut image.chain {
+            volume.id = self.id(volume.id);
+            volume.owner = self.id(volume.owner);
+        }
         image
     }
 
@@ -152,14 +144,16 @@ impl<'s> EntryWriter<'s> {
             self.write_volume(*volume, bytes, self.creator_of_other(*volume))?;
         }
         let Some(map) = self.chain_map(key, entry) else { return Ok(()) };
-        let (listed, mut volumes, mut flags) = (self.survey.listed(entry.id), Vec::new(), Vec::new());
+        let listed = self.survey.listed(entry.id);
+        let mut volumes = Vec::new();
+        let mut flags = Vec::new();
         for (index, (layer, found)) in entry.chain.iter().zip(&entry.image.chain).enumerate() {
             // A scan distrusts a mark that is older than the creator of one of its volumes.
             let creator =
                 Creator { placement: self.id(found.owner), token: Token::default(), cluster: self.root.cluster };
             self.write_volume(layer.id, layer.stat.bytes, creator)?;
-            let (Allocation { id, slot, .. }, VolumeMetadata { format, preallocated, .. }) =
-                (&map.volumes[index].allocation, &layer.metadata);
+            let Allocation { id, slot, .. } = &map.volumes[index].allocation;
+            let VolumeMetadata { format, preallocated, .. } = &layer.metadata;
             let parent = layer.parent.map(|parent| self.id(parent));
             volumes.push(MarkedVolume {
                 allocation: *id,
@@ -168,11 +162,14 @@ impl<'s> EntryWriter<'s> {
                 parent,
                 preallocated: *preallocated,
             });
-            let is_illegal = found.illegal || (index + 1 == entry.chain.len() && entry.image.problem.is_some());
-            let known = listed
-                .filter(|_| entry.finding.is_none())
-                .and_then(|listed| listed.flags_of(layer.id, self.shared.contains(&layer.id)));
-            flags.push(known.unwrap_or((is_illegal, entry.image.template || found.owner != entry.id)));
+            let is_leaf = index + 1 == entry.chain.len();
+            let is_illegal = found.illegal || (is_leaf && entry.image.problem.is_some());
+            let is_shared = entry.image.template || found.owner != entry.id;
+            let catalog_flags = match listed {
+                Some(listed) if entry.finding.is_none() => listed.flags_of(layer.id, self.shared.contains(&layer.id)),
+                _ => None,
+            };
+            flags.push(catalog_flags.unwrap_or((is_illegal, is_shared)));
         }
         let name = listed.map_or(entry.image.alias.as_str(), |listed| listed.stored_name());
         let mark =
@@ -184,7 +181,8 @@ impl<'s> EntryWriter<'s> {
         if !self.written.insert(volume) {
             return Ok(());
         }
-        let (luns, allocation) = (&self.survey.luns, self.mapped(volume).allocation);
+        let luns = &self.survey.luns;
+        let allocation = self.mapped(volume).allocation;
         write_records(luns, &allocation, 0..allocation.extent_count(), creator)?;
         VolumeRecord::new(&allocation, bytes, creator).write(luns, &allocation)?;
         replace_other_lease(luns, &allocation)
@@ -217,14 +215,16 @@ impl<'s> EntryWriter<'s> {
         let luns = &self.survey.luns;
         for layer in &entry.chain {
             let mapped = self.mapped(layer.id);
-            let (image, parent) = (self.id(layer.metadata.image), layer.metadata.parent.map(|parent| self.id(parent)));
+            let image = self.id(layer.metadata.image);
+            let parent = layer.metadata.parent.map(|parent| self.id(parent));
             let metadata = VolumeMetadata { image, parent, ..layer.metadata.clone() };
             if self.survey.slots[mapped.allocation.slot as usize].metadata.as_ref() != Some(&metadata) {
                 write_metadata(luns, mapped.allocation.slot, &metadata)?;
             }
             let has_old_name = entry.old_backing_names.iter().any(|(volume, _)| *volume == layer.id);
             let parent = layer.named_parent.and(layer.parent).map(|parent| self.id(parent));
-            if let Some(parent) = parent.filter(|_| has_old_name || parent != layer.named_parent) {
+            let needs_rename = has_old_name || parent != layer.named_parent;
+            if needs_rename && let Some(parent) = parent {
                 let file = ExtentFile::open(luns, &self.survey.hooks, &mapped)?;
                 file.allow(Access::Published)?;
                 qcow2::rename_backing(&file, &parent.to_string()).map_err(|error| match error {

@@ -18,7 +18,7 @@ use sdm_proto::reason::Reason;
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt;
 
-/// With vdsm's sizes.
+/// The names of the logical volumes, and the sizes that vdsm gives them.
 const VOLUMES: [(&str, u64); 4] =
     [("inbox", 16 * MIB), ("outbox", 16 * MIB), ("xleases", 1024 * MIB), ("master", 1024 * MIB)];
 
@@ -29,8 +29,8 @@ pub(super) fn add_ovirt_volumes(
     group: &mut VolumeGroup,
     used: &BTreeSet<u32>,
 ) -> Result<(), DomainError> {
-    let (layout, is_usable) =
-        (luns.layout(), luns.all[0].properties()?.is_device && luns.geometry().sector_bytes() == 512);
+    let layout = luns.layout();
+    let is_usable = luns.all[0].properties()?.is_device && luns.geometry().sector_bytes() == 512;
     let missing: Vec<_> =
         VOLUMES.into_iter().filter(|(name, _)| is_usable && !group.logical_volumes.contains_key(*name)).collect();
     let needed: u32 = missing.iter().map(|(_, bytes)| layout.extents_for(*bytes)).sum();
@@ -61,7 +61,8 @@ pub(super) fn add_ovirt_volumes(
             write(index.offset, &index.data)?;
         } else if name == "master" {
             let failed = |error| StorageError::new("format", name, error);
-            let (image, mut piece) = (ext3_image(bytes).map_err(failed)?, vec![0; MIB as usize]);
+            let image = ext3_image(bytes).map_err(failed)?;
+            let mut piece = vec![0; MIB as usize];
             for offset in (0..bytes).step_by(piece.len()) {
                 image.read_exact_at(&mut piece, offset).map_err(failed)?;
                 if !is_filled_with(&piece, 0) {
@@ -70,8 +71,11 @@ pub(super) fn add_ovirt_volumes(
             }
         }
         let mut runs = RunSet::default();
-        extents.into_iter().for_each(|extent| runs.insert(Run::one(extent)));
-        group.put(name, &runs.runs().iter().flat_map(|run| luns.layout.parts_of(*run)).collect::<Vec<_>>(), Vec::new());
+        for extent in extents {
+            runs.insert(Run::one(extent));
+        }
+        let parts: Vec<_> = runs.runs().iter().flat_map(|run| luns.layout.parts_of(*run)).collect();
+        group.put(name, &parts, Vec::new());
     }
     Ok(())
 }

@@ -127,18 +127,30 @@ impl Store {
     }
 
     pub fn catalog(&self) -> Result<KeptCatalog, StorageError> {
-        let (mut kept, mut last) = (KeptCatalog::default(), 0);
+        let mut kept = KeptCatalog::default();
+        let mut last = 0;
         while kept.texts.len() as u32 <= last {
-            let stored = self.piece_area(kept.texts.len() as u32).map(|area| read_sealed::<Piece>(&area, PIECE_KIND));
-            let stored = stored.transpose()?.flatten().filter(|piece| piece.domain == self.domain);
-            let parsed = stored.and_then(|piece| Some((serde_json::from_str::<Catalog>(&piece.text).ok()?, piece)));
-            let Some((catalog, piece)) = parsed else { return Ok(KeptCatalog::default()) };
+            let Some((catalog, text)) = self.read_piece(kept.texts.len() as u32)? else {
+                return Ok(KeptCatalog::default());
+            };
             if kept.texts.is_empty() {
-                (last, kept.seqno) = (catalog.pieces, read_sealed(&self.seqno_area(), SEQNO_KIND)?.unwrap_or(0));
+                last = catalog.pieces;
+                kept.seqno = read_sealed(&self.seqno_area(), SEQNO_KIND)?.unwrap_or(0);
             }
             kept.contents.append(catalog.contents);
-            kept.texts.push(piece.text);
+            kept.texts.push(text);
         }
         Ok(kept)
+    }
+
+    /// Returns a piece of the catalog and its text. `None` if it is missing, damaged or of another domain.
+    fn read_piece(&self, index: u32) -> Result<Option<(Catalog, String)>, StorageError> {
+        let Some(area) = self.piece_area(index) else { return Ok(None) };
+        let Some(piece) = read_sealed::<Piece>(&area, PIECE_KIND)? else { return Ok(None) };
+        if piece.domain != self.domain {
+            return Ok(None);
+        }
+        let Ok(catalog) = serde_json::from_str::<Catalog>(&piece.text) else { return Ok(None) };
+        Ok(Some((catalog, piece.text)))
     }
 }

@@ -63,7 +63,7 @@ pub(super) struct Survey<'c> {
     images: BTreeMap<Uuid, Vec<Uuid>>,
     /// For each parent, the smallest size among its children.
     child_bytes: BTreeMap<Uuid, u64>,
-    /// Each id, after its replacement.
+    /// Maps the replacement of each id to that id.
     originals: BTreeMap<Uuid, Uuid>,
     /// The ids whose replacement has begun.
     pub replaced: BTreeSet<Uuid>,
@@ -113,7 +113,33 @@ pub(super) enum Key {
 }
 
 fn slot_of(volume: &LogicalVolume) -> Option<u32> {
-    volume.tag(SLOT_TAG)?.parse().ok().filter(|_| volume.tag(UNFINISHED_TAG).is_none())
+    if volume.tag(UNFINISHED_TAG).is_some() {
+        return None;
+    }
+    volume.tag(SLOT_TAG)?.parse().ok()
+}
+
+/// The allocation that has the extents of the logical volume `id`.
+fn allocation_of(
+    luns: &Luns,
+    group: &VolumeGroup,
+    id: Uuid,
+    volume: &LogicalVolume,
+    slot: u32,
+) -> Result<Allocation, DomainError> {
+    let domain = DomainId::from_uuid(luns.domain());
+    let derived = PlacementId::derive("allocation", &[domain.bytes(), id.as_bytes(), &group.seqno.to_be_bytes()]);
+    let mut allocation = Allocation { id: Token::adopted(derived), volume: id, slot, runs: Vec::new() };
+    for part in group.parts(volume).unwrap_or_default() {
+        match luns.layout.run_of(&part) {
+            Some(run) if allocation.runs.len() < RUNS_MAX => allocation.append(run),
+            _ => {
+                let why = format!("the logical volume {id} has more than {RUNS_MAX} segments");
+                return Err(unsupported(group, &why, MOVE_DISKS).into());
+            }
+        }
+    }
+    Ok(allocation)
 }
 
 impl<'c> Survey<'c> {
@@ -125,7 +151,8 @@ impl<'c> Survey<'c> {
         group: &VolumeGroup,
         catalog: &'c KeptCatalog,
     ) -> Result<Self, DomainError> {
-        let (domain, mut slots) = (DomainId::from_uuid(luns.domain()), Vec::new());
+        let domain = DomainId::from_uuid(luns.domain());
+        let mut slots = Vec::new();
         let entries = (luns.layout().volume_slots, METADATA_BYTES);
         Scan::read_table(hooks, luns.metadata(0), entries, |_, bytes| slots.push(Slot::decode(bytes)))?;
         let named = group.logical_volumes.iter().filter(|(name, _)| is_plain_uuid(name));
@@ -142,32 +169,24 @@ impl<'c> Survey<'c> {
             *users.get_mut(slot as usize).ok_or_else(|| unsupported(group, &why(), hint))? += 1;
         }
         let mut free_slots = (0..).zip(&users).filter(|(_, count)| **count == 0).map(|(slot, _)| slot);
-        let (volumes, images, child_bytes, replaced) = Default::default();
         let mut survey = Self {
             luns: luns.clone(),
             hooks: hooks.clone(),
             catalog,
             listed: catalog.contents.disks().collect(),
             is_untouched: catalog.is_current(group),
-            volumes,
-            images,
-            child_bytes,
+            volumes: BTreeMap::new(),
+            images: BTreeMap::new(),
+            child_bytes: BTreeMap::new(),
             originals,
-            replaced,
+            replaced: BTreeSet::new(),
             slots,
         };
         for (id, volume) in named {
             let own_slot = slot_of(volume).filter(|slot| users.get(*slot as usize) == Some(&1));
             let slot = own_slot.or_else(|| free_slots.next());
             let slot = slot.ok_or_else(|| unsupported(group, "it has more volumes than slots for them", MOVE_DISKS))?;
-            let derived =
-                PlacementId::derive("allocation", &[domain.bytes(), id.as_bytes(), &group.seqno.to_be_bytes()]);
-            let mut allocation = Allocation { id: Token::adopted(derived), volume: id, slot, runs: Vec::new() };
-            for part in group.parts(volume).unwrap_or_default() {
-                let run = luns.layout.run_of(&part).filter(|_| allocation.runs.len() < RUNS_MAX);
-                let why = || format!("the logical volume {id} has more than {RUNS_MAX} segments");
-                allocation.append(run.ok_or_else(|| unsupported(group, &why(), MOVE_DISKS))?);
-            }
+            let allocation = allocation_of(luns, group, id, volume, slot)?;
             let role = survey.role_of(volume, own_slot);
             if let Ok((image, metadata)) = &role {
                 if DiskType::from_code(&metadata.disk_type).is_hosted_engine() {
@@ -247,18 +266,7 @@ impl<'c> Survey<'c> {
             }
         };
         let own = self.images.get(&id).cloned().unwrap_or_default();
-        let (mut layers, mut problems, mut wanted, mut seen) = (Vec::new(), Vec::new(), own.clone(), BTreeSet::new());
-        // A template's volume is tagged with the template's image only.
-        while let Some(volume) = wanted.pop().filter(|_| layers.len() <= VOLUMES_MAX) {
-            match seen.insert(volume).then(|| self.layer(volume)).transpose()? {
-                Some(Ok(layer)) => {
-                    wanted.extend(layer.parent);
-                    layers.push(layer);
-                }
-                Some(Err(why)) => problems.push(format!("volume {volume} is missing or half made: {why}")),
-                None => {}
-            }
-        }
+        let (mut layers, problems) = self.read_layers(&own)?;
         let chain = if layers.len() > VOLUMES_MAX {
             Err(format!("it has more than {VOLUMES_MAX} volumes"))
         } else {
@@ -277,9 +285,11 @@ impl<'c> Survey<'c> {
         if let Some(listed) = self.listed(id) {
             let names: Vec<Uuid> = layers.iter().map(|layer| layer.id).chain(own.clone()).collect();
             let difference = listed.compare(&names, &layers.iter().map(found_volume).collect::<Vec<_>>());
-            let damage =
+            let mut damage =
                 layers.iter().find_map(|layer| Some(format!("volume {} {}", layer.id, layer.problem.as_ref()?)));
-            let damage = damage.or_else(|| image.problem.clone().filter(|_| image.chain.is_empty()));
+            if damage.is_none() && image.chain.is_empty() {
+                damage = image.problem.clone();
+            }
             let difference = difference.or(damage.map(|words| (FindingReason::Unreadable, words)));
             finding = difference.map(|difference| listed.finding(difference));
             if own.is_empty() {
@@ -293,6 +303,30 @@ impl<'c> Survey<'c> {
         layers.sort_by_key(|layer| position(layer.id));
         let others = own.into_iter().filter(|id| position(*id).is_none()).collect();
         Ok(Entry { image, id, chain: layers, old_backing_names, others, finding })
+    }
+
+    /// Reads these volumes and their ancestors. Also returns a description of each volume that is unusable.
+    fn read_layers(&self, own: &[Uuid]) -> Result<(Vec<Layer>, Vec<String>), DomainError> {
+        let mut layers = Vec::new();
+        let mut problems = Vec::new();
+        let mut wanted = own.to_vec();
+        let mut seen = BTreeSet::new();
+        while layers.len() <= VOLUMES_MAX
+            && let Some(volume) = wanted.pop()
+        {
+            if !seen.insert(volume) {
+                continue;
+            }
+            match self.layer(volume)? {
+                Ok(layer) => {
+                    // A template's volume is tagged with the template's image only.
+                    wanted.extend(layer.parent);
+                    layers.push(layer);
+                }
+                Err(why) => problems.push(format!("volume {volume} is missing or half made: {why}")),
+            }
+        }
+        Ok((layers, problems))
     }
 
     fn layer(&self, id: Uuid) -> Result<Result<Layer, String>, DomainError> {
@@ -320,7 +354,8 @@ impl<'c> Survey<'c> {
 
     /// A logical volume has no length. A volume keeps the catalog's if nothing can have been written beyond that.
     fn length(&self, volume: &Volume, metadata: &VolumeMetadata) -> Result<u64, DomainError> {
-        let (id, whole) = (volume.allocation.volume, self.luns.layout().bytes_of(volume.allocation.extent_count()));
+        let id = volume.allocation.volume;
+        let whole = self.luns.layout().bytes_of(volume.allocation.extent_count());
         let row = self.catalog.contents.volumes.get(&id).filter(|row| (1..=whole).contains(&row.file_size));
         if metadata.format == VolumeFormat::Raw {
             // oVirt's guests see all of a raw logical volume, as far as its children reach.
@@ -336,17 +371,12 @@ impl<'c> Survey<'c> {
             Err(Qcow2Error::Storage(error)) => return Err(error.into()),
             Ok(None) | Err(_) => return Ok(whole),
         };
-        Ok(match row {
-            Some(row)
-                if end <= row.file_size.next_multiple_of(cluster_bytes)
-                    && (self.is_untouched || row.has_checksum()) =>
-            {
-                row.file_size
-            }
-            Some(row) => end.max(row.file_size),
-            None if metadata.preallocated => whole,
-            None => end,
-        })
+        let Some(row) = row else {
+            return Ok(if metadata.preallocated { whole } else { end });
+        };
+        let fits_catalog_length = end <= row.file_size.next_multiple_of(cluster_bytes);
+        let is_catalog_reliable = self.is_untouched || row.has_checksum();
+        if fits_catalog_length && is_catalog_reliable { Ok(row.file_size) } else { Ok(end.max(row.file_size)) }
     }
 }
 
